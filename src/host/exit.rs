@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use crate::admission::{AdmissionEnd, PeerSettings, Refused, Rejection};
 use crate::config::Cluster;
 use crate::env::executor::ExecutorError;
-use crate::host::restore::RestoreError;
+use crate::host::restore::error::RestoreError;
 use crate::ids::{ClusterId, NodeId};
 use crate::log::{LogFailure, OpenError, ReadError};
 use crate::shard::RunEnd;

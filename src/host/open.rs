@@ -133,14 +133,14 @@ pub async fn open_core<E: Env>(
     let mut starts = Vec::new();
     for lane in layout.lanes_of(core) {
         let began = env.now();
-        let lane_config = lane_config(settings, (&layout, lane), identity.entitled, node.planted);
+        let lane_config = lane_config(settings, &layout, lane, identity.entitled, node.planted);
         let path = dir.join(lane_dir(lane));
         let open = async || Lane::open(env.clone(), &path, lane_config.clone()).await;
         let opened = retry_while_disk_full(env, open).await;
         let (opened, recovery) = opened.map_err(|source| Exit::Open { dir: dir.clone(), source })?;
         let recovered = env.now();
         report.add_lane(lane, &recovery, recovered.since(began));
-        let lane_starts = replica_starts(env, (identity, &layout, lane), (&opened, recovery)).await?;
+        let lane_starts = replica_starts(env, identity, shards_of(&layout, lane), &opened, recovery).await?;
         report.add_shards(&lane_starts, env.now().since(recovered));
         starts.extend(lane_starts);
         lanes.insert(lane, opened);
@@ -159,11 +159,13 @@ fn shards_of(layout: &Layout, lane: LaneId) -> impl Iterator<Item = ShardId> {
 /// The initial state of each replica of a lane, from its log and its table.
 async fn replica_starts<E: Env>(
     env: &E,
-    (identity, layout, lane): (&Identity, &Layout, LaneId),
-    (opened, mut recovery): (&Lane<E>, log::Recovery),
+    identity: &Identity,
+    shards: impl Iterator<Item = ShardId>,
+    opened: &Lane<E>,
+    mut recovery: log::Recovery,
 ) -> Result<Vec<ReplicaStart<E>>, Exit> {
     let mut starts = Vec::new();
-    for shard in shards_of(layout, lane) {
+    for shard in shards {
         let held = recovery.shards.remove(&shard).unwrap_or_default();
         let recovered = raft::Recovered {
             hard_state: held.hard_state,
@@ -174,13 +176,13 @@ async fn replica_starts<E: Env>(
         };
         let table = match recovery.tables.get(&shard) {
             None => StartTable::None,
-            Some(named) if recovery.doubted.contains(&shard) && layout.nodes > 1 => {
+            Some(named) if recovery.doubted.contains(&shard) && identity.nodes > 1 => {
                 let path = opened.dir().join(log::table_name(shard, named.generation));
                 StartTable::Lost { named: *named, source: TableReadError::Doubted { path } }
             }
             Some(named) => match open_table(env, opened.dir(), shard, named).await {
                 Ok(table) => StartTable::Open(Box::new(table)),
-                Err(source) if layout.nodes > 1 => StartTable::Lost { named: *named, source },
+                Err(source) if identity.nodes > 1 => StartTable::Lost { named: *named, source },
                 Err(source) => return Err(Exit::Table(RunEnd::Table { shard, source })),
             },
         };
@@ -244,7 +246,8 @@ fn snapshots(node: &config::Node) -> Snapshots {
 
 pub(super) fn lane_config(
     settings: &Settings,
-    (layout, lane): (&Layout, LaneId),
+    layout: &Layout,
+    lane: LaneId,
     was_there: bool,
     planted: Planted,
 ) -> LaneConfig {

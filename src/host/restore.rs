@@ -36,9 +36,9 @@
 //!
 //! The restore runs on its own executor, in a process that does nothing else.
 
-use std::fmt;
+pub mod error;
+
 use std::io;
-use std::path::PathBuf;
 use std::rc::Rc;
 
 use bytes::Bytes;
@@ -46,15 +46,17 @@ use bytes::Bytes;
 use crate::config::Settings;
 use crate::env::{Env, File, OpenMode};
 use crate::host::open::{fresh_identity, lane_config, lane_dir, stable_hash};
-use crate::ids::{ClusterId, Index, NodeId, Revision, ShardId, Term};
-use crate::kv::backup::{BackupError, BackupPart, BackupReader, BackupSummary};
-use crate::kv::table::{Block, BlockHandle, Footer, Header, PAGE_BYTES, Section, TableError, TableIndex};
-use crate::kv::{self, Frozen, Merge, MergeError, MergeStep, RestoredAt};
-use crate::log::{Append, IdentityStore, Lane, LogFailure, OpenError, TableRef, table_name};
+use crate::ids::{ClusterId, Index, NodeId, Revision, Term};
+use crate::kv::backup::{BackupPart, BackupReader, BackupSummary};
+use crate::kv::table::{Block, BlockHandle, Footer, Header, PAGE_BYTES, Section, TableIndex};
+use crate::kv::{self, Frozen, Merge, MergeStep, RestoredAt};
+use crate::log::{Append, IdentityStore, Lane, TableRef, table_name};
 use crate::planted::Planted;
 use crate::raft::HardState;
 use crate::route::place::Layout;
 use crate::tables::{footer_checksum, membership_of};
+
+pub use error::RestoreError;
 
 /// The highest attempt: the restores since the backup was made, of this backup or another, including this
 /// one.
@@ -108,121 +110,6 @@ pub struct Restored {
     pub cluster: ClusterId,
 }
 
-/// Why a restore failed.
-#[derive(Debug)]
-pub enum RestoreError {
-    /// The backup cannot be read.
-    Read(io::Error),
-    /// The file is damaged or not a backup.
-    Backup(BackupError),
-    /// A table in the backup is damaged.
-    Table {
-        /// The shard.
-        shard: ShardId,
-        /// The damage.
-        source: TableError,
-    },
-    /// A table in the backup is intact, but does not match the header of its part.
-    WrongTable {
-        /// The shard.
-        shard: ShardId,
-    },
-    /// The keys of a table do not match its footer.
-    Merge {
-        /// The shard.
-        shard: ShardId,
-        /// The difference.
-        source: MergeError,
-    },
-    /// The settings have another number of shards than the backup.
-    Shards {
-        /// In the backup.
-        backup: u32,
-        /// In the settings.
-        settings: u32,
-    },
-    /// An index, term or revision in the backup exceeds its limit.
-    NumbersTooHigh {
-        /// The shard.
-        shard: ShardId,
-    },
-    /// A file could not be written.
-    Write {
-        /// The file.
-        path: PathBuf,
-        /// The error of the operating system.
-        source: io::Error,
-    },
-    /// A lane or the identity could not be created.
-    Open(OpenError),
-    /// The log could not be written.
-    Log(LogFailure),
-}
-
-impl RestoreError {
-    /// The exit code of the process: 1 (a file could not be used), 2 (the settings do not match), 16 (unknown
-    /// format), 17 (damaged).
-    #[must_use]
-    pub fn code(&self) -> i32 {
-        use crate::kv::backup::BackupErrorKind;
-        match self {
-            Self::Read(_) | Self::Write { .. } | Self::Log(_) => 1,
-            Self::Shards { .. } => 2,
-            Self::Backup(BackupError { kind: BackupErrorKind::Format { .. }, .. }) => 16,
-            Self::Backup(_) | Self::Table { .. } | Self::WrongTable { .. } | Self::Merge { .. } => 17,
-            Self::NumbersTooHigh { .. } => 17,
-            Self::Open(_) => 1,
-        }
-    }
-
-    /// Whether the backup or the settings caused the error. Then nothing was written.
-    #[must_use]
-    pub fn is_backup_error(&self) -> bool {
-        match self {
-            Self::Read(_)
-            | Self::Backup(_)
-            | Self::Table { .. }
-            | Self::WrongTable { .. }
-            | Self::Shards { .. }
-            | Self::NumbersTooHigh { .. } => true,
-            Self::Merge { .. } | Self::Write { .. } | Self::Open(_) | Self::Log(_) => false,
-        }
-    }
-}
-
-impl fmt::Display for RestoreError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Read(source) => source.fmt(f),
-            Self::Backup(source) => source.fmt(f),
-            Self::Table { shard, source } => write!(f, "the table of shard {shard}: {source}"),
-            Self::WrongTable { shard } => {
-                write!(f, "the table of shard {shard} does not match the header of its part")
-            }
-            Self::Merge { shard, source } => write!(f, "the table of shard {shard}: {source}"),
-            Self::Shards { backup, settings } => write!(
-                f,
-                "it has {backup} shards, but the settings have {settings}: use --shards {backup}, here and \
-                 for every start of the nodes"
-            ),
-            Self::NumbersTooHigh { shard } => {
-                write!(f, "an index, term or revision of shard {shard} is too high to restore it")
-            }
-            Self::Write { path, source } => write!(f, "{}: {source}", path.display()),
-            Self::Open(source) => source.fmt(f),
-            Self::Log(source) => source.fmt(f),
-        }
-    }
-}
-
-impl std::error::Error for RestoreError {}
-
-impl From<OpenError> for RestoreError {
-    fn from(error: OpenError) -> Self {
-        Self::Open(error)
-    }
-}
-
 /// Creates the data directory of a node from a backup. The directory must be empty, and no other process may
 /// use it.
 ///
@@ -232,7 +119,8 @@ pub async fn restore<E: Env>(
     env: &E,
     settings: &Settings,
     cores: u32,
-    (from, attempt): (&impl BackupFile, u64),
+    from: &impl BackupFile,
+    attempt: u64,
 ) -> Result<Restored, RestoreError> {
     assert!((1..=ATTEMPTS_MAX).contains(&attempt), "attempt {attempt}");
     let backup = check(from)?;
@@ -247,7 +135,7 @@ pub async fn restore<E: Env>(
     let layout = Layout::new(fresh.nodes, fresh.shards, fresh.lanes, cores);
     for lane in (0..fresh.lanes).map(crate::ids::LaneId) {
         let dir = settings.data_dir().join(lane_dir(lane));
-        let lane_config = lane_config(settings, (&layout, lane), false, Planted::NONE);
+        let lane_config = lane_config(settings, &layout, lane, false, Planted::NONE);
         let (opened, _) = Lane::open(env.clone(), &dir, lane_config).await?;
         let parts = backup.parts.iter().filter(|(part, _)| layout.lane_of(part.shard) == lane);
         let job = LaneJob { env, lane: opened, layout, from, attempt };

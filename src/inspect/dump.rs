@@ -32,9 +32,9 @@ use crate::log::segment::{SEGMENT_DATA_AT, segment_name};
 use crate::raft::Standing;
 
 use super::files::Files;
+use super::mirrored_file::{CopyFound, MirroredCopies, join};
 use super::segment::SegmentReader;
 use super::table::TableReader;
-use super::twins::{CopyFound, Twins, join};
 use super::verify::{identity_of, lanes, manifest_of};
 
 /// The most bytes of a key or value that are shown.
@@ -155,13 +155,13 @@ pub fn dump(
 ) -> io::Result<()> {
     let names = files.list("")?;
     let mut dump = Dump { files, selection, sink };
-    let twins = Twins::read(files, "", MirroredKind::Identity);
-    dump.copies(&twins)?;
-    let identity = identity_of(&twins);
+    let mirrored = MirroredCopies::read(files, "", MirroredKind::Identity);
+    dump.copies(&mirrored)?;
+    let identity = identity_of(&mirrored);
     match &identity {
         Ok(Some(identity)) => dump.identity(identity)?,
         Ok(None) => {}
-        Err(what) => dump.problem(&twins.names[0], what)?,
+        Err(what) => dump.problem(&mirrored.names[0], what)?,
     }
     let known = identity.ok().flatten();
     for (lane, _) in lanes(&names, known.as_ref()).into_iter().filter(|(_, is_there)| *is_there) {
@@ -189,8 +189,8 @@ impl<F: Files> Dump<'_, F> {
         self.selection.shard.is_none_or(|wanted| wanted == shard)
     }
 
-    fn copies(&mut self, twins: &Twins) -> io::Result<()> {
-        for (name, copy) in twins.names.iter().zip(&twins.copies) {
+    fn copies(&mut self, mirrored: &MirroredCopies) -> io::Result<()> {
+        for (name, copy) in mirrored.names.iter().zip(&mirrored.copies) {
             let fact = Fact::of("copy").text("file", name);
             self.emit(match copy {
                 CopyFound::Whole { generation, .. } => {
@@ -229,12 +229,12 @@ impl<F: Files> Dump<'_, F> {
 
     fn lane(&mut self, lane: LaneId) -> io::Result<()> {
         let dir = format!("{}{lane}", crate::log::LANE_DIR_PREFIX);
-        let twins = Twins::read(self.files, &dir, MirroredKind::Manifest);
-        self.copies(&twins)?;
-        let manifest = match manifest_of(&twins) {
+        let mirrored = MirroredCopies::read(self.files, &dir, MirroredKind::Manifest);
+        self.copies(&mirrored)?;
+        let manifest = match manifest_of(&mirrored) {
             Ok(Some(manifest)) => manifest,
             Ok(None) => return Ok(()),
-            Err(what) => return self.problem(&twins.names[0], what),
+            Err(what) => return self.problem(&mirrored.names[0], what),
         };
         let fact = Fact::of("lane")
             .number("lane", manifest.lane.0)
@@ -246,7 +246,7 @@ impl<F: Files> Dump<'_, F> {
             self.segment(&dir, &manifest, meta)?;
         }
         for (shard, named) in &manifest.tables {
-            self.table(&dir, (*shard, named), manifest.doubted.contains(shard))?;
+            self.table(&dir, *shard, named, manifest.doubted.contains(shard))?;
         }
         Ok(())
     }
@@ -271,8 +271,8 @@ impl<F: Files> Dump<'_, F> {
         while offset < bytes && meta.end.is_none_or(|end| last < end.sequence.0) {
             match reader.batch_at(offset) {
                 Ok((batch, _)) => {
-                    self.no_batch(&file, (nothing_from, offset))?;
-                    self.batch((&file, offset), &batch)?;
+                    self.no_batch(&file, nothing_from, offset)?;
+                    self.batch(&file, offset, &batch)?;
                     last = batch.header.sequence.0;
                     offset += batch.bytes() as u64;
                     nothing_from = offset;
@@ -281,17 +281,17 @@ impl<F: Files> Dump<'_, F> {
                 Err(NoBatch::Unreadable(bad)) => return self.problem(&file, bad.error),
             }
         }
-        self.no_batch(&file, (nothing_from, offset))
+        self.no_batch(&file, nothing_from, offset)
     }
 
-    fn no_batch(&mut self, file: &str, (from, to): (u64, u64)) -> io::Result<()> {
+    fn no_batch(&mut self, file: &str, from: u64, to: u64) -> io::Result<()> {
         if from == to {
             return Ok(());
         }
         self.emit(Fact::of("no-batch").text("file", file).number("from", from).number("to", to))
     }
 
-    fn batch(&mut self, (file, offset): (&str, u64), batch: &Batch<'_>) -> io::Result<()> {
+    fn batch(&mut self, file: &str, offset: u64, batch: &Batch<'_>) -> io::Result<()> {
         let fact = Fact::of("batch")
             .text("file", file)
             .number("at", offset)
@@ -316,7 +316,7 @@ impl<F: Files> Dump<'_, F> {
         }
     }
 
-    fn table(&mut self, dir: &str, (shard, named): (ShardId, &TableRef), is_doubted: bool) -> io::Result<()> {
+    fn table(&mut self, dir: &str, shard: ShardId, named: &TableRef, is_doubted: bool) -> io::Result<()> {
         if !self.wants(shard) || self.selection.segment.is_some() {
             return Ok(());
         }

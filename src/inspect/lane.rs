@@ -16,6 +16,7 @@
 //! are still read.
 
 use std::io;
+use std::ops::RangeInclusive;
 use std::rc::Rc;
 
 use crate::env::BLOCK_BYTES;
@@ -29,8 +30,8 @@ use crate::log::segment::{SEGMENT_DATA_AT, is_segment_header, segment_name};
 
 use super::files::Files;
 use super::finding::{BatchFault, Finding, Proof, Severity, What};
+use super::mirrored_file::join;
 use super::segment::SegmentReader;
-use super::twins::join;
 
 /// The contents of a lane's log.
 #[derive(Debug, Default)]
@@ -62,7 +63,7 @@ struct Unread {
     error: Rc<io::Error>,
 }
 
-struct Walk<'a, F: Files> {
+struct LogScan<'a, F: Files> {
     files: &'a F,
     /// The shards of the lane. An unreadable batch may contain records of any of them.
     shards: &'a [ShardId],
@@ -78,11 +79,12 @@ struct Walk<'a, F: Files> {
 /// Reads all segments of a lane, and adds the problems to the findings.
 pub(super) fn read_log<F: Files>(
     files: &F,
-    (dir, manifest): (&str, &Manifest),
+    dir: &str,
+    manifest: &Manifest,
     shards: &[ShardId],
     findings: &mut Vec<Finding>,
 ) -> LaneLog {
-    let mut walk = Walk {
+    let mut scan = LogScan {
         files,
         shards,
         findings,
@@ -93,12 +95,12 @@ pub(super) fn read_log<F: Files>(
         notes: Notes::default(),
     };
     for meta in &manifest.segments {
-        walk.segment(&join(dir, &segment_name(meta.id)), manifest, meta);
+        scan.segment(&join(dir, &segment_name(meta.id)), manifest, meta);
     }
-    walk.end(dir)
+    scan.end(dir)
 }
 
-impl<F: Files> Walk<'_, F> {
+impl<F: Files> LogScan<'_, F> {
     fn segment(&mut self, file: &str, manifest: &Manifest, meta: &SegmentMeta) {
         let place = manifest.place(meta);
         let bytes = match self.files.len(file) {
@@ -122,10 +124,10 @@ impl<F: Files> Walk<'_, F> {
             Ok(_) => {}
             Err(error) => self.unreadable(file, 0, error),
         }
-        let at = self.batches(&mut reader, (file, bytes), meta);
+        let at = self.batches(&mut reader, file, bytes, meta);
         match meta.end {
-            Some(end) => self.recorded_end((file, at), end),
-            None => self.fail((file, at), NotABatch::Magic, true),
+            Some(end) => self.recorded_end(file, at, end),
+            None => self.fail(file, at, NotABatch::Magic, true),
         }
     }
 
@@ -133,7 +135,8 @@ impl<F: Files> Walk<'_, F> {
     fn batches(
         &mut self,
         reader: &mut SegmentReader<'_, F>,
-        (file, bytes): (&str, u64),
+        file: &str,
+        bytes: u64,
         meta: &SegmentMeta,
     ) -> u64 {
         let mut offset = SEGMENT_DATA_AT;
@@ -147,7 +150,7 @@ impl<F: Files> Walk<'_, F> {
                     let bytes = u32::try_from(len).expect("a batch has at most BATCH_BYTES_LIMIT bytes");
                     if self.belongs(file, offset, &batch) {
                         self.take(file, Position { segment, offset, bytes }, &batch);
-                        self.check_padding((file, offset), &batch, whole);
+                        self.check_padding(file, offset, &batch, whole);
                     } else if self.failing.is_some() {
                         // The search for a proof goes block by block, and does not skip the length of an
                         // unrelated batch.
@@ -157,17 +160,17 @@ impl<F: Files> Walk<'_, F> {
                     offset += len;
                 }
                 Err(NoBatch::Invalid(NotABatch::Format(found))) => {
-                    self.add_as(Severity::Fatal, (file, offset), What::Format { found, known: FORMAT });
-                    self.fail((file, offset), NotABatch::Format(found), false);
+                    self.add_as(Severity::Fatal, file, offset, What::Format { found, known: FORMAT });
+                    self.fail(file, offset, NotABatch::Format(found), false);
                     break;
                 }
                 Err(NoBatch::Invalid(found)) => {
                     let is_place = self.failing.is_none() || offset == SEGMENT_DATA_AT;
-                    self.fail((file, offset), found, is_place && reader.is_blank(offset));
+                    self.fail(file, offset, found, is_place && reader.is_blank(offset));
                     offset += BLOCK_BYTES as u64;
                 }
                 Err(NoBatch::Unreadable(bad)) => {
-                    self.cannot_read((file, offset), bad.error);
+                    self.cannot_read(file, offset, bad.error);
                     offset += BLOCK_BYTES as u64;
                 }
             }
@@ -194,7 +197,7 @@ impl<F: Files> Walk<'_, F> {
             Some(mut failing) if batch.header.durable_through >= expected => {
                 let last = BatchSequence(found.0.saturating_sub(1).max(expected.0));
                 self.add_unread(std::mem::take(&mut failing.unread), Severity::Peers);
-                self.add_lost(&failing, (expected, last), Proof::Batch(found));
+                self.add_lost(&failing, expected..=last, Proof::Batch(found));
                 self.continues_after(found)
             }
             Some(failing) if begins_segment => {
@@ -239,7 +242,7 @@ impl<F: Files> Walk<'_, F> {
     }
 
     /// Notes a padding that is not zero. It is never read, so this is no damage.
-    fn check_padding(&mut self, (file, offset): (&str, u64), batch: &Batch<'_>, whole: &[u8]) {
+    fn check_padding(&mut self, file: &str, offset: u64, batch: &Batch<'_>, whole: &[u8]) {
         let used = batch.used_bytes();
         let padding = whole.get(used..).unwrap_or_default();
         if let Some(at) = padding.iter().position(|byte| *byte != 0) {
@@ -249,13 +252,13 @@ impl<F: Files> Walk<'_, F> {
     }
 
     /// Reports the batches that are missing before the end that the manifest records.
-    fn recorded_end(&mut self, (file, offset): (&str, u64), end: Mark) {
+    fn recorded_end(&mut self, file: &str, offset: u64, end: Mark) {
         let expected = self.expected();
         if self.last.sequence < end.sequence {
-            self.fail((file, offset), NotABatch::Magic, false);
+            self.fail(file, offset, NotABatch::Magic, false);
             if let Some(mut failing) = self.failing.take() {
                 self.add_unread(std::mem::take(&mut failing.unread), Severity::Peers);
-                self.add_lost(&failing, (expected, end.sequence), Proof::End(end.sequence));
+                self.add_lost(&failing, expected..=end.sequence, Proof::End(end.sequence));
             }
         } else if self.last.sequence == end.sequence && self.last.chain != end.chain {
             self.add(file, offset, What::Batch(BatchFault::Chain { sequence: end.sequence }));
@@ -270,7 +273,7 @@ impl<F: Files> Walk<'_, F> {
     }
 
     /// Records the first position without the expected batch, and whether nothing was ever written there.
-    fn fail(&mut self, (file, offset): (&str, u64), found: NotABatch, is_blank: bool) {
+    fn fail(&mut self, file: &str, offset: u64, found: NotABatch, is_blank: bool) {
         let file = file.to_owned();
         let first = Failing { file, offset, found, is_blank, unread: Vec::new() };
         let failing = self.failing.get_or_insert(first);
@@ -279,8 +282,8 @@ impl<F: Files> Walk<'_, F> {
     }
 
     /// Records an unreadable block, which may contain the expected batch or a proof that it was durable.
-    fn cannot_read(&mut self, (file, offset): (&str, u64), error: Rc<io::Error>) {
-        self.fail((file, offset), NotABatch::Magic, false);
+    fn cannot_read(&mut self, file: &str, offset: u64, error: Rc<io::Error>) {
+        self.fail(file, offset, NotABatch::Magic, false);
         let Some(failing) = &mut self.failing else { return };
         let end = offset + BLOCK_BYTES as u64;
         match failing.unread.last_mut().filter(|last| last.end == offset && last.file == file) {
@@ -330,7 +333,8 @@ impl<F: Files> Walk<'_, F> {
         }
     }
 
-    fn add_lost(&mut self, at: &Failing, (first, last): (BatchSequence, BatchSequence), proof: Proof) {
+    fn add_lost(&mut self, at: &Failing, lost: RangeInclusive<BatchSequence>, proof: Proof) {
+        let (first, last) = lost.into_inner();
         let what = What::Batch(BatchFault::Lost { first, last, found: at.found, proof });
         self.add(&at.file, at.offset, what);
     }
@@ -342,10 +346,10 @@ impl<F: Files> Walk<'_, F> {
     }
 
     fn add(&mut self, file: &str, offset: u64, what: What) {
-        self.add_as(Severity::Peers, (file, offset), what);
+        self.add_as(Severity::Peers, file, offset, what);
     }
 
-    fn add_as(&mut self, severity: Severity, (file, offset): (&str, u64), what: What) {
+    fn add_as(&mut self, severity: Severity, file: &str, offset: u64, what: What) {
         let (file, shards) = (file.to_owned(), self.shards.to_vec());
         self.findings.push(Finding { severity, file, offset, shards, what });
     }

@@ -26,9 +26,9 @@
 pub mod files;
 pub mod finding;
 mod lane;
+mod mirrored_file;
 mod segment;
 mod table;
-mod twins;
 pub mod verify;
 pub mod dump;
 

@@ -74,7 +74,8 @@ impl<'a, F: Files> TableReader<'a, F> {
 pub(super) fn check_table<F: Files>(
     files: &F,
     file: &str,
-    (shard, named): (ShardId, &TableRef),
+    shard: ShardId,
+    named: &TableRef,
     findings: &mut Vec<Finding>,
 ) -> u64 {
     let reader = TableReader::new(files, file, named.bytes);

@@ -19,8 +19,8 @@ use crate::log::{CLUSTER_FILE, LANE_DIR_PREFIX, OpenError, TableRef};
 use super::files::Files;
 use super::finding::{Finding, Severity, What};
 use super::lane::{LaneLog, read_log};
+use super::mirrored_file::{MirroredCopies, join};
 use super::table::check_table;
-use super::twins::{Twins, join};
 
 /// The suffix of a copy that is being written.
 const FRESH_SUFFIX: &str = ".new";
@@ -119,7 +119,7 @@ pub fn verify(files: &impl Files) -> io::Result<Report> {
         let dir = format!("{LANE_DIR_PREFIX}{lane}");
         if is_there {
             let shards = shards_of(identity.as_ref(), lane);
-            check_lane(files, (&dir, lane), &shards, &mut report);
+            check_lane(files, &dir, lane, &shards, &mut report);
         } else {
             missing_lane(&dir, identity.as_ref(), &mut report);
         }
@@ -138,9 +138,9 @@ pub fn verify(files: &impl Files) -> io::Result<Report> {
 }
 
 /// The identity that a start would use.
-pub(super) fn identity_of(twins: &Twins) -> Result<Option<Identity>, What> {
-    let Some(payload) = twins.newest() else { return Ok(None) };
-    match identity::decode(payload, Path::new(&twins.names[0])) {
+pub(super) fn identity_of(mirrored: &MirroredCopies) -> Result<Option<Identity>, What> {
+    let Some(payload) = mirrored.newest() else { return Ok(None) };
+    match identity::decode(payload, Path::new(&mirrored.names[0])) {
         Ok(Some(identity)) => Ok(Some(identity)),
         Err(OpenError::Format { found, known, .. }) => Err(What::Format { found, known }),
         Ok(None) | Err(_) => Err(What::Content),
@@ -148,22 +148,22 @@ pub(super) fn identity_of(twins: &Twins) -> Result<Option<Identity>, What> {
 }
 
 /// The manifest of a lane that a start would use.
-pub(super) fn manifest_of(twins: &Twins) -> Result<Option<Manifest>, What> {
-    let Some(payload) = twins.newest() else { return Ok(None) };
+pub(super) fn manifest_of(mirrored: &MirroredCopies) -> Result<Option<Manifest>, What> {
+    let Some(payload) = mirrored.newest() else { return Ok(None) };
     Manifest::decode(payload).map(Some).ok_or(What::Content)
 }
 
 fn read_identity(files: &impl Files, names: &[String], report: &mut Report) -> Option<Identity> {
-    let twins = Twins::read(files, "", MirroredKind::Identity);
-    if twins.are_missing() {
+    let mirrored = MirroredCopies::read(files, "", MirroredKind::Identity);
+    if mirrored.are_missing() {
         let has_lanes = names.iter().any(|name| lane_of(name).is_some());
         let what = if has_lanes { What::CopiesMissing } else { What::IdentityMissing };
-        report.add(Severity::Fatal, &twins.names[0], what);
+        report.add(Severity::Fatal, &mirrored.names[0], what);
         return None;
     }
-    let name = twins.names[0].clone();
-    let decoded = identity_of(&twins);
-    twins.findings(&mut report.findings);
+    let name = mirrored.names[0].clone();
+    let decoded = identity_of(&mirrored);
+    mirrored.findings(&mut report.findings);
     decoded.unwrap_or_else(|what| {
         report.add(Severity::Fatal, &name, what);
         None
@@ -202,22 +202,22 @@ fn missing_lane(dir: &str, identity: Option<&Identity>, report: &mut Report) {
     }
 }
 
-fn check_lane(files: &impl Files, (dir, lane): (&str, LaneId), shards: &[ShardId], report: &mut Report) {
+fn check_lane(files: &impl Files, dir: &str, lane: LaneId, shards: &[ShardId], report: &mut Report) {
     let names = match files.list(dir) {
         Ok(names) => names,
         Err(error) => return report.add(Severity::Fatal, dir, What::Unreadable(error.into())),
     };
-    let twins = Twins::read(files, dir, MirroredKind::Manifest);
-    let first_copy = twins.names[0].clone();
-    if twins.are_missing() {
+    let mirrored = MirroredCopies::read(files, dir, MirroredKind::Manifest);
+    let first_copy = mirrored.names[0].clone();
+    if mirrored.are_missing() {
         let has_segments = names.iter().any(|name| segment_of_name(name).is_some());
         return match has_segments {
             true => report.add(Severity::Fatal, &first_copy, What::CopiesMissing),
             false => report.add(Severity::Note, dir, What::LaneEmpty),
         };
     }
-    let decoded = manifest_of(&twins);
-    twins.findings(&mut report.findings);
+    let decoded = manifest_of(&mirrored);
+    mirrored.findings(&mut report.findings);
     let manifest = match decoded {
         Ok(Some(manifest)) if manifest.lane == lane => manifest,
         Ok(Some(manifest)) => {
@@ -226,7 +226,7 @@ fn check_lane(files: &impl Files, (dir, lane): (&str, LaneId), shards: &[ShardId
         Ok(None) => return,
         Err(what) => return report.add(Severity::Fatal, &first_copy, what),
     };
-    let log = read_log(files, (dir, &manifest), shards, &mut report.findings);
+    let log = read_log(files, dir, &manifest, shards, &mut report.findings);
     check_tables(files, dir, &manifest, &log, report);
     unreferenced(&names, dir, &manifest, report);
     let counts = &mut report.counts;
@@ -240,7 +240,7 @@ fn check_lane(files: &impl Files, (dir, lane): (&str, LaneId), shards: &[ShardId
 fn check_tables(files: &impl Files, dir: &str, manifest: &Manifest, log: &LaneLog, report: &mut Report) {
     for (shard, named) in &manifest.tables {
         let file = join(dir, &table_name(*shard, named.generation));
-        report.counts.keys += check_table(files, &file, (*shard, named), &mut report.findings);
+        report.counts.keys += check_table(files, &file, *shard, named, &mut report.findings);
         if manifest.doubted.contains(shard) {
             report.findings.push(Finding {
                 severity: Severity::Peers,

@@ -47,7 +47,7 @@ pub fn run(args: &RestoreArgs) -> Result<(), Exit> {
     let (node, nodes) = (NodeId(settings.node.id), settings.cluster.peers.len());
     let from = input.name().to_owned();
     let backup = input.into_file(&dir)?;
-    let restored = restore_on_executor(settings, (backup, args.attempt), &from)?;
+    let restored = restore_on_executor(settings, backup, args.attempt, &from)?;
     let nodes = u32::try_from(nodes).expect("validated to be few");
     let text = format!("kvserver restore: {}", restored_text(&restored, node, nodes));
     output::stdout().last_line(Event::info("restored", &text));
@@ -82,14 +82,15 @@ fn is_ignored(name: &OsStr) -> bool {
 
 fn restore_on_executor(
     settings: Settings,
-    (backup, attempt): (File, u64),
+    backup: File,
+    attempt: u64,
     from: &Path,
 ) -> Result<Restored, Exit> {
     let (cores, from) = (cores_of(&settings)?, from.to_path_buf());
     let (sender, outcome) = mpsc::channel();
     let options = ExecutorOptions::new("kv-restore", CorePlacement::Anywhere);
     let thread = start_executor(options, move || async move {
-        let restored = restore_here(&settings, cores, (&backup, attempt), from).await;
+        let restored = restore_here(&settings, cores, &backup, attempt, from).await;
         // `Exit` contains values that are not `Send`, so only its code and text are sent.
         let restored = restored.map_err(|exit| (exit.code(), exit.to_string()));
         // Cannot fail: the caller waits for the result.
@@ -103,11 +104,12 @@ fn restore_on_executor(
 async fn restore_here(
     settings: &Settings,
     cores: u32,
-    backup: (&File, u64),
+    backup: &File,
+    attempt: u64,
     from: PathBuf,
 ) -> Result<Restored, Exit> {
     let env = RingEnv::new().map_err(|source| Exit::Io { what: "starting an executor".into(), source })?;
-    let restored = restore(&env, settings, cores, backup).await;
+    let restored = restore(&env, settings, cores, backup, attempt).await;
     let restored = restored.map_err(|source| Exit::Restore { from, dir: settings.data_dir(), source })?;
     cluster_file::write_or_warn(&settings.data_dir(), &settings.cluster);
     Ok(restored)

@@ -32,14 +32,14 @@ pub(super) enum CopyFound {
 
 /// Both copies.
 #[derive(Debug)]
-pub(super) struct Twins {
+pub(super) struct MirroredCopies {
     /// Their names in the data directory.
     pub(super) names: [String; 2],
     /// Their states.
     pub(super) copies: [CopyFound; 2],
 }
 
-impl Twins {
+impl MirroredCopies {
     /// Reads both copies of a directory.
     pub(super) fn read(files: &impl Files, dir: &str, kind: MirroredKind) -> Self {
         let names = kind.names().map(|name| join(dir, name));
