@@ -142,7 +142,7 @@ impl Applying {
         match machine.apply(next, &command, &pinned) {
             Ok(Outcome::Done(outcome)) => Step::Applied { term, bytes, outcome },
             Ok(Outcome::Missing(handles)) => {
-                let handles = self.look_ahead(next, handles, (machine, &pinned), raft);
+                let handles = self.look_ahead(next, handles, machine, &pinned, raft);
                 self.blocked = Some(Blocked { entry, pinned, is_loading: true });
                 turn.out.loads.push(BlockLoad { shard: self.shard, waiter: BlocksFor::Apply, handles });
                 Step::Waits
@@ -216,7 +216,8 @@ impl Applying {
         &mut self,
         index: Index,
         mut handles: Vec<BlockHandle>,
-        (machine, pinned): (&StateMachine<E>, &Pinned),
+        machine: &StateMachine<E>,
+        pinned: &Pinned,
         raft: &Raft,
     ) -> Vec<BlockHandle> {
         let first = index.max(self.looked_ahead).0 + 1;

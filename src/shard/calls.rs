@@ -70,6 +70,16 @@ pub(crate) type Sending = (NodeId, Call);
 /// A pending call. Boxed because it is large and moves between queues and maps.
 pub(crate) type Held = Box<Pending>;
 
+/// A call to start.
+pub(crate) struct NewCall {
+    pub(crate) shard: ShardId,
+    pub(crate) request: Request,
+    pub(crate) deadline: Instant,
+    /// Orders the call after the earlier calls of this stream.
+    pub(crate) stream: Option<u64>,
+    pub(crate) sender: AnswerSender<Outcome>,
+}
+
 /// A call that has no answer yet.
 pub(crate) struct Pending {
     pub(crate) shard: ShardId,
@@ -140,15 +150,8 @@ impl Calls {
     }
 
     /// Accepts a call and sends it, or parks it until a leader is known.
-    pub(crate) fn start(
-        &mut self,
-        (shard, mut request): (ShardId, Request),
-        deadline: Instant,
-        stream: Option<u64>,
-        sender: AnswerSender<Outcome>,
-        moment: &Moment<'_>,
-        out: &mut Vec<Sending>,
-    ) {
+    pub(crate) fn start(&mut self, call: NewCall, moment: &Moment<'_>, out: &mut Vec<Sending>) {
+        let NewCall { shard, mut request, deadline, stream, sender } = call;
         if self.config.planted.is(PlantedBug::ReadServedByAnyNode)
             && let Request::Query { consistency, .. } = &mut request
         {
@@ -339,7 +342,7 @@ impl Calls {
     fn send_or_park(&mut self, pending: Held, moment: &Moment<'_>, out: &mut Vec<Sending>) {
         let target = self.target(&pending, moment);
         match target.filter(|(to, term)| pending.may_go_to((*to, term.unwrap_or_default()), moment.now)) {
-            Some((to, term)) => self.send(pending, (to, term), None, moment, out),
+            Some((to, term)) => self.send(pending, to, term, None, moment, out),
             None => {
                 self.parked_count += 1;
                 self.parked.entry(pending.shard).or_default().push_back(pending);
@@ -367,7 +370,8 @@ impl Calls {
     fn send(
         &mut self,
         mut pending: Held,
-        (to, term): (NodeId, Option<Term>),
+        to: NodeId,
+        term: Option<Term>,
         order: Option<Order>,
         moment: &Moment<'_>,
         out: &mut Vec<Sending>,
@@ -397,9 +401,10 @@ impl Calls {
 
     /// Sends the calls that a stream may send to one shard now.
     fn pump(&mut self, member: Member, moment: &Moment<'_>, out: &mut Vec<Sending>) {
-        while let Some(target) = self.orders.peek(member).and_then(|pending| self.target(pending, moment)) {
+        while let Some((to, term)) = self.orders.peek(member).and_then(|pending| self.target(pending, moment))
+        {
             let Some((pending, order)) = self.orders.take_next(member) else { return };
-            self.send(pending, target, Some(order), moment, out);
+            self.send(pending, to, term, Some(order), moment, out);
         }
     }
 

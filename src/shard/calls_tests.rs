@@ -75,7 +75,8 @@ impl Bench {
         let moment = Moment { now: self.now, directory: &self.directory };
         let deadline = self.now + wait;
         let (sender, receiver) = answer();
-        self.calls.start((SHARD, request), deadline, stream, sender, &moment, &mut self.out);
+        let call = NewCall { shard: SHARD, request, deadline, stream, sender };
+        self.calls.start(call, &moment, &mut self.out);
         receiver
     }
 

@@ -100,7 +100,7 @@ impl Digests {
         self.others.insert(node, digests);
         let mut found = Vec::new();
         for index in indexes {
-            self.compare((shard, index), own, config, &mut found);
+            self.compare(shard, index, own, config, &mut found);
             if matches!(found.last(), Some(Mismatch::Own { .. })) {
                 break;
             }
@@ -110,7 +110,8 @@ impl Digests {
 
     fn compare(
         &mut self,
-        (shard, index): (ShardId, Index),
+        shard: ShardId,
+        index: Index,
         own: &[Digest],
         config: &Config,
         found: &mut Vec<Mismatch>,

@@ -64,7 +64,8 @@ impl LeadershipBalance {
         &mut self,
         conditions: &LeaderConditions<'_, E>,
         raft: &mut Raft,
-        (config, now): (&Config, Instant),
+        config: &Config,
+        now: Instant,
     ) {
         let LeaderConditions { shard, lane, is_disk_short } = *conditions;
         if self.is_draining || lane.is_exhausted() {

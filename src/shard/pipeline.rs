@@ -6,7 +6,7 @@ use crate::env::signal::Answers;
 use crate::env::{Env, Instant};
 use crate::ids::ShardId;
 use crate::route::call::{Answered, Failure, Request};
-use crate::shard::calls::{Outcome, known};
+use crate::shard::calls::{NewCall, Outcome, known};
 use crate::shard::runner::Runner;
 
 /// A stream of calls that take effect on each shard in the order of their submission.
@@ -27,7 +27,8 @@ impl<E: Env> Runner<E> {
 impl<E: Env> Pipeline<E> {
     /// Sends a call. Its answer has this number.
     pub fn submit(&self, number: u64, shard: ShardId, request: Request, deadline: Instant) {
-        self.runner.start((shard, request), deadline, Some(self.stream), self.answers.sender(number));
+        let sender = self.answers.sender(number);
+        self.runner.start(NewCall { shard, request, deadline, stream: Some(self.stream), sender });
     }
 
     /// Polls for the next answer, in order of arrival.

@@ -86,9 +86,12 @@ pub(crate) struct Replica<E: Env> {
 impl<E: Env> Replica<E> {
     /// Creates a replica from its table and log. No entry of the log is applied yet.
     pub(crate) fn new(
-        (config, start): (&Config, ReplicaStart<E>),
-        (lane, cache): (Lane<E>, SharedCache),
-        (now, random): (Instant, u64),
+        config: &Config,
+        start: ReplicaStart<E>,
+        lane: Lane<E>,
+        cache: SharedCache,
+        now: Instant,
+        random: u64,
     ) -> Result<Self, Unreadable> {
         let shard = start.shard;
         let Recovered { raft, state, table, lost } = start.recover(config, random)?;
@@ -150,7 +153,7 @@ impl<E: Env> Replica<E> {
             }
             let (shard, lane, is_disk_short) = (self.shard, self.log.lane(), self.disk.is_short());
             let conditions = LeaderConditions { shard, lane, is_disk_short };
-            self.balance.transfer_if_due(&conditions, &mut self.raft, (turn.config, turn.now));
+            self.balance.transfer_if_due(&conditions, &mut self.raft, turn.config, turn.now);
         }
     }
 
@@ -202,11 +205,12 @@ impl<E: Env> Replica<E> {
             self.replication.proposed(&persist, &self.raft, turn.now);
             self.log.persist(persist);
         }
-        let newly = (ready.commit, self.applying.commit(ready.commit));
-        self.replication.committed(newly, &self.raft, (turn.now, turn.watch.map(|watch| watch.stages)));
+        let entries = self.applying.commit(ready.commit);
+        let stages = turn.watch.map(|watch| watch.stages);
+        self.replication.committed(ready.commit, entries, &self.raft, turn.now, stages);
         let (applied, commit) = (self.machine.applied(), ready.commit);
         assert!(applied <= commit, "shard {}: applied {applied} of {commit} committed", self.shard);
-        self.serving.reads_confirmed(&ready.reads, (&self.machine, &self.raft), turn);
+        self.serving.reads_confirmed(&ready.reads, &self.machine, &self.raft, turn);
         for token in ready.reads_lost {
             self.serving.read_lost(token, &self.raft, turn);
         }
@@ -300,7 +304,7 @@ impl<E: Env> Replica<E> {
             watch.stages.add(Stage::Apply, (watch.clock)().since(began), applied.0 - before.0);
         }
         self.raft.applied(applied);
-        self.serving.answer_applied_reads((&self.machine, &self.raft), turn);
+        self.serving.answer_applied_reads(&self.machine, &self.raft, turn);
     }
 
     /// Applies the next entry. Returns false if it has to wait.
@@ -308,7 +312,7 @@ impl<E: Env> Replica<E> {
         match self.applying.apply_next(&mut self.machine, &self.raft, turn) {
             Step::Applied { term, bytes, outcome } => {
                 self.snapshots.add(bytes);
-                self.serving.entry_applied((self.machine.applied(), term), outcome, &self.raft, turn);
+                self.serving.entry_applied(self.machine.applied(), term, outcome, &self.raft, turn);
             }
             Step::Noop { term } => {
                 self.serving.noop_applied(self.machine.applied(), term, &self.raft, turn);
@@ -376,7 +380,7 @@ impl<E: Env> Replica<E> {
                 self.apply(turn);
             }
             BlocksFor::Read(number) => {
-                self.serving.blocks_loaded(number, &blocks, (&self.machine, &self.raft), turn);
+                self.serving.blocks_loaded(number, &blocks, &self.machine, &self.raft, turn);
             }
         }
     }
@@ -464,8 +468,8 @@ impl<E: Env> Replica<E> {
                 }
             }
             Request::Transfer { to } => {
-                let caller = (caller, self.machine.state().revision());
-                self.serving.begin_transfer(to, caller, &mut self.raft, turn);
+                let revision = self.machine.state().revision();
+                self.serving.begin_transfer(to, caller, revision, &mut self.raft, turn);
             }
         }
     }
@@ -483,7 +487,7 @@ impl<E: Env> Replica<E> {
             Consistency::Stale if self.repair.is_spoiled() || is_forgetful => {
                 self.serving.fail(read.caller, FailureKind::Damaged, &self.raft, turn);
             }
-            Consistency::Stale => self.serving.answer(read.into(), (&self.machine, &self.raft), turn),
+            Consistency::Stale => self.serving.answer(read.into(), &self.machine, &self.raft, turn),
         }
     }
 

@@ -23,9 +23,11 @@ impl ReplicationTimer {
     /// them. If the term has changed, its index may hold another entry, which is not measured.
     pub(crate) fn committed(
         &mut self,
-        (commit, entries): (Index, u64),
+        commit: Index,
+        entries: u64,
         raft: &Raft,
-        (now, stages): (Instant, Option<&Stages>),
+        now: Instant,
+        stages: Option<&Stages>,
     ) {
         let measured = self.measured.take_if(|(index, _, _)| *index <= commit);
         let Some(stages) = stages.filter(|_| raft.role() == Role::Leader) else { return };

@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use std::time::Duration;
 
-use crate::env::signal::{AnswerReceiver, AnswerSender, Signal, answer};
+use crate::env::signal::{AnswerReceiver, Signal, answer};
 use crate::env::stages::{Stage, Stages};
 use crate::env::{Env, Instant};
 use crate::ids::{CoreId, LaneId, NodeId, ShardId};
@@ -28,7 +28,7 @@ use crate::raft::ReadMode;
 use crate::route::call::{Failure, FailureKind, Request};
 use crate::route::parcel::{Call, Parcel};
 use crate::route::window::Windows;
-use crate::shard::calls::{Answering, Calls, Outcome};
+use crate::shard::calls::{Answering, Calls, NewCall};
 use crate::shard::config::Config;
 use crate::shard::directory::ShardLeader;
 use crate::shard::end::RunEnd;
@@ -123,8 +123,7 @@ impl<E: Env> Runner<E> {
             let shard = start.shard;
             let lane = lanes.get(&config.layout.lane_of(shard)).expect("a core owns its shards' lanes");
             assert!(!replicas.contains_key(&shard), "shard {shard} is started twice");
-            let shared = (lane.clone(), Rc::clone(&cache));
-            let replica = Replica::new((&config, start), shared, (now, env.random()))?;
+            let replica = Replica::new(&config, start, lane.clone(), Rc::clone(&cache), now, env.random())?;
             replicas.insert(shard, replica);
         }
         let stages = Stages::default();
@@ -221,7 +220,7 @@ impl<E: Env> Runner<E> {
     /// Starts a call, and returns its pending answer. The call is sent before this returns.
     pub fn call(&self, shard: ShardId, request: Request, deadline: Instant) -> Answering {
         let (sender, receiver) = answer();
-        self.start((shard, request), deadline, None, sender);
+        self.start(NewCall { shard, request, deadline, stream: None, sender });
         Answering::new(receiver)
     }
 
@@ -235,16 +234,10 @@ impl<E: Env> Runner<E> {
         self.inner.borrow_mut().routes.calls_mut().end_stream(stream);
     }
 
-    /// Starts a call. `stream` orders it after the earlier calls of that stream.
-    pub(crate) fn start(
-        &self,
-        asked: (ShardId, Request),
-        deadline: Instant,
-        stream: Option<u64>,
-        sender: AnswerSender<Outcome>,
-    ) {
+    /// Starts a call.
+    pub(crate) fn start(&self, call: NewCall) {
         if self.inner.borrow().is_shutting_down {
-            return sender.send(Err(Failure::of(FailureKind::ShuttingDown)));
+            return call.sender.send(Err(Failure::of(FailureKind::ShuttingDown)));
         }
         self.stages.sample(
             Stage::Route,
@@ -252,7 +245,7 @@ impl<E: Env> Runner<E> {
             || {
                 self.act(|routes, now| {
                     routes.with_calls(now, |calls, moment, out| {
-                        calls.start(asked, deadline, stream, sender, moment, out);
+                        calls.start(call, moment, out);
                     })
                 })
             },

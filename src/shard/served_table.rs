@@ -33,7 +33,8 @@ impl<E: Env> ServedTable<E> {
     pub(crate) fn server_for(
         &mut self,
         ask: &TableAsk,
-        (file, index): (Rc<TableFile<E>>, Rc<TableIndex>),
+        file: Rc<TableFile<E>>,
+        index: Rc<TableIndex>,
         now: Instant,
     ) -> Rc<TableServer<E>> {
         let matches_ask = |server: &TableServer<E>| {

@@ -92,7 +92,8 @@ impl Serving {
     /// Answers the caller that waits for an entry with the outcome of that entry.
     pub(crate) fn entry_applied(
         &mut self,
-        (index, term): (Index, Term),
+        index: Index,
+        term: Term,
         outcome: Result<Applied, Refusal>,
         raft: &Raft,
         turn: &mut Turn<'_>,
@@ -147,7 +148,8 @@ impl Serving {
     pub(crate) fn reads_confirmed<E: Env>(
         &mut self,
         reads: &[ReadState],
-        (machine, raft): (&StateMachine<E>, &Raft),
+        machine: &StateMachine<E>,
+        raft: &Raft,
         turn: &mut Turn<'_>,
     ) {
         machine.prefetch(self.reads.keys_of(reads));
@@ -155,7 +157,7 @@ impl Serving {
             let is_applied =
                 machine.applied() >= state.index || turn.config.planted.is(PlantedBug::ReadBeforeApplied);
             if let Some(read) = self.reads.confirmed(state, is_applied) {
-                self.answer(read.into(), (machine, raft), turn);
+                self.answer(read.into(), machine, raft, turn);
             }
         }
     }
@@ -170,12 +172,13 @@ impl Serving {
     /// Answers the reads whose index is applied.
     pub(crate) fn answer_applied_reads<E: Env>(
         &mut self,
-        (machine, raft): (&StateMachine<E>, &Raft),
+        machine: &StateMachine<E>,
+        raft: &Raft,
         turn: &mut Turn<'_>,
     ) {
         machine.prefetch(self.reads.applied_keys(machine.applied()));
         while let Some(read) = self.reads.next_applied(machine.applied()) {
-            self.answer(read.into(), (machine, raft), turn);
+            self.answer(read.into(), machine, raft, turn);
         }
     }
 
@@ -183,7 +186,8 @@ impl Serving {
     pub(crate) fn answer<E: Env>(
         &mut self,
         mut reading: Reading,
-        (machine, raft): (&StateMachine<E>, &Raft),
+        machine: &StateMachine<E>,
+        raft: &Raft,
         turn: &mut Turn<'_>,
     ) {
         let Reading { read, run, pinned } = &mut reading;
@@ -212,12 +216,13 @@ impl Serving {
         &mut self,
         number: u64,
         blocks: &[Block],
-        of: (&StateMachine<E>, &Raft),
+        machine: &StateMachine<E>,
+        raft: &Raft,
         turn: &mut Turn<'_>,
     ) {
         if let Some(mut reading) = self.reads.loaded(number) {
             reading.pinned.add(blocks);
-            self.answer(reading, of, turn);
+            self.answer(reading, machine, raft, turn);
         }
     }
 
@@ -232,13 +237,14 @@ impl Serving {
     pub(crate) fn begin_transfer(
         &mut self,
         to: Option<NodeId>,
-        (caller, revision): (Caller, Revision),
+        caller: Caller,
+        revision: Revision,
         raft: &mut Raft,
         turn: &mut Turn<'_>,
     ) {
         let is_leader = raft.role() == Role::Leader;
         if is_leader && to == Some(turn.config.node()) {
-            return self.transferred((caller, revision), turn.config.node(), raft, turn);
+            return self.transferred(caller, revision, turn.config.node(), raft, turn);
         }
         if !is_leader {
             return self.fail(caller, FailureKind::NotProposed, raft, turn);
@@ -252,7 +258,8 @@ impl Serving {
 
     fn transferred(
         &mut self,
-        (caller, revision): (Caller, Revision),
+        caller: Caller,
+        revision: Revision,
         leader: NodeId,
         raft: &Raft,
         turn: &mut Turn<'_>,
@@ -271,7 +278,7 @@ impl Serving {
         let other = raft.leader().filter(|leader| *leader != turn.config.node());
         for transfer in std::mem::take(&mut self.transfers) {
             if let Some(leader) = other.filter(|_| raft.term() > transfer.term) {
-                self.transferred((transfer.caller, revision), leader, raft, turn);
+                self.transferred(transfer.caller, revision, leader, raft, turn);
             } else if turn.now >= transfer.until {
                 self.fail(transfer.caller, FailureKind::TransferFailed, raft, turn);
             } else {

@@ -128,7 +128,8 @@ impl SnapshotSchedule {
         &mut self,
         machine: &StateMachine<E>,
         conditions: &Conditions<'_>,
-        (settings, now): (&Snapshots, Instant),
+        settings: &Snapshots,
+        now: Instant,
     ) -> Option<usize> {
         let Conditions { space, fits_disk, is_durable } = *conditions;
         if self.is_busy() || now < self.rests_until {
@@ -148,7 +149,7 @@ impl SnapshotSchedule {
         let bytes = self.bytes.max(state.memtable_bytes()).max(deleted);
         let table = usize::try_from(machine.table_bytes()).unwrap_or(usize::MAX);
         let (age, every) = (now.since(self.since), settings.every);
-        let is_due = settings.is_due((bytes, age), table, self.share)
+        let is_due = settings.is_due(bytes, age, table, self.share)
             || space.frees_enough(machine, age, every)
             || self.is_requested;
         let is_due = is_due && machine.applied() > machine.table_end();
@@ -247,7 +248,7 @@ impl Share {
 
 impl Snapshots {
     /// Whether changes of this size and age are due to be merged with a table of `table_bytes`.
-    fn is_due(&self, (changes, age): (usize, Duration), table_bytes: usize, share: Share) -> bool {
+    fn is_due(&self, changes: usize, age: Duration, table_bytes: usize, share: Share) -> bool {
         let enough = (table_bytes / 2).clamp(self.changes_bytes_min, self.changes_bytes_max);
         let is_large = changes >= share.of_bytes(enough);
         let is_old = age >= share.of_time(self.every) && changes >= table_bytes / 8;
@@ -274,12 +275,12 @@ mod tests {
             (mib, old, 40 * mib, false),
             (1, old * 16, 40 * mib, true),
         ] {
-            let found = settings.is_due((changes, age), table, Share::WHOLE);
+            let found = settings.is_due(changes, age, table, Share::WHOLE);
             assert_eq!(found, is_due, "{changes} bytes after {age:?} over {table}");
         }
         let half = Share(1 << 15);
-        assert!(settings.is_due((2 * mib, new), 0, half) && !settings.is_due((2 * mib - 1, new), 0, half));
-        assert!(settings.is_due((mib, old / 2), 4 * mib, half));
+        assert!(settings.is_due(2 * mib, new, 0, half) && !settings.is_due(2 * mib - 1, new, 0, half));
+        assert!(settings.is_due(mib, old / 2, 4 * mib, half));
     }
 
     #[test]

@@ -138,7 +138,8 @@ impl Role {
 impl LaneStatus {
     pub(crate) fn of<E: Env>(
         lane: &Lane<E>,
-        (id, core): (LaneId, CoreId),
+        id: LaneId,
+        core: CoreId,
         room: Room,
         of_replicas: Damages,
     ) -> Self {

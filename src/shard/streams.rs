@@ -231,7 +231,8 @@ mod tests {
         Request::Command(Command::OpenSession { ttl_ms: 1 })
     }
 
-    fn accept(streams: &mut Streams, (key, order, call): (StreamKey, Order, Call)) -> usize {
+    fn accept(streams: &mut Streams, position: u64, epoch: u64, request: Request) -> usize {
+        let (key, order, call) = call(position, epoch, request);
         streams.accept(key, order, call, Instant(0)).len()
     }
 
@@ -240,7 +241,7 @@ mod tests {
         let mut streams = Streams::new(4);
         let (key, order, _) = call(0, 0, change());
         for (position, request) in [change(), change(), read(), change()].into_iter().enumerate() {
-            assert_eq!(accept(&mut streams, call(position as u64, 0, request)), 0);
+            assert_eq!(accept(&mut streams, position as u64, 0, request), 0);
         }
         assert!(streams.next().is_some() && streams.next().is_some());
         assert!(streams.next().is_none(), "the read waits for both changes");
@@ -257,12 +258,12 @@ mod tests {
     fn what_follows_a_refused_call_is_refused_until_the_next_epoch() {
         let mut streams = Streams::new(4);
         let (key, order, _) = call(0, 0, change());
-        assert_eq!(accept(&mut streams, call(0, 0, change())), 0);
+        assert_eq!(accept(&mut streams, 0, 0, change()), 0);
         assert!(streams.next().is_some());
         streams.ended(key, order, true);
-        assert_eq!(accept(&mut streams, call(1, 0, change())), 1);
-        assert_eq!(accept(&mut streams, call(0, 1, change())), 0);
-        assert_eq!(accept(&mut streams, call(2, 1, change())), 1, "a gap closes the epoch");
-        assert_eq!(accept(&mut streams, call(1, 1, change())), 1);
+        assert_eq!(accept(&mut streams, 1, 0, change()), 1);
+        assert_eq!(accept(&mut streams, 0, 1, change()), 0);
+        assert_eq!(accept(&mut streams, 2, 1, change()), 1, "a gap closes the epoch");
+        assert_eq!(accept(&mut streams, 1, 1, change()), 1);
     }
 }

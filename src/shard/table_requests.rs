@@ -110,7 +110,10 @@ enum Target {
 }
 
 /// An ask with its answer.
-pub(crate) type Told = (SnapshotAsk, SnapshotAnswer);
+pub(crate) struct Told {
+    pub(crate) ask: SnapshotAsk,
+    pub(crate) answer: SnapshotAnswer,
+}
 
 /// The asks that wait for a table of one shard.
 #[derive(Default)]
@@ -128,8 +131,10 @@ pub(crate) struct TableConditions {
     pub(crate) fits_disk: bool,
     /// This core writes a table, which frees the space of the table that it replaces.
     pub(crate) is_core_merging: bool,
-    /// The free bytes and the size of the next table, for the reason of a failure.
-    pub(crate) free_and_needed: (u64, u64),
+    /// The free disk space, for the error message.
+    pub(crate) free_bytes: u64,
+    /// The expected size of the next table, for the error message.
+    pub(crate) needed_bytes: u64,
 }
 
 impl TableConditions {
@@ -137,7 +142,7 @@ impl TableConditions {
     /// the state that the table has to contain.
     fn disk_full(&self, has_applied: bool) -> Option<WriteFault> {
         let is_full = self.is_log_full || (has_applied && !self.fits_disk);
-        let (free, needed) = self.free_and_needed;
+        let (free, needed) = (self.free_bytes, self.needed_bytes);
         let reason = || format!("the disk is full: {free} bytes are free, about {needed} are needed");
         (is_full && !self.is_core_merging).then(|| WriteFault { is_disk_full: true, reason: reason() })
     }
@@ -147,7 +152,7 @@ impl TableRequests {
     /// Queues an ask, or returns the answer if too many wait. `applied` is the last applied entry.
     pub(crate) fn add(&mut self, ask: SnapshotAsk, applied: Index, now: Instant) -> Option<Told> {
         if self.waiters.len() >= WAITING_MAX {
-            return Some((ask, SnapshotAnswer::Busy));
+            return Some(Told { ask, answer: SnapshotAnswer::Busy });
         }
         let target = match ask.wanted {
             Wanted::Applied => Target::Index(applied),
@@ -172,8 +177,8 @@ impl TableRequests {
         let (mut told, mut needs_snapshot) = (Vec::new(), false);
         for waiter in std::mem::take(&mut self.waiters) {
             let has_applied = waiter.target.is_applied(machine.state());
-            match waiter.answer(machine, (has_applied, conditions), now) {
-                Some(answer) => told.push((waiter.ask, answer)),
+            match waiter.answer(machine, has_applied, conditions, now) {
+                Some(answer) => told.push(Told { ask: waiter.ask, answer }),
                 None => {
                     needs_snapshot |= has_applied;
                     self.waiters.push(waiter);
@@ -186,7 +191,8 @@ impl TableRequests {
     /// Fails all asks, because the file of the table could not be written.
     pub(crate) fn fail(&mut self, fault: &WriteFault) -> Vec<Told> {
         let failed = std::mem::take(&mut self.waiters).into_iter();
-        failed.map(|waiter| (waiter.ask, SnapshotAnswer::Unwritten(fault.clone()))).collect()
+        let answer = SnapshotAnswer::Unwritten(fault.clone());
+        failed.map(|waiter| Told { ask: waiter.ask, answer: answer.clone() }).collect()
     }
 }
 
@@ -195,7 +201,8 @@ impl TableWaiter {
     fn answer<E: Env>(
         &self,
         machine: &StateMachine<E>,
-        (has_applied, conditions): (bool, &TableConditions),
+        has_applied: bool,
+        conditions: &TableConditions,
         now: Instant,
     ) -> Option<SnapshotAnswer> {
         if conditions.is_damaged {

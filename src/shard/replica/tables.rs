@@ -64,14 +64,15 @@ impl<E: Env> Replica<E> {
         let is_durable = self.machine.applied() <= self.raft.persisted_index();
         let fits_disk = self.disk.fits(self.next_table_bytes());
         let conditions = Conditions { space: &self.disk, fits_disk, is_durable };
-        self.snapshots.due(&self.machine, &conditions, (&config.snapshots, now))
+        self.snapshots.due(&self.machine, &conditions, &config.snapshots, now)
     }
 
     /// Freezes the state for a table, or continues with changes that are already frozen.
     pub(crate) fn begin_snapshot(
         &mut self,
         config: &Config,
-        (now, salt): (Instant, u64),
+        now: Instant,
+        salt: u64,
         rest: Rc<Cell<Duration>>,
     ) -> WriteJob<E> {
         let (shard, applied) = (self.shard, self.machine.applied());
@@ -145,7 +146,8 @@ impl<E: Env> Replica<E> {
             // The state covers the required index, but no table does yet: write one.
             self.snapshots.request();
         }
-        Some(self.served_table.server_for(ask, table?, now))
+        let (file, index) = table?;
+        Some(self.served_table.server_for(ask, file, index, now))
     }
 
     /// Stops serving a table because it is damaged.
@@ -223,7 +225,8 @@ impl<E: Env> Replica<E> {
             is_log_full: self.log.lane().is_exhausted(),
             fits_disk: self.disk.fits(needed),
             is_core_merging,
-            free_and_needed: (self.disk.free_bytes(), needed),
+            free_bytes: self.disk.free_bytes(),
+            needed_bytes: needed,
         };
         let (told, needs_snapshot) = self.table_requests.settle(&self.machine, &conditions, now);
         if needs_snapshot {

@@ -283,7 +283,7 @@ impl<E: Env> Shards<E> {
                 of_lane.map(|(_, replica)| replica.damages()).fold(Damages::default(), |sums, damages| {
                     Damages { found: sums.found + damages.found, ended: sums.ended + damages.ended }
                 });
-            LaneStatus::of(lane, (*id, core), room, sums)
+            LaneStatus::of(lane, *id, core, room, sums)
         };
         self.lanes.iter().map(report).collect()
     }

@@ -83,7 +83,7 @@ impl<E: Env> Inner<E> {
         told.into_iter().for_each(|told| self.tell_snapshot(told));
     }
 
-    fn tell_snapshot(&mut self, (ask, answer): Told) {
+    fn tell_snapshot(&mut self, Told { ask, answer }: Told) {
         let number = ask.number;
         if ask.from != self.config.core() {
             return self.routes.push_mesh(ask.from, MeshItem::SnapshotTold { number, answer });

@@ -119,7 +119,7 @@ impl<E: Env> Inner<E> {
         };
         let replica = self.shards.get_mut(shard).expect("its table was just found to be due");
         let rest = Rc::clone(&self.tables.merge_rest);
-        Some((replica.begin_snapshot(&self.config, (now, random), rest), permit))
+        Some((replica.begin_snapshot(&self.config, now, random, rest), permit))
     }
 
     /// Sets the pace of the current or next merge. It is slow unless a shard of this core, a core that
