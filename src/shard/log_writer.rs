@@ -7,6 +7,8 @@
 
 use std::collections::VecDeque;
 
+use bytes::BytesMut;
+
 use crate::env::Env;
 use crate::ids::{Index, ShardId};
 use crate::log::{self, Lane};
@@ -91,4 +93,19 @@ impl<E: Env> LogWriter<E> {
             raft.compact(index);
         }
     }
+}
+
+/// Copies received entries into a buffer of their own. Their data are slices of the chunk that the link
+/// received, so that a single retained entry would keep the whole chunk in memory. Long entries fill their
+/// chunk, and are not copied.
+pub(crate) fn own_entries(entries: &mut [raft::Entry]) {
+    const LONG: usize = 64 << 10;
+    let short = || |entry: &&mut raft::Entry| !entry.data.is_empty() && entry.data.len() < LONG;
+    let bytes = entries.iter_mut().filter(short()).map(|entry| entry.data.len()).sum();
+    let mut buffer = BytesMut::with_capacity(bytes);
+    for entry in entries.iter_mut().filter(short()) {
+        buffer.extend_from_slice(&entry.data);
+        entry.data = buffer.split().freeze();
+    }
+    assert!(buffer.is_empty(), "{} bytes of the buffer are unused", buffer.len());
 }

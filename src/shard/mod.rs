@@ -46,6 +46,7 @@ mod config;
 mod turn;
 mod runner;
 mod replica;
+mod replica_tables;
 mod start;
 mod log_writer;
 mod replication_timer;

@@ -35,7 +35,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use crate::env::Instant;
+use crate::env::{Env, Instant};
 use crate::ids::{Index, NodeId, ShardId, Term};
 use crate::kv::MergeError;
 use crate::log;
@@ -81,6 +81,21 @@ impl fmt::Display for Spoil {
 }
 
 impl Spoil {
+    /// Whether the lane counts this damage, because it is one of a segment of the log.
+    pub(crate) fn is_counted_by<E: Env>(&self, lane: &log::Lane<E>) -> bool {
+        match self {
+            Self::Log(log::ReadError::Damaged(damage)) => {
+                lane.note_damage(damage) != log::DamageNews::Elsewhere
+            }
+            Self::Log(
+                log::ReadError::Failed(_) | log::ReadError::Released { .. } | log::ReadError::Beyond { .. },
+            )
+            | Self::Table(_)
+            | Self::Merge(_)
+            | Self::Digest { .. } => false,
+        }
+    }
+
     /// The end of a process that has no peer to repair the state from.
     pub(crate) fn into_end(self, shard: ShardId) -> RunEnd {
         match self {

@@ -17,15 +17,11 @@
 //!   writes no table of its own and applies no entry that the table covers, so the manifest and the state
 //!   agree.
 
-mod tables;
-
-use bytes::BytesMut;
-
 use crate::env::stages::Stage;
 use crate::env::{Env, Instant};
 use crate::ids::{Index, LaneId, NodeId, ShardId, Term};
-use crate::kv::Command;
 use crate::kv::table::Block;
+use crate::kv::{Command, Retired};
 use crate::log::{self, Lane};
 use crate::planted::PlantedBug;
 use crate::raft::{self, Message, Raft, Role, SnapshotOffer, Standing, Willingness};
@@ -40,20 +36,20 @@ use crate::shard::end::RunEnd;
 use crate::shard::event::{BlocksFor, ReadPurpose};
 use crate::shard::expiry::SessionClock;
 use crate::shard::leadership_balance::{self, LeaderConditions, LeadershipBalance};
-use crate::shard::log_writer::LogWriter;
+use crate::shard::log_writer::{LogWriter, own_entries};
 use crate::shard::reads::Read;
 use crate::shard::repair::{Repair, Spoil};
+use crate::shard::replica_tables::{PendingTables, ReplicaTables};
 use crate::shard::replication_timer::ReplicationTimer;
-use crate::shard::served_table::ServedTable;
 use crate::shard::serving::Serving;
 use crate::shard::snapshot::SnapshotSchedule;
 use crate::shard::space::{DiskSpace, Pressure, Room};
 use crate::shard::start::{Recovered, ReplicaStart, Unreadable, low_word};
 use crate::shard::state_machine::StateMachine;
 use crate::shard::status::{self, Damages, ReplicaStatus};
-use crate::shard::table_requests::TableRequests;
 use crate::shard::turn::{LogRead, Output, Turn};
 use crate::tables::cache::SharedCache;
+use crate::tables::fetch::FetchedTable;
 use crate::tables::{FetchProgress, TableReadError};
 
 /// One replica of one shard.
@@ -65,10 +61,7 @@ pub(crate) struct Replica<E: Env> {
     applying: Applying,
     serving: Serving,
     snapshots: SnapshotSchedule,
-    table_requests: TableRequests,
-    served_table: ServedTable<E>,
-    /// The last entry of a fetched table that is being installed.
-    installing: Option<Index>,
+    pending_tables: PendingTables<E>,
     repair: Repair,
     digests: Digests,
     sessions: SessionClock,
@@ -102,9 +95,7 @@ impl<E: Env> Replica<E> {
             machine: StateMachine::new(state, table, cache),
             serving: Serving::new(shard, &config.limits),
             snapshots: SnapshotSchedule::at_start(config, shard, now),
-            table_requests: TableRequests::default(),
-            served_table: ServedTable::default(),
-            installing: None,
+            pending_tables: PendingTables::new(),
             repair: Repair::new(raft.standing()),
             digests: Digests::default(),
             sessions: SessionClock::default(),
@@ -338,7 +329,7 @@ impl<E: Env> Replica<E> {
     /// - the memtable is full until the next table is written.
     fn can_apply(&self, config: &Config) -> bool {
         let next = self.machine.applied().next();
-        let is_covered = self.installing.is_some_and(|index| next >= index);
+        let is_covered = self.pending_tables.holds_back(next);
         let waits_for_disk = self.snapshots.waits_for_disk() && next > self.raft.persisted_index();
         let is_held_back =
             self.repair.is_spoiled() || is_covered || waits_for_disk || self.is_memory_full(config);
@@ -431,7 +422,7 @@ impl<E: Env> Replica<E> {
                     tracing::error!(%shard, %to, %source, "damaged log entries: sending the follower a table");
                 }
                 self.raft.fetched(to, Vec::new());
-                return self.unpin();
+                return self.tables().unpin();
             }
         };
         self.raft.fetched(to, entries);
@@ -509,7 +500,60 @@ impl<E: Env> Replica<E> {
     /// Drops what no caller or peer needs any more.
     pub(crate) fn sweep(&mut self, now: Instant) {
         self.serving.sweep(self.raft.role() == Role::Leader, now);
-        self.served_table.close_idle(now);
+        self.pending_tables.close_idle(now);
+    }
+
+    // ---- tables ----
+
+    /// The operations on the tables of this replica.
+    pub(crate) fn tables(&mut self) -> ReplicaTables<'_, E> {
+        let Self { pending_tables: pending, snapshots, raft, log, machine, applying, repair, disk, .. } =
+            self;
+        ReplicaTables { shard: self.shard, pending, snapshots, raft, log, machine, applying, repair, disk }
+    }
+
+    /// Installs a fetched table; see [`ReplicaTables::replace_state`].
+    pub(crate) fn install_fetched(&mut self, table: FetchedTable<E>, turn: &mut Turn<'_>) -> Retired {
+        let (shard, at) = (self.shard, table.file.named().index);
+        let retired = self.tables().replace_state(table, turn.now);
+        self.sessions.restart();
+        self.serving.table_installed(at, &self.raft, turn);
+        self.raft.applied(at);
+        self.digests = Digests::default();
+        if let Some(took) = self.repair.state_is_back(turn.now) {
+            tracing::info!(%shard, index = %at, ms = took.as_millis(), "state is repaired");
+        }
+        retired
+    }
+
+    /// The state with its table.
+    pub(crate) fn machine(&self) -> &StateMachine<E> {
+        &self.machine
+    }
+
+    /// Whether a table is being written or installed.
+    pub(crate) fn is_snapshotting(&self) -> bool {
+        self.snapshots.is_busy()
+    }
+
+    /// Whether a due table waits until the applied index is durable on the local disk.
+    pub(crate) fn waits_for_disk(&self) -> bool {
+        self.snapshots.waits_for_disk() && !self.snapshots.is_busy() && !self.repair.is_spoiled()
+    }
+
+    /// Whether the core should finish its current table soon, because this shard waits for one.
+    pub(crate) fn needs_table_soon(&self, config: &Config) -> bool {
+        self.snapshots.is_urgent(self.machine.state().memtable_bytes(), &config.snapshots)
+    }
+
+    /// Bytes written of the next table.
+    pub(crate) fn written_bytes(&self) -> u64 {
+        self.snapshots.written_bytes()
+    }
+
+    /// The lane that holds the log.
+    pub(crate) fn lane(&self) -> &Lane<E> {
+        self.log.lane()
     }
 
     // ---- damage and repair ----
@@ -536,7 +580,7 @@ impl<E: Env> Replica<E> {
             Spoil::Table(_) | Spoil::Merge(_) | Spoil::Digest { .. } => self.machine.applied(),
         };
         tracing::error!(%shard, %index_min, %why, "state is damaged, fetching it from a peer");
-        self.repair.spoil(index_min, turn.now, || !is_counted_by_lane(&why, lane));
+        self.repair.spoil(index_min, turn.now, || !why.is_counted_by(lane));
         self.applying.reset();
         self.serving.refuse_reads(&self.raft, turn);
         self.step_aside();
@@ -687,32 +731,4 @@ impl<E: Env> Replica<E> {
     pub(crate) fn rot(&mut self) {
         self.machine.rot();
     }
-}
-
-/// Whether the lane counts this damage, because it is one of a segment of the log.
-fn is_counted_by_lane<E: Env>(why: &Spoil, lane: &Lane<E>) -> bool {
-    match why {
-        Spoil::Log(log::ReadError::Damaged(damage)) => lane.note_damage(damage) != log::DamageNews::Elsewhere,
-        Spoil::Log(
-            log::ReadError::Failed(_) | log::ReadError::Released { .. } | log::ReadError::Beyond { .. },
-        )
-        | Spoil::Table(_)
-        | Spoil::Merge(_)
-        | Spoil::Digest { .. } => false,
-    }
-}
-
-/// Copies received entries into a buffer of their own. Their data are slices of the chunk that the link
-/// received, so that a single retained entry would keep the whole chunk in memory. Long entries fill their
-/// chunk, and are not copied.
-fn own_entries(entries: &mut [raft::Entry]) {
-    const LONG: usize = 64 << 10;
-    let short = || |entry: &&mut raft::Entry| !entry.data.is_empty() && entry.data.len() < LONG;
-    let bytes = entries.iter_mut().filter(short()).map(|entry| entry.data.len()).sum();
-    let mut buffer = BytesMut::with_capacity(bytes);
-    for entry in entries.iter_mut().filter(short()) {
-        buffer.extend_from_slice(&entry.data);
-        entry.data = buffer.split().freeze();
-    }
-    assert!(buffer.is_empty(), "{} bytes of the buffer are unused", buffer.len());
 }

@@ -11,6 +11,7 @@ mod routes;
 mod scrub;
 mod shards;
 mod table_requests;
+mod table_work;
 mod tables;
 
 use std::cell::{Cell, RefCell};
@@ -37,15 +38,17 @@ use crate::shard::replica::Replica;
 use crate::shard::space::{DiskCheck, Gauge, Level, Room};
 use crate::shard::start::{ReplicaStart, Unreadable};
 use crate::shard::status::{CoreStages, CoreStatus};
-use crate::shard::table_requests::SnapshotAnswer;
+use crate::shard::table_requests::{SnapshotAsk, Told};
 use crate::shard::turn::{LogRead, Output, Turn, Watch};
+use crate::tables::Permit;
 use crate::tables::cache::BlockCache;
+use crate::tables::write::WriteJob;
 use clock::Clock;
-use fetches::Fetches;
+use fetches::{FetchRequest, Fetches};
 use questions::Questions;
 use routes::Routes;
 use shards::Shards;
-use tables::TableWork;
+use table_work::TableWork;
 
 /// The interval at which expired waiters, idle streams and overdue requests are dropped.
 const SWEEP_EVERY: Duration = Duration::from_secs(1);
@@ -86,7 +89,6 @@ struct Inner<E: Env> {
     /// The disk space.
     gauge: Gauge,
     status_questions: Questions<CoreStatus>,
-    table_questions: Questions<SnapshotAnswer>,
     stages: Stages,
     /// The reason to end the process, if it was found between turns.
     end: Option<RunEnd>,
@@ -133,11 +135,10 @@ impl<E: Env> Runner<E> {
             windows: Windows::default(),
             clock: Clock::new(now, &config.times),
             swept_at: now,
-            tables: TableWork::new(&config.snapshots, now),
+            tables: TableWork::new(Rc::clone(&config), now),
             fetches: Fetches::default(),
             gauge: Gauge::new(),
             status_questions: Questions::default(),
-            table_questions: Questions::default(),
             stages: stages.clone(),
             end: None,
             is_entitled: config.planted.is(PlantedBug::WipedNodeVotes),
@@ -207,7 +208,9 @@ impl<E: Env> Runner<E> {
                 self.inner.borrow_mut().status_questions.answer(number, status);
             }
             MeshItem::SnapshotAsk(ask) => self.deliver_snapshot_ask(ask),
-            MeshItem::SnapshotTold { number, answer } => self.deliver_snapshot_told(number, answer),
+            MeshItem::SnapshotTold { number, answer } => {
+                self.inner.borrow_mut().tables.answer(number, answer)
+            }
             MeshItem::TableDamaged { shard, source } => self.table_damaged(shard, source),
         }
     }
@@ -467,6 +470,24 @@ impl<E: Env> Runner<E> {
         });
     }
 
+    /// Runs an action on a replica that may leave work for the next turn, and routes its output.
+    fn change<T>(&self, shard: ShardId, act: impl FnOnce(&mut Replica<E>, &mut Turn<'_>) -> T) -> Option<T> {
+        let (now, random) = (self.env.now(), self.env.random());
+        let mut inner = self.inner.borrow_mut();
+        let config = Rc::clone(&inner.config);
+        let mut out = Output::default();
+        let mut turn = Turn { config: &config, now, random, out: &mut out, watch: None };
+        let result = inner.shards.change(shard).map(|replica| act(replica, &mut turn));
+        inner.routes.route(out.parcels, out.news, now);
+        if let Some(end) = out.end {
+            inner.end.get_or_insert(end);
+        }
+        drop(inner);
+        self.wake.raise();
+        self.outgoing.raise();
+        result
+    }
+
     /// Queues an event for the next turn.
     fn enter(&self, event: Event) {
         let mut inner = self.inner.borrow_mut();
@@ -542,7 +563,9 @@ impl<E: Env> Inner<E> {
                 }
             }
             Parcel::Call(call) => self.take_call(call, turn),
-            Parcel::TableAsk(ask) => self.take_part_request(ask, turn.now),
+            Parcel::TableAsk(ask) => {
+                self.tables.accept_part_request(ask, &mut self.shards, &mut self.routes, turn.now);
+            }
             Parcel::Digests(digests) => {
                 if let Some(replica) = self.shards.change(digests.shard) {
                     replica.receive_digests(digests, turn);
@@ -578,6 +601,46 @@ impl<E: Env> Inner<E> {
             self.shards.iter_mut().for_each(|(_, replica)| replica.sweep(now));
             self.fetches.drop_late(now);
         }
+    }
+
+    // ---- tables ----
+
+    /// Returns the table to write next, if one is due.
+    fn due_snapshot(&mut self, now: Instant, random: u64) -> Option<(WriteJob<E>, Permit)> {
+        if !self.tables.begin_check(now) {
+            return None;
+        }
+        self.settle_table_waiters(now);
+        let level = self.gauge.room().level;
+        self.tables.pace_merge(&self.shards, level);
+        if self.has_stopped {
+            self.config.permits.snapshots.withdraw(self.config.core());
+            return None;
+        }
+        self.tables.begin_snapshot(&mut self.shards, level, now, random)
+    }
+
+    /// Returns the table to fetch for a repair, if one is due.
+    fn due_repair(&mut self, now: Instant) -> Option<(FetchRequest, Permit)> {
+        self.fetches.forget_claim(&self.config, now);
+        if self.has_stopped || !self.is_entitled {
+            return None;
+        }
+        self.fetches.due_repair(&mut self.shards, &self.config, now)
+    }
+
+    fn accept_snapshot_ask(&mut self, ask: SnapshotAsk, now: Instant) {
+        self.tables.accept_ask(ask, &mut self.shards, &mut self.routes, now);
+    }
+
+    /// Answers the requests for tables whose result is known now.
+    fn settle_table_waiters(&mut self, now: Instant) {
+        let replies = self.shards.settle_table_waiters(now);
+        self.reply_to_table_waiters(replies);
+    }
+
+    fn reply_to_table_waiters(&mut self, replies: Vec<Told>) {
+        self.tables.reply(replies, &mut self.routes);
     }
 
     // ---- ticks ----

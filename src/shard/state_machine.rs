@@ -61,6 +61,11 @@ impl<E: Env> StateMachine<E> {
         self.state.table().map_or(Index(0), |table| table.meta().applied)
     }
 
+    /// The approximate size of the changes that no table contains.
+    pub(crate) fn untabled_bytes(&self) -> u64 {
+        (self.state.memtable_bytes() + self.state.frozen_bytes()) as u64
+    }
+
     /// The length of the table's file.
     pub(crate) fn table_bytes(&self) -> u64 {
         self.state.table().map_or(0, |table| table.footer().file_length)

@@ -6,12 +6,15 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use crate::env::Instant;
 use crate::env::signal::{AnswerReceiver, AnswerSender, answer};
-use crate::ids::{NodeId, ShardId};
+use crate::env::{Env, Instant};
+use crate::ids::{Index, NodeId, ShardId};
+use crate::raft::SnapshotOffer;
 use crate::route::parcel::TablePart;
 use crate::shard::config::Config;
 use crate::tables::{FetchProgress, Permit, SharedProgress};
+
+use super::shards::Shards;
 
 /// The pause of a shard after a failed fetch, in which other shards can fetch.
 const REST: Duration = Duration::from_secs(1);
@@ -39,7 +42,33 @@ struct PartRequested {
     sender: AnswerSender<TablePart>,
 }
 
+/// A table to fetch. It has to include `index_min`.
+pub(super) struct FetchRequest {
+    pub(super) shard: ShardId,
+    pub(super) offer: SnapshotOffer,
+    pub(super) index_min: Index,
+}
+
 impl Fetches {
+    /// Returns the next repair that is due if this core fetches no table and the node has a permit left.
+    /// Otherwise the next tick retries.
+    pub(super) fn due_repair<E: Env>(
+        &mut self,
+        shards: &mut Shards<E>,
+        config: &Config,
+        now: Instant,
+    ) -> Option<(FetchRequest, Permit)> {
+        if !self.is_idle() || !shards.iter().any(|replica| replica.is_repair_due(now)) {
+            return None;
+        }
+        let permit = self.take_permit(config, now)?;
+        let request = shards.iter_mut().find_map(|(shard, replica)| {
+            let (offer, index_min) = replica.next_repair(now)?;
+            Some(FetchRequest { shard, offer, index_min })
+        })?;
+        Some((request, permit))
+    }
+
     /// Whether no table is being fetched.
     pub(super) fn is_idle(&self) -> bool {
         self.current.is_none()

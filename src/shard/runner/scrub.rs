@@ -109,7 +109,7 @@ impl<E: Env> Runner<E> {
 
     /// The current table of a shard.
     fn table_to_scrub(&self, shard: ShardId) -> Option<(Rc<TableFile<E>>, Rc<TableIndex>)> {
-        self.inner.borrow().shards.get(shard)?.table()
+        self.inner.borrow().shards.get(shard)?.machine().table()
     }
 
     /// Handles damage in the log of a lane. In a cluster of one node, the process ends. Otherwise the

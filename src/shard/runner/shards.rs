@@ -171,7 +171,7 @@ impl<E: Env> Shards<E> {
         let Self { config, replicas, .. } = self;
         let due = replicas
             .iter_mut()
-            .filter_map(|(shard, replica)| Some((replica.snapshot_due(config, now)?, *shard)));
+            .filter_map(|(shard, replica)| Some((replica.tables().snapshot_due(config, now)?, *shard)));
         due.max_by_key(|(urgency, _)| *urgency).map(|(_, shard)| shard)
     }
 
@@ -205,16 +205,20 @@ impl<E: Env> Shards<E> {
             lane.pinning(segments_max).into_iter().map(move |shard| (shard, far.contains(&shard)))
         });
         for (shard, is_far) in pinning {
-            let replica =
-                self.replicas.get_mut(&shard).filter(|replica| is_far || !replica.is_sending_table());
-            replica.into_iter().for_each(Replica::unpin);
+            let Some(mut tables) = self.replicas.get_mut(&shard).map(Replica::tables) else { continue };
+            if is_far || !tables.is_sending_table() {
+                tables.unpin();
+            }
         }
     }
 
     /// Returns the answers to asks for tables that are known now.
     pub(super) fn settle_table_waiters(&mut self, now: Instant) -> Vec<Told> {
         let is_merging = self.replicas.values().any(Replica::is_snapshotting);
-        self.replicas.values_mut().flat_map(|replica| replica.settle_table_waiters(now, is_merging)).collect()
+        self.replicas
+            .values_mut()
+            .flat_map(|replica| replica.tables().settle_table_waiters(now, is_merging))
+            .collect()
     }
 
     // ---- disk space and damage ----
@@ -223,12 +227,12 @@ impl<E: Env> Shards<E> {
     pub(super) fn reserve(&self) -> Reserve {
         let changes_min = self.config.snapshots.changes_bytes_max.saturating_mul(2) as u64;
         let replicas = self.replicas.values();
-        let largest = replicas.clone().map(Replica::table_bytes).max().unwrap_or(0);
+        let largest = replicas.clone().map(|replica| replica.machine().table_bytes()).max().unwrap_or(0);
         // The written part of a new table already uses the reserve.
         let written: u64 = replicas.clone().map(Replica::written_bytes).sum();
         Reserve {
             table: largest.saturating_sub(written),
-            changes: replicas.map(Replica::untabled_bytes).sum::<u64>().max(changes_min),
+            changes: replicas.map(|replica| replica.machine().untabled_bytes()).sum::<u64>().max(changes_min),
             segments: self.lanes.values().map(Lane::segment_bytes).sum(),
             lanes: self.lanes.len() as u64,
         }

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
+use crate::env::Env;
 use crate::env::signal::AnswerReceiver;
-use crate::env::{Env, Instant};
 use crate::ids::{NodeId, ShardId};
 use crate::route::place::Layout;
 use crate::shard::event::MeshItem;
-use crate::shard::table_requests::{SnapshotAnswer, SnapshotAsk, Told, Wanted, WriteFault};
+use crate::shard::table_requests::{SnapshotAnswer, SnapshotAsk, Wanted, WriteFault};
 
-use super::{Inner, Runner};
+use super::Runner;
 
 impl<E: Env> Runner<E> {
     /// The environment, the id and the layout of this node, for a backup.
@@ -29,11 +29,11 @@ impl<E: Env> Runner<E> {
         let now = self.env.now();
         let mut inner = self.inner.borrow_mut();
         let from = inner.config.core();
-        let (number, receiver) = inner.table_questions.ask();
+        let (number, receiver) = inner.tables.ask();
         let ask = SnapshotAsk { from, number, shard, wanted, patience };
         let core = inner.config.layout.core_of(shard);
         if core == from {
-            inner.take_snapshot_ask(ask, now);
+            inner.accept_snapshot_ask(ask, now);
         } else {
             inner.routes.push_mesh(core, MeshItem::SnapshotAsk(ask));
         }
@@ -46,48 +46,18 @@ impl<E: Env> Runner<E> {
     /// Takes an ask of another core.
     pub(super) fn deliver_snapshot_ask(&self, ask: SnapshotAsk) {
         let now = self.env.now();
-        self.inner.borrow_mut().take_snapshot_ask(ask, now);
+        self.inner.borrow_mut().accept_snapshot_ask(ask, now);
         self.wake.raise();
         self.outgoing.raise();
-    }
-
-    /// Takes the answer of another core.
-    pub(super) fn deliver_snapshot_told(&self, number: u64, answer: SnapshotAnswer) {
-        self.inner.borrow_mut().table_questions.answer(number, answer);
     }
 
     /// Fails all asks that wait for a table whose file could not be written.
     pub(crate) fn fail_table_waiters(&self, shard: ShardId, fault: &WriteFault) {
         let mut inner = self.inner.borrow_mut();
         let replica = inner.shards.get_mut(shard);
-        let told = replica.map(|replica| replica.fail_table_waiters(fault)).unwrap_or_default();
-        told.into_iter().for_each(|told| inner.tell_snapshot(told));
+        let told = replica.map(|replica| replica.tables().fail_table_waiters(fault)).unwrap_or_default();
+        inner.reply_to_table_waiters(told);
         drop(inner);
         self.outgoing.raise();
-    }
-}
-
-impl<E: Env> Inner<E> {
-    fn take_snapshot_ask(&mut self, ask: SnapshotAsk, now: Instant) {
-        let replica = self.shards.get_mut(ask.shard).expect("a shard's core has its replica");
-        if let Some(told) = replica.want_table(ask, now) {
-            self.tell_snapshot(told);
-        }
-        // The next turn checks whether the table is due.
-        self.tables.check_soon();
-    }
-
-    /// Answers the asks whose answer is known now.
-    pub(super) fn settle_table_waiters(&mut self, now: Instant) {
-        let told = self.shards.settle_table_waiters(now);
-        told.into_iter().for_each(|told| self.tell_snapshot(told));
-    }
-
-    fn tell_snapshot(&mut self, Told { ask, answer }: Told) {
-        let number = ask.number;
-        if ask.from != self.config.core() {
-            return self.routes.push_mesh(ask.from, MeshItem::SnapshotTold { number, answer });
-        }
-        self.table_questions.answer(number, answer);
     }
 }

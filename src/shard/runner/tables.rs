@@ -12,12 +12,11 @@
 //! - Until the manifest contains a new table, the next start removes its file as unreferenced. Afterwards the
 //!   file is complete, and durable with its directory. So a crash is safe at any point.
 
-use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use crate::env::{Env, Instant};
-use crate::ids::{Index, NodeId, ShardId};
+use crate::env::Env;
+use crate::ids::{NodeId, ShardId};
 use crate::kv::Retired;
 use crate::log::{TableRef, table_name};
 use crate::raft::SnapshotOffer;
@@ -25,23 +24,17 @@ use crate::route::parcel::{PART_BLOCK_BYTES, PART_BYTES_MAX, Parcel, TableAsk, T
 use crate::shard::event::{Event, MeshItem};
 use crate::shard::repair::Spoil;
 use crate::shard::replica::Replica;
-use crate::shard::space::Level;
 use crate::shard::start::kv_config;
 use crate::shard::table_requests::WriteFault;
-use crate::shard::turn::{BlockLoad, Output, Turn};
+use crate::shard::turn::BlockLoad;
 use crate::tables::fetch::{CompleteTable, Fetch, FetchError, PartRequest, TableReceiver, remove_parts};
 use crate::tables::server::TableServer;
 use crate::tables::write::{WriteError, WriteJob, write_table};
-use crate::tables::{OpenTable, Permit, Snapshots, TableReadError, is_disk_full, load};
+use crate::tables::{OpenTable, Permit, TableReadError, is_disk_full, load};
 
+use super::fetches::FetchRequest;
+use super::table_work::refuse_part;
 use super::{Inner, Runner};
-
-/// The interval between two checks whether a table is due, and the one after the node had no permit left.
-const SNAPSHOT_CHECK_EVERY: Duration = Duration::from_millis(100);
-const PERMIT_RETRY_AFTER: Duration = Duration::from_millis(10);
-
-/// The most requests for parts of tables that a turn answers. The requesters retry the others.
-const PART_REQUESTS_MAX: usize = 4;
 
 /// Keys of a replaced memtable that are freed in one step.
 const RETIRED_KEYS: usize = 1024;
@@ -60,124 +53,12 @@ const NO_TABLE_WAIT: Duration = Duration::from_millis(100);
 /// The interval at which an install checks whether the table that the shard is writing is done.
 const OWN_TABLE_WAIT: Duration = Duration::from_millis(20);
 
-/// The work on tables that a turn starts.
-pub(super) struct TableWork<E: Env> {
-    /// The next check whether a table is due.
-    check_at: Instant,
-    /// The pause between two steps of a merge, shared with the running merge.
-    merge_rest: Rc<Cell<Duration>>,
-    /// Requests of other nodes for parts of tables.
-    part_requests: Vec<(TableAsk, Rc<TableServer<E>>)>,
-}
-
-/// A table to fetch. It has to include `index_min`.
-pub(super) struct Wanted {
-    shard: ShardId,
-    offer: SnapshotOffer,
-    index_min: Index,
-}
-
-impl<E: Env> TableWork<E> {
-    pub(super) fn new(settings: &Snapshots, now: Instant) -> Self {
-        let merge_rest = Rc::new(Cell::new(settings.rest));
-        Self { check_at: now, merge_rest, part_requests: Vec::new() }
-    }
-
-    /// Has the next turn check whether a table is due.
-    pub(super) fn check_soon(&mut self) {
-        self.check_at = Instant::default();
-    }
-
-    /// Takes the requests for parts of tables.
-    pub(super) fn take_part_requests(&mut self) -> Vec<(TableAsk, Rc<TableServer<E>>)> {
-        std::mem::take(&mut self.part_requests)
-    }
-}
-
-impl<E: Env> Inner<E> {
-    /// Freezes the shard whose table is most overdue, if this core is not already writing one and the node
-    /// has a permit left.
-    pub(super) fn due_snapshot(&mut self, now: Instant, random: u64) -> Option<(WriteJob<E>, Permit)> {
-        if now < self.tables.check_at {
-            return None;
-        }
-        self.tables.check_at = now + SNAPSHOT_CHECK_EVERY;
-        self.settle_table_waiters(now);
-        self.pace_merge();
-        let (permits, core) = (self.config.permits.snapshots.clone(), self.config.core());
-        let level = self.gauge.room().level;
-        let due = if self.has_stopped { None } else { self.shards.most_due(now, level) };
-        let Some(shard) = due else {
-            if self.has_stopped || !self.shards.wait_for_disk(now) {
-                permits.withdraw(core);
-            }
-            return None;
-        };
-        let Some(permit) = permits.take(core) else {
-            self.tables.check_at = now + PERMIT_RETRY_AFTER;
-            return None;
-        };
-        let replica = self.shards.get_mut(shard).expect("its table was just found to be due");
-        let rest = Rc::clone(&self.tables.merge_rest);
-        Some((replica.begin_snapshot(&self.config, now, random, rest), permit))
-    }
-
-    /// Sets the pace of the current or next merge. It is slow unless a shard of this core, a core that
-    /// waits for the permit, or a disk that is short of space needs the table soon. Tables free space.
-    fn pace_merge(&self) {
-        let Snapshots { rest, rest_calm, .. } = self.config.snapshots;
-        let is_awaited =
-            self.config.permits.snapshots.are_awaited() || self.gauge.room().level != Level::Enough;
-        let is_urgent = is_awaited || self.shards.need_table_soon();
-        self.tables.merge_rest.set(if is_urgent { rest } else { rest_calm });
-    }
-
-    /// Returns the next repair that is due if this core fetches no table and the node has a permit left.
-    /// Otherwise the next tick retries.
-    pub(super) fn due_repair(&mut self, now: Instant) -> Option<(Wanted, Permit)> {
-        self.fetches.forget_claim(&self.config, now);
-        if !self.fetches.is_idle() || self.has_stopped || !self.is_entitled {
-            return None;
-        }
-        if !self.shards.iter().any(|replica| replica.is_repair_due(now)) {
-            return None;
-        }
-        let permit = self.fetches.take_permit(&self.config, now)?;
-        let wanted = self.shards.iter_mut().find_map(|(shard, replica)| {
-            let (offer, index_min) = replica.next_repair(now)?;
-            Some(Wanted { shard, offer, index_min })
-        });
-        wanted.map(|wanted| (wanted, permit))
-    }
-
-    /// Accepts a request for a part of a table.
-    pub(super) fn take_part_request(&mut self, ask: TableAsk, now: Instant) {
-        if self.tables.part_requests.len() >= PART_REQUESTS_MAX {
-            return;
-        }
-        let Some(replica) = self.shards.get_mut(ask.shard) else { return };
-        match replica.serve_table(&ask, now) {
-            Some(server) => self.tables.part_requests.push((ask, server)),
-            None => self.refuse_part(&ask),
-        }
-    }
-
-    /// Refuses a request for a part of a table at once, because there is no such table yet, or it is
-    /// damaged. The reply names an empty table.
-    fn refuse_part(&mut self, ask: &TableAsk) {
-        let named =
-            TableName { generation: 0, index: Index(0), term: <_>::default(), bytes: 0, footer_checksum: 0 };
-        let TableAsk { shard, core, number, .. } = *ask;
-        let part = TablePart { shard, core, number, named, offset: 0, data: <_>::default() };
-        self.routes.try_link(ask.node, Parcel::TablePart(part));
-    }
-}
-
 impl<E: Env> Runner<E> {
     /// Reads blocks in a separate task, which reports them with an event.
     pub(super) fn read_blocks(&self, load: BlockLoad) {
         let BlockLoad { shard, waiter, handles } = load;
-        let file = self.inner.borrow().shards.get(shard).and_then(|replica| replica.table_file().cloned());
+        let file =
+            self.inner.borrow().shards.get(shard).and_then(|replica| replica.machine().table_file().cloned());
         let runner = self.clone();
         // If the table was replaced since, its blocks are different, and the reader requests them from the
         // new one.
@@ -191,29 +72,15 @@ impl<E: Env> Runner<E> {
         });
     }
 
-    /// Runs an action on a replica that may leave work for the next turn, and routes its output.
-    fn change<T>(&self, shard: ShardId, act: impl FnOnce(&mut Replica<E>, &mut Turn<'_>) -> T) -> Option<T> {
-        let (now, random) = (self.env.now(), self.env.random());
-        let mut inner = self.inner.borrow_mut();
-        let config = Rc::clone(&inner.config);
-        let mut out = Output::default();
-        let mut turn = Turn { config: &config, now, random, out: &mut out, watch: None };
-        let result = inner.shards.change(shard).map(|replica| act(replica, &mut turn));
-        inner.routes.route(out.parcels, out.news, now);
-        if let Some(end) = out.end {
-            inner.end.get_or_insert(end);
-        }
-        drop(inner);
-        self.wake.raise();
-        self.outgoing.raise();
-        result
-    }
-
     // ---- writing tables ----
 
     /// Requests tables of all shards of this core, regardless of their changes.
     pub fn ask_snapshots(&self) {
-        self.inner.borrow_mut().shards.iter_mut().for_each(|(_, replica)| replica.request_snapshot());
+        self.inner
+            .borrow_mut()
+            .shards
+            .iter_mut()
+            .for_each(|(_, replica)| replica.tables().request_snapshot());
     }
 
     /// Writes a table, adds it to the manifest and installs it. The permit is released after that, or after a
@@ -281,7 +148,7 @@ impl<E: Env> Runner<E> {
     fn snapshot_ended(&self, shard: ShardId, is_disk_full: bool) {
         let now = self.env.now();
         if let Some(replica) = self.inner.borrow_mut().shards.get_mut(shard) {
-            replica.snapshot_failed(is_disk_full, now);
+            replica.tables().snapshot_failed(is_disk_full, now);
         }
     }
 
@@ -289,7 +156,7 @@ impl<E: Env> Runner<E> {
         let mut inner = self.inner.borrow_mut();
         let keep_entries = inner.config.snapshots.keep_entries;
         let replica = inner.shards.change(shard).expect("a replica stays where it was started");
-        let retired = replica.install_snapshot(table, keep_entries);
+        let retired = replica.tables().install_snapshot(table, keep_entries);
         // Answers the requests for this table, and requests a later one if necessary.
         inner.settle_table_waiters(self.env.now());
         drop(inner);
@@ -307,14 +174,14 @@ impl<E: Env> Runner<E> {
         let Inner { fetches, config, shards, .. } = &mut *inner;
         let permit = if fetches.may_start(shard, now) { fetches.take_permit(&*config, now) } else { None };
         let Some(replica) = shards.get_mut(shard) else { return };
-        let Some(permit) = permit else { return replica.refuse_offer() };
+        let Some(permit) = permit else { return replica.tables().refuse_offer() };
         drop(inner);
-        self.start_fetch(Wanted { shard, offer, index_min: offer.index }, permit);
+        self.start_fetch(FetchRequest { shard, offer, index_min: offer.index }, permit);
     }
 
     /// Starts a fetch, unless this core is already fetching a table. In that case the caller retries.
-    pub(super) fn start_fetch(&self, wanted: Wanted, permit: Permit) {
-        let Wanted { shard, offer, index_min } = wanted;
+    pub(super) fn start_fetch(&self, request: FetchRequest, permit: Permit) {
+        let FetchRequest { shard, offer, index_min } = request;
         let mut inner = self.inner.borrow_mut();
         let Inner { fetches, config, shards, .. } = &mut *inner;
         let Some(replica) = shards.get(shard).filter(|_| fetches.is_idle()) else { return };
@@ -357,7 +224,7 @@ impl<E: Env> Runner<E> {
                 }
                 let mut inner = self.inner.borrow_mut();
                 inner.fetches.fail(shard, self.env.now());
-                inner.shards.get_mut(shard).into_iter().for_each(Replica::fetch_failed);
+                inner.shards.get_mut(shard).into_iter().for_each(|replica| replica.tables().fetch_failed());
             }
         }
     }
@@ -412,7 +279,7 @@ impl<E: Env> Runner<E> {
     fn is_own_table(&self, shard: ShardId, salt: u64) -> bool {
         let inner = self.inner.borrow();
         let replica = inner.shards.get(shard).filter(|replica| !replica.is_spoiled());
-        replica.and_then(|replica| replica.table_file()).is_some_and(|table| table.salt() == salt)
+        replica.and_then(|replica| replica.machine().table_file()).is_some_and(|table| table.salt() == salt)
     }
 
     /// Whether the leader that offered its table has been replaced. The new leader offers its own table. A
@@ -447,7 +314,7 @@ impl<E: Env> Runner<E> {
     fn reserve_install(&self, shard: ShardId, named: &TableRef) -> Option<bool> {
         let mut inner = self.inner.borrow_mut();
         let replica = inner.shards.get_mut(shard).expect("a replica stays where it was started");
-        replica.reserve_install(named)
+        replica.tables().reserve_install(named)
     }
 
     // ---- serving tables ----
@@ -480,9 +347,9 @@ impl<E: Env> Runner<E> {
         let (shard, to) = (ask.shard, ask.node);
         tracing::error!(%shard, %to, %source, "a table that a peer is fetching is damaged");
         let mut inner = self.inner.borrow_mut();
-        inner.refuse_part(ask);
+        refuse_part(ask, &mut inner.routes);
         if let Some(replica) = inner.shards.get_mut(shard) {
-            replica.stop_serving(server);
+            replica.tables().stop_serving(server);
         }
         drop(inner);
         self.table_damaged(shard, source);

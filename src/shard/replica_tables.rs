@@ -8,63 +8,81 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use crate::env::{Env, Instant};
-use crate::ids::Index;
+use crate::ids::{Index, ShardId};
 use crate::kv::Retired;
-use crate::kv::table::TableIndex;
-use crate::log::{Lane, TableRef};
+use crate::log::TableRef;
 use crate::planted::PlantedBug;
-use crate::raft::Installed;
+use crate::raft::{Installed, Raft};
 use crate::route::parcel::TableAsk;
+use crate::shard::applying::Applying;
 use crate::shard::config::Config;
-use crate::shard::digests::Digests;
-use crate::shard::snapshot::Conditions;
-use crate::shard::space::next_table_bytes;
-use crate::shard::table_requests::{SnapshotAsk, TableConditions, Told, WriteFault};
-use crate::shard::turn::Turn;
+use crate::shard::log_writer::LogWriter;
+use crate::shard::repair::Repair;
+use crate::shard::served_table::ServedTable;
+use crate::shard::snapshot::{Conditions, SnapshotSchedule};
+use crate::shard::space::{DiskSpace, next_table_bytes};
+use crate::shard::state_machine::StateMachine;
+use crate::shard::table_requests::{SnapshotAsk, TableConditions, TableRequests, Told, WriteFault};
 use crate::tables::fetch::FetchedTable;
 use crate::tables::server::TableServer;
 use crate::tables::write::WriteJob;
-use crate::tables::{OpenTable, TableFile, membership_of};
+use crate::tables::{OpenTable, membership_of};
 
-use super::Replica;
+/// The table operations of a replica that are in progress.
+pub(crate) struct PendingTables<E: Env> {
+    requests: TableRequests,
+    served: ServedTable<E>,
+    /// The last entry of a fetched table that is being installed.
+    installing: Option<Index>,
+}
 
-impl<E: Env> Replica<E> {
-    /// The file of the table.
-    pub(crate) fn table_file(&self) -> Option<&Rc<TableFile<E>>> {
-        self.machine.table_file()
+impl<E: Env> PendingTables<E> {
+    pub(crate) fn new() -> Self {
+        Self { requests: TableRequests::default(), served: ServedTable::default(), installing: None }
     }
 
+    /// Whether this entry must wait, because a table that is being installed ends at or before it.
+    pub(crate) fn holds_back(&self, entry: Index) -> bool {
+        self.installing.is_some_and(|index| entry >= index)
+    }
+
+    /// Closes the served table if no peer fetches it any more.
+    pub(crate) fn close_idle(&mut self, now: Instant) {
+        self.served.close_idle(now);
+    }
+}
+
+/// The parts of a replica that a table operation borrows.
+pub(crate) struct ReplicaTables<'a, E: Env> {
+    pub(super) shard: ShardId,
+    pub(super) pending: &'a mut PendingTables<E>,
+    pub(super) snapshots: &'a mut SnapshotSchedule,
+    pub(super) raft: &'a mut Raft,
+    pub(super) log: &'a mut LogWriter<E>,
+    pub(super) machine: &'a mut StateMachine<E>,
+    pub(super) applying: &'a mut Applying,
+    pub(super) repair: &'a Repair,
+    pub(super) disk: &'a DiskSpace,
+}
+
+impl<E: Env> ReplicaTables<'_, E> {
     /// Requests a table, regardless of the changes.
     pub(crate) fn request_snapshot(&mut self) {
         self.snapshots.request();
     }
 
-    /// Whether a table is being written or installed.
-    pub(crate) fn is_snapshotting(&self) -> bool {
-        self.snapshots.is_busy()
-    }
-
-    /// Whether a due table waits until the applied index is durable on the local disk.
-    pub(crate) fn waits_for_disk(&self) -> bool {
-        self.snapshots.waits_for_disk() && !self.snapshots.is_busy() && !self.repair.is_spoiled()
-    }
-
-    /// Whether the core should finish its current table soon, because this shard waits for one.
-    pub(crate) fn needs_table_soon(&self, config: &Config) -> bool {
-        self.snapshots.is_urgent(self.machine.state().memtable_bytes(), &config.snapshots)
-    }
-
     /// Returns the urgency of the next table if it is due.
     pub(crate) fn snapshot_due(&mut self, config: &Config, now: Instant) -> Option<usize> {
         // Finish the replay of the log first, unless it fills the memory.
-        let is_starting = self.is_replaying() && !self.is_memory_full(config);
+        let is_memory_full = config.snapshots.is_memory_full(self.machine.state().memtable_bytes());
+        let is_starting = self.applying.is_replaying(self.machine.applied()) && !is_memory_full;
         if self.repair.is_spoiled() || is_starting {
             return None;
         }
         let is_durable = self.machine.applied() <= self.raft.persisted_index();
         let fits_disk = self.disk.fits(self.next_table_bytes());
-        let conditions = Conditions { space: &self.disk, fits_disk, is_durable };
-        self.snapshots.due(&self.machine, &conditions, &config.snapshots, now)
+        let conditions = Conditions { space: self.disk, fits_disk, is_durable };
+        self.snapshots.due(self.machine, &conditions, &config.snapshots, now)
     }
 
     /// Freezes the state for a table, or continues with changes that are already frozen.
@@ -87,7 +105,7 @@ impl<E: Env> Replica<E> {
             }
         };
         if config.planted.is(PlantedBug::LogReleasedBeforeTable) {
-            self.log.release(applied, &mut self.raft);
+            self.log.release(applied, self.raft);
         }
         WriteJob {
             shard,
@@ -110,7 +128,7 @@ impl<E: Env> Replica<E> {
         self.snapshots.succeeded();
         if !self.is_sending_table() {
             let last = Index(self.machine.table_end().0.saturating_sub(keep_entries));
-            self.log.release(last, &mut self.raft);
+            self.log.release(last, self.raft);
         }
         retired
     }
@@ -130,7 +148,7 @@ impl<E: Env> Replica<E> {
         let table_end = self.machine.table_end();
         // Without new changes no table would be written.
         if self.raft.log_start() < table_end || self.machine.applied() == table_end {
-            self.log.release(table_end, &mut self.raft);
+            self.log.release(table_end, self.raft);
         } else {
             self.snapshots.request();
         }
@@ -147,12 +165,12 @@ impl<E: Env> Replica<E> {
             self.snapshots.request();
         }
         let (file, index) = table?;
-        Some(self.served_table.server_for(ask, file, index, now))
+        Some(self.pending.served.server_for(ask, file, index, now))
     }
 
     /// Stops serving a table because it is damaged.
     pub(crate) fn stop_serving(&mut self, server: &Rc<TableServer<E>>) {
-        self.served_table.close(server);
+        self.pending.served.close(server);
     }
 
     /// Whether a fetched table may replace the state; if so, reserves its installation. `None` while the
@@ -163,46 +181,39 @@ impl<E: Env> Replica<E> {
         }
         let TableRef { index, term, .. } = *named;
         let is_wanted = if self.repair.is_spoiled() {
-            self.repair.accepts(index, term, &self.raft)
+            self.repair.accepts(index, term, self.raft)
         } else {
             self.raft.wants_table(index, term) && index > self.machine.table_end()
         };
         if is_wanted {
             self.snapshots.begin_install();
-            self.installing = Some(index);
+            self.pending.installing = Some(index);
         }
         Some(is_wanted)
     }
 
     /// Replaces the state by that of a fetched table, which is durable and in the manifest. Returns the old
     /// state, to be freed in steps.
-    pub(crate) fn install_fetched(&mut self, table: FetchedTable<E>, turn: &mut Turn<'_>) -> Retired {
+    pub(crate) fn replace_state(&mut self, table: FetchedTable<E>, now: Instant) -> Retired {
         let FetchedTable { file, state } = table;
         let TableRef { index: at, term, .. } = file.named();
-        let (shard, applied, reserved) = (self.shard, self.machine.applied(), self.installing.take());
+        let (shard, applied, reserved) = (self.shard, self.machine.applied(), self.pending.installing.take());
         assert!(reserved == Some(at), "shard {shard}: installed a table to {at}, reserved was {reserved:?}");
         let is_repair = self.repair.is_spoiled();
         let is_later = applied < at || (is_repair && applied == at);
         assert!(is_later, "shard {shard}: the table ends at {at}, before applied index {applied}");
-        self.snapshots.installed(turn.now);
+        self.snapshots.installed(now);
         let became = self.raft.installed(at, term);
         let is_taken = became != Installed::Stale || (is_repair && at == self.raft.log_start());
         assert!(is_taken, "shard {shard}: raft refused the table to {at}");
         let retired = self.machine.replace(file, state);
         self.applying.table_installed(at);
-        self.sessions.restart();
-        self.serving.table_installed(at, &self.raft, turn);
-        self.raft.applied(at);
-        self.digests = Digests::default();
-        if let Some(took) = self.repair.state_is_back(turn.now) {
-            tracing::info!(%shard, index = %at, ms = took.as_millis(), "state is repaired");
-        }
         retired
     }
 
     /// Handles a failed fetch: ends the reservation, and lets raft request the table again.
     pub(crate) fn fetch_failed(&mut self) {
-        if self.installing.take().is_some() {
+        if self.pending.installing.take().is_some() {
             self.snapshots.install_failed();
         }
         self.raft.install_failed();
@@ -210,13 +221,13 @@ impl<E: Env> Replica<E> {
 
     /// Queues an ask for a table, or returns the answer if too many wait.
     pub(crate) fn want_table(&mut self, ask: SnapshotAsk, now: Instant) -> Option<Told> {
-        self.table_requests.add(ask, self.machine.applied(), now)
+        self.pending.requests.add(ask, self.machine.applied(), now)
     }
 
     /// Returns the answers to asks for tables that are known now, and requests a snapshot for the asks that go
     /// on waiting. `is_core_merging`: this core writes a table.
     pub(crate) fn settle_table_waiters(&mut self, now: Instant, is_core_merging: bool) -> Vec<Told> {
-        if self.table_requests.is_empty() {
+        if self.pending.requests.is_empty() {
             return Vec::new();
         }
         let needed = self.next_table_bytes();
@@ -228,7 +239,7 @@ impl<E: Env> Replica<E> {
             free_bytes: self.disk.free_bytes(),
             needed_bytes: needed,
         };
-        let (told, needs_snapshot) = self.table_requests.settle(&self.machine, &conditions, now);
+        let (told, needs_snapshot) = self.pending.requests.settle(self.machine, &conditions, now);
         if needs_snapshot {
             self.snapshots.request();
         }
@@ -237,37 +248,11 @@ impl<E: Env> Replica<E> {
 
     /// Fails all asks that wait for a table of this shard, because its file could not be written.
     pub(crate) fn fail_table_waiters(&mut self, fault: &WriteFault) -> Vec<Told> {
-        self.table_requests.fail(fault)
+        self.pending.requests.fail(fault)
     }
 
     fn next_table_bytes(&self) -> u64 {
         next_table_bytes(self.machine.state(), self.log.lane().wanted_bytes())
-    }
-
-    /// The length of the table.
-    pub(crate) fn table_bytes(&self) -> u64 {
-        self.machine.table_bytes()
-    }
-
-    /// Bytes written of the next table.
-    pub(crate) fn written_bytes(&self) -> u64 {
-        self.snapshots.written_bytes()
-    }
-
-    /// The approximate size of the changes that no table contains.
-    pub(crate) fn untabled_bytes(&self) -> u64 {
-        let state = self.machine.state();
-        (state.memtable_bytes() + state.frozen_bytes()) as u64
-    }
-
-    /// The table's file with its index.
-    pub(crate) fn table(&self) -> Option<(Rc<TableFile<E>>, Rc<TableIndex>)> {
-        self.machine.table()
-    }
-
-    /// The lane that holds the log.
-    pub(crate) fn lane(&self) -> &Lane<E> {
-        self.log.lane()
     }
 
     /// Refuses an offered table for now. Its leader will offer it again.
