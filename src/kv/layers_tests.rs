@@ -565,7 +565,7 @@ fn a_merge_that_loses_entries_fails() {
 fn a_merge_detects_a_value_corrupted_in_memory() {
     let mut shard = Shard::new();
     assert!(shard.apply(put("more", "x")));
-    shard.state.rot_value(b"more");
+    shard.state.corrupt_value(b"more");
     assert_eq!(shard.state.digest(), shard.plain.digest(), "the incremental digest does not detect it");
     shard.freeze();
     let error = merge_without_table(&shard).expect_err("the value was corrupted");

@@ -294,14 +294,14 @@ impl State {
 
     /// Changes the revision without an entry, like a memory fault, so that tests can check its detection.
     #[cfg(debug_assertions)]
-    pub fn rot(&mut self) {
+    pub fn corrupt(&mut self) {
         self.revision = self.revision.next();
     }
 
     /// Flips a bit of a value in memory without updating the digest, like a memory fault.
     #[cfg(debug_assertions)]
-    pub fn rot_value(&mut self, key: &[u8]) {
-        self.store.rot_value(key);
+    pub fn corrupt_value(&mut self, key: &[u8]) {
+        self.store.corrupt_value(key);
     }
 
     fn advance(&mut self, index: Index) {

@@ -149,8 +149,8 @@ impl Store {
 
     /// Flips a bit of a value without updating its digest.
     #[cfg(debug_assertions)]
-    pub(super) fn rot_value(&mut self, key: &[u8]) {
-        assert!(self.memtable.change(key, Entry::rot).is_some(), "the memtable has no key {key:?}");
+    pub(super) fn corrupt_value(&mut self, key: &[u8]) {
+        assert!(self.memtable.change(key, Entry::corrupt).is_some(), "the memtable has no key {key:?}");
     }
 
     /// Prefetches the memtable data of keys that will be read or changed soon.

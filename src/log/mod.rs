@@ -123,5 +123,5 @@ pub use lane::{Append, Lane, LogStatus};
 pub use manifest::{TableRef, table_name, table_of_name};
 pub use recovery::{RecoveredShard, Recovery};
 pub use recovery_scan::Cut;
-pub use scrub::{Looked, SegmentScrub};
+pub use scrub::{ScrubStep, SegmentScrub};
 pub use write_position::Space;

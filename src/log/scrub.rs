@@ -38,7 +38,7 @@ pub struct SegmentScrub<E: Env> {
 
 /// Result of one step of a scrub.
 #[derive(Debug)]
-pub enum Looked {
+pub enum ScrubStep {
     /// This number of bytes is intact, and the segment has more.
     Bytes(u64),
     /// The whole segment is intact. The last step verified this number of bytes.
@@ -69,37 +69,37 @@ impl<E: Env> SegmentScrub<E> {
     }
 
     /// Verifies the next piece of the segment.
-    pub async fn look(&mut self) -> Looked {
+    pub async fn step(&mut self) -> ScrubStep {
         let SegmentMeta { id, salt, .. } = self.meta;
-        let Some(pin) = Pin::known(&self.shared, id, salt) else { return Looked::Released };
-        let looked = self.scrub_piece().await;
+        let Some(pin) = Pin::known(&self.shared, id, salt) else { return ScrubStep::Released };
+        let step = self.scrub_piece().await;
         drop(pin);
         // The segment may have been released between the pin and the opening of its file, which then no
         // longer exists.
-        if looked.is_err() && Pin::known(&self.shared, id, salt).is_none() {
-            return Looked::Released;
+        if step.is_err() && Pin::known(&self.shared, id, salt).is_none() {
+            return ScrubStep::Released;
         }
-        match looked {
-            Ok(looked) => looked,
-            Err(OpenError::Damaged(damage)) if damage.kind.is_read_error() => Looked::Unread(damage),
-            Err(OpenError::Damaged(damage)) => Looked::Damaged(damage),
-            Err(OpenError::Failed(failure) | OpenError::DiskFull(failure)) => Looked::Failed(failure),
+        match step {
+            Ok(step) => step,
+            Err(OpenError::Damaged(damage)) if damage.kind.is_read_error() => ScrubStep::Unread(damage),
+            Err(OpenError::Damaged(damage)) => ScrubStep::Damaged(damage),
+            Err(OpenError::Failed(failure) | OpenError::DiskFull(failure)) => ScrubStep::Failed(failure),
             Err(OpenError::Format { .. } | OpenError::Settings(_) | OpenError::Disagrees { .. }) => {
                 let found = NotABatch::Magic;
-                Looked::Damaged(self.damage(DamageKind::Unreadable { found }))
+                ScrubStep::Damaged(self.damage(DamageKind::Unreadable { found }))
             }
         }
     }
 
-    async fn scrub_piece(&mut self) -> Result<Looked, OpenError> {
+    async fn scrub_piece(&mut self) -> Result<ScrubStep, OpenError> {
         let from = self.offset;
         while self.last.is_none_or(|last| last.sequence < self.end) {
             if self.offset - from >= PIECE_BYTES {
-                return Ok(Looked::Bytes(self.offset - from));
+                return Ok(ScrubStep::Bytes(self.offset - from));
             }
             self.scrub_batch().await?;
         }
-        Ok(Looked::Whole(self.offset - from))
+        Ok(ScrubStep::Whole(self.offset - from))
     }
 
     async fn scrub_batch(&mut self) -> Result<(), OpenError> {

@@ -34,8 +34,8 @@ use crate::kv;
 use crate::raft;
 use crate::route::call::{Answered, Body, Consistency, Failure, FailureKind, Request};
 use crate::route::parcel::{
-    Call, CallId, DIGESTS_MAX, Digest, DigestsTold, Order, PART_BLOCK_BYTES, PART_BYTES_MAX, Parcel, Rebuild,
-    Reply, TableAsk, TableName, TablePart,
+    Call, CallId, DIGESTS_MAX, Digest, DigestReport, Order, PART_BLOCK_BYTES, PART_BYTES_MAX, Parcel,
+    Rebuild, Reply, TableAsk, TableName, TablePart,
 };
 
 /// Why a parcel cannot be decoded. The sender does not use this format, so the link is closed.
@@ -122,13 +122,13 @@ impl Parcel {
                 out.push(TABLE_PART);
                 encode_part(part, out);
             }
-            Self::Digests(told) => {
+            Self::Digests(message) => {
                 out.push(DIGESTS);
-                encode_digests(told, out);
+                encode_digests(message, out);
             }
-            Self::Rebuild(told) => {
+            Self::Rebuild(message) => {
                 out.push(REBUILD);
-                encode_rebuild(told, out);
+                encode_rebuild(message, out);
             }
         }
     }
@@ -174,19 +174,19 @@ fn decode_ask(mut bytes: Bytes) -> Result<TableAsk, DecodeError> {
     Ok(ask)
 }
 
-fn encode_digests(told: &DigestsTold, out: &mut Vec<u8>) {
-    let count = told.digests.len();
+fn encode_digests(message: &DigestReport, out: &mut Vec<u8>) {
+    let count = message.digests.len();
     assert!(count <= DIGESTS_MAX, "{count} digests exceed the maximum of {DIGESTS_MAX}");
-    out.extend_from_slice(&told.shard.0.to_le_bytes());
-    out.extend_from_slice(&told.node.0.to_le_bytes());
+    out.extend_from_slice(&message.shard.0.to_le_bytes());
+    out.extend_from_slice(&message.node.0.to_le_bytes());
     out.push(u8::try_from(count).expect("DIGESTS_MAX fits into a u8"));
-    for Digest { index, digest } in &told.digests {
+    for Digest { index, digest } in &message.digests {
         out.extend_from_slice(&index.0.to_le_bytes());
         out.extend_from_slice(&digest.to_le_bytes());
     }
 }
 
-fn decode_digests(mut bytes: Bytes) -> Result<DigestsTold, DecodeError> {
+fn decode_digests(mut bytes: Bytes) -> Result<DigestReport, DecodeError> {
     let (shard, node) = (ShardId(take_u32(&mut bytes)?), NodeId(take_u32(&mut bytes)?));
     let count = take_u8(&mut bytes)?;
     if usize::from(count) > DIGESTS_MAX {
@@ -198,25 +198,25 @@ fn decode_digests(mut bytes: Bytes) -> Result<DigestsTold, DecodeError> {
         digests.push(Digest { index, digest });
     }
     expect_end(&bytes)?;
-    Ok(DigestsTold { shard, node, digests })
+    Ok(DigestReport { shard, node, digests })
 }
 
-fn encode_rebuild(told: &Rebuild, out: &mut Vec<u8>) {
-    out.extend_from_slice(&told.shard.0.to_le_bytes());
-    out.extend_from_slice(&told.from.0.to_le_bytes());
-    out.extend_from_slice(&told.index.0.to_le_bytes());
-    out.extend_from_slice(&told.digest.to_le_bytes());
+fn encode_rebuild(message: &Rebuild, out: &mut Vec<u8>) {
+    out.extend_from_slice(&message.shard.0.to_le_bytes());
+    out.extend_from_slice(&message.from.0.to_le_bytes());
+    out.extend_from_slice(&message.index.0.to_le_bytes());
+    out.extend_from_slice(&message.digest.to_le_bytes());
 }
 
 fn decode_rebuild(mut bytes: Bytes) -> Result<Rebuild, DecodeError> {
-    let told = Rebuild {
+    let message = Rebuild {
         shard: ShardId(take_u32(&mut bytes)?),
         from: NodeId(take_u32(&mut bytes)?),
         index: Index(take_u64(&mut bytes)?),
         digest: take_u64(&mut bytes)?,
     };
     expect_end(&bytes)?;
-    Ok(told)
+    Ok(message)
 }
 
 fn encode_part(part: &TablePart, out: &mut Vec<u8>) {

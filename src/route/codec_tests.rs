@@ -11,7 +11,7 @@ use crate::raft;
 use super::call::{Answered, Body, Consistency, Failure, FailureKind, Request};
 use super::codec::DecodeError;
 use super::parcel::{
-    Call, CallId, DIGESTS_MAX, Digest, DigestsTold, Order, PART_BYTES_MAX, Parcel, Rebuild, Reply, TableAsk,
+    Call, CallId, DIGESTS_MAX, Digest, DigestReport, Order, PART_BYTES_MAX, Parcel, Rebuild, Reply, TableAsk,
     TableName, TablePart,
 };
 
@@ -92,8 +92,8 @@ fn parcels() -> Vec<Parcel> {
             index_min: Index(77),
             offset: 4096,
         }),
-        Parcel::Digests(DigestsTold { shard: ShardId(1), node: NodeId(2), digests: Vec::new() }),
-        Parcel::Digests(DigestsTold {
+        Parcel::Digests(DigestReport { shard: ShardId(1), node: NodeId(2), digests: Vec::new() }),
+        Parcel::Digests(DigestReport {
             shard: ShardId(1),
             node: NodeId(2),
             digests: vec![Digest { index: Index(3), digest: 4 }; DIGESTS_MAX],

@@ -31,7 +31,7 @@ pub enum Parcel {
     /// The requested part of a table.
     TablePart(TablePart),
     /// Digests of a replica's state.
-    Digests(DigestsTold),
+    Digests(DigestReport),
     /// Asks a replica to rebuild its state, because it differs from the majority's.
     Rebuild(Rebuild),
 }
@@ -50,7 +50,7 @@ pub struct Digest {
 
 /// The digests of a replica's state after some entries.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct DigestsTold {
+pub struct DigestReport {
     /// The shard.
     pub shard: ShardId,
     /// The node of the replica.

@@ -162,7 +162,7 @@ impl<E: Env> Runner<E> {
     /// Starts a backup of all shards.
     #[must_use]
     pub fn backup(&self, facts: BackupFacts) -> Backup<E> {
-        let (env, node, layout) = self.whereabouts();
+        let (env, node, layout) = self.backup_context();
         let header = BackupHeader {
             cluster: facts.cluster,
             shards: layout.shards,

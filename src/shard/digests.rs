@@ -23,7 +23,7 @@ use crate::env::Instant;
 use crate::ids::{Index, NodeId, ShardId};
 use crate::kv;
 use crate::planted::PlantedBug;
-use crate::route::parcel::{DIGESTS_MAX, Digest, DigestsTold, Rebuild};
+use crate::route::parcel::{DIGESTS_MAX, Digest, DigestReport, Rebuild};
 use crate::shard::config::Config;
 
 /// Entries between two recorded digests.
@@ -91,11 +91,11 @@ impl Digests {
     /// itself.
     pub(crate) fn receive(
         &mut self,
-        received: DigestsTold,
+        received: DigestReport,
         own: &[Digest],
         config: &Config,
     ) -> Vec<Mismatch> {
-        let DigestsTold { shard, node, digests } = received;
+        let DigestReport { shard, node, digests } = received;
         let indexes: Vec<Index> = digests.iter().map(|digest| digest.index).collect();
         self.others.insert(node, digests);
         let mut found = Vec::new();

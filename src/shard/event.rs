@@ -77,7 +77,7 @@ pub enum MeshItem {
         number: u64,
     },
     /// The answer to [`Self::StatusAsk`].
-    StatusTold {
+    StatusReply {
         /// The number of the request.
         number: u64,
         /// The status.
@@ -86,7 +86,7 @@ pub enum MeshItem {
     /// A request for a table.
     SnapshotAsk(SnapshotAsk),
     /// The answer to [`Self::SnapshotAsk`].
-    SnapshotTold {
+    SnapshotReply {
         /// The number of the request.
         number: u64,
         /// The answer.

@@ -80,7 +80,7 @@ pub use directory::{Directory, LeaderUpdate, ShardLeader};
 pub use end::RunEnd;
 pub use event::MeshItem;
 pub use pipeline::Pipeline;
-pub use repair::Spoil;
+pub use repair::StateDamage;
 pub use runner::Runner;
 pub use start::{ReplicaStart, StartError, StartTable, Unreadable};
 pub use status::{CoreStatus, Damages, LaneStatus, ReplicaStatus, Role};

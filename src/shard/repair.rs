@@ -49,7 +49,7 @@ const ASK_AGAIN_AFTER: Duration = Duration::from_millis(500);
 
 /// Why a replica's state is damaged.
 #[derive(Debug)]
-pub enum Spoil {
+pub enum StateDamage {
     /// Its table cannot be read.
     Table(TableReadError),
     /// Committed entries cannot be read from the log.
@@ -67,7 +67,7 @@ pub enum Spoil {
     },
 }
 
-impl fmt::Display for Spoil {
+impl fmt::Display for StateDamage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Table(source) => source.fmt(f),
@@ -80,7 +80,7 @@ impl fmt::Display for Spoil {
     }
 }
 
-impl Spoil {
+impl StateDamage {
     /// Whether the lane counts this damage, because it is one of a segment of the log.
     pub(crate) fn is_counted_by<E: Env>(&self, lane: &log::Lane<E>) -> bool {
         match self {
@@ -110,7 +110,7 @@ impl Spoil {
 /// The damage and repairs of a replica's state and log.
 #[derive(Debug)]
 pub(crate) struct Repair {
-    spoiled: Option<Spoiled>,
+    pending: Option<PendingRepair>,
     /// The standing at the last tick.
     standing: Standing,
     /// Damage found since the start.
@@ -119,9 +119,9 @@ pub(crate) struct Repair {
     repaired: u64,
 }
 
-/// A damaged state.
+/// The repair of a damaged state.
 #[derive(Debug)]
-struct Spoiled {
+struct PendingRepair {
     /// The least index that the fetched table has to include.
     index_min: Index,
     /// The time of the next request to a peer.
@@ -137,12 +137,12 @@ impl Repair {
     /// Creates the value for a replica that starts with this standing.
     pub(crate) fn new(standing: Standing) -> Self {
         let damaged = u64::from(standing != Standing::Whole);
-        Self { spoiled: None, standing, damaged, repaired: 0 }
+        Self { pending: None, standing, damaged, repaired: 0 }
     }
 
     /// Whether the state is damaged.
-    pub(crate) fn is_spoiled(&self) -> bool {
-        self.spoiled.is_some()
+    pub(crate) fn is_state_damaged(&self) -> bool {
+        self.pending.is_some()
     }
 
     /// The damage since the start.
@@ -152,19 +152,21 @@ impl Repair {
 
     /// Marks the state as damaged. The fetched table has to include `index_min`. `counts`: the damage is
     /// counted here, if the state was intact before.
-    pub(crate) fn spoil(&mut self, index_min: Index, now: Instant, counts: impl FnOnce() -> bool) {
-        self.spoiled = Some(match self.spoiled.take() {
-            Some(before) => Spoiled { index_min: before.index_min.max(index_min), asks_at: now, ..before },
+    pub(crate) fn mark_damaged(&mut self, index_min: Index, now: Instant, counts: impl FnOnce() -> bool) {
+        self.pending = Some(match self.pending.take() {
+            Some(before) => {
+                PendingRepair { index_min: before.index_min.max(index_min), asks_at: now, ..before }
+            }
             None => {
                 let counts = counts();
                 self.damaged += u64::from(counts);
-                Spoiled { index_min, asks_at: now, asked: 0, since: now, counts }
+                PendingRepair { index_min, asks_at: now, asked: 0, since: now, counts }
             }
         });
     }
 
     /// Updates the standing. Returns whether the log has just become whole.
-    pub(crate) fn standing_is(&mut self, standing: Standing) -> bool {
+    pub(crate) fn update_standing(&mut self, standing: Standing) -> bool {
         let before = std::mem::replace(&mut self.standing, standing);
         let is_repaired = before != Standing::Whole && standing == Standing::Whole;
         self.repaired += u64::from(is_repaired);
@@ -173,34 +175,34 @@ impl Repair {
 
     /// Whether a request to a peer is due.
     pub(crate) fn is_due(&self, now: Instant) -> bool {
-        self.spoiled.as_ref().is_some_and(|spoiled| now >= spoiled.asks_at)
+        self.pending.as_ref().is_some_and(|pending| now >= pending.asks_at)
     }
 
     /// Returns the next peer to ask for a table, and the least index of that table. Every second request
     /// goes to the leader, the others to each peer in turn.
     pub(crate) fn next_request(&mut self, raft: &Raft, now: Instant) -> Option<(SnapshotOffer, Index)> {
         let own = raft.id();
-        let spoiled = self.spoiled.as_mut().filter(|spoiled| now >= spoiled.asks_at)?;
+        let pending = self.pending.as_mut().filter(|pending| now >= pending.asks_at)?;
         let others: Vec<NodeId> = raft.config().voters.iter().copied().filter(|node| *node != own).collect();
-        let leader = raft.leader().filter(|leader| *leader != own && spoiled.asked.is_multiple_of(2));
-        let from = leader.or_else(|| others.get(spoiled.asked / 2 % others.len().max(1)).copied())?;
-        spoiled.asked += 1;
-        spoiled.asks_at = now + ASK_AGAIN_AFTER;
-        let index = spoiled.index_min;
+        let leader = raft.leader().filter(|leader| *leader != own && pending.asked.is_multiple_of(2));
+        let from = leader.or_else(|| others.get(pending.asked / 2 % others.len().max(1)).copied())?;
+        pending.asked += 1;
+        pending.asks_at = now + ASK_AGAIN_AFTER;
+        let index = pending.index_min;
         let term = raft.term_at(index).unwrap_or_default();
         Some((SnapshotOffer { from, index, term }, index))
     }
 
     /// Whether a peer's table may replace the damaged state.
     pub(crate) fn accepts(&self, index: Index, term: Term, raft: &Raft) -> bool {
-        let index_min = self.spoiled.as_ref().map(|spoiled| spoiled.index_min);
+        let index_min = self.pending.as_ref().map(|pending| pending.index_min);
         index_min.is_some_and(|min| index >= min) && raft.accepts_table(index, term)
     }
 
     /// Records that a peer's table has replaced the damaged state. Returns how long the repair took.
-    pub(crate) fn state_is_back(&mut self, now: Instant) -> Option<Duration> {
-        let spoiled = self.spoiled.take()?;
-        self.repaired += u64::from(spoiled.counts);
-        Some(now.since(spoiled.since))
+    pub(crate) fn finish(&mut self, now: Instant) -> Option<Duration> {
+        let pending = self.pending.take()?;
+        self.repaired += u64::from(pending.counts);
+        Some(now.since(pending.since))
     }
 }

@@ -26,7 +26,7 @@ use crate::log::{self, Lane};
 use crate::planted::PlantedBug;
 use crate::raft::{self, Message, Raft, Role, SnapshotOffer, Standing, Willingness};
 use crate::route::call::{Consistency, FailureKind, Request};
-use crate::route::parcel::{Call, DigestsTold, Parcel, Rebuild};
+use crate::route::parcel::{Call, DigestReport, Parcel, Rebuild};
 use crate::shard::applying::{Applying, Step};
 use crate::shard::caller::Caller;
 use crate::shard::config::Config;
@@ -38,7 +38,7 @@ use crate::shard::expiry::SessionClock;
 use crate::shard::leadership_balance::{self, LeaderConditions, LeadershipBalance};
 use crate::shard::log_writer::{LogWriter, own_entries};
 use crate::shard::reads::Read;
-use crate::shard::repair::{Repair, Spoil};
+use crate::shard::repair::{Repair, StateDamage};
 use crate::shard::replica_tables::{PendingTables, ReplicaTables};
 use crate::shard::replication_timer::ReplicationTimer;
 use crate::shard::serving::Serving;
@@ -109,8 +109,10 @@ impl<E: Env> Replica<E> {
         };
         if let Some(source) = lost {
             let mut out = Output::default();
-            replica
-                .spoil(Spoil::Table(source), &mut Turn { config, now, random, out: &mut out, watch: None });
+            replica.mark_damaged(
+                StateDamage::Table(source),
+                &mut Turn { config, now, random, out: &mut out, watch: None },
+            );
             assert!(out.end.is_none(), "shard {shard}: the only copy of the table is lost");
         }
         Ok(replica)
@@ -156,7 +158,7 @@ impl<E: Env> Replica<E> {
     /// Ticks until the next one that can have an effect if no event arrives before; see
     /// [`Raft::ticks_until_due`].
     pub(crate) fn ticks_until_due(&self) -> u32 {
-        let is_busy = self.repair.is_spoiled() || self.serving.is_transferring();
+        let is_busy = self.repair.is_state_damaged() || self.serving.is_transferring();
         if is_busy { 1 } else { self.raft.ticks_until_due() }
     }
 
@@ -269,7 +271,7 @@ impl<E: Env> Replica<E> {
     /// stalled or its log full, before it has applied the entries that were committed at its start, or
     /// while its state is damaged. In all these cases it could not serve requests.
     fn update_willingness(&mut self) {
-        let is_able = !self.is_replaying() && !self.repair.is_spoiled();
+        let is_able = !self.is_replaying() && !self.repair.is_state_damaged();
         let is_willing = !self.balance.is_draining() && !self.raft.disk_stalled() && is_able;
         self.raft.set_willing(match self.disk.willingness(self.log.lane().is_exhausted()) {
             willing if is_willing => willing,
@@ -332,7 +334,7 @@ impl<E: Env> Replica<E> {
         let is_covered = self.pending_tables.holds_back(next);
         let waits_for_disk = self.snapshots.waits_for_disk() && next > self.raft.persisted_index();
         let is_held_back =
-            self.repair.is_spoiled() || is_covered || waits_for_disk || self.is_memory_full(config);
+            self.repair.is_state_damaged() || is_covered || waits_for_disk || self.is_memory_full(config);
         self.applying.can_apply(next) && !is_held_back
     }
 
@@ -360,7 +362,9 @@ impl<E: Env> Replica<E> {
     ) {
         let blocks = match result {
             Ok(blocks) => blocks,
-            Err(source) if self.is_table(&source) => return self.spoil(Spoil::Table(source), turn),
+            Err(source) if self.is_table(&source) => {
+                return self.mark_damaged(StateDamage::Table(source), turn);
+            }
             // The table was replaced meanwhile: the waiter loads blocks of the new one.
             Err(_) => Vec::new(),
         };
@@ -396,7 +400,7 @@ impl<E: Env> Replica<E> {
                     log::ReadError::Released { first } if first <= self.machine.applied().next() => {
                         self.apply(turn);
                     }
-                    source => self.spoil(Spoil::Log(source), turn),
+                    source => self.mark_damaged(StateDamage::Log(source), turn),
                 }
             }
         }
@@ -470,12 +474,12 @@ impl<E: Env> Replica<E> {
         let is_forgetful = matches!(self.raft.standing(), Standing::Forgetful { .. });
         match consistency {
             // The next leader can serve the read.
-            Consistency::Linearizable if self.repair.is_spoiled() => {
+            Consistency::Linearizable if self.repair.is_state_damaged() => {
                 self.serving.fail(read.caller, FailureKind::NotProposed, &self.raft, turn);
             }
             Consistency::Linearizable => self.serving.begin_read(read, &mut self.raft, turn),
             // A stale read asks for the state of this replica.
-            Consistency::Stale if self.repair.is_spoiled() || is_forgetful => {
+            Consistency::Stale if self.repair.is_state_damaged() || is_forgetful => {
                 self.serving.fail(read.caller, FailureKind::Damaged, &self.raft, turn);
             }
             Consistency::Stale => self.serving.answer(read.into(), &self.machine, &self.raft, turn),
@@ -520,7 +524,7 @@ impl<E: Env> Replica<E> {
         self.serving.table_installed(at, &self.raft, turn);
         self.raft.applied(at);
         self.digests = Digests::default();
-        if let Some(took) = self.repair.state_is_back(turn.now) {
+        if let Some(took) = self.repair.finish(turn.now) {
             tracing::info!(%shard, index = %at, ms = took.as_millis(), "state is repaired");
         }
         retired
@@ -538,7 +542,7 @@ impl<E: Env> Replica<E> {
 
     /// Whether a due table waits until the applied index is durable on the local disk.
     pub(crate) fn waits_for_disk(&self) -> bool {
-        self.snapshots.waits_for_disk() && !self.snapshots.is_busy() && !self.repair.is_spoiled()
+        self.snapshots.waits_for_disk() && !self.snapshots.is_busy() && !self.repair.is_state_damaged()
     }
 
     /// Whether the core should finish its current table soon, because this shard waits for one.
@@ -559,41 +563,43 @@ impl<E: Env> Replica<E> {
     // ---- damage and repair ----
 
     /// Whether the state is damaged.
-    pub(crate) fn is_spoiled(&self) -> bool {
-        self.repair.is_spoiled()
+    pub(crate) fn is_state_damaged(&self) -> bool {
+        self.repair.is_state_damaged()
     }
 
     /// Marks the state as damaged. In a cluster of one node this ends the process.
-    pub(crate) fn spoil(&mut self, why: Spoil, turn: &mut Turn<'_>) {
+    pub(crate) fn mark_damaged(&mut self, why: StateDamage, turn: &mut Turn<'_>) {
         let shard = self.shard;
         if turn.config.layout.voters().len() == 1 {
             turn.out.end = Some(why.into_end(shard));
             return;
         }
         let lane = self.log.lane();
-        if let Spoil::Digest { .. } = why {
+        if let StateDamage::Digest { .. } = why {
             lane.doubt_table(shard);
         }
         // Unreadable entries can only be replaced by a table that includes them.
         let index_min = match &why {
-            Spoil::Log(_) => self.applying.committed().max(self.machine.applied()),
-            Spoil::Table(_) | Spoil::Merge(_) | Spoil::Digest { .. } => self.machine.applied(),
+            StateDamage::Log(_) => self.applying.committed().max(self.machine.applied()),
+            StateDamage::Table(_) | StateDamage::Merge(_) | StateDamage::Digest { .. } => {
+                self.machine.applied()
+            }
         };
         tracing::error!(%shard, %index_min, %why, "state is damaged, fetching it from a peer");
-        self.repair.spoil(index_min, turn.now, || !why.is_counted_by(lane));
+        self.repair.mark_damaged(index_min, turn.now, || !why.is_counted_by(lane));
         self.applying.reset();
         self.serving.refuse_reads(&self.raft, turn);
         self.step_aside();
     }
 
     /// Marks the state as damaged, unless it is already, or the damaged table was replaced meanwhile.
-    pub(crate) fn spoil_once(&mut self, why: Spoil, turn: &mut Turn<'_>) {
+    pub(crate) fn mark_damaged_once(&mut self, why: StateDamage, turn: &mut Turn<'_>) {
         let is_current = match &why {
-            Spoil::Table(source) => self.is_table(source),
-            Spoil::Log(_) | Spoil::Merge(_) | Spoil::Digest { .. } => true,
+            StateDamage::Table(source) => self.is_table(source),
+            StateDamage::Log(_) | StateDamage::Merge(_) | StateDamage::Digest { .. } => true,
         };
-        if is_current && !self.repair.is_spoiled() {
-            self.spoil(why, turn);
+        if is_current && !self.repair.is_state_damaged() {
+            self.mark_damaged(why, turn);
         }
     }
 
@@ -613,8 +619,8 @@ impl<E: Env> Replica<E> {
 
     /// Marks the state as damaged if a page of the table's mapped index is lost.
     fn check_index(&mut self, turn: &mut Turn<'_>) {
-        if let Some(error) = self.machine.lost_index().filter(|_| !self.repair.is_spoiled()) {
-            self.spoil(Spoil::Table(error), turn);
+        if let Some(error) = self.machine.lost_index().filter(|_| !self.repair.is_state_damaged()) {
+            self.mark_damaged(StateDamage::Table(error), turn);
         }
     }
 
@@ -622,10 +628,10 @@ impl<E: Env> Replica<E> {
     fn tick_repair(&mut self, turn: &mut Turn<'_>) {
         // An idle shard has no other check of its index.
         self.check_index(turn);
-        if self.repair.is_spoiled() {
+        if self.repair.is_state_damaged() {
             self.step_aside();
         }
-        if self.repair.standing_is(self.raft.standing()) {
+        if self.repair.update_standing(self.raft.standing()) {
             let (shard, index) = (self.shard, self.raft.persisted_index());
             tracing::info!(%shard, %index, "log is whole again");
         }
@@ -643,7 +649,7 @@ impl<E: Env> Replica<E> {
 
     /// Sends the digests to the leader, if they are due.
     fn send_digests(&mut self, turn: &mut Turn<'_>) {
-        let has_state = !self.repair.is_spoiled() && self.machine.applied() > Index(0);
+        let has_state = !self.repair.is_state_damaged() && self.machine.applied() > Index(0);
         if !has_state || !self.digests.begin_sending(turn.now) {
             return;
         }
@@ -651,22 +657,22 @@ impl<E: Env> Replica<E> {
         if let Some(leader) = self.raft.leader().filter(|leader| *leader != node) {
             self.digests.forget_others();
             let digests = self.digests.own(self.machine.state());
-            turn.out.parcels.push((leader, Parcel::Digests(DigestsTold { shard, node, digests })));
+            turn.out.parcels.push((leader, Parcel::Digests(DigestReport { shard, node, digests })));
         }
     }
 
     /// Leader: compares the digests of a follower with all others, and has the differing replicas repaired.
-    pub(crate) fn receive_digests(&mut self, received: DigestsTold, turn: &mut Turn<'_>) {
+    pub(crate) fn receive_digests(&mut self, received: DigestReport, turn: &mut Turn<'_>) {
         let (shard, from) = (self.shard, turn.config.node());
         let is_voter = self.raft.config().voters.contains(&received.node) && received.node != from;
-        if self.raft.role() != Role::Leader || !is_voter || self.repair.is_spoiled() {
+        if self.raft.role() != Role::Leader || !is_voter || self.repair.is_state_damaged() {
             return;
         }
         let own = self.digests.own(self.machine.state());
         for mismatch in self.digests.receive(received, &own, turn.config) {
             match mismatch {
                 Mismatch::Own { index, own, majority } => {
-                    self.spoil(Spoil::Digest { index, own, majority }, turn);
+                    self.mark_damaged(StateDamage::Digest { index, own, majority }, turn);
                 }
                 Mismatch::Follower { node, index, majority: digest } => {
                     turn.out.parcels.push((node, Parcel::Rebuild(Rebuild { shard, from, index, digest })));
@@ -677,11 +683,14 @@ impl<E: Env> Replica<E> {
 
     /// Handles the leader's report that a majority has another digest.
     pub(crate) fn rebuild(&mut self, request: Rebuild, turn: &mut Turn<'_>) {
-        if self.raft.leader() != Some(request.from) || self.repair.is_spoiled() {
+        if self.raft.leader() != Some(request.from) || self.repair.is_state_damaged() {
             return;
         }
         if let Some(own) = self.digests.differing(&request, self.machine.state()) {
-            self.spoil(Spoil::Digest { index: request.index, own, majority: request.digest }, turn);
+            self.mark_damaged(
+                StateDamage::Digest { index: request.index, own, majority: request.digest },
+                turn,
+            );
         }
     }
 
@@ -700,11 +709,12 @@ impl<E: Env> Replica<E> {
     /// The status of the replica. `fetch` is the progress of a table that is being fetched for it.
     pub(crate) fn report(&self, lane: LaneId, fetch: Option<FetchProgress>) -> ReplicaStatus {
         let (raft, state) = (&self.raft, self.machine.state());
-        let (is_whole, is_spoiled) = (raft.standing() == Standing::Whole, self.repair.is_spoiled());
+        let (is_whole, is_state_damaged) =
+            (raft.standing() == Standing::Whole, self.repair.is_state_damaged());
         let commit_index = self.applying.committed();
         ReplicaStatus {
             shard: self.shard,
-            role: status::Role::of(raft.role(), is_whole && !is_spoiled),
+            role: status::Role::of(raft.role(), is_whole && !is_state_damaged),
             leader: raft.leader(),
             term: raft.term(),
             last_index: raft.last_index(),
@@ -719,7 +729,7 @@ impl<E: Env> Replica<E> {
             state_digest: state.digest(),
             lane,
             is_whole,
-            is_spoiled,
+            is_state_damaged,
             snapshot_bytes_written: self.snapshots.written_bytes(),
             fetch,
             damages: self.repair.damages(),
@@ -728,7 +738,7 @@ impl<E: Env> Replica<E> {
 
     /// Corrupts the state in memory, as a hardware fault would. For tests.
     #[cfg(debug_assertions)]
-    pub(crate) fn rot(&mut self) {
-        self.machine.rot();
+    pub(crate) fn corrupt(&mut self) {
+        self.machine.corrupt();
     }
 }

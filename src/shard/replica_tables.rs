@@ -22,7 +22,7 @@ use crate::shard::served_table::ServedTable;
 use crate::shard::snapshot::{Conditions, SnapshotSchedule};
 use crate::shard::space::{DiskSpace, next_table_bytes};
 use crate::shard::state_machine::StateMachine;
-use crate::shard::table_requests::{SnapshotAsk, TableConditions, TableRequests, Told, WriteFault};
+use crate::shard::table_requests::{SnapshotAsk, SnapshotReply, TableConditions, TableRequests, WriteFault};
 use crate::tables::fetch::FetchedTable;
 use crate::tables::server::TableServer;
 use crate::tables::write::WriteJob;
@@ -76,7 +76,7 @@ impl<E: Env> ReplicaTables<'_, E> {
         // Finish the replay of the log first, unless it fills the memory.
         let is_memory_full = config.snapshots.is_memory_full(self.machine.state().memtable_bytes());
         let is_starting = self.applying.is_replaying(self.machine.applied()) && !is_memory_full;
-        if self.repair.is_spoiled() || is_starting {
+        if self.repair.is_state_damaged() || is_starting {
             return None;
         }
         let is_durable = self.machine.applied() <= self.raft.persisted_index();
@@ -156,7 +156,7 @@ impl<E: Env> ReplicaTables<'_, E> {
 
     /// The table from which to answer a peer's request, if one covers the required index.
     pub(crate) fn serve_table(&mut self, ask: &TableAsk, now: Instant) -> Option<Rc<TableServer<E>>> {
-        if self.repair.is_spoiled() {
+        if self.repair.is_state_damaged() {
             return None;
         }
         let table = self.machine.table().filter(|(file, _)| file.named().index >= ask.index_min);
@@ -180,7 +180,7 @@ impl<E: Env> ReplicaTables<'_, E> {
             return None;
         }
         let TableRef { index, term, .. } = *named;
-        let is_wanted = if self.repair.is_spoiled() {
+        let is_wanted = if self.repair.is_state_damaged() {
             self.repair.accepts(index, term, self.raft)
         } else {
             self.raft.wants_table(index, term) && index > self.machine.table_end()
@@ -199,7 +199,7 @@ impl<E: Env> ReplicaTables<'_, E> {
         let TableRef { index: at, term, .. } = file.named();
         let (shard, applied, reserved) = (self.shard, self.machine.applied(), self.pending.installing.take());
         assert!(reserved == Some(at), "shard {shard}: installed a table to {at}, reserved was {reserved:?}");
-        let is_repair = self.repair.is_spoiled();
+        let is_repair = self.repair.is_state_damaged();
         let is_later = applied < at || (is_repair && applied == at);
         assert!(is_later, "shard {shard}: the table ends at {at}, before applied index {applied}");
         self.snapshots.installed(now);
@@ -220,34 +220,34 @@ impl<E: Env> ReplicaTables<'_, E> {
     }
 
     /// Queues an ask for a table, or returns the answer if too many wait.
-    pub(crate) fn want_table(&mut self, ask: SnapshotAsk, now: Instant) -> Option<Told> {
+    pub(crate) fn request_table(&mut self, ask: SnapshotAsk, now: Instant) -> Option<SnapshotReply> {
         self.pending.requests.add(ask, self.machine.applied(), now)
     }
 
     /// Returns the answers to asks for tables that are known now, and requests a snapshot for the asks that go
     /// on waiting. `is_core_merging`: this core writes a table.
-    pub(crate) fn settle_table_waiters(&mut self, now: Instant, is_core_merging: bool) -> Vec<Told> {
+    pub(crate) fn settle_table_waiters(&mut self, now: Instant, is_core_merging: bool) -> Vec<SnapshotReply> {
         if self.pending.requests.is_empty() {
             return Vec::new();
         }
         let needed = self.next_table_bytes();
         let conditions = TableConditions {
-            is_damaged: self.repair.is_spoiled(),
+            is_damaged: self.repair.is_state_damaged(),
             is_log_full: self.log.lane().is_exhausted(),
             fits_disk: self.disk.fits(needed),
             is_core_merging,
             free_bytes: self.disk.free_bytes(),
             needed_bytes: needed,
         };
-        let (told, needs_snapshot) = self.pending.requests.settle(self.machine, &conditions, now);
+        let (replies, needs_snapshot) = self.pending.requests.settle(self.machine, &conditions, now);
         if needs_snapshot {
             self.snapshots.request();
         }
-        told
+        replies
     }
 
     /// Fails all asks that wait for a table of this shard, because its file could not be written.
-    pub(crate) fn fail_table_waiters(&mut self, fault: &WriteFault) -> Vec<Told> {
+    pub(crate) fn fail_table_waiters(&mut self, fault: &WriteFault) -> Vec<SnapshotReply> {
         self.pending.requests.fail(fault)
     }
 

@@ -38,7 +38,7 @@ use crate::shard::replica::Replica;
 use crate::shard::space::{DiskCheck, Gauge, Level, Room};
 use crate::shard::start::{ReplicaStart, Unreadable};
 use crate::shard::status::{CoreStages, CoreStatus};
-use crate::shard::table_requests::{SnapshotAsk, Told};
+use crate::shard::table_requests::{SnapshotAsk, SnapshotReply};
 use crate::shard::turn::{LogRead, Output, Turn, Watch};
 use crate::tables::Permit;
 use crate::tables::cache::BlockCache;
@@ -199,16 +199,16 @@ impl<E: Env> Runner<E> {
             MeshItem::StatusAsk { from, number } => {
                 let mut inner = self.inner.borrow_mut();
                 let status = inner.status();
-                inner.routes.push_mesh(from, MeshItem::StatusTold { number, status });
+                inner.routes.push_mesh(from, MeshItem::StatusReply { number, status });
                 drop(inner);
                 self.outgoing.raise();
             }
             MeshItem::Reserve { from, bytes } => self.inner.borrow_mut().gauge.set_other(from, bytes),
-            MeshItem::StatusTold { number, status } => {
+            MeshItem::StatusReply { number, status } => {
                 self.inner.borrow_mut().status_questions.answer(number, status);
             }
             MeshItem::SnapshotAsk(ask) => self.deliver_snapshot_ask(ask),
-            MeshItem::SnapshotTold { number, answer } => {
+            MeshItem::SnapshotReply { number, answer } => {
                 self.inner.borrow_mut().tables.answer(number, answer)
             }
             MeshItem::TableDamaged { shard, source } => self.table_damaged(shard, source),
@@ -639,7 +639,7 @@ impl<E: Env> Inner<E> {
         self.reply_to_table_waiters(replies);
     }
 
-    fn reply_to_table_waiters(&mut self, replies: Vec<Told>) {
+    fn reply_to_table_waiters(&mut self, replies: Vec<SnapshotReply>) {
         self.tables.reply(replies, &mut self.routes);
     }
 

@@ -62,7 +62,7 @@ impl<E: Env> StateMachine<E> {
     }
 
     /// The approximate size of the changes that no table contains.
-    pub(crate) fn untabled_bytes(&self) -> u64 {
+    pub(crate) fn unmerged_bytes(&self) -> u64 {
         (self.state.memtable_bytes() + self.state.frozen_bytes()) as u64
     }
 
@@ -187,7 +187,7 @@ impl<E: Env> StateMachine<E> {
 
     /// Corrupts the state in memory, as a hardware fault would. For tests.
     #[cfg(debug_assertions)]
-    pub(crate) fn rot(&mut self) {
-        self.state.rot();
+    pub(crate) fn corrupt(&mut self) {
+        self.state.corrupt();
     }
 }

@@ -89,7 +89,7 @@ pub struct ReplicaStatus {
     /// Whether its log has all entries that it ever acknowledged.
     pub is_whole: bool,
     /// Whether its state is damaged and being replaced by a peer's.
-    pub is_spoiled: bool,
+    pub is_state_damaged: bool,
     /// Bytes written of its next table; 0 if none is being written.
     pub snapshot_bytes_written: u64,
     /// The progress of a table that is being fetched for it.

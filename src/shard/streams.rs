@@ -67,7 +67,7 @@ impl Streams {
     /// Queues a call. Returns the calls to refuse.
     pub(crate) fn accept(&mut self, key: StreamKey, order: Order, call: Call, now: Instant) -> Vec<Call> {
         let is_new = !self.streams.contains_key(&key);
-        if is_new && (order.position != 0 || !self.makes_room()) {
+        if is_new && (order.position != 0 || !self.make_room()) {
             return vec![call];
         }
         let stream = self.streams.entry(key).or_insert_with(|| Stream::new(order.epoch, now));
@@ -98,7 +98,7 @@ impl Streams {
 
     /// Whether there is room for another stream. If necessary, the longest idle stream is dropped. If it
     /// sends another call, it has to start a new epoch.
-    fn makes_room(&mut self) -> bool {
+    fn make_room(&mut self) -> bool {
         if self.streams.len() < self.streams_max {
             return true;
         }

@@ -110,7 +110,7 @@ enum Target {
 }
 
 /// An ask with its answer.
-pub(crate) struct Told {
+pub(crate) struct SnapshotReply {
     pub(crate) ask: SnapshotAsk,
     pub(crate) answer: SnapshotAnswer,
 }
@@ -150,9 +150,9 @@ impl TableConditions {
 
 impl TableRequests {
     /// Queues an ask, or returns the answer if too many wait. `applied` is the last applied entry.
-    pub(crate) fn add(&mut self, ask: SnapshotAsk, applied: Index, now: Instant) -> Option<Told> {
+    pub(crate) fn add(&mut self, ask: SnapshotAsk, applied: Index, now: Instant) -> Option<SnapshotReply> {
         if self.waiters.len() >= WAITING_MAX {
-            return Some(Told { ask, answer: SnapshotAnswer::Busy });
+            return Some(SnapshotReply { ask, answer: SnapshotAnswer::Busy });
         }
         let target = match ask.wanted {
             Wanted::Applied => Target::Index(applied),
@@ -173,26 +173,26 @@ impl TableRequests {
         machine: &StateMachine<E>,
         conditions: &TableConditions,
         now: Instant,
-    ) -> (Vec<Told>, bool) {
-        let (mut told, mut needs_snapshot) = (Vec::new(), false);
+    ) -> (Vec<SnapshotReply>, bool) {
+        let (mut replies, mut needs_snapshot) = (Vec::new(), false);
         for waiter in std::mem::take(&mut self.waiters) {
             let has_applied = waiter.target.is_applied(machine.state());
             match waiter.answer(machine, has_applied, conditions, now) {
-                Some(answer) => told.push(Told { ask: waiter.ask, answer }),
+                Some(answer) => replies.push(SnapshotReply { ask: waiter.ask, answer }),
                 None => {
                     needs_snapshot |= has_applied;
                     self.waiters.push(waiter);
                 }
             }
         }
-        (told, needs_snapshot)
+        (replies, needs_snapshot)
     }
 
     /// Fails all asks, because the file of the table could not be written.
-    pub(crate) fn fail(&mut self, fault: &WriteFault) -> Vec<Told> {
+    pub(crate) fn fail(&mut self, fault: &WriteFault) -> Vec<SnapshotReply> {
         let failed = std::mem::take(&mut self.waiters).into_iter();
         let answer = SnapshotAnswer::Unwritten(fault.clone());
-        failed.map(|waiter| Told { ask: waiter.ask, answer: answer.clone() }).collect()
+        failed.map(|waiter| SnapshotReply { ask: waiter.ask, answer: answer.clone() }).collect()
     }
 }
 

@@ -306,7 +306,7 @@ impl Store for MapStore {
             state_digest: 5,
             lane: LaneId(1),
             is_whole: true,
-            is_spoiled: false,
+            is_state_damaged: false,
             snapshot_bytes_written: 0,
             fetch: Some(FetchProgress { bytes_done: 3, bytes_total: 4 }),
             damages: Damages::default(),

@@ -24,7 +24,7 @@ use distribkv::log::{Noted, RecoveredAt};
 use distribkv::raft::{self, Entry, HardState, Standing, Voice};
 use distribkv::route::call::{Consistency, Failure, FailureKind, Request};
 use distribkv::route::parcel::{
-    Call, CallId, Digest, DigestsTold, Parcel, Rebuild, Reply, TableAsk, TableName, TablePart,
+    Call, CallId, Digest, DigestReport, Parcel, Rebuild, Reply, TableAsk, TableName, TablePart,
 };
 
 use crate::directory::{Directory, SHARDS, commands, new_directory, open_identity, open_lane, open_table};
@@ -147,7 +147,7 @@ fn parcels() -> Vec<Parcel> {
             index_min: Index(3),
             offset: 0,
         }),
-        Parcel::Digests(DigestsTold {
+        Parcel::Digests(DigestReport {
             shard,
             node: NodeId(2),
             digests: vec![Digest { index: Index(3), digest: 4 }],

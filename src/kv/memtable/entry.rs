@@ -94,7 +94,7 @@ impl Entry {
 
     /// Flips a bit of the value without updating the digest.
     #[cfg(debug_assertions)]
-    pub(in crate::kv) fn rot(&mut self) {
+    pub(in crate::kv) fn corrupt(&mut self) {
         let mut value = self.value.bytes().to_vec();
         value[0] ^= 1;
         self.value.set(&value);

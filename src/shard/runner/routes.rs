@@ -282,8 +282,8 @@ impl Routes {
             Parcel::Reply(reply) if reply.id.core.0 < layout.cores => reply.id.core,
             Parcel::TableAsk(ask) if ask.shard.0 < layout.shards => layout.core_of(ask.shard),
             Parcel::TablePart(part) if part.core.0 < layout.cores => part.core,
-            Parcel::Digests(told) if told.shard.0 < layout.shards => layout.core_of(told.shard),
-            Parcel::Rebuild(told) if told.shard.0 < layout.shards => layout.core_of(told.shard),
+            Parcel::Digests(message) if message.shard.0 < layout.shards => layout.core_of(message.shard),
+            Parcel::Rebuild(message) if message.shard.0 < layout.shards => layout.core_of(message.shard),
             Parcel::Raft { .. }
             | Parcel::Call(_)
             | Parcel::Reply(_)
@@ -300,8 +300,8 @@ impl Routes {
         let always_fits = match &item {
             MeshItem::Parcel(parcel) => matches!(parcel, Parcel::Reply(_)),
             MeshItem::Leader(_) | MeshItem::Reserve { .. } => true,
-            MeshItem::StatusAsk { .. } | MeshItem::StatusTold { .. } => true,
-            MeshItem::SnapshotAsk(_) | MeshItem::SnapshotTold { .. } | MeshItem::TableDamaged { .. } => true,
+            MeshItem::StatusAsk { .. } | MeshItem::StatusReply { .. } => true,
+            MeshItem::SnapshotAsk(_) | MeshItem::SnapshotReply { .. } | MeshItem::TableDamaged { .. } => true,
         };
         if always_fits || queue.len() < MESH_ITEMS_MAX {
             queue.push_back(item);

@@ -26,7 +26,7 @@ use bytes::Bytes;
 use crate::env::{Env, Instant};
 use crate::ids::{LaneId, ShardId};
 use crate::kv::table::TableIndex;
-use crate::log::{Damage, Looked, SegmentScrub};
+use crate::log::{Damage, ScrubStep, SegmentScrub};
 use crate::shard::config::Scrub;
 use crate::shard::end::RunEnd;
 use crate::tables::file::{RETRY_AFTER, check_frame, read_twice};
@@ -187,34 +187,34 @@ impl<E: Env> Scrubber<E> {
     async fn segment(&mut self, lane: LaneId, mut scrub: SegmentScrub<E>) -> Result<(), Stopped> {
         let mut has_failed = false;
         loop {
-            match scrub.look().await {
-                Looked::Bytes(bytes) => {
+            match scrub.step().await {
+                ScrubStep::Bytes(bytes) => {
                     has_failed = false;
                     self.pace(bytes).await?;
                 }
-                Looked::Whole(bytes) => {
+                ScrubStep::Whole(bytes) => {
                     self.round.segments += 1;
                     return self.pace(bytes).await;
                 }
-                Looked::Released => return Ok(()),
-                Looked::Unread(damage) if !has_failed => {
+                ScrubStep::Released => return Ok(()),
+                ScrubStep::Unread(damage) if !has_failed => {
                     tracing::warn!(%lane, %damage, "scrub failed to read the log, retrying");
                     self.round.read_again += 1;
                     has_failed = true;
                     self.env.sleep(RETRY_AFTER).await;
                 }
-                Looked::Damaged(damage) | Looked::Unread(damage) => {
+                ScrubStep::Damaged(damage) | ScrubStep::Unread(damage) => {
                     self.round.damaged += 1;
                     self.runner.log_damaged(lane, damage);
                     return Ok(());
                 }
-                Looked::Failed(failure) if has_failed => {
+                ScrubStep::Failed(failure) if has_failed => {
                     // The entries may never be needed. If they are, their reader or the next start handles
                     // the failure.
                     tracing::error!(%lane, %failure, "scrub cannot read the log, skipping the segment");
                     return Ok(());
                 }
-                Looked::Failed(failure) => {
+                ScrubStep::Failed(failure) => {
                     tracing::warn!(%lane, %failure, "scrub failed to read the log, retrying");
                     self.round.read_again += 1;
                     has_failed = true;

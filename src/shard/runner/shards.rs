@@ -11,7 +11,7 @@ use crate::shard::config::Config;
 use crate::shard::replica::Replica;
 use crate::shard::space::{Level, Reserve, Room, SEGMENTS_MIN};
 use crate::shard::status::{Damages, LaneStatus, ReplicaStatus};
-use crate::shard::table_requests::Told;
+use crate::shard::table_requests::SnapshotReply;
 use crate::shard::turn::Turn;
 use crate::tables::{FetchProgress, Snapshots};
 
@@ -161,7 +161,7 @@ impl<E: Env> Shards<E> {
         // are shards that wait for a peer's state, as that peer may in turn wait for a table of this core,
         // and shards that need a table of their own to continue.
         let is_busy = |replica: &Replica<E>| {
-            let waits = replica.is_spoiled() || replica.is_memory_full(&self.config);
+            let waits = replica.is_state_damaged() || replica.is_memory_full(&self.config);
             replica.is_snapshotting() || (replica.is_replaying() && !waits)
         };
         if self.replicas.values().any(is_busy) {
@@ -213,7 +213,7 @@ impl<E: Env> Shards<E> {
     }
 
     /// Returns the answers to asks for tables that are known now.
-    pub(super) fn settle_table_waiters(&mut self, now: Instant) -> Vec<Told> {
+    pub(super) fn settle_table_waiters(&mut self, now: Instant) -> Vec<SnapshotReply> {
         let is_merging = self.replicas.values().any(Replica::is_snapshotting);
         self.replicas
             .values_mut()
@@ -232,7 +232,7 @@ impl<E: Env> Shards<E> {
         let written: u64 = replicas.clone().map(Replica::written_bytes).sum();
         Reserve {
             table: largest.saturating_sub(written),
-            changes: replicas.map(|replica| replica.machine().untabled_bytes()).sum::<u64>().max(changes_min),
+            changes: replicas.map(|replica| replica.machine().unmerged_bytes()).sum::<u64>().max(changes_min),
             segments: self.lanes.values().map(Lane::segment_bytes).sum(),
             lanes: self.lanes.len() as u64,
         }

@@ -13,7 +13,7 @@ use super::Runner;
 
 impl<E: Env> Runner<E> {
     /// The environment, the id and the layout of this node, for a backup.
-    pub(crate) fn whereabouts(&self) -> (E, NodeId, Layout) {
+    pub(crate) fn backup_context(&self) -> (E, NodeId, Layout) {
         let inner = self.inner.borrow();
         (self.env.clone(), inner.config.node(), inner.config.layout)
     }
@@ -55,8 +55,8 @@ impl<E: Env> Runner<E> {
     pub(crate) fn fail_table_waiters(&self, shard: ShardId, fault: &WriteFault) {
         let mut inner = self.inner.borrow_mut();
         let replica = inner.shards.get_mut(shard);
-        let told = replica.map(|replica| replica.tables().fail_table_waiters(fault)).unwrap_or_default();
-        inner.reply_to_table_waiters(told);
+        let replies = replica.map(|replica| replica.tables().fail_table_waiters(fault)).unwrap_or_default();
+        inner.reply_to_table_waiters(replies);
         drop(inner);
         self.outgoing.raise();
     }

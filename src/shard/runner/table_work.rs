@@ -13,7 +13,7 @@ use crate::route::parcel::{Parcel, TableAsk, TableName, TablePart};
 use crate::shard::config::Config;
 use crate::shard::event::MeshItem;
 use crate::shard::space::Level;
-use crate::shard::table_requests::{SnapshotAnswer, SnapshotAsk, Told};
+use crate::shard::table_requests::{SnapshotAnswer, SnapshotAsk, SnapshotReply};
 use crate::tables::server::TableServer;
 use crate::tables::write::WriteJob;
 use crate::tables::{Permit, Snapshots};
@@ -133,18 +133,18 @@ impl<E: Env> TableWork<E> {
         now: Instant,
     ) {
         let replica = shards.get_mut(ask.shard).expect("a shard's core has its replica");
-        self.reply(replica.tables().want_table(ask, now), routes);
+        self.reply(replica.tables().request_table(ask, now), routes);
         // The next turn checks whether the table is due.
         self.check_at = Instant::default();
     }
 
     /// Sends answers to the cores that requested tables.
-    pub(super) fn reply(&mut self, replies: impl IntoIterator<Item = Told>, routes: &mut Routes) {
-        for Told { ask, answer } in replies {
+    pub(super) fn reply(&mut self, replies: impl IntoIterator<Item = SnapshotReply>, routes: &mut Routes) {
+        for SnapshotReply { ask, answer } in replies {
             if ask.from == self.config.core() {
                 self.answer(ask.number, answer);
             } else {
-                routes.push_mesh(ask.from, MeshItem::SnapshotTold { number: ask.number, answer });
+                routes.push_mesh(ask.from, MeshItem::SnapshotReply { number: ask.number, answer });
             }
         }
     }

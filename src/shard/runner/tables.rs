@@ -22,7 +22,7 @@ use crate::log::{TableRef, table_name};
 use crate::raft::SnapshotOffer;
 use crate::route::parcel::{PART_BLOCK_BYTES, PART_BYTES_MAX, Parcel, TableAsk, TableName, TablePart};
 use crate::shard::event::{Event, MeshItem};
-use crate::shard::repair::Spoil;
+use crate::shard::repair::StateDamage;
 use crate::shard::replica::Replica;
 use crate::shard::start::kv_config;
 use crate::shard::table_requests::WriteFault;
@@ -96,7 +96,7 @@ impl<E: Env> Runner<E> {
             Ok(written) => written,
             Err(error) => return self.snapshot_failed(shard, error),
         };
-        if self.is_spoiled(shard) {
+        if self.is_state_damaged(shard) {
             // The table was built from a damaged state. If its removal fails, it remains unreferenced.
             let path = lane.dir().join(table_name(shard, named.generation));
             if let Err(source) = self.env.remove(&path).await {
@@ -136,11 +136,11 @@ impl<E: Env> Runner<E> {
             }
             WriteError::Read(source) => {
                 self.snapshot_ended(shard, false);
-                self.spoil(shard, Spoil::Table(source));
+                self.mark_damaged(shard, StateDamage::Table(source));
             }
             WriteError::Merge(source) => {
                 self.snapshot_ended(shard, false);
-                self.spoil(shard, Spoil::Merge(source));
+                self.mark_damaged(shard, StateDamage::Merge(source));
             }
         }
     }
@@ -278,7 +278,7 @@ impl<E: Env> Runner<E> {
     /// Whether this table is already the shard's current one.
     fn is_own_table(&self, shard: ShardId, salt: u64) -> bool {
         let inner = self.inner.borrow();
-        let replica = inner.shards.get(shard).filter(|replica| !replica.is_spoiled());
+        let replica = inner.shards.get(shard).filter(|replica| !replica.is_state_damaged());
         replica.and_then(|replica| replica.machine().table_file()).is_some_and(|table| table.salt() == salt)
     }
 
@@ -286,7 +286,7 @@ impl<E: Env> Runner<E> {
     /// repair does not depend on the leader and accepts any peer's table.
     fn is_deposed(&self, shard: ShardId, offering: NodeId) -> bool {
         let inner = self.inner.borrow();
-        let replica = inner.shards.get(shard).filter(|replica| !replica.is_spoiled());
+        let replica = inner.shards.get(shard).filter(|replica| !replica.is_state_damaged());
         replica.and_then(|replica| replica.leader()).is_some_and(|leader| leader != offering)
     }
 
@@ -359,7 +359,7 @@ impl<E: Env> Runner<E> {
 
     /// Reports a damaged table of a shard of this core.
     pub fn table_damaged(&self, shard: ShardId, source: TableReadError) {
-        self.spoil(shard, Spoil::Table(source));
+        self.mark_damaged(shard, StateDamage::Table(source));
     }
 
     /// Reports a damaged table of a shard of any core of this node.
@@ -375,20 +375,20 @@ impl<E: Env> Runner<E> {
         self.outgoing.raise();
     }
 
-    fn spoil(&self, shard: ShardId, why: Spoil) {
-        self.change(shard, |replica, turn| replica.spoil_once(why, turn));
+    fn mark_damaged(&self, shard: ShardId, why: StateDamage) {
+        self.change(shard, |replica, turn| replica.mark_damaged_once(why, turn));
     }
 
     /// Whether the state of a shard is damaged.
-    fn is_spoiled(&self, shard: ShardId) -> bool {
-        self.inner.borrow().shards.get(shard).is_some_and(Replica::is_spoiled)
+    fn is_state_damaged(&self, shard: ShardId) -> bool {
+        self.inner.borrow().shards.get(shard).is_some_and(Replica::is_state_damaged)
     }
 
     /// Corrupts the state of a shard in memory, as a hardware fault would. For tests.
     #[cfg(debug_assertions)]
-    pub fn rot(&self, shard: ShardId) {
+    pub fn corrupt(&self, shard: ShardId) {
         if let Some(replica) = self.inner.borrow_mut().shards.get_mut(shard) {
-            replica.rot();
+            replica.corrupt();
         }
     }
 }

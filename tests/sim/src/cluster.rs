@@ -232,7 +232,7 @@ impl Cluster {
     pub fn corrupt_memory(&self, node: NodeId) {
         for NodeCore { runner, .. } in self.node(node).cores.borrow().iter() {
             for replica in runner.report().replicas {
-                runner.rot(replica.shard);
+                runner.corrupt(replica.shard);
             }
         }
     }

@@ -175,7 +175,7 @@ impl Observer {
 
     fn check_state(&mut self, node: NodeId, replica: &ReplicaStatus) -> Result<(), InvariantViolation> {
         let (shard, index) = (replica.shard, replica.applied_index);
-        if replica.is_spoiled {
+        if replica.is_state_damaged {
             // The replica has detected that its state is corrupt, and serves no requests.
             return Ok(());
         }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use distribkv::ids::{Index, LaneId, ShardId, Term};
 use distribkv::log::segment::segment_name;
 use distribkv::log::{
-    Append, DamageNews, Lane, LaneConfig, Looked, ReadError, SegmentScrub, TableRef, batch::SegmentId,
+    Append, DamageNews, Lane, LaneConfig, ReadError, ScrubStep, SegmentScrub, TableRef, batch::SegmentId,
 };
 use distribkv::planted::Planted;
 use distribkv::raft::Entry;
@@ -53,11 +53,11 @@ fn lane() -> (MemEnv, Lane<MemEnv>) {
 }
 
 /// Scrubs a segment until there is a result.
-fn outcome(env: &MemEnv, mut scrub: SegmentScrub<MemEnv>) -> Looked {
+fn outcome(env: &MemEnv, mut scrub: SegmentScrub<MemEnv>) -> ScrubStep {
     env.run(async move {
         loop {
-            match scrub.look().await {
-                Looked::Bytes(_) => {}
+            match scrub.step().await {
+                ScrubStep::Bytes(_) => {}
                 looked => return looked,
             }
         }
@@ -71,7 +71,7 @@ fn every_batch_of_a_sealed_segment_is_scrubbed() {
     assert!(ended >= 3, "only {ended} segments are full");
     for scrub in lane.scrubs() {
         let looked = outcome(&env, scrub);
-        assert!(matches!(looked, Looked::Whole(bytes) if bytes > BLOCK as u64), "{looked:?}");
+        assert!(matches!(looked, ScrubStep::Whole(bytes) if bytes > BLOCK as u64), "{looked:?}");
     }
     let path = Path::new(DIR).join(segment_name(SegmentId(1)));
     let flip = |byte: usize| {
@@ -84,12 +84,12 @@ fn every_batch_of_a_sealed_segment_is_scrubbed() {
     for (at, byte) in flips {
         flip(byte);
         let looked = outcome(&env, lane.scrubs().remove(0));
-        let Looked::Damaged(damage) = looked else { panic!("byte {byte}: {looked:?}") };
+        let ScrubStep::Damaged(damage) = looked else { panic!("byte {byte}: {looked:?}") };
         assert_eq!((damage.file, damage.offset), (path.clone(), at as u64), "byte {byte}");
         flip(byte);
     }
     let before = env.files();
-    assert!(matches!(outcome(&env, lane.scrubs().remove(0)), Looked::Whole(_)));
+    assert!(matches!(outcome(&env, lane.scrubs().remove(0)), ScrubStep::Whole(_)));
     assert!(env.files() == before, "a scrub must not change the files");
     env.kill();
 }
@@ -101,16 +101,16 @@ fn an_unreadable_block_is_reported_with_its_position() {
     for block in 0..7 {
         env.spoil(Bad { blocks: [(path.clone(), block)].into(), ..Bad::default() });
         let looked = outcome(&env, lane.scrubs().remove(0));
-        let Looked::Unread(damage) = looked else { panic!("block {block}: {looked:?}") };
+        let ScrubStep::Unread(damage) = looked else { panic!("block {block}: {looked:?}") };
         assert_eq!((damage.file, damage.offset), (path.clone(), (block * BLOCK) as u64));
     }
     env.spoil(Bad { files: [path.clone()].into(), ..Bad::default() });
-    assert!(matches!(outcome(&env, lane.scrubs().remove(0)), Looked::Unread(_)));
+    assert!(matches!(outcome(&env, lane.scrubs().remove(0)), ScrubStep::Unread(_)));
     // A block after the last batch, and a read that succeeds on retry.
     let harmless = [Bad { blocks: [(path, 7)].into(), ..Bad::default() }, Bad { reads: 1, ..Bad::default() }];
     for bad in harmless {
         env.spoil(bad);
-        assert!(matches!(outcome(&env, lane.scrubs().remove(0)), Looked::Whole(_)));
+        assert!(matches!(outcome(&env, lane.scrubs().remove(0)), ScrubStep::Whole(_)));
     }
     env.kill();
 }
@@ -123,7 +123,7 @@ fn a_released_segment_is_not_reported() {
     assert_eq!(lane.release(SHARD, Index(15), Term(1)), Ok(()));
     env.pass(50);
     assert!(lane.scrubs().len() < ended, "the first segments must be removed");
-    assert!(matches!(outcome(&env, scrub), Looked::Released));
+    assert!(matches!(outcome(&env, scrub), ScrubStep::Released));
 }
 
 /// The damage of a segment is counted once, however often and in whichever place it is found. It ends with
@@ -137,7 +137,7 @@ fn damage_is_counted_once_and_ends_with_its_segment() {
     for byte in [BLOCK + 25, 5 * BLOCK + 700] {
         env.change(|files| files.get_mut(&path).expect("the segment exists")[byte] ^= 4);
     }
-    let Looked::Damaged(first) = outcome(&env, lane.scrubs().remove(0)) else {
+    let ScrubStep::Damaged(first) = outcome(&env, lane.scrubs().remove(0)) else {
         panic!("the first batch is damaged")
     };
     let reading = lane.clone();
@@ -167,7 +167,7 @@ fn a_damaged_segment_is_not_recycled() {
         if is_damaged {
             let path = Path::new(DIR).join(segment_name(SegmentId(1)));
             env.change(|files| files.get_mut(&path).expect("the segment exists")[5 * BLOCK + 700] ^= 4);
-            let Looked::Damaged(damage) = outcome(&env, lane.scrubs().remove(0)) else {
+            let ScrubStep::Damaged(damage) = outcome(&env, lane.scrubs().remove(0)) else {
                 panic!("the batch is damaged")
             };
             assert_eq!(lane.note_damage(&damage), DamageNews::New);

@@ -72,7 +72,7 @@ fn wait_until_intact(story: &Scenario, wanted: &str) {
                 .all(|b| (a.applied_index, a.state_digest) == (b.applied_index, b.state_digest))
         };
         all.iter().flatten().count() == 3
-            && all.iter().flatten().all(|of| !of.is_spoiled && of.is_whole && same(of))
+            && all.iter().flatten().all(|of| !of.is_state_damaged && of.is_whole && same(of))
             && story.leader().is_some()
     };
     story.wait(is_well);
@@ -320,7 +320,7 @@ fn happens_soon(story: &Scenario, holds: impl Fn(&Scenario) -> bool) -> bool {
 }
 
 fn is_whole(story: &Scenario, node: NodeId) -> bool {
-    replica(story, node).is_some_and(|of| of.is_whole && !of.is_spoiled && of.keys > 0)
+    replica(story, node).is_some_and(|of| of.is_whole && !of.is_state_damaged && of.keys > 0)
 }
 
 /// Replaces a node's disk by an empty one, and restarts the node under its id.
@@ -491,7 +491,7 @@ fn an_unused_fetched_table_does_not_remove_the_current_one() {
     let request = Request::Query { query, consistency: Consistency::Linearizable };
     let answer = story.call(leader, request, Duration::from_millis(100));
     assert!(!matches!(answer, Some(Ok(_))), "a damaged table must not answer: {answer:?}");
-    assert!(replica(&story, leader).is_some_and(|of| of.is_spoiled));
+    assert!(replica(&story, leader).is_some_and(|of| of.is_state_damaged));
     story.pass(Duration::from_millis(50));
     assert!(files(&story, leader, ".tab") == damaged, "the table in the manifest must stay");
     story.cluster.crash(leader, Crash::Process);
@@ -564,9 +564,9 @@ fn damage_found_by_a_backup_is_repaired() {
 fn a_follower_with_corrupt_memory_is_rebuilt() {
     let (story, wanted) = with_tables_and_log();
     let leader = story.leader().expect("the shard has a leader");
-    let rotten = story.others(leader)[0];
-    story.cluster.corrupt_memory(rotten);
-    story.wait(|story| replica(story, rotten).is_some_and(|of| of.damages == REPAIRED));
+    let corrupted = story.others(leader)[0];
+    story.cluster.corrupt_memory(corrupted);
+    story.wait(|story| replica(story, corrupted).is_some_and(|of| of.damages == REPAIRED));
     wait_until_intact(&story, &wanted);
 }
 
@@ -585,20 +585,20 @@ fn a_leader_with_corrupt_memory_steps_down_and_is_rebuilt() {
 #[test]
 fn a_replica_with_a_deviating_digest_stays_out_of_service_after_a_restart() {
     let (story, wanted) = with_tables_and_log();
-    let rotten = story.others(story.leader().expect("the shard has a leader"))[0];
-    story.cluster.corrupt_memory(rotten);
-    let is_spoiled = |story: &Scenario| replica(story, rotten).is_some_and(|of| of.is_spoiled);
-    story.wait(is_spoiled);
-    let others = story.others(rotten);
-    story.cluster.partition(&[rotten], &others);
+    let corrupted = story.others(story.leader().expect("the shard has a leader"))[0];
+    story.cluster.corrupt_memory(corrupted);
+    let is_state_damaged = |story: &Scenario| replica(story, corrupted).is_some_and(|of| of.is_state_damaged);
+    story.wait(is_state_damaged);
+    let others = story.others(corrupted);
+    story.cluster.partition(&[corrupted], &others);
     story.pass(Duration::from_millis(100));
-    assert!(is_spoiled(&story), "no peer was available for a repair");
-    story.cluster.crash(rotten, Crash::Power);
-    story.cluster.boot(rotten);
-    story.wait(|story| replica(story, rotten).is_some());
-    assert!(is_spoiled(&story), "the replica has forgotten that its table is doubtful");
+    assert!(is_state_damaged(&story), "no peer was available for a repair");
+    story.cluster.crash(corrupted, Crash::Power);
+    story.cluster.boot(corrupted);
+    story.wait(|story| replica(story, corrupted).is_some());
+    assert!(is_state_damaged(&story), "the replica has forgotten that its table is doubtful");
     story.pass(Duration::from_secs(3));
-    assert!(is_spoiled(&story), "no peer was available for a repair");
+    assert!(is_state_damaged(&story), "no peer was available for a repair");
     story.cluster.heal_network();
     wait_until_intact(&story, &wanted);
 }
