@@ -31,6 +31,7 @@ use crate::audit::Recorder;
 use crate::call::Call;
 use crate::completions::{Completed, Completions};
 use crate::connection::{LinkChange, Sending, StreamMode};
+use crate::engine_thread::EngineThread;
 use crate::keys::KEY_BYTES;
 use crate::links::{ConnectionCount, LinkOptions, Links};
 use crate::message::Message;
@@ -120,8 +121,8 @@ struct LateCalls {
 }
 
 /// This thread's share of `whole`.
-fn share(whole: usize, thread: (usize, usize)) -> usize {
-    let (number, threads) = thread;
+fn share(whole: usize, thread: EngineThread) -> usize {
+    let EngineThread { number, threads } = thread;
     whole / threads + usize::from(number < whole % threads)
 }
 
@@ -129,7 +130,7 @@ impl Engine {
     /// Creates the engine of thread `(number, threads)`. Must be called inside the runtime that polls it.
     pub fn new(
         settings: &Settings,
-        thread: (usize, usize),
+        thread: EngineThread,
         shared: Arc<Shared>,
         record: SharedRecord,
     ) -> io::Result<Self> {
@@ -149,7 +150,7 @@ impl Engine {
         };
         let in_flight = share(settings.in_flight, thread) as u32;
         assert!(per_node > 0 && in_flight > 0, "a thread with {per_node} connections and {in_flight} calls");
-        let random = Random::of(settings.seed, thread.0);
+        let random = Random::of(settings.seed, thread.number);
         Ok(Self {
             alarm: Alarm::new()?,
             links: Links::new(routing, options),
@@ -556,7 +557,7 @@ impl Engine {
 }
 
 /// The schedule of thread `(number, threads)`, from `start_ns` on.
-pub fn schedule_of(settings: &Settings, thread: (usize, usize), start_ns: u64) -> Schedule {
+pub fn schedule_of(settings: &Settings, thread: EngineThread, start_ns: u64) -> Schedule {
     let measure_from_ns = start_ns + nanos(settings.warmup);
     let end_ns = measure_from_ns + nanos(settings.duration);
     if settings.workload == Workload::Load {
@@ -564,7 +565,7 @@ pub fn schedule_of(settings: &Settings, thread: (usize, usize), start_ns: u64) -
     }
     match settings.rate {
         Some(rate) if settings.arrivals == Arrivals::Poisson => {
-            Schedule::poisson((rate, settings.seed), thread, start_ns, measure_from_ns, end_ns)
+            Schedule::poisson(rate, settings.seed, thread, start_ns, measure_from_ns, end_ns)
         }
         Some(rate) => Schedule::open(rate, thread, start_ns, measure_from_ns, end_ns),
         None => Schedule::closed(measure_from_ns, end_ns),

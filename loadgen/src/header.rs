@@ -2,12 +2,12 @@
 //! together with these.
 
 use std::fmt::Write as _;
-use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::args::{Arrivals, Kind, RouteTo, Settings, Workload};
 use crate::control::ServerInfo;
 use crate::host::Host;
+use crate::output::ReportFile;
 use crate::units;
 
 /// All settings and the machine, one per line.
@@ -38,8 +38,8 @@ pub fn row(name: &str, value: &str) -> String {
 /// All settings and the machine as (name, value), in printing order.
 pub fn rows(settings: &Settings, host: &Host) -> Vec<(&'static str, String)> {
     let unknown = || "unknown".to_owned();
-    let file = |file: &Option<(PathBuf, _)>| {
-        file.as_ref().map_or("none".to_owned(), |(path, _)| path.display().to_string())
+    let file = |file: &Option<ReportFile>| {
+        file.as_ref().map_or("none".to_owned(), |file| file.path.display().to_string())
     };
     let connections = format!("{} to each node, on {} thread(s)", settings.connections, settings.threads);
     vec![

@@ -7,6 +7,8 @@
 
 use std::collections::VecDeque;
 
+use crate::engine_thread::EngineThread;
+
 /// The inserts of one thread.
 #[derive(Clone, Debug)]
 pub struct InsertedKeys {
@@ -23,8 +25,8 @@ pub struct InsertedKeys {
 
 impl InsertedKeys {
     /// No inserts yet, on thread `(number, threads)`.
-    pub fn new(loaded: u64, thread: (usize, usize)) -> Self {
-        let (number, threads) = (thread.0 as u64, thread.1 as u64);
+    pub fn new(loaded: u64, thread: EngineThread) -> Self {
+        let (number, threads) = (thread.number as u64, thread.threads as u64);
         Self { loaded, number, threads, completed: 0, finished: VecDeque::new() }
     }
 
@@ -67,14 +69,17 @@ mod tests {
 
     #[test]
     fn threads_insert_different_keys() {
-        let (mut one, mut other) = (InsertedKeys::new(10, (0, 2)), InsertedKeys::new(10, (1, 2)));
+        let (mut one, mut other) = (
+            InsertedKeys::new(10, EngineThread { number: 0, threads: 2 }),
+            InsertedKeys::new(10, EngineThread { number: 1, threads: 2 }),
+        );
         assert_eq!([one.start(), one.start(), one.start()], [10, 12, 14]);
         assert_eq!([other.start(), other.start()], [11, 13]);
     }
 
     #[test]
     fn a_key_exists_once_all_earlier_inserts_have_ended() {
-        let mut inserts = InsertedKeys::new(10, (1, 2));
+        let mut inserts = InsertedKeys::new(10, EngineThread { number: 1, threads: 2 });
         let keys = [inserts.start(), inserts.start(), inserts.start()];
         inserts.finish(keys[1]);
         assert_eq!((inserts.existing(), inserts.nth_newest(0)), (10, 9));

@@ -43,6 +43,7 @@ use crate::audit::Verdict;
 use crate::control::ServerInfo;
 use crate::header;
 use crate::host::Host;
+use crate::output::ReportFile;
 use crate::record::{Total, quantile_ns, stat_ns};
 use crate::report::{QUANTILES, Report};
 use crate::series::{Percentiles, Point};
@@ -97,8 +98,7 @@ pub fn of(report: &Report<'_>) -> Value {
 
 /// All settings by name, in the order of the report.
 pub fn settings(settings: &Settings) -> Vec<(&'static str, Value)> {
-    let file =
-        |file: &Option<(std::path::PathBuf, _)>| file.as_ref().map(|(path, _)| path.display().to_string());
+    let file = |file: &Option<ReportFile>| file.as_ref().map(|file| file.path.display().to_string());
     vec![
         ("loadgen", env!("CARGO_PKG_VERSION").into()),
         ("endpoints", settings.endpoints.join(",").into()),

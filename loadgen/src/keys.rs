@@ -6,6 +6,7 @@
 //! inserted during the run; the other distributions choose among the preloaded keys.
 
 use crate::args::KeyDistribution;
+use crate::engine_thread::EngineThread;
 use crate::inserted_keys::InsertedKeys;
 use crate::random::{Random, mix};
 use crate::zipfian::Zipfian;
@@ -53,8 +54,8 @@ pub enum Keys {
 
 impl Keys {
     /// A distribution over `count` keys, for thread `(number, threads)`.
-    pub fn new(distribution: KeyDistribution, count: u64, thread: (usize, usize)) -> Self {
-        assert!(count > 0 && thread.0 < thread.1, "a choice of {count} keys, thread {thread:?}");
+    pub fn new(distribution: KeyDistribution, count: u64, thread: EngineThread) -> Self {
+        assert!(count > 0 && thread.number < thread.threads, "a choice of {count} keys, thread {thread:?}");
         match distribution {
             KeyDistribution::Uniform => Self::Uniform(count),
             KeyDistribution::Zipfian { theta } => {
@@ -67,7 +68,7 @@ impl Keys {
                 hot_calls: calls_percent / 100.0,
             },
             KeyDistribution::Sequential => {
-                Self::Sequential { next: thread.0 as u64 % count, step: thread.1 as u64, count }
+                Self::Sequential { next: thread.number as u64 % count, step: thread.threads as u64, count }
             }
         }
     }
@@ -116,8 +117,8 @@ mod tests {
 
     fn draw(distribution: &str, keys: u64, draws: usize) -> Vec<u64> {
         let distribution = distribution.parse().expect("a distribution");
-        let (mut chooser, mut random) = (Keys::new(distribution, keys, (0, 1)), Random::of(1, 0));
-        let inserts = InsertedKeys::new(keys, (0, 1));
+        let (mut chooser, mut random) = (Keys::new(distribution, keys, EngineThread::ONLY), Random::of(1, 0));
+        let inserts = InsertedKeys::new(keys, EngineThread::ONLY);
         (0..draws).map(|_| chooser.choose(&mut random, &inserts)).collect()
     }
 
@@ -169,8 +170,9 @@ mod tests {
         let counts = counts("latest", 1000, 100_000);
         let hottest = counts.iter().enumerate().max_by_key(|(_, count)| **count).map(|(key, _)| key);
         assert_eq!(hottest, Some(999));
-        let (mut chooser, mut random) = (Keys::new(KeyDistribution::LATEST, 1000, (0, 1)), Random::of(1, 0));
-        let mut inserts = InsertedKeys::new(1000, (0, 1));
+        let (mut chooser, mut random) =
+            (Keys::new(KeyDistribution::LATEST, 1000, EngineThread::ONLY), Random::of(1, 0));
+        let mut inserts = InsertedKeys::new(1000, EngineThread::ONLY);
         for _ in 0..50 {
             let key = inserts.start();
             inserts.finish(key);
@@ -187,8 +189,10 @@ mod tests {
         assert_eq!(draw("sequential", 3, 7), [0, 1, 2, 0, 1, 2, 0]);
         let mut all = Vec::new();
         for thread in 0..3 {
-            let mut chooser = Keys::new(KeyDistribution::Sequential, 9, (thread, 3));
-            let (mut random, inserts) = (Random::of(1, 0), InsertedKeys::new(9, (thread, 3)));
+            let mut chooser =
+                Keys::new(KeyDistribution::Sequential, 9, EngineThread { number: thread, threads: 3 });
+            let (mut random, inserts) =
+                (Random::of(1, 0), InsertedKeys::new(9, EngineThread { number: thread, threads: 3 }));
             all.extend((0..3).map(|_| chooser.choose(&mut random, &inserts)));
         }
         all.sort_unstable();

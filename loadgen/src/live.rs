@@ -131,15 +131,15 @@ impl Live {
     }
 
     /// The text that replaces the last frame by a new one.
-    fn frame(&mut self, scene: &Scene<'_>, (width, rows): (usize, usize)) -> String {
-        let lines = self.lines(scene, (width, rows));
+    fn frame(&mut self, scene: &Scene<'_>, size: Size) -> String {
+        let lines = self.lines(scene, size);
         let mut text = CURSOR_HIDE.to_owned();
         if self.drawn > 0 {
             text.push_str(&format!("\x1b[{}A\r", self.drawn));
         }
         for line in &lines {
             text.push_str(LINE_CLEAR);
-            text.push_str(&render(line, width, self.is_colored));
+            text.push_str(&render(line, size.width, self.is_colored));
             text.push('\n');
         }
         text.push_str(BELOW_CLEAR);
@@ -147,7 +147,7 @@ impl Live {
         text
     }
 
-    fn lines(&self, scene: &Scene<'_>, (width, rows): (usize, usize)) -> Vec<Line> {
+    fn lines(&self, scene: &Scene<'_>, Size { width, rows }: Size) -> Vec<Line> {
         let point = scene.point;
         let mut lines = vec![vec![(Style::Strong, self.title.clone())], bar(scene, width)];
         let failed = if point.errors > 0 { Style::Alarm } else { Style::Plain };
@@ -181,8 +181,15 @@ pub fn restore() {
     output::write_stderr(CURSOR_SHOW);
 }
 
+/// An area of the terminal, in characters.
+#[derive(Clone, Copy)]
+struct Size {
+    width: usize,
+    rows: usize,
+}
+
 /// Usable width and height of the terminal.
-fn size() -> (usize, usize) {
+fn size() -> Size {
     let reported = tcgetwinsize(io::stderr()).ok();
     let width = reported.map(|size| usize::from(size.ws_col)).filter(|width| *width > 0);
     let rows = reported.map(|size| usize::from(size.ws_row)).filter(|rows| *rows > 0);
@@ -190,7 +197,7 @@ fn size() -> (usize, usize) {
     // The last column stays free, because some terminals wrap as soon as it is written. The last row stays
     // free for the cursor.
     let width = width.or_else(columns).unwrap_or(WIDTH_DEFAULT).saturating_sub(1).clamp(1, WIDTH_MAX);
-    (width, rows.unwrap_or(ROWS_DEFAULT) - 1)
+    Size { width, rows: rows.unwrap_or(ROWS_DEFAULT) - 1 }
 }
 
 /// Renders a line, truncated to `width` characters.
@@ -313,7 +320,7 @@ mod tests {
         Point::of(&interval, 1.0, 2.0, false)
     }
 
-    fn frame(live: &mut Live, size: (usize, usize)) -> String {
+    fn frame(live: &mut Live, size: Size) -> String {
         let (point, warnings) = (point(), ["loadgen is the bottleneck".to_owned()]);
         let scene = Scene {
             elapsed_s: 2.0,
@@ -331,17 +338,17 @@ mod tests {
         for width in [10, 40, 80, 100] {
             let mut live = Live::new("put on kv, closed loop, 64 in flight".into(), false);
             [1.0, 4.0, 8.0].iter().for_each(|rate| live.push_rate(*rate));
-            let first = frame(&mut live, (width, 23));
+            let first = frame(&mut live, Size { width, rows: 23 });
             let lines: Vec<&str> =
                 first.lines().map(|line| line.split(LINE_CLEAR).last().unwrap_or("")).collect();
             assert!(lines.iter().all(|line| line.chars().count() <= width), "{width}: {lines:#?}");
             assert!(!first.contains("\x1b[1m") && first.starts_with(CURSOR_HIDE));
-            let again = frame(&mut live, (width, 23));
+            let again = frame(&mut live, Size { width, rows: 23 });
             assert!(again.starts_with(&format!("{CURSOR_HIDE}\x1b[{}A\r", live.drawn)), "{again:?}");
         }
         let mut live = Live::new("put on kv".into(), true);
         [1.0, 4.0, 8.0].iter().for_each(|rate| live.push_rate(*rate));
-        let text = frame(&mut live, (80, 23));
+        let text = frame(&mut live, Size { width: 80, rows: 23 });
         for want in ["\x1b[1mput on kv", "2 s of 8 s  measuring", "1.00 k/s", "▁▄█", "errors 3", "p99.9"]
         {
             assert!(text.contains(want), "{want}: {text}");
@@ -353,7 +360,7 @@ mod tests {
     fn a_frame_fits_the_height() {
         let mut live = Live::new("put on kv".into(), false);
         let heights = [0, 3, 6, 11, 12, 23].map(|rows| {
-            let text = frame(&mut live, (80, rows));
+            let text = frame(&mut live, Size { width: 80, rows });
             assert_eq!(text.contains("warning"), rows >= 6, "{rows} rows: {text}");
             text.matches('\n').count()
         });

@@ -27,6 +27,7 @@ mod completions;
 mod connection;
 mod control;
 mod engine;
+mod engine_thread;
 mod etcd;
 mod field_extractor;
 mod header;

@@ -29,8 +29,12 @@ pub enum Method {
     EtcdScan,
 }
 
-/// A row of the report by operation: its index and its name.
-pub type Row = (usize, &'static str);
+/// A row of the report by operation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Row {
+    pub index: usize,
+    pub name: &'static str,
+}
 
 impl Method {
     /// The path of each method by its index, and at [`Method::PIPELINE`] the path of the Pipeline stream.
@@ -52,7 +56,7 @@ impl Method {
     /// Index of the Pipeline's path.
     pub const PIPELINE: usize = 12;
     /// The row of read-modify-write operations.
-    pub const READ_MODIFY_WRITE: Row = (Self::PATHS.len(), "get+put");
+    pub const READ_MODIFY_WRITE: Row = Row { index: Self::PATHS.len(), name: "get+put" };
     /// Number of rows.
     pub const ROWS_MAX: usize = Self::PATHS.len() + 1;
 
@@ -76,7 +80,7 @@ impl Method {
 
     /// The row of operations that consist of one call of this method.
     pub fn row(self) -> Row {
-        (self.index(), self.name())
+        Row { index: self.index(), name: self.name() }
     }
 
     /// The equivalent method of etcd. The command line rejects the methods that have none.

@@ -49,7 +49,7 @@ impl<'a> Monitor<'a> {
     /// Starts to monitor a run that begins now.
     pub fn begin(settings: &'a Settings, shared: &'a Shared, records: Vec<SharedRecord>) -> Self {
         let begin = |to| IntervalLog::begin(BufWriter::new(to), SystemTime::now());
-        let log = settings.interval_log.as_ref().map(|(_, file)| output::truncate(file).and_then(begin));
+        let log = settings.interval_log.as_ref().map(|log| output::truncate(&log.file).and_then(begin));
         let (log, log_error) = match log {
             None => (None, None),
             Some(Ok(log)) => (Some(log), None),

@@ -11,7 +11,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 /// An open file for a report, with its path for error messages.
-pub type ReportFile = (PathBuf, Arc<File>);
+#[derive(Clone, Debug)]
+pub struct ReportFile {
+    pub path: PathBuf,
+    pub file: Arc<File>,
+}
 
 /// Writes to standard error and ignores failures.
 pub fn write_stderr(text: impl Display) {
@@ -39,7 +43,7 @@ pub fn write_stdout(text: &str) -> Result<(), String> {
 
 /// Replaces the content of a file by a report. The error names the file.
 pub fn write_report(
-    (path, file): &ReportFile,
+    ReportFile { path, file }: &ReportFile,
     report: impl FnOnce(&mut BufWriter<&File>) -> io::Result<()>,
 ) -> Result<(), String> {
     let mut to = BufWriter::new(&**file);

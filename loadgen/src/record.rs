@@ -223,9 +223,9 @@ impl Interval {
 
 impl Total {
     /// Counts a successful operation.
-    pub fn succeed(&mut self, (place, name): Row, latency_ns: u64, service_ns: u64) {
-        let kind = &mut self.kinds[place];
-        kind.name = Some(name);
+    pub fn succeed(&mut self, row: Row, latency_ns: u64, service_ns: u64) {
+        let kind = &mut self.kinds[row.index];
+        kind.name = Some(row.name);
         kind.latency_ns.saturating_record(latency_ns);
         kind.service_ns.saturating_record(service_ns);
     }

@@ -19,6 +19,7 @@ use crate::args::{Output, Settings, Workload};
 use crate::audit;
 use crate::control::{Control, ControlError, ServerInfo};
 use crate::engine::{Engine, schedule_of};
+use crate::engine_thread::EngineThread;
 use crate::header::{self, header};
 use crate::host::Host;
 use crate::html::{self, RunView};
@@ -104,7 +105,7 @@ fn finish(report: &Report<'_>) -> ExitCode {
     let mut failures = Vec::new();
     failures.extend(report.verdict().err());
     let log = settings.interval_log.as_ref().zip(measurement.log_error.as_ref());
-    failures.extend(log.map(|((path, _), error)| format!("{}: {error}", path.display())));
+    failures.extend(log.map(|(log, error)| format!("{}: {error}", log.path.display())));
     if let Some(file) = &settings.hgrm {
         failures
             .extend(output::write_report(file, |to| hgrm::write(&measurement.total.latency_ns(), to)).err());
@@ -328,10 +329,10 @@ impl Engines {
         for number in 0..settings.threads {
             let record = Arc::new(Mutex::new(Record::default()));
             engines.records.push(Arc::clone(&record));
-            let thread = (number, settings.threads);
+            let thread = EngineThread { number, threads: settings.threads };
             let (settings, shared) = (Arc::clone(settings), Arc::clone(shared));
             let (report, started) = (report.clone(), started.clone());
-            let body = move || drive(&settings, thread, shared, record, (report, started));
+            let body = move || drive(&settings, thread, shared, record, report, started);
             engines.threads.push(std::thread::Builder::new().name(format!("engine-{number}")).spawn(body)?);
         }
         Ok(engines)
@@ -372,10 +373,11 @@ impl Engines {
 /// Body of an engine's thread: connects, reports the connections, waits for the start, runs.
 fn drive(
     settings: &Settings,
-    thread: (usize, usize),
+    thread: EngineThread,
     shared: Arc<Shared>,
     record: SharedRecord,
-    (report, mut started): (mpsc::Sender<io::Result<ConnectionCount>>, watch::Receiver<Option<u64>>),
+    report: mpsc::Sender<io::Result<ConnectionCount>>,
+    mut started: watch::Receiver<Option<u64>>,
 ) -> io::Result<()> {
     let connected = runtime().and_then(|runtime| {
         let engine = runtime.block_on(connect(settings, thread, shared, record))?;
@@ -401,7 +403,7 @@ fn drive(
 /// Creates an engine and waits until each of its connections is up or has failed once.
 async fn connect(
     settings: &Settings,
-    thread: (usize, usize),
+    thread: EngineThread,
     shared: Arc<Shared>,
     record: SharedRecord,
 ) -> io::Result<Engine> {

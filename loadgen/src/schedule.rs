@@ -14,6 +14,7 @@
 //! - A thread that sleeps until [`Coalescer::wake_ns`] starts each call at most one span late, and on time if
 //!   no other call started within the span before it.
 
+use crate::engine_thread::EngineThread;
 use crate::random::Random;
 
 /// Nanoseconds in a second.
@@ -90,8 +91,8 @@ impl Schedule {
 
     /// An open loop of `rate` calls per second over all threads, starting at `start_ns`. Returns the schedule
     /// of thread `(number, threads)`.
-    pub fn open(rate: u64, thread: (usize, usize), start_ns: u64, measure_from_ns: u64, end_ns: u64) -> Self {
-        let (number, threads) = thread;
+    pub fn open(rate: u64, thread: EngineThread, start_ns: u64, measure_from_ns: u64, end_ns: u64) -> Self {
+        let EngineThread { number, threads } = thread;
         assert!(rate > 0 && number < threads, "rate {rate}, thread {number} of {threads}");
         let pace = Pace::Constant { start_ns, rate, next: number as u64, step: threads as u64 };
         Self { pace, measure_from_ns, end_ns }
@@ -99,13 +100,14 @@ impl Schedule {
 
     /// Like [`Schedule::open`], but with Poisson arrivals, determined by a seed.
     pub fn poisson(
-        (rate, seed): (u64, u64),
-        thread: (usize, usize),
+        rate: u64,
+        seed: u64,
+        thread: EngineThread,
         start_ns: u64,
         measure_from_ns: u64,
         end_ns: u64,
     ) -> Self {
-        let (number, threads) = thread;
+        let EngineThread { number, threads } = thread;
         assert!(rate > 0 && number < threads, "rate {rate}, thread {number} of {threads}");
         let gap_mean_ns = SECOND_NS as f64 * threads as f64 / rate as f64;
         let random = Random::of(seed ^ ARRIVALS_SEED, number);
@@ -228,7 +230,7 @@ mod tests {
     #[test]
     fn only_the_open_loop_shows_a_stall() {
         let slow = |latencies: &[u64]| latencies.iter().filter(|ns| **ns > 100 * MS).count();
-        let open = latencies(Schedule::open(100, (0, 1), 0, 0, 10_000 * MS), MS, 3_000 * MS);
+        let open = latencies(Schedule::open(100, EngineThread::ONLY, 0, 0, 10_000 * MS), MS, 3_000 * MS);
         assert_eq!(open.len(), 1000);
         // 100 calls are due during the stall. The last ones wait less than 100 ms, and some calls after the
         // stall wait in the queue behind them.
@@ -241,7 +243,8 @@ mod tests {
     fn the_threads_share_the_rate() {
         let mut due = Vec::new();
         for thread in 0..3 {
-            let mut schedule = Schedule::open(7, (thread, 3), 5, 0, 1000 * MS);
+            let mut schedule =
+                Schedule::open(7, EngineThread { number: thread, threads: 3 }, 5, 0, 1000 * MS);
             while let Due::Now(at_ns) = schedule.due(u64::MAX) {
                 due.push(at_ns);
                 schedule.advance();
@@ -253,7 +256,7 @@ mod tests {
 
     #[test]
     fn overdue_calls_are_dropped_and_the_measured_ones_counted() {
-        let mut schedule = Schedule::open(1000, (0, 1), 0, 10 * MS, 100 * MS);
+        let mut schedule = Schedule::open(1000, EngineThread::ONLY, 0, 10 * MS, 100 * MS);
         assert_eq!(schedule.drop_due_before(20 * MS, || true), 10);
         assert_eq!(schedule.due(50 * MS), Due::Now(20 * MS));
         assert_eq!(schedule.drop_due_before(1000 * MS, || true), 80);
@@ -272,7 +275,9 @@ mod tests {
 
     #[test]
     fn poisson_gaps_are_exponential_and_depend_on_the_seed() {
-        let schedule = |seed, thread| Schedule::poisson((1000, seed), (thread, 2), 7, 0, 100_000 * MS);
+        let schedule = |seed, thread| {
+            Schedule::poisson(1000, seed, EngineThread { number: thread, threads: 2 }, 7, 0, 100_000 * MS)
+        };
         let one = start_times(schedule(1, 0));
         // The expected number is 50,000, with a standard deviation of 224.
         assert!((49_000..51_000).contains(&one.len()), "{} calls", one.len());
@@ -293,7 +298,7 @@ mod tests {
 
     #[test]
     fn dropped_calls_of_a_poisson_process_are_counted() {
-        let new = || Schedule::poisson((100_000, 3), (0, 1), 0, 10 * MS, 100 * MS);
+        let new = || Schedule::poisson(100_000, 3, EngineThread::ONLY, 0, 10 * MS, 100 * MS);
         let all = start_times(new());
         let measured = all.iter().filter(|at| **at >= 10 * MS).count() as u64;
         let mut schedule = new();
@@ -330,8 +335,8 @@ mod tests {
 
     #[test]
     fn calls_are_batched_and_none_is_late() {
-        let constant = || Schedule::open(10_000, (0, 1), 0, 0, 1000 * MS);
-        let poisson = || Schedule::poisson((10_000, 9), (0, 1), 0, 0, 1000 * MS);
+        let constant = || Schedule::open(10_000, EngineThread::ONLY, 0, 0, 1000 * MS);
+        let poisson = || Schedule::poisson(10_000, 9, EngineThread::ONLY, 0, 0, 1000 * MS);
         for (new, span_ns) in [(&constant as &dyn Fn() -> Schedule, MS), (&poisson, MS), (&poisson, MS / 20)]
         {
             let turns = batches(new(), span_ns);
@@ -353,7 +358,7 @@ mod tests {
     fn calls_further_apart_than_the_span_are_on_time() {
         // Equal to the span, and longer.
         for (rate, span_ns) in [(20_000, MS / 20), (10_000, MS / 20), (10, MS)] {
-            let turns = batches(Schedule::open(rate, (0, 1), 0, 0, 1000 * MS), span_ns);
+            let turns = batches(Schedule::open(rate, EngineThread::ONLY, 0, 0, 1000 * MS), span_ns);
             assert_eq!(turns.len() as u64, rate);
             assert!(turns.iter().all(|(now_ns, started)| started == &[*now_ns]), "{rate}/s");
         }
@@ -366,7 +371,7 @@ mod tests {
 
     #[test]
     fn an_open_loop_lasts_until_its_end() {
-        let mut schedule = Schedule::open(1, (0, 1), 0, 0, 100 * MS);
+        let mut schedule = Schedule::open(1, EngineThread::ONLY, 0, 0, 100 * MS);
         assert_eq!(schedule.due(0), Due::Now(0));
         schedule.advance();
         assert_eq!([0, 99 * MS].map(|now_ns| schedule.due(now_ns)), [Due::At(100 * MS); 2]);

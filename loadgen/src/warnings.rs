@@ -126,7 +126,7 @@ mod tests {
         Settings::check(Args::parse_from(words)).expect("good settings")
     }
 
-    fn total(calls: u64, late: u64, (late_no_place, late_no_stream): (u64, u64)) -> Total {
+    fn total(calls: u64, late: u64, late_no_place: u64, late_no_stream: u64) -> Total {
         let mut total = Total { late, late_no_place, late_no_stream, ..Total::default() };
         (0..calls).for_each(|_| total.succeed(Method::Put.row(), 1000, 1000));
         total
@@ -134,12 +134,12 @@ mod tests {
 
     #[test]
     fn late_calls_are_reported_by_cause() {
-        assert!(of_run(&settings(), &total(1000, 10, (0, 0))).is_empty());
-        let own = of_run(&settings(), &total(1000, 31, (20, 0)));
+        assert!(of_run(&settings(), &total(1000, 10, 0, 0)).is_empty());
+        let own = of_run(&settings(), &total(1000, 31, 20, 0));
         assert!(own.len() == 2 && own[0].contains("1.1 %") && own[1].contains("2.0 %"), "{own:?}");
-        let behind = of_run(&settings(), &total(1000, 500, (500, 0)));
+        let behind = of_run(&settings(), &total(1000, 500, 500, 0));
         assert!(behind.len() == 1 && behind[0].contains("all 7 calls"), "{behind:?}");
-        let crowded = of_run(&settings(), &total(1000, 500, (0, 495)));
+        let crowded = of_run(&settings(), &total(1000, 500, 0, 495));
         assert!(crowded.len() == 1 && crowded[0].contains("49.5 %"), "{crowded:?}");
         assert!(crowded[0].contains("--connections"), "{crowded:?}");
     }
@@ -147,7 +147,7 @@ mod tests {
     #[test]
     fn failed_calls_and_calls_without_an_effect_are_reported() {
         let of = |change: fn(&mut Total)| {
-            let mut total = total(1000, 0, (0, 0));
+            let mut total = total(1000, 0, 0, 0);
             change(&mut total);
             assert!(of_run(&settings(), &total).is_empty(), "the server's responses cause no such warning");
             of_report(&settings(), &total)
@@ -178,7 +178,7 @@ mod tests {
     #[test]
     fn a_thread_short_of_cpu_is_reported() {
         let warning = |cpu_ns, waited_ns| {
-            let mut total = total(10, 0, (0, 0));
+            let mut total = total(10, 0, 0, 0);
             total.usage.push(Usage { cpu_ns, waited_ns, wall_ns: 1000, operations: 10 });
             of_run(&settings(), &total).concat()
         };

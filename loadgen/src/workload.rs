@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use crate::args::{Kind, Mix, Settings, Target, TraceSettings, Workload};
+use crate::engine_thread::EngineThread;
 use crate::inserted_keys::InsertedKeys;
 use crate::keys::{KEY_BYTES, Keys, format_key};
 use crate::method::{Method, Row};
@@ -99,8 +100,8 @@ struct Replay {
 
 impl Source {
     /// The source for thread `(number, threads)`.
-    pub fn new(settings: &Settings, random: Random, thread: (usize, usize)) -> Self {
-        let (number, threads) = thread;
+    pub fn new(settings: &Settings, random: Random, thread: EngineThread) -> Self {
+        let EngineThread { number, threads } = thread;
         assert!(number < threads, "thread {number} of {threads}");
         let feed = match (settings.workload.mix(), &settings.trace) {
             (Some(mix), _) => Feed::Mix(mix),
@@ -249,7 +250,7 @@ impl Load {
 }
 
 impl Replay {
-    fn of(replayed: &TraceSettings, (number, threads): (usize, usize)) -> Self {
+    fn of(replayed: &TraceSettings, EngineThread { number, threads }: EngineThread) -> Self {
         let TraceSettings { trace, once, .. } = replayed;
         Self { trace: Arc::clone(trace), first: number, next: number, step: threads, once: *once }
     }
@@ -288,8 +289,8 @@ mod tests {
         Settings::check(Args::parse_from(words)).expect("good settings")
     }
 
-    fn source(line: &str, thread: (usize, usize)) -> Source {
-        Source::new(&settings(line), Random::of(1, thread.0), thread)
+    fn source(line: &str, thread: EngineThread) -> Source {
+        Source::new(&settings(line), Random::of(1, thread.number), thread)
     }
 
     fn draw(source: &mut Source, draws: usize) -> Vec<Op> {
@@ -314,7 +315,8 @@ mod tests {
             ("ycsb-f", Method::Get, Role::RmwRead, 50),
         ];
         for (workload, method, role, percent) in cases {
-            let drawn = draw(&mut source(&format!("--workload {workload} --keys 10"), (0, 1)), 10_000);
+            let drawn =
+                draw(&mut source(&format!("--workload {workload} --keys 10"), EngineThread::ONLY), 10_000);
             let count = drawn.iter().filter(|op| op.method == method && op.role == role).count();
             let want: usize = percent * 100;
             assert!(want.abs_diff(count) < 200, "{workload}: {count} of {method:?} {role:?}");
@@ -323,7 +325,7 @@ mod tests {
 
     #[test]
     fn scan_lengths_are_uniform() {
-        let drawn = draw(&mut source("--workload scan --scan-length 3", (0, 1)), 3_000);
+        let drawn = draw(&mut source("--workload scan --scan-length 3", EngineThread::ONLY), 3_000);
         for number in 1..=3 {
             let count = drawn.iter().filter(|op| op.number == number).count();
             assert!((900..1100).contains(&count), "{count} scans of {number}");
@@ -332,7 +334,7 @@ mod tests {
 
     #[test]
     fn a_read_modify_write_is_a_get_and_a_put_of_the_same_key() {
-        let mut source = source("--workload ycsb-f --value-size 9..99", (0, 1));
+        let mut source = source("--workload ycsb-f --value-size 9..99", EngineThread::ONLY);
         let drawn = draw(&mut source, 100);
         let read = *drawn.iter().find(|op| op.role == Role::RmwRead).expect("half are");
         let written = source.ended(&read, &DONE).expect("the write follows");
@@ -347,7 +349,7 @@ mod tests {
 
     #[test]
     fn inserted_keys_are_read_after_their_insert() {
-        let mut source = source("--workload ycsb-d --keys 5", (0, 1));
+        let mut source = source("--workload ycsb-d --keys 5", EngineThread::ONLY);
         let insert = loop {
             let op = source.next(0).expect("it never ends");
             assert!(op.key < 5 || op.role == Role::Insert, "{op:?} before it is there");
@@ -363,7 +365,7 @@ mod tests {
 
     #[test]
     fn a_compare_and_swap_expects_the_last_revision() {
-        let mut source = source("--workload cas --keys 1", (0, 1));
+        let mut source = source("--workload cas --keys 1", EngineThread::ONLY);
         let mut expected = Vec::new();
         let outcomes = [Ok(Reply::Conflict(7)), Ok(Reply::Swapped(8)), Err(()), Ok(Reply::Conflict(0))];
         for outcome in outcomes {
@@ -379,7 +381,7 @@ mod tests {
     fn a_load_writes_every_key_once_and_retries_failures() {
         let mut keys: Vec<u64> = Vec::new();
         for thread in 0..3 {
-            let mut source = source("--load --keys 10", (thread, 3));
+            let mut source = source("--load --keys 10", EngineThread { number: thread, threads: 3 });
             while let Some(op) = source.next(0) {
                 keys.push(op.key);
             }
@@ -388,7 +390,7 @@ mod tests {
         keys.sort_unstable();
         assert_eq!(keys, (0..10).collect::<Vec<_>>());
 
-        let mut source = source("--load --keys 1 --target etcd", (0, 1));
+        let mut source = source("--load --keys 1 --target etcd", EngineThread::ONLY);
         let op = source.next(5).expect("one key");
         assert_eq!((op.method, op.first_ns), (Method::EtcdPut, 5));
         assert_eq!(source.next(6), None);
@@ -414,13 +416,13 @@ mod tests {
                 .map(|op| String::from_utf8_lossy(source.key(op, &mut key_buffer)).into_owned())
                 .collect()
         };
-        assert_eq!(keys(&mut replay((0, 2), false), 7), "aceacea");
-        assert_eq!(keys(&mut replay((1, 2), false), 5), "bdbdb");
-        let mut once = replay((0, 2), true);
+        assert_eq!(keys(&mut replay(EngineThread { number: 0, threads: 2 }, false), 7), "aceacea");
+        assert_eq!(keys(&mut replay(EngineThread { number: 1, threads: 2 }, false), 5), "bdbdb");
+        let mut once = replay(EngineThread { number: 0, threads: 2 }, true);
         assert!(!once.is_exhausted());
         assert_eq!(keys(&mut once, 7), "ace");
         assert!(once.is_exhausted());
-        let put = replay((0, 1), false).next(0).expect("the first");
+        let put = replay(EngineThread { number: 0, threads: 1 }, false).next(0).expect("the first");
         assert_eq!((put.method, put.size), (Method::Put, 1));
     }
 }

@@ -359,7 +359,7 @@ impl<P: Clone, A> Policy<P, A> {
         match attempt.purpose {
             Purpose::Call(id) => self.on_call_outcome(id, &attempt, outcome),
             Purpose::Open(shard) => self.on_open_outcome(shard, &attempt, outcome),
-            Purpose::KeepAlive(shard, id) => self.on_keep_alive_outcome((shard, id), &attempt, outcome),
+            Purpose::KeepAlive(shard, id) => self.on_keep_alive_outcome(shard, id, &attempt, outcome),
             // Best effort: a session that is not closed expires.
             Purpose::Close(_) => {}
             Purpose::Shards => self.on_table_outcome(&attempt, outcome),

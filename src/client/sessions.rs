@@ -336,7 +336,8 @@ impl<P: Clone, A> Policy<P, A> {
     /// does not exist.
     pub(super) fn on_keep_alive_outcome(
         &mut self,
-        (shard, id): (ShardId, SessionId),
+        shard: ShardId,
+        id: SessionId,
         attempt: &Attempt,
         outcome: Outcome<A>,
     ) {

@@ -167,8 +167,8 @@ impl State {
         let answer = match query {
             Query::Get { key } => QueryAnswer::Get(stored.get(key)),
             Query::Scan { start, end, limit, bytes_max, keys } => {
-                let bounds = self.config.limits.page_bounds(*limit, *bytes_max);
-                scan(stored, base, (start, end), bounds, *keys)
+                let (keys_max, bytes_max) = self.config.limits.page_bounds(*limit, *bytes_max);
+                scan(stored, base, start, end, keys_max, bytes_max, *keys)
             }
             Query::Txn(txn) => txn::read(stored, &self.config.limits, txn)?,
         };
@@ -356,8 +356,10 @@ impl State {
 fn scan(
     stored: Keys<'_>,
     base: &Base,
-    (start, end): (&[u8], &[u8]),
-    (keys_max, bytes_max): (usize, usize),
+    start: &[u8],
+    end: &[u8],
+    keys_max: usize,
+    bytes_max: usize,
     keys: ScanKeys,
 ) -> QueryAnswer {
     let asked = (!end.is_empty()).then_some(end);

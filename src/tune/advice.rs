@@ -40,7 +40,7 @@ const FAST_BYTES_PER_S: u64 = 200_000_000;
 pub fn advise(host: &Host, settings: &Settings, disk: Option<&Disk>) -> Vec<Choice> {
     let (cores, placed) = cores(host);
     let lanes = cores_with_lanes(settings, cores);
-    let (changes, cache) = memory(host, settings, (cores, lanes), disk);
+    let (changes, cache) = memory(host, settings, cores, lanes, disk);
     let mut choices = placed;
     choices.extend(log(host, settings, lanes, disk));
     choices.extend([changes, tables_at_once(lanes, disk), cache, heap_ready(host), spin(host)]);
@@ -132,12 +132,7 @@ fn log(host: &Host, settings: &Settings, lanes: u64, disk: Option<&Disk>) -> Vec
 }
 
 /// The memory for the changes of the shards and for the block caches.
-fn memory(
-    host: &Host,
-    settings: &Settings,
-    (cores, lanes): (u64, u64),
-    disk: Option<&Disk>,
-) -> (Choice, Choice) {
+fn memory(host: &Host, settings: &Settings, cores: u64, lanes: u64, disk: Option<&Disk>) -> (Choice, Choice) {
     let memory = &host.memory;
     let limit = memory.limit();
     let budget = limit / 10 * 7;

@@ -183,7 +183,7 @@ async fn compare(cluster: &Cluster, expected: &BTreeMap<String, v1::KeyValue>, s
 
 /// Asserts that every live key acknowledged before the backup exists. The live keys written during the backup
 /// must be a prefix of the writes of each shard. Returns the number of keys found.
-async fn compare_live(cluster: &Cluster, (before, all): (usize, usize), seen: &Seen) -> usize {
+async fn compare_live(cluster: &Cluster, before: usize, all: usize, seen: &Seen) -> usize {
     let mut kv = cluster.node(1).kv();
     let (mut first_missing, mut found) = (BTreeMap::new(), 0);
     for number in 0..all {
@@ -235,7 +235,7 @@ async fn restore_from_a_backup_under_load() {
     restore_all(&mut cluster, &file, "restored").await;
     cluster.start_all().await;
     compare(&cluster, &expected, &seen).await;
-    let found = compare_live(&cluster, (before, all), &seen).await;
+    let found = compare_live(&cluster, before, all, &seen).await;
     assert!(found >= before && found < all, "{found} of {all}, {before} before the backup");
     cluster.wait_until_converged().await;
     for (shard, term) in terms(&cluster).await {
@@ -256,7 +256,7 @@ async fn restore_from_a_backup_under_load() {
         seen.record(answer.into_inner().header);
     }
     let resent = cluster.node(1).kv().put(once).await;
-    assert_refused(resent, (Code::FailedPrecondition, v1::Reason::SessionExpired));
+    assert_refused(resent, Code::FailedPrecondition, v1::Reason::SessionExpired);
 
     // A restored cluster can be restarted and backed up like any other.
     let second = back_up(&cluster, "two.backup").await;

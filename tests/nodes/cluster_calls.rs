@@ -290,7 +290,7 @@ async fn an_idle_session_expires() {
 }
 
 fn refused<T: std::fmt::Debug>(outcome: Result<tonic::Response<T>, tonic::Status>, reason: v1::Reason) {
-    processes::assert_refused(outcome, (Code::FailedPrecondition, reason));
+    processes::assert_refused(outcome, Code::FailedPrecondition, reason);
 }
 
 #[tokio::test]
@@ -311,7 +311,7 @@ async fn leadership_is_transferred_on_request_and_every_node_learns_it() {
         assert!(table.shards.iter().all(|shard| shard.voters == [1, 2, 3]));
         for shard in 0..SHARDS {
             let to = (node.id + shard) % 3 + 1;
-            move_leader(&cluster, node, (shard, to)).await;
+            move_leader(&cluster, node, shard, to).await;
         }
     }
     let best = v1::TransferLeadershipRequest { shard: 0, to: 0 };
@@ -324,7 +324,7 @@ async fn leadership_is_transferred_on_request_and_every_node_learns_it() {
 }
 
 /// Retries a transfer until it succeeds: right after an election it may be refused.
-async fn move_leader(cluster: &Cluster, through: &Node, (shard, to): (u32, u32)) {
+async fn move_leader(cluster: &Cluster, through: &Node, shard: u32, to: u32) {
     let started = std::time::Instant::now();
     loop {
         let request = v1::TransferLeadershipRequest { shard, to };

@@ -183,7 +183,7 @@ async fn a_node_survives_a_disk_filled_by_other_files_and_serves_again() {
     while kv.put(put("last", "v")).await.is_ok() {
         assert!(started.elapsed() < RESUME_MAX, "puts succeed although no space is free");
     }
-    assert_refused(kv.put(put("last", "v")).await, (Code::ResourceExhausted, v1::Reason::DiskFull));
+    assert_refused(kv.put(put("last", "v")).await, Code::ResourceExhausted, v1::Reason::DiskFull);
     assert_eq!(disk_full_lanes(&cluster, 1).await, 1);
     // Deletes are logged until the preallocated segments are full; then they are refused as well.
     let mut deletes = 0;

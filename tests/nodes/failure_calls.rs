@@ -31,28 +31,36 @@ fn txn(keys: &[String]) -> v1::TxnRequest {
 #[tokio::test]
 async fn every_node_refuses_a_request_over_a_limit_and_names_the_limit() {
     let cluster = Cluster::quick(3).await;
-    let limit = (Code::InvalidArgument, Reason::Limit);
     for node in &cluster.nodes {
         let mut kv = node.kv();
-        assert_refused(kv.put(put("", "v")).await, limit);
-        assert_refused(kv.get(get("")).await, limit);
+        assert_refused(kv.put(put("", "v")).await, Code::InvalidArgument, Reason::Limit);
+        assert_refused(kv.get(get("")).await, Code::InvalidArgument, Reason::Limit);
         kv.put(put(&"k".repeat(4096), "v")).await.expect("a key of the maximum length is accepted");
-        let status = assert_refused(kv.put(put(&"k".repeat(4097), "v")).await, limit);
+        let status =
+            assert_refused(kv.put(put(&"k".repeat(4097), "v")).await, Code::InvalidArgument, Reason::Limit);
         assert!(status.message().contains("4096"), "the limit is named: {status}");
         kv.put(put("{s}large", vec![7; 1 << 20])).await.expect("a value of the maximum length is accepted");
-        let status = assert_refused(kv.put(put("{s}large", vec![7; (1 << 20) + 1])).await, limit);
+        let status = assert_refused(
+            kv.put(put("{s}large", vec![7; (1 << 20) + 1])).await,
+            Code::InvalidArgument,
+            Reason::Limit,
+        );
         assert!(status.message().contains("1048576"), "the limit is named: {status}");
-        let status = assert_refused(kv.put(put("{s}large", vec![7; 5 << 20])).await, limit);
+        let status = assert_refused(
+            kv.put(put("{s}large", vec![7; 5 << 20])).await,
+            Code::InvalidArgument,
+            Reason::Limit,
+        );
         assert!(status.message().contains("4194304"), "the limit for a message is named: {status}");
         let more =
             v1::AppendRequest { key: "{s}large".into(), value: "v".into(), ..v1::AppendRequest::default() };
-        assert_refused(kv.append(more).await, (Code::FailedPrecondition, Reason::Limit));
+        assert_refused(kv.append(more).await, Code::FailedPrecondition, Reason::Limit);
         let keys: Vec<String> = (0..129).map(|number| format!("{{t}}{number}")).collect();
         kv.txn(txn(&keys[..128])).await.expect("the maximum number of operations is accepted");
-        let status = assert_refused(kv.txn(txn(&keys)).await, limit);
+        let status = assert_refused(kv.txn(txn(&keys)).await, Code::InvalidArgument, Reason::Limit);
         assert!(status.message().contains("128"), "the limit is named: {status}");
         let keys = [key_of(1, "cross/"), key_of(2, "cross/")];
-        let status = assert_refused(kv.txn(txn(&keys)).await, (Code::InvalidArgument, Reason::CrossShard));
+        let status = assert_refused(kv.txn(txn(&keys)).await, Code::InvalidArgument, Reason::CrossShard);
         let names = |word: &str| status.message().contains(word);
         assert!(
             names(&keys[0]) && names(&keys[1]) && names("{"),
@@ -70,20 +78,19 @@ async fn a_call_without_a_leader_is_refused_before_its_deadline() {
     cluster.kill(3);
     leaderless(&cluster, 2).await;
     let limit = Duration::from_secs(2);
-    let refusal = (Code::Unavailable, Reason::NoLeader);
     for shard in [0, SHARDS - 1] {
         let (mut kv, key) = (cluster.node(2).kv(), key_of(shard, "nobody/"));
         let started = Instant::now();
         // tonic's client gives up at the deadline by itself, so a refusal from the node proves that it came
         // earlier.
-        assert_refused(kv.put(within(limit, put(&key, "v"))).await, refusal);
+        assert_refused(kv.put(within(limit, put(&key, "v"))).await, Code::Unavailable, Reason::NoLeader);
         println!("NO_LEADER was returned {:?} before the deadline", limit.saturating_sub(started.elapsed()));
         assert!(
             started.elapsed() > limit / 2,
             "the node must wait for a leader before it refuses, but took {:?}",
             started.elapsed()
         );
-        assert_refused(kv.get(within(limit / 4, get(&key))).await, refusal);
+        assert_refused(kv.get(within(limit / 4, get(&key))).await, Code::Unavailable, Reason::NoLeader);
     }
     cluster.start(1);
     let key = key_of(0, "nobody/");

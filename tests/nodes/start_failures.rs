@@ -21,14 +21,14 @@ async fn run(command: std::process::Command) -> Exit {
 }
 
 /// Runs a node with further flags, and asserts its exit code and a word of the error.
-async fn assert_exits(cluster: &Cluster, id: u32, more: &[&str], (code, word): (i32, &str)) {
+async fn assert_exits(cluster: &Cluster, id: u32, more: &[&str], code: i32, word: &str) {
     let mut command = cluster.command(id);
     command.args(more);
     run(command).await.assert_error(code, &[word]);
 }
 
 /// Like [`assert_exits`], for the last node with another data directory.
-async fn assert_exits_in(cluster: &Cluster, dir: &str, more: &[&str], (code, word): (i32, &str)) {
+async fn assert_exits_in(cluster: &Cluster, dir: &str, more: &[&str], code: i32, word: &str) {
     let mut command = cluster.bare_command(cluster.nodes.last().expect("the cluster has nodes").id);
     command.arg("--data-dir").arg(cluster.dir().join(dir)).args(more);
     run(command).await.assert_error(code, &[word]);
@@ -186,8 +186,8 @@ async fn a_node_exits_if_its_parent_is_not_the_named_process() {
 async fn a_data_directory_or_address_in_use_is_refused() {
     let mut cluster = Cluster::new(1, &[]);
     cluster.start_all().await;
-    assert_exits(&cluster, 1, &["--listen", "localhost:1"], (10, "in use")).await;
-    assert_exits_in(&cluster, "other", &[], (11, "in use")).await;
+    assert_exits(&cluster, 1, &["--listen", "localhost:1"], 10, "in use").await;
+    assert_exits_in(&cluster, "other", &[], 11, "in use").await;
     cluster.kill(1);
     cluster.start_all().await;
 }
@@ -196,9 +196,9 @@ async fn a_data_directory_or_address_in_use_is_refused() {
 async fn nodes_of_another_cluster_and_wiped_nodes_are_refused() {
     let mut cluster = Cluster::quick(3).await;
     assert_eq!(cluster.terminate(3).await.code, Some(0));
-    assert_exits_in(&cluster, "other", &["--cluster-name", "x"], (19, "belongs to cluster")).await;
+    assert_exits_in(&cluster, "other", &["--cluster-name", "x"], 19, "belongs to cluster").await;
     fs::remove_dir_all(&cluster.node(3).data_dir).expect("the node is stopped");
-    assert_exits(&cluster, 3, &[], (20, "replaced or wiped")).await;
+    assert_exits(&cluster, 3, &[], 20, "replaced or wiped").await;
 }
 
 #[tokio::test]

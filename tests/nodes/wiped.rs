@@ -63,7 +63,8 @@ async fn wipe_and_recover() {
     let stale = v1::GetRequest { consistency: v1::Consistency::Stale.into(), ..get("any") };
     processes::assert_refused(
         cluster.node(3).kv().get(stale).await,
-        (tonic::Code::Unavailable, v1::Reason::Damaged),
+        tonic::Code::Unavailable,
+        v1::Reason::Damaged,
     );
     cluster.start(2);
     cluster.wait_until_ready(3).await;

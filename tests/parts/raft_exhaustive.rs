@@ -79,7 +79,7 @@ fn bounds_with_wipe(wipes: &'static [NodeId]) -> Bounds {
 }
 
 impl Bounds {
-    fn start(&self, id: NodeId, (hard_state, standing): (HardState, Standing), disk: Vec<Entry>) -> Node {
+    fn start(&self, id: NodeId, hard_state: HardState, standing: Standing, disk: Vec<Entry>) -> Node {
         let mut config = self.config.clone();
         config.id = id;
         let mut terms: Vec<(Index, Term)> = Vec::new();
@@ -222,7 +222,7 @@ impl Cluster {
     fn wipe(&mut self, bounds: &Bounds, id: NodeId) {
         self.wiped = Some(id);
         let standing = Standing::Forgetful { episode: 77, told: None };
-        self.nodes[at(id)] = Arc::new(bounds.start(id, (HardState::default(), standing), Vec::new()));
+        self.nodes[at(id)] = Arc::new(bounds.start(id, HardState::default(), standing, Vec::new()));
         self.act(id, |_| {});
     }
 
@@ -242,7 +242,8 @@ impl Model for Bounds {
     type Action = Action;
 
     fn init_states(&self) -> Vec<Cluster> {
-        let start = |id| Arc::new(self.start(NodeId(id), Default::default(), Vec::new()));
+        let start =
+            |id| Arc::new(self.start(NodeId(id), HardState::default(), Standing::default(), Vec::new()));
         vec![Cluster {
             nodes: (1..=NODES).map(start).collect(),
             wire: BTreeSet::new(),
@@ -310,8 +311,8 @@ impl Model for Bounds {
             Action::Crash(id) => {
                 next.crashes += 1;
                 let node = &last.nodes[at(id)];
-                let state = (node.hard_state, node.standing);
-                next.nodes[at(id)] = Arc::new(self.start(id, state, node.disk.clone()));
+                next.nodes[at(id)] =
+                    Arc::new(self.start(id, node.hard_state, node.standing, node.disk.clone()));
                 next.act(id, |_| {});
             }
             Action::Wipe(id) => next.wipe(self, id),

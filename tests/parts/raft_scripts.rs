@@ -324,7 +324,7 @@ impl Script {
 
     fn status_line(&self, id: NodeId) -> String {
         let Some(raft) = &self.cluster.node(id).raft else { return format!("n{id} is down") };
-        let role = describe::role((raft.role(), raft.term(), raft.leader()), id);
+        let role = describe::role(raft.role(), raft.term(), raft.leader(), id);
         let (commit, last, durable) = (raft.commit(), raft.last_index(), raft.persisted_index());
         let begins = match raft.log_start() {
             Index(0) => String::new(),

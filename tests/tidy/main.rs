@@ -143,7 +143,10 @@ fn unsafe_code_is_only_in_env_os() {
     check("unsafe code is allowed only in src/env/os/", |source, found| {
         if !source.path.starts_with("src/env/os/") {
             found.extend(
-                source.numbered(&source.code).filter(|(_, line)| has_word(line, "unsafe")).map(text_of),
+                source
+                    .numbered(&source.code)
+                    .filter(|(_, line)| has_word(line, "unsafe"))
+                    .map(|(number, line)| text_of(number, line)),
             );
         }
     });
@@ -186,7 +189,7 @@ fn no_open_tasks_are_marked_in_files() {
     check_texts("open tasks belong into issues", |source, found| {
         for mark in [concat!("TO", "DO"), concat!("FIX", "ME"), concat!("XX", "X")] {
             let marked = source.numbered(&source.lines).filter(|(_, line)| has_word(line, mark));
-            found.extend(marked.map(text_of));
+            found.extend(marked.map(|(number, line)| text_of(number, line)));
         }
     });
 }

@@ -75,7 +75,11 @@ impl Source {
 
     /// Finds a text in the code outside tests.
     pub fn find(&self, text: &str, found: &mut Found) {
-        found.extend(self.product().filter(|(_, line)| line.contains(text)).map(text_of));
+        found.extend(
+            self.product()
+                .filter(|(_, line)| line.contains(text))
+                .map(|(number, line)| text_of(number, line)),
+        );
     }
 
     /// The paths (without `.rs`) of the modules that this file declares under `#[cfg(test)]`.
@@ -207,7 +211,7 @@ pub fn has_word(line: &str, word: &str) -> bool {
 }
 
 /// A line as an entry of [`Found`].
-pub fn text_of((number, line): (usize, &str)) -> (usize, String) {
+pub fn text_of(number: usize, line: &str) -> (usize, String) {
     (number, line.trim().to_owned())
 }
 

@@ -87,11 +87,11 @@ pub struct Settings {
     /// Format of the result.
     pub output: Output,
     /// File for the latency distribution, with its path.
-    pub hgrm: Option<(PathBuf, Arc<File>)>,
+    pub hgrm: Option<ReportFile>,
     /// File for the interval log.
-    pub interval_log: Option<(PathBuf, Arc<File>)>,
+    pub interval_log: Option<ReportFile>,
     /// File for the HTML report.
-    pub html: Option<(PathBuf, Arc<File>)>,
+    pub html: Option<ReportFile>,
     /// Whether a terminal shows the live view.
     pub live: bool,
     /// Whether no progress is shown, because the run is one of several that are reported together.
@@ -210,7 +210,7 @@ impl Settings {
 /// Opens an output file without truncating it; its content is replaced when the report is ready.
 fn open_for_writing(path: PathBuf) -> Result<ReportFile, clap::Error> {
     match File::options().write(true).create(true).truncate(false).open(&path) {
-        Ok(file) => Ok((path, Arc::new(file))),
+        Ok(file) => Ok(ReportFile { path, file: Arc::new(file) }),
         Err(error) => Err(usage_error(&format!("{}: {error}", path.display()))),
     }
 }

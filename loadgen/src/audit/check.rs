@@ -138,13 +138,13 @@ fn check_shards(history: &History, pinned: &BTreeMap<usize, Position>, violation
     }
     for points in shards.values() {
         for (before, after) in real_time_violations(points) {
-            add_order_violation(history, (before, after), violations);
+            add_order_violation(history, before, after, violations);
         }
     }
 }
 
 /// Adds a violation of the real-time order.
-pub fn add_order_violation(history: &History, (before, after): (usize, usize), violations: &mut Violations) {
+pub fn add_order_violation(history: &History, before: usize, after: usize, violations: &mut Violations) {
     let event = &history.events[after];
     let is_read = matches!(event.outcome, Outcome::Observed { .. });
     let kind = if is_read { ViolationKind::StaleRead } else { ViolationKind::WriteOutOfOrder };

@@ -260,8 +260,8 @@ impl KeyCheck<'_, '_> {
             })
         };
         let points: Vec<OrderedEvent> = events.iter().filter_map(point).collect();
-        for pair in real_time_violations(&points) {
-            add_order_violation(self.index.history, pair, self.violations);
+        for (before, after) in real_time_violations(&points) {
+            add_order_violation(self.index.history, before, after, self.violations);
         }
     }
 

@@ -11,6 +11,7 @@ use crate::audit::collector::{sampling_hash, sampling_hash_max};
 use crate::audit::event::{Event, NEVER_NS, Outcome, Piece, Request};
 use crate::audit::mark::{self, MARK_BYTES, mark_of};
 use crate::audit::{EVENTS_MAX, response};
+use crate::engine_thread::EngineThread;
 use crate::method::Method;
 use crate::protobuf::{Field, PREFIX_BYTES, read_field};
 use crate::shared::Shared;
@@ -55,14 +56,14 @@ impl Recorder {
     /// flight. Returns `None` without `--audit`.
     pub fn new(
         settings: &Settings,
-        thread: (usize, usize),
+        thread: EngineThread,
         calls_max: u32,
         shared: &Arc<Shared>,
     ) -> Option<Self> {
         let hash_max = sampling_hash_max(settings)?;
         Some(Self {
             shared: Arc::clone(shared),
-            thread: thread.0,
+            thread: thread.number,
             is_piped: settings.target == Target::Pipeline,
             hash_max,
             keys: BTreeMap::new(),
@@ -71,7 +72,7 @@ impl Recorder {
             started: 0,
             marks_used: 0,
             events: Vec::new(),
-            events_max: EVENTS_MAX / thread.1,
+            events_max: EVENTS_MAX / thread.threads,
             value: Vec::new(),
         })
     }

@@ -152,7 +152,7 @@ pub fn simulate(seed: u64, unknown_percent: u64, bug: Option<Bug>) -> Option<His
             Some(_) | None if is_in_time => store.execute(planned.key, &request),
             Some(_) | None => Outcome::Unknown,
         };
-        record(&mut history, &mut store, planned, (request, outcome));
+        record(&mut history, &mut store, planned, request, outcome);
     }
     add_finals(&mut history, &store, end_ns);
     match bug {
@@ -224,12 +224,7 @@ fn execute_with_bug(store: &mut Store, bug: Bug, key: u64, request: &Request) ->
     }
 }
 
-fn record(
-    history: &mut History,
-    store: &mut Store,
-    planned: &Planned,
-    (request, outcome): (Request, Outcome),
-) {
+fn record(history: &mut History, store: &mut Store, planned: &Planned, request: Request, outcome: Outcome) {
     let outcome = if planned.is_known { outcome } else { Outcome::Unknown };
     match &outcome {
         Outcome::Wrote { at, .. } => {

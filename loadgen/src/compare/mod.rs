@@ -173,7 +173,7 @@ async fn rounds(
             }
             is_first = false;
             progress(comparison, Progress::Running { side, round });
-            match one_run(&comparison.sides[side].settings, (side, round), &mut stopped).await {
+            match one_run(&comparison.sides[side].settings, side, round, &mut stopped).await {
                 Ok(run) => measurements[side] = Some(run),
                 Err(ended) => return ended,
             }
@@ -202,7 +202,8 @@ fn ended_by(stop: Stop, side: usize, round: Option<usize>) -> Ended {
 /// Runs one side once. Returns an error if the run counts as failed.
 async fn one_run(
     settings: &Arc<Settings>,
-    (side, round): (usize, usize),
+    side: usize,
+    round: usize,
     stopped: &mut watch::Receiver<bool>,
 ) -> Result<Measurement, Ended> {
     let measurement = multi_run::measure(settings, stopped).await;

@@ -15,13 +15,17 @@ const STEPS_PER_TEN: i32 = 24;
 const COLORS: usize = 5;
 
 /// A percentile of an interval, with its name.
-type Percentile = (&'static str, fn(&Percentiles) -> f64);
+#[derive(Clone, Copy)]
+struct Percentile {
+    name: &'static str,
+    of: fn(&Percentiles) -> f64,
+}
 
 const PERCENTILES: [Percentile; 4] = [
-    ("p50", |times| times.p50),
-    ("p99", |times| times.p99),
-    ("p99.9", |times| times.p99_9),
-    ("max", |times| times.max),
+    Percentile { name: "p50", of: |times| times.p50 },
+    Percentile { name: "p99", of: |times| times.p99 },
+    Percentile { name: "p99.9", of: |times| times.p99_9 },
+    Percentile { name: "max", of: |times| times.max },
 ];
 
 /// The scale of the vertical axis. The page contains both versions and shows one.
@@ -62,7 +66,7 @@ pub fn latency(runs: &[RunView<'_>]) -> String {
     if let [run] = runs {
         return in_both_scales("", |scale| latency_of_one(run, scale));
     }
-    let each = PERCENTILES.map(|of| in_both_scales(of.0, |scale| latency_of_all(runs, of, scale)));
+    let each = PERCENTILES.map(|of| in_both_scales(of.name, |scale| latency_of_all(runs, of, scale)));
     format!("<div class=\"grid-2\">\n{}</div>\n", each.concat())
 }
 
@@ -72,7 +76,7 @@ fn latency_of_one(run: &RunView<'_>, scale: Scale) -> Chart {
     let curves: Vec<Curve> = PERCENTILES
         .iter()
         .zip(classes)
-        .map(|((name, of), look)| curve(name, look, points, |point| of(&point.latency)))
+        .map(|(Percentile { name, of }, look)| curve(name, look, points, |point| of(&point.latency)))
         .rev()
         .collect();
     Chart {
@@ -86,7 +90,8 @@ fn latency_of_one(run: &RunView<'_>, scale: Scale) -> Chart {
     }
 }
 
-fn latency_of_all(runs: &[RunView<'_>], (name, of): Percentile, scale: Scale) -> Chart {
+fn latency_of_all(runs: &[RunView<'_>], percentile: Percentile, scale: Scale) -> Chart {
+    let Percentile { name, of } = percentile;
     let text_of =
         |run: &RunView<'_>, point: &Point| format!("{} {}", run.label, units::time(of(&point.latency)));
     one_curve_per_run(
@@ -338,7 +343,7 @@ fn tooltip(point: &Point, text: String) -> Tooltip {
 }
 
 fn latency_text(point: &Point) -> String {
-    let lines = PERCENTILES.iter().rev().map(|(name, of)| {
+    let lines = PERCENTILES.iter().rev().map(|Percentile { name, of }| {
         let latency = units::time(of(&point.latency));
         format!("{name} {latency} (service {})", units::time(of(&point.service)))
     });

@@ -204,10 +204,10 @@ async fn run_search(
         run::preload(&findings.settings, routing).await.map_err(Stop::Failed)?;
     }
     progress(Progress::Started);
-    let (ceiling_per_s, _) = run_trial(findings, (Kind::Ceiling, None), stopped, progress).await?;
+    let (ceiling_per_s, _) = run_trial(findings, Kind::Ceiling, None, stopped, progress).await?;
     let mut search = Search::new(ceiling_per_s);
     loop {
-        let trial = match search.next() {
+        let (kind, rate) = match search.next() {
             Next::Probe { rate, .. } => (Kind::Probe, Some(rate)),
             Next::Confirm { rate } => (Kind::Confirm, Some(rate)),
             Next::End(confirmed_rate) => {
@@ -216,7 +216,7 @@ async fn run_search(
             }
         };
         multi_run::pause(find_max.pause, stopped).await?;
-        let (_, holds) = run_trial(findings, trial, stopped, progress).await?;
+        let (_, holds) = run_trial(findings, kind, rate, stopped, progress).await?;
         search.record(holds);
     }
 }
@@ -224,13 +224,14 @@ async fn run_search(
 /// Runs a trial and adds it to the findings. Returns its throughput and whether it held.
 async fn run_trial(
     findings: &mut Findings,
-    (kind, rate): (Kind, Option<u64>),
+    kind: Kind,
+    rate: Option<u64>,
     stopped: &mut watch::Receiver<bool>,
     progress: &mut dyn FnMut(Progress<'_>),
 ) -> Result<(f64, bool), Stop> {
-    let settings = Arc::new(trial_settings(&findings.settings, (kind, rate)));
+    let settings = Arc::new(trial_settings(&findings.settings, kind, rate));
     let measurement = multi_run::measure(&settings, stopped).await?;
-    let trial = evaluate(&findings.limits, (kind, rate), &settings, &measurement);
+    let trial = evaluate(&findings.limits, kind, rate, &settings, &measurement);
     let outcome = (trial.throughput_per_s, trial.verdict.is_ok());
     progress(Progress::TrialDone(&trial));
     findings.trials.push(trial);
@@ -239,7 +240,7 @@ async fn run_trial(
 }
 
 /// The settings of a trial.
-fn trial_settings(all: &Settings, (kind, rate): (Kind, Option<u64>)) -> Settings {
+fn trial_settings(all: &Settings, kind: Kind, rate: Option<u64>) -> Settings {
     let times = if kind == Kind::Confirm { CONFIRM_DURATION_FACTOR } else { 1 };
     let of_trials = all.find_max.as_ref().map(|find_max| find_max.in_flight);
     Settings {
@@ -256,7 +257,8 @@ fn trial_settings(all: &Settings, (kind, rate): (Kind, Option<u64>)) -> Settings
 /// Evaluates a finished run.
 fn evaluate(
     limits: &Limits,
-    (kind, rate): (Kind, Option<u64>),
+    kind: Kind,
+    rate: Option<u64>,
     settings: &Settings,
     measurement: &Measurement,
 ) -> Trial {

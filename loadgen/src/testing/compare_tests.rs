@@ -10,19 +10,25 @@ use crate::args::{Args, CompareSettings, Settings};
 use crate::compare::{Comparison, Ended, Progress, compare, json, page};
 use crate::testing::server::{Fault, TestServer};
 
+/// The arguments of a comparison.
+struct Setup {
+    sides: [Arc<Settings>; 2],
+    compare_settings: CompareSettings,
+}
+
 /// The settings of both sides, with a minimal pause.
-fn sides(one: &str, other: &str, line: &str) -> ([Arc<Settings>; 2], CompareSettings) {
+fn sides(one: &str, other: &str, line: &str) -> Setup {
     let words =
         ["loadgen", "--endpoints", one, "--compare", other].into_iter().chain(line.split_whitespace());
     let settings = Settings::check(Args::parse_from(words)).expect("good settings");
     let compare_settings = settings.compare.clone().expect("--compare was given");
     let compare_settings = CompareSettings { pause: Duration::from_millis(1), ..compare_settings };
-    ([Arc::new(settings), Arc::clone(&compare_settings.other)], compare_settings)
+    Setup { sides: [Arc::new(settings), Arc::clone(&compare_settings.other)], compare_settings }
 }
 
 /// Runs a comparison and interrupts it after the step `until`. Returns it with all its steps.
 async fn run(
-    (sides, compare_settings): ([Arc<Settings>; 2], CompareSettings),
+    Setup { sides, compare_settings }: Setup,
     until: Option<Progress>,
 ) -> (Comparison, Ended, Vec<Progress>) {
     let (stop, stopped) = watch::channel(false);
@@ -60,7 +66,7 @@ async fn the_sides_alternate_and_so_does_the_first_one() {
     let [kv, etcd] = [TestServer::start().await, TestServer::start().await];
     let line = format!("{SHORT} --workload mixed:50 --preload --rounds 3 --output json");
     let settings = sides(&kv.address, &format!("etcd@{}", etcd.address), &line);
-    let compare_settings = settings.1.clone();
+    let compare_settings = settings.compare_settings.clone();
     let (comparison, ended, steps) = run(settings, None).await;
     assert!(matches!(ended, Ended::Completed), "{ended:?}");
     let round =

@@ -10,6 +10,7 @@ use hdrhistogram::Histogram;
 
 use crate::args::{Args, Settings};
 use crate::engine::{Engine, schedule_of};
+use crate::engine_thread::EngineThread;
 use crate::record::{self, Measurement, SharedRecord};
 use crate::routing::Routing;
 use crate::run::{RunError, reach, runtime, supervise};
@@ -371,11 +372,11 @@ async fn an_engine_wakes_once_per_batch_of_sends() {
     let settings = settings(&server.address, line);
     let shared = Arc::new(Shared::new(Routing::any_of(&settings.endpoints)));
     let record = SharedRecord::default();
-    let mut engine =
-        Engine::new(&settings, (0, 1), Arc::clone(&shared), Arc::clone(&record)).expect("a timer");
+    let mut engine = Engine::new(&settings, EngineThread::ONLY, Arc::clone(&shared), Arc::clone(&record))
+        .expect("a timer");
     poll_fn(|context| engine.poll_connect(context)).await.expect("the engine connects");
     let start_ns = shared.now_ns();
-    engine.begin(schedule_of(&settings, (0, 1), start_ns));
+    engine.begin(schedule_of(&settings, EngineThread::ONLY, start_ns));
     let mut polls = 0;
     let run = poll_fn(|context| {
         polls += u64::from(shared.now_ns() < start_ns + 100_000_000);

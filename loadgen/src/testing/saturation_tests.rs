@@ -12,16 +12,22 @@ use crate::testing::server::{Fault, TestServer};
 
 const SHORT: &str = "--duration 60ms --warmup 10ms --keys 50";
 
-fn settings(server: &TestServer, line: &str) -> (Arc<Settings>, FindMax) {
+/// The arguments of a search.
+struct Setup {
+    settings: Arc<Settings>,
+    find_max: FindMax,
+}
+
+fn settings(server: &TestServer, line: &str) -> Setup {
     let words = ["loadgen", "--endpoints", &server.address];
     let words = words.into_iter().chain(SHORT.split_whitespace()).chain(line.split_whitespace());
     let settings = Settings::check(Args::parse_from(words)).expect("good settings");
     let find_max = settings.find_max.clone().expect("--find-max was given");
-    (Arc::new(settings), FindMax { pause: Duration::from_millis(1), ..find_max })
+    Setup { settings: Arc::new(settings), find_max: FindMax { pause: Duration::from_millis(1), ..find_max } }
 }
 
 /// Runs a search and interrupts it after `trials_max` trials.
-async fn search((settings, find_max): (Arc<Settings>, FindMax), trials_max: usize) -> (Findings, Ended) {
+async fn search(Setup { settings, find_max }: Setup, trials_max: usize) -> (Findings, Ended) {
     let (stop, stopped) = watch::channel(false);
     let mut trials = 0;
     let mut progress = |step: Progress<'_>| {
@@ -95,9 +101,9 @@ async fn failed_calls_exceed_every_limit() {
 #[tokio::test]
 async fn an_unreachable_server_fails_the_search() {
     let server = TestServer::start().await;
-    let (settings, find_max) = settings(&server, "--find-max p99<5ms");
+    let Setup { settings, find_max } = settings(&server, "--find-max p99<5ms");
     let nowhere = Settings { endpoints: vec!["127.0.0.1:1".into()], ..(*settings).clone() };
-    let (findings, ended) = search((Arc::new(nowhere), find_max), usize::MAX).await;
+    let (findings, ended) = search(Setup { settings: Arc::new(nowhere), find_max }, usize::MAX).await;
     let Ended::Failed(error) = ended else { panic!("{ended:?}") };
     assert_eq!((error.exit_code(), findings.trials.len()), (3, 0));
 }

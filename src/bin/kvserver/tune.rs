@@ -47,12 +47,12 @@ pub fn run(args: &TuneArgs) -> Result<(), Exit> {
     let written = args.write.as_ref().map(|file| write_profile(file, &choices, &host, args.force));
     let written = written.transpose();
     let text = if args.json {
-        json::report((&host, &measured), &found, &choices)
+        json::report(&host, &measured, &found, &choices)
     } else {
         let ink = ink();
         let mut text = if args.check { check_text(&found, ink) } else { findings_text(&host, &found, ink) };
         if let Some(disk) = &measured.disk {
-            text += &disk_text((&host, disk), &settings, ink);
+            text += &disk_text(&host, disk, &settings, ink);
         }
         if !args.check || args.write.is_some() {
             let file = args.write.as_deref().filter(|_| written.is_ok());
@@ -165,7 +165,7 @@ fn check_text(found: &[Finding], ink: Ink) -> String {
     table + &page::summary(found, ink) + "\n"
 }
 
-fn disk_text((host, disk): (&Host, &Disk), settings: &Settings, ink: Ink) -> String {
+fn disk_text(host: &Host, disk: &Disk, settings: &Settings, ink: Ink) -> String {
     let words = disk_words(host, settings, disk).join(" ");
     let head = title("Disk: durable writes like those of the log (O_DIRECT, O_DSYNC, io_uring)", ink);
     format!("\n{head}{}\n{}", page::disk_table(disk, ink), page::paragraph(&words))

@@ -197,9 +197,10 @@ pub(in crate::edge) fn lane_status(lane: &LaneStatus) -> v1::LaneStatus {
 
 /// The processing times of one core, by stage.
 pub(in crate::edge) fn stage_statuses(
-    (core, tallies): &(CoreId, Tallies),
+    core: CoreId,
+    tallies: &Tallies,
 ) -> impl Iterator<Item = v1::StageStatus> {
-    Stage::ALL.into_iter().zip(tallies).map(|(stage, tally)| v1::StageStatus {
+    Stage::ALL.into_iter().zip(tallies).map(move |(stage, tally)| v1::StageStatus {
         core: core.0,
         name: stage.name().to_owned(),
         is_work: stage.is_work(),

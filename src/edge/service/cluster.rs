@@ -25,7 +25,11 @@ pub(in crate::edge) async fn status<E: Env, S: Store>(
         uptime_ms: u64::try_from(status.uptime.as_millis()).unwrap_or(u64::MAX),
         lanes: status.lanes.iter().map(answer::lane_status).collect(),
         profile: status.profile,
-        stages: status.stages.iter().flat_map(answer::stage_statuses).collect(),
+        stages: status
+            .stages
+            .iter()
+            .flat_map(|(core, tallies)| answer::stage_statuses(*core, tallies))
+            .collect(),
     };
     encode(edge, &response)
 }

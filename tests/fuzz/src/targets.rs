@@ -179,7 +179,7 @@ fn sealed_lane(data: &[u8]) -> (Manifest, Vec<(String, Vec<u8>)>) {
         sequence = sequence.saturating_add_signed(i64::from(step as i8)).saturating_add(1);
         let known = sequence.saturating_add_signed(i64::from(durable as i8)).saturating_sub(1);
         let before = if flags & 4 == 0 { chain } else { !chain };
-        chain = put_batch(&mut body, &place, (sequence, known, before), (count, records));
+        chain = put_batch(&mut body, &place, BatchFields { sequence, known, before, count }, records);
         if flags & 8 != 0 {
             let last = body.len() - 1;
             body[last - last % BLOCK] ^= 1;
@@ -194,12 +194,19 @@ fn sealed_lane(data: &[u8]) -> (Manifest, Vec<(String, Vec<u8>)>) {
     (manifest, files)
 }
 
-fn put_batch(
-    body: &mut Vec<u8>,
-    place: &Place,
-    (sequence, known, before): (u64, u64, u32),
-    (count, records): (u8, &[u8]),
-) -> u32 {
+/// The fields of a batch header that the input chooses.
+struct BatchFields {
+    sequence: u64,
+    /// The last batch known to be durable.
+    known: u64,
+    /// The checksum of the previous batch.
+    before: u32,
+    /// The number of records.
+    count: u8,
+}
+
+fn put_batch(body: &mut Vec<u8>, place: &Place, fields: BatchFields, records: &[u8]) -> u32 {
+    let BatchFields { sequence, known, before, count } = fields;
     let mut bytes = b"dKVb".to_vec();
     bytes.extend_from_slice(&u32::from(FORMAT).to_le_bytes());
     bytes.extend_from_slice(&place.lane.0.to_le_bytes());

@@ -568,7 +568,8 @@ pub fn error_of(status: &Status) -> v1::Error {
 /// Asserts that a call is refused with this code and reason.
 pub fn assert_refused<T: std::fmt::Debug>(
     outcome: Result<tonic::Response<T>, Status>,
-    (code, reason): (Code, v1::Reason),
+    code: Code,
+    reason: v1::Reason,
 ) -> Status {
     let status = outcome.expect_err("the call must be refused");
     assert_eq!(status.code(), code, "{status:?}");

@@ -139,7 +139,7 @@ pub fn persist(id: NodeId, persist: &Persist) -> String {
     line
 }
 
-pub fn role((role, term, leader): (Role, Term, Option<NodeId>), id: NodeId) -> String {
+pub fn role(role: Role, term: Term, leader: Option<NodeId>, id: NodeId) -> String {
     match (role, leader) {
         (Role::Follower, Some(leader)) => format!("follows n{leader} in term {term}"),
         (Role::Follower, None) => format!("follows nobody in term {term}"),

@@ -277,11 +277,11 @@ impl Cluster {
         node.disk.table.clone_from(&table);
         self.events.push(format!("n{id} has the table to {index}@{term} of n{}", offer.from));
         self.checks.on_install(id, self.node(id).applied, &table);
-        self.take_table(id, &table, (index, term));
+        self.take_table(id, &table, index, term);
         self.pump(id);
     }
 
-    fn take_table(&mut self, id: NodeId, table: &[Entry], (index, term): (Index, Term)) {
+    fn take_table(&mut self, id: NodeId, table: &[Entry], index: Index, term: Term) {
         let node = self.node_mut(id);
         let Some(raft) = node.raft.as_mut() else { return };
         match raft.installed(index, term) {
@@ -421,11 +421,11 @@ impl Cluster {
 
     fn tell_role(&mut self, id: NodeId) {
         let Some(raft) = &self.node(id).raft else { return };
-        let now = (raft.role(), raft.term(), raft.leader());
+        let now @ (role, term, leader) = (raft.role(), raft.term(), raft.leader());
         let node = self.node_mut(id);
         if node.told != now {
             node.told = now;
-            self.events.push(format!("n{id} {}", describe::role(now, id)));
+            self.events.push(format!("n{id} {}", describe::role(role, term, leader, id)));
         }
     }
 

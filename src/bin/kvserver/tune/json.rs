@@ -6,7 +6,7 @@ use distribkv::tune::{Cell, Choice, Finding, Measured, Pace};
 use serde_json::{Value, json};
 
 /// Formats all findings, measurements and recommended settings as one JSON object and a newline.
-pub fn report((host, measured): (&Host, &Measured), found: &[Finding], choices: &[Choice]) -> String {
+pub fn report(host: &Host, measured: &Measured, found: &[Finding], choices: &[Choice]) -> String {
     let findings: Vec<Value> = found
         .iter()
         .map(|finding| {

@@ -95,7 +95,7 @@ fn pace_of_writes(scratch: &Path, time: Duration) -> io::Result<Pace> {
 async fn count_writes<E: Env>(env: &E, scratch: &Path, time: Duration) -> io::Result<Pace> {
     let file = Rc::new(env.open(scratch, OpenMode::Durable).await?);
     let began = env.now();
-    let writers = start_writers(env, &file, (SIZES[0], WRITERS), time);
+    let writers = start_writers(env, &file, SIZES[0], WRITERS, time);
     writers.wait().await?;
     let mut pace = empty_slots(time);
     for ended in writers.ends.take() {
@@ -150,7 +150,7 @@ async fn measure<E: Env>(env: E, scratch: PathBuf, time: Duration) -> io::Result
             let is_single = (bytes, depth) == (SIZES[0], DEPTHS[0]);
             let share = if is_single { time / 4 } else { time * 3 / 4 / others };
             if env.now() < limit {
-                disk.cells.push(measure_cell(&env, &file, (bytes, depth), share).await?);
+                disk.cells.push(measure_cell(&env, &file, bytes, depth, share).await?);
             }
         }
     }
@@ -196,7 +196,8 @@ impl<F> Writers<F> {
 fn start_writers<E: Env>(
     env: &E,
     file: &Rc<E::File>,
-    (bytes, depth): (u32, u32),
+    bytes: u32,
+    depth: u32,
     time: Duration,
 ) -> Rc<Writers<E::File>> {
     let writers = Rc::new(Writers {
@@ -218,11 +219,12 @@ fn start_writers<E: Env>(
 async fn measure_cell<E: Env>(
     env: &E,
     file: &Rc<E::File>,
-    (bytes, depth): (u32, u32),
+    bytes: u32,
+    depth: u32,
     time: Duration,
 ) -> io::Result<Cell> {
     let began = env.now();
-    let writers = start_writers(env, file, (bytes, depth), time);
+    let writers = start_writers(env, file, bytes, depth, time);
     writers.wait().await?;
     let elapsed = env.now().since(began);
     let elapsed_us = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX);
