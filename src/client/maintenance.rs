@@ -6,8 +6,8 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::client::clerk::Clerk;
-use crate::client::error::{Cause, Error};
-use crate::client::nodes::{error_of, error_of_status, in_order, invalid_endpoint};
+use crate::client::error::Error;
+use crate::client::nodes::{in_order, in_time, invalid_endpoint};
 use crate::client::rpc;
 use crate::ids::ShardId;
 use crate::wire::v1;
@@ -82,17 +82,5 @@ impl BackupStream {
     pub async fn next(&mut self) -> Result<Option<Bytes>, Error> {
         let message = in_time(&self.address, self.idle_timeout, self.stream.message()).await?;
         Ok(message.map(|response| response.chunk))
-    }
-}
-
-/// Waits for the answer of a node, at most for `timeout`.
-pub(super) async fn in_time<T>(
-    address: &str,
-    timeout: Duration,
-    asked: impl Future<Output = Result<T, tonic::Status>>,
-) -> Result<T, Error> {
-    match tokio::time::timeout(timeout, asked).await {
-        Ok(answer) => answer.map_err(|status| error_of_status(address, &status)),
-        Err(_) => Err(error_of(address, Cause::Unanswered, "no answer in time")),
     }
 }

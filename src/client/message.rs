@@ -10,6 +10,7 @@ use bytes::Bytes;
 
 use crate::client::error::{Error, Reason};
 use crate::client::routing::Table;
+pub use crate::client::routing::Target;
 use crate::ids::{NodeId, Sequence, SessionId, ShardId};
 
 /// Identifies a call of one policy. Never reused.
@@ -19,10 +20,6 @@ pub struct CallId(pub u64);
 /// Identifies an attempt of one policy. Never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct AttemptId(pub u64);
-
-/// An address that the policy sends requests to. `Policy::address` returns its text.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Target(pub u32);
 
 /// The request of a caller.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -73,15 +73,12 @@ pub mod routing;
 pub mod status;
 pub mod window;
 
-mod calls;
 mod channels;
 mod driver;
 mod maintenance;
 mod nodes;
 mod operation;
 mod rpc;
-mod sessions;
-mod table_refresh;
 
 pub use clerk::{Clerk, EndpointFault, Options, Scan, Writes, range_of_prefix};
 pub use error::{Cause, Error, Reason, Setback};
@@ -95,5 +92,3 @@ pub use routing::{ShardPlace, Table, TableFault, slot_of};
 
 #[cfg(test)]
 mod clerk_tests;
-#[cfg(test)]
-mod policy_tests;

@@ -12,7 +12,6 @@ use tonic::transport::Channel;
 use crate::client::channels::EndpointFault;
 use crate::client::clerk::Clerk;
 use crate::client::error::{Cause, Error, Reason, Setback};
-use crate::client::maintenance::in_time;
 use crate::client::message::Refusal;
 use crate::client::rpc;
 use crate::client::status::Verdict;
@@ -284,5 +283,17 @@ pub(super) fn error_of(address: &str, cause: Cause, detail: &str) -> Error {
     match cause {
         Cause::Refused(Reason::Limit | Reason::Invalid) => Error::ChangeRequest { last },
         Cause::Refused(_) | Cause::Unreached | Cause::Unanswered => Error::TryAgain { last: Some(last) },
+    }
+}
+
+/// Waits for the answer of a node, at most for `timeout`.
+pub(super) async fn in_time<T>(
+    address: &str,
+    timeout: Duration,
+    asked: impl Future<Output = Result<T, Status>>,
+) -> Result<T, Error> {
+    match tokio::time::timeout(timeout, asked).await {
+        Ok(answer) => answer.map_err(|status| error_of_status(address, &status)),
+        Err(_) => Err(error_of(address, Cause::Unanswered, "no answer in time")),
     }
 }

@@ -26,21 +26,24 @@
 //!
 //! The policy reads no clock, draws no random numbers and does not interpret payloads.
 
+mod calls;
+mod sessions;
+mod state;
+mod table_refresh;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::client::backoff::{Backoff, RetryState, Rng};
-use crate::client::calls::Call;
 use crate::client::error::{Cause, Error, Reaction, Reason, Setback};
 use crate::client::message::{
     Action, Answer, AttemptId, CallId, Event, Kind, Refusal, Request, Route, Spec, Target,
 };
 use crate::client::routing::Routing;
-use crate::client::sessions::ShardSession;
-use crate::client::table_refresh::Refresh;
 use crate::ids::{NodeId, SessionId, ShardId};
 use crate::planted::Planted;
+use state::{Call, Refresh, ShardSession};
 
 /// The longest `retry_after` of a node that is obeyed.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(10);
@@ -87,24 +90,24 @@ impl Default for Config {
 
 /// The state of one client. `P` is the payload of a call, `A` its answer.
 pub struct Policy<P, A> {
-    pub(super) config: Config,
-    pub(super) now: Duration,
-    pub(super) rng: Rng,
-    pub(super) routing: Routing,
-    pub(super) refresh: Refresh,
-    pub(super) sessions: BTreeMap<ShardId, ShardSession>,
-    pub(super) calls: BTreeMap<CallId, Call<P>>,
-    pub(super) attempts: BTreeMap<AttemptId, Attempt>,
-    pub(super) timers: BTreeSet<(Duration, Timer)>,
-    pub(super) actions: VecDeque<Action<P, A>>,
+    config: Config,
+    now: Duration,
+    rng: Rng,
+    routing: Routing,
+    refresh: Refresh,
+    sessions: BTreeMap<ShardId, ShardSession>,
+    calls: BTreeMap<CallId, Call<P>>,
+    attempts: BTreeMap<AttemptId, Attempt>,
+    timers: BTreeSet<(Duration, Timer)>,
+    actions: VecDeque<Action<P, A>>,
     last_call: u64,
     last_attempt: u64,
-    pub(super) lifecycle: Lifecycle,
+    lifecycle: Lifecycle,
 }
 
 /// Whether new calls are accepted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Lifecycle {
+enum Lifecycle {
     Serving,
     /// The calls in progress finish, then the sessions are closed.
     Closing,
@@ -112,15 +115,15 @@ pub(super) enum Lifecycle {
 
 /// An attempt in flight.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Attempt {
-    pub(super) purpose: Purpose,
-    pub(super) target: Target,
-    pub(super) sent_at: Duration,
+struct Attempt {
+    purpose: Purpose,
+    target: Target,
+    sent_at: Duration,
 }
 
 /// The purpose of an attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Purpose {
+enum Purpose {
     Call(CallId),
     Open(ShardId),
     KeepAlive(ShardId, SessionId),
@@ -132,7 +135,7 @@ pub(super) enum Purpose {
 
 /// The object whose timer fires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Timer {
+enum Timer {
     Call(CallId),
     Session(ShardId),
     Refresh,
@@ -140,7 +143,7 @@ pub(super) enum Timer {
 }
 
 /// The outcome of an attempt, after the routing was updated from it.
-pub(super) enum Outcome<A> {
+enum Outcome<A> {
     Answered(Answer<A>),
     /// Not executed.
     Refused(Refusal, Setback),
@@ -280,7 +283,7 @@ impl<P: Clone, A> Policy<P, A> {
     }
 
     /// Gives up an attempt whose timeout has expired.
-    pub(super) fn attempt_timed_out(&mut self, id: AttemptId) {
+    fn attempt_timed_out(&mut self, id: AttemptId) {
         assert!(self.attempts.contains_key(&id), "the timer of {id:?} fired after the attempt had ended");
         if let Some(attempt) = self.attempts.remove(&id) {
             let outcome = self.update_routing(&attempt, Report::Lost("no answer in time".to_owned()));
@@ -338,7 +341,7 @@ impl<P: Clone, A> Policy<P, A> {
     }
 
     /// Stores the leader of a shard. If the routing table does not contain that node, requests a newer table.
-    pub(super) fn set_leader(&mut self, shard: ShardId, leader: NodeId) {
+    fn set_leader(&mut self, shard: ShardId, leader: NodeId) {
         self.routing.learn_leader(shard, leader);
         if self.routing.target_of(leader).is_none() {
             self.request_table();
@@ -381,7 +384,7 @@ enum Report<A> {
 /// Helpers for calls, sessions and the routing table.
 impl<P: Clone, A> Policy<P, A> {
     /// Starts an attempt. The caller must set a timer for it, because the driver may never report its end.
-    pub(super) fn send(
+    fn send(
         &mut self,
         purpose: Purpose,
         target: Target,
@@ -398,14 +401,14 @@ impl<P: Clone, A> Policy<P, A> {
 
     /// Probes an unused address if one is due. There is at most one probe for each address, so a driver that
     /// never reports the end of a probe leaves only one entry behind.
-    pub(super) fn probe(&mut self, shard: Option<ShardId>) {
+    fn probe(&mut self, shard: Option<ShardId>) {
         let Some(target) = self.routing.probe(shard, self.now) else { return };
         self.attempts.retain(|_, attempt| attempt.purpose != Purpose::Probe || attempt.target != target);
         self.send(Purpose::Probe, target, Request::Shards, self.config.attempt_timeout);
     }
 
     /// Moves a timer from one time to another.
-    pub(super) fn set_timer(&mut self, timer: Timer, old: Option<Duration>, new: Option<Duration>) {
+    fn set_timer(&mut self, timer: Timer, old: Option<Duration>, new: Option<Duration>) {
         if let Some(old) = old {
             self.timers.remove(&(old, timer));
         }
@@ -415,7 +418,7 @@ impl<P: Clone, A> Policy<P, A> {
     }
 
     /// Closes the sessions once the last call has finished. Close requests are sent once, without retries.
-    pub(super) fn close_sessions_if_done(&mut self) {
+    fn close_sessions_if_done(&mut self) {
         if self.lifecycle == Lifecycle::Closing && self.calls.is_empty() {
             self.close_sessions();
             self.timers.clear();
@@ -425,7 +428,7 @@ impl<P: Clone, A> Policy<P, A> {
 }
 
 /// The delay before the next attempt. Zero: the refusal names another node as leader, which is asked at once.
-pub(super) fn delay_after(
+fn delay_after(
     config: &Config,
     routing: &Routing,
     rng: &mut Rng,
@@ -444,3 +447,6 @@ pub(super) fn delay_after(
     let asked_for = refusal.and_then(|refusal| refusal.retry_after).unwrap_or_default();
     delay.max(asked_for.min(RETRY_AFTER_MAX))
 }
+
+#[cfg(test)]
+mod tests;

@@ -18,7 +18,6 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::client::message::Target;
 use crate::ids::{NodeId, ShardId, Slot};
 
 /// The number of slots of the key space, fixed by the protocol.
@@ -47,6 +46,10 @@ fn tag_of(key: &[u8]) -> &[u8] {
         Some(close) => &rest[..close],
     }
 }
+
+/// An address that the policy sends requests to. `Policy::address` returns its text.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Target(pub u32);
 
 /// The entry of one shard in the routing table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

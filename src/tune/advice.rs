@@ -9,7 +9,7 @@ use crate::config::{Node, Settings};
 use super::disk::Disk;
 use super::facts::Host;
 use super::memory::{cores_with_lanes, memory_bytes_max};
-use super::page::bytes_text;
+use super::units::bytes_text;
 
 /// A recommended setting.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -4,10 +4,10 @@ use crate::config::Settings;
 
 use super::disk::Disk;
 use super::facts::{Device, FileSystemKind, Host, IoUring};
-use super::finding::{Finding, State};
+use super::finding::{Finding, Measured, State};
 use super::memory::{cores_with_lanes, memory_bytes_max};
 use super::pace::{Pace, SLOT_US};
-use super::page::bytes_text;
+use super::units::bytes_text;
 
 /// The oldest kernel that executors run on.
 const KERNEL_LEAST: (u64, u64) = (5, 8);
@@ -32,7 +32,37 @@ const ROTATION_US: u64 = 3000;
 /// With at most this swappiness, the kernel hardly swaps out process memory.
 const SWAPPINESS_MAX: u64 = 10;
 
-pub(super) fn kernel(host: &Host) -> Finding {
+/// All findings about a host for a node with these settings. Measurements of the disk take precedence over
+/// the properties that it reports.
+#[must_use]
+pub fn findings(host: &Host, settings: &Settings, measured: &Measured) -> Vec<Finding> {
+    let mut found = vec![
+        kernel(host),
+        io_uring(host),
+        locked_memory(host),
+        open_files(host, settings),
+        cpus(host, settings),
+        memory(host, settings),
+        swap(host),
+        file_system(host),
+        direct_io(host),
+        free_space(host, settings),
+    ];
+    if let Some(facts) = &host.device {
+        found.extend(device(facts, measured.disk.as_ref()));
+    }
+    found.extend([huge_pages(host), governor(host), clock_source(host)]);
+    found.extend(measured.pace.as_ref().map(pace));
+    found.extend(measured.disk_pace.as_ref().and_then(disk_pace));
+    found
+}
+
+/// The findings that a starting node logs, one line each.
+pub fn matters_at_start(host: &Host, settings: &Settings) -> impl Iterator<Item = Finding> + use<> {
+    findings(host, settings, &Measured::default()).into_iter().filter(|finding| finding.at_start)
+}
+
+fn kernel(host: &Host) -> Finding {
     let version = version_of(&host.kernel);
     let state = match version {
         None => State::Unknown,
@@ -50,7 +80,7 @@ fn version_of(release: &str) -> Option<(u64, u64)> {
     Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
 }
 
-pub(super) fn io_uring(host: &Host) -> Finding {
+fn io_uring(host: &Host) -> Finding {
     let (state, found, change) = match &host.io_uring {
         IoUring::Works => (State::Ok, "works".to_owned(), ""),
         IoUring::Refused { error, disabled: Some(disabled), .. } if *disabled > 0 => (
@@ -72,7 +102,7 @@ pub(super) fn io_uring(host: &Host) -> Finding {
     Finding::of("io_uring", state, found, "works").or_change(change)
 }
 
-pub(super) fn locked_memory(host: &Host) -> Finding {
+fn locked_memory(host: &Host) -> Finding {
     let executors = host.cpus.executors.as_ref().map_or(host.cpus.allowed, |executors| *executors);
     let needed = (LOCKED_BYTES_PER_CORE * executors).max(LOCKED_LIMIT_MIN);
     let state = if host.lockable_bytes < needed { State::Needed } else { State::Ok };
@@ -84,7 +114,7 @@ pub(super) fn locked_memory(host: &Host) -> Finding {
         .logged_at_start()
 }
 
-pub(super) fn open_files(host: &Host, settings: &Settings) -> Finding {
+fn open_files(host: &Host, settings: &Settings) -> Finding {
     let cores = host.cpus.executors.as_ref().map_or(host.cpus.allowed, |executors| *executors);
     let lanes = cores_with_lanes(settings, cores);
     let of_lanes = settings.node.log_segments_max.saturating_mul(lanes);
@@ -102,7 +132,7 @@ pub(super) fn open_files(host: &Host, settings: &Settings) -> Finding {
     finding
 }
 
-pub(super) fn cpus(host: &Host, settings: &Settings) -> Finding {
+fn cpus(host: &Host, settings: &Settings) -> Finding {
     let cpus = &host.cpus;
     let quota = cpus.quota_milli.map(|milli| format!(", with the time of {}", milli_text(milli)));
     let found = format!("{} of {}{}", cpus.allowed, cpus.online, quota.clone().unwrap_or_default());
@@ -128,7 +158,7 @@ pub(super) fn cpus(host: &Host, settings: &Settings) -> Finding {
     Finding::of("CPUs", state, found, &wanted).or_change(&change).logged_at_start()
 }
 
-pub(super) fn pace(pace: &Pace) -> Finding {
+fn pace(pace: &Pace) -> Finding {
     evenness("CPU pace", pace).or_change(
         "a CPU that other processes, a quota (docker --cpus, CPUQuota=) or other guests of the machine do \
          not take away: for as long as they do, answers take as much longer",
@@ -136,7 +166,7 @@ pub(super) fn pace(pace: &Pace) -> Finding {
 }
 
 /// Returns `None` for a disk that is so slow that a slot without a write means nothing.
-pub(super) fn disk_pace(pace: &Pace) -> Option<Finding> {
+fn disk_pace(pace: &Pace) -> Option<Finding> {
     let finding = evenness("disk pace", pace).or_change(
         "a disk that goes on while all CPUs work: where the quota of a virtual machine's CPUs pays for its \
          disk as well, a larger quota",
@@ -155,7 +185,7 @@ fn evenness(what: &'static str, pace: &Pace) -> Finding {
     Finding::of(what, State::Better, found, WANTED)
 }
 
-pub(super) fn memory(host: &Host, settings: &Settings) -> Finding {
+fn memory(host: &Host, settings: &Settings) -> Finding {
     let cores = host.cpus.executors.as_ref().map_or(host.cpus.allowed, |executors| *executors);
     let most = memory_bytes_max(settings, cores);
     let memory = &host.memory;
@@ -180,7 +210,7 @@ pub(super) fn memory(host: &Host, settings: &Settings) -> Finding {
         .logged_at_start()
 }
 
-pub(super) fn swap(host: &Host) -> Finding {
+fn swap(host: &Host) -> Finding {
     let Some(swappiness) = host.memory.swappiness else {
         return Finding::of("swap", State::Unknown, "not known".into(), "none");
     };
@@ -193,7 +223,7 @@ pub(super) fn swap(host: &Host) -> Finding {
         .or_change("sysctl -w vm.swappiness=1: a page that was swapped out stops a whole core")
 }
 
-pub(super) fn file_system(host: &Host) -> Finding {
+fn file_system(host: &Host) -> Finding {
     let dir = &host.dir;
     let (state, change) = match dir.file_system.kind {
         FileSystemKind::InPlace if dir.discards => (
@@ -224,7 +254,7 @@ pub(super) fn file_system(host: &Host) -> Finding {
     }
 }
 
-pub(super) fn direct_io(host: &Host) -> Finding {
+fn direct_io(host: &Host) -> Finding {
     // A file system in memory has no page cache to bypass, and its files are opened without the flag.
     let in_memory = host.dir.file_system.kind == FileSystemKind::Memory;
     let (state, found) = match &host.dir.direct_io {
@@ -235,7 +265,7 @@ pub(super) fn direct_io(host: &Host) -> Finding {
     Finding::of("O_DIRECT", state, found, "works").or_change("put the data directory on ext4 or xfs")
 }
 
-pub(super) fn free_space(host: &Host, settings: &Settings) -> Finding {
+fn free_space(host: &Host, settings: &Settings) -> Finding {
     let node = &settings.node;
     let cores = host.cpus.executors.as_ref().map_or(host.cpus.allowed, |executors| *executors);
     let lanes = cores_with_lanes(settings, cores);
@@ -252,7 +282,7 @@ pub(super) fn free_space(host: &Host, settings: &Settings) -> Finding {
         .or_change("a larger disk, or less segment_bytes and log_segments_max")
 }
 
-pub(super) fn device(device: &Device, disk: Option<&Disk>) -> Vec<Finding> {
+fn device(device: &Device, disk: Option<&Disk>) -> Vec<Finding> {
     vec![rotation(device, disk), write_cache(device), scheduler(device)]
 }
 
@@ -293,7 +323,7 @@ fn scheduler(device: &Device) -> Finding {
     Finding::of("scheduler", state, found.into(), "none or mq-deadline").or_change(&change)
 }
 
-pub(super) fn huge_pages(host: &Host) -> Finding {
+fn huge_pages(host: &Host) -> Finding {
     let (state, found) = match host.huge_pages.as_deref() {
         None => (State::Unknown, "not known"),
         Some("madvise") => (State::Ok, "madvise"),
@@ -305,7 +335,7 @@ pub(super) fn huge_pages(host: &Host) -> Finding {
     )
 }
 
-pub(super) fn governor(host: &Host) -> Finding {
+fn governor(host: &Host) -> Finding {
     let (state, found) = match host.governor.as_deref() {
         None => (State::Unknown, "not known (virtual?)"),
         Some("performance") => (State::Ok, "performance"),
@@ -315,7 +345,7 @@ pub(super) fn governor(host: &Host) -> Finding {
         .or_change("cpupower frequency-set -g performance: a core that sleeps often is clocked down")
 }
 
-pub(super) fn clock_source(host: &Host) -> Finding {
+fn clock_source(host: &Host) -> Finding {
     const FAST: [&str; 4] = ["tsc", "kvm-clock", "hyperv_clocksource_tsc_page", "arch_sys_counter"];
     let (state, found) = match host.clock_source.as_deref() {
         None => (State::Unknown, "not known"),

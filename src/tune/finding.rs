@@ -1,10 +1,6 @@
 //! The findings about a host: one for each fact, with the desired value and how to reach it.
 
-use crate::config::Settings;
-
-use super::checks;
 use super::disk::Disk;
-use super::facts::Host;
 use super::pace::Pace;
 
 /// The assessment of a fact, in ascending severity.
@@ -80,34 +76,4 @@ pub struct Measured {
     pub disk: Option<Disk>,
     /// The evenness of the disk while all CPUs were busy.
     pub disk_pace: Option<Pace>,
-}
-
-/// All findings about a host for a node with these settings. Measurements of the disk take precedence over
-/// the properties that it reports.
-#[must_use]
-pub fn findings(host: &Host, settings: &Settings, measured: &Measured) -> Vec<Finding> {
-    let mut found = vec![
-        checks::kernel(host),
-        checks::io_uring(host),
-        checks::locked_memory(host),
-        checks::open_files(host, settings),
-        checks::cpus(host, settings),
-        checks::memory(host, settings),
-        checks::swap(host),
-        checks::file_system(host),
-        checks::direct_io(host),
-        checks::free_space(host, settings),
-    ];
-    if let Some(device) = &host.device {
-        found.extend(checks::device(device, measured.disk.as_ref()));
-    }
-    found.extend([checks::huge_pages(host), checks::governor(host), checks::clock_source(host)]);
-    found.extend(measured.pace.as_ref().map(checks::pace));
-    found.extend(measured.disk_pace.as_ref().and_then(checks::disk_pace));
-    found
-}
-
-/// The findings that a starting node logs, one line each.
-pub fn matters_at_start(host: &Host, settings: &Settings) -> impl Iterator<Item = Finding> + use<> {
-    findings(host, settings, &Measured::default()).into_iter().filter(|finding| finding.at_start)
 }

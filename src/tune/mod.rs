@@ -20,13 +20,14 @@ pub mod pace;
 pub mod finding;
 mod checks;
 mod memory;
+mod units;
 pub mod advice;
 pub mod page;
 
 pub use advice::{Choice, advise};
-pub use checks::LOCKED_BYTES_PER_CORE;
+pub use checks::{LOCKED_BYTES_PER_CORE, findings, matters_at_start};
 pub use disk::{Cell, Disk};
 pub use facts::Host;
-pub use finding::{Finding, Measured, State, findings, matters_at_start};
+pub use finding::{Finding, Measured, State};
 pub use memory::memory_bytes_max;
 pub use pace::Pace;

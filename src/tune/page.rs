@@ -6,6 +6,7 @@ use std::fmt::Write as _;
 use super::advice::Choice;
 use super::disk::{DEPTHS, Disk, SIZES};
 use super::finding::{Finding, State};
+pub use super::units::bytes_text;
 
 /// The width of the output.
 pub const COLUMNS: usize = 116;
@@ -43,23 +44,6 @@ impl Ink {
             Self::Coloured => format!("\u{1b}[{code}m{text}\u{1b}[0m"),
         }
     }
-}
-
-/// Formats a number of bytes.
-#[must_use]
-pub fn bytes_text(bytes: u64) -> String {
-    const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
-    let mut unit = 0;
-    let mut whole = bytes;
-    while whole >= 1024 && unit + 1 < UNITS.len() {
-        whole /= 1024;
-        unit += 1;
-    }
-    let tenths = (bytes >> (10 * unit.saturating_sub(1))) % 1024 * 10 / 1024;
-    if unit > 0 && tenths > 0 && whole < 10 {
-        return format!("{whole}.{tenths} {}", UNITS[unit]);
-    }
-    format!("{whole} {}", UNITS[unit])
 }
 
 /// The widths of the first four columns of the table of findings. The last column takes the rest.
@@ -240,12 +224,6 @@ pub fn profile_text(choices: &[Choice], made_for: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn bytes_have_a_suitable_unit() {
-        let texts = [0, 1023, 1024, 1536, 8 << 20, 77 << 30, 5 << 40, 10 << 40].map(bytes_text);
-        assert_eq!(texts, ["0 B", "1023 B", "1 KiB", "1.5 KiB", "8 MiB", "77 GiB", "5 TiB", "10 TiB"]);
-    }
 
     #[test]
     fn long_texts_are_wrapped_between_words_and_long_words_are_split() {

@@ -24,9 +24,9 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::client::backoff::RetryState;
-use crate::client::calls::Call;
 use crate::client::error::{Cause, Reaction, Setback};
-use crate::client::message::{Answer, AttemptId, CallId, Request, Route, Stamp};
+use crate::client::message::{Answer, CallId, Request, Route, Stamp};
+use crate::client::policy::state::{Call, OpenSession, ShardSession, State};
 use crate::client::policy::{Attempt, Lifecycle, Outcome, Policy, Purpose, Timer, delay_after};
 use crate::client::window::Window;
 use crate::ids::{Sequence, SessionId, ShardId};
@@ -34,86 +34,6 @@ use crate::planted::PlantedBug;
 
 /// The shortest ttl of the protocol. A shorter one from a node is raised to this value.
 const TTL_MIN: Duration = Duration::from_secs(1);
-
-/// The session of one shard, and the writes that wait for it.
-#[derive(Default)]
-pub(super) struct ShardSession {
-    state: State,
-    waiting: BTreeSet<CallId>,
-    retry: RetryState,
-    wake_at: Option<Duration>,
-}
-
-/// The state of a session; see the diagram at the top of this file.
-#[derive(Default)]
-enum State {
-    #[default]
-    Closed,
-    /// `None` between two attempts.
-    Opening(Option<AttemptId>, Bytes),
-    Open(OpenSession),
-}
-
-/// An open session.
-struct OpenSession {
-    id: SessionId,
-    ttl: Duration,
-    renewed_at: Duration,
-    window: Window,
-    keep_alive: Option<AttemptId>,
-}
-
-impl ShardSession {
-    /// Assigns the next sequence, if the session is open, its window has room and no other write waits.
-    pub(super) fn next_stamp(&mut self, window_max: u64) -> Option<Stamp> {
-        let State::Open(open) = &mut self.state else { return None };
-        if !self.waiting.is_empty() {
-            return None;
-        }
-        open.next_stamp(window_max)
-    }
-
-    /// Records that the session was alive at `sent_at`, because a request sent at that time was answered.
-    pub(super) fn renew(&mut self, session: SessionId, sent_at: Duration) {
-        if let State::Open(open) = &mut self.state
-            && open.id == session
-        {
-            open.renewed_at = open.renewed_at.max(sent_at);
-        }
-    }
-
-    /// The last failure to open the session.
-    pub(super) fn last(&self) -> Option<Setback> {
-        self.retry.last.clone()
-    }
-
-    /// Removes the longest waiting write, if the session can assign a sequence to it.
-    fn pop_sendable(&mut self, window_max: u64) -> Option<CallId> {
-        let has_room = self.as_open().is_some_and(|open| open.window.has_room(window_max));
-        if has_room { self.waiting.pop_first() } else { None }
-    }
-
-    /// The session, if it is open.
-    fn as_open(&mut self) -> Option<&mut OpenSession> {
-        match &mut self.state {
-            State::Open(open) => Some(open),
-            State::Closed | State::Opening(..) => None,
-        }
-    }
-}
-
-impl OpenSession {
-    /// The stamp of the next request, if the window has room.
-    fn next_stamp(&mut self, window_max: u64) -> Option<Stamp> {
-        let sequence = self.window.give(window_max)?;
-        Some(Stamp { session: self.id, sequence, acknowledged: self.window.acknowledged() })
-    }
-
-    /// The time of the next KeepAlive. It leaves time for two more attempts before the session expires.
-    fn keep_alive_at(&self) -> Duration {
-        self.renewed_at + self.ttl / 3
-    }
-}
 
 impl<P: Clone, A> Policy<P, A> {
     /// Queues a write for the session of its shard, and opens the session if it is closed.

@@ -9,24 +9,8 @@ use std::time::Duration;
 
 use crate::client::backoff::RetryState;
 use crate::client::error::{Cause, Setback};
-use crate::client::message::{Answer, AttemptId, Request};
+use crate::client::message::{Answer, Request};
 use crate::client::policy::{Attempt, Outcome, Policy, Purpose, Timer, delay_after};
-
-/// The state of the request for the routing table.
-#[derive(Default)]
-pub(super) struct Refresh {
-    in_flight: Option<AttemptId>,
-    asked_at: Option<Duration>,
-    wake_at: Option<Duration>,
-    retry: RetryState,
-}
-
-impl Refresh {
-    /// The last failure.
-    pub(super) fn last(&self) -> Option<Setback> {
-        self.retry.last.clone()
-    }
-}
 
 impl<P: Clone, A> Policy<P, A> {
     /// Requests the routing table if there is none.

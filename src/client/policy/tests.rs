@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use super::error::{Cause, Error, Reason};
-use super::message::{
+use crate::client::error::{Cause, Error, Reason};
+use crate::client::message::{
     Action, Answer, AttemptId, CallId, Event, Kind, Refusal, Request, Route, Spec, Stamp, Target,
 };
-use super::policy::{Config, Policy};
-use super::routing::{ShardPlace, Table};
+use crate::client::policy::{Config, Policy};
+use crate::client::routing::{ShardPlace, Table};
 use crate::ids::{NodeId, Sequence, SessionId, ShardId};
 
 const SECOND: Duration = Duration::from_secs(1);

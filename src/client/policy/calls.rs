@@ -1,4 +1,4 @@
-//! The life of a call of a [`Policy`]; the state diagram is in [`super::policy`].
+//! The life of a call of a [`Policy`]; the state diagram is in [`policy`](super).
 //!
 //! Invariants:
 //! - A call in the phase `InFlight` has exactly one attempt, in any other phase it has none.
@@ -9,57 +9,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::client::backoff::RetryState;
 use crate::client::error::{Cause, Error, Reaction, Setback};
-use crate::client::message::{
-    Action, Answer, AttemptId, CallId, Kind, Refusal, Request, Route, Spec, Stamp, Target,
-};
+use crate::client::message::{Action, Answer, CallId, Kind, Refusal, Request, Route, Stamp, Target};
+use crate::client::policy::state::Phase;
 use crate::client::policy::{Attempt, Outcome, Policy, Purpose, Timer, delay_after};
 use crate::ids::{NodeId, ShardId};
 use crate::planted::PlantedBug;
-
-/// A call in progress.
-pub(super) struct Call<P> {
-    spec: Spec<P>,
-    deadline: Duration,
-    /// Unknown until there is a routing table.
-    shard: Option<ShardId>,
-    stamp: Option<Stamp>,
-    phase: Phase,
-    retry: RetryState,
-    wake_at: Duration,
-}
-
-/// What a call waits for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Phase {
-    /// The routing table.
-    Table,
-    /// The session of its shard, or room in its window.
-    Session,
-    /// The delay before the next attempt.
-    Backoff,
-    /// The answer to an attempt.
-    InFlight(AttemptId),
-}
-
-impl<P> Call<P> {
-    /// Which nodes can serve the call.
-    pub(super) fn route(&self) -> &Route {
-        &self.spec.route
-    }
-
-    /// A new call without an attempt.
-    pub(super) fn new(spec: Spec<P>, deadline: Duration) -> Self {
-        let (phase, wake_at) = (Phase::Backoff, deadline);
-        Self { spec, deadline, shard: None, stamp: None, phase, retry: RetryState::default(), wake_at }
-    }
-
-    /// The shard of the call, if known.
-    pub(super) fn shard(&self) -> Option<ShardId> {
-        self.shard
-    }
-}
 
 /// State transitions of calls.
 impl<P: Clone, A> Policy<P, A> {
