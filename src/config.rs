@@ -239,9 +239,9 @@ pub fn built_in_profile(name: &str) -> Option<&'static str> {
 }
 
 /// The most nodes of a cluster.
-const NODES_MAX: usize = 7;
+const CLUSTER_NODES_MAX: usize = 7;
 /// The most shards of a cluster.
-const SHARDS_MAX: u32 = 1024;
+const CLUSTER_SHARDS_MAX: u32 = 1024;
 /// The upper limit for the number of cores that do the same task at the same time.
 const CONCURRENT_CORES_MAX: u64 = Cores::MAX as u64;
 /// The lower limit of `batch_bytes_max`. An entry of 4 MiB fits.
@@ -356,11 +356,11 @@ impl Cluster {
         if self.name.is_empty() || self.name.len() > 64 {
             return Err(invalid("--cluster-name", "has to be 1 to 64 bytes long"));
         }
-        if self.peers.is_empty() || self.peers.len() > NODES_MAX {
+        if self.peers.is_empty() || self.peers.len() > CLUSTER_NODES_MAX {
             let got = self.peers.len();
             return Err(invalid(
                 "--peers",
-                format!("names {got} nodes: use 1 to {NODES_MAX}, as host:port,host:port"),
+                format!("names {got} nodes: use 1 to {CLUSTER_NODES_MAX}, as host:port,host:port"),
             ));
         }
         for (at, peer) in self.peers.iter().enumerate() {
@@ -370,7 +370,7 @@ impl Cluster {
                 return Err(invalid("--peers", format!("names {peer} twice{also}")));
             }
         }
-        check_range("--shards", u64::from(self.shards), 1, u64::from(SHARDS_MAX))?;
+        check_range("--shards", u64::from(self.shards), 1, u64::from(CLUSTER_SHARDS_MAX))?;
         check_range("--election-timeout-ms", self.election_timeout_ms, 50, 60_000)?;
         check_range("--heartbeat-ms", self.heartbeat_ms, 5, self.election_timeout_ms / 3)
     }

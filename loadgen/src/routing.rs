@@ -10,9 +10,9 @@ use distribkv::wire::v1::ShardsResponse;
 /// Hash slots of the key space.
 pub const SLOTS: usize = 16384;
 /// Maximum number of shards in a table.
-const SHARDS_MAX: usize = SLOTS;
+const ROUTING_SHARDS_MAX: usize = SLOTS;
 /// Maximum number of nodes in a table.
-const NODES_MAX: usize = 1024;
+const ROUTING_NODES_MAX: usize = 1024;
 
 /// A node of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -72,8 +72,8 @@ impl Routing {
     /// Validates the table that a cluster returned.
     pub fn of_response(response: &ShardsResponse) -> Result<Self, RoutingError> {
         if response.shards.is_empty()
-            || response.shards.len() > SHARDS_MAX
-            || response.nodes.len() > NODES_MAX
+            || response.shards.len() > ROUTING_SHARDS_MAX
+            || response.nodes.len() > ROUTING_NODES_MAX
         {
             return Err(RoutingError::Counts);
         }
