@@ -89,8 +89,8 @@ planted_bugs! {
         ReadBeforeFirstCommit,
         /// A read round reuses the id of the previous round, so an old reply confirms it.
         ReadIdReused,
-        /// An entry is overwritten and then written again. The completion of its first write is taken for that of
-        /// the second.
+        /// An entry is overwritten and then written again. The completion of its first write is taken for
+        /// that of the second.
         StaleCompletionTaken,
         /// A follower adopts the leader's commit index before its log is known to match.
         CommitBeyondMatch,
@@ -102,7 +102,8 @@ planted_bugs! {
         VoteIgnoresLog,
         /// A voter with a working leader votes for another candidate.
         StickinessForgotten,
-        /// A lease counts from the receipt of a heartbeat's acknowledgement, not from the send of the heartbeat.
+        /// A lease counts from the receipt of a heartbeat's acknowledgement, not from the send of the
+        /// heartbeat.
         LeaseFromReceipt,
         /// A leader that cannot reach a quorum keeps leading.
         QuorumNeverChecked,
@@ -207,7 +208,8 @@ planted_bugs! {
         RepeatsAdmitted,
         /// A read is answered before its read index is applied.
         ReadBeforeApplied,
-        /// A linearizable read is served as a stale one, by the node that received it, from its applied state.
+        /// A linearizable read is served as a stale one, by the node that received it, from its applied
+        /// state.
         ReadServedByAnyNode,
         /// A node with an unknown data directory votes at once.
         WipedNodeVotes,

@@ -97,22 +97,22 @@ impl<'a> Monitor<'a> {
         }
     }
 
-    /// Collects the rest after the engines have ended. Returns the series, and the error of an incomplete
-    /// log.
+    /// Collects the last records after the engines have ended. Returns the series, and the error of an
+    /// incomplete log.
     pub fn end(mut self) -> (Series, Option<io::Error>) {
         let elapsed_s = self.start.elapsed().as_secs_f64();
         let shown = self.point.clone();
         self.collect(elapsed_s);
         self.series.end(self.point.clone());
         if shown.to_s > 0.0 {
-            // The last frame shows a complete interval instead of the short rest.
+            // The last frame shows a complete interval instead of the final partial one.
             self.point = shown;
         }
         self.draw(elapsed_s);
         (self.series, self.log_error)
     }
 
-    /// Collects what the engines recorded since the last call.
+    /// Collects the engines' records since the last call.
     fn collect(&mut self, to_s: f64) {
         self.sum.clear();
         for record in &self.records {

@@ -2,8 +2,8 @@
 //!
 //! Invariants:
 //! - The first frame is SETTINGS.
-//! - A header block is returned as a whole, even if it arrived in several frames. No other frame comes between
-//!   them, and their number and size are limited.
+//! - A header block is returned as a whole, even if it arrived in several frames. No other frame comes
+//!   between them, and their number and size are limited.
 //! - Only clients open streams, so every stream has an odd id.
 //! - Payloads are not copied, except for header blocks in several frames.
 

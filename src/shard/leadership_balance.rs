@@ -107,8 +107,8 @@ impl LeadershipBalance {
     }
 }
 
-/// Whether the other nodes can elect a leader without this one. If they cannot, and the log has no room for the
-/// vote of this node either, it should continue to lead, so that reads are served.
+/// Whether the other nodes can elect a leader without this one. If they cannot, and the log has no room for
+/// the vote of this node either, it should continue to lead, so that reads are served.
 fn others_can_elect(raft: &Raft) -> bool {
     let votes = |peer: &Peer| peer.is_active && peer.willing.may_lead() && peer.voice == Voice::Whole;
     let others = raft.peers().into_iter().filter(votes).count();

@@ -1,7 +1,7 @@
 //! The proposed changes of a replica, and the callers that wait for them.
 //!
-//! Invariant: a caller is answered from the entry at the index of its proposal, and only if the terms are equal
-//! as well. Any other entry there means that the change was not proposed in that place.
+//! Invariant: a caller is answered from the entry at the index of its proposal, and only if the terms are
+//! equal as well. Any other entry there means that the change was not proposed in that place.
 
 use bytes::BytesMut;
 

@@ -1,8 +1,8 @@
 //! The reads that a replica has in progress, by what they wait for.
 //!
 //! ```text
-//!   ─► first commit of the term ─► read index confirmed by a quorum ─► index applied ─► blocks loaded ─► answer
-//!        early                       unconfirmed                        unapplied        loading
+//! first commit of the term ─► read index confirmed by a quorum ─► index applied ─► blocks loaded ─► answer
+//!   early                       unconfirmed                        unapplied        loading
 //! ```
 
 use std::collections::{BTreeMap, HashMap, VecDeque};

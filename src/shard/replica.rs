@@ -5,8 +5,9 @@
 //! leader's own write is in progress. Then the records to persist join the lane's next batch, with the
 //! messages that may be sent only after them. Then committed entries are applied, and their callers answered.
 //!
-//! A replica consists of parts that do not know each other: [`Raft`], the writer of its log, the state machine,
-//! the entries to apply, the calls in progress, and the schedule of its tables. The replica connects them.
+//! A replica consists of parts that do not know each other: [`Raft`], the writer of its log, the state
+//! machine, the entries to apply, the calls in progress, and the schedule of its tables. The replica connects
+//! them.
 //!
 //! Invariants:
 //! - A message that depends on a write is sent after the lane reports that the write is durable.
@@ -423,7 +424,10 @@ impl<E: Env> Replica<E> {
             Err(log::ReadError::Damaged(damage)) => {
                 if self.log.lane().note_damage(&damage) == log::DamageNews::New {
                     let source = log::ReadError::Damaged(damage);
-                    tracing::error!(%shard, %to, %source, "damaged log entries: sending the follower a table");
+                    tracing::error!(
+                        %shard, %to, %source,
+                        "damaged log entries: sending the follower a table"
+                    );
                 }
                 self.raft.fetched(to, Vec::new());
                 return self.tables().unpin();

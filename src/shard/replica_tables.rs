@@ -1,5 +1,5 @@
-//! The tables of a replica: when it writes its own, serves it to a follower, or replaces its state by a peer's;
-//! and which log entries a table makes obsolete.
+//! The tables of a replica: when it writes its own, serves it to a follower, or replaces its state by a
+//! peer's; and which log entries a table makes obsolete.
 //!
 //! The tasks that write and fetch tables belong to the runner, which passes their results to these methods.
 
@@ -219,13 +219,13 @@ impl<E: Env> ReplicaTables<'_, E> {
         self.raft.install_failed();
     }
 
-    /// Queues an ask for a table, or returns the answer if too many wait.
+    /// Queues a request for a table, or returns the answer if too many wait.
     pub(crate) fn request_table(&mut self, ask: SnapshotAsk, now: Instant) -> Option<SnapshotReply> {
         self.pending.requests.add(ask, self.machine.applied(), now)
     }
 
-    /// Returns the answers to asks for tables that are known now, and requests a snapshot for the asks that go
-    /// on waiting. `is_core_merging`: this core writes a table.
+    /// Returns the replies that are ready, and schedules a snapshot for the remaining requests.
+    /// `is_core_merging`: this core writes a table.
     pub(crate) fn settle_table_waiters(&mut self, now: Instant, is_core_merging: bool) -> Vec<SnapshotReply> {
         if self.pending.requests.is_empty() {
             return Vec::new();
@@ -246,7 +246,7 @@ impl<E: Env> ReplicaTables<'_, E> {
         replies
     }
 
-    /// Fails all asks that wait for a table of this shard, because its file could not be written.
+    /// Fails all requests that wait for a table of this shard, because its file could not be written.
     pub(crate) fn fail_table_waiters(&mut self, fault: &WriteFault) -> Vec<SnapshotReply> {
         self.pending.requests.fail(fault)
     }

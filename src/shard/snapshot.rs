@@ -27,8 +27,8 @@ use crate::tables::Snapshots;
 /// The pause after a table that could not be written.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// The urgency of a due table that continues with frozen changes, and of a requested one. Any other table is as
-/// urgent as its changes are large.
+/// The urgency of a due table that continues with frozen changes, and of a requested one. Any other table is
+/// as urgent as its changes are large.
 const CONTINUED: usize = usize::MAX;
 const REQUESTED: usize = usize::MAX - 1;
 

@@ -1,8 +1,8 @@
-//! The state machine of one replica: the state, the file of the table below its memtable, and the cache of that
-//! file's blocks.
+//! The state machine of one replica: the state, the file of the table below its memtable, and the cache of
+//! that file's blocks.
 //!
-//! It reads no file itself. If an operation needs blocks of the table that are not in memory, it returns their
-//! handles, and the caller repeats the operation when they are loaded.
+//! It reads no file itself. If an operation needs blocks of the table that are not in memory, it returns
+//! their handles, and the caller repeats the operation when they are loaded.
 //!
 //! Invariant: no result is returned that depends on a lost page of the table's mapped index.
 

@@ -43,8 +43,8 @@ pub enum Role {
     Recovering,
 }
 
-/// Counts damaged objects since the start, each of them once: replicas that lost a part of their log or state,
-/// and damaged segments that no replica lost data by.
+/// Counts damaged objects since the start, each of them once: replicas that lost a part of their log or
+/// state, and damaged segments that no replica lost data by.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Damages {
     /// The damages that were found.

@@ -16,10 +16,11 @@
 //!
 //! Invariants:
 //! - `Durable` names a table that the manifest names and that holds at least the wanted state.
-//! - Every ask is answered by its deadline, or one tick later. A full disk is reported before the deadline.
-//! - At most [`WAITING_MAX`] asks wait for one shard.
+//! - Every request is answered by its deadline, or one tick later. A full disk is reported before the
+//!   deadline.
+//! - At most [`WAITING_MAX`] requests wait for one shard.
 //!
-//! The waiters live on the core of their shard; asks of other cores arrive through the mesh.
+//! The waiters live on the core of their shard; requests of other cores arrive through the mesh.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -31,10 +32,10 @@ use crate::log::TableRef;
 use crate::shard::state_machine::StateMachine;
 use crate::tables::TableFile;
 
-/// The most asks that wait for a table of one shard.
+/// The most requests that wait for a table of one shard.
 const WAITING_MAX: usize = 64;
 
-/// How long a full disk may take to free space, for example by a merge, before an ask fails.
+/// How long a full disk may take to free space, for example by a merge, before a request fails.
 const ROOM_WAIT: Duration = Duration::from_millis(500);
 
 /// A request of a core for a durable table of a shard.
@@ -42,7 +43,7 @@ const ROOM_WAIT: Duration = Duration::from_millis(500);
 pub struct SnapshotAsk {
     /// The asking core.
     pub from: CoreId,
-    /// The number of the ask, unique on that core.
+    /// The number of the request, unique on that core.
     pub number: u64,
     /// The shard.
     pub shard: ShardId,
@@ -55,7 +56,7 @@ pub struct SnapshotAsk {
 /// The state that a table has to contain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wanted {
-    /// All entries that its replica has applied at the time of the ask.
+    /// All entries that its replica has applied at the time of the request.
     Applied,
     /// All changes up to this revision, which the replica may not have yet.
     Revision(Revision),
@@ -70,7 +71,7 @@ pub enum SnapshotAnswer {
     Behind,
     /// The replica has applied the wanted state, but its table was not finished in time.
     Making,
-    /// Too many asks wait for this shard.
+    /// Too many requests wait for this shard.
     Busy,
     /// The file of the table cannot be written.
     Unwritten(WriteFault),
@@ -81,11 +82,11 @@ pub enum SnapshotAnswer {
 pub struct WriteFault {
     /// Whether the disk, a quota or a file size limit has no room for it.
     pub is_disk_full: bool,
-    /// The reason, for people.
+    /// The error message.
     pub reason: String,
 }
 
-/// Where a table is.
+/// The location of a table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TablePlace {
     /// The entry of the manifest.
@@ -94,7 +95,7 @@ pub struct TablePlace {
     pub path: PathBuf,
 }
 
-/// An ask that waits for its table.
+/// A request that waits for its table.
 struct TableWaiter {
     ask: SnapshotAsk,
     target: Target,
@@ -109,19 +110,19 @@ enum Target {
     Revision(Revision),
 }
 
-/// An ask with its answer.
+/// A request with its answer.
 pub(crate) struct SnapshotReply {
     pub(crate) ask: SnapshotAsk,
     pub(crate) answer: SnapshotAnswer,
 }
 
-/// The asks that wait for a table of one shard.
+/// The requests that wait for a table of one shard.
 #[derive(Default)]
 pub(crate) struct TableRequests {
     waiters: Vec<TableWaiter>,
 }
 
-/// What the answers to asks depend on, beside the state.
+/// The inputs of a reply, other than the state.
 pub(crate) struct TableConditions {
     /// The state is damaged, and must not get into a backup: another node has an intact one.
     pub(crate) is_damaged: bool,
@@ -149,7 +150,7 @@ impl TableConditions {
 }
 
 impl TableRequests {
-    /// Queues an ask, or returns the answer if too many wait. `applied` is the last applied entry.
+    /// Queues a request, or returns the answer if too many wait. `applied` is the last applied entry.
     pub(crate) fn add(&mut self, ask: SnapshotAsk, applied: Index, now: Instant) -> Option<SnapshotReply> {
         if self.waiters.len() >= WAITING_MAX {
             return Some(SnapshotReply { ask, answer: SnapshotAnswer::Busy });
@@ -162,12 +163,12 @@ impl TableRequests {
         None
     }
 
-    /// Whether no ask waits.
+    /// Whether no request waits.
     pub(crate) fn is_empty(&self) -> bool {
         self.waiters.is_empty()
     }
 
-    /// Returns the answers that are known now, and whether the other asks need a snapshot.
+    /// Returns the answers that are known now, and whether the other requests need a snapshot.
     pub(crate) fn settle<E: Env>(
         &mut self,
         machine: &StateMachine<E>,
@@ -188,7 +189,7 @@ impl TableRequests {
         (replies, needs_snapshot)
     }
 
-    /// Fails all asks, because the file of the table could not be written.
+    /// Fails all requests, because the file of the table could not be written.
     pub(crate) fn fail(&mut self, fault: &WriteFault) -> Vec<SnapshotReply> {
         let failed = std::mem::take(&mut self.waiters).into_iter();
         let answer = SnapshotAnswer::Unwritten(fault.clone());

@@ -1,4 +1,4 @@
-//! The block cache of a core: verified blocks of tables in memory; and the blocks that a single request pins
+//! The block cache of a core: verified blocks of tables in memory. A request pins the blocks that it needs
 //! until it is served.
 //!
 //! Eviction uses the clock algorithm: a block that was used since the hand last passed it is kept for another

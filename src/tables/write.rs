@@ -6,8 +6,8 @@
 //!
 //! Other work of the core runs between two steps of the merge.
 //!
-//! A crash is safe at any point: the caller adds the finished file to the manifest, and the next start removes
-//! a file that no manifest lists.
+//! A crash is safe at any point: the caller adds the finished file to the manifest, and the next start
+//! removes a file that no manifest lists.
 //!
 //! Invariant: if the sums of a merge differ from those of the frozen state, the merge produces no table.
 

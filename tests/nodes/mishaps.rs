@@ -86,7 +86,7 @@ impl Scene {
         paths.into_iter().filter(is_done).collect()
     }
 
-    /// The damages that the victim has counted, and the repaired ones among them.
+    /// The victim's counters of found and repaired damage.
     async fn damage_counters(&self) -> (u64, u64) {
         let mut client = self.cluster.node(VICTIM).cluster();
         let status = client.status(v1::StatusRequest {}).await.expect("the node answers").into_inner();

@@ -53,8 +53,8 @@ struct ReportedViolation {
 }
 
 impl Verdict {
-    /// The verdict about a run. `operations_all` counts the operations that were not recorded too, `unread` the
-    /// keys that could not be read at the end.
+    /// The verdict about a run. `operations_all` counts the operations that were not recorded too, `unread`
+    /// the keys that could not be read at the end.
     pub fn of(history: &History, found: &Violations, operations_all: u64, unread: usize) -> Self {
         let answered = history.events.iter().filter(|event| event.outcome != Outcome::Unknown).count();
         let operations = (answered - history.final_reads.len()) as u64;

@@ -163,7 +163,8 @@ impl Session {
     }
 
     /// Sends a request and returns its stream. `write` appends the body, which must have `len` bytes:
-    /// directly to the output if the windows allow it, else to the pending data. Requires [`Session::has_room`].
+    /// directly to the output if the windows allow it, else to the pending data. Requires
+    /// [`Session::has_room`].
     pub fn send(&mut self, request: Request, len: usize, write: impl FnOnce(&mut Vec<u8>)) -> u32 {
         let fits = self.send_window.min(self.stream_window).min(self.payload_max as i64);
         if self.pending.is_empty() && len as i64 <= fits {
@@ -238,7 +239,8 @@ impl Session {
         }
     }
 
-    /// Moves one body to the output, as far as possible. Returns whether it is complete or its stream has ended.
+    /// Moves one body to the output, as far as possible. Returns whether it is complete or its stream has
+    /// ended.
     fn fill_from(&mut self, pending: &mut PendingBody) -> bool {
         let Some(stream) = self.streams.get_mut(pending.stream) else { return true };
         loop {

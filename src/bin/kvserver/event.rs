@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! kvserver ready: node 1 of 3, listening on a:1
-//! {"timestamp":"…","level":"INFO","fields":{"message":"kvserver ready: …","event":"ready"},"target":"kvserver"}
+//! {"timestamp":"…","level":"INFO","fields":{"message":"…","event":"ready"},"target":"kvserver"}
 //! ```
 //!
 //! Invariant: in JSON, every line is one object with the fields of a log line, and `message` is the line of

@@ -268,8 +268,8 @@ fn shard_of_txn(txn: &Txn, bounds: &Bounds<'_>) -> Result<ShardId, Status> {
 
 fn cross_shard(first: &Bytes, first_shard: ShardId, other: &Bytes, other_shard: ShardId) -> Status {
     let text = format!(
-        "the keys of a Txn must belong to one shard, but key \"{}\" is in shard {first_shard} and key \"{}\" in \
-         shard {other_shard}; use the same {{tag}} in both keys, as in \"{{user1}}:name\"",
+        "the keys of a Txn must belong to one shard, but key \"{}\" is in shard {first_shard} and key \
+         \"{}\" in shard {other_shard}; use the same {{tag}} in both keys, as in \"{{user1}}:name\"",
         shown(first),
         shown(other),
     );

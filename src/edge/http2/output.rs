@@ -4,9 +4,9 @@
 //! insufficient, the streams take turns:
 //!
 //! ```text
-//!  request_capacity ─► waiting, by ticket ──capacity──► woken, bytes assigned ─► request_capacity ─► write_data
-//!      ▲                                                                              │
-//!      └──────────────────────── the rest, at the end of the queue ───────────────────┘
+//!  request_capacity ─► waiting by ticket ─capacity─► woken, bytes assigned ─► request_capacity ─► write_data
+//!      ▲                                                                           │
+//!      └───────────────────── the rest, at the end of the queue ───────────────────┘
 //! ```
 //!
 //! Invariants:
@@ -179,8 +179,8 @@ impl Output {
         window.saturating_sub(assigned).min(data_bytes_within(room.saturating_sub(assigned + header_bytes)))
     }
 
-    /// Returns the bytes that can be sent on a stream, at least one. They have to be sent immediately, because
-    /// the rest is assigned to others afterwards. `None`: the stream has to wait until it is woken.
+    /// Returns the bytes that can be sent on a stream, at least one. They have to be sent immediately,
+    /// because the rest is assigned to others afterwards. `None`: the stream has to wait until it is woken.
     pub(super) fn request_capacity(
         &mut self,
         id: u32,

@@ -1,9 +1,9 @@
-//! Decodes header blocks. Each field is parsed once, when it is received as a literal. The dynamic table stores
-//! its parsed form.
+//! Decodes header blocks. Each field is parsed once, when it is received as a literal. The dynamic table
+//! stores its parsed form.
 //!
 //! Invariants:
-//! - The dynamic table has the same entries as the peer's, since all later indexes depend on it. The size of a
-//!   field always counts, whatever its parsed form keeps of it.
+//! - The dynamic table has the same entries as the peer's, since all later indexes depend on it. The size of
+//!   a field always counts, whatever its parsed form keeps of it.
 //! - The size of the table never exceeds the limit that both sides last agreed on.
 //! - A block is decoded to its end, even if its fields are invalid, because it may change the table.
 
@@ -45,7 +45,8 @@ pub struct Decoder<F: HeaderFields> {
 }
 
 impl<F: HeaderFields> Decoder<F> {
-    /// Creates a decoder whose table is limited to `table_bytes_max` once the peer has acknowledged this limit.
+    /// Creates a decoder whose table is limited to `table_bytes_max` once the peer has acknowledged this
+    /// limit.
     #[must_use]
     pub fn new(table_bytes_max: usize) -> Self {
         let allowed = table_bytes_max.max(TABLE_BYTES_FIRST);
@@ -208,7 +209,8 @@ impl<F: HeaderFields> Table<F> {
     }
 }
 
-/// Decodes a number that begins in the low `bits` bits of the first byte. Returns it with the remaining bytes.
+/// Decodes a number that begins in the low `bits` bits of the first byte. Returns it with the remaining
+/// bytes.
 fn number(bytes: &[u8], bits: u32) -> Result<(usize, &[u8]), ProtocolError> {
     let (first, mut rest) = bytes.split_first().ok_or(ProtocolError::Fields)?;
     let full = (1usize << bits) - 1;

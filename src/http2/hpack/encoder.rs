@@ -1,4 +1,5 @@
-//! Encodes header fields. Repeated ones enter the peer's dynamic table, and take one or two bytes from then on.
+//! Encodes header fields. Repeated ones enter the peer's dynamic table, and take one or two bytes from then
+//! on.
 
 use super::{DYNAMIC, ENTRY_BYTES};
 use crate::http2::frame::TABLE_BYTES_FIRST;

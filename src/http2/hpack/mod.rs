@@ -8,8 +8,8 @@
 //!  h lllllll bytes                   a string; h: Huffman-coded
 //! ```
 //!
-//! Indexes below [`DYNAMIC`] refer to the static table, which both sides know. The others refer to the dynamic
-//! table, which starts with the newest field.
+//! Indexes below [`DYNAMIC`] refer to the static table, which both sides know. The others refer to the
+//! dynamic table, which starts with the newest field.
 
 pub mod decoder;
 pub mod encoder;

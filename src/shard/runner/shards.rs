@@ -212,7 +212,7 @@ impl<E: Env> Shards<E> {
         }
     }
 
-    /// Returns the answers to asks for tables that are known now.
+    /// Returns the replies to table requests that are ready.
     pub(super) fn settle_table_waiters(&mut self, now: Instant) -> Vec<SnapshotReply> {
         let is_merging = self.replicas.values().any(Replica::is_snapshotting);
         self.replicas

@@ -1,4 +1,4 @@
-//! Asks for tables between the cores of one node: sent by any core, answered by the core of the shard.
+//! Requests for tables between the cores of one node: sent by any core, answered by the core of the shard.
 
 use std::time::Duration;
 
@@ -18,8 +18,8 @@ impl<E: Env> Runner<E> {
         (self.env.clone(), inner.config.node(), inner.config.layout)
     }
 
-    /// Asks for a durable table of a shard of this node. The answer comes within `patience` and one tick. The
-    /// ask is sent by this call, before the receiver is polled. `None`: the node shuts down.
+    /// Requests a durable table of a shard of this node. The answer comes within `patience` and one tick. The
+    /// request is sent by this call, before the receiver is polled. `None`: the node shuts down.
     pub fn ask_snapshot(
         &self,
         shard: ShardId,
@@ -43,7 +43,7 @@ impl<E: Env> Runner<E> {
         receiver
     }
 
-    /// Takes an ask of another core.
+    /// Accepts a request from another core.
     pub(super) fn deliver_snapshot_ask(&self, ask: SnapshotAsk) {
         let now = self.env.now();
         self.inner.borrow_mut().accept_snapshot_ask(ask, now);
@@ -51,7 +51,7 @@ impl<E: Env> Runner<E> {
         self.outgoing.raise();
     }
 
-    /// Fails all asks that wait for a table whose file could not be written.
+    /// Fails all requests that wait for a table whose file could not be written.
     pub(crate) fn fail_table_waiters(&self, shard: ShardId, fault: &WriteFault) {
         let mut inner = self.inner.borrow_mut();
         let replica = inner.shards.get_mut(shard);

@@ -4,8 +4,8 @@
 //! as an event, or between two turns.
 //!
 //! Invariants:
-//! - A core writes one table at a time, and fetches one at a time. A node does no more of both than it has
-//!   [permits](crate::tables::Permits) for. The permit belongs to the task.
+//! - A core writes one table at a time, and fetches one at a time. The
+//!   [permits](crate::tables::Permits) limit both across the node. The permit belongs to the task.
 //! - A request for a part of a table ends with the part or with a timeout.
 //! - Served parts are verified: see [`server`](crate::tables::server). Damage found by this is repaired like
 //!   any other.
@@ -42,15 +42,15 @@ const RETIRED_KEYS: usize = 1024;
 /// Cached blocks of a replaced table that are freed in one step.
 const RETIRED_BLOCKS: usize = 256;
 
-/// The most requests for parts in a row that may time out before a fetch fails.
+/// A fetch fails after this number of consecutive timeouts.
 const TIMEOUTS_MAX: u32 = 3;
 
-/// The most times that a node may answer that it has no such table before a fetch fails, and the pause after
-/// each: it may be writing one.
+/// A fetch fails after this number of "no such table" replies. It pauses after each, because the peer may be
+/// writing the table.
 const NO_TABLE_MAX: u32 = 20;
 const NO_TABLE_WAIT: Duration = Duration::from_millis(100);
 
-/// The interval at which an install checks whether the table that the shard is writing is done.
+/// The polling interval while an install waits for the shard's own snapshot.
 const OWN_TABLE_WAIT: Duration = Duration::from_millis(20);
 
 impl<E: Env> Runner<E> {

@@ -48,8 +48,8 @@ pub fn replay_unanswered<'a>(chunks: impl IntoIterator<Item = &'a [u8]>, limits:
     Replayed { opened, output: session.output().to_vec(), is_finished: session.is_finished() }
 }
 
-/// Processes the input in these chunks while the streams answer in different ways. Panics if a check listed in
-/// the module docs fails.
+/// Processes the input in these chunks while the streams answer in different ways. Panics if a check listed
+/// in the module docs fails.
 pub fn replay_answered<'a>(chunks: impl IntoIterator<Item = &'a [u8]>, limits: EdgeLimits) -> Replayed {
     let mut replay = Replay::new(limits);
     let mut replayed = Replayed { opened: Vec::new(), output: Vec::new(), is_finished: false };
