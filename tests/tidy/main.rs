@@ -18,6 +18,7 @@ use std::process::Command;
 
 use source::{Found, Source, has_word, indent_of, text_of, words};
 
+mod cycles;
 mod source;
 
 /// The maximum number of lines in a file.
