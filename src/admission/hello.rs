@@ -20,7 +20,7 @@
 use bytes::{Buf, Bytes};
 
 use crate::ids::{ClusterId, CoreId, DirectoryId, NodeId};
-use crate::log::{Identity, Noted, RecoveredAt};
+use crate::log::{Identity, PeerDirectory, RecoveredAt};
 
 use super::settings::PeerSettings;
 
@@ -172,8 +172,8 @@ impl Hello {
 
     /// The part that the receiver records.
     #[must_use]
-    pub fn noted(&self) -> Noted {
-        Noted { directory: self.directory, recovered_at: self.recovered_at }
+    pub fn peer_directory(&self) -> PeerDirectory {
+        PeerDirectory { directory: self.directory, recovered_at: self.recovered_at }
     }
 
     /// The reason to refuse the other hello, as far as it follows from the two hellos alone.

@@ -50,7 +50,7 @@ use std::time::Duration;
 use crate::env::Env;
 use crate::env::signal::{AnswerReceiver, AnswerSender, Signal, answer};
 use crate::ids::{CoreId, NodeId};
-use crate::log::{IdentityStore, LogFailure, NoteError, Noted, RecoveredAt};
+use crate::log::{IdentityStore, LogFailure, PeerDirectory, RecordPeerError, RecoveredAt};
 
 pub use held::LinkPlace;
 pub use hello::{HELLO_BYTES, Hello, LINK_FORMAT, Refusal, Rejection, Standing, VERDICT_BYTES, Verdict};
@@ -298,21 +298,21 @@ impl<E: Env> Admission<E> {
     async fn record(&self, hello: Hello) -> Result<Verdict, LogFailure> {
         let own = self.inner.borrow().own();
         let mut store = self.store.borrow_mut().take().expect("admission runs one operation at a time");
-        let before = store.identity().noted.get(&hello.node).copied();
+        let before = store.identity().peers.get(&hello.node).copied();
         if let Some(rejection) = no_witness(&own, &hello).filter(|_| before.is_none()) {
             *self.store.borrow_mut() = Some(store);
             return Ok(self.inner.borrow().rejected(rejection));
         }
-        let noted = store.note(hello.node, hello.noted()).await;
+        let noted = store.record_peer(hello.node, hello.peer_directory()).await;
         *self.store.borrow_mut() = Some(store);
         let rejection = match noted {
             Ok(()) => {
                 log_replacement(before, &hello);
                 return Ok(Verdict::Welcome(own));
             }
-            Err(NoteError::AnotherKnown { known }) => other_directory(known, &hello),
-            Err(NoteError::NoSuchNode) => Rejection::Node { ours: own.node, theirs: hello.node },
-            Err(NoteError::Failed(failure)) => return Err(failure),
+            Err(RecordPeerError::AnotherKnown { known }) => other_directory(known, &hello),
+            Err(RecordPeerError::NoSuchNode) => Rejection::Node { ours: own.node, theirs: hello.node },
+            Err(RecordPeerError::Failed(failure)) => return Err(failure),
         };
         Ok(self.inner.borrow().rejected(rejection))
     }
@@ -368,7 +368,7 @@ fn no_witness(own: &Hello, hello: &Hello) -> Option<Rejection> {
 }
 
 /// The reason to refuse a node that is known with another directory.
-fn other_directory(known: Noted, hello: &Hello) -> Rejection {
+fn other_directory(known: PeerDirectory, hello: &Hello) -> Rejection {
     match hello.recovered_at {
         RecoveredAt::NEVER => Rejection::Directory { noted: known.directory, theirs: hello.directory },
         theirs => Rejection::Recovery { newest: known.recovered_at, theirs },
@@ -376,7 +376,7 @@ fn other_directory(known: Noted, hello: &Hello) -> Rejection {
 }
 
 /// Logs that a recovered directory has replaced the recorded one.
-fn log_replacement(before: Option<Noted>, hello: &Hello) {
+fn log_replacement(before: Option<PeerDirectory>, hello: &Hello) {
     if let Some(before) = before.filter(|before| before.directory != hello.directory) {
         let (node, lost, directory) = (hello.node, before.directory.0, hello.directory.0);
         let (lost, directory) = (format!("{lost:016x}"), format!("{directory:016x}"));

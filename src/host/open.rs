@@ -14,7 +14,7 @@ use crate::host::startup_report::StartupReport;
 use crate::ids::{ClusterId, CoreId, LaneId, NodeId, ShardId};
 use crate::kv;
 use crate::log::{
-    self, Disagreement, FreshIdentity, Identity, IdentityStore, LANE_DIR_PREFIX, Lane, LaneConfig,
+    self, Disagreement, Identity, IdentityConfig, IdentityStore, LANE_DIR_PREFIX, Lane, LaneConfig,
     LostDirectory, OnDamage, OpenError,
 };
 use crate::planted::Planted;
@@ -63,7 +63,7 @@ pub async fn open_identity<E: Env>(env: &E, node: &NodeConfig) -> Result<(Identi
     let NodeConfig { settings, recovery, .. } = node;
     let (dir, nodes) = (settings.data_dir(), nodes_of(settings));
     assert!(recovery.is_none() || nodes > 1, "a cluster of one node has no peers to recover from");
-    let mut fresh = FreshIdentity { recovery: *recovery, ..fresh_identity(settings, node.cores) };
+    let mut fresh = IdentityConfig { recovery: *recovery, ..fresh_identity(settings, node.cores) };
     let open = async |fresh| {
         let open = async || IdentityStore::open_or_create(env.clone(), &dir, fresh).await;
         retry_while_disk_full(env, open).await
@@ -106,8 +106,8 @@ async fn retry_while_disk_full<E: Env, T>(
 }
 
 /// The identity of a new directory with these settings.
-pub(super) fn fresh_identity(settings: &Settings, cores: u32) -> FreshIdentity {
-    FreshIdentity {
+pub(super) fn fresh_identity(settings: &Settings, cores: u32) -> IdentityConfig {
+    IdentityConfig {
         node: NodeId(settings.node.id),
         cluster: ClusterId(stable_hash(&settings.cluster.origin())),
         nodes: nodes_of(settings),

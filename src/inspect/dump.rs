@@ -220,7 +220,7 @@ impl<F: Files> Dump<'_, F> {
             .hex("origin", identity.origin.0)
             .number("format", identity.format);
         self.emit(fact)?;
-        for (node, noted) in &identity.noted {
+        for (node, noted) in &identity.peers {
             let fact = Fact::of("noted").number("node", node.0).hex("directory", noted.directory.0);
             self.emit(fact.number("recovered_at", noted.recovered_at.0))?;
         }

@@ -1,39 +1,36 @@
-//! Who a data directory is: its node, its cluster, its own random id, and the directories of the other nodes
-//! that it has noted. Kept in a [`TwinFile`], durable before the first hello. This is version 1 of a data
-//! directory; later versions read it.
+//! The identity of a data directory: its node, its cluster, its own random id, and the directory ids of its
+//! peers. It is the payload of a [`MirroredFile`], and is durable before the first hello. This is version 1
+//! of a data directory; later versions read it.
 //!
 //! ```text
 //! payload:  0        4      8       12       16      20         24
 //!           ├ format ┼ node ┼ nodes ┼ shards ┼ lanes ┼ entitled ┤
-//!           24          32        40         48       56             64      72       80
-//!           ├ directory ┼ cluster ┼ settings ┼ starts ┼ recovered_at ┼ count ┼ origin ┼ noted …
-//! noted:    count × { node 4, zeros 4, directory 8, recovered_at 8 }
+//!           24          32        40         48      56             64      72       80
+//!           ├ directory ┼ cluster ┼ settings ┼ start ┼ recovered_at ┼ count ┼ origin ┼ peers …
+//! peers:    count × { node 4, zeros 4, directory 8, recovered_at 8 }
 //! ```
 //!
-//! Why the id: a node whose disk was wiped must not pass for a new one, or it forgets whom it voted for and
-//! what it acknowledged. A new directory votes and acknowledges only once enough other nodes have durably
-//! noted its id, none of them knowing another for that node; any two such sets of nodes meet.
+//! The directory id exposes a wiped disk. Its node has lost its votes and acknowledged entries, so it must
+//! not pass for a new node. A new directory may vote only after enough peers have durably recorded its id,
+//! and any two such sets of peers intersect.
 //!
-//! The cluster is what the settings come to, its origin, unless its nodes were restored from a backup: then
-//! the backup is part of it, so that they take no node for one of their own that was not. The settings of a
-//! start are compared with the origin.
+//! The origin is a hash of the cluster settings, and each start is checked against it. The cluster id equals
+//! the origin, unless the nodes were restored from a backup. It then depends on the backup too, so that
+//! restored nodes refuse all others.
 //!
-//! A directory that is **recovered** was made where a person said that the node's own one is lost. It knows
-//! so for ever, and others note it in the place of an older one: the later of two recoveries counts, by the
-//! clock of whoever ordered it. Its starts are counted from that moment on, so that they are above those of
-//! every directory before it: what is told apart by starts stays apart. Only a directory that may not vote
-//! yet is ever turned into a recovered one: it has said nothing that could be forgotten.
+//! A **recovered** directory replaces one that the operator has declared lost. The mark is permanent. Peers
+//! record it in place of an older directory; of two recoveries, the one with the later timestamp wins. Its
+//! starts are numbered from that timestamp, so they are above those of all earlier directories of the node.
+//! Only a directory that may not vote yet can become a recovered one, because it has promised nothing.
 //!
 //! Invariants:
-//! - A directory has one id for ever, made at random with it; an identity that disagrees with what is asked
-//!   is refused.
-//! - A noted id is overwritten by that of a later recovery alone; every change is durable in both copies
-//!   before the caller goes on.
-//! - A directory that may vote is never made to forget that it may, nor what it is.
-//! - An identity is not made where lanes are already: that would be a lost one, not a new one.
+//! - The id of a directory is random and never changes. A start with conflicting settings is refused.
+//! - A recorded id is replaced only by that of a later recovery.
+//! - Every change is durable in both copies when the call returns.
+//! - The right to vote is never revoked.
+//! - A start creates no identity next to existing lanes, because their identity was lost.
 //!
-//! It lives on the core that speaks for the node. It deliberately does not decide who is entitled: that is
-//! counted from the hellos of the others.
+//! The store lives on core 0. Admission decides when the node may vote.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -53,46 +50,47 @@ pub const DIRECTORY_FORMAT: u32 = 1;
 /// for error messages. A directory of an earlier version has none.
 pub const CLUSTER_FILE: &str = "cluster.toml";
 
-/// What the directories of lanes are named by: `lane-0`, `lane-1`, …
+/// The prefix of the directories of lanes: `lane-0`, `lane-1`, …
 pub const LANE_DIR_PREFIX: &str = "lane-";
 
 const FIXED_BYTES: usize = 80;
-const NOTED_BYTES: usize = 24;
+const PEER_BYTES: usize = 24;
 
-/// The most nodes that a cluster may have, and so the most directories that are noted.
-pub const NODES_MAX: u32 = 1024;
+/// The most nodes that the format allows. The settings have a lower limit.
+pub const FORMAT_NODES_MAX: u32 = 1024;
 
-/// When a directory was put in the place of a lost one: milliseconds since 1970, by the clock of the machine
-/// that it was done on. Nothing is measured with it: it says which of two recoveries is the later.
+/// The most shards that the format allows: one for each slot. The settings have a lower limit.
+pub const FORMAT_SHARDS_MAX: u32 = 16_384;
+
+/// The time at which a directory replaced a lost one, in milliseconds since 1970 on the clock of its
+/// machine. It only orders recoveries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RecoveredAt(pub u64);
 
 impl RecoveredAt {
-    /// Of a directory that was made with its node.
+    /// The value of a node's original directory.
     pub const NEVER: Self = Self(0);
 }
 
-/// What a person says who starts a node whose directory is lost.
+/// The operator's declaration that the directory of a node is lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LostDirectory {
-    /// When it was said.
+    /// The time of the declaration.
     pub at: RecoveredAt,
-    /// The cluster, where that was restored from a backup: its id does not follow from the settings.
+    /// The cluster id, if the cluster was restored from a backup: it does not follow from the settings.
     pub cluster: Option<ClusterId>,
 }
 
-/// A node's directory, as it is noted.
+/// The recorded directory of a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Noted {
+pub struct PeerDirectory {
     /// Its id.
     pub directory: DirectoryId,
-    /// When it was put in the place of a lost one.
+    /// When it replaced a lost one.
     pub recovered_at: RecoveredAt,
 }
-/// The most shards that a cluster may have: there are as many slots of keys.
-pub const SHARDS_MAX: u32 = 16_384;
 
-/// Who a data directory is.
+/// The identity of a data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
     /// The node.
@@ -101,55 +99,54 @@ pub struct Identity {
     pub directory: DirectoryId,
     /// The cluster.
     pub cluster: ClusterId,
-    /// What the cluster's settings come to: the same, unless it was restored from a backup.
+    /// The hash of the cluster settings. Equals `cluster`, unless that was restored from a backup.
     pub origin: ClusterId,
-    /// The nodes of the cluster when it was made.
+    /// The number of nodes in the cluster.
     pub nodes: u32,
-    /// Its shards.
+    /// The number of shards.
     pub shards: u32,
-    /// The lanes of this directory, fixed when it was made.
+    /// The number of lanes, fixed when the directory is created.
     pub lanes: u32,
     /// The hash of the settings that all nodes must agree on, as of the last start.
     pub cluster_hash: u64,
-    /// When it was put in the place of a lost one: what this node said before, it does not hold.
+    /// When it replaced a lost directory, whose votes and entries it lacks.
     pub recovered_at: RecoveredAt,
-    /// The directories of other nodes that were noted.
-    pub noted: BTreeMap<NodeId, Noted>,
-    /// Whether enough other nodes have noted this directory: it votes and acknowledges.
+    /// The recorded directories of the other nodes.
+    pub peers: BTreeMap<NodeId, PeerDirectory>,
+    /// Whether enough peers have recorded this directory, so that it may vote and acknowledge.
     pub entitled: bool,
     /// The version of the data directory.
     pub format: u32,
-    /// How often this directory was opened, counted from its recovery where it is a recovered one: names the
-    /// lives of its process.
+    /// The number of the latest start. It tells the processes of a node apart.
     pub starts: u64,
 }
 
-/// What an identity is made of where there is none, and compared with where there is one.
+/// The settings of a start: they initialize a new identity, and must match an existing one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct FreshIdentity {
+pub struct IdentityConfig {
     /// The node that is started.
     pub node: NodeId,
-    /// The cluster that it is to be in, as the settings have it.
+    /// The hash of the cluster settings.
     pub cluster: ClusterId,
-    /// Its nodes, 1 to [`NODES_MAX`].
+    /// The number of nodes, 1 to [`FORMAT_NODES_MAX`].
     pub nodes: u32,
-    /// Its shards.
+    /// The number of shards.
     pub shards: u32,
-    /// The lanes of a directory that is made now. Of one that exists, the kept number counts.
+    /// The number of lanes of a new directory. An existing one keeps its number.
     pub lanes: u32,
     /// The hash of the settings that must agree. It may change from start to start; the last one is kept.
     pub cluster_hash: u64,
-    /// What a person says of the node's directory, where this start says that it is lost.
+    /// Set if the operator has declared the node's directory lost.
     pub recovery: Option<LostDirectory>,
 }
 
 /// Why the id of another node's data directory was not recorded.
 #[derive(Clone, Debug)]
-pub enum NoteError {
+pub enum RecordPeerError {
     /// Another directory is recorded for the node, and the new one was not recovered later.
     AnotherKnown {
         /// The recorded directory.
-        known: Noted,
+        known: PeerDirectory,
     },
     /// The cluster has no such node.
     NoSuchNode,
@@ -157,7 +154,7 @@ pub enum NoteError {
     Failed(LogFailure),
 }
 
-impl fmt::Display for NoteError {
+impl fmt::Display for RecordPeerError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::AnotherKnown { known } => {
@@ -169,28 +166,27 @@ impl fmt::Display for NoteError {
     }
 }
 
-impl std::error::Error for NoteError {}
+impl std::error::Error for RecordPeerError {}
 
-/// The identity where it is kept.
+/// An identity and its files.
 #[derive(Debug)]
 pub struct IdentityStore<E: Env> {
-    twin: MirroredFile<E>,
+    file: MirroredFile<E>,
     path: PathBuf,
     identity: Identity,
     report: MirrorReport,
 }
 
 impl<E: Env> IdentityStore<E> {
-    /// Opens the identity of a directory, or makes it where the directory is new. It is durable when this
-    /// returns.
+    /// Opens the identity of a directory, or creates it in a new one, and durably records this start.
     pub async fn open_or_create(
         env: E,
         dir: &Path,
-        fresh: FreshIdentity,
+        config: IdentityConfig,
     ) -> Result<(Self, Identity), OpenError> {
-        assert!((1..=NODES_MAX).contains(&fresh.nodes), "a cluster of {} nodes", fresh.nodes);
+        assert!((1..=FORMAT_NODES_MAX).contains(&config.nodes), "a cluster of {} nodes", config.nodes);
         let names = prepared_dir(&env, dir).await?;
-        let (twin, payload, report) =
+        let (file, payload, report) =
             MirroredFile::open(env.clone(), dir, MirroredKind::Identity, Copies::Both).await?;
         let path = dir.join(MirroredKind::Identity.names()[0]);
         let damage = |kind| OpenError::Damaged(Damage { file: path.clone(), offset: 0, kind });
@@ -199,76 +195,77 @@ impl<E: Env> IdentityStore<E> {
             None if names.iter().any(|name| name.starts_with(LANE_DIR_PREFIX)) => {
                 return Err(damage(DamageKind::CopiesMissing));
             }
-            None => fresh.made(DirectoryId(env.random().max(1))),
+            None => config.new_identity(DirectoryId(env.random().max(1))),
         };
-        let recovered = disagreement(&identity, &fresh).map_or(Ok(()), Err);
-        let recovered = recovered.and_then(|()| fresh.recovery.map_or(Ok(()), |lost| identity.recover(lost)));
+        let recovered = disagreement(&identity, &config).map_or(Ok(()), Err);
+        let recovered =
+            recovered.and_then(|()| config.recovery.map_or(Ok(()), |lost| identity.recover(lost)));
         recovered.map_err(|what| OpenError::Disagrees { dir: dir.to_path_buf(), what })?;
-        identity.cluster_hash = fresh.cluster_hash;
+        identity.cluster_hash = config.cluster_hash;
         identity.starts += 1;
-        let mut store = Self { twin, path, identity, report };
+        let mut store = Self { file, path, identity, report };
         store.write().await?;
         let identity = store.identity.clone();
         Ok((store, identity))
     }
 
-    /// Makes the identity of a directory that was restored, the last thing that it lacks: with the id of the
-    /// cluster that the backup made. Its next start is its first. It is durable when this returns.
+    /// Durably creates the identity of a restored directory, as the last step of the restore. `cluster` is
+    /// the id derived from the backup. This does not count as a start.
     pub async fn create_restored(
         env: E,
         dir: &Path,
-        fresh: FreshIdentity,
+        config: IdentityConfig,
         cluster: ClusterId,
     ) -> Result<Identity, OpenError> {
-        let (twin, payload, report) =
+        let (file, payload, report) =
             MirroredFile::open(env.clone(), dir, MirroredKind::Identity, Copies::Both).await?;
         let path = dir.join(MirroredKind::Identity.names()[0]);
-        assert!(payload.is_none(), "{} is there before it is made", path.display());
-        let identity = Identity { cluster, ..fresh.made(DirectoryId(env.random().max(1))) };
-        let mut store = Self { twin, path, identity, report };
+        assert!(payload.is_none(), "{} already exists", path.display());
+        let identity = Identity { cluster, ..config.new_identity(DirectoryId(env.random().max(1))) };
+        let mut store = Self { file, path, identity, report };
         store.write().await?;
         Ok(store.identity)
     }
 
-    /// Who this directory is.
+    /// The current identity.
     #[must_use]
     pub fn identity(&self) -> &Identity {
         &self.identity
     }
 
-    /// The environment that it is kept in.
+    /// The environment that the files are stored in.
     #[must_use]
     pub fn env(&self) -> &E {
-        self.twin.env()
+        self.file.env()
     }
 
-    /// What was found of the two copies when they were opened.
+    /// The state of the two copies when they were opened.
     #[must_use]
     pub fn report(&self) -> MirrorReport {
         self.report
     }
 
-    /// Notes the directory of another node, durably: where none is known, or an older one than a recovered
-    /// one. The same one again changes nothing.
-    pub async fn note(&mut self, node: NodeId, noted: Noted) -> Result<(), NoteError> {
+    /// Durably records the directory of a peer, if none is known or this one was recovered later.
+    /// Idempotent.
+    pub async fn record_peer(&mut self, node: NodeId, peer: PeerDirectory) -> Result<(), RecordPeerError> {
         if node == NodeId(0) || node.0 > self.identity.nodes {
-            return Err(NoteError::NoSuchNode);
+            return Err(RecordPeerError::NoSuchNode);
         }
-        match self.identity.noted.get(&node) {
-            Some(known) if known.recovered_at < noted.recovered_at => {}
-            Some(known) if known.directory == noted.directory => return Ok(()),
-            Some(known) => return Err(NoteError::AnotherKnown { known: *known }),
+        match self.identity.peers.get(&node) {
+            Some(known) if known.recovered_at < peer.recovered_at => {}
+            Some(known) if known.directory == peer.directory => return Ok(()),
+            Some(known) => return Err(RecordPeerError::AnotherKnown { known: *known }),
             None => {}
         }
-        let before = self.identity.noted.insert(node, noted);
+        let before = self.identity.peers.insert(node, peer);
         self.write().await.map_err(|failure| {
-            self.identity.noted.remove(&node);
-            self.identity.noted.extend(before.map(|before| (node, before)));
-            NoteError::Failed(failure)
+            self.identity.peers.remove(&node);
+            self.identity.peers.extend(before.map(|before| (node, before)));
+            RecordPeerError::Failed(failure)
         })
     }
 
-    /// Keeps that enough other nodes have noted this directory.
+    /// Durably records that this directory may vote.
     pub async fn entitle(&mut self) -> Result<(), LogFailure> {
         if self.identity.entitled {
             return Ok(());
@@ -277,32 +274,32 @@ impl<E: Env> IdentityStore<E> {
         self.write().await.inspect_err(|_| self.identity.entitled = false)
     }
 
-    /// Where the first copy is, for messages.
+    /// The path of the first copy, for messages.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
     async fn write(&mut self) -> Result<(), LogFailure> {
-        self.twin.write(&encode(&self.identity), Copies::Both).await
+        self.file.write(&encode(&self.identity), Copies::Both).await
     }
 }
 
 impl Identity {
-    /// Whether it was put in the place of a lost one.
+    /// Whether this directory replaced a lost one.
     #[must_use]
     pub fn is_recovered(&self) -> bool {
         self.recovered_at != RecoveredAt::NEVER
     }
 
-    /// Makes it one that was put in the place of a lost one. One that may vote stays as it is: it was
-    /// recovered before, or nothing of it is lost.
+    /// Marks the directory as recovered. One that may vote is not changed: it is already recovered, or has
+    /// lost nothing.
     fn recover(&mut self, LostDirectory { at, cluster }: LostDirectory) -> Result<(), Disagreement> {
-        assert!(at != RecoveredAt::NEVER, "a recovery has its moment");
+        assert!(at != RecoveredAt::NEVER, "a recovery needs a timestamp");
         if self.entitled {
             return if self.is_recovered() { Ok(()) } else { Err(Disagreement::NotLost) };
         }
-        // What was restored is full, and of its own cluster.
+        // A restored directory has all its data, although it may not vote yet.
         if self.cluster != self.origin && !self.is_recovered() {
             return Err(Disagreement::NotLost);
         }
@@ -313,8 +310,8 @@ impl Identity {
     }
 }
 
-impl FreshIdentity {
-    fn made(&self, directory: DirectoryId) -> Identity {
+impl IdentityConfig {
+    fn new_identity(&self, directory: DirectoryId) -> Identity {
         Identity {
             node: self.node,
             directory,
@@ -325,7 +322,7 @@ impl FreshIdentity {
             lanes: self.lanes,
             cluster_hash: self.cluster_hash,
             recovered_at: RecoveredAt::NEVER,
-            noted: BTreeMap::new(),
+            peers: BTreeMap::new(),
             entitled: false,
             format: DIRECTORY_FORMAT,
             starts: 0,
@@ -333,7 +330,7 @@ impl FreshIdentity {
     }
 }
 
-/// Makes a directory durable with its parent, and lists it.
+/// Creates a directory if it is missing, syncs its parent, and lists it.
 pub(super) async fn prepared_dir<E: Env>(env: &E, dir: &Path) -> Result<Vec<String>, OpenError> {
     let failed = |source| LogFailure::new(Doing::Directory, dir, source);
     env.create_dir(dir).await.map_err(failed)?;
@@ -343,7 +340,7 @@ pub(super) async fn prepared_dir<E: Env>(env: &E, dir: &Path) -> Result<Vec<Stri
     Ok(env.list(dir).await.map_err(failed)?)
 }
 
-fn disagreement(kept: &Identity, asked: &FreshIdentity) -> Option<Disagreement> {
+fn disagreement(kept: &Identity, asked: &IdentityConfig) -> Option<Disagreement> {
     if kept.node != asked.node {
         Some(Disagreement::Node { kept: kept.node, asked: asked.node })
     } else if kept.nodes != asked.nodes {
@@ -358,25 +355,25 @@ fn disagreement(kept: &Identity, asked: &FreshIdentity) -> Option<Disagreement> 
 }
 
 fn encode(identity: &Identity) -> Vec<u8> {
-    let count = u32::try_from(identity.noted.len()).expect("no more are noted than NODES_MAX");
-    let mut out = Vec::with_capacity(FIXED_BYTES + identity.noted.len() * NOTED_BYTES);
+    let count = u32::try_from(identity.peers.len()).expect("at most FORMAT_NODES_MAX peers");
+    let mut out = Vec::with_capacity(FIXED_BYTES + identity.peers.len() * PEER_BYTES);
     let small = [identity.format, identity.node.0, identity.nodes, identity.shards, identity.lanes];
     small.iter().for_each(|field| out.extend_from_slice(&field.to_le_bytes()));
     out.extend_from_slice(&u32::from(identity.entitled).to_le_bytes());
     let large = [identity.directory.0, identity.cluster.0, identity.cluster_hash, identity.starts];
     let last = [identity.recovered_at.0, u64::from(count), identity.origin.0];
-    let noted = identity.noted.iter();
-    let noted = noted.flat_map(|(node, noted)| [u64::from(node.0), noted.directory.0, noted.recovered_at.0]);
-    for field in large.into_iter().chain(last).chain(noted) {
+    let peers = identity.peers.iter();
+    let peers = peers.flat_map(|(node, peer)| [u64::from(node.0), peer.directory.0, peer.recovered_at.0]);
+    for field in large.into_iter().chain(last).chain(peers) {
         out.extend_from_slice(&field.to_le_bytes());
     }
     out
 }
 
-/// Reads the payload of an identity, whose copy is at `path`; `None` where it makes no sense.
+/// Decodes the payload of the copy at `path`; `None` if it is invalid.
 ///
 /// # Errors
-/// It is of a version that this build does not know.
+/// The format version is unknown.
 pub fn decode(payload: &[u8], path: &Path) -> Result<Option<Identity>, OpenError> {
     let mut source = Source::new(payload);
     let format = source.u32().unwrap_or(0);
@@ -401,17 +398,17 @@ fn decode_fields(format: u32, source: &mut Source<'_>) -> Option<Identity> {
     let count = usize::try_from(source.u64()?).ok()?;
     let origin = ClusterId(source.u64()?);
     let is_placed = (1..=nodes).contains(&node.0) && (1..=shards).contains(&lanes);
-    let is_bounded = nodes <= NODES_MAX && shards <= SHARDS_MAX && starts < u64::MAX;
+    let is_bounded = nodes <= FORMAT_NODES_MAX && shards <= FORMAT_SHARDS_MAX && starts < u64::MAX;
     if format == 0 || entitled > 1 || !is_placed || !is_bounded || count > nodes as usize {
         return None;
     }
-    let mut noted = BTreeMap::new();
+    let mut peers = BTreeMap::new();
     for _ in 0..count {
         let node = NodeId(u32::try_from(source.u64()?).ok()?);
         let directory = DirectoryId(source.u64()?);
-        noted.insert(node, Noted { directory, recovered_at: RecoveredAt(source.u64()?) });
+        peers.insert(node, PeerDirectory { directory, recovered_at: RecoveredAt(source.u64()?) });
     }
-    let whole = noted.len() == count && source.is_empty();
+    let is_complete = peers.len() == count && source.is_empty();
     let entitled = entitled == 1;
     let identity = Identity {
         node,
@@ -423,12 +420,12 @@ fn decode_fields(format: u32, source: &mut Source<'_>) -> Option<Identity> {
         lanes,
         cluster_hash,
         recovered_at,
-        noted,
+        peers,
         entitled,
         format,
         starts,
     };
-    whole.then_some(identity)
+    is_complete.then_some(identity)
 }
 
 #[cfg(test)]
@@ -436,8 +433,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_identity_comes_back_as_it_was() {
-        let fresh = FreshIdentity {
+    fn an_identity_round_trips() {
+        let config = IdentityConfig {
             node: NodeId(2),
             cluster: ClusterId(77),
             nodes: 3,
@@ -446,12 +443,14 @@ mod tests {
             cluster_hash: u64::MAX,
             recovery: None,
         };
-        let mut identity = fresh.made(DirectoryId(5));
-        let noted =
-            |directory, at| Noted { directory: DirectoryId(directory), recovered_at: RecoveredAt(at) };
+        let mut identity = config.new_identity(DirectoryId(5));
+        let peer = |directory, at| PeerDirectory {
+            directory: DirectoryId(directory),
+            recovered_at: RecoveredAt(at),
+        };
         identity.recovered_at = RecoveredAt(11);
-        identity.noted.insert(NodeId(1), noted(9, 0));
-        identity.noted.insert(NodeId(3), noted(10, 12));
+        identity.peers.insert(NodeId(1), peer(9, 0));
+        identity.peers.insert(NodeId(3), peer(10, 12));
         identity.entitled = true;
         identity.cluster = ClusterId(78);
         let bytes = encode(&identity);

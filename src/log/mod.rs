@@ -115,8 +115,8 @@ pub use error::{
     Damage, DamageKind, Disagreement, Doing, Full, LogFailure, OpenError, ReadError, SettingsError,
 };
 pub use identity::{
-    CLUSTER_FILE, FreshIdentity, Identity, IdentityStore, LANE_DIR_PREFIX, LostDirectory, NoteError, Noted,
-    RecoveredAt,
+    CLUSTER_FILE, Identity, IdentityConfig, IdentityStore, LANE_DIR_PREFIX, LostDirectory, PeerDirectory,
+    RecordPeerError, RecoveredAt,
 };
 pub use index::Survivor;
 pub use lane::{Append, Lane, LogStatus};

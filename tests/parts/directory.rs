@@ -14,7 +14,7 @@ use distribkv::env::{Env, File as _, OpenMode};
 use distribkv::ids::{ClusterId, DirectoryId, Index, LaneId, NodeId, Sequence, ShardId, Term};
 use distribkv::kv::{self, Command, Limits, Previous, RequestId, State, Write, session_id};
 use distribkv::log::{
-    Append, FreshIdentity, Identity, IdentityStore, Lane, LaneConfig, Noted, OnDamage, OpenError,
+    Append, Identity, IdentityConfig, IdentityStore, Lane, LaneConfig, OnDamage, OpenError, PeerDirectory,
     RecoveredAt, Recovery, TableRef, table_name,
 };
 use distribkv::planted::Planted;
@@ -99,8 +99,8 @@ pub fn lane_config() -> LaneConfig {
 }
 
 /// The settings with which a node starts in the directory, in a cluster of `nodes` nodes.
-pub fn fresh(nodes: u32) -> FreshIdentity {
-    FreshIdentity {
+pub fn fresh(nodes: u32) -> IdentityConfig {
+    IdentityConfig {
         node: NodeId(1),
         cluster: ClusterId(77),
         nodes,
@@ -182,9 +182,11 @@ pub fn new_directory(nodes: u32) -> Directory {
         let opened = IdentityStore::open_or_create(its, Path::new("/"), fresh(nodes)).await;
         let (mut store, _) = opened.expect("the directory is new");
         for node in (2..=nodes).map(NodeId) {
-            let noted =
-                Noted { directory: DirectoryId(100 + u64::from(node.0)), recovered_at: RecoveredAt::NEVER };
-            store.note(node, noted).await.expect("the peer is recorded");
+            let noted = PeerDirectory {
+                directory: DirectoryId(100 + u64::from(node.0)),
+                recovered_at: RecoveredAt::NEVER,
+            };
+            store.record_peer(node, noted).await.expect("the peer is recorded");
         }
         store.entitle().await.expect("the identity is written");
     });

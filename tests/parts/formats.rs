@@ -20,7 +20,7 @@ use distribkv::host::frame;
 use distribkv::ids::{ClusterId, CoreId, DirectoryId, Index, NodeId, ShardId, Term};
 use distribkv::inspect::{Selection, dump, verify};
 use distribkv::kv::{self, Command, Limits, Query, State};
-use distribkv::log::{Noted, RecoveredAt};
+use distribkv::log::{PeerDirectory, RecoveredAt};
 use distribkv::raft::{self, Entry, HardState, Standing, Voice};
 use distribkv::route::call::{Consistency, Failure, FailureKind, Request};
 use distribkv::route::parcel::{
@@ -71,9 +71,10 @@ fn a_directory_of_version_1_can_be_opened() {
     let env = Directory::read(&fixture("directory-1")).env();
     let identity = open_identity(&env, 3).expect("the identity is intact");
     assert_eq!((identity.node, identity.lanes, identity.format, identity.starts), (NodeId(1), 1, 1, 2));
-    let noted = |directory| Noted { directory: DirectoryId(directory), recovered_at: RecoveredAt::NEVER };
+    let noted =
+        |directory| PeerDirectory { directory: DirectoryId(directory), recovered_at: RecoveredAt::NEVER };
     let noted = BTreeMap::from([(NodeId(2), noted(102)), (NodeId(3), noted(103))]);
-    assert_eq!((identity.entitled, identity.noted), (true, noted));
+    assert_eq!((identity.entitled, identity.peers), (true, noted));
 
     let (lane, recovery) = open_lane(&env).expect("the lane is intact");
     assert_eq!((recovery.cut, recovery.manifest.agree()), (None, true));

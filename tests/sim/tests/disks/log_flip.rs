@@ -13,8 +13,8 @@ use distribkv::log::batch::{Batch, BatchBuilder, BatchSequence};
 use distribkv::log::record::Record;
 use distribkv::log::segment::decode_segment_header;
 use distribkv::log::{
-    Append, DamageKind, Disagreement, FreshIdentity, Identity, IdentityStore, Lane, LaneConfig, NoteError,
-    Noted, OpenError, RecoveredAt, RecoveredShard,
+    Append, DamageKind, Disagreement, Identity, IdentityConfig, IdentityStore, Lane, LaneConfig, OpenError,
+    PeerDirectory, RecordPeerError, RecoveredAt, RecoveredShard,
 };
 use distribkv::planted::PlantedBug;
 use distribkv::raft::{Entry, HardState};
@@ -224,8 +224,8 @@ fn a_valid_batch_of_another_history_breaks_the_checksum_chain() {
     assert!(contents(&forged(), Some(PlantedBug::ChainIgnored)).is_ok(), "only the chain reveals the batch");
 }
 
-fn fresh() -> FreshIdentity {
-    FreshIdentity {
+fn fresh() -> IdentityConfig {
+    IdentityConfig {
         node: NodeId(1),
         cluster: ClusterId(9),
         nodes: 3,
@@ -236,11 +236,11 @@ fn fresh() -> FreshIdentity {
     }
 }
 
-fn noted(directory: u64) -> Noted {
-    Noted { directory: DirectoryId(directory), recovered_at: RecoveredAt::NEVER }
+fn noted(directory: u64) -> PeerDirectory {
+    PeerDirectory { directory: DirectoryId(directory), recovered_at: RecoveredAt::NEVER }
 }
 
-fn identified(env: &MemEnv, fresh: FreshIdentity) -> Result<(IdentityStore<MemEnv>, Identity), OpenError> {
+fn identified(env: &MemEnv, fresh: IdentityConfig) -> Result<(IdentityStore<MemEnv>, Identity), OpenError> {
     let its = env.clone();
     env.run(async move { IdentityStore::open_or_create(its, Path::new("/"), fresh).await })
 }
@@ -250,23 +250,23 @@ fn an_identity_is_kept_and_recorded_peers_are_never_overwritten() {
     let env = MemEnv::default();
     let (mut store, made) = identified(&env, fresh()).expect("the directory is new");
     let found = env.run(async move {
-        let first = store.note(NodeId(2), noted(7)).await;
-        let again = store.note(NodeId(2), noted(7)).await;
-        let other = store.note(NodeId(2), noted(8)).await;
-        let stranger = store.note(NodeId(4), noted(8)).await;
+        let first = store.record_peer(NodeId(2), noted(7)).await;
+        let again = store.record_peer(NodeId(2), noted(7)).await;
+        let other = store.record_peer(NodeId(2), noted(8)).await;
+        let stranger = store.record_peer(NodeId(4), noted(8)).await;
         store.entitle().await.expect("the disk works");
         (first.is_ok() && again.is_ok(), other, stranger)
     });
     match found {
-        (true, Err(NoteError::AnotherKnown { known }), Err(NoteError::NoSuchNode)) => {
+        (true, Err(RecordPeerError::AnotherKnown { known }), Err(RecordPeerError::NoSuchNode)) => {
             assert_eq!(known, noted(7));
         }
         other => panic!("{other:?}"),
     }
-    let settings = FreshIdentity { cluster_hash: 6, lanes: 1, ..fresh() };
+    let settings = IdentityConfig { cluster_hash: 6, lanes: 1, ..fresh() };
     let (_, kept) = identified(&env, settings).expect("the settings agree");
     assert_eq!((kept.directory, kept.lanes, kept.entitled, kept.cluster_hash), (made.directory, 2, true, 6));
-    assert_eq!(kept.noted.get(&NodeId(2)), Some(&noted(7)));
+    assert_eq!(kept.peers.get(&NodeId(2)), Some(&noted(7)));
 }
 
 #[test]
@@ -275,13 +275,13 @@ fn a_start_with_another_identity_is_refused_with_both_values() {
     identified(&env, fresh()).expect("the directory is new");
     let cases = [
         (
-            FreshIdentity { node: NodeId(2), ..fresh() },
+            IdentityConfig { node: NodeId(2), ..fresh() },
             Disagreement::Node { kept: NodeId(1), asked: NodeId(2) },
         ),
-        (FreshIdentity { shards: 9, ..fresh() }, Disagreement::Shards { kept: 8, asked: 9 }),
-        (FreshIdentity { nodes: 5, ..fresh() }, Disagreement::Nodes { kept: 3, asked: 5 }),
+        (IdentityConfig { shards: 9, ..fresh() }, Disagreement::Shards { kept: 8, asked: 9 }),
+        (IdentityConfig { nodes: 5, ..fresh() }, Disagreement::Nodes { kept: 3, asked: 5 }),
         (
-            FreshIdentity { cluster: ClusterId(1), ..fresh() },
+            IdentityConfig { cluster: ClusterId(1), ..fresh() },
             Disagreement::Cluster { kept: ClusterId(9), asked: ClusterId(1) },
         ),
     ];

@@ -10,9 +10,10 @@ use distribkv::env::Env as _;
 use distribkv::host::exit::Exit;
 use distribkv::host::open::{NodeConfig, open_identity, stable_hash};
 use distribkv::ids::{ClusterId, CoreId, DirectoryId, NodeId};
-use distribkv::log::identity::NODES_MAX;
+use distribkv::log::identity::FORMAT_NODES_MAX;
 use distribkv::log::{
-    FreshIdentity, Identity, IdentityStore, LostDirectory, NoteError, Noted, OpenError, RecoveredAt,
+    Identity, IdentityConfig, IdentityStore, LostDirectory, OpenError, PeerDirectory, RecordPeerError,
+    RecoveredAt,
 };
 use sim::disk::{Crash, DiskConfig, Fault, Kind};
 use sim::env::{Machine, SimEnv};
@@ -20,7 +21,7 @@ use sim::executor::{World, WorldConfig};
 
 const DIR: &str = "/data/node-2";
 
-const FRESH: FreshIdentity = FreshIdentity {
+const FRESH: IdentityConfig = IdentityConfig {
     node: NodeId(2),
     cluster: ClusterId(77),
     nodes: 3,
@@ -32,18 +33,18 @@ const FRESH: FreshIdentity = FreshIdentity {
 
 type Opened = Result<(IdentityStore<SimEnv>, Identity), OpenError>;
 
-async fn open(env: &SimEnv, fresh: FreshIdentity) -> Opened {
+async fn open(env: &SimEnv, fresh: IdentityConfig) -> Opened {
     IdentityStore::open_or_create(env.clone(), Path::new(DIR), fresh).await
 }
 
 /// The original directory of a node.
-fn first(directory: u64) -> Noted {
+fn first(directory: u64) -> PeerDirectory {
     recovered(directory, 0)
 }
 
 /// The directory of a recovered node.
-fn recovered(directory: u64, at: u64) -> Noted {
-    Noted { directory: DirectoryId(directory), recovered_at: RecoveredAt(at) }
+fn recovered(directory: u64, at: u64) -> PeerDirectory {
+    PeerDirectory { directory: DirectoryId(directory), recovered_at: RecoveredAt(at) }
 }
 
 /// Runs one process on the machine, followed by a power failure.
@@ -82,17 +83,17 @@ fn a_directory_belongs_to_one_node_of_one_cluster() {
     });
     run_process(&machine, &world, |env| async move {
         let others = [
-            (FreshIdentity { node: NodeId(3), ..FRESH }, "belongs to node 2, not to node 3"),
-            (FreshIdentity { nodes: 5, ..FRESH }, "made with 3 nodes, not 5"),
-            (FreshIdentity { shards: 16, ..FRESH }, "made with 8 shards, not 16"),
-            (FreshIdentity { cluster: ClusterId(78), ..FRESH }, "belongs to cluster"),
+            (IdentityConfig { node: NodeId(3), ..FRESH }, "belongs to node 2, not to node 3"),
+            (IdentityConfig { nodes: 5, ..FRESH }, "made with 3 nodes, not 5"),
+            (IdentityConfig { shards: 16, ..FRESH }, "made with 8 shards, not 16"),
+            (IdentityConfig { cluster: ClusterId(78), ..FRESH }, "belongs to cluster"),
         ];
         for (asked, expected) in others {
             let refusal = refusal(open(&env, asked).await);
             assert!(refusal.contains(expected), "{refusal}");
         }
         // The settings may change between starts, as may the number of lanes for a new directory.
-        let changed = FreshIdentity { lanes: 4, cluster_hash: 6, ..FRESH };
+        let changed = IdentityConfig { lanes: 4, cluster_hash: 6, ..FRESH };
         let (store, identity) = open(&env, changed).await.expect("the identity matches");
         assert_eq!((identity.lanes, identity.cluster_hash, identity.starts), (2, 6, 2));
         assert!(store.report().agree());
@@ -114,22 +115,22 @@ fn the_first_directory_of_each_existing_peer_is_recorded() {
     let (world, machine) = machine();
     run_process(&machine, &world, |env| async move {
         let (mut store, _) = open(&env, FRESH).await.expect("the directory is new");
-        for node in [NodeId(0), NodeId(4), NodeId(NODES_MAX)] {
-            let noted = store.note(node, first(9)).await;
-            assert!(matches!(noted, Err(NoteError::NoSuchNode)), "node {node}: {noted:?}");
+        for node in [NodeId(0), NodeId(4), NodeId(FORMAT_NODES_MAX)] {
+            let noted = store.record_peer(node, first(9)).await;
+            assert!(matches!(noted, Err(RecordPeerError::NoSuchNode)), "node {node}: {noted:?}");
         }
-        assert!(store.note(NodeId(3), first(9)).await.is_ok());
+        assert!(store.record_peer(NodeId(3), first(9)).await.is_ok());
         assert!(
-            store.note(NodeId(3), first(9)).await.is_ok(),
+            store.record_peer(NodeId(3), first(9)).await.is_ok(),
             "recording the same directory again must succeed"
         );
     });
     run_process(&machine, &world, |env| async move {
         let (mut store, identity) = open(&env, FRESH).await.expect("the identity matches");
-        assert_eq!(identity.noted.get(&NodeId(3)), Some(&first(9)));
-        let another = store.note(NodeId(3), first(10)).await;
-        let known = matches!(another, Err(NoteError::AnotherKnown { known }) if known == first(9));
-        assert!(known && store.identity().noted.len() == 1, "{another:?}");
+        assert_eq!(identity.peers.get(&NodeId(3)), Some(&first(9)));
+        let another = store.record_peer(NodeId(3), first(10)).await;
+        let known = matches!(another, Err(RecordPeerError::AnotherKnown { known }) if known == first(9));
+        assert!(known && store.identity().peers.len() == 1, "{another:?}");
     });
 }
 
@@ -150,20 +151,20 @@ fn a_recovered_directory_replaces_only_older_ones() {
             (recovered(11, 800), recovered(11, 800)),
             (recovered(11, 700), recovered(11, 800)),
         ] {
-            let is_noted = store.note(NodeId(3), noted).await.is_ok();
+            let is_noted = store.record_peer(NodeId(3), noted).await.is_ok();
             assert_eq!(is_noted, noted.directory == becomes.directory, "{noted:?}");
-            assert_eq!(store.identity().noted.get(&NodeId(3)), Some(&becomes), "after {noted:?}");
+            assert_eq!(store.identity().peers.get(&NodeId(3)), Some(&becomes), "after {noted:?}");
         }
     });
     run_process(&machine, &world, |env| async move {
         let (_, identity) = open(&env, FRESH).await.expect("the identity matches");
-        assert_eq!(identity.noted.get(&NodeId(3)), Some(&recovered(11, 800)), "the record must be durable");
+        assert_eq!(identity.peers.get(&NodeId(3)), Some(&recovered(11, 800)), "the record must be durable");
     });
 }
 
-fn recovering(at: u64) -> FreshIdentity {
+fn recovering(at: u64) -> IdentityConfig {
     let lost = LostDirectory { at: RecoveredAt(at), cluster: None };
-    FreshIdentity { recovery: Some(lost), ..FRESH }
+    IdentityConfig { recovery: Some(lost), ..FRESH }
 }
 
 /// `--recover` permanently marks a new directory as recovered, and also one that may not vote yet. It has no
@@ -228,9 +229,9 @@ fn one_failure(kind: Kind, after: u64) -> bool {
     let result = std::rc::Rc::clone(&outcome);
     run_process(&machine, &world, |env| async move {
         let Ok((mut store, _)) = open(&env, FRESH).await else { return };
-        let noted = store.note(NodeId(3), first(9)).await.is_ok();
+        let noted = store.record_peer(NodeId(3), first(9)).await.is_ok();
         assert_eq!(
-            store.identity().noted.contains_key(&NodeId(3)),
+            store.identity().peers.contains_key(&NodeId(3)),
             noted,
             "memory must match the reported result"
         );
@@ -244,7 +245,7 @@ fn one_failure(kind: Kind, after: u64) -> bool {
     run_process(&machine, &world, move |env| async move {
         let (store, identity) = open(&env, FRESH).await.expect("the disk works again");
         assert!(!store.report().is_damaged(), "{:?}", store.report());
-        let directory = identity.noted.get(&NodeId(3)).copied();
+        let directory = identity.peers.get(&NodeId(3)).copied();
         assert!(directory == Some(first(9)) || (!noted && directory.is_none()), "{directory:?}");
         assert!(identity.entitled || !entitled, "a right to vote was reported as durable and is missing");
     });
@@ -265,7 +266,7 @@ fn a_successful_update_of_an_identity_survives_any_disk_failure() {
 fn a_directory_of_an_older_version_opens_with_another_notation_of_the_same_peers() {
     let older = |peers: &str| {
         let origin = format!("name=default peers={peers} shards=8");
-        FreshIdentity { cluster: ClusterId(stable_hash(&origin)), ..FRESH }
+        IdentityConfig { cluster: ClusterId(stable_hash(&origin)), ..FRESH }
     };
     let settings = |peers: &str| {
         let text = format!("[cluster]\npeers = [{peers:?}]\n[node]\nid = 2\ndata_dir = {DIR:?}");
