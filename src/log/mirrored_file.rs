@@ -12,11 +12,26 @@
 //! Why a crash is safe at any point: each name always refers to a complete copy, old or new. Before the
 //! first rename nothing has changed. Between the two renames, copy a holds the new contents and copy b the
 //! old ones; opening the file selects the newer copy, and nothing has been acted on yet that depends on
-//! either. A delayed write of a killed process reaches only a file that is unlinked. Therefore an
-//! unreadable copy is never the result of a crash: it is damage, and it is reported.
+//! either. A delayed write of a killed process reaches only a file that is unlinked. Therefore a crash
+//! leaves no unreadable copy.
+//!
+//! # On a full disk
+//!
+//! If there is no space for a new file, the copies are overwritten in place, provided that both exist and are
+//! large enough. This allocates nothing, except on a copy-on-write file system. A crash can tear the copy in
+//! flight, so at each step the other one is durable and holds the old or the new contents:
+//!
+//! 1. Read both copies. Sync the newest intact one, of generation g, and the directory.
+//! 2. Write its contents with generation g + 2, first over the other copy, then over itself.
+//! 3. Write the new contents with generation g + 3 over copy a, then over copy b.
+//!
+//! Step 2 also fences a delayed write of a killed process, which here reaches a file in use. That write has
+//! generation g + 1 at most, or equals the one of step 2. So it can only outdate one copy, and never gives
+//! one generation two contents. A torn or outdated copy is reported as damage; the next change or scrub
+//! replaces it.
 //!
 //! Invariants:
-//! - Generations only grow, and the generation of a failed change is not used again.
+//! - Generations on disk only grow, and copies of the same generation have the same contents.
 //! - A payload is bounded, block-aligned and checksummed.
 //! - Opening the file changes nothing.
 //!
@@ -106,7 +121,7 @@ impl MirrorReport {
         self.copies == [CopyState::Missing; 2]
     }
 
-    /// Whether a copy is damaged. A crash may leave one copy outdated or missing, but never damaged.
+    /// Whether a copy is damaged. A crash causes this only on a full disk.
     #[must_use]
     pub fn is_damaged(&self) -> bool {
         self.copies.iter().any(|copy| matches!(copy, CopyState::Damaged | CopyState::Unreadable))
@@ -172,6 +187,15 @@ struct Found {
     payload: Vec<u8>,
 }
 
+impl Found {
+    fn generation(&self) -> Option<u64> {
+        match self.state {
+            CopyState::Intact { generation } => Some(generation),
+            CopyState::Missing | CopyState::Damaged | CopyState::Unreadable => None,
+        }
+    }
+}
+
 impl<E: Env> MirroredFile<E> {
     /// Reads both copies and returns the payload of the newest intact one; `None` if both are missing.
     pub async fn open(
@@ -207,11 +231,114 @@ impl<E: Env> MirroredFile<E> {
     }
 
     /// Replaces the payload: both copies are durable when this returns. After an error, the file may have
-    /// the old or the new payload.
+    /// the old or the new payload. Needs no free space if the payload fits the blocks of both copies.
     pub async fn write(&mut self, payload: &[u8], copies: Copies) -> Result<(), LogFailure> {
         let len = payload.len();
         assert!(len <= PAYLOAD_BYTES_MAX, "a payload of {len} bytes is above {PAYLOAD_BYTES_MAX}");
-        self.generation = self.generation.checked_add(1).expect("a counter from 0 never reaches u64::MAX");
+        match self.replace_copies(payload, copies).await {
+            Err(full) if full.is_full() && copies == Copies::Both => {
+                if self.fits_in_place(payload).await? {
+                    self.overwrite_copies(payload).await
+                } else {
+                    Err(full)
+                }
+            }
+            replaced => replaced,
+        }
+    }
+
+    /// Verifies that both copies hold `payload`, the contents of the last successful write, and rewrites them
+    /// if not. Returns the state of the copies before the repair; `None` if none was needed.
+    pub async fn scrub(
+        &mut self,
+        payload: &[u8],
+        copies: Copies,
+    ) -> Result<Option<MirrorReport>, LogFailure> {
+        let [a, b] = [self.reread(0).await?, self.reread(1).await?];
+        let report = MirrorReport { copies: [a.state, b.state] };
+        if report.agree() && a.payload == payload && b.payload == payload {
+            return Ok(None);
+        }
+        self.write(payload, copies).await?;
+        let file = self.path(0);
+        tracing::warn!(file = %file.display(), found = ?report.copies, "scrub: bad copy, rewrote both copies");
+        Ok(Some(report))
+    }
+
+    fn path(&self, place: usize) -> PathBuf {
+        self.dir.join(self.kind.names()[place])
+    }
+
+    /// Reads a copy of an open file. An unknown format is damage now, because it was known at the start.
+    async fn reread(&self, place: usize) -> Result<Found, LogFailure> {
+        match read_copy(&self.env, &self.path(place), self.kind).await {
+            Ok(found) => Ok(found),
+            Err(OpenError::Failed(failure) | OpenError::DiskFull(failure)) => Err(failure),
+            Err(_) => Ok(Found { state: CopyState::Damaged, payload: Vec::new() }),
+        }
+    }
+
+    fn advance_generation(&mut self, by: u64) {
+        self.generation = self.generation.checked_add(by).expect("a counter from 0 never reaches u64::MAX");
+    }
+
+    /// Whether both copies exist and have the blocks for this payload.
+    async fn fits_in_place(&self, payload: &[u8]) -> Result<bool, LogFailure> {
+        for path in [self.path(0), self.path(1)] {
+            let len = async {
+                let file = self.env.open(&path, OpenMode::Read).await?;
+                let len = file.len().await?;
+                file.close().await.map(|()| len)
+            };
+            match len.await {
+                Ok(len) if len >= block_padded(HEADER_BYTES + payload.len()) as u64 => {}
+                Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                    return Err(LogFailure::new(Doing::Read, &path, error));
+                }
+                Ok(_) | Err(_) => return Ok(false),
+            }
+        }
+        Ok(true)
+    }
+
+    /// Writes both copies in place, in the three steps that the module describes.
+    async fn overwrite_copies(&mut self, payload: &[u8]) -> Result<(), LogFailure> {
+        let found = [self.reread(0).await?, self.reread(1).await?];
+        let newest = usize::from(found[1].generation() >= found[0].generation());
+        let path = self.path(newest);
+        let synced = async {
+            let file = self.env.open(&path, OpenMode::Durable).await?;
+            file.sync().await?;
+            file.close().await?;
+            self.env.sync_dir(&self.dir).await
+        };
+        synced.await.map_err(|source| LogFailure::new(Doing::Sync, &path, source))?;
+        if let Some(generation) = found[newest].generation() {
+            self.generation = generation;
+            self.advance_generation(2);
+            self.overwrite([1 - newest, newest], &found[newest].payload).await?;
+        }
+        self.advance_generation(1);
+        self.overwrite([0, 1], payload).await
+    }
+
+    /// Durably overwrites one copy after the other.
+    async fn overwrite(&self, order: [usize; 2], payload: &[u8]) -> Result<(), LogFailure> {
+        let buf = Rc::new(self.encoded(payload));
+        for path in order.map(|place| self.path(place)) {
+            let written = async {
+                let file = self.env.open(&path, OpenMode::Durable).await?;
+                file.write_at(Rc::clone(&buf), 0).await?;
+                file.close().await
+            };
+            written.await.map_err(|source| LogFailure::new(Doing::WriteCopy, &path, source))?;
+        }
+        Ok(())
+    }
+
+    /// Replaces one copy after the other by a new file.
+    async fn replace_copies(&mut self, payload: &[u8], copies: Copies) -> Result<(), LogFailure> {
+        self.advance_generation(1);
         let buf = Rc::new(self.encoded(payload));
         for (place, name) in self.kind.names().into_iter().enumerate() {
             if !copies.has(place, self.generation) {
