@@ -213,6 +213,10 @@ planted_bugs! {
         ReadServedByAnyNode,
         /// A node with an unknown data directory votes at once.
         WipedNodeVotes,
+        /// A peer is welcomed before its start is durably recorded.
+        StartRecordedAfterWelcome,
+        /// A start is accepted although it does not descend from the recorded one: an old copy votes.
+        DescentNotChecked,
         /// The leader's digest is considered correct, even against a majority.
         DigestOfLeaderCounts,
         /// The log is truncated when a table is started, not when it is durable and in the manifest.

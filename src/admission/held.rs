@@ -11,7 +11,7 @@
 //! | from a newer start | closes every link of the older start: its process has ended |
 //! | from the same start and core | closes the previous link of that core, in order of arrival |
 //!
-//! The start counter of a recovered directory begins above all starts of the lost one.
+//! The start ids of a recovered directory begin above all those of the lost one.
 //!
 //! Invariants:
 //! - At most one link per (node, core) is held, and at most [`LINKS_MAX`] per node.
@@ -96,6 +96,8 @@ mod tests {
     fn hello(core: u32, incarnation: u64) -> Hello {
         Hello {
             format: 1,
+            minor: 0,
+            predecessor: 0,
             node: NodeId(2),
             core: CoreId(core),
             nodes: 3,

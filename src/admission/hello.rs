@@ -2,10 +2,10 @@
 //! version, which covers parcels and frames too. This is version 1.
 //!
 //! ```text
-//! hello     0        4      8      12       16        24          32         40
-//!           ├ format ┼ node ┼ core ┼ nodes ┼ cluster ┼ directory ┼ settings ┤
-//!           40            48             56         60      64
-//!           ├ incarnation ┼ recovered_at ┼ may vote ┼ zeros ┤
+//! hello     0        4      8      10      12      16        24          32         40
+//!           ├ format ┼ node ┼ core ┼ minor ┼ nodes ┼ cluster ┼ directory ┼ settings ┤
+//!           40            48             56                                           64
+//!           ├ incarnation ┼ recovered_at ┼ bit 0: may vote, bits 1 to 63: predecessor ┤
 //! verdict   0        4                                        68
 //!           ├   0    ┼ the hello of the welcoming node ───────┤
 //!           0        4      12       20        24
@@ -14,6 +14,11 @@
 //!
 //! Reasons: 1 format, 2 cluster, 3 settings, 4 node, 5 directory, 6 incarnation, 7 recovery, 8 no witness.
 //! All numbers are little-endian.
+//!
+//! Nodes of different minor versions serve together. Minor version 0 sends zeros for `minor` and
+//! `predecessor`. It reads `minor` as part of `core`, which it uses only to tell the links of a node apart.
+//! It reads any bit of the last word as "may vote", so a node that may not vote names a predecessor only
+//! when a peer asks for it.
 //!
 //! Pure: encodes and decodes. The consequences of a verdict are decided elsewhere.
 
@@ -27,6 +32,9 @@ use super::settings::PeerSettings;
 /// The version of the protocol between nodes.
 pub const LINK_FORMAT: u32 = 1;
 
+/// The minor version of the protocol. A node sends a peer only messages that the peer's minor version knows.
+pub const LINK_MINOR: u16 = 1;
+
 /// The size of an encoded hello.
 pub const HELLO_BYTES: usize = 64;
 
@@ -38,6 +46,8 @@ pub const VERDICT_BYTES: usize = 4 + HELLO_BYTES;
 pub struct Hello {
     /// The protocol version of the sender.
     pub format: u32,
+    /// Its minor version.
+    pub minor: u16,
     /// The sender.
     pub node: NodeId,
     /// The sender's core that opened the link.
@@ -50,8 +60,10 @@ pub struct Hello {
     pub directory: DirectoryId,
     /// The hash of the settings that must agree.
     pub settings: u64,
-    /// The number of starts of its data directory, this one included.
+    /// The id of the current start of its data directory.
     pub incarnation: u64,
+    /// The id of an earlier start that the current one descends from; 0 if it names none.
+    pub predecessor: u64,
     /// The time at which its data directory replaced a lost one.
     pub recovered_at: RecoveredAt,
     /// Whether it may vote.
@@ -97,7 +109,8 @@ pub enum Rejection {
         /// The directory in the hello.
         theirs: DirectoryId,
     },
-    /// A newer start of the same data directory is known: an older copy is in use, or two copies are.
+    /// The hello does not descend from the recorded start of its data directory: an older copy is in use, or
+    /// the refusing node has missed starts.
     Incarnation {
         /// The newest known start.
         newest: u64,
@@ -158,13 +171,15 @@ impl Hello {
     pub fn of(identity: &Identity) -> Self {
         Self {
             format: LINK_FORMAT,
+            minor: LINK_MINOR,
             node: identity.node,
             core: CoreId(0),
             nodes: identity.nodes,
             cluster: identity.cluster,
             directory: identity.directory,
             settings: identity.cluster_hash,
-            incarnation: identity.starts,
+            incarnation: identity.start_id,
+            predecessor: if identity.entitled { identity.ancestors.latest() } else { 0 },
             recovered_at: identity.recovered_at,
             standing: if identity.entitled { Standing::Entitled } else { Standing::New },
         }
@@ -195,32 +210,38 @@ impl Hello {
     #[must_use]
     pub fn encode(&self) -> [u8; HELLO_BYTES] {
         let mut out = Vec::with_capacity(HELLO_BYTES);
-        for word in [self.format, self.node.0, self.core.0, self.nodes] {
+        let core = u16::try_from(self.core.0).expect("a node has few cores");
+        for word in [self.format, self.node.0, u32::from(core) | u32::from(self.minor) << 16, self.nodes] {
             out.extend_from_slice(&word.to_le_bytes());
         }
         let last = [self.incarnation, self.recovered_at.0];
         for word in [self.cluster.0, self.directory.0, self.settings].into_iter().chain(last) {
             out.extend_from_slice(&word.to_le_bytes());
         }
-        out.extend_from_slice(&u64::from(self.standing == Standing::Entitled).to_le_bytes());
+        out.extend_from_slice(
+            &(self.predecessor << 1 | u64::from(self.standing == Standing::Entitled)).to_le_bytes(),
+        );
         out.try_into().expect("four words of 4 bytes and six of 8")
     }
 
     /// Decodes a hello.
     #[must_use]
     pub fn decode(bytes: &[u8; HELLO_BYTES]) -> Self {
+        let last = (&bytes[HELLO_BYTES - 8..]).get_u64_le();
         let mut bytes = Bytes::copy_from_slice(bytes);
         Self {
             format: bytes.get_u32_le(),
             node: NodeId(bytes.get_u32_le()),
-            core: CoreId(bytes.get_u32_le()),
+            core: CoreId(bytes.get_u16_le().into()),
+            minor: bytes.get_u16_le(),
             nodes: bytes.get_u32_le(),
             cluster: ClusterId(bytes.get_u64_le()),
             directory: DirectoryId(bytes.get_u64_le()),
             settings: bytes.get_u64_le(),
             incarnation: bytes.get_u64_le(),
             recovered_at: RecoveredAt(bytes.get_u64_le()),
-            standing: if bytes.get_u64_le() == 0 { Standing::New } else { Standing::Entitled },
+            predecessor: last >> 1,
+            standing: if last & 1 == 0 { Standing::New } else { Standing::Entitled },
         }
     }
 }
@@ -344,11 +365,11 @@ impl Rejection {
                 noted.0, theirs.0
             ),
             Self::Incarnation { newest, theirs } => format!(
-                "{refuser} has heard of start {newest} of {refused}, which comes with start {theirs} of the \
-                 same data directory: an older copy of it is in use, or two processes have a copy each. An \
-                 older copy does not know what {refused} has voted and acknowledged since: put the newest \
-                 one back. Where that is lost for good, move this one away and start {refused} with \
-                 --recover"
+                "{refuser} has recorded start {newest} of {refused}, and start {theirs} does not descend \
+                 from it: an older copy of the data directory is in use, or two processes have a copy each. \
+                 An older copy lacks votes and writes that {refused} has acknowledged: put the newest \
+                 directory back. If that is lost or refused too, move the directory away and start \
+                 {refused} with --recover"
             ),
             Self::Recovery { newest, theirs } => format!(
                 "{refuser} knows {refused} with a data directory that was recovered at {} (in milliseconds \
@@ -377,6 +398,8 @@ mod tests {
     fn verdicts_round_trip() {
         let hello = Hello {
             format: 1,
+            minor: 9,
+            predecessor: 6,
             node: NodeId(2),
             core: CoreId(3),
             nodes: 5,
@@ -430,6 +453,7 @@ mod tests {
     fn hello_with_settings(settings: u64) -> Hello {
         Hello {
             format: LINK_FORMAT,
+            minor: LINK_MINOR,
             node: NodeId(u32::try_from(settings).expect("small")),
             core: CoreId(0),
             nodes: 3,
@@ -437,6 +461,7 @@ mod tests {
             directory: DirectoryId(5),
             settings,
             incarnation: 1,
+            predecessor: 0,
             recovered_at: RecoveredAt::NEVER,
             standing: Standing::New,
         }

@@ -24,19 +24,23 @@
 //! exits. Ordering a recovery is a promise by the operator that the lost directory is not in use: a node that
 //! knows only the old directory could otherwise count both.
 //!
+//! An old copy of a directory has the right id. Its starts expose it: see [`descent`].
+//!
 //! A node that is refused for another reason may be right or wrong; [`refusals`] decides when it exits.
 //!
 //! Invariants:
-//! - A welcome is sent after the directory is durably recorded.
+//! - A welcome is sent after the directory is durably recorded. So is the start, unless that write lacks
+//!   space even in place, or a file descriptor: the write is then retried in the background.
 //! - A recorded directory is replaced only by one of a later recovery.
 //! - Entitlement is durable before the runner learns of it, and is never revoked.
 //! - A node is entitled only after all its lanes exist durably, so a lane that is missing later was lost.
 //! - Of two links from the same core of another node the newer is kept, whichever cores of this node hold
 //!   them.
 //!
-//! Admission runs on core 0, which owns the node's identity. The other cores send it their hellos over the
-//! mesh.
+//! Admission runs on core 0, which owns and scrubs the node's identity. The other cores send it their hellos
+//! over the mesh.
 
+pub mod descent;
 mod hello;
 mod held;
 pub mod refusals;
@@ -47,13 +51,17 @@ use std::collections::{BTreeSet, VecDeque};
 use std::rc::Rc;
 use std::time::Duration;
 
-use crate::env::Env;
 use crate::env::signal::{AnswerReceiver, AnswerSender, Signal, answer};
+use crate::env::{Env, Instant};
 use crate::ids::{CoreId, NodeId};
+use crate::log::starts::{Ancestors, PeerStart, Superseded};
 use crate::log::{IdentityStore, LogFailure, PeerDirectory, RecordPeerError, RecoveredAt};
+use crate::planted::{Planted, PlantedBug};
 
 pub use held::LinkPlace;
-pub use hello::{HELLO_BYTES, Hello, LINK_FORMAT, Refusal, Rejection, Standing, VERDICT_BYTES, Verdict};
+pub use hello::{
+    HELLO_BYTES, Hello, LINK_FORMAT, LINK_MINOR, Refusal, Rejection, Standing, VERDICT_BYTES, Verdict,
+};
 pub use refusals::Refused;
 pub use settings::PeerSettings;
 
@@ -65,6 +73,15 @@ const SPACE_RETRY_AFTER: Duration = Duration::from_millis(200);
 
 /// The most queued hellos. A node has few peers, each with few cores.
 const QUEUE_MAX: usize = 1024;
+
+/// The settings of admission.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct AdmissionConfig {
+    /// The time between two scrubs of the identity and the starts; `None`: no scrub.
+    pub scrub_interval: Option<Duration>,
+    /// The planted bug.
+    pub planted: Planted,
+}
 
 /// Why admission ended; the process ends with it.
 #[derive(Debug)]
@@ -86,15 +103,18 @@ pub struct Decision {
 
 /// Records the directories of other nodes, and counts the nodes that have recorded this one's.
 pub struct Admission<E: Env> {
+    config: AdmissionConfig,
     inner: Rc<RefCell<Inner>>,
     wake: Signal,
     entitled: Signal,
+    /// Taken by [`Self::run`].
     store: Rc<RefCell<Option<IdentityStore<E>>>>,
 }
 
 impl<E: Env> Clone for Admission<E> {
     fn clone(&self) -> Self {
         Self {
+            config: self.config,
             inner: Rc::clone(&self.inner),
             wake: self.wake.clone(),
             entitled: self.entitled.clone(),
@@ -105,6 +125,9 @@ impl<E: Env> Clone for Admission<E> {
 
 struct Inner {
     own: Hello,
+    ancestors: Ancestors,
+    /// Set when a refusal shows that the directory is an old copy.
+    superseded: Option<Superseded>,
     is_entitled: bool,
     /// Whether every lane of the node exists durably.
     has_lanes: bool,
@@ -123,14 +146,18 @@ enum Work {
 }
 
 impl<E: Env> Admission<E> {
-    /// Starts from a node's identity; `own` is the hello of this node.
+    /// Starts from a node's identity.
     #[must_use]
-    pub fn new(store: IdentityStore<E>, own: Hello) -> Self {
+    pub fn new(store: IdentityStore<E>, config: AdmissionConfig) -> Self {
+        let own = Hello::of(store.identity());
         let is_entitled = store.identity().entitled;
         let needed = others_needed(own.nodes);
         let admission = Self {
+            config,
             inner: Rc::new(RefCell::new(Inner {
                 own,
+                ancestors: store.identity().ancestors.clone(),
+                superseded: None,
                 is_entitled,
                 has_lanes: false,
                 queue: VecDeque::new(),
@@ -228,8 +255,15 @@ impl<E: Env> Admission<E> {
     /// Handles the refusal of this node by another.
     pub fn refused(&self, by: NodeId, refusal: Refusal) {
         let mut inner = self.inner.borrow_mut();
+        if let Rejection::Incarnation { newest, theirs } = refusal.rejection {
+            if !inner.ancestors.include(newest) {
+                inner.superseded = Some(Superseded { by, unknown_start: newest, own_start: theirs });
+                self.wake.raise();
+            }
+            return;
+        }
         let (nodes, own) = (inner.own.nodes, inner.standing());
-        if let Some(refused) = inner.refusals.add((by, refusal), nodes, own) {
+        if let Some(refused) = inner.refusals.add(by, refusal, nodes, own) {
             inner.refused = Some(refused);
             self.wake.raise();
         }
@@ -242,8 +276,22 @@ impl<E: Env> Admission<E> {
 
     /// Processes the queue until the process has to end: when the identity cannot be written for another
     /// reason than a full disk, or when the refusals of other nodes show that this one is wrong.
+    ///
+    /// # Panics
+    /// It is called a second time.
     pub async fn run(self) -> AdmissionEnd {
+        let store = &mut self.store.take().expect("admission runs once");
+        let mut scrub_at = self.next_scrub(store.env());
         loop {
+            let superseded = self.inner.borrow().superseded;
+            if let Some(proof) = superseded {
+                // The next start may reach only nodes that cannot detect the copy.
+                store.starts().set_superseded(proof);
+                if let Err(failure) = store.starts().save().await {
+                    tracing::error!(%failure, "cannot mark the data directory as an older copy");
+                }
+                return AdmissionEnd::Refused(proof.into());
+            }
             let refused = self.inner.borrow_mut().refused.take();
             if let Some(refused) = refused {
                 return AdmissionEnd::Refused(refused);
@@ -251,16 +299,13 @@ impl<E: Env> Admission<E> {
             let work = self.inner.borrow_mut().queue.pop_front();
             let done = match work {
                 Some(Work::Admit(hello, place, sender)) => {
-                    self.decide(hello, place).await.map(|decision| sender.send(decision))
+                    self.decide(store, hello, place).await.map(|decision| sender.send(decision))
                 }
                 Some(Work::Welcomed(by, sender)) => {
-                    self.count_welcome(by).await.map(|verdict| sender.send(verdict))
+                    self.count_welcome(store, by).await.map(|verdict| sender.send(verdict))
                 }
-                None if self.is_due() => self.entitle().await,
-                None => {
-                    self.wake.wait().await;
-                    Ok(())
-                }
+                None if self.is_due() => self.entitle(store).await,
+                None => self.idle(store, &mut scrub_at).await,
             };
             match done {
                 Ok(()) => {}
@@ -268,57 +313,82 @@ impl<E: Env> Admission<E> {
                 // due.
                 Err(failure) if failure.is_full() => {
                     tracing::warn!(%failure, "disk full: cannot record node identities, retrying");
-                    self.wait_for_space().await;
+                    store.env().sleep(SPACE_RETRY_AFTER).await;
                 }
                 Err(failure) => return AdmissionEnd::Failed(failure),
             }
         }
     }
 
-    async fn wait_for_space(&self) {
-        let env = self.store.borrow().as_ref().map(IdentityStore::env).cloned();
-        if let Some(env) = env {
-            env.sleep(SPACE_RETRY_AFTER).await;
-        }
+    fn next_scrub(&self, env: &E) -> Option<Instant> {
+        self.config.scrub_interval.map(|interval| env.now() + interval)
     }
 
-    async fn decide(&self, hello: Hello, place: LinkPlace) -> Result<Decision, LogFailure> {
-        let verdict = self.record(hello).await?;
-        let mut inner = self.inner.borrow_mut();
-        match (verdict, inner.links.outdated(&hello)) {
-            (Verdict::Rejected(_), _) => Ok(Decision { verdict, closes: Vec::new() }),
-            (Verdict::Welcome(_), Some(rejection)) => {
-                Ok(Decision { verdict: inner.rejected(rejection), closes: Vec::new() })
+    /// Retries the write of the starts, scrubs if that is due, and waits for work.
+    async fn idle(
+        &self,
+        store: &mut IdentityStore<E>,
+        scrub_at: &mut Option<Instant>,
+    ) -> Result<(), LogFailure> {
+        let env = store.env().clone();
+        store.starts().save().await?;
+        if scrub_at.is_some_and(|at| at <= env.now()) {
+            if let Err(failure) = store.scrub().await {
+                tracing::warn!(%failure, "scrub of identity and starts failed, retrying in the next round");
             }
-            (Verdict::Welcome(_), None) => Ok(Decision { verdict, closes: inner.links.hold(&hello, place) }),
+            *scrub_at = self.next_scrub(&env);
         }
+        match if store.starts().is_saved() { *scrub_at } else { Some(env.now() + SPACE_RETRY_AFTER) } {
+            Some(at) => self.wake.wait_until(env.sleep(at.since(env.now()))).await,
+            None => self.wake.wait().await,
+        }
+        Ok(())
     }
 
-    /// Durably records the directory of another node, unless it has to be refused.
-    async fn record(&self, hello: Hello) -> Result<Verdict, LogFailure> {
-        let own = self.inner.borrow().own();
-        let mut store = self.store.borrow_mut().take().expect("admission runs one operation at a time");
-        let before = store.identity().peers.get(&hello.node).copied();
-        if let Some(rejection) = no_witness(&own, &hello).filter(|_| before.is_none()) {
-            *self.store.borrow_mut() = Some(store);
-            return Ok(self.inner.borrow().rejected(rejection));
-        }
-        let noted = store.record_peer(hello.node, hello.peer_directory()).await;
-        *self.store.borrow_mut() = Some(store);
-        let rejection = match noted {
-            Ok(()) => {
-                log_replacement(before, &hello);
-                return Ok(Verdict::Welcome(own));
-            }
-            Err(RecordPeerError::AnotherKnown { known }) => other_directory(known, &hello),
-            Err(RecordPeerError::NoSuchNode) => Rejection::Node { ours: own.node, theirs: hello.node },
-            Err(RecordPeerError::Failed(failure)) => return Err(failure),
+    async fn decide(
+        &self,
+        store: &mut IdentityStore<E>,
+        hello: Hello,
+        place: LinkPlace,
+    ) -> Result<Decision, LogFailure> {
+        let verdict = self.record(store, hello).await?;
+        let closes = match verdict {
+            Verdict::Welcome(_) => self.inner.borrow_mut().links.hold(&hello, place),
+            Verdict::Rejected(_) => Vec::new(),
         };
-        Ok(self.inner.borrow().rejected(rejection))
+        Ok(Decision { verdict, closes })
     }
 
-    async fn count_welcome(&self, by: Hello) -> Result<Verdict, LogFailure> {
-        let verdict = self.record(by).await?;
+    /// Durably records the directory and the start of another node, unless it has to be refused.
+    async fn record(&self, store: &mut IdentityStore<E>, hello: Hello) -> Result<Verdict, LogFailure> {
+        let own = self.inner.borrow().own();
+        let rejection = match record_directory(store, &own, &hello).await? {
+            None => self.record_start(store, &hello).await?,
+            rejection => rejection,
+        };
+        Ok(rejection.map_or(Verdict::Welcome(own), |rejection| self.inner.borrow().rejected(rejection)))
+    }
+
+    /// Records the start of another node, or returns the reason to refuse it.
+    async fn record_start(
+        &self,
+        store: &mut IdentityStore<E>,
+        hello: &Hello,
+    ) -> Result<Option<Rejection>, LogFailure> {
+        let (starts, planted) = (store.starts(), self.config.planted);
+        let recorded = starts.get().peer(hello.node).filter(|_| !planted.is(PlantedBug::DescentNotChecked));
+        let rejection = descent::check(recorded, hello).or_else(|| self.inner.borrow().links.outdated(hello));
+        if rejection.is_none() {
+            starts.set_peer(hello.node, PeerStart { of: hello.peer_directory(), start: hello.incarnation });
+            if !planted.is(PlantedBug::StartRecordedAfterWelcome) {
+                starts.save().await?;
+            }
+        }
+        Ok(rejection)
+    }
+
+    async fn count_welcome(&self, store: &mut IdentityStore<E>, by: Hello) -> Result<Verdict, LogFailure> {
+        let verdict = self.record(store, by).await?;
         if let Verdict::Welcome(_) = verdict {
             let mut inner = self.inner.borrow_mut();
             inner.recorded_by.insert(by.node);
@@ -333,11 +403,8 @@ impl<E: Env> Admission<E> {
         !inner.is_entitled && inner.has_lanes && inner.recorded_by.len() >= inner.needed
     }
 
-    async fn entitle(&self) -> Result<(), LogFailure> {
-        let mut store = self.store.borrow_mut().take().expect("admission runs one operation at a time");
-        let entitled = store.entitle().await;
-        *self.store.borrow_mut() = Some(store);
-        entitled?;
+    async fn entitle(&self, store: &mut IdentityStore<E>) -> Result<(), LogFailure> {
+        store.entitle().await?;
         self.inner.borrow_mut().is_entitled = true;
         self.entitled.raise();
         Ok(())
@@ -356,6 +423,27 @@ impl Inner {
 
     fn rejected(&self, rejection: Rejection) -> Verdict {
         Verdict::Rejected(Refusal { rejection, standing: self.standing(), settings: None })
+    }
+}
+
+/// Durably records the directory of another node, or returns the reason to refuse it.
+async fn record_directory<E: Env>(
+    store: &mut IdentityStore<E>,
+    own: &Hello,
+    hello: &Hello,
+) -> Result<Option<Rejection>, LogFailure> {
+    let before = store.identity().peers.get(&hello.node).copied();
+    if let Some(rejection) = no_witness(own, hello).filter(|_| before.is_none()) {
+        return Ok(Some(rejection));
+    }
+    match store.record_peer(hello.node, hello.peer_directory()).await {
+        Ok(()) => {
+            log_replacement(before, hello);
+            Ok(None)
+        }
+        Err(RecordPeerError::AnotherKnown { known }) => Ok(Some(other_directory(known, hello))),
+        Err(RecordPeerError::NoSuchNode) => Ok(Some(Rejection::Node { ours: own.node, theirs: hello.node })),
+        Err(RecordPeerError::Failed(failure)) => Err(failure),
     }
 }
 

@@ -7,10 +7,12 @@
 //! |---|---|---|
 //! | any | ⌊n/2⌋ + 1 nodes at once | exits: they can serve without it, it cannot serve without them |
 //! | new | a node of this cluster that may vote | exits: a cluster exists, and this node does not match it |
-//! | new | a node that knows another directory or a newer start of it | exits: waiting does not help |
+//! | new | a node that knows another directory of it | exits: waiting does not help |
 //! | new | a recovered node that remembers no directory of it | continues: other nodes may remember |
 //! | new | a node of another cluster, or with another format | continues: the other may be misplaced |
 //! | any | fewer | logs the refusal and retries: the other nodes may be the ones to correct |
+//!
+//! The refusal of an old copy is not counted here: see [`descent`](super::descent).
 //!
 //! A process of another cluster has no authority here, even if it may vote there. A node that was started as
 //! a cluster of its own may vote from the start, and would otherwise make every new node exit that contacts
@@ -28,6 +30,7 @@
 use std::collections::BTreeMap;
 
 use crate::ids::NodeId;
+use crate::log::starts::Superseded;
 
 use super::hello::{Refusal, Rejection, Standing};
 use super::settings::PeerSettings;
@@ -43,6 +46,13 @@ pub struct Refused {
     pub settings: Option<PeerSettings>,
 }
 
+impl From<Superseded> for Refused {
+    fn from(proof: Superseded) -> Self {
+        let rejection = Rejection::Incarnation { newest: proof.unknown_start, theirs: proof.own_start };
+        Self { by: vec![proof.by], rejection, settings: None }
+    }
+}
+
 /// The refusals in force.
 #[derive(Debug, Default)]
 pub(super) struct Refusals {
@@ -52,12 +62,7 @@ pub(super) struct Refusals {
 impl Refusals {
     /// Adds the refusal by one of `nodes` nodes. Returns a value if this node, whose standing is `own`, is
     /// the wrong one.
-    pub(super) fn add(
-        &mut self,
-        (by, refusal): (NodeId, Refusal),
-        nodes: u32,
-        own: Standing,
-    ) -> Option<Refused> {
+    pub(super) fn add(&mut self, by: NodeId, refusal: Refusal, nodes: u32, own: Standing) -> Option<Refused> {
         self.by.insert(by, refusal);
         let Refusal { rejection, settings, .. } = refusal;
         let by_majority = self.by.len() >= majority(nodes);
@@ -123,7 +128,7 @@ mod tests {
     fn ends_after(nodes: u32, own: Standing, theirs: Standing, rejection: Rejection) -> Option<u32> {
         let mut refusals = Refusals::default();
         (1..nodes)
-            .find(|other| refusals.add((NodeId(other + 1), refusal(rejection, theirs)), nodes, own).is_some())
+            .find(|other| refusals.add(NodeId(other + 1), refusal(rejection, theirs), nodes, own).is_some())
     }
 
     #[test]
@@ -175,11 +180,11 @@ mod tests {
     fn a_refusal_counts_until_it_is_removed() {
         let mut refusals = Refusals::default();
         let settings = refusal(OTHER_SETTINGS, Standing::Entitled);
-        assert_eq!(refusals.add((NodeId(2), settings), 3, Standing::Entitled), None);
+        assert_eq!(refusals.add(NodeId(2), settings, 3, Standing::Entitled), None);
         refusals.remove(NodeId(2));
-        assert_eq!(refusals.add((NodeId(3), settings), 3, Standing::Entitled), None);
-        assert_eq!(refusals.add((NodeId(3), settings), 3, Standing::Entitled), None, "one node counts once");
-        let refused = refusals.add((NodeId(2), settings), 3, Standing::Entitled);
+        assert_eq!(refusals.add(NodeId(3), settings, 3, Standing::Entitled), None);
+        assert_eq!(refusals.add(NodeId(3), settings, 3, Standing::Entitled), None, "one node counts once");
+        let refused = refusals.add(NodeId(2), settings, 3, Standing::Entitled);
         let by = vec![NodeId(2), NodeId(3)];
         assert_eq!(refused, Some(Refused { by, rejection: OTHER_SETTINGS, settings: None }));
     }

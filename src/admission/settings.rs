@@ -85,7 +85,7 @@ impl PeerSettings {
         let ours = Self::of(own);
         let name = (self.name != ours.name)
             .then(|| format!("--cluster-name is {:?} here and another one on {other}", own.name));
-        let shards = difference("--shards", (ours.shards, self.shards), other);
+        let shards = difference("--shards", ours.shards, self.shards, other);
         name.into_iter().chain(self.peers_difference(own, other)).chain(shards).collect()
     }
 
@@ -93,11 +93,10 @@ impl PeerSettings {
     #[must_use]
     pub fn other_differences(&self, own: &Cluster, other: &str) -> Vec<String> {
         let ours = Self::of(own);
-        let timeouts = (ours.election_timeout_ms, self.election_timeout_ms);
         let found = [
-            difference("--election-timeout-ms", timeouts, other),
-            difference("--heartbeat-ms", (ours.heartbeat_ms, self.heartbeat_ms), other),
-            difference("lease_reads", (ours.lease_reads, self.lease_reads), other),
+            difference("--election-timeout-ms", ours.election_timeout_ms, self.election_timeout_ms, other),
+            difference("--heartbeat-ms", ours.heartbeat_ms, self.heartbeat_ms, other),
+            difference("lease_reads", ours.lease_reads, self.lease_reads, other),
         ];
         found.into_iter().flatten().collect()
     }
@@ -125,7 +124,7 @@ impl PeerSettings {
     }
 }
 
-fn difference<T: Display + PartialEq>(setting: &str, (here, there): (T, T), other: &str) -> Option<String> {
+fn difference<T: Display + PartialEq>(setting: &str, here: T, there: T, other: &str) -> Option<String> {
     (here != there).then(|| format!("{setting} is {here} here and {there} on {other}"))
 }
 

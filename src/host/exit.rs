@@ -259,7 +259,7 @@ impl fmt::Display for Exit {
             Self::Refused { refused, cluster } => {
                 let by: Vec<String> = refused.by.iter().map(|node| node_name(*node, cluster)).collect();
                 let one = if by.len() == 1 { by[0].as_str() } else { "one of them" };
-                let why = refused_text((refused.rejection, refused.settings), one, cluster);
+                let why = refused_text(refused.rejection, refused.settings, one, cluster);
                 write!(f, "refused by {}: {why}", by.join(" and "))
             }
         }
@@ -280,11 +280,12 @@ pub fn node_name(node: NodeId, cluster: &Cluster) -> String {
 /// Why the node `refuser` refused this one. If it sent its `settings`, the text names those that differ.
 #[must_use]
 pub fn refused_text(
-    (rejection, settings): (Rejection, Option<PeerSettings>),
+    rejection: Rejection,
+    settings: Option<PeerSettings>,
     refuser: &str,
     cluster: &Cluster,
 ) -> String {
-    let Some(settings) = settings else { return refusal_text(rejection, (refuser, "this node"), cluster) };
+    let Some(settings) = settings else { return refusal_text(rejection, refuser, "this node", cluster) };
     match rejection {
         Rejection::Cluster { ours, theirs } => {
             let differences = settings.cluster_differences(cluster, refuser);
@@ -308,14 +309,14 @@ pub fn refused_text(
             settings.other_differences(cluster, refuser).join(", "),
             cluster.agreement()
         ),
-        _ => refusal_text(rejection, (refuser, "this node"), cluster),
+        _ => refusal_text(rejection, refuser, "this node", cluster),
     }
 }
 
 /// The text of a refusal, with the names of both nodes. If settings differ, it includes those of this node: a
 /// hello carries only their hash, and the other node reports its own.
 #[must_use]
-pub fn refusal_text(rejection: Rejection, (refuser, refused): (&str, &str), cluster: &Cluster) -> String {
+pub fn refusal_text(rejection: Rejection, refuser: &str, refused: &str, cluster: &Cluster) -> String {
     let text = rejection.text(refuser, refused);
     match rejection {
         Rejection::Cluster { .. } => format!("{text}. This node was started with {}", cluster.origin()),

@@ -28,11 +28,13 @@ use bytes::BytesMut;
 use futures_lite::future::or;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
+use crate::admission::descent::second_hello;
 use crate::admission::{HELLO_BYTES, Hello, PeerSettings, Refusal, Rejection, VERDICT_BYTES, Verdict};
 use crate::env::Env;
 use crate::env::signal::Signal;
 use crate::host::frame::{self, MAGIC};
 use crate::ids::NodeId;
+use crate::log::starts::Ancestors;
 use crate::route::call::{Failure, FailureKind};
 use crate::route::parcel::{Parcel, Reply};
 use crate::shard::Runner;
@@ -157,28 +159,55 @@ impl<E: Env> Clone for Links<E> {
     }
 }
 
-/// Keeps a link to the node `to` open forever: connects, sends the current `hello`, sends parcels, and
-/// reconnects after a failure.
+/// The parameters of an outgoing link.
+pub struct Outgoing<H> {
+    /// The receiving node.
+    pub to: NodeId,
+    /// Returns the current hello of this core.
+    pub hello: H,
+    /// The earlier starts of this node, for a peer that has missed some.
+    pub ancestors: Ancestors,
+    /// Raised when parcels are queued for `to`.
+    pub waiting: Signal,
+}
+
+/// An outgoing link after its handshake.
+struct OpenLink<IO> {
+    stream: IO,
+    /// The hello of the receiving node, with its minor version.
+    peer: Hello,
+}
+
+/// Keeps an outgoing link open forever: connects, sends the current hello, sends parcels, and reconnects
+/// after a failure.
 ///
-/// `waiting` is raised when parcels are queued for `to`. `welcomed` asks admission whether to accept the node
-/// that accepted this one. `report` receives every change of the link's status.
+/// `welcomed` asks admission whether to accept the node that accepted this one. `report` receives every
+/// change of the link's status.
 pub async fn keep_outgoing<E: Env, IO: AsyncRead + AsyncWrite + Unpin + 'static>(
     links: Links<E>,
-    (to, hello): (NodeId, impl Fn() -> Hello),
-    waiting: Signal,
+    outgoing: Outgoing<impl Fn() -> Hello>,
     connect: impl AsyncFn() -> io::Result<IO>,
     welcomed: impl AsyncFn(Hello) -> Option<Verdict>,
     report: impl Fn(LinkStatus),
 ) {
+    let Outgoing { to, hello, ancestors, waiting } = outgoing;
     let mut backoff = BACKOFF_MIN;
     loop {
-        let opening = open(&links, (to, hello()), &connect, &welcomed);
-        match while_dropping(&links, (to, &waiting), opening).await {
-            Ok(stream) => {
-                tracing::debug!(peer = %to, "link up");
+        let opening = async {
+            let opened = open(&links, to, hello(), &connect, &welcomed).await;
+            if let Err(LinkEnd::Refused(refusal)) = &opened
+                && let Some(second) = second_hello(hello(), refusal.rejection, &ancestors)
+            {
+                return open(&links, to, second, &connect, &welcomed).await;
+            }
+            opened
+        };
+        match while_dropping(&links, to, &waiting, opening).await {
+            Ok(link) => {
+                tracing::debug!(peer = %to, minor = link.peer.minor, "link up");
                 report(LinkStatus::Up);
                 backoff = BACKOFF_MIN;
-                let end = send_parcels(&links, to, &waiting, stream).await;
+                let end = send_parcels(&links, link, &waiting).await;
                 tracing::info!(peer = %to, error = %end, "link down");
                 links.runner.link_down(to);
                 report(LinkStatus::Down(end.to_string()));
@@ -189,7 +218,7 @@ pub async fn keep_outgoing<E: Env, IO: AsyncRead + AsyncWrite + Unpin + 'static>
             }
         }
         let jitter = Duration::from_micros(links.env.random() % 20_000);
-        while_dropping(&links, (to, &waiting), links.env.sleep(backoff + jitter)).await;
+        while_dropping(&links, to, &waiting, links.env.sleep(backoff + jitter)).await;
         backoff = (backoff * 2).min(BACKOFF_MAX);
     }
 }
@@ -197,7 +226,8 @@ pub async fn keep_outgoing<E: Env, IO: AsyncRead + AsyncWrite + Unpin + 'static>
 /// Runs `work` while there is no link, and meanwhile drops queued parcels.
 async fn while_dropping<E: Env, T>(
     links: &Links<E>,
-    (to, waiting): (NodeId, &Signal),
+    to: NodeId,
+    waiting: &Signal,
     work: impl Future<Output = T>,
 ) -> T {
     or(work, drop_waiting(links, to, waiting)).await
@@ -219,14 +249,15 @@ async fn drop_waiting<E: Env, T>(links: &Links<E>, to: NodeId, waiting: &Signal)
 /// Connects to a node and performs the handshake: a hello and its verdict.
 async fn open<E: Env, IO: AsyncRead + AsyncWrite + Unpin>(
     links: &Links<E>,
-    (to, hello): (NodeId, Hello),
+    to: NodeId,
+    hello: Hello,
     connect: &impl AsyncFn() -> io::Result<IO>,
     welcomed: &impl AsyncFn(Hello) -> Option<Verdict>,
-) -> Result<IO, LinkEnd> {
+) -> Result<OpenLink<IO>, LinkEnd> {
     let mut stream = within(links, "connecting", connect()).await?;
     let mut opening = MAGIC.to_vec();
     opening.extend_from_slice(&hello.encode());
-    in_time(links, links.handshake_timeout(), "the handshake", async {
+    let peer = in_time(links, links.handshake_timeout(), "the handshake", async {
         stream.write_all(&opening).await?;
         stream.flush().await?;
         let mut verdict = [0; VERDICT_BYTES];
@@ -238,22 +269,22 @@ async fn open<E: Env, IO: AsyncRead + AsyncWrite + Unpin>(
             None => return Err(LinkEnd::Io(invalid("the peer sent an invalid verdict"))),
         };
         match welcomed(by).await.ok_or_else(busy)? {
-            Verdict::Welcome(_) => Ok(()),
+            Verdict::Welcome(_) => Ok(by),
             Verdict::Rejected(refusal) => Err(LinkEnd::PeerRefused(refusal.rejection)),
         }
     })
     .await?;
-    Ok(stream)
+    Ok(OpenLink { stream, peer })
 }
 
 /// Sends parcels until the stream ends. The peer sends nothing after its verdict, so reading detects when it
 /// closes the connection.
 async fn send_parcels<E: Env, IO: AsyncRead + AsyncWrite + Unpin>(
     links: &Links<E>,
-    to: NodeId,
+    link: OpenLink<IO>,
     waiting: &Signal,
-    stream: IO,
 ) -> io::Error {
+    let OpenLink { stream, peer } = link;
     let (mut reader, mut writer) = tokio::io::split(stream);
     let watch = async {
         let mut byte = [0];
@@ -266,7 +297,7 @@ async fn send_parcels<E: Env, IO: AsyncRead + AsyncWrite + Unpin>(
     let send = async {
         let mut out = Vec::new();
         loop {
-            let mut parcels = links.runner.take_link(to).into_iter().peekable();
+            let mut parcels = links.runner.take_link(peer.node).into_iter().peekable();
             loop {
                 // One write for each frame, so that a long backlog on a slow link does not count as stalled.
                 frame::encode(&mut parcels, &mut out);

@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use futures_lite::future::or;
 
-use crate::admission::{Admission, Hello, Standing};
+use crate::admission::{Admission, AdmissionConfig, Hello, Standing};
 use crate::env::Env;
 use crate::host::exit::Exit;
 use crate::host::mesh::{AdmissionService, Mesh, MeshEnds};
@@ -172,8 +172,9 @@ fn run_admission<E: Env>(
     store: IdentityStore<E>,
     on_failure: impl FnOnce(Exit) + 'static,
 ) -> AdmissionService<E> {
-    let own = Hello::of(store.identity());
-    let admission = Admission::new(store, own);
+    let node = &config.settings.node;
+    let scrub_interval = (node.scrub_bytes_per_s > 0).then(|| Duration::from_secs(node.scrub_interval_s));
+    let admission = Admission::new(store, AdmissionConfig { scrub_interval, planted: config.planted });
     let peers = Rc::new(RefCell::new(Peers::new(config.settings.cluster.clone())));
     let (running, config) = (admission.clone(), Arc::clone(config));
     env.spawn(async move {

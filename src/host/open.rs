@@ -58,7 +58,7 @@ impl NodeConfig {
     }
 }
 
-/// Opens the identity of a node's data directory, or creates it.
+/// Opens the identity of a node's data directory, or creates it. Fails if it is known to be an old copy.
 pub async fn open_identity<E: Env>(env: &E, node: &NodeConfig) -> Result<(IdentityStore<E>, Identity), Exit> {
     let NodeConfig { settings, recovery, .. } = node;
     let (dir, nodes) = (settings.data_dir(), nodes_of(settings));
@@ -77,7 +77,13 @@ pub async fn open_identity<E: Env>(env: &E, node: &NodeConfig) -> Result<(Identi
         fresh.cluster = *kept;
         opened = open(fresh).await;
     }
-    opened.map_err(|source| Exit::Open { dir, source })
+    let (mut store, identity) = opened.map_err(|source| Exit::Open { dir, source })?;
+    match store.starts().get().superseded {
+        Some(proof) => {
+            Err(Exit::Refused { refused: Box::new(proof.into()), cluster: settings.cluster.clone() })
+        }
+        None => Ok((store, identity)),
+    }
 }
 
 /// Whether an older version derived this id from the same settings.
@@ -206,7 +212,7 @@ fn runner_config(node: &NodeConfig, identity: &Identity, place: Place, layout: L
     let cluster = &settings.cluster;
     Config {
         place,
-        incarnation: identity.starts,
+        incarnation: identity.start_id,
         layout,
         times: Times::of(
             Duration::from_millis(cluster.election_timeout_ms),

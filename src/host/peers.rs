@@ -45,12 +45,14 @@ impl Peers {
                 None
             }
             LinkStatus::Down(_) => None,
+            // This node may only have missed starts. The peer's own hello settles that.
+            LinkStatus::PeerRefused(Rejection::Incarnation { .. }) => None,
             LinkStatus::Refused(refusal) => {
-                let why = refused_text((refusal.rejection, refusal.settings), &name, &self.cluster);
+                let why = refused_text(refusal.rejection, refusal.settings, &name, &self.cluster);
                 Some(format!("refused by {name}: {why}"))
             }
             LinkStatus::PeerRefused(rejection) => {
-                let why = refusal_text(*rejection, ("this node", &name), &self.cluster);
+                let why = refusal_text(*rejection, "this node", &name, &self.cluster);
                 Some(format!("{name} accepts this node, but is refused by it: {why}"))
             }
             LinkStatus::WrongNode(node) => {
@@ -72,6 +74,9 @@ impl Peers {
                 LinkStatus::Up => None,
                 LinkStatus::Down(why) => Some(format!("no link to {name}: {why}")),
                 LinkStatus::Refused(_) => Some(format!("refused by {name}, see the log")),
+                LinkStatus::PeerRefused(Rejection::Incarnation { .. }) => {
+                    Some(format!("{name} has not shown yet that its data directory is the newest copy"))
+                }
                 LinkStatus::PeerRefused(_) => Some(format!("{name} is refused, see the log")),
                 LinkStatus::WrongNode(node) => Some(format!("node {node} answers at the address of {name}")),
             }
@@ -90,11 +95,18 @@ impl Peers {
             }
             Verdict::Rejected(refusal) => refusal.rejection,
         };
+        // Probably this node has missed starts, and a second hello follows. An old copy logs its own error.
+        if let Rejection::Incarnation { newest, theirs } = rejection
+            && theirs > newest
+            && !(1..newest).contains(&hello.predecessor)
+        {
+            return None;
+        }
         if self.refused.insert(key, rejection) == Some(rejection) {
             return None;
         }
         let name = node_name(hello.node, &self.cluster);
-        let why = refusal_text(rejection, ("this node", &name), &self.cluster);
+        let why = refusal_text(rejection, "this node", &name, &self.cluster);
         let (here, there) = (self.cluster.peers.len(), hello.nodes);
         let count = if there as usize == here {
             String::new()
@@ -146,6 +158,8 @@ mod tests {
         let mut peers = peers();
         let mut hello = Hello {
             format: 1,
+            minor: 0,
+            predecessor: 0,
             node: NodeId(3),
             core: CoreId(0),
             nodes: 3,

@@ -27,7 +27,7 @@ use crate::env::{Env, Instant};
 use crate::host::cluster_file;
 use crate::host::connector::Connector;
 use crate::host::exit::Exit;
-use crate::host::link::{self, Links};
+use crate::host::link::{self, Links, Outgoing};
 use crate::host::mesh::{MeshEnds, Question, mesh};
 use crate::host::node::NodeCore;
 use crate::host::open::{self, NodeConfig};
@@ -286,16 +286,17 @@ impl ServingCore {
             if to == self.node.identity.node {
                 continue;
             }
-            let (links, pending) = (self.links(), self.node.mesh.link_signal(to));
+            let (links, waiting) = (self.links(), self.node.mesh.link_signal(to));
             let node = self.node.clone();
             let hello = move || node.hello();
+            let outgoing = Outgoing { to, hello, ancestors: self.node.identity.ancestors.clone(), waiting };
             let mesh = self.node.mesh.clone();
             let on_welcome = async move |by| mesh.ask(Question::Welcomed(by)).await;
             let mesh = self.node.mesh.clone();
             let on_news = move |news| mesh.report_link(to, news);
             let connector = Connector::new(address.clone(), links.election * 3);
             let connect = async move || connector.connect().await;
-            self.env.spawn(link::keep_outgoing(links, (to, hello), pending, connect, on_welcome, on_news));
+            self.env.spawn(link::keep_outgoing(links, outgoing, connect, on_welcome, on_news));
         }
     }
 

@@ -215,7 +215,7 @@ impl<F: Files> Dump<'_, F> {
             .hex("directory", identity.directory.0)
             .hex("cluster", identity.cluster.0)
             .hex("settings", identity.cluster_hash)
-            .number("starts", identity.starts)
+            .number("starts", identity.start_id)
             .number("recovered_at", identity.recovered_at.0)
             .hex("origin", identity.origin.0)
             .number("format", identity.format);

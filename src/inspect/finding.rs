@@ -4,7 +4,7 @@ use std::fmt;
 use std::io;
 use std::rc::Rc;
 
-use crate::ids::{Index, LaneId, ShardId, Term};
+use crate::ids::{Index, LaneId, NodeId, ShardId, Term};
 use crate::kv::table::TableError;
 use crate::log::batch::{BatchSequence, NotABatch};
 use crate::log::record::RecordError;
@@ -125,6 +125,8 @@ pub enum What {
     Unreadable(Rc<io::Error>),
     /// The directory has no identity.
     IdentityMissing,
+    /// This node has refused the directory as an old copy.
+    OldCopy(NodeId),
     /// A lane that the identity contains has no directory.
     LaneMissing,
     /// A lane without a manifest and without segments.
@@ -234,6 +236,7 @@ impl fmt::Display for What {
         match self {
             Self::Unreadable(error) => write!(f, "it cannot be read: {error}"),
             Self::IdentityMissing => f.write_str("no identity: this is not a data directory"),
+            Self::OldCopy(by) => write!(f, "node {by} has refused this directory as an older copy"),
             Self::LaneMissing => f.write_str("the directory of the lane is missing"),
             Self::LaneEmpty => f.write_str("the lane is not initialized yet"),
             Self::CopyMissing => f.write_str("this copy is missing"),

@@ -28,6 +28,7 @@ pub mod finding;
 mod lane;
 mod mirrored_file;
 mod segment;
+mod starts;
 mod table;
 pub mod verify;
 pub mod dump;

@@ -20,6 +20,7 @@ use super::files::Files;
 use super::finding::{Finding, Severity, What};
 use super::lane::{LaneLog, read_log};
 use super::mirrored_file::{MirroredCopies, join};
+use super::starts::check_starts;
 use super::table::check_table;
 
 /// The suffix of a copy that is being written.
@@ -114,6 +115,7 @@ pub fn verify(files: &impl Files) -> io::Result<Report> {
     let names = files.list("")?;
     let mut report = Report::default();
     let identity = read_identity(files, &names, &mut report);
+    report.findings.extend(check_starts(files, identity.as_ref()));
     let lanes = lanes(&names, identity.as_ref());
     for (lane, is_there) in lanes {
         let dir = format!("{LANE_DIR_PREFIX}{lane}");
@@ -128,6 +130,7 @@ pub fn verify(files: &impl Files) -> io::Result<Report> {
         ["LOCK", CLUSTER_FILE].contains(&name)
             || lane_of(name).is_some()
             || MirroredKind::Identity.names().contains(&name)
+            || MirroredKind::Starts.names().contains(&name)
     });
     if identity.is_some_and(|identity| identity.nodes == 1) {
         // No other node has the data.

@@ -42,6 +42,7 @@ use crate::ids::{ClusterId, DirectoryId, NodeId};
 use super::codec::Source;
 use super::error::{Damage, DamageKind, Disagreement, Doing, LogFailure, OpenError};
 use super::mirrored_file::{Copies, MirrorReport, MirroredFile, MirroredKind};
+use super::starts::{Ancestors, START_ID_LIMIT, StartsStore};
 
 /// The version of the data directory as a whole.
 pub const DIRECTORY_FORMAT: u32 = 1;
@@ -117,8 +118,10 @@ pub struct Identity {
     pub entitled: bool,
     /// The version of the data directory.
     pub format: u32,
-    /// The number of the latest start. It tells the processes of a node apart.
-    pub starts: u64,
+    /// The id of the latest start: see [`starts`](super::starts). Earlier versions stored a count here.
+    pub start_id: u64,
+    /// The starts before it. They are not part of the payload: [`IdentityStore::open_or_create`] adds them.
+    pub ancestors: Ancestors,
 }
 
 /// The settings of a start: they initialize a new identity, and must match an existing one.
@@ -174,11 +177,15 @@ pub struct IdentityStore<E: Env> {
     file: MirroredFile<E>,
     path: PathBuf,
     identity: Identity,
+    starts: StartsStore<E>,
     report: MirrorReport,
 }
 
 impl<E: Env> IdentityStore<E> {
     /// Opens the identity of a directory, or creates it in a new one, and durably records this start.
+    ///
+    /// A directory that is marked as an old copy is not changed, and the caller must not serve from it: see
+    /// [`Self::starts`]. A recovery removes the mark if the directory may not vote yet.
     pub async fn open_or_create(
         env: E,
         dir: &Path,
@@ -190,21 +197,29 @@ impl<E: Env> IdentityStore<E> {
             MirroredFile::open(env.clone(), dir, MirroredKind::Identity, Copies::Both).await?;
         let path = dir.join(MirroredKind::Identity.names()[0]);
         let damage = |kind| OpenError::Damaged(Damage { file: path.clone(), offset: 0, kind });
-        let mut identity = match payload {
+        let identity = match payload {
             Some(payload) => decode(&payload, &path)?.ok_or_else(|| damage(DamageKind::Content))?,
             None if names.iter().any(|name| name.starts_with(LANE_DIR_PREFIX)) => {
                 return Err(damage(DamageKind::CopiesMissing));
             }
             None => config.new_identity(DirectoryId(env.random().max(1))),
         };
-        let recovered = disagreement(&identity, &config).map_or(Ok(()), Err);
-        let recovered =
-            recovered.and_then(|()| config.recovery.map_or(Ok(()), |lost| identity.recover(lost)));
-        recovered.map_err(|what| OpenError::Disagrees { dir: dir.to_path_buf(), what })?;
-        identity.cluster_hash = config.cluster_hash;
-        identity.starts += 1;
-        let mut store = Self { file, path, identity, report };
-        store.write().await?;
+        let disagrees = |what| OpenError::Disagrees { dir: dir.to_path_buf(), what };
+        if let Some(what) = disagreement(&identity, &config) {
+            return Err(disagrees(what));
+        }
+        let starts = StartsStore::open(env, dir, &identity).await?;
+        let may_start =
+            starts.get().superseded.is_none() || (config.recovery.is_some() && !identity.entitled);
+        let mut store = Self { file, path, identity, starts, report };
+        if may_start {
+            if let Some(lost) = config.recovery {
+                store.identity.recover(lost).map_err(disagrees)?;
+            }
+            store.identity.cluster_hash = config.cluster_hash;
+            store.starts.begin(&mut store.identity).await?;
+            store.write().await?;
+        }
         let identity = store.identity.clone();
         Ok((store, identity))
     }
@@ -217,14 +232,24 @@ impl<E: Env> IdentityStore<E> {
         config: IdentityConfig,
         cluster: ClusterId,
     ) -> Result<Identity, OpenError> {
-        let (file, payload, report) =
+        let (mut file, payload, _) =
             MirroredFile::open(env.clone(), dir, MirroredKind::Identity, Copies::Both).await?;
         let path = dir.join(MirroredKind::Identity.names()[0]);
         assert!(payload.is_none(), "{} already exists", path.display());
         let identity = Identity { cluster, ..config.new_identity(DirectoryId(env.random().max(1))) };
-        let mut store = Self { file, path, identity, report };
-        store.write().await?;
-        Ok(store.identity)
+        file.write(&encode(&identity), Copies::Both).await?;
+        Ok(identity)
+    }
+
+    /// The starts of this directory and of its peers.
+    pub fn starts(&mut self) -> &mut StartsStore<E> {
+        &mut self.starts
+    }
+
+    /// Verifies both copies of the identity and of the starts, and rewrites those of a file with a bad copy.
+    pub async fn scrub(&mut self) -> Result<(), LogFailure> {
+        let identity = self.file.scrub(&encode(&self.identity), Copies::Both).await;
+        identity.and(self.starts.scrub().await)
     }
 
     /// The current identity.
@@ -304,7 +329,6 @@ impl Identity {
             return Err(Disagreement::NotLost);
         }
         self.recovered_at = self.recovered_at.max(at);
-        self.starts = self.starts.max(at.0);
         self.cluster = cluster.unwrap_or(self.cluster);
         Ok(())
     }
@@ -325,7 +349,8 @@ impl IdentityConfig {
             peers: BTreeMap::new(),
             entitled: false,
             format: DIRECTORY_FORMAT,
-            starts: 0,
+            start_id: 0,
+            ancestors: Ancestors::default(),
         }
     }
 }
@@ -360,7 +385,7 @@ fn encode(identity: &Identity) -> Vec<u8> {
     let small = [identity.format, identity.node.0, identity.nodes, identity.shards, identity.lanes];
     small.iter().for_each(|field| out.extend_from_slice(&field.to_le_bytes()));
     out.extend_from_slice(&u32::from(identity.entitled).to_le_bytes());
-    let large = [identity.directory.0, identity.cluster.0, identity.cluster_hash, identity.starts];
+    let large = [identity.directory.0, identity.cluster.0, identity.cluster_hash, identity.start_id];
     let last = [identity.recovered_at.0, u64::from(count), identity.origin.0];
     let peers = identity.peers.iter();
     let peers = peers.flat_map(|(node, peer)| [u64::from(node.0), peer.directory.0, peer.recovered_at.0]);
@@ -393,12 +418,12 @@ fn decode_fields(format: u32, source: &mut Source<'_>) -> Option<Identity> {
     let directory = DirectoryId(source.u64()?);
     let cluster = ClusterId(source.u64()?);
     let cluster_hash = source.u64()?;
-    let starts = source.u64()?;
+    let start_id = source.u64()?;
     let recovered_at = RecoveredAt(source.u64()?);
     let count = usize::try_from(source.u64()?).ok()?;
     let origin = ClusterId(source.u64()?);
     let is_placed = (1..=nodes).contains(&node.0) && (1..=shards).contains(&lanes);
-    let is_bounded = nodes <= FORMAT_NODES_MAX && shards <= FORMAT_SHARDS_MAX && starts < u64::MAX;
+    let is_bounded = nodes <= FORMAT_NODES_MAX && shards <= FORMAT_SHARDS_MAX && start_id < START_ID_LIMIT;
     if format == 0 || entitled > 1 || !is_placed || !is_bounded || count > nodes as usize {
         return None;
     }
@@ -423,7 +448,8 @@ fn decode_fields(format: u32, source: &mut Source<'_>) -> Option<Identity> {
         peers,
         entitled,
         format,
-        starts,
+        start_id,
+        ancestors: Ancestors::default(),
     };
     is_complete.then_some(identity)
 }

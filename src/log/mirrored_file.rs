@@ -1,5 +1,5 @@
-//! A small file with two copies: a lane's manifest or a node's identity. This is format version 1; later
-//! versions read it.
+//! A small file with two copies: a lane's manifest, a node's identity or its starts. This is format
+//! version 1; later versions read it.
 //!
 //! ```text
 //!  0       4        6      8            16       20         24
@@ -64,6 +64,8 @@ pub enum MirroredKind {
     Manifest,
     /// A node's identity: `identity-a`, `identity-b`.
     Identity,
+    /// The starts of a node and its peers: `starts-a`, `starts-b`.
+    Starts,
 }
 
 impl MirroredKind {
@@ -71,6 +73,7 @@ impl MirroredKind {
         match self {
             Self::Manifest => 1,
             Self::Identity => 2,
+            Self::Starts => 3,
         }
     }
 
@@ -80,6 +83,7 @@ impl MirroredKind {
         match self {
             Self::Manifest => ["manifest-a", "manifest-b"],
             Self::Identity => ["identity-a", "identity-b"],
+            Self::Starts => ["starts-a", "starts-b"],
         }
     }
 }
@@ -225,6 +229,11 @@ impl<E: Env> MirroredFile<E> {
         Ok((Self { env, dir: dir.to_path_buf(), kind, generation }, payload, report))
     }
 
+    /// A file whose first write replaces two copies that [`Self::open`] found damaged.
+    pub fn replacing(env: E, dir: &Path, kind: MirroredKind) -> Self {
+        Self { env, dir: dir.to_path_buf(), kind, generation: 0 }
+    }
+
     /// The environment that the file is stored in.
     pub fn env(&self) -> &E {
         &self.env
@@ -261,7 +270,7 @@ impl<E: Env> MirroredFile<E> {
         }
         self.write(payload, copies).await?;
         let file = self.path(0);
-        tracing::warn!(file = %file.display(), found = ?report.copies, "scrub: bad copy, rewrote both copies");
+        tracing::warn!(file = %file.display(), found = ?report.copies, "scrub: bad copy, rewrote both");
         Ok(Some(report))
     }
 

@@ -26,6 +26,7 @@
 //! | [`recovery`], `recovery_scan`, [`scan`], `segment_file` | finding the end of the log at a start |
 //! | `damaged_segments`, `bad_sectors` | known damage, and read errors of the disk |
 //! | [`batch`], [`record`], [`segment`], [`manifest`], [`identity`], [`mirrored_file`] | formats |
+//! | [`starts`] | the start ids that expose an old copy of a data directory |
 //!
 //! # Files
 //!
@@ -102,6 +103,7 @@ mod segment_file;
 mod segment_maintenance;
 mod segments;
 mod shared;
+pub mod starts;
 mod table_changes;
 mod tails;
 mod write_position;

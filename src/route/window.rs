@@ -3,7 +3,8 @@
 //! A receiver keeps one window per calling core: the highest call number, and one bit for each of the last
 //! [`WIDTH`] numbers. Calls below the window are rejected, because they may be duplicates. A new incarnation
 //! of the caller starts a new window. Calls of an older incarnation are rejected, because the process that
-//! made them has ended.
+//! made them has ended. Admission accepts only growing incarnations, and a start from a copy of a data
+//! directory draws an id of its own, so two processes never share a window.
 //!
 //! Invariant: [`Windows::admit`] returns true at most once for each [`CallId`].
 

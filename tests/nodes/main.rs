@@ -21,6 +21,7 @@ mod kvctl_limits;
 mod local;
 mod mapped_tables;
 mod mishaps;
+mod old_copy;
 mod power_failure;
 mod restore_cli;
 mod start_failures;

@@ -6,6 +6,7 @@
 //! |---|---|
 //! | `directory-1` | a data directory: identity, manifest, segments with batches, a table |
 //! | `directory-1.dump` | the output of `kvserver dump` for it |
+//! | `directory-2` | the same directory as the current version writes it, with its starts |
 //! | `link-1` | the first bytes of a link in both directions, and frames with a parcel of each kind |
 //!
 //! (`table-1`, a single table, is read by the tests of the state machine.)
@@ -49,16 +50,23 @@ fn dumped(directory: &Directory) -> String {
 }
 
 #[test]
-fn a_new_directory_equals_the_fixture_of_version_1() {
+fn a_new_directory_equals_the_newest_fixture() {
     let created = new_directory(3);
     if is_update() {
-        created.write(&fixture("directory-1"));
-        std::fs::write(fixture("directory-1.dump"), dumped(&created)).expect("the fixture can be written");
+        created.write(&fixture("directory-2"));
     }
-    let kept = Directory::read(&fixture("directory-1"));
+    let kept = Directory::read(&fixture("directory-2"));
     assert_eq!(created.0.keys().collect::<Vec<_>>(), kept.0.keys().collect::<Vec<_>>());
     for (name, bytes) in &kept.0 {
         assert!(created.0[name] == *bytes, "{name} differs from the fixture");
+    }
+}
+
+#[test]
+fn a_directory_of_version_1_can_be_dumped_and_verified() {
+    let kept = Directory::read(&fixture("directory-1"));
+    if is_update() {
+        std::fs::write(fixture("directory-1.dump"), dumped(&kept)).expect("the fixture can be written");
     }
     let dump = std::fs::read_to_string(fixture("directory-1.dump")).expect("the fixture exists");
     assert_eq!(dumped(&kept), dump);
@@ -70,7 +78,10 @@ fn a_new_directory_equals_the_fixture_of_version_1() {
 fn a_directory_of_version_1_can_be_opened() {
     let env = Directory::read(&fixture("directory-1")).env();
     let identity = open_identity(&env, 3).expect("the identity is intact");
-    assert_eq!((identity.node, identity.lanes, identity.format, identity.starts), (NodeId(1), 1, 1, 2));
+    assert_eq!(
+        (identity.node, identity.lanes, identity.format, identity.ancestors.latest()),
+        (NodeId(1), 1, 1, 1)
+    );
     let noted =
         |directory| PeerDirectory { directory: DirectoryId(directory), recovered_at: RecoveredAt::NEVER };
     let noted = BTreeMap::from([(NodeId(2), noted(102)), (NodeId(3), noted(103))]);
@@ -106,6 +117,8 @@ fn a_directory_of_version_1_can_be_opened() {
 fn hello() -> Hello {
     Hello {
         format: 1,
+        minor: 0,
+        predecessor: 0,
         node: NodeId(2),
         core: CoreId(1),
         nodes: 3,

@@ -45,7 +45,7 @@ const LAYERS: [(&str, &[&str]); 20] = [
     ("route", &["ids", "raft", "kv"]),
     ("tables", &["ids", "kv", "log", "route", "env"]),
     ("shard", &["ids", "planted", "raft", "kv", "log", "route", "tables", "env"]),
-    ("admission", &["ids", "log", "env", "config"]),
+    ("admission", &["ids", "planted", "log", "env", "config"]),
     (
         "host",
         &[

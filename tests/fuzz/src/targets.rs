@@ -35,6 +35,7 @@ use distribkv::log::manifest::{Manifest, SegmentMeta, TableRef, table_name};
 use distribkv::log::mirrored_file::{self, MirroredKind};
 use distribkv::log::record::{Record, RecordError};
 use distribkv::log::segment::{decode_segment_header, encode_segment_header, segment_name};
+use distribkv::log::starts::Starts;
 use distribkv::log::{Lane, LaneConfig, OpenError, identity};
 use distribkv::planted::Planted;
 use distribkv::raft;
@@ -117,7 +118,11 @@ impl Directory {
 
 /// A copy of a mirrored file with a valid checksum.
 fn twin_file(kind: MirroredKind, payload: &[u8]) -> Vec<u8> {
-    let number: u16 = if kind == MirroredKind::Manifest { 1 } else { 2 };
+    let number: u16 = match kind {
+        MirroredKind::Manifest => 1,
+        MirroredKind::Identity => 2,
+        MirroredKind::Starts => 3,
+    };
     let mut bytes = b"dKVt".to_vec();
     bytes.extend_from_slice(&mirrored_file::FORMAT.to_le_bytes());
     bytes.extend_from_slice(&number.to_le_bytes());
@@ -416,14 +421,14 @@ fn inspect_table(file: Vec<u8>) {
 
 /// Fuzzes manifests and identities: the input is used as a copy of the file, and as the payload of one.
 pub fn manifest(data: &[u8]) {
-    for kind in [MirroredKind::Manifest, MirroredKind::Identity] {
+    for kind in [MirroredKind::Manifest, MirroredKind::Identity, MirroredKind::Starts] {
         let payload = mirrored_file::decode(data, kind).map(|copy| copy.payload.to_vec());
         for payload in [payload.as_deref(), Some(data)].into_iter().flatten() {
             read_payload(kind, payload);
         }
     }
     let mut directory = Directory(BTreeMap::new());
-    for kind in [MirroredKind::Manifest, MirroredKind::Identity] {
+    for kind in [MirroredKind::Manifest, MirroredKind::Identity, MirroredKind::Starts] {
         let dir = if kind == MirroredKind::Manifest { "lane-0/" } else { "" };
         let [a, b] = kind.names().map(|name| format!("{dir}{name}"));
         directory.0.insert(a, twin_file(kind, data));
@@ -446,6 +451,11 @@ fn read_payload(kind: MirroredKind, payload: &[u8]) {
                     Some(&read),
                     "a manifest must round-trip"
                 );
+            }
+        }
+        MirroredKind::Starts => {
+            if let Some(read) = Starts::decode(payload) {
+                assert_eq!(Starts::decode(&read.encode()), Some(read), "the starts must round-trip");
             }
         }
         MirroredKind::Identity => drop(identity::decode(payload, Path::new("identity-a"))),

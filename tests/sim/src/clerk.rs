@@ -20,7 +20,7 @@ use distribkv::route::call::{self, Answered, Body, Consistency, Failure, Failure
 use distribkv::route::slot;
 use futures_lite::future::or;
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, EdgeCore};
 use crate::executor::{Process, WorldHandle};
 use crate::random::{Chance, Random};
 
@@ -141,7 +141,7 @@ impl SimClerk {
         }
         let (shard, call) = self.to_call(request);
         let core = self.random.index(4);
-        let answer = self.cluster.call((node, core), (shard, call), timeout);
+        let answer = self.cluster.call(EdgeCore { node, core }, shard, call, timeout);
         let events = Rc::clone(&self.events);
         self.world.spawn(self.process, async move {
             let event = match answer.await {

@@ -10,6 +10,8 @@
 //!   once.
 //! - Nodes exchange state only through packets.
 
+mod links;
+
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -18,29 +20,28 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use distribkv::admission::{HELLO_BYTES, Hello, LinkPlace, Verdict};
 use distribkv::config::{Cluster as ClusterSettings, Node as NodeSettings, Settings};
 use distribkv::env::Env;
 use distribkv::env::signal::{AnswerReceiver, answer};
 use distribkv::host::exit::Exit;
 use distribkv::host::link::LinkStatus;
-use distribkv::host::mesh::{Question, mesh};
+use distribkv::host::mesh::mesh;
 use distribkv::host::node::NodeCore;
 use distribkv::host::open::{NodeConfig, open_identity};
 use distribkv::ids::{ClusterId, CoreId, NodeId, ShardId};
 use distribkv::log::{LostDirectory, RecoveredAt};
-use distribkv::planted::{Planted, PlantedBug};
+use distribkv::planted::Planted;
 use distribkv::route::call::{Answered, Failure, Request};
-use distribkv::route::parcel::Parcel;
 use distribkv::shard::{BackupFacts, CoreStatus, Role, Runner, ShardLeader, TableFailure};
 
 use crate::corruption::SilentLoss;
 use crate::disk::{Crash, DiskConfig};
 use crate::env::{Machine, SimEnv};
 use crate::executor::{World, WorldHandle};
-use crate::network::{Endpoint, Network, NetworkConfig};
+use crate::network::{Network, NetworkConfig};
 use crate::observer::{InvariantViolation, Observer};
+
+use links::{CoreLinks, OpenLinks, Packet};
 
 /// The settings of a cluster.
 #[derive(Clone, Debug)]
@@ -79,14 +80,19 @@ pub struct ClusterConfig {
     pub planted: Planted,
 }
 
-/// A message between nodes.
-#[derive(Clone, Debug)]
-enum Packet {
-    Parcel(Bytes),
-    Hello(Hello),
-    /// The answer to a hello. It repeats the hello, because a packet can outlive the process that it is meant
-    /// for; over a connection it could not.
-    Verdict(Hello, Verdict),
+/// The core that receives a client's request.
+#[derive(Clone, Copy, Debug)]
+pub struct EdgeCore {
+    /// Its node.
+    pub node: NodeId,
+    /// Its number, modulo the number of cores.
+    pub core: usize,
+}
+
+impl From<NodeId> for EdgeCore {
+    fn from(node: NodeId) -> Self {
+        Self { node, core: 0 }
+    }
 }
 
 /// Whether and why a node's process exited.
@@ -112,8 +118,9 @@ struct Node {
     disk: Cell<u64>,
     /// Whether corruption was injected into its files.
     expects_damage: Cell<bool>,
-    /// Whether enough other nodes have admitted its data directory.
-    may_vote: Cell<bool>,
+    /// Whether its data directory is an old copy that every peer must refuse.
+    has_old_copy: Cell<bool>,
+    links: RefCell<OpenLinks>,
     /// Overrides a setting that must be equal on all nodes.
     heartbeat_ms: Cell<Option<u64>>,
     /// Whether its next start reports that its data directory was lost.
@@ -154,7 +161,8 @@ impl Cluster {
                 disks: Cell::new(1),
                 disk: Cell::new(0),
                 expects_damage: Cell::new(false),
-                may_vote: Cell::new(false),
+                has_old_copy: Cell::new(false),
+                links: RefCell::default(),
                 heartbeat_ms: Cell::new(None),
                 is_directory_lost: Cell::new(false),
                 silent_loss: Cell::default(),
@@ -198,6 +206,18 @@ impl Cluster {
     pub fn put_back_data_dir(&self, node: NodeId, number: u64) {
         assert!(!self.is_running(node), "node {node} is running: its disk cannot be replaced");
         self.node(node).disk.set(number);
+        self.node(node).has_old_copy.set(false);
+    }
+
+    /// Declares that every peer must refuse the node's data directory as an old copy.
+    pub fn expect_refusal_of_old_copy(&self, node: NodeId) {
+        self.node(node).has_old_copy.set(true);
+    }
+
+    /// Whether the node's current data directory was declared an old copy.
+    #[must_use]
+    pub fn has_old_copy(&self, node: NodeId) -> bool {
+        self.node(node).has_old_copy.get()
     }
 
     /// Overrides `heartbeat_ms`, which must be equal on all nodes, from the node's next start on. `None`
@@ -248,7 +268,7 @@ impl Cluster {
         assert!(!self.is_running(node), "node {node} is already running");
         let entry = self.node(node);
         *entry.ending.borrow_mut() = Ending::None;
-        entry.may_vote.set(false);
+        entry.links.take();
         let process = entry.machine.boot();
         let (cluster, env) = (self.clone(), entry.machine.env(CoreId(0)));
         self.inner.world.spawn(process, async move { cluster.run_node(node, env).await });
@@ -271,6 +291,7 @@ impl Cluster {
         for (at, node) in (1u64..).zip(self.nodes()) {
             let cluster = self.clone();
             self.inner.world.after(Duration::from_micros(700 * at), move || {
+                cluster.node(node).links.borrow_mut().close_ended(down, &cluster.inner.world);
                 let cores = cluster.node(node).cores.borrow().clone();
                 for core in cores.iter().filter(|_| node != down) {
                     core.runner.link_down(down);
@@ -289,7 +310,8 @@ impl Cluster {
     /// Whether a node runs and enough other nodes have admitted it.
     #[must_use]
     pub fn may_vote(&self, node: NodeId) -> bool {
-        self.is_up(node) && self.node(node).may_vote.get()
+        let cores = self.node(node).cores.borrow();
+        self.is_up(node) && !self.has_old_copy(node) && cores.iter().all(|core| core.mesh.is_entitled())
     }
 
     /// Whether a node is admitted, none of its replicas is recovering, and its lanes have no pending writes.
@@ -358,9 +380,9 @@ impl Cluster {
 
     /// Makes a backup of all shards through a node, as its edge does. Returns the bytes of the backup.
     #[must_use]
-    pub fn backup(&self, (node, core): (NodeId, usize)) -> AnswerReceiver<Result<Vec<u8>, TableFailure>> {
+    pub fn backup(&self, at: EdgeCore) -> AnswerReceiver<Result<Vec<u8>, TableFailure>> {
         let (sender, receiver) = answer();
-        let Some((runner, _, process)) = self.runner_at(node, core) else { return receiver };
+        let Some((runner, _, process)) = self.runner_at(at.node, at.core) else { return receiver };
         self.inner.world.spawn(process, async move {
             let mut backup = runner.backup(BackupFacts { cluster: ClusterId(1), made_ms: 1 });
             let mut file = Vec::new();
@@ -379,12 +401,13 @@ impl Cluster {
     #[must_use]
     pub fn call(
         &self,
-        (node, core): (NodeId, usize),
-        (shard, request): (ShardId, Request),
+        at: EdgeCore,
+        shard: ShardId,
+        request: Request,
         timeout: Duration,
     ) -> AnswerReceiver<Result<Answered, Failure>> {
         let (sender, receiver) = answer();
-        let Some((runner, env, process)) = self.runner_at(node, core) else { return receiver };
+        let Some((runner, env, process)) = self.runner_at(at.node, at.core) else { return receiver };
         self.inner.world.spawn(process, async move {
             let deadline = env.now() + timeout;
             sender.send(runner.call(shard, request, deadline).await);
@@ -396,12 +419,12 @@ impl Cluster {
     #[must_use]
     pub fn pipeline(
         &self,
-        (node, core): (NodeId, usize),
+        at: EdgeCore,
         requests: Vec<(ShardId, Request)>,
         timeout: Duration,
     ) -> Vec<AnswerReceiver<Result<Answered, Failure>>> {
         let (senders, receivers): (Vec<_>, Vec<_>) = requests.iter().map(|_| answer()).unzip();
-        let Some((runner, env, process)) = self.runner_at(node, core) else { return receivers };
+        let Some((runner, env, process)) = self.runner_at(at.node, at.core) else { return receivers };
         self.inner.world.spawn(process, async move {
             let pipeline = runner.pipeline();
             let deadline = env.now() + timeout;
@@ -490,8 +513,8 @@ impl Cluster {
         }
     }
 
-    /// Starts the cores of a node, and waits until it may vote. Fails with a reason if its disk may have lost
-    /// acknowledged data without a trace.
+    /// Starts the cores of a node. Fails with a reason if its disk may have lost acknowledged data
+    /// without a trace.
     async fn start_node(&self, node: NodeId, env: SimEnv) -> Result<Result<(), &'static str>, Exit> {
         let mut config = NodeConfig::new(self.settings(node), self.inner.config.cores);
         let now_ms = RecoveredAt(1 + self.inner.world.time().0 / 1000);
@@ -517,11 +540,6 @@ impl Cluster {
         }
         *self.node(node).cores.borrow_mut() = cores.iter().map(|(_, core)| core.clone()).collect();
         cores.iter().for_each(|(env, core)| self.spawn_core(node, core, env));
-        let (env, first) = &cores[0];
-        self.send_hellos(node, first, env);
-        let service = first.admission.as_ref().expect("core 0 runs the admission");
-        service.admission.entitled().wait().await;
-        self.node(node).may_vote.set(true);
         Ok(Ok(()))
     }
 
@@ -538,7 +556,7 @@ impl Cluster {
         self.crash(node, Crash::Process);
     }
 
-    /// Spawns the tasks of one core: its runner, its drain, the senders of parcels and the receiver of packets.
+    /// Spawns the tasks of one core: its runner, its drain and its links.
     fn spawn_core(&self, node: NodeId, core: &NodeCore<SimEnv>, env: &SimEnv) {
         let (cluster, running) = (self.clone(), core.clone());
         env.spawn(async move {
@@ -549,24 +567,7 @@ impl Cluster {
         });
         let draining = core.clone();
         env.spawn(async move { draining.drain(async |_| {}).await });
-        let endpoint = Endpoint { node, core: core.core };
-        for to in self.nodes().into_iter().filter(|to| *to != node) {
-            let (cluster, runner, pending) = (self.clone(), core.runner.clone(), core.mesh.link_signal(to));
-            env.spawn(async move {
-                loop {
-                    pending.wait().await;
-                    cluster.send_parcels(endpoint, to, &runner);
-                }
-            });
-        }
-        let (cluster, core, spawner) = (self.clone(), core.clone(), env.clone());
-        let inbox = self.inner.network.attach(endpoint);
-        env.spawn(async move {
-            loop {
-                let packet = inbox.receive().await;
-                cluster.receive(&core, packet.from, packet.payload, &spawner);
-            }
-        });
+        CoreLinks::spawn(self, core, env);
     }
 
     /// Ends the process when all its cores have stopped.
@@ -575,68 +576,6 @@ impl Cluster {
         if self.node(node).cores.borrow().is_empty() {
             self.exit(node, 0, &"stopped");
         }
-    }
-
-    fn send_parcels(&self, from: Endpoint, to: NodeId, runner: &Runner<SimEnv>) {
-        for parcel in runner.take_link(to) {
-            let mut bytes = Vec::new();
-            parcel.encode(&mut bytes);
-            self.inner.network.send(
-                from,
-                Endpoint { node: to, core: from.core },
-                Packet::Parcel(bytes.into()),
-            );
-        }
-    }
-
-    fn receive(&self, core: &NodeCore<SimEnv>, from: Endpoint, packet: Packet, env: &SimEnv) {
-        let endpoint = Endpoint { node: core.identity.node, core: core.core };
-        match packet {
-            Packet::Parcel(bytes) => {
-                let parcel = Parcel::decode(bytes).expect("the network does not change payloads");
-                core.runner.deliver(parcel);
-            }
-            Packet::Hello(hello) => {
-                // The simulated network has no connections, so the link number has no meaning.
-                let link = LinkPlace { core: endpoint.core, number: 0 };
-                let verdict = core.mesh.ask(Question::Admit(hello, link));
-                let network = self.inner.network.clone();
-                env.spawn(async move {
-                    if let Some(verdict) = verdict.await {
-                        network.send(endpoint, from, Packet::Verdict(hello, verdict));
-                    }
-                });
-            }
-            Packet::Verdict(hello, verdict) if hello == core.hello() => match verdict {
-                // The result would close a duplicate connection; there is none here.
-                Verdict::Welcome(by) => drop(core.mesh.ask(Question::Welcomed(by))),
-                Verdict::Rejected(_) if self.inner.config.planted.is(PlantedBug::WipedNodeVotes) => {}
-                Verdict::Rejected(refusal) => core.mesh.report_link(from.node, LinkStatus::Refused(refusal)),
-            },
-            Packet::Verdict(..) => {}
-        }
-    }
-
-    /// Sends a hello to every other node periodically, because a packet may be lost.
-    fn send_hellos(&self, node: NodeId, core: &NodeCore<SimEnv>, env: &SimEnv) {
-        let (cluster, core, sleeper) = (self.clone(), core.clone(), env.clone());
-        let endpoint = Endpoint { node, core: CoreId(0) };
-        env.spawn(async move {
-            loop {
-                for to in cluster.nodes().into_iter().filter(|to| *to != node) {
-                    let hello = core.hello();
-                    assert_eq!(
-                        Hello::decode(&hello.encode()),
-                        hello,
-                        "a hello survives encoding into {HELLO_BYTES} bytes"
-                    );
-                    let to = Endpoint { node: to, core: CoreId(0) };
-                    cluster.inner.network.send(endpoint, to, Packet::Hello(hello));
-                }
-                let pause = if core.mesh.is_entitled() { 1000 } else { 100 };
-                sleeper.sleep(Duration::from_millis(pause)).await;
-            }
-        });
     }
 }
 

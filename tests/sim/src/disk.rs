@@ -141,6 +141,16 @@ impl Disk {
         state.tree.sync_all();
     }
 
+    /// Creates a durable file of whole sectors, without simulated time and regardless of the capacity.
+    pub fn prepare_file(&self, path: &Path, bytes: &[u8]) {
+        let mut state = self.inner.state.borrow_mut();
+        let inode = state.tree.create_file(0, path).expect("the file is new, and its directory exists");
+        if !bytes.is_empty() {
+            state.tree.file_mut(inode).write_durable(0, bytes);
+        }
+        state.tree.sync_all();
+    }
+
     /// Crashes the node: drops its tasks and decides what remains of the data that was in flight or cached.
     pub fn crash(&self, crash: Crash) {
         let process = self.inner.world.process_of(self.inner.node);

@@ -18,7 +18,7 @@
 //! | [`history`], [`linear`] | the history of client operations, and the linearizability checker |
 //! | [`cluster`] | nodes of the product on simulated machines |
 //! | [`clerk`], [`workload`] | the product's Clerk, and the client workload |
-//! | [`nemesis`], [`corruption`] | fault injection |
+//! | [`nemesis`], [`corruption`], [`old_copy`] | fault injection |
 //! | [`observer`] | invariants across nodes, checked during the run |
 //! | [`scenario`] | small clusters for tests that script each step |
 //! | [`run`](mod@run) | one seed from boot to the final checks |
@@ -40,6 +40,7 @@ pub mod linear;
 pub mod nemesis;
 pub mod network;
 pub mod observer;
+pub mod old_copy;
 pub mod random;
 pub mod run;
 pub mod scenario;

@@ -14,6 +14,7 @@ use crate::corruption::{Corruption, SilentLoss, corrupt};
 use crate::disk::{Crash, Fault, Kind, Stall};
 use crate::executor::WorldHandle;
 use crate::network::LinkState;
+use crate::old_copy::OldCopy;
 use crate::random::Random;
 
 /// The kinds of faults.
@@ -32,13 +33,14 @@ enum FaultKind {
     JumpClock,
     DriftClock,
     WipeDisk,
+    OldCopy,
     Corrupt,
     CorruptAtRest,
     FillDisk,
 }
 
 /// All kinds but [`FaultKind::FillDisk`], which is injected in addition if it is enabled.
-const FAULT_KINDS: [FaultKind; 15] = [
+const FAULT_KINDS: [FaultKind; 16] = [
     FaultKind::Kill,
     FaultKind::PowerCut,
     FaultKind::PowerCutAll,
@@ -52,6 +54,7 @@ const FAULT_KINDS: [FaultKind; 15] = [
     FaultKind::JumpClock,
     FaultKind::DriftClock,
     FaultKind::WipeDisk,
+    FaultKind::OldCopy,
     FaultKind::Corrupt,
     FaultKind::CorruptAtRest,
 ];
@@ -61,6 +64,8 @@ pub struct Nemesis {
     world: WorldHandle,
     cluster: Cluster,
     random: Random,
+    /// A copy of a data directory that waits to be put back.
+    old_copy: Option<OldCopy>,
     clocks_may_drift: bool,
     fills_disks: bool,
     /// The node whose disk was wiped or corrupted last. Only clusters of three or more nodes have one.
@@ -84,6 +89,7 @@ impl Nemesis {
             world: world.clone(),
             cluster: cluster.clone(),
             random: world.random(0x6e65_6d65_7369_7300),
+            old_copy: None,
             // Leases assume a bounded clock drift.
             clocks_may_drift: !cluster.config().lease_reads,
             fills_disks: false,
@@ -112,6 +118,7 @@ impl Nemesis {
 
     /// Injects one random fault.
     pub fn inject_fault(&mut self) {
+        self.put_back_old_copy();
         let kind = match self.fills_disks && self.random.index(3) == 0 {
             true => FaultKind::FillDisk,
             false => FAULT_KINDS[self.random.index(FAULT_KINDS.len())],
@@ -147,6 +154,7 @@ impl Nemesis {
                 }
             }
             FaultKind::WipeDisk => self.wipe(node),
+            FaultKind::OldCopy => self.copy_directory(node),
             FaultKind::Corrupt => {
                 let what = Corruption::ALL[self.random.index(Corruption::ALL.len())];
                 self.corrupt(node, what);
@@ -183,6 +191,13 @@ impl Nemesis {
         for node in self.cluster.nodes() {
             if !self.cluster.is_running(node) {
                 match self.cluster.ending(node) {
+                    Ending::Exit { code: EXIT_UNKNOWN_DIRECTORY, .. } if self.cluster.has_old_copy(node) => {
+                        if self.random.index(2) == 0 {
+                            self.cluster.boot(node);
+                        } else {
+                            self.replace_disk(node);
+                        }
+                    }
                     Ending::Exit { code: EXIT_UNKNOWN_DIRECTORY, .. } => self.cluster.boot_to_recover(node),
                     Ending::Exit { code: EXIT_DAMAGED | EXIT_UNTRUSTED_DISK, .. }
                         if self.is_corrupted(node) && !self.is_detectable =>
@@ -229,6 +244,20 @@ impl Nemesis {
             } else {
                 self.cluster.boot(node);
             }
+        }
+    }
+
+    fn copy_directory(&mut self, node: NodeId) {
+        if self.may_lose_data(node) {
+            self.old_copy = Some(OldCopy::with_restarts(&self.world, &self.cluster, node, &mut self.random));
+        }
+    }
+
+    fn put_back_old_copy(&mut self) {
+        let Some(copy) = &self.old_copy else { return };
+        if self.may_lose_data(copy.node()) && copy.is_detectable(&self.cluster) {
+            copy.inject(&self.cluster, &mut self.random);
+            self.old_copy = None;
         }
     }
 

@@ -63,6 +63,15 @@ pub enum InvariantViolation {
         /// The damage that the node reported.
         text: String,
     },
+    /// A node welcomed a peer too early, or one that it had to refuse.
+    WrongWelcome {
+        /// The welcoming node.
+        node: NodeId,
+        /// The peer.
+        peer: NodeId,
+        /// What is wrong with the peer.
+        reason: &'static str,
+    },
     /// Two replicas have applied the same index and have different states.
     DivergentStates {
         /// The shard.
@@ -91,7 +100,7 @@ pub struct Observer {
     commit_indexes: BTreeMap<(NodeId, ShardId), Index>,
     durable: BTreeMap<(ShardId, NodeId), Index>,
     states: BTreeMap<ShardId, BTreeMap<Index, (u64, Revision)>>,
-    damage: Option<InvariantViolation>,
+    reported: Option<InvariantViolation>,
 }
 
 impl Observer {
@@ -103,7 +112,12 @@ impl Observer {
 
     /// Records that a node found damage on a disk without injected corruption. The next check fails.
     pub fn report_damage(&mut self, node: NodeId, text: String) {
-        self.damage.get_or_insert(InvariantViolation::UnexpectedDamage { node, text });
+        self.report(InvariantViolation::UnexpectedDamage { node, text });
+    }
+
+    /// Records a violation that status reports do not show. The next check fails.
+    pub fn report(&mut self, violation: InvariantViolation) {
+        self.reported.get_or_insert(violation);
     }
 
     /// Records the end of a node's process: its commit index may start lower in the next one.
@@ -122,8 +136,8 @@ impl Observer {
     /// Checks the current reports of all running nodes.
     pub fn check(&mut self, reports: &[(NodeId, CoreStatus)]) -> Result<(), InvariantViolation> {
         self.record_durable(reports);
-        if let Some(damage) = self.damage.take() {
-            return Err(damage);
+        if let Some(violation) = self.reported.take() {
+            return Err(violation);
         }
         for (node, replica) in replicas(reports) {
             self.check_leader(node, replica)?;

@@ -124,7 +124,7 @@ impl Scenario {
 
     /// Makes a call at a node and waits for its result, `at_most` this long.
     pub fn call(&self, node: NodeId, request: Request, at_most: Duration) -> Outcome {
-        let answer = self.cluster.call((node, 0), (SHARD, request), at_most);
+        let answer = self.cluster.call(node.into(), SHARD, request, at_most);
         let process = self.world.start(NodeId(2000));
         let ended = self.world.run(process, at_most * 2, answer);
         self.world.crash(NodeId(2000));

@@ -19,7 +19,7 @@ use distribkv::route::call::{Answered, Body, Consistency, FailureKind, Request};
 use distribkv::route::slot;
 
 use crate::clerk::{Payload, SimClerk};
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, EdgeCore};
 use crate::executor::WorldHandle;
 use crate::history::{Answer, Call, Client, Condition, History, Observed, Outcome, Previous, token};
 use crate::random::{Chance, Random};
@@ -211,7 +211,7 @@ impl Workload {
                 state.history.invoke(client, key.as_bytes(), call.clone(), world.time().0)
             })
             .collect();
-        let answers = cluster.pipeline((node, random.index(4)), requests, CALL_TIMEOUT);
+        let answers = cluster.pipeline(EdgeCore { node, core: random.index(4) }, requests, CALL_TIMEOUT);
         for ((answer, id), call) in answers.into_iter().zip(ids).zip(&calls) {
             let outcome = match answer.await {
                 Some(Ok(answered)) => Outcome::Answered(to_history_answer(call, answered)),

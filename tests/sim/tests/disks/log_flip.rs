@@ -304,7 +304,8 @@ fn a_flipped_bit_in_one_copy_of_an_identity_is_harmless() {
             flipped.get_mut(path).expect("the file exists in the copy")[bit / 8] ^= 1 << (bit % 8);
             let env = on_files(flipped);
             let (_, found) = identified(&env, fresh()).expect("the other copy is intact");
-            let made = Identity { starts: found.starts, ..made.clone() };
+            let made =
+                Identity { start_id: found.start_id, ancestors: found.ancestors.clone(), ..made.clone() };
             assert_eq!(found, made, "bit {bit} of {}", path.display());
         }
         assert_eq!(bytes.len(), BLOCK);

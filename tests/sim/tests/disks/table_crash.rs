@@ -78,7 +78,7 @@ impl Story {
     }
 
     fn call(&self, node: NodeId, request: Request, at_most: Duration) -> Option<Result<Answered, Failure>> {
-        let answer = self.cluster.call((node, 0), (SHARD, request), at_most);
+        let answer = self.cluster.call(node.into(), SHARD, request, at_most);
         let group = self.world.start(NodeId(2000));
         let ended = self.world.run(group, at_most * 2, answer);
         self.world.crash(NodeId(2000));

@@ -52,7 +52,7 @@ fn node_with_table(block_cache_bytes: u64) -> (World, Cluster, PathBuf) {
         let (key, value) = (key(number), Bytes::from(vec![b'v'; 1000]));
         let write = Write::Put { key, value, if_mod_revision: None, return_previous: Previous::Omit };
         let request = Request::Command(Command::Write { id: None, write });
-        let answer = cluster.call((NODE, 0), (SHARD, request), Duration::from_secs(1));
+        let answer = cluster.call(NODE.into(), SHARD, request, Duration::from_secs(1));
         world.run_for(Duration::from_millis(10));
         assert!(answer_of(&world, answer).is_some(), "key {number} is written");
     }
@@ -87,7 +87,7 @@ fn operations_of_reads(block_cache_bytes: u64) -> u64 {
     for number in 0..KEYS {
         let (query, consistency) = (Query::Get { key: key(number) }, Consistency::Stale);
         let request = Request::Query { query, consistency };
-        let answer = cluster.call((NODE, 0), (SHARD, request), Duration::from_secs(1));
+        let answer = cluster.call(NODE.into(), SHARD, request, Duration::from_secs(1));
         world.run_for(Duration::from_millis(10));
         let body = answer_of(&world, answer);
         assert!(matches!(body, Some(Body::Query(QueryAnswer::Get(Some(_))))), "key {number}: {body:?}");

@@ -97,7 +97,7 @@ impl Story {
     }
 
     fn call(&self, request: Request, at_most: Duration) -> Outcome {
-        let answer = self.cluster.call((NodeId(1), 0), (SHARD, request), at_most);
+        let answer = self.cluster.call(NodeId(1).into(), SHARD, request, at_most);
         let group = self.world.start(NodeId(2000));
         let ended = self.world.run(group, at_most * 2, answer);
         self.world.crash(NodeId(2000));
@@ -370,7 +370,7 @@ fn a_leader_with_a_full_disk_keeps_serving_reads_if_the_others_are_no_quorum() {
     story.leave_free(leader.0, 0);
     // The calls are proposed at once, before the lack of space is noticed. They exceed a segment.
     let request = |key| Request::Command(Command::Write { id: None, write: put(key, 1) });
-    let calls = (100..180).map(|key| story.cluster.call((leader, 0), (SHARD, request(key)), LONG));
+    let calls = (100..180).map(|key| story.cluster.call(leader.into(), SHARD, request(key), LONG));
     let _waiting: Vec<_> = calls.collect();
     for _ in 0..5 {
         story.world.run_for(Duration::from_secs(1));
@@ -423,9 +423,9 @@ fn writes_leave_the_reserve_of_the_only_running_follower() {
     story.check();
 }
 
-/// A node records the directories of its peers durably before they may vote. Without disk space, this waits.
+/// A node records the directories of its peers durably before they may vote. This needs no free space.
 #[test]
-fn a_new_node_waits_for_disk_space_to_record_its_peers() {
+fn a_new_node_records_its_peers_on_a_full_disk() {
     let mut story = Story::prepared(seed(), 3, 16 * MIB);
     story.cluster.boot(NodeId(1));
     story.world.run_for(Duration::from_secs(1));
@@ -433,7 +433,7 @@ fn a_new_node_waits_for_disk_space_to_record_its_peers() {
     story.cluster.boot(NodeId(2));
     story.cluster.boot(NodeId(3));
     story.world.run_for(Duration::from_secs(5));
-    assert_eq!(story.leader(), None, "the first start needs all three nodes");
+    assert!(story.cluster.nodes().into_iter().all(|node| story.cluster.may_vote(node)));
     assert_eq!(story.cluster.ending(NodeId(1)), Ending::None);
     story.disk(1).configure(|disk| disk.capacity_bytes = 16 * MIB);
     story.wait(LONG, |story| story.leader().is_some());

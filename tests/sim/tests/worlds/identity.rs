@@ -11,6 +11,7 @@ use distribkv::host::exit::Exit;
 use distribkv::host::open::{NodeConfig, open_identity, stable_hash};
 use distribkv::ids::{ClusterId, CoreId, DirectoryId, NodeId};
 use distribkv::log::identity::FORMAT_NODES_MAX;
+use distribkv::log::starts::RANDOM_BITS;
 use distribkv::log::{
     Identity, IdentityConfig, IdentityStore, LostDirectory, OpenError, PeerDirectory, RecordPeerError,
     RecoveredAt,
@@ -35,6 +36,10 @@ type Opened = Result<(IdentityStore<SimEnv>, Identity), OpenError>;
 
 async fn open(env: &SimEnv, fresh: IdentityConfig) -> Opened {
     IdentityStore::open_or_create(env.clone(), Path::new(DIR), fresh).await
+}
+
+fn start_count(identity: &Identity) -> u64 {
+    identity.start_id >> RANDOM_BITS
 }
 
 /// The original directory of a node.
@@ -78,7 +83,7 @@ fn a_directory_belongs_to_one_node_of_one_cluster() {
     let (world, machine) = machine();
     run_process(&machine, &world, |env| async move {
         let (store, identity) = open(&env, FRESH).await.expect("the directory is new");
-        assert_eq!((identity.starts, identity.entitled), (1, false));
+        assert_eq!((start_count(&identity), identity.entitled), (1, false));
         assert!(store.report().is_missing() && store.path().starts_with(DIR));
     });
     run_process(&machine, &world, |env| async move {
@@ -95,7 +100,7 @@ fn a_directory_belongs_to_one_node_of_one_cluster() {
         // The settings may change between starts, as may the number of lanes for a new directory.
         let changed = IdentityConfig { lanes: 4, cluster_hash: 6, ..FRESH };
         let (store, identity) = open(&env, changed).await.expect("the identity matches");
-        assert_eq!((identity.lanes, identity.cluster_hash, identity.starts), (2, 6, 2));
+        assert_eq!((identity.lanes, identity.cluster_hash, start_count(&identity)), (2, 6, 2));
         assert!(store.report().agree());
     });
 }
@@ -179,17 +184,17 @@ fn only_a_directory_that_never_voted_can_be_recovered() {
     run_process(&machine, &world, |env| async move {
         let (_, identity) =
             open(&env, recovering(500)).await.expect("a directory without a vote can be recovered");
-        assert_eq!((identity.recovered_at, identity.starts), (RecoveredAt(500), 501));
+        assert_eq!((identity.recovered_at, start_count(&identity)), (RecoveredAt(500), 501));
     });
     run_process(&machine, &world, |env| async move {
         let (_, identity) = open(&env, FRESH).await.expect("the directory stays recovered");
-        assert_eq!((identity.recovered_at, identity.starts), (RecoveredAt(500), 502));
+        assert_eq!((identity.recovered_at, start_count(&identity)), (RecoveredAt(500), 502));
     });
     run_process(&machine, &world, |env| async move {
         let (mut store, identity) =
             open(&env, recovering(900)).await.expect("a directory without a vote can be recovered again");
         assert_eq!(
-            (identity.recovered_at, identity.starts),
+            (identity.recovered_at, start_count(&identity)),
             (RecoveredAt(900), 901),
             "the latest recovery must count"
         );
@@ -197,7 +202,7 @@ fn only_a_directory_that_never_voted_can_be_recovered() {
     });
     run_process(&machine, &world, |env| async move {
         let (_, identity) = open(&env, recovering(1000)).await.expect("the directory opens unchanged");
-        assert_eq!((identity.recovered_at, identity.starts), (RecoveredAt(900), 902));
+        assert_eq!((identity.recovered_at, start_count(&identity)), (RecoveredAt(900), 902));
         assert!(identity.entitled, "the directory must keep its right to vote");
     });
 }
@@ -213,8 +218,23 @@ fn recovery_of_an_intact_directory_is_refused() {
         let refusal = refusal(open(&env, recovering(500)).await);
         assert!(refusal.contains("this one is not") && refusal.contains("without --recover"), "{refusal}");
         let (_, identity) = open(&env, FRESH).await.expect("the directory is unchanged");
-        assert_eq!((identity.is_recovered(), identity.entitled, identity.starts), (false, true, 2));
+        assert_eq!((identity.is_recovered(), identity.entitled, start_count(&identity)), (false, true, 2));
     });
+}
+
+/// The history of starts outgrows its block on the way.
+#[test]
+fn starts_are_recorded_on_a_disk_without_a_free_block() {
+    let (world, machine) = machine();
+    for count in 1..600 {
+        run_process(&machine, &world, |env| async move {
+            let (mut store, identity) = open(&env, FRESH).await.expect("a start needs no space");
+            assert_eq!(start_count(&identity), count);
+            assert!(store.starts().is_saved(), "start {count}");
+            assert!(store.starts().get().history.len() as u64 > count.min(400), "start {count}");
+        });
+        machine.disk().configure(|config| config.capacity_bytes = 0);
+    }
 }
 
 /// Updates an identity on a disk with one failing operation. Updates that were reported as successful must
@@ -284,13 +304,13 @@ fn a_directory_of_an_older_version_opens_with_another_notation_of_the_same_peers
         let (world, machine) = machine();
         run_process(&machine, &world, |env| async move {
             let (_, identity) = open(&env, older(created)).await.expect("a new directory");
-            assert_eq!(identity.starts, 1);
+            assert_eq!(start_count(&identity), 1);
         });
         run_process(&machine, &world, |env| async move {
             match open_identity(&env, &NodeConfig::new(settings(opened), 2)).await {
                 Ok((_, identity)) => {
                     assert!(is_same, "created with {created:?}, opened with {opened:?}");
-                    assert_eq!((identity.cluster, identity.starts), (older(created).cluster, 2));
+                    assert_eq!((identity.cluster, start_count(&identity)), (older(created).cluster, 2));
                 }
                 Err(Exit::Open { source: OpenError::Disagrees { .. }, .. }) => {
                     assert!(!is_same, "created with {created:?}, opened with {opened:?}");

@@ -7,13 +7,16 @@ use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 
-use distribkv::admission::{Admission, Decision, Hello, LinkPlace, Rejection, Verdict};
+use distribkv::admission::{Admission, AdmissionConfig, Decision, Hello, LinkPlace, Rejection, Verdict};
 use distribkv::config::{Cluster, Node, Settings};
 use distribkv::env::Env;
 use distribkv::env::signal::Signal;
-use distribkv::host::link::{HANDSHAKES_MAX, LinkEnd, LinkStatus, Links, keep_outgoing, serve_incoming};
+use distribkv::host::link::{
+    HANDSHAKES_MAX, LinkEnd, LinkStatus, Links, Outgoing, keep_outgoing, serve_incoming,
+};
 use distribkv::host::open::{NodeConfig, open_core, open_identity};
 use distribkv::ids::{CoreId, DirectoryId, NodeId};
+use distribkv::log::starts::Ancestors;
 use sim::disk::DiskConfig;
 use sim::env::{Machine, SimEnv};
 use sim::executor::{Process, World, WorldConfig};
@@ -59,7 +62,7 @@ impl Scene {
             let core = open_core(&opening, &node, &identity, CoreId(0)).await;
             (
                 Hello::of(&identity),
-                Admission::new(store, Hello::of(&identity)),
+                Admission::new(store, AdmissionConfig::default()),
                 core.expect("the node is new").0,
             )
         });
@@ -75,7 +78,14 @@ impl Scene {
     /// The hello of another node.
     fn hello_of(&self, node: u32, core: u32, incarnation: u64) -> Hello {
         let directory = DirectoryId(u64::from(node) * 100);
-        Hello { node: NodeId(node), core: CoreId(core), directory, incarnation, ..self.own }
+        Hello {
+            node: NodeId(node),
+            core: CoreId(core),
+            directory,
+            incarnation,
+            predecessor: incarnation - 1,
+            ..self.own
+        }
     }
 
     fn run<T: 'static>(&self, work: impl Future<Output = T> + 'static) -> T {
@@ -137,6 +147,30 @@ fn admission_closes_the_older_link_of_a_core_on_any_core() {
 }
 
 #[test]
+fn a_start_must_name_the_recorded_one_unless_an_earlier_version_runs() {
+    let scene = Scene::of(1);
+    // A node is upgraded, downgraded and upgraded again.
+    let steps = [
+        (0, 5, 0, true),
+        (0, 4, 0, false),
+        (1, 20, 4, false),
+        (1, 20, 5, true),
+        (1, 20, 0, true),
+        (1, 21, 5, false),
+        (0, 6, 0, false),
+        (0, 22, 0, true),
+        (1, 40, 22, true),
+    ];
+    for (minor, start, predecessor, is_accepted) in steps {
+        let hello = Hello { minor, predecessor, ..scene.hello_of(2, 0, start) };
+        let in_welcome = scene.run(scene.admission.welcomed(hello)).expect("admission answers");
+        for verdict in [in_welcome, scene.admit(hello, 0, 1).verdict] {
+            assert_eq!(matches!(verdict, Verdict::Welcome(_)), is_accepted, "{hello:?}");
+        }
+    }
+}
+
+#[test]
 fn a_welcome_from_another_directory_is_rejected_and_not_counted() {
     let scene = Scene::of(1);
     let noted = scene.hello_of(2, 0, 1);
@@ -178,8 +212,12 @@ fn a_link_to_a_node_with_another_directory_is_refused_and_reported() {
     let own = scene.own;
     scene.env.spawn(keep_outgoing(
         links,
-        (NodeId(2), move || own),
-        Signal::default(),
+        Outgoing {
+            to: NodeId(2),
+            hello: move || own,
+            ancestors: Ancestors::default(),
+            waiting: Signal::default(),
+        },
         connect,
         welcomed,
         report,

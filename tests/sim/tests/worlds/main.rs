@@ -4,6 +4,8 @@ mod disk_full;
 mod identity;
 mod links;
 #[cfg(debug_assertions)]
+mod old_copies;
+#[cfg(debug_assertions)]
 mod planted;
 #[cfg(debug_assertions)]
 mod repairs;

@@ -9,7 +9,7 @@ use sim::run::{Options, run};
 const TRIES: u64 = 150;
 
 /// The faults, each with the first seed to try.
-const PLANTED: [(&str, u64); 27] = [
+const PLANTED: [(&str, u64); 29] = [
     ("ReplyFromDeposedLeader", 1),
     ("ResentWithoutAnswer", 5),
     ("RepeatsAdmitted", 5),
@@ -21,6 +21,8 @@ const PLANTED: [(&str, u64); 27] = [
     ("CommitBeyondMatch", 5),
     ("SessionsLostOnRestart", 1),
     ("WipedVotesInForgottenTerm", 221),
+    ("StartRecordedAfterWelcome", 1),
+    ("DescentNotChecked", 1),
     ("SessionsMissingFromTable", 1),
     ("AppliedIndexApartFromState", 1),
     ("LogReleasedBeforeTable", 1),

@@ -10,7 +10,7 @@ use distribkv::kv::Query;
 use distribkv::kv::table::Footer;
 use distribkv::route::call::{Consistency, Request};
 use distribkv::shard::Damages;
-use sim::cluster::{ClusterConfig, Ending};
+use sim::cluster::{ClusterConfig, EdgeCore, Ending};
 use sim::disk::{Crash, Fault, Kind, Stall};
 use sim::scenario::{LONG, Scenario, replica, with_small_tables};
 
@@ -545,7 +545,7 @@ fn damage_found_by_a_backup_is_repaired() {
     assert!(matches!(story.append(leader, "kept"), Some(Ok(_))), "all nodes are up");
     let node = story.others(leader)[0];
     let backup = |core| {
-        let backup = story.cluster.backup((node, core));
+        let backup = story.cluster.backup(EdgeCore { node, core });
         let group = story.world.start(NodeId(2000));
         let ended = story.world.run(group, Duration::from_secs(60), backup);
         story.world.crash(NodeId(2000));

@@ -330,7 +330,7 @@ fn a_late_call_arrives(planted: Option<&str>) -> Option<Bytes> {
     let leader = story.leader().expect("the cluster has a leader");
     let [origin, other] = story.others(leader);
     story.cluster.set_link(origin, leader, LinkState::Held);
-    let _outcome = story.cluster.call((origin, 0), (SHARD, append("late")), GIVEN_UP);
+    let _outcome = story.cluster.call(origin.into(), SHARD, append("late"), GIVEN_UP);
     story.pass(Duration::from_millis(20));
     for to in [other, leader] {
         let transfer = || story.call(other, Request::Transfer { to: Some(to) }, Duration::from_secs(2));

@@ -38,8 +38,7 @@ fn write(story: &Scenario, rounds: usize, look: impl Fn()) {
         let write = Write::Put { key, value, if_mod_revision: None, return_previous: Previous::Omit };
         let request = Request::Command(Command::Write { id: None, write });
         for shard in (0..SHARDS).map(ShardId) {
-            let call = (shard, request.clone());
-            drop(story.cluster.call((NodeId(1), 0), call, Duration::from_secs(2)));
+            drop(story.cluster.call(NodeId(1).into(), shard, request.clone(), Duration::from_secs(2)));
         }
         let until = story.world.time() + Duration::from_millis(30);
         story.world.run_until(until, || {

@@ -1,0 +1,39 @@
+//! Verifies the two copies of the file `starts`.
+
+use crate::log::Identity;
+use crate::log::mirrored_file::MirroredKind;
+use crate::log::starts::Starts;
+
+use super::files::Files;
+use super::finding::{Finding, Severity, What};
+use super::mirrored_file::MirroredCopies;
+
+/// The problems of the file. It is optional: restored directories and those of earlier versions have none.
+pub(super) fn check_starts(files: &impl Files, identity: Option<&Identity>) -> Vec<Finding> {
+    let copies = MirroredCopies::read(files, "", MirroredKind::Starts);
+    let mut findings = Vec::new();
+    if copies.are_missing() {
+        return findings;
+    }
+    let (file, decoded) = (copies.names[0].clone(), copies.newest().map(Starts::decode));
+    copies.findings(&mut findings);
+    // A start replaces the file even if both copies are lost.
+    for finding in findings.iter_mut().filter(|finding| !matches!(finding.what, What::Format { .. })) {
+        finding.severity = finding.severity.min(Severity::Copy);
+    }
+    let problem = match decoded {
+        Some(None) => Some((Severity::Copy, What::Content)),
+        Some(Some(starts)) if identity.is_some_and(|identity| starts.belongs_to(identity)) => {
+            starts.superseded.map(|proof| (Severity::Fatal, What::OldCopy(proof.by)))
+        }
+        Some(Some(_)) | None => None,
+    };
+    findings.extend(problem.map(|(severity, what)| Finding {
+        severity,
+        file,
+        offset: 0,
+        shards: Vec::new(),
+        what,
+    }));
+    findings
+}
