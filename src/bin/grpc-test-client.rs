@@ -1,5 +1,7 @@
 //! A gRPC client that checks the health of a server, once or repeatedly.
 
+#![allow(rustdoc::broken_intra_doc_links, reason = "help texts are not Markdown")]
+
 #[path = "test_tools/mod.rs"]
 mod test_tools;
 

@@ -10,7 +10,7 @@
 //! and new requests are refused until the count is below it again.
 //!
 //! Invariants:
-//! - Reserved bytes are released exactly once, when the [`Reservation`] is dropped.
+//! - Reserved bytes are released exactly once, when the `Reservation` is dropped.
 //! - Each counter serves its waiting tasks in order of arrival.
 
 use std::cell::{Cell, RefCell};

@@ -36,7 +36,7 @@
 //! - Every failure that is created here has an [`Error`](v1::Error), so that clients can tell it from a
 //!   proxy's.
 //! - UNAVAILABLE is only used for requests that were certainly not executed.
-//! - A message never exceeds [`MESSAGE_BYTES_MAX`], even if it quotes a client's input.
+//! - A message never exceeds `MESSAGE_BYTES_MAX`, even if it quotes a client's input.
 
 use std::fmt;
 use std::time::Duration;

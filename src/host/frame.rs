@@ -59,7 +59,7 @@ impl std::fmt::Display for FrameError {
 
 impl std::error::Error for FrameError {}
 
-/// Appends one frame to `out`, with parcels up to [`FRAME_BYTES_AIM`]. Without parcels it is a heartbeat.
+/// Appends one frame to `out`, with parcels up to `FRAME_BYTES_AIM`. Without parcels it is a heartbeat.
 pub fn encode(parcels: &mut impl Iterator<Item = Parcel>, out: &mut Vec<u8>) {
     let start = out.len();
     out.extend_from_slice(&[0; HEADER_BYTES]);

@@ -8,8 +8,8 @@
 //! A node is ready when each of its replicas has applied the entries that its log knew to be committed at the
 //! start, and when every shard has a known leader, as in health checks. The `ready` line is printed once.
 //!
-//! Invariant: while the node is not ready, the reason is printed after [`FIRST_REPORT_AFTER`], when it
-//! changes but at most once per [`REPORT_INTERVAL_MIN`], and again after [`REPEAT_AFTER`] if it does not
+//! Invariant: while the node is not ready, the reason is printed after `FIRST_REPORT_AFTER`, when it
+//! changes but at most once per `REPORT_INTERVAL_MIN`, and again after `REPEAT_AFTER` if it does not
 //! change.
 
 use std::cell::Cell;

@@ -34,7 +34,7 @@
 //!
 //! This module does not speak gRPC, open sockets or interpret keys.
 //!
-//! A [`replica`] connects parts that do not know each other: Raft, the writer of the log, the state machine,
+//! A `replica` connects parts that do not know each other: Raft, the writer of the log, the state machine,
 //! the entries to apply, the calls in progress, and the schedule of its tables. The files of tables are in
 //! [`tables`](crate::tables).
 //!

@@ -4,6 +4,8 @@
 //! files, so that errors in them are reported at once, and opens the output files, so that a long run cannot
 //! end without a place for its results. Invalid options exit with status 2.
 
+#![allow(rustdoc::broken_intra_doc_links, rustdoc::invalid_html_tags, reason = "help texts are not Markdown")]
+
 use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;

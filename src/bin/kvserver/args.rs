@@ -1,5 +1,7 @@
 //! The command line of `kvserver`, and the settings that result from it.
 
+#![allow(rustdoc::broken_intra_doc_links, reason = "help texts are not Markdown")]
+
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
