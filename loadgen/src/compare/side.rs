@@ -369,7 +369,7 @@ pub mod tests {
         let [apart, own, errors] = &warnings[..] else { panic!("{warnings:#?}") };
         assert!(apart.contains("varies by 50 % between the rounds"), "{apart}");
         assert!(
-            own.starts_with("kv, 2 of 4 rounds: loadgen is the bottleneck: a thread of it ran 95 %"),
+            own.starts_with("kv, 2 of 4 rounds: loadgen is the bottleneck: one of its threads ran 95 %"),
             "{own}"
         );
         assert!(errors.starts_with("etcd: 4 calls failed (0.990 %), in 2 of 4 rounds"), "{errors}");
