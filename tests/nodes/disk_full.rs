@@ -204,11 +204,9 @@ async fn a_node_survives_a_disk_filled_by_other_files_and_serves_again() {
     let exit = cluster.terminate(1).await;
     assert_eq!(exit.code, Some(0), "{}", exit.output);
     assert!(exit.output.contains("the disk has room again"), "{}", exit.output);
-    // A node started on a full disk waits for space as well.
+    // A node started on a full disk serves reads.
     disk.fill();
     cluster.start(1);
-    cluster.node(1).process().wait_for_line("disk full: the start waits until there is free space").await;
-    disk.free();
     cluster.wait_until_ready(1).await;
     check(&mut cluster.node(1).kv(), 200, &BTreeSet::new()).await;
 }

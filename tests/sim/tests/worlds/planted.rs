@@ -36,7 +36,7 @@ const PLANTED: [(&str, u64); 29] = [
     ("RecoveryActsOnUnsynced", 167),
     ("CutNotRecorded", 1),
     ("CompletedBeforeWrite", 13),
-    ("BlockRewritten", 9),
+    ("BlockRewritten", 165),
     ("ClerkNotExecutedAfterLostSending", 1),
     ("ClerkResendWithNewSequence", 1),
 ];
