@@ -11,8 +11,8 @@
 //! - [`mesh`] connects the cores of a node.
 //! - [`peers`] tracks the links to the other nodes on core 0, and decides which changes are logged.
 //! - [`open`] opens the data directory: the identity and the lanes. [`node`] starts, drains and stops a core.
-//! - [`server`] runs the cores of a node on executors, with an edge and links over TCP; [`store`] connects the
-//!   edge to the replicas, and [`readiness`] reports when the node serves.
+//! - [`server`] runs the cores of a node on executors, with an edge and links over TCP; [`store`] connects
+//!   the edge to the replicas, and [`readiness`] reports when the node serves.
 //! - [`cluster_file`] stores the cluster settings in readable form, and explains a start with different ones.
 //! - [`restore`] creates a data directory from a backup.
 //! - [`startup_report`] counts and logs what a core has recovered, and how long it took.

@@ -34,7 +34,7 @@ use crate::shard::{ReplicaStatus, Runner};
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 /// During a drain, the maximum time for clients to finish their streams.
 const STREAMS_TIMEOUT: Duration = Duration::from_secs(5);
-/// The interval at which a start checks whether replicas have caught up, and a drain whether they are drained.
+/// How often a start checks whether replicas have caught up, and a drain whether they are drained.
 const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
 /// One core of a running node. Cloning is cheap.

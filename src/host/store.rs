@@ -2,7 +2,6 @@
 
 use std::rc::Rc;
 use std::task::{Context, Poll};
-use std::time::SystemTime;
 
 use bytes::Bytes;
 
@@ -10,6 +9,7 @@ use crate::edge::SERVICES;
 use crate::edge::store::{
     BackupSource, Identity, NodeAddress, PipelineOrder, Routing, Serving, ShardRoute, Status, Store,
 };
+use crate::env::os::time::unix_time_ms;
 use crate::env::stages::Stages;
 use crate::env::{Env, Instant};
 use crate::ids::{ClusterId, NodeId, ShardId};
@@ -145,8 +145,7 @@ impl<E: Env> Store for NodeStore<E> {
     }
 
     fn backup(&self) -> NodeBackup<E> {
-        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        let made_ms = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
+        let made_ms = unix_time_ms();
         NodeBackup(self.runner.backup(BackupFacts { cluster: self.facts.cluster, made_ms }))
     }
 

@@ -4,6 +4,13 @@ use std::fmt;
 use std::mem::MaybeUninit;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+/// The wall clock in milliseconds since 1970, or 0 before that. For timestamps that no decision depends on.
+#[must_use]
+pub fn unix_time_ms() -> u64 {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
+}
+
 /// A point in local time. Displayed as `2026/01/22 12:32:49`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LocalTime {

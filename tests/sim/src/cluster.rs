@@ -2,8 +2,8 @@
 //!
 //! A node runs the product's code from the start of its cores to their end:
 //! [`NodeCore`](distribkv::host::node::NodeCore). Two parts are simulated: the links, which carry parcels as
-//! packets that are lost, delayed, duplicated and reordered; and the edge, replaced by calls that run as tasks
-//! of the node's process, so that a crash ends them too.
+//! packets that are lost, delayed, duplicated and reordered; and the edge, replaced by calls that run as
+//! tasks of the node's process, so that a crash ends them too.
 //!
 //! Invariants:
 //! - Everything that a node runs is a task of its current [`Process`], so that a crash ends all of it at
