@@ -486,6 +486,12 @@ impl<E: Env> Replica<E> {
             Consistency::Stale if self.repair.is_state_damaged() || is_forgetful => {
                 self.serving.fail(read.caller, FailureKind::Damaged, &self.raft, turn);
             }
+            // The read is retried until the replay ends, unless the replay waits for disk space.
+            Consistency::Stale
+                if self.is_replaying() && !(self.disk.is_short() && self.is_memory_full(turn.config)) =>
+            {
+                self.serving.fail(read.caller, FailureKind::NotProposed, &self.raft, turn);
+            }
             Consistency::Stale => self.serving.answer(read.into(), &self.machine, &self.raft, turn),
         }
     }

@@ -197,6 +197,9 @@ pub enum Command {
         /// Prints only the keys
         #[arg(long)]
         keys_only: bool,
+        /// Reads without a quorum from any node that answers, which may return outdated keys and values
+        #[arg(long)]
+        stale: bool,
         /// The keys of --prefix, --start and --end are escaped as in the output of this command
         #[arg(long)]
         escaped: bool,

@@ -63,6 +63,10 @@ enum Detail {
     Everything,
 }
 
+fn consistency_of(stale: bool) -> v1::Consistency {
+    if stale { v1::Consistency::Stale } else { v1::Consistency::Linearizable }
+}
+
 impl Run {
     async fn run(&self, command: Command) -> Result<(), Failure> {
         match command {
@@ -73,8 +77,7 @@ impl Run {
                 self.put(request).await
             }
             Command::Get { key, stale, escaped } => {
-                let consistency = if stale { v1::Consistency::Stale } else { v1::Consistency::Linearizable };
-                self.get(bytes_of(key, escaped)?, consistency).await
+                self.get(bytes_of(key, escaped)?, consistency_of(stale)).await
             }
             Command::Append { key, value, if_mod_revision, escaped } => {
                 let (key, value) = (bytes_of(key, escaped)?, input(value, escaped)?);
@@ -88,13 +91,14 @@ impl Run {
                 self.delete(v1::DeleteRequest { id: None, key, if_mod_revision, return_previous: previous })
                     .await
             }
-            Command::Scan { prefix, start, end, limit, keys_only, escaped } => {
+            Command::Scan { prefix, start, end, limit, keys_only, stale, escaped } => {
                 let bytes = |key: Option<OsString>| bytes_of(key.unwrap_or_default(), escaped);
                 let (start, end) = match prefix {
                     Some(prefix) => range_of_prefix(&bytes(Some(prefix))?),
                     None => (bytes(start)?, bytes(end)?),
                 };
-                self.scan(v1::ScanRequest { start, end, limit, keys_only, ..Default::default() }).await
+                let consistency = consistency_of(stale).into();
+                self.scan(v1::ScanRequest { start, end, limit, keys_only, consistency }).await
             }
             Command::Txn { file } => self.txn(file).await,
             Command::Status { all: true } => self.status(Detail::Everything).await,
