@@ -197,17 +197,24 @@ impl Status {
                 "disk full: too few of the shard's nodes are running with free disk space to form a quorum; \
                  delete keys, free disk space, or start the stopped nodes",
             ),
-            FailureKind::DiskFull { free, watermark } => return Self::disk_full(free, watermark),
+            FailureKind::DiskFull { free, needed } => return Self::disk_full(free, needed),
             FailureKind::Refused(refusal) => return Self::of_refusal(&refusal),
         };
         Self::new(code, reason, message)
     }
 
-    fn disk_full(free: u64, watermark: u64) -> Self {
-        let message = format!(
-            "disk full on the shard's leader: {free} bytes are free, {watermark} are reserved for deletes and \
-             compaction; delete keys or free disk space"
-        );
+    fn disk_full(free: u64, needed: u64) -> Self {
+        let message = if free < needed {
+            format!(
+                "disk full on the shard's leader: {free} bytes are free, {needed} must be free to accept \
+                 this request; free disk space or delete keys"
+            )
+        } else {
+            format!(
+                "disk full on the shard's leader, although {free} bytes are free: unless space was just \
+                 freed, a quota, a file size limit or a lack of inodes prevents a new segment or table"
+            )
+        };
         Self::new(Code::ResourceExhausted, Reason::DiskFull, message)
     }
 
@@ -304,10 +311,13 @@ mod tests {
 
     #[test]
     fn a_full_disk_is_reported_with_sizes() {
-        let status = Status::of_failure(&Failure::of(FailureKind::DiskFull { free: 70, watermark: 900 }));
+        let status = Status::of_failure(&Failure::of(FailureKind::DiskFull { free: 70, needed: 900 }));
         assert_eq!((status.code(), status.error().reason()), (Code::ResourceExhausted, Reason::DiskFull));
         let message = &status.error().message;
-        assert!(message.contains("70 bytes are free") && message.contains("900 are reserved"), "{message}");
+        assert!(message.contains("70 bytes are free") && message.contains("900 must be free"), "{message}");
+        let status = Status::of_failure(&Failure::of(FailureKind::DiskFull { free: 950, needed: 900 }));
+        let message = &status.error().message;
+        assert!(message.contains("file size limit") && !message.contains("900"), "{message}");
     }
 
     #[test]

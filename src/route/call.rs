@@ -93,8 +93,8 @@ pub enum FailureKind {
     DiskFull {
         /// Free bytes at the latest check.
         free: u64,
-        /// The watermark in bytes.
-        watermark: u64,
+        /// The free bytes at which the request is accepted again.
+        needed: u64,
     },
     /// Too few nodes of the shard are available with enough disk space to form a quorum: certainly not
     /// executed.

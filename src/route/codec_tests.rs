@@ -60,7 +60,7 @@ fn kinds() -> [FailureKind; 11] {
         FailureKind::Damaged,
         FailureKind::TransferFailed,
         FailureKind::Refused(kv::Refusal::SessionExpired),
-        FailureKind::DiskFull { free: 5, watermark: u64::MAX },
+        FailureKind::DiskFull { free: 5, needed: u64::MAX },
         FailureKind::QuorumDiskFull,
     ]
 }

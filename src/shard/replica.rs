@@ -44,7 +44,7 @@ use crate::shard::replica_tables::{PendingTables, ReplicaTables};
 use crate::shard::replication_timer::ReplicationTimer;
 use crate::shard::serving::Serving;
 use crate::shard::snapshot::SnapshotSchedule;
-use crate::shard::space::{DiskSpace, Pressure, Room};
+use crate::shard::space::{DiskSpace, Pressure, Room, next_table_bytes};
 use crate::shard::start::{Recovered, ReplicaStart, Unreadable, low_word};
 use crate::shard::state_machine::StateMachine;
 use crate::shard::status::{self, Damages, ReplicaStatus};
@@ -505,6 +505,8 @@ impl<E: Env> Replica<E> {
         }
         let pressure = Pressure {
             is_log_full: self.log.lane().is_exhausted(),
+            segment_bytes: self.log.lane().segment_bytes(),
+            table_bytes: next_table_bytes(self.machine.state(), self.log.lane().wanted_bytes()),
             found_disk_full: self.snapshots.found_disk_full(),
             memtable_bytes: self.machine.state().memtable_bytes(),
         };

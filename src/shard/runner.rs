@@ -35,7 +35,7 @@ use crate::shard::directory::ShardLeader;
 use crate::shard::end::RunEnd;
 use crate::shard::event::{Event, MeshItem};
 use crate::shard::replica::Replica;
-use crate::shard::space::{DiskCheck, Gauge, Level, Room};
+use crate::shard::space::{DiskCheck, Gauge, Level, Room, resume_bytes};
 use crate::shard::start::{ReplicaStart, Unreadable};
 use crate::shard::status::{CoreStages, CoreStatus};
 use crate::shard::table_requests::{SnapshotAsk, SnapshotReply};
@@ -723,11 +723,11 @@ impl<E: Env> Inner<E> {
         match level {
             Level::Enough => tracing::info!(%core, dir, free, watermark, "the disk has room again"),
             Level::Reserved => tracing::warn!(
-                %core, dir, free, watermark,
+                %core, dir, free, watermark, resume_at = resume_bytes(watermark),
                 "disk space below the watermark: refusing writes that grow the data"
             ),
             Level::Exhausted => tracing::error!(
-                %core, dir, free, watermark,
+                %core, dir, free, watermark, resume_at = resume_bytes(watermark),
                 "disk full: the log cannot be written until space is freed"
             ),
         }

@@ -108,6 +108,11 @@ pub(crate) struct Room {
     pub(crate) watermark: u64,
 }
 
+/// The free bytes at which a disk that fell below the watermark has enough space again.
+pub(crate) fn resume_bytes(watermark: u64) -> u64 {
+    watermark.saturating_add(watermark / 8)
+}
+
 /// The input of a check.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct DiskCheck {
@@ -202,7 +207,7 @@ impl Gauge {
         let is_known = check.free.is_some() || self.room.watermark > 0;
         let watermark = check.watermark;
         let is_low = is_known && free < watermark;
-        let is_high = !is_known || free >= watermark.saturating_add(watermark / 8);
+        let is_high = !is_known || free >= resume_bytes(watermark);
         let is_good = is_high && check.lanes == Level::Enough;
         let since = self.enough_since.filter(|_| is_good).unwrap_or(now);
         self.enough_since = is_good.then_some(since);
@@ -245,6 +250,10 @@ pub(crate) struct DiskSpace {
 pub(crate) struct Pressure {
     /// The lane has used up its reserve.
     pub(crate) is_log_full: bool,
+    /// The size of the lane's next segment.
+    pub(crate) segment_bytes: u64,
+    /// The approximate space that the next table needs.
+    pub(crate) table_bytes: u64,
     /// The last table did not fit on the disk.
     pub(crate) found_disk_full: bool,
     /// The size of the memtable.
@@ -280,13 +289,13 @@ impl DiskSpace {
         if self.lacks_quorum && grows && !is_short {
             return Some(FailureKind::QuorumDiskFull);
         }
-        let no_room = FailureKind::DiskFull { free, watermark };
+        let no_room = |needed| FailureKind::DiskFull { free, needed };
         if pressure.is_log_full || (is_short && grows) {
-            return Some(no_room);
+            return Some(no_room(if grows { resume_bytes(watermark) } else { pressure.segment_bytes }));
         }
         // Tables cannot be written for lack of space, or take longer than the changes.
         let has_no_table = is_short || pressure.found_disk_full;
-        let too_many = if has_no_table { no_room } else { FailureKind::Overloaded };
+        let too_many = if has_no_table { no_room(pressure.table_bytes) } else { FailureKind::Overloaded };
         // Deletes are small and free space, so their limit is higher.
         let bytes = pressure.memtable_bytes;
         let is_over =

@@ -111,3 +111,27 @@ fn only_puts_and_appends_grow_the_data() {
         assert!(!grows(&command), "{command:?}");
     }
 }
+
+#[test]
+fn a_refusal_names_the_free_space_that_ends_it() {
+    let mut disk = DiskSpace::default();
+    disk.note(Room { level: Level::Reserved, free: 85, watermark: 80 }, &[], 1);
+    let (key, value, if_mod_revision) = (Bytes::from_static(b"k"), Bytes::new(), None);
+    let growing = Command::Write { id: None, write: Write::Append { key, value, if_mod_revision } };
+    let other = Command::OpenSession { ttl_ms: 0 };
+    let refusal = |command, is_log_full, memtable_bytes| {
+        let pressure = Pressure {
+            is_log_full,
+            segment_bytes: 86,
+            table_bytes: 87,
+            found_disk_full: false,
+            memtable_bytes,
+        };
+        disk.refusal(command, &pressure, &Snapshots::default())
+    };
+    let needs = |needed| Some(FailureKind::DiskFull { free: 85, needed });
+    assert_eq!(refusal(&growing, false, 0), needs(90), "9/8 of the watermark");
+    assert_eq!(refusal(&other, false, 0), None);
+    assert_eq!(refusal(&other, true, 0), needs(86), "the next segment");
+    assert_eq!(refusal(&other, false, usize::MAX), needs(87), "the next table");
+}

@@ -73,7 +73,7 @@ pub(crate) enum FetchError {
     /// The disk failed.
     Disk { path: PathBuf, source: io::Error },
     /// The rest of the table does not fit beside the space that the log needs.
-    DiskFull { wanted: u64, free: u64 },
+    DiskFull { needed: u64, free: u64 },
     /// The received file is not a valid table.
     Damaged(TableReadError),
     /// The replica no longer needs the table.
@@ -89,8 +89,8 @@ impl fmt::Display for FetchError {
             Self::NoTable(node) => write!(f, "node {node} has no table that is recent enough"),
             Self::InvalidPart(node) => write!(f, "node {node} sent an invalid part"),
             Self::Disk { path, source } => write!(f, "{}: {source}", path.display()),
-            Self::DiskFull { wanted, free } => {
-                write!(f, "not enough disk space: {wanted} bytes remain to be fetched, {free} are free")
+            Self::DiskFull { needed, free } => {
+                write!(f, "disk full: {free} bytes are free, the table and two log segments need {needed}")
             }
             Self::Damaged(source) => source.fmt(f),
             Self::Unwanted => f.write_str("the table is no longer needed"),
@@ -240,8 +240,9 @@ async fn open_part<E: Env>(
     }
     let free = env.free_bytes(fetch.lane.dir()).await.map_err(failed)?;
     let wanted = named.bytes.saturating_sub(from);
-    if free < wanted.saturating_add(fetch.lane.segment_bytes().saturating_mul(2)) {
-        return Err(FetchError::DiskFull { wanted, free });
+    let needed = wanted.saturating_add(fetch.lane.segment_bytes().saturating_mul(2));
+    if free < needed {
+        return Err(FetchError::DiskFull { needed, free });
     }
     let file = if from > 0 {
         env.open(&path, OpenMode::Durable).await.map_err(failed)?

@@ -135,7 +135,7 @@ async fn a_full_disk_refuses_growing_writes_and_deletes_free_space() {
     println!("{end} values of {VALUE_BYTES} bytes were stored before: {}", status.message());
     assert_eq!(status.code(), Code::ResourceExhausted);
     // The refusal cites either the leader's own disk or those of a quorum of followers.
-    let reasons = ["bytes are free", "are no quorum"];
+    let reasons = ["bytes are free", "to form a quorum"];
     assert!(reasons.into_iter().any(|part| status.message().contains(part)), "{status}");
     assert!(end as u64 * VALUE_BYTES as u64 > 30 * MIB, "only {end} values fit on a disk of 160 MiB");
     let mut full = 0;
@@ -194,6 +194,7 @@ async fn a_node_survives_a_disk_filled_by_other_files_and_serves_again() {
         }
     };
     assert_eq!(error_of(&refused).reason(), v1::Reason::DiskFull, "after {deletes} deletes: {refused}");
+    assert_eq!(needed_bytes(&refused), 10 * MIB, "a delete needs one segment");
     assert!(deletes > 500, "{deletes} deletes were logged");
     cluster.node(1).process().wait_for_line("the log cannot be written until space is freed").await;
     check(&mut kv, 200, &BTreeSet::new()).await;
@@ -209,6 +210,31 @@ async fn a_node_survives_a_disk_filled_by_other_files_and_serves_again() {
     cluster.start(1);
     cluster.wait_until_ready(1).await;
     check(&mut cluster.node(1).kv(), 200, &BTreeSet::new()).await;
+}
+
+/// The free space that a refusal asks for.
+fn needed_bytes(status: &Status) -> u64 {
+    let before = status.message().split_once(" must be free").map(|(before, _)| before);
+    before.and_then(|text| text.rsplit(' ').next()?.parse().ok()).unwrap_or_else(|| panic!("{status}"))
+}
+
+#[tokio::test]
+async fn puts_resume_at_the_free_space_that_the_refusal_names() {
+    let test = "puts_resume_at_the_free_space_that_the_refusal_names";
+    let Some(disk) = SmallDisk::or_skip(test, 100 * MIB) else { return };
+    let mut cluster = Cluster::with_small_files(1, SETTINGS, &[]);
+    cluster.nodes[0].data_dir = disk.path().join("data");
+    cluster.start_all().await;
+    let mut kv = cluster.node(1).kv();
+    disk.fill();
+    cluster.node(1).process().wait_for_line("refusing writes that grow the data").await;
+    let needed = needed_bytes(&kv.put(put("k", "v")).await.expect_err("the disk is full"));
+    disk.free_until(needed - MIB);
+    // Longer than a node takes to notice enough free space.
+    tokio::time::sleep(Duration::from_millis(1600)).await;
+    assert_eq!(needed_bytes(&kv.put(put("k", "v")).await.expect_err("too little is free")), needed);
+    disk.free_until(needed + MIB / 2);
+    serves_again(&mut kv).await;
 }
 
 /// Limits the size of the files that a process may write.
@@ -257,6 +283,7 @@ async fn a_snapshot_over_the_file_size_limit_is_retried() {
     limit_files(process, "11534336");
     let (end, status) = fill(&mut kv).await;
     println!("{end} values were stored before: {}", status.message());
+    assert!(status.message().contains("a file size limit"), "the free space is not the cause: {status}");
     cluster.node(1).process().wait_for_line("snapshot failed, retrying later").await;
     check(&mut kv, end, &BTreeSet::new()).await;
     limit_files(process, "unlimited");

@@ -103,6 +103,14 @@ impl SmallDisk {
         fs::remove_file(self.filler()).expect("the disk was filled");
     }
 
+    /// Shortens the file that fills the disk, so that about this many bytes are free.
+    pub fn free_until(&self, bytes: u64) {
+        let filler = File::options().write(true).open(self.filler()).expect("the disk was filled");
+        let length = filler.metadata().expect("the file is open").len();
+        filler.set_len(length + self.free_bytes() - bytes).expect("the file can be shortened");
+        filler.sync_all().expect("the disk works");
+    }
+
     /// Simulates a power failure.
     pub fn cut_power(&self, how: PowerCut) {
         let how = (how as u32).to_string();

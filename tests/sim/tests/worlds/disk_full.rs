@@ -232,8 +232,8 @@ fn put(key: u32, number: u32) -> Write {
 
 fn assert_full(outcome: Outcome) {
     match outcome {
-        Some(Err(Failure { kind: FailureKind::DiskFull { watermark, .. }, .. })) => {
-            assert!(watermark > MIB, "a watermark of {watermark}");
+        Some(Err(Failure { kind: FailureKind::DiskFull { needed, .. }, .. })) => {
+            assert!(needed > 0, "a refusal names the space that it needs");
         }
         Some(Err(Failure { kind: FailureKind::QuorumDiskFull, .. })) => {}
         other => panic!("expected a refusal because of a full disk: {other:?}"),
@@ -247,8 +247,8 @@ fn growing_writes_are_refused_below_the_watermark_and_deletes_free_space() {
         let end = story.fill(0);
         assert!(end > 300, "only {end} keys filled the disk");
         let refused = story.write(put(end, 0));
-        if let Some(Err(Failure { kind: FailureKind::DiskFull { free, watermark }, .. })) = &refused {
-            assert!(*free < watermark + watermark / 8, "{free} bytes are free, the watermark is {watermark}");
+        if let Some(Err(Failure { kind: FailureKind::DiskFull { free, needed }, .. })) = &refused {
+            assert!(free < needed, "{free} bytes are free, {needed} are needed");
         }
         assert_full(refused);
         let grows = Operation::Append { key: name(0), value: name(0) };
