@@ -331,9 +331,9 @@ async fn an_unsuitable_backup_or_directory_is_refused_and_nothing_is_written() {
         (&flipped[..], "checksum"),
         (&bytes[..middle], "is truncated at byte"),
         (&bytes[..bytes.len() - 1], "is truncated at byte"),
-        (&longer, "follow the end"),
+        (&longer, "trailing bytes"),
         (b"--------kvbackup, but no more than its name: as long as a header is, and a bit", "checksum"),
-        (&[0; 4096], "no backup"),
+        (&[0; 4096], "not a backup"),
         (&[], "is truncated at byte 0"),
     ] {
         fs::write(&bad, content).expect("the test directory is writable");

@@ -75,7 +75,7 @@ async fn a_piped_backup_is_verified_before_it_is_restored() {
     for (bad, word) in [
         (&flipped[..], "checksum"),
         (&bytes[..bytes.len() - 1], "is truncated at byte"),
-        (&longer, "follow the end"),
+        (&longer, "trailing bytes"),
         (b"", "is truncated at byte 0"),
     ] {
         let words = ["backup standard input", word, "Nothing was restored"];
