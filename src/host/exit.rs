@@ -66,8 +66,8 @@ pub enum Exit {
     Command(RunEnd),
     /// A restore failed. Codes 1 (a file could not be used), 2 (settings), 16 (unknown format), 17 (damaged).
     Restore {
-        /// The backup.
-        from: PathBuf,
+        /// The source, as messages name it.
+        from: String,
         /// The directory to create.
         dir: PathBuf,
         /// The reason.
@@ -242,8 +242,8 @@ impl fmt::Display for Exit {
             Self::Table(end) | Self::LogDamaged(end) => {
                 write!(f, "{end}. No data was truncated or removed. The other nodes can serve")
             }
-            Self::Restore { from, source, .. } if source.is_backup_error() => {
-                write!(f, "backup {}: {source}. Nothing was restored", from.display())
+            Self::Restore { from, source, .. } if source.is_source_error() => {
+                write!(f, "{from}: {source}. Nothing was restored")
             }
             Self::Restore { dir, source, .. } => write!(
                 f,

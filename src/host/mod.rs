@@ -14,7 +14,7 @@
 //! - [`server`] runs the cores of a node on executors, with an edge and links over TCP; [`store`] connects
 //!   the edge to the replicas, and [`readiness`] reports when the node serves.
 //! - [`cluster_file`] stores the cluster settings in readable form, and explains a start with different ones.
-//! - [`restore`] creates a data directory from a backup.
+//! - [`restore`] creates a data directory from a backup, or from that of a surviving node.
 //! - [`startup_report`] counts and logs what a core has recovered, and how long it took.
 //! - [`exit`] defines the errors that end the process, and their exit codes.
 //!

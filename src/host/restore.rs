@@ -1,5 +1,5 @@
 //! Creates the data directory of a node from a backup. All nodes of the new cluster are created from the same
-//! file.
+//! file. [`directory`] does the same from the data directory of a surviving node.
 //!
 //! ```text
 //!   backup ─► verify all checksums ─► check the settings ─► create empty lanes
@@ -36,47 +36,35 @@
 //!
 //! The restore runs on its own executor, in a process that does nothing else.
 
+pub mod directory;
 pub mod error;
+mod new_lane;
+mod replay;
+pub mod report;
+mod survivor;
 
 use std::io;
+use std::path::Path;
 use std::rc::Rc;
 
 use bytes::Bytes;
 
 use crate::config::Settings;
-use crate::env::{Env, File, OpenMode};
-use crate::host::open::{fresh_identity, lane_config, lane_dir, stable_hash};
-use crate::ids::{ClusterId, Index, NodeId, Revision, Term};
+use crate::env::Env;
+use crate::host::open::{fresh_identity, stable_hash};
+use crate::ids::{ClusterId, NodeId, ShardId};
 use crate::kv::backup::{BackupPart, BackupReader, BackupSummary};
 use crate::kv::table::{Block, BlockHandle, Footer, Header, PAGE_BYTES, Section, TableIndex};
-use crate::kv::{self, Frozen, Merge, MergeStep, RestoredAt};
-use crate::log::{Append, IdentityStore, Lane, TableRef, table_name};
-use crate::planted::Planted;
-use crate::raft::HardState;
+use crate::kv::{self, Frozen};
+use crate::log::IdentityStore;
 use crate::route::place::Layout;
-use crate::tables::{footer_checksum, membership_of};
 
 pub use error::RestoreError;
-
-/// The highest attempt: the restores since the backup was made, of this backup or another, including this
-/// one.
-pub const ATTEMPTS_MAX: u64 = 64;
-/// The distance of new indexes and revisions from those of the backup: 12 days at a million a second.
-pub const AHEAD: u64 = 1 << 40;
-/// The distance of new terms from those of the backup.
-pub const TERMS_AHEAD: u64 = 1 << 20;
-
-/// The limit for indexes in a backup, so that the new ones fit into a session id: see [`kv::session_id`].
-const INDEX_MAX: u64 = 1 << 47;
-/// The limit for revisions in a backup, so that every client can represent the new ones.
-const REVISION_MAX: u64 = 1 << 52;
-/// The limit for terms in a backup.
-const TERM_MAX: u64 = 1 << 61;
+pub use new_lane::{AHEAD, ATTEMPTS_MAX, TERMS_AHEAD};
+use new_lane::{OldPosition, create_lane, write_table};
 
 /// The bytes that one read of the backup requests.
 const READ_BYTES: usize = 1 << 20;
-/// The bytes of entries that are merged before the output is written.
-const STEP_BYTES: usize = 1 << 20;
 
 /// A backup file. It is read twice: first to verify it, then to restore it.
 pub trait BackupFile {
@@ -122,7 +110,6 @@ pub async fn restore<E: Env>(
     from: &impl BackupFile,
     attempt: u64,
 ) -> Result<Restored, RestoreError> {
-    assert!((1..=ATTEMPTS_MAX).contains(&attempt), "attempt {attempt}");
     let backup = check(from)?;
     let fresh = fresh_identity(settings, cores);
     if backup.header.shards != fresh.shards {
@@ -134,12 +121,16 @@ pub async fn restore<E: Env>(
     }
     let layout = Layout::new(fresh.nodes, fresh.shards, fresh.lanes, cores);
     for lane in (0..fresh.lanes).map(crate::ids::LaneId) {
-        let dir = settings.data_dir().join(lane_dir(lane));
-        let lane_config = lane_config(settings, &layout, lane, false, Planted::NONE);
-        let (opened, _) = Lane::open(env.clone(), &dir, lane_config).await?;
-        let parts = backup.parts.iter().filter(|(part, _)| layout.lane_of(part.shard) == lane);
-        let job = LaneJob { env, lane: opened, layout, from, attempt };
-        job.fill(parts).await?;
+        let table_of = async |shard: ShardId, dir: &Path| {
+            // A verified backup has one part for each shard, in order.
+            let (part, at) = &backup.parts[shard.0 as usize];
+            let table = open_table(from, part, *at)?;
+            let ahead = OldPosition::of(table.index.meta()).ahead(attempt, &layout);
+            let frozen = Frozen::restored(&table.index, ahead);
+            let read_block = async |handle| table.block(handle).map(Some);
+            write_table(env, dir, frozen, Some(Rc::clone(&table.index)), read_block).await
+        };
+        create_lane(env, settings, &layout, lane, table_of).await?;
     }
     let again = if attempt > 1 { format!(" attempt={attempt}") } else { String::new() };
     let text = format!("{} restored_from={}{again}", settings.cluster.origin(), backup.hash);
@@ -183,8 +174,7 @@ fn check_table(from: &impl BackupFile, part: &BackupPart, at: u64) -> Result<(),
     let config = kv::Config::new(shard, kv::Limits::DEFAULT);
     let state = kv::State::from_table(config, index, &sessions);
     state.map_err(|source| RestoreError::Table { shard, source })?;
-    let fits = part.index.0 < INDEX_MAX && part.revision.0 < REVISION_MAX && part.term.0 < TERM_MAX;
-    if fits { Ok(()) } else { Err(RestoreError::NumbersTooHigh { shard }) }
+    OldPosition { index: part.index, term: part.term, revision: part.revision }.check(shard)
 }
 
 fn open_table<'a, F: BackupFile>(
@@ -226,95 +216,6 @@ impl<F: BackupFile> BackupTable<'_, F> {
         let bytes = read(self.from, self.at + handle.offset, u64::from(handle.length))?;
         let shard = self.part.shard;
         Block::decode(handle, bytes).map_err(|source| RestoreError::Table { shard, source })
-    }
-}
-
-/// The state while a lane is filled.
-struct LaneJob<'a, E: Env, F> {
-    env: &'a E,
-    lane: Lane<E>,
-    layout: Layout,
-    from: &'a F,
-    attempt: u64,
-}
-
-impl<E: Env, F: BackupFile> LaneJob<'_, E, F> {
-    /// Writes the tables of the lane and makes its log match them. Everything is durable on return.
-    async fn fill<'b>(&self, parts: impl Iterator<Item = &'b (BackupPart, u64)>) -> Result<(), RestoreError> {
-        let ended = crate::env::signal::Signal::default();
-        let (running, raised) = (self.lane.clone(), ended.clone());
-        self.env.spawn(async move {
-            running.run().await;
-            raised.raise();
-        });
-        for (number, (part, at)) in (1..).zip(parts) {
-            let table = open_table(self.from, part, *at)?;
-            let named = self.write_table(&table).await?;
-            if self.lane.switch_table(part.shard, named).await.is_none() {
-                break;
-            }
-            // The log begins after the table, in its term and without a vote.
-            let hard_state = HardState { term: named.term, vote: None, commit: named.index };
-            let append = Append {
-                shard: part.shard,
-                number,
-                hard_state: Some(hard_state),
-                restart: Some((named.index, named.term)),
-                ..Append::default()
-            };
-            let appended = self.lane.append(append);
-            assert!(appended.is_ok() || self.lane.failed().is_some(), "an idle lane refused an append");
-            // The completions are not needed: a failure is reported when the lane is closed.
-            drop(self.lane.completions());
-        }
-        self.lane.close();
-        ended.wait().await;
-        self.lane.failed().map_or(Ok(()), |failure| Err(RestoreError::Log(failure)))
-    }
-
-    /// Writes a table with the numbers of the new cluster.
-    async fn write_table(&self, table: &BackupTable<'_, F>) -> Result<TableRef, RestoreError> {
-        let (shard, before) = (table.part.shard, table.part);
-        let at = RestoredAt {
-            applied: Index(before.index.0 + self.attempt * AHEAD),
-            term: Term(before.term.0 + self.attempt * TERMS_AHEAD),
-            revision: Revision(before.revision.0 + self.attempt * AHEAD),
-            membership: membership_of(&self.layout.voters()),
-        };
-        let salt = self.env.random().max(1);
-        let path = self.lane.dir().join(table_name(shard, salt));
-        let failed = |source| RestoreError::Write { path: path.clone(), source };
-        let frozen = Frozen::restored(&table.index, at);
-        let mut merge = Merge::new(frozen, Some(Rc::clone(&table.index)), salt);
-        let file = self.env.open(&path, OpenMode::Create).await.map_err(failed)?;
-        let mut checksum = 0;
-        loop {
-            let step = merge.step(STEP_BYTES).map_err(|source| RestoreError::Merge { shard, source })?;
-            match step {
-                MergeStep::Again => {}
-                MergeStep::Block(handle) => merge.feed(table.block(handle)?),
-                MergeStep::Output => {
-                    while let Some(chunk) = merge.take_output() {
-                        checksum = footer_checksum(&chunk.bytes[chunk.bytes.len() - PAGE_BYTES..]);
-                        let mut buf = self.env.buf(chunk.bytes.len());
-                        buf.as_mut().copy_from_slice(chunk.bytes);
-                        file.write_at(Rc::new(buf), chunk.offset).await.map_err(failed)?;
-                    }
-                }
-                MergeStep::Done => break,
-            }
-        }
-        file.sync().await.map_err(failed)?;
-        file.close().await.map_err(failed)?;
-        self.env.sync_dir(self.lane.dir()).await.map_err(failed)?;
-        let footer = merge.footer().expect("a finished merge has a footer");
-        Ok(TableRef {
-            generation: salt,
-            index: footer.meta.applied,
-            term: footer.meta.applied_term,
-            bytes: footer.file_length,
-            footer_checksum: checksum,
-        })
     }
 }
 

@@ -146,6 +146,13 @@ impl Merge {
         self.block = Some((block, 0));
     }
 
+    /// Skips the block that [`MergeStep::Block`] requested. The totals of the frozen state must not include
+    /// its entries: see [`State::freeze_part`](super::State::freeze_part).
+    pub fn skip_block(&mut self) {
+        assert!(self.requested.take().is_some(), "block {} was not requested", self.next_block);
+        self.next_block += 1;
+    }
+
     /// The next blocks that the merge will request, at most `count`, for read-ahead.
     pub fn next_blocks(&self, count: usize) -> impl Iterator<Item = BlockHandle> + '_ {
         let table = self.table.iter();

@@ -57,7 +57,14 @@ impl Frozen {
     /// without sessions.
     #[must_use]
     pub fn restored(table: &TableIndex, at: RestoredAt) -> Self {
-        let before = table.meta();
+        Self::new(table.footer().header.shard, table.meta().clone(), Rc::default(), Vec::new())
+            .restored_at(at)
+    }
+
+    /// The keys of this state at a new index and revision, without sessions.
+    #[must_use]
+    pub fn restored_at(&self, at: RestoredAt) -> Self {
+        let before = self.meta();
         let is_ahead = at.applied > before.applied && at.revision > before.revision;
         assert!(is_ahead, "{at:?} is not above entry {}, revision {}", before.applied, before.revision);
         let meta = TableMeta {
@@ -68,7 +75,7 @@ impl Frozen {
             digest: digest::of_state(at.revision, before.sums.digest, 0),
             membership: at.membership,
         };
-        Self::new(table.footer().header.shard, meta, Rc::new(Memtable::default()), Vec::new())
+        Self::new(self.shard(), meta, Rc::clone(&self.0.memtable), Vec::new())
     }
 
     /// The shard.

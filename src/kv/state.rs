@@ -29,6 +29,7 @@ use super::resolve::{BlockSource, Resolved, Resolver, ScanRun};
 use super::sessions::{Admission, Sessions};
 use super::snapshot::{Frozen, Retired};
 use super::store::{Effect, Keys, Store};
+use super::sums::Sums;
 use super::table::{Footer, Part, TableError, TableErrorKind, TableIndex, TableMeta};
 use super::txn;
 use super::write;
@@ -69,6 +70,13 @@ impl State {
     #[must_use]
     pub fn missing(config: Config, applied: Index) -> Self {
         Self { applied, ..Self::new(config) }
+    }
+
+    /// An empty state that continues after a table that is lost for good. Its revision is the highest that
+    /// the table can have had.
+    #[must_use]
+    pub fn after_loss(config: Config, applied: Index) -> Self {
+        Self { applied, revision: Revision(applied.next().0), ..Self::new(config) }
     }
 
     /// Opens the state stored in a table. `sessions` contains the pages that the footer's section names.
@@ -199,6 +207,19 @@ impl State {
         let frozen = Frozen::new(self.config.shard, meta, self.store.freeze(), sessions);
         self.frozen = Some(frozen.clone());
         frozen
+    }
+
+    /// The input of a merge that skips damaged blocks of the table. `sums` are the totals of the others.
+    ///
+    /// # Panics
+    /// If the state is not that of its table.
+    #[must_use]
+    pub fn freeze_part(&self, sums: Sums) -> Frozen {
+        let table = self.table().filter(|table| table.meta().applied == self.applied);
+        let Some(table) = table else { panic!("no table has the state at {}", self.applied) };
+        let digest = digest::of_state(self.revision, sums.digest, self.sessions.digest());
+        let meta = TableMeta { sums, digest, ..table.meta().clone() };
+        Frozen::new(self.config.shard, meta, Rc::default(), self.sessions.frozen())
     }
 
     /// The frozen state that no table contains yet. A merge that was cancelled restarts from it.

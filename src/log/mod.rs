@@ -24,6 +24,7 @@
 //! | `segment_maintenance`, `segments`, `preallocation`, `table_changes` | creating and releasing segments |
 //! | [`index`], `reader`, `batch_cache`, `open_files`, `scrub` | reading durable entries |
 //! | [`recovery`], `recovery_scan`, [`scan`], `segment_file` | finding the end of the log at a start |
+//! | `read_only` | reading the log of a stopped node, for a restore |
 //! | `damaged_segments`, `bad_sectors` | known damage, and read errors of the disk |
 //! | [`batch`], [`record`], [`segment`], [`manifest`], [`identity`], [`mirrored_file`] | formats |
 //! | [`starts`] | the start ids that expose an old copy of a data directory |
@@ -92,6 +93,7 @@ pub mod mirrored_file;
 mod open_files;
 mod preallocation;
 mod queue;
+pub(crate) mod read_only;
 mod reader;
 pub mod record;
 pub mod recovery;

@@ -192,7 +192,7 @@ impl<'a, E: Env> Reader<'a, E> {
 }
 
 /// Why a durable batch does not return its entries.
-enum Unreadable {
+pub(super) enum Unreadable {
     Batch(NotABatch),
     Record(RecordError),
     Content,
@@ -238,7 +238,7 @@ type Held<'a> = (Index, Term, &'a [u8]);
 
 /// The entries of a shard in a batch from `first` to `last`. A later record replaces earlier ones at its
 /// index and above.
-fn entries_of<'a>(
+pub(super) fn entries_of<'a>(
     shard: ShardId,
     batch: &Batch<'a>,
     first: Index,

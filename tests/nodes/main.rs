@@ -26,5 +26,6 @@ mod power_failure;
 mod restore_cli;
 mod start_failures;
 mod starts;
+mod survivor;
 mod tune_cli;
 mod wiped;

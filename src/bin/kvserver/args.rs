@@ -59,7 +59,7 @@ that the majority refuses exits with code 19.";
 pub enum Command {
     /// Run a whole cluster on this machine, one process per node, until Ctrl-C.
     Local(LocalArgs),
-    /// Create the data directory of one node of a new cluster from a backup, and exit.
+    /// Create the data directory of one node of a new cluster from a backup or a survivor, and exit.
     ///
     /// Run it once for each node, with the same backup file and with the flags that the node is started with
     /// afterwards. The number of nodes may differ from the backup's, the number of shards may not. The hash
@@ -93,8 +93,23 @@ pub struct RestoreArgs {
     /// needs space for the copy and the restored node. The file is removed when the command exits, even if
     /// it is killed.
     #[arg(long, value_name = "FILE", value_parser = path::parser())]
-    pub from: PathBuf,
-    /// Number of restores since this backup was made, including this one; the same on all nodes.
+    #[arg(required_unless_present = "from_data_dir", conflicts_with = "from_data_dir")]
+    pub from: Option<PathBuf>,
+    /// The data directory of a stopped node, if a majority of its cluster is lost for good.
+    ///
+    /// The directory is not changed. Restore every node of the new cluster from it or from a copy of it:
+    /// nodes that were restored from different survivors refuse each other. The command prints how far each
+    /// shard reached. Acknowledged writes that the survivor had not received are missing, and writes that
+    /// were never acknowledged may be included. A shard with a damaged log is restored up to its first lost
+    /// entry.
+    #[arg(long, value_name = "DIR", value_parser = path::parser())]
+    pub from_data_dir: Option<PathBuf>,
+    /// With --from-data-dir: continue without the keys of damaged tables and of lanes without a manifest.
+    ///
+    /// The command prints which keys are missing. Without this flag, such damage ends it with exit code 17.
+    #[arg(long, conflicts_with = "from")]
+    pub skip_damaged: bool,
+    /// Number of restores since the source was last written, including this one; the same on all nodes.
     ///
     /// Clients may know revisions and sessions of an earlier restore, of this backup or of another one. Each
     /// attempt therefore starts with higher revisions than the previous one could reach, and creates a

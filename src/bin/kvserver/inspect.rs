@@ -50,7 +50,7 @@ pub fn dump(args: &DumpArgs) -> Result<(), Exit> {
 
 /// Locks the directory, so that no node starts in it, until the returned file is closed. A directory in which
 /// no node has run has no lock file.
-fn lock(dir: &Path) -> Result<Option<File>, Exit> {
+pub fn lock(dir: &Path) -> Result<Option<File>, Exit> {
     let file = match File::open(dir.join("LOCK")) {
         Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),

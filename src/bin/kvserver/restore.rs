@@ -1,9 +1,9 @@
-//! `kvserver restore`: creates the data directory of one node from a backup, and exits.
+//! `kvserver restore`: creates the data directory of one node from a backup or a survivor, and exits.
 
 use std::ffi::OsStr;
-use std::fs::{self, File};
+use std::fs;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::mpsc;
 
 use distribkv::config::Settings;
@@ -11,11 +11,14 @@ use distribkv::env::executor::{CorePlacement, ExecutorOptions, start_executor};
 use distribkv::env::ring::RingEnv;
 use distribkv::host::cluster_file;
 use distribkv::host::exit::Exit;
-use distribkv::host::restore::{Restored, restore, restored_text};
+use distribkv::host::restore::directory::{SourceDirectory, restore_directory};
+use distribkv::host::restore::report::DirectoryReport;
+use distribkv::host::restore::{RestoreError, restore, restored_text};
 use distribkv::ids::NodeId;
 
 use crate::args::RestoreArgs;
 use crate::event::{self, Event};
+use crate::inspect;
 use crate::logging;
 use crate::output;
 use crate::placement::cores_of;
@@ -40,17 +43,92 @@ pub fn run(args: &RestoreArgs) -> Result<(), Exit> {
     let settings = event::settings_of(&args.node)?;
     follow_parent(args.node.die_with_parent)?;
     logging::start(&settings)?;
-    let input = Input::open(&args.from)?;
+    match (&args.from, &args.from_data_dir) {
+        (Some(file), _) => from_backup(settings, file, args.attempt),
+        (None, Some(path)) => {
+            let source = SourceDirectory { path: path.clone(), skip_damaged: args.skip_damaged };
+            from_directory(settings, source, args.attempt)
+        }
+        (None, None) => Err(Exit::Usage("--from or --from-data-dir is required".into())),
+    }
+}
+
+fn from_backup(settings: Settings, file: &Path, attempt: u64) -> Result<(), Exit> {
+    let input = Input::open(file)?;
     let dir = settings.data_dir();
     check_empty(&dir)?;
     let _lock = lock(&settings)?;
     let (node, nodes) = (NodeId(settings.node.id), settings.cluster.peers.len());
-    let from = input.name().to_owned();
+    let from = format!("backup {}", input.name().display());
     let backup = input.into_file(&dir)?;
-    let restored = restore_on_executor(settings, backup, args.attempt, &from)?;
+    let restored = restore_on_executor(settings, from, async move |env, settings, cores| {
+        restore(env, settings, cores, &backup, attempt).await
+    })?;
     let nodes = u32::try_from(nodes).expect("validated to be few");
     let text = format!("kvserver restore: {}", restored_text(&restored, node, nodes));
     output::stdout().last_line(Event::info("restored", &text));
+    Ok(())
+}
+
+fn from_directory(settings: Settings, source: SourceDirectory, attempt: u64) -> Result<(), Exit> {
+    check_outside(&settings.data_dir(), &source.path)?;
+    let from = format!("--from-data-dir {}", source.path.display());
+    let _source_lock = inspect::lock(&source.path).map_err(|exit| match exit {
+        Exit::DirectoryInUse(_) => {
+            let text = format!("{from} is in use by a running node: stop it first. Nothing was restored");
+            Exit::Message { code: exit.code(), text }
+        }
+        other => other,
+    })?;
+    check_empty(&settings.data_dir())?;
+    let _lock = lock(&settings)?;
+    let (node, nodes) = (NodeId(settings.node.id), settings.cluster.peers.len());
+    let report = restore_on_executor(settings, from, async move |env, settings, cores| {
+        restore_directory(env, settings, cores, &source, attempt).await
+    })?;
+    print_report(&report, node, nodes);
+    Ok(())
+}
+
+fn print_report(report: &DirectoryReport, node: NodeId, nodes: usize) {
+    let DirectoryReport { cluster, old_cluster, survivor, damages, shards } = report;
+    let out = output::stdout();
+    for damage in damages {
+        out.last_line(Event::warn("damage", &format!("kvserver restore: warning: {damage}")));
+    }
+    for shard in shards {
+        let (id, text) = (u64::from(shard.shard.0), format!("kvserver restore: {shard}"));
+        out.last_line(Event::info("shard_restored", &text).with("shard", id));
+        for loss in &shard.losses {
+            let text = format!("kvserver restore: warning: shard {id}: {loss}");
+            out.last_line(Event::warn("data_missing", &text).with("shard", id));
+        }
+    }
+    let text = format!(
+        "kvserver restore: warning: later acknowledged writes may be missing, if node {survivor} had not \
+         received them. Do not start the nodes of the old cluster again"
+    );
+    out.last_line(Event::warn("writes_may_be_missing", &text));
+    let keys: u64 = shards.iter().map(|shard| shard.keys).sum();
+    let text = format!(
+        "kvserver restore: node {node} of {nodes} restored: cluster {cluster}, {} shards, {keys} keys, from \
+         node {survivor} of cluster {old_cluster}",
+        shards.len()
+    );
+    out.last_line(Event::info("restored", &text));
+}
+
+/// Refuses a new directory that is the source or lies within it, because the source must not change.
+fn check_outside(dir: &Path, source: &Path) -> Result<(), Exit> {
+    let what = format!("--from-data-dir {}", source.display());
+    let failed = |source| Exit::Io { what: what.clone(), source };
+    let source = source.canonicalize().map_err(failed)?;
+    let absolute = std::path::absolute(dir).map_err(failed)?;
+    let existing = absolute.ancestors().find_map(|path| path.canonicalize().ok());
+    if existing.is_some_and(|path| path.starts_with(source)) {
+        let dir = dir.display();
+        return Err(Exit::Usage(format!("--data-dir {dir} must be outside of {what}. Nothing was changed")));
+    }
     Ok(())
 }
 
@@ -80,17 +158,24 @@ fn is_ignored(name: &OsStr) -> bool {
     name == LOCK_FILE || name == SPOOL_FILE || FILE_SYSTEM_ENTRIES.iter().any(|entry| name == *entry)
 }
 
-fn restore_on_executor(
+/// Runs a restore, which gets the settings and the number of cores. `from` names its source in messages.
+fn restore_on_executor<T: Send + 'static>(
     settings: Settings,
-    backup: File,
-    attempt: u64,
-    from: &Path,
-) -> Result<Restored, Exit> {
-    let (cores, from) = (cores_of(&settings)?, from.to_path_buf());
+    from: String,
+    restore: impl AsyncFnOnce(&RingEnv, &Settings, u32) -> Result<T, RestoreError> + Send + 'static,
+) -> Result<T, Exit> {
+    let cores = cores_of(&settings)?;
     let (sender, outcome) = mpsc::channel();
     let options = ExecutorOptions::new("kv-restore", CorePlacement::Anywhere);
     let thread = start_executor(options, move || async move {
-        let restored = restore_here(&settings, cores, &backup, attempt, from).await;
+        let dir = settings.data_dir();
+        let restored = match RingEnv::new() {
+            Ok(env) => restore(&env, &settings, cores)
+                .await
+                .inspect(|_| cluster_file::write_or_warn(&dir, &settings.cluster))
+                .map_err(|source| Exit::Restore { from, dir, source }),
+            Err(source) => Err(Exit::Io { what: "starting an executor".into(), source }),
+        };
         // `Exit` contains values that are not `Send`, so only its code and text are sent.
         let restored = restored.map_err(|exit| (exit.code(), exit.to_string()));
         // Cannot fail: the caller waits for the result.
@@ -99,18 +184,4 @@ fn restore_on_executor(
     let _thread = thread.map_err(Exit::Executor)?;
     let gone = |_| Exit::Message { code: 1, text: "the executor ended without a result".into() };
     outcome.recv().map_err(gone)?.map_err(|(code, text)| Exit::Message { code, text })
-}
-
-async fn restore_here(
-    settings: &Settings,
-    cores: u32,
-    backup: &File,
-    attempt: u64,
-    from: PathBuf,
-) -> Result<Restored, Exit> {
-    let env = RingEnv::new().map_err(|source| Exit::Io { what: "starting an executor".into(), source })?;
-    let restored = restore(&env, settings, cores, backup, attempt).await;
-    let restored = restored.map_err(|source| Exit::Restore { from, dir: settings.data_dir(), source })?;
-    cluster_file::write_or_warn(&settings.data_dir(), &settings.cluster);
-    Ok(restored)
 }

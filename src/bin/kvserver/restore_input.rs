@@ -59,7 +59,11 @@ impl Input {
         if is_file && file.stream_position().map_err(failed)? == 0 {
             return Ok(self.file);
         }
-        let refused = |source| Exit::Restore { from: name.clone(), dir: dir.to_owned(), source };
+        let refused = |source| Exit::Restore {
+            from: format!("backup {}", name.display()),
+            dir: dir.to_owned(),
+            source,
+        };
         let unwritten = |source| Exit::Io {
             what: format!(
                 "temporary copy of the backup in {}, which needs room for it beside the restored node",

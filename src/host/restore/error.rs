@@ -4,11 +4,12 @@ use std::fmt;
 use std::io;
 use std::path::PathBuf;
 
-use crate::ids::ShardId;
-use crate::kv::MergeError;
+use crate::ids::{Index, ShardId};
 use crate::kv::backup::{BackupError, BackupErrorKind};
 use crate::kv::table::TableError;
+use crate::kv::{DecodeError, MergeError};
 use crate::log::{LogFailure, OpenError};
+use crate::tables::TableReadError;
 
 /// Why a restore failed.
 #[derive(Debug)]
@@ -48,6 +49,23 @@ pub enum RestoreError {
         /// The shard.
         shard: ShardId,
     },
+    /// The source directory has no identity.
+    NoIdentity,
+    /// The source directory cannot be read.
+    Source(Box<OpenError>),
+    /// A table or a manifest of the source directory is damaged, and the operator did not allow to skip it.
+    Damaged(String),
+    /// A table that was verified or just written cannot be read.
+    TableFile(Box<TableReadError>),
+    /// An entry of the source directory has a command that this version does not know.
+    Command {
+        /// The shard.
+        shard: ShardId,
+        /// The entry.
+        index: Index,
+        /// Why it cannot be decoded.
+        source: DecodeError,
+    },
     /// A file could not be written.
     Write {
         /// The file.
@@ -55,7 +73,7 @@ pub enum RestoreError {
         /// The error of the operating system.
         source: io::Error,
     },
-    /// A lane or the identity could not be created.
+    /// A lane or the identity could not be created, or a verified batch could not be read again.
     Open(OpenError),
     /// The log could not be written.
     Log(LogFailure),
@@ -68,25 +86,40 @@ impl RestoreError {
     pub fn code(&self) -> i32 {
         match self {
             Self::Read(_) | Self::Write { .. } | Self::Log(_) => 1,
-            Self::Shards { .. } => 2,
+            Self::Shards { .. } | Self::NoIdentity => 2,
+            Self::Source(source) => match **source {
+                OpenError::Format { .. } => 16,
+                OpenError::Damaged(_) | OpenError::Disagrees { .. } => 17,
+                OpenError::Failed(_) | OpenError::DiskFull(_) | OpenError::Settings(_) => 1,
+            },
+            Self::Command { .. } => 16,
+            Self::Damaged(_) => 17,
             Self::Backup(BackupError { kind: BackupErrorKind::Format { .. }, .. }) => 16,
             Self::Backup(_) | Self::Table { .. } | Self::WrongTable { .. } | Self::Merge { .. } => 17,
             Self::NumbersTooHigh { .. } => 17,
-            Self::Open(_) => 1,
+            Self::Open(_) | Self::TableFile(_) => 1,
         }
     }
 
-    /// Whether the backup or the settings caused the error. Then nothing was written.
+    /// Whether the source or the settings caused the error. Then nothing was written.
     #[must_use]
-    pub fn is_backup_error(&self) -> bool {
+    pub fn is_source_error(&self) -> bool {
         match self {
             Self::Read(_)
             | Self::Backup(_)
             | Self::Table { .. }
             | Self::WrongTable { .. }
             | Self::Shards { .. }
+            | Self::NoIdentity
+            | Self::Source(_)
+            | Self::Damaged(_)
             | Self::NumbersTooHigh { .. } => true,
-            Self::Merge { .. } | Self::Write { .. } | Self::Open(_) | Self::Log(_) => false,
+            Self::Merge { .. }
+            | Self::Write { .. }
+            | Self::Open(_)
+            | Self::Log(_)
+            | Self::TableFile(_)
+            | Self::Command { .. } => false,
         }
     }
 }
@@ -110,6 +143,17 @@ impl fmt::Display for RestoreError {
                 write!(f, "an index, term or revision of shard {shard} is too high to restore it")
             }
             Self::Write { path, source } => write!(f, "{}: {source}", path.display()),
+            Self::NoIdentity => f.write_str("it has no identity file, so it is not the directory of a node"),
+            Self::Damaged(damage) => write!(
+                f,
+                "{damage}. Use another survivor or a backup, or pass --skip-damaged to restore without the \
+                 affected keys"
+            ),
+            Self::TableFile(source) => source.fmt(f),
+            Self::Command { shard, index, source } => {
+                write!(f, "entry {index} of shard {shard}: {source}: use the version that wrote it")
+            }
+            Self::Source(source) => source.fmt(f),
             Self::Open(source) => source.fmt(f),
             Self::Log(source) => source.fmt(f),
         }
@@ -117,6 +161,12 @@ impl fmt::Display for RestoreError {
 }
 
 impl std::error::Error for RestoreError {}
+
+impl From<TableReadError> for RestoreError {
+    fn from(error: TableReadError) -> Self {
+        Self::TableFile(Box::new(error))
+    }
+}
 
 impl From<OpenError> for RestoreError {
     fn from(error: OpenError) -> Self {

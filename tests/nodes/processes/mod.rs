@@ -35,6 +35,7 @@ use v1::session_client::SessionClient;
 pub mod disk;
 pub mod load;
 pub mod small_disk;
+pub mod stored;
 
 /// The timeout for every expected event.
 pub const WAIT_MAX: Duration = Duration::from_secs(30);

@@ -1,0 +1,99 @@
+//! Creates the data directory of a node from that of a survivor, when a majority of a cluster is lost.
+//!
+//! ```text
+//!   survivor ─► scan the logs, verify the tables ─► each shard: table + log ─► new table ─► identity, last
+//! ```
+//!
+//! Every entry of the log is applied, also past the recorded commit index: that index lags, and the leader
+//! may have acknowledged any entry that the survivor stored. A shard stops before its first lost entry,
+//! because later entries may depend on it.
+//!
+//! The cluster id is a hash of the settings, the survivor's identity, the attempt, and the position and
+//! digest of every shard. So only nodes with the same survivor and the same state accept each other.
+//!
+//! Invariants:
+//! - The survivor's directory is only read.
+//! - Nothing is written before its logs and tables are verified.
+
+use std::path::{Path, PathBuf};
+
+use crate::config::Settings;
+use crate::env::Env;
+use crate::host::open::{fresh_identity, stable_hash};
+use crate::ids::{ClusterId, Index, LaneId, Revision, Term};
+use crate::log::{Identity, IdentityStore};
+use crate::route::place::Layout;
+
+use super::error::RestoreError;
+use super::new_lane::{AHEAD, OldPosition, TERMS_AHEAD, create_lane};
+use super::replay::Replay;
+use super::report::{DirectoryReport, ShardReport};
+use super::survivor::Survivor;
+
+/// The data directory of a stopped node, as the source of a restore.
+#[derive(Clone, Debug)]
+pub struct SourceDirectory {
+    /// The directory. No node may run in it.
+    pub path: PathBuf,
+    /// Whether to continue without the keys of damaged tables and of lanes without a manifest.
+    pub skip_damaged: bool,
+}
+
+/// Creates the data directory of a node from that of a survivor. The new directory must be empty, and no
+/// other process may use it.
+///
+/// # Errors
+/// See [`RestoreError`]. A node does not start with an incomplete directory.
+pub async fn restore_directory<E: Env>(
+    env: &E,
+    settings: &Settings,
+    cores: u32,
+    from: &SourceDirectory,
+    attempt: u64,
+) -> Result<DirectoryReport, RestoreError> {
+    let survivor = Survivor::read(env, settings, &from.path, from.skip_damaged).await?;
+    let restores = earlier_restores(&survivor)?;
+    let fresh = fresh_identity(settings, cores);
+    let layout = Layout::new(fresh.nodes, fresh.shards, fresh.lanes, cores);
+    let mut shards = Vec::new();
+    for lane in (0..fresh.lanes).map(LaneId) {
+        let table_of = async |shard, dir: &Path| {
+            let mut replay = Replay::new(env, &settings.node, dir, shard);
+            let report = replay.run(&survivor.shards[&shard]).await?;
+            let old = OldPosition {
+                index: report.index.max(Index(restores * AHEAD)),
+                term: report.term.max(Term(restores * TERMS_AHEAD)),
+                revision: report.revision.max(Revision(restores * AHEAD)),
+            };
+            old.check(shard)?;
+            shards.push(report);
+            replay.finish(old.ahead(attempt, &layout)).await
+        };
+        create_lane(env, settings, &layout, lane, table_of).await?;
+    }
+    shards.sort_by_key(|report| report.shard);
+    let Survivor { identity, damages, .. } = survivor;
+    let cluster = cluster_id(settings, &identity, &shards, attempt);
+    IdentityStore::create_restored(env.clone(), &settings.data_dir(), fresh, cluster).await?;
+    Ok(DirectoryReport { cluster, old_cluster: identity.cluster, survivor: identity.node, damages, shards })
+}
+
+/// How many times earlier restores have moved the numbers of the old cluster ahead. A shard that lost all its
+/// data must start above these too. Fails if an index is too high for another restore.
+fn earlier_restores(survivor: &Survivor) -> Result<u64, RestoreError> {
+    let mut restores = 0;
+    for (shard, source) in &survivor.shards {
+        let index = source.base.table().map_or(Index(0), |table| table.index).max(source.log.known_end);
+        OldPosition { index, term: Term(0), revision: Revision(0) }.check(*shard)?;
+        restores = restores.max(index.0 / AHEAD);
+    }
+    Ok(restores)
+}
+
+fn cluster_id(settings: &Settings, survivor: &Identity, shards: &[ShardReport], attempt: u64) -> ClusterId {
+    let Identity { cluster, node, directory, .. } = survivor;
+    let origin = settings.cluster.origin();
+    let mut text = format!("{origin} survivor={}/{}/{} attempt={attempt}", cluster.0, node.0, directory.0);
+    text.extend(shards.iter().map(|shard| format!(" {}/{}/{}", shard.index.0, shard.term.0, shard.digest)));
+    ClusterId(stable_hash(&text))
+}

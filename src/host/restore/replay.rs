@@ -1,0 +1,202 @@
+//! Applies the log of a survivor's shard to its table, and writes the result as the shard's first table.
+//!
+//! The sessions take part in the replay, so that a retried write in the log is applied once. The final table
+//! has none.
+//!
+//! Invariants:
+//! - Memory is bounded by the settings of the node. A memtable above `snapshot_bytes_max` is merged into an
+//!   intermediate table in the new lane, and the block cache has `block_cache_bytes`.
+//! - The resulting state does not depend on these settings.
+//! - Only intermediate tables are removed.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+
+use crate::config;
+use crate::env::Env;
+use crate::ids::{ShardId, Term};
+use crate::kv::table::{Block, BlockHandle};
+use crate::kv::{self, Command, Frozen, Resolved, RestoredAt, State, session_id};
+use crate::log::TableRef;
+use crate::log::read_only::EntryReader;
+use crate::raft::Entry;
+use crate::tables::TableFile;
+use crate::tables::cache::{BlockCache, CachedBlocks, Pinned, SharedCache};
+
+use super::error::RestoreError;
+use super::new_lane::write_table;
+use super::report::{Loss, ShardReport};
+use super::survivor::{Base, ShardSource, open_state};
+
+/// The state of one shard during a restore.
+pub(super) struct Replay<'a, E: Env> {
+    env: &'a E,
+    /// The directory of the new lane.
+    dir: &'a Path,
+    shard: ShardId,
+    state: State,
+    /// The term of the last applied entry.
+    term: Term,
+    /// The file of the state's table.
+    table: Option<TableFile<E>>,
+    /// Its path, if it is an intermediate table.
+    intermediate: Option<PathBuf>,
+    cache: SharedCache,
+    memtable_bytes_max: u64,
+}
+
+impl<'a, E: Env> Replay<'a, E> {
+    /// An empty shard whose tables are written to `dir`.
+    pub(super) fn new(env: &'a E, node: &config::Node, dir: &'a Path, shard: ShardId) -> Self {
+        Self {
+            env,
+            dir,
+            shard,
+            state: State::new(kv::Config::new(shard, kv::Limits::DEFAULT)),
+            term: Term(0),
+            table: None,
+            intermediate: None,
+            cache: BlockCache::new(usize::try_from(node.block_cache_bytes).expect("validated to fit memory")),
+            memtable_bytes_max: node.snapshot_bytes_max,
+        }
+    }
+
+    /// Loads the base and applies all entries that follow it without a gap.
+    pub(super) async fn run(&mut self, source: &ShardSource) -> Result<ShardReport, RestoreError> {
+        let ShardSource { lane, base, log, losses } = source;
+        let mut losses = losses.clone();
+        if let Some(lane) = lane {
+            self.load(&lane.dir, base).await?;
+            // A crash during the installation of a leader's table leaves the log that the table replaces.
+            if log.term_at(self.state.applied()).is_none_or(|term| term == self.term) {
+                self.apply_all(EntryReader::new(self.env, lane, self.shard, log), base).await?;
+                if self.state.applied() < log.known_end {
+                    losses.push(Loss::Entries { first: self.state.applied().next(), last: log.known_end });
+                }
+            }
+        }
+        let commit = base.table().map_or(log.commit, |table| table.index.max(log.commit));
+        Ok(ShardReport {
+            shard: self.shard,
+            index: self.state.applied(),
+            term: self.term,
+            revision: self.state.revision(),
+            keys: self.state.keys(),
+            digest: self.state.digest(),
+            past_commit: self.state.applied().0.saturating_sub(commit.0),
+            losses,
+        })
+    }
+
+    /// Writes the first table of the new cluster.
+    pub(super) async fn finish(mut self, at: RestoredAt) -> Result<TableRef, RestoreError> {
+        let frozen = self.state.freeze(self.term, Bytes::new()).restored_at(at);
+        self.merge(frozen, &BTreeSet::new()).await
+    }
+
+    async fn load(&mut self, old_dir: &Path, base: &Base) -> Result<(), RestoreError> {
+        self.term = base.table().map_or(Term(0), |table| table.term);
+        match base {
+            Base::Empty => {}
+            Base::Lost(named) => {
+                self.state = State::after_loss(kv::Config::new(self.shard, kv::Limits::DEFAULT), named.index);
+            }
+            Base::Table { named, damaged, sums } => {
+                self.open(old_dir, named).await?;
+                if !damaged.is_empty() {
+                    let frozen = self.state.freeze_part(*sums);
+                    self.spill(frozen, damaged).await?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn apply_all(&mut self, mut reader: EntryReader<'_, E>, base: &Base) -> Result<(), RestoreError> {
+        while let Some(entries) = reader.read(self.state.applied().next()).await? {
+            for entry in entries {
+                self.apply(entry, base).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn apply(&mut self, entry: Entry, base: &Base) -> Result<(), RestoreError> {
+        let (shard, Entry { index, term, data }) = (self.shard, entry);
+        self.term = term;
+        if data.is_empty() {
+            self.state.apply_noop(index);
+            return Ok(());
+        }
+        let unknown = |source| RestoreError::Command { shard, index, source };
+        let mut command = Command::decode(data).map_err(unknown)?;
+        if let (Base::Lost(table), Command::Write { id, .. }) = (base, &mut command) {
+            // The sessions of a lost table are unknown, so their writes would be refused.
+            id.take_if(|id| id.session <= session_id(shard, table.index));
+        }
+        let mut pinned = Pinned::default();
+        let resolved = loop {
+            match self.state.resolve(&command, &mut CachedBlocks { cache: &self.cache, pinned: &pinned }) {
+                Resolved::Done(resolved) => break resolved,
+                Resolved::Missing(handles) => {
+                    for handle in handles {
+                        let block = self.block(handle).await?;
+                        self.cache.borrow_mut().insert(block.clone());
+                        pinned.add(&[block]);
+                    }
+                }
+            }
+        };
+        // A refusal is a valid outcome of an entry, and no client waits for the answer.
+        let _ = self.state.apply(index, &command, &resolved);
+        if self.state.memtable_bytes() as u64 > self.memtable_bytes_max {
+            let frozen = self.state.freeze(term, Bytes::new());
+            self.spill(frozen, &BTreeSet::new()).await?;
+        }
+        Ok(())
+    }
+
+    /// Writes an intermediate table, and continues from it.
+    async fn spill(&mut self, frozen: Frozen, skipped: &BTreeSet<BlockHandle>) -> Result<(), RestoreError> {
+        let named = self.merge(frozen, skipped).await?;
+        self.open(self.dir, &named).await?;
+        self.intermediate = self.table.as_ref().map(|table| table.path().to_owned());
+        Ok(())
+    }
+
+    /// Writes a table without the `skipped` blocks, and removes the intermediate table that it replaces.
+    async fn merge(
+        &mut self,
+        frozen: Frozen,
+        skipped: &BTreeSet<BlockHandle>,
+    ) -> Result<TableRef, RestoreError> {
+        let read_block = async |handle| match skipped.contains(&handle) {
+            true => Ok(None),
+            false => self.block(handle).await.map(Some),
+        };
+        let named = write_table(self.env, self.dir, frozen, self.state.table().cloned(), read_block).await?;
+        if let Some(table) = self.table.take() {
+            if self.state.table().is_some_and(|index| index.is_lost()) {
+                return Err(table.lost().into());
+            }
+            self.cache.borrow_mut().remove_table(table.salt());
+        }
+        if let Some(path) = self.intermediate.take() {
+            self.env.remove(&path).await.map_err(|source| RestoreError::Write { path, source })?;
+        }
+        Ok(named)
+    }
+
+    async fn open(&mut self, dir: &Path, named: &TableRef) -> Result<(), RestoreError> {
+        let (state, file) = open_state(self.env, dir, self.shard, named).await?;
+        (self.state, self.table) = (state, Some(file));
+        Ok(())
+    }
+
+    async fn block(&self, handle: BlockHandle) -> Result<Block, RestoreError> {
+        let table = self.table.as_ref().expect("only a state with a table needs blocks");
+        Ok(table.block(handle).await?)
+    }
+}

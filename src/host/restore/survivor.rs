@@ -1,0 +1,204 @@
+//! Reads and verifies the data directory of a surviving node, and decides what each shard is restored from.
+//!
+//! | table of the shard | base of the replay |
+//! |---|---|
+//! | intact | the table |
+//! | none; or damaged, and the log still has all entries | the empty state |
+//! | damaged blocks | with `skip_damaged`: the other blocks |
+//! | cannot be opened | with `skip_damaged`: the empty state at the table's index |
+//!
+//! Invariant: nothing is written.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::ErrorKind;
+use std::path::Path;
+use std::rc::Rc;
+
+use crate::config::Settings;
+use crate::env::Env;
+use crate::host::open::{lane_config, lane_dir};
+use crate::ids::{Index, LaneId, ShardId};
+use crate::kv::table::BlockHandle;
+use crate::kv::{self, State, Sums};
+use crate::log::read_only::{ReadOnlyLane, ShardLog, read_identity};
+use crate::log::{Identity, OpenError, TableRef, table_name};
+use crate::planted::Planted;
+use crate::raft::Standing;
+use crate::route::place::Layout;
+use crate::tables::{OpenTable, TableFile, TableReadError, open_table};
+
+use super::error::RestoreError;
+use super::report::Loss;
+
+/// The most ranges of lost keys that are reported for a table. Further keys are only counted.
+const RANGES_MAX: usize = 100;
+
+/// A verified data directory.
+pub(super) struct Survivor {
+    pub(super) identity: Identity,
+    pub(super) shards: BTreeMap<ShardId, ShardSource>,
+    pub(super) damages: Vec<String>,
+}
+
+/// The usable data of a shard.
+#[derive(Default)]
+pub(super) struct ShardSource {
+    /// `None` if the lane is lost.
+    pub(super) lane: Option<Rc<ReadOnlyLane>>,
+    pub(super) base: Base,
+    pub(super) log: ShardLog,
+    pub(super) losses: Vec<Loss>,
+}
+
+/// The state that the log is applied to.
+#[derive(Default)]
+pub(super) enum Base {
+    #[default]
+    Empty,
+    /// A table, without its `damaged` blocks. `sums` are the totals of the others.
+    Table { named: TableRef, damaged: BTreeSet<BlockHandle>, sums: Sums },
+    /// The empty state in place of this table.
+    Lost(TableRef),
+}
+
+impl Base {
+    pub(super) fn table(&self) -> Option<&TableRef> {
+        match self {
+            Self::Empty => None,
+            Self::Table { named, .. } | Self::Lost(named) => Some(named),
+        }
+    }
+}
+
+impl Survivor {
+    /// Scans all logs and verifies all tables.
+    pub(super) async fn read<E: Env>(
+        env: &E,
+        settings: &Settings,
+        dir: &Path,
+        skip_damaged: bool,
+    ) -> Result<Self, RestoreError> {
+        let identity = read_identity(env, dir).await.map_err(|error| RestoreError::Source(error.into()))?;
+        let identity = identity.ok_or(RestoreError::NoIdentity)?;
+        if identity.shards != settings.cluster.shards {
+            return Err(RestoreError::Shards { backup: identity.shards, settings: settings.cluster.shards });
+        }
+        let layout = Layout::new(identity.nodes, identity.shards, identity.lanes, 1);
+        let mut survivor = Self { identity, shards: BTreeMap::new(), damages: Vec::new() };
+        for id in (0..layout.lanes).map(LaneId) {
+            let shards = (0..layout.shards).map(ShardId).filter(|shard| layout.lane_of(*shard) == id);
+            let shards: Vec<ShardId> = shards.collect();
+            let config = lane_config(settings, &layout, id, true, Planted::NONE);
+            match ReadOnlyLane::open(env, dir.join(lane_dir(id)), config, &shards).await {
+                Ok((lane, logs)) => survivor.add_lane(env, Rc::new(lane), logs, skip_damaged).await?,
+                Err(OpenError::Damaged(damage)) if skip_damaged || shards.is_empty() => {
+                    survivor.damages.push(damage.to_string());
+                    let lost = || ShardSource { losses: vec![Loss::Lane], ..ShardSource::default() };
+                    survivor.shards.extend(shards.iter().map(|shard| (*shard, lost())));
+                }
+                Err(OpenError::Damaged(damage)) => return Err(RestoreError::Damaged(damage.to_string())),
+                Err(error) => return Err(RestoreError::Source(error.into())),
+            }
+        }
+        Ok(survivor)
+    }
+
+    async fn add_lane<E: Env>(
+        &mut self,
+        env: &E,
+        lane: Rc<ReadOnlyLane>,
+        logs: BTreeMap<ShardId, ShardLog>,
+        skip_damaged: bool,
+    ) -> Result<(), RestoreError> {
+        self.damages.extend(lane.damages.iter().map(ToString::to_string));
+        for (shard, log) in logs {
+            let mut source = ShardSource { lane: Some(Rc::clone(&lane)), log, ..ShardSource::default() };
+            if let Some(named) = lane.manifest.tables.get(&shard)
+                && let Err(damage) = source.check_table(env, &lane, shard, *named).await
+            {
+                if let TableReadError::Io { source, .. } = &damage
+                    && source.kind() == ErrorKind::PermissionDenied
+                {
+                    return Err(RestoreError::Read(std::io::Error::other(damage.to_string())));
+                }
+                let log = &source.log;
+                if log.term_at(Index(1)).is_some() && log.term_at(named.index) == Some(named.term) {
+                    (source.base, source.losses) = (Base::Empty, Vec::new());
+                } else if !skip_damaged {
+                    return Err(RestoreError::Damaged(damage.to_string()));
+                }
+                self.damages.push(damage.to_string());
+            }
+            // In a recovered directory, a replica without a standing has not reached its peers yet.
+            let is_forgetful = |standing| matches!(standing, Standing::Forgetful { .. });
+            if source.log.standing.map_or(self.identity.is_recovered(), is_forgetful) {
+                source.losses.push(Loss::UnknownEnd);
+            }
+            self.shards.insert(shard, source);
+        }
+        Ok(())
+    }
+}
+
+impl ShardSource {
+    /// Reads a whole table, and makes its readable part the base. Returns the first damage.
+    async fn check_table<E: Env>(
+        &mut self,
+        env: &E,
+        lane: &ReadOnlyLane,
+        shard: ShardId,
+        named: TableRef,
+    ) -> Result<(), TableReadError> {
+        let (state, file) = open_state(env, &lane.dir, shard, &named).await.inspect_err(|_| {
+            self.base = Base::Lost(named);
+            self.losses.push(Loss::Table(named.index));
+        })?;
+        let index = state.table().expect("the state was opened from a table");
+        let (mut sums, mut damaged, mut result) = (Sums::default(), BTreeSet::new(), Ok(()));
+        let mut last_key = None;
+        for handle in (0..index.blocks()).map(|at| index.handle(at)) {
+            match file.block(handle).await {
+                Ok(block) => {
+                    if let Some(Loss::Keys { before: before @ None, .. }) = self.losses.last_mut() {
+                        *before = Some(block.entry(0).key.to_vec());
+                    }
+                    last_key = Some(block.entry(block.len() - 1).key.to_vec());
+                    for entry in block.iter() {
+                        sums.keys += 1;
+                        sums.bytes += (entry.key.len() + entry.value.len()) as u64;
+                        sums.digest = sums.digest.wrapping_add(entry.digest);
+                    }
+                }
+                Err(error) => {
+                    let is_adjacent = matches!(self.losses.last(), Some(Loss::Keys { before: None, .. }));
+                    if !is_adjacent && self.losses.len() < RANGES_MAX {
+                        self.losses.push(Loss::Keys { after: last_key.take(), before: None });
+                    }
+                    damaged.insert(handle);
+                    result = result.and(Err(error));
+                }
+            }
+        }
+        if !damaged.is_empty() {
+            self.losses.push(Loss::KeyCount(state.keys().saturating_sub(sums.keys)));
+        }
+        self.base = Base::Table { named, damaged, sums };
+        if lane.manifest.doubted.contains(&shard) {
+            self.losses.push(Loss::Diverged);
+            return Err(TableReadError::Doubted { path: lane.dir.join(table_name(shard, named.generation)) });
+        }
+        result
+    }
+}
+
+/// Opens a table and the state that it holds.
+pub(super) async fn open_state<E: Env>(
+    env: &E,
+    dir: &Path,
+    shard: ShardId,
+    named: &TableRef,
+) -> Result<(State, TableFile<E>), TableReadError> {
+    let OpenTable { file, index, sessions } = open_table(env, dir, shard, named).await?;
+    let state = State::from_table(kv::Config::new(shard, kv::Limits::DEFAULT), index, &sessions);
+    Ok((state.map_err(|source| file.damaged(source))?, file))
+}
