@@ -240,7 +240,9 @@ mod tests {
         [first, second].into_iter().for_each(|file| sender.send(file).expect("the receiver exists"));
         let truncating = thread::spawn(move || truncate_all(&files));
         let is_open = |name: &str| {
-            let name = format!("/{name} (deleted)");
+            // Other tests of this process use the same names in their own directories.
+            let name =
+                format!("{}/{name} (deleted)", dir.path().file_name().expect("it has a name").display());
             let open = std::fs::read_dir("/proc/self/fd").expect("this is Linux").flatten();
             let names = open.filter_map(|fd| std::fs::read_link(fd.path()).ok());
             names.filter(|path| path.to_string_lossy().ends_with(&name)).count()
