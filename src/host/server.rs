@@ -171,7 +171,10 @@ async fn serve_core(
     }
     let (store, stop_signal, identity) = match role {
         StartRole::First(identity_senders, stop_signal) => {
-            let (store, identity) = open_identity(&shared.node, &env).await?;
+            // Reported before the senders are dropped: the other cores then fail too, and the first reason
+            // wins.
+            let (store, identity) =
+                open_identity(&shared.node, &env).await.inspect_err(|exit| shared.fail(exit))?;
             log_recovery(shared.node.recovery, &identity);
             // Fails if the core has ended. It has reported the reason.
             identity_senders.iter().for_each(|sender| drop(sender.send(identity.clone())));
