@@ -87,6 +87,8 @@ pub use message::{
     Action, Answer, AttemptId, CallId, Event, Kind, Refusal, Request, Route, Spec, Stamp, Target,
 };
 pub use nodes::{NodeHealth, NodeStatus, Watch};
+#[cfg(debug_assertions)]
+pub use policy::PlantedBug;
 pub use policy::{Config, Policy};
 pub use routing::{ShardPlace, Table, TableFault, slot_of};
 

@@ -42,7 +42,7 @@ use crate::client::message::{
 };
 use crate::client::routing::Routing;
 use crate::ids::{NodeId, SessionId, ShardId};
-use crate::planted::Planted;
+use crate::planted::{self, Planted};
 use state::{Call, Refresh, ShardSession};
 
 /// The longest `retry_after` of a node that is obeyed.
@@ -69,8 +69,48 @@ pub struct Config {
     /// The shortest time between two requests for the routing table. Default 1 s.
     pub refresh_pause: Duration,
     /// A bug for tests that prove that they detect it.
+    #[cfg(debug_assertions)]
+    pub planted_bug: Option<PlantedBug>,
+}
+
+/// The public names of the Clerk's bugs in [`planted`].
+#[cfg(debug_assertions)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PlantedBug {
+    /// See [`planted::PlantedBug::ClerkNotExecutedAfterLostSending`].
+    NotExecutedAfterLostSending,
+    /// See [`planted::PlantedBug::ClerkResendWithNewSequence`].
+    ResendWithNewSequence,
+    /// See [`planted::PlantedBug::ClerkAcknowledgedTooFar`].
+    AcknowledgedTooFar,
+}
+
+#[cfg(debug_assertions)]
+const PLANTED_BUGS: [(PlantedBug, planted::PlantedBug); 3] = [
+    (PlantedBug::NotExecutedAfterLostSending, planted::PlantedBug::ClerkNotExecutedAfterLostSending),
+    (PlantedBug::ResendWithNewSequence, planted::PlantedBug::ClerkResendWithNewSequence),
+    (PlantedBug::AcknowledgedTooFar, planted::PlantedBug::ClerkAcknowledgedTooFar),
+];
+
+#[cfg_attr(not(debug_assertions), allow(unused_variables, reason = "only debug builds plant bugs"))]
+impl Config {
+    /// The defaults with a planted bug, if it is one of the Clerk.
     #[doc(hidden)]
-    pub planted: Planted,
+    #[must_use]
+    pub fn with_planted(planted: Planted) -> Self {
+        Self {
+            #[cfg(debug_assertions)]
+            planted_bug: PLANTED_BUGS.into_iter().find(|(_, bug)| planted.is(*bug)).map(|(name, _)| name),
+            ..Self::default()
+        }
+    }
+
+    fn has_bug(&self, bug: planted::PlantedBug) -> bool {
+        #[cfg(debug_assertions)]
+        return self.planted_bug.is_some_and(|name| PLANTED_BUGS.contains(&(name, bug)));
+        #[cfg(not(debug_assertions))]
+        false
+    }
 }
 
 impl Default for Config {
@@ -83,7 +123,8 @@ impl Default for Config {
             backoff: Backoff { first: Duration::from_millis(10), most: Duration::from_secs(1) },
             redirects_max: 3,
             refresh_pause: Duration::from_secs(1),
-            planted: Planted::NONE,
+            #[cfg(debug_assertions)]
+            planted_bug: None,
         }
     }
 }

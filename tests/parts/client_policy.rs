@@ -153,8 +153,7 @@ impl World {
             window_max: WINDOW_MAX,
             session_ttl: Duration::from_secs(5),
             attempt_timeout: Duration::from_millis(200),
-            planted,
-            ..Config::default()
+            ..Config::with_planted(planted)
         };
         let mut dice = Dice(seed);
         let shards = (0..2).map(|shard| {

@@ -186,7 +186,7 @@ impl<P: Clone, A> Policy<P, A> {
         if call.spec.kind == Kind::WriteOnce {
             return self.fail(id);
         }
-        if self.config.planted.is(PlantedBug::ClerkResendWithNewSequence) {
+        if self.config.has_bug(PlantedBug::ClerkResendWithNewSequence) {
             let (stamp, shard) = (call.stamp.take(), call.shard);
             self.sequence_finished(shard, stamp);
         }
@@ -234,7 +234,7 @@ impl<P: Clone, A> Policy<P, A> {
 
     /// Whether the call is a write that may have been executed, or may be executed later.
     fn may_be_executed(&self, id: CallId) -> bool {
-        if self.config.planted.is(PlantedBug::ClerkNotExecutedAfterLostSending) {
+        if self.config.has_bug(PlantedBug::ClerkNotExecutedAfterLostSending) {
             return false;
         }
         let changes = |kind| matches!(kind, Kind::Write | Kind::WriteOnce);

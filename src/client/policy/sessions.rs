@@ -59,7 +59,7 @@ impl<P: Clone, A> Policy<P, A> {
 
     /// The current acknowledged sequence for a retry with this stamp.
     pub(super) fn acknowledged_of(&mut self, shard: ShardId, stamp: Stamp) -> Sequence {
-        let too_far = self.config.planted.is(PlantedBug::ClerkAcknowledgedTooFar);
+        let too_far = self.config.has_bug(PlantedBug::ClerkAcknowledgedTooFar);
         let Some(open) = self.sessions.get_mut(&shard).and_then(ShardSession::as_open) else {
             return stamp.acknowledged;
         };

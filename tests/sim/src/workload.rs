@@ -106,8 +106,7 @@ impl Workload {
             window_max: 16,
             attempt_timeout: Duration::from_millis(700),
             backoff: Backoff { first: Duration::from_millis(5), most: Duration::from_millis(200) },
-            planted: config.planted,
-            ..Config::default()
+            ..Config::with_planted(config.planted)
         };
         let mut clerk = SimClerk::new(world, cluster, process, policy, config.loss);
         let mut random = world.random(0x776f_726b_0000_0000 | u64::from(number));
