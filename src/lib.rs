@@ -24,9 +24,12 @@
 //! | segment | one preallocated file of a lane |
 //! | batch | one durable write: records of any shards of the lane (group commit) |
 //! | seal | a batch without entries that covers the last one, so that damage is told from a torn tail |
+//! | summary | hard state and last entry of every shard of a lane, at the start of a batch |
+//! | reach mark | a record outside the segments of how far a lane's log reached |
 //! | torn tail | the unfinished last write of a crashed process; it is truncated |
 //! | corruption, damage | bytes that were durable and read back wrong; they are never truncated |
 //! | hole | the part of a log that damage made unreadable |
+//! | fragment | intact entries of a shard between or after holes |
 //! | manifest | the file that names the segments and tables in use |
 //! | identity | the file that binds a data directory to a node and a cluster |
 //! | recovery | reading a lane at the start of a process |

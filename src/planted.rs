@@ -137,7 +137,7 @@ planted_bugs! {
         BlockRewritten,
         /// Recovery does not verify the chain of checksums.
         ChainIgnored,
-        /// An idle lane writes no seal: damage to the last batch is not detected.
+        /// An idle lane writes no seal and no reach mark: damage to the last batch is not detected.
         NeverSealed,
         /// A failed batch write is ignored, and the lane continues.
         FailureNotLatched,
@@ -153,6 +153,14 @@ planted_bugs! {
         OldCopyWins,
         /// The directory is not synced after the copies of a manifest are renamed.
         DirectoryNotSynced,
+        /// A segment with a damaged header and without batches is taken for an unused one.
+        HeaderDamageIgnored,
+        /// Recovery ignores the reach mark: damage to the last batch and its seal looks like a torn tail.
+        ReachIgnored,
+        /// No summaries are written: a damaged batch costs the idle shards of its lane their votes.
+        SummariesOmitted,
+        /// Intact entries after a hole are dropped.
+        FragmentsDropped,
     }
     /// Bugs of the state machine.
     KV {
@@ -221,6 +229,8 @@ planted_bugs! {
         DigestOfLeaderCounts,
         /// The log is truncated when a table is started, not when it is durable and in the manifest.
         LogReleasedBeforeTable,
+        /// Replicas without a leader do not copy entries from each other.
+        EntriesNeverCopied,
     }
     /// Bugs of the Clerk.
     CLIENT {

@@ -297,7 +297,9 @@ async fn send_parcels<E: Env, IO: AsyncRead + AsyncWrite + Unpin>(
     let send = async {
         let mut out = Vec::new();
         loop {
-            let mut parcels = links.runner.take_link(peer.node).into_iter().peekable();
+            // A peer closes the link on a message that it does not know.
+            let is_known = |parcel: &Parcel| parcel.minor_version() <= peer.minor;
+            let mut parcels = links.runner.take_link(peer.node).into_iter().filter(is_known).peekable();
             loop {
                 // One write for each frame, so that a long backlog on a slow link does not count as stalled.
                 frame::encode(&mut parcels, &mut out);

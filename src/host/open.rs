@@ -178,6 +178,7 @@ async fn replica_starts<E: Env>(
             standing: held.standing.unwrap_or_else(|| initial_standing(env, identity)),
             terms: held.terms,
             last_index: held.last_index,
+            fragments: held.fragments,
             ..raft::Recovered::default()
         };
         let table = match recovery.tables.get(&shard) {

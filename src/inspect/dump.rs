@@ -415,6 +415,9 @@ fn record_fact(record: &Record<'_>, values: bool) -> Fact {
         Record::Restart { shard, index, term } => {
             Fact::of("restart").number("shard", shard.0).number("index", index.0).number("term", term.0)
         }
+        Record::Last { shard, index, term } => {
+            Fact::of("last").number("shard", shard.0).number("index", index.0).number("term", term.0)
+        }
         Record::End { shard, index, term } => {
             Fact::of("end").number("shard", shard.0).number("index", index.0).number("term", term.0)
         }

@@ -69,6 +69,8 @@ pub enum Proof {
     Batch(BatchSequence),
     /// The end of its segment, which the manifest records.
     End(BatchSequence),
+    /// The reach mark of its lane.
+    Reach(BatchSequence),
 }
 
 /// A problem with batches.
@@ -293,6 +295,7 @@ impl fmt::Display for BatchFault {
                 }
                 match proof {
                     Proof::Batch(by) => write!(f, ": batch {by} knew it durable"),
+                    Proof::Reach(reach) => write!(f, ": the log was durable up to batch {reach}"),
                     Proof::End(end) => write!(f, ": the segment was complete up to batch {end}"),
                 }
             }

@@ -6,6 +6,7 @@
 //!        └─► block by block ─┬─ later batch that proves it durable ─► lost; continue after that batch
 //!                            ├─ recorded end of the segment ────────► lost; continue after that end
 //!                            ├─ next segment begins with it ────────► the segment ended here
+//!                            ├─ reach mark at or after it ──────────► lost
 //!                            └─ nothing ────────────────────────────► end of the log, torn or clean
 //! ```
 //!
@@ -24,6 +25,7 @@ use crate::ids::{Index, ShardId};
 use crate::log::batch::{Batch, BatchSequence, FORMAT, NotABatch};
 use crate::log::index::{LaneIndex, Notes, Position};
 use crate::log::manifest::{Manifest, Mark, SegmentMeta};
+use crate::log::reach::{REACH_NAMES, Reach};
 use crate::log::record::RecordError;
 use crate::log::scan::NoBatch;
 use crate::log::segment::{SEGMENT_DATA_AT, is_segment_header, segment_name};
@@ -97,6 +99,7 @@ pub(super) fn read_log<F: Files>(
     for meta in &manifest.segments {
         scan.segment(&join(dir, &segment_name(meta.id)), manifest, meta);
     }
+    scan.check_reach(dir, manifest);
     scan.end(dir)
 }
 
@@ -289,6 +292,19 @@ impl<F: Files> LogScan<'_, F> {
         match failing.unread.last_mut().filter(|last| last.end == offset && last.file == file) {
             Some(last) => last.end = end,
             None => failing.unread.push(Unread { file: file.to_owned(), offset, end, error }),
+        }
+    }
+
+    /// Reports the batches that are missing before the reach mark. A crash may tear a mark, so an invalid one
+    /// is no finding.
+    fn check_reach(&mut self, dir: &str, manifest: &Manifest) {
+        let read = |name| Reach::decode(&self.files.read(&join(dir, name), 0, BLOCK_BYTES).ok()?);
+        let marks = REACH_NAMES.into_iter().filter_map(read).filter(|mark| mark.applies_to(manifest));
+        if let Some(reach) = marks.map(|mark| mark.sequence).max().filter(|reach| *reach > self.last.sequence)
+            && let Some(mut failing) = self.failing.take()
+        {
+            self.add_unread(std::mem::take(&mut failing.unread), Severity::Peers);
+            self.add_lost(&failing, self.expected()..=reach, Proof::Reach(reach));
         }
     }
 

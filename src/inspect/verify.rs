@@ -13,6 +13,7 @@ use crate::ids::{Index, LaneId, ShardId};
 use crate::log::identity::{self, Identity};
 use crate::log::manifest::{Manifest, table_name, table_of_name};
 use crate::log::mirrored_file::MirroredKind;
+use crate::log::reach::REACH_NAMES;
 use crate::log::segment::{segment_name, segment_of_name};
 use crate::log::{CLUSTER_FILE, LANE_DIR_PREFIX, OpenError, TableRef};
 
@@ -296,7 +297,7 @@ fn unreferenced(names: &[String], dir: &str, manifest: &Manifest, report: &mut R
     let tables = manifest.tables.iter().map(|(shard, table)| table_name(*shard, table.generation));
     let named: BTreeSet<String> = segments.chain(tables).collect();
     unknown_files(names, dir, report, |name| {
-        named.contains(name) || MirroredKind::Manifest.names().contains(&name)
+        named.contains(name) || REACH_NAMES.contains(&name) || MirroredKind::Manifest.names().contains(&name)
     });
 }
 

@@ -1,5 +1,5 @@
 //! A batch: the unit of a durable write. It holds records of any of the lane's shards under one header.
-//! This is format version 1; later versions read it.
+//! Its format is 2 if it holds a [`Record::Last`], and otherwise 1. Later versions read both.
 //!
 //! ```text
 //!  0       4        6         8      12      16        24         32
@@ -22,7 +22,7 @@
 //! - A batch starts on a block boundary and is padded to one.
 //! - No field is used before the checksum is verified, except the length, which is checked against its
 //!   limit first.
-//! - A batch without records is a seal: it exists for its `durable_through`.
+//! - A batch without appends is a seal: it exists for its `durable_through` and its summary.
 //!
 //! Pure. Positions and the order of batches are the concern of `recovery`.
 
@@ -40,8 +40,8 @@ pub const BATCH_HEADER_BYTES: usize = 52;
 /// Maximum size of a batch in this format, header and padding included.
 pub const BATCH_BYTES_LIMIT: usize = 16 << 20;
 
-/// Format version of segments and batches.
-pub const FORMAT: u16 = 1;
+/// The newest format version of batches.
+pub const FORMAT: u16 = 2;
 
 const MAGIC: u32 = u32::from_le_bytes(*b"dKVb");
 const CHECKSUM_AT: usize = 48;
@@ -161,6 +161,7 @@ pub struct BatchBuilder<'a> {
     buf: &'a mut [u8],
     at: usize,
     count: u32,
+    format: u16,
 }
 
 /// Size on disk of a batch with `records` bytes of records.
@@ -215,7 +216,7 @@ impl<'a> Batch<'a> {
         if stored != checksum(place.salt, bytes.get(..CHECKSUM_AT)?, body) {
             return Some(Err(NotABatch::Checksum));
         }
-        if format_and_zeros != u32::from(FORMAT) {
+        if !(1..=u32::from(FORMAT)).contains(&format_and_zeros) {
             let [low, high, ..] = format_and_zeros.to_le_bytes();
             return Some(Err(NotABatch::Format(u16::from_le_bytes([low, high]))));
         }
@@ -257,19 +258,22 @@ impl<'a> BatchBuilder<'a> {
             len.is_multiple_of(BLOCK_BYTES) && len <= BATCH_BYTES_LIMIT,
             "invalid batch buffer size: {len} bytes"
         );
-        Self { buf, at: BATCH_HEADER_BYTES, count: 0 }
+        Self { buf, at: BATCH_HEADER_BYTES, count: 0, format: 1 }
     }
 
     /// Adds a record. Panics if the buffer is too small.
     pub fn put(&mut self, record: &Record<'_>) {
         self.at = record.encode(self.buf, self.at);
         self.count += 1;
+        if let Record::Last { .. } = record {
+            self.format = FORMAT;
+        }
     }
 
     /// Writes the header, fills the padding with zeros and returns the checksum. Panics if the buffer is
     /// longer than the batch.
     pub fn finish(self, place: &Place, header: &BatchHeader) -> Chain {
-        let Self { buf, at, count } = self;
+        let Self { buf, at, count, format } = self;
         assert_eq!(
             block_padded(at),
             buf.len(),
@@ -284,7 +288,7 @@ impl<'a> BatchBuilder<'a> {
             u32::try_from(at - BATCH_HEADER_BYTES).expect("a batch is no longer than BATCH_BYTES_LIMIT");
         buf[at..].fill(0);
         put_u32(buf, 0, MAGIC);
-        put_u32(buf, 4, u32::from(FORMAT));
+        put_u32(buf, 4, u32::from(format));
         put_u32(buf, 8, place.lane.0);
         put_u32(buf, 12, count);
         put_u64(buf, 16, place.segment.0);

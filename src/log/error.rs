@@ -198,6 +198,13 @@ pub enum DamageKind {
         /// Why there is no batch.
         found: NotABatch,
     },
+    /// The log ends before the batch that its reach mark names.
+    BeforeReach {
+        /// The first missing batch.
+        sequence: BatchSequence,
+        /// The marked batch.
+        reach: BatchSequence,
+    },
     /// A valid batch in a wrong position.
     OutOfOrder {
         /// The expected batch.
@@ -253,6 +260,9 @@ impl fmt::Display for DamageKind {
             }
             Self::BeforeEnd { sequence, end, found } => {
                 write!(f, "batch {sequence} is damaged ({found}): the segment was whole up to batch {end}")
+            }
+            Self::BeforeReach { sequence, reach } => {
+                write!(f, "batch {sequence} is damaged: the log was durable up to batch {reach}")
             }
             Self::OutOfOrder { expected, found } => {
                 write!(f, "found batch {found} instead of batch {expected}")

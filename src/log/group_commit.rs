@@ -22,13 +22,11 @@ use super::config::LaneConfig;
 use super::index::Notes;
 use super::manifest::Mark;
 use super::queue::{Origin, Pending, Plan, Queue, Taken};
+use super::record::Record;
 use crate::planted::PlantedBug;
 
 /// A batch with fewer entries does not make the next one wait for more appends.
 const GROUP_ENTRIES_MIN: u64 = 8;
-
-/// A batch without records.
-const SEAL: Plan = Plan { whole: 0, part: 0, bytes: 0 };
 
 /// The writer's next step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,7 +43,8 @@ pub(super) struct Encoded {
     mark: Mark,
     bytes: u64,
     cost: usize,
-    is_seal: bool,
+    /// Whether it has no appends.
+    pub is_seal: bool,
     /// Whether it holds an append of segment maintenance.
     pub is_maintenance: bool,
 }
@@ -152,12 +151,18 @@ impl GroupCommit {
             (true, true) => Step::End,
             (true, false) => Step::Wait,
             (false, false) if idle < config.seal_after => Step::WaitFor(config.seal_after - idle),
-            (false, _) => Step::Write(SEAL),
+            (false, _) => Step::Write(Plan::EMPTY),
         }
     }
 
-    /// Encodes the planned batch into a buffer of exactly its size.
-    pub(super) fn encode(&mut self, plan: Plan, place: &Place, buf: &mut [u8]) -> Encoded {
+    /// Encodes a summary and the planned appends into a buffer of exactly their size.
+    pub(super) fn encode(
+        &mut self,
+        summary: impl Iterator<Item = Record<'static>>,
+        plan: Plan,
+        place: &Place,
+        buf: &mut [u8],
+    ) -> Encoded {
         let sequence = self.last.sequence.next();
         let header = BatchHeader { sequence, durable_through: self.last.sequence, before: self.last.chain };
         self.in_flight_since = self.queue.oldest();
@@ -166,13 +171,17 @@ impl GroupCommit {
         let in_flight = &mut self.in_flight;
         let mut is_maintenance = false;
         self.notes.clear();
+        for record in summary {
+            self.notes.add(&record);
+            builder.put(&record);
+        }
         let cost = self.queue.take(plan, &mut builder, &mut self.notes, |taken| {
             is_maintenance |= taken.origin == Origin::Lane;
             in_flight.extend(completion(taken));
         });
         let chain = builder.finish(place, &header);
         let mark = Mark { sequence, chain };
-        Encoded { mark, bytes, cost, is_seal: plan == SEAL, is_maintenance }
+        Encoded { mark, bytes, cost, is_seal: plan == Plan::EMPTY, is_maintenance }
     }
 
     /// Completes the appends of a batch that became durable at `now`; its write began at `began`.
@@ -261,7 +270,7 @@ mod tests {
     fn write(commit: &mut GroupCommit, now: Instant, completions: &mut Completions) -> Vec<u64> {
         let Step::Write(plan) = commit.next_step(now, &config(), false) else { panic!("a batch is due") };
         let mut buf = vec![0; batch_bytes(plan.bytes)];
-        let batch = commit.encode(plan, &PLACE, &mut buf);
+        let batch = commit.encode(std::iter::empty(), plan, &PLACE, &mut buf);
         assert!(completions.take().is_empty(), "nothing completes before the batch is durable");
         commit.finish(&batch, now, now, completions);
         completions.take().iter().map(|completed| completed.number).collect()
@@ -291,7 +300,7 @@ mod tests {
         enqueue(&mut commit, 1, 1, at(0));
         write(&mut commit, at(0), &mut completions);
         assert_eq!(commit.next_step(at(10), &config(), false), Step::WaitFor(Duration::from_millis(40)));
-        assert_eq!(commit.next_step(at(10), &config(), true), Step::Write(SEAL));
+        assert_eq!(commit.next_step(at(10), &config(), true), Step::Write(Plan::EMPTY));
         assert_eq!(write(&mut commit, at(50), &mut completions), Vec::<u64>::new());
         assert_eq!(commit.next_step(at(50), &config(), false), Step::Wait);
         assert_eq!(commit.next_step(at(50), &config(), true), Step::End);

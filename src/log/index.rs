@@ -4,23 +4,21 @@
 //! The writer and recovery build it from the same [`Note`]s, so that a restarted lane has the same index as
 //! the one that wrote the batches.
 //!
-//! Invariants:
-//! - The spans of a shard are consecutive, and so are their positions in the log: a later span never lies
-//!   before an earlier one.
-//! - Runs of terms begin at ascending indexes, the first at the first index in the log.
-//! - Only durable batches are indexed.
+//! Invariant: only durable batches are indexed.
 //!
 //! Pure. The index holds no data and no positions of single entries: a read decodes the batch again.
 
+mod fragment;
 mod missing;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 
 use crate::ids::{Index, ShardId, Term};
-use crate::raft::{HardState, Standing};
+use crate::raft::{self, HardState, Standing};
 
 use super::batch::SegmentId;
 use super::record::Record;
+use fragment::Fragment;
 use missing::Missing;
 
 pub use missing::Survivor;
@@ -88,6 +86,17 @@ pub enum Note {
         shard: ShardId,
         /// The last remaining index.
         index: Index,
+        /// The term of that entry.
+        term: Term,
+    },
+    /// The last entry of a shard's log at this point.
+    Last {
+        /// The shard.
+        shard: ShardId,
+        /// The last index.
+        index: Index,
+        /// The term of that entry.
+        term: Term,
     },
 }
 
@@ -111,7 +120,8 @@ impl Notes {
             Record::Released { shard, index, term } => Note::Released { shard, index, term },
             Record::Standing { shard, standing } => Note::Standing { shard, standing },
             Record::Restart { shard, index, term } => Note::Restart { shard, index, term },
-            Record::End { shard, index, .. } => Note::End { shard, index },
+            Record::End { shard, index, term } => Note::End { shard, index, term },
+            Record::Last { shard, index, term } => Note::Last { shard, index, term },
         };
         self.notes.push(note);
     }
@@ -124,6 +134,12 @@ impl Notes {
             _ => 0,
         };
         self.notes.iter().map(count).sum()
+    }
+
+    /// Whether the batch has no appends. A summary ends with a [`Note::Last`], and an append never does.
+    #[must_use]
+    pub fn is_seal(&self) -> bool {
+        matches!(self.notes.last(), None | Some(Note::Last { .. }))
     }
 
     fn extend_run(&mut self, of: ShardId, index: Index, at: Term) -> bool {
@@ -170,8 +186,9 @@ pub struct Span {
 /// The index of one shard.
 #[derive(Clone, Debug, Default)]
 pub struct ShardIndex {
-    spans: VecDeque<Span>,
-    terms: VecDeque<(Index, Term)>,
+    log: Fragment,
+    /// Intact entries that holes separate from the log. They are kept until the replica is whole.
+    detached: Vec<Fragment>,
     hard_state: HardState,
     released: Option<(Index, Term)>,
     standing: Option<Standing>,
@@ -179,7 +196,7 @@ pub struct ShardIndex {
     state_segment: SegmentId,
     mark_segment: SegmentId,
     replaced: u64,
-    /// The hole in the log that recovery is currently reading past, if any.
+    /// The holes that recovery has read past, if any.
     missing: Option<Box<Missing>>,
 }
 
@@ -195,13 +212,13 @@ impl ShardIndex {
     pub fn first(&self) -> Index {
         // Saturates if a damaged disk claims that the highest possible index was released.
         let after_base = || Index(self.base().0.saturating_add(1));
-        self.spans.front().map_or_else(after_base, |span| span.first)
+        self.log.spans().front().map_or_else(after_base, |span| span.first)
     }
 
     /// The last durable index; the last released one if the log is empty.
     #[must_use]
     pub fn last(&self) -> Index {
-        self.spans.back().map_or_else(|| self.base(), |span| span.last)
+        self.log.spans().back().map_or_else(|| self.base(), |span| span.last)
     }
 
     /// The last released index and its term.
@@ -219,7 +236,7 @@ impl ShardIndex {
     /// The first index and the term of each run of entries with equal terms.
     #[must_use]
     pub fn terms(&self) -> Vec<(Index, Term)> {
-        self.terms.iter().copied().collect()
+        self.log.terms()
     }
 
     /// Counts replacements and releases of entries, so that a reader can detect one that happened while it
@@ -232,8 +249,25 @@ impl ShardIndex {
     /// The span that contains an index.
     #[must_use]
     pub fn span_at(&self, index: Index) -> Option<Span> {
-        let at = self.spans.partition_point(|span| span.last < index);
-        self.spans.get(at).copied().filter(|span| span.first <= index)
+        self.log.span_at(index)
+    }
+
+    /// The intact entries that holes separate from the log.
+    #[must_use]
+    pub fn fragments(&self) -> Vec<raft::Fragment> {
+        self.detached.iter().filter_map(Fragment::outline).collect()
+    }
+
+    /// The span that contains an index, in the fragment at this position of [`Self::fragments`].
+    #[must_use]
+    pub fn fragment_span_at(&self, fragment: usize, index: Index) -> Option<Span> {
+        self.detached.get(fragment)?.span_at(index)
+    }
+
+    /// Whether this segment or an older one holds an entry in use.
+    fn needs_entries_of(&self, segment: SegmentId) -> bool {
+        let fragments = std::iter::once(&self.log).chain(&self.detached);
+        fragments.filter_map(|fragment| fragment.spans().front()).any(|span| span.at.segment <= segment)
     }
 
     /// The oldest segment that holds the last copy of the hard state, released mark or standing.
@@ -247,57 +281,23 @@ impl ShardIndex {
         self.released.map_or(Index(0), |(index, _)| index)
     }
 
-    fn put(&mut self, run: (Index, Index, Term), at: Position) {
-        let (first, last, term) = run;
-        if let Some(missing) = &mut self.missing {
-            missing.see_entries();
-        }
-        if first.0 > self.last().0.saturating_add(1) {
-            // The entries between were in a segment that was released. A released mark further on in the
-            // log must cover them.
-            self.spans.clear();
-            self.terms.clear();
-        } else if first <= self.last() && !self.spans.is_empty() {
-            self.truncate_from(first);
-        }
-        match self.spans.back_mut() {
-            Some(span) if span.at == at => span.last = last,
-            Some(_) | None => self.spans.push_back(Span { first, last, at }),
-        }
-        if self.terms.back().is_none_or(|&(_, newest)| newest != term) {
-            self.terms.push_back((first, term));
-        }
-    }
-
-    fn truncate_from(&mut self, index: Index) {
-        self.replaced += 1;
-        while self.spans.back().is_some_and(|span| span.first >= index) {
-            self.spans.pop_back();
-        }
-        if let Some(span) = self.spans.back_mut() {
-            span.last = span.last.min(Index(index.0 - 1));
-        }
-        while self.terms.back().is_some_and(|&(first, _)| first >= index) {
-            self.terms.pop_back();
-        }
+    fn put(&mut self, span: Span, term: Term) {
+        self.replaced += u64::from(span.first <= self.last());
+        self.log.put(span, term);
     }
 
     /// Drops all entries and continues after `index`.
     fn restart(&mut self, index: Index, term: Term, segment: SegmentId) {
         self.replaced += 1;
-        self.spans.clear();
-        self.terms.clear();
+        self.log = Fragment::default();
+        self.log.continue_after(index, term);
         self.released = Some((index, term));
         self.mark_segment = segment;
-        if let Some(missing) = &mut self.missing {
-            missing.see_restart();
-        }
     }
 
-    /// The term of the last index; 0 if there is none.
-    fn last_term(&self) -> Term {
-        let of_base = self.released.map_or(Term(0), |(_, term)| term);
-        self.terms.back().map_or(of_base, |&(_, term)| term)
+    /// The last entry; zeros if there never was one.
+    fn end(&self) -> (Index, Term) {
+        self.log.end().filter(|end| end.0 > self.base()).or(self.released).unwrap_or_default()
     }
 
     fn release(&mut self, index: Index, term: Term, segment: SegmentId) {
@@ -309,25 +309,7 @@ impl ShardIndex {
         }
         self.replaced += 1;
         self.released = Some((index, term));
-        self.trim();
-    }
-
-    /// Drops the spans and terms that the released mark covers.
-    fn trim(&mut self) {
-        let index = self.base();
-        while self.spans.front().is_some_and(|span| span.last <= index) {
-            self.spans.pop_front();
-        }
-        let first = self.first();
-        while self.terms.get(1).is_some_and(|&(begins, _)| begins <= first) {
-            self.terms.pop_front();
-        }
-        if self.spans.is_empty() {
-            self.terms.clear();
-        }
-        if let Some(oldest) = self.terms.front_mut() {
-            oldest.0 = oldest.0.max(first);
-        }
+        self.log.trim(index);
     }
 }
 
@@ -343,7 +325,7 @@ impl LaneIndex {
         for note in &notes.notes {
             match *note {
                 Note::Entries { shard, first, last, term } => {
-                    self.shards.entry(shard).or_default().put((first, last, term), at);
+                    self.shards.entry(shard).or_default().put(Span { first, last, at }, term);
                 }
                 Note::HardState { shard, state } => {
                     let known = self.shards.entry(shard).or_default();
@@ -360,6 +342,9 @@ impl LaneIndex {
                     let known = self.shards.entry(shard).or_default();
                     known.standing = Some(standing);
                     known.standing_segment = at.segment;
+                    if standing == Standing::Whole {
+                        known.detached.clear();
+                    }
                     if let Some(missing) = &mut known.missing {
                         missing.see_standing(standing);
                     }
@@ -367,9 +352,25 @@ impl LaneIndex {
                 Note::Restart { shard, index, term } => {
                     self.shards.entry(shard).or_default().restart(index, term, at.segment);
                 }
-                Note::End { shard, index } => self.shards.entry(shard).or_default().end(index),
+                Note::End { shard, index, term } => {
+                    self.shards.entry(shard).or_default().see_end(index, term)
+                }
+                Note::Last { shard, index, term } => {
+                    self.shards.entry(shard).or_default().log.continue_after(index, term);
+                }
             }
         }
+    }
+
+    /// The records that restate hard state, standing and last entry of every shard.
+    pub fn summary(&self) -> impl Iterator<Item = Record<'static>> {
+        self.shards().flat_map(|(shard, known)| {
+            let (index, term) = known.end();
+            let standing = known.standing.filter(|standing| *standing != Standing::Whole);
+            std::iter::once(Record::HardState { shard, state: known.hard_state })
+                .chain(standing.map(|standing| Record::Standing { shard, standing }))
+                .chain([Record::Last { shard, index, term }])
+        })
     }
 
     /// The index of a shard; `None` if the log never had a record of it.
@@ -379,21 +380,20 @@ impl LaneIndex {
     }
 
     /// All shards, in order.
-    pub fn shards(&self) -> impl Iterator<Item = (ShardId, &ShardIndex)> {
+    pub fn shards(&self) -> impl ExactSizeIterator<Item = (ShardId, &ShardIndex)> {
         self.shards.iter().map(|(shard, index)| (*shard, index))
     }
 
     /// Whether this segment or an older one holds an entry in use.
     #[must_use]
     pub fn needs_entries_of(&self, segment: SegmentId) -> bool {
-        self.shards.values().any(|shard| shard.spans.front().is_some_and(|span| span.at.segment <= segment))
+        self.shards.values().any(|shard| shard.needs_entries_of(segment))
     }
 
     /// The shards with an entry in use in this segment or an older one.
     #[must_use]
     pub fn entries_in(&self, segment: SegmentId) -> Vec<ShardId> {
-        let needs = |index: &ShardIndex| index.spans.front().is_some_and(|span| span.at.segment <= segment);
-        self.shards().filter(|(_, index)| needs(index)).map(|(shard, _)| shard).collect()
+        self.shards().filter(|(_, index)| index.needs_entries_of(segment)).map(|(shard, _)| shard).collect()
     }
 
     /// The shards whose hard state, released mark or standing has no copy after this segment.
@@ -438,7 +438,7 @@ mod tests {
 
     fn spans(index: &LaneIndex) -> Vec<(u64, u64, u64)> {
         let shard = index.shard(SHARD).expect("the test gave it entries");
-        shard.spans.iter().map(|span| (span.first.0, span.last.0, span.at.offset)).collect()
+        shard.log.spans().iter().map(|span| (span.first.0, span.last.0, span.at.offset)).collect()
     }
 
     #[test]

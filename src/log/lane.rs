@@ -15,6 +15,7 @@
 //! A lane lives on one core and is owned by the driver there. Handles are cheap to clone and never leave
 //! the core. The lane does not interpret what it stores: the meaning of an append is Raft's concern.
 
+use std::ops::RangeInclusive;
 use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
@@ -57,6 +58,8 @@ pub struct Append {
     pub standing: Option<Standing>,
     /// Restarts the log after this index and term: all existing entries are dropped, including later ones.
     pub restart: Option<(Index, Term)>,
+    /// The term of the entry before the first one, if it is known.
+    pub previous_term: Option<Term>,
     /// Consecutive entries. The first one replaces all of the shard's entries at its index and above.
     pub entries: Vec<Entry>,
 }
@@ -130,10 +133,10 @@ impl<E: Env> Lane<E> {
     ///
     /// Panics if the entries are not consecutive or leave a gap after the shard's previous appends.
     pub fn append(&self, append: Append) -> Result<(), Full> {
-        let Append { shard, number, hard_state, standing, restart, entries } = append;
+        let Append { shard, number, hard_state, standing, restart, previous_term, entries } = append;
         self.shared.tails.borrow().check(shard, restart, &entries, self.shared.config.entry_bytes_max());
         let pending = Pending::of(shard, Origin::Shard { number }, self.shared.env.now());
-        self.push(Pending { hard_state, standing, restart, entries, ..pending })
+        self.push(Pending { hard_state, standing, restart, previous_term, entries, ..pending })
     }
 
     /// Whether [`Self::append`] would accept this append now.
@@ -321,13 +324,31 @@ impl<E: Env> Lane<E> {
         bytes_max: usize,
     ) -> Result<Vec<Entry>, ReadError> {
         assert!(first <= last, "shard {shard}: invalid read range {first} to {last}");
-        Reader::new(&self.shared, shard).read(first, last, bytes_max).await
+        Reader::new(&self.shared, shard, None).read(first, last, bytes_max).await
+    }
+
+    /// Like [`Self::read`], from the fragment at this position of
+    /// [`RecoveredShard::fragments`](super::RecoveredShard::fragments). Fails once the replica is whole.
+    pub async fn read_fragment(
+        &self,
+        shard: ShardId,
+        fragment: usize,
+        range: RangeInclusive<Index>,
+        bytes_max: usize,
+    ) -> Result<Vec<Entry>, ReadError> {
+        Reader::new(&self.shared, shard, Some(fragment)).read(*range.start(), *range.end(), bytes_max).await
     }
 
     /// Scrubs for all closed segments without known damage, oldest first.
     #[must_use]
     pub fn scrubs(&self) -> Vec<SegmentScrub<E>> {
         SegmentScrub::of_ended(&self.shared)
+    }
+
+    /// Has both copies of the manifest verified in the background, and rewritten if one is damaged.
+    pub fn scrub_manifest(&self) {
+        self.shared.is_manifest_scrub_due.set(true);
+        self.shared.maintenance_wake.raise();
     }
 
     fn push(&self, pending: Pending) -> Result<(), Full> {

@@ -344,6 +344,11 @@ impl<E: Env> ManifestFile<E> {
         Ok((Self { manifest, file, copies }, report))
     }
 
+    /// Verifies both copies, and rewrites them if one is damaged. All changes must have been written.
+    pub async fn scrub(&mut self) -> Result<(), LogFailure> {
+        self.file.scrub(&self.manifest.encode(), self.copies).await.map(drop)
+    }
+
     /// Writes all changes of `manifest`: both copies are durable when this returns.
     pub async fn write(&mut self) -> Result<(), LogFailure> {
         self.file.write(&self.manifest.encode(), self.copies).await

@@ -25,6 +25,7 @@
 //! | [`index`], `reader`, `batch_cache`, `open_files`, `scrub` | reading durable entries |
 //! | [`recovery`], `recovery_scan`, [`scan`], `segment_file` | finding the end of the log at a start |
 //! | `read_only` | reading the log of a stopped node, for a restore |
+//! | `summary`, [`reach`], `reach_writer` | evidence of the contents and the length of a damaged log |
 //! | `damaged_segments`, `bad_sectors` | known damage, and read errors of the disk |
 //! | [`batch`], [`record`], [`segment`], [`manifest`], [`identity`], [`mirrored_file`] | formats |
 //! | [`starts`] | the start ids that expose an old copy of a data directory |
@@ -33,6 +34,7 @@
 //!
 //! ```text
 //!  lane-0/manifest-a, manifest-b         the segments: their salts, and where each one ends
+//!  lane-0/reach-a, reach-b               a recent durable batch
 //!  lane-0/seg-0000000000000001.log       a header block, then batches, each aligned to a block
 //!  lane-0/seg-0000000000000002.log
 //!
@@ -57,9 +59,10 @@
 //!
 //! Each batch records the last batch that was known to be durable when it was formed. If any later batch
 //! covers an invalid position in this way, the position held acknowledged data: it is damage. When a lane
-//! is idle or is closed, it appends an empty batch, a seal, that covers the last batch with data. Until
-//! then damage to the last batch cannot be detected. An unreadable block is treated as damage without such
-//! a proof, because it may have held the expected batch or the one that covers it.
+//! is idle or is closed, it writes a seal: a batch without appends that covers the last one. The reach mark
+//! covers it from another file. Until one of them is written, damage to the last batch cannot be detected. An
+//! unreadable block is treated as damage without such a proof, because it may have held the expected batch or
+//! the one that covers it.
 //!
 //! A single-node cluster refuses to start on damage, reports file, offset and kind, and changes nothing. If
 //! the shards have peers, recovery skips the damage: every shard that may have lost data records what it
@@ -94,6 +97,8 @@ mod open_files;
 mod preallocation;
 mod queue;
 pub(crate) mod read_only;
+pub mod reach;
+mod reach_writer;
 mod reader;
 pub mod record;
 pub mod recovery;
@@ -106,6 +111,7 @@ mod segment_maintenance;
 mod segments;
 mod shared;
 pub mod starts;
+mod summary;
 mod table_changes;
 mod tails;
 mod write_position;

@@ -18,14 +18,15 @@ use crate::raft::{Entry, HardState, Standing};
 use super::batch::{BATCH_HEADER_BYTES, BatchBuilder};
 use super::index::Notes;
 use super::record::{
-    HARD_STATE_BYTES, RELEASED_BYTES, RESTART_BYTES, Record, STANDING_RECORD_BYTES, entry_bytes,
+    HARD_STATE_BYTES, LAST_BYTES, RELEASED_BYTES, RESTART_BYTES, Record, STANDING_RECORD_BYTES, entry_bytes,
 };
 
 /// Fixed cost of an append in addition to its bytes, so that the number of empty appends is limited too.
 pub const APPEND_COST_BYTES: usize = 64;
 
 /// Maximum size of an append's records other than entries.
-pub const FIXED_BYTES_MAX: usize = HARD_STATE_BYTES + RELEASED_BYTES + STANDING_RECORD_BYTES + RESTART_BYTES;
+pub const FIXED_BYTES_MAX: usize =
+    HARD_STATE_BYTES + RELEASED_BYTES + STANDING_RECORD_BYTES + RESTART_BYTES + LAST_BYTES;
 
 /// The source of an append, which is notified when it is durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,6 +55,8 @@ pub struct Pending {
     pub standing: Option<Standing>,
     /// The restart of the log, until it is written.
     pub restart: Option<(Index, Term)>,
+    /// The term of the entry before the next one, if it is known.
+    pub previous_term: Option<Term>,
     /// The entries. Those before `next` are already written.
     pub entries: Vec<Entry>,
     /// Position of the first entry that is not written yet.
@@ -74,6 +77,7 @@ impl Pending {
             released: None,
             standing: None,
             restart: None,
+            previous_term: None,
             entries,
             next,
             since,
@@ -93,7 +97,16 @@ impl Pending {
         let released = if self.released.is_some() { RELEASED_BYTES } else { 0 };
         let standing = if self.standing.is_some() { STANDING_RECORD_BYTES } else { 0 };
         let restart = if self.restart.is_some() { RESTART_BYTES } else { 0 };
-        hard_state + released + standing + restart
+        let link = if self.link().is_some() { LAST_BYTES } else { 0 };
+        hard_state + released + standing + restart + link
+    }
+
+    /// The record that names the predecessor of the next entry, if their terms differ. Without it, the entry
+    /// could not be joined to any log after the loss of the previous batch.
+    fn link(&self) -> Option<Record<'static>> {
+        let next = self.entries.get(self.next)?;
+        let term = self.previous_term.filter(|term| *term != next.term)?;
+        Some(Record::Last { shard: self.shard, index: Index(next.index.0 - 1), term })
     }
 
     /// How many entries fit into `capacity` bytes together with the other records, and the total size.
@@ -129,8 +142,12 @@ impl Pending {
         if let Some((index, term)) = self.restart.take() {
             put(Record::Restart { shard, index, term });
         }
+        if let Some(link) = self.link() {
+            put(link);
+        }
         for entry in &self.entries[self.next..self.next + entries] {
             put(Record::Entry { shard, index: entry.index, term: entry.term, data: &entry.data });
+            self.previous_term = Some(entry.term);
         }
         self.next += entries;
     }
@@ -146,6 +163,11 @@ pub struct Plan {
     pub part: usize,
     /// Size of the records.
     pub bytes: usize,
+}
+
+impl Plan {
+    /// No appends.
+    pub const EMPTY: Self = Self { whole: 0, part: 0, bytes: 0 };
 }
 
 /// An append that was removed from the queue completely.
@@ -219,7 +241,7 @@ impl Queue {
     #[must_use]
     pub fn plan(&self, batch_bytes_max: usize) -> Option<Plan> {
         let capacity = batch_bytes_max - BATCH_HEADER_BYTES;
-        let mut plan = Plan { whole: 0, part: 0, bytes: 0 };
+        let mut plan = Plan::EMPTY;
         for queued in &self.waiting {
             if plan.bytes + queued.bytes <= capacity {
                 plan.bytes += queued.bytes;

@@ -24,11 +24,13 @@ use super::identity::{self, Identity};
 use super::index::{ShardIndex, Span};
 use super::manifest::{Manifest, ManifestFile};
 use super::mirrored_file::{Copies, MirroredFile, MirroredKind};
+use super::reach::ReachFiles;
 use super::reader::entries_of;
 use super::recovery_scan::scan_segments;
 use super::scan::NoBatch;
 use super::segment::segment_name;
 use super::segment_file::{FileScan, SegmentFile};
+use super::starts::StartsStore;
 
 /// Reads the identity of a data directory; `None` if it has none.
 pub(crate) async fn read_identity<E: Env>(env: &E, dir: &Path) -> Result<Option<Identity>, OpenError> {
@@ -37,6 +39,11 @@ pub(crate) async fn read_identity<E: Env>(env: &E, dir: &Path) -> Result<Option<
     let file = dir.join(MirroredKind::Identity.names()[0]);
     let identity = identity::decode(&payload, &file)?;
     Ok(Some(identity.ok_or(Damage { file, offset: 0, kind: DamageKind::Content })?))
+}
+
+/// Whether a peer has refused the directory as an old copy.
+pub(crate) async fn is_old_copy<E: Env>(env: &E, dir: &Path, identity: &Identity) -> bool {
+    StartsStore::open(env.clone(), dir, identity).await.is_ok_and(|starts| starts.get().superseded.is_some())
 }
 
 /// The usable entries of one shard.
@@ -103,7 +110,8 @@ impl ReadOnlyLane {
             let file = dir.join(MirroredKind::Manifest.names()[0]);
             return Err(Damage { file, offset: 0, kind: DamageKind::CopiesMissing }.into());
         }
-        let mut scan = scan_segments(env, &dir, &config, &manifest).await?;
+        let reach = ReachFiles::read(env, &dir, &manifest).await?.newest();
+        let mut scan = scan_segments(env, &dir, &config, &manifest, reach).await?;
         scan.accept_uncovered();
         // Closing a hole may set the entries behind it aside.
         let ends: Vec<_> =

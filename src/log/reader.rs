@@ -55,11 +55,13 @@ struct Round {
 pub(super) struct Reader<'a, E: Env> {
     shared: &'a Rc<Shared<E>>,
     shard: ShardId,
+    /// The detached fragment to read instead of the log.
+    fragment: Option<usize>,
 }
 
 impl<'a, E: Env> Reader<'a, E> {
-    pub(super) fn new(shared: &'a Rc<Shared<E>>, shard: ShardId) -> Self {
-        Self { shared, shard }
+    pub(super) fn new(shared: &'a Rc<Shared<E>>, shard: ShardId, fragment: Option<usize>) -> Self {
+        Self { shared, shard, fragment }
     }
 
     /// Returns the durable entries from `first` to `last`, limited to `bytes_max` but at least one.
@@ -92,7 +94,7 @@ impl<'a, E: Env> Reader<'a, E> {
             if !is_current || wanted.take(self.shard, &bytes, &place, &round.span).map_err(damage)? {
                 return Ok(wanted.entries);
             }
-            if wanted.next > self.last_durable() {
+            if self.fragment.is_none() && wanted.next > self.last_durable() {
                 return Ok(wanted.entries);
             }
         }
@@ -107,7 +109,7 @@ impl<'a, E: Env> Reader<'a, E> {
         let Some(index) = index.shard(self.shard) else {
             return Err(ReadError::Beyond { last: Index(0) });
         };
-        match index.span_at(next) {
+        match self.fragment.map_or_else(|| index.span_at(next), |at| index.fragment_span_at(at, next)) {
             Some(span) => {
                 let salt = self.shared.segments.borrow().salt(span.at.segment).unwrap_or(0);
                 let place = self.shared.place(span.at.segment, salt);
@@ -158,7 +160,7 @@ impl<'a, E: Env> Reader<'a, E> {
             // If the longer read fails, the batch alone is read below.
             let bytes = file.read_at(offset, READ_AHEAD_BYTES).await.unwrap_or_default();
             if Batch::decode(&bytes, &place).is_ok_and(|batch| batch.bytes() == len) {
-                self.cache_following(&bytes, (segment, offset), len, &place);
+                self.cache_following(&bytes, offset, len, &place);
                 return Ok(bytes[..len].to_vec());
             }
         }
@@ -172,11 +174,11 @@ impl<'a, E: Env> Reader<'a, E> {
     }
 
     /// Caches the valid batches that were read after the requested one.
-    fn cache_following(&self, bytes: &[u8], (segment, offset): BatchAt, mut at: usize, place: &Place) {
+    fn cache_following(&self, bytes: &[u8], offset: u64, mut at: usize, place: &Place) {
         let mut cache = self.shared.batch_cache.borrow_mut();
         while let Some(Ok(batch)) = bytes.get(at..).map(|rest| Batch::decode(rest, place)) {
             let len = batch.bytes();
-            cache.insert_prefetched((segment, offset + at as u64), &bytes[at..at + len]);
+            cache.insert_prefetched((place.segment, offset + at as u64), &bytes[at..at + len]);
             at += len;
         }
     }

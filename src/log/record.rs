@@ -1,5 +1,5 @@
 //! A record of a batch: an entry, or a change of a shard's state in the log. The format is that of the
-//! batch, version 1.
+//! batch: kinds 1 to 6 are of version 1, kind 7 is of version 2.
 //!
 //! ```text
 //!  0        1         4        8        16       24        28
@@ -14,6 +14,7 @@
 //! | 4 standing | 0 | 0 | Raft's encoding of the standing, 24 bytes |
 //! | 5 restart | the last index before the new beginning | term of that entry | none |
 //! | 6 end | the last remaining index after a loss, 0 for none | term of that entry | none |
+//! | 7 last | the last index of the shard's log at this point | term of that entry | none |
 //!
 //! Invariants:
 //! - A record never extends past its batch.
@@ -44,6 +45,9 @@ pub const RESTART_BYTES: usize = RECORD_HEADER_BYTES;
 /// Size of an end record.
 pub const END_BYTES: usize = RECORD_HEADER_BYTES;
 
+/// Size of a record that names the last entry.
+pub const LAST_BYTES: usize = RECORD_HEADER_BYTES;
+
 /// Size of a released mark.
 pub const RELEASED_BYTES: usize = RECORD_HEADER_BYTES;
 
@@ -53,6 +57,7 @@ const KIND_RELEASED: u8 = 3;
 const KIND_STANDING: u8 = 4;
 const KIND_RESTART: u8 = 5;
 const KIND_END: u8 = 6;
+const KIND_LAST: u8 = 7;
 
 /// Size of the record of an entry with `data` bytes.
 #[must_use]
@@ -117,6 +122,16 @@ pub enum Record<'a> {
         /// The term of that entry.
         term: Term,
     },
+    /// The shard's log ends with this entry at this point. It changes nothing, but proves the end after a
+    /// hole. It is part of a summary, and precedes an append that begins with another term.
+    Last {
+        /// The shard.
+        shard: ShardId,
+        /// The last entry; 0 if there is none.
+        index: Index,
+        /// The term of that entry.
+        term: Term,
+    },
 }
 
 /// Why data with a valid checksum is not a record: it was written in another format, or by a bug.
@@ -150,6 +165,7 @@ impl<'a> Record<'a> {
             | Self::Released { shard, .. }
             | Self::Standing { shard, .. }
             | Self::Restart { shard, .. }
+            | Self::Last { shard, .. }
             | Self::End { shard, .. } => shard,
         }
     }
@@ -164,6 +180,7 @@ impl<'a> Record<'a> {
             Self::Standing { .. } => STANDING_RECORD_BYTES,
             Self::Restart { .. } => RESTART_BYTES,
             Self::End { .. } => END_BYTES,
+            Self::Last { .. } => LAST_BYTES,
         }
     }
 
@@ -186,6 +203,7 @@ impl<'a> Record<'a> {
             }
             Self::Restart { shard, index, term } => (KIND_RESTART, shard, index, term, &[][..]),
             Self::End { shard, index, term } => (KIND_END, shard, index, term, &[][..]),
+            Self::Last { shard, index, term } => (KIND_LAST, shard, index, term, &[][..]),
         };
         let length =
             u32::try_from(data.len()).expect("a record is smaller than its batch, which is below 2^32 bytes");
@@ -231,7 +249,8 @@ impl<'a> Record<'a> {
                 Ok(Self::Restart { shard, index, term })
             }
             KIND_END if data.is_empty() => Ok(Self::End { shard, index, term }),
-            KIND_RELEASED | KIND_STANDING | KIND_RESTART | KIND_END => Err(RecordError::Field),
+            KIND_LAST if data.is_empty() => Ok(Self::Last { shard, index, term }),
+            KIND_RELEASED | KIND_STANDING | KIND_RESTART | KIND_END | KIND_LAST => Err(RecordError::Field),
             other => Err(RecordError::Kind(other)),
         }
     }
@@ -257,6 +276,7 @@ mod tests {
             Record::Restart { shard: ShardId(1), index: Index(5), term: Term(2) },
             Record::End { shard: ShardId(1), index: Index(5), term: Term(2) },
             Record::End { shard: ShardId(1), index: Index(0), term: Term(0) },
+            Record::Last { shard: ShardId(1), index: Index(5), term: Term(2) },
         ]
     }
 

@@ -13,12 +13,12 @@
 //! continues with the expected sequence and chain, or else where no valid batch follows.
 //!
 //! An invalid position, where batch n is expected, is **damage** if any valid batch in the rest of the lane
-//! knew n to be durable, or if a recorded end lies past the position. A valid batch in a wrong position is
-//! damage too, since no interrupted write produces one. Otherwise the position is the **torn tail** of a
-//! write that was never acknowledged, and the log is truncated: the end before it is recorded. One case is
-//! not detected: damage to the last batch, before a seal or a recorded end covers it, looks like a torn
-//! tail. An unreadable block never does. If it may have held batch n, or a batch that covers n, the log
-//! ends in damage.
+//! knew n to be durable, or if a recorded end or the [reach mark](super::reach) covers n. A valid batch in a
+//! wrong position is damage too, since no interrupted write produces one. Otherwise the position is the
+//! **torn tail** of a write that was never acknowledged, and the log is truncated: the end before it is
+//! recorded. One case is not detected: damage that begins after the reach mark and includes the last batch
+//! looks like a torn tail. An unreadable block never does. If it may have held batch n, or a batch that
+//! covers n, the log ends in damage.
 //!
 //! # The last batch is carried over
 //!
@@ -27,7 +27,12 @@
 //! durable. No sync covers such a write, and no system call reliably waits for it. Therefore the last batch
 //! is **carried over**: it is written again as the first batch of the new segment, with the same sequence,
 //! and the end of the old segment is recorded before it. All earlier batches are covered, because the last
-//! one knew them to be durable. A seal is dropped instead of carried over.
+//! one knew them to be durable.
+//!
+//! # A full disk
+//!
+//! If the new segment does not fit, recovery frees the preallocated space after the end of the log, and makes
+//! the segment as large as the disk allows. That space holds nothing that was acknowledged.
 //!
 //! # Why a crash is safe at any point
 //!
@@ -53,9 +58,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
-use crate::env::{Env, File, OpenMode};
+use crate::env::{BLOCK_BYTES, Env, File, OpenMode};
 use crate::ids::{Index, ShardId, Term};
-use crate::raft::{HardState, Standing};
+use crate::raft::{Fragment, HardState, Standing};
 
 use super::active_segment::ActiveSegment;
 use super::batch::{Batch, BatchBuilder, BatchHeader, BatchSequence, Place, SegmentId, batch_bytes};
@@ -66,6 +71,7 @@ use super::index::{Gap, LaneIndex, Notes, Position, Survivor};
 use super::manifest::{Manifest, ManifestFile, Mark, SegmentMeta, TableRef, table_name, table_of_name};
 use super::mirrored_file::{Copies, MirrorReport, MirroredKind};
 use super::preallocation::make_segment;
+use super::reach::{Reach, ReachFiles};
 use super::record::{
     END_BYTES, HARD_STATE_BYTES, RELEASED_BYTES, Record, RecordError, STANDING_RECORD_BYTES,
 };
@@ -95,7 +101,7 @@ pub struct Recovery {
     pub doubted: BTreeSet<ShardId>,
     /// The torn tail, if one was truncated.
     pub cut: Option<Cut>,
-    /// The last batch, if it was carried over to the new segment.
+    /// The last batch, if it was carried over to the new segment and is not a seal.
     pub carried: Option<BatchSequence>,
     /// Number of segments that hold batches.
     pub segments: usize,
@@ -132,16 +138,22 @@ pub struct RecoveredShard {
     pub first_index: Index,
     /// The last index in the log; the last released index if the log is empty.
     pub last_index: Index,
+    /// Intact entries that holes separate from the log.
+    pub fragments: Vec<Fragment>,
 }
 
 /// A recovered log, from which the lane continues.
 pub(super) struct RecoveredLog<E: Env> {
     /// The manifest as it is on disk.
     pub manifest: ManifestFile<E>,
+    /// The files of the reach marks.
+    pub reach: ReachFiles<E>,
     /// The durable batches.
     pub index: LaneIndex,
     /// The last batch.
     pub last: Mark,
+    /// Whether it needs no seal.
+    pub is_sealed: bool,
     /// The ends of the segments written by earlier processes, which are all but the current one.
     pub ends: BTreeMap<SegmentId, Mark>,
     /// The damaged segments.
@@ -161,7 +173,8 @@ pub(super) async fn recover<E: Env>(
     let names = prepared_dir(env, dir).await?;
     let found: Vec<SegmentId> = names.iter().filter_map(|name| segment_of_name(name)).collect();
     let (mut file, report) = open_manifest(env, dir, config, found.is_empty()).await?;
-    let mut scan = scan_segments(env, dir, config, &file.manifest).await?;
+    let mut reach = ReachFiles::read(env, dir, &file.manifest).await?;
+    let mut scan = scan_segments(env, dir, config, &file.manifest, reach.newest()).await?;
     if is_lost(config, &file)
         && let OnDamage::Lose(shards) = &config.damage
     {
@@ -184,16 +197,16 @@ pub(super) async fn recover<E: Env>(
         // need.
         free_unused_space(env, dir, &scan, |meta| meta.end.is_some(), &file.manifest.segments).await;
     }
-    let mut current = begin_segment(env, dir, config, place, &mut scan).await?;
-    let carried = (current.offset > SEGMENT_DATA_AT).then_some(scan.last.sequence);
-    if scan.ends_in_hole
-        && let OnDamage::Lose(shards) = &config.damage
-    {
-        // The hole begins after the last batch, which was just carried over.
-        scan.index.begin_missing(shards.iter().copied());
-    }
+    let carried = scan.uncovered.as_ref().filter(|last| !last.notes.is_seal()).map(|last| last.mark.sequence);
+    let segment = create_segment(env, dir, config, place, &scan).await?;
+    let mut current = begin_segment(env, dir, config, segment, &mut scan).await?;
     let survivors = survivors(env, dir, config, &mut scan, &file.manifest.tables)?;
     write_survivors(env, &mut current, &mut scan, &survivors).await?;
+    let is_sealed = carried.is_none() && survivors.is_empty();
+    if !is_sealed {
+        // The manifest change voids the previous mark, so this one goes first.
+        reach.add(Reach { place, sequence: scan.last.sequence }).await?;
+    }
     let ended_before = file.manifest.segments.iter().filter(|meta| meta.end.is_some());
     let ended_before: BTreeSet<SegmentId> = ended_before.map(|meta| meta.id).collect();
     record_ends(&mut file, &scan, config);
@@ -207,18 +220,17 @@ pub(super) async fn recover<E: Env>(
     free_unused_space(env, dir, &scan, |meta| !ended_before.contains(&meta.id), &file.manifest.segments)
         .await;
 
-    let mut recovery = summarize(&scan, report);
-    recovery.carried = carried;
-    recovery.survivors = survivors;
-    recovery.tables = file.manifest.tables.clone();
-    recovery.doubted = file.manifest.doubted.clone();
+    let mut recovery = Recovery { carried, survivors, ..summarize(&scan, &file.manifest, report) };
     // The manifest change also dropped a spare without batches: its file is unreferenced now.
     unreferenced.dispose(env, dir, &file.manifest).await?;
     let files = if report.agree() { &mut recovery.removed } else { &mut recovery.kept };
     *files = unreferenced.files;
     let NewSegment { segment: current, offset } = current;
     let ScannedLog { index, last, ends, damaged, .. } = scan;
-    Ok((RecoveredLog { manifest: file, index, last, ends, damaged, current, offset }, recovery))
+    Ok((
+        RecoveredLog { manifest: file, reach, index, last, is_sealed, ends, damaged, current, offset },
+        recovery,
+    ))
 }
 
 /// The new segment, and the offset of the next batch in it.
@@ -280,39 +292,68 @@ fn copies(config: &LaneConfig) -> Copies {
     planted.map_or(Copies::Both, |(_, copies)| copies)
 }
 
-/// Creates the new segment and carries the last batch over if necessary.
-async fn begin_segment<E: Env>(
+/// Creates the new segment. On a full disk it may be smaller than the others.
+async fn create_segment<E: Env>(
     env: &E,
     dir: &Path,
     config: &LaneConfig,
     place: Place,
+    scan: &ScannedLog,
+) -> Result<ActiveSegment<E>, LogFailure> {
+    let carried = scan.uncovered.as_ref().map(|uncovered| u64::from(uncovered.at.bytes));
+    let needed = SEGMENT_DATA_AT + carried.unwrap_or(0) + survivors_bytes_max(config, scan);
+    let mut bytes = config.segment_bytes.max(needed);
+    // A segment must not end without a batch, so an empty one needs room for the largest.
+    let bytes_min = needed + carried.map_or(config.batch_bytes_max as u64, |_| 0);
+    match make_segment(env, dir, place, bytes).await {
+        Err(failure) if failure.may_pass() => {}
+        made => return made,
+    }
+    // Damage stays on disk. There is none after the last batch, unless the log ends in a hole.
+    let last = scan.uncovered.as_ref().filter(|_| !scan.ends_in_hole).map(|last| last.at.segment);
+    for id in scan.open_segments.iter().filter(|id| !scan.damaged.contains(id) || last == Some(**id)) {
+        let data_end = scan.data_ends.get(id).copied().unwrap_or(SEGMENT_DATA_AT);
+        free_from(env, &dir.join(segment_name(*id)), data_end).await;
+    }
+    loop {
+        match make_segment(env, dir, place, bytes).await {
+            Err(failure) if failure.may_pass() && bytes > bytes_min => {
+                let blocks = bytes / BLOCK_BYTES as u64;
+                bytes = bytes_min.max(blocks * 7 / 8 * BLOCK_BYTES as u64);
+            }
+            made => return made,
+        }
+    }
+}
+
+/// Carries the last batch over to the new segment.
+async fn begin_segment<E: Env>(
+    env: &E,
+    dir: &Path,
+    config: &LaneConfig,
+    segment: ActiveSegment<E>,
     scan: &mut ScannedLog,
 ) -> Result<NewSegment<E>, OpenError> {
     if config.planted.is(PlantedBug::RecoveryActsOnUnsynced) {
         scan.accept_uncovered();
     }
-    let carried = scan.uncovered.as_ref().map_or(0, |uncovered| u64::from(uncovered.at.bytes));
-    let bytes = config.segment_bytes.max(SEGMENT_DATA_AT + carried + survivors_bytes_max(config, scan));
-    let segment = make_segment(env, dir, place, bytes).await?;
+    let place = *segment.place();
     let mut current = NewSegment { segment, offset: SEGMENT_DATA_AT };
     let Some(uncovered) = scan.uncovered.take() else { return Ok(current) };
-    scan.last = uncovered.before;
-    if !uncovered.is_seal {
-        let mut buf = env.buf(uncovered.bytes.len());
-        scan.last = carry(&uncovered, &place, buf.as_mut(), &dir.join(segment_name(place.segment)))?;
-        current.write(buf, &uncovered.notes, &mut scan.index).await?;
-    }
+    let mut buf = env.buf(uncovered.bytes.len());
+    scan.last = carry(&uncovered, &place, buf.as_mut(), &dir.join(segment_name(place.segment)))?;
+    current.write(buf, &uncovered.notes, &mut scan.index).await?;
     Ok(current)
 }
 
 /// Maximum size of the batches written by `write_survivors`.
 fn survivors_bytes_max(config: &LaneConfig, scan: &ScannedLog) -> u64 {
     let shards = match &config.damage {
-        OnDamage::Lose(shards) if !scan.damages.is_empty() => shards.len().max(scan.index.shards().count()),
-        OnDamage::Lose(_) | OnDamage::Stop => 0,
+        OnDamage::Lose(shards) => shards.len().max(scan.index.shards().count()),
+        OnDamage::Stop => 0,
     };
     let batches = shards.div_ceil(SURVIVORS_IN_BATCH);
-    (batches * batch_bytes(SURVIVORS_IN_BATCH * SURVIVOR_BYTES)) as u64
+    (batches * batch_bytes(shards.min(SURVIVORS_IN_BATCH) * SURVIVOR_BYTES)) as u64
 }
 
 /// The remaining state of the shards that may have lost data. A gap in the entries of a single shard is
@@ -324,6 +365,12 @@ fn survivors<E: Env>(
     scan: &mut ScannedLog,
     tables: &BTreeMap<ShardId, TableRef>,
 ) -> Result<Vec<Survivor>, OpenError> {
+    if scan.ends_in_hole
+        && let OnDamage::Lose(shards) = &config.damage
+    {
+        // The hole begins after the last batch, which was just carried over.
+        scan.index.begin_missing(shards.iter().copied());
+    }
     let mut survivors = scan.index.survivors(tables, || env.random());
     while let Some(Gap { shard, after, found }) = scan.index.gap() {
         let kind = DamageKind::Gap { shard, after, found };
@@ -332,9 +379,16 @@ fn survivors<E: Env>(
             return Err(damage.into());
         }
         scan.damages.push(damage);
-        scan.index.forget(shard);
+        scan.index.begin_missing([shard]);
         survivors.retain(|survivor| survivor.shard != shard);
         survivors.extend(scan.index.survivors(tables, || env.random()));
+    }
+    if config.damage == OnDamage::Stop && !survivors.is_empty() {
+        // An end record names an entry that the log does not have.
+        return Err(Damage { file: dir.to_path_buf(), offset: 0, kind: DamageKind::Content }.into());
+    }
+    if config.planted.is(PlantedBug::FragmentsDropped) {
+        scan.index.drop_fragments();
     }
     Ok(survivors)
 }
@@ -394,8 +448,7 @@ fn record_ends<E: Env>(file: &mut ManifestFile<E>, scan: &ScannedLog, config: &L
 }
 
 /// Frees the preallocated but unused space at the end of closed segments. Otherwise a node that restarts
-/// often would fill its disk. Nothing past a recorded end is read. A failure is harmless: the space stays
-/// allocated.
+/// often would fill its disk. Nothing past a recorded end is read.
 async fn free_unused_space<E: Env>(
     env: &E,
     dir: &Path,
@@ -407,15 +460,19 @@ async fn free_unused_space<E: Env>(
     let unused = |meta: &SegmentMeta| Some((meta.id, *scan.data_ends.get(&meta.id)?, meta.bytes));
     let segments = segments.iter().filter(ended).filter(|meta| is_wanted(meta)).filter_map(unused);
     for (id, data_ends, _) in segments.filter(|(_, data_ends, bytes)| bytes - data_ends > UNUSED_BYTES_MIN) {
-        let path = dir.join(segment_name(id));
-        let given = async {
-            let file = env.open(&path, OpenMode::Durable).await?;
-            file.free_from(data_ends).await?;
-            file.close().await
-        };
-        if let Err(error) = given.await {
-            tracing::debug!(%error, path = %path.display(), "cannot free the unused space of a segment");
-        }
+        free_from(env, &dir.join(segment_name(id)), data_ends).await;
+    }
+}
+
+/// Frees the space of a segment from an offset on. A failure is harmless: the space stays allocated.
+async fn free_from<E: Env>(env: &E, path: &Path, offset: u64) {
+    let freed = async {
+        let file = env.open(path, OpenMode::Durable).await?;
+        file.free_from(offset).await?;
+        file.close().await
+    };
+    if let Err(error) = freed.await {
+        tracing::debug!(%error, path = %path.display(), "cannot free the unused space of a segment");
     }
 }
 
@@ -455,7 +512,7 @@ impl Unreferenced {
     }
 }
 
-fn summarize(scan: &ScannedLog, manifest: MirrorReport) -> Recovery {
+fn summarize(scan: &ScannedLog, manifest: &Manifest, copies: MirrorReport) -> Recovery {
     let shards = scan.index.shards().map(|(shard, index)| {
         let recovered = RecoveredShard {
             hard_state: index.hard_state(),
@@ -464,19 +521,20 @@ fn summarize(scan: &ScannedLog, manifest: MirrorReport) -> Recovery {
             standing: index.standing(),
             first_index: index.first(),
             last_index: index.last(),
+            fragments: index.fragments(),
         };
         (shard, recovered)
     });
     Recovery {
         shards: shards.collect(),
-        tables: BTreeMap::new(),
-        doubted: BTreeSet::new(),
+        tables: manifest.tables.clone(),
+        doubted: manifest.doubted.clone(),
         cut: scan.cut.clone(),
         carried: None,
         segments: scan.ends.len(),
         bytes: scan.bytes,
         batches: scan.batches,
-        manifest,
+        manifest: copies,
         damages: scan.damages.clone(),
         survivors: Vec::new(),
         kept: Vec::new(),

@@ -6,6 +6,7 @@
 //!        ├─ a recorded end lies past it ─────────────────────────────────► damage
 //!        ├─ a valid batch in the rest of the lane knew it to be durable ─► damage
 //!        ├─ the next segment begins with the expected batch ─────────────► the segment ended here
+//!        ├─ the reach mark names it or a later batch ────────────────────► damage
 //!        ├─ an unreadable block may have held one of these batches ──────► damage
 //!        └─ none of these ──────────► end of the log: a torn tail, or blocks that were never used
 //!
@@ -22,6 +23,7 @@
 //! if the position of the expected batch still holds the zeros of preallocation, no batch was written there
 //! and none can follow, so unreadable blocks after it are harmless. In a recycled segment the position
 //! holds old data instead of zeros, and a bad sector past the end is a suspect like any other.
+//! A segment with a damaged header and no valid batch is always a suspect: its zeros may be damage too.
 //!
 //! The last batch found is *uncovered*: no later batch proves that it was durable, and its write may still
 //! be in flight from a killed process. It counts for the end of the log but is not in the index yet;
@@ -46,6 +48,7 @@ use super::config::{LaneConfig, OnDamage};
 use super::error::{Damage, DamageKind, OpenError};
 use super::index::{LaneIndex, Notes, Position};
 use super::manifest::{Manifest, Mark, SegmentMeta};
+use super::reach::Reach;
 use super::record::RecordError;
 use super::scan::NoBatch;
 use super::segment::{SEGMENT_DATA_AT, segment_name};
@@ -99,8 +102,6 @@ pub(super) struct UncoveredBatch {
     pub place: Place,
     /// The encoded batch, padding included.
     pub bytes: Vec<u8>,
-    /// Whether it is a seal, a batch without records.
-    pub is_seal: bool,
 }
 
 /// The log as it was found on disk.
@@ -115,6 +116,8 @@ pub(super) struct ScannedLog {
     pub uncovered: Option<UncoveredBatch>,
     /// Where the data of each segment ends, uncovered batches included.
     pub data_ends: BTreeMap<SegmentId, u64>,
+    /// The segments without a recorded end.
+    pub open_segments: Vec<SegmentId>,
     /// The torn tail, if the log ends in an incomplete batch.
     pub cut: Option<Cut>,
     /// Skipped damage.
@@ -138,6 +141,8 @@ struct RecoveryScan<'a> {
     is_in_hole: bool,
     /// The previous segment, if its end is not recorded.
     previous_open: Option<SegmentId>,
+    /// Damage to the header of the current segment.
+    header_damage: Option<Damage>,
     spare_notes: Notes,
 }
 
@@ -147,6 +152,7 @@ pub(super) async fn scan_segments<E: Env>(
     dir: &Path,
     config: &LaneConfig,
     manifest: &Manifest,
+    reach: Option<Reach>,
 ) -> Result<ScannedLog, OpenError> {
     let mut pass = RecoveryScan::new(config, manifest.start);
     for meta in &manifest.segments {
@@ -155,6 +161,7 @@ pub(super) async fn scan_segments<E: Env>(
         let Opened { scan, damage } = SegmentFile::scan(env, &path, place, meta).await?;
         let is_length = |damage: &Damage| matches!(damage.kind, DamageKind::SegmentLength { .. });
         let is_short = damage.as_ref().is_some_and(is_length);
+        pass.header_damage = damage.clone().filter(|_| !config.planted.is(PlantedBug::HeaderDamageIgnored));
         match (scan, damage) {
             (Some(mut scan), damage) => {
                 if let Some(damage) = damage {
@@ -176,6 +183,9 @@ pub(super) async fn scan_segments<E: Env>(
         }
         pass.end_segment(meta, is_short);
     }
+    if let Some(reach) = reach.filter(|_| !config.planted.is(PlantedBug::ReachIgnored)) {
+        pass.check_reach(reach);
+    }
     pass.end()?;
     pass.keep_damaged(manifest);
     pass.log.cut = pass.cut();
@@ -194,6 +204,7 @@ impl ScannedLog {
             ends: BTreeMap::new(),
             uncovered: None,
             data_ends: BTreeMap::new(),
+            open_segments: Vec::new(),
             cut: None,
             damages: Vec::new(),
             damaged: BTreeSet::new(),
@@ -201,6 +212,14 @@ impl ScannedLog {
             batches: 0,
             bytes: 0,
         }
+    }
+
+    fn add_damage(&mut self, segment: SegmentId, damage: Damage) {
+        // A damaged header is found once when its segment is opened, and again as a suspect.
+        if damage.offset > 0 || !self.damages.contains(&damage) {
+            self.damages.push(damage);
+        }
+        self.damaged.insert(segment);
     }
 
     /// Adds the uncovered batch to the index: a later batch or a recorded end covers it now. Returns its
@@ -221,6 +240,7 @@ impl<'a> RecoveryScan<'a> {
             end_candidate: None,
             is_in_hole: false,
             previous_open: None,
+            header_damage: None,
             spare_notes: Notes::default(),
         }
     }
@@ -248,8 +268,7 @@ impl<'a> RecoveryScan<'a> {
         match &self.config.damage {
             OnDamage::Stop => Err(damage.into()),
             OnDamage::Lose(_) => {
-                self.log.damages.push(damage);
-                self.log.damaged.insert(segment);
+                self.log.add_damage(segment, damage);
                 Ok(())
             }
         }
@@ -270,8 +289,8 @@ impl<'a> RecoveryScan<'a> {
         }
         self.is_in_hole = true;
         if let Some(EndCandidate { segment, suspect: Some((of, damage)), .. }) = self.end_candidate.take() {
-            self.log.damages.push(damage);
-            self.log.damaged.extend([segment, of]);
+            self.log.add_damage(of, damage);
+            self.log.damaged.insert(segment);
         }
     }
 
@@ -299,6 +318,22 @@ impl<'a> RecoveryScan<'a> {
         Ok(())
     }
 
+    /// Makes the end of the log a suspect if it lies before the reach mark. Without an end candidate, the
+    /// log already ends in a hole.
+    fn check_reach(&mut self, mark: Reach) {
+        let (sequence, reach) = (self.log.last.sequence.next(), mark.sequence);
+        if let Some(end) = self.end_candidate.as_mut().filter(|_| sequence <= reach) {
+            let kind = DamageKind::BeforeReach { sequence, reach };
+            let damage = Damage { file: end.file.clone(), offset: end.offset, kind };
+            end.suspect.get_or_insert((mark.place.segment, damage));
+        }
+    }
+
+    /// The suspect of a segment without a valid batch, if its header is damaged.
+    fn header_suspect(&self, segment: SegmentId) -> Option<(SegmentId, Damage)> {
+        self.header_damage.clone().map(|damage| (segment, damage))
+    }
+
     /// Ends the pass. If the log ends in a suspect, that is damage. The hole begins only after the
     /// uncovered batch is carried over.
     fn end(&mut self) -> Result<(), OpenError> {
@@ -321,6 +356,7 @@ impl<'a> RecoveryScan<'a> {
             self.begin_hole();
         }
         self.previous_open = Some(meta.id).filter(|_| meta.end.is_none());
+        self.log.open_segments.extend(self.previous_open);
     }
 
     /// Keeps damaged segments in the manifest, even those without a valid batch; such a segment ends at the
@@ -352,6 +388,14 @@ impl<'a> RecoveryScan<'a> {
                 scan.claim(offset).await?;
             }
             match scan.batch_at(offset).await? {
+                // The search for the end of a hole has found the original of a batch that was carried over.
+                Ok((batch, _))
+                    if self.is_in_hole
+                        && let Some(end) = meta.end.filter(|end| end.sequence < batch.header.sequence) =>
+                {
+                    self.log.last = end;
+                    return Ok(());
+                }
                 Ok((batch, bytes)) => {
                     self.take(&path, place, offset, &batch, bytes)?;
                     offset += batch.bytes() as u64;
@@ -412,6 +456,7 @@ impl<'a> RecoveryScan<'a> {
             if !end_candidate.is_blank && end_candidate.suspect.is_none() && !self.is_in_hole {
                 end_candidate.suspect = evidence.bad.map(|bad| (meta.id, Damage::of_block(path, bad)));
             }
+            end_candidate.suspect = end_candidate.suspect.or_else(|| self.header_suspect(meta.id));
             self.end_candidate = Some(end_candidate);
             return Ok(false);
         };
@@ -455,6 +500,8 @@ impl<'a> RecoveryScan<'a> {
             let is_blank = scan.is_blank(offset).await?;
             let suspect = evidence.bad.filter(|_| !is_blank && !self.is_in_hole);
             let suspect = suspect.map(|bad| (meta.id, Damage::of_block(file.clone(), bad)));
+            let suspect =
+                suspect.or_else(|| self.header_suspect(meta.id).filter(|_| offset == SEGMENT_DATA_AT));
             self.end_candidate =
                 Some(EndCandidate { segment: meta.id, file, offset, found, is_blank, suspect });
             return Ok(None);
@@ -507,8 +554,7 @@ impl<'a> RecoveryScan<'a> {
         let at = Position { segment: place.segment, offset, bytes: len };
         self.log.data_ends.insert(place.segment, offset + u64::from(len));
         let place = self.config.place(place, bytes);
-        self.log.uncovered =
-            Some(UncoveredBatch { before, mark, at, notes, place, bytes: kept, is_seal: batch.count == 0 });
+        self.log.uncovered = Some(UncoveredBatch { before, mark, at, notes, place, bytes: kept });
         self.is_in_hole = false;
         self.log.batches += 1;
         self.log.bytes += u64::from(len);
@@ -544,9 +590,10 @@ impl<'a> RecoveryScan<'a> {
         let is_later = sequence >= expected;
         if let Some(before) = sequence.0.checked_sub(1).filter(|_| is_later) {
             self.log.last = Mark { sequence: BatchSequence(before), chain: batch.header.before };
-            // Ends the previous segment here, so that the log stays continuous after that segment is
-            // released.
-            if let Some(segment) = self.previous_open.filter(|_| offset == SEGMENT_DATA_AT) {
+            // The missing batches belong to the segment before this position. Its end includes them, so that
+            // the log stays continuous if this batch is carried over, or that segment is released.
+            let before = if offset == SEGMENT_DATA_AT { self.previous_open } else { Some(place.segment) };
+            if let Some(segment) = before {
                 self.log.ends.insert(segment, self.log.last);
             }
         }

@@ -23,12 +23,14 @@
 use crate::env::BLOCK_BYTES;
 use crate::ids::LaneId;
 
-use super::batch::{FORMAT, Place, SegmentId};
+use super::batch::{Place, SegmentId};
 use super::codec::{Source, put_u32, put_u64};
 
 /// Offset of the first batch in a segment.
 pub const SEGMENT_DATA_AT: u64 = BLOCK_BYTES as u64;
 
+/// Format version of the header.
+const FORMAT: u16 = 1;
 const MAGIC: u32 = u32::from_le_bytes(*b"dKVs");
 const CHECKSUM_AT: usize = 40;
 const HEADER_BYTES: usize = 44;

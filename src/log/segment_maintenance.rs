@@ -129,6 +129,13 @@ impl<E: Env> Maintenance<E> {
         if self.is_changed && !self.is_over() {
             return Some(self.write_manifest().await);
         }
+        if !self.is_over()
+            && self.shared.is_manifest_scrub_due.take()
+            && let Err(failure) = self.file.scrub().await
+        {
+            // The contents have not changed, so nothing depends on the repair.
+            tracing::warn!(%failure, "cannot scrub the manifest, retrying in the next round");
+        }
         match self.next_task() {
             Task::Wait => self.shared.maintenance_wake.wait().await,
             Task::WaitForSpace => self.wait_for_space().await,
@@ -246,6 +253,10 @@ impl<E: Env> Maintenance<E> {
         let salt = shared.config.salt(shared.env.random());
         let place = Place { lane: manifest.lane, segment: id, salt };
         if let Some((old, bytes)) = free {
+            if bytes < shared.config.segment_bytes {
+                // A start on a full disk created it, and it may be too small for a batch.
+                return self.remove(&shared.path(old)).await;
+            }
             let made = self.recycle(old, place, bytes).await?;
             self.enter(made);
             return Ok(());

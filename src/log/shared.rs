@@ -19,8 +19,9 @@ use super::index::LaneIndex;
 use super::manifest::ManifestFile;
 use super::open_files::OpenFiles;
 use super::queue::Pending;
+use super::reach::ReachFiles;
 use super::recovery::RecoveredLog;
-use super::segment::{SEGMENT_DATA_AT, segment_name};
+use super::segment::segment_name;
 use super::segments::Segments;
 use super::table_changes::TableChanges;
 use super::tails::Tails;
@@ -50,6 +51,8 @@ pub(super) struct Shared<E: Env> {
     /// Wakes segment maintenance.
     pub maintenance_wake: Signal,
     pub phase: Cell<Phase>,
+    /// Whether segment maintenance has to verify the copies of the manifest.
+    pub is_manifest_scrub_due: Cell<bool>,
     pub completions: RefCell<Completions>,
     pub tails: RefCell<Tails>,
     pub commit: RefCell<GroupCommit>,
@@ -62,22 +65,25 @@ pub(super) struct Shared<E: Env> {
     pub open_files: RefCell<OpenFiles<E>>,
     /// The manifest, until segment maintenance takes it.
     pub manifest: Cell<Option<ManifestFile<E>>>,
+    /// The files of the reach marks, until their writer takes them.
+    pub reach: Cell<Option<ReachFiles<E>>>,
 }
 
 impl<E: Env> Shared<E> {
     /// Continues a recovered log.
     pub fn new(env: E, dir: &Path, config: LaneConfig, log: RecoveredLog<E>) -> Self {
-        let RecoveredLog { manifest, index, last, ends, damaged, current, offset } = log;
+        let RecoveredLog { manifest, reach, index, last, is_sealed, ends, damaged, current, offset } = log;
         let tails = Tails::of_index(&index);
         let segments = Segments::recovered(&manifest.manifest.segments, &ends, damaged, tails.is_repairing());
         Self {
-            commit: RefCell::new(GroupCommit::new(last, offset == SEGMENT_DATA_AT, env.now())),
+            commit: RefCell::new(GroupCommit::new(last, is_sealed, env.now())),
             env,
             dir: dir.to_path_buf(),
             config,
             wake: Signal::default(),
             maintenance_wake: Signal::default(),
             phase: Cell::new(Phase::Opened),
+            is_manifest_scrub_due: Cell::new(false),
             completions: RefCell::default(),
             tails: RefCell::new(tails),
             index: RefCell::new(index),
@@ -87,6 +93,7 @@ impl<E: Env> Shared<E> {
             batch_cache: RefCell::default(),
             open_files: RefCell::new(OpenFiles::new()),
             manifest: Cell::new(Some(manifest)),
+            reach: Cell::new(Some(reach)),
         }
     }
 

@@ -25,11 +25,13 @@ use std::rc::Rc;
 use crate::env::{Env, Instant};
 
 use super::active_segment::ActiveSegment;
-use super::batch::batch_bytes;
 use super::group_commit::{Encoded, Step};
 use super::index::Position;
 use super::queue::Plan;
+use super::reach::Reach;
+use super::reach_writer::ReachWriter;
 use super::shared::{Phase, Shared};
+use super::summary::SummarySchedule;
 use crate::planted::PlantedBug;
 
 /// An encoded batch and its position in the log.
@@ -43,16 +45,19 @@ struct BatchWrite<E: Env> {
 /// Writes the batches of a lane.
 pub(super) struct Writer<E: Env> {
     shared: Rc<Shared<E>>,
+    summaries: SummarySchedule,
+    reach: ReachWriter,
 }
 
 impl<E: Env> Writer<E> {
     pub(super) fn new(shared: Rc<Shared<E>>) -> Self {
-        Self { shared }
+        let summaries = SummarySchedule::new(shared.config.batch_bytes_max, shared.env.now());
+        Self { summaries, reach: ReachWriter::spawn(&shared), shared }
     }
 
     /// Writes batches until the lane is closed and everything is written and sealed, or until the first
     /// failure.
-    pub(super) async fn run(&self) {
+    pub(super) async fn run(mut self) {
         loop {
             match self.next_step() {
                 Step::Wait => self.shared.wake.wait().await,
@@ -64,11 +69,12 @@ impl<E: Env> Writer<E> {
                 Step::End => break,
             }
         }
+        self.reach.close().await;
         self.shared.enter_phase(Phase::Written);
         self.shared.maintenance_wake.raise();
     }
 
-    fn next_step(&self) -> Step {
+    fn next_step(&mut self) -> Step {
         let now = self.shared.env.now();
         if self.shared.has_failed() {
             return Step::End;
@@ -79,15 +85,34 @@ impl<E: Env> Writer<E> {
         if is_closing && self.shared.position.borrow().waits_for_room() {
             return Step::End;
         }
-        commit.next_step(now, &self.shared.config, is_closing)
+        let step = commit.next_step(now, &self.shared.config, is_closing);
+        let due = self.summaries.due_at(&self.shared.index.borrow());
+        match (step, due.filter(|_| !self.shared.config.planted.is(PlantedBug::NeverSealed))) {
+            // The summary was too large for the last seal.
+            (Step::Wait, Some(due)) if now < due => Step::WaitFor(due.since(now)),
+            (Step::Wait | Step::End, Some(_)) => {
+                self.summaries.expedite();
+                Step::Write(Plan::EMPTY)
+            }
+            _ => step,
+        }
     }
 
     /// Encodes the next batch for the current segment, or for the spare if the current one is full. Returns
     /// `None` if there is no spare yet.
-    fn form(&self, plan: Plan) -> Option<BatchWrite<E>> {
-        let len = batch_bytes(plan.bytes);
+    fn form(&mut self, appends: Plan) -> Option<BatchWrite<E>> {
+        let (now, index) = (self.shared.env.now(), self.shared.index.borrow());
+        let mut plan = self.summaries.plan(appends, &index, now);
+        if self.shared.config.planted.is(PlantedBug::SummariesOmitted) {
+            plan.summary_bytes = 0;
+        }
+        let len = plan.bytes();
         let mut position = self.shared.position.borrow_mut();
         let mut commit = self.shared.commit.borrow_mut();
+        // The writer may wait for long in both cases.
+        if plan.is_seal() || !position.fits(len) {
+            self.reach.flush();
+        }
         if !position.fits(len) {
             self.shared.maintenance_wake.raise();
             let ended = position.switch_to_spare()?;
@@ -95,13 +120,15 @@ impl<E: Env> Writer<E> {
         }
         let segment = Rc::clone(position.segment());
         let mut buf = self.shared.env.dirty_buf(len);
-        let batch = commit.encode(plan, segment.place(), buf.as_mut());
+        self.summaries.written(&plan, &index, now);
+        let summary = (plan.summary_bytes > 0).then(|| index.summary()).into_iter().flatten();
+        let batch = commit.encode(summary, plan.appends, segment.place(), buf.as_mut());
         let bytes = u32::try_from(len).expect("a batch is no longer than BATCH_BYTES_LIMIT");
         let at = Position { segment: segment.place().segment, offset: position.offset(), bytes };
         Some(BatchWrite { segment, buf: Rc::new(buf), at, batch })
     }
 
-    async fn write(&self, write: BatchWrite<E>) {
+    async fn write(&mut self, write: BatchWrite<E>) {
         let began = self.shared.env.now();
         if self.shared.config.planted.is(PlantedBug::CompletedBeforeWrite) {
             self.shared.commit.borrow_mut().complete_in_flight(&mut self.shared.completions.borrow_mut());
@@ -118,7 +145,7 @@ impl<E: Env> Writer<E> {
     }
 
     /// Indexes a durable batch and completes its appends.
-    fn finish(&self, write: &BatchWrite<E>, began: Instant) {
+    fn finish(&mut self, write: &BatchWrite<E>, began: Instant) {
         let now = self.shared.env.now();
         let at = write.at;
         let mut position = self.shared.position.borrow_mut();
@@ -131,6 +158,10 @@ impl<E: Env> Writer<E> {
         let mut commit = self.shared.commit.borrow_mut();
         self.shared.index.borrow_mut().apply(at, commit.notes());
         commit.finish(&write.batch, began, now, &mut self.shared.completions.borrow_mut());
+        if !write.batch.is_seal && !self.shared.config.planted.is(PlantedBug::NeverSealed) {
+            self.reach
+                .advance(Reach { place: *write.segment.place(), sequence: commit.last().sequence }, now);
+        }
         if write.batch.is_maintenance || self.shared.segments.borrow().damaged().has_recovered() {
             self.shared.maintenance_wake.raise();
         }

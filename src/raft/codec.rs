@@ -22,6 +22,8 @@
 //! 12 Snapshot           0                         index u64, term u64
 //! 13 TermAsk            0                         request u64
 //! 14 TermTold           0                         request u64
+//! 15 EntriesAsk         0                         commit u64, count u32, count × { index u64, term u64 }
+//! 16 EntriesReply       0                         end_index u64, end_term u64, then the body of an Append
 //!
 //! voice: 0 whole, 1 damaged, 2 healing, 3 forgetful
 //! willingness: 0 willing, 1 draining, 2 short, 3 full
@@ -44,8 +46,8 @@ use bytes::{Buf, Bytes};
 use crate::ids::{Index, NodeId, Term};
 
 use super::message::{
-    APPEND_ENTRIES_MAX, AppendOutcome, Ballot, Body, Campaign, ENTRY_BYTES_MAX, Entry, Message, Voice,
-    Willingness,
+    APPEND_ENTRIES_MAX, AppendOutcome, Ballot, Body, Campaign, CopiedEntries, ENTRY_BYTES_MAX, Entry,
+    Message, TERM_ENDS_MAX, Voice, Willingness,
 };
 
 /// The maximum size of a message: an append with one entry of the maximum size.
@@ -68,6 +70,8 @@ const OUTDATED: u8 = 11;
 const SNAPSHOT: u8 = 12;
 const TERM_ASK: u8 = 13;
 const TERM_TOLD: u8 = 14;
+const ENTRIES_ASK: u8 = 15;
+const ENTRIES_REPLY: u8 = 16;
 
 /// Why a message cannot be decoded. The peer or the connection is faulty.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -129,6 +133,16 @@ impl Message {
             }
             Body::Snapshot { index, term } => put(out, &[index.0, term.0]),
             Body::TermAsk { request } | Body::TermTold { request } => put(out, &[*request]),
+            Body::EntriesAsk { commit, term_ends } => {
+                put(out, &[commit.0]);
+                out.extend_from_slice(&length(term_ends.len()));
+                term_ends.iter().for_each(|(index, term)| put(out, &[index.0, term.0]));
+            }
+            Body::EntriesReply(copied) => {
+                let CopiedEntries { prev_index, prev_term, commit, end_index, end_term, entries } = &**copied;
+                put(out, &[end_index.0, end_term.0, prev_index.0, prev_term.0, commit.0]);
+                encode_entries(entries, out);
+            }
         }
     }
 
@@ -177,6 +191,8 @@ fn head(body: &Body) -> (u8, u8) {
         Body::Snapshot { .. } => (SNAPSHOT, 0),
         Body::TermAsk { .. } => (TERM_ASK, 0),
         Body::TermTold { .. } => (TERM_TOLD, 0),
+        Body::EntriesAsk { .. } => (ENTRIES_ASK, 0),
+        Body::EntriesReply(_) => (ENTRIES_REPLY, 0),
     }
 }
 
@@ -300,6 +316,8 @@ fn decode_body(kind: u8, detail: u8, reader: &mut Reader) -> Result<Body, Decode
         SNAPSHOT => none().and(Ok(Body::Snapshot { index: reader.index()?, term: reader.term()? }))?,
         TERM_ASK => none().and(Ok(Body::TermAsk { request: reader.u64()? }))?,
         TERM_TOLD => none().and(Ok(Body::TermTold { request: reader.u64()? }))?,
+        ENTRIES_ASK => none().and(decode_entries_ask(reader))?,
+        ENTRIES_REPLY => none().and(decode_entries_reply(reader))?,
         unknown => return Err(DecodeError::KindUnknown(unknown)),
     })
 }
@@ -324,6 +342,27 @@ fn decode_rejected(reader: &mut Reader) -> Result<AppendOutcome, DecodeError> {
 
 fn decode_append(reader: &mut Reader) -> Result<Body, DecodeError> {
     let (prev_index, prev_term, commit) = (reader.index()?, reader.term()?, reader.index()?);
+    Ok(Body::Append { prev_index, prev_term, commit, entries: decode_entries(reader, prev_index)? })
+}
+
+fn decode_entries_ask(reader: &mut Reader) -> Result<Body, DecodeError> {
+    let (commit, count) = (reader.index()?, reader.u32()?);
+    if count as usize > TERM_ENDS_MAX {
+        return Err(DecodeError::OverLimit);
+    }
+    let term_ends = (0..count).map(|_| Ok((reader.index()?, reader.term()?))).collect::<Result<_, _>>()?;
+    Ok(Body::EntriesAsk { commit, term_ends })
+}
+
+fn decode_entries_reply(reader: &mut Reader) -> Result<Body, DecodeError> {
+    let (end_index, end_term) = (reader.index()?, reader.term()?);
+    let (prev_index, prev_term, commit) = (reader.index()?, reader.term()?, reader.index()?);
+    let entries = decode_entries(reader, prev_index)?;
+    let copied = CopiedEntries { prev_index, prev_term, commit, end_index, end_term, entries };
+    Ok(Body::EntriesReply(Box::new(copied)))
+}
+
+fn decode_entries(reader: &mut Reader, prev_index: Index) -> Result<Vec<Entry>, DecodeError> {
     let count = usize::try_from(reader.u32()?).map_err(|_| DecodeError::OverLimit)?;
     if count > APPEND_ENTRIES_MAX {
         return Err(DecodeError::OverLimit);
@@ -338,7 +377,7 @@ fn decode_append(reader: &mut Reader) -> Result<Body, DecodeError> {
         let (term, len) = (reader.term()?, reader.u32()?);
         entries.push(Entry { index, term, data: reader.slice(len)? });
     }
-    Ok(Body::Append { prev_index, prev_term, commit, entries })
+    Ok(entries)
 }
 
 /// The remaining input.

@@ -50,6 +50,15 @@ fn bodies() -> Vec<Body> {
         Body::Snapshot { index: Index(9), term: Term(3) },
         Body::TermAsk { request: 88 },
         Body::TermTold { request: 88 },
+        Body::EntriesAsk { commit: Index(3), term_ends: vec![(Index(4), Term(1)), (Index(9), Term(2))] },
+        Body::EntriesReply(Box::new(super::CopiedEntries {
+            prev_index: Index(4),
+            prev_term: Term(1),
+            commit: Index(3),
+            end_index: Index(9),
+            end_term: Term(6),
+            entries: vec![Entry { index: Index(5), term: Term(2), data: Bytes::from_static(b"data") }],
+        })),
     ]
 }
 

@@ -200,6 +200,8 @@ impl Raft {
             | Body::HeartbeatReply { .. }
             | Body::TimeoutNow
             | Body::Outdated
+            | Body::EntriesAsk { .. }
+            | Body::EntriesReply(_)
             | Body::TermAsk { .. }
             | Body::TermTold { .. } => None,
         };
@@ -218,6 +220,8 @@ impl Raft {
             Body::VoteReply { .. }
             | Body::AppendReply { .. }
             | Body::HeartbeatReply { .. }
+            | Body::EntriesAsk { .. }
+            | Body::EntriesReply(_)
             | Body::TermAsk { .. }
             | Body::TermTold { .. }
             | Body::Outdated => {}

@@ -21,6 +21,7 @@ use std::collections::VecDeque;
 
 use crate::ids::{Index, Term};
 
+use super::fragment::Fragment;
 use super::message::{APPEND_ENTRIES_MAX, Entry};
 
 /// The log of a replica. See the module documentation.
@@ -52,7 +53,7 @@ pub(super) enum Lookup {
 impl Log {
     /// A recovered log. All of it is durable and none is in memory. It follows a table that ends with the
     /// index `start` and the term `term`; the runs may begin before that.
-    pub(super) fn new((start, term): (Index, Term), runs: Vec<(Index, Term)>, last: Index) -> Self {
+    pub(super) fn new(start: Index, term: Term, runs: Vec<(Index, Term)>, last: Index) -> Self {
         assert!(start <= last, "log ends at {last}, before the table's end at {start}");
         let mut log = Self {
             start: Index(0),
@@ -122,7 +123,7 @@ impl Log {
     /// Replaces the whole log by an empty one that starts after a table.
     pub(super) fn restart(&mut self, start: Index, term: Term) {
         assert!(start.0 > 0 && term.0 > 0, "table has invalid end {start} or term {term}");
-        *self = Self::new((start, term), Vec::new(), start);
+        *self = Self::new(start, term, Vec::new(), start);
     }
 
     pub(super) fn last_index(&self) -> Index {
@@ -152,6 +153,12 @@ impl Log {
             return None;
         }
         self.run_of(index).map(|run| run.1)
+    }
+
+    /// The whole log as a fragment.
+    pub(super) fn outline(&self) -> Fragment {
+        let origin = (self.start.0 == 0).then_some((Index(0), Term(0)));
+        Fragment::new(self.start.next(), origin.into_iter().chain(self.runs.iter().copied()), self.last)
     }
 
     /// The run that contains an index.

@@ -12,11 +12,9 @@ use super::progress::{Mode, Progress};
 use super::ready::{Completion, SnapshotOutcome};
 use super::writes::Writes;
 
-const NO_TABLE: (Index, Term) = (Index(0), Term(0));
-
 /// A log in memory, with one entry for each given term.
 fn log_of(terms: &[u64]) -> Log {
-    let mut log = Log::new(NO_TABLE, Vec::new(), Index(0));
+    let mut log = Log::new(Index(0), Term(0), Vec::new(), Index(0));
     for (index, &term) in (1..).zip(terms) {
         log.append(Entry { index: Index(index), term: Term(term), data: Bytes::new() });
     }
@@ -121,18 +119,18 @@ fn entries_from_returns_at_least_one_entry() {
 
 #[test]
 fn compacted_log_knows_the_term_at_its_start() {
-    let table = (Index(7), Term(3));
-    let log = Log::new(table, vec![(Index(9), Term(4))], Index(9));
+    let (start, term) = (Index(7), Term(3));
+    let log = Log::new(start, term, vec![(Index(9), Term(4))], Index(9));
     assert_eq!(log.term_at(Index(6)), None);
     assert_eq!(log.term_at(Index(7)), Some(Term(3)));
     assert_eq!(log.entries_from(Index(7), 100), Lookup::Compacted);
     assert_eq!(log.entries_from(Index(8), 100), Lookup::OnDisk(Index(9)));
-    assert_eq!(log, Log::new(table, vec![(Index(2), Term(3)), (Index(9), Term(4))], Index(9)));
+    assert_eq!(log, Log::new(start, term, vec![(Index(2), Term(3)), (Index(9), Term(4))], Index(9)));
     // The log after the table is empty, or starts with a newer term.
-    assert_eq!(Log::new(table, Vec::new(), Index(7)).last_term(), Term(3));
-    assert_eq!(Log::new(table, vec![(Index(8), Term(4))], Index(8)).term_at(Index(7)), Some(Term(3)));
+    assert_eq!(Log::new(start, term, Vec::new(), Index(7)).last_term(), Term(3));
+    assert_eq!(Log::new(start, term, vec![(Index(8), Term(4))], Index(8)).term_at(Index(7)), Some(Term(3)));
     // The table covers only the first entry.
-    let log = Log::new((Index(1), Term(1)), vec![(Index(2), Term(1))], Index(4));
+    let log = Log::new(Index(1), Term(1), vec![(Index(2), Term(1))], Index(4));
     assert_eq!(log.entries_from(Index(1), 100), Lookup::Compacted);
     assert_eq!(log.entries_from(Index(2), 100), Lookup::OnDisk(Index(4)));
 }

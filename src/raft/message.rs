@@ -86,6 +86,9 @@ pub const ENTRY_BYTES_MAX: usize = 8 << 20;
 /// The maximum number of entries in an append.
 pub const APPEND_ENTRIES_MAX: usize = 16 << 10;
 
+/// The maximum number of terms in a request for entries.
+pub const TERM_ENDS_MAX: usize = 256;
+
 /// The content of a [`Message`].
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Body {
@@ -184,6 +187,34 @@ pub enum Body {
         /// The episode in the request.
         request: u64,
     },
+    /// Asks for entries that continue the sender's log, while there is no leader. Does not change the
+    /// receiver's state.
+    EntriesAsk {
+        /// The sender's commit index.
+        commit: Index,
+        /// The sender's last entry of each term from there on, oldest first.
+        term_ends: Vec<(Index, Term)>,
+    },
+    /// Reply to [`Body::EntriesAsk`], if the sender has such entries.
+    EntriesReply(Box<CopiedEntries>),
+}
+
+/// Entries from a replica that does not lead.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct CopiedEntries {
+    /// The index before the first entry.
+    pub prev_index: Index,
+    /// The term of the entry at `prev_index`.
+    pub prev_term: Term,
+    /// The entries up to this index are known to be committed.
+    pub commit: Index,
+    /// The last index of the log or fragment that the entries are from.
+    pub end_index: Index,
+    /// The term of the entry at `end_index`.
+    pub end_term: Term,
+    /// Consecutive entries from `prev_index + 1`. If there are none, the sender offers its table, which
+    /// covers `prev_index`.
+    pub entries: Vec<Entry>,
 }
 
 /// A vote.

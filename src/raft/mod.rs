@@ -35,6 +35,7 @@
 //! clocks, randomness and I/O. A `Raft` is owned by its shard's driver, on that shard's core.
 
 mod config;
+mod fragment;
 mod message;
 mod ready;
 mod standing;
@@ -46,6 +47,7 @@ mod reads;
 mod replication;
 mod snapshot;
 mod recovering;
+mod copying;
 mod transfer;
 mod writes;
 
@@ -66,17 +68,19 @@ use crate::ids::{Index, NodeId, Term};
 
 pub use codec::{DecodeError, MESSAGE_BYTES_MAX};
 pub use config::{Config, ReadMode, VOTERS_MAX};
+pub use fragment::Fragment;
 pub use message::{
-    APPEND_ENTRIES_MAX, AppendOutcome, Ballot, Body, Campaign, ENTRY_BYTES_MAX, ENTRY_OVERHEAD_BYTES, Entry,
-    Message, Voice, Willingness,
+    APPEND_ENTRIES_MAX, AppendOutcome, Ballot, Body, Campaign, CopiedEntries, ENTRY_BYTES_MAX,
+    ENTRY_OVERHEAD_BYTES, Entry, Message, Voice, Willingness,
 };
 pub use ready::{
-    Completion, Fetch, HardState, Installed, Persist, ProposeError, ReadError, ReadState, Ready,
+    Completion, CopyRead, Fetch, HardState, Installed, Persist, ProposeError, ReadError, ReadState, Ready,
     RecoverError, Recovered, SnapshotNeed, SnapshotOffer, SnapshotOutcome, TransferError,
 };
 pub use standing::{STANDING_BYTES, Standing};
 
 use crate::planted::PlantedBug;
+use copying::Copying;
 use election::{Timer, Votes};
 use log::Log;
 use progress::Mode;
@@ -144,9 +148,12 @@ struct Outbox {
     reads: Vec<ReadState>,
     reads_lost: Vec<u64>,
     fetch: Vec<Fetch>,
+    copies: Vec<CopyRead>,
     snapshots: Vec<SnapshotNeed>,
     /// The hard state of the latest persist.
     hard_state: HardState,
+    /// Whether the next persist needs the hard state even if it has not changed.
+    is_hard_state_due: bool,
     /// The standing of the latest persist.
     standing: Standing,
     /// The log's new start, if no persist has recorded it yet.
@@ -176,6 +183,7 @@ pub struct Raft {
     /// The latest table that a leader offered and this replica has not installed yet.
     offered: Option<Offered>,
     recovery: Recovery,
+    copying: Copying,
     out: Outbox,
 }
 
@@ -189,7 +197,7 @@ impl Raft {
         config.check();
         check_recovered(&config, &recovered)?;
         let (log, restart) = recovered_log(&recovered)?;
-        let Recovered { hard_state, standing, table, .. } = recovered;
+        let Recovered { hard_state, standing, table, fragments, .. } = recovered;
         let commit = hard_state.commit.max(table.0).min(log.last_index());
         let recovery = Recovery::new(&config, standing);
         let term = recovery.term_at_least(hard_state.term, &log);
@@ -209,6 +217,7 @@ impl Raft {
             willingness: Willingness::Willing,
             offered: None,
             recovery,
+            copying: Copying::new(fragments),
             out: Outbox { hard_state, restart, ..Outbox::default() },
         };
         raft.ask_terms();
@@ -257,6 +266,11 @@ impl Raft {
         match message.body {
             Body::TermAsk { request } => return self.on_term_ask(message.from, request),
             Body::TermTold { request } => return self.on_term_told(message.from, message.term, request),
+            Body::EntriesAsk { .. } if !message.voice.counts() => return,
+            Body::EntriesAsk { commit, term_ends } => {
+                return self.on_entries_ask(message.from, commit, &term_ends);
+            }
+            Body::EntriesReply(copied) => return self.on_entries_reply(message.from, message.term, *copied),
             Body::PreVote { .. }
             | Body::PreVoteReply { .. }
             | Body::Vote { .. }
@@ -300,12 +314,14 @@ impl Raft {
             Body::Heartbeat { commit, commit_term, round } => {
                 self.on_heartbeat(from, commit, commit_term, round)
             }
-            Body::HeartbeatReply { round, verified, durable, willing } => {
-                self.on_heartbeat_reply((from, voice), round, (verified, durable), willing);
-            }
+            Body::HeartbeatReply { .. } => self.on_heartbeat_reply(&message),
             Body::TimeoutNow => self.on_timeout_now(from),
             Body::Snapshot { index, term } => self.on_snapshot(from, index, term),
-            Body::Outdated | Body::TermAsk { .. } | Body::TermTold { .. } => {}
+            Body::Outdated
+            | Body::TermAsk { .. }
+            | Body::TermTold { .. }
+            | Body::EntriesAsk { .. }
+            | Body::EntriesReply(_) => {}
         }
     }
 
@@ -413,7 +429,7 @@ impl Raft {
     pub fn has_ready(&self) -> bool {
         let out = &self.out;
         let has_messages = !out.messages.is_empty() || !out.after_writes.is_empty();
-        let has_reads = !out.reads.is_empty() || !out.reads_lost.is_empty();
+        let has_reads = !out.reads.is_empty() || !out.reads_lost.is_empty() || !out.copies.is_empty();
         let has_table = !out.snapshots.is_empty() || self.has_offer();
         let has_persist = self.log.has_unsubmitted() || self.has_state_unwritten();
         has_messages || has_reads || has_table || has_persist || out.commit != self.commit || self.has_due()
@@ -434,6 +450,7 @@ impl Raft {
             reads: std::mem::take(&mut self.out.reads),
             reads_lost: std::mem::take(&mut self.out.reads_lost),
             fetch: std::mem::take(&mut self.out.fetch),
+            copies: std::mem::take(&mut self.out.copies),
             snapshots: std::mem::take(&mut self.out.snapshots),
             offer: self.take_offer(),
         }
@@ -511,7 +528,8 @@ impl Raft {
         let before = std::mem::replace(&mut self.out.standing, self.recovery.standing());
         let standing = Some(self.out.standing).filter(|standing| *standing != before);
         let hard_state = HardState { term: self.term, vote: self.vote, commit: self.commit };
-        let is_changed = has_content && hard_state != self.out.hard_state;
+        let is_due = std::mem::take(&mut self.out.is_hard_state_due);
+        let is_changed = has_content && (is_due || hard_state != self.out.hard_state);
         if is_changed {
             self.out.hard_state = hard_state;
         }
@@ -691,7 +709,7 @@ impl Raft {
 
 /// Checks that a recovered log is consistent.
 fn check_recovered(config: &Config, recovered: &Recovered) -> Result<(), RecoverError> {
-    let Recovered { hard_state, standing, table, terms, last_index } = recovered;
+    let Recovered { hard_state, standing, table, terms, last_index, .. } = recovered;
     let is_whole = *standing == Standing::Whole;
     if !is_whole && config.voters.len() == 1 {
         return Err(RecoverError::Alone);

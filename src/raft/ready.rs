@@ -8,7 +8,7 @@
 //! 3. applies committed entries up to `commit`, in order, and reports them with [`super::Raft::applied`];
 //! 4. answers `reads` once their index is applied, and retries or rejects `reads_lost`;
 //! 5. reads the entries of every `fetch` from its log and returns them with [`super::Raft::fetched`], or none
-//!    if the read failed;
+//!    if the read failed; likewise `copies`, with [`super::Raft::copy_read`];
 //! 6. keeps a table available for each of `snapshots`. On a follower, it fetches the `offer`ed table in the
 //!    background and reports [`super::Raft::installed`] once the table is durable, or
 //!    [`super::Raft::install_failed`].
@@ -21,6 +21,7 @@
 
 use crate::ids::{Index, NodeId, Term};
 
+use super::fragment::Fragment;
 use super::message::{Entry, Message};
 use super::standing::Standing;
 
@@ -52,6 +53,8 @@ pub struct Recovered {
     /// The index of the last entry in the log. For an empty log, the last released index that the log has
     /// recorded, or 0.
     pub last_index: Index,
+    /// Intact entries that damage has detached from the log.
+    pub fragments: Vec<Fragment>,
 }
 
 /// Why a recovered log is inconsistent. In each case durable data was damaged or lost, and the replica may
@@ -131,6 +134,8 @@ pub struct Ready {
     pub reads_lost: Vec<u64>,
     /// Entries to read from the log on disk.
     pub fetch: Vec<Fetch>,
+    /// Entries to read for replicas without a leader.
+    pub copies: Vec<CopyRead>,
     /// Followers that need a table. Raft notifies them by message, and they fetch the table from the driver.
     pub snapshots: Vec<SnapshotNeed>,
     /// A table to fetch. It replaces any earlier offer.
@@ -147,10 +152,10 @@ pub struct SnapshotNeed {
     pub index: Index,
 }
 
-/// A table that the leader offers.
+/// A table that the leader offers, or a peer while there is no leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct SnapshotOffer {
-    /// The leader.
+    /// The node that has the table.
     pub from: NodeId,
     /// The table covers at least this index.
     pub index: Index,
@@ -241,6 +246,19 @@ pub struct Fetch {
     pub last: Index,
     /// The maximum total of [`Entry::cost_bytes`]. The first entry is always included.
     pub bytes_max: usize,
+}
+
+/// Entries that a replica without a leader lacks. Answered with [`super::Raft::copy_read`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct CopyRead {
+    /// The entries and their receiver, which may be this replica. The last ones may not be durable yet.
+    pub fetch: Fetch,
+    /// The position in [`Recovered::fragments`] to read from; `None` for the log.
+    pub fragment: Option<usize>,
+    /// The term of the entry before the first one.
+    pub prev_term: Term,
+    /// The term of the last entry.
+    pub end_term: Term,
 }
 
 /// Why a proposal was rejected. It is certainly not in the log.

@@ -13,13 +13,14 @@
 //! - It is whole as soon as its durable log is at least as up-to-date as the old one, by the order that votes
 //!   use. A log whose last entry has term t is a prefix of the log of t's leader, and that leader had all
 //!   entries that were committed in earlier terms.
+//! - It gets the lost entries from the leader, or from any replica if none can be elected (`copying`).
 //!
 //! # Forgetful: votes and entries may be lost
 //! A forgetful replica R may have voted for any node in any term, and may have acknowledged any entry. It
 //! asks its peers for their terms, and recovers in three steps:
 //!
 //! ```text
-//!  untold    sends TermAsk to all peers, and nothing else
+//!  untold    sends TermAsk to all peers; neither votes nor accepts entries
 //!     │      n - q + 1 peers that are not forgetful replied with their terms; m is the highest
 //!  told: m   in terms ≤ m: accepts entries, does not vote, is not counted     (Voice::Forgetful)
 //!     │      in terms > m: accepts entries, votes, is not counted             (Voice::Healing)

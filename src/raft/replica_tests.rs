@@ -326,7 +326,7 @@ impl MessageFuzzer {
 
     fn body(&mut self) -> Body {
         let willing = Willingness::Willing;
-        match self.next() % 14 {
+        match self.next() % 16 {
             0 => Body::PreVote { last_index: self.index(), last_term: self.term() },
             1 => Body::PreVoteReply { asked: self.term(), ballot: self.ballot() },
             2 => Body::Vote { last_index: self.index(), last_term: self.term(), cause: Campaign::Transfer },
@@ -346,6 +346,21 @@ impl MessageFuzzer {
             10 => Body::Snapshot { index: self.index(), term: self.term() },
             11 => Body::TermAsk { request: self.number() },
             12 => Body::TermTold { request: self.number() },
+            13 => {
+                let term_ends = (0..self.next() % 4).map(|_| (self.index(), self.term())).collect();
+                Body::EntriesAsk { commit: self.index(), term_ends }
+            }
+            14 => {
+                let prev_index = self.index();
+                Body::EntriesReply(Box::new(super::CopiedEntries {
+                    prev_index,
+                    prev_term: self.term(),
+                    commit: self.index(),
+                    end_index: self.index(),
+                    end_term: self.term(),
+                    entries: self.entries(prev_index),
+                }))
+            }
             _ => Body::Outdated,
         }
     }
@@ -377,6 +392,7 @@ fn invalid_messages_never_panic() {
                 3 => drop(raft.read(1)),
                 4 => drop(raft.transfer(None)),
                 16 => raft.compact(raft.applied_index().min(raft.persisted_index())),
+                15 => raft.ask_for_entries(),
                 17 => raft.install_failed(),
                 5 => raft.step(from(3, raft.term().0, fuzzer.help(&raft))),
                 _ => {

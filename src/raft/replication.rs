@@ -276,13 +276,9 @@ impl Raft {
 
     /// Handles a reply to a heartbeat. It shows that the follower is alive, acknowledges a round, and reports
     /// how far the logs match.
-    pub(super) fn on_heartbeat_reply(
-        &mut self,
-        (from, voice): (NodeId, Voice),
-        round: u64,
-        (verified, durable): (Index, Index),
-        willing: Willingness,
-    ) {
+    pub(super) fn on_heartbeat_reply(&mut self, message: &Message) {
+        let (from, voice) = (message.from, message.voice);
+        let Body::HeartbeatReply { round, verified, durable, willing } = message.body else { return };
         let (last, start) = (self.log.last_index(), self.log.start());
         let counted = self.voice_counted(voice);
         let RoleState::Leader(own) = &mut self.role else { return };
@@ -378,7 +374,7 @@ impl Raft {
     }
 
     /// Whether an append contradicts a committed entry. A valid leader never sends one.
-    fn contradicts_commit(&self, prev_index: Index, prev_term: Term, entries: &[Entry]) -> bool {
+    pub(super) fn contradicts_commit(&self, prev_index: Index, prev_term: Term, entries: &[Entry]) -> bool {
         let differs = |index: Index, term: Term| {
             index <= self.commit && self.log.term_at(index).is_some_and(|own_term| own_term != term)
         };
@@ -387,7 +383,7 @@ impl Raft {
 
     /// Stores an entry that follows the matching part of the log. A conflicting entry is replaced, and all
     /// entries after it are truncated; committed entries never are.
-    fn take_entry(&mut self, entry: Entry) {
+    pub(super) fn take_entry(&mut self, entry: Entry) {
         let index = entry.index;
         if index <= self.commit || self.log.term_at(index) == Some(entry.term) {
             return;
@@ -457,7 +453,7 @@ impl Raft {
 }
 
 /// The longest prefix of the entries that fits into one append.
-fn within(mut entries: Vec<Entry>, bytes_max: usize) -> Vec<Entry> {
+pub(super) fn within(mut entries: Vec<Entry>, bytes_max: usize) -> Vec<Entry> {
     let mut bytes = 0;
     let fits = |entry: &&Entry| {
         let is_first = bytes == 0;
@@ -471,7 +467,7 @@ fn within(mut entries: Vec<Entry>, bytes_max: usize) -> Vec<Entry> {
 
 /// Whether a leader of this term can have sent the append: its indexes are consecutive and its terms never
 /// decrease.
-fn is_well_formed(term: Term, prev_index: Index, prev_term: Term, entries: &[Entry]) -> bool {
+pub(super) fn is_well_formed(term: Term, prev_index: Index, prev_term: Term, entries: &[Entry]) -> bool {
     let mut before = (prev_index, prev_term);
     (prev_index.0 > 0 || prev_term.0 == 0)
         && prev_term <= term

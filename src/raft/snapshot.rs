@@ -120,7 +120,17 @@ impl Raft {
             self.follow_commit(index);
             return self.acknowledge(from, self.verified);
         }
-        let offer = SnapshotOffer { from, index, term };
+        self.accept_offer(SnapshotOffer { from, index, term });
+    }
+
+    /// Whether an offered table is neither installed nor has failed.
+    #[must_use]
+    pub fn awaits_table(&self) -> bool {
+        self.offered.is_some()
+    }
+
+    /// Has the driver fetch a table, unless it has this offer already.
+    pub(super) fn accept_offer(&mut self, offer: SnapshotOffer) {
         if self.offered.is_none_or(|before| before.offer != offer) {
             self.offered = Some(Offered { offer, is_delivered: false });
         }
@@ -232,7 +242,7 @@ impl Raft {
 
 /// The recovered log and, if the log has to restart after the table, the new start to persist.
 pub(super) fn recovered_log(recovered: &Recovered) -> Result<(Log, Option<(Index, Term)>), RecoverError> {
-    let Recovered { hard_state, standing, table, terms, last_index } = recovered;
+    let Recovered { hard_state, standing, table, terms, last_index, .. } = recovered;
     let first = terms.first().map_or(last_index.next(), |first| first.0);
     if first > table.0.next() {
         return Err(RecoverError::Gap { table: table.0, first });
@@ -241,10 +251,10 @@ pub(super) fn recovered_log(recovered: &Recovered) -> Result<(Log, Option<(Index
     let run = terms.iter().take_while(|run| run.0 <= table.0).last();
     let is_equal = first == table.0.next() || run.is_some_and(|run| run.1 == table.1);
     if is_reached && is_equal {
-        return Ok((Log::new(*table, terms.clone(), *last_index), None));
+        return Ok((Log::new(table.0, table.1, terms.clone(), *last_index), None));
     }
     if is_reached && hard_state.commit >= table.0 && *standing == Standing::Whole {
         return Err(RecoverError::TableContradicted { index: table.0 });
     }
-    Ok((Log::new(*table, Vec::new(), table.0), Some(*table)))
+    Ok((Log::new(table.0, table.1, Vec::new(), table.0), Some(*table)))
 }

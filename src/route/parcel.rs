@@ -197,6 +197,13 @@ impl Reply {
 }
 
 impl Parcel {
+    /// The first minor version of the link protocol that knows this parcel.
+    #[must_use]
+    pub fn minor_version(&self) -> u16 {
+        let Self::Raft { message, .. } = self else { return 0 };
+        u16::from(matches!(message.body, Body::EntriesAsk { .. } | Body::EntriesReply(_)))
+    }
+
     /// The approximate size in bytes, for queue limits.
     #[must_use]
     pub fn weight(&self) -> usize {
@@ -205,6 +212,8 @@ impl Parcel {
             + match self {
                 Self::Raft { message, .. } => match &message.body {
                     Body::Append { entries, .. } => entries.iter().map(Entry::cost_bytes).sum(),
+                    Body::EntriesReply(copied) => copied.entries.iter().map(Entry::cost_bytes).sum(),
+                    Body::EntriesAsk { term_ends, .. } => size_of_val(&term_ends[..]),
                     Body::PreVote { .. }
                     | Body::PreVoteReply { .. }
                     | Body::Vote { .. }

@@ -3,6 +3,7 @@
 use crate::ids::{CoreId, NodeId, ShardId};
 use crate::kv::table::Block;
 use crate::log;
+use crate::raft::CopyRead;
 use crate::raft::Entry;
 use crate::route::parcel::Parcel;
 use crate::shard::directory::LeaderUpdate;
@@ -53,6 +54,8 @@ pub(crate) enum ReadPurpose {
     Apply,
     /// Sending them to a follower that is far behind.
     Follower(NodeId),
+    /// Copying them to a replica that has no leader.
+    Copy(CopyRead),
 }
 
 /// A message between two cores of a node.

@@ -40,8 +40,8 @@ impl<E: Env> LogWriter<E> {
         &self.lane
     }
 
-    /// Writes records.
-    pub(crate) fn persist(&mut self, persist: raft::Persist) {
+    /// Writes the records that `raft` has just returned.
+    pub(crate) fn persist(&mut self, persist: raft::Persist, raft: &Raft) {
         let completion = persist.completion();
         let before = self.pending.back().map_or(0, |write| write.completion.number);
         assert!(completion.number > before, "write {} follows write {before}", completion.number);
@@ -52,6 +52,7 @@ impl<E: Env> LogWriter<E> {
             hard_state: persist.hard_state,
             standing: persist.standing,
             restart: persist.restart,
+            previous_term: persist.entries.first().and_then(|first| raft.term_at(Index(first.index.0 - 1))),
             entries: persist.entries,
         });
         self.write();

@@ -63,6 +63,7 @@ mod served_table;
 mod table_requests;
 mod space;
 mod repair;
+mod leaderless;
 mod digests;
 mod expiry;
 mod leadership_balance;

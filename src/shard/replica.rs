@@ -36,6 +36,7 @@ use crate::shard::directory::{LeaderUpdate, ShardLeader};
 use crate::shard::end::RunEnd;
 use crate::shard::event::{BlocksFor, ReadPurpose};
 use crate::shard::expiry::SessionClock;
+use crate::shard::leaderless::Leaderless;
 use crate::shard::leadership_balance::{self, LeaderConditions, LeadershipBalance};
 use crate::shard::log_writer::{LogWriter, own_entries};
 use crate::shard::reads::Read;
@@ -64,6 +65,7 @@ pub(crate) struct Replica<E: Env> {
     snapshots: SnapshotSchedule,
     pending_tables: PendingTables<E>,
     repair: Repair,
+    leaderless: Leaderless,
     digests: Digests,
     sessions: SessionClock,
     balance: LeadershipBalance,
@@ -98,6 +100,7 @@ impl<E: Env> Replica<E> {
             snapshots: SnapshotSchedule::at_start(config, shard, now),
             pending_tables: PendingTables::new(),
             repair: Repair::new(raft.standing()),
+            leaderless: Leaderless::default(),
             digests: Digests::default(),
             sessions: SessionClock::default(),
             balance: LeadershipBalance::new(now),
@@ -123,8 +126,10 @@ impl<E: Env> Replica<E> {
 
     /// Passes a message to Raft.
     pub(crate) fn step(&mut self, mut message: Message) {
-        if let raft::Body::Append { entries, .. } = &mut message.body {
-            own_entries(entries);
+        match &mut message.body {
+            raft::Body::Append { entries, .. } => own_entries(entries),
+            raft::Body::EntriesReply(copied) => own_entries(&mut copied.entries),
+            _ => self.leaderless.observe(&message, &self.raft),
         }
         self.raft.step(message);
     }
@@ -137,6 +142,10 @@ impl<E: Env> Replica<E> {
         self.update_willingness();
         for _ in 0..ticks {
             self.raft.tick(low_word(turn.random));
+        }
+        let is_ask_due = self.leaderless.tick(ticks, self.shard, &self.raft);
+        if is_ask_due && !turn.config.planted.is(PlantedBug::EntriesNeverCopied) {
+            self.raft.ask_for_entries();
         }
         self.tick_repair(turn);
         self.send_digests(turn);
@@ -197,7 +206,7 @@ impl<E: Env> Replica<E> {
                 tracing::info!(%shard, %term, ?standing, "standing of the replica changed");
             }
             self.replication.proposed(&persist, &self.raft, turn.now);
-            self.log.persist(persist);
+            self.log.persist(persist, &self.raft);
         }
         let entries = self.applying.commit(ready.commit);
         let stages = turn.watch.map(|watch| watch.stages);
@@ -208,13 +217,17 @@ impl<E: Env> Replica<E> {
         for token in ready.reads_lost {
             self.serving.read_lost(token, &self.raft, turn);
         }
-        turn.out.offers.extend(ready.offer.map(|offer| (self.shard, offer)));
+        if let Some(offer) = ready.offer {
+            self.leaderless.progressed();
+            turn.out.offers.push((self.shard, offer));
+        }
         for raft::SnapshotNeed { to, index } in ready.snapshots {
             let shard = self.shard;
             tracing::info!(%shard, %to, %index, "follower is too far behind the log, sending it the table");
         }
-        for raft::Fetch { to, first, last, bytes_max } in ready.fetch {
-            let purpose = ReadPurpose::Follower(to);
+        let fetches = ready.fetch.into_iter().map(|fetch| (ReadPurpose::Follower(fetch.to), fetch));
+        let copies = ready.copies.into_iter().map(|read| (ReadPurpose::Copy(read), read.fetch));
+        for (purpose, raft::Fetch { first, last, bytes_max, .. }) in fetches.chain(copies) {
             turn.out.reads.push(LogRead { shard: self.shard, purpose, first, last, bytes_max });
         }
     }
@@ -389,7 +402,14 @@ impl<E: Env> Replica<E> {
         turn: &mut Turn<'_>,
     ) {
         match (purpose, result) {
-            (ReadPurpose::Follower(to), result) => self.read_for_follower(to, result),
+            (ReadPurpose::Follower(to), result) => {
+                let entries = self.entries_for_peer(to, result);
+                self.raft.fetched(to, entries);
+            }
+            (ReadPurpose::Copy(read), result) => {
+                let entries = self.entries_for_peer(read.fetch.to, result);
+                self.raft.copy_read(read, entries);
+            }
             (ReadPurpose::Apply, Ok(entries)) => {
                 self.applying.entries_read(entries);
                 self.apply(turn);
@@ -407,11 +427,15 @@ impl<E: Env> Replica<E> {
         }
     }
 
-    /// Passes entries to Raft that a follower needs. If they are damaged, the follower gets the table that
-    /// includes them.
-    fn read_for_follower(&mut self, to: NodeId, result: Result<Vec<raft::Entry>, log::ReadError>) {
+    /// The entries that were read for a peer. If they are damaged, the peer gets the table that includes
+    /// them.
+    fn entries_for_peer(
+        &mut self,
+        to: NodeId,
+        result: Result<Vec<raft::Entry>, log::ReadError>,
+    ) -> Vec<raft::Entry> {
         let shard = self.shard;
-        let entries = match result {
+        match result {
             Ok(entries) => entries,
             // The log was truncated meanwhile: the follower gets the table.
             Err(log::ReadError::Released { .. } | log::ReadError::Beyond { .. }) => Vec::new(),
@@ -429,11 +453,10 @@ impl<E: Env> Replica<E> {
                         "damaged log entries: sending the follower a table"
                     );
                 }
-                self.raft.fetched(to, Vec::new());
-                return self.tables().unpin();
+                self.tables().unpin();
+                Vec::new()
             }
-        };
-        self.raft.fetched(to, entries);
+        }
     }
 
     // ---- calls ----

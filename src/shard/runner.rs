@@ -25,6 +25,7 @@ use crate::env::{Env, Instant};
 use crate::ids::{CoreId, LaneId, NodeId, ShardId};
 use crate::log::{Lane, Space};
 use crate::planted::PlantedBug;
+use crate::raft::CopyRead;
 use crate::raft::ReadMode;
 use crate::route::call::{Failure, FailureKind, Request};
 use crate::route::parcel::{Call, Parcel};
@@ -33,7 +34,7 @@ use crate::shard::calls::{Answering, Calls, NewCall};
 use crate::shard::config::Config;
 use crate::shard::directory::ShardLeader;
 use crate::shard::end::RunEnd;
-use crate::shard::event::{Event, MeshItem};
+use crate::shard::event::{Event, MeshItem, ReadPurpose};
 use crate::shard::replica::Replica;
 use crate::shard::space::{DiskCheck, Gauge, Level, Room, resume_bytes};
 use crate::shard::start::{ReplicaStart, Unreadable};
@@ -446,9 +447,14 @@ impl<E: Env> Runner<E> {
         let lane = self.inner.borrow().shards.lane_of(read.shard).clone();
         let runner = self.clone();
         self.env.spawn(async move {
-            let result = lane.read(read.shard, read.first, read.last, read.bytes_max).await;
-            let event = Event::LogRead { shard: read.shard, purpose: read.purpose, result };
-            runner.enter(event);
+            let LogRead { shard, purpose, first, last, bytes_max } = read;
+            let result = match purpose {
+                ReadPurpose::Copy(CopyRead { fragment: Some(fragment), .. }) => {
+                    lane.read_fragment(shard, fragment, first..=last, bytes_max).await
+                }
+                _ => lane.read(shard, first, last, bytes_max).await,
+            };
+            runner.enter(Event::LogRead { shard, purpose, result });
         });
     }
 

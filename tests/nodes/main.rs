@@ -11,6 +11,7 @@ mod chaos;
 mod cluster;
 mod cluster_calls;
 mod cluster_settings;
+mod damaged_logs;
 mod disk_faults;
 mod disk_full;
 mod failure_calls;

@@ -216,10 +216,11 @@ async fn restore_from_damaged_log(is_restarted: bool) {
         let report = replace(&mut cluster, id, &from, &[]).await;
         assert_has(&report, "is damaged at byte");
         assert_has(&report, "warning: shard 0: entries ");
+        assert!(!report.contains("warning: shard 1"), "{report}");
     }
     cluster.start_all().await;
     expected.drain(9..20);
-    assert_eq!(contents(&cluster).await[..18], expected[..18]);
+    assert_eq!(contents(&cluster).await, expected);
 }
 
 #[tokio::test]

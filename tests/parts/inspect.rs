@@ -296,7 +296,8 @@ fn bits(bytes: &[u8]) -> Vec<usize> {
 fn every_flipped_bit_is_found_or_is_in_unused_bytes() {
     let directory = new_directory(3);
     let mut found = BTreeMap::new();
-    for (name, bytes) in &directory.0 {
+    // A crash may tear a reach mark, so an invalid one is no damage.
+    for (name, bytes) in directory.0.iter().filter(|(name, _)| !name.contains("reach-")) {
         for bit in bits(bytes) {
             let mut flipped = directory.clone();
             flipped.file(name)[bit / 8] ^= 1 << (bit % 8);
@@ -322,8 +323,8 @@ fn is_unused(name: &str, bytes: &[u8], byte: usize) -> bool {
     }
     match (block, bytes[block..].starts_with(b"dKVb")) {
         (0, _) => within >= 44,
-        // The last batch is a seal without records. No later batch covers it.
-        (_, true) => within >= 52 + word(block + 40) || word(block + 40) == 0,
+        // The last batch is a seal, which ends with a record of kind 7. Nothing covers it.
+        (_, true) => within >= 52 + word(block + 40) || word(block + 52 + word(block + 40) - 28) == 7,
         (_, false) => true,
     }
 }

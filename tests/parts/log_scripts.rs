@@ -33,6 +33,7 @@ use distribkv::env::Env;
 use distribkv::ids::{Index, LaneId, NodeId, ShardId, Term};
 use distribkv::log::batch::{Batch, NotABatch, SegmentId};
 use distribkv::log::manifest::Manifest;
+use distribkv::log::reach::Reach;
 use distribkv::log::record::Record;
 use distribkv::log::segment::{decode_segment_header, segment_name, segment_of_name};
 use distribkv::log::{Append, Lane, LaneConfig, Recovery};
@@ -177,7 +178,15 @@ impl Script {
         let (anew, episode): (u64, u64) = (key(args, "anew", 0)?, key(args, "forgot", 0)?);
         let restart = (anew > 0).then_some((Index(anew), Term(term.0 - 1)));
         let standing = (episode > 0).then_some(Standing::Forgetful { episode, told: None });
-        let append = Append { shard, number: self.number, hard_state, standing, restart, entries };
+        let append = Append {
+            shard,
+            number: self.number,
+            hard_state,
+            standing,
+            restart,
+            previous_term: None,
+            entries,
+        };
         self.lane()?.append(append)?;
         Ok(vec![format!("append {} queued", self.number)])
     }
@@ -308,6 +317,7 @@ fn record_text(record: &Record<'_>) -> String {
         Record::Released { shard, index, term } => format!("shard {shard} released {index}/{term}"),
         Record::Standing { shard, standing } => format!("shard {shard} is {standing:?}"),
         Record::Restart { shard, index, term } => format!("shard {shard} begins anew behind {index}/{term}"),
+        Record::Last { shard, index, term } => format!("shard {shard} last {index}/{term}"),
         Record::End { shard, index, term } => format!("shard {shard} ends with {index}/{term}"),
     }
 }
@@ -316,6 +326,9 @@ fn file_text(path: &Path, bytes: &[u8]) -> Vec<String> {
     let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
     match segment_of_name(name) {
         Some(id) => segment_text(id, bytes),
+        None if let Some(reach) = Reach::decode(bytes) => {
+            vec![format!("{name}: batch {} of segment {}", reach.sequence, reach.place.segment)]
+        }
         None => vec![format!("{name}: {}", manifest_text(bytes))],
     }
 }
@@ -333,6 +346,20 @@ fn manifest_text(bytes: &[u8]) -> String {
     text
 }
 
+/// The appends of a batch, without its summary.
+fn batch_text(batch: &Batch<'_>) -> String {
+    let mut records = Vec::new();
+    let read: Result<(), distribkv::log::record::RecordError> = batch.each_record(|record| {
+        records.push(record_text(&record));
+        if let Record::Last { .. } = record {
+            records.clear();
+        }
+        Ok(())
+    });
+    assert_eq!(read, Ok(()), "the records of a batch can be decoded");
+    if records.is_empty() { "seal".to_owned() } else { records.join(", ") }
+}
+
 fn segment_text(id: SegmentId, bytes: &[u8]) -> Vec<String> {
     let mut lines = vec![format!("segment {id}: {} blocks", bytes.len() / BLOCK)];
     let Some((place, _)) = decode_segment_header(bytes) else {
@@ -343,15 +370,12 @@ fn segment_text(id: SegmentId, bytes: &[u8]) -> Vec<String> {
     while at < bytes.len() {
         match Batch::decode(&bytes[at..], &place) {
             Ok(batch) => {
-                let mut line = format!("  block {}: batch {}", at / BLOCK, batch.header.sequence);
-                let mut records = 0;
-                let walked: Result<(), distribkv::log::record::RecordError> = batch.each_record(|record| {
-                    let _ = write!(line, "{} {}", if records == 0 { ":" } else { "," }, record_text(&record));
-                    records += 1;
-                    Ok(())
-                });
-                assert_eq!(walked, Ok(()), "the records of a batch can be decoded");
-                lines.push(if records == 0 { line + ": seal" } else { line });
+                lines.push(format!(
+                    "  block {}: batch {}: {}",
+                    at / BLOCK,
+                    batch.header.sequence,
+                    batch_text(&batch)
+                ));
                 at += batch.bytes();
             }
             Err(error) => {

@@ -140,6 +140,8 @@ impl Cluster {
                 | Body::TimeoutNow
                 | Body::Outdated
                 | Body::Snapshot { .. }
+                | Body::EntriesAsk { .. }
+                | Body::EntriesReply(_)
                 | Body::TermAsk { .. }
                 | Body::TermTold { .. } => {}
             }

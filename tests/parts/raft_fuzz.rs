@@ -4,7 +4,7 @@
 //! A failure prints its seed. `RAFT_FUZZ_SEED=N cargo test --test parts raft_fuzz` repeats this run;
 //! `RAFT_FUZZ_SEEDS=N` sets the number of runs.
 
-use crate::raft_harness::chaos::{config_of, run};
+use crate::raft_harness::chaos::{COPYING_SEEDS_FROM, config_of, run};
 
 const STEPS: usize = 2500;
 
@@ -14,9 +14,18 @@ fn setting(name: &str) -> Option<u64> {
 
 #[test]
 fn random_runs_are_safe() {
+    check_runs(0);
+}
+
+#[test]
+fn random_runs_with_copies_are_safe() {
+    check_runs(COPYING_SEEDS_FROM);
+}
+
+fn check_runs(first: u64) {
     let seeds = match setting("RAFT_FUZZ_SEED") {
         Some(seed) => seed..seed + 1,
-        None => 0..setting("RAFT_FUZZ_SEEDS").unwrap_or(150),
+        None => first..first + setting("RAFT_FUZZ_SEEDS").unwrap_or(150),
     };
     let mut committed = 0;
     for seed in seeds.clone() {

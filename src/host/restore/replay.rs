@@ -21,7 +21,7 @@ use crate::kv::table::{Block, BlockHandle};
 use crate::kv::{self, Command, Frozen, Resolved, RestoredAt, State, session_id};
 use crate::log::TableRef;
 use crate::log::read_only::EntryReader;
-use crate::raft::Entry;
+use crate::raft::{Entry, Standing};
 use crate::tables::TableFile;
 use crate::tables::cache::{BlockCache, CachedBlocks, Pinned, SharedCache};
 
@@ -78,6 +78,11 @@ impl<'a, E: Env> Replay<'a, E> {
             }
         }
         let commit = base.table().map_or(log.commit, |table| table.index.max(log.commit));
+        let lost_later_term =
+            matches!(log.standing, Some(Standing::Damaged { last_term, .. }) if last_term > self.term);
+        if lost_later_term && self.state.applied() > commit {
+            losses.push(Loss::Replaced(commit.next()));
+        }
         Ok(ShardReport {
             shard: self.shard,
             index: self.state.applied(),

@@ -50,6 +50,8 @@ pub enum Loss {
         /// The last entry that the replica is known to have had.
         last: Index,
     },
+    /// The entries from this index on are applied, but lost entries of a later term may have replaced them.
+    Replaced(Index),
     /// The replica does not know where its log ended.
     UnknownEnd,
     /// Adjacent blocks of the table are damaged.
@@ -89,6 +91,10 @@ impl fmt::Display for Loss {
                 f,
                 "entries {first} to {last} are missing, because the log is damaged at entry {first}. \
                  `kvserver dump --values` prints the readable ones"
+            ),
+            Self::Replaced(first) => write!(
+                f,
+                "the entries from {first} on may be outdated: the damaged part of the log had a later term"
             ),
             Self::UnknownEnd => f.write_str(
                 "the log is damaged or the replica was recovering: it may have had further entries",

@@ -20,7 +20,7 @@ use crate::host::open::{lane_config, lane_dir};
 use crate::ids::{Index, LaneId, ShardId};
 use crate::kv::table::BlockHandle;
 use crate::kv::{self, State, Sums};
-use crate::log::read_only::{ReadOnlyLane, ShardLog, read_identity};
+use crate::log::read_only::{ReadOnlyLane, ShardLog, is_old_copy, read_identity};
 use crate::log::{Identity, OpenError, TableRef, table_name};
 use crate::planted::Planted;
 use crate::raft::Standing;
@@ -85,6 +85,16 @@ impl Survivor {
         }
         let layout = Layout::new(identity.nodes, identity.shards, identity.lanes, 1);
         let mut survivor = Self { identity, shards: BTreeMap::new(), damages: Vec::new() };
+        if is_old_copy(env, dir, &survivor.identity).await {
+            survivor
+                .damages
+                .push(format!("{} was refused as an old copy: a newer one exists", dir.display()));
+        }
+        if !survivor.identity.entitled {
+            survivor
+                .damages
+                .push(format!("{} never joined its cluster, and received no writes", dir.display()));
+        }
         for id in (0..layout.lanes).map(LaneId) {
             let shards = (0..layout.shards).map(ShardId).filter(|shard| layout.lane_of(*shard) == id);
             let shards: Vec<ShardId> = shards.collect();

@@ -11,65 +11,63 @@
 //! - The last hard state after the hole is the current one, and so is the standing. A standing that is not
 //!   whole is written with every hard state, so a hard state without one means that nothing was lost at
 //!   that time.
-//! - The last entry after the hole is the end of the log, since an entry replaces all later ones.
-//! - The entries after the hole are the complete log if they continue from a table or from a restart. Then
-//!   nothing is lost.
+//! - The last entry or [`Record::Last`] after the hole is the end of the log, since an entry replaces all
+//!   later ones.
+//! - The log is complete if the entries after the hole continue from a table, from a restart, or from an
+//!   entry before the hole. Then nothing is lost.
 //!
 //! Otherwise the entries before the hole are used. They may be older than their replacements, but they are
 //! a log that the replica once had, and Raft's check of index and term detects the difference. They count
 //! as committed only up to the commit index known before the hole. The rest comes from the peers. If hard
 //! state, standing and end of the log are known, the replica knows what it promised
-//! ([`Standing::Damaged`]); otherwise it does not ([`Standing::Forgetful`]).
+//! ([`Standing::Damaged`]); otherwise it does not ([`Standing::Forgetful`]). The entries after the hole stay
+//! readable as a detached fragment, because they may be the last copy.
 //!
 //! The result is written in one batch, with the standing and the end of the log, before anything depends on
 //! it. The next start finds the same hole and then these records.
 //!
 //! Invariants:
-//! - Entries from both sides of a hole are never combined into one log.
-//! - The written end of the log closes the hole. A shard without that record is treated as lost again.
+//! - Entries from both sides of a hole are combined only if index and term prove that they are one log.
+//! - A written end is trusted only if its entries are still readable: there may be new damage before it.
 //!
-//! Pure. `recovery_scan` finds the hole.
+//! Pure. `recovery_scan` finds the holes.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 
 use crate::ids::{Index, ShardId, Term};
 use crate::raft::{HardState, Standing};
 
-use super::{LaneIndex, ShardIndex, Span};
+use super::fragment::Fragment;
+use super::{LaneIndex, ShardIndex};
 use crate::log::manifest::TableRef;
 use crate::log::record::Record;
 
-/// A hole in the log of a shard, while the records after it are read.
+/// The holes in the log of a shard, while the records after them are read.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Missing {
-    /// The entries before the hole.
-    spans: VecDeque<Span>,
-    terms: VecDeque<(Index, Term)>,
-    /// The commit index before the hole.
-    commit: Index,
-    /// The kinds of records found after the hole.
-    has_state: bool,
-    has_entries: bool,
-    has_restart: bool,
+    /// The entries before each hole, oldest first.
+    earlier: Vec<Earlier>,
+    /// The current standing, if a hard state follows the last hole.
     standing: Option<Standing>,
+    /// Whether an earlier start wrote its result after the last hole.
+    is_recorded: bool,
+}
+
+/// The entries before a hole.
+#[derive(Clone, Debug)]
+struct Earlier {
+    log: Fragment,
+    /// The commit index at that time. A later one may refer to replacements of these entries.
+    commit: Index,
 }
 
 impl Missing {
     pub(super) fn see_state(&mut self) {
-        self.has_state = true;
         self.standing = Some(Standing::Whole);
     }
 
     pub(super) fn see_standing(&mut self, standing: Standing) {
-        self.standing = Some(standing);
-    }
-
-    pub(super) fn see_entries(&mut self) {
-        self.has_entries = true;
-    }
-
-    pub(super) fn see_restart(&mut self) {
-        self.has_restart = true;
+        self.standing = self.standing.and(Some(standing));
     }
 }
 
@@ -92,7 +90,7 @@ pub struct Survivor {
 }
 
 impl Survivor {
-    /// The records to write. The end of the log comes last and closes the hole.
+    /// The records to write. The end of the log comes last.
     pub fn records(&self) -> impl Iterator<Item = Record<'static>> + use<> {
         let Self { shard, hard_state, standing, released, end: (index, term), .. } = *self;
         let released = released.map(|(index, term)| Record::Released { shard, index, term });
@@ -110,12 +108,9 @@ impl LaneIndex {
         }
     }
 
-    /// Drops the entries of a shard: entries between the released mark and the first of them are missing.
-    pub fn forget(&mut self, shard: ShardId) {
-        let index = self.shards.entry(shard).or_default();
-        index.spans.clear();
-        index.terms.clear();
-        index.begin_missing();
+    /// Drops all detached fragments: a planted bug.
+    pub fn drop_fragments(&mut self) {
+        self.shards.values_mut().for_each(|index| index.detached.clear());
     }
 
     /// Recovers the shards with a hole in their log, after the whole log was read. `tables` are those in
@@ -126,7 +121,7 @@ impl LaneIndex {
         mut episode: impl FnMut() -> u64,
     ) -> Vec<Survivor> {
         let open = self.shards.iter_mut().filter(|(_, index)| index.missing.is_some());
-        open.map(|(shard, index)| {
+        open.filter_map(|(shard, index)| {
             let table = tables.get(shard).map(|table| (table.index, table.term));
             index.survive(*shard, table, episode().max(1))
         })
@@ -136,68 +131,102 @@ impl LaneIndex {
 
 impl ShardIndex {
     fn begin_missing(&mut self) {
-        // The records between two holes may be a complete log; otherwise the entries before the first hole
-        // are used.
-        if let Some(before) = self.missing.take() {
-            self.join(*before);
-        }
-        self.replaced += 1;
-        let (spans, terms) = (std::mem::take(&mut self.spans), std::mem::take(&mut self.terms));
-        let commit = self.hard_state.commit;
-        self.missing = Some(Box::new(Missing { spans, terms, commit, ..Missing::default() }));
+        let missing = self.set_log_aside();
+        (missing.standing, missing.is_recorded) = (None, false);
     }
 
-    /// Closes a hole as recorded by an earlier start, which kept the log up to `index`.
-    pub(super) fn end(&mut self, index: Index) {
-        if let Some(missing) = self.missing.take() {
-            self.join(*missing);
+    /// Begins a new fragment.
+    fn set_log_aside(&mut self) -> &mut Missing {
+        self.join();
+        let log = std::mem::take(&mut self.log);
+        let missing = self.missing.get_or_insert_default();
+        if !log.spans().is_empty() {
+            missing.earlier.push(Earlier { log, commit: self.hard_state.commit });
         }
-        if index < self.last() {
-            self.truncate_from(index.next());
+        missing
+    }
+
+    /// Extends the log backwards with the earlier fragments that it continues.
+    fn join(&mut self) {
+        let base = self.base();
+        for earlier in self.missing.iter().flat_map(|missing| missing.earlier.iter().rev()) {
+            if self.log.reaches(base) {
+                break;
+            }
+            self.log.prepend(&earlier.log);
+        }
+        self.log.trim(base);
+    }
+
+    /// Handles the result of an earlier start, which continued with the log that ends with this entry.
+    pub(super) fn see_end(&mut self, index: Index, term: Term) {
+        if self.end() != (index, term) {
+            let standing = self.standing;
+            self.set_log_aside().standing = standing;
+        }
+        self.log.continue_after(index, term);
+        self.join();
+        if let Some(missing) = &mut self.missing {
+            missing.is_recorded = true;
         }
     }
 
-    fn survive(&mut self, shard: ShardId, table: Option<(Index, Term)>, episode: u64) -> Survivor {
-        let missing = self.missing.take().expect("only called for shards with a hole");
-        let is_end_known = missing.has_entries || missing.has_restart;
-        let (last, last_term) = (self.last(), self.last_term());
+    /// Closes the holes. Returns the result, unless an earlier start has written it.
+    fn survive(&mut self, shard: ShardId, table: Option<(Index, Term)>, episode: u64) -> Option<Survivor> {
+        self.join();
+        let Missing { mut earlier, standing: found, is_recorded } = *self.missing.take()?;
+        if is_recorded && self.log.reaches(self.base()) {
+            self.detach(earlier);
+            return None;
+        }
         if let Some((index, term)) = table {
-            let segment = self.mark_segment;
-            self.release(index, term, segment);
+            if self.log.term_at(index).is_some_and(|own| own != term) {
+                // The process ended between the installation of a peer's table and the restart of the log.
+                self.restart(index, term, self.mark_segment);
+            }
+            self.release(index, term, self.mark_segment);
         }
-        let found = missing.standing.filter(|_| missing.has_state);
-        let is_complete = self.join(*missing);
-        let standing = match found {
-            Some(standing) if is_complete => standing,
-            Some(standing) if is_end_known => standing.after_damage(last, last_term, episode),
-            Some(_) | None => Standing::Forgetful { episode, told: None },
+        let is_complete = self.log.reaches(self.base());
+        let standing = match (found, self.log.end()) {
+            (Some(standing), _) if is_complete => standing,
+            (Some(standing), Some((index, term))) => standing.after_damage(index, term, episode),
+            (None, _) | (_, None) => Standing::Forgetful { episode, told: None },
         };
+        if !is_complete {
+            self.fall_back(&mut earlier);
+        }
         self.standing = Some(standing);
-        Survivor {
+        self.detach(earlier);
+        Some(Survivor {
             shard,
             hard_state: self.hard_state(),
             standing,
             released: self.released,
-            end: (self.last(), self.last_term()),
+            end: self.end(),
             has_lost: !(is_complete && found.is_some()),
-        }
+        })
     }
 
-    /// Closes a hole. Keeps the entries after it if they are a complete log, otherwise restores those
-    /// before it. Returns whether the log is complete.
-    fn join(&mut self, missing: Missing) -> bool {
-        let reaches = |span: &Span| span.first.0 <= self.base().0.saturating_add(1);
-        let is_whole = missing.has_entries && self.spans.front().is_none_or(reaches);
-        if is_whole || missing.has_restart {
-            return true;
+    /// Exchanges the log for the newest earlier one that continues from the released mark.
+    fn fall_back(&mut self, earlier: &mut Vec<Earlier>) {
+        let (base, term) = self.released.unwrap_or_default();
+        let continues = |log: &Fragment| log.reaches(base) && log.term_at(base).is_none_or(|own| own == term);
+        let found = earlier.iter().rposition(|earlier| continues(&earlier.log)).map(|at| earlier.remove(at));
+        let Earlier { log, commit } = found.unwrap_or(Earlier { log: Fragment::default(), commit: base });
+        earlier.push(Earlier { log: std::mem::replace(&mut self.log, log), commit: self.hard_state.commit });
+        self.log.trim(base);
+        self.hard_state.commit = self.hard_state.commit.min(commit).max(base);
+    }
+
+    /// Keeps the fragments with entries that the log lacks, unless the replica is whole.
+    fn detach(&mut self, earlier: Vec<Earlier>) {
+        if self.standing == Some(Standing::Whole) {
+            return;
         }
-        self.replaced += 1;
-        self.spans = missing.spans;
-        self.terms = missing.terms;
-        self.trim();
-        // A later commit index may refer to replacements of these entries.
-        self.hard_state.commit = self.hard_state.commit.min(missing.commit).max(self.base());
-        false
+        let lacks = |(index, term)| index > self.base() && self.log.term_at(index) != Some(term);
+        let fragments = earlier.into_iter().map(|earlier| earlier.log);
+        self.detached =
+            fragments.filter(|log| !log.spans().is_empty() && log.end().is_some_and(lacks)).collect();
     }
 }
 
@@ -303,7 +332,8 @@ mod tests {
             read(&mut index, 2, &behind);
             read(&mut index, 3, &written);
             read(&mut index, 4, &entries(10..=13, 4));
-            (index.clone(), index.survivors(&BTreeMap::new(), || EPISODE))
+            let again = index.survivors(&BTreeMap::new(), || EPISODE);
+            (index, again)
         };
         assert_eq!(again, []);
         let shard = at.shard(SHARD).expect("it has entries");
@@ -312,6 +342,54 @@ mod tests {
             (Index(1), Index(13), Some(found.standing))
         );
         assert_eq!(shard.terms(), [(Index(1), Term(1)), (Index(10), Term(4))]);
+        assert!(shard.fragment_span_at(0, Index(12)).is_some(), "the entries after the hole stay readable");
+    }
+
+    fn last(index: u64, term: u64) -> Record<'static> {
+        Record::Last { shard: SHARD, index: Index(index), term: Term(term) }
+    }
+
+    #[test]
+    fn a_shard_that_continues_an_entry_before_the_hole_is_whole() {
+        let cases = [
+            (vec![last(9, 1)], (9, 1)),
+            (entries(10..=12, 1), (12, 1)),
+            ([vec![last(9, 1)], entries(10..=12, 2)].concat(), (12, 2)),
+            ([vec![last(11, 1), last(6, 1)], entries(7..=8, 2)].concat(), (8, 2)),
+        ];
+        for (records, (index, term)) in cases {
+            let (lane, found) = after_hole(&[vec![state(4)], records].concat(), 0);
+            assert_eq!((found.standing, found.end), (Standing::Whole, (Index(index), Term(term))));
+            assert_eq!(lane.gap(), None);
+        }
+    }
+
+    #[test]
+    fn entries_that_the_hole_may_have_replaced_are_not_joined() {
+        for (records, index) in [(vec![last(9, 2)], 9), (entries(10..=12, 2), 12)] {
+            let (_, found) = after_hole(&[vec![state(4)], records].concat(), 0);
+            assert_eq!(found.standing, Standing::Damaged { last_index: Index(index), last_term: Term(2) });
+            assert_eq!(found.end, (Index(9), Term(1)));
+        }
+    }
+
+    #[test]
+    fn new_damage_before_a_written_end_is_a_new_loss() {
+        let (_, whole) = after_hole(&[state(4), last(9, 1)], 0);
+        let mut index = LaneIndex::default();
+        read(&mut index, 1, &entries(1..=4, 1));
+        index.begin_missing([SHARD]);
+        read(&mut index, 3, &whole.records().collect::<Vec<_>>());
+        let found = index.survivors(&BTreeMap::new(), || EPISODE);
+        assert_eq!(found[0].standing, Standing::Damaged { last_index: Index(9), last_term: Term(1) });
+    }
+
+    #[test]
+    fn fragments_are_kept_until_the_replica_is_whole() {
+        let (mut index, _) = after_hole(&[vec![state(4)], entries(12..=20, 3)].concat(), 9);
+        assert!(index.needs_entries_of(SegmentId(1)));
+        read(&mut index, 3, &[Record::Standing { shard: SHARD, standing: Standing::Whole }]);
+        assert!(!index.needs_entries_of(SegmentId(1)));
     }
 
     #[test]

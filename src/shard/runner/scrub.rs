@@ -1,5 +1,5 @@
-//! Background verification of a core's files: the blocks of its tables, and the log segments that are no
-//! longer written to.
+//! Background verification of a core's files: the blocks of its tables, the manifests, and the log
+//! segments that are no longer written to.
 //!
 //! ```text
 //!   round: each shard's table (header, footer, sections, blocks) ─► each lane's old segments ─► log line
@@ -26,7 +26,7 @@ use bytes::Bytes;
 use crate::env::{Env, Instant};
 use crate::ids::{LaneId, ShardId};
 use crate::kv::table::TableIndex;
-use crate::log::{Damage, ScrubStep, SegmentScrub};
+use crate::log::{Damage, Lane, ScrubStep, SegmentScrub};
 use crate::shard::config::Scrub;
 use crate::shard::end::RunEnd;
 use crate::tables::file::{RETRY_AFTER, check_frame, read_twice};
@@ -146,6 +146,7 @@ impl<E: Env> Scrubber<E> {
                 }
             }
         }
+        self.runner.inner.borrow().shards.lanes().for_each(Lane::scrub_manifest);
         let segments = self.runner.inner.borrow().shards.segments_to_scrub();
         for (lane, scrubs) in segments {
             for scrub in scrubs {

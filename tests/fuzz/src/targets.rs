@@ -33,6 +33,7 @@ use distribkv::kv::{self, Command, Limits, Query, State};
 use distribkv::log::batch::{BATCH_HEADER_BYTES, Batch, FORMAT, Place, SegmentId, batch_bytes};
 use distribkv::log::manifest::{Manifest, SegmentMeta, TableRef, table_name};
 use distribkv::log::mirrored_file::{self, MirroredKind};
+use distribkv::log::reach::Reach;
 use distribkv::log::record::{Record, RecordError};
 use distribkv::log::segment::{decode_segment_header, encode_segment_header, segment_name};
 use distribkv::log::starts::Starts;
@@ -421,6 +422,11 @@ fn inspect_table(file: Vec<u8>) {
 
 /// Fuzzes manifests and identities: the input is used as a copy of the file, and as the payload of one.
 pub fn manifest(data: &[u8]) {
+    if let Some(reach) = Reach::decode(data) {
+        let mut block = vec![0; BLOCK];
+        reach.encode(&mut block);
+        assert_eq!(Reach::decode(&block), Some(reach), "a decoded reach mark must encode to the same one");
+    }
     for kind in [MirroredKind::Manifest, MirroredKind::Identity, MirroredKind::Starts] {
         let payload = mirrored_file::decode(data, kind).map(|copy| copy.payload.to_vec());
         for payload in [payload.as_deref(), Some(data)].into_iter().flatten() {

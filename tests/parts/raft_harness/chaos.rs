@@ -10,6 +10,9 @@ use distribkv::raft::{Config, ReadMode, Role, SnapshotOutcome, Standing, Willing
 
 use super::{Cluster, Disk, config};
 
+/// In runs from this seed on, replicas without a leader also copy entries from each other.
+pub const COPYING_SEEDS_FROM: u64 = 1 << 32;
+
 /// A seeded random number generator (splitmix64).
 #[derive(Clone)]
 pub struct Chance(u64);
@@ -122,7 +125,7 @@ impl Chaos {
         if self.chance.below(1000) < self.losses {
             self.lose();
         }
-        match self.chance.below(105) {
+        match self.chance.below(if self.seed >= COPYING_SEEDS_FROM { 108 } else { 105 }) {
             0..45 => self.network(),
             45..70 => {
                 let id = self.any_node();
@@ -142,6 +145,10 @@ impl Chaos {
                 self.cluster.install(id);
             }
             103 => self.report(),
+            105.. => {
+                let id = self.any_node();
+                self.cluster.act(id, distribkv::raft::Raft::ask_for_entries);
+            }
             _ => {
                 let id = self.any_node();
                 self.cluster.act(id, distribkv::raft::Raft::campaign);

@@ -57,6 +57,8 @@ impl Checks {
             | Body::Append { .. }
             | Body::AppendReply { outcome: AppendOutcome::Rejected { .. }, .. }
             | Body::Heartbeat { .. }
+            | Body::EntriesAsk { .. }
+            | Body::EntriesReply(_)
             | Body::TermAsk { .. }
             | Body::TermTold { .. }
             | Body::Outdated => true,
@@ -75,9 +77,10 @@ impl Checks {
     }
 
     /// A recovering replica must not claim to be whole. Before its peers have reported their terms, a
-    /// forgetful replica may only ask for them.
+    /// forgetful replica may only ask for them and serve copies.
     fn check_voice(&mut self, message: &Message, standing: Standing, voters: usize) {
-        let is_ask = matches!(message.body, Body::TermAsk { .. });
+        let is_ask =
+            matches!(message.body, Body::TermAsk { .. } | Body::EntriesAsk { .. } | Body::EntriesReply(_));
         let is_honest = match standing {
             Standing::Whole => true,
             Standing::Damaged { .. } => message.voice != Voice::Whole,

@@ -37,6 +37,8 @@ pub fn kind(body: &Body) -> &'static str {
         Body::Snapshot { .. } => "Snapshot",
         Body::TermAsk { .. } => "TermAsk",
         Body::TermTold { .. } => "TermTold",
+        Body::EntriesAsk { .. } => "EntriesAsk",
+        Body::EntriesReply(_) => "EntriesReply",
     }
 }
 
@@ -70,6 +72,10 @@ fn details(body: &Body) -> String {
         Body::TimeoutNow | Body::Outdated => String::new(),
         Body::Snapshot { index, term } => format!("table={index}@{term}"),
         Body::TermAsk { request } | Body::TermTold { request } => format!("request={request}"),
+        Body::EntriesAsk { commit, term_ends } => format!("commit={commit} ends={term_ends:?}"),
+        Body::EntriesReply(copied) => {
+            format!("prev={}@{} [{}]", copied.prev_index, copied.prev_term, entries(&copied.entries))
+        }
     }
 }
 

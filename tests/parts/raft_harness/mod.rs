@@ -13,8 +13,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use bytes::Bytes;
 use distribkv::ids::{Index, NodeId, Term};
 use distribkv::raft::{
-    Config, Entry, Fetch, HardState, Installed, Message, Persist, Raft, ReadMode, Ready, Recovered, Role,
-    SnapshotOffer, Standing,
+    Config, CopyRead, Entry, Fetch, Fragment, HardState, Installed, Message, Persist, Raft, ReadMode, Ready,
+    Recovered, Role, SnapshotOffer, Standing,
 };
 
 use checks::Checks;
@@ -28,6 +28,8 @@ pub struct Disk {
     pub entries: Vec<Entry>,
     pub released: usize,
     pub table: Vec<Entry>,
+    /// The entries after each hole, preceded by the damaged one.
+    pub fragments: Vec<Vec<Entry>>,
 }
 
 impl Disk {
@@ -67,11 +69,15 @@ impl Disk {
     pub fn recovered(&self) -> Recovered {
         let log = &self.entries[self.released.min(self.entries.len())..];
         let table = self.table.last().map_or((Index(0), Term(0)), |last| (last.index, last.term));
+        let outline = |entries: &Vec<Entry>| {
+            Fragment::new(entries[1].index, runs(entries), entries[entries.len() - 1].index)
+        };
         Recovered {
             hard_state: self.hard_state,
             standing: self.standing,
             table,
             terms: runs(log),
+            fragments: self.fragments.iter().map(outline).collect(),
             last_index: Index(u64::try_from(self.entries.len()).expect("test logs are short")),
         }
     }
@@ -229,7 +235,8 @@ impl Cluster {
         let disk = &mut node.disk;
         let (last_term, last_index) = disk.end();
         disk.standing = disk.standing.after_damage(last_index, last_term, episode);
-        disk.entries.truncate(keep.max(disk.table.len()));
+        let detached = disk.entries.split_off(keep.max(disk.table.len()).min(disk.entries.len()));
+        disk.fragments.extend(Some(detached).filter(|entries| entries.len() > 1));
         node.log.clone_from(&disk.entries);
     }
 
@@ -430,7 +437,7 @@ impl Cluster {
     }
 
     fn carry_out(&mut self, id: NodeId, ready: Ready) {
-        let Ready { messages, persist, commit, reads, reads_lost, fetch, snapshots, offer } = ready;
+        let Ready { messages, persist, commit, reads, reads_lost, fetch, copies, snapshots, offer } = ready;
         for message in messages {
             self.send(message);
         }
@@ -452,6 +459,9 @@ impl Cluster {
         }
         for fetch in fetch {
             self.answer_fetch(id, fetch);
+        }
+        for read in copies {
+            self.answer_copy(id, read);
         }
         for need in snapshots {
             self.events.push(format!("n{id} has a table to {} for n{}", need.index, need.to));
@@ -477,6 +487,16 @@ impl Cluster {
         }
         if let Some(raft) = self.node_mut(id).raft.as_mut() {
             raft.applied(commit);
+        }
+    }
+
+    fn answer_copy(&mut self, id: NodeId, read: CopyRead) {
+        let node = self.node_mut(id);
+        let source = read.fragment.map_or(&node.disk.entries, |at| &node.disk.fragments[at]);
+        let entries =
+            source.iter().filter(|entry| (read.fetch.first..=read.fetch.last).contains(&entry.index));
+        if let Some(raft) = node.raft.as_mut() {
+            raft.copy_read(read, entries.cloned().collect());
         }
     }
 

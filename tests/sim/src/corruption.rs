@@ -6,20 +6,21 @@
 //! | flipped bit, corrupt sector | a segment, a table, one copy of a manifest or identity | a checksum |
 //! | bad block | the same files | an I/O error when it is read |
 //! | missing file | the same files | an error when it is opened |
-//! | lost or misdirected write | any write | a checksum or a sequence number, except for a file's last write |
+//! | lost or misdirected write | any write | a checksum or a sequence, except for a file's last write |
 //!
-//! Some corruption is undetectable. If a lane's last batch is not yet covered by a later one, a corrupt batch
+//! Some corruption is undetectable. If a lane's last batch has no reach mark yet, a corrupt batch
 //! looks like a torn tail, and a lost write leaves no trace at all. The node may then have lost state that it
 //! acknowledged, without knowing it ([`SilentLoss`]). The simulator ends the next process of such a node
 //! before it sends a message, and recovers the node with an empty directory, because its disk
 //! cannot be trusted.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use distribkv::ids::NodeId;
 
 use crate::cluster::Cluster;
-use crate::disk::{Fault, SilentFault};
+use crate::disk::{Disk, Fault, SilentFault};
+use crate::lane_image::LaneImage;
 use crate::random::Random;
 
 /// Blocks at the end of a log that may belong to its last batch, with a margin.
@@ -94,6 +95,7 @@ pub fn corrupt(cluster: &Cluster, node: NodeId, kind: Corruption, random: &mut R
     }
     let WrittenFile { path, written, is_last } = &files[random.index(files.len())];
     let at = random.below(*written);
+    let is_in_last = *is_last && at + LAST_BLOCKS * BLOCK >= *written && !is_covered(disk, path, at);
     match kind {
         Corruption::BitFlip => disk.flip_bit(path, at, (random.below(8)) as u8),
         Corruption::Sector => disk.corrupt_sector(path, at),
@@ -102,9 +104,15 @@ pub fn corrupt(cluster: &Cluster, node: NodeId, kind: Corruption, random: &mut R
             disk.lose_file(path)
         }
     }
-    let is_in_last = *is_last && at + LAST_BLOCKS * BLOCK >= *written;
     let looks_torn = matches!(kind, Corruption::BitFlip | Corruption::Sector);
     if is_in_last && looks_torn { SilentLoss::IfTorn } else { SilentLoss::None }
+}
+
+/// Whether a byte of a segment is in a batch that was marked as durable.
+fn is_covered(disk: &Disk, path: &Path, at: u64) -> bool {
+    let Some(lane) = path.parent().and_then(|dir| LaneImage::read(disk, dir)) else { return false };
+    let mut batches = lane.batches().into_iter().filter(|batch| path.ends_with(&batch.file));
+    batches.any(|batch| batch.bytes.contains(&(at as usize)) && batch.sequence <= lane.covered())
 }
 
 /// The files of a node that hold data. Manifests and identities are stored twice; only the first copy is

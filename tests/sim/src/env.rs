@@ -231,8 +231,7 @@ impl File for SimFile {
     }
 
     async fn free_from(&self, pos: u64) -> io::Result<()> {
-        let len = usize::try_from(self.0.len().await?.saturating_sub(pos)).expect("files are small here");
-        if len == 0 { Ok(()) } else { self.0.write(pos, vec![0; len].into()).await }
+        self.0.free_from(pos).await
     }
 
     async fn len(&self) -> io::Result<u64> {

@@ -38,6 +38,8 @@ pub mod history;
 pub mod inspect;
 pub mod linear;
 pub mod nemesis;
+pub mod outage;
+pub mod lane_image;
 pub mod network;
 pub mod observer;
 pub mod old_copy;

@@ -52,7 +52,8 @@ fn main() -> ExitCode {
     let began = Instant::now();
     let mut failed = 0;
     for seed in first..first + count {
-        match run(seed, &options) {
+        let outcome = std::panic::catch_unwind(|| run(seed, &options).map_err(|failure| failure.to_string()));
+        match outcome.unwrap_or_else(|_| Err("an assertion failed".to_owned())) {
             Ok(report) => {
                 println!(
                     "seed {seed}: ok, {} operations in {:.1?} of simulated time, trace {:016x}",

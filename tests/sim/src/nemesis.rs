@@ -3,8 +3,10 @@
 //! Faults are injected one after another; most of them end after a random time. Power cuts and process
 //! crashes lose only data that was never durable. At most one node at a time loses durable data, by a wiped
 //! or corrupted disk: the next one is hit only after that node is recovered and whole. So a majority of nodes
-//! always keeps its durable data, and after healing all nodes must become whole.
+//! always keeps its durable data, and after healing all nodes must become whole. The exception is an
+//! [`Outage`], which may damage all nodes, but leaves a copy of every entry.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use distribkv::ids::NodeId;
@@ -15,6 +17,7 @@ use crate::disk::{Crash, Fault, Kind, Stall};
 use crate::executor::WorldHandle;
 use crate::network::LinkState;
 use crate::old_copy::OldCopy;
+use crate::outage::Outage;
 use crate::random::Random;
 
 /// The kinds of faults.
@@ -23,6 +26,7 @@ enum FaultKind {
     Kill,
     PowerCut,
     PowerCutAll,
+    Outage,
     Partition,
     CutOneWay,
     HoldLink,
@@ -40,7 +44,9 @@ enum FaultKind {
 }
 
 /// All kinds but [`FaultKind::FillDisk`], which is injected in addition if it is enabled.
-const FAULT_KINDS: [FaultKind; 16] = [
+const FAULT_KINDS: [FaultKind; 18] = [
+    FaultKind::Outage,
+    FaultKind::Outage,
     FaultKind::Kill,
     FaultKind::PowerCut,
     FaultKind::PowerCutAll,
@@ -68,6 +74,10 @@ pub struct Nemesis {
     old_copy: Option<OldCopy>,
     clocks_may_drift: bool,
     fills_disks: bool,
+    /// The outage that the next fault completes.
+    outage: Option<Outage>,
+    /// The nodes that outages have damaged.
+    damaged: BTreeSet<NodeId>,
     /// The node whose disk was wiped or corrupted last. Only clusters of three or more nodes have one.
     victim: Option<NodeId>,
     /// Whether the victim still runs on its corrupted disk.
@@ -93,6 +103,8 @@ impl Nemesis {
             // Leases assume a bounded clock drift.
             clocks_may_drift: !cluster.config().lease_reads,
             fills_disks: false,
+            outage: None,
+            damaged: BTreeSet::new(),
             victim: None,
             has_corruption: false,
             is_detectable: false,
@@ -105,10 +117,10 @@ impl Nemesis {
         Self { fills_disks, ..self }
     }
 
-    /// The node whose disk was wiped or corrupted last.
+    /// Whether the files of a node may contain injected damage.
     #[must_use]
-    pub fn victim(&self) -> Option<NodeId> {
-        self.victim
+    pub fn has_damaged(&self, node: NodeId) -> bool {
+        self.victim == Some(node) || self.damaged.contains(&node)
     }
 
     /// Draws the time until the next fault.
@@ -118,6 +130,9 @@ impl Nemesis {
 
     /// Injects one random fault.
     pub fn inject_fault(&mut self) {
+        if let Some(outage) = self.outage.take() {
+            return self.damaged.extend(outage.complete(&self.world, &self.cluster, &mut self.random));
+        }
         self.put_back_old_copy();
         let kind = match self.fills_disks && self.random.index(3) == 0 {
             true => FaultKind::FillDisk,
@@ -134,6 +149,10 @@ impl Nemesis {
                     let duration = Duration::from_millis(self.random.between(1, 500));
                     self.crash_and_restart(node, Crash::Power, duration);
                 }
+            }
+            FaultKind::Outage => {
+                self.outage =
+                    self.may_lose_data(node).then(|| Outage::begin(&self.cluster, &mut self.random));
             }
             FaultKind::Partition => self.partition(duration),
             FaultKind::CutOneWay => self.set_random_link(LinkState::Cut, duration),

@@ -248,11 +248,10 @@ impl Run {
             })
     }
 
-    /// Cuts the power of every node and verifies its data directory. The node whose disk was wiped or
-    /// corrupted is skipped.
+    /// Cuts the power of every node and verifies its data directory. Nodes with injected damage are
+    /// skipped.
     fn verify_data_dirs(&self) -> Result<(), Failure> {
-        let victim = self.nemesis.victim();
-        for node in self.cluster.nodes().into_iter().filter(|node| Some(*node) != victim) {
+        for node in self.cluster.nodes().into_iter().filter(|node| !self.nemesis.has_damaged(*node)) {
             self.cluster.crash(node, Crash::Power);
             let report = inspect::check(&self.cluster, node);
             let report = report.map_err(|error| Failure::Damaged(format!("node {node}: {error}")))?;

@@ -39,6 +39,8 @@ pub(super) struct Contents {
     cached: BTreeMap<u64, Vec<Version>>,
     /// Unreadable durable sectors.
     bad: BTreeSet<u64>,
+    /// The offset from which the file's space was freed.
+    freed_from: Option<u64>,
 }
 
 /// One cached version of a sector.
@@ -258,6 +260,28 @@ impl Contents {
         match self.cached.get_mut(&sector).and_then(|versions| versions.last_mut()) {
             Some(version) => *version.bytes = bytes,
             None => self.set_sector(sector, &bytes),
+        }
+    }
+
+    /// Frees the space from an offset to the end.
+    pub(super) fn free_from(&mut self, pos: u64) {
+        self.freed_from = Some(pos.min(self.allocated()));
+    }
+
+    /// The bytes that take disk space.
+    pub(super) fn allocated(&self) -> u64 {
+        self.freed_from.unwrap_or(self.len)
+    }
+
+    /// Replaces the durable contents by as many other bytes.
+    pub(super) fn overwrite(&mut self, bytes: &[u8]) {
+        assert_eq!(bytes.len() as u64, self.len, "the length of the file stays");
+        for (sector, part) in (0..).zip(bytes.chunks(SECTOR_BYTES)) {
+            let mut whole = self.sector(sector);
+            if whole[..part.len()] != *part {
+                whole[..part.len()].copy_from_slice(part);
+                self.set_sector(sector, &whole);
+            }
         }
     }
 

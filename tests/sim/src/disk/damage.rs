@@ -41,6 +41,15 @@ impl Disk {
         }
     }
 
+    /// Replaces the contents of a file without cached writes by as many other bytes.
+    pub fn overwrite(&self, path: &Path, bytes: &[u8]) {
+        let mut state = self.inner.state.borrow_mut();
+        match state.tree.find_file(path) {
+            Ok(inode) => state.tree.file_mut(inode).overwrite(bytes),
+            Err(error) => panic!("cannot overwrite {}: {error}", path.display()),
+        }
+    }
+
     /// Flips one bit in each byte of the sector that contains the byte `at`.
     pub fn corrupt_sector(&self, path: &Path, at: u64) {
         let first = at - at % SECTOR_BYTES as u64;

@@ -106,6 +106,16 @@ impl OpenFile {
         self.operate(Action::Allocate { inode: self.inode, len }).await.map(|_| ())
     }
 
+    /// Frees the space from `pos` to the end, which then reads as zeros.
+    pub(crate) async fn free_from(&self, pos: u64) -> io::Result<()> {
+        let len = usize::try_from(self.len().await?.saturating_sub(pos)).expect("files are small here");
+        if len > 0 {
+            self.write(pos, vec![0; len].into()).await?;
+            self.disk.inner.state.borrow_mut().tree.file_mut(self.inode).free_from(pos);
+        }
+        Ok(())
+    }
+
     /// The length of the file.
     pub(crate) async fn len(&self) -> io::Result<u64> {
         match self.operate(Action::Length { inode: self.inode }).await? {

@@ -294,7 +294,7 @@ impl Tree {
     /// The size of all files, each rounded up to blocks of `block` bytes.
     pub(super) fn bytes_used(&self, block: u64) -> u64 {
         let files = self.inodes.values().map(|inode| match inode {
-            Inode::File(contents) => contents.len().next_multiple_of(block),
+            Inode::File(contents) => contents.allocated().next_multiple_of(block),
             Inode::Directory(_) => 0,
         });
         files.sum()

@@ -106,6 +106,9 @@ fn contents(files: &Files, planted: Option<PlantedBug>) -> Result<Contents, Open
 /// payload of a copy.
 fn used(path: &Path, bytes: &[u8]) -> Vec<Range<usize>> {
     let word = |at: usize| u32::from_le_bytes(bytes[at..at + 4].try_into().expect("four bytes")) as usize;
+    if path.to_string_lossy().contains("reach-") {
+        return iter::once(0..40).collect();
+    }
     if path.extension().is_none() {
         return iter::once(0..24 + word(16)).collect();
     }

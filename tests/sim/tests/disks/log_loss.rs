@@ -287,18 +287,87 @@ fn two_damaged_places_are_handled_together() {
         .into_iter()
         .flat_map(|path| (0..4).map(move |block| (path.clone(), block * BLOCK + 20)))
         .collect();
-    // Damage to both the last batch and the seal that covers it is indistinguishable from a torn tail.
-    let is_tail = |(path, _): &(PathBuf, usize)| path.ends_with("seg-0000000000000005.log");
     for (first, second) in places.iter().flat_map(|a| places.iter().map(move |b| (a, b))) {
-        if is_tail(first) && is_tail(second) {
-            continue;
-        }
         let mut flipped = disk.clone();
         for (path, at) in [first, second] {
             flipped.file(path)[*at] ^= 1;
         }
         check(flipped, &whole, &format!("{first:?} and {second:?}"));
     }
+}
+
+#[test]
+fn damage_before_the_seal_is_not_blamed_on_the_next_segment() {
+    let first = start(Disk::default()).expect("the lane is new");
+    (1..=2).for_each(|index| appended(&first, 0, index, &[10], 1));
+    let disk = first.end();
+    let path = segments(&disk).remove(0);
+    let mut disk = zeroed(disk, &[(path.clone(), 2)]);
+    for _ in 0..3 {
+        let again = start(disk).expect("the start skips the damage");
+        assert_eq!(again.recovery.damages.iter().map(|damage| &damage.file).collect::<Vec<_>>(), [&path]);
+        disk = again.end();
+    }
+}
+
+/// Overwrites these blocks with zeros.
+fn zeroed(mut disk: Disk, blocks: &[Block]) -> Disk {
+    blocks.iter().for_each(|(path, block)| disk.file(path)[block * BLOCK..][..BLOCK].fill(0));
+    disk
+}
+
+#[test]
+fn no_run_of_zeros_is_overlooked() {
+    let idle = written(|start| {
+        start.env.pass(20);
+        start.env.kill();
+        Disk::of(&start.env)
+    });
+    // The last batch is carried over, and the process ends before it seals it.
+    let restarted = Disk::of(&start(unsealed()).expect("the log is intact").env);
+    for (disk, log) in [(sealed(), "stopped"), (idle, "idle"), (restarted, "restarted")] {
+        let (whole, all) = (whole(&disk), blocks(&disk));
+        for run in (1..=all.len()).flat_map(|len| all.windows(len)) {
+            check(zeroed(disk.clone(), run), &whole, &format!("{log}: zeros in {run:?}"));
+        }
+    }
+}
+
+#[test]
+fn blank_or_swapped_segments_are_detected_without_reach_marks() {
+    let mut disk = sealed();
+    let whole = whole(&disk);
+    disk.files.retain(|path, _| !path.to_string_lossy().contains("reach-"));
+    assert!(!check(disk.clone(), &whole, "no marks"));
+    let all = segments(&disk);
+    for (at, path) in all.iter().enumerate() {
+        let blank = zeroed(disk.clone(), &blocks(&disk)[4 * at..]);
+        assert!(check(blank.clone(), &whole, &format!("zeros from {path:?} on")));
+        assert!(start_with(blank, LaneConfig { damage: OnDamage::Stop, ..config() }).is_err());
+        for other in &all[..at] {
+            let mut swapped = disk.clone();
+            swapped.file(path).clone_from(&disk.files[other]);
+            swapped.file(other).clone_from(&disk.files[path]);
+            check(swapped, &whole, &format!("{path:?} and {other:?} swapped"));
+        }
+    }
+    disk.file(&all[0])[9] ^= 1;
+    assert!(!check(disk, &whole, "a damaged header above valid batches"));
+}
+
+#[test]
+fn a_lane_that_is_never_idle_is_marked_too() {
+    let roomy = LaneConfig { segment_bytes: 256 * BLOCK as u64, ..config() };
+    let running = start_with(Disk::default(), roomy).expect("the lane is new");
+    for index in 1..=60 {
+        appended(&running, 0, index, &[10], 1);
+        running.env.pass(5);
+    }
+    let mut disk = Disk::of(&running.env);
+    let whole = whole(&disk);
+    let path = segments(&disk).remove(0);
+    disk.file(&path)[38 * BLOCK..].fill(0);
+    assert!(check(disk, &whole, "the batches of the last 110 ms are zeros"));
 }
 
 #[test]
@@ -390,7 +459,12 @@ fn only_the_first_unreadable_block_after_the_log_counts_as_a_loss() {
         let is_unused = |(path, block): &Block| {
             disk.files[path][block * BLOCK..(block + 1) * BLOCK].iter().all(|byte| *byte == 0)
         };
-        let unused: Vec<_> = blocks(&disk).into_iter().filter(is_unused).collect();
+        let unused: Vec<_> = blocks(&disk)
+            .into_iter()
+            .rev()
+            .take_while(|block| block.1 == 0 || is_unused(block))
+            .filter(is_unused)
+            .collect();
         assert!(unused.len() > 2, "{unused:?}");
         for block in &unused {
             let is_first = block.1 == 1 || !is_unused(&(block.0.clone(), block.1 - 1));

@@ -1,5 +1,6 @@
 //! Whole clusters in the simulator: scenarios with fixed steps, and random runs with faults.
 
+mod damaged_logs;
 mod disk_full;
 mod identity;
 mod links;

@@ -9,7 +9,12 @@ use sim::run::{Options, run};
 const TRIES: u64 = 150;
 
 /// The faults, each with the first seed to try.
-const PLANTED: [(&str, u64); 29] = [
+const PLANTED: [(&str, u64); 34] = [
+    ("HeaderDamageIgnored", 2),
+    ("ReachIgnored", 8),
+    ("SummariesOmitted", 8),
+    ("FragmentsDropped", 41),
+    ("EntriesNeverCopied", 41),
     ("ReplyFromDeposedLeader", 1),
     ("ResentWithoutAnswer", 5),
     ("RepeatsAdmitted", 5),

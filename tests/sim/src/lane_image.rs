@@ -1,0 +1,118 @@
+//! A copy of a lane's files, in which the simulator locates batches to aim its damage and to judge it.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+
+use distribkv::env::BLOCK_BYTES;
+use distribkv::ids::{Index, ShardId, Term};
+use distribkv::log::batch::{Batch, BatchSequence};
+use distribkv::log::index::Notes;
+use distribkv::log::manifest::{Manifest, SegmentMeta};
+use distribkv::log::mirrored_file::{self, MirroredKind};
+use distribkv::log::reach::{REACH_NAMES, Reach};
+use distribkv::log::record::{Record, RecordError};
+use distribkv::log::segment::segment_name;
+
+use crate::disk::Disk;
+
+/// Identifies an entry on all nodes.
+pub type EntryId = (ShardId, Index, Term);
+
+/// A valid batch of a log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BatchImage {
+    /// The name of its segment.
+    pub file: String,
+    /// Its bytes in that file, without the padding.
+    pub bytes: Range<usize>,
+    /// Its sequence.
+    pub sequence: BatchSequence,
+    /// Whether it has no appends.
+    pub is_seal: bool,
+    /// Its entries.
+    pub entries: Vec<EntryId>,
+}
+
+/// The files of a lane.
+#[derive(Clone)]
+pub struct LaneImage {
+    dir: PathBuf,
+    manifest: Manifest,
+    /// The contents of the files, by name.
+    pub files: BTreeMap<String, Vec<u8>>,
+}
+
+impl LaneImage {
+    /// Copies a lane; `None` if it has no manifest.
+    #[must_use]
+    pub fn read(disk: &Disk, dir: &Path) -> Option<Self> {
+        let files: BTreeMap<_, _> = disk.files(dir).into_iter().collect();
+        let kind = MirroredKind::Manifest;
+        let copies =
+            kind.names().into_iter().filter_map(|name| mirrored_file::decode(files.get(name)?, kind));
+        let manifest = Manifest::decode(copies.max_by_key(|copy| copy.generation)?.payload)?;
+        Some(Self { dir: dir.to_path_buf(), manifest, files })
+    }
+
+    /// Writes the changed bytes back to a disk whose power was cut.
+    pub fn write(&self, disk: &Disk) {
+        self.files.iter().for_each(|(name, bytes)| disk.overwrite(&self.dir.join(name), bytes));
+    }
+
+    /// The contents of a file. Panics if it does not exist.
+    pub fn file(&mut self, name: &str) -> &mut [u8] {
+        self.files.get_mut(name).expect("the lane has this file")
+    }
+
+    /// The names of the selected segments, oldest first.
+    pub fn segments(&self, is_wanted: impl Fn(&SegmentMeta) -> bool) -> Vec<String> {
+        self.manifest
+            .segments
+            .iter()
+            .filter(|meta| is_wanted(meta))
+            .map(|meta| segment_name(meta.id))
+            .collect()
+    }
+
+    /// The valid batches in order.
+    #[must_use]
+    pub fn batches(&self) -> Vec<BatchImage> {
+        let mut batches = Vec::new();
+        for meta in &self.manifest.segments {
+            let file = segment_name(meta.id);
+            let Some(bytes) = self.files.get(&file) else { continue };
+            for at in (BLOCK_BYTES..bytes.len()).step_by(BLOCK_BYTES) {
+                if let Ok(batch) = Batch::decode(&bytes[at..], &self.manifest.place(meta))
+                    && meta.end.is_none_or(|end| batch.header.sequence <= end.sequence)
+                {
+                    batches.push(describe(&batch, &file, at));
+                }
+            }
+        }
+        batches
+    }
+
+    /// The last batch that a reach mark or a recorded end covers.
+    #[must_use]
+    pub fn covered(&self) -> BatchSequence {
+        let marks = REACH_NAMES.into_iter().filter_map(|name| Reach::decode(self.files.get(name)?));
+        let marks = marks.filter(|mark| mark.applies_to(&self.manifest)).map(|mark| mark.sequence);
+        let ends = self.manifest.segments.iter().filter_map(|meta| Some(meta.end?.sequence));
+        marks.chain(ends).max().unwrap_or_default()
+    }
+}
+
+fn describe(batch: &Batch<'_>, file: &str, at: usize) -> BatchImage {
+    let (mut notes, mut entries) = (Notes::default(), Vec::new());
+    let read = batch.each_record(|record| {
+        notes.add(&record);
+        if let Record::Entry { shard, index, term, .. } = record {
+            entries.push((shard, index, term));
+        }
+        Ok::<(), RecordError>(())
+    });
+    read.expect("a node writes valid records");
+    let (bytes, sequence) = (at..at + batch.used_bytes(), batch.header.sequence);
+    BatchImage { file: file.to_owned(), bytes, sequence, is_seal: notes.is_seal(), entries }
+}
