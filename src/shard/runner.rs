@@ -5,11 +5,13 @@
 //! requests.
 
 mod clock;
+mod core_tables;
 mod fetches;
 mod questions;
 mod routes;
 mod scrub;
 mod shards;
+mod table_reads;
 mod table_requests;
 mod table_work;
 mod tables;
@@ -23,7 +25,7 @@ use crate::env::signal::{AnswerReceiver, Signal, answer};
 use crate::env::stages::{Stage, Stages};
 use crate::env::{Env, Instant};
 use crate::ids::{CoreId, LaneId, NodeId, ShardId};
-use crate::log::{Lane, Space};
+use crate::log::{Damage, Lane, SegmentScrub, Space};
 use crate::planted::PlantedBug;
 use crate::raft::CopyRead;
 use crate::raft::ReadMode;
@@ -39,12 +41,12 @@ use crate::shard::replica::Replica;
 use crate::shard::space::{DiskCheck, Gauge, Level, Room, resume_bytes};
 use crate::shard::start::{ReplicaStart, Unreadable};
 use crate::shard::status::{CoreStages, CoreStatus};
-use crate::shard::table_requests::{SnapshotAsk, SnapshotReply};
 use crate::shard::turn::{LogRead, Output, Turn, Watch};
 use crate::tables::Permit;
 use crate::tables::cache::BlockCache;
 use crate::tables::write::WriteJob;
 use clock::Clock;
+use core_tables::CoreTables;
 use fetches::{FetchRequest, Fetches};
 use questions::Questions;
 use routes::Routes;
@@ -174,7 +176,7 @@ impl<E: Env> Runner<E> {
                 self.inner.borrow_mut().has_stopped = true;
                 return Err(end);
             }
-            if self.inner.borrow().has_stopped && running.get() == 0 {
+            if self.has_stopped() && running.get() == 0 {
                 return Ok(());
             }
         }
@@ -392,7 +394,7 @@ impl<E: Env> Runner<E> {
     /// Triggers a turn whenever a tick is due, until the runner stops.
     async fn keep_time(self) {
         let changed = self.inner.borrow().clock.changed();
-        while !self.inner.borrow().has_stopped {
+        while !self.has_stopped() {
             let (due_at, now) = (self.inner.borrow().clock.due_at(), self.env.now());
             if now < due_at {
                 changed.wait_until(self.env.sleep(due_at.since(now))).await;
@@ -474,6 +476,40 @@ impl<E: Env> Runner<E> {
             runner.inner.borrow_mut().disk_checked(free.ok(), runner.env.now());
             runner.outgoing.raise();
         });
+    }
+
+    /// Starts the verification of the manifests, and returns the log segments to verify.
+    fn begin_log_scrub(&self) -> Vec<(LaneId, Vec<SegmentScrub<E>>)> {
+        let inner = self.inner.borrow();
+        inner.shards.lanes().for_each(Lane::scrub_manifest);
+        inner.shards.segments_to_scrub()
+    }
+
+    /// Handles damage in the log of a lane. In a cluster of one node, the process ends. Otherwise the
+    /// shards that need the damaged segment write tables of their state, so that the log can be released up
+    /// to there.
+    fn log_damaged(&self, lane: LaneId, source: Damage) {
+        let mut inner = self.inner.borrow_mut();
+        if inner.config.layout.voters().len() == 1 {
+            inner.end.get_or_insert(RunEnd::LogDamaged { lane, source });
+        } else if inner.shards.log_damaged(lane, &source) {
+            tracing::error!(%lane, %source, "log is damaged, writing tables to replace the damaged segment");
+        }
+        drop(inner);
+        self.wake.raise();
+    }
+
+    fn config(&self) -> Rc<Config> {
+        Rc::clone(&self.inner.borrow().config)
+    }
+
+    fn has_stopped(&self) -> bool {
+        self.inner.borrow().has_stopped
+    }
+
+    /// Takes one step of a table operation. Raises no signal.
+    fn with_tables<T>(&self, step: impl FnOnce(&mut CoreTables<'_, E>) -> T) -> T {
+        step(&mut self.inner.borrow_mut().core_tables())
     }
 
     /// Runs an action on a replica that may leave work for the next turn, and routes its output.
@@ -611,12 +647,16 @@ impl<E: Env> Inner<E> {
 
     // ---- tables ----
 
+    fn core_tables(&mut self) -> CoreTables<'_, E> {
+        CoreTables::new(&self.config, &mut self.shards, &mut self.routes, &mut self.tables, &mut self.fetches)
+    }
+
     /// Returns the table to write next, if one is due.
     fn due_snapshot(&mut self, now: Instant, random: u64) -> Option<(WriteJob<E>, Permit)> {
         if !self.tables.begin_check(now) {
             return None;
         }
-        self.settle_table_waiters(now);
+        self.core_tables().settle_waiters(now);
         let level = self.gauge.room().level;
         self.tables.pace_merge(&self.shards, level);
         if self.has_stopped {
@@ -633,20 +673,6 @@ impl<E: Env> Inner<E> {
             return None;
         }
         self.fetches.due_repair(&mut self.shards, &self.config, now)
-    }
-
-    fn accept_snapshot_ask(&mut self, ask: SnapshotAsk, now: Instant) {
-        self.tables.accept_ask(ask, &mut self.shards, &mut self.routes, now);
-    }
-
-    /// Answers the requests for tables whose result is known now.
-    fn settle_table_waiters(&mut self, now: Instant) {
-        let replies = self.shards.settle_table_waiters(now);
-        self.reply_to_table_waiters(replies);
-    }
-
-    fn reply_to_table_waiters(&mut self, replies: Vec<SnapshotReply>) {
-        self.tables.reply(replies, &mut self.routes);
     }
 
     // ---- ticks ----

@@ -18,17 +18,15 @@
 //!
 //! The scrub repairs nothing itself. It reports damage to the runner, on whose core it runs.
 
-use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
 
 use crate::env::{Env, Instant};
-use crate::ids::{LaneId, ShardId};
+use crate::ids::LaneId;
 use crate::kv::table::TableIndex;
-use crate::log::{Damage, Lane, ScrubStep, SegmentScrub};
+use crate::log::{ScrubStep, SegmentScrub};
 use crate::shard::config::Scrub;
-use crate::shard::end::RunEnd;
 use crate::tables::file::{RETRY_AFTER, check_frame, read_twice};
 use crate::tables::{TableFile, TableReadError};
 
@@ -83,10 +81,7 @@ impl From<TableReadError> for Left {
 impl<E: Env> Runner<E> {
     /// Verifies the files of this core, in rounds, until the runner stops.
     pub(super) async fn scrub(self) {
-        let (core, settings) = {
-            let inner = self.inner.borrow();
-            (inner.config.core(), inner.config.scrub)
-        };
+        let (core, settings) = (self.config().core(), self.config().scrub);
         if settings.bytes_per_s == 0 {
             return;
         }
@@ -106,39 +101,22 @@ impl<E: Env> Runner<E> {
             }
         }
     }
-
-    /// The current table of a shard.
-    fn table_to_scrub(&self, shard: ShardId) -> Option<(Rc<TableFile<E>>, Rc<TableIndex>)> {
-        self.inner.borrow().shards.get(shard)?.machine().table()
-    }
-
-    /// Handles damage in the log of a lane. In a cluster of one node, the process ends. Otherwise the
-    /// shards that need the damaged segment write tables of their state, so that the log can be released up
-    /// to there.
-    fn log_damaged(&self, lane: LaneId, source: Damage) {
-        let mut inner = self.inner.borrow_mut();
-        if inner.config.layout.voters().len() == 1 {
-            inner.end.get_or_insert(RunEnd::LogDamaged { lane, source });
-        } else if inner.shards.log_damaged(lane, &source) {
-            tracing::error!(%lane, %source, "log is damaged, writing tables to replace the damaged segment");
-        }
-        drop(inner);
-        self.wake.raise();
-    }
 }
 
 impl<E: Env> Scrubber<E> {
     /// Verifies all files once.
     async fn go_round(&mut self) -> Result<(), Stopped> {
-        let shards = self.runner.inner.borrow().shards.ids();
+        let shards = self.runner.with_tables(|tables| tables.shard_ids());
         for shard in shards {
-            let Some((file, index)) = self.runner.table_to_scrub(shard) else { continue };
+            let Some((file, index)) = self.runner.with_tables(|tables| tables.current(shard)) else {
+                continue;
+            };
             self.round.tables += 1;
             match self.table(&file, &index).await {
                 Ok(()) => {}
                 Err(Left::Stopped) => return Err(Stopped),
                 Err(Left::Unreadable(error)) => {
-                    let current = self.runner.table_to_scrub(shard);
+                    let current = self.runner.with_tables(|tables| tables.current(shard));
                     if current.is_some_and(|(current, _)| current.salt() == file.salt()) {
                         self.round.damaged += 1;
                         self.runner.table_damaged(shard, error);
@@ -146,8 +124,7 @@ impl<E: Env> Scrubber<E> {
                 }
             }
         }
-        self.runner.inner.borrow().shards.lanes().for_each(Lane::scrub_manifest);
-        let segments = self.runner.inner.borrow().shards.segments_to_scrub();
+        let segments = self.runner.begin_log_scrub();
         for (lane, scrubs) in segments {
             for scrub in scrubs {
                 self.segment(lane, scrub).await?;
@@ -237,7 +214,7 @@ impl<E: Env> Scrubber<E> {
     async fn sleep_until(&self, until: Instant) -> Result<Instant, Stopped> {
         loop {
             let now = self.env.now();
-            if self.runner.inner.borrow().has_stopped {
+            if self.runner.has_stopped() {
                 return Err(Stopped);
             }
             if now >= until {

@@ -1,7 +1,7 @@
 //! The tasks of a core that read, write, serve and fetch tables, and the repairs that need them.
 //!
 //! Each of these takes time and runs in a task of its own. A turn only starts the task. Its result returns
-//! as an event, or between two turns.
+//! as an event, or between two turns through [`CoreTables`](super::core_tables::CoreTables).
 //!
 //! Invariants:
 //! - A core writes one table at a time, and fetches one at a time. The
@@ -16,25 +16,21 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use crate::env::Env;
-use crate::ids::{NodeId, ShardId};
+use crate::ids::ShardId;
 use crate::kv::Retired;
 use crate::log::{TableRef, table_name};
 use crate::raft::SnapshotOffer;
-use crate::route::parcel::{PART_BLOCK_BYTES, PART_BYTES_MAX, Parcel, TableAsk, TableName, TablePart};
-use crate::shard::event::{Event, MeshItem};
+use crate::route::parcel::{TableAsk, TablePart};
 use crate::shard::repair::StateDamage;
-use crate::shard::replica::Replica;
-use crate::shard::start::kv_config;
 use crate::shard::table_requests::WriteFault;
 use crate::shard::turn::BlockLoad;
 use crate::tables::fetch::{CompleteTable, Fetch, FetchError, PartRequest, TableReceiver, remove_parts};
 use crate::tables::server::TableServer;
 use crate::tables::write::{WriteError, WriteJob, write_table};
-use crate::tables::{OpenTable, Permit, TableReadError, is_disk_full, load};
+use crate::tables::{OpenTable, Permit, TableReadError, is_disk_full};
 
 use super::fetches::FetchRequest;
-use super::table_work::refuse_part;
-use super::{Inner, Runner};
+use super::{Runner, table_reads};
 
 /// Keys of a replaced memtable that are freed in one step.
 const RETIRED_KEYS: usize = 1024;
@@ -56,19 +52,13 @@ const OWN_TABLE_WAIT: Duration = Duration::from_millis(20);
 impl<E: Env> Runner<E> {
     /// Reads blocks in a separate task, which reports them with an event.
     pub(super) fn read_blocks(&self, load: BlockLoad) {
-        let BlockLoad { shard, waiter, handles } = load;
-        let file =
-            self.inner.borrow().shards.get(shard).and_then(|replica| replica.machine().table_file().cloned());
+        let file = self.with_tables(|tables| tables.file(load.shard));
         let runner = self.clone();
         // If the table was replaced since, its blocks are different, and the reader requests them from the
         // new one.
-        let file = file.filter(|file| handles.iter().all(|handle| handle.table == file.salt()));
+        let file = file.filter(|file| load.handles.iter().all(|handle| handle.table == file.salt()));
         self.env.spawn(async move {
-            let result = match &file {
-                Some(file) => load::read_all(&runner.env, file, &handles).await,
-                None => Ok(Vec::new()),
-            };
-            runner.enter(Event::BlocksRead { shard, waiter, result });
+            runner.enter(table_reads::read_blocks(&runner.env, file.as_ref(), load).await);
         });
     }
 
@@ -76,11 +66,7 @@ impl<E: Env> Runner<E> {
 
     /// Requests tables of all shards of this core, regardless of their changes.
     pub fn ask_snapshots(&self) {
-        self.inner
-            .borrow_mut()
-            .shards
-            .iter_mut()
-            .for_each(|(_, replica)| replica.tables().request_snapshot());
+        self.with_tables(|tables| tables.request_snapshots());
     }
 
     /// Writes a table, adds it to the manifest and installs it. The permit is released after that, or after a
@@ -96,7 +82,7 @@ impl<E: Env> Runner<E> {
             Ok(written) => written,
             Err(error) => return self.snapshot_failed(shard, error),
         };
-        if self.is_state_damaged(shard) {
+        if self.with_tables(|tables| tables.is_state_damaged(shard)) {
             // The table was built from a damaged state. If its removal fails, it remains unreferenced.
             let path = lane.dir().join(table_name(shard, named.generation));
             if let Err(source) = self.env.remove(&path).await {
@@ -113,7 +99,7 @@ impl<E: Env> Runner<E> {
         let mut retired = self.install_snapshot(shard, table);
         drop(permit);
         // A leftover part file of a fetched table is older than this table, unless it is in use.
-        let is_fetching = self.inner.borrow().fetches.is_for(shard);
+        let is_fetching = self.with_tables(|tables| tables.is_fetching(shard));
         if !is_fetching && let Err(source) = remove_parts(&self.env, &lane, shard).await {
             tracing::warn!(%shard, %source, "cannot remove a leftover part file");
         }
@@ -132,7 +118,9 @@ impl<E: Env> Runner<E> {
                 let failure = WriteError::Write { path, source };
                 tracing::warn!(%shard, %failure, "snapshot failed, retrying later");
                 self.snapshot_ended(shard, is_disk_full);
-                self.fail_table_waiters(shard, &WriteFault { is_disk_full, reason: failure.to_string() });
+                let fault = WriteFault { is_disk_full, reason: failure.to_string() };
+                self.with_tables(|tables| tables.fail_waiters(shard, &fault));
+                self.outgoing.raise();
             }
             WriteError::Read(source) => {
                 self.snapshot_ended(shard, false);
@@ -147,19 +135,13 @@ impl<E: Env> Runner<E> {
 
     fn snapshot_ended(&self, shard: ShardId, is_disk_full: bool) {
         let now = self.env.now();
-        if let Some(replica) = self.inner.borrow_mut().shards.get_mut(shard) {
-            replica.tables().snapshot_failed(is_disk_full, now);
-        }
+        self.with_tables(|tables| tables.snapshot_failed(shard, is_disk_full, now));
     }
 
     fn install_snapshot(&self, shard: ShardId, table: OpenTable<E>) -> Retired {
-        let mut inner = self.inner.borrow_mut();
-        let keep_entries = inner.config.snapshots.keep_entries;
-        let replica = inner.shards.change(shard).expect("a replica stays where it was started");
-        let retired = replica.tables().install_snapshot(table, keep_entries);
+        let retired = self.with_tables(|tables| tables.install_snapshot(shard, table));
         // Answers the requests for this table, and requests a later one if necessary.
-        inner.settle_table_waiters(self.env.now());
-        drop(inner);
+        self.with_tables(|tables| tables.settle_waiters(self.env.now()));
         self.wake.raise();
         self.outgoing.raise();
         retired
@@ -170,31 +152,13 @@ impl<E: Env> Runner<E> {
     /// Fetches a leader's table, unless this core is already fetching one.
     pub(super) fn fetch_offered(&self, shard: ShardId, offer: SnapshotOffer) {
         let now = self.env.now();
-        let mut inner = self.inner.borrow_mut();
-        let Inner { fetches, config, shards, .. } = &mut *inner;
-        let permit = if fetches.may_start(shard, now) { fetches.take_permit(&*config, now) } else { None };
-        let Some(replica) = shards.get_mut(shard) else { return };
-        let Some(permit) = permit else { return replica.tables().refuse_offer() };
-        drop(inner);
+        let Some(permit) = self.with_tables(|tables| tables.accept_offer(shard, now)) else { return };
         self.start_fetch(FetchRequest { shard, offer, index_min: offer.index }, permit);
     }
 
     /// Starts a fetch, unless this core is already fetching a table. In that case the caller retries.
     pub(super) fn start_fetch(&self, request: FetchRequest, permit: Permit) {
-        let FetchRequest { shard, offer, index_min } = request;
-        let mut inner = self.inner.borrow_mut();
-        let Inner { fetches, config, shards, .. } = &mut *inner;
-        let Some(replica) = shards.get(shard).filter(|_| fetches.is_idle()) else { return };
-        let fetch = Fetch {
-            shard,
-            from: offer.from,
-            index_min,
-            lane: replica.lane().clone(),
-            settings: config.snapshots,
-            kv: kv_config(&*config, shard),
-            progress: fetches.begin(shard),
-        };
-        drop(inner);
+        let Some(fetch) = self.with_tables(|tables| tables.begin_fetch(request)) else { return };
         self.env.spawn(self.clone().run_fetch(fetch, permit));
     }
 
@@ -222,9 +186,7 @@ impl<E: Env> Runner<E> {
                 {
                     tracing::warn!(%shard, %source, "cannot remove an incomplete table");
                 }
-                let mut inner = self.inner.borrow_mut();
-                inner.fetches.fail(shard, self.env.now());
-                inner.shards.get_mut(shard).into_iter().for_each(|replica| replica.tables().fetch_failed());
+                self.with_tables(|tables| tables.fetch_failed(shard, self.env.now()));
             }
         }
     }
@@ -244,13 +206,15 @@ impl<E: Env> Runner<E> {
             if part.named.generation == 0 || part.named.index < fetch.index_min {
                 no_table += 1;
                 // A leader whose table is damaged steps down, and has no table until it is repaired.
-                if no_table >= NO_TABLE_MAX || self.is_deposed(fetch.shard, fetch.from) {
+                if no_table >= NO_TABLE_MAX
+                    || self.with_tables(|tables| tables.is_deposed(fetch.shard, fetch.from))
+                {
                     return Err(FetchError::NoTable(fetch.from));
                 }
                 self.env.sleep(NO_TABLE_WAIT).await;
                 continue;
             }
-            if self.is_own_table(fetch.shard, part.named.generation) {
+            if self.with_tables(|tables| tables.is_own_table(fetch.shard, part.named.generation)) {
                 return Err(FetchError::Unwanted);
             }
             if receiver.accept(part).await? {
@@ -262,32 +226,9 @@ impl<E: Env> Runner<E> {
 
     /// Requests a part of a table from another node. `None`: there was no answer in time.
     async fn request_part(&self, fetch: &Fetch<E>, next: PartRequest) -> Option<TablePart> {
-        let PartRequest { generation, index_min, offset } = next;
-        let receiver = {
-            let mut inner = self.inner.borrow_mut();
-            let (number, receiver) = inner.fetches.request_part(fetch.from, self.env.now());
-            let (shard, node, core) = (fetch.shard, inner.config.node(), inner.config.core());
-            let ask = TableAsk { shard, node, core, number, generation, index_min, offset };
-            inner.routes.push_link(fetch.from, Parcel::TableAsk(ask));
-            receiver
-        };
+        let receiver = self.with_tables(|tables| tables.request_part(fetch, next, self.env.now()));
         self.outgoing.raise();
         receiver.await
-    }
-
-    /// Whether this table is already the shard's current one.
-    fn is_own_table(&self, shard: ShardId, salt: u64) -> bool {
-        let inner = self.inner.borrow();
-        let replica = inner.shards.get(shard).filter(|replica| !replica.is_state_damaged());
-        replica.and_then(|replica| replica.machine().table_file()).is_some_and(|table| table.salt() == salt)
-    }
-
-    /// Whether the leader that offered its table has been replaced. The new leader offers its own table. A
-    /// repair does not depend on the leader and accepts any peer's table.
-    fn is_deposed(&self, shard: ShardId, offering: NodeId) -> bool {
-        let inner = self.inner.borrow();
-        let replica = inner.shards.get(shard).filter(|replica| !replica.is_state_damaged());
-        replica.and_then(|replica| replica.leader()).is_some_and(|leader| leader != offering)
     }
 
     async fn install_fetched(
@@ -296,7 +237,7 @@ impl<E: Env> Runner<E> {
         table: CompleteTable,
     ) -> Result<(TableRef, Retired), FetchError> {
         let is_reserved = loop {
-            match self.reserve_install(fetch.shard, &table.named) {
+            match self.with_tables(|tables| tables.reserve_install(fetch.shard, &table.named)) {
                 Some(is_reserved) => break is_reserved,
                 None => self.env.sleep(OWN_TABLE_WAIT).await,
             }
@@ -306,15 +247,9 @@ impl<E: Env> Runner<E> {
         }
         let table = table.install(&self.env, fetch).await?;
         let named = table.file.named();
-        self.inner.borrow_mut().fetches.end();
+        self.with_tables(|tables| tables.end_fetch());
         let retired = self.change(fetch.shard, |replica, turn| replica.install_fetched(table, turn));
         Ok((named, retired.expect("a replica stays where it was started")))
-    }
-
-    fn reserve_install(&self, shard: ShardId, named: &TableRef) -> Option<bool> {
-        let mut inner = self.inner.borrow_mut();
-        let replica = inner.shards.get_mut(shard).expect("a replica stays where it was started");
-        replica.tables().reserve_install(named)
     }
 
     // ---- serving tables ----
@@ -324,34 +259,21 @@ impl<E: Env> Runner<E> {
     pub(super) fn serve_part(&self, ask: TableAsk, server: Rc<TableServer<E>>) {
         let runner = self.clone();
         self.env.spawn(async move {
-            let TableRef { index, term, bytes, footer_checksum, .. } = server.file().named();
-            let generation = server.file().salt();
-            let offset = if generation == ask.generation { ask.offset.min(bytes) } else { 0 };
-            let offset = offset - offset % PART_BLOCK_BYTES as u64;
-            let data = match server.part(&runner.env, offset, PART_BYTES_MAX).await {
-                Ok(Some(data)) => data,
-                // The requester retries.
-                Ok(None) => return,
-                Err(source) => return runner.served_damaged(&ask, &server, source),
-            };
-            let named = TableName { generation, index, term, bytes, footer_checksum };
-            let TableAsk { shard, core, number, .. } = ask;
-            let part = TablePart { shard, core, number, named, offset, data };
-            // If the queue is full, the requester retries.
-            runner.inner.borrow_mut().routes.try_link(ask.node, Parcel::TablePart(part));
-            runner.outgoing.raise();
+            match table_reads::read_part(&runner.env, &server, &ask).await {
+                Ok(Some(part)) => {
+                    runner.with_tables(|tables| tables.send_part(ask.node, part));
+                    runner.outgoing.raise();
+                }
+                Ok(None) => {}
+                Err(source) => runner.served_damaged(&ask, &server, source),
+            }
         });
     }
 
     fn served_damaged(&self, ask: &TableAsk, server: &Rc<TableServer<E>>, source: TableReadError) {
         let (shard, to) = (ask.shard, ask.node);
         tracing::error!(%shard, %to, %source, "a table that a peer is fetching is damaged");
-        let mut inner = self.inner.borrow_mut();
-        refuse_part(ask, &mut inner.routes);
-        if let Some(replica) = inner.shards.get_mut(shard) {
-            replica.tables().stop_serving(server);
-        }
-        drop(inner);
+        self.with_tables(|tables| tables.stop_serving(ask, server));
         self.table_damaged(shard, source);
     }
 
@@ -364,14 +286,12 @@ impl<E: Env> Runner<E> {
 
     /// Reports a damaged table of a shard of any core of this node.
     pub(crate) fn report_table_damaged(&self, shard: ShardId, source: TableReadError) {
-        let mut inner = self.inner.borrow_mut();
-        let core = inner.config.layout.core_of(shard);
-        if core == inner.config.core() {
-            drop(inner);
+        let config = self.config();
+        let core = config.layout.core_of(shard);
+        if core == config.core() {
             return self.table_damaged(shard, source);
         }
-        inner.routes.push_mesh(core, MeshItem::TableDamaged { shard, source });
-        drop(inner);
+        self.with_tables(|tables| tables.forward_damage(core, shard, source));
         self.outgoing.raise();
     }
 
@@ -379,16 +299,9 @@ impl<E: Env> Runner<E> {
         self.change(shard, |replica, turn| replica.mark_damaged_once(why, turn));
     }
 
-    /// Whether the state of a shard is damaged.
-    fn is_state_damaged(&self, shard: ShardId) -> bool {
-        self.inner.borrow().shards.get(shard).is_some_and(Replica::is_state_damaged)
-    }
-
     /// Corrupts the state of a shard in memory, as a hardware fault would. For tests.
     #[cfg(debug_assertions)]
     pub fn corrupt(&self, shard: ShardId) {
-        if let Some(replica) = self.inner.borrow_mut().shards.get_mut(shard) {
-            replica.corrupt();
-        }
+        self.with_tables(|tables| tables.corrupt(shard));
     }
 }
