@@ -56,7 +56,10 @@ fn event_of(attempt: AttemptId, status: &Status) -> Event<Reply> {
 /// The outcome that a tonic status stands for.
 pub(super) fn verdict_of(status: &Status) -> Verdict {
     let trailer = status.metadata().get_bin(status::TRAILER).and_then(|value| value.to_bytes().ok());
-    let text = format!("{:?}: {}", status.code(), status.message());
+    // Only the innermost cause has the reason of a GOAWAY, such as the node's limit on connections.
+    let cause = std::iter::successors(status.source(), |error| (*error).source()).last();
+    let cause = cause.map_or_else(String::new, |cause| format!(": {cause}"));
+    let text = format!("{:?}: {}{cause}", status.code(), status.message());
     status::judge(status.code().into(), &text, trailer.as_deref())
 }
 

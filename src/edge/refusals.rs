@@ -18,8 +18,8 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use futures_lite::future::or;
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
+use futures_lite::future::{or, poll_once};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
 use super::Edge;
 use super::graceful_close::close_gracefully;
@@ -36,7 +36,8 @@ const LOG_PAUSE: Duration = Duration::from_secs(10);
 /// is a separate reason.
 const REASONS_MAX: usize = 32;
 
-/// Refused connections that are sent a GOAWAY at the same time. Further ones are closed without a reason.
+/// Refused connections that stay open until the client has read its GOAWAY. Further ones are closed right
+/// after it is written, because each takes a file descriptor.
 const GO_AWAYS_MAX: usize = 64;
 
 /// The size of the buffer that discards the data of a refused client.
@@ -102,14 +103,17 @@ impl<E: Env, S: Store> Edge<E, S> {
     where
         IO: AsyncRead + AsyncWrite + Unpin + 'static,
     {
-        let go_aways = &self.inner.refusals.go_aways;
-        if go_aways.get() >= GO_AWAYS_MAX {
-            return;
-        }
-        go_aways.set(go_aways.get() + 1);
         let mut out = Vec::new();
         frame::write_settings(&[], &mut out);
         frame::write_go_away(0, code, reason.as_bytes(), &mut out);
+        let go_aways = &self.inner.refusals.go_aways;
+        if go_aways.get() >= GO_AWAYS_MAX {
+            // Neither call waits. Unread bytes would turn the close into a reset.
+            let _ = poll_once(io.write_all(&out)).await;
+            let _ = poll_once(io.read_exact(&mut vec![0; READ_BYTES])).await;
+            return;
+        }
+        go_aways.set(go_aways.get() + 1);
         let timeout = async {
             self.env().sleep(self.limits().close_timeout).await;
             Err(std::io::ErrorKind::TimedOut.into())

@@ -107,3 +107,26 @@ fn a_client_over_the_connection_limit_gets_the_reason() {
     });
     edge.order(Order::Drain(Duration::ZERO));
 }
+
+#[test]
+fn every_client_of_a_burst_over_the_limit_gets_the_reason() {
+    use std::io::{Read as _, Write as _};
+
+    let edge = TestEdge::start_with(EdgeLimits { connections_max: 1, ..EdgeLimits::DEFAULT });
+    run(async {
+        let (first, _connection) = connect(&edge).await;
+        call(&first, request(GET, &[]), &[get("a")]).await.await.expect("the call succeeds");
+        let open = |_| {
+            let mut stream = std::net::TcpStream::connect(edge.address).expect("the edge listens");
+            stream.set_read_timeout(Some(WAIT_MAX)).expect("the socket is open");
+            stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").expect("the socket is open");
+            stream
+        };
+        for (number, stream) in (0..100).map(open).collect::<Vec<_>>().iter_mut().enumerate() {
+            let mut answer = Vec::new();
+            stream.read_to_end(&mut answer).expect("the edge closes the connection");
+            assert!(answer.ends_with(b"no more are accepted"), "client {number}: {answer:?}");
+        }
+    });
+    edge.order(Order::Drain(Duration::ZERO));
+}
