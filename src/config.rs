@@ -460,7 +460,9 @@ impl Cores {
             return Ok(Self::Count(count));
         }
         let mut cores = Vec::new();
-        for part in text.split(',') {
+        // `4,` stays an error: it could be a count or a list.
+        let list = text.strip_suffix(',').filter(|list| list.contains([',', '-'])).unwrap_or(text);
+        for part in list.split(',') {
             let (first, last) = part.split_once('-').unwrap_or((part, part));
             let first: u32 = first.trim().parse().map_err(|_| wrong())?;
             let last: u32 = last.trim().parse().map_err(|_| wrong())?;
@@ -627,6 +629,7 @@ mod tests {
     #[test]
     fn cores_are_parsed() {
         assert_eq!(Cores::parse("auto"), Ok(Cores::Auto));
+        assert_eq!(Cores::parse("0, 1,"), Ok(Cores::List(vec![0, 1])));
         assert_eq!(Cores::parse("3"), Ok(Cores::Count(3)));
         assert_eq!(Cores::parse("0,2,4-6,2"), Ok(Cores::List(vec![0, 2, 4, 5, 6])));
         for wrong in ["", "0", "1,", "5-2", "-1"] {

@@ -79,7 +79,10 @@ impl RunError {
             Self::Unreachable(error) => {
                 format!("none of {} could be reached: {error}", settings.endpoints.join(","))
             }
-            Self::NoConnection => "could not connect to any node of the routing table".to_owned(),
+            Self::NoConnection => {
+                "could not connect to any node of the routing table; behind a proxy, use --route any"
+                    .to_owned()
+            }
             Self::Unwritten(missing) => format!("--preload: {missing} keys could not be written"),
             Self::Io(error) => error.to_string(),
         }

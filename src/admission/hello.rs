@@ -365,8 +365,9 @@ impl Rejection {
                 noted.0, theirs.0
             ),
             Self::Incarnation { newest, theirs } => format!(
-                "{refuser} has recorded start {newest} of {refused}, and start {theirs} does not descend \
-                 from it: an older copy of the data directory is in use, or two processes have a copy each. \
+                "{refuser} has recorded start {newest:x} of {refused}, and start {theirs:x} does not \
+                 descend from it: \
+                 an older copy of the data directory is in use, or two processes have a copy each. \
                  An older copy lacks votes and writes that {refused} has acknowledged: put the newest \
                  directory back. If that is lost or refused too, move the directory away and start \
                  {refused} with --recover"
