@@ -117,6 +117,7 @@ pub mod planted;
 pub mod env;
 pub mod raft;
 pub mod kv;
+pub mod mvcc;
 pub mod log;
 pub mod route;
 pub mod tables;

@@ -18,6 +18,18 @@ pub struct Place {
     pub core: CoreId,
 }
 
+/// The Raft group of the ordered keyspace in a cluster with this number of hashed shards.
+#[must_use]
+pub fn ordered_group(shards: u32) -> ShardId {
+    ShardId(shards)
+}
+
+/// The Raft group of users and roles in a cluster with this number of hashed shards.
+#[must_use]
+pub fn system_group(shards: u32) -> ShardId {
+    ShardId(shards + 1)
+}
+
 /// The placement of a node's shards on its lanes and cores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Layout {

@@ -31,20 +31,21 @@ const LINE_CHARS_MAX: usize = 110;
 const NESTING_MAX: usize = 3;
 
 /// The modules that each module of `src/` may use. The binaries may use all of them.
-const LAYERS: [(&str, &[&str]); 20] = [
+const LAYERS: &[(&str, &[&str])] = &[
     ("ids", &[]),
     ("planted", &[]),
     ("raft", &["ids", "planted"]),
     ("kv", &["ids", "planted"]),
+    ("mvcc", &["ids", "planted", "kv"]),
     ("env", &["ids"]),
     ("wire", &[]),
     ("input", &[]),
     ("config", &["ids", "input"]),
     ("flags", &[]),
     ("log", &["ids", "planted", "raft", "env"]),
-    ("route", &["ids", "raft", "kv"]),
-    ("tables", &["ids", "kv", "log", "route", "env"]),
-    ("shard", &["ids", "planted", "raft", "kv", "log", "route", "tables", "env"]),
+    ("route", &["ids", "raft", "kv", "mvcc"]),
+    ("tables", &["ids", "kv", "mvcc", "log", "route", "env"]),
+    ("shard", &["ids", "planted", "raft", "kv", "mvcc", "log", "route", "tables", "env"]),
     ("admission", &["ids", "planted", "log", "env", "config"]),
     (
         "host",
@@ -53,6 +54,7 @@ const LAYERS: [(&str, &[&str]); 20] = [
             "planted",
             "raft",
             "kv",
+            "mvcc",
             "log",
             "route",
             "tables",
@@ -64,14 +66,15 @@ const LAYERS: [(&str, &[&str]); 20] = [
             "edge",
         ],
     ),
-    ("inspect", &["ids", "raft", "kv", "log", "env"]),
+    ("inspect", &["ids", "raft", "kv", "mvcc", "log", "env"]),
     ("http2", &[]),
-    ("edge", &["ids", "kv", "route", "shard", "wire", "env", "config", "http2"]),
+    ("edge", &["ids", "kv", "mvcc", "route", "shard", "wire", "env", "config", "http2"]),
     ("client", &["ids", "planted", "input", "route", "wire"]),
     ("tune", &["config"]),
 ];
 /// The modules that are pure as a whole. Codecs are pure wherever they are.
-const PURE: [&str; 6] = ["src/ids.rs", "src/raft/", "src/kv/", "src/route/", "src/tune/", "src/http2/"];
+const PURE: &[&str] =
+    &["src/ids.rs", "src/raft/", "src/kv/", "src/mvcc/", "src/route/", "src/tune/", "src/http2/"];
 /// The crates that pure code may use.
 const PURE_CRATES: [&str; 8] =
     ["std", "core", "alloc", "bytes", "crc32fast", "foldhash", "hashbrown", "xxhash_rust"];
