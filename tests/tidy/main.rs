@@ -542,7 +542,7 @@ fn dependencies(manifest: &str) -> BTreeSet<String> {
 /// Finds imports that the layers forbid, and uses of `super` that leave the top-level module.
 fn layer_violations(source: &Source, found: &mut Found) {
     let Some(module) = source.top_module() else { return };
-    let layers: BTreeMap<&str, &[&str]> = LAYERS.into_iter().collect();
+    let layers: BTreeMap<&str, &[&str]> = LAYERS.iter().copied().collect();
     let Some(allowed) = layers.get(module) else {
         found.push((1, format!("module {module} is missing in LAYERS")));
         return;
