@@ -10,6 +10,8 @@ use std::time::Duration;
 
 use tonic::transport::{Channel, Endpoint};
 
+use crate::client::security::Security;
+
 /// The idle time after which a connection sends a keepalive ping, and the time limit for its answer.
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
 
@@ -47,13 +49,14 @@ impl std::error::Error for EndpointFault {}
 /// The channels of a client.
 pub(super) struct Channels {
     connect_timeout: Duration,
+    security: Security,
     by_address: Mutex<BTreeMap<String, Channel>>,
 }
 
 impl Channels {
     /// Starts without channels.
-    pub(super) fn new(connect_timeout: Duration) -> Self {
-        Self { connect_timeout, by_address: Mutex::default() }
+    pub(super) fn new(connect_timeout: Duration, security: Security) -> Self {
+        Self { connect_timeout, security, by_address: Mutex::default() }
     }
 
     /// The channel to an address. This does not connect.
@@ -62,16 +65,26 @@ impl Channels {
         if let Some(channel) = channels.get(address) {
             return Ok(channel.clone());
         }
-        let channel = endpoint_of(address)?
-            .connect_timeout(self.connect_timeout)
+        let channel = self.security.channel(address, self.connect_timeout)?;
+        channels.insert(address.to_owned(), channel.clone());
+        Ok(channel)
+    }
+}
+
+impl Security {
+    /// A channel to `host:port`, for any gRPC client of tonic. It connects at its first request.
+    ///
+    /// # Errors
+    /// The address is malformed.
+    pub fn channel(&self, address: &str, connect_timeout: Duration) -> Result<Channel, EndpointFault> {
+        Ok(endpoint_of(address)?
+            .connect_timeout(connect_timeout)
             .tcp_nodelay(true)
             .http2_keep_alive_interval(KEEP_ALIVE)
             .keep_alive_timeout(KEEP_ALIVE)
             // Without pings, a firewall may drop an idle connection, and the next call would time out.
             .keep_alive_while_idle(true)
-            .connect_lazy();
-        channels.insert(address.to_owned(), channel.clone());
-        Ok(channel)
+            .connect_lazy())
     }
 }
 

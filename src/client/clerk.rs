@@ -22,6 +22,7 @@ use crate::client::message::{Kind, Spec};
 use crate::client::operation::{Operation, Reply, StreamEnd};
 use crate::client::policy::{Config, Policy};
 use crate::client::routing::TARGETS_MAX;
+use crate::client::security::Security;
 use crate::ids::{NodeId, ShardId};
 use crate::input::address;
 use crate::wire::v1;
@@ -90,6 +91,21 @@ impl Clerk {
         endpoints: impl IntoIterator<Item = impl Into<String>>,
         options: Options,
     ) -> Result<Self, EndpointFault> {
+        Self::connect_secure(endpoints, options, Security::default())
+    }
+
+    /// Like [`Clerk::connect_with`], with TLS or credentials.
+    ///
+    /// # Errors
+    /// As [`Clerk::connect`].
+    ///
+    /// # Panics
+    /// As [`Clerk::connect`].
+    pub fn connect_secure(
+        endpoints: impl IntoIterator<Item = impl Into<String>>,
+        options: Options,
+        security: Security,
+    ) -> Result<Self, EndpointFault> {
         let mut plain = Vec::new();
         for endpoint in endpoints.into_iter().map(Into::into) {
             match address::parse_list(&endpoint) {
@@ -108,7 +124,7 @@ impl Clerk {
             endpoint_of(endpoint)?;
         }
         let policy = Policy::new(options.policy.clone(), &endpoints);
-        let channels = Arc::new(Channels::new(options.connect_timeout));
+        let channels = Arc::new(Channels::new(options.connect_timeout, security));
         let (commands, queue) = mpsc::channel(COMMANDS_MAX);
         tokio::spawn(Driver::new(policy, Arc::clone(&channels), queue).run());
         Ok(Self { commands, channels, endpoints: endpoints.into(), options: Arc::new(options) })

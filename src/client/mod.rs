@@ -79,6 +79,7 @@ mod maintenance;
 mod nodes;
 mod operation;
 mod rpc;
+mod security;
 
 pub use clerk::{Clerk, EndpointFault, Options, Scan, Writes, range_of_prefix};
 pub use error::{Cause, Error, Reason, Setback};
@@ -91,6 +92,7 @@ pub use nodes::{NodeHealth, NodeStatus, Watch};
 pub use policy::PlantedBug;
 pub use policy::{Config, Policy};
 pub use routing::{ShardPlace, Table, TableFault, slot_of};
+pub use security::Security;
 
 #[cfg(test)]
 mod clerk_tests;

@@ -23,16 +23,14 @@ use futures_lite::future::or;
 use glommio::io::PollableFd;
 use glommio::net::TcpStream;
 
-use super::Edge;
 use super::handshakes::Handshakes;
 use super::io::TcpIo;
+use super::protocol::{Protocol, classify};
 use super::store::Store;
+use super::{ClientInfo, Edge};
 use crate::env::Env;
 use crate::env::os::net::{BoundSocket, Sharing, adopt, has_unread};
 use crate::env::signal::Signal;
-
-/// The start of the HTTP/2 preface.
-const CLIENT_FIRST_BYTES: &[u8] = b"PRI * HTTP/2.0";
 
 /// The backlog of each listener: room for the clients that reconnect after a restart. The kernel lowers it to
 /// `net.core.somaxconn`.
@@ -193,7 +191,9 @@ impl<E: Env, S: Store> Edge<E, S> {
                     tracing::debug!(?silent, "closed a silent connection");
                 }
                 match listener.get_ref().accept() {
-                    Ok((stream, _)) => self.start_handshake(adopt(stream), &handshakes, on_peer.clone()),
+                    Ok((stream, from)) => {
+                        self.start_handshake(adopt(stream), from, &handshakes, on_peer.clone())
+                    }
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
                     // The client has closed the connection already.
                     Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
@@ -211,6 +211,7 @@ impl<E: Env, S: Store> Edge<E, S> {
     fn start_handshake(
         &self,
         stream: TcpStream,
+        from: SocketAddr,
         handshakes: &Rc<Handshakes>,
         on_peer: impl Fn(TcpIo) + 'static,
     ) {
@@ -219,22 +220,22 @@ impl<E: Env, S: Store> Edge<E, S> {
         self.env().spawn(async move {
             let nodelay = stream.set_nodelay(true);
             let mut io = TcpIo::new(stream);
-            let is_client = match nodelay {
-                Ok(()) => edge.is_client(&mut io, &evicted).await,
+            let protocol = match nodelay {
+                Ok(()) => edge.identify(&mut io, &evicted).await,
                 Err(_) => None,
             };
             handshakes.end(number);
-            match is_client {
-                Some(true) => edge.serve_connection(io).await,
-                Some(false) => on_peer(io),
+            let info = ClientInfo { address: Some(from.ip().to_canonical()), ..ClientInfo::default() };
+            match protocol {
+                Some(Protocol::Http2) => edge.serve_client(io, info).await,
+                Some(Protocol::Other) => on_peer(io),
                 None => {}
             }
         });
     }
 
-    /// Whether a connection starts with the HTTP/2 preface. `None` after the timeout, an eviction, or the
-    /// start of a shutdown.
-    async fn is_client(&self, io: &mut TcpIo, evicted: &Signal) -> Option<bool> {
+    /// The protocol of a connection. `None` after the timeout, an eviction, or the start of a shutdown.
+    async fn identify(&self, io: &mut TcpIo, evicted: &Signal) -> Option<Protocol> {
         let socket = io.as_raw_fd();
         let timeout = self.env().sleep(self.limits().handshake_timeout);
         let expired = async {
@@ -249,24 +250,20 @@ impl<E: Env, S: Store> Edge<E, S> {
             self.inner.drain.begun().await;
             None
         };
-        or(has_client_preface(io), or(expired, drained)).await
+        or(read_protocol(io), or(expired, drained)).await
     }
 }
 
-/// Reads until the preface is complete or ruled out. `None`: the connection ended first.
-async fn has_client_preface(io: &mut TcpIo) -> Option<bool> {
+/// Reads until the protocol is known. `None`: the connection ended first.
+async fn read_protocol(io: &mut TcpIo) -> Option<Protocol> {
     let mut known = 0;
     loop {
         let received = io.peek(known).await.ok()?;
-        let length = received.len().min(CLIENT_FIRST_BYTES.len());
         if received.len() <= known {
             return None;
         }
-        if received[..length] != CLIENT_FIRST_BYTES[..length] {
-            return Some(false);
-        }
-        if length == CLIENT_FIRST_BYTES.len() {
-            return Some(true);
+        if let Some(protocol) = classify(received) {
+            return Some(protocol);
         }
         known = received.len();
     }

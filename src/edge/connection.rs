@@ -38,7 +38,7 @@ use super::graceful_close::close_gracefully;
 use super::http2::{Channel, NewStream, Session};
 use super::store::Store;
 use super::stream::{Incoming, MethodCache, Rejection};
-use super::{Edge, stream};
+use super::{ClientInfo, Edge, stream};
 use crate::env::stages::Stage;
 use crate::env::{Env, Instant};
 use crate::http2::frame::{Code, HEAD_BYTES};
@@ -49,14 +49,15 @@ const READ_BYTES_MIN: usize = 64 << 10;
 const READS_PER_TURN_MAX: usize = 4;
 
 /// Serves a connection until it ends.
-pub(super) async fn serve<IO, E, S>(edge: &Edge<E, S>, io: IO)
+pub(super) async fn serve<IO, E, S>(edge: &Edge<E, S>, io: IO, client: ClientInfo)
 where
     IO: AsyncRead + AsyncWrite + Unpin + 'static,
     E: Env,
     S: Store,
 {
-    let mut driver = Driver::new(edge.clone(), io);
+    let mut driver = Driver::new(edge.clone(), io, client);
     let end = poll_fn(|context| driver.poll(context)).await;
+    tracing::trace!(client = ?driver.client, "connection ended");
     // The remaining streams and their reservations are dropped here.
     let Transport { io, input, .. } = driver.into_transport();
     match end {
@@ -160,6 +161,7 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> Transport<IO> {
 /// The state of the connection's task.
 struct Driver<IO, E: Env, S: Store> {
     edge: Edge<E, S>,
+    client: ClientInfo,
     transport: Transport<IO>,
     channel: Channel,
     /// New streams that are not started yet. Empty between turns.
@@ -186,7 +188,7 @@ where
     E: Env,
     S: Store,
 {
-    fn new(edge: Edge<E, S>, io: IO) -> Self {
+    fn new(edge: Edge<E, S>, io: IO, client: ClientInfo) -> Self {
         let limits = *edge.limits();
         let now = edge.env().now();
         let drain: &Drain = &edge.inner.drain;
@@ -213,6 +215,7 @@ where
             handshake_due: now + limits.handshake_timeout,
             final_go_away_due: None,
             drain_deadline: None,
+            client,
             edge,
         }
     }

@@ -50,6 +50,8 @@ pub mod io;
 pub mod budget;
 pub mod http2;
 mod handshakes;
+mod protocol;
+mod client_info;
 mod refusals;
 mod drain;
 mod connection;
@@ -68,6 +70,7 @@ mod convert;
 mod requests;
 mod service;
 
+pub use client_info::ClientInfo;
 pub use frame::Encoding;
 pub use limits::EdgeLimits;
 pub use method::{SERVICES, Services};
@@ -139,9 +142,14 @@ impl<E: Env, S: Store> Edge<E, S> {
         Self { inner: Rc::new(inner) }
     }
 
+    /// Like [`Self::serve_client`], for a client without an address or a certificate.
+    pub async fn serve_connection<IO: AsyncRead + AsyncWrite + Unpin + 'static>(&self, io: IO) {
+        self.serve_client(io, ClientInfo::default()).await;
+    }
+
     /// Serves one connection until it ends. If the core has too many connections or is shutting down, the
     /// client gets a GOAWAY with the reason.
-    pub async fn serve_connection<IO: AsyncRead + AsyncWrite + Unpin + 'static>(&self, io: IO) {
+    pub async fn serve_client<IO: AsyncRead + AsyncWrite + Unpin + 'static>(&self, io: IO, info: ClientInfo) {
         if self.inner.drain.deadline().is_some() {
             return self.refuse_connection(io, Code::NoError, "the node is shutting down").await;
         }
@@ -150,7 +158,7 @@ impl<E: Env, S: Store> Edge<E, S> {
             self.log_refusal(reason.clone());
             return self.refuse_connection(io, Code::Calm, &reason).await;
         };
-        connection::serve(self, io).await;
+        connection::serve(self, io, info).await;
         drop(slot);
     }
 

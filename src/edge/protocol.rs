@@ -1,0 +1,40 @@
+//! Recognizes the protocol of a connection by its first bytes. With TLS, it is applied a second time, to the
+//! decrypted bytes.
+
+/// The protocol of a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Protocol {
+    /// gRPC.
+    Http2,
+    /// A link of another node, or an unknown protocol. The links check the bytes.
+    Other,
+}
+
+/// The first bytes of each protocol. None is a prefix of another.
+const PREFIXES: &[(&[u8], Protocol)] = &[(b"PRI * HTTP/2.0", Protocol::Http2)];
+
+/// The protocol that starts with these bytes. `None`: more bytes are needed.
+pub(super) fn classify(received: &[u8]) -> Option<Protocol> {
+    if let Some((_, protocol)) = PREFIXES.iter().find(|(prefix, _)| received.starts_with(prefix)) {
+        return Some(*protocol);
+    }
+    let is_incomplete = PREFIXES.iter().any(|(prefix, _)| prefix.starts_with(received));
+    (!is_incomplete).then_some(Protocol::Other)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_protocol_is_known_once_its_prefix_is_complete_or_ruled_out() {
+        for (prefix, protocol) in PREFIXES {
+            for length in 0..prefix.len() {
+                assert_eq!(classify(&prefix[..length]), None);
+                assert_eq!(classify(&[&prefix[..length], &[0xff]].concat()), Some(Protocol::Other));
+            }
+            assert_eq!(classify(prefix), Some(*protocol));
+            assert_eq!(classify(&[prefix, &b"more"[..]].concat()), Some(*protocol));
+        }
+    }
+}
