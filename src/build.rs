@@ -5,8 +5,16 @@ use std::path::PathBuf;
 
 use prost::Message as _;
 
-const PROTOS: [&str; 4] = [
+const PROTOS: [&str; 12] = [
     "distribkv/v1/kv.proto",
+    "etcd/auth.proto",
+    "etcd/cluster.proto",
+    "etcd/election.proto",
+    "etcd/kv.proto",
+    "etcd/lease.proto",
+    "etcd/lock.proto",
+    "etcd/maintenance.proto",
+    "etcd/watch.proto",
     "grpc/health/v1/health.proto",
     "grpc/reflection/v1/reflection.proto",
     "grpc/reflection/v1alpha/reflection.proto",

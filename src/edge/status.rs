@@ -60,16 +60,22 @@ pub enum Code {
     DeadlineExceeded = 4,
     /// The requested object does not exist.
     NotFound = 5,
+    /// The user lacks a permission.
+    PermissionDenied = 7,
     /// A resource limit is reached.
     ResourceExhausted = 8,
     /// The request is invalid in the current state.
     FailedPrecondition = 9,
+    /// A revision or a number is outside the valid range.
+    OutOfRange = 11,
     /// The method, or this form of it, does not exist.
     Unimplemented = 12,
     /// An internal error.
     Internal = 13,
     /// The request was not executed. The client may retry it.
     Unavailable = 14,
+    /// The credentials are missing or invalid.
+    Unauthenticated = 16,
 }
 
 impl Code {
@@ -80,11 +86,14 @@ impl Code {
             Self::InvalidArgument => "3",
             Self::DeadlineExceeded => "4",
             Self::NotFound => "5",
+            Self::PermissionDenied => "7",
             Self::ResourceExhausted => "8",
             Self::FailedPrecondition => "9",
+            Self::OutOfRange => "11",
             Self::Unimplemented => "12",
             Self::Internal => "13",
             Self::Unavailable => "14",
+            Self::Unauthenticated => "16",
         }
     }
 }
@@ -276,11 +285,14 @@ mod tests {
             Code::InvalidArgument,
             Code::DeadlineExceeded,
             Code::NotFound,
+            Code::PermissionDenied,
             Code::ResourceExhausted,
             Code::FailedPrecondition,
+            Code::OutOfRange,
             Code::Unimplemented,
             Code::Internal,
             Code::Unavailable,
+            Code::Unauthenticated,
         ];
         for code in codes {
             assert_eq!(code.as_str(), (code as i32).to_string());

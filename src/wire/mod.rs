@@ -11,6 +11,31 @@ pub mod v1 {
     tonic::include_proto!("distribkv.v1");
 }
 
+/// Package `etcdserverpb`: the main services of the etcd API.
+pub mod etcdserverpb {
+    tonic::include_proto!("etcdserverpb");
+}
+
+/// Package `mvccpb`: keys and events of the etcd API.
+pub mod mvccpb {
+    tonic::include_proto!("mvccpb");
+}
+
+/// Package `authpb`: permissions of the etcd API.
+pub mod authpb {
+    tonic::include_proto!("authpb");
+}
+
+/// Package `v3lockpb`: locks of the etcd API.
+pub mod v3lockpb {
+    tonic::include_proto!("v3lockpb");
+}
+
+/// Package `v3electionpb`: elections of the etcd API.
+pub mod v3electionpb {
+    tonic::include_proto!("v3electionpb");
+}
+
 /// Package `grpc.health.v1`: the standard health protocol.
 pub mod health {
     tonic::include_proto!("grpc.health.v1");

@@ -20,6 +20,8 @@ pub struct RequestFields {
     pub timeout: Option<Result<Duration, Rc<str>>>,
     /// `content-length`, in bytes.
     pub content_length: Option<u64>,
+    /// Whether `hasleader` is true: an etcd client wants an error instead of waiting for a leader.
+    pub requires_leader: bool,
     /// The size of the header list, as defined by HTTP/2.
     pub list_bytes: usize,
     has_scheme: bool,
@@ -58,6 +60,7 @@ impl HeaderFields for RequestFields {
             b"content-length" => Name::ContentLength,
             b"grpc-encoding" => Name::Encoding,
             b"grpc-timeout" => Name::Timeout,
+            b"hasleader" => Name::HasLeader,
             b"te" => Name::Te,
             b"connection" | b"keep-alive" | b"proxy-connection" | b"transfer-encoding" | b"upgrade" | b"" => {
                 Name::Forbidden
@@ -92,9 +95,10 @@ impl HeaderFields for RequestFields {
             Name::Encoding if value == b"identity" => ParsedField::Ignored,
             Name::Encoding => ParsedField::Encoding(text()),
             Name::Timeout => ParsedField::Timeout(parse_timeout(value).ok_or_else(text)),
+            Name::HasLeader if value == b"true" => ParsedField::RequiresLeader,
             Name::Te if value == b"trailers" => ParsedField::Ignored,
             Name::Te | Name::Forbidden => ParsedField::Malformed,
-            Name::Other => ParsedField::Ignored,
+            Name::HasLeader | Name::Other => ParsedField::Ignored,
         }
     }
 
@@ -117,6 +121,7 @@ impl HeaderFields for RequestFields {
                 self.is_malformed |=
                     self.content_length.replace(*length).is_some_and(|other| other != *length);
             }
+            ParsedField::RequiresLeader => self.requires_leader = true,
             ParsedField::Malformed => self.is_malformed = true,
             ParsedField::Ignored => {}
         }
@@ -134,6 +139,7 @@ pub enum Name {
     ContentLength,
     Encoding,
     Timeout,
+    HasLeader,
     Te,
     /// A forbidden name: an unknown pseudo-header, a connection-specific field, or one with invalid
     /// characters.
@@ -152,6 +158,7 @@ pub enum ParsedField {
     ContentLength(u64),
     Encoding(Rc<str>),
     Timeout(Result<Duration, Rc<str>>),
+    RequiresLeader,
     Malformed,
     Ignored,
 }
