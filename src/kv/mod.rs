@@ -68,6 +68,7 @@ mod strategies;
 
 pub use answer::{Answer, Applied, KeyValue, LimitKind, Malformed, OperationResult, Refusal};
 pub use base::Base;
+pub(crate) use codec::wire;
 pub use codec::{DecodeError, Peek};
 pub use command::{
     Command, Comparison, Condition, Operation, Previous, RequestId, SESSION_SHARDS_MAX, Target, Txn, Write,

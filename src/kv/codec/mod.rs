@@ -32,7 +32,7 @@ mod command;
 mod peek;
 mod query;
 mod session;
-pub(super) mod wire;
+pub(crate) mod wire;
 
 #[cfg(test)]
 mod tests;

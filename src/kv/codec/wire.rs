@@ -14,7 +14,7 @@ use super::DecodeError;
 const LIST_AHEAD_MAX: usize = 128;
 
 /// A consumer of encoded bytes.
-pub(in crate::kv) trait Sink {
+pub(crate) trait Sink {
     /// Consumes `bytes`.
     fn put(&mut self, bytes: &[u8]);
 
@@ -79,7 +79,7 @@ impl Sink for BytesMut {
 }
 
 /// Counts bytes without storing them.
-pub(in crate::kv) struct Length(pub usize);
+pub(crate) struct Length(pub usize);
 
 impl Sink for Length {
     fn put(&mut self, bytes: &[u8]) {
@@ -88,36 +88,36 @@ impl Sink for Length {
 }
 
 /// Decodes bytes from front to back.
-pub(in crate::kv) struct Reader {
+pub(crate) struct Reader {
     bytes: Bytes,
 }
 
 impl Reader {
     /// Starts at the beginning of `bytes`.
-    pub(super) fn new(bytes: Bytes) -> Self {
+    pub(crate) fn new(bytes: Bytes) -> Self {
         Self { bytes }
     }
 
     /// Takes one byte.
-    pub(super) fn u8(&mut self) -> Result<u8, DecodeError> {
+    pub(crate) fn u8(&mut self) -> Result<u8, DecodeError> {
         self.need(1)?;
         Ok(self.bytes.get_u8())
     }
 
     /// Takes four bytes.
-    pub(super) fn u32(&mut self) -> Result<u32, DecodeError> {
+    pub(crate) fn u32(&mut self) -> Result<u32, DecodeError> {
         self.need(4)?;
         Ok(self.bytes.get_u32_le())
     }
 
     /// Takes eight bytes.
-    pub(super) fn u64(&mut self) -> Result<u64, DecodeError> {
+    pub(crate) fn u64(&mut self) -> Result<u64, DecodeError> {
         self.need(8)?;
         Ok(self.bytes.get_u64_le())
     }
 
     /// Takes one byte, which must be 0 or 1.
-    pub(super) fn flag(&mut self) -> Result<bool, DecodeError> {
+    pub(crate) fn flag(&mut self) -> Result<bool, DecodeError> {
         match self.u8()? {
             0 => Ok(false),
             1 => Ok(true),
@@ -126,14 +126,14 @@ impl Reader {
     }
 
     /// Takes a length and returns that many bytes as a slice of the input.
-    pub(super) fn blob(&mut self) -> Result<Bytes, DecodeError> {
+    pub(crate) fn blob(&mut self) -> Result<Bytes, DecodeError> {
         let length = self.u32()?;
         self.need(u64::from(length))?;
         Ok(self.bytes.split_to(length as usize))
     }
 
     /// Takes a flag, and the value if there is one.
-    pub(super) fn option<T>(
+    pub(crate) fn option<T>(
         &mut self,
         take: impl FnOnce(&mut Self) -> Result<T, DecodeError>,
     ) -> Result<Option<T>, DecodeError> {
@@ -141,7 +141,7 @@ impl Reader {
     }
 
     /// Takes a count and the elements. Each element must have at least one byte.
-    pub(super) fn list<T>(
+    pub(crate) fn list<T>(
         &mut self,
         take: impl Fn(&mut Self) -> Result<T, DecodeError>,
     ) -> Result<Vec<T>, DecodeError> {
@@ -155,7 +155,7 @@ impl Reader {
     }
 
     /// Fails unless the whole input was read.
-    pub(super) fn end(&self) -> Result<(), DecodeError> {
+    pub(crate) fn end(&self) -> Result<(), DecodeError> {
         match self.bytes.len() as u64 {
             0 => Ok(()),
             bytes => Err(DecodeError::Trailing { bytes }),

@@ -1,0 +1,13 @@
+//! The limits of the keyspace. They decide the outcome of entries, so they are the same on every replica.
+
+/// The longest key. Longer ones would fill the block index.
+pub const KEY_BYTES_MAX: usize = 64 << 10;
+/// The most conditions of a Txn, and the most operations in each branch. A nested Txn gets the part that the
+/// longest list of its parent leaves.
+pub const TXN_OPS_MAX: usize = 128;
+/// The most conditions and operations of a Txn together with all nested ones.
+pub const TXN_PARTS_MAX: usize = 16_384;
+/// The largest [weight](super::Answer::weight) of the answer to a command.
+pub const ANSWER_BYTES_MAX: usize = 12 << 20;
+/// The weight of a key or a result in an answer, in addition to its key and value.
+pub const ITEM_BYTES: usize = 64;
