@@ -24,6 +24,10 @@
 //! exits. Ordering a recovery is a promise by the operator that the lost directory is not in use: a node that
 //! knows only the old directory could otherwise count both.
 //!
+//! A node that has had the additional groups is refused if it returns without them. Otherwise a directory
+//! that an earlier version recovered would get whole replicas at its upgrade, although the lost ones have
+//! voted.
+//!
 //! An old copy of a directory has the right id. Its starts expose it: see [`descent`].
 //!
 //! A node that is refused for another reason may be right or wrong; [`refusals`] decides when it exits.
@@ -436,9 +440,15 @@ async fn record_directory<E: Env>(
     if let Some(rejection) = no_witness(own, hello).filter(|_| before.is_none()) {
         return Ok(Some(rejection));
     }
+    if store.identity().upgraded.contains(&hello.node) && !hello.has_additional_groups() {
+        return Ok(Some(Rejection::Format { ours: own.minor.into(), theirs: hello.minor.into() }));
+    }
     match store.record_peer(hello.node, hello.peer_directory()).await {
         Ok(()) => {
             log_replacement(before, hello);
+            if hello.has_additional_groups() {
+                store.record_upgraded(hello.node).await?;
+            }
             Ok(None)
         }
         Err(RecordPeerError::AnotherKnown { known }) => Ok(Some(other_directory(known, hello))),

@@ -132,8 +132,10 @@ pub struct Status {
     pub profile: String,
     /// The time since it started.
     pub uptime: Duration,
-    /// The replicas, ordered by shard.
+    /// The replicas of the hashed shards, in order.
     pub replicas: Vec<ReplicaStatus>,
+    /// The replicas of the ordered keyspace and of the system group, in this order.
+    pub groups: Vec<ReplicaStatus>,
     /// The lanes, in order.
     pub lanes: Vec<LaneStatus>,
     /// The request processing times of each core, in order.

@@ -298,7 +298,10 @@ async fn send_parcels<E: Env, IO: AsyncRead + AsyncWrite + Unpin>(
         let mut out = Vec::new();
         loop {
             // A peer closes the link on a message that it does not know.
-            let is_known = |parcel: &Parcel| parcel.minor_version() <= peer.minor;
+            let is_known = |parcel: &Parcel| {
+                let has_group = peer.has_additional_groups() || !links.runner.is_for_additional_group(parcel);
+                has_group && parcel.minor_version() <= peer.minor
+            };
             let mut parcels = links.runner.take_link(peer.node).into_iter().filter(is_known).peekable();
             loop {
                 // One write for each frame, so that a long backlog on a slow link does not count as stalled.

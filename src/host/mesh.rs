@@ -56,6 +56,8 @@ pub enum NodeItem {
     LinkStatus(NodeId, LinkStatus),
     /// To core 0: this core's replicas have applied all entries that were committed at startup.
     CaughtUp,
+    /// From core 0: an admitted node, and whether it has the additional groups.
+    PeerVersion(NodeId, bool),
     /// From core 0: this node may vote and acknowledge.
     Entitled,
     /// From core 0: the node shuts down.
@@ -240,6 +242,7 @@ impl<E: Env> Mesh<E> {
                     decision.closes.into_iter().for_each(|link| mesh.close(link));
                     let text = peers.borrow_mut().hello_judged(&hello, &decision.verdict);
                     text.inspect(|text| tracing::warn!("{text}"));
+                    mesh.note_version(&hello, &decision.verdict);
                     then(decision.verdict);
                 });
             }
@@ -247,10 +250,19 @@ impl<E: Env> Mesh<E> {
                 let verdict = service.admission.welcomed(by);
                 self.env.spawn(async move {
                     if let Some(verdict) = verdict.await {
+                        mesh.note_version(&by, &verdict);
                         then(verdict);
                     }
                 });
             }
+        }
+    }
+
+    /// Core 0: informs every core of the version of an admitted node.
+    fn note_version(&self, hello: &Hello, verdict: &Verdict) {
+        let (node, is_upgraded) = (hello.node, hello.has_additional_groups());
+        if matches!(verdict, Verdict::Welcome(_)) && self.runner.note_peer_version(node, is_upgraded) {
+            self.broadcast(|| NodeItem::PeerVersion(node, is_upgraded));
         }
     }
 
@@ -276,6 +288,12 @@ impl<E: Env> Mesh<E> {
 
     /// Reports the status of this core's link to another node.
     pub fn report_link(&self, of: NodeId, status: LinkStatus) {
+        self.runner.note_link(of, status == LinkStatus::Up);
+        self.track_link(of, status);
+    }
+
+    /// Passes the status of any core's link to the services of core 0.
+    fn track_link(&self, of: NodeId, status: LinkStatus) {
         let Some(AdmissionService { admission, peers }) = &self.admission_service else {
             return self.send_or_drop(NodeItem::LinkStatus(of, status));
         };
@@ -440,7 +458,10 @@ impl<E: Env> Mesh<E> {
                     closed.raise();
                 }
             }
-            NodeItem::LinkStatus(of, status) => self.report_link(of, status),
+            NodeItem::LinkStatus(of, status) => self.track_link(of, status),
+            NodeItem::PeerVersion(node, is_upgraded) => {
+                self.runner.note_peer_version(node, is_upgraded);
+            }
             NodeItem::CaughtUp => self.state.caught_up.set(self.state.caught_up.get() + 1),
             NodeItem::Entitled => {
                 self.state.is_entitled.set(true);

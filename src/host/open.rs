@@ -2,6 +2,13 @@
 //!
 //! Core 0 opens the identity, which contains the number of lanes. Then each core opens and recovers its own
 //! lanes and creates its replicas. The recovered state of a lane is durable before its replicas use it.
+//!
+//! # The first start of a directory of version 1
+//!
+//! Such a directory has no replicas of the additional groups. They would start as forgetful if the directory
+//! is a recovered one or its log has a hole, and a forgetful majority never elects a leader. So core 0 first
+//! records them as whole, and then raises the version of the identity. No replica runs before both steps are
+//! durable, so a start after a crash can repeat them.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -19,7 +26,7 @@ use crate::log::{
 };
 use crate::planted::Planted;
 use crate::raft;
-use crate::route::place::{Layout, Place};
+use crate::route::place::{Layout, Place, additional_groups};
 use crate::shard::{Config, Limits, ReplicaStart, RunEnd, Runner, Scrub, StartTable, Times};
 use crate::tables::{NodePermits, Permits, Snapshots, TableReadError, open_table};
 
@@ -82,8 +89,44 @@ pub async fn open_identity<E: Env>(env: &E, node: &NodeConfig) -> Result<(Identi
         Some(proof) => {
             Err(Exit::Refused { refused: Box::new(proof.into()), cluster: settings.cluster.clone() })
         }
-        None => Ok((store, identity)),
+        None if identity.has_additional_groups() => Ok((store, identity)),
+        None => {
+            let upgraded = upgrade_directory(env, node, &mut store).await;
+            upgraded.map_err(|source| Exit::Open { dir: settings.data_dir(), source })?;
+            let identity = store.identity().clone();
+            Ok((store, identity))
+        }
     }
+}
+
+/// Adds the additional groups to a directory of version 1.
+async fn upgrade_directory<E: Env>(
+    env: &E,
+    node: &NodeConfig,
+    store: &mut IdentityStore<E>,
+) -> Result<(), OpenError> {
+    let identity = store.identity();
+    let layout = Layout::new(identity.nodes, identity.shards, identity.lanes, node.cores);
+    let mut added: BTreeMap<LaneId, Vec<ShardId>> = BTreeMap::new();
+    // A directory that was never admitted may replace a lost one of version 2, whose replicas have voted.
+    // Peers that knew such a directory do not admit one of version 1.
+    if identity.entitled {
+        for group in additional_groups(identity.shards) {
+            added.entry(layout.lane_of(group)).or_default().push(group);
+        }
+    }
+    for (lane, groups) in added {
+        let (began, path) = (env.now(), node.settings.data_dir().join(lane_dir(lane)));
+        let config = lane_config(&node.settings, &layout, lane, true, node.planted);
+        let add = async || Lane::add_shards(env, &path, &config, &groups).await;
+        let recovery = retry_while_disk_full(env, add).await?;
+        let mut report = StartupReport::default();
+        report.add_lane(lane, &recovery, env.now().since(began));
+        report.log(layout.core_of_lane(lane));
+    }
+    retry_while_disk_full(env, async || Ok(store.upgrade().await?)).await?;
+    tracing::info!("data directory upgraded to version 2: earlier versions of kvserver cannot open it");
+    Ok(())
 }
 
 /// Whether an older version derived this id from the same settings.
@@ -95,7 +138,7 @@ fn is_older_id(settings: &Settings, id: ClusterId) -> bool {
 /// next attempt continues from, as after a crash.
 async fn retry_while_disk_full<E: Env, T>(
     env: &E,
-    open: impl AsyncFn() -> Result<T, OpenError>,
+    mut open: impl AsyncFnMut() -> Result<T, OpenError>,
 ) -> Result<T, OpenError> {
     let mut is_logged = false;
     loop {
@@ -146,7 +189,7 @@ pub async fn open_core<E: Env>(
         let (opened, recovery) = opened.map_err(|source| Exit::Open { dir: dir.clone(), source })?;
         let recovered = env.now();
         report.add_lane(lane, &recovery, recovered.since(began));
-        let lane_starts = replica_starts(env, identity, shards_of(&layout, lane), &opened, recovery).await?;
+        let lane_starts = replica_starts(env, identity, layout.groups_in(lane), &opened, recovery).await?;
         report.add_shards(&lane_starts, env.now().since(recovered));
         starts.extend(lane_starts);
         lanes.insert(lane, opened);
@@ -155,11 +198,10 @@ pub async fn open_core<E: Env>(
     let config = runner_config(node, identity, place, layout);
     let runner = Runner::new(env.clone(), config, lanes, starts);
     let runner = runner.map_err(|source| Exit::Unreadable { dir, source })?;
+    for peer in identity.peers.keys() {
+        runner.note_peer_version(*peer, identity.upgraded.contains(peer));
+    }
     Ok((runner, report))
-}
-
-fn shards_of(layout: &Layout, lane: LaneId) -> impl Iterator<Item = ShardId> {
-    (0..layout.shards).map(ShardId).filter(move |shard| layout.lane_of(*shard) == lane)
 }
 
 /// The initial state of each replica of a lane, from its log and its table.
@@ -260,7 +302,7 @@ pub(super) fn lane_config(
 ) -> LaneConfig {
     // Peers can replace a lost part of the log. A single node has none, so it stops.
     let has_peers = settings.cluster.peers.len() > 1;
-    let damage = if has_peers { OnDamage::Lose(shards_of(layout, lane).collect()) } else { OnDamage::Stop };
+    let damage = if has_peers { OnDamage::Lose(layout.groups_in(lane).collect()) } else { OnDamage::Stop };
     LaneConfig {
         lane,
         segment_bytes: settings.node.segment_bytes,

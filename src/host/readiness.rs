@@ -6,7 +6,8 @@
 //! ```
 //!
 //! A node is ready when each of its replicas has applied the entries that its log knew to be committed at the
-//! start, and when every shard has a known leader, as in health checks. The `ready` line is printed once.
+//! start, and when every shard has a known leader, as in health checks. The additional groups need one too,
+//! unless a peer was last seen with a version that lacks them. The `ready` line is printed once.
 //!
 //! Invariant: while the node is not ready, the reason is printed after `FIRST_REPORT_AFTER`, when it
 //! changes but at most once per `REPORT_INTERVAL_MIN`, and again after `REPEAT_AFTER` if it does not
@@ -18,9 +19,9 @@ use std::time::Duration;
 
 use crate::config::Settings;
 use crate::env::{Env, Instant};
-use crate::host::mesh::{AdmissionService, Mesh};
+use crate::host::mesh::AdmissionService;
 use crate::host::node::NodeCore;
-use crate::shard::Runner;
+use crate::route::place::{ordered_group, system_group};
 use futures_lite::future::or;
 
 /// Longer than a normal start, which therefore prints no `waiting` line.
@@ -105,7 +106,7 @@ pub async fn report_ready<E: Env>(
         if runner.is_draining() {
             return;
         }
-        let reasons = unready_reasons(runner, &node.mesh, service);
+        let reasons = unready_reasons(node, service);
         if reasons.is_empty() {
             return announce(Announcement::Ready(&ready_line(settings)));
         }
@@ -119,7 +120,8 @@ pub async fn report_ready<E: Env>(
 }
 
 /// The reasons why the node is not ready, except for missing links.
-fn unready_reasons<E: Env>(runner: &Runner<E>, mesh: &Mesh<E>, service: &AdmissionService<E>) -> Vec<String> {
+fn unready_reasons<E: Env>(node: &NodeCore<E>, service: &AdmissionService<E>) -> Vec<String> {
+    let (runner, mesh, shards) = (&node.runner, &node.mesh, node.identity.shards);
     let mut reasons = Vec::new();
     let behind = mesh.cores_catching_up();
     if behind > 0 {
@@ -132,10 +134,14 @@ fn unready_reasons<E: Env>(runner: &Runner<E>, mesh: &Mesh<E>, service: &Admissi
              before it may vote"
         ));
     }
-    let directory = runner.directory();
-    let without_leader = directory.iter().filter(|(_, known)| !known.is_serving).count();
+    let leaderless: Vec<_> = runner.required_groups().filter(|id| !runner.known(*id).is_serving).collect();
+    let without_leader = leaderless.iter().filter(|group| group.0 < shards).count();
     if without_leader > 0 {
-        reasons.push(format!("no leader of {without_leader} of {} shards", directory.len()));
+        reasons.push(format!("no leader of {without_leader} of {shards} shards"));
+    } else if leaderless.contains(&ordered_group(shards)) {
+        reasons.push("no leader of the etcd keyspace".to_owned());
+    } else if leaderless.contains(&system_group(shards)) {
+        reasons.push("no leader of the system group".to_owned());
     }
     reasons
 }

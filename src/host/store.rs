@@ -63,7 +63,7 @@ impl<E: Env> NodeStore<E> {
     }
 
     fn serves_all(&self) -> bool {
-        (0..self.facts.shards).map(ShardId).all(|shard| self.serves(shard))
+        self.runner.required_groups().all(|shard| self.serves(shard))
     }
 }
 
@@ -115,7 +115,7 @@ impl<E: Env> Store for NodeStore<E> {
         };
         let address = |(node, address): (NodeId, &String)| NodeAddress { node, address: address.clone() };
         Routing {
-            shards: self.runner.directory().into_iter().map(route).collect(),
+            shards: self.runner.directory().into_iter().take(self.facts.shards as usize).map(route).collect(),
             nodes: self.voters().into_iter().zip(&self.facts.addresses).map(address).collect(),
         }
     }
@@ -130,11 +130,13 @@ impl<E: Env> Store for NodeStore<E> {
         stages.sort_by_key(|(core, _)| *core);
         replicas.sort_by_key(|replica| replica.shard);
         lanes.sort_by_key(|lane| lane.lane);
+        let groups = replicas.split_off(replicas.partition_point(|it| it.shard.0 < self.facts.shards));
         Status {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             profile: self.facts.profile.clone(),
             uptime: self.env.now().since(self.facts.started_at),
             replicas,
+            groups,
             lanes,
             stages,
         }

@@ -16,6 +16,7 @@ use crate::log::mirrored_file::MirroredKind;
 use crate::log::reach::REACH_NAMES;
 use crate::log::segment::{segment_name, segment_of_name};
 use crate::log::{CLUSTER_FILE, LANE_DIR_PREFIX, OpenError, TableRef};
+use crate::route::place::Layout;
 
 use super::files::Files;
 use super::finding::{Finding, Severity, What};
@@ -194,7 +195,8 @@ fn lane_of(name: &str) -> Option<LaneId> {
 fn shards_of(identity: Option<&Identity>, lane: LaneId) -> Vec<ShardId> {
     let Some(identity) = identity else { return Vec::new() };
     let &Identity { nodes, shards, lanes, .. } = identity;
-    (0..shards).map(ShardId).filter(|shard| LaneId((shard.0 / nodes) % lanes) == lane).collect()
+    let groups = Layout::new(nodes, shards, lanes, 1).groups_in(lane);
+    groups.filter(|group| group.0 < shards || identity.has_additional_groups()).collect()
 }
 
 fn missing_lane(dir: &str, identity: Option<&Identity>, report: &mut Report) {

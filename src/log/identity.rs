@@ -1,14 +1,16 @@
 //! The identity of a data directory: its node, its cluster, its own random id, and the directory ids of its
-//! peers. It is the payload of a [`MirroredFile`], and is durable before the first hello. This is version 1
-//! of a data directory; later versions read it.
+//! peers. It is the payload of a [`MirroredFile`], and is durable before the first hello. Its format is the
+//! version of the data directory: version 1 has only the hashed shards, version 2 also the additional groups.
 //!
 //! ```text
 //! payload:  0        4      8       12       16      20         24
 //!           ├ format ┼ node ┼ nodes ┼ shards ┼ lanes ┼ entitled ┤
 //!           24          32        40         48      56             64      72       80
 //!           ├ directory ┼ cluster ┼ settings ┼ start ┼ recovered_at ┼ count ┼ origin ┼ peers …
-//! peers:    count × { node 4, zeros 4, directory 8, recovered_at 8 }
+//! peers:    count × { node 4, upgraded 4, directory 8, recovered_at 8 }
 //! ```
+//!
+//! `upgraded` is 1 if the peer has had a directory of version 2, and 0 otherwise.
 //!
 //! The directory id exposes a wiped disk. Its node has lost its votes and acknowledged entries, so it must
 //! not pass for a new node. A new directory may vote only after enough peers have durably recorded its id,
@@ -32,7 +34,7 @@
 //!
 //! The store lives on core 0. Admission decides when the node may vote.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::{Path, PathBuf};
 
@@ -45,7 +47,7 @@ use super::mirrored_file::{Copies, MirrorReport, MirroredFile, MirroredKind};
 use super::starts::{Ancestors, START_ID_LIMIT, StartsStore};
 
 /// The version of the data directory as a whole.
-pub const DIRECTORY_FORMAT: u32 = 1;
+pub const DIRECTORY_FORMAT: u32 = 2;
 
 /// The name of the file beside the identity with the settings that the cluster id is made of, for people and
 /// for error messages. A directory of an earlier version has none.
@@ -114,6 +116,8 @@ pub struct Identity {
     pub recovered_at: RecoveredAt,
     /// The recorded directories of the other nodes.
     pub peers: BTreeMap<NodeId, PeerDirectory>,
+    /// The recorded peers that have run a version with the additional groups.
+    pub upgraded: BTreeSet<NodeId>,
     /// Whether enough peers have recorded this directory, so that it may vote and acknowledge.
     pub entitled: bool,
     /// The version of the data directory.
@@ -290,6 +294,23 @@ impl<E: Env> IdentityStore<E> {
         })
     }
 
+    /// Durably records that a recorded peer has the additional groups. Idempotent.
+    pub async fn record_upgraded(&mut self, node: NodeId) -> Result<(), LogFailure> {
+        assert!(self.identity.peers.contains_key(&node), "node {node} is not recorded");
+        if !self.identity.upgraded.insert(node) {
+            return Ok(());
+        }
+        self.write().await.inspect_err(|_| {
+            self.identity.upgraded.remove(&node);
+        })
+    }
+
+    /// Durably raises the directory to the current version. Earlier programs refuse it from then on.
+    pub async fn upgrade(&mut self) -> Result<(), LogFailure> {
+        let before = std::mem::replace(&mut self.identity.format, DIRECTORY_FORMAT);
+        self.write().await.inspect_err(|_| self.identity.format = before)
+    }
+
     /// Durably records that this directory may vote.
     pub async fn entitle(&mut self) -> Result<(), LogFailure> {
         if self.identity.entitled {
@@ -311,6 +332,12 @@ impl<E: Env> IdentityStore<E> {
 }
 
 impl Identity {
+    /// Whether the directory has replicas of the additional groups.
+    #[must_use]
+    pub fn has_additional_groups(&self) -> bool {
+        self.format >= 2
+    }
+
     /// Whether this directory replaced a lost one.
     #[must_use]
     pub fn is_recovered(&self) -> bool {
@@ -347,6 +374,7 @@ impl IdentityConfig {
             cluster_hash: self.cluster_hash,
             recovered_at: RecoveredAt::NEVER,
             peers: BTreeMap::new(),
+            upgraded: BTreeSet::new(),
             entitled: false,
             format: DIRECTORY_FORMAT,
             start_id: 0,
@@ -387,8 +415,10 @@ fn encode(identity: &Identity) -> Vec<u8> {
     out.extend_from_slice(&u32::from(identity.entitled).to_le_bytes());
     let large = [identity.directory.0, identity.cluster.0, identity.cluster_hash, identity.start_id];
     let last = [identity.recovered_at.0, u64::from(count), identity.origin.0];
-    let peers = identity.peers.iter();
-    let peers = peers.flat_map(|(node, peer)| [u64::from(node.0), peer.directory.0, peer.recovered_at.0]);
+    let peers = identity.peers.iter().flat_map(|(node, peer)| {
+        let upgraded = u64::from(identity.upgraded.contains(node));
+        [u64::from(node.0) | upgraded << 32, peer.directory.0, peer.recovered_at.0]
+    });
     for field in large.into_iter().chain(last).chain(peers) {
         out.extend_from_slice(&field.to_le_bytes());
     }
@@ -402,7 +432,7 @@ fn encode(identity: &Identity) -> Vec<u8> {
 pub fn decode(payload: &[u8], path: &Path) -> Result<Option<Identity>, OpenError> {
     let mut source = Source::new(payload);
     let format = source.u32().unwrap_or(0);
-    if format != 0 && format != DIRECTORY_FORMAT {
+    if format > DIRECTORY_FORMAT {
         let [found, known] = [format, DIRECTORY_FORMAT].map(|it| u16::try_from(it).unwrap_or(u16::MAX));
         return Err(OpenError::Format { file: path.to_path_buf(), found, known });
     }
@@ -427,9 +457,12 @@ fn decode_fields(format: u32, source: &mut Source<'_>) -> Option<Identity> {
     if format == 0 || entitled > 1 || !is_placed || !is_bounded || count > nodes as usize {
         return None;
     }
-    let mut peers = BTreeMap::new();
+    let (mut peers, mut upgraded) = (BTreeMap::new(), BTreeSet::new());
     for _ in 0..count {
-        let node = NodeId(u32::try_from(source.u64()?).ok()?);
+        let node = NodeId(source.u32()?);
+        if source.u32().filter(|flag| *flag <= 1)? == 1 {
+            upgraded.insert(node);
+        }
         let directory = DirectoryId(source.u64()?);
         peers.insert(node, PeerDirectory { directory, recovered_at: RecoveredAt(source.u64()?) });
     }
@@ -446,6 +479,7 @@ fn decode_fields(format: u32, source: &mut Source<'_>) -> Option<Identity> {
         cluster_hash,
         recovered_at,
         peers,
+        upgraded,
         entitled,
         format,
         start_id,
@@ -477,6 +511,7 @@ mod tests {
         identity.recovered_at = RecoveredAt(11);
         identity.peers.insert(NodeId(1), peer(9, 0));
         identity.peers.insert(NodeId(3), peer(10, 12));
+        identity.upgraded.insert(NodeId(3));
         identity.entitled = true;
         identity.cluster = ClusterId(78);
         let bytes = encode(&identity);

@@ -108,8 +108,20 @@ impl<E: Env> Lane<E> {
     /// and all recovered state is durable.
     pub async fn open(env: E, dir: &Path, config: LaneConfig) -> Result<(Self, Recovery), OpenError> {
         config.check().map_err(OpenError::Settings)?;
-        let (log, recovery) = recover(&env, dir, &config).await?;
+        let (log, recovery) = recover(&env, dir, &config, &[]).await?;
         Ok((Self { shared: Rc::new(Shared::new(env, dir, config, log)) }, recovery))
+    }
+
+    /// Recovers the lane in `dir`, durably adds empty and whole shards to it, and leaves it closed. The
+    /// caller must know that their replicas have never voted: damage in the log does not count as their loss.
+    pub async fn add_shards(
+        env: &E,
+        dir: &Path,
+        config: &LaneConfig,
+        shards: &[ShardId],
+    ) -> Result<Recovery, OpenError> {
+        config.check().map_err(OpenError::Settings)?;
+        Ok(recover(env, dir, config, shards).await?.1)
     }
 
     /// Writes batches until the lane is closed and everything is written and sealed, or until the first

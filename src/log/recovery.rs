@@ -164,11 +164,13 @@ pub(super) struct RecoveredLog<E: Env> {
     pub offset: u64,
 }
 
-/// Opens a lane's directory. Returns the log for the writer and readers, and the findings.
+/// Opens a lane's directory. Returns the log for the writer and readers, and the findings. The `added`
+/// shards are recorded as empty and whole, unless the log shows that they have entered a term.
 pub(super) async fn recover<E: Env>(
     env: &E,
     dir: &Path,
     config: &LaneConfig,
+    added: &[ShardId],
 ) -> Result<(RecoveredLog<E>, Recovery), OpenError> {
     let names = prepared_dir(env, dir).await?;
     let found: Vec<SegmentId> = names.iter().filter_map(|name| segment_of_name(name)).collect();
@@ -198,9 +200,10 @@ pub(super) async fn recover<E: Env>(
         free_unused_space(env, dir, &scan, |meta| meta.end.is_some(), &file.manifest.segments).await;
     }
     let carried = scan.uncovered.as_ref().filter(|last| !last.notes.is_seal()).map(|last| last.mark.sequence);
-    let segment = create_segment(env, dir, config, place, &scan).await?;
+    let segment = create_segment(env, dir, config, place, &scan, added.len()).await?;
     let mut current = begin_segment(env, dir, config, segment, &mut scan).await?;
-    let survivors = survivors(env, dir, config, &mut scan, &file.manifest.tables)?;
+    let mut survivors = survivors(env, dir, config, &mut scan, &file.manifest.tables)?;
+    add_empty(&mut survivors, added, &scan.index);
     write_survivors(env, &mut current, &mut scan, &survivors).await?;
     let is_sealed = carried.is_none() && survivors.is_empty();
     if !is_sealed {
@@ -299,9 +302,10 @@ async fn create_segment<E: Env>(
     config: &LaneConfig,
     place: Place,
     scan: &ScannedLog,
+    added: usize,
 ) -> Result<ActiveSegment<E>, LogFailure> {
     let carried = scan.uncovered.as_ref().map(|uncovered| u64::from(uncovered.at.bytes));
-    let needed = SEGMENT_DATA_AT + carried.unwrap_or(0) + survivors_bytes_max(config, scan);
+    let needed = SEGMENT_DATA_AT + carried.unwrap_or(0) + survivors_bytes_max(config, scan, added);
     let mut bytes = config.segment_bytes.max(needed);
     // A segment must not end without a batch, so an empty one needs room for the largest.
     let bytes_min = needed + carried.map_or(config.batch_bytes_max as u64, |_| 0);
@@ -347,10 +351,10 @@ async fn begin_segment<E: Env>(
 }
 
 /// Maximum size of the batches written by `write_survivors`.
-fn survivors_bytes_max(config: &LaneConfig, scan: &ScannedLog) -> u64 {
+fn survivors_bytes_max(config: &LaneConfig, scan: &ScannedLog, added: usize) -> u64 {
     let shards = match &config.damage {
         OnDamage::Lose(shards) => shards.len().max(scan.index.shards().count()),
-        OnDamage::Stop => 0,
+        OnDamage::Stop => added,
     };
     let batches = shards.div_ceil(SURVIVORS_IN_BATCH);
     (batches * batch_bytes(shards.min(SURVIVORS_IN_BATCH) * SURVIVOR_BYTES)) as u64
@@ -391,6 +395,18 @@ fn survivors<E: Env>(
         scan.index.drop_fragments();
     }
     Ok(survivors)
+}
+
+/// Gives new shards their first state. It follows every hole, so later starts know that they lost nothing.
+fn add_empty(survivors: &mut Vec<Survivor>, added: &[ShardId], index: &LaneIndex) {
+    for &shard in added {
+        let hard_state = HardState::default();
+        if index.shard(shard).is_none_or(|known| known.hard_state() == hard_state) {
+            let (standing, end) = (Standing::Whole, (Index(0), Term(0)));
+            survivors.retain(|survivor| survivor.shard != shard);
+            survivors.push(Survivor { shard, hard_state, standing, released: None, end, has_lost: false });
+        }
+    }
 }
 
 /// Writes the remaining state of the shards before anything depends on it, in as many batches as it needs.

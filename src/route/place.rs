@@ -1,5 +1,8 @@
 //! The placement of shards: their lane, their core, and their preferred leader.
 //!
+//! A cluster has its hashed shards and two *additional groups*, whose ids follow theirs: the ordered keyspace
+//! and the system group. They own no slots. Below the edge they are shards like any other.
+//!
 //! Invariants:
 //! - The lane of a shard is fixed when the data directory is created, and stored in its identity. Shards
 //!   never move to another lane.
@@ -30,12 +33,18 @@ pub fn system_group(shards: u32) -> ShardId {
     ShardId(shards + 1)
 }
 
+/// The groups that follow this number of hashed shards, in order.
+#[must_use]
+pub fn additional_groups(shards: u32) -> [ShardId; 2] {
+    [ordered_group(shards), system_group(shards)]
+}
+
 /// The placement of a node's shards on its lanes and cores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Layout {
     /// The number of nodes when the cluster was created.
     pub nodes: u32,
-    /// The number of shards in the cluster.
+    /// The number of hashed shards in the cluster.
     pub shards: u32,
     /// The number of lanes on this node: `min(cores at creation, shards)`.
     pub lanes: u32,
@@ -55,10 +64,22 @@ impl Layout {
         Self { nodes, shards, lanes, cores }
     }
 
+    /// The number of Raft groups: the hashed shards and the additional groups.
+    #[must_use]
+    pub fn groups(&self) -> u32 {
+        system_group(self.shards).0 + 1
+    }
+
+    /// The groups whose log is in a lane, in order.
+    pub fn groups_in(&self, lane: LaneId) -> impl Iterator<Item = ShardId> + use<> {
+        let layout = *self;
+        (0..self.groups()).map(ShardId).filter(move |shard| layout.lane_of(*shard) == lane)
+    }
+
     /// The lane whose log contains a shard.
     #[must_use]
     pub fn lane_of(&self, shard: ShardId) -> LaneId {
-        assert!(shard.0 < self.shards, "shard {shard} does not exist, there are {}", self.shards);
+        assert!(shard.0 < self.groups(), "group {shard} does not exist, there are {}", self.groups());
         LaneId((shard.0 / self.nodes) % self.lanes)
     }
 
@@ -86,10 +107,10 @@ impl Layout {
         (core.0..self.lanes).step_by(self.cores as usize).map(LaneId)
     }
 
-    /// The shards whose replica is owned by a core, in order.
+    /// The groups whose replica is owned by a core, in order.
     pub fn shards_of(&self, core: CoreId) -> impl Iterator<Item = ShardId> + use<> {
         let layout = *self;
-        (0..self.shards).map(ShardId).filter(move |shard| layout.core_of(*shard) == core)
+        (0..self.groups()).map(ShardId).filter(move |shard| layout.core_of(*shard) == core)
     }
 
     /// The preferred leader of a shard. It spreads leaders evenly over the nodes.
@@ -124,7 +145,7 @@ mod tests {
             let with_lanes = (0..cores).filter(|core| layout.lanes_of(CoreId(*core)).next().is_some());
             assert_eq!(with_lanes.count(), layout.cores_with_lanes() as usize);
             seen.sort();
-            assert_eq!(seen, (0..shards).map(ShardId).collect::<Vec<_>>());
+            assert_eq!(seen, (0..shards + 2).map(ShardId).collect::<Vec<_>>());
         }
     }
 

@@ -5,6 +5,7 @@
 
 use crate::env::signal::{AnswerReceiver, AnswerSender, answer};
 use crate::ids::{NodeId, ShardId, Term};
+use crate::shard::peer_versions::PeerVersions;
 
 /// The leader of a shard, as seen by one replica.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -27,9 +28,10 @@ pub struct LeaderUpdate {
     pub known: ShardLeader,
 }
 
-/// The known leaders of all shards.
+/// The known leaders of all shards, and the versions of the other nodes.
 pub struct Directory {
     shards: Vec<ShardLeader>,
+    peers: PeerVersions,
     version: u64,
     watchers: Vec<AnswerSender<u64>>,
 }
@@ -38,7 +40,16 @@ impl Directory {
     /// A directory of `shards` shards without known leaders.
     #[must_use]
     pub fn new(shards: u32) -> Self {
-        Self { shards: vec![ShardLeader::default(); shards as usize], version: 1, watchers: Vec::new() }
+        let shards = vec![ShardLeader::default(); shards as usize];
+        Self { shards, peers: PeerVersions::default(), version: 1, watchers: Vec::new() }
+    }
+
+    pub(crate) fn peers(&self) -> &PeerVersions {
+        &self.peers
+    }
+
+    pub(crate) fn peers_mut(&mut self) -> &mut PeerVersions {
+        &mut self.peers
     }
 
     /// Applies an update. Returns whether it changed anything.

@@ -70,6 +70,7 @@ mod leadership_balance;
 mod backup;
 mod calls;
 mod orders;
+mod peer_versions;
 mod pipeline;
 mod directory;
 mod status;

@@ -15,6 +15,7 @@ mod table_reads;
 mod table_requests;
 mod table_work;
 mod tables;
+mod upgrade;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};

@@ -325,6 +325,7 @@ impl Store for MapStore {
         let stages = Stages::default();
         stages.add(Stage::Frames, Duration::from_micros(5), 7);
         Status {
+            groups: Vec::new(),
             version: "0.1.0".to_owned(),
             profile: "dev".to_owned(),
             uptime: Duration::from_secs(3),

@@ -53,7 +53,7 @@ fn an_intact_directory_has_no_findings() {
 fn a_lost_batch_is_reported_with_its_position_and_proof() {
     let report = report_after(|directory| flip(directory, FIRST, BLOCK + 70));
     let finding = &report.findings[0];
-    assert_eq!((finding.file.as_str(), finding.offset, finding.shards.len()), (FIRST, BLOCK as u64, 2));
+    assert_eq!((finding.file.as_str(), finding.offset, finding.shards.len()), (FIRST, BLOCK as u64, 4));
     let What::Batch(BatchFault::Lost { first, last, found, proof }) = finding.what else {
         panic!("{finding}");
     };
@@ -63,7 +63,7 @@ fn a_lost_batch_is_reported_with_its_position_and_proof() {
     assert_eq!(
         text,
         "damage: lane-0/seg-0000000000000001.log: byte 4096: batch 1 is lost (the checksum is wrong): \
-         batch 2 knew it durable; shards 0 1"
+         batch 2 knew it durable; shards 0 1 2 3"
     );
     assert_eq!(report.code(), 3);
     // The first two entries of the batch were released, so only entry 3 is missing.
@@ -149,9 +149,9 @@ fn an_unreadable_block_loses_only_its_batch() {
     let found: Vec<String> = report.findings.iter().map(ToString::to_string).collect();
     let expected = [
         "damage: lane-0/seg-0000000000000001.log: byte 4096: it cannot be read: Input/output error (os error \
-         5); shards 0 1",
+         5); shards 0 1 2 3",
         "damage: lane-0/seg-0000000000000001.log: byte 4096: batch 1 is lost (no batch begins here): batch 2 \
-         knew it durable; shards 0 1",
+         knew it durable; shards 0 1 2 3",
         "damage: lane-0: byte 0: entries 3 to 3 are missing in the log; shard 0",
     ];
     assert_eq!(found, expected);

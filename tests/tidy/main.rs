@@ -66,7 +66,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "edge",
         ],
     ),
-    ("inspect", &["ids", "raft", "kv", "mvcc", "log", "env"]),
+    ("inspect", &["ids", "raft", "kv", "mvcc", "log", "route", "env"]),
     ("http2", &[]),
     ("edge", &["ids", "kv", "mvcc", "route", "shard", "wire", "env", "config", "http2"]),
     ("client", &["ids", "planted", "input", "route", "wire"]),

@@ -46,7 +46,7 @@ impl Routes {
     pub(super) fn new(config: Rc<Config>) -> Self {
         Self {
             calls: Calls::new(Rc::clone(&config)),
-            directory: Directory::new(config.layout.shards),
+            directory: Directory::new(config.layout.groups()),
             inbox: VecDeque::new(),
             inbox_since: None,
             links: Outbox::new(config.limits.outbox_bytes_max),
@@ -277,13 +277,13 @@ impl Routes {
         let layout = &self.config.layout;
         let own = self.config.core();
         match parcel {
-            Parcel::Raft { shard, .. } if shard.0 < layout.shards => layout.core_of(*shard),
-            Parcel::Call(call) if call.shard.0 < layout.shards => layout.core_of(call.shard),
+            Parcel::Raft { shard, .. } if shard.0 < layout.groups() => layout.core_of(*shard),
+            Parcel::Call(call) if call.shard.0 < layout.groups() => layout.core_of(call.shard),
             Parcel::Reply(reply) if reply.id.core.0 < layout.cores => reply.id.core,
-            Parcel::TableAsk(ask) if ask.shard.0 < layout.shards => layout.core_of(ask.shard),
+            Parcel::TableAsk(ask) if ask.shard.0 < layout.groups() => layout.core_of(ask.shard),
             Parcel::TablePart(part) if part.core.0 < layout.cores => part.core,
-            Parcel::Digests(message) if message.shard.0 < layout.shards => layout.core_of(message.shard),
-            Parcel::Rebuild(message) if message.shard.0 < layout.shards => layout.core_of(message.shard),
+            Parcel::Digests(message) if message.shard.0 < layout.groups() => layout.core_of(message.shard),
+            Parcel::Rebuild(message) if message.shard.0 < layout.groups() => layout.core_of(message.shard),
             Parcel::Raft { .. }
             | Parcel::Call(_)
             | Parcel::Reply(_)

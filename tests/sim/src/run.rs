@@ -10,6 +10,7 @@ use std::time::Duration;
 use distribkv::ids::ShardId;
 use distribkv::inspect::{Finding, Severity};
 use distribkv::planted::Planted;
+use distribkv::route::place::system_group;
 use distribkv::shard::CoreStatus;
 
 use crate::cluster::{Cluster, ClusterConfig};
@@ -240,7 +241,7 @@ impl Run {
         };
         reports.len() == cores as usize
             && self.cluster.nodes().into_iter().all(|node| self.cluster.is_whole(node))
-            && (0..self.cluster.config().shards).map(ShardId).all(|shard| {
+            && (0..=system_group(self.cluster.config().shards).0).map(ShardId).all(|shard| {
                 let states: Vec<_> =
                     replicas_of(shard).map(|replica| (replica.applied_index, replica.state_digest)).collect();
                 let has_leader = replicas_of(shard).all(|replica| replica.leader.is_some());

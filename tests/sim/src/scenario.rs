@@ -14,7 +14,7 @@ use crate::executor::{World, WorldConfig, WorldTime};
 use crate::network::NetworkConfig;
 use crate::run::Options;
 
-/// The only shard of a scenario's cluster.
+/// The only hashed shard of a scenario's cluster.
 pub const SHARD: ShardId = ShardId(0);
 /// The timeout of [`Scenario::wait`] and of calls.
 pub const LONG: Duration = Duration::from_secs(20);
@@ -157,7 +157,7 @@ pub fn append(value: &'static str) -> Request {
     Request::Command(Command::Write { id: None, write })
 }
 
-/// The status report of a node's only replica.
+/// The status report of a node's replica of [`SHARD`].
 #[must_use]
 pub fn replica(scenario: &Scenario, node: NodeId) -> Option<ReplicaStatus> {
     let reports = scenario.cluster.reports();

@@ -149,7 +149,7 @@ fn admission_closes_the_older_link_of_a_core_on_any_core() {
 #[test]
 fn a_start_must_name_the_recorded_one_unless_an_earlier_version_runs() {
     let scene = Scene::of(1);
-    // A node is upgraded, downgraded and upgraded again.
+    // A node is upgraded, downgraded and upgraded again. From minor version 2 there is no way back.
     let steps = [
         (0, 5, 0, true),
         (0, 4, 0, false),
@@ -160,6 +160,9 @@ fn a_start_must_name_the_recorded_one_unless_an_earlier_version_runs() {
         (0, 6, 0, false),
         (0, 22, 0, true),
         (1, 40, 22, true),
+        (2, 50, 40, true),
+        (1, 60, 50, false),
+        (2, 70, 50, true),
     ];
     for (minor, start, predecessor, is_accepted) in steps {
         let hello = Hello { minor, predecessor, ..scene.hello_of(2, 0, start) };

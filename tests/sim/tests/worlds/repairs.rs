@@ -37,6 +37,8 @@ fn append(story: &Scenario, times: usize) -> String {
 fn files(story: &Scenario, node: NodeId, end: &str) -> Vec<(PathBuf, Vec<u8>)> {
     let dir = story.cluster.data_dir(node).join("lane-0");
     let files = story.cluster.machine(node).disk().files(&dir).into_iter();
+    // The tables of the additional groups are left out.
+    let files = files.filter(|(name, _)| !name.starts_with("table-") || name.starts_with("table-00000"));
     files.filter(|(name, _)| name.ends_with(end)).map(|(name, bytes)| (dir.join(name), bytes)).collect()
 }
 

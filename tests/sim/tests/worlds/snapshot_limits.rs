@@ -25,7 +25,7 @@ fn begin(snapshots_at_once_max: u64, fetches_at_once_max: u64) -> Scenario {
     story.cluster.nodes().into_iter().for_each(|node| story.cluster.boot(node));
     let all_led = |story: &Scenario| {
         let known = story.cluster.directory(NodeId(1));
-        known.len() == SHARDS as usize && known.iter().all(|(_, known)| known.leader.is_some())
+        !known.is_empty() && known.iter().all(|(_, known)| known.leader.is_some())
     };
     story.wait(all_led);
     story
@@ -50,7 +50,7 @@ fn write(story: &Scenario, rounds: usize, look: impl Fn()) {
 
 fn replicas(story: &Scenario, node: NodeId) -> Vec<ReplicaStatus> {
     let reports = story.cluster.reports().into_iter().filter(|(of, _)| *of == node);
-    reports.flat_map(|(_, report)| report.replicas).collect()
+    reports.flat_map(|(_, report)| report.replicas).filter(|of| of.shard.0 < SHARDS).collect()
 }
 
 /// The maximum number of simultaneous snapshots on a node, and the number of its shards that have a table in
