@@ -310,6 +310,10 @@ impl Clerk {
         }
     }
 
+    pub(super) fn is_closed(&self) -> bool {
+        self.commands.is_closed()
+    }
+
     /// Finishes the calls in progress and closes the sessions, so that the cluster can free them before they
     /// expire. Later calls of this client and its clones return [`Error::Reconnect`].
     pub async fn close(self) {

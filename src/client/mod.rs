@@ -52,6 +52,8 @@
 //! # }
 //! ```
 //!
+//! [`Clerk::keyspace`] leads to the ordered [`keyspace`], which has history, watches and leases.
+//!
 //! Invariants:
 //! - An attempt without an answer may have been executed, or may be executed later. A write with such an
 //!   attempt ends with its answer or with [`Error::CheckOutcome`], never with an error that guarantees "not
@@ -67,6 +69,7 @@
 pub mod backoff;
 pub mod clerk;
 pub mod error;
+pub mod keyspace;
 pub mod message;
 pub mod policy;
 pub mod routing;
