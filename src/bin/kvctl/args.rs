@@ -36,6 +36,8 @@ Examples:
   kvctl scan --prefix user/ --limit 10
   kvctl scan --keys-only | while IFS= read -r key; do kvctl get --escaped -- \"$key\"; done
   kvctl delete --prefix user/
+  kvctl --keyspace etcd put config/mode fast
+  kvctl watch --prefix config/
   kvctl backup monday.kvbackup
   kvctl --endpoints 10.0.0.1:10001,10.0.0.2:10001 status";
 
@@ -93,13 +95,23 @@ pub struct Args {
         global = true
     )]
     pub output: Format,
-    /// Timeout of the command: 500ms, 5s, 1m30s, or a number of seconds. For scan, delete --prefix and
-    /// backup, the maximum time without progress [default: 10s]
+    /// Timeout of the command: 500ms, 5s, 1m30s, or a number of seconds. For scan, delete --prefix,
+    /// import-etcd and backup, the maximum time without progress; for watch, without a node [default: 10s]
     // An option, because backup has another default.
     #[arg(long, value_parser = duration, value_name = "TIME", global = true)]
     pub timeout: Option<Duration>,
+    /// The keys of get, put, delete and scan: native, which are spread over all shards, or etcd, which etcd
+    /// clients see [default: native; for watch and import-etcd: etcd]
+    #[arg(long, value_enum, value_name = "NAME", hide_possible_values = true, global = true)]
+    pub keyspace: Option<KeyspaceName>,
     #[command(subcommand)]
     pub command: Command,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum KeyspaceName {
+    Native,
+    Etcd,
 }
 
 /// The output format.
@@ -159,6 +171,8 @@ pub enum Command {
     /// command is not atomic: readers may see some of the keys while it runs, and a key that is written at
     /// the same time may remain. The exit status is 0 even if no key matches. If a request fails, the keys
     /// deleted so far stay deleted, and the exit status is 4: repeat the command.
+    ///
+    /// With --keyspace etcd, all keys with the prefix are deleted atomically.
     Delete {
         /// The key
         #[arg(required_unless_present = "prefix")]
@@ -180,7 +194,7 @@ pub enum Command {
     ///
     /// In both, a backslash is printed as \\, a tab as \t, a newline as \n, and bytes that are not printable
     /// UTF-8 as \xNN. The flag --escaped of get, put, append and delete accepts this form. The keys are read
-    /// in several requests, so the output is not a consistent snapshot.
+    /// in several requests, so the output is a consistent snapshot only with --keyspace etcd.
     Scan {
         /// Only keys with this prefix
         #[arg(long, value_name = "KEY", conflicts_with_all = ["start", "end"])]
@@ -204,6 +218,19 @@ pub enum Command {
         #[arg(long)]
         escaped: bool,
     },
+    /// Prints the changes of keys in the etcd keyspace as they happen
+    ///
+    /// Each line has the revision, `put` or `delete`, the key and the value, separated by tabs and escaped as
+    /// in `kvctl scan`. If a node fails, the watch continues on another one without losing or repeating an
+    /// event. The exit status is 1 if the next events are compacted, and 3 after --timeout without a node.
+    Watch(WatchArgs),
+    /// Copies the keys and leases of a running etcd into the etcd keyspace
+    ///
+    /// It reads all keys at one revision, and does not follow later changes: stop the writers first. Leases
+    /// keep their ids and TTLs, and are renewed in the target until the import ends. History, users and roles
+    /// are not copied, and the keys get new revisions and versions. Progress goes to standard error. If the
+    /// copy fails, the keys so far remain, and the exit status is 4.
+    ImportEtcd(ImportArgs),
     /// Applies a conditional transaction atomically
     #[command(after_long_help = TXN_HELP, after_help = "See `kvctl txn --help` for the file and examples.")]
     Txn {
@@ -273,6 +300,37 @@ pub enum Command {
         #[arg(value_parser = path::parser())]
         file: PathBuf,
     },
+}
+
+#[derive(Debug, clap::Args)]
+pub struct WatchArgs {
+    /// The key [default: all keys]
+    pub key: Option<OsString>,
+    /// All keys with this prefix
+    #[arg(long, value_name = "KEY", conflicts_with = "key")]
+    pub prefix: Option<OsString>,
+    /// Starts with the changes of this revision [default: the next one]
+    #[arg(long, value_parser = clap::value_parser!(i64).range(1..))]
+    pub revision: Option<i64>,
+    /// Also prints the previous values
+    #[arg(long)]
+    pub previous: bool,
+    /// Ends after this number of events; 0: no limit
+    #[arg(long, value_name = "COUNT", default_value_t = 0)]
+    pub limit: usize,
+    /// KEY is escaped as in the output of `kvctl scan`
+    #[arg(long)]
+    pub escaped: bool,
+}
+
+#[derive(Debug, clap::Args)]
+pub struct ImportArgs {
+    /// Addresses of one or more members of the etcd cluster
+    #[arg(value_name = "SOURCE")]
+    pub source: String,
+    /// Imports although the target has keys. Those that the source has too are replaced, the others remain
+    #[arg(long)]
+    pub overwrite: bool,
 }
 
 /// The variable that holds the endpoints if the flag is not given.

@@ -8,20 +8,27 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use distribkv::client::keyspace::{KeyRange, Keyspace};
 use distribkv::client::{Cause, Clerk, Error, NodeHealth, NodeStatus, Options, Setback, range_of_prefix};
 use distribkv::ids::{NodeId, ShardId};
+use distribkv::input::address;
 use distribkv::wire::health::health_check_response::ServingStatus;
 use distribkv::wire::v1;
 use serde_json::{Value, json};
 
-use crate::args::{Args, Command, ENDPOINTS_VARIABLE, Format, endpoints};
+use crate::args::{
+    Args, Command, ENDPOINTS_VARIABLE, Format, ImportArgs, KeyspaceName, WatchArgs, endpoints,
+};
 use crate::backup;
 use crate::escape::{escape, unescape};
 use crate::failure::Failure;
+use crate::import::Import;
+use crate::keyspace;
 use crate::output::{self, json_of_optional, print, print_json, revision_of};
 use crate::prefix::{Deleted, delete_prefix};
 use crate::stages;
 use crate::txn_file;
+use crate::watch;
 
 /// The maximum size of a value or transaction that is read from a file or standard input: the size limit of
 /// gRPC messages.
@@ -38,7 +45,8 @@ pub async fn run(args: Args) -> Result<(), Failure> {
     let endpoints = endpoints(args.endpoints, std::env::var_os(ENDPOINTS_VARIABLE))?;
     let clerk = Clerk::connect_with(endpoints, options).map_err(Failure::Endpoint)?;
     let data_timeout = args.timeout.unwrap_or(backup::DATA_TIMEOUT_DEFAULT);
-    let run = Run { clerk: clerk.clone(), format: args.output, timeout, data_timeout };
+    let keyspace = is_ordered(&args.command, args.keyspace)?.then(|| clerk.keyspace());
+    let run = Run { clerk: clerk.clone(), keyspace, format: args.output, timeout, data_timeout };
     let result = run.run(args.command).await;
     // The result is known: closing the sessions may only take the rest of the timeout.
     let remaining = timeout.saturating_sub(started_at.elapsed()).clamp(CLOSE_TIMEOUT_MIN, CLOSE_TIMEOUT);
@@ -46,9 +54,25 @@ pub async fn run(args: Args) -> Result<(), Failure> {
     result
 }
 
+/// Whether `--keyspace` selects the ordered keyspace. Fails if the command does not exist in the selected
+/// one.
+fn is_ordered(command: &Command, name: Option<KeyspaceName>) -> Result<bool, Failure> {
+    match (command, name) {
+        (Command::Append { .. } | Command::Txn { .. }, Some(KeyspaceName::Etcd)) => {
+            Err(Failure::OnlyInKeyspace("native"))
+        }
+        (Command::Watch(_) | Command::ImportEtcd(_), Some(KeyspaceName::Native)) => {
+            Err(Failure::OnlyInKeyspace("etcd"))
+        }
+        _ => Ok(name == Some(KeyspaceName::Etcd)),
+    }
+}
+
 /// The client and the options of one run of kvctl.
 struct Run {
     clerk: Clerk,
+    /// With `--keyspace etcd`.
+    keyspace: Option<Keyspace>,
     format: Format,
     /// The value of `--timeout`, or its default.
     timeout: Duration,
@@ -100,6 +124,8 @@ impl Run {
                 let consistency = consistency_of(stale).into();
                 self.scan(v1::ScanRequest { start, end, limit, keys_only, consistency }).await
             }
+            Command::Watch(args) => self.watch_keys(args).await,
+            Command::ImportEtcd(args) => self.import(args).await,
             Command::Txn { file } => self.txn(file).await,
             Command::Status { all: true } => self.status(Detail::Everything).await,
             Command::Status { all: false } => self.status(Detail::Nodes).await,
@@ -117,7 +143,10 @@ impl Run {
     /// revision.
     async fn put(&self, request: v1::PutRequest) -> Result<(), Failure> {
         let (key, wants_previous) = (request.key.clone(), request.return_previous);
-        let response = self.clerk.put_with(request).await?;
+        let response = match &self.keyspace {
+            Some(ordered) => keyspace::put(ordered, request).await?,
+            None => self.clerk.put_with(request).await?,
+        };
         let previous = response.previous.as_ref();
         let (revision, version) = (revision_of(response.header.as_ref()), response.version);
         let found = previous.map_or(0, |kv| kv.mod_revision);
@@ -144,6 +173,9 @@ impl Run {
 
     async fn get(&self, key: Bytes, consistency: v1::Consistency) -> Result<(), Failure> {
         let request = v1::GetRequest { key: key.clone(), consistency: consistency.into() };
+        if let Some(ordered) = &self.keyspace {
+            return keyspace::get(ordered, request, self.format).await;
+        }
         let response = self.clerk.get_with(request).await?;
         match (&response.kv, self.format) {
             (Some(kv), Format::Text) => output::print_value(&kv.value),
@@ -172,7 +204,10 @@ impl Run {
     /// Deletes a key. If it does not exist, the result is negative (exit status 1).
     async fn delete(&self, request: v1::DeleteRequest) -> Result<(), Failure> {
         let (key, wants_previous) = (request.key.clone(), request.return_previous);
-        let response = self.clerk.delete_with(request).await?;
+        let response = match &self.keyspace {
+            Some(ordered) => keyspace::delete(ordered, request).await?,
+            None => self.clerk.delete_with(request).await?,
+        };
         let previous = response.previous.as_ref();
         let revision = revision_of(response.header.as_ref());
         let done = response.succeeded && response.existed;
@@ -200,7 +235,10 @@ impl Run {
         if prefix.is_empty() {
             return Err(Failure::EmptyPrefix);
         }
-        let Deleted { keys, failure } = delete_prefix(&self.clerk, prefix).await;
+        let Deleted { keys, failure } = match &self.keyspace {
+            Some(ordered) => Deleted { keys: keyspace::delete_prefix(ordered, prefix).await?, failure: None },
+            None => delete_prefix(&self.clerk, prefix).await,
+        };
         let is_done = failure.is_none();
         self.report(
             failure.map_or(Ok(()), |error| Err(Failure::PartlyDeleted(keys, error))),
@@ -211,6 +249,9 @@ impl Run {
 
     /// Prints the keys page by page, as they arrive.
     async fn scan(&self, request: v1::ScanRequest) -> Result<(), Failure> {
+        if let Some(ordered) = &self.keyspace {
+            return keyspace::scan(ordered, request, self.format).await;
+        }
         let keys_only = request.keys_only;
         let mut scan = self.clerk.scan(request);
         while let Some(kvs) = scan.next().await? {
@@ -223,6 +264,24 @@ impl Run {
             print(&lines.collect::<String>())?;
         }
         Ok(())
+    }
+
+    async fn watch_keys(&self, args: WatchArgs) -> Result<(), Failure> {
+        let range = match args.key.clone() {
+            Some(key) => KeyRange { key: bytes_of(key, args.escaped)?, range_end: Bytes::new() },
+            None => KeyRange::of_prefix(&bytes_of(args.prefix.clone().unwrap_or_default(), args.escaped)?),
+        };
+        watch::watch(&self.clerk.keyspace(), range, &args, self.format).await
+    }
+
+    /// Copies an etcd cluster, and prints the summary.
+    async fn import(&self, args: ImportArgs) -> Result<(), Failure> {
+        let endpoints =
+            address::parse_list(&args.source).map_err(|fault| Failure::Address("SOURCE", fault))?;
+        let options = Options { timeout: self.timeout, ..Options::default() };
+        let source = Clerk::connect_with(endpoints, options).map_err(Failure::Endpoint)?;
+        let summary = Import::new(source.keyspace(), self.clerk.keyspace()).run(args.overwrite).await?;
+        self.report(Ok(()), || summary.text(), || json!(summary))
     }
 
     /// Applies the transaction of a file, and prints the results of the applied branch. If this is

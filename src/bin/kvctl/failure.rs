@@ -6,6 +6,7 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use distribkv::client::keyspace::{LeaseLost, WatchError};
 use distribkv::client::{EndpointFault, Error};
 use distribkv::input::address::AddressFault;
 use distribkv::kv::backup::BackupError;
@@ -65,6 +66,45 @@ pub enum Failure {
     EmptyPrefix,
     /// This number of keys was deleted before a call failed.
     PartlyDeleted(u64, Error),
+    /// The command works only in this keyspace.
+    OnlyInKeyspace(&'static str),
+    /// A watch cannot continue at this revision.
+    Watch(i64, WatchError),
+    /// The target of an import has this number of keys.
+    NotEmpty(i64),
+    /// The source of an import cannot be read. Nothing was written.
+    Source(Error),
+    /// An import failed after at least this number of keys.
+    PartlyImported(usize, ImportFault),
+}
+
+/// Why an import stopped.
+#[derive(Debug)]
+pub enum ImportFault {
+    Source(Error),
+    Grant(Error),
+    /// The batch that starts with this key was not written.
+    Batch(Vec<u8>, Error),
+    /// The lease with this id was lost in the target.
+    Lease(i64, LeaseLost),
+}
+
+impl fmt::Display for ImportFault {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Source(error) => write!(f, "cannot read the source: {}", last_attempt(error)),
+            Self::Grant(error) => write!(f, "cannot create a lease: {}", last_attempt(error)),
+            Self::Batch(key, error) => {
+                write!(f, "cannot write the keys from {:.200} on: {}", escape(key), last_attempt(error))
+            }
+            Self::Lease(id, lost) => write!(f, "lease {id:x} in the target: {lost}"),
+        }
+    }
+}
+
+/// The cause of an error, without the advice for a single request.
+fn last_attempt(error: &Error) -> String {
+    error.last().map_or_else(|| error.to_string(), ToString::to_string)
 }
 
 impl Failure {
@@ -76,7 +116,9 @@ impl Failure {
                 USAGE
             }
             Self::Create(..) | Self::Escaped(..) | Self::EmptyPrefix => USAGE,
-            Self::PartlyDeleted(1.., _) => UNKNOWN,
+            Self::PartlyDeleted(1.., _) | Self::PartlyImported(..) => UNKNOWN,
+            Self::OnlyInKeyspace(_) | Self::NotEmpty(_) => USAGE,
+            Self::Watch(_, WatchError::Compacted { .. }) => NEGATIVE,
             Self::Save(..) | Self::Backup(..) | Self::NoData(..) => UNAVAILABLE,
             // The reader closed the pipe early, as `head` does.
             Self::Write(error) | Self::ChangedButNotPrinted(error)
@@ -87,7 +129,11 @@ impl Failure {
             // Not UNAVAILABLE: a script would repeat the change.
             Self::ChangedButNotPrinted(_) => UNKNOWN,
             Self::Write(_) | Self::Unreachable => UNAVAILABLE,
-            Self::Client(error) | Self::BackupCall(error) | Self::PartlyDeleted(0, error) => match error {
+            Self::Client(error)
+            | Self::BackupCall(error)
+            | Self::Source(error)
+            | Self::Watch(_, WatchError::Failed(error))
+            | Self::PartlyDeleted(0, error) => match error {
                 Error::ChangeRequest { .. } => USAGE,
                 Error::CheckOutcome { .. } => UNKNOWN,
                 Error::TryAgain { .. }
@@ -159,6 +205,13 @@ impl fmt::Display for Failure {
             }
             Self::Client(error) | Self::PartlyDeleted(0, error) => error.fmt(f),
             Self::Escaped(text, fault) => write!(f, "--escaped {}: {fault}", text.display()),
+            Self::OnlyInKeyspace(name) => write!(f, "this command works only with --keyspace {name}"),
+            Self::Watch(revision, error) => write!(f, "cannot watch from revision {revision}: {error}"),
+            Self::NotEmpty(keys) => write!(f, "the target has {keys} keys; --overwrite imports anyway"),
+            Self::Source(error) => write!(f, "cannot read the source: {}", last_attempt(error)),
+            Self::PartlyImported(keys, fault) => {
+                write!(f, "import stopped after {keys} keys: {fault}; repeat it with --overwrite")
+            }
             Self::EmptyPrefix => f.write_str("--prefix is empty: this would delete every key"),
             Self::PartlyDeleted(keys, error) => {
                 write!(f, "{keys} keys were deleted, then a call failed: {error}; repeat the command")

@@ -6,11 +6,14 @@ mod base64;
 mod commands;
 mod escape;
 mod failure;
+mod import;
+mod keyspace;
 mod output;
 mod prefix;
 mod stages;
 mod tables;
 mod txn_file;
+mod watch;
 
 use std::process::ExitCode;
 
