@@ -5,15 +5,16 @@ use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
+use distribkv::wire::etcdserverpb::{RangeRequest, RangeResponse};
 use distribkv::wire::v1::{ShardsResponse, StatusResponse};
-use h2::client::SendRequest;
+use h2::client::{ResponseFuture, SendRequest};
 use http::{Request, header};
 use prost::Message as _;
 use tokio::net::TcpStream;
 
 use crate::args::{RouteTo, Target};
 use crate::etcd;
-use crate::protobuf::PREFIX_BYTES;
+use crate::protobuf::{PREFIX_BYTES, write_prefix};
 use crate::routing::{Routing, RoutingError};
 use crate::status::{self, ErrorKind, Failure};
 
@@ -207,10 +208,33 @@ pub async fn limited<T>(attempt: impl Future<Output = Result<T, ControlError>>) 
 /// Connects and performs the HTTP/2 handshake. The `h2` crate is fast enough here, for one call a second.
 pub async fn dial(address: String) -> Result<Session, ControlError> {
     let stream = TcpStream::connect(&address).await.map_err(ControlError::Unreachable)?;
-    let (sender, driver) = h2::client::handshake(stream).await.map_err(ControlError::Http2)?;
+    let (sender, driver) = h2_settings().handshake(stream).await.map_err(ControlError::Http2)?;
     // The driver ends with the last handle to the session. Errors also reach the current call.
     tokio::spawn(async move { drop(driver.await) });
     Ok(Session { sender, address })
+}
+
+/// The default window of 64 KiB for a whole connection would throttle watchers.
+fn h2_settings() -> h2::client::Builder {
+    let mut settings = h2::client::Builder::new();
+    settings.initial_window_size(256 << 10).initial_connection_window_size(4 << 20);
+    settings
+}
+
+/// The newest revision that an etcd node has applied.
+pub async fn etcd_revision(session: &mut Session) -> Result<i64, ControlError> {
+    let request = RangeRequest { key: "key-".into(), serializable: true, ..Default::default() };
+    let answer = call(session, "/etcdserverpb.KV/Range", framed(&request)).await?;
+    let response = RangeResponse::decode(&answer[..]).map_err(|_| refused(ErrorKind::Malformed))?;
+    Ok(response.header.unwrap_or_default().revision)
+}
+
+/// Encodes a request with its prefix.
+pub fn framed(request: &impl prost::Message) -> Bytes {
+    let mut message = Vec::new();
+    write_prefix(request.encoded_len(), &mut message);
+    message.extend(request.encode_to_vec());
+    message.into()
 }
 
 /// Decodes the status of a distribKV node.
@@ -236,16 +260,23 @@ async fn query(session: &mut Session, path: &str) -> Result<Vec<u8>, ControlErro
 
 /// Calls a method with a request that includes its prefix. Returns the response without its prefix.
 pub async fn call(session: &mut Session, path: &str, message: Bytes) -> Result<Vec<u8>, ControlError> {
+    let (response, mut stream) = open(session, path).await?;
+    stream.send_data(message, true).map_err(ControlError::Http2)?;
+    answer(response.await.map_err(ControlError::Http2)?).await
+}
+
+/// Starts a call, without a request yet.
+pub async fn open(
+    session: &Session,
+    path: &str,
+) -> Result<(ResponseFuture, h2::SendStream<Bytes>), ControlError> {
     let mut sender = session.sender.clone().ready().await.map_err(ControlError::Http2)?;
     let request = Request::post(format!("http://{}{path}", session.address))
         .header(header::CONTENT_TYPE, "application/grpc")
         .header(header::TE, "trailers")
         .body(())
         .map_err(ControlError::Address)?;
-    let (response, mut stream) = sender.send_request(request, false).map_err(ControlError::Http2)?;
-    stream.send_data(message, true).map_err(ControlError::Http2)?;
-    let response = response.await.map_err(ControlError::Http2)?;
-    answer(response).await
+    sender.send_request(request, false).map_err(ControlError::Http2)
 }
 
 /// Reads the complete response.

@@ -76,6 +76,12 @@ fn workload(settings: &Settings) -> String {
     if settings.workload.has(Kind::Scan) {
         let _ = write!(text, ", of 1 to {} keys a scan", settings.scan_length);
     }
+    if settings.watchers > 0 {
+        let _ = write!(text, ", with {} watchers", settings.watchers);
+    }
+    if let Some(revisions) = settings.compact {
+        let _ = write!(text, ", during a compaction of {revisions} revisions");
+    }
     text
 }
 

@@ -28,6 +28,9 @@
 //! busiest_thread       of loadgen: ran_percent, waited_percent (for a core)
 //! warnings             [ reasons to doubt the result ]
 //! audit                with --audit, else null: passed, operations, keys, violations, and more (see Verdict)
+//! watchers             with --watchers, else null: events (read in the measured window), events_due
+//!                      (its revisions times the watchers), lag_us (like latency_us)
+//! compaction_s         with --compact, else null: time until the server reported the end of the compaction
 //! server               name, version, profile; null if the server does not report them
 //! host                 machine that generated the load: name, kernel, cpu, cpus, cpus_usable, memory_bytes
 //! settings             all settings by name
@@ -38,6 +41,7 @@
 use hdrhistogram::Histogram;
 use serde_json::{Map, Value, json};
 
+use crate::activity_results::Watched;
 use crate::args::{Arrivals, Settings};
 use crate::audit::Verdict;
 use crate::control::ServerInfo;
@@ -89,6 +93,8 @@ pub fn of(report: &Report<'_>) -> Value {
         },
         "warnings": warnings::of_report(settings, total),
         "audit": total.audit.as_ref().map(Verdict::json),
+        "watchers": total.activity.watched.as_ref().map(watchers),
+        "compaction_s": total.activity.compaction.map(|took| rounded(took.as_secs_f64(), 3)),
         "server": measurement.server_info.as_ref().map(server),
         "host": host(&measurement.host),
         "settings": named(self::settings(settings)),
@@ -123,6 +129,8 @@ pub fn settings(settings: &Settings) -> Vec<(&'static str, Value)> {
         ("seed", settings.seed.into()),
         ("route", settings.route.to_string().into()),
         ("audit", settings.audit.into()),
+        ("watchers", settings.watchers.into()),
+        ("compact", settings.compact.into()),
         ("errors_max_percent", settings.errors_max_percent.into()),
         ("hgrm", file(&settings.hgrm).into()),
         ("interval_log", file(&settings.interval_log).into()),
@@ -166,6 +174,7 @@ pub fn facts(report: &Report<'_>) -> Vec<(String, String)> {
         ("hardware".to_owned(), host.hardware()),
     ];
     facts.extend(self::settings(settings).into_iter().map(|(name, value)| plain(name, &value)));
+    facts.extend(measurement.total.activity.rows().into_iter().map(|(name, value)| (name.to_owned(), value)));
     // A failed audit is shown among the warnings.
     let audit = measurement.total.audit.as_ref().filter(|audit| audit.verdict().is_ok());
     facts.extend(audit.map(|audit| ("audited".to_owned(), words(&audit.text()))));
@@ -199,6 +208,10 @@ fn plain(name: &str, value: &Value) -> (String, String) {
 /// Collects named values into an object.
 pub fn named(values: impl IntoIterator<Item = (&'static str, Value)>) -> Map<String, Value> {
     values.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
+}
+
+fn watchers(watched: &Watched) -> Value {
+    json!({"events": watched.events, "events_due": watched.events_due, "lag_us": distribution(&watched.lag_ns)})
 }
 
 fn errors_by_kind(total: &Total) -> Map<String, Value> {

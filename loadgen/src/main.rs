@@ -19,9 +19,11 @@
 //!
 //! It does not check every response; the tests with the simulator and with real processes do.
 
+mod activity_results;
 mod args;
 mod audit;
 mod call;
+mod compaction;
 mod compare;
 mod completions;
 mod connection;
@@ -29,6 +31,7 @@ mod control;
 mod engine;
 mod engine_thread;
 mod etcd;
+mod etcd_activity;
 mod field_extractor;
 mod header;
 mod hgrm;
@@ -68,6 +71,7 @@ mod units;
 mod usage;
 mod values;
 mod warnings;
+mod watchers;
 mod workload;
 mod zipfian;
 

@@ -20,6 +20,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use hdrhistogram::Histogram;
 
+use crate::activity_results::ActivityResults;
 use crate::audit::Verdict;
 use crate::control::ServerInfo;
 use crate::host::Host;
@@ -112,6 +113,8 @@ pub struct Total {
     pub usage: Vec<Usage>,
     /// Result of the audit, which runs after all threads have ended.
     pub audit: Option<Verdict>,
+    /// Results of the watchers and the compaction.
+    pub activity: ActivityResults,
 }
 
 /// The successful operations of one row.
@@ -161,6 +164,7 @@ impl Default for Total {
             timeout_ns: histogram(),
             usage: Vec::new(),
             audit: None,
+            activity: ActivityResults::default(),
         }
     }
 }
@@ -255,6 +259,7 @@ impl Total {
         self.late_no_stream += other.late_no_stream;
         self.unconnected = self.unconnected.max(other.unconnected);
         self.lost += other.lost;
+        self.activity.merge(&other.activity);
         for (kind, count) in &other.errors {
             *self.errors.entry(*kind).or_default() += count;
         }

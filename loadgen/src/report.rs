@@ -130,6 +130,9 @@ impl Report<'_> {
                 line(&mut text, &format!("{name:<17} p50 {p50:.3} ms, max {max:.3} ms"));
             }
         }
+        for (name, value) in total.activity.rows() {
+            row(&mut text, name, &value);
+        }
         let busiest = busiest(&total.usage);
         let (busy, waited) = (busiest.busy_percent(), busiest.waited_percent());
         let cost = cpu_us_per_operation(&total.usage);

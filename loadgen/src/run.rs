@@ -20,6 +20,7 @@ use crate::audit;
 use crate::control::{Control, ControlError, ServerInfo};
 use crate::engine::{Engine, schedule_of};
 use crate::engine_thread::EngineThread;
+use crate::etcd_activity::Activity;
 use crate::header::{self, header};
 use crate::host::Host;
 use crate::html::{self, RunView};
@@ -68,6 +69,8 @@ pub enum RunError {
     NoConnection,
     /// This many keys could not be written before the run.
     Unwritten(u64),
+    /// The watchers or the compaction failed, for this reason.
+    Activity(String),
     /// The system refused a timer, a thread or a socket.
     Io(io::Error),
 }
@@ -84,6 +87,7 @@ impl RunError {
                     .to_owned()
             }
             Self::Unwritten(missing) => format!("--preload: {missing} keys could not be written"),
+            Self::Activity(reason) => reason.clone(),
             Self::Io(error) => error.to_string(),
         }
     }
@@ -92,7 +96,7 @@ impl RunError {
     pub fn exit_code(&self) -> u8 {
         match self {
             Self::Unreachable(_) | Self::NoConnection => EXIT_UNREACHABLE,
-            Self::Unwritten(_) | Self::Io(_) => EXIT_FAILED,
+            Self::Unwritten(_) | Self::Activity(_) | Self::Io(_) => EXIT_FAILED,
         }
     }
 }
@@ -179,8 +183,31 @@ pub async fn measure(
     has_pending_writes: bool,
 ) -> Result<Measurement, RunError> {
     let Reached { control, routing, server_info } = reached;
+    if let Some(revisions) = settings.compact {
+        write_history(settings, &routing, revisions).await?;
+    }
     let measurement = run_engines(settings, control, routing, has_pending_writes).await?;
     Ok(Measurement { server_info, ..measurement })
+}
+
+/// Writes all keys repeatedly, until there are this many new revisions.
+async fn write_history(settings: &Settings, routing: &Routing, revisions: u64) -> Result<(), RunError> {
+    let passes = revisions.div_ceil(settings.keys);
+    if !settings.quiet {
+        output::write_stderr(header::row(
+            "history",
+            &format!("writing {} keys {passes} times", settings.keys),
+        ));
+    }
+    let load = Arc::new(Settings { quiet: true, in_flight: settings.in_flight, ..settings.for_preload() });
+    for _ in 0..passes {
+        let pass =
+            run_engines(&load, Control::new(&load.endpoints, load.route), routing.clone(), false).await?;
+        if let missing @ 1.. = load.keys.saturating_sub(pass.total.operations()) {
+            return Err(RunError::Activity(format!("--compact: {missing} keys could not be written")));
+        }
+    }
+    Ok(())
 }
 
 /// Reads the initial routing table; a target without one gets a table of its endpoints.
@@ -218,6 +245,7 @@ async fn run_engines(
     has_pending_writes: bool,
 ) -> Result<Measurement, RunError> {
     let shared = Arc::new(Shared::new(routing));
+    let mut activity = Activity::prepare(settings).await.map_err(RunError::Activity)?;
     let mut engines = Engines::start(settings, &shared).map_err(RunError::Io)?;
     let connected = match engines.connected().await {
         Ok(connected) => connected,
@@ -235,6 +263,7 @@ async fn run_engines(
     }
     let start_ns = shared.now_ns();
     engines.start.send_replace(Some(start_ns));
+    activity.start();
     let mut monitor = Monitor::begin(settings, &shared, engines.records.clone());
     supervise_engines(settings, &shared, control, &mut engines, &mut monitor).await;
     let end_ns = shared.now_ns();
@@ -242,6 +271,7 @@ async fn run_engines(
     total.unconnected = (connected.total - connected.up) as u64;
     let (series, log_error) = monitor.end();
     let duration_s = duration_s(settings, start_ns, end_ns, shared.stopped_ns());
+    total.activity = activity.finish(shared.stopped_ns().is_some()).await.map_err(RunError::Activity)?;
     total.audit = audit::finish(settings, &shared, has_pending_writes).await;
     Ok(Measurement { total, duration_s, series, log_error, server_info: None, host: Host::here() })
 }

@@ -67,6 +67,8 @@ pub fn sides(args: &Args, against: &CompareTarget) -> Result<(Args, Args), clap:
         target: against.target.unwrap_or(args.target),
         endpoints: against.endpoints.clone(),
         html: None,
+        watchers: if args.baseline { 0 } else { args.watchers },
+        compact: args.compact.filter(|_| !args.baseline),
         ..one.clone()
     };
     let are_health = [&one, &other].map(|side| side.target == Target::Health);

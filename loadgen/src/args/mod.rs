@@ -126,6 +126,22 @@ pub struct Args {
     #[arg(long, default_value_t = 5, requires = "compare", value_name = "N")]
     pub rounds: usize,
 
+    /// With --target etcd: this many watchers on the prefix of all keys, up to 100000. Each has its own
+    /// stream and reads every event. The result states how many events arrived, and how late.
+    #[arg(long, default_value_t = 0, value_name = "N", conflicts_with_all = ["load", "trace"])]
+    #[arg(value_parser = clap::value_parser!(u32).range(..=100_000))]
+    pub watchers: u32,
+
+    /// With --target etcd: write at least this many revisions before each run, in passes over all --keys, and
+    /// compact them when the measured window begins. This discards the history of all keys of the server.
+    #[arg(long, value_name = "REVISIONS", conflicts_with_all = ["load", "trace", "audit", "find_max"])]
+    pub compact: Option<u64>,
+
+    /// Run the side of --compare without --watchers and --compact. With the same endpoints on both sides, the
+    /// ratios show the cost of these options.
+    #[arg(long, requires = "compare")]
+    pub baseline: bool,
+
     /// Which node receives a call: the leader of its key, at its advertised address, or the given endpoints
     /// in turn, which forward it. etcd and health checks always use the endpoints.
     #[arg(long, value_enum, default_value_t = RouteTo::Leader, value_name = "ROUTE")]

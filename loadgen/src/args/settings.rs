@@ -54,6 +54,10 @@ pub struct Settings {
     pub preload: bool,
     /// Whether responses are recorded and checked.
     pub audit: bool,
+    /// Number of watchers on all keys.
+    pub watchers: u32,
+    /// Number of revisions that are written before a run and compacted during it.
+    pub compact: Option<u64>,
     /// Which node receives a call.
     pub route: RouteTo,
     /// The trace of [`Workload::Trace`].
@@ -164,6 +168,8 @@ impl Settings {
             workload,
             preload: args.preload,
             audit: args.audit,
+            watchers: args.watchers,
+            compact: args.compact,
             route: args.route,
             trace,
             connections: args.connections.unwrap_or(args.threads),
@@ -198,7 +204,8 @@ impl Settings {
         let closed = IN_FLIGHT_CLOSED.max(self.threads).min(self.in_flight);
         let in_flight = if self.rate.is_some() { closed } else { self.in_flight };
         let (preload, audit, rate, workload) = (false, false, None, Workload::Load);
-        Self { workload, preload, audit, rate, in_flight, warmup: Duration::ZERO, ..self.without_files() }
+        let plain = Self { watchers: 0, compact: None, ..self.without_files() };
+        Self { workload, preload, audit, rate, in_flight, warmup: Duration::ZERO, ..plain }
     }
 
     /// The same settings without output files.
@@ -252,6 +259,9 @@ fn check_ranges(args: &Args) -> Result<(), clap::Error> {
 
 /// The workload, if the target supports it.
 fn workload_of(args: &Args) -> Result<Workload, clap::Error> {
+    if args.target != Target::Etcd && (args.watchers > 0 || args.compact.is_some()) {
+        return Err(usage_error("--watchers and --compact need --target etcd"));
+    }
     if args.target == Target::Health {
         return match (args.load || args.preload, args.workload, &args.trace) {
             (false, None, None) => Ok(Workload::Check),

@@ -159,6 +159,11 @@ pub fn notes(comparison: &Comparison) -> String {
     if comparison.sides[0].settings.rate.is_none() {
         line(&mut text, CLOSED);
     }
+    for side in &comparison.sides {
+        for (name, value) in side.sum.total.activity.rows() {
+            line(&mut text, &format!("{}: {name}: {value}", side.label));
+        }
+    }
     for why in comparison.warnings() {
         line(&mut text, &format!("warning: {why}"));
     }
