@@ -69,7 +69,7 @@ macro_rules! planted_bugs {
         impl PlantedBug {
             $($(#[$group_doc])* pub const $group: &'static [Self] = &[$(Self::$bug,)*];)*
             /// All bugs, by module.
-            pub const GROUPS: [&'static [Self]; 5] = [$(Self::$group,)*];
+            pub const GROUPS: [&'static [Self]; 6] = [$(Self::$group,)*];
         }
     };
 }
@@ -201,6 +201,11 @@ planted_bugs! {
         AppliedIndexApartFromState,
         /// A delete leaves no tombstone although a lower layer contains the key.
         TombstoneDroppedEarly,
+    }
+    /// Bugs of the state machine of the ordered keyspace.
+    MVCC {
+        /// Reads and watches below the compacted revision are served from the history that is left.
+        CompactedHistoryServed,
     }
     /// Bugs of the replica drivers.
     SHARD {

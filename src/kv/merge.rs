@@ -21,7 +21,6 @@
 //! The driver writes the files, chooses the salt and schedules the steps.
 
 use std::cmp::Ordering;
-use std::fmt;
 use std::ops::Bound;
 use std::rc::Rc;
 
@@ -30,8 +29,8 @@ use bytes::Bytes;
 use super::codec::{put_session, put_sessions_header};
 use super::digest;
 use super::memtable::EntryView;
+use super::merge_step::{MergeError, MergeStep, Merger};
 use super::snapshot::Frozen;
-use super::sums::Sums;
 use super::table::{
     Block, BlockHandle, Chunk, EntryRef, Footer, TableId, TableIndex, TableMeta, TableWriter,
 };
@@ -53,6 +52,8 @@ pub struct Merge {
     /// The last merged key of the frozen memtable.
     last: Option<Bytes>,
     phase: Phase,
+    /// Replaces the merge of entries and sessions if the state is of another state machine.
+    merger: Option<Box<dyn Merger>>,
 }
 
 /// The progress of a merge.
@@ -62,29 +63,6 @@ enum Phase {
     /// Contains the index of the next session.
     Sessions(usize),
     Finished,
-}
-
-/// The driver's next action for a merge.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum MergeStep {
-    /// Call [`Merge::step`] again: the budget is used up.
-    Again,
-    /// Read this block of the old table and pass it to [`Merge::feed`].
-    Block(BlockHandle),
-    /// Call [`Merge::take_output`] until it returns `None`, and write each chunk.
-    Output,
-    /// The table is complete. [`Merge::footer`] returns its last page.
-    Done,
-}
-
-/// The merged entries differ from the frozen state. Either the old table contradicts its footer in a way that
-/// its checksums do not detect, or a value was corrupted in memory.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct MergeError {
-    /// The totals of the frozen state.
-    pub wanted: Sums,
-    /// The totals of the merged entries.
-    pub found: Sums,
 }
 
 /// The layer that has the next entry.
@@ -102,8 +80,11 @@ impl Merge {
         let id = TableId { shard: frozen.shard(), salt };
         let old = table.as_ref().map(|table| table.salt());
         assert!(old != Some(salt), "the new table has the salt of the old one, {salt:016x}");
-        let writer = TableWriter::new(id, frozen.meta().sums.keys);
+        let content = frozen.content();
+        let writer =
+            TableWriter::new(id, content.map_or(frozen.meta().sums.keys, |content| content.entries()));
         Self {
+            merger: content.map(|content| Rc::clone(content).merger()),
             frozen,
             table,
             writer,
@@ -119,6 +100,15 @@ impl Merge {
     pub fn step(&mut self, budget_bytes: usize) -> Result<MergeStep, MergeError> {
         if self.writer.has_output() {
             return Ok(MergeStep::Output);
+        }
+        if let (Some(merger), Phase::Entries) = (&mut self.merger, self.phase) {
+            let step = merger.step(&mut self.writer, budget_bytes)?;
+            match step {
+                Some(MergeStep::Block(handle)) => self.requested = Some(handle),
+                Some(_) => {}
+                None => self.phase = Phase::Finished,
+            }
+            return Ok(step.unwrap_or(MergeStep::Again));
         }
         match self.phase {
             Phase::Entries => match self.step_entries(budget_bytes) {
@@ -141,6 +131,9 @@ impl Merge {
     pub fn feed(&mut self, block: Block) {
         let wanted = self.requested.take();
         assert!(wanted == Some(block.handle()), "{:?} instead of {wanted:?}", block.handle());
+        if let Some(merger) = &mut self.merger {
+            return merger.feed(Some(block));
+        }
         assert!(self.block.is_none(), "{:?} before the last block was merged", block.handle());
         self.next_block += 1;
         self.block = Some((block, 0));
@@ -150,12 +143,15 @@ impl Merge {
     /// its entries: see [`State::freeze_part`](super::State::freeze_part).
     pub fn skip_block(&mut self) {
         assert!(self.requested.take().is_some(), "block {} was not requested", self.next_block);
+        if let Some(merger) = &mut self.merger {
+            return merger.feed(None);
+        }
         self.next_block += 1;
     }
 
-    /// The next blocks that the merge will request, at most `count`, for read-ahead.
+    /// The next blocks that the merge of a hashed shard will request, at most `count`, for read-ahead.
     pub fn next_blocks(&self, count: usize) -> impl Iterator<Item = BlockHandle> + '_ {
-        let table = self.table.iter();
+        let table = self.table.iter().filter(|_| self.merger.is_none());
         let handles = table.flat_map(|table| (self.next_block..table.blocks()).map(|at| table.handle(at)));
         handles.take(count)
     }
@@ -282,12 +278,3 @@ fn entry_of<'a>(key: &'a [u8], view: EntryView<'a>) -> EntryRef<'a> {
     let digest = digest::of_entry(key, digest::of_value(value), create_revision, mod_revision, version);
     EntryRef { key, value, create_revision, mod_revision, version, digest }
 }
-
-impl fmt::Display for MergeError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { wanted, found } = self;
-        write!(f, "the merged entries have {found:?}, the frozen state has {wanted:?}")
-    }
-}
-
-impl std::error::Error for MergeError {}

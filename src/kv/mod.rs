@@ -19,7 +19,7 @@
 //! | `sessions` | exactly-once retries |
 //! | `memtable`, `layers`, `store` | the live keys: changes in memory over a table on disk |
 //! | `resolve`, `base` | which entries of the table an operation needs; the state itself does no IO |
-//! | `snapshot`, `merge` | freezing a state and merging it into the next table |
+//! | `snapshot`, `merge`, `merge_step` | freezing a state and merging it into the next table |
 //! | [`table`] | the table format |
 //! | [`backup`] | the backup format: the tables of all shards in one file |
 //! | `digest` | the hash that replicas compare |
@@ -44,8 +44,9 @@ mod config;
 mod digest;
 mod layers;
 mod limits;
-mod memtable;
+pub(crate) mod memtable;
 mod merge;
+mod merge_step;
 mod query;
 mod resolve;
 mod sessions;
@@ -76,9 +77,12 @@ pub use command::{
 };
 pub use config::Config;
 pub use limits::{ANSWER_ENTRY_OVERHEAD_BYTES, Limits};
-pub use merge::{Merge, MergeError, MergeStep};
+pub use merge::Merge;
+pub(crate) use merge_step::Merger;
+pub use merge_step::{MergeError, MergeStep};
 pub use query::{Query, QueryAnswer, ReadTxn, ScanKeys};
 pub use resolve::{BlockSource, NoBlocks, RUN_AHEAD_MAX, RUN_VISITED_MAX, Resolved, ScanRun};
+pub(crate) use snapshot::FrozenContent;
 pub use snapshot::{Frozen, RestoredAt, Retired};
 pub use state::State;
 pub use sums::Sums;

@@ -15,6 +15,7 @@ use bytes::Bytes;
 
 use super::digest;
 use super::memtable::{Memtable, RetiredMemtable};
+use super::merge_step::Merger;
 use super::sessions::FrozenSessions;
 use super::table::{TableIndex, TableMeta};
 use crate::ids::{Index, Revision, ShardId, Term};
@@ -28,6 +29,20 @@ struct Inner {
     meta: TableMeta,
     memtable: Rc<Memtable>,
     sessions: FrozenSessions,
+    /// Replaces memtable and sessions if the state is of another state machine.
+    content: Option<Rc<dyn FrozenContent>>,
+}
+
+/// The frozen state of another state machine that uses the same tables.
+pub(crate) trait FrozenContent {
+    /// The approximate memory use.
+    fn memory_bytes(&self) -> usize;
+    /// The approximate number of entries in the next table.
+    fn entries(&self) -> u64;
+    /// See [`Frozen::restored_at`].
+    fn restored_at(&self, at: RestoredAt) -> Frozen;
+    /// Starts a merge.
+    fn merger(self: Rc<Self>) -> Box<dyn Merger>;
 }
 
 /// The position at which a restored shard starts.
@@ -50,7 +65,21 @@ impl Frozen {
         memtable: Rc<Memtable>,
         sessions: FrozenSessions,
     ) -> Self {
-        Self(Rc::new(Inner { shard, meta, memtable, sessions }))
+        Self(Rc::new(Inner { shard, meta, memtable, sessions, content: None }))
+    }
+
+    pub(crate) fn of_content(shard: ShardId, meta: TableMeta, content: Rc<dyn FrozenContent>) -> Self {
+        Self(Rc::new(Inner {
+            shard,
+            meta,
+            memtable: Rc::default(),
+            sessions: Vec::new(),
+            content: Some(content),
+        }))
+    }
+
+    pub(super) fn content(&self) -> Option<&Rc<dyn FrozenContent>> {
+        self.0.content.as_ref()
     }
 
     /// The initial state of a restored shard: the keys of the backup's table at a new index and revision,
@@ -61,12 +90,16 @@ impl Frozen {
             .restored_at(at)
     }
 
-    /// The keys of this state at a new index and revision, without sessions.
+    /// The keys of this state at a new index and revision, without sessions. The ordered keyspace keeps its
+    /// leases, and all older revisions count as compacted.
     #[must_use]
     pub fn restored_at(&self, at: RestoredAt) -> Self {
         let before = self.meta();
         let is_ahead = at.applied > before.applied && at.revision > before.revision;
         assert!(is_ahead, "{at:?} is not above entry {}, revision {}", before.applied, before.revision);
+        if let Some(content) = self.content() {
+            return content.restored_at(at);
+        }
         let meta = TableMeta {
             applied: at.applied,
             applied_term: at.term,
@@ -93,7 +126,7 @@ impl Frozen {
     /// The approximate memory use of the frozen memtable.
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
-        self.0.memtable.memory_bytes()
+        self.content().map_or(self.0.memtable.memory_bytes(), |content| content.memory_bytes())
     }
 
     pub(super) fn memtable(&self) -> &Memtable {
@@ -108,22 +141,35 @@ impl Frozen {
 /// Memtables that are no longer in use. Dropping a large one takes long, so it is done in steps.
 #[must_use = "dropping a large memtable at once blocks the core"]
 #[derive(Default)]
-pub struct Retired(Vec<RetiredMemtable>);
+pub struct Retired {
+    memtables: Vec<RetiredMemtable>,
+    /// Drops one key of other data in each step.
+    others: Option<Box<dyn Iterator<Item = ()>>>,
+}
 
 impl Retired {
     /// Takes over the memtables that have no other references. A merge and all clones of its [`Frozen`] must
     /// be dropped before. Otherwise the last of them drops the whole memtable at once.
-    pub(super) fn of(memtables: impl Iterator<Item = Rc<Memtable>>) -> Self {
+    pub(crate) fn of(memtables: impl Iterator<Item = Rc<Memtable>>) -> Self {
         let owned = memtables.filter_map(|memtable| Rc::try_unwrap(memtable).ok());
-        Self(owned.map(Memtable::into_retired).collect())
+        Self { memtables: owned.map(Memtable::into_retired).collect(), others: None }
+    }
+
+    /// Adds other data, as an iterator that drops one key in each step.
+    pub(crate) fn with(self, others: impl Iterator<Item = ()> + 'static) -> Self {
+        Self { others: Some(Box::new(others)), ..self }
     }
 
     /// Drops up to `keys` keys. Returns whether any are left.
     pub fn drop_some(&mut self, keys: usize) -> bool {
-        let Some(retired) = self.0.last_mut() else { return false };
-        if !retired.drop_some(keys) {
-            self.0.pop();
+        self.others.take_if(|others| others.take(keys).count() < keys);
+        if self.others.is_some() {
+            return true;
         }
-        !self.0.is_empty()
+        let Some(retired) = self.memtables.last_mut() else { return false };
+        if !retired.drop_some(keys) {
+            self.memtables.pop();
+        }
+        !self.memtables.is_empty()
     }
 }

@@ -331,7 +331,7 @@ fn below_memtable<'a>(
 
 impl<'a> EntryView<'a> {
     /// The value, which must have been resolved.
-    pub(super) fn value(&self) -> &'a Bytes {
+    pub(crate) fn value(&self) -> &'a Bytes {
         self.value.expect("operations that use a value resolve the whole entry")
     }
 

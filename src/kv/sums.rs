@@ -21,6 +21,24 @@ pub(super) struct Summand {
 }
 
 impl Sums {
+    /// The totals with other entries.
+    pub(crate) fn plus(self, other: Self) -> Self {
+        Self {
+            keys: self.keys.wrapping_add(other.keys),
+            bytes: self.bytes.wrapping_add(other.bytes),
+            digest: self.digest.wrapping_add(other.digest),
+        }
+    }
+
+    /// The totals without other entries.
+    pub(crate) fn minus(self, other: Self) -> Self {
+        Self {
+            keys: self.keys.wrapping_sub(other.keys),
+            bytes: self.bytes.wrapping_sub(other.bytes),
+            digest: self.digest.wrapping_sub(other.digest),
+        }
+    }
+
     /// Adds a new key.
     pub(super) fn add(&mut self, key: &[u8], entry: Summand) {
         self.keys += 1;

@@ -1,16 +1,69 @@
 //! The state machine of the ordered keyspace, which the etcd API serves: keys with their history, and leases.
+//!
+//! ```text
+//!  State::apply ─► decide: read, check, plan the writes ─► write: current, history, change ─► answer
+//!  State::query ─► read at one revision ────────────────────────────────────────────────────► answer
+//!                     └─ Missing: the driver loads blocks · Again: other work of the core runs
+//! ```
+//!
+//! | module | content |
+//! |---|---|
+//! | `request`, `answer`, `weight`, `codec` | requests and answers as plain data; their sizes and encoding |
+//! | `limits`, `check` | validation that does not depend on the state |
+//! | `state`, `apply`, `query` | [`State`]; the steps of a command and of a query |
+//! | `execution`, `plan`, `range`, `selection` | transactions and their operations |
+//! | `window`, `events` | recent and older events |
+//! | `store`, `ledger` | writing keys; revisions, totals and leases |
+//! | `layers`, `reader`, `blocks`, `scan`, `tally` | reading and counting through memtables and tables |
+//! | `entries`, `table`, `merge` | the formats on disk; writing the next table |
+//!
+//! A compaction is one entry that moves the compacted revision. It takes the totals of the obsolete entries
+//! from that revision's last change, so size and digest change at once. Later merges drop the entries.
+//!
+//! Invariants:
+//! - Pure, like [`kv`](crate::kv). Outcomes and digests depend only on the entries, never on the layout of
+//!   the tables, the cache, or the time of merges.
+//! - A refused command changes nothing.
+//! - A query never sees a part of a revision.
 
 mod answer;
+mod apply;
+mod blocks;
 mod check;
 mod codec;
+mod entries;
+mod events;
+mod execution;
+mod layers;
+mod ledger;
 mod limits;
+mod merge;
+mod plan;
+mod query;
+mod range;
+mod reader;
 mod request;
+mod scan;
+mod selection;
+mod state;
+mod store;
+mod table;
+mod tally;
 mod weight;
+mod window;
+
+#[cfg(test)]
+mod tests;
 
 pub use answer::{Answer, Event, EventKind, Events, KeyValue, OpResult, Ranged, Refusal, TxnResult};
 pub use codec::{decode_outcome, encode_outcome};
-pub use limits::{ANSWER_BYTES_MAX, ITEM_BYTES, KEY_BYTES_MAX, TXN_OPS_MAX, TXN_PARTS_MAX};
+pub use entries::{Described, describe, live_key};
+pub use limits::{
+    ANSWER_BYTES_MAX, DELETE_COST_MAX, ITEM_BYTES, KEY_BYTES_MAX, LEASES_MAX, TXN_OPS_MAX, TXN_PARTS_MAX,
+};
+pub use query::QueryRun;
 pub use request::{
     Alarm, Command, Compare, DeleteRange, EventsQuery, KeyRange, LeaseId, Op, Operand, Position, Put, Query,
     Range, Relation, Returned, RevisionBounds, Sort, SortTarget, Txn,
 };
+pub use state::{Progress, State};

@@ -17,9 +17,10 @@ use bytes::{Bytes, BytesMut};
 use crate::ids::Revision;
 use crate::kv::codec::wire::Sink;
 use crate::kv::digest::{self, Hasher, Kind};
+use crate::kv::table::EntryRef;
 
 /// An entry owned by a memtable.
-pub(in crate::kv) struct Entry {
+pub(crate) struct Entry {
     value: Value,
     create_revision: Revision,
     mod_revision: Revision,
@@ -46,14 +47,14 @@ struct Grown {
 
 /// A view of an entry in a memtable or a table.
 #[derive(Clone, Copy)]
-pub(in crate::kv) struct EntryView<'a> {
+pub(crate) struct EntryView<'a> {
     /// `None` if only the length was resolved.
-    pub(in crate::kv) value: Option<&'a Bytes>,
-    pub(in crate::kv) value_bytes: usize,
-    pub(in crate::kv) create_revision: Revision,
-    pub(in crate::kv) mod_revision: Revision,
-    pub(in crate::kv) version: u64,
-    pub(in crate::kv) digest: u64,
+    pub(crate) value: Option<&'a Bytes>,
+    pub(crate) value_bytes: usize,
+    pub(crate) create_revision: Revision,
+    pub(crate) mod_revision: Revision,
+    pub(crate) version: u64,
+    pub(crate) digest: u64,
 }
 
 impl Entry {
@@ -68,6 +69,13 @@ impl Entry {
         let mut value = Value::Put(before.value().clone());
         let value_hash = value.grow(piece);
         Self::new(key, value, value_hash, Some(before), at)
+    }
+
+    /// Creates an entry with the numbers and the digest of `entry`. It shares `value` instead of copying it.
+    pub(crate) fn shared(entry: &EntryRef<'_>, value: Bytes) -> Self {
+        let EntryRef { create_revision, mod_revision, digest, .. } = *entry;
+        let version = NonZeroU64::new(entry.version).expect("versions start at 1");
+        Self { value: Value::Put(value), create_revision, mod_revision, version, digest }
     }
 
     fn new(key: &[u8], value: Value, value_hash: u64, before: Option<EntryView<'_>>, at: Revision) -> Self {

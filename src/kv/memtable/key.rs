@@ -9,18 +9,18 @@ const INLINE_BYTES_MAX: usize = 22;
 
 /// A key. Clones share the bytes of a long key.
 #[derive(Clone)]
-pub(super) enum Key {
+pub(crate) enum Key {
     Inline { length: u8, bytes: [u8; INLINE_BYTES_MAX] },
     Shared(Rc<[u8]>),
 }
 
 impl Key {
-    pub(super) fn new(key: &[u8]) -> Self {
+    pub(crate) fn new(key: &[u8]) -> Self {
         Self::inline(key).unwrap_or_else(|| Self::Shared(key.into()))
     }
 
     /// An inline key; `None` if it is too long.
-    pub(super) fn inline(key: &[u8]) -> Option<Self> {
+    pub(crate) fn inline(key: &[u8]) -> Option<Self> {
         let length = u8::try_from(key.len()).ok().filter(|_| key.len() <= INLINE_BYTES_MAX)?;
         let mut bytes = [0; INLINE_BYTES_MAX];
         bytes[..key.len()].copy_from_slice(key);
@@ -28,11 +28,11 @@ impl Key {
     }
 
     /// The heap memory of a long key, including the two reference counts of its `Rc`.
-    pub(super) fn shared_bytes(key: &[u8]) -> usize {
+    pub(crate) fn shared_bytes(key: &[u8]) -> usize {
         if key.len() <= INLINE_BYTES_MAX { 0 } else { key.len() + 2 * size_of::<usize>() }
     }
 
-    pub(super) fn as_slice(&self) -> &[u8] {
+    pub(crate) fn as_slice(&self) -> &[u8] {
         match self {
             Self::Inline { length, bytes } => &bytes[..usize::from(*length)],
             Self::Shared(bytes) => bytes,

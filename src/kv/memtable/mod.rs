@@ -37,8 +37,8 @@ use std::ops::Bound;
 use foldhash::quality::RandomState;
 use hashbrown::HashTable;
 
-pub(super) use self::entry::{Entry, EntryView};
-use self::key::Key;
+pub(crate) use self::entry::{Entry, EntryView};
+pub(crate) use self::key::Key;
 use self::slab::{CellId, Slab};
 
 /// The memory per key in tree, index and cell. Tree and index are assumed to be two thirds full.
@@ -52,7 +52,7 @@ const CACHE_LINE_BYTES: usize = 64;
 
 /// A sorted map from keys to entries and tombstones.
 #[derive(Default)]
-pub(super) struct Memtable {
+pub(crate) struct Memtable {
     order: BTreeMap<Key, CellId>,
     index: HashTable<IndexEntry>,
     cells: Slab<Cell>,
@@ -82,7 +82,7 @@ pub(super) enum Below {
 }
 
 /// The state of a key in a memtable.
-pub(super) enum Record {
+pub(crate) enum Record {
     /// The key exists.
     Live(Entry),
     /// The key was deleted. This hides its entries in lower layers.
@@ -93,6 +93,17 @@ impl Memtable {
     /// Looks up a key; `None` if the memtable has neither an entry nor a tombstone for it.
     pub(super) fn get(&self, key: &[u8]) -> Option<&Record> {
         self.find(key, self.hash(key)).map(|cell| &self.cells.get(cell).record)
+    }
+
+    /// Like [`Self::get`], with the stored key.
+    pub(crate) fn get_key_value(&self, key: &[u8]) -> Option<(&[u8], &Record)> {
+        let cell = self.cells.get(self.find(key, self.hash(key))?);
+        Some((cell.key.as_slice(), &cell.record))
+    }
+
+    /// The number of entries and tombstones.
+    pub(crate) fn len(&self) -> usize {
+        self.index.len()
     }
 
     /// Changes the entry of a key, or inserts the entry that `make` creates.
@@ -129,7 +140,7 @@ impl Memtable {
     }
 
     /// Inserts or replaces the entry or tombstone of a key.
-    pub(super) fn set(&mut self, key: &[u8], record: Record) {
+    pub(crate) fn set(&mut self, key: &[u8], record: Record) {
         let hash = self.hash(key);
         match self.find(key, hash) {
             Some(cell) => {
@@ -142,7 +153,7 @@ impl Memtable {
     }
 
     /// Removes a key together with its entry or tombstone.
-    pub(super) fn forget(&mut self, key: &[u8]) {
+    pub(crate) fn forget(&mut self, key: &[u8]) {
         let hash = self.hash(key);
         let is_match =
             |indexed: &IndexEntry| indexed.hash == hash && self.cells.get(indexed.cell).key.as_slice() == key;
@@ -165,6 +176,15 @@ impl Memtable {
     ) -> impl DoubleEndedIterator<Item = (&[u8], &Record)> {
         let cells = (!is_empty(start, end)).then(|| self.order.range::<[u8], _>((start, end)));
         cells.into_iter().flatten().map(|(key, cell)| (key.as_slice(), &self.cells.get(*cell).record))
+    }
+
+    /// Iterates over the keys from `start` on. The iterator does not borrow `start`.
+    pub(crate) fn iter_from<'a>(
+        &'a self,
+        start: &[u8],
+    ) -> impl Iterator<Item = (&'a [u8], &'a Record)> + use<'a> {
+        let cells = self.order.range::<[u8], _>((Bound::Included(start), Bound::Unbounded));
+        cells.map(|(key, cell)| (key.as_slice(), &self.cells.get(*cell).record))
     }
 
     /// Prefetches the data of keys that will be read or changed soon. Several keys are loaded at a time, so
@@ -202,7 +222,7 @@ impl Memtable {
     }
 
     /// The approximate memory use.
-    pub(super) fn memory_bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         self.memory_bytes
     }
 
@@ -279,7 +299,7 @@ fn key_memory_bytes(key: &[u8]) -> usize {
 
 impl Record {
     /// The entry; `None` for a tombstone.
-    pub(super) fn view(&self) -> Option<EntryView<'_>> {
+    pub(crate) fn view(&self) -> Option<EntryView<'_>> {
         match self {
             Self::Live(entry) => Some(entry.view()),
             Self::Tombstone => None,

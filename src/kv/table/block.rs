@@ -22,6 +22,7 @@ use super::layout::{
 use crate::ids::Revision;
 use crate::kv::codec::wire::Sink;
 use crate::kv::digest;
+use crate::kv::sums::Sums;
 
 /// The minimum size of a block: one page.
 pub(super) const BLOCK_BYTES_MIN: u64 = PAGE_BYTES as u64;
@@ -92,10 +93,20 @@ impl EntryRef<'_> {
     /// Whether the stored digest matches the key and the value. Readers of untrusted tables check it.
     #[must_use]
     pub fn has_its_digest(&self) -> bool {
+        self.with_digest().digest == self.digest
+    }
+
+    /// The totals of this entry alone.
+    pub(crate) fn sums(&self) -> Sums {
+        Sums { keys: 1, bytes: (self.key.len() + self.value.len()) as u64, digest: self.digest }
+    }
+
+    /// The entry with the digest of its other fields.
+    pub(crate) fn with_digest(self) -> Self {
         let value_hash = digest::of_value(self.value);
         let computed =
             digest::of_entry(self.key, value_hash, self.create_revision, self.mod_revision, self.version);
-        computed == self.digest
+        Self { digest: computed, ..self }
     }
 }
 
@@ -155,6 +166,12 @@ impl Block {
         tagged.map(|(at, _)| self.entry(at)).find(|entry| entry.key == key)
     }
 
+    /// The number of a key's entry.
+    pub(crate) fn position(&self, key: &[u8]) -> Option<usize> {
+        let tag = tag_of(self.0.handle.table, key);
+        self.0.tags.iter().enumerate().position(|(at, found)| *found == tag && self.entry(at).key == key)
+    }
+
     /// Iterates over all entries in either direction.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = EntryRef<'_>> {
         self.range(0..self.len())
@@ -189,7 +206,7 @@ impl Block {
     }
 
     /// The number of the first entry whose key is not below `key`.
-    pub(in crate::kv) fn lower_bound(&self, key: &[u8]) -> usize {
+    pub(crate) fn lower_bound(&self, key: &[u8]) -> usize {
         let (mut low, mut high) = (0, self.len());
         while low < high {
             let middle = low + (high - low) / 2;
@@ -205,7 +222,7 @@ impl Block {
     /// Returns a value of this block without the entry's lifetime. If the value makes up at least half of the
     /// block, it is a slice of the block, otherwise a copy. It therefore pins at most about twice its own
     /// length.
-    pub(in crate::kv) fn detached(&self, value: &[u8]) -> Bytes {
+    pub(crate) fn detached(&self, value: &[u8]) -> Bytes {
         let is_most = value.len() >= self.0.bytes.len() / 2;
         if is_most { self.0.bytes.slice_ref(value) } else { Bytes::copy_from_slice(value) }
     }

@@ -83,7 +83,7 @@ pub enum TableErrorKind {
 
 impl Part {
     /// Creates an error for this part at `offset`.
-    pub(in crate::kv) fn wrong(self, offset: u64, kind: TableErrorKind) -> TableError {
+    pub(crate) fn wrong(self, offset: u64, kind: TableErrorKind) -> TableError {
         TableError { part: self, offset, kind }
     }
 }

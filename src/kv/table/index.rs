@@ -94,7 +94,7 @@ impl TableIndex {
 
     /// Verifies the pages of the sessions section and returns its content for
     /// [`State::from_table`](crate::kv::State::from_table).
-    pub(in crate::kv) fn verify_sessions(&self, padded: &Bytes) -> Result<Bytes, TableError> {
+    pub(crate) fn verify_sessions(&self, padded: &Bytes) -> Result<Bytes, TableError> {
         self.footer.sessions.verify(self.salt(), Part::Sessions, padded)
     }
 
@@ -159,7 +159,7 @@ impl TableIndex {
     }
 
     /// The lower bound of a block's keys. It is above all keys of the previous block.
-    pub(in crate::kv) fn first_key(&self, block: usize) -> &[u8] {
+    pub(crate) fn first_key(&self, block: usize) -> &[u8] {
         key_at(&self.index, self.starts[block])
     }
 

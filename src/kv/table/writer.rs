@@ -166,8 +166,13 @@ impl TableWriter {
         self.sums
     }
 
+    /// The number of the block that has the last entry, from 0.
+    pub(crate) fn block_number(&self) -> u64 {
+        self.blocks
+    }
+
     /// Adds encoded bytes to the sessions section.
-    pub(in crate::kv) fn push_session(&mut self, piece: &[u8]) {
+    pub(crate) fn push_session(&mut self, piece: &[u8]) {
         self.end_entries();
         let Phase::Sessions(open_section) = &mut self.phase else {
             panic!("a session after the end");

@@ -1,0 +1,139 @@
+//! The writes of a command, collected before the first of them is made. Every refusal comes while the plan
+//! is built, so it changes nothing. A plan contains the replaced versions, so writing it reads no table.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Bound;
+
+use bytes::Bytes;
+
+use super::answer::{KeyValue, OpResult, Refusal};
+use super::entries::{Version, current_key, data_of, value_of};
+use super::ledger::Ledger;
+use super::limits::{DELETE_COST_MAX, delete_cost};
+use super::reader::{Reader, Stop};
+use super::request::{KeyRange, LeaseId, Put};
+
+/// The change of one key. At least one of the versions exists.
+pub(super) struct Write {
+    pub(super) key: Bytes,
+    pub(super) old: Option<Version>,
+    pub(super) new: Option<Version>,
+}
+
+impl Write {
+    /// The write of a Put. The caller checks the lease.
+    pub(super) fn of_put(reader: &mut Reader<'_>, ledger: &Ledger, put: &Put) -> Result<Self, Stop> {
+        let old = reader.get(&current_key(&put.key))?.map(|found| found.version());
+        let value = put.value.as_deref().or(old.as_ref().map(|old| value_of(&old.data)));
+        let lease = put.lease.or(old.as_ref().map(Version::lease));
+        let (value, lease) = value.zip(lease).ok_or(Refusal::KeyNotFound)?;
+        reader.spend(value.len());
+        let revision = ledger.revision.next();
+        let new = Version {
+            data: data_of(lease, value),
+            create_revision: old.as_ref().map_or(revision, |old| old.create_revision),
+            mod_revision: revision,
+            version: old.as_ref().map_or(1, |old| old.version.saturating_add(1)),
+        };
+        Ok(Self { key: put.key.clone(), old, new: Some(new) })
+    }
+
+    /// The replaced version for an answer.
+    pub(super) fn previous(&self) -> Option<KeyValue> {
+        self.old.clone().map(|old| old.into_key_value(self.key.clone()))
+    }
+
+    /// The result of the Put that this write comes from.
+    pub(super) fn put_result(&self, put: &Put, ledger: &Ledger) -> OpResult {
+        let previous = if put.wants_previous { self.previous() } else { None };
+        OpResult::Put { revision: ledger.revision.next(), previous }
+    }
+
+    /// The approximate memory that the write takes.
+    pub(super) fn cost(&self) -> u64 {
+        self.old.iter().chain(&self.new).map(|version| delete_cost(&self.key, &version.data)).sum()
+    }
+
+    /// The lease of the new version, if it has one.
+    fn lease(&self) -> Option<LeaseId> {
+        self.new.as_ref().map(Version::lease).filter(|lease| *lease != LeaseId::NONE)
+    }
+
+    /// Checks that the new lease exists and can take the key, after earlier writes of the command have added
+    /// `planned` to its load. Returns the load that this write adds.
+    pub(super) fn check_lease(&self, ledger: &Ledger, planned: u64) -> Result<u64, Refusal> {
+        let Some(lease) = self.lease() else { return Ok(0) };
+        let load = |version: &Option<Version>| {
+            let attached = version.as_ref().filter(|version| version.lease() == lease);
+            attached.map_or(0, |version| delete_cost(&self.key, &version.data))
+        };
+        let added = load(&self.new).saturating_sub(load(&self.old));
+        let total = ledger.leases.get(lease)?.load.saturating_add(planned + added);
+        if total > DELETE_COST_MAX { Err(Refusal::LeaseFull) } else { Ok(added) }
+    }
+}
+
+/// The planned writes of one revision.
+#[derive(Default)]
+pub(super) struct Plan {
+    writes: VecDeque<Write>,
+    cost: u64,
+    /// The number of the write of each key that is put.
+    puts: BTreeMap<Bytes, usize>,
+    /// The ranges in which earlier operations deleted keys.
+    deleted: Vec<KeyRange>,
+    /// The load that is added to each lease.
+    loads: BTreeMap<LeaseId, u64>,
+}
+
+impl Plan {
+    pub(super) fn is_empty(&self) -> bool {
+        self.writes.is_empty()
+    }
+
+    pub(super) fn put(&mut self, write: Write, ledger: &Ledger) -> Result<(), Refusal> {
+        if let Some(lease) = write.lease() {
+            let planned = self.loads.entry(lease).or_default();
+            *planned += write.check_lease(ledger, *planned)?;
+        }
+        self.puts.insert(write.key.clone(), self.writes.len());
+        self.push(write);
+        self.check_size()
+    }
+
+    /// Adds a write without any check.
+    pub(super) fn push(&mut self, write: Write) {
+        self.cost += write.cost();
+        self.writes.push_back(write);
+    }
+
+    pub(super) fn check_size(&self) -> Result<(), Refusal> {
+        if self.cost > DELETE_COST_MAX { Err(Refusal::ChangeTooLarge) } else { Ok(()) }
+    }
+
+    /// Records that the deletes of all keys of a range were added.
+    pub(super) fn deleted(&mut self, keys: &KeyRange) {
+        self.deleted.push(keys.clone());
+    }
+
+    /// Whether an earlier operation has replaced or deleted the stored version of a key.
+    pub(super) fn hides(&self, key: &[u8]) -> bool {
+        self.puts.contains_key(key) || self.deleted.iter().any(|keys| keys.contains(key))
+    }
+
+    /// The cost of [`Self::hides`] in the budget of a call.
+    pub(super) fn lookup_cost(&self) -> usize {
+        self.deleted.len() * 8
+    }
+
+    /// The new versions in a range.
+    pub(super) fn puts_in(&self, keys: &KeyRange) -> impl Iterator<Item = KeyValue> {
+        let from = self.puts.range::<[u8], _>((Bound::Included(&keys.key[..]), Bound::Unbounded));
+        let within = from.take_while(|(key, _)| keys.contains(key));
+        within.filter_map(|(key, number)| Some(self.writes[*number].new.clone()?.into_key_value(key.clone())))
+    }
+
+    pub(super) fn into_writes(self) -> VecDeque<Write> {
+        self.writes
+    }
+}

@@ -1,0 +1,8 @@
+//! Tests of the keyspace: random operations against a naive model, and cases that they rarely reach.
+
+mod cases;
+mod codec;
+mod generate;
+mod model;
+mod random;
+mod replica;
