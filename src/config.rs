@@ -16,6 +16,7 @@ use crate::input::address;
 
 mod place;
 mod read;
+mod tls;
 
 /// The settings that must be the same on every node.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
@@ -67,6 +68,28 @@ pub struct Node {
     /// The address to listen on, `host:port`. Default: the address of this node in `peers`.
     #[serde(deserialize_with = "read::address")]
     pub listen: Option<String>,
+    /// The certificate for clients, followed by its intermediate CAs. Default: none, clients use plain text.
+    #[serde(deserialize_with = "read::path")]
+    pub cert_file: Option<PathBuf>,
+    /// The private key of `cert_file`.
+    #[serde(deserialize_with = "read::path")]
+    pub key_file: Option<PathBuf>,
+    /// If set, clients need a certificate of one of the CAs in this file.
+    #[serde(deserialize_with = "read::path")]
+    pub trusted_ca_file: Option<PathBuf>,
+    /// Whether the common name of a client's certificate is its user name. Default false.
+    pub client_cert_auth: bool,
+    /// The certificate for links between nodes. Default: none, links use plain text.
+    #[serde(deserialize_with = "read::path")]
+    pub peer_cert_file: Option<PathBuf>,
+    /// The private key of `peer_cert_file`.
+    #[serde(deserialize_with = "read::path")]
+    pub peer_key_file: Option<PathBuf>,
+    /// The CAs of the other nodes' certificates.
+    #[serde(deserialize_with = "read::path")]
+    pub peer_trusted_ca_file: Option<PathBuf>,
+    /// Whether other nodes need a certificate. `peer_trusted_ca_file` implies it. Default false.
+    pub peer_client_cert_auth: bool,
     /// The CPUs to run on: `auto` (all that the process may use), a number of CPUs, or a list such as
     /// `0,2,4-7`. Default `auto`.
     pub cores: String,
@@ -188,6 +211,14 @@ impl Default for Node {
             id: 0,
             data_dir: None,
             listen: None,
+            cert_file: None,
+            key_file: None,
+            trusted_ca_file: None,
+            client_cert_auth: false,
+            peer_cert_file: None,
+            peer_key_file: None,
+            peer_trusted_ca_file: None,
+            peer_client_cert_auth: false,
             cores: "auto".into(),
             pin: true,
             segment_bytes: 64 << 20,
@@ -405,6 +436,7 @@ impl Node {
         if let Some(listen) = &self.listen {
             check_address("--listen", listen)?;
         }
+        tls::validate(self)?;
         self.cores()?;
         check_range("batch_bytes_max", self.batch_bytes_max, BATCH_BYTES_MIN, 1 << 30)?;
         check_range("--segment-bytes", self.segment_bytes, 2 * self.batch_bytes_max, 4 << 30)?;

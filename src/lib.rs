@@ -125,6 +125,7 @@ pub mod shard;
 pub mod admission;
 pub mod inspect;
 pub mod host;
+pub mod tls;
 pub mod http2;
 pub mod edge;
 pub mod wire;

@@ -23,9 +23,9 @@ use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use distribkv::http2::error::ProtocolError;
+use distribkv::tls::{ClientTls, TlsError};
 use http::uri::Authority;
 use tokio::io::{AsyncRead as _, AsyncWrite as _, ReadBuf};
-use tokio::net::TcpStream;
 
 use crate::call::Route;
 use crate::completions::{Completions, pipeline_failure};
@@ -35,6 +35,7 @@ use crate::method::Method;
 use crate::output;
 use crate::pipeline::Pipeline;
 use crate::status::{ErrorKind, Failure};
+use crate::transport::{self, Socket};
 
 /// Size of the read buffer. It is larger than the largest frame, so that a partial frame always fits.
 const IN_BYTES_MAX: usize = 64 << 10;
@@ -72,6 +73,7 @@ pub struct Sending<'a> {
 /// One connection, up or not.
 pub struct Link {
     address: Rc<str>,
+    tls: Option<ClientTls>,
     /// Index among the connections of the engine.
     number: u32,
     headers: Rc<RequestHeaders>,
@@ -118,6 +120,7 @@ impl Link {
     /// sent with every unary call.
     pub fn new(
         address: &str,
+        tls: Option<ClientTls>,
         number: u32,
         stream_mode: StreamMode,
         timeout: Duration,
@@ -127,6 +130,7 @@ impl Link {
         let headers = RequestHeaders::new(authority.as_str(), &grpc_timeout(timeout), &Method::PATHS);
         Ok(Self {
             address: address.into(),
+            tls,
             number,
             headers: Rc::new(headers),
             stream_mode,
@@ -148,14 +152,19 @@ impl Link {
             if completions.now_ns < until_ns {
                 return LinkChange::Same;
             }
-            let dialling = dial(Rc::clone(&self.address), Rc::clone(&self.headers));
+            let dialling = dial(Rc::clone(&self.address), self.tls.clone(), Rc::clone(&self.headers));
             self.state = State::Connecting(Box::pin(dialling));
         }
         let mut change = LinkChange::Same;
         if let State::Connecting(dialling) = &mut self.state {
             match dialling.as_mut().poll(&mut context) {
                 Poll::Pending => return LinkChange::Same,
-                Poll::Ready(Err(_)) => return self.disconnect(completions),
+                Poll::Ready(Err(error)) => {
+                    if self.backoff_ns == BACKOFF_NS_MIN && TlsError::of_io(&error).is_some() {
+                        output::log(format!("{}: {error}", self.address));
+                    }
+                    return self.disconnect(completions);
+                }
                 Poll::Ready(Ok(up)) => {
                     self.state = State::Up(Box::new(up));
                     self.settled = true;
@@ -281,7 +290,7 @@ enum End {
 
 /// An established connection: the socket and the HTTP/2 session on it.
 struct Up {
-    stream: TcpStream,
+    stream: Socket,
     session: Session,
     pipeline: Option<Pipeline>,
     inbox: Box<[u8]>,
@@ -293,7 +302,7 @@ struct Up {
 }
 
 impl Up {
-    fn new(stream: TcpStream, headers: Rc<RequestHeaders>) -> Self {
+    fn new(stream: Socket, headers: Rc<RequestHeaders>) -> Self {
         let inbox = vec![0; IN_BYTES_MAX].into_boxed_slice();
         let session = Session::new(headers);
         Self { stream, session, pipeline: None, inbox, filled: 0, written: 0, is_broken: false }
@@ -378,7 +387,7 @@ impl Up {
             self.session.fill();
             let out = self.session.output();
             if out.is_empty() {
-                return Poll::Ready(Ok(()));
+                return Pin::new(&mut self.stream).poll_flush(context);
             }
             let written = ready!(Pin::new(&mut self.stream).poll_write(context, &out[self.written..]))?;
             if written == 0 {
@@ -435,10 +444,9 @@ fn grpc_timeout(timeout: Duration) -> String {
 }
 
 /// Connects and performs the HTTP/2 handshake.
-async fn dial(address: Rc<str>, headers: Rc<RequestHeaders>) -> io::Result<Up> {
+async fn dial(address: Rc<str>, tls: Option<ClientTls>, headers: Rc<RequestHeaders>) -> io::Result<Up> {
     let dialling = async {
-        let stream = TcpStream::connect(&*address).await?;
-        stream.set_nodelay(true)?;
+        let stream = transport::connect(&address, tls.as_ref()).await?;
         let mut up = Up::new(stream, headers);
         poll_fn(|context| up.poll_handshake(context)).await?;
         Ok(up)
@@ -454,7 +462,7 @@ mod tests {
     use crate::shared::Shared;
 
     fn link(address: &str) -> Result<Link, BadAddress> {
-        Link::new(address, 0, StreamMode::Unary, Duration::from_secs(1), Waker::noop().clone())
+        Link::new(address, None, 0, StreamMode::Unary, Duration::from_secs(1), Waker::noop().clone())
     }
 
     #[test]

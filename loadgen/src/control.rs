@@ -5,18 +5,19 @@ use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
+use distribkv::tls::{ClientTls, REQUIRED_HEADER};
 use distribkv::wire::etcdserverpb::{RangeRequest, RangeResponse};
 use distribkv::wire::v1::{ShardsResponse, StatusResponse};
 use h2::client::{ResponseFuture, SendRequest};
 use http::{Request, header};
 use prost::Message as _;
-use tokio::net::TcpStream;
 
-use crate::args::{RouteTo, Target};
+use crate::args::{RouteTo, Settings, Target};
 use crate::etcd;
 use crate::protobuf::{PREFIX_BYTES, write_prefix};
 use crate::routing::{Routing, RoutingError};
 use crate::status::{self, ErrorKind, Failure};
+use crate::transport;
 
 /// Time limit for one attempt, including the connection.
 const ATTEMPT_TIME_MAX: Duration = Duration::from_secs(2);
@@ -39,6 +40,7 @@ pub struct Control {
     addresses: Vec<String>,
     endpoints: usize,
     route: RouteTo,
+    tls: Option<ClientTls>,
     turn: usize,
     session: Option<Session>,
 }
@@ -46,7 +48,8 @@ pub struct Control {
 /// An open control connection.
 pub struct Session {
     sender: SendRequest<Bytes>,
-    address: String,
+    /// Scheme and address.
+    origin: String,
 }
 
 /// What the server reports about itself.
@@ -71,6 +74,8 @@ pub enum ControlError {
     Address(http::Error),
     /// The server returned an error.
     Refused(Failure),
+    /// The server does not accept plain text.
+    TlsRequired,
     /// The routing table is invalid.
     Table(RoutingError),
 }
@@ -82,6 +87,7 @@ impl fmt::Display for ControlError {
             Self::Http2(error) => error.fmt(f),
             Self::Address(error) => error.fmt(f),
             Self::Refused(failure) => write!(f, "{}", failure.kind),
+            Self::TlsRequired => f.write_str("the node requires TLS; use https:// and --cacert"),
             Self::Table(error) => error.fmt(f),
         }
     }
@@ -94,16 +100,17 @@ impl std::error::Error for ControlError {
             Self::Http2(error) => Some(error),
             Self::Address(error) => Some(error),
             Self::Table(error) => Some(error),
-            Self::Refused(_) => None,
+            Self::Refused(_) | Self::TlsRequired => None,
         }
     }
 }
 
 impl Control {
-    /// A client of these endpoints. Unless calls go to [`RouteTo::Any`], it also uses the advertised nodes.
-    pub fn new(endpoints: &[String], route: RouteTo) -> Self {
+    /// A client of the endpoints. Unless calls go to [`RouteTo::Any`], it also uses the advertised nodes.
+    pub fn new(settings: &Settings) -> Self {
+        let (endpoints, route, tls) = (&settings.endpoints, settings.route, settings.tls.clone());
         assert!(!endpoints.is_empty(), "the command line asks for an endpoint");
-        Self { addresses: endpoints.to_vec(), endpoints: endpoints.len(), route, turn: 0, session: None }
+        Self { addresses: endpoints.to_vec(), endpoints: endpoints.len(), route, tls, turn: 0, session: None }
     }
 
     /// Requests the initial routing table; tries every endpoint several times.
@@ -127,10 +134,9 @@ impl Control {
         let mut attempt = 1;
         loop {
             let address = &self.addresses[attempt % self.endpoints];
-            match limited(async { TcpStream::connect(address).await.map_err(ControlError::Unreachable) })
-                .await
-            {
-                Ok(_) => return Ok(()),
+            let connecting = transport::connect(address, self.tls.as_ref());
+            match limited(async { connecting.await.map_err(ControlError::Unreachable) }).await {
+                Ok(_) => return self.check_plain_text(address).await,
                 Err(error) if attempt == ROUNDS_MAX * self.endpoints => return Err(error),
                 Err(_) => {}
             }
@@ -141,11 +147,18 @@ impl Control {
         }
     }
 
+    /// Fails if the node requires TLS, which it reports only in the answer to a call.
+    async fn check_plain_text(&self, address: &str) -> Result<(), ControlError> {
+        let probe = async { query(&mut dial(address, None).await?, STATUS).await };
+        let is_refused = self.tls.is_none() && matches!(limited(probe).await, Err(ControlError::TlsRequired));
+        if is_refused { Err(ControlError::TlsRequired) } else { Ok(()) }
+    }
+
     /// What the first endpoint that responds reports about itself.
     pub async fn server_info(&self, target: Target) -> Option<ServerInfo> {
         for address in &self.addresses[..self.endpoints] {
             let response = limited(async {
-                let mut session = dial(address.clone()).await?;
+                let mut session = dial(address, self.tls.as_ref()).await?;
                 match target {
                     Target::Kv | Target::Pipeline | Target::Health => {
                         Ok(distribkv_info(&query(&mut session, STATUS).await?))
@@ -168,7 +181,7 @@ impl Control {
         let response = limited(async {
             let mut session = match session {
                 Some(session) => session,
-                None => dial(address).await?,
+                None => dial(&address, self.tls.as_ref()).await?,
             };
             let answer = query(&mut session, SHARDS).await?;
             let response = ShardsResponse::decode(&answer[..]);
@@ -206,12 +219,13 @@ pub async fn limited<T>(attempt: impl Future<Output = Result<T, ControlError>>) 
 }
 
 /// Connects and performs the HTTP/2 handshake. The `h2` crate is fast enough here, for one call a second.
-pub async fn dial(address: String) -> Result<Session, ControlError> {
-    let stream = TcpStream::connect(&address).await.map_err(ControlError::Unreachable)?;
+pub async fn dial(address: &str, tls: Option<&ClientTls>) -> Result<Session, ControlError> {
+    let stream = transport::connect(address, tls).await.map_err(ControlError::Unreachable)?;
     let (sender, driver) = h2_settings().handshake(stream).await.map_err(ControlError::Http2)?;
     // The driver ends with the last handle to the session. Errors also reach the current call.
     tokio::spawn(async move { drop(driver.await) });
-    Ok(Session { sender, address })
+    let scheme = if tls.is_some() { "https" } else { "http" };
+    Ok(Session { sender, origin: format!("{scheme}://{address}") })
 }
 
 /// The default window of 64 KiB for a whole connection would throttle watchers.
@@ -271,7 +285,7 @@ pub async fn open(
     path: &str,
 ) -> Result<(ResponseFuture, h2::SendStream<Bytes>), ControlError> {
     let mut sender = session.sender.clone().ready().await.map_err(ControlError::Http2)?;
-    let request = Request::post(format!("http://{}{path}", session.address))
+    let request = Request::post(format!("{}{path}", session.origin))
         .header(header::CONTENT_TYPE, "application/grpc")
         .header(header::TE, "trailers")
         .body(())
@@ -285,6 +299,9 @@ async fn answer(response: http::Response<h2::RecvStream>) -> Result<Vec<u8>, Con
         return Err(refused(ErrorKind::Http(response.status().as_u16())));
     }
     let (head, mut body) = response.into_parts();
+    if head.headers.contains_key(REQUIRED_HEADER) {
+        return Err(ControlError::TlsRequired);
+    }
     if body.is_end_stream() {
         status::of_trailers(&head.headers).map_err(ControlError::Refused)?;
         return Err(refused(ErrorKind::Malformed));

@@ -11,6 +11,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use distribkv::tls::ClientTls;
+
 use crate::args::RouteTo;
 use crate::call::Route;
 use crate::completions::Completions;
@@ -48,6 +50,8 @@ pub struct ConnectionCount {
 /// Options for new connections.
 #[derive(Clone)]
 pub struct LinkOptions {
+    /// `None`: plain text.
+    pub tls: Option<ClientTls>,
     /// Connections to each node.
     pub per_node: usize,
     /// How operations are mapped to streams.
@@ -109,7 +113,7 @@ impl Links {
         for index in first..first + self.options.per_node {
             let waker = self.options.ready.waker(index as u32);
             let (stream_mode, timeout) = (self.options.stream_mode, self.options.timeout);
-            match Link::new(address, index as u32, stream_mode, timeout, waker) {
+            match Link::new(address, self.options.tls.clone(), index as u32, stream_mode, timeout, waker) {
                 Ok(link) => self.links.push(link),
                 Err(BadAddress) => {
                     output::log(format!("ignoring a node with the invalid address '{address}'"));

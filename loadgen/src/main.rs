@@ -67,6 +67,7 @@ mod shared;
 mod status;
 mod timer;
 mod trace;
+mod transport;
 mod units;
 mod usage;
 mod values;

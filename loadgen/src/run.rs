@@ -169,7 +169,7 @@ pub struct Reached {
 
 /// Connects to the cluster and reads its routing table.
 pub async fn reach(settings: &Settings) -> Result<Reached, RunError> {
-    let mut control = Control::new(&settings.endpoints, settings.route);
+    let mut control = Control::new(settings);
     let routing = first_routing(settings, &mut control).await?;
     let server_info = control.server_info(settings.target).await;
     Ok(Reached { control, routing, server_info })
@@ -224,7 +224,7 @@ pub async fn preload(settings: &Settings, routing: Routing) -> Result<bool, RunE
     let load = Arc::new(settings.for_preload());
     let destination = format!("{} at {}", load.target, load.endpoints[0]);
     output::write_stderr(header::row("preloading", &format!("{} keys, to {destination}", load.keys)));
-    let measurement = run_engines(&load, Control::new(&load.endpoints, load.route), routing, false).await?;
+    let measurement = run_engines(&load, Control::new(&load), routing, false).await?;
     let Measurement { total, duration_s, .. } = measurement;
     let method = load.target.method(Method::Put);
     let (written, errors) = (total.operations(), total.failures());

@@ -5,6 +5,7 @@ use std::sync::mpsc::{Receiver, Sender};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use distribkv::tls::{Authority, Files, NodeOptions, NodeTls, Stream, Subject};
 use http::{HeaderMap, HeaderValue, Response};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -28,6 +29,10 @@ fn healthy() -> String {
 /// The same, which is an etcd without keys too. Gives its address, and a word for each of the reads that an
 /// audit makes: these are never answered.
 fn served() -> (String, Receiver<()>) {
+    served_with(NodeTls::default())
+}
+
+fn served_with(tls: NodeTls) -> (String, Receiver<()>) {
     let (say, address) = std::sync::mpsc::channel();
     let (tell, reads) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
@@ -36,7 +41,7 @@ fn served() -> (String, Receiver<()>) {
             let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
             say.send(listener.local_addr().expect("it is bound")).expect("the test waits for it");
             while let Ok((socket, _)) = listener.accept().await {
-                tokio::spawn(serve(socket, tell.clone()));
+                tokio::spawn(serve(socket, tls.clone(), tell.clone()));
             }
         });
     });
@@ -44,7 +49,12 @@ fn served() -> (String, Receiver<()>) {
 }
 
 /// Answers the calls of a connection. What breaks it is the loadgen's end.
-async fn serve(socket: TcpStream, tell: Sender<()>) {
+async fn serve(socket: TcpStream, tls: NodeTls, tell: Sender<()>) {
+    let mut socket = Stream::plain(socket);
+    if tls.is_for_clients() {
+        let Ok((session, _)) = tls.accept(&mut socket).await else { return };
+        socket.encrypt(session);
+    }
     let Ok(mut connection) = h2::server::handshake(socket).await else { return };
     let mut unanswered = Vec::new();
     while let Some(Ok((request, mut respond))) = connection.accept().await {
@@ -63,6 +73,29 @@ async fn serve(socket: TcpStream, tell: Sender<()>) {
         );
         let _ = out.send_data(Bytes::from_static(message), false).and_then(|()| out.send_trailers(trailers));
     }
+}
+
+#[test]
+fn each_side_of_a_comparison_has_its_own_tls() -> std::io::Result<()> {
+    let dir = std::path::Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("tls-{}", std::process::id()));
+    let ca = Authority::new("ca")?;
+    std::fs::create_dir_all(&dir)?;
+    std::fs::write(dir.join("ca.crt"), ca.pem())?;
+    ca.issue(Subject { name: "a", hosts: &["127.0.0.1"], days: 1 })?.write(&dir, "a")?;
+    let file = |name| Some(dir.join(name));
+    let clients = Files { cert: file("a.crt"), key: file("a.key"), ca: file("ca.crt") };
+    let (secure, _) = served_with(NodeTls::load(NodeOptions { clients, ..NodeOptions::default() })?);
+    let run =
+        format!("cd {dir:?} && \"$LOADGEN\" --target health --warmup 0 --duration 500ms --cacert ca.crt");
+    let sides = format!("--endpoints http://{} --compare {secure} --rounds 1", healthy());
+    let done = shell(&format!("{run} {sides} --compare-cert a.crt --compare-key a.key"));
+    assert_eq!(done.status.code(), Some(0), "{done:?}");
+    let refused = shell(&format!("{run} --endpoints {secure}"));
+    assert!(
+        String::from_utf8_lossy(&refused.stderr).contains("requires a client certificate"),
+        "{refused:?}"
+    );
+    std::fs::remove_dir_all(dir)
 }
 
 #[test]

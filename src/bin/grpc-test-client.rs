@@ -9,13 +9,15 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::{Parser, ValueEnum};
+use distribkv::client::Security;
 use distribkv::input::{address, duration};
+use distribkv::tls::TlsArgs;
 use distribkv::wire::health::HealthCheckRequest;
 use distribkv::wire::health::health_check_response::ServingStatus;
 use distribkv::wire::health::health_client::HealthClient;
 use test_tools::{Log, long_flags};
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 
 const LOG: Log = Log { name: "test-client" };
 
@@ -26,8 +28,10 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 #[command(version)]
 struct Args {
     /// Address of the server, as host:port. IPv6 addresses need brackets: [::1]:50051.
-    #[arg(long, default_value = "localhost:50051", value_parser = address::parse)]
-    addr: String,
+    #[arg(long, default_value = "localhost:50051", value_parser = one_endpoint)]
+    addr: address::Endpoints,
+    #[command(flatten)]
+    tls: TlsArgs,
     /// A single check, or continuous checks with a report.
     #[arg(long, value_enum, default_value_t = Mode::Single)]
     mode: Mode,
@@ -50,6 +54,11 @@ enum Mode {
     Continuous,
 }
 
+fn one_endpoint(text: &str) -> Result<address::Endpoints, String> {
+    let endpoints = address::parse_endpoints(&[text]).map_err(|fault| fault.to_string())?;
+    if endpoints.addresses.len() == 1 { Ok(endpoints) } else { Err("expected one host:port".into()) }
+}
+
 fn main() -> ExitCode {
     let args = Args::parse_from(long_flags(std::env::args_os()));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -67,8 +76,8 @@ fn main() -> ExitCode {
 }
 
 async fn run(args: &Args) -> Result<ExitCode, Box<dyn std::error::Error>> {
-    let endpoint = Endpoint::from_shared(format!("http://{}", args.addr))?;
-    let channel = endpoint.connect_timeout(CHECK_TIMEOUT).timeout(CHECK_TIMEOUT).connect_lazy();
+    let security = Security::default().with_tls(args.tls.load(args.addr.scheme)?);
+    let channel = security.channel(&args.addr.addresses[0], CHECK_TIMEOUT)?;
     let mut client = HealthClient::new(channel);
     let succeeded = match args.mode {
         Mode::Single => check(&mut client, &args.id).await.is_ok(),
@@ -80,7 +89,9 @@ async fn run(args: &Args) -> Result<ExitCode, Box<dyn std::error::Error>> {
 /// Checks once, logs the result, and returns the latency if the server serves.
 async fn check(client: &mut HealthClient<Channel>, id: &str) -> Result<Duration, ()> {
     let began = Instant::now();
-    let response = client.check(HealthCheckRequest { service: String::new() }).await;
+    let mut request = tonic::Request::new(HealthCheckRequest { service: String::new() });
+    request.set_timeout(CHECK_TIMEOUT);
+    let response = client.check(request).await;
     let latency = began.elapsed();
     match response {
         Ok(response) if response.get_ref().status() == ServingStatus::Serving => {

@@ -4,6 +4,7 @@
 mod test_tools;
 
 use std::future::{Ready, ready};
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -20,9 +21,11 @@ use distribkv::env::signal::Answers;
 use distribkv::env::stages::Stages;
 use distribkv::env::{Env, Instant};
 use distribkv::ids::{ClusterId, NodeId, ShardId};
+use distribkv::input::path;
 use distribkv::kv;
 use distribkv::route::call::{Answered, Failure, FailureKind, Request};
 use distribkv::shard::TableFailure;
+use distribkv::tls::{Files, NodeOptions, NodeTls, start_reloading};
 use test_tools::{Log, long_flags};
 use tokio::sync::watch;
 
@@ -41,6 +44,15 @@ struct Args {
     /// Id of this server, which is part of its thread's name.
     #[arg(long, default_value = "1")]
     id: String,
+    /// Require TLS, with the certificate in this PEM file.
+    #[arg(long, value_name = "FILE", value_parser = path::parser())]
+    cert: Option<PathBuf>,
+    /// The private key of --cert.
+    #[arg(long, value_name = "FILE", value_parser = path::parser())]
+    key: Option<PathBuf>,
+    /// Accept only clients with a certificate of a CA in this PEM file.
+    #[arg(long, value_name = "FILE", value_parser = path::parser())]
+    cacert: Option<PathBuf>,
 }
 
 fn main() -> ExitCode {
@@ -57,11 +69,14 @@ fn main() -> ExitCode {
 fn run(args: &Args) -> Result<(), Box<dyn std::error::Error>> {
     let (ringer, stop_signal) = signal::bell();
     signal::watch(move |_signal| ringer.ring())?;
+    let clients = Files { cert: args.cert.clone(), key: args.key.clone(), ca: args.cacert.clone() };
+    let tls = NodeTls::load(NodeOptions { clients, ..NodeOptions::default() })?;
+    start_reloading(&tls)?;
     let listeners = bind(args.port)?;
     let port = listeners.addresses.first().map_or(args.port, std::net::SocketAddr::port);
     let name = format!("health-{}", args.id);
     let options = ExecutorOptions::new(&name, CorePlacement::Anywhere);
-    let core = start_executor(options, move || serve(listeners, port, stop_signal))?;
+    let core = start_executor(options, move || serve(listeners, port, tls, stop_signal))?;
     core.join().ok_or("the executor's thread panicked")??;
     Ok(())
 }
@@ -75,7 +90,7 @@ fn bind(port: u16) -> Result<Listeners, BindError> {
 }
 
 /// Serves until a signal, then drains.
-async fn serve(listeners: Listeners, port: u16, stop_signal: Bell) -> std::io::Result<()> {
+async fn serve(listeners: Listeners, port: u16, tls: NodeTls, stop_signal: Bell) -> std::io::Result<()> {
     let env = RingEnv::new()?;
     let store = HealthStore::default();
     let options = EdgeOptions {
@@ -84,6 +99,7 @@ async fn serve(listeners: Listeners, port: u16, stop_signal: Bell) -> std::io::R
         services: Services::HealthAlone,
     };
     let edge = Edge::new(env.clone(), store.clone(), options);
+    edge.set_tls(tls);
     for listener in listeners.cores.into_iter().flatten() {
         let edge = edge.clone();
         env.spawn(async move { edge.accept(listener, drop).await });

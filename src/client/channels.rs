@@ -11,6 +11,7 @@ use std::time::Duration;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::client::security::Security;
+use crate::client::tls::Connector;
 
 /// The idle time after which a connection sends a keepalive ping, and the time limit for its answer.
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
@@ -77,14 +78,18 @@ impl Security {
     /// # Errors
     /// The address is malformed.
     pub fn channel(&self, address: &str, connect_timeout: Duration) -> Result<Channel, EndpointFault> {
-        Ok(endpoint_of(address)?
-            .connect_timeout(connect_timeout)
-            .tcp_nodelay(true)
+        let endpoint = endpoint_of(address)?
             .http2_keep_alive_interval(KEEP_ALIVE)
             .keep_alive_timeout(KEEP_ALIVE)
             // Without pings, a firewall may drop an idle connection, and the next call would time out.
-            .keep_alive_while_idle(true)
-            .connect_lazy())
+            .keep_alive_while_idle(true);
+        let Some(tls) = self.tls.clone() else {
+            return Ok(endpoint.connect_timeout(connect_timeout).tcp_nodelay(true).connect_lazy());
+        };
+        // With `https` in the endpoint itself, tonic would add its own TLS if a program enables that feature.
+        let origin = format!("https://{address}").parse().expect("valid with the scheme http");
+        let connector = Connector { tls, address: address.to_owned(), timeout: connect_timeout };
+        Ok(endpoint.origin(origin).connect_with_connector_lazy(connector))
     }
 }
 

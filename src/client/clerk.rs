@@ -70,6 +70,7 @@ pub struct Clerk {
 impl Clerk {
     /// Creates a client with the default options. `endpoints` are addresses (`host:port`) of some or all
     /// nodes of the cluster, in any form that [`address`] accepts. The first call opens the connection.
+    /// With `https://`, the client uses TLS and trusts the CAs of the system.
     ///
     /// # Errors
     /// There is no endpoint, there are too many, or one is malformed.
@@ -104,14 +105,17 @@ impl Clerk {
     pub fn connect_secure(
         endpoints: impl IntoIterator<Item = impl Into<String>>,
         options: Options,
-        security: Security,
+        mut security: Security,
     ) -> Result<Self, EndpointFault> {
         let mut plain = Vec::new();
         for endpoint in endpoints.into_iter().map(Into::into) {
-            match address::parse_list(&endpoint) {
-                Ok(addresses) => plain.extend(addresses),
-                Err(_) => return Err(EndpointFault::Malformed { endpoint }),
+            let Ok(parsed) = address::parse_endpoints(&[&endpoint]) else {
+                return Err(EndpointFault::Malformed { endpoint });
+            };
+            if parsed.scheme == Some(address::Scheme::Https) {
+                security.require_tls();
             }
+            plain.extend(parsed.addresses);
         }
         let endpoints: Vec<String> = plain;
         if endpoints.is_empty() {
@@ -126,7 +130,7 @@ impl Clerk {
         let policy = Policy::new(options.policy.clone(), &endpoints);
         let channels = Arc::new(Channels::new(options.connect_timeout, security));
         let (commands, queue) = mpsc::channel(COMMANDS_MAX);
-        tokio::spawn(Driver::new(policy, Arc::clone(&channels), queue).run());
+        tokio::spawn(Driver::new(policy, &endpoints, Arc::clone(&channels), queue).run());
         Ok(Self { commands, channels, endpoints: endpoints.into(), options: Arc::new(options) })
     }
 

@@ -26,6 +26,7 @@ use crate::client::message::{Action, AttemptId, CallId, Event, Request, Spec, Ta
 use crate::client::operation::{Operation, Reply};
 use crate::client::policy::Policy;
 use crate::client::rpc;
+use crate::client::tls::{Ended, FirstContact};
 
 /// The most commands in the queue.
 pub(super) const COMMANDS_MAX: usize = 1024;
@@ -42,7 +43,7 @@ pub(super) enum Command {
 enum Wakeup {
     Command(Command),
     HandlesDropped,
-    AttemptEnded(Event<Reply>),
+    AttemptEnded(Ended<Reply>),
     TimerFired,
 }
 
@@ -54,7 +55,8 @@ pub(super) struct Driver {
     handles: Handles,
     callers: BTreeMap<CallId, oneshot::Sender<Result<Reply, Error>>>,
     closers: Vec<oneshot::Sender<()>>,
-    attempts: JoinSet<Event<Reply>>,
+    attempts: JoinSet<Ended<Reply>>,
+    first_contact: FirstContact,
     started_at: Instant,
     random_state: RandomState,
     random_count: u64,
@@ -71,6 +73,7 @@ impl Driver {
     /// Creates a driver. [`Self::run`] starts it.
     pub(super) fn new(
         policy: Policy<Operation, Reply>,
+        endpoints: &[String],
         channels: Arc<Channels>,
         commands: mpsc::Receiver<Command>,
     ) -> Self {
@@ -82,6 +85,7 @@ impl Driver {
             callers: BTreeMap::new(),
             closers: Vec::new(),
             attempts: JoinSet::new(),
+            first_contact: FirstContact::new(endpoints),
             started_at: Instant::now(),
             random_state: RandomState::new(),
             random_count: 0,
@@ -106,7 +110,13 @@ impl Driver {
                     self.handles = Handles::Dropped;
                     self.policy.close(now, random);
                 }
-                Wakeup::AttemptEnded(event) => self.policy.event(now, random, event),
+                Wakeup::AttemptEnded(ended) => {
+                    let mismatch = self.first_contact.record(&ended);
+                    self.policy.event(now, random, ended.event);
+                    if let Some(setback) = mismatch {
+                        self.policy.fail_waiting(&setback);
+                    }
+                }
                 Wakeup::TimerFired => self.policy.tick(now, random),
             }
             self.run_actions();
@@ -170,11 +180,11 @@ impl Driver {
         let address = self.policy.address(target);
         match self.channels.to(&address) {
             Ok(channel) => {
-                self.attempts.spawn(rpc::attempt(channel, attempt, request, timeout));
+                self.attempts.spawn(rpc::attempt(channel, address, attempt, request, timeout));
             }
             Err(fault) => {
-                let detail = fault.to_string();
-                self.attempts.spawn(async move { Event::Unreached { attempt, detail } });
+                let event = Event::Unreached { attempt, detail: fault.to_string() };
+                self.attempts.spawn(async move { Ended { address, event, is_mismatch: false } });
             }
         }
     }

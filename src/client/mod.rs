@@ -83,6 +83,7 @@ mod nodes;
 mod operation;
 mod rpc;
 mod security;
+mod tls;
 
 pub use clerk::{Clerk, EndpointFault, Options, Scan, Writes, range_of_prefix};
 pub use error::{Cause, Error, Reason, Setback};

@@ -7,6 +7,7 @@
 //!   passed and there is at least one key. Then the stream is dropped.
 
 use std::error::Error as _;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -17,6 +18,7 @@ use crate::client::message::{Answer, AttemptId, Event, Request};
 use crate::client::operation::{Operation, Reply, StreamEnd};
 use crate::client::routing::{ShardPlace, Table};
 use crate::client::status::{self, Verdict};
+use crate::client::tls::{self, Ended};
 use crate::ids::{NodeId, SessionId, ShardId};
 use crate::wire::v1;
 use crate::wire::v1::cluster_client::ClusterClient;
@@ -30,15 +32,19 @@ const MESSAGE_BYTES_MAX: usize = 4 * 1024 * 1024 + 64 * 1024;
 /// Sends a request and returns its result.
 pub(super) async fn attempt(
     channel: Channel,
+    address: Arc<str>,
     attempt: AttemptId,
     request: Request<Operation>,
     timeout: Duration,
-) -> Event<Reply> {
-    match tokio::time::timeout(timeout, send(channel, request, timeout)).await {
+) -> Ended<Reply> {
+    let result = tokio::time::timeout(timeout, send(channel, request, timeout)).await;
+    let is_mismatch = matches!(&result, Ok(Err(status)) if tls::is_mismatch(status));
+    let event = match result {
         Ok(Ok(answer)) => Event::Answered { attempt, answer },
         Ok(Err(status)) => event_of(attempt, &status),
         Err(_) => Event::Lost { attempt, detail: "no answer in time".to_owned() },
-    }
+    };
+    Ended { address, event, is_mismatch }
 }
 
 /// Converts a status to an event.
@@ -63,7 +69,7 @@ pub(super) fn verdict_of(status: &Status) -> Verdict {
     status::judge(status.code().into(), &text, trailer.as_deref())
 }
 
-/// Whether the connection failed, so that no request was sent.
+/// Whether the connection failed or was refused as a whole, so that no node has read the request.
 pub(super) fn is_connect_error(status: &Status) -> bool {
     let mut source = status.source();
     while let Some(error) = source {
@@ -72,7 +78,7 @@ pub(super) fn is_connect_error(status: &Status) -> bool {
         }
         source = error.source();
     }
-    false
+    tls::is_tls_required(status)
 }
 
 /// A request that carries its deadline.

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! first bytes   "PRI * HTTP/2.0"       client ─► Edge
+//!               TLS handshake          client or peer, see `negotiation`
 //!               anything else          peer or unknown ─► the links check the bytes
 //!               none before timeout    closed
 //! ```
@@ -13,7 +14,7 @@
 //!
 //! This module does not know the first bytes of a peer: everything that is not HTTP/2 is passed on.
 
-use std::net::{SocketAddr, ToSocketAddrs as _};
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
 use std::os::fd::AsRawFd as _;
 use std::rc::Rc;
 use std::time::Duration;
@@ -25,7 +26,7 @@ use glommio::net::TcpStream;
 
 use super::handshakes::Handshakes;
 use super::io::TcpIo;
-use super::protocol::{Protocol, classify};
+use super::protocol::Protocol;
 use super::store::Store;
 use super::{ClientInfo, Edge};
 use crate::env::Env;
@@ -166,7 +167,7 @@ fn bind_alone(address: SocketAddr) -> Result<BoundSocket, BindError> {
 
 impl<E: Env, S: Store> Edge<E, S> {
     /// Accepts connections on the executor of this thread until the core shuts down. If a connection does
-    /// not start with the HTTP/2 preface, it is passed to `on_peer`, with at least one received byte.
+    /// not start with the HTTP/2 preface, it is passed to `on_peer`.
     pub async fn accept(&self, listener: net::TcpListener, on_peer: impl Fn(TcpIo) + Clone + 'static) {
         let listener = PollableFd::new(listener).expect("a glommio executor runs this task");
         let drained = async {
@@ -220,22 +221,27 @@ impl<E: Env, S: Store> Edge<E, S> {
         self.env().spawn(async move {
             let nodelay = stream.set_nodelay(true);
             let mut io = TcpIo::new(stream);
-            let protocol = match nodelay {
-                Ok(()) => edge.identify(&mut io, &evicted).await,
+            let identified = match nodelay {
+                Ok(()) => edge.identify(&mut io, from.ip().to_canonical(), &evicted).await,
                 Err(_) => None,
             };
             handshakes.end(number);
-            let info = ClientInfo { address: Some(from.ip().to_canonical()), ..ClientInfo::default() };
+            let Some((protocol, info)) = identified else { return };
             match protocol {
-                Some(Protocol::Http2) => edge.serve_client(io, info).await,
-                Some(Protocol::Other) => on_peer(io),
-                None => {}
+                Protocol::Http2 => edge.serve_client(io, info).await,
+                Protocol::Other => on_peer(io),
+                Protocol::Tls => unreachable!("a negotiation returns the protocol inside TLS"),
             }
         });
     }
 
-    /// The protocol of a connection. `None` after the timeout, an eviction, or the start of a shutdown.
-    async fn identify(&self, io: &mut TcpIo, evicted: &Signal) -> Option<Protocol> {
+    /// Negotiates a connection. `None` after a refusal, the timeout, an eviction, or the start of a shutdown.
+    async fn identify(
+        &self,
+        io: &mut TcpIo,
+        from: IpAddr,
+        evicted: &Signal,
+    ) -> Option<(Protocol, ClientInfo)> {
         let socket = io.as_raw_fd();
         let timeout = self.env().sleep(self.limits().handshake_timeout);
         let expired = async {
@@ -250,21 +256,6 @@ impl<E: Env, S: Store> Edge<E, S> {
             self.inner.drain.begun().await;
             None
         };
-        or(read_protocol(io), or(expired, drained)).await
-    }
-}
-
-/// Reads until the protocol is known. `None`: the connection ended first.
-async fn read_protocol(io: &mut TcpIo) -> Option<Protocol> {
-    let mut known = 0;
-    loop {
-        let received = io.peek(known).await.ok()?;
-        if received.len() <= known {
-            return None;
-        }
-        if let Some(protocol) = classify(received) {
-            return Some(protocol);
-        }
-        known = received.len();
+        or(self.negotiate(io, from), or(expired, drained)).await
     }
 }

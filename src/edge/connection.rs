@@ -139,7 +139,7 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> Transport<IO> {
     /// Writes the session's output to the socket.
     fn poll_flush(&mut self, session: &mut Session, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         if session.output().is_empty() {
-            return Poll::Ready(Ok(()));
+            return if self.is_full { self.poll_flush_io(context) } else { Poll::Ready(Ok(())) };
         }
         while self.written < session.output().len() {
             let taken = Pin::new(&mut self.io).poll_write(context, &session.output()[self.written..]);
@@ -154,7 +154,15 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> Transport<IO> {
         }
         self.written = 0;
         session.output_written();
-        Pin::new(&mut self.io).poll_flush(context)
+        self.poll_flush_io(context)
+    }
+
+    /// Writes the bytes that TLS has encrypted while the socket was full.
+    fn poll_flush_io(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let flushed = Pin::new(&mut self.io).poll_flush(context);
+        let was_full = std::mem::replace(&mut self.is_full, flushed.is_pending());
+        self.was_active |= was_full && !self.is_full;
+        flushed
     }
 }
 

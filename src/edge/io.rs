@@ -5,9 +5,8 @@
 //! - Peeked bytes are read again before further bytes of the socket.
 //! - A dropped connection is closed, even if a read is pending.
 //!
-//! The stream has no buffer of its own: it waits for readiness, and then reads into the caller's memory.
+//! Without TLS there is no buffer: the stream waits for readiness, and reads into the caller's memory.
 
-use std::future::poll_fn;
 use std::io;
 use std::net::Shutdown;
 use std::os::fd::{AsRawFd, RawFd};
@@ -16,7 +15,9 @@ use std::task::{Context, Poll, Waker, ready};
 
 use futures_lite::io::{AsyncRead as _, AsyncWrite as _};
 use glommio::net::TcpStream;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
+
+use crate::tls::{Session, Stream};
 
 /// The most bytes that one call reads into uninitialized memory, which has to be zeroed first.
 const ZEROED_BYTES_MAX: usize = 16 << 10;
@@ -24,9 +25,9 @@ const ZEROED_BYTES_MAX: usize = 16 << 10;
 /// The most bytes that one call of [`TcpIo::peek`] takes from the socket.
 const PEEK_BYTES_MAX: usize = 1 << 10;
 
-/// A TCP connection of the executor on this thread.
+/// A TCP connection of the executor on this thread, with or without TLS.
 pub struct TcpIo {
-    stream: TcpStream,
+    stream: Stream<Socket>,
     /// Bytes that [`Self::peek`] has taken from the stream and no read has taken yet.
     peeked: Vec<u8>,
 }
@@ -35,7 +36,16 @@ impl TcpIo {
     /// Wraps a connection.
     #[must_use]
     pub fn new(stream: TcpStream) -> Self {
-        Self { stream, peeked: Vec::new() }
+        Self { stream: Stream::plain(Socket { stream }), peeked: Vec::new() }
+    }
+
+    /// Continues with TLS, after a handshake on this connection.
+    ///
+    /// # Panics
+    /// The handshake has not read all peeked bytes, which would pass as decrypted ones.
+    pub fn encrypt(&mut self, session: Session) {
+        assert!(self.peeked.is_empty(), "{} bytes from before the handshake are unread", self.peeked.len());
+        self.stream.encrypt(session);
     }
 
     /// Waits until more than `known` unread bytes have arrived, and returns them. If the peer has closed
@@ -47,7 +57,7 @@ impl TcpIo {
     pub async fn peek(&mut self, known: usize) -> io::Result<&[u8]> {
         while self.peeked.len() <= known {
             let mut bytes = [0; PEEK_BYTES_MAX];
-            let read = poll_fn(|context| Pin::new(&mut self.stream).poll_read(context, &mut bytes)).await?;
+            let read = self.stream.read(&mut bytes).await?;
             if read == 0 {
                 break;
             }
@@ -59,15 +69,7 @@ impl TcpIo {
 
 impl AsRawFd for TcpIo {
     fn as_raw_fd(&self) -> RawFd {
-        self.stream.as_raw_fd()
-    }
-}
-
-impl Drop for TcpIo {
-    /// Shuts the socket down, so that the peer notices at once. The descriptor itself stays open until
-    /// pending IO is cancelled.
-    fn drop(&mut self) {
-        let _ = self.stream.poll_shutdown(&mut Context::from_waker(Waker::noop()), Shutdown::Both);
+        self.stream.get_ref().stream.as_raw_fd()
     }
 }
 
@@ -84,15 +86,56 @@ impl AsyncRead for TcpIo {
             this.peeked.drain(..count);
             return Poll::Ready(Ok(()));
         }
+        Pin::new(&mut this.stream).poll_read(context, buf)
+    }
+}
+
+impl AsyncWrite for TcpIo {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(context, buf)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+}
+
+/// The connection below TLS.
+struct Socket {
+    stream: TcpStream,
+}
+
+impl Drop for Socket {
+    /// Shuts the socket down, so that the peer notices at once. The descriptor itself stays open until
+    /// pending IO is cancelled.
+    fn drop(&mut self) {
+        let _ = self.stream.poll_shutdown(&mut Context::from_waker(Waker::noop()), Shutdown::Both);
+    }
+}
+
+impl AsyncRead for Socket {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         let initialized = buf.initialized().len() - buf.filled().len();
         let room = buf.remaining().min(initialized.max(ZEROED_BYTES_MAX));
-        let read = ready!(Pin::new(&mut this.stream).poll_read(context, buf.initialize_unfilled_to(room)))?;
+        let read = ready!(Pin::new(&mut self.stream).poll_read(context, buf.initialize_unfilled_to(room)))?;
         buf.advance(read);
         Poll::Ready(Ok(()))
     }
 }
 
-impl AsyncWrite for TcpIo {
+impl AsyncWrite for Socket {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,

@@ -8,6 +8,7 @@
 //! | module | content |
 //! |---|---|
 //! | [`accept`], `handshakes`, [`io`] | binds the address, accepts clients and peers, and separates them |
+//! | `protocol`, `negotiation`, `tls_required` | the first bytes; TLS handshakes; refusal of plain text |
 //! | `connection`, `activity` | the task of a connection: socket, timers, shutdown; its open streams |
 //! | `http2` | the HTTP/2 protocol of a connection, without IO |
 //! | `graceful_close`, `refusals` | the end of connections; clients that are refused because of a limit |
@@ -29,9 +30,9 @@
 //!   made.
 //! - Every duration, queue and buffer has a limit in [`EdgeLimits`].
 //!
-//! Not supported: TLS, compressed answers, authentication and HTTP/1.
+//! Not supported: compressed answers, authentication and HTTP/1.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -41,6 +42,7 @@ use crate::env::signal::Signal;
 use crate::env::{Env, Instant};
 use crate::http2::frame::Code;
 use crate::kv;
+use crate::tls::NodeTls;
 
 pub mod limits;
 pub mod store;
@@ -51,6 +53,8 @@ pub mod budget;
 pub mod http2;
 mod handshakes;
 mod protocol;
+mod negotiation;
+mod tls_required;
 mod client_info;
 mod refusals;
 mod drain;
@@ -110,6 +114,7 @@ struct EdgeInner<E: Env, S: Store> {
     options: EdgeOptions,
     budget: CoreBudget,
     drain: Drain,
+    tls: RefCell<NodeTls>,
     connections: Cell<usize>,
     connection_ended: Signal,
     refusals: Refusals,
@@ -133,6 +138,7 @@ impl<E: Env, S: Store> Edge<E, S> {
             options,
             budget: CoreBudget::new(options.limits.core_bytes_max),
             drain: Drain::default(),
+            tls: RefCell::default(),
             connections: Cell::new(0),
             connection_ended: Signal::default(),
             refusals: Refusals::default(),

@@ -1,17 +1,22 @@
 //! Recognizes the protocol of a connection by its first bytes. With TLS, it is applied a second time, to the
 //! decrypted bytes.
 
+use crate::tls::HANDSHAKE_PREFIX;
+
 /// The protocol of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Protocol {
     /// gRPC.
     Http2,
+    /// A TLS handshake, of a client or a peer.
+    Tls,
     /// A link of another node, or an unknown protocol. The links check the bytes.
     Other,
 }
 
 /// The first bytes of each protocol. None is a prefix of another.
-const PREFIXES: &[(&[u8], Protocol)] = &[(b"PRI * HTTP/2.0", Protocol::Http2)];
+const PREFIXES: &[(&[u8], Protocol)] =
+    &[(b"PRI * HTTP/2.0", Protocol::Http2), (HANDSHAKE_PREFIX, Protocol::Tls)];
 
 /// The protocol that starts with these bytes. `None`: more bytes are needed.
 pub(super) fn classify(received: &[u8]) -> Option<Protocol> {

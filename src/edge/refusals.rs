@@ -16,6 +16,7 @@
 use std::borrow::Cow;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use futures_lite::future::{or, poll_once};
@@ -88,6 +89,13 @@ impl<E: Env, S: Store> Edge<E, S> {
         let reason = reason.into();
         if let Some(refused) = self.inner.refusals.count(reason.clone(), self.env().now()) {
             tracing::warn!(refused, "refusing clients: {reason}");
+        }
+    }
+
+    /// Like [`Self::log_refusal`], for a client or a peer whose TLS settings do not fit.
+    pub(super) fn log_refused_connection(&self, from: IpAddr, reason: String) {
+        if let Some(refused) = self.inner.refusals.count(reason.clone().into(), self.env().now()) {
+            tracing::warn!(refused, %from, "connection failed: {reason}");
         }
     }
 

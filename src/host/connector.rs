@@ -15,6 +15,7 @@ use crate::edge::io::TcpIo;
 use crate::env::os::net as os_net;
 use crate::env::ring::blocking;
 use crate::input::address::host_and_port;
+use crate::tls::NodeTls;
 
 /// Connects a core to one other node, with one attempt at a time. If the caller gives up waiting, the attempt
 /// continues, and the next caller gets its result. So a resolver that answers only after 5 s, because its
@@ -22,6 +23,7 @@ use crate::input::address::host_and_port;
 pub(super) struct Connector {
     address: String,
     timeout: Duration,
+    tls: NodeTls,
     pending: RefCell<Option<Attempt>>,
 }
 
@@ -29,12 +31,21 @@ type Attempt = Pin<Box<dyn Future<Output = io::Result<TcpIo>>>>;
 
 impl Connector {
     /// Connects to this address. Each of its IP addresses gets `timeout` to answer.
-    pub(super) fn new(address: String, timeout: Duration) -> Self {
-        Self { address, timeout, pending: RefCell::default() }
+    pub(super) fn new(address: String, timeout: Duration, tls: NodeTls) -> Self {
+        Self { address, timeout, tls, pending: RefCell::default() }
+    }
+
+    /// Opens a connection, including its TLS handshake. The caller limits the time.
+    pub(super) async fn connect(&self) -> io::Result<TcpIo> {
+        let mut io = self.connect_tcp().await?;
+        if let Some(session) = self.tls.connect_to_peer(&mut io, &self.address).await? {
+            io.encrypt(session);
+        }
+        Ok(io)
     }
 
     /// Waits for the pending attempt, or for a new one.
-    pub(super) async fn connect(&self) -> io::Result<TcpIo> {
+    async fn connect_tcp(&self) -> io::Result<TcpIo> {
         poll_fn(|context| {
             let mut pending = self.pending.borrow_mut();
             let attempt =

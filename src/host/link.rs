@@ -38,6 +38,7 @@ use crate::log::starts::Ancestors;
 use crate::route::call::{Failure, FailureKind};
 use crate::route::parcel::{Parcel, Reply};
 use crate::shard::Runner;
+use crate::tls::{PLAIN_TEXT_ALERT, TlsError};
 
 /// The first and the longest delay before a reconnect.
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
@@ -74,6 +75,8 @@ pub enum LinkStatus {
     Up,
     /// The link went down or could not be opened, for this reason.
     Down(String),
+    /// The TLS settings of the two nodes do not fit.
+    Tls(TlsError),
     /// The other node refused this one.
     Refused(Refusal),
     /// The other node accepted this one, but this node refused it.
@@ -85,7 +88,10 @@ pub enum LinkStatus {
 impl From<LinkEnd> for LinkStatus {
     fn from(end: LinkEnd) -> Self {
         match end {
-            LinkEnd::Io(error) => Self::Down(error.to_string()),
+            LinkEnd::Io(error) => match TlsError::of_io(&error) {
+                Some(error) => Self::Tls(error.clone()),
+                None => Self::Down(error.to_string()),
+            },
             LinkEnd::Refused(refusal) => Self::Refused(refusal),
             LinkEnd::PeerRefused(rejection) => Self::PeerRefused(rejection),
             LinkEnd::WrongNode(node) => Self::WrongNode(node),
@@ -261,7 +267,12 @@ async fn open<E: Env, IO: AsyncRead + AsyncWrite + Unpin>(
         stream.write_all(&opening).await?;
         stream.flush().await?;
         let mut verdict = [0; VERDICT_BYTES];
-        stream.read_exact(&mut verdict).await?;
+        let read = stream.read_exact(&mut verdict).await;
+        if read.is_err() && verdict.starts_with(PLAIN_TEXT_ALERT) {
+            let reason = "the peer requires TLS, but this node has no --peer-cert-file";
+            return Err(LinkEnd::Io(TlsError::new(reason).into()));
+        }
+        read?;
         let by = match Verdict::decode(&verdict) {
             Some(Verdict::Welcome(by)) if by.node == to => by,
             Some(Verdict::Welcome(by)) => return Err(LinkEnd::WrongNode(by.node)),

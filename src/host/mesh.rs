@@ -299,7 +299,7 @@ impl<E: Env> Mesh<E> {
         };
         match &status {
             LinkStatus::Refused(refusal) => admission.refused(of, *refusal),
-            LinkStatus::Down(_) | LinkStatus::WrongNode(_) => admission.unreachable(of),
+            LinkStatus::Down(_) | LinkStatus::Tls(_) | LinkStatus::WrongNode(_) => admission.unreachable(of),
             LinkStatus::Up | LinkStatus::PeerRefused(_) => {}
         }
         let text = peers.borrow_mut().link_changed(of, status);

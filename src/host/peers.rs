@@ -45,6 +45,7 @@ impl Peers {
                 None
             }
             LinkStatus::Down(_) => None,
+            LinkStatus::Tls(error) => Some(format!("no link to {name}: {error}")),
             // This node may only have missed starts. The peer's own hello settles that.
             LinkStatus::PeerRefused(Rejection::Incarnation { .. }) => None,
             LinkStatus::Refused(refusal) => {
@@ -73,6 +74,7 @@ impl Peers {
             match status {
                 LinkStatus::Up => None,
                 LinkStatus::Down(why) => Some(format!("no link to {name}: {why}")),
+                LinkStatus::Tls(error) => Some(format!("no link to {name}: {error}")),
                 LinkStatus::Refused(_) => Some(format!("refused by {name}, see the log")),
                 LinkStatus::PeerRefused(Rejection::Incarnation { .. }) => {
                     Some(format!("{name} has not shown yet that its data directory is the newest copy"))

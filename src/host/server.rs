@@ -36,6 +36,7 @@ use crate::host::store::{NodeFacts, NodeStore};
 use crate::ids::{CoreId, NodeId};
 use crate::kv;
 use crate::log::{Identity, IdentityStore, LostDirectory};
+use crate::tls::NodeTls;
 
 /// The result of a core. An error, with exit code and text, ends the process.
 type CoreResult = Result<(), (i32, String)>;
@@ -64,6 +65,8 @@ pub struct ServerOptions {
     pub profile: String,
     /// The limit on connections of one core.
     pub connections_max: usize,
+    /// The certificates for clients and links.
+    pub tls: NodeTls,
     /// How long idle executors poll before they sleep.
     pub spin: Duration,
     /// Counts the cores that do not serve yet.
@@ -234,6 +237,7 @@ impl ServingCore {
     /// Serves until the node ends. Core 0 receives the stop signal.
     async fn serve(self, stop_signal: Option<Bell>, listeners: Vec<TcpListener>) -> Result<(), Exit> {
         let edge = self.new_edge();
+        edge.set_tls(self.shared.options.tls.clone());
         let serve_peer = self.peer_handler();
         for listener in listeners {
             let (edge, serve_peer) = (edge.clone(), serve_peer.clone());
@@ -297,7 +301,8 @@ impl ServingCore {
             let on_welcome = async move |by| mesh.ask(Question::Welcomed(by)).await;
             let mesh = self.node.mesh.clone();
             let on_news = move |news| mesh.report_link(to, news);
-            let connector = Connector::new(address.clone(), links.election * 3);
+            let connector =
+                Connector::new(address.clone(), links.election * 3, self.shared.options.tls.clone());
             let connect = async move || connector.connect().await;
             self.env.spawn(link::keep_outgoing(links, outgoing, connect, on_welcome, on_news));
         }

@@ -9,6 +9,8 @@
 //! "a:1,b:2,"              a:1  b:2           empty items at the end of a list
 //! ```
 //!
+//! The endpoints of a client may also start with `https://`.
+//!
 //! Everything else is refused with a reason. Host and port are never rewritten otherwise (no lower case, no
 //! leading zeros removed): the id of a cluster is a hash of its addresses.
 
@@ -46,6 +48,53 @@ pub fn parse(text: &str) -> Result<String, AddressFault> {
 /// # Errors
 /// The list is empty, an item before the last address is empty, or an item is not an address.
 pub fn parse_list(text: &str) -> Result<Vec<String>, AddressFault> {
+    items_of(text)?.into_iter().map(parse).collect()
+}
+
+/// The scheme of an endpoint.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Scheme {
+    /// `http://`
+    Http,
+    /// `https://`
+    Https,
+}
+
+/// The endpoints of a client.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Endpoints {
+    /// The addresses in their plain form.
+    pub addresses: Vec<String>,
+    /// `Https` if any endpoint has this scheme, `Http` if all have that one.
+    pub scheme: Option<Scheme>,
+}
+
+/// Parses lists of endpoints.
+///
+/// # Errors
+/// As [`parse_list`].
+pub fn parse_endpoints(lists: &[impl AsRef<str>]) -> Result<Endpoints, AddressFault> {
+    let items = lists.iter().map(|list| items_of(list.as_ref())).collect::<Result<Vec<_>, _>>()?.concat();
+    let mut endpoints = Endpoints::default();
+    if items.iter().all(|item| after_scheme(item, "http").is_some()) {
+        endpoints.scheme = Some(Scheme::Http);
+    }
+    for item in items {
+        let secure = after_scheme(item, "https");
+        endpoints.scheme = secure.map(|_| Scheme::Https).or(endpoints.scheme);
+        let address = parse(secure.unwrap_or(item));
+        endpoints.addresses.push(address.map_err(|fault| AddressFault { value: item.to_owned(), ..fault })?);
+    }
+    Ok(endpoints)
+}
+
+fn after_scheme<'a>(text: &'a str, wanted: &str) -> Option<&'a str> {
+    let (scheme, rest) = text.trim().rsplit_once("://")?;
+    scheme.eq_ignore_ascii_case(wanted).then_some(rest)
+}
+
+/// The items of a list, without the empty ones at its end.
+fn items_of(text: &str) -> Result<Vec<&str>, AddressFault> {
     let items: Vec<&str> = text.split(',').collect();
     let Some(last) = items.iter().rposition(|item| !item.trim().is_empty()) else {
         return Err(AddressFault { value: text.to_owned(), reason: "there is no address in it".into() });
@@ -54,7 +103,7 @@ pub fn parse_list(text: &str) -> Result<Vec<String>, AddressFault> {
         let reason = format!("address {} of the list is empty", empty + 1);
         return Err(AddressFault { value: text.to_owned(), reason });
     }
-    items[..=last].iter().map(|item| parse(item)).collect()
+    Ok(items[..=last].to_vec())
 }
 
 /// Splits an address in its plain form: the host, without the brackets of an IPv6 address, and the port.
@@ -111,7 +160,7 @@ fn without_scheme(text: &str) -> Result<&str, String> {
         None => Ok(text),
         Some((scheme, address)) if scheme.eq_ignore_ascii_case("http") => Ok(address),
         Some((scheme, _)) if scheme.eq_ignore_ascii_case("https") => {
-            Err("TLS is not supported yet, so https:// cannot be used".into())
+            Err("omit https://, because --cert-file and --peer-cert-file turn TLS on".into())
         }
         Some((scheme, _)) => Err(format!("the scheme {scheme}:// is not supported")),
     }
@@ -212,7 +261,7 @@ mod tests {
         let refused = [
             ("", "empty"),
             ("http://", "empty"),
-            ("https://kv1:10001", "TLS is not supported yet"),
+            ("https://kv1:10001", "turn TLS on"),
             ("grpc://kv1:10001", "scheme grpc://"),
             ("admin:secret@kv1:10001", "user name or password"),
             ("kv1:10001/v1/keys", "a path"),
@@ -248,6 +297,22 @@ mod tests {
             assert!(fault.reason.contains(reason), "{text:?}: {fault}");
             assert!(fault.to_string().contains("expected host:port"), "{fault}");
             assert_eq!(fault.value, text);
+        }
+    }
+
+    #[test]
+    fn one_https_endpoint_turns_tls_on() {
+        for (list, scheme) in [
+            ("a:1,b:2", None),
+            ("http://a:1,b:2", None),
+            ("http://a:1,http://b:2", Some(Scheme::Http)),
+            (" HTTPS://a:1/,http://b:2,", Some(Scheme::Https)),
+        ] {
+            let addresses = vec!["a:1".into(), "b:2".into()];
+            assert_eq!(parse_endpoints(&[list]), Ok(Endpoints { addresses, scheme }));
+        }
+        for bad in ["https://a", "https://http://a:1"] {
+            assert_eq!(parse_endpoints(&[bad]).expect_err(bad).value, bad);
         }
     }
 

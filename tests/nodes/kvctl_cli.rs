@@ -112,7 +112,7 @@ fn an_invalid_command_line_is_refused_without_connecting() {
 
 #[test]
 fn endpoints_must_be_host_and_port() {
-    for bad in ["localhost", "https://localhost:1", ":1", "localhost:0", "::1:9001", ""] {
+    for bad in ["localhost", "grpc://localhost:1", ":1", "localhost:0", "::1:9001", ""] {
         assert_fails(&kvctl(&["--endpoints", bad, "get", "k"]), 2, "host:port");
     }
 }

@@ -28,5 +28,6 @@ mod restore_cli;
 mod start_failures;
 mod starts;
 mod survivor;
+mod tls;
 mod tune_cli;
 mod wiped;

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::ValueEnum as _;
-use distribkv::input::address;
+use distribkv::input::address::{self, Scheme};
+use distribkv::tls::TlsArgs;
 
 use super::settings::{Settings, usage_error};
 use super::{Args, Target};
@@ -21,7 +22,7 @@ pub const PAUSE: Duration = Duration::from_secs(1);
 pub struct CompareTarget {
     /// The service to measure; `None` for the same as on the first side.
     pub target: Option<Target>,
-    /// Addresses to connect to, `host:port`.
+    /// Addresses to connect to: `host:port`, with the scheme if they have one.
     pub endpoints: Vec<String>,
 }
 
@@ -47,7 +48,13 @@ impl FromStr for CompareTarget {
         if endpoints.contains('@') {
             return Err("write TARGET@ only once, before all endpoints: etcd@a:2379,b:2379".into());
         }
-        let endpoints = address::parse_list(endpoints).map_err(|fault| fault.to_string())?;
+        let parsed = address::parse_endpoints(&[endpoints]).map_err(|fault| fault.to_string())?;
+        let scheme = match parsed.scheme {
+            Some(Scheme::Https) => "https://",
+            Some(Scheme::Http) => "http://",
+            None => "",
+        };
+        let endpoints = parsed.addresses.iter().map(|address| format!("{scheme}{address}")).collect();
         Ok(Self { target, endpoints })
     }
 }
@@ -57,13 +64,19 @@ fn target_of(text: &str) -> Result<Target, String> {
         .map_err(|_| format!("'{text}' before the @ is not a target: use kv, pipeline, health or etcd"))
 }
 
-/// Splits the options into those of the two sides, which differ in target and endpoints.
+/// Splits the options into those of the two sides, which differ in target, endpoints and certificates.
 pub fn sides(args: &Args, against: &CompareTarget) -> Result<(Args, Args), clap::Error> {
     if !(1..=ROUNDS_MAX).contains(&args.rounds) {
         return Err(usage_error(&format!("--rounds {} is outside 1 to {ROUNDS_MAX}", args.rounds)));
     }
     let one = Args { compare: None, ..args.clone() };
+    let tls = TlsArgs {
+        cacert: args.compare_cacert.clone(),
+        cert: args.compare_cert.clone(),
+        key: args.compare_key.clone(),
+    };
     let other = Args {
+        tls: tls.or(args.tls.clone()),
         target: against.target.unwrap_or(args.target),
         endpoints: against.endpoints.clone(),
         html: None,

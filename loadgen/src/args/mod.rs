@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use clap::{Parser, ValueEnum};
 use distribkv::input::{duration, path};
+use distribkv::tls::TlsArgs;
 
 mod compare;
 mod distribution;
@@ -42,8 +43,12 @@ const SPAN_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 pub struct Args {
     /// Addresses to connect to, host:port, separated by commas. distribKV reports its other nodes; for etcd,
     /// list all nodes, and they receive calls in turn. Write IPv6 addresses in brackets: [::1]:10001.
+    /// https:// turns TLS on, and http:// turns it off, separately for each side of --compare.
     #[arg(long, required = true, value_name = "HOST:PORT,...")]
     pub endpoints: Vec<String>,
+
+    #[command(flatten)]
+    pub tls: TlsArgs,
 
     /// The service to measure.
     ///
@@ -120,6 +125,18 @@ pub struct Args {
     #[arg(long, value_name = "[TARGET@]HOST:PORT,...")]
     #[arg(conflicts_with_all = ["load", "audit", "trace_once", "hgrm", "interval_log"])]
     pub compare: Option<CompareTarget>,
+
+    /// Replaces --cacert for the second side of --compare.
+    #[arg(long, requires = "compare", value_name = "FILE", value_parser = path::parser())]
+    pub compare_cacert: Option<PathBuf>,
+
+    /// Replaces --cert for the second side of --compare.
+    #[arg(long, requires = "compare", value_name = "FILE", value_parser = path::parser())]
+    pub compare_cert: Option<PathBuf>,
+
+    /// Replaces --key for the second side of --compare.
+    #[arg(long, requires = "compare", value_name = "FILE", value_parser = path::parser())]
+    pub compare_key: Option<PathBuf>,
 
     /// Rounds of --compare, up to 1000. From 6 rounds on, each ratio has a confidence interval of at least
     /// 95 % for its median.

@@ -8,6 +8,7 @@ use std::time::Duration;
 use clap::CommandFactory as _;
 use clap::error::ErrorKind;
 use distribkv::input::address;
+use distribkv::tls::ClientTls;
 
 use super::compare::{self, CompareSettings, PAUSE};
 use super::limit::Limits;
@@ -46,6 +47,8 @@ const SCAN_LENGTH_MAX: u32 = 100_000;
 pub struct Settings {
     /// Addresses to connect to, `host:port`.
     pub endpoints: Vec<String>,
+    /// `None`: plain text.
+    pub tls: Option<ClientTls>,
     /// The service to measure.
     pub target: Target,
     /// The operations.
@@ -142,7 +145,7 @@ impl Settings {
         }
         check_ranges(&args)?;
         let workload = workload_of(&args)?;
-        let endpoints = endpoints_of(&args)?;
+        let (endpoints, tls) = endpoints_of(&args)?;
         let in_flight = args.in_flight.unwrap_or(match (args.rate, &args.find_max) {
             (None, None) => IN_FLIGHT_CLOSED.max(args.threads),
             (None, Some(_)) => IN_FLIGHT_CEILING.max(args.threads),
@@ -164,6 +167,7 @@ impl Settings {
         check_audit(&args, workload, trace.as_ref().map(|replayed| &*replayed.trace))?;
         Ok(Self {
             endpoints,
+            tls,
             target: args.target,
             workload,
             preload: args.preload,
@@ -319,9 +323,11 @@ fn trace_of(path: &Path, args: &Args) -> Result<Trace, clap::Error> {
     Ok(trace)
 }
 
-fn endpoints_of(args: &Args) -> Result<Vec<String>, clap::Error> {
-    let lists = args.endpoints.iter().map(|text| address::parse_list(text)).collect::<Result<Vec<_>, _>>();
-    lists.map(|lists| lists.concat()).map_err(|fault| usage_error(&format!("--endpoints {fault}")))
+fn endpoints_of(args: &Args) -> Result<(Vec<String>, Option<ClientTls>), clap::Error> {
+    let endpoints = address::parse_endpoints(&args.endpoints);
+    let endpoints = endpoints.map_err(|fault| usage_error(&format!("--endpoints {fault}")))?;
+    let tls = args.tls.load(endpoints.scheme).map_err(|error| usage_error(&error.to_string()))?;
+    Ok((endpoints.addresses, tls))
 }
 
 /// An error for invalid options, in clap's format.
@@ -469,7 +475,7 @@ mod tests {
             "--endpoints c",
             "--endpoints :1",
             "--endpoints c:0",
-            "--endpoints https://c:1",
+            "--endpoints grpc://c:1",
             "--endpoints c:1,,d:1",
         ];
         for line in lines {

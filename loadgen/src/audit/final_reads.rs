@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use distribkv::tls::ClientTls;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
@@ -68,6 +69,7 @@ async fn read_all(settings: &Settings, shared: &Arc<Shared>, keys: &[Box<[u8]>])
             method,
             shared: Arc::clone(shared),
             endpoints: settings.endpoints.clone(),
+            tls: settings.tls.clone(),
             node,
             session: None,
             until: Instant::now() + TIME_MAX,
@@ -92,6 +94,7 @@ struct Reader {
     method: Method,
     shared: Arc<Shared>,
     endpoints: Vec<String>,
+    tls: Option<ClientTls>,
     node: usize,
     session: Option<Session>,
     until: Instant,
@@ -131,7 +134,7 @@ impl Reader {
     async fn ask(&mut self, key: &[u8]) -> Result<Vec<u8>, ControlError> {
         let mut session = match self.session.take() {
             Some(session) => session,
-            None => dial(self.endpoints[self.node % self.endpoints.len()].clone()).await?,
+            None => dial(&self.endpoints[self.node % self.endpoints.len()], self.tls.as_ref()).await?,
         };
         let mut message = Vec::new();
         Message { method: self.method, key, value: b"", number: 0 }.write(&mut message);

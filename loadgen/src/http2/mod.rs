@@ -15,7 +15,7 @@
 //! - Everything that grows has a limit: the ring buffer of streams, the pending bytes, a block of header
 //!   fields.
 //!
-//! Not supported: pushes (refused), priorities (ignored) and TLS. A server that exceeds its flow-control
+//! Not supported: pushes (refused) and priorities (ignored). A server that exceeds its flow-control
 //! windows is not penalized; its data is read.
 
 mod response_fields;

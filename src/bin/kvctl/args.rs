@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use clap::{Parser, Subcommand, ValueEnum};
 use distribkv::input::{address, duration, path};
+use distribkv::tls::TlsArgs;
 
 use crate::failure::Failure;
 
@@ -20,6 +21,9 @@ argument.
 
 With --output json, each result is one JSON object per line. Bytes that are valid UTF-8 are in the fields \
 `key` and `value`; other bytes are base64-encoded, in `key_base64` and `value_base64`.
+
+TLS is on with https:// in an endpoint, or with --cacert, --cert or --key unless the endpoints have http://. \
+KVCTL_CACERT, KVCTL_CERT and KVCTL_KEY replace missing flags.
 
 Exit status:
   0  success
@@ -85,6 +89,8 @@ pub struct Args {
     // Not read by clap, which would show the variable's value in the help and the flag in every usage line.
     #[arg(long, value_name = "HOST:PORT,...", global = true)]
     pub endpoints: Option<Vec<String>>,
+    #[command(flatten)]
+    pub tls: TlsArgs,
     /// Output format: text, or json with one object per line
     #[arg(
         long,
@@ -341,16 +347,17 @@ const ENDPOINTS_DEFAULT: &str = "localhost:10001,localhost:10002,localhost:10003
 
 /// The endpoints of the flag, or else of the environment variable if it is not empty, or else of `kvserver
 /// local`.
-pub fn endpoints(flag: Option<Vec<String>>, variable: Option<OsString>) -> Result<Vec<String>, Failure> {
+pub fn endpoints(
+    flag: Option<Vec<String>>,
+    variable: Option<OsString>,
+) -> Result<address::Endpoints, Failure> {
     let variable = variable.map(|value| value.to_string_lossy().into_owned());
     let (setting, texts) = match (flag, variable.filter(|value| !value.trim().is_empty())) {
         (Some(flag), _) => ("--endpoints", flag),
         (None, Some(variable)) => (ENDPOINTS_VARIABLE, vec![variable]),
         (None, None) => ("--endpoints", vec![ENDPOINTS_DEFAULT.to_owned()]),
     };
-    let lists = texts.iter().map(|text| address::parse_list(text));
-    let lists = lists.collect::<Result<Vec<_>, _>>().map_err(|fault| Failure::Address(setting, fault))?;
-    Ok(lists.concat())
+    address::parse_endpoints(&texts).map_err(|fault| Failure::Address(setting, fault))
 }
 
 /// A duration from 1ms to a day.
@@ -375,7 +382,7 @@ mod tests {
         let read = |flag: Option<&str>, variable: Option<&str>| {
             endpoints(flag.map(|flag| vec![flag.to_owned()]), variable.map(OsString::from))
         };
-        let of = |flag, variable| read(flag, variable).expect("valid addresses");
+        let of = |flag, variable| read(flag, variable).expect("valid addresses").addresses;
         assert_eq!(of(Some("a:1"), Some("b:2")), ["a:1"]);
         assert_eq!(of(None, Some("b:2,c:3")), ["b:2", "c:3"]);
         assert_eq!(of(Some("http://a:1/, [::1]:2,"), None), ["a:1", "[::1]:2"]);

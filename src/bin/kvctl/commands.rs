@@ -9,7 +9,9 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use distribkv::client::keyspace::{KeyRange, Keyspace};
-use distribkv::client::{Cause, Clerk, Error, NodeHealth, NodeStatus, Options, Setback, range_of_prefix};
+use distribkv::client::{
+    Cause, Clerk, Error, NodeHealth, NodeStatus, Options, Security, Setback, range_of_prefix,
+};
 use distribkv::ids::{NodeId, ShardId};
 use distribkv::input::address;
 use distribkv::wire::health::health_check_response::ServingStatus;
@@ -43,7 +45,9 @@ pub async fn run(args: Args) -> Result<(), Failure> {
     let timeout = args.timeout.unwrap_or(defaults.timeout);
     let options = Options { timeout, connect_timeout: defaults.connect_timeout.min(timeout), ..defaults };
     let endpoints = endpoints(args.endpoints, std::env::var_os(ENDPOINTS_VARIABLE))?;
-    let clerk = Clerk::connect_with(endpoints, options).map_err(Failure::Endpoint)?;
+    let tls = args.tls.or_variables("KVCTL").load(endpoints.scheme).map_err(Failure::Tls)?;
+    let security = Security::default().with_tls(tls);
+    let clerk = Clerk::connect_secure(endpoints.addresses, options, security).map_err(Failure::Endpoint)?;
     let data_timeout = args.timeout.unwrap_or(backup::DATA_TIMEOUT_DEFAULT);
     let keyspace = is_ordered(&args.command, args.keyspace)?.then(|| clerk.keyspace());
     let run = Run { clerk: clerk.clone(), keyspace, format: args.output, timeout, data_timeout };

@@ -10,6 +10,7 @@ use distribkv::client::keyspace::{LeaseLost, WatchError};
 use distribkv::client::{EndpointFault, Error};
 use distribkv::input::address::AddressFault;
 use distribkv::kv::backup::BackupError;
+use distribkv::tls::TlsError;
 
 use crate::escape::{EscapeFault, escape};
 use crate::txn_file::TxnFault;
@@ -36,6 +37,8 @@ pub enum Failure {
     Unreachable,
     /// The client rejected an endpoint.
     Endpoint(EndpointFault),
+    /// A certificate or key cannot be used.
+    Tls(TlsError),
     /// This setting contains an invalid address.
     Address(&'static str, AddressFault),
     /// The file does not contain a valid transaction.
@@ -115,7 +118,7 @@ impl Failure {
             Self::Endpoint(_) | Self::Address(..) | Self::Txn(..) | Self::Read(..) | Self::TooLong(..) => {
                 USAGE
             }
-            Self::Create(..) | Self::Escaped(..) | Self::EmptyPrefix => USAGE,
+            Self::Tls(_) | Self::Create(..) | Self::Escaped(..) | Self::EmptyPrefix => USAGE,
             Self::PartlyDeleted(1.., _) | Self::PartlyImported(..) => UNKNOWN,
             Self::OnlyInKeyspace(_) | Self::NotEmpty(_) => USAGE,
             Self::Watch(_, WatchError::Compacted { .. }) => NEGATIVE,
@@ -183,6 +186,7 @@ impl fmt::Display for Failure {
                 "no node could be reached; check --endpoints (KVCTL_ENDPOINTS) and whether the nodes are up",
             ),
             Self::Endpoint(fault) => fault.fmt(f),
+            Self::Tls(error) => error.fmt(f),
             Self::Address(setting, fault) => write!(f, "{setting} {fault}"),
             Self::Txn(file, fault) => write!(f, "{}: {fault}; see `kvctl txn --help`", file.display()),
             Self::Read(file, error) => write!(f, "cannot read {}: {error}", file.display()),

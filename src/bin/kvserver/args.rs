@@ -15,6 +15,8 @@ use distribkv::input::{address, path, text};
 use distribkv::log::{LostDirectory, RecoveredAt};
 use distribkv::planted::Planted;
 
+use crate::tls::TlsFlags;
+
 /// A node of a distribKV cluster, a strongly consistent, replicated key-value store.
 ///
 /// To run a cluster on three hosts, start kvserver on each of them with the same --peers and its own --id.
@@ -36,7 +38,7 @@ const PROFILE_DEFAULT: &str = "balanced";
 const AFTER_HELP: &str = "Exit codes:
   0   stopped on request
   1   I/O error on a file or socket
-  2   invalid flags or settings
+  2   invalid flags, settings or certificates
   10  data directory in use
   11  address in use
   12  io_uring not permitted
@@ -241,6 +243,9 @@ pub struct LocalArgs {
     /// With every profile except dev, each node uses an equal share of the CPUs, and none is pinned.
     #[arg(long, value_name = "NAME|FILE", default_value = "dev")]
     pub profile: String,
+    /// Use mutual TLS for clients and between the nodes, with a throwaway CA in DATA_DIR/tls.
+    #[arg(long)]
+    pub tls: bool,
     /// Log level: error, warn, info, debug, trace.
     #[arg(long, default_value = "info")]
     pub log_level: String,
@@ -316,6 +321,8 @@ pub struct NodeArgs {
     /// it when they refuse the empty directory.
     #[arg(long, value_name = "ID", num_args = 0..=1, require_equals = true, value_parser = cluster_id)]
     pub recover: Option<Option<ClusterId>>,
+    #[command(flatten)]
+    pub tls: TlsFlags,
     /// Exit when the parent process, which has this id, exits.
     #[arg(long, hide = true, require_equals = true, value_name = "PID")]
     pub die_with_parent: Option<u32>,
@@ -349,6 +356,7 @@ impl NodeArgs {
         if let Some(dir) = &self.data_dir {
             settings.node.data_dir = Some(dir.clone());
         }
+        self.tls.apply(&mut settings.node);
         if settings.cluster.peers.is_empty() && self.config.is_none() {
             settings.cluster.peers = vec!["localhost:10001".into()];
             settings.node.id = settings.node.id.max(1);
@@ -498,7 +506,7 @@ mod tests {
             (&["--peers", "a:1,b"][..], "--peers \"b\": the port is missing"),
             (&["--peers", ""], "--peers \"\": there is no address"),
             (&["--peers", "a:1,a:1"], "--peers: names a:1 twice"),
-            (&["--listen", "https://a:1"], "--listen \"https://a:1\": TLS"),
+            (&["--listen", "https://a:1"], "--listen \"https://a:1\": omit https://"),
         ] {
             let error = settings(flags).expect_err(named);
             assert!(error.contains(named), "{error}");

@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use crate::args::LocalArgs;
 use crate::event;
+use crate::local_tls::LocalTls;
 use crate::output;
 use distribkv::config::LogFormat;
 use distribkv::env::executor::{LOCKED_BYTES_PER_CORE, lockable_bytes};
@@ -41,6 +42,12 @@ enum Event {
 pub fn run(args: &LocalArgs) -> i32 {
     let of_profile = || event::format_of_file(Path::new(&args.profile));
     event::set_format(args.log_format.or_else(of_profile).unwrap_or(LogFormat::Text));
+    if let Some(tls) = tls_of(args)
+        && let Err(error) = tls.create()
+    {
+        print_error(&format!("cannot create certificates in {}: {error}", tls.dir.display()));
+        return 1;
+    }
     let (sender, events) = mpsc::channel();
     let watcher = sender.clone();
     thread::spawn(move || watch_signals(&watcher));
@@ -61,6 +68,10 @@ pub fn run(args: &LocalArgs) -> i32 {
         None if stop(&mut children) => 0,
         None => 1,
     }
+}
+
+fn tls_of(args: &LocalArgs) -> Option<LocalTls> {
+    args.tls.then(|| LocalTls::in_data_dir(&args.data_dir))
 }
 
 /// Reports Ctrl-C, SIGTERM and a closed terminal. A second Ctrl-C or SIGTERM exits immediately, and kills the
@@ -119,6 +130,9 @@ fn start(args: &LocalArgs, node: u16, peers: &str, events: &mpsc::Sender<Event>)
     if let Some(shards) = args.shards {
         command.args(["--shards", &shards.to_string()]);
     }
+    if let Some(tls) = tls_of(args) {
+        tls.add_node_flags(&mut command);
+    }
     // With its own process group, the node gets no Ctrl-C from the terminal, only the SIGTERM of `stop`.
     command.process_group(0);
     let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
@@ -176,7 +190,7 @@ fn watch(
             Event::Ready(node) => {
                 ready.insert(node);
                 if ready.len() == usize::from(args.nodes) {
-                    print_next_steps(peers);
+                    print_next_steps(args, peers);
                 }
             }
             Event::Exited(node) => {
@@ -206,7 +220,7 @@ fn print_line(line: &str) {
     output::stdout().line(event::Event::info("local", line));
 }
 
-fn print_next_steps(peers: &[String]) {
+fn print_next_steps(args: &LocalArgs, peers: &[String]) {
     let endpoints = peers.join(",");
     let serving = format!("{} nodes serve on {endpoints}", peers.len());
     if event::is_json() {
@@ -217,12 +231,17 @@ fn print_next_steps(peers: &[String]) {
     print_line(&format!("{serving}. In another terminal:"));
     let is_default = peers.first().is_some_and(|peer| peer == KVCTL_DEFAULT_ENDPOINT);
     let endpoints_flag = if is_default { String::new() } else { format!("--endpoints {endpoints} ") };
+    let tls = tls_of(args).map(|tls| tls.client_flags()).unwrap_or_default();
     for command in ["put greeting hello", "get greeting", "status"] {
-        print_line(&format!("  cargo run --release --bin kvctl -- {endpoints_flag}{command}"));
+        print_line(&format!("  cargo run --release --bin kvctl -- {endpoints_flag}{tls}{command}"));
     }
     print_line(&format!(
-        "  cargo run --release -p loadgen -- --endpoints {endpoints} --workload put --duration 10s"
+        "  cargo run --release -p loadgen -- --endpoints {endpoints} {tls}--workload put --duration 10s"
     ));
+    if args.tls {
+        print_line(&format!("  etcdctl --endpoints https://{} {tls}put greeting hello", peers[0]));
+        print_line(&format!("  curl {tls}https://{}/health", peers[0]));
+    }
     print_line("Ctrl-C stops them.");
     print_line("");
 }

@@ -6,6 +6,7 @@ mod event;
 mod heap;
 mod inspect;
 mod local;
+mod local_tls;
 mod logging;
 mod output;
 mod placement;
@@ -13,6 +14,7 @@ mod restore;
 mod restore_input;
 mod recover;
 mod serve;
+mod tls;
 mod tune;
 #[path = "../../env/os/heap.rs"]
 mod os_heap;

@@ -37,7 +37,7 @@ fn command(args: impl Iterator<Item = String>) -> String {
 }
 
 /// Quotes a word for a shell if necessary.
-fn quoted(word: &str) -> Cow<'_, str> {
+pub fn quoted(word: &str) -> Cow<'_, str> {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_./:,=+@%".contains(&byte);
     if !word.is_empty() && word.bytes().all(is_plain) {
         Cow::Borrowed(word)

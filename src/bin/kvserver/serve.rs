@@ -25,6 +25,7 @@ use crate::heap;
 use crate::output;
 use crate::placement::placements;
 use crate::recover;
+use crate::tls;
 use crate::tune::{self, gather};
 
 /// File descriptors that are reserved for logs, tables and links.
@@ -48,6 +49,7 @@ pub fn run(
     let open_files_max = process::raise_open_files().map_err(not_raised)?;
     let stop_signal = watch_signals(&starting)?;
     output::start();
+    let tls = tls::start(&settings)?;
     let placements = placements(&settings)?;
     let dir = settings.data_dir();
     let _lock = lock(&settings)?;
@@ -63,11 +65,15 @@ pub fn run(
              listen on a network address, or on all addresses with --listen 0.0.0.0:PORT"
         );
     }
+    for warning in tls::plain_text_warnings(&settings, &listeners.addresses) {
+        tracing::warn!("{warning}");
+    }
     tune::warn_at_start(&settings);
     heap::make_ready(&settings);
     let options = ServerOptions {
         profile,
         connections_max: connections_max(open_files_max, cores),
+        tls,
         spin: busy_poll_limit(&settings, gather::cpu_quota_milli()),
         starting,
         announce,

@@ -15,6 +15,7 @@ use crate::client::error::{Cause, Error, Reaction, Reason, Setback};
 use crate::client::routing::TARGETS_MAX;
 use crate::client::rpc;
 use crate::client::status::Verdict;
+use crate::client::tls;
 use crate::input::address;
 use crate::wire::etcdserverpb as pb;
 use pb::cluster_client::ClusterClient;
@@ -115,16 +116,21 @@ impl Caller {
         let remaining = || options.timeout.saturating_sub(started.elapsed());
         let mut read_timeout = options.policy.attempt_timeout.min(options.timeout / 3);
         let mut failures = 0;
+        let mut has_reached = false;
         while !self.clerk.is_closed() {
             let address = Arc::clone(&self.nodes().addresses[0]);
             let limit = if access == Access::Write { remaining() } else { read_timeout.min(remaining()) };
             let attempt =
                 self.clerk.channels.to(&address).map(|to| send(to, request_of(message.clone(), access)));
+            let mut is_mismatch = false;
             let (cause, detail) = match attempt {
                 Err(fault) => (Cause::Unreached, fault.to_string()),
                 Ok(attempt) => match timeout(limit, attempt).await {
                     Ok(Ok(response)) => return Ok(Answered { address, response: response.into_inner() }),
-                    Ok(Err(status)) => (cause_of(&status), status.message().to_owned()),
+                    Ok(Err(status)) => {
+                        is_mismatch = tls::is_mismatch(&status);
+                        (cause_of(&status), status.message().to_owned())
+                    }
                     Err(_) => {
                         // A large answer may need more time on every node.
                         read_timeout = read_timeout.saturating_mul(2);
@@ -137,6 +143,11 @@ impl Caller {
                 self.avoid(&address);
             }
             let round = failures / self.nodes().addresses.len() as u32;
+            has_reached |= cause != Cause::Unreached;
+            // Each node is down or has other TLS settings.
+            if is_mismatch && round > 0 && !has_reached {
+                return Err(error);
+            }
             let delay = options.policy.backoff.delay(round, RandomState::new().hash_one(failures));
             // An attempt just before the deadline could only turn "not executed" into an unknown outcome.
             if !matches!(error, Error::TryAgain { .. } | Error::SlowDown { .. }) || delay * 2 >= remaining() {

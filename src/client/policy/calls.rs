@@ -284,6 +284,13 @@ impl<P: Clone, A> Policy<P, A> {
         }
     }
 
+    /// Ends the calls without an attempt in flight, because no retry can succeed.
+    pub(crate) fn fail_waiting(&mut self, setback: &Setback) {
+        let waiting =
+            self.calls.iter().filter(|(_, call)| matches!(call.phase, Phase::Table | Phase::Backoff));
+        self.fail_queued(waiting.map(|(id, _)| *id).collect(), setback);
+    }
+
     /// Ends calls that waited for a session which could not be opened.
     pub(super) fn fail_queued(&mut self, queued: BTreeSet<CallId>, setback: &Setback) {
         for id in queued {

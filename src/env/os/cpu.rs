@@ -73,6 +73,12 @@ pub fn yield_now() {
     unsafe { libc::sched_yield() };
 }
 
+/// Gives this thread about a third of the weight of its creator when they compete for a CPU.
+pub fn lower_priority() {
+    // SAFETY: the call takes no pointer. On Linux it affects only this thread, and needs no privilege.
+    unsafe { libc::nice(5) };
+}
+
 /// Lowers this thread to `SCHED_IDLE`: it runs only on CPUs that are otherwise idle.
 ///
 /// # Errors

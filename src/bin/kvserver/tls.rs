@@ -1,0 +1,114 @@
+//! The TLS of a node: its flags, loading at the start, and the warnings about plain text.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+
+use distribkv::config::{Node, Settings};
+use distribkv::host::exit::Exit;
+use distribkv::input::path;
+use distribkv::tls::{Files, NodeOptions, NodeTls, start_reloading};
+
+/// The TLS flags of a node.
+#[derive(Debug, Default, clap::Args)]
+pub struct TlsFlags {
+    /// Certificate for clients (PEM), followed by its intermediate CAs. Clients must then use TLS. All TLS
+    /// files are reloaded when they change.
+    #[arg(long, value_name = "FILE", value_parser = path::parser(), help_heading = "TLS")]
+    cert_file: Option<PathBuf>,
+    /// Private key of --cert-file (PEM, not encrypted).
+    #[arg(long, value_name = "FILE", value_parser = path::parser(), help_heading = "TLS")]
+    key_file: Option<PathBuf>,
+    /// Accept only clients with a certificate of one of these CAs (PEM).
+    #[arg(long, value_name = "FILE", value_parser = path::parser(), help_heading = "TLS")]
+    trusted_ca_file: Option<PathBuf>,
+    /// Use the common name of a client's certificate as its user name. Needs --trusted-ca-file.
+    #[arg(long, value_name = "BOOL", help_heading = "TLS")]
+    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    client_cert_auth: Option<bool>,
+    /// Certificate for the links between nodes (PEM), valid as server and as client for this node's host in
+    /// --peers. All nodes must then use TLS.
+    #[arg(long, value_name = "FILE", value_parser = path::parser(), help_heading = "TLS")]
+    peer_cert_file: Option<PathBuf>,
+    /// Private key of --peer-cert-file (PEM, not encrypted).
+    #[arg(long, value_name = "FILE", value_parser = path::parser(), help_heading = "TLS")]
+    peer_key_file: Option<PathBuf>,
+    /// The CAs of the other nodes' certificates (PEM).
+    #[arg(long, value_name = "FILE", value_parser = path::parser(), help_heading = "TLS")]
+    peer_trusted_ca_file: Option<PathBuf>,
+    /// Require a certificate from other nodes. --peer-trusted-ca-file implies it.
+    #[arg(long, value_name = "BOOL", help_heading = "TLS")]
+    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    peer_client_cert_auth: Option<bool>,
+}
+
+impl TlsFlags {
+    /// Overrides the settings from files. The flags bypass TOML, because a path need not be UTF-8.
+    pub fn apply(&self, node: &mut Node) {
+        for (flag, setting) in [
+            (&self.cert_file, &mut node.cert_file),
+            (&self.key_file, &mut node.key_file),
+            (&self.trusted_ca_file, &mut node.trusted_ca_file),
+            (&self.peer_cert_file, &mut node.peer_cert_file),
+            (&self.peer_key_file, &mut node.peer_key_file),
+            (&self.peer_trusted_ca_file, &mut node.peer_trusted_ca_file),
+        ] {
+            *setting = flag.clone().or(setting.take());
+        }
+        node.client_cert_auth = self.client_cert_auth.unwrap_or(node.client_cert_auth);
+        node.peer_client_cert_auth = self.peer_client_cert_auth.unwrap_or(node.peer_client_cert_auth);
+    }
+}
+
+/// Loads the certificates of a node, and keeps them up to date.
+pub fn start(settings: &Settings) -> Result<NodeTls, Exit> {
+    let node = settings.node.clone();
+    let options = NodeOptions {
+        clients: Files { cert: node.cert_file, key: node.key_file, ca: node.trusted_ca_file },
+        client_cert_auth: node.client_cert_auth,
+        peers: Files { cert: node.peer_cert_file, key: node.peer_key_file, ca: node.peer_trusted_ca_file },
+        addresses: settings.cluster.peers.clone(),
+        own_address: settings.cluster.peers[node.id as usize - 1].clone(),
+    };
+    let tls = NodeTls::load(options).map_err(|error| Exit::Usage(error.to_string()))?;
+    start_reloading(&tls).map_err(|source| Exit::Io { what: "watching the TLS files".into(), source })?;
+    Ok(tls)
+}
+
+/// The warnings for a node that other hosts can reach in plain text.
+pub fn plain_text_warnings(settings: &Settings, addresses: &[SocketAddr]) -> Vec<String> {
+    let mut warnings = Vec::new();
+    let Some(address) = addresses.iter().find(|address| !address.ip().to_canonical().is_loopback()) else {
+        return warnings;
+    };
+    if settings.node.cert_file.is_none() {
+        warnings.push(format!(
+            "serving clients on {address} without TLS: data and passwords are readable on the network; set \
+             --cert-file and --key-file"
+        ));
+    }
+    if settings.node.peer_cert_file.is_none() && settings.cluster.peers.len() > 1 {
+        warnings.push(format!(
+            "accepting peers on {address} without TLS: any host that reaches this port can pose as a node \
+             and bypass access control; set --peer-cert-file, --peer-key-file and --peer-trusted-ca-file"
+        ));
+    }
+    warnings
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn plain_text_is_reported_unless_the_node_listens_on_loopback() {
+        let warnings = |node: &str, address: &str| {
+            let text = format!("[cluster]\npeers = 'a:1,b:1'\n[node]\n{node}");
+            let settings = Settings::of_layers(&[("test".into(), text)]).expect("valid settings");
+            plain_text_warnings(&settings, &[address.parse().expect("an address")])
+        };
+        assert!(warnings("", "127.0.0.1:1").is_empty() && warnings("", "[::1]:1").is_empty());
+        assert_eq!(warnings("", "0.0.0.0:1").len(), 2);
+        assert!(warnings("cert_file = 'a'", "10.0.0.1:1").concat().starts_with("accepting peers"));
+        assert!(warnings("cert_file = 'a'\npeer_cert_file = 'a'", "10.0.0.1:1").is_empty());
+    }
+}

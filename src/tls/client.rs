@@ -1,0 +1,93 @@
+//! The TLS of a gRPC client, on tokio.
+
+use std::future::poll_fn;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fmt, io};
+
+use rustls::{ClientConfig, ProtocolVersion};
+use tokio::io::{AsyncRead, AsyncWrite};
+
+use super::credentials::{KeyPair, Trust};
+use super::error::TlsError;
+use super::explain::Explainer;
+use super::files::{Contents, Files, Reloadable};
+use super::handshake::Handshake;
+use super::stream::Stream;
+use super::workers::Workers;
+
+/// The CA bundles of Debian, Red Hat, SUSE and Alpine.
+const SYSTEM_CAS: [&str; 4] = [
+    "/etc/ssl/certs/ca-certificates.crt",
+    "/etc/pki/tls/certs/ca-bundle.crt",
+    "/etc/ssl/ca-bundle.pem",
+    "/etc/ssl/cert.pem",
+];
+
+/// How long a client waits for the server to accept its certificate. A node answers at once, but a proxy may
+/// stay silent until the first request.
+const VERDICT_WAIT_MAX: Duration = Duration::from_millis(500);
+
+/// The certificates of a client. Cheap to clone. The files are read again for each new connection, so a
+/// long-running program uses renewed certificates.
+#[derive(Clone)]
+pub struct ClientTls {
+    config: Arc<Reloadable<Arc<ClientConfig>>>,
+    explainer: Arc<Explainer>,
+}
+
+impl fmt::Debug for ClientTls {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("ClientTls").field(&self.explainer.files).finish()
+    }
+}
+
+impl ClientTls {
+    /// Reads and validates the files. Without a CA file, the client trusts the CAs of `SSL_CERT_FILE`, or
+    /// else those of the system.
+    ///
+    /// # Errors
+    /// A file is missing, invalid or expired.
+    pub fn load(mut files: Files) -> Result<Self, TlsError> {
+        files.ca = files.ca.or_else(system_cas);
+        let config = Arc::new(Reloadable::load(&files, Box::new(config_of))?);
+        Ok(Self { config, explainer: Arc::new(Explainer { remote: "server", files }) })
+    }
+
+    /// Performs the handshake on a connection to `address` (`host:port`). The caller limits the time.
+    ///
+    /// # Errors
+    /// The connection failed, or one side refused the other: see [`TlsError::of_io`].
+    pub async fn connect<IO: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        mut io: IO,
+        address: &str,
+    ) -> io::Result<Stream<IO>> {
+        let config = Arc::clone(&self.config);
+        // While the files are being replaced, the previous ones are used.
+        let _ = tokio::task::spawn_blocking(move || config.reload()).await;
+        let handshake = Handshake::new(&mut io, Workers::Caller, &self.explainer);
+        let mut session = handshake.connect(Arc::clone(&*self.config.current()), address).await?;
+        // In TLS 1.3, the client finishes before the server has checked its certificate. Without this wait,
+        // a refusal would look like a lost request, whose outcome is unknown.
+        if session.connection.protocol_version() == Some(ProtocolVersion::TLSv1_3) {
+            let verdict = poll_fn(|context| session.poll_first_record(&mut io, context));
+            tokio::time::timeout(VERDICT_WAIT_MAX, verdict).await.unwrap_or(Ok(()))?;
+        }
+        let mut stream = Stream::plain(io);
+        stream.encrypt(session);
+        Ok(stream)
+    }
+}
+
+fn system_cas() -> Option<PathBuf> {
+    let named = std::env::var_os("SSL_CERT_FILE").filter(|path| !path.is_empty()).map(PathBuf::from);
+    named.or_else(|| SYSTEM_CAS.into_iter().map(PathBuf::from).find(|path| path.is_file()))
+}
+
+fn config_of(contents: &Contents) -> Result<Arc<ClientConfig>, TlsError> {
+    let missing = || TlsError::new("this system has no CA certificates; name the CA's file (--cacert)");
+    let trust = Trust::parse(contents.ca.as_ref().ok_or_else(missing)?)?;
+    Ok(trust.client_config(KeyPair::of(contents)?.as_ref(), b"h2"))
+}

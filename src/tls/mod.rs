@@ -1,0 +1,53 @@
+//! TLS 1.2 and 1.3 for nodes and clients, on rustls.
+//!
+//! ```text
+//! files ─ pem ─► credentials ─┬─► node: accepts clients and peers, connects to peers ─┐
+//!   ▲ reloaded                └─► client: connects to nodes ──────────────────────────┤
+//!                                               stream ◄── handshake (on `workers`) ◄─┘
+//! ```
+//!
+//! Invariants:
+//! - A handshake uses the last set of files that was valid as a whole. Open connections are not affected by
+//!   a reload.
+//! - Sessions are never resumed, so every connection is verified against the current CAs and the current
+//!   time.
+//! - Every error names its reason and the local file that is involved.
+//!
+//! Not supported: revocation lists, encrypted keys, and a choice of cipher suites.
+
+mod args;
+mod authority;
+mod certificate;
+mod client;
+mod credentials;
+mod error;
+mod explain;
+mod files;
+mod handshake;
+mod node;
+mod peer_verifier;
+mod pem;
+mod reload;
+mod stream;
+mod workers;
+
+pub use args::TlsArgs;
+pub use authority::{Authority, Issued, Subject};
+pub use client::ClientTls;
+pub use error::TlsError;
+pub use files::Files;
+pub use node::{Expiry, NodeOptions, NodeTls, Remote};
+pub use reload::start_reloading;
+pub use stream::{Session, Stream};
+
+/// The first bytes of a client's handshake: the type of the record, and the major version.
+pub const HANDSHAKE_PREFIX: &[u8] = &[0x16, 3];
+
+/// The fatal alert `unexpected_message`. A node that requires TLS sends it to a peer that uses plain text.
+pub const PLAIN_TEXT_ALERT: &[u8] = &[0x15, 3, 3, 0, 2, 2, 10];
+
+/// The metadata key that marks the answer to a gRPC call in plain text, from a node that requires TLS.
+pub const REQUIRED_HEADER: &str = "distribkv-tls-required";
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,224 @@
+//! The data path after the handshake.
+//!
+//! rustls reads 4 KiB at a time. The buffers here keep the number of system calls the same as without TLS:
+//! one read for all records that have arrived, and one write for up to 64 KiB.
+//!
+//! Invariants:
+//! - A write may leave bytes in the buffer. The caller must flush.
+//! - A write takes no bytes while the previous ones are not in the socket.
+//! - The end of the socket is the end of the stream, even without `close_notify`. HTTP and the links detect
+//!   truncated messages by their own framing.
+
+use std::io::{self, BufRead as _, Write as _};
+use std::ops::Range;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use rustls::Connection;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+use super::explain::Explainer;
+
+/// The bounds of the input buffer. It doubles when a read fills it.
+const INPUT_BYTES_MIN: usize = 4 << 10;
+const INPUT_BYTES_MAX: usize = 64 << 10;
+
+/// Reads without application data before other tasks run.
+const READS_PER_POLL_MAX: usize = 4;
+
+/// The result of a handshake: the keys and buffers of a connection.
+pub struct Session {
+    pub(super) connection: Box<Connection>,
+    explainer: Arc<Explainer>,
+    input: Vec<u8>,
+    /// The part of `input` that rustls has not taken yet.
+    unread: Range<usize>,
+    output: Vec<u8>,
+    /// The bytes of `output` that are in the socket.
+    written: usize,
+}
+
+impl Session {
+    /// `input` has the bytes that arrived after the handshake.
+    pub(super) fn new(connection: Box<Connection>, mut input: Vec<u8>, explainer: Arc<Explainer>) -> Self {
+        let unread = 0..input.len();
+        input.resize(input.len().max(INPUT_BYTES_MIN), 0);
+        Self { connection, explainer, input, unread, output: Vec::new(), written: 0 }
+    }
+
+    fn poll_read(
+        &mut self,
+        io: &mut (impl AsyncRead + Unpin),
+        context: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        for _ in 0..READS_PER_POLL_MAX {
+            if self.decrypt(buf)? || ready!(self.poll_fill(io, context))? == 0 {
+                return Poll::Ready(Ok(()));
+            }
+        }
+        context.waker().wake_by_ref();
+        Poll::Pending
+    }
+
+    /// Decrypts the buffered records into `buf`. Returns false if the read needs more input.
+    fn decrypt(&mut self, buf: &mut ReadBuf<'_>) -> io::Result<bool> {
+        let before = buf.filled().len();
+        while buf.remaining() > 0 {
+            let mut reader = self.connection.reader();
+            match reader.fill_buf() {
+                // The other side has sent `close_notify`.
+                Ok([]) => break,
+                Ok(plain) => {
+                    let count = plain.len().min(buf.remaining());
+                    buf.put_slice(&plain[..count]);
+                    reader.consume(count);
+                }
+                Err(error) if error.kind() != io::ErrorKind::WouldBlock => return Err(error),
+                Err(_) if self.unread.is_empty() => return Ok(buf.filled().len() > before),
+                Err(_) => self.process_input()?,
+            }
+        }
+        Ok(true)
+    }
+
+    fn process_input(&mut self) -> io::Result<()> {
+        self.unread.start += self.connection.read_tls(&mut &self.input[self.unread.clone()])?;
+        self.connection.process_new_packets().map_err(|error| self.explainer.explain(&error))?;
+        Ok(())
+    }
+
+    /// Reads from the socket once, into the empty input buffer.
+    fn poll_fill(
+        &mut self,
+        io: &mut (impl AsyncRead + Unpin),
+        context: &mut Context<'_>,
+    ) -> Poll<io::Result<usize>> {
+        assert!(self.unread.is_empty(), "the bytes {:?} would be overwritten", self.unread);
+        if self.unread.end == self.input.len() && self.input.len() < INPUT_BYTES_MAX {
+            self.input.resize(self.input.len() * 2, 0);
+        }
+        let mut buf = ReadBuf::new(&mut self.input);
+        ready!(Pin::new(io).poll_read(context, &mut buf))?;
+        self.unread = 0..buf.filled().len();
+        Poll::Ready(Ok(self.unread.end))
+    }
+
+    /// Waits for the first bytes after the handshake, and fails if they are an alert. Data stays readable.
+    pub(super) fn poll_first_record(
+        &mut self,
+        io: &mut (impl AsyncRead + Unpin),
+        context: &mut Context<'_>,
+    ) -> Poll<io::Result<()>> {
+        if !self.connection.wants_read() {
+            return Poll::Ready(Ok(()));
+        }
+        if self.unread.is_empty() && ready!(self.poll_fill(io, context))? == 0 {
+            return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into()));
+        }
+        Poll::Ready(self.process_input())
+    }
+
+    fn poll_write(
+        &mut self,
+        io: &mut (impl AsyncWrite + Unpin),
+        context: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        ready!(self.poll_send(io, context))?;
+        let taken = self.connection.writer().write(buf)?;
+        // If the socket is full, the next write or flush continues.
+        let _ = self.poll_send(io, context)?;
+        Poll::Ready(Ok(taken))
+    }
+
+    /// Writes all encrypted bytes to the socket.
+    fn poll_send(
+        &mut self,
+        io: &mut (impl AsyncWrite + Unpin),
+        context: &mut Context<'_>,
+    ) -> Poll<io::Result<()>> {
+        while self.connection.wants_write() {
+            self.connection.write_tls(&mut self.output)?;
+        }
+        while self.written < self.output.len() {
+            match ready!(Pin::new(&mut *io).poll_write(context, &self.output[self.written..]))? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                written => self.written += written,
+            }
+        }
+        self.output.clear();
+        self.written = 0;
+        Poll::Ready(Ok(()))
+    }
+}
+
+/// A connection with or without TLS. One type for both, so that its users are compiled once.
+pub struct Stream<IO> {
+    io: IO,
+    session: Option<Session>,
+}
+
+impl<IO> Stream<IO> {
+    /// A connection that passes all bytes through.
+    pub fn plain(io: IO) -> Self {
+        Self { io, session: None }
+    }
+
+    /// Encrypts all further bytes.
+    ///
+    /// # Panics
+    /// The connection is encrypted already.
+    pub fn encrypt(&mut self, session: Session) {
+        assert!(self.session.replace(session).is_none(), "a connection has one handshake");
+    }
+
+    /// The underlying connection.
+    pub fn get_ref(&self) -> &IO {
+        &self.io
+    }
+}
+
+impl<IO: AsyncRead + Unpin> AsyncRead for Stream<IO> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let Self { io, session } = self.get_mut();
+        match session {
+            None => Pin::new(io).poll_read(context, buf),
+            Some(session) => session.poll_read(io, context, buf),
+        }
+    }
+}
+
+impl<IO: AsyncWrite + Unpin> AsyncWrite for Stream<IO> {
+    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        let Self { io, session } = self.get_mut();
+        match session {
+            None => Pin::new(io).poll_write(context, buf),
+            Some(session) => session.poll_write(io, context, buf),
+        }
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let Self { io, session } = self.get_mut();
+        if let Some(session) = session {
+            ready!(session.poll_send(io, context))?;
+        }
+        Pin::new(io).poll_flush(context)
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let Self { io, session } = self.get_mut();
+        if let Some(session) = session {
+            ready!(session.poll_send(io, context))?;
+            session.connection.send_close_notify();
+            // A flushed stream closes without waiting, even if the other side does not read.
+            let _ = session.poll_send(io, context)?;
+        }
+        Pin::new(io).poll_shutdown(context)
+    }
+}

@@ -1,0 +1,286 @@
+//! TLS with real processes: every combination of settings, the errors of both sides, and the replacement of
+//! certificates under load.
+
+use std::cell::Cell;
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::process::Command;
+use std::time::Duration;
+
+use distribkv::client::{Clerk, Options, Security, Writes};
+use distribkv::tls::{Authority, ClientTls, Files, Subject};
+use distribkv::wire::v1::kv_client::KvClient;
+use tempfile::TempDir;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+
+use crate::processes::{Cluster, Exit, Process, WAIT_MAX, free_port, get, new_dir, put};
+
+const NODE: Subject<'_> = Subject { name: "node", hosts: &["127.0.0.1"], days: 90 };
+const CLIENT: Subject<'_> = Subject { name: "client", hosts: &[], days: 90 };
+
+const FOR_CLIENTS: &str =
+    " --cert-file node.crt --key-file node.key --trusted-ca-file ca.crt --client-cert-auth";
+const FOR_PEERS: &str = " --peer-cert-file node.crt --peer-key-file node.key --peer-trusted-ca-file ca.crt";
+const AS_CLIENT: &str = "--cacert ca.crt --cert client.crt --key client.key";
+
+const KVCTL: &str = env!("CARGO_BIN_EXE_kvctl");
+const KVSERVER: &str = env!("CARGO_BIN_EXE_kvserver");
+
+/// A directory with the files of a CA, a node and a client. Programs run in it.
+struct Pki {
+    dir: TempDir,
+    ca: Authority,
+}
+
+impl Pki {
+    fn new() -> Self {
+        let pki = Self { dir: new_dir(), ca: Authority::new("ca").expect("a CA") };
+        pki.write("ca.crt", &pki.ca.pem());
+        pki.issue(&pki.ca, NODE);
+        pki.issue(&pki.ca, CLIENT);
+        pki
+    }
+
+    /// Replaces a file atomically.
+    fn write(&self, name: &str, text: &str) {
+        let new = self.dir.path().join("new");
+        fs::write(&new, text).and_then(|()| fs::rename(new, self.dir.path().join(name))).expect("writable");
+    }
+
+    fn issue(&self, ca: &Authority, subject: Subject<'_>) {
+        ca.issue(subject).and_then(|issued| issued.write(self.dir.path(), subject.name)).expect("writable");
+    }
+
+    fn client(&self) -> ClientTls {
+        let file = |name| Some(self.dir.path().join(name));
+        let files = Files { cert: file("client.crt"), key: file("client.key"), ca: file("ca.crt") };
+        ClientTls::load(files).expect("valid files")
+    }
+
+    fn spawn(&self, mut command: Command, flags: &str) -> Process {
+        command.args(flags.split_whitespace()).current_dir(self.dir.path());
+        Process::start(command)
+    }
+
+    async fn run(&self, program: &str, flags: &str) -> Exit {
+        self.spawn(Command::new(program), flags).wait_for_exit().await
+    }
+
+    fn start(&self, cluster: &mut Cluster, id: u32, flags: &str) {
+        cluster.nodes[id as usize - 1].process = Some(self.spawn(cluster.command(id), flags));
+    }
+
+    async fn cluster(&self, nodes: u32, flags: &str) -> Cluster {
+        let mut cluster = Cluster::new(nodes, &["--shards", "2"]);
+        (1..=nodes).for_each(|id| self.start(&mut cluster, id, flags));
+        for id in 1..=nodes {
+            cluster.wait_until_ready(id).await;
+        }
+        cluster
+    }
+}
+
+#[track_caller]
+fn assert_exit(exit: &Exit, code: i32, part: &str) {
+    assert!(exit.code == Some(code) && exit.output.contains(part), "expected {code} and {part:?}: {exit:?}");
+}
+
+/// Waits until every node has reloaded its files for clients and for peers this number of times.
+async fn wait_for_reloads(cluster: &Cluster, times: usize) {
+    let reloaded = async {
+        for node in &cluster.nodes {
+            while node.process().output_lines().concat().matches("reloaded the TLS").count() < 2 * times {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+        }
+    };
+    tokio::time::timeout(WAIT_MAX, reloaded).await.expect("the nodes reload their files");
+}
+
+#[tokio::test]
+async fn the_ca_and_all_certificates_are_replaced_under_load() {
+    let pki = Pki::new();
+    let mut cluster = pki.cluster(3, &[FOR_CLIENTS, FOR_PEERS].concat()).await;
+    let security = Security::default().with_tls(pki.client());
+    let clerk = Clerk::connect_secure(cluster.addresses(), Options::default(), security.clone());
+    let (clerk, is_done) = (clerk.expect("valid endpoints"), Cell::new(false));
+    let load = async {
+        let mut appends = 0;
+        while !is_done.get() {
+            clerk.append("count", "x").await.expect("an old connection works");
+            // Without retries, so that one failed handshake fails the test.
+            let channel =
+                security.channel(&cluster.nodes[appends % 3].address, WAIT_MAX).expect("an address");
+            KvClient::new(channel).get(get("count")).await.expect("a new connection works");
+            appends += 1;
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+        appends
+    };
+    let replace = async {
+        let next = Authority::new("next").expect("a CA");
+        pki.write("ca.crt", &(pki.ca.pem() + &next.pem()));
+        wait_for_reloads(&cluster, 1).await;
+        pki.issue(&next, CLIENT);
+        let renewed = next.issue(Subject { days: 10, ..NODE }).expect("valid names");
+        pki.write("node.crt", &renewed.cert);
+        cluster.node(1).process().wait_for_line("previous ones: TLS: node.key: the key does not match").await;
+        pki.write("node.key", &renewed.key);
+        wait_for_reloads(&cluster, 2).await;
+        pki.write("ca.crt", &next.pem());
+        wait_for_reloads(&cluster, 3).await;
+        is_done.set(true);
+    };
+    let (appends, ()) = tokio::join!(load, replace);
+    assert_eq!(clerk.get("count").await.expect("a read").kv.map(|kv| kv.value.len()), Some(appends));
+    for node in &cluster.nodes {
+        node.process().wait_for_line("the certificate node.crt expires on").await;
+        let log = node.process().output_lines().join("\n");
+        assert!(!log.contains("link down") && !log.contains("connection failed"), "{log}");
+    }
+    // The restarted node trusts only the new CA.
+    cluster.kill(3);
+    pki.start(&mut cluster, 3, &[FOR_CLIENTS, FOR_PEERS].concat());
+    cluster.wait_until_ready(3).await;
+    pki.issue(&pki.ca, CLIENT);
+    let old = pki.run(KVCTL, &format!("--endpoints {} {AS_CLIENT} get count", cluster.node(1).address)).await;
+    assert_exit(&old, 3, "it does not trust its CA");
+}
+
+#[tokio::test]
+async fn tls_for_clients_and_for_peers_are_independent() {
+    let pki = Pki::new();
+    for (node_flags, right, wrong, reason) in [
+        ("--cert-file node.crt --key-file node.key", "--cacert ca.crt", "", "this node requires TLS"),
+        (FOR_PEERS, "", "--cacert ca.crt --cert node.crt --key node.key", "it does not use TLS"),
+    ] {
+        let cluster = pki.cluster(2, node_flags).await;
+        let put = format!("--endpoints {} put a b", cluster.addresses().join(","));
+        assert_exit(&pki.run(KVCTL, &format!("{put} {right}")).await, 0, "");
+        assert_exit(&pki.run(KVCTL, &format!("{put} {wrong}")).await, 3, reason);
+    }
+}
+
+#[tokio::test]
+async fn refused_clients_and_the_log_name_the_cause() {
+    let (pki, foreign) = (Pki::new(), Authority::new("foreign").expect("a CA"));
+    pki.write("other-ca.crt", &foreign.pem());
+    pki.issue(&foreign, Subject { name: "other", ..CLIENT });
+    pki.issue(&pki.ca, Subject { name: "old", days: -1, ..CLIENT });
+    let cluster = pki.cluster(1, FOR_CLIENTS).await;
+    let node = cluster.node(1);
+    // The test waits for less than this timeout. The second endpoint is down.
+    let kvctl = format!("--timeout 1h --endpoints {},127.0.0.1:{}", node.address, free_port());
+    for (flags, at_client, at_node) in [
+        ("", "this node requires TLS", "a client uses plain text"),
+        ("--cacert ca.crt", "requires a client certificate", "it needs one of a CA in ca.crt"),
+        ("--cacert other-ca.crt", "not signed by a CA in other-ca.crt", "refused the certificate node.crt"),
+        ("--cacert ca.crt --cert other.crt --key other.key", "other.crt: it does not", "by a CA in ca.crt"),
+    ] {
+        for command in ["put a b", "get a", "status", "--keyspace etcd put a b"] {
+            assert_exit(&pki.run(KVCTL, &format!("{kvctl} {flags} {command}")).await, 3, at_client);
+        }
+        assert!(node.process().wait_for_line(at_node).await.contains("127.0.0.1"));
+    }
+    let expired =
+        pki.run(KVCTL, &format!("{kvctl} --cacert ca.crt --cert old.crt --key old.key get a")).await;
+    assert_exit(&expired, 2, "old.crt: the certificate expired on");
+    for endpoint in [node.address.clone(), format!("https://{}", node.address)] {
+        let clerk = Clerk::connect([endpoint]).expect("an endpoint").with_writes(Writes::Unstamped);
+        let error = clerk.put("a", "b").await.expect_err("no certificate");
+        assert!(error.is_not_executed() && error.to_string().contains("TLS"), "{error}");
+    }
+    assert_exit(&pki.run(KVCTL, &format!("{kvctl} {AS_CLIENT} get a")).await, 1, "no such key");
+}
+
+#[tokio::test]
+async fn nodes_with_other_tls_settings_get_no_link() {
+    let (pki, foreign) = (Pki::new(), Pki::new());
+    let mut cluster = Cluster::new(3, &[]);
+    pki.start(&mut cluster, 1, FOR_PEERS);
+    pki.start(&mut cluster, 2, "");
+    foreign.start(&mut cluster, 3, FOR_PEERS);
+    for (id, line) in [
+        (1, "a peer uses plain text, but this node requires TLS"),
+        (1, "the peer sent plain text"),
+        (2, "the peer requires TLS, but this node has no --peer-cert-file"),
+        (2, "a peer uses TLS, but this node has no --peer-cert-file"),
+        (1, "the peer's certificate is not signed by a CA in ca.crt"),
+        (3, "the peer refused the certificate node.crt: it does not trust its CA"),
+    ] {
+        cluster.node(id).process().wait_for_line(line).await;
+    }
+}
+
+#[tokio::test]
+async fn large_answers_arrive_while_handshakes_stall() {
+    let pki = Pki::new();
+    let cluster = pki.cluster(1, FOR_CLIENTS).await;
+    let address = &cluster.node(1).address;
+    let mut stalled = Vec::new();
+    for _ in 0..50 {
+        let mut stream = TcpStream::connect(address).await.expect("the node listens");
+        stream.write_all(&[0x16, 3, 1, 2, 0, 1]).await.expect("an open connection");
+        stalled.push(stream);
+    }
+    let channel = Security::default().with_tls(pki.client()).channel(address, WAIT_MAX).expect("an address");
+    let value: Vec<u8> = (0..1_000_000_u32).map(|at| (at % 251) as u8).collect();
+    KvClient::new(channel.clone()).put(put("large", &value)).await.expect("a write");
+    let mut reads = tokio::task::JoinSet::new();
+    for mut kv in vec![KvClient::new(channel); 12] {
+        reads.spawn(async move { kv.get(get("large")).await.expect("a read").into_inner().kv });
+    }
+    assert!(reads.join_all().await.into_iter().all(|kv| kv.is_some_and(|kv| kv.value == value)));
+    // The rest of the record is not a valid hello.
+    stalled[0].write_all(&[0; 511]).await.expect("an open connection");
+    assert_eq!(stalled[0].read_u8().await.expect("an alert"), 0x15);
+}
+
+#[tokio::test]
+async fn a_node_with_wrong_files_does_not_start() {
+    let pki = Pki::new();
+    pki.issue(&pki.ca, Subject { name: "old", days: -1, ..NODE });
+    pki.write("node.toml", "[node]\ncert_file = 'node.crt'\nkey_file = 'client.key'");
+    for (flags, reason) in [
+        ("--cert-file node.crt", "--cert-file: needs --key-file"),
+        ("--client-cert-auth=true", "needs --trusted-ca-file"),
+        ("--peer-cert-file node.crt --peer-key-file node.key", "needs --peer-trusted-ca-file"),
+        ("--config node.toml", "client.key: the key does not match the first certificate in node.crt"),
+        ("--config node.toml --key-file none.key", "none.key: No such file"),
+        ("--cert-file old.crt --key-file old.key", "old.crt: the certificate expired on"),
+        (FOR_PEERS, "node.crt: the peer certificate is not valid for the host localhost"),
+    ] {
+        let flags = format!("--id 1 --peers localhost:{} {flags}", free_port());
+        pki.run(KVSERVER, &flags).await.assert_error(2, &[reason]);
+    }
+    assert!(!pki.dir.path().join("data").exists());
+}
+
+#[tokio::test]
+async fn a_local_cluster_prints_commands_that_work() {
+    let (pki, port) = (Pki::new(), free_port());
+    let mut local = pki.spawn(Command::new(KVSERVER), &format!("local --tls --nodes 1 --base-port {port}"));
+    let line = local.wait_for_line("--bin kvctl -- ").await;
+    let (_, flags) = line.split_once(" -- ").expect("a cargo command");
+    assert_exit(&pki.run(KVCTL, flags).await, 0, "");
+    assert_exit(&pki.run(KVCTL, &format!("--endpoints localhost:{port} get a")).await, 3, "requires TLS");
+    for key in ["data/tls/node.key", "data/tls/client.key"] {
+        let mode = fs::metadata(pki.dir.path().join(key)).expect("a key").permissions().mode();
+        assert_eq!(mode & 0o777, 0o600, "{key}");
+    }
+    local.signal("INT");
+    assert_exit(&local.wait_for_exit().await, 0, "stopping");
+}
+
+#[tokio::test]
+async fn the_health_tools_use_tls() {
+    let (pki, port) = (Pki::new(), free_port());
+    let flags = format!("-port {port} -cacert ca.crt -cert node.crt -key node.key");
+    let server = pki.spawn(Command::new(env!("CARGO_BIN_EXE_grpc-test-server")), &flags);
+    server.wait_for_line("listening").await;
+    for (flags, code, line) in [(AS_CLIENT, 0, "SERVING"), ("-cacert ca.crt", 1, "a client certificate")] {
+        let flags = format!("-addr https://127.0.0.1:{port} {flags}");
+        assert_exit(&pki.run(env!("CARGO_BIN_EXE_grpc-test-client"), &flags).await, code, line);
+    }
+}
