@@ -14,9 +14,12 @@ use serde::Deserialize;
 
 use crate::input::address;
 
+mod compaction;
 mod place;
 mod read;
 mod tls;
+
+pub use compaction::{CompactionMode, Retention};
 
 /// The settings that must be the same on every node.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
@@ -136,6 +139,12 @@ pub struct Node {
     /// The number of entries that the log keeps although the shard's table includes them, so that a follower
     /// need not fetch the table after a short outage. 0 to 1,000,000. Default 4096.
     pub snapshot_keep_entries: u64,
+    /// The unit of `auto_compaction_retention`: `periodic` or `revision`. Default `periodic`.
+    pub auto_compaction_mode: CompactionMode,
+    /// The history that the etcd keyspace keeps: hours or a duration, or a number of revisions. The setting
+    /// of the keyspace's leader applies. Default 0: only clients compact.
+    #[serde(deserialize_with = "compaction::text")]
+    pub auto_compaction_retention: String,
     /// The size of the block cache of each core, in bytes. 1 MiB to 1 TiB. Default 128 MiB.
     pub block_cache_bytes: u64,
     /// Bytes of heap memory that are prepared at startup, so that later requests do not wait for page faults.
@@ -231,6 +240,8 @@ impl Default for Node {
             snapshots_at_once_max: 4,
             fetches_at_once_max: 1,
             snapshot_keep_entries: 4096,
+            auto_compaction_mode: CompactionMode::Periodic,
+            auto_compaction_retention: "0".into(),
             block_cache_bytes: 128 << 20,
             heap_ready_bytes: 128 << 20,
             disk_reserve_bytes: 0,
@@ -450,6 +461,7 @@ impl Node {
         check_range("snapshots_at_once_max", self.snapshots_at_once_max, 1, CONCURRENT_CORES_MAX)?;
         check_range("fetches_at_once_max", self.fetches_at_once_max, 1, CONCURRENT_CORES_MAX)?;
         check_range("snapshot_keep_entries", self.snapshot_keep_entries, 0, 1_000_000)?;
+        self.retention()?;
         check_range("block_cache_bytes", self.block_cache_bytes, 1 << 20, 1 << 40)?;
         check_range("heap_ready_bytes", self.heap_ready_bytes, 0, 512 << 20)?;
         check_range("disk_reserve_bytes", self.disk_reserve_bytes, 0, 1 << 40)?;
@@ -457,6 +469,12 @@ impl Node {
         check_range("scrub_interval_s", self.scrub_interval_s, 1, 31_536_000)?;
         check_range("calls_max", self.calls_max, 16, 16_384)?;
         check_range("spin_us", self.spin_us, 0, 1000)
+    }
+
+    /// The parsed setting `auto_compaction_retention`.
+    pub fn retention(&self) -> Result<Option<Retention>, Invalid> {
+        let retention = self.auto_compaction_mode.retention(&self.auto_compaction_retention);
+        retention.map_err(|reason| invalid("--auto-compaction-retention", reason))
     }
 
     /// The parsed setting `cores`.

@@ -120,6 +120,7 @@ pub mod kv;
 pub mod mvcc;
 pub mod log;
 pub mod route;
+pub mod machine;
 pub mod tables;
 pub mod shard;
 pub mod admission;

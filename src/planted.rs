@@ -236,6 +236,10 @@ planted_bugs! {
         LogReleasedBeforeTable,
         /// Replicas without a leader do not copy entries from each other.
         EntriesNeverCopied,
+        /// A new leader of the ordered keyspace does not restart the time of its leases.
+        LeaseRevokedEarlyAfterFailover,
+        /// A leader answers a KeepAlive without confirming that it still leads.
+        LeaseKeptByDeposedLeader,
     }
     /// Bugs of the Clerk.
     CLIENT {

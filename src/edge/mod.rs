@@ -17,7 +17,7 @@
 //! | `guard` | ends a wait at the deadline of a call, or when its client cancels it |
 //! | `frame`, `gzip`, `message`, `reply` | received messages; answers |
 //! | `service`, `convert` | the methods; conversion between gRPC messages and the types of the store |
-//! | [`store`] | the interface to the shards |
+//! | [`store`], [`keyspace`] | the interfaces to the shards and to the ordered keyspace |
 //! | [`status`] | gRPC statuses of failed calls |
 //! | [`limits`], `budget`, `drain` | all limits; bytes in flight; shutdown of the core |
 //! | `requests` | decoding and encoding without a connection, for fuzz tests and benches |
@@ -46,6 +46,7 @@ use crate::tls::NodeTls;
 
 pub mod limits;
 pub mod store;
+pub mod keyspace;
 pub mod status;
 pub mod accept;
 pub mod io;
@@ -83,6 +84,7 @@ pub use store::Store;
 
 use budget::CoreBudget;
 use drain::Drain;
+use keyspace::Keyspace;
 use refusals::Refusals;
 use service::reflection::Reflection;
 
@@ -111,6 +113,7 @@ impl<E: Env, S: Store> Clone for Edge<E, S> {
 struct EdgeInner<E: Env, S: Store> {
     env: E,
     store: S,
+    keyspace: Keyspace<E, S>,
     options: EdgeOptions,
     budget: CoreBudget,
     drain: Drain,
@@ -133,6 +136,7 @@ impl<E: Env, S: Store> Edge<E, S> {
         assert!(options.limits.is_consistent(), "contradictory limits: {:?}", options.limits);
         assert!(options.kv_limits.is_consistent(), "contradictory limits: {:?}", options.kv_limits);
         let inner = EdgeInner {
+            keyspace: Keyspace::new(env.clone(), store.clone()),
             env,
             store,
             options,
@@ -181,6 +185,12 @@ impl<E: Env, S: Store> Edge<E, S> {
     #[must_use]
     pub fn connections(&self) -> usize {
         self.inner.connections.get()
+    }
+
+    /// The ordered keyspace.
+    #[must_use]
+    pub fn keyspace(&self) -> &Keyspace<E, S> {
+        &self.inner.keyspace
     }
 
     fn take_slot(&self) -> Option<ConnectionSlot<E, S>> {

@@ -19,7 +19,7 @@ use crate::env::Instant;
 use crate::env::stages::{Stages, Tallies};
 use crate::ids::{ClusterId, CoreId, NodeId, ShardId};
 use crate::route::call::{Answered, Failure, Request};
-use crate::shard::{LaneStatus, ReplicaStatus, TableFailure};
+use crate::shard::{LaneStatus, ReplicaStatus, ShardLeader, TableFailure};
 
 /// The shards, as the edge of one core sees them. Cloning is cheap: it is a handle.
 #[allow(async_fn_in_trait, reason = "each core has one thread, so its futures need not be Send")]
@@ -39,6 +39,11 @@ pub trait Store: Clone + 'static {
     fn identity(&self) -> Identity;
     /// The routing table, as this node knows it.
     fn routing(&self) -> Routing;
+    /// The leader of a shard or of an additional group, as this node knows it. A store without Raft has none.
+    fn leader(&self, _group: ShardId) -> ShardLeader {
+        ShardLeader::default()
+    }
+
     /// The state of this node.
     async fn status(&self) -> Status;
     /// The counters of request processing times.

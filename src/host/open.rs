@@ -27,7 +27,7 @@ use crate::log::{
 use crate::planted::Planted;
 use crate::raft;
 use crate::route::place::{Layout, Place, additional_groups};
-use crate::shard::{Config, Limits, ReplicaStart, RunEnd, Runner, Scrub, StartTable, Times};
+use crate::shard::{AutoCompaction, Config, Limits, ReplicaStart, RunEnd, Runner, Scrub, StartTable, Times};
 use crate::tables::{NodePermits, Permits, Snapshots, TableReadError, open_table};
 
 /// The most bytes of appends that are queued for a lane's writer. Raft's own limits stop a leader far
@@ -270,6 +270,11 @@ fn runner_config(node: &NodeConfig, identity: &Identity, place: Place, layout: L
         snapshots: snapshots(&settings.node),
         permits: permits.clone(),
         disk_reserve_bytes: settings.node.disk_reserve_bytes,
+        auto_compaction: match settings.node.retention().expect("the settings are validated") {
+            None => AutoCompaction::Off,
+            Some(config::Retention::Period(period)) => AutoCompaction::Periodic(period),
+            Some(config::Retention::Revisions(count)) => AutoCompaction::Revisions(count),
+        },
         scrub: Scrub {
             bytes_per_s: settings.node.scrub_bytes_per_s,
             round_min: Duration::from_secs(settings.node.scrub_interval_s),

@@ -120,6 +120,10 @@ impl<E: Env> Store for NodeStore<E> {
         }
     }
 
+    fn leader(&self, group: ShardId) -> shard::ShardLeader {
+        self.runner.known(group)
+    }
+
     async fn status(&self) -> Status {
         let cores = self.runner.status().await;
         let mut stages: Vec<_> = cores.iter().map(|core| (core.stages.core, *core.stages.tallies)).collect();

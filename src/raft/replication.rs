@@ -142,9 +142,15 @@ impl Raft {
             self.repeat_snapshots();
             self.open_term_for_recovering();
         } else {
-            let commit = self.commit;
-            self.send_heartbeats(|progress| progress.commit_sent < commit.min(progress.matched()));
+            self.announce_commit();
         }
+    }
+
+    /// Sends the commit index to the followers that have not been sent it yet. Every tick does this; a driver
+    /// whose followers serve reads calls it earlier.
+    pub fn announce_commit(&mut self) {
+        let commit = self.commit;
+        self.send_heartbeats(|progress| progress.commit_sent < commit.min(progress.matched()));
     }
 
     /// Sends a heartbeat with the latest round to the followers that `is_chosen` selects.

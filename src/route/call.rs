@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use crate::ids::{NodeId, Revision, ShardId, Term};
 use crate::kv::{Answer, Command, Query, QueryAnswer, Refusal};
+use crate::route::ordered;
 
 /// A request to one shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,6 +24,8 @@ pub enum Request {
         /// The next leader. `None` selects the best follower.
         to: Option<NodeId>,
     },
+    /// A request to the ordered keyspace.
+    Ordered(Box<ordered::Request>),
 }
 
 /// The consistency of a read.
@@ -62,6 +65,8 @@ pub enum Body {
         /// The new leader.
         leader: NodeId,
     },
+    /// The result of a [`Request::Ordered`].
+    Ordered(Box<ordered::Body>),
 }
 
 /// A failed [`Request`].
@@ -124,6 +129,7 @@ impl Request {
         match self {
             Self::Query { .. } => false,
             Self::Command(_) | Self::Transfer { .. } => true,
+            Self::Ordered(request) => matches!(**request, ordered::Request::Change(_)),
         }
     }
 }
@@ -136,6 +142,7 @@ impl Answered {
             Body::Query(answer) => answer.weight(),
             Body::Command(answer) => answer.weight(),
             Body::Transferred { .. } => 0,
+            Body::Ordered(body) => body.weight(),
         }
     }
 }

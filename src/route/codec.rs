@@ -8,9 +8,13 @@
 //!          | request u8  1 query: consistency u8 (0 linearizable, 1 stale) | query…
 //!                        2 command: command…
 //!                        3 transfer: to u32 (0: the best follower)
+//!                        4 change of the ordered keyspace: command…
+//!                        5 read index   6 keep alive: lease i64   7 time to live: lease i64
 //! reply    id | outcome u8
 //!            0 answered: node u32 | shard u32 | term u64 | revision u64
 //!                | body u8  1 query answer…  2 command answer…  3 transferred: leader u32
+//!                           4 changed: index u64 | outcome…  5 read index: index u64
+//!                           6 no such lease  7 lease: granted u64 | remaining u64
 //!            1 failed: kind u8 | leader u32 (0: unknown) | retry_after_us u64 (0: unknown)
 //!                | refusal… (only kind 9) | free u64 | needed u64 (only kind 10)
 //! ask      shard u32 | node u32 | core u32 | number u64 | generation u64 | index_min u64 | offset u64
@@ -31,8 +35,10 @@ use bytes::{Buf, Bytes};
 
 use crate::ids::{CoreId, Index, NodeId, Revision, ShardId, Term};
 use crate::kv;
+use crate::mvcc::{self, LeaseId};
 use crate::raft;
 use crate::route::call::{Answered, Body, Consistency, Failure, FailureKind, Request};
+use crate::route::ordered::{self, LeaseTime, Question};
 use crate::route::parcel::{
     Call, CallId, DIGESTS_MAX, Digest, DigestReport, Order, PART_BLOCK_BYTES, PART_BYTES_MAX, Parcel,
     Rebuild, Reply, TableAsk, TableName, TablePart,
@@ -274,6 +280,7 @@ fn encode_call(call: &Call, out: &mut Vec<u8>) {
             out.push(3);
             out.extend_from_slice(&node_or_zero(*to).to_le_bytes());
         }
+        Request::Ordered(request) => encode_ordered_request(request, out),
     }
 }
 
@@ -306,7 +313,7 @@ fn decode_call(mut bytes: Bytes) -> Result<Call, DecodeError> {
             expect_end(&bytes)?;
             Request::Transfer { to }
         }
-        other => return Err(unknown("request", other)),
+        kind => Request::Ordered(Box::new(decode_ordered_request(kind, bytes)?)),
     };
     Ok(Call { id, shard, term, remaining, order, request })
 }
@@ -351,6 +358,7 @@ fn encode_body(body: &Body, out: &mut Vec<u8>) {
             out.push(3);
             out.extend_from_slice(&leader.0.to_le_bytes());
         }
+        Body::Ordered(body) => encode_ordered_body(body, out),
     }
 }
 
@@ -379,8 +387,69 @@ fn decode_body(mut bytes: Bytes) -> Result<Body, DecodeError> {
             expect_end(&bytes)?;
             Ok(Body::Transferred { leader })
         }
-        other => Err(unknown("body", other)),
+        kind => Ok(Body::Ordered(Box::new(decode_ordered_body(kind, bytes)?))),
     }
+}
+
+fn put_fields(kind: u8, fields: &[u64], out: &mut Vec<u8>) {
+    out.push(kind);
+    fields.iter().for_each(|field| out.extend_from_slice(&field.to_le_bytes()));
+}
+
+fn encode_ordered_request(request: &ordered::Request, out: &mut Vec<u8>) {
+    match request {
+        ordered::Request::Change(command) => {
+            out.push(4);
+            command.encode(out);
+        }
+        ordered::Request::Leader(Question::ReadIndex) => out.push(5),
+        ordered::Request::Leader(Question::KeepAlive(id)) => put_fields(6, &[id.0.cast_unsigned()], out),
+        ordered::Request::Leader(Question::TimeToLive(id)) => put_fields(7, &[id.0.cast_unsigned()], out),
+        ordered::Request::Read { .. } => unreachable!("a read of the ordered keyspace stays on its node"),
+    }
+}
+
+fn decode_ordered_request(kind: u8, mut bytes: Bytes) -> Result<ordered::Request, DecodeError> {
+    let question = match kind {
+        4 => return Ok(ordered::Request::Change(mvcc::Command::decode(bytes)?)),
+        5 => Question::ReadIndex,
+        6 => Question::KeepAlive(LeaseId(take_u64(&mut bytes)?.cast_signed())),
+        7 => Question::TimeToLive(LeaseId(take_u64(&mut bytes)?.cast_signed())),
+        other => return Err(unknown("request", other)),
+    };
+    expect_end(&bytes)?;
+    Ok(ordered::Request::Leader(question))
+}
+
+fn encode_ordered_body(body: &ordered::Body, out: &mut Vec<u8>) {
+    match body {
+        ordered::Body::Changed { index, outcome } => {
+            put_fields(4, &[index.0], out);
+            mvcc::encode_outcome(outcome, out);
+        }
+        ordered::Body::ReadIndex(index) => put_fields(5, &[index.0], out),
+        ordered::Body::Lease(None) => out.push(6),
+        ordered::Body::Lease(Some(time)) => put_fields(7, &[time.granted, time.remaining], out),
+        ordered::Body::Read(_) => unreachable!("a read of the ordered keyspace stays on its node"),
+    }
+}
+
+fn decode_ordered_body(kind: u8, mut bytes: Bytes) -> Result<ordered::Body, DecodeError> {
+    let body = match kind {
+        4 => {
+            let index = Index(take_u64(&mut bytes)?);
+            return Ok(ordered::Body::Changed { index, outcome: mvcc::decode_outcome(bytes)? });
+        }
+        5 => ordered::Body::ReadIndex(Index(take_u64(&mut bytes)?)),
+        6 => ordered::Body::Lease(None),
+        7 => {
+            let (granted, remaining) = (take_u64(&mut bytes)?, take_u64(&mut bytes)?);
+            ordered::Body::Lease(Some(LeaseTime { granted, remaining }))
+        }
+        other => return Err(unknown("body", other)),
+    };
+    expect_end(&bytes)?;
+    Ok(body)
 }
 
 const REFUSED: u8 = 9;

@@ -65,6 +65,25 @@ fn kinds() -> [FailureKind; 11] {
     ]
 }
 
+/// The calls and replies of the ordered keyspace that cross a link.
+fn ordered_parcels() -> impl Iterator<Item = Parcel> {
+    use crate::mvcc::{Answer, Command, LeaseId, Refusal};
+    use crate::route::ordered::{self, LeaseTime, Question};
+    let lease = LeaseId(-7);
+    let questions = [Question::ReadIndex, Question::KeepAlive(lease), Question::TimeToLive(lease)];
+    let change = ordered::Request::Change(Command::Grant { lease, ttl: 5 });
+    let requests = questions.into_iter().map(ordered::Request::Leader).chain([change]);
+    let bodies = [
+        ordered::Body::Changed { index: Index(4), outcome: Ok(Answer::Done) },
+        ordered::Body::Changed { index: Index(4), outcome: Err(Refusal::LeaseExists) },
+        ordered::Body::ReadIndex(Index(9)),
+        ordered::Body::Lease(None),
+        ordered::Body::Lease(Some(LeaseTime { granted: 5, remaining: 3 })),
+    ];
+    let calls = requests.map(|request| Parcel::Call(call(Request::Ordered(Box::new(request)))));
+    calls.chain(bodies.map(|body| answered(Body::Ordered(Box::new(body)))))
+}
+
 /// One parcel of each kind and detail.
 fn parcels() -> Vec<Parcel> {
     let body = raft::Body::Heartbeat { commit: Index(3), commit_term: Term(2), round: 77 };
@@ -115,6 +134,7 @@ fn parcels() -> Vec<Parcel> {
         }),
     ];
     parcels.extend(kinds().map(failed));
+    parcels.extend(ordered_parcels());
     parcels
 }
 

@@ -3,6 +3,7 @@
 //! - [`slot`] maps keys to slots and slots to shards. This mapping is part of the client contract.
 //! - [`place`] maps shards to the lanes and cores of a node.
 //! - [`call`] defines the requests that an edge sends to a shard, and their answers.
+//!   [`ordered`] defines those of the ordered keyspace.
 //! - [`parcel`] wraps them, and Raft messages, for the way between cores and nodes. [`codec`] is the wire
 //!   format.
 //! - [`outbox`] holds a limited number of outgoing parcels per destination.
@@ -14,6 +15,7 @@
 pub mod slot;
 pub mod place;
 pub mod call;
+pub mod ordered;
 pub mod parcel;
 pub mod codec;
 pub mod outbox;

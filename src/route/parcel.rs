@@ -187,9 +187,7 @@ impl Reply {
     pub fn shorten(&mut self) {
         let kind = match &self.outcome {
             Ok(Answered { body: call::Body::Query(_), .. }) => FailureKind::Overloaded,
-            Ok(Answered { body: call::Body::Command(_) | call::Body::Transferred { .. }, .. }) => {
-                FailureKind::OutcomeUnknown
-            }
+            Ok(_) => FailureKind::OutcomeUnknown,
             Err(_) => return,
         };
         self.outcome = Err(Failure::of(kind));
@@ -230,6 +228,7 @@ impl Parcel {
                 Self::Call(call) => match &call.request {
                     Request::Query { .. } | Request::Transfer { .. } => 0,
                     Request::Command(command) => command.encoded_len(),
+                    Request::Ordered(request) => request.weight(),
                 },
                 Self::Reply(reply) => match &reply.outcome {
                     Ok(answered) => answered.weight(),

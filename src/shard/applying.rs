@@ -12,7 +12,8 @@ use std::collections::VecDeque;
 use crate::env::Env;
 use crate::ids::{Index, ShardId, Term};
 use crate::kv::table::{Block, BlockHandle};
-use crate::kv::{Applied, Command, DecodeError, Peek, Refusal, Resolved};
+use crate::kv::{Applied, Command, DecodeError, Peek, Refusal};
+use crate::mvcc::{self, LeaseId, Progress};
 use crate::raft::{Entry, Raft};
 use crate::shard::event::{BlocksFor, ReadPurpose};
 use crate::shard::state_machine::{IndexLost, Outcome, StateMachine};
@@ -45,7 +46,7 @@ pub(crate) struct Applying {
     prefetched: Index,
 }
 
-/// An entry that waits for blocks of the table.
+/// An entry that waits for blocks of the table, or for its next step.
 struct Blocked {
     entry: Entry,
     pinned: Pinned,
@@ -56,9 +57,11 @@ struct Blocked {
 pub(crate) enum Step {
     /// A command was applied.
     Applied { term: Term, bytes: usize, outcome: Result<Applied, Refusal> },
+    /// A command of the ordered keyspace was applied. `lease` is that of a Grant or a Revoke.
+    Ordered { term: Term, bytes: usize, outcome: Result<mvcc::Answer, mvcc::Refusal>, lease: Option<LeaseId> },
     /// An entry without a command was applied.
     Noop { term: Term },
-    /// The entry waits: for the log, for blocks of the table, or for the repair of a lost index.
+    /// The entry waits: for the log, for blocks, for its next step, or for the repair of a lost index.
     Waits,
     /// The entry is not a command that this version knows. It cannot be skipped: the replicas would diverge.
     Unknown(DecodeError),
@@ -113,7 +116,7 @@ impl Applying {
         turn: &mut Turn<'_>,
     ) -> Step {
         let next = machine.applied().next();
-        if self.blocked.is_none() {
+        if self.blocked.is_none() && !machine.is_ordered() {
             self.prefetch_keys(next, machine, raft);
             if let Some(step) = self.overwrite(next, machine, raft) {
                 return step;
@@ -135,6 +138,9 @@ impl Applying {
             machine.apply_noop(next);
             return Step::Noop { term };
         }
+        if machine.is_ordered() {
+            return self.apply_ordered(entry, pinned, machine, raft, turn);
+        }
         let command = match Command::decode(entry.data.clone()) {
             Ok(command) => command,
             Err(source) => return Step::Unknown(source),
@@ -149,6 +155,39 @@ impl Applying {
             }
             Err(IndexLost) => Step::Waits,
         }
+    }
+
+    /// Takes one step of an entry of the ordered keyspace. Its state keeps the progress and the blocks that
+    /// it still needs.
+    fn apply_ordered<E: Env>(
+        &mut self,
+        entry: Entry,
+        pinned: Pinned,
+        machine: &mut StateMachine<E>,
+        raft: &Raft,
+        turn: &mut Turn<'_>,
+    ) -> Step {
+        let command = match mvcc::Command::decode(entry.data.clone()) {
+            Ok(command) => command,
+            Err(source) => return Step::Unknown(source),
+        };
+        match machine.apply_ordered(entry.index, &command, &pinned) {
+            Ok(Progress::Done(outcome)) => {
+                let lease = match command {
+                    mvcc::Command::Grant { lease, .. } | mvcc::Command::Revoke { lease } => Some(lease),
+                    _ => None,
+                };
+                return Step::Ordered { term: entry.term, bytes: entry.cost_bytes(), outcome, lease };
+            }
+            Ok(Progress::Missing(handles)) => {
+                let handles = self.look_ahead(entry.index, handles, machine, &pinned, raft);
+                self.blocked = Some(Blocked { entry, pinned: Pinned::default(), is_loading: true });
+                turn.out.loads.push(BlockLoad { shard: self.shard, waiter: BlocksFor::Apply, handles });
+            }
+            Ok(Progress::Again) => self.blocked = Some(Blocked { entry, pinned, is_loading: false }),
+            Err(IndexLost) => {}
+        }
+        Step::Waits
     }
 
     /// Fast path for a plain Put of a key that is in the memtable, the most common command: it needs no
@@ -227,11 +266,9 @@ impl Applying {
             if handles.len() >= LOOK_AHEAD_BLOCKS_MAX {
                 break;
             }
-            let Ok(command) = Command::decode(entry.data.clone()) else { break };
+            let Some(more) = machine.missing_blocks(entry.data.clone(), pinned) else { break };
             self.looked_ahead = Index(later);
-            if let Ok(Resolved::Missing(more)) = machine.resolve(&command, pinned) {
-                handles.extend(more);
-            }
+            handles.extend(more);
         }
         handles.sort_unstable();
         handles.dedup();

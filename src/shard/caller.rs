@@ -5,8 +5,10 @@ use crate::ids::{NodeId, Revision, ShardId, Term};
 use crate::kv::Command;
 use crate::raft::Raft;
 use crate::route::call::{Answered, Body, Failure, FailureKind, Request};
-use crate::route::parcel::{Call, CallId, Order};
+use crate::route::ordered;
+use crate::route::parcel::{Call, CallId, Order, Parcel, Reply};
 use crate::shard::streams::StreamKey;
+use crate::shard::turn::Turn;
 
 /// The destination of an answer.
 pub(crate) struct Caller {
@@ -46,6 +48,24 @@ impl Signature {
     /// A successful answer.
     pub(crate) fn answer(&self, revision: Revision, body: Body) -> Answered {
         Answered { node: self.node, shard: self.shard, term: self.term, revision, body }
+    }
+
+    /// Answers a call to the ordered keyspace. Such calls are in no stream.
+    pub(crate) fn reply(
+        &self,
+        caller: &Caller,
+        revision: Revision,
+        body: ordered::Body,
+        turn: &mut Turn<'_>,
+    ) {
+        let outcome = Ok(self.answer(revision, Body::Ordered(Box::new(body))));
+        turn.out.parcels.push((caller.id.node, Parcel::Reply(Reply { id: caller.id, outcome })));
+    }
+
+    /// Fails a call that is in no stream.
+    pub(crate) fn refuse(&self, caller: &Caller, kind: FailureKind, turn: &mut Turn<'_>) {
+        let outcome = Err(self.failure(kind));
+        turn.out.parcels.push((caller.id.node, Parcel::Reply(Reply { id: caller.id, outcome })));
     }
 
     /// A failure.

@@ -32,6 +32,7 @@ use crate::ids::{IdHasher, NodeId, ShardId, Term};
 use crate::kv::Command;
 use crate::planted::PlantedBug;
 use crate::route::call::{Answered, Consistency, Failure, FailureKind, Request};
+use crate::route::ordered;
 use crate::route::parcel::{Call, CallId, Order, Reply};
 use crate::shard::config::Config;
 use crate::shard::directory::Directory;
@@ -355,7 +356,10 @@ impl Calls {
     fn target(&self, pending: &Pending, moment: &Moment<'_>) -> Option<(NodeId, Option<Term>)> {
         let known = moment.directory.known(pending.shard);
         let to_leader = known.leader.map(|leader| (leader, Some(known.term)));
-        match pending.request {
+        match &pending.request {
+            Request::Ordered(request) if matches!(**request, ordered::Request::Read { .. }) => {
+                Some((self.config.node(), None))
+            }
             Request::Query { consistency: Consistency::Stale, .. } => {
                 let is_anywhere = self.config.planted.is(PlantedBug::ReadServedByAnyNode);
                 let in_stream = to_leader.filter(|_| pending.member.is_some() && !is_anywhere);
@@ -363,7 +367,8 @@ impl Calls {
             }
             Request::Query { consistency: Consistency::Linearizable, .. }
             | Request::Command(_)
-            | Request::Transfer { .. } => to_leader,
+            | Request::Transfer { .. }
+            | Request::Ordered(_) => to_leader,
         }
     }
 
@@ -515,6 +520,8 @@ impl Pending {
     fn may_be_sent_again(&self, config: &Config) -> bool {
         match &self.request {
             Request::Query { .. } => true,
+            // A read of the local replica cannot be lost, and may take long.
+            Request::Ordered(request) => matches!(**request, ordered::Request::Leader(_)),
             Request::Command(Command::Write { id, .. }) => {
                 id.is_some() || config.planted.is(PlantedBug::ResentWithoutAnswer)
             }

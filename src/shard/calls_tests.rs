@@ -42,6 +42,7 @@ impl Bench {
             snapshots: Snapshots::default(),
             permits: NodePermits { snapshots: Permits::new(1, 1), fetches: Permits::new(1, 1) },
             disk_reserve_bytes: 0,
+            auto_compaction: crate::shard::config::AutoCompaction::Off,
             scrub: crate::shard::config::Scrub::default(),
             planted,
         };

@@ -34,8 +34,21 @@ pub struct Config {
     pub disk_reserve_bytes: u64,
     /// The background verification of files.
     pub scrub: Scrub,
+    /// The history that the ordered keyspace keeps.
+    pub auto_compaction: AutoCompaction,
     /// A deliberate bug, to prove that the tests find it.
     pub planted: Planted,
+}
+
+/// The history that the ordered keyspace keeps if no client compacts it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AutoCompaction {
+    /// All of it.
+    Off,
+    /// The revisions of this period.
+    Periodic(Duration),
+    /// This number of revisions.
+    Revisions(u64),
 }
 
 /// The ticks and timeouts of a runner.

@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use crate::env::Instant;
 use crate::ids::{Index, NodeId, ShardId};
-use crate::kv;
+use crate::machine::State;
 use crate::planted::PlantedBug;
 use crate::route::parcel::{DIGESTS_MAX, Digest, DigestReport, Rebuild};
 use crate::shard::config::Config;
@@ -56,7 +56,7 @@ pub(crate) enum Mismatch {
 
 impl Digests {
     /// Records the digest after an applied entry, if its index is a multiple of [`STRIDE`].
-    pub(crate) fn record(&mut self, state: &kv::State) {
+    pub(crate) fn record(&mut self, state: &State) {
         let index = state.applied();
         if index.0.is_multiple_of(STRIDE) {
             if self.recorded.len() >= RECORDED_MAX {
@@ -67,7 +67,7 @@ impl Digests {
     }
 
     /// The recorded digests and the current one.
-    pub(crate) fn own(&self, state: &kv::State) -> Vec<Digest> {
+    pub(crate) fn own(&self, state: &State) -> Vec<Digest> {
         let current = Digest { index: state.applied(), digest: state.digest() };
         let recorded = self.recorded.iter().copied();
         recorded.filter(|digest| digest.index != current.index).chain([current]).collect()
@@ -146,7 +146,7 @@ impl Digests {
     }
 
     /// The own digest at the index of a leader's report, if it differs from the majority's.
-    pub(crate) fn differing(&self, request: &Rebuild, state: &kv::State) -> Option<u64> {
+    pub(crate) fn differing(&self, request: &Rebuild, state: &State) -> Option<u64> {
         let own = self.own(state).into_iter().find(|digest| digest.index == request.index)?;
         (own.digest != request.digest).then_some(own.digest)
     }

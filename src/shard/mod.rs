@@ -54,6 +54,8 @@ mod state_machine;
 mod applying;
 mod caller;
 mod serving;
+mod ordered;
+mod replica_calls;
 mod proposals;
 mod by_index;
 mod reads;
@@ -77,7 +79,7 @@ mod status;
 
 pub use backup::{Backup, BackupFacts, TableFailure};
 pub use calls::Answering;
-pub use config::{Config, Limits, Scrub, Times};
+pub use config::{AutoCompaction, Config, Limits, Scrub, Times};
 pub use directory::{Directory, LeaderUpdate, ShardLeader};
 pub use end::RunEnd;
 pub use event::MeshItem;

@@ -3,7 +3,7 @@
 //! Invariant: a caller is answered from the entry at the index of its proposal, and only if the terms are
 //! equal as well. Any other entry there means that the change was not proposed in that place.
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 
 use crate::env::Instant;
 use crate::ids::{Index, Term};
@@ -34,18 +34,23 @@ impl Proposals {
         Self { waiters: ByIndex::default(), buffer: BytesMut::with_capacity(BUFFER_BYTES) }
     }
 
-    /// Proposes a command. Returns the caller of an earlier term that waited for the same index, whose
-    /// outcome is unknown.
+    /// Encodes a command next to the previous ones.
+    pub(crate) fn encode(&mut self, command: &Command) -> Bytes {
+        command.encode_in(&mut self.buffer)
+    }
+
+    /// Proposes an encoded command. Returns the caller of an earlier term that waited for the same index,
+    /// whose outcome is unknown.
     ///
     /// # Errors
     /// The command was not proposed, for this reason.
     pub(crate) fn propose(
         &mut self,
-        command: &Command,
+        data: Bytes,
         caller: Caller,
         raft: &mut Raft,
     ) -> Result<Option<Caller>, (Caller, FailureKind)> {
-        match raft.propose(command.encode_in(&mut self.buffer)) {
+        match raft.propose(data) {
             Ok((index, term)) => {
                 let commit = raft.commit();
                 assert!(index > commit, "entry {index} is proposed, {commit} is committed");

@@ -21,15 +21,14 @@
 use crate::env::stages::Stage;
 use crate::env::{Env, Instant};
 use crate::ids::{Index, LaneId, NodeId, ShardId, Term};
+use crate::kv::Retired;
 use crate::kv::table::Block;
-use crate::kv::{Command, Retired};
 use crate::log::{self, Lane};
+use crate::machine::State;
 use crate::planted::PlantedBug;
 use crate::raft::{self, Message, Raft, Role, SnapshotOffer, Standing, Willingness};
-use crate::route::call::{Consistency, FailureKind, Request};
-use crate::route::parcel::{Call, DigestReport, Parcel, Rebuild};
+use crate::route::parcel::{DigestReport, Parcel, Rebuild};
 use crate::shard::applying::{Applying, Step};
-use crate::shard::caller::Caller;
 use crate::shard::config::Config;
 use crate::shard::digests::{Digests, Mismatch};
 use crate::shard::directory::{LeaderUpdate, ShardLeader};
@@ -39,13 +38,14 @@ use crate::shard::expiry::SessionClock;
 use crate::shard::leaderless::Leaderless;
 use crate::shard::leadership_balance::{self, LeaderConditions, LeadershipBalance};
 use crate::shard::log_writer::{LogWriter, own_entries};
-use crate::shard::reads::Read;
+use crate::shard::ordered::Ordered;
 use crate::shard::repair::{Repair, StateDamage};
+use crate::shard::replica_calls::ReplicaCalls;
 use crate::shard::replica_tables::{PendingTables, ReplicaTables};
 use crate::shard::replication_timer::ReplicationTimer;
 use crate::shard::serving::Serving;
 use crate::shard::snapshot::SnapshotSchedule;
-use crate::shard::space::{DiskSpace, Pressure, Room, next_table_bytes};
+use crate::shard::space::{DiskSpace, Room};
 use crate::shard::start::{Recovered, ReplicaStart, Unreadable, low_word};
 use crate::shard::state_machine::StateMachine;
 use crate::shard::status::{self, Damages, ReplicaStatus};
@@ -62,6 +62,8 @@ pub(crate) struct Replica<E: Env> {
     machine: StateMachine<E>,
     applying: Applying,
     serving: Serving,
+    /// Present in the replica of the ordered keyspace.
+    ordered: Option<Box<Ordered>>,
     snapshots: SnapshotSchedule,
     pending_tables: PendingTables<E>,
     repair: Repair,
@@ -95,6 +97,7 @@ impl<E: Env> Replica<E> {
             shard,
             log: LogWriter::new(shard, lane),
             applying: Applying::new(shard, state.applied(), raft.commit()),
+            ordered: matches!(state, State::Mvcc(_)).then(|| Box::new(Ordered::new(shard, config, now))),
             machine: StateMachine::new(state, table, cache),
             serving: Serving::new(shard, &config.limits),
             snapshots: SnapshotSchedule::at_start(config, shard, now),
@@ -150,9 +153,13 @@ impl<E: Env> Replica<E> {
         self.tick_repair(turn);
         self.send_digests(turn);
         self.serving.settle_transfers(self.machine.state().revision(), &self.raft, turn);
+        let has_room = !self.log.lane().is_exhausted();
+        if let Some(ordered) = self.ordered.as_mut().filter(|_| !self.repair.is_state_damaged()) {
+            ordered.tick(self.machine.mvcc(), &mut self.raft, has_room, turn.now);
+        }
         if self.raft.role() == Role::Leader {
-            if !self.log.lane().is_exhausted() {
-                self.sessions.expire(self.machine.state(), &mut self.raft, turn.now);
+            if has_room && let State::Kv(state) = self.machine.state() {
+                self.sessions.expire(state, &mut self.raft, turn.now);
             }
             let (shard, lane, is_disk_short) = (self.shard, self.log.lane(), self.disk.is_short());
             let conditions = LeaderConditions { shard, lane, is_disk_short };
@@ -186,14 +193,26 @@ impl<E: Env> Replica<E> {
             while self.raft.has_ready() {
                 let ready = self.raft.ready();
                 self.handle(ready, turn);
+                // Followers serve the reads and watches of the ordered keyspace.
+                if self.ordered.is_some() {
+                    self.raft.announce_commit();
+                }
             }
             self.apply(turn);
             self.serving.retry_early_reads(&mut self.raft, turn);
-            self.serve_streams(turn);
+            self.calls().serve_streams(turn);
             self.check_index(turn);
+            if let Some(ordered) = &mut self.ordered {
+                ordered.answer_questions(self.machine.mvcc(), &mut self.raft, turn);
+                // A follower's late acknowledgement causes no other output.
+                self.raft.announce_commit();
+            }
             if !self.raft.has_ready() {
                 break;
             }
+        }
+        if let Some(ordered) = &mut self.ordered {
+            ordered.run_reads(&self.machine, &self.raft, turn);
         }
         self.report_leadership(turn);
     }
@@ -213,6 +232,9 @@ impl<E: Env> Replica<E> {
         self.replication.committed(ready.commit, entries, &self.raft, turn.now, stages);
         let (applied, commit) = (self.machine.applied(), ready.commit);
         assert!(applied <= commit, "shard {}: applied {applied} of {commit} committed", self.shard);
+        if let Some(ordered) = &mut self.ordered {
+            ordered.confirmed(&ready.reads, &ready.reads_lost, &self.raft, turn);
+        }
         self.serving.reads_confirmed(&ready.reads, &self.machine, &self.raft, turn);
         for token in ready.reads_lost {
             self.serving.read_lost(token, &self.raft, turn);
@@ -321,6 +343,13 @@ impl<E: Env> Replica<E> {
                 self.snapshots.add(bytes);
                 self.serving.entry_applied(self.machine.applied(), term, outcome, &self.raft, turn);
             }
+            Step::Ordered { term, bytes, outcome, lease } => {
+                self.snapshots.add(bytes);
+                self.serving.ordered_applied(self.machine.mvcc(), term, outcome, &self.raft, turn);
+                if let Some((ordered, lease)) = self.ordered.as_mut().zip(lease) {
+                    ordered.lease_changed(lease, self.machine.mvcc(), turn.now);
+                }
+            }
             Step::Noop { term } => {
                 self.serving.noop_applied(self.machine.applied(), term, &self.raft, turn);
             }
@@ -343,18 +372,22 @@ impl<E: Env> Replica<E> {
     /// - a fetched table that covers the entry is about to replace the state;
     /// - a table is due, which may only contain locally durable entries, and this entry is not durable yet;
     /// - the memtable is full until the next table is written.
+    ///
+    /// An entry that is applied in part does not wait for a table, because the table waits for it.
     fn can_apply(&self, config: &Config) -> bool {
         let next = self.machine.applied().next();
         let is_covered = self.pending_tables.holds_back(next);
         let waits_for_disk = self.snapshots.waits_for_disk() && next > self.raft.persisted_index();
-        let is_held_back =
-            self.repair.is_state_damaged() || is_covered || waits_for_disk || self.is_memory_full(config);
+        let waits_for_table =
+            (waits_for_disk || self.is_memory_full(config)) && !self.machine.state().is_applying();
+        let is_held_back = self.repair.is_state_damaged() || is_covered || waits_for_table;
         self.applying.can_apply(next) && !is_held_back
     }
 
-    /// Whether the next turn can apply more entries without waiting.
-    pub(crate) fn has_more_to_apply(&self, config: &Config) -> bool {
-        !self.applying.is_fetching() && self.can_apply(config)
+    /// Whether the next turn can apply entries or continue reads without waiting.
+    pub(crate) fn has_more_work(&self, config: &Config) -> bool {
+        (!self.applying.is_fetching() && self.can_apply(config))
+            || self.ordered.as_ref().is_some_and(|ordered| ordered.has_work())
     }
 
     /// Whether the replica is still applying the entries that were committed at its start.
@@ -388,9 +421,10 @@ impl<E: Env> Replica<E> {
                 self.applying.blocks_loaded(&blocks);
                 self.apply(turn);
             }
-            BlocksFor::Read(number) => {
-                self.serving.blocks_loaded(number, &blocks, &self.machine, &self.raft, turn);
-            }
+            BlocksFor::Read(number) => match &mut self.ordered {
+                Some(ordered) => ordered.blocks_loaded(number, &blocks),
+                None => self.serving.blocks_loaded(number, &blocks, &self.machine, &self.raft, turn),
+            },
         }
     }
 
@@ -461,79 +495,11 @@ impl<E: Env> Replica<E> {
 
     // ---- calls ----
 
-    /// Accepts a call, in the order of its stream if it has one.
-    pub(crate) fn call(&mut self, call: Call, turn: &mut Turn<'_>) {
-        match self.serving.accept(call, &self.raft, turn) {
-            Some(call) => self.serve(call, turn),
-            None => self.serve_streams(turn),
-        }
-    }
-
-    fn serve_streams(&mut self, turn: &mut Turn<'_>) {
-        while let Some(call) = self.serving.next_call() {
-            self.serve(call, turn);
-            self.serving.refuse_followers(&self.raft, turn);
-        }
-        self.serving.refuse_followers(&self.raft, turn);
-    }
-
-    /// Serves the next call.
-    fn serve(&mut self, call: Call, turn: &mut Turn<'_>) {
-        let caller = Caller::of(&call, turn.now);
-        match call.request {
-            Request::Query { query, consistency } => self.read(Read { caller, query }, consistency, turn),
-            Request::Command(command) => {
-                let refusal = self.refusal(&command, call.term, turn.config);
-                match refusal {
-                    Some(kind) => self.serving.fail(caller, kind, &self.raft, turn),
-                    None => self.serving.propose(&command, caller, &mut self.raft, turn),
-                }
-            }
-            Request::Transfer { to } => {
-                let revision = self.machine.state().revision();
-                self.serving.begin_transfer(to, caller, revision, &mut self.raft, turn);
-            }
-        }
-    }
-
-    fn read(&mut self, read: Read, consistency: Consistency, turn: &mut Turn<'_>) {
-        // Without its log, the applied state is empty or very old, even for a stale read.
-        let is_forgetful = matches!(self.raft.standing(), Standing::Forgetful { .. });
-        match consistency {
-            // The next leader can serve the read.
-            Consistency::Linearizable if self.repair.is_state_damaged() => {
-                self.serving.fail(read.caller, FailureKind::NotProposed, &self.raft, turn);
-            }
-            Consistency::Linearizable => self.serving.begin_read(read, &mut self.raft, turn),
-            // A stale read asks for the state of this replica.
-            Consistency::Stale if self.repair.is_state_damaged() || is_forgetful => {
-                self.serving.fail(read.caller, FailureKind::Damaged, &self.raft, turn);
-            }
-            // The read is retried until the replay ends, unless the replay waits for disk space.
-            Consistency::Stale
-                if self.is_replaying() && !(self.disk.is_short() && self.is_memory_full(turn.config)) =>
-            {
-                self.serving.fail(read.caller, FailureKind::NotProposed, &self.raft, turn);
-            }
-            Consistency::Stale => self.serving.answer(read.into(), &self.machine, &self.raft, turn),
-        }
-    }
-
-    /// Returns the reason if a command must not be proposed now. `term` is the one that its sender knows.
-    fn refusal(&self, command: &Command, term: Option<Term>, config: &Config) -> Option<FailureKind> {
-        if !term.is_some_and(|term| self.raft.leads_in(term)) {
-            let is_forgiven =
-                self.raft.role() == Role::Leader && config.planted.is(PlantedBug::ProposedInLaterTerm);
-            return (!is_forgiven).then_some(FailureKind::NotProposed);
-        }
-        let pressure = Pressure {
-            is_log_full: self.log.lane().is_exhausted(),
-            segment_bytes: self.log.lane().segment_bytes(),
-            table_bytes: next_table_bytes(self.machine.state(), self.log.lane().wanted_bytes()),
-            found_disk_full: self.snapshots.found_disk_full(),
-            memtable_bytes: self.machine.state().memtable_bytes(),
-        };
-        self.disk.refusal(command, &pressure, &config.snapshots)
+    /// The operations that accept calls.
+    pub(crate) fn calls(&mut self) -> ReplicaCalls<'_, E> {
+        let Self { serving, ordered, raft, log, machine, applying, snapshots, repair, disk, .. } = self;
+        let ordered = ordered.as_deref_mut();
+        ReplicaCalls { serving, ordered, raft, log, machine, applying, snapshots, repair, disk }
     }
 
     /// Drops what no caller or peer needs any more.
@@ -556,6 +522,9 @@ impl<E: Env> Replica<E> {
         let (shard, at) = (self.shard, table.file.named().index);
         let retired = self.tables().replace_state(table, turn.now);
         self.sessions.restart();
+        if let Some(ordered) = &mut self.ordered {
+            ordered.state_replaced();
+        }
         self.serving.table_installed(at, &self.raft, turn);
         self.raft.applied(at);
         self.digests = Digests::default();
@@ -624,6 +593,9 @@ impl<E: Env> Replica<E> {
         self.repair.mark_damaged(index_min, turn.now, || !why.is_counted_by(lane));
         self.applying.reset();
         self.serving.refuse_reads(&self.raft, turn);
+        if let Some(ordered) = &mut self.ordered {
+            ordered.refuse_all(&self.raft, turn);
+        }
         self.step_aside();
     }
 

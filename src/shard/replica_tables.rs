@@ -76,7 +76,7 @@ impl<E: Env> ReplicaTables<'_, E> {
         // Finish the replay of the log first, unless it fills the memory.
         let is_memory_full = config.snapshots.is_memory_full(self.machine.state().memtable_bytes());
         let is_starting = self.applying.is_replaying(self.machine.applied()) && !is_memory_full;
-        if self.repair.is_state_damaged() || is_starting {
+        if self.repair.is_state_damaged() || is_starting || self.machine.state().is_applying() {
             return None;
         }
         let is_durable = self.machine.applied() <= self.raft.persisted_index();

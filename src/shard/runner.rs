@@ -39,7 +39,7 @@ use crate::shard::directory::ShardLeader;
 use crate::shard::end::RunEnd;
 use crate::shard::event::{Event, MeshItem, ReadPurpose};
 use crate::shard::replica::Replica;
-use crate::shard::space::{DiskCheck, Gauge, Level, Room, resume_bytes};
+use crate::shard::space::{DiskCheck, Gauge, Level};
 use crate::shard::start::{ReplicaStart, Unreadable};
 use crate::shard::status::{CoreStages, CoreStatus};
 use crate::shard::turn::{LogRead, Output, Turn, Watch};
@@ -56,6 +56,8 @@ use table_work::TableWork;
 
 /// The interval at which expired waiters, idle streams and overdue requests are dropped.
 const SWEEP_EVERY: Duration = Duration::from_secs(1);
+/// The pause between two steps of long work. Unlike a yield, it lets the executor poll for IO.
+const PAUSE: Duration = Duration::from_micros(20);
 
 /// A handle to everything that one core owns.
 pub struct Runner<E: Env> {
@@ -179,6 +181,10 @@ impl<E: Env> Runner<E> {
             }
             if self.has_stopped() && running.get() == 0 {
                 return Ok(());
+            }
+            // Work that takes many turns must not starve the links and the edge.
+            if self.inner.borrow().shards.has_ordered_work() {
+                self.env.sleep(PAUSE).await;
             }
         }
     }
@@ -633,7 +639,7 @@ impl<E: Env> Inner<E> {
             return;
         }
         if let Some(replica) = self.shards.change(call.shard) {
-            replica.call(call, turn);
+            replica.calls().accept(call, turn);
         }
     }
 
@@ -745,24 +751,8 @@ impl<E: Env> Inner<E> {
         let before = self.gauge.note(DiskCheck { free, watermark, lanes }, now);
         let room = self.gauge.room();
         self.shards.note_room(room);
-        if before.is_some() {
-            self.log_room(room);
-        }
-    }
-
-    fn log_room(&self, Room { level, free, watermark }: Room) {
-        let (core, dir) = (self.config.core(), self.shards.lanes().next().map(|lane| lane.dir().display()));
-        let dir = dir.map(|dir| dir.to_string()).unwrap_or_default();
-        match level {
-            Level::Enough => tracing::info!(%core, dir, free, watermark, "the disk has room again"),
-            Level::Reserved => tracing::warn!(
-                %core, dir, free, watermark, resume_at = resume_bytes(watermark),
-                "disk space below the watermark: refusing writes that grow the data"
-            ),
-            Level::Exhausted => tracing::error!(
-                %core, dir, free, watermark, resume_at = resume_bytes(watermark),
-                "disk full: the log cannot be written until space is freed"
-            ),
+        if let Some(lane) = self.shards.lanes().next().filter(|_| before.is_some()) {
+            room.log(self.config.core(), lane.dir());
         }
     }
 

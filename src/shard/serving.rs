@@ -2,13 +2,17 @@
 //!
 //! Each call is answered once. The calls of a stream are served in the order of the stream.
 
+use bytes::Bytes;
+
 use crate::env::{Env, Instant};
 use crate::ids::{Index, NodeId, Revision, ShardId, Term};
 use crate::kv::table::Block;
 use crate::kv::{Answer, Applied, Command, Refusal};
+use crate::mvcc;
 use crate::planted::PlantedBug;
 use crate::raft::{Raft, ReadState, Role};
 use crate::route::call::{Answered, Body, Failure, FailureKind};
+use crate::route::ordered;
 use crate::route::parcel::{Call, Parcel, Reply};
 use crate::shard::caller::{Caller, Signature};
 use crate::shard::config::Limits;
@@ -82,10 +86,45 @@ impl Serving {
         raft: &mut Raft,
         turn: &mut Turn<'_>,
     ) {
-        match self.proposals.propose(command, caller, raft) {
+        let data = self.proposals.encode(command);
+        self.propose_encoded(data, caller, raft, turn);
+    }
+
+    /// Proposes an encoded command. Returns whether it is in the log.
+    pub(crate) fn propose_encoded(
+        &mut self,
+        data: Bytes,
+        caller: Caller,
+        raft: &mut Raft,
+        turn: &mut Turn<'_>,
+    ) -> bool {
+        let result = self.proposals.propose(data, caller, raft);
+        let is_proposed = result.is_ok();
+        match result {
             Ok(None) => {}
             Ok(Some(earlier)) => self.fail(earlier, FailureKind::OutcomeUnknown, raft, turn),
             Err((caller, kind)) => self.fail(caller, kind, raft, turn),
+        }
+        is_proposed
+    }
+
+    /// Answers the caller that waits for the last applied entry of the ordered keyspace.
+    pub(crate) fn ordered_applied(
+        &mut self,
+        state: &mvcc::State,
+        term: Term,
+        outcome: Result<mvcc::Answer, mvcc::Refusal>,
+        raft: &Raft,
+        turn: &mut Turn<'_>,
+    ) {
+        let index = state.applied();
+        match self.proposals.applied(index, term) {
+            Some((caller, true)) => {
+                let body = ordered::Body::Changed { index, outcome };
+                Signature::of(self.shard, raft).reply(&caller, state.revision(), body, turn);
+            }
+            Some((caller, false)) => self.fail(caller, FailureKind::NotProposed, raft, turn),
+            None => {}
         }
     }
 

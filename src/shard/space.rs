@@ -61,11 +61,13 @@
 //! This module does no I/O. The runner checks the free space several times a second.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::time::Duration;
 
 use crate::env::{Env, Instant};
 use crate::ids::CoreId;
-use crate::kv::{self, Command, Operation, Write};
+use crate::kv::{Command, Operation, Write};
+use crate::machine::State;
 use crate::raft::{Peer, Willingness};
 use crate::route::call::FailureKind;
 use crate::shard::state_machine::StateMachine;
@@ -223,8 +225,26 @@ impl Gauge {
     }
 }
 
+impl Room {
+    /// Logs a change of the level.
+    pub(crate) fn log(self, core: CoreId, dir: &Path) {
+        let (Self { level, free, watermark }, dir) = (self, dir.display().to_string());
+        match level {
+            Level::Enough => tracing::info!(%core, dir, free, watermark, "the disk has room again"),
+            Level::Reserved => tracing::warn!(
+                %core, dir, free, watermark, resume_at = resume_bytes(watermark),
+                "disk space below the watermark: refusing writes that grow the data"
+            ),
+            Level::Exhausted => tracing::error!(
+                %core, dir, free, watermark, resume_at = resume_bytes(watermark),
+                "disk full: the log cannot be written until space is freed"
+            ),
+        }
+    }
+}
+
 /// Whether a command makes the data grow.
-fn grows(command: &Command) -> bool {
+pub(crate) fn grows(command: &Command) -> bool {
     let is_growth =
         |operation: &Operation| matches!(operation, Operation::Put { .. } | Operation::Append { .. });
     match command {
@@ -280,12 +300,12 @@ impl DiskSpace {
     /// Returns the reason if a command must not be proposed now.
     pub(crate) fn refusal(
         &self,
-        command: &Command,
+        grows: bool,
         pressure: &Pressure,
         settings: &Snapshots,
     ) -> Option<FailureKind> {
         let Room { free, watermark, .. } = self.room;
-        let (grows, is_short) = (grows(command), self.is_short());
+        let is_short = self.is_short();
         if self.lacks_quorum && grows && !is_short {
             return Some(FailureKind::QuorumDiskFull);
         }
@@ -337,7 +357,7 @@ impl DiskSpace {
 }
 
 /// The approximate size of the next table of a state, with the segments that its log needs meanwhile.
-pub(crate) fn next_table_bytes(state: &kv::State, log_bytes: u64) -> u64 {
+pub(crate) fn next_table_bytes(state: &State, log_bytes: u64) -> u64 {
     let sums = state.frozen().map(|frozen| frozen.meta().sums);
     let (keys, bytes) = match sums {
         Some(sums) => (sums.keys, sums.bytes),

@@ -8,6 +8,7 @@ use crate::ids::ShardId;
 use crate::kv;
 use crate::kv::table::TableError;
 use crate::log;
+use crate::machine::{Kind, State};
 use crate::raft::{self, Raft};
 use crate::shard::config::Config;
 use crate::tables::{OpenTable, TableFile, TableReadError};
@@ -68,7 +69,7 @@ impl fmt::Display for Unreadable {
 /// The recovered parts of a replica.
 pub(crate) struct Recovered<E: Env> {
     pub(crate) raft: Raft,
-    pub(crate) state: kv::State,
+    pub(crate) state: State,
     pub(crate) table: Option<Rc<TableFile<E>>>,
     /// The reason if the table cannot be read.
     pub(crate) lost: Option<TableReadError>,
@@ -89,21 +90,22 @@ fn recover<E: Env>(config: &Config, start: ReplicaStart<E>, random: u64) -> Resu
     let ReplicaStart { shard, mut recovered, table } = start;
     let has_peers = config.layout.voters().len() > 1;
     let kv_config = kv_config(config, shard);
+    let kind = Kind::of(shard, config.layout.shards);
     let (at, state, table, lost) = match table {
-        StartTable::None => (<_>::default(), kv::State::new(kv_config), None, None),
+        StartTable::None => (<_>::default(), State::new(kind, kv_config), None, None),
         StartTable::Open(table) => {
             let OpenTable { file, index, sessions } = *table;
             let at = (index.meta().applied, index.meta().applied_term);
-            match kv::State::from_table(kv_config, index, &sessions) {
+            match State::from_table(kind, kv_config, index, &sessions) {
                 Ok(state) => (at, state, Some(Rc::new(file)), None),
                 Err(source) if has_peers => {
-                    (at, kv::State::missing(kv_config, at.0), None, Some(file.damaged(source)))
+                    (at, State::missing(kind, kv_config, at.0), None, Some(file.damaged(source)))
                 }
                 Err(source) => return Err(StartError::Table(source)),
             }
         }
         StartTable::Lost { named, source } => {
-            ((named.index, named.term), kv::State::missing(kv_config, named.index), None, Some(source))
+            ((named.index, named.term), State::missing(kind, kv_config, named.index), None, Some(source))
         }
     };
     recovered.table = at;

@@ -14,12 +14,14 @@ use crate::env::Env;
 use crate::ids::{Index, Revision, Term};
 use crate::kv::table::{Block, BlockHandle, TableIndex};
 use crate::kv::{self, Applied, Command, Frozen, Query, QueryAnswer, Refusal, Resolved, Retired, ScanRun};
+use crate::machine::State;
+use crate::mvcc::{self, Progress, QueryRun};
 use crate::tables::cache::{CachedBlocks, Pinned, SharedCache};
 use crate::tables::{OpenTable, TableFile, TableReadError};
 
 /// The state of a shard on this node.
 pub(crate) struct StateMachine<E: Env> {
-    state: kv::State,
+    state: State,
     /// The file of the table that the state reads.
     table: Option<Rc<TableFile<E>>>,
     cache: SharedCache,
@@ -30,6 +32,7 @@ pub(crate) struct IndexLost;
 
 /// The answer to a query, with the revision of the state.
 type QueryResult = Result<(Revision, QueryAnswer), Refusal>;
+type OrderedResult = Result<(Revision, mvcc::Answer), mvcc::Refusal>;
 
 /// The result of an operation that may need blocks of the table.
 pub(crate) enum Outcome<T> {
@@ -39,12 +42,34 @@ pub(crate) enum Outcome<T> {
 }
 
 impl<E: Env> StateMachine<E> {
-    pub(crate) fn new(state: kv::State, table: Option<Rc<TableFile<E>>>, cache: SharedCache) -> Self {
+    pub(crate) fn new(state: State, table: Option<Rc<TableFile<E>>>, cache: SharedCache) -> Self {
         Self { state, table, cache }
     }
 
-    pub(crate) fn state(&self) -> &kv::State {
+    pub(crate) fn state(&self) -> &State {
         &self.state
+    }
+
+    /// The state of a hashed shard or of the system group. Panics for the ordered keyspace.
+    fn kv(&self) -> &kv::State {
+        let State::Kv(state) = &self.state else { panic!("a native request reached the ordered keyspace") };
+        state
+    }
+
+    fn kv_mut(&mut self) -> &mut kv::State {
+        let State::Kv(state) = &mut self.state else { panic!("a native entry reached the ordered keyspace") };
+        state
+    }
+
+    /// The state of the ordered keyspace. Panics for another group.
+    pub(crate) fn mvcc(&self) -> &mvcc::State {
+        let State::Mvcc(state) = &self.state else { panic!("this is not the ordered keyspace") };
+        state
+    }
+
+    /// Whether this is the ordered keyspace.
+    pub(crate) fn is_ordered(&self) -> bool {
+        matches!(self.state, State::Mvcc(_))
     }
 
     pub(crate) fn cache(&self) -> &SharedCache {
@@ -104,7 +129,7 @@ impl<E: Env> StateMachine<E> {
     /// Applies a plain Put of a key that is in the memtable, which needs no table. Returns `None`, without
     /// effect, if it is not.
     pub(crate) fn overwrite(&mut self, index: Index, key: &[u8], value: &[u8]) -> Option<Applied> {
-        self.state.overwrite(index, key, value)
+        self.kv_mut().overwrite(index, key, value)
     }
 
     /// Applies an entry without a command.
@@ -121,13 +146,13 @@ impl<E: Env> StateMachine<E> {
     ) -> Result<Outcome<Result<Applied, Refusal>>, IndexLost> {
         Ok(match self.resolve(command, pinned)? {
             Resolved::Missing(handles) => Outcome::Missing(handles),
-            Resolved::Done(base) => Outcome::Done(self.state.apply(index, command, &base)),
+            Resolved::Done(base) => Outcome::Done(self.kv_mut().apply(index, command, &base)),
         })
     }
 
     /// Finds the entries of the table that a command needs.
-    pub(crate) fn resolve(&self, command: &Command, pinned: &Pinned) -> Result<Resolved, IndexLost> {
-        let resolved = self.state.resolve(command, &mut CachedBlocks { cache: &self.cache, pinned });
+    fn resolve(&self, command: &Command, pinned: &Pinned) -> Result<Resolved, IndexLost> {
+        let resolved = self.kv().resolve(command, &mut CachedBlocks { cache: &self.cache, pinned });
         self.intact(resolved)
     }
 
@@ -139,16 +164,54 @@ impl<E: Env> StateMachine<E> {
         pinned: &Pinned,
     ) -> Result<Outcome<QueryResult>, IndexLost> {
         let at_hand = &mut CachedBlocks { cache: &self.cache, pinned };
-        let resolved = self.state.resolve_query(query, run, at_hand);
+        let resolved = self.kv().resolve_query(query, run, at_hand);
         match self.intact(resolved)? {
             Resolved::Missing(handles) => Ok(Outcome::Missing(handles)),
-            Resolved::Done(base) => self.intact(Outcome::Done(self.state.query(query, &base))),
+            Resolved::Done(base) => self.intact(Outcome::Done(self.kv().query(query, &base))),
         }
+    }
+
+    /// Takes one step of a command of the ordered keyspace.
+    pub(crate) fn apply_ordered(
+        &mut self,
+        index: Index,
+        command: &mvcc::Command,
+        pinned: &Pinned,
+    ) -> Result<Progress<Result<mvcc::Answer, mvcc::Refusal>>, IndexLost> {
+        self.intact(())?;
+        let State::Mvcc(state) = &mut self.state else { panic!("this is not the ordered keyspace") };
+        let progress = state.apply(index, command, &mut CachedBlocks { cache: &self.cache, pinned });
+        self.intact(progress)
+    }
+
+    /// Takes one step of a query of the ordered keyspace.
+    pub(crate) fn query_ordered(
+        &self,
+        query: &mvcc::Query,
+        run: &mut QueryRun,
+        pinned: &Pinned,
+    ) -> Result<Progress<OrderedResult>, IndexLost> {
+        self.intact(self.mvcc().query(query, run, &mut CachedBlocks { cache: &self.cache, pinned }))
+    }
+
+    /// The uncached blocks that an encoded command is likely to need. `None`: it is not a command.
+    pub(crate) fn missing_blocks(&self, data: Bytes, pinned: &Pinned) -> Option<Vec<BlockHandle>> {
+        let source = &mut CachedBlocks { cache: &self.cache, pinned };
+        let handles = match &self.state {
+            State::Kv(state) => match state.resolve(&Command::decode(data).ok()?, source) {
+                Resolved::Missing(handles) => handles,
+                Resolved::Done(_) => Vec::new(),
+            },
+            State::Mvcc(state) => state.prefetch(&mvcc::Command::decode(data).ok()?, source),
+        };
+        Some(self.intact(handles).unwrap_or_default())
     }
 
     /// Prefetches keys into the CPU cache.
     pub(crate) fn prefetch<'a>(&self, keys: impl Iterator<Item = &'a [u8]> + Clone) {
-        self.state.warm(keys);
+        if let State::Kv(state) = &self.state {
+            state.warm(keys);
+        }
     }
 
     /// Caches loaded blocks, unless they are of a replaced table.
@@ -172,7 +235,7 @@ impl<E: Env> StateMachine<E> {
     }
 
     /// Replaces the state by that of another node's table. The old state is returned, to be freed in steps.
-    pub(crate) fn replace(&mut self, file: TableFile<E>, state: kv::State) -> Retired {
+    pub(crate) fn replace(&mut self, file: TableFile<E>, state: State) -> Retired {
         let before = std::mem::replace(&mut self.state, state);
         if let Some(table) = self.table.replace(Rc::new(file)) {
             self.cache.borrow_mut().remove_table(table.salt());
@@ -182,7 +245,9 @@ impl<E: Env> StateMachine<E> {
 
     /// Records that all entries of the log at the start of the process are applied.
     pub(crate) fn restarted(&mut self) {
-        self.state.restarted();
+        if let State::Kv(state) = &mut self.state {
+            state.restarted();
+        }
     }
 
     /// Corrupts the state in memory, as a hardware fault would. For tests.

@@ -17,7 +17,6 @@ use std::time::Duration;
 
 use crate::env::Instant;
 use crate::ids::{CoreId, NodeId};
-use crate::route::call::Request;
 use crate::route::parcel::{Call, CallId, Order};
 
 /// An idle stream is dropped after this time. If it sends another call, it has to start a new epoch.
@@ -189,10 +188,7 @@ impl Stream {
     }
 
     fn take_next(&mut self) -> Option<Call> {
-        let is_change = match self.waiting.front()?.request {
-            Request::Query { .. } => false,
-            Request::Command(_) | Request::Transfer { .. } => true,
-        };
+        let is_change = self.waiting.front()?.request.is_change();
         if is_change && self.reads == 0 {
             self.changes += 1;
         } else if !is_change && self.changes == 0 {
@@ -211,7 +207,7 @@ mod tests {
     use super::*;
     use crate::ids::ShardId;
     use crate::kv::{Command, Query};
-    use crate::route::call::Consistency;
+    use crate::route::call::{Consistency, Request};
     use bytes::Bytes;
 
     fn call(position: u64, epoch: u64, request: Request) -> (StreamKey, Order, Call) {

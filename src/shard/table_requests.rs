@@ -27,8 +27,8 @@ use std::time::Duration;
 
 use crate::env::{Env, Instant};
 use crate::ids::{CoreId, Index, Revision, ShardId};
-use crate::kv;
 use crate::log::TableRef;
+use crate::machine::State;
 use crate::shard::state_machine::StateMachine;
 use crate::tables::TableFile;
 
@@ -223,14 +223,14 @@ impl TableWaiter {
 }
 
 impl Target {
-    fn is_applied(self, state: &kv::State) -> bool {
+    fn is_applied(self, state: &State) -> bool {
         match self {
             Self::Index(index) => state.applied() >= index,
             Self::Revision(revision) => state.revision() >= revision,
         }
     }
 
-    fn is_in_table(self, state: &kv::State) -> bool {
+    fn is_in_table(self, state: &State) -> bool {
         let meta = state.table().map(|table| table.meta());
         match self {
             Self::Index(index) => meta.map_or(Index(0), |meta| meta.applied) >= index,

@@ -39,6 +39,7 @@ use crate::ids::{Index, NodeId, ShardId};
 use crate::kv;
 use crate::kv::table::PAGE_BYTES;
 use crate::log::{Lane, TableRef, table_name};
+use crate::machine::{Kind, State};
 use crate::route::parcel::{PART_BYTES_MAX, TableName, TablePart};
 use crate::tables::config::Snapshots;
 use crate::tables::file::{OpenTable, TableFile, TableReadError, is_disk_full, open_table, open_table_at};
@@ -58,6 +59,7 @@ pub(crate) struct Fetch<E: Env> {
     pub(crate) settings: Snapshots,
     /// The configuration of the shard's state machine.
     pub(crate) kv: kv::Config,
+    pub(crate) kind: Kind,
     /// The progress, shared with the status report.
     pub(crate) progress: SharedProgress,
 }
@@ -151,7 +153,7 @@ pub(crate) struct CompleteTable {
 /// A fetched table that the manifest lists, with the state that it contains.
 pub(crate) struct FetchedTable<E: Env> {
     pub(crate) file: TableFile<E>,
-    pub(crate) state: kv::State,
+    pub(crate) state: State,
 }
 
 impl<'a, E: Env> TableReceiver<'a, E> {
@@ -365,7 +367,7 @@ impl CompleteTable {
 async fn open<E: Env>(env: &E, fetch: &Fetch<E>, named: &TableRef) -> Result<FetchedTable<E>, FetchError> {
     let opened = open_table(env, fetch.lane.dir(), fetch.shard, named).await;
     let OpenTable { file, index, sessions } = opened.map_err(FetchError::Damaged)?;
-    let state = kv::State::from_table(fetch.kv, index, &sessions);
+    let state = State::from_table(fetch.kind, fetch.kv, index, &sessions);
     let state = state.map_err(|source| FetchError::Damaged(file.damaged(source)))?;
     Ok(FetchedTable { file, state })
 }

@@ -45,8 +45,9 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("tls", &["env", "input"]),
     ("log", &["ids", "planted", "raft", "env"]),
     ("route", &["ids", "raft", "kv", "mvcc"]),
-    ("tables", &["ids", "kv", "mvcc", "log", "route", "env"]),
-    ("shard", &["ids", "planted", "raft", "kv", "mvcc", "log", "route", "tables", "env"]),
+    ("machine", &["ids", "kv", "mvcc", "route"]),
+    ("tables", &["ids", "kv", "mvcc", "log", "route", "machine", "env"]),
+    ("shard", &["ids", "planted", "raft", "kv", "mvcc", "log", "route", "machine", "tables", "env"]),
     ("admission", &["ids", "planted", "log", "env", "config"]),
     (
         "host",
@@ -75,8 +76,16 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("tune", &["config"]),
 ];
 /// The modules that are pure as a whole. Codecs are pure wherever they are.
-const PURE: &[&str] =
-    &["src/ids.rs", "src/raft/", "src/kv/", "src/mvcc/", "src/route/", "src/tune/", "src/http2/"];
+const PURE: &[&str] = &[
+    "src/ids.rs",
+    "src/raft/",
+    "src/kv/",
+    "src/mvcc/",
+    "src/machine.rs",
+    "src/route/",
+    "src/tune/",
+    "src/http2/",
+];
 /// The crates that pure code may use.
 const PURE_CRATES: [&str; 8] =
     ["std", "core", "alloc", "bytes", "crc32fast", "foldhash", "hashbrown", "xxhash_rust"];

@@ -286,6 +286,13 @@ pub struct NodeArgs {
     /// Size of a log segment in bytes [default: 67108864].
     #[arg(long, value_name = "BYTES")]
     pub segment_bytes: Option<u64>,
+    /// Unit of --auto-compaction-retention [default: periodic].
+    #[arg(long, value_name = "MODE", value_parser = ["periodic", "revision"])]
+    pub auto_compaction_mode: Option<String>,
+    /// History that the etcd keyspace keeps: hours or a duration such as 30m, or a number of revisions
+    /// [default: 0, only clients compact].
+    #[arg(long, value_name = "RETENTION")]
+    pub auto_compaction_retention: Option<String>,
     /// Set of defaults: balanced, low-latency, throughput, dev, or the path to a settings file [default:
     /// balanced].
     #[arg(long, value_name = "NAME|FILE")]
@@ -431,6 +438,8 @@ impl NodeArgs {
         put(&mut node, "listen", self.listen.as_deref().map(text));
         put(&mut node, "cores", self.cores.as_deref().map(text));
         put(&mut node, "pin", self.no_pin.then(|| "false".to_owned()));
+        put(&mut node, "auto_compaction_mode", self.auto_compaction_mode.as_deref().map(text));
+        put(&mut node, "auto_compaction_retention", self.auto_compaction_retention.as_deref().map(text));
         put(&mut node, "segment_bytes", self.segment_bytes.map(|value| value.to_string()));
         let format = self.log_format.map(|format| match format {
             LogFormat::Text => text("text"),

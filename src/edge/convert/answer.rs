@@ -73,7 +73,9 @@ pub(in crate::edge) fn txn(cluster: ClusterId, answered: Answered) -> Result<v1:
         Body::Query(QueryAnswer::Txn { succeeded, results }) => {
             (succeeded, results.into_iter().map(|kv| txn_result(OperationResult::Get(kv))).collect())
         }
-        Body::Command(_) | Body::Query(_) | Body::Transferred { .. } => return Err(unexpected_answer("Txn")),
+        Body::Command(_) | Body::Query(_) | Body::Transferred { .. } | Body::Ordered(_) => {
+            return Err(unexpected_answer("Txn"));
+        }
     };
     Ok(v1::TxnResponse { header, succeeded, results })
 }
@@ -93,7 +95,10 @@ pub(in crate::edge) fn operation(
         Body::Command(Answer::Put { .. }) => Of::Put(put(cluster, answered)?),
         Body::Command(Answer::Append { .. }) => Of::Append(append(cluster, answered)?),
         Body::Command(Answer::Delete { .. }) => Of::Delete(delete(cluster, answered)?),
-        Body::Query(QueryAnswer::Scan { .. }) | Body::Command(_) | Body::Transferred { .. } => {
+        Body::Query(QueryAnswer::Scan { .. })
+        | Body::Command(_)
+        | Body::Transferred { .. }
+        | Body::Ordered(_) => {
             return Err(unexpected_answer("Pipeline"));
         }
     };

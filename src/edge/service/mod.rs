@@ -92,7 +92,7 @@ pub(super) fn send_to_shard<E: Env, S: Store>(
         Request::Query { query, consistency } => {
             Some(Read { shard, query: query.clone(), consistency: *consistency })
         }
-        Request::Command(_) | Request::Transfer { .. } => None,
+        Request::Command(_) | Request::Transfer { .. } | Request::Ordered(_) => None,
     };
     Ok((PendingCall { answer: edge.store().call(shard, request, deadline), read }, reserved))
 }

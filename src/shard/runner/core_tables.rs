@@ -12,6 +12,7 @@ use crate::ids::{CoreId, NodeId, ShardId};
 use crate::kv::Retired;
 use crate::kv::table::TableIndex;
 use crate::log::TableRef;
+use crate::machine::Kind;
 use crate::route::parcel::{Parcel, TableAsk, TablePart};
 use crate::shard::config::Config;
 use crate::shard::event::MeshItem;
@@ -145,6 +146,7 @@ impl<'a, E: Env> CoreTables<'a, E> {
             lane: replica.lane().clone(),
             settings: self.config.snapshots,
             kv: kv_config(self.config, shard),
+            kind: Kind::of(shard, self.config.layout.shards),
             progress: self.fetches.begin(shard),
         })
     }

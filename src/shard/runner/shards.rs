@@ -7,6 +7,7 @@ use crate::env::{Env, Instant};
 use crate::ids::{LaneId, ShardId};
 use crate::log::{Damage, DamageNews, Lane, SegmentScrub, Space};
 use crate::raft::ReadMode;
+use crate::route::place::ordered_group;
 use crate::shard::config::Config;
 use crate::shard::replica::Replica;
 use crate::shard::space::{Level, Reserve, Room, SEGMENTS_MIN};
@@ -119,10 +120,15 @@ impl<E: Env> Shards<E> {
         for shard in changed {
             let Some(replica) = self.replicas.get_mut(&shard) else { continue };
             replica.drive(turn);
-            if replica.has_more_to_apply(turn.config) {
+            if replica.has_more_work(turn.config) {
                 self.changed.push(shard);
             }
         }
+    }
+
+    /// Whether the replica of the ordered keyspace has to be driven.
+    pub(super) fn has_ordered_work(&self) -> bool {
+        self.changed.contains(&ordered_group(self.config.layout.shards))
     }
 
     /// Whether a replica has to be driven.

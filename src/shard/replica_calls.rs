@@ -1,0 +1,156 @@
+//! Decides whether a replica can serve a call now, and passes the call to the part that serves it.
+
+use crate::env::Env;
+use crate::ids::Term;
+use crate::planted::PlantedBug;
+use crate::raft::{Raft, Role, Standing};
+use crate::route::call::{Consistency, FailureKind, Request};
+use crate::route::ordered::{self, After};
+use crate::route::parcel::Call;
+use crate::route::place::system_group;
+use crate::shard::applying::Applying;
+use crate::shard::caller::Caller;
+use crate::shard::config::Config;
+use crate::shard::log_writer::LogWriter;
+use crate::shard::ordered::Ordered;
+use crate::shard::reads::Read;
+use crate::shard::repair::Repair;
+use crate::shard::serving::Serving;
+use crate::shard::snapshot::SnapshotSchedule;
+use crate::shard::space::{DiskSpace, Pressure, grows, next_table_bytes};
+use crate::shard::state_machine::StateMachine;
+use crate::shard::turn::Turn;
+
+/// The parts of a replica that a call borrows.
+pub(crate) struct ReplicaCalls<'a, E: Env> {
+    pub(super) serving: &'a mut Serving,
+    pub(super) ordered: Option<&'a mut Ordered>,
+    pub(super) raft: &'a mut Raft,
+    pub(super) log: &'a LogWriter<E>,
+    pub(super) machine: &'a StateMachine<E>,
+    pub(super) applying: &'a Applying,
+    pub(super) snapshots: &'a SnapshotSchedule,
+    pub(super) repair: &'a Repair,
+    pub(super) disk: &'a DiskSpace,
+}
+
+impl<E: Env> ReplicaCalls<'_, E> {
+    /// Accepts a call, in the order of its stream if it has one.
+    pub(crate) fn accept(&mut self, call: Call, turn: &mut Turn<'_>) {
+        match self.serving.accept(call, self.raft, turn) {
+            Some(call) => self.serve(call, turn),
+            None => self.serve_streams(turn),
+        }
+    }
+
+    /// Serves the calls of streams that no longer wait for earlier ones.
+    pub(crate) fn serve_streams(&mut self, turn: &mut Turn<'_>) {
+        while let Some(call) = self.serving.next_call() {
+            self.serve(call, turn);
+            self.serving.refuse_followers(self.raft, turn);
+        }
+        self.serving.refuse_followers(self.raft, turn);
+    }
+
+    /// Serves the next call.
+    fn serve(&mut self, call: Call, turn: &mut Turn<'_>) {
+        let caller = Caller::of(&call, turn.now);
+        match call.request {
+            // No valid peer sends a request for the other state machine.
+            Request::Query { .. } | Request::Command(_) if self.ordered.is_some() => {
+                self.serving.fail(caller, FailureKind::NotProposed, self.raft, turn);
+            }
+            Request::Ordered(request) => self.serve_ordered(*request, caller, call.term, turn),
+            Request::Query { query, consistency } => self.read(Read { caller, query }, consistency, turn),
+            Request::Command(command) => {
+                // Users and roles are small, and a permission must be revocable on a full disk.
+                let is_system = call.shard == system_group(turn.config.layout.shards);
+                let refusal = self.refusal(grows(&command) && !is_system, call.term, turn.config);
+                match refusal {
+                    Some(kind) => self.serving.fail(caller, kind, self.raft, turn),
+                    None => self.serving.propose(&command, caller, self.raft, turn),
+                }
+            }
+            Request::Transfer { to } => {
+                let revision = self.machine.state().revision();
+                self.serving.begin_transfer(to, caller, revision, self.raft, turn);
+            }
+        }
+    }
+
+    fn serve_ordered(
+        &mut self,
+        request: ordered::Request,
+        caller: Caller,
+        term: Option<Term>,
+        turn: &mut Turn<'_>,
+    ) {
+        let is_damaged = self.repair.is_state_damaged();
+        let refusal = match &request {
+            ordered::Request::Change(command) => self.refusal(command.grows(), term, turn.config),
+            ordered::Request::Leader(_) => is_damaged.then_some(FailureKind::NotProposed),
+            ordered::Request::Read { after: After::Applied(_), .. } => {
+                is_damaged.then_some(FailureKind::Damaged)
+            }
+            ordered::Request::Read { .. } => self.stale_refusal(turn.config),
+        };
+        let (Some(ordered), None) = (&mut self.ordered, refusal) else {
+            return self.serving.fail(caller, refusal.unwrap_or(FailureKind::NotProposed), self.raft, turn);
+        };
+        match request {
+            ordered::Request::Change(command) => {
+                let mut data = Vec::with_capacity(command.encoded_len());
+                command.encode(&mut data);
+                if self.serving.propose_encoded(data.into(), caller, self.raft, turn) {
+                    ordered.proposed(&command, self.raft);
+                }
+            }
+            ordered::Request::Leader(question) => ordered.ask(caller, question, self.raft, turn),
+            ordered::Request::Read { query, after } => ordered.read(caller, query, after, self.raft, turn),
+        }
+    }
+
+    fn read(&mut self, read: Read, consistency: Consistency, turn: &mut Turn<'_>) {
+        match consistency {
+            // The next leader can serve the read.
+            Consistency::Linearizable if self.repair.is_state_damaged() => {
+                self.serving.fail(read.caller, FailureKind::NotProposed, self.raft, turn);
+            }
+            Consistency::Linearizable => self.serving.begin_read(read, self.raft, turn),
+            Consistency::Stale => match self.stale_refusal(turn.config) {
+                Some(kind) => self.serving.fail(read.caller, kind, self.raft, turn),
+                None => self.serving.answer(read.into(), self.machine, self.raft, turn),
+            },
+        }
+    }
+
+    /// Returns the reason if the state of this replica must not be read now, even by a stale read.
+    fn stale_refusal(&self, config: &Config) -> Option<FailureKind> {
+        // Without its log, the applied state is empty or very old.
+        let is_forgetful = matches!(self.raft.standing(), Standing::Forgetful { .. });
+        if self.repair.is_state_damaged() || is_forgetful {
+            return Some(FailureKind::Damaged);
+        }
+        // The read is retried until the replay ends, unless the replay waits for disk space.
+        let is_stuck =
+            self.disk.is_short() && config.snapshots.is_memory_full(self.machine.state().memtable_bytes());
+        (self.applying.is_replaying(self.machine.applied()) && !is_stuck).then_some(FailureKind::NotProposed)
+    }
+
+    /// Returns the reason if a command must not be proposed now. `term` is the one that its sender knows.
+    fn refusal(&self, grows: bool, term: Option<Term>, config: &Config) -> Option<FailureKind> {
+        if !term.is_some_and(|term| self.raft.leads_in(term)) {
+            let is_forgiven =
+                self.raft.role() == Role::Leader && config.planted.is(PlantedBug::ProposedInLaterTerm);
+            return (!is_forgiven).then_some(FailureKind::NotProposed);
+        }
+        let pressure = Pressure {
+            is_log_full: self.log.lane().is_exhausted(),
+            segment_bytes: self.log.lane().segment_bytes(),
+            table_bytes: next_table_bytes(self.machine.state(), self.log.lane().wanted_bytes()),
+            found_disk_full: self.snapshots.found_disk_full(),
+            memtable_bytes: self.machine.state().memtable_bytes(),
+        };
+        self.disk.refusal(grows, &pressure, &config.snapshots)
+    }
+}
