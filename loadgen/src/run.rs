@@ -201,8 +201,7 @@ async fn write_history(settings: &Settings, routing: &Routing, revisions: u64) -
     }
     let load = Arc::new(Settings { quiet: true, in_flight: settings.in_flight, ..settings.for_preload() });
     for _ in 0..passes {
-        let pass =
-            run_engines(&load, Control::new(&load.endpoints, load.route), routing.clone(), false).await?;
+        let pass = run_engines(&load, Control::new(&load), routing.clone(), false).await?;
         if let missing @ 1.. = load.keys.saturating_sub(pass.total.operations()) {
             return Err(RunError::Activity(format!("--compact: {missing} keys could not be written")));
         }
