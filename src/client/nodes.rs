@@ -85,6 +85,24 @@ impl Clerk {
         nodes
     }
 
+    /// Reads a node's replicas of the etcd keyspace and of the system group, without retries. A node of a
+    /// version without these groups has none.
+    ///
+    /// # Errors
+    /// The node could not be reached, or refused.
+    pub async fn groups(&self, address: &str) -> Result<Vec<v1::GroupStatus>, Error> {
+        let channel = self.channels.to(address).map_err(|fault| invalid_endpoint(address, &fault))?;
+        let timeout = self.direct_timeout();
+        let asked = async {
+            let request = rpc::with_deadline(v1::GroupsRequest {}, timeout);
+            match ClusterClient::new(channel).groups(request).await {
+                Err(status) if status.code() == tonic::Code::Unimplemented => Ok(Vec::new()),
+                answer => answer.map(|response| response.into_inner().groups),
+            }
+        };
+        in_time(address, timeout, asked).await
+    }
+
     /// Reads the health of a service from every endpoint, without retries. `""` is the node as a whole.
     pub async fn health(&self, service: &str) -> Vec<NodeHealth> {
         let timeout = self.direct_timeout();

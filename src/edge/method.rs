@@ -59,6 +59,8 @@ pub(super) enum Unary {
     ClusterStatus,
     /// `distribkv.v1.Cluster/Shards`.
     ClusterShards,
+    /// `distribkv.v1.Cluster/Groups`.
+    ClusterGroups,
     /// `distribkv.v1.Maintenance/Snapshot`.
     Snapshot,
     /// `grpc.health.v1.Health/Check`.
@@ -136,6 +138,7 @@ impl Method {
     fn of_cluster(name: &str) -> Option<Self> {
         match name {
             "Status" => Some(Self::Unary(Unary::ClusterStatus)),
+            "Groups" => Some(Self::Unary(Unary::ClusterGroups)),
             "Shards" => Some(Self::Unary(Unary::ClusterShards)),
             _ => None,
         }

@@ -171,7 +171,9 @@ async fn serve_unary<E: Env, S: Store>(
     // The store enforces the deadline of its calls, so they need no timer here.
     let limit = match method {
         Unary::Shard(_) => None,
-        Unary::ClusterStatus | Unary::ClusterShards | Unary::Snapshot => Some(deadline),
+        Unary::ClusterStatus | Unary::ClusterShards | Unary::ClusterGroups | Unary::Snapshot => {
+            Some(deadline)
+        }
         Unary::HealthCheck | Unary::HealthList => Some(deadline),
     };
     let answering = pin!(service::answer_unary(edge, budget, method, message, deadline));

@@ -33,6 +33,9 @@ pub fn system_group(shards: u32) -> ShardId {
     ShardId(shards + 1)
 }
 
+/// The names of the [`additional_groups`], for operators.
+pub const GROUP_NAMES: [&str; 2] = ["etcd", "system"];
+
 /// The groups that follow this number of hashed shards, in order.
 #[must_use]
 pub fn additional_groups(shards: u32) -> [ShardId; 2] {

@@ -351,6 +351,14 @@ async fn status_shards_and_health_are_printed() {
     assert!(all.lines().count() > SHARDS as usize && all.to_lowercase().contains("leader"), "{all}");
     let object = &test.json_of(&["status"], 0)[0];
     assert_eq!((&object["reachable"], object["replicas"].as_array().map(Vec::len)), (&json!(true), Some(8)));
+    test.stdout_of(&["snapshot"], 0);
+    for (name, id) in [("etcd", SHARDS), ("system", SHARDS + 1)] {
+        let group = &test.json_of(&["status"], 0)[0]["groups"][name];
+        assert_eq!((&group["shard"], &group["role"]), (&json!(id), &json!("leader")));
+        assert!(group["snapshot_index"].as_u64() > Some(0) && all.contains(name), "{group}\n{all}");
+        assert_fails(&test.run(&["transfer", &id.to_string()], b""), 2, "there is no shard");
+        assert_fails(&test.run(&["snapshot", &id.to_string()], b""), 2, "there is no shard");
+    }
     assert!(test.stdout_of(&["shards"], 0).contains("16383"), "the last slot belongs to a shard");
     assert_eq!(test.json_of(&["shards"], 0)[0]["shards"].as_array().map(Vec::len), Some(8));
     assert!(test.stdout_of(&["health"], 0).to_lowercase().contains("serving"));

@@ -286,7 +286,7 @@ pub enum Command {
     /// tables by themselves; this command requests them immediately. It asks every node in --endpoints, and
     /// prints one line for each. The exit status is 1 if one of them failed.
     Snapshot {
-        /// The shards [default: all]
+        /// The shards [default: all, with the etcd keyspace and the system group]
         shards: Vec<u32>,
     },
     /// Writes a backup of the whole cluster to a file

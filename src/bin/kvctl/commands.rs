@@ -26,6 +26,7 @@ use crate::escape::{escape, unescape};
 use crate::failure::Failure;
 use crate::import::Import;
 use crate::keyspace;
+use crate::groups::Groups;
 use crate::output::{self, json_of_optional, print, print_json, revision_of};
 use crate::prefix::{Deleted, delete_prefix};
 use crate::stages;
@@ -319,15 +320,19 @@ impl Run {
     /// Prints the status of every node. Unreachable nodes are an error only if no node answers.
     async fn status(&self, detail: Detail) -> Result<(), Failure> {
         let nodes = self.nodes().await;
+        let groups = Groups::read(&self.clerk, &nodes).await;
         match self.format {
-            Format::Json => nodes.iter().try_for_each(|node| print_json(&output::json_of_status(node)))?,
-            Format::Text => print(&output::table_of_nodes(&nodes))?,
+            Format::Json => {
+                nodes.iter().try_for_each(|node| print_json(&output::json_of_status(node, &groups)))?
+            }
+            Format::Text => print(&output::table_of_nodes(&nodes, &groups))?,
         }
         if nodes.iter().all(|node| node.status.is_err()) {
             return Err(Failure::Unreachable);
         }
         if detail == Detail::Everything && self.format == Format::Text {
-            print(&format!("\n{}\n{}", output::table_of_replicas(&nodes), output::table_of_lanes(&nodes)))?;
+            let replicas = output::table_of_replicas(&nodes, &groups);
+            print(&format!("\n{replicas}\n{}", output::table_of_lanes(&nodes)))?;
         }
         Ok(())
     }

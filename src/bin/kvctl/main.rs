@@ -8,6 +8,7 @@ mod escape;
 mod failure;
 mod import;
 mod keyspace;
+mod groups;
 mod output;
 mod prefix;
 mod stages;

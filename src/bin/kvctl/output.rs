@@ -11,6 +11,7 @@ use serde_json::{Map, Value, json};
 
 use crate::base64;
 use crate::failure::Failure;
+use crate::groups::Groups;
 use crate::tables::Table;
 
 pub fn print(text: &str) -> Result<(), Failure> {
@@ -152,14 +153,14 @@ pub fn json_of_shards(response: &v1::ShardsResponse) -> Value {
     json!({"shards": shards.collect::<Vec<_>>(), "nodes": nodes.collect::<Vec<_>>()})
 }
 
-pub fn table_of_nodes(nodes: &[NodeStatus]) -> String {
+pub fn table_of_nodes(nodes: &[NodeStatus], groups: &Groups) -> String {
     let titles = ["NODE", "ADDRESS", "VERSION", "UPTIME", "LEADS", "REPLICAS", "LANES", "KEYS", "STATE"];
     let mut table = Table::new(&titles);
     for node in nodes {
         let id = node.node.map_or_else(|| "?".to_owned(), |id| id.to_string());
         let mut cells = vec![id, node.address.clone()];
         match &node.status {
-            Ok(status) => cells.extend(cells_of_status(status)),
+            Ok(status) => cells.extend(cells_of_status(status, groups)),
             Err(error) => {
                 cells.extend(std::iter::repeat_n("-".to_owned(), 6));
                 cells.push(format!("unreachable: {}", reason_of(error)));
@@ -171,7 +172,7 @@ pub fn table_of_nodes(nodes: &[NodeStatus]) -> String {
 }
 
 /// The cells after node and address.
-fn cells_of_status(status: &v1::StatusResponse) -> [String; 7] {
+fn cells_of_status(status: &v1::StatusResponse, groups: &Groups) -> [String; 7] {
     let leads = status.replicas.iter().filter(|r| r.role() == v1::replica_status::Role::Leader);
     let keys: u64 = status.replicas.iter().map(|replica| replica.keys).fold(0, u64::saturating_add);
     [
@@ -181,12 +182,12 @@ fn cells_of_status(status: &v1::StatusResponse) -> [String; 7] {
         status.replicas.len().to_string(),
         status.lanes.len().to_string(),
         keys.to_string(),
-        state_of(status),
+        state_of(status, groups),
     ]
 }
 
 /// The problems of a node, or "ok".
-fn state_of(status: &v1::StatusResponse) -> String {
+fn state_of(status: &v1::StatusResponse, groups: &Groups) -> String {
     let count = |what: &str, n: usize| (n > 0).then(|| format!("{n} {what}"));
     let recovering = |r: &&v1::ReplicaStatus| r.role() == v1::replica_status::Role::Recovering;
     let problems = [
@@ -196,7 +197,8 @@ fn state_of(status: &v1::StatusResponse) -> String {
         count("replicas without a leader", status.replicas.iter().filter(|r| r.leader == 0).count()),
         text_of_fetches(status),
     ];
-    let problems: Vec<String> = problems.into_iter().flatten().collect();
+    let problems: Vec<String> =
+        problems.into_iter().flatten().chain(groups.problems(status.node_id)).collect();
     if problems.is_empty() { "ok".to_owned() } else { problems.join(", ") }
 }
 
@@ -209,18 +211,21 @@ fn text_of_fetches(status: &v1::StatusResponse) -> Option<String> {
 }
 
 /// The replicas of all nodes that answered.
-pub fn table_of_replicas(nodes: &[NodeStatus]) -> String {
+pub fn table_of_replicas(nodes: &[NodeStatus], groups: &Groups) -> String {
     let mut table = Table::new(&[
         "SHARD", "NODE", "ROLE", "LEADER", "TERM", "LAST", "COMMIT", "APPLIED", "SNAPSHOT", "REVISION",
         "KEYS", "BYTES", "LANE", "DIGEST", "FETCHED",
     ]);
     let answered = nodes.iter().filter_map(|node| node.status.as_ref().ok());
-    let mut replicas: Vec<_> = answered
-        .flat_map(|status| status.replicas.iter().map(move |r| (r.shard, status.node_id, r)))
-        .collect();
-    replicas.sort_by_key(|(shard, node, _)| (*shard, *node));
+    let mut replicas = Vec::new();
+    for status in answered {
+        let node = status.node_id;
+        replicas.extend(status.replicas.iter().map(|r| (r.shard.to_string(), node, r)));
+        replicas.extend(groups.of(node).map(|(name, r)| (name.to_owned(), node, r)));
+    }
+    replicas.sort_by_key(|(_, node, r)| (r.shard, *node));
     for (shard, node, r) in replicas {
-        let mut cells = vec![shard.to_string(), node.to_string(), role_of(r), r.leader.to_string()];
+        let mut cells = vec![shard, node.to_string(), role_of(r), r.leader.to_string()];
         let numbers = [r.term, r.last_index, r.commit_index, r.applied_index, r.snapshot_index];
         cells.extend(numbers.iter().chain(&[r.revision, r.keys, r.bytes]).map(u64::to_string));
         cells.push(r.lane.to_string());
@@ -267,7 +272,7 @@ pub fn table_of_lanes(nodes: &[NodeStatus]) -> String {
 }
 
 /// The complete status of a node as a JSON object, without its stages.
-pub fn json_of_status(node: &NodeStatus) -> Value {
+pub fn json_of_status(node: &NodeStatus, groups: &Groups) -> Value {
     let id = node.node.map(|id| id.0);
     let status = match &node.status {
         Ok(status) => status,
@@ -281,6 +286,7 @@ pub fn json_of_status(node: &NodeStatus) -> Value {
         "profile": status.profile, "cluster_id": format!("{:016x}", status.cluster_id),
         "uptime_ms": status.uptime_ms,
         "replicas": status.replicas.iter().map(json_of_replica).collect::<Vec<_>>(),
+        "groups": groups.of(status.node_id).map(|(name, r)| (name, json_of_replica(r))).collect::<Value>(),
         "lanes": status.lanes.iter().map(json_of_lane).collect::<Vec<_>>(),
     })
 }
@@ -347,9 +353,10 @@ mod tests {
         let output = |replicas| {
             let status = v1::StatusResponse { replicas, ..v1::StatusResponse::default() };
             let node = NodeStatus { node: None, address: "a:1".into(), status: Ok(status) };
-            let json = json_of_status(&node)["replicas"][0].clone();
+            let groups = Groups::default();
+            let json = json_of_status(&node, &groups)["replicas"][0].clone();
             let facts = [&json["fetch_bytes_done"], &json["fetch_bytes_total"]].map(Value::as_u64);
-            (table_of_nodes(std::slice::from_ref(&node)), table_of_replicas(&[node]), facts)
+            (table_of_nodes(std::slice::from_ref(&node), &groups), table_of_replicas(&[node], &groups), facts)
         };
         let (nodes, replicas, facts) = output(vec![fetching]);
         assert!(nodes.contains("1 tables fetched to 75 %"), "{nodes}");

@@ -8,6 +8,7 @@ use crate::edge::message::RawMessage;
 use crate::edge::status::Status;
 use crate::edge::store::Store;
 use crate::env::Env;
+use crate::route::place::GROUP_NAMES;
 use crate::wire::v1;
 
 pub(in crate::edge) async fn status<E: Env, S: Store>(
@@ -32,6 +33,19 @@ pub(in crate::edge) async fn status<E: Env, S: Store>(
             .collect(),
     };
     encode(edge, &response)
+}
+
+pub(in crate::edge) async fn groups<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    message: RawMessage,
+) -> Result<Bytes, Status> {
+    let (v1::GroupsRequest {}, _reserved) = message.decode()?;
+    let status = edge.store().status().await;
+    let groups = GROUP_NAMES.into_iter().zip(&status.groups).map(|(name, replica)| v1::GroupStatus {
+        name: name.to_owned(),
+        replica: Some(answer::replica_status(replica)),
+    });
+    encode(edge, &v1::GroupsResponse { groups: groups.collect() })
 }
 
 pub(in crate::edge) fn shards<E: Env, S: Store>(

@@ -20,6 +20,7 @@ use crate::edge::status::{Code, Status};
 use crate::edge::store::{BackupSource, Store};
 use crate::env::{Env, Instant};
 use crate::ids::ShardId;
+use crate::route::place::additional_groups;
 use crate::shard::{TableFailure, WriteFault};
 use crate::wire::v1;
 use crate::wire::v1::Reason;
@@ -31,12 +32,15 @@ pub(in crate::edge) async fn snapshot<E: Env, S: Store>(
 ) -> Result<Bytes, Status> {
     let (v1::SnapshotRequest { shards }, _reserved) = message.decode()?;
     let count = edge.store().identity().shards;
-    let requested: BTreeSet<u32> =
-        if shards.is_empty() { (0..count).collect() } else { shards.into_iter().collect() };
+    let requested: BTreeSet<u32> = shards.into_iter().collect();
     if let Some(unknown) = requested.last().filter(|last| **last >= count) {
         return Err(Status::invalid(format!("there is no shard {unknown}: the last one is {}", count - 1)));
     }
-    let requested = requested.into_iter().map(ShardId).collect();
+    let requested = if requested.is_empty() {
+        (0..count).map(ShardId).chain(additional_groups(count)).collect()
+    } else {
+        requested.into_iter().map(ShardId).collect()
+    };
     edge.store().snapshot(requested, deadline).await.map_err(|failure| status_of(&failure))?;
     encode(edge, &v1::SnapshotResponse {})
 }

@@ -20,6 +20,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use distribkv::ids::ShardId;
+use distribkv::route::place::GROUP_NAMES;
 use distribkv::route::slot::shard_of_key;
 use distribkv::wire::health::health_client::HealthClient;
 use distribkv::wire::v1;
@@ -482,10 +483,17 @@ impl Cluster {
         replicas.iter().filter(|replica| replica.role() == v1::replica_status::Role::Recovering).count()
     }
 
+    /// A node's replicas of the additional groups.
+    pub async fn groups(&self, id: u32) -> Vec<v1::ReplicaStatus> {
+        let answer = self.node(id).cluster().groups(v1::GroupsRequest {}).await.expect("the node answers");
+        answer.into_inner().groups.into_iter().filter_map(|group| group.replica).collect()
+    }
+
     /// Waits until no replica of a node is recovering.
     pub async fn wait_until_recovered(&self, id: u32) {
         let started = Instant::now();
-        while self.recovering_replicas(id).await > 0 {
+        let is_recovering = |it: &v1::ReplicaStatus| it.role() == v1::replica_status::Role::Recovering;
+        while self.recovering_replicas(id).await > 0 || self.groups(id).await.iter().any(is_recovering) {
             let lines = self.node(id).process().output_lines().join("\n");
             assert!(started.elapsed() < WAIT_MAX, "node {id} does not recover:\n{lines}");
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -519,11 +527,12 @@ impl Cluster {
                     "node {} must have a replica of every shard",
                     node.id
                 );
+                let replicas = [replicas, self.groups(node.id).await].concat();
                 states.extend(replicas.iter().map(|one| (one.shard, one.applied_index, one.state_digest)));
             }
             let applied: BTreeSet<_> = states.iter().map(|(shard, applied, _)| (*shard, *applied)).collect();
             assert_eq!(applied.len(), states.len(), "replicas differ at the same index: {states:?}");
-            if states.len() == SHARDS as usize {
+            if states.len() == SHARDS as usize + GROUP_NAMES.len() {
                 return;
             }
             assert!(started.elapsed() < WAIT_MAX, "the replicas do not converge: {states:?}");
