@@ -24,9 +24,9 @@ use crate::args::{
 use crate::backup;
 use crate::escape::{escape, unescape};
 use crate::failure::Failure;
+use crate::groups::Groups;
 use crate::import::Import;
 use crate::keyspace;
-use crate::groups::Groups;
 use crate::output::{self, json_of_optional, print, print_json, revision_of};
 use crate::prefix::{Deleted, delete_prefix};
 use crate::stages;

@@ -10,6 +10,7 @@
 //!   once.
 //! - Nodes exchange state only through packets.
 
+mod earlier_version;
 mod links;
 
 use std::cell::{Cell, RefCell};
@@ -125,6 +126,8 @@ struct Node {
     heartbeat_ms: Cell<Option<u64>>,
     /// Whether its next start reports that its data directory was lost.
     is_directory_lost: Cell<bool>,
+    /// Whether it imitates the version without the additional groups.
+    is_earlier_version: Cell<bool>,
     /// Whether its disk may have lost data without a trace.
     silent_loss: Cell<SilentLoss>,
 }
@@ -165,6 +168,7 @@ impl Cluster {
                 links: RefCell::default(),
                 heartbeat_ms: Cell::new(None),
                 is_directory_lost: Cell::new(false),
+                is_earlier_version: Cell::new(false),
                 silent_loss: Cell::default(),
             };
             (id, node)

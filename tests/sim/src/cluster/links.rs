@@ -112,6 +112,13 @@ impl CoreLinks {
     }
 
     fn send(&self, to: NodeId, body: Body) {
+        let body = match body {
+            Body::Hello(hello) => Body::Hello(self.cluster.hello_of_version(hello)),
+            Body::Verdict(asker, Verdict::Welcome(by)) => {
+                Body::Verdict(asker, Verdict::Welcome(self.cluster.hello_of_version(by)))
+            }
+            other => other,
+        };
         let to = Endpoint { node: to, ..self.endpoint };
         self.cluster.inner.network.send(self.endpoint, to, Packet { sender: self.process, body });
     }
@@ -138,7 +145,11 @@ impl CoreLinks {
         loop {
             pending.wait().await;
             let is_open = self.open().borrow().outgoing.contains_key(&to) || self.ignores_admission();
+            let lacks_groups = [self.endpoint.node, to].iter().any(|it| self.cluster.is_earlier_version(*it));
             for parcel in self.core.runner.take_link(to) {
+                if lacks_groups && self.core.runner.is_for_additional_group(&parcel) {
+                    continue;
+                }
                 if is_open {
                     let mut bytes = Vec::new();
                     parcel.encode(&mut bytes);
@@ -188,6 +199,9 @@ impl CoreLinks {
         let verdict = self.core.mesh.ask(Question::Welcomed(by)).await;
         if matches!(verdict, Some(Verdict::Welcome(_))) && self.cluster.inner.world.is_alive(sender) {
             self.open().borrow_mut().outgoing.insert(by.node, sender);
+            for core in self.cluster.node(self.endpoint.node).cores.borrow().iter() {
+                core.runner.note_link(by.node, true);
+            }
         }
     }
 

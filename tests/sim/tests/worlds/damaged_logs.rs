@@ -235,7 +235,8 @@ fn nodes_that_start_without_a_free_block_serve_reads() {
         story.append(3);
         let cluster = &story.scenario.cluster;
         let disks = || cluster.nodes().into_iter().map(|node| cluster.machine(node).disk());
-        for start in 0..3 {
+        // The elections of three groups use up a simulated segment in the third start.
+        for start in 0..2 {
             story.kill(&cluster.nodes());
             for disk in disks() {
                 let (used, _) = disk.bytes_used_and_cached();

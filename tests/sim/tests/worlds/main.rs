@@ -14,3 +14,4 @@ mod repairs;
 mod scenarios;
 mod seeds;
 mod snapshot_limits;
+mod upgrade;

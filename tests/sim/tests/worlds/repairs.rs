@@ -114,7 +114,7 @@ fn a_damaged_batch_in_the_log_is_repaired_from_the_peers() {
         story.cluster.machine(damaged).disk().flip_bit(path, 4096 + 30, 3);
         story.cluster.boot(damaged);
         wait_until_intact(&story, &wanted);
-        assert_eq!(lane_damages(&story, damaged), REPAIRED, "{role}: exactly one replica has lost data");
+        story.wait(|story| lane_damages(story, damaged) == REPAIRED);
         assert_counts_towards_quorum(&story, damaged, &wanted);
     }
 }
@@ -212,7 +212,7 @@ fn a_missing_log_is_repaired_from_the_peers() {
     }
     story.cluster.boot(damaged);
     wait_until_intact(&story, &wanted);
-    assert_eq!(lane_damages(&story, damaged), REPAIRED, "exactly one replica has lost its log");
+    assert_eq!(lane_damages(&story, damaged), Damages { found: 3, ended: 3 }, "each group has lost its log");
     assert_counts_towards_quorum(&story, damaged, &wanted);
 }
 
@@ -236,9 +236,9 @@ fn the_loss_of_a_wiped_node_is_counted_and_repaired() {
     let (story, wanted) = with_tables_and_log();
     let wiped = story.others(story.leader().expect("the shard has a leader"))[1];
     wipe(&story, wiped);
-    story.wait(|story| lane_damages(story, wiped) == Damages { found: 1, ended: 0 });
+    story.wait(|story| lane_damages(story, wiped) == Damages { found: 3, ended: 0 });
     wait_until_intact(&story, &wanted);
-    assert_eq!(lane_damages(&story, wiped), REPAIRED);
+    assert_eq!(lane_damages(&story, wiped), Damages { found: 3, ended: 3 });
 }
 
 #[test]

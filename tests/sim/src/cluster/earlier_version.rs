@@ -1,0 +1,57 @@
+//! Imitates the version without the additional groups, for tests of rolling upgrades.
+//!
+//! Such a node announces minor version 1 and exchanges no parcels of these groups, so its replicas of them
+//! never enter a term. Its directory is set to version 1 just before the upgrade.
+
+use std::time::Duration;
+
+use distribkv::admission::Hello;
+use distribkv::ids::{CoreId, NodeId};
+use distribkv::log::mirrored_file::{Copies, MirroredFile, MirroredKind};
+
+use super::Cluster;
+use crate::disk::Crash;
+use crate::executor::World;
+
+impl Cluster {
+    /// Makes a stopped node with an empty directory run the earlier version.
+    pub fn install_earlier_version(&self, node: NodeId) {
+        self.node(node).is_earlier_version.set(true);
+    }
+
+    /// Kills a node of the earlier version. Its next start is the first one of the current version.
+    pub fn install_current_version(&self, world: &World, node: NodeId) {
+        assert!(self.node(node).is_earlier_version.take(), "node {node} is already upgraded");
+        self.crash(node, Crash::Power);
+        let process = self.machine(node).boot();
+        let (env, dir) = (self.machine(node).env(CoreId(0)), self.data_dir(node));
+        let ended = world.run(process, Duration::from_secs(5), async move {
+            let opened = MirroredFile::open(env, &dir, MirroredKind::Identity, Copies::Both).await;
+            let (mut file, payload, _) = opened.expect("the identity is intact");
+            let mut payload = payload.expect("the node has run");
+            // The format, and the flag `upgraded` of each peer.
+            payload[0] = 1;
+            payload[80..].chunks_mut(24).for_each(|peer| peer[4] = 0);
+            file.write(&payload, Copies::Both).await.expect("the disk works");
+        });
+        assert!(ended.is_ok(), "{ended:?}");
+        self.machine(node).crash(Crash::Power);
+    }
+
+    /// Whether a node runs, and all its cores know a leader of every group that its health depends on.
+    #[must_use]
+    pub fn is_healthy(&self, node: NodeId) -> bool {
+        let cores = self.node(node).cores.borrow();
+        let mut runners = cores.iter().map(|core| &core.runner);
+        self.is_up(node) && runners.all(|it| it.required_groups().all(|group| it.known(group).is_serving))
+    }
+
+    pub(super) fn is_earlier_version(&self, node: NodeId) -> bool {
+        self.node(node).is_earlier_version.get()
+    }
+
+    /// A hello as the version of its node sends it.
+    pub(super) fn hello_of_version(&self, hello: Hello) -> Hello {
+        if self.is_earlier_version(hello.node) { Hello { minor: 1, ..hello } } else { hello }
+    }
+}

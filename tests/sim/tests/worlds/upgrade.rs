@@ -1,0 +1,144 @@
+//! Rolling upgrades from the version without the additional groups.
+
+use std::time::Duration;
+
+use distribkv::ids::NodeId;
+use distribkv::shard::ReplicaStatus;
+use sim::disk::Crash;
+use sim::old_copy::OldCopy;
+use sim::outage::lanes;
+use sim::scenario::{LONG, SHARD, Scenario};
+
+const A: NodeId = NodeId(1);
+const B: NodeId = NodeId(2);
+const C: NodeId = NodeId(3);
+const A_WHILE: Duration = Duration::from_secs(1);
+
+/// Three nodes of the earlier version, with one acknowledged append.
+fn earlier_cluster() -> Scenario {
+    let story = Scenario::prepared_with(3, None, |config| config.cores = 2);
+    for node in [A, B, C] {
+        story.cluster.install_earlier_version(node);
+        story.cluster.boot(node);
+    }
+    story.wait(|story| story.leader().is_some());
+    assert!(matches!(story.append(A, "x"), Some(Ok(_))));
+    story
+}
+
+fn replicas(story: &Scenario, node: NodeId) -> impl Iterator<Item = ReplicaStatus> {
+    let reports = story.cluster.reports().into_iter().filter(move |(of, _)| *of == node);
+    reports.flat_map(|(_, core)| core.replicas)
+}
+
+/// Whether a condition holds for a node's replicas of both additional groups.
+fn both_groups(story: &Scenario, node: NodeId, holds: impl Fn(&ReplicaStatus) -> bool) -> bool {
+    replicas(story, node).filter(|replica| replica.shard != SHARD).filter(holds).count() == 2
+}
+
+fn serves(replica: &ReplicaStatus) -> bool {
+    replica.is_whole && replica.leader.is_some() && replica.applied_index.0 > 0
+}
+
+fn upgrade(story: &Scenario, node: NodeId) {
+    story.cluster.install_current_version(&story.world, node);
+    story.cluster.boot(node);
+    story.wait(|story| story.cluster.is_healthy(node));
+}
+
+fn wipe(story: &Scenario, node: NodeId) {
+    story.cluster.crash(node, Crash::Power);
+    story.cluster.replace_data_dir(node);
+}
+
+fn recover(story: &Scenario, node: NodeId) {
+    wipe(story, node);
+    story.cluster.boot_to_recover(node);
+    story.wait(|story| replicas(story, node).any(|replica| replica.shard == SHARD && serves(&replica)));
+    story.pass(Duration::from_millis(100));
+}
+
+fn backs_up(story: &Scenario, node: NodeId) -> bool {
+    let client = NodeId(2000);
+    let ended = story.world.run(story.world.start(client), LONG, story.cluster.backup(node.into()));
+    story.world.crash(client);
+    matches!(ended, Ok(Some(Ok(_))))
+}
+
+#[test]
+fn the_groups_start_with_a_majority_while_the_shards_serve() {
+    let story = earlier_cluster();
+    upgrade(&story, A);
+    story.pass(A_WHILE);
+    assert!(both_groups(&story, A, |replica| replica.is_whole && replica.term.0 == 0));
+    assert!(backs_up(&story, A));
+    for node in [B, C] {
+        assert!(matches!(story.append(A, "x"), Some(Ok(_))));
+        upgrade(&story, node);
+        story.wait(|story| both_groups(story, node, serves));
+        story.pass(A_WHILE);
+        assert!(backs_up(&story, node));
+    }
+    assert_eq!(story.value(C).as_deref(), Some(&b"xxx"[..]));
+}
+
+#[test]
+fn recovered_directories_and_logs_with_holes_get_whole_replicas() {
+    let story = earlier_cluster();
+    recover(&story, A);
+    story.cluster.install_current_version(&story.world, B);
+    let mut lane = lanes(&story.cluster, B).remove(0);
+    let batch = lane.batches().remove(0);
+    lane.file(&batch.file)[batch.bytes].fill(0);
+    lane.write(story.cluster.machine(B).disk());
+    story.cluster.expect_damage(B);
+    // The second start finds the hole again, before the groups have written anything themselves.
+    story.boot(B.0);
+    story.cluster.crash(B, Crash::Power);
+    story.boot(B.0);
+    upgrade(&story, A);
+    story.wait(|story| both_groups(story, A, serves) && both_groups(story, B, serves));
+    assert_eq!(story.value(B).as_deref(), Some(&b"x"[..]));
+}
+
+#[test]
+fn the_first_start_survives_a_power_failure_at_any_point() {
+    let story = earlier_cluster();
+    recover(&story, A);
+    story.cluster.install_current_version(&story.world, A);
+    [B, C].into_iter().for_each(|node| story.cluster.crash(node, Crash::Power));
+    let (disk, directory) = (story.cluster.machine(A).disk(), OldCopy::of(&story.cluster, A));
+    let start = || {
+        story.cluster.crash(A, Crash::Power);
+        story.cluster.boot(A);
+        story.wait(|story| story.cluster.is_up(A) || !story.cluster.is_running(A));
+    };
+    directory.put_back(&story.cluster);
+    let before = disk.points();
+    start();
+    for point in 1..disk.points() - before {
+        directory.put_back(&story.cluster);
+        disk.crash_at(disk.points() + point, Crash::Power);
+        start();
+        story.wait(|story| !story.cluster.is_running(A));
+        start();
+        assert!(both_groups(&story, A, |replica| replica.is_whole), "after crash point {point}");
+    }
+}
+
+#[test]
+fn a_replica_that_may_have_voted_does_not_become_whole_by_an_upgrade() {
+    let story = earlier_cluster();
+    [A, B].into_iter().for_each(|node| upgrade(&story, node));
+    story.wait(|story| both_groups(story, A, serves));
+    wipe(&story, A);
+    story.cluster.install_earlier_version(A);
+    story.cluster.boot_to_recover(A);
+    story.pass(A_WHILE);
+    assert!(!story.cluster.may_vote(A), "B has seen A with the current version");
+    upgrade(&story, A);
+    story.pass(A_WHILE);
+    assert!(both_groups(&story, A, |replica| !replica.is_whole));
+    upgrade(&story, C);
+    story.wait(|story| both_groups(story, A, serves));
+}
