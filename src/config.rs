@@ -165,6 +165,9 @@ pub struct Node {
     /// The most unanswered client requests of one core. Further ones fail with RESOURCE_EXHAUSTED. 16 to
     /// 16,384. Default 16,384.
     pub calls_max: u64,
+    /// The largest Put, DeleteRange or Txn of the etcd API that this node accepts, in bytes. 1 KiB to 4 MiB.
+    /// Default 1.5 MiB.
+    pub max_request_bytes: u64,
     /// Microseconds that an idle executor polls for new work before it sleeps, as long as its recent waits
     /// were shorter than that. This reduces latency and costs idle CPU time. No effect if the process has a
     /// CPU quota at startup. 0 to 1000. Default 200.
@@ -248,6 +251,7 @@ impl Default for Node {
             scrub_bytes_per_s: 4 << 20,
             scrub_interval_s: 3600,
             calls_max: 16_384,
+            max_request_bytes: 1536 << 10,
             spin_us: 200,
             log_format: LogFormat::Text,
             log_level: "info".into(),
@@ -468,6 +472,7 @@ impl Node {
         check_range("scrub_bytes_per_s", self.scrub_bytes_per_s, 0, 1 << 30)?;
         check_range("scrub_interval_s", self.scrub_interval_s, 1, 31_536_000)?;
         check_range("calls_max", self.calls_max, 16, 16_384)?;
+        check_range("--max-request-bytes", self.max_request_bytes, 1 << 10, 4 << 20)?;
         check_range("spin_us", self.spin_us, 0, 1000)
     }
 

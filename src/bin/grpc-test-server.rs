@@ -13,7 +13,7 @@ use bytes::Bytes;
 use clap::Parser;
 use distribkv::edge::accept::{self, BindError, Listeners};
 use distribkv::edge::store::{BackupSource, Identity, PipelineOrder, Routing, Serving, Status, Store};
-use distribkv::edge::{Edge, EdgeLimits, EdgeOptions, SERVICES, Services};
+use distribkv::edge::{Edge, EdgeLimits, EdgeOptions, EtcdOptions, SERVICES, Services};
 use distribkv::env::executor::{CorePlacement, ExecutorOptions, start_executor};
 use distribkv::env::os::signal::{self, Bell};
 use distribkv::env::ring::RingEnv;
@@ -96,6 +96,7 @@ async fn serve(listeners: Listeners, port: u16, tls: NodeTls, stop_signal: Bell)
     let options = EdgeOptions {
         limits: EdgeLimits::DEFAULT,
         kv_limits: kv::Limits::DEFAULT,
+        etcd: EtcdOptions::DEFAULT,
         services: Services::HealthAlone,
     };
     let edge = Edge::new(env.clone(), store.clone(), options);

@@ -160,6 +160,12 @@ impl Reservation {
         Self { budget: self.budget.clone(), bytes: std::mem::take(&mut self.bytes) }
     }
 
+    /// Releases the bytes above this number.
+    pub(super) fn shrink_to(&mut self, bytes: usize) {
+        let released = Self { budget: self.budget.clone(), bytes: self.bytes.saturating_sub(bytes) };
+        self.bytes -= released.bytes;
+    }
+
     /// Reserves more bytes if both limits permit it.
     pub(super) fn try_grow(&mut self, bytes: usize) -> bool {
         let Some(mut more) = self.budget.try_reserve(bytes) else { return false };

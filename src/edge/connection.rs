@@ -311,7 +311,7 @@ where
     fn start_stream(&mut self, NewStream { id, fields }: NewStream, context: &mut Context<'_>) {
         let active = self.activity.begin_stream();
         let (body, sender) = self.channel.stream(id);
-        let incoming = Incoming { headers: &fields, body, sender };
+        let incoming = Incoming { headers: &fields, client: &self.client, body, sender };
         let accepted = match stream::accept(&self.edge, &self.budget, &mut self.methods, incoming) {
             Ok(accepted) => accepted,
             Err(rejection) => return self.reject_stream(rejection, active, context),

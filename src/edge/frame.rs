@@ -103,6 +103,8 @@ pub(super) struct Messages {
 pub(super) struct Deframer {
     budget: Budget,
     message_bytes_max: usize,
+    /// Makes the error for a longer message from its length and the limit.
+    too_long: fn(usize, usize) -> Status,
     /// Received bytes that are not processed yet.
     pending: Bytes,
     /// The message that is being received, once its prefix is known.
@@ -215,7 +217,14 @@ impl Messages {
 impl Deframer {
     pub(super) fn new(budget: Budget, message_bytes_max: usize, encoding: Encoding) -> Self {
         let pending = Bytes::new();
-        Self { budget, message_bytes_max, pending, partial: None, encoding, inflater: None }
+        let too_long = |length, limit| Status::limit("a message", format_args!("{length} bytes"), limit);
+        Self { budget, message_bytes_max, too_long, pending, partial: None, encoding, inflater: None }
+    }
+
+    /// Replaces the limit of a message, and its error.
+    pub(super) fn set_limit(&mut self, message_bytes_max: usize, too_long: fn(usize, usize) -> Status) {
+        self.message_bytes_max = message_bytes_max;
+        self.too_long = too_long;
     }
 
     /// Whether the received bytes end with a complete message.
@@ -308,7 +317,7 @@ impl Deframer {
             }
         };
         if length > self.message_bytes_max {
-            return Err(Status::limit("a message", format_args!("{length} bytes"), self.message_bytes_max));
+            return Err((self.too_long)(length, self.message_bytes_max));
         }
         // The announced length reserves nothing. Only received bytes count.
         let (bytes, reserved) = (BytesMut::new(), self.budget.force_reserve(0));

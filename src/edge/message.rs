@@ -12,7 +12,7 @@ use prost::{DecodeError, Message};
 
 use super::budget::Reservation;
 use super::status::Status;
-use crate::wire::v1;
+use crate::wire::{etcdserverpb, v1};
 
 /// The most fields of a message. An empty field takes two bytes on the wire but a hundred once it is
 /// decoded. No valid call needs nearly as many.
@@ -24,6 +24,9 @@ const DEPTH_MAX: u32 = 100;
 /// The field numbers of the branches of a Txn.
 const THEN: u32 = 3;
 const OTHERWISE: u32 = 4;
+/// The same in the etcd API.
+const SUCCESS: u32 = 2;
+const FAILURE: u32 = 3;
 
 /// A received message, not decoded yet.
 pub(super) struct RawMessage {
@@ -54,6 +57,8 @@ enum Shape {
     Pipeline,
     Operation,
     Txn,
+    EtcdOperation,
+    EtcdTxn,
     Other,
 }
 
@@ -62,6 +67,7 @@ impl Shape {
         match TypeId::of::<M>() {
             id if id == TypeId::of::<v1::PipelineRequest>() => Self::Pipeline,
             id if id == TypeId::of::<v1::TxnRequest>() => Self::Txn,
+            id if id == TypeId::of::<etcdserverpb::TxnRequest>() => Self::EtcdTxn,
             _ => Self::Other,
         }
     }
@@ -71,6 +77,8 @@ impl Shape {
         match (self, tag) {
             (Self::Pipeline, 2) | (Self::Txn, THEN | OTHERWISE) => Self::Operation,
             (Self::Operation, 5) => Self::Txn,
+            (Self::EtcdTxn, SUCCESS | FAILURE) => Self::EtcdOperation,
+            (Self::EtcdOperation, 4) => Self::EtcdTxn,
             _ => Self::Other,
         }
     }

@@ -2,8 +2,10 @@
 //!
 //! The messages of each method are defined by its service.
 
+use super::etcd::method::EtcdMethod;
+
 /// The full names of the services, as used by health checks and reflection.
-pub const SERVICES: [&str; 7] = [
+pub const SERVICES: [&str; 15] = [
     "distribkv.v1.KV",
     "distribkv.v1.Session",
     "distribkv.v1.Cluster",
@@ -11,6 +13,14 @@ pub const SERVICES: [&str; 7] = [
     "grpc.health.v1.Health",
     "grpc.reflection.v1.ServerReflection",
     "grpc.reflection.v1alpha.ServerReflection",
+    "etcdserverpb.KV",
+    "etcdserverpb.Watch",
+    "etcdserverpb.Lease",
+    "etcdserverpb.Cluster",
+    "etcdserverpb.Maintenance",
+    "etcdserverpb.Auth",
+    "v3lockpb.Lock",
+    "v3electionpb.Election",
 ];
 
 /// The services that an edge offers.
@@ -48,6 +58,8 @@ pub(super) enum Method {
     /// `grpc.reflection.v1.ServerReflection/ServerReflectionInfo`, also for v1alpha, which has the same
     /// encoding.
     Reflection,
+    /// A method of the etcd API.
+    Etcd(EtcdMethod),
 }
 
 /// A method with one request message and one answer.
@@ -105,7 +117,10 @@ impl Method {
             "distribkv.v1.Cluster" => Self::of_cluster(name),
             "distribkv.v1.Maintenance" => Self::of_maintenance(name),
             "grpc.health.v1.Health" => Self::of_health(name),
-            _ => (name == "ServerReflectionInfo").then_some(Self::Reflection),
+            "grpc.reflection.v1.ServerReflection" | "grpc.reflection.v1alpha.ServerReflection" => {
+                (name == "ServerReflectionInfo").then_some(Self::Reflection)
+            }
+            _ => EtcdMethod::of(service, name).map(Self::Etcd),
         }
     }
 

@@ -18,6 +18,7 @@
 //! | `frame`, `gzip`, `message`, `reply` | received messages; answers |
 //! | `service`, `convert` | the methods; conversion between gRPC messages and the types of the store |
 //! | [`store`], [`keyspace`] | the interfaces to the shards and to the ordered keyspace |
+//! | `etcd` | the methods of the etcd API |
 //! | [`status`] | gRPC statuses of failed calls |
 //! | [`limits`], `budget`, `drain` | all limits; bytes in flight; shutdown of the core |
 //! | `requests` | decoding and encoding without a connection, for fuzz tests and benches |
@@ -74,15 +75,18 @@ mod reply;
 mod convert;
 mod requests;
 mod service;
+mod etcd;
 
 pub use client_info::ClientInfo;
+pub use etcd::options::{ETCD_VERSION, EtcdOptions};
+pub use etcd::request::KvRequest;
 pub use frame::Encoding;
 pub use limits::EdgeLimits;
 pub use method::{SERVICES, Services};
-pub use requests::{RequestBounds, UNARY_METHODS, answer_of, requests_of};
+pub use requests::{RequestBounds, UNARY_METHODS, answer_of, etcd_request_of, requests_of};
 pub use store::Store;
 
-use budget::CoreBudget;
+use budget::{Budget, CoreBudget};
 use drain::Drain;
 use keyspace::Keyspace;
 use refusals::Refusals;
@@ -95,6 +99,8 @@ pub struct EdgeOptions {
     pub limits: EdgeLimits,
     /// The limits of keys, values and Txns. They have to be the same on every node.
     pub kv_limits: kv::Limits,
+    /// The settings of the etcd API.
+    pub etcd: EtcdOptions,
     /// The services that it offers.
     pub services: Services,
 }
@@ -116,6 +122,8 @@ struct EdgeInner<E: Env, S: Store> {
     keyspace: Keyspace<E, S>,
     options: EdgeOptions,
     budget: CoreBudget,
+    /// The memory of the large answers of the etcd API.
+    large_answers: Budget,
     drain: Drain,
     tls: RefCell<NodeTls>,
     connections: Cell<usize>,
@@ -141,6 +149,7 @@ impl<E: Env, S: Store> Edge<E, S> {
             store,
             options,
             budget: CoreBudget::new(options.limits.core_bytes_max),
+            large_answers: CoreBudget::new(options.etcd.answer_bytes_max).connection(usize::MAX),
             drain: Drain::default(),
             tls: RefCell::default(),
             connections: Cell::new(0),

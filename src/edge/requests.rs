@@ -8,6 +8,9 @@ use prost::Message;
 
 use super::budget::CoreBudget;
 use super::convert::request::{self, Bounds, ShardRequest};
+use super::etcd::method::EtcdMethod;
+use super::etcd::options::EtcdOptions;
+use super::etcd::request::{self as etcd_request, KvRequest};
 use super::frame::{Deframer, Encoding};
 use super::message::RawMessage;
 use super::method::{Method, Services, Unary};
@@ -69,6 +72,19 @@ pub fn requests_of(
     }
 }
 
+/// Decodes a message of the etcd method Range, Put, DeleteRange or Txn, with the default limits.
+///
+/// # Errors
+/// The message is malformed or invalid, or the method is another one.
+pub fn etcd_request_of(method: &str, bytes: Bytes) -> Result<KvRequest, Status> {
+    let Some(EtcdMethod::Kv(method)) = EtcdMethod::of("etcdserverpb.KV", method) else {
+        return Err(Status::unimplemented("not a call that names keys"));
+    };
+    let bytes_max = super::EdgeLimits::DEFAULT.connection_bytes_max;
+    let reserved = CoreBudget::new(bytes_max).connection(bytes_max).force_reserve(bytes.len());
+    Ok(etcd_request::decode(method, RawMessage { bytes, reserved }, &EtcdOptions::DEFAULT)?.0)
+}
+
 /// Encodes the answer to a call of this path as a message with its prefix.
 ///
 /// # Errors
@@ -89,7 +105,8 @@ pub fn answer_of(
             | Method::Pipeline
             | Method::Backup
             | Method::HealthWatch
-            | Method::Reflection,
+            | Method::Reflection
+            | Method::Etcd(_),
         )
         | None => Err(Status::unimplemented("not a unary call to a shard")),
     }

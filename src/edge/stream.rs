@@ -19,8 +19,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_lite::future::or;
 
-use super::Edge;
 use super::budget::{Budget, Reservation};
+use super::etcd::{self, call::Call};
 use super::frame::{Deframer, Encoding, Messages, ReadError};
 use super::grpc_metadata::{self, HeaderError};
 use super::guard::{Guarded, guard};
@@ -30,6 +30,7 @@ use super::reply::{BlockedReply, Reply};
 use super::service::{self, Retry};
 use super::status::Status;
 use super::store::Store;
+use super::{ClientInfo, Edge};
 use crate::env::{Env, Instant};
 
 /// The time that a rejected stream waits for the end of its request.
@@ -38,6 +39,7 @@ const REQUEST_END_TIMEOUT: Duration = Duration::from_millis(100);
 /// A new stream.
 pub(super) struct Incoming<'a> {
     pub(super) headers: &'a RequestFields,
+    pub(super) client: &'a ClientInfo,
     pub(super) body: Body,
     pub(super) sender: Sender,
 }
@@ -49,6 +51,9 @@ pub(super) struct Accepted {
     pub(super) reply: Reply,
     /// The client's deadline, if set.
     pub(super) deadline: Option<Instant>,
+    /// Whether the client sent `hasleader`.
+    requires_leader: bool,
+    is_tls: bool,
 }
 
 /// The latest method of a connection. If a client calls the same method again, its path is usually an index
@@ -106,13 +111,24 @@ pub(super) fn accept<E: Env, S: Store>(
     edge: &Edge<E, S>,
     budget: &Budget,
     methods: &mut MethodCache,
-    Incoming { headers, body, sender }: Incoming<'_>,
+    Incoming { headers, client, body, sender }: Incoming<'_>,
 ) -> Result<Accepted, Rejection> {
     let reply = Reply::new(sender);
     match check(edge, methods, headers) {
         Ok((method, deadline, encoding)) => {
-            let deframer = Deframer::new(budget.clone(), edge.limits().message_bytes_max, encoding);
-            Ok(Accepted { method, messages: Messages::new(body, deframer), reply, deadline })
+            let mut deframer = Deframer::new(budget.clone(), edge.limits().message_bytes_max, encoding);
+            if let Method::Etcd(_) = method {
+                deframer
+                    .set_limit(edge.inner.options.etcd.message_bytes_max(), etcd::error::message_too_large);
+            }
+            Ok(Accepted {
+                method,
+                messages: Messages::new(body, deframer),
+                reply,
+                deadline,
+                requires_leader: headers.requires_leader,
+                is_tls: client.is_tls,
+            })
         }
         Err(error) => Err(Rejection { body, reply, error }),
     }
@@ -125,23 +141,40 @@ fn check<E: Env, S: Store>(
     fields: &RequestFields,
 ) -> Result<(Method, Option<Instant>, Encoding), HeaderError> {
     let limits = edge.limits();
-    let (timeout, encoding) = grpc_metadata::check(fields, limits.header_list_bytes_max)?;
+    let (mut timeout, encoding) = grpc_metadata::check(fields, limits.header_list_bytes_max)?;
     let Some(method) = methods.of(fields.path.as_ref(), edge.inner.options.services) else {
-        let path = fields.path.as_deref().unwrap_or_default();
-        return Err(HeaderError::Grpc(Status::unimplemented(format!("unknown method {path}"))));
+        return Err(HeaderError::Grpc(unknown_method(fields.path.as_deref().unwrap_or_default())));
     };
     if timeout.is_some_and(|timeout| timeout.is_zero()) {
         return Err(HeaderError::Grpc(Status::deadline_exceeded()));
+    }
+    if let Method::Etcd(_) = method {
+        if fields.requires_leader && edge.keyspace().leader().leader.is_none() {
+            return Err(HeaderError::Grpc(etcd::error::no_leader()));
+        }
+        // Watches, keep-alives and locks may last for days. The client enforces such a deadline itself.
+        timeout = timeout.filter(|timeout| *timeout <= limits.deadline_max);
     }
     let deadline = timeout.map(|timeout| edge.env().now() + timeout.min(limits.deadline_max));
     Ok((method, deadline, encoding))
 }
 
+fn unknown_method(path: &str) -> Status {
+    Status::unimplemented(match path.strip_prefix("/etcdserverpb.").and_then(|rest| rest.split_once('/')) {
+        Some((service, name)) => format!("unknown method {name} for service etcdserverpb.{service}"),
+        None => format!("unknown method {path}"),
+    })
+}
+
 /// Serves a stream with valid headers.
 pub(super) async fn serve<E: Env, S: Store>(edge: &Edge<E, S>, budget: &Budget, accepted: Accepted) {
-    let Accepted { method, messages, reply, deadline } = accepted;
+    let Accepted { method, messages, reply, deadline, requires_leader, is_tls } = accepted;
     match method {
         Method::Unary(unary) => serve_unary(edge, budget, unary, messages, reply, deadline).await,
+        Method::Etcd(method) => {
+            let call = Call { edge, budget, deadline, requires_leader, is_tls };
+            Box::pin(etcd::serve(call, method, messages, reply)).await;
+        }
         Method::Scan => Box::pin(service::scan::serve(edge, budget, messages, reply, deadline)).await,
         Method::Pipeline => Box::pin(service::pipeline::serve(edge, budget, messages, reply, deadline)).await,
         Method::HealthWatch => Box::pin(service::health::watch(edge, messages, reply, deadline)).await,

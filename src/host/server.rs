@@ -19,7 +19,7 @@ use std::time::Duration;
 use crate::admission::PeerSettings;
 use crate::edge::accept::Listeners;
 use crate::edge::io::TcpIo;
-use crate::edge::{Edge, EdgeLimits, EdgeOptions, Services};
+use crate::edge::{Edge, EdgeLimits, EdgeOptions, EtcdOptions, Services};
 use crate::env::executor::{CorePlacement, CoreThread, ExecutorOptions, start_executor};
 use crate::env::os::signal::Bell;
 use crate::env::ring::{RingEnv, blocking};
@@ -270,9 +270,15 @@ impl ServingCore {
         };
         let store = NodeStore::new(self.env.clone(), self.node.runner.clone(), facts);
         let connections_max = self.shared.options.connections_max;
+        let settings = &self.shared.node.settings;
         let options = EdgeOptions {
             limits: EdgeLimits { connections_max, ..EdgeLimits::DEFAULT },
             kv_limits: kv::Limits::DEFAULT,
+            etcd: EtcdOptions {
+                request_bytes_max: settings.node.max_request_bytes as usize,
+                election_timeout: Duration::from_millis(settings.cluster.election_timeout_ms),
+                ..EtcdOptions::DEFAULT
+            },
             services: Services::All,
         };
         Edge::new(self.env.clone(), store, options)

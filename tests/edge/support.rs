@@ -14,7 +14,7 @@ use distribkv::edge::io::TcpIo;
 use distribkv::edge::store::{
     BackupSource, Identity, NodeAddress, PipelineOrder, Routing, Serving, ShardRoute, Status, Store,
 };
-use distribkv::edge::{Edge, EdgeLimits, EdgeOptions, Services, accept};
+use distribkv::edge::{Edge, EdgeLimits, EdgeOptions, EtcdOptions, Services, accept};
 use distribkv::env::executor::{CorePlacement, CoreThread, ExecutorOptions, start_executor};
 use distribkv::env::ring::RingEnv;
 use distribkv::env::signal::Answers;
@@ -117,7 +117,16 @@ pub fn with_pipe(
 }
 
 fn new_edge(env: &RingEnv, store: MapStore, limits: EdgeLimits) -> Edge<RingEnv, MapStore> {
-    Edge::new(env.clone(), store, EdgeOptions { limits, kv_limits: Limits::DEFAULT, services: Services::All })
+    Edge::new(
+        env.clone(),
+        store,
+        EdgeOptions {
+            limits,
+            kv_limits: Limits::DEFAULT,
+            etcd: EtcdOptions::DEFAULT,
+            services: Services::All,
+        },
+    )
 }
 
 impl Drop for TestEdge {

@@ -293,6 +293,9 @@ pub struct NodeArgs {
     /// [default: 0, only clients compact].
     #[arg(long, value_name = "RETENTION")]
     pub auto_compaction_retention: Option<String>,
+    /// Largest write request of the etcd API in bytes, at most 4194304 [default: 1572864].
+    #[arg(long, value_name = "BYTES")]
+    pub max_request_bytes: Option<u64>,
     /// Set of defaults: balanced, low-latency, throughput, dev, or the path to a settings file [default:
     /// balanced].
     #[arg(long, value_name = "NAME|FILE")]
@@ -441,6 +444,7 @@ impl NodeArgs {
         put(&mut node, "auto_compaction_mode", self.auto_compaction_mode.as_deref().map(text));
         put(&mut node, "auto_compaction_retention", self.auto_compaction_retention.as_deref().map(text));
         put(&mut node, "segment_bytes", self.segment_bytes.map(|value| value.to_string()));
+        put(&mut node, "max_request_bytes", self.max_request_bytes.map(|value| value.to_string()));
         let format = self.log_format.map(|format| match format {
             LogFormat::Text => text("text"),
             LogFormat::Json => text("json"),

@@ -98,7 +98,7 @@ pub(in crate::edge) async fn backup<E: Env, S: Store>(
 
 /// Converts the failure of a table. The keys are unchanged in any case, so the client may try another node
 /// immediately.
-fn status_of(failure: &TableFailure) -> Status {
+pub(in crate::edge) fn status_of(failure: &TableFailure) -> Status {
     match failure {
         TableFailure::Read { failure, .. } => Status::of_failure(failure),
         TableFailure::Making { .. } => {

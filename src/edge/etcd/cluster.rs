@@ -1,0 +1,38 @@
+//! `etcdserverpb.Cluster/MemberList`. The id of a member is that of its node.
+
+use super::call::{Call, Response};
+use crate::edge::message::RawMessage;
+use crate::edge::status::Status;
+use crate::edge::store::{NodeAddress, Store};
+use crate::env::Env;
+use crate::ids::Revision;
+use crate::mvcc::Query;
+use crate::route::call::Consistency;
+use crate::wire::etcdserverpb as pb;
+
+pub(super) async fn member_list<E: Env, S: Store>(
+    call: &Call<'_, E, S>,
+    message: RawMessage,
+) -> Result<Response, Status> {
+    let (pb::MemberListRequest { linearizable }, _) = message.decode()?;
+    // The members never change, but clients use this call to test for a quorum.
+    if linearizable {
+        call.read(Query::Summary, Consistency::Linearizable).await?;
+    }
+    // Clients replace their endpoints by these URLs, so they get the scheme that they use.
+    let scheme = if call.is_tls { "https" } else { "http" };
+    let member = |NodeAddress { node, address }| {
+        let urls = vec![format!("{scheme}://{address}")];
+        pb::Member {
+            id: node.0.into(),
+            name: format!("node-{node}"),
+            peer_ur_ls: urls.clone(),
+            client_ur_ls: urls,
+            is_learner: false,
+        }
+    };
+    Response::of(&pb::MemberListResponse {
+        header: call.header_at(Revision(0), call.edge.keyspace().leader().term),
+        members: call.edge.store().routing().nodes.into_iter().map(member).collect(),
+    })
+}

@@ -1,0 +1,60 @@
+//! Range, Put, DeleteRange and Txn. A short call starts no timer: the keyspace enforces the deadline.
+
+use bytes::Bytes;
+
+use super::call::{Call, Response, encode};
+use super::method::KvCall;
+use super::request::{self, KvRequest};
+use super::{convert, error, large_reads};
+use crate::edge::keyspace::KeyspaceError;
+use crate::edge::message::RawMessage;
+use crate::edge::status::Status;
+use crate::edge::store::Store;
+use crate::env::Env;
+use crate::env::stages::Stage;
+use crate::mvcc::{Answer, Refusal};
+use crate::wire::etcdserverpb::{ResponseHeader, response_op};
+
+/// Larger answers are encoded on another thread, because they would block the executor for milliseconds.
+const INLINE_ENCODE_BYTES_MAX: usize = 2 << 20;
+
+pub(super) async fn answer<E: Env, S: Store>(
+    call: &Call<'_, E, S>,
+    method: KvCall,
+    message: RawMessage,
+) -> Result<Response, Status> {
+    let (env, stages) = (call.edge.env(), call.edge.store().stages());
+    let (request, _reserved) =
+        stages.sample(Stage::Decode, || env.now(), || request::decode(method, message, call.options()))?;
+    let (served, reserved) = match request {
+        KvRequest::Change(command) => (call.change(command).await?, None),
+        KvRequest::Read(query, consistency) => {
+            match call.edge.keyspace().read(query.clone(), consistency, call.due()).await {
+                Ok(served) => (served, None),
+                Err(KeyspaceError::Refused(Refusal::AnswerTooLarge { bytes })) => {
+                    let (served, reserved) =
+                        Box::pin(large_reads::repeat(call, query, consistency, bytes)).await?;
+                    (served, Some(reserved))
+                }
+                Err(error) => return Err(call.status_of(&error)),
+            }
+        }
+    };
+    let (header, weight) = (call.header(&served), served.value.weight());
+    let encoding = move || encode_answer(served.value, header);
+    if weight <= INLINE_ENCODE_BYTES_MAX {
+        return Ok(Response { frame: stages.sample(Stage::Encode, || env.now(), encoding)?, reserved });
+    }
+    let reserved = reserved.or_else(|| Some(call.budget.force_reserve(weight)));
+    Ok(Response { frame: Box::pin(env.offload(encoding)).await?, reserved })
+}
+
+fn encode_answer(answer: Answer, header: Option<ResponseHeader>) -> Result<Bytes, Status> {
+    let Answer::Op(result) = answer else { return Err(error::mismatch()) };
+    match convert::response(result, header) {
+        response_op::Response::ResponseRange(message) => encode(&message),
+        response_op::Response::ResponsePut(message) => encode(&message),
+        response_op::Response::ResponseDeleteRange(message) => encode(&message),
+        response_op::Response::ResponseTxn(message) => encode(&message),
+    }
+}

@@ -1,0 +1,89 @@
+//! The unary methods of `etcdserverpb.Lease`.
+
+use prost::Message;
+
+use super::call::{Call, Response, encode};
+use super::convert::signed;
+use super::method::LeaseCall;
+use super::{error, large_reads};
+use crate::edge::keyspace::KeyspaceError;
+use crate::edge::message::RawMessage;
+use crate::edge::status::{Code, Status};
+use crate::edge::store::Store;
+use crate::env::Env;
+use crate::mvcc::{Answer, Command, LeaseId, Query, Refusal};
+use crate::route::call::Consistency;
+use crate::wire::etcdserverpb as pb;
+
+/// The longest TTL in seconds.
+const TTL_MAX: i64 = 9_000_000_000;
+
+pub(super) async fn answer<E: Env, S: Store>(
+    call: &Call<'_, E, S>,
+    method: LeaseCall,
+    message: RawMessage,
+) -> Result<Response, Status> {
+    match method {
+        LeaseCall::Grant => Response::of(&grant(call, message.decode()?.0).await?),
+        LeaseCall::Revoke => {
+            let (pb::LeaseRevokeRequest { id }, _) = message.decode()?;
+            let command = Command::Revoke { lease: LeaseId(id) };
+            command.check().map_err(error::of_refusal)?;
+            Response::of(&pb::LeaseRevokeResponse { header: call.header(&call.change(command).await?) })
+        }
+        LeaseCall::TimeToLive => list_response(call, &time_to_live(call, message.decode()?.0).await?),
+        LeaseCall::Leases => {
+            let (pb::LeaseLeasesRequest {}, _) = message.decode()?;
+            let served = call.read(Query::Leases, Consistency::Linearizable).await?;
+            let Answer::Leases(leases) = &served.value else { return Err(error::mismatch()) };
+            let leases = leases.iter().map(|lease| pb::LeaseStatus { id: lease.0 }).collect();
+            list_response(call, &pb::LeaseLeasesResponse { header: call.header(&served), leases })
+        }
+    }
+}
+
+/// Encodes a list that may be long, or refuses the call if too many answers are unread.
+fn list_response<E: Env, S: Store>(call: &Call<'_, E, S>, list: &impl Message) -> Result<Response, Status> {
+    let reserved = large_reads::try_reserve(call, list.encoded_len()).ok_or_else(error::too_many_requests)?;
+    Ok(Response { frame: encode(list)?, reserved: Some(reserved) })
+}
+
+pub(super) async fn grant<E: Env, S: Store>(
+    call: &Call<'_, E, S>,
+    request: pb::LeaseGrantRequest,
+) -> Result<pb::LeaseGrantResponse, Status> {
+    if request.ttl > TTL_MAX {
+        return Err(error::etcd(Code::OutOfRange, "too large lease TTL"));
+    }
+    let ttl = u64::try_from(request.ttl).unwrap_or(0).max(call.options().ttl_min());
+    let id = match request.id {
+        0 => signed(call.edge.env().random() >> 1).max(1),
+        id => id,
+    };
+    let served = call.change(Command::Grant { lease: LeaseId(id), ttl }).await?;
+    Ok(pb::LeaseGrantResponse { header: call.header(&served), id, ttl: signed(ttl), error: String::new() })
+}
+
+async fn time_to_live<E: Env, S: Store>(
+    call: &Call<'_, E, S>,
+    request: pb::LeaseTimeToLiveRequest,
+) -> Result<pb::LeaseTimeToLiveResponse, Status> {
+    let (keyspace, lease, due) = (call.edge.keyspace(), LeaseId(request.id), call.due());
+    let served = keyspace.time_to_live(lease, due).await.map_err(|error| call.lease_status_of(&error))?;
+    let header = call.header(&served);
+    let missing = pb::LeaseTimeToLiveResponse { header, id: lease.0, ttl: -1, ..Default::default() };
+    let Some(time) = served.value else { return Ok(missing) };
+    let mut keys = Vec::new();
+    if request.keys {
+        let listed = keyspace.read(Query::LeaseKeys(lease), Consistency::Linearizable, due).await;
+        keys = match listed.map(|served| served.value) {
+            Ok(Answer::LeaseKeys(keys)) => keys,
+            Ok(_) => return Err(error::mismatch()),
+            // The lease ended between the two requests.
+            Err(KeyspaceError::Refused(Refusal::LeaseNotFound)) => return Ok(missing),
+            Err(error) => return Err(call.lease_status_of(&error)),
+        };
+    }
+    let (ttl, granted_ttl) = (signed(time.remaining), signed(time.granted));
+    Ok(pb::LeaseTimeToLiveResponse { ttl, granted_ttl, keys, ..missing })
+}

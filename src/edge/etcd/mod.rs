@@ -1,0 +1,68 @@
+//! The etcd v3 API, served from the ordered keyspace. `proto/etcd/README.md` describes it for users.
+//!
+//! | module | content |
+//! |---|---|
+//! | `method`, `options` | the methods; the settings, and the limits that follow from them |
+//! | `call` | deadlines, headers, the life of a unary call |
+//! | `request`, `convert`, `error` | messages to commands and queries; results to messages; statuses |
+//! | `kv`, `large_reads` | Range, Put, DeleteRange, Txn; the memory of large answers |
+//! | `lease`, `keep_alive` | leases |
+//! | `cluster`, `maintenance` | members; status, alarms, hashes, compaction, leadership |
+
+use super::frame::Messages;
+use super::reply::Reply;
+use super::status::Status;
+use super::store::Store;
+use crate::env::Env;
+
+pub(super) mod method;
+pub(super) mod options;
+pub(super) mod error;
+pub(super) mod convert;
+pub(super) mod request;
+pub(super) mod call;
+mod large_reads;
+mod kv;
+mod lease;
+mod keep_alive;
+mod cluster;
+mod maintenance;
+
+use call::Call;
+use method::EtcdMethod;
+
+/// Serves a call. All methods but those that name keys are boxed, so that this future stays small.
+pub(super) async fn serve<E: Env, S: Store>(
+    call: Call<'_, E, S>,
+    method: EtcdMethod,
+    messages: Messages,
+    reply: Reply,
+) {
+    let call = &call;
+    match method {
+        EtcdMethod::Kv(kv) => call.unary(messages, reply, |message| kv::answer(call, kv, message)).await,
+        EtcdMethod::Compact => {
+            Box::pin(call.unary(messages, reply, |message| maintenance::compact(call, message))).await;
+        }
+        EtcdMethod::Watch | EtcdMethod::Lock(_) | EtcdMethod::Election(_) => {
+            reply.fail(call.edge, &Status::unimplemented(format!("{method:?} is not served")));
+        }
+        EtcdMethod::Lease(method) => {
+            Box::pin(call.unary(messages, reply, |message| lease::answer(call, method, message))).await;
+        }
+        EtcdMethod::LeaseKeepAlive => Box::pin(keep_alive::serve(call, messages, reply)).await,
+        EtcdMethod::MemberList => {
+            Box::pin(call.unary(messages, reply, |message| cluster::member_list(call, message))).await;
+        }
+        EtcdMethod::Auth(method) => {
+            reply.fail(call.edge, &Status::unimplemented(format!("{method:?} is not served")));
+        }
+        EtcdMethod::Maintenance(method) => {
+            Box::pin(call.unary(messages, reply, |message| maintenance::answer(call, method, message))).await;
+        }
+        EtcdMethod::Unserved(method) => {
+            let refuse = |_| std::future::ready(Err(Status::unimplemented(method.advice())));
+            Box::pin(call.unary(messages, reply, refuse)).await;
+        }
+    }
+}
