@@ -14,6 +14,8 @@ mod cluster_settings;
 mod damaged_logs;
 mod disk_faults;
 mod disk_full;
+mod etcd_calls;
+mod etcd_leases;
 mod failure_calls;
 mod health_tools;
 mod json_lines;

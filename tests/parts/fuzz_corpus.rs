@@ -46,6 +46,11 @@ fn grpc_frames_are_replayed() {
 }
 
 #[test]
+fn etcd_requests_are_replayed() {
+    replay("etcd_request", targets::etcd_request::run);
+}
+
+#[test]
 fn http2_connections_are_replayed() {
     replay("http2", targets::http2);
 }

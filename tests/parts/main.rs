@@ -15,6 +15,7 @@ mod targets;
 
 #[cfg(debug_assertions)]
 mod client_policy;
+mod etcd_requests;
 mod formats;
 mod fuzz_corpus;
 mod http2_connections;

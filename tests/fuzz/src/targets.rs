@@ -47,6 +47,7 @@ use crate::log_mem::MemEnv;
 use connection::{replay_answered, replay_unanswered};
 
 pub mod connection;
+pub mod etcd_request;
 
 const BLOCK: usize = 4096;
 const LANE: LaneId = LaneId(0);

@@ -34,6 +34,7 @@ use v1::maintenance_client::MaintenanceClient;
 use v1::session_client::SessionClient;
 
 pub mod disk;
+pub mod etcd;
 pub mod load;
 pub mod small_disk;
 pub mod stored;

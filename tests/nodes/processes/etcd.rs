@@ -1,0 +1,79 @@
+//! Clients and requests of the etcd API.
+
+use std::time::Instant;
+
+use distribkv::wire::etcdserverpb as pb;
+use pb::kv_client::KvClient;
+use pb::lease_client::LeaseClient;
+use pb::maintenance_client::MaintenanceClient;
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+
+use super::{Cluster, Node, POLL_INTERVAL, WAIT_MAX};
+
+/// A client of `etcdserverpb.KV` that accepts answers of any size.
+pub fn kv(node: &Node) -> KvClient<Channel> {
+    KvClient::new(node.channel()).max_decoding_message_size(usize::MAX)
+}
+
+/// A client of `etcdserverpb.Lease`.
+pub fn leases(node: &Node) -> LeaseClient<Channel> {
+    LeaseClient::new(node.channel())
+}
+
+/// A client of `etcdserverpb.Maintenance`.
+pub fn maintenance(node: &Node) -> MaintenanceClient<Channel> {
+    MaintenanceClient::new(node.channel())
+}
+
+/// The status of a node's replica.
+pub async fn status(node: &Node) -> pb::StatusResponse {
+    maintenance(node).status(pb::StatusRequest {}).await.expect("the node answers").into_inner()
+}
+
+/// Waits until a running node leads the keyspace, and returns its id.
+pub async fn leader(cluster: &Cluster) -> u32 {
+    let started = Instant::now();
+    loop {
+        for node in cluster.nodes.iter().filter(|node| node.process.is_some()) {
+            if status(node).await.leader == u64::from(node.id) {
+                return node.id;
+            }
+        }
+        assert!(started.elapsed() < WAIT_MAX, "the keyspace has no leader");
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Waits until a condition holds.
+pub async fn wait_until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
+    let started = Instant::now();
+    while !holds().await {
+        assert!(started.elapsed() < WAIT_MAX, "timeout: {what}");
+        tokio::time::sleep(POLL_INTERVAL * 10).await;
+    }
+}
+
+/// A Put without a lease.
+pub fn put(key: &str, value: impl AsRef<[u8]>) -> pb::PutRequest {
+    pb::PutRequest { key: key.to_owned().into(), value: value.as_ref().to_vec().into(), ..Default::default() }
+}
+
+/// A linearizable Range of one key.
+pub fn get(key: &str) -> pb::RangeRequest {
+    pb::RangeRequest { key: key.to_owned().into(), ..Default::default() }
+}
+
+/// A linearizable Range of the keys with a prefix.
+pub fn prefix(prefix: &str) -> pb::RangeRequest {
+    let mut end = prefix.as_bytes().to_vec();
+    *end.last_mut().expect("the prefix is not empty") += 1;
+    pb::RangeRequest { range_end: end.into(), ..get(prefix) }
+}
+
+/// Asserts that a call fails with this code, and with this text after `etcdserver: `.
+#[track_caller]
+pub fn assert_fails<T: std::fmt::Debug>(outcome: Result<T, Status>, code: Code, text: &str) {
+    let status = outcome.expect_err("the call must fail");
+    assert_eq!((status.code(), status.message()), (code, format!("etcdserver: {text}").as_str()));
+}
