@@ -492,7 +492,7 @@ fn both_versions_of_reflection_are_served() {
         let Some(MessageResponse::ListServicesResponse(list)) = first.message_response else {
             panic!("the response is no list of services")
         };
-        assert_eq!(list.service.len(), 7);
+        assert_eq!(list.service.len(), 15);
         let second = answers.message().await.expect("the stream is open").expect("a response");
         assert!(matches!(second.message_response, Some(MessageResponse::FileDescriptorResponse(_))));
         assert_eq!(answers.message().await.expect("the stream ends without an error"), None);

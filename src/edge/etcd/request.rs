@@ -25,6 +25,8 @@ use pb::request_op::Request;
 
 /// The limit of the first attempt of a read, which reserves no memory for its answer.
 pub(super) const SHORT_ANSWER_BYTES: usize = 32 << 10;
+/// The largest command in the log. A Txn of many small operations is longer there than its message.
+const ENTRY_BYTES_MAX: usize = 4 << 20;
 
 /// A valid Range, Put, DeleteRange or Txn of the etcd API.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -61,7 +63,9 @@ pub(in crate::edge) fn decode(
     };
     match &request {
         KvRequest::Read(query, _) => query.check().map_err(error::of_refusal)?,
-        KvRequest::Change(_) if !options.admits_change(message_bytes) => {
+        KvRequest::Change(command)
+            if !options.admits_change(message_bytes) || command.encoded_len() > ENTRY_BYTES_MAX =>
+        {
             return Err(error::request_too_large());
         }
         KvRequest::Change(command) => command.check().map_err(error::of_refusal)?,
