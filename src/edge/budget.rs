@@ -24,7 +24,7 @@ use std::task::{Context, Poll, Waker};
 #[derive(Debug)]
 struct Counter {
     reserved: Cell<usize>,
-    bytes_max: usize,
+    bytes_max: Cell<usize>,
     /// Tasks that wait for free bytes, in order of their tickets.
     waiting: RefCell<BTreeMap<u64, Waker>>,
     last_ticket: Cell<u64>,
@@ -33,11 +33,11 @@ struct Counter {
 impl Counter {
     fn new(bytes_max: usize) -> Rc<Self> {
         let (reserved, waiting, last_ticket) = (Cell::new(0), RefCell::default(), Cell::new(0));
-        Rc::new(Self { reserved, bytes_max, waiting, last_ticket })
+        Rc::new(Self { reserved, bytes_max: Cell::new(bytes_max), waiting, last_ticket })
     }
 
     fn has_room(&self, bytes: usize) -> bool {
-        bytes <= self.bytes_max.saturating_sub(self.reserved.get())
+        bytes <= self.bytes_max.get().saturating_sub(self.reserved.get())
     }
 
     /// Wakes the first waiting task. That task wakes the next one after its reservation.
@@ -76,6 +76,13 @@ impl CoreBudget {
 }
 
 impl Budget {
+    /// Raises the connection's limit to a quarter of the core's. An etcd client sends all calls of a program
+    /// on one connection, and does not retry refused ones.
+    pub(super) fn widen(&self) {
+        let limit = &self.connection.bytes_max;
+        limit.set(limit.get().max(self.core.bytes_max.get() / 4));
+    }
+
     /// Reserves bytes if both limits permit it.
     pub(super) fn try_reserve(&self, bytes: usize) -> Option<Reservation> {
         (self.connection.has_room(bytes) && self.core.has_room(bytes)).then(|| self.force_reserve(bytes))
@@ -83,14 +90,18 @@ impl Budget {
 
     /// Waits until the bytes can be reserved. Reserves at most the connection's limit.
     pub(super) fn reserve_when_free(&self, bytes: usize) -> ReserveFuture {
-        ReserveFuture { budget: self.clone(), bytes: bytes.min(self.connection.bytes_max), ticket: None }
+        ReserveFuture {
+            budget: self.clone(),
+            bytes: bytes.min(self.connection.bytes_max.get()),
+            ticket: None,
+        }
     }
 
     /// Reserves bytes if at most half of each limit is in use afterwards, so that requests have the other
     /// half.
     pub(super) fn try_reserve_spare(&self, bytes: usize) -> Option<Reservation> {
         let has_room =
-            |counter: &Counter| bytes <= (counter.bytes_max / 2).saturating_sub(counter.reserved.get());
+            |counter: &Counter| bytes <= (counter.bytes_max.get() / 2).saturating_sub(counter.reserved.get());
         (has_room(&self.connection) && has_room(&self.core)).then(|| self.force_reserve(bytes))
     }
 

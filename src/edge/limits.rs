@@ -44,7 +44,7 @@ pub struct EdgeLimits {
     /// the connection is not read. 256 KiB.
     pub connection_send_bytes_max: usize,
     /// Bytes in flight on one connection: messages from their arrival until they are answered, and
-    /// extensions of its window. 16 MiB.
+    /// extensions of its window. 16 MiB. A call of the etcd API raises it to a quarter of the core's limit.
     pub connection_bytes_max: usize,
     /// Bytes in flight on all connections of a core. 256 MiB.
     pub core_bytes_max: usize,

@@ -118,6 +118,7 @@ pub(super) fn accept<E: Env, S: Store>(
         Ok((method, deadline, encoding)) => {
             let mut deframer = Deframer::new(budget.clone(), edge.limits().message_bytes_max, encoding);
             if let Method::Etcd(_) = method {
+                budget.widen();
                 deframer
                     .set_limit(edge.inner.options.etcd.message_bytes_max(), etcd::error::message_too_large);
             }

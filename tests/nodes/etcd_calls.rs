@@ -10,14 +10,19 @@ use crate::processes::Cluster;
 use crate::processes::etcd::{self, assert_fails, get, prefix, put, wait_until};
 
 #[tokio::test]
-async fn requests_have_a_size_limit_and_answers_exceed_that_of_the_connection() {
+async fn requests_have_a_size_limit_and_answers_may_be_much_larger() {
     let mut cluster = Cluster::new(1, &["--max-request-bytes", "4194304"]);
     cluster.start_all().await;
     let mut kv = etcd::kv(cluster.node(1));
     // The message has 9 bytes more, and etcd counts another 18.
     let largest = (4 << 20) - 27;
+    let mut puts = tokio::task::JoinSet::new();
     for number in 0..5 {
-        kv.put(put(&format!("k{number}"), vec![number; largest])).await.expect("the largest Put");
+        let mut kv = kv.clone();
+        puts.spawn(async move { kv.put(put(&format!("k{number}"), vec![number; largest])).await });
+    }
+    for outcome in puts.join_all().await {
+        outcome.expect("one connection carries several of the largest Puts at once");
     }
     assert_fails(
         kv.put(put("k5", vec![0; largest + 1])).await,
