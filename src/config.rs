@@ -168,6 +168,9 @@ pub struct Node {
     /// The largest Put, DeleteRange or Txn of the etcd API that this node accepts, in bytes. 1 KiB to 4 MiB.
     /// Default 1.5 MiB.
     pub max_request_bytes: u64,
+    /// The time between two progress notifications of an idle watcher that asks for them, in milliseconds.
+    /// 100 ms to one day. Default 10 minutes.
+    pub watch_progress_notify_interval_ms: u64,
     /// Microseconds that an idle executor polls for new work before it sleeps, as long as its recent waits
     /// were shorter than that. This reduces latency and costs idle CPU time. No effect if the process has a
     /// CPU quota at startup. 0 to 1000. Default 200.
@@ -252,6 +255,7 @@ impl Default for Node {
             scrub_interval_s: 3600,
             calls_max: 16_384,
             max_request_bytes: 1536 << 10,
+            watch_progress_notify_interval_ms: 600_000,
             spin_us: 200,
             log_format: LogFormat::Text,
             log_level: "info".into(),
@@ -473,6 +477,8 @@ impl Node {
         check_range("scrub_interval_s", self.scrub_interval_s, 1, 31_536_000)?;
         check_range("calls_max", self.calls_max, 16, 16_384)?;
         check_range("--max-request-bytes", self.max_request_bytes, 1 << 10, 4 << 20)?;
+        let interval = self.watch_progress_notify_interval_ms;
+        check_range("watch_progress_notify_interval_ms", interval, 100, 86_400_000)?;
         check_range("spin_us", self.spin_us, 0, 1000)
     }
 

@@ -69,7 +69,7 @@ macro_rules! planted_bugs {
         impl PlantedBug {
             $($(#[$group_doc])* pub const $group: &'static [Self] = &[$(Self::$bug,)*];)*
             /// All bugs, by module.
-            pub const GROUPS: [&'static [Self]; 6] = [$(Self::$group,)*];
+            pub const GROUPS: [&'static [Self]; 7] = [$(Self::$group,)*];
         }
     };
 }
@@ -240,6 +240,17 @@ planted_bugs! {
         LeaseRevokedEarlyAfterFailover,
         /// A leader answers a KeepAlive without confirming that it still leads.
         LeaseKeptByDeposedLeader,
+    }
+    /// Bugs of the watches.
+    WATCH {
+        /// The feed drops the first revision that it reads in a new term.
+        WatchEventLostAtLeaderChange,
+        /// A watcher starts one revision before the requested one.
+        WatchEventRepeatedAfterResume,
+        /// A large revision is sent in several responses, although the watcher allows no fragments.
+        WatchRevisionSplit,
+        /// A progress request is answered while a watcher still has events to send.
+        WatchProgressOvertakesEvents,
     }
     /// Bugs of the Clerk.
     CLIENT {

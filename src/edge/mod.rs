@@ -19,6 +19,7 @@
 //! | `service`, `convert` | the methods; conversion between gRPC messages and the types of the store |
 //! | [`store`], [`keyspace`] | the interfaces to the shards and to the ordered keyspace |
 //! | `etcd` | the methods of the etcd API |
+//! | [`watch`] | the watchers of the ordered keyspace |
 //! | [`status`] | gRPC statuses of failed calls |
 //! | [`limits`], `budget`, `drain` | all limits; bytes in flight; shutdown of the core |
 //! | `requests` | decoding and encoding without a connection, for fuzz tests and benches |
@@ -43,11 +44,13 @@ use crate::env::signal::Signal;
 use crate::env::{Env, Instant};
 use crate::http2::frame::Code;
 use crate::kv;
+use crate::planted::Planted;
 use crate::tls::NodeTls;
 
 pub mod limits;
 pub mod store;
 pub mod keyspace;
+pub mod watch;
 pub mod status;
 pub mod accept;
 pub mod io;
@@ -88,9 +91,11 @@ pub use store::Store;
 
 use budget::{Budget, CoreBudget};
 use drain::Drain;
+use etcd::lock_waiter::RecentGrants;
 use keyspace::Keyspace;
 use refusals::Refusals;
 use service::reflection::Reflection;
+use watch::Hub;
 
 /// The configuration of an [`Edge`].
 #[derive(Clone, Copy, Debug)]
@@ -120,6 +125,8 @@ struct EdgeInner<E: Env, S: Store> {
     env: E,
     store: S,
     keyspace: Keyspace<E, S>,
+    watches: Hub<E, Keyspace<E, S>>,
+    recent_grants: RecentGrants,
     options: EdgeOptions,
     budget: CoreBudget,
     /// The memory of the large answers of the etcd API.
@@ -143,8 +150,11 @@ impl<E: Env, S: Store> Edge<E, S> {
     pub fn new(env: E, store: S, options: EdgeOptions) -> Self {
         assert!(options.limits.is_consistent(), "contradictory limits: {:?}", options.limits);
         assert!(options.kv_limits.is_consistent(), "contradictory limits: {:?}", options.kv_limits);
+        let keyspace = Keyspace::new(env.clone(), store.clone());
         let inner = EdgeInner {
-            keyspace: Keyspace::new(env.clone(), store.clone()),
+            watches: Hub::new(env.clone(), keyspace.clone(), options.etcd.watches, Planted::NONE),
+            recent_grants: RecentGrants::default(),
+            keyspace,
             env,
             store,
             options,
@@ -200,6 +210,12 @@ impl<E: Env, S: Store> Edge<E, S> {
     #[must_use]
     pub fn keyspace(&self) -> &Keyspace<E, S> {
         &self.inner.keyspace
+    }
+
+    /// The watches of this core.
+    #[must_use]
+    pub fn watches(&self) -> &Hub<E, Keyspace<E, S>> {
+        &self.inner.watches
     }
 
     fn take_slot(&self) -> Option<ConnectionSlot<E, S>> {

@@ -10,7 +10,7 @@
 //! Invariants:
 //! - An answer larger than the client's flow control windows is sent as they open.
 //! - An answer waits for its client until the call's deadline, but not longer than `stall_timeout` without
-//!   progress. A client cannot keep its memory in use.
+//!   progress. A client cannot keep its memory in use. Watches have a memory limit instead.
 //! - Nothing is sent after the trailers. A client that has gone is not an error.
 
 use std::future::poll_fn;
@@ -121,6 +121,11 @@ impl<E: Env> Answers<E> {
     /// The headers have to be sent already.
     fn new<S: Store>(stream: Sender, edge: &Edge<E, S>, deadline: Option<Instant>) -> Self {
         Self { stream, env: edge.env().clone(), deadline, stall_timeout: edge.limits().stall_timeout }
+    }
+
+    /// Lets the client stall for any time. The caller has to limit the memory of its unsent messages.
+    pub(super) fn disable_stall_timeout(&mut self) {
+        self.stall_timeout = Duration::from_secs(u32::MAX.into());
     }
 
     /// Sends messages, which include their prefixes, as the client's windows open.

@@ -19,6 +19,7 @@ use std::time::Duration;
 use crate::admission::PeerSettings;
 use crate::edge::accept::Listeners;
 use crate::edge::io::TcpIo;
+use crate::edge::watch::WatchLimits;
 use crate::edge::{Edge, EdgeLimits, EdgeOptions, EtcdOptions, Services};
 use crate::env::executor::{CorePlacement, CoreThread, ExecutorOptions, start_executor};
 use crate::env::os::signal::Bell;
@@ -271,12 +272,14 @@ impl ServingCore {
         let store = NodeStore::new(self.env.clone(), self.node.runner.clone(), facts);
         let connections_max = self.shared.options.connections_max;
         let settings = &self.shared.node.settings;
+        let progress_notify_interval = Duration::from_millis(settings.node.watch_progress_notify_interval_ms);
         let options = EdgeOptions {
             limits: EdgeLimits { connections_max, ..EdgeLimits::DEFAULT },
             kv_limits: kv::Limits::DEFAULT,
             etcd: EtcdOptions {
                 request_bytes_max: settings.node.max_request_bytes as usize,
                 election_timeout: Duration::from_millis(settings.cluster.election_timeout_ms),
+                watches: WatchLimits { progress_notify_interval, ..WatchLimits::DEFAULT },
                 ..EtcdOptions::DEFAULT
             },
             services: Services::All,

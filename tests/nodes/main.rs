@@ -16,6 +16,8 @@ mod disk_faults;
 mod disk_full;
 mod etcd_calls;
 mod etcd_leases;
+mod etcd_locks;
+mod etcd_watches;
 mod failure_calls;
 mod health_tools;
 mod json_lines;

@@ -71,7 +71,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ),
     ("inspect", &["ids", "raft", "kv", "mvcc", "log", "route", "env"]),
     ("http2", &[]),
-    ("edge", &["ids", "kv", "mvcc", "route", "shard", "wire", "env", "config", "tls", "http2"]),
+    ("edge", &["ids", "planted", "kv", "mvcc", "route", "shard", "wire", "env", "config", "tls", "http2"]),
     ("client", &["ids", "planted", "input", "tls", "route", "wire"]),
     ("tune", &["config"]),
 ];

@@ -296,6 +296,11 @@ pub struct NodeArgs {
     /// Largest write request of the etcd API in bytes, at most 4194304 [default: 1572864].
     #[arg(long, value_name = "BYTES")]
     pub max_request_bytes: Option<u64>,
+    /// Time between two progress notifications of an idle watcher in milliseconds, or a duration such as 5s
+    /// [default: 10m].
+    #[arg(long, alias = "experimental-watch-progress-notify-interval")]
+    #[arg(value_name = "MS", value_parser = millis)]
+    pub watch_progress_notify_interval: Option<u64>,
     /// Set of defaults: balanced, low-latency, throughput, dev, or the path to a settings file [default:
     /// balanced].
     #[arg(long, value_name = "NAME|FILE")]
@@ -445,6 +450,8 @@ impl NodeArgs {
         put(&mut node, "auto_compaction_retention", self.auto_compaction_retention.as_deref().map(text));
         put(&mut node, "segment_bytes", self.segment_bytes.map(|value| value.to_string()));
         put(&mut node, "max_request_bytes", self.max_request_bytes.map(|value| value.to_string()));
+        let interval = self.watch_progress_notify_interval.map(|value| value.to_string());
+        put(&mut node, "watch_progress_notify_interval_ms", interval);
         let format = self.log_format.map(|format| match format {
             LogFormat::Text => text("text"),
             LogFormat::Json => text("json"),

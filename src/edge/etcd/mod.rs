@@ -7,6 +7,8 @@
 //! | `request`, `convert`, `error` | messages to commands and queries; results to messages; statuses |
 //! | `kv`, `large_reads` | Range, Put, DeleteRange, Txn; the memory of large answers |
 //! | `lease`, `keep_alive` | leases |
+//! | `watch` | watches |
+//! | `lock`, `election`, `lock_queue`, `lock_waiter` | locks; elections; their keys; a call that waits |
 //! | `cluster`, `maintenance` | members; status, alarms, hashes, compaction, leadership |
 
 use super::frame::Messages;
@@ -25,6 +27,11 @@ mod large_reads;
 mod kv;
 mod lease;
 mod keep_alive;
+mod watch;
+mod lock_queue;
+pub(super) mod lock_waiter;
+mod lock;
+mod election;
 mod cluster;
 mod maintenance;
 
@@ -44,9 +51,9 @@ pub(super) async fn serve<E: Env, S: Store>(
         EtcdMethod::Compact => {
             Box::pin(call.unary(messages, reply, |message| maintenance::compact(call, message))).await;
         }
-        EtcdMethod::Watch | EtcdMethod::Lock(_) | EtcdMethod::Election(_) => {
-            reply.fail(call.edge, &Status::unimplemented(format!("{method:?} is not served")));
-        }
+        EtcdMethod::Watch => Box::pin(watch::serve(call, messages, reply)).await,
+        EtcdMethod::Lock(method) => Box::pin(lock::serve(call, method, messages, reply)).await,
+        EtcdMethod::Election(method) => Box::pin(election::serve(call, method, messages, reply)).await,
         EtcdMethod::Lease(method) => {
             Box::pin(call.unary(messages, reply, |message| lease::answer(call, method, message))).await;
         }

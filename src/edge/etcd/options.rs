@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use crate::edge::watch::WatchLimits;
+
 /// The etcd release whose behaviour is served. kube-apiserver sends progress requests only from this one on.
 pub const ETCD_VERSION: &str = "3.5.13";
 
@@ -19,6 +21,8 @@ pub struct EtcdOptions {
     pub answer_bytes_max: usize,
     /// The election timeout of the cluster. 1 s.
     pub election_timeout: Duration,
+    /// The limits of watches.
+    pub watches: WatchLimits,
 }
 
 impl EtcdOptions {
@@ -27,6 +31,7 @@ impl EtcdOptions {
         request_bytes_max: 1536 << 10,
         answer_bytes_max: 1 << 30,
         election_timeout: Duration::from_secs(1),
+        watches: WatchLimits::DEFAULT,
     };
 
     /// The limit of any received message, in bytes.

@@ -15,3 +15,4 @@ mod scenarios;
 mod seeds;
 mod snapshot_limits;
 mod upgrade;
+mod watch_hub;

@@ -1,0 +1,182 @@
+//! `etcdserverpb.Watch`: connects a gRPC stream to a stream of the core's [`Hub`](crate::edge::watch::Hub).
+//!
+//! A client may stop reading for any time: its stream then holds one response, and reads no requests. Only if
+//! the core is short of memory for events does a stalled stream end, with UNAVAILABLE, so that it resumes.
+
+use std::future::{Future, pending};
+use std::pin::{Pin, pin};
+use std::time::Duration;
+
+use bytes::{BufMut, Bytes, BytesMut};
+use futures_lite::future::or;
+use futures_lite::{StreamExt, stream};
+use prost::Message;
+
+use super::call::Call;
+use super::convert::signed;
+use super::error;
+use crate::edge::frame::{Messages, ReadError};
+use crate::edge::guard::{Guarded, guard};
+use crate::edge::keyspace::Keyspace;
+use crate::edge::message::RawMessage;
+use crate::edge::reply::{Answers, Reply, SendError};
+use crate::edge::status::{Code, Status};
+use crate::edge::store::Store;
+use crate::edge::watch::{Body, Create, EncodedEvents, Response, WatchId, WatchStream};
+use crate::env::Env;
+use crate::ids::Revision;
+use crate::mvcc::KeyRange;
+use crate::route::call::Failure;
+use crate::wire::etcdserverpb as pb;
+use crate::wire::etcdserverpb::watch_create_request::FilterType;
+use crate::wire::etcdserverpb::watch_request::RequestUnion;
+
+/// A client counts as stalled if it does not accept a chunk within this time.
+const STALL: Duration = Duration::from_secs(1);
+/// The size of a chunk.
+const CHUNK_BYTES_MAX: usize = 256 << 10;
+/// Events up to this size are copied behind their header, so that the response takes one DATA frame.
+const JOINED_BYTES_MAX: usize = 4 << 10;
+
+enum Step {
+    Interrupted(Status),
+    Request(Result<RawMessage, ReadError>),
+    Hub(Result<Option<Response>, Failure>),
+}
+
+pub(super) async fn serve<E: Env, S: Store>(call: &Call<'_, E, S>, messages: Messages, reply: Reply) {
+    let Ok(mut answers) = reply.start(call.edge, call.deadline) else { return };
+    answers.disable_stall_timeout();
+    if let Some(status) = relay(call, messages, &mut answers).await {
+        answers.finish(Err(status));
+    }
+}
+
+/// Returns the status for the end of the stream, or `None` if the client is gone.
+async fn relay<E: Env, S: Store>(
+    call: &Call<'_, E, S>,
+    messages: Messages,
+    answers: &mut Answers<E>,
+) -> Option<Status> {
+    let env = call.edge.env();
+    let mut watches = call.edge.watches().open();
+    let mut interrupted = pin!(call.interrupted());
+    let requests = stream::unfold(messages, |mut messages| async move {
+        let next = messages.next_within(env, call.edge.limits().stall_timeout).await;
+        Some((next.transpose()?, messages))
+    });
+    let mut requests = pin!(requests.fuse());
+    loop {
+        let has_room = watches.has_room();
+        let request = async {
+            // The watchers continue after the client has ended its requests.
+            if has_room && let Some(request) = requests.next().await {
+                return Step::Request(request);
+            }
+            pending().await
+        };
+        let work = or(request, async { Step::Hub(watches.step().await) });
+        let work = or(async { Step::Interrupted(interrupted.as_mut().await) }, work);
+        let step = match guard(env, call.deadline, |context| answers.poll_gone(context), work).await {
+            Guarded::Done(step) => step,
+            Guarded::TimedOut => return Some(error::deadline_exceeded()),
+            Guarded::Gone => return None,
+        };
+        match step {
+            Step::Interrupted(status) | Step::Request(Err(ReadError::Status(status))) => return Some(status),
+            Step::Request(Err(ReadError::Gone)) => return None,
+            Step::Request(Ok(message)) => match message.decode() {
+                Ok((request, _reserved)) => submit(&mut watches, request),
+                Err(status) => return Some(status),
+            },
+            Step::Hub(Err(failure)) => return Some(error::of_failure(&failure)),
+            Step::Hub(Ok(None)) => {}
+            Step::Hub(Ok(Some(response))) => {
+                match send(call, answers, response, interrupted.as_mut()).await {
+                    Ok(()) => {}
+                    Err(SendError::TimedOut(status)) => return Some(status),
+                    Err(SendError::Gone) => return None,
+                }
+            }
+        }
+    }
+}
+
+fn submit<E: Env, S: Store>(watches: &mut WatchStream<E, Keyspace<E, S>>, request: pb::WatchRequest) {
+    match request.request_union {
+        Some(RequestUnion::CreateRequest(create)) => watches.create(create_of(create)),
+        Some(RequestUnion::CancelRequest(cancel)) => watches.cancel(WatchId(cancel.watch_id)),
+        Some(RequestUnion::ProgressRequest(_)) => watches.request_progress(),
+        // A request of a later version of the API.
+        None => {}
+    }
+}
+
+fn create_of(request: pb::WatchCreateRequest) -> Create {
+    Create {
+        keys: KeyRange { key: request.key, end: request.range_end },
+        start: (request.start_revision > 0).then_some(Revision(request.start_revision.cast_unsigned())),
+        id: (request.watch_id != 0).then_some(WatchId(request.watch_id)),
+        wants_previous: request.prev_kv,
+        wants_progress: request.progress_notify,
+        allows_fragments: request.fragment,
+        omits_puts: request.filters.contains(&(FilterType::Noput as i32)),
+        omits_deletes: request.filters.contains(&(FilterType::Nodelete as i32)),
+    }
+}
+
+/// Sends a response. Only the response of a stalled client is ever cut off.
+async fn send<E: Env, S: Store>(
+    call: &Call<'_, E, S>,
+    answers: &mut Answers<E>,
+    response: Response,
+    mut interrupted: Pin<&mut impl Future<Output = Status>>,
+) -> Result<(), SendError> {
+    for mut part in encode(call, response).map_err(SendError::TimedOut)? {
+        while !part.is_empty() {
+            let chunk = part.split_to(part.len().min(CHUNK_BYTES_MAX));
+            let stalled = async {
+                call.edge.env().sleep(STALL).await;
+                Err(SendError::TimedOut(or(interrupted.as_mut(), short_of_memory(call)).await))
+            };
+            or(answers.send(chunk), stalled).await?;
+        }
+    }
+    Ok(())
+}
+
+async fn short_of_memory<E: Env, S: Store>(call: &Call<'_, E, S>) -> Status {
+    while !call.edge.watches().is_short_of_memory() {
+        call.edge.env().sleep(STALL).await;
+    }
+    error::etcd(Code::Unavailable, "too many unread watch responses on this node: resume the watch")
+}
+
+/// Returns the parts of a message with its prefix.
+fn encode<E: Env, S: Store>(call: &Call<'_, E, S>, response: Response) -> Result<Vec<Bytes>, Status> {
+    let header = call.header_at(response.revision, response.term);
+    let mut head = pb::WatchResponse { header, watch_id: response.watch.0, ..Default::default() };
+    let mut events = EncodedEvents::default();
+    match response.body {
+        Body::Created => head.created = true,
+        Body::Rejected(reason) => (head.created, head.canceled, head.cancel_reason) = (true, true, reason),
+        Body::Canceled => head.canceled = true,
+        Body::Compacted(revision) => (head.canceled, head.compact_revision) = (true, signed(revision.0)),
+        Body::Progress => {}
+        Body::Events(all) => events = all,
+        Body::Fragment(some) => (head.fragment, events) = (true, some),
+    }
+    let length = i32::try_from(head.encoded_len() + events.bytes())
+        .map_err(|_| error::etcd(Code::ResourceExhausted, "a revision exceeds 2 GiB: watch with fragment"))?;
+    let joined = if events.bytes() <= JOINED_BYTES_MAX { events.bytes() } else { 0 };
+    let mut first = BytesMut::with_capacity(1 + size_of_val(&length) + head.encoded_len() + joined);
+    first.put_u8(0);
+    first.put_i32(length);
+    head.encode(&mut first).expect("a BytesMut grows as needed");
+    let mut parts = events.into_parts();
+    if joined > 0 {
+        parts.drain(..).for_each(|part| first.put_slice(&part));
+    }
+    parts.insert(0, first.freeze());
+    Ok(parts)
+}
