@@ -17,6 +17,9 @@
 //! newer than the backup. A session id contains the index of its entry, so the new cluster never reuses an id
 //! that the old one issued after the backup.
 //!
+//! The ordered keyspace keeps its keys and leases, and is compacted at its new revision: a watcher that
+//! resumes learns that it has to read again. A backup of format 1 leaves both additional groups empty.
+//!
 //! # Why only nodes of the same restore form a cluster
 //!
 //! The initial state of a shard (entry, term, revision, keys, digest) depends only on the file and the
@@ -45,7 +48,6 @@ mod survivor;
 
 use std::io;
 use std::path::Path;
-use std::rc::Rc;
 
 use bytes::Bytes;
 
@@ -53,11 +55,12 @@ use crate::config::Settings;
 use crate::env::Env;
 use crate::host::open::{fresh_identity, stable_hash};
 use crate::ids::{ClusterId, NodeId, ShardId};
+use crate::kv;
 use crate::kv::backup::{BackupPart, BackupReader, BackupSummary};
 use crate::kv::table::{Block, BlockHandle, Footer, Header, PAGE_BYTES, Section, TableIndex};
-use crate::kv::{self, Frozen};
 use crate::log::IdentityStore;
-use crate::route::place::Layout;
+use crate::machine::{Kind, State};
+use crate::route::place::{GROUP_NAMES, Layout};
 
 pub use error::RestoreError;
 pub use new_lane::{AHEAD, ATTEMPTS_MAX, TERMS_AHEAD};
@@ -117,18 +120,18 @@ pub async fn restore<E: Env>(
         return Err(RestoreError::Shards { backup, settings });
     }
     for (part, at) in &backup.parts {
-        check_table(from, part, *at)?;
+        open_table(from, part, *at, fresh.shards)?.check()?;
     }
     let layout = Layout::new(fresh.nodes, fresh.shards, fresh.lanes, cores);
     for lane in (0..fresh.lanes).map(crate::ids::LaneId) {
         let table_of = async |shard: ShardId, dir: &Path| {
             // A verified backup has one part for each shard, in order.
-            let (part, at) = &backup.parts[shard.0 as usize];
-            let table = open_table(from, part, *at)?;
-            let ahead = OldPosition::of(table.index.meta()).ahead(attempt, &layout);
-            let frozen = Frozen::restored(&table.index, ahead);
+            let Some((part, at)) = backup.parts.get(shard.0 as usize) else { return Ok(None) };
+            let mut table = open_table(from, part, *at, fresh.shards)?;
+            let ahead = OldPosition::of(table.index().meta()).ahead(attempt, &layout);
+            let frozen = table.state.freeze(part.term, Bytes::new()).restored_at(ahead);
             let read_block = async |handle| table.block(handle).map(Some);
-            write_table(env, dir, frozen, Some(Rc::clone(&table.index)), read_block).await
+            write_table(env, dir, frozen, table.state.table().cloned(), read_block).await.map(Some)
         };
         create_lane(env, settings, &layout, lane, table_of).await?;
     }
@@ -159,28 +162,15 @@ struct BackupTable<'a, F> {
     part: &'a BackupPart,
     /// The offset of the table in the file.
     at: u64,
-    index: Rc<TableIndex>,
-    sessions: Bytes,
+    state: State,
 }
 
-/// Verifies the content of a table: every block, the sessions, and the digest.
-fn check_table(from: &impl BackupFile, part: &BackupPart, at: u64) -> Result<(), RestoreError> {
-    let (shard, table) = (part.shard, open_table(from, part, at)?);
-    for block in 0..table.index.blocks() {
-        table.block(table.index.handle(block))?;
-    }
-    let BackupTable { index, sessions, .. } = table;
-    let index = Rc::into_inner(index).expect("the table holds the only reference");
-    let config = kv::Config::new(shard, kv::Limits::DEFAULT);
-    let state = kv::State::from_table(config, index, &sessions);
-    state.map_err(|source| RestoreError::Table { shard, source })?;
-    OldPosition { index: part.index, term: part.term, revision: part.revision }.check(shard)
-}
-
+/// Opens a table of a cluster with this number of hashed shards, and verifies its sessions and its digest.
 fn open_table<'a, F: BackupFile>(
     from: &'a F,
     part: &'a BackupPart,
     at: u64,
+    shards: u32,
 ) -> Result<BackupTable<'a, F>, RestoreError> {
     let shard = part.shard;
     let damaged = |source| RestoreError::Table { shard, source };
@@ -191,7 +181,7 @@ fn open_table<'a, F: BackupFile>(
     let matches = footer.header == header
         && header.shard == shard
         && (meta.applied, meta.applied_term, meta.revision) == (part.index, part.term, part.revision)
-        && (meta.sums.keys, meta.sums.bytes) == (part.keys, part.bytes);
+        && meta.sums.bytes == part.bytes;
     if !matches {
         return Err(RestoreError::WrongTable { shard });
     }
@@ -199,7 +189,12 @@ fn open_table<'a, F: BackupFile>(
     let sessions = section(&footer.sessions)?;
     let (filter, index) = (section(&footer.filter)?, section(&footer.index)?);
     let index = TableIndex::open(footer, &index, &filter).map_err(damaged)?;
-    Ok(BackupTable { from, part, at, index: Rc::new(index), sessions })
+    let config = kv::Config::new(shard, kv::Limits::DEFAULT);
+    let state = State::from_table(Kind::of(shard, shards), config, index, &sessions).map_err(damaged)?;
+    if state.keys() != part.keys {
+        return Err(RestoreError::WrongTable { shard });
+    }
+    Ok(BackupTable { from, part, at, state })
 }
 
 fn read(from: &impl BackupFile, offset: u64, length: u64) -> Result<Bytes, RestoreError> {
@@ -212,6 +207,18 @@ fn read(from: &impl BackupFile, offset: u64, length: u64) -> Result<Bytes, Resto
 }
 
 impl<F: BackupFile> BackupTable<'_, F> {
+    fn index(&self) -> &TableIndex {
+        self.state.table().expect("the state was opened from a table")
+    }
+
+    /// Verifies every block, and that the position leaves room for the new cluster.
+    fn check(&self) -> Result<(), RestoreError> {
+        for block in 0..self.index().blocks() {
+            self.block(self.index().handle(block))?;
+        }
+        OldPosition::of(self.index().meta()).check(self.part.shard)
+    }
+
     fn block(&self, handle: BlockHandle) -> Result<Block, RestoreError> {
         let bytes = read(self.from, self.at + handle.offset, u64::from(handle.length))?;
         let shard = self.part.shard;
@@ -223,10 +230,12 @@ impl<F: BackupFile> BackupTable<'_, F> {
 #[must_use]
 pub fn restored_text(restored: &Restored, node: NodeId, nodes: u32) -> String {
     let Restored { backup, cluster } = restored;
-    let keys: u64 = backup.parts.iter().map(|(part, _)| part.keys).sum();
+    let keys: u64 = backup.shards().map(|part| part.keys).sum();
+    let groups = GROUP_NAMES.into_iter().zip(backup.groups());
+    let groups: String = groups.map(|(name, part)| format!("; {name} group: {} keys", part.keys)).collect();
     format!(
         "node {node} of {nodes} restored: cluster {:016x}, {} shards, {keys} keys, of backup {} of cluster \
-         {:016x}",
+         {:016x}{groups}",
         cluster.0, backup.header.shards, backup.hash, backup.header.cluster.0
     )
 }

@@ -11,7 +11,10 @@
 //! | `footer`, `block`, `key` | the contents of a table |
 //! | `problem` | an object that cannot be read; `verify` gives details |
 //!
-//! This module does not distinguish torn tails from damage.
+//! This module does not distinguish torn tails from damage. Values of the system group are not shown, because
+//! they are secrets. If the identity is lost, all groups are listed like hashed shards.
+
+mod keyspace;
 
 use std::fmt;
 use std::io;
@@ -30,6 +33,7 @@ use crate::log::record::{Record, RecordError};
 use crate::log::scan::NoBatch;
 use crate::log::segment::{SEGMENT_DATA_AT, segment_name};
 use crate::raft::Standing;
+use crate::route::place::{ordered_group, system_group};
 
 use super::files::Files;
 use super::mirrored_file::{CopyFound, MirroredCopies, join};
@@ -154,7 +158,7 @@ pub fn dump(
     sink: &mut dyn FnMut(Fact) -> io::Result<()>,
 ) -> io::Result<()> {
     let names = files.list("")?;
-    let mut dump = Dump { files, selection, sink };
+    let mut dump = Dump { files, selection, shards: None, sink };
     let mirrored = MirroredCopies::read(files, "", MirroredKind::Identity);
     dump.copies(&mirrored)?;
     let identity = identity_of(&mirrored);
@@ -164,15 +168,25 @@ pub fn dump(
         Err(what) => dump.problem(&mirrored.names[0], what)?,
     }
     let known = identity.ok().flatten();
+    dump.shards = known.as_ref().map(|identity| identity.shards);
     for (lane, _) in lanes(&names, known.as_ref()).into_iter().filter(|(_, is_there)| *is_there) {
         dump.lane(lane)?;
     }
     Ok(())
 }
 
+/// How the entries and keys of a group are listed.
+#[derive(Clone, Copy)]
+struct Style {
+    is_ordered: bool,
+    values: bool,
+}
+
 struct Dump<'a, F: Files> {
     files: &'a F,
     selection: Selection,
+    /// The number of hashed shards, if the identity is readable.
+    shards: Option<u32>,
     sink: &'a mut dyn FnMut(Fact) -> io::Result<()>,
 }
 
@@ -187,6 +201,11 @@ impl<F: Files> Dump<'_, F> {
 
     fn wants(&self, shard: ShardId) -> bool {
         self.selection.shard.is_none_or(|wanted| wanted == shard)
+    }
+
+    fn style(&self, shard: ShardId) -> Style {
+        let values = self.selection.values && self.shards.map(system_group) != Some(shard);
+        Style { is_ordered: self.shards.map(ordered_group) == Some(shard), values }
     }
 
     fn copies(&mut self, mirrored: &MirroredCopies) -> io::Result<()> {
@@ -305,7 +324,7 @@ impl<F: Files> Dump<'_, F> {
         let mut failed = None;
         let read = batch.each_record(|record| {
             if failed.is_none() && self.wants(record.shard()) {
-                failed = self.emit(record_fact(&record, self.selection.values)).err();
+                failed = self.emit(record_fact(&record, self.style(record.shard()))).err();
             }
             Ok::<(), RecordError>(())
         });
@@ -365,6 +384,8 @@ impl<F: Files> Dump<'_, F> {
     }
 
     fn blocks(&mut self, file: &str, reader: &TableReader<'_, F>, index: &TableIndex) -> io::Result<()> {
+        let style = self.style(index.footer().header.shard);
+        let fact_of = if style.is_ordered { keyspace::key_fact } else { key_fact };
         for at in 0..index.blocks() {
             let handle = index.handle(at);
             let fact = Fact::of("block").number("at", handle.offset).number("bytes", handle.length);
@@ -372,7 +393,7 @@ impl<F: Files> Dump<'_, F> {
                 Ok(block) => {
                     self.emit(fact.number("keys", block.len() as u64))?;
                     for entry in block.iter() {
-                        self.emit(key_fact(&entry, self.selection.values))?;
+                        self.emit(fact_of(&entry, style.values))?;
                     }
                 }
                 Err(what) => {
@@ -395,12 +416,16 @@ fn key_fact(entry: &EntryRef<'_>, values: bool) -> Fact {
     if values { fact.bytes("value", entry.value) } else { fact }
 }
 
-fn record_fact(record: &Record<'_>, values: bool) -> Fact {
+fn record_fact(record: &Record<'_>, style: Style) -> Fact {
     match *record {
         Record::Entry { shard, index, term, data } => {
             let fact = Fact::of("entry").number("shard", shard.0).number("index", index.0);
             let fact = fact.number("term", term.0).number("bytes", data.len() as u64);
-            command_fact(fact, data, values)
+            match data {
+                [] => fact.text("command", "none"),
+                _ if style.is_ordered => keyspace::command_fact(fact, data, style.values),
+                _ => command_fact(fact, data, style.values),
+            }
         }
         Record::HardState { shard, state } => {
             let fact = Fact::of("hard-state").number("shard", shard.0).number("term", state.term.0);
@@ -440,9 +465,6 @@ fn standing_fact(fact: Fact, standing: Standing) -> Fact {
 
 /// Adds the command of an entry.
 fn command_fact(fact: Fact, data: &[u8], values: bool) -> Fact {
-    if data.is_empty() {
-        return fact.text("command", "none");
-    }
     let (fact, write) = match Command::decode(Bytes::copy_from_slice(data)) {
         Err(error) => return fact.text("command", "unknown").text("error", error),
         Ok(Command::Write { id: None, write }) => (fact, write),

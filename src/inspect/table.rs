@@ -6,8 +6,10 @@ use bytes::Bytes;
 
 use crate::ids::ShardId;
 use crate::kv::table::{Block, EntryRef, Footer, Header, PAGE_BYTES, Place, Section, TableError, TableIndex};
-use crate::kv::{self, Limits, State};
+use crate::kv::{self, Limits};
 use crate::log::TableRef;
+use crate::machine::{Kind, State};
+use crate::mvcc;
 
 use super::files::Files;
 use super::finding::{Finding, Severity, What};
@@ -47,9 +49,10 @@ impl<'a, F: Files> TableReader<'a, F> {
     }
 
     /// Reads the state without its keys.
-    fn state(&self, shard: ShardId, index: TableIndex) -> Result<State, What> {
+    fn state(&self, kind: Kind, shard: ShardId, index: TableIndex) -> Result<State, What> {
         let sessions = self.section(&index.footer().sessions)?;
-        State::from_table(kv::Config::new(shard, Limits::DEFAULT), index, &sessions).map_err(What::Table)
+        State::from_table(kind, kv::Config::new(shard, Limits::DEFAULT), index, &sessions)
+            .map_err(What::Table)
     }
 
     fn section(&self, section: &Section) -> Result<Bytes, What> {
@@ -71,29 +74,34 @@ impl<'a, F: Files> TableReader<'a, F> {
 }
 
 /// Verifies a table of the manifest, and adds the problems to the findings. Returns the number of its keys.
+/// `kind` is `None` if the identity is lost.
 pub(super) fn check_table<F: Files>(
     files: &F,
     file: &str,
     shard: ShardId,
+    kind: Option<Kind>,
     named: &TableRef,
     findings: &mut Vec<Finding>,
 ) -> u64 {
     let reader = TableReader::new(files, file, named.bytes);
-    let mut check = Check { shard, file, findings, keys: 0, wrong_keys: 0 };
+    let mut check = Check { shard, kind, file, findings, keys: 0, live_keys: 0, wrong_keys: 0 };
     if let Err(what) = check.all(&reader, named) {
         check.add(what);
     }
     if let Some(more) = check.wrong_keys.checked_sub(KEYS_REPORTED_MAX + 1) {
         check.add(What::MoreKeys { count: more + 1 });
     }
-    check.keys
+    check.live_keys
 }
 
 struct Check<'a> {
     shard: ShardId,
+    kind: Option<Kind>,
     file: &'a str,
     findings: &'a mut Vec<Finding>,
     keys: u64,
+    /// The same without the entries of history and leases.
+    live_keys: u64,
     wrong_keys: u64,
 }
 
@@ -125,7 +133,9 @@ impl Check<'_> {
             Err(what) => self.add(what),
         }
         let index = reader.index(footer.clone())?;
-        match reader.index(footer.clone()).and_then(|index| reader.state(self.shard, index)) {
+        let open =
+            |kind| reader.index(footer.clone()).and_then(|index| reader.state(kind, self.shard, index));
+        match self.kind.map_or_else(|| open(Kind::Mvcc).or_else(|_| open(Kind::Kv)), open) {
             Ok(_) => {}
             Err(what) => self.add(what),
         }
@@ -172,6 +182,7 @@ impl Check<'_> {
     }
 
     fn key(&mut self, index: &TableIndex, block: &Block, entry: &EntryRef<'_>, sums: &mut Sums) {
+        let is_ordered = self.kind == Some(Kind::Mvcc);
         let wrong = if !entry.has_its_digest() {
             Some("its digest does not match its key and value")
         } else if sums.last_key.as_ref().is_some_and(|last| &last[..] >= entry.key) {
@@ -180,6 +191,8 @@ impl Check<'_> {
             Some("the index or the filter does not find the key")
         } else if entry.mod_revision > index.meta().revision {
             Some("its revision is greater than the shard's")
+        } else if is_ordered && mvcc::describe(entry).is_none() {
+            Some("it is no entry of the ordered keyspace")
         } else {
             None
         };
@@ -190,6 +203,7 @@ impl Check<'_> {
             }
         }
         self.keys += 1;
+        self.live_keys += u64::from(!is_ordered || mvcc::live_key(entry.key).is_some());
         sums.bytes += (entry.key.len() + entry.value.len()) as u64;
         sums.digest = sums.digest.wrapping_add(entry.digest);
         let last = sums.last_key.get_or_insert_default();

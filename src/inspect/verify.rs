@@ -16,6 +16,7 @@ use crate::log::mirrored_file::MirroredKind;
 use crate::log::reach::REACH_NAMES;
 use crate::log::segment::{segment_name, segment_of_name};
 use crate::log::{CLUSTER_FILE, LANE_DIR_PREFIX, OpenError, TableRef};
+use crate::machine::Kind;
 use crate::route::place::Layout;
 
 use super::files::Files;
@@ -122,8 +123,7 @@ pub fn verify(files: &impl Files) -> io::Result<Report> {
     for (lane, is_there) in lanes {
         let dir = format!("{LANE_DIR_PREFIX}{lane}");
         if is_there {
-            let shards = shards_of(identity.as_ref(), lane);
-            check_lane(files, &dir, lane, &shards, &mut report);
+            check_lane(files, &dir, lane, identity.as_ref(), &mut report);
         } else {
             missing_lane(&dir, identity.as_ref(), &mut report);
         }
@@ -208,7 +208,7 @@ fn missing_lane(dir: &str, identity: Option<&Identity>, report: &mut Report) {
     }
 }
 
-fn check_lane(files: &impl Files, dir: &str, lane: LaneId, shards: &[ShardId], report: &mut Report) {
+fn check_lane(files: &impl Files, dir: &str, lane: LaneId, identity: Option<&Identity>, report: &mut Report) {
     let names = match files.list(dir) {
         Ok(names) => names,
         Err(error) => return report.add(Severity::Fatal, dir, What::Unreadable(error.into())),
@@ -232,8 +232,8 @@ fn check_lane(files: &impl Files, dir: &str, lane: LaneId, shards: &[ShardId], r
         Ok(None) => return,
         Err(what) => return report.add(Severity::Fatal, &first_copy, what),
     };
-    let log = read_log(files, dir, &manifest, shards, &mut report.findings);
-    check_tables(files, dir, &manifest, &log, report);
+    let log = read_log(files, dir, &manifest, &shards_of(identity, lane), &mut report.findings);
+    check_tables(files, dir, identity, &manifest, &log, report);
     unreferenced(&names, dir, &manifest, report);
     let counts = &mut report.counts;
     counts.lanes += 1;
@@ -243,10 +243,18 @@ fn check_lane(files: &impl Files, dir: &str, lane: LaneId, shards: &[ShardId], r
     counts.tables += manifest.tables.len() as u64;
 }
 
-fn check_tables(files: &impl Files, dir: &str, manifest: &Manifest, log: &LaneLog, report: &mut Report) {
+fn check_tables(
+    files: &impl Files,
+    dir: &str,
+    identity: Option<&Identity>,
+    manifest: &Manifest,
+    log: &LaneLog,
+    report: &mut Report,
+) {
     for (shard, named) in &manifest.tables {
         let file = join(dir, &table_name(*shard, named.generation));
-        report.counts.keys += check_table(files, &file, *shard, named, &mut report.findings);
+        let kind = identity.map(|identity| Kind::of(*shard, identity.shards));
+        report.counts.keys += check_table(files, &file, *shard, kind, named, &mut report.findings);
         if manifest.doubted.contains(shard) {
             report.findings.push(Finding {
                 severity: Severity::Peers,

@@ -1,6 +1,9 @@
 //! The backup format: one file with the table of every shard. Each table is at a revision of its own.
 //!
-//! This is format version 1. This module does no IO: a [`BackupWriter`] creates the records between the
+//! Format 1 holds the hashed shards. In format 2 the ordered keyspace and the system group follow them as
+//! two further parts; `shards` counts the hashed shards in the header, and all parts in the trailer.
+//!
+//! This module does no IO: a [`BackupWriter`] creates the records between the
 //! tables, and a [`BackupReader`] verifies the bytes of a file and returns its content.
 //!
 //! # File format
@@ -16,7 +19,7 @@
 //! header, 64 bytes
 //!    0  checksum: u64           20  shards: u32       36  node: u32, which created it
 //!    8  magic: u64              24  cluster: u64      40  made: u64, milliseconds since 1970
-//!   16  format: u32, 1          32  nodes: u32        48  zeros
+//!   16  format: u32, 1 or 2     32  nodes: u32        48  zeros
 //!
 //! part, 72 bytes
 //!    0  checksum: u64           20  zeros             40  term: u64, of that entry
@@ -54,8 +57,8 @@ use xxhash_rust::xxh3::{Xxh3, xxh3_64_with_seed};
 use super::codec::wire::Sink;
 use crate::ids::{ClusterId, Index, NodeId, Revision, ShardId, Term};
 
-/// The only format version that is written and read.
-pub const BACKUP_FORMAT: u32 = 1;
+/// The newest format version.
+pub const BACKUP_FORMAT: u32 = 2;
 /// The maximum number of shards in a backup, which is the number of slots.
 pub const BACKUP_SHARDS_MAX: u32 = 16_384;
 
@@ -78,6 +81,8 @@ pub struct BackupHeader {
     pub cluster: ClusterId,
     /// The number of its shards: 1 to [`BACKUP_SHARDS_MAX`].
     pub shards: u32,
+    /// Whether the two additional groups follow the shards: format 2.
+    pub has_groups: bool,
     /// The number of its nodes.
     pub nodes: u32,
     /// The node that created the backup.
@@ -120,12 +125,24 @@ impl fmt::Display for BackupHash {
 pub struct BackupSummary {
     /// The header.
     pub header: BackupHeader,
-    /// The shards in order, each with the file offset of its table.
+    /// The shards and then any additional groups, in order, each with the file offset of its table.
     pub parts: Vec<(BackupPart, u64)>,
     /// The hash.
     pub hash: BackupHash,
     /// The length of the file in bytes.
     pub length: u64,
+}
+
+impl BackupSummary {
+    /// The parts of the hashed shards.
+    pub fn shards(&self) -> impl Iterator<Item = &BackupPart> {
+        self.parts.iter().take(self.header.shards as usize).map(|(part, _)| part)
+    }
+
+    /// The parts of the additional groups; none in format 1.
+    pub fn groups(&self) -> impl Iterator<Item = &BackupPart> {
+        self.parts.iter().skip(self.header.shards as usize).map(|(part, _)| part)
+    }
 }
 
 /// Creates all bytes of a backup except the tables, which the caller writes between them.
@@ -149,7 +166,8 @@ impl BackupWriter {
     pub fn new(header: &BackupHeader) -> (Self, Vec<u8>) {
         let shards = header.shards;
         assert!((1..=BACKUP_SHARDS_MAX).contains(&shards), "{shards} shards in a backup");
-        let mut writer = Self { hash: Xxh3::new(), position: 0, shards, next: ShardId(0), table: None };
+        let mut writer =
+            Self { hash: Xxh3::new(), position: 0, shards: header.parts(), next: ShardId(0), table: None };
         let bytes = header.encode();
         writer.advance(&bytes);
         (writer, bytes)
@@ -334,11 +352,11 @@ impl BackupReader {
                     return Err(wrong(BackupErrorKind::Checksum));
                 }
                 self.hash.update(record);
-                let shards = self.header.map_or(0, |header| header.shards as usize);
+                let shards = self.header.map_or(0, |header| header.parts() as usize);
                 Ok(if self.parts.len() < shards { Stage::Part } else { Stage::Trailer })
             }
             Stage::Trailer => {
-                let shards = self.header.map_or(0, |header| header.shards);
+                let shards = self.header.map_or(0, |header| header.parts());
                 let hash = BackupHash(self.hash.digest128());
                 if record != encode_trailer(at, shards, hash) {
                     return Err(wrong(BackupErrorKind::Checksum));
@@ -356,9 +374,15 @@ impl BackupReader {
 }
 
 impl BackupHeader {
+    /// The number of parts in the file.
+    #[must_use]
+    pub fn parts(&self) -> u32 {
+        self.shards + if self.has_groups { 2 } else { 0 }
+    }
+
     fn encode(&self) -> Vec<u8> {
         let mut out = begin_record(HEADER_MAGIC);
-        out.u32(BACKUP_FORMAT);
+        out.u32(if self.has_groups { 2 } else { 1 });
         out.u32(self.shards);
         out.u64(self.cluster.0);
         out.u32(self.nodes);
@@ -371,7 +395,9 @@ impl BackupHeader {
         if u64_at(record, 8) != HEADER_MAGIC {
             return Err(BackupErrorKind::NotABackup);
         }
+        let format = u32_at(record, 16);
         let header = Self {
+            has_groups: format == 2,
             cluster: ClusterId(u64_at(record, 24)),
             shards: u32_at(record, 20),
             nodes: u32_at(record, 32),
@@ -381,8 +407,7 @@ impl BackupHeader {
         if u64_at(record, 0) != checksum(record, 0) {
             return Err(BackupErrorKind::Checksum);
         }
-        let format = u32_at(record, 16);
-        if format != BACKUP_FORMAT {
+        if !(1..=BACKUP_FORMAT).contains(&format) {
             return Err(BackupErrorKind::Format { found: format });
         }
         let is_bounded = (1..=BACKUP_SHARDS_MAX).contains(&header.shards);
@@ -503,7 +528,7 @@ impl fmt::Display for BackupError {
         match self.kind {
             BackupErrorKind::NotABackup => f.write_str("not a backup file"),
             BackupErrorKind::Format { found } => {
-                write!(f, "backup format {found} is not supported, this build reads format {BACKUP_FORMAT}")
+                write!(f, "backup format {found} is not supported, this build reads up to {BACKUP_FORMAT}")
             }
             BackupErrorKind::Short => write!(f, "the backup is truncated at byte {offset}"),
             BackupErrorKind::Long => write!(f, "trailing bytes after the end of the backup at byte {offset}"),

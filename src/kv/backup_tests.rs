@@ -9,6 +9,7 @@ fn header(shards: u32) -> BackupHeader {
     BackupHeader {
         cluster: ClusterId(0x0123_4567_89ab_cdef),
         shards,
+        has_groups: false,
         nodes: 3,
         node: NodeId(2),
         made_ms: 1_700_000_000_123,
@@ -31,7 +32,11 @@ fn part(shard: u32, table: &[u8]) -> BackupPart {
 /// A backup of these tables, written in pieces of `piece_bytes`.
 fn written(tables: &[Vec<u8>], piece_bytes: usize) -> Vec<u8> {
     let shards = u32::try_from(tables.len()).expect("few tables");
-    let (mut writer, mut file) = BackupWriter::new(&header(shards));
+    written_with(&header(shards), tables, piece_bytes)
+}
+
+fn written_with(header: &BackupHeader, tables: &[Vec<u8>], piece_bytes: usize) -> Vec<u8> {
+    let (mut writer, mut file) = BackupWriter::new(header);
     for (shard, table) in (0..).zip(tables) {
         file.extend(writer.begin_part(&part(shard, table)));
         for piece in table.chunks(piece_bytes) {
@@ -143,4 +148,15 @@ fn the_format_is_unchanged() {
     assert_eq!(&file[155..171], b"kvb-end\0\x93\0\0\0\0\0\0\0");
     let summary = read(&file, 8).expect("the backup is valid");
     assert_eq!(summary.hash.to_string(), "32b474a4d12b1e816b0bc7ad77023bd2");
+}
+
+#[test]
+fn format_2_has_two_groups_after_the_shards() {
+    let header = BackupHeader { has_groups: true, ..header(1) };
+    let file = written_with(&header, &[vec![1], vec![2], vec![3]], 8);
+    assert_eq!(&file[8..24], b"kvbackup\x02\0\0\0\x01\0\0\0");
+    let summary = read(&file, 8).expect("the backup is valid");
+    assert_eq!((summary.header, summary.shards().count()), (header, 1));
+    assert_eq!(summary.groups().copied().collect::<Vec<_>>(), [part(1, &[2]), part(2, &[3])]);
+    assert!((0..file.len()).all(|length| read(&file[..length], 8).is_err()));
 }

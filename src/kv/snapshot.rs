@@ -17,7 +17,7 @@ use super::digest;
 use super::memtable::{Memtable, RetiredMemtable};
 use super::merge_step::Merger;
 use super::sessions::FrozenSessions;
-use super::table::{TableIndex, TableMeta};
+use super::table::TableMeta;
 use crate::ids::{Index, Revision, ShardId, Term};
 
 /// The changes since the last table, frozen at one index. A clone is another reference.
@@ -80,14 +80,6 @@ impl Frozen {
 
     pub(super) fn content(&self) -> Option<&Rc<dyn FrozenContent>> {
         self.0.content.as_ref()
-    }
-
-    /// The initial state of a restored shard: the keys of the backup's table at a new index and revision,
-    /// without sessions.
-    #[must_use]
-    pub fn restored(table: &TableIndex, at: RestoredAt) -> Self {
-        Self::new(table.footer().header.shard, table.meta().clone(), Rc::default(), Vec::new())
-            .restored_at(at)
     }
 
     /// The keys of this state at a new index and revision, without sessions. The ordered keyspace keeps its

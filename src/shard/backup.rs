@@ -12,6 +12,10 @@
 //! contains all of them. Any node can create a backup, since each has a replica of every shard. A node whose
 //! replica does not reach the revision reports that, and another node can be asked.
 //!
+//! The ordered keyspace uses the read index instead, because a new lease takes no revision. While it and the
+//! system group are unused, the backup omits them and has format 1, which earlier versions read. Otherwise
+//! it has format 2, which they refuse.
+//!
 //! Invariants:
 //! - Each shard is captured at one revision, that of its table. Different shards are at different revisions.
 //! - Bytes of a table are returned only after their checksum is verified.
@@ -29,10 +33,14 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::env::{Env, Instant};
-use crate::ids::{ClusterId, Revision, ShardId};
+use crate::ids::{ClusterId, Index, Revision, ShardId};
 use crate::kv::backup::{BackupHeader, BackupPart, BackupWriter};
-use crate::kv::{Query, ReadTxn};
-use crate::route::call::{Consistency, Failure, Request};
+use crate::kv::{self, Query, ReadTxn};
+use crate::machine::{Kind, State};
+use crate::mvcc;
+use crate::route::call::{Answered, Body, Consistency, Failure, Request};
+use crate::route::ordered::{self, After, Question};
+use crate::route::place::{ordered_group, system_group};
 use crate::shard::runner::Runner;
 use crate::shard::table_requests::{SnapshotAnswer, TablePlace, Wanted, WriteFault};
 use crate::tables::file::open_table_at;
@@ -145,7 +153,7 @@ enum Stage<E: Env> {
 #[derive(Clone, Copy)]
 struct Wait {
     shard: ShardId,
-    revision: Revision,
+    wanted: Wanted,
     behind: u32,
     replaced: u32,
 }
@@ -166,6 +174,7 @@ impl<E: Env> Runner<E> {
         let header = BackupHeader {
             cluster: facts.cluster,
             shards: layout.shards,
+            has_groups: false,
             nodes: layout.nodes,
             node,
             made_ms: facts.made_ms,
@@ -183,14 +192,19 @@ impl<E: Env> Backup<E> {
     pub async fn next(&mut self) -> Result<Option<Bytes>, TableFailure> {
         match std::mem::replace(&mut self.stage, Stage::End) {
             Stage::Begin => {
+                self.header.has_groups =
+                    self.is_keyspace_used().await? || self.is_system_group_used().await?;
                 let (writer, bytes) = BackupWriter::new(&self.header);
                 self.stage = Stage::Shard(Box::new(writer), ShardId(0));
                 Ok(Some(bytes.into()))
             }
-            Stage::Shard(writer, shard) if shard.0 == self.header.shards => Ok(Some(writer.finish().into())),
+            Stage::Shard(writer, shard) if shard.0 == self.header.parts() => Ok(Some(writer.finish().into())),
             Stage::Shard(writer, shard) => {
-                let revision = self.revision_of(shard).await?;
-                self.wait(writer, Wait { shard, revision, behind: 0, replaced: 0 }).await.map(Some)
+                let wanted = match Kind::of(shard, self.header.shards) {
+                    Kind::Kv => Wanted::Revision(self.revision_of(shard).await?),
+                    Kind::Mvcc => Wanted::Index(self.read_index(shard).await?),
+                };
+                self.wait(writer, Wait { shard, wanted, behind: 0, replaced: 0 }).await.map(Some)
             }
             Stage::Waiting(writer, wait) => self.wait(writer, wait).await.map(Some),
             Stage::Table(mut writer, mut reading) => {
@@ -213,14 +227,15 @@ impl<E: Env> Backup<E> {
 
     /// Waits for this node's table of a shard, and starts its part of the backup if the table is available.
     async fn wait(&mut self, mut writer: Box<BackupWriter>, mut wait: Wait) -> Result<Bytes, TableFailure> {
-        let shard = wait.shard;
-        let wanted = Wanted::Revision(wait.revision);
+        let Wait { shard, wanted, .. } = wait;
         match self.runner.ask_snapshot(shard, wanted, TABLE_WAIT).await {
             Some(SnapshotAnswer::Durable(Some(TablePlace { named, path }))) => {
                 match open_table_at(&self.env, path, shard, &named).await {
                     Ok(table) => {
-                        let bytes = writer.begin_part(&part_of(shard, &table));
-                        let server = TableServer::new(Rc::new(table.file), Rc::new(table.index));
+                        let opened = open_part(Kind::of(shard, self.header.shards), shard, table);
+                        let (part, server) =
+                            opened.map_err(|source| TableFailure::Unreadable { shard, source })?;
+                        let bytes = writer.begin_part(&part);
                         let reading = Reading { shard, server, offset: 0 };
                         self.stage = Stage::Table(writer, Box::new(reading));
                         return Ok(bytes.into());
@@ -256,10 +271,44 @@ impl<E: Env> Backup<E> {
     async fn revision_of(&self, shard: ShardId) -> Result<Revision, TableFailure> {
         let query = Query::Txn(ReadTxn::default());
         let request = Request::Query { query, consistency: Consistency::Linearizable };
+        Ok(self.call(shard, request).await?.revision)
+    }
+
+    /// An index of the ordered group that covers every acknowledged change.
+    async fn read_index(&self, shard: ShardId) -> Result<Index, TableFailure> {
+        let request = Request::Ordered(Box::new(ordered::Request::Leader(Question::ReadIndex)));
+        if let Body::Ordered(body) = self.call(shard, request).await?.body
+            && let ordered::Body::ReadIndex(index) = *body
+        {
+            return Ok(index);
+        }
+        Err(TableFailure::Behind { shard })
+    }
+
+    /// Whether the ordered keyspace has ever had a key, or has a lease.
+    async fn is_keyspace_used(&self) -> Result<bool, TableFailure> {
+        let shard = ordered_group(self.header.shards);
+        if self.runner.awaits_upgrade(shard).await {
+            return Ok(false);
+        }
+        let after = After::Applied(self.read_index(shard).await?);
+        let read = ordered::Request::Read { query: mvcc::Query::Summary, after };
+        let Answered { revision, body, .. } = self.call(shard, Request::Ordered(Box::new(read))).await?;
+        let Body::Ordered(body) = body else { return Ok(true) };
+        let has_no_leases = matches!(*body, ordered::Body::Read(Ok(mvcc::Answer::Summary { leases: 0, .. })));
+        Ok(revision != Revision(1) || !has_no_leases)
+    }
+
+    /// Whether the system group has ever had a key.
+    async fn is_system_group_used(&self) -> Result<bool, TableFailure> {
+        let shard = system_group(self.header.shards);
+        Ok(!self.runner.awaits_upgrade(shard).await && self.revision_of(shard).await? > Revision(0))
+    }
+
+    async fn call(&self, shard: ShardId, request: Request) -> Result<Answered, TableFailure> {
         let deadline: Instant = self.env.now() + READ_WAIT_MAX;
         let answered = self.runner.call(shard, request, deadline).await;
-        let answered = answered.map_err(|failure| TableFailure::Read { shard, failure })?;
-        Ok(answered.revision)
+        answered.map_err(|failure| TableFailure::Read { shard, failure })
     }
 }
 
@@ -267,17 +316,34 @@ fn is_missing(error: &TableReadError) -> bool {
     matches!(error, TableReadError::Io { source, .. } if source.kind() == io::ErrorKind::NotFound)
 }
 
-fn part_of<E: Env>(shard: ShardId, table: &OpenTable<E>) -> BackupPart {
-    let (named, meta) = (table.file.named(), table.index.meta());
-    BackupPart {
+/// The record of a table in the backup, and the source of its bytes.
+fn open_part<E: Env>(
+    kind: Kind,
+    shard: ShardId,
+    table: OpenTable<E>,
+) -> Result<(BackupPart, TableServer<E>), TableReadError> {
+    let OpenTable { file, index, sessions } = table;
+    let (keys, index) = match kind {
+        Kind::Kv => (index.meta().sums.keys, Rc::new(index)),
+        // Its footer also counts the entries of the history.
+        Kind::Mvcc => {
+            let state =
+                State::from_table(kind, kv::Config::new(shard, kv::Limits::DEFAULT), index, &sessions);
+            let state = state.map_err(|source| file.damaged(source))?;
+            (state.keys(), Rc::clone(state.table().expect("the state was opened from a table")))
+        }
+    };
+    let (named, meta) = (file.named(), index.meta());
+    let part = BackupPart {
         shard,
         revision: meta.revision,
         index: named.index,
         term: named.term,
         length: named.bytes,
-        keys: meta.sums.keys,
+        keys,
         bytes: meta.sums.bytes,
-    }
+    };
+    Ok((part, TableServer::new(Rc::new(file), index)))
 }
 
 impl<E: Env> Reading<E> {

@@ -58,6 +58,8 @@ pub struct SnapshotAsk {
 pub enum Wanted {
     /// All entries that its replica has applied at the time of the request.
     Applied,
+    /// All entries up to this index, which the replica may not have yet.
+    Index(Index),
     /// All changes up to this revision, which the replica may not have yet.
     Revision(Revision),
 }
@@ -157,6 +159,7 @@ impl TableRequests {
         }
         let target = match ask.wanted {
             Wanted::Applied => Target::Index(applied),
+            Wanted::Index(index) => Target::Index(index),
             Wanted::Revision(revision) => Target::Revision(revision),
         };
         self.waiters.push(TableWaiter { ask, target, since: now, until: now + ask.patience });

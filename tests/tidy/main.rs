@@ -69,7 +69,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "edge",
         ],
     ),
-    ("inspect", &["ids", "raft", "kv", "mvcc", "log", "route", "env"]),
+    ("inspect", &["ids", "raft", "kv", "mvcc", "log", "route", "machine", "env"]),
     ("http2", &[]),
     ("edge", &["ids", "planted", "kv", "mvcc", "route", "shard", "wire", "env", "config", "tls", "http2"]),
     ("client", &["ids", "planted", "input", "tls", "route", "wire"]),

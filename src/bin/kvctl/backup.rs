@@ -20,7 +20,8 @@ use std::time::{Duration, Instant};
 
 use distribkv::client::Clerk;
 use distribkv::env::os::signal;
-use distribkv::kv::backup::{BackupReader, BackupSummary};
+use distribkv::kv::backup::{BackupPart, BackupReader, BackupSummary};
+use distribkv::route::place::GROUP_NAMES;
 use serde_json::{Value, json};
 
 use crate::failure::Failure;
@@ -240,10 +241,10 @@ impl<W: Write> Write for CountingWriter<W> {
 /// The summary of a backup as a table.
 pub fn text_of(summary: &BackupSummary) -> String {
     let mut table = Table::new(&["SHARD", "REVISION", "INDEX", "TERM", "KEYS", "BYTES"]);
-    for (part, _) in &summary.parts {
-        let numbers =
-            [u64::from(part.shard.0), part.revision.0, part.index.0, part.term.0, part.keys, part.bytes];
-        table.row(numbers.iter().map(u64::to_string).collect());
+    let names = summary.shards().map(|part| part.shard.to_string()).chain(GROUP_NAMES.map(str::to_owned));
+    for (name, (part, _)) in names.zip(&summary.parts) {
+        let numbers = [part.revision.0, part.index.0, part.term.0, part.keys, part.bytes];
+        table.row([name].into_iter().chain(numbers.iter().map(u64::to_string)).collect());
     }
     let header = &summary.header;
     format!(
@@ -260,15 +261,16 @@ pub fn text_of(summary: &BackupSummary) -> String {
 /// have only 53 bits.
 pub fn json_of(summary: &BackupSummary, file: &Path) -> Value {
     let header = &summary.header;
-    let shards = summary.parts.iter().map(|(part, _)| {
+    let json_of_part = |part: &BackupPart| {
         json!({
             "shard": part.shard.0, "revision": part.revision.0, "index": part.index.0, "term": part.term.0,
             "keys": part.keys, "bytes": part.bytes,
         })
-    });
+    };
     json!({
         "file": file.display().to_string(), "bytes": summary.length, "hash": summary.hash.to_string(),
         "cluster_id": format!("{:016x}", header.cluster.0), "node": header.node.0, "made_ms": header.made_ms,
-        "shards": shards.collect::<Vec<_>>(),
+        "shards": summary.shards().map(json_of_part).collect::<Vec<_>>(),
+        "groups": Value::from_iter(GROUP_NAMES.into_iter().zip(summary.groups().map(json_of_part))),
     })
 }

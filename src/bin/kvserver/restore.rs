@@ -15,6 +15,7 @@ use distribkv::host::restore::directory::{SourceDirectory, restore_directory};
 use distribkv::host::restore::report::DirectoryReport;
 use distribkv::host::restore::{RestoreError, restore, restored_text};
 use distribkv::ids::NodeId;
+use distribkv::route::place::GROUP_NAMES;
 
 use crate::args::RestoreArgs;
 use crate::event::{self, Event};
@@ -91,7 +92,7 @@ fn from_directory(settings: Settings, source: SourceDirectory, attempt: u64) -> 
 }
 
 fn print_report(report: &DirectoryReport, node: NodeId, nodes: usize) {
-    let DirectoryReport { cluster, old_cluster, survivor, damages, shards } = report;
+    let DirectoryReport { cluster, old_cluster, survivor, damages, shards, groups } = report;
     let out = output::stdout();
     for damage in damages {
         out.last_line(Event::warn("damage", &format!("kvserver restore: warning: {damage}")));
@@ -101,6 +102,15 @@ fn print_report(report: &DirectoryReport, node: NodeId, nodes: usize) {
         out.last_line(Event::info("shard_restored", &text).with("shard", id));
         for loss in &shard.losses {
             let text = format!("kvserver restore: warning: shard {id}: {loss}");
+            out.last_line(Event::warn("data_missing", &text).with("shard", id));
+        }
+    }
+    for group in groups {
+        let (id, name) = (u64::from(group.shard.0), GROUP_NAMES[group.shard.0 as usize - shards.len()]);
+        let text = format!("kvserver restore: {name} group: {group}");
+        out.last_line(Event::info("group_restored", &text).with("shard", id));
+        for loss in &group.losses {
+            let text = format!("kvserver restore: warning: {name} group: {loss}");
             out.last_line(Event::warn("data_missing", &text).with("shard", id));
         }
     }

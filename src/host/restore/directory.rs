@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 use crate::config::Settings;
 use crate::env::Env;
 use crate::host::open::{fresh_identity, stable_hash};
-use crate::ids::{ClusterId, Index, LaneId, Revision, Term};
+use crate::ids::{ClusterId, Index, LaneId, Revision, ShardId, Term};
 use crate::log::{Identity, IdentityStore};
 use crate::route::place::Layout;
 
@@ -57,9 +57,14 @@ pub async fn restore_directory<E: Env>(
     let layout = Layout::new(fresh.nodes, fresh.shards, fresh.lanes, cores);
     let mut shards = Vec::new();
     for lane in (0..fresh.lanes).map(LaneId) {
-        let table_of = async |shard, dir: &Path| {
-            let mut replay = Replay::new(env, &settings.node, dir, shard);
-            let report = replay.run(&survivor.shards[&shard]).await?;
+        let table_of = async |shard: ShardId, dir: &Path| {
+            let Some(source) = survivor.shards.get(&shard) else { return Ok(None) };
+            let mut replay = Replay::new(env, settings, dir, shard);
+            let report = replay.run(source).await?;
+            // As in a backup, an unused additional group is left out.
+            if shard.0 >= layout.shards && replay.is_unused() && report.losses.is_empty() {
+                return Ok(None);
+            }
             let old = OldPosition {
                 index: report.index.max(Index(restores * AHEAD)),
                 term: report.term.max(Term(restores * TERMS_AHEAD)),
@@ -67,7 +72,7 @@ pub async fn restore_directory<E: Env>(
             };
             old.check(shard)?;
             shards.push(report);
-            replay.finish(old.ahead(attempt, &layout)).await
+            replay.finish(old.ahead(attempt, &layout)).await.map(Some)
         };
         create_lane(env, settings, &layout, lane, table_of).await?;
     }
@@ -75,7 +80,15 @@ pub async fn restore_directory<E: Env>(
     let Survivor { identity, damages, .. } = survivor;
     let cluster = cluster_id(settings, &identity, &shards, attempt);
     IdentityStore::create_restored(env.clone(), &settings.data_dir(), fresh, cluster).await?;
-    Ok(DirectoryReport { cluster, old_cluster: identity.cluster, survivor: identity.node, damages, shards })
+    let groups = shards.split_off(layout.shards as usize);
+    Ok(DirectoryReport {
+        cluster,
+        old_cluster: identity.cluster,
+        survivor: identity.node,
+        damages,
+        shards,
+        groups,
+    })
 }
 
 /// How many times earlier restores have moved the numbers of the old cluster ahead. A shard that lost all its

@@ -67,14 +67,14 @@ impl OldPosition {
     }
 }
 
-/// Creates a lane. `table_of` writes the table of a shard into the given directory. Everything is durable on
-/// return.
+/// Creates a lane. `table_of` writes the table of a shard into the given directory, or none for a group that
+/// starts empty. Everything is durable on return.
 pub(super) async fn create_lane<E: Env>(
     env: &E,
     settings: &Settings,
     layout: &Layout,
     id: LaneId,
-    mut table_of: impl AsyncFnMut(ShardId, &Path) -> Result<TableRef, RestoreError>,
+    mut table_of: impl AsyncFnMut(ShardId, &Path) -> Result<Option<TableRef>, RestoreError>,
 ) -> Result<(), RestoreError> {
     let dir = settings.data_dir().join(lane_dir(id));
     let config = lane_config(settings, layout, id, false, Planted::NONE);
@@ -85,9 +85,8 @@ pub(super) async fn create_lane<E: Env>(
         running.run().await;
         raised.raise();
     });
-    let shards = (0..layout.shards).map(ShardId).filter(|shard| layout.lane_of(*shard) == id);
-    for (number, shard) in (1..).zip(shards) {
-        let named = table_of(shard, &dir).await?;
+    for (number, shard) in (1..).zip(layout.groups_in(id)) {
+        let Some(named) = table_of(shard, &dir).await? else { continue };
         if lane.switch_table(shard, named).await.is_none() {
             break;
         }

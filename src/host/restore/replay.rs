@@ -14,13 +14,15 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 
-use crate::config;
+use crate::config::Settings;
 use crate::env::Env;
-use crate::ids::{ShardId, Term};
+use crate::ids::{Index, Revision, ShardId, Term};
 use crate::kv::table::{Block, BlockHandle};
-use crate::kv::{self, Command, Frozen, Resolved, RestoredAt, State, session_id};
+use crate::kv::{self, Command, Frozen, Resolved, RestoredAt, session_id};
 use crate::log::TableRef;
 use crate::log::read_only::EntryReader;
+use crate::machine::{Kind, State};
+use crate::mvcc::{self, Progress};
 use crate::raft::{Entry, Standing};
 use crate::tables::TableFile;
 use crate::tables::cache::{BlockCache, CachedBlocks, Pinned, SharedCache};
@@ -30,12 +32,19 @@ use super::new_lane::write_table;
 use super::report::{Loss, ShardReport};
 use super::survivor::{Base, ShardSource, open_state};
 
+/// The command of an entry.
+enum Decoded {
+    Kv(Command),
+    Mvcc(mvcc::Command),
+}
+
 /// The state of one shard during a restore.
 pub(super) struct Replay<'a, E: Env> {
     env: &'a E,
     /// The directory of the new lane.
     dir: &'a Path,
     shard: ShardId,
+    kind: Kind,
     state: State,
     /// The term of the last applied entry.
     term: Term,
@@ -49,12 +58,14 @@ pub(super) struct Replay<'a, E: Env> {
 
 impl<'a, E: Env> Replay<'a, E> {
     /// An empty shard whose tables are written to `dir`.
-    pub(super) fn new(env: &'a E, node: &config::Node, dir: &'a Path, shard: ShardId) -> Self {
+    pub(super) fn new(env: &'a E, settings: &Settings, dir: &'a Path, shard: ShardId) -> Self {
+        let (node, kind) = (&settings.node, Kind::of(shard, settings.cluster.shards));
         Self {
             env,
             dir,
             shard,
-            state: State::new(kv::Config::new(shard, kv::Limits::DEFAULT)),
+            kind,
+            state: State::new(kind, kv::Config::new(shard, kv::Limits::DEFAULT)),
             term: Term(0),
             table: None,
             intermediate: None,
@@ -95,6 +106,14 @@ impl<'a, E: Env> Replay<'a, E> {
         })
     }
 
+    /// Whether the state has never had a key, and has no lease.
+    pub(super) fn is_unused(&self) -> bool {
+        match &self.state {
+            State::Kv(state) => state.revision() == Revision(0),
+            State::Mvcc(state) => state.revision() == Revision(1) && state.leases().next().is_none(),
+        }
+    }
+
     /// Writes the first table of the new cluster.
     pub(super) async fn finish(mut self, at: RestoredAt) -> Result<TableRef, RestoreError> {
         let frozen = self.state.freeze(self.term, Bytes::new()).restored_at(at);
@@ -106,12 +125,19 @@ impl<'a, E: Env> Replay<'a, E> {
         match base {
             Base::Empty => {}
             Base::Lost(named) => {
-                self.state = State::after_loss(kv::Config::new(self.shard, kv::Limits::DEFAULT), named.index);
+                let config = kv::Config::new(self.shard, kv::Limits::DEFAULT);
+                self.state = match self.kind {
+                    Kind::Kv => State::Kv(kv::State::after_loss(config, named.index)),
+                    Kind::Mvcc => State::Mvcc(Box::new(mvcc::State::after_loss(config, named.index))),
+                };
             }
             Base::Table { named, damaged, sums } => {
                 self.open(old_dir, named).await?;
                 if !damaged.is_empty() {
-                    let frozen = self.state.freeze_part(*sums);
+                    let frozen = match &self.state {
+                        State::Kv(state) => state.freeze_part(*sums),
+                        State::Mvcc(state) => state.freeze_part(),
+                    };
                     self.spill(frozen, damaged).await?;
                 }
             }
@@ -135,17 +161,18 @@ impl<'a, E: Env> Replay<'a, E> {
             self.state.apply_noop(index);
             return Ok(());
         }
-        let unknown = |source| RestoreError::Command { shard, index, source };
-        let mut command = Command::decode(data).map_err(unknown)?;
-        if let (Base::Lost(table), Command::Write { id, .. }) = (base, &mut command) {
-            // The sessions of a lost table are unknown, so their writes would be refused.
-            id.take_if(|id| id.session <= session_id(shard, table.index));
-        }
+        let command =
+            self.decode(data, base).map_err(|source| RestoreError::Command { shard, index, source })?;
         let mut pinned = Pinned::default();
-        let resolved = loop {
-            match self.state.resolve(&command, &mut CachedBlocks { cache: &self.cache, pinned: &pinned }) {
-                Resolved::Done(resolved) => break resolved,
-                Resolved::Missing(handles) => {
+        loop {
+            match self.step(index, &command, &pinned) {
+                Progress::Done(()) => break,
+                Progress::Again => self.check_index()?,
+                Progress::Missing(handles) => {
+                    if self.kind == Kind::Mvcc {
+                        // It holds the blocks that it still needs, and a range may cover the whole table.
+                        pinned = Pinned::default();
+                    }
                     for handle in handles {
                         let block = self.block(handle).await?;
                         self.cache.borrow_mut().insert(block.clone());
@@ -153,14 +180,50 @@ impl<'a, E: Env> Replay<'a, E> {
                     }
                 }
             }
-        };
-        // A refusal is a valid outcome of an entry, and no client waits for the answer.
-        let _ = self.state.apply(index, &command, &resolved);
+        }
         if self.state.memtable_bytes() as u64 > self.memtable_bytes_max {
             let frozen = self.state.freeze(term, Bytes::new());
             self.spill(frozen, &BTreeSet::new()).await?;
         }
         Ok(())
+    }
+
+    fn decode(&self, data: Bytes, base: &Base) -> Result<Decoded, kv::DecodeError> {
+        if self.kind == Kind::Mvcc {
+            return mvcc::Command::decode(data).map(Decoded::Mvcc);
+        }
+        let mut command = Command::decode(data)?;
+        if let (Base::Lost(table), Command::Write { id, .. }) = (base, &mut command) {
+            // The sessions of a lost table are unknown, so their writes would be refused.
+            id.take_if(|id| id.session <= session_id(self.shard, table.index));
+        }
+        Ok(Decoded::Kv(command))
+    }
+
+    /// Continues to apply a command. A refusal is a valid outcome, and no client waits for the answer.
+    fn step(&mut self, index: Index, command: &Decoded, pinned: &Pinned) -> Progress<()> {
+        let blocks = &mut CachedBlocks { cache: &self.cache, pinned };
+        match (&mut self.state, command) {
+            (State::Kv(state), Decoded::Kv(command)) => match state.resolve(command, blocks) {
+                Resolved::Done(resolved) => {
+                    let _ = state.apply(index, command, &resolved);
+                    Progress::Done(())
+                }
+                Resolved::Missing(handles) => Progress::Missing(handles),
+            },
+            (State::Mvcc(state), Decoded::Mvcc(command)) => match state.apply(index, command, blocks) {
+                Progress::Done(_) => Progress::Done(()),
+                Progress::Missing(handles) => Progress::Missing(handles),
+                Progress::Again => Progress::Again,
+            },
+            _ => panic!("entry {index} was not decoded for a state of kind {:?}", self.kind),
+        }
+    }
+
+    /// Fails if the mapped index of the table could not be read.
+    fn check_index(&self) -> Result<(), RestoreError> {
+        let lost = self.table.as_ref().filter(|_| self.state.table().is_some_and(|index| index.is_lost()));
+        lost.map_or(Ok(()), |table| Err(table.lost().into()))
     }
 
     /// Writes an intermediate table, and continues from it.
@@ -182,10 +245,8 @@ impl<'a, E: Env> Replay<'a, E> {
             false => self.block(handle).await.map(Some),
         };
         let named = write_table(self.env, self.dir, frozen, self.state.table().cloned(), read_block).await?;
+        self.check_index()?;
         if let Some(table) = self.table.take() {
-            if self.state.table().is_some_and(|index| index.is_lost()) {
-                return Err(table.lost().into());
-            }
             self.cache.borrow_mut().remove_table(table.salt());
         }
         if let Some(path) = self.intermediate.take() {
@@ -195,7 +256,7 @@ impl<'a, E: Env> Replay<'a, E> {
     }
 
     async fn open(&mut self, dir: &Path, named: &TableRef) -> Result<(), RestoreError> {
-        let (state, file) = open_state(self.env, dir, self.shard, named).await?;
+        let (state, file) = open_state(self.env, dir, self.kind, self.shard, named).await?;
         (self.state, self.table) = (state, Some(file));
         Ok(())
     }

@@ -15,8 +15,10 @@ pub struct DirectoryReport {
     pub survivor: NodeId,
     /// The damaged files, with position and kind of the damage.
     pub damages: Vec<String>,
-    /// All shards, in order.
+    /// All hashed shards, in order.
     pub shards: Vec<ShardReport>,
+    /// The additional groups that were used or lost data, in order.
+    pub groups: Vec<ShardReport>,
 }
 
 /// The restored state of a shard, in the numbers of the old cluster.

@@ -19,9 +19,11 @@ use crate::env::Env;
 use crate::host::open::{lane_config, lane_dir};
 use crate::ids::{Index, LaneId, ShardId};
 use crate::kv::table::BlockHandle;
-use crate::kv::{self, State, Sums};
+use crate::kv::{self, Sums};
 use crate::log::read_only::{ReadOnlyLane, ShardLog, is_old_copy, read_identity};
 use crate::log::{Identity, OpenError, TableRef, table_name};
+use crate::machine::{Kind, State};
+use crate::mvcc;
 use crate::planted::Planted;
 use crate::raft::Standing;
 use crate::route::place::Layout;
@@ -96,7 +98,8 @@ impl Survivor {
                 .push(format!("{} never joined its cluster, and received no writes", dir.display()));
         }
         for id in (0..layout.lanes).map(LaneId) {
-            let shards = (0..layout.shards).map(ShardId).filter(|shard| layout.lane_of(*shard) == id);
+            let has_groups = survivor.identity.has_additional_groups();
+            let shards = layout.groups_in(id).filter(|shard| shard.0 < layout.shards || has_groups);
             let shards: Vec<ShardId> = shards.collect();
             let config = lane_config(settings, &layout, id, true, Planted::NONE);
             match ReadOnlyLane::open(env, dir.join(lane_dir(id)), config, &shards).await {
@@ -123,8 +126,9 @@ impl Survivor {
         self.damages.extend(lane.damages.iter().map(ToString::to_string));
         for (shard, log) in logs {
             let mut source = ShardSource { lane: Some(Rc::clone(&lane)), log, ..ShardSource::default() };
+            let kind = Kind::of(shard, self.identity.shards);
             if let Some(named) = lane.manifest.tables.get(&shard)
-                && let Err(damage) = source.check_table(env, &lane, shard, *named).await
+                && let Err(damage) = source.check_table(env, &lane, kind, shard, *named).await
             {
                 if let TableReadError::Io { source, .. } = &damage
                     && source.kind() == ErrorKind::PermissionDenied
@@ -156,24 +160,26 @@ impl ShardSource {
         &mut self,
         env: &E,
         lane: &ReadOnlyLane,
+        kind: Kind,
         shard: ShardId,
         named: TableRef,
     ) -> Result<(), TableReadError> {
-        let (state, file) = open_state(env, &lane.dir, shard, &named).await.inspect_err(|_| {
+        let (state, file) = open_state(env, &lane.dir, kind, shard, &named).await.inspect_err(|_| {
             self.base = Base::Lost(named);
             self.losses.push(Loss::Table(named.index));
         })?;
         let index = state.table().expect("the state was opened from a table");
         let (mut sums, mut damaged, mut result) = (Sums::default(), BTreeSet::new(), Ok(()));
-        let mut last_key = None;
+        let mut last_key: Option<Vec<u8>> = None;
         for handle in (0..index.blocks()).map(|at| index.handle(at)) {
             match file.block(handle).await {
                 Ok(block) => {
-                    if let Some(Loss::Keys { before: before @ None, .. }) = self.losses.last_mut() {
-                        *before = Some(block.entry(0).key.to_vec());
-                    }
-                    last_key = Some(block.entry(block.len() - 1).key.to_vec());
                     for entry in block.iter() {
+                        let Some(key) = live_key(kind, entry.key) else { continue };
+                        if let Some(Loss::Keys { before: before @ None, .. }) = self.losses.last_mut() {
+                            *before = Some(key.to_vec());
+                        }
+                        key.clone_into(last_key.get_or_insert_default());
                         sums.keys += 1;
                         sums.bytes += (entry.key.len() + entry.value.len()) as u64;
                         sums.digest = sums.digest.wrapping_add(entry.digest);
@@ -189,7 +195,10 @@ impl ShardSource {
                 }
             }
         }
-        if !damaged.is_empty() {
+        if sums.keys == state.keys() {
+            // Any damaged blocks held history, which is not restored anyway.
+            self.losses.clear();
+        } else if !damaged.is_empty() {
             self.losses.push(Loss::KeyCount(state.keys().saturating_sub(sums.keys)));
         }
         self.base = Base::Table { named, damaged, sums };
@@ -201,14 +210,23 @@ impl ShardSource {
     }
 }
 
+/// The client's key of a table entry. `None`: the entry belongs to the history or to a lease.
+fn live_key(kind: Kind, stored: &[u8]) -> Option<&[u8]> {
+    match kind {
+        Kind::Kv => Some(stored),
+        Kind::Mvcc => mvcc::live_key(stored),
+    }
+}
+
 /// Opens a table and the state that it holds.
 pub(super) async fn open_state<E: Env>(
     env: &E,
     dir: &Path,
+    kind: Kind,
     shard: ShardId,
     named: &TableRef,
 ) -> Result<(State, TableFile<E>), TableReadError> {
     let OpenTable { file, index, sessions } = open_table(env, dir, shard, named).await?;
-    let state = State::from_table(kv::Config::new(shard, kv::Limits::DEFAULT), index, &sessions);
+    let state = State::from_table(kind, kv::Config::new(shard, kv::Limits::DEFAULT), index, &sessions);
     Ok((state.map_err(|source| file.damaged(source))?, file))
 }
