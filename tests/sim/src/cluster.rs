@@ -29,6 +29,7 @@ use distribkv::host::link::LinkStatus;
 use distribkv::host::mesh::mesh;
 use distribkv::host::node::NodeCore;
 use distribkv::host::open::{NodeConfig, open_identity};
+use distribkv::host::store::{NodeFacts, NodeStore};
 use distribkv::ids::{ClusterId, CoreId, NodeId, ShardId};
 use distribkv::log::{LostDirectory, RecoveredAt};
 use distribkv::planted::Planted;
@@ -442,6 +443,21 @@ impl Cluster {
             }
         });
         receivers
+    }
+
+    /// The store that the edge of a core uses, if its node is up.
+    #[must_use]
+    pub fn store(&self, at: EdgeCore) -> Option<(SimEnv, NodeStore<SimEnv>)> {
+        let (runner, env, _) = self.runner_at(at.node, at.core)?;
+        let facts = NodeFacts {
+            cluster: ClusterId(1),
+            node: at.node,
+            shards: self.inner.config.shards,
+            profile: String::new(),
+            addresses: self.settings(at.node).cluster.peers,
+            started_at: env.now(),
+        };
+        Some((env.clone(), NodeStore::new(env, runner, facts)))
     }
 
     fn runner_at(

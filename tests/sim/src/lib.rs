@@ -18,6 +18,7 @@
 //! | [`history`], [`linear`] | the history of client operations, and the linearizability checker |
 //! | [`cluster`] | nodes of the product on simulated machines |
 //! | [`clerk`], [`workload`] | the product's Clerk, and the client workload |
+//! | [`keyspace`] | clients, watchers and checks of the ordered keyspace |
 //! | [`nemesis`], [`corruption`], [`old_copy`] | fault injection |
 //! | [`observer`] | invariants across nodes, checked during the run |
 //! | [`scenario`] | small clusters for tests that script each step |
@@ -36,6 +37,7 @@ pub mod env;
 pub mod executor;
 pub mod history;
 pub mod inspect;
+pub mod keyspace;
 pub mod linear;
 pub mod nemesis;
 pub mod outage;

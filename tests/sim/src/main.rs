@@ -28,6 +28,9 @@ struct Args {
     /// Run many concurrent writers, so that the log's batches wait for more records.
     #[arg(long)]
     crowd: bool,
+    /// Run the clients of the ordered keyspace, with watches and leases.
+    #[arg(long)]
+    keyspace: bool,
     /// Print every event to standard error.
     #[arg(long)]
     trace: bool,
@@ -36,8 +39,13 @@ struct Args {
 fn main() -> ExitCode {
     let args = Args::parse();
     let text = if args.trace { Text::Printed } else { Text::None };
-    let mut options =
-        Options { text, disks_fill: args.full_disks, is_crowded: args.crowd, ..Options::default() };
+    let mut options = Options {
+        text,
+        disks_fill: args.full_disks,
+        is_crowded: args.crowd,
+        uses_keyspace: args.keyspace,
+        ..Options::default()
+    };
     if let Some(name) = &args.planted_bug
         && let Err(error) = sim::plant(&mut options, name)
     {
@@ -69,9 +77,9 @@ fn main() -> ExitCode {
                 println!("seed {seed}: {failure}");
                 let disks = if args.full_disks { " --full-disks" } else { "" };
                 let crowd = if args.crowd { " --crowd" } else { "" };
-                println!(
-                    "reproduce with: cargo run --profile sim -p sim -- --seed {seed}{bug}{disks}{crowd}"
-                );
+                let keyspace = if args.keyspace { " --keyspace" } else { "" };
+                let flags = format!("{bug}{disks}{crowd}{keyspace}");
+                println!("reproduce with: cargo run --profile sim -p sim -- --seed {seed}{flags}");
             }
         }
     }

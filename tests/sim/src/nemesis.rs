@@ -73,6 +73,7 @@ pub struct Nemesis {
     /// A copy of a data directory that waits to be put back.
     old_copy: Option<OldCopy>,
     clocks_may_drift: bool,
+    has_clock_jumped: bool,
     fills_disks: bool,
     /// The outage that the next fault completes.
     outage: Option<Outage>,
@@ -102,6 +103,7 @@ impl Nemesis {
             old_copy: None,
             // Leases assume a bounded clock drift.
             clocks_may_drift: !cluster.config().lease_reads,
+            has_clock_jumped: false,
             fills_disks: false,
             outage: None,
             damaged: BTreeSet::new(),
@@ -121,6 +123,12 @@ impl Nemesis {
     #[must_use]
     pub fn has_damaged(&self, node: NodeId) -> bool {
         self.victim == Some(node) || self.damaged.contains(&node)
+    }
+
+    /// Whether the clock of a node has jumped.
+    #[must_use]
+    pub fn has_clock_jumped(&self) -> bool {
+        self.has_clock_jumped
     }
 
     /// Draws the time until the next fault.
@@ -164,6 +172,7 @@ impl Nemesis {
             FaultKind::JumpClock => {
                 if self.cluster.is_running(node) && self.clocks_may_drift {
                     self.world.jump_clock(node, duration);
+                    self.has_clock_jumped = true;
                 }
             }
             FaultKind::DriftClock => {

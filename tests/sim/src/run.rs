@@ -18,6 +18,7 @@ use crate::disk::{Crash, DiskConfig};
 use crate::executor::{Stop, World, WorldConfig, WorldTime};
 use crate::history::{Answer, History, Outcome};
 use crate::inspect;
+use crate::keyspace::KeyspaceWorkload;
 use crate::linear::{self, STATES_MAX, Verdict};
 use crate::nemesis::Nemesis;
 use crate::network::{LinkConfig, NetworkConfig};
@@ -35,6 +36,8 @@ pub struct Options {
     pub disks_fill: bool,
     /// Whether many streams write concurrently, so that log batches wait for more records.
     pub is_crowded: bool,
+    /// Whether most clients use the ordered keyspace, with watches and leases.
+    pub uses_keyspace: bool,
     /// Whether the text of the trace is kept or printed.
     pub text: Text,
 }
@@ -101,17 +104,27 @@ pub fn run(seed: u64, options: &Options) -> Result<Report, Failure> {
     let mut random = world.random(0x7275_6e00);
     let cluster = Cluster::new(&world, draw_cluster(&mut random, options));
     let workload_config = draw_workload(&mut random, options);
-    let mut run =
-        Run { nemesis: Nemesis::new(&world, &cluster).with_full_disks(options.disks_fill), world, cluster };
+    let mut run = Run {
+        nemesis: Nemesis::new(&world, &cluster).with_full_disks(options.disks_fill),
+        world,
+        cluster,
+        keyspace: None,
+    };
     run.boot(&mut random);
     let workload = Workload::start(&run.world, &run.cluster, &workload_config);
+    run.keyspace = options.uses_keyspace.then(|| KeyspaceWorkload::start(&run.world, &run.cluster));
     run.inject_faults(&workload)?;
     run.nemesis.heal();
+    run.keyspace.iter().for_each(KeyspaceWorkload::stop_writing);
     run.converge(&workload)?;
     check_history(&workload)?;
+    if let Some(keyspace) = &run.keyspace {
+        keyspace.check(!run.nemesis.has_clock_jumped()).map_err(Failure::History)?;
+    }
     let report = Report {
         trace_hash: run.world.trace().hash(),
-        operations: workload.with_history(|history| history.operations().len()),
+        operations: workload.with_history(|history| history.operations().len())
+            + run.keyspace.as_ref().map_or(0, KeyspaceWorkload::operations),
         elapsed: Duration::from_micros(run.world.time().0),
         steps: run.world.steps(),
         lines: run.world.trace().lines(),
@@ -163,6 +176,9 @@ fn draw_workload(random: &mut Random, options: &Options) -> WorkloadConfig {
         pause_us_max: random.between(1000, 300_000),
         planted: options.planted,
     };
+    if options.uses_keyspace {
+        return WorkloadConfig { clients: 1, streams: 0, ..drawn };
+    }
     if !options.is_crowded {
         return drawn;
     }
@@ -173,6 +189,7 @@ struct Run {
     world: World,
     cluster: Cluster,
     nemesis: Nemesis,
+    keyspace: Option<KeyspaceWorkload>,
 }
 
 impl Run {
@@ -206,7 +223,7 @@ impl Run {
     fn converge(&mut self, workload: &Workload) -> Result<(), Failure> {
         let mut left = CONVERGENCE_TIME_MAX;
         let step = Duration::from_millis(250);
-        while !(workload.is_done() && self.replicas_agree()) {
+        while !(workload.is_done() && self.replicas_agree() && self.unfinished_keyspace().is_none()) {
             if left.is_zero() {
                 return Err(Failure::Stuck(self.describe(workload)));
             }
@@ -230,6 +247,10 @@ impl Run {
             }
         }
         Ok(())
+    }
+
+    fn unfinished_keyspace(&self) -> Option<String> {
+        self.keyspace.as_ref()?.unfinished()
     }
 
     fn replicas_agree(&self) -> bool {
@@ -266,6 +287,7 @@ impl Run {
 
     fn describe(&self, workload: &Workload) -> String {
         let mut text = format!("clients done: {}\n", workload.is_done());
+        text.extend(self.unfinished_keyspace().map(|what| format!("keyspace: {what}\n")));
         for node in self.cluster.nodes() {
             text +=
                 &format!("node {node}: up {} {:?}\n", self.cluster.is_up(node), self.cluster.ending(node));

@@ -46,9 +46,19 @@ const PLANTED: [(&str, u64); 34] = [
     ("ClerkResendWithNewSequence", 1),
 ];
 
+/// The faults that the clients of the ordered keyspace detect.
+const OF_KEYSPACE: [(&str, u64); 7] = [
+    ("WatchEventLostAtLeaderChange", 1),
+    ("WatchEventRepeatedAfterResume", 1),
+    ("WatchRevisionSplit", 1),
+    ("WatchProgressOvertakesEvents", 1),
+    ("CompactedHistoryServed", 1),
+    ("LeaseRevokedEarlyAfterFailover", 1),
+    ("LeaseKeptByDeposedLeader", 1),
+];
+
 /// The first seed that detects a fault, and the violation: a failed check, or an assertion of the product.
-fn find(name: &str, first: u64) -> Option<(u64, String)> {
-    let mut options = Options::default();
+fn find(name: &str, first: u64, mut options: Options) -> Option<(u64, String)> {
     sim::plant(&mut options, name).expect("the fault is known");
     let found = |seed| match std::panic::catch_unwind(|| run(seed, &options)) {
         Ok(Ok(_)) => None,
@@ -58,22 +68,27 @@ fn find(name: &str, first: u64) -> Option<(u64, String)> {
     (first..first + TRIES).find_map(|seed| found(seed).map(|how| (seed, how)))
 }
 
-fn find_all(of: impl Iterator<Item = &'static (&'static str, u64)>) {
+fn find_all(of: impl Iterator<Item = &'static (&'static str, u64)>, options: &Options) {
     for (name, first) in of {
-        let found = find(name, *first);
+        let found = find(name, *first, options.clone());
         let Some((seed, how)) = found else { panic!("{name} is not detected from seed {first} on") };
         println!("{name}: seed {seed}: {}", how.lines().next().unwrap_or_default());
-        let clean = run(seed, &Options::default());
+        let clean = run(seed, options);
         assert!(clean.is_ok(), "seed {seed} fails even without {name}: {:?}", clean.err());
     }
 }
 
 #[test]
 fn deliberate_faults_with_even_positions_are_detected() {
-    find_all(PLANTED.iter().step_by(2));
+    find_all(PLANTED.iter().step_by(2), &Options::default());
 }
 
 #[test]
 fn deliberate_faults_with_odd_positions_are_detected() {
-    find_all(PLANTED.iter().skip(1).step_by(2));
+    find_all(PLANTED.iter().skip(1).step_by(2), &Options::default());
+}
+
+#[test]
+fn deliberate_faults_of_the_keyspace_are_detected() {
+    find_all(OF_KEYSPACE.iter(), &Options { uses_keyspace: true, ..Options::default() });
 }

@@ -6,6 +6,9 @@ use sim::run::{Options, run};
 /// The number of seeds in the fixed range. Two tests share them, so that two cores can run in parallel.
 const SEEDS: u64 = 1400;
 
+/// The number of runs with clients of the ordered keyspace.
+const KEYSPACE_SEEDS: u64 = 300;
+
 /// The number of runs with many clients. Each takes as long as about twenty others.
 const CROWDED_SEEDS: u64 = 24;
 
@@ -45,16 +48,24 @@ fn runs_with_many_clients_are_correct() {
 }
 
 #[test]
+fn runs_of_the_keyspace_are_correct() {
+    let options = Options { uses_keyspace: true, ..Options::default() };
+    run_all_with(&options, " --keyspace", 0..KEYSPACE_SEEDS);
+    let options = Options { disks_fill: true, ..options };
+    run_all_with(&options, " --keyspace --full-disks", 0..KEYSPACE_SEEDS / 10);
+}
+
+#[test]
 fn regression_seeds_are_correct() {
     run_all(REGRESSIONS.into_iter());
 }
 
 #[test]
 fn a_seed_determines_the_trace() {
-    for seed in [3, 4, 5] {
-        let hash = |()| {
-            run(seed, &Options::default()).map(|report| report.trace_hash).map_err(|error| error.to_string())
-        };
+    for seed in 3..9 {
+        let options = Options { uses_keyspace: seed > 5, ..Options::default() };
+        let hash =
+            |()| run(seed, &options).map(|report| report.trace_hash).map_err(|error| error.to_string());
         let (first, second) = (hash(()), hash(()));
         assert!(first.is_ok(), "seed {seed}: {first:?}");
         assert_eq!(first, second, "seed {seed} ran differently the second time");

@@ -1,0 +1,203 @@
+//! The clients that read, write, compact and hold leases.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use distribkv::edge::keyspace::{KeyspaceError, Served};
+use distribkv::ids::Revision;
+use distribkv::mvcc::{
+    Answer, Command, Compare, DeleteRange, EventsQuery, KeyRange, LeaseId, Op, Operand, Position, Put, Query,
+    Range, Relation, Txn,
+};
+use distribkv::route::call::{Consistency, FailureKind};
+
+use super::context::Client;
+use super::record::{Archived, Operation, Outcome};
+use crate::random::Random;
+
+const KEYS: u64 = 6;
+/// The time to live of every lease in seconds, and what remains of it if a clock drifts.
+const TTL: u64 = 1;
+const PROMISE: Duration = Duration::from_millis(980);
+
+/// A random range of the shared keys.
+pub(super) fn draw_keys(random: &mut Random) -> KeyRange {
+    let first = random.below(KEYS);
+    let key = format!("k{first}").into();
+    match random.below(2) {
+        0 => KeyRange::single(key),
+        _ => KeyRange { key, end: format!("k{}", random.between(first + 1, KEYS)).into() },
+    }
+}
+
+fn put(key: String, value: &str, lease: LeaseId) -> Op {
+    let value = Some(Bytes::copy_from_slice(value.as_bytes()));
+    Op::Put(Put { key: key.into(), value, lease: Some(lease), wants_previous: true })
+}
+
+/// Draws a request. `token` is a value that no other request has.
+fn draw_op(random: &mut Random, token: &str, observed: Revision) -> Op {
+    let put = |key: u64| put(format!("k{key}"), token, LeaseId::NONE);
+    let delete = Op::DeleteRange(DeleteRange { keys: draw_keys(random), wants_previous: true });
+    let range = Range { keys: draw_keys(random), limit: random.below(3), ..Range::default() };
+    let older = observed.0.saturating_sub(random.below(12)).max(1);
+    match random.below(10) {
+        0..3 => put(random.below(KEYS)),
+        3 => delete,
+        4 | 5 => Op::Range(range),
+        6 | 7 => Op::Range(Range { revision: Some(Revision(older)), ..range }),
+        _ => {
+            let operand = Operand::Mod(older.cast_signed());
+            Op::Txn(Txn {
+                compares: vec![Compare { keys: draw_keys(random), relation: Relation::Less, operand }],
+                then: vec![put(5), put(0), Op::Range(range.clone()), put(random.between(1, 4))],
+                otherwise: vec![Op::Range(range), delete, put(KEYS)],
+            })
+        }
+    }
+}
+
+/// Sends a request, and records it.
+async fn execute(client: &mut Client, op: Op) {
+    let is_stale = matches!(op, Op::Range(_)) && client.random.below(4) == 0;
+    let consistency = if is_stale { Consistency::Stale } else { Consistency::Linearizable };
+    let (revision_min, compacted_min) = match client.context.record() {
+        _ if is_stale => Default::default(),
+        record => (record.observed, record.compaction_done),
+    };
+    let sent = op.clone();
+    let result = client.call(async move |edge| {
+        let command = match sent {
+            Op::Range(range) => {
+                let query = Query::Range { range, bytes_max: 1 << 20 };
+                return edge.keyspace.read(query, consistency, edge.deadline()).await;
+            }
+            Op::Put(put) => Command::Put(put),
+            Op::DeleteRange(delete) => Command::DeleteRange(delete),
+            Op::Txn(txn) => Command::Txn(txn),
+        };
+        edge.keyspace.change(command, edge.deadline()).await
+    });
+    let outcome = match result.await {
+        Some(Ok(Served { revision, value: Answer::Op(result), .. })) => {
+            client.context.record().observe(revision);
+            Outcome::Answered(revision, result)
+        }
+        Some(Ok(served)) => panic!("unexpected answer to {op:?}: {served:?}"),
+        Some(Err(KeyspaceError::Refused(refusal))) => Outcome::Refused(refusal),
+        Some(Err(KeyspaceError::Failed(failure)))
+            if !matches!(failure.kind, FailureKind::OutcomeUnknown | FailureKind::DeadlineExceeded) =>
+        {
+            Outcome::NotExecuted
+        }
+        Some(Err(_)) | None => Outcome::Unknown,
+    };
+    let mut record = client.context.record();
+    let compacted_max = record.compaction_sent;
+    record.operations.push(Operation { op, revision_min, compacted_min, compacted_max, outcome });
+}
+
+/// Sends a command that is not recorded. Returns whether it certainly succeeded.
+async fn change(client: &mut Client, command: Command) -> bool {
+    let result = client.call(async |edge| edge.keyspace.change(command, edge.deadline()).await).await;
+    matches!(result, Some(Ok(_)))
+}
+
+/// Reads and changes the shared keys, and sometimes compacts.
+pub(super) async fn read_and_write(mut client: Client) {
+    let context = Rc::clone(&client.context);
+    context.record().writers += 1;
+    for step in (0..).take_while(|_| !context.record().is_stopping) {
+        let (token, observed) = (format!("{}.{step}", client.number), context.record().observed);
+        let op = draw_op(&mut client.random, &token, observed);
+        execute(&mut client, op).await;
+        let revision = Revision(context.record().archived.0.saturating_sub(client.random.below(8)));
+        if client.random.below(25) == 0 && revision > context.record().compaction_sent {
+            context.record().compaction_sent = revision;
+            if change(&mut client, Command::Compact { revision }).await {
+                let mut record = context.record();
+                record.compaction_done = record.compaction_done.max(revision);
+            }
+        }
+        let pause_ms_max = [1, 300][client.random.index(2)];
+        client.pause(pause_ms_max).await;
+    }
+    context.record().writers -= 1;
+}
+
+/// Attaches keys to a lease, keeps it alive for a while, and lets it expire.
+pub(super) async fn hold_leases(mut client: Client) {
+    let context = Rc::clone(&client.context);
+    context.record().writers += 1;
+    for lease in (1..).map(LeaseId).take_while(|_| !context.record().is_stopping) {
+        context.record().promises.insert(lease, context.world.time() + PROMISE);
+        change(&mut client, Command::Grant { lease, ttl: TTL }).await;
+        let then = ["b", "a"].map(|name| put(format!("l{}{name}", lease.0), name, lease)).into();
+        execute(&mut client, Op::Txn(Txn { then, ..Txn::default() })).await;
+        for _ in 0..client.random.between(1, 10) {
+            client.pause(500).await;
+            let until = context.world.time() + PROMISE;
+            let kept = client.call(async move |edge| edge.keyspace.keep_alive(lease, edge.deadline()).await);
+            if let Some(Ok(Served { value: Some(_), .. })) = kept.await {
+                context.record().promises.insert(lease, until);
+            }
+        }
+    }
+    context.record().writers -= 1;
+}
+
+/// Revokes a lease, and then asks every node to keep it alive. None may agree, not even a deposed leader.
+pub(super) async fn revoke_leases(mut client: Client) {
+    let context = Rc::clone(&client.context);
+    for lease in (1..).map(|id| LeaseId(-id)).take_while(|_| !context.record().is_stopping) {
+        change(&mut client, Command::Grant { lease, ttl: 60 }).await;
+        client.pause(1000).await;
+        if !change(&mut client, Command::Revoke { lease }).await {
+            continue;
+        }
+        for node in context.cluster.nodes() {
+            let shared = Rc::clone(&context);
+            drop(context.run_on(node.into(), async move |edge| {
+                if edge
+                    .keyspace
+                    .keep_alive(lease, edge.deadline())
+                    .await
+                    .is_ok_and(|kept| kept.value.is_some())
+                {
+                    shared.record().violations.push(format!("node {node} kept the revoked {lease:?} alive"));
+                }
+            }));
+        }
+    }
+}
+
+/// Copies every event to the archive, from any replica.
+pub(super) async fn archive(mut client: Client) {
+    let mut from = Position { revision: Revision(1), sub: 0 };
+    loop {
+        client.pause(60).await;
+        let query = EventsQuery {
+            from,
+            keys: KeyRange::all(),
+            wants_previous: true,
+            is_live: false,
+            bytes_max: 4096,
+        };
+        let page = client.call(async |edge| edge.keyspace.follow(query, edge.deadline()).await).await;
+        let (mut record, at) = (client.context.record(), client.context.world.time());
+        let page = match page {
+            Some(Ok(page)) => page.value,
+            Some(Err(KeyspaceError::Refused(refusal))) => {
+                return record.violations.push(format!("the events from {from:?} are refused: {refusal:?}"));
+            }
+            Some(Err(KeyspaceError::Failed(_))) | None => continue,
+        };
+        for event in page.events {
+            let empty = Archived { events: Vec::new(), at };
+            record.archive.entry(event.kv.mod_revision).or_insert(empty).events.push(event);
+        }
+        from = page.next;
+        record.archived = Revision(from.revision.0 - 1);
+    }
+}
