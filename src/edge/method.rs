@@ -23,6 +23,12 @@ pub const SERVICES: [&str; 15] = [
     "v3electionpb.Election",
 ];
 
+/// Whether this is the full name of a service of the etcd API.
+#[must_use]
+pub fn is_etcd_service(service: &str) -> bool {
+    SERVICES.contains(&service) && !service.starts_with("distribkv.") && !service.starts_with("grpc.")
+}
+
 /// The services that an edge offers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Services {

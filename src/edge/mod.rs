@@ -85,7 +85,7 @@ pub use etcd::options::{ETCD_VERSION, EtcdOptions};
 pub use etcd::request::KvRequest;
 pub use frame::Encoding;
 pub use limits::EdgeLimits;
-pub use method::{SERVICES, Services};
+pub use method::{SERVICES, Services, is_etcd_service};
 pub use requests::{RequestBounds, UNARY_METHODS, answer_of, etcd_request_of, requests_of};
 pub use store::Store;
 

@@ -5,15 +5,16 @@ use std::task::{Context, Poll};
 
 use bytes::Bytes;
 
-use crate::edge::SERVICES;
 use crate::edge::store::{
     BackupSource, Identity, NodeAddress, PipelineOrder, Routing, Serving, ShardRoute, Status, Store,
 };
+use crate::edge::{SERVICES, is_etcd_service};
 use crate::env::os::time::unix_time_ms;
 use crate::env::stages::Stages;
 use crate::env::{Env, Instant};
 use crate::ids::{ClusterId, NodeId, ShardId};
 use crate::route::call::{Answered, Failure, Request};
+use crate::route::place::ordered_group;
 use crate::shard::{
     self, Answering, BackupFacts, LaneStatus, ReplicaStatus, Runner, SnapshotAnswer, TableFailure, Wanted,
 };
@@ -183,6 +184,10 @@ impl<E: Env> Store for NodeStore<E> {
             Some(number) => {
                 let shard = number.parse().ok().filter(|shard| *shard < self.facts.shards)?;
                 self.serves(ShardId(shard))
+            }
+            // During a rolling upgrade the node is healthy before the ordered keyspace has a leader.
+            None if is_etcd_service(service) => {
+                self.serves_all() && self.serves(ordered_group(self.facts.shards))
             }
             None if service.is_empty() || SERVICES.contains(&service) => self.serves_all(),
             None => return None,
