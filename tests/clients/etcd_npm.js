@@ -44,12 +44,18 @@ const cases = {
 
   async election() {
     const election = client.election(key);
+    const leader = async () => {
+      const observer = await election.observe();
+      const value = observer.leader();
+      await observer.cancel();
+      return value;
+    };
     const first = election.campaign("1");
     await first.wait();
     const second = election.campaign("2");
-    assert.equal(await election.getLeader(), "1");
+    assert.equal(await leader(), "1");
     await Promise.all([second.wait(), first.resign()]);
-    assert.equal(await election.getLeader(), "2");
+    assert.equal(await leader(), "2");
     await second.resign();
   },
 
