@@ -115,6 +115,7 @@
 pub mod ids;
 pub mod planted;
 pub mod env;
+pub mod metrics;
 pub mod raft;
 pub mod kv;
 pub mod mvcc;

@@ -1,7 +1,8 @@
-//! Clients and peers share one port. A client starts with the HTTP/2 preface, a peer with something else:
+//! Clients and peers share one port. A client starts with HTTP, a peer with something else:
 //!
 //! ```text
 //! first bytes   "PRI * HTTP/2.0"       client ─► Edge
+//!               "GET ", "HEAD ", …     client ─► `web`
 //!               TLS handshake          client or peer, see `negotiation`
 //!               anything else          peer or unknown ─► the links check the bytes
 //!               none before timeout    closed
@@ -12,7 +13,7 @@
 //! - Connections that have not identified themselves have their own limit and timeout, so they never keep
 //!   others out.
 //!
-//! This module does not know the first bytes of a peer: everything that is not HTTP/2 is passed on.
+//! This module does not know the first bytes of a peer: everything that is not HTTP is passed on.
 
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
 use std::os::fd::AsRawFd as _;
@@ -228,6 +229,7 @@ impl<E: Env, S: Store> Edge<E, S> {
             handshakes.end(number);
             let Some((protocol, info)) = identified else { return };
             match protocol {
+                Protocol::Http1 => Box::pin(edge.serve_http(io, info)).await,
                 Protocol::Http2 => edge.serve_client(io, info).await,
                 Protocol::Other => on_peer(io),
                 Protocol::Tls => unreachable!("a negotiation returns the protocol inside TLS"),

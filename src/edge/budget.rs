@@ -68,6 +68,11 @@ impl CoreBudget {
         Self { core: Counter::new(bytes_max) }
     }
 
+    /// The bytes in flight on all connections.
+    pub(super) fn reserved(&self) -> usize {
+        self.core.reserved.get()
+    }
+
     /// Creates the budget of a new connection.
     #[must_use]
     pub fn connection(&self, bytes_max: usize) -> Budget {

@@ -127,6 +127,7 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> Transport<IO> {
             return;
         }
         let (began, before) = (edge.env().now(), new_streams.len());
+        edge.inner.counters.note_read(began);
         let taken = session.receive(&self.input[..self.received], new_streams);
         self.input.copy_within(taken..self.received, 0);
         self.received -= taken;
@@ -283,6 +284,7 @@ where
             return self.transport.poll_flush(&mut session, context);
         }
         let began = self.edge.env().now();
+        self.edge.inner.counters.settle(began);
         let flushed = self.transport.poll_flush(&mut session, context);
         let taken = if session.output().is_empty() { all } else { self.transport.written } - before;
         let took = self.edge.env().now().since(began);

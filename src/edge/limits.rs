@@ -93,6 +93,12 @@ pub struct EdgeLimits {
     pub stall_timeout: Duration,
     /// The longest timeout of a call. Longer ones are reduced to it. 1 h.
     pub deadline_max: Duration,
+    /// HTTP/1 connections of one core, in addition to `connections_max`. Further clients get a 503. 128.
+    pub http_connections_max: usize,
+    /// The time for an HTTP/1 client to send a request, and again to receive the response. 10 s.
+    pub http_timeout: Duration,
+    /// An HTTP/1 connection is closed after this time without a request. 2 min.
+    pub http_idle_timeout: Duration,
 }
 
 impl EdgeLimits {
@@ -129,6 +135,9 @@ impl EdgeLimits {
         deadline_default: Duration::from_secs(10),
         stall_timeout: Duration::from_secs(60),
         deadline_max: Duration::from_secs(3600),
+        http_connections_max: 128,
+        http_timeout: Duration::from_secs(10),
+        http_idle_timeout: Duration::from_secs(120),
     };
 
     /// Whether the limits are compatible with each other.

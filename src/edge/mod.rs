@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! listener ─ accept ─► first bytes ─┬─ HTTP/2 preface ─► connection ─► stream ─► service ─► Store
+//!                                   ├─ HTTP/1 method  ─► web
 //!                                   └─ anything else  ─► the links between nodes
 //! ```
 //!
@@ -17,6 +18,7 @@
 //! | `guard` | ends a wait at the deadline of a call, or when its client cancels it |
 //! | `frame`, `gzip`, `message`, `reply` | received messages; answers |
 //! | `service`, `convert` | the methods; conversion between gRPC messages and the types of the store |
+//! | [`web`], `counters` | HTTP/1.1: metrics, probes and the status page; the counts and latencies of calls |
 //! | [`store`], [`keyspace`] | the interfaces to the shards and to the ordered keyspace |
 //! | `etcd` | the methods of the etcd API |
 //! | [`watch`] | the watchers of the ordered keyspace |
@@ -32,7 +34,7 @@
 //!   made.
 //! - Every duration, queue and buffer has a limit in [`EdgeLimits`].
 //!
-//! Not supported: compressed answers, authentication and HTTP/1.
+//! Not supported: compressed answers and authentication.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -56,6 +58,8 @@ pub mod accept;
 pub mod io;
 pub mod budget;
 pub mod http2;
+pub mod web;
+mod counters;
 mod handshakes;
 mod protocol;
 mod negotiation;
@@ -136,6 +140,8 @@ struct EdgeInner<E: Env, S: Store> {
     connections: Cell<usize>,
     connection_ended: Signal,
     refusals: Refusals,
+    counters: Rc<counters::CallCounters>,
+    web: web::Web,
     /// One reference for each running backup, plus this one.
     backups: Rc<()>,
     reflection: Reflection,
@@ -155,6 +161,8 @@ impl<E: Env, S: Store> Edge<E, S> {
             watches: Hub::new(env.clone(), keyspace.clone(), options.etcd.watches, Planted::NONE),
             recent_grants: RecentGrants::default(),
             keyspace,
+            counters: counters::CallCounters::of_env(env.clone()),
+            web: web::Web::default(),
             env,
             store,
             options,

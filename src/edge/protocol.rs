@@ -10,13 +10,26 @@ pub(super) enum Protocol {
     Http2,
     /// A TLS handshake, of a client or a peer.
     Tls,
+    /// Metrics, probes and the status page.
+    Http1,
     /// A link of another node, or an unknown protocol. The links check the bytes.
     Other,
 }
 
 /// The first bytes of each protocol. None is a prefix of another.
-const PREFIXES: &[(&[u8], Protocol)] =
-    &[(b"PRI * HTTP/2.0", Protocol::Http2), (HANDSHAKE_PREFIX, Protocol::Tls)];
+const PREFIXES: &[(&[u8], Protocol)] = &[
+    (b"PRI * HTTP/2.0", Protocol::Http2),
+    (HANDSHAKE_PREFIX, Protocol::Tls),
+    (b"GET ", Protocol::Http1),
+    (b"HEAD ", Protocol::Http1),
+    (b"POST ", Protocol::Http1),
+    (b"PUT ", Protocol::Http1),
+    (b"DELETE ", Protocol::Http1),
+    (b"OPTIONS ", Protocol::Http1),
+    (b"PATCH ", Protocol::Http1),
+    (b"CONNECT ", Protocol::Http1),
+    (b"TRACE ", Protocol::Http1),
+];
 
 /// The protocol that starts with these bytes. `None`: more bytes are needed.
 pub(super) fn classify(received: &[u8]) -> Option<Protocol> {

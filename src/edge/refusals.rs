@@ -49,6 +49,7 @@ const READ_BYTES: usize = 4 << 10;
 pub(super) struct Refusals {
     by_reason: RefCell<BTreeMap<Cow<'static, str>, RefusalCount>>,
     go_aways: Cell<usize>,
+    total: Cell<u64>,
 }
 
 struct RefusalCount {
@@ -57,8 +58,14 @@ struct RefusalCount {
 }
 
 impl Refusals {
+    /// The number of refusals since the start.
+    pub(super) fn total(&self) -> u64 {
+        self.total.get()
+    }
+
     /// Counts a refusal. If a log line is due, returns the number of refusals since the last one.
     fn count(&self, reason: Cow<'static, str>, now: Instant) -> Option<u64> {
+        self.total.set(self.total.get() + 1);
         let mut by_reason = self.by_reason.borrow_mut();
         if !by_reason.contains_key(&reason) && by_reason.len() >= REASONS_MAX {
             by_reason.retain(|_, count| now.since(count.logged) < LOG_PAUSE);

@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::counters::CallTimer;
 use super::guard::{Guarded, guard};
 use super::http2::{Gone, Sender};
 use super::status::Status;
@@ -44,11 +45,12 @@ impl From<Gone> for SendError {
 /// A stream that is not answered yet.
 pub(super) struct Reply {
     stream: Sender,
+    timer: CallTimer,
 }
 
 impl Reply {
-    pub(super) fn new(stream: Sender) -> Self {
-        Self { stream }
+    pub(super) fn new(stream: Sender, timer: CallTimer) -> Self {
+        Self { stream, timer }
     }
 
     /// Ready when the client has cancelled the call.
@@ -67,7 +69,8 @@ impl Reply {
     }
 
     /// Fails the call with a single HEADERS frame. Logs the failure if a limit of this node is its cause.
-    pub(super) fn fail<E: Env, S: Store>(self, edge: &Edge<E, S>, status: &Status) {
+    pub(super) fn fail<E: Env, S: Store>(mut self, edge: &Edge<E, S>, status: &Status) {
+        self.timer.end(Some(status));
         edge.log_if_overloaded(status);
         self.stream.fail(&grpc_metadata::status_fields(status));
     }
@@ -77,8 +80,12 @@ impl Reply {
     #[must_use]
     pub(super) fn finish(mut self, frame: &Bytes) -> Option<BlockedReply> {
         match self.stream.answer(frame) {
-            Ok(false) => Some(BlockedReply { stream: self.stream }),
-            Ok(true) | Err(Gone) => None,
+            Ok(false) => Some(BlockedReply { stream: self.stream, timer: self.timer }),
+            Ok(true) => {
+                self.timer.succeed();
+                None
+            }
+            Err(Gone) => None,
         }
     }
 
@@ -90,19 +97,20 @@ impl Reply {
         deadline: Option<Instant>,
     ) -> Result<Answers<E>, Gone> {
         self.stream.head()?;
-        Ok(Answers::new(self.stream, edge, deadline))
+        Ok(Answers::new(self.stream, self.timer, edge, deadline))
     }
 }
 
 /// A started answer whose single message exceeds the client's windows.
 pub(super) struct BlockedReply {
     stream: Sender,
+    timer: CallTimer,
 }
 
 impl BlockedReply {
     /// Sends the message as the client's windows open, and then the trailers.
     pub(super) async fn send<E: Env, S: Store>(self, edge: &Edge<E, S>, deadline: Instant, frame: Bytes) {
-        let mut answers = Answers::new(self.stream, edge, Some(deadline));
+        let mut answers = Answers::new(self.stream, self.timer, edge, Some(deadline));
         if answers.send(frame).await.is_ok() {
             answers.finish(Ok(()));
         }
@@ -112,6 +120,7 @@ impl BlockedReply {
 /// A stream whose headers are sent.
 pub(super) struct Answers<E: Env> {
     stream: Sender,
+    timer: CallTimer,
     env: E,
     deadline: Option<Instant>,
     stall_timeout: Duration,
@@ -119,8 +128,8 @@ pub(super) struct Answers<E: Env> {
 
 impl<E: Env> Answers<E> {
     /// The headers have to be sent already.
-    fn new<S: Store>(stream: Sender, edge: &Edge<E, S>, deadline: Option<Instant>) -> Self {
-        Self { stream, env: edge.env().clone(), deadline, stall_timeout: edge.limits().stall_timeout }
+    fn new<S: Store>(stream: Sender, timer: CallTimer, edge: &Edge<E, S>, deadline: Option<Instant>) -> Self {
+        Self { stream, timer, env: edge.env().clone(), deadline, stall_timeout: edge.limits().stall_timeout }
     }
 
     /// Lets the client stall for any time. The caller has to limit the memory of its unsent messages.
@@ -164,7 +173,8 @@ impl<E: Env> Answers<E> {
     }
 
     /// Sends the trailers.
-    pub(super) fn finish(self, outcome: Result<(), Status>) {
+    pub(super) fn finish(mut self, outcome: Result<(), Status>) {
+        self.timer.end(outcome.as_ref().err());
         match outcome {
             Ok(()) => self.stream.trailers(None),
             Err(status) => self.stream.trailers(Some(&grpc_metadata::status_fields(&status))),

@@ -20,6 +20,7 @@ use bytes::Bytes;
 use futures_lite::future::or;
 
 use super::budget::{Budget, Reservation};
+use super::counters::Row;
 use super::etcd::{self, call::Call};
 use super::frame::{Deframer, Encoding, Messages, ReadError};
 use super::grpc_metadata::{self, HeaderError};
@@ -56,23 +57,26 @@ pub(super) struct Accepted {
     is_tls: bool,
 }
 
-/// The latest method of a connection. If a client calls the same method again, its path is usually an index
-/// into the HPACK table, which decodes to the same `Rc`. Comparing the pointers is faster than parsing the
-/// path.
+/// The most entries of a [`MethodCache`].
+const CACHED_METHODS_MAX: usize = 8;
+
+/// The latest methods of a connection, with the positions of their counters. If a client calls a method
+/// again, its path is usually an index into the HPACK table, which decodes to the same `Rc`. Comparing
+/// pointers or texts is faster than parsing the path.
 #[derive(Default)]
-pub(super) struct MethodCache(Option<(Rc<str>, Method)>);
+pub(super) struct MethodCache(Vec<(Rc<str>, (Method, Row))>);
 
 impl MethodCache {
-    fn of(&mut self, path: Option<&Rc<str>>, services: Services) -> Option<Method> {
+    fn of(&mut self, path: Option<&Rc<str>>, services: Services) -> Option<(Method, Row)> {
         let path = path?;
-        if let Some((cached, method)) = &self.0
-            && Rc::ptr_eq(cached, path)
+        if let Some((_, found)) = self.0.iter().find(|(cached, _)| Rc::ptr_eq(cached, path) || cached == path)
         {
-            return Some(*method);
+            return Some(*found);
         }
-        let method = Method::of_path(path, services)?;
-        self.0 = Some((Rc::clone(path), method));
-        Some(method)
+        let found = (Method::of_path(path, services)?, Row::of_path(path)?);
+        self.0.truncate(CACHED_METHODS_MAX - 1);
+        self.0.insert(0, (Rc::clone(path), found));
+        Some(found)
     }
 }
 
@@ -113,8 +117,16 @@ pub(super) fn accept<E: Env, S: Store>(
     methods: &mut MethodCache,
     Incoming { headers, client, body, sender }: Incoming<'_>,
 ) -> Result<Accepted, Rejection> {
-    let reply = Reply::new(sender);
-    match check(edge, methods, headers) {
+    let (found, counters) =
+        (methods.of(headers.path.as_ref(), edge.inner.options.services), &edge.inner.counters);
+    let timer = match found {
+        Some((_, row)) if headers.is_post == Some(true) && headers.is_grpc == Some(true) => {
+            counters.start(row)
+        }
+        _ => counters.reject(),
+    };
+    let reply = Reply::new(sender, timer);
+    match check(edge, found.map(|(method, _)| method), headers) {
         Ok((method, deadline, encoding)) => {
             let mut deframer = Deframer::new(budget.clone(), edge.limits().message_bytes_max, encoding);
             if let Method::Etcd(_) = method {
@@ -138,12 +150,12 @@ pub(super) fn accept<E: Env, S: Store>(
 /// Returns the method, the client's deadline and the compression of the messages.
 fn check<E: Env, S: Store>(
     edge: &Edge<E, S>,
-    methods: &mut MethodCache,
+    method: Option<Method>,
     fields: &RequestFields,
 ) -> Result<(Method, Option<Instant>, Encoding), HeaderError> {
     let limits = edge.limits();
     let (mut timeout, encoding) = grpc_metadata::check(fields, limits.header_list_bytes_max)?;
-    let Some(method) = methods.of(fields.path.as_ref(), edge.inner.options.services) else {
+    let Some(method) = method else {
         return Err(HeaderError::Grpc(unknown_method(fields.path.as_deref().unwrap_or_default())));
     };
     if timeout.is_some_and(|timeout| timeout.is_zero()) {

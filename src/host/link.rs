@@ -36,7 +36,7 @@ use crate::host::frame::{self, MAGIC};
 use crate::ids::NodeId;
 use crate::log::starts::Ancestors;
 use crate::route::call::{Failure, FailureKind};
-use crate::route::parcel::{Parcel, Reply};
+use crate::route::parcel::{Parcel, Reply, Report};
 use crate::shard::Runner;
 use crate::tls::{PLAIN_TEXT_ALERT, TlsError};
 
@@ -115,6 +115,8 @@ pub struct Links<E: Env> {
     pub election: Duration,
     /// The cluster settings of this node, which are sent to nodes that it refuses.
     pub settings: Option<PeerSettings>,
+    /// Receives the reports of other nodes.
+    pub on_report: Rc<dyn Fn(Report)>,
     /// The number of incoming connections in the handshake.
     handshakes: Rc<Cell<usize>>,
 }
@@ -123,7 +125,7 @@ impl<E: Env> Links<E> {
     /// Creates the state without any connection.
     #[must_use]
     pub fn new(env: E, runner: Runner<E>, election: Duration) -> Self {
-        Self { env, runner, election, settings: None, handshakes: Rc::default() }
+        Self { env, runner, election, settings: None, on_report: Rc::new(drop), handshakes: Rc::default() }
     }
 
     /// The time limit for a handshake.
@@ -160,6 +162,7 @@ impl<E: Env> Clone for Links<E> {
             runner: self.runner.clone(),
             election: self.election,
             settings: self.settings,
+            on_report: Rc::clone(&self.on_report),
             handshakes: Rc::clone(&self.handshakes),
         }
     }
@@ -411,7 +414,10 @@ fn deliver_frames<E: Env>(links: &Links<E>, from: NodeId, buffer: &mut BytesMut)
         return Err(invalid("the peer sent a parcel with the id of another node"));
     }
     for parcel in parcels {
-        links.runner.deliver(parcel);
+        match parcel {
+            Parcel::Report(report) => (links.on_report)(report),
+            parcel => links.runner.deliver(parcel),
+        }
     }
     Ok(())
 }
@@ -424,6 +430,7 @@ fn is_from(parcel: &Parcel, from: NodeId) -> bool {
         Parcel::TableAsk(ask) => ask.node == from,
         Parcel::Digests(digests) => digests.node == from,
         Parcel::Rebuild(rebuild) => rebuild.from == from,
+        Parcel::Report(report) => report.from == from,
         Parcel::Reply(_) | Parcel::TablePart(_) => true,
     }
 }

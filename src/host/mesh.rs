@@ -18,6 +18,7 @@ use crate::admission::{Admission, Hello, LinkPlace, Verdict};
 use crate::env::Env;
 use crate::env::signal::{AnswerReceiver, AnswerSender, Signal, answer};
 use crate::host::link::LinkStatus;
+use crate::host::monitor::item::MonitorItem;
 use crate::host::peers::Peers;
 use crate::ids::{CoreId, NodeId};
 use crate::shard::{MeshItem, Runner};
@@ -26,7 +27,7 @@ use crate::shard::{MeshItem, Runner};
 const BATCHES_MAX: usize = 64;
 
 /// The most questions and link reports that are queued for core 0. Further ones are dropped. Their senders
-/// repeat them with the next connection attempt.
+/// repeat them with the next connection attempt. The items of monitors have the same limit.
 const DROPPABLE_ITEMS_MAX: usize = 1024;
 
 /// A message from one core of a node to another.
@@ -34,6 +35,8 @@ const DROPPABLE_ITEMS_MAX: usize = 1024;
 pub enum NodeItem {
     /// An item of the runner.
     Shard(MeshItem),
+    /// An item of the monitor.
+    Monitor(Box<MonitorItem>),
     /// To core 0: a question for admission.
     Ask {
         /// The asking core.
@@ -166,6 +169,9 @@ struct State {
     all_drained: Signal,
     is_entitled: Cell<bool>,
     caught_up: Cell<u32>,
+    /// The received items that the monitor has not taken yet.
+    for_monitor: RefCell<VecDeque<MonitorItem>>,
+    monitor_wake: Signal,
 }
 
 /// An incoming link of this core.
@@ -372,6 +378,28 @@ impl<E: Env> Mesh<E> {
         self.state.all_drained.clone()
     }
 
+    /// Sends an item to the monitor of a core, which may be this one. Drops it if the core does not exist, or
+    /// if too many items are queued.
+    pub fn send_to_monitor(&self, to: CoreId, item: MonitorItem) {
+        let item = NodeItem::Monitor(Box::new(item));
+        let queued = self.state.queued.borrow().get(&to).map_or(0, Batch::len);
+        if to == self.core {
+            self.receive(item);
+        } else if to.0 < self.cores && queued < DROPPABLE_ITEMS_MAX {
+            self.send(to, item);
+        }
+    }
+
+    /// Waits for the next item for the monitor of this core.
+    pub async fn next_monitor_item(&self) -> MonitorItem {
+        loop {
+            if let Some(item) = self.state.for_monitor.borrow_mut().pop_front() {
+                return item;
+            }
+            self.state.monitor_wake.wait().await;
+        }
+    }
+
     fn broadcast(&self, item: impl Fn() -> NodeItem) {
         for core in (0..self.cores).map(CoreId).filter(|core| *core != self.core) {
             self.send(core, item());
@@ -441,6 +469,13 @@ impl<E: Env> Mesh<E> {
     fn receive(&self, item: NodeItem) {
         match item {
             NodeItem::Shard(item) => self.runner.deliver_mesh(item),
+            NodeItem::Monitor(item) => {
+                let mut waiting = self.state.for_monitor.borrow_mut();
+                if waiting.len() < DROPPABLE_ITEMS_MAX {
+                    waiting.push_back(*item);
+                    self.state.monitor_wake.raise();
+                }
+            }
             NodeItem::Ask { from, number, question } => {
                 let Some(service) = &self.admission_service else { return };
                 let mesh = self.clone();

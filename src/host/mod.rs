@@ -13,6 +13,7 @@
 //! - [`open`] opens the data directory: the identity and the lanes. [`node`] starts, drains and stops a core.
 //! - [`server`] runs the cores of a node on executors, with an edge and links over TCP; [`store`] connects
 //!   the edge to the replicas, and [`readiness`] reports when the node serves.
+//! - [`monitor`] gathers the metrics of all cores, and the summaries of the other nodes for the status page.
 //! - [`cluster_file`] stores the cluster settings in readable form, and explains a start with different ones.
 //! - [`restore`] creates a data directory from a backup, or from that of a surviving node.
 //! - [`startup_report`] counts and logs what a core has recovered, and how long it took.
@@ -28,6 +29,7 @@ pub mod exit;
 pub mod frame;
 pub mod link;
 pub mod mesh;
+pub mod monitor;
 pub mod node;
 pub mod open;
 pub mod peers;

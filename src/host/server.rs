@@ -30,6 +30,7 @@ use crate::host::connector::Connector;
 use crate::host::exit::Exit;
 use crate::host::link::{self, Links, Outgoing};
 use crate::host::mesh::{MeshEnds, Question, mesh};
+use crate::host::monitor::Monitor;
 use crate::host::node::NodeCore;
 use crate::host::open::{self, NodeConfig};
 use crate::host::readiness::{Announce, report_reading_log, report_ready};
@@ -193,7 +194,8 @@ async fn serve_core(
     let first = store.map(|store| (store, move |exit| failing.fail(&exit)));
     let (node, _) = NodeCore::start(&env, &shared.node, ends, identity, first).await?;
     is_read.set(true);
-    let core = ServingCore { shared: Arc::clone(shared), env, node, started_at };
+    let monitor = Monitor::new(env.clone(), node.clone(), Arc::clone(&shared.node), started_at);
+    let core = ServingCore { shared: Arc::clone(shared), env, node, monitor, started_at };
     core.serve(stop_signal, listeners).await
 }
 
@@ -231,6 +233,7 @@ struct ServingCore {
     shared: Arc<Shared>,
     env: RingEnv,
     node: NodeCore<RingEnv>,
+    monitor: Monitor<RingEnv>,
     started_at: Instant,
 }
 
@@ -239,6 +242,9 @@ impl ServingCore {
     async fn serve(self, stop_signal: Option<Bell>, listeners: Vec<TcpListener>) -> Result<(), Exit> {
         let edge = self.new_edge();
         edge.set_tls(self.shared.options.tls.clone());
+        edge.set_source(self.monitor.clone());
+        let measured = edge.clone();
+        self.env.spawn(self.monitor.clone().run(move |readings| measured.measure(readings)));
         let serve_peer = self.peer_handler();
         for listener in listeners {
             let (edge, serve_peer) = (edge.clone(), serve_peer.clone());
@@ -273,8 +279,10 @@ impl ServingCore {
         let connections_max = self.shared.options.connections_max;
         let settings = &self.shared.node.settings;
         let progress_notify_interval = Duration::from_millis(settings.node.watch_progress_notify_interval_ms);
+        // Both limits shrink if file descriptors are scarce.
+        let http_connections_max = (connections_max / 32).clamp(8, EdgeLimits::DEFAULT.http_connections_max);
         let options = EdgeOptions {
-            limits: EdgeLimits { connections_max, ..EdgeLimits::DEFAULT },
+            limits: EdgeLimits { connections_max, http_connections_max, ..EdgeLimits::DEFAULT },
             kv_limits: kv::Limits::DEFAULT,
             etcd: EtcdOptions {
                 request_bytes_max: settings.node.max_request_bytes as usize,
@@ -292,6 +300,8 @@ impl ServingCore {
         let election = Duration::from_millis(cluster.election_timeout_ms);
         let mut links = Links::new(self.env.clone(), self.node.runner.clone(), election);
         links.settings = Some(PeerSettings::of(cluster));
+        let monitor = self.monitor.clone();
+        links.on_report = Rc::new(move |report| monitor.receive(report));
         links
     }
 
@@ -308,8 +318,11 @@ impl ServingCore {
             let outgoing = Outgoing { to, hello, ancestors: self.node.identity.ancestors.clone(), waiting };
             let mesh = self.node.mesh.clone();
             let on_welcome = async move |by| mesh.ask(Question::Welcomed(by)).await;
-            let mesh = self.node.mesh.clone();
-            let on_news = move |news| mesh.report_link(to, news);
+            let (mesh, monitor) = (self.node.mesh.clone(), self.monitor.clone());
+            let on_news = move |news| {
+                monitor.link_changed(to, &news);
+                mesh.report_link(to, news);
+            };
             let connector =
                 Connector::new(address.clone(), links.election * 3, self.shared.options.tls.clone());
             let connect = async move || connector.connect().await;

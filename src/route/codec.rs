@@ -1,7 +1,8 @@
 //! The wire format of parcels: little-endian, with fixed widths.
 //!
 //! ```text
-//! parcel   kind u8                 1 raft, 2 call, 3 reply, 4 table ask, 5 table part, 6 digests, 7 rebuild
+//! parcel   kind u8                 1 raft, 2 call, 3 reply, 4 table ask, 5 table part, 6 digests, 7 rebuild,
+//!                                  32 report
 //! raft     shard u32 | message…                                     in the format of raft's codec
 //! call     id | shard u32 | term u64 (0: none) | remaining_us u64
 //!          | ordered u8 (0, 1) [ stream u64 | epoch u64 | position u64 ]
@@ -22,6 +23,7 @@
 //! name     generation u64 | index u64 | term u64 | bytes u64 | footer checksum u64
 //! digests  shard u32 | node u32 | count u8 | count × { index u64 | digest u64 }
 //! rebuild  shard u32 | from u32 | index u64 | digest u64
+//! report   from u32 | core u32 | number u64 | JSON…                 empty in a request
 //! id       node u32 | incarnation u64 | core u32 | number u64
 //! ```
 //!
@@ -41,7 +43,7 @@ use crate::route::call::{Answered, Body, Consistency, Failure, FailureKind, Requ
 use crate::route::ordered::{self, LeaseTime, Question};
 use crate::route::parcel::{
     Call, CallId, DIGESTS_MAX, Digest, DigestReport, Order, PART_BLOCK_BYTES, PART_BYTES_MAX, Parcel,
-    Rebuild, Reply, TableAsk, TableName, TablePart,
+    Rebuild, Reply, Report, SUMMARY_BYTES_MAX, TableAsk, TableName, TablePart,
 };
 
 /// Why a parcel cannot be decoded. The sender does not use this format, so the link is closed.
@@ -102,6 +104,7 @@ const TABLE_ASK: u8 = 4;
 const TABLE_PART: u8 = 5;
 const DIGESTS: u8 = 6;
 const REBUILD: u8 = 7;
+const REPORT: u8 = 32;
 
 impl Parcel {
     /// Appends the encoded parcel to `out`.
@@ -136,6 +139,10 @@ impl Parcel {
                 out.push(REBUILD);
                 encode_rebuild(message, out);
             }
+            Self::Report(report) => {
+                out.push(REPORT);
+                encode_report(report, out);
+            }
         }
     }
 
@@ -152,6 +159,7 @@ impl Parcel {
             TABLE_PART => Ok(Self::TablePart(decode_part(bytes)?)),
             DIGESTS => Ok(Self::Digests(decode_digests(bytes)?)),
             REBUILD => Ok(Self::Rebuild(decode_rebuild(bytes)?)),
+            REPORT => Ok(Self::Report(decode_report(bytes)?)),
             kind => Err(unknown("kind", kind)),
         }
     }
@@ -223,6 +231,22 @@ fn decode_rebuild(mut bytes: Bytes) -> Result<Rebuild, DecodeError> {
     };
     expect_end(&bytes)?;
     Ok(message)
+}
+
+fn encode_report(report: &Report, out: &mut Vec<u8>) {
+    out.extend_from_slice(&report.from.0.to_le_bytes());
+    out.extend_from_slice(&report.core.0.to_le_bytes());
+    out.extend_from_slice(&report.number.to_le_bytes());
+    out.extend_from_slice(report.summary.as_deref().unwrap_or_default());
+}
+
+fn decode_report(mut bytes: Bytes) -> Result<Report, DecodeError> {
+    let (from, core) = (NodeId(take_u32(&mut bytes)?), CoreId(take_u32(&mut bytes)?));
+    let number = take_u64(&mut bytes)?;
+    if bytes.len() > SUMMARY_BYTES_MAX {
+        return Err(DecodeError::Long { bytes: bytes.len() - SUMMARY_BYTES_MAX });
+    }
+    Ok(Report { from, core, number, summary: Some(bytes).filter(|json| !json.is_empty()) })
 }
 
 fn encode_part(part: &TablePart, out: &mut Vec<u8>) {

@@ -34,6 +34,24 @@ pub enum Parcel {
     Digests(DigestReport),
     /// Asks a replica to rebuild its state, because it differs from the majority's.
     Rebuild(Rebuild),
+    /// A request for the summary of a node, or the answer. Replicas never see it.
+    Report(Report),
+}
+
+/// The largest summary in a [`Report`].
+pub const SUMMARY_BYTES_MAX: usize = 512 << 10;
+
+/// A request for the summary that the status page shows of a node, or the answer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Report {
+    /// The sending node.
+    pub from: NodeId,
+    /// The asking core.
+    pub core: CoreId,
+    /// The number of the request on that core.
+    pub number: u64,
+    /// The summary as JSON. `None` in a request.
+    pub summary: Option<Bytes>,
 }
 
 /// The maximum number of digests in a parcel.
@@ -198,6 +216,9 @@ impl Parcel {
     /// The first minor version of the link protocol that knows this parcel.
     #[must_use]
     pub fn minor_version(&self) -> u16 {
+        if let Self::Report(_) = self {
+            return 2;
+        }
         let Self::Raft { message, .. } = self else { return 0 };
         u16::from(matches!(message.body, Body::EntriesAsk { .. } | Body::EntriesReply(_)))
     }
@@ -236,6 +257,7 @@ impl Parcel {
                 },
                 Self::TableAsk(_) | Self::Digests(_) | Self::Rebuild(_) => 0,
                 Self::TablePart(part) => part.data.len(),
+                Self::Report(report) => report.summary.as_ref().map_or(0, Bytes::len),
             }
     }
 }

@@ -76,6 +76,7 @@ mod peer_versions;
 mod pipeline;
 mod directory;
 mod status;
+mod counters;
 
 pub use backup::{Backup, BackupFacts, TableFailure};
 pub use calls::Answering;
@@ -86,6 +87,7 @@ pub use event::MeshItem;
 pub use pipeline::Pipeline;
 pub use repair::StateDamage;
 pub use runner::Runner;
+pub(crate) use runner::questions::Questions;
 pub use start::{ReplicaStart, StartError, StartTable, Unreadable};
 pub use status::{CoreStatus, Damages, LaneStatus, ReplicaStatus, Role};
 pub use table_requests::{SnapshotAnswer, SnapshotAsk, TablePlace, Wanted, WriteFault};

@@ -21,6 +21,7 @@ pub(crate) struct Proposals {
     waiters: ByIndex<Waiter>,
     /// A buffer for the next proposals, which are stored next to each other.
     buffer: BytesMut,
+    failed: u64,
 }
 
 /// The caller that waits for an entry.
@@ -31,7 +32,7 @@ struct Waiter {
 
 impl Proposals {
     pub(crate) fn new() -> Self {
-        Self { waiters: ByIndex::default(), buffer: BytesMut::with_capacity(BUFFER_BYTES) }
+        Self { waiters: ByIndex::default(), buffer: BytesMut::with_capacity(BUFFER_BYTES), failed: 0 }
     }
 
     /// Encodes a command next to the previous ones.
@@ -56,31 +57,46 @@ impl Proposals {
                 assert!(index > commit, "entry {index} is proposed, {commit} is committed");
                 let earlier = self.waiters.insert(index, Waiter { term, caller });
                 if let Some(earlier) = &earlier {
+                    self.failed += 1;
                     assert!(earlier.term < term, "two proposals of term {term} at index {index}");
                 }
                 Ok(earlier.map(|earlier| earlier.caller))
             }
             Err(ProposeError::NotLeader { .. } | ProposeError::Transferring) => {
+                self.failed += 1;
                 Err((caller, FailureKind::NotProposed))
             }
-            Err(ProposeError::Full) => Err((caller, FailureKind::Overloaded)),
+            Err(ProposeError::Full) => {
+                self.failed += 1;
+                Err((caller, FailureKind::Overloaded))
+            }
         }
     }
 
     /// The caller that waits for the entry at this index, and whether that entry is the proposed one.
     pub(crate) fn applied(&mut self, index: Index, term: Term) -> Option<(Caller, bool)> {
-        self.waiters.take(index).map(|waiter| (waiter.caller, waiter.term == term))
+        let waiter = self.waiters.take(index)?;
+        self.failed += u64::from(waiter.term != term);
+        Some((waiter.caller, waiter.term == term))
     }
 
     /// The callers of all entries up to and including `last`.
     pub(crate) fn take_until(&mut self, last: Index) -> Vec<Caller> {
-        self.waiters.take_until(last).into_iter().map(|(_, waiter)| waiter.caller).collect()
+        let taken = self.waiters.take_until(last);
+        self.failed += taken.len() as u64;
+        taken.into_iter().map(|(_, waiter)| waiter.caller).collect()
     }
 
     /// The callers that match, in the order of their entries.
     pub(crate) fn take_where(&mut self, is_wanted: impl Fn(&Caller) -> bool) -> Vec<Caller> {
         let taken = self.waiters.take_where(|waiter| is_wanted(&waiter.caller));
+        self.failed += taken.len() as u64;
         taken.into_iter().map(|waiter| waiter.caller).collect()
+    }
+
+    /// The number of proposals that were refused, replaced or abandoned.
+    pub(crate) fn failed(&self) -> u64 {
+        self.failed
     }
 
     /// The callers whose deadline has passed.

@@ -25,11 +25,13 @@ use crate::kv::Retired;
 use crate::kv::table::Block;
 use crate::log::{self, Lane};
 use crate::machine::State;
+use crate::metrics::{Metric, Totals};
 use crate::planted::PlantedBug;
 use crate::raft::{self, Message, Raft, Role, SnapshotOffer, Standing, Willingness};
 use crate::route::parcel::{DigestReport, Parcel, Rebuild};
 use crate::shard::applying::{Applying, Step};
 use crate::shard::config::Config;
+use crate::shard::counters::RaftCounters;
 use crate::shard::digests::{Digests, Mismatch};
 use crate::shard::directory::{LeaderUpdate, ShardLeader};
 use crate::shard::end::RunEnd;
@@ -73,6 +75,7 @@ pub(crate) struct Replica<E: Env> {
     balance: LeadershipBalance,
     disk: DiskSpace,
     replication: ReplicationTimer,
+    counters: RaftCounters,
     /// The leader that was last reported to the cores of the node.
     reported: ShardLeader,
     /// The term that this replica leads.
@@ -109,6 +112,7 @@ impl<E: Env> Replica<E> {
             balance: LeadershipBalance::new(now),
             disk: DiskSpace::default(),
             replication: ReplicationTimer::default(),
+            counters: RaftCounters::new(&raft),
             reported: ShardLeader::default(),
             led_term: None,
             recovered_last: raft.last_index(),
@@ -283,6 +287,7 @@ impl<E: Env> Replica<E> {
         };
         if known != self.reported {
             self.reported = known;
+            self.counters.note_leadership(&self.raft);
             turn.out.news.push(LeaderUpdate { shard: self.shard, known });
         }
     }
@@ -741,6 +746,13 @@ impl<E: Env> Replica<E> {
             fetch,
             damages: self.repair.damages(),
         }
+    }
+
+    /// Adds the counters of this replica to a scrape. Returns its followers, if it leads.
+    pub(crate) fn measure(&self, totals: &mut Totals) -> Vec<raft::Peer> {
+        self.counters.measure(&self.raft, totals);
+        totals.add(Metric::ProposalsFailed, self.serving.failed_proposals());
+        self.raft.peers()
     }
 
     /// Corrupts the state in memory, as a hardware fault would. For tests.

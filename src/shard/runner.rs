@@ -7,7 +7,8 @@
 mod clock;
 mod core_tables;
 mod fetches;
-mod questions;
+mod monitoring;
+pub(super) mod questions;
 mod routes;
 mod scrub;
 mod shards;
@@ -626,6 +627,8 @@ impl<E: Env> Inner<E> {
                 }
             }
             Parcel::TablePart(part) => self.fetches.part_received(part),
+            // The link passes it to the monitor, if there is one.
+            Parcel::Report(_) => {}
             Parcel::Reply(reply) => {
                 self.routes.with_calls(turn.now, |calls, moment, out| calls.reply(reply, moment, out));
             }

@@ -65,6 +65,11 @@ impl Serving {
         self.streams.next()
     }
 
+    /// The proposals whose callers got no result of their entry.
+    pub(crate) fn failed_proposals(&self) -> u64 {
+        self.proposals.failed()
+    }
+
     /// Refuses the calls of streams that follow a refused one.
     pub(crate) fn refuse_followers(&mut self, raft: &Raft, turn: &mut Turn<'_>) {
         for refused in self.streams.take_refused() {

@@ -20,6 +20,7 @@ use std::rc::Rc;
 
 use crate::kv::BlockSource;
 use crate::kv::table::{Block, BlockHandle};
+use crate::metrics::{Metric, Readings};
 
 /// The block cache of a core.
 pub(crate) struct BlockCache {
@@ -29,6 +30,8 @@ pub(crate) struct BlockCache {
     order: VecDeque<BlockHandle>,
     bytes: usize,
     bytes_max: usize,
+    hits: u64,
+    misses: u64,
 }
 
 struct Cached {
@@ -42,7 +45,7 @@ pub(crate) type SharedCache = Rc<RefCell<BlockCache>>;
 impl BlockCache {
     pub(crate) fn new(bytes_max: usize) -> SharedCache {
         let (blocks, order) = (BTreeMap::new(), VecDeque::new());
-        Rc::new(RefCell::new(Self { blocks, order, bytes: 0, bytes_max }))
+        Rc::new(RefCell::new(Self { blocks, order, bytes: 0, bytes_max, hits: 0, misses: 0 }))
     }
 
     /// Inserts a block, and evicts others if the cache is full.
@@ -102,8 +105,20 @@ impl BlockCache {
         has_more
     }
 
+    /// Adds the metrics of this cache to a scrape.
+    pub(crate) fn measure(&self, readings: &mut Readings) {
+        readings.add(Metric::CacheBytes, &[], self.bytes as u64);
+        readings.add(Metric::CacheLimitBytes, &[], self.bytes_max as u64);
+        readings.add(Metric::CacheHits, &[], self.hits);
+        readings.add(Metric::CacheMisses, &[], self.misses);
+    }
+
     fn get(&mut self, handle: &BlockHandle) -> Option<Block> {
-        let cached = self.blocks.get_mut(handle)?;
+        let Some(cached) = self.blocks.get_mut(handle) else {
+            self.misses += 1;
+            return None;
+        };
+        self.hits += 1;
         cached.was_used = true;
         Some(cached.block.clone())
     }

@@ -10,6 +10,7 @@ mod connections;
 mod closing;
 mod floods;
 mod headers;
+mod http1;
 mod http2;
 mod messages;
 mod stalls;

@@ -238,7 +238,7 @@ fn a_cancelled_call_does_not_delay_a_drain() {
 #[test]
 fn connections_without_the_http2_preface_are_passed_on() {
     let edge = TestEdge::start();
-    for first in [&b"DKVP\x01rest"[..], b"PRI * HTTP/1.1\r\n", b"GET / HTTP/1.1\r\n"] {
+    for first in [&b"DKVP\x01rest"[..], b"PRI * HTTP/1.1\r\n", b"GETS / HTTP/1.1\r\n"] {
         let mut socket = TcpStream::connect(edge.address).expect("the edge listens");
         socket.write_all(first).expect("the connection is open");
         let handed = edge.peers.recv_timeout(WAIT_MAX).expect("the connection is passed on");

@@ -16,6 +16,7 @@ use v1::kv_client::KvClient;
 
 use crate::processes::load::Load;
 use crate::processes::small_disk::SmallDisk;
+use crate::processes::web::wait_for;
 use crate::processes::{self, Cluster, WAIT_MAX, assert_refused, error_of, get, put};
 
 type Kv = KvClient<tonic::transport::Channel>;
@@ -185,6 +186,8 @@ async fn a_node_survives_a_disk_filled_by_other_files_and_serves_again() {
     }
     assert_refused(kv.put(put("last", "v")).await, Code::ResourceExhausted, v1::Reason::DiskFull);
     assert_eq!(disk_full_lanes(&cluster, 1).await, 1);
+    wait_for(cluster.node(1), "/health", 503, |body| body.contains("ALARM NOSPACE")).await;
+    wait_for(cluster.node(1), "/health?exclude=NOSPACE", 200, |body| body.contains("true")).await;
     // Deletes are logged until the preallocated segments are full; then they are refused as well.
     let mut deletes = 0;
     let refused = loop {

@@ -26,6 +26,7 @@ mod kvctl_limits;
 mod local;
 mod mapped_tables;
 mod mishaps;
+mod monitoring;
 mod old_copy;
 mod power_failure;
 mod restore_cli;

@@ -149,6 +149,22 @@ async fn the_ca_and_all_certificates_are_replaced_under_load() {
 }
 
 #[tokio::test]
+async fn curl_scrapes_the_expiry_of_the_certificates() {
+    if let Err(error) = Command::new("curl").arg("--version").output() {
+        return eprintln!("skipped: curl: {error}");
+    }
+    let pki = Pki::new();
+    let cluster = pki.cluster(1, FOR_CLIENTS).await;
+    let flags = format!("-sS --noproxy * {AS_CLIENT} https://{}/metrics", cluster.node(1).address);
+    let scrape = pki.run("curl", &flags).await;
+    assert_exit(&scrape, 0, "certificate=\"trusted_ca_file\"");
+    let value = |selector| crate::processes::web::sum(&scrape.output, selector);
+    let expiry = value("distribkv_tls_certificate_expiry_timestamp_seconds cert_file");
+    let days = (expiry - value("process_start_time_seconds")) / 86_400.0;
+    assert!((89.0..91.0).contains(&days), "{days}");
+}
+
+#[tokio::test]
 async fn tls_for_clients_and_for_peers_are_independent() {
     let pki = Pki::new();
     for (node_flags, right, wrong, reason) in [

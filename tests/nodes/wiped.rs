@@ -7,6 +7,7 @@ use std::process::Command;
 use distribkv::wire::v1;
 
 use crate::processes::load::Load;
+use crate::processes::web::wait_for;
 use crate::processes::{self, Cluster, Process, SHARDS, get, put};
 
 /// The text before the command in the refusal.
@@ -58,6 +59,8 @@ async fn wipe_and_recover() {
     let text = cluster.node(3).process().wait_for_line("kvserver waiting: ").await;
     assert!(text.contains("known to 1 of the 2 other nodes"), "{text}");
     assert_eq!(cluster.recovering_replicas(3).await, SHARDS as usize);
+    wait_for(cluster.node(3), "/readyz", 503, |body| body.contains("[-]non_learner failed")).await;
+    wait_for(cluster.node(3), "/livez", 200, |body| body == "ok\n").await;
     let printed = kvctl_status(&cluster, 3);
     assert!(printed.contains(&format!("{SHARDS} replicas recovering")), "{printed}");
     let stale = v1::GetRequest { consistency: v1::Consistency::Stale.into(), ..get("any") };

@@ -51,6 +51,11 @@ fn etcd_requests_are_replayed() {
 }
 
 #[test]
+fn http1_requests_are_replayed() {
+    replay("http1", targets::http1);
+}
+
+#[test]
 fn http2_connections_are_replayed() {
     replay("http2", targets::http2);
 }

@@ -38,6 +38,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("kv", &["ids", "planted"]),
     ("mvcc", &["ids", "planted", "kv"]),
     ("env", &["ids"]),
+    ("metrics", &["env"]),
     ("wire", &[]),
     ("input", &[]),
     ("config", &["ids", "input"]),
@@ -46,8 +47,11 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("log", &["ids", "planted", "raft", "env"]),
     ("route", &["ids", "raft", "kv", "mvcc"]),
     ("machine", &["ids", "kv", "mvcc", "route"]),
-    ("tables", &["ids", "kv", "mvcc", "log", "route", "machine", "env"]),
-    ("shard", &["ids", "planted", "raft", "kv", "mvcc", "log", "route", "machine", "tables", "env"]),
+    ("tables", &["ids", "kv", "mvcc", "log", "route", "machine", "env", "metrics"]),
+    (
+        "shard",
+        &["ids", "planted", "raft", "kv", "mvcc", "log", "route", "machine", "tables", "env", "metrics"],
+    ),
     ("admission", &["ids", "planted", "log", "env", "config"]),
     (
         "host",
@@ -62,6 +66,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "tables",
             "shard",
             "admission",
+            "metrics",
             "env",
             "config",
             "input",
@@ -71,7 +76,13 @@ const LAYERS: &[(&str, &[&str])] = &[
     ),
     ("inspect", &["ids", "raft", "kv", "mvcc", "log", "route", "machine", "env"]),
     ("http2", &[]),
-    ("edge", &["ids", "planted", "kv", "mvcc", "route", "shard", "wire", "env", "config", "tls", "http2"]),
+    (
+        "edge",
+        &[
+            "ids", "planted", "kv", "mvcc", "route", "shard", "wire", "env", "metrics", "config", "tls",
+            "http2",
+        ],
+    ),
     ("client", &["ids", "planted", "input", "tls", "route", "wire"]),
     ("tune", &["config"]),
 ];

@@ -22,6 +22,7 @@
 use std::cell::{Cell, RefCell};
 use std::future::{Future, poll_fn};
 use std::pin::pin;
+use std::rc::Rc;
 use std::task::{Context, Poll};
 
 use bytes::{Bytes, BytesMut};
@@ -32,6 +33,7 @@ use super::Edge;
 use crate::edge::budget::{Budget, Reservation};
 use crate::edge::convert::request::{self, Bounds, ShardRequest};
 use crate::edge::convert::{answer, plain_put};
+use crate::edge::counters::{Begun, CallCounters, Row};
 use crate::edge::frame::{self, Messages, ReadError};
 use crate::edge::guard::{Guarded, guard};
 use crate::edge::http2::Gone;
@@ -65,7 +67,8 @@ pub(in crate::edge) async fn serve<E: Env, S: Store>(
         room: Signal::default(),
         is_input_finished: Cell::new(false),
         is_full: Cell::new(false),
-        round_deadline: Cell::new(None),
+        round_start: Cell::new(None),
+        counters: Rc::clone(&edge.inner.counters),
     };
     let reader = read(edge, &state, messages, deadline);
     if let Some(outcome) = run(reader, &state, &mut answers).await {
@@ -83,7 +86,7 @@ async fn run<E: Env, O: PipelineOrder>(
     let mut writer = pin!(write(state, answers));
     let mut read = None;
     poll_fn(|context| {
-        state.round_deadline.set(None);
+        state.round_start.set(None);
         if read.is_none()
             && let Poll::Ready(outcome) = reader.as_mut().poll(context)
         {
@@ -94,6 +97,7 @@ async fn run<E: Env, O: PipelineOrder>(
             return Poll::Ready(None);
         }
         state.collect(context);
+        state.counters.settle_now();
         match writer.as_mut().poll(context) {
             Poll::Ready(Ok(())) => match read.take() {
                 Some(Err(ReadError::Status(status))) => Poll::Ready(Some(Err(status))),
@@ -126,13 +130,15 @@ struct PipelineState<O> {
     is_input_finished: Cell<bool>,
     /// Answers may be available, but `out` is full.
     is_full: Cell<bool>,
-    /// The deadline of the operations that are read in this poll, so that the clock is read only once.
-    round_deadline: Cell<Option<Instant>>,
+    /// The start time of the operations that are read in this poll, so that the clock is read only once.
+    round_start: Cell<Option<Instant>>,
+    counters: Rc<CallCounters>,
 }
 
 /// An unanswered operation with its bytes in flight.
 struct Operation {
     tag: u64,
+    begun: Begun,
     bytes: usize,
     _reserved: Reservation,
 }
@@ -166,18 +172,20 @@ impl<O: PipelineOrder> PipelineState<O> {
                 Ok(answered) => {
                     if let Some(response) = plain_put::response(operation.tag, self.cluster, &answered) {
                         frame::append_encoded(response.as_ref(), &mut self.out.borrow_mut());
+                        self.counters.succeed(operation.begun);
                         continue;
                     }
                     answer::operation(self.cluster, answered)
                 }
                 Err(failure) => Err(Status::of_failure(&failure)),
             };
-            self.answer(operation.tag, outcome);
+            self.answer(operation.tag, operation.begun, outcome);
         }
     }
 
     /// Encodes the result of an operation.
-    fn answer(&self, tag: u64, outcome: Result<v1::OperationResult, Status>) {
+    fn answer(&self, tag: u64, begun: Begun, outcome: Result<v1::OperationResult, Status>) {
+        let mut failure = outcome.as_ref().err().map(Status::code);
         let outcome = match outcome {
             Ok(result) => Outcome::Result(result),
             Err(status) => Outcome::Error(status.into_error()),
@@ -186,8 +194,13 @@ impl<O: PipelineOrder> PipelineState<O> {
         let mut length = response.encoded_len();
         if length > self.message_bytes_max {
             let status = Status::limit("an answer", format_args!("{length} bytes"), self.message_bytes_max);
+            failure = Some(status.code());
             response.outcome = Some(Outcome::Error(status.into_error()));
             length = response.encoded_len();
+        }
+        match failure {
+            None => self.counters.succeed(begun),
+            Some(code) => self.counters.fail(begun, code),
         }
         frame::encode_into(&response, length, &mut self.out.borrow_mut());
     }
@@ -268,14 +281,15 @@ fn submit<E: Env, S: Store>(
     let bytes = message.bytes.len();
     let (message, reserved) = message.decode::<v1::PipelineRequest>()?;
     let bounds = Bounds { limits: edge.kv_limits(), shards: edge.store().identity().shards };
+    let at = state.round_start.get().unwrap_or_else(|| edge.env().now());
+    state.round_start.set(Some(at));
+    let begun = Begun { row: Row::of_operation(message.operation.as_ref()), at };
     match request::operation(message.operation, &bounds) {
         Ok(request) => {
-            let operation = Operation { tag: message.tag, bytes, _reserved: reserved };
-            let round_deadline = state.round_deadline.get().unwrap_or_else(|| edge.deadline(deadline));
-            state.round_deadline.set(Some(round_deadline));
-            state.begin(operation, request, round_deadline);
+            let operation = Operation { tag: message.tag, begun, bytes, _reserved: reserved };
+            state.begin(operation, request, deadline.unwrap_or_else(|| at + edge.limits().deadline_default));
         }
-        Err(status) => state.answer(message.tag, Err(status)),
+        Err(status) => state.answer(message.tag, begun, Err(status)),
     }
     Ok(())
 }
@@ -336,11 +350,13 @@ mod tests {
             room: Signal::default(),
             is_input_finished: Cell::new(true),
             is_full: Cell::new(false),
-            round_deadline: Cell::new(None),
+            round_start: Cell::new(None),
+            counters: CallCounters::new(|| Instant(0)),
         };
         for tag in 0..ANSWERS {
             state.operations.borrow_mut().insert(Operation {
                 tag,
+                begun: Begun { row: Row::of_operation(None), at: Instant(0) },
                 bytes: 0,
                 _reserved: budget.force_reserve(0),
             });

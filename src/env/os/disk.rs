@@ -29,6 +29,19 @@ pub fn free_bytes_beside(file: &File) -> io::Result<u64> {
     Ok(free_bytes_of(&unsafe { filled(|found| libc::fstatvfs(file.as_raw_fd(), found)) }?))
 }
 
+/// The size of the file system of `dir`, without the free space that only privileged processes may use.
+///
+/// # Errors
+///
+/// The kernel's error.
+pub fn size_bytes(dir: &Path) -> io::Result<u64> {
+    let path = CString::new(dir.as_os_str().as_bytes())?;
+    // SAFETY: the path ends with a zero.
+    let found = unsafe { filled(|found| libc::statvfs(path.as_ptr(), found)) }?;
+    let used = found.f_blocks.saturating_sub(found.f_bfree).saturating_mul(found.f_frsize);
+    Ok(used.saturating_add(free_bytes_of(&found)))
+}
+
 /// The type of the file system of `dir`, a number of the kernel's `magic.h`.
 ///
 /// # Errors

@@ -10,6 +10,7 @@
 //! - [`signal`] handles the signals that request a stop.
 //! - [`time`] is the local time of day.
 //! - [`uring`] checks whether io_uring may be used.
+//! - [`usage`] reads the CPU time, the memory and the open files of this process.
 
 #![allow(unsafe_code, reason = "this is the place for it: each block says why it is sound")]
 
@@ -22,3 +23,4 @@ pub mod ring_memory;
 pub mod signal;
 pub mod time;
 pub mod uring;
+pub mod usage;

@@ -15,6 +15,7 @@ use crate::log::TableRef;
 use crate::machine::Kind;
 use crate::route::parcel::{Parcel, TableAsk, TablePart};
 use crate::shard::config::Config;
+use crate::shard::counters::TableCounters;
 use crate::shard::event::MeshItem;
 use crate::shard::replica::Replica;
 use crate::shard::start::kv_config;
@@ -46,6 +47,10 @@ impl<'a, E: Env> CoreTables<'a, E> {
         fetches: &'a mut Fetches,
     ) -> Self {
         Self { config, shards, routes, work, fetches }
+    }
+
+    pub(super) fn counters(&mut self) -> &mut TableCounters {
+        self.work.counters()
     }
 
     pub(super) fn shard_ids(&self) -> Vec<ShardId> {

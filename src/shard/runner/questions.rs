@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use crate::env::signal::{AnswerReceiver, AnswerSender, answer};
 
 /// The questions of one kind, by number.
-pub(super) struct Questions<T> {
+pub(crate) struct Questions<T> {
     waiting: BTreeMap<u64, AnswerSender<T>>,
     last_number: u64,
 }
@@ -19,7 +19,7 @@ impl<T> Default for Questions<T> {
 impl<T> Questions<T> {
     /// Adds a question. Returns its number and its pending answer. Questions whose receiver is gone are
     /// dropped.
-    pub(super) fn ask(&mut self) -> (u64, AnswerReceiver<T>) {
+    pub(crate) fn ask(&mut self) -> (u64, AnswerReceiver<T>) {
         let (sender, receiver) = answer();
         self.last_number += 1;
         self.waiting.retain(|_, question| question.is_awaited());
@@ -28,7 +28,7 @@ impl<T> Questions<T> {
     }
 
     /// Answers a question.
-    pub(super) fn answer(&mut self, number: u64, answer: T) {
+    pub(crate) fn answer(&mut self, number: u64, answer: T) {
         if let Some(question) = self.waiting.remove(&number) {
             question.send(answer);
         }

@@ -290,6 +290,7 @@ impl Routes {
             | Parcel::TableAsk(_)
             | Parcel::TablePart(_)
             | Parcel::Digests(_)
+            | Parcel::Report(_)
             | Parcel::Rebuild(_) => own,
         }
     }

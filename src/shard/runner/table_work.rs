@@ -11,6 +11,7 @@ use crate::env::{Env, Instant};
 use crate::ids::Index;
 use crate::route::parcel::{Parcel, TableAsk, TableName, TablePart};
 use crate::shard::config::Config;
+use crate::shard::counters::TableCounters;
 use crate::shard::event::MeshItem;
 use crate::shard::space::Level;
 use crate::shard::table_requests::{SnapshotAnswer, SnapshotAsk, SnapshotReply};
@@ -32,6 +33,7 @@ const PART_REQUESTS_MAX: usize = 4;
 /// The work on tables that a turn starts.
 pub(super) struct TableWork<E: Env> {
     config: Rc<Config>,
+    counters: TableCounters,
     /// The next check whether a table is due.
     check_at: Instant,
     /// The pause between two steps of a merge, shared with the running merge.
@@ -45,7 +47,14 @@ pub(super) struct TableWork<E: Env> {
 impl<E: Env> TableWork<E> {
     pub(super) fn new(config: Rc<Config>, now: Instant) -> Self {
         let merge_rest = Rc::new(Cell::new(config.snapshots.rest));
-        Self { config, check_at: now, merge_rest, part_requests: Vec::new(), questions: Questions::default() }
+        Self {
+            config,
+            counters: TableCounters::default(),
+            check_at: now,
+            merge_rest,
+            part_requests: Vec::new(),
+            questions: Questions::default(),
+        }
     }
 
     /// Whether it is time to check for a due table. If so, schedules the next check.
@@ -107,6 +116,10 @@ impl<E: Env> TableWork<E> {
             Some(server) => self.part_requests.push((ask, server)),
             None => refuse_part(&ask, routes),
         }
+    }
+
+    pub(super) fn counters(&mut self) -> &mut TableCounters {
+        &mut self.counters
     }
 
     /// Takes the requests for parts of tables.

@@ -96,6 +96,7 @@ impl<E: Env> Runner<E> {
         let TableRef { index, bytes, .. } = named;
         let ms = self.env.now().since(began).as_millis();
         tracing::info!(%shard, %index, bytes, ms, "table written");
+        self.with_tables(|tables| tables.counters().written(bytes, self.env.now().since(began)));
         let mut retired = self.install_snapshot(shard, table);
         drop(permit);
         // A leftover part file of a fetched table is older than this table, unless it is in use.
@@ -112,6 +113,7 @@ impl<E: Env> Runner<E> {
     }
 
     fn snapshot_failed(&self, shard: ShardId, error: WriteError) {
+        self.with_tables(|tables| tables.counters().write_failed());
         match error {
             WriteError::Write { path, source } => {
                 let is_disk_full = is_disk_full(&source);
@@ -170,6 +172,7 @@ impl<E: Env> Runner<E> {
             Ok(table) => self.install_fetched(&fetch, table).await,
             Err(failure) => Err(failure),
         };
+        self.with_tables(|tables| tables.counters().fetch_ended(outcome.is_ok()));
         match outcome {
             Ok((TableRef { index, bytes, .. }, mut retired)) => {
                 drop(permit);

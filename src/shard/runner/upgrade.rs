@@ -49,7 +49,7 @@ impl<E: Env> Runner<E> {
             Parcel::TablePart(part) => part.shard,
             Parcel::Digests(report) => report.shard,
             Parcel::Rebuild(request) => request.shard,
-            Parcel::Reply(_) => return false,
+            Parcel::Reply(_) | Parcel::Report(_) => return false,
         };
         shard.0 >= self.inner.borrow().config.layout.shards
     }

@@ -13,6 +13,7 @@
 //! manifest    a copy of the file, or the payload of one
 //! peer_frame  a frame, or the payload of one, or one parcel
 //! grpc_frame  method u8 | chunk size u8 | a stream, or one message
+//! http1       the client's bytes
 //! http2       chunk size u8 | the client's bytes, with or without the preface
 //! ```
 
@@ -54,6 +55,18 @@ const LANE: LaneId = LaneId(0);
 const SALT: u64 = 0x5a17;
 /// Longer inputs are ignored. This is enough for several segments.
 const INPUT_BYTES_MAX: usize = 32 << 10;
+
+/// Parses pipelined HTTP/1 requests. The bytes after a head have no effect on it.
+pub fn http1(mut data: &[u8]) {
+    let parse = |input| distribkv::edge::web::request::Request::parse(input, BLOCK);
+    while let Ok(Some(request)) = parse(data) {
+        let (head, rest) = data.split_at(request.bytes);
+        assert!(head.len() <= BLOCK && request.parameter("exclude").count() < head.len());
+        assert_eq!(parse(&head[..head.len() - 1]), Ok(None));
+        assert_eq!(parse(head), Ok(Some(request)));
+        data = rest;
+    }
+}
 
 // ---- directories ----
 

@@ -38,6 +38,7 @@ pub mod etcd;
 pub mod load;
 pub mod small_disk;
 pub mod stored;
+pub mod web;
 
 /// The timeout for every expected event.
 pub const WAIT_MAX: Duration = Duration::from_secs(30);

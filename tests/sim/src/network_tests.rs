@@ -106,7 +106,7 @@ fn a_held_link_delivers_its_packets_when_it_is_opened() {
     let bench = Bench::new(1, NetworkConfig::reliable(100, 100));
     bench.network.set_state(ONE.node, TWO.node, LinkState::Held);
     bench.send(ONE, TWO, 0..3);
-    assert_eq!(bench.delivered(1, 50), []);
+    assert!(bench.delivered(1, 50).is_empty());
     bench.network.heal();
     assert_eq!(bench.delivered(1, 0), [0, 1, 2]);
 }

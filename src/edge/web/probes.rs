@@ -1,0 +1,163 @@
+//! `/health`, `/livez` and `/readyz`, with the parameters, checks and answers that etcd's operators know.
+//!
+//! Invariant: liveness depends on neither a quorum, disk space nor intact data. A restart mends none of them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde_json::json;
+
+use super::request::Request;
+use super::response::{Code, Response};
+use crate::edge::Edge;
+use crate::edge::status::Status;
+use crate::edge::store::{Serving, Store};
+use crate::env::Env;
+use crate::ids::ShardId;
+use crate::kv::Query;
+use crate::metrics::{Metric, Readings};
+use crate::route::call::{self, Consistency, FailureKind};
+
+/// The most shards that one check reads.
+const SHARDS_READ_MAX: u32 = 16;
+const READ_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The metrics of all cores, or the reason why one did not answer.
+type NodeState = Result<Arc<Readings>, String>;
+
+/// A check of `/livez` or `/readyz`.
+#[derive(Clone, Copy)]
+pub(super) enum Check {
+    DataCorruption,
+    SerializableRead,
+    LinearizableRead,
+    NonLearner,
+}
+
+impl Check {
+    const LIVE: &[Self] = &[Self::SerializableRead];
+    const READY: &[Self] =
+        &[Self::DataCorruption, Self::SerializableRead, Self::LinearizableRead, Self::NonLearner];
+
+    /// All checks of a probe, or the one that the rest of the path names.
+    pub(super) fn of_path(path: &str) -> Option<&'static [Self]> {
+        let (checks, rest) = match path.strip_prefix("/livez") {
+            Some(rest) => (Self::LIVE, rest),
+            None => (Self::READY, path.strip_prefix("/readyz")?),
+        };
+        let named = checks.iter().find(|check| rest.strip_prefix('/') == Some(check.name()));
+        if rest.is_empty() { Some(checks) } else { named.map(std::slice::from_ref) }
+    }
+
+    fn name(self) -> &'static str {
+        match self {
+            Self::DataCorruption => "data_corruption",
+            Self::SerializableRead => "serializable_read",
+            Self::LinearizableRead => "linearizable_read",
+            Self::NonLearner => "non_learner",
+        }
+    }
+
+    async fn run<E: Env, S: Store>(self, edge: &Edge<E, S>, node: &NodeState) -> Result<(), String> {
+        let readings = node.as_ref()?;
+        let expect_none = |metric, problem| match readings.total(metric) {
+            None | Some(0) => Ok(()),
+            Some(count) => Err(format!("{problem} replicas: {count}")),
+        };
+        match self {
+            Self::DataCorruption => expect_none(Metric::ReplicasDamaged, "damaged"),
+            Self::NonLearner => expect_none(Metric::ReplicasRecovering, "recovering"),
+            Self::SerializableRead => read(edge, Consistency::Stale).await,
+            Self::LinearizableRead if is_serving(edge) => read(edge, Consistency::Linearizable).await,
+            Self::LinearizableRead => {
+                expect_none(Metric::GroupsLeaderless, "leaderless")?;
+                Err("the node is starting or shutting down".to_owned())
+            }
+        }
+    }
+}
+
+/// Answers `/livez`, `/readyz` and the paths below them. A failure always lists the checks.
+pub(super) async fn run<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    checks: &[Check],
+    request: &Request,
+) -> Response {
+    let node = node_state(edge).await;
+    let (mut lines, mut has_failed) = (String::new(), false);
+    for check in checks.iter().filter(|check| !is_excluded(request, check.name())) {
+        let outcome = check.run(edge, &node).await;
+        has_failed |= outcome.is_err();
+        lines += &match outcome {
+            Ok(()) => format!("[+]{} ok\n", check.name()),
+            Err(reason) => format!("[-]{} failed: {reason}\n", check.name()),
+        };
+    }
+    match request.parameter("verbose").next() {
+        _ if has_failed => Response::text(Code::Unavailable, lines.trim_end()),
+        Some(_) => Response::text(Code::Ok, lines + "ok"),
+        None => Response::text(Code::Ok, "ok"),
+    }
+}
+
+/// Answers `/health`.
+pub(super) async fn health<E: Env, S: Store>(edge: &Edge<E, S>, request: &Request) -> Response {
+    match check_health(edge, request).await {
+        Ok(()) => Response::json(Code::Ok, &json!({ "health": "true", "reason": "" })),
+        Err(reason) => Response::json(Code::Unavailable, &json!({ "health": "false", "reason": reason })),
+    }
+}
+
+async fn check_health<E: Env, S: Store>(edge: &Edge<E, S>, request: &Request) -> Result<(), String> {
+    let read_error = |reason| format!("RANGE ERROR:{reason}");
+    let readings = node_state(edge).await.map_err(read_error)?;
+    for (alarm, metric) in [("NOSPACE", Metric::DiskFull), ("CORRUPT", Metric::ReplicasDamaged)] {
+        if readings.total(metric) > Some(0) && !is_excluded(request, alarm) {
+            return Err(format!("ALARM {alarm}"));
+        }
+    }
+    let consistency = match request.parameter("serializable").next() {
+        Some("true") => Consistency::Stale,
+        _ if is_serving(edge) => Consistency::Linearizable,
+        _ => return Err("RAFT NO LEADER".to_owned()),
+    };
+    read(edge, consistency).await.map_err(read_error)
+}
+
+async fn node_state<E: Env, S: Store>(edge: &Edge<E, S>) -> NodeState {
+    edge.inner.web.source()?.readings().await
+}
+
+fn is_excluded(request: &Request, name: &str) -> bool {
+    request.parameter("exclude").any(|excluded| excluded == name)
+}
+
+fn is_serving<E: Env, S: Store>(edge: &Edge<E, S>) -> bool {
+    edge.store().health("") == Some(Serving::Yes)
+}
+
+/// Reads a key from consecutive shards, beginning with a random one.
+async fn read<E: Env, S: Store>(edge: &Edge<E, S>, consistency: Consistency) -> Result<(), String> {
+    let (shards, deadline) = (edge.store().identity().shards, edge.env().now() + READ_TIMEOUT);
+    let first = edge.env().random() as u32 % shards;
+    let start = |offset| {
+        let shard = ShardId((first + offset) % shards);
+        let query = Query::Get { key: Bytes::from_static(b"health") };
+        (shard, edge.store().call(shard, call::Request::Query { query, consistency }, deadline))
+    };
+    let reads: Vec<_> = (0..shards.min(SHARDS_READ_MAX)).map(start).collect();
+    for (shard, answer) in reads {
+        let Err(failure) = answer.await else { continue };
+        let has_failed = match consistency {
+            // A replica that refuses is alive.
+            Consistency::Stale => failure.kind == FailureKind::DeadlineExceeded,
+            // Taking a busy node out of service would overload the others.
+            Consistency::Linearizable => failure.kind != FailureKind::Overloaded,
+        };
+        if has_failed {
+            return Err(format!("shard {shard}: {}", Status::of_failure(&failure).error().message));
+        }
+    }
+    Ok(())
+}

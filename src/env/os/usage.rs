@@ -1,0 +1,52 @@
+//! The resources that this process uses. A value is `None` if the kernel does not report it.
+
+use std::fs;
+use std::time::Duration;
+
+/// The resources of this process at one moment.
+#[derive(Clone, Copy, Debug)]
+pub struct Usage {
+    /// The CPU time of all threads, in user and kernel mode.
+    pub cpu: Option<Duration>,
+    /// The memory in RAM.
+    pub resident_bytes: Option<u64>,
+    /// The size of the address space.
+    pub virtual_bytes: Option<u64>,
+    /// The open file descriptors.
+    pub open_files: Option<u64>,
+}
+
+impl Usage {
+    /// Reads the values. Blocks.
+    #[must_use]
+    pub fn read() -> Self {
+        let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
+        let bytes = |field: &str| {
+            let value = status.lines().find_map(|line| line.strip_prefix(field))?;
+            value.strip_suffix("kB")?.trim().parse::<u64>().ok()?.checked_mul(1024)
+        };
+        Self {
+            cpu: cpu_time(),
+            resident_bytes: bytes("VmRSS:"),
+            virtual_bytes: bytes("VmSize:"),
+            open_files: open_files(),
+        }
+    }
+}
+
+fn open_files() -> Option<u64> {
+    // Since Linux 6.2 the size of this directory is the number of its entries.
+    match fs::metadata("/proc/self/fd").ok()?.len() {
+        0 => Some(fs::read_dir("/proc/self/fd").ok()?.count() as u64),
+        count => Some(count),
+    }
+}
+
+fn cpu_time() -> Option<Duration> {
+    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+    // SAFETY: the kernel fills the struct, which lives through the call.
+    if unsafe { libc::clock_gettime(libc::CLOCK_PROCESS_CPUTIME_ID, &raw mut time) } != 0 {
+        return None;
+    }
+    Some(Duration::new(time.tv_sec.try_into().ok()?, time.tv_nsec.try_into().ok()?))
+}

@@ -1,0 +1,29 @@
+//! The messages of the monitors of a node's cores.
+
+use crate::ids::CoreId;
+use crate::metrics::Readings;
+use crate::metrics::summary::ReplicaSummary;
+use crate::route::parcel::Report;
+
+/// A message to the monitor of a core.
+#[derive(Debug)]
+pub enum MonitorItem {
+    /// A request for the state of the core.
+    Ask {
+        /// The asking core.
+        from: CoreId,
+        /// The number of the request.
+        number: u64,
+    },
+    /// The answer to [`Self::Ask`].
+    Reply {
+        /// The number of the request.
+        number: u64,
+        /// The metrics of the core.
+        readings: Readings,
+        /// Its replicas that the status page lists.
+        replicas: Vec<ReplicaSummary>,
+    },
+    /// A request or an answer of another node.
+    Peer(Report),
+}

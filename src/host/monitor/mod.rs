@@ -1,0 +1,276 @@
+//! Gathers the metrics of a node from its cores, and the summaries of all nodes for the status page.
+//!
+//! ```text
+//! /metrics ─────► monitor ── mesh ──► the monitor of every core: runner, edge, links
+//! /status.json ─► monitor ── link ──► a monitor of every other node ── mesh ──► its cores
+//! ```
+//!
+//! Every core has a monitor. It does nothing until a client asks.
+//!
+//! Invariant: any message may be lost, and every wait has a timeout.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_lite::future::{or, zip};
+
+use crate::edge::web::source::{Gathering, NodeView, Source};
+use crate::env::os::time::unix_time_ms;
+use crate::env::{Env, Instant};
+use crate::host::link::LinkStatus;
+use crate::host::node::NodeCore;
+use crate::host::open::NodeConfig;
+use crate::ids::{CoreId, NodeId};
+use crate::metrics::summary::{NodeSummary, ReplicaSummary, SHARDS_LISTED};
+use crate::metrics::{Metric, Readings};
+use crate::route::parcel::Report;
+use crate::shard::Questions;
+
+pub mod item;
+mod process;
+mod rounds;
+
+use item::MonitorItem;
+use rounds::Rounds;
+
+/// The time that the cores have to answer.
+const CORES_TIMEOUT: Duration = Duration::from_secs(4);
+/// The time after which the values of the kernel, or of another node, are left out.
+const OPTIONAL_TIMEOUT: Duration = Duration::from_millis(1500);
+/// The most requests of other nodes that a core works on. Further ones get no answer.
+const PEER_REQUESTS_MAX: usize = 64;
+
+/// The monitor of one core. Cloning is cheap: it is a handle.
+#[derive(Clone)]
+pub struct Monitor<E: Env>(Rc<Inner<E>>);
+
+struct Inner<E: Env> {
+    env: E,
+    node: NodeCore<E>,
+    config: Arc<NodeConfig>,
+    started_at: Instant,
+    started_unix: Duration,
+    links: RefCell<BTreeMap<NodeId, Link>>,
+    core_questions: RefCell<Questions<(Readings, Vec<ReplicaSummary>)>>,
+    peer_questions: RefCell<Questions<Bytes>>,
+    node_rounds: Rounds<Result<NodeState, String>>,
+    cluster_rounds: Rounds<Result<Vec<NodeView>, String>>,
+    /// One reference for each request of another node in progress, plus this one.
+    peer_requests: Rc<()>,
+    /// Has a second reference while a thread asks the kernel. A hanging file system blocks only that thread.
+    kernel_reader: Arc<()>,
+}
+
+/// The link of this core to another node.
+struct Link {
+    error: Option<String>,
+    disconnects: u64,
+}
+
+#[derive(Clone)]
+struct NodeState {
+    readings: Arc<Readings>,
+    replicas: Vec<ReplicaSummary>,
+    uptime: Duration,
+}
+
+impl<E: Env> Monitor<E> {
+    /// Creates the monitor of a core. It answers nothing before [`Self::run`].
+    #[must_use]
+    pub fn new(env: E, node: NodeCore<E>, config: Arc<NodeConfig>, started_at: Instant) -> Self {
+        let nodes = (1..).map(NodeId).take(config.settings.cluster.peers.len());
+        let peers = nodes.filter(|peer| *peer != node.identity.node);
+        let links = peers.map(|peer| (peer, Link { error: Some("connecting".to_owned()), disconnects: 0 }));
+        Self(Rc::new(Inner {
+            started_unix: Duration::from_millis(unix_time_ms()).saturating_sub(env.now().since(started_at)),
+            links: RefCell::new(links.collect()),
+            core_questions: RefCell::default(),
+            peer_questions: RefCell::default(),
+            node_rounds: Rounds::new(),
+            cluster_rounds: Rounds::new(),
+            peer_requests: Rc::default(),
+            kernel_reader: Arc::default(),
+            env,
+            node,
+            config,
+            started_at,
+        }))
+    }
+
+    /// Handles the messages for this core forever. `measure_edge` adds the metrics of the core's edge.
+    pub async fn run(self, measure_edge: impl Fn(&mut Readings)) {
+        let Inner { node, core_questions, .. } = &*self.0;
+        loop {
+            match node.mesh.next_monitor_item().await {
+                MonitorItem::Ask { from, number } => {
+                    let mut readings = self.0.measure();
+                    measure_edge(&mut readings);
+                    let replicas = node.runner.measure(&mut readings);
+                    node.mesh.send_to_monitor(from, MonitorItem::Reply { number, readings, replicas });
+                }
+                MonitorItem::Reply { number, readings, replicas } => {
+                    core_questions.borrow_mut().answer(number, (readings, replicas));
+                }
+                MonitorItem::Peer(report) => self.receive(report),
+            }
+        }
+    }
+
+    /// Accepts a request or an answer of another node.
+    pub fn receive(&self, report: Report) {
+        let inner = Rc::clone(&self.0);
+        match report.summary {
+            Some(summary) if report.core == inner.node.core => {
+                inner.peer_questions.borrow_mut().answer(report.number, summary);
+            }
+            Some(_) => inner.node.mesh.send_to_monitor(report.core, MonitorItem::Peer(report)),
+            None if Rc::strong_count(&inner.peer_requests) > PEER_REQUESTS_MAX => {}
+            None => {
+                let slot = Rc::clone(&inner.peer_requests);
+                self.0.env.spawn(async move {
+                    inner.answer_peer(report).await;
+                    drop(slot);
+                });
+            }
+        }
+    }
+
+    /// Records the status of this core's link to another node.
+    pub fn link_changed(&self, peer: NodeId, status: &LinkStatus) {
+        let error = match status {
+            LinkStatus::Up => None,
+            LinkStatus::Down(reason) => Some(reason.clone()),
+            LinkStatus::Tls(error) => Some(format!("TLS: {error}")),
+            LinkStatus::Refused(_) => Some("it refuses this node, see the log".to_owned()),
+            LinkStatus::PeerRefused(_) => Some("this node refuses it, see the log".to_owned()),
+            LinkStatus::WrongNode(node) => Some(format!("node {node} answers at its address")),
+        };
+        if let Some(link) = self.0.links.borrow_mut().get_mut(&peer) {
+            link.disconnects += u64::from(link.error.is_none() && error.is_some());
+            link.error = error;
+        }
+    }
+}
+
+impl<E: Env> Source for Monitor<E> {
+    fn readings(&self) -> Gathering<'_, Arc<Readings>> {
+        Box::pin(async { Ok(self.0.node_state().await?.readings) })
+    }
+
+    fn nodes(&self) -> Gathering<'_, Vec<NodeView>> {
+        Box::pin(self.0.cluster_rounds.next(&self.0.env, self.0.gather_nodes()))
+    }
+}
+
+impl<E: Env> Inner<E> {
+    /// The metrics that the monitor of this core keeps itself.
+    fn measure(&self) -> Readings {
+        let (mut readings, identity) = (Readings::default(), &self.node.identity);
+        let (cluster, node) = (format!("{:016x}", identity.cluster.0), identity.node.to_string());
+        readings.add(Metric::Info, &[&cluster, &node, env!("CARGO_PKG_VERSION")], 1);
+        readings.add(Metric::Cores, &[], 1);
+        readings.add_time(Metric::StartTime, &[], self.started_unix);
+        for (peer, link) in self.links.borrow().iter() {
+            let peer = peer.to_string();
+            readings.add(Metric::PeerUp, &[&peer], link.error.is_none().into());
+            readings.add(Metric::PeerDisconnects, &[&peer], link.disconnects);
+            readings.add(Metric::FollowerLag, &[&peer], 0);
+        }
+        readings
+    }
+
+    async fn node_state(&self) -> Result<NodeState, String> {
+        self.node_rounds.next(&self.env, self.gather_cores()).await
+    }
+
+    async fn gather_cores(&self) -> Result<NodeState, String> {
+        let began = self.env.now();
+        let ask = |core| {
+            let (number, answer) = self.core_questions.borrow_mut().ask();
+            self.node.mesh.send_to_monitor(CoreId(core), MonitorItem::Ask { from: self.node.core, number });
+            answer
+        };
+        let answers: Vec<_> = (0..self.node.mesh.cores()).map(ask).collect();
+        let mut readings = self.until(began + OPTIONAL_TIMEOUT, self.ask_kernel()).await.unwrap_or_default();
+        let mut replicas = Vec::new();
+        for (core, answer) in answers.into_iter().enumerate() {
+            let answer = self.until(began + CORES_TIMEOUT, answer).await;
+            let late =
+                || format!("core {core} did not answer within {CORES_TIMEOUT:?}: it is starting or stuck");
+            let (of_core, listed) = answer.ok_or_else(late)?;
+            readings.merge(of_core);
+            replicas.extend(listed);
+        }
+        // The two groups after the hashed shards are always listed.
+        replicas.sort_by_key(|replica| (replica.shard < self.node.identity.shards, replica.shard));
+        replicas.truncate(2 + 2 * SHARDS_LISTED);
+        Ok(NodeState { readings: Arc::new(readings), replicas, uptime: began.since(self.started_at) })
+    }
+
+    async fn ask_kernel(&self) -> Option<Readings> {
+        let slot = (Arc::strong_count(&self.kernel_reader) == 1).then(|| Arc::clone(&self.kernel_reader))?;
+        let data_dir = self.config.settings.data_dir();
+        let read = move || {
+            let _slot = slot;
+            Some(process::measure(&data_dir))
+        };
+        self.env.offload(read).await
+    }
+
+    async fn summary(&self) -> Result<NodeSummary, String> {
+        let NodeState { readings, replicas, uptime } = self.node_state().await?;
+        Ok(NodeSummary::of(&readings, replicas, u64::try_from(uptime.as_millis()).unwrap_or(u64::MAX)))
+    }
+
+    async fn answer_peer(&self, request: Report) {
+        let Ok(summary) = self.summary().await else { return };
+        let summary = Some(serde_json::to_vec(&summary).expect("all keys are strings").into());
+        self.node
+            .runner
+            .send_report(request.from, Report { from: self.node.identity.node, summary, ..request });
+    }
+
+    async fn gather_nodes(&self) -> Result<Vec<NodeView>, String> {
+        let (own, mut summaries) = zip(self.summary(), self.ask_peers()).await;
+        summaries.insert(self.node.identity.node, own?);
+        let links = self.links.borrow();
+        let view = |(id, address): (u32, &String)| NodeView {
+            id,
+            address: address.clone(),
+            link_error: links.get(&NodeId(id)).and_then(|link| link.error.clone()),
+            summary: summaries.remove(&NodeId(id)),
+        };
+        Ok((1..).zip(&self.config.settings.cluster.peers).map(view).collect())
+    }
+
+    /// The summaries of the other nodes that have a link and answer in time.
+    async fn ask_peers(&self) -> BTreeMap<NodeId, NodeSummary> {
+        let ask = |(peer, _): (&NodeId, &Link)| {
+            let (number, answer) = self.peer_questions.borrow_mut().ask();
+            let request =
+                Report { from: self.node.identity.node, core: self.node.core, number, summary: None };
+            self.node.runner.send_report(*peer, request);
+            (*peer, answer)
+        };
+        let answers: Vec<_> =
+            self.links.borrow().iter().filter(|(_, link)| link.error.is_none()).map(ask).collect();
+        let (due, mut summaries) = (self.env.now() + OPTIONAL_TIMEOUT, BTreeMap::new());
+        for (peer, answer) in answers {
+            let summary = self.until(due, answer).await.and_then(|json| serde_json::from_slice(&json).ok());
+            summaries.extend(summary.map(|summary| (peer, summary)));
+        }
+        summaries
+    }
+
+    async fn until<T>(&self, due: Instant, answer: impl Future<Output = Option<T>>) -> Option<T> {
+        let late = async {
+            self.env.sleep(due.since(self.env.now())).await;
+            None
+        };
+        or(answer, late).await
+    }
+}

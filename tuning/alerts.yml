@@ -1,0 +1,197 @@
+# Alert rules for Prometheus; see monitoring.md. They expect one job for each cluster, with "distribkv" in
+# its name. Titles in quotes are sections of README.md.
+groups:
+  - name: distribkv
+    rules:
+      - alert: DistribKVNodeDown
+        expr: |
+          up{job=~".*distribkv.*"} == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} does not answer scrapes."
+          description: Check the process and its log. The cluster serves while a majority of its nodes is up.
+
+      - alert: DistribKVNoQuorum
+        expr: |
+          sum by (job) (up{job=~".*distribkv.*"}) <= count by (job) (up{job=~".*distribkv.*"}) / 2
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "No majority of the nodes of {{ $labels.job }} is up."
+          description: Start the stopped nodes. If their disks are lost, see "When a majority is lost".
+
+      - alert: DistribKVNoLeader
+        expr: |
+          distribkv_server_has_leader == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} reaches no leader of some {{ $labels.group }} group."
+          description: Requests to that group fail on this node. Check the other nodes and the network.
+
+      - alert: DistribKVPeerUnreachable
+        expr: |
+          distribkv_network_peer_up == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has no link to node {{ $labels.peer }}."
+          description: The status page and the log have the reason.
+
+      - alert: DistribKVFrequentLeaderChanges
+        expr: |
+          increase(distribkv_server_leader_changes_seen_total[15m]) / distribkv_server_groups > 5
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} saw more than 5 leaders per {{ $labels.group }} group in 15 min."
+          description: Look for slow disks, packet loss or a lack of CPU time.
+
+      - alert: DistribKVFollowerBehind
+        expr: |
+          distribkv_server_follower_lag_entries > 50000 and distribkv_network_peer_up == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Node {{ $labels.peer }} is {{ $value | humanize }} entries behind {{ $labels.instance }}."
+          description: Its disk or its network is slower than the rate of writes.
+
+      - alert: DistribKVProposalsFailing
+        expr: |
+          rate(distribkv_server_proposals_failed_total[5m]) > 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} fails {{ $value | humanize }} proposals per second."
+          description: The node is overloaded, or keeps losing its leaderships.
+
+      - alert: DistribKVCallsFailing
+        expr: |
+          sum without (grpc_code) (rate(grpc_server_handled_total{job=~".*distribkv.*",grpc_type="unary",
+            grpc_code=~"Unknown|DeadlineExceeded|ResourceExhausted|Internal|Unavailable|DataLoss"}[5m]))
+          / sum without (grpc_code) (rate(grpc_server_handled_total{job=~".*distribkv.*"}[5m])) > 0.05
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "More than 5 % of the {{ $labels.grpc_method }} calls fail on {{ $labels.instance }}."
+          description: The label grpc_code of the metric shows how.
+
+      - alert: DistribKVOperationsFailing
+        expr: |
+          sum by (job, instance) (rate(distribkv_pipeline_operations_total{
+            grpc_code=~"Unknown|DeadlineExceeded|ResourceExhausted|Internal|Unavailable|DataLoss"}[5m]))
+          / sum by (job, instance) (rate(distribkv_pipeline_operations_total[5m])) > 0.05
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "More than 5 % of the Pipeline operations fail on {{ $labels.instance }}."
+          description: The label grpc_code of the metric shows how.
+
+      - alert: DistribKVCallsSlow
+        expr: |
+          histogram_quantile(0.99, rate(grpc_server_handling_seconds_bucket{job=~".*distribkv.*",
+            grpc_type="unary",grpc_service=~".*KV",grpc_method!="Compact"}[5m])) > 0.25
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The p99 of {{ $labels.grpc_method }} on {{ $labels.instance }} is above 250 ms."
+          description: Run kvctl stages to see where the time goes.
+
+      - alert: DistribKVFsyncSlow
+        expr: |
+          histogram_quantile(0.99, rate(distribkv_disk_wal_fsync_duration_seconds_bucket[5m])) > 0.1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The p99 of log writes on {{ $labels.instance }} is above 100 ms."
+          description: The disk is too slow, or another program uses it.
+
+      - alert: DistribKVDiskStalled
+        expr: |
+          distribkv_disk_wal_oldest_pending_seconds > 5
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "A log write on {{ $labels.instance }} has been pending for more than 5 s."
+          description: Check the disk and the kernel's log.
+
+      - alert: DistribKVDiskFilling
+        expr: |
+          predict_linear(distribkv_disk_free_bytes[1h], 4 * 3600) < distribkv_disk_watermark_bytes
+          or distribkv_disk_free_bytes / distribkv_disk_size_bytes < 0.1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} is 90 % full, or will be full within 4 h."
+          description: Delete keys, compact the history, or enlarge the file system.
+
+      - alert: DistribKVDiskFull
+        expr: |
+          distribkv_disk_full == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} refuses writes that grow the data."
+          description: Free some space. The node then accepts writes again by itself.
+
+      - alert: DistribKVDamageFound
+        expr: |
+          increase(distribkv_damages_found_total[1h]) > 0
+          or (distribkv_damages_found_total > 0 and time() - process_start_time_seconds < 3600)
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} found damaged data in the last hour."
+          description: The node repairs it from its peers. Check the disk; the log names the file.
+
+      - alert: DistribKVRepairStuck
+        expr: |
+          distribkv_replicas_damaged + distribkv_replicas_recovering > 0
+        for: 30m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has been repairing replicas for 30 min."
+          description: A repair needs the other nodes. See "Damaged files and lost nodes".
+
+      - alert: DistribKVTableWritesFailing
+        expr: |
+          increase(distribkv_table_write_failures_total[5m]) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot write tables, so its log and its memory grow."
+          description: The log has the error.
+
+      - alert: DistribKVClientsRefused
+        expr: |
+          rate(distribkv_network_client_refusals_total[5m]) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} refuses clients."
+          description: The log names the limit. See "Limits that refuse clients".
+
+      - alert: DistribKVOpenFilesHigh
+        expr: |
+          process_open_fds{job=~".*distribkv.*"} / process_max_fds > 0.8
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} uses more than 80 % of its file descriptors."
+          description: Raise LimitNOFILE, or look for a client that leaks connections.
+
+      - alert: DistribKVCertificateExpiresSoon
+        expr: |
+          distribkv_tls_certificate_expiry_timestamp_seconds - time() < 30 * 86400
+        labels: {severity: warning}
+        annotations:
+          summary: "The {{ $labels.certificate }} of {{ $labels.instance }} is valid for less than 30 days."
+          description: Replace the file. The node reloads it without a restart.
+
+      - alert: DistribKVCertificateExpiresNow
+        expr: |
+          distribkv_tls_certificate_expiry_timestamp_seconds - time() < 2 * 86400
+        labels: {severity: critical}
+        annotations:
+          summary: "The {{ $labels.certificate }} of {{ $labels.instance }} is valid for less than 2 days."
+          description: Replace the file. New connections fail once it has expired.
