@@ -302,7 +302,7 @@ impl<E: Env> Backup<E> {
     /// Whether the system group has ever had a key.
     async fn is_system_group_used(&self) -> Result<bool, TableFailure> {
         let shard = system_group(self.header.shards);
-        Ok(!self.runner.awaits_upgrade(shard).await && self.revision_of(shard).await? > Revision(0))
+        Ok(!self.runner.awaits_upgrade(shard).await && self.revision_of(shard).await? > Revision(1))
     }
 
     async fn call(&self, shard: ShardId, request: Request) -> Result<Answered, TableFailure> {

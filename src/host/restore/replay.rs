@@ -109,7 +109,7 @@ impl<'a, E: Env> Replay<'a, E> {
     /// Whether the state has never had a key, and has no lease.
     pub(super) fn is_unused(&self) -> bool {
         match &self.state {
-            State::Kv(state) => state.revision() == Revision(0),
+            State::Kv(state) => state.revision() == Revision(1),
             State::Mvcc(state) => state.revision() == Revision(1) && state.leases().next().is_none(),
         }
     }
