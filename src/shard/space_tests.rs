@@ -127,7 +127,7 @@ fn a_refusal_names_the_free_space_that_ends_it() {
             found_disk_full: false,
             memtable_bytes,
         };
-        disk.refusal(command, &pressure, &Snapshots::default())
+        disk.refusal(grows(command), &pressure, &Snapshots::default())
     };
     let needs = |needed| Some(FailureKind::DiskFull { free: 85, needed });
     assert_eq!(refusal(&growing, false, 0), needs(90), "9/8 of the watermark");
