@@ -69,6 +69,7 @@ groups:
       - alert: DistribKVCallsFailing
         expr: |
           sum without (grpc_code) (rate(grpc_server_handled_total{job=~".*distribkv.*",grpc_type="unary",
+            grpc_service!~"v3(lock|election)pb.*",
             grpc_code=~"Unknown|DeadlineExceeded|ResourceExhausted|Internal|Unavailable|DataLoss"}[5m]))
           / sum without (grpc_code) (rate(grpc_server_handled_total{job=~".*distribkv.*"}[5m])) > 0.05
         for: 5m

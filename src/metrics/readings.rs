@@ -85,7 +85,7 @@ fn owned(metric: Metric, labels: &[&str]) -> Vec<String> {
     labels.iter().map(ToString::to_string).collect()
 }
 
-/// Combines the values of thousands of replicas without lookups or allocations.
+/// Combines the values of many replicas without lookups or allocations.
 pub struct Totals([Option<u64>; Metric::ALL.len()]);
 
 impl Default for Totals {

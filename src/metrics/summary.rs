@@ -58,6 +58,8 @@ pub struct ReplicaSummary {
     pub role: String,
     /// Whether it is in contact with a leader, or as the leader with a quorum.
     pub is_serving: bool,
+    /// The leader that it knows.
+    pub leader: Option<u32>,
     /// Its term.
     pub term: u64,
     /// Its last applied entry.

@@ -8,6 +8,8 @@ const CHART_POINTS_MAX = 90;
 // Nodes report at slightly different times, so a smaller difference between replicas means nothing.
 const LAG_ENTRIES_MIN = 5000;
 const CERTIFICATE_DAYS_MIN = 30;
+// The overall latency covers these calls. Others, such as Lock, may wait on purpose.
+const KEY_CALLS = /(KV|^Pipeline)\//;
 const NONE = "–";
 
 const recent = new Map(); // by node: its summaries of the last WINDOW_MS
@@ -76,14 +78,16 @@ function withRates(node) {
     return { name, errors, total, rate: sum(buckets), buckets: call.is_stream ? [] : buckets };
   });
   const cpu = (now.totals.process_cpu_seconds_total - before.totals.process_cpu_seconds_total) / seconds;
-  return { ...node, calls, hasRates: seconds > 0, cpuPercent: cpu / 1e4, fsync: rates(now.fsync, before.fsync) };
+  const fsync = rates(now.fsync, before.fsync);
+  return { ...node, calls, fsync, hasRates: seconds > 0, cpuPercent: cpu / 1e4 };
 }
 
 // Adds up the calls of these nodes: all, or those of one method.
 function traffic(nodes, name) {
   const calls = nodes.flatMap(node => node.calls).filter(call => !name || call.name === name);
   const buckets = [];
-  calls.forEach(call => call.buckets.forEach((size, n) => (buckets[n] = (buckets[n] ?? 0) + size)));
+  const timed = calls.filter(call => name || KEY_CALLS.test(call.name));
+  timed.forEach(call => call.buckets.forEach((size, n) => (buckets[n] = (buckets[n] ?? 0) + size)));
   const rate = of => (nodes.some(node => node.hasRates) ? sum(calls, of) : NaN);
   return {
     rate: rate(call => call.rate),
@@ -174,8 +178,13 @@ function showHealth(status, nodes) {
   const lines = nodes.flatMap(node => problemsOf(node).map(problem => `Node ${node.id} ${problem.text}.`));
   const own = nodes.find(node => node.id === status.node);
   const leaderless = metric(own, "server_groups_without_leader");
+  const isDown = id => nodes.some(node => node.id === id && node.link_error !== null);
   if (leaderless > 0) {
-    showVerdict("bad", leaderless < metric(own, "server_groups") ? "Partly unavailable" : "Unavailable", lines);
+    const isPartial = leaderless < metric(own, "server_groups");
+    showVerdict("bad", isPartial ? "Partly unavailable" : "Unavailable", lines);
+  } else if (own.summary.replicas.some(replica => isDown(replica.leader))) {
+    // Followers keep their leader until the election timeout.
+    showVerdict("bad", "Partly unavailable", [...lines, "Some shards wait for a new leader."]);
   } else if (lines.length > 0) {
     showVerdict("warn", "Degraded", [...lines, "Every shard has a leader."]);
   } else {
@@ -188,10 +197,13 @@ function showTiles(reporting) {
   const now = { ...traffic(reporting), keys: largest("store_keys"), at: Date.now() };
   if (!Number.isNaN(now.rate)) chartPoints.push(now);
   if (chartPoints.length > CHART_POINTS_MAX) chartPoints.shift();
+  const span = age(now.at - chartPoints[0]?.at);
   const peak = field => chartPoints.length < 2 ? "measuring…"
-    : `peak ${count(Math.max(...chartPoints.map(point => point[field])))} in ${age(now.at - chartPoints[0].at)}`;
-  const tile = (title, field, format, note) =>
-    element("article", element("p", title), element("b", format(now[field])), chart(field), element("p", note));
+    : `peak ${count(Math.max(...chartPoints.map(point => point[field])))} in ${span}`;
+  const tile = (title, field, format, note) => {
+    const value = element("b", format(now[field]));
+    return element("article", element("p", title), value, chart(field), element("p", note));
+  };
   show(
     "tiles",
     tile("Requests/s", "rate", count, peak("rate")),
@@ -239,17 +251,21 @@ function showCalls(reporting) {
   const rows = names.sort((a, b) => a.localeCompare(b)).map(name => {
     const { rate, errors, p50, p99, total } = traffic(reporting, name), [service, method] = name.split("/");
     const failed = errors > 0 ? badge("bad", count(errors)) : count(errors);
-    return [[method, " ", element("small", service)], count(rate), failed, micros(p50), micros(p99), exact(total)];
+    const breakable = service.split(/(?=\.)/).flatMap(part => [part, element("wbr")]);
+    const title = [method, " ", element("small", breakable)];
+    return [title, count(rate), failed, micros(p50), micros(p99), exact(total)];
   });
   const heads = ["Call", "Calls/s", "Errors/s", "Median", "p99", "Since start"];
   show("calls", rows.length > 0 ? table(heads, rows) : element("p", "No requests yet."));
 }
 
 function replicaCell(node, replica, newest) {
-  if (!node.summary) return node.link_error === null ? NONE : badge("bad", "down");
-  if (!replica) return element("small", "ok");
+  if (!node.summary && node.link_error !== null) return badge("bad", "down");
+  if (!replica && newest.is_serving && newest.leader === node.id) return badge("accent", "leader");
+  if (!replica) return NONE;
   if (replica.fetched_percent !== null) return badge("warn", `fetching ${replica.fetched_percent} %`);
-  if (replica.role === "leader") return replica.is_serving ? badge("accent", "leader") : badge("bad", "no quorum");
+  if (replica.role === "leader" && !replica.is_serving) return badge("bad", "no quorum");
+  if (replica.role === "leader") return badge("accent", "leader");
   if (replica.role !== "follower") return badge("warn", replica.role);
   if (!replica.is_serving) return badge("warn", "no leader");
   const lag = newest.applied - replica.applied;
@@ -277,7 +293,8 @@ function showShards(status, nodes) {
 }
 
 function showRepairs(reporting) {
-  const names = ["damages_found_total", "damages_repaired_total", "replicas_recovering", "table_fetches_total"];
+  const names =
+    ["damages_found_total", "damages_repaired_total", "replicas_recovering", "table_fetches_total"];
   const affected = reporting.filter(node => names.some(name => metric(node, name) > 0));
   const rows = affected.map(node => [node.id, ...names.map(name => exact(metric(node, name)))]);
   const heads = ["Node", "Found", "Repaired", "Recovering", "Fetched"];
@@ -287,7 +304,8 @@ function showRepairs(reporting) {
 function showStatus(status) {
   const nodes = status.nodes.map(withRates), reporting = nodes.filter(node => node.summary);
   lastAnswer = { node: status.node, time: new Date().toLocaleTimeString() };
-  byId("origin").textContent = `Cluster ${status.cluster}, seen from node ${status.node} at ${lastAnswer.time}`;
+  byId("origin").textContent =
+    `Cluster ${status.cluster}, seen from node ${status.node} at ${lastAnswer.time}`;
   showHealth(status, nodes);
   showTiles(reporting);
   show("nodes", ...nodes.map(nodeCard));
@@ -299,7 +317,8 @@ function showStatus(status) {
 
 function showFailure({ title, reason }) {
   const outdated = lastAnswer ? [`The values below are from ${lastAnswer.time}.`] : [];
-  showVerdict("bad", `${lastAnswer ? `Node ${lastAnswer.node}` : "This node"} ${title}`, [reason, ...outdated]);
+  const name = lastAnswer ? `Node ${lastAnswer.node}` : "This node";
+  showVerdict("bad", `${name} ${title}`, [reason, ...outdated]);
   document.querySelector("main").className = "stale";
 }
 
@@ -313,7 +332,7 @@ async function load() {
     if (response.ok) return { status: await response.json() };
     return { title: `answers with status ${response.status}`, reason: (await response.text()).slice(0, 300) };
   } catch {
-    const reason = "This page gets its data from that node, and keeps trying. Every node serves the same page.";
+    const reason = "This page gets its data from that node, and keeps trying. Other nodes serve it too.";
     return { title: "is unreachable", reason };
   }
 }

@@ -91,6 +91,7 @@ fn summary_of(status: &ReplicaStatus, is_serving: bool) -> ReplicaSummary {
         shard: status.shard.0,
         role: role.to_owned(),
         is_serving,
+        leader: status.leader.map(|leader| leader.0),
         term: status.term.0,
         applied: status.applied_index.0,
         keys: status.keys,
