@@ -93,6 +93,9 @@ pub struct Node {
     pub peer_trusted_ca_file: Option<PathBuf>,
     /// Whether other nodes need a certificate. `peer_trusted_ca_file` implies it. Default false.
     pub peer_client_cert_auth: bool,
+    /// Seconds after which a token from a login at this node expires. 1 to 31,536,000. Default 3600.
+    #[serde(deserialize_with = "read::seconds")]
+    pub auth_token_ttl_s: u64,
     /// The CPUs to run on: `auto` (all that the process may use), a number of CPUs, or a list such as
     /// `0,2,4-7`. Default `auto`.
     pub cores: String,
@@ -234,6 +237,7 @@ impl Default for Node {
             peer_key_file: None,
             peer_trusted_ca_file: None,
             peer_client_cert_auth: false,
+            auth_token_ttl_s: 3600,
             cores: "auto".into(),
             pin: true,
             segment_bytes: 64 << 20,
@@ -474,6 +478,7 @@ impl Node {
         check_range("heap_ready_bytes", self.heap_ready_bytes, 0, 512 << 20)?;
         check_range("disk_reserve_bytes", self.disk_reserve_bytes, 0, 1 << 40)?;
         check_range("scrub_bytes_per_s", self.scrub_bytes_per_s, 0, 1 << 30)?;
+        check_range("auth_token_ttl_s", self.auth_token_ttl_s, 1, 31_536_000)?;
         check_range("scrub_interval_s", self.scrub_interval_s, 1, 31_536_000)?;
         check_range("calls_max", self.calls_max, 16, 16_384)?;
         check_range("--max-request-bytes", self.max_request_bytes, 1 << 10, 4 << 20)?;

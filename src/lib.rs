@@ -119,6 +119,7 @@ pub mod metrics;
 pub mod raft;
 pub mod kv;
 pub mod mvcc;
+pub mod auth;
 pub mod log;
 pub mod route;
 pub mod machine;

@@ -30,6 +30,7 @@ use tokio::io::{AsyncRead as _, AsyncWrite as _, ReadBuf};
 use crate::call::Route;
 use crate::completions::{Completions, pipeline_failure};
 use crate::http2::{Event, EventKind, Request, RequestHeaders, Session};
+use crate::login::Tokens;
 use crate::message::Message;
 use crate::method::Method;
 use crate::output;
@@ -121,13 +122,15 @@ impl Link {
     pub fn new(
         address: &str,
         tls: Option<ClientTls>,
+        tokens: Tokens,
         number: u32,
         stream_mode: StreamMode,
         timeout: Duration,
         waker: Waker,
     ) -> Result<Self, BadAddress> {
         let authority: Authority = address.parse().map_err(|_| BadAddress)?;
-        let headers = RequestHeaders::new(authority.as_str(), &grpc_timeout(timeout), &Method::PATHS);
+        let headers = RequestHeaders::new(authority.as_str(), &grpc_timeout(timeout), &Method::PATHS)
+            .with_tokens(tokens);
         Ok(Self {
             address: address.into(),
             tls,
@@ -462,7 +465,15 @@ mod tests {
     use crate::shared::Shared;
 
     fn link(address: &str) -> Result<Link, BadAddress> {
-        Link::new(address, None, 0, StreamMode::Unary, Duration::from_secs(1), Waker::noop().clone())
+        Link::new(
+            address,
+            None,
+            crate::login::Login::default().tokens(),
+            0,
+            StreamMode::Unary,
+            Duration::from_secs(1),
+            Waker::noop().clone(),
+        )
     }
 
     #[test]

@@ -14,6 +14,7 @@ use prost::Message as _;
 
 use crate::args::{RouteTo, Settings, Target};
 use crate::etcd;
+use crate::login::{Login, Tokens};
 use crate::protobuf::{PREFIX_BYTES, write_prefix};
 use crate::routing::{Routing, RoutingError};
 use crate::status::{self, ErrorKind, Failure};
@@ -41,6 +42,7 @@ pub struct Control {
     endpoints: usize,
     route: RouteTo,
     tls: Option<ClientTls>,
+    login: Login,
     turn: usize,
     session: Option<Session>,
 }
@@ -50,6 +52,7 @@ pub struct Session {
     sender: SendRequest<Bytes>,
     /// Scheme and address.
     origin: String,
+    tokens: Tokens,
 }
 
 /// What the server reports about itself.
@@ -110,7 +113,15 @@ impl Control {
     pub fn new(settings: &Settings) -> Self {
         let (endpoints, route, tls) = (&settings.endpoints, settings.route, settings.tls.clone());
         assert!(!endpoints.is_empty(), "the command line asks for an endpoint");
-        Self { addresses: endpoints.to_vec(), endpoints: endpoints.len(), route, tls, turn: 0, session: None }
+        Self {
+            addresses: endpoints.to_vec(),
+            endpoints: endpoints.len(),
+            route,
+            tls,
+            login: settings.login.clone(),
+            turn: 0,
+            session: None,
+        }
     }
 
     /// Requests the initial routing table; tries every endpoint several times.
@@ -149,7 +160,7 @@ impl Control {
 
     /// Fails if the node requires TLS, which it reports only in the answer to a call.
     async fn check_plain_text(&self, address: &str) -> Result<(), ControlError> {
-        let probe = async { query(&mut dial(address, None).await?, STATUS).await };
+        let probe = async { query(&mut dial(address, None, &self.login).await?, STATUS).await };
         let is_refused = self.tls.is_none() && matches!(limited(probe).await, Err(ControlError::TlsRequired));
         if is_refused { Err(ControlError::TlsRequired) } else { Ok(()) }
     }
@@ -158,7 +169,7 @@ impl Control {
     pub async fn server_info(&self, target: Target) -> Option<ServerInfo> {
         for address in &self.addresses[..self.endpoints] {
             let response = limited(async {
-                let mut session = dial(address, self.tls.as_ref()).await?;
+                let mut session = dial(address, self.tls.as_ref(), &self.login).await?;
                 match target {
                     Target::Kv | Target::Pipeline | Target::Health => {
                         Ok(distribkv_info(&query(&mut session, STATUS).await?))
@@ -181,7 +192,7 @@ impl Control {
         let response = limited(async {
             let mut session = match session {
                 Some(session) => session,
-                None => dial(&address, self.tls.as_ref()).await?,
+                None => dial(&address, self.tls.as_ref(), &self.login).await?,
             };
             let answer = query(&mut session, SHARDS).await?;
             let response = ShardsResponse::decode(&answer[..]);
@@ -219,13 +230,13 @@ pub async fn limited<T>(attempt: impl Future<Output = Result<T, ControlError>>) 
 }
 
 /// Connects and performs the HTTP/2 handshake. The `h2` crate is fast enough here, for one call a second.
-pub async fn dial(address: &str, tls: Option<&ClientTls>) -> Result<Session, ControlError> {
+pub async fn dial(address: &str, tls: Option<&ClientTls>, login: &Login) -> Result<Session, ControlError> {
     let stream = transport::connect(address, tls).await.map_err(ControlError::Unreachable)?;
     let (sender, driver) = h2_settings().handshake(stream).await.map_err(ControlError::Http2)?;
     // The driver ends with the last handle to the session. Errors also reach the current call.
     tokio::spawn(async move { drop(driver.await) });
     let scheme = if tls.is_some() { "https" } else { "http" };
-    Ok(Session { sender, origin: format!("{scheme}://{address}") })
+    Ok(Session { sender, tokens: login.tokens(), origin: format!("{scheme}://{address}") })
 }
 
 /// The default window of 64 KiB for a whole connection would throttle watchers.
@@ -285,7 +296,11 @@ pub async fn open(
     path: &str,
 ) -> Result<(ResponseFuture, h2::SendStream<Bytes>), ControlError> {
     let mut sender = session.sender.clone().ready().await.map_err(ControlError::Http2)?;
-    let request = Request::post(format!("{}{path}", session.origin))
+    let mut request = Request::post(format!("{}{path}", session.origin));
+    if let Some(token) = session.tokens.borrow().as_deref() {
+        request = request.header("token", token);
+    }
+    let request = request
         .header(header::CONTENT_TYPE, "application/grpc")
         .header(header::TE, "trailers")
         .body(())

@@ -143,8 +143,15 @@ impl Engine {
         // Only unary calls carry a deadline that the server can enforce.
         let grace_ns = if stream_mode == StreamMode::Unary { GRACE_NS } else { 0 };
         let (tls, timeout, woken) = (settings.tls.clone(), settings.timeout, Arc::clone(&ready));
-        let options =
-            LinkOptions { tls, per_node, stream_mode, route: settings.route, timeout, ready: woken };
+        let options = LinkOptions {
+            tls,
+            login: settings.login.clone(),
+            per_node,
+            stream_mode,
+            route: settings.route,
+            timeout,
+            ready: woken,
+        };
         let (routing, routing_version) = match shared.routing_after(0) {
             Some((routing, version)) => (Routing::clone(&routing), version),
             None => (Routing::any_of(&settings.endpoints), 0),

@@ -17,6 +17,7 @@ use crate::args::RouteTo;
 use crate::call::Route;
 use crate::completions::Completions;
 use crate::connection::{BadAddress, Link, LinkChange, Sending, StreamMode};
+use crate::login::Login;
 use crate::output;
 use crate::ready::ReadyList;
 use crate::routing::Routing;
@@ -52,6 +53,8 @@ pub struct ConnectionCount {
 pub struct LinkOptions {
     /// `None`: plain text.
     pub tls: Option<ClientTls>,
+    /// The source of the token.
+    pub login: Login,
     /// Connections to each node.
     pub per_node: usize,
     /// How operations are mapped to streams.
@@ -113,7 +116,15 @@ impl Links {
         for index in first..first + self.options.per_node {
             let waker = self.options.ready.waker(index as u32);
             let (stream_mode, timeout) = (self.options.stream_mode, self.options.timeout);
-            match Link::new(address, self.options.tls.clone(), index as u32, stream_mode, timeout, waker) {
+            match Link::new(
+                address,
+                self.options.tls.clone(),
+                self.options.login.tokens(),
+                index as u32,
+                stream_mode,
+                timeout,
+                waker,
+            ) {
                 Ok(link) => self.links.push(link),
                 Err(BadAddress) => {
                     output::log(format!("ignoring a node with the invalid address '{address}'"));

@@ -44,6 +44,7 @@ mod json;
 mod keys;
 mod links;
 mod live;
+mod login;
 mod message;
 mod method;
 mod monitor;

@@ -65,6 +65,8 @@ pub fn run(settings: Settings) -> ExitCode {
 pub enum RunError {
     /// No endpoint responded.
     Unreachable(ControlError),
+    /// The login failed, with this message.
+    Login(String),
     /// No engine could connect to any node.
     NoConnection,
     /// This many keys could not be written before the run.
@@ -86,6 +88,7 @@ impl RunError {
                 "could not connect to any node of the routing table; behind a proxy, use --route any"
                     .to_owned()
             }
+            Self::Login(message) => message.clone(),
             Self::Unwritten(missing) => format!("--preload: {missing} keys could not be written"),
             Self::Activity(reason) => reason.clone(),
             Self::Io(error) => error.to_string(),
@@ -95,7 +98,7 @@ impl RunError {
     /// The exit code of the process.
     pub fn exit_code(&self) -> u8 {
         match self {
-            Self::Unreachable(_) | Self::NoConnection => EXIT_UNREACHABLE,
+            Self::Unreachable(_) | Self::Login(_) | Self::NoConnection => EXIT_UNREACHABLE,
             Self::Unwritten(_) | Self::Activity(_) | Self::Io(_) => EXIT_FAILED,
         }
     }
@@ -169,6 +172,7 @@ pub struct Reached {
 
 /// Connects to the cluster and reads its routing table.
 pub async fn reach(settings: &Settings) -> Result<Reached, RunError> {
+    settings.login.log_in(&settings.endpoints, settings.tls.as_ref()).await.map_err(RunError::Login)?;
     let mut control = Control::new(settings);
     let routing = first_routing(settings, &mut control).await?;
     let server_info = control.server_info(settings.target).await;
@@ -302,6 +306,7 @@ async fn supervise_engines(
     tokio::select! {
         () = async { while engines.reports.recv().await.is_some() {} } => {}
         () = refreshing => {}
+        () = settings.login.renew(&settings.endpoints, settings.tls.as_ref()) => {}
         () = monitor.run() => {}
         () = interrupt(shared, is_live) => {}
     }

@@ -43,8 +43,9 @@ pub struct Watchers {
 impl Watchers {
     /// Creates the watchers, on connections to the endpoints in turn.
     pub async fn create(settings: &Settings) -> Result<Self, WatchError> {
-        let dial =
-            async |address: &str| control::limited(control::dial(address, settings.tls.as_ref())).await;
+        let dial = async |address: &str| {
+            control::limited(control::dial(address, settings.tls.as_ref(), &settings.login)).await
+        };
         let (counts, mut tasks) = (Arc::new(Mutex::new(Counts::new(settings.watchers))), JoinSet::new());
         tasks.spawn(sample(dial(&settings.endpoints[0]).await?, Arc::clone(&counts)));
         let firsts = (0..settings.watchers).step_by(STREAMS_PER_CONNECTION as usize);

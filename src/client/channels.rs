@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use tonic::transport::{Channel, Endpoint};
 
+use crate::client::login::UserChannel;
 use crate::client::security::Security;
 use crate::client::tls::Connector;
 
@@ -51,7 +52,7 @@ impl std::error::Error for EndpointFault {}
 pub(super) struct Channels {
     connect_timeout: Duration,
     security: Security,
-    by_address: Mutex<BTreeMap<String, Channel>>,
+    by_address: Mutex<BTreeMap<String, UserChannel>>,
 }
 
 impl Channels {
@@ -61,12 +62,13 @@ impl Channels {
     }
 
     /// The channel to an address. This does not connect.
-    pub(super) fn to(&self, address: &str) -> Result<Channel, EndpointFault> {
+    pub(super) fn to(&self, address: &str) -> Result<UserChannel, EndpointFault> {
         let mut channels = self.by_address.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(channel) = channels.get(address) {
             return Ok(channel.clone());
         }
         let channel = self.security.channel(address, self.connect_timeout)?;
+        let channel = UserChannel::new(channel, self.security.credentials.clone());
         channels.insert(address.to_owned(), channel.clone());
         Ok(channel)
     }
@@ -74,6 +76,7 @@ impl Channels {
 
 impl Security {
     /// A channel to `host:port`, for any gRPC client of tonic. It connects at its first request.
+    /// It does not log in: wrap it in a [`UserChannel`] for that.
     ///
     /// # Errors
     /// The address is malformed.

@@ -149,7 +149,7 @@ pub enum Reason {
     Limit,
     /// The keys belong to several shards.
     CrossShard,
-    /// The request is invalid in another way; see the detail.
+    /// The request is invalid in another way, or access control refused it; see the detail.
     Invalid,
 }
 

@@ -76,17 +76,22 @@ pub mod routing;
 pub mod status;
 pub mod window;
 
+mod auth;
 mod channels;
 mod driver;
+mod login;
 mod maintenance;
 mod nodes;
 mod operation;
+mod replay;
 mod rpc;
 mod security;
 mod tls;
 
+pub use auth::AuthService;
 pub use clerk::{Clerk, EndpointFault, Options, Scan, Writes, range_of_prefix};
 pub use error::{Cause, Error, Reason, Setback};
+pub use login::{Credentials, UserChannel};
 pub use maintenance::{BackupStream, NodeSnapshot};
 pub use message::{
     Action, Answer, AttemptId, CallId, Event, Kind, Refusal, Request, Route, Spec, Stamp, Target,

@@ -7,11 +7,11 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tonic::Status;
-use tonic::transport::Channel;
 
 use crate::client::channels::EndpointFault;
 use crate::client::clerk::Clerk;
 use crate::client::error::{Cause, Error, Reason, Setback};
+use crate::client::login::UserChannel;
 use crate::client::message::Refusal;
 use crate::client::rpc;
 use crate::client::status::Verdict;
@@ -173,7 +173,7 @@ struct WatchDropped;
 
 impl Watcher {
     /// Watches the node, and reconnects after a delay if the stream ends.
-    async fn run(self, channel: Result<Channel, EndpointFault>) {
+    async fn run(self, channel: Result<UserChannel, EndpointFault>) {
         let mut last = None;
         loop {
             let status = match &channel {
@@ -189,7 +189,7 @@ impl Watcher {
     }
 
     /// Reports the node's health until the stream ends, and returns why it ended.
-    async fn follow(&self, channel: Channel, last: &mut Option<Reported>) -> Result<Error, WatchDropped> {
+    async fn follow(&self, channel: UserChannel, last: &mut Option<Reported>) -> Result<Error, WatchDropped> {
         let request = HealthCheckRequest { service: self.service.clone() };
         let mut stream = match HealthClient::new(channel).watch(request).await {
             Ok(response) => response.into_inner(),
@@ -246,7 +246,7 @@ pub(super) async fn in_order<T: Send + 'static>(
 /// Reads the status of one node.
 async fn ask_status(
     address: &str,
-    channel: Result<Channel, EndpointFault>,
+    channel: Result<UserChannel, EndpointFault>,
     timeout: Duration,
 ) -> Result<v1::StatusResponse, Error> {
     let channel = channel.map_err(|fault| invalid_endpoint(address, &fault))?;
@@ -258,7 +258,7 @@ async fn ask_status(
 /// Reads the health of a service on one node.
 async fn check_health(
     address: &str,
-    channel: Result<Channel, EndpointFault>,
+    channel: Result<UserChannel, EndpointFault>,
     service: String,
     timeout: Duration,
 ) -> Result<ServingStatus, Error> {

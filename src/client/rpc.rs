@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use tonic::Status;
-use tonic::transport::Channel;
 
+use crate::client::login::UserChannel;
 use crate::client::message::{Answer, AttemptId, Event, Request};
 use crate::client::operation::{Operation, Reply, StreamEnd};
 use crate::client::routing::{ShardPlace, Table};
@@ -31,7 +31,7 @@ const MESSAGE_BYTES_MAX: usize = 4 * 1024 * 1024 + 64 * 1024;
 
 /// Sends a request and returns its result.
 pub(super) async fn attempt(
-    channel: Channel,
+    channel: UserChannel,
     address: Arc<str>,
     attempt: AttemptId,
     request: Request<Operation>,
@@ -90,7 +90,7 @@ pub(super) fn with_deadline<M>(message: M, timeout: Duration) -> tonic::Request<
 
 /// Sends a request and converts the answer.
 async fn send(
-    channel: Channel,
+    channel: UserChannel,
     request: Request<Operation>,
     timeout: Duration,
 ) -> Result<Answer<Reply>, Status> {
@@ -126,7 +126,7 @@ async fn send(
 }
 
 /// Sends the operation of a caller.
-async fn send_call(channel: Channel, operation: Operation, timeout: Duration) -> Result<Reply, Status> {
+async fn send_call(channel: UserChannel, operation: Operation, timeout: Duration) -> Result<Reply, Status> {
     let mut kv = KvClient::new(channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
     Ok(match operation {
         Operation::Get(request) => Reply::Get(kv.get(with_deadline(request, timeout)).await?.into_inner()),
@@ -179,7 +179,7 @@ async fn read_pages(
 }
 
 /// Reads the routing table of a node.
-async fn shards(channel: Channel, timeout: Duration) -> Result<v1::ShardsResponse, Status> {
+async fn shards(channel: UserChannel, timeout: Duration) -> Result<v1::ShardsResponse, Status> {
     let mut cluster = ClusterClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
     Ok(cluster.shards(with_deadline(v1::ShardsRequest {}, timeout)).await?.into_inner())
 }

@@ -1,5 +1,6 @@
 //! How a client protects its connections and proves its identity.
 
+use crate::client::login::Credentials;
 use crate::tls::{ClientTls, Files, TlsError};
 
 /// The security settings of a client. The default is plain text without credentials.
@@ -22,6 +23,7 @@ use crate::tls::{ClientTls, Files, TlsError};
 pub struct Security {
     /// An error: the CAs of the system cannot be read, which every connection reports.
     pub(super) tls: Option<Result<ClientTls, TlsError>>,
+    pub(super) credentials: Option<Credentials>,
 }
 
 impl Security {
@@ -29,6 +31,13 @@ impl Security {
     #[must_use]
     pub fn with_tls(mut self, tls: impl Into<Option<ClientTls>>) -> Self {
         self.tls = tls.into().map(Ok);
+        self
+    }
+
+    /// Logs in as this user if access control is on, and again whenever the token is refused.
+    #[must_use]
+    pub fn with_credentials(mut self, credentials: impl Into<Option<Credentials>>) -> Self {
+        self.credentials = credentials.into();
         self
     }
 

@@ -3,8 +3,9 @@
 //! Invariants:
 //! - A status without the trailer of distribKV was made by a library or a proxy, so the attempt counts as
 //!   lost.
-//! - Only UNAVAILABLE, INVALID_ARGUMENT, FAILED_PRECONDITION and RESOURCE_EXHAUSTED guarantee "not executed".
-//!   With any other code, or the reason OUTCOME_UNKNOWN, the outcome is unknown.
+//! - Only UNAVAILABLE, INVALID_ARGUMENT, FAILED_PRECONDITION, RESOURCE_EXHAUSTED, UNAUTHENTICATED and
+//!   PERMISSION_DENIED guarantee "not executed". With any other code, or the reason OUTCOME_UNKNOWN,
+//!   the outcome is unknown.
 
 use std::time::Duration;
 
@@ -22,9 +23,11 @@ pub const TRAILER: &str = "distribkv-error-bin";
 const DETAIL_MAX: usize = 500;
 
 const INVALID_ARGUMENT: i32 = 3;
+const PERMISSION_DENIED: i32 = 7;
 const RESOURCE_EXHAUSTED: i32 = 8;
 const FAILED_PRECONDITION: i32 = 9;
 const UNAVAILABLE: i32 = 14;
+const UNAUTHENTICATED: i32 = 16;
 
 /// The outcome of an attempt, as its status defines it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -64,14 +67,11 @@ pub fn judge(code: i32, text: &str, trailer: Option<&[u8]>) -> Verdict {
 
 /// Why an attempt was not executed. `None` means that the outcome is unknown.
 fn reason_of(code: i32, reason: v1::Reason) -> Option<Reason> {
-    if !matches!(code, INVALID_ARGUMENT | RESOURCE_EXHAUSTED | FAILED_PRECONDITION | UNAVAILABLE) {
-        return None;
-    }
     let unnamed = match code {
         UNAVAILABLE => Reason::Unavailable,
         RESOURCE_EXHAUSTED => Reason::Overloaded,
-        INVALID_ARGUMENT | FAILED_PRECONDITION => Reason::Invalid,
-        other => unreachable!("code {other} passed the check above"),
+        INVALID_ARGUMENT | FAILED_PRECONDITION | UNAUTHENTICATED | PERMISSION_DENIED => Reason::Invalid,
+        _ => return None,
     };
     match reason {
         v1::Reason::Unspecified => Some(unnamed),
@@ -114,11 +114,11 @@ mod tests {
     }
 
     #[test]
-    fn only_four_codes_mean_not_executed() {
+    fn only_six_codes_mean_not_executed() {
         let bytes = trailer(v1::Reason::NotLeader, 2);
         for code in 0..=17 {
             let refused = matches!(judge(code, "", Some(&bytes)), Verdict::Refused(_));
-            assert_eq!(refused, [3, 8, 9, 14].contains(&code), "code {code}");
+            assert_eq!(refused, [3, 7, 8, 9, 14, 16].contains(&code), "code {code}");
         }
         let unknown = Verdict::Unknown { leader: None, detail: "said".into() };
         assert_eq!(judge(UNAVAILABLE, "", Some(&trailer(v1::Reason::OutcomeUnknown, 0))), unknown);

@@ -59,7 +59,7 @@ impl<E: Env, S: Store> Calls<E, S> {
         context: &mut Context<'_>,
     ) -> Option<(Accepted, ActiveStream<E>)> {
         let Method::Unary(Unary::Shard(call)) = accepted.method else { return Some((accepted, active)) };
-        if self.waiting.len() >= WAITING_MAX {
+        if self.waiting.len() >= WAITING_MAX || !accepted.is_admitted {
             return Some((accepted, active));
         }
         let message = match accepted.messages.poll_single(context) {
@@ -72,7 +72,7 @@ impl<E: Env, S: Store> Calls<E, S> {
             Poll::Pending => return Some((accepted, active)),
         };
         let deadline = edge.deadline(accepted.deadline);
-        match service::send_to_shard(edge, call, message, deadline) {
+        match service::send_to_shard(edge, &accepted.caller, call, message, deadline) {
             Ok((pending, reserved)) => {
                 let reply = accepted.reply;
                 self.waiting.push(Waiting { call, pending, reply, deadline, active, _reserved: reserved });

@@ -30,6 +30,7 @@ use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
+use super::access::Callers;
 use super::activity::{ActiveStream, Activity};
 use super::budget::Budget;
 use super::calls::Calls;
@@ -57,7 +58,6 @@ where
 {
     let mut driver = Driver::new(edge.clone(), io, client);
     let end = poll_fn(|context| driver.poll(context)).await;
-    tracing::trace!(client = ?driver.client, "connection ended");
     // The remaining streams and their reservations are dropped here.
     let Transport { io, input, .. } = driver.into_transport();
     match end {
@@ -170,7 +170,7 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> Transport<IO> {
 /// The state of the connection's task.
 struct Driver<IO, E: Env, S: Store> {
     edge: Edge<E, S>,
-    client: ClientInfo,
+    callers: Callers,
     transport: Transport<IO>,
     channel: Channel,
     /// New streams that are not started yet. Empty between turns.
@@ -224,7 +224,7 @@ where
             handshake_due: now + limits.handshake_timeout,
             final_go_away_due: None,
             drain_deadline: None,
-            client,
+            callers: Callers::new(client),
             edge,
         }
     }
@@ -313,7 +313,8 @@ where
     fn start_stream(&mut self, NewStream { id, fields }: NewStream, context: &mut Context<'_>) {
         let active = self.activity.begin_stream();
         let (body, sender) = self.channel.stream(id);
-        let incoming = Incoming { headers: &fields, client: &self.client, body, sender };
+        let incoming =
+            Incoming { headers: &fields, caller: self.callers.of(fields.token.as_ref()), body, sender };
         let accepted = match stream::accept(&self.edge, &self.budget, &mut self.methods, incoming) {
             Ok(accepted) => accepted,
             Err(rejection) => return self.reject_stream(rejection, active, context),

@@ -14,6 +14,7 @@
 //! | `http2` | the HTTP/2 protocol of a connection, without IO |
 //! | `graceful_close`, `refusals` | the end of connections; clients that are refused because of a limit |
 //! | `stream`, `grpc_metadata`, `method` | checks the headers of a new stream and finds its method |
+//! | [`access`] | logins and permissions |
 //! | `calls` | unary calls to a shard, served by the connection's task; other streams have their own |
 //! | `guard` | ends a wait at the deadline of a call, or when its client cancels it |
 //! | `frame`, `gzip`, `message`, `reply` | received messages; answers |
@@ -26,7 +27,7 @@
 //! | [`limits`], `budget`, `drain` | all limits; bytes in flight; shutdown of the core |
 //! | `requests` | decoding and encoding without a connection, for fuzz tests and benches |
 //!
-//! An [`Edge`] belongs to the executor of one core. Cores share nothing.
+//! An [`Edge`] belongs to the executor of one core. Cores share only certificates and access control.
 //!
 //! Invariants:
 //! - A successful answer is sent after its effect. A failure states whether the outcome is known.
@@ -34,10 +35,11 @@
 //!   made.
 //! - Every duration, queue and buffer has a limit in [`EdgeLimits`].
 //!
-//! Not supported: compressed answers and authentication.
+//! Not supported: compressed answers.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -55,6 +57,7 @@ pub mod keyspace;
 pub mod watch;
 pub mod status;
 pub mod accept;
+pub mod access;
 pub mod io;
 pub mod budget;
 pub mod http2;
@@ -93,6 +96,7 @@ pub use method::{SERVICES, Services, is_etcd_service};
 pub use requests::{RequestBounds, UNARY_METHODS, answer_of, etcd_request_of, requests_of};
 pub use store::Store;
 
+use access::{Access, NodeAccess};
 use budget::{Budget, CoreBudget};
 use drain::Drain;
 use etcd::lock_waiter::RecentGrants;
@@ -132,6 +136,7 @@ struct EdgeInner<E: Env, S: Store> {
     watches: Hub<E, Keyspace<E, S>>,
     recent_grants: RecentGrants,
     options: EdgeOptions,
+    access: Access,
     budget: CoreBudget,
     /// The memory of the large answers of the etcd API.
     large_answers: Budget,
@@ -148,12 +153,21 @@ struct EdgeInner<E: Env, S: Store> {
 }
 
 impl<E: Env, S: Store> Edge<E, S> {
-    /// Creates an edge that sends its requests to `store`.
+    /// Creates an edge that sends its requests to `store`, without access control.
     ///
     /// # Panics
     /// Some limits contradict each other.
     #[must_use]
     pub fn new(env: E, store: S, options: EdgeOptions) -> Self {
+        Self::with_access(env, store, options, NodeAccess::off())
+    }
+
+    /// Like [`Self::new`], and enforces the access control of a node.
+    ///
+    /// # Panics
+    /// Some limits contradict each other.
+    #[must_use]
+    pub fn with_access(env: E, store: S, options: EdgeOptions, access: Arc<NodeAccess>) -> Self {
         assert!(options.limits.is_consistent(), "contradictory limits: {:?}", options.limits);
         assert!(options.kv_limits.is_consistent(), "contradictory limits: {:?}", options.kv_limits);
         let keyspace = Keyspace::new(env.clone(), store.clone());
@@ -163,6 +177,7 @@ impl<E: Env, S: Store> Edge<E, S> {
             keyspace,
             counters: counters::CallCounters::of_env(env.clone()),
             web: web::Web::default(),
+            access: Access::new(access),
             env,
             store,
             options,
@@ -239,6 +254,10 @@ impl<E: Env, S: Store> Edge<E, S> {
     fn take_backup_slot(&self) -> Option<Rc<()>> {
         let backups = Rc::strong_count(&self.inner.backups) - 1;
         (backups < self.limits().backups_max).then(|| Rc::clone(&self.inner.backups))
+    }
+
+    fn access(&self) -> &Access {
+        &self.inner.access
     }
 
     fn env(&self) -> &E {

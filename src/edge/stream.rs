@@ -19,6 +19,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_lite::future::or;
 
+use super::Edge;
+use super::access::{AccessError, Caller};
 use super::budget::{Budget, Reservation};
 use super::counters::Row;
 use super::etcd::{self, call::Call};
@@ -31,7 +33,6 @@ use super::reply::{BlockedReply, Reply};
 use super::service::{self, Retry};
 use super::status::Status;
 use super::store::Store;
-use super::{ClientInfo, Edge};
 use crate::env::{Env, Instant};
 
 /// The time that a rejected stream waits for the end of its request.
@@ -40,7 +41,7 @@ const REQUEST_END_TIMEOUT: Duration = Duration::from_millis(100);
 /// A new stream.
 pub(super) struct Incoming<'a> {
     pub(super) headers: &'a RequestFields,
-    pub(super) client: &'a ClientInfo,
+    pub(super) caller: Caller,
     pub(super) body: Body,
     pub(super) sender: Sender,
 }
@@ -54,7 +55,9 @@ pub(super) struct Accepted {
     pub(super) deadline: Option<Instant>,
     /// Whether the client sent `hasleader`.
     requires_leader: bool,
-    is_tls: bool,
+    pub(super) caller: Caller,
+    /// False if the node did not know the access policy when the stream began.
+    pub(super) is_admitted: bool,
 }
 
 /// The most entries of a [`MethodCache`].
@@ -115,7 +118,7 @@ pub(super) fn accept<E: Env, S: Store>(
     edge: &Edge<E, S>,
     budget: &Budget,
     methods: &mut MethodCache,
-    Incoming { headers, client, body, sender }: Incoming<'_>,
+    Incoming { headers, caller, body, sender }: Incoming<'_>,
 ) -> Result<Accepted, Rejection> {
     let (found, counters) =
         (methods.of(headers.path.as_ref(), edge.inner.options.services), &edge.inner.counters);
@@ -128,6 +131,13 @@ pub(super) fn accept<E: Env, S: Store>(
     let reply = Reply::new(sender, timer);
     match check(edge, found.map(|(method, _)| method), headers) {
         Ok((method, deadline, encoding)) => {
+            let is_admitted = match edge.access().admit(&caller, method) {
+                Ok(()) => true,
+                Err(AccessError::UnknownPolicy) => false,
+                Err(error) => {
+                    return Err(Rejection { body, reply, error: HeaderError::Grpc(denial(method, error)) });
+                }
+            };
             let mut deframer = Deframer::new(budget.clone(), edge.limits().message_bytes_max, encoding);
             if let Method::Etcd(_) = method {
                 budget.widen();
@@ -140,7 +150,8 @@ pub(super) fn accept<E: Env, S: Store>(
                 reply,
                 deadline,
                 requires_leader: headers.requires_leader,
-                is_tls: client.is_tls,
+                caller,
+                is_admitted,
             })
         }
         Err(error) => Err(Rejection { body, reply, error }),
@@ -179,21 +190,45 @@ fn unknown_method(path: &str) -> Status {
     })
 }
 
+fn denial(method: Method, error: AccessError) -> Status {
+    if let Method::Etcd(_) = method { etcd::auth_error::of_access(error) } else { error.into() }
+}
+
+/// Checks a stream when the node knows the access policy. `None`: the stream has ended.
+async fn admit_late<E: Env, S: Store>(edge: &Edge<E, S>, mut accepted: Accepted) -> Option<Accepted> {
+    let due = edge.deadline(accepted.deadline).min(edge.deadline(None));
+    let admitting = edge.access().admit_when_known(edge.env(), &accepted.caller, accepted.method, due);
+    match guard(edge.env(), None, |context| accepted.reply.poll_gone(context), admitting).await {
+        Guarded::Done(Ok(())) => return Some(accepted),
+        Guarded::Done(Err(error)) => accepted.reply.fail(edge, &denial(accepted.method, error)),
+        Guarded::TimedOut | Guarded::Gone => {}
+    }
+    None
+}
+
 /// Serves a stream with valid headers.
-pub(super) async fn serve<E: Env, S: Store>(edge: &Edge<E, S>, budget: &Budget, accepted: Accepted) {
-    let Accepted { method, messages, reply, deadline, requires_leader, is_tls } = accepted;
+pub(super) async fn serve<E: Env, S: Store>(edge: &Edge<E, S>, budget: &Budget, mut accepted: Accepted) {
+    if !accepted.is_admitted {
+        let Some(admitted) = Box::pin(admit_late(edge, accepted)).await else { return };
+        accepted = admitted;
+    }
+    let Accepted { method, messages, reply, deadline, requires_leader, caller, .. } = accepted;
     match method {
-        Method::Unary(unary) => serve_unary(edge, budget, unary, messages, reply, deadline).await,
+        Method::Unary(unary) => serve_unary(edge, budget, &caller, unary, messages, reply, deadline).await,
         Method::Etcd(method) => {
-            let call = Call { edge, budget, deadline, requires_leader, is_tls };
+            let call = Call { edge, budget, deadline, requires_leader, caller };
             Box::pin(etcd::serve(call, method, messages, reply)).await;
         }
-        Method::Scan => Box::pin(service::scan::serve(edge, budget, messages, reply, deadline)).await,
-        Method::Pipeline => Box::pin(service::pipeline::serve(edge, budget, messages, reply, deadline)).await,
+        Method::Scan => {
+            Box::pin(service::scan::serve(edge, budget, &caller, messages, reply, deadline)).await
+        }
+        Method::Pipeline => {
+            Box::pin(service::pipeline::serve(edge, budget, &caller, messages, reply, deadline)).await
+        }
         Method::HealthWatch => Box::pin(service::health::watch(edge, messages, reply, deadline)).await,
         Method::Reflection => Box::pin(service::reflection::serve(edge, messages, reply, deadline)).await,
         Method::Backup => {
-            Box::pin(service::maintenance::backup(edge, budget, messages, reply, deadline)).await
+            Box::pin(service::maintenance::backup(edge, budget, &caller, messages, reply, deadline)).await
         }
     }
 }
@@ -201,6 +236,7 @@ pub(super) async fn serve<E: Env, S: Store>(edge: &Edge<E, S>, budget: &Budget, 
 async fn serve_unary<E: Env, S: Store>(
     edge: &Edge<E, S>,
     budget: &Budget,
+    caller: &Caller,
     method: Unary,
     mut messages: Messages,
     mut reply: Reply,
@@ -222,7 +258,7 @@ async fn serve_unary<E: Env, S: Store>(
         }
         Unary::HealthCheck | Unary::HealthList => Some(deadline),
     };
-    let answering = pin!(service::answer_unary(edge, budget, method, message, deadline));
+    let answering = pin!(service::answer_unary(edge, budget, caller, method, message, deadline));
     match guard(edge.env(), limit, |context| reply.poll_gone(context), answering).await {
         Guarded::Done(Ok(frame)) => {
             if let Some(blocked) = reply.finish(&frame) {

@@ -13,6 +13,7 @@
 //! - [`open`] opens the data directory: the identity and the lanes. [`node`] starts, drains and stops a core.
 //! - [`server`] runs the cores of a node on executors, with an edge and links over TCP; [`store`] connects
 //!   the edge to the replicas, and [`readiness`] reports when the node serves.
+//! - `access` keeps the users and roles of the node current.
 //! - [`monitor`] gathers the metrics of all cores, and the summaries of the other nodes for the status page.
 //! - [`cluster_file`] stores the cluster settings in readable form, and explains a start with different ones.
 //! - [`restore`] creates a data directory from a backup, or from that of a surviving node.
@@ -23,6 +24,7 @@
 //! - Cores share nothing but messages: every value here stays on the core that created it.
 //! - If a link or the mesh has no room, an item is dropped or refused. No sender waits.
 //!
+mod access;
 pub mod cluster_file;
 mod connector;
 pub mod exit;

@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use crate::admission::PeerSettings;
 use crate::edge::accept::Listeners;
+use crate::edge::access::NodeAccess;
 use crate::edge::io::TcpIo;
 use crate::edge::watch::WatchLimits;
 use crate::edge::{Edge, EdgeLimits, EdgeOptions, EtcdOptions, Services};
@@ -25,6 +26,7 @@ use crate::env::executor::{CorePlacement, CoreThread, ExecutorOptions, start_exe
 use crate::env::os::signal::Bell;
 use crate::env::ring::{RingEnv, blocking};
 use crate::env::{Env, Instant};
+use crate::host::access::PolicyPoller;
 use crate::host::cluster_file;
 use crate::host::connector::Connector;
 use crate::host::exit::Exit;
@@ -69,6 +71,8 @@ pub struct ServerOptions {
     pub connections_max: usize,
     /// The certificates for clients and links.
     pub tls: NodeTls,
+    /// Replaces the password of the user root.
+    pub new_root_password: Option<String>,
     /// How long idle executors poll before they sleep.
     pub spin: Duration,
     /// Counts the cores that do not serve yet.
@@ -83,6 +87,7 @@ pub struct ServerOptions {
 struct Shared {
     node: Arc<NodeConfig>,
     options: ServerOptions,
+    access: Arc<NodeAccess>,
     results: mpsc::Sender<CoreResult>,
 }
 
@@ -104,7 +109,8 @@ pub fn run(
 ) -> Result<(), Exit> {
     let (sender, results) = mpsc::channel();
     options.starting.0.store(placements.len(), Ordering::SeqCst);
-    let shared = Arc::new(Shared { node: Arc::new(node), options, results: sender });
+    let access = NodeAccess::new(Duration::from_secs(node.settings.node.auth_token_ttl_s));
+    let shared = Arc::new(Shared { node: Arc::new(node), options, access, results: sender });
     let threads = start_cores(&shared, placements, listeners, stop_signal)?;
     // The first error ends the node.
     for _ in 0..threads.len() {
@@ -276,6 +282,7 @@ impl ServingCore {
             started_at: self.started_at,
         };
         let store = NodeStore::new(self.env.clone(), self.node.runner.clone(), facts);
+        self.start_access_control(&store);
         let connections_max = self.shared.options.connections_max;
         let settings = &self.shared.node.settings;
         let progress_notify_interval = Duration::from_millis(settings.node.watch_progress_notify_interval_ms);
@@ -292,7 +299,18 @@ impl ServingCore {
             },
             services: Services::All,
         };
-        Edge::new(self.env.clone(), store, options)
+        Edge::with_access(self.env.clone(), store, options, Arc::clone(&self.shared.access))
+    }
+
+    fn start_access_control(&self, store: &NodeStore<RingEnv>) {
+        let poller = PolicyPoller {
+            env: self.env.clone(),
+            store: store.clone(),
+            runner: self.node.runner.clone(),
+            access: Arc::clone(&self.shared.access),
+            has_peer_authentication: self.shared.options.tls.is_for_peers(),
+        };
+        poller.start(self.shared.options.new_root_password.clone());
     }
 
     fn links(&self) -> Links<RingEnv> {

@@ -3,5 +3,6 @@
 
 pub mod address;
 pub mod duration;
+pub mod password;
 pub mod path;
 pub mod text;

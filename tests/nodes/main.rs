@@ -5,6 +5,7 @@
 
 mod processes;
 
+mod access;
 mod audit;
 mod backup;
 mod chaos;

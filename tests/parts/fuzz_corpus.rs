@@ -21,6 +21,11 @@ fn replay(target: &str, run: fn(&[u8])) {
 }
 
 #[test]
+fn policies_and_tokens_are_replayed() {
+    replay("access", targets::access::access);
+}
+
+#[test]
 fn segments_are_replayed() {
     replay("segment", targets::segment);
 }

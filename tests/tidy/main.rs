@@ -37,6 +37,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("raft", &["ids", "planted"]),
     ("kv", &["ids", "planted"]),
     ("mvcc", &["ids", "planted", "kv"]),
+    ("auth", &["kv", "mvcc"]),
     ("env", &["ids"]),
     ("metrics", &["env"]),
     ("wire", &[]),
@@ -61,6 +62,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "raft",
             "kv",
             "mvcc",
+            "auth",
             "log",
             "route",
             "tables",
@@ -79,8 +81,8 @@ const LAYERS: &[(&str, &[&str])] = &[
     (
         "edge",
         &[
-            "ids", "planted", "kv", "mvcc", "route", "shard", "wire", "env", "metrics", "config", "tls",
-            "http2",
+            "ids", "planted", "kv", "mvcc", "auth", "route", "shard", "wire", "env", "metrics", "config",
+            "tls", "http2",
         ],
     ),
     ("client", &["ids", "planted", "input", "tls", "route", "wire"]),

@@ -50,6 +50,11 @@ pub struct Args {
     #[command(flatten)]
     pub tls: TlsArgs,
 
+    /// Logs in as this user, on both sides of --compare, and again every 4 minutes. Without a password,
+    /// loadgen takes it from LOADGEN_PASSWORD or asks for it.
+    #[arg(long, value_name = "NAME[:PASSWORD]")]
+    pub user: Option<String>,
+
     /// The service to measure.
     ///
     /// kv: the key-value store, with one call per operation. pipeline: the same over Pipeline streams,

@@ -14,6 +14,7 @@ use super::compare::{self, CompareSettings, PAUSE};
 use super::limit::Limits;
 use super::{Args, Arrivals, KeyDistribution, Kind, Output, RouteTo, Target, ValueSizes, Workload};
 use crate::audit::MARK_BYTES;
+use crate::login::Login;
 use crate::method::Method;
 use crate::output::ReportFile;
 use crate::schedule::LATE_NS;
@@ -49,6 +50,8 @@ pub struct Settings {
     pub endpoints: Vec<String>,
     /// `None`: plain text.
     pub tls: Option<ClientTls>,
+    /// The user and its token.
+    pub login: Login,
     /// The service to measure.
     pub target: Target,
     /// The operations.
@@ -168,6 +171,7 @@ impl Settings {
         Ok(Self {
             endpoints,
             tls,
+            login: Login::of(args.user.as_deref()).map_err(|text| usage_error(&text))?,
             target: args.target,
             workload,
             preload: args.preload,

@@ -17,6 +17,7 @@ use crate::audit::event::{Event, FinalRead, Outcome, Request};
 use crate::audit::verdict::Verdict;
 use crate::audit::{check, mark, response};
 use crate::control::{ControlError, Session, call, dial, limited};
+use crate::login::Login;
 use crate::message::Message;
 use crate::method::Method;
 use crate::shared::Shared;
@@ -70,6 +71,7 @@ async fn read_all(settings: &Settings, shared: &Arc<Shared>, keys: &[Box<[u8]>])
             shared: Arc::clone(shared),
             endpoints: settings.endpoints.clone(),
             tls: settings.tls.clone(),
+            login: settings.login.clone(),
             node,
             session: None,
             until: Instant::now() + TIME_MAX,
@@ -95,6 +97,7 @@ struct Reader {
     shared: Arc<Shared>,
     endpoints: Vec<String>,
     tls: Option<ClientTls>,
+    login: Login,
     node: usize,
     session: Option<Session>,
     until: Instant,
@@ -134,7 +137,10 @@ impl Reader {
     async fn ask(&mut self, key: &[u8]) -> Result<Vec<u8>, ControlError> {
         let mut session = match self.session.take() {
             Some(session) => session,
-            None => dial(&self.endpoints[self.node % self.endpoints.len()], self.tls.as_ref()).await?,
+            None => {
+                dial(&self.endpoints[self.node % self.endpoints.len()], self.tls.as_ref(), &self.login)
+                    .await?
+            }
         };
         let mut message = Vec::new();
         Message { method: self.method, key, value: b"", number: 0 }.write(&mut message);

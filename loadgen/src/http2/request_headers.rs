@@ -11,11 +11,14 @@
 //! - All fields of a connection fit into the server's dynamic table. No field is ever evicted, so the order
 //!   of insertion determines its index. If the fields do not fit, or if the server asks for a smaller table
 //!   than the default, all fields are sent as text and the table stays empty.
+//! - Only the first token of a run enters the table. Later ones are sent as text.
 
 use std::rc::Rc;
 
 use distribkv::http2::hpack::DYNAMIC;
 use distribkv::http2::hpack::encoder::{Encoder, Entered, HeaderField};
+
+use crate::login::Tokens;
 
 /// Indexes of the fields that every request has, before its path and after it.
 const BEFORE_PATH: [usize; 1] = [0];
@@ -55,6 +58,8 @@ impl Field {
 #[derive(Debug)]
 pub struct RequestHeaders {
     fields: Vec<Field>,
+    /// If set, the last field is the first token.
+    tokens: Option<Tokens>,
 }
 
 impl RequestHeaders {
@@ -69,7 +74,17 @@ impl RequestHeaders {
         assert_eq!(fields[TIMEOUT].name, "grpc-timeout");
         fields.extend(paths.iter().map(|path| Field { index: 4, name: ":path", value: (*path).to_owned() }));
         assert!(fields.len() <= FIELDS_MAX, "{} fields", fields.len());
-        Self { fields }
+        Self { fields, tokens: None }
+    }
+
+    /// Adds the field `token`, if there is a token.
+    pub fn with_tokens(mut self, mut tokens: Tokens) -> Self {
+        let first = tokens.borrow_and_update().clone();
+        if let Some(first) = first {
+            self.fields.push(Field { index: 0, name: "token", value: first.to_string() });
+            self.tokens = Some(tokens);
+        }
+        self
     }
 }
 
@@ -106,6 +121,14 @@ impl HeaderEncoder {
             let field = self.headers.fields[at].as_header();
             self.hpack.encode_indexed(field, &mut self.table_entries[at], out);
         }
+        let Some(tokens) = &self.headers.tokens else { return };
+        let last = self.headers.fields.len() - 1;
+        let first = self.headers.fields[last].as_header();
+        if !matches!(tokens.has_changed(), Ok(true)) {
+            self.hpack.encode_indexed(first, &mut self.table_entries[last], out);
+        } else if let Some(value) = tokens.borrow().as_deref() {
+            Encoder::encode_literal(HeaderField { value, ..first }, out);
+        }
     }
 }
 
@@ -121,6 +144,21 @@ mod tests {
         let mut out = Vec::new();
         writer.write(path, kind, &mut out);
         out
+    }
+
+    #[test]
+    fn a_renewed_token_replaces_the_indexed_one() {
+        let (login, tokens) = tokio::sync::watch::channel(Some("old".into()));
+        let headers = RequestHeaders::new("h:1", "5S", &["/a/B"]).with_tokens(tokens);
+        let mut encoder = HeaderEncoder::new(Rc::new(headers));
+        let mut next = || {
+            let mut out = Vec::new();
+            encoder.write(0, StreamKind::Call, &mut out);
+            out
+        };
+        assert!(next().ends_with(b"\x40\x05token\x03old") && next().ends_with(&[0xbe]));
+        login.send_replace(Some("new".into()));
+        assert!(next().ends_with(b"\xbf\x00\x05token\x03new"));
     }
 
     #[test]

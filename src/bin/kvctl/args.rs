@@ -8,6 +8,7 @@ use clap::{Parser, Subcommand, ValueEnum};
 use distribkv::input::{address, duration, path};
 use distribkv::tls::TlsArgs;
 
+use crate::access_args::AccessCommand;
 use crate::failure::Failure;
 
 // Each paragraph is one line, which clap wraps to the width of the terminal.
@@ -28,7 +29,7 @@ KVCTL_CACERT, KVCTL_CERT and KVCTL_KEY replace missing flags.
 Exit status:
   0  success
   1  negative result: key not found, comparison failed, `otherwise` applied, a node not serving
-  2  invalid command line or request
+  2  invalid command line or request, or access denied
   3  nothing was executed: cluster unreachable, overloaded, or its disks full
   4  unknown outcome, or it could not be printed: the change was made, or may still be made
 
@@ -91,6 +92,10 @@ pub struct Args {
     pub endpoints: Option<Vec<String>>,
     #[command(flatten)]
     pub tls: TlsArgs,
+    /// Logs in as this user. Without a password, kvctl takes it from KVCTL_PASSWORD or asks for it [env:
+    /// KVCTL_USER]
+    #[arg(long, value_name = "NAME[:PASSWORD]", global = true)]
+    pub user: Option<String>,
     /// Output format: text, or json with one object per line
     #[arg(
         long,
@@ -306,6 +311,8 @@ pub enum Command {
         #[arg(value_parser = path::parser())]
         file: PathBuf,
     },
+    #[command(flatten)]
+    Access(AccessCommand),
 }
 
 #[derive(Debug, clap::Args)]

@@ -18,6 +18,7 @@ use distribkv::wire::health::health_check_response::ServingStatus;
 use distribkv::wire::v1;
 use serde_json::{Value, json};
 
+use crate::access;
 use crate::args::{
     Args, Command, ENDPOINTS_VARIABLE, Format, ImportArgs, KeyspaceName, WatchArgs, endpoints,
 };
@@ -47,7 +48,7 @@ pub async fn run(args: Args) -> Result<(), Failure> {
     let options = Options { timeout, connect_timeout: defaults.connect_timeout.min(timeout), ..defaults };
     let endpoints = endpoints(args.endpoints, std::env::var_os(ENDPOINTS_VARIABLE))?;
     let tls = args.tls.or_variables("KVCTL").load(endpoints.scheme).map_err(Failure::Tls)?;
-    let security = Security::default().with_tls(tls);
+    let security = Security::default().with_tls(tls).with_credentials(access::credentials(args.user)?);
     let clerk = Clerk::connect_secure(endpoints.addresses, options, security).map_err(Failure::Endpoint)?;
     let data_timeout = args.timeout.unwrap_or(backup::DATA_TIMEOUT_DEFAULT);
     let keyspace = is_ordered(&args.command, args.keyspace)?.then(|| clerk.keyspace());
@@ -135,6 +136,7 @@ impl Run {
             Command::Status { all: true } => self.status(Detail::Everything).await,
             Command::Status { all: false } => self.status(Detail::Nodes).await,
             Command::Stages { interval } => self.stages(interval).await,
+            Command::Access(command) => access::run(&self.clerk, self.format, command).await,
             Command::Shards => self.shards().await,
             Command::Health { service, watch: true } => self.watch(&service).await,
             Command::Health { service, watch: false } => self.health(&service).await,
@@ -313,13 +315,19 @@ impl Run {
     /// Requests the status of every node. The client first asks the endpoints, then one of them for the
     /// routing table, and then the other nodes in it. Two of these steps may have to wait for unresponsive
     /// nodes, so each gets less than half of the timeout.
-    async fn nodes(&self) -> Vec<NodeStatus> {
-        self.clerk.with_timeout(self.timeout * 2 / 5).status().await
+    /// Fails if no node answers and one of them denies access.
+    async fn nodes(&self) -> Result<Vec<NodeStatus>, Failure> {
+        let nodes = self.clerk.with_timeout(self.timeout * 2 / 5).status().await;
+        let mut errors = nodes.iter().filter_map(|node| node.status.as_ref().err());
+        match errors.find(|error| matches!(error, Error::ChangeRequest { .. })) {
+            Some(denied) if nodes.iter().all(|node| node.status.is_err()) => Err(denied.clone().into()),
+            _ => Ok(nodes),
+        }
     }
 
     /// Prints the status of every node. Unreachable nodes are an error only if no node answers.
     async fn status(&self, detail: Detail) -> Result<(), Failure> {
-        let nodes = self.nodes().await;
+        let nodes = self.nodes().await?;
         let groups = Groups::read(&self.clerk, &nodes).await;
         match self.format {
             Format::Json => {
@@ -339,12 +347,12 @@ impl Run {
 
     /// Prints how long requests spent in each stage between two samples.
     async fn stages(&self, interval: Duration) -> Result<(), Failure> {
-        let before = self.nodes().await;
+        let before = self.nodes().await?;
         if before.iter().all(|node| node.status.is_err()) {
             return Err(Failure::Unreachable);
         }
         tokio::time::sleep(interval).await;
-        let after = self.nodes().await;
+        let after = self.nodes().await?;
         if after.iter().all(|node| node.status.is_err()) {
             return Err(Failure::Unreachable);
         }
@@ -533,7 +541,7 @@ fn json_of_result(result: &v1::OperationResult) -> Value {
 }
 
 /// A key or value from the command line, unescaped if `--escaped` is given.
-fn bytes_of(argument: OsString, escaped: bool) -> Result<Bytes, Failure> {
+pub fn bytes_of(argument: OsString, escaped: bool) -> Result<Bytes, Failure> {
     if !escaped {
         return Ok(argument.into_vec().into());
     }

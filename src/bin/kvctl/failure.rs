@@ -65,6 +65,8 @@ pub enum Failure {
     Client(Error),
     /// With `--escaped`, an argument contains an invalid escape sequence.
     Escaped(OsString, EscapeFault),
+    /// A password cannot be read, for this reason.
+    Password(String),
     /// The prefix is empty, and would delete every key.
     EmptyPrefix,
     /// This number of keys was deleted before a call failed.
@@ -119,6 +121,7 @@ impl Failure {
                 USAGE
             }
             Self::Tls(_) | Self::Create(..) | Self::Escaped(..) | Self::EmptyPrefix => USAGE,
+            Self::Password(_) => USAGE,
             Self::PartlyDeleted(1.., _) | Self::PartlyImported(..) => UNKNOWN,
             Self::OnlyInKeyspace(_) | Self::NotEmpty(_) => USAGE,
             Self::Watch(_, WatchError::Compacted { .. }) => NEGATIVE,
@@ -216,6 +219,7 @@ impl fmt::Display for Failure {
             Self::PartlyImported(keys, fault) => {
                 write!(f, "import stopped after {keys} keys: {fault}; repeat it with --overwrite")
             }
+            Self::Password(reason) => f.write_str(reason),
             Self::EmptyPrefix => f.write_str("--prefix is empty: this would delete every key"),
             Self::PartlyDeleted(keys, error) => {
                 write!(f, "{keys} keys were deleted, then a call failed: {error}; repeat the command")

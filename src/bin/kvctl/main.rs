@@ -1,5 +1,7 @@
 //! kvctl: the command-line client of distribKV. This file starts it and sets the exit status.
 
+mod access;
+mod access_args;
 mod args;
 mod backup;
 mod base64;

@@ -36,7 +36,7 @@ fn print_bytes(bytes: &[u8]) -> Result<(), Failure> {
 
 /// Adds bytes to an object: as text if they are valid UTF-8, otherwise as base64, with `_base64` appended to
 /// the name.
-fn put_bytes(object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
+pub fn put_bytes(object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
     match std::str::from_utf8(bytes) {
         Ok(text) => object.insert(name.to_owned(), text.into()),
         Err(_) => object.insert(format!("{name}_base64"), base64::encode(bytes).into()),

@@ -323,6 +323,12 @@ pub struct NodeArgs {
     /// nodes [default: 100].
     #[arg(long, value_name = "MS", value_parser = millis)]
     pub heartbeat_ms: Option<u64>,
+    /// Lifetime of the token from a login in seconds, or a duration such as 10m [default: 3600].
+    #[arg(long, value_name = "S", value_parser = |text: &str| duration::parse_whole(text, Unit::Seconds))]
+    pub auth_token_ttl: Option<u64>,
+    /// Set the lost password of the user root to the first line of this file. Needed for one start only.
+    #[arg(long, value_name = "FILE", value_parser = path::parser())]
+    pub reset_root_password: Option<PathBuf>,
     /// Recover this node under its id after its data directory was permanently lost.
     ///
     /// The node starts with an empty directory and fetches all data from the other nodes. It may have
@@ -395,6 +401,15 @@ impl NodeArgs {
         Ok(self.recover.map(|cluster| LostDirectory { at: RecoveredAt(now), cluster }))
     }
 
+    /// The password in the file of `--reset-root-password`.
+    pub fn new_root_password(&self) -> Result<Option<String>, String> {
+        let Some(file) = &self.reset_root_password else { return Ok(None) };
+        let failed = |reason| format!("--reset-root-password {}: {reason}", file.display());
+        let password = text::read(file).map_err(failed)?.lines().next().unwrap_or_default().to_owned();
+        distribkv::auth::check_password(&password).map_err(failed)?;
+        Ok(Some(password))
+    }
+
     /// The deliberate bug to enable.
     pub fn planted(&self) -> Result<Planted, String> {
         #[cfg(debug_assertions)]
@@ -456,6 +471,7 @@ impl NodeArgs {
             LogFormat::Text => text("text"),
             LogFormat::Json => text("json"),
         });
+        put(&mut node, "auth_token_ttl_s", self.auth_token_ttl.map(|value| value.to_string()));
         put(&mut node, "log_format", format);
         put(&mut node, "log_level", self.log_level.as_deref().map(text));
         cluster + &node

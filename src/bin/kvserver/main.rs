@@ -79,9 +79,10 @@ fn run_node(args: &NodeArgs) -> Result<(), Exit> {
     heap::keep(&settings);
     let planted = args.planted().map_err(Exit::Usage)?;
     let recovery = args.recovery(&settings).map_err(Exit::Usage)?;
+    let new_root_password = args.new_root_password().map_err(Exit::Usage)?;
     serve::follow_parent(args.die_with_parent)?;
     logging::start(&settings)?;
-    serve::run(settings, args.profile_name(), recovery, planted)
+    serve::run(settings, args.profile_name(), recovery, new_root_password, planted)
 }
 
 /// Makes a panic on any thread abort the process: a node must not continue without one of its executors.

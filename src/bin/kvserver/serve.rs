@@ -40,6 +40,7 @@ pub fn run(
     settings: Settings,
     profile: String,
     recovery: Option<LostDirectory>,
+    new_root_password: Option<String>,
     planted: Planted,
 ) -> Result<(), Exit> {
     let starting = Starting::default();
@@ -75,6 +76,7 @@ pub fn run(
         connections_max: connections_max(open_files_max, cores),
         tls,
         spin: busy_poll_limit(&settings, gather::cpu_quota_milli()),
+        new_root_password,
         starting,
         announce,
         exit_text: recover::exit_text,

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
 use tonic::metadata::MetadataValue;
-use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
 use crate::client::clerk::Clerk;
 use crate::client::error::{Cause, Error, Reaction, Reason, Setback};
+use crate::client::login::UserChannel;
 use crate::client::routing::TARGETS_MAX;
 use crate::client::rpc;
 use crate::client::status::Verdict;
@@ -101,7 +101,7 @@ impl Caller {
         &self,
         access: Access,
         message: M,
-        send: impl Fn(Channel, Request<M>) -> F,
+        send: impl Fn(UserChannel, Request<M>) -> F,
     ) -> Result<T, Error> {
         Ok(self.call_with_address(access, message, send).await?.response)
     }
@@ -110,7 +110,7 @@ impl Caller {
         &self,
         access: Access,
         message: M,
-        send: impl Fn(Channel, Request<M>) -> F,
+        send: impl Fn(UserChannel, Request<M>) -> F,
     ) -> Result<Answered<T>, Error> {
         let (options, started) = (&self.clerk.options, Instant::now());
         let remaining = || options.timeout.saturating_sub(started.elapsed());
@@ -161,7 +161,7 @@ impl Caller {
 }
 
 /// A client without a size limit for answers, which the etcd API does not have either.
-pub(super) fn kv_client(channel: Channel) -> KvClient<Channel> {
+pub(super) fn kv_client(channel: UserChannel) -> KvClient<UserChannel> {
     KvClient::new(channel).max_decoding_message_size(usize::MAX)
 }
 

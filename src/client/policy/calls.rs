@@ -275,11 +275,14 @@ impl<P: Clone, A> Policy<P, A> {
         self.timers.insert((call.wake_at, Timer::Call(id)));
     }
 
+    /// The calls that wait for the routing table.
+    pub(super) fn calls_without_table(&self) -> BTreeSet<CallId> {
+        self.calls.iter().filter(|(_, call)| call.phase == Phase::Table).map(|(id, _)| *id).collect()
+    }
+
     /// Continues the calls that waited for the routing table.
     pub(super) fn resume_calls_without_table(&mut self) {
-        let waiting: Vec<_> =
-            self.calls.iter().filter(|(_, call)| call.phase == Phase::Table).map(|(id, _)| *id).collect();
-        for id in waiting {
+        for id in self.calls_without_table() {
             self.advance(id);
         }
     }
@@ -291,7 +294,7 @@ impl<P: Clone, A> Policy<P, A> {
         self.fail_queued(waiting.map(|(id, _)| *id).collect(), setback);
     }
 
-    /// Ends calls that waited for a session which could not be opened.
+    /// Ends calls that waited for a session or a routing table which was refused.
     pub(super) fn fail_queued(&mut self, queued: BTreeSet<CallId>, setback: &Setback) {
         for id in queued {
             if let Some(call) = self.calls.get_mut(&id) {

@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use crate::client::backoff::RetryState;
-use crate::client::error::{Cause, Setback};
+use crate::client::error::{Cause, Reason, Setback};
 use crate::client::message::{Answer, Request};
 use crate::client::policy::{Attempt, Outcome, Policy, Purpose, Timer, delay_after};
 
@@ -70,6 +70,10 @@ impl<P: Clone, A> Policy<P, A> {
                 let address = self.routing.address(attempt.target);
                 let detail = "the answer belongs to another request".to_owned();
                 (None, Setback { address, cause: Cause::Unanswered, detail })
+            }
+            // Access control has refused the client, which a retry does not change.
+            Outcome::Refused(refusal, setback) if refusal.reason == Reason::Invalid => {
+                return self.fail_queued(self.calls_without_table(), &setback);
             }
             Outcome::Refused(refusal, setback) => (Some(refusal), setback),
             Outcome::Lost(setback) => (None, setback),

@@ -6,10 +6,13 @@ use bytes::Bytes;
 use futures_lite::future::or;
 use prost::Message;
 
+use super::auth_error::of_access;
 use super::convert::signed;
-use super::error;
 use super::options::EtcdOptions;
+use super::{auth_leases, error};
+use crate::auth::{Denied, Rights};
 use crate::edge::Edge;
+use crate::edge::access::Caller;
 use crate::edge::budget::{Budget, Reservation};
 use crate::edge::frame::{self, Messages, ReadError};
 use crate::edge::guard::{Guarded, guard};
@@ -36,7 +39,7 @@ pub(in crate::edge) struct Call<'a, E: Env, S: Store> {
     pub(in crate::edge) deadline: Option<Instant>,
     /// Whether the client sent `hasleader`.
     pub(in crate::edge) requires_leader: bool,
-    pub(in crate::edge) is_tls: bool,
+    pub(in crate::edge) caller: Caller,
 }
 
 /// The encoded answer of a unary call.
@@ -111,8 +114,35 @@ impl<E: Env, S: Store> Call<'_, E, S> {
         }
     }
 
-    /// Runs a command that has passed its `check`.
+    /// Checks a permission of the caller, if access control is on.
+    pub(super) fn authorize(
+        &self,
+        requirement: impl FnOnce(Rights<'_>) -> Result<(), Denied>,
+    ) -> Result<(), Status> {
+        self.edge.access().check(&self.caller, requirement).map_err(of_access)
+    }
+
+    /// Checks the permissions for a command and its leases.
+    pub(super) async fn authorize_command(&self, command: &Command) -> Result<(), Status> {
+        self.authorize(|rights| rights.command(command))?;
+        match auth_leases::permits_all(self) {
+            true => Ok(()),
+            false => Box::pin(auth_leases::check_command(self, command)).await,
+        }
+    }
+
+    /// Runs long work only while the caller has a permission.
+    pub(super) async fn while_permitted<T>(
+        &self,
+        requirement: impl Fn(Rights<'_>) -> Result<(), Denied>,
+        work: impl Future<Output = Result<T, Status>>,
+    ) -> Result<T, Status> {
+        or(async { Err(of_access(self.edge.access().revoked(&self.caller, requirement).await)) }, work).await
+    }
+
+    /// Runs a command that has passed its `check`, if the caller has the permissions.
     pub(super) async fn change(&self, command: Command) -> Result<Served<Answer>, Status> {
+        self.authorize_command(&command).await?;
         self.edge.keyspace().change(command, self.due()).await.map_err(|error| self.status_of(&error))
     }
 

@@ -20,7 +20,7 @@ pub(super) async fn member_list<E: Env, S: Store>(
         call.read(Query::Summary, Consistency::Linearizable).await?;
     }
     // Clients replace their endpoints by these URLs, so they get the scheme that they use.
-    let scheme = if call.is_tls { "https" } else { "http" };
+    let scheme = if call.caller.client().is_tls { "https" } else { "http" };
     let member = |NodeAddress { node, address }| {
         let urls = vec![format!("{scheme}://{address}")];
         pb::Member {

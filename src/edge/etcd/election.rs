@@ -6,6 +6,7 @@ use super::error;
 use super::lock_queue::{self as queue, equals, found, only_if};
 use super::lock_waiter::{Claim, Granted, Waiter};
 use super::method::ElectionCall;
+use crate::auth::Action;
 use crate::edge::frame::{Messages, ReadError};
 use crate::edge::guard::{Guarded, guard};
 use crate::edge::keyspace::Keyspace;
@@ -83,6 +84,7 @@ async fn leader<E: Env, S: Store>(call: &Call<'_, E, S>, message: RawMessage) ->
     let (pb::LeaderRequest { name }, _reserved) = message.decode()?;
     let query = leader_query(queue::keys_of(&name));
     query.check().map_err(error::of_refusal)?;
+    call.authorize(|rights| rights.query(&query))?;
     let served = call.read(query, Consistency::Linearizable).await?;
     let kv = found(&served.value, 0).cloned().ok_or_else(|| queue::unknown(NO_LEADER))?;
     let frame = encode(&pb::LeaderResponse { header: call.header(&served), kv: Some(key_value(kv)) })?;
@@ -108,9 +110,11 @@ async fn observe<E: Env, S: Store>(call: &Call<'_, E, S>, mut messages: Messages
     };
     let Ok(mut answers) = reply.start(edge, call.deadline) else { return };
     let keys = queue::keys_of(&name);
-    let mut observer = Observer { call, keys, watches: None, events: Vec::new().into_iter(), leader: None };
+    let mut observer =
+        Observer { call, keys: keys.clone(), watches: None, events: Vec::new().into_iter(), leader: None };
     let status = loop {
         let next = queue::interruptible(call, async { encode(&observer.next().await?) });
+        let next = call.while_permitted(|rights| rights.range(Action::Read, &keys), next);
         let frame = match guard(edge.env(), None, |context| answers.poll_gone(context), next).await {
             Guarded::Done(Ok(frame)) => frame,
             Guarded::Done(Err(status)) => break status,

@@ -15,7 +15,8 @@ use prost::Message as _;
 
 use super::call::Call;
 use super::convert::signed;
-use super::error;
+use super::{auth_leases, error};
+use crate::auth::Action;
 use crate::edge::frame::{self, Messages, ReadError};
 use crate::edge::guard::{Guarded, guard};
 use crate::edge::reply::{Answers, Reply, SendError};
@@ -23,6 +24,7 @@ use crate::edge::status::Status;
 use crate::edge::store::Store;
 use crate::env::Env;
 use crate::mvcc::LeaseId;
+use crate::route::call::Consistency;
 use crate::wire::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
 
 /// The most concurrent renewals of one stream.
@@ -38,7 +40,8 @@ struct Batch {
 pub(super) async fn serve<E: Env, S: Store>(call: &Call<'_, E, S>, mut messages: Messages, reply: Reply) {
     let Ok(mut answers) = reply.start(call.edge, call.deadline) else { return };
     let interrupted = async { Err(call.interrupted().await) };
-    let outcome = or(interrupted, answer_all(call, &mut messages, &mut answers)).await;
+    let answering = or(interrupted, answer_all(call, &mut messages, &mut answers));
+    let outcome = call.while_permitted(|rights| rights.any_key(Action::Write), answering).await;
     answers.finish(outcome);
 }
 
@@ -79,6 +82,12 @@ async fn next_batch<E: Env, S: Store>(call: &Call<'_, E, S>, messages: &mut Mess
         }
         if batch.end.is_none() && leases.len() < BATCH_MAX {
             next = poll_once(messages.next()).await;
+        }
+    }
+    // One at a time, because a lease may have many keys. The local replica answers without a round trip.
+    for lease in &leases {
+        if let Err(status) = auth_leases::check(call, *lease, Consistency::Stale).await {
+            return Batch { end: Some(Err(status)), ..batch };
         }
     }
     for outcome in join_all(leases.into_iter().map(|lease| renew(call, lease))).await {

@@ -5,7 +5,8 @@ use prost::Message;
 use super::call::{Call, Response, encode};
 use super::convert::signed;
 use super::method::LeaseCall;
-use super::{error, large_reads};
+use super::{auth_leases, error, large_reads};
+use crate::auth::Action;
 use crate::edge::keyspace::KeyspaceError;
 use crate::edge::message::RawMessage;
 use crate::edge::status::{Code, Status};
@@ -84,6 +85,7 @@ async fn time_to_live<E: Env, S: Store>(
             Err(error) => return Err(call.lease_status_of(&error)),
         };
     }
+    auth_leases::check_keys(call, Action::Read, &keys).await?;
     let (ttl, granted_ttl) = (signed(time.remaining), signed(time.granted));
     Ok(pb::LeaseTimeToLiveResponse { ttl, granted_ttl, keys, ..missing })
 }

@@ -110,6 +110,7 @@ pub(super) async fn change<E: Env, S: Store>(
     command: Command,
 ) -> Result<Served<Answer>, Status> {
     command.check().map_err(|refusal| status_of(call, &KeyspaceError::Refused(refusal)))?;
+    call.authorize_command(&command).await?;
     call.edge.keyspace().change(command, call.due()).await.map_err(|error| status_of(call, &error))
 }
 

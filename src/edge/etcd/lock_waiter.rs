@@ -12,10 +12,12 @@ use std::pin::Pin;
 
 use bytes::Bytes;
 
+use super::auth_leases;
 use super::call::Call;
 use super::convert::signed;
 use super::lock_queue::{self as queue, equals, found, has_succeeded, only_if};
 use super::{error, lease};
+use crate::auth::{Action, Rights};
 use crate::edge::keyspace::{KeyspaceError, Served};
 use crate::edge::status::Status;
 use crate::edge::store::Store;
@@ -23,6 +25,7 @@ use crate::edge::watch::Create;
 use crate::env::{Env, Instant};
 use crate::ids::Revision;
 use crate::mvcc::{Answer, Command, KeyRange, LeaseId, Op, Operand, Query, Range, Returned, Txn};
+use crate::route::call::Consistency;
 use crate::wire::etcdserverpb::{LeaseGrantRequest, ResponseHeader};
 
 /// The TTL of the lease for a request without one, in seconds.
@@ -84,7 +87,13 @@ impl<'a, E: Env, S: Store> Waiter<'a, E, S> {
 
     /// Waits for the first place. [`Self::finish`] has to follow, also if this future is dropped.
     pub(super) async fn acquire(&mut self, claim: Claim) -> Result<Granted, Status> {
-        let outcome = queue::interruptible(self.call, self.wait_in_queue(claim)).await;
+        let (call, keys) = (self.call, queue::keys_of(&claim.name));
+        let uses_queue =
+            |rights: Rights<'_>| rights.range(Action::Read, &keys).and(rights.range(Action::Write, &keys));
+        auth_leases::check(call, claim.lease, Consistency::Linearizable).await?;
+        let outcome = call
+            .while_permitted(uses_queue, Box::pin(queue::interruptible(call, self.wait_in_queue(claim))))
+            .await;
         // A node that shuts down waits only for unanswered calls.
         if outcome.is_err() && self.call.has_leader() {
             self.withdraw().await;

@@ -9,6 +9,7 @@
 //! | `lease`, `keep_alive` | leases |
 //! | `watch` | watches |
 //! | `lock`, `election`, `lock_queue`, `lock_waiter` | locks; elections; their keys; a call that waits |
+//! | `auth`, `auth_error`, `auth_leases` | users and roles; errors of access control; access to leases |
 //! | `cluster`, `maintenance` | members; status, alarms, hashes, compaction, leadership |
 
 use super::frame::Messages;
@@ -34,6 +35,9 @@ mod lock;
 mod election;
 mod cluster;
 mod maintenance;
+mod auth;
+pub(super) mod auth_error;
+mod auth_leases;
 
 use call::Call;
 use method::EtcdMethod;
@@ -62,7 +66,7 @@ pub(super) async fn serve<E: Env, S: Store>(
             Box::pin(call.unary(messages, reply, |message| cluster::member_list(call, message))).await;
         }
         EtcdMethod::Auth(method) => {
-            reply.fail(call.edge, &Status::unimplemented(format!("{method:?} is not served")));
+            Box::pin(call.unary(messages, reply, |message| auth::answer(call, method, message))).await;
         }
         EtcdMethod::Maintenance(method) => {
             Box::pin(call.unary(messages, reply, |message| maintenance::answer(call, method, message))).await;

@@ -15,6 +15,7 @@ use prost::Message;
 use super::call::Call;
 use super::convert::signed;
 use super::error;
+use crate::auth::Action;
 use crate::edge::frame::{Messages, ReadError};
 use crate::edge::guard::{Guarded, guard};
 use crate::edge::keyspace::Keyspace;
@@ -37,8 +38,11 @@ const STALL: Duration = Duration::from_secs(1);
 const CHUNK_BYTES_MAX: usize = 256 << 10;
 /// Events up to this size are copied behind their header, so that the response takes one DATA frame.
 const JOINED_BYTES_MAX: usize = 4 << 10;
+/// The reason for a watcher without permission. Clients compare it with etcd's.
+const DENIED: &str = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
 
 enum Step {
+    PolicyChanged,
     Interrupted(Status),
     Request(Result<RawMessage, ReadError>),
     Hub(Result<Option<Response>, Failure>),
@@ -61,6 +65,7 @@ async fn relay<E: Env, S: Store>(
     let env = call.edge.env();
     let mut watches = call.edge.watches().open();
     let mut interrupted = pin!(call.interrupted());
+    let mut policy_changed = pin!(policy_change(call));
     let requests = stream::unfold(messages, |mut messages| async move {
         let next = messages.next_within(env, call.edge.limits().stall_timeout).await;
         Some((next.transpose()?, messages))
@@ -76,6 +81,7 @@ async fn relay<E: Env, S: Store>(
             pending().await
         };
         let work = or(request, async { Step::Hub(watches.step().await) });
+        let work = or(policy_changed.as_mut(), work);
         let work = or(async { Step::Interrupted(interrupted.as_mut().await) }, work);
         let step = match guard(env, call.deadline, |context| answers.poll_gone(context), work).await {
             Guarded::Done(step) => step,
@@ -83,10 +89,16 @@ async fn relay<E: Env, S: Store>(
             Guarded::Gone => return None,
         };
         match step {
+            Step::PolicyChanged => {
+                policy_changed.set(policy_change(call));
+                if let Err(status) = authorize_all(call, &watches) {
+                    return Some(status);
+                }
+            }
             Step::Interrupted(status) | Step::Request(Err(ReadError::Status(status))) => return Some(status),
             Step::Request(Err(ReadError::Gone)) => return None,
             Step::Request(Ok(message)) => match message.decode() {
-                Ok((request, _reserved)) => submit(&mut watches, request),
+                Ok((request, _reserved)) => submit(call, &mut watches, request),
                 Err(status) => return Some(status),
             },
             Step::Hub(Err(failure)) => return Some(error::of_failure(&failure)),
@@ -102,9 +114,36 @@ async fn relay<E: Env, S: Store>(
     }
 }
 
-fn submit<E: Env, S: Store>(watches: &mut WatchStream<E, Keyspace<E, S>>, request: pb::WatchRequest) {
+/// Waits for the first change of users or roles after this call.
+fn policy_change<'a, E: Env, S: Store>(call: &Call<'a, E, S>) -> impl Future<Output = Step> + use<'a, E, S> {
+    let changed = call.edge.access().changed();
+    async {
+        changed.await;
+        Step::PolicyChanged
+    }
+}
+
+/// Checks that the caller may still read the keys of every watcher.
+fn authorize_all<E: Env, S: Store>(
+    call: &Call<'_, E, S>,
+    watches: &WatchStream<E, Keyspace<E, S>>,
+) -> Result<(), Status> {
+    call.authorize(|rights| watches.ranges().try_for_each(|keys| rights.range(Action::Read, &keys)))
+}
+
+fn submit<E: Env, S: Store>(
+    call: &Call<'_, E, S>,
+    watches: &mut WatchStream<E, Keyspace<E, S>>,
+    request: pb::WatchRequest,
+) {
     match request.request_union {
-        Some(RequestUnion::CreateRequest(create)) => watches.create(create_of(create)),
+        Some(RequestUnion::CreateRequest(create)) => {
+            let create = create_of(create);
+            match call.authorize(|rights| rights.range(Action::Read, &create.keys)) {
+                Ok(()) => watches.create(create),
+                Err(_) => watches.reject(DENIED),
+            }
+        }
         Some(RequestUnion::CancelRequest(cancel)) => watches.cancel(WatchId(cancel.watch_id)),
         Some(RequestUnion::ProgressRequest(_)) => watches.request_progress(),
         // A request of a later version of the API.

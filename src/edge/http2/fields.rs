@@ -22,6 +22,8 @@ pub struct RequestFields {
     pub content_length: Option<u64>,
     /// Whether `hasleader` is true: an etcd client wants an error instead of waiting for a leader.
     pub requires_leader: bool,
+    /// `token`, or else `authorization`, without the prefix `Bearer `.
+    pub token: Option<Rc<str>>,
     /// The size of the header list, as defined by HTTP/2.
     pub list_bytes: usize,
     has_scheme: bool,
@@ -60,6 +62,8 @@ impl HeaderFields for RequestFields {
             b"content-length" => Name::ContentLength,
             b"grpc-encoding" => Name::Encoding,
             b"grpc-timeout" => Name::Timeout,
+            b"token" => Name::Token,
+            b"authorization" => Name::Authorization,
             b"hasleader" => Name::HasLeader,
             b"te" => Name::Te,
             b"connection" | b"keep-alive" | b"proxy-connection" | b"transfer-encoding" | b"upgrade" | b"" => {
@@ -95,6 +99,12 @@ impl HeaderFields for RequestFields {
             Name::Encoding if value == b"identity" => ParsedField::Ignored,
             Name::Encoding => ParsedField::Encoding(text()),
             Name::Timeout => ParsedField::Timeout(parse_timeout(value).ok_or_else(text)),
+            Name::Token | Name::Authorization if value.is_empty() => ParsedField::Ignored,
+            Name::Token => ParsedField::Token(text()),
+            Name::Authorization => {
+                let token = value.strip_prefix(b"Bearer ").unwrap_or(value);
+                ParsedField::Authorization(String::from_utf8_lossy(token).into())
+            }
             Name::HasLeader if value == b"true" => ParsedField::RequiresLeader,
             Name::Te if value == b"trailers" => ParsedField::Ignored,
             Name::Te | Name::Forbidden => ParsedField::Malformed,
@@ -121,6 +131,8 @@ impl HeaderFields for RequestFields {
                 self.is_malformed |=
                     self.content_length.replace(*length).is_some_and(|other| other != *length);
             }
+            ParsedField::Token(token) => self.token = Some(Rc::clone(token)),
+            ParsedField::Authorization(token) => _ = self.token.get_or_insert_with(|| Rc::clone(token)),
             ParsedField::RequiresLeader => self.requires_leader = true,
             ParsedField::Malformed => self.is_malformed = true,
             ParsedField::Ignored => {}
@@ -140,6 +152,8 @@ pub enum Name {
     Encoding,
     Timeout,
     HasLeader,
+    Token,
+    Authorization,
     Te,
     /// A forbidden name: an unknown pseudo-header, a connection-specific field, or one with invalid
     /// characters.
@@ -159,6 +173,8 @@ pub enum ParsedField {
     Encoding(Rc<str>),
     Timeout(Result<Duration, Rc<str>>),
     RequiresLeader,
+    Token(Rc<str>),
+    Authorization(Rc<str>),
     Malformed,
     Ignored,
 }
@@ -264,6 +280,17 @@ mod tests {
         assert_eq!(fields.encoding.as_deref(), Some("gzip"));
         let block = [REQUEST, &literal(0, b"grpc-encoding", b"identity")].concat();
         assert_eq!(decoder.decode(&block).expect("a valid header block").encoding, None);
+    }
+
+    #[test]
+    fn a_token_takes_precedence_over_authorization() {
+        let (token, bearer) = (literal(0, b"token", b"t"), literal(0, b"authorization", b"Bearer b"));
+        for (first, second, expected) in
+            [(&token, &bearer, "t"), (&bearer, &token, "t"), (&bearer, &bearer, "b")]
+        {
+            let fields = Decoder::<RequestFields>::new(4096).decode(&[REQUEST, first, second].concat());
+            assert_eq!(fields.expect("a valid header block").token.as_deref(), Some(expected));
+        }
     }
 
     #[test]

@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use super::{Edge, encode};
+use crate::edge::access::Caller;
 use crate::edge::budget::Budget;
 use crate::edge::frame::{Messages, ReadError};
 use crate::edge::guard::{Guarded, guard};
@@ -48,6 +49,7 @@ pub(in crate::edge) async fn snapshot<E: Env, S: Store>(
 pub(in crate::edge) async fn backup<E: Env, S: Store>(
     edge: &Edge<E, S>,
     budget: &Budget,
+    caller: &Caller,
     mut messages: Messages,
     mut reply: Reply,
     deadline: Option<Instant>,
@@ -82,6 +84,9 @@ pub(in crate::edge) async fn backup<E: Env, S: Store>(
             Guarded::TimedOut => break Err(Status::deadline_exceeded()),
             Guarded::Gone => return,
         };
+        if let Err(error) = edge.access().check(caller, |rights| rights.root()) {
+            break Err(error.into());
+        }
         let frame = match encode(edge, &v1::BackupResponse { chunk }) {
             Ok(frame) => frame,
             Err(status) => break Err(status),

@@ -8,6 +8,7 @@ use futures_lite::future::or;
 use prost::Message;
 
 use super::Edge;
+use super::access::Caller;
 use super::budget::{Budget, Reservation};
 use super::convert::answer;
 use super::convert::request::{self, Bounds, ShardRequest};
@@ -36,13 +37,14 @@ const ANSWER_BYTES_SHORT: usize = 16 << 10;
 pub(super) async fn answer_unary<E: Env, S: Store>(
     edge: &Edge<E, S>,
     budget: &Budget,
+    caller: &Caller,
     method: Unary,
     message: RawMessage,
     deadline: Instant,
 ) -> Result<Bytes, Status> {
     match method {
         Unary::Shard(call) => {
-            let (pending, _reserved) = send_to_shard(edge, call, message, deadline)?;
+            let (pending, _reserved) = send_to_shard(edge, caller, call, message, deadline)?;
             match answer(edge, budget, call, pending.answer.await)? {
                 Answer::Frame(frame) => Ok(frame),
                 Answer::NoRoom(bytes) => {
@@ -79,6 +81,7 @@ pub(super) struct Read {
 /// flight until the reservation is dropped.
 pub(super) fn send_to_shard<E: Env, S: Store>(
     edge: &Edge<E, S>,
+    caller: &Caller,
     call: ShardCall,
     message: RawMessage,
     deadline: Instant,
@@ -89,6 +92,7 @@ pub(super) fn send_to_shard<E: Env, S: Store>(
         || decode_request(edge, call, message),
     );
     let (ShardRequest { shard, request }, reserved) = decoded?;
+    edge.access().check_request(caller, &request)?;
     let read = match &request {
         Request::Query { query, consistency } => {
             Some(Read { shard, query: query.clone(), consistency: *consistency })

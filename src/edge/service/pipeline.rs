@@ -30,6 +30,7 @@ use prost::Message as _;
 use slab::Slab;
 
 use super::Edge;
+use crate::edge::access::Caller;
 use crate::edge::budget::{Budget, Reservation};
 use crate::edge::convert::request::{self, Bounds, ShardRequest};
 use crate::edge::convert::{answer, plain_put};
@@ -50,6 +51,7 @@ use v1::pipeline_response::Outcome;
 pub(in crate::edge) async fn serve<E: Env, S: Store>(
     edge: &Edge<E, S>,
     budget: &Budget,
+    caller: &Caller,
     messages: Messages,
     reply: Reply,
     deadline: Option<Instant>,
@@ -70,7 +72,7 @@ pub(in crate::edge) async fn serve<E: Env, S: Store>(
         round_start: Cell::new(None),
         counters: Rc::clone(&edge.inner.counters),
     };
-    let reader = read(edge, &state, messages, deadline);
+    let reader = read(edge, caller, &state, messages, deadline);
     if let Some(outcome) = run(reader, &state, &mut answers).await {
         answers.finish(outcome);
     }
@@ -243,6 +245,7 @@ async fn write<E: Env, O: PipelineOrder>(
 /// passes.
 async fn read<E: Env, S: Store>(
     edge: &Edge<E, S>,
+    caller: &Caller,
     state: &PipelineState<S::Pipeline>,
     mut messages: Messages,
     deadline: Option<Instant>,
@@ -267,13 +270,14 @@ async fn read<E: Env, S: Store>(
             // This is the shutdown of the core. If the client is gone, the read itself fails.
             Guarded::Gone => return Err(ReadError::Status(Status::shutting_down())),
         };
-        submit(edge, state, message, deadline).map_err(ReadError::Status)?;
+        submit(edge, caller, state, message, deadline).map_err(ReadError::Status)?;
     }
 }
 
 /// Submits one operation. An invalid one is answered immediately.
 fn submit<E: Env, S: Store>(
     edge: &Edge<E, S>,
+    caller: &Caller,
     state: &PipelineState<S::Pipeline>,
     message: RawMessage,
     deadline: Option<Instant>,
@@ -286,6 +290,10 @@ fn submit<E: Env, S: Store>(
     let begun = Begun { row: Row::of_operation(message.operation.as_ref()), at };
     match request::operation(message.operation, &bounds) {
         Ok(request) => {
+            if let Err(error) = edge.access().check_request(caller, &request.request) {
+                state.answer(message.tag, begun, Err(error.into()));
+                return Ok(());
+            }
             let operation = Operation { tag: message.tag, begun, bytes, _reserved: reserved };
             state.begin(operation, request, deadline.unwrap_or_else(|| at + edge.limits().deadline_default));
         }

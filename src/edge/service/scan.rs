@@ -25,6 +25,7 @@ use bytes::Bytes;
 use prost::Message as _;
 
 use super::{Edge, encode};
+use crate::edge::access::Caller;
 use crate::edge::budget::Budget;
 use crate::edge::convert::{answer, request};
 use crate::edge::frame::{Messages, ReadError};
@@ -47,6 +48,7 @@ const PAIR_OVERHEAD_BYTES: usize = 64;
 pub(in crate::edge) async fn serve<E: Env, S: Store>(
     edge: &Edge<E, S>,
     budget: &Budget,
+    caller: &Caller,
     mut messages: Messages,
     mut reply: Reply,
     deadline: Option<Instant>,
@@ -56,7 +58,7 @@ pub(in crate::edge) async fn serve<E: Env, S: Store>(
         let message = messages.single().await?;
         let (message, _reserved) = message.decode::<v1::ScanRequest>().map_err(ReadError::Status)?;
         let mut scan = Scan::new(edge, message).map_err(ReadError::Status)?;
-        let page = scan.page(edge, page_deadline()).await.map_err(ReadError::Status)?;
+        let page = scan.permitted_page(edge, caller, page_deadline()).await.map_err(ReadError::Status)?;
         Ok((scan, page))
     };
     let due = Some(page_deadline());
@@ -82,7 +84,7 @@ pub(in crate::edge) async fn serve<E: Env, S: Store>(
             Err(SendError::Gone) => return,
         }
         let due = page_deadline();
-        let next = scan.page(edge, due);
+        let next = scan.permitted_page(edge, caller, due);
         match guard(edge.env(), Some(due), |context| answers.poll_gone(context), next).await {
             Guarded::Done(Ok(next)) if next.kvs.is_empty() => break Ok(()),
             Guarded::Done(Ok(next)) => page = next,
@@ -95,6 +97,7 @@ pub(in crate::edge) async fn serve<E: Env, S: Store>(
 }
 
 struct Scan {
+    start: Bytes,
     end: Bytes,
     /// The number of keys that may still be returned; `None`: no limit.
     left: Option<u64>,
@@ -121,6 +124,17 @@ impl Part {
 }
 
 impl Scan {
+    /// The next page, if the caller may still read the whole range.
+    async fn permitted_page<E: Env, S: Store>(
+        &mut self,
+        edge: &Edge<E, S>,
+        caller: &Caller,
+        deadline: Instant,
+    ) -> Result<v1::ScanResponse, Status> {
+        edge.access().check(caller, |rights| rights.scan(&self.start, &self.end))?;
+        self.page(edge, deadline).await
+    }
+
     fn new<E: Env, S: Store>(edge: &Edge<E, S>, message: v1::ScanRequest) -> Result<Self, Status> {
         let consistency = request::consistency(message.consistency)?;
         let check = Query::Scan {
@@ -141,6 +155,7 @@ impl Scan {
         let is_empty = !message.end.is_empty() && message.start >= message.end;
         let shards = if is_empty { 0 } else { edge.store().identity().shards };
         Ok(Self {
+            start: message.start.clone(),
             end: message.end,
             left: (message.limit > 0).then_some(message.limit),
             keys: if message.keys_only { ScanKeys::KeysOnly } else { ScanKeys::Whole },

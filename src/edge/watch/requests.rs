@@ -65,6 +65,13 @@ impl Requests {
         self.bytes < QUEUED_BYTES_MAX
     }
 
+    /// The keys of the requested watchers.
+    pub(super) fn spans(&self) -> impl Iterator<Item = &Span> {
+        self.queue
+            .iter()
+            .filter_map(|request| if let Request::Create { span, .. } = request { Some(span) } else { None })
+    }
+
     pub(super) fn push(&mut self, request: Request) {
         self.bytes += request.weight();
         self.queue.push(request);

@@ -25,7 +25,7 @@ use super::throttle::{Account, Cost};
 use super::watchers::{self, Inbox, State, Watcher};
 use crate::env::Env;
 use crate::ids::Revision;
-use crate::mvcc::KEY_BYTES_MAX;
+use crate::mvcc::{KEY_BYTES_MAX, KeyRange};
 use crate::planted::PlantedBug;
 use crate::route::call::Failure;
 
@@ -93,6 +93,13 @@ impl<E: Env, K: Source> WatchStream<E, K> {
     #[must_use]
     pub fn has_room(&self) -> bool {
         self.requests.has_room()
+    }
+
+    /// The keys of all watchers, including those that are only requested.
+    pub fn ranges(&self) -> impl Iterator<Item = KeyRange> {
+        let created =
+            self.slots.values().map(|slot| self.shared.watchers.borrow()[*slot].cursor.scope.span.to_range());
+        created.chain(self.requests.spans().map(Span::to_range))
     }
 
     /// Requests a watcher. The response is [`Body::Created`] or [`Body::Rejected`].

@@ -2,6 +2,7 @@
 //!
 //! | module | content |
 //! |---|---|
+//! | `login` | access control of the status page |
 //! | `connection` | the task of a connection: limits, timeouts, keep-alive |
 //! | [`request`], `response` | the messages, without IO |
 //! | `routes` | the paths |
@@ -25,6 +26,7 @@ use crate::metrics::{Metric, Readings};
 pub mod request;
 pub mod source;
 mod connection;
+mod login;
 mod page;
 mod probes;
 mod response;

@@ -5,9 +5,11 @@
 pub(in crate::edge) enum Code {
     Ok,
     BadRequest,
+    Unauthorized,
     NotFound,
     MethodNotAllowed,
     RequestTimeout,
+    TooManyRequests,
     HeadTooLarge,
     Unavailable,
 }
@@ -18,9 +20,11 @@ impl Code {
         match self {
             Self::Ok => "200 OK",
             Self::BadRequest => "400 Bad Request",
+            Self::Unauthorized => "401 Unauthorized\r\nWWW-Authenticate: Basic realm=\"distribKV\"",
             Self::NotFound => "404 Not Found",
             Self::MethodNotAllowed => "405 Method Not Allowed\r\nAllow: GET, HEAD",
             Self::RequestTimeout => "408 Request Timeout",
+            Self::TooManyRequests => "429 Too Many Requests",
             Self::HeadTooLarge => "431 Request Header Fields Too Large",
             Self::Unavailable => "503 Service Unavailable",
         }

@@ -1,5 +1,6 @@
 //! Maps the path of a request to its response.
 
+use super::login;
 use super::page;
 use super::probes::{self, Check};
 use super::request::Request;
@@ -34,7 +35,6 @@ pub(super) async fn respond<E: Env, S: Store>(
     client: &ClientInfo,
     request: &Request,
 ) -> Response {
-    tracing::trace!(client = ?client.address, path = ?request.path, "HTTP request");
     let Some(route) = Route::of(&request.path) else {
         return Response::text(
             Code::NotFound,
@@ -45,7 +45,10 @@ pub(super) async fn respond<E: Env, S: Store>(
         return Response::text(Code::MethodNotAllowed, "only GET and HEAD are supported");
     }
     let response = match route {
-        Route::StatusPage => status_page(edge, request).await,
+        Route::StatusPage => match login::refusal(edge, client, request.authorization.as_deref()).await {
+            Some(refusal) => Ok(refusal),
+            None => status_page(edge, request).await,
+        },
         Route::Metrics => metrics(edge).await,
         Route::Health => Ok(probes::health(edge, request).await),
         Route::Checks(checks) => Ok(probes::run(edge, checks, request).await),

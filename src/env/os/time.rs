@@ -4,7 +4,7 @@ use std::fmt;
 use std::mem::MaybeUninit;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// The wall clock in milliseconds since 1970, or 0 before that. For timestamps that no decision depends on.
+/// The wall clock in milliseconds since 1970, or 0 before that. Replication never depends on it.
 #[must_use]
 pub fn unix_time_ms() -> u64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();

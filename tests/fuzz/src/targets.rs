@@ -47,6 +47,7 @@ use distribkv::route::parcel::Parcel;
 use crate::log_mem::MemEnv;
 use connection::{replay_answered, replay_unanswered};
 
+pub mod access;
 pub mod connection;
 pub mod etcd_request;
 

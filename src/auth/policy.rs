@@ -1,0 +1,73 @@
+//! The policy: all users and roles of a cluster, and whether they are enforced.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use super::password::PasswordHash;
+use super::role::Role;
+
+/// The name of the administrator, and of the role that permits everything.
+pub const ROOT: &str = "root";
+
+/// Whether access control is on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mode {
+    /// Every call is permitted.
+    Off,
+    /// Like `Off`, but `On` may follow. A node that starts in this mode must ask the leader before it serves.
+    Enabling,
+    /// Calls need a user with the permission.
+    On,
+}
+
+/// The key that signs tokens.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub struct Secret(pub [u8; 32]);
+
+impl fmt::Debug for Secret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Secret")
+    }
+}
+
+/// A user.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct User {
+    /// `None`: the user logs in by certificate only.
+    pub password: Option<PasswordHash>,
+    /// The revision that created the user, set the password or enabled access control, whichever is latest.
+    /// Tokens of other generations are invalid.
+    pub generation: u64,
+    /// The names of the granted roles.
+    pub roles: BTreeSet<String>,
+}
+
+/// All users and roles. A [`Change`](super::Change) makes the next policy.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Policy {
+    /// 1 for a new cluster, plus one for each change.
+    pub revision: u64,
+    /// Whether the policy is enforced.
+    pub mode: Mode,
+    /// Replaced whenever access control is enabled.
+    pub secret: Secret,
+    /// The users by name.
+    pub users: BTreeMap<String, User>,
+    /// The roles by name. The role `root` can be granted without an entry here.
+    pub roles: BTreeMap<String, Role>,
+}
+
+impl Default for Policy {
+    fn default() -> Self {
+        let (users, roles) = Default::default();
+        Self { revision: 1, mode: Mode::Off, secret: Secret::default(), users, roles }
+    }
+}
+
+impl Policy {
+    /// Whether access control is on.
+    #[must_use]
+    pub fn is_enabled(&self) -> bool {
+        self.mode == Mode::On
+    }
+}

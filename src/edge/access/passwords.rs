@@ -1,0 +1,192 @@
+//! Hashes and verifies passwords on other threads, within limits for the whole node.
+//!
+//! ```text
+//! login ─► queue of its address ─► throttle ─► cache of verified passwords ─► queue for a thread ─► Argon2id
+//! ```
+//!
+//! Invariants:
+//! - At most [`HASHES_MAX`] hashes run at a time. The thread pool grows, so they delay no file operation.
+//! - Addresses take turns: each has at most one login beyond its own queue.
+//! - Failures throttle the pair of address and user, so they lock out neither of them alone.
+//! - Cancelling a login does not bypass a limit.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv6Addr};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+
+use ring::rand::{SecureRandom as _, SystemRandom};
+use tokio::sync::{OwnedMutexGuard, Semaphore};
+
+use super::error::AccessError;
+use crate::auth::{self, NAME_BYTES_MAX, PasswordHash, Policy, Throttle};
+use crate::env::Env;
+use crate::env::signal::answer;
+
+/// Concurrent hashes. Each takes one CPU and 19 MiB.
+const HASHES_MAX: usize = 2;
+/// Addresses with waiting logins.
+const ADDRESSES_MAX: usize = 1024;
+/// Waiting logins of one address.
+const QUEUE_MAX: usize = 256;
+/// Users in the cache of verified passwords.
+const VERIFIED_MAX: usize = 16_384;
+
+type Source = Option<IpAddr>;
+type Queue = tokio::sync::Mutex<()>;
+
+/// An attempt to log in.
+pub(in crate::edge) struct Login {
+    pub(in crate::edge) address: Option<IpAddr>,
+    pub(in crate::edge) user: String,
+    pub(in crate::edge) password: String,
+}
+
+/// The password work of a node. Cloning is cheap: it is a handle.
+#[derive(Clone)]
+pub(super) struct Passwords {
+    threads: Arc<Semaphore>,
+    state: Arc<Mutex<State>>,
+}
+
+#[derive(Default)]
+struct State {
+    queues: BTreeMap<Source, Weak<Queue>>,
+    failures: Throttle<(Source, String)>,
+    /// The tag of each user's latest verified password.
+    verified: BTreeMap<String, Vec<u8>>,
+}
+
+impl Passwords {
+    pub(super) fn new() -> Self {
+        Self { threads: Arc::new(Semaphore::new(HASHES_MAX)), state: Arc::default() }
+    }
+
+    /// Hashes a new password. All of these share one queue.
+    pub(super) async fn hash(&self, env: &impl Env, password: String) -> Result<PasswordHash, AccessError> {
+        let turn = self.take_turn(None).await?;
+        self.run(env, turn, move || PasswordHash::new(&password, random_bytes())).await
+    }
+
+    /// Verifies a password, and returns the generation of its user. An unknown user takes as long as a wrong
+    /// password.
+    pub(super) async fn verify(
+        &self,
+        env: &impl Env,
+        policy: &Policy,
+        login: Login,
+    ) -> Result<u64, AccessError> {
+        let Login { address, user, password } = login;
+        if user.len() > NAME_BYTES_MAX || auth::check_password(&password).is_err() {
+            return Err(AccessError::WrongPassword);
+        }
+        let source = address.map(network_of);
+        let turn = self.take_turn(source).await?;
+        let now = Duration::from_micros(env.now().0);
+        if !self.state().failures.permits(&(source, user.clone()), now) {
+            return Err(AccessError::TooManyLogins);
+        }
+        let stored = policy.users.get(&user).and_then(|user| Some((user.generation, user.password.clone()?)));
+        let (generation, hash) = stored.unwrap_or_default();
+        let tag = auth::password_tag(&policy.secret, generation, &password);
+        if self.state().verified.get(&user).is_some_and(|verified| auth::is_same_secret(verified, &tag)) {
+            return Ok(generation);
+        }
+        let passwords = self.clone();
+        let work = move || {
+            if hash.matches(&password) {
+                passwords.state().remember(user, tag);
+                return Ok(generation);
+            }
+            // An unknown name is not logged: it may be a password in the wrong field.
+            if generation > 0 {
+                tracing::warn!(
+                    ?user,
+                    address = address.map(tracing::field::display),
+                    "login failed: wrong password"
+                );
+            }
+            passwords.state().failures.record_failure((source, user), now);
+            Err(AccessError::WrongPassword)
+        };
+        self.run(env, turn, work).await?
+    }
+
+    async fn take_turn(&self, source: Source) -> Result<OwnedMutexGuard<()>, AccessError> {
+        let queue = self.state().queue_of(source).ok_or(AccessError::TooManyLogins)?;
+        Ok(queue.lock_owned().await)
+    }
+
+    /// Runs work on another thread and ends the turn afterwards, even if the caller stops waiting.
+    async fn run<T: Send + 'static>(
+        &self,
+        env: &impl Env,
+        turn: OwnedMutexGuard<()>,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, AccessError> {
+        let (sender, result) = answer();
+        let (threads, task_env) = (Arc::clone(&self.threads), env.clone());
+        env.spawn(async move {
+            let _thread = threads.acquire().await;
+            sender.send(task_env.offload(work).await);
+            drop(turn);
+        });
+        result.await.ok_or(AccessError::TooManyLogins)
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl State {
+    /// A place in the queue of an address. `None`: a limit is reached.
+    fn queue_of(&mut self, source: Source) -> Option<Arc<Queue>> {
+        if let Some(queue) = self.queues.get(&source).and_then(Weak::upgrade) {
+            return (Arc::strong_count(&queue) <= QUEUE_MAX).then_some(queue);
+        }
+        self.queues.retain(|_, queue| queue.strong_count() > 0);
+        let queue = (self.queues.len() < ADDRESSES_MAX).then(Arc::default)?;
+        self.queues.insert(source, Arc::downgrade(&queue));
+        Some(queue)
+    }
+
+    fn remember(&mut self, user: String, tag: Vec<u8>) {
+        if self.verified.len() >= VERIFIED_MAX {
+            self.verified.clear();
+        }
+        self.verified.insert(user, tag);
+    }
+}
+
+/// An IPv6 host can choose any address of its /64 network, so the network counts as one address.
+fn network_of(address: IpAddr) -> IpAddr {
+    match address.to_canonical() {
+        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
+        address @ IpAddr::V4(_) => address,
+    }
+}
+
+/// A salt or a secret from the operating system. [`Env::random`] is predictable.
+pub(in crate::edge) fn random_bytes<const N: usize>() -> [u8; N] {
+    let mut bytes = [0; N];
+    SystemRandom::new().fill(&mut bytes).expect("every kernel with io_uring has getrandom");
+    bytes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_queue_refuses_only_its_own_network() {
+        let source = |text: &str| Some(network_of(text.parse().expect("a valid address")));
+        let mut state = State::default();
+        let places: Vec<_> = (0..QUEUE_MAX).map(|_| state.queue_of(source("2001:db8::1"))).collect();
+        assert!(places.iter().all(Option::is_some) && state.queue_of(source("2001:db8::2")).is_none());
+        assert!(state.queue_of(source("2001:db8:1::1")).is_some());
+        drop(places);
+        assert!(state.queue_of(source("2001:db8::1")).is_some());
+        assert_eq!(state.queues.len(), 1);
+    }
+}

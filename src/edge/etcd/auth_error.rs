@@ -1,0 +1,51 @@
+//! The errors of access control in the etcd API. Clients match on the texts, so they name no user or key.
+
+use super::error::{self, etcd};
+use crate::auth::Refusal;
+use crate::edge::access::AccessError;
+use crate::edge::status::Code::{FailedPrecondition, InvalidArgument, PermissionDenied, Unauthenticated};
+use crate::edge::status::Status;
+
+pub(in crate::edge) fn of_access(error: AccessError) -> Status {
+    match error {
+        AccessError::NoCredentials => of_refusal(Refusal::UserEmpty),
+        AccessError::InvalidToken => etcd(Unauthenticated, "invalid auth token"),
+        AccessError::UnknownCommonName(_) | AccessError::Denied(..) => {
+            tracing::debug!(%error, "call refused");
+            etcd(PermissionDenied, "permission denied")
+        }
+        AccessError::NotEnabled => etcd(FailedPrecondition, "authentication is not enabled"),
+        AccessError::WrongPassword => {
+            etcd(InvalidArgument, "authentication failed, invalid user ID or password")
+        }
+        AccessError::TooManyLogins => error::too_many_requests(),
+        AccessError::Refused(refusal) => of_refusal(refusal),
+        AccessError::Failed(failure) => error::of_failure(&failure),
+        AccessError::UnknownPolicy | AccessError::Unreadable => error.into(),
+    }
+}
+
+fn of_refusal(refusal: Refusal) -> Status {
+    let (code, text) = match refusal {
+        Refusal::UserEmpty => (InvalidArgument, "user name is empty"),
+        Refusal::UserExists => (FailedPrecondition, "user name already exists"),
+        Refusal::UserNotFound => (FailedPrecondition, "user name not found"),
+        Refusal::RoleEmpty => (InvalidArgument, "role name is empty"),
+        Refusal::RoleExists => (FailedPrecondition, "role name already exists"),
+        Refusal::RoleNotFound => (FailedPrecondition, "role name not found"),
+        Refusal::RoleNotGranted => (FailedPrecondition, "role is not granted to the user"),
+        Refusal::PermissionNotGranted => (FailedPrecondition, "permission is not granted to the role"),
+        Refusal::NoRootUser => (FailedPrecondition, "root user does not exist"),
+        Refusal::NoRootRole => (FailedPrecondition, "root user does not have root role"),
+        Refusal::RootIsProtected => (InvalidArgument, "invalid auth management"),
+        // etcd has none of the following.
+        Refusal::EmptyRange => (InvalidArgument, "the range of the permission contains no key"),
+        Refusal::NoRootLogin => (
+            FailedPrecondition,
+            "root could not log in: set its password, or use a client certificate with the common name root",
+        ),
+        Refusal::EnableAborted => (FailedPrecondition, "another call has disabled access control meanwhile"),
+        Refusal::Limit { unit, max } => return etcd(InvalidArgument, &format!("more than {max} {unit}")),
+    };
+    etcd(code, text)
+}

@@ -1,0 +1,184 @@
+//! Keeps the access policy of a node current. One task polls it, on the core of the system group.
+//!
+//! | the node's replica at the start | the node uses |
+//! |---|---|
+//! | access control is off | this replica, at once and without messages to other nodes |
+//! | access control is on | the leader's policy, or this replica's while no leader answers |
+//! | damaged, wiped, or in the middle of `auth enable` | only the leader's policy |
+//!
+//! Invariants:
+//! - The policy of a running node never goes back to an older one.
+//! - A node confirms `auth enable` only when the entry is on its disk. The commit index that is stored with
+//!   the entry covers the first step of enabling, so a restart never finds access control off.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::auth::Mode;
+use crate::edge::Store as _;
+use crate::edge::access::{AccessError, Knowledge, NodeAccess, PolicyStore, Stored};
+use crate::env::Env;
+use crate::host::store::NodeStore;
+use crate::ids::Revision;
+use crate::route::call::Consistency::{Linearizable, Stale};
+use crate::route::place::system_group;
+use crate::shard::{ReplicaStatus, Runner};
+
+/// The pause between two reads, and the longer one of a cluster that never had users or roles.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL_IF_UNUSED: Duration = Duration::from_millis(500);
+/// The pause after a failed read.
+const RETRY_INTERVAL: Duration = Duration::from_millis(20);
+/// The time limit of one call to the system group.
+const CALL_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time limit of one attempt to reset the password of root.
+const RESET_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The task that polls the policy.
+pub(super) struct PolicyPoller<E: Env> {
+    pub(super) env: E,
+    pub(super) store: NodeStore<E>,
+    pub(super) runner: Runner<E>,
+    pub(super) access: Arc<NodeAccess>,
+    /// Whether other nodes must present a certificate.
+    pub(super) has_peer_authentication: bool,
+}
+
+impl<E: Env> PolicyPoller<E> {
+    /// Starts the task if this core has the replica of the system group. It runs as long as the node.
+    pub(super) fn start(self, new_root_password: Option<String>) {
+        if self.replica().is_none() {
+            return;
+        }
+        let env = self.env.clone();
+        if let Some(password) = new_root_password {
+            env.spawn(reset_root_password(
+                env.clone(),
+                self.store.clone(),
+                Arc::clone(&self.access),
+                password,
+            ));
+        }
+        env.spawn(self.run());
+    }
+
+    async fn run(self) {
+        let error = self.follow().await;
+        tracing::error!(%error, "this node refuses all calls");
+        self.access.publish(Knowledge::Missing);
+    }
+
+    /// Returns only if the policy cannot be decoded.
+    async fn follow(&self) -> AccessError {
+        let mut confirmed = Stored::default();
+        let mut current = match self.load().await {
+            Ok(loaded) => loaded,
+            Err(error) => return error,
+        };
+        self.publish(&confirmed, &current);
+        loop {
+            let read = self.read_newer(&current).await;
+            if let Ok(Some(newer)) = &read {
+                self.publish(&current, newer);
+                current = newer.clone();
+            }
+            if current.written_at > confirmed.written_at && self.confirm(&confirmed, &current).await {
+                confirmed = current.clone();
+            }
+            let pause = match read {
+                Err(error @ AccessError::Unreadable) => return error,
+                Err(_) => RETRY_INTERVAL,
+                Ok(_) if current.written_at == Revision(0) => POLL_INTERVAL_IF_UNUSED,
+                Ok(_) => POLL_INTERVAL,
+            };
+            self.env.sleep(pause).await;
+        }
+    }
+
+    /// Reads the first policy, as the table of this module describes.
+    async fn load(&self) -> Result<Stored, AccessError> {
+        while self.replica().is_some_and(|replica| replica.is_whole && !replica.is_state_damaged) {
+            match self.policies().read_newer(Revision(0), Stale).await.map(Option::unwrap_or_default) {
+                Ok(own) if own.policy.mode == Mode::Off => return Ok(own),
+                Ok(own) if own.policy.mode == Mode::On => {
+                    return Ok(self.read_newer(&own).await.ok().flatten().unwrap_or(own));
+                }
+                Ok(_) | Err(AccessError::Unreadable) => break,
+                Err(_) => self.env.sleep(RETRY_INTERVAL).await,
+            }
+        }
+        self.access.publish(Knowledge::Missing);
+        futures_lite::future::or(self.load_from_leader(), self.load_during_upgrade()).await
+    }
+
+    async fn load_from_leader(&self) -> Result<Stored, AccessError> {
+        loop {
+            match self.policies().read_newer(Revision(0), Linearizable).await {
+                Err(AccessError::Failed(_)) => self.env.sleep(RETRY_INTERVAL).await,
+                read => return read.map(Option::unwrap_or_default),
+            }
+        }
+    }
+
+    /// While most nodes run a version without the system group, it has no leader and no policy.
+    async fn load_during_upgrade(&self) -> Result<Stored, AccessError> {
+        while !self.runner.awaits_upgrade(system_group(self.store.identity().shards)).await {
+            self.env.sleep(POLL_INTERVAL).await;
+        }
+        Ok(Stored::default())
+    }
+
+    async fn read_newer(&self, current: &Stored) -> Result<Option<Stored>, AccessError> {
+        let [first, second] =
+            if current.policy.is_enabled() { [Linearizable, Stale] } else { [Stale, Linearizable] };
+        match self.policies().read_newer(current.written_at, first).await {
+            Err(AccessError::Failed(_)) => self.policies().read_newer(current.written_at, second).await,
+            read => read,
+        }
+    }
+
+    fn publish(&self, old: &Stored, new: &Stored) {
+        self.access.publish(Knowledge::Known(new.clone()));
+        match (old.policy.is_enabled(), new.policy.is_enabled()) {
+            (false, true) if !self.has_peer_authentication => tracing::warn!(
+                "access control is on, but links between nodes are not authenticated: a client can bypass \
+                 it by connecting as a node; set --peer-cert-file, --peer-key-file and --peer-trusted-ca-file"
+            ),
+            (false, true) => tracing::info!("access control is on"),
+            (true, false) => tracing::warn!("access control is off"),
+            (false, false) | (true, true) => {}
+        }
+    }
+
+    /// Returns whether the confirmation is recorded.
+    async fn confirm(&self, confirmed: &Stored, current: &Stored) -> bool {
+        let enables = current.policy.is_enabled() && !confirmed.policy.is_enabled();
+        let is_durable =
+            |own: ReplicaStatus| own.revision >= current.written_at && own.durable_index >= own.applied_index;
+        (!enables || self.replica().is_some_and(is_durable))
+            && self.policies().confirm(current.policy.revision).await.is_ok()
+    }
+
+    fn replica(&self) -> Option<ReplicaStatus> {
+        let group = system_group(self.store.identity().shards);
+        self.runner.report().replicas.into_iter().find(|replica| replica.shard == group)
+    }
+
+    fn policies(&self) -> PolicyStore<'_, E, NodeStore<E>> {
+        PolicyStore::new(&self.env, &self.store, &self.access, self.env.now() + CALL_TIMEOUT)
+    }
+}
+
+/// Sets the password of root as soon as the system group has a leader.
+async fn reset_root_password<E: Env>(env: E, store: NodeStore<E>, access: Arc<NodeAccess>, password: String) {
+    loop {
+        match PolicyStore::new(&env, &store, &access, env.now() + RESET_TIMEOUT)
+            .reset_root_password(password.clone())
+            .await
+        {
+            Ok(()) => return tracing::warn!("the password of root was reset; remove --reset-root-password"),
+            Err(AccessError::Failed(_) | AccessError::UnknownPolicy) => env.sleep(CALL_TIMEOUT).await,
+            Err(error) => return tracing::error!(%error, "cannot reset the password of root"),
+        }
+    }
+}

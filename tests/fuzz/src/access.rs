@@ -1,0 +1,16 @@
+//! The fuzz target of access control. Its input is a stored policy, and also a token.
+
+use distribkv::auth::{Action, Claims, Policy, Rights, Secret};
+use distribkv::mvcc::KeyRange;
+
+/// A decoded policy must round-trip and be usable for checks. No input is a valid token.
+pub fn access(data: &[u8]) {
+    assert_eq!(Claims::verify(&String::from_utf8_lossy(data), &Secret([0x5a; 32])), None);
+    let Ok(policy) = Policy::decode(data) else { return };
+    assert_eq!(Policy::decode(&policy.encode()).as_ref(), Ok(&policy));
+    for rights in policy.users.keys().filter_map(|name| Rights::of(&policy, name)) {
+        assert!(
+            rights.range(Action::Read, &KeyRange::all()).is_err() || rights.key(Action::Read, data).is_ok()
+        );
+    }
+}
