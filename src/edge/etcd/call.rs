@@ -100,6 +100,12 @@ impl<E: Env, S: Store> Call<'_, E, S> {
         match error {
             KeyspaceError::Refused(refusal) => error::of_refusal(*refusal),
             KeyspaceError::Failed(_) if is_late => error::deadline_exceeded(),
+            // The keyspace has never had a leader: it waits for a majority of upgraded nodes.
+            KeyspaceError::Failed(failure)
+                if failure.kind == FailureKind::NoLeader && self.edge.keyspace().leader().term.0 == 0 =>
+            {
+                error::no_leader()
+            }
             KeyspaceError::Failed(failure) => error::of_failure(failure),
         }
     }
