@@ -10,7 +10,8 @@
 //! | `directory-3` | the same directory as the current version writes it, of version 2 |
 //! | `link-1` | the first bytes of a link in both directions, and frames with a parcel of each kind |
 //!
-//! (`table-1`, a single table, is read by the tests of the state machine.)
+//! (`table-1`, a single table, is read by the tests of the state machine. `backup-1` and `backup-2` are
+//! restored by the tests with processes.)
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -36,9 +36,11 @@ use v1::session_client::SessionClient;
 pub mod disk;
 pub mod etcd;
 pub mod load;
+pub mod sample;
 pub mod small_disk;
 pub mod stored;
 pub mod web;
+pub mod tools;
 
 /// The timeout for every expected event.
 pub const WAIT_MAX: Duration = Duration::from_secs(30);

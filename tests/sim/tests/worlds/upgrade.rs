@@ -1,5 +1,6 @@
 //! Rolling upgrades from the version without the additional groups.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use distribkv::ids::NodeId;
@@ -101,29 +102,33 @@ fn recovered_directories_and_logs_with_holes_get_whole_replicas() {
     assert_eq!(story.value(B).as_deref(), Some(&b"x"[..]));
 }
 
-#[test]
-fn the_first_start_survives_a_power_failure_at_any_point() {
+/// Cuts the power at each of these crash points of a first start. Returns whether the start has all of them.
+fn crash_first_start(mut points: Range<u64>) -> bool {
     let story = earlier_cluster();
     recover(&story, A);
     story.cluster.install_current_version(&story.world, A);
     [B, C].into_iter().for_each(|node| story.cluster.crash(node, Crash::Power));
     let (disk, directory) = (story.cluster.machine(A).disk(), OldCopy::of(&story.cluster, A));
-    let start = || {
-        story.cluster.crash(A, Crash::Power);
+    let starts = || {
         story.cluster.boot(A);
         story.wait(|story| story.cluster.is_up(A) || !story.cluster.is_running(A));
+        story.cluster.is_up(A)
     };
-    directory.put_back(&story.cluster);
-    let before = disk.points();
-    start();
-    for point in 1..disk.points() - before {
+    points.all(|point| {
         directory.put_back(&story.cluster);
         disk.crash_at(disk.points() + point, Crash::Power);
-        start();
-        story.wait(|story| !story.cluster.is_running(A));
-        start();
+        let has_crashed = !starts();
+        assert!(!has_crashed || starts(), "after crash point {point}: {:?}", story.cluster.ending(A));
         assert!(both_groups(&story, A, |replica| replica.is_whole), "after crash point {point}");
-    }
+        has_crashed
+    })
+}
+
+#[test]
+fn the_first_start_survives_a_power_failure_at_any_point() {
+    // Every copy of the directory slows the simulated disk down, so each cluster gets only eight.
+    let end = (1..2000).step_by(8).find(|first| !crash_first_start(*first..first + 8));
+    assert!(end > Some(50), "the start ends near crash point {end:?}");
 }
 
 #[test]

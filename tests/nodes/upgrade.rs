@@ -1,0 +1,150 @@
+//! Upgrades from the version without the additional groups. The simulator has further cases.
+//!
+//! The ignored tests need the programs of that version, with `kvctl` next to `kvserver`:
+//!
+//! ```text
+//! EARLIER_KVSERVER=/path/to/kvserver cargo test --test nodes upgrade:: -- --ignored
+//! ```
+
+use std::path::PathBuf;
+use std::process::Command;
+
+use distribkv::env::executor::{CorePlacement, ExecutorOptions, start_executor};
+use distribkv::env::ring::RingEnv;
+use distribkv::host::open::stable_hash;
+use distribkv::log::mirrored_file::{Copies, MirroredFile, MirroredKind};
+use distribkv::wire::health::HealthCheckRequest;
+use distribkv::wire::health::health_check_response::ServingStatus;
+use distribkv::wire::v1;
+
+use crate::processes::etcd::wait_until;
+use crate::processes::load::Load;
+use crate::processes::tools::fixture;
+use crate::processes::{Cluster, Exit, put, sample};
+
+/// Gives a node a copy of the fixture `directory-1`, whose identity is changed to a recovered directory of
+/// that node. Its version stays 1.
+fn install_fixture(cluster: &Cluster, id: u32) {
+    let dir = cluster.node(id).data_dir.clone();
+    let copied = Command::new("cp").arg("-r").arg(fixture("directory-1")).arg(&dir).status();
+    assert!(copied.expect("cp is installed").success());
+    let origin = stable_hash(&format!("name=default peers={} shards=2", cluster.addresses().join(",")));
+    let core = start_executor(ExecutorOptions::new("identity", CorePlacement::Anywhere), async move || {
+        let env = RingEnv::new().expect("the kernel has random numbers");
+        let opened = MirroredFile::open(env, &dir, MirroredKind::Identity, Copies::Both).await;
+        let (mut file, payload, _) = opened.expect("the identity is intact");
+        let mut payload = payload.expect("the fixture has an identity");
+        payload.truncate(80);
+        payload[4..8].copy_from_slice(&id.to_le_bytes());
+        // Directory, cluster, time of the recovery, number of peers, origin.
+        for (at, value) in [(24, u64::from(id)), (32, origin), (56, 1), (64, 0), (72, origin)] {
+            payload[at..at + 8].copy_from_slice(&value.to_le_bytes());
+        }
+        file.write(&payload, Copies::Both).await.expect("the disk works");
+    });
+    core.expect("io_uring works here").join().expect("the executor does not panic");
+}
+
+/// The hashed shards of the fixture cannot elect leaders, so the nodes do not report that they are ready.
+#[tokio::test]
+async fn directories_of_version_1_get_the_keyspace() {
+    let mut cluster = Cluster::with_small_files(3, "", &["--shards", "2"]);
+    (1..=3).for_each(|id| install_fixture(&cluster, id));
+    [1, 2].into_iter().for_each(|id| cluster.start(id));
+    sample::write(cluster.node(1)).await;
+    cluster.start(3);
+    sample::check(cluster.node(3)).await;
+    let status = cluster.node(3).cluster().status(v1::StatusRequest {}).await.expect("the node answers");
+    let keys: Vec<u64> = status.into_inner().replicas.iter().map(|replica| replica.keys).collect();
+    assert_eq!(keys, [3, 1], "the keys of the fixture");
+    cluster.kill(3);
+    cluster.verify(3).assert_prints(&["clean: 0 damaged"]);
+    cluster.dump_group(3, 2).await.assert_prints(&["format=2", "standing shard=2 standing=whole"]);
+}
+
+#[tokio::test]
+#[ignore = "needs the programs of an earlier version in EARLIER_KVSERVER"]
+async fn a_cluster_of_the_earlier_version_is_upgraded_under_load() {
+    tokio::task::LocalSet::new().run_until(upgrade_under_load()).await;
+}
+
+#[tokio::test]
+#[ignore = "needs the programs of an earlier version in EARLIER_KVSERVER"]
+async fn a_node_recovers_with_either_version_among_earlier_ones() {
+    let mut cluster = earlier_cluster().await;
+    for kvserver in [env!("CARGO_BIN_EXE_kvserver").into(), earlier_kvserver()] {
+        cluster.wipe(1);
+        // Until they restart, the peers remember the high start ids of the current version.
+        for id in [2, 3].into_iter().filter(|_| kvserver == earlier_kvserver()) {
+            cluster.kill(id);
+            cluster.start_program(id, &kvserver, &[]);
+        }
+        cluster.start_program(1, kvserver, &["--recover"]);
+        cluster.wait_until_ready(1).await;
+        wait_until("node 1 recovers", async || cluster.recovering_replicas(1).await == 0).await;
+        wait_until("node 1 serves", async || cluster.node(1).kv().put(put("k", "v")).await.is_ok()).await;
+        assert_eq!(cluster.back_up(1).await, 1);
+    }
+}
+
+fn earlier_kvserver() -> PathBuf {
+    std::env::var_os("EARLIER_KVSERVER").expect("EARLIER_KVSERVER is set").into()
+}
+
+async fn earlier_cluster() -> Cluster {
+    let mut cluster = Cluster::new(3, &["--cores", "2", "--no-pin"]);
+    (1..=3).for_each(|id| cluster.start_program(id, earlier_kvserver(), &[]));
+    for id in 1..=3 {
+        cluster.wait_until_ready(id).await;
+    }
+    cluster
+}
+
+async fn upgrade_under_load() {
+    let earlier = &earlier_kvserver();
+    let kvctl = earlier.with_file_name("kvctl");
+    let mut cluster = earlier_cluster().await;
+    let load = Load::start(cluster.addresses(), 2);
+    cluster.wipe(2);
+    cluster.start_program(2, earlier, &["--recover"]);
+    cluster.wait_until_ready(2).await;
+    wait_until("node 2 recovers", async || cluster.recovering_replicas(2).await == 0).await;
+
+    upgrade(&mut cluster, 1, &load).await;
+    let refused = sample::put(cluster.node(1), "a", "early", 0).await.expect_err("one node is no majority");
+    assert_eq!(refused.message(), "etcdserver: no leader");
+    assert_eq!([cluster.back_up(1).await, cluster.back_up(2).await], [1, 1]);
+    upgrade(&mut cluster, 2, &load).await;
+    cluster.back_up_with(&kvctl, 2).await.assert_prints(&["ok bytes="]);
+    sample::write(cluster.node(2)).await;
+    assert_eq!(cluster.back_up(1).await, 2);
+    let refused = cluster.back_up_with(&kvctl, 1).await;
+    assert!(refused.code != Some(0) && refused.output.contains("format 2"), "{refused:?}");
+    upgrade(&mut cluster, 3, &load).await;
+    sample::check(cluster.node(3)).await;
+    load.stop_and_check().await;
+    cluster.wait_until_converged().await;
+
+    // There is no way back, with the directory or without it.
+    cluster.kill(3);
+    cluster.start_program(3, earlier, &[]);
+    exit_of(&mut cluster, 3).await.assert_error(16, &["identity"]);
+    cluster.wipe(3);
+    cluster.start_program(3, earlier, &["--recover"]);
+    exit_of(&mut cluster, 3).await.assert_error(16, &["link format"]);
+}
+
+async fn upgrade(cluster: &mut Cluster, id: u32, load: &Load) {
+    cluster.terminate(id).await.assert_prints(&[]);
+    cluster.start_all().await;
+    let is_serving = async || {
+        let health = cluster.node(id).health().check(HealthCheckRequest::default()).await;
+        health.expect("the node answers").into_inner().status() == ServingStatus::Serving
+    };
+    wait_until("the upgraded node is healthy", is_serving).await;
+    load.wait_for_writes(100).await;
+}
+
+async fn exit_of(cluster: &mut Cluster, id: u32) -> Exit {
+    cluster.nodes[id as usize - 1].process.as_mut().expect("the node was started").wait_for_exit().await
+}
