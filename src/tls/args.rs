@@ -13,13 +13,16 @@ use crate::input::path;
 pub struct TlsArgs {
     /// Use TLS, and verify servers with the CAs in this PEM file instead of those of the system
     #[arg(long, value_name = "FILE", value_parser = path::parser(), global = true)]
+    #[arg(help_heading = "TLS")]
     pub cacert: Option<PathBuf>,
     /// Use TLS, and identify this client with the certificate in this PEM file
     #[arg(long, value_name = "FILE", value_parser = path::parser(), global = true)]
+    #[arg(help_heading = "TLS")]
     pub cert: Option<PathBuf>,
     /// The private key of --cert, as a PEM file
     // Subcommands have arguments with the id `key`.
     #[arg(id = "tls_key", long = "key", value_name = "FILE", value_parser = path::parser(), global = true)]
+    #[arg(help_heading = "TLS")]
     pub key: Option<PathBuf>,
 }
 

@@ -3,13 +3,19 @@
 
 use std::cell::Cell;
 use std::fs;
+use std::io::{Read as _, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 use std::time::Duration;
 
+use distribkv::admission::{HELLO_BYTES, VERDICT_BYTES};
 use distribkv::client::{Clerk, Options, Security, Writes};
+use distribkv::host::frame::MAGIC;
+use distribkv::http2::frame::PREFACE;
 use distribkv::tls::{Authority, ClientTls, Files, Subject};
 use distribkv::wire::v1::kv_client::KvClient;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -227,6 +233,52 @@ async fn nodes_with_other_tls_settings_get_no_link() {
     ] {
         cluster.node(id).process().wait_for_line(line).await;
     }
+}
+
+/// Sends bytes with the node's certificate, and returns all bytes of the answer.
+fn exchange(
+    pki: &Pki,
+    address: &str,
+    protocols: &[&str],
+    request: &[u8],
+) -> Result<Vec<u8>, Box<dyn std::error::Error>> {
+    let file = |name| pki.dir.path().join(name);
+    let mut roots = rustls::RootCertStore::empty();
+    roots.add(CertificateDer::from_pem_file(file("ca.crt"))?)?;
+    let chain = vec![CertificateDer::from_pem_file(file("node.crt"))?];
+    #[allow(deprecated, reason = "it selects ring, the only provider here")]
+    let builder = rustls::ClientConfig::builder().with_root_certificates(roots);
+    let mut config = builder.with_client_auth_cert(chain, PrivateKeyDer::from_pem_file(file("node.key"))?)?;
+    config.alpn_protocols = protocols.iter().map(|name| name.as_bytes().to_vec()).collect();
+    let connection = rustls::ClientConnection::new(config.into(), "127.0.0.1".try_into()?)?;
+    let mut stream = rustls::StreamOwned::new(connection, std::net::TcpStream::connect(address)?);
+    stream.sock.set_read_timeout(Some(WAIT_MAX))?;
+    stream.write_all(request)?;
+    let mut answer = Vec::new();
+    // A refused connection ends with an error.
+    let _ = stream.read_to_end(&mut answer);
+    Ok(answer)
+}
+
+#[tokio::test]
+async fn the_offered_protocols_separate_clients_from_links() {
+    let pki = Pki::new();
+    let cluster = pki.cluster(1, &[FOR_CLIENTS, FOR_PEERS].concat()).await;
+    let address = &cluster.node(1).address;
+    let send = |protocols: &[&str], bytes: &[u8]| exchange(&pki, address, protocols, bytes).expect("TLS");
+    let hello = [&MAGIC[..], &[0; HELLO_BYTES]].concat();
+    let page = b"GET /metrics HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n";
+    for protocols in [&["h2", "http/1.1"][..], &[]] {
+        assert!(String::from_utf8_lossy(&send(protocols, page)).contains("peer_cert_file"), "{protocols:?}");
+        assert_eq!(send(protocols, &hello), b"");
+    }
+    assert_eq!(send(&["distribkv-peer"], &hello).len(), VERDICT_BYTES);
+    assert_eq!(send(&["distribkv-peer"], page), b"");
+    assert_eq!(send(&["h2", "distribkv-peer"], PREFACE), b"");
+    let (mut plain, mut answer) = (TcpStream::connect(address).await.expect("a node"), String::new());
+    plain.write_all(page).await.expect("an open connection");
+    plain.read_to_string(&mut answer).await.expect("an answer");
+    assert!(answer.starts_with("HTTP/1.1 400") && answer.contains("requires TLS"), "{answer}");
 }
 
 #[tokio::test]
