@@ -65,6 +65,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "auth",
             "log",
             "route",
+            "machine",
             "tables",
             "shard",
             "admission",

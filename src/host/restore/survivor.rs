@@ -176,9 +176,7 @@ impl ShardSource {
                 Ok(block) => {
                     for entry in block.iter() {
                         let Some(key) = live_key(kind, entry.key) else { continue };
-                        if let Some(Loss::Keys { before: before @ None, .. }) = self.losses.last_mut() {
-                            *before = Some(key.to_vec());
-                        }
+                        end_lost_range(&mut self.losses, key);
                         key.clone_into(last_key.get_or_insert_default());
                         sums.keys += 1;
                         sums.bytes += (entry.key.len() + entry.value.len()) as u64;
@@ -207,6 +205,13 @@ impl ShardSource {
             return Err(TableReadError::Doubted { path: lane.dir.join(table_name(shard, named.generation)) });
         }
         result
+    }
+}
+
+/// Records the first readable key after damaged blocks.
+fn end_lost_range(losses: &mut [Loss], key: &[u8]) {
+    if let Some(Loss::Keys { before: before @ None, .. }) = losses.last_mut() {
+        *before = Some(key.to_vec());
     }
 }
 
