@@ -67,8 +67,7 @@ fn encode_histogram(metric: Metric, histogram: &Histogram, mut series: MetricEnc
     let counts = histogram.buckets();
     let mut buckets = vec![(seconds(1 << first), counts[..=first].iter().sum())];
     buckets.extend((first + 1..=last).map(|bucket| (seconds(1 << bucket), counts[bucket])));
-    // The encoder writes this bound as +Inf.
-    buckets.push((f64::MAX, counts[last + 1..].iter().sum()));
+    buckets.push((f64::INFINITY, counts[last + 1..].iter().sum()));
     series.encode_histogram::<NoLabelSet>(seconds(histogram.sum_us()), histogram.count(), &buckets, None)
 }
 
@@ -93,12 +92,13 @@ mod tests {
         readings.add(Metric::Keys, &["hashed"], 7);
         readings.add(Metric::OpenFilesLimit, &[], u64::MAX);
         let text = encode(Arc::new(readings));
+        assert_eq!(text.matches("_bucket{").count(), 18, "2^5 to 2^21 µs, and +Inf");
         for expected in [
             "# TYPE process_cpu_seconds_total counter",
             "process_cpu_seconds_total 1.5",
             "distribkv_store_keys{group=\"hashed\"} 7",
-            "distribkv_server_commit_duration_seconds_bucket{le=\"0.000032\"} 4",
-            "distribkv_server_commit_duration_seconds_bucket{le=\"0.000064\"} 6",
+            "distribkv_server_commit_duration_seconds_bucket{le=\"3.2e-05\"} 4",
+            "distribkv_server_commit_duration_seconds_bucket{le=\"6.4e-05\"} 6",
             "distribkv_server_commit_duration_seconds_bucket{le=\"2.097152\"} 6",
             "distribkv_server_commit_duration_seconds_bucket{le=\"+Inf\"} 8",
             "distribkv_server_commit_duration_seconds_sum 20.000126",
