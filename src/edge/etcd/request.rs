@@ -15,7 +15,7 @@ use crate::edge::status::{Code, Status};
 use crate::ids::Revision;
 use crate::mvcc::{
     Command, Compare, DeleteRange, KeyRange, LeaseId, Op, Operand, Put, Query, Range, Refusal, Relation,
-    Returned, RevisionBounds, Sort, SortTarget, Txn,
+    Returned, RevisionBounds, Sort, SortTarget, TXN_OPS_MAX, Txn,
 };
 use crate::route::call::Consistency;
 use crate::wire::etcdserverpb as pb;
@@ -76,7 +76,7 @@ pub(in crate::edge) fn decode(
 fn decode_txn(message: RawMessage) -> Result<(KvRequest, Reservation), Status> {
     let (message, mut reserved) = message.decode::<pb::TxnRequest>()?;
     let consistency = consistency(is_serializable(&message));
-    let txn = txn(message)?;
+    let txn = txn(message, TXN_OPS_MAX)?;
     if !reserved.try_grow(decoded_bytes(&txn)) {
         return Err(error::too_many_requests());
     }
@@ -171,8 +171,12 @@ fn delete_range(message: pb::DeleteRangeRequest) -> Result<DeleteRange, Status> 
     Ok(DeleteRange { keys, wants_previous: message.prev_kv })
 }
 
-/// The protobuf decoder limits the depth of the recursion.
-fn txn(message: pb::TxnRequest) -> Result<Txn, Status> {
+/// The protobuf decoder limits the depth of the recursion. As in etcd, a list that is too long is reported
+/// before an error in one of its items.
+fn txn(message: pb::TxnRequest, ops_max: usize) -> Result<Txn, Status> {
+    let longest = message.compare.len().max(message.success.len()).max(message.failure.len());
+    let nested_max = ops_max.checked_sub(longest).ok_or_else(|| error::of_refusal(Refusal::TooManyOps))?;
+    let op = |message| op(message, nested_max);
     Ok(Txn {
         compares: message.compare.into_iter().map(compare).collect::<Result<_, _>>()?,
         then: message.success.into_iter().map(op).collect::<Result<_, _>>()?,
@@ -180,12 +184,12 @@ fn txn(message: pb::TxnRequest) -> Result<Txn, Status> {
     })
 }
 
-fn op(message: pb::RequestOp) -> Result<Op, Status> {
+fn op(message: pb::RequestOp, nested_max: usize) -> Result<Op, Status> {
     match message.request {
         Some(Request::RequestRange(message)) => range(message).map(Op::Range),
         Some(Request::RequestPut(message)) => put(message).map(Op::Put),
         Some(Request::RequestDeleteRange(message)) => delete_range(message).map(Op::DeleteRange),
-        Some(Request::RequestTxn(message)) => txn(message).map(Op::Txn),
+        Some(Request::RequestTxn(message)) => txn(message, nested_max).map(Op::Txn),
         // This is etcd's error for an empty operation.
         None => Err(error::of_refusal(Refusal::KeyNotFound)),
     }
