@@ -174,7 +174,11 @@ impl Control {
                     Target::Kv | Target::Pipeline | Target::Health => {
                         Ok(distribkv_info(&query(&mut session, STATUS).await?))
                     }
-                    Target::Etcd => Ok(etcd_info(&query(&mut session, ETCD_STATUS).await?)),
+                    // Through the etcd API, distribKV reports a version of etcd.
+                    Target::Etcd => match query(&mut session, STATUS).await {
+                        Ok(status) => Ok(distribkv_info(&status)),
+                        Err(_) => Ok(etcd_info(&query(&mut session, ETCD_STATUS).await?)),
+                    },
                 }
             });
             if let Ok(Some(server_info)) = response.await {

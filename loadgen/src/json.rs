@@ -211,7 +211,8 @@ pub fn named(values: impl IntoIterator<Item = (&'static str, Value)>) -> Map<Str
 }
 
 fn watchers(watched: &Watched) -> Value {
-    json!({"events": watched.events, "events_due": watched.events_due, "lag_us": distribution(&watched.lag_ns)})
+    let Watched { events, events_due, lag_ns } = watched;
+    json!({"events": events, "events_due": events_due, "lag_us": distribution(lag_ns)})
 }
 
 fn errors_by_kind(total: &Total) -> Map<String, Value> {

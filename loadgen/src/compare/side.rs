@@ -261,8 +261,8 @@ fn kind_of(warning: &str) -> String {
     warning.chars().filter(|c| !c.is_ascii_digit() && *c != '.').collect()
 }
 
-/// The shortest distinct names of two sides: their targets, or else these with the server's profile, its
-/// version, its address, or `(A)` and `(B)`.
+/// The shortest distinct names of two sides: their targets or servers, or else the target with the profile,
+/// the version, the address, or `(A)` and `(B)`.
 fn labels(sides: [(&Settings, Option<&ServerInfo>); 2]) -> [String; 2] {
     let target = |side: usize| sides[side].0.target;
     let profile = |side: usize| sides[side].1.and_then(|info| info.profile.clone());
@@ -271,6 +271,11 @@ fn labels(sides: [(&Settings, Option<&ServerInfo>); 2]) -> [String; 2] {
     let ways: [&dyn Fn(usize) -> Option<String>; 3] = [&profile, &version, &endpoint];
     if target(0) != target(1) {
         return [0, 1].map(|side| target(side).to_string());
+    }
+    if let (Some(one), Some(other)) = (sides[0].1, sides[1].1)
+        && one.name != other.name
+    {
+        return [one.name.to_owned(), other.name.to_owned()];
     }
     for way in ways {
         if let (Some(one), Some(other)) = (way(0), way(1))
