@@ -344,6 +344,18 @@ pub struct ImportArgs {
     /// Imports although the target has keys. Those that the source has too are replaced, the others remain
     #[arg(long)]
     pub overwrite: bool,
+    /// Like --cacert, for the source
+    #[arg(long, value_name = "FILE", value_parser = path::parser())]
+    pub source_cacert: Option<PathBuf>,
+    /// Like --cert, for the source
+    #[arg(long, value_name = "FILE", value_parser = path::parser())]
+    pub source_cert: Option<PathBuf>,
+    /// Like --key, for the source
+    #[arg(long, value_name = "FILE", value_parser = path::parser())]
+    pub source_key: Option<PathBuf>,
+    /// The user in the source. A missing password comes from KVCTL_SOURCE_PASSWORD, or else from a prompt
+    #[arg(long, value_name = "NAME[:PASSWORD]")]
+    pub source_user: Option<String>,
 }
 
 /// The variable that holds the endpoints if the flag is not given.

@@ -13,7 +13,6 @@ use distribkv::client::{
     Cause, Clerk, Error, NodeHealth, NodeStatus, Options, Security, Setback, range_of_prefix,
 };
 use distribkv::ids::{NodeId, ShardId};
-use distribkv::input::address;
 use distribkv::wire::health::health_check_response::ServingStatus;
 use distribkv::wire::v1;
 use serde_json::{Value, json};
@@ -26,7 +25,7 @@ use crate::backup;
 use crate::escape::{escape, unescape};
 use crate::failure::Failure;
 use crate::groups::Groups;
-use crate::import::Import;
+use crate::import::{Import, connect_source};
 use crate::keyspace;
 use crate::output::{self, json_of_optional, print, print_json, revision_of};
 use crate::prefix::{Deleted, delete_prefix};
@@ -283,10 +282,7 @@ impl Run {
 
     /// Copies an etcd cluster, and prints the summary.
     async fn import(&self, args: ImportArgs) -> Result<(), Failure> {
-        let endpoints =
-            address::parse_list(&args.source).map_err(|fault| Failure::Address("SOURCE", fault))?;
-        let options = Options { timeout: self.timeout, ..Options::default() };
-        let source = Clerk::connect_with(endpoints, options).map_err(Failure::Endpoint)?;
+        let source = connect_source(&args, self.timeout)?;
         let summary = Import::new(source.keyspace(), self.clerk.keyspace()).run(args.overwrite).await?;
         self.report(Ok(()), || summary.text(), || json!(summary))
     }

@@ -8,13 +8,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use distribkv::client::Error;
 use distribkv::client::keyspace::{KeepAlive, KeyRange, Keyspace};
+use distribkv::client::{Clerk, Credentials, Error, Options, Security};
+use distribkv::input::{address, password};
+use distribkv::tls::TlsArgs;
 use distribkv::wire::etcdserverpb as pb;
 use distribkv::wire::mvccpb::KeyValue;
 use serde::Serialize;
 use tokio::task::JoinSet;
 
+use crate::args::ImportArgs;
 use crate::failure::{Failure, ImportFault};
 
 /// The limit of operations in a transaction.
@@ -49,6 +52,24 @@ impl Summary {
              source_revision={source_revision} revision={revision}\n"
         )
     }
+}
+
+/// A client of the source. It gets none of the target's certificates or credentials.
+pub fn connect_source(args: &ImportArgs, timeout: Duration) -> Result<Clerk, Failure> {
+    let endpoints =
+        address::parse_endpoints(&[&args.source]).map_err(|fault| Failure::Address("SOURCE", fault))?;
+    let tls = TlsArgs {
+        cacert: args.source_cacert.clone(),
+        cert: args.source_cert.clone(),
+        key: args.source_key.clone(),
+    };
+    let security = Security::default().with_tls(tls.load(endpoints.scheme).map_err(Failure::Tls)?);
+    let user = args.source_user.as_ref().map(|user| password::of_user(user, "KVCTL_SOURCE_PASSWORD"));
+    let user =
+        user.transpose().map_err(|text| Failure::Password(text.replacen("--user", "--source-user", 1)))?;
+    let security = security.with_credentials(user.map(|(name, password)| Credentials::new(name, password)));
+    let options = Options { timeout, ..Options::default() };
+    Clerk::connect_secure(endpoints.addresses, options, security).map_err(Failure::Endpoint)
 }
 
 pub struct Import {
