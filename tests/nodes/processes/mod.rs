@@ -52,7 +52,7 @@ pub const SHARDS: u32 = 8;
 pub const QUICK_ELECTION: Duration = Duration::from_millis(300);
 
 /// Settings of a node whose files are small, so that a small disk holds many of them.
-const SMALL_FILES: &str = "[node]
+pub const SMALL_FILES: &str = "[node]
 cores = \"1\"
 pin = false
 segment_bytes = 10485760

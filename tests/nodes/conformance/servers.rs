@@ -1,0 +1,90 @@
+//! A new, empty cluster of etcd or of distribKV.
+
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use serde_json::{Value, json};
+use tempfile::TempDir;
+use tonic::transport::{Channel, Endpoint};
+
+use super::call::ask;
+use crate::processes::{Cluster, Process, WAIT_MAX, free_port, new_dir};
+
+/// A running server.
+pub struct Member {
+    pub channel: Channel,
+    /// Its member id.
+    pub id: Value,
+    pub process: Process,
+}
+
+/// The members of a cluster. The first one was the leader at the start.
+pub struct Servers {
+    pub members: Vec<Member>,
+    _cluster: Option<Cluster>,
+    _dir: TempDir,
+}
+
+impl Servers {
+    /// Starts the program in `ETCD_BIN`.
+    pub async fn etcd(size: u32) -> Self {
+        let program = std::env::var_os("ETCD_BIN").expect("set ETCD_BIN to the path of an etcd server");
+        let version = Command::new(&program).arg("--version").output();
+        version.unwrap_or_else(|error| panic!("cannot run ETCD_BIN {program:?}: {error}"));
+        let dir = new_dir();
+        let new_url = || format!("http://127.0.0.1:{}", free_port());
+        let peers: Vec<_> = (1..=size).map(|number| (format!("n{number}"), new_url())).collect();
+        let initial: Vec<_> = peers.iter().map(|(name, url)| format!("{name}={url}")).collect();
+        let members = peers.iter().map(|(name, peer_url)| {
+            let url = new_url();
+            let mut command = Command::new(&program);
+            command.env_remove("ETCD_BIN").arg("--data-dir").arg(dir.path().join(name));
+            command.args(["--name", name, "--initial-cluster", &initial.join(",")]);
+            command.args(["--listen-peer-urls", peer_url, "--initial-advertise-peer-urls", peer_url]);
+            command.args(["--listen-client-urls", &url, "--advertise-client-urls", &url]);
+            command.args(["--unsafe-no-fsync", "--log-level", "error"]);
+            let channel = Endpoint::from_shared(url).expect("a URL").connect_lazy();
+            Member { channel, id: Value::Null, process: Process::start(command) }
+        });
+        Self { members: members.collect(), _cluster: None, _dir: dir }.wait_for_leader().await
+    }
+
+    /// Starts `kvserver` with these profile lines, and with etcd's election timeout, on which the minimum TTL
+    /// of a lease depends.
+    pub async fn distribkv(size: u32, settings: &str) -> Self {
+        let dir = new_dir();
+        let profile = dir.path().join("profile.toml");
+        let text = format!("{}spin_us = 0\n{settings}", crate::processes::SMALL_FILES);
+        std::fs::write(&profile, text).expect("the test directory is writable");
+        let profile = profile.to_string_lossy();
+        let mut cluster =
+            Cluster::new(size, &["--profile", &profile, "--shards", "1", "--election-timeout-ms", "1000"]);
+        cluster.start_all().await;
+        let members = cluster.nodes.iter_mut().map(|node| Member {
+            channel: node.channel(),
+            id: Value::Null,
+            process: node.process.take().expect("the node runs"),
+        });
+        Self { members: members.collect(), _cluster: Some(cluster), _dir: dir }.wait_for_leader().await
+    }
+
+    async fn wait_for_leader(mut self) -> Self {
+        let started = Instant::now();
+        let mut leader = Value::Null;
+        for member in &mut self.members {
+            while let Some(error) = ask(&member.channel, "Range", json!({"key": "a"})).await.get("text") {
+                assert!(
+                    started.elapsed() < WAIT_MAX,
+                    "{error}\n{}",
+                    member.process.output_lines().join("\n")
+                );
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
+            let status = ask(&member.channel, "Status", json!({})).await;
+            member.id = status["header"]["member_id"].clone();
+            leader = status["leader"].clone();
+        }
+        self.members.sort_by_key(|member| member.id != leader);
+        self
+    }
+}
