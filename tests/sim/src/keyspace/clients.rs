@@ -152,8 +152,10 @@ pub(super) async fn revoke_leases(mut client: Client) {
     let context = Rc::clone(&client.context);
     for lease in (1..).map(|id| LeaseId(-id)).take_while(|_| !context.record().is_stopping) {
         change(&mut client, Command::Grant { lease, ttl: 60 }).await;
-        client.pause(1000).await;
-        if !change(&mut client, Command::Revoke { lease }).await {
+        client.pause(400).await;
+        // An older lease is likely to be known to a deposed leader.
+        let lease = LeaseId(lease.0 + 5);
+        if lease.0 >= 0 || !change(&mut client, Command::Revoke { lease }).await {
             continue;
         }
         for node in context.cluster.nodes() {
