@@ -32,7 +32,7 @@ use distribkv::planted::Planted;
 use distribkv::raft::{ReadMode, Recovered};
 use distribkv::route::call::{Body, Consistency, Request};
 use distribkv::route::place::{Layout, Place};
-use distribkv::shard::{Config, Limits, ReplicaStart, Runner, Scrub, StartTable, Times};
+use distribkv::shard::{AutoCompaction, Config, Limits, ReplicaStart, Runner, Scrub, StartTable, Times};
 use distribkv::tables::{NodePermits, Permits, Snapshots};
 
 /// Measures reads from a memtable and from a table.
@@ -125,6 +125,7 @@ async fn start(env: &RingEnv, args: &Args) -> Runner<RingEnv> {
         },
         permits: NodePermits { snapshots: Permits::new(1, 1), fetches: Permits::new(1, 1) },
         disk_reserve_bytes: 0,
+        auto_compaction: AutoCompaction::Off,
         scrub: Scrub { bytes_per_s: 0, ..Scrub::default() },
         planted: Planted::NONE,
     };

@@ -1,7 +1,7 @@
 //! distribKV: a strongly consistent, replicated key-value store for Linux. This page is its architecture.
 //!
 //! Every CPU core of a node runs its own event loop, owns its own Raft groups and its own log on disk, and
-//! talks to the world over gRPC. Nothing is shared between cores but messages.
+//! talks to the world over gRPC. Cores share no keys or logs: they exchange messages.
 //!
 //! # Glossary
 //!
@@ -11,6 +11,8 @@
 //! | core | one CPU core of a node, with its own executor over io_uring |
 //! | slot | one of the 16384 hash buckets of the key space |
 //! | shard | one Raft group: a range of slots, and its replicas |
+//! | ordered keyspace | the Raft group of the etcd API: keys with their history, and leases |
+//! | system group | the Raft group of users and roles; like the ordered keyspace, it owns no slots |
 //! | replica | a shard's copy on one node; the driver that connects Raft, log and state machine |
 //! | voter | a replica whose vote and acknowledgement count towards a quorum |
 //! | leader, follower, candidate, term | as in the Raft paper |
@@ -19,7 +21,8 @@
 //! | hard state | term, vote and commit index, which Raft must persist |
 //! | committed, applied | stored by a quorum; executed by the state machine |
 //! | read index | the commit index that a linearizable read must wait for |
-//! | lease | the time in which a leader answers reads without asking its followers |
+//! | lease | of a leader: the time in which it answers reads alone; of keys: their time to live |
+//! | compaction | discarding the history of the ordered keyspace below a revision |
 //! | lane | one append-only log on disk, shared by several shards of a core |
 //! | segment | one preallocated file of a lane |
 //! | batch | one durable write: records of any shards of the lane (group commit) |
@@ -38,7 +41,7 @@
 //! | recovering replica | a replica whose standing is not whole yet |
 //! | memtable | changes in memory that no table holds yet |
 //! | table | an immutable, sorted, checksummed file with the state of a shard at one index; its snapshot |
-//! | merge | writing the next table from the last one and the memtable (compaction) |
+//! | merge | writing the next table from the last one and the memtable |
 //! | filter, index | the mapped parts of a table that find a key's block |
 //! | block cache | blocks of tables in memory |
 //! | digest | a hash of a shard's state, compared between replicas |
@@ -77,18 +80,21 @@
 //! ```text
 //! bin        arguments, logging, exit codes                 client and loadgen: separate, use gRPC only
 //! host       a node: starts its cores, links them
-//! edge       HTTP/2, gRPC, services
+//! edge       HTTP/2, gRPC, the services of both APIs, access checks, HTTP/1.1
 //! admission  which nodes may join and vote
 //! shard      replicas: connects raft, the log and the state machine
 //! tables     writes, reads, caches, serves and fetches table files
 //! log        lanes: group commit, recovery, maintenance
 //! route      slots, placement, calls between cores and nodes
-//! raft, kv   pure, like all codecs
+//! raft, kv   pure, like mvcc and all codecs
 //! env        clock, random numbers, tasks, files
 //! ```
 //!
 //! - [`raft`] implements the consensus of one replica, [`kv`] the state machine with its sessions. Both are
 //!   pure: time and random numbers are arguments.
+//! - [`mvcc`] is the pure state machine of the ordered keyspace. [`machine`] wraps either state machine.
+//! - [`auth`] defines users, roles and tokens. [`tls`] loads certificates and runs handshakes. [`metrics`]
+//!   has the counters.
 //! - [`log`] implements the log of a lane: group commit, recovery, the manifest of segments and tables, and
 //!   the identity of a data directory.
 //! - [`route`] determines the destination of a request, and defines the messages that carry it.

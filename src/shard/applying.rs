@@ -13,7 +13,7 @@ use crate::env::Env;
 use crate::ids::{Index, ShardId, Term};
 use crate::kv::table::{Block, BlockHandle};
 use crate::kv::{Applied, Command, DecodeError, Peek, Refusal};
-use crate::mvcc::{self, LeaseId, Progress};
+use crate::mvcc::{self, Answer, LeaseId, Progress};
 use crate::raft::{Entry, Raft};
 use crate::shard::event::{BlocksFor, ReadPurpose};
 use crate::shard::state_machine::{IndexLost, Outcome, StateMachine};
@@ -58,7 +58,7 @@ pub(crate) enum Step {
     /// A command was applied.
     Applied { term: Term, bytes: usize, outcome: Result<Applied, Refusal> },
     /// A command of the ordered keyspace was applied. `lease` is that of a Grant or a Revoke.
-    Ordered { term: Term, bytes: usize, outcome: Result<mvcc::Answer, mvcc::Refusal>, lease: Option<LeaseId> },
+    Ordered { term: Term, bytes: usize, outcome: Result<Answer, mvcc::Refusal>, lease: Option<LeaseId> },
     /// An entry without a command was applied.
     Noop { term: Term },
     /// The entry waits: for the log, for blocks, for its next step, or for the repair of a lost index.
