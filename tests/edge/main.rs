@@ -8,6 +8,7 @@ mod support;
 mod calls;
 mod connections;
 mod closing;
+mod etcd_streams;
 mod floods;
 mod headers;
 mod http1;

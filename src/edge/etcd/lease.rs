@@ -18,6 +18,8 @@ use crate::wire::etcdserverpb as pb;
 
 /// The longest TTL in seconds.
 const TTL_MAX: i64 = 9_000_000_000;
+/// Longer lists of leases or keys are encoded on another thread.
+const INLINE_ENCODE_BYTES_MAX: usize = 256 << 10;
 
 pub(super) async fn answer<E: Env, S: Store>(
     call: &Call<'_, E, S>,
@@ -32,21 +34,29 @@ pub(super) async fn answer<E: Env, S: Store>(
             command.check().map_err(error::of_refusal)?;
             Response::of(&pb::LeaseRevokeResponse { header: call.header(&call.change(command).await?) })
         }
-        LeaseCall::TimeToLive => list_response(call, &time_to_live(call, message.decode()?.0).await?),
+        LeaseCall::TimeToLive => list_response(call, time_to_live(call, message.decode()?.0).await?).await,
         LeaseCall::Leases => {
             let (pb::LeaseLeasesRequest {}, _) = message.decode()?;
             let served = call.read(Query::Leases, Consistency::Linearizable).await?;
             let Answer::Leases(leases) = &served.value else { return Err(error::mismatch()) };
             let leases = leases.iter().map(|lease| pb::LeaseStatus { id: lease.0 }).collect();
-            list_response(call, &pb::LeaseLeasesResponse { header: call.header(&served), leases })
+            list_response(call, pb::LeaseLeasesResponse { header: call.header(&served), leases }).await
         }
     }
 }
 
 /// Encodes a list that may be long, or refuses the call if too many answers are unread.
-fn list_response<E: Env, S: Store>(call: &Call<'_, E, S>, list: &impl Message) -> Result<Response, Status> {
-    let reserved = large_reads::try_reserve(call, list.encoded_len()).ok_or_else(error::too_many_requests)?;
-    Ok(Response { frame: encode(list)?, reserved: Some(reserved) })
+async fn list_response<E: Env, S: Store>(
+    call: &Call<'_, E, S>,
+    list: impl Message + 'static,
+) -> Result<Response, Status> {
+    let bytes = list.encoded_len();
+    let reserved = large_reads::try_reserve(call, bytes).ok_or_else(error::too_many_requests)?;
+    let frame = match bytes <= INLINE_ENCODE_BYTES_MAX {
+        true => encode(&list)?,
+        false => call.edge.env().offload(move || encode(&list)).await?,
+    };
+    Ok(Response { frame, reserved: Some(reserved) })
 }
 
 pub(super) async fn grant<E: Env, S: Store>(
