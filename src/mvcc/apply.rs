@@ -22,6 +22,8 @@ const WRITE_COST: usize = 1024;
 #[derive(Default)]
 pub(super) struct Application {
     pub(super) held: Held,
+    /// The cost of its steps so far.
+    pub(super) cost: usize,
     execution: Option<Box<Execution>>,
     writing: Option<Writing>,
 }
@@ -67,6 +69,7 @@ impl Application {
         if matches!((&decision, command), (Err(Stop::Missing), Command::Txn(_))) {
             prefetch(reader, command);
         }
+        self.cost += budget - reader.budget();
         if store.layers.is_lost() {
             *self = Self::default();
             return Err(Stop::Budget);
@@ -74,6 +77,7 @@ impl Application {
         let ledger = &mut store.ledger;
         match decision? {
             Decision::Put(write, answer) => {
+                self.cost += cost_of(&write);
                 store.write(write, true);
                 Ok(answer)
             }
@@ -90,7 +94,8 @@ impl Application {
 
     fn write(&mut self, store: &mut Store, mut writing: Writing, mut budget: usize) -> Result<Answer, Stop> {
         while let Some(write) = writing.writes.pop_front() {
-            budget = budget.saturating_sub(WRITE_COST + write.cost() as usize);
+            self.cost += cost_of(&write);
+            budget = budget.saturating_sub(cost_of(&write));
             store.write(write, writing.writes.is_empty());
             if budget == 0 && !writing.writes.is_empty() {
                 self.writing = Some(writing);
@@ -102,6 +107,10 @@ impl Application {
         }
         Ok(writing.answer)
     }
+}
+
+fn cost_of(write: &Write) -> usize {
+    WRITE_COST + write.cost() as usize
 }
 
 fn decide(

@@ -94,6 +94,11 @@ impl<'a> Reader<'a> {
         Self { layers, source, held, budget }
     }
 
+    /// The unused part of the budget.
+    pub(super) fn budget(&self) -> usize {
+        self.budget
+    }
+
     pub(super) fn spend(&mut self, cost: usize) {
         self.budget = self.budget.saturating_sub(cost);
     }

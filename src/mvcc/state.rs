@@ -21,6 +21,10 @@ use crate::kv::table::{BlockHandle, TableError, TableIndex, TableMeta};
 use crate::kv::{BlockSource, Config, Frozen, Retired};
 use crate::planted::PlantedBug;
 
+/// The cost of consecutive entries after which applying pauses. Each entry has its own budget, so a backlog
+/// would otherwise block the core for seconds. The pause is between two entries, where a freeze is possible.
+const BATCH_COST_MAX: usize = 4 * STEP_COST;
+
 /// The result of one call of an operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Progress<T> {
@@ -53,6 +57,8 @@ pub struct State {
     frozen: Option<(Frozen, Rc<Snapshot>)>,
     /// The budget of one call.
     step_cost: usize,
+    /// The cost of the entries since the last pause between two of them.
+    batch_cost: usize,
 }
 
 impl State {
@@ -108,6 +114,7 @@ impl State {
             applying: None,
             frozen: None,
             step_cost: STEP_COST,
+            batch_cost: 0,
         }
     }
 
@@ -120,10 +127,15 @@ impl State {
         source: &mut impl BlockSource,
     ) -> Progress<Result<Answer, Refusal>> {
         assert!(index == self.applied.next(), "entry {index} is applied after {}", self.applied);
+        if self.batch_cost >= BATCH_COST_MAX {
+            self.batch_cost = 0;
+            return Progress::Again;
+        }
         let applying = self.applying.get_or_insert_default();
         let progress =
             progress(applying.run(&mut self.store, command, source, self.step_cost), &applying.held);
         if matches!(progress, Progress::Done(_)) {
+            self.batch_cost += applying.cost;
             (self.applied, self.applying) = (index, None);
         }
         progress

@@ -177,3 +177,14 @@ fn a_lost_index_yields_no_result_and_no_change() {
         Progress::Again
     );
 }
+
+#[test]
+fn many_entries_that_each_fit_into_one_step_still_pause() {
+    let mut replica = filled(0, 0);
+    (0..1000).for_each(|number| drop(replica.apply(&put(number, 1))));
+    assert!(replica.pauses <= 1, "{} pauses for short entries", replica.pauses);
+    let scan = Op::Range(Range { keys: KeyRange::all(), ..Range::default() });
+    let command = Command::Txn(Txn { then: vec![scan], ..Txn::default() });
+    (0..100).for_each(|_| drop(replica.apply(&command).unwrap()));
+    assert!((5..20).contains(&replica.pauses), "{} pauses for 100,000 keys", replica.pauses);
+}
