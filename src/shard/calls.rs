@@ -357,9 +357,7 @@ impl Calls {
         let known = moment.directory.known(pending.shard);
         let to_leader = known.leader.map(|leader| (leader, Some(known.term)));
         match &pending.request {
-            Request::Ordered(request) if matches!(**request, ordered::Request::Read { .. }) => {
-                Some((self.config.node(), None))
-            }
+            Request::Ordered(_) if pending.is_local_read() => Some((self.config.node(), None)),
             Request::Query { consistency: Consistency::Stale, .. } => {
                 let is_anywhere = self.config.planted.is(PlantedBug::ReadServedByAnyNode);
                 let in_stream = to_leader.filter(|_| pending.member.is_some() && !is_anywhere);
@@ -420,7 +418,9 @@ impl Calls {
     }
 
     fn unpark(&mut self, shard: ShardId, moment: &Moment<'_>, out: &mut Vec<Sending>) {
-        if moment.directory.known(shard).leader.is_none() {
+        let has_local_read =
+            || self.parked.get(&shard).into_iter().flatten().any(|held| held.is_local_read());
+        if moment.directory.known(shard).leader.is_none() && !has_local_read() {
             return;
         }
         let parked = self.parked.remove(&shard).unwrap_or_default();
@@ -516,6 +516,12 @@ impl Calls {
 }
 
 impl Pending {
+    /// Whether it reads this node's replica of the ordered keyspace, which needs no leader.
+    fn is_local_read(&self) -> bool {
+        let Request::Ordered(request) = &self.request else { return false };
+        matches!(**request, ordered::Request::Read { .. })
+    }
+
     /// Whether the call can safely be resent: it is a read, or the state machine deduplicates it by its id.
     fn may_be_sent_again(&self, config: &Config) -> bool {
         match &self.request {

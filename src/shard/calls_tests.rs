@@ -9,15 +9,12 @@ use bytes::Bytes;
 
 use super::*;
 use crate::env::signal::answer;
-use crate::ids::{CoreId, Revision, Sequence, SessionId};
-use crate::kv::{self, Answer, Query, Refusal, RequestId, Write};
+use crate::ids::{Revision, Sequence, SessionId};
+use crate::kv::{Answer, Query, Refusal, RequestId, Write};
 use crate::planted::Planted;
-use crate::raft::ReadMode;
 use crate::route::call::Body;
-use crate::route::place::{Layout, Place};
-use crate::shard::config::{Limits, Times};
+use crate::shard::config::Limits;
 use crate::shard::directory::{LeaderUpdate, ShardLeader};
-use crate::tables::{NodePermits, Permits, Snapshots};
 
 const SHARD: ShardId = ShardId(0);
 const OTHER: NodeId = NodeId(2);
@@ -31,21 +28,8 @@ struct Bench {
 
 impl Bench {
     fn new(planted: Planted) -> Self {
-        let config = Config {
-            place: Place { node: NodeId(1), core: CoreId(0) },
-            incarnation: 1,
-            layout: Layout::new(3, 1, 1, 1),
-            times: Times::of(Duration::from_secs(1), Duration::from_millis(100)),
-            limits: Limits { calls_max: 4, ..Limits::default() },
-            read_mode: ReadMode::ReadIndex,
-            kv: kv::Limits::DEFAULT,
-            snapshots: Snapshots::default(),
-            permits: NodePermits { snapshots: Permits::new(1, 1), fetches: Permits::new(1, 1) },
-            disk_reserve_bytes: 0,
-            auto_compaction: crate::shard::config::AutoCompaction::Off,
-            scrub: crate::shard::config::Scrub::default(),
-            planted,
-        };
+        let limits = Limits { calls_max: 4, ..Limits::default() };
+        let config = Config { limits, planted, ..Config::for_tests(3) };
         let mut bench = Self {
             calls: Calls::new(Rc::new(config)),
             directory: Directory::new(1),
@@ -322,4 +306,18 @@ fn unsent_calls_of_streams_take_at_most_half_of_the_limit() {
     let mut refused = waiting.pop().expect("three were started");
     assert_eq!(ended(&mut refused), Some(Err(FailureKind::Overloaded)), "half of the limit is used");
     assert!(waiting.iter_mut().all(|answer| ended(answer).is_none()), "the earlier ones wait");
+}
+
+#[test]
+fn a_local_read_that_a_replaying_replica_refuses_is_retried_without_a_leader() {
+    let mut bench = Bench::new(Planted::NONE);
+    bench.leader(None, 2);
+    let after = ordered::After::RevisionOrTimeout(Revision(1));
+    let read = ordered::Request::Read { query: crate::mvcc::Query::Summary, after };
+    let _answer = bench.start(Request::Ordered(Box::new(read)), None);
+    let first = bench.sent();
+    bench.reply(&first, failed(FailureKind::NotProposed));
+    assert!(bench.out.is_empty());
+    bench.pass(Duration::from_millis(200));
+    assert_eq!(bench.sent().request, first.request);
 }

@@ -183,6 +183,28 @@ impl Config {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::tables::Permits;
+
+    impl Config {
+        /// The defaults for node 1 of a cluster with one shard and one core.
+        pub(crate) fn for_tests(nodes: u32) -> Self {
+            Self {
+                place: Place { node: NodeId(1), core: CoreId(0) },
+                incarnation: 1,
+                layout: Layout::new(nodes, 1, 1, 1),
+                times: Times::of(Duration::from_secs(1), Duration::from_millis(100)),
+                limits: Limits::default(),
+                read_mode: raft::ReadMode::ReadIndex,
+                kv: kv::Limits::DEFAULT,
+                snapshots: Snapshots::default(),
+                permits: NodePermits { snapshots: Permits::new(1, 1), fetches: Permits::new(1, 1) },
+                disk_reserve_bytes: 0,
+                auto_compaction: AutoCompaction::Off,
+                scrub: Scrub::default(),
+                planted: Planted::NONE,
+            }
+        }
+    }
 
     #[test]
     fn a_heartbeat_is_a_whole_number_of_ticks() {
