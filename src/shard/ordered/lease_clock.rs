@@ -71,12 +71,24 @@ impl LeaseClock {
         let before = std::mem::replace(&mut self.term, term);
         if before.is_some() && before != term {
             self.stop();
+            self.revokes.clear();
         }
     }
 
-    /// Forgets all deadlines.
+    /// Forgets all deadlines. The proposed Revokes stay, because they are still in the log.
     pub(super) fn stop(&mut self) {
-        *self = Self { term: self.term, ..Self::new(self.read_at, self.planted) };
+        let revokes = std::mem::take(&mut self.revokes);
+        *self = Self { term: self.term, revokes, ..Self::new(self.read_at, self.planted) };
+    }
+
+    /// Forgets the Revokes up to an index. A peer's table may include some that this replica has skipped.
+    pub(super) fn forget_revokes(&mut self, applied: Index) {
+        self.revokes.retain(|_, index| *index > applied);
+    }
+
+    /// Whether the time of a lease is running.
+    pub(super) fn contains(&self, id: LeaseId) -> bool {
+        self.leases.contains_key(&id)
     }
 
     /// Starts the time of these leases.

@@ -5,8 +5,8 @@
 //!                                                 └─► started, or loading blocks ─► next step ─► …
 //! ```
 //!
-//! A turn does a bounded amount of work. New reads and started reads each have their own share of it, so long
-//! reads delay neither short ones nor changes.
+//! A turn does a bounded amount of work, so reads do not delay changes. Short reads and scans have separate
+//! queues, so scans do not delay short reads. In each, new and started reads have their own share of a turn.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -27,12 +27,16 @@ use crate::tables::cache::Pinned;
 const WAIT_MAX: Duration = Duration::from_millis(500);
 /// The interval between two checks for overdue waits.
 const CHECK_EVERY: Duration = Duration::from_millis(100);
-/// The most reads that are started and not answered. Each holds blocks and a part of its answer.
+/// The most started and unanswered reads of a queue. Each holds blocks and a part of its answer.
 const STARTED_MAX: usize = 256;
 /// One share of a turn's work, in reads of a single key. A full step of a long read uses all of it.
 const WORK_MAX: usize = 1024;
 /// The work of a step that ends early, if it may have visited many keys.
 const RANGE_WORK: usize = 64;
+
+// The numbers of the queues.
+const SHORT: usize = 0;
+const SCANS: usize = 1;
 
 /// The reads in progress, by what they wait for.
 pub(super) struct LocalReads {
@@ -44,9 +48,37 @@ pub(super) struct LocalReads {
     by_revision: BTreeMap<Revision, Vec<Read>>,
     /// The number of reads in both maps.
     waiting: usize,
+    queues: [Queue; 2],
+}
+
+/// Reads that wait for no entry.
+#[derive(Default)]
+struct Queue {
     fresh: VecDeque<Read>,
     started: VecDeque<Started>,
     loading: BTreeMap<u64, Started>,
+}
+
+impl Queue {
+    fn can_start(&self) -> bool {
+        !self.fresh.is_empty() && self.started.len() + self.loading.len() < STARTED_MAX
+    }
+
+    fn into_reads(self) -> impl Iterator<Item = Read> {
+        let started = self.started.into_iter().chain(self.loading.into_values());
+        self.fresh.into_iter().chain(started.map(|started| started.read))
+    }
+}
+
+/// The queue of a query. The work of a short one does not depend on the size of the keyspace.
+fn queue_of(query: &Query) -> usize {
+    match query {
+        Query::Range { range, .. } if range.keys.end.is_empty() => SHORT,
+        Query::Events(_) | Query::Summary => SHORT,
+        Query::Range { .. } | Query::Txn { .. } | Query::LeaseKeys(_) | Query::Leases | Query::Hash(_) => {
+            SCANS
+        }
+    }
 }
 
 struct Read {
@@ -72,9 +104,7 @@ impl LocalReads {
             by_index: BTreeMap::new(),
             by_revision: BTreeMap::new(),
             waiting: 0,
-            fresh: VecDeque::new(),
-            started: VecDeque::new(),
-            loading: BTreeMap::new(),
+            queues: Default::default(),
         }
     }
 
@@ -87,7 +117,8 @@ impl LocalReads {
         signature: Signature,
         turn: &mut Turn<'_>,
     ) {
-        if self.waiting + self.fresh.len() >= self.pending_max {
+        if self.waiting + self.queues.iter().map(|queue| queue.fresh.len()).sum::<usize>() >= self.pending_max
+        {
             return signature.refuse(&caller, FailureKind::Overloaded, turn);
         }
         let timeout = turn.now + WAIT_MAX.min(caller.deadline.since(turn.now) / 2);
@@ -110,7 +141,7 @@ impl LocalReads {
             for read in reads.extract_if(.., |read| read.wait_until <= now) {
                 self.waiting -= 1;
                 if now < read.caller.deadline {
-                    self.fresh.push_back(read);
+                    self.queues[queue_of(&read.query)].fresh.push_back(read);
                 }
             }
             !reads.is_empty()
@@ -121,7 +152,7 @@ impl LocalReads {
 
     /// Whether [`Self::run`] can continue without waiting.
     pub(super) fn has_work(&self) -> bool {
-        !self.started.is_empty() || (!self.fresh.is_empty() && self.loading.len() < STARTED_MAX)
+        self.queues.iter().any(|queue| !queue.started.is_empty() || queue.can_start())
     }
 
     /// Does the work of one turn.
@@ -131,21 +162,23 @@ impl LocalReads {
         signature: Signature,
         turn: &mut Turn<'_>,
     ) {
-        self.waiting -= release(&mut self.by_index, machine.applied(), &mut self.fresh);
-        self.waiting -= release(&mut self.by_revision, machine.state().revision(), &mut self.fresh);
-        let mut work = 0;
-        while work < WORK_MAX
-            && let Some(started) = self.started.pop_front()
-        {
-            work += self.step(started, machine, signature, turn);
-        }
-        work = 0;
-        while work < WORK_MAX
-            && self.started.len() + self.loading.len() < STARTED_MAX
-            && let Some(read) = self.fresh.pop_front()
-        {
-            let started = Started { read, run: QueryRun::default(), pinned: Pinned::default() };
-            work += self.step(started, machine, signature, turn);
+        self.waiting -= release(&mut self.by_index, machine.applied(), &mut self.queues);
+        self.waiting -= release(&mut self.by_revision, machine.state().revision(), &mut self.queues);
+        for queue in [SHORT, SCANS] {
+            let mut work = 0;
+            while work < WORK_MAX
+                && let Some(started) = self.queues[queue].started.pop_front()
+            {
+                work += self.step(started, machine, signature, turn);
+            }
+            work = 0;
+            while work < WORK_MAX
+                && self.queues[queue].can_start()
+                && let Some(read) = self.queues[queue].fresh.pop_front()
+            {
+                let started = Started { read, run: QueryRun::default(), pinned: Pinned::default() };
+                work += self.step(started, machine, signature, turn);
+            }
         }
     }
 
@@ -162,6 +195,7 @@ impl LocalReads {
             return 1;
         }
         let is_single = matches!(query, Query::Range { range, .. } if range.keys.end.is_empty());
+        let queue = &mut self.queues[queue_of(query)];
         match machine.query_ordered(query, run, pinned) {
             Ok(Progress::Done(result)) => {
                 let revision = result.as_ref().map_or(machine.state().revision(), |(revision, _)| *revision);
@@ -171,10 +205,10 @@ impl LocalReads {
                 self.last_number += 1;
                 let waiter = BlocksFor::Read(self.last_number);
                 turn.out.loads.push(BlockLoad { shard: self.shard, waiter, handles });
-                self.loading.insert(self.last_number, Started { pinned: Pinned::default(), ..started });
+                queue.loading.insert(self.last_number, Started { pinned: Pinned::default(), ..started });
             }
             Ok(Progress::Again) => {
-                self.started.push_back(started);
+                queue.started.push_back(started);
                 return WORK_MAX;
             }
             Err(IndexLost) => signature.refuse(caller, FailureKind::Damaged, turn),
@@ -184,29 +218,33 @@ impl LocalReads {
 
     /// Continues a read with its loaded blocks.
     pub(super) fn blocks_loaded(&mut self, number: u64, blocks: &[Block]) {
-        if let Some(mut started) = self.loading.remove(&number) {
-            started.pinned.add(blocks);
-            self.started.push_back(started);
+        for queue in &mut self.queues {
+            if let Some(mut started) = queue.loading.remove(&number) {
+                started.pinned.add(blocks);
+                queue.started.push_back(started);
+            }
         }
     }
 
     /// Refuses all reads, because the state is damaged.
     pub(super) fn refuse_all(&mut self, signature: Signature, turn: &mut Turn<'_>) {
         let empty = Self { last_number: self.last_number, ..Self::new(self.shard, self.pending_max) };
-        let Self { by_index, by_revision, fresh, started, loading, .. } = std::mem::replace(self, empty);
+        let Self { by_index, by_revision, queues, .. } = std::mem::replace(self, empty);
         let waiting = by_index.into_values().chain(by_revision.into_values()).flatten();
-        let started = started.into_iter().chain(loading.into_values()).map(|started| started.read);
-        for read in waiting.chain(fresh).chain(started) {
+        for read in waiting.chain(queues.into_iter().flat_map(Queue::into_reads)) {
             signature.refuse(&read.caller, FailureKind::Damaged, turn);
         }
     }
 }
 
-/// Moves the reads that wait for at most `reached` to `fresh`, and returns their number.
-fn release<K: Ord>(waiting: &mut BTreeMap<K, Vec<Read>>, reached: K, fresh: &mut VecDeque<Read>) -> usize {
-    let before = fresh.len();
+/// Moves the reads that wait for at most `reached` to their queues, and returns their number.
+fn release<K: Ord>(waiting: &mut BTreeMap<K, Vec<Read>>, reached: K, queues: &mut [Queue; 2]) -> usize {
+    let mut released = 0;
     while let Some(first) = waiting.first_entry().filter(|first| *first.key() <= reached) {
-        fresh.extend(first.remove());
+        for read in first.remove() {
+            queues[queue_of(&read.query)].fresh.push_back(read);
+            released += 1;
+        }
     }
-    fresh.len() - before
+    released
 }

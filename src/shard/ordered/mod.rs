@@ -14,6 +14,9 @@ mod lease_clock;
 mod local_reads;
 mod questions;
 
+#[cfg(test)]
+mod tests;
+
 use crate::env::{Env, Instant};
 use crate::ids::{Index, ShardId};
 use crate::kv::table::Block;
@@ -72,7 +75,7 @@ impl Ordered {
 
     /// Handles the read indexes that a quorum has confirmed, and those that it will not confirm.
     pub(crate) fn confirmed(&mut self, reads: &[ReadState], lost: &[u64], raft: &Raft, turn: &mut Turn<'_>) {
-        self.questions.confirmed(reads, lost, Signature::of(self.shard, raft), turn);
+        self.questions.confirmed(reads, lost, &self.leases, Signature::of(self.shard, raft), turn);
     }
 
     /// Records that a client's command is the last entry of the log.
@@ -146,6 +149,7 @@ impl Ordered {
         self.leases.set_term((raft.role() == Role::Leader).then(|| raft.term()));
         let is_current = raft.role() == Role::Leader && raft.term_at(state.applied()) == Some(raft.term());
         if is_current && !self.leases.is_running() {
+            self.leases.forget_revokes(state.applied());
             self.leases.start(state.leases(), now);
         }
     }

@@ -9,6 +9,8 @@
 //! - Every answer follows a confirmation, so a deposed leader promises no time that its successor would not
 //!   grant.
 //! - While a Revoke of a lease is in the log, a KeepAlive waits for its outcome.
+//! - The KeepAlive of a running lease waits for no other entry, or a long one would let the lease expire.
+//!   Only a Revoke ends a lease, and the running clock knows every unapplied one.
 
 use std::collections::BTreeMap;
 
@@ -87,6 +89,7 @@ impl Questions {
         &mut self,
         reads: &[ReadState],
         lost: &[u64],
+        leases: &LeaseClock,
         signature: Signature,
         turn: &mut Turn<'_>,
     ) {
@@ -95,6 +98,8 @@ impl Questions {
             if asked.question == Question::ReadIndex {
                 // The revision at that index may not be known yet.
                 signature.reply(&asked.caller, Revision(0), Body::ReadIndex(index), turn);
+            } else if matches!(asked.question, Question::KeepAlive(lease) if leases.contains(lease)) {
+                self.unapplied.insert((Index(0), token), asked);
             } else {
                 self.unapplied.insert((index, token), asked);
             }
