@@ -6,6 +6,7 @@
 //! | `role` | the permissions of a role |
 //! | `rights` | the permissions that each request of both APIs needs |
 //! | `password`, `token` | Argon2id hashes; signed tokens |
+//! | `session` | session ids that work only for their user |
 //! | `throttle` | the rate limit of failed logins |
 //!
 //! There is no IO here. Time, salts and secrets are arguments. `edge::access` stores the policy in the system
@@ -21,6 +22,7 @@ mod password;
 mod policy;
 mod rights;
 mod role;
+mod session;
 mod throttle;
 mod token;
 
@@ -30,6 +32,7 @@ pub use password::{PasswordHash, check_password, is_same_secret};
 pub use policy::{Mode, Policy, ROOT, Secret, User};
 pub use rights::{Denied, Rights};
 pub use role::{Action, Permission, Role};
+pub use session::SessionKey;
 pub use throttle::Throttle;
 pub use token::{Claims, password_tag};
 

@@ -73,6 +73,12 @@ impl<'a> Rights<'a> {
         self.user
     }
 
+    /// The policy that grants these permissions.
+    #[must_use]
+    pub fn policy(self) -> &'a Policy {
+        self.policy
+    }
+
     fn roles(self) -> impl Iterator<Item = &'a Role> {
         self.user.roles.iter().filter_map(|name| self.policy.roles.get(name))
     }

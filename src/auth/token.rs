@@ -58,6 +58,12 @@ pub fn password_tag(secret: &Secret, generation: u64, password: &str) -> Vec<u8>
     hmac::sign(&key_of(secret), &input).as_ref().to_vec()
 }
 
+/// The source of a user's [`SessionKey`](super::SessionKey). It is never stored or sent.
+pub(super) fn session_tag(secret: &Secret, user: &str) -> hmac::Tag {
+    // The first byte differs from that of a token and of a password.
+    hmac::sign(&key_of(secret), &[&[u8::MAX][..], user.as_bytes()].concat())
+}
+
 fn key_of(secret: &Secret) -> hmac::Key {
     hmac::Key::new(hmac::HMAC_SHA256, &secret.0)
 }

@@ -4,7 +4,7 @@
 //! headers. It is then sent to the shard immediately, and the call waits here for the answer. A separate
 //! task would cost more than the rest of the edge's work for the call. A call gets its own task only if it
 //! has to wait for the client: for the rest of its message, or for room to send a long answer (see
-//! `stream`).
+//! `stream`). Session.Open gets one too, because its answer depends on the caller.
 //!
 //! Invariant: at most [`WAITING_MAX`] calls wait here, because each turn of the connection's task polls all
 //! of them.
@@ -59,7 +59,10 @@ impl<E: Env, S: Store> Calls<E, S> {
         context: &mut Context<'_>,
     ) -> Option<(Accepted, ActiveStream<E>)> {
         let Method::Unary(Unary::Shard(call)) = accepted.method else { return Some((accepted, active)) };
-        if self.waiting.len() >= WAITING_MAX || !accepted.is_admitted {
+        if self.waiting.len() >= WAITING_MAX
+            || !accepted.is_admitted
+            || matches!(call, ShardCall::SessionOpen)
+        {
             return Some((accepted, active));
         }
         let message = match accepted.messages.poll_single(context) {

@@ -13,7 +13,7 @@ use crate::ids::{Index, Revision, Sequence, SessionId, ShardId};
 
 /// The low bits of a [`SessionId`], which contain the log index of its Open entry. The high bits are the
 /// shard.
-const SESSION_INDEX_BITS: u32 = 48;
+pub const SESSION_INDEX_BITS: u32 = 48;
 
 /// The number of shards that a [`SessionId`] can name: 65536, four times the number of slots.
 pub const SESSION_SHARDS_MAX: u32 = 1 << (u64::BITS - SESSION_INDEX_BITS);

@@ -72,8 +72,8 @@ pub use base::Base;
 pub(crate) use codec::wire;
 pub use codec::{DecodeError, Peek};
 pub use command::{
-    Command, Comparison, Condition, Operation, Previous, RequestId, SESSION_SHARDS_MAX, Target, Txn, Write,
-    session_id, session_shard,
+    Command, Comparison, Condition, Operation, Previous, RequestId, SESSION_INDEX_BITS, SESSION_SHARDS_MAX,
+    Target, Txn, Write, session_id, session_shard,
 };
 pub use config::Config;
 pub use limits::{ANSWER_ENTRY_OVERHEAD_BYTES, Limits};

@@ -37,7 +37,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("raft", &["ids", "planted"]),
     ("kv", &["ids", "planted"]),
     ("mvcc", &["ids", "planted", "kv"]),
-    ("auth", &["kv", "mvcc"]),
+    ("auth", &["ids", "kv", "mvcc"]),
     ("env", &["ids"]),
     ("metrics", &["env"]),
     ("wire", &[]),

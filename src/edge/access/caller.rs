@@ -1,10 +1,10 @@
 //! The credentials of a call. A token takes precedence over the connection's certificate.
 
-use std::cell::OnceCell;
+use std::cell::{Cell, OnceCell};
 use std::rc::Rc;
 
 use super::error::AccessError;
-use crate::auth::{Claims, Denied, Policy, Rights, is_same_secret};
+use crate::auth::{Claims, Denied, Policy, Rights, SessionKey, is_same_secret};
 use crate::edge::client_info::ClientInfo;
 use crate::env::os::time::unix_time_ms;
 
@@ -17,11 +17,13 @@ struct Credentials {
     token: Option<Rc<str>>,
     /// The content of the token, once its signature is verified.
     claims: OnceCell<Claims>,
+    /// The user's key, with the revision of the policy that it was derived from.
+    session_key: Cell<Option<(u64, SessionKey)>>,
 }
 
 impl Caller {
     pub(in crate::edge) fn new(client: ClientInfo, token: Option<Rc<str>>) -> Self {
-        Self(Rc::new(Credentials { client, token, claims: OnceCell::new() }))
+        Self(Rc::new(Credentials { client, token, claims: OnceCell::new(), session_key: Cell::new(None) }))
     }
 
     pub(in crate::edge) fn client(&self) -> &ClientInfo {
@@ -54,6 +56,17 @@ impl Caller {
             (None, None) => return Err(AccessError::NoCredentials),
         };
         requirement(rights).map_err(|denied| AccessError::Denied(rights.name().to_owned(), denied))
+    }
+
+    /// The key for this caller's session ids. `rights` comes from [`Self::check`].
+    pub(super) fn session_key(&self, rights: Rights<'_>) -> SessionKey {
+        let policy = rights.policy();
+        let key = match self.0.session_key.get() {
+            Some((revision, key)) if revision == policy.revision => key,
+            _ => SessionKey::of(&policy.secret, rights.name()),
+        };
+        self.0.session_key.set(Some((policy.revision, key)));
+        key
     }
 
     fn rights_of_token<'a>(&'a self, token: &str, policy: &'a Policy) -> Option<Rights<'a>> {

@@ -14,6 +14,8 @@ use super::node::{Knowledge, NodeAccess, Stored};
 use crate::auth::{Denied, Rights};
 use crate::edge::method::Method;
 use crate::env::{Env, Instant};
+use crate::ids::SessionId;
+use crate::kv::{Command, RequestId};
 use crate::route::call::Request;
 
 /// How long a call waits for a policy that has to come from the leader.
@@ -62,17 +64,37 @@ impl Access {
         }
     }
 
-    /// Checks a request of the native API.
+    /// Checks a request of the native API, and converts its session id from the user's to the shard's.
     #[inline]
     pub(in crate::edge) fn check_request(
         &self,
         caller: &Caller,
-        request: &Request,
+        request: &mut Request,
     ) -> Result<(), AccessError> {
         self.check(caller, |rights| match request {
             Request::Query { query, .. } => rights.native_query(query),
-            Request::Command(command) => rights.native_command(command),
+            Request::Command(command) => {
+                if let Command::Write { id: Some(RequestId { session, .. }), .. }
+                | Command::KeepAlive { session, .. }
+                | Command::CloseSession { session } = command
+                {
+                    *session = caller.session_key(rights).decrypt(*session);
+                }
+                rights.native_command(command)
+            }
             _ => rights.root(),
+        })
+    }
+
+    /// Converts the id of a new session from the shard's to the user's, if access control is on.
+    pub(in crate::edge) fn bind_session(
+        &self,
+        caller: &Caller,
+        session: &mut SessionId,
+    ) -> Result<(), AccessError> {
+        self.check(caller, |rights| {
+            *session = caller.session_key(rights).encrypt(*session);
+            Ok(())
         })
     }
 

@@ -20,7 +20,7 @@ use super::store::Store;
 use crate::env::stages::Stage;
 use crate::env::{Env, Instant};
 use crate::ids::{ClusterId, ShardId};
-use crate::kv::Query;
+use crate::kv::{self, Query};
 use crate::route::call::{Answered, Body, Consistency, Failure, Request};
 
 pub(super) mod cluster;
@@ -45,7 +45,13 @@ pub(super) async fn answer_unary<E: Env, S: Store>(
     match method {
         Unary::Shard(call) => {
             let (pending, _reserved) = send_to_shard(edge, caller, call, message, deadline)?;
-            match answer(edge, budget, call, pending.answer.await)? {
+            let mut outcome = pending.answer.await;
+            if let Ok(Answered { body: Body::Command(kv::Answer::SessionOpened { session, .. }), .. }) =
+                &mut outcome
+            {
+                edge.access().bind_session(caller, session)?;
+            }
+            match answer(edge, budget, call, outcome)? {
                 Answer::Frame(frame) => Ok(frame),
                 Answer::NoRoom(bytes) => {
                     let retry = Retry { call, read: pending.read, bytes, deadline };
@@ -91,8 +97,8 @@ pub(super) fn send_to_shard<E: Env, S: Store>(
         || edge.env().now(),
         || decode_request(edge, call, message),
     );
-    let (ShardRequest { shard, request }, reserved) = decoded?;
-    edge.access().check_request(caller, &request)?;
+    let (ShardRequest { shard, mut request }, reserved) = decoded?;
+    edge.access().check_request(caller, &mut request)?;
     let read = match &request {
         Request::Query { query, consistency } => {
             Some(Read { shard, query: query.clone(), consistency: *consistency })

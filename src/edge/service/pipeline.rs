@@ -289,8 +289,8 @@ fn submit<E: Env, S: Store>(
     state.round_start.set(Some(at));
     let begun = Begun { row: Row::of_operation(message.operation.as_ref()), at };
     match request::operation(message.operation, &bounds) {
-        Ok(request) => {
-            if let Err(error) = edge.access().check_request(caller, &request.request) {
+        Ok(mut request) => {
+            if let Err(error) = edge.access().check_request(caller, &mut request.request) {
                 state.answer(message.tag, begun, Err(error.into()));
                 return Ok(());
             }

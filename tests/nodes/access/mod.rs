@@ -3,5 +3,6 @@
 mod failures;
 mod logins;
 mod methods;
+mod sessions;
 mod streams;
 mod support;
