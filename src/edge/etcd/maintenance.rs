@@ -29,6 +29,11 @@ pub(super) async fn answer<E: Env, S: Store>(
     method: MaintenanceCall,
     message: RawMessage,
 ) -> Result<Response, Status> {
+    // The request may arrive long after the check of its headers.
+    call.authorize(|rights| match method {
+        MaintenanceCall::Alarm | MaintenanceCall::Status => Ok(()),
+        _ => rights.root(),
+    })?;
     match method {
         MaintenanceCall::Alarm => Response::of(&alarm(call, message.decode()?.0).await?),
         MaintenanceCall::Status => {

@@ -63,7 +63,11 @@ pub(super) async fn answer_unary<E: Env, S: Store>(
         Unary::ClusterStatus => Box::pin(cluster::status(edge, message)).await,
         Unary::ClusterGroups => cluster::groups(edge, message).await,
         Unary::ClusterShards => cluster::shards(edge, message),
-        Unary::Snapshot => Box::pin(maintenance::snapshot(edge, message, deadline)).await,
+        Unary::Snapshot => {
+            // The request may arrive long after the check of its headers.
+            edge.access().check(caller, |rights| rights.root())?;
+            Box::pin(maintenance::snapshot(edge, message, deadline)).await
+        }
         Unary::HealthCheck => health::check(edge, message),
         Unary::HealthList => health::list(edge, message),
     }

@@ -4,7 +4,7 @@ use distribkv::wire::{etcdserverpb as etcd, v1};
 use tonic::Code;
 
 use super::methods::request_of;
-use super::support::{Stream, add_users, as_root, token_of};
+use super::support::{Stream, add_users, as_root, code_after, token_of};
 use crate::processes::{Cluster, Node};
 
 const PIPELINE: &str = "/distribkv.v1.KV/Pipeline";
@@ -28,6 +28,19 @@ async fn next_operation(pipeline: &mut Stream) -> Code {
     match pipeline.next::<v1::PipelineResponse>().await.expect("the stream stays open").outcome {
         Some(v1::pipeline_response::Outcome::Error(error)) => error.code.into(),
         _ => Code::Ok,
+    }
+}
+
+#[tokio::test]
+async fn a_maintenance_call_is_checked_again_when_its_request_arrives() {
+    let cluster = Cluster::quick(1).await;
+    add_users(&cluster).await;
+    for (path, expected) in [
+        ("/distribkv.v1.Maintenance/Snapshot", Code::Unauthenticated),
+        ("/etcdserverpb.Maintenance/Defragment", Code::InvalidArgument),
+    ] {
+        assert_eq!(code_after(cluster.node(1), path, as_root(&cluster, &["auth enable"])).await, expected);
+        as_root(&cluster, &["auth disable"]).await;
     }
 }
 

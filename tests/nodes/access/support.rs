@@ -85,6 +85,23 @@ pub async fn code_of(node: &Node, token: &str, path: &str, request: &impl Messag
     answer.await.map_or_else(|status| status.code(), |()| Code::Ok)
 }
 
+/// The status of a call without a token, whose headers are sent before `pause`, and its empty message after.
+pub async fn code_after(node: &Node, path: &str, pause: impl Future<Output = ()>) -> Code {
+    let (requests, mut queue) = mpsc::unbounded_channel::<Vec<u8>>();
+    let mut request = Request::new(futures_lite::stream::poll_fn(move |context| queue.poll_recv(context)));
+    request.set_timeout(WAIT_MAX);
+    let mut grpc = tonic::client::Grpc::new(node.channel());
+    grpc.ready().await.expect("a lazy channel is ready");
+    let call = grpc.client_streaming(request, path.parse().expect("a valid path"), Raw);
+    let (answer, ()) = tokio::join!(call, async move {
+        pause.await;
+        // Fails if the node has refused the headers already.
+        let _ = requests.send(Vec::new());
+        drop(requests);
+    });
+    answer.map_or_else(|status| status.code(), |_| Code::Ok)
+}
+
 /// Passes encoded messages through.
 struct Raw;
 
