@@ -177,7 +177,7 @@ mod tests {
                 list.push((step, keys));
             } else if action < 200 && !list.is_empty() {
                 let (member, keys) = list.remove(usize::from(victim) % list.len());
-                index.remove(&Span::of(&keys).unwrap(), member);
+                index.remove(&Span::of(&keys).expect("the range is not empty"), member);
             } else {
                 let mut taken = Vec::new();
                 index.take(&[key], &mut taken);
@@ -195,7 +195,10 @@ mod tests {
         }
         let mut index = IntervalIndex::default();
         for member in 0..10_000 {
-            index.insert(&Span::of(&KeyRange::single(format!("{member:05}").into())).unwrap(), member);
+            index.insert(
+                &Span::of(&KeyRange::single(format!("{member:05}").into())).expect("the range is not empty"),
+                member,
+            );
         }
         assert!(depth(&index.root) < 50, "the depth is {}", depth(&index.root));
     }

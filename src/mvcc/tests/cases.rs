@@ -185,6 +185,6 @@ fn many_entries_that_each_fit_into_one_step_still_pause() {
     assert!(replica.pauses <= 1, "{} pauses for short entries", replica.pauses);
     let scan = Op::Range(Range { keys: KeyRange::all(), ..Range::default() });
     let command = Command::Txn(Txn { then: vec![scan], ..Txn::default() });
-    (0..100).for_each(|_| drop(replica.apply(&command).unwrap()));
+    (0..100).for_each(|_| assert!(replica.apply(&command).is_ok()));
     assert!((5..20).contains(&replica.pauses), "{} pauses for 100,000 keys", replica.pauses);
 }

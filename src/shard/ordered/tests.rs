@@ -34,7 +34,7 @@ impl Leader {
         let config = Config::for_tests(1);
         let start =
             ReplicaStart::<RingEnv> { shard: SHARD, recovered: <_>::default(), table: StartTable::None };
-        let Recovered { raft, state, .. } = start.recover(&config, 0).unwrap();
+        let Recovered { raft, state, .. } = start.recover(&config, 0).expect("an empty log is valid");
         let machine = StateMachine::new(state, <_>::default(), BlockCache::new(1 << 20));
         let ordered = Ordered::new(SHARD, &config, NOW);
         let mut leader = Self { config, raft, machine, ordered, out: Output::default() };
@@ -63,14 +63,16 @@ impl Leader {
         self.ordered.run_reads(&self.machine, &self.raft, turn);
         let body = |(_, parcel)| {
             let Parcel::Reply(reply) = parcel else { panic!("not a reply") };
-            let call::Body::Ordered(body) = reply.outcome.unwrap().body else { panic!("a native reply") };
+            let call::Body::Ordered(body) = reply.outcome.expect("no call fails").body else {
+                panic!("a native reply")
+            };
             *body
         };
         self.out.parcels.drain(..).map(body).collect()
     }
 
     fn commit(&mut self, command: &Command) {
-        propose(command, &mut self.raft).unwrap();
+        propose(command, &mut self.raft).expect("the replica leads");
         self.ordered.proposed(command, &self.raft);
         self.drive();
     }
