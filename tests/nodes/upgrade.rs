@@ -120,6 +120,9 @@ async fn upgrade_under_load() {
     assert_eq!(cluster.back_up(1).await, 2);
     let refused = cluster.back_up_with(&kvctl, 1).await;
     assert!(refused.code != Some(0) && refused.output.contains("format 2"), "{refused:?}");
+    let current = PathBuf::from(env!("CARGO_BIN_EXE_kvctl"));
+    let refused = cluster.back_up_with(&current, 3).await;
+    assert!(refused.code == Some(3) && refused.output.contains("is not upgraded"), "{refused:?}");
     upgrade(&mut cluster, 3, &load).await;
     sample::check(cluster.node(3)).await;
     load.stop_and_check().await;

@@ -25,6 +25,7 @@ use distribkv::route::place::GROUP_NAMES;
 use serde_json::{Value, json};
 
 use crate::failure::Failure;
+use crate::groups::Groups;
 use crate::tables::Table;
 
 /// The permissions of a backup, regardless of the umask.
@@ -189,6 +190,13 @@ fn report_next(failure: Option<Failure>, next: &str) {
     failure.into_iter().for_each(|failure| eprintln!("kvctl: {failure}; trying {next}"));
 }
 
+/// Whether a node is not upgraded yet, although others already have data in the additional groups. The node
+/// cannot know that its backup is incomplete.
+async fn lacks_used_groups(clerk: &Clerk, address: &str) -> bool {
+    clerk.groups(address).await.is_ok_and(|groups| groups.is_empty())
+        && Groups::read(clerk, &clerk.status().await).await.are_used()
+}
+
 /// Writes and verifies the backup of one node.
 async fn from_one(
     source: &Source<'_>,
@@ -198,6 +206,9 @@ async fn from_one(
 ) -> Result<BackupSummary, Failure> {
     let damaged = |error| Failure::Backup(address.to_owned(), error);
     let mut stream = source.clerk.backup(address).await.map_err(Failure::BackupCall)?;
+    if lacks_used_groups(source.clerk, address).await {
+        return Err(Failure::NotUpgraded(address.to_owned()));
+    }
     let mut reader = BackupReader::default();
     let (mut held, mut data_at) = (None, Instant::now());
     while let Some(bytes) = stream.next().await.map_err(Failure::BackupCall)? {

@@ -57,6 +57,8 @@ pub enum Failure {
     BackupCall(Error),
     /// This node sent no data of the backup for this long.
     NoData(String, Duration),
+    /// The backup of this node would lack the additional groups, which are in use.
+    NotUpgraded(String),
     /// Standard output cannot be written.
     Write(io::Error),
     /// The change was made, but standard output cannot be written.
@@ -125,7 +127,7 @@ impl Failure {
             Self::PartlyDeleted(1.., _) | Self::PartlyImported(..) => UNKNOWN,
             Self::OnlyInKeyspace(_) | Self::NotEmpty(_) => USAGE,
             Self::Watch(_, WatchError::Compacted { .. }) => NEGATIVE,
-            Self::Save(..) | Self::Backup(..) | Self::NoData(..) => UNAVAILABLE,
+            Self::Save(..) | Self::Backup(..) | Self::NoData(..) | Self::NotUpgraded(_) => UNAVAILABLE,
             // The reader closed the pipe early, as `head` does.
             Self::Write(error) | Self::ChangedButNotPrinted(error)
                 if error.kind() == io::ErrorKind::BrokenPipe =>
@@ -152,7 +154,7 @@ impl Failure {
 
     /// Whether this is the failure of one node, so that another one may complete the backup.
     pub fn is_of_node(&self) -> bool {
-        matches!(self, Self::Backup(..) | Self::BackupCall(_) | Self::NoData(..))
+        matches!(self, Self::Backup(..) | Self::BackupCall(_) | Self::NoData(..) | Self::NotUpgraded(_))
     }
 
     /// The line for standard error, if there is anything to report.
@@ -201,6 +203,9 @@ impl fmt::Display for Failure {
                 Some(last) => write!(f, "backup failed: {last}"),
                 None => write!(f, "backup failed: {error}"),
             },
+            Self::NotUpgraded(address) => {
+                write!(f, "{address} is not upgraded: its backup would lack the etcd keyspace and the users")
+            }
             Self::NoData(address, limit) => write!(
                 f,
                 "backup failed: {address} sent no data for {limit:?}; it may be writing a large table: check \

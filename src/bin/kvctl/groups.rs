@@ -1,4 +1,4 @@
-//! The part of `kvctl status` about the etcd keyspace and the system group.
+//! The state of the etcd keyspace and the system group, for `kvctl status` and `kvctl backup`.
 
 use std::collections::BTreeMap;
 
@@ -25,6 +25,11 @@ impl Groups {
     pub fn of(&self, node: u32) -> impl Iterator<Item = (&str, &v1::ReplicaStatus)> {
         let groups = self.0.get(&node).into_iter().flatten().flatten();
         groups.filter_map(|group| Some((group.name.as_str(), group.replica.as_ref()?)))
+    }
+
+    /// Whether any replica has ever had a key.
+    pub fn are_used(&self) -> bool {
+        self.0.keys().flat_map(|node| self.of(*node)).any(|(_, replica)| replica.revision > 1)
     }
 
     /// The problems of a node's replicas. A group before its first term has none: it waits for a rolling
