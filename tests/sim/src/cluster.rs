@@ -62,6 +62,8 @@ pub struct ClusterConfig {
     pub election: Duration,
     /// Whether leaders answer reads under a lease.
     pub lease_reads: bool,
+    /// Size of a log segment, in bytes.
+    pub segment_bytes: u64,
     /// How long a log batch waits for more records, in microseconds.
     pub batch_delay_us: u64,
     /// Bytes of changes to a shard after which a table is written.
@@ -498,7 +500,7 @@ impl Cluster {
             node: NodeSettings {
                 id: node.0,
                 data_dir: Some(self.data_dir(node)),
-                segment_bytes: 128 << 10,
+                segment_bytes: config.segment_bytes,
                 batch_bytes_max: 32 << 10,
                 batch_delay_us: config.batch_delay_us,
                 snapshot_bytes_max: config.snapshot_bytes_max,

@@ -154,6 +154,7 @@ fn draw_cluster(random: &mut Random, options: &Options) -> ClusterConfig {
         network,
         election: Duration::from_millis(200),
         lease_reads: random.index(4) == 0,
+        segment_bytes: 128 << 10,
         batch_delay_us: if lossy && !options.is_crowded { 0 } else { 5000 },
         snapshot_bytes_max: [400, 2000, 1 << 20][random.index(3)],
         snapshot_keep_entries: [0, 5, 1000][random.index(3)],

@@ -41,6 +41,7 @@ impl Story {
             network: NetworkConfig::reliable(100, 300),
             election: Duration::from_millis(200),
             lease_reads: false,
+            segment_bytes: 128 << 10,
             batch_delay_us: 0,
             snapshot_bytes_max: 800,
             snapshot_keep_entries: 0,

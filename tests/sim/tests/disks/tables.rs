@@ -35,6 +35,7 @@ fn node_with_table(block_cache_bytes: u64) -> (World, Cluster, PathBuf) {
         network: NetworkConfig::reliable(100, 300),
         election: Duration::from_millis(200),
         lease_reads: false,
+        segment_bytes: 128 << 10,
         batch_delay_us: 0,
         snapshot_bytes_max: 64 << 10,
         snapshot_keep_entries: 10,

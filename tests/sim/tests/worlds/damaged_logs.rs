@@ -231,12 +231,13 @@ fn the_scrub_rewrites_a_damaged_copy_of_the_manifest() {
 #[test]
 fn nodes_that_start_without_a_free_block_serve_reads() {
     for nodes in [1, 3] {
-        let mut story = Story::begin(nodes, None, |config| config.shards = 1);
+        // All elections of the three groups have to fit into the segments that exist now.
+        let mut story =
+            Story::begin(nodes, None, |config| (config.shards, config.segment_bytes) = (1, 256 << 10));
         story.append(3);
         let cluster = &story.scenario.cluster;
         let disks = || cluster.nodes().into_iter().map(|node| cluster.machine(node).disk());
-        // The elections of three groups use up a simulated segment in the third start.
-        for start in 0..2 {
+        for start in 0..3 {
             story.kill(&cluster.nodes());
             for disk in disks() {
                 let (used, _) = disk.bytes_used_and_cached();

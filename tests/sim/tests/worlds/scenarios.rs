@@ -366,6 +366,7 @@ fn a_first_start_survives_crashes_and_a_late_node() {
         network: NetworkConfig::reliable(100, 300),
         election: Duration::from_millis(200),
         lease_reads: false,
+        segment_bytes: 128 << 10,
         batch_delay_us: 0,
         snapshot_bytes_max: 1 << 20,
         snapshot_keep_entries: 1000,
