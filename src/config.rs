@@ -50,7 +50,8 @@ pub struct Cluster {
 
 /// The settings of one node.
 ///
-/// They limit the memory of a node, whatever the amount of data:
+/// They limit the memory of a node, whatever the amount of data. The etcd keyspace and the system group count
+/// as two further shards:
 /// - Changes that no table holds yet: twice `snapshot_bytes_max` for each shard, or four times for a follower
 ///   that writes tables more slowly than its leader. The same again for each shard whose table is being
 ///   written: at most `snapshots_at_once_max` shards, and one for each core.

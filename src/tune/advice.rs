@@ -8,7 +8,7 @@ use crate::config::{Node, Settings};
 
 use super::disk::Disk;
 use super::facts::Host;
-use super::memory::{cores_with_lanes, memory_bytes_max};
+use super::memory::{cores_with_lanes, memory_bytes_max, replicas};
 use super::units::bytes_text;
 
 /// A recommended setting.
@@ -151,7 +151,7 @@ fn memory(host: &Host, settings: &Settings, cores: u64, lanes: u64, disk: Option
     // The rest is left to the kernel's page cache and to other processes.
     let share = left.min(limit / 4 / lanes).clamp(CACHE_LEAST, CACHE_MOST);
     let cache = if share >= 32 << 20 { share >> 24 << 24 } else { share >> 20 << 20 };
-    let shards = settings.cluster.shards;
+    let (shards, groups) = (settings.cluster.shards, replicas(settings));
     let fits = if with(changes, cache) <= budget {
         format!("with it the node stays within {} of {}", bytes_text(with(changes, cache)), bytes_text(limit))
     } else {
@@ -166,7 +166,7 @@ fn memory(host: &Host, settings: &Settings, cores: u64, lanes: u64, disk: Option
             "snapshot_bytes_max",
             grouped(changes),
             format!(
-                "Changes of {shards} shards are kept in memory up to twice this each, and as much again of \
+                "Changes of {groups} groups are kept in memory up to twice this each, and as much again of \
                  those that tables are made of: {fits}."
             ),
         ),

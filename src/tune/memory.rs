@@ -9,13 +9,18 @@ const RECENT_BYTES: u64 = 8 << 20;
 /// Read batches and appends in flight, per core.
 const UNDER_WAY_BYTES: u64 = 32 << 20;
 
+/// The number of a node's replicas: its hashed shards, the etcd keyspace and the system group.
+pub(super) fn replicas(settings: &Settings) -> u64 {
+    u64::from(settings.cluster.shards) + 2
+}
+
 /// The number of a node's cores that have a lane, and so tables, segments and a block cache in use.
 #[must_use]
 pub fn cores_with_lanes(settings: &Settings, cores: u64) -> u64 {
     cores.min(u64::from(settings.cluster.shards)).max(1)
 }
 
-/// The memory that a node may use under load, regardless of its data: the changes of its shards up to the
+/// The memory that a node may use under load, regardless of its data: the changes of its replicas up to the
 /// limit at which writes are refused, the frozen changes that are being written to tables, cached blocks,
 /// and data in flight. Memory that is prefaulted at the start is used for these. This does not include a
 /// follower that falls behind its leader, which may have twice the changes (see [`crate::config::Node`]),
@@ -23,7 +28,7 @@ pub fn cores_with_lanes(settings: &Settings, cores: u64) -> u64 {
 #[must_use]
 pub fn memory_bytes_max(settings: &Settings, cores: u64) -> u64 {
     let node = &settings.node;
-    let shards = u64::from(settings.cluster.shards);
+    let shards = replicas(settings);
     let changes = node.snapshot_bytes_max.saturating_mul(2);
     let lanes = cores_with_lanes(settings, cores);
     let tables = node.snapshots_at_once_max.min(lanes);
@@ -41,12 +46,12 @@ mod tests {
     fn memory_grows_with_shards_and_cores() {
         let settings = Settings::default();
         let mib = |cores| memory_bytes_max(&settings, cores) >> 20;
-        assert_eq!(mib(1), 32 + 8 * (64 + 8) + 64 + 160);
-        assert_eq!(mib(2), 32 + 8 * (64 + 8) + 2 * (64 + 160));
+        assert_eq!(mib(1), 32 + 10 * (64 + 8) + 64 + 160);
+        assert_eq!(mib(2), 32 + 10 * (64 + 8) + 2 * (64 + 160));
         let of_cores = 8 * 128 + 16 * 32;
         assert_eq!(
             mib(16),
-            32 + 8 * (64 + 8) + 4 * 64 + of_cores,
+            32 + 10 * (64 + 8) + 4 * 64 + of_cores,
             "four cores write tables at once, eight have lanes"
         );
     }
