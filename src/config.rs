@@ -120,7 +120,8 @@ pub struct Node {
     /// also enough, but not less than `snapshot_bytes_min`. Until then the changes are in memory, and a
     /// restart replays them from the log. At twice this value the shard refuses all writes but deletes, at
     /// four times deletes as well. A node needs about three times this value in memory for each shard. 64 KiB
-    /// to 1 GiB. Default 32 MiB.
+    /// to 1 GiB. Default 32 MiB. An etcd keyspace above twice this value keeps its recent changes in a second
+    /// table, so that the large one is rewritten less often.
     pub snapshot_bytes_max: u64,
     /// With fewer bytes of changes than this, a shard writes a table only after some time, see
     /// `snapshot_interval_s`, or if the lane has more than `log_segments_max` segments. So if the same keys

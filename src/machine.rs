@@ -109,10 +109,24 @@ impl State {
         either!(self, state => state.install_table(table))
     }
 
-    /// The table below the memtables.
+    /// The newest table.
     #[must_use]
     pub fn table(&self) -> Option<&Rc<TableIndex>> {
         either!(self, state => state.table())
+    }
+
+    /// The full table below the newest one, if that holds only recent changes.
+    #[must_use]
+    pub fn base_table(&self) -> Option<&Rc<TableIndex>> {
+        match self {
+            Self::Kv(_) => None,
+            Self::Mvcc(state) => state.base_table(),
+        }
+    }
+
+    /// All tables, newest first. The last one is full.
+    pub fn tables(&self) -> impl Iterator<Item = &Rc<TableIndex>> {
+        self.table().into_iter().chain(self.base_table())
     }
 
     /// Consumes a state that another one replaces.

@@ -229,15 +229,30 @@ async fn replica_starts<E: Env>(
                 let path = opened.dir().join(log::table_name(shard, named.generation));
                 StartTable::Lost { named: *named, source: TableReadError::Doubted { path } }
             }
-            Some(named) => match open_table(env, opened.dir(), shard, named).await {
-                Ok(table) => StartTable::Open(Box::new(table)),
-                Err(source) if identity.nodes > 1 => StartTable::Lost { named: *named, source },
-                Err(source) => return Err(Exit::Table(RunEnd::Table { shard, source })),
-            },
+            Some(named) => {
+                match open_tables(env, opened.dir(), shard, named, recovery.bases.get(&shard)).await {
+                    Ok(table) => table,
+                    Err(source) if identity.nodes > 1 => StartTable::Lost { named: *named, source },
+                    Err(source) => return Err(Exit::Table(RunEnd::Table { shard, source })),
+                }
+            }
         };
         starts.push(ReplicaStart { shard, recovered, table });
     }
     Ok(starts)
+}
+
+/// Opens the table of a shard, and its base if it has one.
+async fn open_tables<E: Env>(
+    env: &E,
+    dir: &Path,
+    shard: ShardId,
+    named: &log::TableRef,
+    base: Option<&log::TableRef>,
+) -> Result<StartTable<E>, TableReadError> {
+    let table = Box::new(open_table(env, dir, shard, named).await?);
+    let Some(base) = base else { return Ok(StartTable::Open { table, base: None }) };
+    Ok(StartTable::Open { table, base: Some(Box::new(open_table(env, dir, shard, base).await?)) })
 }
 
 /// The standing of a replica whose log contains none, because it never had to store one. In a recovered

@@ -105,8 +105,9 @@ impl StartupReport {
             self.committed.insert(*shard, commit);
             let in_table = match table {
                 StartTable::None => Index(0),
-                StartTable::Open(table) => {
+                StartTable::Open { table, base } => {
                     self.add_table(table);
+                    base.iter().for_each(|base| self.add_table(base));
                     table.index.meta().applied
                 }
                 StartTable::Lost { named, .. } => {
@@ -169,6 +170,7 @@ mod tests {
         Recovery {
             shards: BTreeMap::new(),
             tables: BTreeMap::new(),
+            bases: BTreeMap::new(),
             doubted: BTreeSet::new(),
             cut: None,
             carried: None,

@@ -265,6 +265,9 @@ impl<F: Files> Dump<'_, F> {
             self.segment(&dir, &manifest, meta)?;
         }
         for (shard, named) in &manifest.tables {
+            if let Some(base) = manifest.bases.get(shard) {
+                self.table(&dir, *shard, base, false)?;
+            }
             self.table(&dir, *shard, named, manifest.doubted.contains(shard))?;
         }
         Ok(())

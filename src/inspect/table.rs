@@ -73,18 +73,26 @@ impl<'a, F: Files> TableReader<'a, F> {
     }
 }
 
+/// What a table holds.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Content {
+    /// A whole state. Its kind is unknown if the identity is lost.
+    Full(Option<Kind>),
+    /// The changes of the ordered keyspace since its full table. Its number of keys is that of both tables.
+    Recent,
+}
+
 /// Verifies a table of the manifest, and adds the problems to the findings. Returns the number of its keys.
-/// `kind` is `None` if the identity is lost.
 pub(super) fn check_table<F: Files>(
     files: &F,
     file: &str,
     shard: ShardId,
-    kind: Option<Kind>,
+    content: Content,
     named: &TableRef,
     findings: &mut Vec<Finding>,
 ) -> u64 {
     let reader = TableReader::new(files, file, named.bytes);
-    let mut check = Check { shard, kind, file, findings, keys: 0, live_keys: 0, wrong_keys: 0 };
+    let mut check = Check { shard, content, file, findings, keys: 0, live_keys: 0, wrong_keys: 0 };
     if let Err(what) = check.all(&reader, named) {
         check.add(what);
     }
@@ -96,7 +104,7 @@ pub(super) fn check_table<F: Files>(
 
 struct Check<'a> {
     shard: ShardId,
-    kind: Option<Kind>,
+    content: Content,
     file: &'a str,
     findings: &'a mut Vec<Finding>,
     keys: u64,
@@ -133,9 +141,16 @@ impl Check<'_> {
             Err(what) => self.add(what),
         }
         let index = reader.index(footer.clone())?;
+        let Content::Full(kind) = self.content else {
+            self.blocks(reader, &index);
+            let (config, trailer) =
+                (kv::Config::new(self.shard, Limits::DEFAULT), reader.section(&footer.sessions)?);
+            self.live_keys = mvcc::State::without_base(config, index, &trailer).map_err(What::Table)?.keys();
+            return Ok(());
+        };
         let open =
             |kind| reader.index(footer.clone()).and_then(|index| reader.state(kind, self.shard, index));
-        match self.kind.map_or_else(|| open(Kind::Mvcc).or_else(|_| open(Kind::Kv)), open) {
+        match kind.map_or_else(|| open(Kind::Mvcc).or_else(|_| open(Kind::Kv)), open) {
             Ok(_) => {}
             Err(what) => self.add(what),
         }
@@ -182,7 +197,7 @@ impl Check<'_> {
     }
 
     fn key(&mut self, index: &TableIndex, block: &Block, entry: &EntryRef<'_>, sums: &mut Sums) {
-        let is_ordered = self.kind == Some(Kind::Mvcc);
+        let is_ordered = matches!(self.content, Content::Full(Some(Kind::Mvcc)) | Content::Recent);
         let wrong = if !entry.has_its_digest() {
             Some("its digest does not match its key and value")
         } else if sums.last_key.as_ref().is_some_and(|last| &last[..] >= entry.key) {

@@ -24,7 +24,7 @@ use super::finding::{Finding, Severity, What};
 use super::lane::{LaneLog, read_log};
 use super::mirrored_file::{MirroredCopies, join};
 use super::starts::check_starts;
-use super::table::check_table;
+use super::table::{Content, check_table};
 
 /// The suffix of a copy that is being written.
 const FRESH_SUFFIX: &str = ".new";
@@ -240,7 +240,7 @@ fn check_lane(files: &impl Files, dir: &str, lane: LaneId, identity: Option<&Ide
     counts.segments += manifest.segments.len() as u64;
     counts.batches += log.batches;
     counts.records += log.records;
-    counts.tables += manifest.tables.len() as u64;
+    counts.tables += manifest.table_files().count() as u64;
 }
 
 fn check_tables(
@@ -254,7 +254,13 @@ fn check_tables(
     for (shard, named) in &manifest.tables {
         let file = join(dir, &table_name(*shard, named.generation));
         let kind = identity.map(|identity| Kind::of(*shard, identity.shards));
-        report.counts.keys += check_table(files, &file, *shard, kind, named, &mut report.findings);
+        let base = manifest.bases.get(shard);
+        if let Some(base) = base {
+            let file = join(dir, &table_name(*shard, base.generation));
+            check_table(files, &file, *shard, Content::Full(kind), base, &mut report.findings);
+        }
+        let content = if base.is_some() { Content::Recent } else { Content::Full(kind) };
+        report.counts.keys += check_table(files, &file, *shard, content, named, &mut report.findings);
         if manifest.doubted.contains(shard) {
             report.findings.push(Finding {
                 severity: Severity::Peers,
@@ -304,7 +310,7 @@ fn log_after_table(log: &LaneLog, shard: ShardId, named: &TableRef) -> Option<(S
 /// Reports the files of a lane that its manifest does not contain.
 fn unreferenced(names: &[String], dir: &str, manifest: &Manifest, report: &mut Report) {
     let segments = manifest.segments.iter().map(|segment| segment_name(segment.id));
-    let tables = manifest.tables.iter().map(|(shard, table)| table_name(*shard, table.generation));
+    let tables = manifest.table_files().map(|(shard, table)| table_name(shard, table.generation));
     let named: BTreeSet<String> = segments.chain(tables).collect();
     unknown_files(names, dir, report, |name| {
         named.contains(name) || REACH_NAMES.contains(&name) || MirroredKind::Manifest.names().contains(&name)

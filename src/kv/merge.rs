@@ -37,6 +37,8 @@ use super::table::{
 
 /// The cost of an entry in a step's budget in addition to its key and value.
 const ENTRY_COST_BYTES: usize = 64;
+/// The chunks that a merge of the ordered keyspace writes at once. Its tables are the largest.
+const ORDERED_CHUNKS: usize = 4;
 
 /// A merge in progress.
 pub struct Merge {
@@ -81,8 +83,9 @@ impl Merge {
         let old = table.as_ref().map(|table| table.salt());
         assert!(old != Some(salt), "the new table has the salt of the old one, {salt:016x}");
         let content = frozen.content();
-        let writer =
+        let mut writer =
             TableWriter::new(id, content.map_or(frozen.meta().sums.keys, |content| content.entries()));
+        writer.scale_chunks(if content.is_some() { ORDERED_CHUNKS } else { 1 });
         Self {
             merger: content.map(|content| Rc::clone(content).merger()),
             frozen,

@@ -177,10 +177,20 @@ impl<E: Env> Lane<E> {
     /// be released. The file of the previous table is removed right after. If the receiver gets no answer,
     /// the lane failed or was closed, and the table may or may not be installed.
     pub fn switch_table(&self, shard: ShardId, table: TableRef) -> AnswerReceiver<()> {
+        self.switch(shard, table, false)
+    }
+
+    /// Like [`Self::switch_table`] for a table with only the changes since the shard's full table, which
+    /// stays.
+    pub fn switch_recent_table(&self, shard: ShardId, table: TableRef) -> AnswerReceiver<()> {
+        self.switch(shard, table, true)
+    }
+
+    fn switch(&self, shard: ShardId, table: TableRef, is_recent: bool) -> AnswerReceiver<()> {
         let receiver = if self.shared.has_failed() || self.shared.is_closing() {
             answer().1
         } else {
-            self.shared.tables.borrow_mut().switch(shard, table)
+            self.shared.tables.borrow_mut().switch(shard, table, is_recent)
         };
         self.shared.maintenance_wake.raise();
         receiver

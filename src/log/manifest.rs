@@ -6,7 +6,7 @@
 //!           ├ lane ┼ segments ┼ start sequence ┼ start chain ┼ tables ┼ next segment id 8 ┤
 //!           then segments × segment, then tables × table
 //! table:    0       4          8            16      24     32      40                48
-//!           ├ shard ┼ doubted 4┼ generation ┼ index ┼ term ┼ bytes ┼ footer checksum ┤
+//!           ├ shard ┼ flag 4   ┼ generation ┼ index ┼ term ┼ bytes ┼ footer checksum ┤
 //! segment:  0    8      16      24       28          32             40
 //!           ├ id ┼ salt ┼ bytes ┼ ended 4┼ end chain ┼ end sequence ┤
 //! ```
@@ -19,9 +19,11 @@
 //!   identifies the file on this disk and is part of its name. It equals the salt in the file, which
 //!   identifies the contents on all nodes, if the table was built here, and differs if it was fetched.
 //!   `footer checksum` covers the footer and, through it, the whole table.
-//! - `doubted` is 1 if a majority of the replicas has a different state than the one that this table
+//! - `flag` is 1 if a majority of the replicas has a different state than the one that this table
 //!   belongs to, else 0. Such a table is intact, but no read is answered from it. The next table of the
 //!   shard clears the mark.
+//! - `flag` is 2 for a *base*: an older table of the same shard as the record before, which then holds only
+//!   the later changes. Only the ordered keyspace has one.
 //!
 //! Invariants:
 //! - Segment ids ascend and are below the next id.
@@ -55,6 +57,9 @@ pub const TABLES_MAX: usize = 16_384;
 
 const _: () =
     assert!(FIXED_BYTES + SEGMENTS_MAX * SEGMENT_BYTES + TABLES_MAX * TABLE_BYTES <= PAYLOAD_BYTES_MAX);
+
+/// The flag of a base table.
+const BASE_FLAG: u32 = 2;
 
 const TABLE_NAME_START: &str = "table-";
 const TABLE_NAME_END: &str = ".tab";
@@ -124,6 +129,8 @@ pub struct Manifest {
     pub segments: Vec<SegmentMeta>,
     /// The tables of the shards.
     pub tables: BTreeMap<ShardId, TableRef>,
+    /// The full tables below those of `tables` that hold only recent changes.
+    pub bases: BTreeMap<ShardId, TableRef>,
     /// Shards whose tables are marked as not trusted.
     pub doubted: BTreeSet<ShardId>,
 }
@@ -138,6 +145,7 @@ impl Manifest {
             next_segment: SegmentId(1),
             segments: Vec::new(),
             tables: BTreeMap::new(),
+            bases: BTreeMap::new(),
             doubted: BTreeSet::new(),
         }
     }
@@ -189,9 +197,28 @@ impl Manifest {
         self.start = end;
     }
 
-    /// Installs a table. Returns the replaced one, whose file can be removed, unless both use the same
-    /// file.
-    pub fn switch_table(&mut self, shard: ShardId, table: TableRef) -> Option<TableRef> {
+    /// All tables, including the bases.
+    pub fn table_files(&self) -> impl Iterator<Item = (ShardId, &TableRef)> {
+        self.bases.iter().chain(&self.tables).map(|(shard, table)| (*shard, table))
+    }
+
+    /// Installs a full table. Returns the replaced ones, whose files can be removed.
+    pub fn switch_table(&mut self, shard: ShardId, table: TableRef) -> Vec<TableRef> {
+        self.replace_newest(shard, table).into_iter().chain(self.bases.remove(&shard)).collect()
+    }
+
+    /// Installs a recent table over the shard's full one. Returns the replaced recent table, if any.
+    pub fn switch_recent_table(&mut self, shard: ShardId, table: TableRef) -> Vec<TableRef> {
+        let Some(before) = self.replace_newest(shard, table) else {
+            panic!("shard {shard} has no full table below {table:?}")
+        };
+        let base = *self.bases.entry(shard).or_insert(before);
+        assert!(base.index < table.index, "shard {shard}: {table:?} is not later than its base {base:?}");
+        if base == before { Vec::new() } else { vec![before] }
+    }
+
+    /// Returns the replaced table, unless both use the same file.
+    fn replace_newest(&mut self, shard: ShardId, table: TableRef) -> Option<TableRef> {
         let before = self.tables.insert(shard, table);
         self.doubted.remove(&shard);
         let is_later = before.is_none_or(|before| before.index <= table.index);
@@ -212,8 +239,9 @@ impl Manifest {
         let count = self.segments.len();
         assert!(count <= SEGMENTS_MAX, "{count} segments, limit {SEGMENTS_MAX}");
         let count = u32::try_from(count).expect("at most SEGMENTS_MAX");
-        assert!(self.tables.len() <= TABLES_MAX, "{} tables, limit {TABLES_MAX}", self.tables.len());
-        let tables = u32::try_from(self.tables.len()).expect("at most TABLES_MAX");
+        let tables = self.tables.len() + self.bases.len();
+        assert!(tables <= TABLES_MAX, "{tables} tables, limit {TABLES_MAX}");
+        let tables = u32::try_from(tables).expect("at most TABLES_MAX");
         let of_segments = self.segments.len() * SEGMENT_BYTES;
         let mut out = Vec::with_capacity(FIXED_BYTES + of_segments + self.tables.len() * TABLE_BYTES);
         out.extend_from_slice(&self.lane.0.to_le_bytes());
@@ -232,11 +260,9 @@ impl Manifest {
             out.extend_from_slice(&end.sequence.0.to_le_bytes());
         }
         for (shard, table) in &self.tables {
-            out.extend_from_slice(&shard.0.to_le_bytes());
-            out.extend_from_slice(&u32::from(self.doubted.contains(shard)).to_le_bytes());
-            let TableRef { generation, index, term, bytes, footer_checksum } = *table;
-            for field in [generation, index.0, term.0, bytes, footer_checksum] {
-                out.extend_from_slice(&field.to_le_bytes());
+            encode_table(&mut out, *shard, u32::from(self.doubted.contains(shard)), table);
+            if let Some(base) = self.bases.get(shard) {
+                encode_table(&mut out, *shard, BASE_FLAG, base);
             }
         }
         out
@@ -269,31 +295,43 @@ impl Manifest {
             }
             segments.push(segment);
         }
-        let (tables, doubted) = decode_tables(&mut source, tables)?;
-        Some(Self { lane, start: Mark { sequence, chain }, next_segment, segments, tables, doubted })
+        let mut manifest =
+            Self { start: Mark { sequence, chain }, next_segment, segments, ..Self::new(lane) };
+        (0..tables).try_for_each(|_| manifest.decode_table(&mut source))?;
+        Some(manifest)
+    }
+
+    fn decode_table(&mut self, source: &mut Source<'_>) -> Option<()> {
+        let (shard, flag) = (ShardId(source.u32()?), source.u32()?);
+        let (generation, index) = (source.u64()?, Index(source.u64()?));
+        let (term, bytes, footer_checksum) = (Term(source.u64()?), source.u64()?, source.u64()?);
+        let last = self.tables.last_key_value();
+        let is_in_order = match flag {
+            0 | 1 => last.is_none_or(|(last, _)| *last < shard),
+            BASE_FLAG => last.is_some_and(|(last, recent)| *last == shard && recent.index > index),
+            _ => false,
+        };
+        if !is_in_order || index == Index(0) || term == Term(0) || bytes == 0 {
+            return None;
+        }
+        if flag == 1 {
+            self.doubted.insert(shard);
+        }
+        let tables = if flag == BASE_FLAG { &mut self.bases } else { &mut self.tables };
+        tables
+            .insert(shard, TableRef { generation, index, term, bytes, footer_checksum })
+            .is_none()
+            .then_some(())
     }
 }
 
-/// The tables, and the shards whose tables are not trusted.
-type Tables = (BTreeMap<ShardId, TableRef>, BTreeSet<ShardId>);
-
-fn decode_tables(source: &mut Source<'_>, count: usize) -> Option<Tables> {
-    let (mut tables, mut doubted) = (BTreeMap::new(), BTreeSet::new());
-    for _ in 0..count {
-        let shard = ShardId(source.u32()?);
-        let is_doubted = source.u32()?;
-        let (generation, index) = (source.u64()?, Index(source.u64()?));
-        let (term, bytes, footer_checksum) = (Term(source.u64()?), source.u64()?, source.u64()?);
-        let ascends = tables.last_key_value().is_none_or(|(last, _)| *last < shard);
-        if !ascends || is_doubted > 1 || index == Index(0) || term == Term(0) || bytes == 0 {
-            return None;
-        }
-        if is_doubted == 1 {
-            doubted.insert(shard);
-        }
-        tables.insert(shard, TableRef { generation, index, term, bytes, footer_checksum });
+fn encode_table(out: &mut Vec<u8>, shard: ShardId, flag: u32, table: &TableRef) {
+    out.extend_from_slice(&shard.0.to_le_bytes());
+    out.extend_from_slice(&flag.to_le_bytes());
+    let TableRef { generation, index, term, bytes, footer_checksum } = *table;
+    for field in [generation, index.0, term.0, bytes, footer_checksum] {
+        out.extend_from_slice(&field.to_le_bytes());
     }
-    Some((tables, doubted))
 }
 
 fn decode_segment(source: &mut Source<'_>) -> Option<SegmentMeta> {
@@ -358,6 +396,21 @@ impl<E: Env> ManifestFile<E> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_base_stays_until_the_next_full_table() {
+        let table =
+            |at| TableRef { generation: at, index: Index(at), term: Term(1), bytes: 1, footer_checksum: 1 };
+        let (mut manifest, shard) = (Manifest::new(LaneId(0)), ShardId(8));
+        manifest.switch_table(shard.next(), table(9));
+        assert_eq!(manifest.switch_table(shard, table(1)), []);
+        assert_eq!(manifest.switch_recent_table(shard, table(2)), []);
+        assert_eq!(manifest.switch_recent_table(shard, table(3)), [table(2)]);
+        assert_eq!(Manifest::decode(&manifest.encode()).as_ref(), Some(&manifest));
+        assert_eq!(manifest.switch_table(shard, table(4)), [table(3), table(1)]);
+        manifest.bases.insert(shard, table(5));
+        assert_eq!(Manifest::decode(&manifest.encode()), None, "the base is later than its table");
+    }
 
     #[test]
     fn a_manifest_round_trips() {

@@ -97,6 +97,8 @@ pub struct Recovery {
     pub shards: BTreeMap<ShardId, RecoveredShard>,
     /// The tables of the shards. The entries that a table replaces may be missing from the log.
     pub tables: BTreeMap<ShardId, TableRef>,
+    /// The full tables below those of `tables` that hold only recent changes.
+    pub bases: BTreeMap<ShardId, TableRef>,
     /// Shards whose tables are marked as not trusted.
     pub doubted: BTreeSet<ShardId>,
     /// The torn tail, if one was truncated.
@@ -520,7 +522,7 @@ impl Unreferenced {
 
     fn find(&self, dir: &Path, manifest: &Manifest) -> Vec<PathBuf> {
         let segments = manifest.segments.iter().map(|segment| segment_name(segment.id));
-        let tables = manifest.tables.iter().map(|(shard, table)| table_name(*shard, table.generation));
+        let tables = manifest.table_files().map(|(shard, table)| table_name(shard, table.generation));
         let named: BTreeSet<String> = segments.chain(tables).collect();
         let is_ours = |name: &str| segment_of_name(name).is_some() || table_of_name(name).is_some();
         let unnamed = self.names.iter().filter(|name| is_ours(name) && !named.contains(*name));
@@ -544,6 +546,7 @@ fn summarize(scan: &ScannedLog, manifest: &Manifest, copies: MirrorReport) -> Re
     Recovery {
         shards: shards.collect(),
         tables: manifest.tables.clone(),
+        bases: manifest.bases.clone(),
         doubted: manifest.doubted.clone(),
         cut: scan.cut.clone(),
         carried: None,

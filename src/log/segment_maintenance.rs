@@ -349,7 +349,7 @@ impl<E: Env> Maintenance<E> {
         }
         self.shared.position.borrow_mut().end_shortage(self.shared.is_closing());
         let tables = std::mem::take(&mut self.tables);
-        let replaced = tables.into_iter().filter_map(|Entered { sender, replaced }| {
+        let replaced = tables.into_iter().flat_map(|Entered { sender, replaced }| {
             sender.send(());
             replaced
         });

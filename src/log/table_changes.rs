@@ -15,6 +15,8 @@ pub(super) struct TableChanges {
 struct Switch {
     shard: ShardId,
     table: TableRef,
+    /// The table keeps the shard's full table as its base.
+    is_recent: bool,
     sender: AnswerSender<()>,
 }
 
@@ -22,17 +24,17 @@ struct Switch {
 pub(super) struct Entered {
     /// The caller that waits until the table is installed.
     pub sender: AnswerSender<()>,
-    /// The file name of the table that it replaces.
-    pub replaced: Option<String>,
+    /// The file names of the tables that it replaces.
+    pub replaced: Vec<String>,
 }
 
 impl TableChanges {
     /// Installs a table with the next manifest write, which sends the answer.
-    pub(super) fn switch(&mut self, shard: ShardId, table: TableRef) -> AnswerReceiver<()> {
+    pub(super) fn switch(&mut self, shard: ShardId, table: TableRef, is_recent: bool) -> AnswerReceiver<()> {
         let (sender, receiver) = answer();
         // A pending mark refers to the table that this one replaces.
         self.doubts.retain(|doubted| *doubted != shard);
-        self.switches.push(Switch { shard, table, sender });
+        self.switches.push(Switch { shard, table, is_recent, sender });
         receiver
     }
 
@@ -48,9 +50,10 @@ impl TableChanges {
 
     /// Moves all changes to the manifest.
     pub(super) fn enter(&mut self, manifest: &mut Manifest) -> Vec<Entered> {
-        let entered = self.switches.drain(..).map(|Switch { shard, table, sender }| {
-            let before = manifest.switch_table(shard, table);
-            let replaced = before.map(|before| table_name(shard, before.generation));
+        let entered = self.switches.drain(..).map(|Switch { shard, table, is_recent, sender }| {
+            let switch = if is_recent { Manifest::switch_recent_table } else { Manifest::switch_table };
+            let before = switch(manifest, shard, table).into_iter();
+            let replaced = before.map(|before| table_name(shard, before.generation)).collect();
             Entered { sender, replaced }
         });
         let entered = entered.collect();

@@ -30,7 +30,8 @@ const BATCH_COST_MAX: usize = 4 * STEP_COST;
 pub enum Progress<T> {
     /// The operation has finished.
     Done(T),
-    /// Load these blocks and call again. The list is not empty and has no duplicates.
+    /// Load these blocks and call again. The list is not empty and has no duplicates. It may have blocks of
+    /// both tables.
     Missing(Vec<BlockHandle>),
     /// The call has used about a millisecond: call again in the next turn. This is also the result while an
     /// index [is lost](TableIndex::is_lost), which the driver has to check.
@@ -93,16 +94,24 @@ impl State {
         Self::open(self.config, table, trailer, self.store.layers.tables.pop())
     }
 
+    /// Opens a recent table whose base is lost or is checked separately. The state has the right totals, and
+    /// [`Self::freeze_part`] salvages its keys. It must not get commands or queries.
+    pub fn without_base(config: Config, table: TableIndex, trailer: &Bytes) -> Result<Self, TableError> {
+        let (table, ledger) = Table::open(config.shard, table, trailer)?;
+        let mut state = Self::of_ledger(config, ledger, table.index.meta().applied);
+        state.store.layers.tables.push(Rc::new(table));
+        Ok(state)
+    }
+
     fn open(
         config: Config,
         index: TableIndex,
         trailer: &Bytes,
         base: Option<Rc<Table>>,
     ) -> Result<Self, TableError> {
-        let (table, ledger) = Table::open(config.shard, index, trailer)?;
-        table.check_base(base.as_ref().map(|base| base.index.salt()))?;
-        let mut state = Self::of_ledger(config, ledger, table.index.meta().applied);
-        state.store.layers.tables = [Rc::new(table)].into_iter().chain(base).collect();
+        let mut state = Self::without_base(config, index, trailer)?;
+        state.store.layers.tables[0].check_base(base.as_ref().map(|base| base.index.salt()))?;
+        state.store.layers.tables.extend(base);
         Ok(state)
     }
 
@@ -230,6 +239,12 @@ impl State {
     #[must_use]
     pub fn frozen(&self) -> Option<&Frozen> {
         self.frozen.as_ref().map(|(frozen, _)| frozen)
+    }
+
+    /// Whether there is a frozen state that becomes a recent table.
+    #[must_use]
+    pub fn is_frozen_recent(&self) -> bool {
+        self.frozen.as_ref().is_some_and(|(_, snapshot)| snapshot.base().is_some())
     }
 
     /// Installs the table that the last merge of the frozen state wrote. Returns the retired memtables. The

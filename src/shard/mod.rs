@@ -63,6 +63,7 @@ mod streams;
 mod snapshot;
 mod served_table;
 mod table_requests;
+mod table_sizes;
 mod space;
 mod repair;
 mod leaderless;

@@ -95,13 +95,13 @@ impl<E: Env> Replica<E> {
         random: u64,
     ) -> Result<Self, Unreadable> {
         let shard = start.shard;
-        let Recovered { raft, state, table, lost } = start.recover(config, random)?;
+        let Recovered { raft, state, files, lost } = start.recover(config, random)?;
         let mut replica = Self {
             shard,
             log: LogWriter::new(shard, lane),
             applying: Applying::new(shard, state.applied(), raft.commit()),
             ordered: matches!(state, State::Mvcc(_)).then(|| Box::new(Ordered::new(shard, config, now))),
-            machine: StateMachine::new(state, table, cache),
+            machine: StateMachine::new(state, files, cache),
             serving: Serving::new(shard, &config.limits),
             snapshots: SnapshotSchedule::at_start(config, shard, now),
             pending_tables: PendingTables::new(),
@@ -615,9 +615,9 @@ impl<E: Env> Replica<E> {
         }
     }
 
-    /// Whether an error is one of the current table.
+    /// Whether an error is one of a current table.
     fn is_table(&self, error: &TableReadError) -> bool {
-        self.machine.table_file().is_some_and(|table| table.path() == error.path())
+        self.machine.files().iter().any(|file| file.path() == error.path())
     }
 
     /// Transfers the leadership of a replica that cannot serve, or steps down if no peer can take over.

@@ -26,7 +26,7 @@ use crate::shard::table_requests::{SnapshotAsk, SnapshotReply, TableConditions, 
 use crate::tables::fetch::FetchedTable;
 use crate::tables::server::TableServer;
 use crate::tables::write::WriteJob;
-use crate::tables::{OpenTable, membership_of};
+use crate::tables::{OpenTable, SharedTable, membership_of};
 
 /// The table operations of a replica that are in progress.
 pub(crate) struct PendingTables<E: Env> {
@@ -100,8 +100,9 @@ impl<E: Env> ReplicaTables<'_, E> {
                 let durable = self.raft.persisted_index();
                 assert!(applied <= durable, "shard {shard}: frozen at {applied}, {durable} is durable");
                 let term = self.raft.term_at(applied).expect("the log knows the term of what was applied");
+                let is_recent = self.snapshots.is_recent_due();
                 self.snapshots.frozen(now);
-                self.machine.freeze(term, membership_of(&config.layout.voters()))
+                self.machine.freeze(term, membership_of(&config.layout.voters()), is_recent)
             }
         };
         if config.planted.is(PlantedBug::LogReleasedBeforeTable) {
@@ -110,7 +111,9 @@ impl<E: Env> ReplicaTables<'_, E> {
         WriteJob {
             shard,
             frozen,
-            below: self.machine.table().map(|(file, index)| (index, file)),
+            below: self.machine.tables().collect(),
+            is_ordered: self.machine.is_ordered(),
+            is_recent: self.machine.is_frozen_recent(),
             lane: self.log.lane().clone(),
             cache: Rc::clone(self.machine.cache()),
             settings: config.snapshots,
@@ -125,7 +128,7 @@ impl<E: Env> ReplicaTables<'_, E> {
     pub(crate) fn install_snapshot(&mut self, table: OpenTable<E>, keep_entries: u64) -> Retired {
         let retired = self.machine.install_table(table);
         self.applying.table_changed();
-        self.snapshots.succeeded();
+        self.snapshots.succeeded(self.machine.state().base_table().is_none());
         if !self.is_sending_table() {
             let last = Index(self.machine.table_end().0.saturating_sub(keep_entries));
             self.log.release(last, self.raft);
@@ -154,17 +157,17 @@ impl<E: Env> ReplicaTables<'_, E> {
         }
     }
 
-    /// The table from which to answer a peer's request, if one covers the required index.
+    /// The full table from which to answer a peer's request, if one covers the required index.
     pub(crate) fn serve_table(&mut self, ask: &TableAsk, now: Instant) -> Option<Rc<TableServer<E>>> {
         if self.repair.is_state_damaged() {
             return None;
         }
-        let table = self.machine.table().filter(|(file, _)| file.named().index >= ask.index_min);
+        let table = self.machine.tables().last().filter(|table| table.file.named().index >= ask.index_min);
         if table.is_none() && self.machine.applied() >= ask.index_min {
             // The state covers the required index, but no table does yet: write one.
-            self.snapshots.request();
+            self.request_full();
         }
-        let (file, index) = table?;
+        let SharedTable { file, index } = table?;
         Some(self.pending.served.server_for(ask, file, index, now))
     }
 
@@ -241,7 +244,7 @@ impl<E: Env> ReplicaTables<'_, E> {
         };
         let (replies, needs_snapshot) = self.pending.requests.settle(self.machine, &conditions, now);
         if needs_snapshot {
-            self.snapshots.request();
+            self.request_full();
         }
         replies
     }
@@ -249,6 +252,11 @@ impl<E: Env> ReplicaTables<'_, E> {
     /// Fails all requests that wait for a table of this shard, because its file could not be written.
     pub(crate) fn fail_table_waiters(&mut self, fault: &WriteFault) -> Vec<SnapshotReply> {
         self.pending.requests.fail(fault)
+    }
+
+    /// Requests a table that has the whole state.
+    fn request_full(&mut self) {
+        if self.machine.is_ordered() { self.snapshots.request_full() } else { self.snapshots.request() }
     }
 
     fn next_table_bytes(&self) -> u64 {

@@ -43,6 +43,10 @@ pub(crate) struct SnapshotSchedule {
     rests_until: Instant,
     /// A table was requested, regardless of the changes.
     is_requested: bool,
+    /// A peer or a backup waits for a full table of the ordered keyspace.
+    wants_full: bool,
+    /// The table that is due is a recent one: see [`table_sizes`](super::table_sizes).
+    is_recent_due: bool,
     /// The table that is being written was requested.
     is_awaited: bool,
     /// A table is due, but the applied index is not durable on the local disk yet.
@@ -86,6 +90,8 @@ impl SnapshotSchedule {
             stage: Stage::Idle,
             rests_until: now,
             is_requested: false,
+            wants_full: false,
+            is_recent_due: false,
             is_awaited: false,
             waits_for_disk: false,
             written: Rc::default(),
@@ -123,6 +129,16 @@ impl SnapshotSchedule {
         self.is_requested = true;
     }
 
+    /// Requests a full table of the ordered keyspace. One that is being written counts.
+    pub(crate) fn request_full(&mut self) {
+        self.wants_full = true;
+    }
+
+    /// Whether the table that was found to be due is a recent one.
+    pub(crate) fn is_recent_due(&self) -> bool {
+        self.is_recent_due
+    }
+
     /// Returns the urgency of the next table if it is due.
     pub(crate) fn due<E: Env>(
         &mut self,
@@ -143,30 +159,37 @@ impl SnapshotSchedule {
         if state.frozen().is_some() {
             return Some(CONTINUED);
         }
+        let sizes = machine.table_sizes();
+        let is_large = machine.is_ordered() && sizes.is_large(settings);
         // Deleted data takes disk space until the table is rewritten, although the deletes themselves are
         // short.
-        let deleted = usize::try_from(machine.deleted_bytes()).unwrap_or(usize::MAX);
+        let deleted = if is_large { 0 } else { usize::try_from(sizes.obsolete).unwrap_or(usize::MAX) };
         let bytes = self.bytes.max(state.memtable_bytes()).max(deleted);
         let table = usize::try_from(machine.table_bytes()).unwrap_or(usize::MAX);
         let (age, every) = (now.since(self.since), settings.every);
-        let is_due = settings.is_due(bytes, age, table, self.share)
+        let needs_full = self.wants_full
             || space.frees_enough(machine, age, every)
-            || self.is_requested;
-        let is_due = is_due && machine.applied() > machine.table_end();
+            || (is_large && sizes.has_much_obsolete(age, settings));
+        let is_due = if machine.applied() > machine.table_end() {
+            settings.is_due(bytes, age, table, self.share) || self.is_requested || needs_full
+        } else {
+            needs_full && state.base_table().is_some()
+        };
+        self.is_recent_due = is_large && !needs_full && !sizes.is_recent_large(settings);
         // If the local disk lags, the table waits until the applied index is durable.
         self.waits_for_disk = is_due && !is_durable;
-        (is_due && is_durable).then_some(if self.is_requested { REQUESTED } else { bytes })
+        (is_due && is_durable).then_some(if self.is_requested || self.wants_full { REQUESTED } else { bytes })
     }
 
     /// Whether the core should finish its current table soon, because this shard waits for one.
     pub(crate) fn is_urgent(&self, memtable_bytes: usize, settings: &Snapshots) -> bool {
         let bytes = self.bytes.max(memtable_bytes);
-        self.is_requested || self.is_awaited || bytes >= settings.changes_bytes_max / 4 * 3
+        self.is_requested || self.wants_full || self.is_awaited || bytes >= settings.changes_bytes_max / 4 * 3
     }
 
     /// Starts to count the changes of the next table, because the state is frozen now.
     pub(crate) fn frozen(&mut self, now: Instant) {
-        *self = Self { is_awaited: self.is_requested, ..Self::new(now) };
+        *self = Self { is_awaited: self.is_requested, wants_full: self.wants_full, ..Self::new(now) };
     }
 
     /// Begins to write a table. Returns the counter of its written bytes.
@@ -177,7 +200,8 @@ impl SnapshotSchedule {
     }
 
     /// Handles the installation of the written table.
-    pub(crate) fn succeeded(&mut self) {
+    pub(crate) fn succeeded(&mut self, is_full: bool) {
+        self.wants_full &= !is_full;
         (self.stage, self.found_disk_full, self.is_awaited) = (Stage::Idle, false, false);
         self.written.set(0);
     }

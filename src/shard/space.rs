@@ -21,7 +21,7 @@
 //!
 //! | part | for |
 //! |---|---|
-//! | the largest table of a core | a merge writes the new table before the old one is removed |
+//! | the tables of a core's largest shard | a merge writes the new table before the old one is removed |
 //! | the changes of a core that no table contains | they are written to tables before the log releases them |
 //! | two segments a lane | writes in progress at the time of the check; elections, sessions, deletes |
 //! | 1 MiB a lane | manifests, directories |
@@ -349,8 +349,11 @@ impl DiskSpace {
         age: Duration,
         every: Duration,
     ) -> bool {
-        let Some(table) = machine.state().table().filter(|_| self.is_short()) else { return false };
-        let (held, gone) = (table.meta().sums.bytes, machine.deleted_bytes());
+        if !self.is_short() {
+            return false;
+        }
+        let sizes = machine.table_sizes();
+        let (held, gone) = (sizes.full + sizes.recent, sizes.obsolete);
         let is_much = gone >= (held / 8).min(self.room.watermark / 8).max(1);
         (is_much && age >= ROOM_REST) || (gone > 0 && age >= every)
     }
@@ -361,7 +364,7 @@ pub(crate) fn next_table_bytes(state: &State, log_bytes: u64) -> u64 {
     let sums = state.frozen().map(|frozen| frozen.meta().sums);
     let (keys, bytes) = match sums {
         Some(sums) => (sums.keys, sums.bytes),
-        None => (state.keys(), state.bytes()),
+        None => (if let State::Mvcc(state) = state { state.entries() } else { state.keys() }, state.bytes()),
     };
     table_bytes_of(keys, bytes).saturating_add(log_bytes)
 }

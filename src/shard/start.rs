@@ -28,7 +28,12 @@ pub enum StartTable<E: Env> {
     /// The manifest contains no table.
     None,
     /// An open, verified table.
-    Open(Box<OpenTable<E>>),
+    Open {
+        /// The newest table.
+        table: Box<OpenTable<E>>,
+        /// The full table below it, if it holds only recent changes.
+        base: Option<Box<OpenTable<E>>>,
+    },
     /// The table in the manifest cannot be read. The state is fetched from a peer.
     Lost {
         /// The entry of the manifest.
@@ -70,7 +75,8 @@ impl fmt::Display for Unreadable {
 pub(crate) struct Recovered<E: Env> {
     pub(crate) raft: Raft,
     pub(crate) state: State,
-    pub(crate) table: Option<Rc<TableFile<E>>>,
+    /// The files of the state's tables, newest first.
+    pub(crate) files: Vec<Rc<TableFile<E>>>,
     /// The reason if the table cannot be read.
     pub(crate) lost: Option<TableReadError>,
 }
@@ -91,27 +97,47 @@ fn recover<E: Env>(config: &Config, start: ReplicaStart<E>, random: u64) -> Resu
     let has_peers = config.layout.voters().len() > 1;
     let kv_config = kv_config(config, shard);
     let kind = Kind::of(shard, config.layout.shards);
-    let (at, state, table, lost) = match table {
-        StartTable::None => (<_>::default(), State::new(kind, kv_config), None, None),
-        StartTable::Open(table) => {
-            let OpenTable { file, index, sessions } = *table;
-            let at = (index.meta().applied, index.meta().applied_term);
-            match State::from_table(kind, kv_config, index, &sessions) {
-                Ok(state) => (at, state, Some(Rc::new(file)), None),
+    let (at, state, files, lost) = match table {
+        StartTable::None => (<_>::default(), State::new(kind, kv_config), Vec::new(), None),
+        StartTable::Open { table, base } => {
+            let at = (table.index.meta().applied, table.index.meta().applied_term);
+            let mut files = Vec::new();
+            match open_state(kind, kv_config, *table, base, &mut files) {
+                Ok(state) => (at, state, files, None),
                 Err(source) if has_peers => {
-                    (at, State::missing(kind, kv_config, at.0), None, Some(file.damaged(source)))
+                    (at, State::missing(kind, kv_config, at.0), Vec::new(), Some(files[0].damaged(source)))
                 }
                 Err(source) => return Err(StartError::Table(source)),
             }
         }
-        StartTable::Lost { named, source } => {
-            ((named.index, named.term), State::missing(kind, kv_config, named.index), None, Some(source))
-        }
+        StartTable::Lost { named, source } => (
+            (named.index, named.term),
+            State::missing(kind, kv_config, named.index),
+            Vec::new(),
+            Some(source),
+        ),
     };
     recovered.table = at;
     let mut raft = Raft::new(raft_config(config), recovered, low_word(random)).map_err(StartError::Log)?;
     raft.applied(at.0);
-    Ok(Recovered { raft, state, table, lost })
+    Ok(Recovered { raft, state, files, lost })
+}
+
+/// Opens the state in a table and its base, and collects their files. An error is one of the first file.
+fn open_state<E: Env>(
+    kind: Kind,
+    config: kv::Config,
+    table: OpenTable<E>,
+    base: Option<Box<OpenTable<E>>>,
+    files: &mut Vec<Rc<TableFile<E>>>,
+) -> Result<State, TableError> {
+    let below = base.map(|base| open_state(kind, config, *base, None, files)).transpose()?;
+    let OpenTable { file, index, sessions } = table;
+    files.insert(0, Rc::new(file));
+    match below {
+        Some(State::Mvcc(below)) => Ok(State::Mvcc(Box::new(below.with_recent(index, &sessions)?))),
+        Some(State::Kv(_)) | None => State::from_table(kind, config, index, &sessions),
+    }
 }
 
 pub(crate) fn kv_config(config: &Config, shard: ShardId) -> kv::Config {

@@ -12,18 +12,19 @@ use bytes::Bytes;
 
 use crate::env::Env;
 use crate::ids::{Index, Revision, Term};
-use crate::kv::table::{Block, BlockHandle, TableIndex};
+use crate::kv::table::{Block, BlockHandle};
 use crate::kv::{self, Applied, Command, Frozen, Query, QueryAnswer, Refusal, Resolved, Retired, ScanRun};
 use crate::machine::State;
 use crate::mvcc::{self, Progress, QueryRun};
+use crate::shard::table_sizes::TableSizes;
 use crate::tables::cache::{CachedBlocks, Pinned, SharedCache};
-use crate::tables::{OpenTable, TableFile, TableReadError};
+use crate::tables::{OpenTable, SharedTable, TableFile, TableReadError};
 
 /// The state of a shard on this node.
 pub(crate) struct StateMachine<E: Env> {
     state: State,
-    /// The file of the table that the state reads.
-    table: Option<Rc<TableFile<E>>>,
+    /// The files of the state's tables, newest first.
+    files: Vec<Rc<TableFile<E>>>,
     cache: SharedCache,
 }
 
@@ -42,8 +43,8 @@ pub(crate) enum Outcome<T> {
 }
 
 impl<E: Env> StateMachine<E> {
-    pub(crate) fn new(state: State, table: Option<Rc<TableFile<E>>>, cache: SharedCache) -> Self {
-        Self { state, table, cache }
+    pub(crate) fn new(state: State, files: Vec<Rc<TableFile<E>>>, cache: SharedCache) -> Self {
+        Self { state, files, cache }
     }
 
     pub(crate) fn state(&self) -> &State {
@@ -91,35 +92,36 @@ impl<E: Env> StateMachine<E> {
         (self.state.memtable_bytes() + self.state.frozen_bytes()) as u64
     }
 
-    /// The length of the table's file.
+    /// The length of the tables' files.
     pub(crate) fn table_bytes(&self) -> u64 {
-        self.state.table().map_or(0, |table| table.footer().file_length)
+        self.state.tables().map(|table| table.footer().file_length).sum()
     }
 
-    /// The bytes by which the live data are smaller than the table.
-    pub(crate) fn deleted_bytes(&self) -> u64 {
-        let held = self.state.table().map_or(0, |table| table.meta().sums.bytes);
-        held.saturating_sub(self.state.bytes())
+    /// The sizes of the tables' entries.
+    pub(crate) fn table_sizes(&self) -> TableSizes {
+        let bytes = || self.state.tables().map(|table| table.meta().sums.bytes);
+        let (held, full) = (bytes().sum::<u64>(), bytes().last().unwrap_or(0));
+        TableSizes { full, recent: held - full, obsolete: held.saturating_sub(self.state.bytes()) }
     }
 
-    /// The table's file.
-    pub(crate) fn table_file(&self) -> Option<&Rc<TableFile<E>>> {
-        self.table.as_ref()
+    /// The files of the tables, newest first. The last one is full.
+    pub(crate) fn files(&self) -> &[Rc<TableFile<E>>] {
+        &self.files
     }
 
-    /// The table's file with its index.
-    pub(crate) fn table(&self) -> Option<(Rc<TableFile<E>>, Rc<TableIndex>)> {
-        self.table.clone().zip(self.state.table().map(Rc::clone))
+    /// The same files with their indexes.
+    pub(crate) fn tables(&self) -> impl Iterator<Item = SharedTable<E>> {
+        let tables = self.files.iter().cloned().zip(self.state.tables().cloned());
+        tables.map(|(file, index)| SharedTable { file, index })
     }
 
-    /// The error if a page of the table's mapped index is lost.
+    /// The error if a page of a table's mapped index is lost.
     pub(crate) fn lost_index(&self) -> Option<TableReadError> {
-        let file = self.table.as_ref().filter(|_| self.is_index_lost());
-        file.map(|file| file.lost())
+        self.state.tables().position(|table| table.is_lost()).map(|number| self.files[number].lost())
     }
 
     fn is_index_lost(&self) -> bool {
-        self.state.table().is_some_and(|table| table.is_lost())
+        self.state.tables().any(|table| table.is_lost())
     }
 
     fn intact<T>(&self, result: T) -> Result<T, IndexLost> {
@@ -216,28 +218,37 @@ impl<E: Env> StateMachine<E> {
 
     /// Caches loaded blocks, unless they are of a replaced table.
     pub(crate) fn cache_blocks(&self, blocks: &[Block]) {
-        let current = self.table.as_ref().map(|table| table.salt());
-        for block in blocks.iter().filter(|block| Some(block.handle().table) == current) {
+        let is_current = |block: &&Block| self.files.iter().any(|file| file.salt() == block.handle().table);
+        for block in blocks.iter().filter(is_current) {
             self.cache.borrow_mut().insert(block.clone());
         }
     }
 
     /// Freezes the changes for the next table, without a copy.
-    pub(crate) fn freeze(&mut self, applied_term: Term, membership: Bytes) -> Frozen {
-        self.state.freeze(applied_term, membership)
+    pub(crate) fn freeze(&mut self, applied_term: Term, membership: Bytes, is_recent: bool) -> Frozen {
+        match &mut self.state {
+            State::Mvcc(state) if is_recent => state.freeze_recent(applied_term, membership),
+            state => state.freeze(applied_term, membership),
+        }
+    }
+
+    /// Whether the frozen changes become a recent table.
+    pub(crate) fn is_frozen_recent(&self) -> bool {
+        matches!(&self.state, State::Mvcc(state) if state.is_frozen_recent())
     }
 
     /// Replaces the frozen changes by the table that contains them. The replaced memtable is returned, to be
     /// freed in steps.
     pub(crate) fn install_table(&mut self, table: OpenTable<E>) -> Retired {
-        self.table = Some(Rc::new(table.file));
+        let base = self.files.pop().filter(|_| self.is_frozen_recent());
+        self.files = [Rc::new(table.file)].into_iter().chain(base).collect();
         self.state.install_table(table.index)
     }
 
     /// Replaces the state by that of another node's table. The old state is returned, to be freed in steps.
     pub(crate) fn replace(&mut self, file: TableFile<E>, state: State) -> Retired {
         let before = std::mem::replace(&mut self.state, state);
-        if let Some(table) = self.table.replace(Rc::new(file)) {
+        for table in std::mem::replace(&mut self.files, vec![Rc::new(file)]) {
             self.cache.borrow_mut().remove_table(table.salt());
         }
         before.retire()

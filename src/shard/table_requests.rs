@@ -15,7 +15,7 @@
 //! ```
 //!
 //! Invariants:
-//! - `Durable` names a table that the manifest names and that holds at least the wanted state.
+//! - `Durable` names a full table that the manifest names and that holds at least the wanted state.
 //! - Every request is answered by its deadline, or one tick later. A full disk is reported before the
 //!   deadline.
 //! - At most [`WAITING_MAX`] requests wait for one shard.
@@ -213,7 +213,7 @@ impl TableWaiter {
             return Some(SnapshotAnswer::Behind);
         }
         if self.target.is_in_table(machine.state()) {
-            return Some(SnapshotAnswer::Durable(machine.table_file().map(|file| place_of(file))));
+            return Some(SnapshotAnswer::Durable(machine.files().last().map(|file| place_of(file))));
         }
         if now >= self.until.min(self.since + ROOM_WAIT)
             && let Some(fault) = conditions.disk_full(has_applied)
@@ -234,7 +234,7 @@ impl Target {
     }
 
     fn is_in_table(self, state: &State) -> bool {
-        let meta = state.table().map(|table| table.meta());
+        let meta = state.tables().last().map(|table| table.meta());
         match self {
             Self::Index(index) => meta.map_or(Index(0), |meta| meta.applied) >= index,
             Self::Revision(revision) => meta.is_some_and(|meta| meta.revision >= revision),

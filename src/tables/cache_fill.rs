@@ -13,7 +13,7 @@
 //!
 //! A new block replaces the cached blocks that contained its keys. If any of them is cached, the new block
 //! is inserted, and evicts others if necessary. All other blocks are inserted only while the cache has free
-//! space.
+//! space. The history of the ordered keyspace is rarely read, and is not inserted.
 //!
 //! Invariants:
 //! - No request reads blocks of a table that is not installed yet.
@@ -22,23 +22,41 @@
 //!
 //! All of this runs on the core of the shard, without file I/O.
 
+use std::cell::Cell;
 use std::rc::Rc;
 
 use bytes::Bytes;
 
 use crate::kv::table::{Block, BlockHandle, Chunk, TableIndex};
+use crate::mvcc;
 use crate::tables::cache::SharedCache;
+
+/// The most old blocks that are looked up for a new one. A block of a recent table may span its whole base.
+const REPLACED_BLOCKS_MAX: usize = 64;
 
 /// Inserts the blocks of a new table into the cache.
 pub(crate) struct CacheFill {
     cache: SharedCache,
-    below: Option<Rc<TableIndex>>,
+    below: Vec<Rc<TableIndex>>,
+    /// The table is of the ordered keyspace, whose live keys precede all other entries.
+    has_history: bool,
+    is_past_live_keys: Cell<bool>,
 }
 
 impl CacheFill {
-    /// Creates the filler for a table. `below` is the table that it replaces, if any.
-    pub(crate) fn new(cache: SharedCache, below: Option<Rc<TableIndex>>) -> Self {
-        Self { cache, below }
+    /// Creates the filler for a table. `below` are the tables that have its keys now.
+    pub(crate) fn new(cache: SharedCache, below: impl IntoIterator<Item = Rc<TableIndex>>) -> Self {
+        Self {
+            cache,
+            below: below.into_iter().collect(),
+            has_history: false,
+            is_past_live_keys: Cell::new(false),
+        }
+    }
+
+    /// Sets whether the table is of the ordered keyspace.
+    pub(crate) fn with_history(self, has_history: bool) -> Self {
+        Self { has_history, ..self }
     }
 
     /// A block of the table below, if it is cached.
@@ -48,10 +66,12 @@ impl CacheFill {
 
     /// Caches selected blocks of a chunk.
     pub(crate) fn take(&self, chunk: &Chunk<'_>) {
-        for handle in chunk.blocks {
+        for handle in chunk.blocks.iter().take_while(|_| !self.is_past_live_keys.get()) {
             let bytes = Bytes::copy_from_slice(chunk.block_bytes(handle));
             // A block that fails verification is skipped. The next read of the file reports the damage.
             let Ok(block) = Block::decode(*handle, bytes) else { continue };
+            let last = block.entry(block.len() - 1).key;
+            self.is_past_live_keys.set(self.has_history && mvcc::live_key(last).is_none());
             let mut cache = self.cache.borrow_mut();
             if cache.has_room(block.memory_bytes())
                 || self.replaces_cached(&block, |old| cache.peek(old).is_some())
@@ -63,12 +83,13 @@ impl CacheFill {
 
     /// Whether a cached block contains keys of this block's range.
     fn replaces_cached(&self, block: &Block, is_kept: impl Fn(&BlockHandle) -> bool) -> bool {
-        let Some(below) = &self.below else { return false };
         let (first, last) = (block.entry(0).key, block.entry(block.len() - 1).key);
-        match (below.block_for(first), below.block_for(last)) {
-            (Some(first), Some(last)) => (first..=last).any(|at| is_kept(&below.handle(at))),
+        self.below.iter().any(|below| match (below.block_for(first), below.block_for(last)) {
+            (Some(first), Some(last)) => {
+                (first..=last).take(REPLACED_BLOCKS_MAX).any(|at| is_kept(&below.handle(at)))
+            }
             (None, _) | (_, None) => false,
-        }
+        })
     }
 }
 

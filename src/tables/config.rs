@@ -40,6 +40,8 @@ use std::time::Duration;
 /// | 40 MB | default | 4.8 | 3.0 |
 /// | 40 MB | 4 MiB | 7.7 | 5.8 |
 ///
+/// Above twice `changes_bytes_max` the ordered keyspace has two tables, which lowers T / C to √(2 T / C).
+///
 /// # Disk space
 ///
 /// A shard takes T (1.17 bytes per byte of such keys and values), twice T while its table is written, and its

@@ -42,6 +42,7 @@
 //! It lives on the core of its lane, and is owned by the shard's replica and the tasks that read it.
 
 use std::path::{Path, PathBuf};
+use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
@@ -79,6 +80,12 @@ pub struct OpenTable<E: Env> {
     pub index: TableIndex,
     /// The pages of the sessions.
     pub sessions: Bytes,
+}
+
+/// A table that a replica shares with the tasks that read it.
+pub(crate) struct SharedTable<E: Env> {
+    pub(crate) file: Rc<TableFile<E>>,
+    pub(crate) index: Rc<TableIndex>,
 }
 
 /// Why a table could not be read.

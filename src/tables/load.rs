@@ -5,30 +5,36 @@
 //! (`LOOK_AHEAD_BLOCKS_MAX`, `RUN_AHEAD_MAX`, the keys of one transaction), the number of concurrent reads
 //! here.
 //!
-//! Invariant: the result has all blocks in the order of their handles, or is the first failure.
+//! Invariant: the result has the blocks in the order of their handles, or is the first failure.
 
 use std::rc::Rc;
 
 use crate::env::Env;
 use crate::env::signal::{AnswerReceiver, answer};
 use crate::kv::table::{Block, BlockHandle};
-use crate::tables::file::{TableFile, TableReadError};
+use crate::tables::file::{SharedTable, TableFile, TableReadError};
 
 /// The most concurrent reads of one request.
 const READS_MAX: usize = 32;
 
-/// Reads blocks of one table.
+/// Reads blocks of a shard's tables. Handles of other tables are ignored.
 pub(crate) async fn read_all<E: Env>(
     env: &E,
-    file: &Rc<TableFile<E>>,
+    tables: &[SharedTable<E>],
     handles: &[BlockHandle],
 ) -> Result<Vec<Block>, TableReadError> {
-    if let [handle] = handles {
+    let file_of = |handle: &BlockHandle| {
+        tables.iter().map(|table| &table.file).find(|file| file.salt() == handle.table)
+    };
+    if let [handle] = handles
+        && let Some(file) = file_of(handle)
+    {
         return Ok(vec![file.block(*handle).await?]);
     }
     let mut blocks = Vec::with_capacity(handles.len());
     for some in handles.chunks(READS_MAX) {
-        let reading: Vec<_> = some.iter().map(|handle| start(env, file, *handle)).collect();
+        let reading: Vec<_> =
+            some.iter().filter_map(|handle| Some(start(env, file_of(handle)?, *handle))).collect();
         for read in reading {
             blocks.push(read.await.expect("a read task always sends its result")?);
         }

@@ -1,7 +1,8 @@
 //! The table files of shards: writing, opening, caching, reading, serving and fetching them.
 //!
 //! A table is an immutable file with the state of one shard at one index; [`kv::table`](crate::kv::table)
-//! defines the format.
+//! defines the format. A large ordered keyspace also has a *recent* table, with the changes since its *full*
+//! one. Only full tables are served and fetched.
 //!
 //! ```text
 //!   write: frozen memtable + table below ─► merge ─► file ─► manifest
@@ -23,12 +24,13 @@ pub(crate) mod file;
 pub(crate) mod load;
 mod permits;
 mod progress;
+mod read_ahead;
 pub(crate) mod server;
 pub(crate) mod write;
 
 pub use config::Snapshots;
 pub use file::{OpenTable, TableFile, TableReadError, open_table};
-pub(crate) use file::{footer_checksum, is_disk_full};
+pub(crate) use file::{SharedTable, footer_checksum, is_disk_full};
 pub(crate) use permits::Permit;
 pub use permits::{NodePermits, Permits};
 pub use progress::FetchProgress;

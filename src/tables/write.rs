@@ -21,23 +21,34 @@ use bytes::Bytes;
 
 use crate::env::{Env, File, Instant, OpenMode};
 use crate::ids::{NodeId, ShardId};
-use crate::kv::table::{Chunk, PAGE_BYTES, TableIndex};
+use crate::kv::table::{Chunk, PAGE_BYTES};
 use crate::kv::{Frozen, Merge, MergeError, MergeStep};
 use crate::log::{Lane, TableRef, table_name};
 use crate::tables::cache::SharedCache;
 use crate::tables::cache_fill::CacheFill;
 use crate::tables::config::Snapshots;
-use crate::tables::file::{OpenTable, TableFile, TableReadError, footer_checksum, open_table};
+use crate::tables::file::{OpenTable, SharedTable, TableReadError, footer_checksum, open_table};
+use crate::tables::read_ahead::ReadAhead;
 
 /// Bytes merged between two clock checks.
 const SLICE_BYTES: usize = 8 << 10;
+
+/// The ordered keyspace takes the writes that hashed shards share, and keeps their history. To keep up, its
+/// merges read more at a time, and their steps are longer by these factors.
+const ORDERED_READ_BYTES: u64 = 1 << 20;
+const ORDERED_CALM_STEPS: u32 = 4;
+const ORDERED_URGENT_STEPS: u32 = 16;
 
 /// The input of a table.
 pub(crate) struct WriteJob<E: Env> {
     pub(crate) shard: ShardId,
     pub(crate) frozen: Frozen,
-    /// The table that the changes are merged with.
-    pub(crate) below: Option<(Rc<TableIndex>, Rc<TableFile<E>>)>,
+    /// The tables below the changes, newest first.
+    pub(crate) below: Vec<SharedTable<E>>,
+    /// The shard is the ordered keyspace.
+    pub(crate) is_ordered: bool,
+    /// The new table is a recent one: the last table below is not merged, and stays.
+    pub(crate) is_recent: bool,
     pub(crate) lane: Lane<E>,
     pub(crate) cache: SharedCache,
     pub(crate) settings: Snapshots,
@@ -47,6 +58,13 @@ pub(crate) struct WriteJob<E: Env> {
     pub(crate) written: Rc<Cell<u64>>,
     /// The current pause between two steps of the merge.
     pub(crate) rest: Rc<Cell<Duration>>,
+}
+
+impl<E: Env> WriteJob<E> {
+    /// The salts of the tables that the new one replaces.
+    pub(crate) fn replaced_salts(&self) -> Vec<u64> {
+        self.below.iter().rev().skip(usize::from(self.is_recent)).map(|table| table.file.salt()).collect()
+    }
 }
 
 /// Encodes the voters for a table: their ids, four bytes each.
@@ -100,20 +118,27 @@ pub(crate) async fn write_table<E: Env>(
 async fn write<E: Env>(env: &E, job: &WriteJob<E>, path: &Path) -> Result<TableRef, WriteError> {
     let failed = |source| WriteError::Write { path: path.to_path_buf(), source };
     let file = env.open(path, OpenMode::Create).await.map_err(failed)?;
-    let below = job.below.as_ref();
-    let index_below = below.map(|(index, _)| Rc::clone(index));
-    let cache_fill = CacheFill::new(Rc::clone(&job.cache), index_below.clone());
-    let mut merge = Merge::new(job.frozen.clone(), index_below, job.salt);
+    let read_bytes = if job.is_ordered { ORDERED_READ_BYTES } else { 0 };
+    let mut readers: Vec<_> = job.below.iter().map(|table| ReadAhead::new(table, read_bytes)).collect();
+    let mut indexes = job.below.iter().map(|table| Rc::clone(&table.index));
+    let cache_fill = CacheFill::new(Rc::clone(&job.cache), indexes.clone()).with_history(job.is_ordered);
+    let mut merge = Merge::new(job.frozen.clone(), indexes.next(), job.salt);
     let mut slice = TimeSlice::new(env, job);
     let (mut checksum, mut buf) = (0, None);
     loop {
         match merge.step(SLICE_BYTES).map_err(WriteError::Merge)? {
             MergeStep::Again => slice.merged(SLICE_BYTES).await,
             MergeStep::Block(handle) => {
-                let (_, file) = below.expect("a merge reads blocks only of a table below");
-                match cache_fill.cached(&handle) {
-                    Some(block) => merge.feed(block),
-                    None => merge.feed(slice.wait_for(file.block(handle)).await.map_err(WriteError::Read)?),
+                let reader = readers.iter_mut().find(|reader| reader.salt() == handle.table);
+                let reader = reader.expect("a merge reads blocks only of the tables below");
+                let block = match cache_fill.cached(&handle).map(Ok).or_else(|| reader.buffered(handle)) {
+                    Some(block) => block,
+                    None => slice.wait_for(reader.read(handle)).await,
+                };
+                merge.feed(block.map_err(WriteError::Read)?);
+                if job.is_ordered {
+                    // A step that ends for a block does not report its work.
+                    slice.merged(SLICE_BYTES / 2).await;
                 }
             }
             MergeStep::Output => {
@@ -158,8 +183,13 @@ impl<'a, E: Env> TimeSlice<'a, E> {
     async fn merged(&mut self, bytes: usize) {
         self.bytes += bytes;
         let settings = &self.job.settings;
-        let is_over =
-            self.bytes >= settings.step_bytes || self.env.now().since(self.began) >= settings.step_time;
+        let steps = match self.job.is_ordered {
+            false => 1,
+            true if self.job.rest.get() > settings.rest => ORDERED_CALM_STEPS,
+            true => ORDERED_URGENT_STEPS,
+        };
+        let is_over = self.bytes >= settings.step_bytes * steps as usize
+            || self.env.now().since(self.began) >= settings.step_time * steps;
         if is_over {
             let rest = self.env.sleep(self.job.rest.get());
             self.wait_for(rest).await;

@@ -40,5 +40,6 @@ mod starts;
 mod survivor;
 mod tls;
 mod tune_cli;
+mod two_tables;
 mod upgrade;
 mod wiped;

@@ -30,7 +30,7 @@ use crate::tables::cache::{BlockCache, CachedBlocks, Pinned, SharedCache};
 use super::error::RestoreError;
 use super::new_lane::write_table;
 use super::report::{Loss, ShardReport};
-use super::survivor::{Base, ShardSource, open_state};
+use super::survivor::{Base, ShardSource, open_recent, open_state};
 
 /// The command of an entry.
 enum Decoded {
@@ -48,9 +48,9 @@ pub(super) struct Replay<'a, E: Env> {
     state: State,
     /// The term of the last applied entry.
     term: Term,
-    /// The file of the state's table.
-    table: Option<TableFile<E>>,
-    /// Its path, if it is an intermediate table.
+    /// The files of the state's tables, newest first.
+    files: Vec<TableFile<E>>,
+    /// The path of the table, if it is an intermediate table.
     intermediate: Option<PathBuf>,
     cache: SharedCache,
     memtable_bytes_max: u64,
@@ -67,7 +67,7 @@ impl<'a, E: Env> Replay<'a, E> {
             kind,
             state: State::new(kind, kv::Config::new(shard, kv::Limits::DEFAULT)),
             term: Term(0),
-            table: None,
+            files: Vec::new(),
             intermediate: None,
             cache: BlockCache::new(usize::try_from(node.block_cache_bytes).expect("validated to fit memory")),
             memtable_bytes_max: node.snapshot_bytes_max,
@@ -131,6 +131,9 @@ impl<'a, E: Env> Replay<'a, E> {
                     Kind::Mvcc => State::Mvcc(Box::new(mvcc::State::after_loss(config, named.index))),
                 };
             }
+            Base::Recent { named, damaged, full } => {
+                self.load_both(old_dir, named, damaged.as_ref(), full).await?
+            }
             Base::Table { named, damaged, sums } => {
                 self.open(old_dir, named).await?;
                 if !damaged.is_empty() {
@@ -143,6 +146,38 @@ impl<'a, E: Env> Replay<'a, E> {
             }
         }
         Ok(())
+    }
+
+    /// Loads the readable parts of a recent table and of the full one below it. One of them can be opened.
+    async fn load_both(
+        &mut self,
+        dir: &Path,
+        recent: &TableRef,
+        damaged: Option<&BTreeSet<BlockHandle>>,
+        full: &Base,
+    ) -> Result<(), RestoreError> {
+        let (mut skipped, mut state) = (damaged.cloned().unwrap_or_default(), None);
+        if let Base::Table { named, damaged, .. } = full {
+            let (opened, file) = open_state(self.env, dir, self.kind, self.shard, named).await?;
+            (state, self.files) = (Some(opened), vec![file]);
+            skipped.extend(damaged);
+        }
+        if damaged.is_some() {
+            let (opened, file) = open_recent(self.env, dir, self.shard, recent, state).await?;
+            state = Some(opened);
+            self.files.insert(0, file);
+        }
+        let Some(State::Mvcc(state)) = state else { panic!("no table of the keyspace can be opened") };
+        let mut frozen = state.freeze_part();
+        if damaged.is_none() {
+            // The log continues after the lost table. Each of its entries may have taken a revision.
+            let revision = Revision(state.revision().0 + (recent.index.0 - state.applied().0));
+            let (applied, term) = (recent.index, recent.term);
+            frozen = frozen.restored_at(RestoredAt { applied, term, revision, membership: Bytes::new() });
+        }
+        self.state = State::Mvcc(state);
+        let is_intact = self.state.base_table().is_some() && skipped.is_empty();
+        if is_intact { Ok(()) } else { self.spill(frozen, &skipped).await }
     }
 
     async fn apply_all(&mut self, mut reader: EntryReader<'_, E>, base: &Base) -> Result<(), RestoreError> {
@@ -222,15 +257,15 @@ impl<'a, E: Env> Replay<'a, E> {
 
     /// Fails if the mapped index of the table could not be read.
     fn check_index(&self) -> Result<(), RestoreError> {
-        let lost = self.table.as_ref().filter(|_| self.state.table().is_some_and(|index| index.is_lost()));
-        lost.map_or(Ok(()), |table| Err(table.lost().into()))
+        let lost = self.state.tables().zip(&self.files).find(|(index, _)| index.is_lost());
+        lost.map_or(Ok(()), |(_, file)| Err(file.lost().into()))
     }
 
     /// Writes an intermediate table, and continues from it.
     async fn spill(&mut self, frozen: Frozen, skipped: &BTreeSet<BlockHandle>) -> Result<(), RestoreError> {
         let named = self.merge(frozen, skipped).await?;
         self.open(self.dir, &named).await?;
-        self.intermediate = self.table.as_ref().map(|table| table.path().to_owned());
+        self.intermediate = self.files.first().map(|table| table.path().to_owned());
         Ok(())
     }
 
@@ -246,7 +281,7 @@ impl<'a, E: Env> Replay<'a, E> {
         };
         let named = write_table(self.env, self.dir, frozen, self.state.table().cloned(), read_block).await?;
         self.check_index()?;
-        if let Some(table) = self.table.take() {
+        for table in self.files.drain(..) {
             self.cache.borrow_mut().remove_table(table.salt());
         }
         if let Some(path) = self.intermediate.take() {
@@ -257,12 +292,13 @@ impl<'a, E: Env> Replay<'a, E> {
 
     async fn open(&mut self, dir: &Path, named: &TableRef) -> Result<(), RestoreError> {
         let (state, file) = open_state(self.env, dir, self.kind, self.shard, named).await?;
-        (self.state, self.table) = (state, Some(file));
+        (self.state, self.files) = (state, vec![file]);
         Ok(())
     }
 
     async fn block(&self, handle: BlockHandle) -> Result<Block, RestoreError> {
-        let table = self.table.as_ref().expect("only a state with a table needs blocks");
+        let table = self.files.iter().find(|file| file.salt() == handle.table);
+        let table = table.expect("a state needs blocks only of its tables");
         Ok(table.block(handle).await?)
     }
 }

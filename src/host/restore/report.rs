@@ -67,6 +67,13 @@ pub enum Loss {
     KeyCount(u64),
     /// The table, which ends at this entry, cannot be opened.
     Table(Index),
+    /// The recent table of the ordered keyspace is damaged, or cannot be opened.
+    RecentTable {
+        /// The first entry that it covers.
+        first: Index,
+        /// The last one.
+        last: Index,
+    },
     /// The table is used, although the other replicas had another state.
     Diverged,
     /// The manifest of the shard's lane is lost.
@@ -110,6 +117,11 @@ impl fmt::Display for Loss {
             }
             Self::KeyCount(keys) => write!(f, "{keys} keys of the table are missing in total. {REPLAYED}"),
             Self::Table(index) => write!(f, "all writes up to entry {index} are missing. {REPLAYED}"),
+            Self::RecentTable { first, last } => write!(
+                f,
+                "writes of entries {first} to {last} are missing: keys may be absent, have older values, or \
+                 exist although they were deleted. {REPLAYED}"
+            ),
             Self::Diverged => {
                 f.write_str("its state differed from that of the other nodes, and may be wrong")
             }

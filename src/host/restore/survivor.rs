@@ -7,6 +7,8 @@
 //! | damaged blocks | with `skip_damaged`: the other blocks |
 //! | cannot be opened | with `skip_damaged`: the empty state at the table's index |
 //!
+//! If the ordered keyspace has two tables, `skip_damaged` uses the readable blocks of both.
+//!
 //! Invariant: nothing is written.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -61,13 +63,15 @@ pub(super) enum Base {
     Table { named: TableRef, damaged: BTreeSet<BlockHandle>, sums: Sums },
     /// The empty state in place of this table.
     Lost(TableRef),
+    /// A recent table over a `full` one. `damaged` is `None` if it cannot be opened.
+    Recent { named: TableRef, damaged: Option<BTreeSet<BlockHandle>>, full: Box<Base> },
 }
 
 impl Base {
     pub(super) fn table(&self) -> Option<&TableRef> {
         match self {
             Self::Empty => None,
-            Self::Table { named, .. } | Self::Lost(named) => Some(named),
+            Self::Table { named, .. } | Self::Lost(named) | Self::Recent { named, .. } => Some(named),
         }
     }
 }
@@ -128,7 +132,7 @@ impl Survivor {
             let mut source = ShardSource { lane: Some(Rc::clone(&lane)), log, ..ShardSource::default() };
             let kind = Kind::of(shard, self.identity.shards);
             if let Some(named) = lane.manifest.tables.get(&shard)
-                && let Err(damage) = source.check_table(env, &lane, kind, shard, *named).await
+                && let Err(damage) = source.check_tables(env, &lane, kind, shard, *named).await
             {
                 if let TableReadError::Io { source, .. } = &damage
                     && source.kind() == ErrorKind::PermissionDenied
@@ -155,6 +159,45 @@ impl Survivor {
 }
 
 impl ShardSource {
+    /// Reads the table of a shard, and the full one below it if it is a recent table. Returns the first
+    /// damage.
+    async fn check_tables<E: Env>(
+        &mut self,
+        env: &E,
+        lane: &ReadOnlyLane,
+        kind: Kind,
+        shard: ShardId,
+        named: TableRef,
+    ) -> Result<(), TableReadError> {
+        let full = lane.manifest.bases.get(&shard).filter(|_| kind == Kind::Mvcc);
+        let mut result = self.check_table(env, lane, kind, shard, *full.unwrap_or(&named)).await;
+        let Some(full) = full else { return result };
+        let loss = Loss::RecentTable { first: full.index.next(), last: named.index };
+        let full = Box::new(std::mem::take(&mut self.base));
+        let (state, file) = match open_recent(env, &lane.dir, shard, &named, None).await {
+            Ok(opened) => opened,
+            Err(error) => {
+                self.losses.push(loss);
+                let is_lost = matches!(*full, Base::Lost(_));
+                self.base =
+                    if is_lost { Base::Lost(named) } else { Base::Recent { named, damaged: None, full } };
+                return result.and(Err(error));
+            }
+        };
+        let index = state.table().expect("the state was opened from a table");
+        let (mut damaged, mut has_lost_keys) = (BTreeSet::new(), false);
+        for at in 0..index.blocks() {
+            if let Err(error) = file.block(index.handle(at)).await {
+                has_lost_keys |= at == 0 || mvcc::live_key(index.first_key(at)).is_some();
+                damaged.insert(index.handle(at));
+                result = result.and(Err(error));
+            }
+        }
+        self.losses.extend(has_lost_keys.then_some(loss));
+        self.base = Base::Recent { named, damaged: Some(damaged), full };
+        result
+    }
+
     /// Reads a whole table, and makes its readable part the base. Returns the first damage.
     async fn check_table<E: Env>(
         &mut self,
@@ -234,4 +277,22 @@ pub(super) async fn open_state<E: Env>(
     let OpenTable { file, index, sessions } = open_table(env, dir, shard, named).await?;
     let state = State::from_table(kind, kv::Config::new(shard, kv::Limits::DEFAULT), index, &sessions);
     Ok((state.map_err(|source| file.damaged(source))?, file))
+}
+
+/// Opens a recent table of the ordered keyspace, over the state of its full table if there is one.
+pub(super) async fn open_recent<E: Env>(
+    env: &E,
+    dir: &Path,
+    shard: ShardId,
+    named: &TableRef,
+    full: Option<State>,
+) -> Result<(State, TableFile<E>), TableReadError> {
+    let OpenTable { file, index, sessions } = open_table(env, dir, shard, named).await?;
+    let state = match full {
+        Some(State::Mvcc(full)) => full.with_recent(index, &sessions),
+        Some(State::Kv(_)) | None => {
+            mvcc::State::without_base(kv::Config::new(shard, kv::Limits::DEFAULT), index, &sessions)
+        }
+    };
+    Ok((State::Mvcc(Box::new(state.map_err(|source| file.damaged(source))?)), file))
 }

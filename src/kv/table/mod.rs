@@ -74,8 +74,9 @@
 //! - Decoding any input returns a value or a [`TableError`] and never panics.
 //!
 //! The format has no compression and no shared key prefixes: they would save little on typical values, and a
-//! block can be verified and searched as it is. It has no levels either, because a shard has exactly one
-//! table.
+//! block can be verified and searched as it is. It has no levels either, because a hashed shard has exactly
+//! one table. The ordered keyspace has up to two: `mvcc` gives their entries and sessions section its own
+//! meaning.
 
 mod block;
 mod check;

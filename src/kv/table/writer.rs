@@ -62,6 +62,7 @@ impl Chunk<'_> {
 /// Writes a table.
 pub struct TableWriter {
     id: TableId,
+    chunk_bytes: usize,
     /// Finished pages. The first `taken` bytes were returned by the last [`Self::take_output`].
     out: Vec<u8>,
     taken: usize,
@@ -115,6 +116,7 @@ impl TableWriter {
     pub fn new(id: TableId, keys: u64) -> Self {
         Self {
             id,
+            chunk_bytes: CHUNK_BYTES,
             out: Header { shard: id.shard, salt: id.salt }.encode(),
             taken: 0,
             out_offset: 0,
@@ -130,6 +132,11 @@ impl TableWriter {
             sums: Sums::default(),
             phase: Phase::Entries,
         }
+    }
+
+    /// Makes the chunks larger by a factor.
+    pub(crate) fn scale_chunks(&mut self, factor: usize) {
+        self.chunk_bytes *= factor;
     }
 
     /// Adds an entry. Its key must be above all previous ones.
@@ -203,9 +210,9 @@ impl TableWriter {
         self.taken = 0;
         self.sealed.drain(..self.sealed_taken);
         self.sealed_taken = 0;
-        while self.out.len() < CHUNK_BYTES && self.extend_tail() {}
+        while self.out.len() < self.chunk_bytes && self.extend_tail() {}
         let is_whole = matches!(self.phase, Phase::Complete(_));
-        if self.out.is_empty() || (self.out.len() < CHUNK_BYTES && !is_whole) {
+        if self.out.is_empty() || (self.out.len() < self.chunk_bytes && !is_whole) {
             return None;
         }
         self.taken = self.out.len() / PAGE_BYTES * PAGE_BYTES;
@@ -216,7 +223,7 @@ impl TableWriter {
     /// Whether a full chunk is available, which should be taken before adding more.
     #[must_use]
     pub fn has_output(&self) -> bool {
-        self.out.len() - self.taken >= CHUNK_BYTES
+        self.out.len() - self.taken >= self.chunk_bytes
     }
 
     /// The last page, once all output was taken.
@@ -265,7 +272,7 @@ impl TableWriter {
         let Phase::Tail(tail) = &mut self.phase else { return false };
         let whole = if tail.filter.is_none() { self.filter.bytes() } else { &self.index[..] };
         let done = usize::try_from(tail.open_section.length).expect("the section is in memory");
-        let piece = &whole[done..whole.len().min(done + CHUNK_BYTES)];
+        let piece = &whole[done..whole.len().min(done + self.chunk_bytes)];
         if !piece.is_empty() {
             tail.open_section.put(piece, &mut self.out);
             return true;

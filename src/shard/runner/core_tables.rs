@@ -10,7 +10,6 @@ use crate::env::signal::AnswerReceiver;
 use crate::env::{Env, Instant};
 use crate::ids::{CoreId, NodeId, ShardId};
 use crate::kv::Retired;
-use crate::kv::table::TableIndex;
 use crate::log::TableRef;
 use crate::machine::Kind;
 use crate::route::parcel::{Parcel, TableAsk, TablePart};
@@ -22,7 +21,7 @@ use crate::shard::start::kv_config;
 use crate::shard::table_requests::{SnapshotAnswer, SnapshotAsk, Wanted, WriteFault};
 use crate::tables::fetch::{Fetch, PartRequest};
 use crate::tables::server::TableServer;
-use crate::tables::{OpenTable, Permit, TableFile, TableReadError};
+use crate::tables::{OpenTable, Permit, SharedTable, TableReadError};
 
 use super::fetches::{FetchRequest, Fetches};
 use super::routes::Routes;
@@ -57,14 +56,14 @@ impl<'a, E: Env> CoreTables<'a, E> {
         self.shards.ids()
     }
 
-    /// The current table of a shard.
-    pub(super) fn current(&self, shard: ShardId) -> Option<(Rc<TableFile<E>>, Rc<TableIndex>)> {
-        self.shards.get(shard)?.machine().table()
+    /// The current tables of a shard.
+    pub(super) fn current(&self, shard: ShardId) -> Vec<SharedTable<E>> {
+        self.shards.get(shard).into_iter().flat_map(|replica| replica.machine().tables()).collect()
     }
 
-    /// The file of a shard's current table.
-    pub(super) fn file(&self, shard: ShardId) -> Option<Rc<TableFile<E>>> {
-        self.shards.get(shard)?.machine().table_file().cloned()
+    /// Whether a shard has the table with this salt.
+    pub(super) fn is_current(&self, shard: ShardId, salt: u64) -> bool {
+        self.current(shard).iter().any(|table| table.file.salt() == salt)
     }
 
     // ---- requests for tables ----
@@ -177,7 +176,7 @@ impl<'a, E: Env> CoreTables<'a, E> {
 
     /// Whether this table is already the shard's current one.
     pub(super) fn is_own_table(&self, shard: ShardId, salt: u64) -> bool {
-        !self.is_state_damaged(shard) && self.file(shard).is_some_and(|file| file.salt() == salt)
+        !self.is_state_damaged(shard) && self.is_current(shard, salt)
     }
 
     /// Whether the leader that offered its table has been replaced. The new leader offers its own table. A

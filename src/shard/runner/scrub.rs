@@ -23,12 +23,12 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::env::{Env, Instant};
-use crate::ids::LaneId;
+use crate::ids::{LaneId, ShardId};
 use crate::kv::table::TableIndex;
 use crate::log::{ScrubStep, SegmentScrub};
 use crate::shard::config::Scrub;
 use crate::tables::file::{RETRY_AFTER, check_frame, read_twice};
-use crate::tables::{TableFile, TableReadError};
+use crate::tables::{SharedTable, TableFile, TableReadError};
 
 use super::Runner;
 
@@ -108,26 +108,29 @@ impl<E: Env> Scrubber<E> {
     async fn go_round(&mut self) -> Result<(), Stopped> {
         let shards = self.runner.with_tables(|tables| tables.shard_ids());
         for shard in shards {
-            let Some((file, index)) = self.runner.with_tables(|tables| tables.current(shard)) else {
-                continue;
-            };
-            self.round.tables += 1;
-            match self.table(&file, &index).await {
-                Ok(()) => {}
-                Err(Left::Stopped) => return Err(Stopped),
-                Err(Left::Unreadable(error)) => {
-                    let current = self.runner.with_tables(|tables| tables.current(shard));
-                    if current.is_some_and(|(current, _)| current.salt() == file.salt()) {
-                        self.round.damaged += 1;
-                        self.runner.table_damaged(shard, error);
-                    }
-                }
-            }
+            self.tables(shard).await?;
         }
         let segments = self.runner.begin_log_scrub();
         for (lane, scrubs) in segments {
             for scrub in scrubs {
                 self.segment(lane, scrub).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Verifies the tables of a shard, and reports their damage.
+    async fn tables(&mut self, shard: ShardId) -> Result<(), Stopped> {
+        for SharedTable { file, index } in self.runner.with_tables(|tables| tables.current(shard)) {
+            self.round.tables += 1;
+            let error = match self.table(&file, &index).await {
+                Ok(()) => continue,
+                Err(Left::Stopped) => return Err(Stopped),
+                Err(Left::Unreadable(error)) => error,
+            };
+            if self.runner.with_tables(|tables| tables.is_current(shard, file.salt())) {
+                self.round.damaged += 1;
+                self.runner.table_damaged(shard, error);
             }
         }
         Ok(())

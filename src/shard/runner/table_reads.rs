@@ -1,23 +1,18 @@
 //! The tasks that read a table for a replica or a peer. They return their result and have no access to the
 //! runner.
 
-use std::rc::Rc;
-
 use crate::env::Env;
 use crate::log::TableRef;
 use crate::route::parcel::{PART_BLOCK_BYTES, PART_BYTES_MAX, TableAsk, TableName, TablePart};
 use crate::shard::event::Event;
 use crate::shard::turn::BlockLoad;
 use crate::tables::server::TableServer;
-use crate::tables::{TableFile, TableReadError, load};
+use crate::tables::{SharedTable, TableReadError, load};
 
-/// Reads blocks for a replica. `file` is `None` if their table was replaced.
-pub(super) async fn read_blocks<E: Env>(env: &E, file: Option<&Rc<TableFile<E>>>, load: BlockLoad) -> Event {
+/// Reads blocks for a replica. It gets none of a replaced table, and requests those of the new one instead.
+pub(super) async fn read_blocks<E: Env>(env: &E, tables: &[SharedTable<E>], load: BlockLoad) -> Event {
     let BlockLoad { shard, waiter, handles } = load;
-    let result = match file {
-        Some(file) => load::read_all(env, file, &handles).await,
-        None => Ok(Vec::new()),
-    };
+    let result = load::read_all(env, tables, &handles).await;
     Event::BlocksRead { shard, waiter, result }
 }
 

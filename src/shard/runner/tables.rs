@@ -52,13 +52,10 @@ const OWN_TABLE_WAIT: Duration = Duration::from_millis(20);
 impl<E: Env> Runner<E> {
     /// Reads blocks in a separate task, which reports them with an event.
     pub(super) fn read_blocks(&self, load: BlockLoad) {
-        let file = self.with_tables(|tables| tables.file(load.shard));
+        let tables = self.with_tables(|tables| tables.current(load.shard));
         let runner = self.clone();
-        // If the table was replaced since, its blocks are different, and the reader requests them from the
-        // new one.
-        let file = file.filter(|file| load.handles.iter().all(|handle| handle.table == file.salt()));
         self.env.spawn(async move {
-            runner.enter(table_reads::read_blocks(&runner.env, file.as_ref(), load).await);
+            runner.enter(table_reads::read_blocks(&runner.env, &tables, load).await);
         });
     }
 
@@ -74,7 +71,7 @@ impl<E: Env> Runner<E> {
     pub(super) async fn write_snapshot(self, job: WriteJob<E>, permit: Permit) {
         let (shard, began) = (job.shard, self.env.now());
         let (lane, settings, cache) = (job.lane.clone(), job.settings, Rc::clone(&job.cache));
-        let before = job.below.as_ref().map(|(index, _)| index.salt());
+        let (replaced, is_recent) = (job.replaced_salts(), job.is_recent);
         let written = write_table(&self.env, &job).await;
         // The state frees the frozen memtable in steps, and has to hold the last reference to it.
         drop(job);
@@ -90,12 +87,14 @@ impl<E: Env> Runner<E> {
             }
             return self.snapshot_ended(shard, false);
         }
-        if lane.switch_table(shard, named).await.is_none() {
+        let switched =
+            if is_recent { lane.switch_recent_table(shard, named) } else { lane.switch_table(shard, named) };
+        if switched.await.is_none() {
             return;
         }
         let TableRef { index, bytes, .. } = named;
         let ms = self.env.now().since(began).as_millis();
-        tracing::info!(%shard, %index, bytes, ms, "table written");
+        tracing::info!(%shard, %index, bytes, ms, recent = is_recent.then_some(true), "table written");
         self.with_tables(|tables| tables.counters().written(bytes, self.env.now().since(began)));
         let mut retired = self.install_snapshot(shard, table);
         drop(permit);
@@ -107,7 +106,7 @@ impl<E: Env> Runner<E> {
         while retired.drop_some(RETIRED_KEYS) {
             self.env.sleep(settings.rest).await;
         }
-        while before.is_some_and(|salt| cache.borrow_mut().remove_some(salt, RETIRED_BLOCKS)) {
+        while replaced.iter().any(|salt| cache.borrow_mut().remove_some(*salt, RETIRED_BLOCKS)) {
             self.env.sleep(settings.rest).await;
         }
     }

@@ -14,5 +14,6 @@ mod repairs;
 mod scenarios;
 mod seeds;
 mod snapshot_limits;
+mod two_tables;
 mod upgrade;
 mod watch_hub;

@@ -1,0 +1,245 @@
+//! An ordered keyspace that is large enough for a recent table over its full one.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use bytes::Bytes;
+use distribkv::ids::{Index, NodeId, Revision, ShardId};
+use distribkv::inspect::Severity;
+use distribkv::kv::table::{Footer, PAGE_BYTES};
+use distribkv::mvcc::{Answer, Command, DeleteRange, KeyRange, LeaseId, OpResult, Put, Query, Range};
+use distribkv::route::call;
+use distribkv::route::ordered::{After, Body, Request};
+use distribkv::shard::ReplicaStatus;
+use sim::disk::Crash;
+use sim::scenario::Scenario;
+
+const GROUP: ShardId = ShardId(1);
+const FIRST: NodeId = NodeId(1);
+const THIRD: NodeId = NodeId(3);
+/// Long enough for a due table to be written.
+const SETTLE: Duration = Duration::from_millis(400);
+
+struct Story {
+    scenario: Scenario,
+    /// The acknowledged keys, the last acknowledged entry and its revision.
+    keys: BTreeMap<Bytes, Bytes>,
+    index: Index,
+    revision: Revision,
+}
+
+impl Story {
+    /// Starts nodes that have a full table of 30 kB, and merge after 2 kB.
+    fn begin(nodes: u32, scrub_bytes_per_s: u64) -> Self {
+        let scenario = Scenario::prepared_with(nodes, None, |config| {
+            (config.snapshot_bytes_max, config.snapshot_keep_entries) = (2000, 0);
+            (config.scrub_bytes_per_s, config.scrub_interval_s) = (scrub_bytes_per_s, 1);
+            config.block_cache_bytes = 1;
+        });
+        scenario.cluster.nodes().into_iter().for_each(|node| scenario.cluster.boot(node));
+        let mut story = Self { scenario, keys: BTreeMap::new(), index: Index(0), revision: Revision(1) };
+        story.wait_until_equal();
+        assert!(story.put("doomed", 1) && story.put("large", 30_000));
+        story
+    }
+
+    /// Adds a recent table with a tombstone and a new key.
+    fn with_recent(mut self) -> Self {
+        self.delete("doomed");
+        assert!(self.put("new", 2500));
+        assert_eq!(self.tables(FIRST).len(), 2);
+        self
+    }
+
+    fn call(&self, node: NodeId, request: Request) -> Option<(Revision, Body)> {
+        let Scenario { world, cluster } = &self.scenario;
+        let (request, at_most) = (call::Request::Ordered(Box::new(request)), Duration::from_secs(3));
+        let answer = cluster.call(node.into(), GROUP, request, at_most);
+        let ended = world.run(world.start(NodeId(2000)), at_most * 2, answer);
+        world.crash(NodeId(2000));
+        let answered = ended.ok()??.ok()?;
+        let call::Body::Ordered(body) = answered.body else { panic!("{answered:?}") };
+        Some((answered.revision, *body))
+    }
+
+    /// Returns whether a command was acknowledged.
+    fn change(&mut self, command: Command) -> bool {
+        let answer = self.call(FIRST, Request::Change(command));
+        let Some((revision, Body::Changed { index, outcome: Ok(_) })) = answer else { return false };
+        (self.revision, self.index) = (revision, index);
+        self.scenario.pass(SETTLE);
+        true
+    }
+
+    fn put(&mut self, key: &'static str, bytes: usize) -> bool {
+        let value = Bytes::from(vec![b'v'; bytes]);
+        let put = Put {
+            key: key.into(),
+            value: Some(value.clone()),
+            lease: Some(LeaseId::NONE),
+            wants_previous: false,
+        };
+        let is_acknowledged = self.change(Command::Put(put));
+        self.keys.extend(is_acknowledged.then_some((key.into(), value)));
+        is_acknowledged
+    }
+
+    fn delete(&mut self, key: &'static str) {
+        let delete = DeleteRange { keys: KeyRange::single(key.into()), wants_previous: false };
+        assert!(self.change(Command::DeleteRange(delete)));
+        self.keys.remove(key.as_bytes());
+    }
+
+    /// Whether a node returns the keys of the last acknowledged revision. It may fail, but not be wrong.
+    fn serves(&self, node: NodeId) -> bool {
+        let range = Range { keys: KeyRange::all(), revision: Some(self.revision), ..Range::default() };
+        let read = Request::Read {
+            query: Query::Range { range, bytes_max: 1 << 20 },
+            after: After::Applied(self.index),
+        };
+        let Some((_, body)) = self.call(node, read) else { return false };
+        let Body::Read(Ok(Answer::Op(OpResult::Range(ranged)))) = body else { panic!("{body:?}") };
+        assert!(
+            ranged.kvs.iter().map(|kv| (&kv.key, &kv.value)).eq(&self.keys),
+            "node {node} has other keys"
+        );
+        true
+    }
+
+    /// The table files of a node with their footers, oldest first.
+    fn tables(&self, node: NodeId) -> Vec<(PathBuf, Footer)> {
+        let dir = self.scenario.cluster.data_dir(node).join("lane-0");
+        let files = self.scenario.cluster.machine(node).disk().files(&dir).into_iter();
+        let tables = files.filter(|(name, _)| name.starts_with("table-00001")).map(|(name, bytes)| {
+            let page = Bytes::copy_from_slice(&bytes[bytes.len() - PAGE_BYTES..]);
+            (dir.join(name), Footer::decode(&page, bytes.len() as u64).expect("the table is complete"))
+        });
+        let mut tables: Vec<_> = tables.collect();
+        tables.sort_by_key(|(_, footer)| footer.meta.applied);
+        tables
+    }
+
+    fn replicas(&self) -> Vec<ReplicaStatus> {
+        let replicas = self.scenario.cluster.reports().into_iter().flat_map(|(_, core)| core.replicas);
+        replicas.filter(|replica| replica.shard == GROUP).collect()
+    }
+
+    fn wait_until_equal(&self) {
+        let is_equal = (0..200).any(|_| {
+            self.scenario.pass(Duration::from_millis(100));
+            let all = self.replicas();
+            let is_current =
+                |of: &ReplicaStatus| of.applied_index >= self.index.max(Index(1)) && !of.is_state_damaged;
+            all.len() == self.scenario.cluster.nodes().len()
+                && all.iter().all(|of| is_current(of) && of.state_digest == all[0].state_digest)
+        });
+        assert!(is_equal, "{:?}", self.replicas());
+    }
+
+    fn is_clean(&self, node: NodeId) -> bool {
+        let report = sim::inspect::check(&self.scenario.cluster, node).expect("the directory exists");
+        report.findings.iter().all(|finding| finding.severity == Severity::Note)
+    }
+}
+
+#[test]
+fn the_full_table_is_rewritten_only_for_a_large_recent_one() {
+    let mut story = Story::begin(1, 0).with_recent();
+    let full = story.tables(FIRST).remove(0);
+    let kept = (0..20).take_while(|_| story.put("new", 2500) && story.tables(FIRST)[0] == full).count();
+    assert_eq!((kept, story.tables(FIRST).len()), (4, 1));
+    assert!(story.serves(FIRST));
+}
+
+#[test]
+fn space_returns_after_a_compaction_without_further_writes() {
+    // A small share of obsolete data waits longer.
+    for (key, seconds, bytes_max) in [("large", 0, 10_000), ("medium", 35, 34_000)] {
+        let mut story = Story::begin(1, 0).with_recent();
+        assert!(story.put("medium", 5000));
+        story.delete(key);
+        assert!(story.change(Command::Compact { revision: story.revision }));
+        story.scenario.pass(Duration::from_secs(seconds));
+        let tables = story.tables(FIRST);
+        assert!(tables.len() == 1 && tables[0].1.meta.sums.bytes < bytes_max, "{tables:?}");
+        assert!(story.serves(FIRST));
+    }
+}
+
+/// The three Puts write the first recent table, replace it, and merge it into the full one.
+#[test]
+fn a_crash_during_any_kind_of_merge_loses_nothing() {
+    // The stride is odd, so that both crash points of an operation are met.
+    for point in (1..).step_by(3) {
+        let mut story = Story::begin(1, 0);
+        let cluster = story.scenario.cluster.clone();
+        let (disk, crash) =
+            (cluster.machine(FIRST).disk(), if point % 5 == 0 { Crash::Process } else { Crash::Power });
+        let at = disk.points() + point;
+        disk.crash_at(at, crash);
+        let is_done =
+            [2500, 15_000, 2400].into_iter().all(|bytes| story.put("new", bytes) && disk.points() < at);
+        if is_done {
+            return assert!(point > 50 && story.tables(FIRST).len() == 1, "{point} points");
+        }
+        assert!(disk.points() >= at, "a Put failed before the crash");
+        cluster.crash(FIRST, crash);
+        assert!(story.is_clean(FIRST), "point {point}");
+        cluster.boot(FIRST);
+        story.wait_until_equal();
+        assert!(story.serves(FIRST), "point {point}");
+        story.scenario.pass(SETTLE);
+        // A start keeps unreferenced files if the copies of the manifest differ. The next one removes them.
+        cluster.crash(FIRST, Crash::Process);
+        story.scenario.boot(FIRST.0);
+        assert!(story.tables(FIRST).len() <= 2, "point {point} leaves a file behind");
+    }
+}
+
+#[test]
+fn a_lagging_follower_gets_a_full_table_of_an_idle_leader() {
+    let mut story = Story::begin(3, 0).with_recent();
+    story.scenario.cluster.crash(THIRD, Crash::Power);
+    story.scenario.pass(Duration::from_secs(1));
+    assert!(story.put("missed", 2500));
+    story.scenario.cluster.boot(THIRD);
+    story.wait_until_equal();
+    assert!(story.serves(THIRD));
+    story.scenario.pass(SETTLE);
+    assert_eq!(story.tables(THIRD).len(), 1);
+    // The fetched table, whose name differs from its salt, becomes a base.
+    assert!(story.put("later", 2500));
+    story.scenario.cluster.crash(THIRD, Crash::Power);
+    assert!(story.tables(THIRD).len() == 2 && story.is_clean(THIRD));
+    story.scenario.cluster.boot(THIRD);
+    story.wait_until_equal();
+    assert!(story.serves(THIRD));
+}
+
+#[test]
+fn damage_of_either_table_is_repaired() {
+    for (number, finder) in
+        [0, 1].into_iter().flat_map(|number| ["start", "scrub", "read"].map(|by| (number, by)))
+    {
+        let story = Story::begin(3, if finder == "scrub" { 4 << 20 } else { 0 }).with_recent();
+        let (cluster, (path, _)) = (&story.scenario.cluster, story.tables(THIRD).remove(number));
+        cluster.crash(THIRD, Crash::Process);
+        cluster.expect_damage(THIRD);
+        let disk = cluster.machine(THIRD).disk();
+        if finder == "start" {
+            disk.lose_file(&path)
+        } else {
+            disk.flip_bit(&path, 4200, 3)
+        }
+        assert!(!story.is_clean(THIRD));
+        story.scenario.boot(THIRD.0);
+        if finder == "read" {
+            story.serves(THIRD);
+        }
+        story.wait_until_equal();
+        story.scenario.pass(SETTLE);
+        assert!(story.is_clean(THIRD) && story.serves(THIRD), "table {number}, found by the {finder}");
+        cluster.check_invariants().expect("the invariants of the cluster hold");
+    }
+}
