@@ -36,6 +36,11 @@ fn tables_are_replayed() {
 }
 
 #[test]
+fn keyspace_commands_are_replayed() {
+    replay("keyspace", targets::keyspace::run);
+}
+
+#[test]
 fn manifests_are_replayed() {
     replay("manifest", targets::manifest);
 }

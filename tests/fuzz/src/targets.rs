@@ -50,6 +50,7 @@ use connection::{replay_answered, replay_unanswered};
 pub mod access;
 pub mod connection;
 pub mod etcd_request;
+pub mod keyspace;
 
 const BLOCK: usize = 4096;
 const LANE: LaneId = LaneId(0);
@@ -398,6 +399,10 @@ fn read_table(file: &Bytes) {
     let Ok(footer) = Footer::decode(&part(Footer::offset(length), PAGE_BYTES as u64), length) else { return };
     let [index, filter, sessions] = [footer.index, footer.filter, footer.sessions]
         .map(|section| part(section.offset, section.padded_length()));
+    if let Ok(index) = TableIndex::open(footer.clone(), &index, &filter) {
+        let config = kv::Config::new(footer.header.shard, Limits::DEFAULT);
+        let _ = distribkv::mvcc::State::without_base(config, index, &sessions);
+    }
     let Ok(index) = TableIndex::open(footer.clone(), &index, &filter) else { return };
     let mut keys = 0;
     for at in 0..index.blocks() {
