@@ -34,8 +34,8 @@ fn delete_all(wants_previous: bool) -> Command {
 /// A replica whose table has keys of one lease.
 fn filled(keys: usize, bytes: usize) -> Replica {
     let mut replica = Replica::new(Planted::NONE);
-    replica.apply(&Command::Grant { lease: LEASE, ttl: 9 }).unwrap();
-    (0..keys).for_each(|number| drop(replica.apply(&put(number, bytes)).unwrap()));
+    replica.apply(&Command::Grant { lease: LEASE, ttl: 9 }).expect("it is accepted");
+    (0..keys).for_each(|number| drop(replica.apply(&put(number, bytes)).expect("it is accepted")));
     replica.merge(true);
     replica
 }
@@ -66,13 +66,17 @@ fn a_count_reads_few_blocks() {
 fn large_deletes_take_steps_and_a_compaction_frees_their_space() {
     for command in [delete_all(false), Command::Revoke { lease: LEASE }] {
         let mut replica = filled(5000, 100);
-        replica.apply(&command).unwrap();
+        replica.apply(&command).expect("it is accepted");
         assert!(replica.pauses >= 5, "{} pauses", replica.pauses);
         assert_eq!((replica.state.keys(), replica.state.revision()), (0, Revision(5002)));
         assert_eq!(count(&mut replica, KeyRange::all(), Some(Revision(5001))), 5000);
-        replica.apply(&Command::Compact { revision: Revision(5002) }).unwrap();
+        replica.apply(&Command::Compact { revision: Revision(5002) }).expect("it is accepted");
         replica.merge(true);
-        assert_eq!(replica.state.table().unwrap().meta().sums.keys, 5000, "only the delete events are left");
+        assert_eq!(
+            replica.state.table().expect("a table is installed").meta().sums.keys,
+            5000,
+            "only the delete events are left"
+        );
     }
 }
 
@@ -92,7 +96,7 @@ fn a_large_answer_is_refused_before_any_change() {
 fn a_lease_holds_no_more_than_one_command_may_delete() {
     let version = Some(Version::of(&marker(&[], Revision(2)), data_of(LEASE, &vec![0; 1 << 20])));
     let (mut ledger, mut plan) = (Ledger::default(), Plan::default());
-    ledger.leases.grant(LEASE, 9).unwrap();
+    ledger.leases.grant(LEASE, 9).expect("it is accepted");
     let create = Write { key: key(0), old: None, new: version.clone() };
     let delete = || Write { key: key(0), old: version.clone(), new: None };
     while let Ok(load) = create.check_lease(&ledger, 0) {
@@ -109,7 +113,7 @@ fn a_lease_holds_no_more_than_one_command_may_delete() {
 #[test]
 fn a_live_reader_does_not_notice_a_compaction() {
     let mut replica = filled(5, 1);
-    replica.apply(&Command::Compact { revision: Revision(6) }).unwrap();
+    replica.apply(&Command::Compact { revision: Revision(6) }).expect("it is accepted");
     replica.merge(true);
     let from = Position { revision: Revision(3), sub: 0 };
     let query = |is_live| {
@@ -133,22 +137,22 @@ fn the_hash_of_a_revision_stays_and_depends_on_the_values() {
     let (mut one, mut other) = (filled(5, 1), filled(5, 2));
     let hash = one.query(&Query::Hash(None));
     assert_ne!(hash, other.query(&Query::Hash(None)));
-    one.apply(&delete_all(false)).unwrap();
+    one.apply(&delete_all(false)).expect("it is accepted");
     assert_ne!(hash, one.query(&Query::Hash(None)));
     assert_eq!(hash, one.query(&Query::Hash(Some(Revision(6)))));
 }
 
 #[test]
 fn a_salvage_leaves_a_consistent_state_whichever_block_is_lost() {
-    for number in 0..filled(300, 100).state.table().unwrap().blocks() {
+    for number in 0..filled(300, 100).state.table().expect("a table is installed").blocks() {
         let mut replica = filled(300, 100);
-        let skipped = replica.state.table().unwrap().handle(number);
+        let skipped = replica.state.table().expect("a table is installed").handle(number);
         let salt = replica.write(replica.state.freeze_part(), Some(skipped));
         replica.load(salt);
         let keys = replica.state.keys();
         assert!(keys > 150 && (keys < 300) == (number < 3), "{keys} keys without block {number}");
         assert_eq!(count(&mut replica, KeyRange::all(), None), keys);
-        replica.apply(&Command::Revoke { lease: LEASE }).unwrap();
+        replica.apply(&Command::Revoke { lease: LEASE }).expect("it is accepted");
         replica.merge(true);
         assert_eq!(replica.state.keys(), 0);
     }

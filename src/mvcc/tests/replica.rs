@@ -78,7 +78,7 @@ impl Replica {
         let salt = self.files.len() as u64;
         let (mut merge, mut file) = (Merge::new(frozen, self.state.table().cloned(), salt), Vec::new());
         loop {
-            match merge.step(if salt.is_multiple_of(2) { 8192 } else { 100 }).unwrap() {
+            match merge.step(if salt.is_multiple_of(2) { 8192 } else { 100 }).expect("the totals agree") {
                 MergeStep::Again => {}
                 MergeStep::Block(handle) if Some(handle) == skipped => merge.skip_block(),
                 MergeStep::Block(handle) => merge.feed(self.blocks[&handle].clone()),
@@ -91,11 +91,11 @@ impl Replica {
             }
         }
         let file = Bytes::from(file);
-        self.files.push((merge.footer().unwrap().clone(), file.clone()));
+        self.files.push((merge.footer().expect("the merge is done").clone(), file.clone()));
         let (index, _) = self.open(salt);
         for handle in (0..index.blocks()).map(|number| index.handle(number)) {
             let bytes = file.slice(handle.offset as usize..).slice(..handle.length as usize);
-            let block = Block::decode(handle, bytes).unwrap();
+            let block = Block::decode(handle, bytes).expect("the table is intact");
             assert!(block.iter().all(|entry| entry.has_its_digest() && describe(&entry).is_some()));
             self.blocks.insert(handle, block);
         }
@@ -110,7 +110,8 @@ impl Replica {
         };
         let (index, filter) = (pages(footer.index), pages(footer.filter));
         (
-            TableIndex::open_mapped(footer.clone(), &index, &filter, self.lost.clone()).unwrap(),
+            TableIndex::open_mapped(footer.clone(), &index, &filter, self.lost.clone())
+                .expect("the table is intact"),
             pages(footer.sessions),
         )
     }
@@ -118,16 +119,16 @@ impl Replica {
     /// Replaces the state by that of a full table.
     pub(super) fn load(&mut self, salt: u64) {
         let (index, trailer) = self.open(salt);
-        self.state = State::from_table(self.config, index, &trailer).unwrap();
+        self.state = State::from_table(self.config, index, &trailer).expect("the table is intact");
     }
 
     /// Opens the state from its tables again.
     pub(super) fn reopen(&mut self) {
-        let newest = self.state.table().unwrap().salt();
+        let newest = self.state.table().expect("a table is installed").salt();
         let Some(base) = self.state.base_table() else { return self.load(newest) };
         let ((base, base_trailer), (recent, trailer)) = (self.open(base.salt()), self.open(newest));
-        let state = State::from_table(self.config, base, &base_trailer).unwrap();
-        self.state = state.with_recent(recent, &trailer).unwrap();
+        let state = State::from_table(self.config, base, &base_trailer).expect("the table is intact");
+        self.state = state.with_recent(recent, &trailer).expect("the table is intact");
     }
 
     /// Merges and installs the frozen state, if there is one.
