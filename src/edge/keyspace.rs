@@ -7,6 +7,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
+use std::time::Duration;
 
 use crate::env::signal::{AnswerSender, answer};
 use crate::env::{Env, Instant};
@@ -19,6 +20,9 @@ use crate::route::place::ordered_group;
 use crate::shard::ShardLeader;
 
 use super::store::Store;
+
+/// The pause before an overloaded leader gets a change again.
+const OVERLOAD_PAUSE: Duration = Duration::from_millis(50);
 
 /// A result with the state of the replica that produced it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -86,9 +90,20 @@ impl<E: Env, S: Store> Keyspace<E, S> {
     }
 
     /// Executes a command at most once.
+    ///
+    /// An overloaded leader refuses it at once, for example while writes outrun the merges. The Clerk retries
+    /// such a refusal, but etcd clients do not, so a bulk load would abort. It is therefore retried here
+    /// until shortly before the deadline. The edge's limits of streams and bytes bound the waiting calls.
     pub async fn change(&self, command: Command, deadline: Instant) -> Outcome<Answer> {
-        let answering = self.call(Request::Change(command), deadline);
-        served(answering.await)?.try_map(|body| {
+        let outcome = loop {
+            match self.call(Request::Change(command.clone()), deadline).await {
+                Err(Failure { kind: FailureKind::Overloaded, .. })
+                    if self.0.env.now() + 4 * OVERLOAD_PAUSE < deadline => {}
+                outcome => break outcome,
+            }
+            self.0.env.sleep(OVERLOAD_PAUSE).await;
+        };
+        served(outcome)?.try_map(|body| {
             let Body::Changed { index, outcome } = body else { return Err(unexpected()) };
             self.0.changed.set(self.0.changed.get().max(index));
             outcome.map_err(KeyspaceError::Refused)

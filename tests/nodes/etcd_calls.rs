@@ -49,6 +49,18 @@ async fn requests_have_a_size_limit_and_answers_may_be_much_larger() {
 }
 
 #[tokio::test]
+async fn a_bulk_load_waits_for_the_merges() {
+    let mut cluster = Cluster::with_small_files(1, "snapshot_bytes_max = 65536\n", &[]);
+    cluster.start_all().await;
+    let mut kv = etcd::kv(cluster.node(1));
+    // Each value alone fills the memtable.
+    for number in 0..8 {
+        let answer = kv.put(put("k", vec![0; 200_000])).await.expect("the Put waits instead of failing");
+        assert_eq!(answer.into_inner().header.expect("a header").revision, number + 2);
+    }
+}
+
+#[tokio::test]
 async fn every_member_has_the_same_history_after_a_compaction_and_a_restart() {
     let mut cluster = Cluster::quick(3).await;
     for node in &cluster.nodes {
