@@ -19,6 +19,7 @@ use crate::edge::keyspace::{KeyspaceError, Served};
 use crate::edge::status::Status;
 use crate::edge::store::Store;
 use crate::env::Env;
+use crate::env::signal::answer;
 use crate::mvcc::{Answer, Query, Refusal};
 use crate::route::call::Consistency;
 
@@ -38,11 +39,18 @@ pub(super) async fn repeat<E: Env, S: Store>(
     while limit < limit_max {
         let expected = usize::try_from(estimate.saturating_add(estimate / 4)).unwrap_or(usize::MAX);
         limit = expected.max(limit * GROWTH).min(limit_max);
-        let mut reserved = reserve(call, limit).await?;
+        let reserved = reserve(call, limit).await?;
         if let Query::Range { bytes_max, .. } | Query::Txn { bytes_max, .. } = &mut query {
             *bytes_max = limit;
         }
-        match call.edge.keyspace().read(query.clone(), consistency, due).await {
+        // The replica builds the answer even if the client cancels the call, so a task holds the memory.
+        let (sender, receiver) = answer();
+        let (keyspace, query) = (call.edge.keyspace().clone(), query.clone());
+        call.edge
+            .env()
+            .spawn(async move { sender.send((keyspace.read(query, consistency, due).await, reserved)) });
+        let (outcome, mut reserved) = receiver.await.ok_or_else(Status::shutting_down)?;
+        match outcome {
             Ok(served) => {
                 reserved.shrink_to(served.value.weight());
                 return Ok((served, reserved));
