@@ -504,7 +504,18 @@ impl<E: Env> Replica<E> {
     pub(crate) fn calls(&mut self) -> ReplicaCalls<'_, E> {
         let Self { serving, ordered, raft, log, machine, applying, snapshots, repair, disk, .. } = self;
         let ordered = ordered.as_deref_mut();
-        ReplicaCalls { serving, ordered, raft, log, machine, applying, snapshots, repair, disk }
+        ReplicaCalls {
+            shard: self.shard,
+            serving,
+            ordered,
+            raft,
+            log,
+            machine,
+            applying,
+            snapshots,
+            repair,
+            disk,
+        }
     }
 
     /// Drops what no caller or peer needs any more.

@@ -1,7 +1,7 @@
 //! Decides whether a replica can serve a call now, and passes the call to the part that serves it.
 
 use crate::env::Env;
-use crate::ids::Term;
+use crate::ids::{ShardId, Term};
 use crate::planted::PlantedBug;
 use crate::raft::{Raft, Role, Standing};
 use crate::route::call::{Consistency, FailureKind, Request};
@@ -23,6 +23,7 @@ use crate::shard::turn::Turn;
 
 /// The parts of a replica that a call borrows.
 pub(crate) struct ReplicaCalls<'a, E: Env> {
+    pub(super) shard: ShardId,
     pub(super) serving: &'a mut Serving,
     pub(super) ordered: Option<&'a mut Ordered>,
     pub(super) raft: &'a mut Raft,
@@ -131,9 +132,11 @@ impl<E: Env> ReplicaCalls<'_, E> {
         if self.repair.is_state_damaged() || is_forgetful {
             return Some(FailureKind::Damaged);
         }
-        // The read is retried until the replay ends, unless the replay waits for disk space.
-        let is_stuck =
-            self.disk.is_short() && config.snapshots.is_memory_full(self.machine.state().memtable_bytes());
+        // The read is retried until the replay ends, unless the replay waits for disk space. An outdated
+        // access policy is not served even then.
+        let is_stuck = self.shard != system_group(config.layout.shards)
+            && self.disk.is_short()
+            && config.snapshots.is_memory_full(self.machine.state().memtable_bytes());
         (self.applying.is_replaying(self.machine.applied()) && !is_stuck).then_some(FailureKind::NotProposed)
     }
 
