@@ -8,6 +8,7 @@ use distribkv::wire::etcdserverpb::{PutRequest, RequestOp, TxnRequest};
 use serde_json::{Value, json};
 
 use crate::keyspace_clerk::{all_keys, connect};
+use crate::processes::etcd::wait_until;
 use crate::processes::{Cluster, Process, die_with_parent_flag, free_port};
 
 /// Runs kvctl with these endpoints.
@@ -60,6 +61,8 @@ async fn both_keyspaces_have_the_same_output_and_exit_status() {
     kvctl.assert_fails("--keyspace etcd append a b", 2, "only with --keyspace native");
     kvctl.assert_fails("--keyspace native watch", 2, "only with --keyspace etcd");
     cluster.kill(1);
+    // The kernel closes the sockets of an io_uring some time after its process has ended.
+    wait_until("the port is closed", async || std::net::TcpStream::connect(&kvctl.0).is_err()).await;
     kvctl.assert_fails("--keyspace etcd --timeout 1s put a b", 3, "not executed");
 }
 

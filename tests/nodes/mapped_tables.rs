@@ -32,7 +32,10 @@ async fn truncated_tables_are_repaired_without_a_restart() {
     let files = lanes.filter(|entry| entry.path().is_dir()).flat_map(|lane| fs::read_dir(lane.path()));
     let mut cut = 0;
     for file in files.flatten().flatten().map(|file| file.path()) {
-        if file.extension().is_some_and(|extension| extension == "tab") {
+        // The reads below do not reach the additional groups, so their damage would be found at any time.
+        let is_hashed =
+            (0..SHARDS).any(|shard| file.to_string_lossy().contains(&format!("table-{shard:05}")));
+        if is_hashed && file.extension().is_some_and(|extension| extension == "tab") {
             File::options()
                 .write(true)
                 .open(file)

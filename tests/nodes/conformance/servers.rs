@@ -8,6 +8,7 @@ use tempfile::TempDir;
 use tonic::transport::{Channel, Endpoint};
 
 use super::call::ask;
+use crate::processes::etcd::wait_until;
 use crate::processes::{Cluster, Process, WAIT_MAX, free_port, new_dir};
 
 /// A running server.
@@ -60,6 +61,17 @@ impl Servers {
         let mut cluster =
             Cluster::new(size, &["--profile", &profile, "--shards", "1", "--election-timeout-ms", "1000"]);
         cluster.start_all().await;
+        // Any other leader would hand over to the preferred node in the middle of a transcript.
+        let preferred = size.min(2);
+        wait_until("the preferred node leads", async || {
+            let mut is_settled = true;
+            for node in &cluster.nodes {
+                ask(&node.channel(), "MoveLeader", json!({"targetID": preferred})).await;
+                is_settled &= crate::processes::etcd::status(node).await.leader == u64::from(preferred);
+            }
+            is_settled
+        })
+        .await;
         let members = cluster.nodes.iter_mut().map(|node| Member {
             channel: node.channel(),
             id: Value::Null,
