@@ -54,7 +54,7 @@ const OF_KEYSPACE: [(&str, u64); 7] = [
     ("WatchProgressOvertakesEvents", 1),
     ("CompactedHistoryServed", 1),
     ("LeaseRevokedEarlyAfterFailover", 1),
-    ("LeaseKeptByDeposedLeader", 1),
+    ("LeaseKeptByDeposedLeader", 1049),
 ];
 
 /// The first seed that detects a fault, and the violation: a failed check, or an assertion of the product.
