@@ -15,9 +15,8 @@ use super::error::TlsError;
 use super::files::{Contents, File};
 use super::pem;
 
-#[allow(deprecated, reason = "ring has no post-quantum key exchange, but needs only a C compiler")]
 pub(super) fn provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
+    Arc::new(rustls::crypto::aws_lc_rs::default_provider())
 }
 
 /// A certificate chain with its private key.
@@ -69,7 +68,7 @@ impl KeyPair {
     ) -> Arc<ServerConfig> {
         let mut config = ServerConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()
-            .expect("ring supports the default versions")
+            .expect("the provider supports the default versions")
             .with_client_cert_verifier(verifier)
             .with_cert_resolver(self.resolver());
         config.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();
@@ -113,7 +112,7 @@ impl Trust {
     pub(super) fn client_config(&self, own: Option<&KeyPair>, protocol: &[u8]) -> Arc<ClientConfig> {
         let builder = ClientConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()
-            .expect("ring supports the default versions")
+            .expect("the provider supports the default versions")
             .with_root_certificates(Arc::clone(&self.roots));
         let mut config = match own {
             Some(own) => builder.with_client_cert_resolver(own.resolver()),

@@ -246,7 +246,6 @@ fn exchange(
     let mut roots = rustls::RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(file("ca.crt"))?)?;
     let chain = vec![CertificateDer::from_pem_file(file("node.crt"))?];
-    #[allow(deprecated, reason = "it selects ring, the only provider here")]
     let builder = rustls::ClientConfig::builder().with_root_certificates(roots);
     let mut config = builder.with_client_auth_cert(chain, PrivateKeyDer::from_pem_file(file("node.key"))?)?;
     config.alpn_protocols = protocols.iter().map(|name| name.as_bytes().to_vec()).collect();

@@ -5,7 +5,7 @@
 
 use std::sync::LazyLock;
 
-use ring::digest::{SHA256, digest};
+use aws_lc_rs::digest::{SHA256, digest};
 use serde_json::json;
 
 use super::response::{Code, Response};
