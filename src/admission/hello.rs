@@ -18,7 +18,8 @@
 //! Nodes of different minor versions serve together. Minor version 0 sends zeros for `minor` and
 //! `predecessor`. It reads `minor` as part of `core`, which it uses only to tell the links of a node apart.
 //! It reads any bit of the last word as "may vote", so a node that may not vote names a predecessor only
-//! when a peer asks for it. Minor version 2 adds the ordered keyspace and the system group.
+//! when a peer asks for it. Minor version 2 adds the ordered keyspace and the system group. Minor version
+//! 3 adds commands and parcels that are used only when their receivers are known to have it.
 //!
 //! Pure: encodes and decodes. The consequences of a verdict are decided elsewhere.
 
@@ -33,7 +34,7 @@ use super::settings::PeerSettings;
 pub const LINK_FORMAT: u32 = 1;
 
 /// The minor version of the protocol. A node sends a peer only messages that the peer's minor version knows.
-pub const LINK_MINOR: u16 = 2;
+pub const LINK_MINOR: u16 = 3;
 
 /// The size of an encoded hello.
 pub const HELLO_BYTES: usize = 64;
@@ -170,6 +171,11 @@ impl Hello {
     #[must_use]
     pub fn has_additional_groups(&self) -> bool {
         self.minor >= 2
+    }
+
+    /// Whether the sender knows the commands and parcels of minor version 3.
+    pub(crate) fn knows_minor_3(&self) -> bool {
+        self.minor >= 3
     }
 
     /// The hello of the node with this identity, from core 0.

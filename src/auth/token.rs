@@ -5,9 +5,9 @@
 //! URL-safe base64: HMAC-SHA256 of the rest 32 | format u8 = 1 | generation u64 | expiry u64 | user
 //! ```
 
+use aws_lc_rs::hmac;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use aws_lc_rs::hmac;
 
 use super::policy::Secret;
 

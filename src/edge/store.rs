@@ -44,6 +44,18 @@ pub trait Store: Clone + 'static {
         ShardLeader::default()
     }
 
+    /// Whether a node is known to have minor version 3 of the link protocol. Once true, it stays true.
+    #[doc(hidden)]
+    fn knows_minor_3(&self, _node: NodeId) -> bool {
+        false
+    }
+    /// Whether every member is known to have minor version 3, so that its commands and requests may be used.
+    /// Once true, it stays true. [`Store::health_changed`] signals the change.
+    #[doc(hidden)]
+    fn all_know_minor_3(&self) -> bool {
+        false
+    }
+
     /// The state of this node.
     async fn status(&self) -> Status;
     /// The counters of request processing times.

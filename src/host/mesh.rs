@@ -61,6 +61,8 @@ pub enum NodeItem {
     CaughtUp,
     /// From core 0: an admitted node, and whether it has the additional groups.
     PeerVersion(NodeId, bool),
+    /// From core 0: an admitted node knows minor version 3 of the link protocol.
+    PeerKnowsMinor3(NodeId),
     /// From core 0: this node may vote and acknowledge.
     Entitled,
     /// From core 0: the node shuts down.
@@ -267,8 +269,14 @@ impl<E: Env> Mesh<E> {
     /// Core 0: informs every core of the version of an admitted node.
     fn note_version(&self, hello: &Hello, verdict: &Verdict) {
         let (node, is_upgraded) = (hello.node, hello.has_additional_groups());
-        if matches!(verdict, Verdict::Welcome(_)) && self.runner.note_peer_version(node, is_upgraded) {
+        if !matches!(verdict, Verdict::Welcome(_)) {
+            return;
+        }
+        if self.runner.note_peer_version(node, is_upgraded) {
             self.broadcast(|| NodeItem::PeerVersion(node, is_upgraded));
+        }
+        if hello.knows_minor_3() && self.runner.note_minor_3(node) {
+            self.broadcast(|| NodeItem::PeerKnowsMinor3(node));
         }
     }
 
@@ -496,6 +504,9 @@ impl<E: Env> Mesh<E> {
             NodeItem::LinkStatus(of, status) => self.track_link(of, status),
             NodeItem::PeerVersion(node, is_upgraded) => {
                 self.runner.note_peer_version(node, is_upgraded);
+            }
+            NodeItem::PeerKnowsMinor3(node) => {
+                self.runner.note_minor_3(node);
             }
             NodeItem::CaughtUp => self.state.caught_up.set(self.state.caught_up.get() + 1),
             NodeItem::Entitled => {

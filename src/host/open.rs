@@ -201,6 +201,9 @@ pub async fn open_core<E: Env>(
     for peer in identity.peers.keys() {
         runner.note_peer_version(*peer, identity.upgraded.contains(peer));
     }
+    for peer in &identity.with_minor_3 {
+        runner.note_minor_3(*peer);
+    }
     Ok((runner, report))
 }
 

@@ -125,6 +125,14 @@ impl<E: Env> Store for NodeStore<E> {
         self.runner.known(group)
     }
 
+    fn knows_minor_3(&self, node: NodeId) -> bool {
+        self.runner.knows_minor_3(node)
+    }
+
+    fn all_know_minor_3(&self) -> bool {
+        self.runner.all_know_minor_3()
+    }
+
     async fn status(&self) -> Status {
         let cores = self.runner.status().await;
         let mut stages: Vec<_> = cores.iter().map(|core| (core.stages.core, *core.stages.tallies)).collect();

@@ -1,6 +1,8 @@
 //! The identity of a data directory: its node, its cluster, its own random id, and the directory ids of its
 //! peers. It is the payload of a [`MirroredFile`], and is durable before the first hello. Its format is the
 //! version of the data directory: version 1 has only the hashed shards, version 2 also the additional groups.
+//! A directory gets version 3 when it records a peer that knows minor version 3 of the link protocol. That
+//! peer refuses an earlier program on this node, so the earlier program must refuse the directory.
 //!
 //! ```text
 //! payload:  0        4      8       12       16      20         24
@@ -10,7 +12,8 @@
 //! peers:    count × { node 4, upgraded 4, directory 8, recovered_at 8 }
 //! ```
 //!
-//! `upgraded` is 1 if the peer has had a directory of version 2, and 0 otherwise.
+//! `upgraded` is 2 if the peer has known minor version 3, else 1 if it has had a directory of version 2, and
+//! 0 otherwise.
 //!
 //! The directory id exposes a wiped disk. Its node has lost its votes and acknowledged entries, so it must
 //! not pass for a new node. A new directory may vote only after enough peers have durably recorded its id,
@@ -46,8 +49,11 @@ use super::error::{Damage, DamageKind, Disagreement, Doing, LogFailure, OpenErro
 use super::mirrored_file::{Copies, MirrorReport, MirroredFile, MirroredKind};
 use super::starts::{Ancestors, START_ID_LIMIT, StartsStore};
 
-/// The version of the data directory as a whole.
+/// The version of a new data directory as a whole.
 pub const DIRECTORY_FORMAT: u32 = 2;
+
+/// The version of a directory that has recorded a peer with minor version 3, and the newest one.
+const FORMAT_WITH_MINOR_3: u32 = 3;
 
 /// The name of the file beside the identity with the settings that the cluster id is made of, for people and
 /// for error messages. A directory of an earlier version has none.
@@ -118,6 +124,8 @@ pub struct Identity {
     pub peers: BTreeMap<NodeId, PeerDirectory>,
     /// The recorded peers that have run a version with the additional groups.
     pub upgraded: BTreeSet<NodeId>,
+    /// Those of them that have run a version with minor version 3 of the link protocol.
+    pub with_minor_3: BTreeSet<NodeId>,
     /// Whether enough peers have recorded this directory, so that it may vote and acknowledge.
     pub entitled: bool,
     /// The version of the data directory.
@@ -305,9 +313,24 @@ impl<E: Env> IdentityStore<E> {
         })
     }
 
-    /// Durably raises the directory to the current version. Earlier programs refuse it from then on.
+    /// Durably records that a recorded peer knows minor version 3, and so has the additional groups.
+    /// Idempotent.
+    pub(crate) async fn record_minor_3(&mut self, node: NodeId) -> Result<(), LogFailure> {
+        assert!(self.identity.peers.contains_key(&node), "node {node} is not recorded");
+        if self.identity.with_minor_3.contains(&node) {
+            return Ok(());
+        }
+        let before = self.identity.clone();
+        self.identity.upgraded.insert(node);
+        self.identity.with_minor_3.insert(node);
+        self.identity.format = FORMAT_WITH_MINOR_3;
+        self.write().await.inspect_err(|_| self.identity = before)
+    }
+
+    /// Durably raises the directory to at least version 2. Earlier programs refuse it from then on.
     pub async fn upgrade(&mut self) -> Result<(), LogFailure> {
-        let before = std::mem::replace(&mut self.identity.format, DIRECTORY_FORMAT);
+        let before = self.identity.format;
+        self.identity.format = before.max(DIRECTORY_FORMAT);
         self.write().await.inspect_err(|_| self.identity.format = before)
     }
 
@@ -375,6 +398,7 @@ impl IdentityConfig {
             recovered_at: RecoveredAt::NEVER,
             peers: BTreeMap::new(),
             upgraded: BTreeSet::new(),
+            with_minor_3: BTreeSet::new(),
             entitled: false,
             format: DIRECTORY_FORMAT,
             start_id: 0,
@@ -416,7 +440,8 @@ fn encode(identity: &Identity) -> Vec<u8> {
     let large = [identity.directory.0, identity.cluster.0, identity.cluster_hash, identity.start_id];
     let last = [identity.recovered_at.0, u64::from(count), identity.origin.0];
     let peers = identity.peers.iter().flat_map(|(node, peer)| {
-        let upgraded = u64::from(identity.upgraded.contains(node));
+        let upgraded =
+            u64::from(identity.upgraded.contains(node)) + u64::from(identity.with_minor_3.contains(node));
         [u64::from(node.0) | upgraded << 32, peer.directory.0, peer.recovered_at.0]
     });
     for field in large.into_iter().chain(last).chain(peers) {
@@ -432,8 +457,8 @@ fn encode(identity: &Identity) -> Vec<u8> {
 pub fn decode(payload: &[u8], path: &Path) -> Result<Option<Identity>, OpenError> {
     let mut source = Source::new(payload);
     let format = source.u32().unwrap_or(0);
-    if format > DIRECTORY_FORMAT {
-        let [found, known] = [format, DIRECTORY_FORMAT].map(|it| u16::try_from(it).unwrap_or(u16::MAX));
+    if format > FORMAT_WITH_MINOR_3 {
+        let [found, known] = [format, FORMAT_WITH_MINOR_3].map(|it| u16::try_from(it).unwrap_or(u16::MAX));
         return Err(OpenError::Format { file: path.to_path_buf(), found, known });
     }
     Ok(decode_fields(format, &mut source))
@@ -457,12 +482,13 @@ fn decode_fields(format: u32, source: &mut Source<'_>) -> Option<Identity> {
     if format == 0 || entitled > 1 || !is_placed || !is_bounded || count > nodes as usize {
         return None;
     }
-    let (mut peers, mut upgraded) = (BTreeMap::new(), BTreeSet::new());
+    let (mut peers, mut upgraded, mut with_minor_3) = (BTreeMap::new(), BTreeSet::new(), BTreeSet::new());
+    let level_max = if format < FORMAT_WITH_MINOR_3 { 1 } else { 2 };
     for _ in 0..count {
         let node = NodeId(source.u32()?);
-        if source.u32().filter(|flag| *flag <= 1)? == 1 {
-            upgraded.insert(node);
-        }
+        let level = source.u32().filter(|level| *level <= level_max)?;
+        upgraded.extend((level >= 1).then_some(node));
+        with_minor_3.extend((level >= 2).then_some(node));
         let directory = DirectoryId(source.u64()?);
         peers.insert(node, PeerDirectory { directory, recovered_at: RecoveredAt(source.u64()?) });
     }
@@ -480,6 +506,7 @@ fn decode_fields(format: u32, source: &mut Source<'_>) -> Option<Identity> {
         recovered_at,
         peers,
         upgraded,
+        with_minor_3,
         entitled,
         format,
         start_id,
@@ -511,7 +538,9 @@ mod tests {
         identity.recovered_at = RecoveredAt(11);
         identity.peers.insert(NodeId(1), peer(9, 0));
         identity.peers.insert(NodeId(3), peer(10, 12));
-        identity.upgraded.insert(NodeId(3));
+        identity.upgraded.extend([NodeId(1), NodeId(3)]);
+        identity.with_minor_3.insert(NodeId(3));
+        identity.format = FORMAT_WITH_MINOR_3;
         identity.entitled = true;
         identity.cluster = ClusterId(78);
         let bytes = encode(&identity);

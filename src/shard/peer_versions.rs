@@ -1,4 +1,5 @@
-//! The progress of a rolling upgrade: which peers have the additional groups.
+//! The progress of a rolling upgrade: which peers have the additional groups, and which know minor version
+//! 3 of the link protocol.
 //!
 //! Every core has its own copy. A peer counts as upgraded after admission has durably recorded that, and
 //! never returns to an earlier version.
@@ -14,6 +15,8 @@ pub(crate) struct PeerVersions {
     admitted: BTreeMap<NodeId, bool>,
     /// The peers with an open link. Any other peer may have been upgraded since its last hello.
     linked: BTreeSet<NodeId>,
+    /// The peers that were admitted with minor version 3, in this start of the node or an earlier one.
+    with_minor_3: BTreeSet<NodeId>,
 }
 
 impl PeerVersions {
@@ -21,6 +24,21 @@ impl PeerVersions {
     pub(crate) fn note_version(&mut self, node: NodeId, is_upgraded: bool) -> bool {
         let is_upgraded = is_upgraded || self.admitted.get(&node) == Some(&true);
         self.admitted.insert(node, is_upgraded) != Some(is_upgraded)
+    }
+
+    /// Records that an admitted peer knows minor version 3. Returns whether this changes anything.
+    pub(crate) fn note_minor_3(&mut self, node: NodeId) -> bool {
+        self.with_minor_3.insert(node)
+    }
+
+    pub(crate) fn knows_minor_3(&self, peer: NodeId) -> bool {
+        self.with_minor_3.contains(&peer)
+    }
+
+    /// Whether every member of a cluster of `nodes` nodes knows minor version 3. A peer that was never
+    /// admitted may run any version.
+    pub(crate) fn all_know_minor_3(&self, nodes: u32) -> bool {
+        self.with_minor_3.len() + 1 >= nodes as usize
     }
 
     pub(crate) fn note_link(&mut self, node: NodeId, is_up: bool) {

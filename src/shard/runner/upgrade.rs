@@ -1,4 +1,4 @@
-//! The runner's view of a rolling upgrade to the version with the additional groups.
+//! The runner's view of a rolling upgrade: the versions of the other nodes.
 
 use crate::env::Env;
 use crate::ids::{NodeId, ShardId};
@@ -16,6 +16,35 @@ impl<E: Env> Runner<E> {
             directory.touch();
         }
         has_changed
+    }
+
+    /// Records that an admitted peer knows minor version 3. Returns whether this changes anything.
+    pub(crate) fn note_minor_3(&self, node: NodeId) -> bool {
+        let mut inner = self.inner.borrow_mut();
+        let directory = inner.routes.directory_mut();
+        let has_changed = directory.peers_mut().note_minor_3(node);
+        if has_changed {
+            directory.touch();
+        }
+        has_changed
+    }
+
+    /// Whether a node, which may be this one, knows minor version 3 of the link protocol. Once true, it stays
+    /// true, also after a restart.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn knows_minor_3(&self, node: NodeId) -> bool {
+        let inner = self.inner.borrow();
+        node == inner.config.place.node || inner.routes.directory().peers().knows_minor_3(node)
+    }
+
+    /// Whether every member knows minor version 3, so that its commands may enter a log. Once true, it stays
+    /// true, also after a restart.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn all_know_minor_3(&self) -> bool {
+        let inner = self.inner.borrow();
+        inner.routes.directory().peers().all_know_minor_3(inner.config.layout.nodes)
     }
 
     /// Records whether the link to a peer is open.

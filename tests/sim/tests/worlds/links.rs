@@ -163,6 +163,9 @@ fn a_start_must_name_the_recorded_one_unless_an_earlier_version_runs() {
         (2, 50, 40, true),
         (1, 60, 50, false),
         (2, 70, 50, true),
+        (3, 80, 70, true),
+        (2, 90, 80, false),
+        (3, 100, 80, true),
     ];
     for (minor, start, predecessor, is_accepted) in steps {
         let hello = Hello { minor, predecessor, ..scene.hello_of(2, 0, start) };

@@ -3,6 +3,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use distribkv::edge::Store;
 use distribkv::ids::NodeId;
 use distribkv::shard::ReplicaStatus;
 use sim::disk::Crash;
@@ -81,6 +82,21 @@ fn the_groups_start_with_a_majority_while_the_shards_serve() {
         assert!(backs_up(&story, node));
     }
     assert_eq!(story.value(C).as_deref(), Some(&b"xxx"[..]));
+}
+
+#[test]
+fn a_node_remembers_that_all_members_are_upgraded_while_they_are_down() {
+    let story = earlier_cluster();
+    let store = |story: &Scenario| story.cluster.store(A.into()).map(|(_, store)| store);
+    [A, B].into_iter().for_each(|node| upgrade(&story, node));
+    story.wait(|story| store(story).is_some_and(|store| store.knows_minor_3(B)));
+    assert!(store(&story).is_some_and(|store| !store.knows_minor_3(C) && !store.all_know_minor_3()));
+    upgrade(&story, C);
+    story.wait(|story| store(story).is_some_and(|store| store.all_know_minor_3()));
+    [A, B, C].into_iter().for_each(|node| story.cluster.crash(node, Crash::Power));
+    story.cluster.boot(A);
+    story.wait(|story| store(story).is_some());
+    assert!(store(&story).is_some_and(|store| store.all_know_minor_3()));
 }
 
 #[test]
