@@ -24,6 +24,11 @@ impl<K: Ord + Clone> Throttle<K> {
         self.clear_at.get(key).is_none_or(|at| *at <= now + INTERVAL * (BURST_MAX - 1))
     }
 
+    /// Whether the key has failed at any time, and is still in the table.
+    pub(crate) fn has_failed(&self, key: &K) -> bool {
+        self.clear_at.contains_key(key)
+    }
+
     /// Counts a failure. A full table drops the key with the fewest recent failures.
     pub fn record_failure(&mut self, key: K, now: Duration) {
         let clear_at = self.clear_at.remove(&key).unwrap_or_default().max(now) + INTERVAL;

@@ -1,13 +1,16 @@
 //! Hashes and verifies passwords on other threads, within limits for the whole node.
 //!
 //! ```text
-//! login ─► queue of its address ─► throttle ─► cache of verified passwords ─► queue for a thread ─► Argon2id
+//! login ─► queue of its address ─► throttle ─► recognized password? ─► queue for a thread ─► Argon2id
 //! ```
 //!
 //! Invariants:
 //! - At most [`HASHES_MAX`] hashes run at a time. The thread pool grows, so they delay no file operation.
 //! - Addresses take turns: each has at most one login beyond its own queue.
 //! - Failures throttle the pair of address and user, so they lock out neither of them alone.
+//! - Only a new wrong password counts as a guess. A repeated one has a throttle of its own, so a client with
+//!   an outdated password locks out no other.
+//! - A throttled pair gets the same answer for every password. The caches never permit an uncounted guess.
 //! - Cancelling a login does not bypass a limit.
 
 use std::collections::BTreeMap;
@@ -26,13 +29,17 @@ use crate::env::signal::answer;
 /// Concurrent hashes. Each takes one CPU and 19 MiB.
 const HASHES_MAX: usize = 2;
 /// Addresses with waiting logins.
-const ADDRESSES_MAX: usize = 1024;
-/// Waiting logins of one address.
-const QUEUE_MAX: usize = 256;
+const ADDRESSES_MAX: usize = 16_384;
+/// Waiting logins of one address, which may be a proxy for a whole fleet.
+const QUEUE_MAX: usize = 16_384;
 /// Users in the cache of verified passwords.
 const VERIFIED_MAX: usize = 16_384;
 
 type Source = Option<IpAddr>;
+/// An address and the user that it names.
+type Pair = (Source, String);
+/// A pair and the tag of the password that it sends.
+type Attempt = (Pair, Vec<u8>);
 type Queue = tokio::sync::Mutex<()>;
 
 /// An attempt to log in.
@@ -52,7 +59,10 @@ pub(super) struct Passwords {
 #[derive(Default)]
 struct State {
     queues: BTreeMap<Source, Weak<Queue>>,
-    failures: Throttle<(Source, String)>,
+    /// Failures with a new password.
+    guesses: Throttle<Pair>,
+    /// Failures with each password.
+    repeats: Throttle<Attempt>,
     /// The tag of each user's latest verified password.
     verified: BTreeMap<String, Vec<u8>>,
 }
@@ -81,21 +91,20 @@ impl Passwords {
             return Err(AccessError::WrongPassword);
         }
         let source = address.map(network_of);
-        let turn = self.take_turn(source).await?;
-        let now = Duration::from_micros(env.now().0);
-        if !self.state().failures.permits(&(source, user.clone()), now) {
-            return Err(AccessError::TooManyLogins);
-        }
         let stored = policy.users.get(&user).and_then(|user| Some((user.generation, user.password.clone()?)));
         let (generation, hash) = stored.unwrap_or_default();
-        let tag = auth::password_tag(&policy.secret, generation, &password);
-        if self.state().verified.get(&user).is_some_and(|verified| auth::is_same_secret(verified, &tag)) {
-            return Ok(generation);
+        let attempt = ((source, user.clone()), auth::password_tag(&policy.secret, generation, &password));
+        let turn = self.take_turn(source).await?;
+        let now = Duration::from_micros(env.now().0);
+        if let Some(outcome) = self.state().recognize(&attempt, now) {
+            return outcome.map(|()| generation);
         }
         let passwords = self.clone();
         let work = move || {
-            if hash.matches(&password) {
-                passwords.state().remember(user, tag);
+            // Another address may have sent the same password while this one waited for a thread.
+            let is_verified = passwords.state().is_verified(&attempt);
+            if is_verified || hash.matches(&password) {
+                passwords.state().remember(user, attempt.1);
                 return Ok(generation);
             }
             // An unknown name is not logged: it may be a password in the wrong field.
@@ -106,7 +115,9 @@ impl Passwords {
                     "login failed: wrong password"
                 );
             }
-            passwords.state().failures.record_failure((source, user), now);
+            let mut state = passwords.state();
+            state.guesses.record_failure(attempt.0.clone(), now);
+            state.repeats.record_failure(attempt, now);
             Err(AccessError::WrongPassword)
         };
         self.run(env, turn, work).await?
@@ -145,10 +156,28 @@ impl State {
         if let Some(queue) = self.queues.get(&source).and_then(Weak::upgrade) {
             return (Arc::strong_count(&queue) <= QUEUE_MAX).then_some(queue);
         }
-        self.queues.retain(|_, queue| queue.strong_count() > 0);
+        if self.queues.len() >= ADDRESSES_MAX {
+            self.queues.retain(|_, queue| queue.strong_count() > 0);
+        }
         let queue = (self.queues.len() < ADDRESSES_MAX).then(Arc::default)?;
         self.queues.insert(source, Arc::downgrade(&queue));
         Some(queue)
+    }
+
+    /// Decides an attempt without a hash, if possible.
+    fn recognize(&mut self, attempt: &Attempt, now: Duration) -> Option<Result<(), AccessError>> {
+        if !self.guesses.permits(&attempt.0, now) || !self.repeats.permits(attempt, now) {
+            return Some(Err(AccessError::TooManyLogins));
+        }
+        if self.repeats.has_failed(attempt) {
+            self.repeats.record_failure(attempt.clone(), now);
+            return Some(Err(AccessError::WrongPassword));
+        }
+        self.is_verified(attempt).then_some(Ok(()))
+    }
+
+    fn is_verified(&self, ((_, user), tag): &Attempt) -> bool {
+        self.verified.get(user).is_some_and(|verified| auth::is_same_secret(verified, tag))
     }
 
     fn remember(&mut self, user: String, tag: Vec<u8>) {
@@ -187,6 +216,16 @@ mod tests {
         assert!(state.queue_of(source("2001:db8:1::1")).is_some());
         drop(places);
         assert!(state.queue_of(source("2001:db8::1")).is_some());
+    }
+
+    #[test]
+    fn only_addresses_with_waiting_logins_fill_the_table() {
+        let source = |n: usize| Some(IpAddr::from((n as u32).to_be_bytes()));
+        let mut state = State::default();
+        let places: Vec<_> = (0..ADDRESSES_MAX).map(|n| state.queue_of(source(n))).collect();
+        assert!(places.iter().all(Option::is_some) && state.queue_of(source(ADDRESSES_MAX)).is_none());
+        drop(places);
+        assert!(state.queue_of(source(ADDRESSES_MAX)).is_some());
         assert_eq!(state.queues.len(), 1);
     }
 }

@@ -1,13 +1,15 @@
 //! Passwords, tokens and certificates, as kvctl, the Clerk and a browser use them.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use distribkv::client::{Clerk, Credentials, Error, Options, Security};
 use distribkv::tls::{Authority, Subject};
 use distribkv::wire::etcdserverpb as etcd;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::task::JoinSet;
 use tonic::Code;
+use tonic::transport::Channel;
 
 use super::support::{GET, RANGE, add_users, as_root, code_of, kvctl, token_of};
 use crate::processes::{Cluster, Node, get, new_dir};
@@ -94,6 +96,36 @@ async fn refusals_name_their_cause() {
     assert!(codes[0] == Code::InvalidArgument && codes.contains(&Code::ResourceExhausted), "{codes:?}");
     token_of(node, "root").await;
     assert!(!node.process().output_lines().concat().contains("-secret"));
+}
+
+async fn log_in(channel: Channel, password: impl Into<String>) -> Code {
+    Credentials::new("app", password).log_in(channel).await.map_or_else(|status| status.code(), |_| Code::Ok)
+}
+
+#[tokio::test]
+async fn only_guesses_throttle_correct_logins() {
+    let cluster = Cluster::quick(1).await;
+    add_users(&cluster).await;
+    as_root(&cluster, &["auth enable"]).await;
+    let channel = cluster.node(1).channel();
+    let crowd: JoinSet<_> = (0..600).map(|_| log_in(channel.clone(), "app-secret")).collect();
+    let refused = crowd.join_all().await.into_iter().filter(|code| *code != Code::Ok).count();
+    assert_eq!(refused, 0);
+
+    for round in 0..20 {
+        assert_ne!(log_in(channel.clone(), "outdated").await, Code::Ok);
+        assert_eq!(log_in(channel.clone(), "app-secret").await, Code::Ok, "round {round}");
+    }
+
+    // A correct login between the guesses resets nothing, and is refused like them.
+    let (start, mut answered, mut correct) = (Instant::now(), 0, Vec::new());
+    for guess in 0..40 {
+        answered +=
+            u64::from(log_in(channel.clone(), format!("guess-{guess}")).await != Code::ResourceExhausted);
+        correct.push(log_in(channel.clone(), "app-secret").await);
+    }
+    assert!(answered <= 6 + start.elapsed().as_secs() / 2, "{answered} guesses were answered");
+    assert!(correct.contains(&Code::ResourceExhausted), "{correct:?}");
 }
 
 #[tokio::test]
