@@ -1,5 +1,6 @@
 //! System calls without a safe wrapper in the standard library. Only this module may contain `unsafe` code.
 //!
+//! - [`cgroup`] reads the limits on CPU time and memory.
 //! - [`cpu`] reads and sets the CPUs of a thread.
 //! - [`disk`] reads the free space of a file system and whether a file is open elsewhere, and classifies
 //!   read errors.
@@ -14,6 +15,8 @@
 
 #![allow(unsafe_code, reason = "this is the place for it: each block says why it is sound")]
 
+#[doc(hidden)]
+pub mod cgroup;
 pub mod cpu;
 pub mod disk;
 pub mod map;

@@ -33,6 +33,7 @@ use v1::kv_client::KvClient;
 use v1::maintenance_client::MaintenanceClient;
 use v1::session_client::SessionClient;
 
+pub mod cgroup;
 pub mod disk;
 pub mod etcd;
 pub mod load;

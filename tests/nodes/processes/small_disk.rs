@@ -34,6 +34,14 @@ pub enum PowerCut {
     AtOnce = 2,
 }
 
+/// A disk that a node cannot use.
+#[derive(Clone, Copy, Debug)]
+pub enum Unsuitable {
+    Ext3,
+    /// Sectors of 8 KiB, which ext4 supports from Linux 6.19 on.
+    LargeSectors,
+}
+
 /// A small disk that can be filled and can lose power.
 pub struct SmallDisk {
     dir: TempDir,
@@ -52,7 +60,28 @@ impl SmallDisk {
 
     /// Like [`SmallDisk::new`], but prints the reason on standard error, since the test is then skipped.
     pub fn or_skip(test: &str, bytes: u64) -> Option<Self> {
-        let why = match Self::new(bytes) {
+        Self::skip_unless(test, Self::new(bytes))
+    }
+
+    /// Like [`SmallDisk::or_skip`], for a disk that a node cannot use.
+    pub fn unsuitable_or_skip(kind: Unsuitable) -> Option<Self> {
+        let (sector, format) = match kind {
+            Unsuitable::Ext3 => ("512", "-t ext3"),
+            Unsuitable::LargeSectors => ("8192", "-t ext4 -b 8192"),
+        };
+        let disk = Self { dir: new_dir() };
+        // A loop device that is detached while it is mounted goes away when it is unmounted.
+        let script = format!(
+            r#"mkdir "$1" && truncate -s 200M "$0" && device=$(losetup -f --show -b {sector} "$0") || exit
+               trap 'losetup -d $device' EXIT
+               mke2fs -q -F {format} $device && mount $device "$1""#
+        );
+        let made = run("sh", &[Path::new("-c"), Path::new(&script), &disk.image(), &disk.path()]);
+        Self::skip_unless(&format!("{kind:?}"), made.map(|()| disk))
+    }
+
+    fn skip_unless(test: &str, made: Result<Self, String>) -> Option<Self> {
+        let why = match made {
             Ok(disk) => return Some(disk),
             Err(why) => why,
         };

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use distribkv::config::Settings;
 use distribkv::env::executor::lockable_bytes;
+use distribkv::env::os::cgroup::{Cgroups, meminfo_bytes};
 use distribkv::env::os::{cpu, disk, process, uring};
 use distribkv::host::exit::Exit;
 use distribkv::tune::facts::{Cpus, Device, Dir, FileSystem, Host, IoUring, Memory};
@@ -22,7 +23,7 @@ pub fn host(settings: &Settings) -> Result<Host, Exit> {
         let what = what.to_owned();
         move |source| Exit::Io { what, source }
     };
-    let groups = Groups::of_this_process();
+    let groups = Cgroups::of_this_process();
     Ok(Host {
         kernel: line("/proc/sys/kernel/osrelease").unwrap_or_else(|| "unknown".into()),
         io_uring: io_uring(),
@@ -78,7 +79,7 @@ fn field(path: &str, name: &str) -> Option<String> {
     text.lines().find_map(|line| Some(line.strip_prefix(name)?.trim().to_owned()))
 }
 
-fn cpus(settings: &Settings, groups: &Groups) -> io::Result<Cpus> {
+fn cpus(settings: &Settings, groups: &Cgroups) -> io::Result<Cpus> {
     let allowed = cpu::allowed()?.len() as u64;
     let text = fs::read_to_string("/proc/stat").unwrap_or_default();
     let online = text.lines().filter(|line| line.starts_with("cpu") && !line.starts_with("cpu ")).count();
@@ -92,112 +93,24 @@ fn cpus(settings: &Settings, groups: &Groups) -> io::Result<Cpus> {
 
 /// The CPU quota of this process in thousandths of a CPU, if its cgroup or an ancestor has one.
 pub fn cpu_quota_milli() -> Option<u64> {
-    Groups::of_this_process().quota_milli()
+    Cgroups::of_this_process().quota_milli()
 }
 
 /// The memory that is currently available to this process, and its limits.
 pub fn memory_now() -> Memory {
-    memory(&Groups::of_this_process())
+    memory(&Cgroups::of_this_process())
 }
 
-fn memory(groups: &Groups) -> Memory {
-    let bytes = |name: &str| {
-        let value = field("/proc/meminfo", name)?;
-        value.trim_end_matches("kB").trim().parse::<u64>().ok()?.checked_mul(1024)
-    };
-    let total = bytes("MemTotal:").unwrap_or(0);
-    let (cgroup_max, left) = groups.memory(total);
-    let available = bytes("MemAvailable:").unwrap_or(total);
+fn memory(groups: &Cgroups) -> Memory {
+    let total = meminfo_bytes("MemTotal:").unwrap_or(0);
+    let available = meminfo_bytes("MemAvailable:").unwrap_or(total);
     Memory {
         total,
-        available: left.map_or(available, |left| available.min(left)),
-        cgroup_max,
-        swap: bytes("SwapTotal:").unwrap_or(0),
+        available: groups.memory_available().map_or(available, |left| available.min(left)),
+        cgroup_max: groups.memory_limit().filter(|limit| *limit < total),
+        swap: meminfo_bytes("SwapTotal:").unwrap_or(0),
         swappiness: number("/proc/sys/vm/swappiness"),
     }
-}
-
-/// The directories of the cgroups of this process, below their mount points. In a container, the mount point
-/// may itself be the process's cgroup, and the full path does not exist: the mount point is used then.
-struct Groups {
-    v2: Option<PathBuf>,
-    cpu: Option<PathBuf>,
-    memory: Option<PathBuf>,
-}
-
-impl Groups {
-    fn of_this_process() -> Self {
-        let memberships = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-        let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
-        Self {
-            v2: group_dir(&memberships, &mounts, None),
-            cpu: group_dir(&memberships, &mounts, Some("cpu")),
-            memory: group_dir(&memberships, &mounts, Some("memory")),
-        }
-    }
-
-    /// The lowest CPU quota of the process's cgroup and its ancestors, in thousandths of a CPU.
-    fn quota_milli(&self) -> Option<u64> {
-        let of_v2 = |dir: &Path| {
-            let line = line(dir.join("cpu.max"))?;
-            let (quota, period) = line.split_once(' ')?;
-            Some(quota.parse::<u64>().ok()?.checked_mul(1000)? / period.parse::<u64>().ok()?.max(1))
-        };
-        let of_v1 = |dir: &Path| {
-            let quota = number(dir.join("cpu.cfs_quota_us"))?;
-            Some(quota.checked_mul(1000)? / number(dir.join("cpu.cfs_period_us"))?.max(1))
-        };
-        lowest(self.v2.as_deref(), of_v2).into_iter().chain(lowest(self.cpu.as_deref(), of_v1)).min()
-    }
-
-    /// The lowest memory limit of the process's cgroup and its ancestors, if it is below `total`, the memory
-    /// of the machine; and the lowest unused amount below one of those limits.
-    fn memory(&self, total: u64) -> (Option<u64>, Option<u64>) {
-        let of_v2 = |dir: &Path| number(dir.join("memory.max"));
-        let of_v1 = |dir: &Path| number(dir.join("memory.limit_in_bytes"));
-        let unused = |limit: Option<u64>, usage: PathBuf| {
-            let limit = limit.filter(|limit| *limit < total)?;
-            Some(limit.saturating_sub(number(usage).unwrap_or(0)))
-        };
-        let unused_v2 = |dir: &Path| unused(of_v2(dir), dir.join("memory.current"));
-        let unused_v1 = |dir: &Path| unused(of_v1(dir), dir.join("memory.usage_in_bytes"));
-        let (v2, v1) = (self.v2.as_deref(), self.memory.as_deref());
-        let limit = lowest(v2, of_v2).into_iter().chain(lowest(v1, of_v1)).min();
-        let unused = lowest(v2, unused_v2).into_iter().chain(lowest(v1, unused_v1)).min();
-        (limit.filter(|limit| *limit < total), unused)
-    }
-}
-
-/// The lowest value in a cgroup's directory and its ancestors up to the mount point.
-fn lowest(dir: Option<&Path>, value: impl Fn(&Path) -> Option<u64>) -> Option<u64> {
-    let groups =
-        dir?.ancestors().take_while(|dir| dir.starts_with("/sys/fs/cgroup") || dir.join("tasks").exists());
-    groups.filter_map(value).min()
-}
-
-/// The process's cgroup directory of a version 1 controller, or that of version 2 for `None`. `memberships`
-/// is the content of `/proc/self/cgroup`, and `mounts` that of `/proc/self/mounts`.
-fn group_dir(memberships: &str, mounts: &str, controller: Option<&str>) -> Option<PathBuf> {
-    let path = memberships.lines().find_map(|line| {
-        let mut parts = line.splitn(3, ':');
-        let (_, names, path) = (parts.next()?, parts.next()?, parts.next()?);
-        let matches = match controller {
-            None => names.is_empty(),
-            Some(controller) => names.split(',').any(|name| name == controller),
-        };
-        matches.then_some(path)
-    })?;
-    let root = mounts.lines().find_map(|line| {
-        let parts: Vec<&str> = line.split(' ').collect();
-        let (at, kind, options) = (parts.get(1)?, parts.get(2)?, parts.get(3)?);
-        let matches = match controller {
-            None => *kind == "cgroup2",
-            Some(controller) => *kind == "cgroup" && options.split(',').any(|option| option == controller),
-        };
-        matches.then(|| PathBuf::from(at))
-    })?;
-    let whole = root.join(path.trim_start_matches('/'));
-    Some(if whole.is_dir() { whole } else { root })
 }
 
 /// The directory itself, or its nearest existing ancestor.
@@ -287,34 +200,6 @@ mod tests {
                       24 22 8:2 / /srv rw - xfs /dev/sda2 rw,nodiscard\n";
         let found = ["254:0", "8:1", "8:2", "8:3"].map(|device| has_option(mounts, device, "discard"));
         assert_eq!(found, [true, true, false, false]);
-    }
-
-    #[test]
-    fn cgroups_of_both_versions_are_found() {
-        let members = "4:memory:/a/b\n2:cpu,cpuacct:/\n0::/user.slice\n";
-        let mounts = "cgroup /proc cgroup rw,memory 0 0\ncgroup2 /sys cgroup2 rw 0 0\n";
-        let of = |controller| group_dir(members, mounts, controller);
-        assert_eq!(of(Some("memory")), Some("/proc".into()), "the path belongs to another namespace");
-        assert_eq!(of(Some("cpu")), None, "the controller is not mounted");
-        assert_eq!(of(None), Some("/sys".into()));
-    }
-
-    #[test]
-    fn limits_of_ancestor_cgroups_apply() {
-        let root = tempfile::tempdir().expect("a temporary directory");
-        let inner = root.path().join("inner");
-        fs::create_dir(&inner).expect("a new directory");
-        for (dir, max, limit) in
-            [(root.path(), "150000 100000", "max"), (inner.as_path(), "max 100000", "4096")]
-        {
-            for (name, text) in [("tasks", ""), ("cpu.max", max), ("memory.max", limit)] {
-                fs::write(dir.join(name), text).expect("the directory is writable");
-            }
-        }
-        let groups = Groups { v2: Some(inner), cpu: None, memory: None };
-        assert_eq!(groups.quota_milli(), Some(1500));
-        assert_eq!(groups.memory(1 << 20), (Some(4096), Some(4096)));
-        assert_eq!(groups.memory(1024).0, None, "the machine has less memory than the limit");
     }
 
     #[test]
