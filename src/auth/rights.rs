@@ -199,7 +199,9 @@ impl<'a> Rights<'a> {
             mvcc::Command::DeleteRange(delete) => self.delete_range(delete),
             mvcc::Command::Txn(txn) => self.txn(txn),
             mvcc::Command::Grant { .. } | mvcc::Command::Revoke { .. } => self.any_key(Action::Write),
-            mvcc::Command::Compact { .. } => self.range(Action::Write, &KeyRange::all()),
+            mvcc::Command::Compact { .. } | mvcc::Command::Advance { .. } => {
+                self.range(Action::Write, &KeyRange::all())
+            }
             mvcc::Command::Alarm { .. } => self.root(),
         }
     }

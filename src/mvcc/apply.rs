@@ -43,6 +43,7 @@ enum Decision {
     Put(Write, Answer),
     Writes(Writing),
     Compact(Revision, Option<Checkpoint>),
+    Advance(Revision),
     Grant { lease: LeaseId, ttl: u64 },
     Alarm { alarm: Alarm, is_raised: bool },
 }
@@ -85,6 +86,10 @@ impl Application {
             Decision::Compact(revision, checkpoint) => {
                 ledger.compaction = Some(revision);
                 ledger.dropped = checkpoint.map_or(ledger.dropped, |checkpoint| checkpoint.obsolete);
+                Ok(Answer::Done)
+            }
+            Decision::Advance(revision) => {
+                store.advance(revision);
                 Ok(Answer::Done)
             }
             Decision::Grant { lease, ttl } => Ok(ledger.leases.grant(lease, ttl).map(|()| Answer::Done)?),
@@ -158,6 +163,7 @@ fn decide(
                 _ => Ok(Decision::Compact(revision, reader.checkpoint(revision)?)),
             };
         }
+        &Command::Advance { revision } => return Ok(Decision::Advance(revision)),
         &Command::Grant { lease, ttl } => return Ok(Decision::Grant { lease, ttl }),
         &Command::Alarm { alarm, is_raised } => return Ok(Decision::Alarm { alarm, is_raised }),
     };
@@ -185,5 +191,6 @@ pub(super) fn prefetch(reader: &mut Reader<'_>, command: &Command) {
             of_compares.chain(of_ops).take(2 * TXN_OPS_MAX).for_each(request);
         }
         Command::Grant { .. } | Command::Revoke { .. } | Command::Compact { .. } | Command::Alarm { .. } => {}
+        Command::Advance { .. } => {}
     }
 }

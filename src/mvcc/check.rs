@@ -1,7 +1,7 @@
 //! Validation and properties of requests that do not depend on the state.
 
 use super::answer::Refusal;
-use super::limits::{KEY_BYTES_MAX, TXN_OPS_MAX, TXN_PARTS_MAX};
+use super::limits::{ADVANCE_REVISION_MAX, KEY_BYTES_MAX, TXN_OPS_MAX, TXN_PARTS_MAX};
 use super::request::{Command, KeyRange, Op, Query, Txn};
 
 impl Command {
@@ -11,6 +11,8 @@ impl Command {
             Self::Put(put) => check_key(&put.key),
             Self::DeleteRange(delete) => check_range(&delete.keys),
             Self::Txn(txn) => check_txn(txn),
+            Self::Advance { revision } if revision.0 > ADVANCE_REVISION_MAX => Err(Refusal::FutureRevision),
+            Self::Advance { .. } => Ok(()),
             Self::Grant { .. } | Self::Revoke { .. } | Self::Compact { .. } | Self::Alarm { .. } => Ok(()),
         }
     }
@@ -22,6 +24,7 @@ impl Command {
             Self::Put(_) | Self::Grant { .. } => true,
             Self::Txn(txn) => txn.has_op(|op| matches!(op, Op::Put(_))),
             Self::DeleteRange(_) | Self::Revoke { .. } | Self::Compact { .. } | Self::Alarm { .. } => false,
+            Self::Advance { .. } => false,
         }
     }
 }

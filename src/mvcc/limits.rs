@@ -17,6 +17,8 @@ pub const ITEM_BYTES: usize = 64;
 pub const DELETE_COST_MAX: u64 = 1 << 30;
 /// The most leases.
 pub const LEASES_MAX: usize = 1 << 20;
+/// The highest revision that a command can advance to. It leaves room for later restores.
+pub(super) const ADVANCE_REVISION_MAX: u64 = 1 << 51;
 /// The most raised alarms.
 pub(super) const ALARMS_MAX: usize = 64;
 

@@ -13,6 +13,13 @@ impl LeaseId {
     pub const NONE: Self = Self(0);
 }
 
+/// The form of etcdctl: a sign and the magnitude, not the two's complement.
+impl std::fmt::LowerHex for LeaseId {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.pad_integral(self.0 >= 0, "0x", &format!("{:x}", self.0.unsigned_abs()))
+    }
+}
+
 /// A key or a range of keys, in the notation of the etcd API.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct KeyRange {
@@ -70,6 +77,12 @@ pub enum Command {
     /// Discards the history below a revision.
     Compact {
         /// The oldest revision that stays readable.
+        revision: Revision,
+    },
+    /// Continues at a higher revision and discards the history below it. Does nothing if the keyspace has
+    /// reached that revision. It is proposed only if all members know minor version 3 of the link protocol.
+    Advance {
+        /// The new revision.
         revision: Revision,
     },
     /// Raises or clears an alarm.

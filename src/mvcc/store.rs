@@ -40,6 +40,15 @@ impl Store {
         self.changes.keys > 0
     }
 
+    /// Continues at a revision without any history, unless it is reached already.
+    pub(super) fn advance(&mut self, revision: Revision) {
+        if revision > self.ledger.revision {
+            self.ledger.restart_at(revision);
+            (self.layers.newest, self.layers.newest_sub) = (revision, LAST_SUB);
+            self.window.restart_after(revision);
+        }
+    }
+
     /// Makes the next write of the next revision.
     pub(super) fn write(&mut self, write: Write, is_last: bool) {
         let sub = u32::try_from(self.changes.keys).expect("`DELETE_COST_MAX` limits the writes");

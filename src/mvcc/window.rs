@@ -30,6 +30,11 @@ impl Window {
         Self { events: VecDeque::new(), start, bytes: 0, bytes_max }
     }
 
+    /// Drops all events, so that no live watcher continues across a gap in the revisions.
+    pub(super) fn restart_after(&mut self, revision: Revision) {
+        *self = Self::after(revision, self.bytes_max);
+    }
+
     pub(super) fn push(&mut self, event: Event) {
         self.bytes += memory_bytes(&event);
         self.events.push_back(event);

@@ -33,12 +33,15 @@ mod pages;
 mod watcher;
 
 use bytes::Bytes;
+use tonic::{Code, Response};
 
 use crate::client::clerk::{Clerk, range_of_prefix};
 use crate::client::error::Error;
 use crate::wire::etcdserverpb as pb;
 use caller::{Access, Caller, kv_client};
+use pb::auth_client::AuthClient;
 use pb::lease_client::LeaseClient;
+use pb::maintenance_client::MaintenanceClient;
 
 pub use lease::{KeepAlive, LeaseLost};
 pub use pages::Pages;
@@ -176,6 +179,33 @@ impl Keyspace {
     /// Renews a lease now, and then after every third of its TTL until the result is dropped.
     pub async fn keep_alive(&self, id: i64) -> Result<KeepAlive, LeaseLost> {
         KeepAlive::start(self.caller.clone(), id).await
+    }
+}
+
+/// Calls for a migration.
+impl Keyspace {
+    /// Raises the revision to at least `revision`, and returns the current one. If it rises, all history is
+    /// discarded and every watcher is cancelled. etcd does not have this call.
+    pub async fn advance_revision(&self, revision: i64) -> Result<i64, Error> {
+        let send =
+            |channel, request| async move { MaintenanceClient::new(channel).advance_revision(request).await };
+        // It is idempotent, so it is retried like a read.
+        let response = self.caller.call(Access::Read, pb::AdvanceRevisionRequest { revision }, send).await?;
+        Ok(response.header.unwrap_or_default().revision)
+    }
+
+    /// Whether access control is on. `None` if the server does not report it, as etcd before 3.5.
+    pub async fn has_access_control(&self) -> Result<Option<bool>, Error> {
+        let send = |channel, request| async move {
+            match AuthClient::new(channel).auth_status(request).await {
+                Ok(response) => Ok(response.map(|status| Some(status.enabled))),
+                // Only root may ask while it is on.
+                Err(status) if status.code() == Code::PermissionDenied => Ok(Response::new(Some(true))),
+                Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(None)),
+                Err(status) => Err(status),
+            }
+        };
+        self.caller.call(Access::Read, pb::AuthStatusRequest {}, send).await
     }
 }
 

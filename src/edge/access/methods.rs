@@ -55,6 +55,7 @@ impl Requirement {
             | EtcdMethod::Maintenance(Alarm | Status)
             | EtcdMethod::Auth(UserGet | RoleGet) => Self::User,
             EtcdMethod::Compact
+            | EtcdMethod::Maintenance(AdvanceRevision)
             | EtcdMethod::Lease(LeaseCall::Grant | LeaseCall::Revoke | LeaseCall::Leases)
             | EtcdMethod::LeaseKeepAlive
             | EtcdMethod::Lock(LockCall::Lock | LockCall::Unlock)

@@ -32,6 +32,8 @@ pub(super) async fn answer<E: Env, S: Store>(
     // The request may arrive long after the check of its headers.
     call.authorize(|rights| match method {
         MaintenanceCall::Alarm | MaintenanceCall::Status => Ok(()),
+        // The permission for its command is checked when that is proposed.
+        MaintenanceCall::AdvanceRevision => Ok(()),
         _ => rights.root(),
     })?;
     match method {
@@ -58,7 +60,21 @@ pub(super) async fn answer<E: Env, S: Store>(
             move_leader(call, message.decode()?.0).await?;
             Response::of(&pb::MoveLeaderResponse { header: None })
         }
+        MaintenanceCall::AdvanceRevision => Response::of(&advance(call, message.decode()?.0).await?),
     }
+}
+
+async fn advance<E: Env, S: Store>(
+    call: &Call<'_, E, S>,
+    request: pb::AdvanceRevisionRequest,
+) -> Result<pb::AdvanceRevisionResponse, Status> {
+    if !call.edge.store().all_know_minor_3() {
+        let text = "the revision cannot advance until this node has seen every member with a current version";
+        return Err(error::etcd(Code::Unavailable, text));
+    }
+    let command = Command::Advance { revision: Revision(request.revision.try_into().unwrap_or(0)) };
+    command.check().map_err(error::of_refusal)?;
+    Ok(pb::AdvanceRevisionResponse { header: call.header(&call.change(command).await?) })
 }
 
 pub(super) async fn compact<E: Env, S: Store>(

@@ -46,7 +46,7 @@ methods! {
 }
 methods! {
     /// The served methods of `etcdserverpb.Maintenance`.
-    MaintenanceCall: Alarm, Status, Defragment, Hash, HashKV, MoveLeader
+    MaintenanceCall: Alarm, Status, Defragment, Hash, HashKV, MoveLeader, AdvanceRevision
 }
 methods! {
     /// The methods of `etcdserverpb.Auth`.

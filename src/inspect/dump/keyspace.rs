@@ -42,6 +42,7 @@ pub(super) fn command_fact(fact: Fact, data: &[u8], values: bool) -> Fact {
         Ok(Command::Grant { lease, ttl }) => with_lease(named("grant"), lease).number("ttl_s", ttl),
         Ok(Command::Revoke { lease }) => with_lease(named("revoke"), lease),
         Ok(Command::Compact { revision }) => named("compact").number("revision", revision.0),
+        Ok(Command::Advance { revision }) => named("advance").number("revision", revision.0),
         Ok(Command::Alarm { alarm, is_raised }) => {
             named("alarm").hex("member", alarm.member).text("raised", is_raised)
         }
@@ -49,5 +50,5 @@ pub(super) fn command_fact(fact: Fact, data: &[u8], values: bool) -> Fact {
 }
 
 fn with_lease(fact: Fact, lease: LeaseId) -> Fact {
-    if lease == LeaseId::NONE { fact } else { fact.hex("lease", lease.0.cast_unsigned()) }
+    if lease == LeaseId::NONE { fact } else { fact.text("lease", format_args!("{lease:016x}")) }
 }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! command  1 put   2 delete   3 txn   4 grant: lease: i64 │ ttl: u64   5 revoke: lease: i64
-//!          6 compact: revision: u64   7 alarm: member: u64 │ raised: flag
+//!          6 compact: revision: u64   7 alarm: member: u64 │ raised: flag   8 advance: revision: u64
 //! op       0 range   1 put   2 delete   3 txn
 //! put      key: blob │ value: option of blob │ lease: option of i64 │ previous: flag
 //! delete   keys │ previous: flag
@@ -55,6 +55,7 @@ impl Command {
             5 => Ok(Self::Revoke { lease: take_lease(reader)? }),
             6 => Ok(Self::Compact { revision: Revision(reader.u64()?) }),
             7 => Ok(Self::Alarm { alarm: Alarm { member: reader.u64()? }, is_raised: reader.flag()? }),
+            8 => Ok(Self::Advance { revision: Revision(reader.u64()?) }),
             tag => unknown("command", tag),
         })
     }
@@ -75,6 +76,7 @@ fn put_command(sink: &mut impl Sink, command: &Command) {
             sink.u8(6);
             sink.u64(revision.0);
         }
+        Command::Advance { revision } => put_tagged(sink, 8, revision.0.cast_signed()),
         Command::Alarm { alarm, is_raised } => {
             sink.u8(7);
             sink.u64(alarm.member);

@@ -120,6 +120,7 @@ impl Generator {
         match self.below(40) {
             0..3 => Command::Grant { lease: self.lease(), ttl: self.below(100) },
             3 => Command::Revoke { lease: self.lease() },
+            4 if self.one_in(4) => Command::Advance { revision: Revision(self.revision().0 + self.below(9)) },
             4 => Command::Compact { revision: self.revision() },
             5..8 => Command::Alarm { alarm: Alarm { member: 7 }, is_raised: self.one_in(20) },
             8..12 => Command::DeleteRange(self.delete()),

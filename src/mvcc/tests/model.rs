@@ -76,7 +76,7 @@ impl Model {
             Command::Alarm { alarm, is_raised } => {
                 Answer::Alarm((*is_raised || self.alarms.contains(alarm)).then_some(*alarm))
             }
-            Command::Grant { .. } | Command::Compact { .. } => Answer::Done,
+            Command::Grant { .. } | Command::Compact { .. } | Command::Advance { .. } => Answer::Done,
         };
         let Draft { keys, events, .. } = draft;
         match (command, self.compaction) {
@@ -90,6 +90,11 @@ impl Model {
             }
             (Command::Compact { revision }, _) if *revision > self.revision => Err(Refusal::FutureRevision)?,
             (Command::Compact { revision }, _) => self.compaction = Some(*revision),
+            (Command::Advance { revision }, _) if *revision > self.revision => {
+                self.states
+                    .extend((self.revision.0..=revision.0).map(|skipped| (Revision(skipped), keys.clone())));
+                (self.revision, self.compaction) = (*revision, Some(*revision));
+            }
             (Command::Alarm { alarm, is_raised: true }, _) => drop(self.alarms.insert(*alarm)),
             (Command::Alarm { alarm, is_raised: false }, _) => drop(self.alarms.remove(alarm)),
             _ => {}
