@@ -286,6 +286,12 @@ impl BackupReader {
         Ok(())
     }
 
+    /// The header and the position of the first shard, once they have arrived.
+    #[must_use]
+    pub fn first_part(&self) -> Option<(BackupHeader, BackupPart)> {
+        Some((self.header?, self.parts.first()?.0))
+    }
+
     /// Ends the file.
     ///
     /// # Errors
@@ -526,7 +532,9 @@ impl fmt::Display for BackupError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let offset = self.offset;
         match self.kind {
-            BackupErrorKind::NotABackup => f.write_str("not a backup file"),
+            BackupErrorKind::NotABackup => {
+                f.write_str("not a backup file (to move from etcd, use `kvctl import-etcd`)")
+            }
             BackupErrorKind::Format { found } => {
                 write!(f, "backup format {found} is not supported, this build reads up to {BACKUP_FORMAT}")
             }

@@ -115,7 +115,9 @@ async fn a_backup_includes_the_keyspace_once_it_is_used() {
 async fn backups_of_both_formats_are_restored() {
     for format in [1, 2] {
         let mut cluster = Cluster::with_small_files(1, "", &["--shards", "1"]);
-        let file = fixture(&format!("backup-{format}"));
+        // A restore is recorded next to its source.
+        let file = cluster.backup_file();
+        std::fs::copy(fixture(&format!("backup-{format}")), &file).expect("the fixture exists");
         assert_eq!(backup_format(&file), format);
         cluster.restore_node(1, &file, &[]).await.assert_prints(&["1 shards, 1 keys"]);
         cluster.start_all().await;

@@ -1,7 +1,9 @@
-//! `kvserver restore` as a process: which directories count as empty, and backups read from a pipe.
+//! `kvserver restore` as a process: which directories are used and created, backups read from a pipe, and
+//! repeated restores.
 
 use std::fs;
 use std::io::Write as _;
+use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
@@ -9,7 +11,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crate::processes::small_disk::SmallDisk;
-use crate::processes::{Cluster, WAIT_MAX, get, obeying_signals, put, send_signal};
+use crate::processes::{
+    Cluster, Process, WAIT_MAX, free_port, get, obeying_signals, put, sample, send_signal,
+};
 
 /// Creates a cluster of one node with one key, takes a backup and stops the node.
 async fn backed_up() -> (Cluster, PathBuf) {
@@ -153,4 +157,117 @@ async fn a_directory_with_only_file_system_metadata_counts_as_empty() {
     assert_serves(&mut cluster, disk.path()).await;
     let verified = cluster.verify(1);
     assert_eq!(verified.code, Some(0), "{}", verified.output);
+}
+
+/// Restores a cluster of one node, writes to both keyspaces, and returns the two revisions.
+async fn restore_and_write(cluster: &mut Cluster, from: &Path) -> (u64, i64) {
+    cluster.wipe(1);
+    let restored = cluster.restore_node(1, from, &[]).await;
+    assert_eq!(restored.code, Some(0), "{}", restored.output);
+    cluster.start_all().await;
+    let native = cluster.node(1).kv().put(put("k", "new")).await.expect("a put").into_inner();
+    let ordered = sample::put(cluster.node(1), "k", "new", 0).await.expect("a put");
+    (native.header.expect("a header").revision, ordered)
+}
+
+#[tokio::test]
+async fn a_single_node_continues_above_its_earlier_restores() {
+    let mut cluster = Cluster::new(1, &["--shards", "1"]);
+    cluster.start_all().await;
+    sample::put(cluster.node(1), "k", "v", 0).await.expect("a put");
+    cluster.back_up(1).await;
+    let (old, newer) = (cluster.dir().join("old.backup"), cluster.backup_file());
+    fs::rename(&newer, &old).expect("the backup exists");
+    let mut seen = vec![restore_and_write(&mut cluster, &old).await];
+    seen.push(restore_and_write(&mut cluster, &old).await);
+    // A backup of the restored cluster needs no higher attempt, but the old one has to pass that too.
+    cluster.back_up(1).await;
+    seen.push(restore_and_write(&mut cluster, &newer).await);
+    seen.push(restore_and_write(&mut cluster, &old).await);
+    let levels: Vec<_> = seen.iter().map(|(native, ordered)| (native >> 40, ordered >> 40)).collect();
+    assert_eq!(levels, [(1, 1), (2, 2), (3, 3), (4, 4)]);
+
+    let piped = restore_piped(&cluster, &fs::read(&old).expect("it exists"), &cluster.dir().join("piped"));
+    assert_fails(&piped, 0, &["from a pipe are not recorded", "--attempt 2"]);
+    let record = cluster.dir().join(".kvserver-restores");
+    fs::remove_file(&record).and_then(|()| fs::create_dir(&record)).expect("the record exists");
+    cluster.restore_node(1, &old, &[]).await.assert_prints(&["cannot record its restores", "--attempt 2"]);
+}
+
+#[tokio::test]
+async fn a_node_with_peers_refuses_to_repeat_a_restore_that_may_have_had_clients() {
+    let mut cluster = Cluster::quick(2).await;
+    cluster.back_up(1).await;
+    (1..=2).for_each(|id| cluster.kill(id));
+    let survivor = cluster.node(1).data_dir.clone();
+    for from in [cluster.backup_file(), survivor] {
+        // A directory that was never started has had no clients.
+        for id in [1, 1, 2] {
+            cluster.restore_node(id, &from, &[]).await.assert_prints(&["this is attempt 1", "--attempt 2"]);
+        }
+        cluster.start_all().await;
+        for id in 1..=2 {
+            cluster.wipe(id);
+            let refused = cluster.restore_node(id, &from, &[]).await;
+            refused.assert_error(2, &["every node with --attempt 2", "Nothing was restored"]);
+            cluster.restore_node(id, &from, &["--attempt", "2"]).await.assert_prints(&["restored: cluster"]);
+        }
+        cluster.start_all().await;
+        let written = cluster.node(1).kv().put(put("k", "new")).await.expect("a put").into_inner();
+        assert_eq!(written.header.map(|header| header.revision >> 40), Some(2));
+        (1..=2).for_each(|id| cluster.kill(id));
+    }
+}
+
+#[tokio::test]
+async fn a_directory_of_etcd_is_refused_unless_it_has_a_node() {
+    let (mut cluster, file) = backed_up().await;
+    let (etcd, own) = (cluster.dir().join("etcd"), cluster.node(1).data_dir.clone());
+    for dir in [&etcd, &own] {
+        fs::create_dir_all(dir.join("member/snap")).expect("the test directory is writable");
+        fs::write(dir.join("member/snap/db"), [0; 4096]).expect("the test directory is writable");
+    }
+    let kvserver = |args: &[&str]| {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_kvserver"));
+        command.args(args).arg("--data-dir").arg(&etcd);
+        command
+    };
+    let node = |dir: &Path| {
+        let mut command = cluster.bare_command(1);
+        command.arg("--data-dir").arg(dir);
+        command
+    };
+    let local = kvserver(&["local", "--nodes", "1", "--base-port", &free_port().to_string()]);
+    let restore = restore_command(&cluster, &file, &etcd);
+    for command in [node(&etcd), node(&etcd.join("member")), local, restore, kvserver(&["verify"])] {
+        let exit = Process::start(command).wait_for_exit().await;
+        assert!(exit.code == Some(15) && exit.output.contains("kvctl import-etcd"), "{exit:?}");
+    }
+    assert_eq!((names(&etcd), names(&etcd.join("member"))), (vec!["member".into()], vec!["snap".into()]));
+    cluster.restore_node(1, &etcd, &[]).await.assert_error(15, &["kvctl import-etcd"]);
+    cluster.restore_node(1, &etcd.join("member/snap/db"), &[]).await.assert_error(17, &["kvctl import-etcd"]);
+    assert_serves(&mut cluster, own).await;
+}
+
+#[tokio::test]
+async fn only_the_owner_can_enter_new_directories() {
+    let mode = |path: &Path| fs::metadata(path).expect("it exists").permissions().mode() & 0o777;
+    let (mut cluster, file) = backed_up().await;
+    assert_eq!((mode(&cluster.node(1).data_dir), mode(&file)), (0o700, 0o600));
+    cluster.restore_node(1, &file, &[]).await.assert_prints(&["restored"]);
+    assert_eq!(mode(&cluster.node(1).data_dir), 0o700);
+
+    let local = cluster.dir().join("local");
+    let mut command = Command::new(env!("CARGO_BIN_EXE_kvserver"));
+    command.args(["local", "--tls", "--nodes", "1", "--base-port", &free_port().to_string(), "--data-dir"]);
+    command.arg(&local);
+    let running = Process::start(command);
+    running.wait_for_line("kvserver ready").await;
+    let modes = ["", "node-1", "tls", "tls/node.key", "tls/client.key"].map(|path| mode(&local.join(path)));
+    assert_eq!(modes, [0o700, 0o700, 0o700, 0o600, 0o600]);
+
+    let shared = cluster.node(1).data_dir.clone();
+    fs::set_permissions(&shared, fs::Permissions::from_mode(0o750)).expect("the directory is ours");
+    assert_serves(&mut cluster, shared.clone()).await;
+    assert_eq!(mode(&shared), 0o750, "an existing directory keeps its mode");
 }

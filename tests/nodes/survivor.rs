@@ -281,7 +281,10 @@ async fn a_damaged_table_is_skipped_on_request_and_the_lost_keys_are_named() {
 async fn a_directory_of_format_1_with_a_recovering_replica_is_restored() {
     let mut cluster = Cluster::with_small_files(1, "", &["--shards", "2"]);
     let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/directory-1");
-    let report = replace(&mut cluster, 1, &fixture, &[]).await;
+    // A restore is recorded next to its source.
+    let copy = cluster.dir().join("copy");
+    assert!(Command::new("cp").arg("-r").args([&fixture, &copy]).status().expect("cp runs").success());
+    let report = replace(&mut cluster, 1, &copy, &[]).await;
     assert_has(&report, "shard 0 reached entry 6 of term 2, revision 5: 3 keys, 1 entries applied past");
     assert_has(&report, "shard 1 reached entry 9 of term 2, revision 10: 1 keys");
     assert_has(&report, "shard 1: the log is damaged or the replica was recovering");

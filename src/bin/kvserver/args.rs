@@ -44,7 +44,7 @@ const AFTER_HELP: &str = "Exit codes:
   12  io_uring not permitted
   13  limit on locked memory too low
   14  cannot pin an executor to its CPU
-  15  the data directory belongs to another node or cluster, or is not lost despite --recover
+  15  the data directory belongs to another node, cluster or etcd, or is not lost despite --recover
   16  unsupported format
   17  damaged files
   18  log write failed
@@ -116,9 +116,13 @@ pub struct RestoreArgs {
     /// Clients may know revisions and sessions of an earlier restore, of this backup or of another one. Each
     /// attempt therefore starts with higher revisions than the previous one could reach, and creates a
     /// cluster with another id.
-    #[arg(long, value_name = "N", default_value_t = 1)]
+    ///
+    /// Restores are recorded in the file .kvserver-restores next to the source. Without this flag, a cluster
+    /// of one node takes the next attempt from there. A node of a larger cluster takes 1, and refuses if it
+    /// was restored before.
+    #[arg(long, value_name = "N")]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=ATTEMPTS_MAX))]
-    pub attempt: u64,
+    pub attempt: Option<u64>,
     /// The node to restore. Its data directory must be empty or missing.
     #[command(flatten)]
     pub node: NodeArgs,

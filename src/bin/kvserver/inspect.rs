@@ -15,6 +15,7 @@ use distribkv::inspect::{self, DirFiles, Selection};
 use distribkv::log::batch::SegmentId;
 
 use crate::args::{DumpArgs, VerifyArgs};
+use crate::data_dir::{LOCK_FILE, refuse_etcd};
 
 /// Checks a data directory, prints the findings, and returns the exit code.
 pub fn verify(args: &VerifyArgs) -> Result<i32, Exit> {
@@ -37,21 +38,23 @@ pub fn dump(args: &DumpArgs) -> Result<(), Exit> {
     };
     let files = DirFiles::new(&args.data_dir);
     let mut out = BufWriter::new(io::stdout().lock());
+    let mut is_unwritten = false;
     // Fails only if the directory cannot be listed or the output cannot be written.
-    let dumped = inspect::dump(&files, selection, &mut |fact| match args.json {
-        true => writeln!(out, "{}", fact.json()),
-        false => writeln!(out, "{fact}"),
+    let dumped = inspect::dump(&files, selection, &mut |fact| {
+        let written = if args.json { writeln!(out, "{}", fact.json()) } else { writeln!(out, "{fact}") };
+        written.inspect_err(|_| is_unwritten = true)
     });
-    match dumped.and_then(|()| out.flush()) {
-        Err(source) if source.kind() != io::ErrorKind::BrokenPipe => Err(io_exit(&args.data_dir, source)),
-        Ok(()) | Err(_) => Ok(()),
+    match dumped {
+        Err(source) if !is_unwritten => Err(io_exit(&args.data_dir, source)),
+        dumped => dumped.and_then(|()| out.flush()).or_else(ignore_closed),
     }
 }
 
 /// Locks the directory, so that no node starts in it, until the returned file is closed. A directory in which
 /// no node has run has no lock file.
 pub fn lock(dir: &Path) -> Result<Option<File>, Exit> {
-    let file = match File::open(dir.join("LOCK")) {
+    refuse_etcd(dir)?;
+    let file = match File::open(dir.join(LOCK_FILE)) {
         Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(source) => return Err(io_exit(dir, source)),

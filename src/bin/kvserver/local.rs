@@ -16,6 +16,7 @@ use std::thread;
 use std::time::Duration;
 
 use crate::args::LocalArgs;
+use crate::data_dir;
 use crate::event;
 use crate::local_tls::LocalTls;
 use crate::output;
@@ -42,8 +43,12 @@ enum Event {
 pub fn run(args: &LocalArgs) -> i32 {
     let of_profile = || event::format_of_file(Path::new(&args.profile));
     event::set_format(args.log_format.or_else(of_profile).unwrap_or(LogFormat::Text));
+    if let Err(exit) = data_dir::refuse_etcd(&args.data_dir) {
+        print_error(&exit.to_string());
+        return exit.code();
+    }
     if let Some(tls) = tls_of(args)
-        && let Err(error) = tls.create()
+        && let Err(error) = data_dir::create(&tls.dir).and_then(|()| tls.create())
     {
         print_error(&format!("cannot create certificates in {}: {error}", tls.dir.display()));
         return 1;

@@ -1,7 +1,11 @@
 //! `kvserver`: runs a node of a distribKV cluster, or a whole cluster on one machine. Its subcommands also
 //! restore backups, inspect the data directory of a stopped node, and check and benchmark the host.
 
+// The print macros panic if their stream cannot be written.
+#![deny(clippy::print_stderr, clippy::print_stdout)]
+
 mod args;
+mod data_dir;
 mod event;
 mod heap;
 mod inspect;
@@ -11,6 +15,7 @@ mod logging;
 mod output;
 mod placement;
 mod restore;
+mod restore_history;
 mod restore_input;
 mod recover;
 mod serve;

@@ -18,13 +18,15 @@ use distribkv::ids::NodeId;
 use distribkv::route::place::GROUP_NAMES;
 
 use crate::args::RestoreArgs;
+use crate::data_dir::{LOCK_FILE, lock, refuse_etcd};
 use crate::event::{self, Event};
 use crate::inspect;
 use crate::logging;
 use crate::output;
 use crate::placement::cores_of;
+use crate::restore_history::History;
 use crate::restore_input::{Input, SPOOL_FILE};
-use crate::serve::{LOCK_FILE, follow_parent, lock};
+use crate::serve::follow_parent;
 
 /// Entries that file systems create in the root of a volume: ext4, JFS, quota files, NILFS, and the snapshots
 /// of ZFS and of network storage.
@@ -54,24 +56,27 @@ pub fn run(args: &RestoreArgs) -> Result<(), Exit> {
     }
 }
 
-fn from_backup(settings: Settings, file: &Path, attempt: u64) -> Result<(), Exit> {
+fn from_backup(settings: Settings, file: &Path, given: Option<u64>) -> Result<(), Exit> {
     let input = Input::open(file)?;
     let dir = settings.data_dir();
     check_empty(&dir)?;
-    let _lock = lock(&settings)?;
+    let _lock = lock(&dir)?;
     let (node, nodes) = (NodeId(settings.node.id), settings.cluster.peers.len());
     let from = format!("backup {}", input.name().display());
     let backup = input.into_file(&dir)?;
-    let restored = restore_on_executor(settings, from, async move |env, settings, cores| {
+    let history = History::of_backup(&backup);
+    let attempt = given.map_or_else(|| history.default_attempt(&settings), Ok)?;
+    let restored = restore_on_executor(settings.clone(), from, async move |env, settings, cores| {
         restore(env, settings, cores, &backup, attempt).await
     })?;
+    history.finish(&settings, attempt, given.is_some(), output::stderr());
     let nodes = u32::try_from(nodes).expect("validated to be few");
     let text = format!("kvserver restore: {}", restored_text(&restored, node, nodes));
     output::stdout().last_line(Event::info("restored", &text));
     Ok(())
 }
 
-fn from_directory(settings: Settings, source: SourceDirectory, attempt: u64) -> Result<(), Exit> {
+fn from_directory(settings: Settings, source: SourceDirectory, given: Option<u64>) -> Result<(), Exit> {
     check_outside(&settings.data_dir(), &source.path)?;
     let from = format!("--from-data-dir {}", source.path.display());
     let _source_lock = inspect::lock(&source.path).map_err(|exit| match exit {
@@ -82,11 +87,14 @@ fn from_directory(settings: Settings, source: SourceDirectory, attempt: u64) -> 
         other => other,
     })?;
     check_empty(&settings.data_dir())?;
-    let _lock = lock(&settings)?;
+    let _lock = lock(&settings.data_dir())?;
     let (node, nodes) = (NodeId(settings.node.id), settings.cluster.peers.len());
-    let report = restore_on_executor(settings, from, async move |env, settings, cores| {
+    let history = History::of_survivor(&source.path);
+    let attempt = given.map_or_else(|| history.default_attempt(&settings), Ok)?;
+    let report = restore_on_executor(settings.clone(), from, async move |env, settings, cores| {
         restore_directory(env, settings, cores, &source, attempt).await
     })?;
+    history.finish(&settings, attempt, given.is_some(), output::stdout());
     print_report(&report, node, nodes);
     Ok(())
 }
@@ -144,6 +152,7 @@ fn check_outside(dir: &Path, source: &Path) -> Result<(), Exit> {
 
 /// Refuses a directory with files that could be taken for files of the restored node.
 fn check_empty(dir: &Path) -> Result<(), Exit> {
+    refuse_etcd(dir)?;
     let failed = |source| Exit::Io { what: format!("data directory {}", dir.display()), source };
     let entries = match fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),

@@ -3,7 +3,6 @@
 //!
 //! A signal during the start ends the process at once, with exit code 0. Later it drains the node.
 
-use std::fs::File;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -20,6 +19,7 @@ use distribkv::input::address::host_and_port;
 use distribkv::log::LostDirectory;
 use distribkv::planted::Planted;
 
+use crate::data_dir;
 use crate::event::Event;
 use crate::heap;
 use crate::output;
@@ -30,9 +30,6 @@ use crate::tune::{self, gather};
 
 /// File descriptors that are reserved for logs, tables and links.
 const RESERVED_FILES: u64 = 512;
-
-/// The lock file of a data directory.
-pub const LOCK_FILE: &str = "LOCK";
 
 /// Runs a node until it stops. `profile` is the name of its profile; `recovery` is set if its data directory
 /// was declared lost.
@@ -53,7 +50,7 @@ pub fn run(
     let tls = tls::start(&settings)?;
     let placements = placements(&settings)?;
     let dir = settings.data_dir();
-    let _lock = lock(&settings)?;
+    let _lock = data_dir::lock(&dir)?;
     let cores = u32::try_from(placements.len()).expect("validated to be few");
     let listeners = listen(&settings, placements.len())?;
     let addresses = listeners.addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(" and ");
@@ -121,19 +118,6 @@ fn watch_signals(starting: &Starting) -> Result<Bell, Exit> {
     })
     .map_err(failed)?;
     Ok(bell)
-}
-
-/// Locks the data directory for this process. Closing the file unlocks it.
-pub fn lock(settings: &Settings) -> Result<File, Exit> {
-    let dir = settings.data_dir();
-    let failed = |source| Exit::Io { what: format!("data directory {}", dir.display()), source };
-    std::fs::create_dir_all(&dir).map_err(failed)?;
-    let file = File::create(dir.join(LOCK_FILE)).map_err(failed)?;
-    match file.try_lock() {
-        Ok(()) => Ok(file),
-        Err(std::fs::TryLockError::WouldBlock) => Err(Exit::DirectoryInUse(dir)),
-        Err(std::fs::TryLockError::Error(source)) => Err(failed(source)),
-    }
 }
 
 fn listen(settings: &Settings, cores: usize) -> Result<Listeners, Exit> {

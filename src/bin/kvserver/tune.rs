@@ -88,15 +88,15 @@ pub fn warn_at_start(settings: &Settings) {
 /// skipped.
 fn measure(args: &TuneArgs, host: &Host) -> Result<Measured, Exit> {
     if host.io_uring != IoUring::Works {
-        eprintln!("kvserver tune: benchmarks skipped: io_uring is not permitted");
+        note("kvserver tune: benchmarks skipped: io_uring is not permitted");
         return Ok(Measured::default());
     }
     let measured = measure_disk(args, host)?;
     if io::stderr().is_terminal() {
-        eprintln!("Measuring interruptions of a CPU for {} s ...", args.seconds);
+        note(format_args!("Measuring interruptions of a CPU for {} s ...", args.seconds));
     }
     let pace = measure::pace(Duration::from_secs(args.seconds))
-        .inspect_err(|error| eprintln!("kvserver tune: CPU benchmark failed: {error}"))
+        .inspect_err(|error| note(format_args!("kvserver tune: CPU benchmark failed: {error}")))
         .ok();
     Ok(Measured { pace, ..measured })
 }
@@ -105,7 +105,7 @@ fn measure(args: &TuneArgs, host: &Host) -> Result<Measured, Exit> {
 fn measure_disk(args: &TuneArgs, host: &Host) -> Result<Measured, Exit> {
     if host.dir.free_bytes < 4 * measure::SCRATCH_BYTES {
         let free = page::bytes_text(host.dir.free_bytes);
-        eprintln!("kvserver tune: disk benchmarks skipped: only {free} are free");
+        note(format_args!("kvserver tune: disk benchmarks skipped: only {free} are free"));
         return Ok(Measured::default());
     }
     let scratch = Path::new(&host.dir.path).join(format!("tune-scratch-{}", std::process::id()));
@@ -118,28 +118,35 @@ fn measure_disk(args: &TuneArgs, host: &Host) -> Result<Measured, Exit> {
     .map_err(|source| Exit::Io { what: "handling signals".into(), source })?;
     let (seconds, dir) = (args.seconds, &host.dir.path);
     if io::stderr().is_terminal() {
-        eprintln!(
+        note(format_args!(
             "Measuring durable writes in {dir} for about {seconds} s, and again with all CPUs busy ..."
-        );
+        ));
     }
     let time = Duration::from_secs(seconds);
     let disk = measure::disk(&scratch, time)
-        .inspect_err(|error| eprintln!("kvserver tune: disk benchmark failed: {error}"))
+        .inspect_err(|error| note(format_args!("kvserver tune: disk benchmark failed: {error}")))
         .ok();
     // Under a lower CPU quota, the second benchmark would only measure how the quota throttles this process.
     let has_full_cpus = host.cpus.quota_milli.is_none_or(|quota| quota >= host.cpus.allowed * 1000);
     let disk_pace =
         disk.as_ref().filter(|_| has_full_cpus).map(|_| measure::disk_pace(&scratch, time)).transpose();
     let disk_pace = disk_pace
-        .inspect_err(|error| eprintln!("kvserver tune: disk benchmark with busy CPUs failed: {error}"))
+        .inspect_err(|error| {
+            note(format_args!("kvserver tune: disk benchmark with busy CPUs failed: {error}"))
+        })
         .ok();
     match std::fs::remove_file(&scratch) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            eprintln!("kvserver tune: cannot remove {}: {error}", scratch.display());
+            note(format_args!("kvserver tune: cannot remove {}: {error}", scratch.display()));
         }
         Ok(()) | Err(_) => {}
     }
     Ok(Measured { pace: None, disk, disk_pace: disk_pace.flatten() })
+}
+
+/// Prints a line on standard error. The benchmarks continue if it cannot be written.
+fn note(text: impl std::fmt::Display) {
+    let _ = writeln!(io::stderr(), "{text}");
 }
 
 fn ink() -> Ink {

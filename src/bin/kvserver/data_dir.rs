@@ -1,0 +1,53 @@
+//! Creates and locks a data directory, and recognizes one of etcd.
+
+use std::fs::{DirBuilder, File, TryLockError};
+use std::io;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::Path;
+
+use distribkv::host::exit::Exit;
+use distribkv::log::mirrored_file::MirroredKind;
+
+/// The lock file of a data directory.
+pub const LOCK_FILE: &str = "LOCK";
+
+/// The exit code for a directory of another node or cluster.
+const FOREIGN: i32 = 15;
+
+/// Any of these marks a data directory of etcd, or its subdirectory `member`.
+const ETCD_PATHS: [&str; 3] = ["member/snap", "member/wal", "snap/db"];
+
+/// Creates a directory and its missing parents for the owner only. An existing directory keeps its mode.
+pub fn create(dir: &Path) -> io::Result<()> {
+    DirBuilder::new().recursive(true).mode(0o700).create(dir)
+}
+
+/// Creates the directory if it is missing, and locks it for this process. Closing the file unlocks it.
+pub fn lock(dir: &Path) -> Result<File, Exit> {
+    refuse_etcd(dir)?;
+    let failed = |source| Exit::Io { what: format!("data directory {}", dir.display()), source };
+    create(dir).map_err(failed)?;
+    let file = File::create(dir.join(LOCK_FILE)).map_err(failed)?;
+    match file.try_lock() {
+        Ok(()) => Ok(file),
+        Err(TryLockError::WouldBlock) => Err(Exit::DirectoryInUse(dir.to_owned())),
+        Err(TryLockError::Error(source)) => Err(failed(source)),
+    }
+}
+
+/// Refuses a directory with the files of etcd, unless an earlier version has created a node next to them.
+pub fn refuse_etcd(dir: &Path) -> Result<(), Exit> {
+    let has = |path: &&str| dir.join(path).exists();
+    match ETCD_PATHS.into_iter().find(has) {
+        Some(found) if !MirroredKind::Identity.names().iter().any(has) => Err(Exit::Message {
+            code: FOREIGN,
+            text: format!(
+                "{} is a data directory of etcd (it contains {found}), which distribKV cannot read. To \
+                 migrate, keep etcd running, start distribKV with another --data-dir, and copy the keys with \
+                 `kvctl import-etcd ETCD_HOST:PORT`. Nothing was changed",
+                dir.display()
+            ),
+        }),
+        _ => Ok(()),
+    }
+}
