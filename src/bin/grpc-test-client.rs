@@ -1,6 +1,8 @@
 //! A gRPC client that checks the health of a server, once or repeatedly.
 
 #![allow(rustdoc::broken_intra_doc_links, reason = "help texts are not Markdown")]
+// The print macros panic if their stream cannot be written.
+#![deny(clippy::print_stderr, clippy::print_stdout)]
 
 #[path = "test_tools/mod.rs"]
 mod test_tools;
@@ -69,7 +71,7 @@ fn main() -> ExitCode {
     match outcome {
         Ok(code) => code,
         Err(error) => {
-            eprintln!("grpc-test-client: {error}");
+            test_tools::print_error("grpc-test-client", error);
             ExitCode::FAILURE
         }
     }

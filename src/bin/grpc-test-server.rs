@@ -1,5 +1,8 @@
 //! A gRPC server that answers only health checks, with the same executor and edge as `kvserver`.
 
+// The print macros panic if their stream cannot be written.
+#![deny(clippy::print_stderr, clippy::print_stdout)]
+
 #[path = "test_tools/mod.rs"]
 mod test_tools;
 
@@ -60,7 +63,7 @@ fn main() -> ExitCode {
     match run(&args) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("grpc-test-server: {error}");
+            test_tools::print_error("grpc-test-server", error);
             ExitCode::FAILURE
         }
     }

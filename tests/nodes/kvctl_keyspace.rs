@@ -1,15 +1,19 @@
 //! kvctl's commands for the ordered keyspace: `--keyspace etcd`, `watch` and `import-etcd`.
 
-use std::process::Command;
+use std::fs::File;
+use std::io::Read as _;
+use std::process::{Command, Stdio};
 
-use distribkv::client::keyspace::Keyspace;
+use distribkv::client::keyspace::{Keyspace, WatchError};
 use distribkv::wire::etcdserverpb::request_op::Request;
-use distribkv::wire::etcdserverpb::{PutRequest, RequestOp, TxnRequest};
+use distribkv::wire::etcdserverpb::{
+    LeaseGrantRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest,
+};
 use serde_json::{Value, json};
 
 use crate::keyspace_clerk::{all_keys, connect};
 use crate::processes::etcd::wait_until;
-use crate::processes::{Cluster, Process, die_with_parent_flag, free_port};
+use crate::processes::{Cluster, Process, WAIT_MAX, die_with_parent_flag, free_port};
 
 /// Runs kvctl with these endpoints.
 struct Kvctl(String);
@@ -95,15 +99,19 @@ async fn contents(keyspace: &Keyspace) -> Vec<PutRequest> {
     kvs.map(|kv| PutRequest { key: kv.key, value: kv.value, lease: kv.lease, ..Default::default() }).collect()
 }
 
-/// A second distribKV stands in for etcd.
-#[tokio::test]
-async fn import_copies_keys_and_leases() {
-    let cluster = Cluster::quick(1).await;
-    let (kvctl, address) = (Kvctl(cluster.node(1).address.clone()), format!("127.0.0.1:{}", free_port()));
+/// Starts a second distribKV, which stands in for etcd. Returns it with its address.
+fn start_source(cluster: &Cluster) -> (Process, String) {
+    let address = format!("127.0.0.1:{}", free_port());
     let mut command = Command::new(env!("CARGO_BIN_EXE_kvserver"));
     command.args([&die_with_parent_flag(), "--id", "1", "--profile", "dev", "--peers", &address]);
     command.arg("--data-dir").arg(cluster.dir().join("source"));
-    let mut server = Process::start(command);
+    (Process::start(command), address)
+}
+
+#[tokio::test]
+async fn import_copies_keys_and_leases() {
+    let cluster = Cluster::quick(1).await;
+    let (kvctl, (mut server, address)) = (Kvctl(cluster.node(1).address.clone()), start_source(&cluster));
     let (source, target) = (connect(&address), connect(&kvctl.0));
     let lease = source.grant(600).await.expect("a lease").id;
     let without_keys = source.grant(700).await.expect("a lease").id;
@@ -131,4 +139,132 @@ async fn import_copies_keys_and_leases() {
     assert!(contents(&target).await == contents(&source).await);
     server.kill();
     kvctl.assert_fails(&format!("{import} --overwrite --timeout 1s"), 3, "cannot read the source");
+}
+
+#[tokio::test]
+async fn import_continues_above_the_source_and_is_compacted_there() {
+    let mut cluster = Cluster::quick(3).await;
+    let (kvctl, (_server, address)) = (Kvctl(cluster.node(1).address.clone()), start_source(&cluster));
+    let (source, target) = (connect(&address), connect(&kvctl.0));
+    for number in 0..20 {
+        source.put("k", [number]).await.expect("a put");
+    }
+    // A client of the source has moved to the target before the import.
+    let resumed = WatchCreateRequest { key: "k".into(), start_revision: 22, ..Default::default() };
+    let mut early = target.watch(resumed).await.expect("a watch");
+    let revision = kvctl.json(&format!("import-etcd {address}"))["revision"].as_i64().expect("a number");
+    assert!(revision > 21 + (1 << 40), "the source is at revision 21, the target at {revision}");
+    let ended = tokio::time::timeout(WAIT_MAX, early.next()).await.expect("the watcher is cancelled");
+    assert!(matches!(ended, Err(WatchError::Compacted { .. })), "{ended:?}");
+
+    // The revision survives in the log of one node, and in the table of another.
+    kvctl.text("snapshot");
+    (1..=2).for_each(|id| cluster.kill(id));
+    cluster.start_all().await;
+    for node in &cluster.nodes {
+        let keyspace = connect(&node.address);
+        let found = keyspace.get("k").await.expect("a range");
+        assert_eq!(found.header.map(|header| header.revision), Some(revision));
+        assert!(found.kvs[0].mod_revision > 1 << 40, "{found:?}");
+        let older = keyspace.range(RangeRequest { revision: revision - 1, ..all_keys() }).await;
+        assert!(older.is_err_and(|error| error.to_string().contains("compacted")));
+    }
+    kvctl.assert_fails("watch k --revision 22", 1, &format!("before revision {revision} is compacted"));
+    assert_eq!(target.advance_revision(5).await, Ok(revision), "a revision never goes back");
+    assert!(target.advance_revision(i64::MAX).await.is_err());
+    cluster.wait_until_converged().await;
+}
+
+#[tokio::test]
+async fn import_does_not_drop_access_control_silently() {
+    let cluster = Cluster::quick(1).await;
+    let (kvctl, (_server, address)) = (Kvctl(cluster.node(1).address.clone()), start_source(&cluster));
+    let protect = |kvctl: &Kvctl| {
+        let role = ["role add r", "role grant-permission r readwrite  --prefix", "user grant-role mover r"];
+        for line in ["user add root:pw", "user add mover:pw"].into_iter().chain(role).chain(["auth enable"]) {
+            kvctl.text(line);
+        }
+    };
+    connect(&address).put("secret", "v").await.expect("a put");
+    protect(&Kvctl(address.clone()));
+    let import = |user| format!("import-etcd {address} --overwrite --source-user {user}:pw");
+    for user in ["root", "mover"] {
+        kvctl.assert_fails(&import(user), 2, "the source has access control and the target has none");
+    }
+    assert_eq!(kvctl.text("--keyspace etcd scan"), "");
+    kvctl.assert_fails(
+        &(import("mover") + " --allow-public"),
+        0,
+        "warning: the target has no access control",
+    );
+    protect(&kvctl);
+    kvctl.assert_fails(&(import("mover") + " --user mover:pw"), 0, "users and roles are not copied");
+}
+
+#[tokio::test]
+async fn a_scan_that_ends_early_reports_incomplete_output() {
+    let mut cluster = Cluster::quick(1).await;
+    let (kvctl, keyspace) = (Kvctl(cluster.node(1).address.clone()), connect(&cluster.node(1).address));
+    // The first page exceeds a pipe, so kvctl waits for the reader before it requests the second.
+    for number in 0..40 {
+        keyspace.put(format!("k{number}"), vec![b'v'; 50_000]).await.expect("a put");
+    }
+    let scan = || {
+        let mut command = kvctl.command("--keyspace etcd --timeout 2s scan");
+        let mut child =
+            command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("kvctl was built");
+        child.stdout.as_mut().expect("a pipe").read_exact(&mut [0]).expect("the first page");
+        child
+    };
+    let assert_incomplete = |child: std::process::Child, reason: &str| {
+        let output = child.wait_with_output().expect("kvctl ends");
+        let text = String::from_utf8_lossy(&output.stderr);
+        assert!(text.contains("the output is incomplete") && text.contains(reason), "{text}");
+        assert_eq!(output.status.code(), Some(3), "{text}");
+    };
+    let (overtaken, abandoned) = (scan(), scan());
+    let revision = keyspace.put("later", "").await.expect("a put").header.expect("a header").revision;
+    keyspace.compact(revision).await.expect("a compaction");
+    assert_incomplete(overtaken, "compacted after 32 keys");
+    cluster.kill(1);
+    assert_incomplete(abandoned, "failed after 32 keys");
+}
+
+#[test]
+fn an_empty_key_is_not_watched() {
+    Kvctl(format!("127.0.0.1:{}", free_port())).assert_fails("--timeout 1s watch ", 2, "the key is empty");
+}
+
+#[tokio::test]
+async fn a_negative_lease_is_printed_as_etcdctl_accepts_it() {
+    let mut cluster = Cluster::quick(1).await;
+    let (kvctl, keyspace) = (Kvctl(cluster.node(1).address.clone()), connect(&cluster.node(1).address));
+    for (lease, text) in [(-77, "-4d"), (i64::MIN, "-8000000000000000")] {
+        keyspace.grant_with(LeaseGrantRequest { id: lease, ttl: 600 }).await.expect("a lease");
+        keyspace.put_with(PutRequest { key: "k".into(), lease, ..Default::default() }).await.expect("a put");
+        assert_eq!(kvctl.json("--keyspace etcd get k")["lease"], text);
+    }
+    cluster.kill(1);
+    cluster.dump_group(1, crate::processes::SHARDS).await.assert_prints(&["grant lease=-00000000000004d "]);
+}
+
+#[tokio::test]
+async fn an_unwritable_standard_error_does_not_change_the_exit_status() {
+    let mut cluster = Cluster::quick(1).await;
+    let (kvctl, (_server, address)) = (Kvctl(cluster.node(1).address.clone()), start_source(&cluster));
+    let full = || File::options().write(true).open("/dev/full").expect("Linux has it");
+    let code = |command: &mut Command| command.stderr(full()).output().expect("it was built").status.code();
+    for (line, expected) in [("get none", 1), ("backup -", 0), (&format!("import-etcd {address}"), 0)] {
+        assert_eq!(code(&mut kvctl.command(line)), Some(expected), "{line}");
+    }
+    let (missing, dir) = (cluster.dir().join("missing"), cluster.node(1).data_dir.clone());
+    for tool in [env!("CARGO_BIN_EXE_grpc-test-client"), env!("CARGO_BIN_EXE_grpc-test-server")] {
+        let mut command = Command::new(tool);
+        assert_eq!(code(command.arg("--cert").arg(&missing).arg("--key").arg(&missing)), Some(1), "{tool}");
+    }
+    cluster.kill(1);
+    let mut dump = Command::new(env!("CARGO_BIN_EXE_kvserver"));
+    let output = dump.args(["dump", "--data-dir"]).arg(dir).stdout(full()).output().expect("it was built");
+    assert!(String::from_utf8_lossy(&output.stderr).starts_with("kvserver: output: "), "{output:?}");
+    assert_eq!(code(&mut dump), Some(1));
 }

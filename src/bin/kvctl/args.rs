@@ -205,7 +205,9 @@ pub enum Command {
     ///
     /// In both, a backslash is printed as \\, a tab as \t, a newline as \n, and bytes that are not printable
     /// UTF-8 as \xNN. The flag --escaped of get, put, append and delete accepts this form. The keys are read
-    /// in several requests, so the output is a consistent snapshot only with --keyspace etcd.
+    /// in several requests, so the output is a consistent snapshot only with --keyspace etcd. If a
+    /// later request fails, the output is incomplete: the exit status is then not 0, and 3 after a
+    /// compaction.
     Scan {
         /// Only keys with this prefix
         #[arg(long, value_name = "KEY", conflicts_with_all = ["start", "end"])]
@@ -239,8 +241,9 @@ pub enum Command {
     ///
     /// It reads all keys at one revision, and does not follow later changes: stop the writers first. Leases
     /// keep their ids and TTLs, and are renewed in the target until the import ends. History, users and roles
-    /// are not copied, and the keys get new revisions and versions. Progress goes to standard error. If the
-    /// copy fails, the keys so far remain, and the exit status is 4.
+    /// are not copied. The target continues far above the revision of the source and is compacted there, so
+    /// clients that resume a watch read again. The keys get new revisions and versions. Progress goes to
+    /// standard error. If the copy fails, the keys so far remain, and the exit status is 4.
     ImportEtcd(ImportArgs),
     /// Applies a conditional transaction atomically
     #[command(after_long_help = TXN_HELP, after_help = "See `kvctl txn --help` for the file and examples.")]
@@ -344,6 +347,9 @@ pub struct ImportArgs {
     /// Imports although the target has keys. Those that the source has too are replaced, the others remain
     #[arg(long)]
     pub overwrite: bool,
+    /// Imports although the source has access control and the target has none
+    #[arg(long)]
+    pub allow_public: bool,
     /// Like --cacert, for the source
     #[arg(long, value_name = "FILE", value_parser = path::parser())]
     pub source_cacert: Option<PathBuf>,

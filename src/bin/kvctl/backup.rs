@@ -26,6 +26,7 @@ use serde_json::{Value, json};
 
 use crate::failure::Failure;
 use crate::groups::Groups;
+use crate::output::note;
 use crate::tables::Table;
 
 /// The permissions of a backup, regardless of the umask.
@@ -126,10 +127,10 @@ fn create_alone(partial: &Path) -> io::Result<File> {
             }
             // Some network file systems have no locks.
             Err(TryLockError::Error(error)) => {
-                eprintln!(
-                    "kvctl: cannot lock {} ({error}): make sure that no other backup is written there",
+                note(format_args!(
+                    "cannot lock {} ({error}): make sure that no other backup is written there",
                     partial.display()
-                );
+                ));
                 out.set_permissions(Permissions::from_mode(MODE))?;
                 return Ok(out);
             }
@@ -187,7 +188,7 @@ async fn to_stdout(source: &Source<'_>) -> Result<BackupSummary, Failure> {
 
 /// Prints why the previous endpoint failed, and which one is tried next.
 fn report_next(failure: Option<Failure>, next: &str) {
-    failure.into_iter().for_each(|failure| eprintln!("kvctl: {failure}; trying {next}"));
+    failure.into_iter().for_each(|failure| note(format_args!("{failure}; trying {next}")));
 }
 
 /// Whether a node is not upgraded yet, although others already have data in the additional groups. The node

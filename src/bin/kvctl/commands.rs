@@ -27,7 +27,7 @@ use crate::failure::Failure;
 use crate::groups::Groups;
 use crate::import::{Import, connect_source};
 use crate::keyspace;
-use crate::output::{self, json_of_optional, print, print_json, revision_of};
+use crate::output::{self, json_of_optional, note, print, print_json, revision_of};
 use crate::prefix::{Deleted, delete_prefix};
 use crate::stages;
 use crate::txn_file;
@@ -260,7 +260,9 @@ impl Run {
         }
         let keys_only = request.keys_only;
         let mut scan = self.clerk.scan(request);
-        while let Some(kvs) = scan.next().await? {
+        let mut printed = 0;
+        while let Some(kvs) = scan.next().await.map_err(|error| Failure::Scan(printed, error))? {
+            printed += kvs.len();
             let lines = kvs.iter().map(|kv| match (self.format, keys_only) {
                 (Format::Text, true) => format!("{}\n", escape(&kv.key)),
                 (Format::Text, false) => format!("{}\t{}\n", escape(&kv.key), escape(&kv.value)),
@@ -274,6 +276,7 @@ impl Run {
 
     async fn watch_keys(&self, args: WatchArgs) -> Result<(), Failure> {
         let range = match args.key.clone() {
+            Some(key) if key.is_empty() => return Err(Failure::EmptyWatchKey),
             Some(key) => KeyRange { key: bytes_of(key, args.escaped)?, range_end: Bytes::new() },
             None => KeyRange::of_prefix(&bytes_of(args.prefix.clone().unwrap_or_default(), args.escaped)?),
         };
@@ -283,7 +286,7 @@ impl Run {
     /// Copies an etcd cluster, and prints the summary.
     async fn import(&self, args: ImportArgs) -> Result<(), Failure> {
         let source = connect_source(&args, self.timeout)?;
-        let summary = Import::new(source.keyspace(), self.clerk.keyspace()).run(args.overwrite).await?;
+        let summary = Import::new(source.keyspace(), self.clerk.keyspace()).run(&args).await?;
         self.report(Ok(()), || summary.text(), || json!(summary))
     }
 
@@ -353,7 +356,7 @@ impl Run {
             return Err(Failure::Unreachable);
         }
         for reason in stages::omitted_nodes(&before, &after) {
-            eprintln!("kvctl: {reason}");
+            note(reason);
         }
         let usage = stages::between(&before, &after);
         match self.format {
@@ -454,7 +457,7 @@ impl Run {
         if file != Path::new("-") {
             return print(&text);
         }
-        eprint!("{text}");
+        output::print_to_stderr(&text);
         Ok(())
     }
 

@@ -10,6 +10,7 @@ use distribkv::client::keyspace::{LeaseLost, WatchError};
 use distribkv::client::{EndpointFault, Error};
 use distribkv::input::address::AddressFault;
 use distribkv::kv::backup::BackupError;
+use distribkv::mvcc::LeaseId;
 use distribkv::tls::TlsError;
 
 use crate::escape::{EscapeFault, escape};
@@ -23,6 +24,11 @@ pub const USAGE: u8 = 2;
 pub const UNAVAILABLE: u8 = 3;
 /// The exit status if a change may have been made, or may still be made.
 pub const UNKNOWN: u8 = 4;
+
+const UNPROTECTED: &str = "\
+the source has access control and the target has none, so every client could read and \
+change the keys. Users and roles are not copied: create them in the target, run `kvctl auth \
+enable`, and import with --user. --allow-public imports anyway. Nothing was copied";
 
 /// Why a command did not succeed.
 #[derive(Debug)]
@@ -71,6 +77,10 @@ pub enum Failure {
     Password(String),
     /// The prefix is empty, and would delete every key.
     EmptyPrefix,
+    /// The key of a watch is empty.
+    EmptyWatchKey,
+    /// A scan failed after it printed this number of keys.
+    Scan(usize, Error),
     /// This number of keys was deleted before a call failed.
     PartlyDeleted(u64, Error),
     /// The command works only in this keyspace.
@@ -81,6 +91,10 @@ pub enum Failure {
     NotEmpty(i64),
     /// The source of an import cannot be read. Nothing was written.
     Source(Error),
+    /// The source of an import has access control, and the target has none.
+    Unprotected,
+    /// The revision of an import's target was not raised. No key was written.
+    NotAdvanced(Error),
     /// An import failed after at least this number of keys.
     PartlyImported(usize, ImportFault),
 }
@@ -90,6 +104,8 @@ pub enum Failure {
 pub enum ImportFault {
     Source(Error),
     Grant(Error),
+    /// The history of the copy was not discarded.
+    Compact(Error),
     /// The batch that starts with this key was not written.
     Batch(Vec<u8>, Error),
     /// The lease with this id was lost in the target.
@@ -101,10 +117,11 @@ impl fmt::Display for ImportFault {
         match self {
             Self::Source(error) => write!(f, "cannot read the source: {}", last_attempt(error)),
             Self::Grant(error) => write!(f, "cannot create a lease: {}", last_attempt(error)),
+            Self::Compact(error) => write!(f, "cannot compact the target: {}", last_attempt(error)),
             Self::Batch(key, error) => {
                 write!(f, "cannot write the keys from {:.200} on: {}", escape(key), last_attempt(error))
             }
-            Self::Lease(id, lost) => write!(f, "lease {id:x} in the target: {lost}"),
+            Self::Lease(id, lost) => write!(f, "lease {:x} in the target: {lost}", LeaseId(*id)),
         }
     }
 }
@@ -112,6 +129,18 @@ impl fmt::Display for ImportFault {
 /// The cause of an error, without the advice for a single request.
 fn last_attempt(error: &Error) -> String {
     error.last().map_or_else(|| error.to_string(), ToString::to_string)
+}
+
+/// Whether a read failed because its revision is compacted. The text is part of the etcd API.
+fn is_compacted(error: &Error) -> bool {
+    error.last().is_some_and(|last| last.detail.ends_with("required revision has been compacted"))
+}
+
+fn end_of_scan(keys: usize, error: &Error) -> String {
+    match is_compacted(error) {
+        true => format!("its revision was compacted after {keys} keys; repeat the scan"),
+        false => format!("the scan failed after {keys} keys: {}", last_attempt(error)),
+    }
 }
 
 impl Failure {
@@ -123,7 +152,9 @@ impl Failure {
                 USAGE
             }
             Self::Tls(_) | Self::Create(..) | Self::Escaped(..) | Self::EmptyPrefix => USAGE,
-            Self::Password(_) => USAGE,
+            Self::Password(_) | Self::EmptyWatchKey | Self::Unprotected => USAGE,
+            // The request was valid, and can be repeated.
+            Self::Scan(_, error) if is_compacted(error) => UNAVAILABLE,
             Self::PartlyDeleted(1.., _) | Self::PartlyImported(..) => UNKNOWN,
             Self::OnlyInKeyspace(_) | Self::NotEmpty(_) => USAGE,
             Self::Watch(_, WatchError::Compacted { .. }) => NEGATIVE,
@@ -140,6 +171,8 @@ impl Failure {
             Self::Client(error)
             | Self::BackupCall(error)
             | Self::Source(error)
+            | Self::Scan(_, error)
+            | Self::NotAdvanced(error)
             | Self::Watch(_, WatchError::Failed(error))
             | Self::PartlyDeleted(0, error) => match error {
                 Error::ChangeRequest { .. } => USAGE,
@@ -215,7 +248,16 @@ impl fmt::Display for Failure {
             Self::ChangedButNotPrinted(error) => {
                 write!(f, "the change was made, but cannot write to standard output: {error}")
             }
-            Self::Client(error) | Self::PartlyDeleted(0, error) => error.fmt(f),
+            Self::Client(error) | Self::PartlyDeleted(0, error) | Self::Scan(0, error) => error.fmt(f),
+            Self::Scan(keys, error) => write!(f, "the output is incomplete: {}", end_of_scan(*keys, error)),
+            Self::EmptyWatchKey => f.write_str("the key is empty; without a key, watch prints all changes"),
+            Self::Unprotected => f.write_str(UNPROTECTED),
+            Self::NotAdvanced(error) => write!(
+                f,
+                "cannot raise the revision of the target: {}. This needs permission to write all keys, and a \
+                 current version on every node. No key was copied",
+                last_attempt(error)
+            ),
             Self::Escaped(text, fault) => write!(f, "--escaped {}: {fault}", text.display()),
             Self::OnlyInKeyspace(name) => write!(f, "this command works only with --keyspace {name}"),
             Self::Watch(revision, error) => write!(f, "cannot watch from revision {revision}: {error}"),

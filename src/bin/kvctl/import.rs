@@ -3,13 +3,17 @@
 //! Invariants:
 //! - The source is only read, and all its keys at one revision.
 //! - A lease exists in the target before its first key, and is renewed there until the import ends.
+//! - The target's revision is above the source's before the first key is written. So no revision that a
+//!   client knows from the source matches a key or a point of the history in the target.
+//! - Keys from a source with access control reach a target without it only with `--allow-public`.
 //! - Memory holds one page of keys, and one renewal task for each lease.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use distribkv::client::keyspace::{KeepAlive, KeyRange, Keyspace};
 use distribkv::client::{Clerk, Credentials, Error, Options, Security};
+use distribkv::host::restore::AHEAD;
 use distribkv::input::{address, password};
 use distribkv::tls::TlsArgs;
 use distribkv::wire::etcdserverpb as pb;
@@ -19,6 +23,7 @@ use tokio::task::JoinSet;
 
 use crate::args::ImportArgs;
 use crate::failure::{Failure, ImportFault};
+use crate::output::note;
 
 /// The limit of operations in a transaction.
 const BATCH_KEYS_MAX: usize = 128;
@@ -85,34 +90,56 @@ impl Import {
         Self { source, target, leases: BTreeMap::new(), summary: Summary::default() }
     }
 
-    /// Without `overwrite`, a target with keys is refused.
-    pub async fn run(mut self, overwrite: bool) -> Result<Summary, Failure> {
+    pub async fn run(mut self, args: &ImportArgs) -> Result<Summary, Failure> {
         let count = || pb::RangeRequest { count_only: true, ..all_keys() };
         let existing = self.target.range(count()).await?;
-        if existing.count > 0 && !overwrite {
+        if existing.count > 0 && !args.overwrite {
             return Err(Failure::NotEmpty(existing.count));
         }
         let snapshot = self.source.range(count()).await.map_err(Failure::Source)?;
+        self.check_protection(args).await?;
         let leases = self.source.leases().await.map_err(Failure::Source)?;
         let revision = snapshot.header.unwrap_or_default().revision;
         self.summary.source_revision = revision;
-        self.summary.revision = existing.header.unwrap_or_default().revision;
-        eprintln!(
-            "kvctl: importing {} keys and {} leases at revision {revision}",
+        let advanced = self.target.advance_revision(revision.saturating_add(revision_gap())).await;
+        self.summary.revision = advanced.map_err(Failure::NotAdvanced)?;
+        note(format_args!(
+            "importing {} keys and {} leases at revision {revision}",
             snapshot.count,
             leases.len()
-        );
+        ));
         let copied = self.copy(leases, snapshot.count).await;
         copied.map_err(|fault| Failure::PartlyImported(self.summary.keys, fault))?;
         if let Ok(now) = self.source.get("\0").await
             && let Some(header) = now.header.filter(|header| header.revision > revision)
         {
-            eprintln!(
-                "kvctl: the source has advanced to revision {}; changes after {revision} are not copied",
+            note(format_args!(
+                "the source has advanced to revision {}; changes after {revision} are not copied",
                 header.revision
-            );
+            ));
         }
         Ok(self.summary)
+    }
+
+    /// Refuses to drop the access control of the source, and reports any other protection that is not copied.
+    async fn check_protection(&self, args: &ImportArgs) -> Result<(), Failure> {
+        let has_credentials = args.source_user.is_some() || args.source_cert.is_some();
+        // A source that was read without credentials is public.
+        if !has_credentials {
+            return Ok(());
+        }
+        let in_source = self.source.has_access_control().await.map_err(Failure::Source)?.unwrap_or(true);
+        match (in_source, self.target.has_access_control().await?.unwrap_or(false)) {
+            (true, false) if !args.allow_public => return Err(Failure::Unprotected),
+            (true, false) => note("warning: the target has no access control: every client can use the keys"),
+            (true, true) => note("users and roles are not copied: those of the target apply to the keys"),
+            (false, false) if args.source_cert.is_some() => note(
+                "warning: the source is read with a client certificate, and the target has no access \
+                 control: unless its nodes run with --client-cert-auth, every client can use the keys",
+            ),
+            (false, _) => {}
+        }
+        Ok(())
     }
 
     async fn copy(&mut self, leases: Vec<i64>, total_keys: i64) -> Result<(), ImportFault> {
@@ -124,13 +151,16 @@ impl Import {
             self.copy_page(page).await?;
             if reported_at.elapsed() >= PROGRESS_INTERVAL {
                 reported_at = Instant::now();
-                eprintln!(
-                    "kvctl: {} of {total_keys} keys, {} MiB",
+                note(format_args!(
+                    "{} of {total_keys} keys, {} MiB",
                     self.summary.keys,
                     self.summary.bytes >> 20
-                );
+                ));
             }
         }
+        // The revisions so far are incomplete copies, which the source never had.
+        let advanced = self.target.advance_revision(self.summary.revision + 1).await;
+        self.summary.revision = advanced.map_err(ImportFault::Compact)?;
         // A last renewal proves that no lease has expired with its keys, and gives the holders a full TTL.
         let renewals = self.leases.iter().filter(|(_, renewals)| renewals.is_some()).map(|(&id, _)| {
             let target = self.target.clone();
@@ -164,6 +194,13 @@ impl Import {
         self.summary.expired_keys += read - page.len();
         Ok(())
     }
+}
+
+/// The distance of the target's revisions from the source's. It grows by 1000 a second, so that a repeated
+/// import into a new cluster also starts above the revisions that the first one has issued at a lower rate.
+fn revision_gap() -> i64 {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    now.as_millis().max(AHEAD.into()).try_into().unwrap_or(i64::MAX)
 }
 
 fn all_keys() -> pb::RangeRequest {

@@ -6,6 +6,7 @@
 use bytes::Bytes;
 use distribkv::client::Error;
 use distribkv::client::keyspace::{KeyRange, Keyspace};
+use distribkv::mvcc::LeaseId;
 use distribkv::wire::{etcdserverpb as pb, mvccpb, v1};
 use pb::compare::{CompareTarget, TargetUnion};
 use pb::request_op::Request;
@@ -34,7 +35,9 @@ pub async fn scan(keyspace: &Keyspace, request: v1::ScanRequest, format: Format)
     let limit = i64::try_from(request.limit).unwrap_or(i64::MAX);
     let range = pb::RangeRequest { key, range_end, limit, serializable, keys_only, ..Default::default() };
     let mut pages = keyspace.scan(range);
-    while let Some(kvs) = pages.next().await? {
+    let mut printed = 0;
+    while let Some(kvs) = pages.next().await.map_err(|error| Failure::Scan(printed, error))? {
+        printed += kvs.len();
         let lines = kvs.iter().map(|kv| match (format, keys_only) {
             (Format::Text, true) => format!("{}\n", escape(&kv.key)),
             (Format::Text, false) => format!("{}\t{}\n", escape(&kv.key), escape(&kv.value)),
@@ -120,6 +123,6 @@ fn native_kv(kv: &mvccpb::KeyValue) -> v1::KeyValue {
 /// round a number of 64 bits.
 pub fn json_of_kv(kv: &mvccpb::KeyValue, json_of_native: fn(&v1::KeyValue) -> Value) -> Value {
     let mut object = json_of_native(&native_kv(kv));
-    object["lease"] = (kv.lease != 0).then(|| format!("{:x}", kv.lease)).into();
+    object["lease"] = (kv.lease != 0).then(|| format!("{:x}", LeaseId(kv.lease))).into();
     object
 }

@@ -1,5 +1,8 @@
 //! kvctl: the command-line client of distribKV. This file starts it and sets the exit status.
 
+// The print macros panic if their stream cannot be written.
+#![deny(clippy::print_stderr, clippy::print_stdout)]
+
 mod access;
 mod access_args;
 mod args;
@@ -23,13 +26,14 @@ use std::process::ExitCode;
 use clap::Parser as _;
 
 use crate::args::Args;
+use crate::output::note;
 
 fn main() -> ExitCode {
     let args = Args::parse();
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {
-            eprintln!("kvctl: cannot start the event loop: {error}");
+            note(format_args!("cannot start the event loop: {error}"));
             return ExitCode::from(failure::UNAVAILABLE);
         }
     };
@@ -40,7 +44,7 @@ fn main() -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
             if let Some(line) = failure.line() {
-                eprintln!("kvctl: {line}");
+                note(line);
             }
             ExitCode::from(failure.code())
         }

@@ -34,6 +34,16 @@ fn print_bytes(bytes: &[u8]) -> Result<(), Failure> {
     out.write_all(bytes).and_then(|()| out.flush()).map_err(Failure::Write)
 }
 
+/// Prints a line with the program's name on standard error.
+pub fn note(text: impl std::fmt::Display) {
+    print_to_stderr(&format!("kvctl: {text}\n"));
+}
+
+/// Ignores a failure: it cannot be reported, and must change neither the command nor its exit status.
+pub fn print_to_stderr(text: &str) {
+    let _ = io::stderr().write_all(text.as_bytes());
+}
+
 /// Adds bytes to an object: as text if they are valid UTF-8, otherwise as base64, with `_base64` appended to
 /// the name.
 pub fn put_bytes(object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {

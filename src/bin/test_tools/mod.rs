@@ -23,6 +23,11 @@ impl Log {
     }
 }
 
+/// Writes the reason of an exit to standard error. If that fails, the exit code still reports the failure.
+pub fn print_error(program: &str, error: impl fmt::Display) {
+    let _ = writeln!(std::io::stderr(), "{program}: {error}");
+}
+
 /// Turns `-port` into `--port`, so that long flags can be written with one dash, as with Go's `flag` package.
 pub fn long_flags(args: impl Iterator<Item = OsString>) -> impl Iterator<Item = OsString> {
     args.map(|arg| match arg.to_str() {
