@@ -207,7 +207,7 @@ planted_bugs! {
         /// Reads and watches below the compacted revision are served from the history that is left.
         CompactedHistoryServed,
     }
-    /// Bugs of the replica drivers.
+    /// Bugs of the replica drivers, and of the distribution of the access policy.
     SHARD {
         /// A leader that steps down answers its pending changes as if they had been applied.
         ReplyFromDeposedLeader,
@@ -240,6 +240,12 @@ planted_bugs! {
         LeaseRevokedEarlyAfterFailover,
         /// A leader answers a KeepAlive without confirming that it still leads.
         LeaseKeptByDeposedLeader,
+        /// Writes and linearizable reads are checked against the access policy that the node polled last.
+        PolicyNotConfirmed,
+        /// A request uses a read of the access policy that began before it arrived.
+        PolicyReadJoinedLate,
+        /// A node checks no requests between the two steps of `auth enable`.
+        EnablingTakenForOff,
     }
     /// Bugs of the watches.
     WATCH {

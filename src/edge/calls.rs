@@ -1,7 +1,7 @@
 //! Unary calls to a shard, which the connection's task serves itself.
 //!
 //! Such a call has one request message and one answer. The request has usually arrived completely with its
-//! headers. It is then sent to the shard immediately, and the call waits here for the answer. A separate
+//! headers. It is then checked and sent to the shard, and the call waits here for the answer. A separate
 //! task would cost more than the rest of the edge's work for the call. A call gets its own task only if it
 //! has to wait for the client: for the rest of its message, or for room to send a long answer (see
 //! `stream`). Session.Open gets one too, because its answer depends on the caller.
@@ -19,10 +19,11 @@ use super::frame::ReadError;
 use super::method::{Method, ShardCall, Unary};
 use super::reply::Reply;
 use super::service::{self, Answer, PendingCall, Retry};
+use super::status::Status;
 use super::store::Store;
-use super::stream::{self, Accepted};
+use super::stream::{self, Opened};
 use crate::env::{Env, Instant};
-use crate::route::call::{Answered, Failure};
+use crate::route::call::Answered;
 
 /// The most calls that wait here. Further ones get their own tasks.
 const WAITING_MAX: usize = 256;
@@ -54,17 +55,19 @@ impl<E: Env, S: Store> Calls<E, S> {
     pub(super) fn begin(
         &mut self,
         edge: &Edge<E, S>,
-        mut accepted: Accepted,
+        opened: Opened,
         active: ActiveStream<E>,
         context: &mut Context<'_>,
-    ) -> Option<(Accepted, ActiveStream<E>)> {
-        let Method::Unary(Unary::Shard(call)) = accepted.method else { return Some((accepted, active)) };
-        if self.waiting.len() >= WAITING_MAX
-            || !accepted.is_admitted
-            || matches!(call, ShardCall::SessionOpen)
-        {
-            return Some((accepted, active));
-        }
+    ) -> Option<(Opened, ActiveStream<E>)> {
+        let Opened::Admitted(mut accepted) = opened else { return Some((opened, active)) };
+        let call = match accepted.method {
+            Method::Unary(Unary::Shard(call))
+                if self.waiting.len() < WAITING_MAX && !matches!(call, ShardCall::SessionOpen) =>
+            {
+                call
+            }
+            _ => return Some((Opened::Admitted(accepted), active)),
+        };
         let message = match accepted.messages.poll_single(context) {
             Poll::Ready(Ok(message)) => message,
             Poll::Ready(Err(ReadError::Status(status))) => {
@@ -72,7 +75,7 @@ impl<E: Env, S: Store> Calls<E, S> {
                 return None;
             }
             Poll::Ready(Err(ReadError::Gone)) => return None,
-            Poll::Pending => return Some((accepted, active)),
+            Poll::Pending => return Some((Opened::Admitted(accepted), active)),
         };
         let deadline = edge.deadline(accepted.deadline);
         match service::send_to_shard(edge, &accepted.caller, call, message, deadline) {
@@ -108,7 +111,7 @@ impl<E: Env, S: Store> Calls<E, S> {
 }
 
 impl<E: Env, S: Store> Waiting<E, S> {
-    fn answer(self, edge: &Edge<E, S>, budget: &Budget, outcome: Result<Answered, Failure>) {
+    fn answer(self, edge: &Edge<E, S>, budget: &Budget, outcome: Result<Answered, Status>) {
         let Self { call, pending, reply, deadline, active, .. } = self;
         let frame = match service::answer(edge, budget, call, outcome) {
             Ok(Answer::Frame(frame)) => frame,

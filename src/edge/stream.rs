@@ -20,7 +20,7 @@ use bytes::Bytes;
 use futures_lite::future::or;
 
 use super::Edge;
-use super::access::{AccessError, Caller};
+use super::access::{self, AccessError, Caller};
 use super::budget::{Budget, Reservation};
 use super::counters::Row;
 use super::etcd::{self, call::Call};
@@ -47,6 +47,37 @@ pub(super) struct Incoming<'a> {
 }
 
 /// A stream with valid headers.
+#[allow(clippy::large_enum_variant, reason = "the large variant is the usual one")]
+pub(super) enum Opened {
+    Admitted(Accepted),
+    /// The check of its credentials has to wait for the access policy.
+    Waiting(Box<Unchecked>),
+}
+
+/// A stream whose credentials are not checked yet. Its request is not read.
+pub(super) struct Unchecked {
+    method: Method,
+    body: Body,
+    encoding: Encoding,
+    reply: Reply,
+    deadline: Option<Instant>,
+    requires_leader: bool,
+    caller: Caller,
+}
+
+impl Unchecked {
+    fn admitted<E: Env, S: Store>(self, edge: &Edge<E, S>, budget: &Budget) -> Accepted {
+        let Self { method, body, encoding, reply, deadline, requires_leader, caller } = self;
+        let mut deframer = Deframer::new(budget.clone(), edge.limits().message_bytes_max, encoding);
+        if let Method::Etcd(_) = method {
+            budget.widen();
+            deframer.set_limit(edge.inner.options.etcd.message_bytes_max(), etcd::error::message_too_large);
+        }
+        Accepted { method, messages: Messages::new(body, deframer), reply, deadline, requires_leader, caller }
+    }
+}
+
+/// A stream whose caller may use its method.
 pub(super) struct Accepted {
     pub(super) method: Method,
     pub(super) messages: Messages,
@@ -56,8 +87,6 @@ pub(super) struct Accepted {
     /// Whether the client sent `hasleader`.
     requires_leader: bool,
     pub(super) caller: Caller,
-    /// False if the node did not know the access policy when the stream began.
-    pub(super) is_admitted: bool,
 }
 
 /// The most entries of a [`MethodCache`].
@@ -119,7 +148,7 @@ pub(super) fn accept<E: Env, S: Store>(
     budget: &Budget,
     methods: &mut MethodCache,
     Incoming { headers, caller, body, sender }: Incoming<'_>,
-) -> Result<Accepted, Rejection> {
+) -> Result<Opened, Rejection> {
     let (found, counters) =
         (methods.of(headers.path.as_ref(), edge.inner.options.services), &edge.inner.counters);
     let timer = match found {
@@ -131,27 +160,11 @@ pub(super) fn accept<E: Env, S: Store>(
     let reply = Reply::new(sender, timer);
     match check(edge, found.map(|(method, _)| method), headers) {
         Ok((method, deadline, encoding)) => {
-            let is_admitted = match edge.access().admit(&caller, method) {
-                Ok(()) => true,
-                Err(AccessError::UnknownPolicy) => false,
-                Err(error) => {
-                    return Err(Rejection { body, reply, error: HeaderError::Grpc(denial(method, error)) });
-                }
-            };
-            let mut deframer = Deframer::new(budget.clone(), edge.limits().message_bytes_max, encoding);
-            if let Method::Etcd(_) = method {
-                budget.widen();
-                deframer
-                    .set_limit(edge.inner.options.etcd.message_bytes_max(), etcd::error::message_too_large);
-            }
-            Ok(Accepted {
-                method,
-                messages: Messages::new(body, deframer),
-                reply,
-                deadline,
-                requires_leader: headers.requires_leader,
-                caller,
-                is_admitted,
+            let requires_leader = headers.requires_leader;
+            let stream = Unchecked { method, body, encoding, reply, deadline, requires_leader, caller };
+            Ok(match edge.access().admits_at_once(&stream.caller, method) {
+                true => Opened::Admitted(stream.admitted(edge, budget)),
+                false => Opened::Waiting(Box::new(stream)),
             })
         }
         Err(error) => Err(Rejection { body, reply, error }),
@@ -194,29 +207,39 @@ fn denial(method: Method, error: AccessError) -> Status {
     if let Method::Etcd(_) = method { etcd::auth_error::of_access(error) } else { error.into() }
 }
 
-/// Checks a stream when the node knows the access policy. `None`: the stream has ended.
-async fn admit_late<E: Env, S: Store>(edge: &Edge<E, S>, mut accepted: Accepted) -> Option<Accepted> {
-    let due = edge.deadline(accepted.deadline).min(edge.deadline(None));
-    let admitting = edge.access().admit_when_known(edge.env(), &accepted.caller, accepted.method, due);
-    match guard(edge.env(), None, |context| accepted.reply.poll_gone(context), admitting).await {
-        Guarded::Done(Ok(())) => return Some(accepted),
-        Guarded::Done(Err(error)) => accepted.reply.fail(edge, &denial(accepted.method, error)),
+/// Checks a stream that has to wait for the access policy. `None`: the stream has ended.
+async fn admit_late<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    budget: &Budget,
+    mut stream: Unchecked,
+) -> Option<Accepted> {
+    let admitting = access::admit_late(edge, &stream.caller, stream.method, edge.deadline(stream.deadline));
+    match guard(edge.env(), None, |context| stream.reply.poll_gone(context), admitting).await {
+        Guarded::Done(Ok(())) => return Some(stream.admitted(edge, budget)),
+        Guarded::Done(Err(error)) => {
+            let error = HeaderError::Grpc(denial(stream.method, error));
+            let mut rejection = Rejection { body: stream.body, reply: stream.reply, error };
+            rejection.wait_for_end(edge.env()).await;
+            rejection.answer(edge);
+        }
         Guarded::TimedOut | Guarded::Gone => {}
     }
     None
 }
 
 /// Serves a stream with valid headers.
-pub(super) async fn serve<E: Env, S: Store>(edge: &Edge<E, S>, budget: &Budget, mut accepted: Accepted) {
-    if !accepted.is_admitted {
-        let Some(admitted) = Box::pin(admit_late(edge, accepted)).await else { return };
-        accepted = admitted;
-    }
-    let Accepted { method, messages, reply, deadline, requires_leader, caller, .. } = accepted;
+pub(super) async fn serve<E: Env, S: Store>(edge: &Edge<E, S>, budget: &Budget, opened: Opened) {
+    let accepted = match opened {
+        Opened::Admitted(accepted) => Some(accepted),
+        Opened::Waiting(stream) => Box::pin(admit_late(edge, budget, *stream)).await,
+    };
+    let Some(Accepted { method, messages, reply, deadline, requires_leader, caller }) = accepted else {
+        return;
+    };
     match method {
         Method::Unary(unary) => serve_unary(edge, budget, &caller, unary, messages, reply, deadline).await,
         Method::Etcd(method) => {
-            let call = Call { edge, budget, deadline, requires_leader, caller };
+            let call = Call { edge, budget, method, deadline, requires_leader, caller };
             Box::pin(etcd::serve(call, method, messages, reply)).await;
         }
         Method::Scan => {

@@ -2,14 +2,19 @@
 //!
 //! | the node's replica at the start | the node uses |
 //! |---|---|
-//! | access control is off | this replica, at once and without messages to other nodes |
+//! | there never was a user or a role | this replica, at once and without messages to other nodes |
+//! | access control is off | this replica; writes and linearizable reads wait until the leader confirms it |
 //! | access control is on | the leader's policy, or this replica's while no leader answers |
 //! | damaged, wiped, or in the middle of `auth enable` | only the leader's policy |
 //!
+//! The poll serves stale reads and open streams. Other requests read the policy themselves, unless access
+//! control is off. That exception is safe because `auth enable` takes two steps: from the first one on, a node
+//! reads the policy for each request, and the second one needs every node's confirmation of the first.
+//!
 //! Invariants:
 //! - The policy of a running node never goes back to an older one.
-//! - A node confirms `auth enable` only when the entry is on its disk. The commit index that is stored with
-//!   the entry covers the first step of enabling, so a restart never finds access control off.
+//! - A node confirms a step of `auth enable` only when the entry is on its disk. The commit index that is
+//!   stored with the entry covers the previous change, so a restart finds at least that one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,18 +40,22 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 const RESET_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The task that polls the policy.
-pub(super) struct PolicyPoller<E: Env> {
-    pub(super) env: E,
-    pub(super) store: NodeStore<E>,
-    pub(super) runner: Runner<E>,
-    pub(super) access: Arc<NodeAccess>,
+pub struct PolicyPoller<E: Env> {
+    /// The environment of the core.
+    pub env: E,
+    /// The store of the core.
+    pub store: NodeStore<E>,
+    /// The runner of the core.
+    pub runner: Runner<E>,
+    /// The receiver of the policy.
+    pub access: Arc<NodeAccess>,
     /// Whether other nodes must present a certificate.
-    pub(super) has_peer_authentication: bool,
+    pub has_peer_authentication: bool,
 }
 
 impl<E: Env> PolicyPoller<E> {
     /// Starts the task if this core has the replica of the system group. It runs as long as the node.
-    pub(super) fn start(self, new_root_password: Option<String>) {
+    pub fn start(self, new_root_password: Option<String>) {
         if self.replica().is_none() {
             return;
         }
@@ -70,17 +79,16 @@ impl<E: Env> PolicyPoller<E> {
 
     /// Returns only if the policy cannot be decoded.
     async fn follow(&self) -> AccessError {
-        let mut confirmed = Stored::default();
-        let mut current = match self.load().await {
-            Ok(loaded) => loaded,
-            Err(error) => return error,
-        };
-        self.publish(&confirmed, &current);
+        let (mut confirmed, mut current) = (Stored::default(), Stored::default());
+        if let Err(error) = self.load().await {
+            return error;
+        }
         loop {
-            let read = self.read_newer(&current).await;
-            if let Ok(Some(newer)) = &read {
-                self.publish(&current, newer);
-                current = newer.clone();
+            let read = self.refresh().await;
+            // Requests update the node's policy too.
+            if let Some(newest) = self.access.policy() {
+                self.log_change(&current, &newest);
+                current = newest;
             }
             if current.written_at > confirmed.written_at && self.confirm(&confirmed, &current).await {
                 confirmed = current.clone();
@@ -96,19 +104,27 @@ impl<E: Env> PolicyPoller<E> {
     }
 
     /// Reads the first policy, as the table of this module describes.
-    async fn load(&self) -> Result<Stored, AccessError> {
+    async fn load(&self) -> Result<(), AccessError> {
         while self.replica().is_some_and(|replica| replica.is_whole && !replica.is_state_damaged) {
             match self.policies().read_newer(Revision(0), Stale).await.map(Option::unwrap_or_default) {
-                Ok(own) if own.policy.mode == Mode::Off => return Ok(own),
-                Ok(own) if own.policy.mode == Mode::On => {
-                    return Ok(self.read_newer(&own).await.ok().flatten().unwrap_or(own));
+                Ok(mut own) if own.policy.mode != Mode::Enabling => {
+                    if own.policy.is_enabled()
+                        && let Ok(Some(newer)) =
+                            self.policies().read_newer(own.written_at, Linearizable).await
+                    {
+                        own = newer;
+                    }
+                    self.access.learn(&own, Stale);
+                    return Ok(());
                 }
                 Ok(_) | Err(AccessError::Unreadable) => break,
                 Err(_) => self.env.sleep(RETRY_INTERVAL).await,
             }
         }
         self.access.publish(Knowledge::Missing);
-        futures_lite::future::or(self.load_from_leader(), self.load_during_upgrade()).await
+        let loaded = futures_lite::future::or(self.load_from_leader(), self.load_during_upgrade()).await?;
+        self.access.learn(&loaded, Linearizable);
+        Ok(())
     }
 
     async fn load_from_leader(&self) -> Result<Stored, AccessError> {
@@ -128,17 +144,16 @@ impl<E: Env> PolicyPoller<E> {
         Ok(Stored::default())
     }
 
-    async fn read_newer(&self, current: &Stored) -> Result<Option<Stored>, AccessError> {
+    async fn refresh(&self) -> Result<Stored, AccessError> {
         let [first, second] =
-            if current.policy.is_enabled() { [Linearizable, Stale] } else { [Stale, Linearizable] };
-        match self.policies().read_newer(current.written_at, first).await {
-            Err(AccessError::Failed(_)) => self.policies().read_newer(current.written_at, second).await,
+            if self.access.is_off() { [Stale, Linearizable] } else { [Linearizable, Stale] };
+        match self.policies().refresh(first).await {
+            Err(AccessError::Failed(_)) => self.policies().refresh(second).await,
             read => read,
         }
     }
 
-    fn publish(&self, old: &Stored, new: &Stored) {
-        self.access.publish(Knowledge::Known(new.clone()));
+    fn log_change(&self, old: &Stored, new: &Stored) {
         match (old.policy.is_enabled(), new.policy.is_enabled()) {
             (false, true) if !self.has_peer_authentication => tracing::warn!(
                 "access control is on, but links between nodes are not authenticated: a client can bypass \
@@ -152,7 +167,7 @@ impl<E: Env> PolicyPoller<E> {
 
     /// Returns whether the confirmation is recorded.
     async fn confirm(&self, confirmed: &Stored, current: &Stored) -> bool {
-        let enables = current.policy.is_enabled() && !confirmed.policy.is_enabled();
+        let enables = current.policy.mode != Mode::Off && !confirmed.policy.is_enabled();
         let is_durable =
             |own: ReplicaStatus| own.revision >= current.written_at && own.durable_index >= own.applied_index;
         (!enables || self.replica().is_some_and(is_durable))

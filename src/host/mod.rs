@@ -40,3 +40,6 @@ pub mod restore;
 pub mod server;
 pub mod startup_report;
 pub mod store;
+
+#[doc(hidden)]
+pub use access::PolicyPoller;

@@ -2,41 +2,77 @@
 
 use std::cell::{Ref, RefCell};
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures_lite::future::or;
 use tokio::sync::watch;
 
 use super::caller::Caller;
 use super::error::AccessError;
+use super::freshness::{Freshness, Waiters};
 use super::methods::Requirement;
 use super::node::{Knowledge, NodeAccess, Stored};
-use crate::auth::{Denied, Rights};
+use crate::auth::{Denied, ROOT, Rights};
 use crate::edge::method::Method;
-use crate::env::{Env, Instant};
 use crate::ids::SessionId;
 use crate::kv::{Command, RequestId};
-use crate::route::call::Request;
-
-/// How long a call waits for a policy that has to come from the leader.
-const MISSING_WAIT_MAX: Duration = Duration::from_millis(500);
+use crate::route::call::{Consistency, Request};
 
 /// Access control of one core.
 pub(in crate::edge) struct Access {
     node: Arc<NodeAccess>,
     updates: RefCell<watch::Receiver<Knowledge>>,
     cached: RefCell<Knowledge>,
+    waiters: Waiters,
 }
 
 impl Access {
     pub(in crate::edge) fn new(node: Arc<NodeAccess>) -> Self {
         let mut updates = node.subscribe();
         let cached = updates.borrow_and_update().clone();
-        Self { node, updates: RefCell::new(updates), cached: RefCell::new(cached) }
+        Self {
+            node,
+            updates: RefCell::new(updates),
+            cached: RefCell::new(cached),
+            waiters: Waiters::default(),
+        }
     }
 
     pub(in crate::edge) fn node(&self) -> &NodeAccess {
         &self.node
+    }
+
+    pub(super) fn waiters(&self) -> &Waiters {
+        &self.waiters
+    }
+
+    /// Whether every request is permitted without a wait and without a check.
+    #[inline]
+    pub(in crate::edge) fn is_off(&self) -> bool {
+        self.node.is_off()
+    }
+
+    pub(super) fn is_known(&self) -> bool {
+        matches!(*self.knowledge(), Knowledge::Known(_))
+    }
+
+    /// The freshness for the check of a read. A stale read waits only if the node would refuse it.
+    pub(in crate::edge) fn freshness_of_read(
+        &self,
+        caller: &Caller,
+        consistency: Consistency,
+        requirement: impl FnOnce(Rights<'_>) -> Result<(), Denied>,
+    ) -> Freshness {
+        match consistency {
+            Consistency::Linearizable => Freshness::Confirmed,
+            Consistency::Stale if self.check(caller, requirement).is_ok() => Freshness::Local,
+            Consistency::Stale => Freshness::Preferred,
+        }
+    }
+
+    /// The freshness for [`Self::check_request`].
+    pub(in crate::edge) fn freshness_of(&self, caller: &Caller, request: &Request) -> Freshness {
+        let Request::Query { query, consistency } = request else { return Freshness::Confirmed };
+        self.freshness_of_read(caller, *consistency, |rights| rights.native_query(query))
     }
 
     /// Takes a lock only after a change.
@@ -107,45 +143,39 @@ impl Access {
         if self.node.is_off() && !(matches!(method, Method::Etcd(_)) && caller.has_token()) {
             return Ok(());
         }
-        self.admit_by(caller, Requirement::of(method))
+        self.admit_by(caller, method)
     }
 
-    fn admit_by(&self, caller: &Caller, requirement: Requirement) -> Result<(), AccessError> {
-        let knowledge = self.knowledge();
+    /// Whether a new call may start without [`admit_late`](super::admit_late).
+    #[inline]
+    pub(in crate::edge) fn admits_at_once(&self, caller: &Caller, method: Method) -> bool {
+        (self.is_off() || Freshness::of(method) != Freshness::Preferred) && self.admit(caller, method).is_ok()
+    }
+
+    fn admit_by(&self, caller: &Caller, method: Method) -> Result<(), AccessError> {
+        let (knowledge, requirement) = (self.knowledge(), Requirement::of(method));
         match (&*knowledge, requirement) {
-            (_, Requirement::Nothing)
-            | (Knowledge::Missing, Requirement::Status)
-            | (Knowledge::Known(_), Requirement::Policy) => Ok(()),
+            (_, Requirement::Nothing) | (Knowledge::Known(_), Requirement::Policy) => Ok(()),
+            // Every policy permits this.
+            (Knowledge::Missing, Requirement::Status)
+                if caller.client().common_name.as_deref() == Some(ROOT) =>
+            {
+                Ok(())
+            }
             (Knowledge::Loading | Knowledge::Missing, _) => Err(AccessError::UnknownPolicy),
             (Knowledge::Known(Stored { policy, .. }), _)
-                if caller.has_token() && (!policy.is_enabled() || caller.is_expired()) =>
+                if caller.has_token()
+                    && if policy.is_enabled() {
+                        caller.is_expired()
+                    } else {
+                        matches!(method, Method::Etcd(_))
+                    } =>
             {
                 Err(AccessError::InvalidToken)
             }
             (Knowledge::Known(Stored { policy, .. }), _) => {
                 caller.check(policy, |rights| requirement.check(rights))
             }
-        }
-    }
-
-    /// Like [`Self::admit`], but waits for the policy of a node that has just started.
-    pub(in crate::edge) async fn admit_when_known(
-        &self,
-        env: &impl Env,
-        caller: &Caller,
-        method: Method,
-        mut deadline: Instant,
-    ) -> Result<(), AccessError> {
-        loop {
-            let changed = self.changed();
-            match self.admit(caller, method) {
-                Err(AccessError::UnknownPolicy) if env.now() < deadline => {}
-                admitted => return admitted,
-            }
-            if matches!(*self.knowledge(), Knowledge::Missing) {
-                deadline = deadline.min(env.now() + MISSING_WAIT_MAX);
-            }
-            or(changed, env.sleep(deadline.since(env.now()))).await;
         }
     }
 

@@ -12,15 +12,18 @@
 //! | `node`, `passwords` | shared by the cores of a node: the current policy; logins and their limits |
 //! | `caller`, `checks`, `error` | the credentials of a call; the checks of one core; their failures |
 //! | `methods` | the requirement of each method, which is checked before its request is read |
+//! | `freshness` | the read of the policy that precedes a check |
 //!
 //! Invariants:
-//! - A node that does not know the policy serves no keys.
+//! - A node that does not know the policy serves no keys. Calls wait for it within their deadline.
+//! - A write or a linearizable read is checked against every change that was committed before it arrived.
 //! - A check uses the newest policy of its node, also within a stream that was opened earlier.
 //! - With access control off, a check is one atomic load.
 
 mod caller;
 mod checks;
 mod error;
+mod freshness;
 mod methods;
 mod node;
 mod passwords;
@@ -29,6 +32,7 @@ mod store;
 pub(super) use caller::{Caller, Callers};
 pub(super) use checks::Access;
 pub use error::AccessError;
+pub(super) use freshness::{Freshness, admit_late, wait_for_policy};
 pub use node::{Knowledge, NodeAccess, Stored};
 pub(super) use passwords::{Login, random_bytes};
 pub use store::PolicyStore;

@@ -8,10 +8,12 @@ use tokio::sync::{Mutex, MutexGuard, watch};
 
 use super::error::AccessError;
 use super::passwords::{Login, Passwords};
-use crate::auth::{Claims, PasswordHash, Policy};
+use crate::auth::{Claims, Mode, PasswordHash, Policy};
 use crate::env::Env;
 use crate::env::os::time::unix_time_ms;
 use crate::ids::Revision;
+use crate::planted::{Planted, PlantedBug};
+use crate::route::call::Consistency;
 
 /// A policy that was read from the system group. The default is that of a new cluster.
 #[derive(Clone, Debug, Default)]
@@ -27,7 +29,7 @@ pub struct Stored {
 pub enum Knowledge {
     /// The node has just started. Calls wait.
     Loading,
-    /// The node's own copy is lost or may be too permissive. Only health and status are served.
+    /// The node's own copy is lost or may be too permissive. Calls wait for the leader's.
     Missing,
     /// The node enforces this policy.
     Known(Stored),
@@ -35,18 +37,26 @@ pub enum Knowledge {
 
 /// Access control of one node.
 pub struct NodeAccess {
-    /// Whether access control is known to be off.
+    /// Whether access control is off, and cannot be enabled without a confirmation from this process.
     is_off: AtomicBool,
     knowledge: watch::Sender<Knowledge>,
     passwords: Passwords,
     changing: Mutex<()>,
     token_ttl: Duration,
+    planted: Planted,
 }
 
 impl NodeAccess {
     /// A node that does not know the policy yet.
     #[must_use]
     pub fn new(token_ttl: Duration) -> Arc<Self> {
+        Self::with_planted(token_ttl, Planted::NONE)
+    }
+
+    /// Like [`Self::new`], for the simulator.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_planted(token_ttl: Duration, planted: Planted) -> Arc<Self> {
         let knowledge = watch::Sender::new(Knowledge::Loading);
         Arc::new(Self {
             is_off: AtomicBool::new(false),
@@ -54,6 +64,7 @@ impl NodeAccess {
             passwords: Passwords::new(),
             changing: Mutex::default(),
             token_ttl,
+            planted,
         })
     }
 
@@ -68,12 +79,47 @@ impl NodeAccess {
     /// Replaces the policy. Every later check on any core uses the new one.
     pub fn publish(&self, knowledge: Knowledge) {
         // The flag changes first, because the woken streams read it.
-        let is_off = matches!(&knowledge, Knowledge::Known(Stored { policy, .. }) if !policy.is_enabled());
+        let is_off =
+            matches!(&knowledge, Knowledge::Known(Stored { policy, .. }) if policy.mode == Mode::Off);
         self.is_off.store(is_off, Ordering::SeqCst);
         self.knowledge.send_replace(knowledge);
     }
 
-    pub(super) fn is_off(&self) -> bool {
+    /// Records the result of a read of the policy. It is ignored if the node has a newer one.
+    ///
+    /// An earlier process of this node may have confirmed `auth enable`, which a stale read may not show yet.
+    /// So only a linearizable read proves that access control is off, unless there never was a policy.
+    pub(crate) fn learn(&self, read: &Stored, consistency: Consistency) {
+        self.knowledge.send_if_modified(|knowledge| {
+            let (newest, is_new) = match &*knowledge {
+                Knowledge::Known(own) if own.written_at >= read.written_at => (own, false),
+                _ => (read, true),
+            };
+            let is_proven =
+                consistency == Consistency::Linearizable || newest.written_at == Revision(0) || self.is_off();
+            let is_off = match newest.policy.mode {
+                Mode::Off => is_proven,
+                Mode::Enabling => self.planted.is(PlantedBug::EnablingTakenForOff),
+                Mode::On => false,
+            };
+            self.is_off.store(is_off, Ordering::SeqCst);
+            if is_new {
+                *knowledge = Knowledge::Known(read.clone());
+            }
+            is_new
+        });
+    }
+
+    /// The policy that the node enforces, if it knows one.
+    pub(crate) fn policy(&self) -> Option<Stored> {
+        if let Knowledge::Known(stored) = self.knowledge() { Some(stored) } else { None }
+    }
+
+    pub(super) fn planted(&self) -> Planted {
+        self.planted
+    }
+
+    pub(crate) fn is_off(&self) -> bool {
         self.is_off.load(Ordering::SeqCst)
     }
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::error::AccessError;
-use super::node::{Knowledge, NodeAccess, Stored};
+use super::node::{NodeAccess, Stored};
 use crate::auth::{Change, Policy, ROOT};
 use crate::edge::store::Store;
 use crate::env::{Env, Instant};
@@ -66,10 +66,17 @@ impl<'a, E: Env, S: Store> PolicyStore<'a, E, S> {
         }))
     }
 
-    /// Reads the newest policy from the leader. It is transferred only if this node does not have it.
+    /// Reads the newest policy from the leader, and makes the node enforce it.
     pub(in crate::edge) async fn read(&self) -> Result<Stored, AccessError> {
-        let Knowledge::Known(own) = self.node.knowledge() else { return Err(AccessError::UnknownPolicy) };
-        Ok(self.read_newer(own.written_at, Consistency::Linearizable).await?.unwrap_or(own))
+        self.refresh(Consistency::Linearizable).await
+    }
+
+    /// Reads the policy, and makes the node enforce it. It is transferred only if the node does not have it.
+    pub(crate) async fn refresh(&self, consistency: Consistency) -> Result<Stored, AccessError> {
+        let own = self.node.policy().ok_or(AccessError::UnknownPolicy)?;
+        let read = self.read_newer(own.written_at, consistency).await?.unwrap_or(own);
+        self.node.learn(&read, consistency);
+        Ok(read)
     }
 
     /// Applies a change. `authorize` sees exactly the policy that the change replaces.

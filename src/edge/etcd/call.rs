@@ -8,16 +8,18 @@ use prost::Message;
 
 use super::auth_error::of_access;
 use super::convert::signed;
+use super::method::EtcdMethod;
 use super::options::EtcdOptions;
 use super::{auth_leases, error};
 use crate::auth::{Denied, Rights};
 use crate::edge::Edge;
-use crate::edge::access::Caller;
+use crate::edge::access::{Caller, Freshness, wait_for_policy};
 use crate::edge::budget::{Budget, Reservation};
 use crate::edge::frame::{self, Messages, ReadError};
 use crate::edge::guard::{Guarded, guard};
 use crate::edge::keyspace::{KeyspaceError, Served};
 use crate::edge::message::RawMessage;
+use crate::edge::method::Method;
 use crate::edge::reply::Reply;
 use crate::edge::status::Status;
 use crate::edge::store::Store;
@@ -35,6 +37,7 @@ pub(in crate::edge) struct Call<'a, E: Env, S: Store> {
     pub(in crate::edge) edge: &'a Edge<E, S>,
     /// The bytes in flight of its connection.
     pub(in crate::edge) budget: &'a Budget,
+    pub(in crate::edge) method: EtcdMethod,
     /// The client's deadline, if set.
     pub(in crate::edge) deadline: Option<Instant>,
     /// Whether the client sent `hasleader`.
@@ -120,6 +123,36 @@ impl<E: Env, S: Store> Call<'_, E, S> {
         }
     }
 
+    /// Waits until the node's policy is fresh enough for the checks that follow.
+    pub(super) async fn wait_for_policy(&self, freshness: Freshness) -> Result<(), Status> {
+        if self.edge.access().is_off() {
+            return Ok(());
+        }
+        wait_for_policy(self.edge, freshness, self.due()).await.map_err(of_access)
+    }
+
+    /// Whether [`Self::unary`] confirms the policy for every request of this method.
+    fn is_always_confirmed(&self) -> bool {
+        Freshness::of(Method::Etcd(self.method)) == Freshness::Confirmed
+    }
+
+    /// Confirms the policy, and repeats the check of the headers.
+    async fn confirm(&self) -> Result<(), Status> {
+        self.wait_for_policy(Freshness::Confirmed).await?;
+        self.edge.access().admit(&self.caller, Method::Etcd(self.method)).map_err(of_access)
+    }
+
+    /// Checks the permissions for a query against a policy that is as fresh as its result.
+    pub(super) async fn authorize_query(
+        &self,
+        query: &Query,
+        consistency: Consistency,
+    ) -> Result<(), Status> {
+        let reads = |rights: Rights<'_>| rights.query(query);
+        self.wait_for_policy(self.edge.access().freshness_of_read(&self.caller, consistency, reads)).await?;
+        self.authorize(reads)
+    }
+
     /// Checks a permission of the caller, if access control is on.
     pub(super) fn authorize(
         &self,
@@ -148,6 +181,9 @@ impl<E: Env, S: Store> Call<'_, E, S> {
 
     /// Runs a command that has passed its `check`, if the caller has the permissions.
     pub(super) async fn change(&self, command: Command) -> Result<Served<Answer>, Status> {
+        if !self.is_always_confirmed() {
+            self.confirm().await?;
+        }
         self.authorize_command(&command).await?;
         self.edge.keyspace().change(command, self.due()).await.map_err(|error| self.status_of(&error))
     }
@@ -158,6 +194,9 @@ impl<E: Env, S: Store> Call<'_, E, S> {
         query: Query,
         consistency: Consistency,
     ) -> Result<Served<Answer>, Status> {
+        if consistency == Consistency::Linearizable && !self.is_always_confirmed() {
+            self.confirm().await?;
+        }
         let outcome = self.edge.keyspace().read(query, consistency, self.due()).await;
         outcome.map_err(|error| self.status_of(&error))
     }
@@ -198,7 +237,12 @@ impl<E: Env, S: Store> Call<'_, E, S> {
                 Guarded::TimedOut => return reply.fail(edge, &error::deadline_exceeded()),
                 Guarded::Done(Err(ReadError::Gone)) | Guarded::Gone => return,
             };
-        let answering = pin!(handler(message));
+        let answering = pin!(async {
+            if self.is_always_confirmed() {
+                self.confirm().await?;
+            }
+            handler(message).await
+        });
         match guard(edge.env(), None, |context| reply.poll_gone(context), answering).await {
             Guarded::Done(Ok(Response { frame, reserved })) => {
                 if let Some(blocked) = reply.finish(&frame) {

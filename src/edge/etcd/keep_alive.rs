@@ -17,6 +17,7 @@ use super::call::Call;
 use super::convert::signed;
 use super::{auth_leases, error};
 use crate::auth::Action;
+use crate::edge::access::Freshness;
 use crate::edge::frame::{self, Messages, ReadError};
 use crate::edge::guard::{Guarded, guard};
 use crate::edge::reply::{Answers, Reply, SendError};
@@ -83,6 +84,12 @@ async fn next_batch<E: Env, S: Store>(call: &Call<'_, E, S>, messages: &mut Mess
         if batch.end.is_none() && leases.len() < BATCH_MAX {
             next = poll_once(messages.next()).await;
         }
+    }
+    // `serve` checks the caller again before this task continues.
+    if !leases.is_empty()
+        && let Err(status) = call.wait_for_policy(Freshness::Confirmed).await
+    {
+        return Batch { end: Some(Err(status)), ..batch };
     }
     // One at a time, because a lease may have many keys. The local replica answers without a round trip.
     for lease in &leases {

@@ -29,7 +29,7 @@ pub(super) async fn answer<E: Env, S: Store>(
     let (served, reserved) = match request {
         KvRequest::Change(command) => (call.change(command).await?, None),
         KvRequest::Read(query, consistency) => {
-            call.authorize(|rights| rights.query(&query))?;
+            call.authorize_query(&query, consistency).await?;
             match call.edge.keyspace().read(query.clone(), consistency, call.due()).await {
                 Ok(served) => (served, None),
                 Err(KeyspaceError::Refused(Refusal::AnswerTooLarge { bytes })) => {

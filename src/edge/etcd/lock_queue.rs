@@ -9,6 +9,7 @@ use prost::Message;
 
 use super::call::Call;
 use super::error;
+use crate::edge::access::Freshness;
 use crate::edge::budget::Reservation;
 use crate::edge::keyspace::{Keyspace, KeyspaceError, Served};
 use crate::edge::message::RawMessage;
@@ -115,6 +116,8 @@ pub(super) async fn change<E: Env, S: Store>(
 }
 
 /// Runs a linearizable query, and repeats it until there is a leader. It belongs inside [`interruptible`].
+///
+/// The call may be much older than the result, so the policy is confirmed for [`Call::while_permitted`].
 pub(super) async fn read_with_retries<E: Env, S: Store>(
     call: &Call<'_, E, S>,
     query: Query,
@@ -123,6 +126,9 @@ pub(super) async fn read_with_retries<E: Env, S: Store>(
     loop {
         match call.edge.keyspace().read(query.clone(), Consistency::Linearizable, call.due()).await {
             Err(KeyspaceError::Failed(failure)) if failure.kind != FailureKind::Damaged => {
+                call.edge.env().sleep(RETRY_DELAY).await;
+            }
+            Ok(_) if call.wait_for_policy(Freshness::Confirmed).await.is_err() => {
                 call.edge.env().sleep(RETRY_DELAY).await;
             }
             outcome => return outcome.map_err(|error| status_of(call, &error)),

@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use super::{Edge, encode};
-use crate::edge::access::Caller;
+use crate::edge::access::{Caller, Freshness, wait_for_policy};
 use crate::edge::budget::Budget;
 use crate::edge::frame::{Messages, ReadError};
 use crate::edge::guard::{Guarded, guard};
@@ -84,7 +84,9 @@ pub(in crate::edge) async fn backup<E: Env, S: Store>(
             Guarded::TimedOut => break Err(Status::deadline_exceeded()),
             Guarded::Gone => return,
         };
-        if let Err(error) = edge.access().check(caller, |rights| rights.root()) {
+        // The chunk may hold changes that are newer than the request.
+        let confirmed = wait_for_policy(edge, Freshness::Confirmed, edge.deadline(deadline)).await;
+        if let Err(error) = confirmed.and_then(|()| edge.access().check(caller, |rights| rights.root())) {
             break Err(error.into());
         }
         let frame = match encode(edge, &v1::BackupResponse { chunk }) {

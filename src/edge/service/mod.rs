@@ -3,12 +3,15 @@
 //! [`answer_unary`] serves the unary methods. Each streaming method has its own module. The services access
 //! HTTP/2 only through [`Messages`](super::frame::Messages) and [`Reply`](super::reply::Reply).
 
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
 use bytes::Bytes;
 use futures_lite::future::or;
 use prost::Message;
 
 use super::Edge;
-use super::access::Caller;
+use super::access::{Caller, wait_for_policy};
 use super::budget::{Budget, Reservation};
 use super::convert::answer;
 use super::convert::request::{self, Bounds, ShardRequest};
@@ -21,7 +24,7 @@ use crate::env::stages::Stage;
 use crate::env::{Env, Instant};
 use crate::ids::{ClusterId, ShardId};
 use crate::kv::{self, Query};
-use crate::route::call::{Answered, Body, Consistency, Failure, Request};
+use crate::route::call::{Answered, Body, Consistency, Request};
 
 pub(super) mod cluster;
 pub(super) mod health;
@@ -73,11 +76,32 @@ pub(super) async fn answer_unary<E: Env, S: Store>(
     }
 }
 
-/// A request that was sent to its shard.
+/// A request on its way to its shard.
 pub(super) struct PendingCall<S: Store> {
-    pub(super) answer: S::Answering,
+    pub(super) answer: Answering<S>,
     /// A copy of the request if it is a read, which may be repeated.
     pub(super) read: Option<Read>,
+}
+
+/// The future of a shard's answer.
+pub(super) enum Answering<S: Store> {
+    /// Access control is off, and the request was sent at once.
+    Sent(S::Answering),
+    /// The request is sent after its check, which may wait for the policy.
+    Checked(Pin<Box<dyn Future<Output = Result<Answered, Status>>>>),
+}
+
+impl<S: Store> Future for Answering<S> {
+    type Output = Result<Answered, Status>;
+
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        match self.get_mut() {
+            Self::Sent(answer) => {
+                Pin::new(answer).poll(context).map_err(|failure| Status::of_failure(&failure))
+            }
+            Self::Checked(answer) => answer.as_mut().poll(context),
+        }
+    }
 }
 
 /// A read of one shard.
@@ -102,14 +126,23 @@ pub(super) fn send_to_shard<E: Env, S: Store>(
         || decode_request(edge, call, message),
     );
     let (ShardRequest { shard, mut request }, reserved) = decoded?;
-    edge.access().check_request(caller, &mut request)?;
     let read = match &request {
         Request::Query { query, consistency } => {
             Some(Read { shard, query: query.clone(), consistency: *consistency })
         }
         Request::Command(_) | Request::Transfer { .. } | Request::Ordered(_) => None,
     };
-    Ok((PendingCall { answer: edge.store().call(shard, request, deadline), read }, reserved))
+    let answer = if edge.access().is_off() {
+        Answering::Sent(edge.store().call(shard, request, deadline))
+    } else {
+        let (edge, caller) = (edge.clone(), caller.clone());
+        Answering::Checked(Box::pin(async move {
+            wait_for_policy(&edge, edge.access().freshness_of(&caller, &request), deadline).await?;
+            edge.access().check_request(&caller, &mut request)?;
+            edge.store().call(shard, request, deadline).await.map_err(|failure| Status::of_failure(&failure))
+        }))
+    };
+    Ok((PendingCall { answer, read }, reserved))
 }
 
 /// Decodes and validates a message.
@@ -149,9 +182,9 @@ pub(super) fn answer<E: Env, S: Store>(
     edge: &Edge<E, S>,
     budget: &Budget,
     call: ShardCall,
-    outcome: Result<Answered, Failure>,
+    outcome: Result<Answered, Status>,
 ) -> Result<Answer, Status> {
-    let answered = outcome.map_err(|failure| Status::of_failure(&failure))?;
+    let answered = outcome?;
     let is_long_read = matches!(answered.body, Body::Query(_)) && answered.weight() > ANSWER_BYTES_SHORT;
     if is_long_read && budget.try_reserve(answered.weight()).is_none() {
         return Ok(Answer::NoRoom(answered.weight()));

@@ -6,11 +6,12 @@
 //! stream ◄─ writer: sends all available answers ◄───────┘ encoded
 //! ```
 //!
-//! Reader and writer share one task. Operations have no tasks of their own.
+//! Reader and writer share one task. Operations have no tasks of their own. With access control on, the
+//! operations that have arrived together wait for one read of the policy.
 //!
 //! Invariants:
 //! - Operations are submitted in order of arrival. If the edge refuses one, it is answered before the next
-//!   one is processed.
+//!   one is submitted.
 //! - Unanswered operations are limited in number and bytes. At a limit the stream is not read, which closes
 //!   its flow control window.
 //! - Encoded answers are limited as well while the client does not read. Further ones wait in their
@@ -26,11 +27,12 @@ use std::rc::Rc;
 use std::task::{Context, Poll};
 
 use bytes::{Bytes, BytesMut};
+use futures_lite::future::poll_once;
 use prost::Message as _;
 use slab::Slab;
 
 use super::Edge;
-use crate::edge::access::Caller;
+use crate::edge::access::{Caller, Freshness, wait_for_policy};
 use crate::edge::budget::{Budget, Reservation};
 use crate::edge::convert::request::{self, Bounds, ShardRequest};
 use crate::edge::convert::{answer, plain_put};
@@ -145,13 +147,21 @@ struct Operation {
     _reserved: Reservation,
 }
 
+/// A valid operation whose permission is not checked yet.
+struct Decoded {
+    operation: Operation,
+    request: ShardRequest,
+    deadline: Instant,
+}
+
 impl<O: PipelineOrder> PipelineState<O> {
-    fn has_room(&self, operations_max: usize) -> bool {
+    /// Whether another operation fits behind `batch_bytes` that are not submitted yet.
+    fn has_room(&self, operations_max: usize, batch_bytes: usize) -> bool {
         self.operations.borrow().len() < operations_max
-            && self.bytes.get() + self.out.borrow().len() < self.bytes_max
+            && self.bytes.get() + batch_bytes + self.out.borrow().len() < self.bytes_max
     }
 
-    fn begin(&self, operation: Operation, request: ShardRequest, deadline: Instant) {
+    fn begin(&self, Decoded { operation, request, deadline }: Decoded) {
         self.bytes.set(self.bytes.get() + operation.bytes);
         let number = self.operations.borrow_mut().insert(operation);
         self.order.submit(number as u64, request.shard, request.request, deadline);
@@ -253,7 +263,7 @@ async fn read<E: Env, S: Store>(
     let limits = *edge.limits();
     let mut begun = pin!(edge.inner.drain.begun());
     loop {
-        while !state.has_room(limits.pipeline_operations_max) {
+        while !state.has_room(limits.pipeline_operations_max, 0) {
             state.room.wait().await;
         }
         let next = guard(
@@ -270,36 +280,92 @@ async fn read<E: Env, S: Store>(
             // This is the shutdown of the core. If the client is gone, the read itself fails.
             Guarded::Gone => return Err(ReadError::Status(Status::shutting_down())),
         };
-        submit(edge, caller, state, message, deadline).map_err(ReadError::Status)?;
+        match decode(edge, state, message, deadline)? {
+            Some(decoded) if edge.access().is_off() => state.begin(decoded),
+            Some(decoded) => {
+                let mut batch = vec![decoded];
+                let end = gather(edge, state, &mut messages, &mut batch, deadline).await;
+                submit_checked(edge, caller, state, batch).await;
+                if let Some(end) = end {
+                    return end;
+                }
+            }
+            None => {}
+        }
     }
 }
 
-/// Submits one operation. An invalid one is answered immediately.
-fn submit<E: Env, S: Store>(
+/// Adds the operations that have arrived to a batch, within the limits of the stream. Returns the end of the
+/// requests, if it has arrived too.
+async fn gather<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    state: &PipelineState<S::Pipeline>,
+    messages: &mut Messages,
+    batch: &mut Vec<Decoded>,
+    deadline: Option<Instant>,
+) -> Option<Result<(), ReadError>> {
+    let mut bytes: usize = batch.iter().map(|decoded| decoded.operation.bytes).sum();
+    while state.has_room(edge.limits().pipeline_operations_max - batch.len(), bytes) {
+        let message = match poll_once(messages.next()).await? {
+            Ok(Some(message)) => message,
+            end => return Some(end.map(drop)),
+        };
+        bytes += message.bytes.len();
+        match decode(edge, state, message, deadline) {
+            Ok(decoded) => batch.extend(decoded),
+            Err(error) => return Some(Err(error)),
+        }
+    }
+    None
+}
+
+/// Waits for the policy, and submits the permitted operations. Stale reads do not fail with that wait.
+async fn submit_checked<E: Env, S: Store>(
     edge: &Edge<E, S>,
     caller: &Caller,
     state: &PipelineState<S::Pipeline>,
+    batch: Vec<Decoded>,
+) {
+    let access = edge.access();
+    let freshness_of = |decoded: &Decoded| access.freshness_of(caller, &decoded.request.request);
+    let Some(freshness) = batch.iter().map(freshness_of).max() else { return };
+    let waited = wait_for_policy(edge, freshness, batch[0].deadline).await;
+    for mut decoded in batch {
+        let checked = match &waited {
+            Err(error) if freshness_of(&decoded) == Freshness::Confirmed => Err(error.clone()),
+            _ => access.check_request(caller, &mut decoded.request.request),
+        };
+        match checked {
+            Ok(()) => state.begin(decoded),
+            Err(error) => state.answer(decoded.operation.tag, decoded.operation.begun, Err(error.into())),
+        }
+    }
+}
+
+/// Decodes one operation. An invalid one is answered immediately.
+fn decode<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    state: &PipelineState<S::Pipeline>,
     message: RawMessage,
     deadline: Option<Instant>,
-) -> Result<(), Status> {
+) -> Result<Option<Decoded>, ReadError> {
     let bytes = message.bytes.len();
-    let (message, reserved) = message.decode::<v1::PipelineRequest>()?;
+    let (message, reserved) = message.decode::<v1::PipelineRequest>().map_err(ReadError::Status)?;
     let bounds = Bounds { limits: edge.kv_limits(), shards: edge.store().identity().shards };
     let at = state.round_start.get().unwrap_or_else(|| edge.env().now());
     state.round_start.set(Some(at));
     let begun = Begun { row: Row::of_operation(message.operation.as_ref()), at };
     match request::operation(message.operation, &bounds) {
-        Ok(mut request) => {
-            if let Err(error) = edge.access().check_request(caller, &mut request.request) {
-                state.answer(message.tag, begun, Err(error.into()));
-                return Ok(());
-            }
+        Ok(request) => {
             let operation = Operation { tag: message.tag, begun, bytes, _reserved: reserved };
-            state.begin(operation, request, deadline.unwrap_or_else(|| at + edge.limits().deadline_default));
+            let deadline = deadline.unwrap_or_else(|| at + edge.limits().deadline_default);
+            Ok(Some(Decoded { operation, request, deadline }))
         }
-        Err(status) => state.answer(message.tag, begun, Err(status)),
+        Err(status) => {
+            state.answer(message.tag, begun, Err(status));
+            Ok(None)
+        }
     }
-    Ok(())
 }
 
 #[cfg(test)]

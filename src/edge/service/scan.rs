@@ -25,7 +25,8 @@ use bytes::Bytes;
 use prost::Message as _;
 
 use super::{Edge, encode};
-use crate::edge::access::Caller;
+use crate::auth::Rights;
+use crate::edge::access::{Caller, wait_for_policy};
 use crate::edge::budget::Budget;
 use crate::edge::convert::{answer, request};
 use crate::edge::frame::{Messages, ReadError};
@@ -131,7 +132,10 @@ impl Scan {
         caller: &Caller,
         deadline: Instant,
     ) -> Result<v1::ScanResponse, Status> {
-        edge.access().check(caller, |rights| rights.scan(&self.start, &self.end))?;
+        let (access, reads_range) = (edge.access(), |rights: Rights<'_>| rights.scan(&self.start, &self.end));
+        wait_for_policy(edge, access.freshness_of_read(caller, self.consistency, reads_range), deadline)
+            .await?;
+        access.check(caller, reads_range)?;
         self.page(edge, deadline).await
     }
 

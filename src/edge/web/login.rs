@@ -4,7 +4,7 @@
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 
 use super::response::{Code, Response};
-use crate::edge::access::{AccessError, Caller, Login};
+use crate::edge::access::{AccessError, Caller, Login, admit_late};
 use crate::edge::method::{Method, Unary};
 use crate::edge::store::Store;
 use crate::edge::{ClientInfo, Edge};
@@ -19,7 +19,7 @@ pub(super) async fn refusal<E: Env, S: Store>(
     let error = check(edge, client, authorization).await.err()?;
     let code = match error {
         AccessError::TooManyLogins => Code::TooManyRequests,
-        AccessError::UnknownPolicy => Code::Unavailable,
+        AccessError::UnknownPolicy | AccessError::Failed(_) => Code::Unavailable,
         _ => Code::Unauthorized,
     };
     Some(Response::text(code, error))
@@ -32,8 +32,7 @@ async fn check<E: Env, S: Store>(
 ) -> Result<(), AccessError> {
     let (access, method) = (edge.access(), Method::Unary(Unary::ClusterStatus));
     let by_certificate = Caller::new(client.clone(), None);
-    let Err(error) = access.admit_when_known(edge.env(), &by_certificate, method, edge.deadline(None)).await
-    else {
+    let Err(error) = admit_late(edge, &by_certificate, method, edge.deadline(None)).await else {
         return Ok(());
     };
     let token = match authorization.and_then(|header| header.split_once(' ')) {

@@ -1,13 +1,43 @@
-//! The policy and its tokens through leader changes, restarts, a lost disk, and a restore.
+//! The policy and its tokens through pauses, leader changes, restarts, a lost disk, and a restore.
 
 use std::fs;
 use std::process::Command;
+use std::time::Duration;
 
-use distribkv::wire::v1;
+use distribkv::client::Credentials;
+use distribkv::wire::{etcdserverpb as etcd, v1};
+use tokio::task::JoinSet;
 use tonic::Code;
 
-use super::support::{GET, add_users, as_root, code_of, kvctl, token_of};
-use crate::processes::{Cluster, Process, get};
+use super::methods::request_of;
+use super::support::{GET, Stream, add_users, as_root, code_of, kvctl, token_of};
+use crate::processes::etcd::wait_until;
+use crate::processes::web::wait_for;
+use crate::processes::{Cluster, Node, Process, get, put, within};
+
+const PIPELINE: &str = "/distribkv.v1.KV/Pipeline";
+const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
+/// Writes, linearizable reads and administrative calls.
+const GUARDED: [&str; 18] = [
+    GET,
+    PIPELINE,
+    KEEP_ALIVE,
+    "/distribkv.v1.KV/Put",
+    "/distribkv.v1.KV/Txn",
+    "/distribkv.v1.KV/Scan",
+    "/distribkv.v1.Maintenance/Backup",
+    "/distribkv.v1.Maintenance/Snapshot",
+    "/etcdserverpb.KV/Put",
+    "/etcdserverpb.KV/Range",
+    "/etcdserverpb.KV/Txn",
+    "/etcdserverpb.Lease/LeaseGrant",
+    "/etcdserverpb.Lease/LeaseLeases",
+    "/etcdserverpb.Lease/LeaseTimeToLive",
+    "/etcdserverpb.Maintenance/HashKV",
+    "/etcdserverpb.Maintenance/Alarm",
+    "/v3lockpb.Lock/Lock",
+    "/v3electionpb.Election/Campaign",
+];
 
 /// A stale read needs no quorum, so only access control refuses it.
 async fn stale_read(cluster: &Cluster, id: u32, token: &str) -> Code {
@@ -26,6 +56,90 @@ async fn assert_all_nodes(cluster: &Cluster, token: &str, code: Code) {
     for node in &cluster.nodes {
         assert_eq!(stale_read(cluster, node.id, token).await, code, "node {}", node.id);
     }
+}
+
+/// The status of a call up to its first answer. A Pipeline reports a refusal inside that answer.
+async fn code_of_first(node: &Node, token: &str, path: &str) -> Code {
+    let request = request_of(path, &format!("app{path}/{token}"), 1).unwrap_or_default();
+    let answer = async {
+        let mut stream = Stream::open(node, token, path, request).await?;
+        if path == PIPELINE {
+            operation_code(&mut stream).await
+        } else {
+            stream.next().await.map(|()| Code::Ok)
+        }
+    };
+    answer.await.unwrap_or_else(|status| status.code())
+}
+
+async fn operation_code(pipeline: &mut Stream) -> Result<Code, tonic::Status> {
+    Ok(match pipeline.next::<v1::PipelineResponse>().await?.outcome {
+        Some(v1::pipeline_response::Outcome::Error(error)) => error.code.into(),
+        _ => Code::Ok,
+    })
+}
+
+/// Pauses node 3, deletes the user `old` and gives the role root to the user `new`.
+async fn change_users_without_node_3(cluster: &Cluster, root: &str) {
+    let node = cluster.node(1);
+    let auth = |method| format!("/etcdserverpb.Auth/{method}");
+    cluster.node(3).process().signal("STOP");
+    wait_until("a leader", async || code_of(node, root, &auth("AuthStatus"), &()).await == Code::Ok).await;
+    let delete = etcd::AuthUserDeleteRequest { name: "old".into() };
+    let grant = etcd::AuthUserGrantRoleRequest { user: "new".into(), role: "root".into() };
+    let (deleting, granting) = (auth("UserDelete"), auth("UserGrantRole"));
+    let codes = tokio::join!(code_of(node, root, &deleting, &delete), code_of(node, root, &granting, &grant));
+    assert_eq!(codes, (Code::Ok, Code::Ok));
+}
+
+#[tokio::test]
+async fn a_paused_node_obeys_the_changes_that_it_missed() {
+    tokio::task::LocalSet::new().run_until(pause_and_change()).await;
+}
+
+async fn pause_and_change() {
+    let mut cluster = Cluster::quick(3).await;
+    let users = ["user add root:root-secret", "user add old:old-secret", "user add new:new-secret"];
+    as_root(&cluster, &users).await;
+    as_root(&cluster, &["user grant-role old root", "auth enable"]).await;
+    let node = cluster.node(3);
+    let (root, old, new) =
+        (token_of(node, "root").await, token_of(node, "old").await, token_of(node, "new").await);
+    let operation = request_of(PIPELINE, "app/k", 0).expect("it names a key");
+    let mut pipeline = Stream::open(node, &old, PIPELINE, operation.clone()).await.expect("it is permitted");
+    assert_eq!(operation_code(&mut pipeline).await.ok(), Some(Code::Ok));
+    change_users_without_node_3(&cluster, &root).await;
+
+    // The requests wait in the sockets of the paused node.
+    let (shared, mut calls) = (std::rc::Rc::new(cluster), JoinSet::new());
+    for (path, token) in GUARDED.into_iter().flat_map(|path| [(path, old.clone()), (path, new.clone())]) {
+        let (cluster, is_old) = (shared.clone(), token == old);
+        calls.spawn_local(async move { (path, is_old, code_of_first(cluster.node(3), &token, path).await) });
+    }
+    pipeline.send(operation);
+    let credentials = Credentials::new("old", "old-secret");
+    let (login, ()) = tokio::join!(credentials.log_in(shared.node(3).channel()), async {
+        tokio::time::sleep(Duration::from_millis(300)).await;
+        shared.node(3).process().signal("CONT");
+    });
+    let mut wrong = calls.join_all().await;
+    wrong.retain(|(_, is_old, code)| match is_old {
+        true => *code != Code::Unauthenticated,
+        false => matches!(code, Code::Unauthenticated | Code::PermissionDenied),
+    });
+    assert!(wrong.is_empty(), "(method, by the deleted user, status): {wrong:#?}");
+    assert_eq!(operation_code(&mut pipeline).await.ok(), Some(Code::Unauthenticated));
+    assert!(login.is_err(), "{login:?}");
+
+    // Without a quorum, logins and stale reads continue, and a write is reported as not executed.
+    cluster = std::rc::Rc::into_inner(shared).expect("all calls have ended");
+    (1..=2).for_each(|id| cluster.kill(id));
+    let token = token_of(cluster.node(3), "new").await;
+    assert_eq!(stale_read(&cluster, 3, &token).await, Code::Ok);
+    let mut request = within(Duration::from_secs(2), put("app/k", "v"));
+    request.metadata_mut().insert("token", token.parse().expect("a token is ASCII"));
+    let refused = cluster.node(3).kv().put(request).await.expect_err("there is no quorum");
+    assert_eq!(refused.code(), Code::Unavailable, "{refused:?}");
 }
 
 #[tokio::test]
@@ -51,12 +165,16 @@ async fn every_node_enforces_the_policy_through_failures() {
     as_root(&cluster, &["user revoke-role app app"]).await;
     assert_all_nodes(&cluster, &token, Code::PermissionDenied).await;
 
-    // A wiped node can forward calls to the leaders before its own copy is back.
-    cluster.kill(3);
+    // A wiped node shows no status while it lacks the policy.
+    (2..=3).for_each(|id| cluster.kill(id));
     fs::remove_dir_all(&cluster.node(3).data_dir).expect("the node is stopped");
     start_with(&mut cluster, 3, &["--recover"]).await;
-    let early = code_of(cluster.node(3), "", GET, &get("app/k")).await;
-    assert!(matches!(early, Code::Unauthenticated | Code::Unavailable), "{early:?}");
+    wait_for(cluster.node(3), "/livez", 200, |_| true).await;
+    let status = cluster.node(3).cluster().status(within(Duration::from_secs(2), v1::StatusRequest {})).await;
+    assert_eq!(status.map(drop).map_err(|status| status.code()), Err(Code::Unavailable));
+    // It can forward calls to the leaders before its own copy is back.
+    cluster.start(2);
+    assert_eq!(code_of(cluster.node(3), "", GET, &get("app/k")).await, Code::Unauthenticated);
     cluster.node(3).process().wait_for_line("access control is on").await;
     assert_eq!(stale_read(&cluster, 3, &token).await, Code::PermissionDenied);
 }

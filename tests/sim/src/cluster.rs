@@ -462,7 +462,7 @@ impl Cluster {
         Some((env.clone(), NodeStore::new(env, runner, facts)))
     }
 
-    fn runner_at(
+    pub(crate) fn runner_at(
         &self,
         node: NodeId,
         core: usize,

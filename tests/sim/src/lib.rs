@@ -19,6 +19,7 @@
 //! | [`cluster`] | nodes of the product on simulated machines |
 //! | [`clerk`], [`workload`] | the product's Clerk, and the client workload |
 //! | [`keyspace`] | clients, watchers and checks of the ordered keyspace |
+//! | [`access`] | changes of the access policy, and calls through the product's edge that must obey them |
 //! | [`nemesis`], [`corruption`], [`old_copy`] | fault injection |
 //! | [`observer`] | invariants across nodes, checked during the run |
 //! | [`scenario`] | small clusters for tests that script each step |
@@ -29,6 +30,7 @@
 //!   hash.
 //! - After a crash, no task, timer or disk operation of the process runs, and it sends no packets.
 
+pub mod access;
 pub mod clerk;
 pub mod cluster;
 pub mod corruption;

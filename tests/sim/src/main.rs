@@ -31,6 +31,9 @@ struct Args {
     /// Run the clients of the ordered keyspace, with watches and leases.
     #[arg(long)]
     keyspace: bool,
+    /// Change the access policy, and check that every node obeys it.
+    #[arg(long)]
+    access: bool,
     /// Print every event to standard error.
     #[arg(long)]
     trace: bool,
@@ -44,6 +47,7 @@ fn main() -> ExitCode {
         disks_fill: args.full_disks,
         is_crowded: args.crowd,
         uses_keyspace: args.keyspace,
+        changes_policy: args.access,
         ..Options::default()
     };
     if let Some(name) = &args.planted_bug
@@ -78,7 +82,8 @@ fn main() -> ExitCode {
                 let disks = if args.full_disks { " --full-disks" } else { "" };
                 let crowd = if args.crowd { " --crowd" } else { "" };
                 let keyspace = if args.keyspace { " --keyspace" } else { "" };
-                let flags = format!("{bug}{disks}{crowd}{keyspace}");
+                let access = if args.access { " --access" } else { "" };
+                let flags = format!("{bug}{disks}{crowd}{keyspace}{access}");
                 println!("reproduce with: cargo run --profile sim -p sim -- --seed {seed}{flags}");
             }
         }

@@ -13,6 +13,7 @@ use distribkv::planted::Planted;
 use distribkv::route::place::system_group;
 use distribkv::shard::CoreStatus;
 
+use crate::access::AccessWorkload;
 use crate::cluster::{Cluster, ClusterConfig};
 use crate::disk::{Crash, DiskConfig};
 use crate::executor::{Stop, World, WorldConfig, WorldTime};
@@ -38,6 +39,8 @@ pub struct Options {
     pub is_crowded: bool,
     /// Whether most clients use the ordered keyspace, with watches and leases.
     pub uses_keyspace: bool,
+    /// Whether an administrator changes the access policy while a user calls every node.
+    pub changes_policy: bool,
     /// Whether the text of the trace is kept or printed.
     pub text: Text,
 }
@@ -64,6 +67,8 @@ pub enum Failure {
     Invariant(InvariantViolation),
     /// The client history is not linearizable, or a stream's operations are out of order.
     History(String),
+    /// A node did not obey the access policy.
+    Access(String),
     /// The cluster did not converge after all faults were healed.
     Stuck(String),
     /// The linearizability checker reached its state limit.
@@ -77,6 +82,7 @@ impl fmt::Display for Failure {
         match self {
             Self::Invariant(violation) => write!(f, "invariant violated: {violation}"),
             Self::History(explanation) => write!(f, "the client history is not linearizable:\n{explanation}"),
+            Self::Access(what) => write!(f, "the access policy is violated: {what}"),
             Self::Stuck(what) => write!(f, "the cluster did not converge after healing: {what}"),
             Self::Undecided(what) => write!(f, "the linearizability check is undecided: {what}"),
             Self::Damaged(what) => {
@@ -109,13 +115,16 @@ pub fn run(seed: u64, options: &Options) -> Result<Report, Failure> {
         world,
         cluster,
         keyspace: None,
+        access: None,
     };
     run.boot(&mut random);
     let workload = Workload::start(&run.world, &run.cluster, &workload_config);
     run.keyspace = options.uses_keyspace.then(|| KeyspaceWorkload::start(&run.world, &run.cluster));
+    run.access = options.changes_policy.then(|| AccessWorkload::start(&run.world, &run.cluster));
     run.inject_faults(&workload)?;
     run.nemesis.heal();
     run.keyspace.iter().for_each(KeyspaceWorkload::stop_writing);
+    run.access.iter().for_each(AccessWorkload::stop);
     run.converge(&workload)?;
     check_history(&workload)?;
     if let Some(keyspace) = &run.keyspace {
@@ -124,7 +133,8 @@ pub fn run(seed: u64, options: &Options) -> Result<Report, Failure> {
     let report = Report {
         trace_hash: run.world.trace().hash(),
         operations: workload.with_history(|history| history.operations().len())
-            + run.keyspace.as_ref().map_or(0, KeyspaceWorkload::operations),
+            + run.keyspace.as_ref().map_or(0, KeyspaceWorkload::operations)
+            + run.access.as_ref().map_or(0, AccessWorkload::operations),
         elapsed: Duration::from_micros(run.world.time().0),
         steps: run.world.steps(),
         lines: run.world.trace().lines(),
@@ -177,6 +187,9 @@ fn draw_workload(random: &mut Random, options: &Options) -> WorkloadConfig {
         pause_us_max: random.between(1000, 300_000),
         planted: options.planted,
     };
+    if options.changes_policy {
+        return WorkloadConfig { clients: 1, streams: 0, pause_us_max: 200_000, ..drawn };
+    }
     if options.uses_keyspace {
         return WorkloadConfig { clients: 1, streams: 0, ..drawn };
     }
@@ -191,6 +204,7 @@ struct Run {
     cluster: Cluster,
     nemesis: Nemesis,
     keyspace: Option<KeyspaceWorkload>,
+    access: Option<AccessWorkload>,
 }
 
 impl Run {
@@ -224,7 +238,11 @@ impl Run {
     fn converge(&mut self, workload: &Workload) -> Result<(), Failure> {
         let mut left = CONVERGENCE_TIME_MAX;
         let step = Duration::from_millis(250);
-        while !(workload.is_done() && self.replicas_agree() && self.unfinished_keyspace().is_none()) {
+        while !(workload.is_done()
+            && self.access.iter().all(AccessWorkload::is_done)
+            && self.replicas_agree()
+            && self.unfinished_keyspace().is_none())
+        {
             if left.is_zero() {
                 return Err(Failure::Stuck(self.describe(workload)));
             }
@@ -243,6 +261,7 @@ impl Run {
             let stop = self.world.run_until(next, || false);
             assert!(stop != Stop::Livelock, "livelock at {:?}: no time passes", self.world.time());
             self.cluster.check_invariants().map_err(Failure::Invariant)?;
+            self.access.iter().try_for_each(AccessWorkload::check).map_err(Failure::Access)?;
             if stop == Stop::Quiescent {
                 break;
             }
@@ -289,6 +308,7 @@ impl Run {
     fn describe(&self, workload: &Workload) -> String {
         let mut text = format!("clients done: {}\n", workload.is_done());
         text.extend(self.unfinished_keyspace().map(|what| format!("keyspace: {what}\n")));
+        text.extend(self.access.iter().map(|access| format!("administrator done: {}\n", access.is_done())));
         for node in self.cluster.nodes() {
             text +=
                 &format!("node {node}: up {} {:?}\n", self.cluster.is_up(node), self.cluster.ending(node));
