@@ -94,6 +94,13 @@ pub struct Node {
     pub peer_trusted_ca_file: Option<PathBuf>,
     /// Whether other nodes need a certificate. `peer_trusted_ca_file` implies it. Default false.
     pub peer_client_cert_auth: bool,
+    /// If not empty, the certificate of another node must have one of these common names.
+    pub peer_cert_allowed_cn: Vec<String>,
+    /// If not empty, the certificate of another node must be valid for one of these hosts.
+    pub peer_cert_allowed_hostname: Vec<String>,
+    /// Whether links with nodes that have no `peer_cert_file` use plain text. For turning TLS on or off with
+    /// rolling restarts. Default false.
+    pub peer_tls_optional: bool,
     /// Seconds after which a token from a login at this node expires. 1 to 31,536,000. Default 3600.
     #[serde(deserialize_with = "read::seconds")]
     pub auth_token_ttl_s: u64,
@@ -239,6 +246,9 @@ impl Default for Node {
             peer_key_file: None,
             peer_trusted_ca_file: None,
             peer_client_cert_auth: false,
+            peer_cert_allowed_cn: Vec::new(),
+            peer_cert_allowed_hostname: Vec::new(),
+            peer_tls_optional: false,
             auth_token_ttl_s: 3600,
             cores: "auto".into(),
             pin: true,

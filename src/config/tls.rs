@@ -12,6 +12,13 @@ pub(super) fn validate(node: &Node) -> Result<(), Invalid> {
     let peer_key = ("--peer-key-file", node.peer_key_file.is_some());
     let peer_ca = ("--peer-trusted-ca-file", node.peer_trusted_ca_file.is_some());
     let peer_auth = ("--peer-client-cert-auth", node.peer_client_cert_auth);
+    let common_names = ("--peer-cert-allowed-cn", &node.peer_cert_allowed_cn);
+    let hosts = ("--peer-cert-allowed-hostname", &node.peer_cert_allowed_hostname);
+    for (setting, names) in [common_names, hosts] {
+        if names.iter().any(String::is_empty) {
+            return Err(invalid(setting, "has an empty name"));
+        }
+    }
     for ((setting, is_set), (needed, is_needed_set)) in [
         (cert, key),
         (key, cert),
@@ -22,6 +29,9 @@ pub(super) fn validate(node: &Node) -> Result<(), Invalid> {
         (peer_key, peer_cert),
         (peer_ca, peer_cert),
         (peer_auth, peer_ca),
+        ((common_names.0, !common_names.1.is_empty()), peer_cert),
+        ((hosts.0, !hosts.1.is_empty()), peer_cert),
+        (("--peer-tls-optional", node.peer_tls_optional), peer_cert),
     ] {
         if is_set && !is_needed_set {
             return Err(invalid(setting, format!("needs {needed} as well")));

@@ -11,7 +11,7 @@
 //! Invariants:
 //! - The address stays bound from the check that it is free until the node listens on it.
 //! - Connections that have not identified themselves have their own limit and timeout, so they never keep
-//!   others out.
+//!   others out. Only the time that the node waits for a connection counts against it.
 //!
 //! This module does not know the first bytes of a peer: everything that is not HTTP is passed on.
 
@@ -25,14 +25,13 @@ use futures_lite::future::or;
 use glommio::io::PollableFd;
 use glommio::net::TcpStream;
 
-use super::handshakes::Handshakes;
+use super::handshakes::{Handshake, Handshakes, Room};
 use super::io::TcpIo;
 use super::protocol::Protocol;
 use super::store::Store;
 use super::{ClientInfo, Edge};
 use crate::env::Env;
 use crate::env::os::net::{BoundSocket, Sharing, adopt, has_unread};
-use crate::env::signal::Signal;
 
 /// The backlog of each listener: room for the clients that reconnect after a restart. The kernel lowers it to
 /// `net.core.somaxconn`.
@@ -43,6 +42,9 @@ const ACCEPTS_PER_TURN_MAX: usize = 64;
 
 /// How long an evicted connection is kept if its first bytes have just arrived.
 const LATE_BYTES_PAUSE: Duration = Duration::from_millis(100);
+
+/// The shortest time between two checks of a handshake's timeout, which stands still while the node signs.
+const TIMEOUT_CHECK_MIN: Duration = Duration::from_millis(10);
 
 /// Attempts to bind an address in use, 2 s in all: the listener of a killed process outlives it by some
 /// milliseconds.
@@ -188,10 +190,7 @@ impl<E: Env, S: Store> Edge<E, S> {
                 self.env().sleep(ACCEPT_PAUSE).await;
             }
             for _ in 0..ACCEPTS_PER_TURN_MAX {
-                if let Some(silent) = handshakes.make_room(self.env()).await {
-                    self.log_refusal("closing silent connections to accept new ones");
-                    tracing::debug!(?silent, "closed a silent connection");
-                }
+                self.make_room(&handshakes).await;
                 match listener.get_ref().accept() {
                     Ok((stream, from)) => {
                         self.start_handshake(adopt(stream), from, &handshakes, on_peer.clone())
@@ -209,6 +208,19 @@ impl<E: Env, S: Store> Edge<E, S> {
         }
     }
 
+    /// Waits until another connection fits.
+    async fn make_room(&self, handshakes: &Handshakes) {
+        loop {
+            let free = self.limits().connections_max.saturating_sub(self.connections());
+            match handshakes.make_room(free, self.env().now()) {
+                Room::Free => return,
+                Room::Full { retry_after } => {
+                    handshakes.changed.wait_until(self.env().sleep(retry_after)).await
+                }
+            }
+        }
+    }
+
     /// Starts a task that identifies a new connection and serves it.
     fn start_handshake(
         &self,
@@ -217,16 +229,15 @@ impl<E: Env, S: Store> Edge<E, S> {
         handshakes: &Rc<Handshakes>,
         on_peer: impl Fn(TcpIo) + 'static,
     ) {
-        let (number, evicted) = handshakes.begin(self.env().now());
-        let (edge, handshakes) = (self.clone(), Rc::clone(handshakes));
+        let (edge, handshake) = (self.clone(), handshakes.begin(self.env().now()));
         self.env().spawn(async move {
             let nodelay = stream.set_nodelay(true);
             let mut io = TcpIo::new(stream);
             let identified = match nodelay {
-                Ok(()) => edge.identify(&mut io, from.ip().to_canonical(), &evicted).await,
+                Ok(()) => edge.identify(&mut io, from.ip().to_canonical(), &handshake).await,
                 Err(_) => None,
             };
-            handshakes.end(number);
+            drop(handshake);
             let Some((protocol, info)) = identified else { return };
             match protocol {
                 Protocol::Http1 => Box::pin(edge.serve_http(io, info)).await,
@@ -242,15 +253,21 @@ impl<E: Env, S: Store> Edge<E, S> {
         &self,
         io: &mut TcpIo,
         from: IpAddr,
-        evicted: &Signal,
+        handshake: &Handshake,
     ) -> Option<(Protocol, ClientInfo)> {
         let socket = io.as_raw_fd();
-        let timeout = self.env().sleep(self.limits().handshake_timeout);
+        let remaining =
+            || self.limits().handshake_timeout.saturating_sub(handshake.silence(self.env().now()));
         let expired = async {
-            or(evicted.wait(), timeout).await;
-            // If bytes arrived while the executor was busy, the read below gets a chance to see them.
-            if has_unread(socket) {
-                self.env().sleep(LATE_BYTES_PAUSE).await;
+            while !handshake.is_evicted() && !remaining().is_zero() {
+                handshake.evicted.wait_until(self.env().sleep(remaining().max(TIMEOUT_CHECK_MIN))).await;
+                // If bytes arrived while the executor was busy, the read below gets a chance to see them.
+                if has_unread(socket) {
+                    self.env().sleep(LATE_BYTES_PAUSE).await;
+                }
+            }
+            if handshake.is_evicted() {
+                self.log_refusal("closing silent connections to accept new ones");
             }
             None
         };
@@ -258,6 +275,6 @@ impl<E: Env, S: Store> Edge<E, S> {
             self.inner.drain.begun().await;
             None
         };
-        or(self.negotiate(io, from), or(expired, drained)).await
+        or(self.negotiate(io, from, handshake), or(expired, drained)).await
     }
 }

@@ -1,7 +1,7 @@
 //! Decides how a new connection is served, and performs its TLS handshake.
 //!
 //! Invariants:
-//! - If links use TLS, only a handshake with the peer certificates leads to a link. Such a handshake never
+//! - If links must use TLS, only a handshake with the peer certificates leads to a link. Such a handshake never
 //!   leads to a client's service.
 //! - If clients use TLS, no request in plain text is executed.
 //! - A refused connection is sent the reason in its own protocol, and the reason is logged.
@@ -13,12 +13,13 @@ use std::rc::Rc;
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
+use super::handshakes::{Handshake, Stage};
 use super::io::TcpIo;
 use super::protocol::{Protocol, classify};
 use super::store::Store;
 use super::{ClientInfo, Edge, tls_required};
 use crate::env::Env;
-use crate::tls::{Expiry, NodeTls, PLAIN_TEXT_ALERT, Remote, TlsError};
+use crate::tls::{Expiry, NodeTls, PLAIN_TEXT_ALERT, Remote, TlsError, Turn};
 
 /// The most bytes that are read from a refused connection.
 const REFUSED_BYTES_MAX: u64 = 256 << 10;
@@ -48,10 +49,15 @@ impl<E: Env, S: Store> Edge<E, S> {
     }
 
     /// The protocol and the client of a connection. `None`: it has ended, or was refused.
-    pub(super) async fn negotiate(&self, io: &mut TcpIo, from: IpAddr) -> Option<(Protocol, ClientInfo)> {
+    pub(super) async fn negotiate(
+        &self,
+        io: &mut TcpIo,
+        from: IpAddr,
+        handshake: &Handshake,
+    ) -> Option<(Protocol, ClientInfo)> {
         let protocol = read_protocol(io).await?;
         if protocol == Protocol::Tls {
-            return Box::pin(self.negotiate_tls(io, from)).await;
+            return Box::pin(self.negotiate_tls(io, from, handshake)).await;
         }
         let needs_tls = if protocol == Protocol::Other { self.has_peer_tls() } else { self.has_client_tls() };
         if needs_tls {
@@ -61,9 +67,18 @@ impl<E: Env, S: Store> Edge<E, S> {
         Some((protocol, ClientInfo { address: Some(from), ..ClientInfo::default() }))
     }
 
-    async fn negotiate_tls(&self, io: &mut TcpIo, from: IpAddr) -> Option<(Protocol, ClientInfo)> {
+    async fn negotiate_tls(
+        &self,
+        io: &mut TcpIo,
+        from: IpAddr,
+        handshake: &Handshake,
+    ) -> Option<(Protocol, ClientInfo)> {
         let tls = self.inner.tls.borrow().clone();
-        let (session, remote) = match tls.accept(io).await {
+        let on_turn = |turn| {
+            let stage = if turn == Turn::Local { Stage::Signing } else { Stage::Tls };
+            handshake.enter(stage, self.env().now());
+        };
+        let (session, remote) = match tls.accept_reporting(io, on_turn).await {
             Ok(accepted) => accepted,
             Err(error) => {
                 // Connections that just end are not worth a log line.

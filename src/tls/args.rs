@@ -37,6 +37,24 @@ impl TlsArgs {
         self.or(Self { cacert: variable("CACERT"), cert: variable("CERT"), key: variable("KEY") })
     }
 
+    /// The warning for a client that uses plain text although a variable of etcdctl asks for TLS. These
+    /// variables are not followed, because they may describe another cluster, such as the source of an import.
+    #[must_use]
+    pub fn plain_text_warning(&self, scheme: Option<Scheme>) -> Option<String> {
+        let value = |name: &str| std::env::var_os(name).unwrap_or_default();
+        let mut names = ["ETCDCTL_CACERT", "ETCDCTL_CERT", "ETCDCTL_KEY"].into_iter();
+        let of_endpoints =
+            Some("ETCDCTL_ENDPOINTS").filter(|name| value(name).to_string_lossy().contains("https://"));
+        let name = names.find(|name| !value(name).is_empty()).or(of_endpoints)?;
+        (scheme.is_none() && self.files() == Files::default()).then(|| {
+            format!("connecting in plain text: {name} is only for etcdctl; use --cacert for TLS, or http://")
+        })
+    }
+
+    fn files(&self) -> Files {
+        Files { cert: self.cert.clone(), key: self.key.clone(), ca: self.cacert.clone() }
+    }
+
     /// Takes missing flags from `other`.
     #[must_use]
     pub fn or(self, other: Self) -> Self {
@@ -52,7 +70,7 @@ impl TlsArgs {
     /// # Errors
     /// As [`ClientTls::load`].
     pub fn load(&self, scheme: Option<Scheme>) -> Result<Option<ClientTls>, TlsError> {
-        let files = Files { cert: self.cert.clone(), key: self.key.clone(), ca: self.cacert.clone() };
+        let files = self.files();
         let is_on = scheme.map_or(files != Files::default(), |scheme| scheme == Scheme::Https);
         is_on.then(|| ClientTls::load(files)).transpose()
     }

@@ -1,32 +1,64 @@
 //! The fields of a certificate that rustls does not expose. Times are seconds since 1970.
 
+use std::net::IpAddr;
+
+use rustls::pki_types::CertificateDer;
+use x509_parser::extensions::GeneralName;
+use x509_parser::public_key::PublicKey;
 use x509_parser::time::ASN1Time;
-use x509_parser::x509::X509Version;
 
 use crate::env::os::time::unix_time_ms;
 
 pub(super) const DAY_SECONDS: u64 = 86_400;
 
+const RSA_BYTES_MIN: usize = 2048 / 8;
+const MALFORMED: &str = "the certificate is malformed";
+
+#[derive(Debug)]
 pub(super) struct Certificate {
-    /// `None` if the subject has no common name, or more than one.
+    /// The last common name of the subject, as in etcd.
     pub(super) common_name: Option<String>,
+    /// The hosts in `subjectAltName`, as openssl writes them. Only for messages.
+    pub(super) alt_names: Vec<String>,
+    /// The subject, the issuer and the public key in DER.
+    pub(super) subject: Vec<u8>,
+    pub(super) issuer: Vec<u8>,
+    pub(super) public_key: Vec<u8>,
+    /// Whether the key is RSA with less than 2048 bits.
+    pub(super) has_short_key: bool,
+    /// The purposes that `extendedKeyUsage` allows.
+    pub(super) allows_server: bool,
+    pub(super) allows_client: bool,
     pub(super) not_before: u64,
     pub(super) not_after: u64,
-    is_version_3: bool,
 }
 
 impl Certificate {
     pub(super) fn parse(der: &[u8]) -> Result<Self, String> {
-        let parsed = x509_parser::parse_x509_certificate(der);
-        let (_, parsed) = parsed.map_err(|error| format!("a certificate is malformed: {error}"))?;
-        let mut names = parsed.subject().iter_common_name();
-        let name = names.next().filter(|_| names.next().is_none()).and_then(|name| name.as_str().ok());
+        let (_, parsed) = x509_parser::parse_x509_certificate(der).map_err(|_| MALFORMED)?;
+        let name = parsed.subject().iter_common_name().last().and_then(|name| name.as_str().ok());
+        let alt_names = parsed.subject_alternative_name().ok().flatten();
+        let alt_names = alt_names.iter().flat_map(|names| &names.value.general_names);
+        let (allows_server, allows_client) = match parsed.extended_key_usage() {
+            Ok(Some(usage)) => {
+                (usage.value.any || usage.value.server_auth, usage.value.any || usage.value.client_auth)
+            }
+            Ok(None) => (true, true),
+            Err(_) => (false, false),
+        };
+        let key = parsed.public_key();
         let seconds = |time: ASN1Time| u64::try_from(time.timestamp()).unwrap_or(0);
         Ok(Self {
             common_name: name.filter(|name| !name.is_empty()).map(str::to_owned),
+            alt_names: alt_names.filter_map(host_of).collect(),
+            subject: parsed.subject().as_raw().to_vec(),
+            issuer: parsed.issuer().as_raw().to_vec(),
+            public_key: key.raw.to_vec(),
+            has_short_key: matches!(key.parsed(), Ok(PublicKey::RSA(rsa)) if rsa.modulus.len() < RSA_BYTES_MIN),
+            allows_server,
+            allows_client,
             not_before: seconds(parsed.validity().not_before),
             not_after: seconds(parsed.validity().not_after),
-            is_version_3: parsed.version() == X509Version::V3,
         })
     }
 
@@ -39,13 +71,29 @@ impl Certificate {
             let from = date(self.not_before);
             return Err(format!("the certificate is not valid before {from}; check the clock"));
         }
-        if !self.is_version_3 {
-            return Err("the certificate is not X.509 version 3; issue it with an extension, such as \
-                        subjectAltName or extendedKeyUsage"
-                .into());
-        }
         Ok(())
     }
+}
+
+fn host_of(name: &GeneralName<'_>) -> Option<String> {
+    match *name {
+        GeneralName::DNSName(name) => Some(format!("DNS:{}", name.escape_default())),
+        GeneralName::IPAddress(bytes) => {
+            let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
+            let address = v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()?;
+            Some(format!("IP:{address}"))
+        }
+        _ => None,
+    }
+}
+
+/// The earliest expiry in the future. Bundles often keep certificates that have expired.
+pub(super) fn next_expiry(certificates: &[CertificateDer<'_>]) -> Result<u64, String> {
+    let parsed = certificates.iter().filter_map(|der| Certificate::parse(der).ok());
+    let (times, now) = (parsed.map(|parsed| parsed.not_after).collect::<Vec<_>>(), now());
+    let last = times.iter().max().ok_or(MALFORMED)?;
+    let next = times.iter().copied().filter(|time| *time >= now).min();
+    next.ok_or_else(|| format!("the certificate expired on {}", date(*last)))
 }
 
 pub(super) fn now() -> u64 {

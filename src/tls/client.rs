@@ -9,12 +9,15 @@ use std::{fmt, io};
 use rustls::{ClientConfig, ProtocolVersion};
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use super::credentials::{KeyPair, Trust};
+use super::credentials::{KeyPair, client_config};
 use super::error::TlsError;
 use super::explain::Explainer;
+use super::fault::Holder;
 use super::files::{Contents, Files, Reloadable};
 use super::handshake::Handshake;
 use super::stream::Stream;
+use super::trust::Trust;
+use super::verifier::Verifier;
 use super::workers::Workers;
 
 /// The CA bundles of Debian, Red Hat, SUSE and Alpine.
@@ -33,13 +36,17 @@ const VERDICT_WAIT_MAX: Duration = Duration::from_millis(500);
 /// long-running program uses renewed certificates.
 #[derive(Clone)]
 pub struct ClientTls {
-    config: Arc<Reloadable<Arc<ClientConfig>>>,
+    loaded: Arc<Reloadable<Loaded>>,
+}
+
+struct Loaded {
+    config: Arc<ClientConfig>,
     explainer: Arc<Explainer>,
 }
 
 impl fmt::Debug for ClientTls {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("ClientTls").field(&self.explainer.files).finish()
+        f.debug_tuple("ClientTls").field(&self.loaded.current().explainer.files).finish()
     }
 }
 
@@ -51,8 +58,9 @@ impl ClientTls {
     /// A file is missing, invalid or expired.
     pub fn load(mut files: Files) -> Result<Self, TlsError> {
         files.ca = files.ca.or_else(system_cas);
-        let config = Arc::new(Reloadable::load(&files, Box::new(config_of))?);
-        Ok(Self { config, explainer: Arc::new(Explainer { remote: "server", files }) })
+        let for_build = files.clone();
+        let build = move |contents: &Contents| build(contents, &for_build);
+        Ok(Self { loaded: Arc::new(Reloadable::load(&files, Box::new(build))?) })
     }
 
     /// Performs the handshake on a connection to `address` (`host:port`). The caller limits the time.
@@ -64,11 +72,12 @@ impl ClientTls {
         mut io: IO,
         address: &str,
     ) -> io::Result<Stream<IO>> {
-        let config = Arc::clone(&self.config);
+        let loaded = Arc::clone(&self.loaded);
         // While the files are being replaced, the previous ones are used.
-        let _ = tokio::task::spawn_blocking(move || config.reload()).await;
-        let handshake = Handshake::new(&mut io, Workers::Caller, &self.explainer);
-        let mut session = handshake.connect(Arc::clone(&*self.config.current()), address).await?;
+        let _ = tokio::task::spawn_blocking(move || loaded.reload()).await;
+        let loaded = self.loaded.current();
+        let handshake = Handshake::new(&mut io, Workers::Caller, &loaded.explainer, drop);
+        let mut session = handshake.connect(Arc::clone(&loaded.config), address).await?;
         // In TLS 1.3, the client finishes before the server has checked its certificate. Without this wait,
         // a refusal would look like a lost request, whose outcome is unknown.
         if session.connection.protocol_version() == Some(ProtocolVersion::TLSv1_3) {
@@ -86,8 +95,13 @@ fn system_cas() -> Option<PathBuf> {
     named.or_else(|| SYSTEM_CAS.into_iter().map(PathBuf::from).find(|path| path.is_file()))
 }
 
-fn config_of(contents: &Contents) -> Result<Arc<ClientConfig>, TlsError> {
+fn build(contents: &Contents, files: &Files) -> Result<Loaded, TlsError> {
     let missing = || TlsError::new("this system has no CA certificates; name the CA's file (--cacert)");
     let trust = Trust::parse(contents.ca.as_ref().ok_or_else(missing)?)?;
-    Ok(trust.client_config(KeyPair::of(contents)?.as_ref(), b"h2"))
+    let own = KeyPair::of(contents, Holder::Client)?;
+    let own_fault = own.as_ref().and_then(KeyPair::unverifiable);
+    Ok(Loaded {
+        config: client_config(Verifier::new(trust, None), own.as_ref(), b"h2"),
+        explainer: Arc::new(Explainer { own_fault, ..Explainer::new("server", files.clone()) }),
+    })
 }

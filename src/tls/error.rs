@@ -5,15 +5,19 @@ use std::{fmt, io};
 
 /// A TLS failure that a retry does not fix. The text names the reason and the file.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct TlsError(String);
+pub struct TlsError {
+    text: String,
+    /// Whether the other side does not use TLS.
+    pub(super) is_plain_text: bool,
+}
 
 impl TlsError {
     pub(crate) fn new(text: impl Into<String>) -> Self {
-        Self(text.into())
+        Self { text: text.into(), is_plain_text: false }
     }
 
     pub(super) fn of_file(path: &Path, reason: impl fmt::Display) -> Self {
-        Self(format!("{}: {reason}", path.display()))
+        Self::new(format!("{}: {reason}", path.display()))
     }
 
     /// The TLS failure in the error of a connection. `None`: the network failed.
@@ -25,7 +29,7 @@ impl TlsError {
 
 impl fmt::Display for TlsError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "TLS: {}", self.0)
+        write!(f, "TLS: {}", self.text)
     }
 }
 

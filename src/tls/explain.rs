@@ -7,6 +7,7 @@ use rustls::{AlertDescription, CertificateError, Error, InvalidMessage};
 
 use super::certificate::date;
 use super::error::TlsError;
+use super::fault::{Fault, Fix, Holder};
 use super::files::Files;
 
 /// The facts about a connection that its errors mention.
@@ -16,29 +17,45 @@ pub(super) struct Explainer {
     pub(super) remote: &'static str,
     /// The files of this side.
     pub(super) files: Files,
+    /// Why a node would refuse the certificate of this client, if its form shows that.
+    pub(super) own_fault: Option<Fault>,
 }
 
 impl Explainer {
+    pub(super) fn new(remote: &'static str, files: Files) -> Self {
+        Self { remote, files, own_fault: None }
+    }
+
     pub(super) fn explain(&self, error: &Error) -> TlsError {
         let remote = self.remote;
-        TlsError::new(match error {
+        let is_plain_text = *error == Error::InvalidMessage(InvalidMessage::InvalidContentType);
+        let mut explained = TlsError::new(match error {
             Error::InvalidCertificate(fault) => format!("the {remote}'s certificate {}", self.fault(fault)),
             Error::NoCertificatesPresented => {
                 format!("the {remote} sent no certificate; it needs one of a CA in {}", name(&self.files.ca))
             }
             Error::AlertReceived(alert) => self.alert(*alert),
-            Error::InvalidMessage(InvalidMessage::InvalidContentType) => {
-                format!("the {remote} sent plain text: it does not use TLS")
+            _ if is_plain_text => format!("the {remote} sent plain text: it does not use TLS"),
+            Error::PeerIncompatible(_) => {
+                format!("the {remote} supports no version, cipher or type of key that this side has")
             }
-            Error::PeerIncompatible(reason) => {
-                format!("the {remote} offers no supported version or cipher of TLS 1.2 or 1.3 ({reason:?})")
+            Error::NoApplicationProtocol => format!("the {remote} offers neither HTTP/2 nor HTTP/1 (ALPN)"),
+            Error::DecryptError => format!("a record of the {remote} cannot be decrypted"),
+            Error::General(text) => text.clone(),
+            Error::FailedToGetCurrentTime | Error::FailedToGetRandomBytes | Error::EncryptError => {
+                error.to_string()
             }
-            other => other.to_string(),
-        })
+            // The texts of the other errors contain the names of Rust types.
+            _ => format!("the {remote} sent a malformed or unexpected message"),
+        });
+        explained.is_plain_text = is_plain_text;
+        explained
     }
 
     /// Continues the sentence "the certificate …".
     pub(super) fn fault(&self, fault: &CertificateError) -> String {
+        let holder = if self.remote == "client" { Holder::Client } else { Holder::Node };
+        let reissue = Fix::Certificate.advice(holder);
         match fault {
             CertificateError::UnknownIssuer | CertificateError::BadSignature => {
                 format!("is not signed by a CA in {}", name(&self.files.ca))
@@ -51,19 +68,18 @@ impl Explainer {
             }
             CertificateError::NotValidForNameContext { expected, presented } => {
                 let (host, names) = (expected.to_str(), presented.join(", "));
-                format!("is not valid for the host {host}: its subjectAltName has [{names}]")
+                format!("is not valid for the host {host}: its subjectAltName has [{names}]{reissue}")
             }
             CertificateError::InvalidPurposeContext { required, .. } => {
-                format!("does not allow {required} in its extendedKeyUsage")
+                format!("does not allow {required} in its extendedKeyUsage{reissue}")
             }
             CertificateError::ApplicationVerificationFailure => {
                 "is not that of a node: it is not a server certificate for any host in --peers".into()
             }
-            // rustls does not export the type of this error.
-            CertificateError::Other(other) if format!("{other:?}").contains("CaUsedAsEndEntity") => {
-                "is that of a CA; issue one with basicConstraints=CA:FALSE".into()
+            CertificateError::Other(other) if let Some(fault) = other.0.downcast_ref::<Fault>() => {
+                fault.describe(holder)
             }
-            other => format!("is invalid: {other}"),
+            _ => "is invalid".into(),
         }
     }
 
@@ -79,10 +95,17 @@ impl Explainer {
             AlertDescription::CertificateExpired => "it has expired, or is not valid yet",
             AlertDescription::UnsupportedCertificate => "its extendedKeyUsage does not allow this use",
             AlertDescription::AccessDenied => "it is not a server certificate for any host in --peers",
-            AlertDescription::BadCertificate | AlertDescription::CertificateUnknown => {
-                "it is not trusted, or not valid for this host name"
+            AlertDescription::BadCertificate => "it is not trusted, or not valid for this host name",
+            AlertDescription::CertificateUnknown => match &self.own_fault {
+                Some(fault) => &format!("it {}", fault.describe(Holder::Client)),
+                None => &format!("the log of the {remote} has the reason"),
+            },
+            AlertDescription::HandshakeFailure
+            | AlertDescription::ProtocolVersion
+            | AlertDescription::InsufficientSecurity => {
+                return format!("the {remote} supports no version, cipher or type of key that this side has");
             }
-            other => return format!("the {remote} ended the connection with the alert {other:?}"),
+            other => return format!("the {remote} ended the connection with the alert {}", u8::from(other)),
         };
         format!("the {remote} refused the certificate {}: {reason}", name(&self.files.cert))
     }

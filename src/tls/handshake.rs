@@ -4,6 +4,7 @@
 use std::io;
 use std::sync::Arc;
 
+use futures_lite::future::or;
 use rustls::pki_types::ServerName;
 use rustls::server::{Accepted, AcceptedAlert, Acceptor};
 use rustls::{ClientConfig, ClientConnection, Connection, ServerConfig};
@@ -26,18 +27,28 @@ pub(super) fn server_name(address: &str) -> Result<ServerName<'static>, TlsError
     ServerName::try_from(name.to_owned()).map_err(invalid)
 }
 
-/// A handshake on a connection.
-pub(super) struct Handshake<'a, IO> {
+/// The side that a handshake waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Turn {
+    /// The workers of this side.
+    Local,
+    /// The other side.
+    Remote,
+}
+
+/// A handshake on a connection. It starts with the turn of the other side.
+pub(super) struct Handshake<'a, IO, F> {
     io: &'a mut IO,
     /// Received bytes that rustls has not taken yet.
     input: Vec<u8>,
     pub(super) workers: Workers,
     pub(super) explainer: Arc<Explainer>,
+    on_turn: F,
 }
 
-impl<'a, IO: AsyncRead + AsyncWrite + Unpin> Handshake<'a, IO> {
-    pub(super) fn new(io: &'a mut IO, workers: Workers, explainer: &Arc<Explainer>) -> Self {
-        Self { io, input: Vec::new(), workers, explainer: Arc::clone(explainer) }
+impl<'a, IO: AsyncRead + AsyncWrite + Unpin, F: Fn(Turn)> Handshake<'a, IO, F> {
+    pub(super) fn new(io: &'a mut IO, workers: Workers, explainer: &Arc<Explainer>, on_turn: F) -> Self {
+        Self { io, input: Vec::new(), workers, explainer: Arc::clone(explainer), on_turn }
     }
 
     /// The client's side.
@@ -65,7 +76,12 @@ impl<'a, IO: AsyncRead + AsyncWrite + Unpin> Handshake<'a, IO> {
 
     /// The rest of the server's side.
     pub(super) async fn accept(mut self, hello: Accepted, config: Arc<ServerConfig>) -> io::Result<Session> {
-        match self.workers.run(|| hello.into_connection(config).map_err(Box::new)).await? {
+        (self.on_turn)(Turn::Local);
+        let signed = self.workers.run(|| hello.into_connection(config).map_err(Box::new));
+        // Under overload, signatures for clients that have given up would delay all others past their timeouts.
+        let signed = or(signed, fail_if_closed(self.io, &mut self.input)).await?;
+        (self.on_turn)(Turn::Remote);
+        match signed {
             Ok(connection) => self.finish(Box::new(connection.into())).await,
             Err(failed) => {
                 let (error, alert) = *failed;
@@ -83,8 +99,10 @@ impl<'a, IO: AsyncRead + AsyncWrite + Unpin> Handshake<'a, IO> {
                 taken => drop(self.input.drain(..taken)),
             }
             let processed;
+            (self.on_turn)(Turn::Local);
             (processed, connection) =
                 self.workers.run(move || (connection.process_new_packets(), connection)).await?;
+            (self.on_turn)(Turn::Remote);
             // After an error, this sends the alert.
             let sent = self.send(&mut connection).await;
             processed.map_err(|error| self.explainer.explain(&error))?;
@@ -119,6 +137,16 @@ impl<'a, IO: AsyncRead + AsyncWrite + Unpin> Handshake<'a, IO> {
         }
         self.explainer.explain(error).into()
     }
+}
+
+/// Completes only if the connection ends. Appends received bytes to `input`, and stops reading if that is full.
+async fn fail_if_closed<T>(io: &mut (impl AsyncRead + Unpin), input: &mut Vec<u8>) -> io::Result<T> {
+    while input.len() < READ_BYTES {
+        if io.read_buf(input).await? == 0 {
+            return Err(closed());
+        }
+    }
+    std::future::pending().await
 }
 
 fn closed() -> io::Error {

@@ -12,6 +12,10 @@
 //! - Sessions are never resumed, so every connection is verified against the current CAs and the current
 //!   time.
 //! - Every error names its reason and the local file that is involved.
+//! - A node starts no thread for a connection.
+//!
+//! `verifier` and `trust` decide which certificates are accepted, and webpki verifies them. It cannot verify
+//! X.509 version 1 and critical `certificatePolicies`; `fault` has the messages for such forms.
 //!
 //! Not supported: revocation lists, encrypted keys, and a choice of cipher suites.
 
@@ -22,13 +26,15 @@ mod client;
 mod credentials;
 mod error;
 mod explain;
+mod fault;
 mod files;
 mod handshake;
 mod node;
-mod peer_verifier;
 mod pem;
 mod reload;
 mod stream;
+mod trust;
+mod verifier;
 mod workers;
 
 pub use args::TlsArgs;
@@ -36,7 +42,8 @@ pub use authority::{Authority, Issued, Subject};
 pub use client::ClientTls;
 pub use error::TlsError;
 pub use files::Files;
-pub use node::{Expiry, NodeOptions, NodeTls, Remote};
+pub(crate) use handshake::Turn;
+pub use node::{Expiry, NodeOptions, NodeTls, PeerPolicy, Remote};
 pub use reload::start_reloading;
 pub use stream::{Session, Stream};
 

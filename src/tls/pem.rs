@@ -20,18 +20,25 @@ pub(super) fn certificates(bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>,
 /// The first private key of a file: PKCS#1, PKCS#8 or SEC1.
 pub(super) fn private_key(bytes: &[u8]) -> Result<PrivateKeyDer<'static>, String> {
     let text = normalized(bytes)?;
-    PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|error| {
+    let labelled = PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|error| {
         if text.contains("BEGIN ENCRYPTED PRIVATE KEY") || text.contains("Proc-Type: 4,ENCRYPTED") {
             return "the key is encrypted; decrypt it with `openssl pkey -in FILE -out NEW`".into();
         }
         describe(&error, "private key", &text)
-    })
+    })?;
+    // The contents decide the format: some tools write PKCS#8 under the label of PKCS#1.
+    Ok(PrivateKeyDer::try_from(labelled.secret_der().to_vec()).unwrap_or(labelled))
 }
 
 fn normalized(bytes: &[u8]) -> Result<String, String> {
     let text = String::from_utf8_lossy(without_mark(bytes)?);
     if bytes.starts_with(DER_PREFIX) && !text.contains("-----BEGIN") {
-        return Err("the file is binary (DER or PKCS#12); convert it to PEM with openssl".into());
+        return Err(
+            "the file is binary; convert a certificate with `openssl x509 -inform DER -in FILE -out \
+                    NEW`, a key with `openssl pkey -inform DER -in FILE -out NEW`, and PKCS#12 with `openssl \
+                    pkcs12 -noenc -in FILE -out NEW`"
+                .into(),
+        );
     }
     // Concatenated files may have a mark each, and no final newline.
     let text = text.replace('\u{feff}', "").replace("----------BEGIN", "-----\n-----BEGIN");

@@ -1,4 +1,4 @@
-//! The thread that reloads the certificates of a node, and warns before they expire.
+//! The thread that reloads the certificates of a node, and warns about weaknesses and expiries.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,9 +26,13 @@ pub fn start_reloading(tls: &NodeTls) -> io::Result<()> {
     if watched.is_empty() {
         return Ok(());
     }
+    let (tls, mut logged) = (tls.clone(), Vec::new());
     let run = move || {
         loop {
             watched.iter_mut().for_each(|(side, reports)| check(side, reports));
+            let warnings = tls.warnings();
+            warnings.iter().filter(|new| !logged.contains(*new)).for_each(|new| tracing::warn!("{new}"));
+            logged = warnings;
             thread::sleep(CHECK_INTERVAL);
         }
     };

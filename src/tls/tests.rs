@@ -4,18 +4,22 @@ use std::fs;
 use std::io;
 use std::os::unix::fs::symlink;
 use std::sync::Arc;
+use std::time::Duration;
 
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
+use rustls::pki_types::UnixTime;
 use rustls::sign::CertifiedKey;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
 
-use super::certificate::Certificate;
-use super::credentials::{KeyPair, Trust, provider};
+use super::certificate::{Certificate, DAY_SECONDS};
+use super::credentials::{KeyPair, client_config, provider};
 use super::explain::Explainer;
 use super::handshake::Handshake;
 use super::node::PEER_PROTOCOL;
+use super::trust::{Presented, Purpose, Trust};
+use super::verifier::Verifier;
 use super::workers::Workers;
 use super::*;
 
@@ -73,16 +77,15 @@ impl Pki {
             let certified = CertifiedKey::from_der(chain, key, &provider()).expect("a pair");
             KeyPair { certified: Arc::new(certified), not_after: 0 }
         });
-        let mut roots = rustls::RootCertStore::empty();
-        roots.add_parsable_certificates(pem::certificates(self.ca.pem().as_bytes()).expect("PEM"));
-        let config = Trust { roots: Arc::new(roots), not_after: 0 }.client_config(own.as_ref(), protocol);
+        let trust = Trust::of_pem(self.ca.pem().as_bytes()).expect("a CA");
+        let config = client_config(Verifier::new(trust, None), own.as_ref(), protocol);
         let files = if own.is_some() { self.files("own") } else { Files::default() };
         let (near, far) = duplex(1 << 16);
         let client = async {
-            let (mut stream, explainer) =
-                (Stream::plain(near), Arc::new(Explainer { remote: "server", files }));
-            let session =
-                Handshake::new(&mut stream, Workers::Caller, &explainer).connect(config, "kv1:1").await?;
+            let (mut stream, explainer) = (Stream::plain(near), Arc::new(Explainer::new("server", files)));
+            let session = Handshake::new(&mut stream, Workers::Caller, &explainer, drop)
+                .connect(config, "kv1:1")
+                .await?;
             stream.encrypt(session);
             stream.read_u8().await
         };
@@ -171,6 +174,66 @@ async fn only_the_certificate_of_a_node_opens_a_link() {
     }
     let second = pki.issue(Subject { hosts: &["fe80::2"], ..NODE });
     assert_eq!(pki.present(Some(second), PEER_PROTOCOL).await.1.expect("a node"), Remote::Peer);
+}
+
+#[test]
+fn a_ca_is_trusted_only_between_its_dates() {
+    let key = rcgen::KeyPair::generate().expect("a key");
+    let ca_for = |first_year, last_year| {
+        let mut params = rcgen::CertificateParams::default();
+        params.distinguished_name.push(rcgen::DnType::CommonName, "ca");
+        params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+        params.not_before = rcgen::date_time_ymd(first_year, 1, 1);
+        params.not_after = rcgen::date_time_ymd(last_year, 1, 1);
+        params
+    };
+    let issuer = rcgen::Issuer::new(ca_for(2000, 3000), &key);
+    let leaf = rcgen::CertificateParams::default().signed_by(&key, &issuer).expect("a certificate");
+    let [first, renewed] = [3000, 3200].map(|year| ca_for(2000, year).self_signed(&key).expect("a CA"));
+    let verify = |cas: String, leaf: &rcgen::Certificate, year: u64| {
+        let now = UnixTime::since_unix_epoch(Duration::from_secs((year - 1970) * 365 * DAY_SECONDS));
+        let presented = Presented { leaf: leaf.der(), intermediates: &[], now };
+        let trust = Trust::of_pem(cas.as_bytes()).expect("valid CAs");
+        let verified =
+            trust.verify(presented, Purpose::Client, provider().signature_verification_algorithms.all);
+        verified.map_err(|fault| Explainer::new("client", Files::default()).fault(&fault))
+    };
+    for certificate in [&leaf, &first] {
+        assert_eq!(verify(first.pem(), certificate, 2900), Ok(()));
+        assert_fails(verify(first.pem(), certificate, 1990), "is not valid before 2000-01-01");
+        assert_fails(verify(first.pem(), certificate, 3100), "expired on 3000-01-01");
+    }
+    assert_eq!(verify(first.pem() + &renewed.pem(), &leaf, 3100), Ok(()));
+}
+
+#[test]
+fn a_shared_ca_without_allowed_names_is_reported() {
+    let (pki, other) = (Pki::new(), Pki::new());
+    let warnings = |options, policy| NodeTls::load_with(options, policy).expect("valid files").warnings();
+    assert!(warnings(pki.options(), PeerPolicy::default()).concat().contains("share a CA"));
+    let separate = NodeOptions { clients: other.files("node"), ..pki.options() };
+    assert_eq!(warnings(separate, PeerPolicy::default()), [""; 0]);
+    let by_host = PeerPolicy { allowed_hosts: vec!["node.example".into()], ..PeerPolicy::default() };
+    assert_eq!(warnings(pki.options(), by_host), [""; 0]);
+}
+
+#[tokio::test]
+async fn a_client_that_gives_up_does_not_wait_for_the_workers() {
+    let pki = Pki::new();
+    let trust = Trust::of_pem(pki.ca.pem().as_bytes()).expect("a CA");
+    let config = client_config(Verifier::new(trust, None), None, b"h2");
+    let mut client = rustls::ClientConnection::new(config, "kv1".try_into().expect("a name")).expect("TLS");
+    let mut hello = Vec::new();
+    client.write_tls(&mut hello).expect("a hello");
+    // No thread takes jobs from this queue.
+    let (jobs, _queue) = std::sync::mpsc::channel();
+    let mut node = pki.node();
+    Arc::get_mut(node.clients.as_mut().expect("TLS is on")).expect("one owner").workers = Workers::Pool(jobs);
+    let turns = std::cell::RefCell::new(Vec::new());
+    let mut io = tokio::io::join(&hello[..], Vec::new());
+    let accepted = node.accept_reporting(&mut io, |turn| turns.borrow_mut().push(turn));
+    assert_fails(futures_lite::future::poll_once(accepted).await.expect("no wait"), "was closed");
+    assert_eq!(turns.take(), [Turn::Local]);
 }
 
 #[test]

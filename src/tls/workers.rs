@@ -1,64 +1,71 @@
 //! The threads for the cryptography of handshakes. A signature takes up to milliseconds, in which an executor
 //! could serve hundreds of calls. The threads are separate from those of `env::ring::blocking`, which the
-//! disks need, and exist only while there are handshakes.
+//! disks need. They start with the node, because a limit on threads may forbid it later.
 //!
 //! The callers bound the queue: a connection has one job at a time, and the job of a closed connection is
 //! skipped.
 
-use std::io;
-use std::sync::LazyLock;
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::{io, thread};
 
-use tokio::runtime::{Builder, Runtime};
 use tokio::sync::oneshot;
 
 use crate::env::os::cpu;
 
-/// The most threads of each pool.
-const THREADS_MAX: usize = 2;
+/// The threads of each pool.
+const THREADS: usize = 2;
 
-static FOR_CLIENTS: LazyLock<Runtime> = LazyLock::new(|| pool("tls-clients"));
-static FOR_PEERS: LazyLock<Runtime> = LazyLock::new(|| pool("tls-peers"));
+type Job = Box<dyn FnOnce() + Send>;
 
 /// Where the steps of a handshake run.
-#[derive(Clone, Copy)]
+#[derive(Clone)]
 pub(super) enum Workers {
     /// On the calling thread: for client programs.
     Caller,
-    /// On the pool for the clients of a node.
-    Clients,
-    /// On the pool for links, so that a burst of clients does not keep a restarted node from its peers.
-    Peers,
+    /// On threads that end when the last clone is dropped.
+    Pool(Sender<Job>),
 }
 
 impl Workers {
+    /// Starts a pool. If the system refuses all its threads, the callers do the work.
+    pub(super) fn start(name: &str) -> Self {
+        let (sender, jobs) = channel();
+        let jobs = Arc::new(Mutex::new(jobs));
+        let mut workers = Self::Caller;
+        for _ in 0..THREADS {
+            let jobs = Arc::clone(&jobs);
+            match thread::Builder::new().name(name.into()).spawn(move || work(&jobs)) {
+                Ok(_) => workers = Self::Pool(sender.clone()),
+                Err(error) => tracing::warn!("cannot start a thread {name}, continuing without it: {error}"),
+            }
+        }
+        workers
+    }
+
     pub(super) async fn run<T: Send + 'static>(
-        self,
+        &self,
         job: impl FnOnce() -> T + Send + 'static,
     ) -> io::Result<T> {
-        let pool = match self {
-            Self::Caller => return Ok(job()),
-            Self::Clients => &FOR_CLIENTS,
-            Self::Peers => &FOR_PEERS,
-        };
+        let Self::Pool(jobs) = self else { return Ok(job()) };
         let (sender, result) = oneshot::channel();
-        pool.spawn_blocking(move || {
+        // If the threads have panicked, the job is dropped, and `result` fails.
+        let _ = jobs.send(Box::new(move || {
             if !sender.is_closed() {
                 // Fails if the connection was closed meanwhile.
                 let _ = sender.send(job());
             }
-        });
+        }));
         result.await.map_err(io::Error::other)
     }
 }
 
-fn pool(name: &str) -> Runtime {
-    Builder::new_current_thread()
-        .thread_name(name)
-        .max_blocking_threads(THREADS_MAX)
-        .on_thread_start(|| {
-            cpu::unpin();
-            cpu::lower_priority();
-        })
-        .build()
-        .expect("a runtime without drivers asks the kernel for nothing")
+fn work(jobs: &Mutex<Receiver<Job>>) {
+    cpu::unpin();
+    cpu::lower_priority();
+    // A closure, so that the lock is released before the job runs.
+    let next = || jobs.lock().unwrap_or_else(PoisonError::into_inner).recv();
+    while let Ok(job) = next() {
+        job();
+    }
 }

@@ -6,6 +6,7 @@ use std::fs;
 use std::io::{Read as _, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
+use std::sync::Arc;
 use std::time::Duration;
 
 use distribkv::admission::{HELLO_BYTES, VERDICT_BYTES};
@@ -14,6 +15,7 @@ use distribkv::host::frame::MAGIC;
 use distribkv::http2::frame::PREFACE;
 use distribkv::tls::{Authority, ClientTls, Files, Subject};
 use distribkv::wire::v1::kv_client::KvClient;
+use rustls::crypto::aws_lc_rs;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tempfile::TempDir;
@@ -21,6 +23,11 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 use crate::processes::{Cluster, Exit, Process, WAIT_MAX, free_port, get, new_dir, put};
+
+mod bursts;
+mod forms;
+mod peers;
+mod variables;
 
 const NODE: Subject<'_> = Subject { name: "node", hosts: &["127.0.0.1"], days: 90 };
 const CLIENT: Subject<'_> = Subject { name: "client", hosts: &[], days: 90 };
@@ -235,23 +242,42 @@ async fn nodes_with_other_tls_settings_get_no_link() {
     }
 }
 
-/// Sends bytes with the node's certificate, and returns all bytes of the answer.
+type Failure = Box<dyn std::error::Error>;
+type RawStream = rustls::StreamOwned<rustls::ClientConnection, std::net::TcpStream>;
+
+/// A client with the certificate of this name, which offers these protocols.
+fn raw_config(pki: &Pki, name: &str, protocols: &[&str]) -> Result<Arc<rustls::ClientConfig>, Failure> {
+    let file = |name: &str, extension| pki.dir.path().join(name).with_extension(extension);
+    let mut roots = rustls::RootCertStore::empty();
+    roots.add(CertificateDer::from_pem_slice(pki.ca.pem().as_bytes())?)?;
+    let chain = vec![CertificateDer::from_pem_file(file(name, "crt"))?];
+    let mut config = rustls::ClientConfig::builder_with_provider(aws_lc_rs::default_provider().into())
+        .with_safe_default_protocol_versions()?
+        .with_root_certificates(roots)
+        .with_client_auth_cert(chain, PrivateKeyDer::from_pem_file(file(name, "key"))?)?;
+    config.alpn_protocols = protocols.iter().map(|name| name.as_bytes().to_vec()).collect();
+    Ok(config.into())
+}
+
+/// Connects, and sends the first message of the handshake.
+fn begin_handshake(config: Arc<rustls::ClientConfig>, address: &str) -> Result<RawStream, Failure> {
+    let connection = rustls::ClientConnection::new(config, "127.0.0.1".try_into()?)?;
+    let mut stream = rustls::StreamOwned::new(connection, std::net::TcpStream::connect(address)?);
+    stream.sock.set_read_timeout(Some(WAIT_MAX))?;
+    stream.sock.set_nodelay(true)?;
+    stream.conn.write_tls(&mut stream.sock)?;
+    Ok(stream)
+}
+
+/// Sends bytes with the certificate of this name, and returns all bytes of the answer.
 fn exchange(
     pki: &Pki,
+    name: &str,
     address: &str,
     protocols: &[&str],
     request: &[u8],
-) -> Result<Vec<u8>, Box<dyn std::error::Error>> {
-    let file = |name| pki.dir.path().join(name);
-    let mut roots = rustls::RootCertStore::empty();
-    roots.add(CertificateDer::from_pem_file(file("ca.crt"))?)?;
-    let chain = vec![CertificateDer::from_pem_file(file("node.crt"))?];
-    let builder = rustls::ClientConfig::builder().with_root_certificates(roots);
-    let mut config = builder.with_client_auth_cert(chain, PrivateKeyDer::from_pem_file(file("node.key"))?)?;
-    config.alpn_protocols = protocols.iter().map(|name| name.as_bytes().to_vec()).collect();
-    let connection = rustls::ClientConnection::new(config.into(), "127.0.0.1".try_into()?)?;
-    let mut stream = rustls::StreamOwned::new(connection, std::net::TcpStream::connect(address)?);
-    stream.sock.set_read_timeout(Some(WAIT_MAX))?;
+) -> Result<Vec<u8>, Failure> {
+    let mut stream = begin_handshake(raw_config(pki, name, protocols)?, address)?;
     stream.write_all(request)?;
     let mut answer = Vec::new();
     // A refused connection ends with an error.
@@ -264,7 +290,8 @@ async fn the_offered_protocols_separate_clients_from_links() {
     let pki = Pki::new();
     let cluster = pki.cluster(1, &[FOR_CLIENTS, FOR_PEERS].concat()).await;
     let address = &cluster.node(1).address;
-    let send = |protocols: &[&str], bytes: &[u8]| exchange(&pki, address, protocols, bytes).expect("TLS");
+    let send =
+        |protocols: &[&str], bytes: &[u8]| exchange(&pki, "node", address, protocols, bytes).expect("TLS");
     let hello = [&MAGIC[..], &[0; HELLO_BYTES]].concat();
     let page = b"GET /metrics HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n";
     for protocols in [&["h2", "http/1.1"][..], &[]] {
@@ -313,6 +340,10 @@ async fn a_node_with_wrong_files_does_not_start() {
         ("--cert-file node.crt", "--cert-file: needs --key-file"),
         ("--client-cert-auth=true", "needs --trusted-ca-file"),
         ("--peer-cert-file node.crt --peer-key-file node.key", "needs --peer-trusted-ca-file"),
+        ("--peer-cert-allowed-cn node", "--peer-cert-allowed-cn: needs --peer-cert-file"),
+        ("--peer-cert-allowed-cn=", "--peer-cert-allowed-cn: has an empty name"),
+        ("--peer-tls-optional", "--peer-tls-optional: needs --peer-cert-file"),
+        (&format!("{FOR_PEERS} --peer-cert-allowed-hostname a:1"), "is no host name"),
         ("--config node.toml", "client.key: the key does not match the first certificate in node.crt"),
         ("--config node.toml --key-file none.key", "none.key: No such file"),
         ("--cert-file old.crt --key-file old.key", "old.crt: the certificate expired on"),

@@ -3,10 +3,14 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use distribkv::config::{Node, Settings};
+use distribkv::config::{Invalid, Node, Settings};
 use distribkv::host::exit::Exit;
 use distribkv::input::path;
-use distribkv::tls::{Files, NodeOptions, NodeTls, start_reloading};
+use distribkv::tls::{Files, NodeOptions, NodeTls, PeerPolicy, start_reloading};
+
+use variables::Variables;
+
+mod variables;
 
 /// The TLS flags of a node.
 #[derive(Debug, Default, clap::Args)]
@@ -26,7 +30,7 @@ pub struct TlsFlags {
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     client_cert_auth: Option<bool>,
     /// Certificate for the links between nodes (PEM), valid as server and as client for this node's host in
-    /// --peers. All nodes must then use TLS.
+    /// --peers. All nodes must then use TLS; see --peer-tls-optional.
     #[arg(long, value_name = "FILE", value_parser = path::parser(), help_heading = "TLS")]
     peer_cert_file: Option<PathBuf>,
     /// Private key of --peer-cert-file (PEM, not encrypted).
@@ -39,11 +43,24 @@ pub struct TlsFlags {
     #[arg(long, value_name = "BOOL", help_heading = "TLS")]
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     peer_client_cert_auth: Option<bool>,
+    /// Accept only other nodes whose certificate has one of these common names.
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',', help_heading = "TLS")]
+    peer_cert_allowed_cn: Option<Vec<String>>,
+    /// Accept only other nodes whose certificate is valid for one of these host names or IP addresses.
+    #[arg(long, value_name = "HOST,...", value_delimiter = ',', help_heading = "TLS")]
+    peer_cert_allowed_hostname: Option<Vec<String>>,
+    /// Use plain text with nodes that have no --peer-cert-file. To turn on TLS between nodes, restart them one
+    /// by one with the peer files and this flag, then again without it. Until then, links are not protected.
+    #[arg(long, value_name = "BOOL", help_heading = "TLS")]
+    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    peer_tls_optional: Option<bool>,
 }
 
 impl TlsFlags {
-    /// Overrides the settings from files. The flags bypass TOML, because a path need not be UTF-8.
+    /// Completes the settings from files with etcd's variables, and overrides both. The flags bypass TOML,
+    /// because a path need not be UTF-8.
     pub fn apply(&self, node: &mut Node) {
+        Variables::of_process().apply(node);
         for (flag, setting) in [
             (&self.cert_file, &mut node.cert_file),
             (&self.key_file, &mut node.key_file),
@@ -56,12 +73,35 @@ impl TlsFlags {
         }
         node.client_cert_auth = self.client_cert_auth.unwrap_or(node.client_cert_auth);
         node.peer_client_cert_auth = self.peer_client_cert_auth.unwrap_or(node.peer_client_cert_auth);
+        node.peer_tls_optional = self.peer_tls_optional.unwrap_or(node.peer_tls_optional);
+        for (flag, setting) in [
+            (&self.peer_cert_allowed_cn, &mut node.peer_cert_allowed_cn),
+            (&self.peer_cert_allowed_hostname, &mut node.peer_cert_allowed_hostname),
+        ] {
+            *setting = flag.clone().unwrap_or(std::mem::take(setting));
+        }
     }
+}
+
+/// Adds the name of etcd's variable to an error about a flag, if the variable is set.
+pub fn with_variable(mut invalid: Invalid) -> Invalid {
+    if let Some(variable) = Variables::of_process().of_flag(&invalid.setting) {
+        invalid.setting = format!("{} (variable {variable})", invalid.setting);
+    }
+    invalid
 }
 
 /// Loads the certificates of a node, and keeps them up to date.
 pub fn start(settings: &Settings) -> Result<NodeTls, Exit> {
     let node = settings.node.clone();
+    for warning in Variables::of_process().check(&node).map_err(Exit::Usage)? {
+        tracing::warn!("{warning}");
+    }
+    let policy = PeerPolicy {
+        allowed_common_names: node.peer_cert_allowed_cn,
+        allowed_hosts: node.peer_cert_allowed_hostname,
+        is_tls_optional: node.peer_tls_optional,
+    };
     let options = NodeOptions {
         clients: Files { cert: node.cert_file, key: node.key_file, ca: node.trusted_ca_file },
         client_cert_auth: node.client_cert_auth,
@@ -69,7 +109,7 @@ pub fn start(settings: &Settings) -> Result<NodeTls, Exit> {
         addresses: settings.cluster.peers.clone(),
         own_address: settings.cluster.peers[node.id as usize - 1].clone(),
     };
-    let tls = NodeTls::load(options).map_err(|error| Exit::Usage(error.to_string()))?;
+    let tls = NodeTls::load_with(options, policy).map_err(|error| Exit::Usage(error.to_string()))?;
     start_reloading(&tls).map_err(|source| Exit::Io { what: "watching the TLS files".into(), source })?;
     Ok(tls)
 }
@@ -77,6 +117,13 @@ pub fn start(settings: &Settings) -> Result<NodeTls, Exit> {
 /// The warnings for a node that other hosts can reach in plain text.
 pub fn plain_text_warnings(settings: &Settings, addresses: &[SocketAddr]) -> Vec<String> {
     let mut warnings = Vec::new();
+    if settings.node.peer_tls_optional {
+        warnings.push(
+            "accepting peers in plain text: any host that reaches this port can pose as a node and bypass \
+             access control; once all nodes have --peer-cert-file, restart them without --peer-tls-optional"
+                .into(),
+        );
+    }
     let Some(address) = addresses.iter().find(|address| !address.ip().to_canonical().is_loopback()) else {
         return warnings;
     };

@@ -1,0 +1,69 @@
+//! Handshakes at the limits of a node: many at once, and without a further thread.
+
+use std::fs;
+use std::io::{Read as _, Write as _};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use distribkv::edge::EdgeLimits;
+use distribkv::env::os::process::raise_open_files;
+use distribkv::http2::frame::PREFACE;
+
+use super::{FOR_CLIENTS, FOR_PEERS, Pki, begin_handshake, exchange, raw_config};
+
+/// The type of an HTTP/2 frame, which is the fourth byte of its head.
+const SETTINGS: u8 = 4;
+
+#[tokio::test]
+async fn more_slow_handshakes_than_the_limit_of_silent_connections_all_succeed() {
+    let clients = EdgeLimits::DEFAULT.handshakes_max + 100;
+    if raise_open_files().expect("a limit") < 4 * clients as u64 {
+        return eprintln!("skipped: the limit on open files is too low");
+    }
+    let pki = Pki::new();
+    let cluster = pki.cluster(1, "--cores 1 --cert-file node.crt --key-file node.key").await;
+    let config = raw_config(&pki, "client", &["h2"]).expect("valid files");
+    let begin = |_| begin_handshake(config.clone(), &cluster.node(1).address).expect("the node listens");
+    let mut streams: Vec<_> = (0..clients).map(begin).collect();
+    // Longer than a silent connection is protected from eviction.
+    tokio::time::sleep(Duration::from_millis(1300)).await;
+    streams.retain_mut(|stream| stream.write_all(PREFACE).is_ok());
+    let mut head = [0; 4];
+    streams.retain_mut(|stream| stream.read_exact(&mut head).is_ok() && head[3] == SETTINGS);
+    assert_eq!(streams.len(), clients, "{:?}", cluster.node(1).process().output_lines());
+}
+
+/// A cgroup below that of the test, with the controller `pids`.
+struct PidsGroup(PathBuf);
+
+impl PidsGroup {
+    fn create() -> Option<Self> {
+        let groups = fs::read_to_string("/proc/self/cgroup").ok()?;
+        let of_v1 = groups.lines().find_map(|line| Some(format!("pids{}", line.split_once(":pids:")?.1)));
+        let own =
+            of_v1.or_else(|| groups.lines().find_map(|line| line.strip_prefix("0::")).map(Into::into))?;
+        let dir = PathBuf::from(format!("/sys/fs/cgroup/{own}/distribkv-threads-{}", std::process::id()));
+        fs::create_dir(&dir).ok()?;
+        Some(Self(dir)).filter(|group| group.0.join("pids.max").exists())
+    }
+}
+
+impl Drop for PidsGroup {
+    fn drop(&mut self) {
+        let _ = fs::remove_dir(&self.0);
+    }
+}
+
+#[tokio::test]
+async fn a_node_that_may_start_no_thread_accepts_clients_and_peers() {
+    let Some(group) = PidsGroup::create() else { return eprintln!("skipped: cannot create a pids cgroup") };
+    let pki = Pki::new();
+    let cluster = pki.cluster(1, &[FOR_CLIENTS, FOR_PEERS].concat()).await;
+    let node = cluster.node(1);
+    fs::write(group.0.join("cgroup.procs"), node.process().id().to_string()).expect("the node moves");
+    fs::write(group.0.join("pids.max"), "1").expect("a limit");
+    let page = b"GET /version HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n";
+    let answer = exchange(&pki, "client", &node.address, &[], page).expect("a handshake");
+    assert!(answer.starts_with(b"HTTP/1.1 200"), "{:?}", node.process().output_lines());
+    assert!(super::peers::opens_link(&pki, "node", &node.address), "{:?}", node.process().output_lines());
+}

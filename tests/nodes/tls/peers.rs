@@ -1,0 +1,91 @@
+//! Which certificates are trusted: those of nodes, those of an expired CA, and none in a rolling change.
+
+use std::time::{Duration, SystemTime};
+
+use distribkv::admission::{HELLO_BYTES, VERDICT_BYTES};
+use distribkv::host::frame::MAGIC;
+use distribkv::tls::Subject;
+use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
+
+use super::{FOR_CLIENTS, FOR_PEERS, KVCTL, NODE, Pki, assert_exit, exchange, wait_for_reloads};
+use crate::processes::Cluster;
+
+fn hello() -> Vec<u8> {
+    [&MAGIC[..], &[0; HELLO_BYTES]].concat()
+}
+
+/// Whether the certificate of this name gets as far as admission.
+pub(super) fn opens_link(pki: &Pki, name: &str, address: &str) -> bool {
+    let answer = exchange(pki, name, address, &["distribkv-peer"], &hello());
+    answer.is_ok_and(|answer| answer.len() == VERDICT_BYTES)
+}
+
+fn has_line(cluster: &Cluster, id: u32, part: &str) -> bool {
+    cluster.node(id).process().output_lines().iter().any(|line| line.contains(part))
+}
+
+#[tokio::test]
+async fn allowed_names_keep_other_certificates_for_the_host_of_a_node_out() {
+    let pki = Pki::new();
+    pki.issue(&pki.ca, Subject { hosts: &["127.0.0.1", "peer.example"], ..NODE });
+    pki.issue(&pki.ca, Subject { name: "web", ..NODE });
+    for (list, web_joins, line) in [
+        ("", true, "clients and peers share a CA"),
+        ("--peer-cert-allowed-cn kv1,node", false, "the common name \"web\", which is not in"),
+        ("--peer-cert-allowed-hostname peer.example", false, "its subjectAltName has [IP:127.0.0.1]"),
+    ] {
+        let cluster = pki.cluster(1, &format!("{FOR_CLIENTS} {FOR_PEERS} {list}")).await;
+        let node = cluster.node(1);
+        assert!(opens_link(&pki, "node", &node.address), "{list}");
+        assert_eq!(opens_link(&pki, "web", &node.address), web_joins, "{list}");
+        node.process().wait_for_line(line).await;
+        assert_eq!(has_line(&cluster, 1, "share a CA"), web_joins, "{list}");
+    }
+}
+
+#[tokio::test]
+async fn a_node_opens_no_link_to_a_name_that_is_not_allowed() {
+    let pki = Pki::new();
+    let mut cluster = Cluster::new(2, &[]);
+    pki.start(&mut cluster, 1, &format!("{FOR_PEERS} --peer-cert-allowed-cn kv1,kv2"));
+    pki.start(&mut cluster, 2, FOR_PEERS);
+    let reason = format!("({}): TLS: the peer's certificate has the common name", cluster.node(2).address);
+    cluster.node(1).process().wait_for_line(&reason).await;
+}
+
+#[tokio::test]
+async fn a_ca_that_expires_while_the_node_runs_is_not_trusted_afterwards() {
+    let pki = Pki::new();
+    let cluster = pki.cluster(1, &[FOR_CLIENTS, FOR_PEERS].concat()).await;
+    let expiry = SystemTime::now() + Duration::from_secs(2);
+    let mut params = CertificateParams::default();
+    params.distinguished_name.push(DnType::CommonName, "brief");
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    params.not_after = expiry.into();
+    let brief = CertifiedIssuer::self_signed(params, KeyPair::generate().expect("a key")).expect("a CA");
+    let (key, params) = (KeyPair::generate().expect("a key"), CertificateParams::new(["127.0.0.1".into()]));
+    pki.write("late.crt", &params.and_then(|params| params.signed_by(&key, &brief)).expect("valid").pem());
+    pki.write("late.key", &key.serialize_pem());
+    pki.write("ca.crt", &(pki.ca.pem() + &brief.pem()));
+    wait_for_reloads(&cluster, 1).await;
+    let expired = expiry + Duration::from_secs(1);
+    tokio::time::sleep(expired.duration_since(SystemTime::now()).unwrap_or_default()).await;
+    let node = cluster.node(1);
+    let get = format!("--endpoints {} --cacert ca.crt --cert late.crt --key late.key get a", node.address);
+    assert_exit(&pki.run(KVCTL, &get).await, 3, "refused the certificate late.crt");
+    assert!(!opens_link(&pki, "late", &node.address) && opens_link(&pki, "node", &node.address));
+    for remote in ["client", "peer"] {
+        let line = format!("the {remote}'s certificate is signed by a CA that expired on");
+        node.process().wait_for_line(&line).await;
+    }
+}
+
+#[tokio::test]
+async fn a_refused_certificate_does_not_lead_to_plain_text() {
+    let (pki, foreign) = (Pki::new(), Pki::new());
+    let (mut cluster, flags) = (Cluster::new(2, &[]), format!("{FOR_PEERS} --peer-tls-optional"));
+    pki.start(&mut cluster, 1, &flags);
+    foreign.start(&mut cluster, 2, &flags);
+    let reason = format!("({}): TLS: the peer's certificate is not signed", cluster.node(2).address);
+    cluster.node(1).process().wait_for_line(&reason).await;
+}
