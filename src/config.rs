@@ -101,7 +101,8 @@ pub struct Node {
     /// Whether links with nodes that have no `peer_cert_file` use plain text. For turning TLS on or off with
     /// rolling restarts. Default false.
     pub peer_tls_optional: bool,
-    /// Seconds after which a token from a login at this node expires. 1 to 31,536,000. Default 3600.
+    /// Seconds for which a token stays valid after its login or use at this node. 1 to 31,536,000.
+    /// Default 3600.
     #[serde(deserialize_with = "read::seconds")]
     pub auth_token_ttl_s: u64,
     /// The CPUs to run on: `auto` (all that the process may use), a number of CPUs, or a list such as

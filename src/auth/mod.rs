@@ -6,6 +6,7 @@
 //! | `role` | the permissions of a role |
 //! | `rights` | the permissions that each request of both APIs needs |
 //! | `password`, `token` | Argon2id hashes; signed tokens |
+//! | `renewals` | the expiry of tokens that are in use |
 //! | `session` | session ids that work only for their user |
 //! | `throttle` | the rate limit of failed logins |
 //!
@@ -20,6 +21,7 @@ mod change;
 mod codec;
 mod password;
 mod policy;
+mod renewals;
 mod rights;
 mod role;
 mod session;
@@ -30,6 +32,7 @@ pub use change::{Change, NAME_BYTES_MAX, Refusal};
 pub use codec::UnreadablePolicy;
 pub use password::{PasswordHash, check_password, is_same_secret};
 pub use policy::{Mode, Policy, ROOT, Secret, User};
+pub(crate) use renewals::{Renewals, TokenId};
 pub use rights::{Denied, Rights};
 pub use role::{Action, Permission, Role};
 pub use session::SessionKey;

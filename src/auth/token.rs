@@ -1,5 +1,5 @@
 //! Tokens. They are signed with the policy's secret and stored nowhere, so every node accepts them, also
-//! after a leader change or a restart.
+//! after a leader change or a restart. Their use moves the expiry: see `renewals`.
 //!
 //! ```text
 //! URL-safe base64: HMAC-SHA256 of the rest 32 | format u8 = 1 | generation u64 | expiry u64 | user
@@ -21,7 +21,7 @@ pub struct Claims {
     pub user: String,
     /// The user's [generation](super::User::generation) at the login.
     pub generation: u64,
-    /// The expiry in milliseconds since 1970.
+    /// The expiry of an unused token in milliseconds since 1970.
     pub expires_ms: u64,
 }
 
@@ -50,7 +50,7 @@ impl Claims {
     }
 }
 
-/// A fast keyed hash, by which a node recognizes a password that it has verified. It is never stored or sent.
+/// A fast keyed hash, by which a node recognizes a password that it has checked. It is never stored or sent.
 #[must_use]
 pub fn password_tag(secret: &Secret, generation: u64, password: &str) -> Vec<u8> {
     // The first byte differs from every format of a token.

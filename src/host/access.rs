@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use crate::auth::Mode;
 use crate::edge::Store as _;
-use crate::edge::access::{AccessError, Knowledge, NodeAccess, PolicyStore, Stored};
+use crate::edge::access::{AccessError, Knowledge, NodeAccess, PolicyStore, Stored, share_renewals};
 use crate::env::Env;
 use crate::host::store::NodeStore;
 use crate::ids::Revision;
@@ -68,6 +68,7 @@ impl<E: Env> PolicyPoller<E> {
                 password,
             ));
         }
+        env.spawn(share_renewals(env.clone(), self.store.clone(), Arc::clone(&self.access)));
         env.spawn(self.run());
     }
 

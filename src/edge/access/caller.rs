@@ -4,6 +4,7 @@ use std::cell::{Cell, OnceCell};
 use std::rc::Rc;
 
 use super::error::AccessError;
+use super::tokens::Tokens;
 use crate::auth::{Claims, Denied, Policy, Rights, SessionKey, is_same_secret};
 use crate::edge::client_info::ClientInfo;
 use crate::env::os::time::unix_time_ms;
@@ -17,26 +18,40 @@ struct Credentials {
     token: Option<Rc<str>>,
     /// The content of the token, once its signature is verified.
     claims: OnceCell<Claims>,
+    /// The expiry of the token at its latest use, or 0 until it was accepted. It ends no stream.
+    expires_ms: Cell<u64>,
     /// The user's key, with the revision of the policy that it was derived from.
     session_key: Cell<Option<(u64, SessionKey)>>,
 }
 
 impl Caller {
     pub(in crate::edge) fn new(client: ClientInfo, token: Option<Rc<str>>) -> Self {
-        Self(Rc::new(Credentials { client, token, claims: OnceCell::new(), session_key: Cell::new(None) }))
+        let (claims, expires_ms, session_key) = Default::default();
+        Self(Rc::new(Credentials { client, token, claims, expires_ms, session_key }))
     }
 
     pub(in crate::edge) fn client(&self) -> &ClientInfo {
         &self.0.client
     }
 
-    pub(super) fn has_token(&self) -> bool {
-        self.0.token.is_some()
+    /// Checks the token of a new call, if there is one and the policy is enabled, and counts this use.
+    pub(super) fn accept_token(&self, policy: &Policy, tokens: &Tokens) -> Result<(), AccessError> {
+        let Some(token) = self.0.token.as_ref().filter(|_| policy.is_enabled()) else { return Ok(()) };
+        let rights = self.claims(token, policy).and_then(|claims| rights_of(claims, policy));
+        if rights.is_some() && self.renew(tokens) { Ok(()) } else { Err(AccessError::InvalidToken) }
     }
 
-    /// Whether the token has expired since it was verified. This refuses new calls, but ends no stream.
+    /// Counts a use of the token, if there is a verified one. Returns false if it has expired.
+    pub(super) fn renew(&self, tokens: &Tokens) -> bool {
+        let Some(claims) = self.0.claims.get() else { return true };
+        let renewed = tokens.renew(claims, self.0.expires_ms.get());
+        renewed.inspect(|expires_ms| self.0.expires_ms.set(*expires_ms)).is_some()
+    }
+
+    /// Whether the token has a valid signature, and has expired as far as this caller knows.
     pub(super) fn is_expired(&self) -> bool {
-        self.0.claims.get().is_some_and(|claims| claims.expires_ms <= unix_time_ms())
+        let expiry_of = |claims: &Claims| claims.expires_ms.max(self.0.expires_ms.get());
+        self.0.claims.get().is_some_and(|claims| expiry_of(claims) <= unix_time_ms())
     }
 
     /// Checks a requirement, if the policy is enabled.
@@ -70,16 +85,24 @@ impl Caller {
     }
 
     fn rights_of_token<'a>(&'a self, token: &str, policy: &'a Policy) -> Option<Rights<'a>> {
-        let claims = match self.0.claims.get() {
-            Some(claims) => claims,
-            None => {
-                let claims = Claims::verify(token, &policy.secret);
-                let claims = claims.filter(|claims| claims.expires_ms > unix_time_ms())?;
-                self.0.claims.get_or_init(|| claims)
-            }
-        };
-        Rights::of(policy, &claims.user).filter(|rights| rights.user().generation == claims.generation)
+        let claims = self.claims(token, policy)?;
+        // A call that began while access control was off has not passed `accept_token`.
+        if self.0.expires_ms.get() == 0 {
+            self.0.expires_ms.set(Some(claims.expires_ms).filter(|expiry| *expiry > unix_time_ms())?);
+        }
+        rights_of(claims, policy)
     }
+
+    fn claims(&self, token: &str, policy: &Policy) -> Option<&Claims> {
+        self.0.claims.get().or_else(|| {
+            let claims = Claims::verify(token, &policy.secret)?;
+            Some(self.0.claims.get_or_init(|| claims))
+        })
+    }
+}
+
+fn rights_of<'a>(claims: &'a Claims, policy: &'a Policy) -> Option<Rights<'a>> {
+    Rights::of(policy, &claims.user).filter(|rights| rights.user().generation == claims.generation)
 }
 
 /// The latest caller of a connection, so that a repeated token is verified only once.

@@ -134,13 +134,10 @@ impl Access {
         })
     }
 
-    /// Checks a new call before its request is read.
-    ///
-    /// With access control off, the etcd API refuses a token, as etcd does. The native API ignores it,
-    /// because `authorization` may be meant for a proxy.
+    /// Checks a new call before its request is read. With access control off, a token is ignored.
     #[inline]
     pub(in crate::edge) fn admit(&self, caller: &Caller, method: Method) -> Result<(), AccessError> {
-        if self.node.is_off() && !(matches!(method, Method::Etcd(_)) && caller.has_token()) {
+        if self.node.is_off() {
             return Ok(());
         }
         self.admit_by(caller, method)
@@ -163,20 +160,16 @@ impl Access {
                 Ok(())
             }
             (Knowledge::Loading | Knowledge::Missing, _) => Err(AccessError::UnknownPolicy),
-            (Knowledge::Known(Stored { policy, .. }), _)
-                if caller.has_token()
-                    && if policy.is_enabled() {
-                        caller.is_expired()
-                    } else {
-                        matches!(method, Method::Etcd(_))
-                    } =>
-            {
-                Err(AccessError::InvalidToken)
-            }
             (Knowledge::Known(Stored { policy, .. }), _) => {
+                caller.accept_token(policy, self.node.tokens())?;
                 caller.check(policy, |rights| requirement.check(rights))
             }
         }
+    }
+
+    /// Counts a request within an open stream as a use of the stream's token.
+    pub(in crate::edge) fn renew(&self, caller: &Caller) {
+        caller.renew(self.node.tokens());
     }
 
     /// Waits for the first change of the policy after this call.

@@ -127,6 +127,10 @@ pub(in crate::edge) async fn admit_late<E: Env, S: Store>(
         return Ok(());
     }
     wait_for_policy(edge, Freshness::of(method).max(Freshness::Preferred), deadline).await?;
+    if access.admit(caller, method) == Err(AccessError::InvalidToken) && caller.is_expired() {
+        // The token may be in use on other nodes.
+        access.node().tokens().refresh(edge.env()).await;
+    }
     access.admit(caller, method)
 }
 

@@ -10,6 +10,7 @@
 //! |---|---|
 //! | `store` | the policy and the nodes' confirmations in the system group |
 //! | `node`, `passwords` | shared by the cores of a node: the current policy; logins and their limits |
+//! | `tokens`, `token_exchange` | the expiry of tokens in use; its copy in the system group |
 //! | `caller`, `checks`, `error` | the credentials of a call; the checks of one core; their failures |
 //! | `methods` | the requirement of each method, which is checked before its request is read |
 //! | `freshness` | the read of the policy that precedes a check |
@@ -28,6 +29,8 @@ mod methods;
 mod node;
 mod passwords;
 mod store;
+mod token_exchange;
+mod tokens;
 
 pub(super) use caller::{Caller, Callers};
 pub(super) use checks::Access;
@@ -36,3 +39,4 @@ pub(super) use freshness::{Freshness, admit_late, wait_for_policy};
 pub use node::{Knowledge, NodeAccess, Stored};
 pub(super) use passwords::{Login, random_bytes};
 pub use store::PolicyStore;
+pub(crate) use token_exchange::share_renewals;

@@ -8,9 +8,9 @@ use tokio::sync::{Mutex, MutexGuard, watch};
 
 use super::error::AccessError;
 use super::passwords::{Login, Passwords};
+use super::tokens::Tokens;
 use crate::auth::{Claims, Mode, PasswordHash, Policy};
 use crate::env::Env;
-use crate::env::os::time::unix_time_ms;
 use crate::ids::Revision;
 use crate::planted::{Planted, PlantedBug};
 use crate::route::call::Consistency;
@@ -42,7 +42,7 @@ pub struct NodeAccess {
     knowledge: watch::Sender<Knowledge>,
     passwords: Passwords,
     changing: Mutex<()>,
-    token_ttl: Duration,
+    tokens: Tokens,
     planted: Planted,
 }
 
@@ -63,7 +63,7 @@ impl NodeAccess {
             knowledge,
             passwords: Passwords::new(),
             changing: Mutex::default(),
-            token_ttl,
+            tokens: Tokens::new(token_ttl),
             planted,
         })
     }
@@ -132,6 +132,10 @@ impl NodeAccess {
         self.changing.lock().await
     }
 
+    pub(super) fn tokens(&self) -> &Tokens {
+        &self.tokens
+    }
+
     pub(super) fn subscribe(&self) -> watch::Receiver<Knowledge> {
         self.knowledge.subscribe()
     }
@@ -155,7 +159,7 @@ impl NodeAccess {
         }
         let user = login.user.clone();
         let generation = self.passwords.verify(env, &policy, login).await?;
-        let expires_ms = unix_time_ms() + self.token_ttl.as_secs() * 1000;
+        let expires_ms = self.tokens.first_expiry_ms();
         Ok(Claims { user, generation, expires_ms }.sign(&policy.secret))
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! auth/policy             the encoded policy; absent until its first change
+//! auth/renewals           the expiry of tokens in use; see `token_exchange`
 //! auth/confirmed/<node>   u64: the revision of the policy that this node enforces
 //! ```
 
@@ -132,7 +133,7 @@ impl<'a, E: Env, S: Store> PolicyStore<'a, E, S> {
         missing
     }
 
-    async fn query(
+    pub(super) async fn query(
         &self,
         txn: ReadTxn,
         consistency: Consistency,
@@ -144,7 +145,7 @@ impl<'a, E: Env, S: Store> PolicyStore<'a, E, S> {
     }
 
     /// Returns whether the condition held.
-    async fn put(
+    pub(super) async fn put(
         &self,
         key: Bytes,
         value: Vec<u8>,

@@ -4,7 +4,7 @@ use super::error::{self, etcd};
 use crate::auth::Refusal;
 use crate::edge::access::AccessError;
 use crate::edge::status::Code::{FailedPrecondition, InvalidArgument, PermissionDenied, Unauthenticated};
-use crate::edge::status::Status;
+use crate::edge::status::{Code, Status};
 
 pub(in crate::edge) fn of_access(error: AccessError) -> Status {
     match error {
@@ -23,6 +23,21 @@ pub(in crate::edge) fn of_access(error: AccessError) -> Status {
         AccessError::Failed(failure) => error::of_failure(&failure),
         AccessError::UnknownPolicy | AccessError::Unreadable => error.into(),
     }
+}
+
+/// The end of an open stream. If a login may help, it is UNAVAILABLE: clients give up after other codes, but
+/// after this one they log in and resume. A waiting unary call is repeated after [`of_access`] instead.
+pub(super) fn of_stream(error: AccessError) -> Status {
+    match error {
+        AccessError::NoCredentials | AccessError::InvalidToken | AccessError::UnknownCommonName(_) => {
+            login_needed()
+        }
+        error => of_access(error),
+    }
+}
+
+pub(super) fn login_needed() -> Status {
+    etcd(Code::Unavailable, "access control has changed: log in again and resume the stream")
 }
 
 fn of_refusal(refusal: Refusal) -> Status {

@@ -6,9 +6,9 @@ use bytes::Bytes;
 use futures_lite::future::or;
 use prost::Message;
 
-use super::auth_error::of_access;
+use super::auth_error::{of_access, of_stream};
 use super::convert::signed;
-use super::method::EtcdMethod;
+use super::method::{ElectionCall, EtcdMethod};
 use super::options::EtcdOptions;
 use super::{auth_leases, error};
 use crate::auth::{Denied, Rights};
@@ -176,7 +176,11 @@ impl<E: Env, S: Store> Call<'_, E, S> {
         requirement: impl Fn(Rights<'_>) -> Result<(), Denied>,
         work: impl Future<Output = Result<T, Status>>,
     ) -> Result<T, Status> {
-        or(async { Err(of_access(self.edge.access().revoked(&self.caller, requirement).await)) }, work).await
+        let status_of = match self.method {
+            EtcdMethod::LeaseKeepAlive | EtcdMethod::Election(ElectionCall::Observe) => of_stream,
+            _ => of_access,
+        };
+        or(async { Err(status_of(self.edge.access().revoked(&self.caller, requirement).await)) }, work).await
     }
 
     /// Runs a command that has passed its `check`, if the caller has the permissions.

@@ -85,6 +85,7 @@ async fn next_batch<E: Env, S: Store>(call: &Call<'_, E, S>, messages: &mut Mess
             next = poll_once(messages.next()).await;
         }
     }
+    call.edge.access().renew(&call.caller);
     // `serve` checks the caller again before this task continues.
     if !leases.is_empty()
         && let Err(status) = call.wait_for_policy(Freshness::Confirmed).await
@@ -92,9 +93,12 @@ async fn next_batch<E: Env, S: Store>(call: &Call<'_, E, S>, messages: &mut Mess
         return Batch { end: Some(Err(status)), ..batch };
     }
     // One at a time, because a lease may have many keys. The local replica answers without a round trip.
-    for lease in &leases {
-        if let Err(status) = auth_leases::check(call, *lease, Consistency::Stale).await {
-            return Batch { end: Some(Err(status)), ..batch };
+    for at in 0..leases.len() {
+        if let Err(status) = auth_leases::check(call, leases[at], Consistency::Stale).await {
+            // The earlier requests are permitted.
+            leases.truncate(at);
+            batch.end = Some(Err(status));
+            break;
         }
     }
     for outcome in join_all(leases.into_iter().map(|lease| renew(call, lease))).await {

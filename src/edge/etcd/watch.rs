@@ -2,6 +2,9 @@
 //!
 //! A client may stop reading for any time: its stream then holds one response, and reads no requests. Only if
 //! the core is short of memory for events does a stalled stream end, with UNAVAILABLE, so that it resumes.
+//!
+//! A watcher that loses its permission is cancelled alone. If the credentials of the stream become invalid,
+//! it ends with UNAVAILABLE.
 
 use std::future::{Future, pending};
 use std::pin::{Pin, pin};
@@ -12,10 +15,12 @@ use futures_lite::future::or;
 use futures_lite::{StreamExt, stream};
 use prost::Message;
 
+use super::auth_error::{login_needed, of_stream};
 use super::call::Call;
 use super::convert::signed;
 use super::error;
-use crate::auth::Action;
+use crate::auth::{Action, Rights};
+use crate::edge::access::{AccessError, Freshness};
 use crate::edge::frame::{Messages, ReadError};
 use crate::edge::guard::{Guarded, guard};
 use crate::edge::keyspace::Keyspace;
@@ -66,6 +71,7 @@ async fn relay<E: Env, S: Store>(
     let mut watches = call.edge.watches().open();
     let mut interrupted = pin!(call.interrupted());
     let mut policy_changed = pin!(policy_change(call));
+    let mut had_user = has_user(call);
     let requests = stream::unfold(messages, |mut messages| async move {
         let next = messages.next_within(env, call.edge.limits().stall_timeout).await;
         Some((next.transpose()?, messages))
@@ -91,16 +97,17 @@ async fn relay<E: Env, S: Store>(
         match step {
             Step::PolicyChanged => {
                 policy_changed.set(policy_change(call));
-                if let Err(status) = authorize_all(call, &watches) {
+                if let Err(status) = reauthorize(call, &mut watches, &mut had_user) {
                     return Some(status);
                 }
             }
             Step::Interrupted(status) | Step::Request(Err(ReadError::Status(status))) => return Some(status),
             Step::Request(Err(ReadError::Gone)) => return None,
-            Step::Request(Ok(message)) => match message.decode() {
-                Ok((request, _reserved)) => submit(call, &mut watches, request),
-                Err(status) => return Some(status),
-            },
+            Step::Request(Ok(message)) => {
+                if let Err(status) = submit(call, &mut watches, message).await {
+                    return Some(status);
+                }
+            }
             Step::Hub(Err(failure)) => return Some(error::of_failure(&failure)),
             Step::Hub(Ok(None)) => {}
             Step::Hub(Ok(Some(response))) => {
@@ -123,25 +130,57 @@ fn policy_change<'a, E: Env, S: Store>(call: &Call<'a, E, S>) -> impl Future<Out
     }
 }
 
-/// Checks that the caller may still read the keys of every watcher.
-fn authorize_all<E: Env, S: Store>(
-    call: &Call<'_, E, S>,
-    watches: &WatchStream<E, Keyspace<E, S>>,
-) -> Result<(), Status> {
-    call.authorize(|rights| watches.ranges().try_for_each(|keys| rights.range(Action::Read, &keys)))
+/// Whether the permissions of a user apply to the call.
+fn has_user<E: Env, S: Store>(call: &Call<'_, E, S>) -> bool {
+    let mut has_user = false;
+    let checked = call.authorize(|_| {
+        has_user = true;
+        Ok(())
+    });
+    checked.is_ok() && has_user
 }
 
-fn submit<E: Env, S: Store>(
+/// Cancels the watchers whose keys the caller may not read any more. An error ends the stream.
+fn reauthorize<E: Env, S: Store>(
     call: &Call<'_, E, S>,
     watches: &mut WatchStream<E, Keyspace<E, S>>,
-    request: pb::WatchRequest,
-) {
+    had_user: &mut bool,
+) -> Result<(), Status> {
+    let had_user = std::mem::replace(had_user, has_user(call));
+    let checked = call.edge.access().check(&call.caller, |rights| {
+        if !had_user {
+            return watches.ranges().try_for_each(|keys| rights.range(Action::Read, &keys));
+        }
+        watches.retain(|keys| rights.range(Action::Read, keys).is_ok(), DENIED);
+        Ok(())
+    });
+    checked.map_err(|error| match error {
+        // Access control was just enabled. The client may have a password besides its certificate.
+        AccessError::Denied(..) => login_needed(),
+        error => of_stream(error),
+    })
+}
+
+async fn submit<E: Env, S: Store>(
+    call: &Call<'_, E, S>,
+    watches: &mut WatchStream<E, Keyspace<E, S>>,
+    message: RawMessage,
+) -> Result<(), Status> {
+    let (request, _reserved) = message.decode::<pb::WatchRequest>()?;
     match request.request_union {
         Some(RequestUnion::CreateRequest(create)) => {
             let create = create_of(create);
-            match call.authorize(|rights| rights.range(Action::Read, &create.keys)) {
+            let (access, reads) =
+                (call.edge.access(), |rights: Rights<'_>| rights.range(Action::Read, &create.keys));
+            access.renew(&call.caller);
+            if access.check(&call.caller, reads).is_err() {
+                // The permission may be new. Without a leader, the node's policy decides.
+                let _ = call.wait_for_policy(Freshness::Preferred).await;
+            }
+            match access.check(&call.caller, reads) {
                 Ok(()) => watches.create(create),
-                Err(_) => watches.reject(DENIED),
+                Err(AccessError::Denied(..)) => watches.reject(DENIED),
+                Err(error) => return Err(of_stream(error)),
             }
         }
         Some(RequestUnion::CancelRequest(cancel)) => watches.cancel(WatchId(cancel.watch_id)),
@@ -149,6 +188,7 @@ fn submit<E: Env, S: Store>(
         // A request of a later version of the API.
         None => {}
     }
+    Ok(())
 }
 
 fn create_of(request: pb::WatchCreateRequest) -> Create {
@@ -198,7 +238,10 @@ fn encode<E: Env, S: Store>(call: &Call<'_, E, S>, response: Response) -> Result
     let mut events = EncodedEvents::default();
     match response.body {
         Body::Created => head.created = true,
-        Body::Rejected(reason) => (head.created, head.canceled, head.cancel_reason) = (true, true, reason),
+        Body::Rejected(reason) => {
+            (head.created, head.canceled, head.cancel_reason) =
+                (response.watch == WatchId::NONE, true, reason);
+        }
         Body::Canceled => head.canceled = true,
         Body::Compacted(revision) => (head.canceled, head.compact_revision) = (true, signed(revision.0)),
         Body::Progress => {}

@@ -327,6 +327,7 @@ async fn submit_checked<E: Env, S: Store>(
     batch: Vec<Decoded>,
 ) {
     let access = edge.access();
+    access.renew(caller);
     let freshness_of = |decoded: &Decoded| access.freshness_of(caller, &decoded.request.request);
     let Some(freshness) = batch.iter().map(freshness_of).max() else { return };
     let waited = wait_for_policy(edge, freshness, batch[0].deadline).await;

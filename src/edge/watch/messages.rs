@@ -61,7 +61,7 @@ pub struct Response {
 pub enum Body {
     /// The watcher exists.
     Created,
-    /// No watcher was created, for this reason.
+    /// With [`WatchId::NONE`], no watcher was created, for this reason. Otherwise the watcher was removed.
     Rejected(String),
     /// The watcher was removed on request.
     Canceled,

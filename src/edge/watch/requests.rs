@@ -72,6 +72,15 @@ impl Requests {
             .filter_map(|request| if let Request::Create { span, .. } = request { Some(span) } else { None })
     }
 
+    /// Rejects the requested watchers whose keys are not permitted, in their places.
+    pub(super) fn reject_unless(&mut self, is_permitted: impl Fn(&Span) -> bool, reason: &str) {
+        for request in &mut self.queue {
+            if matches!(&*request, Request::Create { span, .. } if !is_permitted(span)) {
+                *request = Request::Reject(reason.into());
+            }
+        }
+    }
+
     pub(super) fn push(&mut self, request: Request) {
         self.bytes += request.weight();
         self.queue.push(request);

@@ -1,7 +1,8 @@
 //! The watchers of one client, and the order of their responses.
 //!
 //! Invariants:
-//! - New responses are made only when all earlier ones were taken.
+//! - New responses are made only when all earlier ones were taken, except for the last one of a watcher that
+//!   loses its permission.
 //! - Progress is reported only for idle watchers, and only once the window has reached every revision that
 //!   the client may have seen: on this stream, or on another node before it resumed here.
 
@@ -100,6 +101,23 @@ impl<E: Env, K: Source> WatchStream<E, K> {
         let created =
             self.slots.values().map(|slot| self.shared.watchers.borrow()[*slot].cursor.scope.span.to_range());
         created.chain(self.requests.spans().map(Span::to_range))
+    }
+
+    /// Removes the watchers whose keys are not permitted, each with a [`Body::Rejected`] under its id.
+    /// Requests for such watchers are rejected.
+    pub(in crate::edge) fn retain(&mut self, is_permitted: impl Fn(&KeyRange) -> bool, reason: &str) {
+        let keys_of = |slot: usize| self.shared.watchers.borrow()[slot].cursor.scope.span.to_range();
+        let denied: Vec<_> = self
+            .slots
+            .iter()
+            .filter(|(_, slot)| !is_permitted(&keys_of(**slot)))
+            .map(|(id, _)| *id)
+            .collect();
+        for id in denied {
+            self.remove(id);
+            self.respond(id, self.seen, Body::Rejected(reason.into()));
+        }
+        self.requests.reject_unless(|span| is_permitted(&span.to_range()), reason);
     }
 
     /// Requests a watcher. The response is [`Body::Created`] or [`Body::Rejected`].

@@ -43,7 +43,7 @@ async fn check<E: Env, S: Store>(
         }
         _ => return Err(error),
     };
-    access.admit(&Caller::new(client.clone(), Some(token.into())), method)
+    admit_late(edge, &Caller::new(client.clone(), Some(token.into())), method, edge.deadline(None)).await
 }
 
 fn login_of(client: &ClientInfo, encoded: &str) -> Option<Login> {

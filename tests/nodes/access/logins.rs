@@ -8,11 +8,17 @@ use distribkv::tls::{Authority, Subject};
 use distribkv::wire::etcdserverpb as etcd;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::task::JoinSet;
+use tokio::time::sleep;
 use tonic::Code;
 use tonic::transport::Channel;
 
-use super::support::{GET, RANGE, add_users, as_root, code_of, kvctl, token_of};
+use super::methods::request_of;
+use super::support::{GET, RANGE, Stream, add_users, as_root, code_of, kvctl, token_of};
 use crate::processes::{Cluster, Node, get, new_dir};
+
+const TTL: Duration = Duration::from_secs(5);
+const PAUSE: Duration = Duration::from_millis(250);
+const FLAGS: [&str; 6] = ["--auth-token-ttl", "5", "--election-timeout-ms", "300", "--heartbeat-ms", "30"];
 
 async fn assert_refused(cluster: &Cluster, line: &str, cause: &str) {
     let exit = kvctl(cluster, line).await;
@@ -46,7 +52,7 @@ async fn the_clerk_logs_in_again_whenever_its_token_is_refused() {
     as_root(&cluster, &["auth enable"]).await;
     assert_eq!(append().await, Ok(2));
     let token = token_of(cluster.node(1), "app").await;
-    tokio::time::sleep(Duration::from_millis(2100)).await;
+    sleep(Duration::from_millis(2100)).await;
     assert_eq!(code_of(cluster.node(1), &token, GET, &get("app/log")).await, Code::Unauthenticated);
     assert_eq!(append().await, Ok(3));
     as_root(&cluster, &["user passwd app:other"]).await;
@@ -54,7 +60,7 @@ async fn the_clerk_logs_in_again_whenever_its_token_is_refused() {
     as_root(&cluster, &["auth disable"]).await;
     assert_eq!(append().await, Ok(4));
     let range = etcd::RangeRequest { key: "k".into(), ..Default::default() };
-    assert_eq!(code_of(cluster.node(1), &token, RANGE, &range).await, Code::Unauthenticated);
+    assert_eq!(code_of(cluster.node(1), &token, RANGE, &range).await, Code::Ok);
     assert_eq!(code_of(cluster.node(1), &token, GET, &get("k")).await, Code::Ok);
 }
 
@@ -154,4 +160,98 @@ async fn the_common_name_of_a_certificate_is_a_user() {
     run("app", "status").await;
     assert_refused(&cluster, &with("app", "get k"), "user \"app\" may not read").await;
     assert_refused(&cluster, &with("root", "--user app:app-secret get k"), "user \"app\" may not read").await;
+}
+
+async fn range(node: &Node, token: &str) -> Code {
+    let request = etcd::RangeRequest { key: "app/k".into(), serializable: true, ..Default::default() };
+    code_of(node, token, RANGE, &request).await
+}
+
+/// Tokens of the same millisecond are equal.
+async fn next_token(node: &Node) -> String {
+    sleep(Duration::from_millis(2)).await;
+    token_of(node, "app").await
+}
+
+/// Sends requests on one stream until the signed expiry of its token has passed, then makes a new call.
+async fn use_in_stream(cluster: &Cluster, token: String, path: &str) {
+    let (start, request) = (Instant::now(), || request_of(path, "app/k", 0).expect("it names a key"));
+    let mut stream = Stream::open(cluster.node(1), &token, path, request()).await.expect(path);
+    while start.elapsed() < TTL + 4 * PAUSE {
+        stream.next::<()>().await.expect(path);
+        sleep(PAUSE).await;
+        stream.send(request());
+    }
+    assert_eq!(range(cluster.node(2), &token).await, Code::Ok, "{path}");
+}
+
+#[tokio::test]
+async fn a_token_expires_only_when_no_node_sees_it() {
+    let mut cluster = Cluster::new(3, &FLAGS);
+    cluster.start_all().await;
+    add_users(&cluster).await;
+    as_root(&cluster, &["auth enable"]).await;
+    let node = cluster.node(1);
+    let (unused, abandoned) = (next_token(node).await, next_token(node).await);
+    let streams = [next_token(node).await, next_token(node).await, next_token(node).await];
+    let busy = next_token(node).await;
+    let ([watch, pipeline, keep_alive], channel) = (streams, node.channel());
+    // A task of its own, so that the token stays in use while another node restarts.
+    let calls = tokio::spawn({
+        let (mut kv, busy) = (etcd::kv_client::KvClient::new(channel), busy.clone());
+        async move {
+            loop {
+                let get =
+                    etcd::RangeRequest { key: "app/k".into(), serializable: true, ..Default::default() };
+                let mut request = tonic::Request::new(get);
+                request.metadata_mut().insert("token", busy.parse().expect("a token is ASCII"));
+                if let Err(status) = kv.range(request).await {
+                    return status;
+                }
+                sleep(PAUSE).await;
+            }
+        }
+    });
+    let abandon = async {
+        sleep(TTL / 5).await;
+        assert_eq!(range(node, &abandoned).await, Code::Ok);
+        sleep(TTL + TTL / 8).await;
+    };
+    tokio::join!(
+        abandon,
+        use_in_stream(&cluster, watch, "/etcdserverpb.Watch/Watch"),
+        use_in_stream(&cluster, pipeline, "/distribkv.v1.KV/Pipeline"),
+        use_in_stream(&cluster, keep_alive, "/etcdserverpb.Lease/LeaseKeepAlive"),
+    );
+    assert_eq!(code_of(cluster.node(2), &busy, GET, &get("app/k")).await, Code::Ok);
+    cluster.kill(3);
+    cluster.start_all().await;
+    for node in &cluster.nodes {
+        let codes = [range(node, &busy).await, range(node, &unused).await, range(node, &abandoned).await];
+        assert_eq!(codes, [Code::Ok, Code::Unauthenticated, Code::Unauthenticated], "node {}", node.id);
+    }
+    assert!(!calls.is_finished(), "{:?}", calls.await);
+    calls.abort();
+    as_root(&cluster, &["user passwd app:app-secret"]).await;
+    assert_eq!(range(cluster.node(1), &busy).await, Code::Unauthenticated);
+}
+
+#[tokio::test]
+#[ignore = "needs a kvserver of an earlier version with access control in EARLIER_KVSERVER"]
+async fn tokens_pass_between_versions() {
+    let mut cluster = Cluster::new(3, &FLAGS);
+    let earlier = std::env::var_os("EARLIER_KVSERVER").expect("EARLIER_KVSERVER is set");
+    cluster.start_program(3, earlier, &[]);
+    cluster.start_all().await;
+    cluster.wait_until_ready(3).await;
+    add_users(&cluster).await;
+    as_root(&cluster, &["auth enable"]).await;
+    let (old, new) = (next_token(cluster.node(3)).await, next_token(cluster.node(1)).await);
+    assert_eq!(range(cluster.node(3), &new).await, Code::Ok);
+    let start = Instant::now();
+    while start.elapsed() < TTL + 4 * PAUSE {
+        assert_eq!(range(cluster.node(1), &old).await, Code::Ok);
+        sleep(PAUSE).await;
+    }
+    assert_eq!(range(cluster.node(2), &old).await, Code::Ok);
 }

@@ -52,7 +52,7 @@ impl Stream {
     pub async fn open(node: &Node, token: &str, path: &str, first: Vec<u8>) -> Result<Self, Status> {
         let (requests, mut queue) = mpsc::unbounded_channel();
         requests.send(first).expect("the queue is open");
-        let has_more = ["/Pipeline", ".Watch/Watch"].iter().any(|end| path.ends_with(end));
+        let has_more = ["/Pipeline", ".Watch/Watch", "/LeaseKeepAlive"].iter().any(|end| path.ends_with(end));
         let requests = has_more.then_some(requests);
         let mut request =
             Request::new(futures_lite::stream::poll_fn(move |context| queue.poll_recv(context)));
