@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use super::password::PasswordHash;
 use super::policy::{Mode, Policy, ROOT, Secret, User};
-use super::role::{End, Permission, Role};
-use crate::mvcc::KeyRange;
+use super::role::{Permission, Role};
+use crate::mvcc::{End, KeyRange};
 
 /// The longest name of a user or a role.
 pub const NAME_BYTES_MAX: usize = 256;

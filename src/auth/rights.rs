@@ -10,9 +10,9 @@ use std::fmt;
 use bytes::Bytes;
 
 use super::policy::{Policy, ROOT, User};
-use super::role::{Action, End, Role};
+use super::role::{Action, Role};
 use crate::kv;
-use crate::mvcc::{self, KeyRange};
+use crate::mvcc::{self, End, KeyRange};
 
 /// The smallest key of both APIs.
 const FIRST_KEY: &[u8] = &[0];
@@ -90,14 +90,14 @@ impl<'a> Rights<'a> {
 
     /// Checks that an action is permitted on at least one key.
     pub fn any_key(self, action: Action) -> Result<(), Denied> {
-        let is_permitted = self.is_root || self.roles().any(|role| role.permits_any(action));
+        let is_permitted = self.is_root || self.roles().any(|role| role.keys(action).spans().len() > 0);
         if is_permitted { Ok(()) } else { Err(Denied::NoKeys(action)) }
     }
 
     /// Checks an action on one key.
     pub fn key(self, action: Action, key: &[u8]) -> Result<(), Denied> {
         let key = key.max(FIRST_KEY);
-        let is_permitted = self.is_root || self.roles().any(|role| role.span_end(action, key).is_some());
+        let is_permitted = self.is_root || self.roles().any(|role| role.keys(action).contains(key));
         if is_permitted { Ok(()) } else { Err(Denied::Key(action, Bytes::copy_from_slice(key))) }
     }
 
@@ -122,7 +122,7 @@ impl<'a> Rights<'a> {
         // Each round moves to the end of another span.
         let mut next = start.max(FIRST_KEY);
         loop {
-            match self.roles().filter_map(|role| role.span_end(action, next)).max() {
+            match self.roles().filter_map(|role| role.keys(action).span_end(next)).max() {
                 None => return Err(Denied::Key(action, Bytes::copy_from_slice(next))),
                 Some(End::Before(reached)) if end.is_above(reached) => next = reached,
                 Some(_) => return Ok(()),
@@ -203,6 +203,7 @@ impl<'a> Rights<'a> {
                 self.range(Action::Write, &KeyRange::all())
             }
             mvcc::Command::Alarm { .. } => self.root(),
+            mvcc::Command::Limited(_) => self.command(command.inner()),
         }
     }
 

@@ -2,9 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
-
-use crate::mvcc::KeyRange;
+use crate::mvcc::{KeyRange, KeySet};
 
 /// The use of a key by a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,47 +33,24 @@ impl Permission {
     }
 }
 
-/// The exclusive end of a range.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum End {
-    Before(Bytes),
-    Unbounded,
-}
-
-impl End {
-    pub(super) fn of(keys: &KeyRange) -> Self {
-        match &keys.end[..] {
-            [] => Self::Before([&keys.key[..], &[0]].concat().into()),
-            [0] => Self::Unbounded,
-            _ => Self::Before(keys.end.clone()),
-        }
-    }
-
-    pub(super) fn is_above(&self, key: &[u8]) -> bool {
-        match self {
-            Self::Before(end) => key < &end[..],
-            Self::Unbounded => true,
-        }
-    }
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct Span {
-    start: Bytes,
-    end: End,
-}
-
 /// A set of permissions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Role {
     granted: BTreeMap<KeyRange, Permission>,
-    /// For each action, the permitted keys as sorted, disjoint spans.
-    spans: [Vec<Span>; 2],
+    /// For each action, the permitted keys.
+    keys: [KeySet; 2],
 }
 
 impl Role {
     pub(super) fn new(granted: BTreeMap<KeyRange, Permission>) -> Self {
-        Self { spans: [Action::Read, Action::Write].map(|action| merge(&granted, action)), granted }
+        let keys_of = |action| {
+            granted
+                .iter()
+                .filter(|(_, permission)| permission.includes(action))
+                .map(|(keys, _)| keys)
+                .collect()
+        };
+        Self { keys: [Action::Read, Action::Write].map(keys_of), granted }
     }
 
     /// The ranges as they were granted. They may overlap.
@@ -84,27 +59,8 @@ impl Role {
         &self.granted
     }
 
-    /// Whether the action is permitted on at least one key.
-    pub(super) fn permits_any(&self, action: Action) -> bool {
-        !self.spans[action as usize].is_empty()
+    /// The keys on which an action is permitted.
+    pub(super) fn keys(&self, action: Action) -> &KeySet {
+        &self.keys[action as usize]
     }
-
-    /// The end of the permitted span that contains a key.
-    pub(super) fn span_end(&self, action: Action, key: &[u8]) -> Option<&End> {
-        let spans = &self.spans[action as usize];
-        let span = &spans[spans.partition_point(|span| span.start <= key).checked_sub(1)?];
-        span.end.is_above(key).then_some(&span.end)
-    }
-}
-
-fn merge(granted: &BTreeMap<KeyRange, Permission>, action: Action) -> Vec<Span> {
-    let mut spans: Vec<Span> = Vec::new();
-    for (keys, _) in granted.iter().filter(|(_, permission)| permission.includes(action)) {
-        let end = End::of(keys);
-        match spans.last_mut() {
-            Some(last) if last.end >= End::Before(keys.key.clone()) => last.end = end.max(last.end.clone()),
-            _ => spans.push(Span { start: keys.key.clone(), end }),
-        }
-    }
-    spans
 }

@@ -12,7 +12,7 @@ use std::time::Duration;
 use crate::env::signal::{AnswerSender, answer};
 use crate::env::{Env, Instant};
 use crate::ids::{Index, NodeId, Revision, ShardId, Term};
-use crate::mvcc::{Answer, Command, Events, EventsQuery, LeaseId, Query, Refusal};
+use crate::mvcc::{Answer, Command, Events, EventsQuery, LeaseId, Query, Refusal, WORK_MAX};
 use crate::route::call::{self, Consistency, Failure, FailureKind};
 pub use crate::route::ordered::LeaseTime;
 use crate::route::ordered::{self, After, Body, Question, Request};
@@ -94,7 +94,10 @@ impl<E: Env, S: Store> Keyspace<E, S> {
     /// An overloaded leader refuses it at once, for example while writes outrun the merges. The Clerk retries
     /// such a refusal, but etcd clients do not, so a bulk load would abort. It is therefore retried here
     /// until shortly before the deadline. The edge's limits of streams and bytes bound the waiting calls.
-    pub async fn change(&self, command: Command, deadline: Instant) -> Outcome<Answer> {
+    pub async fn change(&self, mut command: Command, deadline: Instant) -> Outcome<Answer> {
+        if matches!(command, Command::Txn(_)) && self.0.store.all_know_minor_3() {
+            command = command.limited(WORK_MAX, None);
+        }
         let outcome = loop {
             match self.call(Request::Change(command.clone()), deadline).await {
                 Err(Failure { kind: FailureKind::Overloaded, .. })

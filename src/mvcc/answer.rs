@@ -27,7 +27,7 @@ pub struct KeyValue {
 pub enum Answer {
     /// The result of a Put, DeleteRange, Range or Txn.
     Op(OpResult),
-    /// A Grant, Revoke or Compact succeeded.
+    /// A Grant, Revoke, Compact or check of leases succeeded.
     Done,
     /// The alarm that a command raised or cleared. `None`: there was none to clear.
     Alarm(Option<Alarm>),
@@ -176,4 +176,8 @@ pub enum Refusal {
     LeaseFull,
     /// There are too many leases or alarms.
     TooMany,
+    /// A Txn examines too many keys or bytes: see [`WORK_MAX`](super::WORK_MAX).
+    TooMuchWork,
+    /// A lease has a key that the caller may not use.
+    NotPermitted,
 }

@@ -6,11 +6,13 @@ use super::answer::{Answer, Refusal};
 use super::blocks::Held;
 use super::entries::{Checkpoint, current_key};
 use super::execution::Execution;
+use super::lease_check::LeaseCheck;
 use super::ledger::Ledger;
 use super::limits::{ANSWER_BYTES_MAX, TXN_OPS_MAX};
+use super::meter::Meter;
 use super::plan::Write;
 use super::reader::{Reader, Stop};
-use super::request::{Alarm, Command, KeyRange, LeaseId, Op};
+use super::request::{Alarm, Command, KeyRange, LeaseId, Limited, Op};
 use super::store::Store;
 use crate::ids::Revision;
 use crate::kv::BlockSource;
@@ -24,6 +26,9 @@ pub(super) struct Application {
     pub(super) held: Held,
     /// The cost of its steps so far.
     pub(super) cost: usize,
+    is_admitted: bool,
+    /// The leases of the command, while their keys are checked.
+    checking: Option<Box<(Vec<LeaseId>, LeaseCheck)>>,
     execution: Option<Box<Execution>>,
     writing: Option<Writing>,
 }
@@ -66,8 +71,11 @@ impl Application {
             return self.write(store, writing, budget);
         }
         let reader = &mut Reader::new(&store.layers, source, &mut self.held, budget);
-        let decision = decide(reader, &store.ledger, command, &mut self.execution);
-        if matches!((&decision, command), (Err(Stop::Missing), Command::Txn(_))) {
+        let admitted =
+            if self.is_admitted { Ok(()) } else { admit(reader, &store.ledger, command, &mut self.checking) };
+        self.is_admitted = admitted.is_ok();
+        let decision = admitted.and_then(|()| decide(reader, &store.ledger, command, &mut self.execution));
+        if matches!((&decision, command.inner()), (Err(Stop::Missing), Command::Txn(_))) {
             prefetch(reader, command);
         }
         self.cost += budget - reader.budget();
@@ -118,21 +126,44 @@ fn cost_of(write: &Write) -> usize {
     WRITE_COST + write.cost() as usize
 }
 
+/// Makes the checks that precede the execution of a command.
+fn admit(
+    reader: &mut Reader<'_>,
+    ledger: &Ledger,
+    command: &Command,
+    checking: &mut Option<Box<(Vec<LeaseId>, LeaseCheck)>>,
+) -> Result<(), Stop> {
+    if let Command::Limited(limited) = command
+        && let Limited { writable: Some(writable), work_max, .. } = &**limited
+    {
+        if checking.is_none() {
+            let leases = command.leases();
+            Meter::of_entry(*work_max).take(LeaseCheck::work(ledger, &leases, writable))?;
+            *checking = Some(Box::new((leases, LeaseCheck::default())));
+        }
+        let (leases, check) = &mut **checking.get_or_insert_default();
+        check.these(reader, ledger, leases, writable)?;
+    }
+    // The edge has checked the command, but the layers rely on it: a key changes once in a revision.
+    command.check()?;
+    if !ledger.alarms.is_empty() && command.grows() { Err(Refusal::NoSpace.into()) } else { Ok(()) }
+}
+
 fn decide(
     reader: &mut Reader<'_>,
     ledger: &Ledger,
     command: &Command,
     execution: &mut Option<Box<Execution>>,
 ) -> Result<Decision, Stop> {
-    if execution.is_none() {
-        // The edge has checked the command, but the layers rely on it: a key changes once in a revision.
-        command.check()?;
-        if !ledger.alarms.is_empty() && command.grows() {
-            return Err(Refusal::NoSpace.into());
-        }
-    }
-    let start = || Box::new(Execution::new(ledger.revision, ledger.compacted(), ANSWER_BYTES_MAX));
-    let (answer, revoked) = match command {
+    let start = || {
+        let meter = match command {
+            Command::Limited(limited) => Meter::of_entry(limited.work_max),
+            _ => Meter::default(),
+        };
+        Box::new(Execution::new(ledger.revision, ledger.compacted(), ANSWER_BYTES_MAX, meter))
+    };
+    let (answer, revoked) = match command.inner() {
+        Command::Limited(_) => unreachable!("limits are not nested"),
         Command::Put(put) => {
             // Outside a Txn, etcd reports a missing lease before a missing key.
             put.lease
@@ -178,6 +209,7 @@ pub(super) fn prefetch(reader: &mut Reader<'_>, command: &Command) {
     }
     let mut request = |key: &[u8]| drop(reader.get(&current_key(key)));
     match command {
+        Command::Limited(limited) => prefetch(reader, &limited.command),
         Command::Put(put) => request(&put.key),
         Command::DeleteRange(delete) => single(&delete.keys).into_iter().for_each(request),
         Command::Txn(txn) => {

@@ -13,6 +13,7 @@ impl Command {
             Self::Txn(txn) => check_txn(txn),
             Self::Advance { revision } if revision.0 > ADVANCE_REVISION_MAX => Err(Refusal::FutureRevision),
             Self::Advance { .. } => Ok(()),
+            Self::Limited(limited) => limited.command.check(),
             Self::Grant { .. } | Self::Revoke { .. } | Self::Compact { .. } | Self::Alarm { .. } => Ok(()),
         }
     }
@@ -22,6 +23,7 @@ impl Command {
     pub fn grows(&self) -> bool {
         match self {
             Self::Put(_) | Self::Grant { .. } => true,
+            Self::Limited(limited) => limited.command.grows(),
             Self::Txn(txn) => txn.has_op(|op| matches!(op, Op::Put(_))),
             Self::DeleteRange(_) | Self::Revoke { .. } | Self::Compact { .. } | Self::Alarm { .. } => false,
             Self::Advance { .. } => false,

@@ -10,6 +10,7 @@ use super::answer::{KeyValue, OpResult, Ranged, Refusal, TxnResult};
 use super::entries::{current_key, lease_of, value_of};
 use super::ledger::Ledger;
 use super::limits::ITEM_BYTES;
+use super::meter::{Meter, SLOW_KEY_WORK};
 use super::plan::{Plan, Write};
 use super::range::{RangeRun, View};
 use super::reader::{Reader, Stop};
@@ -27,6 +28,7 @@ pub(super) struct Execution {
     oldest: Revision,
     plan: Plan,
     room: Room,
+    meter: Meter,
     /// The unfinished transactions, outermost first.
     frames: Vec<Frame>,
     step: Step,
@@ -54,9 +56,18 @@ struct Step {
 }
 
 impl Execution {
-    pub(super) fn new(revision: Revision, oldest: Revision, answer_bytes_max: usize) -> Self {
+    pub(super) fn new(revision: Revision, oldest: Revision, answer_bytes_max: usize, meter: Meter) -> Self {
         let (plan, room) = (Plan::default(), Room::new(answer_bytes_max));
-        Self { revision, oldest, plan, room, frames: Vec::new(), step: Step::default(), deferred: None }
+        Self {
+            revision,
+            oldest,
+            plan,
+            room,
+            meter,
+            frames: Vec::new(),
+            step: Step::default(),
+            deferred: None,
+        }
     }
 
     pub(super) fn revision(&self) -> Revision {
@@ -125,8 +136,9 @@ impl Execution {
 
     fn compare(&mut self, reader: &mut Reader<'_>, compare: &Compare) -> Result<bool, Stop> {
         let mut all_hold = true;
-        self.step.scan.keys(reader, &compare.keys, self.revision, |_, found| {
+        self.step.scan.keys(reader, &compare.keys, self.revision, &mut self.meter, |key, found, meter| {
             let entry = found.entry();
+            meter.visit(key, entry.value)?;
             self.step.keys += 1;
             all_hold = holds(compare, Some(entry));
             Ok(if all_hold { ControlFlow::Continue(entry.value.len() / 8) } else { ControlFlow::Break(()) })
@@ -136,8 +148,13 @@ impl Execution {
 
     pub(super) fn range(&mut self, reader: &mut Reader<'_>, range: &Range) -> Result<OpResult, Stop> {
         let plan = Some(&self.plan).filter(|plan| range.revision.is_none() && !plan.is_empty());
-        let view = View { revision: self.revision_of(range)?, plan };
-        let ranged = self.step.range.run(reader, range, view, &mut self.room)?;
+        let revision = self.revision_of(range)?;
+        let is_older = revision < self.revision;
+        if is_older && !range.keys.end.is_empty() {
+            self.meter.scan_older(revision)?;
+        }
+        let view = View { revision, key_work: if is_older { SLOW_KEY_WORK } else { 0 }, plan };
+        let ranged = self.step.range.run(reader, range, view, &mut self.room, &mut self.meter)?;
         self.room.take(ITEM_BYTES)?;
         Ok(OpResult::Range(Ranged { revision: self.newest(), ..ranged }))
     }
@@ -151,10 +168,11 @@ impl Execution {
     }
 
     pub(super) fn delete(&mut self, reader: &mut Reader<'_>, delete: &DeleteRange) -> Result<OpResult, Stop> {
-        let Self { plan, room, step, .. } = self;
-        step.scan.keys(reader, &delete.keys, self.revision, |key, found| {
+        let Self { plan, room, meter, step, .. } = self;
+        step.scan.keys(reader, &delete.keys, self.revision, meter, |key, found, meter| {
             if plan.hides(key) {
-                return Ok(ControlFlow::Continue(plan.lookup_cost()));
+                meter.visit(key, found.entry().value)?;
+                return Ok(ControlFlow::Continue(0));
             }
             let write = Write { key: Bytes::copy_from_slice(key), old: Some(found.version()), new: None };
             if delete.wants_previous
@@ -166,7 +184,7 @@ impl Execution {
             step.keys += 1;
             plan.push(write);
             plan.check_size()?;
-            Ok(ControlFlow::Continue(plan.lookup_cost() + found.entry().value.len()))
+            Ok(ControlFlow::Continue(found.entry().value.len()))
         })?;
         room.take(ITEM_BYTES)?;
         let (deleted, previous) = (step.keys, std::mem::take(&mut step.previous));

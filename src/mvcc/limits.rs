@@ -15,6 +15,11 @@ pub const ITEM_BYTES: usize = 64;
 /// memtable. A key costs its value, four times its own length, and 520 bytes: the limit is about 1.2 million
 /// keys with values of 256 bytes. The keys of a lease have the same limit, so that a revoke always fits.
 pub const DELETE_COST_MAX: u64 = 1 << 30;
+/// The most work of a Txn. Each key that a condition or a Range examines counts 1, and 1 more for each KiB
+/// of its key and value. It counts 3 more if it is sorted, and 3 more if it is read at an older revision.
+/// Each older revision that ranges are read at takes a sixteenth of the limit. Deleted keys have their own
+/// limit, and count only if a later operation examines them again.
+pub const WORK_MAX: u64 = 2_000_000;
 /// The most leases.
 pub const LEASES_MAX: usize = 1 << 20;
 /// The highest revision that a command can advance to. It leaves room for later restores.

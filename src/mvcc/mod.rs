@@ -10,6 +10,7 @@
 //! |---|---|
 //! | `request`, `answer`, `weight`, `codec` | requests and answers as plain data; their sizes and encoding |
 //! | `limits`, `check` | validation that does not depend on the state |
+//! | `limited`, `meter`, `lease_check`, `key_set` | limits at apply time: work, and the keys of leases |
 //! | `state`, `apply`, `query` | [`State`]; the steps of a command and of a query |
 //! | `execution`, `plan`, `range`, `selection` | transactions and their operations |
 //! | `window`, `events` | recent and older events |
@@ -34,10 +35,14 @@ mod codec;
 mod entries;
 mod events;
 mod execution;
+mod key_set;
 mod layers;
+mod lease_check;
 mod ledger;
+mod limited;
 mod limits;
 mod merge;
+mod meter;
 mod plan;
 mod query;
 mod range;
@@ -58,10 +63,16 @@ mod tests;
 pub use answer::{Answer, Event, EventKind, Events, KeyValue, OpResult, Ranged, Refusal, TxnResult};
 pub use codec::{decode_outcome, encode_outcome};
 pub use entries::{Described, describe, live_key};
+pub(crate) use key_set::End;
+#[doc(hidden)]
+pub use key_set::KeySet;
 pub use limits::{
     ANSWER_BYTES_MAX, DELETE_COST_MAX, ITEM_BYTES, KEY_BYTES_MAX, LEASES_MAX, TXN_OPS_MAX, TXN_PARTS_MAX,
+    WORK_MAX,
 };
 pub use query::QueryRun;
+#[doc(hidden)]
+pub use request::Limited;
 pub use request::{
     Alarm, Command, Compare, DeleteRange, EventsQuery, KeyRange, LeaseId, Op, Operand, Position, Put, Query,
     Range, Relation, Returned, RevisionBounds, Sort, SortTarget, Txn,

@@ -8,6 +8,7 @@ use bytes::Bytes;
 
 use super::answer::{KeyValue, OpResult, Refusal};
 use super::entries::{Version, current_key, data_of, value_of};
+use super::key_set::KeySet;
 use super::ledger::Ledger;
 use super::limits::{DELETE_COST_MAX, delete_cost};
 use super::reader::{Reader, Stop};
@@ -81,7 +82,7 @@ pub(super) struct Plan {
     /// The number of the write of each key that is put.
     puts: BTreeMap<Bytes, usize>,
     /// The ranges in which earlier operations deleted keys.
-    deleted: Vec<KeyRange>,
+    deleted: KeySet,
     /// The load that is added to each lease.
     loads: BTreeMap<LeaseId, u64>,
 }
@@ -113,17 +114,12 @@ impl Plan {
 
     /// Records that the deletes of all keys of a range were added.
     pub(super) fn deleted(&mut self, keys: &KeyRange) {
-        self.deleted.push(keys.clone());
+        self.deleted.insert(keys);
     }
 
     /// Whether an earlier operation has replaced or deleted the stored version of a key.
     pub(super) fn hides(&self, key: &[u8]) -> bool {
-        self.puts.contains_key(key) || self.deleted.iter().any(|keys| keys.contains(key))
-    }
-
-    /// The cost of [`Self::hides`] in the budget of a call.
-    pub(super) fn lookup_cost(&self) -> usize {
-        self.deleted.len() * 8
+        self.puts.contains_key(key) || self.deleted.contains(key)
     }
 
     /// The new versions in a range.

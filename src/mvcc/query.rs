@@ -7,6 +7,7 @@ use super::answer::{Answer, Events, OpResult, Refusal};
 use super::blocks::Held;
 use super::events::EventsRun;
 use super::execution::Execution;
+use super::meter::Meter;
 use super::range::read_single;
 use super::reader::{Reader, Stop};
 use super::request::{EventsQuery, LeaseId, Query};
@@ -53,11 +54,11 @@ impl Work {
                 Answer::Op(result)
             }
             Query::Range { range, bytes_max } => {
-                let execution = self.execution(ledger.revision, oldest, *bytes_max);
+                let execution = self.execution(ledger.revision, oldest, *bytes_max, Meter::default());
                 return Ok((execution.revision(), Answer::Op(execution.range(reader, range)?)));
             }
             Query::Txn { txn, bytes_max } => {
-                let execution = self.execution(ledger.revision, oldest, *bytes_max);
+                let execution = self.execution(ledger.revision, oldest, *bytes_max, Meter::of_query(ledger));
                 let result = execution.txn(reader, ledger, txn)?;
                 assert!(execution.take_plan().is_empty(), "a transaction with writes is run as a query");
                 return Ok((execution.revision(), Answer::Op(result)));
@@ -71,10 +72,16 @@ impl Work {
         Ok((ledger.revision, answer))
     }
 
-    fn execution(&mut self, newest: Revision, oldest: Revision, bytes_max: usize) -> &mut Execution {
+    fn execution(
+        &mut self,
+        newest: Revision,
+        oldest: Revision,
+        bytes_max: usize,
+        meter: Meter,
+    ) -> &mut Execution {
         self.execution.take_if(|execution| !(oldest..=newest).contains(&execution.revision()));
         let execution =
-            self.execution.get_or_insert_with(|| Box::new(Execution::new(newest, oldest, bytes_max)));
+            self.execution.get_or_insert_with(|| Box::new(Execution::new(newest, oldest, bytes_max, meter)));
         execution.set_oldest(oldest);
         execution
     }

@@ -7,7 +7,8 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-use super::answer::Ranged;
+use super::answer::{Ranged, Refusal};
+use super::meter::{Meter, SLOW_KEY_WORK};
 use super::plan::Plan;
 use super::reader::{Reader, Stop, VISIT_COST};
 use super::request::{Range, Returned, Sort};
@@ -19,8 +20,18 @@ use crate::ids::Revision;
 #[derive(Clone, Copy)]
 pub(super) struct View<'a> {
     pub(super) revision: Revision,
+    /// The additional work for each key: see [`SLOW_KEY_WORK`].
+    pub(super) key_work: u64,
     /// Writes on top of that revision.
     pub(super) plan: Option<&'a Plan>,
+}
+
+impl View<'_> {
+    /// Counts the visit of a key.
+    fn visit(&self, key: &[u8], value: &[u8], meter: &mut Meter) -> Result<(), Refusal> {
+        meter.take(self.key_work)?;
+        meter.visit(key, value)
+    }
 }
 
 /// The progress of a Range.
@@ -67,21 +78,23 @@ impl RangeRun {
         range: &Range,
         view: View<'_>,
         room: &mut Room,
+        meter: &mut Meter,
     ) -> Result<Ranged, Stop> {
         let (keys, revision) = (&range.keys, view.revision);
         loop {
             self.phase = match &mut self.phase {
-                Phase::Start => self.start(reader, range, view, room)?,
-                Phase::Select => self.select(reader, range, view, room)?,
+                Phase::Start => self.start(reader, range, view, room, meter)?,
+                Phase::Select => self.select(reader, range, view, room, meter)?,
                 Phase::ChooseCount => {
                     Count::start(reader, keys, revision)?.map_or(Phase::CountByScan, Phase::CountByTotals)
                 }
                 Phase::CountByTotals(count) => {
-                    self.count = count.finish(reader, keys)?;
+                    self.count = count.finish(reader, keys, meter)?;
                     Phase::Finish
                 }
                 Phase::CountByScan => {
-                    self.scan.keys(reader, keys, revision, |_, _| {
+                    self.scan.keys(reader, keys, revision, meter, |key, found, meter| {
+                        view.visit(key, found.entry().value, meter)?;
                         self.count += 1;
                         Ok(ControlFlow::Continue(0))
                     })?;
@@ -100,11 +113,14 @@ impl RangeRun {
         range: &Range,
         view: View<'_>,
         room: &mut Room,
+        meter: &mut Meter,
     ) -> Result<Phase, Stop> {
         for kv in view.plan.into_iter().flat_map(|plan| plan.puts_in(&range.keys)) {
             reader.spend(VISIT_COST);
+            meter.visit(&kv.key, &kv.value)?;
             self.count += 1;
             if passes(range, kv.create_revision, kv.mod_revision) {
+                meter.take(SLOW_KEY_WORK)?;
                 self.selection.insert(kv, range, room)?;
             }
         }
@@ -119,25 +135,28 @@ impl RangeRun {
         range: &Range,
         view: View<'_>,
         room: &mut Room,
+        meter: &mut Meter,
     ) -> Result<Phase, Stop> {
         let is_in_order = range.sort == Sort::default() && view.plan.is_none();
-        let lookup_cost = view.plan.map_or(0, Plan::lookup_cost);
-        let is_complete = self.scan.keys(reader, &range.keys, view.revision, |key, found| {
-            let entry = found.entry();
-            let is_hidden = view.plan.is_some_and(|plan| plan.hides(key));
-            self.count += u64::from(!is_hidden);
-            if is_hidden || !passes(range, entry.create_revision, entry.mod_revision) {
-                return Ok(ControlFlow::Continue(lookup_cost));
-            }
-            let kv = found.version().into_key_value(Bytes::copy_from_slice(key));
-            if !is_in_order {
-                self.selection.insert(kv, range, room)?;
-                return Ok(ControlFlow::Continue(lookup_cost + VISIT_COST + entry.value.len()));
-            }
-            self.selection.append(kv, range, room)?;
-            let is_full = self.selection.has_more();
-            Ok(if is_full { ControlFlow::Break(()) } else { ControlFlow::Continue(entry.value.len()) })
-        })?;
+        let is_complete =
+            self.scan.keys(reader, &range.keys, view.revision, meter, |key, found, meter| {
+                let entry = found.entry();
+                view.visit(key, entry.value, meter)?;
+                let is_hidden = view.plan.is_some_and(|plan| plan.hides(key));
+                self.count += u64::from(!is_hidden);
+                if is_hidden || !passes(range, entry.create_revision, entry.mod_revision) {
+                    return Ok(ControlFlow::Continue(0));
+                }
+                let kv = found.version().into_key_value(Bytes::copy_from_slice(key));
+                if !is_in_order {
+                    meter.take(SLOW_KEY_WORK)?;
+                    self.selection.insert(kv, range, room)?;
+                    return Ok(ControlFlow::Continue(VISIT_COST + entry.value.len()));
+                }
+                self.selection.append(kv, range, room)?;
+                let is_full = self.selection.has_more();
+                Ok(if is_full { ControlFlow::Break(()) } else { ControlFlow::Continue(entry.value.len()) })
+            })?;
         Ok(if is_complete { Phase::Finish } else { Phase::ChooseCount })
     }
 }

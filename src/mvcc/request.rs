@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 
+use super::key_set::KeySet;
 use crate::ids::Revision;
 
 /// The id of a lease. Clients may choose any number except 0, which means "no lease".
@@ -92,6 +93,19 @@ pub enum Command {
         /// Whether to raise it.
         is_raised: bool,
     },
+    /// Runs another command within limits: see [`Command::limited`].
+    Limited(Box<Limited>),
+}
+
+/// A command with its limits. Only nodes with minor version 3 of the link protocol can decode it.
+///
+/// The limits are part of the entry, so a later version can change them and still replay it alike.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Limited {
+    /// It is not limited itself.
+    pub(super) command: Command,
+    pub(super) work_max: u64,
+    pub(super) writable: Option<KeySet>,
 }
 
 /// A NOSPACE alarm that an operator raised. It blocks the commands that add data.

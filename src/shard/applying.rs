@@ -49,6 +49,8 @@ pub(crate) struct Applying {
 /// An entry that waits for blocks of the table, or for its next step.
 struct Blocked {
     entry: Entry,
+    /// Its command, if it is one of the ordered keyspace. Decoding a large one costs more than a step.
+    command: Option<mvcc::Command>,
     pinned: Pinned,
     is_loading: bool,
 }
@@ -122,10 +124,10 @@ impl Applying {
                 return step;
             }
         }
-        let (entry, pinned) = match self.blocked.take() {
-            Some(Blocked { entry, pinned, .. }) => (entry, pinned),
+        let (entry, decoded, pinned) = match self.blocked.take() {
+            Some(Blocked { entry, command, pinned, .. }) => (entry, command, pinned),
             None => match self.take_entry(next, raft) {
-                Some(entry) => (entry, Pinned::default()),
+                Some(entry) => (entry, None, Pinned::default()),
                 None => {
                     self.fetch(next, raft, turn);
                     return Step::Waits;
@@ -139,7 +141,10 @@ impl Applying {
             return Step::Noop { term };
         }
         if machine.is_ordered() {
-            return self.apply_ordered(entry, pinned, machine, raft, turn);
+            return match decoded.map_or_else(|| mvcc::Command::decode(entry.data.clone()), Ok) {
+                Ok(command) => self.apply_ordered(entry, command, pinned, machine, raft, turn),
+                Err(source) => Step::Unknown(source),
+            };
         }
         let command = match Command::decode(entry.data.clone()) {
             Ok(command) => command,
@@ -149,7 +154,7 @@ impl Applying {
             Ok(Outcome::Done(outcome)) => Step::Applied { term, bytes, outcome },
             Ok(Outcome::Missing(handles)) => {
                 let handles = self.look_ahead(next, handles, machine, &pinned, raft);
-                self.blocked = Some(Blocked { entry, pinned, is_loading: true });
+                self.blocked = Some(Blocked { entry, command: None, pinned, is_loading: true });
                 turn.out.loads.push(BlockLoad { shard: self.shard, waiter: BlocksFor::Apply, handles });
                 Step::Waits
             }
@@ -162,18 +167,15 @@ impl Applying {
     fn apply_ordered<E: Env>(
         &mut self,
         entry: Entry,
+        command: mvcc::Command,
         pinned: Pinned,
         machine: &mut StateMachine<E>,
         raft: &Raft,
         turn: &mut Turn<'_>,
     ) -> Step {
-        let command = match mvcc::Command::decode(entry.data.clone()) {
-            Ok(command) => command,
-            Err(source) => return Step::Unknown(source),
-        };
         match machine.apply_ordered(entry.index, &command, &pinned) {
             Ok(Progress::Done(outcome)) => {
-                let lease = match command {
+                let lease = match *command.inner() {
                     mvcc::Command::Grant { lease, .. } | mvcc::Command::Revoke { lease } => Some(lease),
                     _ => None,
                 };
@@ -181,10 +183,17 @@ impl Applying {
             }
             Ok(Progress::Missing(handles)) => {
                 let handles = self.look_ahead(entry.index, handles, machine, &pinned, raft);
-                self.blocked = Some(Blocked { entry, pinned: Pinned::default(), is_loading: true });
+                self.blocked = Some(Blocked {
+                    entry,
+                    command: Some(command),
+                    pinned: Pinned::default(),
+                    is_loading: true,
+                });
                 turn.out.loads.push(BlockLoad { shard: self.shard, waiter: BlocksFor::Apply, handles });
             }
-            Ok(Progress::Again) => self.blocked = Some(Blocked { entry, pinned, is_loading: false }),
+            Ok(Progress::Again) => {
+                self.blocked = Some(Blocked { entry, command: Some(command), pinned, is_loading: false })
+            }
             Err(IndexLost) => {}
         }
         Step::Waits

@@ -1,5 +1,7 @@
 //! The etcd API on real nodes: sizes, maintenance, and the loss of leaders and of disk space.
 
+mod work;
+
 use distribkv::wire::etcdserverpb as pb;
 use pb::cluster_client::ClusterClient;
 use pb::request_op::Request::RequestRange;

@@ -33,7 +33,7 @@ pub(super) async fn check_command<E: Env, S: Store>(
         Command::Put(put) => leases.extend(put.lease),
         Command::Txn(txn) => collect(txn, &mut leases),
         Command::Revoke { lease } => leases.extend([lease]),
-        Command::Advance { .. } => {}
+        Command::Advance { .. } | Command::Limited(_) => {}
         Command::DeleteRange(_) | Command::Grant { .. } | Command::Compact { .. } | Command::Alarm { .. } => {
         }
     }

@@ -68,6 +68,8 @@ pub(in crate::edge) fn of_refusal(refusal: Refusal) -> Status {
         Refusal::ChangeTooLarge => limit("request deletes too much at once: delete smaller ranges"),
         Refusal::LeaseFull => limit("lease has too many keys or bytes: use several leases"),
         Refusal::TooMany => limit("too many leases or alarms"),
+        Refusal::TooMuchWork => limit("txn request examines too many keys: use fewer or smaller ranges"),
+        Refusal::NotPermitted => etcd(Code::PermissionDenied, "permission denied"),
     }
 }
 

@@ -23,7 +23,8 @@ pub(super) fn key_fact(entry: &EntryRef<'_>, values: bool) -> Fact {
 /// Adds the command of an entry.
 pub(super) fn command_fact(fact: Fact, data: &[u8], values: bool) -> Fact {
     let named = |name| fact.text("command", name);
-    match Command::decode(Bytes::copy_from_slice(data)) {
+    match Command::decode(Bytes::copy_from_slice(data)).map(Command::into_inner) {
+        Ok(Command::Limited(_)) => unreachable!("limits are not nested"),
         Err(error) => named("unknown").text("error", error),
         Ok(Command::Put(put)) => {
             let fact = with_lease(named("put").bytes("key", &put.key), put.lease.unwrap_or(LeaseId::NONE));

@@ -3,6 +3,8 @@
 //! ```text
 //! command  1 put   2 delete   3 txn   4 grant: lease: i64 │ ttl: u64   5 revoke: lease: i64
 //!          6 compact: revision: u64   7 alarm: member: u64 │ raised: flag   8 advance: revision: u64
+//!          9 limited: work: u64 │ writable: option of list of span │ any other command
+//! span     start: blob │ end: option of blob; ascending, not empty, and with keys between them
 //! op       0 range   1 put   2 delete   3 txn
 //! put      key: blob │ value: option of blob │ lease: option of i64 │ previous: flag
 //! delete   keys │ previous: flag
@@ -19,6 +21,7 @@ use super::parts::{FORMAT, decode, deeper, take_lease, take_signed, unknown};
 use crate::ids::Revision;
 use crate::kv::DecodeError;
 use crate::kv::wire::{Length, Reader, Sink};
+use crate::mvcc::key_set::{End, KeySet};
 use crate::mvcc::request::{
     Alarm, Command, Compare, DeleteRange, KeyRange, Op, Operand, Put, Range, Relation, Returned,
     RevisionBounds, Sort, SortTarget, Txn,
@@ -48,6 +51,17 @@ impl Command {
     /// Decodes a command, which must fill `bytes`. Keys and values are slices of `bytes`.
     pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         decode(bytes, |reader| match reader.u8()? {
+            9 => {
+                let (work_max, writable) = (reader.u64()?, reader.option(take_key_set)?);
+                Ok(Self::take_plain(reader.u8()?, reader)?.limited(work_max, writable))
+            }
+            tag => Self::take_plain(tag, reader),
+        })
+    }
+
+    /// Takes a command without limits.
+    fn take_plain(tag: u8, reader: &mut Reader) -> Result<Self, DecodeError> {
+        match tag {
             1 => take_put(reader).map(Self::Put),
             2 => take_delete(reader).map(Self::DeleteRange),
             3 => take_txn(reader, 0).map(Self::Txn),
@@ -57,13 +71,22 @@ impl Command {
             7 => Ok(Self::Alarm { alarm: Alarm { member: reader.u64()? }, is_raised: reader.flag()? }),
             8 => Ok(Self::Advance { revision: Revision(reader.u64()?) }),
             tag => unknown("command", tag),
-        })
+        }
     }
 }
 
 fn put_command(sink: &mut impl Sink, command: &Command) {
     sink.u8(FORMAT);
+    put_body(sink, command);
+}
+
+fn put_body(sink: &mut impl Sink, command: &Command) {
     match command {
+        Command::Limited(limited) => {
+            put_tagged(sink, 9, limited.work_max.cast_signed());
+            sink.option(limited.writable.as_ref(), put_key_set);
+            put_body(sink, &limited.command);
+        }
         Command::Put(put) => put_put(sink, put),
         Command::DeleteRange(delete) => put_delete(sink, delete),
         Command::Txn(txn) => put_txn(sink, txn),
@@ -206,6 +229,23 @@ fn put_keys(sink: &mut impl Sink, keys: &KeyRange) {
 
 fn take_keys(reader: &mut Reader) -> Result<KeyRange, DecodeError> {
     Ok(KeyRange { key: reader.blob()?, end: reader.blob()? })
+}
+
+fn put_key_set(sink: &mut impl Sink, keys: &KeySet) {
+    sink.count(keys.spans().len());
+    for (start, end) in keys.spans() {
+        sink.blob(start);
+        sink.option(end.key(), |sink, end| sink.blob(end));
+    }
+}
+
+fn take_key_set(reader: &mut Reader) -> Result<KeySet, DecodeError> {
+    let take_end = |reader: &mut Reader| Ok(reader.option(Reader::blob)?.map_or(End::Unbounded, End::Before));
+    let spans = reader.list(|reader| Ok((reader.blob()?, take_end(reader)?)))?;
+    let mut keys = KeySet::default();
+    spans.iter().for_each(|(start, end)| keys.insert_span(start.clone(), end.clone()));
+    let is_canonical = keys.spans().eq(spans.iter().map(|(start, end)| (start, end)));
+    if is_canonical { Ok(keys) } else { unknown("order of key ranges", 0) }
 }
 
 fn take_variant<T: Copy>(reader: &mut Reader, what: &'static str, all: &[T]) -> Result<T, DecodeError> {

@@ -144,6 +144,8 @@ fn put_refusal(out: &mut Vec<u8>, refusal: Refusal) {
         Refusal::ChangeTooLarge => (11, 0),
         Refusal::LeaseFull => (12, 0),
         Refusal::TooMany => (13, 0),
+        Refusal::TooMuchWork => (14, 0),
+        Refusal::NotPermitted => (15, 0),
     };
     out.u8(tag);
     out.u64(number);
@@ -165,6 +167,8 @@ fn take_refusal(reader: &mut Reader) -> Result<Refusal, DecodeError> {
         (11, 0) => Refusal::ChangeTooLarge,
         (12, 0) => Refusal::LeaseFull,
         (13, 0) => Refusal::TooMany,
+        (14, 0) => Refusal::TooMuchWork,
+        (15, 0) => Refusal::NotPermitted,
         (tag, _) => return unknown("refusal", tag),
     })
 }

@@ -192,3 +192,67 @@ fn many_entries_that_each_fit_into_one_step_still_pause() {
     (0..100).for_each(|_| assert!(replica.apply(&command).is_ok()));
     assert!((5..20).contains(&replica.pauses), "{} pauses for 100,000 keys", replica.pauses);
 }
+
+fn span(first: usize, end: usize) -> KeyRange {
+    KeyRange { key: key(first), end: key(end) }
+}
+
+/// A Txn that repeats an operation.
+fn repeated(op: &Op, times: usize) -> Command {
+    let nested = Op::Txn(Txn { then: vec![op.clone(); 10], ..Txn::default() });
+    Command::Txn(Txn { then: vec![nested; times / 10], ..Txn::default() })
+}
+
+#[test]
+fn a_check_of_a_lease_reads_few_blocks_and_finds_a_single_foreign_key() {
+    let mut replica = filled(10_000, 1);
+    let within = |ranges: [KeyRange; 2]| put(0, 1).limited(WORK_MAX, Some(ranges.iter().collect()));
+    replica.loads = 0;
+    assert_eq!(replica.apply(&within([span(0, 5000), span(5001, 10_000)])), Err(Refusal::NotPermitted));
+    let delete = DeleteRange { keys: KeyRange::single(key(5000)), wants_previous: false };
+    replica.apply(&Command::DeleteRange(delete)).expect("it is accepted");
+    assert!(replica.apply(&within([span(0, 5000), span(5001, 10_000)])).is_ok());
+    assert!(replica.loads < 60 && replica.pauses < 10, "{} loads, {} pauses", replica.loads, replica.pauses);
+}
+
+#[test]
+fn only_an_entry_with_limits_is_refused_for_its_work() {
+    let mut replica = filled(100, 1);
+    let sort = Sort { target: SortTarget::Mod, is_descending: false };
+    let sorted = Op::Range(Range { keys: KeyRange::all(), sort, limit: 1, ..Range::default() });
+    let command = repeated(&sorted, 10);
+    assert_eq!(replica.apply(&command.clone().limited(3999, None)), Err(Refusal::TooMuchWork));
+    assert!(replica.apply(&command.clone().limited(4000, None)).is_ok());
+    assert!(replica.apply(&command).is_ok());
+    assert!(replica.apply(&delete_all(false).limited(0, None)).is_ok(), "a delete has its own limit");
+}
+
+#[test]
+fn an_entry_passes_over_deleted_keys_once() {
+    let mut replica = filled(5000, 1);
+    let delete = DeleteRange { keys: span(1, 4999), wants_previous: false };
+    replica.apply(&Command::DeleteRange(delete)).expect("it is accepted");
+    let deleted_at = replica.state.revision();
+    replica.apply(&put(0, 1)).expect("it is accepted");
+    for revision in [None, Some(deleted_at)] {
+        let scan = Op::Range(Range { keys: KeyRange::all(), revision, ..Range::default() });
+        let mut steps = |times| {
+            let before = replica.pauses + replica.loads;
+            replica.apply(&repeated(&scan, times).limited(WORK_MAX, None)).expect("it is accepted");
+            replica.pauses + replica.loads - before
+        };
+        let (few, many) = (steps(10), steps(200));
+        assert!(many < 2 * few, "{few} steps for 10 scans, {many} for 200");
+    }
+}
+
+#[test]
+fn an_entry_reads_ranges_at_few_older_revisions() {
+    let mut replica = filled(20, 1);
+    let at =
+        |revision| Range { keys: KeyRange::all(), revision: Some(Revision(revision)), ..Range::default() };
+    for (revisions, refusal) in [(15, None), (16, Some(Refusal::TooMuchWork))] {
+        let txn = Txn { then: (1..=revisions).map(at).map(Op::Range).collect(), ..Txn::default() };
+        assert_eq!(replica.apply(&Command::Txn(txn).limited(WORK_MAX, None)).err(), refusal);
+    }
+}

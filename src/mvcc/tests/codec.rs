@@ -51,6 +51,34 @@ fn commands_and_outcomes_survive_their_codecs() {
 }
 
 #[test]
+fn limits_have_one_encoding_and_are_not_nested() {
+    let (revoke, keys) =
+        (Command::Revoke { lease: LeaseId(1) }, ["x", "z"].map(|key| KeyRange::single(key.into())));
+    let limited = revoke.clone().limited(7, Some(keys.iter().collect()));
+    assert_eq!(revoke.clone().limited(1, None).limited(7, Some(keys.iter().collect())), limited);
+    let mut unsorted = encoded(&limited).to_vec();
+    unsorted.iter_mut().filter(|byte| **byte == b'z').for_each(|byte| *byte = b'a');
+    assert!(Command::decode(unsorted.into()).is_err());
+    let once = encoded(&revoke.clone().limited(7, None));
+    let twice = [&once[..=once.len() - encoded(&revoke).len()], &once[1..]].concat();
+    assert!(Command::decode(twice.into()).is_err());
+    check_codec(&mut Generator::new(3), &Err(Refusal::TooMuchWork), encoded_outcome, decode_outcome);
+}
+
+#[test]
+fn a_key_set_is_the_union_of_its_ranges() {
+    let mut random = Generator::new(4);
+    for _ in 0..1000 {
+        let ranges = random.ranges();
+        let set: KeySet = ranges.iter().collect();
+        assert_eq!(set, ranges.iter().rev().collect(), "{ranges:?}");
+        for key in (0..20).map(|_| random.key()) {
+            assert_eq!(set.contains(&key), ranges.iter().any(|keys| keys.contains(&key)), "{ranges:?}");
+        }
+    }
+}
+
+#[test]
 fn the_decoder_accepts_exactly_the_valid_depths() {
     let nest = |txn, _| Txn { then: vec![Op::Txn(txn)], ..Txn::default() };
     for (depth, is_valid) in [(TXN_OPS_MAX, true), (TXN_OPS_MAX + 1, false)] {

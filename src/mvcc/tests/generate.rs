@@ -34,7 +34,7 @@ impl Generator {
         (0..self.below(length_max + 1)).map(|_| make(self)).collect()
     }
 
-    fn key(&mut self) -> Bytes {
+    pub(super) fn key(&mut self) -> Bytes {
         (0..=self.below(3)).map(|_| self.pick(&[0, 1, b'k', 255])).collect()
     }
 
@@ -44,6 +44,14 @@ impl Generator {
             1..4 => KeyRange { key: self.key(), end: self.key() },
             _ => KeyRange::single(self.key()),
         }
+    }
+
+    pub(super) fn ranges(&mut self) -> Vec<KeyRange> {
+        self.list(6, Self::keys)
+    }
+
+    fn key_set(&mut self) -> KeySet {
+        self.ranges().iter().collect()
     }
 
     fn value(&mut self) -> Bytes {
@@ -117,6 +125,15 @@ impl Generator {
     }
 
     pub(super) fn command(&mut self) -> Command {
+        let command = self.plain_command();
+        if self.one_in(3) {
+            return command;
+        }
+        let work_max = if self.one_in(2) { self.below(60) } else { WORK_MAX };
+        command.limited(work_max, self.one_in(3).then(|| self.key_set()))
+    }
+
+    fn plain_command(&mut self) -> Command {
         match self.below(40) {
             0..3 => Command::Grant { lease: self.lease(), ttl: self.below(100) },
             3 => Command::Revoke { lease: self.lease() },
@@ -130,7 +147,7 @@ impl Generator {
     }
 
     pub(super) fn query(&mut self) -> Query {
-        match self.below(12) {
+        match self.below(14) {
             0 => Query::Txn { txn: self.txn(1, false), bytes_max: usize::MAX },
             1 => Query::LeaseKeys(self.lease()),
             2 => Query::Leases,

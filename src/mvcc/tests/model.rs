@@ -59,13 +59,24 @@ impl Model {
         }
     }
 
+    pub(super) fn check_leases(&self, leases: &[LeaseId], permitted: &KeySet) -> Result<(), Refusal> {
+        let is_foreign = |kv: &KeyValue| leases.contains(&kv.lease) && !permitted.contains(&kv.key);
+        if self.keys().values().any(is_foreign) { Err(Refusal::NotPermitted) } else { Ok(()) }
+    }
+
+    /// It has no limit of work.
     pub(super) fn apply(&mut self, command: &Command) -> Result<Answer, Refusal> {
+        if let Command::Limited(limited) = command {
+            limited.writable.as_ref().map_or(Ok(()), |keys| self.check_leases(&command.leases(), keys))?;
+            return self.apply(&limited.command);
+        }
         command.check()?;
         if command.grows() && !self.alarms.is_empty() {
             return Err(Refusal::NoSpace);
         }
         let mut draft = self.draft(self.revision);
         let answer = match command {
+            Command::Limited(_) => unreachable!("it is handled above"),
             Command::Put(put) => Answer::Op(self.has_lease(put.lease).and_then(|()| draft.put(put))?),
             Command::DeleteRange(delete) => draft.run(&Op::DeleteRange(delete.clone()))?,
             Command::Txn(txn) => draft.run(&Op::Txn(txn.clone()))?,

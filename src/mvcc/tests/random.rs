@@ -1,5 +1,6 @@
 //! Random commands and queries against the model. Their steps interleave with each other and with freezes,
-//! merges, reopenings and restores. A second replica never merges, and must have the same digest.
+//! merges, reopenings and restores. A second replica never merges, and must have the same outcomes and
+//! digests, also at the limit of work.
 
 use bytes::Bytes;
 
@@ -69,7 +70,9 @@ impl World {
                 break outcome;
             }
         };
-        assert_eq!(outcome, self.model.apply(&command), "{command:?}");
+        if outcome != Err(Refusal::TooMuchWork) {
+            assert_eq!(outcome, self.model.apply(&command), "{command:?}");
+        }
         assert_eq!(outcome, self.unmerged.apply(&command), "{command:?}");
         let state = &self.replica.state;
         assert_eq!((state.revision(), state.keys()), (self.model.revision, self.model.keys().len() as u64));

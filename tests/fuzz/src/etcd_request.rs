@@ -2,17 +2,19 @@
 
 use bytes::Bytes;
 use distribkv::edge::{KvRequest, etcd_request_of};
-use distribkv::mvcc::Command;
+use distribkv::mvcc::{Command, WORK_MAX};
 
 /// Decodes the input as a message of each method. Every replica must be able to decode an accepted command
 /// from the log, or it would stop.
 pub fn run(data: &[u8]) {
     for method in ["Range", "Put", "DeleteRange", "Txn"] {
         if let Ok(KvRequest::Change(command)) = etcd_request_of(method, Bytes::copy_from_slice(data)) {
-            let mut entry = Vec::new();
-            command.encode(&mut entry);
-            assert_eq!(entry.len(), command.encoded_len());
-            assert_eq!(Command::decode(entry.into()).expect("an accepted command"), command);
+            for command in [command.clone().limited(WORK_MAX, Some(<_>::default())), command] {
+                let mut entry = Vec::new();
+                command.encode(&mut entry);
+                assert_eq!(entry.len(), command.encoded_len());
+                assert_eq!(Command::decode(entry.into()).expect("an accepted command"), command);
+            }
         }
     }
 }

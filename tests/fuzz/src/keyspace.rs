@@ -6,11 +6,11 @@ use bytes::Bytes;
 use distribkv::ids::{Revision, ShardId, Term};
 use distribkv::kv::table::EntryRef;
 use distribkv::kv::{Config, Limits, Merge, MergeStep, NoBlocks};
-use distribkv::mvcc::{Command, Progress, State, decode_outcome, describe, encode_outcome};
+use distribkv::mvcc::{Answer, Command, Progress, Refusal, State, decode_outcome, describe, encode_outcome};
 
 /// Runs one input.
 pub fn run(mut data: &[u8]) {
-    let mut state = State::new(Config::new(ShardId(8), Limits::DEFAULT));
+    let [mut state, mut unlimited] = [(); 2].map(|()| State::new(Config::new(ShardId(8), Limits::DEFAULT)));
     while let Some((length, rest)) = data.split_first() {
         let piece;
         (piece, data) = rest.split_at(rest.len().min(usize::from(*length)));
@@ -26,7 +26,15 @@ pub fn run(mut data: &[u8]) {
             let mut encoded = Vec::new();
             command.encode(&mut encoded);
             assert_eq!(encoded, piece, "a command has one encoding");
-            apply(&mut state, &command);
+            let digest = state.digest();
+            // A command that passes its limits does the same as one without them.
+            let outcome = apply(&mut state, &command);
+            if matches!(outcome, Err(Refusal::TooMuchWork | Refusal::NotPermitted)) {
+                assert!(matches!(command, Command::Limited(_)), "only limits refuse this way");
+            } else {
+                assert_eq!(outcome, apply(&mut unlimited, command.inner()));
+            }
+            assert!(outcome.is_ok() || state.digest() == digest);
         }
     }
     let mut merge = Merge::new(state.freeze(Term(1), Bytes::new()), None, 1);
@@ -35,11 +43,11 @@ pub fn run(mut data: &[u8]) {
     }
 }
 
-fn apply(state: &mut State, command: &Command) {
-    let (index, digest) = (state.applied().next(), state.digest());
+fn apply(state: &mut State, command: &Command) -> Result<Answer, Refusal> {
+    let index = state.applied().next();
     loop {
         match state.apply(index, command, &mut NoBlocks) {
-            Progress::Done(outcome) => return assert!(outcome.is_ok() || state.digest() == digest),
+            Progress::Done(outcome) => return outcome,
             Progress::Again => {}
             Progress::Missing(handles) => panic!("a state without a table needs {handles:?}"),
         }

@@ -77,3 +77,17 @@ pub fn assert_fails<T: std::fmt::Debug>(outcome: Result<T, Status>, code: Code, 
     let status = outcome.expect_err("the call must fail");
     assert_eq!((status.code(), status.message()), (code, format!("etcdserver: {text}").as_str()));
 }
+
+/// A Put as an operation of a Txn.
+pub fn put_op(put: pb::PutRequest) -> pb::RequestOp {
+    pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) }
+}
+
+/// A Txn that runs the operations in nested ones of this length.
+pub fn txn_of(ops: Vec<pb::RequestOp>, length: usize) -> pb::TxnRequest {
+    let nest = |ops: &[pb::RequestOp]| {
+        let txn = pb::TxnRequest { success: ops.to_vec(), ..Default::default() };
+        pb::RequestOp { request: Some(pb::request_op::Request::RequestTxn(txn)) }
+    };
+    pb::TxnRequest { success: ops.chunks(length).map(nest).collect(), ..Default::default() }
+}

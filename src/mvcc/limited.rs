@@ -1,0 +1,50 @@
+//! Commands with limits that every replica enforces when it applies them.
+
+use super::key_set::KeySet;
+use super::request::{Command, LeaseId, Limited, Op, Txn};
+
+impl Command {
+    /// Replaces the limits of a command. It is refused if its [work](super::WORK_MAX) exceeds `work_max`, or
+    /// if one of its [leases](Self::leases) has a key outside of `writable`.
+    #[must_use]
+    pub fn limited(self, work_max: u64, writable: Option<KeySet>) -> Self {
+        Self::Limited(Box::new(Limited { command: self.into_inner(), work_max, writable }))
+    }
+
+    /// The command without its limits.
+    #[must_use]
+    pub fn inner(&self) -> &Self {
+        if let Self::Limited(limited) = self { &limited.command } else { self }
+    }
+
+    /// Removes the limits.
+    #[must_use]
+    pub fn into_inner(self) -> Self {
+        if let Self::Limited(limited) = self { limited.command } else { self }
+    }
+
+    /// The leases that it revokes, or attaches a key to in any branch. They are sorted and distinct.
+    #[must_use]
+    pub fn leases(&self) -> Vec<LeaseId> {
+        let mut leases = Vec::new();
+        match self.inner() {
+            Self::Put(put) => leases.extend(put.lease.filter(|lease| *lease != LeaseId::NONE)),
+            Self::Txn(txn) => collect_leases(txn, &mut leases),
+            Self::Revoke { lease } => leases.push(*lease),
+            _ => {}
+        }
+        leases.sort_unstable();
+        leases.dedup();
+        leases
+    }
+}
+
+fn collect_leases(txn: &Txn, leases: &mut Vec<LeaseId>) {
+    for op in txn.then.iter().chain(&txn.otherwise) {
+        match op {
+            Op::Put(put) => leases.extend(put.lease.filter(|lease| *lease != LeaseId::NONE)),
+            Op::Txn(nested) => collect_leases(nested, leases),
+            Op::Range(_) | Op::DeleteRange(_) => {}
+        }
+    }
+}
