@@ -142,7 +142,7 @@ async fn poll_for(limit: Duration) -> Found {
 
 /// Submits all requests and takes all completions.
 async fn reactor_turn() {
-    // The timer is polled once: a second poll would leave a registration behind.
+    // The timer is polled once, and ends by expiring: it needs no removal, see `timers`.
     let mut is_set = false;
     let mut timer = pin!(glommio::timer::sleep(NEXT_TURN));
     poll_fn(|context| {

@@ -10,7 +10,11 @@
 //! - `sync` covers the writes that had completed when it was called, no later ones.
 //! - A file opened [`OpenMode::is_durable`] is durable, data and length, when its `write_at` returns.
 //! - Nothing here retries: the caller decides.
-//! - Dropping the future of a write may cancel it in flight, so it never goes into a select or a timeout.
+//! - A write whose future is dropped may or may not happen, so it never goes into a select or a timeout.
+//! - The clock also counts the time in which the host is suspended. To a node that is the same as a process
+//!   that was stopped: the time jumps, and all sleeps that are overdue end.
+//!
+//! Only this module uses glommio. `requests.rs` and `timers.rs` describe the faults that it avoids.
 
 use std::future::Future;
 use std::io;
@@ -27,6 +31,7 @@ pub mod stages;
 pub mod ring;
 mod busy_poll;
 mod sleeps;
+mod timers;
 pub mod executor;
 mod removal;
 pub mod os;
@@ -99,7 +104,7 @@ pub trait Env: Clone + 'static {
     /// An open file.
     type File: File<Buf = Self::Buf>;
 
-    /// The monotonic clock.
+    /// The monotonic clock, which includes the time in which the host was suspended.
     fn now(&self) -> Instant;
     /// A random number; in the simulator, derived from the seed.
     fn random(&self) -> u64;

@@ -1,12 +1,9 @@
 //! The sleeps of one executor: which task waits for which point in time.
 //!
-//! All sleeps share one glommio timer, which is set to the earliest of them. A timer of glommio's own for
-//! each sleep would not do: `glommio::timer::Timer` registers itself again with every poll and forgets the
-//! registration before, and each turn of the reactor searches all registrations.
+//! All sleeps share a few timers of glommio, which wake one task for the earliest of them. [`super::timers`]
+//! explains why a sleep has no timer of its own.
 //!
-//! Invariants:
-//! - A pending sleep has one entry, however often it is polled; a dropped sleep has none.
-//! - An executor never sleeps longer than [`PARK_MAX`], even if no task sleeps.
+//! Invariant: a pending sleep has one entry, however often it is polled; a dropped sleep has none.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -17,24 +14,28 @@ use std::sync::OnceLock;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use rustix::time::{ClockId, clock_gettime};
+
 use super::Instant;
 use super::signal::Signal;
+use super::timers::Timers;
 
-/// The longest time between two turns of an executor.
-///
-/// glommio can park with runnable tasks: if its preemption timer expires or another thread wakes it between
-/// the poll for completions and the first task of a turn, it takes the turn for an idle one. The next timer
-/// or completion then continues those tasks, so there is always a next timer, even when the first one has
-/// fired and the task that would set another is one of them.
-const PARK_MAX: Duration = Duration::from_millis(200);
-
-/// The origin of the clock of all cores of this process.
-static ORIGIN: OnceLock<std::time::Instant> = OnceLock::new();
+/// The origin of the clock of all cores of this process, in microseconds since the boot.
+static ORIGIN: OnceLock<u64> = OnceLock::new();
 
 /// The monotonic clock of this process.
+///
+/// It is `CLOCK_BOOTTIME`. `CLOCK_MONOTONIC` stands still while the host is suspended, so a leader would
+/// trust its lease after the other nodes have elected a new one. glommio's timers do run on that clock: a
+/// sleep that became due in a suspend ends with the next of them.
 pub(super) fn now() -> Instant {
-    let micros = ORIGIN.get_or_init(std::time::Instant::now).elapsed().as_micros();
-    Instant(u64::try_from(micros).unwrap_or(u64::MAX))
+    let origin = *ORIGIN.get_or_init(micros_since_boot);
+    Instant(micros_since_boot().saturating_sub(origin))
+}
+
+fn micros_since_boot() -> u64 {
+    let time = clock_gettime(ClockId::Boottime);
+    (time.tv_sec * 1_000_000 + time.tv_nsec / 1000).cast_unsigned()
 }
 
 /// The pending sleeps, the earliest first.
@@ -64,35 +65,20 @@ impl Sleeps {
 
     /// Wakes each sleep when it is due. Runs as a task of the executor for as long as that exists.
     pub(super) async fn run_timer(self: Rc<Self>) {
-        loop {
-            let wait = self.until_earliest().map_or(PARK_MAX, |wait| wait.min(PARK_MAX));
-            // The timer is polled once and then dropped: a second poll would leave a registration behind.
-            let mut timer = pin!(glommio::timer::sleep(wait));
-            let mut next_timer = pin!(glommio::timer::sleep(wait + PARK_MAX));
-            let mut changed = pin!(self.earliest_changed.wait());
-            let mut is_set = false;
-            poll_fn(|context| {
-                if !is_set {
-                    let _ = next_timer.as_mut().poll(context);
-                }
-                let is_over = is_set
-                    || changed.as_mut().poll(context).is_ready()
-                    || timer.as_mut().poll(context).is_ready();
-                is_set = true;
-                if is_over { Poll::Ready(()) } else { Poll::Pending }
-            })
-            .await;
-            self.wake_due();
-        }
+        let mut timers = Timers::default();
+        poll_fn(|context| {
+            // Clears the signal, and waits for the next one.
+            while pin!(self.earliest_changed.wait()).poll(context).is_ready() {}
+            let now = now();
+            self.wake_due(now);
+            let earliest = self.pending.borrow().first_key_value().map_or(Instant::MAX, |((due, _), _)| *due);
+            timers.wake_by(earliest, now, context);
+            Poll::Pending
+        })
+        .await
     }
 
-    /// The time until the earliest sleep is due; `None` if there is none.
-    fn until_earliest(&self) -> Option<Duration> {
-        self.pending.borrow().first_key_value().map(|((due, _), _)| due.since(now()))
-    }
-
-    fn wake_due(&self) {
-        let now = now();
+    fn wake_due(&self, now: Instant) {
         loop {
             let mut pending = self.pending.borrow_mut();
             let Some(entry) = pending.first_entry().filter(|entry| entry.key().0 <= now) else { return };

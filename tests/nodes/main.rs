@@ -38,6 +38,7 @@ mod restore_cli;
 mod start_failures;
 mod starts;
 mod survivor;
+mod suspend;
 mod tls;
 mod tune_cli;
 mod two_tables;

@@ -66,6 +66,12 @@ pub fn run(
     for warning in tls::plain_text_warnings(&settings, &listeners.addresses) {
         tracing::warn!("{warning}");
     }
+    if settings.cluster.lease_reads {
+        tracing::warn!(
+            "lease_reads is on: a paused virtual machine may not count the pause, and its node can then \
+             return overwritten values; turn it off if machines are paused, snapshotted or migrated"
+        );
+    }
     tune::warn_at_start(&settings);
     heap::make_ready(&settings);
     let options = ServerOptions {
