@@ -1,4 +1,4 @@
-//! Adapts a glommio TCP connection to tokio's IO traits. The edge and the links use these traits, so that
+//! A TCP connection with optional TLS, as tokio's IO traits. The edge and the links use these traits, so that
 //! tests can replace the connection by a pipe in memory.
 //!
 //! Invariants:
@@ -8,19 +8,14 @@
 //! Without TLS there is no buffer: the stream waits for readiness, and reads into the caller's memory.
 
 use std::io;
-use std::net::Shutdown;
 use std::os::fd::{AsRawFd, RawFd};
 use std::pin::Pin;
-use std::task::{Context, Poll, Waker, ready};
+use std::task::{Context, Poll};
 
-use futures_lite::io::{AsyncRead as _, AsyncWrite as _};
-use glommio::net::TcpStream;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 
+use crate::env::socket::Socket;
 use crate::tls::{Session, Stream};
-
-/// The most bytes that one call reads into uninitialized memory, which has to be zeroed first.
-const ZEROED_BYTES_MAX: usize = 16 << 10;
 
 /// The most bytes that one call of [`TcpIo::peek`] takes from the socket.
 const PEEK_BYTES_MAX: usize = 1 << 10;
@@ -33,10 +28,10 @@ pub struct TcpIo {
 }
 
 impl TcpIo {
-    /// Wraps a connection.
+    /// Wraps a connection: a `TcpStream` of the standard library or of glommio.
     #[must_use]
-    pub fn new(stream: TcpStream) -> Self {
-        Self { stream: Stream::plain(Socket { stream }), peeked: Vec::new() }
+    pub fn new(stream: impl Into<Socket>) -> Self {
+        Self { stream: Stream::plain(stream.into()), peeked: Vec::new() }
     }
 
     /// Continues with TLS, after a handshake on this connection.
@@ -69,7 +64,7 @@ impl TcpIo {
 
 impl AsRawFd for TcpIo {
     fn as_raw_fd(&self) -> RawFd {
-        self.stream.get_ref().stream.as_raw_fd()
+        self.stream.get_ref().as_raw_fd()
     }
 }
 
@@ -105,50 +100,5 @@ impl AsyncWrite for TcpIo {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.stream).poll_shutdown(context)
-    }
-}
-
-/// The connection below TLS.
-struct Socket {
-    stream: TcpStream,
-}
-
-impl Drop for Socket {
-    /// Shuts the socket down, so that the peer notices at once. The descriptor itself stays open until
-    /// pending IO is cancelled.
-    fn drop(&mut self) {
-        let _ = self.stream.poll_shutdown(&mut Context::from_waker(Waker::noop()), Shutdown::Both);
-    }
-}
-
-impl AsyncRead for Socket {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        buf: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        let initialized = buf.initialized().len() - buf.filled().len();
-        let room = buf.remaining().min(initialized.max(ZEROED_BYTES_MAX));
-        let read = ready!(Pin::new(&mut self.stream).poll_read(context, buf.initialize_unfilled_to(room)))?;
-        buf.advance(read);
-        Poll::Ready(Ok(()))
-    }
-}
-
-impl AsyncWrite for Socket {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        buf: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(context, buf)
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(context)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_close(context)
     }
 }

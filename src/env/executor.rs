@@ -10,6 +10,7 @@
 //!
 //! How many executors there are and what runs on them is decided elsewhere.
 
+use std::cell::Cell;
 use std::future::Future;
 use std::sync::mpsc;
 use std::time::Duration;
@@ -113,6 +114,33 @@ pub(super) fn spawn(task: impl Future<Output = ()> + 'static) {
     schedule(busy_poll::counted(task));
 }
 
+/// The same for destructors, which also run after the executor has ended. Then the task is dropped.
+pub(super) fn spawn_if_running(task: impl Future<Output = ()> + 'static) {
+    if IS_RUNNING.get() {
+        spawn(task);
+    }
+}
+
+thread_local! {
+    static IS_RUNNING: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Sets [`IS_RUNNING`] while it exists. A panic clears it as well.
+struct Running;
+
+impl Running {
+    fn begin() -> Self {
+        IS_RUNNING.set(true);
+        Self
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        IS_RUNNING.set(false);
+    }
+}
+
 fn schedule(task: impl Future<Output = ()> + 'static) {
     let spawned = glommio::spawn_local_into(task, TaskQueueHandle::default());
     spawned.expect("an executor always has its default queue").detach();
@@ -201,6 +229,7 @@ where
         .spawn(move || match options.build() {
             Ok(executor) => {
                 started.send(Ok(())).ok();
+                let _running = Running::begin();
                 Some(executor.run(async move {
                     schedule(Sleeps::of_thread().run_timer());
                     if !options.spin.is_zero() {
@@ -237,6 +266,20 @@ mod tests {
     fn a_task_that_panics_ends_the_executor() {
         let ended = run(async || {
             spawn(async { panic!("on purpose") });
+            std::future::pending::<()>().await;
+        });
+        assert_eq!(ended, None);
+    }
+
+    #[test]
+    fn a_socket_may_outlive_its_executor() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
+        let address = listener.local_addr().expect("it is bound");
+        let ended = run(async move || {
+            let socket = crate::env::socket::Socket::connect(address, Duration::from_secs(30)).await;
+            let socket = socket.expect("it listens");
+            spawn(async { panic!("on purpose") });
+            spawn(async move { drop(socket) });
             std::future::pending::<()>().await;
         });
         assert_eq!(ended, None);

@@ -32,6 +32,8 @@ pub mod ring;
 mod busy_poll;
 mod sleeps;
 mod timers;
+mod requests;
+pub(crate) mod socket;
 pub mod executor;
 mod removal;
 pub mod os;

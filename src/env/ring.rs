@@ -10,7 +10,7 @@
 //! - `write_at` submits the whole buffer as one request; a short write is [`io::ErrorKind::WriteZero`].
 //! - An error carries the kernel's number (`raw_os_error`), so that a full disk can be told from a broken
 //!   one.
-//! - The kernel owns the memory of a request until the request has ended, even if its future was dropped.
+//! - A request runs to its end, even if its future was dropped. It keeps its memory and its file until then.
 //!
 //! Nothing here retries, times out or falls back to buffered writes. If a file system refuses `O_DIRECT`,
 //! the error explains it. The one exception is tmpfs, whose files are opened without the flag.
@@ -20,7 +20,7 @@ use std::fs;
 use std::future::Future;
 use std::io::{self, Read as _};
 use std::os::fd::{AsFd as _, AsRawFd as _};
-use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
@@ -34,6 +34,7 @@ use tokio::runtime::{Builder, Runtime};
 use super::executor::{cause, spawn};
 use super::os::map::Mapping;
 use super::os::{cpu, disk};
+use super::requests::uncancelled;
 use super::sleeps::{self, Sleeps};
 use super::{BLOCK_BYTES, Env, File, Instant, MapOptions, OpenMode, busy_poll, removal};
 
@@ -105,13 +106,7 @@ impl Env for RingEnv {
     }
 
     async fn open(&self, path: &Path, mode: OpenMode) -> io::Result<RingFile> {
-        let (opened, wanted) = tokio::sync::oneshot::channel();
-        let path = path.to_path_buf();
-        // A separate task closes the file if the caller drops this future.
-        spawn(async move {
-            opened.send(open(path, mode).await).ok();
-        });
-        wanted.await.expect("the task ends with a result")
+        uncancelled(open(path.to_path_buf(), mode)).await
     }
 
     async fn offload<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
@@ -125,7 +120,7 @@ impl Env for RingEnv {
 
     async fn create_dir(&self, dir: &Path) -> io::Result<()> {
         let dir = dir.to_path_buf();
-        blocking(move || std::fs::create_dir_all(dir)).await
+        blocking(move || fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)).await
     }
 
     async fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -151,7 +146,18 @@ impl Env for RingEnv {
 
 /// An open file of a [`RingEnv`].
 pub struct RingFile {
-    file: DmaFile,
+    file: Rc<DmaFile>,
+}
+
+impl RingFile {
+    /// Makes a request for this file.
+    async fn request<T: 'static>(
+        &self,
+        request: impl AsyncFnOnce(&DmaFile) -> glommio::Result<T, ()> + 'static,
+    ) -> io::Result<T> {
+        let file = Rc::clone(&self.file);
+        uncancelled(async move { request(&file).await }).await.map_err(cause)
+    }
 }
 
 impl File for RingFile {
@@ -161,7 +167,7 @@ impl File for RingFile {
         let len = buf.len();
         assert!(pos.is_multiple_of(BLOCK_BYTES as u64), "a write at {pos} does not start on a block");
         busy_poll::note_request();
-        let written = self.file.write_rc_at(buf, pos).await.map_err(cause)?;
+        let written = self.request(async move |file| file.write_rc_at(buf, pos).await).await?;
         if written == len {
             return Ok(());
         }
@@ -179,7 +185,8 @@ impl File for RingFile {
             let wanted = (len - bytes.len()).min(READ_BYTES_MAX - BLOCK_BYTES);
             let span = (skipped + wanted).next_multiple_of(BLOCK_BYTES);
             busy_poll::note_request();
-            let read = self.file.read_at_aligned(wanted_pos - skipped as u64, span).await.map_err(cause)?;
+            let start = wanted_pos - skipped as u64;
+            let read = self.request(async move |file| file.read_at_aligned(start, span).await).await?;
             let part = read.get(skipped..).unwrap_or_default();
             let part = &part[..part.len().min(wanted)];
             if part.is_empty() {
@@ -197,11 +204,11 @@ impl File for RingFile {
 
     async fn sync(&self) -> io::Result<()> {
         busy_poll::note_request();
-        self.file.fdatasync().await.map_err(cause)
+        self.request(async |file| file.fdatasync().await).await
     }
 
     async fn allocate(&self, len: u64) -> io::Result<()> {
-        self.file.pre_allocate(len, false).await.map_err(cause)
+        self.request(async move |file| file.pre_allocate(len, false).await).await
     }
 
     async fn free_from(&self, pos: u64) -> io::Result<()> {
@@ -209,15 +216,17 @@ impl File for RingFile {
         if len == 0 {
             return Ok(());
         }
-        self.file.deallocate(pos, len).await.map_err(cause)
+        self.request(async move |file| file.deallocate(pos, len).await).await
     }
 
     async fn len(&self) -> io::Result<u64> {
-        self.file.file_size().await.map_err(cause)
+        self.request(async |file| file.file_size().await).await
     }
 
     async fn close(self) -> io::Result<()> {
-        self.file.close().await.map_err(cause)
+        // If dropped requests still run, the last of them closes the file.
+        let Some(file) = Rc::into_inner(self.file) else { return Ok(()) };
+        uncancelled(file.close()).await.map_err(cause)
     }
 }
 
@@ -235,7 +244,7 @@ async fn open(path: PathBuf, mode: OpenMode) -> io::Result<RingFile> {
         options.custom_flags(libc::O_DSYNC);
     }
     let opened = options.dma_open(format!("/proc/self/fd/{}", first.as_raw_fd())).await;
-    Ok(RingFile { file: opened.map_err(|error| name_direct_io(cause(error), &path))? })
+    Ok(RingFile { file: Rc::new(opened.map_err(|error| name_direct_io(cause(error), &path))?) })
 }
 
 /// Opens or creates a file, and finds out whether glommio can read the properties of its disk: it panics if

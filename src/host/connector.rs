@@ -9,11 +9,10 @@ use std::pin::Pin;
 use std::task::{Poll, ready};
 use std::time::Duration;
 
-use glommio::net::TcpStream;
-
 use crate::edge::io::TcpIo;
 use crate::env::os::net as os_net;
 use crate::env::ring::blocking;
+use crate::env::socket::Socket;
 use crate::input::address::host_and_port;
 use crate::tls::NodeTls;
 
@@ -67,14 +66,14 @@ async fn connect_to_any(name: String, timeout: Duration) -> io::Result<TcpIo> {
         None => name.to_socket_addrs(),
     };
     for address in blocking(resolve).await? {
-        match TcpStream::connect_timeout(address, timeout).await {
+        match Socket::connect(address, timeout).await {
             Ok(stream) => {
-                stream.set_nodelay(true)?;
+                stream.set_nodelay()?;
                 // By default, the kernel takes minutes to detect that a peer has disappeared.
                 os_net::set_user_timeout(stream.as_raw_fd(), timeout)?;
                 return Ok(TcpIo::new(stream));
             }
-            Err(error) => last = error.into(),
+            Err(error) => last = error,
         }
     }
     Err(last)

@@ -14,6 +14,7 @@ mod headers;
 mod http1;
 mod http2;
 mod messages;
+mod runtime;
 mod stalls;
 mod windows;
 mod wire;

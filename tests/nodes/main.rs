@@ -30,6 +30,7 @@ mod kvctl_keyspace;
 mod kvctl_limits;
 mod local;
 mod mapped_tables;
+mod mass_close;
 mod mishaps;
 mod monitoring;
 mod old_copy;

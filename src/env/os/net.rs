@@ -134,6 +134,15 @@ pub fn adopt(stream: TcpStream) -> glommio::net::TcpStream {
     unsafe { glommio::net::TcpStream::from_raw_fd(stream.into_raw_fd()) }
 }
 
+/// Sends as many bytes as the socket has room for, and returns their number.
+pub(in crate::env) fn send(socket: RawFd, bytes: &[u8]) -> io::Result<usize> {
+    let flags = libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL;
+    // SAFETY: the kernel reads at most the given length, which is the slice's; a wrong descriptor is an
+    // error.
+    let sent = unsafe { libc::send(socket, bytes.as_ptr().cast(), bytes.len(), flags) };
+    usize::try_from(sent).map_err(|_| io::Error::last_os_error())
+}
+
 /// Whether a connection has unread data, or was closed by its peer.
 #[must_use]
 pub fn has_unread(socket: RawFd) -> bool {
