@@ -368,7 +368,9 @@ async fn a_local_cluster_prints_commands_that_work() {
         assert_eq!(mode & 0o777, 0o600, "{key}");
     }
     local.signal("INT");
-    assert_exit(&local.wait_for_exit().await, 0, "stopping");
+    let exit = local.wait_for_exit().await;
+    assert_exit(&exit, 0, "stopping");
+    assert!(!exit.output.contains("share a CA"), "{exit:?}");
 }
 
 #[tokio::test]

@@ -46,7 +46,9 @@ pub async fn run(args: Args) -> Result<(), Failure> {
     let timeout = args.timeout.unwrap_or(defaults.timeout);
     let options = Options { timeout, connect_timeout: defaults.connect_timeout.min(timeout), ..defaults };
     let endpoints = endpoints(args.endpoints, std::env::var_os(ENDPOINTS_VARIABLE))?;
-    let tls = args.tls.or_variables("KVCTL").load(endpoints.scheme).map_err(Failure::Tls)?;
+    let tls = args.tls.or_variables("KVCTL");
+    tls.plain_text_warning(endpoints.scheme).into_iter().for_each(note);
+    let tls = tls.load(endpoints.scheme).map_err(Failure::Tls)?;
     let security = Security::default().with_tls(tls).with_credentials(access::credentials(args.user)?);
     let clerk = Clerk::connect_secure(endpoints.addresses, options, security).map_err(Failure::Endpoint)?;
     let data_timeout = args.timeout.unwrap_or(backup::DATA_TIMEOUT_DEFAULT);

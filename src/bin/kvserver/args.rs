@@ -15,7 +15,7 @@ use distribkv::input::{address, path, text};
 use distribkv::log::{LostDirectory, RecoveredAt};
 use distribkv::planted::Planted;
 
-use crate::tls::TlsFlags;
+use crate::tls::{TlsFlags, with_variable};
 
 /// A node of a distribKV cluster, a strongly consistent, replicated key-value store.
 ///
@@ -389,7 +389,7 @@ impl NodeArgs {
         // Users have no file of a built-in profile, so an error in one names only the setting.
         let is_built_in = built_in_profile(self.profile.as_deref().unwrap_or(PROFILE_DEFAULT)).is_some();
         let files = &layers[usize::from(is_built_in)..];
-        settings.validate().map_err(|invalid| invalid.located(files).to_string())?;
+        settings.validate().map_err(|invalid| with_variable(invalid.located(files)).to_string())?;
         Ok(settings)
     }
 

@@ -44,6 +44,7 @@ impl LocalTls {
             }
             command.arg(format!("{prefix}client-cert-auth"));
         }
+        command.args(["--peer-cert-allowed-cn", "node"]);
     }
 
     /// The flags for kvctl, loadgen, etcdctl and curl, each followed by a space.

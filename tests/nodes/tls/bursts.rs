@@ -1,8 +1,6 @@
 //! Handshakes at the limits of a node: many at once, and without a further thread.
 
-use std::fs;
 use std::io::{Read as _, Write as _};
-use std::path::PathBuf;
 use std::time::Duration;
 
 use distribkv::edge::EdgeLimits;
@@ -10,6 +8,8 @@ use distribkv::env::os::process::raise_open_files;
 use distribkv::http2::frame::PREFACE;
 
 use super::{FOR_CLIENTS, FOR_PEERS, Pki, begin_handshake, exchange, raw_config};
+use crate::processes::Cluster;
+use crate::processes::cgroup::Cgroup;
 
 /// The type of an HTTP/2 frame, which is the fourth byte of its head.
 const SETTINGS: u8 = 4;
@@ -33,35 +33,15 @@ async fn more_slow_handshakes_than_the_limit_of_silent_connections_all_succeed()
     assert_eq!(streams.len(), clients, "{:?}", cluster.node(1).process().output_lines());
 }
 
-/// A cgroup below that of the test, with the controller `pids`.
-struct PidsGroup(PathBuf);
-
-impl PidsGroup {
-    fn create() -> Option<Self> {
-        let groups = fs::read_to_string("/proc/self/cgroup").ok()?;
-        let of_v1 = groups.lines().find_map(|line| Some(format!("pids{}", line.split_once(":pids:")?.1)));
-        let own =
-            of_v1.or_else(|| groups.lines().find_map(|line| line.strip_prefix("0::")).map(Into::into))?;
-        let dir = PathBuf::from(format!("/sys/fs/cgroup/{own}/distribkv-threads-{}", std::process::id()));
-        fs::create_dir(&dir).ok()?;
-        Some(Self(dir)).filter(|group| group.0.join("pids.max").exists())
-    }
-}
-
-impl Drop for PidsGroup {
-    fn drop(&mut self) {
-        let _ = fs::remove_dir(&self.0);
-    }
-}
-
 #[tokio::test]
 async fn a_node_that_may_start_no_thread_accepts_clients_and_peers() {
-    let Some(group) = PidsGroup::create() else { return eprintln!("skipped: cannot create a pids cgroup") };
-    let pki = Pki::new();
-    let cluster = pki.cluster(1, &[FOR_CLIENTS, FOR_PEERS].concat()).await;
+    let Some(cgroup) = Cgroup::or_skip("handshakes at pids.max", "pids.max", 1000) else { return };
+    let (pki, mut cluster) = (Pki::new(), Cluster::new(1, &["--shards", "1"]));
+    let process = pki.spawn(cgroup.enclose(&cluster.command(1)), &[FOR_CLIENTS, FOR_PEERS].concat());
+    cluster.nodes[0].process = Some(process);
+    cluster.wait_until_ready(1).await;
+    cgroup.set("pids.max", 1);
     let node = cluster.node(1);
-    fs::write(group.0.join("cgroup.procs"), node.process().id().to_string()).expect("the node moves");
-    fs::write(group.0.join("pids.max"), "1").expect("a limit");
     let page = b"GET /version HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n";
     let answer = exchange(&pki, "client", &node.address, &[], page).expect("a handshake");
     assert!(answer.starts_with(b"HTTP/1.1 200"), "{:?}", node.process().output_lines());

@@ -2,8 +2,8 @@
 
 use std::process::Command;
 
-use super::{AS_CLIENT, KVCTL, Pki, assert_exit};
-use crate::processes::Cluster;
+use super::{AS_CLIENT, KVCTL, KVSERVER, Pki, assert_exit};
+use crate::processes::{Cluster, die_with_parent_flag, free_port};
 
 /// Adds variables in the form `NAME=VALUE NAME=VALUE`.
 fn with_variables(mut command: Command, variables: &str) -> Command {
@@ -38,5 +38,47 @@ async fn the_variables_of_etcd_turn_on_tls() {
         "ETCD_LISTEN_CLIENT_URLS",
     ] {
         node.process().wait_for_line(line).await;
+    }
+}
+
+#[tokio::test]
+async fn a_node_does_not_start_without_a_protection_that_a_variable_asks_for() {
+    let pki = Pki::new();
+    for (variable, reason) in [
+        ("ETCD_CERT_FILE=node.crt", "needs --key-file"),
+        ("ETCD_CLIENT_CERT_AUTH=1", "needs --trusted-ca-file"),
+        ("ETCD_CLIENT_CERT_AUTH=yes", "neither true nor false"),
+        ("ETCD_PEER_CERT_ALLOWED_HOSTNAME=kv1", "needs --peer-cert-file"),
+        ("ETCD_AUTH_TOKEN_TTL=soon", "soon"),
+        ("ETCD_AUTO_TLS=true", "creates no certificates"),
+        ("ETCD_CLIENT_CRL_FILE=crl.pem", "no revocation lists"),
+        ("ETCD_TLS_MIN_VERSION=TLS1.3", "TLS 1.2"),
+        ("ETCD_CONFIG_FILE=etcd.yaml", "--config"),
+        ("ETCD_ROOT_PASSWORD=secret", "auth enable"),
+        ("ETCD_ADVERTISE_CLIENT_URLS=https://127.0.0.1:1", "set --cert-file"),
+        ("ETCD_INITIAL_CLUSTER=a=https://127.0.0.1:1", "set --peer-cert-file"),
+    ] {
+        let flags = format!("{} --id 1 --peers 127.0.0.1:{}", die_with_parent_flag(), free_port());
+        let exit = pki.spawn(with_variables(Command::new(KVSERVER), variable), &flags).wait_for_exit().await;
+        exit.assert_error(2, &[variable.split('=').next().expect("a name"), reason]);
+        assert!(!exit.output.contains("secret"), "{exit:?}");
+    }
+    assert!(!pki.dir.path().join("data").exists());
+}
+
+#[tokio::test]
+async fn kvctl_warns_if_only_etcdctl_would_use_tls() {
+    let pki = Pki::new();
+    let cluster = pki.cluster(1, "").await;
+    for (variable, scheme, is_warned) in [
+        ("ETCDCTL_CACERT=ca.crt", "", true),
+        ("ETCDCTL_ENDPOINTS=https://127.0.0.1:1", "", true),
+        ("ETCDCTL_CACERT=ca.crt", "http://", false),
+        ("ETCDCTL_API=3", "", false),
+    ] {
+        let flags = format!("--endpoints {scheme}{} put a b", cluster.node(1).address);
+        let exit = pki.spawn(with_variables(Command::new(KVCTL), variable), &flags).wait_for_exit().await;
+        assert_exit(&exit, 0, "");
+        assert_eq!(exit.output.contains("connecting in plain text"), is_warned, "{variable}: {exit:?}");
     }
 }
