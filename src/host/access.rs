@@ -8,8 +8,8 @@
 //! | damaged, wiped, or in the middle of `auth enable` | only the leader's policy |
 //!
 //! The poll serves stale reads and open streams. Other requests read the policy themselves, unless access
-//! control is off. That exception is safe because `auth enable` takes two steps: from the first one on, a node
-//! reads the policy for each request, and the second one needs every node's confirmation of the first.
+//! control is off. That exception is safe because `auth enable` takes two steps: from the first one on, a
+//! node reads the policy for each request, and the second one needs every node's confirmation of the first.
 //!
 //! Invariants:
 //! - The policy of a running node never goes back to an older one.

@@ -229,6 +229,8 @@ catalog! {
     Info: Max distribkv_server_info(cluster_id, node, server_version);
     /// Cores with an executor.
     Cores: Gauge distribkv_server_cores();
+    /// 1 if the node knows that access control is off.
+    AccessControlOff: Min distribkv_server_access_control_off();
     /// CPU time in user and kernel mode.
     CpuSeconds: Counter process_cpu_seconds_total();
     /// Memory that is in RAM.

@@ -10,7 +10,6 @@ use distribkv::wire::v1;
 
 use crate::processes::small_disk::SmallDisk;
 use crate::processes::stored::{Stored, lane_files};
-use crate::processes::web::wait_for;
 use crate::processes::{Cluster, QUICK_ELECTION, SHARDS, WAIT_MAX, get, key_of, put, within};
 
 const A: u32 = 1;
@@ -103,7 +102,7 @@ async fn assert_b_waits_for_a(mut cluster: Cluster) {
     start(&mut cluster, &[B, C]).await;
     let found = read(&cluster, C, get("k"), QUICK_ELECTION * 5).await;
     assert_eq!(found, None, "B and C answer without A\n{}", logs(&cluster));
-    wait_for(cluster.node(B), "/readyz/non_learner", 503, |body| body.contains("non_learner failed")).await;
+    assert!(cluster.recovering_replicas(B).await > 0, "{}", logs(&cluster));
     start(&mut cluster, &[A]).await;
     assert_value(&cluster, B, "k", NEW).await;
     assert_healed(&cluster).await;

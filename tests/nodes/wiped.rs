@@ -9,7 +9,7 @@ use distribkv::wire::v1;
 
 use crate::processes::load::Load;
 use crate::processes::web::wait_for;
-use crate::processes::{self, Cluster, Process, WAIT_MAX, get, put, within};
+use crate::processes::{self, Cluster, Process, SHARDS, WAIT_MAX, get, put, within};
 
 /// The text before the command in the refusal.
 const BEFORE_COMMAND: &str = "If the directory is lost for good, recover this node with: ";
@@ -59,12 +59,13 @@ async fn wipe_and_recover() {
     start_by(&mut cluster, 3, &command);
     let text = cluster.node(3).process().wait_for_line("kvserver waiting: ").await;
     assert!(text.contains("known to 1 of the 2 other nodes"), "{text}");
+    assert_eq!(cluster.recovering_replicas(3).await, SHARDS as usize);
     let mut patient = cluster.node(3).kv();
     let waiting = tokio::spawn(async move { patient.get(within(WAIT_MAX, get("any"))).await });
     wait_for(cluster.node(3), "/readyz", 503, |body| body.contains("[-]non_learner failed")).await;
     wait_for(cluster.node(3), "/livez", 200, |body| body == "ok\n").await;
     let printed = kvctl_status(&cluster, 3);
-    assert!(printed.contains("this node is recovering"), "{printed}");
+    assert!(printed.contains(&format!("{SHARDS} replicas recovering")), "{printed}");
     let stale = v1::GetRequest { consistency: v1::Consistency::Stale.into(), ..get("any") };
     processes::assert_refused(
         cluster.node(3).kv().get(within(Duration::from_secs(2), stale)).await,

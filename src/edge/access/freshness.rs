@@ -14,6 +14,7 @@ use futures_lite::future::{or, yield_now};
 
 use super::caller::Caller;
 use super::error::AccessError;
+use super::methods::Requirement;
 use super::node::NodeAccess;
 use super::store::PolicyStore;
 use crate::edge::Edge;
@@ -31,6 +32,8 @@ const PREFERRED_WAIT_MAX: Duration = Duration::from_secs(1);
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause after a failed read, and between two checks of the deadlines.
 const TICK: Duration = Duration::from_millis(20);
+/// The pause between two questions to the peers of a node without a policy.
+const PEERS_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// A wait fails at most this long before its deadline, so that the client learns that nothing was executed.
 const EARLY_MAX: Duration = Duration::from_millis(200);
 
@@ -46,7 +49,7 @@ pub(in crate::edge) enum Freshness {
 }
 
 impl Freshness {
-    /// The freshness that every request of a method needs. Handlers raise it for writes and linearizable reads.
+    /// The freshness for every request of a method. Handlers raise it for writes and linearizable reads.
     pub(in crate::edge) fn of(method: Method) -> Self {
         use MaintenanceCall::{Defragment, Hash, HashKV, Status};
         match method {
@@ -121,7 +124,19 @@ pub(in crate::edge) async fn admit_late<E: Env, S: Store>(
 ) -> Result<(), AccessError> {
     let access = edge.access();
     if access.admit(caller, method) == Err(AccessError::UnknownPolicy) {
-        wait_for_policy(edge, Freshness::Local, deadline).await?;
+        let known = async { wait_for_policy(edge, Freshness::Local, deadline).await.map(|()| false) };
+        let is_open = async {
+            if Requirement::of(method) != Requirement::Status {
+                return std::future::pending().await;
+            }
+            while !edge.inner.web.has_peer_without_access_control().await {
+                edge.env().sleep(PEERS_POLL_INTERVAL).await;
+            }
+            Ok(true)
+        };
+        if or(known, is_open).await? {
+            return Ok(());
+        }
     }
     if access.admits_at_once(caller, method) {
         return Ok(());

@@ -15,7 +15,8 @@ pub(super) enum Requirement {
     Nothing,
     /// The node knows the policy. Credentials are ignored.
     Policy,
-    /// Like `User`, but none while the node's policy is missing, so that an operator can see the reason.
+    /// Like `User`. While the node's policy is missing, the certificate of root is enough, and so is a peer's
+    /// report that access control is off.
     Status,
     /// Any user.
     User,

@@ -37,6 +37,6 @@ pub(super) use checks::Access;
 pub use error::AccessError;
 pub(super) use freshness::{Freshness, admit_late, wait_for_policy};
 pub use node::{Knowledge, NodeAccess, Stored};
-pub(super) use passwords::{Login, random_bytes};
+pub(super) use passwords::Login;
 pub use store::PolicyStore;
 pub(crate) use token_exchange::share_renewals;

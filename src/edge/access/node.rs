@@ -7,9 +7,9 @@ use std::time::Duration;
 use tokio::sync::{Mutex, MutexGuard, watch};
 
 use super::error::AccessError;
-use super::passwords::{Login, Passwords};
+use super::passwords::{Login, Passwords, random_bytes};
 use super::tokens::Tokens;
-use crate::auth::{Claims, Mode, PasswordHash, Policy};
+use crate::auth::{Claims, Mode, PasswordHash, Policy, Secret};
 use crate::env::Env;
 use crate::ids::Revision;
 use crate::planted::{Planted, PlantedBug};
@@ -43,6 +43,7 @@ pub struct NodeAccess {
     passwords: Passwords,
     changing: Mutex<()>,
     tokens: Tokens,
+    new_secret: fn() -> Secret,
     planted: Planted,
 }
 
@@ -50,13 +51,17 @@ impl NodeAccess {
     /// A node that does not know the policy yet.
     #[must_use]
     pub fn new(token_ttl: Duration) -> Arc<Self> {
-        Self::with_planted(token_ttl, Planted::NONE)
+        Self::with(token_ttl, || Secret(random_bytes()), Planted::NONE)
     }
 
-    /// Like [`Self::new`], for the simulator.
+    /// A node of the simulator, whose runs must be repeatable. Its tokens can be forged.
     #[doc(hidden)]
     #[must_use]
-    pub fn with_planted(token_ttl: Duration, planted: Planted) -> Arc<Self> {
+    pub fn simulated(planted: Planted) -> Arc<Self> {
+        Self::with(Duration::from_secs(3600), Secret::default, planted)
+    }
+
+    fn with(token_ttl: Duration, new_secret: fn() -> Secret, planted: Planted) -> Arc<Self> {
         let knowledge = watch::Sender::new(Knowledge::Loading);
         Arc::new(Self {
             is_off: AtomicBool::new(false),
@@ -64,6 +69,7 @@ impl NodeAccess {
             passwords: Passwords::new(),
             changing: Mutex::default(),
             tokens: Tokens::new(token_ttl),
+            new_secret,
             planted,
         })
     }
@@ -113,6 +119,11 @@ impl NodeAccess {
     /// The policy that the node enforces, if it knows one.
     pub(crate) fn policy(&self) -> Option<Stored> {
         if let Knowledge::Known(stored) = self.knowledge() { Some(stored) } else { None }
+    }
+
+    /// A new key for signing tokens.
+    pub(in crate::edge) fn new_secret(&self) -> Secret {
+        (self.new_secret)()
     }
 
     pub(super) fn planted(&self) -> Planted {

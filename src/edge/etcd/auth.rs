@@ -2,17 +2,19 @@
 //!
 //! Invariants:
 //! - Reads and changes are authorized by the newest policy, even on a node that has not polled it yet.
+//! - Access control is turned on only from a policy that every node has confirmed, and that announces it.
 //! - AuthEnable succeeds only when every node has confirmed it. Other changes of an enforced policy wait for
 //!   the confirmations too, but succeed without those that do not arrive in time.
 
+use std::cell::Cell;
 use std::sync::Arc;
 
 use super::auth_error::of_access;
 use super::call::{Call, Response};
 use super::error;
 use super::method::AuthCall;
-use crate::auth::{self, Change, Denied, PasswordHash, Permission, Policy, ROOT, Refusal, Rights, Secret};
-use crate::edge::access::{AccessError, Login, PolicyStore, random_bytes};
+use crate::auth::{self, Change, Denied, Mode, PasswordHash, Permission, Policy, ROOT, Refusal, Rights};
+use crate::edge::access::{AccessError, Login, PolicyStore};
 use crate::edge::message::RawMessage;
 use crate::edge::status::{Code, Status};
 use crate::edge::store::Store;
@@ -183,18 +185,28 @@ impl<E: Env, S: Store> Service<'_, E, S> {
         let prepare = Change::PrepareEnable { has_root_certificate };
         let prepared =
             self.store().change(&prepare, |policy| self.require_root(policy)).await.map_err(of_access)?;
-        if !prepared.was_enabled
-            && let Some(nodes) = names_of(&self.store().wait_for_nodes(prepared.revision).await)
-        {
-            self.change(&Change::AbortEnable).await?;
-            let text = format!(
-                "access control stays off: no confirmation from {nodes}; every node must be running, and \
-                 must have a version with access control"
-            );
-            return Err(error::etcd(Code::FailedPrecondition, &text));
-        }
-        let enable = Change::Enable { has_root_certificate, secret: Secret(random_bytes()) };
-        if let Some(nodes) = self.change(&enable).await? {
+        let secret = self.call.edge.access().node().new_secret();
+        let enable = Change::Enable { has_root_certificate, secret };
+        let (mut revision, mut is_confirmed) = (prepared.revision, prepared.was_enabled);
+        let enabled = loop {
+            if !is_confirmed {
+                self.require_all_nodes(revision).await?;
+            }
+            // After a concurrent change, a node may have confirmed a policy in which access control is off.
+            let newer = Cell::new(None);
+            let authorize = |policy: &Policy| {
+                if policy.mode == Mode::Enabling && policy.revision != revision {
+                    newer.set(Some(policy.revision));
+                    return Err(AccessError::Refused(Refusal::EnableAborted));
+                }
+                self.require_root(policy)
+            };
+            let outcome = self.store().change(&enable, authorize).await;
+            let Some(newer) = newer.get() else { break outcome.map_err(of_access)? };
+            (revision, is_confirmed) = (newer, false);
+        };
+        tracing::info!(change = ?enable, revision = enabled.revision, "access control changed");
+        if let Some(nodes) = names_of(&self.store().wait_for_nodes(enabled.revision).await) {
             let text =
                 format!("access control is on, but {nodes} did not confirm it; repeat the command as root");
             return Err(Status::new(Code::Unknown, Reason::OutcomeUnknown, text));
@@ -202,12 +214,23 @@ impl<E: Env, S: Store> Service<'_, E, S> {
         Response::of(&pb::AuthEnableResponse { header: self.header().await })
     }
 
+    /// Takes the first step of enabling back unless every node confirms it.
+    async fn require_all_nodes(&self, revision: u64) -> Result<(), Status> {
+        let Some(nodes) = names_of(&self.store().wait_for_nodes(revision).await) else { return Ok(()) };
+        self.change(&Change::AbortEnable).await?;
+        let text = format!(
+            "access control stays off: no confirmation from {nodes}; every node must be running, and must \
+             have a version with access control"
+        );
+        Err(error::etcd(Code::FailedPrecondition, &text))
+    }
+
     /// Applies a change. If it affects calls, waits for the nodes and names those that did not confirm it.
     async fn change(&self, change: &Change) -> Result<Option<String>, Status> {
         let changed =
             self.store().change(change, |policy| self.require_root(policy)).await.map_err(of_access)?;
         tracing::info!(?change, revision = changed.revision, "access control changed");
-        if !changed.was_enabled && !matches!(change, Change::Enable { .. }) {
+        if !changed.was_enabled {
             return Ok(None);
         }
         Ok(names_of(&self.store().wait_for_nodes(changed.revision).await))

@@ -47,6 +47,13 @@ impl Web {
         Rc::strong_count(&self.slots) - 1
     }
 
+    /// Asks the other nodes whether one of them knows that access control is off.
+    pub(super) async fn has_peer_without_access_control(&self) -> bool {
+        let Ok(source) = self.source() else { return false };
+        let mut summaries = source.nodes().await.into_iter().flatten().filter_map(|node| node.summary);
+        summaries.any(|summary| summary.totals.get(Metric::AccessControlOff.name()) == Some(&1))
+    }
+
     fn source(&self) -> Result<&dyn Source, String> {
         self.source.get().map(AsRef::as_ref).ok_or_else(|| "this server is not a node".to_owned())
     }
@@ -65,6 +72,7 @@ impl<E: Env, S: Store> Edge<E, S> {
     pub fn measure(&self, readings: &mut Readings) {
         let (inner, limits) = (&self.inner, self.limits());
         inner.counters.measure(readings);
+        readings.add(Metric::AccessControlOff, &[], self.access().is_off().into());
         readings.add(Metric::Connections, &["grpc"], self.connections() as u64);
         readings.add(Metric::Connections, &["http"], inner.web.connections() as u64);
         readings.add(Metric::ConnectionsLimit, &["grpc"], limits.connections_max as u64);

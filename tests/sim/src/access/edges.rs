@@ -73,7 +73,7 @@ impl Edges {
     fn start(&self, node: NodeId) -> Option<Running> {
         let process = self.world.process_of(node).filter(|_| self.cluster.is_up(node))?;
         let config = self.cluster.config();
-        let access = NodeAccess::with_planted(Duration::ZERO, config.planted);
+        let access = NodeAccess::simulated(config.planted);
         let options = EdgeOptions {
             limits: EdgeLimits { deadline_default: Duration::from_secs(2), ..EdgeLimits::DEFAULT },
             kv_limits: kv::Limits::DEFAULT,
@@ -94,7 +94,7 @@ impl Edges {
         Some(Running { process, cores })
     }
 
-    /// Makes a call, which waits while its node is paused. `None`: the node is down, or stops during the call.
+    /// Makes a call, which waits while its node is paused. `None`: the node is down, or stops meanwhile.
     pub(super) fn call(&self, at: EdgeCore, request: Request) -> AnswerReceiver<Outcome> {
         let (sender, receiver) = answer();
         let nodes = self.nodes.borrow();

@@ -1,8 +1,8 @@
 //! Changes of the access policy, and calls that must obey them. Both go through the product's edge.
 //!
-//! An administrator turns access control on and off, and grants and revokes the only role of a user, one change
-//! at a time. A change is settled when it is acknowledged, or when a linearizable read shows it. The user sends
-//! writes and linearizable reads of both APIs to all nodes.
+//! An administrator turns access control on and off, and grants and revokes the only role of a user, one
+//! change at a time. A change is settled when it is acknowledged, or when a linearizable read shows it. The
+//! user sends writes and linearizable reads of both APIs to all nodes.
 //!
 //! Check: a call that runs entirely under one settled policy is served only if that policy permits it, and
 //! denied only if it does not.
@@ -157,6 +157,9 @@ impl Context {
         self.settled.set(None);
         while self.settled.get().is_none() {
             self.cores.iter().for_each(|at| self.spawn_probe(*at));
+            if new.is_enabled && !old.is_enabled {
+                self.spawn_unrelated_change();
+            }
             let request = match (new.is_enabled, new.has_role) {
                 (true, _) if !old.is_enabled => Request::new(ROOT, "/etcdserverpb.Auth/AuthEnable", &()),
                 (false, _) if old.is_enabled => Request::new(ROOT, "/etcdserverpb.Auth/AuthDisable", &()),
@@ -203,6 +206,20 @@ impl Context {
             self.world.record("policy", &[policy.is_enabled.into(), policy.has_role.into()]);
             self.cores.iter().for_each(|at| self.spawn_probe(*at));
         }
+    }
+
+    /// Adds a role soon, which may happen between the two steps of enabling.
+    fn spawn_unrelated_change(self: &Rc<Self>) {
+        let (context, role) =
+            (Rc::clone(self), etcd::AuthRoleAddRequest { name: self.draw(1000).to_string() });
+        self.world.spawn(self.process, async move {
+            context.pause(300).await;
+            drop(
+                context
+                    .call(context.any_core(), Request::new(ROOT, "/etcdserverpb.Auth/RoleAdd", &role))
+                    .await,
+            );
+        });
     }
 
     fn spawn_probe(self: &Rc<Self>, at: EdgeCore) {
@@ -269,8 +286,8 @@ impl Context {
             }
             _ => Request::new(
                 USER,
-                "/etcdserverpb.Lease/LeaseKeepAlive",
-                &etcd::LeaseKeepAliveRequest { id: 1 },
+                "/etcdserverpb.Lease/LeaseGrant",
+                &etcd::LeaseGrantRequest { ttl: 1, id: 0 },
             ),
         }
     }

@@ -57,6 +57,10 @@ const OF_KEYSPACE: [(&str, u64); 7] = [
     ("LeaseKeptByDeposedLeader", 1049),
 ];
 
+/// The faults that the changes of the access policy detect.
+const OF_ACCESS: [(&str, u64); 3] =
+    [("PolicyNotConfirmed", 1), ("PolicyReadJoinedLate", 1), ("EnablingTakenForOff", 1)];
+
 /// The first seed that detects a fault, and the violation: a failed check, or an assertion of the product.
 fn find(name: &str, first: u64, mut options: Options) -> Option<(u64, String)> {
     sim::plant(&mut options, name).expect("the fault is known");
@@ -91,4 +95,9 @@ fn deliberate_faults_with_odd_positions_are_detected() {
 #[test]
 fn deliberate_faults_of_the_keyspace_are_detected() {
     find_all(OF_KEYSPACE.iter(), &Options { uses_keyspace: true, ..Options::default() });
+}
+
+#[test]
+fn deliberate_faults_of_access_control_are_detected() {
+    find_all(OF_ACCESS.iter(), &Options { changes_policy: true, ..Options::default() });
 }

@@ -9,6 +9,9 @@ const SEEDS: u64 = 1400;
 /// The number of runs with clients of the ordered keyspace.
 const KEYSPACE_SEEDS: u64 = 300;
 
+/// The number of runs with changes of the access policy.
+const ACCESS_SEEDS: u64 = 40;
+
 /// The number of runs with many clients. Each takes as long as about twenty others.
 const CROWDED_SEEDS: u64 = 24;
 
@@ -56,14 +59,23 @@ fn runs_of_the_keyspace_are_correct() {
 }
 
 #[test]
+fn runs_with_access_control_are_correct() {
+    run_all_with(&Options { changes_policy: true, ..Options::default() }, " --access", 0..ACCESS_SEEDS);
+}
+
+#[test]
 fn regression_seeds_are_correct() {
     run_all(REGRESSIONS.into_iter());
 }
 
 #[test]
 fn a_seed_determines_the_trace() {
-    for seed in 3..9 {
-        let options = Options { uses_keyspace: seed > 5, ..Options::default() };
+    for seed in 3..11 {
+        let options = Options {
+            uses_keyspace: (6..9).contains(&seed),
+            changes_policy: seed >= 9,
+            ..Options::default()
+        };
         let hash =
             |()| run(seed, &options).map(|report| report.trace_hash).map_err(|error| error.to_string());
         let (first, second) = (hash(()), hash(()));
