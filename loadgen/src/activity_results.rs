@@ -20,7 +20,8 @@ pub struct Watched {
     pub events: u64,
     /// The revisions of the window times the number of watchers.
     pub events_due: u64,
-    /// For each event, the age of the oldest revision in its response.
+    /// For each event, the age of the oldest revision in its response. Includes the events that were
+    /// still missing at the end, with their age.
     pub lag_ns: Histogram<u64>,
 }
 
@@ -46,7 +47,8 @@ impl ActivityResults {
             rows.push(("watch events", format!("{events} read of {events_due} due ({percent:.1} %)")));
             let [p50, p99, max] = [0.5, 0.99, 1.0].map(|at| lag_ns.value_at_quantile(at) / 1_000_000);
             rows.extend(
-                (*events > 0).then(|| ("watch lag", format!("p50 {p50} ms, p99 {p99} ms, max {max} ms"))),
+                (!lag_ns.is_empty())
+                    .then(|| ("watch lag", format!("p50 {p50} ms, p99 {p99} ms, max {max} ms"))),
             );
         }
         rows.extend(self.compaction.map(|took| ("compaction", units::time(took.as_nanos() as f64))));

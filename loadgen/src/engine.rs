@@ -343,6 +343,8 @@ impl Engine {
                     record.total.succeed(call.op.row(), latency_ns, service_ns);
                     record.total.not_found += u64::from(reply == Reply::Absent);
                     record.total.outcomes.count(reply);
+                } else {
+                    record.warmup.succeed(latency_ns, service_ns);
                 }
                 self.free.push(index);
             }

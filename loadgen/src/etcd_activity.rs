@@ -10,6 +10,7 @@ use crate::activity_results::ActivityResults;
 use crate::args::Settings;
 use crate::compaction::Compaction;
 use crate::control::ControlError;
+use crate::interrupt;
 use crate::watchers::Watchers;
 
 /// Does nothing without `--watchers` and `--compact`. Errors are messages for the user.
@@ -43,19 +44,18 @@ impl<'a> Activity<'a> {
             self.compaction.take().map(|compaction| tokio::spawn(compaction.run(measured_from)));
     }
 
-    /// Ends the watchers. Waits for the compaction, so that it does not disturb the next run, until Ctrl-C.
-    pub async fn finish(self, is_interrupted: bool) -> Result<ActivityResults, String> {
+    /// Ends the watchers. Waits for the compaction, so that it does not disturb the next run, until a signal.
+    pub async fn finish(self) -> Result<ActivityResults, String> {
         let watched = self.watchers.map(Watchers::finish).transpose().map_err(failure_of("--watchers"))?;
         let Some(mut task) = self.compacting else {
             return Ok(ActivityResults { watched, compaction: None });
         };
-        if is_interrupted {
-            task.abort();
-        }
         let compaction = tokio::select! {
+            biased;
             ended = &mut task => ended.ok().transpose().map_err(failure_of("--compact"))?,
-            Ok(()) = tokio::signal::ctrl_c() => None,
+            () = interrupt::nth(1) => None,
         };
+        task.abort();
         Ok(ActivityResults { watched, compaction })
     }
 }

@@ -6,11 +6,13 @@
 //! Tag=service,0.000,1.000,2.701,HISTFAAA...
 //! ```
 //! Unlike percentiles, histograms can be merged and evaluated later; HistogramLogAnalyzer and
-//! HistogramLogProcessor read the format. Lines without a tag hold latencies, lines with `Tag=service`
-//! service times. Timestamps and lengths are in seconds, the maximum is in milliseconds, histograms are in
-//! nanoseconds. The warm-up is included.
+//! HistogramLogProcessor read the format. Lines without a tag hold the latencies of the measured calls, so
+//! they add up to the result; lines with `Tag=service` hold their service times. Calls of the warm-up have
+//! the tags `warmup` and `warmup-service`. Timestamps and lengths are in seconds, the maximum is in
+//! milliseconds, histograms are in nanoseconds.
 
 use std::io::{self, Write};
+use std::ops::Range;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use base64::Engine as _;
@@ -42,20 +44,30 @@ impl<W: Write> IntervalLog<W> {
         Ok(Self { to, serializer: V2DeflateSerializer::new(), encoded: Vec::new() })
     }
 
-    /// Writes an interval, given by its begin and end in seconds since the start.
-    pub fn write(&mut self, interval: &Interval, from_s: f64, to_s: f64) -> io::Result<()> {
-        self.write_line("", &interval.latency_ns, from_s, to_s)?;
-        self.write_line("Tag=service,", &interval.service_ns, from_s, to_s)?;
+    /// Writes the calls that ended in a span of seconds since the start. `warmup` is a part of `all`.
+    pub fn write(&mut self, all: &Interval, warmup: &Interval, span_s: Range<f64>) -> io::Result<()> {
+        let kinds = [
+            ("", &all.latency_ns, "Tag=warmup,", &warmup.latency_ns),
+            ("Tag=service,", &all.service_ns, "Tag=warmup-service,", &warmup.service_ns),
+        ];
+        for (tag, all, warmup_tag, warmup) in kinds {
+            let mut measured = all.clone();
+            if !warmup.is_empty() {
+                self.write_line(warmup_tag, warmup, &span_s)?;
+                measured.subtract(warmup).map_err(io::Error::other)?;
+            }
+            self.write_line(tag, &measured, &span_s)?;
+        }
         self.to.flush()
     }
 
-    fn write_line(&mut self, tag: &str, times: &Histogram<u64>, from_s: f64, to_s: f64) -> io::Result<()> {
+    fn write_line(&mut self, tag: &str, times: &Histogram<u64>, span_s: &Range<f64>) -> io::Result<()> {
         self.encoded.clear();
         self.serializer.serialize(times, &mut self.encoded).map_err(|error| match error {
             V2DeflateSerializeError::IoError(error) => error,
             other => io::Error::other(other),
         })?;
-        let (span_s, max) = (to_s - from_s, times.max() as f64 / UNIT_NS);
+        let (from_s, span_s, max) = (span_s.start, span_s.end - span_s.start, times.max() as f64 / UNIT_NS);
         writeln!(self.to, "{tag}{from_s:.3},{span_s:.3},{max:.3},{}", STANDARD.encode(&self.encoded))
     }
 }
@@ -74,8 +86,9 @@ mod tests {
         let mut log = IntervalLog::begin(&mut bytes, start).expect("a vector takes it all");
         let mut interval = Interval::default();
         (1..=1000).for_each(|us| interval.succeed(us * 1000, us * 500));
-        log.write(&interval, 0.0, 1.0).expect("a vector takes it all");
-        log.write(&Interval::default(), 1.0, 2.001).expect("a vector takes it all");
+        let none = Interval::default();
+        log.write(&interval, &none, 0.0..1.0).expect("a vector takes it all");
+        log.write(&none, &none, 1.0..2.001).expect("a vector takes it all");
 
         let entries: Vec<_> =
             IntervalLogIterator::new(&bytes).map(|entry| entry.expect("a good line")).collect();

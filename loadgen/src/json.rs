@@ -12,6 +12,7 @@
 //! conflicts            operations: compare-and-swaps whose comparison failed
 //! rows                 returned by scans
 //! duration_s           length of the measured window
+//! interrupted          whether Ctrl-C or SIGTERM ended the run early
 //! warmup_s             length of the warm-up before it
 //! throughput_per_s     operations that ended in the measured window, whenever they started / duration_s
 //! latency_us           min, mean, p50, p90, p99, p99_9, p99_99, max of the operations, from the scheduled
@@ -71,6 +72,7 @@ pub fn of(report: &Report<'_>) -> Value {
         "conflicts": total.outcomes.conflicts,
         "rows": total.outcomes.rows,
         "duration_s": rounded(measurement.duration_s, 3),
+        "interrupted": total.is_interrupted,
         "warmup_s": settings.warmup.as_secs_f64(),
         "throughput_per_s": rounded(measurement.throughput_per_s(), 1),
         "latency_us": distribution(&total.latency_ns()),

@@ -39,6 +39,7 @@ mod host;
 mod html;
 mod http2;
 mod inserted_keys;
+mod interrupt;
 mod interval_log;
 mod json;
 mod keys;
@@ -92,6 +93,10 @@ fn main() -> ExitCode {
         Ok(settings) => settings,
         Err(error) => error.exit(),
     };
+    if let Err(error) = interrupt::listen() {
+        output::log(error);
+        return ExitCode::from(run::EXIT_FAILED);
+    }
     if let Some(find_max) = settings.find_max.clone() {
         return saturation::run(settings, &find_max);
     }

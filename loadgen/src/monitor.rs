@@ -34,7 +34,10 @@ pub struct Monitor<'a> {
     /// End of the last interval, in seconds since the start.
     last_s: f64,
     sum: Interval,
-    spare: Interval,
+    /// The part of `sum` that started in the warm-up.
+    warmup: Interval,
+    /// Empty intervals that replace those of an engine.
+    spares: [Interval; 2],
     series: Series,
     /// The last interval.
     point: Point,
@@ -62,7 +65,8 @@ impl<'a> Monitor<'a> {
             start: Instant::now(),
             last_s: 0.0,
             sum: Interval::default(),
-            spare: Interval::default(),
+            warmup: Interval::default(),
+            spares: Default::default(),
             series: Series::default(),
             point: Point::of(&Interval::default(), 0.0, 0.0, true),
             operations: 0,
@@ -115,16 +119,23 @@ impl<'a> Monitor<'a> {
     /// Collects the engines' records since the last call.
     fn collect(&mut self, to_s: f64) {
         self.sum.clear();
+        self.warmup.clear();
         for record in &self.records {
-            std::mem::swap(&mut record::lock(record).interval, &mut self.spare);
-            self.sum.merge(&self.spare);
-            self.spare.clear();
+            let [all, warmup] = &mut self.spares;
+            let mut record = record::lock(record);
+            std::mem::swap(&mut record.interval, all);
+            std::mem::swap(&mut record.warmup, warmup);
+            drop(record);
+            for (sum, part) in [(&mut self.sum, all), (&mut self.warmup, warmup)] {
+                sum.merge(part);
+                part.clear();
+            }
         }
         let is_warmup = self.last_s < self.settings.warmup.as_secs_f64();
         self.point = Point::of(&self.sum, self.last_s, to_s, is_warmup);
         self.operations += self.point.operations;
         if let Some(log) = &mut self.log
-            && let Err(error) = log.write(&self.sum, self.last_s, to_s)
+            && let Err(error) = log.write(&self.sum, &self.warmup, self.last_s..to_s)
         {
             self.log_error = Some(error);
             self.log = None;

@@ -10,25 +10,31 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use crate::args::Settings;
+use crate::interrupt;
 use crate::record::Measurement;
 use crate::run::{self, Reached, RunError};
 
 /// Why a run has no result.
 #[derive(Debug)]
 pub enum Stop {
-    /// Interrupted with Ctrl-C.
+    /// Interrupted by a signal.
     Interrupted,
     /// The run failed.
     Failed(RunError),
 }
 
-/// Becomes true at the first Ctrl-C. Must be called on the supervisor's runtime.
+impl From<RunError> for Stop {
+    fn from(error: RunError) -> Self {
+        if matches!(error, RunError::Interrupted) { Self::Interrupted } else { Self::Failed(error) }
+    }
+}
+
+/// Becomes true at the first signal. Must be called on the supervisor's runtime.
 pub fn stop_signal() -> watch::Receiver<bool> {
     let (stop, stopped) = watch::channel(false);
     tokio::spawn(async move {
-        if tokio::signal::ctrl_c().await.is_ok() {
-            stop.send_replace(true);
-        }
+        interrupt::nth(1).await;
+        stop.send_replace(true);
         // If the sender were dropped, the receivers would return an error.
         std::future::pending::<()>().await;
     });
@@ -52,7 +58,7 @@ pub async fn measure(
     let reached = reach(settings, stopped).await?;
     let measurement = run::measure(settings, reached, false).await;
     // An interrupted run can neither be compared with a complete one nor counts as a failure.
-    if *stopped.borrow() {
+    if *stopped.borrow() || interrupt::has_arrived() {
         return Err(Stop::Interrupted);
     }
     measurement.map_err(Stop::Failed)

@@ -43,6 +43,8 @@ pub type SharedRecord = Arc<Mutex<Record>>;
 pub struct Record {
     /// Calls that ended since the last interval.
     pub interval: Interval,
+    /// The successful ones of them that started in the warm-up.
+    pub warmup: Interval,
     /// Calls that started in the measured window.
     pub total: Total,
 }
@@ -115,6 +117,8 @@ pub struct Total {
     pub audit: Option<Verdict>,
     /// Results of the watchers and the compaction.
     pub activity: ActivityResults,
+    /// Whether a signal ended the run early.
+    pub is_interrupted: bool,
 }
 
 /// The successful operations of one row.
@@ -165,6 +169,7 @@ impl Default for Total {
             usage: Vec::new(),
             audit: None,
             activity: ActivityResults::default(),
+            is_interrupted: false,
         }
     }
 }

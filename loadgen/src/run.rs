@@ -24,6 +24,7 @@ use crate::etcd_activity::Activity;
 use crate::header::{self, header};
 use crate::host::Host;
 use crate::html::{self, RunView};
+use crate::interrupt;
 use crate::json;
 use crate::links::ConnectionCount;
 use crate::live;
@@ -73,6 +74,8 @@ pub enum RunError {
     Unwritten(u64),
     /// The watchers or the compaction failed, for this reason.
     Activity(String),
+    /// A signal arrived before the measurement began.
+    Interrupted,
     /// The system refused a timer, a thread or a socket.
     Io(io::Error),
 }
@@ -91,6 +94,7 @@ impl RunError {
             Self::Login(message) => message.clone(),
             Self::Unwritten(missing) => format!("--preload: {missing} keys could not be written"),
             Self::Activity(reason) => reason.clone(),
+            Self::Interrupted => "interrupted before the measurement began".to_owned(),
             Self::Io(error) => error.to_string(),
         }
     }
@@ -99,7 +103,7 @@ impl RunError {
     pub fn exit_code(&self) -> u8 {
         match self {
             Self::Unreachable(_) | Self::Login(_) | Self::NoConnection => EXIT_UNREACHABLE,
-            Self::Unwritten(_) | Self::Activity(_) | Self::Io(_) => EXIT_FAILED,
+            Self::Unwritten(_) | Self::Activity(_) | Self::Interrupted | Self::Io(_) => EXIT_FAILED,
         }
     }
 }
@@ -151,13 +155,22 @@ fn view_of<'a>(report: &Report<'a>) -> RunView<'a> {
 
 /// Connects to the cluster, runs the preload if requested, and runs the workload.
 pub async fn supervise(settings: &Arc<Settings>) -> Result<Measurement, RunError> {
-    let reached = reach(settings).await?;
+    let reached = unless_interrupted(reach(settings)).await?;
     output::write_stderr(header::row("server", &header::server(reached.server_info.as_ref())));
     let mut has_pending_writes = false;
     if settings.preload {
         has_pending_writes = preload(settings, reached.routing.clone()).await?;
     }
     measure(settings, reached, has_pending_writes).await
+}
+
+/// Runs a step of the preparation, which a signal abandons.
+async fn unless_interrupted<T>(step: impl Future<Output = Result<T, RunError>>) -> Result<T, RunError> {
+    tokio::select! {
+        biased;
+        () = interrupt::nth(1) => Err(RunError::Interrupted),
+        outcome = step => outcome,
+    }
 }
 
 /// A cluster that responded.
@@ -206,6 +219,9 @@ async fn write_history(settings: &Settings, routing: &Routing, revisions: u64) -
     let load = Arc::new(Settings { quiet: true, in_flight: settings.in_flight, ..settings.for_preload() });
     for _ in 0..passes {
         let pass = run_engines(&load, Control::new(&load), routing.clone(), false).await?;
+        if pass.total.is_interrupted {
+            return Err(RunError::Interrupted);
+        }
         if let missing @ 1.. = load.keys.saturating_sub(pass.total.operations()) {
             return Err(RunError::Activity(format!("--compact: {missing} keys could not be written")));
         }
@@ -234,6 +250,7 @@ pub async fn preload(settings: &Settings, routing: Routing) -> Result<bool, RunE
     let summary = format!("{written} keys in {duration_s:.1} s, {errors} writes retried");
     output::write_stderr(header::row("preloaded", &summary));
     match load.keys - written.min(load.keys) {
+        _ if total.is_interrupted => Err(RunError::Interrupted),
         0 => Ok(total.errors.keys().any(|kind| !audit::is_not_executed(method, Failure::of(*kind)))),
         missing => Err(RunError::Unwritten(missing)),
     }
@@ -248,7 +265,8 @@ async fn run_engines(
     has_pending_writes: bool,
 ) -> Result<Measurement, RunError> {
     let shared = Arc::new(Shared::new(routing));
-    let mut activity = Activity::prepare(settings).await.map_err(RunError::Activity)?;
+    let preparing = async { Activity::prepare(settings).await.map_err(RunError::Activity) };
+    let mut activity = unless_interrupted(preparing).await?;
     let mut engines = Engines::start(settings, &shared).map_err(RunError::Io)?;
     let connected = match engines.connected().await {
         Ok(connected) => connected,
@@ -274,7 +292,8 @@ async fn run_engines(
     total.unconnected = (connected.total - connected.up) as u64;
     let (series, log_error) = monitor.end();
     let duration_s = duration_s(settings, start_ns, end_ns, shared.stopped_ns());
-    total.activity = activity.finish(shared.stopped_ns().is_some()).await.map_err(RunError::Activity)?;
+    total.activity = activity.finish().await.map_err(RunError::Activity)?;
+    total.is_interrupted = interrupt::has_arrived();
     total.audit = audit::finish(settings, &shared, has_pending_writes).await;
     Ok(Measurement { total, duration_s, series, log_error, server_info: None, host: Host::here() })
 }
@@ -288,7 +307,7 @@ fn duration_s(settings: &Settings, start_ns: u64, end_ns: u64, stopped_ns: Optio
     ran.saturating_sub(settings.warmup).min(settings.duration).as_secs_f64()
 }
 
-/// Shows progress, refreshes the routing table and handles Ctrl-C until the engines have ended.
+/// Shows progress, refreshes the routing table and handles signals until the engines have ended.
 async fn supervise_engines(
     settings: &Settings,
     shared: &Arc<Shared>,
@@ -308,27 +327,23 @@ async fn supervise_engines(
         () = refreshing => {}
         () = settings.login.renew(&settings.endpoints, settings.tls.as_ref()) => {}
         () = monitor.run() => {}
-        () = interrupt(shared, is_live) => {}
+        () = stop_at_signal(shared, is_live) => {}
     }
 }
 
-/// The first Ctrl-C ends the run early, the second one exits at once. The live view shows the interruption
+/// The first signal ends the run early, the second one exits at once. The live view shows the interruption
 /// by itself.
-async fn interrupt(shared: &Shared, is_live: bool) {
-    if tokio::signal::ctrl_c().await.is_err() {
-        return std::future::pending().await;
-    }
+async fn stop_at_signal(shared: &Shared, is_live: bool) {
+    interrupt::nth(1).await;
     shared.stop();
     if !is_live {
         output::log("interrupted, waiting up to 1 s for the outstanding calls");
     }
-    if tokio::signal::ctrl_c().await.is_ok() {
-        if is_live {
-            live::restore();
-        }
-        std::process::exit(130);
+    interrupt::nth(2).await;
+    if is_live {
+        live::restore();
     }
-    std::future::pending().await
+    std::process::exit(130);
 }
 
 /// Requests the routing table once a second, and sooner if an engine asks for it.

@@ -26,6 +26,9 @@ pub fn first_understated_percentile(errors_percent: f64) -> Option<&'static str>
 /// All warnings for the report of a run.
 pub fn of_report(settings: &Settings, total: &Total) -> Vec<String> {
     let mut warnings = of_run(settings, total);
+    if total.is_interrupted {
+        warnings.insert(0, "the run was interrupted: the result covers only the time until then".to_owned());
+    }
     let percent = total.errors_percent();
     if let Some(name) = first_understated_percentile(percent) {
         warnings.push(format!(

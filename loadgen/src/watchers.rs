@@ -1,8 +1,9 @@
 //! `--watchers`: etcd watchers on the prefix of all keys, which count their events and measure their lag.
 //!
-//! Events carry no time. So the revision of the first endpoint is sampled every [`SAMPLE_INTERVAL`], and the
-//! lag of an event counts from the first sample that includes its revision. It is too low by up to one
-//! interval and the duration of a read.
+//! Events carry no time. So the revision of every endpoint is sampled every [`SAMPLE_INTERVAL`], and the lag
+//! of an event counts from the first sample that includes its revision, whichever node reported it. It is too
+//! low by up to one interval and the duration of a read. An event that has not arrived at the end of the
+//! measured window counts with its age at that time.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -10,6 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::{Buf as _, Bytes, BytesMut};
+use distribkv::tls::ClientTls;
 use distribkv::wire::etcdserverpb::watch_request::RequestUnion;
 use distribkv::wire::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 use distribkv::wire::mvccpb::Event;
@@ -20,11 +22,14 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::activity_results::Watched;
 use crate::args::Settings;
 use crate::control::{self, Session};
+use crate::login::Login;
 use crate::protobuf::{Field, PREFIX_BYTES, read_field};
 use crate::record::histogram;
 
 const STREAMS_PER_CONNECTION: u32 = 100;
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(10);
+/// The pause before an endpoint that failed is sampled again.
+const REDIAL_PAUSE: Duration = Duration::from_millis(200);
 /// Limits the lag that can be measured to about ten minutes.
 const SAMPLES_MAX: usize = 60_000;
 const RESPONSE_BYTES_MAX: usize = 1 << 30;
@@ -47,13 +52,16 @@ impl Watchers {
             control::limited(control::dial(address, settings.tls.as_ref(), &settings.login)).await
         };
         let (counts, mut tasks) = (Arc::new(Mutex::new(Counts::new(settings.watchers))), JoinSet::new());
-        tasks.spawn(sample(dial(&settings.endpoints[0]).await?, Arc::clone(&counts)));
+        for address in &settings.endpoints {
+            let (tls, login) = (settings.tls.clone(), settings.login.clone());
+            tasks.spawn(sample(address.clone(), tls, login, Arc::clone(&counts)));
+        }
         let firsts = (0..settings.watchers).step_by(STREAMS_PER_CONNECTION as usize);
         for (first, address) in firsts.zip(settings.endpoints.iter().cycle()) {
             let session = dial(address).await?;
-            for _ in first..settings.watchers.min(first + STREAMS_PER_CONNECTION) {
+            for watcher in first..settings.watchers.min(first + STREAMS_PER_CONNECTION) {
                 let stream = timeout(settings.timeout, WatchStream::open(&session)).await??;
-                tasks.spawn(stream.read(Arc::clone(&counts)));
+                tasks.spawn(stream.read(watcher as usize, Arc::clone(&counts)));
             }
         }
         Ok(Self { counts, tasks })
@@ -69,12 +77,15 @@ impl Watchers {
         if let Some(ended) = self.tasks.try_join_next() {
             ended??;
         }
-        Ok(lock(&self.counts).watched.clone())
+        let mut counts = lock(&self.counts);
+        counts.add_missing_events(Instant::now());
+        Ok(counts.watched.clone())
     }
 }
 
 struct Counts {
-    watchers: u32,
+    /// For each watcher, the newest revision that it has read before the end of the window.
+    read_up_to: Vec<i64>,
     window: Range<Instant>,
     /// Ascending revisions, each with the time at which it was first seen.
     samples: VecDeque<(i64, Instant)>,
@@ -84,14 +95,14 @@ struct Counts {
 impl Counts {
     fn new(watchers: u32) -> Self {
         let (now, watched) = (Instant::now(), Watched { events: 0, events_due: 0, lag_ns: histogram() });
-        Self { watchers, window: now..now, samples: VecDeque::new(), watched }
+        Self { read_up_to: vec![0; watchers as usize], window: now..now, samples: VecDeque::new(), watched }
     }
 
     fn add_sample(&mut self, revision: i64, now: Instant) {
         match self.samples.back() {
             Some((last, _)) if revision <= *last => return,
             Some((last, _)) if self.window.contains(&now) => {
-                self.watched.events_due += revision.abs_diff(*last) * u64::from(self.watchers);
+                self.watched.events_due += revision.abs_diff(*last) * self.read_up_to.len() as u64;
             }
             _ => {}
         }
@@ -101,7 +112,24 @@ impl Counts {
         self.samples.push_back((revision, now));
     }
 
-    fn add_events(&mut self, batch: &Batch, now: Instant) {
+    /// Records the lag of the revisions that were due in the window, but were not read in it.
+    fn add_missing_events(&mut self, now: Instant) {
+        let window = self.window.start..self.window.end.min(now);
+        let samples = self.samples.make_contiguous();
+        for read in &self.read_up_to {
+            let unread = samples.partition_point(|(revision, _)| revision <= read).saturating_sub(1);
+            for pair in samples[unread..].windows(2).filter(|pair| window.contains(&pair[1].1)) {
+                let ((before, _), (revision, seen)) = (pair[0], pair[1]);
+                let lag_ns = (window.end - seen).as_nanos() as u64;
+                self.watched.lag_ns.saturating_record_n(lag_ns, revision.abs_diff(before.max(*read)));
+            }
+        }
+    }
+
+    fn add_events(&mut self, watcher: usize, batch: &Batch, now: Instant) {
+        if now < self.window.end {
+            self.read_up_to[watcher] = batch.last_revision;
+        }
         if self.window.contains(&now) {
             let sample = self.samples.partition_point(|(revision, _)| *revision < batch.first_revision);
             let lag = self.samples.get(sample).map_or(Duration::ZERO, |(_, seen)| now - *seen);
@@ -115,11 +143,21 @@ fn lock(counts: &Mutex<Counts>) -> MutexGuard<'_, Counts> {
     counts.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-async fn sample(mut session: Session, counts: Arc<Mutex<Counts>>) -> Result<(), WatchError> {
+/// Samples one endpoint until the task is dropped. The other endpoints stand in while it fails.
+async fn sample(
+    address: String,
+    tls: Option<ClientTls>,
+    login: Login,
+    counts: Arc<Mutex<Counts>>,
+) -> Result<(), WatchError> {
     loop {
-        let revision = control::etcd_revision(&mut session).await?;
-        lock(&counts).add_sample(revision, Instant::now());
-        sleep(SAMPLE_INTERVAL).await;
+        if let Ok(mut session) = control::limited(control::dial(&address, tls.as_ref(), &login)).await {
+            while let Ok(revision) = control::etcd_revision(&mut session).await {
+                lock(&counts).add_sample(revision, Instant::now());
+                sleep(SAMPLE_INTERVAL).await;
+            }
+        }
+        sleep(REDIAL_PAUSE).await;
     }
 }
 
@@ -128,25 +166,27 @@ async fn sample(mut session: Session, counts: Arc<Mutex<Counts>>) -> Result<(), 
 struct Batch {
     events: u64,
     first_revision: i64,
+    last_revision: i64,
 }
 
 impl Batch {
-    /// Decodes only the first event, to save CPU time. `None` for a response without events.
+    /// Decodes only the first and the last event, to save CPU time. `None` for a response without events.
     fn of(response: &[u8]) -> Result<Option<Self>, WatchError> {
-        let (mut rest, mut first, mut events) = (response, None, 0);
+        let (mut rest, mut ends, mut events) = (response, None, 0);
         while !rest.is_empty() {
             let (field, after) = read_field(rest).ok_or("malformed response")?;
             if let Field::Bytes(EVENTS_FIELD, event) = field {
-                first.get_or_insert(event);
+                ends.get_or_insert((event, event)).1 = event;
                 events += 1;
             }
             rest = after;
         }
-        if let Some(event) = first {
-            return Ok(Some(Self {
-                events,
-                first_revision: Event::decode(event)?.kv.unwrap_or_default().mod_revision,
-            }));
+        if let Some((first, last)) = ends {
+            let revision =
+                |event| Event::decode(event).map(|event| event.kv.unwrap_or_default().mod_revision);
+            let first_revision = revision(first)?;
+            let last_revision = if events == 1 { first_revision } else { revision(last)? };
+            return Ok(Some(Self { events, first_revision, last_revision }));
         }
         match WatchResponse::decode(response)? {
             WatchResponse { canceled: false, .. } => Ok(None),
@@ -177,10 +217,10 @@ impl WatchStream {
         Ok(stream)
     }
 
-    async fn read(mut self, counts: Arc<Mutex<Counts>>) -> Result<(), WatchError> {
+    async fn read(mut self, watcher: usize, counts: Arc<Mutex<Counts>>) -> Result<(), WatchError> {
         loop {
             if let Some(batch) = self.next().await? {
-                lock(&counts).add_events(&batch, Instant::now());
+                lock(&counts).add_events(watcher, &batch, Instant::now());
             }
         }
     }
@@ -219,7 +259,10 @@ mod tests {
             ..Default::default()
         };
         let bytes = WatchResponse { events: vec![event(7), event(8)], ..Default::default() }.encode_to_vec();
-        assert_eq!(Batch::of(&bytes).expect("valid"), Some(Batch { events: 2, first_revision: 7 }));
+        assert_eq!(
+            Batch::of(&bytes).expect("valid"),
+            Some(Batch { events: 2, first_revision: 7, last_revision: 8 })
+        );
         assert!(Batch::of(&bytes[..bytes.len() - 1]).is_err());
         assert!(Batch::of(&WatchResponse { canceled: true, ..Default::default() }.encode_to_vec()).is_err());
     }
@@ -233,9 +276,29 @@ mod tests {
             counts.add_sample(revision, at(seconds));
         }
         for (first_revision, seconds) in [(5, 0), (11, 7), (31, 8), (12, 9)] {
-            counts.add_events(&Batch { events: 2, first_revision }, at(seconds));
+            counts.add_events(
+                0,
+                &Batch { events: 2, first_revision, last_revision: first_revision + 1 },
+                at(seconds),
+            );
         }
         let Watched { events, events_due, lag_ns } = counts.watched;
         assert_eq!((events, events_due, lag_ns.min(), lag_ns.max() / 100_000_000), (4, 60, 0, 50));
+    }
+
+    #[test]
+    fn an_event_that_is_missing_at_the_end_counts_with_its_age() {
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+        let mut counts = Counts { window: at(1)..at(9), ..Counts::new(2) };
+        for (revision, seconds) in [(10, 0), (20, 2), (30, 4), (40, 9)] {
+            counts.add_sample(revision, at(seconds));
+        }
+        counts.add_events(0, &Batch { events: 20, first_revision: 11, last_revision: 30 }, at(4));
+        counts.add_events(1, &Batch { events: 5, first_revision: 11, last_revision: 15 }, at(2));
+        counts.add_events(1, &Batch { events: 25, first_revision: 16, last_revision: 40 }, at(10));
+        counts.add_missing_events(at(11));
+        let Watched { events, events_due, lag_ns } = counts.watched;
+        assert_eq!((events, events_due, lag_ns.len(), lag_ns.max() / 100_000_000), (25, 40, 40, 70));
     }
 }

@@ -1,5 +1,6 @@
 //! The load generator as a process: what it ends with.
 
+use std::io::{BufRead as _, BufReader, Read as _};
 use std::process::{Command, Output, Stdio};
 use std::sync::mpsc::{Receiver, Sender};
 use std::time::{Duration, Instant};
@@ -197,4 +198,76 @@ fn an_interruption_ends_the_reads_of_an_audit() {
     assert!(run.wait().expect("it is ours").code().is_some());
     // Without the interrupt, the reads would end after 20 seconds.
     assert!(interrupted.elapsed() < Duration::from_secs(10), "{:?}", interrupted.elapsed());
+}
+
+/// Sends a signal when standard error shows a text. Returns the exit code and both outputs.
+fn signal_at(text: &str, signal: &str, line: &str) -> (Option<i32>, String, String) {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_loadgen"));
+    command.args(line.split_whitespace()).args(["--endpoints", &healthy()]);
+    let mut run = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("it was built");
+    let mut errors = BufReader::new(run.stderr.take().expect("it is piped"));
+    let mut printed = String::new();
+    while !printed.contains(text) {
+        assert!(errors.read_line(&mut printed).expect("text") > 0, "no {text:?} in {printed}");
+    }
+    assert!(shell(&format!("kill -{signal} {}", run.id())).status.success());
+    let signalled = Instant::now();
+    while run.try_wait().expect("it is ours").is_none() {
+        if signalled.elapsed() > Duration::from_secs(20) {
+            run.kill().expect("it is ours");
+        }
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    errors.read_to_string(&mut printed).expect("text");
+    let done = run.wait_with_output().expect("it is ours");
+    (done.status.code(), String::from_utf8_lossy(&done.stdout).into_owned(), printed)
+}
+
+#[test]
+fn a_signal_ends_a_run_with_a_result_that_says_so() {
+    let page = format!("{}/interrupted-{}.html", env!("CARGO_TARGET_TMPDIR"), std::process::id());
+    for signal in ["TERM", "INT"] {
+        let line =
+            format!("--target health --rate 100 --warmup 0s --duration 1h --output json --html {page}");
+        let (code, result, printed) = signal_at("op/s  errors", signal, &line);
+        assert_eq!(code, Some(0), "{signal}: {printed}");
+        let result: serde_json::Value = serde_json::from_str(&result).expect("valid JSON");
+        assert_eq!(result["interrupted"], true);
+        assert!(result["warnings"].to_string().contains("was interrupted"), "{result}");
+        assert!(std::fs::read_to_string(&page).expect("it is written").contains("was interrupted"));
+        std::fs::remove_file(&page).expect("it is ours");
+    }
+}
+
+#[test]
+fn a_signal_ends_the_writing_of_the_history() {
+    for signal in ["INT", "TERM"] {
+        let (code, _, printed) =
+            signal_at("keys 10000000 times", signal, "--target etcd --keys 1 --compact 10000000");
+        assert!(code == Some(1) && printed.contains("interrupted before"), "{signal}: {code:?}: {printed}");
+    }
+}
+
+#[test]
+fn the_untagged_lines_of_the_interval_log_hold_the_measured_calls() {
+    use base64::Engine as _;
+    let log = format!("{}/tags-{}.hlog", env!("CARGO_TARGET_TMPDIR"), std::process::id());
+    let line = "--target health --rate 100 --warmup 500ms --duration 1s --output json --interval-log";
+    let done = loadgen(&format!("{line} {log} --endpoints {}", healthy()));
+    let result: serde_json::Value = serde_json::from_slice(&done.stdout).expect("valid JSON");
+    let text = std::fs::read_to_string(&log).expect("it is written");
+    let sum = |is_wanted: fn(&&str) -> bool| {
+        let mut sum = hdrhistogram::Histogram::<u64>::new(3).expect("valid digits");
+        for encoded in text.lines().filter(is_wanted).filter_map(|line| line.rsplit(',').next()) {
+            let bytes = base64::engine::general_purpose::STANDARD.decode(encoded).expect("base64");
+            let mut reader = hdrhistogram::serialization::Deserializer::new();
+            sum += reader.deserialize::<u64, _>(&mut &bytes[..]).expect("a histogram");
+        }
+        sum
+    };
+    let measured = sum(|line| line.starts_with(char::is_numeric));
+    assert_eq!((measured.len(), sum(|line| line.starts_with("Tag=warmup,")).len()), (100, 50), "{text}");
+    let max_us = result["latency_us"]["max"].as_f64().expect("a number");
+    assert!((measured.max() as f64 / 1000.0 - max_us).abs() < 1.0, "{} ns, {max_us} us", measured.max());
+    std::fs::remove_file(log).expect("it is ours");
 }

@@ -1,5 +1,5 @@
 //! The load generator's audit against real processes: it passes on a correct cluster, also while a node is
-//! killed and restarted, and fails if reads are stale.
+//! killed and restarted, and fails if reads are stale. Its watch lag shows a stopped node.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -40,12 +40,14 @@ fn start_load(cluster: &Cluster, more: &str) -> Process {
     Process::start(command)
 }
 
-/// The audit section of the JSON result.
-fn audit_of(exit: &Exit) -> Value {
+fn result_of(exit: &Exit) -> Value {
     let result = exit.output.lines().find(|line| line.starts_with('{'));
     let result = result.unwrap_or_else(|| panic!("no JSON result: {}", exit.output));
-    let result: Value = serde_json::from_str(result).expect("the result is valid JSON");
-    result["audit"].clone()
+    serde_json::from_str(result).expect("the result is valid JSON")
+}
+
+fn audit_of(exit: &Exit) -> Value {
+    result_of(exit)["audit"].clone()
 }
 
 #[tokio::test]
@@ -87,5 +89,26 @@ async fn the_audit_fails_on_stale_reads() {
         assert_eq!((exit.code, &audit["passed"]), (Some(1), &Value::Bool(false)), "{}", exit.output);
         assert_eq!(audit["violations"][0]["kind"], "stale read", "{audit}");
         assert!(exit.output.contains("loadgen: the audit failed"), "{}", exit.output);
+    }
+}
+
+#[tokio::test]
+async fn the_watch_lag_shows_a_stopped_follower() {
+    let cluster = Cluster::quick(3).await;
+    let mut addresses = cluster.addresses();
+    let follower = crate::processes::etcd::leader(&cluster).await % 3 + 1;
+    addresses.swap(0, follower as usize - 1);
+    // The second pause outlasts the run.
+    for (duration, pause) in [("4s", Duration::from_secs(2)), ("3s", Duration::from_secs(4))] {
+        let mut command = Command::new(loadgen());
+        command.args(["--endpoints", &addresses.join(","), "--duration", duration]);
+        command.args("--target etcd --rate 100 --watchers 5 --warmup 0s --output json".split(' '));
+        let mut load = Process::start(command);
+        load.wait_for_line("op/s").await;
+        cluster.node(follower).process().signal("STOP");
+        tokio::time::sleep(pause).await;
+        cluster.node(follower).process().signal("CONT");
+        let watchers = result_of(&load.wait_for_exit().await)["watchers"].clone();
+        assert!(watchers["lag_us"]["max"].as_f64() > Some(500_000.0), "{duration}: {watchers}");
     }
 }

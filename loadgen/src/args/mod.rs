@@ -265,7 +265,8 @@ pub struct Args {
     pub hgrm: Option<PathBuf>,
 
     /// Also write a histogram of every second to a file in HdrHistogram's interval log format (.hlog):
-    /// latency, and service time with the tag `service`.
+    /// latency, and service time with the tag `service`. The warm-up has the tags `warmup` and
+    /// `warmup-service`.
     #[arg(long, value_name = "FILE", value_parser = path::parser())]
     pub interval_log: Option<PathBuf>,
 

@@ -58,7 +58,7 @@ struct LastValue {
     marks: Vec<u64>,
 }
 
-/// Reads as many keys as possible within the time limit. Ctrl-C stops it early; the values read so far are
+/// Reads as many keys as possible within the time limit. A signal stops it early; the values read so far are
 /// kept.
 async fn read_all(settings: &Settings, shared: &Arc<Shared>, keys: &[Box<[u8]>]) -> Vec<LastValue> {
     let method = settings.target.method(Method::Get);
@@ -86,7 +86,7 @@ async fn read_all(settings: &Settings, shared: &Arc<Shared>, keys: &[Box<[u8]>])
     };
     tokio::select! {
         () = all_read => {}
-        Ok(()) = tokio::signal::ctrl_c() => {}
+        () = crate::interrupt::next() => {}
     }
     values
 }

@@ -148,7 +148,7 @@ pub async fn compare(
         if sides[side].preload
             && let Err(error) = run::preload(&sides[side], routing).await
         {
-            return (comparison, ended_by(Stop::Failed(error), side, None));
+            return (comparison, ended_by(error.into(), side, None));
         }
     }
     progress(&comparison, Progress::Started);

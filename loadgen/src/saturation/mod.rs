@@ -146,6 +146,8 @@ pub struct Findings {
     pub confirmed_rate: Option<u64>,
     /// The run that the report shows in full: the confirmed trial, or else the last one.
     pub reported: Option<ReportedRun>,
+    /// Whether a signal ended the search early.
+    pub is_interrupted: bool,
 }
 
 /// A run and its settings.
@@ -183,12 +185,19 @@ pub async fn find(
     progress: &mut dyn FnMut(Progress<'_>),
 ) -> (Findings, Ended) {
     let (settings, limits) = (Arc::clone(settings), find_max.limits.clone());
-    let mut findings =
-        Findings { settings, limits, trials: Vec::new(), confirmed_rate: None, reported: None };
+    let mut findings = Findings {
+        settings,
+        limits,
+        trials: Vec::new(),
+        confirmed_rate: None,
+        reported: None,
+        is_interrupted: false,
+    };
     let ended = match run_search(&mut findings, find_max, &mut stopped, progress).await {
         Ok(()) => Ended::Completed,
         Err(stop) => stop.into(),
     };
+    findings.is_interrupted = matches!(ended, Ended::Interrupted);
     (findings, ended)
 }
 
@@ -201,7 +210,7 @@ async fn run_search(
     let Reached { routing, server_info, .. } = multi_run::reach(&findings.settings, stopped).await?;
     progress(Progress::Reached(server_info.as_ref()));
     if findings.settings.preload {
-        run::preload(&findings.settings, routing).await.map_err(Stop::Failed)?;
+        run::preload(&findings.settings, routing).await?;
     }
     progress(Progress::Started);
     let (ceiling_per_s, _) = run_trial(findings, Kind::Ceiling, None, stopped, progress).await?;

@@ -57,15 +57,18 @@ pub fn outcome(trial: &Trial) -> String {
     }
 }
 
-/// Reasons to distrust the result: failed trials during which loadgen itself had a shortage.
+/// Reasons to distrust the result: an interruption, and failed trials during which loadgen itself had a shortage.
 pub fn warnings(findings: &Findings) -> Vec<String> {
     let failed = findings.trials.iter().filter(|trial| trial.verdict.is_err());
     let lacking: Vec<&str> = failed.filter_map(|trial| trial.warning.as_deref()).collect();
-    let Some(first) = lacking.first() else { return Vec::new() };
     let (count, all) = (lacking.len(), findings.trials.len());
-    vec![format!(
-        "{count} of {all} trials (*) failed, possibly because of loadgen and not of the server: {first}"
-    )]
+    let shortage = lacking.first().map(|first| {
+        format!(
+            "{count} of {all} trials (*) failed, possibly because of loadgen and not of the server: {first}"
+        )
+    });
+    let interruption = findings.is_interrupted.then(|| "the search was interrupted".to_owned());
+    interruption.into_iter().chain(shortage).collect()
 }
 
 /// The result in one sentence.
