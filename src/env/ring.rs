@@ -9,7 +9,7 @@
 //! Invariants:
 //! - `write_at` submits the whole buffer as one request; a short write is [`io::ErrorKind::WriteZero`].
 //! - An error carries the kernel's number (`raw_os_error`), so that a full disk can be told from a broken
-//!   one.
+//!   one. Only the error of a file system that cannot hold a log is replaced by an explanation.
 //! - A request runs to its end, even if its future was dropped. It keeps its memory and its file until then.
 //!
 //! Nothing here retries, times out or falls back to buffered writes. If a file system refuses `O_DIRECT`,
@@ -167,7 +167,8 @@ impl File for RingFile {
         let len = buf.len();
         assert!(pos.is_multiple_of(BLOCK_BYTES as u64), "a write at {pos} does not start on a block");
         busy_poll::note_request();
-        let written = self.request(async move |file| file.write_rc_at(buf, pos).await).await?;
+        let written = self.request(async move |file| file.write_rc_at(buf, pos).await).await;
+        let written = written.map_err(disk::explain_block_io)?;
         if written == len {
             return Ok(());
         }
@@ -186,7 +187,8 @@ impl File for RingFile {
             let span = (skipped + wanted).next_multiple_of(BLOCK_BYTES);
             busy_poll::note_request();
             let start = wanted_pos - skipped as u64;
-            let read = self.request(async move |file| file.read_at_aligned(start, span).await).await?;
+            let read = self.request(async move |file| file.read_at_aligned(start, span).await).await;
+            let read = read.map_err(disk::explain_block_io)?;
             let part = read.get(skipped..).unwrap_or_default();
             let part = &part[..part.len().min(wanted)];
             if part.is_empty() {
@@ -208,7 +210,8 @@ impl File for RingFile {
     }
 
     async fn allocate(&self, len: u64) -> io::Result<()> {
-        self.request(async move |file| file.pre_allocate(len, false).await).await
+        let allocated = self.request(async move |file| file.pre_allocate(len, false).await).await;
+        allocated.map_err(disk::explain_allocation)
     }
 
     async fn free_from(&self, pos: u64) -> io::Result<()> {

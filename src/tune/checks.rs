@@ -1,6 +1,6 @@
 //! The checks, one function for each fact: the desired value, the assessment, and how to change it.
 
-use crate::config::Settings;
+use crate::config::{Cores, Settings};
 
 use super::disk::Disk;
 use super::facts::{Device, FileSystemKind, Host, IoUring};
@@ -9,8 +9,9 @@ use super::memory::{cores_with_lanes, memory_bytes_max};
 use super::pace::{Pace, SLOT_US};
 use super::units::bytes_text;
 
-/// The oldest kernel that executors run on.
-const KERNEL_LEAST: (u64, u64) = (5, 8);
+/// The oldest kernel that nodes run on. They open files as `/proc/self/fd/N` through io_uring, whose workers
+/// are threads of the process only from this version on.
+const KERNEL_LEAST: (u64, u64) = (5, 12);
 /// The oldest kernel that reports a read error while it populates a mapping, see [`crate::env::os::map`].
 const KERNEL_WANTED: (u64, u64) = (5, 14);
 /// The memory that each executor locks, as in [`crate::env::executor`].
@@ -71,7 +72,7 @@ fn kernel(host: &Host) -> Finding {
         Some(_) => State::Ok,
     };
     Finding::of("kernel", state, format!("Linux {}", host.kernel), "5.14 or newer").or_change(
-        "install a newer kernel: nodes run from 5.8 on, and find unreadable tables earlier from 5.14 on",
+        "install a newer kernel: nodes run from 5.12 on, and find unreadable tables earlier from 5.14 on",
     )
 }
 
@@ -143,7 +144,9 @@ fn cpus(host: &Host, settings: &Settings) -> Finding {
                 .or_change("name other --cores, or give the process more CPUs");
         }
     };
-    let pinned = if settings.node.pin { ", pinned" } else { "" };
+    let is_shared = cpus.quota_milli.is_some_and(|milli| milli < cpus.allowed.saturating_mul(1000));
+    let is_listed = matches!(settings.node.cores(), Ok(Cores::List(_)));
+    let pinned = if settings.node.pin && (is_listed || !is_shared) { ", pinned" } else { "" };
     let wanted = format!("time for {executors} executor{}{pinned}", if executors == 1 { "" } else { "s" });
     let time = cpus.quota_milli.unwrap_or(u64::MAX).min(cpus.allowed.saturating_mul(1000));
     let state = if time < executors.saturating_mul(1000) { State::Better } else { State::Ok };

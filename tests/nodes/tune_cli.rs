@@ -1,6 +1,8 @@
 //! `kvserver tune` as a process: the files that it writes and those that it leaves alone, and the warnings
 //! about the host that a node prints at startup.
 
+mod host_limits;
+
 use std::fs;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};

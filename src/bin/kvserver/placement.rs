@@ -6,6 +6,9 @@
 //! | `N` | the first N allowed CPUs; exit code 14 if there are fewer | N |
 //! | `LIST` | the listed CPUs; exit code 14 if one of them is not allowed | the length of the list |
 //!
+//! If a CPU quota covers fewer CPUs than are allowed, only a `LIST` pins. The allowed CPUs are then shared with
+//! other containers, and all nodes of the host would choose the same ones.
+//!
 //! The kernel would let a process leave the CPU affinity that `taskset` has set. This module respects it,
 //! because it was set on purpose.
 
@@ -26,7 +29,11 @@ pub fn placements(settings: &Settings) -> Result<Vec<CorePlacement>, Exit> {
     if !settings.node.pin {
         return Ok(vec![CorePlacement::Anywhere; allowed.executors(&cores)]);
     }
+    let is_shared = allowed.quota < allowed.cpus.len() && !matches!(cores, Cores::List(_));
     let cpus = allowed.choose(cores).map_err(|reason| Exit::Executor(ExecutorError::Cpu(reason)))?;
+    if is_shared {
+        return Ok(vec![CorePlacement::Anywhere; cpus.len()]);
+    }
     Ok(cpus.into_iter().map(CorePlacement::Pinned).collect())
 }
 

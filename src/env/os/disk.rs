@@ -6,7 +6,10 @@ use std::io;
 use std::mem::MaybeUninit;
 use std::os::fd::AsRawFd as _;
 use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::FileExt as _;
 use std::path::Path;
+
+use crate::env::BLOCK_BYTES;
 
 /// The free bytes for unprivileged processes on the file system of `dir`, without regard to quotas.
 ///
@@ -100,6 +103,39 @@ fn lease(file: &File, call: libc::c_int, argument: libc::c_int) -> io::Result<li
     // SAFETY: the descriptor is open for as long as the file is borrowed, and the calls take no pointers.
     let result = unsafe { libc::fcntl(file.as_raw_fd(), call, argument) };
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result) }
+}
+
+/// Preallocates and writes one block of a file that was opened with `O_DIRECT`, as the log does.
+///
+/// # Errors
+///
+/// [`io::ErrorKind::Unsupported`] if the file system cannot hold a log, otherwise the kernel's error.
+#[doc(hidden)]
+pub fn try_log_write(file: &File) -> io::Result<()> {
+    let allocated = rustix::fs::fallocate(file, rustix::fs::FallocateFlags::empty(), 0, BLOCK_BYTES as u64);
+    allocated.map_err(|errno| explain_allocation(errno.into()))?;
+    let zeros = vec![0_u8; 2 * BLOCK_BYTES];
+    let aligned = &zeros[zeros.as_ptr().align_offset(BLOCK_BYTES)..][..BLOCK_BYTES];
+    file.write_all_at(aligned, 0).map_err(explain_block_io)
+}
+
+/// Names the cause if `fallocate` failed because the file system lacks it.
+pub(in crate::env) fn explain_allocation(error: io::Error) -> io::Error {
+    let cause = "the file system cannot preallocate files (fallocate), like ext2 and ext3";
+    explain(error, libc::EOPNOTSUPP, cause)
+}
+
+/// Names the cause if direct IO of whole blocks was refused as misaligned.
+pub(in crate::env) fn explain_block_io(error: io::Error) -> io::Error {
+    explain(error, libc::EINVAL, "the disk refuses direct IO in blocks of 4 KiB: its sectors may be larger")
+}
+
+fn explain(error: io::Error, number: i32, cause: &str) -> io::Error {
+    if error.raw_os_error() != Some(number) {
+        return error;
+    }
+    let text = format!("{cause}; use ext4 or xfs with sectors of at most 4 KiB");
+    io::Error::new(io::ErrorKind::Unsupported, text)
 }
 
 /// Whether a read error means that the stored data is lost: a bad sector, or a wrong checksum of the device

@@ -152,19 +152,25 @@ fn has_option(mounts: &str, device: &str, option: &str) -> bool {
     })
 }
 
-/// Checks whether the file system supports `O_DIRECT`, with an unnamed file if the file system has those, and
-/// otherwise with a file that is removed immediately.
+/// Checks whether the file system supports `O_DIRECT` as the log uses it. The test file has no name if the
+/// file system supports that, and is otherwise removed immediately.
 fn direct_io(dir: &Path) -> io::Result<()> {
     let open = |path: &Path, flags| OpenOptions::new().write(true).custom_flags(flags).mode(0o600).open(path);
-    match open(dir, libc::O_TMPFILE | libc::O_DIRECT) {
-        Err(error) if matches!(error.raw_os_error(), Some(libc::EOPNOTSUPP | libc::EISDIR)) => {}
-        opened => return opened.map(drop),
+    let file = match open(dir, libc::O_TMPFILE | libc::O_DIRECT) {
+        Err(error) if matches!(error.raw_os_error(), Some(libc::EOPNOTSUPP | libc::EISDIR)) => {
+            let scratch = dir.join(format!("tune-scratch-{}", std::process::id()));
+            let opened = open(&scratch, libc::O_CREAT | libc::O_EXCL | libc::O_DIRECT);
+            // The kernel may create the file before it rejects the flag.
+            let _ = fs::remove_file(&scratch);
+            opened?
+        }
+        opened => opened?,
+    };
+    match disk::try_log_write(&file) {
+        // Other errors, such as a full disk, do not show what the file system supports.
+        Err(error) if error.kind() == io::ErrorKind::Unsupported => Err(error),
+        _ => Ok(()),
     }
-    let scratch = dir.join(format!("tune-scratch-{}", std::process::id()));
-    let opened = open(&scratch, libc::O_CREAT | libc::O_EXCL | libc::O_DIRECT);
-    // The kernel may create the file before it rejects the flag.
-    let _ = fs::remove_file(&scratch);
-    opened.map(drop)
 }
 
 /// The disk that contains a directory, even if its file system is on a partition.

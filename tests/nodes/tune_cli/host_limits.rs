@@ -1,0 +1,79 @@
+//! Nodes and `kvserver tune --check` under the limits of cgroups, and on file systems that cannot hold a log.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use serde_json::Value;
+
+use crate::processes::cgroup::Cgroup;
+use crate::processes::small_disk::{SmallDisk, Unsuitable};
+use crate::processes::{Cluster, Process, new_dir};
+
+fn check(dir: &Path) -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_kvserver"));
+    command.args(["tune", "--check", "--json", "--profile", "dev", "--data-dir"]).arg(dir);
+    command
+}
+
+/// Runs a check, and returns its exit code and the text of one finding.
+fn finding(mut check: Command, what: &str) -> (Option<i32>, String) {
+    let ran = check.output().expect("the program was built with the test");
+    let report: Value = serde_json::from_slice(&ran.stdout).expect("the output is valid JSON");
+    let findings = report["findings"].as_array().expect("a list");
+    let finding = findings.iter().find(|finding| finding["what"] == what).expect("it is checked");
+    (ran.status.code(), finding["found"].as_str().expect("a text").to_owned())
+}
+
+/// The CPUs of each thread of a process, apart from the kernel's io_uring workers.
+fn cpus_of_threads(process: &str) -> Vec<String> {
+    let threads = fs::read_dir(format!("/proc/{process}/task")).expect("the process runs");
+    let files = threads.flatten().flat_map(|thread| fs::read_to_string(thread.path().join("status")));
+    let cpus =
+        |status: String| status.lines().find(|line| line.starts_with("Cpus_allowed_list")).map(Into::into);
+    files.filter(|status| !status.contains("iou-")).filter_map(cpus).collect()
+}
+
+#[tokio::test]
+async fn executors_are_not_pinned_under_a_quota_below_the_allowed_cpus() {
+    let Some(cgroup) = Cgroup::or_skip("pinning", "cpu.cfs_quota_us", 100_000) else { return };
+    let (cluster, allowed) = (Cluster::new_quick(1), cpus_of_threads("self").swap_remove(0));
+    let profile = cluster.dir().join("pinned.toml");
+    fs::write(&profile, crate::processes::SMALL_FILES.replace("pin = false", "pin = true"))
+        .expect("writable");
+    let mut command = Command::new(env!("CARGO_BIN_EXE_kvserver"));
+    command.args(["--id", "1", "--peers", &cluster.node(1).address, "--profile"]).arg(profile);
+    command.arg("--data-dir").arg(&cluster.node(1).data_dir);
+    let node = Process::start(cgroup.enclose(&command));
+    node.wait_for_line("kvserver ready").await;
+    let threads = cpus_of_threads(&node.id().to_string());
+    assert!(threads.iter().all(|cpus| *cpus == allowed), "{threads:?}");
+}
+
+#[test]
+fn the_page_cache_of_a_cgroup_is_available_memory() {
+    let Some(cgroup) = Cgroup::or_skip("page cache", "memory.limit_in_bytes", 128 << 20) else { return };
+    let dir = new_dir();
+    let mut fill = Command::new("dd");
+    fill.args(["if=/dev/zero", "bs=1M", "count=100", "conv=fsync", "status=none"]);
+    fill.arg(format!("of={}", dir.path().join("cached").display()));
+    assert!(cgroup.enclose(&fill).status().expect("dd is installed").success());
+    let (_, found) = finding(cgroup.enclose(&check(dir.path())), "memory");
+    let available =
+        found.strip_prefix("128 MiB by cgroup, ").and_then(|rest| rest.strip_suffix(" MiB available"));
+    assert!(available.and_then(|mib| mib.parse::<f64>().ok()) > Some(64.0), "{found}");
+}
+
+#[tokio::test]
+async fn the_check_and_the_start_name_a_file_system_that_cannot_hold_a_log() {
+    for (kind, cause) in [(Unsuitable::Ext3, "cannot preallocate"), (Unsuitable::LargeSectors, "4 KiB")] {
+        let Some(disk) = SmallDisk::unsuitable_or_skip(kind) else { continue };
+        let (code, found) = finding(check(&disk.path()), "O_DIRECT");
+        assert!(code == Some(21) && found.contains(cause), "{kind:?}: {code:?}, {found}");
+        let mut command = Cluster::new_quick(1).bare_command(1);
+        command.arg("--data-dir").arg(disk.path().join("data"));
+        let exit = Process::start(command).wait_for_exit().await;
+        assert!(exit.code > Some(0), "{}", exit.output);
+        exit.assert_error(exit.code.expect("it is positive"), &[cause, "ext4 or xfs"]);
+    }
+}
