@@ -355,6 +355,8 @@ pub struct ManifestFile<E: Env> {
     /// The current contents, including changes that are not written yet.
     pub manifest: Manifest,
     file: MirroredFile<E>,
+    /// The payload on disk. `None`: there is none, or the last write failed.
+    stored: Option<Vec<u8>>,
     copies: Copies,
 }
 
@@ -367,9 +369,9 @@ impl<E: Env> ManifestFile<E> {
         copies: Copies,
     ) -> Result<(Self, MirrorReport), OpenError> {
         let (file, payload, report) = MirroredFile::open(env, dir, MirroredKind::Manifest, copies).await?;
-        let manifest = match payload {
+        let manifest = match &payload {
             None => Manifest::new(lane),
-            Some(payload) => Manifest::decode(&payload).ok_or_else(|| Damage {
+            Some(payload) => Manifest::decode(payload).ok_or_else(|| Damage {
                 file: dir.join(MirroredKind::Manifest.names()[0]),
                 offset: 0,
                 kind: DamageKind::Content,
@@ -379,17 +381,23 @@ impl<E: Env> ManifestFile<E> {
             let what = Disagreement::Lane { kept: manifest.lane, asked: lane };
             return Err(OpenError::Disagrees { dir: dir.to_path_buf(), what });
         }
-        Ok((Self { manifest, file, copies }, report))
+        Ok((Self { manifest, file, stored: payload, copies }, report))
     }
 
-    /// Verifies both copies, and rewrites them if one is damaged. All changes must have been written.
+    /// Verifies that both copies hold the last written contents, and rewrites them if not. Later changes of
+    /// `manifest`, such as the id of a segment that is being preallocated, do not count.
     pub async fn scrub(&mut self) -> Result<(), LogFailure> {
-        self.file.scrub(&self.manifest.encode(), self.copies).await.map(drop)
+        let Some(stored) = &self.stored else { return Ok(()) };
+        self.file.scrub(stored, self.copies).await.map(drop)
     }
 
     /// Writes all changes of `manifest`: both copies are durable when this returns.
     pub async fn write(&mut self) -> Result<(), LogFailure> {
-        self.file.write(&self.manifest.encode(), self.copies).await
+        let payload = self.manifest.encode();
+        self.stored = None;
+        self.file.write(&payload, self.copies).await?;
+        self.stored = Some(payload);
+        Ok(())
     }
 }
 

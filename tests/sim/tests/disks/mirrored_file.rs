@@ -3,7 +3,8 @@
 use std::path::Path;
 use std::time::Duration;
 
-use distribkv::ids::{CoreId, NodeId};
+use distribkv::ids::{CoreId, LaneId, NodeId};
+use distribkv::log::manifest::ManifestFile;
 use distribkv::log::mirrored_file::{Copies, MirroredFile, MirroredKind};
 use sim::disk::{Crash, DiskConfig, Tearing};
 use sim::env::{Machine, SimEnv};
@@ -112,4 +113,22 @@ fn the_scrub_rewrites_a_damaged_unreadable_or_missing_copy() {
             assert_eq!(ended, Some(()));
         }
     }
+}
+
+/// A lane takes the id of its next segment long before it writes the manifest with that segment.
+#[test]
+fn the_scrub_leaves_an_intact_manifest_with_unwritten_changes_alone() {
+    let scene = Scene::new(1, 1 << 20);
+    let (dir, disk) = (Path::new("/data/lane-0"), scene.machine.disk().clone());
+    disk.prepare_dir(dir);
+    let ended = scene.run(async move |file, _| {
+        let opened = ManifestFile::open(file.env().clone(), dir, LaneId(0), Copies::Both).await;
+        let (mut file, _) = opened.expect("the lane is new");
+        file.write().await.expect("the disk has space");
+        let written = disk.files(dir);
+        let _ = file.manifest.take_segment_id();
+        file.scrub().await.expect("the disk works");
+        assert!(disk.files(dir) == written, "the copies were rewritten");
+    });
+    assert_eq!(ended, Some(()));
 }
