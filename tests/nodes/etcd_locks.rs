@@ -114,6 +114,37 @@ async fn waiters_that_give_up_or_lose_their_lease_leave_the_queue() {
 }
 
 #[tokio::test]
+async fn a_waiter_survives_the_withdrawal_of_another_call_with_its_lease() {
+    let cluster = with_leases(1).await;
+    let node = cluster.node(1);
+    outcome(lock(node, 1, WAIT_MAX)).await.expect("the lock is free");
+    let waiting = lock(node, 2, WAIT_MAX);
+    wait_for_queue(node, &[1, 2]).await;
+    let (created, abandoned) = (queue(node).await[1].create_revision, lock(node, 2, WAIT_MAX));
+    wait_until("the key is taken over", async || queue(node).await[1].version == 2).await;
+    abandoned.abort();
+    let is_back = async || queue(node).await.get(1).is_some_and(|kv| kv.create_revision > created);
+    wait_until("the first call ends or is back", async || waiting.is_finished() || is_back().await).await;
+    assert!(!waiting.is_finished(), "{:?}", outcome(waiting).await);
+
+    // Each retry races with the withdrawal of the call before it.
+    let mut retried = lock(node, 3, WAIT_MAX);
+    for _ in 0..40 {
+        tokio::time::sleep(Duration::from_millis(10)).await;
+        assert!(!retried.is_finished(), "{:?}", outcome(retried).await);
+        retried.abort();
+        retried = lock(node, 3, WAIT_MAX);
+    }
+
+    // A key that a client deletes is not put back.
+    let delete = pb::DeleteRangeRequest { key: "q/2".into(), ..Default::default() };
+    etcd::kv(node).delete_range(delete).await.expect("the node answers");
+    assert_unknown(outcome(waiting).await, "mutex: session is expired");
+    revoke(node, 1).await;
+    assert_eq!(outcome(retried).await.expect("the lock is free"), "q/3");
+}
+
+#[tokio::test]
 async fn an_observer_follows_the_leaders_of_an_election() -> Result<(), Status> {
     let cluster = with_leases(1).await;
     let mut client = ElectionClient::new(cluster.node(1).channel());

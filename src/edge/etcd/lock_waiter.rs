@@ -5,6 +5,8 @@
 //! - A call withdraws only the version of the key that it wrote itself, as a new key or behind another one.
 //! - A call grants only a version that it wrote itself, or that this core has granted before. It rewrites any
 //!   other version, which keeps the place in the queue.
+//! - A call whose key is gone adds it again, at the end of the queue, unless the deleted version was its own.
+//!   Any other version may have been withdrawn, while the lease is still alive.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -24,9 +26,10 @@ use crate::edge::store::Store;
 use crate::edge::watch::Create;
 use crate::env::{Env, Instant};
 use crate::ids::Revision;
-use crate::mvcc::{Answer, Command, KeyRange, LeaseId, Op, Operand, Query, Range, Returned, Txn};
+use crate::mvcc::{Answer, Command, KeyRange, LeaseId, Op, Operand, Query, Range, Refusal, Returned, Txn};
 use crate::route::call::Consistency;
 use crate::wire::etcdserverpb::{LeaseGrantRequest, ResponseHeader};
+use crate::wire::mvccpb::event::EventType;
 
 /// The TTL of the lease for a request without one, in seconds.
 const DEFAULT_TTL: i64 = 60;
@@ -119,22 +122,24 @@ impl<'a, E: Env, S: Store> Waiter<'a, E, S> {
         }
         self.key = queue::key_of(&name, lease);
         let put = queue::put(self.key.clone(), value.clone(), lease);
-        let created = self.enqueue(put.clone()).await?;
-        let exists = equals(&self.key, Operand::Create(signed(created.0)));
+        let mut created = self.enqueue(put.clone()).await?;
         loop {
+            let exists = equals(&self.key, Operand::Create(signed(created.0)));
             let read = queue::read_with_retries(call, self.place_query(&name, created)).await?;
-            let own = found(&read.value, 0).filter(|own| own.create_revision == created);
-            let own = own.ok_or_else(|| queue::unknown(EXPIRED))?;
+            let Some(own) = found(&read.value, 0).filter(|own| own.create_revision == created) else {
+                created = self.enqueue_again(put.clone()).await?;
+                continue;
+            };
             let is_safe = self.written == Some(own.mod_revision) || grants.contains(own.mod_revision);
             let (version, header) = match found(&read.value, 1) {
                 None if is_safe && own.value == value => (own.mod_revision, call.header(&read)),
-                None => match queue::change(call, only_if(vec![exists.clone()], put.clone())).await? {
+                None => match queue::change(call, only_if(vec![exists], put.clone())).await? {
                     served if has_succeeded(&served.value) => (served.revision, call.header(&served)),
-                    _ => return Err(queue::unknown(EXPIRED)),
+                    _ => continue,
                 },
                 Some(ahead) if self.written.is_none() => {
                     let is_behind = equals(&ahead.key, Operand::Create(signed(ahead.create_revision.0)));
-                    self.write(only_if(vec![exists.clone(), is_behind], put.clone())).await?;
+                    self.write(only_if(vec![exists, is_behind], put.clone())).await?;
                     continue;
                 }
                 Some(ahead) => {
@@ -154,6 +159,23 @@ impl<'a, E: Env, S: Store> Waiter<'a, E, S> {
         let txn = Txn { compares, then: vec![put], otherwise: vec![self.read_own()] };
         let served = self.write(Command::Txn(txn)).await?;
         Ok(found(&served.value, 0).map_or(served.revision, |own| own.create_revision))
+    }
+
+    /// Handles the deletion of the key: fails, or creates it again and returns its create revision.
+    async fn enqueue_again(&mut self, put: Op) -> Result<Revision, Status> {
+        if let Some(written) = self.written.take() {
+            let mut watches = self.call.edge.watches().open();
+            let keys = KeyRange::single(self.key.clone());
+            watches.create(Create { start: Some(written.next()), ..Create::of(keys) });
+            let events = queue::next_events(&mut watches).await?.unwrap_or_default();
+            if events.first().is_some_and(|event| event.r#type() == EventType::Delete) {
+                return Err(queue::unknown(EXPIRED));
+            }
+        }
+        let no_lease = error::of_refusal(Refusal::LeaseNotFound);
+        self.enqueue(put).await.map_err(|status| {
+            if status.error().message == no_lease.error().message { queue::unknown(EXPIRED) } else { status }
+        })
     }
 
     fn read_own(&self) -> Op {
