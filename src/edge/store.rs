@@ -70,6 +70,12 @@ pub trait Store: Clone + 'static {
     /// The health of a service: "" for the whole node, the full name of a service, or `shard/<id>`. `None`:
     /// the service is unknown.
     fn health(&self, service: &str) -> Option<Serving>;
+    /// The number of local replicas that fail `health`, because they are too far behind to serve clients.
+    #[doc(hidden)]
+    fn lagging_replicas(&self) -> usize {
+        0
+    }
+
     /// All names that `health` accepts.
     fn health_names(&self) -> Vec<String>;
     /// A version that increases whenever a result of `health` may have changed.

@@ -431,6 +431,7 @@ fn is_from(parcel: &Parcel, from: NodeId) -> bool {
         Parcel::Digests(digests) => digests.node == from,
         Parcel::Rebuild(rebuild) => rebuild.from == from,
         Parcel::Report(report) => report.from == from,
+        Parcel::LeaseTimes(times) => times.from == from,
         Parcel::Reply(_) | Parcel::TablePart(_) => true,
     }
 }

@@ -6,8 +6,9 @@
 //! ```
 //!
 //! A node is ready when each of its replicas has applied the entries that its log knew to be committed at the
-//! start, and when every shard has a known leader, as in health checks. The additional groups need one too,
-//! unless a peer was last seen with a version that lacks them. The `ready` line is printed once.
+//! start, and when every shard has a known leader. The additional groups need one too, unless a peer was last
+//! seen with a version that lacks them. The `ready` line is printed once. Unlike health checks, it does not
+//! wait for replicas that catch up with their peers.
 //!
 //! Invariant: while the node is not ready, the reason is printed after `FIRST_REPORT_AFTER`, when it
 //! changes but at most once per `REPORT_INTERVAL_MIN`, and again after `REPEAT_AFTER` if it does not

@@ -59,12 +59,23 @@ impl<E: Env> NodeStore<E> {
         (1u32..).take(self.facts.addresses.len()).map(NodeId).collect()
     }
 
-    fn serves(&self, shard: ShardId) -> bool {
-        !self.runner.is_draining() && self.runner.known(shard).is_serving
+    fn has_leader(&self, group: ShardId) -> bool {
+        !self.runner.is_draining() && self.runner.known(group).is_serving
+    }
+
+    fn serves(&self, group: ShardId) -> bool {
+        self.has_leader(group) && !self.runner.is_lagging(group)
     }
 
     fn serves_all(&self) -> bool {
-        self.runner.required_groups().all(|shard| self.serves(shard))
+        self.runner.required_groups().all(|group| self.serves(group))
+    }
+
+    /// The native API does not read the local replica of the ordered keyspace.
+    fn serves_native_api(&self) -> bool {
+        let ordered = ordered_group(self.facts.shards);
+        let mut groups = self.runner.required_groups();
+        groups.all(|group| if group == ordered { self.has_leader(group) } else { self.serves(group) })
     }
 }
 
@@ -197,10 +208,15 @@ impl<E: Env> Store for NodeStore<E> {
             None if is_etcd_service(service) => {
                 self.serves_all() && self.serves(ordered_group(self.facts.shards))
             }
-            None if service.is_empty() || SERVICES.contains(&service) => self.serves_all(),
+            None if service.is_empty() => self.serves_all(),
+            None if SERVICES.contains(&service) => self.serves_native_api(),
             None => return None,
         };
         Some(if serves { Serving::Yes } else { Serving::No })
+    }
+
+    fn lagging_replicas(&self) -> usize {
+        self.runner.required_groups().filter(|group| self.runner.is_lagging(*group)).count()
     }
 
     fn health_names(&self) -> Vec<String> {

@@ -141,6 +141,8 @@ catalog! {
     ProposalsPending: Gauge distribkv_server_proposals_pending(group);
     /// The most committed entries that a replica has yet to apply.
     ApplyLag: Max distribkv_server_apply_lag_entries(group);
+    /// Replicas that clients depend on and that are too far behind to serve them.
+    ReplicasLagging: Gauge distribkv_replicas_lagging(group);
     /// The most committed entries that a follower of this node lacks.
     FollowerLag: Max distribkv_server_follower_lag_entries(peer);
     /// Time from proposal to commit, sampled.

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! parcel   kind u8                 1 raft, 2 call, 3 reply, 4 table ask, 5 table part, 6 digests, 7 rebuild,
-//!                                  32 report
+//!                                  32 report, 33 lease times
 //! raft     shard u32 | message…                                     in the format of raft's codec
 //! call     id | shard u32 | term u64 (0: none) | remaining_us u64
 //!          | ordered u8 (0, 1) [ stream u64 | epoch u64 | position u64 ]
@@ -23,6 +23,7 @@
 //! name     generation u64 | index u64 | term u64 | bytes u64 | footer checksum u64
 //! digests  shard u32 | node u32 | count u8 | count × { index u64 | digest u64 }
 //! rebuild  shard u32 | from u32 | index u64 | digest u64
+//! leases   shard u32 | from u32 | term u64 | count u32 | count × { lease i64 | remaining_us u64 }
 //! report   from u32 | core u32 | number u64 | JSON…                 empty in a request
 //! id       node u32 | incarnation u64 | core u32 | number u64
 //! ```
@@ -42,8 +43,8 @@ use crate::raft;
 use crate::route::call::{Answered, Body, Consistency, Failure, FailureKind, Request};
 use crate::route::ordered::{self, LeaseTime, Question};
 use crate::route::parcel::{
-    Call, CallId, DIGESTS_MAX, Digest, DigestReport, Order, PART_BLOCK_BYTES, PART_BYTES_MAX, Parcel,
-    Rebuild, Reply, Report, SUMMARY_BYTES_MAX, TableAsk, TableName, TablePart,
+    Call, CallId, DIGESTS_MAX, Digest, DigestReport, LEASE_TIMES_MAX, LeaseTimes, Order, PART_BLOCK_BYTES,
+    PART_BYTES_MAX, Parcel, Rebuild, Reply, Report, SUMMARY_BYTES_MAX, TableAsk, TableName, TablePart,
 };
 
 /// Why a parcel cannot be decoded. The sender does not use this format, so the link is closed.
@@ -105,6 +106,7 @@ const TABLE_PART: u8 = 5;
 const DIGESTS: u8 = 6;
 const REBUILD: u8 = 7;
 const REPORT: u8 = 32;
+const LEASE_TIMES: u8 = 33;
 
 impl Parcel {
     /// Appends the encoded parcel to `out`.
@@ -139,6 +141,10 @@ impl Parcel {
                 out.push(REBUILD);
                 encode_rebuild(message, out);
             }
+            Self::LeaseTimes(times) => {
+                out.push(LEASE_TIMES);
+                encode_lease_times(times, out);
+            }
             Self::Report(report) => {
                 out.push(REPORT);
                 encode_report(report, out);
@@ -159,6 +165,7 @@ impl Parcel {
             TABLE_PART => Ok(Self::TablePart(decode_part(bytes)?)),
             DIGESTS => Ok(Self::Digests(decode_digests(bytes)?)),
             REBUILD => Ok(Self::Rebuild(decode_rebuild(bytes)?)),
+            LEASE_TIMES => Ok(Self::LeaseTimes(decode_lease_times(bytes)?)),
             REPORT => Ok(Self::Report(decode_report(bytes)?)),
             kind => Err(unknown("kind", kind)),
         }
@@ -231,6 +238,33 @@ fn decode_rebuild(mut bytes: Bytes) -> Result<Rebuild, DecodeError> {
     };
     expect_end(&bytes)?;
     Ok(message)
+}
+
+fn encode_lease_times(times: &LeaseTimes, out: &mut Vec<u8>) {
+    let count = u32::try_from(times.remaining.len()).expect("at most LEASE_TIMES_MAX");
+    out.extend_from_slice(&times.shard.0.to_le_bytes());
+    out.extend_from_slice(&times.from.0.to_le_bytes());
+    out.extend_from_slice(&times.term.0.to_le_bytes());
+    out.extend_from_slice(&count.to_le_bytes());
+    for (lease, remaining) in &times.remaining {
+        out.extend_from_slice(&lease.0.to_le_bytes());
+        out.extend_from_slice(&micros(*remaining).to_le_bytes());
+    }
+}
+
+fn decode_lease_times(mut bytes: Bytes) -> Result<LeaseTimes, DecodeError> {
+    let (shard, from) = (ShardId(take_u32(&mut bytes)?), NodeId(take_u32(&mut bytes)?));
+    let (term, count) = (Term(take_u64(&mut bytes)?), take_u32(&mut bytes)?);
+    if count as usize > LEASE_TIMES_MAX {
+        return Err(DecodeError::Unknown { field: "count of leases", value: count.into() });
+    }
+    let mut remaining = Vec::new();
+    for _ in 0..count {
+        let lease = LeaseId(take_u64(&mut bytes)?.cast_signed());
+        remaining.push((lease, Duration::from_micros(take_u64(&mut bytes)?)));
+    }
+    expect_end(&bytes)?;
+    Ok(LeaseTimes { shard, from, term, remaining })
 }
 
 fn encode_report(report: &Report, out: &mut Vec<u8>) {

@@ -117,6 +117,12 @@ fn parcels() -> Vec<Parcel> {
             node: NodeId(2),
             digests: vec![Digest { index: Index(3), digest: 4 }; DIGESTS_MAX],
         }),
+        Parcel::LeaseTimes(super::parcel::LeaseTimes {
+            shard: ShardId(8),
+            from: NodeId(2),
+            term: Term(3),
+            remaining: vec![(crate::mvcc::LeaseId(-4), Duration::from_micros(5)); 2],
+        }),
         Parcel::Rebuild(Rebuild { shard: ShardId(1), from: NodeId(2), index: Index(3), digest: 4 }),
         Parcel::TablePart(TablePart {
             shard: ShardId(1),

@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::ids::{CoreId, Index, NodeId, ShardId, Term};
+use crate::mvcc::LeaseId;
 use crate::raft::{Body, Entry, Message};
 use crate::route::call::{self, Answered, Failure, FailureKind, Request};
 
@@ -36,6 +37,23 @@ pub enum Parcel {
     Rebuild(Rebuild),
     /// A request for the summary of a node, or the answer. Replicas never see it.
     Report(Report),
+    /// The remaining times of leases, from a leader that has handed over to its successor.
+    #[doc(hidden)]
+    LeaseTimes(LeaseTimes),
+}
+
+/// The most leases in one [`LeaseTimes`].
+pub(crate) const LEASE_TIMES_MAX: usize = 16 << 10;
+
+/// The remaining times of some leases at the end of a term.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LeaseTimes {
+    pub(crate) shard: ShardId,
+    /// The leader of the term.
+    pub(crate) from: NodeId,
+    pub(crate) term: Term,
+    pub(crate) remaining: Vec<(LeaseId, Duration)>,
 }
 
 /// The largest summary in a [`Report`].
@@ -216,11 +234,14 @@ impl Parcel {
     /// The first minor version of the link protocol that knows this parcel.
     #[must_use]
     pub fn minor_version(&self) -> u16 {
-        if let Self::Report(_) = self {
-            return 2;
+        match self {
+            Self::LeaseTimes(_) => 3,
+            Self::Report(_) => 2,
+            Self::Raft { message, .. } => {
+                u16::from(matches!(message.body, Body::EntriesAsk { .. } | Body::EntriesReply(_)))
+            }
+            _ => 0,
         }
-        let Self::Raft { message, .. } = self else { return 0 };
-        u16::from(matches!(message.body, Body::EntriesAsk { .. } | Body::EntriesReply(_)))
     }
 
     /// The approximate size in bytes, for queue limits.
@@ -256,6 +277,7 @@ impl Parcel {
                     Err(_) => 0,
                 },
                 Self::TableAsk(_) | Self::Digests(_) | Self::Rebuild(_) => 0,
+                Self::LeaseTimes(times) => size_of_val(&times.remaining[..]),
                 Self::TablePart(part) => part.data.len(),
                 Self::Report(report) => report.summary.as_ref().map_or(0, Bytes::len),
             }

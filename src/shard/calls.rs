@@ -13,7 +13,7 @@
 //! - Each attempt to send a call has its own number, so a late answer to an earlier attempt is not mistaken
 //!   for an answer to the current one. Answers to calls of an earlier process are ignored.
 //! - A change is resent only after "not proposed", or if it has a request id: the state machine then applies
-//!   it once.
+//!   it once. A term that ends without the change in its log counts as "not proposed": see `term_end`.
 //! - If an attempt was lost, a change ends with its stored answer or with an unknown outcome, never with "not
 //!   executed".
 //! - At most `calls_max` calls are held, so there is always room for the answer to an accepted call.
@@ -37,6 +37,7 @@ use crate::route::parcel::{Call, CallId, Order, Reply};
 use crate::shard::config::Config;
 use crate::shard::directory::Directory;
 use crate::shard::orders::{Member, Orders};
+use crate::shard::term_end::TermEnd;
 
 /// The result of a call.
 pub(crate) type Outcome = Result<Answered, Failure>;
@@ -95,6 +96,10 @@ pub(crate) struct Pending {
     to: NodeId,
     term: Term,
     sent_at: Instant,
+    /// The start of the current wait for an answer.
+    waits_since: Instant,
+    /// The attempt counts as lost then, because its leader was voted out.
+    lost_at: Instant,
     /// Attempts that ended without an answer.
     resends: u32,
     /// The node that last refused the call, and its term. It gets the call again only after `retry_at`.
@@ -183,6 +188,8 @@ impl Calls {
             to: self.config.node(),
             term: Term(0),
             sent_at: moment.now,
+            waits_since: moment.now,
+            lost_at: Instant::MAX,
             resends: 0,
             refused_by: None,
             retry_at: moment.now,
@@ -228,18 +235,7 @@ impl Calls {
         if is_unknown {
             self.lost(pending, moment, out);
         } else if is_unproposed {
-            match pending.member {
-                Some(member) => {
-                    self.orders.refused(member, Some(pending));
-                    self.pump(member, moment, out);
-                }
-                None => {
-                    pending.refused_by = Some((pending.to, pending.term));
-                    pending.retry_at =
-                        moment.now + self.config.times.tick * self.config.times.heartbeat_ticks;
-                    self.send_or_park(pending, moment, out);
-                }
-            }
+            self.unproposed(pending, moment, out);
         } else {
             if let Some(member) = pending.member.take() {
                 match &reply.outcome {
@@ -284,6 +280,27 @@ impl Calls {
         self.unpark(shard, moment, out);
         self.orders.resume(Some(shard));
         self.pump_all(moment, out);
+    }
+
+    /// Handles the end of a term for the calls that other nodes have not answered. A change that is not in
+    /// the log goes to the new leader. For any other call, only the old leader has the answer. It will send
+    /// it if it has handed over. If it was voted out, it gets T / 4, in case that only its disk is stalled.
+    pub(crate) fn term_ended(&mut self, end: &TermEnd, moment: &Moment<'_>, out: &mut Vec<Sending>) {
+        let (own, lost_at) = (self.config.node(), moment.now + self.config.times.election() / 4);
+        let is_affected =
+            |it: &Pending| it.shard == end.shard && it.to != own && end.terms.contains(&it.term);
+        for number in self.sent_where(is_affected) {
+            let Some(mut pending) = self.sent.remove(&number) else { continue };
+            if end.lacks(&pending.request, pending.sent_at) {
+                self.unproposed(pending, moment, out);
+                continue;
+            }
+            if pending.term != end.handed_over {
+                pending.lost_at = lost_at;
+                self.attention_at = self.attention_at.min(lost_at);
+            }
+            self.sent.insert(number, pending);
+        }
     }
 
     /// Expires calls past their deadline, resends late ones, and retries parked ones.
@@ -395,7 +412,7 @@ impl Calls {
         };
         pending.to = to;
         pending.term = term.unwrap_or_default();
-        pending.sent_at = moment.now;
+        (pending.sent_at, pending.waits_since, pending.lost_at) = (moment.now, moment.now, Instant::MAX);
         self.attention_at = self.attention_at.min(pending.attention_at(self.config.times.resend_after));
         let replaced = self.sent.insert(self.last_number, pending);
         assert!(replaced.is_none(), "call number {} was used twice", self.last_number);
@@ -430,6 +447,17 @@ impl Calls {
         }
     }
 
+    /// Handles an attempt that is certainly never executed: sends the call again.
+    fn unproposed(&mut self, mut pending: Held, moment: &Moment<'_>, out: &mut Vec<Sending>) {
+        if let Some(member) = pending.member {
+            self.orders.refused(member, Some(pending));
+            return self.pump(member, moment, out);
+        }
+        pending.refused_by = Some((pending.to, pending.term));
+        pending.retry_at = moment.now + self.config.times.tick * self.config.times.heartbeat_ticks;
+        self.send_or_park(pending, moment, out);
+    }
+
     /// Handles an attempt that ended without an answer: resends the call, or fails it with an unknown
     /// outcome.
     fn lost(&mut self, mut pending: Held, moment: &Moment<'_>, out: &mut Vec<Sending>) {
@@ -459,12 +487,13 @@ impl Calls {
         let resend_after = self.config.times.resend_after;
         for number in self.sent_where(|pending| pending.attention_at(resend_after) <= moment.now) {
             let Some(mut pending) = self.sent.remove(&number) else { continue };
-            if pending.deadline > moment.now
-                && (pending.may_be_sent_again(&self.config) || pending.member.is_some())
-            {
+            let is_lost = pending.lost_at <= moment.now
+                || pending.may_be_sent_again(&self.config)
+                || pending.member.is_some();
+            if pending.deadline > moment.now && is_lost {
                 self.lost(pending, moment, out);
             } else if pending.deadline > moment.now {
-                pending.sent_at = moment.now;
+                pending.waits_since = moment.now;
                 self.sent.insert(number, pending);
             } else {
                 if let Some(member) = pending.member {
@@ -550,7 +579,7 @@ impl Pending {
     fn attention_at(&self, resend_after: Duration) -> Instant {
         // Exponential backoff: resends must not overload a slow node further.
         let timeout = resend_after * (1 << self.resends.min(6));
-        self.deadline.min(self.sent_at + timeout)
+        self.deadline.min(self.lost_at).min(self.waits_since + timeout)
     }
 
     /// Whether an unsent call is to be dropped: its caller is gone, or no leader was found in time.

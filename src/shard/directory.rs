@@ -1,7 +1,9 @@
-//! The known leader of each shard, for routing and health checks.
+//! The known leader of each shard, and the local replicas that lag, for routing and health checks.
 //!
 //! Every core of a node has its own copy. The core that holds a shard's replica sends changes to the other
 //! cores.
+
+use std::collections::BTreeSet;
 
 use crate::env::signal::{AnswerReceiver, AnswerSender, answer};
 use crate::ids::{NodeId, ShardId, Term};
@@ -31,6 +33,7 @@ pub struct LeaderUpdate {
 /// The known leaders of all shards, and the versions of the other nodes.
 pub struct Directory {
     shards: Vec<ShardLeader>,
+    lagging: BTreeSet<ShardId>,
     peers: PeerVersions,
     version: u64,
     watchers: Vec<AnswerSender<u64>>,
@@ -41,7 +44,13 @@ impl Directory {
     #[must_use]
     pub fn new(shards: u32) -> Self {
         let shards = vec![ShardLeader::default(); shards as usize];
-        Self { shards, peers: PeerVersions::default(), version: 1, watchers: Vec::new() }
+        Self {
+            shards,
+            lagging: BTreeSet::new(),
+            peers: PeerVersions::default(),
+            version: 1,
+            watchers: Vec::new(),
+        }
     }
 
     pub(crate) fn peers(&self) -> &PeerVersions {
@@ -61,6 +70,18 @@ impl Directory {
         *known = update.known;
         self.touch();
         true
+    }
+
+    /// Records whether the local replica of a shard is too far behind to serve clients.
+    pub(crate) fn note_lag(&mut self, shard: ShardId, is_lagging: bool) {
+        let has_changed = if is_lagging { self.lagging.insert(shard) } else { self.lagging.remove(&shard) };
+        if has_changed {
+            self.touch();
+        }
+    }
+
+    pub(crate) fn is_lagging(&self, shard: ShardId) -> bool {
+        self.lagging.contains(&shard)
     }
 
     /// The known leader of a shard.

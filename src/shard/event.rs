@@ -1,5 +1,7 @@
 //! The events that a runner handles, and the messages between the cores of a node.
 
+use std::sync::Arc;
+
 use crate::ids::{CoreId, NodeId, ShardId};
 use crate::kv::table::Block;
 use crate::log;
@@ -9,6 +11,7 @@ use crate::route::parcel::Parcel;
 use crate::shard::directory::LeaderUpdate;
 use crate::shard::status::CoreStatus;
 use crate::shard::table_requests::{SnapshotAnswer, SnapshotAsk};
+use crate::shard::term_end::TermEnd;
 use crate::tables::TableReadError;
 
 /// An input of a runner, other than ticks and completed log writes.
@@ -58,6 +61,20 @@ pub(crate) enum ReadPurpose {
     Copy(CopyRead),
 }
 
+/// A report of a replica to all cores of its node, other than a change of its leader.
+#[derive(Clone, Debug)]
+pub enum Notice {
+    /// The entries of earlier terms are final.
+    TermEnd(Arc<TermEnd>),
+    /// The replica has fallen too far behind to serve clients, or has caught up.
+    Lag {
+        /// Its shard.
+        shard: ShardId,
+        /// Whether it is behind.
+        is_lagging: bool,
+    },
+}
+
 /// A message between two cores of a node.
 #[derive(Clone, Debug)]
 pub enum MeshItem {
@@ -65,6 +82,9 @@ pub enum MeshItem {
     Parcel(Parcel),
     /// A change of a shard's leader.
     Leader(LeaderUpdate),
+    /// Any other report of a replica.
+    #[doc(hidden)]
+    Notice(Notice),
     /// The disk space that a core reserves on the shared disk.
     Reserve {
         /// The core.

@@ -22,9 +22,9 @@
 //! - A reply to a change is sent only when its entry is applied. So it always follows a quorum of durable
 //!   writes.
 //! - A receiver proposes a call at most once, and only as the leader of the term that the call names.
-//! - A change is resent only if the previous attempt was refused before it was proposed, or if the change
-//!   carries a request id.
-//! - If any attempt of a change ended without a reply, the caller never gets "not executed".
+//! - A change is resent only if the previous attempt was refused before it was proposed, if the log shows
+//!   that it is never applied (`term_end`), or if the change carries a request id.
+//! - If any attempt of a change may have been applied, the caller never gets "not executed".
 //! - A runner never waits for another queue. If a queue is full, Raft messages are dropped and calls are
 //!   refused.
 //! - A turn never awaits. Slow work (reading the log, reading and writing tables) runs in separate tasks
@@ -76,6 +76,9 @@ mod orders;
 mod peer_versions;
 mod pipeline;
 mod directory;
+mod reporter;
+mod lag;
+mod term_end;
 mod status;
 mod counters;
 

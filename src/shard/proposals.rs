@@ -87,6 +87,14 @@ impl Proposals {
         taken.into_iter().map(|(_, waiter)| waiter.caller).collect()
     }
 
+    /// The callers of proposals from before a term. Once an entry of that term is applied, theirs never are:
+    /// the terms in a log do not fall.
+    pub(crate) fn take_older(&mut self, term: Term) -> Vec<Caller> {
+        let taken = self.waiters.take_where(|waiter| waiter.term < term);
+        self.failed += taken.len() as u64;
+        taken.into_iter().map(|waiter| waiter.caller).collect()
+    }
+
     /// The callers that match, in the order of their entries.
     pub(crate) fn take_where(&mut self, is_wanted: impl Fn(&Caller) -> bool) -> Vec<Caller> {
         let taken = self.waiters.take_where(|waiter| is_wanted(&waiter.caller));

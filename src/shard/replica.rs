@@ -28,12 +28,11 @@ use crate::machine::State;
 use crate::metrics::{Metric, Totals};
 use crate::planted::PlantedBug;
 use crate::raft::{self, Message, Raft, Role, SnapshotOffer, Standing, Willingness};
-use crate::route::parcel::{DigestReport, Parcel, Rebuild};
+use crate::route::parcel::{DigestReport, LeaseTimes, Parcel, Rebuild};
 use crate::shard::applying::{Applying, Step};
 use crate::shard::config::Config;
 use crate::shard::counters::RaftCounters;
 use crate::shard::digests::{Digests, Mismatch};
-use crate::shard::directory::{LeaderUpdate, ShardLeader};
 use crate::shard::end::RunEnd;
 use crate::shard::event::{BlocksFor, ReadPurpose};
 use crate::shard::expiry::SessionClock;
@@ -45,6 +44,7 @@ use crate::shard::repair::{Repair, StateDamage};
 use crate::shard::replica_calls::ReplicaCalls;
 use crate::shard::replica_tables::{PendingTables, ReplicaTables};
 use crate::shard::replication_timer::ReplicationTimer;
+use crate::shard::reporter::Reporter;
 use crate::shard::serving::Serving;
 use crate::shard::snapshot::SnapshotSchedule;
 use crate::shard::space::{DiskSpace, Room};
@@ -76,8 +76,7 @@ pub(crate) struct Replica<E: Env> {
     disk: DiskSpace,
     replication: ReplicationTimer,
     counters: RaftCounters,
-    /// The leader that was last reported to the cores of the node.
-    reported: ShardLeader,
+    reporter: Reporter,
     /// The term that this replica leads.
     led_term: Option<Term>,
     /// The last entry of the log at the start of this replica.
@@ -113,7 +112,7 @@ impl<E: Env> Replica<E> {
             disk: DiskSpace::default(),
             replication: ReplicationTimer::default(),
             counters: RaftCounters::new(&raft),
-            reported: ShardLeader::default(),
+            reporter: Reporter::default(),
             led_term: None,
             recovered_last: raft.last_index(),
             raft,
@@ -138,7 +137,15 @@ impl<E: Env> Replica<E> {
             raft::Body::EntriesReply(copied) => own_entries(&mut copied.entries),
             _ => self.leaderless.observe(&message, &self.raft),
         }
+        self.reporter.observe(&message);
         self.raft.step(message);
+    }
+
+    /// Accepts the times of leases from a leader that has handed over to this replica.
+    pub(crate) fn inherit_leases(&mut self, times: LeaseTimes) {
+        if let Some(ordered) = &mut self.ordered {
+            ordered.inherit_leases(times);
+        }
     }
 
     /// Advances Raft's clock.
@@ -219,6 +226,8 @@ impl<E: Env> Replica<E> {
             ordered.run_reads(&self.machine, &self.raft, turn);
         }
         self.report_leadership(turn);
+        let is_readable = !self.repair.is_state_damaged() && !self.is_replaying();
+        self.reporter.lag(self.shard, is_readable.then(|| self.machine.applied()), &self.raft, turn);
     }
 
     fn handle(&mut self, ready: raft::Ready, turn: &mut Turn<'_>) {
@@ -279,16 +288,8 @@ impl<E: Env> Replica<E> {
             self.sessions.restart();
             self.led_term = led_term;
         }
-        let contact = self.raft.contact_ticks();
-        let known = ShardLeader {
-            leader: self.raft.leader(),
-            term: self.raft.term(),
-            is_serving: contact.is_some_and(|ticks| ticks <= turn.config.times.election_ticks),
-        };
-        if known != self.reported {
-            self.reported = known;
+        if self.reporter.leadership(self.shard, &self.raft, turn) {
             self.counters.note_leadership(&self.raft);
-            turn.out.news.push(LeaderUpdate { shard: self.shard, known });
         }
     }
 
@@ -515,6 +516,7 @@ impl<E: Env> Replica<E> {
             snapshots,
             repair,
             disk,
+            lag: &mut self.reporter.lag,
         }
     }
 

@@ -11,6 +11,8 @@ use crate::route::place::system_group;
 use crate::shard::applying::Applying;
 use crate::shard::caller::Caller;
 use crate::shard::config::Config;
+use crate::shard::lag::Lag;
+use crate::shard::leadership_balance::LeaderConditions;
 use crate::shard::log_writer::LogWriter;
 use crate::shard::ordered::Ordered;
 use crate::shard::reads::Read;
@@ -33,6 +35,7 @@ pub(crate) struct ReplicaCalls<'a, E: Env> {
     pub(super) snapshots: &'a SnapshotSchedule,
     pub(super) repair: &'a Repair,
     pub(super) disk: &'a DiskSpace,
+    pub(super) lag: &'a mut Lag,
 }
 
 impl<E: Env> ReplicaCalls<'_, E> {
@@ -90,7 +93,8 @@ impl<E: Env> ReplicaCalls<'_, E> {
         let refusal = match &request {
             ordered::Request::Change(command) => self.refusal(command.grows(), term, turn.config),
             ordered::Request::Leader(_) => is_damaged.then_some(FailureKind::NotProposed),
-            ordered::Request::Read { after: After::Applied(_), .. } => {
+            ordered::Request::Read { after: After::Applied(index), .. } => {
+                self.lag.note_committed(*index);
                 is_damaged.then_some(FailureKind::Damaged)
             }
             ordered::Request::Read { .. } => self.stale_refusal(turn.config),
@@ -99,6 +103,7 @@ impl<E: Env> ReplicaCalls<'_, E> {
             return self.serving.fail(caller, refusal.unwrap_or(FailureKind::NotProposed), self.raft, turn);
         };
         match request {
+            // The sender recognizes its entry by these bytes: see `term_end`.
             ordered::Request::Change(command) => {
                 let mut data = Vec::with_capacity(command.encoded_len());
                 command.encode(&mut data);
@@ -154,6 +159,15 @@ impl<E: Env> ReplicaCalls<'_, E> {
             found_disk_full: self.snapshots.found_disk_full(),
             memtable_bytes: self.machine.state().memtable_bytes(),
         };
-        self.disk.refusal(grows, &pressure, &config.snapshots)
+        let kind = self.disk.refusal(grows, &pressure, &config.snapshots)?;
+        let conditions = LeaderConditions {
+            shard: self.shard,
+            lane: self.log.lane(),
+            is_disk_short: self.disk.is_short(),
+        };
+        // The sender retries the command at the next leader.
+        let is_passed_on =
+            matches!(kind, FailureKind::DiskFull { .. }) && conditions.yields_for_space(self.raft);
+        Some(if is_passed_on { FailureKind::NotProposed } else { kind })
     }
 }

@@ -207,6 +207,7 @@ impl<E: Env> Runner<E> {
             MeshItem::Leader(news) => {
                 self.act(|routes, now| routes.with_sendings(|routes, out| routes.learn(news, now, out)));
             }
+            MeshItem::Notice(notice) => self.act(|routes, now| routes.take_notice(&notice, now)),
             MeshItem::StatusAsk { from, number } => {
                 let mut inner = self.inner.borrow_mut();
                 let status = inner.status();
@@ -528,7 +529,7 @@ impl<E: Env> Runner<E> {
         let mut out = Output::default();
         let mut turn = Turn { config: &config, now, random, out: &mut out, watch: None };
         let result = inner.shards.change(shard).map(|replica| act(replica, &mut turn));
-        inner.routes.route(out.parcels, out.news, now);
+        inner.routes.route(&mut out, now);
         if let Some(end) = out.end {
             inner.end.get_or_insert(end);
         }
@@ -575,7 +576,7 @@ impl<E: Env> Inner<E> {
             self.sweep(now);
         }
         self.shards.drive(&mut turn);
-        self.routes.route(std::mem::take(&mut out.parcels), std::mem::take(&mut out.news), now);
+        self.routes.route(&mut out, now);
         out
     }
 
@@ -626,6 +627,7 @@ impl<E: Env> Inner<E> {
                     replica.rebuild(request, turn);
                 }
             }
+            Parcel::LeaseTimes(times) => self.shards.inherit_leases(times),
             Parcel::TablePart(part) => self.fetches.part_received(part),
             // The link passes it to the monitor, if there is one.
             Parcel::Report(_) => {}

@@ -156,10 +156,17 @@ impl Serving {
         }
     }
 
-    /// Fails the caller whose entry was replaced by another leader's no-op: it will never be applied.
+    /// Handles the no-op that begins a term: the remaining proposals of earlier terms will never be applied.
     pub(crate) fn noop_applied(&mut self, index: Index, term: Term, raft: &Raft, turn: &mut Turn<'_>) {
         if let Some((caller, is_own)) = self.proposals.applied(index, term) {
             assert!(!is_own, "the no-op of term {term} at {index} was proposed by a caller");
+            self.fail(caller, FailureKind::NotProposed, raft, turn);
+        }
+        self.refuse_older(term, raft, turn);
+    }
+
+    fn refuse_older(&mut self, term: Term, raft: &Raft, turn: &mut Turn<'_>) {
+        for caller in self.proposals.take_older(term) {
             self.fail(caller, FailureKind::NotProposed, raft, turn);
         }
     }
@@ -169,6 +176,7 @@ impl Serving {
         for caller in self.proposals.take_until(last) {
             self.fail(caller, FailureKind::OutcomeUnknown, raft, turn);
         }
+        self.refuse_older(raft.term_at(last).unwrap_or_default(), raft, turn);
     }
 
     /// Begins a linearizable read.
@@ -333,7 +341,7 @@ impl Serving {
 
     /// Handles the loss of leadership. The next leader may still commit the pending changes. Callers that
     /// may resend, and those in a stream, are informed at once that the outcome is unknown. Any other
-    /// caller waits until an entry is applied at the index of its change.
+    /// caller waits until its change or an entry of a later term is applied.
     pub(crate) fn deposed(&mut self, revision: Revision, raft: &Raft, turn: &mut Turn<'_>) {
         for read in self.reads.take_early() {
             self.fail(read.caller, FailureKind::NotProposed, raft, turn);

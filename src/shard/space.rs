@@ -46,8 +46,9 @@
 //! follower resumes its writes, or fetches a table.
 //!
 //! A leader whose disk is short of space transfers leadership to a node with free space, if there is one,
-//! because a quorum of the others can serve the writes that it has to refuse. If all nodes are short of
-//! space, it continues to lead, and the others continue to campaign in elections.
+//! because a quorum of the others can serve the writes that it has to refuse. Their senders retry them at
+//! the next leader. If all nodes are short of space, it continues to lead, and the others continue to
+//! campaign in elections.
 //!
 //! Entries that were proposed just before the disk became full wait in memory for free space, and their
 //! callers until their deadlines. Their leader keeps its leadership: a full disk is not a stalled disk.

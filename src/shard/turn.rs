@@ -9,7 +9,7 @@ use crate::route::parcel::Parcel;
 use crate::shard::config::Config;
 use crate::shard::directory::LeaderUpdate;
 use crate::shard::end::RunEnd;
-use crate::shard::event::{BlocksFor, ReadPurpose};
+use crate::shard::event::{BlocksFor, Notice, ReadPurpose};
 
 /// The work that a replica leaves to its runner.
 #[derive(Default)]
@@ -22,6 +22,8 @@ pub(crate) struct Output {
     pub(crate) loads: Vec<BlockLoad>,
     /// Changes of leadership.
     pub(crate) news: Vec<LeaderUpdate>,
+    /// Other reports to all cores. They are delivered after the changes of leadership.
+    pub(crate) notices: Vec<Notice>,
     /// Tables that leaders offer.
     pub(crate) offers: Vec<(ShardId, raft::SnapshotOffer)>,
     /// The reason to end the process.

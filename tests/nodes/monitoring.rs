@@ -4,12 +4,15 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::process::{Command, Stdio};
 
+use distribkv::ids::ShardId;
+use distribkv::log::table_name;
 use distribkv::metrics::Metric;
 use distribkv::wire::etcdserverpb as etcd;
 use distribkv::wire::v1;
 use futures_lite::stream;
 use serde_json::{Value, json};
 
+use crate::processes::etcd as keyspace;
 use crate::processes::web::{samples, sum, wait_for};
 use crate::processes::{Cluster, Node, SHARDS, get, key_of, put};
 
@@ -139,6 +142,51 @@ async fn probes_and_the_status_follow_the_loss_and_return_of_nodes() {
     let node = cluster.node(1);
     wait_for(node, "/health", 200, |body| body.contains("true")).await;
     wait_for(node, "/status.json", 200, |body| node_states(body) == json!([all, "down", all])).await;
+}
+
+#[tokio::test]
+async fn health_reports_the_alarm_of_an_operator() {
+    let cluster = Cluster::quick(1).await;
+    let node = cluster.node(1);
+    let set_alarm = async |action: etcd::alarm_request::AlarmAction| {
+        let alarm = etcd::AlarmType::Nospace.into();
+        let request = etcd::AlarmRequest { action: action.into(), member_id: 1, alarm };
+        keyspace::maintenance(node).alarm(request).await.expect("the node answers");
+    };
+    set_alarm(etcd::alarm_request::AlarmAction::Activate).await;
+    for path in ["/health", "/health?serializable=true"] {
+        wait_for(node, path, 503, |body| body.contains(r#""reason":"ALARM NOSPACE""#)).await;
+    }
+    for path in ["/health?exclude=NOSPACE", "/readyz", "/livez"] {
+        wait_for(node, path, 200, |_| true).await;
+    }
+    set_alarm(etcd::alarm_request::AlarmAction::Deactivate).await;
+    wait_for(node, "/health", 200, |_| true).await;
+}
+
+#[tokio::test]
+async fn probes_fail_until_a_follower_has_fetched_the_table_of_the_keyspace() {
+    let mut cluster = Cluster::with_small_files(3, "", &[]);
+    cluster.start_all().await;
+    let leader = keyspace::leader(&cluster).await;
+    let (behind, other) = (cluster.node(leader % 3 + 1), cluster.node((leader + 1) % 3 + 1));
+    behind.process().signal("STOP");
+    for key in 0..100 {
+        // A write may time out if the load of the machine causes an election.
+        let _ = keyspace::kv(other).put(keyspace::put(&key.to_string(), "v")).await;
+    }
+    for node in [cluster.node(leader), other] {
+        keyspace::maintenance(node).defragment(etcd::DefragmentRequest {}).await.expect("a table is written");
+    }
+    // Every fetch fails on a directory with the name of an incomplete table.
+    let obstacle = behind.data_dir.join("lane-0").join(table_name(ShardId(SHARDS), 1) + ".part");
+    fs::create_dir(&obstacle).expect("the directory is writable");
+    behind.process().signal("CONT");
+    wait_for(behind, "/readyz", 503, |body| body.contains("failed: lagging replicas: 1")).await;
+    wait_for(behind, "/health", 503, |body| body.contains("RANGE ERROR:lagging replicas: 1")).await;
+    wait_for(behind, "/livez", 200, |_| true).await;
+    fs::remove_dir(obstacle).expect("it is empty");
+    wait_for(behind, "/readyz", 200, |_| true).await;
 }
 
 fn words(text: &str) -> impl Iterator<Item = &str> {

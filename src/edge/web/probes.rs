@@ -1,23 +1,28 @@
 //! `/health`, `/livez` and `/readyz`, with the parameters, checks and answers that etcd's operators know.
 //!
-//! Invariant: liveness depends on neither a quorum, disk space nor intact data. A restart mends none of them.
+//! Invariant: liveness depends on neither a quorum, disk space, intact data nor a replica that keeps up. A
+//! restart mends none of them.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_lite::future::zip;
 use serde_json::json;
 
 use super::request::Request;
 use super::response::{Code, Response};
 use crate::edge::Edge;
+use crate::edge::keyspace::{KeyspaceError, Served};
 use crate::edge::status::Status;
 use crate::edge::store::{Serving, Store};
 use crate::env::Env;
 use crate::ids::ShardId;
 use crate::kv::Query;
 use crate::metrics::{Metric, Readings};
+use crate::mvcc::{self, Answer};
 use crate::route::call::{self, Consistency, FailureKind};
+use crate::route::place::system_group;
 
 /// The most shards that one check reads.
 const SHARDS_READ_MAX: u32 = 16;
@@ -29,6 +34,8 @@ type NodeState = Result<Arc<Readings>, String>;
 /// A check of `/livez` or `/readyz`.
 #[derive(Clone, Copy)]
 pub(super) enum Check {
+    /// The `serializable_read` of `/livez`, which passes if replicas refuse.
+    Alive,
     DataCorruption,
     SerializableRead,
     LinearizableRead,
@@ -36,7 +43,7 @@ pub(super) enum Check {
 }
 
 impl Check {
-    const LIVE: &[Self] = &[Self::SerializableRead];
+    const LIVE: &[Self] = &[Self::Alive];
     const READY: &[Self] =
         &[Self::DataCorruption, Self::SerializableRead, Self::LinearizableRead, Self::NonLearner];
 
@@ -53,7 +60,7 @@ impl Check {
     fn name(self) -> &'static str {
         match self {
             Self::DataCorruption => "data_corruption",
-            Self::SerializableRead => "serializable_read",
+            Self::Alive | Self::SerializableRead => "serializable_read",
             Self::LinearizableRead => "linearizable_read",
             Self::NonLearner => "non_learner",
         }
@@ -61,20 +68,34 @@ impl Check {
 
     async fn run<E: Env, S: Store>(self, edge: &Edge<E, S>, node: &NodeState) -> Result<(), String> {
         let readings = node.as_ref()?;
-        let expect_none = |metric, problem| match readings.total(metric) {
-            None | Some(0) => Ok(()),
-            Some(count) => Err(format!("{problem} replicas: {count}")),
-        };
         match self {
-            Self::DataCorruption => expect_none(Metric::ReplicasDamaged, "damaged"),
-            Self::NonLearner => expect_none(Metric::ReplicasRecovering, "recovering"),
-            Self::SerializableRead => read(edge, Consistency::Stale).await,
-            Self::LinearizableRead if is_serving(edge) => read(edge, Consistency::Linearizable).await,
+            Self::Alive => read_shards(edge, Consistency::Stale).await,
+            Self::DataCorruption => expect_none(readings, Metric::ReplicasDamaged, "damaged"),
+            Self::NonLearner => expect_none(readings, Metric::ReplicasRecovering, "recovering"),
+            Self::SerializableRead => read(edge, Consistency::Stale).await.map(drop),
+            Self::LinearizableRead if is_serving(edge) => {
+                read(edge, Consistency::Linearizable).await.map(drop)
+            }
             Self::LinearizableRead => {
-                expect_none(Metric::GroupsLeaderless, "leaderless")?;
+                expect_none(readings, Metric::GroupsLeaderless, "leaderless")?;
+                expect_no_lag(edge)?;
                 Err("the node is starting or shutting down".to_owned())
             }
         }
+    }
+}
+
+fn expect_none(readings: &Readings, metric: Metric, problem: &str) -> Result<(), String> {
+    match readings.total(metric) {
+        None | Some(0) => Ok(()),
+        Some(count) => Err(format!("{problem} replicas: {count}")),
+    }
+}
+
+fn expect_no_lag<E: Env, S: Store>(edge: &Edge<E, S>) -> Result<(), String> {
+    match edge.store().lagging_replicas() {
+        0 => Ok(()),
+        count => Err(format!("lagging replicas: {count}")),
     }
 }
 
@@ -120,9 +141,15 @@ async fn check_health<E: Env, S: Store>(edge: &Edge<E, S>, request: &Request) ->
     let consistency = match request.parameter("serializable").next() {
         Some("true") => Consistency::Stale,
         _ if is_serving(edge) => Consistency::Linearizable,
-        _ => return Err("RAFT NO LEADER".to_owned()),
+        _ => {
+            if readings.total(Metric::GroupsLeaderless) == Some(0) {
+                expect_no_lag(edge).map_err(read_error)?;
+            }
+            return Err("RAFT NO LEADER".to_owned());
+        }
     };
-    read(edge, consistency).await.map_err(read_error)
+    let has_alarm = read(edge, consistency).await.map_err(read_error)?;
+    if has_alarm && !is_excluded(request, "NOSPACE") { Err("ALARM NOSPACE".to_owned()) } else { Ok(()) }
 }
 
 async fn node_state<E: Env, S: Store>(edge: &Edge<E, S>) -> NodeState {
@@ -137,16 +164,42 @@ fn is_serving<E: Env, S: Store>(edge: &Edge<E, S>) -> bool {
     edge.store().health("") == Some(Serving::Yes)
 }
 
-/// Reads a key from consecutive shards, beginning with a random one.
-async fn read<E: Env, S: Store>(edge: &Edge<E, S>, consistency: Consistency) -> Result<(), String> {
+/// Reads from every kind of group. Returns whether the keyspace has a NOSPACE alarm.
+async fn read<E: Env, S: Store>(edge: &Edge<E, S>, consistency: Consistency) -> Result<bool, String> {
+    let (shards, keyspace) = zip(read_shards(edge, consistency), read_keyspace(edge, consistency)).await;
+    shards.and(keyspace)
+}
+
+/// Reads the local replica of the ordered keyspace, as a Range does. Returns whether it has a NOSPACE alarm.
+async fn read_keyspace<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    consistency: Consistency,
+) -> Result<bool, String> {
+    // A node is healthy without a leader of the keyspace only during an upgrade.
+    let leader = edge.keyspace().leader();
+    if leader.term.0 == 0 || (consistency == Consistency::Linearizable && !leader.is_serving) {
+        return Ok(false);
+    }
+    match edge.keyspace().read(mvcc::Query::Summary, consistency, edge.env().now() + READ_TIMEOUT).await {
+        Ok(Served { value: Answer::Summary { alarms, .. }, .. }) => Ok(!alarms.is_empty()),
+        Err(KeyspaceError::Failed(failure)) if failure.kind != FailureKind::Overloaded => {
+            Err(format!("etcd keyspace: {}", Status::of_failure(&failure).error().message))
+        }
+        _ => Ok(false),
+    }
+}
+
+/// Reads a key from consecutive shards, beginning with a random one, and from the system group.
+async fn read_shards<E: Env, S: Store>(edge: &Edge<E, S>, consistency: Consistency) -> Result<(), String> {
     let (shards, deadline) = (edge.store().identity().shards, edge.env().now() + READ_TIMEOUT);
     let first = edge.env().random() as u32 % shards;
-    let start = |offset| {
-        let shard = ShardId((first + offset) % shards);
+    let hashed = (0..shards.min(SHARDS_READ_MAX)).map(|offset| ShardId((first + offset) % shards));
+    let system = Some(system_group(shards)).filter(|group| edge.store().leader(*group).is_serving);
+    let start = |shard: ShardId| {
         let query = Query::Get { key: Bytes::from_static(b"health") };
         (shard, edge.store().call(shard, call::Request::Query { query, consistency }, deadline))
     };
-    let reads: Vec<_> = (0..shards.min(SHARDS_READ_MAX)).map(start).collect();
+    let reads: Vec<_> = hashed.chain(system).map(start).collect();
     for (shard, answer) in reads {
         let Err(failure) = answer.await else { continue };
         let has_failed = match consistency {

@@ -3,6 +3,8 @@
 //! Invariants:
 //! - A lease may live longer than its time to live, never shorter. A new leader restarts the time of every
 //!   lease. Time in which this process was stopped does not count: KeepAlives may still be unread.
+//! - After a planned transfer, the restarted time is shortened to what the previous leader reports, unless
+//!   this leader has granted or renewed the lease, or told a client its time.
 //! - A lease does not expire while a Revoke of its id is in the log and not applied. A second Revoke could
 //!   otherwise hit a new lease with the same id.
 
@@ -34,17 +36,21 @@ pub(super) struct LeaseClock {
     by_deadline: BTreeSet<(Duration, LeaseId)>,
     /// The last proposed Revoke of each id, until it is applied.
     revokes: BTreeMap<LeaseId, Index>,
+    /// From the begin of a term to the first start of the clock: the leases that were granted or revoked.
+    changed: Option<BTreeSet<LeaseId>>,
 }
 
 #[derive(Clone, Copy)]
 struct Lease {
     ttl: u64,
     deadline: Duration,
+    /// No client can know this deadline, so the one of the previous leader may replace it.
+    is_provisional: bool,
 }
 
 impl Lease {
     fn starting(at: Duration, ttl: u64) -> Self {
-        Self { ttl, deadline: at.saturating_add(Duration::from_secs(ttl)) }
+        Self { ttl, deadline: at.saturating_add(Duration::from_secs(ttl)), is_provisional: false }
     }
 }
 
@@ -59,6 +65,7 @@ impl LeaseClock {
             leases: BTreeMap::new(),
             by_deadline: BTreeSet::new(),
             revokes: BTreeMap::new(),
+            changed: None,
         }
     }
 
@@ -69,9 +76,10 @@ impl LeaseClock {
     /// Sets the term that this replica leads. The end of a term stops the clock.
     pub(super) fn set_term(&mut self, term: Option<Term>) {
         let before = std::mem::replace(&mut self.term, term);
-        if before.is_some() && before != term {
+        if before != term {
             self.stop();
             self.revokes.clear();
+            self.changed = term.map(|_| BTreeSet::new());
         }
     }
 
@@ -95,6 +103,9 @@ impl LeaseClock {
     pub(super) fn start(&mut self, leases: impl Iterator<Item = (LeaseId, u64)>, now: Instant) {
         let at = self.read(now);
         self.leases = leases.map(|(id, ttl)| (id, Lease::starting(at, ttl))).collect();
+        if let Some(changed) = self.changed.take() {
+            self.leases.iter_mut().for_each(|(id, lease)| lease.is_provisional = !changed.contains(id));
+        }
         if self.planted.is(PlantedBug::LeaseRevokedEarlyAfterFailover) {
             self.leases.values_mut().for_each(|lease| lease.deadline = at);
         }
@@ -103,15 +114,35 @@ impl LeaseClock {
         self.is_running = true;
     }
 
+    /// The remaining times, the shortest first. A lease with a Revoke in the log is left out: its id may be
+    /// granted again by an entry that is not applied yet.
+    pub(super) fn remaining(&mut self, now: Instant) -> impl Iterator<Item = (LeaseId, Duration)> + '_ {
+        let at = self.read(now);
+        self.by_deadline.iter().map(move |(deadline, id)| (*id, deadline.saturating_sub(at)))
+    }
+
+    /// Continues the time of a lease that the leader of the previous term reported after that term.
+    pub(super) fn inherit(&mut self, id: LeaseId, remaining: Duration, now: Instant) {
+        let deadline = self.read(now).saturating_add(remaining);
+        if let Some(&lease) = self.leases.get(&id).filter(|it| it.is_provisional && deadline < it.deadline) {
+            self.schedule(id, Lease { deadline, ..lease });
+        }
+    }
+
     /// Handles an applied Grant or Revoke. `ttl` is that of the lease afterwards, if it exists.
     pub(super) fn applied(&mut self, id: LeaseId, ttl: Option<u64>, index: Index, now: Instant) {
         if self.revokes.get(&id).is_some_and(|revoke| *revoke <= index) {
             self.revokes.remove(&id);
         }
-        match ttl {
-            Some(ttl) if self.is_running && !self.leases.contains_key(&id) => self.set(id, ttl, now),
-            Some(_) => {}
-            None => {
+        if let Some(changed) = &mut self.changed {
+            changed.insert(id);
+        }
+        match (ttl, self.leases.get(&id).copied()) {
+            // The entry was refused. After a Revoke, the lease has to be scheduled again.
+            (Some(_), Some(lease)) => self.schedule(id, lease),
+            (Some(ttl), None) if self.is_running => self.set(id, ttl, now),
+            (Some(_), None) => {}
+            (None, _) => {
                 self.unschedule(id);
                 self.leases.remove(&id);
             }
@@ -128,7 +159,8 @@ impl LeaseClock {
     /// The time of a lease, if it exists.
     pub(super) fn time(&mut self, id: LeaseId, now: Instant) -> Option<LeaseTime> {
         let at = self.read(now);
-        let lease = self.leases.get(&id)?;
+        let lease = self.leases.get_mut(&id)?;
+        lease.is_provisional = false;
         Some(LeaseTime { granted: lease.ttl, remaining: lease.deadline.saturating_sub(at).as_secs() })
     }
 
@@ -151,8 +183,12 @@ impl LeaseClock {
     }
 
     fn set(&mut self, id: LeaseId, ttl: u64, now: Instant) {
-        self.unschedule(id);
         let lease = Lease::starting(self.read(now), ttl);
+        self.schedule(id, lease);
+    }
+
+    fn schedule(&mut self, id: LeaseId, lease: Lease) {
+        self.unschedule(id);
         self.leases.insert(id, lease);
         if !self.revokes.contains_key(&id) {
             self.by_deadline.insert((lease.deadline, id));

@@ -5,12 +5,14 @@
 //! | `local_reads` | reads of this node's replica, and their waits |
 //! | `questions` | read indexes and lease times, which the leader answers |
 //! | `lease_clock` | the deadlines of leases |
+//! | `lease_transfer` | their remaining times at a transfer of leadership |
 //! | `compactor` | automatic compaction |
 //!
 //! Changes take the same path as those of other shards.
 
 mod compactor;
 mod lease_clock;
+mod lease_transfer;
 mod local_reads;
 mod questions;
 
@@ -23,12 +25,14 @@ use crate::kv::table::Block;
 use crate::mvcc::{self, Command, Query};
 use crate::raft::{Raft, ReadState, Role};
 use crate::route::ordered::{After, Question};
+use crate::route::parcel::LeaseTimes;
 use crate::shard::caller::{Caller, Signature};
 use crate::shard::config::Config;
 use crate::shard::state_machine::StateMachine;
 use crate::shard::turn::Turn;
 use compactor::Compactor;
 use lease_clock::LeaseClock;
+use lease_transfer::LeaseTransfer;
 use local_reads::LocalReads;
 use questions::Questions;
 
@@ -38,6 +42,7 @@ pub(crate) struct Ordered {
     reads: LocalReads,
     questions: Questions,
     leases: LeaseClock,
+    transfer: LeaseTransfer,
     compactor: Compactor,
 }
 
@@ -48,6 +53,7 @@ impl Ordered {
             reads: LocalReads::new(shard, config.limits.reads_pending_max),
             questions: Questions::new(config.limits.reads_pending_max),
             leases: LeaseClock::new(now, config.planted),
+            transfer: LeaseTransfer::default(),
             compactor: Compactor::new(config.auto_compaction, now),
         }
     }
@@ -91,9 +97,15 @@ impl Ordered {
         self.leases.applied(lease, state.lease_ttl(lease), state.applied(), now);
     }
 
+    /// Accepts the times of leases from a leader that has handed over to this replica.
+    pub(crate) fn inherit_leases(&mut self, times: LeaseTimes) {
+        self.transfer.receive(times);
+    }
+
     /// Answers the questions that no longer wait. This may leave work for Raft.
     pub(crate) fn answer_questions(&mut self, state: &mvcc::State, raft: &mut Raft, turn: &mut Turn<'_>) {
         self.follow_leadership(state, raft, turn.now);
+        turn.out.parcels.extend(self.transfer.take_outgoing());
         let signature = Signature::of(self.shard, raft);
         self.questions.retry_early(signature, raft, turn);
         self.questions.answer(state, &mut self.leases, signature, turn);
@@ -146,12 +158,14 @@ impl Ordered {
 
     /// The lease clock runs while this replica leads and has applied the entries of all earlier terms.
     fn follow_leadership(&mut self, state: &mvcc::State, raft: &Raft, now: Instant) {
+        self.transfer.hand_over(self.shard, &mut self.leases, raft, now);
         self.leases.set_term((raft.role() == Role::Leader).then(|| raft.term()));
         let is_current = raft.role() == Role::Leader && raft.term_at(state.applied()) == Some(raft.term());
         if is_current && !self.leases.is_running() {
             self.leases.forget_revokes(state.applied());
             self.leases.start(state.leases(), now);
         }
+        self.transfer.take_over(&mut self.leases, raft, now);
     }
 }
 

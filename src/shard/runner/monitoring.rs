@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::env::Env;
 use crate::env::stages::Stage;
-use crate::ids::NodeId;
+use crate::ids::{NodeId, ShardId};
 use crate::metrics::summary::{ReplicaSummary, SHARDS_LISTED};
 use crate::metrics::{Metric, Readings, Totals};
 use crate::route::parcel::{Parcel, Report};
@@ -18,6 +18,11 @@ impl<E: Env> Runner<E> {
     pub fn send_report(&self, to: NodeId, report: Report) {
         self.inner.borrow_mut().routes.try_link(to, Parcel::Report(report));
         self.outgoing.raise();
+    }
+
+    /// Whether clients depend on the local replica of a group, and it is too far behind to serve them.
+    pub(crate) fn is_lagging(&self, group: ShardId) -> bool {
+        self.inner.borrow().routes.directory().is_lagging(group)
     }
 
     /// Adds the metrics of this core to a scrape. Returns the replicas that the status page lists.
@@ -52,6 +57,7 @@ fn measure_replicas<E: Env>(
         totals.add(Metric::Groups, 1u64);
         totals.add(Metric::HasLeader, is_serving);
         totals.add(Metric::GroupsLeaderless, !is_serving);
+        totals.add(Metric::ReplicasLagging, inner.routes.directory().is_lagging(status.shard));
         totals.add(Metric::Keys, status.keys);
         totals.add(Metric::LiveBytes, status.bytes);
         totals.add(Metric::ReplicasDamaged, status.is_state_damaged);

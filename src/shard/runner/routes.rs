@@ -17,7 +17,8 @@ use crate::route::parcel::{Call, Parcel, Reply};
 use crate::shard::calls::{Calls, Moment, Sending};
 use crate::shard::config::Config;
 use crate::shard::directory::{Directory, LeaderUpdate};
-use crate::shard::event::{Event, MeshItem};
+use crate::shard::event::{Event, MeshItem, Notice};
+use crate::shard::turn::Output;
 
 /// Capacity that the event and parcel queues keep between turns.
 pub(super) const QUEUE_CAPACITY_KEPT: usize = 4096;
@@ -147,13 +148,9 @@ impl Routes {
         let _ = self.links.push(node, parcel);
     }
 
-    /// Routes the output of the replicas.
-    pub(super) fn route(
-        &mut self,
-        mut parcels: Vec<(NodeId, Parcel)>,
-        news: Vec<LeaderUpdate>,
-        now: Instant,
-    ) {
+    /// Takes the parcels and reports from the output of the replicas, and routes them.
+    pub(super) fn route(&mut self, out: &mut Output, now: Instant) {
+        let mut parcels = std::mem::take(&mut out.parcels);
         self.with_sendings(|routes, sendings| {
             let own = routes.config.node();
             routes.calls.warm(parcels.iter().filter_map(|(node, parcel)| match parcel {
@@ -165,15 +162,33 @@ impl Routes {
             }
             parcels.shrink_to(QUEUE_CAPACITY_KEPT);
             routes.parcels = parcels;
-            for news in news {
-                for core in (0..routes.config.layout.cores).map(CoreId) {
-                    if core != routes.config.core() {
-                        routes.push_mesh(core, MeshItem::Leader(news));
-                    }
-                }
+            for news in out.news.drain(..) {
+                routes.broadcast(&MeshItem::Leader(news));
                 routes.learn(news, now, sendings);
             }
         });
+        for notice in out.notices.drain(..) {
+            self.take_notice(&notice, now);
+            self.broadcast(&MeshItem::Notice(notice));
+        }
+    }
+
+    /// Queues a message for every other core of this node.
+    fn broadcast(&mut self, item: &MeshItem) {
+        let own = self.config.core();
+        for core in (0..self.config.layout.cores).map(CoreId).filter(|core| *core != own) {
+            self.push_mesh(core, item.clone());
+        }
+    }
+
+    /// Handles the report of a replica of this node.
+    pub(super) fn take_notice(&mut self, notice: &Notice, now: Instant) {
+        match notice {
+            Notice::TermEnd(end) => {
+                self.with_calls(now, |calls, moment, out| calls.term_ended(end, moment, out));
+            }
+            Notice::Lag { shard, is_lagging } => self.directory.note_lag(*shard, *is_lagging),
+        }
     }
 
     /// Runs an action that may send calls, and routes these calls.
@@ -284,7 +299,9 @@ impl Routes {
             Parcel::TablePart(part) if part.core.0 < layout.cores => part.core,
             Parcel::Digests(message) if message.shard.0 < layout.groups() => layout.core_of(message.shard),
             Parcel::Rebuild(message) if message.shard.0 < layout.groups() => layout.core_of(message.shard),
+            Parcel::LeaseTimes(times) if times.shard.0 < layout.groups() => layout.core_of(times.shard),
             Parcel::Raft { .. }
+            | Parcel::LeaseTimes(_)
             | Parcel::Call(_)
             | Parcel::Reply(_)
             | Parcel::TableAsk(_)
@@ -300,7 +317,7 @@ impl Routes {
         let queue = self.mesh.entry(core).or_default();
         let always_fits = match &item {
             MeshItem::Parcel(parcel) => matches!(parcel, Parcel::Reply(_)),
-            MeshItem::Leader(_) | MeshItem::Reserve { .. } => true,
+            MeshItem::Leader(_) | MeshItem::Notice(_) | MeshItem::Reserve { .. } => true,
             MeshItem::StatusAsk { .. } | MeshItem::StatusReply { .. } => true,
             MeshItem::SnapshotAsk(_) | MeshItem::SnapshotReply { .. } | MeshItem::TableDamaged { .. } => true,
         };

@@ -7,6 +7,7 @@ use crate::env::{Env, Instant};
 use crate::ids::{LaneId, ShardId};
 use crate::log::{Damage, DamageNews, Lane, SegmentScrub, Space};
 use crate::raft::ReadMode;
+use crate::route::parcel::LeaseTimes;
 use crate::route::place::ordered_group;
 use crate::shard::config::Config;
 use crate::shard::replica::Replica;
@@ -92,6 +93,13 @@ impl<E: Env> Shards<E> {
                     self.changed.push(completed.shard);
                 }
             }
+        }
+    }
+
+    /// Passes the times of leases to their replica.
+    pub(super) fn inherit_leases(&mut self, times: LeaseTimes) {
+        if let Some(replica) = self.change(times.shard) {
+            replica.inherit_leases(times);
         }
     }
 

@@ -78,6 +78,7 @@ impl<E: Env> Runner<E> {
             Parcel::TablePart(part) => part.shard,
             Parcel::Digests(report) => report.shard,
             Parcel::Rebuild(request) => request.shard,
+            Parcel::LeaseTimes(times) => times.shard,
             Parcel::Reply(_) | Parcel::Report(_) => return false,
         };
         shard.0 >= self.inner.borrow().config.layout.shards

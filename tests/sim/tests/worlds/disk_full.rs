@@ -362,6 +362,35 @@ fn a_leader_short_of_disk_space_transfers_leadership() {
     story.check();
 }
 
+#[test]
+fn no_write_fails_if_the_disk_of_a_new_leader_fills_up() {
+    let mut story = Story::begin(3, 16 * MIB);
+    story.world.run_for(Duration::from_secs(3));
+    let next = NodeId(story.leader().expect("the shard has a leader").0 % 3 + 1);
+    assert!(matches!(story.call(Request::Transfer { to: Some(next) }, LONG), Some(Ok(_))));
+    story.leave_free(next.0, MIB);
+    let until = story.world.time() + Duration::from_secs(1);
+    while story.world.time() < until {
+        assert!(story.put(0), "two of three nodes have space");
+    }
+    assert!(story.leader().is_some_and(|leader| leader != next));
+    story.check();
+}
+
+#[test]
+fn leadership_stays_in_place_if_all_disks_are_short_of_space() {
+    let story = Story::begin(3, 16 * MIB);
+    story.world.run_for(Duration::from_secs(3));
+    (1..=3).for_each(|node| story.leave_free(node, MIB));
+    let term = || story.cluster.directory(NodeId(1))[0].1.term;
+    story.world.run_for(Duration::from_secs(1));
+    let next = NodeId(story.leader().expect("the shard has a leader").0 % 3 + 1);
+    let before = term();
+    assert!(matches!(story.call(Request::Transfer { to: Some(next) }, LONG), Some(Ok(_))));
+    story.world.run_for(Duration::from_secs(3));
+    assert_eq!(term(), before.next());
+}
+
 /// The only other node has space, but cannot be elected without the vote of the leader.
 #[test]
 fn a_leader_with_a_full_disk_keeps_serving_reads_if_the_others_are_no_quorum() {

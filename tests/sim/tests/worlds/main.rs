@@ -2,7 +2,12 @@
 
 mod damaged_logs;
 mod disk_full;
+mod failover;
+mod groups;
+mod health;
 mod identity;
+#[cfg(debug_assertions)]
+mod leases;
 mod links;
 #[cfg(debug_assertions)]
 mod old_copies;

@@ -46,15 +46,15 @@ const PLANTED: [(&str, u64); 34] = [
     ("ClerkResendWithNewSequence", 1),
 ];
 
-/// The faults that the clients of the ordered keyspace detect.
-const OF_KEYSPACE: [(&str, u64); 7] = [
+/// The faults that the clients of the ordered keyspace detect. `leases` has a scenario for
+/// `LeaseKeptByDeposedLeader`, which few seeds find.
+const OF_KEYSPACE: [(&str, u64); 6] = [
     ("WatchEventLostAtLeaderChange", 1),
     ("WatchEventRepeatedAfterResume", 1),
     ("WatchRevisionSplit", 1),
     ("WatchProgressOvertakesEvents", 1),
     ("CompactedHistoryServed", 1),
     ("LeaseRevokedEarlyAfterFailover", 1),
-    ("LeaseKeptByDeposedLeader", 1049),
 ];
 
 /// The faults that the changes of the access policy detect.

@@ -12,7 +12,7 @@ use sim::network::{LinkState, NetworkConfig};
 use sim::run::Options;
 use sim::scenario::{SHARD, Scenario, append, replica, with_small_tables};
 
-/// A timeout so short that the caller has given up long before a held packet arrives.
+/// A timeout so short that the call has ended long before a held packet arrives.
 const GIVEN_UP: Duration = Duration::from_millis(200);
 
 /// A follower acknowledges an entry that the third node does not have, and comes back with an empty disk. If
@@ -324,7 +324,8 @@ fn a_node_of_a_cluster_of_two_is_recovered() {
     assert_eq!(story.value(NodeId(1)), Some(Bytes::from_static(b"xx")));
 }
 
-/// A forwarded change is delayed in the network while its receiver loses leadership and regains it.
+/// A forwarded change is delayed in the network while its receiver loses leadership and regains it. Its
+/// origin sends it again to the leader in between.
 fn a_late_call_arrives(planted: Option<&str>) -> Option<Bytes> {
     let story = Scenario::begin(planted);
     let leader = story.leader().expect("the cluster has a leader");
@@ -349,8 +350,8 @@ fn a_late_call_arrives(planted: Option<&str>) -> Option<Bytes> {
 
 #[test]
 fn a_forwarded_change_is_not_proposed_in_a_later_term() {
-    assert_eq!(a_late_call_arrives(None), None);
-    assert_eq!(a_late_call_arrives(Some("ProposedInLaterTerm")), Some(Bytes::from_static(b"late")));
+    assert_eq!(a_late_call_arrives(None), Some(Bytes::from_static(b"late")));
+    assert_eq!(a_late_call_arrives(Some("ProposedInLaterTerm")), Some(Bytes::from_static(b"latelate")));
 }
 
 /// The first start of a cluster succeeds although processes are repeatedly killed and the last node starts
