@@ -327,7 +327,7 @@ pub struct NodeArgs {
     /// nodes [default: 100].
     #[arg(long, value_name = "MS", value_parser = millis)]
     pub heartbeat_ms: Option<u64>,
-    /// Lifetime of the token from a login in seconds, or a duration such as 10m [default: 3600].
+    /// Seconds after which an unused token expires, or a duration such as 10m [default: 3600].
     #[arg(long, value_name = "S", value_parser = |text: &str| duration::parse_whole(text, Unit::Seconds))]
     pub auth_token_ttl: Option<u64>,
     /// Set the lost password of the user root to the first line of this file. Needed for one start only.
