@@ -6,8 +6,8 @@
 //! | `N` | the first N allowed CPUs; exit code 14 if there are fewer | N |
 //! | `LIST` | the listed CPUs; exit code 14 if one of them is not allowed | the length of the list |
 //!
-//! If a CPU quota covers fewer CPUs than are allowed, only a `LIST` pins. The allowed CPUs are then shared with
-//! other containers, and all nodes of the host would choose the same ones.
+//! If a CPU quota covers fewer CPUs than are allowed, only a `LIST` pins. The allowed CPUs are then shared
+//! with other containers, and all nodes of the host would choose the same ones.
 //!
 //! The kernel would let a process leave the CPU affinity that `taskset` has set. This module respects it,
 //! because it was set on purpose.
