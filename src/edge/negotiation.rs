@@ -1,8 +1,8 @@
 //! Decides how a new connection is served, and performs its TLS handshake.
 //!
 //! Invariants:
-//! - If links must use TLS, only a handshake with the peer certificates leads to a link. Such a handshake never
-//!   leads to a client's service.
+//! - If links must use TLS, only a handshake with the peer certificates leads to a link. Such a handshake
+//!   never leads to a client's service.
 //! - If clients use TLS, no request in plain text is executed.
 //! - A refused connection is sent the reason in its own protocol, and the reason is logged.
 //!

@@ -34,11 +34,15 @@ impl Connector {
         Self { address, timeout, tls, pending: RefCell::default() }
     }
 
-    /// Opens a connection, including its TLS handshake. The caller limits the time.
+    /// Opens a connection, including its TLS handshake. If TLS is optional and the other node answers that it
+    /// has none, a second connection uses plain text. The caller limits the time.
     pub(super) async fn connect(&self) -> io::Result<TcpIo> {
         let mut io = self.connect_tcp().await?;
-        if let Some(session) = self.tls.connect_to_peer(&mut io, &self.address).await? {
-            io.encrypt(session);
+        match self.tls.connect_to_peer(&mut io, &self.address).await {
+            Ok(Some(session)) => io.encrypt(session),
+            Ok(None) => {}
+            Err(error) if self.tls.allows_plain_text_after(&error) => io = self.connect_tcp().await?,
+            Err(error) => return Err(error),
         }
         Ok(io)
     }

@@ -38,7 +38,7 @@ impl TlsArgs {
     }
 
     /// The warning for a client that uses plain text although a variable of etcdctl asks for TLS. These
-    /// variables are not followed, because they may describe another cluster, such as the source of an import.
+    /// variables are not followed, because they may describe another cluster.
     #[must_use]
     pub fn plain_text_warning(&self, scheme: Option<Scheme>) -> Option<String> {
         let value = |name: &str| std::env::var_os(name).unwrap_or_default();

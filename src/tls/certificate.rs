@@ -47,6 +47,8 @@ impl Certificate {
             Err(_) => (false, false),
         };
         let key = parsed.public_key();
+        let has_short_key =
+            matches!(key.parsed(), Ok(PublicKey::RSA(rsa)) if rsa.modulus.len() < RSA_BYTES_MIN);
         let seconds = |time: ASN1Time| u64::try_from(time.timestamp()).unwrap_or(0);
         Ok(Self {
             common_name: name.filter(|name| !name.is_empty()).map(str::to_owned),
@@ -54,7 +56,7 @@ impl Certificate {
             subject: parsed.subject().as_raw().to_vec(),
             issuer: parsed.issuer().as_raw().to_vec(),
             public_key: key.raw.to_vec(),
-            has_short_key: matches!(key.parsed(), Ok(PublicKey::RSA(rsa)) if rsa.modulus.len() < RSA_BYTES_MIN),
+            has_short_key,
             allows_server,
             allows_client,
             not_before: seconds(parsed.validity().not_before),

@@ -78,7 +78,7 @@ impl<'a, IO: AsyncRead + AsyncWrite + Unpin, F: Fn(Turn)> Handshake<'a, IO, F> {
     pub(super) async fn accept(mut self, hello: Accepted, config: Arc<ServerConfig>) -> io::Result<Session> {
         (self.on_turn)(Turn::Local);
         let signed = self.workers.run(|| hello.into_connection(config).map_err(Box::new));
-        // Under overload, signatures for clients that have given up would delay all others past their timeouts.
+        // Under overload, signatures for clients that have given up would make the others time out too.
         let signed = or(signed, fail_if_closed(self.io, &mut self.input)).await?;
         (self.on_turn)(Turn::Remote);
         match signed {
@@ -139,7 +139,7 @@ impl<'a, IO: AsyncRead + AsyncWrite + Unpin, F: Fn(Turn)> Handshake<'a, IO, F> {
     }
 }
 
-/// Completes only if the connection ends. Appends received bytes to `input`, and stops reading if that is full.
+/// Completes only if the connection ends. Appends received bytes to `input`, until that is full.
 async fn fail_if_closed<T>(io: &mut (impl AsyncRead + Unpin), input: &mut Vec<u8>) -> io::Result<T> {
     while input.len() < READ_BYTES {
         if io.read_buf(input).await? == 0 {

@@ -49,8 +49,8 @@ pub struct TlsFlags {
     /// Accept only other nodes whose certificate is valid for one of these host names or IP addresses.
     #[arg(long, value_name = "HOST,...", value_delimiter = ',', help_heading = "TLS")]
     peer_cert_allowed_hostname: Option<Vec<String>>,
-    /// Use plain text with nodes that have no --peer-cert-file. To turn on TLS between nodes, restart them one
-    /// by one with the peer files and this flag, then again without it. Until then, links are not protected.
+    /// Use plain text with nodes that have no --peer-cert-file. To turn on TLS between nodes, restart them
+    /// one by one with the peer files and this flag, then again without it. Only then are links protected.
     #[arg(long, value_name = "BOOL", help_heading = "TLS")]
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     peer_tls_optional: Option<bool>,

@@ -1,14 +1,16 @@
 //! Which certificates are trusted: those of nodes, those of an expired CA, and none in a rolling change.
 
+use std::io::{Read as _, Write as _};
 use std::time::{Duration, SystemTime};
 
 use distribkv::admission::{HELLO_BYTES, VERDICT_BYTES};
+use distribkv::client::{Clerk, Options};
 use distribkv::host::frame::MAGIC;
-use distribkv::tls::Subject;
+use distribkv::tls::{PLAIN_TEXT_ALERT, Subject};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 
 use super::{FOR_CLIENTS, FOR_PEERS, KVCTL, NODE, Pki, assert_exit, exchange, wait_for_reloads};
-use crate::processes::Cluster;
+use crate::processes::{Cluster, WAIT_MAX};
 
 fn hello() -> Vec<u8> {
     [&MAGIC[..], &[0; HELLO_BYTES]].concat()
@@ -78,6 +80,35 @@ async fn a_ca_that_expires_while_the_node_runs_is_not_trusted_afterwards() {
         let line = format!("the {remote}'s certificate is signed by a CA that expired on");
         node.process().wait_for_line(&line).await;
     }
+}
+
+fn refuses_plain_peers(address: &str) -> bool {
+    let mut stream = std::net::TcpStream::connect(address).expect("the node listens");
+    let mut answer = [0; PLAIN_TEXT_ALERT.len()];
+    stream.write_all(&hello()).and_then(|()| stream.read_exact(&mut answer)).expect("an answer");
+    answer == PLAIN_TEXT_ALERT
+}
+
+/// With two nodes, every write needs the links between a restarted node and one with the previous flags.
+#[tokio::test]
+async fn rolling_restarts_turn_on_tls_between_nodes() {
+    let pki = Pki::new();
+    let mut cluster = Cluster::new(2, &["--shards", "1", "--election-timeout-ms", "500"]);
+    cluster.start_all().await;
+    let options = Options { timeout: WAIT_MAX, ..Options::default() };
+    let clerk = Clerk::connect_with(cluster.addresses(), options).expect("valid endpoints");
+    let optional = format!("{FOR_PEERS} --peer-tls-optional");
+    for (flags, is_required) in [(optional.as_str(), false), (FOR_PEERS, true)] {
+        for id in [1, 2] {
+            cluster.kill(id);
+            pki.start(&mut cluster, id, flags);
+            cluster.wait_until_ready(id).await;
+            clerk.append("restarts", "x").await.expect("both nodes are linked");
+            assert_eq!(refuses_plain_peers(&cluster.node(id).address), is_required);
+            assert_eq!(has_line(&cluster, id, "accepting peers in plain text"), !is_required);
+        }
+    }
+    assert_eq!(clerk.get("restarts").await.expect("a read").kv.map(|kv| kv.value.len()), Some(4));
 }
 
 #[tokio::test]
