@@ -44,7 +44,9 @@ pub struct Cluster {
     #[serde(deserialize_with = "read::millis")]
     pub heartbeat_ms: u64,
     /// Whether a leader serves linearizable reads under its lease, instead of after a round of heartbeats.
-    /// This is faster, but relies on clocks that run at the same rate on all nodes. Default false.
+    /// This is faster, but relies on clocks that run at the same rate on all nodes. The clock counts the time
+    /// in which a host is suspended, but that of a paused virtual machine may stand still: its node can then
+    /// return overwritten values. Default false.
     pub lease_reads: bool,
 }
 

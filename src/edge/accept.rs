@@ -22,8 +22,6 @@ use std::time::Duration;
 use std::{fmt, io, net, thread};
 
 use futures_lite::future::or;
-use glommio::io::PollableFd;
-use glommio::net::TcpStream;
 
 use super::handshakes::{Handshake, Handshakes, Room};
 use super::io::TcpIo;
@@ -31,7 +29,8 @@ use super::protocol::Protocol;
 use super::store::Store;
 use super::{ClientInfo, Edge};
 use crate::env::Env;
-use crate::env::os::net::{BoundSocket, Sharing, adopt, has_unread};
+use crate::env::os::net::{BoundSocket, Sharing, has_unread};
+use crate::env::socket::{Listener, Socket};
 
 /// The backlog of each listener: room for the clients that reconnect after a restart. The kernel lowers it to
 /// `net.core.somaxconn`.
@@ -172,18 +171,14 @@ impl<E: Env, S: Store> Edge<E, S> {
     /// Accepts connections on the executor of this thread until the core shuts down. If a connection does
     /// not start with the HTTP/2 preface, it is passed to `on_peer`.
     pub async fn accept(&self, listener: net::TcpListener, on_peer: impl Fn(TcpIo) + Clone + 'static) {
-        let listener = PollableFd::new(listener).expect("a glommio executor runs this task");
+        let listener = Listener::new(listener);
         let drained = async {
             self.inner.drain.begun().await;
         };
         or(drained, self.accept_all(&listener, on_peer)).await;
     }
 
-    async fn accept_all(
-        &self,
-        listener: &PollableFd<net::TcpListener>,
-        on_peer: impl Fn(TcpIo) + Clone + 'static,
-    ) {
+    async fn accept_all(&self, listener: &Listener, on_peer: impl Fn(TcpIo) + Clone + 'static) {
         let handshakes = Rc::new(Handshakes::new(self.limits().handshakes_max));
         loop {
             if listener.readable().await.is_err() {
@@ -191,10 +186,8 @@ impl<E: Env, S: Store> Edge<E, S> {
             }
             for _ in 0..ACCEPTS_PER_TURN_MAX {
                 self.make_room(&handshakes).await;
-                match listener.get_ref().accept() {
-                    Ok((stream, from)) => {
-                        self.start_handshake(adopt(stream), from, &handshakes, on_peer.clone())
-                    }
+                match listener.accept() {
+                    Ok((stream, from)) => self.start_handshake(stream, from, &handshakes, on_peer.clone()),
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
                     // The client has closed the connection already.
                     Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
@@ -224,14 +217,14 @@ impl<E: Env, S: Store> Edge<E, S> {
     /// Starts a task that identifies a new connection and serves it.
     fn start_handshake(
         &self,
-        stream: TcpStream,
+        stream: Socket,
         from: SocketAddr,
         handshakes: &Rc<Handshakes>,
         on_peer: impl Fn(TcpIo) + 'static,
     ) {
         let (edge, handshake) = (self.clone(), handshakes.begin(self.env().now()));
         self.env().spawn(async move {
-            let nodelay = stream.set_nodelay(true);
+            let nodelay = stream.set_nodelay();
             let mut io = TcpIo::new(stream);
             let identified = match nodelay {
                 Ok(()) => edge.identify(&mut io, from.ip().to_canonical(), &handshake).await,

@@ -149,6 +149,36 @@ impl AsyncWrite for Socket {
     }
 }
 
+/// A listener of the executor on this thread. Dropping it also ends the listening of its clones.
+pub(crate) struct Listener {
+    socket: Rc<PollableFd<net::TcpListener>>,
+}
+
+impl Listener {
+    /// Takes a listener that does not block.
+    pub(crate) fn new(listener: net::TcpListener) -> Self {
+        Self { socket: Rc::new(pollable(listener)) }
+    }
+
+    /// Waits until a connection can be accepted.
+    pub(crate) async fn readable(&self) -> io::Result<()> {
+        let socket = Rc::clone(&self.socket);
+        uncancelled(async move { socket.readable().await }).await.map_err(cause)
+    }
+
+    /// Accepts a connection, or fails with [`io::ErrorKind::WouldBlock`].
+    pub(crate) fn accept(&self) -> io::Result<(Socket, SocketAddr)> {
+        self.socket.get_ref().accept().map(|(stream, from)| (stream.into(), from))
+    }
+}
+
+impl Drop for Listener {
+    fn drop(&mut self) {
+        // It fails only if the socket does not listen, and then no request waits.
+        let _ = rustix::net::shutdown(self.socket.get_ref(), rustix::net::Shutdown::Both);
+    }
+}
+
 fn pollable<T: AsRawFd>(socket: T) -> PollableFd<T> {
     PollableFd::new(socket).expect("a glommio executor runs this task")
 }

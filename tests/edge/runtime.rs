@@ -3,7 +3,7 @@
 
 use std::cell::Cell;
 use std::future::Future;
-use std::io::Read as _;
+use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::os::fd::AsRawFd as _;
 use std::os::unix::net::UnixStream;
@@ -133,18 +133,19 @@ fn writes_that_find_room_early_cancel_no_other_request() {
 #[test]
 fn dropped_file_reads_cancel_no_other_request() {
     run(async |env| {
-        // Reads of a pipe stay in the kernel until its writer is closed.
+        // Reads of a pipe stay in the kernel until it has data.
         let dir = tempfile::tempdir_in("/dev/shm").expect("a directory on tmpfs");
         let path = dir.path().join("pipe");
         rustix::fs::mkfifoat(rustix::fs::CWD, &path, rustix::fs::Mode::RWXU).expect("it is writable");
-        let writer = std::fs::File::options().read(true).write(true).open(&path).expect("it exists");
+        let mut writer = std::fs::File::options().read(true).write(true).open(&path).expect("it exists");
         let file = env.open(&path, OpenMode::Read).await.expect("it exists");
         let mut reads: Vec<_> = (0..DROPPED).map(|_| Box::pin(file.read_at(0, 1))).collect();
         for read in &mut reads {
             assert!(poll_once(read).await.is_none());
         }
         env.sleep(PAUSE).await;
-        drop((reads, writer));
+        drop(reads);
+        (0..DROPPED).for_each(|_| writer.write_all(b"x").expect("the pipe has room"));
         assert_nothing_is_cancelled(&env).await;
         file.close().await.expect("dropped reads do not fail a close");
     });

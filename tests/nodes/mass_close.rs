@@ -1,6 +1,6 @@
 //! A node that closes thousands of connections at once, while it writes its log.
 //!
-//! `CLOSE_ROUNDS=500` gives the long form. A round takes little more than a second, most of it idle.
+//! `CLOSE_ROUNDS=500` gives the long form. In each round the node is stopped for a second.
 
 use std::cell::Cell;
 use std::fs;
@@ -25,9 +25,9 @@ const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 const SHORT_PING: &[u8] = b"\0\0\x01\x06\0\0\0\0\0x";
 
 /// Opens connections, and returns when the node has ended each with GOAWAY and waits for its close.
-fn refused_connections(node: &Node, count: usize) -> io::Result<Vec<TcpStream>> {
+fn refused_connections(node: &Node) -> io::Result<Vec<TcpStream>> {
     let mut connections = Vec::new();
-    for _ in 0..count {
+    for _ in 0..CONNECTIONS {
         let mut connection = TcpStream::connect(&node.address)?;
         connection.set_read_timeout(Some(WAIT_MAX))?;
         // Without TIME_WAIT, many rounds do not run out of ports.
@@ -58,8 +58,8 @@ fn slow_down_workers(node: &Node) {
 }
 
 /// Stops the node until all refused connections are overdue, and lets it close them between writes.
-async fn round(node: &Node, count: usize) -> Result<(), Box<dyn std::error::Error>> {
-    let connections = refused_connections(node, count)?;
+async fn round(node: &Node) -> Result<(), Box<dyn std::error::Error>> {
+    let connections = refused_connections(node)?;
     node.process().signal("STOP");
     slow_down_workers(node);
     let is_closed = Rc::new(Cell::new(false));
@@ -91,13 +91,17 @@ async fn round(node: &Node, count: usize) -> Result<(), Box<dyn std::error::Erro
 
 #[tokio::test]
 async fn closing_many_connections_fails_no_write() {
-    let rounds = std::env::var("CLOSE_ROUNDS").map_or(2, |text| text.parse().expect("a number of rounds"));
-    let count = std::env::var("CLOSE_COUNT").map_or(CONNECTIONS, |text| text.parse().expect("a number"));
+    let rounds = std::env::var("CLOSE_ROUNDS").map_or(4, |text| text.parse().expect("a number of rounds"));
     raise_open_files().expect("the limit can be read");
-    let cluster = Cluster::quick(1).await;
+    let mut cluster = Cluster::new_quick(1);
+    // A table is due whenever the node continues. Its file operations are the likeliest to be hit.
+    let config = cluster.dir().join("tables.toml");
+    fs::write(&config, "[node]\nsnapshot_interval_s = 1\n").expect("the test directory is writable");
+    cluster.start_program(1, env!("CARGO_BIN_EXE_kvserver"), &["--config", &config.to_string_lossy()]);
+    cluster.wait_until_ready(1).await;
     let node = cluster.node(1);
     for number in 1..=rounds {
-        if let Err(error) = LocalSet::new().run_until(round(node, count)).await {
+        if let Err(error) = LocalSet::new().run_until(round(node)).await {
             let last_words = node.process().wait_for_line("kvserver: ").await;
             panic!("round {number}: {error}\n{last_words}");
         }

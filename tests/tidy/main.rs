@@ -187,6 +187,15 @@ fn clocks_are_read_only_by_env() {
 }
 
 #[test]
+fn glommio_is_used_only_by_env() {
+    check("only src/env may use glommio: see its faults in src/env/requests.rs", |source, found| {
+        if !source.path.starts_with("src/env/") && source.path.starts_with("src/") {
+            source.find("glommio::", found);
+        }
+    });
+}
+
+#[test]
 fn pure_modules_are_pure() {
     let manifest = read(&root().join("Cargo.toml"));
     let crates = dependencies(&manifest);
