@@ -26,7 +26,7 @@ pub(crate) struct Lag {
 }
 
 impl Lag {
-    /// Notes what the message of a peer reveals.
+    /// Notes the committed index or the table that a leader's message names.
     pub(crate) fn observe(&mut self, message: &Body) {
         match *message {
             Body::Append { commit, .. } => self.note_committed(commit),

@@ -1,4 +1,4 @@
-//! What a replica reports to all cores of its node: its leader, its lag, and the end of a term.
+//! The reports of a replica to all cores of its node: its leader, its lag, and the end of a term.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use crate::shard::lag::Lag;
 use crate::shard::term_end::Arrivals;
 use crate::shard::turn::Turn;
 
-/// The last reports of a replica, and what the next ones are derived from.
+/// The last reports of a replica, and the input for the next ones.
 #[derive(Default)]
 pub(crate) struct Reporter {
     pub(crate) lag: Lag,
@@ -20,7 +20,7 @@ pub(crate) struct Reporter {
 }
 
 impl Reporter {
-    /// Notes what the message of a peer reveals.
+    /// Inspects the message of a peer.
     pub(crate) fn observe(&mut self, message: &Message) {
         self.lag.observe(&message.body);
         self.arrivals.observe(message);

@@ -3,8 +3,8 @@
 //! Invariants:
 //! - A lease may live longer than its time to live, never shorter. A new leader restarts the time of every
 //!   lease. Time in which this process was stopped does not count: KeepAlives may still be unread.
-//! - After a planned transfer, the restarted time is shortened to what the previous leader reports, unless
-//!   this leader has granted or renewed the lease, or told a client its time.
+//! - After a planned transfer, the restarted time is shortened to the previous leader's time, unless
+//!   this leader has granted or renewed the lease, or reported its time to a client.
 //! - A lease does not expire while a Revoke of its id is in the log and not applied. A second Revoke could
 //!   otherwise hit a new lease with the same id.
 
@@ -36,7 +36,7 @@ pub(super) struct LeaseClock {
     by_deadline: BTreeSet<(Duration, LeaseId)>,
     /// The last proposed Revoke of each id, until it is applied.
     revokes: BTreeMap<LeaseId, Index>,
-    /// From the begin of a term to the first start of the clock: the leases that were granted or revoked.
+    /// From the start of a term to the first start of the clock: the leases that were granted or revoked.
     changed: Option<BTreeSet<LeaseId>>,
 }
 
