@@ -2,12 +2,15 @@
 //!
 //! These bytes count:
 //! - a request, from its arrival until it is answered;
+//! - the task of a short call;
 //! - an answer, until it is in the connection's output buffer;
 //! - extensions of a connection's flow control window, until that many bytes were read.
 //!
 //! At a limit, new requests are refused, and so are long answers to reads, because reads can be repeated.
-//! Answers to writes are never refused, because the write has already happened. They may exceed the limit,
-//! and new requests are refused until the count is below it again.
+//! Answers to writes may exceed the limit, because the write has already happened. New requests are then
+//! refused until the count is below it again. Only far beyond the limit are long ones dropped.
+//!
+//! A few bytes are guaranteed to each connection, so that other clients cannot block its small calls.
 //!
 //! Invariants:
 //! - Reserved bytes are released exactly once, when the `Reservation` is dropped.
@@ -19,6 +22,12 @@ use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
+
+use super::pool::Allocation;
+
+/// The core's limit divided by this number is guaranteed to each connection. With the most connections, the
+/// guarantees together equal that limit.
+const GUARANTEES_PER_CORE: usize = 4096;
 
 /// A byte counter with a limit.
 #[derive(Debug)]
@@ -88,9 +97,28 @@ impl Budget {
         limit.set(limit.get().max(self.core.bytes_max.get() / 4));
     }
 
+    /// A number that no other connection of the node has while this budget exists.
+    pub(super) fn connection_id(&self) -> usize {
+        Rc::as_ptr(&self.connection).addr()
+    }
+
     /// Reserves bytes if both limits permit it.
     pub(super) fn try_reserve(&self, bytes: usize) -> Option<Reservation> {
-        (self.connection.has_room(bytes) && self.core.has_room(bytes)).then(|| self.force_reserve(bytes))
+        let has_room =
+            self.connection.has_room(bytes) && (self.core.has_room(bytes) || self.guarantees(bytes));
+        has_room.then(|| self.force_reserve(bytes))
+    }
+
+    fn guarantees(&self, bytes: usize) -> bool {
+        self.connection.reserved.get() + bytes <= self.core.bytes_max.get() / GUARANTEES_PER_CORE
+    }
+
+    /// Whether unread answers exceed the limits so far that long answers to writes have to be dropped.
+    pub(super) fn is_overdrawn(&self) -> bool {
+        let Self { connection, core } = self;
+        let twice = |counter: &Counter| counter.bytes_max.get().saturating_mul(2);
+        connection.reserved.get() > twice(connection).max(core.bytes_max.get() / 2)
+            || (core.reserved.get() > twice(core) && !self.guarantees(0))
     }
 
     /// Waits until the bytes can be reserved. Reserves at most the connection's limit.
@@ -115,7 +143,12 @@ impl Budget {
         for counter in [&self.connection, &self.core] {
             counter.reserved.set(counter.reserved.get() + bytes);
         }
-        Reservation { budget: self.clone(), bytes }
+        Reservation { budget: self.clone(), bytes, pooled: None }
+    }
+
+    /// A reservation whose bytes count in a pool of the node, and not as in flight.
+    pub(super) fn of_pool(&self, memory: Allocation) -> Reservation {
+        Reservation { budget: self.clone(), bytes: 0, pooled: Some(Box::new(memory)) }
     }
 }
 
@@ -168,17 +201,34 @@ impl Drop for ReserveFuture {
 pub(super) struct Reservation {
     budget: Budget,
     bytes: usize,
+    pooled: Option<Box<Allocation>>,
 }
 
 impl Reservation {
+    pub(super) fn budget(&self) -> &Budget {
+        &self.budget
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
     /// Moves all bytes to a new [`Reservation`].
     pub(super) fn split_off(&mut self) -> Self {
-        Self { budget: self.budget.clone(), bytes: std::mem::take(&mut self.bytes) }
+        Self {
+            budget: self.budget.clone(),
+            bytes: std::mem::take(&mut self.bytes),
+            pooled: self.pooled.take(),
+        }
     }
 
     /// Releases the bytes above this number.
     pub(super) fn shrink_to(&mut self, bytes: usize) {
-        let released = Self { budget: self.budget.clone(), bytes: self.bytes.saturating_sub(bytes) };
+        if let Some(pooled) = &mut self.pooled {
+            pooled.shrink_to(bytes);
+        }
+        let released =
+            Self { budget: self.budget.clone(), bytes: self.bytes.saturating_sub(bytes), pooled: None };
         self.bytes -= released.bytes;
     }
 
@@ -234,6 +284,17 @@ mod tests {
         assert_eq!((one.connection.waiting.borrow().len(), core.core.waiting.borrow().len()), (0, 0));
         let beyond_the_limit = pin!(one.reserve_when_free(100)).poll(&mut context);
         assert!(beyond_the_limit.is_ready(), "the request must be reduced to the connection's limit");
+    }
+
+    #[test]
+    fn a_full_core_admits_small_calls_of_other_connections() {
+        let core = CoreBudget::new(4 << 20);
+        let (one, other) = (core.connection(4 << 20), core.connection(4 << 20));
+        let _full = one.force_reserve(7 << 20);
+        let small = other.try_reserve(1024);
+        assert!(small.is_some() && other.try_reserve(1).is_none() && !one.is_overdrawn());
+        let _beyond = one.force_reserve(2 << 20);
+        assert!(one.is_overdrawn() && !other.is_overdrawn());
     }
 
     #[test]

@@ -302,10 +302,17 @@ where
             false => Poll::Ready(Ok(ReadOutcome::Paused)),
         };
         self.transport.receive(&self.edge, &mut session, &mut self.new_streams);
+        for _ in 0..session.take_refused() {
+            self.edge.log_refusal("a client exceeds the announced limit of concurrent calls");
+        }
         drop(session);
         let mut new_streams = std::mem::take(&mut self.new_streams);
+        let has_new = !new_streams.is_empty();
         new_streams.drain(..).for_each(|stream| self.start_stream(stream, context));
         self.new_streams = new_streams;
+        if has_new && self.channel.session().is_at_stream_limit() {
+            self.edge.log_full_connection();
+        }
         read
     }
 

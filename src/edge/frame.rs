@@ -107,6 +107,8 @@ pub(super) struct Deframer {
     too_long: fn(usize, usize) -> Status,
     /// Received bytes that are not processed yet.
     pending: Bytes,
+    /// The bytes in flight of `pending` after a message, if they count.
+    backlog: Option<Reservation>,
     /// The message that is being received, once its prefix is known.
     partial: Option<Partial>,
     encoding: Encoding,
@@ -123,6 +125,12 @@ struct Partial {
 impl Messages {
     pub(super) fn new(body: Body, deframer: Deframer) -> Self {
         Self { body, deframer, single: None, discarded: 0 }
+    }
+
+    /// Counts the bytes that were received behind a message as in flight, for a stream that may pause for any
+    /// time.
+    pub(super) fn count_backlog(&mut self) {
+        self.deframer.backlog = Some(self.deframer.budget.force_reserve(0));
     }
 
     /// Returns the next message, or `None` at the end of the request.
@@ -195,12 +203,14 @@ impl Messages {
     ) -> Poll<Result<Option<RawMessage>, ReadError>> {
         loop {
             if let Some(message) = self.deframer.take_message().map_err(ReadError::Status)? {
+                self.deframer.update_backlog();
                 return Poll::Ready(Ok(Some(message)));
             }
             if self.deframer.is_inflating() {
                 context.waker().wake_by_ref();
                 return Poll::Pending;
             }
+            self.deframer.update_backlog();
             match ready!(self.body.poll_data(context)) {
                 Some(Ok(chunk)) => self.deframer.push(chunk),
                 Some(Err(_)) => return Poll::Ready(Err(ReadError::Gone)),
@@ -218,7 +228,16 @@ impl Deframer {
     pub(super) fn new(budget: Budget, message_bytes_max: usize, encoding: Encoding) -> Self {
         let pending = Bytes::new();
         let too_long = |length, limit| Status::limit("a message", format_args!("{length} bytes"), limit);
-        Self { budget, message_bytes_max, too_long, pending, partial: None, encoding, inflater: None }
+        Self {
+            budget,
+            message_bytes_max,
+            too_long,
+            pending,
+            backlog: None,
+            partial: None,
+            encoding,
+            inflater: None,
+        }
     }
 
     /// Replaces the limit of a message, and its error.
@@ -235,6 +254,17 @@ impl Deframer {
     /// Whether a message is being decompressed.
     pub(super) fn is_inflating(&self) -> bool {
         self.inflater.is_some()
+    }
+
+    fn update_backlog(&mut self) {
+        let Some(backlog) = &mut self.backlog else { return };
+        // The rest of a chunk keeps all of it in memory.
+        if self.pending.len() < PREFIX_BYTES {
+            self.pending = Bytes::copy_from_slice(&self.pending);
+            backlog.shrink_to(0);
+        } else if self.pending.len() > backlog.bytes() {
+            *backlog = self.budget.force_reserve(self.pending.len());
+        }
     }
 
     /// Adds received bytes.

@@ -2,7 +2,8 @@
 //!
 //! Invariants:
 //! - The limits that are announced to clients are enforced.
-//! - Everything that a client can make the server store is limited here or in [`crate::kv::Limits`].
+//! - Everything that a client can make the server store is limited here, in [`crate::kv::Limits`], or by
+//!   the memory of the node (see `memory`).
 //!
 //! The limits of keys and values belong to the state machine.
 
@@ -20,7 +21,8 @@ pub struct EdgeLimits {
     /// further connection waits in the kernel's backlog, or replaces the oldest one if that was silent for
     /// a second. 1024.
     pub handshakes_max: usize,
-    /// Open streams of one connection, as announced in SETTINGS. Further streams are refused. 1024.
+    /// Open streams of one connection, as announced in SETTINGS. Further streams are refused. Long-lived
+    /// calls, such as Watch and Lock, raise the announced limit. 1024.
     pub streams_max: u32,
     /// The decoded size of a request's headers, in bytes. 16 KiB.
     pub header_list_bytes_max: u32,
@@ -46,7 +48,7 @@ pub struct EdgeLimits {
     /// Bytes in flight on one connection: messages from their arrival until they are answered, and
     /// extensions of its window. 16 MiB. A call of the etcd API raises it to a quarter of the core's limit.
     pub connection_bytes_max: usize,
-    /// Bytes in flight on all connections of a core. 256 MiB.
+    /// Bytes in flight on all connections of a core. 256 MiB, or less on a node with little memory.
     pub core_bytes_max: usize,
     /// Remembered streams that the server has reset, so that frames that were already under way are no
     /// error. 1024.

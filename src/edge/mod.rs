@@ -25,9 +25,12 @@
 //! | [`watch`] | the watchers of the ordered keyspace |
 //! | [`status`] | gRPC statuses of failed calls |
 //! | [`limits`], `budget`, `drain` | all limits; bytes in flight; shutdown of the core |
+//! | `memory`, `pool` | the limits that follow from the node's memory; memory that its clients share |
+//! | `long_calls` | streams and waiting calls, which only their memory limits |
 //! | `requests` | decoding and encoding without a connection, for fuzz tests and benches |
 //!
-//! An [`Edge`] belongs to the executor of one core. Cores share only certificates and access control.
+//! An [`Edge`] belongs to the executor of one core. Cores share only certificates, access control and the
+//! pools of memory.
 //!
 //! Invariants:
 //! - A successful answer is sent after its effect. A failure states whether the outcome is known.
@@ -62,6 +65,9 @@ pub mod io;
 pub mod budget;
 pub mod http2;
 pub mod web;
+mod pool;
+mod memory;
+mod long_calls;
 mod counters;
 mod handshakes;
 mod protocol;
@@ -96,11 +102,14 @@ pub use method::{SERVICES, Services, is_etcd_service};
 pub use requests::{RequestBounds, UNARY_METHODS, answer_of, etcd_request_of, requests_of};
 pub use store::Store;
 
+pub(crate) use memory::ClientMemory;
+
 use access::{Access, NodeAccess};
-use budget::{Budget, CoreBudget};
+use budget::CoreBudget;
 use drain::Drain;
 use etcd::lock_waiter::RecentGrants;
 use keyspace::Keyspace;
+use long_calls::HalfClosed;
 use refusals::Refusals;
 use service::reflection::Reflection;
 use watch::Hub;
@@ -138,8 +147,8 @@ struct EdgeInner<E: Env, S: Store> {
     options: EdgeOptions,
     access: Access,
     budget: CoreBudget,
-    /// The memory of the large answers of the etcd API.
-    large_answers: Budget,
+    memory: ClientMemory,
+    half_closed: HalfClosed,
     drain: Drain,
     tls: RefCell<NodeTls>,
     connections: Cell<usize>,
@@ -168,6 +177,17 @@ impl<E: Env, S: Store> Edge<E, S> {
     /// Some limits contradict each other.
     #[must_use]
     pub fn with_access(env: E, store: S, options: EdgeOptions, access: Arc<NodeAccess>) -> Self {
+        Self::with_memory(env, store, options, access, ClientMemory::of_options(&options))
+    }
+
+    /// Like [`Self::with_access`], and shares the memory for clients with the other cores of a node.
+    pub(crate) fn with_memory(
+        env: E,
+        store: S,
+        options: EdgeOptions,
+        access: Arc<NodeAccess>,
+        memory: ClientMemory,
+    ) -> Self {
         assert!(options.limits.is_consistent(), "contradictory limits: {:?}", options.limits);
         assert!(options.kv_limits.is_consistent(), "contradictory limits: {:?}", options.kv_limits);
         let keyspace = Keyspace::new(env.clone(), store.clone());
@@ -182,7 +202,8 @@ impl<E: Env, S: Store> Edge<E, S> {
             store,
             options,
             budget: CoreBudget::new(options.limits.core_bytes_max),
-            large_answers: CoreBudget::new(options.etcd.answer_bytes_max).connection(usize::MAX),
+            memory,
+            half_closed: HalfClosed::default(),
             drain: Drain::default(),
             tls: RefCell::default(),
             connections: Cell::new(0),

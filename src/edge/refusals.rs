@@ -7,6 +7,7 @@
 //! connections of a core                GOAWAY with ENHANCE_YOUR_CALM and the reason as debug data
 //! node is shutting down                GOAWAY with NO_ERROR and the reason
 //! streams of a connection              REFUSED_STREAM, after SETTINGS announced the limit
+//! memory of long-lived calls           RESOURCE_EXHAUSTED with reason OVERLOADED
 //! bytes in flight, calls, backups      RESOURCE_EXHAUSTED with reason OVERLOADED (see `status`)
 //! ```
 //!
@@ -50,6 +51,8 @@ pub(super) struct Refusals {
     by_reason: RefCell<BTreeMap<Cow<'static, str>, RefusalCount>>,
     go_aways: Cell<usize>,
     total: Cell<u64>,
+    /// How often a connection has reached its limit of concurrent calls.
+    full_connections: Cell<u64>,
 }
 
 struct RefusalCount {
@@ -66,6 +69,14 @@ impl Refusals {
     /// Counts a refusal. If a log line is due, returns the number of refusals since the last one.
     fn count(&self, reason: Cow<'static, str>, now: Instant) -> Option<u64> {
         self.total.set(self.total.get() + 1);
+        self.count_for_log(reason, now)
+    }
+
+    pub(super) fn full_connections(&self) -> u64 {
+        self.full_connections.get()
+    }
+
+    fn count_for_log(&self, reason: Cow<'static, str>, now: Instant) -> Option<u64> {
         let mut by_reason = self.by_reason.borrow_mut();
         if !by_reason.contains_key(&reason) && by_reason.len() >= REASONS_MAX {
             by_reason.retain(|_, count| now.since(count.logged) < LOG_PAUSE);
@@ -104,6 +115,21 @@ impl<E: Env, S: Store> Edge<E, S> {
         if let Some(refused) = self.inner.refusals.count(reason.clone().into(), self.env().now()) {
             tracing::warn!(refused, %from, "connection failed: {reason}");
         }
+    }
+
+    /// Counts and logs a connection that has reached its limit of concurrent calls. Nothing is refused.
+    pub(super) fn log_full_connection(&self) {
+        const TEXT: &str = "a connection is at its limit of concurrent calls: its client queues further ones";
+        let refusals = &self.inner.refusals;
+        refusals.full_connections.set(refusals.full_connections.get() + 1);
+        if let Some(times) = refusals.count_for_log(TEXT.into(), self.env().now()) {
+            tracing::info!(times, limit = self.limits().streams_max, "{TEXT}");
+        }
+    }
+
+    /// Counts and logs the answer to a write that is dropped, because the budget is overdrawn.
+    pub(super) fn log_dropped_answer(&self) {
+        self.log_refusal("too many unread answers: long answers to writes are dropped");
     }
 
     /// Logs a failure if a limit of this node is its cause.

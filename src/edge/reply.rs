@@ -58,6 +58,11 @@ impl Reply {
         self.stream.poll_gone(context)
     }
 
+    /// Exempts the call from the connection's limit of concurrent streams.
+    pub(super) fn mark_long_lived(&mut self) {
+        self.stream.mark_long_lived();
+    }
+
     /// Answers a request that is not gRPC with an HTTP status.
     pub(super) fn http(self, status: u16) {
         self.stream.http(status);

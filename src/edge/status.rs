@@ -52,6 +52,8 @@ pub(super) const MESSAGE_BYTES_MAX: usize = 1024;
 /// The gRPC status codes that are in use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Code {
+    /// The client has cancelled everything that the call served.
+    Cancelled = 1,
     /// The outcome is unknown.
     Unknown = 2,
     /// The request is invalid in any state.
@@ -82,6 +84,7 @@ impl Code {
     /// The decimal number, as sent in `grpc-status`.
     pub(crate) fn as_str(self) -> &'static str {
         match self {
+            Self::Cancelled => "1",
             Self::Unknown => "2",
             Self::InvalidArgument => "3",
             Self::DeadlineExceeded => "4",

@@ -28,6 +28,7 @@ use super::frame::{Deframer, Encoding, Messages, ReadError};
 use super::grpc_metadata::{self, HeaderError};
 use super::guard::{Guarded, guard};
 use super::http2::{Body, RequestFields, Sender};
+use super::long_calls;
 use super::method::{Method, Services, Unary};
 use super::reply::{BlockedReply, Reply};
 use super::service::{self, Retry};
@@ -233,9 +234,21 @@ pub(super) async fn serve<E: Env, S: Store>(edge: &Edge<E, S>, budget: &Budget, 
         Opened::Admitted(accepted) => Some(accepted),
         Opened::Waiting(stream) => Box::pin(admit_late(edge, budget, *stream)).await,
     };
-    let Some(Accepted { method, messages, reply, deadline, requires_leader, caller }) = accepted else {
+    let Some(Accepted { method, mut messages, mut reply, deadline, requires_leader, caller }) = accepted
+    else {
         return;
     };
+    let _task = match edge.reserve_task(budget, &caller, method) {
+        Ok(reserved) => reserved,
+        Err(status) => return reply.fail(edge, &status),
+    };
+    if long_calls::is_long(method) {
+        reply.mark_long_lived();
+        // A Pipeline has its own limits, and pauses in normal use.
+        if method != Method::Pipeline {
+            messages.count_backlog();
+        }
+    }
     match method {
         Method::Unary(unary) => serve_unary(edge, budget, &caller, unary, messages, reply, deadline).await,
         Method::Etcd(method) => {

@@ -21,8 +21,9 @@ use crate::edge::accept::Listeners;
 use crate::edge::access::NodeAccess;
 use crate::edge::io::TcpIo;
 use crate::edge::watch::WatchLimits;
-use crate::edge::{Edge, EdgeLimits, EdgeOptions, EtcdOptions, Services};
+use crate::edge::{ClientMemory, Edge, EdgeLimits, EdgeOptions, EtcdOptions, Services};
 use crate::env::executor::{CorePlacement, CoreThread, ExecutorOptions, start_executor};
+use crate::env::os::cgroup;
 use crate::env::os::signal::Bell;
 use crate::env::ring::{RingEnv, blocking};
 use crate::env::{Env, Instant};
@@ -88,6 +89,7 @@ struct Shared {
     node: Arc<NodeConfig>,
     options: ServerOptions,
     access: Arc<NodeAccess>,
+    memory: ClientMemory,
     results: mpsc::Sender<CoreResult>,
 }
 
@@ -110,7 +112,8 @@ pub fn run(
     let (sender, results) = mpsc::channel();
     options.starting.0.store(placements.len(), Ordering::SeqCst);
     let access = NodeAccess::new(Duration::from_secs(node.settings.node.auth_token_ttl_s));
-    let shared = Arc::new(Shared { node: Arc::new(node), options, access, results: sender });
+    let memory = ClientMemory::of_node(cgroup::memory_bytes(), placements.len());
+    let shared = Arc::new(Shared { node: Arc::new(node), options, access, memory, results: sender });
     let threads = start_cores(&shared, placements, listeners, stop_signal)?;
     // The first error ends the node.
     for _ in 0..threads.len() {
@@ -244,13 +247,17 @@ struct ServingCore {
 }
 
 impl ServingCore {
-    /// Serves until the node ends. Core 0 receives the stop signal.
+    /// Serves until the node ends. Core 0 receives the stop signal, and measures the memory for clients.
     async fn serve(self, stop_signal: Option<Bell>, listeners: Vec<TcpListener>) -> Result<(), Exit> {
         let edge = self.new_edge();
         edge.set_tls(self.shared.options.tls.clone());
         edge.set_source(self.monitor.clone());
         let measured = edge.clone();
-        self.env.spawn(self.monitor.clone().run(move |readings| measured.measure(readings)));
+        let pools = stop_signal.is_some().then(|| self.shared.memory.clone());
+        self.env.spawn(self.monitor.clone().run(move |readings| {
+            measured.measure(readings);
+            pools.iter().for_each(|pools| pools.measure(readings));
+        }));
         let serve_peer = self.peer_handler();
         for listener in listeners {
             let (edge, serve_peer) = (edge.clone(), serve_peer.clone());
@@ -299,7 +306,8 @@ impl ServingCore {
             },
             services: Services::All,
         };
-        Edge::with_access(self.env.clone(), store, options, Arc::clone(&self.shared.access))
+        let (access, memory) = (Arc::clone(&self.shared.access), self.shared.memory.clone());
+        Edge::with_memory(self.env.clone(), store, memory.limit(options), access, memory)
     }
 
     fn start_access_control(&self, store: &NodeStore<RingEnv>) {

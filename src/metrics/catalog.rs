@@ -109,6 +109,8 @@ catalog! {
     ConnectionsLimit: Gauge distribkv_network_client_connections_limit(protocol);
     /// Connections and calls that were refused at a limit.
     Refusals: Counter distribkv_network_client_refusals_total();
+    /// Times that a connection reached its limit of concurrent calls.
+    FullConnections: Counter distribkv_network_client_call_limit_reached_total();
     /// Bytes written to gRPC connections.
     SentBytes: Counter distribkv_network_client_grpc_sent_bytes_total();
     /// 1 if every core has a link to this node.
@@ -225,6 +227,10 @@ catalog! {
     CacheMisses: Counter distribkv_block_cache_misses_total();
     /// Memory of requests and answers in progress.
     InFlightBytes: Gauge distribkv_grpc_in_flight_bytes();
+    /// Memory of large answers, and of long-lived calls and watchers.
+    ClientMemory: Gauge distribkv_client_memory_bytes(pool);
+    /// The limits of that memory.
+    ClientMemoryLimit: Gauge distribkv_client_memory_limit_bytes(pool);
 
     // Process
     /// Always 1.

@@ -16,6 +16,7 @@
 //!   it once. A term that ends without the change in its log counts as "not proposed": see `term_end`.
 //! - If an attempt was lost, a change ends with its stored answer or with an unknown outcome, never with "not
 //!   executed".
+//! - A read of the local replica may take long. If its caller is gone, it is cancelled at the next tick.
 //! - At most `calls_max` calls are held, so there is always room for the answer to an accepted call.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
@@ -64,6 +65,16 @@ impl Future for Answering {
 /// The result of a call, or an unknown outcome if its answer was dropped.
 pub(crate) fn known(outcome: Option<Outcome>) -> Outcome {
     outcome.unwrap_or_else(|| Err(Failure::of(FailureKind::OutcomeUnknown)))
+}
+
+/// Whether a call cancels the earlier one with its id: it is a read of the local replica without any time
+/// left. It gets no answer.
+pub(crate) fn is_cancellation(call: &Call) -> bool {
+    call.remaining.is_zero() && is_local_read(&call.request)
+}
+
+fn is_local_read(request: &Request) -> bool {
+    matches!(request, Request::Ordered(request) if matches!(**request, ordered::Request::Read { .. }))
 }
 
 /// A call to send, and its destination.
@@ -305,6 +316,7 @@ impl Calls {
 
     /// Expires calls past their deadline, resends late ones, and retries parked ones.
     pub(crate) fn tick(&mut self, moment: &Moment<'_>, out: &mut Vec<Sending>) {
+        self.cancel_reads(out);
         self.expire_sent(moment, out);
         self.check();
         let shards: Vec<ShardId> = self.parked.keys().copied().collect();
@@ -349,6 +361,24 @@ impl Calls {
         let mut numbers: Vec<u64> = wanted.map(|(number, _)| *number).collect();
         numbers.sort_unstable();
         numbers
+    }
+
+    fn id(&self, number: u64) -> CallId {
+        let (node, core) = (self.config.node(), self.config.core());
+        CallId { node, incarnation: self.config.incarnation, core, number }
+    }
+
+    /// Ends the reads of the local replica whose callers are gone. See [`is_cancellation`].
+    fn cancel_reads(&mut self, out: &mut Vec<Sending>) {
+        for number in self.sent_where(|pending| pending.is_local_read() && !pending.sender.is_awaited()) {
+            let Some(pending) = self.sent.remove(&number) else { continue };
+            let (id, shard, request) = (self.id(number), pending.shard, pending.request.clone());
+            out.push((
+                pending.to,
+                Call { id, shard, term: None, remaining: Duration::ZERO, order: None, request },
+            ));
+            self.finish(pending, Err(Failure::of(FailureKind::DeadlineExceeded)));
+        }
     }
 
     /// Whether this core made the call since the process started: the numbers restart with each process.
@@ -398,12 +428,7 @@ impl Calls {
     ) {
         self.last_number += 1;
         let call = Call {
-            id: CallId {
-                node: self.config.node(),
-                incarnation: self.config.incarnation,
-                core: self.config.core(),
-                number: self.last_number,
-            },
+            id: self.id(self.last_number),
             shard: pending.shard,
             term,
             remaining: pending.deadline.since(moment.now),
@@ -547,8 +572,7 @@ impl Calls {
 impl Pending {
     /// Whether it reads this node's replica of the ordered keyspace, which needs no leader.
     fn is_local_read(&self) -> bool {
-        let Request::Ordered(request) = &self.request else { return false };
-        matches!(**request, ordered::Request::Read { .. })
+        is_local_read(&self.request)
     }
 
     /// Whether the call can safely be resent: it is a read, or the state machine deduplicates it by its id.

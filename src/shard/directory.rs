@@ -116,7 +116,11 @@ impl Directory {
         if self.version > seen {
             sender.send(self.version);
         } else {
-            self.watchers.retain(AnswerSender::is_awaited);
+            // Only before the list grows, because there may be very many health watchers.
+            if self.watchers.len() == self.watchers.capacity() {
+                self.watchers.retain(AnswerSender::is_awaited);
+                self.watchers.reserve(self.watchers.len());
+            }
             self.watchers.push(sender);
         }
         receiver

@@ -10,6 +10,7 @@ use crate::route::parcel::Call;
 use crate::route::place::system_group;
 use crate::shard::applying::Applying;
 use crate::shard::caller::Caller;
+use crate::shard::calls::is_cancellation;
 use crate::shard::config::Config;
 use crate::shard::lag::Lag;
 use crate::shard::leadership_balance::LeaderConditions;
@@ -41,6 +42,11 @@ pub(crate) struct ReplicaCalls<'a, E: Env> {
 impl<E: Env> ReplicaCalls<'_, E> {
     /// Accepts a call, in the order of its stream if it has one.
     pub(crate) fn accept(&mut self, call: Call, turn: &mut Turn<'_>) {
+        if is_cancellation(&call)
+            && let Some(ordered) = &mut self.ordered
+        {
+            return ordered.cancel_read(call.id);
+        }
         match self.serving.accept(call, self.raft, turn) {
             Some(call) => self.serve(call, turn),
             None => self.serve_streams(turn),

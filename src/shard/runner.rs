@@ -639,7 +639,7 @@ impl<E: Env> Inner<E> {
 
     fn take_call(&mut self, call: Call, turn: &mut Turn<'_>) {
         let is_own = call.id.node == self.config.node() && call.id.core == self.config.core();
-        let is_first = is_own || self.windows.admit(&call.id);
+        let is_first = is_own || super::calls::is_cancellation(&call) || self.windows.admit(&call.id);
         if !is_first && !self.config.planted.is(PlantedBug::RepeatsAdmitted) {
             return;
         }

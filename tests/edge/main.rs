@@ -16,5 +16,6 @@ mod http2;
 mod messages;
 mod runtime;
 mod stalls;
+mod stream_limit;
 mod windows;
 mod wire;

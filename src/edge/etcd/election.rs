@@ -51,7 +51,8 @@ async fn campaign<E: Env, S: Store>(
     waiter: &mut Waiter<'_, E, S>,
     message: RawMessage,
 ) -> Result<Response, Status> {
-    let (pb::CampaignRequest { name, lease, value }, _reserved) = queue::decode(call, message)?;
+    let (pb::CampaignRequest { name, lease, value }, reserved) = queue::decode(call, message)?;
+    let _memory = call.edge.keep_request(&call.caller, reserved)?;
     let claim = Claim { name: name.clone(), lease: LeaseId(lease), value };
     let Granted { header, key, created, lease } = waiter.acquire(claim).await?;
     let leader = pb::LeaderKey { name, key, rev: signed(created.0), lease: lease.0 };
@@ -104,7 +105,8 @@ async fn observe<E: Env, S: Store>(call: &Call<'_, E, S>, mut messages: Messages
         Guarded::TimedOut => Err(error::deadline_exceeded()),
         Guarded::Done(Err(ReadError::Gone)) | Guarded::Gone => return,
     };
-    let (pb::LeaderRequest { name }, _reserved) = match request {
+    let keep = |(request, reserved)| Ok((request, edge.keep_request(&call.caller, reserved)?));
+    let (pb::LeaderRequest { name }, _memory) = match request.and_then(keep) {
         Ok(request) => request,
         Err(status) => return reply.fail(edge, &status),
     };
@@ -127,6 +129,7 @@ async fn observe<E: Env, S: Store>(call: &Call<'_, E, S>, mut messages: Messages
             Err(SendError::Gone) => return,
         }
     };
+    edge.log_if_overloaded(&status);
     answers.finish(Err(status));
 }
 
@@ -164,7 +167,7 @@ impl<E: Env, S: Store> Observer<'_, E, S> {
     async fn read_leader(&mut self) -> Result<Option<pb::LeaderResponse>, Status> {
         let served = queue::read_with_retries(self.call, leader_query(self.keys.clone())).await?;
         let create = Create { start: Some(served.revision.next()), ..Create::of(self.keys.clone()) };
-        self.watches.insert(self.call.edge.watches().open()).create(create);
+        self.watches.insert(self.call.open_watches()).create(create);
         self.events = Vec::new().into_iter();
         let kv = found(&served.value, 0).cloned();
         self.leader = kv.as_ref().map(|kv| kv.key.to_vec());

@@ -43,7 +43,7 @@ pub(super) async fn serve<E: Env, S: Store>(call: &Call<'_, E, S>, mut messages:
     let interrupted = async { Err(call.interrupted().await) };
     let answering = or(interrupted, answer_all(call, &mut messages, &mut answers));
     let outcome = call.while_permitted(|rights| rights.any_key(Action::Write), answering).await;
-    answers.finish(outcome);
+    answers.finish(outcome.inspect_err(|status| call.edge.log_if_overloaded(status)));
 }
 
 /// Answers requests until the client ends or cancels the stream.

@@ -27,7 +27,11 @@ pub(super) async fn answer<E: Env, S: Store>(
     let (request, _reserved) =
         stages.sample(Stage::Decode, || env.now(), || request::decode(method, message, call.options()))?;
     let (served, reserved) = match request {
-        KvRequest::Change(command) => (call.change(command).await?, None),
+        KvRequest::Change(command) => {
+            let served = call.change(command).await?;
+            let reserved = large_reads::reserve_for_change(call, served.value.weight())?;
+            (served, reserved)
+        }
         KvRequest::Read(query, consistency) => {
             call.authorize_query(&query, consistency).await?;
             match call.edge.keyspace().read(query.clone(), consistency, call.due()).await {
@@ -43,11 +47,15 @@ pub(super) async fn answer<E: Env, S: Store>(
     };
     let (header, weight) = (call.header(&served), served.value.weight());
     let encoding = move || encode_answer(served.value, header);
-    if weight <= INLINE_ENCODE_BYTES_MAX {
-        return Ok(Response { frame: stages.sample(Stage::Encode, || env.now(), encoding)?, reserved });
-    }
-    let reserved = reserved.or_else(|| Some(call.budget.force_reserve(weight)));
-    Ok(Response { frame: Box::pin(env.offload(encoding)).await?, reserved })
+    let (frame, mut reserved) = match reserved {
+        Some(reserved) if weight > INLINE_ENCODE_BYTES_MAX => {
+            let (frame, reserved) = Box::pin(large_reads::offload(call, reserved, encoding)).await?;
+            (frame, Some(reserved))
+        }
+        reserved => (stages.sample(Stage::Encode, || env.now(), encoding)?, reserved),
+    };
+    reserved.iter_mut().for_each(|reserved| reserved.shrink_to(frame.len()));
+    Ok(Response { frame, reserved })
 }
 
 fn encode_answer(answer: Answer, header: Option<ResponseHeader>) -> Result<Bytes, Status> {

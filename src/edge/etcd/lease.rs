@@ -37,7 +37,9 @@ pub(super) async fn answer<E: Env, S: Store>(
         LeaseCall::TimeToLive => list_response(call, time_to_live(call, message.decode()?.0).await?).await,
         LeaseCall::Leases => {
             let (pb::LeaseLeasesRequest {}, _) = message.decode()?;
+            let memory = large_reads::reserve_for_list(call).await?;
             let served = call.read(Query::Leases, Consistency::Linearizable).await?;
+            drop(memory);
             let Answer::Leases(leases) = &served.value else { return Err(error::mismatch()) };
             let leases = leases.iter().map(|lease| pb::LeaseStatus { id: lease.0 }).collect();
             list_response(call, pb::LeaseLeasesResponse { header: call.header(&served), leases }).await
@@ -86,6 +88,7 @@ async fn time_to_live<E: Env, S: Store>(
     let Some(time) = served.value else { return Ok(missing) };
     let mut keys = Vec::new();
     if request.keys {
+        let _memory = large_reads::reserve_for_list(call).await?;
         let listed = keyspace.read(Query::LeaseKeys(lease), Consistency::Linearizable, due).await;
         keys = match listed.map(|served| served.value) {
             Ok(Answer::LeaseKeys(keys)) => keys,

@@ -36,7 +36,8 @@ async fn lock<E: Env, S: Store>(
     waiter: &mut Waiter<'_, E, S>,
     message: RawMessage,
 ) -> Result<Response, Status> {
-    let (pb::LockRequest { name, lease }, _reserved) = queue::decode(call, message)?;
+    let (pb::LockRequest { name, lease }, reserved) = queue::decode(call, message)?;
+    let _memory = call.edge.keep_request(&call.caller, reserved)?;
     let claim = Claim { name, lease: LeaseId(lease), value: Bytes::new() };
     let Granted { header, key, .. } = waiter.acquire(claim).await?;
     Response::of(&pb::LockResponse { header, key })

@@ -144,7 +144,7 @@ pub(super) async fn next_events<E: Env, S: Store>(
         match watches.next().await.map_err(|failure| error::of_failure(&failure))?.body {
             Body::Events(events) | Body::Fragment(events) => return Ok(Some(events.decode())),
             Body::Compacted(_) | Body::Canceled => return Ok(None),
-            Body::Rejected(reason) => return Err(error::etcd(Code::ResourceExhausted, &reason)),
+            Body::Rejected(reason) => return Err(Status::overloaded(format!("etcdserver: {reason}"))),
             Body::Created | Body::Progress => {}
         }
     }

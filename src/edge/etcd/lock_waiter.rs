@@ -164,7 +164,7 @@ impl<'a, E: Env, S: Store> Waiter<'a, E, S> {
     /// Handles the deletion of the key: fails, or creates it again and returns its create revision.
     async fn enqueue_again(&mut self, put: Op) -> Result<Revision, Status> {
         if let Some(written) = self.written.take() {
-            let mut watches = self.call.edge.watches().open();
+            let mut watches = self.call.open_watches();
             let keys = KeyRange::single(self.key.clone());
             watches.create(Create { start: Some(written.next()), ..Create::of(keys) });
             let events = queue::next_events(&mut watches).await?.unwrap_or_default();
@@ -193,7 +193,7 @@ impl<'a, E: Env, S: Store> Waiter<'a, E, S> {
 
     /// Waits until the own key or the one ahead may have been deleted. A release wakes only one waiter.
     async fn wait_for_delete(&self, ahead: Bytes, after: Revision) -> Result<(), Status> {
-        let mut watches = self.call.edge.watches().open();
+        let mut watches = self.call.open_watches();
         for keys in [ahead, self.key.clone()].map(KeyRange::single) {
             watches.create(Create { start: Some(after.next()), omits_puts: true, ..Create::of(keys) });
         }

@@ -17,7 +17,8 @@ const MESSAGE_MARGIN_BYTES: usize = 512 << 10;
 pub struct EtcdOptions {
     /// The limit of a request that changes keys, in bytes. 1.5 MiB.
     pub request_bytes_max: usize,
-    /// The limit of one answer to a read, and of all large answers of a core together, in bytes. 1 GiB.
+    /// The limit of one answer to a read, in bytes. All large answers together may take four times as much
+    /// memory. 1 GiB, or a sixteenth of the node's memory if that is less.
     pub answer_bytes_max: usize,
     /// The election timeout of the cluster. 1 s.
     pub election_timeout: Duration,

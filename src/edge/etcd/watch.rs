@@ -5,6 +5,9 @@
 //!
 //! A watcher that loses its permission is cancelled alone. If the credentials of the stream become invalid,
 //! it ends with UNAVAILABLE.
+//!
+//! The watchers continue after the client has ended its requests. Such a half-closed stream ends once it has
+//! no watcher, or if its client needs the memory (see [`long_calls`](crate::edge::long_calls)).
 
 use std::future::{Future, pending};
 use std::pin::{Pin, pin};
@@ -12,7 +15,7 @@ use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use futures_lite::future::or;
-use futures_lite::{StreamExt, stream};
+use futures_lite::{Stream, StreamExt, stream};
 use prost::Message;
 
 use super::auth_error::{login_needed, of_stream};
@@ -28,7 +31,7 @@ use crate::edge::message::RawMessage;
 use crate::edge::reply::{Answers, Reply, SendError};
 use crate::edge::status::{Code, Status};
 use crate::edge::store::Store;
-use crate::edge::watch::{Body, Create, EncodedEvents, Response, WatchId, WatchStream};
+use crate::edge::watch::{Body, Create, EncodedEvents, Response, TOO_MANY, WatchId, WatchStream};
 use crate::env::Env;
 use crate::ids::Revision;
 use crate::mvcc::KeyRange;
@@ -45,11 +48,13 @@ const CHUNK_BYTES_MAX: usize = 256 << 10;
 const JOINED_BYTES_MAX: usize = 4 << 10;
 /// The reason for a watcher without permission. Clients compare it with etcd's.
 const DENIED: &str = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
+const EVICTED: &str = "too many half-closed watch streams of this client: the oldest ones end";
 
 enum Step {
     PolicyChanged,
     Interrupted(Status),
     Request(Result<RawMessage, ReadError>),
+    HalfClosed,
     Hub(Result<Option<Response>, Failure>),
 }
 
@@ -57,6 +62,7 @@ pub(super) async fn serve<E: Env, S: Store>(call: &Call<'_, E, S>, messages: Mes
     let Ok(mut answers) = reply.start(call.edge, call.deadline) else { return };
     answers.disable_stall_timeout();
     if let Some(status) = relay(call, messages, &mut answers).await {
+        call.edge.log_if_overloaded(&status);
         answers.finish(Err(status));
     }
 }
@@ -68,21 +74,21 @@ async fn relay<E: Env, S: Store>(
     answers: &mut Answers<E>,
 ) -> Option<Status> {
     let env = call.edge.env();
-    let mut watches = call.edge.watches().open();
+    let mut watches = call.open_watches();
     let mut interrupted = pin!(call.interrupted());
     let mut policy_changed = pin!(policy_change(call));
     let mut had_user = has_user(call);
-    let requests = stream::unfold(messages, |mut messages| async move {
-        let next = messages.next_within(env, call.edge.limits().stall_timeout).await;
-        Some((next.transpose()?, messages))
-    });
-    let mut requests = pin!(requests.fuse());
+    let mut requests = pin!(requests(call, messages));
+    let mut is_half_closed = false;
     loop {
-        let has_room = watches.has_room();
+        if is_half_closed && watches.is_exhausted() {
+            // After OK, jetcd would report the end of the watcher a second time.
+            return Some(error::etcd(Code::Cancelled, "watch canceled"));
+        }
+        let (has_room, _queued) = (watches.has_room(), call.budget.force_reserve(watches.queued_bytes()));
         let request = async {
-            // The watchers continue after the client has ended its requests.
-            if has_room && let Some(request) = requests.next().await {
-                return Step::Request(request);
+            if has_room && let Some(step) = requests.next().await {
+                return step;
             }
             pending().await
         };
@@ -103,6 +109,7 @@ async fn relay<E: Env, S: Store>(
             }
             Step::Interrupted(status) | Step::Request(Err(ReadError::Status(status))) => return Some(status),
             Step::Request(Err(ReadError::Gone)) => return None,
+            Step::HalfClosed => is_half_closed = true,
             Step::Request(Ok(message)) => {
                 if let Err(status) = submit(call, &mut watches, message).await {
                     return Some(status);
@@ -118,6 +125,32 @@ async fn relay<E: Env, S: Store>(
                 }
             }
         }
+    }
+}
+
+/// The steps that the client causes: its requests, their end, and then the eviction of the stream.
+fn requests<'a, E: Env, S: Store>(
+    call: &'a Call<'_, E, S>,
+    messages: Messages,
+) -> impl Stream<Item = Step> + 'a {
+    let edge = call.edge;
+    stream::unfold(Some(messages), move |messages| async move {
+        let Some(mut messages) = messages else {
+            edge.inner.half_closed.evicted(call.budget).await;
+            edge.log_refusal(EVICTED);
+            return Some((Step::Interrupted(error::etcd(Code::Unavailable, EVICTED)), None));
+        };
+        Some(match messages.next_within(edge.env(), edge.limits().stall_timeout).await.transpose() {
+            Some(request) => (Step::Request(request), Some(messages)),
+            None => (Step::HalfClosed, None),
+        })
+    })
+}
+
+impl<E: Env, S: Store> Call<'_, E, S> {
+    /// Opens a stream whose watchers count towards the memory of the caller.
+    pub(super) fn open_watches(&self) -> WatchStream<E, Keyspace<E, S>> {
+        self.edge.watches().open_with(self.edge.long_call_memory(self.budget, &self.caller))
     }
 }
 
@@ -211,6 +244,9 @@ async fn send<E: Env, S: Store>(
     response: Response,
     mut interrupted: Pin<&mut impl Future<Output = Status>>,
 ) -> Result<(), SendError> {
+    if matches!(&response.body, Body::Rejected(reason) if reason == TOO_MANY) {
+        call.edge.log_refusal(TOO_MANY);
+    }
     for mut part in encode(call, response).map_err(SendError::TimedOut)? {
         while !part.is_empty() {
             let chunk = part.split_to(part.len().min(CHUNK_BYTES_MAX));
@@ -228,6 +264,7 @@ async fn short_of_memory<E: Env, S: Store>(call: &Call<'_, E, S>) -> Status {
     while !call.edge.watches().is_short_of_memory() {
         call.edge.env().sleep(STALL).await;
     }
+    call.edge.log_refusal("too many unread watch responses: the streams of stalled clients end");
     error::etcd(Code::Unavailable, "too many unread watch responses on this node: resume the watch")
 }
 

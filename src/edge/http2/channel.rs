@@ -103,6 +103,11 @@ impl Sender {
         self.channel.inner.session.borrow_mut().poll_gone(self.id, context)
     }
 
+    /// Exempts the stream from the limit of concurrent streams.
+    pub(in crate::edge) fn mark_long_lived(&mut self) {
+        self.channel.with(|session| session.mark_long_lived(self.id));
+    }
+
     /// Whether the client has cancelled the stream.
     pub(in crate::edge) fn is_gone(&self) -> bool {
         self.channel.inner.session.borrow_mut().is_gone(self.id)

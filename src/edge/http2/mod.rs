@@ -16,6 +16,7 @@
 //! |---|---|
 //! | `crate::http2` | frames and HPACK, shared with the client in loadgen |
 //! | `streams`, `request_body` | the open streams; the unread bytes and the window of each request |
+//! | `stream_limit` | the announced limit of concurrent streams |
 //! | `receive_window` | the connection's window for requests |
 //! | `output` | the output buffer, and the windows for answers |
 //! | `resets` | reset streams, and the client's errors |
@@ -39,6 +40,7 @@ mod receive_window;
 mod request_body;
 mod resets;
 mod session;
+mod stream_limit;
 mod streams;
 
 pub use answers::Field;

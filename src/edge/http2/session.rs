@@ -24,6 +24,7 @@ use super::output::{Output, SendState};
 use super::receive_window::ReceiveWindow;
 use super::request_body::RequestBody;
 use super::resets::Resets;
+use super::stream_limit::StreamLimit;
 use super::streams::{Gone, Stream, Streams};
 use crate::edge::budget::Budget;
 use crate::edge::limits::EdgeLimits;
@@ -85,6 +86,9 @@ pub struct Session {
     reader: FrameReader,
     decoder: Decoder<RequestFields>,
     streams: Streams,
+    stream_limit: StreamLimit,
+    /// Streams that were refused at the limit, and not reported yet.
+    refused: usize,
     /// The highest stream id that the client has used.
     last_stream: u32,
     output: Output,
@@ -135,6 +139,8 @@ impl Session {
             reader: FrameReader::new(limits.frame_bytes_max as usize, block_bytes_max),
             decoder: Decoder::new(limits.header_table_bytes_max as usize),
             streams: Streams::default(),
+            stream_limit: StreamLimit::new(limits.streams_max),
+            refused: 0,
             last_stream: 0,
             output,
             stream_send_window: i64::from(WINDOW_BYTES_FIRST),
@@ -159,6 +165,30 @@ impl Session {
             && self.output.has_room_for_answers()
             && self.streams.reset_unused() < self.limits.pending_reset_streams_max
             && self.window_changes < WINDOW_CHANGES_PER_TURN_MAX
+    }
+
+    /// Whether the client may open no further stream.
+    pub(in crate::edge) fn is_at_stream_limit(&self) -> bool {
+        self.streams.open() >= self.stream_limit.enforced()
+    }
+
+    /// The number of streams that were refused at the limit since the last call.
+    pub(in crate::edge) fn take_refused(&mut self) -> usize {
+        std::mem::take(&mut self.refused)
+    }
+
+    /// Exempts a stream from the limit of concurrent streams.
+    pub(super) fn mark_long_lived(&mut self, id: u32) {
+        self.streams.mark_long_lived(id);
+        self.announce_stream_limit();
+    }
+
+    fn announce_stream_limit(&mut self) {
+        if self.phase == Phase::Open
+            && let Some(limit) = self.stream_limit.follow(self.streams.long_lived())
+        {
+            frame::write_settings(&[(frame::SETTING_STREAMS_MAX, limit)], self.output.frames());
+        }
     }
 
     /// Starts a turn of the connection's task.
@@ -295,6 +325,7 @@ impl Session {
             Frame::SettingsAck => {
                 self.is_acknowledged = true;
                 self.decoder.acknowledge();
+                self.stream_limit.acknowledge();
                 Ok(())
             }
             Frame::Ping(payload) => {
@@ -353,7 +384,8 @@ impl Session {
         if self.is_after_shutdown(id) {
             return Ok(());
         }
-        if self.streams.open() >= self.limits.streams_max as usize {
+        if self.is_at_stream_limit() {
+            self.refused += 1;
             return self.reset_stream(id, Code::Refused);
         }
         let is_truncated = block.ends_stream && fields.content_length.is_some_and(|length| length > 0);
@@ -595,6 +627,7 @@ impl Session {
             }
         }
         self.assign_capacity();
+        self.announce_stream_limit();
         self.answer_client_go_away();
         // Only a debug build stops here: a client must not be able to end a node, and a leak only slows down
         // this connection.

@@ -26,12 +26,13 @@ pub(super) struct Stream {
     is_gone: bool,
     /// Its task has used it while it was open.
     was_used: bool,
+    is_long_lived: bool,
     waker: Option<Waker>,
 }
 
 impl Stream {
     pub(super) fn new(body: RequestBody, sending: SendState) -> Self {
-        Self { body, sending, is_gone: false, was_used: false, waker: None }
+        Self { body, sending, is_gone: false, was_used: false, is_long_lived: false, waker: None }
     }
 
     pub(super) fn is_gone(&self) -> bool {
@@ -57,10 +58,12 @@ impl Stream {
 /// The streams of one connection.
 #[derive(Debug, Default)]
 pub(super) struct Streams {
-    /// Clients choose the ids, but collisions are harmless: a bucket never has more entries than the limit
-    /// of open streams.
+    /// Clients choose the ids, but collisions are bounded: an id has 30 free bits, so no more than 2^15 of
+    /// them share a bucket of a table that holds them.
     by_id: HashMap<u32, Stream, BuildHasherDefault<IdHasher>>,
     open: usize,
+    /// The open streams that are long-lived.
+    long_lived: usize,
     /// Streams that were reset before their task ran, and whose task has not ended yet.
     reset_unused: usize,
 }
@@ -73,6 +76,17 @@ impl Streams {
 
     pub(super) fn open(&self) -> usize {
         self.open
+    }
+
+    pub(super) fn long_lived(&self) -> usize {
+        self.long_lived
+    }
+
+    /// Counts a stream as long-lived while it is open.
+    pub(super) fn mark_long_lived(&mut self, id: u32) {
+        let Some(stream) = self.open_mut(id) else { return };
+        let is_new = !std::mem::replace(&mut stream.is_long_lived, true);
+        self.long_lived += usize::from(is_new);
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -122,7 +136,8 @@ impl Streams {
         let Some(stream) = self.open_mut(id) else { return };
         stream.is_gone = true;
         stream.wake();
-        let was_used = stream.was_used;
+        let (was_used, was_long_lived) = (stream.was_used, std::mem::take(&mut stream.is_long_lived));
+        self.long_lived -= usize::from(was_long_lived);
         self.open -= 1;
         self.reset_unused += usize::from(!was_used);
     }
@@ -131,6 +146,7 @@ impl Streams {
     pub(super) fn remove(&mut self, id: u32) -> Option<Stream> {
         let stream = self.by_id.remove(&id)?;
         self.open -= usize::from(!stream.is_gone);
+        self.long_lived -= usize::from(stream.is_long_lived);
         self.reset_unused -= usize::from(stream.is_gone && !stream.was_used);
         Some(stream)
     }

@@ -25,6 +25,8 @@ use crate::wire::v1::Reason;
 /// The service name for liveness probes. It is healthy as long as the process responds: a restart would not
 /// restore a missing quorum.
 const LIVENESS: &str = "liveness";
+/// More than the length of any service name.
+const NAME_CHARS_MAX: usize = 128;
 
 pub(in crate::edge) fn check<E: Env, S: Store>(
     edge: &Edge<E, S>,
@@ -67,7 +69,8 @@ pub(in crate::edge) async fn watch<E: Env, S: Store>(
         Guarded::Done(Err(ReadError::Gone)) | Guarded::Gone => return,
     };
     let service = match request {
-        Ok((request, _reserved)) => request.service,
+        // No service has a longer name, so the stream need not keep it.
+        Ok((request, _reserved)) => request.service.chars().take(NAME_CHARS_MAX).collect::<String>(),
         Err(status) => return reply.fail(edge, &status),
     };
     let Ok(mut answers) = reply.start(edge, deadline) else { return };

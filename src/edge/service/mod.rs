@@ -24,7 +24,7 @@ use crate::env::stages::Stage;
 use crate::env::{Env, Instant};
 use crate::ids::{ClusterId, ShardId};
 use crate::kv::{self, Query};
-use crate::route::call::{Answered, Body, Consistency, Request};
+use crate::route::call::{Answered, Body, Consistency, Failure, FailureKind, Request};
 
 pub(super) mod cluster;
 pub(super) mod health;
@@ -177,7 +177,8 @@ pub(super) enum Answer {
 ///
 /// A small read can return megabytes, which the client may not read. Therefore a long answer to a read is
 /// dropped if the bytes in flight would exceed a limit. The read is repeated when there is room
-/// ([`Retry`]). Answers to writes are always sent.
+/// ([`Retry`]). A long answer to a write is dropped only far beyond the limits, and leaves the outcome
+/// unknown.
 pub(super) fn answer<E: Env, S: Store>(
     edge: &Edge<E, S>,
     budget: &Budget,
@@ -188,6 +189,10 @@ pub(super) fn answer<E: Env, S: Store>(
     let is_long_read = matches!(answered.body, Body::Query(_)) && answered.weight() > ANSWER_BYTES_SHORT;
     if is_long_read && budget.try_reserve(answered.weight()).is_none() {
         return Ok(Answer::NoRoom(answered.weight()));
+    }
+    if budget.is_overdrawn() && answered.weight() > ANSWER_BYTES_SHORT {
+        edge.log_dropped_answer();
+        return Err(Status::of_failure(&Failure::of(FailureKind::OutcomeUnknown)));
     }
     encode_answer(edge, call, answered).map(Answer::Frame)
 }

@@ -1,4 +1,4 @@
-//! The limits of the watches of one core.
+//! The limits of the watches of one core. A node derives those of watchers and events from its memory.
 
 use std::time::Duration;
 

@@ -27,6 +27,7 @@
 
 use std::rc::Rc;
 
+use crate::edge::pool::Allocation;
 use crate::env::Env;
 use crate::planted::Planted;
 
@@ -51,6 +52,8 @@ pub use limits::WatchLimits;
 pub use messages::{Body, Create, Response, WatchId};
 pub use source::Source;
 pub use stream::WatchStream;
+
+pub(super) use stream::TOO_MANY;
 
 use shared::Shared;
 
@@ -79,7 +82,12 @@ impl<E: Env, K: Source> Hub<E, K> {
     /// Opens a stream without watchers.
     #[must_use]
     pub fn open(&self) -> WatchStream<E, K> {
-        WatchStream::new(Rc::clone(&self.shared))
+        WatchStream::new(Rc::clone(&self.shared), None)
+    }
+
+    /// Like [`Self::open`], and adds the memory of the watchers to the allocation of a client.
+    pub(super) fn open_with(&self, memory: Allocation) -> WatchStream<E, K> {
+        WatchStream::new(Rc::clone(&self.shared), Some(memory))
     }
 
     /// The number of open streams.

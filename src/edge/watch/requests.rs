@@ -65,6 +65,11 @@ impl Requests {
         self.bytes < QUEUED_BYTES_MAX
     }
 
+    /// The memory of the queued requests.
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
     /// The keys of the requested watchers.
     pub(super) fn spans(&self) -> impl Iterator<Item = &Span> {
         self.queue

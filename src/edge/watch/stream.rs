@@ -24,6 +24,7 @@ use super::source::Source;
 use super::span::Span;
 use super::throttle::{Account, Cost};
 use super::watchers::{self, Inbox, State, Watcher};
+use crate::edge::pool::Allocation;
 use crate::env::Env;
 use crate::ids::Revision;
 use crate::mvcc::{KEY_BYTES_MAX, KeyRange};
@@ -37,7 +38,10 @@ const BOUND_BYTES_MAX: usize = KEY_BYTES_MAX + 1;
 const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
 const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
 const KEY_TOO_LONG: &str = "the key or range end of the watcher exceeds 64 KiB";
-const TOO_MANY: &str = "too many watchers on this node";
+pub(in crate::edge) const TOO_MANY: &str = "too many watchers of this client for the memory of this node";
+
+/// The capacity that an empty queue of responses keeps.
+const RESPONSES_KEPT: usize = 4;
 
 /// The reason why a stream continues.
 enum Work {
@@ -68,10 +72,12 @@ pub struct WatchStream<E: Env, K: Source> {
     notify_timer: Option<Pin<Box<dyn Future<Output = ()>>>>,
     account: Account,
     prefers_events: bool,
+    /// The memory of the watchers, if it counts for a client.
+    memory: Option<Allocation>,
 }
 
 impl<E: Env, K: Source> WatchStream<E, K> {
-    pub(super) fn new(shared: Rc<Shared<E, K>>) -> Self {
+    pub(super) fn new(shared: Rc<Shared<E, K>>, memory: Option<Allocation>) -> Self {
         shared.streams.set(shared.streams.get() + 1);
         Self {
             number: shared.next_stream.replace(shared.next_stream.get() + 1),
@@ -87,6 +93,7 @@ impl<E: Env, K: Source> WatchStream<E, K> {
             notify_timer: None,
             account: Account::default(),
             prefers_events: false,
+            memory,
         }
     }
 
@@ -94,6 +101,16 @@ impl<E: Env, K: Source> WatchStream<E, K> {
     #[must_use]
     pub fn has_room(&self) -> bool {
         self.requests.has_room()
+    }
+
+    /// The memory of the queued requests and responses, without events.
+    pub(in crate::edge) fn queued_bytes(&self) -> usize {
+        self.requests.bytes() + self.responses.len() * size_of::<Response>()
+    }
+
+    /// Whether no response can follow without a further request.
+    pub(in crate::edge) fn is_exhausted(&self) -> bool {
+        self.slots.is_empty() && self.queued_bytes() == 0 && self.progress_owed == 0
     }
 
     /// The keys of all watchers, including those that are only requested.
@@ -173,6 +190,7 @@ impl<E: Env, K: Source> WatchStream<E, K> {
             self.answer_progress();
         }
         if self.responses.is_empty() {
+            self.responses.shrink_to(RESPONSES_KEPT);
             match self.wait().await {
                 Work::Requests(Ok(due)) => self.answer(due),
                 Work::Requests(Err(failure)) => _ = self.inbox.failure.replace(Some(failure)),
@@ -230,15 +248,19 @@ impl<E: Env, K: Source> WatchStream<E, K> {
         }
     }
 
-    /// Returns the id of a new watcher, or the reason to reject it.
+    /// Allocates the memory of a new watcher. Returns its id, or the reason to reject it.
     fn admit(&mut self, span: &Span, chosen: Option<WatchId>) -> Result<WatchId, &'static str> {
-        if self.shared.watchers.borrow().bytes() + watchers::weight(span)
-            > self.shared.limits.watcher_bytes_max
+        if chosen.is_some_and(|id| self.slots.contains_key(&id)) {
+            return Err(DUPLICATE_ID);
+        }
+        let weight = watchers::weight(span);
+        if self.shared.watchers.borrow().bytes() + weight > self.shared.limits.watcher_bytes_max
+            || self.memory.as_mut().is_some_and(|memory| !memory.try_grow(weight))
         {
             return Err(TOO_MANY);
         }
         if let Some(id) = chosen {
-            return if self.slots.contains_key(&id) { Err(DUPLICATE_ID) } else { Ok(id) };
+            return Ok(id);
         }
         loop {
             let id = self.next_id;
@@ -253,6 +275,7 @@ impl<E: Env, K: Source> WatchStream<E, K> {
         self.respond(id, newest, Body::Created);
         let start = options.start.unwrap_or(newest.next()).max(Revision(1));
         if start < compacted {
+            self.release(&span);
             return self.respond(id, Revision(0), Body::Compacted(compacted));
         }
         let repeats = self.shared.planted.is(PlantedBug::WatchEventRepeatedAfterResume);
@@ -282,7 +305,15 @@ impl<E: Env, K: Source> WatchStream<E, K> {
     fn remove(&mut self, id: WatchId) -> bool {
         let Some(slot) = self.slots.remove(&id) else { return false };
         let watcher = self.shared.watchers.borrow_mut().remove(slot);
+        self.release(&watcher.cursor.scope.span);
         self.starts.remove(&(watcher.start, id))
+    }
+
+    /// Releases the memory of a watcher.
+    fn release(&mut self, span: &Span) {
+        if let Some(memory) = &mut self.memory {
+            memory.release(watchers::weight(span));
+        }
     }
 
     /// Serves the first ready watcher.

@@ -78,6 +78,7 @@ impl<E: Env, S: Store> Edge<E, S> {
         readings.add(Metric::ConnectionsLimit, &["grpc"], limits.connections_max as u64);
         readings.add(Metric::ConnectionsLimit, &["http"], limits.http_connections_max as u64);
         readings.add(Metric::Refusals, &[], inner.refusals.total());
+        readings.add(Metric::FullConnections, &[], inner.refusals.full_connections());
         readings.add(Metric::InFlightBytes, &[], inner.budget.reserved() as u64);
         readings.add(Metric::WatchStreams, &[], self.watches().streams() as u64);
         readings.add(Metric::Watchers, &[], self.watches().watchers() as u64);

@@ -7,8 +7,12 @@
 //!
 //! A turn does a bounded amount of work, so reads do not delay changes. Short reads and scans have separate
 //! queues, so scans do not delay short reads. In each, new and started reads have their own share of a turn.
+//! A read that turns out to be long needs one of a few places. If none is free, it is postponed and starts
+//! again later, so that long reads do not block new ones.
+//!
+//! A read ends without an answer at its deadline, or when its caller cancels it.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use crate::env::{Env, Instant};
@@ -17,6 +21,7 @@ use crate::kv::table::Block;
 use crate::mvcc::{Progress, Query, QueryRun};
 use crate::route::call::FailureKind;
 use crate::route::ordered::{After, Body};
+use crate::route::parcel::CallId;
 use crate::shard::caller::{Caller, Signature};
 use crate::shard::event::BlocksFor;
 use crate::shard::state_machine::{IndexLost, StateMachine};
@@ -29,6 +34,10 @@ const WAIT_MAX: Duration = Duration::from_millis(500);
 const CHECK_EVERY: Duration = Duration::from_millis(100);
 /// The most started and unanswered reads of a queue. Each holds blocks and a part of its answer.
 const STARTED_MAX: usize = 256;
+/// The most of them that are long: they have used up a whole step, or wait for blocks again and again.
+const LONG_MAX: usize = STARTED_MAX / 2;
+/// The most waits for blocks of a read that is not long.
+const SHORT_LOADS_MAX: usize = 8;
 /// One share of a turn's work, in reads of a single key. A full step of a long read uses all of it.
 const WORK_MAX: usize = 1024;
 /// The work of a step that ends early, if it may have visited many keys.
@@ -49,6 +58,8 @@ pub(super) struct LocalReads {
     /// The number of reads in both maps.
     waiting: usize,
     queues: [Queue; 2],
+    /// The reads that were cancelled in this turn.
+    cancelled: BTreeSet<CallId>,
 }
 
 /// Reads that wait for no entry.
@@ -57,16 +68,46 @@ struct Queue {
     fresh: VecDeque<Read>,
     started: VecDeque<Started>,
     loading: BTreeMap<u64, Started>,
+    /// Long reads that wait for a place.
+    postponed: VecDeque<Read>,
 }
 
 impl Queue {
+    fn has_room(&self) -> bool {
+        self.started.len() + self.loading.len() < STARTED_MAX
+    }
+
     fn can_start(&self) -> bool {
-        !self.fresh.is_empty() && self.started.len() + self.loading.len() < STARTED_MAX
+        !self.fresh.is_empty() && self.has_room()
+    }
+
+    fn has_place_for_long(&self) -> bool {
+        self.started.iter().chain(self.loading.values()).filter(|started| started.is_long).count() < LONG_MAX
+    }
+
+    fn can_resume(&self) -> bool {
+        !self.postponed.is_empty() && self.has_room() && self.has_place_for_long()
+    }
+
+    /// Gives a read one of the places of long reads. `None`: it is postponed.
+    fn place_long(&mut self, started: Started) -> Option<Started> {
+        if started.is_long || (self.postponed.is_empty() && self.has_place_for_long()) {
+            return Some(Started { is_long: true, ..started });
+        }
+        self.postponed.push_back(started.read);
+        None
+    }
+
+    fn retain(&mut self, is_kept: impl Fn(&Read) -> bool) {
+        self.fresh.retain(&is_kept);
+        self.postponed.retain(&is_kept);
+        self.started.retain(|started| is_kept(&started.read));
+        self.loading.retain(|_, started| is_kept(&started.read));
     }
 
     fn into_reads(self) -> impl Iterator<Item = Read> {
         let started = self.started.into_iter().chain(self.loading.into_values());
-        self.fresh.into_iter().chain(started.map(|started| started.read))
+        self.fresh.into_iter().chain(self.postponed).chain(started.map(|started| started.read))
     }
 }
 
@@ -92,6 +133,16 @@ struct Started {
     read: Read,
     run: QueryRun,
     pinned: Pinned,
+    /// Whether it has one of the places of long reads.
+    is_long: bool,
+    /// The number of its waits for blocks.
+    loads: usize,
+}
+
+impl Started {
+    fn new(read: Read, is_long: bool) -> Self {
+        Self { read, run: QueryRun::default(), pinned: Pinned::default(), is_long, loads: 0 }
+    }
 }
 
 impl LocalReads {
@@ -105,6 +156,7 @@ impl LocalReads {
             by_revision: BTreeMap::new(),
             waiting: 0,
             queues: Default::default(),
+            cancelled: BTreeSet::new(),
         }
     }
 
@@ -117,8 +169,8 @@ impl LocalReads {
         signature: Signature,
         turn: &mut Turn<'_>,
     ) {
-        if self.waiting + self.queues.iter().map(|queue| queue.fresh.len()).sum::<usize>() >= self.pending_max
-        {
+        let queued: usize = self.queues.iter().map(|queue| queue.fresh.len() + queue.postponed.len()).sum();
+        if self.waiting + queued >= self.pending_max {
             return signature.refuse(&caller, FailureKind::Overloaded, turn);
         }
         let timeout = turn.now + WAIT_MAX.min(caller.deadline.since(turn.now) / 2);
@@ -129,6 +181,22 @@ impl LocalReads {
         };
         queue.push(Read { caller, query, wait_until });
         self.waiting += 1;
+    }
+
+    /// Drops a read in this turn's [`Self::run`], if it is not answered yet.
+    pub(super) fn cancel(&mut self, id: CallId) {
+        self.cancelled.insert(id);
+    }
+
+    fn drop_cancelled(&mut self) {
+        let cancelled = std::mem::take(&mut self.cancelled);
+        let is_kept = |read: &Read| !cancelled.contains(&read.caller.id);
+        self.waiting = 0;
+        for reads in self.by_index.values_mut().chain(self.by_revision.values_mut()) {
+            reads.retain(is_kept);
+            self.waiting += reads.len();
+        }
+        self.queues.iter_mut().for_each(|queue| queue.retain(is_kept));
     }
 
     /// Ends the waits that are overdue.
@@ -152,7 +220,7 @@ impl LocalReads {
 
     /// Whether [`Self::run`] can continue without waiting.
     pub(super) fn has_work(&self) -> bool {
-        self.queues.iter().any(|queue| !queue.started.is_empty() || queue.can_start())
+        self.queues.iter().any(|queue| !queue.started.is_empty() || queue.can_start() || queue.can_resume())
     }
 
     /// Does the work of one turn.
@@ -162,9 +230,17 @@ impl LocalReads {
         signature: Signature,
         turn: &mut Turn<'_>,
     ) {
+        if !self.cancelled.is_empty() {
+            self.drop_cancelled();
+        }
         self.waiting -= release(&mut self.by_index, machine.applied(), &mut self.queues);
         self.waiting -= release(&mut self.by_revision, machine.state().revision(), &mut self.queues);
         for queue in [SHORT, SCANS] {
+            if self.queues[queue].can_resume()
+                && let Some(read) = self.queues[queue].postponed.pop_front()
+            {
+                self.queues[queue].started.push_back(Started::new(read, true));
+            }
             let mut work = 0;
             while work < WORK_MAX
                 && let Some(started) = self.queues[queue].started.pop_front()
@@ -176,8 +252,7 @@ impl LocalReads {
                 && self.queues[queue].can_start()
                 && let Some(read) = self.queues[queue].fresh.pop_front()
             {
-                let started = Started { read, run: QueryRun::default(), pinned: Pinned::default() };
-                work += self.step(started, machine, signature, turn);
+                work += self.step(Started::new(read, false), machine, signature, turn);
             }
         }
     }
@@ -190,7 +265,7 @@ impl LocalReads {
         signature: Signature,
         turn: &mut Turn<'_>,
     ) -> usize {
-        let Started { read: Read { caller, query, .. }, run, pinned } = &mut started;
+        let Started { read: Read { caller, query, .. }, run, pinned, .. } = &mut started;
         if caller.deadline <= turn.now {
             return 1;
         }
@@ -202,13 +277,18 @@ impl LocalReads {
                 signature.reply(caller, revision, Body::Read(result.map(|(_, answer)| answer)), turn);
             }
             Ok(Progress::Missing(handles)) => {
+                started.loads += 1;
+                let placed =
+                    if started.loads > SHORT_LOADS_MAX { queue.place_long(started) } else { Some(started) };
+                let Some(started) = placed else { return RANGE_WORK };
                 self.last_number += 1;
                 let waiter = BlocksFor::Read(self.last_number);
                 turn.out.loads.push(BlockLoad { shard: self.shard, waiter, handles });
                 queue.loading.insert(self.last_number, Started { pinned: Pinned::default(), ..started });
             }
             Ok(Progress::Again) => {
-                queue.started.push_back(started);
+                let placed = queue.place_long(started);
+                queue.started.extend(placed);
                 return WORK_MAX;
             }
             Err(IndexLost) => signature.refuse(caller, FailureKind::Damaged, turn),

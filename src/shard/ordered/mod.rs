@@ -25,7 +25,7 @@ use crate::kv::table::Block;
 use crate::mvcc::{self, Command, Query};
 use crate::raft::{Raft, ReadState, Role};
 use crate::route::ordered::{After, Question};
-use crate::route::parcel::LeaseTimes;
+use crate::route::parcel::{CallId, LeaseTimes};
 use crate::shard::caller::{Caller, Signature};
 use crate::shard::config::Config;
 use crate::shard::state_machine::StateMachine;
@@ -68,6 +68,11 @@ impl Ordered {
         turn: &mut Turn<'_>,
     ) {
         self.reads.accept(caller, query, after, Signature::of(self.shard, raft), turn);
+    }
+
+    /// Drops a read whose caller is gone.
+    pub(crate) fn cancel_read(&mut self, id: CallId) {
+        self.reads.cancel(id);
     }
 
     /// Accepts a question to the leader.

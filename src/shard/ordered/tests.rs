@@ -128,6 +128,20 @@ fn a_keep_alive_waits_for_a_revoke_even_after_a_repair() {
 }
 
 #[test]
+fn long_scans_block_no_short_one_and_end_when_they_are_cancelled() {
+    let mut leader = Leader::with_lease();
+    for command in (1..=16).map(large_put) {
+        leader.commit(&command);
+        leader.apply(&command);
+    }
+    (0..300).for_each(|_| leader.read(KeyRange::all()));
+    leader.read(KeyRange { key: vec![250].into(), end: vec![251].into() });
+    assert_eq!((0..310).map(|_| leader.drive().len()).sum::<usize>(), 1);
+    leader.ordered.cancel_read(leader.caller().id);
+    assert!(leader.drive().is_empty() && !leader.ordered.has_work());
+}
+
+#[test]
 fn a_short_read_overtakes_long_ones() {
     let mut leader = Leader::with_lease();
     for command in [1, 2].map(large_put) {

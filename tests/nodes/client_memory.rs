@@ -1,0 +1,154 @@
+//! What one client can take of a node: its memory under the limit of a cgroup, and its time.
+
+use std::time::Duration;
+
+use distribkv::wire::etcdserverpb as pb;
+use futures_lite::stream;
+use pb::request_op::Request as Op;
+use pb::watch_client::WatchClient;
+use tokio::task::JoinSet;
+use tonic::transport::Channel;
+use tonic::{Code, Request, Status, Streaming};
+
+use crate::long_calls::{all, assert_puts, create, in_time, wait_for_metric};
+use crate::processes::cgroup::Cgroup;
+use crate::processes::etcd::{self, prefix, put, wait_until};
+use crate::processes::{Cluster, Node, Process};
+
+/// It gives 24 MiB for one answer, and 48 MiB for long-lived calls.
+const MEMORY_BYTES: u64 = 384 << 20;
+const REFUSALS: &str = "distribkv_network_client_refusals_total";
+
+/// One node under a memory limit. The node ends before its cgroup is removed.
+async fn small_node(test: &str) -> Option<(Cluster, Cgroup)> {
+    let cgroup = Cgroup::or_skip(test, "memory.limit_in_bytes", MEMORY_BYTES)?;
+    let mut cluster = Cluster::new_quick(1);
+    cluster.nodes[0].process = Some(Process::start(cgroup.enclose(&cluster.command(1))));
+    cluster.wait_until_ready(1).await;
+    Some((cluster, cgroup))
+}
+
+fn txn(ops: impl IntoIterator<Item = Op>) -> pb::TxnRequest {
+    let success = ops.into_iter().map(|op| pb::RequestOp { request: Some(op) }).collect();
+    pb::TxnRequest { success, ..Default::default() }
+}
+
+/// Writes keys with the prefix `big/`, a hundred at a time.
+async fn fill(node: &Node, keys: usize, value_bytes: usize) {
+    let (mut kv, numbers) = (etcd::kv(node), Vec::from_iter(0..keys));
+    for numbers in numbers.chunks(100) {
+        let puts = numbers.iter().map(|number| put(&format!("big/{number}"), vec![7; value_bytes]));
+        kv.txn(txn(puts.map(Op::RequestPut))).await.expect("the keys are written");
+    }
+}
+
+fn read_all(times: usize) -> pb::TxnRequest {
+    txn(vec![Op::RequestRange(prefix("big/")); times])
+}
+
+/// Starts a Txn, and returns when its answer has begun. The client reads no more of it.
+async fn unread(channel: Channel, txn: pb::TxnRequest) -> Result<Streaming<pb::TxnResponse>, Status> {
+    let mut grpc = tonic::client::Grpc::new(channel);
+    grpc.ready().await.expect("a lazy channel is ready");
+    let path = "/etcdserverpb.KV/Txn".parse().expect("a valid path");
+    Ok(grpc.server_streaming(Request::new(txn), path, tonic_prost::ProstCodec::default()).await?.into_inner())
+}
+
+#[tokio::test]
+async fn large_answers_stay_within_the_memory_of_the_node() {
+    let Some(small) = small_node("large answers").await else { return };
+    let node = small.0.node(1);
+    fill(node, 500, 10_000).await;
+    let refused = etcd::kv(node).txn(read_all(128)).await.expect_err("640 MB do not fit");
+    assert_eq!(refused.code(), Code::ResourceExhausted, "{refused}");
+    assert!(refused.message().contains("too large"), "{refused}");
+    node.process().wait_for_line("exceeds this node's limit of 25165824 bytes").await;
+
+    let read = |times| {
+        let mut kv = etcd::kv(node);
+        async move { Ok(kv.txn(read_all(times)).await?.into_inner().responses.len()) }
+    };
+    assert_eq!(all((0..10).map(|_| read(4))).await, [4; 10], "the reads take turns");
+
+    let channel = node.channel();
+    let mut stalled: JoinSet<_> = (0..100).map(|_| unread(channel.clone(), read_all(1))).collect();
+    let first = in_time("a read", stalled.join_next()).await;
+    wait_for_metric(node, "distribkv_client_memory_bytes answers", |bytes| bytes > 45e6).await;
+    assert_eq!(all([read(1)].into_iter()).await, [1], "unread answers do not block another client");
+    drop((first, stalled, channel));
+    wait_for_metric(node, "distribkv_client_memory_bytes", |bytes| bytes == 0.0).await;
+}
+
+#[tokio::test]
+async fn unread_answers_to_writes_stay_within_the_memory_of_the_node() {
+    let Some(small) = small_node("answers to writes").await else { return };
+    let (node, channel) = (small.0.node(1), small.0.node(1).channel());
+    fill(node, 500, 10_000).await;
+    let write = txn([Op::RequestPut(put("k", "v")), Op::RequestRange(prefix("big/"))]);
+    let calls: JoinSet<_> = (0..100).map(|_| unread(channel.clone(), write.clone())).collect();
+    let outcomes = in_time("a Txn", calls.join_all()).await;
+    assert_puts(&node.channel()).await;
+    let failures: Vec<_> = outcomes.iter().filter_map(|outcome| outcome.as_ref().err()).collect();
+    assert!((1..100).contains(&failures.len()), "{failures:?}");
+    wait_for_metric(node, REFUSALS, |refusals| refusals > 0.0).await;
+}
+
+#[tokio::test]
+async fn abandoned_watch_streams_make_room_for_new_ones() {
+    let Some(small) = small_node("abandoned streams").await else { return };
+    let (node, channel) = (small.0.node(1), small.0.node(1).channel());
+    let abandon = |_| {
+        let mut client = WatchClient::new(channel.clone());
+        async move {
+            let mut responses = client.watch(stream::once(create("w"))).await?.into_inner();
+            assert!(!responses.message().await?.expect("a response").canceled);
+            Ok(responses)
+        }
+    };
+    // Together they need more than the memory for long-lived calls.
+    let mut abandoned = Vec::new();
+    for _ in 0..56 {
+        abandoned.extend(all((0..50).map(abandon)).await);
+    }
+    assert_puts(&channel).await;
+    let oldest = in_time("the oldest stream", abandoned[0].message()).await;
+    assert_eq!(oldest.expect_err("it has made room").code(), Code::Unavailable);
+    wait_for_metric(node, "distribkv_mvcc_watch_streams", |streams| (1000.0..1500.0).contains(&streams))
+        .await;
+}
+
+/// The CPU time of a node, in hundredths of a second.
+fn cpu_ticks(node: &Node) -> u64 {
+    let stat = std::fs::read_to_string(format!("/proc/{}/stat", node.process().id())).expect("the node runs");
+    let times = stat.rsplit(')').next().expect("a name").split_whitespace().skip(11).take(2);
+    times.map(|ticks| ticks.parse::<u64>().expect("a number")).sum()
+}
+
+#[tokio::test]
+async fn cancelled_reads_end() {
+    // With two cores, the replica is on another core than some of the connections.
+    let cores = std::thread::available_parallelism().map_or(1, |cpus| cpus.get().min(2));
+    let mut cluster = Cluster::new(1, &["--cores", &cores.to_string()]);
+    cluster.start_all().await;
+    let node = cluster.node(1);
+    fill(node, 3000, 1).await;
+    let sort_target = pb::range_request::SortTarget::Mod.into();
+    let scan = Op::RequestRange(pb::RangeRequest { sort_target, limit: 1, ..prefix("big/") });
+    // The first Range makes the answer large. Such a read has no default deadline.
+    let slow = txn([vec![Op::RequestRange(prefix("big/"))], vec![scan; 127]].concat());
+    let (before, mut reads) = (cpu_ticks(node), JoinSet::new());
+    let clients = [(); 10].map(|()| etcd::kv(node));
+    for mut kv in clients.iter().cycle().take(100).cloned() {
+        let slow = slow.clone();
+        reads.spawn(async move { kv.txn(slow).await });
+    }
+    wait_until("the reads run", async || cpu_ticks(node) > before + 100).await;
+    assert!(reads.try_join_next().is_none(), "the reads take minutes");
+    reads.shutdown().await;
+    let is_idle = async || {
+        let before = cpu_ticks(node);
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        cpu_ticks(node) < before + 10
+    };
+    wait_until("the node is idle", is_idle).await;
+}
