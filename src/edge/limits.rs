@@ -19,7 +19,7 @@ pub struct EdgeLimits {
     pub connections_max: usize,
     /// Connections of one listener that have not sent enough bytes yet to tell a client from a peer. A
     /// further connection waits in the kernel's backlog, or replaces the oldest one if that was silent for
-    /// a second. 1024.
+    /// a second. TLS handshakes may also use the places that `connections_max` has left. 1024.
     pub handshakes_max: usize,
     /// Open streams of one connection, as announced in SETTINGS. Further streams are refused. Long-lived
     /// calls, such as Watch and Lock, raise the announced limit. 1024.
@@ -73,7 +73,8 @@ pub struct EdgeLimits {
     /// 4.
     pub backups_max: usize,
     /// The time from the accept until the first bytes show whether the connection is a client or a peer,
-    /// and then again until the client's SETTINGS. 10 s.
+    /// and then again until the client's SETTINGS. Waiting for the node's part of a TLS handshake does not
+    /// count. 10 s.
     pub handshake_timeout: Duration,
     /// A connection without streams is closed after this time. 15 min.
     pub idle_timeout: Duration,
