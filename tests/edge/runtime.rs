@@ -131,23 +131,26 @@ fn writes_that_find_room_early_cancel_no_other_request() {
 }
 
 #[test]
-fn dropped_file_reads_cancel_no_other_request() {
+fn a_dropped_file_read_runs_to_its_end() {
     run(async |env| {
-        // Reads of a pipe stay in the kernel until it has data.
+        // The read of a pipe stays in the kernel until there is data.
         let dir = tempfile::tempdir_in("/dev/shm").expect("a directory on tmpfs");
         let path = dir.path().join("pipe");
         rustix::fs::mkfifoat(rustix::fs::CWD, &path, rustix::fs::Mode::RWXU).expect("it is writable");
         let mut writer = std::fs::File::options().read(true).write(true).open(&path).expect("it exists");
         let file = env.open(&path, OpenMode::Read).await.expect("it exists");
-        let mut reads: Vec<_> = (0..DROPPED).map(|_| Box::pin(file.read_at(0, 1))).collect();
-        for read in &mut reads {
-            assert!(poll_once(read).await.is_none());
-        }
+        let mut read = Box::pin(file.read_at(0, 1));
+        assert!(poll_once(&mut read).await.is_none());
         env.sleep(PAUSE).await;
-        drop(reads);
-        (0..DROPPED).for_each(|_| writer.write_all(b"x").expect("the pipe has room"));
-        assert_nothing_is_cancelled(&env).await;
-        file.close().await.expect("dropped reads do not fail a close");
+        drop(read);
+        file.close().await.expect("a dropped read does not fail a close");
+        env.sleep(5 * PAUSE).await;
+        writer.write_all(b"x").expect("the pipe has room");
+        let began = Instant::now();
+        while rustix::io::ioctl_fionread(&writer).expect("it is a pipe") > 0 {
+            assert!(began.elapsed() < WAIT_MAX, "the read was cancelled");
+            env.sleep(PAUSE).await;
+        }
     });
 }
 
