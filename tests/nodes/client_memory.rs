@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use distribkv::wire::etcdserverpb as pb;
-use futures_lite::stream;
+use futures_lite::{StreamExt as _, stream};
+use pb::auth_client::AuthClient;
+use pb::kv_client::KvClient;
 use pb::request_op::Request as Op;
 use pb::watch_client::WatchClient;
 use tokio::task::JoinSet;
@@ -91,6 +93,73 @@ async fn unread_answers_to_writes_stay_within_the_memory_of_the_node() {
     let failures: Vec<_> = outcomes.iter().filter_map(|outcome| outcome.as_ref().err()).collect();
     assert!((1..100).contains(&failures.len()), "{failures:?}");
     wait_for_metric(node, REFUSALS, |refusals| refusals > 0.0).await;
+}
+
+/// Turns access control on, and returns the tokens of two users.
+async fn two_users(node: &Node) -> Vec<String> {
+    let (mut auth, names) = (AuthClient::new(node.channel()), ["root", "other"]);
+    auth.role_add(pb::AuthRoleAddRequest { name: "root".into() }).await.expect("the role is added");
+    for name in names {
+        let user = pb::AuthUserAddRequest { name: name.into(), password: name.into(), ..Default::default() };
+        auth.user_add(user).await.expect("the user is added");
+        let grant = pb::AuthUserGrantRoleRequest { user: name.into(), role: "root".into() };
+        auth.user_grant_role(grant).await.expect("the role is granted");
+    }
+    auth.auth_enable(pb::AuthEnableRequest {}).await.expect("root exists");
+    let mut tokens = Vec::new();
+    for name in names {
+        let login = pb::AuthenticateRequest { name: name.into(), password: name.into() };
+        tokens.push(auth.authenticate(login).await.expect("the password is right").into_inner().token);
+    }
+    tokens
+}
+
+fn with_token<T>(token: &str, message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    request.metadata_mut().insert("token", token.parse().expect("a token is ASCII"));
+    request
+}
+
+/// Requests watchers on a new stream, which stays open. Returns it with the number of created ones.
+async fn watchers(
+    channel: Channel,
+    token: &str,
+    count: usize,
+    key_bytes: usize,
+) -> Result<(Streaming<pb::WatchResponse>, usize), Status> {
+    let requests = stream::repeat(create(vec![7; key_bytes])).take(count).chain(stream::pending());
+    let mut responses = WatchClient::new(channel).watch(with_token(token, requests)).await?.into_inner();
+    let mut created = 0;
+    for _ in 0..count {
+        let response = in_time("a watcher", responses.message()).await?.expect("a response");
+        assert!(!response.canceled || response.cancel_reason.contains("too many watchers"), "{response:?}");
+        created += usize::from(!response.canceled);
+    }
+    Ok((responses, created))
+}
+
+#[tokio::test]
+async fn the_watchers_of_one_user_leave_room_for_others() {
+    let Some(small) = small_node("watchers").await else { return };
+    let node = small.0.node(1);
+    let (tokens, channels) = (two_users(node).await, [(); 3].map(|()| node.channel()));
+    let mut open = Vec::new();
+    for (channel, count) in channels.iter().zip([600, 200]) {
+        open.push(watchers(channel.clone(), &tokens[0], count, 60_000).await.expect("the stream opens"));
+    }
+    // Short keys fill the rest, if it has room for their stream.
+    let _rest = watchers(channels[2].clone(), &tokens[0], 300, 1).await;
+    let (_responses, created) = watchers(node.channel(), &tokens[1], 1000, 1).await.expect("it opens");
+    assert_eq!(created, 1000, "another user is not locked out");
+    assert!((1..600).contains(&open[0].1) && (1..200).contains(&open[1].1));
+    node.process().wait_for_line("refusing clients: too many watchers").await;
+
+    let refused = watchers(channels[0].clone(), &tokens[0], 1, 1).await.expect_err("no memory is left");
+    assert_eq!(refused.code(), Code::ResourceExhausted, "{refused}");
+    node.process().wait_for_line("refusing clients: too many open streams").await;
+    wait_for_metric(node, REFUSALS, |refusals| refusals > 0.0).await;
+    let put = with_token(&tokens[0], put("k", "v"));
+    KvClient::new(channels[0].clone()).put(put).await.expect("short calls are still served");
 }
 
 #[tokio::test]
