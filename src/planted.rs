@@ -202,10 +202,12 @@ planted_bugs! {
         /// A delete leaves no tombstone although a lower layer contains the key.
         TombstoneDroppedEarly,
     }
-    /// Bugs of the state machine of the ordered keyspace.
+    /// Bugs of the ordered keyspace.
     MVCC {
         /// Reads and watches below the compacted revision are served from the history that is left.
         CompactedHistoryServed,
+        /// The keys of a lease are checked before a command is proposed, but not when it is applied.
+        LeaseCheckedOnlyBeforeProposal,
     }
     /// Bugs of the replica drivers, and of the distribution of the access policy.
     SHARD {

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use super::policy::{Policy, ROOT, User};
 use super::role::{Action, Role};
 use crate::kv;
-use crate::mvcc::{self, End, KeyRange};
+use crate::mvcc::{self, End, KeyRange, KeySet};
 
 /// The smallest key of both APIs.
 const FIRST_KEY: &[u8] = &[0];
@@ -92,6 +92,16 @@ impl<'a> Rights<'a> {
     pub fn any_key(self, action: Action) -> Result<(), Denied> {
         let is_permitted = self.is_root || self.roles().any(|role| role.keys(action).spans().len() > 0);
         if is_permitted { Ok(()) } else { Err(Denied::NoKeys(action)) }
+    }
+
+    /// The keys on which an action is permitted. `None`: all.
+    pub(crate) fn keys(self, action: Action) -> Option<KeySet> {
+        self.range(action, &KeyRange::all()).err()?;
+        let mut keys = KeySet::default();
+        for (start, end) in self.roles().flat_map(|role| role.keys(action).spans()) {
+            keys.insert_span(start.clone(), end.clone());
+        }
+        Some(keys)
     }
 
     /// Checks an action on one key.

@@ -12,7 +12,8 @@ use std::time::Duration;
 use crate::env::signal::{AnswerSender, answer};
 use crate::env::{Env, Instant};
 use crate::ids::{Index, NodeId, Revision, ShardId, Term};
-use crate::mvcc::{Answer, Command, Events, EventsQuery, LeaseId, Query, Refusal, WORK_MAX};
+use crate::mvcc::{Answer, Command, Events, EventsQuery, KeySet, LeaseId, Query, Refusal, WORK_MAX};
+use crate::planted::{Planted, PlantedBug};
 use crate::route::call::{self, Consistency, Failure, FailureKind};
 pub use crate::route::ordered::LeaseTime;
 use crate::route::ordered::{self, After, Body, Question, Request};
@@ -65,6 +66,7 @@ struct Inner<E, S> {
     env: E,
     store: S,
     group: ShardId,
+    planted: Planted,
     /// The last change that this core has answered.
     changed: Cell<Index>,
     /// The reads that wait for the next request of a read index. Each belongs to an open call.
@@ -79,8 +81,21 @@ struct Reader {
 impl<E: Env, S: Store> Keyspace<E, S> {
     /// The keyspace of a store.
     pub fn new(env: E, store: S) -> Self {
+        Self::with_planted(env, store, Planted::NONE)
+    }
+
+    /// Like [`Self::new`], with a deliberate bug.
+    #[doc(hidden)]
+    pub fn with_planted(env: E, store: S, planted: Planted) -> Self {
         let group = ordered_group(store.identity().shards);
-        Self(Rc::new(Inner { env, store, group, changed: Cell::default(), readers: RefCell::default() }))
+        Self(Rc::new(Inner {
+            env,
+            store,
+            group,
+            planted,
+            changed: Cell::default(),
+            readers: RefCell::default(),
+        }))
     }
 
     /// The leader, as this node knows it. [`Store::health_changed`] signals changes.
@@ -94,9 +109,33 @@ impl<E: Env, S: Store> Keyspace<E, S> {
     /// An overloaded leader refuses it at once, for example while writes outrun the merges. The Clerk retries
     /// such a refusal, but etcd clients do not, so a bulk load would abort. It is therefore retried here
     /// until shortly before the deadline. The edge's limits of streams and bytes bound the waiting calls.
-    pub async fn change(&self, mut command: Command, deadline: Instant) -> Outcome<Answer> {
-        if matches!(command, Command::Txn(_)) && self.0.store.all_know_minor_3() {
-            command = command.limited(WORK_MAX, None);
+    pub async fn change(&self, command: Command, deadline: Instant) -> Outcome<Answer> {
+        self.change_within(command, None, deadline).await
+    }
+
+    /// Like [`Self::change`], but refuses a command if one of its leases has a key outside of `writable`.
+    ///
+    /// The replicas check that, and the work of a Txn, when they apply the entry. While a member does not
+    /// know such limits, the keys are checked only before the proposal.
+    #[doc(hidden)]
+    pub async fn change_within(
+        &self,
+        mut command: Command,
+        writable: Option<KeySet>,
+        deadline: Instant,
+    ) -> Outcome<Answer> {
+        let has_limits = (writable.is_some() || matches!(command, Command::Txn(_)))
+            && self.0.store.all_know_minor_3()
+            && !self.0.planted.is(PlantedBug::LeaseCheckedOnlyBeforeProposal);
+        // A Revoke in the log delays the renewals of its lease, even if it is refused later.
+        if let Some(writable) = &writable
+            && (!has_limits || matches!(command, Command::Revoke { .. }))
+        {
+            let query = Query::CheckLeases { leases: command.leases(), permitted: writable.clone() };
+            Box::pin(self.read(query, Consistency::Linearizable, deadline)).await?;
+        }
+        if has_limits {
+            command = command.limited(WORK_MAX, writable);
         }
         let outcome = loop {
             match self.call(Request::Change(command.clone()), deadline).await {

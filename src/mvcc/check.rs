@@ -38,6 +38,7 @@ impl Query {
             Self::Range { range, .. } => check_range(&range.keys),
             Self::Txn { txn, .. } => check_txn(txn),
             Self::Events(_) | Self::LeaseKeys(_) | Self::Leases | Self::Hash(_) | Self::Summary => Ok(()),
+            Self::LeasesWithin(_) | Self::CheckLeases { .. } => Ok(()),
         }
     }
 }

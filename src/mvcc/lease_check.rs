@@ -42,6 +42,18 @@ impl LeaseCheck {
         rest.iter().try_for_each(|lease| self.check(reader, ledger, *lease, permitted))
     }
 
+    /// Continues to check all leases. Returns their ids, each of which has passed at one of the steps.
+    pub(super) fn all(
+        &mut self,
+        reader: &mut Reader<'_>,
+        ledger: &Ledger,
+        permitted: &KeySet,
+    ) -> Result<Vec<LeaseId>, Stop> {
+        let mut rest = ledger.leases.ids_after(self.passed.last().copied());
+        rest.try_for_each(|lease| self.check(reader, ledger, lease, permitted))?;
+        Ok(std::mem::take(&mut self.passed))
+    }
+
     fn check(
         &mut self,
         reader: &mut Reader<'_>,

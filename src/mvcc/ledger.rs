@@ -9,6 +9,7 @@
 //! Invariant: the ledger depends only on the applied entries, never on the time of merges.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 
 use xxhash_rust::xxh64::xxh64;
 
@@ -134,6 +135,13 @@ impl Leases {
     /// The ids in order, with their times to live.
     pub(super) fn iter(&self) -> impl ExactSizeIterator<Item = (LeaseId, u64)> {
         self.by_id.iter().map(|(id, lease)| (*id, lease.ttl))
+    }
+
+    /// The ids after one, or all of them, in order.
+    pub(super) fn ids_after(&self, last: Option<LeaseId>) -> impl Iterator<Item = LeaseId> {
+        self.by_id
+            .range((last.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded))
+            .map(|(id, _)| *id)
     }
 
     pub(super) fn grant(&mut self, id: LeaseId, ttl: u64) -> Result<(), Refusal> {

@@ -25,7 +25,8 @@
 //! - Pure, like [`kv`](crate::kv). Outcomes and digests depend only on the entries, never on the layout of
 //!   the tables, the cache, or the time of merges.
 //! - A refused command changes nothing.
-//! - A query never sees a part of a revision.
+//! - A query never sees a part of a revision. Only a check of leases may, because a renewal must not wait for
+//!   a large entry. It sees each key as it is before or after that revision.
 
 mod answer;
 mod apply;

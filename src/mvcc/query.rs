@@ -7,6 +7,7 @@ use super::answer::{Answer, Events, OpResult, Refusal};
 use super::blocks::Held;
 use super::events::EventsRun;
 use super::execution::Execution;
+use super::lease_check::LeaseCheck;
 use super::meter::Meter;
 use super::range::read_single;
 use super::reader::{Reader, Stop};
@@ -35,6 +36,7 @@ pub(super) struct Work {
     execution: Option<Box<Execution>>,
     events: Option<Box<EventsRun>>,
     lease_keys: Option<Box<(Scan, Vec<Bytes>)>>,
+    lease_check: Option<Box<LeaseCheck>>,
 }
 
 impl Work {
@@ -66,6 +68,13 @@ impl Work {
             Query::Events(query) => Answer::Events(self.events(reader, store, query, oldest)?),
             Query::LeaseKeys(lease) => Answer::LeaseKeys(self.lease_keys(reader, store, *lease)?),
             Query::Leases => Answer::Leases(ledger.leases.iter().map(|(id, _)| id).collect()),
+            Query::LeasesWithin(permitted) => {
+                Answer::Leases(self.lease_check.get_or_insert_default().all(reader, ledger, permitted)?)
+            }
+            Query::CheckLeases { leases, permitted } => {
+                self.lease_check.get_or_insert_default().these(reader, ledger, leases, permitted)?;
+                Answer::Done
+            }
             Query::Hash(revision) => hash(reader, store, *revision)?,
             Query::Summary => summary(store),
         };

@@ -288,6 +288,15 @@ pub enum Query {
     LeaseKeys(LeaseId),
     /// Lists the leases.
     Leases,
+    /// Lists the leases, unless one of them has a key outside of the set.
+    LeasesWithin(KeySet),
+    /// Checks that all keys of some leases are in a set.
+    CheckLeases {
+        /// The leases. One that does not exist passes.
+        leases: Vec<LeaseId>,
+        /// The set.
+        permitted: KeySet,
+    },
     /// Hashes the history up to a revision. `None`: the newest.
     Hash(Option<Revision>),
     /// Reads the compacted revision, the sizes and the alarms.

@@ -192,7 +192,7 @@ impl Applying {
                 turn.out.loads.push(BlockLoad { shard: self.shard, waiter: BlocksFor::Apply, handles });
             }
             Ok(Progress::Again) => {
-                self.blocked = Some(Blocked { entry, command: Some(command), pinned, is_loading: false })
+                self.blocked = Some(Blocked { entry, command: Some(command), pinned, is_loading: false });
             }
             Err(IndexLost) => {}
         }

@@ -51,13 +51,13 @@ impl Requirement {
             EtcdMethod::MemberList => Self::Status,
             EtcdMethod::Kv(KvCall::Range | KvCall::Put | KvCall::DeleteRange | KvCall::Txn)
             | EtcdMethod::Watch
-            | EtcdMethod::Lease(LeaseCall::TimeToLive)
+            | EtcdMethod::Lease(LeaseCall::TimeToLive | LeaseCall::Leases)
             | EtcdMethod::Election(ElectionCall::Leader | ElectionCall::Observe)
             | EtcdMethod::Maintenance(Alarm | Status)
             | EtcdMethod::Auth(UserGet | RoleGet) => Self::User,
             EtcdMethod::Compact
             | EtcdMethod::Maintenance(AdvanceRevision)
-            | EtcdMethod::Lease(LeaseCall::Grant | LeaseCall::Revoke | LeaseCall::Leases)
+            | EtcdMethod::Lease(LeaseCall::Grant | LeaseCall::Revoke)
             | EtcdMethod::LeaseKeepAlive
             | EtcdMethod::Lock(LockCall::Lock | LockCall::Unlock)
             | EtcdMethod::Election(ElectionCall::Campaign)

@@ -1,85 +1,69 @@
-//! Permissions for leases. A lease has no owner: using it needs the permission to write all of its keys.
+//! Permissions for leases. A lease has no owner: using it needs the permission for all of its keys.
 //!
-//! The keys are read before the request is executed, so a key that is attached in between is not checked.
-
-use std::collections::BTreeSet;
+//! The keys stay in the state machine, which compares them with the caller's ranges. A command carries these
+//! ranges in its entry, so no key can be attached between the check and the command.
 
 use super::call::Call;
-use super::error;
 use crate::auth::Action;
-use crate::edge::keyspace::KeyspaceError;
 use crate::edge::status::Status;
 use crate::edge::store::Store;
 use crate::env::Env;
-use crate::mvcc::{Answer, Command, KeyRange, LeaseId, Op, Query, Refusal, Txn};
+use crate::mvcc::{Command, KeySet, LeaseId, Query};
 use crate::route::call::Consistency;
 
-/// Keys that are checked before other tasks run.
-const KEYS_PER_TURN_MAX: usize = 4096;
-
-/// Whether the caller may use every lease, so that no keys have to be read.
-pub(super) fn permits_all<E: Env, S: Store>(call: &Call<'_, E, S>) -> bool {
-    call.edge.access().check(&call.caller, |rights| rights.range(Action::Write, &KeyRange::all())).is_ok()
-}
-
-/// Checks the lease that a command revokes, or those that it attaches keys to. A foreign key would take a
-/// lease away from its user.
-pub(super) async fn check_command<E: Env, S: Store>(
-    call: &Call<'_, E, S>,
-    command: &Command,
-) -> Result<(), Status> {
-    let mut leases = BTreeSet::new();
-    match command {
-        Command::Put(put) => leases.extend(put.lease),
-        Command::Txn(txn) => collect(txn, &mut leases),
-        Command::Revoke { lease } => leases.extend([lease]),
-        Command::Advance { .. } | Command::Limited(_) => {}
-        Command::DeleteRange(_) | Command::Grant { .. } | Command::Compact { .. } | Command::Alarm { .. } => {
-        }
-    }
-    for lease in leases {
-        check(call, lease, Consistency::Linearizable).await?;
-    }
-    Ok(())
-}
-
-fn collect(txn: &Txn, leases: &mut BTreeSet<LeaseId>) {
-    for op in txn.then.iter().chain(&txn.otherwise) {
-        match op {
-            Op::Put(put) => leases.extend(put.lease),
-            Op::Txn(nested) => collect(nested, leases),
-            Op::Range(_) | Op::DeleteRange(_) => {}
-        }
-    }
-}
-
-/// Checks that the caller may write the keys of a lease.
-pub(super) async fn check<E: Env, S: Store>(
-    call: &Call<'_, E, S>,
-    lease: LeaseId,
-    consistency: Consistency,
-) -> Result<(), Status> {
-    if lease == LeaseId::NONE || permits_all(call) {
-        return Ok(());
-    }
-    call.authorize(|rights| rights.any_key(Action::Write))?;
-    let listed = call.edge.keyspace().read(Query::LeaseKeys(lease), consistency, call.due()).await;
-    match listed.map(|served| served.value) {
-        Ok(Answer::LeaseKeys(keys)) => check_keys(call, Action::Write, &keys).await,
-        Ok(_) => Err(error::mismatch()),
-        Err(KeyspaceError::Refused(Refusal::LeaseNotFound)) => Ok(()),
-        Err(error) => Err(call.lease_status_of(&error)),
-    }
-}
-
-/// Checks an action on the keys of a lease.
-pub(super) async fn check_keys<E: Env, S: Store>(
+/// The keys on which the caller is permitted an action. `None`: all.
+pub(super) fn permitted<E: Env, S: Store>(
     call: &Call<'_, E, S>,
     action: Action,
+) -> Result<Option<KeySet>, Status> {
+    let mut keys = None;
+    call.authorize(|rights| {
+        keys = rights.keys(action);
+        Ok(())
+    })?;
+    Ok(keys)
+}
+
+/// Checks the permissions for a command. Returns the set that must contain the keys of its leases, if it
+/// needs one. A foreign key would take a lease away from its user.
+///
+/// The set is bounded by the size of the policy, so the entry stays within the limit of the log.
+pub(super) fn authorize<E: Env, S: Store>(
+    call: &Call<'_, E, S>,
+    command: &Command,
+) -> Result<Option<KeySet>, Status> {
+    let mut writable = None;
+    call.authorize(|rights| {
+        rights.command(command)?;
+        if !command.leases().is_empty() {
+            writable = rights.keys(Action::Write);
+        }
+        Ok(())
+    })?;
+    Ok(writable)
+}
+
+/// Checks an action on the keys that some leases have on this node's replica.
+pub(super) async fn check<E: Env, S: Store>(
+    call: &Call<'_, E, S>,
+    action: Action,
+    leases: &[LeaseId],
+) -> Result<(), Status> {
+    let Some(permitted) = permitted(call, action)?.filter(|_| !leases.is_empty()) else { return Ok(()) };
+    let query = Query::CheckLeases { leases: leases.to_vec(), permitted };
+    let outcome = call.edge.keyspace().read(query, Consistency::Stale, call.due()).await;
+    outcome.map(drop).map_err(|error| call.lease_status_of(&error))
+}
+
+/// Checks the permission to read the keys of an answer.
+pub(super) async fn check_listed<E: Env, S: Store>(
+    call: &Call<'_, E, S>,
     keys: &[bytes::Bytes],
 ) -> Result<(), Status> {
+    /// Keys that are checked before other tasks run.
+    const KEYS_PER_TURN_MAX: usize = 4096;
     for keys in keys.chunks(KEYS_PER_TURN_MAX) {
-        call.authorize(|rights| keys.iter().try_for_each(|key| rights.key(action, key)))?;
+        call.authorize(|rights| keys.iter().try_for_each(|key| rights.key(Action::Read, key)))?;
         futures_lite::future::yield_now().await;
     }
     Ok(())

@@ -161,15 +161,6 @@ impl<E: Env, S: Store> Call<'_, E, S> {
         self.edge.access().check(&self.caller, requirement).map_err(of_access)
     }
 
-    /// Checks the permissions for a command and its leases.
-    pub(super) async fn authorize_command(&self, command: &Command) -> Result<(), Status> {
-        self.authorize(|rights| rights.command(command))?;
-        match auth_leases::permits_all(self) {
-            true => Ok(()),
-            false => Box::pin(auth_leases::check_command(self, command)).await,
-        }
-    }
-
     /// Runs long work only while the caller has a permission.
     pub(super) async fn while_permitted<T>(
         &self,
@@ -188,8 +179,9 @@ impl<E: Env, S: Store> Call<'_, E, S> {
         if !self.is_always_confirmed() {
             self.confirm().await?;
         }
-        self.authorize_command(&command).await?;
-        self.edge.keyspace().change(command, self.due()).await.map_err(|error| self.status_of(&error))
+        let writable = auth_leases::authorize(self, &command)?;
+        let outcome = self.edge.keyspace().change_within(command, writable, self.due()).await;
+        outcome.map_err(|error| self.status_of(&error))
     }
 
     /// Runs a query that has passed its `check`.

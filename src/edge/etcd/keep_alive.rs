@@ -25,7 +25,6 @@ use crate::edge::status::Status;
 use crate::edge::store::Store;
 use crate::env::Env;
 use crate::mvcc::LeaseId;
-use crate::route::call::Consistency;
 use crate::wire::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
 
 /// The most concurrent renewals of one stream.
@@ -92,13 +91,15 @@ async fn next_batch<E: Env, S: Store>(call: &Call<'_, E, S>, messages: &mut Mess
     {
         return Batch { end: Some(Err(status)), ..batch };
     }
-    // One at a time, because a lease may have many keys. The local replica answers without a round trip.
-    for at in 0..leases.len() {
-        if let Err(status) = auth_leases::check(call, leases[at], Consistency::Stale).await {
-            // The earlier requests are permitted.
-            leases.truncate(at);
-            batch.end = Some(Err(status));
-            break;
+    // The local replica answers without a round trip.
+    if auth_leases::check(call, Action::Write, &leases).await.is_err() {
+        for at in 0..leases.len() {
+            if let Err(status) = auth_leases::check(call, Action::Write, &leases[at..=at]).await {
+                // The earlier requests are permitted.
+                leases.truncate(at);
+                batch.end = Some(Err(status));
+                break;
+            }
         }
     }
     for outcome in join_all(leases.into_iter().map(|lease| renew(call, lease))).await {

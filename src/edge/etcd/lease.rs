@@ -38,7 +38,9 @@ pub(super) async fn answer<E: Env, S: Store>(
         LeaseCall::Leases => {
             let (pb::LeaseLeasesRequest {}, _) = message.decode()?;
             let memory = large_reads::reserve_for_list(call).await?;
-            let served = call.read(Query::Leases, Consistency::Linearizable).await?;
+            let query =
+                auth_leases::permitted(call, Action::Read)?.map_or(Query::Leases, Query::LeasesWithin);
+            let served = call.read(query, Consistency::Linearizable).await?;
             drop(memory);
             let Answer::Leases(leases) = &served.value else { return Err(error::mismatch()) };
             let leases = leases.iter().map(|lease| pb::LeaseStatus { id: lease.0 }).collect();
@@ -88,6 +90,8 @@ async fn time_to_live<E: Env, S: Store>(
     let Some(time) = served.value else { return Ok(missing) };
     let mut keys = Vec::new();
     if request.keys {
+        // A caller without the permission must not cause a list. Later keys are checked in the list.
+        auth_leases::check(call, Action::Read, &[lease]).await?;
         let _memory = large_reads::reserve_for_list(call).await?;
         let listed = keyspace.read(Query::LeaseKeys(lease), Consistency::Linearizable, due).await;
         keys = match listed.map(|served| served.value) {
@@ -98,7 +102,7 @@ async fn time_to_live<E: Env, S: Store>(
             Err(error) => return Err(call.lease_status_of(&error)),
         };
     }
-    auth_leases::check_keys(call, Action::Read, &keys).await?;
+    auth_leases::check_listed(call, &keys).await?;
     let (ttl, granted_ttl) = (signed(time.remaining), signed(time.granted));
     Ok(pb::LeaseTimeToLiveResponse { ttl, granted_ttl, keys, ..missing })
 }

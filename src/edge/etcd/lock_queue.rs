@@ -8,7 +8,7 @@ use futures_lite::future::or;
 use prost::Message;
 
 use super::call::Call;
-use super::error;
+use super::{auth_leases, error};
 use crate::edge::access::Freshness;
 use crate::edge::budget::Reservation;
 use crate::edge::keyspace::{Keyspace, KeyspaceError, Served};
@@ -19,7 +19,7 @@ use crate::edge::watch::{Body, WatchStream};
 use crate::env::Env;
 use crate::mvcc::{
     Answer, Command, Compare, DeleteRange, KeyRange, KeyValue, LeaseId, Op, OpResult, Operand, Put, Query,
-    Range, Relation, Sort, SortTarget, Txn,
+    Range, Refusal, Relation, Sort, SortTarget, Txn,
 };
 use crate::route::call::{Consistency, FailureKind};
 use crate::wire::mvccpb;
@@ -89,8 +89,8 @@ pub(super) fn unknown(text: &str) -> Status {
 
 pub(super) fn status_of<E: Env, S: Store>(call: &Call<'_, E, S>, error: &KeyspaceError) -> Status {
     match error {
+        KeyspaceError::Refused(Refusal::NotPermitted) | KeyspaceError::Failed(_) => call.status_of(error),
         KeyspaceError::Refused(_) => unknown(&call.status_of(error).error().message),
-        KeyspaceError::Failed(_) => call.status_of(error),
     }
 }
 
@@ -111,8 +111,9 @@ pub(super) async fn change<E: Env, S: Store>(
     command: Command,
 ) -> Result<Served<Answer>, Status> {
     command.check().map_err(|refusal| status_of(call, &KeyspaceError::Refused(refusal)))?;
-    call.authorize_command(&command).await?;
-    call.edge.keyspace().change(command, call.due()).await.map_err(|error| status_of(call, &error))
+    let writable = auth_leases::authorize(call, &command)?;
+    let outcome = call.edge.keyspace().change_within(command, writable, call.due()).await;
+    outcome.map_err(|error| status_of(call, &error))
 }
 
 /// Runs a linearizable query, and repeats it until there is a leader. It belongs inside [`interruptible`].

@@ -27,7 +27,6 @@ use crate::edge::watch::Create;
 use crate::env::{Env, Instant};
 use crate::ids::Revision;
 use crate::mvcc::{Answer, Command, KeyRange, LeaseId, Op, Operand, Query, Range, Refusal, Returned, Txn};
-use crate::route::call::Consistency;
 use crate::wire::etcdserverpb::{LeaseGrantRequest, ResponseHeader};
 use crate::wire::mvccpb::event::EventType;
 
@@ -93,7 +92,6 @@ impl<'a, E: Env, S: Store> Waiter<'a, E, S> {
         let (call, keys) = (self.call, queue::keys_of(&claim.name));
         let uses_queue =
             |rights: Rights<'_>| rights.range(Action::Read, &keys).and(rights.range(Action::Write, &keys));
-        auth_leases::check(call, claim.lease, Consistency::Linearizable).await?;
         let outcome = call
             .while_permitted(uses_queue, Box::pin(queue::interruptible(call, self.wait_in_queue(claim))))
             .await;
@@ -203,7 +201,8 @@ impl<'a, E: Env, S: Store> Waiter<'a, E, S> {
     /// Runs a Txn that puts the key if it succeeds.
     async fn write(&mut self, command: Command) -> Result<Served<Answer>, Status> {
         command.check().map_err(error::of_refusal)?;
-        self.writing = Some(Box::pin(self.call.edge.keyspace().change(command, self.due())));
+        let writable = auth_leases::authorize(self.call, &command)?;
+        self.writing = Some(Box::pin(self.call.edge.keyspace().change_within(command, writable, self.due())));
         let outcome = self.complete_write().await.expect("a write was started above");
         outcome.map_err(|error| queue::status_of(self.call, &error))
     }

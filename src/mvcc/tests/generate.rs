@@ -151,6 +151,8 @@ impl Generator {
             0 => Query::Txn { txn: self.txn(1, false), bytes_max: usize::MAX },
             1 => Query::LeaseKeys(self.lease()),
             2 => Query::Leases,
+            12 => Query::LeasesWithin(self.key_set()),
+            13 => Query::CheckLeases { leases: self.list(3, Self::lease), permitted: self.key_set() },
             3..6 => Query::Events(EventsQuery {
                 from: Position { revision: self.revision(), sub: self.pick(&[0, 0, 1, 5]) },
                 keys: self.keys(),

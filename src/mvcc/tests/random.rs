@@ -30,6 +30,8 @@ struct Read {
     loaded: Loaded,
     /// The revision and the compacted revision at the first step.
     began: (Revision, Option<Revision>),
+    /// Whether a revision was partly written at one of its steps.
+    met_writes: bool,
 }
 
 impl World {
@@ -90,9 +92,16 @@ impl World {
         }
         if self.reads.len() < 4 {
             let (query, began) = (self.random.query(), (self.model.revision, self.model.compaction));
-            self.reads.push(Read { query, run: QueryRun::default(), loaded: Loaded::default(), began });
+            self.reads.push(Read {
+                query,
+                run: QueryRun::default(),
+                loaded: Loaded::default(),
+                began,
+                met_writes: false,
+            });
         }
         for mut read in std::mem::take(&mut self.reads) {
+            read.met_writes |= self.replica.state.is_applying();
             let progress = self.replica.state.query(&read.query, &mut read.run, &mut read.loaded);
             match self.replica.handle(progress, &mut read.loaded) {
                 Some(outcome) => check(&mut self.model, &read, outcome),
@@ -136,7 +145,16 @@ fn check(model: &mut Model, read: &Read, outcome: Result<(Revision, Answer), Ref
                 model.has_lease(Some(*lease)).map(|()| Answer::LeaseKeys(keys.collect()))
             );
         }
+        Query::CheckLeases { leases, permitted } if read.began.0 == model.revision && !read.met_writes => {
+            return assert_eq!(outcome, model.check_leases(leases, permitted).map(|()| Answer::Done));
+        }
+        // A lease that is granted or revoked meanwhile has no keys, or the revision would differ.
+        Query::LeasesWithin(permitted) if read.began.0 == model.revision && !read.met_writes => {
+            let leases: Vec<_> = model.leases.keys().copied().collect();
+            return assert_eq!(outcome.map(drop), model.check_leases(&leases, permitted));
+        }
         Query::LeaseKeys(_) | Query::Hash(_) | Query::Summary => return,
+        Query::CheckLeases { .. } | Query::LeasesWithin(_) => return,
     };
     // A Txn may have read an old revision before a compaction.
     let now = model.compaction;

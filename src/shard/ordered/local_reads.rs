@@ -9,6 +9,7 @@
 //! queues, so scans do not delay short reads. In each, new and started reads have their own share of a turn.
 //! A read that turns out to be long needs one of a few places. If none is free, it is postponed and starts
 //! again later, so that long reads do not block new ones.
+//! Checks of leases have a third queue, so that no other read delays a renewal.
 //!
 //! A read ends without an answer at its deadline, or when its caller cancels it.
 
@@ -46,6 +47,9 @@ const RANGE_WORK: usize = 64;
 // The numbers of the queues.
 const SHORT: usize = 0;
 const SCANS: usize = 1;
+/// Renewals of leases wait for these checks.
+const LEASE_CHECKS: usize = 2;
+const QUEUES: usize = 3;
 
 /// The reads in progress, by what they wait for.
 pub(super) struct LocalReads {
@@ -57,7 +61,7 @@ pub(super) struct LocalReads {
     by_revision: BTreeMap<Revision, Vec<Read>>,
     /// The number of reads in both maps.
     waiting: usize,
-    queues: [Queue; 2],
+    queues: [Queue; QUEUES],
     /// The reads that were cancelled in this turn.
     cancelled: BTreeSet<CallId>,
 }
@@ -116,6 +120,8 @@ fn queue_of(query: &Query) -> usize {
     match query {
         Query::Range { range, .. } if range.keys.end.is_empty() => SHORT,
         Query::Events(_) | Query::Summary => SHORT,
+        Query::CheckLeases { .. } => LEASE_CHECKS,
+        Query::LeasesWithin(_) => SCANS,
         Query::Range { .. } | Query::Txn { .. } | Query::LeaseKeys(_) | Query::Leases | Query::Hash(_) => {
             SCANS
         }
@@ -170,7 +176,9 @@ impl LocalReads {
         turn: &mut Turn<'_>,
     ) {
         let queued: usize = self.queues.iter().map(|queue| queue.fresh.len() + queue.postponed.len()).sum();
-        if self.waiting + queued >= self.pending_max {
+        // Other reads cannot take the room of the checks of leases.
+        let shares = if queue_of(&query) == LEASE_CHECKS { 2 } else { 1 };
+        if self.waiting + queued >= shares * self.pending_max {
             return signature.refuse(&caller, FailureKind::Overloaded, turn);
         }
         let timeout = turn.now + WAIT_MAX.min(caller.deadline.since(turn.now) / 2);
@@ -235,7 +243,7 @@ impl LocalReads {
         }
         self.waiting -= release(&mut self.by_index, machine.applied(), &mut self.queues);
         self.waiting -= release(&mut self.by_revision, machine.state().revision(), &mut self.queues);
-        for queue in [SHORT, SCANS] {
+        for queue in [LEASE_CHECKS, SHORT, SCANS] {
             if self.queues[queue].can_resume()
                 && let Some(read) = self.queues[queue].postponed.pop_front()
             {
@@ -318,7 +326,7 @@ impl LocalReads {
 }
 
 /// Moves the reads that wait for at most `reached` to their queues, and returns their number.
-fn release<K: Ord>(waiting: &mut BTreeMap<K, Vec<Read>>, reached: K, queues: &mut [Queue; 2]) -> usize {
+fn release<K: Ord>(waiting: &mut BTreeMap<K, Vec<Read>>, reached: K, queues: &mut [Queue; QUEUES]) -> usize {
     let mut released = 0;
     while let Some(first) = waiting.first_entry().filter(|first| *first.key() <= reached) {
         for read in first.remove() {

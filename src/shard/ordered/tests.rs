@@ -116,6 +116,13 @@ fn a_keep_alive_does_not_wait_for_unrelated_entries() {
 }
 
 #[test]
+fn a_keep_alive_waits_for_a_revoke_with_limits() {
+    let mut leader = Leader::with_lease();
+    leader.commit(&Command::Revoke { lease: LEASE }.limited(mvcc::WORK_MAX, None));
+    assert!(leader.keep_alive().is_empty());
+}
+
+#[test]
 fn a_keep_alive_waits_for_a_revoke_even_after_a_repair() {
     let (mut leader, revoke) = (Leader::with_lease(), Command::Revoke { lease: LEASE });
     leader.commit(&revoke);
@@ -139,6 +146,20 @@ fn long_scans_block_no_short_one_and_end_when_they_are_cancelled() {
     assert_eq!((0..310).map(|_| leader.drive().len()).sum::<usize>(), 1);
     leader.ordered.cancel_read(leader.caller().id);
     assert!(leader.drive().is_empty() && !leader.ordered.has_work());
+}
+
+#[test]
+fn a_check_of_a_lease_overtakes_a_full_queue_of_scans() {
+    let mut leader = Leader::with_lease();
+    for command in [1, 2].map(large_put) {
+        leader.commit(&command);
+        leader.apply(&command);
+    }
+    (0..leader.config.limits.reads_pending_max).for_each(|_| leader.read(KeyRange::all()));
+    let query = Query::CheckLeases { leases: vec![LEASE], permitted: mvcc::KeySet::default() };
+    let (caller, turn) = (leader.caller(), &mut turn(&leader.config, &mut leader.out));
+    leader.ordered.read(caller, query, After::Applied(Index(0)), &leader.raft, turn);
+    assert_eq!(leader.drive(), [Body::Read(Ok(mvcc::Answer::Done))]);
 }
 
 #[test]

@@ -13,8 +13,7 @@ use crate::processes::{Cluster, Node, get, put};
 const FOR_USERS: [&str; 6] =
     ["Cluster/Status", "Cluster/Shards", "Cluster/Groups", "MemberList", "Maintenance/Status", "Alarm"];
 /// The methods that a user may call who can write any key.
-const FOR_WRITERS: [&str; 5] =
-    ["Session/Open", "Session/KeepAlive", "Session/Close", "LeaseGrant", "LeaseLeases"];
+const FOR_WRITERS: [&str; 4] = ["Session/Open", "Session/KeepAlive", "Session/Close", "LeaseGrant"];
 /// A lease with a key that only root may use.
 const LEASE: i64 = 7;
 

@@ -1,6 +1,7 @@
 //! Access control on real nodes: every method, logins, open streams, and failures of nodes.
 
 mod failures;
+mod leases;
 mod logins;
 mod methods;
 mod sessions;

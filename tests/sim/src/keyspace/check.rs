@@ -107,7 +107,9 @@ fn is_correct(operation: &Operation, history: &[Keys]) -> bool {
         }
         Outcome::Refused(Refusal::FutureRevision) => read_at > Some(*revision_min),
         // Only the Txn that attaches keys to a lease has no condition.
-        Outcome::Refused(Refusal::LeaseNotFound) => matches!(op, Op::Txn(txn) if txn.compares.is_empty()),
+        Outcome::Refused(Refusal::LeaseNotFound | Refusal::NotPermitted) => {
+            matches!(op, Op::Txn(txn) if txn.compares.is_empty())
+        }
         Outcome::Refused(_) => false,
         Outcome::NotExecuted | Outcome::Unknown => true,
     }

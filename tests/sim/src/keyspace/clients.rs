@@ -4,15 +4,16 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use distribkv::edge::Store;
 use distribkv::edge::keyspace::{KeyspaceError, Served};
 use distribkv::ids::Revision;
 use distribkv::mvcc::{
-    Answer, Command, Compare, DeleteRange, EventsQuery, KeyRange, LeaseId, Op, Operand, Position, Put, Query,
-    Range, Relation, Txn,
+    Answer, Command, Compare, DeleteRange, EventsQuery, KeyRange, KeySet, LeaseId, Op, Operand, Position,
+    Put, Query, Range, Relation, Txn,
 };
-use distribkv::route::call::{Consistency, FailureKind};
+use distribkv::route::call::{Consistency, Failure, FailureKind};
 
-use super::context::Client;
+use super::context::{Client, Edge};
 use super::record::{Archived, Operation, Outcome};
 use crate::random::Random;
 
@@ -58,8 +59,21 @@ fn draw_op(random: &mut Random, token: &str, observed: Revision) -> Op {
     }
 }
 
-/// Sends a request, and records it.
-async fn execute(client: &mut Client, op: Op) {
+/// Sends a command of a user with these writable keys, or with all. A recovered node that has not met all its
+/// peers yet cannot protect such a user from races, so it gets no command.
+async fn change_as(
+    edge: &Edge,
+    writable: Option<KeySet>,
+    command: Command,
+) -> Result<Served<Answer>, KeyspaceError> {
+    if writable.is_some() && !edge.store.all_know_minor_3() {
+        return Err(KeyspaceError::Failed(Failure::of(FailureKind::NotProposed)));
+    }
+    edge.keyspace.change_within(command, writable, edge.deadline()).await
+}
+
+/// Sends a request, and records it. Returns whether it was answered.
+async fn execute(client: &mut Client, op: Op, writable: Option<KeySet>) -> bool {
     let is_stale = matches!(op, Op::Range(_)) && client.random.below(4) == 0;
     let consistency = if is_stale { Consistency::Stale } else { Consistency::Linearizable };
     let (revision_min, compacted_min) = match client.context.record() {
@@ -77,7 +91,7 @@ async fn execute(client: &mut Client, op: Op) {
             Op::DeleteRange(delete) => Command::DeleteRange(delete),
             Op::Txn(txn) => Command::Txn(txn),
         };
-        edge.keyspace.change(command, edge.deadline()).await
+        change_as(&edge, writable, command).await
     });
     let outcome = match result.await {
         Some(Ok(Served { revision, value: Answer::Op(result), .. })) => {
@@ -95,7 +109,9 @@ async fn execute(client: &mut Client, op: Op) {
     };
     let mut record = client.context.record();
     let compacted_max = record.compaction_sent;
+    let is_answered = matches!(outcome, Outcome::Answered(..));
     record.operations.push(Operation { op, revision_min, compacted_min, compacted_max, outcome });
+    is_answered
 }
 
 /// Sends a command that is not recorded. Returns whether it certainly succeeded.
@@ -111,7 +127,7 @@ pub(super) async fn read_and_write(mut client: Client) {
     for step in (0..).take_while(|_| !context.record().is_stopping) {
         let (token, observed) = (format!("{}.{step}", client.number), context.record().observed);
         let op = draw_op(&mut client.random, &token, observed);
-        execute(&mut client, op).await;
+        execute(&mut client, op, None).await;
         let revision = Revision(context.record().archived.0.saturating_sub(client.random.below(8)));
         if client.random.below(25) == 0 && revision > context.record().compaction_sent {
             context.record().compaction_sent = revision;
@@ -134,7 +150,7 @@ pub(super) async fn hold_leases(mut client: Client) {
         context.record().promises.insert(lease, context.world.time() + PROMISE);
         change(&mut client, Command::Grant { lease, ttl: TTL }).await;
         let then = ["b", "a"].map(|name| put(format!("l{}{name}", lease.0), name, lease)).into();
-        execute(&mut client, Op::Txn(Txn { then, ..Txn::default() })).await;
+        execute(&mut client, Op::Txn(Txn { then, ..Txn::default() }), None).await;
         for _ in 0..client.random.between(1, 10) {
             client.pause(500).await;
             let until = context.world.time() + PROMISE;
@@ -172,6 +188,36 @@ pub(super) async fn revoke_leases(mut client: Client) {
             }));
         }
     }
+}
+
+/// Two users with one key each race for an empty lease: one attaches its key, and the other does the same or
+/// revokes the lease. At most one may succeed. A lease whose Revoke was refused must still expire.
+pub(super) async fn race_for_leases(mut client: Client) {
+    let (context, mut rival) = (Rc::clone(&client.context), client.twin());
+    context.record().writers += 1;
+    for lease in (1 << 32..).map(LeaseId).take_while(|_| !context.record().is_stopping) {
+        context.record().promises.insert(lease, context.world.time());
+        change(&mut client, Command::Grant { lease, ttl: TTL }).await;
+        let key = |user: &str| format!("l{}{user}", lease.0);
+        let writable = |user| Some(KeySet::from_iter([&KeyRange::single(key(user).into())]));
+        let attach = |user| Op::Txn(Txn { then: vec![put(key(user), user, lease)], ..Txn::default() });
+        let second = async {
+            rival.pause(1).await;
+            if rival.random.below(2) == 0 {
+                return execute(&mut rival, attach("b"), writable("b")).await;
+            }
+            let writable = writable("b");
+            let revoked =
+                rival.call(async move |edge| change_as(&edge, writable, Command::Revoke { lease }).await);
+            matches!(revoked.await, Some(Ok(_)))
+        };
+        let first = execute(&mut client, attach("a"), writable("a"));
+        if futures_lite::future::zip(first, second).await == (true, true) {
+            context.record().violations.push(format!("{lease:?} was used despite the key of another user"));
+        }
+        client.pause(600).await;
+    }
+    context.record().writers -= 1;
 }
 
 /// Copies every event to the archive, from any replica.

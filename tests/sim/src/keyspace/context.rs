@@ -39,6 +39,7 @@ pub(super) struct Context {
 pub(super) struct Edge {
     process: Process,
     pub(super) env: SimEnv,
+    pub(super) store: NodeStore<SimEnv>,
     pub(super) keyspace: SimKeyspace,
     pub(super) hub: Hub<SimEnv, SimKeyspace>,
 }
@@ -90,10 +91,10 @@ impl Context {
             return Some(edge.clone());
         }
         let (env, store) = self.cluster.store(at)?;
-        let keyspace = Keyspace::new(env.clone(), store);
+        let keyspace = Keyspace::with_planted(env.clone(), store.clone(), self.cluster.config().planted);
         let limits = if at.node == NodeId(2) { WatchLimits::DEFAULT } else { WatchLimits::TINY };
         let hub = Hub::new(env.clone(), keyspace.clone(), limits, self.cluster.config().planted);
-        let edge = Edge { process: self.world.process_of(at.node)?, env, keyspace, hub };
+        let edge = Edge { process: self.world.process_of(at.node)?, env, store, keyspace, hub };
         edges.insert((at.node, at.core), edge.clone());
         Some(edge)
     }
@@ -113,6 +114,12 @@ impl Client {
         let process = context.world.start(NodeId(FIRST_CLIENT + number));
         let random = context.world.random(0x6b65_7973_0000_0000 | u64::from(number));
         context.world.spawn(process, run(Self { context: Rc::clone(context), number, random, process }));
+    }
+
+    /// A client in the same process, for a concurrent call.
+    pub(super) fn twin(&self) -> Self {
+        let random = self.context.world.random(0x7477_696e_0000_0000 | u64::from(self.number));
+        Self { context: Rc::clone(&self.context), random, ..*self }
     }
 
     /// A random core of a random node.

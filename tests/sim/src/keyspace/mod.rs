@@ -36,6 +36,7 @@ impl KeyspaceWorkload {
         Client::spawn(&context, clients::hold_leases);
         Client::spawn(&context, clients::revoke_leases);
         Client::spawn(&context, clients::archive);
+        Client::spawn(&context, clients::race_for_leases);
         Self { context }
     }
 

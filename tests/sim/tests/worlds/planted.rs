@@ -48,12 +48,13 @@ const PLANTED: [(&str, u64); 34] = [
 
 /// The faults that the clients of the ordered keyspace detect. `leases` has a scenario for
 /// `LeaseKeptByDeposedLeader`, which few seeds find.
-const OF_KEYSPACE: [(&str, u64); 6] = [
+const OF_KEYSPACE: [(&str, u64); 7] = [
     ("WatchEventLostAtLeaderChange", 1),
     ("WatchEventRepeatedAfterResume", 1),
     ("WatchRevisionSplit", 1),
     ("WatchProgressOvertakesEvents", 1),
     ("CompactedHistoryServed", 1),
+    ("LeaseCheckedOnlyBeforeProposal", 1),
     ("LeaseRevokedEarlyAfterFailover", 1),
 ];
 
