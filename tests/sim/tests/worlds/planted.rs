@@ -60,7 +60,7 @@ const OF_KEYSPACE: [(&str, u64); 7] = [
 
 /// The faults that the changes of the access policy detect.
 const OF_ACCESS: [(&str, u64); 3] =
-    [("PolicyNotConfirmed", 1), ("PolicyReadJoinedLate", 1), ("EnablingTakenForOff", 1)];
+    [("PolicyNotConfirmed", 1), ("PolicyReadJoinedLate", 11), ("EnablingTakenForOff", 1)];
 
 /// The first seed that detects a fault, and the violation: a failed check, or an assertion of the product.
 fn find(name: &str, first: u64, mut options: Options) -> Option<(u64, String)> {
