@@ -8,9 +8,14 @@ use std::sync::LazyLock;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
+/// The exit code if signals end the process without a result.
+pub const EXIT_CODE: i32 = 130;
+/// This many signals end the process in any phase, also in one that does not wait for them.
+const SIGNALS_MAX: u32 = 3;
+
 static RECEIVED: LazyLock<watch::Sender<u32>> = LazyLock::new(|| watch::Sender::new(0));
 
-/// From now on the signals are counted, and do not end the process.
+/// From now on the signals are counted, and only the last of [`SIGNALS_MAX`] ends the process.
 pub fn listen() -> io::Result<()> {
     let runtime = crate::run::runtime()?;
     let (mut interrupt, mut terminate) = {
@@ -18,13 +23,14 @@ pub fn listen() -> io::Result<()> {
         (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?)
     };
     let count = async move {
-        loop {
+        for received in 1..=SIGNALS_MAX {
             tokio::select! {
                 _ = interrupt.recv() => {}
                 _ = terminate.recv() => {}
             }
-            RECEIVED.send_modify(|received| *received = received.saturating_add(1));
+            RECEIVED.send_replace(received);
         }
+        std::process::exit(EXIT_CODE);
     };
     std::thread::Builder::new().name("signals".into()).spawn(move || runtime.block_on(count)).map(drop)
 }
@@ -43,5 +49,5 @@ pub async fn nth(count: u32) {
 /// Returns at the next signal.
 pub async fn next() {
     let received = *RECEIVED.borrow();
-    nth(received.saturating_add(1)).await;
+    nth(received + 1).await;
 }

@@ -343,7 +343,7 @@ async fn stop_at_signal(shared: &Shared, is_live: bool) {
     if is_live {
         live::restore();
     }
-    std::process::exit(130);
+    std::process::exit(interrupt::EXIT_CODE);
 }
 
 /// Requests the routing table once a second, and sooner if an engine asks for it.

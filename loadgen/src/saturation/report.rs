@@ -57,7 +57,7 @@ pub fn outcome(trial: &Trial) -> String {
     }
 }
 
-/// Reasons to distrust the result: an interruption, and failed trials during which loadgen itself had a shortage.
+/// Reasons to distrust the result: an interruption, and failed trials with a shortage in loadgen itself.
 pub fn warnings(findings: &Findings) -> Vec<String> {
     let failed = findings.trials.iter().filter(|trial| trial.verdict.is_err());
     let lacking: Vec<&str> = failed.filter_map(|trial| trial.warning.as_deref()).collect();
