@@ -28,6 +28,8 @@ use crate::route::call::{Failure, FailureKind};
 
 /// How long [`Freshness::Preferred`] waits for the leader of the system group.
 const PREFERRED_WAIT_MAX: Duration = Duration::from_secs(1);
+/// The same for [`Freshness::Brief`]. It is a small part of the shortest TTL of a lease.
+const BRIEF_WAIT_MAX: Duration = Duration::from_millis(200);
 /// The time limit of one read.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause after a failed read, and between two checks of the deadlines.
@@ -42,6 +44,9 @@ const EARLY_MAX: Duration = Duration::from_millis(200);
 pub(in crate::edge) enum Freshness {
     /// The policy that the node has.
     Local,
+    /// Like `Preferred`, but the wait is shorter than an election. For renewals: leases keep expiring while
+    /// only the system group has no leader.
+    Brief,
     /// Like `Confirmed` if a leader answers soon, else like `Local`.
     Preferred,
     /// A policy with every change that was committed before the request arrived.
@@ -102,6 +107,7 @@ pub(in crate::edge) async fn wait_for_policy<E: Env, S: Store>(
     let wait = deadline.since(now);
     let settles_at = match freshness {
         Freshness::Local => now,
+        Freshness::Brief => now + BRIEF_WAIT_MAX.min(wait / 2),
         Freshness::Preferred => now + PREFERRED_WAIT_MAX.min(wait / 2),
         Freshness::Confirmed => Instant::MAX,
     };

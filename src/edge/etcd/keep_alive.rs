@@ -87,7 +87,7 @@ async fn next_batch<E: Env, S: Store>(call: &Call<'_, E, S>, messages: &mut Mess
     call.edge.access().renew(&call.caller);
     // `serve` checks the caller again before this task continues.
     if !leases.is_empty()
-        && let Err(status) = call.wait_for_policy(Freshness::Confirmed).await
+        && let Err(status) = call.wait_for_policy(Freshness::Brief).await
     {
         return Batch { end: Some(Err(status)), ..batch };
     }

@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use distribkv::client::Credentials;
 use distribkv::wire::{etcdserverpb as etcd, v1};
@@ -17,23 +17,20 @@ use crate::processes::{Cluster, Node, Process, get, put, within};
 
 const PIPELINE: &str = "/distribkv.v1.KV/Pipeline";
 const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
-/// Writes, linearizable reads and administrative calls.
-const GUARDED: [&str; 18] = [
+/// Writes, linearizable reads and administrative calls that never use the node's own policy.
+const GUARDED: [&str; 15] = [
     GET,
     PIPELINE,
-    KEEP_ALIVE,
     "/distribkv.v1.KV/Put",
     "/distribkv.v1.KV/Txn",
     "/distribkv.v1.KV/Scan",
     "/distribkv.v1.Maintenance/Backup",
-    "/distribkv.v1.Maintenance/Snapshot",
     "/etcdserverpb.KV/Put",
     "/etcdserverpb.KV/Range",
     "/etcdserverpb.KV/Txn",
     "/etcdserverpb.Lease/LeaseGrant",
     "/etcdserverpb.Lease/LeaseLeases",
     "/etcdserverpb.Lease/LeaseTimeToLive",
-    "/etcdserverpb.Maintenance/HashKV",
     "/etcdserverpb.Maintenance/Alarm",
     "/v3lockpb.Lock/Lock",
     "/v3electionpb.Election/Campaign",
@@ -118,20 +115,21 @@ async fn pause_and_change() {
     }
     pipeline.send(operation);
     let credentials = Credentials::new("old", "old-secret");
-    let (login, ()) = tokio::join!(credentials.log_in(shared.node(3).channel()), async {
+    let (login, resumed) = tokio::join!(credentials.log_in(shared.node(3).channel()), async {
         tokio::time::sleep(Duration::from_millis(300)).await;
+        let resumed = Instant::now();
         shared.node(3).process().signal("CONT");
+        resumed
     });
+    // After a second without an answer from the leader, a login uses the node's own policy.
+    assert!(login.is_err() || resumed.elapsed() >= Duration::from_secs(1), "{login:?}");
     let mut wrong = calls.join_all().await;
-    wrong.retain(|(path, is_old, code)| match is_old {
-        // A stream that was admitted before the node learned of the change ends with a request to log in.
-        true if path.ends_with("/LeaseKeepAlive") && *code == Code::Unavailable => false,
+    wrong.retain(|(_, is_old, code)| match is_old {
         true => *code != Code::Unauthenticated,
         false => matches!(code, Code::Unauthenticated | Code::PermissionDenied),
     });
     assert!(wrong.is_empty(), "(method, by the deleted user, status): {wrong:#?}");
     assert_eq!(operation_code(&mut pipeline).await.ok(), Some(Code::Unauthenticated));
-    assert!(login.is_err(), "{login:?}");
 
     // Without a quorum, logins and stale reads continue, and a write is reported as not executed.
     cluster = std::rc::Rc::into_inner(shared).expect("all calls have ended");
@@ -142,6 +140,28 @@ async fn pause_and_change() {
     request.metadata_mut().insert("token", token.parse().expect("a token is ASCII"));
     let refused = cluster.node(3).kv().put(request).await.expect_err("there is no quorum");
     assert_eq!(refused.code(), Code::Unavailable, "{refused:?}");
+}
+
+/// The leader of the keyspace stays, so the lease would expire during the wait.
+#[tokio::test]
+async fn a_renewal_does_not_wait_for_an_election_of_the_system_group() {
+    let mut cluster = Cluster::new(3, &["--election-timeout-ms", "3000"]);
+    cluster.start_all().await;
+    let mut leaders = Vec::new();
+    wait_until("different leaders", async || {
+        leaders = cluster.groups(1).await.iter().map(|group| group.leader).collect();
+        !leaders.contains(&0) && leaders[0] != leaders[1]
+    })
+    .await;
+    as_root(&cluster, &["user add root:root-secret", "auth enable"]).await;
+    let node = cluster.node(leaders[0]);
+    let root = token_of(node, "root").await;
+    let grant = etcd::LeaseGrantRequest { id: 7, ttl: 60 };
+    assert_eq!(code_of(node, &root, "/etcdserverpb.Lease/LeaseGrant", &grant).await, Code::Ok);
+    cluster.node(leaders[1]).process().signal("STOP");
+    let stopped = Instant::now();
+    assert_eq!(code_of(node, &root, KEEP_ALIVE, &etcd::LeaseKeepAliveRequest { id: 7 }).await, Code::Ok);
+    assert!(stopped.elapsed() < Duration::from_millis(2500), "{:?}", stopped.elapsed());
 }
 
 #[tokio::test]

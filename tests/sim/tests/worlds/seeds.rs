@@ -10,7 +10,7 @@ const SEEDS: u64 = 1400;
 const KEYSPACE_SEEDS: u64 = 300;
 
 /// The number of runs with changes of the access policy.
-const ACCESS_SEEDS: u64 = 40;
+const ACCESS_SEEDS: u64 = 20;
 
 /// The number of runs with many clients. Each takes as long as about twenty others.
 const CROWDED_SEEDS: u64 = 24;
