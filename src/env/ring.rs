@@ -45,9 +45,9 @@ const READ_BYTES_MAX: usize = 1 << 20;
 /// resolution of each peer.
 const BLOCKING_THREADS_MAX: usize = 512;
 
-/// How long an idle thread for blocking calls is kept. It is a day, because a node under load might not be
-/// allowed to start new threads.
-const BLOCKING_THREAD_IDLE_MAX: Duration = Duration::from_secs(24 * 3600);
+/// How long an idle thread for blocking calls is kept: a century. A node under load might not be allowed to
+/// start new threads. A call then waits for an existing one, but tokio panics if there is none.
+const BLOCKING_THREAD_IDLE_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
 /// The environment of one executor. It is created and used on the executor's own thread.
 #[derive(Clone)]
