@@ -153,7 +153,8 @@ async fn import_continues_above_the_source_and_is_compacted_there() {
     let resumed = WatchCreateRequest { key: "k".into(), start_revision: 22, ..Default::default() };
     let mut early = target.watch(resumed).await.expect("a watch");
     let revision = kvctl.json(&format!("import-etcd {address}"))["revision"].as_i64().expect("a number");
-    assert!(revision > 21 + (1 << 40), "the source is at revision 21, the target at {revision}");
+    assert!(revision > 21 + (1 << 32), "the source is at revision 21, the target at {revision}");
+    assert!(revision < 1 << 40, "a restore of an earlier backup would continue below {revision}");
     let ended = tokio::time::timeout(WAIT_MAX, early.next()).await.expect("the watcher is cancelled");
     assert!(matches!(ended, Err(WatchError::Compacted { .. })), "{ended:?}");
 
@@ -165,7 +166,7 @@ async fn import_continues_above_the_source_and_is_compacted_there() {
         let keyspace = connect(&node.address);
         let found = keyspace.get("k").await.expect("a range");
         assert_eq!(found.header.map(|header| header.revision), Some(revision));
-        assert!(found.kvs[0].mod_revision > 1 << 40, "{found:?}");
+        assert!(found.kvs[0].mod_revision > 1 << 32, "{found:?}");
         let older = keyspace.range(RangeRequest { revision: revision - 1, ..all_keys() }).await;
         assert!(older.is_err_and(|error| error.to_string().contains("compacted")));
     }

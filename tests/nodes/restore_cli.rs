@@ -210,6 +210,8 @@ async fn a_node_with_peers_refuses_to_repeat_a_restore_that_may_have_had_clients
             cluster.wipe(id);
             let refused = cluster.restore_node(id, &from, &[]).await;
             refused.assert_error(2, &["every node with --attempt 2", "Nothing was restored"]);
+            let renamed = cluster.restore_node(id, &from, &["--cluster-name", "other"]).await;
+            renamed.assert_error(2, &["was restored before"]);
             cluster.restore_node(id, &from, &["--attempt", "2"]).await.assert_prints(&["restored: cluster"]);
         }
         cluster.start_all().await;

@@ -198,9 +198,11 @@ impl Import {
 
 /// The distance of the target's revisions from the source's. It grows by 1000 a second, so that a repeated
 /// import into a new cluster also starts above the revisions that the first one has issued at a lower rate.
+/// It stays below the distance of a restore, so that a backup from before the import continues above it.
 fn revision_gap() -> i64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    now.as_millis().max(AHEAD.into()).try_into().unwrap_or(i64::MAX)
+    let start_of_2026 = UNIX_EPOCH + Duration::from_secs(1_767_225_600);
+    let since = SystemTime::now().duration_since(start_of_2026).unwrap_or_default();
+    since.as_millis().clamp(1 << 32, (AHEAD / 2).into()).try_into().expect("it is clamped")
 }
 
 fn all_keys() -> pb::RangeRequest {

@@ -9,7 +9,7 @@
 //! |---|---|
 //! | none is recorded | attempt 1, and a note: the record lacks restores from other copies of the source |
 //! | the new cluster has one node | the next attempt |
-//! | it has several nodes, and this one was restored | refused: the other nodes may have other records |
+//! | it has several nodes; this one or another cluster was restored | refused: the nodes' records may differ |
 //!
 //! Invariants:
 //! - In a cluster of several nodes the record never changes the attempt, so all nodes get the same state.
@@ -110,14 +110,16 @@ impl History {
             return Ok(next);
         }
         let (cluster, node) = (cluster_hash(settings), settings.node.id);
-        let Some(own) = earlier.iter().rfind(|entry| (entry.cluster, entry.node) == (cluster, node)) else {
+        // The other nodes of this cluster may belong to the restore that is in progress.
+        let Some(own) = earlier.iter().rfind(|entry| entry.cluster != cluster || entry.node == node) else {
             return Ok(1);
         };
         Err(Exit::Usage(format!(
-            "node {node} was restored before, into {}, according to {}. If clients have used that cluster, \
-             restore every node with --attempt {next}, or their revisions go back. If you only repeat this \
-             node's part of a restore, pass the --attempt of the other nodes, which is 1 if they had none. \
-             Nothing was restored",
+            "node {} was restored before, into {}, according to {}. Restore every node with --attempt \
+             {next}, so that revisions do not go back for the clients of that cluster. If you only repeat \
+             this node's part of a restore, pass the --attempt of the other nodes, which is 1 if they had \
+             none. Nothing was restored",
+            own.node,
             own.dir.display(),
             path.display()
         )))
