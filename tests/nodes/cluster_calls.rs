@@ -16,6 +16,7 @@ use v1::operation::Operation as Op;
 use v1::operation_result::Result as OpResult;
 use v1::pipeline_response::Outcome;
 
+use crate::processes::etcd::wait_until;
 use crate::processes::{self, Cluster, Node, SHARDS, WAIT_MAX, error_of, get, key_of, put, within};
 
 fn append(key: &str, value: &str) -> v1::AppendRequest {
@@ -377,9 +378,10 @@ async fn health_is_serving_only_with_a_quorum() {
     let mut cluster = Cluster::quick(3).await;
     let names = ["", "distribkv.v1.KV", "distribkv.v1.Session", "distribkv.v1.Cluster", "shard/0", "shard/7"];
     for node in &cluster.nodes {
+        // After the start, a group has no leader for a moment while the leaderships are balanced.
         for name in names {
-            let answer = node.health().check(service(name)).await.expect("the service is known");
-            assert_eq!(answer.into_inner().status(), ServingStatus::Serving, "{name:?} of node {}", node.id);
+            let check = async || node.health().check(service(name)).await.expect("the service is known");
+            wait_until(name, async || check().await.into_inner().status() == ServingStatus::Serving).await;
         }
         for name in ["nobody", "shard/8", "shard/x", "distribkv.v1.kv"] {
             let status = node.health().check(service(name)).await.expect_err("the service is unknown");
@@ -392,10 +394,13 @@ async fn health_is_serving_only_with_a_quorum() {
                 .into_inner();
             until(&mut watch, ServingStatus::ServiceUnknown).await;
         }
-        let list =
-            node.health().list(HealthListRequest {}).await.expect("the call succeeds").into_inner().statuses;
-        assert!(names.iter().all(|name| list.contains_key(*name)), "{:?}", list.keys());
-        assert!(list.values().all(|one| one.status() == ServingStatus::Serving));
+        wait_until("all services serve", async || {
+            let answer = node.health().list(HealthListRequest {}).await.expect("the call succeeds");
+            let list = answer.into_inner().statuses;
+            assert!(names.iter().all(|name| list.contains_key(*name)), "{:?}", list.keys());
+            list.values().all(|one| one.status() == ServingStatus::Serving)
+        })
+        .await;
     }
     let mut health = cluster.node(1).health();
     let mut node = health.watch(service("")).await.expect("the service is known").into_inner();
