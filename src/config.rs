@@ -167,6 +167,9 @@ pub struct Node {
     /// preparation stops when less than a quarter of that memory is free. 0 (off) to 512 MiB. Default 128
     /// MiB.
     pub heap_ready_bytes: u64,
+    /// The memory from which the limits for clients follow, such as the size of an answer. At least 64 MiB.
+    /// Default 0: the memory of the host, or the limit of the cgroup.
+    pub memory_bytes: u64,
     /// Bytes of disk space to keep free, in addition to the node's own reserve (a second copy of its largest
     /// table, the changes that no table holds yet, and two segments for each lane). Below this limit,
     /// requests that grow the data are refused. 0 to 1 TiB. Default 0.
@@ -269,6 +272,7 @@ impl Default for Node {
             auto_compaction_retention: "0".into(),
             block_cache_bytes: 128 << 20,
             heap_ready_bytes: 128 << 20,
+            memory_bytes: 0,
             disk_reserve_bytes: 0,
             scrub_bytes_per_s: 4 << 20,
             scrub_interval_s: 3600,
@@ -493,6 +497,9 @@ impl Node {
         check_range("heap_ready_bytes", self.heap_ready_bytes, 0, 512 << 20)?;
         check_range("disk_reserve_bytes", self.disk_reserve_bytes, 0, 1 << 40)?;
         check_range("scrub_bytes_per_s", self.scrub_bytes_per_s, 0, 1 << 30)?;
+        if self.memory_bytes != 0 {
+            check_range("memory_bytes", self.memory_bytes, 64 << 20, 1 << 50)?;
+        }
         check_range("auth_token_ttl_s", self.auth_token_ttl_s, 1, 31_536_000)?;
         check_range("scrub_interval_s", self.scrub_interval_s, 1, 31_536_000)?;
         check_range("calls_max", self.calls_max, 16, 16_384)?;

@@ -79,7 +79,12 @@ impl<E: Env, S: Store> Edge<E, S> {
         if memory.is_tight() {
             self.inner.half_closed.evict(budget.connection_id());
         }
-        if memory.try_grow(bytes) { Ok(budget.of_pool(memory)) } else { Err(no_memory()) }
+        if memory.try_grow(bytes) {
+            return Ok(budget.of_pool(memory));
+        }
+        // The watchers and waiting locks of a client must not make its leases expire.
+        let is_renewal = matches!(method, Method::Etcd(EtcdMethod::LeaseKeepAlive));
+        is_renewal.then(|| budget.try_reserve_spare(bytes)).flatten().ok_or_else(no_memory)
     }
 
     /// Moves a request that a long-lived call keeps from the bytes in flight to the pool.

@@ -86,11 +86,14 @@ impl<E: Env, S: Store> Edge<E, S> {
     /// An empty allocation for a call on the connection with this budget.
     pub(super) fn allocation(&self, pool: &Pool, budget: &Budget, caller: &Caller) -> Allocation {
         let mut client = Holder::Host(caller.client().address);
-        // A caller that is no user counts as its host. The call checks its permissions itself.
-        let _ = self.access().check(caller, |rights| {
+        let checked = self.access().check(caller, |rights| {
             client = Holder::User(rights.name().into());
             Ok(())
         });
+        // With access control on, all callers without a login share one part, however many hosts they have.
+        if checked.is_err() {
+            client = Holder::Host(None);
+        }
         pool.open(budget.connection_id(), client)
     }
 }

@@ -112,7 +112,8 @@ pub fn run(
     let (sender, results) = mpsc::channel();
     options.starting.0.store(placements.len(), Ordering::SeqCst);
     let access = NodeAccess::new(Duration::from_secs(node.settings.node.auth_token_ttl_s));
-    let memory = ClientMemory::of_node(cgroup::memory_bytes(), placements.len());
+    let memory_bytes = Some(node.settings.node.memory_bytes).filter(|bytes| *bytes > 0);
+    let memory = ClientMemory::of_node(memory_bytes.unwrap_or_else(cgroup::memory_bytes), placements.len());
     let shared = Arc::new(Shared { node: Arc::new(node), options, access, memory, results: sender });
     let threads = start_cores(&shared, placements, listeners, stop_signal)?;
     // The first error ends the node.

@@ -30,6 +30,13 @@ async fn small_node(test: &str) -> Option<(Cluster, Cgroup)> {
     Some((cluster, cgroup))
 }
 
+/// One node with the same limits for clients, from its settings.
+async fn node_with_small_limits() -> Cluster {
+    let mut cluster = Cluster::with_small_files(1, &format!("memory_bytes = {MEMORY_BYTES}\n"), &[]);
+    cluster.start_all().await;
+    cluster
+}
+
 fn txn(ops: impl IntoIterator<Item = Op>) -> pb::TxnRequest {
     let success = ops.into_iter().map(|op| pb::RequestOp { request: Some(op) }).collect();
     pb::TxnRequest { success, ..Default::default() }
@@ -140,8 +147,8 @@ async fn watchers(
 
 #[tokio::test]
 async fn the_watchers_of_one_user_leave_room_for_others() {
-    let Some(small) = small_node("watchers").await else { return };
-    let node = small.0.node(1);
+    let cluster = node_with_small_limits().await;
+    let node = cluster.node(1);
     let (tokens, channels) = (two_users(node).await, [(); 3].map(|()| node.channel()));
     let mut open = Vec::new();
     for (channel, count) in channels.iter().zip([600, 200]) {
@@ -160,6 +167,11 @@ async fn the_watchers_of_one_user_leave_room_for_others() {
     wait_for_metric(node, REFUSALS, |refusals| refusals > 0.0).await;
     let put = with_token(&tokens[0], put("k", "v"));
     KvClient::new(channels[0].clone()).put(put).await.expect("short calls are still served");
+    let renewal = with_token(&tokens[0], stream::once(pb::LeaseKeepAliveRequest { id: 1 }));
+    let renewed = pb::lease_client::LeaseClient::new(channels[0].clone()).lease_keep_alive(renewal).await;
+    assert!(
+        renewed.expect("so are renewals").into_inner().message().await.is_ok_and(|answer| answer.is_some())
+    );
 }
 
 #[tokio::test]

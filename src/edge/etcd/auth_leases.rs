@@ -4,7 +4,9 @@
 //! ranges in its entry, so no key can be attached between the check and the command.
 
 use super::call::Call;
+use super::{error, large_reads};
 use crate::auth::Action;
+use crate::edge::budget::Reservation;
 use crate::edge::status::Status;
 use crate::edge::store::Store;
 use crate::env::Env;
@@ -41,6 +43,21 @@ pub(super) fn authorize<E: Env, S: Store>(
         Ok(())
     })?;
     Ok(writable)
+}
+
+/// Reserves the memory for a large set and its copies, while its command is under way.
+pub(super) fn reserve<E: Env, S: Store>(
+    call: &Call<'_, E, S>,
+    writable: Option<&KeySet>,
+) -> Result<Option<Reservation>, Status> {
+    /// The memory of a span in the set, in its copy for a retry, and in the entry.
+    const SPAN_BYTES: usize = 256;
+    /// The memory of every call covers this many spans.
+    const SPANS_FREE: usize = 16;
+    let spans = writable.map(|keys| keys.spans().len()).filter(|spans| *spans > SPANS_FREE);
+    let reserve =
+        |spans| large_reads::try_reserve(call, spans * SPAN_BYTES).ok_or_else(error::too_many_requests);
+    spans.map(reserve).transpose()
 }
 
 /// Checks an action on the keys that some leases have on this node's replica.

@@ -180,6 +180,7 @@ impl<E: Env, S: Store> Call<'_, E, S> {
             self.confirm().await?;
         }
         let writable = auth_leases::authorize(self, &command)?;
+        let _memory = auth_leases::reserve(self, writable.as_ref())?;
         let outcome = self.edge.keyspace().change_within(command, writable, self.due()).await;
         outcome.map_err(|error| self.status_of(&error))
     }

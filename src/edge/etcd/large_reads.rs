@@ -47,9 +47,13 @@ pub(super) async fn repeat<E: Env, S: Store>(
     while limit < limit_max {
         let expected = usize::try_from(estimate.saturating_add(estimate / 4)).unwrap_or(usize::MAX);
         let [wanted, least] = [GROWTH, GROWTH_MIN].map(|growth| expected.max(limit * growth).min(limit_max));
+        // The highest limit needs an empty pool, which a busy node may never have. A lower one may be enough.
+        let lower =
+            Some(expected.max(limit + limit / 2)).filter(|lower| least == limit_max && *lower < least);
+        let if_free = |limit: usize| Some((limit, try_reserve(call, limit * MEMORY_PER_WEIGHT)?));
         let mut reserved;
-        (limit, reserved) = match try_reserve(call, wanted * MEMORY_PER_WEIGHT) {
-            Some(free) => (wanted, free),
+        (limit, reserved) = match if_free(wanted).or_else(|| if_free(lower?)) {
+            Some(free) => free,
             None => (least, reserve(call, least * MEMORY_PER_WEIGHT).await?),
         };
         if let Query::Range { bytes_max, .. } | Query::Txn { bytes_max, .. } = &mut query {

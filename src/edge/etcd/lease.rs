@@ -93,7 +93,7 @@ async fn time_to_live<E: Env, S: Store>(
         // A caller without the permission must not cause a list. Later keys are checked in the list.
         auth_leases::check(call, Action::Read, &[lease]).await?;
         let _memory = large_reads::reserve_for_list(call).await?;
-        let listed = keyspace.read(Query::LeaseKeys(lease), Consistency::Linearizable, due).await;
+        let listed = keyspace.read(Query::LeaseKeys(lease), Consistency::Linearizable, call.due()).await;
         keys = match listed.map(|served| served.value) {
             Ok(Answer::LeaseKeys(keys)) => keys,
             Ok(_) => return Err(error::mismatch()),
