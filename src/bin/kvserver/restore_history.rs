@@ -9,7 +9,7 @@
 //! |---|---|
 //! | none is recorded | attempt 1, and a note: the record lacks restores from other copies of the source |
 //! | the new cluster has one node | the next attempt |
-//! | it has several nodes; this one or another cluster was restored | refused: the nodes' records may differ |
+//! | it has several nodes; this one or another cluster was restored | refused: the records may differ |
 //!
 //! Invariants:
 //! - In a cluster of several nodes the record never changes the attempt, so all nodes get the same state.

@@ -4,7 +4,7 @@
 //! ranges in its entry, so no key can be attached between the check and the command.
 
 use super::call::Call;
-use super::{error, large_reads};
+use super::error;
 use crate::auth::Action;
 use crate::edge::budget::Reservation;
 use crate::edge::status::Status;
@@ -55,8 +55,7 @@ pub(super) fn reserve<E: Env, S: Store>(
     /// The memory of every call covers this many spans.
     const SPANS_FREE: usize = 16;
     let spans = writable.map(|keys| keys.spans().len()).filter(|spans| *spans > SPANS_FREE);
-    let reserve =
-        |spans| large_reads::try_reserve(call, spans * SPAN_BYTES).ok_or_else(error::too_many_requests);
+    let reserve = |spans| call.budget.try_reserve(spans * SPAN_BYTES).ok_or_else(error::too_many_requests);
     spans.map(reserve).transpose()
 }
 
