@@ -23,6 +23,7 @@ use super::Edge;
 use super::access::{self, AccessError, Caller};
 use super::budget::{Budget, Reservation};
 use super::counters::Row;
+use super::etcd::method::{AuthCall, EtcdMethod};
 use super::etcd::{self, call::Call};
 use super::frame::{Deframer, Encoding, Messages, ReadError};
 use super::grpc_metadata::{self, HeaderError};
@@ -186,8 +187,10 @@ fn check<E: Env, S: Store>(
     if timeout.is_some_and(|timeout| timeout.is_zero()) {
         return Err(HeaderError::Grpc(Status::deadline_exceeded()));
     }
-    if let Method::Etcd(_) = method {
-        if fields.requires_leader && edge.keyspace().leader().leader.is_none() {
+    if let Method::Etcd(call) = method {
+        // A Go client logs in with the metadata of the watch that it resumes, and gives up if that fails.
+        let is_login = matches!(call, EtcdMethod::Auth(AuthCall::Authenticate));
+        if fields.requires_leader && !is_login && edge.keyspace().leader().leader.is_none() {
             return Err(HeaderError::Grpc(etcd::error::no_leader()));
         }
         // Watches, keep-alives and locks may last for days. The client enforces such a deadline itself.

@@ -140,6 +140,22 @@ async fn pause_and_change() {
     request.metadata_mut().insert("token", token.parse().expect("a token is ASCII"));
     let refused = cluster.node(3).kv().put(request).await.expect_err("there is no quorum");
     assert_eq!(refused.code(), Code::Unavailable, "{refused:?}");
+
+    let has_no_leader = async || {
+        let read =
+            crate::processes::etcd::kv(cluster.node(3)).range(requiring_leader(Default::default())).await;
+        read.is_err_and(|status| status.message().contains("no leader"))
+    };
+    wait_until("the loss of the leader", has_no_leader).await;
+    let login = etcd::AuthenticateRequest { name: "new".into(), password: "new-secret".into() };
+    let mut auth = etcd::auth_client::AuthClient::new(cluster.node(3).channel());
+    auth.authenticate(requiring_leader(login)).await.expect("a login ignores hasleader");
+}
+
+fn requiring_leader<T>(message: T) -> tonic::Request<T> {
+    let mut request = tonic::Request::new(message);
+    request.metadata_mut().insert("hasleader", "true".parse().expect("ASCII"));
+    request
 }
 
 /// The leader of the keyspace stays, so the lease would expire during the wait.
