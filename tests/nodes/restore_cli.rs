@@ -186,6 +186,8 @@ async fn a_single_node_continues_above_its_earlier_restores() {
     seen.push(restore_and_write(&mut cluster, &old).await);
     let levels: Vec<_> = seen.iter().map(|(native, ordered)| (native >> 40, ordered >> 40)).collect();
     assert_eq!(levels, [(1, 1), (2, 2), (3, 3), (4, 4)]);
+    let repeated = cluster.restore_node(1, &old, &["--attempt", "4"]).await;
+    repeated.assert_prints(&["warning: attempt 4 was restored before"]);
 
     let piped = restore_piped(&cluster, &fs::read(&old).expect("it exists"), &cluster.dir().join("piped"));
     assert_fails(&piped, 0, &["from a pipe are not recorded", "--attempt 2"]);

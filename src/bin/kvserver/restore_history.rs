@@ -95,16 +95,23 @@ impl History {
         Self { file: record_beside(dir), source: identity_hash(dir).unwrap_or(0), ..Self::default() }
     }
 
-    /// The attempt of a restore without `--attempt`.
-    pub fn default_attempt(&self, settings: &Settings) -> Result<u64, Exit> {
-        let Some(path) = &self.file else { return Ok(1) };
-        let mut earlier = options().open(path).and_then(|file| lock_and_read(&file)).unwrap_or_default();
+    /// The recorded restores that may have had clients, and the highest of their attempts.
+    fn earlier(&self) -> (Vec<Entry>, u64) {
+        let file = self.file.as_ref().and_then(|path| options().open(path).ok());
+        let mut earlier = file.and_then(|file| lock_and_read(&file).ok()).unwrap_or_default();
         earlier.retain(|entry| {
             let is_later =
                 entry.source == self.source || self.made_ms.is_some_and(|made| entry.at_ms >= made);
             is_later && entry.level > self.level && !entry.was_never_started()
         });
         let highest = earlier.iter().map(|entry| entry.level - self.level).max().unwrap_or(0);
+        (earlier, highest)
+    }
+
+    /// The attempt of a restore without `--attempt`.
+    pub fn default_attempt(&self, settings: &Settings) -> Result<u64, Exit> {
+        let Some(path) = &self.file else { return Ok(1) };
+        let (earlier, highest) = self.earlier();
         let next = highest.saturating_add(1).min(ATTEMPTS_MAX);
         if settings.cluster.peers.len() == 1 {
             return Ok(next);
@@ -125,8 +132,17 @@ impl History {
         )))
     }
 
-    /// Records a finished restore. Prints what the operator has to check, unless `--attempt` was given.
+    /// Records a finished restore. Prints what the operator has to check.
     pub fn finish(&self, settings: &Settings, attempt: u64, is_given: bool, out: &Output) {
+        let (_, highest) = self.earlier();
+        // In a larger cluster, the same attempt may belong to another node of this restore.
+        if is_given && (attempt < highest || (attempt == highest && settings.cluster.peers.len() == 1)) {
+            let text = format!(
+                "kvserver restore: warning: attempt {highest} was restored before. If clients have used it, \
+                 their revisions go back: then do not start this node, and restore with a higher --attempt"
+            );
+            out.last_line(Event::warn("attempt_used", &text).with("attempt", attempt));
+        }
         let known = match self.file.as_deref().map(|path| (path.display(), self.add(path, settings, attempt)))
         {
             Some((path, Ok(()))) => format!("This node knows only the restores in {path}"),
@@ -136,7 +152,7 @@ impl History {
         let advice = match attempt {
             ATTEMPTS_MAX => "There is no higher one: if it was used before, restart all clients".to_owned(),
             _ => format!(
-                "If clients have used a restore that it does not know, of this source or a newer one, their \
+                "If clients have used an unrecorded restore of this source or a newer one, their \
                  revisions go back: then do not start this node, and restore every node with --attempt {} or \
                  higher",
                 attempt + 1
