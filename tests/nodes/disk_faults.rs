@@ -50,7 +50,9 @@ async fn fail_disk_under_load(disk: &Disk, inject_fault: fn(&Disk, &Cluster), ca
     let mut process = cluster.nodes[0].process.take().expect("the process was started");
     let exit = process.wait_for_exit().await;
     let lane = cluster.node(1).data_dir.join("lane-");
-    exit.assert_error(18, &["writing a batch to", &lane.to_string_lossy(), "seg-", " at byte ", cause]);
+    // The next segment may still be preallocated in the background, and that write can fail first.
+    let write = if exit.output.contains("uncertain: preparing") { "preparing" } else { "writing a batch to" };
+    exit.assert_error(18, &[write, &lane.to_string_lossy(), "seg-", " at byte ", cause]);
     load.wait_for_writes(500).await;
     assert!(
         cluster.leaders(2).await.iter().all(|leader| *leader != 1),
