@@ -25,18 +25,19 @@ use criterion::measurement::WallTime;
 use criterion::{
     BatchSize, BenchmarkGroup, BenchmarkId, Criterion, Throughput, criterion_group, criterion_main,
 };
-use distribkv::edge::{Encoding, RequestBounds, answer_of, requests_of};
 use distribkv::host::frame;
-use distribkv::ids::{ClusterId, CoreId, Index, LaneId, NodeId, Revision, ShardId, Term};
-use distribkv::kv::{Answer, Command, KeyValue, Limits, QueryAnswer};
-use distribkv::log::batch::{
+use distribkv_base::ids::{ClusterId, CoreId, Index, LaneId, NodeId, Revision, ShardId, Term};
+use distribkv_client::wire::v1;
+use distribkv_edge::{Encoding, RequestBounds, answer_of, requests_of};
+use distribkv_log::format::batch::{
     BATCH_HEADER_BYTES, Batch, BatchBuilder, BatchHeader, BatchSequence, Chain, Place, SegmentId, batch_bytes,
 };
-use distribkv::log::record::{Record, RecordError, entry_bytes};
-use distribkv::raft::{self, Entry, Message, Voice};
-use distribkv::route::call::{Answered, Body, Request};
-use distribkv::route::parcel::{Call, CallId, Parcel};
-use distribkv::wire::v1;
+use distribkv_log::format::record::{Record, RecordError, entry_bytes};
+use distribkv_raft::{self as raft, Entry, Message, Voice};
+use distribkv_shard::route::call::{Answered, Body, Request};
+use distribkv_shard::route::parcel::{Call, CallId, Parcel};
+use distribkv_state::kv::{Answer, Command, KeyValue, Limits, QueryAnswer};
+
 use inputs::{KEY_BYTES, Numbers, VALUE_BYTES, put_command};
 
 #[global_allocator]

@@ -28,12 +28,14 @@ use criterion::measurement::WallTime;
 use criterion::{
     BatchSize, BenchmarkGroup, Criterion, SamplingMode, Throughput, criterion_group, criterion_main,
 };
-use distribkv::ids::{Sequence, SessionId, ShardId, Term};
-use distribkv::kv::table::{Block, BlockHandle, Footer, PAGE_BYTES, TableIndex};
-use distribkv::kv::{
-    Answer, Base, BlockSource, Command, Config, Limits, Merge, MergeStep, Query, QueryAnswer, RequestId,
-    Resolved, ScanKeys, ScanRun, State, Write,
+use distribkv_base::ids::{Sequence, SessionId, ShardId, Term};
+use distribkv_state::engine::table::{Block, BlockHandle, Footer, PAGE_BYTES, TableIndex};
+use distribkv_state::engine::{BlockSource, Merge, MergeStep};
+use distribkv_state::kv::{
+    Answer, Base, Command, Config, Limits, Query, QueryAnswer, RequestId, Resolved, ScanKeys, ScanRun, State,
+    Write,
 };
+
 use inputs::{Numbers, VALUE_BYTES, keys, put, put_command};
 
 #[global_allocator]

@@ -41,14 +41,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Parser;
-use distribkv::env::executor::{CorePlacement, ExecutorOptions, start_executor};
-use distribkv::env::ring::RingEnv;
-use distribkv::env::signal::{AnswerSender, answer};
-use distribkv::env::{BLOCK_BYTES, Env, File, Instant, OpenMode};
-use distribkv::ids::{Index, LaneId, ShardId, Term};
-use distribkv::log::{Append, Lane, LaneConfig};
-use distribkv::planted::Planted;
-use distribkv::raft::Entry;
+use distribkv_base::ids::{Index, LaneId, ShardId, Term};
+use distribkv_base::planted::Planted;
+use distribkv_env::executor::{CorePlacement, ExecutorOptions, start_executor};
+use distribkv_env::ring::RingEnv;
+use distribkv_env::signal::{AnswerSender, answer};
+use distribkv_env::{BLOCK_BYTES, Env, File, Instant, OpenMode};
+use distribkv_log::{Append, Lane, LaneConfig};
+use distribkv_raft::Entry;
 
 /// Measures the throughput of a lane's log.
 #[derive(Clone, Debug, Parser)]
@@ -296,7 +296,7 @@ fn config(batch_bytes_max: usize) -> LaneConfig {
         queue_bytes_max: 64 << 20,
         seal_after: Duration::from_millis(10),
         was_there: false,
-        damage: distribkv::log::OnDamage::Stop,
+        damage: distribkv_log::OnDamage::Stop,
         planted: Planted::NONE,
     }
 }

@@ -17,13 +17,11 @@ mod inputs;
 
 use bytes::Bytes;
 use clap::Parser;
-use distribkv::ids::ShardId;
-use distribkv::kv::{Base, Command, Config, Limits, State};
-use inputs::{KEY_BYTES, Numbers, put_command};
+use distribkv_base::ids::ShardId;
+use distribkv_env::os::heap;
+use distribkv_state::kv::{Base, Command, Config, Limits, State};
 
-#[path = "../src/env/os/heap.rs"]
-#[allow(dead_code, unused_imports, reason = "only `kvserver` uses the whole module and runs its tests")]
-mod heap;
+use inputs::{KEY_BYTES, Numbers, put_command};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

@@ -24,9 +24,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use clap::Parser;
-use distribkv::env::os::map::Mapping;
-use distribkv::env::ring::RingEnv;
-use distribkv::env::{Env, File, MapOptions, OpenMode};
+use distribkv_env::os::map::Mapping;
+use distribkv_env::ring::RingEnv;
+use distribkv_env::{Env, File, MapOptions, OpenMode};
 
 /// Measures the delay of timers during page faults and during direct reads.
 #[derive(Clone, Debug, Parser)]

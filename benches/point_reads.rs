@@ -22,18 +22,18 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Parser;
-use distribkv::env::Env;
-use distribkv::env::ring::RingEnv;
-use distribkv::env::signal::answer;
-use distribkv::ids::{CoreId, LaneId, NodeId, ShardId};
-use distribkv::kv::{self, Command, Previous, Query, QueryAnswer, Write};
-use distribkv::log::{Lane, LaneConfig, OnDamage};
-use distribkv::planted::Planted;
-use distribkv::raft::{ReadMode, Recovered};
-use distribkv::route::call::{Body, Consistency, Request};
-use distribkv::route::place::{Layout, Place};
-use distribkv::shard::{AutoCompaction, Config, Limits, ReplicaStart, Runner, Scrub, StartTable, Times};
-use distribkv::tables::{NodePermits, Permits, Snapshots};
+use distribkv_base::ids::{CoreId, LaneId, NodeId, ShardId};
+use distribkv_base::planted::Planted;
+use distribkv_env::Env;
+use distribkv_env::ring::RingEnv;
+use distribkv_env::signal::answer;
+use distribkv_log::{Lane, LaneConfig, OnDamage};
+use distribkv_raft::{ReadMode, Recovered};
+use distribkv_shard::route::call::{Body, Consistency, Request};
+use distribkv_shard::route::place::{Layout, Place};
+use distribkv_shard::tables::{NodePermits, Permits, Snapshots};
+use distribkv_shard::{AutoCompaction, Config, Limits, ReplicaStart, Runner, Scrub, StartTable, Times};
+use distribkv_state::kv::{self, Command, Previous, Query, QueryAnswer, Write};
 
 /// Measures reads from a memtable and from a table.
 #[derive(Clone, Debug, Parser)]

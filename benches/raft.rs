@@ -21,8 +21,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
-use distribkv::ids::{Index, NodeId};
-use distribkv::raft::{Config, Message, Raft, Recovered, Role};
+use distribkv_base::ids::{Index, NodeId};
+use distribkv_raft::{Config, Message, Raft, Recovered, Role};
+
 use inputs::{KEY_BYTES, Numbers, VALUE_BYTES};
 
 #[global_allocator]

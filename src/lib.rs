@@ -118,28 +118,14 @@
 //!   linearizability. It must also detect a set of classic bugs that are built in on purpose.
 //! - Process tests kill real nodes under load.
 
-pub mod ids;
-pub mod planted;
-pub mod env;
-pub mod metrics;
-pub mod raft;
-pub mod kv;
-pub mod mvcc;
-pub mod auth;
-pub mod log;
-pub mod route;
-pub mod machine;
-pub mod tables;
-pub mod shard;
-pub mod admission;
-pub mod inspect;
-pub mod host;
-pub mod tls;
-pub mod http2;
-pub mod edge;
-pub mod wire;
-pub mod client;
-pub mod config;
+#[doc(hidden)]
 pub mod flags;
-pub mod input;
+#[doc(hidden)]
+pub mod host;
+#[doc(hidden)]
+pub mod inspect;
+#[doc(hidden)]
 pub mod tune;
+mod released;
+
+pub use released::*;

@@ -1,7 +1,7 @@
 //! Deterministic inputs of the benchmarks: a seed gives the same keys and values in every run.
 
 use bytes::Bytes;
-use distribkv::kv::{Command, Previous, Write};
+use distribkv_state::kv::{Command, Previous, Write};
 
 pub const KEY_BYTES: usize = 16;
 

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::ExitCode;
 
-use distribkv::env::executor::{CorePlacement, ExecutorOptions, start_executor};
+use distribkv_env::executor::{CorePlacement, ExecutorOptions, start_executor};
 use tempfile::TempDir;
 
 /// Creates a temporary directory in `dir`, and `dir` if it is missing. Dropping the result removes the

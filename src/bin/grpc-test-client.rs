@@ -11,15 +11,16 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::{Parser, ValueEnum};
-use distribkv::client::Security;
-use distribkv::input::{address, duration};
-use distribkv::tls::TlsArgs;
-use distribkv::wire::health::HealthCheckRequest;
-use distribkv::wire::health::health_check_response::ServingStatus;
-use distribkv::wire::health::health_client::HealthClient;
-use test_tools::{Log, long_flags};
+use distribkv_base::input::{address, duration};
+use distribkv_client::Security;
+use distribkv_client::tls::TlsArgs;
+use distribkv_client::wire::health::HealthCheckRequest;
+use distribkv_client::wire::health::health_check_response::ServingStatus;
+use distribkv_client::wire::health::health_client::HealthClient;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tonic::transport::Channel;
+
+use test_tools::{Log, long_flags};
 
 const LOG: Log = Log { name: "test-client" };
 

@@ -14,23 +14,24 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Parser;
-use distribkv::edge::accept::{self, BindError, Listeners};
-use distribkv::edge::store::{BackupSource, Identity, PipelineOrder, Routing, Serving, Status, Store};
-use distribkv::edge::{Edge, EdgeLimits, EdgeOptions, EtcdOptions, SERVICES, Services};
-use distribkv::env::executor::{CorePlacement, ExecutorOptions, start_executor};
-use distribkv::env::os::signal::{self, Bell};
-use distribkv::env::ring::RingEnv;
-use distribkv::env::signal::Answers;
-use distribkv::env::stages::Stages;
-use distribkv::env::{Env, Instant};
-use distribkv::ids::{ClusterId, NodeId, ShardId};
-use distribkv::input::path;
-use distribkv::kv;
-use distribkv::route::call::{Answered, Failure, FailureKind, Request};
-use distribkv::shard::TableFailure;
-use distribkv::tls::{Files, NodeOptions, NodeTls, start_reloading};
-use test_tools::{Log, long_flags};
+use distribkv_base::ids::{ClusterId, NodeId, ShardId};
+use distribkv_base::input::path;
+use distribkv_client::tls::{Files, NodeOptions, NodeTls, start_reloading};
+use distribkv_edge::connection::accept::{self, BindError, Listeners};
+use distribkv_edge::store::{BackupSource, Identity, PipelineOrder, Routing, Serving, Status, Store};
+use distribkv_edge::{Edge, EdgeLimits, EdgeOptions, EtcdOptions, SERVICES, Services};
+use distribkv_env::executor::{CorePlacement, ExecutorOptions, start_executor};
+use distribkv_env::os::signal::{self, Bell};
+use distribkv_env::ring::RingEnv;
+use distribkv_env::signal::Answers;
+use distribkv_env::stages::Stages;
+use distribkv_env::{Env, Instant};
+use distribkv_shard::TableFailure;
+use distribkv_shard::route::call::{Answered, Failure, FailureKind, Request};
+use distribkv_state::kv;
 use tokio::sync::watch;
+
+use test_tools::{Log, long_flags};
 
 const LOG: Log = Log { name: "test-server" };
 

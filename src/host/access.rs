@@ -19,15 +19,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::auth::Mode;
-use crate::edge::Store as _;
-use crate::edge::access::{AccessError, Knowledge, NodeAccess, PolicyStore, Stored, share_renewals};
-use crate::env::Env;
+use distribkv_base::ids::Revision;
+use distribkv_edge::Store as _;
+use distribkv_edge::access::{AccessError, Knowledge, NodeAccess, PolicyStore, Stored, share_renewals};
+use distribkv_env::Env;
+use distribkv_shard::route::call::Consistency::{Linearizable, Stale};
+use distribkv_shard::route::place::system_group;
+use distribkv_shard::{ReplicaStatus, Runner};
+use distribkv_state::auth::Mode;
+
 use crate::host::store::NodeStore;
-use crate::ids::Revision;
-use crate::route::call::Consistency::{Linearizable, Stale};
-use crate::route::place::system_group;
-use crate::shard::{ReplicaStatus, Runner};
 
 /// The pause between two reads, and the longer one of a cluster that never had users or roles.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

@@ -20,13 +20,14 @@ use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::Path;
 
-use crate::config::{Cluster, Settings};
+use distribkv_base::ids::ClusterId;
+use distribkv_log::metadata::identity::{self, Identity};
+use distribkv_log::metadata::mirrored_file::{self, MirroredKind};
+use distribkv_log::{CLUSTER_FILE, Disagreement, OpenError};
+use distribkv_shard::config::{Cluster, Settings};
+
 use crate::host::exit::Exit;
 use crate::host::open::stable_hash;
-use crate::ids::ClusterId;
-use crate::log::identity::{self, Identity};
-use crate::log::mirrored_file::{self, MirroredKind};
-use crate::log::{CLUSTER_FILE, Disagreement, OpenError};
 
 /// Writes the settings that the cluster id is made of, if the directory does not have them yet. A node can
 /// run without the file, so a failure is only logged.

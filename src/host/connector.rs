@@ -9,12 +9,12 @@ use std::pin::Pin;
 use std::task::{Poll, ready};
 use std::time::Duration;
 
-use crate::edge::io::TcpIo;
-use crate::env::os::net as os_net;
-use crate::env::ring::blocking;
-use crate::env::socket::Socket;
-use crate::input::address::host_and_port;
-use crate::tls::NodeTls;
+use distribkv_base::input::address::host_and_port;
+use distribkv_client::tls::NodeTls;
+use distribkv_edge::connection::transport::TcpIo;
+use distribkv_env::os::net as os_net;
+use distribkv_env::ring::blocking;
+use distribkv_env::socket::Socket;
 
 /// Connects a core to one other node, with one attempt at a time. If the caller gives up waiting, the attempt
 /// continues, and the next caller gets its result. So a resolver that answers only after 5 s, because its

@@ -6,14 +6,15 @@
 use std::fmt;
 use std::path::PathBuf;
 
-use crate::admission::{AdmissionEnd, PeerSettings, Refused, Rejection};
-use crate::config::Cluster;
-use crate::env::executor::ExecutorError;
+use distribkv_base::ids::{ClusterId, NodeId};
+use distribkv_env::executor::ExecutorError;
+use distribkv_log::{LogFailure, OpenError, ReadError};
+use distribkv_shard::RunEnd;
+use distribkv_shard::admission::{AdmissionEnd, PeerSettings, Refused, Rejection};
+use distribkv_shard::config::Cluster;
+use distribkv_shard::tables::TableReadError;
+
 use crate::host::restore::error::RestoreError;
-use crate::ids::{ClusterId, NodeId};
-use crate::log::{LogFailure, OpenError, ReadError};
-use crate::shard::RunEnd;
-use crate::tables::TableReadError;
 
 /// Why the process ends.
 #[derive(Debug)]
@@ -47,14 +48,14 @@ pub enum Exit {
         /// The directory.
         dir: PathBuf,
         /// The shard, and the inconsistency.
-        source: crate::shard::Unreadable,
+        source: distribkv_shard::Unreadable,
     },
     /// A log write failed, so the page cache and the disk may differ. Code 18.
     LogWrite(LogFailure),
     /// Log entries cannot be read. Codes 17 (damaged), 1 (the disk failed to read).
     LogRead {
         /// The shard.
-        shard: crate::ids::ShardId,
+        shard: distribkv_base::ids::ShardId,
         /// The reason.
         source: ReadError,
     },

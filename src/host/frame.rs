@@ -13,9 +13,8 @@
 //! write.
 
 use bytes::{Buf, Bytes, BytesMut};
-
-use crate::route::codec::DecodeError;
-use crate::route::parcel::Parcel;
+use distribkv_shard::route::codec::DecodeError;
+use distribkv_shard::route::parcel::Parcel;
 
 /// The first bytes of a link. HTTP/2 begins with `PRI`, so one port serves both.
 pub const MAGIC: [u8; 8] = *b"DKVLINK1";
@@ -120,10 +119,11 @@ fn decode_parcels(mut payload: Bytes) -> Result<Vec<Parcel>, FrameError> {
 
 #[cfg(test)]
 mod tests {
+    use distribkv_base::ids::{CoreId, NodeId};
+    use distribkv_shard::route::call::{Failure, FailureKind};
+    use distribkv_shard::route::parcel::{CallId, Reply};
+
     use super::*;
-    use crate::ids::{CoreId, NodeId};
-    use crate::route::call::{Failure, FailureKind};
-    use crate::route::parcel::{CallId, Reply};
 
     fn parcel(number: u64) -> Parcel {
         let id = CallId { node: NodeId(1), incarnation: 2, core: CoreId(3), number };

@@ -25,20 +25,22 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use distribkv_base::ids::NodeId;
+use distribkv_client::tls::{PLAIN_TEXT_ALERT, TlsError};
+use distribkv_env::Env;
+use distribkv_env::signal::Signal;
+use distribkv_log::metadata::starts::Ancestors;
+use distribkv_shard::Runner;
+use distribkv_shard::admission::descent::second_hello;
+use distribkv_shard::admission::{
+    HELLO_BYTES, Hello, PeerSettings, Refusal, Rejection, VERDICT_BYTES, Verdict,
+};
+use distribkv_shard::route::call::{Failure, FailureKind};
+use distribkv_shard::route::parcel::{Parcel, Reply, Report};
 use futures_lite::future::or;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-use crate::admission::descent::second_hello;
-use crate::admission::{HELLO_BYTES, Hello, PeerSettings, Refusal, Rejection, VERDICT_BYTES, Verdict};
-use crate::env::Env;
-use crate::env::signal::Signal;
 use crate::host::frame::{self, MAGIC};
-use crate::ids::NodeId;
-use crate::log::starts::Ancestors;
-use crate::route::call::{Failure, FailureKind};
-use crate::route::parcel::{Parcel, Reply, Report};
-use crate::shard::Runner;
-use crate::tls::{PLAIN_TEXT_ALERT, TlsError};
 
 /// The first and the longest delay before a reconnect.
 const BACKOFF_MIN: Duration = Duration::from_millis(20);

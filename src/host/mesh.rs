@@ -12,16 +12,16 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 
+use distribkv_base::ids::{CoreId, NodeId};
+use distribkv_env::Env;
+use distribkv_env::signal::{AnswerReceiver, AnswerSender, Signal, answer};
+use distribkv_shard::admission::{Admission, Hello, LinkPlace, Verdict};
+use distribkv_shard::{MeshItem, Runner};
 use tokio::sync::mpsc::{self, Receiver, Sender};
 
-use crate::admission::{Admission, Hello, LinkPlace, Verdict};
-use crate::env::Env;
-use crate::env::signal::{AnswerReceiver, AnswerSender, Signal, answer};
 use crate::host::link::LinkStatus;
 use crate::host::monitor::item::MonitorItem;
 use crate::host::peers::Peers;
-use crate::ids::{CoreId, NodeId};
-use crate::shard::{MeshItem, Runner};
 
 /// The capacity of a channel, in batches. The runner limits the items that wait for room.
 const BATCHES_MAX: usize = 64;

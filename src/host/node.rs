@@ -6,8 +6,8 @@
 //!                                  core 0: NodeCore::stop ─┘
 //! ```
 //!
-//! Core 0 also runs the admission of the node: see [`crate::admission`]. A node votes only after core 0 has
-//! told every core that it may.
+//! Core 0 also runs the admission of the node: see [`distribkv_shard::admission`]. A node votes only after
+//! core 0 has told every core that it may.
 //!
 //! `kvserver` runs each core on an executor of its own, with links over TCP and an edge:
 //! [`server`](crate::host::server). The simulator runs the same code, and carries the parcels as packets.
@@ -17,18 +17,18 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use distribkv_base::ids::CoreId;
+use distribkv_env::Env;
+use distribkv_log::{Identity, IdentityStore};
+use distribkv_shard::admission::{Admission, AdmissionConfig, Hello, Standing};
+use distribkv_shard::{ReplicaStatus, Runner};
 use futures_lite::future::or;
 
-use crate::admission::{Admission, AdmissionConfig, Hello, Standing};
-use crate::env::Env;
 use crate::host::exit::Exit;
 use crate::host::mesh::{AdmissionService, Mesh, MeshEnds};
 use crate::host::open::{NodeConfig, open_core};
 use crate::host::peers::Peers;
 use crate::host::startup_report::StartupReport;
-use crate::ids::CoreId;
-use crate::log::{Identity, IdentityStore};
-use crate::shard::{ReplicaStatus, Runner};
 
 /// During a drain, the maximum time for transferring leaderships to other nodes.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);

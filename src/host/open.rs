@@ -14,21 +14,24 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::config::{self, Settings};
-use crate::env::Env;
-use crate::host::exit::Exit;
-use crate::host::startup_report::StartupReport;
-use crate::ids::{ClusterId, CoreId, LaneId, NodeId, ShardId};
-use crate::kv;
-use crate::log::{
-    self, Disagreement, Identity, IdentityConfig, IdentityStore, LANE_DIR_PREFIX, Lane, LaneConfig,
+use distribkv_base::ids::{ClusterId, CoreId, LaneId, NodeId, ShardId};
+use distribkv_base::planted::Planted;
+use distribkv_env::Env;
+use distribkv_log::{
+    self as log, Disagreement, Identity, IdentityConfig, IdentityStore, LANE_DIR_PREFIX, Lane, LaneConfig,
     LostDirectory, OnDamage, OpenError,
 };
-use crate::planted::Planted;
-use crate::raft;
-use crate::route::place::{Layout, Place, additional_groups};
-use crate::shard::{AutoCompaction, Config, Limits, ReplicaStart, RunEnd, Runner, Scrub, StartTable, Times};
-use crate::tables::{NodePermits, Permits, Snapshots, TableReadError, open_table};
+use distribkv_raft as raft;
+use distribkv_shard::config::{self, Settings};
+use distribkv_shard::route::place::{Layout, Place, additional_groups};
+use distribkv_shard::tables::{NodePermits, Permits, Snapshots, TableReadError, open_table};
+use distribkv_shard::{
+    AutoCompaction, Config, Limits, ReplicaStart, RunEnd, Runner, Scrub, StartTable, Times,
+};
+use distribkv_state::kv;
+
+use crate::host::exit::Exit;
+use crate::host::startup_report::StartupReport;
 
 /// The most bytes of appends that are queued for a lane's writer. Raft's own limits stop a leader far
 /// earlier.

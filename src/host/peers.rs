@@ -12,11 +12,12 @@
 
 use std::collections::BTreeMap;
 
-use crate::admission::{Hello, Rejection, Verdict};
-use crate::config::Cluster;
+use distribkv_base::ids::NodeId;
+use distribkv_shard::admission::{Hello, Rejection, Verdict};
+use distribkv_shard::config::Cluster;
+
 use crate::host::exit::{node_name, refusal_text, refused_text};
 use crate::host::link::LinkStatus;
-use crate::ids::NodeId;
 
 /// The links to the other nodes.
 pub struct Peers {
@@ -121,10 +122,11 @@ impl Peers {
 
 #[cfg(test)]
 mod tests {
+    use distribkv_base::ids::{ClusterId, CoreId, DirectoryId};
+    use distribkv_log::RecoveredAt;
+    use distribkv_shard::admission::{Refusal, Standing};
+
     use super::*;
-    use crate::admission::{Refusal, Standing};
-    use crate::ids::{ClusterId, CoreId, DirectoryId};
-    use crate::log::RecoveredAt;
 
     fn peers() -> Peers {
         Peers::new(Cluster { peers: vec!["a:1".into(), "b:2".into(), "c:3".into()], ..Cluster::default() })

@@ -18,12 +18,13 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use crate::config::Settings;
-use crate::env::{Env, Instant};
+use distribkv_env::{Env, Instant};
+use distribkv_shard::config::Settings;
+use distribkv_shard::route::place::{ordered_group, system_group};
+use futures_lite::future::or;
+
 use crate::host::mesh::AdmissionService;
 use crate::host::node::NodeCore;
-use crate::route::place::{ordered_group, system_group};
-use futures_lite::future::or;
 
 /// Longer than a normal start, which therefore prints no `waiting` line.
 const FIRST_REPORT_AFTER: Duration = Duration::from_secs(2);

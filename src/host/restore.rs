@@ -50,17 +50,17 @@ use std::io;
 use std::path::Path;
 
 use bytes::Bytes;
+use distribkv_base::ids::{ClusterId, NodeId, ShardId};
+use distribkv_env::Env;
+use distribkv_log::IdentityStore;
+use distribkv_shard::config::Settings;
+use distribkv_shard::route::place::{GROUP_NAMES, Layout};
+use distribkv_state::engine::backup::{BackupPart, BackupReader, BackupSummary};
+use distribkv_state::engine::table::{Block, BlockHandle, Footer, Header, PAGE_BYTES, Section, TableIndex};
+use distribkv_state::kv;
+use distribkv_state::machine::{Kind, State};
 
-use crate::config::Settings;
-use crate::env::Env;
 use crate::host::open::{fresh_identity, stable_hash};
-use crate::ids::{ClusterId, NodeId, ShardId};
-use crate::kv;
-use crate::kv::backup::{BackupPart, BackupReader, BackupSummary};
-use crate::kv::table::{Block, BlockHandle, Footer, Header, PAGE_BYTES, Section, TableIndex};
-use crate::log::IdentityStore;
-use crate::machine::{Kind, State};
-use crate::route::place::{GROUP_NAMES, Layout};
 
 pub use error::RestoreError;
 pub use new_lane::{AHEAD, ATTEMPTS_MAX, TERMS_AHEAD};
@@ -123,7 +123,7 @@ pub async fn restore<E: Env>(
         open_table(from, part, *at, fresh.shards)?.check()?;
     }
     let layout = Layout::new(fresh.nodes, fresh.shards, fresh.lanes, cores);
-    for lane in (0..fresh.lanes).map(crate::ids::LaneId) {
+    for lane in (0..fresh.lanes).map(distribkv_base::ids::LaneId) {
         let table_of = async |shard: ShardId, dir: &Path| {
             // A verified backup has one part for each shard, in order.
             let Some((part, at)) = backup.parts.get(shard.0 as usize) else { return Ok(None) };

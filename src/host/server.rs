@@ -16,17 +16,22 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use crate::admission::PeerSettings;
-use crate::edge::accept::Listeners;
-use crate::edge::access::NodeAccess;
-use crate::edge::io::TcpIo;
-use crate::edge::watch::WatchLimits;
-use crate::edge::{ClientMemory, Edge, EdgeLimits, EdgeOptions, EtcdOptions, Services};
-use crate::env::executor::{CorePlacement, CoreThread, ExecutorOptions, start_executor};
-use crate::env::os::cgroup;
-use crate::env::os::signal::Bell;
-use crate::env::ring::{RingEnv, blocking};
-use crate::env::{Env, Instant};
+use distribkv_base::ids::{CoreId, NodeId};
+use distribkv_client::tls::NodeTls;
+use distribkv_edge::access::NodeAccess;
+use distribkv_edge::connection::accept::Listeners;
+use distribkv_edge::connection::transport::TcpIo;
+use distribkv_edge::watch::WatchLimits;
+use distribkv_edge::{ClientMemory, Edge, EdgeLimits, EdgeOptions, EtcdOptions, Services};
+use distribkv_env::executor::{CorePlacement, CoreThread, ExecutorOptions, start_executor};
+use distribkv_env::os::cgroup;
+use distribkv_env::os::signal::Bell;
+use distribkv_env::ring::{RingEnv, blocking};
+use distribkv_env::{Env, Instant};
+use distribkv_log::{Identity, IdentityStore, LostDirectory};
+use distribkv_shard::admission::PeerSettings;
+use distribkv_state::kv;
+
 use crate::host::access::PolicyPoller;
 use crate::host::cluster_file;
 use crate::host::connector::Connector;
@@ -38,10 +43,6 @@ use crate::host::node::NodeCore;
 use crate::host::open::{self, NodeConfig};
 use crate::host::readiness::{Announce, report_reading_log, report_ready};
 use crate::host::store::{NodeFacts, NodeStore};
-use crate::ids::{CoreId, NodeId};
-use crate::kv;
-use crate::log::{Identity, IdentityStore, LostDirectory};
-use crate::tls::NodeTls;
 
 /// The result of a core. An error, with exit code and text, ends the process.
 type CoreResult = Result<(), (i32, String)>;

@@ -11,11 +11,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::env::Env;
-use crate::ids::{CoreId, Index, LaneId, ShardId};
-use crate::log::{Recovery, Survivor};
-use crate::shard::{ReplicaStart, StartTable};
-use crate::tables::OpenTable;
+use distribkv_base::ids::{CoreId, Index, LaneId, ShardId};
+use distribkv_env::Env;
+use distribkv_log::{Recovery, Survivor};
+use distribkv_shard::tables::OpenTable;
+use distribkv_shard::{ReplicaStart, StartTable};
 
 /// What a core has recovered from its lanes.
 #[derive(Clone, Debug, Default)]
@@ -162,8 +162,9 @@ impl StartupReport {
 mod tests {
     use std::collections::BTreeSet;
 
+    use distribkv_log::metadata::mirrored_file::{CopyState, MirrorReport};
+
     use super::*;
-    use crate::log::mirrored_file::{CopyState, MirrorReport};
 
     fn recovery() -> Recovery {
         let whole = CopyState::Intact { generation: 4 };

@@ -4,19 +4,19 @@ use std::rc::Rc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
-
-use crate::edge::store::{
+use distribkv_base::ids::{ClusterId, NodeId, ShardId};
+use distribkv_edge::store::{
     BackupSource, Identity, NodeAddress, PipelineOrder, Routing, Serving, ShardRoute, Status, Store,
 };
-use crate::edge::{SERVICES, is_etcd_service};
-use crate::env::os::time::unix_time_ms;
-use crate::env::stages::Stages;
-use crate::env::{Env, Instant};
-use crate::ids::{ClusterId, NodeId, ShardId};
-use crate::route::call::{Answered, Failure, Request};
-use crate::route::place::ordered_group;
-use crate::shard::{
-    self, Answering, BackupFacts, LaneStatus, ReplicaStatus, Runner, SnapshotAnswer, TableFailure, Wanted,
+use distribkv_edge::{SERVICES, is_etcd_service};
+use distribkv_env::os::time::unix_time_ms;
+use distribkv_env::stages::Stages;
+use distribkv_env::{Env, Instant};
+use distribkv_shard::route::call::{Answered, Failure, Request};
+use distribkv_shard::route::place::ordered_group;
+use distribkv_shard::{
+    self as shard, Answering, BackupFacts, LaneStatus, ReplicaStatus, Runner, SnapshotAnswer, TableFailure,
+    Wanted,
 };
 
 /// Facts about the node that its status and routing table contain, and that the runner does not know.

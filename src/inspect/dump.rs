@@ -20,20 +20,19 @@ use std::fmt;
 use std::io;
 
 use bytes::Bytes;
-
-use crate::env::BLOCK_BYTES;
-use crate::ids::{LaneId, ShardId};
-use crate::kv::table::{EntryRef, Footer, TableIndex};
-use crate::kv::{Command, Write};
-use crate::log::batch::{Batch, SegmentId};
-use crate::log::identity::Identity;
-use crate::log::manifest::{Manifest, SegmentMeta, TableRef, table_name};
-use crate::log::mirrored_file::MirroredKind;
-use crate::log::record::{Record, RecordError};
-use crate::log::scan::NoBatch;
-use crate::log::segment::{SEGMENT_DATA_AT, segment_name};
-use crate::raft::Standing;
-use crate::route::place::{ordered_group, system_group};
+use distribkv_base::ids::{LaneId, ShardId};
+use distribkv_env::BLOCK_BYTES;
+use distribkv_log::format::batch::{Batch, SegmentId};
+use distribkv_log::format::record::{Record, RecordError};
+use distribkv_log::format::segment::{SEGMENT_DATA_AT, segment_name};
+use distribkv_log::metadata::identity::Identity;
+use distribkv_log::metadata::manifest::{Manifest, SegmentMeta, TableRef, table_name};
+use distribkv_log::metadata::mirrored_file::MirroredKind;
+use distribkv_log::recovery::scan::NoBatch;
+use distribkv_raft::Standing;
+use distribkv_shard::route::place::{ordered_group, system_group};
+use distribkv_state::engine::table::{EntryRef, Footer, TableIndex};
+use distribkv_state::kv::{Command, Write};
 
 use super::files::Files;
 use super::mirrored_file::{CopyFound, MirroredCopies, join};
@@ -247,7 +246,7 @@ impl<F: Files> Dump<'_, F> {
     }
 
     fn lane(&mut self, lane: LaneId) -> io::Result<()> {
-        let dir = format!("{}{lane}", crate::log::LANE_DIR_PREFIX);
+        let dir = format!("{}{lane}", distribkv_log::LANE_DIR_PREFIX);
         let mirrored = MirroredCopies::read(self.files, &dir, MirroredKind::Manifest);
         self.copies(&mirrored)?;
         let manifest = match manifest_of(&mirrored) {

@@ -4,10 +4,10 @@ use std::fmt;
 use std::io;
 use std::rc::Rc;
 
-use crate::ids::{Index, LaneId, NodeId, ShardId, Term};
-use crate::kv::table::TableError;
-use crate::log::batch::{BatchSequence, NotABatch};
-use crate::log::record::RecordError;
+use distribkv_base::ids::{Index, LaneId, NodeId, ShardId, Term};
+use distribkv_log::format::batch::{BatchSequence, NotABatch};
+use distribkv_log::format::record::RecordError;
+use distribkv_state::engine::table::TableError;
 
 /// The severity of a finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -20,15 +20,15 @@ use std::io;
 use std::ops::RangeInclusive;
 use std::rc::Rc;
 
-use crate::env::BLOCK_BYTES;
-use crate::ids::{Index, ShardId};
-use crate::log::batch::{Batch, BatchSequence, FORMAT, NotABatch};
-use crate::log::index::{LaneIndex, Notes, Position};
-use crate::log::manifest::{Manifest, Mark, SegmentMeta};
-use crate::log::reach::{REACH_NAMES, Reach};
-use crate::log::record::RecordError;
-use crate::log::scan::NoBatch;
-use crate::log::segment::{SEGMENT_DATA_AT, is_segment_header, segment_name};
+use distribkv_base::ids::{Index, ShardId};
+use distribkv_env::BLOCK_BYTES;
+use distribkv_log::format::batch::{Batch, BatchSequence, FORMAT, NotABatch};
+use distribkv_log::format::record::RecordError;
+use distribkv_log::format::segment::{SEGMENT_DATA_AT, is_segment_header, segment_name};
+use distribkv_log::metadata::manifest::{Manifest, Mark, SegmentMeta};
+use distribkv_log::metadata::reach::{REACH_NAMES, Reach};
+use distribkv_log::read::index::{LaneIndex, Notes, Position};
+use distribkv_log::recovery::scan::NoBatch;
 
 use super::files::Files;
 use super::finding::{BatchFault, Finding, Proof, Severity, What};

@@ -2,13 +2,13 @@
 
 use std::io;
 
-use crate::log::mirrored_file::{self, FORMAT, MirroredKind, PAYLOAD_BYTES_MAX};
+use distribkv_log::metadata::mirrored_file::{self, FORMAT, MirroredKind, PAYLOAD_BYTES_MAX};
 
 use super::files::Files;
 use super::finding::{Finding, Severity, What};
 
 /// The most bytes that are read of a copy.
-const FILE_BYTES_MAX: usize = PAYLOAD_BYTES_MAX + crate::env::BLOCK_BYTES;
+const FILE_BYTES_MAX: usize = PAYLOAD_BYTES_MAX + distribkv_env::BLOCK_BYTES;
 
 /// The state of a copy.
 #[derive(Debug)]

@@ -7,9 +7,9 @@
 //! ```
 //!
 //! [`verify()`] reports problems, [`dump`](mod@dump) the contents. Both use the codecs of the formats and the
-//! [segment scan](crate::log::scan) of recovery, and read through [`Files`], which cannot write.
+//! [segment scan](distribkv_log::recovery::scan) of recovery, and read through [`Files`], which cannot write.
 //!
-//! Damage and torn tails are distinguished by the rules of [`crate::log`]. The only difference is that a
+//! Damage and torn tails are distinguished by the rules of [`distribkv_log`]. The only difference is that a
 //! start stops or repairs something at the first problem, while this module continues and reports all of
 //! them.
 //!

@@ -4,10 +4,9 @@ use std::convert::Infallible;
 use std::io;
 use std::rc::Rc;
 
+use distribkv_log::format::batch::Place;
+use distribkv_log::recovery::scan::{Found, NoBatch, ReadBytes, SegmentScan, SegmentSource};
 use futures_lite::future::block_on;
-
-use crate::log::batch::Place;
-use crate::log::scan::{Found, NoBatch, ReadBytes, SegmentScan, SegmentSource};
 
 use super::files::Files;
 

@@ -1,8 +1,8 @@
 //! Verifies the two copies of the file `starts`.
 
-use crate::log::Identity;
-use crate::log::mirrored_file::MirroredKind;
-use crate::log::starts::Starts;
+use distribkv_log::Identity;
+use distribkv_log::metadata::mirrored_file::MirroredKind;
+use distribkv_log::metadata::starts::Starts;
 
 use super::files::Files;
 use super::finding::{Finding, Severity, What};

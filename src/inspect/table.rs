@@ -3,13 +3,14 @@
 use std::io;
 
 use bytes::Bytes;
-
-use crate::ids::ShardId;
-use crate::kv::table::{Block, EntryRef, Footer, Header, PAGE_BYTES, Place, Section, TableError, TableIndex};
-use crate::kv::{self, Limits};
-use crate::log::TableRef;
-use crate::machine::{Kind, State};
-use crate::mvcc;
+use distribkv_base::ids::ShardId;
+use distribkv_log::TableRef;
+use distribkv_state::engine::table::{
+    Block, EntryRef, Footer, Header, PAGE_BYTES, Place, Section, TableError, TableIndex,
+};
+use distribkv_state::kv::{self, Limits};
+use distribkv_state::machine::{Kind, State};
+use distribkv_state::mvcc;
 
 use super::files::Files;
 use super::finding::{Finding, Severity, What};

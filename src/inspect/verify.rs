@@ -9,15 +9,15 @@ use std::fmt;
 use std::io;
 use std::path::Path;
 
-use crate::ids::{Index, LaneId, ShardId};
-use crate::log::identity::{self, Identity};
-use crate::log::manifest::{Manifest, table_name, table_of_name};
-use crate::log::mirrored_file::MirroredKind;
-use crate::log::reach::REACH_NAMES;
-use crate::log::segment::{segment_name, segment_of_name};
-use crate::log::{CLUSTER_FILE, LANE_DIR_PREFIX, OpenError, TableRef};
-use crate::machine::Kind;
-use crate::route::place::Layout;
+use distribkv_base::ids::{Index, LaneId, ShardId};
+use distribkv_log::format::segment::{segment_name, segment_of_name};
+use distribkv_log::metadata::identity::{self, Identity};
+use distribkv_log::metadata::manifest::{Manifest, table_name, table_of_name};
+use distribkv_log::metadata::mirrored_file::MirroredKind;
+use distribkv_log::metadata::reach::REACH_NAMES;
+use distribkv_log::{CLUSTER_FILE, LANE_DIR_PREFIX, OpenError, TableRef};
+use distribkv_shard::route::place::Layout;
+use distribkv_state::machine::Kind;
 
 use super::files::Files;
 use super::finding::{Finding, Severity, What};

@@ -4,7 +4,7 @@
 //! A node may use at most seven tenths of the available memory. The changes of the shards get up to half of
 //! that, and the block caches of all cores the rest.
 
-use crate::config::{Node, Settings};
+use distribkv_shard::config::{Node, Settings};
 
 use super::disk::Disk;
 use super::facts::Host;

@@ -1,6 +1,6 @@
 //! The checks, one function for each fact: the desired value, the assessment, and how to change it.
 
-use crate::config::{Cores, Settings};
+use distribkv_shard::config::{Cores, Settings};
 
 use super::disk::Disk;
 use super::facts::{Device, FileSystemKind, Host, IoUring};
@@ -12,9 +12,9 @@ use super::units::bytes_text;
 /// The oldest kernel that nodes run on. They open files as `/proc/self/fd/N` through io_uring, whose workers
 /// are threads of the process only from this version on.
 const KERNEL_LEAST: (u64, u64) = (5, 12);
-/// The oldest kernel that reports a read error while it populates a mapping, see [`crate::env::os::map`].
+/// The oldest kernel that reports a read error while it populates a mapping, see [`distribkv_env::os::map`].
 const KERNEL_WANTED: (u64, u64) = (5, 14);
-/// The memory that each executor locks, as in [`crate::env::executor`].
+/// The memory that each executor locks, as in [`distribkv_env::executor`].
 pub const LOCKED_BYTES_PER_CORE: u64 = 288 << 10;
 /// The limit below which no executor starts.
 const LOCKED_LIMIT_MIN: u64 = 512 << 10;

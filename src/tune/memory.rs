@@ -1,6 +1,6 @@
 //! The memory that a node may need with its settings.
 
-use crate::config::Settings;
+use distribkv_shard::config::Settings;
 
 /// The memory of an idle process.
 const PROCESS_BYTES: u64 = 32 << 20;
@@ -23,8 +23,8 @@ pub fn cores_with_lanes(settings: &Settings, cores: u64) -> u64 {
 /// The memory that a node may use under load, regardless of its data: the changes of its replicas up to the
 /// limit at which writes are refused, the frozen changes that are being written to tables, cached blocks,
 /// and data in flight. Memory that is prefaulted at the start is used for these. This does not include a
-/// follower that falls behind its leader, which may have twice the changes (see [`crate::config::Node`]),
-/// and the allocator's overhead for separate size classes.
+/// follower that falls behind its leader, which may have twice the changes (see
+/// [`distribkv_shard::config::Node`]), and the allocator's overhead for separate size classes.
 #[must_use]
 pub fn memory_bytes_max(settings: &Settings, cores: u64) -> u64 {
     let node = &settings.node;

@@ -3,15 +3,15 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use distribkv::edge::EdgeLimits;
-use distribkv::edge::store::Serving;
-use distribkv::route::slot::shard_of_key;
-use distribkv::wire::v1::cluster_client::ClusterClient;
-use distribkv::wire::v1::kv_client::KvClient;
-use distribkv::wire::v1::maintenance_client::MaintenanceClient;
-use distribkv::wire::v1::session_client::SessionClient;
-use distribkv::wire::v1::{self, Reason};
-use distribkv::wire::{health, reflection, reflection_alpha};
+use distribkv_base::slot::shard_of_key;
+use distribkv_client::wire::v1::cluster_client::ClusterClient;
+use distribkv_client::wire::v1::kv_client::KvClient;
+use distribkv_client::wire::v1::maintenance_client::MaintenanceClient;
+use distribkv_client::wire::v1::session_client::SessionClient;
+use distribkv_client::wire::v1::{self, Reason};
+use distribkv_client::wire::{health, reflection, reflection_alpha};
+use distribkv_edge::EdgeLimits;
+use distribkv_edge::store::Serving;
 use futures_lite::stream;
 use prost::Message as _;
 use tonic::transport::Channel;

@@ -4,8 +4,8 @@
 use std::io::Write as _;
 use std::time::{Duration, Instant};
 
-use distribkv::edge::EdgeLimits;
-use distribkv::wire::v1;
+use distribkv_client::wire::v1;
+use distribkv_edge::EdgeLimits;
 
 use crate::raw::*;
 use crate::support::{Order, TestEdge};

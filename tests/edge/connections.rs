@@ -4,7 +4,7 @@ use std::io::Write as _;
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
-use distribkv::edge::EdgeLimits;
+use distribkv_edge::EdgeLimits;
 
 use crate::h2_client::{WAIT_MAX, call, connect, get, request, run, whole};
 use crate::raw::assert_serves;

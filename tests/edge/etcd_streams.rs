@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use distribkv::edge::EdgeLimits;
-use distribkv::wire::etcdserverpb::lease_client::LeaseClient;
+use distribkv_client::wire::etcdserverpb::lease_client::LeaseClient;
+use distribkv_edge::EdgeLimits;
 use futures_lite::stream;
 
 use crate::support::TestEdge;

@@ -5,8 +5,8 @@ use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::Shutdown;
 use std::time::{Duration, Instant};
 
-use distribkv::edge::EdgeLimits;
-use distribkv::wire::v1;
+use distribkv_client::wire::v1;
+use distribkv_edge::EdgeLimits;
 
 use crate::hpack::{DYNAMIC, index, literal, with_indexing};
 use crate::raw::*;

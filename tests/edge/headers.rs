@@ -2,8 +2,8 @@
 //! 8). A block that cannot be decoded ends the connection. A decoded block with invalid fields ends only its
 //! stream, and the dynamic table is still updated.
 
-use distribkv::edge::EdgeLimits;
-use distribkv::wire::v1;
+use distribkv_client::wire::v1;
+use distribkv_edge::EdgeLimits;
 
 use crate::hpack::{
     DYNAMIC, encode_integer, huffman_encode, huffman_string, index, literal, never_indexed, plain_string,

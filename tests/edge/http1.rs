@@ -4,7 +4,7 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use distribkv::edge::EdgeLimits;
+use distribkv_edge::EdgeLimits;
 
 use crate::h2_client::WAIT_MAX;
 use crate::raw::assert_serves;

@@ -6,8 +6,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use distribkv::edge::EdgeLimits;
-use distribkv::wire::{health, v1};
+use distribkv_client::wire::{health, v1};
+use distribkv_edge::EdgeLimits;
 
 use crate::hpack;
 use crate::raw::*;

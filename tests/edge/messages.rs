@@ -4,8 +4,8 @@
 use std::io::Write as _;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
-use distribkv::edge::EdgeLimits;
-use distribkv::wire::v1;
+use distribkv_client::wire::v1;
+use distribkv_edge::EdgeLimits;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use prost::Message as _;

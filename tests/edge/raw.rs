@@ -7,7 +7,7 @@ use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use bytes::{BufMut as _, Bytes};
-use distribkv::wire::v1;
+use distribkv_client::wire::v1;
 
 use crate::hpack::{self, Decoder, Field};
 use crate::support::TestEdge;

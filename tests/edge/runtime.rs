@@ -12,11 +12,11 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use distribkv::edge::io::TcpIo;
-use distribkv::env::executor::{CorePlacement, ExecutorOptions, start_executor};
-use distribkv::env::os::{net, process};
-use distribkv::env::ring::RingEnv;
-use distribkv::env::{Env as _, File as _, OpenMode};
+use distribkv_edge::connection::transport::TcpIo;
+use distribkv_env::executor::{CorePlacement, ExecutorOptions, start_executor};
+use distribkv_env::os::{net, process};
+use distribkv_env::ring::RingEnv;
+use distribkv_env::{Env as _, File as _, OpenMode};
 use futures_lite::future::{poll_once, yield_now};
 use glommio::io::PollableFd;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};

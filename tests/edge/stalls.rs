@@ -5,10 +5,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use distribkv::edge::EdgeLimits;
-use distribkv::edge::store::Serving;
-use distribkv::env::Env as _;
-use distribkv::wire::{health, v1};
+use distribkv_client::wire::{health, v1};
+use distribkv_edge::EdgeLimits;
+use distribkv_edge::store::Serving;
+use distribkv_env::Env as _;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use crate::hpack;

@@ -1,7 +1,7 @@
 //! Long-lived streams raise the announced limit of concurrent streams.
 
-use distribkv::edge::EdgeLimits;
-use distribkv::wire::health::HealthCheckRequest;
+use distribkv_client::wire::health::HealthCheckRequest;
+use distribkv_edge::EdgeLimits;
 
 use crate::raw::*;
 use crate::support::TestEdge;

@@ -10,26 +10,27 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use distribkv::edge::io::TcpIo;
-use distribkv::edge::store::{
-    BackupSource, Identity, NodeAddress, PipelineOrder, Routing, Serving, ShardRoute, Status, Store,
-};
-use distribkv::edge::{Edge, EdgeLimits, EdgeOptions, EtcdOptions, Services, accept};
-use distribkv::env::executor::{CorePlacement, CoreThread, ExecutorOptions, start_executor};
-use distribkv::env::ring::RingEnv;
-use distribkv::env::signal::Answers;
-use distribkv::env::stages::{Stage, Stages};
-use distribkv::env::{Env, Instant};
-use distribkv::ids::{
+use distribkv_base::ids::{
     ClusterId, CoreId, Index, LaneId, NodeId, Revision, Sequence, SessionId, ShardId, Term,
 };
-use distribkv::kv::{
+use distribkv_edge::connection::accept;
+use distribkv_edge::connection::transport::TcpIo;
+use distribkv_edge::store::{
+    BackupSource, Identity, NodeAddress, PipelineOrder, Routing, Serving, ShardRoute, Status, Store,
+};
+use distribkv_edge::{Edge, EdgeLimits, EdgeOptions, EtcdOptions, Services};
+use distribkv_env::executor::{CorePlacement, CoreThread, ExecutorOptions, start_executor};
+use distribkv_env::ring::RingEnv;
+use distribkv_env::signal::Answers;
+use distribkv_env::stages::{Stage, Stages};
+use distribkv_env::{Env, Instant};
+use distribkv_shard::route::call::{Answered, Body, Failure, FailureKind, Request};
+use distribkv_shard::tables::FetchProgress;
+use distribkv_shard::{Damages, LaneStatus, ReplicaStatus, Role, TableFailure};
+use distribkv_state::kv::{
     Answer, Command, Comparison, Condition, KeyValue, Limits, Operation, OperationResult, Previous, Query,
     QueryAnswer, ReadTxn, Refusal, ScanKeys, Target, Txn, Write, session_id,
 };
-use distribkv::route::call::{Answered, Body, Failure, FailureKind, Request};
-use distribkv::shard::{Damages, LaneStatus, ReplicaStatus, Role, TableFailure};
-use distribkv::tables::FetchProgress;
 use tokio::io::DuplexStream;
 use tokio::sync::watch;
 

@@ -3,8 +3,8 @@
 //!
 //! [`raw`] counts along with the server and asserts that no frame exceeds a window.
 
-use distribkv::edge::EdgeLimits;
-use distribkv::wire::v1;
+use distribkv_client::wire::v1;
+use distribkv_edge::EdgeLimits;
 
 use crate::raw::*;
 use crate::support::TestEdge;

@@ -5,10 +5,11 @@ use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use bytes::{BufMut as _, Bytes, BytesMut};
-use distribkv::edge::store::Serving;
-use distribkv::edge::{EdgeLimits, accept};
-use distribkv::env::Env as _;
-use distribkv::wire::{health, v1};
+use distribkv_client::wire::{health, v1};
+use distribkv_edge::EdgeLimits;
+use distribkv_edge::connection::accept;
+use distribkv_edge::store::Serving;
+use distribkv_env::Env as _;
 use prost::Message as _;
 
 use crate::h2_client::{WAIT_MAX, call, connect, frame, get, request, run, trailers_only, whole};

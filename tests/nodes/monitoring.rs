@@ -215,7 +215,7 @@ async fn the_dashboard_the_rules_and_the_page_use_the_metrics_of_a_real_scrape()
         assert!(known.contains(name) || known.contains(&*format!("{name}_bucket")), "{name} has no series");
     }
     let (dashboard, script) =
-        (include_str!("../../tuning/grafana.json"), include_str!("../../src/edge/web/page.js"));
+        (include_str!("../../tuning/grafana.json"), include_str!("../../src/crates/edge/src/web/page.js"));
     let script = script.replace("\"distribkv_\"", "").replace("metric(node, \"", "distribkv_");
     for text in [dashboard, include_str!("../../tuning/alerts.yml"), &script] {
         let is_name =

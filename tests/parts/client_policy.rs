@@ -17,12 +17,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use distribkv::client::{
+use distribkv_base::ids::{NodeId, SessionId, ShardId};
+use distribkv_base::planted::{Planted, PlantedBug};
+use distribkv_client::{
     Action, Answer, AttemptId, CallId, Config, Error, Event, Kind, Policy, Reason, Refusal, Request, Route,
     ShardPlace, Spec, Stamp, Table, Target, slot_of,
 };
-use distribkv::ids::{NodeId, SessionId, ShardId};
-use distribkv::planted::{Planted, PlantedBug};
 
 const NODES: u32 = 3;
 const SHARDS: u64 = 2;

@@ -10,16 +10,16 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use distribkv::env::{Env, File as _, OpenMode};
-use distribkv::ids::{ClusterId, DirectoryId, Index, LaneId, NodeId, Sequence, ShardId, Term};
-use distribkv::kv::{self, Command, Limits, Previous, RequestId, State, Write, session_id};
-use distribkv::log::{
+use distribkv_base::ids::{ClusterId, DirectoryId, Index, LaneId, NodeId, Sequence, ShardId, Term};
+use distribkv_base::planted::Planted;
+use distribkv_env::{Env, File as _, OpenMode};
+use distribkv_log::{
     Append, Identity, IdentityConfig, IdentityStore, Lane, LaneConfig, OnDamage, OpenError, PeerDirectory,
     RecoveredAt, Recovery, TableRef, table_name,
 };
-use distribkv::planted::Planted;
-use distribkv::raft::{Entry, HardState, Standing};
-use distribkv::tables::OpenTable;
+use distribkv_raft::{Entry, HardState, Standing};
+use distribkv_shard::tables::OpenTable;
+use distribkv_state::kv::{self, Command, Limits, Previous, RequestId, State, Write, session_id};
 
 use crate::kv_tables::{self, base_of};
 use crate::log_mem::MemEnv;
@@ -259,7 +259,8 @@ pub fn open_identity(env: &MemEnv, nodes: u32) -> Result<Identity, OpenError> {
 /// Opens a table of a directory as a node does.
 pub fn open_table(env: &MemEnv, shard: ShardId, named: TableRef) -> OpenTable<MemEnv> {
     let its = env.clone();
-    let opened =
-        env.run(async move { distribkv::tables::open_table(&its, Path::new(LANE_DIR), shard, &named).await });
+    let opened = env.run(async move {
+        distribkv_shard::tables::open_table(&its, Path::new(LANE_DIR), shard, &named).await
+    });
     opened.unwrap_or_else(|error| panic!("the table does not open: {error}"))
 }

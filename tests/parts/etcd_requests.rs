@@ -1,14 +1,14 @@
 //! The decoder of etcd requests, with damaged and with extreme messages.
 
-use distribkv::edge::etcd_request_of;
-use distribkv::wire::etcdserverpb as pb;
-use pb::request_op::Request;
+use distribkv_client::wire::etcdserverpb as pb;
+use distribkv_edge::etcd_request_of;
 use proptest::prelude::*;
 use proptest::sample::{Index, select};
 use proptest::test_runner::RngSeed;
 use prost::Message as _;
 
 use crate::targets::etcd_request::run;
+use pb::request_op::Request;
 
 fn corpus() -> Vec<Vec<u8>> {
     let dir = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fuzz/corpus/etcd_request"));

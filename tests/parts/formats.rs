@@ -18,17 +18,17 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use distribkv::admission::{self, HELLO_BYTES, Hello, VERDICT_BYTES, Verdict};
 use distribkv::host::frame;
-use distribkv::ids::{ClusterId, CoreId, DirectoryId, Index, NodeId, ShardId, Term};
 use distribkv::inspect::{Selection, dump, verify};
-use distribkv::kv::{self, Command, Limits, Query, State};
-use distribkv::log::{PeerDirectory, RecoveredAt};
-use distribkv::raft::{self, Entry, HardState, Standing, Voice};
-use distribkv::route::call::{Consistency, Failure, FailureKind, Request};
-use distribkv::route::parcel::{
+use distribkv_base::ids::{ClusterId, CoreId, DirectoryId, Index, NodeId, ShardId, Term};
+use distribkv_log::{PeerDirectory, RecoveredAt};
+use distribkv_raft::{self as raft, Entry, HardState, Standing, Voice};
+use distribkv_shard::admission::{self, HELLO_BYTES, Hello, VERDICT_BYTES, Verdict};
+use distribkv_shard::route::call::{Consistency, Failure, FailureKind, Request};
+use distribkv_shard::route::parcel::{
     Call, CallId, Digest, DigestReport, Parcel, Rebuild, Reply, TableAsk, TableName, TablePart,
 };
+use distribkv_state::kv::{self, Command, Limits, Query, State};
 
 use crate::directory::{Directory, SHARDS, commands, new_directory, open_identity, open_lane, open_table};
 

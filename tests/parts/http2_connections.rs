@@ -1,7 +1,7 @@
 //! The edge's side of HTTP/2 connections, driven by random frames.
 
-use distribkv::edge::EdgeLimits;
-use distribkv::http2::frame::{self, Head, Kind, PREFACE};
+use distribkv_base::http2::frame::{self, Head, Kind, PREFACE};
+use distribkv_edge::EdgeLimits;
 
 use crate::targets::connection::{replay_answered, replay_unanswered};
 

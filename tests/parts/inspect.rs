@@ -8,7 +8,7 @@ use std::process::{Command, Output};
 use std::time::SystemTime;
 
 use distribkv::inspect::{BatchFault, Files, Finding, Proof, Report, Severity, What, verify};
-use distribkv::log::batch::{BatchSequence, NotABatch};
+use distribkv_log::format::batch::{BatchSequence, NotABatch};
 
 use crate::directory::{BLOCK, Directory, new_directory, open_lane};
 use crate::log_mem;

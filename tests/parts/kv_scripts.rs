@@ -19,8 +19,8 @@ use std::error::Error;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use distribkv::ids::{Index, Revision, Sequence, SessionId, ShardId, Term};
-use distribkv::kv::{
+use distribkv_base::ids::{Index, Revision, Sequence, SessionId, ShardId, Term};
+use distribkv_state::kv::{
     Answer, Applied, Command, Comparison, Condition, Config, KeyValue, Limits, Operation, OperationResult,
     Previous, Query, QueryAnswer, ReadTxn, Refusal, RequestId, ScanKeys, State, Target, Txn, Write,
 };
@@ -515,7 +515,7 @@ scripts! {
 /// Each deliberate fault must change the output of a script, which shows that the scripts can fail.
 #[cfg(debug_assertions)]
 mod planted {
-    use distribkv::planted::{Planted, PlantedBug};
+    use distribkv_base::planted::{Planted, PlantedBug};
 
     use super::*;
 

@@ -4,10 +4,9 @@
 //! blocks is always exercised.
 
 use bytes::Bytes;
-use distribkv::kv::table::{Block, BlockHandle, Footer, TableError, TableIndex};
-use distribkv::kv::{
-    Base, BlockSource, Command, Config, Merge, MergeError, MergeStep, Query, Resolved, ScanRun, State,
-};
+use distribkv_state::engine::table::{Block, BlockHandle, Footer, TableError, TableIndex};
+use distribkv_state::engine::{BlockSource, Merge, MergeError, MergeStep};
+use distribkv_state::kv::{Base, Command, Config, Query, Resolved, ScanRun, State};
 
 /// The number of bytes in one merge step. It is small, so that merges take many steps.
 const STEP_BYTES: usize = 1000;

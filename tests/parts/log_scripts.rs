@@ -29,16 +29,16 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use distribkv::env::Env;
-use distribkv::ids::{Index, LaneId, NodeId, ShardId, Term};
-use distribkv::log::batch::{Batch, NotABatch, SegmentId};
-use distribkv::log::manifest::Manifest;
-use distribkv::log::reach::Reach;
-use distribkv::log::record::Record;
-use distribkv::log::segment::{decode_segment_header, segment_name, segment_of_name};
-use distribkv::log::{Append, Lane, LaneConfig, Recovery};
-use distribkv::planted::Planted;
-use distribkv::raft::{Entry, HardState, Standing};
+use distribkv_base::ids::{Index, LaneId, NodeId, ShardId, Term};
+use distribkv_base::planted::Planted;
+use distribkv_env::Env;
+use distribkv_log::format::batch::{Batch, NotABatch, SegmentId};
+use distribkv_log::format::record::Record;
+use distribkv_log::format::segment::{decode_segment_header, segment_name, segment_of_name};
+use distribkv_log::metadata::manifest::Manifest;
+use distribkv_log::metadata::reach::Reach;
+use distribkv_log::{Append, Lane, LaneConfig, Recovery};
+use distribkv_raft::{Entry, HardState, Standing};
 use goldenscript::{ArgumentConsumer, Command, Context};
 
 use crate::log_mem::MemEnv;
@@ -147,7 +147,7 @@ impl Script {
             queue_bytes_max: 64 << 10,
             seal_after: Duration::from_millis(10),
             was_there: false,
-            damage: distribkv::log::OnDamage::Stop,
+            damage: distribkv_log::OnDamage::Stop,
             planted: Planted::NONE,
         };
         let env = self.env.clone();
@@ -349,7 +349,7 @@ fn manifest_text(bytes: &[u8]) -> String {
 /// The appends of a batch, without its summary.
 fn batch_text(batch: &Batch<'_>) -> String {
     let mut records = Vec::new();
-    let read: Result<(), distribkv::log::record::RecordError> = batch.each_record(|record| {
+    let read: Result<(), distribkv_log::format::record::RecordError> = batch.each_record(|record| {
         records.push(record_text(&record));
         if let Record::Last { .. } = record {
             records.clear();

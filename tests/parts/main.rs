@@ -1,4 +1,4 @@
-//! The parts of a node in isolation: consensus core, log, state machine, formats on disk and on links, the
+//! The parts of a node in isolation: log, state machine, formats on disk and on links, the
 //! Clerk's policy, and the reports of `verify` and `tune`. Time is simulated, and files are in memory.
 
 mod directory;
@@ -9,7 +9,6 @@ mod log_mem;
 #[allow(dead_code, reason = "only the tests of clusters use all of it")]
 #[path = "../nodes/processes/mod.rs"]
 mod processes;
-mod raft_harness;
 #[path = "../fuzz/src/targets.rs"]
 mod targets;
 
@@ -22,9 +21,5 @@ mod http2_connections;
 mod inspect;
 mod kv_scripts;
 mod log_scripts;
-mod raft_exhaustive;
-mod raft_fuzz;
-#[cfg(debug_assertions)]
-mod raft_planted;
-mod raft_scripts;
+mod released_paths;
 mod tune_tables;

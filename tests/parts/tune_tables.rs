@@ -5,11 +5,11 @@
 use std::fs;
 use std::path::PathBuf;
 
-use distribkv::config::Settings;
 use distribkv::tune::disk::{DEPTHS, SIZES};
 use distribkv::tune::facts::{Cpus, Device, Dir, FileSystem, Host, IoUring, Memory};
 use distribkv::tune::page::{self, COLUMNS, Ink};
 use distribkv::tune::{Cell, Disk, Measured, Pace, State, advise, findings, matters_at_start};
+use distribkv_shard::config::Settings;
 
 /// A suitable host with a fast disk.
 fn good_host() -> Host {

@@ -1,18 +1,16 @@
-//! The rule against import cycles between the files of the library.
+//! The rule against import cycles between the files of the libraries.
 //!
 //! A file depends on the files that it names with a `crate::`, `super::` or `self::` path outside tests.
 //! Paths between a module and its own submodules do not count, because a parent re-exports their items.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::paths::{Module, absolute, module_of, named};
+use crate::rust_sources;
 use crate::source::Source;
-use crate::{named, rust_sources};
 
 /// The maximum number of files that may depend on each other, directly or indirectly.
 const CYCLE_FILES_MAX: usize = 2;
-
-/// The path of a module below the root of the crate.
-type Module<'a> = Vec<&'a str>;
 
 /// The direct dependencies of each file.
 type Graph<'a> = BTreeMap<&'a str, BTreeSet<&'a str>>;
@@ -28,28 +26,6 @@ fn import_cycles_are_small() {
         cycles.is_empty(),
         "these files import each other; move the shared items into a file of their own: {cycles:#?}"
     );
-}
-
-/// The module of a file of the library.
-fn module_of(source: &Source) -> Option<Module<'_>> {
-    source.top_module()?;
-    let path = source.path.strip_prefix("src/")?.strip_suffix(".rs")?;
-    Some(path.trim_end_matches("/mod").split('/').collect())
-}
-
-/// Makes a path absolute. `None` if it does not begin with `crate`, `super` or `self`.
-fn absolute<'a>(from: &[&'a str], path: &'a str) -> Option<Module<'a>> {
-    path.split("::").next().filter(|first| ["crate", "super", "self"].contains(first))?;
-    let mut module = from.to_vec();
-    for part in path.split("::") {
-        match part {
-            "crate" => module.clear(),
-            "super" => module.truncate(module.len().saturating_sub(1)),
-            "self" => {}
-            name => module.push(name),
-        }
-    }
-    Some(module)
 }
 
 fn graph_of(sources: &[Source]) -> Graph<'_> {

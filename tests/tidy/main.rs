@@ -3,22 +3,24 @@
 //! which prints every violation.
 //!
 //! The source is read as text, without a parser. [`Source`] separates code from comments and literals, and
-//! functions and blocks are recognized by rustfmt's indentation, which is itself a rule. Each rule is also
+//! functions and blocks are recognized by rustfmt's indentation, which `.ci/run` checks. Each rule is also
 //! tested on a snippet that violates it, so that no rule passes because it recognizes nothing.
 //!
 //! Test code is everything in `tests/` and `benches/`, in modules under `#[cfg(test)]` (in their own file or
 //! not), and in functions under `#[test]` or `#[cfg(test)]`. The rules on form apply to it as well, except
 //! for nesting. The rules on dependencies do not.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use source::{Found, Source, has_word, indent_of, text_of, words};
 
 mod cycles;
+mod layers;
+mod paths;
+mod purity;
 mod source;
 
 /// The maximum number of lines in a file.
@@ -30,89 +32,6 @@ const LINE_CHARS_MAX: usize = 110;
 /// The maximum number of nested control-flow blocks; see [`control_depths`].
 const NESTING_MAX: usize = 3;
 
-/// The modules that each module of `src/` may use. The binaries may use all of them.
-const LAYERS: &[(&str, &[&str])] = &[
-    ("ids", &[]),
-    ("planted", &[]),
-    ("raft", &["ids", "planted"]),
-    ("kv", &["ids", "planted"]),
-    ("mvcc", &["ids", "planted", "kv"]),
-    ("auth", &["ids", "kv", "mvcc"]),
-    ("env", &["ids"]),
-    ("metrics", &["env"]),
-    ("wire", &[]),
-    ("input", &[]),
-    ("config", &["ids", "input"]),
-    ("flags", &[]),
-    ("tls", &["env", "input"]),
-    ("log", &["ids", "planted", "raft", "env"]),
-    ("route", &["ids", "raft", "kv", "mvcc"]),
-    ("machine", &["ids", "kv", "mvcc", "route"]),
-    ("tables", &["ids", "kv", "mvcc", "log", "route", "machine", "env", "metrics"]),
-    (
-        "shard",
-        &["ids", "planted", "raft", "kv", "mvcc", "log", "route", "machine", "tables", "env", "metrics"],
-    ),
-    ("admission", &["ids", "planted", "log", "env", "config"]),
-    (
-        "host",
-        &[
-            "ids",
-            "planted",
-            "raft",
-            "kv",
-            "mvcc",
-            "auth",
-            "log",
-            "route",
-            "machine",
-            "tables",
-            "shard",
-            "admission",
-            "metrics",
-            "env",
-            "config",
-            "input",
-            "tls",
-            "edge",
-        ],
-    ),
-    ("inspect", &["ids", "raft", "kv", "mvcc", "log", "route", "machine", "env"]),
-    ("http2", &[]),
-    (
-        "edge",
-        &[
-            "ids", "planted", "kv", "mvcc", "auth", "route", "shard", "wire", "env", "metrics", "config",
-            "tls", "http2",
-        ],
-    ),
-    ("client", &["ids", "planted", "input", "tls", "route", "wire"]),
-    ("tune", &["config"]),
-];
-/// The modules that are pure as a whole. Codecs are pure wherever they are.
-const PURE: &[&str] = &[
-    "src/ids.rs",
-    "src/raft/",
-    "src/kv/",
-    "src/mvcc/",
-    "src/machine.rs",
-    "src/route/",
-    "src/tune/",
-    "src/http2/",
-];
-/// The crates that pure code may use.
-const PURE_CRATES: [&str; 8] =
-    ["std", "core", "alloc", "bytes", "crc32fast", "foldhash", "hashbrown", "xxhash_rust"];
-/// The parts of the standard library that pure code must not use.
-const IMPURE_PATHS: &str =
-    "std::env std::fs std::net std::os std::process std::thread std::time::Instant std::time::SystemTime";
-/// Words that must not occur in pure code.
-const IMPURE_WORDS: [&str; 4] = ["HashMap", "HashSet", "async", "await"];
-/// The ways to read a clock.
-const CLOCKS: [&str; 3] = ["Instant::now", "SystemTime", "std::time::Instant"];
-/// The only places that may read a clock: the implementation of `Env`, and code that never runs in the
-/// simulator.
-const CLOCK_PLACES: [&str; 4] = ["src/env/", "src/client/", "src/bin/", "loadgen/"];
 /// The allowed names at the top level of the repository, except dotfiles.
 const TOP_LEVEL: &str =
     "Cargo.toml Cargo.lock src proto benches loadgen tests tuning README.md AGENTS.md LICENSE";
@@ -169,8 +88,8 @@ fn unwrap_is_used_only_in_tests() {
 
 #[test]
 fn unsafe_code_is_only_in_env_os() {
-    check("unsafe code is allowed only in src/env/os/", |source, found| {
-        if !source.path.starts_with("src/env/os/") {
+    check("unsafe code is allowed only in src/crates/env/src/os/", |source, found| {
+        if !source.path.starts_with("src/crates/env/src/os/") {
             found.extend(
                 source
                     .numbered(&source.code)
@@ -182,35 +101,11 @@ fn unsafe_code_is_only_in_env_os() {
 }
 
 #[test]
-fn clocks_are_read_only_by_env() {
-    check("only src/env may read a clock: pass the time as an argument", read_clocks);
-}
-
-#[test]
-fn glommio_is_used_only_by_env() {
-    check("only src/env may use glommio: see its faults in src/env/requests.rs", |source, found| {
-        if !source.path.starts_with("src/env/") && source.path.starts_with("src/") {
-            source.find("glommio::", found);
-        }
-    });
-}
-
-#[test]
-fn pure_modules_are_pure() {
-    let manifest = read(&root().join("Cargo.toml"));
-    let crates = dependencies(&manifest);
-    assert!(
-        crates.contains("bytes") && crates.contains("tokio"),
-        "the dependencies are incomplete: {crates:?}"
+fn log_lines_of_the_internal_crates_name_their_target() {
+    check(
+        "log with `target: LOG_TARGET`, a path below `distribkv::`, so that filters keep working",
+        default_targets,
     );
-    check("raft, kv, route and codecs are pure: see LAYERS, PURE and IMPURE here", |source, found| {
-        impurities(source, &crates, found);
-    });
-}
-
-#[test]
-fn imports_respect_the_layers() {
-    check("a module may import only from lower layers: see LAYERS here", layer_violations);
 }
 
 #[test]
@@ -249,15 +144,6 @@ fn the_top_level_has_only_allowed_files() {
     for name in TOP_LEVEL_IGNORED {
         assert!(ignored.lines().any(|line| line == format!("/{name}")), ".gitignore must contain /{name}");
     }
-}
-
-#[test]
-fn the_code_is_formatted() {
-    let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
-    let run = Command::new(cargo).args(["fmt", "--all", "--check"]).current_dir(root()).output();
-    let output = run.expect("cargo runs this test");
-    let differences = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "run `cargo fmt --all`:\n{differences}");
 }
 
 // ---- running the rules ----
@@ -319,7 +205,7 @@ fn files_below(dir: &Path, only_here: bool, files: &mut Vec<PathBuf>) {
         let path = dir.join(&name);
         if path.is_file() {
             files.push(path);
-        } else if !only_here && name != "target" {
+        } else if !only_here && !path.is_symlink() && !["target", "node_modules"].contains(&&*name) {
             files_below(&path, only_here, files);
         }
     }
@@ -440,157 +326,19 @@ fn begins_control(text: &str) -> bool {
             && !tail.contains("for<")
 }
 
-// ---- dependencies ----
+// ---- log targets ----
 
-/// The line number and a path that is used there.
-type Named = (usize, String);
-
-/// Every path imported with `use` outside tests, with groups expanded.
-fn imports(source: &Source) -> Vec<Named> {
-    let mut imports = Vec::new();
-    let mut lines = source.product();
-    while let Some((number, line)) = lines.next() {
-        let Some(start) = use_of(line) else { continue };
-        let mut statement = start.to_owned();
-        while !statement.contains(';') {
-            let Some((_, more)) = lines.next() else { break };
-            statement.push_str(more.trim());
-        }
-        let tree = statement.split(';').next().unwrap_or_default();
-        let mut paths = Vec::new();
-        expand("", tree.trim(), &mut paths);
-        imports.extend(paths.into_iter().map(|path| (number, path)));
-    }
-    imports
-}
-
-/// The text after `use`, if the line begins an import.
-fn use_of(line: &str) -> Option<&str> {
-    let mut text = line.trim_start();
-    if let Some(rest) = text.strip_prefix("pub") {
-        text = rest.trim_start();
-        if text.starts_with('(') {
-            text = text.split_once(')')?.1.trim_start();
-        }
-    }
-    text.strip_prefix("use ")
-}
-
-/// Expands the groups of an import: `a::{b, c::d}` becomes `a::b` and `a::c::d`.
-fn expand(prefix: &str, tree: &str, paths: &mut Vec<String>) {
-    let Some((before, group)) = tree.split_once('{') else {
-        let path = tree.split(" as ").next().unwrap_or_default().trim();
-        paths.push(format!("{prefix}{path}").trim_end_matches("::self").to_owned());
+/// Finds log lines whose target would be the name of an internal crate.
+fn default_targets(source: &Source, found: &mut Found) {
+    if !source.path.starts_with("src/crates/") {
         return;
-    };
-    let inside = group.trim_end().trim_end_matches('}');
-    // The trim also removes the closing braces of inner groups; add the missing ones again.
-    let missing = inside.matches('{').count() - inside.matches('}').count();
-    let inside = format!("{inside}{}", "}".repeat(missing));
-    let (mut depth, mut start) = (0i32, 0);
-    for (i, c) in inside.char_indices().chain([(inside.len(), ',')]) {
-        depth += i32::from(c == '{') - i32::from(c == '}');
-        if c == ',' && depth == 0 {
-            let part = inside[start..i].trim();
-            if !part.is_empty() {
-                expand(&format!("{prefix}{}", before.trim()), part, paths);
-            }
-            start = i + 1;
-        }
-    }
-}
-
-/// Every path with `::` in code outside tests, apart from imports.
-fn paths_in_code(source: &Source) -> Vec<Named> {
-    let mut paths = Vec::new();
-    for (number, line) in source.product() {
-        for path in line.split(|c: char| !c.is_alphanumeric() && c != '_' && c != ':') {
-            if path.contains("::") {
-                paths.push((number, path.trim_matches(':').to_owned()));
-            }
-        }
-    }
-    paths
-}
-
-/// All paths in code outside tests, imported or not.
-fn named(source: &Source) -> Vec<Named> {
-    let mut named = imports(source);
-    named.extend(paths_in_code(source));
-    named.sort();
-    named.dedup();
-    named
-}
-
-fn read_clocks(source: &Source, found: &mut Found) {
-    if !source.path.starts_with("src/") || CLOCK_PLACES.iter().any(|place| source.path.starts_with(place)) {
-        return;
-    }
-    for (number, path) in named(source) {
-        if CLOCKS.iter().any(|clock| format!("::{path}::").contains(&format!("::{clock}::"))) {
-            found.push((number, path));
-        }
-    }
-}
-
-fn is_pure(path: &str) -> bool {
-    let is_codec = path.starts_with("src/") && path.split(['/', '.', '_']).any(|part| part == "codec");
-    is_codec || PURE.iter().any(|pure| path.starts_with(pure))
-}
-
-fn impurities(source: &Source, crates: &BTreeSet<String>, found: &mut Found) {
-    if !is_pure(&source.path) {
-        return;
-    }
-    for (number, path) in named(source) {
-        let root = path.split("::").next().unwrap_or_default();
-        let foreign = crates.contains(root) && !PURE_CRATES.contains(&root);
-        let impure =
-            IMPURE_PATHS.split(' ').any(|impure| format!("{path}::").starts_with(&format!("{impure}::")));
-        if foreign || impure {
-            found.push((number, path));
-        }
     }
     for (number, line) in source.product() {
-        found.extend(
-            words(line).filter(|word| IMPURE_WORDS.contains(word)).map(|word| (number, word.to_owned())),
-        );
-    }
-}
-
-/// The names of the crates in the dependencies of a manifest, as they are written in code.
-fn dependencies(manifest: &str) -> BTreeSet<String> {
-    let mut section = "";
-    let mut names = BTreeSet::new();
-    for line in manifest.lines() {
-        if line.starts_with('[') {
-            section = line.trim();
-        } else if section.ends_with("dependencies]") && line.starts_with(char::is_alphabetic) {
-            let name = line.split(['=', '.', ' ']).next().unwrap_or_default();
-            names.insert(name.replace('-', "_"));
-        }
-    }
-    names
-}
-
-/// Finds imports that the layers forbid, and uses of `super` that leave the top-level module.
-fn layer_violations(source: &Source, found: &mut Found) {
-    let Some(module) = source.top_module() else { return };
-    let layers: BTreeMap<&str, &[&str]> = LAYERS.iter().copied().collect();
-    let Some(allowed) = layers.get(module) else {
-        found.push((1, format!("module {module} is missing in LAYERS")));
-        return;
-    };
-    // The depth of the file's module: this many `super` leave its top-level module.
-    let depth = source.path.matches('/').count() - usize::from(source.path.ends_with("/mod.rs"));
-    for (number, path) in named(source) {
-        let mut parts = path.split("::");
-        let root = parts.next().unwrap_or_default();
-        let next = parts.next().unwrap_or_default();
-        let ups = path.split("::").take_while(|part| *part == "super").count();
-        let is_module = layers.contains_key(next);
-        if (root == "crate" && is_module && next != module && !allowed.contains(&next)) || ups >= depth {
-            found.push((number, format!("{module} must not use {path}")));
+        let calls = ["error!(", "warn!(", "info!(", "debug!(", "trace!("];
+        let Some((_, rest)) = calls.iter().find_map(|call| line.split_once(call)) else { continue };
+        let first = if rest.is_empty() { source.code[number].trim() } else { rest };
+        if !first.starts_with("target: LOG_TARGET") {
+            found.push(text_of(number, line));
         }
     }
 }
@@ -691,57 +439,11 @@ fn deep_nesting_is_found() {
 }
 
 #[test]
-fn groups_of_imports_are_expanded() {
+fn default_targets_are_found() {
     let text =
-        "use a::{b, c::{d, e as f}, g::{self, h}};\npub(crate) use i::j;\nuse k::{\n    l,\n    m,\n};\n";
-    let paths: Vec<String> =
-        imports(&Source::of_rust("src/x.rs", text)).into_iter().map(|(_, path)| path).collect();
-    assert_eq!(paths, ["a::b", "a::c::d", "a::c::e", "a::g", "a::g::h", "i::j", "k::l", "k::m"]);
-}
-
-#[test]
-fn clocks_are_found() {
-    let text = "use std::time::{Duration, Instant};\nfn a() {\n    let b = tokio::time::Instant::now();\n}\n";
-    assert_eq!(lines_found("src/shard/x.rs", text, read_clocks), [1, 3]);
-    assert_eq!(lines_found("src/env/x.rs", text, read_clocks), [0; 0]);
-    assert_eq!(lines_found("src/shard/x.rs", "use crate::env::Instant;\n", read_clocks), [0; 0]);
-}
-
-#[test]
-fn impurities_are_found() {
-    let crates = dependencies(
-        "[dependencies]\ntokio = 1\nbytes.workspace = true\nfutures-lite = \"2\"\n[lib]\nx = 1\n",
-    );
-    assert_eq!(crates.iter().collect::<Vec<_>>(), ["bytes", "futures_lite", "tokio"]);
-    let text = r"use bytes::Bytes;
-use std::{fmt, fs::File};
-async fn a() {}
-fn b() -> futures_lite::X {}
-use std::collections::HashMap;
-use std::time::{Duration, Instant};
-#[cfg(test)]
-use tokio::x;
-";
-    let find = |source: &Source, found: &mut Found| impurities(source, &crates, found);
-    assert_eq!(lines_found("src/raft/x.rs", text, find), [2, 4, 6, 3, 5]);
-    assert_eq!(lines_found("src/log/codec.rs", text, find), [2, 4, 6, 3, 5]);
-    assert_eq!(lines_found("src/log/x.rs", text, find), [0; 0]);
-}
-
-#[test]
-fn layer_violations_are_found() {
-    let text = r"use crate::{ids::A, edge};
-fn a() {
-    crate::host::b();
-    super::super::c();
-    super::d();
-}
-";
-    assert_eq!(lines_found("src/kv/codec.rs", text, layer_violations), [1, 3, 4]);
-    assert_eq!(lines_found("src/kv/codec/x.rs", text, layer_violations), [1, 3]);
-    assert_eq!(lines_found("src/edge/mod.rs", text, layer_violations), [3, 4, 5]);
-    assert_eq!(lines_found("src/strange/mod.rs", text, layer_violations), [1]);
-    assert_eq!(lines_found("src/bin/x.rs", text, layer_violations), [0; 0]);
+        "warn!(1);\ninfo!(target: LOG_TARGET, 2);\ninfo!(\n    target: LOG_TARGET,\n);\ndebug!(\n    3\n);\n";
+    assert_eq!(lines_found("src/crates/log/src/x.rs", text, default_targets), [1, 6]);
+    assert_eq!(lines_found("src/host/x.rs", text, default_targets), [0; 0]);
 }
 
 #[test]

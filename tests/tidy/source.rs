@@ -38,7 +38,9 @@ impl Source {
         };
         let lines: Vec<String> = text.lines().map(str::to_owned).collect();
         let (code, comments) = (only(Class::Code), only(Class::Comment));
-        let is_test_file = path.starts_with("tests/") || path.starts_with("benches/");
+        let is_test_file = path.starts_with("tests/")
+            || path.starts_with("benches/")
+            || path.starts_with("src/crates/") && path.split('/').nth(3) == Some("tests");
         let mut in_test = vec![is_test_file; lines.len()];
         for start in 0..lines.len() {
             let attribute = code[start].trim();
@@ -99,14 +101,6 @@ impl Source {
             .filter(|(_, in_test)| **in_test)
             .filter_map(|(l, _)| declared(l))
             .collect()
-    }
-
-    /// The top-level module of `src/` that the file belongs to. `None` outside `src/` and for the roots of
-    /// the library, the binaries and the build script.
-    pub fn top_module(&self) -> Option<&str> {
-        let below = self.path.strip_prefix("src/")?;
-        let name = below.split('/').next()?.trim_end_matches(".rs");
-        (!["lib", "bin", "build"].contains(&name)).then_some(name)
     }
 }
 

@@ -3,12 +3,12 @@
 use std::io::{self, IsTerminal as _};
 
 use bytes::Bytes;
-use distribkv::auth::ROOT;
-use distribkv::client::{Clerk, Credentials, Error, range_of_prefix};
-use distribkv::input::password;
-use distribkv::mvcc::KeyRange;
-use distribkv::wire::authpb::{self, permission};
-use distribkv::wire::etcdserverpb as pb;
+use distribkv_base::input::password;
+use distribkv_client::wire::authpb::{self, permission};
+use distribkv_client::wire::etcdserverpb as pb;
+use distribkv_client::{Clerk, Credentials, Error, range_of_prefix};
+use distribkv_state::auth::ROOT;
+use distribkv_state::mvcc::KeyRange;
 use serde_json::{Value, json};
 
 use crate::access_args::{

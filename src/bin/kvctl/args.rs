@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Parser, Subcommand, ValueEnum};
-use distribkv::input::{address, duration, path};
-use distribkv::tls::TlsArgs;
+use distribkv_base::input::{address, duration, path};
+use distribkv_client::tls::TlsArgs;
 
 use crate::access_args::AccessCommand;
 use crate::failure::Failure;

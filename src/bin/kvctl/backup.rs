@@ -18,10 +18,10 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use distribkv::client::Clerk;
-use distribkv::env::os::signal;
-use distribkv::kv::backup::{BackupPart, BackupReader, BackupSummary};
-use distribkv::route::place::GROUP_NAMES;
+use distribkv_client::Clerk;
+use distribkv_env::os::signal;
+use distribkv_shard::route::place::GROUP_NAMES;
+use distribkv_state::engine::backup::{BackupPart, BackupReader, BackupSummary};
 use serde_json::{Value, json};
 
 use crate::failure::Failure;

@@ -8,30 +8,25 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use distribkv::client::keyspace::{KeyRange, Keyspace};
-use distribkv::client::{
+use distribkv_base::ids::{NodeId, ShardId};
+use distribkv_client::keyspace::{KeyRange, Keyspace};
+use distribkv_client::wire::health::health_check_response::ServingStatus;
+use distribkv_client::wire::v1;
+use distribkv_client::{
     Cause, Clerk, Error, NodeHealth, NodeStatus, Options, Security, Setback, range_of_prefix,
 };
-use distribkv::ids::{NodeId, ShardId};
-use distribkv::wire::health::health_check_response::ServingStatus;
-use distribkv::wire::v1;
 use serde_json::{Value, json};
 
-use crate::access;
 use crate::args::{
     Args, Command, ENDPOINTS_VARIABLE, Format, ImportArgs, KeyspaceName, WatchArgs, endpoints,
 };
-use crate::backup;
 use crate::escape::{escape, unescape};
 use crate::failure::Failure;
 use crate::groups::Groups;
 use crate::import::{Import, connect_source};
-use crate::keyspace;
 use crate::output::{self, json_of_optional, note, print, print_json, revision_of};
 use crate::prefix::{Deleted, delete_prefix};
-use crate::stages;
-use crate::txn_file;
-use crate::watch;
+use crate::{access, backup, keyspace, stages, txn_file, watch};
 
 /// The maximum size of a value or transaction that is read from a file or standard input: the size limit of
 /// gRPC messages.

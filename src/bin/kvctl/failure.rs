@@ -6,12 +6,12 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use distribkv::client::keyspace::{LeaseLost, WatchError};
-use distribkv::client::{EndpointFault, Error};
-use distribkv::input::address::AddressFault;
-use distribkv::kv::backup::BackupError;
-use distribkv::mvcc::LeaseId;
-use distribkv::tls::TlsError;
+use distribkv_base::input::address::AddressFault;
+use distribkv_client::keyspace::{LeaseLost, WatchError};
+use distribkv_client::tls::TlsError;
+use distribkv_client::{EndpointFault, Error};
+use distribkv_state::engine::backup::BackupError;
+use distribkv_state::mvcc::LeaseId;
 
 use crate::escape::{EscapeFault, escape};
 use crate::txn_file::TxnFault;

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use distribkv::client::{Clerk, NodeStatus};
-use distribkv::wire::v1;
+use distribkv_client::wire::v1;
+use distribkv_client::{Clerk, NodeStatus};
 
 /// The replicas of the additional groups, by node id. `None`: the node did not report them.
 #[derive(Default)]

@@ -11,13 +11,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use distribkv::client::keyspace::{KeepAlive, KeyRange, Keyspace};
-use distribkv::client::{Clerk, Credentials, Error, Options, Security};
 use distribkv::host::restore::AHEAD;
-use distribkv::input::{address, password};
-use distribkv::tls::TlsArgs;
-use distribkv::wire::etcdserverpb as pb;
-use distribkv::wire::mvccpb::KeyValue;
+use distribkv_base::input::{address, password};
+use distribkv_client::keyspace::{KeepAlive, KeyRange, Keyspace};
+use distribkv_client::tls::TlsArgs;
+use distribkv_client::wire::etcdserverpb as pb;
+use distribkv_client::wire::mvccpb::KeyValue;
+use distribkv_client::{Clerk, Credentials, Error, Options, Security};
 use serde::Serialize;
 use tokio::task::JoinSet;
 

@@ -4,19 +4,19 @@
 //! output and exit status.
 
 use bytes::Bytes;
-use distribkv::client::Error;
-use distribkv::client::keyspace::{KeyRange, Keyspace};
-use distribkv::mvcc::LeaseId;
-use distribkv::wire::{etcdserverpb as pb, mvccpb, v1};
-use pb::compare::{CompareTarget, TargetUnion};
-use pb::request_op::Request;
-use pb::response_op::Response;
+use distribkv_client::Error;
+use distribkv_client::keyspace::{KeyRange, Keyspace};
+use distribkv_client::wire::{etcdserverpb as pb, mvccpb, v1};
+use distribkv_state::mvcc::LeaseId;
 use serde_json::Value;
 
 use crate::args::Format;
 use crate::escape::escape;
 use crate::failure::Failure;
 use crate::output::{self, print, print_json};
+use pb::compare::{CompareTarget, TargetUnion};
+use pb::request_op::Request;
+use pb::response_op::Response;
 
 pub async fn get(keyspace: &Keyspace, request: v1::GetRequest, format: Format) -> Result<(), Failure> {
     let serializable = request.consistency() == v1::Consistency::Stale;

@@ -4,9 +4,9 @@
 
 use std::io::{self, IsTerminal as _, Write as _};
 
-use distribkv::client::{Cause, Error, NodeHealth, NodeSnapshot, NodeStatus};
-use distribkv::wire::health::health_check_response::ServingStatus;
-use distribkv::wire::v1;
+use distribkv_client::wire::health::health_check_response::ServingStatus;
+use distribkv_client::wire::v1;
+use distribkv_client::{Cause, Error, NodeHealth, NodeSnapshot, NodeStatus};
 use serde_json::{Map, Value, json};
 
 use crate::base64;

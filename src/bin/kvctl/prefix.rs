@@ -5,8 +5,8 @@
 //!   see some of the keys, and a key that is written at the same time may remain.
 //! - At most [`CALLS_MAX`] calls are in flight.
 
-use distribkv::client::{Clerk, Error, range_of_prefix};
-use distribkv::wire::v1;
+use distribkv_client::wire::v1;
+use distribkv_client::{Clerk, Error, range_of_prefix};
 use tokio::task::JoinSet;
 
 /// The maximum number of deletions in flight: enough to share disk flushes, but a small load for the cluster.

@@ -1,7 +1,7 @@
 //! `kvctl stages`: how long requests spent in each stage, from two samples of the counters of every node.
 
-use distribkv::client::NodeStatus;
-use distribkv::wire::v1;
+use distribkv_client::NodeStatus;
+use distribkv_client::wire::v1;
 use serde_json::{Value, json};
 
 use crate::tables::Table;

@@ -5,10 +5,10 @@
 use std::fmt;
 
 use bytes::Bytes;
-use distribkv::input::text::without_mark;
-use distribkv::wire::v1;
-use distribkv::wire::v1::condition::{Comparison, Target};
-use distribkv::wire::v1::operation::Operation;
+use distribkv_base::input::text::without_mark;
+use distribkv_client::wire::v1;
+use distribkv_client::wire::v1::condition::{Comparison, Target};
+use distribkv_client::wire::v1::operation::Operation;
 use serde::Deserialize;
 
 use crate::base64;

@@ -1,9 +1,9 @@
 //! `kvctl watch`: prints the changes of the ordered keyspace as they happen.
 
-use distribkv::client::keyspace::{KeyRange, Keyspace};
-use distribkv::wire::etcdserverpb::WatchCreateRequest;
-use distribkv::wire::mvccpb::Event;
-use distribkv::wire::mvccpb::event::EventType;
+use distribkv_client::keyspace::{KeyRange, Keyspace};
+use distribkv_client::wire::etcdserverpb::WatchCreateRequest;
+use distribkv_client::wire::mvccpb::Event;
+use distribkv_client::wire::mvccpb::event::EventType;
 use serde_json::Value;
 
 use crate::args::{Format, WatchArgs};

@@ -7,13 +7,13 @@ use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use clap::{Args, Parser, Subcommand};
-use distribkv::config::{FLAGS, LogFormat, PROFILE_NAMES, Settings, built_in_profile};
 use distribkv::host::restore::ATTEMPTS_MAX;
-use distribkv::ids::ClusterId;
-use distribkv::input::duration::{self, Unit};
-use distribkv::input::{address, path, text};
-use distribkv::log::{LostDirectory, RecoveredAt};
-use distribkv::planted::Planted;
+use distribkv_base::ids::ClusterId;
+use distribkv_base::input::duration::{self, Unit};
+use distribkv_base::input::{address, path, text};
+use distribkv_base::planted::Planted;
+use distribkv_log::{LostDirectory, RecoveredAt};
+use distribkv_shard::config::{FLAGS, LogFormat, PROFILE_NAMES, Settings, built_in_profile};
 
 use crate::tls::{TlsFlags, with_variable};
 
@@ -410,7 +410,7 @@ impl NodeArgs {
         let Some(file) = &self.reset_root_password else { return Ok(None) };
         let failed = |reason| format!("--reset-root-password {}: {reason}", file.display());
         let password = text::read(file).map_err(failed)?.lines().next().unwrap_or_default().to_owned();
-        distribkv::auth::check_password(&password).map_err(failed)?;
+        distribkv_state::auth::check_password(&password).map_err(failed)?;
         Ok(Some(password))
     }
 

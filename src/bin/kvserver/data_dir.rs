@@ -6,7 +6,7 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 
 use distribkv::host::exit::Exit;
-use distribkv::log::mirrored_file::MirroredKind;
+use distribkv_log::metadata::mirrored_file::MirroredKind;
 
 /// The lock file of a data directory.
 pub const LOCK_FILE: &str = "LOCK";

@@ -12,8 +12,8 @@ use std::fmt::{self, Write as _};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use distribkv::config::{LogFormat, Settings};
 use distribkv::host::exit::Exit;
+use distribkv_shard::config::{LogFormat, Settings};
 use serde::de::IgnoredAny;
 use serde_json::Value;
 use tracing_subscriber::fmt::format::Writer;

@@ -1,11 +1,11 @@
-//! Decides whether a node keeps freed memory and prefaults its heap at the start: see [`os_heap`].
+//! Decides whether a node keeps freed memory and prefaults its heap at the start: see [`heap`].
 
 use std::thread;
 
-use distribkv::config::Settings;
 use distribkv::tune::memory_bytes_max;
+use distribkv_env::os::heap;
+use distribkv_shard::config::Settings;
 
-use crate::os_heap;
 use crate::tune::{executors, gather};
 
 /// Prefaulting stops when less than this fraction (one divided by it) of the usable memory is available. The
@@ -25,7 +25,7 @@ fn has_spare_memory(settings: &Settings) -> bool {
 /// thread.
 pub fn keep(settings: &Settings) {
     if has_spare_memory(settings) {
-        os_heap::keep();
+        heap::keep();
     }
 }
 
@@ -40,7 +40,7 @@ pub fn make_ready(settings: &Settings) {
             let memory = gather::memory_now();
             memory.available > memory.limit() / AVAILABLE_DIVISOR_MIN
         };
-        match os_heap::make_ready(bytes, has_room) {
+        match heap::make_ready(bytes, has_room) {
             Ok(ready) if ready == bytes => tracing::debug!(bytes, "heap prefaulted"),
             Ok(ready) => {
                 tracing::info!(ready, wanted = bytes, "heap prefaulted only in part: memory is short");

@@ -10,9 +10,9 @@ use std::io::{self, BufWriter, Write as _};
 use std::path::Path;
 
 use distribkv::host::exit::Exit;
-use distribkv::ids::ShardId;
 use distribkv::inspect::{self, DirFiles, Selection};
-use distribkv::log::batch::SegmentId;
+use distribkv_base::ids::ShardId;
+use distribkv_log::format::batch::SegmentId;
 
 use crate::args::{DumpArgs, VerifyArgs};
 use crate::data_dir::{LOCK_FILE, refuse_etcd};

@@ -15,15 +15,14 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
+use distribkv_env::executor::{LOCKED_BYTES_PER_CORE, lockable_bytes};
+use distribkv_env::os::process;
+use distribkv_env::os::signal::is_ignored;
+use distribkv_shard::config::LogFormat;
+
 use crate::args::LocalArgs;
-use crate::data_dir;
-use crate::event;
 use crate::local_tls::LocalTls;
-use crate::output;
-use distribkv::config::LogFormat;
-use distribkv::env::executor::{LOCKED_BYTES_PER_CORE, lockable_bytes};
-use distribkv::env::os::process;
-use distribkv::env::os::signal::is_ignored;
+use crate::{data_dir, event, output};
 
 /// The time after which nodes that have not stopped are killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{fs, io};
 
-use distribkv::tls::{Authority, ClientTls, Files, Subject};
+use distribkv_client::tls::{Authority, ClientTls, Files, Subject};
 
 use crate::recover::quoted;
 

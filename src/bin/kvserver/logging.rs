@@ -1,7 +1,7 @@
 //! Sets up the log, which goes to standard error: its level and its format.
 
-use distribkv::config::{LogFormat, Settings};
 use distribkv::host::exit::Exit;
+use distribkv_shard::config::{LogFormat, Settings};
 use tracing_subscriber::EnvFilter;
 
 use crate::output;

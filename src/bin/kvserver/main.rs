@@ -21,17 +21,15 @@ mod recover;
 mod serve;
 mod tls;
 mod tune;
-#[path = "../../env/os/heap.rs"]
-mod os_heap;
 
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::ffi::OsString;
 
 use clap::{CommandFactory as _, Parser as _};
-use distribkv::config::LogFormat;
-use distribkv::env::os::ring_memory::RingMemory;
 use distribkv::flags;
 use distribkv::host::exit::Exit;
+use distribkv_env::os::ring_memory::RingMemory;
+use distribkv_shard::config::LogFormat;
 use mimalloc::MiMalloc;
 
 use args::{Cli, Command, NodeArgs};

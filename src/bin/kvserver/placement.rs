@@ -12,10 +12,10 @@
 //! The kernel would let a process leave the CPU affinity that `taskset` has set. This module respects it,
 //! because it was set on purpose.
 
-use distribkv::config::{Cores, Settings};
-use distribkv::env::executor::{CorePlacement, ExecutorError};
-use distribkv::env::os::cpu;
 use distribkv::host::exit::Exit;
+use distribkv_env::executor::{CorePlacement, ExecutorError};
+use distribkv_env::os::cpu;
+use distribkv_shard::config::{Cores, Settings};
 
 /// The number of cores that a node with these settings runs on.
 pub fn cores_of(settings: &Settings) -> Result<u32, Exit> {

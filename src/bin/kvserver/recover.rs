@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use distribkv::host::exit::Exit;
-use distribkv::ids::ClusterId;
+use distribkv_base::ids::ClusterId;
 
 /// Removed from the command: `kvserver local` sets this flag, and its process may have exited.
 const PARENT_FLAG: &str = "die-with-parent";

@@ -6,27 +6,25 @@ use std::io;
 use std::path::Path;
 use std::sync::mpsc;
 
-use distribkv::config::Settings;
-use distribkv::env::executor::{CorePlacement, ExecutorOptions, start_executor};
-use distribkv::env::ring::RingEnv;
 use distribkv::host::cluster_file;
 use distribkv::host::exit::Exit;
 use distribkv::host::restore::directory::{SourceDirectory, restore_directory};
 use distribkv::host::restore::report::DirectoryReport;
 use distribkv::host::restore::{RestoreError, restore, restored_text};
-use distribkv::ids::NodeId;
-use distribkv::route::place::GROUP_NAMES;
+use distribkv_base::ids::NodeId;
+use distribkv_env::executor::{CorePlacement, ExecutorOptions, start_executor};
+use distribkv_env::ring::RingEnv;
+use distribkv_shard::config::Settings;
+use distribkv_shard::route::place::GROUP_NAMES;
 
 use crate::args::RestoreArgs;
 use crate::data_dir::{LOCK_FILE, lock, refuse_etcd};
 use crate::event::{self, Event};
-use crate::inspect;
-use crate::logging;
-use crate::output;
 use crate::placement::cores_of;
 use crate::restore_history::History;
 use crate::restore_input::{Input, SPOOL_FILE};
 use crate::serve::follow_parent;
+use crate::{inspect, logging, output};
 
 /// Entries that file systems create in the root of a volume: ext4, JFS, quota files, NILFS, and the snapshots
 /// of ZFS and of network storage.

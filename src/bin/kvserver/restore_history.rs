@@ -22,12 +22,12 @@ use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use distribkv::config::Settings;
 use distribkv::host::exit::Exit;
 use distribkv::host::open::stable_hash;
 use distribkv::host::restore::{AHEAD, ATTEMPTS_MAX, BackupFile};
-use distribkv::kv::backup::BackupReader;
-use distribkv::log::mirrored_file::MirroredKind;
+use distribkv_log::metadata::mirrored_file::MirroredKind;
+use distribkv_shard::config::Settings;
+use distribkv_state::engine::backup::BackupReader;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 

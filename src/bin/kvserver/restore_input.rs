@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 
 use distribkv::host::exit::Exit;
 use distribkv::host::restore::RestoreError;
-use distribkv::kv::backup::BackupReader;
+use distribkv_state::engine::backup::BackupReader;
 
 /// The name that the temporary file has for a moment.
 pub const SPOOL_FILE: &str = "restore.tmp";

@@ -6,27 +6,23 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use distribkv::config::Settings;
-use distribkv::edge::EdgeLimits;
-use distribkv::edge::accept::{BindError, Listeners, bind};
-use distribkv::env::os::process;
-use distribkv::env::os::signal::{self, Bell};
 use distribkv::host::exit::Exit;
 use distribkv::host::open::NodeConfig;
 use distribkv::host::readiness::Announcement;
 use distribkv::host::server::{self, ServerOptions, Starting};
-use distribkv::input::address::host_and_port;
-use distribkv::log::LostDirectory;
-use distribkv::planted::Planted;
+use distribkv_base::input::address::host_and_port;
+use distribkv_base::planted::Planted;
+use distribkv_edge::EdgeLimits;
+use distribkv_edge::connection::accept::{BindError, Listeners, bind};
+use distribkv_env::os::process;
+use distribkv_env::os::signal::{self, Bell};
+use distribkv_log::LostDirectory;
+use distribkv_shard::config::Settings;
 
-use crate::data_dir;
 use crate::event::Event;
-use crate::heap;
-use crate::output;
 use crate::placement::placements;
-use crate::recover;
-use crate::tls;
 use crate::tune::{self, gather};
+use crate::{data_dir, heap, output, recover, tls};
 
 /// File descriptors that are reserved for logs, tables and links.
 const RESERVED_FILES: u64 = 512;

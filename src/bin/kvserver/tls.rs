@@ -3,10 +3,10 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use distribkv::config::{Invalid, Node, Settings};
 use distribkv::host::exit::Exit;
-use distribkv::input::path;
-use distribkv::tls::{Files, NodeOptions, NodeTls, PeerPolicy, start_reloading};
+use distribkv_base::input::path;
+use distribkv_client::tls::{Files, NodeOptions, NodeTls, PeerPolicy, start_reloading};
+use distribkv_shard::config::{Invalid, Node, Settings};
 
 use variables::Variables;
 

@@ -14,13 +14,13 @@ use std::path::Path;
 use std::thread;
 use std::time::Duration;
 
-use distribkv::config::Settings;
-use distribkv::env::os::signal;
 use distribkv::host::exit::Exit;
 use distribkv::tune::advice::disk_words;
 use distribkv::tune::facts::{Host, IoUring};
 use distribkv::tune::page::{self, COLUMNS, Ink};
 use distribkv::tune::{Choice, Disk, Finding, Measured, State, advise, findings, matters_at_start};
+use distribkv_env::os::signal;
+use distribkv_shard::config::Settings;
 
 use crate::args::TuneArgs;
 use crate::placement::cores_of;

@@ -5,7 +5,7 @@ use std::fmt;
 use std::io::Write as _;
 use std::time::SystemTime;
 
-use distribkv::env::os::time::LocalTime;
+use distribkv_env::os::time::LocalTime;
 
 /// Writes log lines such as `[test-server] 2026/01/22 12:32:49 text` to standard output.
 pub struct Log {

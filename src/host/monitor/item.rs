@@ -1,9 +1,9 @@
 //! The messages of the monitors of a node's cores.
 
-use crate::ids::CoreId;
-use crate::metrics::Readings;
-use crate::metrics::summary::ReplicaSummary;
-use crate::route::parcel::Report;
+use distribkv_base::ids::CoreId;
+use distribkv_env::metrics::Readings;
+use distribkv_env::metrics::summary::ReplicaSummary;
+use distribkv_shard::route::parcel::Report;
 
 /// A message to the monitor of a core.
 #[derive(Debug)]

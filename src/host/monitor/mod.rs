@@ -16,19 +16,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use distribkv_base::ids::{CoreId, NodeId};
+use distribkv_edge::web::source::{Gathering, NodeView, Source};
+use distribkv_env::metrics::summary::{NodeSummary, ReplicaSummary, SHARDS_LISTED};
+use distribkv_env::metrics::{Metric, Readings};
+use distribkv_env::os::time::unix_time_ms;
+use distribkv_env::{Env, Instant};
+use distribkv_shard::Questions;
+use distribkv_shard::route::parcel::Report;
 use futures_lite::future::{or, zip};
 
-use crate::edge::web::source::{Gathering, NodeView, Source};
-use crate::env::os::time::unix_time_ms;
-use crate::env::{Env, Instant};
 use crate::host::link::LinkStatus;
 use crate::host::node::NodeCore;
 use crate::host::open::NodeConfig;
-use crate::ids::{CoreId, NodeId};
-use crate::metrics::summary::{NodeSummary, ReplicaSummary, SHARDS_LISTED};
-use crate::metrics::{Metric, Readings};
-use crate::route::parcel::Report;
-use crate::shard::Questions;
 
 pub mod item;
 mod process;

@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
-use crate::env::os::usage::Usage;
-use crate::env::os::{disk, process};
-use crate::metrics::{Metric, Readings};
+use distribkv_env::metrics::{Metric, Readings};
+use distribkv_env::os::usage::Usage;
+use distribkv_env::os::{disk, process};
 
 /// Reads them. Blocks. A value that cannot be read is left out.
 pub(super) fn measure(data_dir: &Path) -> Readings {

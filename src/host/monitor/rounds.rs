@@ -6,9 +6,8 @@
 use std::cell::Cell;
 use std::time::Duration;
 
+use distribkv_env::{Env, Instant};
 use tokio::sync::Mutex;
-
-use crate::env::{Env, Instant};
 
 /// The shortest time between the end of a round and the start of the next.
 const PAUSE: Duration = Duration::from_millis(25);

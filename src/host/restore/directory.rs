@@ -17,18 +17,18 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::config::Settings;
-use crate::env::Env;
-use crate::host::open::{fresh_identity, stable_hash};
-use crate::ids::{ClusterId, Index, LaneId, Revision, ShardId, Term};
-use crate::log::{Identity, IdentityStore};
-use crate::route::place::Layout;
+use distribkv_base::ids::{ClusterId, Index, LaneId, Revision, ShardId, Term};
+use distribkv_env::Env;
+use distribkv_log::{Identity, IdentityStore};
+use distribkv_shard::config::Settings;
+use distribkv_shard::route::place::Layout;
 
 use super::error::RestoreError;
 use super::new_lane::{AHEAD, OldPosition, TERMS_AHEAD, create_lane};
 use super::replay::Replay;
 use super::report::{DirectoryReport, ShardReport};
 use super::survivor::Survivor;
+use crate::host::open::{fresh_identity, stable_hash};
 
 /// The data directory of a stopped node, as the source of a restore.
 #[derive(Clone, Debug)]

@@ -4,12 +4,13 @@ use std::fmt;
 use std::io;
 use std::path::PathBuf;
 
-use crate::ids::{Index, ShardId};
-use crate::kv::backup::{BackupError, BackupErrorKind};
-use crate::kv::table::TableError;
-use crate::kv::{DecodeError, MergeError};
-use crate::log::{LogFailure, OpenError};
-use crate::tables::TableReadError;
+use distribkv_base::codec::DecodeError;
+use distribkv_base::ids::{Index, ShardId};
+use distribkv_log::{LogFailure, OpenError};
+use distribkv_shard::tables::TableReadError;
+use distribkv_state::engine::MergeError;
+use distribkv_state::engine::backup::{BackupError, BackupErrorKind};
+use distribkv_state::engine::table::TableError;
 
 /// Why a restore failed.
 #[derive(Debug)]

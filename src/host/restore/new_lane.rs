@@ -3,20 +3,20 @@
 use std::path::Path;
 use std::rc::Rc;
 
-use crate::config::Settings;
-use crate::env::signal::Signal;
-use crate::env::{Env, File, OpenMode};
-use crate::host::open::{lane_config, lane_dir};
-use crate::ids::{Index, LaneId, Revision, ShardId, Term};
-use crate::kv::table::{Block, BlockHandle, PAGE_BYTES, TableIndex, TableMeta};
-use crate::kv::{Frozen, Merge, MergeStep, RestoredAt};
-use crate::log::{Append, Lane, TableRef, table_name};
-use crate::planted::Planted;
-use crate::raft::HardState;
-use crate::route::place::Layout;
-use crate::tables::{footer_checksum, membership_of};
+use distribkv_base::ids::{Index, LaneId, Revision, ShardId, Term};
+use distribkv_base::planted::Planted;
+use distribkv_env::signal::Signal;
+use distribkv_env::{Env, File, OpenMode};
+use distribkv_log::{Append, Lane, TableRef, table_name};
+use distribkv_raft::HardState;
+use distribkv_shard::config::Settings;
+use distribkv_shard::route::place::Layout;
+use distribkv_shard::tables::{footer_checksum, membership_of};
+use distribkv_state::engine::table::{Block, BlockHandle, PAGE_BYTES, TableIndex, TableMeta};
+use distribkv_state::engine::{Frozen, Merge, MergeStep, RestoredAt};
 
 use super::error::RestoreError;
+use crate::host::open::{lane_config, lane_dir};
 
 /// The highest attempt: the restores since the backup was made, of this backup or another, including this
 /// one.
@@ -26,7 +26,8 @@ pub const AHEAD: u64 = 1 << 40;
 /// The distance of new terms from those of the source.
 pub const TERMS_AHEAD: u64 = 1 << 20;
 
-/// The limit for old indexes, so that the new ones fit into a session id: see [`crate::kv::session_id`].
+/// The limit for old indexes, so that the new ones fit into a session id: see
+/// [`distribkv_state::kv::session_id`].
 const INDEX_MAX: u64 = 1 << 47;
 /// The limit for old revisions, so that every client can represent the new ones.
 const REVISION_MAX: u64 = 1 << 52;

@@ -13,19 +13,19 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-
-use crate::config::Settings;
-use crate::env::Env;
-use crate::ids::{Index, Revision, ShardId, Term};
-use crate::kv::table::{Block, BlockHandle};
-use crate::kv::{self, Command, Frozen, Resolved, RestoredAt, session_id};
-use crate::log::TableRef;
-use crate::log::read_only::EntryReader;
-use crate::machine::{Kind, State};
-use crate::mvcc::{self, Progress};
-use crate::raft::{Entry, Standing};
-use crate::tables::TableFile;
-use crate::tables::cache::{BlockCache, CachedBlocks, Pinned, SharedCache};
+use distribkv_base::ids::{Index, Revision, ShardId, Term};
+use distribkv_env::Env;
+use distribkv_log::TableRef;
+use distribkv_log::read::read_only::EntryReader;
+use distribkv_raft::{Entry, Standing};
+use distribkv_shard::config::Settings;
+use distribkv_shard::tables::TableFile;
+use distribkv_shard::tables::cache::{BlockCache, CachedBlocks, Pinned, SharedCache};
+use distribkv_state::engine::table::{Block, BlockHandle};
+use distribkv_state::engine::{Frozen, RestoredAt};
+use distribkv_state::kv::{self, Command, Resolved, session_id};
+use distribkv_state::machine::{Kind, State};
+use distribkv_state::mvcc::{self, Progress};
 
 use super::error::RestoreError;
 use super::new_lane::write_table;

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::ids::{ClusterId, Index, NodeId, Revision, ShardId, Term};
+use distribkv_base::ids::{ClusterId, Index, NodeId, Revision, ShardId, Term};
 
 /// The result of a restore from a data directory.
 #[derive(Clone, Debug)]

@@ -16,23 +16,23 @@ use std::io::ErrorKind;
 use std::path::Path;
 use std::rc::Rc;
 
-use crate::config::Settings;
-use crate::env::Env;
-use crate::host::open::{lane_config, lane_dir};
-use crate::ids::{Index, LaneId, ShardId};
-use crate::kv::table::BlockHandle;
-use crate::kv::{self, Sums};
-use crate::log::read_only::{ReadOnlyLane, ShardLog, is_old_copy, read_identity};
-use crate::log::{Identity, OpenError, TableRef, table_name};
-use crate::machine::{Kind, State};
-use crate::mvcc;
-use crate::planted::Planted;
-use crate::raft::Standing;
-use crate::route::place::Layout;
-use crate::tables::{OpenTable, TableFile, TableReadError, open_table};
+use distribkv_base::ids::{Index, LaneId, ShardId};
+use distribkv_base::planted::Planted;
+use distribkv_env::Env;
+use distribkv_log::read::read_only::{ReadOnlyLane, ShardLog, is_old_copy, read_identity};
+use distribkv_log::{Identity, OpenError, TableRef, table_name};
+use distribkv_raft::Standing;
+use distribkv_shard::config::Settings;
+use distribkv_shard::route::place::Layout;
+use distribkv_shard::tables::{OpenTable, TableFile, TableReadError, open_table};
+use distribkv_state::engine::Sums;
+use distribkv_state::engine::table::BlockHandle;
+use distribkv_state::machine::{Kind, State};
+use distribkv_state::{kv, mvcc};
 
 use super::error::RestoreError;
 use super::report::Loss;
+use crate::host::open::{lane_config, lane_dir};
 
 /// The most ranges of lost keys that are reported for a table. Further keys are only counted.
 const RANGES_MAX: usize = 100;

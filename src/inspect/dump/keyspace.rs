@@ -1,9 +1,8 @@
 //! The facts about commands and table entries of the ordered keyspace.
 
 use bytes::Bytes;
-
-use crate::kv::table::EntryRef;
-use crate::mvcc::{self, Command, Described, LeaseId};
+use distribkv_state::engine::table::EntryRef;
+use distribkv_state::mvcc::{self, Command, Described, LeaseId};
 
 use super::{Fact, value_fact};
 

@@ -1,7 +1,7 @@
 //! The fuzz target of access control. Its input is a stored policy, and also a token.
 
-use distribkv::auth::{Action, Claims, Policy, Rights, Secret};
-use distribkv::mvcc::KeyRange;
+use distribkv_state::auth::{Action, Claims, Policy, Rights, Secret};
+use distribkv_state::mvcc::KeyRange;
 
 /// A decoded policy must round-trip and be usable for checks. No input is a valid token.
 pub fn access(data: &[u8]) {

@@ -17,10 +17,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker, ready};
 
-use distribkv::edge::EdgeLimits;
-use distribkv::edge::budget::CoreBudget;
-use distribkv::edge::http2::{Body, Channel, Field, Sender, Session};
-use distribkv::http2::frame::{self, Head, Kind, WINDOW_BYTES_FIRST};
+use distribkv_base::http2::frame::{self, Head, Kind, WINDOW_BYTES_FIRST};
+use distribkv_edge::EdgeLimits;
+use distribkv_edge::budget::CoreBudget;
+use distribkv_edge::http2::{Body, Channel, Field, Sender, Session};
 
 /// The most output that a stream causes besides its data: headers, trailers, window updates and a reset.
 const STREAM_BYTES_MAX: usize = 300;

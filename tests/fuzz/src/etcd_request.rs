@@ -1,8 +1,8 @@
 //! The fuzz target for the requests of the etcd API. An input is one protobuf message.
 
 use bytes::Bytes;
-use distribkv::edge::{KvRequest, etcd_request_of};
-use distribkv::mvcc::{Command, WORK_MAX};
+use distribkv_edge::{KvRequest, etcd_request_of};
+use distribkv_state::mvcc::{Command, WORK_MAX};
 
 /// Decodes the input as a message of each method. Every replica must be able to decode an accepted command
 /// from the log, or it would stop.

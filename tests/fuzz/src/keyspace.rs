@@ -3,10 +3,13 @@
 //! resulting state must merge into a table, which checks its totals.
 
 use bytes::Bytes;
-use distribkv::ids::{Revision, ShardId, Term};
-use distribkv::kv::table::EntryRef;
-use distribkv::kv::{Config, Limits, Merge, MergeStep, NoBlocks};
-use distribkv::mvcc::{Answer, Command, Progress, Refusal, State, decode_outcome, describe, encode_outcome};
+use distribkv_base::ids::{Revision, ShardId, Term};
+use distribkv_state::engine::table::EntryRef;
+use distribkv_state::engine::{Merge, MergeStep, NoBlocks};
+use distribkv_state::kv::{Config, Limits};
+use distribkv_state::mvcc::{
+    Answer, Command, Progress, Refusal, State, decode_outcome, describe, encode_outcome,
+};
 
 /// Runs one input.
 pub fn run(mut data: &[u8]) {

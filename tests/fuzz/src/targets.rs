@@ -23,26 +23,27 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use distribkv::admission::{HELLO_BYTES, Hello, VERDICT_BYTES, Verdict};
-use distribkv::edge::{EdgeLimits, Encoding, RequestBounds, UNARY_METHODS, requests_of};
 use distribkv::host::frame;
-use distribkv::http2::frame::{PREFACE, write_settings};
-use distribkv::ids::{LaneId, ShardId};
 use distribkv::inspect::{Files, Report, Selection, dump, verify};
-use distribkv::kv::table::{self, Block, Footer, Header, PAGE_BYTES, Part, TableIndex};
-use distribkv::kv::{self, Command, Limits, Query, State};
-use distribkv::log::batch::{BATCH_HEADER_BYTES, Batch, FORMAT, Place, SegmentId, batch_bytes};
-use distribkv::log::manifest::{Manifest, SegmentMeta, TableRef, table_name};
-use distribkv::log::mirrored_file::{self, MirroredKind};
-use distribkv::log::reach::Reach;
-use distribkv::log::record::{Record, RecordError};
-use distribkv::log::segment::{decode_segment_header, encode_segment_header, segment_name};
-use distribkv::log::starts::Starts;
-use distribkv::log::{Lane, LaneConfig, OpenError, identity};
-use distribkv::planted::Planted;
-use distribkv::raft;
-use distribkv::route::call::Request;
-use distribkv::route::parcel::Parcel;
+use distribkv_base::http2::frame::{PREFACE, write_settings};
+use distribkv_base::ids::{LaneId, ShardId};
+use distribkv_base::planted::Planted;
+use distribkv_edge::{EdgeLimits, Encoding, RequestBounds, UNARY_METHODS, requests_of};
+use distribkv_log::format::batch::{BATCH_HEADER_BYTES, Batch, FORMAT, Place, SegmentId, batch_bytes};
+use distribkv_log::format::record::{Record, RecordError};
+use distribkv_log::format::segment::{decode_segment_header, encode_segment_header, segment_name};
+use distribkv_log::metadata::identity;
+use distribkv_log::metadata::manifest::{Manifest, SegmentMeta, TableRef, table_name};
+use distribkv_log::metadata::mirrored_file::{self, MirroredKind};
+use distribkv_log::metadata::reach::Reach;
+use distribkv_log::metadata::starts::Starts;
+use distribkv_log::{Lane, LaneConfig, OpenError};
+use distribkv_raft as raft;
+use distribkv_shard::admission::{HELLO_BYTES, Hello, VERDICT_BYTES, Verdict};
+use distribkv_shard::route::call::Request;
+use distribkv_shard::route::parcel::Parcel;
+use distribkv_state::engine::table::{self, Block, Footer, Header, PAGE_BYTES, Part, TableIndex};
+use distribkv_state::kv::{self, Command, Limits, Query, State};
 
 use crate::log_mem::MemEnv;
 use connection::{replay_answered, replay_unanswered};
@@ -60,7 +61,7 @@ const INPUT_BYTES_MAX: usize = 32 << 10;
 
 /// Parses pipelined HTTP/1 requests. The bytes after a head have no effect on it.
 pub fn http1(mut data: &[u8]) {
-    let parse = |input| distribkv::edge::web::request::Request::parse(input, BLOCK);
+    let parse = |input| distribkv_edge::web::request::Request::parse(input, BLOCK);
     while let Ok(Some(request)) = parse(data) {
         let (head, rest) = data.split_at(request.bytes);
         assert!(head.len() <= BLOCK && request.parameter("exclude").count() < head.len());
@@ -265,8 +266,8 @@ fn close_segment(
     body: &mut Vec<u8>,
     end: Option<(u64, u32)>,
 ) -> (String, Vec<u8>) {
-    use distribkv::log::batch::{BatchSequence, Chain};
-    use distribkv::log::manifest::Mark;
+    use distribkv_log::format::batch::{BatchSequence, Chain};
+    use distribkv_log::metadata::manifest::Mark;
     let mut bytes = vec![0; BLOCK];
     let length = (BLOCK + body.len() + BLOCK) as u64;
     encode_segment_header(&mut bytes, place, length);
@@ -282,7 +283,7 @@ fn close_segment(
 fn open_lane(directory: Directory, is_whole: bool) {
     let env = directory.env();
     let config = || LaneConfig {
-        damage: distribkv::log::OnDamage::Stop,
+        damage: distribkv_log::OnDamage::Stop,
         lane: LANE,
         segment_bytes: 4 * BLOCK as u64,
         batch_bytes_max: 2 * BLOCK,
@@ -401,7 +402,7 @@ fn read_table(file: &Bytes) {
         .map(|section| part(section.offset, section.padded_length()));
     if let Ok(index) = TableIndex::open(footer.clone(), &index, &filter) {
         let config = kv::Config::new(footer.header.shard, Limits::DEFAULT);
-        let _ = distribkv::mvcc::State::without_base(config, index, &sessions);
+        let _ = distribkv_state::mvcc::State::without_base(config, index, &sessions);
     }
     let Ok(index) = TableIndex::open(footer.clone(), &index, &filter) else { return };
     let mut keys = 0;
@@ -428,8 +429,8 @@ fn inspect_table(file: Vec<u8>) {
     let [index, term] = [40, 48].map(|at| word(&file, footer_at + at));
     let named = TableRef {
         generation: SALT,
-        index: distribkv::ids::Index(index.max(1)),
-        term: distribkv::ids::Term(term.max(1)),
+        index: distribkv_base::ids::Index(index.max(1)),
+        term: distribkv_base::ids::Term(term.max(1)),
         bytes: file.len() as u64,
         footer_checksum: word(&file, footer_at),
     };

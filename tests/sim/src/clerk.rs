@@ -9,15 +9,15 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use distribkv::client::{
+use distribkv_base::ids::{NodeId, ShardId};
+use distribkv_base::slot;
+use distribkv_client::{
     Action, Answer, AttemptId, CallId, Config, Error, Event, Policy, Reason, Refusal, Request, ShardPlace,
     Spec, Table,
 };
-use distribkv::env::signal::Signal;
-use distribkv::ids::{NodeId, ShardId};
-use distribkv::kv::{Command, Query, RequestId, Write};
-use distribkv::route::call::{self, Answered, Body, Consistency, Failure, FailureKind};
-use distribkv::route::slot;
+use distribkv_env::signal::Signal;
+use distribkv_shard::route::call::{self, Answered, Body, Consistency, Failure, FailureKind};
+use distribkv_state::kv::{Command, Query, RequestId, Write};
 use futures_lite::future::or;
 
 use crate::cluster::{Cluster, EdgeCore};
@@ -177,11 +177,11 @@ impl SimClerk {
                 (shard_of(&key), call::Request::Command(Command::OpenSession { ttl_ms }))
             }
             Request::KeepAlive { session, acknowledged } => {
-                let shard = distribkv::kv::session_shard(session);
+                let shard = distribkv_state::kv::session_shard(session);
                 (shard, call::Request::Command(Command::KeepAlive { session, acknowledged }))
             }
             Request::Close { session } => {
-                let shard = distribkv::kv::session_shard(session);
+                let shard = distribkv_state::kv::session_shard(session);
                 (shard, call::Request::Command(Command::CloseSession { session }))
             }
             Request::Shards => unreachable!("the shard table is built without a call"),
@@ -233,7 +233,7 @@ fn key_of_query(query: &Query) -> Bytes {
 }
 
 fn to_answer(attempt: AttemptId, answered: Answered) -> Event<Answered> {
-    use distribkv::kv::Answer as Kv;
+    use distribkv_state::kv::Answer as Kv;
     let answer = match answered.body {
         Body::Command(Kv::SessionOpened { session, ttl_ms }) => {
             Answer::Opened { session, ttl: Duration::from_millis(ttl_ms), shard: answered.shard }
@@ -247,7 +247,7 @@ fn to_answer(attempt: AttemptId, answered: Answered) -> Event<Answered> {
 
 /// Converts a failure into the event that a client derives from the edge's gRPC status.
 fn to_event(attempt: AttemptId, failure: &Failure) -> Event<Answered> {
-    use distribkv::kv::Refusal as Kv;
+    use distribkv_state::kv::Refusal as Kv;
     let detail = format!("{:?}", failure.kind);
     let reason = match failure.kind {
         FailureKind::OutcomeUnknown | FailureKind::DeadlineExceeded => {

@@ -21,20 +21,20 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use distribkv::config::{Cluster as ClusterSettings, Node as NodeSettings, Settings};
-use distribkv::env::Env;
-use distribkv::env::signal::{AnswerReceiver, answer};
 use distribkv::host::exit::Exit;
 use distribkv::host::link::LinkStatus;
 use distribkv::host::mesh::mesh;
 use distribkv::host::node::NodeCore;
 use distribkv::host::open::{NodeConfig, open_identity};
 use distribkv::host::store::{NodeFacts, NodeStore};
-use distribkv::ids::{ClusterId, CoreId, NodeId, ShardId};
-use distribkv::log::{LostDirectory, RecoveredAt};
-use distribkv::planted::Planted;
-use distribkv::route::call::{Answered, Failure, Request};
-use distribkv::shard::{BackupFacts, CoreStatus, Role, Runner, ShardLeader, TableFailure};
+use distribkv_base::ids::{ClusterId, CoreId, NodeId, ShardId};
+use distribkv_base::planted::Planted;
+use distribkv_env::Env;
+use distribkv_env::signal::{AnswerReceiver, answer};
+use distribkv_log::{LostDirectory, RecoveredAt};
+use distribkv_shard::config::{Cluster as ClusterSettings, Node as NodeSettings, Settings};
+use distribkv_shard::route::call::{Answered, Failure, Request};
+use distribkv_shard::{BackupFacts, CoreStatus, Role, Runner, ShardLeader, TableFailure};
 
 use crate::corruption::SilentLoss;
 use crate::disk::{Crash, DiskConfig};
@@ -42,7 +42,6 @@ use crate::env::{Machine, SimEnv};
 use crate::executor::{World, WorldHandle};
 use crate::network::{Network, NetworkConfig};
 use crate::observer::{InvariantViolation, Observer};
-
 use links::{CoreLinks, OpenLinks, Packet};
 
 /// The settings of a cluster.

@@ -16,7 +16,7 @@
 
 use std::path::{Path, PathBuf};
 
-use distribkv::ids::NodeId;
+use distribkv_base::ids::NodeId;
 
 use crate::cluster::Cluster;
 use crate::disk::{Disk, Fault, SilentFault};

@@ -32,8 +32,8 @@ use std::rc::{Rc, Weak};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use distribkv::env::BLOCK_BYTES;
-use distribkv::ids::NodeId;
+use distribkv_base::ids::NodeId;
+use distribkv_env::BLOCK_BYTES;
 
 use crate::executor::{Process, WorldHandle};
 use crate::random::Choices;

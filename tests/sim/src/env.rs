@@ -18,8 +18,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use distribkv::env::{BLOCK_BYTES, Env, File, Instant, MapOptions, OpenMode};
-use distribkv::ids::{CoreId, NodeId};
+use distribkv_base::ids::{CoreId, NodeId};
+use distribkv_env::{BLOCK_BYTES, Env, File, Instant, MapOptions, OpenMode};
 
 use crate::disk::{Crash, Disk, DiskConfig, OpenFile};
 use crate::executor::{Process, WorldHandle};

@@ -29,8 +29,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use distribkv::env::Instant;
-use distribkv::ids::NodeId;
+use distribkv_base::ids::NodeId;
+use distribkv_env::Instant;
 
 use crate::random::Random;
 use crate::trace::Trace;

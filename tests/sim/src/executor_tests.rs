@@ -2,7 +2,7 @@
 
 use std::future::pending;
 
-use distribkv::env::signal::{Signal, answer};
+use distribkv_env::signal::{Signal, answer};
 
 use super::*;
 

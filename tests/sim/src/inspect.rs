@@ -3,8 +3,8 @@
 use std::io;
 use std::path::PathBuf;
 
-use distribkv::ids::NodeId;
 use distribkv::inspect::{Files, Report, verify};
+use distribkv_base::ids::NodeId;
 
 use crate::cluster::Cluster;
 use crate::disk::Disk;

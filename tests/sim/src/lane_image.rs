@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
-use distribkv::env::BLOCK_BYTES;
-use distribkv::ids::{Index, ShardId, Term};
-use distribkv::log::batch::{Batch, BatchSequence};
-use distribkv::log::index::Notes;
-use distribkv::log::manifest::{Manifest, SegmentMeta};
-use distribkv::log::mirrored_file::{self, MirroredKind};
-use distribkv::log::reach::{REACH_NAMES, Reach};
-use distribkv::log::record::{Record, RecordError};
-use distribkv::log::segment::segment_name;
+use distribkv_base::ids::{Index, ShardId, Term};
+use distribkv_env::BLOCK_BYTES;
+use distribkv_log::format::batch::{Batch, BatchSequence};
+use distribkv_log::format::record::{Record, RecordError};
+use distribkv_log::format::segment::segment_name;
+use distribkv_log::metadata::manifest::{Manifest, SegmentMeta};
+use distribkv_log::metadata::mirrored_file::{self, MirroredKind};
+use distribkv_log::metadata::reach::{REACH_NAMES, Reach};
+use distribkv_log::read::index::Notes;
 
 use crate::disk::Disk;
 

@@ -53,7 +53,7 @@ pub mod scenario;
 pub mod trace;
 pub mod workload;
 
-use distribkv::planted::Planted;
+use distribkv_base::planted::Planted;
 
 /// Plants the bug `name`, in the nodes and in the Clerk.
 ///

@@ -9,7 +9,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use distribkv::ids::NodeId;
+use distribkv_base::ids::NodeId;
 
 use crate::cluster::{Cluster, EXIT_UNTRUSTED_DISK, Ending};
 use crate::corruption::{Corruption, SilentLoss, corrupt};

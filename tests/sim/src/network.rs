@@ -23,8 +23,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use std::time::Duration;
 
-use distribkv::env::signal::Signal;
-use distribkv::ids::{CoreId, NodeId};
+use distribkv_base::ids::{CoreId, NodeId};
+use distribkv_env::signal::Signal;
 
 use crate::executor::{WorldHandle, WorldTime};
 use crate::random::{Chance, Random};

@@ -8,8 +8,8 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use distribkv::ids::{Index, NodeId, Revision, ShardId, Term};
-use distribkv::shard::{CoreStatus, ReplicaStatus, Role};
+use distribkv_base::ids::{Index, NodeId, Revision, ShardId, Term};
+use distribkv_shard::{CoreStatus, ReplicaStatus, Role};
 
 /// The indexes of a shard whose state is remembered. Replicas that are further apart are compared again when
 /// both have applied the same index.

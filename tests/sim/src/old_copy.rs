@@ -5,9 +5,9 @@
 
 use std::time::Duration;
 
-use distribkv::ids::NodeId;
-use distribkv::log::mirrored_file::{self, MirroredKind};
-use distribkv::log::starts::Starts;
+use distribkv_base::ids::NodeId;
+use distribkv_log::metadata::mirrored_file::{self, MirroredKind};
+use distribkv_log::metadata::starts::Starts;
 
 use crate::cluster::Cluster;
 use crate::disk::Crash;

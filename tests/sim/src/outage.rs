@@ -15,9 +15,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use distribkv::env::BLOCK_BYTES;
-use distribkv::ids::NodeId;
-use distribkv::log::reach::REACH_NAMES;
+use distribkv_base::ids::NodeId;
+use distribkv_env::BLOCK_BYTES;
+use distribkv_log::metadata::reach::REACH_NAMES;
 
 use crate::cluster::Cluster;
 use crate::disk::Crash;

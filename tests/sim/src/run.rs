@@ -7,11 +7,11 @@
 use std::fmt;
 use std::time::Duration;
 
-use distribkv::ids::ShardId;
 use distribkv::inspect::{Finding, Severity};
-use distribkv::planted::Planted;
-use distribkv::route::place::system_group;
-use distribkv::shard::CoreStatus;
+use distribkv_base::ids::ShardId;
+use distribkv_base::planted::Planted;
+use distribkv_shard::CoreStatus;
+use distribkv_shard::route::place::system_group;
 
 use crate::access::AccessWorkload;
 use crate::cluster::{Cluster, ClusterConfig};

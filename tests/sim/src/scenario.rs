@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use distribkv::ids::{NodeId, ShardId};
-use distribkv::kv::{Command, Query, QueryAnswer, Write};
-use distribkv::route::call::{Answered, Body, Consistency, Failure, Request};
-use distribkv::shard::ReplicaStatus;
+use distribkv_base::ids::{NodeId, ShardId};
+use distribkv_shard::ReplicaStatus;
+use distribkv_shard::route::call::{Answered, Body, Consistency, Failure, Request};
+use distribkv_state::kv::{Command, Query, QueryAnswer, Write};
 
 use crate::cluster::{Cluster, ClusterConfig, Ending};
 use crate::disk::DiskConfig;

@@ -10,13 +10,13 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use distribkv::client::backoff::Backoff;
-use distribkv::client::{Config, Error, Kind, Route, Spec};
-use distribkv::ids::{NodeId, Revision};
-use distribkv::kv::{self, Command, Query, Write};
-use distribkv::planted::Planted;
-use distribkv::route::call::{Answered, Body, Consistency, FailureKind, Request};
-use distribkv::route::slot;
+use distribkv_base::ids::{NodeId, Revision};
+use distribkv_base::planted::Planted;
+use distribkv_base::slot;
+use distribkv_client::backoff::Backoff;
+use distribkv_client::{Config, Error, Kind, Route, Spec};
+use distribkv_shard::route::call::{Answered, Body, Consistency, FailureKind, Request};
+use distribkv_state::kv::{self, Command, Query, Write};
 
 use crate::clerk::{Payload, SimClerk};
 use crate::cluster::{Cluster, EdgeCore};

@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::PathBuf;
 
-use distribkv::config::Node;
-use distribkv::input::duration::{Unit, parse_whole};
-use distribkv::input::path;
+use distribkv_base::input::duration::{Unit, parse_whole};
+use distribkv_base::input::path;
+use distribkv_shard::config::Node;
 
 /// Protections that a node lacks: the variable, its values that ask for nothing, and the way out.
 const UNSUPPORTED: &[(&str, &[&str], &str)] = &[

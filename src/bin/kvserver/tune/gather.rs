@@ -5,15 +5,15 @@ use std::io;
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
-use distribkv::config::Settings;
-use distribkv::env::executor::lockable_bytes;
-use distribkv::env::os::cgroup::{Cgroups, meminfo_bytes};
-use distribkv::env::os::{cpu, disk, process, uring};
 use distribkv::host::exit::Exit;
 use distribkv::tune::facts::{Cpus, Device, Dir, FileSystem, Host, IoUring, Memory};
+use distribkv_env::executor::lockable_bytes;
+use distribkv_env::os::cgroup::{Cgroups, meminfo_bytes};
+use distribkv_env::os::{cpu, disk, process, uring};
+use distribkv_shard::config::Settings;
 
 const _: () = assert!(
-    distribkv::tune::LOCKED_BYTES_PER_CORE == distribkv::env::executor::LOCKED_BYTES_PER_CORE,
+    distribkv::tune::LOCKED_BYTES_PER_CORE == distribkv_env::executor::LOCKED_BYTES_PER_CORE,
     "the check and the executor must use the same limit"
 );
 

@@ -17,13 +17,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use distribkv::env::executor::{CorePlacement, ExecutorOptions, start_executor};
-use distribkv::env::os::cpu;
-use distribkv::env::ring::RingEnv;
-use distribkv::env::signal::Signal;
-use distribkv::env::{Env, File, Instant, OpenMode};
 use distribkv::tune::disk::{Cell, DEPTHS, Disk, SIZES};
 use distribkv::tune::pace::{Pace, SLOT_US};
+use distribkv_env::executor::{CorePlacement, ExecutorOptions, start_executor};
+use distribkv_env::os::cpu;
+use distribkv_env::ring::RingEnv;
+use distribkv_env::signal::Signal;
+use distribkv_env::{Env, File, Instant, OpenMode};
 
 /// The size of the scratch file: each writer at the greatest depth has a region of its own, with the size of
 /// the largest write.

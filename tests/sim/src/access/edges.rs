@@ -6,14 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{BufMut as _, Bytes};
-use distribkv::edge::access::NodeAccess;
-use distribkv::edge::{ClientInfo, Edge, EdgeLimits, EdgeOptions, EtcdOptions, Services};
-use distribkv::env::Env as _;
-use distribkv::env::signal::{AnswerReceiver, answer};
 use distribkv::host::PolicyPoller;
 use distribkv::host::store::NodeStore;
-use distribkv::ids::NodeId;
-use distribkv::kv;
+use distribkv_base::ids::NodeId;
+use distribkv_edge::access::NodeAccess;
+use distribkv_edge::{ClientInfo, Edge, EdgeLimits, EdgeOptions, EtcdOptions, Services};
+use distribkv_env::Env as _;
+use distribkv_env::signal::{AnswerReceiver, answer};
+use distribkv_state::kv;
 use futures_lite::future::or;
 
 use crate::cluster::{Cluster, EdgeCore};

@@ -14,9 +14,9 @@ use std::future::pending;
 use std::rc::Rc;
 use std::time::Duration;
 
-use distribkv::auth::ROOT;
-use distribkv::ids::NodeId;
-use distribkv::wire::{authpb, etcdserverpb as etcd, v1};
+use distribkv_base::ids::NodeId;
+use distribkv_client::wire::{authpb, etcdserverpb as etcd, v1};
+use distribkv_state::auth::ROOT;
 use futures_lite::future::or;
 use prost::Message as _;
 

@@ -5,9 +5,9 @@
 
 use std::time::Duration;
 
-use distribkv::admission::Hello;
-use distribkv::ids::{CoreId, NodeId};
-use distribkv::log::mirrored_file::{Copies, MirroredFile, MirroredKind};
+use distribkv_base::ids::{CoreId, NodeId};
+use distribkv_log::metadata::mirrored_file::{Copies, MirroredFile, MirroredKind};
+use distribkv_shard::admission::Hello;
 
 use super::Cluster;
 use crate::disk::Crash;

@@ -13,16 +13,16 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use distribkv::admission::descent::second_hello;
-use distribkv::admission::{Hello, LinkPlace, Verdict};
-use distribkv::env::Env;
 use distribkv::host::link::LinkStatus;
 use distribkv::host::mesh::Question;
 use distribkv::host::node::NodeCore;
-use distribkv::ids::{CoreId, NodeId};
-use distribkv::planted::PlantedBug;
-use distribkv::route::call::{Failure, FailureKind};
-use distribkv::route::parcel::{Parcel, Reply};
+use distribkv_base::ids::{CoreId, NodeId};
+use distribkv_base::planted::PlantedBug;
+use distribkv_env::Env;
+use distribkv_shard::admission::descent::second_hello;
+use distribkv_shard::admission::{Hello, LinkPlace, Verdict};
+use distribkv_shard::route::call::{Failure, FailureKind};
+use distribkv_shard::route::parcel::{Parcel, Reply};
 
 use super::Cluster;
 use crate::env::SimEnv;

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
-use distribkv::env::OpenMode;
+use distribkv_env::OpenMode;
 
 use super::settings::Kind;
 use super::tree::InodeId;

@@ -14,7 +14,7 @@
 use std::io;
 use std::path::Path;
 
-use distribkv::env::BLOCK_BYTES;
+use distribkv_env::BLOCK_BYTES;
 
 use super::action::{Action, Answer};
 use super::contents::SECTOR_BYTES;

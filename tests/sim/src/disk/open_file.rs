@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 use std::rc::Rc;
 
-use distribkv::env::{MapOptions, OpenMode};
+use distribkv_env::{MapOptions, OpenMode};
 
 use super::Disk;
 use super::action::{Action, Answer, Through};

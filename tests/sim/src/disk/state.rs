@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 
-use distribkv::env::{BLOCK_BYTES, OpenMode};
+use distribkv_env::{BLOCK_BYTES, OpenMode};
 
 use super::action::{Action, Answer, Through};
 use super::contents::SECTOR_BYTES;

@@ -1,11 +1,10 @@
 //! Tests of the disk: the remains of each kind of crash, faults and stalls. Most enumerate all choices.
 
 use std::collections::BTreeSet;
-
 use std::path::PathBuf;
 
-use distribkv::env::{Env, File, OpenMode};
-use distribkv::ids::CoreId;
+use distribkv_base::ids::CoreId;
+use distribkv_env::{Env, File, OpenMode};
 
 use super::*;
 use crate::env::{Machine, SimEnv, SimFile};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use distribkv::env::Instant;
+use distribkv_env::Instant;
 
 /// Clock drift is counted in parts per million.
 const MILLION: u128 = 1_000_000;

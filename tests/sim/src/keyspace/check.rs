@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use distribkv::ids::Revision;
-use distribkv::mvcc::{Event, EventKind, LeaseId, Op, OpResult, Range, Refusal};
+use distribkv_base::ids::Revision;
+use distribkv_state::mvcc::{Event, EventKind, LeaseId, Op, OpResult, Range, Refusal};
 
 use super::model::{Execution, Keys};
 use super::record::{Operation, Outcome, Record};

@@ -4,14 +4,14 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use distribkv::edge::Store;
-use distribkv::edge::keyspace::{KeyspaceError, Served};
-use distribkv::ids::Revision;
-use distribkv::mvcc::{
+use distribkv_base::ids::Revision;
+use distribkv_edge::Store;
+use distribkv_edge::keyspace::{KeyspaceError, Served};
+use distribkv_shard::route::call::{Consistency, Failure, FailureKind};
+use distribkv_state::mvcc::{
     Answer, Command, Compare, DeleteRange, EventsQuery, KeyRange, KeySet, LeaseId, Op, Operand, Position,
     Put, Query, Range, Relation, Txn,
 };
-use distribkv::route::call::{Consistency, Failure, FailureKind};
 
 use super::context::{Client, Edge};
 use super::record::{Archived, Operation, Outcome};

@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use distribkv::edge::keyspace::Keyspace;
-use distribkv::edge::watch::{Hub, WatchLimits};
-use distribkv::env::signal::{AnswerReceiver, answer};
-use distribkv::env::{Env, Instant};
 use distribkv::host::store::NodeStore;
-use distribkv::ids::{NodeId, Revision};
-use distribkv::route::place::ordered_group;
+use distribkv_base::ids::{NodeId, Revision};
+use distribkv_edge::keyspace::Keyspace;
+use distribkv_edge::watch::{Hub, WatchLimits};
+use distribkv_env::signal::{AnswerReceiver, answer};
+use distribkv_env::{Env, Instant};
+use distribkv_shard::route::place::ordered_group;
 
 use super::record::Record;
 use crate::cluster::{Cluster, EdgeCore};

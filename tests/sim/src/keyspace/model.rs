@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use distribkv::ids::Revision;
-use distribkv::mvcc::{
+use distribkv_base::ids::Revision;
+use distribkv_state::mvcc::{
     Compare, Event, EventKind, KeyRange, KeyValue, LeaseId, Op, OpResult, Operand, Put, Range, Ranged,
     Relation, TxnResult,
 };

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use distribkv::ids::Revision;
-use distribkv::mvcc::{Event, KeyRange, LeaseId, Op, OpResult, Refusal};
-use distribkv::wire::mvccpb;
+use distribkv_base::ids::Revision;
+use distribkv_client::wire::mvccpb;
+use distribkv_state::mvcc::{Event, KeyRange, LeaseId, Op, OpResult, Refusal};
 
 use crate::executor::WorldTime;
 

@@ -6,11 +6,11 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use distribkv::edge::watch::{Body, Create, Response};
-use distribkv::env::Env;
-use distribkv::ids::Revision;
-use distribkv::mvcc::{Event, EventKind, KeyRange, KeyValue};
-use distribkv::wire::mvccpb;
+use distribkv_base::ids::Revision;
+use distribkv_client::wire::mvccpb;
+use distribkv_edge::watch::{Body, Create, Response};
+use distribkv_env::Env;
+use distribkv_state::mvcc::{Event, EventKind, KeyRange, KeyValue};
 use futures_lite::future::or;
 
 use super::clients::draw_keys;

@@ -8,16 +8,16 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
-use distribkv::ids::{ClusterId, DirectoryId, Index, LaneId, NodeId, ShardId, Term};
-use distribkv::log::batch::{Batch, BatchBuilder, BatchSequence};
-use distribkv::log::record::Record;
-use distribkv::log::segment::decode_segment_header;
-use distribkv::log::{
+use distribkv_base::ids::{ClusterId, DirectoryId, Index, LaneId, NodeId, ShardId, Term};
+use distribkv_base::planted::PlantedBug;
+use distribkv_log::format::batch::{Batch, BatchBuilder, BatchSequence};
+use distribkv_log::format::record::Record;
+use distribkv_log::format::segment::decode_segment_header;
+use distribkv_log::{
     Append, DamageKind, Disagreement, Identity, IdentityConfig, IdentityStore, Lane, LaneConfig, OpenError,
     PeerDirectory, RecordPeerError, RecoveredAt, RecoveredShard,
 };
-use distribkv::planted::PlantedBug;
-use distribkv::raft::{Entry, HardState};
+use distribkv_raft::{Entry, HardState};
 
 use crate::log_mem::{Files, MemEnv};
 
@@ -33,7 +33,7 @@ fn config(planted: Option<PlantedBug>) -> LaneConfig {
         queue_bytes_max: 1 << 20,
         seal_after: Duration::from_millis(10),
         was_there: false,
-        damage: distribkv::log::OnDamage::Stop,
+        damage: distribkv_log::OnDamage::Stop,
         planted: planted.into(),
     }
 }
@@ -71,7 +71,7 @@ fn sealed(planted: Option<PlantedBug>) -> Files {
         let lane = opened(&env, config(planted)).expect("the files are intact");
         env.run({
             let (lane, env) = (lane.clone(), env.clone());
-            async move { distribkv::env::Env::spawn(&env, lane.run()) }
+            async move { distribkv_env::Env::spawn(&env, lane.run()) }
         });
         let long = if process == 0 { 4200 } else { 300 };
         let each = [(0, 1, &[10, 5][..]), (1, 1, &[long]), (0, 3, &[300]), (1, 2, &[7])];

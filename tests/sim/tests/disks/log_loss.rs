@@ -10,10 +10,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
-use distribkv::ids::{Index, LaneId, NodeId, ShardId, Term};
-use distribkv::log::{Append, Lane, LaneConfig, OnDamage, OpenError, ReadError, RecoveredShard, Recovery};
-use distribkv::planted::Planted;
-use distribkv::raft::{Entry, HardState, Standing};
+use distribkv_base::ids::{Index, LaneId, NodeId, ShardId, Term};
+use distribkv_base::planted::Planted;
+use distribkv_log::{Append, Lane, LaneConfig, OnDamage, OpenError, ReadError, RecoveredShard, Recovery};
+use distribkv_raft::{Entry, HardState, Standing};
 
 use crate::log_mem::{Bad, Files, MemEnv};
 
@@ -100,7 +100,7 @@ fn start_with(disk: Disk, config: LaneConfig) -> Result<Start, OpenError> {
     let (lane, recovery, contents) = opened?;
     let its = env.clone();
     let running = lane.clone();
-    env.run(async move { distribkv::env::Env::spawn(&its, running.run()) });
+    env.run(async move { distribkv_env::Env::spawn(&its, running.run()) });
     Ok(Start { env, lane, recovery, contents })
 }
 

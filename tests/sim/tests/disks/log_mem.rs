@@ -19,7 +19,7 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
-use distribkv::env::{BLOCK_BYTES, Env, File, Instant, MapOptions, OpenMode};
+use distribkv_env::{BLOCK_BYTES, Env, File, Instant, MapOptions, OpenMode};
 
 /// The maximum simulated time that a future may wait, in milliseconds.
 const WAIT_MS_MAX: u32 = 60_000;

@@ -11,9 +11,9 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use distribkv::ids::{Index, NodeId, ShardId, Term};
-use distribkv::log::{Append, Lane, LaneConfig, ReadError, Recovery};
-use distribkv::raft::{Entry, HardState};
+use distribkv_base::ids::{Index, NodeId, ShardId, Term};
+use distribkv_log::{Append, Lane, LaneConfig, ReadError, Recovery};
+use distribkv_raft::{Entry, HardState};
 use sim::env::SimEnv;
 use sim::random::Random;
 
@@ -175,7 +175,7 @@ pub async fn read_back(lane: &Lane<SimEnv>, recovery: &Recovery) -> Result<Model
 
 fn check_entries(
     shard: ShardId,
-    found: &distribkv::log::RecoveredShard,
+    found: &distribkv_log::RecoveredShard,
     entries: &[Entry],
 ) -> Result<(), String> {
     let mut terms: Vec<(Index, Term)> = Vec::new();

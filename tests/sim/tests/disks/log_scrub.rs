@@ -5,13 +5,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
-use distribkv::ids::{Index, LaneId, ShardId, Term};
-use distribkv::log::segment::segment_name;
-use distribkv::log::{
-    Append, DamageNews, Lane, LaneConfig, ReadError, ScrubStep, SegmentScrub, TableRef, batch::SegmentId,
-};
-use distribkv::planted::Planted;
-use distribkv::raft::Entry;
+use distribkv_base::ids::{Index, LaneId, ShardId, Term};
+use distribkv_base::planted::Planted;
+use distribkv_log::format::batch::SegmentId;
+use distribkv_log::format::segment::segment_name;
+use distribkv_log::{Append, DamageNews, Lane, LaneConfig, ReadError, ScrubStep, SegmentScrub, TableRef};
+use distribkv_raft::Entry;
 
 use crate::log_mem::{Bad, MemEnv};
 
@@ -21,7 +20,7 @@ const SHARD: ShardId = ShardId(0);
 
 fn config() -> LaneConfig {
     LaneConfig {
-        damage: distribkv::log::OnDamage::Stop,
+        damage: distribkv_log::OnDamage::Stop,
         lane: LaneId(0),
         segment_bytes: 8 * BLOCK as u64,
         batch_bytes_max: 3 * BLOCK,
@@ -40,7 +39,7 @@ fn lane() -> (MemEnv, Lane<MemEnv>) {
     let opened = env.run(async move { Lane::open(its, Path::new(DIR), config()).await });
     let (lane, _) = opened.expect("a new lane");
     let running = lane.clone();
-    distribkv::env::Env::spawn(&env, async move { running.run().await });
+    distribkv_env::Env::spawn(&env, async move { running.run().await });
     for index in 1..=20 {
         let data = Bytes::from(vec![b'a'; 5000]);
         let entries = vec![Entry { index: Index(index), term: Term(1), data }];

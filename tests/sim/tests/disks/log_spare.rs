@@ -6,11 +6,12 @@ use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
-use distribkv::env::Env as _;
-use distribkv::ids::{CoreId, Index, LaneId, NodeId, ShardId, Term};
-use distribkv::log::{Append, Lane, LaneConfig, OnDamage, Space, TableRef, segment::segment_name};
-use distribkv::planted::Planted;
-use distribkv::raft::{Entry, HardState};
+use distribkv_base::ids::{CoreId, Index, LaneId, NodeId, ShardId, Term};
+use distribkv_base::planted::Planted;
+use distribkv_env::Env as _;
+use distribkv_log::format::segment::segment_name;
+use distribkv_log::{Append, Lane, LaneConfig, OnDamage, Space, TableRef};
+use distribkv_raft::{Entry, HardState};
 use sim::disk::{Disk, DiskConfig, Latencies};
 use sim::env::{Machine, SimEnv};
 use sim::executor::{Order, World, WorldConfig};
@@ -125,7 +126,7 @@ fn closing_a_lane_removes_an_unfinished_spare_segment() {
     });
     let names = machine.disk().names(Path::new(DIR)).expect("the lane exists");
     let segments: Vec<_> = names.into_iter().filter(|name| name.starts_with("seg-")).collect();
-    assert_eq!(segments, [segment_name(distribkv::log::batch::SegmentId(1))]);
+    assert_eq!(segments, [segment_name(distribkv_log::format::batch::SegmentId(1))]);
 }
 
 /// A mostly idle shard needs only its hard state from the oldest segment. The lane writes this hard state

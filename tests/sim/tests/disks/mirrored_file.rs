@@ -3,9 +3,9 @@
 use std::path::Path;
 use std::time::Duration;
 
-use distribkv::ids::{CoreId, LaneId, NodeId};
-use distribkv::log::manifest::ManifestFile;
-use distribkv::log::mirrored_file::{Copies, MirroredFile, MirroredKind};
+use distribkv_base::ids::{CoreId, LaneId, NodeId};
+use distribkv_log::metadata::manifest::ManifestFile;
+use distribkv_log::metadata::mirrored_file::{Copies, MirroredFile, MirroredKind};
 use sim::disk::{Crash, DiskConfig, Tearing};
 use sim::env::{Machine, SimEnv};
 use sim::executor::{World, WorldConfig};

@@ -8,12 +8,12 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use distribkv::env::Env;
-use distribkv::ids::{CoreId, Index, LaneId, NodeId, ShardId, Term};
 use distribkv::inspect::{Finding, Severity, What};
-use distribkv::log::{Append, Lane, LaneConfig};
-use distribkv::planted::PlantedBug;
-use distribkv::raft::{Entry, HardState};
+use distribkv_base::ids::{CoreId, Index, LaneId, NodeId, ShardId, Term};
+use distribkv_base::planted::PlantedBug;
+use distribkv_env::Env;
+use distribkv_log::{Append, Lane, LaneConfig};
+use distribkv_raft::{Entry, HardState};
 use sim::disk::{Crash, DiskConfig, Latencies};
 use sim::env::{Machine, SimEnv};
 use sim::executor::{Order, World, WorldConfig};
@@ -40,7 +40,7 @@ fn config(planted: Option<PlantedBug>) -> LaneConfig {
         queue_bytes_max: 48 << 10,
         seal_after: Duration::from_millis(10),
         was_there: false,
-        damage: distribkv::log::OnDamage::Stop,
+        damage: distribkv_log::OnDamage::Stop,
         planted: planted.into(),
     }
 }

@@ -7,10 +7,10 @@ use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
-use distribkv::env::{Env, File, OpenMode};
-use distribkv::ids::{CoreId, Index, LaneId, NodeId, ShardId, Term};
-use distribkv::log::{Lane, LaneConfig, TableRef, table_name};
-use distribkv::planted::Planted;
+use distribkv_base::ids::{CoreId, Index, LaneId, NodeId, ShardId, Term};
+use distribkv_base::planted::Planted;
+use distribkv_env::{Env, File, OpenMode};
+use distribkv_log::{Lane, LaneConfig, TableRef, table_name};
 use sim::disk::{Crash, DiskConfig, Latencies};
 use sim::env::{Machine, SimEnv};
 use sim::executor::{Order, World, WorldConfig};
@@ -30,7 +30,7 @@ fn config() -> LaneConfig {
         queue_bytes_max: 48 << 10,
         seal_after: Duration::from_millis(10),
         was_there: false,
-        damage: distribkv::log::OnDamage::Stop,
+        damage: distribkv_log::OnDamage::Stop,
         planted: Planted::NONE,
     }
 }

@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
-use distribkv::env::signal::AnswerReceiver;
-use distribkv::ids::{NodeId, ShardId};
-use distribkv::kv::{Command, Previous, Query, QueryAnswer, Write};
-use distribkv::planted::Planted;
-use distribkv::route::call::{Answered, Body, Consistency, Failure, Request};
+use distribkv_base::ids::{NodeId, ShardId};
+use distribkv_base::planted::Planted;
+use distribkv_env::signal::AnswerReceiver;
+use distribkv_shard::route::call::{Answered, Body, Consistency, Failure, Request};
+use distribkv_state::kv::{Command, Previous, Query, QueryAnswer, Write};
 use sim::cluster::{Cluster, ClusterConfig, Ending};
 use sim::disk::DiskConfig;
 use sim::executor::{World, WorldConfig};

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use distribkv::ids::{Index, NodeId};
+use distribkv_base::ids::{Index, NodeId};
 use sim::cluster::ClusterConfig;
 use sim::disk::Crash;
 use sim::lane_image::LaneImage;

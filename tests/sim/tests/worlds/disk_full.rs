@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use distribkv::ids::{NodeId, ShardId};
-use distribkv::kv::{Command, Operation, Previous, Query, QueryAnswer, Txn, Write};
-use distribkv::route::call::{Answered, Body, Consistency, Failure, FailureKind, Request};
+use distribkv_base::ids::{NodeId, ShardId};
+use distribkv_shard::route::call::{Answered, Body, Consistency, Failure, FailureKind, Request};
+use distribkv_state::kv::{Command, Operation, Previous, Query, QueryAnswer, Txn, Write};
 use sim::cluster::{Cluster, ClusterConfig, Ending};
 use sim::disk::{Crash, Disk, DiskConfig};
 use sim::executor::{World, WorldConfig};

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use distribkv::ids::{NodeId, ShardId};
-use distribkv::mvcc::LeaseId;
-use distribkv::route::call::{FailureKind, Request};
-use distribkv::route::ordered::Question;
+use distribkv_base::ids::{NodeId, ShardId};
+use distribkv_shard::route::call::{FailureKind, Request};
+use distribkv_shard::route::ordered::Question;
+use distribkv_state::mvcc::LeaseId;
 use sim::disk::Crash;
 use sim::network::LinkState;
 use sim::scenario::{LONG, Outcome, SHARD, Scenario, append};

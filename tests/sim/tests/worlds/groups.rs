@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use distribkv::env::signal::AnswerReceiver;
-use distribkv::ids::{NodeId, ShardId};
-use distribkv::mvcc::{Command, LeaseId, Put};
-use distribkv::route::call::{Answered, Body, Failure, Request};
-use distribkv::route::ordered;
-use distribkv::shard::ReplicaStatus;
+use distribkv_base::ids::{NodeId, ShardId};
+use distribkv_env::signal::AnswerReceiver;
+use distribkv_shard::ReplicaStatus;
+use distribkv_shard::route::call::{Answered, Body, Failure, Request};
+use distribkv_shard::route::ordered;
+use distribkv_state::mvcc::{Command, LeaseId, Put};
 use sim::cluster::EdgeCore;
 use sim::scenario::{LONG, Outcome, Scenario};
 

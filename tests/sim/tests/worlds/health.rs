@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use distribkv::edge::store::{Serving, Store};
-use distribkv::ids::NodeId;
-use distribkv::mvcc::Query;
-use distribkv::route::call::{Body, Request};
-use distribkv::route::ordered::{self, After, Question};
+use distribkv_base::ids::NodeId;
+use distribkv_edge::store::{Serving, Store};
+use distribkv_shard::route::call::{Body, Request};
+use distribkv_shard::route::ordered::{self, After, Question};
+use distribkv_state::mvcc::Query;
 use sim::cluster::EdgeCore;
 use sim::disk::{Crash, Stall};
 use sim::scenario::Scenario;

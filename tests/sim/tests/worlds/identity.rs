@@ -5,17 +5,17 @@ use std::future::Future;
 use std::path::Path;
 use std::time::Duration;
 
-use distribkv::config::Settings;
-use distribkv::env::Env as _;
 use distribkv::host::exit::Exit;
 use distribkv::host::open::{NodeConfig, open_identity, stable_hash};
-use distribkv::ids::{ClusterId, CoreId, DirectoryId, NodeId};
-use distribkv::log::identity::FORMAT_NODES_MAX;
-use distribkv::log::starts::RANDOM_BITS;
-use distribkv::log::{
+use distribkv_base::ids::{ClusterId, CoreId, DirectoryId, NodeId};
+use distribkv_env::Env as _;
+use distribkv_log::metadata::identity::FORMAT_NODES_MAX;
+use distribkv_log::metadata::starts::RANDOM_BITS;
+use distribkv_log::{
     Identity, IdentityConfig, IdentityStore, LostDirectory, OpenError, PeerDirectory, RecordPeerError,
     RecoveredAt,
 };
+use distribkv_shard::config::Settings;
 use sim::disk::{Crash, DiskConfig, Fault, Kind};
 use sim::env::{Machine, SimEnv};
 use sim::executor::{World, WorldConfig};

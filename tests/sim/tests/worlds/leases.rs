@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use distribkv::ids::NodeId;
-use distribkv::mvcc::{Command, LeaseId};
-use distribkv::route::call::{Answered, Body, Request};
-use distribkv::route::ordered::{self, Question};
+use distribkv_base::ids::NodeId;
+use distribkv_shard::route::call::{Answered, Body, Request};
+use distribkv_shard::route::ordered::{self, Question};
+use distribkv_state::mvcc::{Command, LeaseId};
 use sim::network::LinkState;
 use sim::scenario::Scenario;
 

@@ -7,16 +7,18 @@ use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 
-use distribkv::admission::{Admission, AdmissionConfig, Decision, Hello, LinkPlace, Rejection, Verdict};
-use distribkv::config::{Cluster, Node, Settings};
-use distribkv::env::Env;
-use distribkv::env::signal::Signal;
 use distribkv::host::link::{
     HANDSHAKES_MAX, LinkEnd, LinkStatus, Links, Outgoing, keep_outgoing, serve_incoming,
 };
 use distribkv::host::open::{NodeConfig, open_core, open_identity};
-use distribkv::ids::{CoreId, DirectoryId, NodeId};
-use distribkv::log::starts::Ancestors;
+use distribkv_base::ids::{CoreId, DirectoryId, NodeId};
+use distribkv_env::Env;
+use distribkv_env::signal::Signal;
+use distribkv_log::metadata::starts::Ancestors;
+use distribkv_shard::admission::{
+    Admission, AdmissionConfig, Decision, Hello, LinkPlace, Rejection, Verdict,
+};
+use distribkv_shard::config::{Cluster, Node, Settings};
 use sim::disk::DiskConfig;
 use sim::env::{Machine, SimEnv};
 use sim::executor::{Process, World, WorldConfig};

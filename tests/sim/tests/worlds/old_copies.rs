@@ -4,8 +4,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
-use distribkv::ids::NodeId;
 use distribkv::inspect::Report;
+use distribkv_base::ids::NodeId;
 use sim::disk::{Crash, Stall};
 use sim::old_copy::{OldCopy, stored_starts};
 use sim::scenario::{Scenario, append};

@@ -4,12 +4,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
-use distribkv::ids::NodeId;
 use distribkv::inspect::{Finding, Severity};
-use distribkv::kv::Query;
-use distribkv::kv::table::Footer;
-use distribkv::route::call::{Consistency, Request};
-use distribkv::shard::Damages;
+use distribkv_base::ids::NodeId;
+use distribkv_shard::Damages;
+use distribkv_shard::route::call::{Consistency, Request};
+use distribkv_state::engine::table::Footer;
+use distribkv_state::kv::Query;
 use sim::cluster::{ClusterConfig, EdgeCore, Ending};
 use sim::disk::{Crash, Fault, Kind, Stall};
 use sim::scenario::{LONG, Scenario, replica, with_small_tables};
@@ -68,7 +68,7 @@ fn assert_value(story: &Scenario, node: NodeId, wanted: &str) {
 fn wait_until_intact(story: &Scenario, wanted: &str) {
     let is_well = |story: &Scenario| {
         let all = story.cluster.nodes().into_iter().map(|node| replica(story, node)).collect::<Vec<_>>();
-        let same = |a: &distribkv::shard::ReplicaStatus| {
+        let same = |a: &distribkv_shard::ReplicaStatus| {
             all.iter()
                 .flatten()
                 .all(|b| (a.applied_index, a.state_digest) == (b.applied_index, b.state_digest))

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use distribkv::ids::NodeId;
-use distribkv::route::call::Request;
+use distribkv_base::ids::NodeId;
+use distribkv_shard::route::call::Request;
 use sim::cluster::{Cluster, ClusterConfig, Ending};
 use sim::disk::{Crash, DiskConfig, Fault, SilentFault};
 use sim::executor::{World, WorldConfig};

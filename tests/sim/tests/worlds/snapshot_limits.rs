@@ -4,10 +4,10 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use bytes::Bytes;
-use distribkv::ids::{NodeId, ShardId};
-use distribkv::kv::{Command, Previous, Write};
-use distribkv::route::call::Request;
-use distribkv::shard::ReplicaStatus;
+use distribkv_base::ids::{NodeId, ShardId};
+use distribkv_shard::ReplicaStatus;
+use distribkv_shard::route::call::Request;
+use distribkv_state::kv::{Command, Previous, Write};
 use sim::disk::Crash;
 use sim::scenario::{LONG, Scenario};
 

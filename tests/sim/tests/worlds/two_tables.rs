@@ -5,13 +5,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
-use distribkv::ids::{Index, NodeId, Revision, ShardId};
 use distribkv::inspect::Severity;
-use distribkv::kv::table::{Footer, PAGE_BYTES};
-use distribkv::mvcc::{Answer, Command, DeleteRange, KeyRange, LeaseId, OpResult, Put, Query, Range};
-use distribkv::route::call;
-use distribkv::route::ordered::{After, Body, Request};
-use distribkv::shard::ReplicaStatus;
+use distribkv_base::ids::{Index, NodeId, Revision, ShardId};
+use distribkv_shard::ReplicaStatus;
+use distribkv_shard::route::call;
+use distribkv_shard::route::ordered::{After, Body, Request};
+use distribkv_state::engine::table::{Footer, PAGE_BYTES};
+use distribkv_state::mvcc::{Answer, Command, DeleteRange, KeyRange, LeaseId, OpResult, Put, Query, Range};
 use sim::disk::Crash;
 use sim::scenario::Scenario;
 

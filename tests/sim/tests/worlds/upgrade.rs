@@ -3,9 +3,9 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use distribkv::edge::Store;
-use distribkv::ids::NodeId;
-use distribkv::shard::ReplicaStatus;
+use distribkv_base::ids::NodeId;
+use distribkv_edge::Store;
+use distribkv_shard::ReplicaStatus;
 use sim::disk::Crash;
 use sim::old_copy::OldCopy;
 use sim::outage::lanes;

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use distribkv::edge::watch::{Body, Create, Hub, Response, WatchId, WatchLimits, WatchStream};
-use distribkv::env::Env;
-use distribkv::ids::{CoreId, NodeId, Revision};
-use distribkv::mvcc::KeyRange;
-use distribkv::planted::Planted;
-use distribkv::route::call::FailureKind;
+use distribkv_base::ids::{CoreId, NodeId, Revision};
+use distribkv_base::planted::Planted;
+use distribkv_edge::watch::{Body, Create, Hub, Response, WatchId, WatchLimits, WatchStream};
+use distribkv_env::Env;
+use distribkv_shard::route::call::FailureKind;
+use distribkv_state::mvcc::KeyRange;
 use futures_lite::future::or;
 use sim::disk::DiskConfig;
 use sim::env::{Machine, SimEnv};

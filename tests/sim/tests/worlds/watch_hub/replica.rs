@@ -6,12 +6,14 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use distribkv::edge::keyspace::{KeyspaceError, Served};
-use distribkv::edge::watch::Source;
-use distribkv::env::{Env, Instant};
-use distribkv::ids::{Revision, Term};
-use distribkv::mvcc::{Answer, Event, EventKind, Events, EventsQuery, KeyValue, Position, Query, Refusal};
-use distribkv::route::call::{Consistency, Failure, FailureKind};
+use distribkv_base::ids::{Revision, Term};
+use distribkv_edge::keyspace::{KeyspaceError, Served};
+use distribkv_edge::watch::Source;
+use distribkv_env::{Env, Instant};
+use distribkv_shard::route::call::{Consistency, Failure, FailureKind};
+use distribkv_state::mvcc::{
+    Answer, Event, EventKind, Events, EventsQuery, KeyValue, Position, Query, Refusal,
+};
 use sim::env::SimEnv;
 
 #[derive(Default)]

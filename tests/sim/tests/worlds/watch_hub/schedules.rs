@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use distribkv::edge::watch::{Body, Create, Response, WatchId, WatchLimits};
-use distribkv::env::Env;
-use distribkv::env::signal::answer;
-use distribkv::ids::Revision;
-use distribkv::mvcc::{EventKind, KeyRange};
-use distribkv::planted::Planted;
-use distribkv::wire::mvccpb;
+use distribkv_base::ids::Revision;
+use distribkv_base::planted::Planted;
+use distribkv_client::wire::mvccpb;
+use distribkv_edge::watch::{Body, Create, Response, WatchId, WatchLimits};
+use distribkv_env::Env;
+use distribkv_env::signal::answer;
+use distribkv_state::mvcc::{EventKind, KeyRange};
 
 use super::{Bench, Stream, simulate};
 
@@ -210,7 +210,7 @@ fn watchers_get_exactly_their_events() {
 #[cfg(debug_assertions)]
 #[test]
 fn planted_bugs_are_found() {
-    for bug in distribkv::planted::PlantedBug::WATCH {
+    for bug in distribkv_base::planted::PlantedBug::WATCH {
         let is_found =
             (0..20).any(|seed| std::panic::catch_unwind(|| run(seed, Planted::bug(*bug))).is_err());
         assert!(is_found, "{bug:?} is not found");

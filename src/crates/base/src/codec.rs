@@ -1,0 +1,219 @@
+//! The primitives of the encoding: numbers, blobs, options and lists.
+//!
+//! A [`Sink`] consumes encoded bytes. It can be a buffer, a length counter or a hasher, so the length and the
+//! hash of a value need no buffer and always match its encoding.
+//!
+//! Invariants: a [`Reader`] never reads beyond its input, never panics, and does not allocate more than the
+//! input justifies.
+
+use std::fmt;
+
+use bytes::{Buf, Bytes, BytesMut};
+
+/// The initial capacity for a decoded list. A longer list grows as it is read.
+const LIST_AHEAD_MAX: usize = 128;
+
+/// The reason why bytes cannot be decoded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DecodeError {
+    /// The input is truncated, or contains a length that exceeds it.
+    Truncated {
+        /// The expected number of bytes.
+        wanted: u64,
+        /// The remaining number of bytes.
+        left: u64,
+    },
+    /// The format version is not supported.
+    Format(u8),
+    /// A tag is unknown.
+    Unknown {
+        /// The type that the tag belongs to.
+        what: &'static str,
+        /// The tag.
+        tag: u8,
+    },
+    /// Elements are not in ascending order.
+    Unordered {
+        /// The type of the elements.
+        what: &'static str,
+        /// The id of the element that is not above its predecessor.
+        number: u64,
+    },
+    /// The value is followed by more bytes.
+    Trailing {
+        /// The number of these bytes.
+        bytes: u64,
+    },
+}
+
+impl fmt::Display for DecodeError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Truncated { wanted, left } => write!(f, "truncated: {wanted} bytes expected, {left} left"),
+            Self::Format(format) => write!(f, "unsupported format version {format}, expected 1"),
+            Self::Unknown { what, tag } => write!(f, "unknown {what}: {tag}"),
+            Self::Unordered { what, number } => write!(f, "{what} {number} is not above the previous one"),
+            Self::Trailing { bytes } => write!(f, "{bytes} trailing bytes"),
+        }
+    }
+}
+
+impl std::error::Error for DecodeError {}
+
+/// A consumer of encoded bytes.
+pub trait Sink {
+    /// Consumes `bytes`.
+    fn put(&mut self, bytes: &[u8]);
+
+    /// Puts one byte.
+    fn u8(&mut self, value: u8) {
+        self.put(&[value]);
+    }
+
+    /// Puts four bytes.
+    fn u32(&mut self, value: u32) {
+        self.put(&value.to_le_bytes());
+    }
+
+    /// Puts eight bytes.
+    fn u64(&mut self, value: u64) {
+        self.put(&value.to_le_bytes());
+    }
+
+    /// Puts one byte, 0 or 1.
+    fn flag(&mut self, value: bool) {
+        self.u8(u8::from(value));
+    }
+
+    /// Puts a number of elements or bytes.
+    fn count(&mut self, count: usize) {
+        self.u32(u32::try_from(count).expect("the elements fit into one message of a few MiB"));
+    }
+
+    /// Puts a length and the bytes.
+    fn blob(&mut self, bytes: &[u8]) {
+        self.count(bytes.len());
+        self.put(bytes);
+    }
+
+    /// Puts a flag, and the value if there is one.
+    fn option<T>(&mut self, thing: Option<&T>, put: impl FnOnce(&mut Self, &T)) {
+        self.flag(thing.is_some());
+        if let Some(thing) = thing {
+            put(self, thing);
+        }
+    }
+
+    /// Puts a count and the elements.
+    fn list<T>(&mut self, things: &[T], put: impl Fn(&mut Self, &T)) {
+        self.count(things.len());
+        for thing in things {
+            put(self, thing);
+        }
+    }
+}
+
+impl Sink for Vec<u8> {
+    fn put(&mut self, bytes: &[u8]) {
+        self.extend_from_slice(bytes);
+    }
+}
+
+impl Sink for BytesMut {
+    fn put(&mut self, bytes: &[u8]) {
+        self.extend_from_slice(bytes);
+    }
+}
+
+/// Counts bytes without storing them.
+pub struct Length(pub usize);
+
+impl Sink for Length {
+    fn put(&mut self, bytes: &[u8]) {
+        self.0 += bytes.len();
+    }
+}
+
+/// Decodes bytes from front to back.
+pub struct Reader {
+    bytes: Bytes,
+}
+
+impl Reader {
+    /// Starts at the beginning of `bytes`.
+    pub fn new(bytes: Bytes) -> Self {
+        Self { bytes }
+    }
+
+    /// Takes one byte.
+    pub fn u8(&mut self) -> Result<u8, DecodeError> {
+        self.need(1)?;
+        Ok(self.bytes.get_u8())
+    }
+
+    /// Takes four bytes.
+    pub fn u32(&mut self) -> Result<u32, DecodeError> {
+        self.need(4)?;
+        Ok(self.bytes.get_u32_le())
+    }
+
+    /// Takes eight bytes.
+    pub fn u64(&mut self) -> Result<u64, DecodeError> {
+        self.need(8)?;
+        Ok(self.bytes.get_u64_le())
+    }
+
+    /// Takes one byte, which must be 0 or 1.
+    pub fn flag(&mut self) -> Result<bool, DecodeError> {
+        match self.u8()? {
+            0 => Ok(false),
+            1 => Ok(true),
+            tag => Err(DecodeError::Unknown { what: "flag", tag }),
+        }
+    }
+
+    /// Takes a length and returns that many bytes as a slice of the input.
+    pub fn blob(&mut self) -> Result<Bytes, DecodeError> {
+        let length = self.u32()?;
+        self.need(u64::from(length))?;
+        Ok(self.bytes.split_to(length as usize))
+    }
+
+    /// Takes a flag, and the value if there is one.
+    pub fn option<T>(
+        &mut self,
+        take: impl FnOnce(&mut Self) -> Result<T, DecodeError>,
+    ) -> Result<Option<T>, DecodeError> {
+        self.flag()?.then(|| take(self)).transpose()
+    }
+
+    /// Takes a count and the elements. Each element must have at least one byte.
+    pub fn list<T>(
+        &mut self,
+        take: impl Fn(&mut Self) -> Result<T, DecodeError>,
+    ) -> Result<Vec<T>, DecodeError> {
+        let count = self.u32()?;
+        self.need(u64::from(count))?;
+        let mut things = Vec::with_capacity(LIST_AHEAD_MAX.min(count as usize));
+        for _ in 0..count {
+            things.push(take(self)?);
+        }
+        Ok(things)
+    }
+
+    /// Fails unless the whole input was read.
+    pub fn end(&self) -> Result<(), DecodeError> {
+        match self.bytes.len() as u64 {
+            0 => Ok(()),
+            bytes => Err(DecodeError::Trailing { bytes }),
+        }
+    }
+
+    fn need(&self, wanted: u64) -> Result<(), DecodeError> {
+        let left = self.bytes.len() as u64;
+        if wanted > left {
+            return Err(DecodeError::Truncated { wanted, left });
+        }
+        Ok(())
+    }
+}

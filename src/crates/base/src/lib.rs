@@ -1,0 +1,19 @@
+//! What the server, the client and the load generator of distribKV have in common.
+//!
+//! | module | content |
+//! |---|---|
+//! | [`ids`] | the numbers of nodes, shards, terms and entries, each with its own type |
+//! | [`slot`] | the mapping from keys to slots and shards |
+//! | [`codec`] | the byte reader and writer of the binary formats |
+//! | [`http2`] | frames and HPACK |
+//! | [`input`] | parsers of addresses, durations and paths |
+//! | [`planted`] | bugs that tests plant on purpose |
+//!
+//! This crate is internal to distribKV, and may change in any release.
+
+pub mod codec;
+pub mod http2;
+pub mod ids;
+pub mod input;
+pub mod planted;
+pub mod slot;

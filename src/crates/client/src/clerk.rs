@@ -1,0 +1,412 @@
+//! The Clerk: the handle that a program uses to access the cluster.
+//!
+//! A Clerk is cheap to clone and can be used by many tasks at once. Each call has one deadline for all its
+//! attempts. Writes happen exactly once unless the options say otherwise. Dropping the future of a call does
+//! not cancel it: the call continues until its deadline, so a write can still happen afterwards.
+//!
+//! `put`, `get`, `append` and `delete` take keys and values as text or bytes. Each has a variant (`put_with`,
+//! …) that takes the full gRPC request. All return the gRPC response.
+//!
+//! A Clerk runs on the tokio runtime in which [`Clerk::connect`] was called.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use distribkv_base::ids::{NodeId, ShardId};
+use distribkv_base::input::address;
+use tokio::sync::{mpsc, oneshot};
+
+use crate::channels::{Channels, endpoint_of};
+use crate::driver::{COMMANDS_MAX, Command, Driver};
+use crate::error::Error;
+use crate::message::{Kind, Spec};
+use crate::operation::{Operation, Reply, StreamEnd};
+use crate::policy::{Config, Policy};
+use crate::routing::TARGETS_MAX;
+use crate::security::Security;
+use crate::wire::v1;
+
+pub use crate::channels::EndpointFault;
+pub use crate::operation::Writes;
+
+/// Bytes of keys and values after which one part of a scan ends. The last page may exceed it.
+const SCAN_PART_BYTES: usize = 4 * 1024 * 1024;
+
+/// The options of a Clerk.
+#[derive(Clone, Debug)]
+pub struct Options {
+    /// The time limit of a call, including retries. Default 10 s.
+    pub timeout: Duration,
+    /// The time limit for connecting to a node. Default 1 s.
+    pub connect_timeout: Duration,
+    /// Whether writes are exactly-once. Default: yes.
+    pub writes: Writes,
+    /// The retry policy.
+    pub policy: Config,
+}
+
+impl Default for Options {
+    fn default() -> Self {
+        Self {
+            timeout: Duration::from_secs(10),
+            connect_timeout: Duration::from_secs(1),
+            writes: Writes::ExactlyOnce,
+            policy: Config::default(),
+        }
+    }
+}
+
+/// A client of the cluster.
+#[derive(Clone)]
+pub struct Clerk {
+    commands: mpsc::Sender<Command>,
+    pub(super) channels: Arc<Channels>,
+    pub(super) endpoints: Arc<[String]>,
+    pub(super) options: Arc<Options>,
+}
+
+/// Calls on keys.
+impl Clerk {
+    /// Creates a client with the default options. `endpoints` are addresses (`host:port`) of some or all
+    /// nodes of the cluster, in any form that [`address`] accepts. The first call opens the connection.
+    /// With `https://`, the client uses TLS and trusts the CAs of the system.
+    ///
+    /// # Errors
+    /// There is no endpoint, there are too many, or one is malformed.
+    ///
+    /// # Panics
+    /// Outside a tokio runtime.
+    pub fn connect(endpoints: impl IntoIterator<Item = impl Into<String>>) -> Result<Self, EndpointFault> {
+        Self::connect_with(endpoints, Options::default())
+    }
+
+    /// Like [`Clerk::connect`], with the given options.
+    ///
+    /// # Errors
+    /// As [`Clerk::connect`].
+    ///
+    /// # Panics
+    /// As [`Clerk::connect`].
+    pub fn connect_with(
+        endpoints: impl IntoIterator<Item = impl Into<String>>,
+        options: Options,
+    ) -> Result<Self, EndpointFault> {
+        Self::connect_secure(endpoints, options, Security::default())
+    }
+
+    /// Like [`Clerk::connect_with`], with TLS or credentials.
+    ///
+    /// # Errors
+    /// As [`Clerk::connect`].
+    ///
+    /// # Panics
+    /// As [`Clerk::connect`].
+    pub fn connect_secure(
+        endpoints: impl IntoIterator<Item = impl Into<String>>,
+        options: Options,
+        mut security: Security,
+    ) -> Result<Self, EndpointFault> {
+        let mut plain = Vec::new();
+        for endpoint in endpoints.into_iter().map(Into::into) {
+            let Ok(parsed) = address::parse_endpoints(&[&endpoint]) else {
+                return Err(EndpointFault::Malformed { endpoint });
+            };
+            if parsed.scheme == Some(address::Scheme::Https) {
+                security.require_tls();
+            }
+            plain.extend(parsed.addresses);
+        }
+        let endpoints: Vec<String> = plain;
+        if endpoints.is_empty() {
+            return Err(EndpointFault::None);
+        }
+        if endpoints.len() > TARGETS_MAX {
+            return Err(EndpointFault::TooMany { count: endpoints.len() });
+        }
+        for endpoint in &endpoints {
+            endpoint_of(endpoint)?;
+        }
+        let policy = Policy::new(options.policy.clone(), &endpoints);
+        let channels = Arc::new(Channels::new(options.connect_timeout, security));
+        let (commands, queue) = mpsc::channel(COMMANDS_MAX);
+        tokio::spawn(Driver::new(policy, &endpoints, Arc::clone(&channels), queue).run());
+        Ok(Self { commands, channels, endpoints: endpoints.into(), options: Arc::new(options) })
+    }
+
+    /// Returns a handle of the same client with another time limit for calls.
+    #[must_use]
+    pub fn with_timeout(&self, timeout: Duration) -> Self {
+        let options = Options { timeout, ..Options::clone(&self.options) };
+        Self { options: Arc::new(options), ..self.clone() }
+    }
+
+    /// Returns a handle of the same client with another write mode.
+    #[must_use]
+    pub fn with_writes(&self, writes: Writes) -> Self {
+        let options = Options { writes, ..Options::clone(&self.options) };
+        Self { options: Arc::new(options), ..self.clone() }
+    }
+
+    /// Reads a key. The read is linearizable.
+    ///
+    /// # Errors
+    /// See [`Error`]; never [`Error::CheckOutcome`].
+    pub async fn get(&self, key: impl Into<Vec<u8>>) -> Result<v1::GetResponse, Error> {
+        self.get_with(v1::GetRequest { key: key.into().into(), ..Default::default() }).await
+    }
+
+    /// Reads a key with the given request, which can choose a weaker consistency.
+    ///
+    /// # Errors
+    /// As [`Clerk::get`].
+    pub async fn get_with(&self, request: v1::GetRequest) -> Result<v1::GetResponse, Error> {
+        match self.call(Operation::Get(request)).await? {
+            Reply::Get(response) => Ok(response),
+            other => mismatch(&other),
+        }
+    }
+
+    /// Writes a key unconditionally.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn put(
+        &self,
+        key: impl Into<Vec<u8>>,
+        value: impl Into<Vec<u8>>,
+    ) -> Result<v1::PutResponse, Error> {
+        let (key, value) = (key.into().into(), value.into().into());
+        self.put_with(v1::PutRequest { key, value, ..Default::default() }).await
+    }
+
+    /// Writes a key if its mod revision equals `mod_revision`; 0 means that the key must not exist.
+    ///
+    /// If the response has `succeeded` set, the revision in its header is the key's new mod revision.
+    /// Otherwise nothing changed, and `previous` is the key's current value.
+    ///
+    /// Use a mod revision of the same key, from [`Clerk::get`] or from the response to a write.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn compare_and_swap(
+        &self,
+        key: impl Into<Vec<u8>>,
+        mod_revision: u64,
+        value: impl Into<Vec<u8>>,
+    ) -> Result<v1::PutResponse, Error> {
+        let (key, value) = (key.into().into(), value.into().into());
+        let if_mod_revision = Some(mod_revision);
+        self.put_with(v1::PutRequest { key, value, if_mod_revision, ..Default::default() }).await
+    }
+
+    /// Writes a key with the given request. The client sets the request's id.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn put_with(&self, request: v1::PutRequest) -> Result<v1::PutResponse, Error> {
+        match self.call(Operation::Put(request)).await? {
+            Reply::Put(response) => Ok(response),
+            other => mismatch(&other),
+        }
+    }
+
+    /// Appends to the value of a key. A missing key counts as empty.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn append(
+        &self,
+        key: impl Into<Vec<u8>>,
+        value: impl Into<Vec<u8>>,
+    ) -> Result<v1::AppendResponse, Error> {
+        let (key, value) = (key.into().into(), value.into().into());
+        self.append_with(v1::AppendRequest { key, value, ..Default::default() }).await
+    }
+
+    /// Appends to the value of a key with the given request. The client sets the request's id.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn append_with(&self, request: v1::AppendRequest) -> Result<v1::AppendResponse, Error> {
+        match self.call(Operation::Append(request)).await? {
+            Reply::Append(response) => Ok(response),
+            other => mismatch(&other),
+        }
+    }
+
+    /// Deletes a key. The response has `existed` set if there was one.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn delete(&self, key: impl Into<Vec<u8>>) -> Result<v1::DeleteResponse, Error> {
+        self.delete_with(v1::DeleteRequest { key: key.into().into(), ..Default::default() }).await
+    }
+
+    /// Deletes a key with the given request. The client sets the request's id.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn delete_with(&self, request: v1::DeleteRequest) -> Result<v1::DeleteResponse, Error> {
+        match self.call(Operation::Delete(request)).await? {
+            Reply::Delete(response) => Ok(response),
+            other => mismatch(&other),
+        }
+    }
+
+    /// Executes one branch of a transaction atomically. The client sets the request's id.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn txn(&self, request: v1::TxnRequest) -> Result<v1::TxnResponse, Error> {
+        match self.call(Operation::Txn(request)).await? {
+            Reply::Txn(response) => Ok(response),
+            other => mismatch(&other),
+        }
+    }
+
+    /// Reads a range of keys in order, one part at a time: see [`Scan::next`].
+    #[must_use]
+    pub fn scan(&self, request: v1::ScanRequest) -> Scan {
+        Scan { clerk: self.clone(), request, state: ScanState::More }
+    }
+
+    /// Sends an operation to the driver and waits for the result.
+    async fn call(&self, operation: Operation) -> Result<Reply, Error> {
+        let kind = operation.kind(self.options.writes);
+        let spec = Spec { kind, route: operation.route(), payload: operation, timeout: self.options.timeout };
+        let (reply, answer) = oneshot::channel();
+        self.commands.send(Command::Call(spec, reply)).await.map_err(|_| Error::Reconnect)?;
+        match answer.await {
+            Ok(result) => result,
+            // The runtime has stopped the driver task: the state of its attempts is unknown.
+            Err(_) => Err(match kind {
+                Kind::Read | Kind::ReadAnywhere => Error::TryAgain { last: None },
+                Kind::Write | Kind::WriteOnce => Error::CheckOutcome { last: None },
+            }),
+        }
+    }
+}
+
+/// Calls on the cluster.
+impl Clerk {
+    /// Reads the routing table from any node.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn shards(&self) -> Result<v1::ShardsResponse, Error> {
+        match self.call(Operation::Shards).await? {
+            Reply::Shards(response) => Ok(response),
+            other => mismatch(&other),
+        }
+    }
+
+    /// Transfers the leadership of a shard to a node; `None` selects the best follower. Returns the leader
+    /// after the transfer.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn transfer(&self, shard: ShardId, to: Option<NodeId>) -> Result<Option<NodeId>, Error> {
+        let request = v1::TransferLeadershipRequest { shard: shard.0, to: to.unwrap_or_default().0 };
+        match self.call(Operation::Transfer(request)).await? {
+            Reply::Transfer(response) => Ok((response.leader != 0).then_some(NodeId(response.leader))),
+            other => mismatch(&other),
+        }
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
+        self.commands.is_closed()
+    }
+
+    /// Finishes the calls in progress and closes the sessions, so that the cluster can free them before they
+    /// expire. Later calls of this client and its clones return [`Error::Reconnect`].
+    pub async fn close(self) {
+        let (done, closed) = oneshot::channel();
+        if self.commands.send(Command::Close(done)).await.is_ok() {
+            // An error means that the driver has already stopped.
+            let _ = closed.await;
+        }
+    }
+}
+
+/// A scan in progress. Its parts do not form one snapshot; see the proto file.
+pub struct Scan {
+    clerk: Clerk,
+    request: v1::ScanRequest,
+    state: ScanState,
+}
+
+/// Whether there may be more keys.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ScanState {
+    More,
+    Done,
+}
+
+impl Scan {
+    /// Returns the next keys in order, and `None` after the last. After an error, the call can be repeated.
+    ///
+    /// # Errors
+    /// See [`Error`]; never [`Error::CheckOutcome`].
+    pub async fn next(&mut self) -> Result<Option<Vec<v1::KeyValue>>, Error> {
+        if self.state == ScanState::Done {
+            return Ok(None);
+        }
+        let operation = Operation::ScanPart { request: self.request.clone(), bytes_max: SCAN_PART_BYTES };
+        let (mut kvs, ended) = match self.clerk.call(operation).await? {
+            Reply::ScanPart { kvs, ended } => (kvs, ended),
+            other => mismatch(&other),
+        };
+        if ended == StreamEnd::Exhausted {
+            self.state = ScanState::Done;
+        }
+        self.apply_limit(&mut kvs);
+        if let Some(last) = kvs.last() {
+            self.request.start = [&last.key[..], &[0]].concat().into();
+        }
+        Ok(if kvs.is_empty() { None } else { Some(kvs) })
+    }
+
+    /// Truncates the keys to the limit of the request, if it has one, and deducts them from it.
+    fn apply_limit(&mut self, kvs: &mut Vec<v1::KeyValue>) {
+        if self.request.limit == 0 {
+            return;
+        }
+        kvs.truncate(usize::try_from(self.request.limit).unwrap_or(usize::MAX));
+        self.request.limit -= u64::try_from(kvs.len()).unwrap_or(self.request.limit);
+        if self.request.limit == 0 {
+            self.state = ScanState::Done;
+        }
+    }
+}
+
+/// Returns the start and the end of a scan for the keys that begin with `prefix`. An empty end means: until
+/// the last key.
+#[must_use]
+pub fn range_of_prefix(prefix: &[u8]) -> (Bytes, Bytes) {
+    let kept = prefix.iter().rposition(|&byte| byte != 0xff).map_or(0, |last| last + 1);
+    let mut end = prefix[..kept].to_vec();
+    if let Some(last) = end.last_mut() {
+        *last += 1;
+    }
+    (Bytes::copy_from_slice(prefix), end.into())
+}
+
+/// Panics: the policy matches answers to calls, and `rpc` derives the answer's type from the operation.
+fn mismatch(reply: &Reply) -> ! {
+    unreachable!("the answer belongs to another operation: {reply:?}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_range_of_a_prefix_ends_after_its_last_key() {
+        let range = |prefix: &'static [u8]| range_of_prefix(prefix).1;
+        assert_eq!(range(b"ab"), Bytes::from_static(b"ac"));
+        assert_eq!(range(b"a\xff\xff"), Bytes::from_static(b"b"));
+        assert_eq!(range(b"\xff"), Bytes::new(), "until the last key");
+        assert_eq!(range(b""), Bytes::new(), "all keys");
+    }
+}

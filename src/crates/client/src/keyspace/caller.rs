@@ -1,0 +1,247 @@
+//! Sends a request of the etcd API to one node after another, until it succeeds or must not be repeated.
+
+use std::error::Error as _;
+use std::hash::{BuildHasher as _, RandomState};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use distribkv_base::input::address;
+use tokio::time::{Instant, sleep, timeout};
+use tonic::metadata::MetadataValue;
+use tonic::{Code, Request, Response, Status};
+
+use crate::clerk::Clerk;
+use crate::error::{Cause, Error, Reaction, Reason, Setback};
+use crate::login::UserChannel;
+use crate::routing::TARGETS_MAX;
+use crate::status::Verdict;
+use crate::wire::etcdserverpb as pb;
+use crate::{rpc, tls_connector as tls};
+use pb::cluster_client::ClusterClient;
+use pb::kv_client::KvClient;
+
+/// Determines when a request may be repeated, and whether it needs a leader.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Access {
+    /// Repeated after any failure of a node. A node without a leader answers it.
+    StaleRead,
+    /// Repeated after any failure of a node.
+    Read,
+    /// Repeated only if it was not executed.
+    Write,
+}
+
+/// The known nodes. The first one gets the requests.
+struct Nodes {
+    addresses: Vec<Arc<str>>,
+    has_members: bool,
+}
+
+#[derive(Clone)]
+pub(super) struct Caller {
+    clerk: Clerk,
+    nodes: Arc<Mutex<Nodes>>,
+}
+
+/// A response with the node that sent it.
+pub(super) struct Answered<T> {
+    pub(super) address: Arc<str>,
+    pub(super) response: T,
+}
+
+impl Caller {
+    pub(super) fn new(clerk: Clerk) -> Self {
+        let addresses = clerk.endpoints.iter().map(|address| address.as_str().into()).collect();
+        Self { clerk, nodes: Arc::new(Mutex::new(Nodes { addresses, has_members: false })) }
+    }
+
+    pub(super) fn with_timeout(&self, timeout: Duration) -> Self {
+        Self { clerk: self.clerk.with_timeout(timeout), nodes: Arc::clone(&self.nodes) }
+    }
+
+    fn nodes(&self) -> MutexGuard<'_, Nodes> {
+        self.nodes.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Moves on to the next node, unless another call has done so.
+    pub(super) fn avoid(&self, address: &str) {
+        let mut nodes = self.nodes();
+        if *nodes.addresses[0] == *address {
+            nodes.addresses.rotate_left(1);
+        }
+    }
+
+    /// Adds the members of the cluster to the nodes. After a failure the known nodes have to suffice.
+    pub(super) async fn discover_members(&self) {
+        if std::mem::replace(&mut self.nodes().has_members, true) {
+            return;
+        }
+        let send = |channel, request| async move { ClusterClient::new(channel).member_list(request).await };
+        let list = self.call(Access::StaleRead, pb::MemberListRequest::default(), send).await;
+        let mut nodes = self.nodes();
+        nodes.has_members = list.is_ok();
+        let urls = list.iter().flat_map(|list| &list.members).flat_map(|member| &member.client_ur_ls);
+        let addresses = urls.filter_map(|url| address::parse_list(url.rsplit("://").next()?).ok()).flatten();
+        for address in addresses.map(Arc::from) {
+            if nodes.addresses.len() < TARGETS_MAX && !nodes.addresses.contains(&address) {
+                nodes.addresses.push(address);
+            }
+        }
+    }
+
+    pub(super) async fn range(&self, request: pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
+        let access = if request.serializable { Access::StaleRead } else { Access::Read };
+        self.call(access, request, |channel, request| async move { kv_client(channel).range(request).await })
+            .await
+    }
+
+    /// Calls `send` for each attempt, until the Clerk's timeout.
+    pub(super) async fn call<M: Clone, T, F: Future<Output = Result<Response<T>, Status>>>(
+        &self,
+        access: Access,
+        message: M,
+        send: impl Fn(UserChannel, Request<M>) -> F,
+    ) -> Result<T, Error> {
+        Ok(self.call_with_address(access, message, send).await?.response)
+    }
+
+    pub(super) async fn call_with_address<M: Clone, T, F: Future<Output = Result<Response<T>, Status>>>(
+        &self,
+        access: Access,
+        message: M,
+        send: impl Fn(UserChannel, Request<M>) -> F,
+    ) -> Result<Answered<T>, Error> {
+        let (options, started) = (&self.clerk.options, Instant::now());
+        let remaining = || options.timeout.saturating_sub(started.elapsed());
+        let mut read_timeout = options.policy.attempt_timeout.min(options.timeout / 3);
+        let mut failures = 0;
+        let mut has_reached = false;
+        while !self.clerk.is_closed() {
+            let address = Arc::clone(&self.nodes().addresses[0]);
+            let limit = if access == Access::Write { remaining() } else { read_timeout.min(remaining()) };
+            let attempt =
+                self.clerk.channels.to(&address).map(|to| send(to, request_of(message.clone(), access)));
+            let mut is_mismatch = false;
+            let (cause, detail) = match attempt {
+                Err(fault) => (Cause::Unreached, fault.to_string()),
+                Ok(attempt) => match timeout(limit, attempt).await {
+                    Ok(Ok(response)) => return Ok(Answered { address, response: response.into_inner() }),
+                    Ok(Err(status)) => {
+                        is_mismatch = tls::is_mismatch(&status);
+                        (cause_of(&status), status.message().to_owned())
+                    }
+                    Err(_) => {
+                        // A large answer may need more time on every node.
+                        read_timeout = read_timeout.saturating_mul(2);
+                        (Cause::Unanswered, "no answer in time".to_owned())
+                    }
+                },
+            };
+            let error = error_of(Setback { address: Arc::clone(&address), cause, detail }, access);
+            if matches!(error, Error::TryAgain { .. } | Error::CheckOutcome { .. }) {
+                self.avoid(&address);
+            }
+            let round = failures / self.nodes().addresses.len() as u32;
+            has_reached |= cause != Cause::Unreached;
+            // Each node is down or has other TLS settings.
+            if is_mismatch && round > 0 && !has_reached {
+                return Err(error);
+            }
+            let delay = options.policy.backoff.delay(round, RandomState::new().hash_one(failures));
+            // An attempt just before the deadline could only turn "not executed" into an unknown outcome.
+            if !matches!(error, Error::TryAgain { .. } | Error::SlowDown { .. }) || delay * 2 >= remaining() {
+                return Err(error);
+            }
+            failures += 1;
+            sleep(delay).await;
+        }
+        Err(Error::Reconnect)
+    }
+}
+
+/// A client without a size limit for answers, which the etcd API does not have either.
+pub(super) fn kv_client(channel: UserChannel) -> KvClient<UserChannel> {
+    KvClient::new(channel).max_decoding_message_size(usize::MAX)
+}
+
+fn request_of<M>(message: M, access: Access) -> Request<M> {
+    let mut request = Request::new(message);
+    if access != Access::StaleRead {
+        // A node without a leader then refuses at once and ends its streams, so that another one is tried.
+        request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
+    }
+    request
+}
+
+/// Classifies a status. In the etcd API the texts of errors are as stable as their codes.
+fn cause_of(status: &Status) -> Cause {
+    if rpc::is_connect_error(status) {
+        return Cause::Unreached;
+    }
+    // Only a status that the transport made has a source.
+    if status.source().is_some() {
+        return Cause::Unanswered;
+    }
+    // The trailer of distribKV tells apart what etcd's texts do not, such as a timeout before the proposal.
+    if let (Code::Unavailable, Verdict::Refused(refusal)) = (status.code(), rpc::verdict_of(status))
+        && refusal.reason != Reason::Unavailable
+    {
+        return Cause::Refused(refusal.reason);
+    }
+    Cause::Refused(match (status.code(), status.message().trim_start_matches("etcdserver: ")) {
+        (Code::Unavailable, "no leader") => Reason::NoLeader,
+        (_, "too many requests") => Reason::Overloaded,
+        (Code::ResourceExhausted, "mvcc: database space exceeded") => Reason::DiskFull,
+        (Code::ResourceExhausted, _) => Reason::Limit,
+        // A node of an older version, during a rolling upgrade.
+        (Code::Unimplemented, _) => Reason::Unavailable,
+        (Code::InvalidArgument | Code::OutOfRange | Code::NotFound | Code::FailedPrecondition, _) => {
+            Reason::Invalid
+        }
+        (Code::Unauthenticated | Code::PermissionDenied, _) => Reason::Invalid,
+        _ => return Cause::Unanswered,
+    })
+}
+
+/// The error of a call whose last attempt failed in this way.
+fn error_of(last: Setback, access: Access) -> Error {
+    match last.cause {
+        Cause::Unanswered if access == Access::Write => Error::CheckOutcome { last: Some(last) },
+        Cause::Unanswered | Cause::Unreached => Error::TryAgain { last: Some(last) },
+        Cause::Refused(reason) => match reason.reaction() {
+            Reaction::RetryElsewhere => Error::TryAgain { last: Some(last) },
+            Reaction::RetryLater => Error::SlowDown { last: Some(last) },
+            Reaction::FreeSpace => Error::FreeSpace { last },
+            _ => Error::ChangeRequest { last },
+        },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+
+    /// The result of a call whose first attempt ends with this status, and whose second one would succeed.
+    async fn after(status: Status, access: Access) -> Result<Arc<str>, Error> {
+        let caller = Caller::new(Clerk::connect(["127.0.0.1:1", "127.0.0.1:2"]).expect("endpoints"));
+        let first = Cell::new(Some(status));
+        let send = |_, _| std::future::ready(first.take().map_or(Ok(Response::new(())), Err));
+        caller.call_with_address(access, (), send).await.map(|answered| answered.address)
+    }
+
+    #[tokio::test]
+    async fn a_write_is_repeated_only_if_it_was_not_executed() {
+        let (same, next) = (Ok("127.0.0.1:1".into()), Ok("127.0.0.1:2".into()));
+        let timed_out = || Status::unavailable("etcdserver: request timed out");
+        assert_eq!(after(timed_out(), Access::Read).await, next);
+        let write = |status| after(status, Access::Write);
+        assert!(matches!(write(timed_out()).await, Err(Error::CheckOutcome { .. })));
+        assert_eq!(write(Status::unavailable("etcdserver: no leader")).await, next);
+        assert_eq!(write(Status::resource_exhausted("etcdserver: too many requests")).await, same);
+        let full = Status::resource_exhausted("etcdserver: mvcc: database space exceeded");
+        assert!(matches!(write(full).await, Err(Error::FreeSpace { .. })));
+        assert!(matches!(write(Status::permission_denied("")).await, Err(Error::ChangeRequest { .. })));
+    }
+}

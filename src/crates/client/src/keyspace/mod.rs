@@ -1,0 +1,239 @@
+//! The ordered keyspace, which etcd clients see: keys with history, watches and leases.
+//!
+//! ```no_run
+//! use distribkv_client::Clerk;
+//! use distribkv_client::wire::etcdserverpb::PutRequest;
+//!
+//! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+//! let keyspace = Clerk::connect(["localhost:10001", "localhost:10002", "localhost:10003"])?.keyspace();
+//! let mut watcher = keyspace.watch_prefix(b"workers/").await?;
+//!
+//! // The key exists until 10 s after the last renewal of its lease.
+//! let lease = keyspace.grant(10).await?.id;
+//! let _renewals = keyspace.keep_alive(lease).await?;
+//! keyspace.put_with(PutRequest { key: "workers/7".into(), lease, ..Default::default() }).await?;
+//!
+//! loop {
+//!     for event in watcher.next().await? {
+//!         println!("{:?} {:?}", event.r#type(), event.kv);
+//!     }
+//! }
+//! # }
+//! ```
+//!
+//! Every node serves the keyspace. Calls stay with one node until it fails, and then go to the next endpoint.
+//! A watch or a keep-alive also adds the other members of the cluster to the endpoints.
+//!
+//! The keyspace has no sessions, so a write is retried only if it certainly was not executed. Otherwise it
+//! ends with [`Error::CheckOutcome`], which no read does.
+
+mod caller;
+mod lease;
+mod pages;
+mod watcher;
+
+use bytes::Bytes;
+use tonic::{Code, Response};
+
+use crate::clerk::{Clerk, range_of_prefix};
+use crate::error::Error;
+use crate::wire::etcdserverpb as pb;
+use caller::{Access, Caller, kv_client};
+use pb::auth_client::AuthClient;
+use pb::lease_client::LeaseClient;
+use pb::maintenance_client::MaintenanceClient;
+
+pub use lease::{KeepAlive, LeaseLost};
+pub use pages::Pages;
+pub use watcher::{WatchError, Watcher};
+
+/// A client of the ordered keyspace. It is cheap to clone, and shares the connections of its [`Clerk`].
+#[derive(Clone)]
+pub struct Keyspace {
+    caller: Caller,
+}
+
+impl Clerk {
+    /// The ordered keyspace. Its keys are separate from those of the Clerk's own calls.
+    #[must_use]
+    pub fn keyspace(&self) -> Keyspace {
+        Keyspace { caller: Caller::new(self.clone()) }
+    }
+}
+
+/// Calls on keys.
+impl Keyspace {
+    /// Reads a key; `kvs` is empty if it does not exist. The read is linearizable.
+    pub async fn get(&self, key: impl Into<Vec<u8>>) -> Result<pb::RangeResponse, Error> {
+        self.range(pb::RangeRequest { key: key.into().into(), ..Default::default() }).await
+    }
+
+    /// Reads a key or a range in one response.
+    pub async fn range(&self, request: pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
+        self.caller.range(request).await
+    }
+
+    /// Reads a range in pages, all at one revision. The order is by key, whatever the request asks for.
+    #[must_use]
+    pub fn scan(&self, request: pb::RangeRequest) -> Pages {
+        Pages::new(self.caller.clone(), request)
+    }
+
+    /// Writes a key.
+    pub async fn put(
+        &self,
+        key: impl Into<Vec<u8>>,
+        value: impl Into<Vec<u8>>,
+    ) -> Result<pb::PutResponse, Error> {
+        let (key, value) = (key.into().into(), value.into().into());
+        self.put_with(pb::PutRequest { key, value, ..Default::default() }).await
+    }
+
+    /// Writes a key with the given request, which can attach it to a lease.
+    pub async fn put_with(&self, request: pb::PutRequest) -> Result<pb::PutResponse, Error> {
+        let send = |channel, request| async move { kv_client(channel).put(request).await };
+        self.caller.call(Access::Write, request, send).await
+    }
+
+    /// Deletes a key.
+    pub async fn delete(&self, key: impl Into<Vec<u8>>) -> Result<pb::DeleteRangeResponse, Error> {
+        self.delete_with(pb::DeleteRangeRequest { key: key.into().into(), ..Default::default() }).await
+    }
+
+    /// Deletes a key or a range atomically.
+    pub async fn delete_with(
+        &self,
+        request: pb::DeleteRangeRequest,
+    ) -> Result<pb::DeleteRangeResponse, Error> {
+        let send = |channel, request| async move { kv_client(channel).delete_range(request).await };
+        self.caller.call(Access::Write, request, send).await
+    }
+
+    /// Executes one branch of a transaction atomically. It is retried like a write.
+    pub async fn txn(&self, request: pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
+        let send = |channel, request| async move { kv_client(channel).txn(request).await };
+        self.caller.call(Access::Write, request, send).await
+    }
+
+    /// Discards the history before a revision.
+    pub async fn compact(&self, revision: i64) -> Result<pb::CompactionResponse, Error> {
+        let send = |channel, request| async move { kv_client(channel).compact(request).await };
+        self.caller.call(Access::Write, pb::CompactionRequest { revision, physical: false }, send).await
+    }
+
+    /// Watches a key or a range from `start_revision`, or from now if that is 0. The client sets `watch_id`,
+    /// `fragment` and `progress_notify`.
+    pub async fn watch(&self, request: pb::WatchCreateRequest) -> Result<Watcher, Error> {
+        Watcher::start(self.caller.clone(), request).await
+    }
+
+    /// Watches the keys with a prefix from now.
+    pub async fn watch_prefix(&self, prefix: &[u8]) -> Result<Watcher, Error> {
+        let KeyRange { key, range_end } = KeyRange::of_prefix(prefix);
+        self.watch(pb::WatchCreateRequest { key, range_end, ..Default::default() }).await
+    }
+}
+
+/// Calls on leases. Times are in seconds.
+impl Keyspace {
+    /// Creates a lease. The cluster chooses its id, and may raise a very short TTL.
+    pub async fn grant(&self, ttl: i64) -> Result<pb::LeaseGrantResponse, Error> {
+        self.grant_with(pb::LeaseGrantRequest { ttl, id: 0 }).await
+    }
+
+    /// Creates a lease with the given request, which can choose its id.
+    pub async fn grant_with(&self, request: pb::LeaseGrantRequest) -> Result<pb::LeaseGrantResponse, Error> {
+        let send = |channel, request| async move { LeaseClient::new(channel).lease_grant(request).await };
+        self.caller.call(Access::Write, request, send).await
+    }
+
+    /// Ends a lease and deletes its keys.
+    pub async fn revoke(&self, id: i64) -> Result<pb::LeaseRevokeResponse, Error> {
+        let send = |channel, request| async move { LeaseClient::new(channel).lease_revoke(request).await };
+        self.caller.call(Access::Write, pb::LeaseRevokeRequest { id }, send).await
+    }
+
+    /// The granted and the remaining time of a lease; `None` if it does not exist.
+    pub async fn time_to_live(&self, id: i64) -> Result<Option<pb::LeaseTimeToLiveResponse>, Error> {
+        let send =
+            |channel, request| async move { LeaseClient::new(channel).lease_time_to_live(request).await };
+        let response =
+            self.caller.call(Access::Read, pb::LeaseTimeToLiveRequest { id, keys: false }, send).await?;
+        Ok((response.granted_ttl > 0).then_some(response))
+    }
+
+    /// The ids of all leases.
+    pub async fn leases(&self) -> Result<Vec<i64>, Error> {
+        let send = |channel, request| async move {
+            LeaseClient::new(channel).max_decoding_message_size(usize::MAX).lease_leases(request).await
+        };
+        let response = self.caller.call(Access::Read, pb::LeaseLeasesRequest {}, send).await?;
+        Ok(response.leases.iter().map(|lease| lease.id).collect())
+    }
+
+    /// Restarts the TTL of a lease once, and returns that TTL.
+    pub async fn renew(&self, id: i64) -> Result<i64, LeaseLost> {
+        lease::renew(&self.caller, id).await
+    }
+
+    /// Renews a lease now, and then after every third of its TTL until the result is dropped.
+    pub async fn keep_alive(&self, id: i64) -> Result<KeepAlive, LeaseLost> {
+        KeepAlive::start(self.caller.clone(), id).await
+    }
+}
+
+/// Calls for a migration.
+impl Keyspace {
+    /// Raises the revision to at least `revision`, and returns the current one. If it rises, all history is
+    /// discarded and every watcher is cancelled. etcd does not have this call.
+    pub async fn advance_revision(&self, revision: i64) -> Result<i64, Error> {
+        let send =
+            |channel, request| async move { MaintenanceClient::new(channel).advance_revision(request).await };
+        // It is idempotent, so it is retried like a read.
+        let response = self.caller.call(Access::Read, pb::AdvanceRevisionRequest { revision }, send).await?;
+        Ok(response.header.unwrap_or_default().revision)
+    }
+
+    /// Whether access control is on. `None` if the server does not report it, as etcd before 3.5.
+    pub async fn has_access_control(&self) -> Result<Option<bool>, Error> {
+        let send = |channel, request| async move {
+            match AuthClient::new(channel).auth_status(request).await {
+                Ok(response) => Ok(response.map(|status| Some(status.enabled))),
+                // Only root may ask while it is on.
+                Err(status) if status.code() == Code::PermissionDenied => Ok(Response::new(Some(true))),
+                Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(None)),
+                Err(status) => Err(status),
+            }
+        };
+        self.caller.call(Access::Read, pb::AuthStatusRequest {}, send).await
+    }
+}
+
+/// A range of keys in the form of etcd's requests.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KeyRange {
+    /// The first key.
+    pub key: Bytes,
+    /// The exclusive end. One zero byte stands for no end, and no bytes for `key` alone.
+    pub range_end: Bytes,
+}
+
+impl KeyRange {
+    /// The keys from `start` up to, but not including, `end`. An empty bound does not limit the range.
+    #[must_use]
+    pub fn between(start: Bytes, end: Bytes) -> Self {
+        if end == [0][..] {
+            // No key precedes this end, but as `range_end` it would select all keys.
+            return Self { key: Bytes::from_static(&[1]), range_end: Bytes::from_static(&[1]) };
+        }
+        let or_zero = |bound: Bytes| if bound.is_empty() { Bytes::from_static(&[0]) } else { bound };
+        Self { key: or_zero(start), range_end: or_zero(end) }
+    }
+
+    /// The keys that begin with `prefix`.
+    #[must_use]
+    pub fn of_prefix(prefix: &[u8]) -> Self {
+        let (start, end) = range_of_prefix(prefix);
+        Self::between(start, end)
+    }
+}

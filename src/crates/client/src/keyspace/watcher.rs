@@ -1,0 +1,150 @@
+//! A watch that survives the failure of its node.
+//!
+//! Invariant: every event before `request.start_revision` has been returned, and no other. A response holds
+//! whole revisions, so a new stream from that revision neither loses nor repeats an event.
+
+use std::fmt;
+use std::time::Duration;
+
+use futures_lite::stream::{self, StreamExt as _};
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep_until, timeout_at};
+use tonic::{Request, Response, Status, Streaming};
+
+use crate::error::Error;
+use crate::keyspace::caller::{Access, Answered, Caller};
+use crate::wire::etcdserverpb as pb;
+use crate::wire::mvccpb::Event;
+use pb::watch_client::WatchClient;
+use pb::watch_request::RequestUnion;
+
+/// An idle watcher asks for the current revision this often. Otherwise it would resume at the revision of its
+/// last event, which may long be compacted.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+/// The pause after a stream has ended.
+const RESUME_DELAY: Duration = Duration::from_millis(50);
+
+/// Why a watcher returned no events.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum WatchError {
+    /// The next events have been compacted. Scan the keys again, and watch from the revision after the
+    /// scan's.
+    Compacted {
+        /// The oldest revision from which a watch can start.
+        revision: i64,
+    },
+    /// No node accepted the watch within the Clerk's timeout. Nothing is lost: the next call tries again.
+    Failed(Error),
+}
+
+impl fmt::Display for WatchError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Compacted { revision } => write!(f, "the history before revision {revision} is compacted"),
+            Self::Failed(error) => error.fmt(f),
+        }
+    }
+}
+
+impl std::error::Error for WatchError {}
+
+/// The changes of a key or a range, in order and each once. Dropping it ends the watch.
+pub struct Watcher {
+    caller: Caller,
+    request: pb::WatchCreateRequest,
+    stream: Option<Answered<WatchStream>>,
+    /// When the next progress request is due; without a stream, the next attempt to open one.
+    due: Instant,
+}
+
+struct WatchStream {
+    requests: mpsc::Sender<pb::WatchRequest>,
+    responses: Streaming<pb::WatchResponse>,
+}
+
+impl Watcher {
+    pub(super) async fn start(caller: Caller, request: pb::WatchCreateRequest) -> Result<Self, Error> {
+        let mut request =
+            pb::WatchCreateRequest { watch_id: 0, fragment: false, progress_notify: false, ..request };
+        if request.start_revision <= 0 {
+            // A linearizable read defines "now", because the node's own revision may be behind.
+            let key = request.key.clone().max("\0".into());
+            let now = caller.range(pb::RangeRequest { key, count_only: true, ..Default::default() }).await?;
+            request.start_revision = now.header.unwrap_or_default().revision.saturating_add(1);
+        }
+        let stream = Some(open(&caller, &request).await?);
+        caller.discover_members().await;
+        Ok(Self { caller, request, stream, due: Instant::now() + PROGRESS_INTERVAL })
+    }
+
+    /// The revision at which a new watch continues this one.
+    #[must_use]
+    pub fn next_revision(&self) -> i64 {
+        self.request.start_revision
+    }
+
+    /// Waits for the events of one or more whole revisions. It is safe to cancel, as in `select!`.
+    pub async fn next(&mut self) -> Result<Vec<Event>, WatchError> {
+        loop {
+            let Some(response) = self.receive().await.map_err(WatchError::Failed)? else { continue };
+            if response.compact_revision > 0 {
+                self.stream = None;
+                return Err(WatchError::Compacted { revision: response.compact_revision });
+            }
+            let complete_until = match response.events.last() {
+                Some(event) => event.kv.as_ref().map_or(0, |kv| kv.mod_revision),
+                None => response.header.unwrap_or_default().revision,
+            };
+            self.request.start_revision = self.next_revision().max(complete_until.saturating_add(1));
+            if !response.events.is_empty() {
+                return Ok(response.events);
+            }
+        }
+    }
+
+    /// Takes one step: opens a stream, asks for progress, abandons a broken stream, or returns a response.
+    async fn receive(&mut self) -> Result<Option<pb::WatchResponse>, Error> {
+        let Some(Answered { address, response: stream }) = &mut self.stream else {
+            sleep_until(self.due).await;
+            self.stream = Some(open(&self.caller, &self.request).await?);
+            return Ok(None);
+        };
+        let received = timeout_at(self.due, stream.responses.message()).await;
+        self.due = Instant::now() + PROGRESS_INTERVAL;
+        match received {
+            Ok(Ok(Some(response))) if !response.canceled || response.compact_revision > 0 => {
+                return Ok(Some(response));
+            }
+            // If the cause is permanent, such as a revoked permission, the next stream is refused with it.
+            Ok(_) => {
+                self.caller.avoid(address);
+                self.stream = None;
+                self.due = Instant::now() + RESUME_DELAY;
+            }
+            Err(_) => {
+                let request_union = Some(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
+                // A full queue holds a progress request already.
+                let _ = stream.requests.try_send(pb::WatchRequest { request_union });
+            }
+        }
+        Ok(None)
+    }
+}
+
+/// Opens a stream on any node, and waits until the node has created the watcher.
+async fn open(caller: &Caller, create: &pb::WatchCreateRequest) -> Result<Answered<WatchStream>, Error> {
+    let send = |channel, request: Request<pb::WatchRequest>| async move {
+        let (requests, mut queue) = mpsc::channel(1);
+        let later = stream::poll_fn(move |context| queue.poll_recv(context));
+        let request = request.map(|first| stream::once(first).chain(later));
+        let mut client = WatchClient::new(channel).max_decoding_message_size(usize::MAX);
+        let mut responses = client.watch(request).await?.into_inner();
+        match responses.message().await? {
+            Some(first) if first.canceled => Err(Status::invalid_argument(first.cancel_reason)),
+            Some(_) => Ok(Response::new(WatchStream { requests, responses })),
+            None => Err(Status::unavailable("the stream ended")),
+        }
+    };
+    let request_union = Some(RequestUnion::CreateRequest(create.clone()));
+    caller.call_with_address(Access::Read, pb::WatchRequest { request_union }, send).await
+}

@@ -1,0 +1,111 @@
+//! The Clerk, the client library: it retries calls, follows leader changes and writes exactly once.
+//!
+//! Two layers. [`policy`] decides which request to send to which node, and what each outcome means. It is
+//! pure: time and random numbers are arguments, and requests are returned as data, so the simulator runs the
+//! same rules as production. [`clerk`] drives it over gRPC on tokio.
+//!
+//! ```text
+//! caller ─► Clerk ─► driver ── start ──► Policy ── Action::Send ──► rpc ─► node
+//!                      ▲                   ▲                          │
+//!                      └── Action::Finish ─┘ ◄──── Event ◄────────────┘
+//! ```
+//!
+//! With a cluster on this machine (`cargo run --release -- local`):
+//!
+//! ```no_run
+//! use distribkv_client::{Clerk, range_of_prefix};
+//! use distribkv_client::wire::v1;
+//!
+//! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+//! let clerk = Clerk::connect(["localhost:10001", "localhost:10002", "localhost:10003"])?;
+//! clerk.put("greeting", "hello").await?;
+//! clerk.append("greeting", ", world").await?;
+//! let kv = clerk.get("greeting").await?.kv.ok_or("another client deleted the key")?;
+//! assert_eq!(kv.value, "hello, world");
+//!
+//! // Succeeds only if the key has not been written since the read; with 0, only if it does not exist.
+//! let swapped = clerk.compare_and_swap("greeting", kv.mod_revision, "bye").await?;
+//! let made = clerk.compare_and_swap("lock", 0, "mine").await?;
+//! println!("swapped: {}, made: {}", swapped.succeeded, made.succeeded);
+//!
+//! // One atomic transaction on one shard: the keys have the same {tag}.
+//! let put = |key: &'static str, value: &'static str| v1::Operation {
+//!     operation: Some(v1::operation::Operation::Put(v1::PutRequest {
+//!         key: key.into(),
+//!         value: value.into(),
+//!         ..Default::default()
+//!     })),
+//! };
+//! let then = vec![put("{order-7}state", "paid"), put("{order-7}by", "card")];
+//! clerk.txn(v1::TxnRequest { then, ..Default::default() }).await?;
+//!
+//! let (start, end) = range_of_prefix(b"{order-7}");
+//! let mut scan = clerk.scan(v1::ScanRequest { start, end, ..Default::default() });
+//! while let Some(kvs) = scan.next().await? {
+//!     kvs.iter().for_each(|kv| println!("{:?} = {:?}", kv.key, kv.value));
+//! }
+//!
+//! let existed = clerk.delete("greeting").await?.existed;
+//! assert!(existed);
+//! clerk.close().await;
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! [`Clerk::keyspace`] leads to the ordered [`keyspace`], which has history, watches and leases.
+//!
+//! Invariants:
+//! - An attempt without an answer may have been executed, or may be executed later. A write with such an
+//!   attempt ends with its answer or with [`Error::CheckOutcome`], never with an error that guarantees "not
+//!   executed".
+//! - A stamped write is retried under the same session and sequence. It gets a new stamp only if a node
+//!   reported that the session does not exist, or that it is overloaded, and no attempt was lost.
+//! - `acknowledged` of a session only grows, and stays below every sequence whose caller is still waiting.
+//! - An unstamped write is retried only if a node, or the connector, reported that it was not executed.
+//!
+//! Non-goals: the Clerk does not cache values, batch requests, or order concurrent calls (await one before
+//! the next). Dropping the future of a call does not cancel the call, which continues until its deadline.
+
+#![warn(missing_docs)]
+
+pub mod backoff;
+pub mod clerk;
+pub mod error;
+pub mod keyspace;
+pub mod message;
+pub mod policy;
+pub mod routing;
+pub mod status;
+pub mod tls;
+pub mod window;
+pub mod wire;
+
+mod auth;
+mod channels;
+mod driver;
+mod login;
+mod maintenance;
+mod nodes;
+mod operation;
+mod replay;
+mod rpc;
+mod security;
+mod tls_connector;
+
+pub use auth::AuthService;
+pub use clerk::{Clerk, EndpointFault, Options, Scan, Writes, range_of_prefix};
+pub use error::{Cause, Error, Reason, Setback};
+pub use login::{Credentials, UserChannel};
+pub use maintenance::{BackupStream, NodeSnapshot};
+pub use message::{
+    Action, Answer, AttemptId, CallId, Event, Kind, Refusal, Request, Route, Spec, Stamp, Target,
+};
+pub use nodes::{NodeHealth, NodeStatus, Watch};
+#[cfg(debug_assertions)]
+pub use policy::PlantedBug;
+pub use policy::{Config, Policy};
+pub use routing::{ShardPlace, Table, TableFault, slot_of};
+pub use security::Security;
+
+#[cfg(test)]
+mod clerk_tests;

@@ -1,0 +1,157 @@
+//! A channel that logs in, adds the token to each request, and logs in again when a node refuses the token.
+//!
+//! Invariants:
+//! - A request is repeated at most once, and only if the node refused its credentials without executing it.
+//! - Each channel has its own token, so an unreachable node delays no login at another one.
+
+use std::fmt;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use tokio::sync::Mutex;
+use tonic::body::Body;
+use tonic::codegen::http::{HeaderValue, Request, Response};
+use tonic::codegen::{BoxFuture, Service, StdError};
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+
+use crate::replay::Recorder;
+use crate::wire::etcdserverpb::AuthenticateRequest;
+use crate::wire::etcdserverpb::auth_client::AuthClient;
+
+/// A user name with its password. `Debug` shows only the name.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Credentials {
+    user: String,
+    password: String,
+}
+
+impl Credentials {
+    /// Stores both. Nothing is checked before the first login.
+    pub fn new(user: impl Into<String>, password: impl Into<String>) -> Self {
+        Self { user: user.into(), password: password.into() }
+    }
+
+    /// Logs in, and returns the value for the metadata `token`. `None`: the node has no access control.
+    ///
+    /// # Errors
+    /// The node could not be reached, or refused the login.
+    pub async fn log_in(&self, channel: Channel) -> Result<Option<String>, Status> {
+        let request = AuthenticateRequest { name: self.user.clone(), password: self.password.clone() };
+        match AuthClient::new(channel).authenticate(request).await {
+            Ok(response) => Ok(Some(response.into_inner().token)),
+            Err(status) if matches!(status.code(), Code::FailedPrecondition | Code::Unimplemented) => {
+                Ok(None)
+            }
+            Err(status) => Err(status),
+        }
+    }
+}
+
+impl fmt::Debug for Credentials {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Credentials").field("user", &self.user).finish_non_exhaustive()
+    }
+}
+
+/// The result of a login. `None`: access control was off.
+type Token = Option<HeaderValue>;
+
+/// A channel for any gRPC client of tonic, which acts as a user. Cloning is cheap: it is a handle.
+#[derive(Clone)]
+pub struct UserChannel {
+    channel: Channel,
+    login: Option<Arc<Login>>,
+}
+
+struct Login {
+    credentials: Credentials,
+    /// `None` before the first login.
+    latest: Mutex<Option<Token>>,
+}
+
+impl UserChannel {
+    /// Without credentials, requests pass unchanged.
+    #[must_use]
+    pub fn new(channel: Channel, credentials: Option<Credentials>) -> Self {
+        Self {
+            channel,
+            login: credentials.map(|credentials| Arc::new(Login { credentials, latest: Mutex::default() })),
+        }
+    }
+}
+
+impl Service<Request<Body>> for UserChannel {
+    type Response = Response<Body>;
+    type Error = StdError;
+    type Future = BoxFuture<Response<Body>, StdError>;
+
+    /// The future of a call waits for the channel. A place reserved here could block the login.
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), StdError>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        let channel = self.channel.clone();
+        // Health and reflection need no user.
+        match self.login.clone().filter(|_| !request.uri().path().starts_with("/grpc.")) {
+            Some(login) => Box::pin(async move { login.call(channel, request).await }),
+            None => Box::pin(send(channel, request, None)),
+        }
+    }
+}
+
+impl Login {
+    async fn call(&self, channel: Channel, request: Request<Body>) -> Result<Response<Body>, StdError> {
+        let is_status = request.uri().path().starts_with("/distribkv.v1.Cluster/");
+        let token = match self.token(&channel, None).await {
+            // A node that has lost the users accepts no login, but reports its status.
+            Err(status) if is_status && status.code() == Code::Unavailable => None,
+            token => token?,
+        };
+        let (head, body) = request.into_parts();
+        let recorder = Recorder::new(body);
+        let first = Request::from_parts(head.clone(), Body::new(recorder.clone()));
+        let response = send(channel.clone(), first, token.clone()).await?;
+        if needs_login(&response, &token)
+            && let Some(body) = recorder.rewind()
+        {
+            let token = self.token(&channel, Some(&token)).await?;
+            return send(channel, Request::from_parts(head, body), token).await;
+        }
+        recorder.stop();
+        Ok(response)
+    }
+
+    /// The latest token. Logs in if there is none, or if it is the refused one.
+    async fn token(&self, channel: &Channel, refused: Option<&Token>) -> Result<Token, Status> {
+        let mut latest = self.latest.lock().await;
+        if let Some(token) = latest.as_ref().filter(|token| Some(*token) != refused) {
+            return Ok(token.clone());
+        }
+        let token = self.credentials.log_in(channel.clone()).await?.map(HeaderValue::try_from).transpose();
+        Ok(latest.insert(token.map_err(|_| Status::internal("the node sent a malformed token"))?).clone())
+    }
+}
+
+fn needs_login(response: &Response<Body>, token: &Token) -> bool {
+    Status::from_header_map(response.headers()).is_some_and(|status| match status.code() {
+        Code::Unauthenticated => true,
+        // Access control was enabled after the latest login. The node used the certificate, or found no user.
+        Code::PermissionDenied => token.is_none(),
+        Code::InvalidArgument => token.is_none() && status.message() == "etcdserver: user name is empty",
+        _ => false,
+    })
+}
+
+async fn send(
+    mut channel: Channel,
+    mut request: Request<Body>,
+    token: Token,
+) -> Result<Response<Body>, StdError> {
+    if let Some(token) = token {
+        request.headers_mut().insert("token", token);
+    }
+    std::future::poll_fn(|context| channel.poll_ready(context)).await?;
+    Ok(channel.call(request).await?)
+}

@@ -1,0 +1,492 @@
+//! The rules of the Clerk: when a request is sent to which node, and what each outcome means. Pure.
+//!
+//! ```text
+//!             no table           no session, or its window is full
+//! start ──► Table ─────► Session ──────────┐
+//!   │         │             │               ▼
+//!   └─────────┴─────────────┴────────► InFlight ──── answer, or a final refusal ───► Finish
+//!                                        ▲   │ other refusal, no connection, no answer
+//!                                        │   ▼
+//!                                       Backoff ──── deadline, or a retry is not allowed ───► Finish
+//! ```
+//!
+//! A call has at most one attempt in flight. The timeout of an attempt doubles with every lost attempt, and
+//! is limited by the call's deadline. A leader hint is followed at once (a few times in a row). All other
+//! retries wait for an exponential backoff with jitter, and prefer another node.
+//!
+//! Invariants:
+//! - If an attempt of a write ended without an answer, the call ends with its answer or with
+//!   [`Error::CheckOutcome`].
+//! - A write is retried under its first stamp, unless no attempt was lost and the session has expired or the
+//!   node is overloaded.
+//! - Every call ends by its deadline, if [`Policy::tick`] is called at the time that [`Policy::wake_at`]
+//!   returns.
+//! - At most `calls_max` calls are in progress, and a session has at most `window_max` unacknowledged
+//!   sequences.
+//!
+//! The policy reads no clock, draws no random numbers and does not interpret payloads.
+
+mod calls;
+mod sessions;
+mod state;
+mod table_refresh;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use distribkv_base::ids::{NodeId, SessionId, ShardId};
+use distribkv_base::planted::{self, Planted};
+
+use crate::backoff::{Backoff, RetryState, Rng};
+use crate::error::{Cause, Error, Reaction, Reason, Setback};
+use crate::message::{Action, Answer, AttemptId, CallId, Event, Kind, Refusal, Request, Route, Spec, Target};
+use crate::routing::Routing;
+use state::{Call, Refresh, ShardSession};
+
+/// The longest `retry_after` of a node that is obeyed.
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(10);
+/// The longest timeout of a call: one day.
+const TIMEOUT_MAX: Duration = Duration::from_secs(86_400);
+
+/// The settings of a policy.
+#[derive(Clone, Debug)]
+pub struct Config {
+    /// A session expires after this time without use. Default 60 s. Nodes accept 1 s to 1 h.
+    pub session_ttl: Duration,
+    /// The most unacknowledged sequences of a session. Further writes wait. Default and maximum: 1024, the
+    /// protocol's limit.
+    pub window_max: u64,
+    /// The most calls in progress. Further ones end in [`Error::SlowDown`]. Default 65536.
+    pub calls_max: usize,
+    /// The timeout of the first attempt. Default 2 s.
+    pub attempt_timeout: Duration,
+    /// The delays between attempts.
+    pub backoff: Backoff,
+    /// The most leader hints that are followed in a row without a delay. Default 3.
+    pub redirects_max: u32,
+    /// The shortest time between two requests for the routing table. Default 1 s.
+    pub refresh_pause: Duration,
+    /// A bug for tests that prove that they detect it.
+    #[cfg(debug_assertions)]
+    pub planted_bug: Option<PlantedBug>,
+}
+
+/// The public names of the Clerk's bugs in [`planted`].
+#[cfg(debug_assertions)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PlantedBug {
+    /// See [`planted::PlantedBug::ClerkNotExecutedAfterLostSending`].
+    NotExecutedAfterLostSending,
+    /// See [`planted::PlantedBug::ClerkResendWithNewSequence`].
+    ResendWithNewSequence,
+    /// See [`planted::PlantedBug::ClerkAcknowledgedTooFar`].
+    AcknowledgedTooFar,
+}
+
+#[cfg(debug_assertions)]
+const PLANTED_BUGS: [(PlantedBug, planted::PlantedBug); 3] = [
+    (PlantedBug::NotExecutedAfterLostSending, planted::PlantedBug::ClerkNotExecutedAfterLostSending),
+    (PlantedBug::ResendWithNewSequence, planted::PlantedBug::ClerkResendWithNewSequence),
+    (PlantedBug::AcknowledgedTooFar, planted::PlantedBug::ClerkAcknowledgedTooFar),
+];
+
+#[cfg_attr(not(debug_assertions), allow(unused_variables, reason = "only debug builds plant bugs"))]
+impl Config {
+    /// The defaults with a planted bug, if it is one of the Clerk.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_planted(planted: Planted) -> Self {
+        Self {
+            #[cfg(debug_assertions)]
+            planted_bug: PLANTED_BUGS.into_iter().find(|(_, bug)| planted.is(*bug)).map(|(name, _)| name),
+            ..Self::default()
+        }
+    }
+
+    fn has_bug(&self, bug: planted::PlantedBug) -> bool {
+        #[cfg(debug_assertions)]
+        return self.planted_bug.is_some_and(|name| PLANTED_BUGS.contains(&(name, bug)));
+        #[cfg(not(debug_assertions))]
+        false
+    }
+}
+
+impl Default for Config {
+    fn default() -> Self {
+        Self {
+            session_ttl: Duration::from_secs(60),
+            window_max: 1024,
+            calls_max: 65_536,
+            attempt_timeout: Duration::from_secs(2),
+            backoff: Backoff { first: Duration::from_millis(10), most: Duration::from_secs(1) },
+            redirects_max: 3,
+            refresh_pause: Duration::from_secs(1),
+            #[cfg(debug_assertions)]
+            planted_bug: None,
+        }
+    }
+}
+
+/// The state of one client. `P` is the payload of a call, `A` its answer.
+pub struct Policy<P, A> {
+    config: Config,
+    now: Duration,
+    rng: Rng,
+    routing: Routing,
+    refresh: Refresh,
+    sessions: BTreeMap<ShardId, ShardSession>,
+    calls: BTreeMap<CallId, Call<P>>,
+    attempts: BTreeMap<AttemptId, Attempt>,
+    timers: BTreeSet<(Duration, Timer)>,
+    actions: VecDeque<Action<P, A>>,
+    last_call: u64,
+    last_attempt: u64,
+    lifecycle: Lifecycle,
+}
+
+/// Whether new calls are accepted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Lifecycle {
+    Serving,
+    /// The calls in progress finish, then the sessions are closed.
+    Closing,
+}
+
+/// An attempt in flight.
+#[derive(Clone, Copy, Debug)]
+struct Attempt {
+    purpose: Purpose,
+    target: Target,
+    sent_at: Duration,
+}
+
+/// The purpose of an attempt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Purpose {
+    Call(CallId),
+    Open(ShardId),
+    KeepAlive(ShardId, SessionId),
+    Close(SessionId),
+    Shards,
+    /// Checks whether an address answers.
+    Probe,
+}
+
+/// The object whose timer fires.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Timer {
+    Call(CallId),
+    Session(ShardId),
+    Refresh,
+    Closing,
+}
+
+/// The outcome of an attempt, after the routing was updated from it.
+enum Outcome<A> {
+    Answered(Answer<A>),
+    /// Not executed.
+    Refused(Refusal, Setback),
+    /// It may have been executed, or may be executed later.
+    Lost(Setback),
+}
+
+impl<P: Clone, A> Policy<P, A> {
+    /// Creates a policy that knows only these addresses (`host:port`).
+    ///
+    /// # Panics
+    /// There is no address, or a limit is out of range.
+    #[must_use]
+    pub fn new(config: Config, endpoints: &[String]) -> Self {
+        assert!(
+            (1..=1024).contains(&config.window_max),
+            "window_max is {}, not 1 to 1024",
+            config.window_max
+        );
+        assert!(config.calls_max >= 1, "calls_max is {}", config.calls_max);
+        assert!(!config.attempt_timeout.is_zero(), "attempt_timeout is {:?}", config.attempt_timeout);
+        assert!(!config.refresh_pause.is_zero(), "refresh_pause is {:?}", config.refresh_pause);
+        assert!(!config.session_ttl.is_zero(), "session_ttl is {:?}", config.session_ttl);
+        Self {
+            config,
+            now: Duration::ZERO,
+            rng: Rng::default(),
+            routing: Routing::new(endpoints),
+            refresh: Refresh::default(),
+            sessions: BTreeMap::new(),
+            calls: BTreeMap::new(),
+            attempts: BTreeMap::new(),
+            timers: BTreeSet::new(),
+            actions: VecDeque::new(),
+            last_call: 0,
+            last_attempt: 0,
+            lifecycle: Lifecycle::Serving,
+        }
+    }
+
+    /// Starts a call. It ends with an [`Action::Finish`] at `now + spec.timeout` or earlier.
+    ///
+    /// # Panics
+    /// A [`Kind::Write`] without a key, because its shard would be unknown.
+    pub fn start(&mut self, now: Duration, random: u64, spec: Spec<P>) -> CallId {
+        self.enter(now, random);
+        self.last_call += 1;
+        let id = CallId(self.last_call);
+        let keyed = matches!(spec.route, Route::Key(_));
+        assert!(keyed || spec.kind != Kind::Write, "an exactly-once write needs a key, not {:?}", spec.route);
+        if self.lifecycle == Lifecycle::Closing {
+            self.actions.push_back(Action::Finish { call: id, result: Err(Error::Reconnect) });
+            return id;
+        }
+        if self.calls.len() >= self.config.calls_max {
+            self.actions.push_back(Action::Finish { call: id, result: Err(Error::SlowDown { last: None }) });
+            return id;
+        }
+        let deadline = self.now + spec.timeout.min(TIMEOUT_MAX);
+        self.calls.insert(id, Call::new(spec, deadline));
+        assert!(self.calls.len() <= self.config.calls_max, "{} calls in progress", self.calls.len());
+        self.timers.insert((deadline, Timer::Call(id)));
+        self.request_table_if_missing();
+        self.advance(id);
+        id
+    }
+
+    /// Handles the end of an attempt.
+    pub fn event(&mut self, now: Duration, random: u64, event: Event<A>) {
+        self.enter(now, random);
+        let (id, outcome) = match event {
+            Event::Answered { attempt, answer } => (attempt, Report::Answered(answer)),
+            Event::Refused { attempt, refusal } => (attempt, Report::Refused(refusal)),
+            Event::Unreached { attempt, detail } => (attempt, Report::Unreached(detail)),
+            Event::Unknown { attempt, leader, detail } => (attempt, Report::Unknown(leader, detail)),
+            Event::Lost { attempt, detail } => (attempt, Report::Lost(detail)),
+        };
+        if let Some(attempt) = self.attempts.remove(&id) {
+            let outcome = self.update_routing(&attempt, outcome);
+            self.dispatch(attempt, outcome);
+        }
+    }
+
+    /// Handles the timers that have expired. Call it at [`Self::wake_at`]; it is harmless at any other time.
+    pub fn tick(&mut self, now: Duration, random: u64) {
+        self.enter(now, random);
+        while let Some(&(at, timer)) = self.timers.first()
+            && at <= self.now
+        {
+            self.timers.pop_first();
+            match timer {
+                Timer::Call(id) => self.call_timer_fired(id),
+                Timer::Session(shard) => self.session_timer_fired(shard),
+                Timer::Refresh => self.refresh_timer_fired(),
+                Timer::Closing => self.attempts.retain(|_, a| !matches!(a.purpose, Purpose::Close(_))),
+            }
+        }
+    }
+
+    /// The time of the next timer, at which [`Self::tick`] must be called.
+    #[must_use]
+    pub fn wake_at(&self) -> Option<Duration> {
+        self.timers.first().map(|&(at, _)| at)
+    }
+
+    /// The next action for the driver. Call it after every other method until it returns `None`.
+    pub fn next_action(&mut self) -> Option<Action<P, A>> {
+        self.actions.pop_front()
+    }
+
+    /// The address of a target in an [`Action::Send`].
+    #[must_use]
+    pub fn address(&self, target: Target) -> Arc<str> {
+        self.routing.address(target)
+    }
+
+    /// The number of calls that have not finished.
+    #[must_use]
+    pub fn calls_under_way(&self) -> usize {
+        self.calls.len()
+    }
+
+    /// Accepts no new calls, and closes the sessions when the last call has finished.
+    pub fn close(&mut self, now: Duration, random: u64) {
+        self.enter(now, random);
+        if self.lifecycle == Lifecycle::Serving {
+            self.lifecycle = Lifecycle::Closing;
+            self.close_sessions_if_done();
+        }
+    }
+
+    /// Whether [`Self::close`] was called and all its work is done: nothing more will be sent.
+    #[must_use]
+    pub fn is_closed(&self) -> bool {
+        let closes = |attempt: &Attempt| matches!(attempt.purpose, Purpose::Close(_));
+        self.lifecycle == Lifecycle::Closing && self.calls.is_empty() && !self.attempts.values().any(closes)
+    }
+
+    /// Gives up an attempt whose timeout has expired.
+    fn attempt_timed_out(&mut self, id: AttemptId) {
+        assert!(self.attempts.contains_key(&id), "the timer of {id:?} fired after the attempt had ended");
+        if let Some(attempt) = self.attempts.remove(&id) {
+            let outcome = self.update_routing(&attempt, Report::Lost("no answer in time".to_owned()));
+            self.dispatch(attempt, outcome);
+        }
+    }
+
+    /// Called by every public method. The clock never goes back, even if the driver's does.
+    fn enter(&mut self, now: Duration, random: u64) {
+        self.now = self.now.max(now);
+        self.rng.mix_in(random);
+    }
+
+    /// Updates the known nodes and leaders from the result of an attempt.
+    fn update_routing(&mut self, attempt: &Attempt, report: Report<A>) -> Outcome<A> {
+        let shard = self.shard_of_attempt(attempt.purpose);
+        let address = self.routing.address(attempt.target);
+        let setback = |cause, detail: String| Setback { address, cause, detail };
+        match report {
+            Report::Answered(answer) => {
+                self.routing.reached(attempt.target);
+                Outcome::Answered(answer)
+            }
+            Report::Refused(refusal) => {
+                self.routing.reached(attempt.target);
+                if refusal.reason.reaction() == Reaction::RetryElsewhere {
+                    self.leader_changed(shard, attempt.target, refusal.leader);
+                }
+                let setback = setback(Cause::Refused(refusal.reason), refusal.detail.clone());
+                Outcome::Refused(refusal, setback)
+            }
+            Report::Unreached(detail) => {
+                self.routing.failed(attempt.target, self.now);
+                Outcome::Refused(Refusal::of(Reason::Unavailable), setback(Cause::Unreached, detail))
+            }
+            Report::Unknown(leader, detail) => {
+                self.routing.reached(attempt.target);
+                self.leader_changed(shard, attempt.target, leader);
+                Outcome::Lost(setback(Cause::Unanswered, detail))
+            }
+            Report::Lost(detail) => {
+                self.routing.failed(attempt.target, self.now);
+                Outcome::Lost(setback(Cause::Unanswered, detail))
+            }
+        }
+    }
+
+    /// The node `asked` does not lead the shard. It may have named the leader.
+    fn leader_changed(&mut self, shard: Option<ShardId>, asked: Target, leader: Option<NodeId>) {
+        let Some(shard) = shard else { return };
+        self.routing.doubt_leader(shard, asked);
+        if let Some(leader) = leader {
+            self.set_leader(shard, leader);
+        }
+    }
+
+    /// Stores the leader of a shard. If the routing table does not contain that node, requests a newer table.
+    fn set_leader(&mut self, shard: ShardId, leader: NodeId) {
+        self.routing.learn_leader(shard, leader);
+        if self.routing.target_of(leader).is_none() {
+            self.request_table();
+        }
+    }
+
+    /// The shard that an attempt is for, if known.
+    fn shard_of_attempt(&self, purpose: Purpose) -> Option<ShardId> {
+        match purpose {
+            Purpose::Call(id) => self.calls.get(&id).and_then(Call::shard),
+            Purpose::Open(shard) | Purpose::KeepAlive(shard, _) => Some(shard),
+            Purpose::Close(_) | Purpose::Shards | Purpose::Probe => None,
+        }
+    }
+
+    /// Passes the outcome of an attempt to the code that started it.
+    fn dispatch(&mut self, attempt: Attempt, outcome: Outcome<A>) {
+        match attempt.purpose {
+            Purpose::Call(id) => self.on_call_outcome(id, &attempt, outcome),
+            Purpose::Open(shard) => self.on_open_outcome(shard, &attempt, outcome),
+            Purpose::KeepAlive(shard, id) => self.on_keep_alive_outcome(shard, id, &attempt, outcome),
+            // Best effort: a session that is not closed expires.
+            Purpose::Close(_) => {}
+            Purpose::Shards => self.on_table_outcome(&attempt, outcome),
+            // The routing has already recorded whether the address answered.
+            Purpose::Probe => {}
+        }
+    }
+}
+
+/// The end of an attempt, as the driver reported it.
+enum Report<A> {
+    Answered(Answer<A>),
+    Refused(Refusal),
+    Unreached(String),
+    Unknown(Option<NodeId>, String),
+    Lost(String),
+}
+
+/// Helpers for calls, sessions and the routing table.
+impl<P: Clone, A> Policy<P, A> {
+    /// Starts an attempt. The caller must set a timer for it, because the driver may never report its end.
+    fn send(
+        &mut self,
+        purpose: Purpose,
+        target: Target,
+        request: Request<P>,
+        timeout: Duration,
+    ) -> AttemptId {
+        assert!(!timeout.is_zero(), "{purpose:?} has no time for an answer");
+        self.last_attempt += 1;
+        let attempt = AttemptId(self.last_attempt);
+        self.attempts.insert(attempt, Attempt { purpose, target, sent_at: self.now });
+        self.actions.push_back(Action::Send { attempt, target, request, timeout });
+        attempt
+    }
+
+    /// Probes an unused address if one is due. There is at most one probe for each address, so a driver that
+    /// never reports the end of a probe leaves only one entry behind.
+    fn probe(&mut self, shard: Option<ShardId>) {
+        let Some(target) = self.routing.probe(shard, self.now) else { return };
+        self.attempts.retain(|_, attempt| attempt.purpose != Purpose::Probe || attempt.target != target);
+        self.send(Purpose::Probe, target, Request::Shards, self.config.attempt_timeout);
+    }
+
+    /// Moves a timer from one time to another.
+    fn set_timer(&mut self, timer: Timer, old: Option<Duration>, new: Option<Duration>) {
+        if let Some(old) = old {
+            self.timers.remove(&(old, timer));
+        }
+        if let Some(new) = new {
+            self.timers.insert((new, timer));
+        }
+    }
+
+    /// Closes the sessions once the last call has finished. Close requests are sent once, without retries.
+    fn close_sessions_if_done(&mut self) {
+        if self.lifecycle == Lifecycle::Closing && self.calls.is_empty() {
+            self.close_sessions();
+            self.timers.clear();
+            self.timers.insert((self.now + self.config.attempt_timeout, Timer::Closing));
+        }
+    }
+}
+
+/// The delay before the next attempt. Zero: the refusal names another node as leader, which is asked at once.
+fn delay_after(
+    config: &Config,
+    routing: &Routing,
+    rng: &mut Rng,
+    retry: &mut RetryState,
+    asked: Target,
+    refusal: Option<&Refusal>,
+) -> Duration {
+    let hint = refusal.and_then(|refusal| refusal.leader).and_then(|leader| routing.target_of(leader));
+    if hint.is_some_and(|hint| hint != asked) && retry.redirects < config.redirects_max {
+        retry.redirects += 1;
+        return Duration::ZERO;
+    }
+    let delay = config.backoff.delay(retry.rounds, rng.next_u64());
+    retry.redirects = 0;
+    retry.rounds = retry.rounds.saturating_add(1);
+    let asked_for = refusal.and_then(|refusal| refusal.retry_after).unwrap_or_default();
+    delay.max(asked_for.min(RETRY_AFTER_MAX))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,153 @@
+//! The state that a policy keeps for each call, each session and the request for the routing table.
+//!
+//! The transitions are in the sibling modules, because they also send requests and set timers.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use bytes::Bytes;
+use distribkv_base::ids::{SessionId, ShardId};
+
+use crate::backoff::RetryState;
+use crate::error::Setback;
+use crate::message::{AttemptId, CallId, Route, Spec, Stamp};
+use crate::window::Window;
+
+/// A call in progress.
+pub(super) struct Call<P> {
+    pub(super) spec: Spec<P>,
+    pub(super) deadline: Duration,
+    /// Unknown until there is a routing table.
+    pub(super) shard: Option<ShardId>,
+    pub(super) stamp: Option<Stamp>,
+    pub(super) phase: Phase,
+    pub(super) retry: RetryState,
+    pub(super) wake_at: Duration,
+}
+
+/// What a call waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Phase {
+    /// The routing table.
+    Table,
+    /// The session of its shard, or room in its window.
+    Session,
+    /// The delay before the next attempt.
+    Backoff,
+    /// The answer to an attempt.
+    InFlight(AttemptId),
+}
+
+impl<P> Call<P> {
+    /// Which nodes can serve the call.
+    pub(super) fn route(&self) -> &Route {
+        &self.spec.route
+    }
+
+    /// A new call without an attempt.
+    pub(super) fn new(spec: Spec<P>, deadline: Duration) -> Self {
+        let (phase, wake_at) = (Phase::Backoff, deadline);
+        Self { spec, deadline, shard: None, stamp: None, phase, retry: RetryState::default(), wake_at }
+    }
+
+    /// The shard of the call, if known.
+    pub(super) fn shard(&self) -> Option<ShardId> {
+        self.shard
+    }
+}
+
+/// The session of one shard, and the writes that wait for it.
+#[derive(Default)]
+pub(super) struct ShardSession {
+    pub(super) state: State,
+    pub(super) waiting: BTreeSet<CallId>,
+    pub(super) retry: RetryState,
+    pub(super) wake_at: Option<Duration>,
+}
+
+/// The state of a session; see the diagram in [`sessions`](super::sessions).
+#[derive(Default)]
+pub(super) enum State {
+    #[default]
+    Closed,
+    /// `None` between two attempts.
+    Opening(Option<AttemptId>, Bytes),
+    Open(OpenSession),
+}
+
+/// An open session.
+pub(super) struct OpenSession {
+    pub(super) id: SessionId,
+    pub(super) ttl: Duration,
+    pub(super) renewed_at: Duration,
+    pub(super) window: Window,
+    pub(super) keep_alive: Option<AttemptId>,
+}
+
+impl ShardSession {
+    /// Assigns the next sequence, if the session is open, its window has room and no other write waits.
+    pub(super) fn next_stamp(&mut self, window_max: u64) -> Option<Stamp> {
+        let State::Open(open) = &mut self.state else { return None };
+        if !self.waiting.is_empty() {
+            return None;
+        }
+        open.next_stamp(window_max)
+    }
+
+    /// Records that the session was alive at `sent_at`, because a request sent at that time was answered.
+    pub(super) fn renew(&mut self, session: SessionId, sent_at: Duration) {
+        if let State::Open(open) = &mut self.state
+            && open.id == session
+        {
+            open.renewed_at = open.renewed_at.max(sent_at);
+        }
+    }
+
+    /// The last failure to open the session.
+    pub(super) fn last(&self) -> Option<Setback> {
+        self.retry.last.clone()
+    }
+
+    /// Removes the longest waiting write, if the session can assign a sequence to it.
+    pub(super) fn pop_sendable(&mut self, window_max: u64) -> Option<CallId> {
+        let has_room = self.as_open().is_some_and(|open| open.window.has_room(window_max));
+        if has_room { self.waiting.pop_first() } else { None }
+    }
+
+    /// The session, if it is open.
+    pub(super) fn as_open(&mut self) -> Option<&mut OpenSession> {
+        match &mut self.state {
+            State::Open(open) => Some(open),
+            State::Closed | State::Opening(..) => None,
+        }
+    }
+}
+
+impl OpenSession {
+    /// The stamp of the next request, if the window has room.
+    pub(super) fn next_stamp(&mut self, window_max: u64) -> Option<Stamp> {
+        let sequence = self.window.give(window_max)?;
+        Some(Stamp { session: self.id, sequence, acknowledged: self.window.acknowledged() })
+    }
+
+    /// The time of the next KeepAlive. It leaves time for two more attempts before the session expires.
+    pub(super) fn keep_alive_at(&self) -> Duration {
+        self.renewed_at + self.ttl / 3
+    }
+}
+
+/// The state of the request for the routing table.
+#[derive(Default)]
+pub(super) struct Refresh {
+    pub(super) in_flight: Option<AttemptId>,
+    pub(super) asked_at: Option<Duration>,
+    pub(super) wake_at: Option<Duration>,
+    pub(super) retry: RetryState,
+}
+
+impl Refresh {
+    /// The last failure.
+    pub(super) fn last(&self) -> Option<Setback> {
+        self.retry.last.clone()
+    }
+}

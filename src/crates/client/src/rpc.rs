@@ -1,0 +1,204 @@
+//! One attempt over tonic: sends the request and returns the result as an event of the policy.
+//!
+//! Invariants:
+//! - [`status::judge`] alone interprets a status. The one exception is an error of the connector, which means
+//!   that the request was not sent.
+//! - The stream of a scan is read until enough bytes have arrived, or until half of the attempt's time has
+//!   passed and there is at least one key. Then the stream is dropped.
+
+use std::error::Error as _;
+use std::sync::Arc;
+use std::time::Duration;
+
+use distribkv_base::ids::{NodeId, SessionId, ShardId};
+use tokio::time::Instant;
+use tonic::Status;
+
+use crate::login::UserChannel;
+use crate::message::{Answer, AttemptId, Event, Request};
+use crate::operation::{Operation, Reply, StreamEnd};
+use crate::routing::{ShardPlace, Table};
+use crate::status::{self, Verdict};
+use crate::tls_connector::{self as tls, Ended};
+use crate::wire::v1;
+use crate::wire::v1::cluster_client::ClusterClient;
+use crate::wire::v1::kv_client::KvClient;
+use crate::wire::v1::maintenance_client::MaintenanceClient;
+use crate::wire::v1::session_client::SessionClient;
+
+/// The largest message that is accepted: the protocol's 4 MiB, and room for its frame.
+const MESSAGE_BYTES_MAX: usize = 4 * 1024 * 1024 + 64 * 1024;
+
+/// Sends a request and returns its result.
+pub(super) async fn attempt(
+    channel: UserChannel,
+    address: Arc<str>,
+    attempt: AttemptId,
+    request: Request<Operation>,
+    timeout: Duration,
+) -> Ended<Reply> {
+    let result = tokio::time::timeout(timeout, send(channel, request, timeout)).await;
+    let is_mismatch = matches!(&result, Ok(Err(status)) if tls::is_mismatch(status));
+    let event = match result {
+        Ok(Ok(answer)) => Event::Answered { attempt, answer },
+        Ok(Err(status)) => event_of(attempt, &status),
+        Err(_) => Event::Lost { attempt, detail: "no answer in time".to_owned() },
+    };
+    Ended { address, event, is_mismatch }
+}
+
+/// Converts a status to an event.
+fn event_of(attempt: AttemptId, status: &Status) -> Event<Reply> {
+    if is_connect_error(status) {
+        return Event::Unreached { attempt, detail: status.message().to_owned() };
+    }
+    match verdict_of(status) {
+        Verdict::Refused(refusal) => Event::Refused { attempt, refusal },
+        Verdict::Unknown { leader, detail } => Event::Unknown { attempt, leader, detail },
+        Verdict::Lost { detail } => Event::Lost { attempt, detail },
+    }
+}
+
+/// The outcome that a tonic status stands for.
+pub(super) fn verdict_of(status: &Status) -> Verdict {
+    let trailer = status.metadata().get_bin(status::TRAILER).and_then(|value| value.to_bytes().ok());
+    // Only the innermost cause has the reason of a GOAWAY, such as the node's limit on connections.
+    let cause = std::iter::successors(status.source(), |error| (*error).source()).last();
+    let cause = cause.map_or_else(String::new, |cause| format!(": {cause}"));
+    let text = format!("{:?}: {}{cause}", status.code(), status.message());
+    status::judge(status.code().into(), &text, trailer.as_deref())
+}
+
+/// Whether the connection failed or was refused as a whole, so that no node has read the request.
+pub(super) fn is_connect_error(status: &Status) -> bool {
+    let mut source = status.source();
+    while let Some(error) = source {
+        if error.is::<tonic::ConnectError>() {
+            return true;
+        }
+        source = error.source();
+    }
+    tls::is_tls_required(status)
+}
+
+/// A request that carries its deadline.
+pub(super) fn with_deadline<M>(message: M, timeout: Duration) -> tonic::Request<M> {
+    let mut request = tonic::Request::new(message);
+    request.set_timeout(timeout);
+    request
+}
+
+/// Sends a request and converts the answer.
+async fn send(
+    channel: UserChannel,
+    request: Request<Operation>,
+    timeout: Duration,
+) -> Result<Answer<Reply>, Status> {
+    match request {
+        Request::Call { payload, stamp } => {
+            let answer = send_call(channel, payload.stamped(stamp), timeout).await?;
+            let served_by = answer.served_by();
+            Ok(Answer::Call { answer, served_by })
+        }
+        Request::Open { key, ttl } => {
+            let request = v1::OpenSessionRequest { ttl_ms: millis(ttl), key };
+            let open = with_deadline(request, timeout);
+            let opened = SessionClient::new(channel).open(open).await?.into_inner();
+            Ok(Answer::Opened {
+                session: SessionId(opened.session),
+                ttl: Duration::from_millis(opened.ttl_ms),
+                shard: ShardId(opened.shard),
+            })
+        }
+        Request::KeepAlive { session, acknowledged } => {
+            let request = v1::KeepAliveRequest { session: session.0, acknowledged: acknowledged.0 };
+            let request = with_deadline(request, timeout);
+            let kept = SessionClient::new(channel).keep_alive(request).await?.into_inner();
+            Ok(Answer::KeptAlive { ttl: Duration::from_millis(kept.ttl_ms) })
+        }
+        Request::Close { session } => {
+            let request = v1::CloseSessionRequest { session: session.0 };
+            SessionClient::new(channel).close(with_deadline(request, timeout)).await?;
+            Ok(Answer::Closed)
+        }
+        Request::Shards => Ok(Answer::Table(table_of(shards(channel, timeout).await?)?)),
+    }
+}
+
+/// Sends the operation of a caller.
+async fn send_call(channel: UserChannel, operation: Operation, timeout: Duration) -> Result<Reply, Status> {
+    let mut kv = KvClient::new(channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
+    Ok(match operation {
+        Operation::Get(request) => Reply::Get(kv.get(with_deadline(request, timeout)).await?.into_inner()),
+        Operation::Put(request) => Reply::Put(kv.put(with_deadline(request, timeout)).await?.into_inner()),
+        Operation::Append(request) => {
+            Reply::Append(kv.append(with_deadline(request, timeout)).await?.into_inner())
+        }
+        Operation::Delete(request) => {
+            Reply::Delete(kv.delete(with_deadline(request, timeout)).await?.into_inner())
+        }
+        Operation::Txn(request) => Reply::Txn(kv.txn(with_deadline(request, timeout)).await?.into_inner()),
+        Operation::ScanPart { request, bytes_max } => {
+            let stop_at = Instant::now() + timeout / 2;
+            let pages = kv.scan(with_deadline(request, timeout)).await?.into_inner();
+            read_pages(pages, bytes_max, stop_at).await?
+        }
+        Operation::Shards => Reply::Shards(shards(channel, timeout).await?),
+        Operation::Transfer(request) => {
+            let (mut maintenance, request) =
+                (MaintenanceClient::new(channel), with_deadline(request, timeout));
+            Reply::Transfer(maintenance.transfer_leadership(request).await?.into_inner())
+        }
+    })
+}
+
+/// Reads pages until the stream ends, `bytes_max` is reached, or `stop_at` has passed and there is a key.
+async fn read_pages(
+    mut pages: tonic::Streaming<v1::ScanResponse>,
+    bytes_max: usize,
+    stop_at: Instant,
+) -> Result<Reply, Status> {
+    let mut kvs: Vec<v1::KeyValue> = Vec::new();
+    let mut bytes = 0_usize;
+    loop {
+        let page = match kvs.is_empty() {
+            true => pages.message().await?,
+            false => match tokio::time::timeout_at(stop_at, pages.message()).await {
+                Ok(page) => page?,
+                Err(_) => return Ok(Reply::ScanPart { kvs, ended: StreamEnd::Cut }),
+            },
+        };
+        let Some(page) = page else { break };
+        bytes += page.kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum::<usize>();
+        kvs.extend(page.kvs);
+        if bytes >= bytes_max {
+            return Ok(Reply::ScanPart { kvs, ended: StreamEnd::Cut });
+        }
+    }
+    Ok(Reply::ScanPart { kvs, ended: StreamEnd::Exhausted })
+}
+
+/// Reads the routing table of a node.
+async fn shards(channel: UserChannel, timeout: Duration) -> Result<v1::ShardsResponse, Status> {
+    let mut cluster = ClusterClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
+    Ok(cluster.shards(with_deadline(v1::ShardsRequest {}, timeout)).await?.into_inner())
+}
+
+/// Validates a routing table. An invalid one becomes a status without the trailer, so the attempt counts as
+/// lost.
+fn table_of(response: v1::ShardsResponse) -> Result<Table, Status> {
+    let shards = response.shards.iter().map(|info| ShardPlace {
+        shard: ShardId(info.shard),
+        first_slot: info.first_slot,
+        last_slot: info.last_slot,
+        leader: (info.leader != 0).then_some(NodeId(info.leader)),
+    });
+    let nodes = response.nodes.into_iter().map(|node| (NodeId(node.node_id), node.address));
+    Table::new(shards.collect(), nodes.collect())
+        .map_err(|fault| Status::internal(format!("the node sent an invalid routing table: {fault}")))
+}
+
+/// Whole milliseconds.
+fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}

@@ -1,0 +1,328 @@
+//! The TLS of a node. Clients and peers share a port, but have separate certificates and CAs. The protocols
+//! that a connection offers (ALPN) select between them:
+//!
+//! ```text
+//! offered             files    protocol
+//! distribkv-peer      peer     link
+//! h2                  client   gRPC
+//! http/1.1 and h2     client   HTTP/1.1: curl, browsers, Prometheus
+//! none                client   decided by the first decrypted bytes
+//! ```
+//!
+//! All cores share one [`NodeTls`]. They read it only for handshakes.
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use rustls::pki_types::{ServerName, UnixTime};
+use rustls::server::WebPkiClientVerifier;
+use rustls::{ClientConfig, ServerConfig};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
+
+use super::certificate::{Certificate, now};
+use super::credentials::{KeyPair, client_config};
+use super::error::TlsError;
+use super::explain::Explainer;
+use super::fault::Holder;
+use super::files::{Contents, Files, Reloadable};
+use super::handshake::{Handshake, Turn, server_name};
+use super::stream::Session;
+use super::trust::{Presented, Trust};
+use super::verifier::{PeerNames, Verifier};
+use super::workers::Workers;
+
+pub(super) const PEER_PROTOCOL: &[u8] = b"distribkv-peer";
+
+/// HTTP/1 comes first: the pages are not served over HTTP/2, and gRPC clients do not offer HTTP/1.
+const CLIENT_PROTOCOLS: &[&[u8]] = &[b"http/1.1", b"http/1.0", b"h2"];
+
+/// The answer to a handshake if TLS is off. TLS libraries recognize plain text, and report it.
+const NO_TLS_ANSWER: &[u8] = b"HTTP/1.1 400 Bad Request\r\nconnection: close\r\ncontent-length: 0\r\n\r\n";
+
+const SHARED_CA_WARNING: &str = "clients and peers share a CA: a client whose certificate names a host in \
+    --peers can pose as a node and bypass access control; set --peer-cert-allowed-cn or \
+    --peer-cert-allowed-hostname, or use a separate CA for peers";
+
+/// The TLS settings of a node.
+#[derive(Clone, Debug, Default)]
+pub struct NodeOptions {
+    /// The files for clients; none: plain text. With a CA, every client needs a certificate.
+    pub clients: Files,
+    /// Whether the common name of a client's certificate identifies its user.
+    pub client_cert_auth: bool,
+    /// The files for links: all or none.
+    pub peers: Files,
+    /// The addresses of all nodes.
+    pub addresses: Vec<String>,
+    /// The address of this node.
+    pub own_address: String,
+}
+
+/// Which peers a node accepts, if it has the files for links. The default is every certificate for a host in
+/// [`NodeOptions::addresses`].
+#[derive(Clone, Debug, Default)]
+pub struct PeerPolicy {
+    /// If not empty, the certificate of a peer must have one of these common names.
+    pub allowed_common_names: Vec<String>,
+    /// If not empty, the certificate of a peer must be valid for one of these host names or IP addresses.
+    pub allowed_hosts: Vec<String>,
+    /// Whether links with nodes that have no TLS use plain text, instead of failing.
+    pub is_tls_optional: bool,
+}
+
+/// When a file that is in use expires.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Expiry {
+    /// `cert_file`, `trusted_ca_file`, `peer_cert_file` or `peer_trusted_ca_file`.
+    pub setting: &'static str,
+    /// The file.
+    pub path: PathBuf,
+    /// Seconds since 1970. With several certificates in the file: the next expiry when it was loaded.
+    pub not_after: u64,
+}
+
+/// The verified other side of an accepted connection.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Remote {
+    /// Another node.
+    Peer,
+    /// A client.
+    Client {
+        /// The common name of its certificate, with [`NodeOptions::client_cert_auth`].
+        common_name: Option<String>,
+        /// Whether HTTP/2 was negotiated.
+        is_http2: bool,
+    },
+}
+
+/// The certificates of a node. The default is plain text for clients and peers.
+#[derive(Clone, Default)]
+pub struct NodeTls {
+    pub(super) clients: Option<Arc<Side>>,
+    pub(super) peers: Option<Arc<Side>>,
+    client_cert_auth: bool,
+    peer_policy: Arc<PeerPolicy>,
+}
+
+/// The TLS for clients, or that for peers. Each has its own threads, so that a burst of clients does not keep
+/// a restarted node from its peers.
+pub(super) struct Side {
+    pub(super) configs: Reloadable<Configs>,
+    pub(super) explainer: Arc<Explainer>,
+    pub(super) workers: Workers,
+}
+
+pub(super) struct Configs {
+    incoming: Arc<ServerConfig>,
+    /// Only for peers.
+    outgoing: Option<Arc<ClientConfig>>,
+    /// `None`: clients need no certificate.
+    verifier: Option<Arc<Verifier>>,
+    warning: Option<String>,
+    pub(super) expiries: Vec<Expiry>,
+}
+
+impl NodeTls {
+    /// Reads and validates the files, and starts the threads for handshakes. Blocks.
+    ///
+    /// # Errors
+    /// A file is missing, invalid or expired, or the other nodes would refuse the peer certificate.
+    pub fn load(options: NodeOptions) -> Result<Self, TlsError> {
+        Self::load_with(options, PeerPolicy::default())
+    }
+
+    /// Like [`Self::load`], with rules for peers.
+    ///
+    /// # Errors
+    /// As [`Self::load`], or an allowed host name is invalid.
+    pub fn load_with(options: NodeOptions, policy: PeerPolicy) -> Result<Self, TlsError> {
+        let (client_cert_auth, peer_policy) = (options.client_cert_auth, Arc::new(policy));
+        let mut tls = Self { client_cert_auth, peer_policy, ..Self::default() };
+        if options.clients != Files::default() {
+            let explainer = Arc::new(Explainer::new("client", options.clients.clone()));
+            let configs = Reloadable::load(&explainer.files, Box::new(client_configs))?;
+            tls.clients = Some(Arc::new(Side { configs, explainer, workers: Workers::start("tls-clients") }));
+        }
+        if options.peers != Files::default() {
+            let explainer = Arc::new(Explainer::new("peer", options.peers.clone()));
+            let (for_build, names) = (Arc::clone(&explainer), peer_names(&options, &tls.peer_policy)?);
+            let build =
+                move |contents: &Contents| peer_configs(contents, &options.own_address, &names, &for_build);
+            let configs = Reloadable::load(&explainer.files, Box::new(build))?;
+            tls.peers = Some(Arc::new(Side { configs, explainer, workers: Workers::start("tls-peers") }));
+        }
+        Ok(tls)
+    }
+
+    /// Whether clients must use TLS.
+    #[must_use]
+    pub fn is_for_clients(&self) -> bool {
+        self.clients.is_some()
+    }
+
+    /// Whether links must use TLS.
+    #[must_use]
+    pub fn is_for_peers(&self) -> bool {
+        self.peers.is_some() && !self.peer_policy.is_tls_optional
+    }
+
+    /// Whether a link should be opened in plain text after [`Self::connect_to_peer`] has failed like this.
+    #[doc(hidden)]
+    pub fn allows_plain_text_after(&self, error: &io::Error) -> bool {
+        self.peer_policy.is_tls_optional && TlsError::of_io(error).is_some_and(|error| error.is_plain_text)
+    }
+
+    /// The weaknesses of the files that are in use.
+    pub(super) fn warnings(&self) -> Vec<String> {
+        let mut warnings: Vec<_> =
+            self.sides().filter_map(|side| side.configs.current().warning.clone()).collect();
+        let verifier = |side: &Option<Arc<Side>>| side.as_ref()?.configs.current().verifier.clone();
+        if let (Some(clients), Some(peers)) = (verifier(&self.clients), verifier(&self.peers))
+            && clients.trust.is_trusted_by(&peers.trust)
+            && self.peer_policy.allowed_common_names.is_empty()
+            && self.peer_policy.allowed_hosts.is_empty()
+        {
+            warnings.push(SHARED_CA_WARNING.into());
+        }
+        warnings
+    }
+
+    /// The expiry of each certificate file.
+    #[must_use]
+    pub fn expiries(&self) -> Vec<Expiry> {
+        self.sides().flat_map(|side| side.configs.current().expiries.clone()).collect()
+    }
+
+    pub(super) fn sides(&self) -> impl Iterator<Item = &Arc<Side>> {
+        self.clients.iter().chain(&self.peers)
+    }
+
+    /// Performs the handshake of an incoming connection.
+    ///
+    /// # Errors
+    /// The connection failed, or one side refused the other. The other side has been sent the reason.
+    pub async fn accept(
+        &self,
+        io: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    ) -> io::Result<(Session, Remote)> {
+        self.accept_reporting(io, drop).await
+    }
+
+    /// Like [`Self::accept`], and reports which side the handshake waits for.
+    #[doc(hidden)]
+    pub async fn accept_reporting(
+        &self,
+        io: &mut (impl AsyncRead + AsyncWrite + Unpin),
+        on_turn: impl Fn(Turn),
+    ) -> io::Result<(Session, Remote)> {
+        let unknown = Arc::new(Explainer::new("client", Files::default()));
+        let mut handshake = Handshake::new(io, Workers::Caller, &unknown, on_turn);
+        let hello = handshake.read_client_hello().await?;
+        let is_peer = hello.client_hello().alpn().into_iter().flatten().any(|name| name == PEER_PROTOCOL);
+        let (side, if_missing) = match is_peer {
+            true => (&self.peers, "a peer uses TLS, but this node has no --peer-cert-file"),
+            false => (&self.clients, "a client uses TLS, but this node has no --cert-file"),
+        };
+        let Some(side) = side else {
+            io.write_all(NO_TLS_ANSWER).await?;
+            return Err(TlsError::new(if_missing).into());
+        };
+        handshake.workers = side.workers.clone();
+        handshake.explainer = Arc::clone(&side.explainer);
+        let session = handshake.accept(hello, Arc::clone(&side.configs.current().incoming)).await?;
+        let remote = if is_peer { Remote::Peer } else { self.client_of(&session) };
+        Ok((session, remote))
+    }
+
+    fn client_of(&self, session: &Session) -> Remote {
+        let chain = session.connection.peer_certificates().filter(|_| self.client_cert_auth);
+        let common_name = chain.and_then(|chain| Certificate::parse(chain.first()?).ok()?.common_name);
+        Remote::Client { common_name, is_http2: session.connection.alpn_protocol() == Some(b"h2") }
+    }
+
+    /// Performs the handshake of a link to the node at `address`. `None`: links use plain text.
+    ///
+    /// # Errors
+    /// The connection failed, or the peer is refused. If the peer refuses this node, the first read fails.
+    pub async fn connect_to_peer(
+        &self,
+        io: &mut (impl AsyncRead + AsyncWrite + Unpin),
+        address: &str,
+    ) -> io::Result<Option<Session>> {
+        let Some(side) = &self.peers else { return Ok(None) };
+        let config = side.configs.current().outgoing.clone().expect("`peer_configs` sets it");
+        Handshake::new(io, side.workers.clone(), &side.explainer, drop)
+            .connect(config, address)
+            .await
+            .map(Some)
+    }
+}
+
+fn client_configs(contents: &Contents) -> Result<Configs, TlsError> {
+    let (Some(own), Some(cert)) = (KeyPair::of(contents, Holder::Node)?, &contents.cert) else {
+        return Err(TlsError::new("a server needs a certificate and a key"));
+    };
+    let mut expiries =
+        vec![Expiry { setting: "cert_file", path: cert.path.clone(), not_after: own.not_after }];
+    let mut verifier = None;
+    if let Some(ca) = &contents.ca {
+        let trust = Trust::parse(ca)?;
+        expiries.push(Expiry {
+            setting: "trusted_ca_file",
+            path: ca.path.clone(),
+            not_after: trust.not_after,
+        });
+        verifier = Some(Verifier::new(trust, None));
+    }
+    let incoming = match verifier.clone() {
+        Some(verifier) => own.server_config(verifier, CLIENT_PROTOCOLS),
+        None => own.server_config(WebPkiClientVerifier::no_client_auth(), CLIENT_PROTOCOLS),
+    };
+    let warning = own.unverifiable().map(|fault| {
+        let (file, fault) = (cert.path.display(), fault.describe(Holder::Node));
+        format!("kvctl and other Rust clients will refuse the certificate {file}: it {fault}")
+    });
+    Ok(Configs { incoming, outgoing: None, verifier, warning, expiries })
+}
+
+fn peer_names(options: &NodeOptions, policy: &PeerPolicy) -> Result<PeerNames, TlsError> {
+    let allowed = policy.allowed_hosts.iter().map(|host| {
+        let invalid = |_| format!("--peer-cert-allowed-hostname: {host:?} is no host name or IP address");
+        ServerName::try_from(host.trim_end_matches('.').to_owned()).map_err(invalid).map_err(TlsError::new)
+    });
+    Ok(PeerNames {
+        hosts: options.addresses.iter().map(|address| server_name(address)).collect::<Result<_, _>>()?,
+        allowed_common_names: policy.allowed_common_names.clone(),
+        allowed_hosts: allowed.collect::<Result<_, _>>()?,
+    })
+}
+
+fn peer_configs(
+    contents: &Contents,
+    own_address: &str,
+    names: &PeerNames,
+    explainer: &Explainer,
+) -> Result<Configs, TlsError> {
+    let own = KeyPair::of(contents, Holder::Node)?;
+    let (Some(own), Some(cert), Some(ca)) = (own, &contents.cert, &contents.ca) else {
+        return Err(TlsError::new("links need a certificate, a key and a CA"));
+    };
+    let verifier = Verifier::new(Trust::parse(ca)?, Some(names.clone()));
+    let (chain, now) = (&own.certified.cert, UnixTime::since_unix_epoch(Duration::from_secs(now())));
+    let presented = Presented { leaf: &chain[0], intermediates: &chain[1..], now };
+    let checked = verifier.check_own(presented, &server_name(own_address)?);
+    checked.map_err(|fault| cert.error(format!("the peer certificate {}", explainer.fault(&fault))))?;
+    let not_after = verifier.trust.not_after;
+    Ok(Configs {
+        incoming: own.server_config(Arc::<Verifier>::clone(&verifier), &[PEER_PROTOCOL]),
+        outgoing: Some(client_config(Arc::clone(&verifier), Some(&own), PEER_PROTOCOL)),
+        verifier: Some(verifier),
+        warning: None,
+        expiries: vec![
+            Expiry { setting: "peer_cert_file", path: cert.path.clone(), not_after: own.not_after },
+            Expiry { setting: "peer_trusted_ca_file", path: ca.path.clone(), not_after },
+        ],
+    })
+}

@@ -1,0 +1,110 @@
+//! TLS for the channels of a client, and the detection of a client whose TLS settings no node accepts.
+
+use std::collections::BTreeMap;
+use std::error::Error;
+use std::io;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::rt::TokioIo;
+use tokio::net::TcpStream;
+use tonic::Status;
+use tonic::codegen::{BoxFuture, Service, StdError};
+use tonic::transport::Uri;
+
+use crate::error::{Cause, Setback};
+use crate::message::Event;
+use crate::tls::{ClientTls, REQUIRED_HEADER, Stream, TlsError};
+
+/// The least time that a handshake may take, after the TCP connection is made.
+const HANDSHAKE_TIMEOUT_MIN: Duration = Duration::from_secs(3);
+
+/// Makes the connections of a channel.
+#[derive(Clone)]
+pub(super) struct Connector {
+    pub(super) tls: Result<ClientTls, TlsError>,
+    pub(super) address: String,
+    pub(super) timeout: Duration,
+}
+
+impl Connector {
+    // The time limits are here, because tonic does not mark its own timeout as a failure to connect.
+    async fn connect(self, uri: Uri) -> Result<TokioIo<Stream<TcpStream>>, StdError> {
+        let tls = self.tls.map_err(io::Error::from)?;
+        let mut tcp = HttpConnector::new();
+        tcp.set_nodelay(true);
+        tcp.set_connect_timeout(Some(self.timeout));
+        let handshake = tls.connect(tcp.call(uri).await?.into_inner(), &self.address);
+        let stream = tokio::time::timeout(self.timeout.max(HANDSHAKE_TIMEOUT_MIN), handshake).await;
+        Ok(TokioIo::new(stream.map_err(|_| "the TLS handshake timed out")??))
+    }
+}
+
+impl Service<Uri> for Connector {
+    type Response = TokioIo<Stream<TcpStream>>;
+    type Error = StdError;
+    type Future = BoxFuture<Self::Response, StdError>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), StdError>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, uri: Uri) -> Self::Future {
+        Box::pin(self.clone().connect(uri))
+    }
+}
+
+/// Whether the node refused the call because it came in plain text.
+pub(super) fn is_tls_required(status: &Status) -> bool {
+    status.metadata().contains_key(REQUIRED_HEADER)
+}
+
+/// Whether the call failed because of the TLS settings of the client or the node.
+pub(super) fn is_mismatch(status: &Status) -> bool {
+    let mut causes = std::iter::successors(status.source(), |error| (*error).source());
+    is_tls_required(status) || causes.any(|cause| cause.downcast_ref().and_then(TlsError::of_io).is_some())
+}
+
+/// The end of an attempt.
+pub(super) struct Ended<A> {
+    pub(super) address: Arc<str>,
+    pub(super) event: Event<A>,
+    /// See [`is_mismatch`].
+    pub(super) is_mismatch: bool,
+}
+
+/// Ends the retries of a client that has never reached a node, once each endpoint is down or has other TLS
+/// settings. A client that has reached a node keeps retrying, because the operator may be replacing
+/// certificates.
+pub(super) struct FirstContact {
+    /// Whether each endpoint has failed in this round. Empty once a node was reached.
+    has_failed: BTreeMap<String, bool>,
+    mismatch: Option<Setback>,
+}
+
+impl FirstContact {
+    pub(super) fn new(endpoints: &[String]) -> Self {
+        Self {
+            has_failed: endpoints.iter().map(|address| (address.clone(), false)).collect(),
+            mismatch: None,
+        }
+    }
+
+    /// Returns the reason if the waiting calls should fail now.
+    pub(super) fn record<A>(&mut self, ended: &Ended<A>) -> Option<Setback> {
+        *self.has_failed.get_mut(&*ended.address)? = true;
+        match &ended.event {
+            Event::Unreached { detail, .. } | Event::Lost { detail, .. } if ended.is_mismatch => {
+                let address = Arc::clone(&ended.address);
+                self.mismatch = Some(Setback { address, cause: Cause::Unreached, detail: detail.clone() });
+            }
+            Event::Unreached { .. } | Event::Lost { .. } => {}
+            Event::Answered { .. } | Event::Refused { .. } | Event::Unknown { .. } => *self = Self::new(&[]),
+        }
+        let mismatch = self.mismatch.take_if(|_| self.has_failed.values().all(|has_failed| *has_failed))?;
+        self.has_failed.values_mut().for_each(|has_failed| *has_failed = false);
+        Some(mismatch)
+    }
+}

@@ -1,0 +1,194 @@
+//! The checks of one core, against its cached reference to the node's policy.
+
+use std::cell::{Ref, RefCell};
+use std::sync::Arc;
+
+use distribkv_base::ids::SessionId;
+use distribkv_shard::route::call::{Consistency, Request};
+use distribkv_state::auth::{Denied, ROOT, Rights};
+use distribkv_state::kv::{Command, RequestId};
+use futures_lite::future::or;
+use tokio::sync::watch;
+
+use super::caller::Caller;
+use super::error::AccessError;
+use super::freshness::{Freshness, Waiters};
+use super::methods::Requirement;
+use super::node::{Knowledge, NodeAccess, Stored};
+use crate::grpc::method::Method;
+
+/// Access control of one core.
+pub(crate) struct Access {
+    node: Arc<NodeAccess>,
+    updates: RefCell<watch::Receiver<Knowledge>>,
+    cached: RefCell<Knowledge>,
+    waiters: Waiters,
+}
+
+impl Access {
+    pub(crate) fn new(node: Arc<NodeAccess>) -> Self {
+        let mut updates = node.subscribe();
+        let cached = updates.borrow_and_update().clone();
+        Self {
+            node,
+            updates: RefCell::new(updates),
+            cached: RefCell::new(cached),
+            waiters: Waiters::default(),
+        }
+    }
+
+    pub(crate) fn node(&self) -> &NodeAccess {
+        &self.node
+    }
+
+    pub(super) fn waiters(&self) -> &Waiters {
+        &self.waiters
+    }
+
+    /// Whether every request is permitted without a wait and without a check.
+    #[inline]
+    pub(crate) fn is_off(&self) -> bool {
+        self.node.is_off()
+    }
+
+    pub(super) fn is_known(&self) -> bool {
+        matches!(*self.knowledge(), Knowledge::Known(_))
+    }
+
+    /// The freshness for the check of a read. A stale read waits only if the node would refuse it.
+    pub(crate) fn freshness_of_read(
+        &self,
+        caller: &Caller,
+        consistency: Consistency,
+        requirement: impl FnOnce(Rights<'_>) -> Result<(), Denied>,
+    ) -> Freshness {
+        match consistency {
+            Consistency::Linearizable => Freshness::Confirmed,
+            Consistency::Stale if self.check(caller, requirement).is_ok() => Freshness::Local,
+            Consistency::Stale => Freshness::Preferred,
+        }
+    }
+
+    /// The freshness for [`Self::check_request`].
+    pub(crate) fn freshness_of(&self, caller: &Caller, request: &Request) -> Freshness {
+        let Request::Query { query, consistency } = request else { return Freshness::Confirmed };
+        self.freshness_of_read(caller, *consistency, |rights| rights.native_query(query))
+    }
+
+    /// Takes a lock only after a change.
+    fn knowledge(&self) -> Ref<'_, Knowledge> {
+        let mut updates = self.updates.borrow_mut();
+        if matches!(updates.has_changed(), Ok(true)) {
+            self.cached.replace(updates.borrow_and_update().clone());
+        }
+        self.cached.borrow()
+    }
+
+    /// Checks a requirement, if access control is on.
+    #[inline]
+    pub(crate) fn check(
+        &self,
+        caller: &Caller,
+        requirement: impl FnOnce(Rights<'_>) -> Result<(), Denied>,
+    ) -> Result<(), AccessError> {
+        if self.node.is_off() {
+            return Ok(());
+        }
+        match &*self.knowledge() {
+            Knowledge::Known(Stored { policy, .. }) => caller.check(policy, requirement),
+            Knowledge::Loading | Knowledge::Missing => Err(AccessError::UnknownPolicy),
+        }
+    }
+
+    /// Checks a request of the native API, and converts its session id from the user's to the shard's.
+    #[inline]
+    pub(crate) fn check_request(&self, caller: &Caller, request: &mut Request) -> Result<(), AccessError> {
+        self.check(caller, |rights| match request {
+            Request::Query { query, .. } => rights.native_query(query),
+            Request::Command(command) => {
+                if let Command::Write { id: Some(RequestId { session, .. }), .. }
+                | Command::KeepAlive { session, .. }
+                | Command::CloseSession { session } = command
+                {
+                    *session = caller.session_key(rights).decrypt(*session);
+                }
+                rights.native_command(command)
+            }
+            _ => rights.root(),
+        })
+    }
+
+    /// Converts the id of a new session from the shard's to the user's, if access control is on.
+    pub(crate) fn bind_session(&self, caller: &Caller, session: &mut SessionId) -> Result<(), AccessError> {
+        self.check(caller, |rights| {
+            *session = caller.session_key(rights).encrypt(*session);
+            Ok(())
+        })
+    }
+
+    /// Checks a new call before its request is read. With access control off, a token is ignored.
+    #[inline]
+    pub(crate) fn admit(&self, caller: &Caller, method: Method) -> Result<(), AccessError> {
+        if self.node.is_off() {
+            return Ok(());
+        }
+        self.admit_by(caller, method)
+    }
+
+    /// Whether a new call may start without [`admit_late`](super::admit_late).
+    #[inline]
+    pub(crate) fn admits_at_once(&self, caller: &Caller, method: Method) -> bool {
+        (self.is_off() || Freshness::of(method) != Freshness::Preferred) && self.admit(caller, method).is_ok()
+    }
+
+    fn admit_by(&self, caller: &Caller, method: Method) -> Result<(), AccessError> {
+        let (knowledge, requirement) = (self.knowledge(), Requirement::of(method));
+        match (&*knowledge, requirement) {
+            (_, Requirement::Nothing) | (Knowledge::Known(_), Requirement::Policy) => Ok(()),
+            // Every policy permits this.
+            (Knowledge::Missing, Requirement::Status)
+                if caller.client().common_name.as_deref() == Some(ROOT) =>
+            {
+                Ok(())
+            }
+            (Knowledge::Loading | Knowledge::Missing, _) => Err(AccessError::UnknownPolicy),
+            (Knowledge::Known(Stored { policy, .. }), _) => {
+                caller.accept_token(policy, self.node.tokens())?;
+                caller.check(policy, |rights| requirement.check(rights))
+            }
+        }
+    }
+
+    /// Counts a request within an open stream as a use of the stream's token.
+    pub(crate) fn renew(&self, caller: &Caller) {
+        caller.renew(self.node.tokens());
+    }
+
+    /// Waits for the first change of the policy after this call.
+    pub(crate) fn changed(&self) -> impl Future<Output = ()> + '_ {
+        let mut updates = self.node.subscribe();
+        async move { updates.changed().await.expect("the node, which holds the sender, is still borrowed") }
+    }
+
+    /// Waits until the caller does not meet a requirement, for calls that last long. It checks at every poll,
+    /// so work that is polled after it never runs without the permission.
+    pub(crate) async fn revoked(
+        &self,
+        caller: &Caller,
+        requirement: impl Fn(Rights<'_>) -> Result<(), Denied>,
+    ) -> AccessError {
+        loop {
+            let changed = async {
+                self.changed().await;
+                None
+            };
+            let checked = std::future::poll_fn(|_| match self.check(caller, &requirement) {
+                Ok(()) => std::task::Poll::Pending,
+                Err(error) => std::task::Poll::Ready(Some(error)),
+            });
+            if let Some(error) = or(changed, checked).await {
+                return error;
+            }
+        }
+    }
+}

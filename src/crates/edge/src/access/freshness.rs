@@ -1,0 +1,209 @@
+//! Makes the policy of a node fresh enough for a request.
+//!
+//! A change of the policy succeeds without a node that is paused or cut off, and no clock can show that node
+//! that it missed one: a virtual machine pauses together with its clocks. So a write or a linearizable read
+//! waits for a linearizable read of the policy, and is checked afterwards. One task of the core reads for all
+//! waiting requests, so the cost is latency and not throughput.
+//!
+//! Invariant: a read confirms the policy only for the requests that arrived before it began.
+
+use std::cell::{Cell, RefCell};
+use std::time::Duration;
+
+use distribkv_base::planted::PlantedBug;
+use distribkv_env::signal::{AnswerSender, answer};
+use distribkv_env::{Env, Instant};
+use distribkv_shard::route::call::{Failure, FailureKind};
+use futures_lite::future::{or, yield_now};
+
+use super::caller::Caller;
+use super::error::AccessError;
+use super::methods::Requirement;
+use super::node::NodeAccess;
+use super::store::PolicyStore;
+use crate::Edge;
+use crate::etcd::method::{AuthCall, ElectionCall, EtcdMethod, KvCall, MaintenanceCall};
+use crate::grpc::method::{Method, ShardCall, Unary};
+use crate::store::Store;
+
+/// How long [`Freshness::Preferred`] waits for the leader of the system group.
+const PREFERRED_WAIT_MAX: Duration = Duration::from_secs(1);
+/// The same for [`Freshness::Brief`]. It is a small part of the shortest TTL of a lease.
+const BRIEF_WAIT_MAX: Duration = Duration::from_millis(200);
+/// The time limit of one read.
+const READ_TIMEOUT: Duration = Duration::from_secs(1);
+/// The pause after a failed read, and between two checks of the deadlines.
+const TICK: Duration = Duration::from_millis(20);
+/// The pause between two questions to the peers of a node without a policy.
+const PEERS_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// A wait fails at most this long before its deadline, so that the client learns that nothing was executed.
+const EARLY_MAX: Duration = Duration::from_millis(200);
+
+/// The policy that a request is checked against, from the weakest to the strongest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Freshness {
+    /// The policy that the node has.
+    Local,
+    /// Like `Preferred`, but the wait is shorter than an election. For renewals: leases keep expiring while
+    /// only the system group has no leader.
+    Brief,
+    /// Like `Confirmed` if a leader answers soon, else like `Local`.
+    Preferred,
+    /// A policy with every change that was committed before the request arrived.
+    Confirmed,
+}
+
+impl Freshness {
+    /// The freshness for every request of a method. Handlers raise it for writes and linearizable reads.
+    pub(crate) fn of(method: Method) -> Self {
+        use MaintenanceCall::{Defragment, Hash, HashKV, Status};
+        match method {
+            Method::Unary(Unary::HealthCheck | Unary::HealthList)
+            | Method::Unary(Unary::ClusterStatus | Unary::ClusterShards | Unary::ClusterGroups)
+            | Method::Unary(Unary::Shard(ShardCall::Get | ShardCall::Txn))
+            | Method::HealthWatch
+            | Method::Reflection
+            | Method::Scan
+            | Method::Pipeline
+            | Method::Etcd(EtcdMethod::Kv(KvCall::Range | KvCall::Txn))
+            | Method::Etcd(EtcdMethod::MemberList | EtcdMethod::Maintenance(Status)) => Self::Local,
+            // These work without a quorum.
+            Method::Unary(Unary::Snapshot)
+            | Method::Etcd(EtcdMethod::Auth(AuthCall::Authenticate))
+            | Method::Etcd(EtcdMethod::Watch | EtcdMethod::Election(ElectionCall::Observe))
+            | Method::Etcd(EtcdMethod::Maintenance(Defragment | Hash | HashKV)) => Self::Preferred,
+            _ => Self::Confirmed,
+        }
+    }
+}
+
+/// The requests of one core that wait for the next read. Each belongs to an open call.
+#[derive(Default)]
+pub(super) struct Waiters {
+    queue: RefCell<Vec<Waiter>>,
+    has_task: Cell<bool>,
+}
+
+struct Waiter {
+    /// From this time on, any known policy is sufficient.
+    settles_at: Instant,
+    fails_at: Instant,
+    sender: AnswerSender<Result<(), AccessError>>,
+}
+
+/// Waits until the node's policy is fresh enough for a request that has arrived. A check has to follow.
+pub(crate) async fn wait_for_policy<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    freshness: Freshness,
+    deadline: Instant,
+) -> Result<(), AccessError> {
+    let access = edge.access();
+    let is_local =
+        freshness == Freshness::Local || access.node().planted().is(PlantedBug::PolicyNotConfirmed);
+    if access.is_off() || (is_local && access.is_known()) {
+        return Ok(());
+    }
+    let (now, waiters) = (edge.env().now(), access.waiters());
+    let wait = deadline.since(now);
+    let settles_at = match freshness {
+        Freshness::Local => now,
+        Freshness::Brief => now + BRIEF_WAIT_MAX.min(wait / 2),
+        Freshness::Preferred => now + PREFERRED_WAIT_MAX.min(wait / 2),
+        Freshness::Confirmed => Instant::MAX,
+    };
+    let early = (wait / 10).clamp(3 * TICK, EARLY_MAX).min(wait / 2);
+    let (sender, receiver) = answer();
+    waiters.queue.borrow_mut().push(Waiter { settles_at, fails_at: now + (wait - early), sender });
+    if !waiters.has_task.replace(true) {
+        edge.env().spawn(read_for_waiters(edge.clone()));
+    }
+    receiver.await.unwrap_or_else(|| Err(AccessError::Failed(Failure::of(FailureKind::ShuttingDown))))
+}
+
+/// Checks a new call that [`Access::admits_at_once`](super::Access::admits_at_once) did not admit. Before a
+/// refusal it reads the policy, because the user or the permission may be new.
+pub(crate) async fn admit_late<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    caller: &Caller,
+    method: Method,
+    deadline: Instant,
+) -> Result<(), AccessError> {
+    let access = edge.access();
+    if access.admit(caller, method) == Err(AccessError::UnknownPolicy) {
+        let known = async { wait_for_policy(edge, Freshness::Local, deadline).await.map(|()| false) };
+        let is_open = async {
+            if Requirement::of(method) != Requirement::Status {
+                return std::future::pending().await;
+            }
+            while !edge.inner.web.has_peer_without_access_control().await {
+                edge.env().sleep(PEERS_POLL_INTERVAL).await;
+            }
+            Ok(true)
+        };
+        if or(known, is_open).await? {
+            return Ok(());
+        }
+    }
+    if access.admits_at_once(caller, method) {
+        return Ok(());
+    }
+    wait_for_policy(edge, Freshness::of(method).max(Freshness::Preferred), deadline).await?;
+    if access.admit(caller, method) == Err(AccessError::InvalidToken) && caller.is_expired() {
+        // The token may be in use on other nodes.
+        access.node().tokens().refresh(edge.env()).await;
+    }
+    access.admit(caller, method)
+}
+
+/// Reads the policy until no request waits.
+async fn read_for_waiters<E: Env, S: Store>(edge: Edge<E, S>) {
+    let (env, node, waiters) = (edge.env(), edge.access().node(), edge.access().waiters());
+    let mut covered = Vec::new();
+    loop {
+        // The other requests of this round of the event loop share the read.
+        yield_now().await;
+        covered.append(&mut waiters.queue.borrow_mut());
+        if covered.is_empty() {
+            return waiters.has_task.set(false);
+        }
+        let policies = PolicyStore::new(env, edge.store(), node, env.now() + READ_TIMEOUT);
+        let ticks = async {
+            loop {
+                env.sleep(TICK).await;
+                release_due(&mut covered, node, env.now());
+                release_due(&mut waiters.queue.borrow_mut(), node, env.now());
+            }
+        };
+        let outcome = or(policies.read(), ticks).await.map(drop);
+        let may_retry = match &outcome {
+            Err(AccessError::Failed(failure)) => failure.kind != FailureKind::ShuttingDown,
+            Err(error) => *error == AccessError::UnknownPolicy,
+            Ok(()) => false,
+        };
+        if node.planted().is(PlantedBug::PolicyReadJoinedLate) {
+            covered.append(&mut waiters.queue.borrow_mut());
+        }
+        if may_retry {
+            env.sleep(TICK).await;
+            release_due(&mut covered, node, env.now());
+        } else {
+            covered.drain(..).for_each(|waiter| waiter.sender.send(outcome.clone()));
+        }
+    }
+}
+
+/// Ends the waits that are cancelled, that need no read any more, or whose time is over.
+fn release_due(waiters: &mut Vec<Waiter>, node: &NodeAccess, now: Instant) {
+    let (is_off, is_known) = (node.is_off(), node.policy().is_some());
+    let is_settled = |waiter: &Waiter| is_off || (is_known && waiter.settles_at <= now);
+    let is_due =
+        |waiter: &mut Waiter| is_settled(waiter) || waiter.fails_at <= now || !waiter.sender.is_awaited();
+    for waiter in waiters.extract_if(.., is_due) {
+        let outcome = match (is_settled(&waiter), is_known) {
+            (true, _) => Ok(()),
+            (false, true) => Err(AccessError::Failed(Failure::of(FailureKind::NoLeader))),
+            (false, false) => Err(AccessError::UnknownPolicy),
+        };
+        waiter.sender.send(outcome);
+    }
+}

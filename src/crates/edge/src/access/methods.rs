@@ -1,0 +1,83 @@
+//! The requirement of each method. The matches have no wildcard, so a new method needs a decision here.
+//!
+//! The handlers of methods that name keys, leases, users or roles check these in addition.
+
+use distribkv_state::auth::{Action, Denied, Rights};
+
+use crate::etcd::method::{AuthCall, ElectionCall, EtcdMethod, KvCall, LeaseCall, LockCall, MaintenanceCall};
+use crate::grpc::method::{Method, ShardCall, Unary};
+
+/// The condition for starting a call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Requirement {
+    /// None. Credentials are ignored.
+    Nothing,
+    /// The node knows the policy. Credentials are ignored.
+    Policy,
+    /// Like `User`. While the node's policy is missing, the certificate of root is enough, and so is a peer's
+    /// report that access control is off.
+    Status,
+    /// Any user.
+    User,
+    /// A user who may write at least one key.
+    Writer,
+    /// A user with the role root.
+    Root,
+}
+
+impl Requirement {
+    pub(super) fn of(method: Method) -> Self {
+        use ShardCall::*;
+        match method {
+            Method::Unary(Unary::HealthCheck | Unary::HealthList)
+            | Method::HealthWatch
+            | Method::Reflection => Self::Nothing,
+            Method::Unary(Unary::ClusterStatus | Unary::ClusterShards | Unary::ClusterGroups) => Self::Status,
+            Method::Unary(Unary::Shard(Get | Put | Append | Delete | Txn))
+            | Method::Scan
+            | Method::Pipeline => Self::User,
+            Method::Unary(Unary::Shard(SessionOpen | SessionKeepAlive | SessionClose)) => Self::Writer,
+            Method::Unary(Unary::Shard(TransferLeadership) | Unary::Snapshot) | Method::Backup => Self::Root,
+            Method::Etcd(method) => Self::of_etcd(method),
+        }
+    }
+
+    fn of_etcd(method: EtcdMethod) -> Self {
+        use AuthCall::*;
+        use MaintenanceCall::*;
+        match method {
+            EtcdMethod::Auth(Authenticate) => Self::Policy,
+            EtcdMethod::MemberList => Self::Status,
+            EtcdMethod::Kv(KvCall::Range | KvCall::Put | KvCall::DeleteRange | KvCall::Txn)
+            | EtcdMethod::Watch
+            | EtcdMethod::Lease(LeaseCall::TimeToLive | LeaseCall::Leases)
+            | EtcdMethod::Election(ElectionCall::Leader | ElectionCall::Observe)
+            | EtcdMethod::Maintenance(Alarm | Status)
+            | EtcdMethod::Auth(UserGet | RoleGet) => Self::User,
+            EtcdMethod::Compact
+            | EtcdMethod::Maintenance(AdvanceRevision)
+            | EtcdMethod::Lease(LeaseCall::Grant | LeaseCall::Revoke)
+            | EtcdMethod::LeaseKeepAlive
+            | EtcdMethod::Lock(LockCall::Lock | LockCall::Unlock)
+            | EtcdMethod::Election(ElectionCall::Campaign)
+            | EtcdMethod::Election(ElectionCall::Proclaim | ElectionCall::Resign) => Self::Writer,
+            EtcdMethod::Maintenance(Defragment | Hash | HashKV | MoveLeader)
+            | EtcdMethod::Auth(AuthEnable | AuthDisable | AuthStatus)
+            | EtcdMethod::Auth(UserAdd | UserList | UserDelete | UserChangePassword)
+            | EtcdMethod::Auth(UserGrantRole | UserRevokeRole)
+            | EtcdMethod::Auth(
+                RoleAdd | RoleList | RoleDelete | RoleGrantPermission | RoleRevokePermission,
+            )
+            | EtcdMethod::Unserved(_) => Self::Root,
+        }
+    }
+
+    /// Checks the permissions of a known user.
+    pub(super) fn check(self, rights: Rights<'_>) -> Result<(), Denied> {
+        match self {
+            Self::Nothing | Self::Policy | Self::Status | Self::User => Ok(()),
+            Self::Writer => rights.any_key(Action::Write),
+            Self::Root => rights.root(),
+        }
+    }
+}

@@ -1,0 +1,43 @@
+//! Enforces access control. [`distribkv_state::auth`] defines the policy, `tuning/access-control.md` is the
+//! manual.
+//!
+//! ```text
+//! Auth service ─ compare-and-swap ─► system group ─ poll ─► NodeAccess ─► Access of each core ─► checks
+//!       ▲                              │      ▲                 │
+//!       └── waits for confirmations ───┘      └── confirms ─────┘
+//! ```
+//!
+//! | module | content |
+//! |---|---|
+//! | `store` | the policy and the nodes' confirmations in the system group |
+//! | `node`, `passwords` | shared by the cores of a node: the current policy; logins and their limits |
+//! | `tokens`, `token_exchange` | the expiry of tokens in use; its copy in the system group |
+//! | `caller`, `checks`, `error` | the credentials of a call; the checks of one core; their failures |
+//! | `methods` | the requirement of each method, which is checked before its request is read |
+//! | `freshness` | the read of the policy that precedes a check |
+//!
+//! Invariants:
+//! - A node that does not know the policy serves no keys. Calls wait for it within their deadline.
+//! - A write or a linearizable read is checked against every change that was committed before it arrived.
+//! - A check uses the newest policy of its node, also within a stream that was opened earlier.
+//! - With access control off, a check is one atomic load.
+
+mod caller;
+mod checks;
+mod error;
+mod freshness;
+mod methods;
+mod node;
+mod passwords;
+mod store;
+mod token_exchange;
+mod tokens;
+
+pub(super) use caller::{Caller, Callers};
+pub(super) use checks::Access;
+pub use error::AccessError;
+pub(super) use freshness::{Freshness, admit_late, wait_for_policy};
+pub use node::{Knowledge, NodeAccess, Stored};
+pub(super) use passwords::Login;
+pub use store::PolicyStore;
+pub use token_exchange::share_renewals;

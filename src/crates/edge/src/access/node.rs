@@ -1,0 +1,172 @@
+//! The part of access control that the cores of a node share: the current policy, and logins.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use distribkv_base::ids::Revision;
+use distribkv_base::planted::{Planted, PlantedBug};
+use distribkv_env::Env;
+use distribkv_shard::route::call::Consistency;
+use distribkv_state::auth::{Claims, Mode, PasswordHash, Policy, Secret};
+use tokio::sync::{Mutex, MutexGuard, watch};
+
+use super::error::AccessError;
+use super::passwords::{Login, Passwords, random_bytes};
+use super::tokens::Tokens;
+
+/// A policy that was read from the system group. The default is that of a new cluster.
+#[derive(Clone, Debug, Default)]
+pub struct Stored {
+    /// The policy.
+    pub policy: Arc<Policy>,
+    /// The group's revision that wrote it, or 0.
+    pub written_at: Revision,
+}
+
+/// The policy as a node knows it.
+#[derive(Clone, Debug)]
+pub enum Knowledge {
+    /// The node has just started. Calls wait.
+    Loading,
+    /// The node's own copy is lost or may be too permissive. Calls wait for the leader's.
+    Missing,
+    /// The node enforces this policy.
+    Known(Stored),
+}
+
+/// Access control of one node.
+pub struct NodeAccess {
+    /// Whether access control is off, and cannot be enabled without a confirmation from this process.
+    is_off: AtomicBool,
+    knowledge: watch::Sender<Knowledge>,
+    passwords: Passwords,
+    changing: Mutex<()>,
+    tokens: Tokens,
+    new_secret: fn() -> Secret,
+    planted: Planted,
+}
+
+impl NodeAccess {
+    /// A node that does not know the policy yet.
+    #[must_use]
+    pub fn new(token_ttl: Duration) -> Arc<Self> {
+        Self::with(token_ttl, || Secret(random_bytes()), Planted::NONE)
+    }
+
+    /// A node of the simulator, whose runs must be repeatable. Its tokens can be forged.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn simulated(planted: Planted) -> Arc<Self> {
+        Self::with(Duration::from_secs(3600), Secret::default, planted)
+    }
+
+    fn with(token_ttl: Duration, new_secret: fn() -> Secret, planted: Planted) -> Arc<Self> {
+        let knowledge = watch::Sender::new(Knowledge::Loading);
+        Arc::new(Self {
+            is_off: AtomicBool::new(false),
+            knowledge,
+            passwords: Passwords::new(),
+            changing: Mutex::default(),
+            tokens: Tokens::new(token_ttl),
+            new_secret,
+            planted,
+        })
+    }
+
+    /// A server without a system group. It permits every call.
+    #[must_use]
+    pub fn off() -> Arc<Self> {
+        let access = Self::new(Duration::ZERO);
+        access.publish(Knowledge::Known(Stored::default()));
+        access
+    }
+
+    /// Replaces the policy. Every later check on any core uses the new one.
+    pub fn publish(&self, knowledge: Knowledge) {
+        // The flag changes first, because the woken streams read it.
+        let is_off =
+            matches!(&knowledge, Knowledge::Known(Stored { policy, .. }) if policy.mode == Mode::Off);
+        self.is_off.store(is_off, Ordering::SeqCst);
+        self.knowledge.send_replace(knowledge);
+    }
+
+    /// Records the result of a read of the policy. It is ignored if the node has a newer one.
+    ///
+    /// An earlier process of this node may have confirmed `auth enable`, which a stale read may not show yet.
+    /// So only a linearizable read proves that access control is off, unless there never was a policy.
+    pub fn learn(&self, read: &Stored, consistency: Consistency) {
+        self.knowledge.send_if_modified(|knowledge| {
+            let (newest, is_new) = match &*knowledge {
+                Knowledge::Known(own) if own.written_at >= read.written_at => (own, false),
+                _ => (read, true),
+            };
+            let is_proven =
+                consistency == Consistency::Linearizable || newest.written_at == Revision(0) || self.is_off();
+            let is_off = match newest.policy.mode {
+                Mode::Off => is_proven,
+                Mode::Enabling => self.planted.is(PlantedBug::EnablingTakenForOff),
+                Mode::On => false,
+            };
+            self.is_off.store(is_off, Ordering::SeqCst);
+            if is_new {
+                *knowledge = Knowledge::Known(read.clone());
+            }
+            is_new
+        });
+    }
+
+    /// The policy that the node enforces, if it knows one.
+    pub fn policy(&self) -> Option<Stored> {
+        if let Knowledge::Known(stored) = self.knowledge() { Some(stored) } else { None }
+    }
+
+    /// A new key for signing tokens.
+    pub(crate) fn new_secret(&self) -> Secret {
+        (self.new_secret)()
+    }
+
+    pub(super) fn planted(&self) -> Planted {
+        self.planted
+    }
+
+    pub fn is_off(&self) -> bool {
+        self.is_off.load(Ordering::SeqCst)
+    }
+
+    pub(super) fn knowledge(&self) -> Knowledge {
+        self.knowledge.borrow().clone()
+    }
+
+    /// The changes of a node run one at a time. Concurrent ones would each copy the policy, and conflict.
+    pub(super) async fn turn_to_change(&self) -> MutexGuard<'_, ()> {
+        self.changing.lock().await
+    }
+
+    pub(super) fn tokens(&self) -> &Tokens {
+        &self.tokens
+    }
+
+    pub(super) fn subscribe(&self) -> watch::Receiver<Knowledge> {
+        self.knowledge.subscribe()
+    }
+
+    /// Hashes a new password on another thread.
+    pub(crate) async fn hash(&self, env: &impl Env, password: String) -> Result<PasswordHash, AccessError> {
+        self.passwords.hash(env, password).await
+    }
+
+    /// Verifies a password, and returns a token. This needs no quorum.
+    pub(crate) async fn log_in(&self, env: &impl Env, login: Login) -> Result<String, AccessError> {
+        let Knowledge::Known(Stored { policy, .. }) = self.knowledge() else {
+            return Err(AccessError::UnknownPolicy);
+        };
+        if !policy.is_enabled() {
+            return Err(AccessError::NotEnabled);
+        }
+        let user = login.user.clone();
+        let generation = self.passwords.verify(env, &policy, login).await?;
+        let expires_ms = self.tokens.first_expiry_ms();
+        Ok(Claims { user, generation, expires_ms }.sign(&policy.secret))
+    }
+}

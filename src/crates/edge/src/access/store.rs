@@ -1,0 +1,168 @@
+//! The policy in the system group.
+//!
+//! ```text
+//! auth/policy             the encoded policy; absent until its first change
+//! auth/renewals           the expiry of tokens in use; see `token_exchange`
+//! auth/confirmed/<node>   u64: the revision of the policy that this node enforces
+//! ```
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use distribkv_base::ids::{NodeId, Revision};
+use distribkv_env::{Env, Instant};
+use distribkv_shard::route::call::{Body, Consistency, Failure, FailureKind, Request};
+use distribkv_shard::route::place::system_group;
+use distribkv_state::auth::{Change, Policy, ROOT};
+use distribkv_state::kv::{self, KeyValue, ReadTxn};
+
+use super::error::AccessError;
+use super::node::{NodeAccess, Stored};
+use crate::store::Store;
+
+const POLICY_KEY: Bytes = Bytes::from_static(b"auth/policy");
+/// How long a change waits for the confirmation of a node. It is below the default timeout of etcdctl.
+const CONFIRMATION_WAIT_MAX: Duration = Duration::from_secs(3);
+/// The pause between two reads of the confirmations.
+const CONFIRMATION_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// A completed change.
+pub(crate) struct Changed {
+    pub(crate) was_enabled: bool,
+    /// The revision of the resulting policy.
+    pub(crate) revision: u64,
+}
+
+/// Reads and changes the stored policy, until a deadline.
+pub struct PolicyStore<'a, E, S> {
+    env: &'a E,
+    store: &'a S,
+    node: &'a NodeAccess,
+    deadline: Instant,
+}
+
+impl<'a, E: Env, S: Store> PolicyStore<'a, E, S> {
+    /// The deadline applies to all calls together.
+    pub fn new(env: &'a E, store: &'a S, node: &'a NodeAccess, deadline: Instant) -> Self {
+        Self { env, store, node, deadline }
+    }
+
+    /// Reads the policy if it was written after a revision of the group.
+    pub async fn read_newer(
+        &self,
+        than: Revision,
+        consistency: Consistency,
+    ) -> Result<Option<Stored>, AccessError> {
+        let (comparison, target) = (kv::Comparison::Greater, kv::Target::ModRevision(than));
+        let conditions = vec![kv::Condition { key: POLICY_KEY, comparison, target }];
+        let txn = ReadTxn { conditions, then: vec![POLICY_KEY], otherwise: Vec::new() };
+        let found = self.query(txn, consistency).await?.pop().flatten();
+        let Some(KeyValue { value, mod_revision, .. }) = found else { return Ok(None) };
+        // A large policy takes milliseconds.
+        let policy = self.env.offload(move || Policy::decode(&value)).await;
+        Ok(Some(Stored {
+            policy: Arc::new(policy.map_err(|_| AccessError::Unreadable)?),
+            written_at: mod_revision,
+        }))
+    }
+
+    /// Reads the newest policy from the leader, and makes the node enforce it.
+    pub(crate) async fn read(&self) -> Result<Stored, AccessError> {
+        self.refresh(Consistency::Linearizable).await
+    }
+
+    /// Reads the policy, and makes the node enforce it. It is transferred only if the node does not have it.
+    pub async fn refresh(&self, consistency: Consistency) -> Result<Stored, AccessError> {
+        let own = self.node.policy().ok_or(AccessError::UnknownPolicy)?;
+        let read = self.read_newer(own.written_at, consistency).await?.unwrap_or(own);
+        self.node.learn(&read, consistency);
+        Ok(read)
+    }
+
+    /// Applies a change. `authorize` sees exactly the policy that the change replaces.
+    pub(crate) async fn change(
+        &self,
+        change: &Change,
+        authorize: impl Fn(&Policy) -> Result<(), AccessError>,
+    ) -> Result<Changed, AccessError> {
+        let _turn = self.node.turn_to_change().await;
+        while self.env.now() < self.deadline {
+            let Stored { policy, written_at } = self.read().await?;
+            authorize(&policy)?;
+            let (was_enabled, before, change) = (policy.is_enabled(), policy.revision, change.clone());
+            let apply = move || change.apply(&policy).map(|next| (next.revision, next.encode()));
+            let (revision, encoded) = self.env.offload(apply).await.map_err(AccessError::Refused)?;
+            if revision == before || self.put(POLICY_KEY, encoded, Some(written_at)).await? {
+                return Ok(Changed { was_enabled, revision });
+            }
+        }
+        Err(AccessError::Failed(Failure::of(FailureKind::DeadlineExceeded)))
+    }
+
+    /// Sets the password of root without a login, on behalf of the operator of this node.
+    pub async fn reset_root_password(&self, password: String) -> Result<(), AccessError> {
+        let password = self.node.hash(self.env, password).await?;
+        let changed = self.change(&Change::SetPassword { user: ROOT.into(), password }, |_| Ok(())).await?;
+        self.wait_for_nodes(changed.revision).await;
+        Ok(())
+    }
+
+    /// Records that this node enforces a revision of the policy.
+    pub async fn confirm(&self, revision: u64) -> Result<(), AccessError> {
+        let key = confirmation_key(self.store.identity().node);
+        self.put(key, revision.to_le_bytes().into(), None).await.map(drop)
+    }
+
+    /// Waits until all nodes enforce a revision of the policy, or a later one. Returns those that did not
+    /// confirm it in time. The deadline does not shorten this wait.
+    pub(crate) async fn wait_for_nodes(&self, revision: u64) -> Vec<NodeId> {
+        let reader = Self { deadline: self.env.now() + CONFIRMATION_WAIT_MAX, ..*self };
+        let mut missing: Vec<_> = self.store.routing().nodes.iter().map(|node| node.node).collect();
+        while !missing.is_empty() && self.env.now() < reader.deadline {
+            self.env.sleep(CONFIRMATION_POLL_INTERVAL).await;
+            let txn = ReadTxn {
+                then: missing.iter().copied().map(confirmation_key).collect(),
+                ..Default::default()
+            };
+            let found = reader.query(txn, Consistency::Linearizable).await.unwrap_or_default();
+            let mut confirmed =
+                found.into_iter().map(|kv| Some(u64::from_le_bytes(*kv?.value.first_chunk()?)));
+            missing.retain(|_| confirmed.next().flatten() < Some(revision));
+        }
+        missing
+    }
+
+    pub(super) async fn query(
+        &self,
+        txn: ReadTxn,
+        consistency: Consistency,
+    ) -> Result<Vec<Option<KeyValue>>, AccessError> {
+        match self.call(Request::Query { query: kv::Query::Txn(txn), consistency }).await? {
+            Body::Query(kv::QueryAnswer::Txn { results, .. }) => Ok(results),
+            _ => Err(AccessError::Unreadable),
+        }
+    }
+
+    /// Returns whether the condition held.
+    pub(super) async fn put(
+        &self,
+        key: Bytes,
+        value: Vec<u8>,
+        if_mod_revision: Option<Revision>,
+    ) -> Result<bool, AccessError> {
+        let write =
+            kv::Write::Put { key, value: value.into(), if_mod_revision, return_previous: kv::Previous::Omit };
+        let answer = self.call(Request::Command(kv::Command::Write { id: None, write })).await?;
+        Ok(matches!(answer, Body::Command(kv::Answer::Put { succeeded: true, .. })))
+    }
+
+    async fn call(&self, request: Request) -> Result<Body, AccessError> {
+        let group = system_group(self.store.identity().shards);
+        Ok(self.store.call(group, request, self.deadline).await.map_err(AccessError::Failed)?.body)
+    }
+}
+
+fn confirmation_key(node: NodeId) -> Bytes {
+    format!("auth/confirmed/{node}").into()
+}

@@ -1,0 +1,317 @@
+//! Limits for the bytes in flight, per connection and per core.
+//!
+//! These bytes count:
+//! - a request, from its arrival until it is answered;
+//! - the task of a short call;
+//! - an answer, until it is in the connection's output buffer;
+//! - extensions of a connection's flow control window, until that many bytes were read.
+//!
+//! At a limit, new requests are refused, and so are long answers to reads, because reads can be repeated.
+//! Answers to writes may exceed the limit, because the write has already happened. New requests are then
+//! refused until the count is below it again. Only far beyond the limit are long ones dropped.
+//!
+//! A few bytes are guaranteed to each connection, so that other clients cannot block its small calls.
+//!
+//! Invariants:
+//! - Reserved bytes are released exactly once, when the `Reservation` is dropped.
+//! - Each counter serves its waiting tasks in order of arrival.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::future::Future;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::{Context, Poll, Waker};
+
+use crate::pool::Allocation;
+
+/// The core's limit divided by this number is guaranteed to each connection. With the most connections, the
+/// guarantees together equal that limit.
+const GUARANTEES_PER_CORE: usize = 4096;
+
+/// A byte counter with a limit.
+#[derive(Debug)]
+struct Counter {
+    reserved: Cell<usize>,
+    bytes_max: Cell<usize>,
+    /// Tasks that wait for free bytes, in order of their tickets.
+    waiting: RefCell<BTreeMap<u64, Waker>>,
+    last_ticket: Cell<u64>,
+}
+
+impl Counter {
+    fn new(bytes_max: usize) -> Rc<Self> {
+        let (reserved, waiting, last_ticket) = (Cell::new(0), RefCell::default(), Cell::new(0));
+        Rc::new(Self { reserved, bytes_max: Cell::new(bytes_max), waiting, last_ticket })
+    }
+
+    fn has_room(&self, bytes: usize) -> bool {
+        bytes <= self.bytes_max.get().saturating_sub(self.reserved.get())
+    }
+
+    /// Wakes the first waiting task. That task wakes the next one after its reservation.
+    fn wake_first(&self) {
+        if let Some((_, waker)) = self.waiting.borrow().first_key_value() {
+            waker.wake_by_ref();
+        }
+    }
+}
+
+/// The limit of a connection, and that of its core. Cloning is cheap: it is a handle.
+#[derive(Clone, Debug)]
+pub struct Budget {
+    connection: Rc<Counter>,
+    core: Rc<Counter>,
+}
+
+/// The limit of a core.
+#[derive(Clone, Debug)]
+pub struct CoreBudget {
+    core: Rc<Counter>,
+}
+
+impl CoreBudget {
+    /// Creates the budget of a core.
+    #[must_use]
+    pub fn new(bytes_max: usize) -> Self {
+        Self { core: Counter::new(bytes_max) }
+    }
+
+    /// The bytes in flight on all connections.
+    pub(super) fn reserved(&self) -> usize {
+        self.core.reserved.get()
+    }
+
+    /// Creates the budget of a new connection.
+    #[must_use]
+    pub fn connection(&self, bytes_max: usize) -> Budget {
+        Budget { connection: Counter::new(bytes_max), core: Rc::clone(&self.core) }
+    }
+}
+
+impl Budget {
+    /// Raises the connection's limit to a quarter of the core's. An etcd client sends all calls of a program
+    /// on one connection, and does not retry refused ones.
+    pub(super) fn widen(&self) {
+        let limit = &self.connection.bytes_max;
+        limit.set(limit.get().max(self.core.bytes_max.get() / 4));
+    }
+
+    /// A number that no other connection of the node has while this budget exists.
+    pub(super) fn connection_id(&self) -> usize {
+        Rc::as_ptr(&self.connection).addr()
+    }
+
+    /// Reserves bytes if both limits permit it.
+    pub(super) fn try_reserve(&self, bytes: usize) -> Option<Reservation> {
+        let has_room =
+            self.connection.has_room(bytes) && (self.core.has_room(bytes) || self.guarantees(bytes));
+        has_room.then(|| self.force_reserve(bytes))
+    }
+
+    fn guarantees(&self, bytes: usize) -> bool {
+        self.connection.reserved.get() + bytes <= self.core.bytes_max.get() / GUARANTEES_PER_CORE
+    }
+
+    /// Whether unread answers exceed the limits so far that long answers to writes have to be dropped.
+    pub(super) fn is_overdrawn(&self) -> bool {
+        let Self { connection, core } = self;
+        let twice = |counter: &Counter| counter.bytes_max.get().saturating_mul(2);
+        connection.reserved.get() > twice(connection).max(core.bytes_max.get() / 2)
+            || (core.reserved.get() > twice(core) && !self.guarantees(0))
+    }
+
+    /// Waits until the bytes can be reserved. Reserves at most the connection's limit.
+    pub(super) fn reserve_when_free(&self, bytes: usize) -> ReserveFuture {
+        ReserveFuture {
+            budget: self.clone(),
+            bytes: bytes.min(self.connection.bytes_max.get()),
+            ticket: None,
+        }
+    }
+
+    /// Reserves bytes if at most half of each limit is in use afterwards, so that requests have the other
+    /// half.
+    pub(super) fn try_reserve_spare(&self, bytes: usize) -> Option<Reservation> {
+        let has_room =
+            |counter: &Counter| bytes <= (counter.bytes_max.get() / 2).saturating_sub(counter.reserved.get());
+        (has_room(&self.connection) && has_room(&self.core)).then(|| self.force_reserve(bytes))
+    }
+
+    /// Reserves bytes regardless of the limits. For answers.
+    pub(super) fn force_reserve(&self, bytes: usize) -> Reservation {
+        for counter in [&self.connection, &self.core] {
+            counter.reserved.set(counter.reserved.get() + bytes);
+        }
+        Reservation { budget: self.clone(), bytes, pooled: None }
+    }
+
+    /// A reservation whose bytes count in a pool of the node, and not as in flight.
+    pub(super) fn of_pool(&self, memory: Allocation) -> Reservation {
+        Reservation { budget: self.clone(), bytes: 0, pooled: Some(Box::new(memory)) }
+    }
+}
+
+/// The future of [`Budget::reserve_when_free`].
+pub(super) struct ReserveFuture {
+    budget: Budget,
+    bytes: usize,
+    /// The counter that is full, and the ticket in its queue.
+    ticket: Option<(Rc<Counter>, u64)>,
+}
+
+impl ReserveFuture {
+    fn leave_queue(&mut self) {
+        if let Some((counter, ticket)) = self.ticket.take() {
+            counter.waiting.borrow_mut().remove(&ticket);
+            counter.wake_first();
+        }
+    }
+}
+
+impl Future for ReserveFuture {
+    type Output = Reservation;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Reservation> {
+        if let Some(reserved) = self.budget.try_reserve(self.bytes) {
+            self.leave_queue();
+            return Poll::Ready(reserved);
+        }
+        let Budget { connection, core } = &self.budget;
+        let full = Rc::clone(if connection.has_room(self.bytes) { core } else { connection });
+        if self.ticket.as_ref().is_some_and(|(queued, _)| !Rc::ptr_eq(queued, &full)) {
+            self.leave_queue();
+        }
+        let ticket = self.ticket.as_ref().map_or_else(|| full.last_ticket.get() + 1, |(_, ticket)| *ticket);
+        full.last_ticket.set(full.last_ticket.get().max(ticket));
+        full.waiting.borrow_mut().insert(ticket, context.waker().clone());
+        self.ticket = Some((full, ticket));
+        Poll::Pending
+    }
+}
+
+impl Drop for ReserveFuture {
+    fn drop(&mut self) {
+        self.leave_queue();
+    }
+}
+
+/// Bytes that count as in flight until this value is dropped.
+#[derive(Debug)]
+pub(super) struct Reservation {
+    budget: Budget,
+    bytes: usize,
+    pooled: Option<Box<Allocation>>,
+}
+
+impl Reservation {
+    pub(super) fn budget(&self) -> &Budget {
+        &self.budget
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Moves all bytes to a new [`Reservation`].
+    pub(super) fn split_off(&mut self) -> Self {
+        Self {
+            budget: self.budget.clone(),
+            bytes: std::mem::take(&mut self.bytes),
+            pooled: self.pooled.take(),
+        }
+    }
+
+    /// Releases the bytes above this number.
+    pub(super) fn shrink_to(&mut self, bytes: usize) {
+        if let Some(pooled) = &mut self.pooled {
+            pooled.shrink_to(bytes);
+        }
+        let released =
+            Self { budget: self.budget.clone(), bytes: self.bytes.saturating_sub(bytes), pooled: None };
+        self.bytes -= released.bytes;
+    }
+
+    /// Reserves more bytes if both limits permit it.
+    pub(super) fn try_grow(&mut self, bytes: usize) -> bool {
+        let Some(mut more) = self.budget.try_reserve(bytes) else { return false };
+        self.bytes += std::mem::take(&mut more.bytes);
+        true
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        for counter in [&self.budget.connection, &self.budget.core] {
+            let reserved = counter.reserved.get();
+            assert!(
+                reserved >= self.bytes,
+                "releasing {} bytes, but only {reserved} are reserved",
+                self.bytes
+            );
+            counter.reserved.set(reserved - self.bytes);
+            counter.wake_first();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use super::*;
+
+    #[test]
+    fn waiting_tasks_are_served_in_order() {
+        let core = CoreBudget::new(10);
+        let (one, other) = (core.connection(8), core.connection(10));
+        let reserved = one.try_reserve(8).expect("within both limits");
+        let mut context = Context::from_waker(Waker::noop());
+        let mut on_full_connection = pin!(one.reserve_when_free(4));
+        let mut on_full_core = pin!(other.reserve_when_free(5));
+        assert!(on_full_connection.as_mut().poll(&mut context).is_pending());
+        assert!(on_full_core.as_mut().poll(&mut context).is_pending());
+        assert_eq!((one.connection.waiting.borrow().len(), core.core.waiting.borrow().len()), (1, 1));
+        drop(reserved);
+        let Poll::Ready(first) = on_full_connection.as_mut().poll(&mut context) else {
+            panic!("first task must get its bytes")
+        };
+        let Poll::Ready(second) = on_full_core.as_mut().poll(&mut context) else {
+            panic!("second task must get its bytes")
+        };
+        assert_eq!(core.core.reserved.get(), 9);
+        drop((first, second));
+        assert_eq!((one.connection.waiting.borrow().len(), core.core.waiting.borrow().len()), (0, 0));
+        let beyond_the_limit = pin!(one.reserve_when_free(100)).poll(&mut context);
+        assert!(beyond_the_limit.is_ready(), "the request must be reduced to the connection's limit");
+    }
+
+    #[test]
+    fn a_full_core_admits_small_calls_of_other_connections() {
+        let core = CoreBudget::new(4 << 20);
+        let (one, other) = (core.connection(4 << 20), core.connection(4 << 20));
+        let _full = one.force_reserve(7 << 20);
+        let small = other.try_reserve(1024);
+        assert!(small.is_some() && other.try_reserve(1).is_none() && !one.is_overdrawn());
+        let _beyond = one.force_reserve(2 << 20);
+        assert!(one.is_overdrawn() && !other.is_overdrawn());
+    }
+
+    #[test]
+    fn connections_and_cores_have_separate_limits() {
+        let core = CoreBudget::new(10);
+        let (one, other) = (core.connection(8), core.connection(8));
+        let first = one.try_reserve(8).expect("within both limits");
+        assert!(one.try_reserve(1).is_none(), "the connection is full");
+        let second = other.try_reserve(2).expect("within both limits");
+        assert!(other.try_reserve(1).is_none(), "the core is full");
+        let answer = other.force_reserve(5);
+        drop((first, second));
+        assert!(other.try_reserve(4).is_none(), "the answer counts");
+        drop(answer);
+        let mut grown = other.try_reserve(7).expect("the other bytes were released");
+        assert!(grown.try_grow(1) && !grown.try_grow(3), "8 of 10 bytes are reserved");
+        drop(grown);
+        assert!(other.try_reserve(8).is_some(), "all bytes were released");
+    }
+}

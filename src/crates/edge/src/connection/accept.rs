@@ -1,0 +1,273 @@
+//! Clients and peers share one port. A client starts with HTTP, a peer with something else:
+//!
+//! ```text
+//! first bytes   "PRI * HTTP/2.0"       client ─► Edge
+//!               "GET ", "HEAD ", …     client ─► `web`
+//!               TLS handshake          client or peer, see `negotiation`
+//!               anything else          peer or unknown ─► the links check the bytes
+//!               none before timeout    closed
+//! ```
+//!
+//! Invariants:
+//! - The address stays bound from the check that it is free until the node listens on it.
+//! - Connections that have not identified themselves have their own limit and timeout, so they never keep
+//!   others out. Only the time that the node waits for a connection counts against it.
+//!
+//! This module does not know the first bytes of a peer: everything that is not HTTP is passed on.
+
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
+use std::os::fd::AsRawFd as _;
+use std::rc::Rc;
+use std::time::Duration;
+use std::{fmt, io, net, thread};
+
+use distribkv_env::Env;
+use distribkv_env::os::net::{BoundSocket, Sharing, has_unread};
+use distribkv_env::socket::{Listener, Socket};
+use futures_lite::future::or;
+
+use super::handshakes::{Handshake, Handshakes, Room};
+use super::protocol::Protocol;
+use super::transport::TcpIo;
+use crate::store::Store;
+use crate::{ClientInfo, Edge};
+
+/// The backlog of each listener: room for the clients that reconnect after a restart. The kernel lowers it to
+/// `net.core.somaxconn`.
+const BACKLOG: i32 = 4096;
+
+/// Connections accepted before the executor's other tasks run.
+const ACCEPTS_PER_TURN_MAX: usize = 64;
+
+/// How long an evicted connection is kept if its first bytes have just arrived.
+const LATE_BYTES_PAUSE: Duration = Duration::from_millis(100);
+
+/// The shortest time between two checks of a handshake's timeout, which stands still while the node signs.
+const TIMEOUT_CHECK_MIN: Duration = Duration::from_millis(10);
+
+/// Attempts to bind an address in use, 2 s in all: the listener of a killed process outlives it by some
+/// milliseconds.
+const BIND_TRIES_MAX: u32 = 100;
+
+/// The pause between two attempts.
+const BIND_PAUSE: Duration = Duration::from_millis(20);
+
+/// The pause after a failed accept, mostly for lack of descriptors.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+
+/// Why an address cannot be listened on.
+#[derive(Debug)]
+pub enum BindError {
+    /// The host name has no address.
+    Resolve {
+        /// The name.
+        host: String,
+        /// The resolver's error.
+        source: io::Error,
+    },
+    /// Another process listens there.
+    InUse(SocketAddr),
+    /// Any other error of the kernel.
+    Io {
+        /// The address.
+        address: SocketAddr,
+        /// The error.
+        source: io::Error,
+    },
+}
+
+impl fmt::Display for BindError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Resolve { host, source } => write!(f, "cannot resolve {host:?}: {source}"),
+            Self::InUse(address) => write!(f, "{address} is in use by another process; choose another port"),
+            Self::Io { address, source } => write!(f, "cannot listen on {address}: {source}"),
+        }
+    }
+}
+
+impl std::error::Error for BindError {}
+
+/// The listeners of a node: one for each core and address.
+#[derive(Debug)]
+pub struct Listeners {
+    /// One entry for each core.
+    pub cores: Vec<Vec<net::TcpListener>>,
+    /// The addresses, with the port that the kernel chose in place of port 0.
+    pub addresses: Vec<SocketAddr>,
+}
+
+/// Listens on every address of a host name, with one listener for each core. Blocks: only for the start.
+///
+/// # Errors
+///
+/// An address cannot be bound. Addresses that this machine does not have (with IPv6 disabled, for example)
+/// are skipped if another one is left.
+pub fn bind(host: &str, port: u16, cores: usize) -> Result<Listeners, BindError> {
+    assert!(cores > 0, "a node has at least one core");
+    let resolved = (host, port).to_socket_addrs();
+    let resolved = resolved.map_err(|source| BindError::Resolve { host: host.to_owned(), source })?;
+    let mut listeners = Listeners { cores: (0..cores).map(|_| Vec::new()).collect(), addresses: Vec::new() };
+    let mut unavailable = None;
+    for mut address in resolved {
+        if let Some(first) = listeners.addresses.first() {
+            address.set_port(first.port());
+        }
+        if listeners.addresses.contains(&address) {
+            continue;
+        }
+        match bind_address(address, &mut listeners) {
+            Err(BindError::Io { source, .. }) if is_not_local(&source) => {
+                unavailable = Some(BindError::Io { address, source });
+            }
+            bound => bound?,
+        }
+    }
+    match unavailable {
+        Some(error) if listeners.addresses.is_empty() => Err(error),
+        _ if listeners.addresses.is_empty() => {
+            let source = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
+            Err(BindError::Resolve { host: host.to_owned(), source })
+        }
+        _ => Ok(listeners),
+    }
+}
+
+/// Whether the error means that this machine does not have the address or its protocol.
+fn is_not_local(error: &io::Error) -> bool {
+    matches!(error.raw_os_error(), Some(libc::EADDRNOTAVAIL | libc::EAFNOSUPPORT))
+}
+
+fn bind_address(address: SocketAddr, listeners: &mut Listeners) -> Result<(), BindError> {
+    let failed = |source| BindError::Io { address, source };
+    let first = bind_alone(address)?.listen(BACKLOG).map_err(failed)?;
+    let bound_address = first.local_addr().map_err(failed)?;
+    let mut bound = vec![first];
+    while bound.len() < listeners.cores.len() {
+        let next =
+            BoundSocket::bind(bound_address, Sharing::Shared).and_then(|socket| socket.listen(BACKLOG));
+        bound.push(next.map_err(failed)?);
+    }
+    for (core, listener) in listeners.cores.iter_mut().zip(bound) {
+        core.push(listener);
+    }
+    listeners.addresses.push(bound_address);
+    Ok(())
+}
+
+/// Binds an unused address, with retries.
+fn bind_alone(address: SocketAddr) -> Result<BoundSocket, BindError> {
+    for _ in 0..BIND_TRIES_MAX {
+        match BoundSocket::bind(address, Sharing::FirstAlone) {
+            Ok(socket) => return Ok(socket),
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse => thread::sleep(BIND_PAUSE),
+            Err(source) => return Err(BindError::Io { address, source }),
+        }
+    }
+    Err(BindError::InUse(address))
+}
+
+impl<E: Env, S: Store> Edge<E, S> {
+    /// Accepts connections on the executor of this thread until the core shuts down. If a connection does
+    /// not start with the HTTP/2 preface, it is passed to `on_peer`.
+    pub async fn accept(&self, listener: net::TcpListener, on_peer: impl Fn(TcpIo) + Clone + 'static) {
+        let listener = Listener::new(listener);
+        let drained = async {
+            self.inner.drain.begun().await;
+        };
+        or(drained, self.accept_all(&listener, on_peer)).await;
+    }
+
+    async fn accept_all(&self, listener: &Listener, on_peer: impl Fn(TcpIo) + Clone + 'static) {
+        let handshakes = Rc::new(Handshakes::new(self.limits().handshakes_max));
+        loop {
+            if listener.readable().await.is_err() {
+                self.env().sleep(ACCEPT_PAUSE).await;
+            }
+            for _ in 0..ACCEPTS_PER_TURN_MAX {
+                self.make_room(&handshakes).await;
+                match listener.accept() {
+                    Ok((stream, from)) => self.start_handshake(stream, from, &handshakes, on_peer.clone()),
+                    Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
+                    // The client has closed the connection already.
+                    Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
+                    Err(error) => {
+                        self.log_refusal(format!("cannot accept a connection: {error}"));
+                        self.env().sleep(ACCEPT_PAUSE).await;
+                        break;
+                    }
+                }
+            }
+        }
+    }
+
+    /// Waits until another connection fits.
+    async fn make_room(&self, handshakes: &Handshakes) {
+        loop {
+            let free = self.limits().connections_max.saturating_sub(self.connections());
+            match handshakes.make_room(free, self.env().now()) {
+                Room::Free => return,
+                Room::Full { retry_after } => {
+                    handshakes.changed.wait_until(self.env().sleep(retry_after)).await
+                }
+            }
+        }
+    }
+
+    /// Starts a task that identifies a new connection and serves it.
+    fn start_handshake(
+        &self,
+        stream: Socket,
+        from: SocketAddr,
+        handshakes: &Rc<Handshakes>,
+        on_peer: impl Fn(TcpIo) + 'static,
+    ) {
+        let (edge, handshake) = (self.clone(), handshakes.begin(self.env().now()));
+        self.env().spawn(async move {
+            let nodelay = stream.set_nodelay();
+            let mut io = TcpIo::new(stream);
+            let identified = match nodelay {
+                Ok(()) => edge.identify(&mut io, from.ip().to_canonical(), &handshake).await,
+                Err(_) => None,
+            };
+            drop(handshake);
+            let Some((protocol, info)) = identified else { return };
+            match protocol {
+                Protocol::Http1 => Box::pin(edge.serve_http(io, info)).await,
+                Protocol::Http2 => edge.serve_client(io, info).await,
+                Protocol::Other => on_peer(io),
+                Protocol::Tls => unreachable!("a negotiation returns the protocol inside TLS"),
+            }
+        });
+    }
+
+    /// Negotiates a connection. `None` after a refusal, the timeout, an eviction, or the start of a shutdown.
+    async fn identify(
+        &self,
+        io: &mut TcpIo,
+        from: IpAddr,
+        handshake: &Handshake,
+    ) -> Option<(Protocol, ClientInfo)> {
+        let socket = io.as_raw_fd();
+        let remaining =
+            || self.limits().handshake_timeout.saturating_sub(handshake.silence(self.env().now()));
+        let expired = async {
+            while !handshake.is_evicted() && !remaining().is_zero() {
+                handshake.evicted.wait_until(self.env().sleep(remaining().max(TIMEOUT_CHECK_MIN))).await;
+                // If bytes arrived while the executor was busy, the read below gets a chance to see them.
+                if has_unread(socket) {
+                    self.env().sleep(LATE_BYTES_PAUSE).await;
+                }
+            }
+            if handshake.is_evicted() {
+                self.log_refusal("closing silent connections to accept new ones");
+            }
+            None
+        };
+        let drained = async {
+            self.inner.drain.begun().await;
+            None
+        };
+        or(self.negotiate(io, from, handshake), or(expired, drained)).await
+    }
+}

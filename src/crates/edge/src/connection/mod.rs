@@ -1,0 +1,468 @@
+//! The task of one connection: socket, timers and shutdown. It runs on the core that accepted the
+//! connection.
+//!
+//! ```text
+//! handshake ─► serving ──1──► shutdown ──2──► graceful close ──3──► closed
+//!     │           ├───────────4──────────────────▲                    ▲
+//!     └───────────┴───────────5───────────────────────────────────────┘
+//!
+//!  1  idle timeout, or the core shuts down    4  protocol error of the client
+//!  2  the client has confirmed the shutdown   5  handshake or keepalive timeout, or the connection is lost
+//!     and no stream is left; or the core's
+//!     shutdown deadline
+//!  3  the client has closed, or timeout
+//! ```
+//!
+//! Invariants:
+//! - Each turn of the task writes the output of all streams with one flush.
+//! - A connection ends at the core's shutdown deadline at the latest. A silent connection ends at the
+//!   keepalive timeout after its ping.
+//! - The connection is not read while its output buffer is too full.
+//!
+//! `calls` and `stream` serve the calls.
+
+pub mod accept;
+pub(crate) mod activity;
+pub(crate) mod client_info;
+pub(crate) mod graceful_close;
+pub(crate) mod handshakes;
+pub mod transport;
+pub(crate) mod negotiation;
+pub(crate) mod protocol;
+pub(crate) mod tls_required;
+
+use std::future::{Future, poll_fn};
+use std::io;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use distribkv_base::http2::frame::{Code, HEAD_BYTES};
+use distribkv_env::stages::Stage;
+use distribkv_env::{Env, Instant};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+use crate::access::Callers;
+use crate::budget::Budget;
+use crate::drain::{Drain, DrainBegun};
+use crate::grpc::calls::Calls;
+use crate::grpc::stream::{self, Incoming, MethodCache, Rejection};
+use crate::http2::{Channel, NewStream, Session};
+use crate::store::Store;
+use crate::{ClientInfo, Edge};
+use activity::{ActiveStream, Activity};
+use graceful_close::close_gracefully;
+
+/// The smallest size of the input buffer.
+const READ_BYTES_MIN: usize = 64 << 10;
+/// Reads before the executor's other tasks run.
+const READS_PER_TURN_MAX: usize = 4;
+
+/// Serves a connection until it ends.
+pub(super) async fn serve<IO, E, S>(edge: &Edge<E, S>, io: IO, client: ClientInfo)
+where
+    IO: AsyncRead + AsyncWrite + Unpin + 'static,
+    E: Env,
+    S: Store,
+{
+    let mut driver = Driver::new(edge.clone(), io, client);
+    let end = poll_fn(|context| driver.poll(context)).await;
+    // The remaining streams and their reservations are dropped here.
+    let Transport { io, input, .. } = driver.into_transport();
+    match end {
+        End::Complete => close_gracefully(edge, io, input).await,
+        End::Lost => {}
+    }
+}
+
+/// How a connection ended.
+enum End {
+    /// All output is written to the socket. The client may not have received it yet.
+    Complete,
+    /// The client is gone or does not respond.
+    Lost,
+}
+
+enum Keepalive {
+    /// The next check is at this time.
+    Idle(Instant),
+    /// A ping was sent. The connection has to show activity by this time.
+    PingSent(Instant),
+}
+
+enum ReadOutcome {
+    Data,
+    /// The client has closed its side.
+    End,
+    /// Nothing was read, because the session does not accept more input at the moment.
+    Paused,
+}
+
+/// The socket with its input buffer.
+struct Transport<IO> {
+    io: IO,
+    /// The input buffer. The first `received` bytes are the beginning of a frame.
+    input: Box<[u8]>,
+    received: usize,
+    /// The bytes of the session's output that are already written to the socket.
+    written: usize,
+    /// The last write found the socket's send buffer full.
+    is_full: bool,
+    /// There was activity since the last keepalive check: data arrived, or a full send buffer has room
+    /// again, because the client's host has acknowledged data.
+    was_active: bool,
+}
+
+impl<IO: AsyncRead + AsyncWrite + Unpin> Transport<IO> {
+    /// Reads from the socket once.
+    fn poll_read(&mut self, context: &mut Context<'_>) -> Poll<io::Result<ReadOutcome>> {
+        assert!(self.received < self.input.len(), "the input buffer must have room for a whole frame");
+        let mut buffer = ReadBuf::new(&mut self.input[self.received..]);
+        ready!(Pin::new(&mut self.io).poll_read(context, &mut buffer))?;
+        let read = buffer.filled().len();
+        self.received += read;
+        self.was_active |= read > 0;
+        Poll::Ready(Ok(if read == 0 { ReadOutcome::End } else { ReadOutcome::Data }))
+    }
+
+    /// Passes the received frames to the session, and records the time for it.
+    fn receive<E: Env, S: Store>(
+        &mut self,
+        edge: &Edge<E, S>,
+        session: &mut Session,
+        new_streams: &mut Vec<NewStream>,
+    ) {
+        if self.received == 0 {
+            return;
+        }
+        let (began, before) = (edge.env().now(), new_streams.len());
+        edge.inner.counters.note_read(began);
+        let taken = session.receive(&self.input[..self.received], new_streams);
+        self.input.copy_within(taken..self.received, 0);
+        self.received -= taken;
+        if taken > 0 {
+            let took = edge.env().now().since(began);
+            edge.store().stages().add(Stage::Frames, took, (new_streams.len() - before) as u64);
+        }
+    }
+
+    /// Writes the session's output to the socket.
+    fn poll_flush(&mut self, session: &mut Session, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if session.output().is_empty() {
+            return if self.is_full { self.poll_flush_io(context) } else { Poll::Ready(Ok(())) };
+        }
+        while self.written < session.output().len() {
+            let taken = Pin::new(&mut self.io).poll_write(context, &session.output()[self.written..]);
+            let was_full = std::mem::replace(&mut self.is_full, taken.is_pending());
+            let written = ready!(taken)?;
+            if written == 0 {
+                return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
+            }
+            self.was_active |= was_full;
+            self.written += written;
+            session.record_written(written);
+        }
+        self.written = 0;
+        session.output_written();
+        self.poll_flush_io(context)
+    }
+
+    /// Writes the bytes that TLS has encrypted while the socket was full.
+    fn poll_flush_io(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let flushed = Pin::new(&mut self.io).poll_flush(context);
+        let was_full = std::mem::replace(&mut self.is_full, flushed.is_pending());
+        self.was_active |= was_full && !self.is_full;
+        flushed
+    }
+}
+
+/// The state of the connection's task.
+struct Driver<IO, E: Env, S: Store> {
+    edge: Edge<E, S>,
+    callers: Callers,
+    transport: Transport<IO>,
+    channel: Channel,
+    /// New streams that are not started yet. Empty between turns.
+    new_streams: Vec<NewStream>,
+    calls: Calls<E, S>,
+    budget: Budget,
+    activity: Rc<Activity<E>>,
+    keepalive: Keepalive,
+    timer: Pin<Box<dyn Future<Output = ()>>>,
+    methods: MethodCache,
+    /// Waits for the shutdown of the core. `None` once it has begun.
+    drain_begun: Option<DrainBegun>,
+    /// The deadline for the client's preface and SETTINGS.
+    handshake_due: Instant,
+    /// The deadline for the client to confirm the GOAWAY of an idle connection.
+    final_go_away_due: Option<Instant>,
+    /// The shutdown deadline of the core.
+    drain_deadline: Option<Instant>,
+}
+
+impl<IO, E, S> Driver<IO, E, S>
+where
+    IO: AsyncRead + AsyncWrite + Unpin + 'static,
+    E: Env,
+    S: Store,
+{
+    fn new(edge: Edge<E, S>, io: IO, client: ClientInfo) -> Self {
+        let limits = *edge.limits();
+        let now = edge.env().now();
+        let drain: &Drain = &edge.inner.drain;
+        let budget = edge.inner.budget.connection(limits.connection_bytes_max);
+        let input_bytes = READ_BYTES_MIN.max(HEAD_BYTES + limits.frame_bytes_max as usize);
+        Self {
+            transport: Transport {
+                io,
+                input: vec![0; input_bytes].into(),
+                received: 0,
+                written: 0,
+                is_full: false,
+                was_active: false,
+            },
+            channel: Channel::new(Session::new(limits, budget.clone())),
+            new_streams: Vec::new(),
+            calls: Calls::default(),
+            budget,
+            activity: Activity::new(edge.env().clone(), now),
+            keepalive: Keepalive::Idle(now + limits.keepalive_interval),
+            timer: Box::pin(edge.env().sleep(limits.handshake_timeout.min(limits.keepalive_interval))),
+            methods: MethodCache::default(),
+            drain_begun: Some(drain.begun()),
+            handshake_due: now + limits.handshake_timeout,
+            final_go_away_due: None,
+            drain_deadline: None,
+            callers: Callers::new(client),
+            edge,
+        }
+    }
+
+    fn into_transport(self) -> Transport<IO> {
+        self.transport
+    }
+
+    /// Runs one turn. Ready when the connection has ended.
+    fn poll(&mut self, context: &mut Context<'_>) -> Poll<End> {
+        self.channel.set_awake();
+        self.channel.session().begin_turn();
+        self.poll_drain(context);
+        let polled = match self.poll_io(context) {
+            Poll::Ready(end) => Poll::Ready(end),
+            Poll::Pending => self.poll_timers(context),
+        };
+        match polled {
+            Poll::Ready(_) => self.channel.session().disconnect(),
+            Poll::Pending => self.channel.set_asleep(context.waker()),
+        }
+        polled
+    }
+
+    /// Reads requests, starts their streams, and writes answers. Ready when the connection is finished or
+    /// lost.
+    fn poll_io(&mut self, context: &mut Context<'_>) -> Poll<End> {
+        for _ in 0..READS_PER_TURN_MAX {
+            let read = self.poll_requests(context);
+            let has_gone = self.channel.session().has_gone();
+            self.calls.poll(&self.edge, &self.budget, has_gone, context);
+            match self.poll_flush(context) {
+                Poll::Pending => return Poll::Pending,
+                Poll::Ready(Err(_)) => return Poll::Ready(End::Lost),
+                Poll::Ready(Ok(())) if self.channel.session().is_finished() => {
+                    return Poll::Ready(End::Complete);
+                }
+                Poll::Ready(Ok(())) => {}
+            }
+            match read {
+                Poll::Pending => return Poll::Pending,
+                Poll::Ready(Err(_) | Ok(ReadOutcome::End)) => return Poll::Ready(End::Lost),
+                // Input that was paused may be read now that the output is written and the streams' tasks
+                // have run.
+                Poll::Ready(Ok(ReadOutcome::Data | ReadOutcome::Paused)) => {}
+            }
+        }
+        context.waker().wake_by_ref();
+        Poll::Pending
+    }
+
+    /// Writes the output of the streams, and records the time if there is new output.
+    fn poll_flush(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let mut session = self.channel.session();
+        let (all, before) = (session.output().len(), self.transport.written);
+        if all == before {
+            return self.transport.poll_flush(&mut session, context);
+        }
+        let began = self.edge.env().now();
+        self.edge.inner.counters.settle(began);
+        let flushed = self.transport.poll_flush(&mut session, context);
+        let taken = if session.output().is_empty() { all } else { self.transport.written } - before;
+        let took = self.edge.env().now().since(began);
+        self.edge.store().stages().add(Stage::Send, took, taken as u64);
+        flushed
+    }
+
+    /// Reads once, and starts the stream of each new request.
+    fn poll_requests(&mut self, context: &mut Context<'_>) -> Poll<io::Result<ReadOutcome>> {
+        let mut session = self.channel.session();
+        // Frames that were not accepted in an earlier turn.
+        self.transport.receive(&self.edge, &mut session, &mut self.new_streams);
+        let read = match session.is_readable() {
+            true => self.transport.poll_read(context),
+            false => Poll::Ready(Ok(ReadOutcome::Paused)),
+        };
+        self.transport.receive(&self.edge, &mut session, &mut self.new_streams);
+        for _ in 0..session.take_refused() {
+            self.edge.log_refusal("a client exceeds the announced limit of concurrent calls");
+        }
+        drop(session);
+        let mut new_streams = std::mem::take(&mut self.new_streams);
+        let has_new = !new_streams.is_empty();
+        new_streams.drain(..).for_each(|stream| self.start_stream(stream, context));
+        self.new_streams = new_streams;
+        if has_new && self.channel.session().is_at_stream_limit() {
+            self.edge.log_full_connection();
+        }
+        read
+    }
+
+    /// Starts a stream, either as a call of this task or as a separate task.
+    fn start_stream(&mut self, NewStream { id, fields }: NewStream, context: &mut Context<'_>) {
+        let active = self.activity.begin_stream();
+        let (body, sender) = self.channel.stream(id);
+        let incoming =
+            Incoming { headers: &fields, caller: self.callers.of(fields.token.as_ref()), body, sender };
+        let accepted = match stream::accept(&self.edge, &self.budget, &mut self.methods, incoming) {
+            Ok(accepted) => accepted,
+            Err(rejection) => return self.reject_stream(rejection, active, context),
+        };
+        let Some((accepted, active)) = self.calls.begin(&self.edge, accepted, active, context) else {
+            return;
+        };
+        let (edge, budget) = (self.edge.clone(), self.budget.clone());
+        // The future is created inside the task: moving one future into another doubles its size.
+        self.edge.env().spawn(async move {
+            stream::serve(&edge, &budget, accepted).await;
+            drop(active);
+        });
+    }
+
+    /// Answers a rejected stream after the client has ended its request.
+    fn reject_stream(
+        &mut self,
+        mut rejection: Rejection,
+        active: ActiveStream<E>,
+        context: &mut Context<'_>,
+    ) {
+        if rejection.poll_end(context).is_ready() {
+            return rejection.answer(&self.edge);
+        }
+        let edge = self.edge.clone();
+        self.edge.env().spawn(async move {
+            rejection.wait_for_end(edge.env()).await;
+            rejection.answer(&edge);
+            drop(active);
+        });
+    }
+
+    fn poll_drain(&mut self, context: &mut Context<'_>) {
+        let Some(begun) = &mut self.drain_begun else { return };
+        let Poll::Ready(deadline) = Pin::new(begun).poll(context) else { return };
+        self.drain_begun = None;
+        self.drain_deadline = Some(deadline);
+        let mut session = self.channel.session();
+        // Open streams may finish until the deadline. Before the client's SETTINGS there are none.
+        match session.has_client_settings() {
+            true => session.start_shutdown(),
+            false => session.terminate(Code::NoError),
+        }
+        drop(session);
+        self.set_timer(self.edge.env().now());
+    }
+
+    /// Handles expired timers. Ready when the connection has to be closed.
+    fn poll_timers(&mut self, context: &mut Context<'_>) -> Poll<End> {
+        while self.timer.as_mut().poll(context).is_ready() {
+            let now = self.edge.env().now();
+            let has_client_settings = self.channel.session().has_client_settings();
+            if self.drain_deadline.is_some_and(|drain_deadline| drain_deadline <= now) {
+                let mut session = self.channel.session();
+                session.terminate(Code::NoError);
+                let is_flushed =
+                    matches!(self.transport.poll_flush(&mut session, context), Poll::Ready(Ok(())));
+                return Poll::Ready(if is_flushed { End::Complete } else { End::Lost });
+            }
+            if (!has_client_settings && self.handshake_due <= now) || !self.keep_alive(now) {
+                return Poll::Ready(End::Lost);
+            }
+            self.close_if_idle(now);
+            self.set_timer(now);
+            // New output is written in the next turn.
+            context.waker().wake_by_ref();
+        }
+        Poll::Pending
+    }
+
+    /// Sends a ping if the connection was silent for too long. Returns false if it is dead. Any activity
+    /// counts, not only the answer to the ping: the answer may be queued behind much data of the client,
+    /// and the ping behind much output.
+    fn keep_alive(&mut self, now: Instant) -> bool {
+        let limits = *self.edge.limits();
+        let mut session = self.channel.session();
+        match self.keepalive {
+            Keepalive::Idle(due) | Keepalive::PingSent(due) if now < due => return true,
+            Keepalive::Idle(_) | Keepalive::PingSent(_) => session.release_memory(),
+        }
+        match self.keepalive {
+            Keepalive::Idle(_) | Keepalive::PingSent(_) if std::mem::take(&mut self.transport.was_active) => {
+                self.keepalive = Keepalive::Idle(now + limits.keepalive_interval);
+            }
+            Keepalive::PingSent(_) => return false,
+            Keepalive::Idle(_) if !session.has_client_settings() => {}
+            Keepalive::Idle(_) => {
+                session.send_keepalive_ping();
+                self.keepalive = Keepalive::PingSent(now + limits.keepalive_timeout);
+            }
+        }
+        true
+    }
+
+    /// Sends GOAWAY to a client that had no stream for too long. Calls that the client starts before it
+    /// receives the GOAWAY are served. Once it has confirmed it, or had enough time to do so, new streams
+    /// are ignored.
+    fn close_if_idle(&mut self, now: Instant) {
+        let mut session = self.channel.session();
+        if self.final_go_away_due.is_some_and(|due| due <= now) {
+            self.final_go_away_due = None;
+            session.finish_shutdown();
+        } else if self.idle_due().is_some_and(|due| due <= now)
+            && session.has_client_settings()
+            && !session.is_shutting_down()
+        {
+            session.start_shutdown();
+            self.final_go_away_due = Some(now + self.edge.limits().handshake_timeout);
+        }
+    }
+
+    /// The time when the idle timeout of a connection without streams expires.
+    fn idle_due(&self) -> Option<Instant> {
+        self.activity.idle_since().map(|since| since + self.edge.limits().idle_timeout)
+    }
+
+    /// Sets the timer to the next event.
+    fn set_timer(&mut self, now: Instant) {
+        let session = self.channel.session();
+        let keepalive_due = match self.keepalive {
+            Keepalive::Idle(_) if !session.has_client_settings() => self.handshake_due,
+            Keepalive::Idle(due) | Keepalive::PingSent(due) => due,
+        };
+        // A connection with streams is checked again when it could have been idle for long enough.
+        let idle_due = self.idle_due().unwrap_or(now + self.edge.limits().idle_timeout);
+        let idle_due = (session.has_client_settings() && !session.is_shutting_down()).then_some(idle_due);
+        let dues = [self.drain_deadline, self.final_go_away_due, idle_due];
+        let due = dues.into_iter().flatten().fold(keepalive_due, Instant::min);
+        drop(session);
+        let wait = due.since(now).max(Duration::from_millis(1));
+        self.timer = Box::pin(self.edge.env().sleep(wait));
+    }
+}

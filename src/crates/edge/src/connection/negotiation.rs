@@ -1,0 +1,137 @@
+//! Decides how a new connection is served, and performs its TLS handshake.
+//!
+//! Invariants:
+//! - If links must use TLS, only a handshake with the peer certificates leads to a link. Such a handshake
+//!   never leads to a client's service.
+//! - If clients use TLS, no request in plain text is executed.
+//! - A refused connection is sent the reason in its own protocol, and the reason is logged.
+//!
+//! The caller limits the time and the number of negotiations.
+
+use std::net::IpAddr;
+use std::rc::Rc;
+
+use distribkv_client::tls::{Expiry, NodeTls, PLAIN_TEXT_ALERT, Remote, TlsError, Turn};
+use distribkv_env::Env;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+use super::handshakes::{Handshake, Stage};
+use super::protocol::{Protocol, classify};
+use super::tls_required;
+use super::transport::TcpIo;
+use crate::store::Store;
+use crate::{ClientInfo, Edge};
+
+/// The most bytes that are read from a refused connection.
+const REFUSED_BYTES_MAX: u64 = 256 << 10;
+
+impl<E: Env, S: Store> Edge<E, S> {
+    /// Sets the certificates for new connections. The default is plain text.
+    pub fn set_tls(&self, tls: NodeTls) {
+        self.inner.tls.replace(tls);
+    }
+
+    /// Whether clients must use TLS.
+    #[must_use]
+    pub fn has_client_tls(&self) -> bool {
+        self.inner.tls.borrow().is_for_clients()
+    }
+
+    /// Whether links must use TLS.
+    #[must_use]
+    pub fn has_peer_tls(&self) -> bool {
+        self.inner.tls.borrow().is_for_peers()
+    }
+
+    /// The expiry of each certificate file that is in use.
+    #[must_use]
+    pub fn certificate_expiries(&self) -> Vec<Expiry> {
+        self.inner.tls.borrow().expiries()
+    }
+
+    /// The protocol and the client of a connection. `None`: it has ended, or was refused.
+    pub(crate) async fn negotiate(
+        &self,
+        io: &mut TcpIo,
+        from: IpAddr,
+        handshake: &Handshake,
+    ) -> Option<(Protocol, ClientInfo)> {
+        let protocol = read_protocol(io).await?;
+        if protocol == Protocol::Tls {
+            return Box::pin(self.negotiate_tls(io, from, handshake)).await;
+        }
+        let needs_tls = if protocol == Protocol::Other { self.has_peer_tls() } else { self.has_client_tls() };
+        if needs_tls {
+            Box::pin(self.refuse_plain_text(io, from, protocol)).await;
+            return None;
+        }
+        Some((protocol, ClientInfo { address: Some(from), ..ClientInfo::default() }))
+    }
+
+    async fn negotiate_tls(
+        &self,
+        io: &mut TcpIo,
+        from: IpAddr,
+        handshake: &Handshake,
+    ) -> Option<(Protocol, ClientInfo)> {
+        let tls = self.inner.tls.borrow().clone();
+        let on_turn = |turn| {
+            let stage = if turn == Turn::Local { Stage::Signing } else { Stage::Tls };
+            handshake.enter(stage, self.env().now());
+        };
+        let (session, remote) = match tls.accept_reporting(io, on_turn).await {
+            Ok(accepted) => accepted,
+            Err(error) => {
+                // Connections that just end are not worth a log line.
+                self.log_refused_connection(from, TlsError::of_io(&error)?.to_string());
+                close(io).await;
+                return None;
+            }
+        };
+        io.encrypt(session);
+        let info = ClientInfo { address: Some(from), common_name: None, is_tls: true };
+        let Remote::Client { common_name, is_http2 } = remote else { return Some((Protocol::Other, info)) };
+        // An HTTP/2 client may wait for the server's SETTINGS, as the sign that it was accepted.
+        let protocol = if is_http2 { Protocol::Http2 } else { read_protocol(io).await? };
+        let is_for_clients = !matches!(protocol, Protocol::Tls | Protocol::Other);
+        is_for_clients.then(|| (protocol, ClientInfo { common_name: common_name.map(Rc::from), ..info }))
+    }
+
+    async fn refuse_plain_text(&self, io: &mut TcpIo, from: IpAddr, protocol: Protocol) {
+        let reason = match protocol {
+            Protocol::Other => "a peer uses plain text, but this node requires TLS (--peer-cert-file)",
+            _ => "a client uses plain text, but this node requires TLS (--cert-file)",
+        };
+        self.log_refused_connection(from, reason.into());
+        let answered = match protocol {
+            Protocol::Other => io.write_all(PLAIN_TEXT_ALERT).await,
+            Protocol::Http2 => tls_required::answer_calls(io).await,
+            _ => io.write_all(tls_required::http1_answer().as_bytes()).await,
+        };
+        if answered.is_ok() {
+            close(io).await;
+        }
+    }
+}
+
+/// Reads until the protocol is known. `None`: the connection ended first.
+async fn read_protocol(io: &mut TcpIo) -> Option<Protocol> {
+    let mut known = 0;
+    loop {
+        let received = io.peek(known).await.ok()?;
+        if received.len() <= known {
+            return None;
+        }
+        if let Some(protocol) = classify(received) {
+            return Some(protocol);
+        }
+        known = received.len();
+    }
+}
+
+/// Waits until the other side closes too. Unread bytes would cause a reset, which may discard the reason.
+async fn close(io: &mut TcpIo) {
+    if io.shutdown().await.is_ok() {
+        let _ = tokio::io::copy(&mut io.take(REFUSED_BYTES_MAX), &mut tokio::io::sink()).await;
+    }
+}

@@ -1,0 +1,92 @@
+//! The answers to a client that uses plain text although the node requires TLS.
+//!
+//! gRPC libraries hide a closed connection or a GOAWAY behind their retries, until the call times out. They
+//! do show the status of a call. So each call gets one, without any look at its headers or its message.
+
+use std::io;
+
+use distribkv_base::http2::frame::{self, Code, Head, Kind};
+use distribkv_base::http2::hpack::encoder::{Encoder, HeaderField};
+use distribkv_client::tls::REQUIRED_HEADER;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+
+const MESSAGE: &str = "this node requires TLS, but the client uses plain text; use https:// and --cacert";
+const FAILED_PRECONDITION: &str = "9";
+
+/// The frames that are read before the connection is closed.
+const FRAMES_MAX: usize = 256;
+
+pub(crate) fn http1_answer() -> String {
+    let length = MESSAGE.len() + 1;
+    format!("HTTP/1.1 400 Bad Request\r\nconnection: close\r\ncontent-length: {length}\r\n\r\n{MESSAGE}\n")
+}
+
+/// Fails the calls of an HTTP/2 connection.
+pub(crate) async fn answer_calls(io: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> io::Result<()> {
+    let (mut out, mut discarded) = (Vec::new(), vec![0; frame::PAYLOAD_BYTES_MAX]);
+    let mut last_stream = 0;
+    io.read_exact(&mut discarded[..frame::PREFACE.len()]).await?;
+    frame::write_settings(&[], &mut out);
+    for _ in 0..FRAMES_MAX {
+        io.write_all(&std::mem::take(&mut out)).await?;
+        let mut head = [0; frame::HEAD_BYTES];
+        io.read_exact(&mut head).await?;
+        let head = Head::read(&head);
+        let Some(payload) = discarded.get_mut(..head.len) else { break };
+        io.read_exact(payload).await?;
+        match head.kind {
+            Kind::Settings if !head.has(frame::ACK) => frame::write_settings_ack(&mut out),
+            Kind::Headers if head.stream > last_stream => {
+                last_stream = head.stream;
+                write_status(head.stream, &mut out);
+            }
+            _ => {}
+        }
+    }
+    frame::write_go_away(last_stream, Code::NoError, MESSAGE.as_bytes(), &mut out);
+    io.write_all(&out).await
+}
+
+fn write_status(stream: u32, out: &mut Vec<u8>) {
+    let mut block = Vec::new();
+    for (name, value) in [
+        (":status", "200"),
+        ("content-type", "application/grpc"),
+        ("grpc-status", FAILED_PRECONDITION),
+        ("grpc-message", MESSAGE),
+        (REQUIRED_HEADER, "1"),
+    ] {
+        Encoder::encode_literal(HeaderField { index: 0, name, value }, &mut block);
+    }
+    let flags = frame::END_HEADERS | frame::END_STREAM;
+    Head { len: block.len(), kind: Kind::Headers, flags, stream }.write(out);
+    out.extend_from_slice(&block);
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
+
+    use super::*;
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+        #[test]
+        fn each_call_gets_one_status_up_to_the_limit(calls in 0..300_usize, noise in any::<Vec<u8>>()) {
+            let mut input = frame::PREFACE.to_vec();
+            for call in 0..calls as u32 {
+                let stream = 2 * call + 1;
+                Head { len: noise.len(), kind: Kind::Headers, flags: 0, stream }.write(&mut input);
+                input.extend(&noise);
+            }
+            input.extend(&noise);
+            let mut output = Vec::new();
+            let mut io = tokio::io::join(&input[..], &mut output);
+            let _ = futures_lite::future::block_on(answer_calls(&mut io));
+            let statuses = String::from_utf8_lossy(&output).matches(REQUIRED_HEADER).count();
+            prop_assert_eq!(statuses, calls.min(FRAMES_MAX));
+        }
+    }
+}

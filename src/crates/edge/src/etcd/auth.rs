@@ -1,0 +1,282 @@
+//! `etcdserverpb.Auth`: logins, users and roles, for the clients of both APIs.
+//!
+//! Invariants:
+//! - Reads and changes are authorized by the newest policy, even on a node that has not polled it yet.
+//! - Access control is turned on only from a policy that every node has confirmed, and that announces it.
+//! - AuthEnable succeeds only when every node has confirmed it. Other changes of an enforced policy wait for
+//!   the confirmations too, but succeed without those that do not arrive in time.
+
+use std::cell::Cell;
+use std::sync::Arc;
+
+use distribkv_base::ids::{NodeId, Revision};
+use distribkv_client::wire::authpb::{self, permission};
+use distribkv_client::wire::etcdserverpb as pb;
+use distribkv_client::wire::v1::Reason;
+use distribkv_env::Env;
+use distribkv_shard::route::call::Consistency;
+use distribkv_state::auth::{
+    self, Change, Denied, Mode, PasswordHash, Permission, Policy, ROOT, Refusal, Rights,
+};
+use distribkv_state::mvcc::{KeyRange, Query};
+
+use super::auth_error::of_access;
+use super::call::{Call, Response};
+use super::error;
+use super::method::AuthCall;
+use crate::access::{AccessError, Login, PolicyStore};
+use crate::grpc::message::RawMessage;
+use crate::grpc::status::{Code, Status};
+use crate::store::Store;
+
+const LOG_TARGET: &str = "distribkv::edge::etcd::auth";
+
+/// How long an answer waits for the revision in its header.
+const HEADER_WAIT_MAX: std::time::Duration = std::time::Duration::from_millis(500);
+
+pub(super) async fn answer<E: Env, S: Store>(
+    call: &Call<'_, E, S>,
+    method: AuthCall,
+    message: RawMessage,
+) -> Result<Response, Status> {
+    let service = Service { call };
+    let change = match method {
+        AuthCall::Authenticate => return service.authenticate(message).await,
+        AuthCall::AuthStatus => return service.status(message.decode()?.0).await,
+        AuthCall::UserList => return service.users(message.decode()?.0).await,
+        AuthCall::RoleList => return service.roles(message.decode()?.0).await,
+        AuthCall::UserGet => return service.user(message.decode()?.0).await,
+        AuthCall::RoleGet => return service.role(message.decode()?.0).await,
+        AuthCall::AuthEnable => return service.enable(message.decode()?.0).await,
+        AuthCall::AuthDisable => {
+            message.decode().map(|(pb::AuthDisableRequest {}, held)| (Change::Disable, held))?
+        }
+        AuthCall::UserAdd => {
+            let (pb::AuthUserAddRequest { name, password, options, .. }, held) = message.decode()?;
+            let has_password = !options.is_some_and(|options| options.no_password);
+            let password = if has_password { Some(service.hash(password).await?) } else { None };
+            (Change::AddUser { user: name, password }, held)
+        }
+        AuthCall::UserDelete => {
+            let (pb::AuthUserDeleteRequest { name }, held) = message.decode()?;
+            (Change::DeleteUser { user: name }, held)
+        }
+        AuthCall::UserChangePassword => {
+            let (pb::AuthUserChangePasswordRequest { name, password, .. }, held) = message.decode()?;
+            (Change::SetPassword { user: name, password: service.hash(password).await? }, held)
+        }
+        AuthCall::UserGrantRole => {
+            let (pb::AuthUserGrantRoleRequest { user, role }, held) = message.decode()?;
+            (Change::GrantRole { user, role }, held)
+        }
+        AuthCall::UserRevokeRole => {
+            let (pb::AuthUserRevokeRoleRequest { name, role }, held) = message.decode()?;
+            (Change::RevokeRole { user: name, role }, held)
+        }
+        AuthCall::RoleAdd => {
+            let (pb::AuthRoleAddRequest { name }, held) = message.decode()?;
+            (Change::AddRole { role: name }, held)
+        }
+        AuthCall::RoleDelete => {
+            let (pb::AuthRoleDeleteRequest { role }, held) = message.decode()?;
+            (Change::DeleteRole { role }, held)
+        }
+        AuthCall::RoleGrantPermission => {
+            let (request, held) = message.decode()?;
+            (grant_of(request)?, held)
+        }
+        AuthCall::RoleRevokePermission => {
+            let (pb::AuthRoleRevokePermissionRequest { role, key, range_end }, held) = message.decode()?;
+            (Change::RevokePermission { role, keys: KeyRange { key, end: range_end } }, held)
+        }
+    };
+    let (change, _reserved) = change;
+    if let Some(nodes) = service.change(&change).await? {
+        tracing::warn!(
+            target: LOG_TARGET,
+            "{nodes} did not confirm a change of users or roles, and may enforce the previous ones"
+        );
+    }
+    // The answers to all changes have the same encoding: only a header.
+    Response::of(&pb::AuthDisableResponse { header: service.header().await })
+}
+
+fn grant_of(request: pb::AuthRoleGrantPermissionRequest) -> Result<Change, Status> {
+    let granted = request.perm.ok_or_else(|| error::etcd(Code::InvalidArgument, "permission not given"))?;
+    let permission = match permission::Type::try_from(granted.perm_type) {
+        Ok(permission::Type::Read) => Permission::Read,
+        Ok(permission::Type::Write) => Permission::Write,
+        Ok(permission::Type::Readwrite) => Permission::ReadWrite,
+        Err(_) => return Err(error::etcd(Code::InvalidArgument, "invalid permission type")),
+    };
+    let keys = KeyRange { key: granted.key, end: granted.range_end };
+    Ok(Change::GrantPermission { role: request.name, keys, permission })
+}
+
+fn message_of(keys: &KeyRange, permission: Permission) -> authpb::Permission {
+    let kind = match permission {
+        Permission::Read => permission::Type::Read,
+        Permission::Write => permission::Type::Write,
+        Permission::ReadWrite => permission::Type::Readwrite,
+    };
+    authpb::Permission { perm_type: kind.into(), key: keys.key.clone(), range_end: keys.end.clone() }
+}
+
+fn names_of(nodes: &[NodeId]) -> Option<String> {
+    nodes.iter().map(|node| format!("node {node}")).reduce(|list, next| format!("{list} and {next}"))
+}
+
+struct Service<'a, E: Env, S: Store> {
+    call: &'a Call<'a, E, S>,
+}
+
+impl<E: Env, S: Store> Service<'_, E, S> {
+    async fn authenticate(&self, message: RawMessage) -> Result<Response, Status> {
+        let (pb::AuthenticateRequest { name, password }, _reserved) = message.decode()?;
+        let (edge, address) = (self.call.edge, self.call.caller.client().address);
+        let token = edge.access().node().log_in(edge.env(), Login { address, user: name, password }).await;
+        let token = token.map_err(of_access)?;
+        Response::of(&pb::AuthenticateResponse { header: self.header().await, token })
+    }
+
+    async fn status(&self, _: pb::AuthStatusRequest) -> Result<Response, Status> {
+        let policy = self.read(|rights| rights.root()).await?;
+        let (enabled, auth_revision) = (policy.is_enabled(), policy.revision);
+        Response::of(&pb::AuthStatusResponse { header: self.header().await, enabled, auth_revision })
+    }
+
+    async fn users(&self, _: pb::AuthUserListRequest) -> Result<Response, Status> {
+        let users = self.read(|rights| rights.root()).await?.users.keys().cloned().collect();
+        Response::of(&pb::AuthUserListResponse { header: self.header().await, users })
+    }
+
+    async fn roles(&self, _: pb::AuthRoleListRequest) -> Result<Response, Status> {
+        let roles = self.read(|rights| rights.root()).await?.roles.keys().cloned().collect();
+        Response::of(&pb::AuthRoleListResponse { header: self.header().await, roles })
+    }
+
+    /// Users may read their own entry.
+    async fn user(
+        &self,
+        pb::AuthUserGetRequest { name }: pb::AuthUserGetRequest,
+    ) -> Result<Response, Status> {
+        let policy = self.read(|rights| if rights.name() == name { Ok(()) } else { rights.root() }).await?;
+        let user =
+            policy.users.get(&name).ok_or_else(|| of_access(AccessError::Refused(Refusal::UserNotFound)))?;
+        let roles = user.roles.iter().cloned().collect();
+        Response::of(&pb::AuthUserGetResponse { header: self.header().await, roles })
+    }
+
+    /// Users may read their own roles.
+    async fn role(
+        &self,
+        pb::AuthRoleGetRequest { role }: pb::AuthRoleGetRequest,
+    ) -> Result<Response, Status> {
+        let policy = self
+            .read(|rights| if rights.user().roles.contains(&role) { Ok(()) } else { rights.root() })
+            .await?;
+        let perm = match policy.roles.get(&role) {
+            _ if role == ROOT => vec![message_of(&KeyRange::all(), Permission::ReadWrite)],
+            Some(role) => {
+                role.granted().iter().map(|(keys, permission)| message_of(keys, *permission)).collect()
+            }
+            None => return Err(of_access(AccessError::Refused(Refusal::RoleNotFound))),
+        };
+        Response::of(&pb::AuthRoleGetResponse { header: self.header().await, perm })
+    }
+
+    /// The first step shows that every node is running and can enforce the policy. Older versions cannot.
+    async fn enable(&self, _: pb::AuthEnableRequest) -> Result<Response, Status> {
+        let has_root_certificate = self.call.caller.client().common_name.as_deref() == Some(ROOT);
+        let prepare = Change::PrepareEnable { has_root_certificate };
+        let prepared =
+            self.store().change(&prepare, |policy| self.require_root(policy)).await.map_err(of_access)?;
+        let secret = self.call.edge.access().node().new_secret();
+        let enable = Change::Enable { has_root_certificate, secret };
+        let (mut revision, mut is_confirmed) = (prepared.revision, prepared.was_enabled);
+        let enabled = loop {
+            if !is_confirmed {
+                self.require_all_nodes(revision).await?;
+            }
+            // After a concurrent change, a node may have confirmed a policy in which access control is off.
+            let newer = Cell::new(None);
+            let authorize = |policy: &Policy| {
+                if policy.mode == Mode::Enabling && policy.revision != revision {
+                    newer.set(Some(policy.revision));
+                    return Err(AccessError::Refused(Refusal::EnableAborted));
+                }
+                self.require_root(policy)
+            };
+            let outcome = self.store().change(&enable, authorize).await;
+            let Some(newer) = newer.get() else { break outcome.map_err(of_access)? };
+            (revision, is_confirmed) = (newer, false);
+        };
+        tracing::info!(
+            target: LOG_TARGET, change = ?enable, revision = enabled.revision, "access control changed"
+        );
+        if let Some(nodes) = names_of(&self.store().wait_for_nodes(enabled.revision).await) {
+            let text =
+                format!("access control is on, but {nodes} did not confirm it; repeat the command as root");
+            return Err(Status::new(Code::Unknown, Reason::OutcomeUnknown, text));
+        }
+        Response::of(&pb::AuthEnableResponse { header: self.header().await })
+    }
+
+    /// Takes the first step of enabling back unless every node confirms it.
+    async fn require_all_nodes(&self, revision: u64) -> Result<(), Status> {
+        let Some(nodes) = names_of(&self.store().wait_for_nodes(revision).await) else { return Ok(()) };
+        self.change(&Change::AbortEnable).await?;
+        let text = format!(
+            "access control stays off: no confirmation from {nodes}; every node must be running, and must \
+             have a version with access control"
+        );
+        Err(error::etcd(Code::FailedPrecondition, &text))
+    }
+
+    /// Applies a change. If it affects calls, waits for the nodes and names those that did not confirm it.
+    async fn change(&self, change: &Change) -> Result<Option<String>, Status> {
+        let changed =
+            self.store().change(change, |policy| self.require_root(policy)).await.map_err(of_access)?;
+        tracing::info!(target: LOG_TARGET, ?change, revision = changed.revision, "access control changed");
+        if !changed.was_enabled {
+            return Ok(None);
+        }
+        Ok(names_of(&self.store().wait_for_nodes(changed.revision).await))
+    }
+
+    fn require_root(&self, policy: &Policy) -> Result<(), AccessError> {
+        self.call.caller.check(policy, |rights| rights.root())
+    }
+
+    async fn read(
+        &self,
+        requirement: impl FnOnce(Rights<'_>) -> Result<(), Denied>,
+    ) -> Result<Arc<Policy>, Status> {
+        let policy = self.store().read().await.map_err(of_access)?.policy;
+        self.call.caller.check(&policy, requirement).map_err(of_access)?;
+        Ok(policy)
+    }
+
+    async fn hash(&self, password: String) -> Result<PasswordHash, Status> {
+        auth::check_password(&password).map_err(|text| error::etcd(Code::InvalidArgument, &text))?;
+        self.call.edge.access().node().hash(self.call.edge.env(), password).await.map_err(of_access)
+    }
+
+    fn store(&self) -> PolicyStore<'_, E, S> {
+        PolicyStore::new(
+            self.call.edge.env(),
+            self.call.edge.store(),
+            self.call.edge.access().node(),
+            self.call.due(),
+        )
+    }
+
+    /// The revision is 0 if the local replica of the keyspace does not answer. A login must not depend on it.
+    async fn header(&self) -> Option<pb::ResponseHeader> {
+        let (keyspace, due) = (self.call.edge.keyspace(), self.call.edge.env().now() + HEADER_WAIT_MAX);
+        match keyspace.read(Query::Summary, Consistency::Stale, due).await {
+            Ok(served) => self.call.header(&served),
+            Err(_) => self.call.header_at(Revision(0), keyspace.leader().term),
+        }
+    }
+}

@@ -1,0 +1,254 @@
+//! What all calls of the etcd API share: deadlines, headers, and the life of a unary call.
+
+use std::pin::pin;
+
+use bytes::Bytes;
+use distribkv_base::ids::{Revision, Term};
+use distribkv_client::wire::etcdserverpb::ResponseHeader;
+use distribkv_env::{Env, Instant};
+use distribkv_shard::route::call::{Consistency, FailureKind};
+use distribkv_state::auth::{Denied, Rights};
+use distribkv_state::mvcc::{Answer, Command, Query};
+use futures_lite::future::or;
+use prost::Message;
+
+use super::auth_error::{of_access, of_stream};
+use super::convert::signed;
+use super::method::{ElectionCall, EtcdMethod};
+use super::options::EtcdOptions;
+use super::{auth_leases, error};
+use crate::Edge;
+use crate::access::{Caller, Freshness, wait_for_policy};
+use crate::budget::{Budget, Reservation};
+use crate::grpc::frame::{self, Messages, ReadError};
+use crate::grpc::guard::{Guarded, guard};
+use crate::grpc::message::RawMessage;
+use crate::grpc::method::Method;
+use crate::grpc::reply::Reply;
+use crate::grpc::status::Status;
+use crate::keyspace::{KeyspaceError, Served};
+use crate::store::Store;
+
+/// Election timeouts without a leader after which a stream with `hasleader` ends. It survives an election.
+const LEADERLESS_TIMEOUTS_MAX: u32 = 3;
+
+/// One call of the etcd API.
+pub(crate) struct Call<'a, E: Env, S: Store> {
+    pub(crate) edge: &'a Edge<E, S>,
+    /// The bytes in flight of its connection.
+    pub(crate) budget: &'a Budget,
+    pub(crate) method: EtcdMethod,
+    /// The client's deadline, if set.
+    pub(crate) deadline: Option<Instant>,
+    /// Whether the client sent `hasleader`.
+    pub(crate) requires_leader: bool,
+    pub(crate) caller: Caller,
+}
+
+/// The encoded answer of a unary call.
+pub(super) struct Response {
+    /// The message with its prefix.
+    pub(super) frame: Bytes,
+    /// The memory of the frame, if it is reserved already.
+    pub(super) reserved: Option<Reservation>,
+}
+
+impl Response {
+    pub(super) fn of(message: &impl Message) -> Result<Self, Status> {
+        Ok(Self { frame: encode(message)?, reserved: None })
+    }
+}
+
+/// Encodes a message with its prefix. Only protobuf's own limit applies.
+pub(super) fn encode(message: &impl Message) -> Result<Bytes, Status> {
+    frame::encode(message, i32::MAX as usize)
+}
+
+impl<E: Env, S: Store> Call<'_, E, S> {
+    pub(super) fn options(&self) -> &EtcdOptions {
+        &self.edge.inner.options.etcd
+    }
+
+    /// The deadline of a request to the keyspace that starts now.
+    pub(super) fn due(&self) -> Instant {
+        let due = self.edge.env().now() + self.options().request_timeout();
+        self.deadline.map_or(due, |deadline| deadline.min(due))
+    }
+
+    /// The deadline of work whose duration depends on the amount of data.
+    pub(super) fn due_late(&self) -> Instant {
+        self.deadline.unwrap_or_else(|| self.edge.env().now() + self.edge.limits().deadline_max)
+    }
+
+    pub(super) fn header<T>(&self, served: &Served<T>) -> Option<ResponseHeader> {
+        self.header_at(served.revision, served.term)
+    }
+
+    pub(super) fn header_at(&self, revision: Revision, term: Term) -> Option<ResponseHeader> {
+        let identity = self.edge.store().identity();
+        Some(ResponseHeader {
+            cluster_id: identity.cluster.0,
+            member_id: identity.node.0.into(),
+            revision: signed(revision.0),
+            raft_term: term.0,
+        })
+    }
+
+    pub(super) fn has_leader(&self) -> bool {
+        self.edge.keyspace().leader().leader.is_some()
+    }
+
+    pub(super) fn status_of(&self, error: &KeyspaceError) -> Status {
+        let is_late = self.deadline.is_some_and(|deadline| deadline <= self.edge.env().now());
+        match error {
+            KeyspaceError::Refused(refusal) => error::of_refusal(*refusal),
+            KeyspaceError::Failed(_) if is_late => error::deadline_exceeded(),
+            // The keyspace has never had a leader: it waits for a majority of upgraded nodes.
+            KeyspaceError::Failed(failure)
+                if failure.kind == FailureKind::NoLeader && self.edge.keyspace().leader().term.0 == 0 =>
+            {
+                error::no_leader()
+            }
+            KeyspaceError::Failed(failure) => error::of_failure(failure),
+        }
+    }
+
+    /// Like [`Self::status_of`], for the lease calls that report a missing leader as such.
+    pub(super) fn lease_status_of(&self, error: &KeyspaceError) -> Status {
+        match error {
+            KeyspaceError::Failed(failure) if failure.kind == FailureKind::NoLeader || !self.has_leader() => {
+                error::no_leader()
+            }
+            error => self.status_of(error),
+        }
+    }
+
+    /// Waits until the node's policy is fresh enough for the checks that follow.
+    pub(super) async fn wait_for_policy(&self, freshness: Freshness) -> Result<(), Status> {
+        if self.edge.access().is_off() {
+            return Ok(());
+        }
+        wait_for_policy(self.edge, freshness, self.due()).await.map_err(of_access)
+    }
+
+    /// Whether [`Self::unary`] confirms the policy for every request of this method.
+    fn is_always_confirmed(&self) -> bool {
+        Freshness::of(Method::Etcd(self.method)) == Freshness::Confirmed
+    }
+
+    /// Confirms the policy, and repeats the check of the headers.
+    async fn confirm(&self) -> Result<(), Status> {
+        self.wait_for_policy(Freshness::Confirmed).await?;
+        self.edge.access().admit(&self.caller, Method::Etcd(self.method)).map_err(of_access)
+    }
+
+    /// Checks the permissions for a query against a policy that is as fresh as its result.
+    pub(super) async fn authorize_query(
+        &self,
+        query: &Query,
+        consistency: Consistency,
+    ) -> Result<(), Status> {
+        let reads = |rights: Rights<'_>| rights.query(query);
+        self.wait_for_policy(self.edge.access().freshness_of_read(&self.caller, consistency, reads)).await?;
+        self.authorize(reads)
+    }
+
+    /// Checks a permission of the caller, if access control is on.
+    pub(super) fn authorize(
+        &self,
+        requirement: impl FnOnce(Rights<'_>) -> Result<(), Denied>,
+    ) -> Result<(), Status> {
+        self.edge.access().check(&self.caller, requirement).map_err(of_access)
+    }
+
+    /// Runs long work only while the caller has a permission.
+    pub(super) async fn while_permitted<T>(
+        &self,
+        requirement: impl Fn(Rights<'_>) -> Result<(), Denied>,
+        work: impl Future<Output = Result<T, Status>>,
+    ) -> Result<T, Status> {
+        let status_of = match self.method {
+            EtcdMethod::LeaseKeepAlive | EtcdMethod::Election(ElectionCall::Observe) => of_stream,
+            _ => of_access,
+        };
+        or(async { Err(status_of(self.edge.access().revoked(&self.caller, requirement).await)) }, work).await
+    }
+
+    /// Runs a command that has passed its `check`, if the caller has the permissions.
+    pub(super) async fn change(&self, command: Command) -> Result<Served<Answer>, Status> {
+        if !self.is_always_confirmed() {
+            self.confirm().await?;
+        }
+        let writable = auth_leases::authorize(self, &command)?;
+        let _memory = auth_leases::reserve(self, writable.as_ref())?;
+        let outcome = self.edge.keyspace().change_within(command, writable, self.due()).await;
+        outcome.map_err(|error| self.status_of(&error))
+    }
+
+    /// Runs a query that has passed its `check`.
+    pub(super) async fn read(
+        &self,
+        query: Query,
+        consistency: Consistency,
+    ) -> Result<Served<Answer>, Status> {
+        if consistency == Consistency::Linearizable && !self.is_always_confirmed() {
+            self.confirm().await?;
+        }
+        let outcome = self.edge.keyspace().read(query, consistency, self.due()).await;
+        outcome.map_err(|error| self.status_of(&error))
+    }
+
+    /// Waits until a long-lived call has to end: the core shuts down, or a required leader is lost.
+    pub(super) async fn interrupted(&self) -> Status {
+        let stopped = async {
+            self.edge.inner.drain.begun().await;
+            error::stopped()
+        };
+        if !self.requires_leader {
+            return stopped.await;
+        }
+        let leaderless = async {
+            let mut timeouts = 0;
+            while timeouts < LEADERLESS_TIMEOUTS_MAX {
+                self.edge.env().sleep(self.options().election_timeout).await;
+                timeouts = if self.has_leader() { 0 } else { timeouts + 1 };
+            }
+            error::no_leader()
+        };
+        or(stopped, leaderless).await
+    }
+
+    /// Serves a unary call. `handler` enforces its own deadline, and is dropped if the client cancels.
+    pub(super) async fn unary<F: Future<Output = Result<Response, Status>>>(
+        &self,
+        mut messages: Messages,
+        mut reply: Reply,
+        handler: impl FnOnce(RawMessage) -> F,
+    ) {
+        let edge = self.edge;
+        let due = Some(edge.deadline(self.deadline));
+        let message =
+            match guard(edge.env(), due, |context| reply.poll_gone(context), messages.single()).await {
+                Guarded::Done(Ok(message)) => message,
+                Guarded::Done(Err(ReadError::Status(status))) => return reply.fail(edge, &status),
+                Guarded::TimedOut => return reply.fail(edge, &error::deadline_exceeded()),
+                Guarded::Done(Err(ReadError::Gone)) | Guarded::Gone => return,
+            };
+        let answering = pin!(async {
+            if self.is_always_confirmed() {
+                self.confirm().await?;
+            }
+            handler(message).await
+        });
+        match guard(edge.env(), None, |context| reply.poll_gone(context), answering).await {
+            Guarded::Done(Ok(Response { frame, reserved })) => {
+                if let Some(blocked) = reply.finish(&frame) {
+                    let _reserved = reserved.unwrap_or_else(|| self.budget.force_reserve(frame.len()));
+                    Box::pin(blocked.send(edge, self.due_late(), frame)).await;
+                }
+            }
+            Guarded::Done(Err(status)) => reply.fail(edge, &status),
+            Guarded::TimedOut | Guarded::Gone => {}
+        }
+    }
+}

@@ -1,0 +1,57 @@
+//! Converts the results of the keyspace to messages of the etcd API. Keys and values are not copied.
+
+use distribkv_base::ids::Revision;
+use distribkv_client::wire::etcdserverpb::response_op::Response;
+use distribkv_client::wire::{etcdserverpb as pb, mvccpb};
+use distribkv_state::mvcc::{KeyValue, OpResult};
+
+/// The etcd API has signed numbers.
+pub(crate) fn signed(number: u64) -> i64 {
+    i64::try_from(number).unwrap_or(i64::MAX)
+}
+
+pub(crate) fn key_value(kv: KeyValue) -> mvccpb::KeyValue {
+    mvccpb::KeyValue {
+        key: kv.key,
+        create_revision: signed(kv.create_revision.0),
+        mod_revision: signed(kv.mod_revision.0),
+        version: signed(kv.version),
+        value: kv.value,
+        lease: kv.lease.0,
+    }
+}
+
+/// Converts a result. `outer` is the header of the call, or `None` inside a Txn. There a header has only the
+/// revision, and that of a nested Txn is empty.
+pub(super) fn response(result: OpResult, outer: Option<pb::ResponseHeader>) -> Response {
+    let header = |revision: Revision| {
+        outer.or(Some(pb::ResponseHeader { revision: signed(revision.0), ..Default::default() }))
+    };
+    match result {
+        OpResult::Range(ranged) => Response::ResponseRange(pb::RangeResponse {
+            header: header(ranged.revision),
+            kvs: ranged.kvs.into_iter().map(key_value).collect(),
+            more: ranged.has_more,
+            count: signed(ranged.count),
+        }),
+        OpResult::Put { revision, previous } => Response::ResponsePut(pb::PutResponse {
+            header: header(revision),
+            prev_kv: previous.map(key_value),
+        }),
+        OpResult::DeleteRange { revision, deleted, previous } => {
+            Response::ResponseDeleteRange(pb::DeleteRangeResponse {
+                header: header(revision),
+                deleted: signed(deleted),
+                prev_kvs: previous.into_iter().map(key_value).collect(),
+            })
+        }
+        OpResult::Txn(txn) => {
+            let inner = |result| pb::ResponseOp { response: Some(response(result, None)) };
+            Response::ResponseTxn(pb::TxnResponse {
+                header: header(Revision(0)),
+                succeeded: txn.succeeded,
+                responses: txn.results.into_iter().map(inner).collect(),
+            })
+        }
+    }
+}

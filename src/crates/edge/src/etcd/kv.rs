@@ -1,0 +1,69 @@
+//! Range, Put, DeleteRange and Txn. A short call starts no timer: the keyspace enforces the deadline.
+
+use bytes::Bytes;
+use distribkv_client::wire::etcdserverpb::{ResponseHeader, response_op};
+use distribkv_env::Env;
+use distribkv_env::stages::Stage;
+use distribkv_state::mvcc::{Answer, Refusal};
+
+use super::call::{Call, Response, encode};
+use super::method::KvCall;
+use super::request::{self, KvRequest};
+use super::{convert, error, large_reads};
+use crate::grpc::message::RawMessage;
+use crate::grpc::status::Status;
+use crate::keyspace::KeyspaceError;
+use crate::store::Store;
+
+/// Larger answers are encoded on another thread, because they would block the executor for milliseconds.
+const INLINE_ENCODE_BYTES_MAX: usize = 2 << 20;
+
+pub(super) async fn answer<E: Env, S: Store>(
+    call: &Call<'_, E, S>,
+    method: KvCall,
+    message: RawMessage,
+) -> Result<Response, Status> {
+    let (env, stages) = (call.edge.env(), call.edge.store().stages());
+    let (request, _reserved) =
+        stages.sample(Stage::Decode, || env.now(), || request::decode(method, message, call.options()))?;
+    let (served, reserved) = match request {
+        KvRequest::Change(command) => {
+            let served = call.change(command).await?;
+            let reserved = large_reads::reserve_for_change(call, served.value.weight())?;
+            (served, reserved)
+        }
+        KvRequest::Read(query, consistency) => {
+            call.authorize_query(&query, consistency).await?;
+            match call.edge.keyspace().read(query.clone(), consistency, call.due()).await {
+                Ok(served) => (served, None),
+                Err(KeyspaceError::Refused(Refusal::AnswerTooLarge { bytes })) => {
+                    let (served, reserved) =
+                        Box::pin(large_reads::repeat(call, query, consistency, bytes)).await?;
+                    (served, Some(reserved))
+                }
+                Err(error) => return Err(call.status_of(&error)),
+            }
+        }
+    };
+    let (header, weight) = (call.header(&served), served.value.weight());
+    let encoding = move || encode_answer(served.value, header);
+    let (frame, mut reserved) = match reserved {
+        Some(reserved) if weight > INLINE_ENCODE_BYTES_MAX => {
+            let (frame, reserved) = Box::pin(large_reads::offload(call, reserved, encoding)).await?;
+            (frame, Some(reserved))
+        }
+        reserved => (stages.sample(Stage::Encode, || env.now(), encoding)?, reserved),
+    };
+    reserved.iter_mut().for_each(|reserved| reserved.shrink_to(frame.len()));
+    Ok(Response { frame, reserved })
+}
+
+fn encode_answer(answer: Answer, header: Option<ResponseHeader>) -> Result<Bytes, Status> {
+    let Answer::Op(result) = answer else { return Err(error::mismatch()) };
+    match convert::response(result, header) {
+        response_op::Response::ResponseRange(message) => encode(&message),
+        response_op::Response::ResponsePut(message) => encode(&message),
+        response_op::Response::ResponseDeleteRange(message) => encode(&message),
+        response_op::Response::ResponseTxn(message) => encode(&message),
+    }
+}

@@ -1,0 +1,143 @@
+//! Answers that need a reservation of memory.
+//!
+//! The size of an answer is unknown before the read. So the first attempt has a small limit. If the answer
+//! exceeds it, memory is reserved and the read is repeated with a higher limit.
+//!
+//! The memory comes from the spare half of the connection's bytes in flight, or else from a
+//! [pool](crate::pool) that the node has only for this purpose. So large answers never take the room of
+//! requests, and a client that does not read its answers cannot block those of other clients.
+//!
+//! Invariants:
+//! - A read holds no memory for its answer while it waits for more, so reads cannot deadlock.
+//! - The reservation covers the answer and its encoding. If a call is cancelled, the replica drops the
+//!   partial answer at the next tick.
+
+use bytes::Bytes;
+use distribkv_env::Env;
+use distribkv_env::signal::answer;
+use distribkv_shard::route::call::{Consistency, Failure, FailureKind};
+use distribkv_state::mvcc::{Answer, Query, Refusal};
+use futures_lite::future::or;
+
+use super::call::Call;
+use super::error;
+use super::request::SHORT_ANSWER_BYTES;
+use crate::budget::Reservation;
+use crate::grpc::status::Status;
+use crate::keyspace::{KeyspaceError, Served};
+use crate::memory::MEMORY_PER_WEIGHT;
+use crate::pool::Allocation;
+use crate::store::Store;
+
+/// The factor between the limits of two attempts. It bounds the work of the failed ones.
+const GROWTH: usize = 4;
+/// The factor if memory is short.
+const GROWTH_MIN: usize = 2;
+
+/// Repeats a Range or a Txn whose first attempt was refused with this estimate of its size.
+pub(super) async fn repeat<E: Env, S: Store>(
+    call: &Call<'_, E, S>,
+    mut query: Query,
+    consistency: Consistency,
+    mut estimate: u64,
+) -> Result<(Served<Answer>, Reservation), Status> {
+    let limit_max = call.options().answer_bytes_max;
+    let mut limit = SHORT_ANSWER_BYTES;
+    let due = call.due_late();
+    while limit < limit_max {
+        let expected = usize::try_from(estimate.saturating_add(estimate / 4)).unwrap_or(usize::MAX);
+        let [wanted, least] = [GROWTH, GROWTH_MIN].map(|growth| expected.max(limit * growth).min(limit_max));
+        // The highest limit needs an empty pool, which a busy node may never have. A lower one may be enough.
+        let lower =
+            Some(expected.max(limit + limit / 2)).filter(|lower| least == limit_max && *lower < least);
+        let if_free = |limit: usize| Some((limit, try_reserve(call, limit * MEMORY_PER_WEIGHT)?));
+        let mut reserved;
+        (limit, reserved) = match if_free(wanted).or_else(|| if_free(lower?)) {
+            Some(free) => free,
+            None => (least, reserve(call, least * MEMORY_PER_WEIGHT).await?),
+        };
+        if let Query::Range { bytes_max, .. } | Query::Txn { bytes_max, .. } = &mut query {
+            *bytes_max = limit;
+        }
+        match call.edge.keyspace().read(query.clone(), consistency, due).await {
+            Ok(served) => {
+                reserved.shrink_to(served.value.weight() * MEMORY_PER_WEIGHT);
+                return Ok((served, reserved));
+            }
+            Err(KeyspaceError::Refused(Refusal::AnswerTooLarge { bytes })) => estimate = bytes,
+            Err(error) => return Err(call.status_of(&error)),
+        }
+    }
+    call.edge.log_refusal(format!("the answer to a read exceeds this node's limit of {limit_max} bytes"));
+    Err(error::of_refusal(Refusal::AnswerTooLarge { bytes: estimate }))
+}
+
+/// Reserves memory for the answer to a change, if it is large. The change has happened, so the answer is
+/// dropped only if the client leaves far too many unread.
+pub(super) fn reserve_for_change<E: Env, S: Store>(
+    call: &Call<'_, E, S>,
+    weight: usize,
+) -> Result<Option<Reservation>, Status> {
+    if weight <= SHORT_ANSWER_BYTES {
+        return Ok(None);
+    }
+    let bytes = weight * MEMORY_PER_WEIGHT;
+    match try_reserve(call, bytes) {
+        None if call.budget.is_overdrawn() => {
+            call.edge.log_dropped_answer();
+            Err(error::of_failure(&Failure::of(FailureKind::OutcomeUnknown)))
+        }
+        reserved => Ok(reserved.or_else(|| Some(call.budget.force_reserve(bytes)))),
+    }
+}
+
+/// Reserves memory while a list of leases or of their keys is read. Such a read has no limit of its size, so
+/// this only bounds the number of concurrent ones.
+pub(super) async fn reserve_for_list<E: Env, S: Store>(call: &Call<'_, E, S>) -> Result<Reservation, Status> {
+    reserve(call, call.options().answer_bytes_max / 2).await
+}
+
+/// Encodes an answer on another thread. That cannot be cancelled, so a task holds the memory.
+pub(super) async fn offload<E: Env, S: Store>(
+    call: &Call<'_, E, S>,
+    reserved: Reservation,
+    encoding: impl FnOnce() -> Result<Bytes, Status> + Send + 'static,
+) -> Result<(Bytes, Reservation), Status> {
+    let ((sender, receiver), env) = (answer(), call.edge.env().clone());
+    call.edge.env().spawn(async move { sender.send((env.offload(encoding).await, reserved)) });
+    let (frame, reserved) = receiver.await.ok_or_else(Status::shutting_down)?;
+    Ok((frame?, reserved))
+}
+
+/// Reserves memory for an answer if it is free now.
+pub(super) fn try_reserve<E: Env, S: Store>(call: &Call<'_, E, S>, bytes: usize) -> Option<Reservation> {
+    call.budget.try_reserve_spare(bytes).or_else(|| {
+        let mut memory = allocation(call);
+        memory.try_grow(bytes).then(|| call.budget.of_pool(memory))
+    })
+}
+
+/// Waits for memory, at most as long as a stalled client can hold it.
+async fn reserve<E: Env, S: Store>(call: &Call<'_, E, S>, bytes: usize) -> Result<Reservation, Status> {
+    if let Some(reserved) = call.budget.try_reserve_spare(bytes) {
+        return Ok(reserved);
+    }
+    let (edge, mut memory) = (call.edge, allocation(call));
+    let late = async {
+        edge.env().sleep(call.due_late().since(edge.env().now()).min(edge.limits().stall_timeout)).await;
+        edge.log_refusal(
+            "no memory for a large answer: clients do not read their answers, or ask for too many",
+        );
+        Err(error::too_many_requests())
+    };
+    let allocated = async {
+        memory.grow(bytes).await;
+        Ok(())
+    };
+    or(allocated, late).await?;
+    Ok(call.budget.of_pool(memory))
+}
+
+fn allocation<E: Env, S: Store>(call: &Call<'_, E, S>) -> Allocation {
+    call.edge.allocation(&call.edge.inner.memory.answers, call.budget, &call.caller)
+}

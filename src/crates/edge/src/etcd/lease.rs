@@ -1,0 +1,108 @@
+//! The unary methods of `etcdserverpb.Lease`.
+
+use distribkv_client::wire::etcdserverpb as pb;
+use distribkv_env::Env;
+use distribkv_shard::route::call::Consistency;
+use distribkv_state::auth::Action;
+use distribkv_state::mvcc::{Answer, Command, LeaseId, Query, Refusal};
+use prost::Message;
+
+use super::call::{Call, Response, encode};
+use super::convert::signed;
+use super::method::LeaseCall;
+use super::{auth_leases, error, large_reads};
+use crate::grpc::message::RawMessage;
+use crate::grpc::status::{Code, Status};
+use crate::keyspace::KeyspaceError;
+use crate::store::Store;
+
+/// The longest TTL in seconds.
+const TTL_MAX: i64 = 9_000_000_000;
+/// Longer lists of leases or keys are encoded on another thread.
+const INLINE_ENCODE_BYTES_MAX: usize = 256 << 10;
+
+pub(super) async fn answer<E: Env, S: Store>(
+    call: &Call<'_, E, S>,
+    method: LeaseCall,
+    message: RawMessage,
+) -> Result<Response, Status> {
+    match method {
+        LeaseCall::Grant => Response::of(&grant(call, message.decode()?.0).await?),
+        LeaseCall::Revoke => {
+            let (pb::LeaseRevokeRequest { id }, _) = message.decode()?;
+            let command = Command::Revoke { lease: LeaseId(id) };
+            command.check().map_err(error::of_refusal)?;
+            Response::of(&pb::LeaseRevokeResponse { header: call.header(&call.change(command).await?) })
+        }
+        LeaseCall::TimeToLive => list_response(call, time_to_live(call, message.decode()?.0).await?).await,
+        LeaseCall::Leases => {
+            let (pb::LeaseLeasesRequest {}, _) = message.decode()?;
+            let memory = large_reads::reserve_for_list(call).await?;
+            let query =
+                auth_leases::permitted(call, Action::Read)?.map_or(Query::Leases, Query::LeasesWithin);
+            let served = call.read(query, Consistency::Linearizable).await?;
+            drop(memory);
+            let Answer::Leases(leases) = &served.value else { return Err(error::mismatch()) };
+            let leases = leases.iter().map(|lease| pb::LeaseStatus { id: lease.0 }).collect();
+            list_response(call, pb::LeaseLeasesResponse { header: call.header(&served), leases }).await
+        }
+    }
+}
+
+/// Encodes a list that may be long, or refuses the call if too many answers are unread.
+async fn list_response<E: Env, S: Store>(
+    call: &Call<'_, E, S>,
+    list: impl Message + 'static,
+) -> Result<Response, Status> {
+    let bytes = list.encoded_len();
+    let reserved = large_reads::try_reserve(call, bytes).ok_or_else(error::too_many_requests)?;
+    let frame = match bytes <= INLINE_ENCODE_BYTES_MAX {
+        true => encode(&list)?,
+        false => call.edge.env().offload(move || encode(&list)).await?,
+    };
+    Ok(Response { frame, reserved: Some(reserved) })
+}
+
+pub(super) async fn grant<E: Env, S: Store>(
+    call: &Call<'_, E, S>,
+    request: pb::LeaseGrantRequest,
+) -> Result<pb::LeaseGrantResponse, Status> {
+    if request.ttl > TTL_MAX {
+        return Err(error::etcd(Code::OutOfRange, "too large lease TTL"));
+    }
+    let ttl = u64::try_from(request.ttl).unwrap_or(0).max(call.options().ttl_min());
+    let id = match request.id {
+        0 => signed(call.edge.env().random() >> 1).max(1),
+        id => id,
+    };
+    let served = call.change(Command::Grant { lease: LeaseId(id), ttl }).await?;
+    Ok(pb::LeaseGrantResponse { header: call.header(&served), id, ttl: signed(ttl), error: String::new() })
+}
+
+async fn time_to_live<E: Env, S: Store>(
+    call: &Call<'_, E, S>,
+    request: pb::LeaseTimeToLiveRequest,
+) -> Result<pb::LeaseTimeToLiveResponse, Status> {
+    let (keyspace, lease, due) = (call.edge.keyspace(), LeaseId(request.id), call.due());
+    let served = keyspace.time_to_live(lease, due).await.map_err(|error| call.lease_status_of(&error))?;
+    let header = call.header(&served);
+    let missing = pb::LeaseTimeToLiveResponse { header, id: lease.0, ttl: -1, ..Default::default() };
+    let Some(time) = served.value else { return Ok(missing) };
+    let mut keys = Vec::new();
+    if request.keys {
+        // A caller without the permission must not cause a list. Later keys are checked in the list.
+        auth_leases::check(call, Action::Read, &[lease]).await?;
+        let _memory = large_reads::reserve_for_list(call).await?;
+        let listed = keyspace.read(Query::LeaseKeys(lease), Consistency::Linearizable, call.due()).await;
+        keys = match listed.map(|served| served.value) {
+            Ok(Answer::LeaseKeys(keys)) => keys,
+            Ok(_) => return Err(error::mismatch()),
+            // The lease ended between the two requests.
+            Err(KeyspaceError::Refused(Refusal::LeaseNotFound)) => return Ok(missing),
+            Err(error) => return Err(call.lease_status_of(&error)),
+        };
+    }
+    auth_leases::check_listed(call, &keys).await?;
+    let (ttl, granted_ttl) = (signed(time.remaining), signed(time.granted));
+    Ok(pb::LeaseTimeToLiveResponse { ttl, granted_ttl, keys, ..missing })
+}

@@ -1,0 +1,80 @@
+//! The etcd v3 API, served from the ordered keyspace. `proto/etcd/README.md` describes it for users.
+//!
+//! | module | content |
+//! |---|---|
+//! | `method`, `options` | the methods; the settings, and the limits that follow from them |
+//! | `call` | deadlines, headers, the life of a unary call |
+//! | `request`, `convert`, `error` | messages to commands and queries; results to messages; statuses |
+//! | `kv`, `large_reads` | Range, Put, DeleteRange, Txn; the memory of large answers |
+//! | `lease`, `keep_alive` | leases |
+//! | `watch` | watches |
+//! | `lock`, `election`, `lock_queue`, `lock_waiter` | locks; elections; their keys; a call that waits |
+//! | `auth`, `auth_error`, `auth_leases` | users and roles; errors of access control; access to leases |
+//! | `cluster`, `maintenance` | members; status, alarms, hashes, compaction, leadership |
+
+use distribkv_env::Env;
+
+use crate::grpc::frame::Messages;
+use crate::grpc::reply::Reply;
+use crate::grpc::status::Status;
+use crate::store::Store;
+
+pub(super) mod method;
+pub(super) mod options;
+pub(super) mod error;
+pub(super) mod convert;
+pub(super) mod request;
+pub(super) mod call;
+mod large_reads;
+mod kv;
+mod lease;
+mod keep_alive;
+mod watch;
+mod lock_queue;
+pub(super) mod lock_waiter;
+mod lock;
+mod election;
+mod cluster;
+mod maintenance;
+mod auth;
+pub(super) mod auth_error;
+mod auth_leases;
+
+use call::Call;
+use method::EtcdMethod;
+
+/// Serves a call. All methods but those that name keys are boxed, so that this future stays small.
+pub(super) async fn serve<E: Env, S: Store>(
+    call: Call<'_, E, S>,
+    method: EtcdMethod,
+    messages: Messages,
+    reply: Reply,
+) {
+    let call = &call;
+    match method {
+        EtcdMethod::Kv(kv) => call.unary(messages, reply, |message| kv::answer(call, kv, message)).await,
+        EtcdMethod::Compact => {
+            Box::pin(call.unary(messages, reply, |message| maintenance::compact(call, message))).await;
+        }
+        EtcdMethod::Watch => Box::pin(watch::serve(call, messages, reply)).await,
+        EtcdMethod::Lock(method) => Box::pin(lock::serve(call, method, messages, reply)).await,
+        EtcdMethod::Election(method) => Box::pin(election::serve(call, method, messages, reply)).await,
+        EtcdMethod::Lease(method) => {
+            Box::pin(call.unary(messages, reply, |message| lease::answer(call, method, message))).await;
+        }
+        EtcdMethod::LeaseKeepAlive => Box::pin(keep_alive::serve(call, messages, reply)).await,
+        EtcdMethod::MemberList => {
+            Box::pin(call.unary(messages, reply, |message| cluster::member_list(call, message))).await;
+        }
+        EtcdMethod::Auth(method) => {
+            Box::pin(call.unary(messages, reply, |message| auth::answer(call, method, message))).await;
+        }
+        EtcdMethod::Maintenance(method) => {
+            Box::pin(call.unary(messages, reply, |message| maintenance::answer(call, method, message))).await;
+        }
+        EtcdMethod::Unserved(method) => {
+            let refuse = |_| std::future::ready(Err(Status::unimplemented(method.advice())));
+            Box::pin(call.unary(messages, reply, refuse)).await;
+        }
+    }
+}

@@ -1,0 +1,70 @@
+//! The settings of the etcd API.
+
+use std::time::Duration;
+
+use crate::watch::WatchLimits;
+
+/// The etcd release whose behaviour is served. kube-apiserver sends progress requests only from this one on.
+pub const ETCD_VERSION: &str = "3.5.13";
+
+/// The bytes that etcd adds to a request before it compares the size with its limit.
+const ENVELOPE_BYTES: usize = 18;
+/// A message that exceeds the limit of requests by more than this is refused before it is received.
+const MESSAGE_MARGIN_BYTES: usize = 512 << 10;
+
+/// The settings of the etcd API on one node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct EtcdOptions {
+    /// The limit of a request that changes keys, in bytes. 1.5 MiB.
+    pub request_bytes_max: usize,
+    /// The limit of one answer to a read, in bytes. All large answers together may take four times as much
+    /// memory. 1 GiB, or a sixteenth of the node's memory if that is less.
+    pub answer_bytes_max: usize,
+    /// The election timeout of the cluster. 1 s.
+    pub election_timeout: Duration,
+    /// The limits of watches.
+    pub watches: WatchLimits,
+}
+
+impl EtcdOptions {
+    /// The default settings.
+    pub const DEFAULT: Self = Self {
+        request_bytes_max: 1536 << 10,
+        answer_bytes_max: 1 << 30,
+        election_timeout: Duration::from_secs(1),
+        watches: WatchLimits::DEFAULT,
+    };
+
+    /// The limit of any received message, in bytes.
+    pub(crate) fn message_bytes_max(&self) -> usize {
+        self.request_bytes_max + MESSAGE_MARGIN_BYTES
+    }
+
+    /// Whether a message of this size may change keys.
+    pub(super) fn admits_change(&self, message_bytes: usize) -> bool {
+        message_bytes + ENVELOPE_BYTES <= self.request_bytes_max
+    }
+
+    /// The time that a request waits for the cluster. It outlasts an election.
+    pub(super) fn request_timeout(&self) -> Duration {
+        Duration::from_secs(5) + 2 * self.election_timeout
+    }
+
+    /// The shortest TTL of a lease in seconds: 1.5 election timeouts, rounded up.
+    pub(super) fn ttl_min(&self) -> u64 {
+        (self.election_timeout.as_millis() as u64 * 3).div_ceil(2000)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_defaults_are_those_of_etcd() {
+        let options = EtcdOptions::DEFAULT;
+        assert!(options.admits_change(1_572_846) && !options.admits_change(1_572_847));
+        assert_eq!(options.message_bytes_max(), 2_097_152);
+        assert_eq!((options.request_timeout().as_secs(), options.ttl_min()), (7, 2));
+    }
+}

@@ -1,0 +1,189 @@
+//! The answer to one stream: headers, messages and trailers in this order, or only a failure.
+//!
+//! ```text
+//!            ┌── fail ──► HEADERS with the status, end of stream           (trailers-only)
+//! Reply ─────┼── finish ► HEADERS · DATA · HEADERS with status 0           (one message)
+//!            └── start ─► HEADERS ─► Answers ── send ──► DATA …
+//!                                            └─ finish ► HEADERS with the status
+//! ```
+//!
+//! Invariants:
+//! - An answer larger than the client's flow control windows is sent as they open.
+//! - An answer waits for its client until the call's deadline, but not longer than `stall_timeout` without
+//!   progress. A client cannot keep its memory in use. Watches have a memory limit instead.
+//! - Nothing is sent after the trailers. A client that has gone is not an error.
+
+use std::future::poll_fn;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+use distribkv_env::{Env, Instant};
+
+use super::guard::{Guarded, guard};
+use super::metadata as grpc_metadata;
+use super::status::Status;
+use crate::Edge;
+use crate::counters::CallTimer;
+use crate::http2::{Gone, Sender};
+use crate::store::Store;
+
+/// Why an answer was not sent completely.
+#[derive(Debug)]
+pub(crate) enum SendError {
+    /// The client cancelled the call, or the connection is lost.
+    Gone,
+    /// The client did not accept the answer in time. It gets this status.
+    TimedOut(Status),
+}
+
+impl From<Gone> for SendError {
+    fn from(_: Gone) -> Self {
+        Self::Gone
+    }
+}
+
+/// A stream that is not answered yet.
+pub(crate) struct Reply {
+    stream: Sender,
+    timer: CallTimer,
+}
+
+impl Reply {
+    pub(crate) fn new(stream: Sender, timer: CallTimer) -> Self {
+        Self { stream, timer }
+    }
+
+    /// Ready when the client has cancelled the call.
+    pub(crate) fn poll_gone(&mut self, context: &mut Context<'_>) -> Poll<Gone> {
+        self.stream.poll_gone(context)
+    }
+
+    /// Exempts the call from the connection's limit of concurrent streams.
+    pub(crate) fn mark_long_lived(&mut self) {
+        self.stream.mark_long_lived();
+    }
+
+    /// Answers a request that is not gRPC with an HTTP status.
+    pub(crate) fn http(self, status: u16) {
+        self.stream.http(status);
+    }
+
+    /// Whether the client has cancelled the call.
+    pub(crate) fn is_gone(&self) -> bool {
+        self.stream.is_gone()
+    }
+
+    /// Fails the call with a single HEADERS frame. Logs the failure if a limit of this node is its cause.
+    pub(crate) fn fail<E: Env, S: Store>(mut self, edge: &Edge<E, S>, status: &Status) {
+        self.timer.end(Some(status));
+        edge.log_if_overloaded(status);
+        self.stream.fail(&grpc_metadata::status_fields(status));
+    }
+
+    /// Sends a successful answer of one message. If the message exceeds the client's windows, only the
+    /// headers are sent, and the rest is returned.
+    #[must_use]
+    pub(crate) fn finish(mut self, frame: &Bytes) -> Option<BlockedReply> {
+        match self.stream.answer(frame) {
+            Ok(false) => Some(BlockedReply { stream: self.stream, timer: self.timer }),
+            Ok(true) => {
+                self.timer.succeed();
+                None
+            }
+            Err(Gone) => None,
+        }
+    }
+
+    /// Starts an answer with any number of messages. The client has to accept them by the deadline, if
+    /// there is one.
+    pub(crate) fn start<E: Env, S: Store>(
+        mut self,
+        edge: &Edge<E, S>,
+        deadline: Option<Instant>,
+    ) -> Result<Answers<E>, Gone> {
+        self.stream.head()?;
+        Ok(Answers::new(self.stream, self.timer, edge, deadline))
+    }
+}
+
+/// A started answer whose single message exceeds the client's windows.
+pub(crate) struct BlockedReply {
+    stream: Sender,
+    timer: CallTimer,
+}
+
+impl BlockedReply {
+    /// Sends the message as the client's windows open, and then the trailers.
+    pub(crate) async fn send<E: Env, S: Store>(self, edge: &Edge<E, S>, deadline: Instant, frame: Bytes) {
+        let mut answers = Answers::new(self.stream, self.timer, edge, Some(deadline));
+        if answers.send(frame).await.is_ok() {
+            answers.finish(Ok(()));
+        }
+    }
+}
+
+/// A stream whose headers are sent.
+pub(crate) struct Answers<E: Env> {
+    stream: Sender,
+    timer: CallTimer,
+    env: E,
+    deadline: Option<Instant>,
+    stall_timeout: Duration,
+}
+
+impl<E: Env> Answers<E> {
+    /// The headers have to be sent already.
+    fn new<S: Store>(stream: Sender, timer: CallTimer, edge: &Edge<E, S>, deadline: Option<Instant>) -> Self {
+        Self { stream, timer, env: edge.env().clone(), deadline, stall_timeout: edge.limits().stall_timeout }
+    }
+
+    /// Lets the client stall for any time. The caller has to limit the memory of its unsent messages.
+    pub(crate) fn disable_stall_timeout(&mut self) {
+        self.stall_timeout = Duration::from_secs(u32::MAX.into());
+    }
+
+    /// Sends messages, which include their prefixes, as the client's windows open.
+    pub(crate) async fn send(&mut self, mut frames: Bytes) -> Result<(), SendError> {
+        while !frames.is_empty() {
+            let capacity = self.wait_for_capacity(frames.len()).await?;
+            self.stream.data(&frames.split_to(capacity.min(frames.len())))?;
+        }
+        Ok(())
+    }
+
+    /// Waits until some bytes can be sent. The stall timeout restarts while this stream is queued behind
+    /// others that make progress.
+    async fn wait_for_capacity(&mut self, requested: usize) -> Result<usize, SendError> {
+        loop {
+            let before = self.stream.connection_progress();
+            let stalled = self.env.now() + self.stall_timeout;
+            let due = self.deadline.map_or(stalled, |deadline| deadline.min(stalled));
+            let capacity = poll_fn(|context| self.stream.poll_capacity(requested, context));
+            match guard(&self.env, Some(due), |_| Poll::Pending, capacity).await {
+                Guarded::Done(Ok(capacity)) => return Ok(capacity),
+                Guarded::Done(Err(Gone)) | Guarded::Gone => return Err(SendError::Gone),
+                Guarded::TimedOut if due < stalled => {
+                    return Err(SendError::TimedOut(Status::deadline_exceeded()));
+                }
+                Guarded::TimedOut
+                    if self.stream.is_queued() && self.stream.connection_progress() > before => {}
+                Guarded::TimedOut => return Err(SendError::TimedOut(Status::stalled(self.stall_timeout))),
+            }
+        }
+    }
+
+    /// Ready when the client has cancelled the call.
+    pub(crate) fn poll_gone(&mut self, context: &mut Context<'_>) -> Poll<Gone> {
+        self.stream.poll_gone(context)
+    }
+
+    /// Sends the trailers.
+    pub(crate) fn finish(mut self, outcome: Result<(), Status>) {
+        self.timer.end(outcome.as_ref().err());
+        match outcome {
+            Ok(()) => self.stream.trailers(None),
+            Err(status) => self.stream.trailers(Some(&grpc_metadata::status_fields(&status))),
+        }
+    }
+}

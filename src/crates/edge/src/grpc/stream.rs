@@ -1,0 +1,344 @@
+//! The start and the task of a stream: checks its headers, reads its request and sends the answer. The task
+//! ends when the client cancels the call. The connection's task serves most calls to a shard itself (see
+//! `calls`).
+//!
+//! The tasks of unary calls are small, because a task is moved several times before it runs. The state of
+//! rarer and larger kinds of streams is boxed.
+//!
+//! Invariants:
+//! - Every stream ends with a gRPC status, an HTTP error or a reset, whatever the client sends.
+//! - A unary call has a deadline, either the client's or the default. A streaming call has only the
+//!   client's deadline and the stall timeout of its answer.
+
+use std::future::poll_fn;
+use std::pin::pin;
+use std::rc::Rc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::Bytes;
+use distribkv_env::{Env, Instant};
+use futures_lite::future::or;
+
+use super::frame::{Deframer, Encoding, Messages, ReadError};
+use super::guard::{Guarded, guard};
+use super::long_calls;
+use super::metadata::{self as grpc_metadata, HeaderError};
+use super::method::{Method, Services, Unary};
+use super::reply::{BlockedReply, Reply};
+use super::status::Status;
+use crate::access::{self, AccessError, Caller};
+use crate::budget::{Budget, Reservation};
+use crate::counters::Row;
+use crate::etcd::call::Call;
+use crate::etcd::method::{AuthCall, EtcdMethod};
+use crate::http2::{Body, RequestFields, Sender};
+use crate::native::{self as service, Retry};
+use crate::store::Store;
+use crate::{Edge, etcd};
+
+/// The time that a rejected stream waits for the end of its request.
+const REQUEST_END_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// A new stream.
+pub(crate) struct Incoming<'a> {
+    pub(crate) headers: &'a RequestFields,
+    pub(crate) caller: Caller,
+    pub(crate) body: Body,
+    pub(crate) sender: Sender,
+}
+
+/// A stream with valid headers.
+#[allow(clippy::large_enum_variant, reason = "the large variant is the usual one")]
+pub(crate) enum Opened {
+    Admitted(Accepted),
+    /// The check of its credentials has to wait for the access policy.
+    Waiting(Box<Unchecked>),
+}
+
+/// A stream whose credentials are not checked yet. Its request is not read.
+pub(crate) struct Unchecked {
+    method: Method,
+    body: Body,
+    encoding: Encoding,
+    reply: Reply,
+    deadline: Option<Instant>,
+    requires_leader: bool,
+    caller: Caller,
+}
+
+impl Unchecked {
+    fn admitted<E: Env, S: Store>(self, edge: &Edge<E, S>, budget: &Budget) -> Accepted {
+        let Self { method, body, encoding, reply, deadline, requires_leader, caller } = self;
+        let mut deframer = Deframer::new(budget.clone(), edge.limits().message_bytes_max, encoding);
+        if let Method::Etcd(_) = method {
+            budget.widen();
+            deframer.set_limit(edge.inner.options.etcd.message_bytes_max(), etcd::error::message_too_large);
+        }
+        Accepted { method, messages: Messages::new(body, deframer), reply, deadline, requires_leader, caller }
+    }
+}
+
+/// A stream whose caller may use its method.
+pub(crate) struct Accepted {
+    pub(crate) method: Method,
+    pub(crate) messages: Messages,
+    pub(crate) reply: Reply,
+    /// The client's deadline, if set.
+    pub(crate) deadline: Option<Instant>,
+    /// Whether the client sent `hasleader`.
+    requires_leader: bool,
+    pub(crate) caller: Caller,
+}
+
+/// The most entries of a [`MethodCache`].
+const CACHED_METHODS_MAX: usize = 8;
+
+/// The latest methods of a connection, with the positions of their counters. If a client calls a method
+/// again, its path is usually an index into the HPACK table, which decodes to the same `Rc`. Comparing
+/// pointers or texts is faster than parsing the path.
+#[derive(Default)]
+pub(crate) struct MethodCache(Vec<(Rc<str>, (Method, Row))>);
+
+impl MethodCache {
+    fn of(&mut self, path: Option<&Rc<str>>, services: Services) -> Option<(Method, Row)> {
+        let path = path?;
+        if let Some((_, found)) = self.0.iter().find(|(cached, _)| Rc::ptr_eq(cached, path) || cached == path)
+        {
+            return Some(*found);
+        }
+        let found = (Method::of_path(path, services)?, Row::of_path(path)?);
+        self.0.truncate(CACHED_METHODS_MAX - 1);
+        self.0.insert(0, (Rc::clone(path), found));
+        Some(found)
+    }
+}
+
+/// A stream that is rejected because of its headers.
+pub(crate) struct Rejection {
+    body: Body,
+    reply: Reply,
+    error: HeaderError,
+}
+
+impl Rejection {
+    /// Discards the request's body. Ready when the client has ended its request, because proxies turn an
+    /// earlier answer into CANCELLED.
+    pub(crate) fn poll_end(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        while let Some(Ok(_)) = ready!(self.body.poll_data(context)) {}
+        Poll::Ready(())
+    }
+
+    /// Waits for the end of the request for a short time. The client of a streaming call may wait for the
+    /// answer before it sends anything.
+    pub(crate) async fn wait_for_end(&mut self, env: &impl Env) {
+        or(poll_fn(|context| self.poll_end(context)), env.sleep(REQUEST_END_TIMEOUT)).await;
+    }
+
+    /// Sends the error.
+    pub(crate) fn answer<E: Env, S: Store>(self, edge: &Edge<E, S>) {
+        match self.error {
+            HeaderError::Http(status) => self.reply.http(status),
+            HeaderError::Grpc(status) => self.reply.fail(edge, &status),
+        }
+    }
+}
+
+/// Checks the headers of a new stream.
+pub(crate) fn accept<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    budget: &Budget,
+    methods: &mut MethodCache,
+    Incoming { headers, caller, body, sender }: Incoming<'_>,
+) -> Result<Opened, Rejection> {
+    let (found, counters) =
+        (methods.of(headers.path.as_ref(), edge.inner.options.services), &edge.inner.counters);
+    let timer = match found {
+        Some((_, row)) if headers.is_post == Some(true) && headers.is_grpc == Some(true) => {
+            counters.start(row)
+        }
+        _ => counters.reject(),
+    };
+    let reply = Reply::new(sender, timer);
+    match check(edge, found.map(|(method, _)| method), headers) {
+        Ok((method, deadline, encoding)) => {
+            let requires_leader = headers.requires_leader;
+            let stream = Unchecked { method, body, encoding, reply, deadline, requires_leader, caller };
+            Ok(match edge.access().admits_at_once(&stream.caller, method) {
+                true => Opened::Admitted(stream.admitted(edge, budget)),
+                false => Opened::Waiting(Box::new(stream)),
+            })
+        }
+        Err(error) => Err(Rejection { body, reply, error }),
+    }
+}
+
+/// Returns the method, the client's deadline and the compression of the messages.
+fn check<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    method: Option<Method>,
+    fields: &RequestFields,
+) -> Result<(Method, Option<Instant>, Encoding), HeaderError> {
+    let limits = edge.limits();
+    let (mut timeout, encoding) = grpc_metadata::check(fields, limits.header_list_bytes_max)?;
+    let Some(method) = method else {
+        return Err(HeaderError::Grpc(unknown_method(fields.path.as_deref().unwrap_or_default())));
+    };
+    if timeout.is_some_and(|timeout| timeout.is_zero()) {
+        return Err(HeaderError::Grpc(Status::deadline_exceeded()));
+    }
+    if let Method::Etcd(call) = method {
+        // A Go client logs in with the metadata of the watch that it resumes, and gives up if that fails.
+        let is_login = matches!(call, EtcdMethod::Auth(AuthCall::Authenticate));
+        if fields.requires_leader && !is_login && edge.keyspace().leader().leader.is_none() {
+            return Err(HeaderError::Grpc(etcd::error::no_leader()));
+        }
+        // Watches, keep-alives and locks may last for days. The client enforces such a deadline itself.
+        timeout = timeout.filter(|timeout| *timeout <= limits.deadline_max);
+    }
+    let deadline = timeout.map(|timeout| edge.env().now() + timeout.min(limits.deadline_max));
+    Ok((method, deadline, encoding))
+}
+
+fn unknown_method(path: &str) -> Status {
+    Status::unimplemented(match path.strip_prefix("/etcdserverpb.").and_then(|rest| rest.split_once('/')) {
+        Some((service, name)) => format!("unknown method {name} for service etcdserverpb.{service}"),
+        None => format!("unknown method {path}"),
+    })
+}
+
+fn denial(method: Method, error: AccessError) -> Status {
+    if let Method::Etcd(_) = method { etcd::auth_error::of_access(error) } else { error.into() }
+}
+
+/// Checks a stream that has to wait for the access policy. `None`: the stream has ended.
+async fn admit_late<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    budget: &Budget,
+    mut stream: Unchecked,
+) -> Option<Accepted> {
+    let admitting = access::admit_late(edge, &stream.caller, stream.method, edge.deadline(stream.deadline));
+    match guard(edge.env(), None, |context| stream.reply.poll_gone(context), admitting).await {
+        Guarded::Done(Ok(())) => return Some(stream.admitted(edge, budget)),
+        Guarded::Done(Err(error)) => {
+            let error = HeaderError::Grpc(denial(stream.method, error));
+            let mut rejection = Rejection { body: stream.body, reply: stream.reply, error };
+            rejection.wait_for_end(edge.env()).await;
+            rejection.answer(edge);
+        }
+        Guarded::TimedOut | Guarded::Gone => {}
+    }
+    None
+}
+
+/// Serves a stream with valid headers.
+pub(crate) async fn serve<E: Env, S: Store>(edge: &Edge<E, S>, budget: &Budget, opened: Opened) {
+    let accepted = match opened {
+        Opened::Admitted(accepted) => Some(accepted),
+        Opened::Waiting(stream) => Box::pin(admit_late(edge, budget, *stream)).await,
+    };
+    let Some(Accepted { method, mut messages, mut reply, deadline, requires_leader, caller }) = accepted
+    else {
+        return;
+    };
+    let _task = match edge.reserve_task(budget, &caller, method) {
+        Ok(reserved) => reserved,
+        Err(status) => return reply.fail(edge, &status),
+    };
+    if long_calls::is_long(method) {
+        reply.mark_long_lived();
+        // A Pipeline has its own limits, and pauses in normal use.
+        if method != Method::Pipeline {
+            messages.count_backlog();
+        }
+    }
+    match method {
+        Method::Unary(unary) => serve_unary(edge, budget, &caller, unary, messages, reply, deadline).await,
+        Method::Etcd(method) => {
+            let call = Call { edge, budget, method, deadline, requires_leader, caller };
+            Box::pin(etcd::serve(call, method, messages, reply)).await;
+        }
+        Method::Scan => {
+            Box::pin(service::scan::serve(edge, budget, &caller, messages, reply, deadline)).await
+        }
+        Method::Pipeline => {
+            Box::pin(service::pipeline::serve(edge, budget, &caller, messages, reply, deadline)).await
+        }
+        Method::HealthWatch => Box::pin(service::health::watch(edge, messages, reply, deadline)).await,
+        Method::Reflection => Box::pin(service::reflection::serve(edge, messages, reply, deadline)).await,
+        Method::Backup => {
+            Box::pin(service::maintenance::backup(edge, budget, &caller, messages, reply, deadline)).await
+        }
+    }
+}
+
+async fn serve_unary<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    budget: &Budget,
+    caller: &Caller,
+    method: Unary,
+    mut messages: Messages,
+    mut reply: Reply,
+    deadline: Option<Instant>,
+) {
+    let deadline = edge.deadline(deadline);
+    let reading = messages.single();
+    let message = match guard(edge.env(), Some(deadline), |context| reply.poll_gone(context), reading).await {
+        Guarded::Done(Ok(message)) => message,
+        Guarded::Done(Err(ReadError::Status(status))) => return reply.fail(edge, &status),
+        Guarded::TimedOut => return reply.fail(edge, &Status::deadline_exceeded()),
+        Guarded::Done(Err(ReadError::Gone)) | Guarded::Gone => return,
+    };
+    // The store enforces the deadline of its calls, so they need no timer here.
+    let limit = match method {
+        Unary::Shard(_) => None,
+        Unary::ClusterStatus | Unary::ClusterShards | Unary::ClusterGroups | Unary::Snapshot => {
+            Some(deadline)
+        }
+        Unary::HealthCheck | Unary::HealthList => Some(deadline),
+    };
+    let answering = pin!(service::answer_unary(edge, budget, caller, method, message, deadline));
+    match guard(edge.env(), limit, |context| reply.poll_gone(context), answering).await {
+        Guarded::Done(Ok(frame)) => {
+            if let Some(blocked) = reply.finish(&frame) {
+                let reserved = budget.force_reserve(frame.len());
+                Box::pin(finish(edge, reserved, blocked, frame, deadline)).await;
+            }
+        }
+        Guarded::Done(Err(status)) => reply.fail(edge, &status),
+        Guarded::TimedOut => reply.fail(edge, &Status::deadline_exceeded()),
+        Guarded::Gone => {}
+    }
+}
+
+/// Repeats a read whose answer exceeded the bytes in flight, as soon as there is room for it.
+pub(crate) async fn retry<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    budget: &Budget,
+    retry: Retry,
+    mut reply: Reply,
+) {
+    let deadline = retry.deadline;
+    let answering = pin!(retry.when_free(edge, budget));
+    match guard(edge.env(), None, |context| reply.poll_gone(context), answering).await {
+        Guarded::Done(Ok((frame, reserved))) => {
+            if let Some(blocked) = reply.finish(&frame) {
+                finish(edge, reserved, blocked, frame, deadline).await;
+            }
+        }
+        Guarded::Done(Err(status)) => reply.fail(edge, &status),
+        Guarded::TimedOut | Guarded::Gone => {}
+    }
+}
+
+/// Sends the rest of an answer as the client's windows open. It is dropped after the deadline or the stall
+/// timeout.
+pub(crate) async fn finish<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    _reserved: Reservation,
+    blocked: BlockedReply,
+    frame: Bytes,
+    deadline: Instant,
+) {
+    blocked.send(edge, deadline, frame).await;
+}

@@ -1,0 +1,324 @@
+//! The headers of requests. Few fields matter.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use distribkv_base::http2::hpack::decoder::HeaderFields;
+
+/// The parsed headers of a request.
+#[derive(Clone, Debug, Default)]
+pub struct RequestFields {
+    /// Whether `:method` is POST.
+    pub is_post: Option<bool>,
+    /// `:path`.
+    pub path: Option<Rc<str>>,
+    /// Whether `content-type` is that of gRPC.
+    pub is_grpc: Option<bool>,
+    /// `grpc-encoding`, if it is not `identity`.
+    pub encoding: Option<Rc<str>>,
+    /// `grpc-timeout`. An invalid value is kept as text.
+    pub timeout: Option<Result<Duration, Rc<str>>>,
+    /// `content-length`, in bytes.
+    pub content_length: Option<u64>,
+    /// Whether `hasleader` is true: an etcd client wants an error instead of waiting for a leader.
+    pub requires_leader: bool,
+    /// `token`, or else `authorization`, without the prefix `Bearer `.
+    pub token: Option<Rc<str>>,
+    /// The size of the header list, as defined by HTTP/2.
+    pub list_bytes: usize,
+    has_scheme: bool,
+    has_authority: bool,
+    /// A regular field was found. No pseudo-header may follow.
+    has_regular: bool,
+    /// The headers violate the protocol.
+    is_malformed: bool,
+}
+
+impl RequestFields {
+    /// Whether these are valid headers of a request.
+    pub(super) fn is_request(&self) -> bool {
+        !self.is_malformed && self.has_scheme && self.is_post.is_some() && self.path.is_some()
+    }
+
+    /// Whether these are valid trailers of a request.
+    pub(super) fn are_trailers(&self) -> bool {
+        let has_pseudo =
+            self.has_scheme || self.has_authority || self.is_post.is_some() || self.path.is_some();
+        !self.is_malformed && !has_pseudo
+    }
+}
+
+impl HeaderFields for RequestFields {
+    type Name = Name;
+    type Field = ParsedField;
+
+    fn name(text: &[u8]) -> Name {
+        match text {
+            b":method" => Name::Method,
+            b":path" => Name::Path,
+            b":scheme" => Name::Scheme,
+            b":authority" => Name::Authority,
+            b"content-type" => Name::ContentType,
+            b"content-length" => Name::ContentLength,
+            b"grpc-encoding" => Name::Encoding,
+            b"grpc-timeout" => Name::Timeout,
+            b"token" => Name::Token,
+            b"authorization" => Name::Authorization,
+            b"hasleader" => Name::HasLeader,
+            b"te" => Name::Te,
+            b"connection" | b"keep-alive" | b"proxy-connection" | b"transfer-encoding" | b"upgrade" | b"" => {
+                Name::Forbidden
+            }
+            [b':', ..] => Name::Forbidden,
+            _ if text.iter().any(|byte| byte.is_ascii_uppercase() || *byte <= b' ' || *byte >= 0x7f) => {
+                Name::Forbidden
+            }
+            _ => Name::Other,
+        }
+    }
+
+    /// Parses a field. A value with forbidden bytes makes the request malformed.
+    fn parse(name: Name, value: &[u8]) -> ParsedField {
+        if value.iter().any(|byte| matches!(byte, 0 | b'\r' | b'\n')) {
+            return ParsedField::Malformed;
+        }
+        let text = || String::from_utf8_lossy(value).as_ref().into();
+        match name {
+            Name::Method => ParsedField::Method { is_post: value == b"POST" },
+            Name::Path => match std::str::from_utf8(value) {
+                Ok(path) if !path.is_empty() => ParsedField::Path(path.into()),
+                _ => ParsedField::Malformed,
+            },
+            Name::Scheme => ParsedField::Scheme,
+            Name::Authority => ParsedField::Authority,
+            Name::ContentType => ParsedField::ContentType { is_grpc: is_grpc(value) },
+            Name::ContentLength => match std::str::from_utf8(value).ok().and_then(|text| text.parse().ok()) {
+                Some(length) => ParsedField::ContentLength(length),
+                None => ParsedField::Malformed,
+            },
+            Name::Encoding if value == b"identity" => ParsedField::Ignored,
+            Name::Encoding => ParsedField::Encoding(text()),
+            Name::Timeout => ParsedField::Timeout(parse_timeout(value).ok_or_else(text)),
+            Name::Token | Name::Authorization if value.is_empty() => ParsedField::Ignored,
+            Name::Token => ParsedField::Token(text()),
+            Name::Authorization => {
+                let token = value.strip_prefix(b"Bearer ").unwrap_or(value);
+                ParsedField::Authorization(String::from_utf8_lossy(token).into())
+            }
+            Name::HasLeader if value == b"true" => ParsedField::RequiresLeader,
+            Name::Te if value == b"trailers" => ParsedField::Ignored,
+            Name::Te | Name::Forbidden => ParsedField::Malformed,
+            Name::HasLeader | Name::Other => ParsedField::Ignored,
+        }
+    }
+
+    fn add(&mut self, parsed: &ParsedField, bytes: usize) {
+        self.list_bytes += bytes;
+        if parsed.is_pseudo() {
+            self.is_malformed |= self.has_regular;
+        } else {
+            self.has_regular = true;
+        }
+        match parsed {
+            ParsedField::Method { is_post } => self.is_malformed |= self.is_post.replace(*is_post).is_some(),
+            ParsedField::Path(path) => self.is_malformed |= self.path.replace(Rc::clone(path)).is_some(),
+            ParsedField::Scheme => self.is_malformed |= std::mem::replace(&mut self.has_scheme, true),
+            ParsedField::Authority => self.is_malformed |= std::mem::replace(&mut self.has_authority, true),
+            ParsedField::ContentType { is_grpc } => self.is_grpc = Some(*is_grpc),
+            ParsedField::Encoding(encoding) => self.encoding = Some(Rc::clone(encoding)),
+            ParsedField::Timeout(timeout) => self.timeout = Some(timeout.clone()),
+            ParsedField::ContentLength(length) => {
+                self.is_malformed |=
+                    self.content_length.replace(*length).is_some_and(|other| other != *length);
+            }
+            ParsedField::Token(token) => self.token = Some(Rc::clone(token)),
+            ParsedField::Authorization(token) => _ = self.token.get_or_insert_with(|| Rc::clone(token)),
+            ParsedField::RequiresLeader => self.requires_leader = true,
+            ParsedField::Malformed => self.is_malformed = true,
+            ParsedField::Ignored => {}
+        }
+    }
+}
+
+/// The names of relevant fields.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Name {
+    Method,
+    Path,
+    Scheme,
+    Authority,
+    ContentType,
+    ContentLength,
+    Encoding,
+    Timeout,
+    HasLeader,
+    Token,
+    Authorization,
+    Te,
+    /// A forbidden name: an unknown pseudo-header, a connection-specific field, or one with invalid
+    /// characters.
+    Forbidden,
+    Other,
+}
+
+/// A parsed field.
+#[derive(Clone, Debug)]
+pub enum ParsedField {
+    Method { is_post: bool },
+    Path(Rc<str>),
+    Scheme,
+    Authority,
+    ContentType { is_grpc: bool },
+    ContentLength(u64),
+    Encoding(Rc<str>),
+    Timeout(Result<Duration, Rc<str>>),
+    RequiresLeader,
+    Token(Rc<str>),
+    Authorization(Rc<str>),
+    Malformed,
+    Ignored,
+}
+
+impl ParsedField {
+    fn is_pseudo(&self) -> bool {
+        matches!(self, Self::Method { .. } | Self::Path(_) | Self::Scheme | Self::Authority)
+    }
+}
+
+/// Whether a content type is `application/grpc` or `application/grpc+proto`, with or without parameters.
+fn is_grpc(value: &[u8]) -> bool {
+    let Some(rest) = value.strip_prefix(b"application/grpc") else { return false };
+    let rest = rest.strip_prefix(b"+proto").unwrap_or(rest);
+    matches!(rest.first(), None | Some(b';' | b' '))
+}
+
+/// Parses a `grpc-timeout`: 1 to 8 digits and a unit.
+fn parse_timeout(text: &[u8]) -> Option<Duration> {
+    let (unit, digits) = text.split_last()?;
+    if digits.is_empty() || digits.len() > 8 || !digits.iter().all(u8::is_ascii_digit) {
+        return None;
+    }
+    let number = digits.iter().fold(0_u64, |number, digit| number * 10 + u64::from(digit - b'0'));
+    match unit {
+        b'H' => Some(Duration::from_secs(number * 3600)),
+        b'M' => Some(Duration::from_secs(number * 60)),
+        b'S' => Some(Duration::from_secs(number)),
+        b'm' => Some(Duration::from_millis(number)),
+        b'u' => Some(Duration::from_micros(number)),
+        b'n' => Some(Duration::from_nanos(number)),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use distribkv_base::http2::hpack::decoder::Decoder;
+
+    use super::*;
+
+    fn literal(first: u8, name: &[u8], value: &[u8]) -> Vec<u8> {
+        [&[first, name.len() as u8], name, &[value.len() as u8], value].concat()
+    }
+
+    /// `:method POST`, `:scheme http`, `:path /a`. The path enters the table.
+    const REQUEST: &[u8] = b"\x83\x86\x44\x02/a";
+
+    #[test]
+    fn a_request_is_decoded_from_literals_and_indexes() {
+        let mut decoder = Decoder::<RequestFields>::new(4096);
+        let block = [
+            REQUEST,
+            &literal(0x40, b"te", b"trailers"),
+            b"\x5f\x10application/grpc",
+            &literal(0x40, b"grpc-timeout", b"5S"),
+        ]
+        .concat();
+        let first = decoder.decode(&block).expect("valid literals");
+        let again =
+            decoder.decode(&[0x83, 0x86, 0xc1, 0xc0, 0xbf, 0xbe]).expect("indexes of existing entries");
+        for fields in [first, again] {
+            assert!(fields.is_request());
+            assert_eq!(fields.path.as_deref(), Some("/a"));
+            assert_eq!((fields.is_post, fields.is_grpc), (Some(true), Some(true)));
+            assert_eq!(fields.timeout, Some(Ok(Duration::from_secs(5))));
+            assert_eq!(fields.list_bytes, 6 * 32 + 11 + 11 + 7 + 10 + 28 + 14);
+        }
+    }
+
+    #[test]
+    fn malformed_requests() {
+        let cases = [
+            ("no path", vec![0x83, 0x86]),
+            ("no method", [&[0x86][..], b"\x44\x02/a"].concat()),
+            ("no scheme", [&[0x83][..], b"\x44\x02/a"].concat()),
+            ("an empty path", vec![0x83, 0x86, 0x04, 0]),
+            ("two methods", [&[0x82][..], REQUEST].concat()),
+            ("a status", [&[0x88][..], REQUEST].concat()),
+            ("an unknown pseudo-header", [&literal(0, b":a", b"b")[..], REQUEST].concat()),
+            ("a pseudo-header after a regular field", [&literal(0, b"a", b"b")[..], REQUEST].concat()),
+            ("uppercase letters", [REQUEST, &literal(0, b"A", b"b")].concat()),
+            ("a connection-specific field", [REQUEST, &literal(0, b"connection", b"close")].concat()),
+            ("te", [REQUEST, &literal(0, b"te", b"gzip")].concat()),
+            ("a newline", [REQUEST, &literal(0, b"a", b"b\nc")].concat()),
+            ("an invalid length", [REQUEST, &literal(0, b"content-length", b"x")].concat()),
+        ];
+        for (name, block) in cases {
+            let fields = Decoder::<RequestFields>::new(4096).decode(&block).expect("a valid header block");
+            assert!(!fields.is_request(), "{name}");
+            assert!(!fields.are_trailers(), "{name}");
+        }
+    }
+
+    #[test]
+    fn trailers_timeouts_and_encodings() {
+        let mut decoder = Decoder::<RequestFields>::new(4096);
+        assert!(decoder.decode(&literal(0, b"x-sum", b"1")).expect("a valid header block").are_trailers());
+        let block =
+            [REQUEST, &literal(0, b"grpc-timeout", b"soon"), &literal(0, b"grpc-encoding", b"gzip")].concat();
+        let fields = decoder.decode(&block).expect("a valid header block");
+        assert!(fields.is_request());
+        assert_eq!(fields.timeout, Some(Err("soon".into())));
+        assert_eq!(fields.encoding.as_deref(), Some("gzip"));
+        let block = [REQUEST, &literal(0, b"grpc-encoding", b"identity")].concat();
+        assert_eq!(decoder.decode(&block).expect("a valid header block").encoding, None);
+    }
+
+    #[test]
+    fn a_token_takes_precedence_over_authorization() {
+        let (token, bearer) = (literal(0, b"token", b"t"), literal(0, b"authorization", b"Bearer b"));
+        for (first, second, expected) in
+            [(&token, &bearer, "t"), (&bearer, &token, "t"), (&bearer, &bearer, "b")]
+        {
+            let fields = Decoder::<RequestFields>::new(4096).decode(&[REQUEST, first, second].concat());
+            assert_eq!(fields.expect("a valid header block").token.as_deref(), Some(expected));
+        }
+    }
+
+    #[test]
+    fn timeouts() {
+        let good = [
+            ("10S", Duration::from_secs(10)),
+            ("1H", Duration::from_secs(3600)),
+            ("2M", Duration::from_secs(120)),
+            ("99999999m", Duration::from_millis(99_999_999)),
+            ("5u", Duration::from_micros(5)),
+            ("0n", Duration::ZERO),
+        ];
+        for (text, time) in good {
+            assert_eq!(parse_timeout(text.as_bytes()), Some(time), "{text}");
+        }
+        for text in ["", "S", "10", "123456789S", "-1S", "1.5S", "10s", "10 S", "10SS"] {
+            assert_eq!(parse_timeout(text.as_bytes()), None, "{text}");
+        }
+    }
+
+    #[test]
+    fn content_types() {
+        for text in ["application/grpc", "application/grpc+proto", "application/grpc; charset=utf-8"] {
+            assert!(is_grpc(text.as_bytes()), "{text}");
+        }
+        for text in ["application/json", "application/grpc+json", "application/grpc-web", "text/plain"] {
+            assert!(!is_grpc(text.as_bytes()), "{text}");
+        }
+    }
+}

@@ -1,0 +1,254 @@
+//! The ordered keyspace, as the services of one core use it. It does not depend on gRPC, so the simulator
+//! runs it unchanged.
+//!
+//! Changes and lease times go to the leader. Reads go to this node's replica; see [`ordered`].
+//!
+//! Invariant: linearizable reads share a read index only if all of them began before it was requested.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::time::Duration;
+
+use distribkv_base::ids::{Index, NodeId, Revision, ShardId, Term};
+use distribkv_base::planted::{Planted, PlantedBug};
+use distribkv_env::signal::{AnswerSender, answer};
+use distribkv_env::{Env, Instant};
+use distribkv_shard::ShardLeader;
+use distribkv_shard::route::call::{self, Consistency, Failure, FailureKind};
+pub use distribkv_shard::route::ordered::LeaseTime;
+use distribkv_shard::route::ordered::{self, After, Body, Question, Request};
+use distribkv_shard::route::place::ordered_group;
+use distribkv_state::mvcc::{
+    Answer, Command, Events, EventsQuery, KeySet, LeaseId, Query, Refusal, WORK_MAX,
+};
+
+use crate::store::Store;
+
+/// The pause before an overloaded leader gets a change again.
+const OVERLOAD_PAUSE: Duration = Duration::from_millis(50);
+
+/// A result with the state of the replica that produced it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Served<T> {
+    /// The newest revision at that time.
+    pub revision: Revision,
+    /// The term of the replica.
+    pub term: Term,
+    /// The result.
+    pub value: T,
+}
+
+impl<T> Served<T> {
+    fn try_map<U>(self, convert: impl FnOnce(T) -> Result<U, KeyspaceError>) -> Outcome<U> {
+        Ok(Served { revision: self.revision, term: self.term, value: convert(self.value)? })
+    }
+}
+
+/// Why a request to the keyspace has no result.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum KeyspaceError {
+    /// The state machine refused it, and changed nothing.
+    Refused(Refusal),
+    /// It did not reach the state machine, or its outcome is unknown.
+    Failed(Failure),
+}
+
+type Outcome<T> = Result<Served<T>, KeyspaceError>;
+
+/// A handle to the ordered keyspace. Callers validate commands and queries with their `check` methods.
+pub struct Keyspace<E: Env, S: Store>(Rc<Inner<E, S>>);
+
+impl<E: Env, S: Store> Clone for Keyspace<E, S> {
+    fn clone(&self) -> Self {
+        Self(Rc::clone(&self.0))
+    }
+}
+
+struct Inner<E, S> {
+    env: E,
+    store: S,
+    group: ShardId,
+    planted: Planted,
+    /// The last change that this core has answered.
+    changed: Cell<Index>,
+    /// The reads that wait for the next request of a read index. Each belongs to an open call.
+    readers: RefCell<Vec<Reader>>,
+}
+
+struct Reader {
+    deadline: Instant,
+    sender: AnswerSender<Result<Index, KeyspaceError>>,
+}
+
+impl<E: Env, S: Store> Keyspace<E, S> {
+    /// The keyspace of a store.
+    pub fn new(env: E, store: S) -> Self {
+        Self::with_planted(env, store, Planted::NONE)
+    }
+
+    /// Like [`Self::new`], with a deliberate bug.
+    #[doc(hidden)]
+    pub fn with_planted(env: E, store: S, planted: Planted) -> Self {
+        let group = ordered_group(store.identity().shards);
+        Self(Rc::new(Inner {
+            env,
+            store,
+            group,
+            planted,
+            changed: Cell::default(),
+            readers: RefCell::default(),
+        }))
+    }
+
+    /// The leader, as this node knows it. [`Store::health_changed`] signals changes.
+    #[must_use]
+    pub fn leader(&self) -> ShardLeader {
+        self.0.store.leader(self.0.group)
+    }
+
+    /// Executes a command at most once.
+    ///
+    /// An overloaded leader refuses it at once, for example while writes outrun the merges. The Clerk retries
+    /// such a refusal, but etcd clients do not, so a bulk load would abort. It is therefore retried here
+    /// until shortly before the deadline. The edge's limits of streams and bytes bound the waiting calls.
+    pub async fn change(&self, command: Command, deadline: Instant) -> Outcome<Answer> {
+        self.change_within(command, None, deadline).await
+    }
+
+    /// Like [`Self::change`], but refuses a command if one of its leases has a key outside of `writable`.
+    ///
+    /// The replicas check that, and the work of a Txn, when they apply the entry. While a member does not
+    /// know such limits, the keys are checked only before the proposal.
+    #[doc(hidden)]
+    pub async fn change_within(
+        &self,
+        mut command: Command,
+        writable: Option<KeySet>,
+        deadline: Instant,
+    ) -> Outcome<Answer> {
+        let has_limits = (writable.is_some() || matches!(command, Command::Txn(_)))
+            && self.0.store.all_know_minor_3()
+            && !self.0.planted.is(PlantedBug::LeaseCheckedOnlyBeforeProposal);
+        // A Revoke in the log delays the renewals of its lease, even if it is refused later.
+        if let Some(writable) = &writable
+            && (!has_limits || matches!(command, Command::Revoke { .. }))
+        {
+            let query = Query::CheckLeases { leases: command.leases(), permitted: writable.clone() };
+            Box::pin(self.read(query, Consistency::Linearizable, deadline)).await?;
+        }
+        if has_limits {
+            command = command.limited(WORK_MAX, writable);
+        }
+        let outcome = loop {
+            match self.call(Request::Change(command.clone()), deadline).await {
+                Err(Failure { kind: FailureKind::Overloaded, .. })
+                    if self.0.env.now() + 4 * OVERLOAD_PAUSE < deadline => {}
+                outcome => break outcome,
+            }
+            self.0.env.sleep(OVERLOAD_PAUSE).await;
+        };
+        served(outcome)?.try_map(|body| {
+            let Body::Changed { index, outcome } = body else { return Err(unexpected()) };
+            self.0.changed.set(self.0.changed.get().max(index));
+            outcome.map_err(KeyspaceError::Refused)
+        })
+    }
+
+    /// Executes a query. A stale one waits briefly for the changes that this core has answered, so that a
+    /// client reads its own writes.
+    pub async fn read(&self, query: Query, consistency: Consistency, deadline: Instant) -> Outcome<Answer> {
+        let after = match consistency {
+            Consistency::Linearizable => After::Applied(self.read_index(deadline).await?),
+            Consistency::Stale => After::AppliedOrTimeout(self.0.changed.get()),
+        };
+        let answering = self.call(Request::Read { query, after }, deadline);
+        served(answering.await)?.try_map(read_answer)
+    }
+
+    /// Reads a page of events as soon as its first revision exists, or an empty one after half a second.
+    pub async fn follow(&self, query: EventsQuery, deadline: Instant) -> Outcome<Events> {
+        let after = After::RevisionOrTimeout(query.from.revision);
+        let answering = self.call(Request::Read { query: Query::Events(query), after }, deadline);
+        served(answering.await)?.try_map(|body| match read_answer(body)? {
+            Answer::Events(events) => Ok(events),
+            _ => Err(unexpected()),
+        })
+    }
+
+    /// Restarts the time of a lease, and returns its time to live. `None`: it does not exist.
+    pub async fn keep_alive(&self, lease: LeaseId, deadline: Instant) -> Outcome<Option<u64>> {
+        let answering = self.call(Request::Leader(Question::KeepAlive(lease)), deadline);
+        served(answering.await)?.try_map(|body| Ok(lease_time(&body)?.map(|time| time.granted)))
+    }
+
+    /// The time of a lease. `None`: it does not exist.
+    pub async fn time_to_live(&self, lease: LeaseId, deadline: Instant) -> Outcome<Option<LeaseTime>> {
+        let answering = self.call(Request::Leader(Question::TimeToLive(lease)), deadline);
+        served(answering.await)?.try_map(|body| lease_time(&body))
+    }
+
+    /// Makes a node the leader.
+    pub async fn transfer(&self, to: NodeId, deadline: Instant) -> Outcome<()> {
+        let answering = self.0.store.call(self.0.group, call::Request::Transfer { to: Some(to) }, deadline);
+        let answered = answering.await.map_err(KeyspaceError::Failed)?;
+        if answered.body != (call::Body::Transferred { leader: to }) {
+            return Err(KeyspaceError::Failed(Failure::of(FailureKind::TransferFailed)));
+        }
+        Ok(Served { revision: answered.revision, term: answered.term, value: () })
+    }
+
+    fn call(&self, request: ordered::Request, deadline: Instant) -> S::Answering {
+        self.0.store.call(self.0.group, call::Request::Ordered(Box::new(request)), deadline)
+    }
+
+    /// Gets a read index together with the other reads that arrive in this round of the event loop.
+    async fn read_index(&self, deadline: Instant) -> Result<Index, KeyspaceError> {
+        let (sender, receiver) = answer();
+        self.0.readers.borrow_mut().push(Reader { deadline, sender });
+        if self.0.readers.borrow().len() == 1 {
+            self.0.env.spawn(self.clone().request_read_index());
+        }
+        receiver.await.unwrap_or_else(|| Err(KeyspaceError::Failed(Failure::of(FailureKind::ShuttingDown))))
+    }
+
+    async fn request_read_index(self) {
+        futures_lite::future::yield_now().await;
+        let mut readers = self.0.readers.take();
+        while let Some(deadline) = readers.iter().map(|reader| reader.deadline).min() {
+            // Readers with nearly the same deadline fail together. The others ask again.
+            let near = deadline + deadline.since(self.0.env.now()) / 8;
+            let outcome = served(self.call(Request::Leader(Question::ReadIndex), deadline).await);
+            let result = outcome.and_then(|served| match served.value {
+                Body::ReadIndex(index) => Ok(index),
+                _ => Err(unexpected()),
+            });
+            let is_done = |reader: &mut Reader| {
+                result.is_ok() || reader.deadline <= near || !reader.sender.is_awaited()
+            };
+            for reader in readers.extract_if(.., is_done) {
+                reader.sender.send(result.clone());
+            }
+        }
+    }
+}
+
+fn served(outcome: Result<call::Answered, Failure>) -> Outcome<Body> {
+    let call::Answered { revision, term, body, .. } = outcome.map_err(KeyspaceError::Failed)?;
+    let call::Body::Ordered(body) = body else { return Err(unexpected()) };
+    Ok(Served { revision, term, value: *body })
+}
+
+fn read_answer(body: Body) -> Result<Answer, KeyspaceError> {
+    let Body::Read(outcome) = body else { return Err(unexpected()) };
+    outcome.map_err(KeyspaceError::Refused)
+}
+
+fn lease_time(body: &Body) -> Result<Option<LeaseTime>, KeyspaceError> {
+    let Body::Lease(time) = body else { return Err(unexpected()) };
+    Ok(*time)
+}
+
+/// The error for a peer's answer that does not match the request.
+fn unexpected() -> KeyspaceError {
+    KeyspaceError::Failed(Failure::of(FailureKind::OutcomeUnknown))
+}

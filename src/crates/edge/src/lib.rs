@@ -1,0 +1,295 @@
+//! The gRPC server of one core, which serves the clients. It runs on the core's executor.
+//!
+//! ```text
+//! listener ─ accept ─► first bytes ─┬─ HTTP/2 preface ─► connection ─► stream ─► service ─► Store
+//!                                   ├─ HTTP/1 method  ─► web
+//!                                   └─ anything else  ─► the links between nodes
+//! ```
+//!
+//! | module | content |
+//! |---|---|
+//! | [`accept`], `handshakes`, [`io`] | binds the address, accepts clients and peers, and separates them |
+//! | `protocol`, `negotiation`, `tls_required` | the first bytes; TLS handshakes; refusal of plain text |
+//! | `connection`, `activity` | the task of a connection: socket, timers, shutdown; its open streams |
+//! | `http2` | the HTTP/2 protocol of a connection, without IO |
+//! | `graceful_close`, `refusals` | the end of connections; clients that are refused because of a limit |
+//! | `stream`, `grpc_metadata`, `method` | checks the headers of a new stream and finds its method |
+//! | [`access`] | logins and permissions |
+//! | `calls` | unary calls to a shard, served by the connection's task; other streams have their own |
+//! | `guard` | ends a wait at the deadline of a call, or when its client cancels it |
+//! | `frame`, `gzip`, `message`, `reply` | received messages; answers |
+//! | `service`, `convert` | the methods; conversion between gRPC messages and the types of the store |
+//! | [`web`], `counters` | HTTP/1.1: metrics, probes and the status page; the counts and latencies of calls |
+//! | [`store`], [`keyspace`] | the interfaces to the shards and to the ordered keyspace |
+//! | `etcd` | the methods of the etcd API |
+//! | [`watch`] | the watchers of the ordered keyspace |
+//! | [`status`] | gRPC statuses of failed calls |
+//! | [`limits`], `budget`, `drain` | all limits; bytes in flight; shutdown of the core |
+//! | `memory`, `pool` | the limits that follow from the node's memory; memory that its clients share |
+//! | `long_calls` | streams and waiting calls, which only their memory limits |
+//! | `requests` | decoding and encoding without a connection, for fuzz tests and benches |
+//!
+//! An [`Edge`] belongs to the executor of one core. Cores share only certificates, access control and the
+//! pools of memory.
+//!
+//! Invariants:
+//! - A successful answer is sent after its effect. A failure states whether the outcome is known.
+//! - If a client disconnects, the wait for its answer is cancelled, but not a proposal that was already
+//!   made.
+//! - Every duration, queue and buffer has a limit in [`EdgeLimits`].
+//!
+//! Not supported: compressed answers.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use distribkv_base::http2::frame::Code;
+use distribkv_base::planted::Planted;
+use distribkv_client::tls::NodeTls;
+use distribkv_env::signal::Signal;
+use distribkv_env::{Env, Instant};
+use distribkv_state::kv;
+use tokio::io::{AsyncRead, AsyncWrite};
+
+pub mod limits;
+pub mod store;
+pub mod keyspace;
+pub mod watch;
+pub mod access;
+pub mod budget;
+pub mod http2;
+pub mod web;
+mod pool;
+mod memory;
+mod counters;
+mod drain;
+pub mod connection;
+pub mod grpc;
+mod native;
+mod etcd;
+
+pub use connection::client_info::ClientInfo;
+pub use etcd::options::{ETCD_VERSION, EtcdOptions};
+pub use etcd::request::KvRequest;
+pub use grpc::frame::Encoding;
+pub use grpc::method::{SERVICES, Services, is_etcd_service};
+pub use grpc::requests::{RequestBounds, UNARY_METHODS, answer_of, etcd_request_of, requests_of};
+pub use limits::EdgeLimits;
+pub use store::Store;
+
+pub use memory::ClientMemory;
+
+use access::{Access, NodeAccess};
+use budget::CoreBudget;
+use drain::Drain;
+use etcd::lock_waiter::RecentGrants;
+use grpc::long_calls::HalfClosed;
+use grpc::refusals::Refusals;
+use keyspace::Keyspace;
+use native::reflection::Reflection;
+use watch::Hub;
+
+/// The configuration of an [`Edge`].
+#[derive(Clone, Copy, Debug)]
+pub struct EdgeOptions {
+    /// The limits of connections, streams and messages.
+    pub limits: EdgeLimits,
+    /// The limits of keys, values and Txns. They have to be the same on every node.
+    pub kv_limits: kv::Limits,
+    /// The settings of the etcd API.
+    pub etcd: EtcdOptions,
+    /// The services that it offers.
+    pub services: Services,
+}
+
+/// The gRPC server of one core. Cloning is cheap: it is a handle.
+pub struct Edge<E: Env, S: Store> {
+    inner: Rc<EdgeInner<E, S>>,
+}
+
+impl<E: Env, S: Store> Clone for Edge<E, S> {
+    fn clone(&self) -> Self {
+        Self { inner: Rc::clone(&self.inner) }
+    }
+}
+
+struct EdgeInner<E: Env, S: Store> {
+    env: E,
+    store: S,
+    keyspace: Keyspace<E, S>,
+    watches: Hub<E, Keyspace<E, S>>,
+    recent_grants: RecentGrants,
+    options: EdgeOptions,
+    access: Access,
+    budget: CoreBudget,
+    memory: ClientMemory,
+    half_closed: HalfClosed,
+    drain: Drain,
+    tls: RefCell<NodeTls>,
+    connections: Cell<usize>,
+    connection_ended: Signal,
+    refusals: Refusals,
+    counters: Rc<counters::CallCounters>,
+    web: web::Web,
+    /// One reference for each running backup, plus this one.
+    backups: Rc<()>,
+    reflection: Reflection,
+}
+
+impl<E: Env, S: Store> Edge<E, S> {
+    /// Creates an edge that sends its requests to `store`, without access control.
+    ///
+    /// # Panics
+    /// Some limits contradict each other.
+    #[must_use]
+    pub fn new(env: E, store: S, options: EdgeOptions) -> Self {
+        Self::with_access(env, store, options, NodeAccess::off())
+    }
+
+    /// Like [`Self::new`], and enforces the access control of a node.
+    ///
+    /// # Panics
+    /// Some limits contradict each other.
+    #[must_use]
+    pub fn with_access(env: E, store: S, options: EdgeOptions, access: Arc<NodeAccess>) -> Self {
+        Self::with_memory(env, store, options, access, ClientMemory::of_options(&options))
+    }
+
+    /// Like [`Self::with_access`], and shares the memory for clients with the other cores of a node.
+    pub fn with_memory(
+        env: E,
+        store: S,
+        options: EdgeOptions,
+        access: Arc<NodeAccess>,
+        memory: ClientMemory,
+    ) -> Self {
+        assert!(options.limits.is_consistent(), "contradictory limits: {:?}", options.limits);
+        assert!(options.kv_limits.is_consistent(), "contradictory limits: {:?}", options.kv_limits);
+        let keyspace = Keyspace::new(env.clone(), store.clone());
+        let inner = EdgeInner {
+            watches: Hub::new(env.clone(), keyspace.clone(), options.etcd.watches, Planted::NONE),
+            recent_grants: RecentGrants::default(),
+            keyspace,
+            counters: counters::CallCounters::of_env(env.clone()),
+            web: web::Web::default(),
+            access: Access::new(access),
+            env,
+            store,
+            options,
+            budget: CoreBudget::new(options.limits.core_bytes_max),
+            memory,
+            half_closed: HalfClosed::default(),
+            drain: Drain::default(),
+            tls: RefCell::default(),
+            connections: Cell::new(0),
+            connection_ended: Signal::default(),
+            refusals: Refusals::default(),
+            backups: Rc::new(()),
+            reflection: Reflection::new(options.services),
+        };
+        Self { inner: Rc::new(inner) }
+    }
+
+    /// Like [`Self::serve_client`], for a client without an address or a certificate.
+    pub async fn serve_connection<IO: AsyncRead + AsyncWrite + Unpin + 'static>(&self, io: IO) {
+        self.serve_client(io, ClientInfo::default()).await;
+    }
+
+    /// Serves one connection until it ends. If the core has too many connections or is shutting down, the
+    /// client gets a GOAWAY with the reason.
+    pub async fn serve_client<IO: AsyncRead + AsyncWrite + Unpin + 'static>(&self, io: IO, info: ClientInfo) {
+        if self.inner.drain.deadline().is_some() {
+            return self.refuse_connection(io, Code::NoError, "the node is shutting down").await;
+        }
+        let Some(slot) = self.take_slot() else {
+            let reason = format!("{} connections on this core: no more are accepted", self.connections());
+            self.log_refusal(reason.clone());
+            return self.refuse_connection(io, Code::Calm, &reason).await;
+        };
+        connection::serve(self, io, info).await;
+        drop(slot);
+    }
+
+    /// Shuts down: refuses new connections, sends GOAWAY to the clients, and lets the open streams finish.
+    /// Closes the remaining connections after `timeout`. Returns when no connection is left.
+    pub async fn drain(&self, timeout: Duration) {
+        self.inner.drain.begin(self.inner.env.now() + timeout);
+        while self.inner.connections.get() > 0 {
+            self.inner.connection_ended.wait().await;
+        }
+    }
+
+    /// The number of open connections.
+    #[must_use]
+    pub fn connections(&self) -> usize {
+        self.inner.connections.get()
+    }
+
+    /// The ordered keyspace.
+    #[must_use]
+    pub fn keyspace(&self) -> &Keyspace<E, S> {
+        &self.inner.keyspace
+    }
+
+    /// The watches of this core.
+    #[must_use]
+    pub fn watches(&self) -> &Hub<E, Keyspace<E, S>> {
+        &self.inner.watches
+    }
+
+    fn take_slot(&self) -> Option<ConnectionSlot<E, S>> {
+        let connections = self.inner.connections.get();
+        if connections >= self.limits().connections_max {
+            return None;
+        }
+        self.inner.connections.set(connections + 1);
+        Some(ConnectionSlot { edge: self.clone() })
+    }
+
+    /// Reserves one of the `backups_max` concurrent backups. `None`: all are in use.
+    fn take_backup_slot(&self) -> Option<Rc<()>> {
+        let backups = Rc::strong_count(&self.inner.backups) - 1;
+        (backups < self.limits().backups_max).then(|| Rc::clone(&self.inner.backups))
+    }
+
+    fn access(&self) -> &Access {
+        &self.inner.access
+    }
+
+    fn env(&self) -> &E {
+        &self.inner.env
+    }
+
+    fn store(&self) -> &S {
+        &self.inner.store
+    }
+
+    /// The deadline of a call: the client's, or else the default.
+    fn deadline(&self, requested: Option<Instant>) -> Instant {
+        requested.unwrap_or_else(|| self.env().now() + self.limits().deadline_default)
+    }
+
+    fn limits(&self) -> &EdgeLimits {
+        &self.inner.options.limits
+    }
+
+    fn kv_limits(&self) -> &kv::Limits {
+        &self.inner.options.kv_limits
+    }
+}
+
+/// One of the `connections_max` connections of a core.
+struct ConnectionSlot<E: Env, S: Store> {
+    edge: Edge<E, S>,
+}
+
+impl<E: Env, S: Store> Drop for ConnectionSlot<E, S> {
+    fn drop(&mut self) {
+        let connections = self.edge.inner.connections.get();
+        assert!(connections > 0, "a connection ended, but none is counted");
+        self.edge.inner.connections.set(connections - 1);
+        self.edge.inner.connection_ended.raise();
+    }
+}

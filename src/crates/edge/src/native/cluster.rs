@@ -1,0 +1,61 @@
+//! `Cluster`: the state of a node, and the routing table.
+
+use bytes::Bytes;
+use distribkv_client::wire::v1;
+use distribkv_env::Env;
+use distribkv_shard::route::place::GROUP_NAMES;
+
+use super::{Edge, encode};
+use crate::grpc::message::RawMessage;
+use crate::grpc::status::Status;
+use crate::native::convert::answer;
+use crate::store::Store;
+
+pub(crate) async fn status<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    message: RawMessage,
+) -> Result<Bytes, Status> {
+    let (v1::StatusRequest {}, _reserved) = message.decode()?;
+    let identity = edge.store().identity();
+    let status = edge.store().status().await;
+    let response = v1::StatusResponse {
+        cluster_id: identity.cluster.0,
+        node_id: identity.node.0,
+        version: status.version,
+        replicas: status.replicas.iter().map(answer::replica_status).collect(),
+        uptime_ms: u64::try_from(status.uptime.as_millis()).unwrap_or(u64::MAX),
+        lanes: status.lanes.iter().map(answer::lane_status).collect(),
+        profile: status.profile,
+        stages: status
+            .stages
+            .iter()
+            .flat_map(|(core, tallies)| answer::stage_statuses(*core, tallies))
+            .collect(),
+    };
+    encode(edge, &response)
+}
+
+pub(crate) async fn groups<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    message: RawMessage,
+) -> Result<Bytes, Status> {
+    let (v1::GroupsRequest {}, _reserved) = message.decode()?;
+    let status = edge.store().status().await;
+    let groups = GROUP_NAMES.into_iter().zip(&status.groups).map(|(name, replica)| v1::GroupStatus {
+        name: name.to_owned(),
+        replica: Some(answer::replica_status(replica)),
+    });
+    encode(edge, &v1::GroupsResponse { groups: groups.collect() })
+}
+
+pub(crate) fn shards<E: Env, S: Store>(edge: &Edge<E, S>, message: RawMessage) -> Result<Bytes, Status> {
+    let (v1::ShardsRequest {}, _reserved) = message.decode()?;
+    let shards = edge.store().identity().shards;
+    let routing = edge.store().routing();
+    let nodes = routing.nodes.into_iter();
+    let response = v1::ShardsResponse {
+        shards: routing.shards.iter().map(|route| answer::shard_info(route, shards)).collect(),
+        nodes: nodes.map(|node| v1::NodeInfo { node_id: node.node.0, address: node.address }).collect(),
+    };
+    encode(edge, &response)
+}

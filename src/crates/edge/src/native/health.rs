@@ -1,0 +1,139 @@
+//! `grpc.health.v1.Health`: the health of the node, a service or a shard.
+//!
+//! Check of an unknown service fails with NOT_FOUND. Watch reports SERVICE_UNKNOWN and continues, because
+//! the service may be added later, as the standard requires. Watch sends each new status, and ends when the
+//! core shuts down.
+
+use std::future::{Future, poll_fn};
+use std::pin::pin;
+use std::task::Poll;
+
+use bytes::Bytes;
+use distribkv_client::wire::health as wire;
+use distribkv_client::wire::health::health_check_response::ServingStatus;
+use distribkv_client::wire::v1::Reason;
+use distribkv_env::{Env, Instant};
+
+use super::{Edge, encode};
+use crate::grpc::frame::{Messages, ReadError};
+use crate::grpc::guard::{Guarded, guard};
+use crate::grpc::message::RawMessage;
+use crate::grpc::reply::{Answers, Reply, SendError};
+use crate::grpc::status::{Code, Status};
+use crate::store::{Serving, Store};
+
+/// The service name for liveness probes. It is healthy as long as the process responds: a restart would not
+/// restore a missing quorum.
+const LIVENESS: &str = "liveness";
+/// More than the length of any service name.
+const NAME_CHARS_MAX: usize = 128;
+
+pub(crate) fn check<E: Env, S: Store>(edge: &Edge<E, S>, message: RawMessage) -> Result<Bytes, Status> {
+    let (wire::HealthCheckRequest { service }, _reserved) = message.decode()?;
+    match serving(edge, &service) {
+        Some(serving) => encode(edge, &response(status_of(serving))),
+        None => Err(Status::new(Code::NotFound, Reason::Unspecified, format!("unknown service {service:?}"))),
+    }
+}
+
+pub(crate) fn list<E: Env, S: Store>(edge: &Edge<E, S>, message: RawMessage) -> Result<Bytes, Status> {
+    let (wire::HealthListRequest {}, _reserved) = message.decode()?;
+    let names = edge.store().health_names().into_iter().chain([LIVENESS.to_owned()]);
+    let statuses = names.filter_map(|name| {
+        let status = status_of(serving(edge, &name)?);
+        Some((name, response(status)))
+    });
+    encode(edge, &wire::HealthListResponse { statuses: statuses.collect() })
+}
+
+pub(crate) async fn watch<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    mut messages: Messages,
+    mut reply: Reply,
+    deadline: Option<Instant>,
+) {
+    // Without a deadline from the client, the default still applies to receiving the request.
+    let request_due = edge.deadline(deadline);
+    let first =
+        guard(edge.env(), Some(request_due), |context| reply.poll_gone(context), messages.single()).await;
+    let request = match first {
+        Guarded::Done(Ok(message)) => message.decode::<wire::HealthCheckRequest>(),
+        Guarded::Done(Err(ReadError::Status(status))) => Err(status),
+        Guarded::TimedOut => Err(Status::deadline_exceeded()),
+        Guarded::Done(Err(ReadError::Gone)) | Guarded::Gone => return,
+    };
+    let service = match request {
+        // No service has a longer name, so the stream need not keep it.
+        Ok((request, _reserved)) => request.service.chars().take(NAME_CHARS_MAX).collect::<String>(),
+        Err(status) => return reply.fail(edge, &status),
+    };
+    let Ok(mut answers) = reply.start(edge, deadline) else { return };
+    if let Some(status) = follow(edge, &service, &mut answers, deadline).await {
+        answers.finish(Err(status));
+    }
+}
+
+/// Sends each new status of a service. Returns the status for the end of the stream, or `None` if the
+/// client is gone.
+async fn follow<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    service: &str,
+    answers: &mut Answers<E>,
+    deadline: Option<Instant>,
+) -> Option<Status> {
+    let mut sent = None;
+    loop {
+        // Read the version first: a later change then ends the wait below.
+        let version = edge.store().health_version();
+        let status = serving(edge, service).map_or(ServingStatus::ServiceUnknown, status_of);
+        if sent != Some(status) {
+            sent = Some(status);
+            let frame = match encode(edge, &response(status)) {
+                Ok(frame) => frame,
+                Err(status) => return Some(status),
+            };
+            match answers.send(frame).await {
+                Ok(()) => {}
+                Err(SendError::TimedOut(status)) => return Some(status),
+                Err(SendError::Gone) => return None,
+            }
+        }
+        let changed = changed_or_draining(edge, version);
+        match guard(edge.env(), deadline, |context| answers.poll_gone(context), changed).await {
+            Guarded::Done(true) => {}
+            Guarded::Done(false) => return Some(Status::shutting_down()),
+            Guarded::TimedOut => return Some(Status::deadline_exceeded()),
+            Guarded::Gone => return None,
+        }
+    }
+}
+
+/// Waits until the health of the store changes (true) or the core shuts down (false).
+async fn changed_or_draining<E: Env, S: Store>(edge: &Edge<E, S>, seen: u64) -> bool {
+    let mut changed = pin!(edge.store().health_changed(seen));
+    let mut begun = pin!(edge.inner.drain.begun());
+    poll_fn(|context| {
+        // If both happen, the change is sent before the stream ends.
+        if changed.as_mut().poll(context).is_ready() {
+            return Poll::Ready(true);
+        }
+        begun.as_mut().poll(context).map(|_| false)
+    })
+    .await
+}
+
+/// The health of a service, or `None` if it is unknown.
+fn serving<E: Env, S: Store>(edge: &Edge<E, S>, service: &str) -> Option<Serving> {
+    if service == LIVENESS { Some(Serving::Yes) } else { edge.store().health(service) }
+}
+
+fn status_of(serving: Serving) -> ServingStatus {
+    match serving {
+        Serving::Yes => ServingStatus::Serving,
+        Serving::No => ServingStatus::NotServing,
+    }
+}
+
+fn response(status: ServingStatus) -> wire::HealthCheckResponse {
+    wire::HealthCheckResponse { status: status as i32 }
+}

@@ -1,0 +1,280 @@
+//! The methods of all services: from a received message to an encoded answer.
+//!
+//! [`answer_unary`] serves the unary methods. Each streaming method has its own module. The services access
+//! HTTP/2 only through [`Messages`](crate::grpc::frame::Messages) and [`Reply`](crate::grpc::reply::Reply).
+
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use bytes::Bytes;
+use distribkv_base::ids::{ClusterId, ShardId};
+use distribkv_env::stages::Stage;
+use distribkv_env::{Env, Instant};
+use distribkv_shard::route::call::{Answered, Body, Consistency, Failure, FailureKind, Request};
+use distribkv_state::kv::{self, Query};
+use futures_lite::future::or;
+use prost::Message;
+
+use crate::Edge;
+use crate::access::{Caller, wait_for_policy};
+use crate::budget::{Budget, Reservation};
+use crate::grpc::frame;
+use crate::grpc::message::RawMessage;
+use crate::grpc::method::{ShardCall, Unary};
+use crate::grpc::status::Status;
+use crate::store::Store;
+use convert::answer;
+use convert::request::{self, Bounds, ShardRequest};
+
+pub(crate) mod convert;
+pub(super) mod cluster;
+pub(super) mod health;
+pub(super) mod maintenance;
+pub(super) mod pipeline;
+pub(super) mod reflection;
+pub(super) mod scan;
+
+/// Answers to reads up to this size are sent even if the limits of bytes in flight are reached.
+const ANSWER_BYTES_SHORT: usize = 16 << 10;
+
+/// Serves a unary call.
+pub(super) async fn answer_unary<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    budget: &Budget,
+    caller: &Caller,
+    method: Unary,
+    message: RawMessage,
+    deadline: Instant,
+) -> Result<Bytes, Status> {
+    match method {
+        Unary::Shard(call) => {
+            let (pending, _reserved) = send_to_shard(edge, caller, call, message, deadline)?;
+            let mut outcome = pending.answer.await;
+            if let Ok(Answered { body: Body::Command(kv::Answer::SessionOpened { session, .. }), .. }) =
+                &mut outcome
+            {
+                edge.access().bind_session(caller, session)?;
+            }
+            match answer(edge, budget, call, outcome)? {
+                Answer::Frame(frame) => Ok(frame),
+                Answer::NoRoom(bytes) => {
+                    let retry = Retry { call, read: pending.read, bytes, deadline };
+                    let (frame, _reserved) = Box::pin(retry.when_free(edge, budget)).await?;
+                    Ok(frame)
+                }
+            }
+        }
+        Unary::ClusterStatus => Box::pin(cluster::status(edge, message)).await,
+        Unary::ClusterGroups => cluster::groups(edge, message).await,
+        Unary::ClusterShards => cluster::shards(edge, message),
+        Unary::Snapshot => {
+            // The request may arrive long after the check of its headers.
+            edge.access().check(caller, |rights| rights.root())?;
+            Box::pin(maintenance::snapshot(edge, message, deadline)).await
+        }
+        Unary::HealthCheck => health::check(edge, message),
+        Unary::HealthList => health::list(edge, message),
+    }
+}
+
+/// A request on its way to its shard.
+pub(super) struct PendingCall<S: Store> {
+    pub(super) answer: Answering<S>,
+    /// A copy of the request if it is a read, which may be repeated.
+    pub(super) read: Option<Read>,
+}
+
+/// The future of a shard's answer.
+pub(super) enum Answering<S: Store> {
+    /// Access control is off, and the request was sent at once.
+    Sent(S::Answering),
+    /// The request is sent after its check, which may wait for the policy.
+    Checked(Pin<Box<dyn Future<Output = Result<Answered, Status>>>>),
+}
+
+impl<S: Store> Future for Answering<S> {
+    type Output = Result<Answered, Status>;
+
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        match self.get_mut() {
+            Self::Sent(answer) => {
+                Pin::new(answer).poll(context).map_err(|failure| Status::of_failure(&failure))
+            }
+            Self::Checked(answer) => answer.as_mut().poll(context),
+        }
+    }
+}
+
+/// A read of one shard.
+pub(super) struct Read {
+    shard: ShardId,
+    query: Query,
+    consistency: Consistency,
+}
+
+/// Decodes and validates a message, and sends the request to its shard. The bytes of the message stay in
+/// flight until the reservation is dropped.
+pub(super) fn send_to_shard<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    caller: &Caller,
+    call: ShardCall,
+    message: RawMessage,
+    deadline: Instant,
+) -> Result<(PendingCall<S>, Reservation), Status> {
+    let decoded = edge.store().stages().sample(
+        Stage::Decode,
+        || edge.env().now(),
+        || decode_request(edge, call, message),
+    );
+    let (ShardRequest { shard, mut request }, reserved) = decoded?;
+    let read = match &request {
+        Request::Query { query, consistency } => {
+            Some(Read { shard, query: query.clone(), consistency: *consistency })
+        }
+        Request::Command(_) | Request::Transfer { .. } | Request::Ordered(_) => None,
+    };
+    let answer = if edge.access().is_off() {
+        Answering::Sent(edge.store().call(shard, request, deadline))
+    } else {
+        let (edge, caller) = (edge.clone(), caller.clone());
+        Answering::Checked(Box::pin(async move {
+            wait_for_policy(&edge, edge.access().freshness_of(&caller, &request), deadline).await?;
+            edge.access().check_request(&caller, &mut request)?;
+            edge.store().call(shard, request, deadline).await.map_err(|failure| Status::of_failure(&failure))
+        }))
+    };
+    Ok((PendingCall { answer, read }, reserved))
+}
+
+/// Decodes and validates a message.
+fn decode_request<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    call: ShardCall,
+    message: RawMessage,
+) -> Result<(ShardRequest, Reservation), Status> {
+    match call {
+        ShardCall::Get => decode(edge, message, request::get),
+        ShardCall::Put => decode(edge, message, request::put),
+        ShardCall::Append => decode(edge, message, request::append),
+        ShardCall::Delete => decode(edge, message, request::delete),
+        ShardCall::Txn => decode(edge, message, request::txn),
+        ShardCall::SessionOpen => decode(edge, message, request::open),
+        ShardCall::SessionKeepAlive => decode(edge, message, request::keep_alive),
+        ShardCall::SessionClose => decode(edge, message, request::close),
+        ShardCall::TransferLeadership => decode(edge, message, request::transfer),
+    }
+}
+
+/// The encoded answer of a shard.
+pub(super) enum Answer {
+    /// The encoded message with its prefix.
+    Frame(Bytes),
+    /// A long answer to a read was dropped, because this number of bytes exceeds a limit of bytes in
+    /// flight.
+    NoRoom(usize),
+}
+
+/// Encodes the answer of a shard.
+///
+/// A small read can return megabytes, which the client may not read. Therefore a long answer to a read is
+/// dropped if the bytes in flight would exceed a limit. The read is repeated when there is room
+/// ([`Retry`]). A long answer to a write is dropped only far beyond the limits, and leaves the outcome
+/// unknown.
+pub(super) fn answer<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    budget: &Budget,
+    call: ShardCall,
+    outcome: Result<Answered, Status>,
+) -> Result<Answer, Status> {
+    let answered = outcome?;
+    let is_long_read = matches!(answered.body, Body::Query(_)) && answered.weight() > ANSWER_BYTES_SHORT;
+    if is_long_read && budget.try_reserve(answered.weight()).is_none() {
+        return Ok(Answer::NoRoom(answered.weight()));
+    }
+    if budget.is_overdrawn() && answered.weight() > ANSWER_BYTES_SHORT {
+        edge.log_dropped_answer();
+        return Err(Status::of_failure(&Failure::of(FailureKind::OutcomeUnknown)));
+    }
+    encode_answer(edge, call, answered).map(Answer::Frame)
+}
+
+fn encode_answer<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    call: ShardCall,
+    answered: Answered,
+) -> Result<Bytes, Status> {
+    let cluster = edge.store().identity().cluster;
+    let encode = || answer_message(call, cluster, answered, edge.limits().message_bytes_max);
+    edge.store().stages().sample(Stage::Encode, || edge.env().now(), encode)
+}
+
+/// A read whose answer was dropped.
+pub(super) struct Retry {
+    pub(super) call: ShardCall,
+    pub(super) read: Option<Read>,
+    /// The size of the dropped answer.
+    pub(super) bytes: usize,
+    pub(super) deadline: Instant,
+}
+
+impl Retry {
+    /// Waits for room, asks the shard again, and returns the encoded answer with the bytes that it holds.
+    pub(super) async fn when_free<E: Env, S: Store>(
+        self,
+        edge: &Edge<E, S>,
+        budget: &Budget,
+    ) -> Result<(Bytes, Reservation), Status> {
+        let Self { call, read, mut bytes, deadline } = self;
+        let Read { shard, query, consistency } = read.expect("only answers to reads are dropped");
+        loop {
+            let late = async {
+                edge.env().sleep(deadline.since(edge.env().now())).await;
+                Err(Status::no_room_for_answer())
+            };
+            let mut reserved = or(async { Ok(budget.reserve_when_free(bytes).await) }, late).await?;
+            let request = Request::Query { query: query.clone(), consistency };
+            let answered = edge.store().call(shard, request, deadline).await;
+            let answered = answered.map_err(|failure| Status::of_failure(&failure))?;
+            let grown = answered.weight().saturating_sub(bytes);
+            if grown == 0 || reserved.try_grow(grown) {
+                return Ok((encode_answer(edge, call, answered)?, reserved));
+            }
+            bytes = answered.weight();
+        }
+    }
+}
+
+/// Encodes an answer with its prefix. Does not need an edge.
+pub(super) fn answer_message(
+    call: ShardCall,
+    cluster: ClusterId,
+    answered: Answered,
+    bytes_max: usize,
+) -> Result<Bytes, Status> {
+    match call {
+        ShardCall::Get => frame::encode(&answer::get(cluster, answered)?, bytes_max),
+        ShardCall::Put => frame::encode(&answer::put(cluster, answered)?, bytes_max),
+        ShardCall::Append => frame::encode(&answer::append(cluster, answered)?, bytes_max),
+        ShardCall::Delete => frame::encode(&answer::delete(cluster, answered)?, bytes_max),
+        ShardCall::Txn => frame::encode(&answer::txn(cluster, answered)?, bytes_max),
+        ShardCall::SessionOpen => frame::encode(&answer::opened(cluster, answered)?, bytes_max),
+        ShardCall::SessionKeepAlive => frame::encode(&answer::kept_alive(cluster, answered)?, bytes_max),
+        ShardCall::SessionClose => frame::encode(&answer::closed(cluster, answered)?, bytes_max),
+        ShardCall::TransferLeadership => frame::encode(&answer::transferred(cluster, answered)?, bytes_max),
+    }
+}
+
+/// Decodes a message, and converts it to a request.
+fn decode<E: Env, S: Store, M: Message + Default + 'static>(
+    edge: &Edge<E, S>,
+    message: RawMessage,
+    convert: impl FnOnce(M, &Bounds<'_>) -> Result<ShardRequest, Status>,
+) -> Result<(ShardRequest, Reservation), Status> {
+    let (message, reserved) = message.decode::<M>()?;
+    let bounds = Bounds { limits: edge.kv_limits(), shards: edge.store().identity().shards };
+    Ok((convert(message, &bounds)?, reserved))
+}
+
+fn encode<E: Env, S: Store>(edge: &Edge<E, S>, message: &impl Message) -> Result<Bytes, Status> {
+    frame::encode(message, edge.limits().message_bytes_max)
+}

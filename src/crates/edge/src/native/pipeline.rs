@@ -1,0 +1,455 @@
+//! `KV/Pipeline`: many operations on one stream, which are answered as they complete.
+//!
+//! ```text
+//! stream ─► reader: decode, check, submit in order ─► Store
+//!                                                       │ answers, in any order
+//! stream ◄─ writer: sends all available answers ◄───────┘ encoded
+//! ```
+//!
+//! Reader and writer share one task. Operations have no tasks of their own. With access control on, the
+//! operations that have arrived together wait for one read of the policy.
+//!
+//! Invariants:
+//! - Operations are submitted in order of arrival. If the edge refuses one, it is answered before the next
+//!   one is submitted.
+//! - Unanswered operations are limited in number and bytes. At a limit the stream is not read, which closes
+//!   its flow control window.
+//! - Encoded answers are limited as well while the client does not read. Further ones wait in their
+//!   original form, which needs no copy if the value is on this node.
+//! - The stream ends after every operation that was read is answered. UNAVAILABLE at its end therefore
+//!   applies to the operations that were not read. If the client does not read its answers, the stream ends
+//!   earlier, with a status that makes no statement about any operation.
+
+use std::cell::{Cell, RefCell};
+use std::future::{Future, poll_fn};
+use std::pin::pin;
+use std::rc::Rc;
+use std::task::{Context, Poll};
+
+use bytes::{Bytes, BytesMut};
+use distribkv_base::ids::ClusterId;
+use distribkv_client::wire::v1;
+use distribkv_env::signal::Signal;
+use distribkv_env::{Env, Instant};
+use futures_lite::future::poll_once;
+use prost::Message as _;
+use slab::Slab;
+
+use super::Edge;
+use crate::access::{Caller, Freshness, wait_for_policy};
+use crate::budget::{Budget, Reservation};
+use crate::counters::{Begun, CallCounters, Row};
+use crate::grpc::frame::{self, Messages, ReadError};
+use crate::grpc::guard::{Guarded, guard};
+use crate::grpc::message::RawMessage;
+use crate::grpc::reply::{Answers, Reply, SendError};
+use crate::grpc::status::Status;
+use crate::http2::Gone;
+use crate::native::convert::request::{self, Bounds, ShardRequest};
+use crate::native::convert::{answer, plain_put};
+use crate::store::{PipelineOrder, Store};
+use v1::pipeline_response::Outcome;
+
+pub(crate) async fn serve<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    budget: &Budget,
+    caller: &Caller,
+    messages: Messages,
+    reply: Reply,
+    deadline: Option<Instant>,
+) {
+    let Ok(mut answers) = reply.start(edge, deadline) else { return };
+    let state = PipelineState {
+        order: edge.store().pipeline(),
+        cluster: edge.store().identity().cluster,
+        message_bytes_max: edge.limits().message_bytes_max,
+        bytes_max: edge.limits().pipeline_bytes_max,
+        budget: budget.clone(),
+        out: RefCell::default(),
+        operations: RefCell::default(),
+        bytes: Cell::new(0),
+        room: Signal::default(),
+        is_input_finished: Cell::new(false),
+        is_full: Cell::new(false),
+        round_start: Cell::new(None),
+        counters: Rc::clone(&edge.inner.counters),
+    };
+    let reader = read(edge, caller, &state, messages, deadline);
+    if let Some(outcome) = run(reader, &state, &mut answers).await {
+        answers.finish(outcome);
+    }
+}
+
+/// Runs reader and writer to their end. Returns the result of the stream, or `None` if the client is gone.
+async fn run<E: Env, O: PipelineOrder>(
+    reader: impl Future<Output = Result<(), ReadError>>,
+    state: &PipelineState<O>,
+    answers: &mut Answers<E>,
+) -> Option<Result<(), Status>> {
+    let mut reader = pin!(reader);
+    let mut writer = pin!(write(state, answers));
+    let mut read = None;
+    poll_fn(|context| {
+        state.round_start.set(None);
+        if read.is_none()
+            && let Poll::Ready(outcome) = reader.as_mut().poll(context)
+        {
+            state.is_input_finished.set(true);
+            read = Some(outcome);
+        }
+        if matches!(read, Some(Err(ReadError::Gone))) {
+            return Poll::Ready(None);
+        }
+        state.collect(context);
+        state.counters.settle_now();
+        match writer.as_mut().poll(context) {
+            Poll::Ready(Ok(())) => match read.take() {
+                Some(Err(ReadError::Status(status))) => Poll::Ready(Some(Err(status))),
+                Some(Ok(())) => Poll::Ready(Some(Ok(()))),
+                Some(Err(ReadError::Gone)) | None => Poll::Ready(None),
+            },
+            Poll::Ready(Err(SendError::TimedOut(status))) => Poll::Ready(Some(Err(status))),
+            Poll::Ready(Err(SendError::Gone)) => Poll::Ready(None),
+            Poll::Pending => Poll::Pending,
+        }
+    })
+    .await
+}
+
+/// The shared state of reader and writer: operations in progress, encoded answers and their sizes.
+struct PipelineState<O> {
+    order: O,
+    cluster: ClusterId,
+    message_bytes_max: usize,
+    /// The limit for the bytes of operations in progress plus `out`. At this size no further operation is
+    /// read.
+    bytes_max: usize,
+    budget: Budget,
+    out: RefCell<BytesMut>,
+    /// The unanswered operations, by the number of their submission.
+    operations: RefCell<Slab<Operation>>,
+    bytes: Cell<usize>,
+    /// Raised when another operation may fit.
+    room: Signal,
+    is_input_finished: Cell<bool>,
+    /// Answers may be available, but `out` is full.
+    is_full: Cell<bool>,
+    /// The start time of the operations that are read in this poll, so that the clock is read only once.
+    round_start: Cell<Option<Instant>>,
+    counters: Rc<CallCounters>,
+}
+
+/// An unanswered operation with its bytes in flight.
+struct Operation {
+    tag: u64,
+    begun: Begun,
+    bytes: usize,
+    _reserved: Reservation,
+}
+
+/// A valid operation whose permission is not checked yet.
+struct Decoded {
+    operation: Operation,
+    request: ShardRequest,
+    deadline: Instant,
+}
+
+impl<O: PipelineOrder> PipelineState<O> {
+    /// Whether another operation fits behind `batch_bytes` that are not submitted yet.
+    fn has_room(&self, operations_max: usize, batch_bytes: usize) -> bool {
+        self.operations.borrow().len() < operations_max
+            && self.bytes.get() + batch_bytes + self.out.borrow().len() < self.bytes_max
+    }
+
+    fn begin(&self, Decoded { operation, request, deadline }: Decoded) {
+        self.bytes.set(self.bytes.get() + operation.bytes);
+        let number = self.operations.borrow_mut().insert(operation);
+        self.order.submit(number as u64, request.shard, request.request, deadline);
+    }
+
+    /// Encodes available answers until `out` is full.
+    fn collect(&self, context: &mut Context<'_>) {
+        loop {
+            self.is_full.set(self.out.borrow().len() >= self.bytes_max);
+            if self.is_full.get() {
+                return;
+            }
+            let Poll::Ready((number, outcome)) = self.order.poll_answer(context) else { return };
+            let number = usize::try_from(number).expect("the number was assigned in begin()");
+            let operation = self.operations.borrow_mut().try_remove(number);
+            let operation = operation.unwrap_or_else(|| panic!("answer to unknown operation {number}"));
+            self.bytes.set(self.bytes.get() - operation.bytes);
+            self.room.raise();
+            let outcome = match outcome {
+                Ok(answered) => {
+                    if let Some(response) = plain_put::response(operation.tag, self.cluster, &answered) {
+                        frame::append_encoded(response.as_ref(), &mut self.out.borrow_mut());
+                        self.counters.succeed(operation.begun);
+                        continue;
+                    }
+                    answer::operation(self.cluster, answered)
+                }
+                Err(failure) => Err(Status::of_failure(&failure)),
+            };
+            self.answer(operation.tag, operation.begun, outcome);
+        }
+    }
+
+    /// Encodes the result of an operation.
+    fn answer(&self, tag: u64, begun: Begun, outcome: Result<v1::OperationResult, Status>) {
+        let mut failure = outcome.as_ref().err().map(Status::code);
+        let outcome = match outcome {
+            Ok(result) => Outcome::Result(result),
+            Err(status) => Outcome::Error(status.into_error()),
+        };
+        let mut response = v1::PipelineResponse { tag, outcome: Some(outcome) };
+        let mut length = response.encoded_len();
+        if length > self.message_bytes_max {
+            let status = Status::limit("an answer", format_args!("{length} bytes"), self.message_bytes_max);
+            failure = Some(status.code());
+            response.outcome = Some(Outcome::Error(status.into_error()));
+            length = response.encoded_len();
+        }
+        match failure {
+            None => self.counters.succeed(begun),
+            Some(code) => self.counters.fail(begun, code),
+        }
+        frame::encode_into(&response, length, &mut self.out.borrow_mut());
+    }
+
+    /// Takes the encoded answers. Ready with `None` after the last one. The caller has to poll
+    /// [`Self::collect`] and the reader first, which register the waker.
+    fn poll_take(&self, context: &Context<'_>) -> Poll<Option<Bytes>> {
+        if !self.out.borrow().is_empty() {
+            self.room.raise();
+            if self.is_full.get() {
+                // `collect` stopped early and has not registered the waker.
+                context.waker().wake_by_ref();
+            }
+            return Poll::Ready(Some(self.out.borrow_mut().split().freeze()));
+        }
+        if self.is_input_finished.get() && self.operations.borrow().is_empty() {
+            return Poll::Ready(None);
+        }
+        Poll::Pending
+    }
+}
+
+/// Sends answers as they become available, until all are sent.
+async fn write<E: Env, O: PipelineOrder>(
+    state: &PipelineState<O>,
+    answers: &mut Answers<E>,
+) -> Result<(), SendError> {
+    loop {
+        let taken = poll_fn(|context| match answers.poll_gone(context) {
+            Poll::Ready(gone) => Poll::Ready(Err(gone)),
+            Poll::Pending => state.poll_take(context).map(Ok),
+        });
+        let Some(frames) = taken.await? else { return Ok(()) };
+        let _reserved = state.budget.force_reserve(frames.len());
+        answers.send(frames).await?;
+    }
+}
+
+/// Reads and submits operations until the client ends the stream, the core shuts down or the deadline
+/// passes.
+async fn read<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    caller: &Caller,
+    state: &PipelineState<S::Pipeline>,
+    mut messages: Messages,
+    deadline: Option<Instant>,
+) -> Result<(), ReadError> {
+    let limits = *edge.limits();
+    let mut begun = pin!(edge.inner.drain.begun());
+    loop {
+        while !state.has_room(limits.pipeline_operations_max, 0) {
+            state.room.wait().await;
+        }
+        let next = guard(
+            edge.env(),
+            deadline,
+            |context| begun.as_mut().poll(context).map(|_| Gone),
+            messages.next_within(edge.env(), limits.deadline_default),
+        );
+        let message = match next.await {
+            Guarded::Done(Ok(Some(message))) => message,
+            Guarded::Done(Ok(None)) => return Ok(()),
+            Guarded::Done(Err(error)) => return Err(error),
+            Guarded::TimedOut => return Err(ReadError::Status(Status::deadline_exceeded())),
+            // This is the shutdown of the core. If the client is gone, the read itself fails.
+            Guarded::Gone => return Err(ReadError::Status(Status::shutting_down())),
+        };
+        match decode(edge, state, message, deadline)? {
+            Some(decoded) if edge.access().is_off() => state.begin(decoded),
+            Some(decoded) => {
+                let mut batch = vec![decoded];
+                let end = gather(edge, state, &mut messages, &mut batch, deadline).await;
+                submit_checked(edge, caller, state, batch).await;
+                if let Some(end) = end {
+                    return end;
+                }
+            }
+            None => {}
+        }
+    }
+}
+
+/// Adds the operations that have arrived to a batch, within the limits of the stream. Returns the end of the
+/// requests, if it has arrived too.
+async fn gather<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    state: &PipelineState<S::Pipeline>,
+    messages: &mut Messages,
+    batch: &mut Vec<Decoded>,
+    deadline: Option<Instant>,
+) -> Option<Result<(), ReadError>> {
+    let mut bytes: usize = batch.iter().map(|decoded| decoded.operation.bytes).sum();
+    while state.has_room(edge.limits().pipeline_operations_max - batch.len(), bytes) {
+        let message = match poll_once(messages.next()).await? {
+            Ok(Some(message)) => message,
+            end => return Some(end.map(drop)),
+        };
+        bytes += message.bytes.len();
+        match decode(edge, state, message, deadline) {
+            Ok(decoded) => batch.extend(decoded),
+            Err(error) => return Some(Err(error)),
+        }
+    }
+    None
+}
+
+/// Waits for the policy, and submits the permitted operations. Stale reads do not fail with that wait.
+async fn submit_checked<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    caller: &Caller,
+    state: &PipelineState<S::Pipeline>,
+    batch: Vec<Decoded>,
+) {
+    let access = edge.access();
+    access.renew(caller);
+    let freshness_of = |decoded: &Decoded| access.freshness_of(caller, &decoded.request.request);
+    let Some(freshness) = batch.iter().map(freshness_of).max() else { return };
+    let waited = wait_for_policy(edge, freshness, batch[0].deadline).await;
+    for mut decoded in batch {
+        let checked = match &waited {
+            Err(error) if freshness_of(&decoded) == Freshness::Confirmed => Err(error.clone()),
+            _ => access.check_request(caller, &mut decoded.request.request),
+        };
+        match checked {
+            Ok(()) => state.begin(decoded),
+            Err(error) => state.answer(decoded.operation.tag, decoded.operation.begun, Err(error.into())),
+        }
+    }
+}
+
+/// Decodes one operation. An invalid one is answered immediately.
+fn decode<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    state: &PipelineState<S::Pipeline>,
+    message: RawMessage,
+    deadline: Option<Instant>,
+) -> Result<Option<Decoded>, ReadError> {
+    let bytes = message.bytes.len();
+    let (message, reserved) = message.decode::<v1::PipelineRequest>().map_err(ReadError::Status)?;
+    let bounds = Bounds { limits: edge.kv_limits(), shards: edge.store().identity().shards };
+    let at = state.round_start.get().unwrap_or_else(|| edge.env().now());
+    state.round_start.set(Some(at));
+    let begun = Begun { row: Row::of_operation(message.operation.as_ref()), at };
+    match request::operation(message.operation, &bounds) {
+        Ok(request) => {
+            let operation = Operation { tag: message.tag, begun, bytes, _reserved: reserved };
+            let deadline = deadline.unwrap_or_else(|| at + edge.limits().deadline_default);
+            Ok(Some(Decoded { operation, request, deadline }))
+        }
+        Err(status) => {
+            state.answer(message.tag, begun, Err(status));
+            Ok(None)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::task::Waker;
+
+    use distribkv_base::ids::{NodeId, Revision, ShardId, Term};
+    use distribkv_shard::route::call::{Answered, Body, Failure, Request};
+    use distribkv_state::kv::{KeyValue, QueryAnswer};
+
+    use super::*;
+    use crate::budget::CoreBudget;
+
+    const ANSWERS: u64 = 100;
+    const VALUE_BYTES: usize = 50_000;
+
+    /// A store that has answered all operations with the same long value.
+    struct AllAnswered {
+        next: Cell<u64>,
+        value: Bytes,
+    }
+
+    impl PipelineOrder for AllAnswered {
+        fn submit(&self, _: u64, _: ShardId, _: Request, _: Instant) {}
+
+        fn poll_answer(&self, _: &mut Context<'_>) -> Poll<(u64, Result<Answered, Failure>)> {
+            let number = self.next.replace(self.next.get() + 1);
+            if number >= ANSWERS {
+                return Poll::Pending;
+            }
+            let kv = KeyValue {
+                key: "k".into(),
+                value: self.value.clone(),
+                create_revision: Revision(1),
+                mod_revision: Revision(1),
+                version: 1,
+            };
+            let body = Body::Query(QueryAnswer::Get(Some(kv)));
+            let (node, shard) = (NodeId(1), ShardId(0));
+            Poll::Ready((number, Ok(Answered { node, shard, term: Term(1), revision: Revision(1), body })))
+        }
+    }
+
+    #[test]
+    fn encoded_answers_are_limited_while_the_client_does_not_read() {
+        let bytes_max = 4 * VALUE_BYTES;
+        let budget = CoreBudget::new(1 << 30).connection(1 << 30);
+        let state = PipelineState {
+            order: AllAnswered { next: Cell::new(0), value: vec![7; VALUE_BYTES].into() },
+            cluster: ClusterId(1),
+            message_bytes_max: 1 << 20,
+            bytes_max,
+            budget: budget.clone(),
+            out: RefCell::default(),
+            operations: RefCell::default(),
+            bytes: Cell::new(0),
+            room: Signal::default(),
+            is_input_finished: Cell::new(true),
+            is_full: Cell::new(false),
+            round_start: Cell::new(None),
+            counters: CallCounters::new(|| Instant(0)),
+        };
+        for tag in 0..ANSWERS {
+            state.operations.borrow_mut().insert(Operation {
+                tag,
+                begun: Begun { row: Row::of_operation(None), at: Instant(0) },
+                bytes: 0,
+                _reserved: budget.force_reserve(0),
+            });
+        }
+        let mut context = Context::from_waker(Waker::noop());
+        let mut taken = 0;
+        loop {
+            state.collect(&mut context);
+            state.collect(&mut context);
+            let out_bytes = state.out.borrow().len();
+            assert!(out_bytes < bytes_max + 2 * VALUE_BYTES, "{out_bytes} of {bytes_max} bytes");
+            match state.poll_take(&context) {
+                Poll::Ready(Some(frames)) => taken += frames.len(),
+                Poll::Ready(None) => break,
+                Poll::Pending => panic!("all operations are answered"),
+            }
+        }
+        assert!(taken > ANSWERS as usize * VALUE_BYTES, "{taken} bytes of {ANSWERS} answers");
+    }
+}

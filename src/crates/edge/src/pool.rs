@@ -1,0 +1,224 @@
+//! Memory that the clients of all cores share, such that no client can take all of it.
+//!
+//! An allocation is admitted only if its client then holds at most a multiple of the free memory:
+//!
+//! | holder | multiple | its part of an otherwise empty pool |
+//! |---|---|---|
+//! | a connection | 3 | 3/4 |
+//! | a user, or without access control a host | 7 | 7/8 |
+//!
+//! So a single client can use most of a pool, and each further one still gets most of the rest.
+//!
+//! Invariants:
+//! - The allocations never exceed the size of the pool.
+//! - A waiting allocation that is not admitted does not delay later ones.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use tokio::sync::oneshot;
+
+/// The multiples of the free memory for a connection and for its user or host.
+const FREE_MULTIPLES_MAX: [usize; 2] = [3, 7];
+
+/// An owner of allocations.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Holder {
+    Connection(usize),
+    User(Arc<str>),
+    Host(Option<IpAddr>),
+}
+
+/// A connection, and its user or host.
+type Holders = [Holder; 2];
+
+/// Memory that clients share. Cloning is cheap: it is a handle.
+#[derive(Clone, Debug)]
+pub(super) struct Pool(Arc<Mutex<State>>);
+
+#[derive(Debug)]
+struct State {
+    free: usize,
+    used: usize,
+    held: BTreeMap<Holder, usize>,
+    /// In order of arrival. Each belongs to an open call, or is removed soon.
+    waiting: Vec<Waiting>,
+}
+
+#[derive(Debug)]
+struct Waiting {
+    holders: Holders,
+    bytes: usize,
+    sender: oneshot::Sender<Allocation>,
+}
+
+impl State {
+    fn admits(&self, holders: &Holders, bytes: usize, multiples: [usize; 2]) -> bool {
+        let Some(free) = self.free.checked_sub(bytes) else { return false };
+        let held = |holder| self.held.get(holder).unwrap_or(&0) + bytes;
+        holders.iter().zip(multiples).all(|(holder, multiple)| held(holder) <= free.saturating_mul(multiple))
+    }
+
+    fn try_take(&mut self, holders: &Holders, bytes: usize) -> bool {
+        if !self.admits(holders, bytes, FREE_MULTIPLES_MAX) {
+            return false;
+        }
+        (self.free, self.used) = (self.free - bytes, self.used + bytes);
+        if bytes > 0 {
+            holders.iter().for_each(|holder| *self.held.entry(holder.clone()).or_default() += bytes);
+        }
+        true
+    }
+
+    /// Releases bytes, and returns the waiting allocations that were admitted in turn.
+    fn release(&mut self, holders: &Holders, bytes: usize) -> Vec<Waiting> {
+        (self.free, self.used) = (self.free + bytes, self.used - bytes);
+        for holder in holders {
+            let held = self.held.get_mut(holder).expect("the holder has allocated these bytes");
+            *held -= bytes;
+            if *held == 0 {
+                self.held.remove(holder);
+            }
+        }
+        let mut waiting = std::mem::take(&mut self.waiting);
+        waiting.retain(|next| !next.sender.is_closed());
+        let admitted = waiting.extract_if(.., |next| self.try_take(&next.holders, next.bytes)).collect();
+        self.waiting = waiting;
+        admitted
+    }
+}
+
+impl Pool {
+    pub(super) fn new(bytes: usize) -> Self {
+        Self(Arc::new(Mutex::new(State { free: bytes, used: 0, held: BTreeMap::new(), waiting: Vec::new() })))
+    }
+
+    /// The allocated bytes.
+    pub fn used(&self) -> usize {
+        self.state().used
+    }
+
+    pub fn size(&self) -> usize {
+        let state = self.state();
+        state.free + state.used
+    }
+
+    /// An empty allocation for a connection of this user or host.
+    pub(super) fn open(&self, connection: usize, client: Holder) -> Allocation {
+        Allocation { pool: self.clone(), holders: [Holder::Connection(connection), client], bytes: 0 }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Bytes of a pool. They are released when this value is dropped, on any thread.
+#[derive(Debug)]
+pub(super) struct Allocation {
+    pool: Pool,
+    holders: Holders,
+    bytes: usize,
+}
+
+impl Allocation {
+    /// Allocates more bytes if the client may have them now.
+    pub(super) fn try_grow(&mut self, bytes: usize) -> bool {
+        let is_admitted = self.pool.state().try_take(&self.holders, bytes);
+        self.bytes += if is_admitted { bytes } else { 0 };
+        is_admitted
+    }
+
+    /// Waits until the client may have more bytes, and allocates them.
+    pub(super) async fn grow(&mut self, bytes: usize) {
+        let (sender, receiver) = oneshot::channel();
+        {
+            let mut state = self.pool.state();
+            if state.try_take(&self.holders, bytes) {
+                self.bytes += bytes;
+                return;
+            }
+            if state.waiting.len() == state.waiting.capacity() {
+                state.waiting.retain(|next| !next.sender.is_closed());
+            }
+            state.waiting.push(Waiting { holders: self.holders.clone(), bytes, sender });
+        }
+        let mut more = receiver.await.expect("the pool keeps a sender as long as its receiver exists");
+        self.bytes += std::mem::take(&mut more.bytes);
+    }
+
+    /// Releases some of the bytes.
+    pub(super) fn release(&mut self, bytes: usize) {
+        assert!(bytes <= self.bytes, "releasing {bytes} bytes, but only {} are allocated", self.bytes);
+        if bytes == 0 {
+            return;
+        }
+        self.bytes -= bytes;
+        let admitted = self.pool.state().release(&self.holders, bytes);
+        // The pool is unlocked here, because an allocation without a receiver releases itself.
+        for Waiting { holders, bytes, sender } in admitted {
+            drop(sender.send(Self { pool: self.pool.clone(), holders, bytes }));
+        }
+    }
+
+    /// Releases the bytes above this number.
+    pub(super) fn shrink_to(&mut self, bytes: usize) {
+        self.release(self.bytes.saturating_sub(bytes));
+    }
+
+    /// Whether the client nears its limit: the connection has half of an otherwise empty pool, or its user or
+    /// host three quarters.
+    pub(super) fn is_tight(&self) -> bool {
+        !self.pool.state().admits(&self.holders, 0, FREE_MULTIPLES_MAX.map(|multiple| multiple / 2))
+    }
+}
+
+impl Drop for Allocation {
+    fn drop(&mut self) {
+        self.release(self.bytes);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+    use std::task::{Context, Waker};
+
+    use super::*;
+
+    fn filled(pool: &Pool, connection: usize, user: &str) -> Allocation {
+        let mut allocation = pool.open(connection, Holder::User(user.into()));
+        while allocation.try_grow(1) {}
+        allocation
+    }
+
+    #[test]
+    fn every_client_leaves_room_for_the_next() {
+        let pool = Pool::new(3200);
+        let all =
+            [(1, "a"), (2, "a"), (3, "a"), (4, "b"), (5, "c")].map(|(id, user)| filled(&pool, id, user));
+        assert_eq!(all.each_ref().map(|allocation| allocation.bytes), [2400, 400, 0, 300, 75]);
+        assert!(all[2].is_tight() && !pool.open(6, Holder::Host(None)).is_tight());
+        drop(all);
+        assert_eq!((pool.used(), pool.size(), pool.state().held.len()), (0, 3200, 0));
+    }
+
+    #[test]
+    fn a_waiting_client_delays_no_other() {
+        let (pool, mut context) = (Pool::new(400), Context::from_waker(Waker::noop()));
+        let mut first = filled(&pool, 1, "a");
+        let (mut same, mut other) =
+            (pool.open(1, Holder::User("a".into())), pool.open(2, Holder::Host(None)));
+        let mut blocked = Box::pin(same.grow(200));
+        assert!(blocked.as_mut().poll(&mut context).is_pending());
+        let mut later = pin!(other.grow(90));
+        assert!(later.as_mut().poll(&mut context).is_pending());
+        first.shrink_to(250);
+        assert!(later.poll(&mut context).is_ready() && blocked.as_mut().poll(&mut context).is_pending());
+        drop(first);
+        assert_eq!(pool.used(), 290, "the waiting allocation is admitted");
+        drop(blocked);
+        assert_eq!(pool.used(), 90, "it is released, although its task never received it");
+    }
+}

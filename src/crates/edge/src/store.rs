@@ -1,0 +1,174 @@
+//! The interface between the gRPC server and the shards.
+//!
+//! The edge converts messages to [`Request`]s, and [`Answered`] back to messages. The implementation of
+//! [`Store`] finds the shard's leader and delivers the request. Tests use a map in memory.
+//!
+//! Requirements for an implementation:
+//! - `call` and `submit` answer by their deadline. A failure states correctly whether the outcome is known.
+//! - Dropping the future of an answer does not withdraw a proposal.
+//! - All queues are bounded. If one is full, the call fails with
+//!   [`Overloaded`](distribkv_shard::route::call::FailureKind::Overloaded).
+
+use std::future::Future;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+use distribkv_base::ids::{ClusterId, CoreId, NodeId, ShardId};
+use distribkv_env::Instant;
+use distribkv_env::stages::{Stages, Tallies};
+use distribkv_shard::route::call::{Answered, Failure, Request};
+use distribkv_shard::{LaneStatus, ReplicaStatus, ShardLeader, TableFailure};
+
+/// The shards, as the edge of one core sees them. Cloning is cheap: it is a handle.
+#[allow(async_fn_in_trait, reason = "each core has one thread, so its futures need not be Send")]
+pub trait Store: Clone + 'static {
+    /// The future of an answer.
+    type Answering: Future<Output = Result<Answered, Failure>> + Unpin + 'static;
+    /// The requests of one Pipeline stream.
+    type Pipeline: PipelineOrder;
+    /// A running backup.
+    type Backup: BackupSource;
+
+    /// Sends a request to a shard, wherever its leader is.
+    fn call(&self, shard: ShardId, request: Request, deadline: Instant) -> Self::Answering;
+    /// Creates the state of a new Pipeline stream.
+    fn pipeline(&self) -> Self::Pipeline;
+    /// The cluster, this node, and the number of shards.
+    fn identity(&self) -> Identity;
+    /// The routing table, as this node knows it.
+    fn routing(&self) -> Routing;
+    /// The leader of a shard or of an additional group, as this node knows it. A store without Raft has none.
+    fn leader(&self, _group: ShardId) -> ShardLeader {
+        ShardLeader::default()
+    }
+
+    /// Whether a node is known to have minor version 3 of the link protocol. Once true, it stays true.
+    #[doc(hidden)]
+    fn knows_minor_3(&self, _node: NodeId) -> bool {
+        false
+    }
+    /// Whether every member is known to have minor version 3, so that its commands and requests may be used.
+    /// Once true, it stays true. [`Store::health_changed`] signals the change.
+    #[doc(hidden)]
+    fn all_know_minor_3(&self) -> bool {
+        false
+    }
+
+    /// The state of this node.
+    async fn status(&self) -> Status;
+    /// The counters of request processing times.
+    fn stages(&self) -> &Stages;
+
+    /// Starts a backup of every shard.
+    fn backup(&self) -> Self::Backup;
+    /// Waits until durable tables of these shards include everything that this node had applied at the time
+    /// of the call.
+    async fn snapshot(&self, shards: Vec<ShardId>, deadline: Instant) -> Result<(), TableFailure>;
+
+    /// The health of a service: "" for the whole node, the full name of a service, or `shard/<id>`. `None`:
+    /// the service is unknown.
+    fn health(&self, service: &str) -> Option<Serving>;
+    /// The number of local replicas that fail `health`, because they are too far behind to serve clients.
+    #[doc(hidden)]
+    fn lagging_replicas(&self) -> usize {
+        0
+    }
+
+    /// All names that `health` accepts.
+    fn health_names(&self) -> Vec<String>;
+    /// A version that increases whenever a result of `health` may have changed.
+    fn health_version(&self) -> u64;
+    /// Waits until `health_version` differs from `seen`, and returns it. Any number of tasks may wait at
+    /// once.
+    async fn health_changed(&self, seen: u64) -> u64;
+}
+
+/// The requests of one Pipeline stream. Requests to the same shard take effect in the order of submission,
+/// including reads. If one is refused, the following ones on that shard are not applied before the refusal
+/// is returned.
+pub trait PipelineOrder: 'static {
+    /// Sends a request to a shard. This call determines its place in the order. `number` identifies the
+    /// answer.
+    fn submit(&self, number: u64, shard: ShardId, request: Request, deadline: Instant);
+    /// Returns the next available answer and its number, in any order.
+    fn poll_answer(&self, context: &mut Context<'_>) -> Poll<(u64, Result<Answered, Failure>)>;
+}
+
+/// A running backup, which produces one file.
+#[allow(async_fn_in_trait, reason = "each core has one thread, so its futures need not be Send")]
+pub trait BackupSource: 'static {
+    /// Returns the next bytes: a few hundred KiB or a single entry. An empty chunk means that the backup is
+    /// still in progress. `None`: the file is complete.
+    async fn next(&mut self) -> Result<Option<Bytes>, TableFailure>;
+}
+
+/// The cluster, the answering node, and the number of shards.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Identity {
+    /// The cluster.
+    pub cluster: ClusterId,
+    /// The answering node.
+    pub node: NodeId,
+    /// The number of shards, from 1 to 16384.
+    pub shards: u32,
+}
+
+/// The routing table.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Routing {
+    /// The shards, in order.
+    pub shards: Vec<ShardRoute>,
+    /// The nodes, in order.
+    pub nodes: Vec<NodeAddress>,
+}
+
+/// The nodes of one shard.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ShardRoute {
+    /// The shard.
+    pub shard: ShardId,
+    /// The leader, if known.
+    pub leader: Option<NodeId>,
+    /// The voters.
+    pub voters: Vec<NodeId>,
+    /// The replicas without a vote.
+    pub learners: Vec<NodeId>,
+}
+
+/// The address of a node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NodeAddress {
+    /// The node.
+    pub node: NodeId,
+    /// Host and port for clients.
+    pub address: String,
+}
+
+/// The state of a node.
+#[derive(Clone, Debug, Default)]
+pub struct Status {
+    /// The program version.
+    pub version: String,
+    /// The name of its settings profile.
+    pub profile: String,
+    /// The time since it started.
+    pub uptime: Duration,
+    /// The replicas of the hashed shards, in order.
+    pub replicas: Vec<ReplicaStatus>,
+    /// The replicas of the ordered keyspace and of the system group, in this order.
+    pub groups: Vec<ReplicaStatus>,
+    /// The lanes, in order.
+    pub lanes: Vec<LaneStatus>,
+    /// The request processing times of each core, in order.
+    pub stages: Vec<(CoreId, Tallies)>,
+}
+
+/// The health of a service.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Serving {
+    /// The service is available.
+    Yes,
+    /// The service is not available at the moment.
+    No,
+}

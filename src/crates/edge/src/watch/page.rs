@@ -1,0 +1,188 @@
+//! The events of consecutive whole revisions, encoded once for all watchers.
+//!
+//! ```text
+//! buffer:  events │ events with their previous versions, if any has one │ keys
+//! ```
+//!
+//! Consecutive events are adjacent in the buffer, so a response is usually one slice of it.
+
+use std::cell::{Cell, OnceCell};
+use std::ops::Range;
+
+use bytes::Bytes;
+use distribkv_base::ids::Revision;
+use distribkv_client::wire::mvccpb;
+use distribkv_state::mvcc::{Event, EventKind};
+
+use super::batch::Batch;
+use super::memory::Memory;
+use super::span::Span;
+use crate::etcd::convert::key_value;
+
+/// The number of the field `events` in a `WatchResponse`.
+const EVENTS_FIELD: u32 = 11;
+
+/// The events that a page holds, or that a watcher needs.
+#[derive(Clone, Debug)]
+pub(super) struct Scope {
+    pub(super) span: Span,
+    pub(super) has_previous: bool,
+}
+
+/// The events that a watcher gets next.
+pub(super) struct Cursor {
+    pub(super) scope: Scope,
+    pub(super) omits_puts: bool,
+    pub(super) omits_deletes: bool,
+    /// The compacted revision when the watcher was created. Its events have no previous versions, even if an
+    /// older page still holds them.
+    pub(super) compacted: Revision,
+    /// The first revision that is not sent yet.
+    pub(super) next: Revision,
+}
+
+/// An event, and its places in the buffer.
+struct Slot {
+    revision: Revision,
+    kind: EventKind,
+    plain: Range<usize>,
+    with_previous: Range<usize>,
+    key: Range<usize>,
+}
+
+/// All events of some revisions within a scope.
+pub(super) struct Page {
+    revisions: Range<Revision>,
+    scope: Scope,
+    buffer: Bytes,
+    slots: Vec<Slot>,
+    /// The slots with the smallest and the largest key.
+    extremes: Option<[usize; 2]>,
+    /// The slots in key order. Sorted when a watcher needs only some of the keys.
+    by_key: OnceCell<Vec<usize>>,
+    /// The number of events that were added to responses.
+    sent: Cell<usize>,
+}
+
+impl Page {
+    pub(super) fn new(revisions: Range<Revision>, scope: Scope, events: Vec<Event>, memory: &Memory) -> Self {
+        let has_previous = events.iter().any(|event| event.previous.is_some());
+        let key_of = |index: &usize| &events[*index].kv.key;
+        let extremes = (0..events.len()).min_by_key(key_of).zip((0..events.len()).max_by_key(key_of));
+        let estimate = events.iter().map(|event| 2 * event.kv.key.len() + event.kv.value.len() + 32).sum();
+        let (mut buffer, mut second, mut keys) = (Vec::with_capacity(estimate), Vec::new(), Vec::new());
+        let mut slots = Vec::with_capacity(events.len());
+        for Event { kind, kv, previous, .. } in events {
+            let (revision, key) = (kv.mod_revision, keys.len()..keys.len() + kv.key.len());
+            keys.extend_from_slice(&kv.key);
+            let mut event = mvccpb::Event { r#type: type_of(kind), kv: Some(key_value(kv)), prev_kv: None };
+            let plain = encode(&event, &mut buffer);
+            event.prev_kv = previous.map(key_value);
+            let with_previous = if has_previous { encode(&event, &mut second) } else { plain.clone() };
+            slots.push(Slot { revision, kind, plain, with_previous, key });
+        }
+        let shift = |range: &mut Range<usize>, by| *range = range.start + by..range.end + by;
+        for slot in &mut slots {
+            shift(&mut slot.with_previous, if has_previous { buffer.len() } else { 0 });
+            shift(&mut slot.key, buffer.len() + second.len());
+        }
+        buffer.reserve_exact(second.len() + keys.len());
+        buffer.append(&mut second);
+        buffer.append(&mut keys);
+        let (buffer, extremes) = (memory.share(buffer), extremes.map(<[usize; 2]>::from));
+        Self { revisions, scope, buffer, slots, extremes, by_key: OnceCell::new(), sent: Cell::new(0) }
+    }
+
+    pub(super) fn revisions(&self) -> Range<Revision> {
+        self.revisions.clone()
+    }
+
+    /// The memory that the page uses.
+    pub(super) fn weight(&self) -> usize {
+        size_of::<Self>() + self.buffer.len() + self.slots.len() * (size_of::<Slot>() + size_of::<usize>())
+    }
+
+    /// The revision and the key of each event.
+    pub(super) fn changes(&self) -> impl ExactSizeIterator<Item = (Revision, &[u8])> {
+        self.slots.iter().map(|slot| (slot.revision, &self.buffer[slot.key.clone()]))
+    }
+
+    /// Whether more events were sent than the page has: it is being fanned out.
+    pub(super) fn is_resent(&self) -> bool {
+        self.sent.get() > self.slots.len()
+    }
+
+    /// Whether the page has everything that the cursor needs next.
+    pub(super) fn serves(&self, cursor: &Cursor) -> bool {
+        self.revisions.contains(&cursor.next)
+            && self.scope.span.covers(&cursor.scope.span)
+            && (self.scope.has_previous || !cursor.scope.has_previous)
+    }
+
+    /// Whether any event has a key in the span.
+    pub(super) fn touches(&self, span: &Span) -> bool {
+        self.is_within(span) || !self.slots_in(span).is_empty()
+    }
+
+    /// Adds whole revisions to the batch until it has `bytes_max`, and advances the cursor.
+    pub(super) fn read(&self, cursor: &mut Cursor, batch: &mut Batch<'_>, bytes_max: usize) {
+        let first = self.slots.partition_point(|slot| slot.revision < cursor.next);
+        let (mut all, mut some) = (first..self.slots.len(), Vec::new());
+        if !self.is_within(&cursor.scope.span) {
+            all = 0..0;
+            some.extend(self.slots_in(&cursor.scope.span).iter().filter(|index| **index >= first));
+            some.sort_unstable();
+        }
+        let mut last = None;
+        cursor.next = self.revisions.end;
+        for slot in all.chain(some).map(|index| &self.slots[index]) {
+            if batch.bytes() >= bytes_max && last != Some(slot.revision) {
+                cursor.next = slot.revision;
+                break;
+            }
+            last = Some(slot.revision);
+            let event = match slot.kind {
+                EventKind::Put if cursor.omits_puts => continue,
+                EventKind::Delete if cursor.omits_deletes => continue,
+                _ if cursor.scope.has_previous && slot.revision > cursor.compacted => &slot.with_previous,
+                _ => &slot.plain,
+            };
+            batch.push(&self.buffer, event.clone());
+            self.sent.set(self.sent.get() + 1);
+        }
+        batch.end_run(&self.buffer);
+    }
+
+    fn key(&self, index: usize) -> &[u8] {
+        &self.buffer[self.slots[index].key.clone()]
+    }
+
+    fn is_within(&self, span: &Span) -> bool {
+        self.extremes.is_some_and(|extremes| extremes.iter().all(|index| span.contains(self.key(*index))))
+    }
+
+    /// The slots with a key in the span, in key order.
+    fn slots_in(&self, span: &Span) -> &[usize] {
+        let sorted = self.by_key.get_or_init(|| {
+            let mut sorted: Vec<usize> = (0..self.slots.len()).collect();
+            sorted.sort_unstable_by_key(|index| self.key(*index));
+            sorted
+        });
+        let rest = &sorted[sorted.partition_point(|index| span.start > self.key(*index))..];
+        &rest[..rest.partition_point(|index| span.end.is_above(self.key(*index)))]
+    }
+}
+
+/// Appends an event, and returns its place.
+fn encode(event: &mvccpb::Event, buffer: &mut Vec<u8>) -> Range<usize> {
+    let start = buffer.len();
+    prost::encoding::message::encode(EVENTS_FIELD, event, buffer);
+    start..buffer.len()
+}
+
+fn type_of(kind: EventKind) -> i32 {
+    match kind {
+        EventKind::Put => mvccpb::event::EventType::Put as i32,
+        EventKind::Delete => mvccpb::event::EventType::Delete as i32,
+    }
+}

@@ -1,0 +1,201 @@
+//! All reads from the replica. The feed follows the newest revision while there are watchers. The history
+//! reader runs while watchers are behind the window. Each has one read in flight, for any number of watchers.
+//!
+//! A replica that is under repair or shuts down ends the streams. Other failures are retried.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use distribkv_base::ids::Revision;
+use distribkv_base::planted::PlantedBug;
+use distribkv_env::Env;
+use distribkv_shard::route::call::{Consistency, Failure, FailureKind};
+use distribkv_state::mvcc::{Answer, Event, EventsQuery, Position, Query, Refusal};
+
+use super::page::{Page, Scope};
+use super::pages::Pages;
+use super::shared::Shared;
+use super::source::Source;
+use super::span::Span;
+use super::throttle::{Account, Cost};
+use super::watchers::Wanted;
+use crate::keyspace::{KeyspaceError, Served};
+
+/// The timeout of one read.
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
+/// The pause after a failed read.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+/// A larger page is encoded on another thread, because it would block the executor for milliseconds.
+const INLINE_ENCODE_BYTES_MAX: usize = 2 << 20;
+
+/// The readable revisions of the replica.
+#[derive(Clone, Copy)]
+pub(super) struct Bounds {
+    pub(super) compacted: Revision,
+    pub(super) newest: Revision,
+}
+
+/// The events of whole revisions.
+struct Revisions {
+    events: Vec<Event>,
+    end: Revision,
+    /// Whether the replica has later revisions.
+    has_more: bool,
+}
+
+/// Reads the bounds of the history. A linearizable read is retried until there is a leader.
+pub(super) async fn read_bounds<E: Env, K: Source>(
+    shared: Rc<Shared<E, K>>,
+    consistency: Consistency,
+) -> Result<Bounds, Failure> {
+    loop {
+        match shared.source.read(Query::Summary, consistency, shared.env.now() + READ_TIMEOUT).await {
+            Ok(Served { revision, term, value: Answer::Summary { compacted, .. } }) => {
+                shared.term.set(term);
+                return Ok(Bounds { compacted, newest: revision });
+            }
+            Ok(served) => unreachable!("the local replica answered a Summary with {:?}", served.value),
+            Err(KeyspaceError::Failed(failure)) if ends_streams(&failure) => return Err(failure),
+            Err(_) => shared.env.sleep(RETRY_DELAY).await,
+        }
+    }
+}
+
+/// Starts the feed after the revision `newest`, unless it runs.
+pub(super) fn start_feed<E: Env, K: Source>(shared: &Rc<Shared<E, K>>, newest: Revision) {
+    if !shared.is_feeding.replace(true) {
+        shared.pages.replace(Pages::starting_at(newest.next()));
+        shared.watchers.borrow_mut().seed(shared.env.random());
+        shared.env.spawn(feed(Rc::clone(shared)));
+    }
+}
+
+/// Starts the history reader, unless it runs.
+pub(super) fn start_history<E: Env, K: Source>(shared: &Rc<Shared<E, K>>) {
+    if !shared.is_reading_history.replace(true) {
+        shared.env.spawn(read_history(Rc::clone(shared)));
+    }
+}
+
+async fn feed<E: Env, K: Source>(shared: Rc<Shared<E, K>>) {
+    let mut term = shared.term.get();
+    while shared.watchers.borrow().len() > 0 {
+        let from = shared.pages.borrow().end();
+        let has_previous = shared.watchers.borrow().any_wants_previous();
+        let wanted = Wanted { from, scope: Scope { span: Span::all(), has_previous } };
+        let next_read = shared.env.now() + shared.limits.feed_interval;
+        match read_revisions(&shared, &wanted, true).await {
+            Ok(read) if read.end <= from => {}
+            // A watcher that was created during the read needs more than it returned.
+            Ok(_) if !has_previous && shared.watchers.borrow().any_wants_previous() => continue,
+            Ok(Revisions { mut events, end, has_more }) => {
+                if shared.planted.is(PlantedBug::WatchEventLostAtLeaderChange) && term != shared.term.get() {
+                    term = shared.term.get();
+                    events.retain(|event| event.kv.mod_revision > from);
+                }
+                publish(&shared, encode(&shared, wanted, end, events).await);
+                if has_more {
+                    continue;
+                }
+            }
+            // The replica has skipped entries by installing a table, or the feed was too slow.
+            Err(KeyspaceError::Refused(Refusal::Compacted { compacted })) => {
+                shared.watchers.borrow_mut().wake_idle(from);
+                shared.pages.replace(Pages::starting_at(compacted.max(from)));
+            }
+            Err(error) => back_off(&shared, error).await,
+        }
+        let pause = next_read.since(shared.env.now());
+        if !pause.is_zero() {
+            shared.env.sleep(pause).await;
+        }
+    }
+    shared.pages.take();
+    shared.watchers.take();
+    shared.is_feeding.set(false);
+}
+
+/// Adds a page to the window, and wakes the streams that wait for it.
+fn publish<E: Env, K: Source>(shared: &Shared<E, K>, page: Page) {
+    shared.throttle.record_writes(&page);
+    shared.watchers.borrow_mut().wake_matching(&page);
+    shared.pages.borrow_mut().extend_window(page, &shared.limits);
+    shared.awaiting_feed.take().values().for_each(|signal| signal.raise());
+}
+
+async fn read_history<E: Env, K: Source>(shared: Rc<Shared<E, K>>) {
+    let mut account = Account::default();
+    for round in 0.. {
+        // Streams run first: they use the last page, and their watchers join the next read.
+        futures_lite::future::yield_now().await;
+        shared.throttle.admit(&shared.env, &mut account).await;
+        let Some(wanted) = shared.watchers.borrow().wanted(round) else { break };
+        match read_revisions(&shared, &wanted, false).await {
+            Ok(read) if read.end <= wanted.from => shared.env.sleep(RETRY_DELAY).await,
+            Ok(Revisions { events, end, .. }) => {
+                let page = encode(&shared, wanted, end, events).await;
+                let checked = shared.watchers.borrow_mut().offer(&page, shared.pages.borrow().start());
+                shared.throttle.charge(&mut account, Cost::of_read(&page).plus(Cost::of_searches(checked)));
+                shared.pages.borrow_mut().cache(page, &shared.limits);
+            }
+            Err(KeyspaceError::Refused(Refusal::Compacted { compacted })) => {
+                shared.watchers.borrow_mut().overtake(compacted);
+            }
+            Err(error) => back_off(&shared, error).await,
+        }
+    }
+    if !shared.is_feeding.get() {
+        shared.pages.take();
+    }
+    shared.is_reading_history.set(false);
+}
+
+/// Reads until the first revision is complete, and drops an incomplete last one. The state machine limits the
+/// size of a revision.
+async fn read_revisions<E: Env, K: Source>(
+    shared: &Shared<E, K>,
+    wanted: &Wanted,
+    is_live: bool,
+) -> Result<Revisions, KeyspaceError> {
+    let mut events = Vec::new();
+    let mut from = Position { revision: wanted.from, sub: 0 };
+    loop {
+        let query = EventsQuery {
+            from,
+            keys: wanted.scope.span.to_range(),
+            wants_previous: wanted.scope.has_previous,
+            is_live,
+            bytes_max: shared.limits.page_bytes_max,
+        };
+        let served = shared.source.follow(query, shared.env.now() + READ_TIMEOUT).await?;
+        shared.term.set(served.term);
+        let next = served.value.next;
+        events.extend(served.value.events);
+        if next.revision > wanted.from || next <= from {
+            events.truncate(events.partition_point(|event| event.kv.mod_revision < next.revision));
+            return Ok(Revisions { events, end: next.revision, has_more: next.revision <= served.revision });
+        }
+        from = next;
+    }
+}
+
+async fn encode<E: Env, K>(shared: &Shared<E, K>, wanted: Wanted, end: Revision, events: Vec<Event>) -> Page {
+    let versions = events.iter().flat_map(|event| event.previous.iter().chain([&event.kv]));
+    let bytes: usize = versions.map(|kv| size_of_val(kv) + kv.key.len() + kv.value.len()).sum();
+    let memory = shared.memory.clone();
+    let encoding = move || Page::new(wanted.from..end, wanted.scope, events, &memory);
+    if bytes <= INLINE_ENCODE_BYTES_MAX { encoding() } else { shared.env.offload(encoding).await }
+}
+
+async fn back_off<E: Env, K: Source>(shared: &Shared<E, K>, error: KeyspaceError) {
+    if let KeyspaceError::Failed(failure) = error
+        && ends_streams(&failure)
+    {
+        shared.watchers.borrow().fail(&failure);
+    }
+    shared.env.sleep(RETRY_DELAY).await;
+}
+
+fn ends_streams(failure: &Failure) -> bool {
+    matches!(failure.kind, FailureKind::Damaged | FailureKind::ShuttingDown)
+}

@@ -1,0 +1,38 @@
+//! The interface between the watches and the local replica of the ordered keyspace.
+
+use distribkv_env::{Env, Instant};
+use distribkv_shard::route::call::Consistency;
+use distribkv_state::mvcc::{Answer, Events, EventsQuery, Query};
+
+use crate::keyspace::{Keyspace, KeyspaceError, Served};
+use crate::store::Store;
+
+/// The reads that watches need. [`Keyspace`] implements them; tests use a list of events.
+#[allow(async_fn_in_trait, reason = "each core has one thread, so its futures need not be Send")]
+pub trait Source: 'static {
+    /// See [`Keyspace::read`]. The query is always [`Query::Summary`].
+    async fn read(
+        &self,
+        query: Query,
+        consistency: Consistency,
+        deadline: Instant,
+    ) -> Result<Served<Answer>, KeyspaceError>;
+
+    /// See [`Keyspace::follow`].
+    async fn follow(&self, query: EventsQuery, deadline: Instant) -> Result<Served<Events>, KeyspaceError>;
+}
+
+impl<E: Env, S: Store> Source for Keyspace<E, S> {
+    async fn read(
+        &self,
+        query: Query,
+        consistency: Consistency,
+        deadline: Instant,
+    ) -> Result<Served<Answer>, KeyspaceError> {
+        Keyspace::read(self, query, consistency, deadline).await
+    }
+
+    async fn follow(&self, query: EventsQuery, deadline: Instant) -> Result<Served<Events>, KeyspaceError> {
+        Keyspace::follow(self, query, deadline).await
+    }
+}

@@ -1,0 +1,53 @@
+//! Access to the status page: by client certificate, HTTP Basic or a token, with the permission of
+//! `kvctl status`. A browser repeats its password with every refresh; the node hashes it only once.
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use distribkv_env::Env;
+
+use super::response::{Code, Response};
+use crate::access::{AccessError, Caller, Login, admit_late};
+use crate::grpc::method::{Method, Unary};
+use crate::store::Store;
+use crate::{ClientInfo, Edge};
+
+/// The response for a client that may not see the status page.
+pub(super) async fn refusal<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    client: &ClientInfo,
+    authorization: Option<&str>,
+) -> Option<Response> {
+    let error = check(edge, client, authorization).await.err()?;
+    let code = match error {
+        AccessError::TooManyLogins => Code::TooManyRequests,
+        AccessError::UnknownPolicy | AccessError::Failed(_) => Code::Unavailable,
+        _ => Code::Unauthorized,
+    };
+    Some(Response::text(code, error))
+}
+
+async fn check<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    client: &ClientInfo,
+    authorization: Option<&str>,
+) -> Result<(), AccessError> {
+    let (access, method) = (edge.access(), Method::Unary(Unary::ClusterStatus));
+    let by_certificate = Caller::new(client.clone(), None);
+    let Err(error) = admit_late(edge, &by_certificate, method, edge.deadline(None)).await else {
+        return Ok(());
+    };
+    let token = match authorization.and_then(|header| header.split_once(' ')) {
+        Some((scheme, token)) if scheme.eq_ignore_ascii_case("bearer") => token.to_owned(),
+        Some((scheme, encoded)) if scheme.eq_ignore_ascii_case("basic") => {
+            let login = login_of(client, encoded).ok_or(AccessError::WrongPassword)?;
+            access.node().log_in(edge.env(), login).await?
+        }
+        _ => return Err(error),
+    };
+    admit_late(edge, &Caller::new(client.clone(), Some(token.into())), method, edge.deadline(None)).await
+}
+
+fn login_of(client: &ClientInfo, encoded: &str) -> Option<Login> {
+    let decoded = BASE64_STANDARD.decode(encoded.trim()).ok()?;
+    let (user, password) = str::from_utf8(&decoded).ok()?.split_once(':')?;
+    Some(Login { address: client.address, user: user.into(), password: password.into() })
+}

@@ -1,0 +1,96 @@
+//! HTTP/1.1 on the port of the gRPC server: metrics, health probes and the status page.
+//!
+//! | module | content |
+//! |---|---|
+//! | `login` | access control of the status page |
+//! | `connection` | the task of a connection: limits, timeouts, keep-alive |
+//! | [`request`], `response` | the messages, without IO |
+//! | `routes` | the paths |
+//! | `probes` | `/health`, `/livez`, `/readyz` |
+//! | `page` | the status page and its data |
+//! | [`source`] | the interface to the other cores and nodes |
+//!
+//! Invariants:
+//! - No request changes anything. Request bodies are never read.
+//! - These connections have their own limit, so that probes work while gRPC clients are refused.
+
+use std::cell::OnceCell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use distribkv_env::Env;
+use distribkv_env::metrics::{Metric, Readings};
+
+use crate::Edge;
+use crate::store::Store;
+
+pub mod request;
+pub mod source;
+mod connection;
+mod login;
+mod page;
+mod probes;
+mod response;
+mod routes;
+
+use source::Source;
+
+/// The HTTP state of a core.
+#[derive(Default)]
+pub(super) struct Web {
+    /// One reference for each connection, plus this one.
+    slots: Rc<()>,
+    source: OnceCell<Box<dyn Source>>,
+}
+
+impl Web {
+    fn connections(&self) -> usize {
+        Rc::strong_count(&self.slots) - 1
+    }
+
+    /// Asks the other nodes whether one of them knows that access control is off.
+    pub(super) async fn has_peer_without_access_control(&self) -> bool {
+        let Ok(source) = self.source() else { return false };
+        let mut summaries = source.nodes().await.into_iter().flatten().filter_map(|node| node.summary);
+        summaries.any(|summary| summary.totals.get(Metric::AccessControlOff.name()) == Some(&1))
+    }
+
+    fn source(&self) -> Result<&dyn Source, String> {
+        self.source.get().map(AsRef::as_ref).ok_or_else(|| "this server is not a node".to_owned())
+    }
+}
+
+impl<E: Env, S: Store> Edge<E, S> {
+    /// Connects the pages to the rest of the node. Without a source, those that need one answer 503.
+    ///
+    /// # Panics
+    /// The edge has a source already.
+    pub fn set_source(&self, source: impl Source + 'static) {
+        assert!(self.inner.web.source.set(Box::new(source)).is_ok(), "an edge has one source");
+    }
+
+    /// Adds the metrics of this edge to a scrape.
+    pub fn measure(&self, readings: &mut Readings) {
+        let (inner, limits) = (&self.inner, self.limits());
+        inner.counters.measure(readings);
+        readings.add(Metric::AccessControlOff, &[], self.access().is_off().into());
+        readings.add(Metric::Connections, &["grpc"], self.connections() as u64);
+        readings.add(Metric::Connections, &["http"], inner.web.connections() as u64);
+        readings.add(Metric::ConnectionsLimit, &["grpc"], limits.connections_max as u64);
+        readings.add(Metric::ConnectionsLimit, &["http"], limits.http_connections_max as u64);
+        readings.add(Metric::Refusals, &[], inner.refusals.total());
+        readings.add(Metric::FullConnections, &[], inner.refusals.full_connections());
+        readings.add(Metric::InFlightBytes, &[], inner.budget.reserved() as u64);
+        readings.add(Metric::WatchStreams, &[], self.watches().streams() as u64);
+        readings.add(Metric::Watchers, &[], self.watches().watchers() as u64);
+        readings.add(Metric::SlowWatchers, &[], self.watches().slow_watchers() as u64);
+        readings.add(Metric::WatchBytes, &[], self.watches().event_bytes() as u64);
+        for expiry in self.certificate_expiries() {
+            readings.add_time(
+                Metric::CertificateExpiry,
+                &[expiry.setting],
+                Duration::from_secs(expiry.not_after),
+            );
+        }
+    }
+}

@@ -1,0 +1,41 @@
+//! The status page: one constant document, whose script polls `status.json`.
+//!
+//! The script inserts data only as text nodes. The Content-Security-Policy admits this script and this style
+//! sheet by their hashes, and requests to the same node, but nothing else.
+
+use std::sync::LazyLock;
+
+use aws_lc_rs::digest::{SHA256, digest};
+use serde_json::json;
+
+use super::response::{Code, Response};
+use super::source::NodeView;
+use crate::grpc::metadata::base64;
+use crate::store::Identity;
+
+const HTML: &str = include_str!("page.html");
+const STYLE: &str = include_str!("page.css");
+const SCRIPT: &str = include_str!("page.js");
+
+static POLICY: LazyLock<String> = LazyLock::new(|| {
+    let hash = |text: &str| base64(digest(&SHA256, text.as_bytes()).as_ref());
+    format!(
+        "default-src 'none'; script-src 'sha256-{}='; style-src 'sha256-{}='; connect-src 'self'; \
+         img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
+        hash(SCRIPT),
+        hash(STYLE),
+    )
+});
+
+/// The answer to `/`.
+pub(super) fn document() -> Response {
+    let body = HTML.replace("/* page.css */", STYLE).replace("/* page.js */", SCRIPT);
+    Response { code: Code::Ok, content_type: "text/html; charset=utf-8", policy: &POLICY, body }
+}
+
+/// The answer to `/status.json`.
+pub(super) fn data(identity: Identity, nodes: &[NodeView]) -> Response {
+    let Identity { cluster, node, shards } = identity;
+    let cluster = format!("{:016x}", cluster.0);
+    Response::json(Code::Ok, &json!({ "cluster": cluster, "node": node.0, "shards": shards, "nodes": nodes }))
+}

@@ -1,0 +1,216 @@
+//! `/health`, `/livez` and `/readyz`, with the parameters, checks and answers that etcd's operators know.
+//!
+//! Invariant: liveness depends on neither a quorum, disk space, intact data nor a replica that keeps up. A
+//! restart mends none of them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use distribkv_base::ids::ShardId;
+use distribkv_env::Env;
+use distribkv_env::metrics::{Metric, Readings};
+use distribkv_shard::route::call::{self, Consistency, FailureKind};
+use distribkv_shard::route::place::system_group;
+use distribkv_state::kv::Query;
+use distribkv_state::mvcc::{self, Answer};
+use futures_lite::future::zip;
+use serde_json::json;
+
+use super::request::Request;
+use super::response::{Code, Response};
+use crate::Edge;
+use crate::grpc::status::Status;
+use crate::keyspace::{KeyspaceError, Served};
+use crate::store::{Serving, Store};
+
+/// The most shards that one check reads.
+const SHARDS_READ_MAX: u32 = 16;
+const READ_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The metrics of all cores, or the reason why one did not answer.
+type NodeState = Result<Arc<Readings>, String>;
+
+/// A check of `/livez` or `/readyz`.
+#[derive(Clone, Copy)]
+pub(super) enum Check {
+    /// The `serializable_read` of `/livez`, which passes if replicas refuse.
+    Alive,
+    DataCorruption,
+    SerializableRead,
+    LinearizableRead,
+    NonLearner,
+}
+
+impl Check {
+    const LIVE: &[Self] = &[Self::Alive];
+    const READY: &[Self] =
+        &[Self::DataCorruption, Self::SerializableRead, Self::LinearizableRead, Self::NonLearner];
+
+    /// All checks of a probe, or the one that the rest of the path names.
+    pub(super) fn of_path(path: &str) -> Option<&'static [Self]> {
+        let (checks, rest) = match path.strip_prefix("/livez") {
+            Some(rest) => (Self::LIVE, rest),
+            None => (Self::READY, path.strip_prefix("/readyz")?),
+        };
+        let named = checks.iter().find(|check| rest.strip_prefix('/') == Some(check.name()));
+        if rest.is_empty() { Some(checks) } else { named.map(std::slice::from_ref) }
+    }
+
+    fn name(self) -> &'static str {
+        match self {
+            Self::DataCorruption => "data_corruption",
+            Self::Alive | Self::SerializableRead => "serializable_read",
+            Self::LinearizableRead => "linearizable_read",
+            Self::NonLearner => "non_learner",
+        }
+    }
+
+    async fn run<E: Env, S: Store>(self, edge: &Edge<E, S>, node: &NodeState) -> Result<(), String> {
+        let readings = node.as_ref()?;
+        match self {
+            Self::Alive => read_shards(edge, Consistency::Stale).await,
+            Self::DataCorruption => expect_none(readings, Metric::ReplicasDamaged, "damaged"),
+            Self::NonLearner => expect_none(readings, Metric::ReplicasRecovering, "recovering"),
+            Self::SerializableRead => read(edge, Consistency::Stale).await.map(drop),
+            Self::LinearizableRead if is_serving(edge) => {
+                read(edge, Consistency::Linearizable).await.map(drop)
+            }
+            Self::LinearizableRead => {
+                expect_none(readings, Metric::GroupsLeaderless, "leaderless")?;
+                expect_no_lag(edge)?;
+                Err("the node is starting or shutting down".to_owned())
+            }
+        }
+    }
+}
+
+fn expect_none(readings: &Readings, metric: Metric, problem: &str) -> Result<(), String> {
+    match readings.total(metric) {
+        None | Some(0) => Ok(()),
+        Some(count) => Err(format!("{problem} replicas: {count}")),
+    }
+}
+
+fn expect_no_lag<E: Env, S: Store>(edge: &Edge<E, S>) -> Result<(), String> {
+    match edge.store().lagging_replicas() {
+        0 => Ok(()),
+        count => Err(format!("lagging replicas: {count}")),
+    }
+}
+
+/// Answers `/livez`, `/readyz` and the paths below them. A failure always lists the checks.
+pub(super) async fn run<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    checks: &[Check],
+    request: &Request,
+) -> Response {
+    let node = node_state(edge).await;
+    let (mut lines, mut has_failed) = (String::new(), false);
+    for check in checks.iter().filter(|check| !is_excluded(request, check.name())) {
+        let outcome = check.run(edge, &node).await;
+        has_failed |= outcome.is_err();
+        lines += &match outcome {
+            Ok(()) => format!("[+]{} ok\n", check.name()),
+            Err(reason) => format!("[-]{} failed: {reason}\n", check.name()),
+        };
+    }
+    match request.parameter("verbose").next() {
+        _ if has_failed => Response::text(Code::Unavailable, lines.trim_end()),
+        Some(_) => Response::text(Code::Ok, lines + "ok"),
+        None => Response::text(Code::Ok, "ok"),
+    }
+}
+
+/// Answers `/health`.
+pub(super) async fn health<E: Env, S: Store>(edge: &Edge<E, S>, request: &Request) -> Response {
+    match check_health(edge, request).await {
+        Ok(()) => Response::json(Code::Ok, &json!({ "health": "true", "reason": "" })),
+        Err(reason) => Response::json(Code::Unavailable, &json!({ "health": "false", "reason": reason })),
+    }
+}
+
+async fn check_health<E: Env, S: Store>(edge: &Edge<E, S>, request: &Request) -> Result<(), String> {
+    let read_error = |reason| format!("RANGE ERROR:{reason}");
+    let readings = node_state(edge).await.map_err(read_error)?;
+    for (alarm, metric) in [("NOSPACE", Metric::DiskFull), ("CORRUPT", Metric::ReplicasDamaged)] {
+        if readings.total(metric) > Some(0) && !is_excluded(request, alarm) {
+            return Err(format!("ALARM {alarm}"));
+        }
+    }
+    let consistency = match request.parameter("serializable").next() {
+        Some("true") => Consistency::Stale,
+        _ if is_serving(edge) => Consistency::Linearizable,
+        _ => {
+            if readings.total(Metric::GroupsLeaderless) == Some(0) {
+                expect_no_lag(edge).map_err(read_error)?;
+            }
+            return Err("RAFT NO LEADER".to_owned());
+        }
+    };
+    let has_alarm = read(edge, consistency).await.map_err(read_error)?;
+    if has_alarm && !is_excluded(request, "NOSPACE") { Err("ALARM NOSPACE".to_owned()) } else { Ok(()) }
+}
+
+async fn node_state<E: Env, S: Store>(edge: &Edge<E, S>) -> NodeState {
+    edge.inner.web.source()?.readings().await
+}
+
+fn is_excluded(request: &Request, name: &str) -> bool {
+    request.parameter("exclude").any(|excluded| excluded == name)
+}
+
+fn is_serving<E: Env, S: Store>(edge: &Edge<E, S>) -> bool {
+    edge.store().health("") == Some(Serving::Yes)
+}
+
+/// Reads from every kind of group. Returns whether the keyspace has a NOSPACE alarm.
+async fn read<E: Env, S: Store>(edge: &Edge<E, S>, consistency: Consistency) -> Result<bool, String> {
+    let (shards, keyspace) = zip(read_shards(edge, consistency), read_keyspace(edge, consistency)).await;
+    shards.and(keyspace)
+}
+
+/// Reads the local replica of the ordered keyspace, as a Range does. Returns whether it has a NOSPACE alarm.
+async fn read_keyspace<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    consistency: Consistency,
+) -> Result<bool, String> {
+    // A node is healthy without a leader of the keyspace only during an upgrade.
+    let leader = edge.keyspace().leader();
+    if leader.term.0 == 0 || (consistency == Consistency::Linearizable && !leader.is_serving) {
+        return Ok(false);
+    }
+    match edge.keyspace().read(mvcc::Query::Summary, consistency, edge.env().now() + READ_TIMEOUT).await {
+        Ok(Served { value: Answer::Summary { alarms, .. }, .. }) => Ok(!alarms.is_empty()),
+        Err(KeyspaceError::Failed(failure)) if failure.kind != FailureKind::Overloaded => {
+            Err(format!("etcd keyspace: {}", Status::of_failure(&failure).error().message))
+        }
+        _ => Ok(false),
+    }
+}
+
+/// Reads a key from consecutive shards, beginning with a random one, and from the system group.
+async fn read_shards<E: Env, S: Store>(edge: &Edge<E, S>, consistency: Consistency) -> Result<(), String> {
+    let (shards, deadline) = (edge.store().identity().shards, edge.env().now() + READ_TIMEOUT);
+    let first = edge.env().random() as u32 % shards;
+    let hashed = (0..shards.min(SHARDS_READ_MAX)).map(|offset| ShardId((first + offset) % shards));
+    let system = Some(system_group(shards)).filter(|group| edge.store().leader(*group).is_serving);
+    let start = |shard: ShardId| {
+        let query = Query::Get { key: Bytes::from_static(b"health") };
+        (shard, edge.store().call(shard, call::Request::Query { query, consistency }, deadline))
+    };
+    let reads: Vec<_> = hashed.chain(system).map(start).collect();
+    for (shard, answer) in reads {
+        let Err(failure) = answer.await else { continue };
+        let has_failed = match consistency {
+            // A replica that refuses is alive.
+            Consistency::Stale => failure.kind == FailureKind::DeadlineExceeded,
+            // Taking a busy node out of service would overload the others.
+            Consistency::Linearizable => failure.kind != FailureKind::Overloaded,
+        };
+        if has_failed {
+            return Err(format!("shard {shard}: {}", Status::of_failure(&failure).error().message));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,79 @@
+//! Maps the path of a request to its response.
+
+use distribkv_env::Env;
+use distribkv_env::metrics::text;
+
+use super::probes::{self, Check};
+use super::request::Request;
+use super::response::{Code, Response};
+use super::{login, page};
+use crate::store::Store;
+use crate::{ClientInfo, ETCD_VERSION, Edge};
+
+enum Route {
+    StatusPage,
+    Metrics,
+    Health,
+    Checks(&'static [Check]),
+    Version,
+}
+
+impl Route {
+    fn of(path: &str) -> Option<Self> {
+        match path {
+            "/" | "/status.json" => Some(Self::StatusPage),
+            "/metrics" => Some(Self::Metrics),
+            "/health" => Some(Self::Health),
+            "/version" => Some(Self::Version),
+            _ => Check::of_path(path).map(Self::Checks),
+        }
+    }
+}
+
+pub(super) async fn respond<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    client: &ClientInfo,
+    request: &Request,
+) -> Response {
+    let Some(route) = Route::of(&request.path) else {
+        return Response::text(
+            Code::NotFound,
+            "not found; try /, /metrics, /health, /livez, /readyz, /version",
+        );
+    };
+    if !matches!(request.method.as_str(), "GET" | "HEAD") {
+        return Response::text(Code::MethodNotAllowed, "only GET and HEAD are supported");
+    }
+    let response = match route {
+        Route::StatusPage => match login::refusal(edge, client, request.authorization.as_deref()).await {
+            Some(refusal) => Ok(refusal),
+            None => status_page(edge, request).await,
+        },
+        Route::Metrics => metrics(edge).await,
+        Route::Health => Ok(probes::health(edge, request).await),
+        Route::Checks(checks) => Ok(probes::run(edge, checks, request).await),
+        Route::Version => Ok(version()),
+    };
+    response.unwrap_or_else(|reason| Response::text(Code::Unavailable, reason))
+}
+
+async fn status_page<E: Env, S: Store>(edge: &Edge<E, S>, request: &Request) -> Result<Response, String> {
+    if request.path == "/" {
+        return Ok(page::document());
+    }
+    let (identity, nodes) = (edge.store().identity(), edge.inner.web.source()?.nodes().await?);
+    Ok(edge.env().offload(move || page::data(identity, &nodes)).await)
+}
+
+async fn metrics<E: Env, S: Store>(edge: &Edge<E, S>) -> Result<Response, String> {
+    let readings = edge.inner.web.source()?.readings().await?;
+    Ok(Response::new(Code::Ok, text::CONTENT_TYPE, edge.env().offload(|| text::encode(readings)).await))
+}
+
+/// Clients of etcd choose their API by the first two fields.
+fn version() -> Response {
+    let (minor, _) = ETCD_VERSION.rsplit_once('.').expect("a version has three parts");
+    let own = env!("CARGO_PKG_VERSION");
+    let body = format!(r#"{{"etcdserver":"{ETCD_VERSION}","etcdcluster":"{minor}.0","distribkv":"{own}"}}"#);
+    Response::new(Code::Ok, "application/json", body)
+}

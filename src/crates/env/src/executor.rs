@@ -1,0 +1,327 @@
+//! Starts an executor on a thread of its own, and reports why one could not start.
+//!
+//! Executors are glommio's. Each has three io_uring instances and a small arena of registered buffers.
+//!
+//! Invariants:
+//! - [`start_executor`] returns once the executor exists: an error is known before any part of the node acts.
+//! - An executor locks at most [`LOCKED_BYTES_PER_CORE`], so that the usual limit of 8 MiB for all processes
+//!   of a user is enough for some thirty executors.
+//! - A panic in a task ends the executor.
+//!
+//! How many executors there are and what runs on them is decided elsewhere.
+
+use std::cell::Cell;
+use std::future::Future;
+use std::sync::mpsc;
+use std::time::Duration;
+use std::{fmt, io, thread};
+
+use glommio::{GlommioError, LocalExecutor, LocalExecutorBuilder, Placement, TaskQueueHandle};
+
+use crate::busy_poll;
+use crate::os::ring_memory::on_small_pages;
+use crate::os::{cpu, process, uring};
+use crate::sleeps::Sleeps;
+
+/// The memory that an executor locks: its rings, 24 to 28 KiB each on Linux 6.18, and its registered buffers,
+/// which the kernel counts once for each ring. A process with `CAP_IPC_LOCK` has no limit.
+pub const LOCKED_BYTES_PER_CORE: u64 = 3 * (32 << 10) + 3 * IO_MEMORY_BYTES as u64;
+
+/// The limit on locked memory below which glommio does not start, even if the kernel would let it.
+pub const LOCKED_LIMIT_MIN: u64 = 512 << 10;
+
+/// The registered buffers of an executor: the least that glommio takes. Larger requests use the heap;
+/// registered memory saves them nothing that could be measured.
+const IO_MEMORY_BYTES: usize = 64 << 10;
+
+/// Requests that each ring holds; further ones are submitted in a second call.
+const RING_DEPTH: usize = 128;
+
+/// Where an executor's thread runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CorePlacement {
+    /// On this CPU alone.
+    Pinned(usize),
+    /// Wherever the kernel puts it.
+    Anywhere,
+}
+
+/// How one executor is made.
+#[derive(Clone, Debug)]
+pub struct ExecutorOptions {
+    /// The thread's name; tools show its first 15 bytes.
+    pub name: String,
+    /// Where it runs.
+    pub placement: CorePlacement,
+    /// How long it polls for work at most before it sleeps; zero, the default: not at all.
+    pub spin: Duration,
+}
+
+impl ExecutorOptions {
+    /// An executor with this name and default settings.
+    #[must_use]
+    pub fn new(name: &str, placement: CorePlacement) -> Self {
+        Self { name: name.to_owned(), placement, spin: Duration::ZERO }
+    }
+
+    fn build(&self) -> Result<LocalExecutor, ExecutorError> {
+        // Pinned here and not by glommio, whose errors do not tell a refused CPU from other failures.
+        if let CorePlacement::Pinned(cpu) = self.placement {
+            cpu::pin(cpu).map_err(|error| match error.kind() {
+                io::ErrorKind::InvalidInput => {
+                    ExecutorError::Cpu(format!("CPU {cpu} is not available to this process"))
+                }
+                _ => ExecutorError::Io(error),
+            })?;
+        }
+        if let Some(limit) = lockable_bytes().ok().filter(|limit| *limit < LOCKED_LIMIT_MIN) {
+            return Err(ExecutorError::LockableMemory { limit });
+        }
+        // glommio calls each failure of its first ring a kernel without io_uring.
+        uring::probe().map_err(ExecutorError::of_io)?;
+        let builder = LocalExecutorBuilder::new(Placement::Unbound)
+            .name(&self.name)
+            .io_memory(IO_MEMORY_BYTES)
+            .ring_depth(RING_DEPTH);
+        on_small_pages(|| builder.make()).map_err(|error| ExecutorError::of_io(cause(error)))
+    }
+}
+
+/// The kernel's own error, if there is one: glommio's conversion keeps its kind and loses its number.
+pub(super) fn cause(error: GlommioError<()>) -> io::Error {
+    match error {
+        GlommioError::IoError(error) => error,
+        GlommioError::EnhancedIoError { source, .. } => source,
+        other => other.into(),
+    }
+}
+
+/// Raises the limit on locked memory as far as allowed, and returns the bytes that all executors of this user
+/// may lock together; `u64::MAX` if there is no limit.
+///
+/// # Errors
+///
+/// The kernel's error; it has no reason for one.
+pub fn lockable_bytes() -> io::Result<u64> {
+    let limit = process::raise_locked_limit()?;
+    let is_free = limit >= LOCKED_LIMIT_MIN && process::may_exceed_locked_limit();
+    Ok(if is_free { u64::MAX } else { limit })
+}
+
+/// Runs a task on the executor of this thread until it ends. Its first turn comes after the caller's.
+pub(super) fn spawn(task: impl Future<Output = ()> + 'static) {
+    // `spawn_local` would run the task inside this call, among whatever the caller has borrowed.
+    schedule(busy_poll::counted(task));
+}
+
+/// The same for destructors, which also run after the executor has ended. Then the task is dropped.
+pub(super) fn spawn_if_running(task: impl Future<Output = ()> + 'static) {
+    if IS_RUNNING.get() {
+        spawn(task);
+    }
+}
+
+thread_local! {
+    static IS_RUNNING: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Sets [`IS_RUNNING`] while it exists. A panic clears it as well.
+struct Running;
+
+impl Running {
+    fn begin() -> Self {
+        IS_RUNNING.set(true);
+        Self
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        IS_RUNNING.set(false);
+    }
+}
+
+fn schedule(task: impl Future<Output = ()> + 'static) {
+    let spawned = glommio::spawn_local_into(task, TaskQueueHandle::default());
+    spawned.expect("an executor always has its default queue").detach();
+}
+
+/// Why an executor could not start. `kvserver` has an exit code for each reason.
+#[derive(Debug)]
+pub enum ExecutorError {
+    /// The kernel does not support io_uring, or does not permit this process to use it. The text contains
+    /// the reason.
+    IoUringDenied(String),
+    /// The user's processes may lock too little memory together.
+    LockableMemory {
+        /// The limit in bytes.
+        limit: u64,
+    },
+    /// The CPU does not exist, or is not available to this process. The text names it.
+    Cpu(String),
+    /// The thread could not be started, or another system call failed.
+    Io(io::Error),
+}
+
+impl ExecutorError {
+    fn of_io(error: io::Error) -> Self {
+        match error.raw_os_error() {
+            // io_uring_setup returns this if the ring exceeds the limit, but also if there is no memory.
+            Some(libc::ENOMEM) => match lockable_bytes() {
+                Ok(limit) if limit < u64::MAX => Self::LockableMemory { limit },
+                _ => Self::Io(error),
+            },
+            Some(libc::EPERM | libc::EACCES | libc::ENOSYS) => Self::IoUringDenied(error.to_string()),
+            _ if error.kind() == io::ErrorKind::Unsupported => Self::IoUringDenied(error.to_string()),
+            _ => Self::Io(error),
+        }
+    }
+}
+
+impl fmt::Display for ExecutorError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::IoUringDenied(text) => {
+                write!(f, "io_uring is denied: {text}; allow it (sysctl kernel.io_uring_disabled=0, seccomp)")
+            }
+            Self::LockableMemory { limit } => write!(
+                f,
+                "too little lockable memory: {limit} bytes for all processes of this user, each core needs \
+                 {LOCKED_BYTES_PER_CORE}, and a node at least {LOCKED_LIMIT_MIN}; raise `ulimit -l`"
+            ),
+            Self::Cpu(text) => {
+                write!(f, "an executor cannot be pinned: {text}; name other --cores, or start with --no-pin")
+            }
+            Self::Io(error) => write!(f, "the executor cannot start: {error}"),
+        }
+    }
+}
+
+impl std::error::Error for ExecutorError {}
+
+/// A running executor's thread.
+pub struct CoreThread<T> {
+    thread: thread::JoinHandle<Option<T>>,
+}
+
+impl<T> CoreThread<T> {
+    /// Waits for the executor's main task. `None`: its thread panicked.
+    #[must_use]
+    pub fn join(self) -> Option<T> {
+        self.thread.join().ok().flatten()
+    }
+}
+
+/// Starts an executor on a new thread, which runs the task that `make_task` returns to its end.
+///
+/// # Errors
+///
+/// The executor could not be created. Then `make_task` was not called.
+pub fn start_executor<M, F, T>(options: ExecutorOptions, make_task: M) -> Result<CoreThread<T>, ExecutorError>
+where
+    M: FnOnce() -> F + Send + 'static,
+    F: Future<Output = T> + 'static,
+    T: Send + 'static,
+{
+    let (started, standing) = mpsc::sync_channel(1);
+    let thread = thread::Builder::new()
+        .name(options.name.clone())
+        .spawn(move || match options.build() {
+            Ok(executor) => {
+                started.send(Ok(())).ok();
+                let _running = Running::begin();
+                Some(executor.run(async move {
+                    schedule(Sleeps::of_thread().run_timer());
+                    if !options.spin.is_zero() {
+                        schedule(busy_poll::run(options.spin));
+                    }
+                    busy_poll::counted(make_task()).await
+                }))
+            }
+            Err(error) => {
+                started.send(Err(error)).ok();
+                None
+            }
+        })
+        .map_err(ExecutorError::Io)?;
+    match standing.recv() {
+        Ok(Ok(())) => Ok(CoreThread { thread }),
+        Ok(Err(error)) => Err(error),
+        Err(_) => Err(ExecutorError::Io(io::Error::other("the executor's thread ended while it started"))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn run<T: Send + 'static, F: Future<Output = T> + 'static>(
+        make_task: impl FnOnce() -> F + Send + 'static,
+    ) -> Option<T> {
+        let options = ExecutorOptions::new("executor-test", CorePlacement::Anywhere);
+        start_executor(options, make_task).expect("the tests need io_uring").join()
+    }
+
+    #[test]
+    fn a_task_that_panics_ends_the_executor() {
+        let ended = run(async || {
+            spawn(async { panic!("on purpose") });
+            std::future::pending::<()>().await;
+        });
+        assert_eq!(ended, None);
+    }
+
+    #[test]
+    fn a_socket_may_outlive_its_executor() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
+        let address = listener.local_addr().expect("it is bound");
+        let ended = run(async move || {
+            let socket = crate::socket::Socket::connect(address, Duration::from_secs(30)).await;
+            let socket = socket.expect("it listens");
+            spawn(async { panic!("on purpose") });
+            spawn(async move { drop(socket) });
+            std::future::pending::<()>().await;
+        });
+        assert_eq!(ended, None);
+    }
+
+    #[test]
+    fn a_spawned_task_runs_after_its_caller() {
+        let order = run(async || {
+            let (sender, receiver) = tokio::sync::oneshot::channel();
+            let mut order = vec!["caller"];
+            spawn(async { sender.send("task").expect("the caller waits") });
+            order.push("caller, still");
+            order.push(receiver.await.expect("it runs"));
+            order
+        });
+        assert_eq!(order, Some(vec!["caller", "caller, still", "task"]));
+    }
+
+    #[test]
+    fn many_threads_can_wake_a_task_at_any_time() {
+        let (sender, mut receiver) = tokio::sync::mpsc::channel(4);
+        let senders = (0..3).map(|_| {
+            let sender = sender.clone();
+            thread::spawn(move || {
+                for number in 0..5000_u32 {
+                    if number.is_multiple_of(512) {
+                        thread::sleep(Duration::from_millis(1));
+                    }
+                    sender.blocking_send(number).expect("the executor receives");
+                }
+            })
+        });
+        let senders: Vec<_> = senders.collect();
+        drop(sender);
+        let received = run(async move || {
+            let mut count = 0;
+            while receiver.recv().await.is_some() {
+                count += 1;
+            }
+            count
+        });
+        assert_eq!(received, Some(15_000));
+        senders.into_iter().for_each(|sender| sender.join().expect("it has sent all"));
+    }
+}

@@ -1,0 +1,271 @@
+//! The name, kind, labels and help text of every metric. `tuning/monitoring.md` lists the same ones.
+
+use Kind::{Counter, Gauge, Max, Min};
+
+/// The type of a metric, and how the values of several cores or replicas are combined.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    /// A counter; values are added.
+    Counter,
+    /// A gauge; values are added.
+    Gauge,
+    /// A gauge; the largest value counts.
+    Max,
+    /// A gauge; the smallest value counts.
+    Min,
+    /// A histogram of durations, whose upper bounds are powers of two in microseconds.
+    Histogram {
+        /// The exponent of the lowest bound.
+        first: usize,
+        /// The exponent of the highest finite bound.
+        last: usize,
+    },
+}
+
+/// 32 µs to 17 s, which is beyond the default deadline.
+const CALLS: Kind = Kind::Histogram { first: 5, last: 24 };
+/// 32 µs to 2 s, the last finite bound of a stage.
+const STAGES: Kind = Kind::Histogram { first: 5, last: crate::stages::BUCKETS - 2 };
+/// 4 ms to 4.5 min.
+const TABLES: Kind = Kind::Histogram { first: 12, last: 28 };
+
+macro_rules! catalog {
+    ($(#[doc = $help:literal] $metric:ident: $kind:ident $name:ident($($label:ident),*);)*) => {
+        /// A metric. Its documentation is its help text.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+        pub enum Metric {
+            $(#[doc = $help] $metric,)*
+        }
+
+        impl Metric {
+            /// All metrics, in the order of their numbers.
+            pub const ALL: &[Self] = &[$(Self::$metric),*];
+
+            /// The name in Prometheus.
+            #[must_use]
+            pub fn name(self) -> &'static str {
+                match self { $(Self::$metric => stringify!($name),)* }
+            }
+
+            /// The kind.
+            #[must_use]
+            pub fn kind(self) -> Kind {
+                match self { $(Self::$metric => $kind,)* }
+            }
+
+            /// The names of the labels.
+            #[must_use]
+            pub fn labels(self) -> &'static [&'static str] {
+                match self { $(Self::$metric => &[$(stringify!($label)),*],)* }
+            }
+
+            /// The help text.
+            #[must_use]
+            pub fn help(self) -> &'static str {
+                match self { $(Self::$metric => $help.trim_start(),)* }
+            }
+        }
+    };
+}
+
+impl Metric {
+    /// Whether the values are times: they are recorded in microseconds, and exported in seconds.
+    #[must_use]
+    pub fn is_time(self) -> bool {
+        self.name().contains("_seconds")
+    }
+
+    /// Combines the values of two cores or replicas.
+    pub(super) fn combine(self, one: u64, other: u64) -> u64 {
+        match self.kind() {
+            Counter | Gauge | Kind::Histogram { .. } => one.saturating_add(other),
+            Max => one.max(other),
+            Min => one.min(other),
+        }
+    }
+}
+
+catalog! {
+    // Calls
+    /// Calls that have begun.
+    CallsStarted: Counter grpc_server_started_total(grpc_method, grpc_service, grpc_type);
+    /// Calls that have ended, by status code.
+    CallsHandled: Counter grpc_server_handled_total(grpc_code, grpc_method, grpc_service, grpc_type);
+    /// Time from reading a call to writing its status.
+    CallSeconds: CALLS grpc_server_handling_seconds(grpc_method, grpc_service, grpc_type);
+    /// Streams that are not a call of a known method.
+    CallsRejected: Counter distribkv_grpc_rejected_streams_total();
+    /// Answered operations of Pipeline streams.
+    Operations: Counter distribkv_pipeline_operations_total(grpc_code, operation);
+    /// Time from reading an operation to encoding its answer.
+    OperationSeconds: CALLS distribkv_pipeline_operation_duration_seconds(operation);
+    /// Time in each stage of `kvctl stages`.
+    StageSeconds: Counter distribkv_stage_seconds_total(stage);
+
+    // Connections
+    /// Open connections of clients.
+    Connections: Gauge distribkv_network_client_connections(protocol);
+    /// The limits on connections of all cores together.
+    ConnectionsLimit: Gauge distribkv_network_client_connections_limit(protocol);
+    /// Connections and calls that were refused at a limit.
+    Refusals: Counter distribkv_network_client_refusals_total();
+    /// Times that a connection reached its limit of concurrent calls.
+    FullConnections: Counter distribkv_network_client_call_limit_reached_total();
+    /// Bytes written to gRPC connections.
+    SentBytes: Counter distribkv_network_client_grpc_sent_bytes_total();
+    /// 1 if every core has a link to this node.
+    PeerUp: Min distribkv_network_peer_up(peer);
+    /// Links to this node that were lost.
+    PeerDisconnects: Counter distribkv_network_peer_disconnects_total(peer);
+    /// When a certificate in use expires. Absent without TLS.
+    CertificateExpiry: Min distribkv_tls_certificate_expiry_timestamp_seconds(certificate);
+
+    // Raft
+    /// Raft groups with a replica on this node.
+    Groups: Gauge distribkv_server_groups(group);
+    /// Raft groups that this node leads.
+    GroupsLed: Gauge distribkv_server_groups_led(group);
+    /// Raft groups without a leader that this node reaches.
+    GroupsLeaderless: Gauge distribkv_server_groups_without_leader(group);
+    /// 1 if all these groups have such a leader.
+    HasLeader: Min distribkv_server_has_leader(group);
+    /// Terms in which a replica learned of a leader.
+    LeaderChanges: Counter distribkv_server_leader_changes_seen_total(group);
+    /// Terms in which a replica of this node was a candidate.
+    Elections: Counter distribkv_server_elections_total(group);
+    /// Entries committed since the start.
+    ProposalsCommitted: Counter distribkv_server_proposals_committed_total(group);
+    /// Entries applied, or installed with a table, since the start.
+    ProposalsApplied: Counter distribkv_server_proposals_applied_total(group);
+    /// Proposals that were refused, replaced or abandoned.
+    ProposalsFailed: Counter distribkv_server_proposals_failed_total(group);
+    /// Uncommitted entries of the groups that this node leads.
+    ProposalsPending: Gauge distribkv_server_proposals_pending(group);
+    /// The most committed entries that a replica has yet to apply.
+    ApplyLag: Max distribkv_server_apply_lag_entries(group);
+    /// Replicas that clients depend on and that are too far behind to serve them.
+    ReplicasLagging: Gauge distribkv_replicas_lagging(group);
+    /// The most committed entries that a follower of this node lacks.
+    FollowerLag: Max distribkv_server_follower_lag_entries(peer);
+    /// Time from proposal to commit, sampled.
+    CommitSeconds: STAGES distribkv_server_commit_duration_seconds();
+
+    // Log and disk
+    /// Time of one durable write of the log.
+    FsyncSeconds: STAGES distribkv_disk_wal_fsync_duration_seconds();
+    /// Bytes written to the log.
+    LogWrittenBytes: Counter distribkv_disk_wal_write_bytes_total();
+    /// Age of the oldest write that is not durable yet.
+    LogPendingSeconds: Max distribkv_disk_wal_oldest_pending_seconds();
+    /// Size of the segment files.
+    LogBytes: Gauge distribkv_disk_wal_size_bytes();
+    /// Segment files, including the spare ones.
+    LogSegments: Gauge distribkv_disk_wal_segments();
+    /// Size of the file system of the data directory.
+    DiskBytes: Max distribkv_disk_size_bytes();
+    /// Free space on that file system.
+    DiskFreeBytes: Min distribkv_disk_free_bytes();
+    /// Free space below which writes that grow the data are refused.
+    DiskWatermarkBytes: Max distribkv_disk_watermark_bytes();
+    /// 1 while they are refused.
+    DiskFull: Max distribkv_disk_full();
+
+    // Data
+    /// Live keys.
+    Keys: Gauge distribkv_store_keys(group);
+    /// Size of the keys and values that tables have to keep.
+    LiveBytes: Gauge distribkv_store_size_bytes(group);
+    /// Size of the table files in use.
+    TableBytes: Gauge distribkv_table_size_bytes(group);
+    /// Time to merge and write a table.
+    TableWriteSeconds: TABLES distribkv_table_write_duration_seconds();
+    /// Size of the tables that were written.
+    TableWrittenBytes: Counter distribkv_table_write_bytes_total();
+    /// Tables that could not be written.
+    TableWriteFailures: Counter distribkv_table_write_failures_total();
+    /// The revision of the ordered keyspace.
+    Revision: Max distribkv_mvcc_current_revision();
+    /// The oldest revision that can be read.
+    CompactedRevision: Max distribkv_mvcc_compact_revision();
+    /// Leases of the ordered keyspace.
+    Leases: Gauge distribkv_mvcc_leases();
+    /// Watchers on this node.
+    Watchers: Gauge distribkv_mvcc_watchers();
+    /// Watch streams on this node.
+    WatchStreams: Gauge distribkv_mvcc_watch_streams();
+    /// Watchers that have not caught up with the newest revision.
+    SlowWatchers: Gauge distribkv_mvcc_slow_watchers();
+    /// Events that were sent to watchers.
+    WatchEvents: Counter distribkv_mvcc_events_total();
+    /// Memory of the events that are kept for watchers.
+    WatchBytes: Gauge distribkv_mvcc_watch_buffer_bytes();
+
+    // Repairs
+    /// Damaged replicas and segments that were found.
+    DamagesFound: Counter distribkv_damages_found_total();
+    /// Those that were repaired or are no longer needed.
+    DamagesRepaired: Counter distribkv_damages_repaired_total();
+    /// Replicas whose state is being replaced by a peer's.
+    ReplicasDamaged: Gauge distribkv_replicas_damaged(group);
+    /// Replicas whose log may lack entries that they acknowledged.
+    ReplicasRecovering: Gauge distribkv_replicas_recovering(group);
+    /// Tables that were fetched from a peer and installed.
+    TableFetches: Counter distribkv_table_fetches_total();
+    /// Fetches that failed.
+    TableFetchFailures: Counter distribkv_table_fetch_failures_total();
+
+    // Memory
+    /// Memory of the changes that no table holds yet.
+    MemtableBytes: Gauge distribkv_memtable_size_bytes(group);
+    /// Memory of the cached blocks of tables.
+    CacheBytes: Gauge distribkv_block_cache_size_bytes();
+    /// The limits of all block caches together.
+    CacheLimitBytes: Gauge distribkv_block_cache_limit_bytes();
+    /// Lookups that found their block in the cache.
+    CacheHits: Counter distribkv_block_cache_hits_total();
+    /// Lookups that did not.
+    CacheMisses: Counter distribkv_block_cache_misses_total();
+    /// Memory of requests and answers in progress.
+    InFlightBytes: Gauge distribkv_grpc_in_flight_bytes();
+    /// Memory of large answers, and of long-lived calls and watchers.
+    ClientMemory: Gauge distribkv_client_memory_bytes(pool);
+    /// The limits of that memory.
+    ClientMemoryLimit: Gauge distribkv_client_memory_limit_bytes(pool);
+
+    // Process
+    /// Always 1.
+    Info: Max distribkv_server_info(cluster_id, node, server_version);
+    /// Cores with an executor.
+    Cores: Gauge distribkv_server_cores();
+    /// 1 if the node knows that access control is off.
+    AccessControlOff: Min distribkv_server_access_control_off();
+    /// CPU time in user and kernel mode.
+    CpuSeconds: Counter process_cpu_seconds_total();
+    /// Memory that is in RAM.
+    ResidentBytes: Gauge process_resident_memory_bytes();
+    /// Size of the address space.
+    VirtualBytes: Gauge process_virtual_memory_bytes();
+    /// File descriptors in use.
+    OpenFiles: Gauge process_open_fds();
+    /// The limit on file descriptors.
+    OpenFilesLimit: Gauge process_max_fds();
+    /// When the node started, as Unix time.
+    StartTime: Min process_start_time_seconds();
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_are_distinct_conventional_and_documented() {
+        let manual = include_str!("../../../../../tuning/monitoring.md");
+        let mut names = std::collections::BTreeSet::new();
+        for metric in Metric::ALL {
+            let name = metric.name();
+            assert!(names.insert(name), "{name} exists twice");
+            assert_eq!(name.ends_with("_total"), metric.kind() == Counter, "{name}");
+            assert!(manual.contains(&format!("`{name}`")), "the manual lacks {name}");
+        }
+    }
+}

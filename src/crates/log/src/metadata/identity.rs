@@ -1,0 +1,553 @@
+//! The identity of a data directory: its node, its cluster, its own random id, and the directory ids of its
+//! peers. It is the payload of a [`MirroredFile`], and is durable before the first hello. Its format is the
+//! version of the data directory: version 1 has only the hashed shards, version 2 also the additional groups.
+//! A directory gets version 3 when it records a peer that knows minor version 3 of the link protocol. That
+//! peer refuses an earlier program on this node, so the earlier program must refuse the directory.
+//!
+//! ```text
+//! payload:  0        4      8       12       16      20         24
+//!           ├ format ┼ node ┼ nodes ┼ shards ┼ lanes ┼ entitled ┤
+//!           24          32        40         48      56             64      72       80
+//!           ├ directory ┼ cluster ┼ settings ┼ start ┼ recovered_at ┼ count ┼ origin ┼ peers …
+//! peers:    count × { node 4, upgraded 4, directory 8, recovered_at 8 }
+//! ```
+//!
+//! `upgraded` is 2 if the peer has known minor version 3, else 1 if it has had a directory of version 2, and
+//! 0 otherwise.
+//!
+//! The directory id exposes a wiped disk. Its node has lost its votes and acknowledged entries, so it must
+//! not pass for a new node. A new directory may vote only after enough peers have durably recorded its id,
+//! and any two such sets of peers intersect.
+//!
+//! The origin is a hash of the cluster settings, and each start is checked against it. The cluster id equals
+//! the origin, unless the nodes were restored from a backup. It then depends on the backup too, so that
+//! restored nodes refuse all others.
+//!
+//! A **recovered** directory replaces one that the operator has declared lost. The mark is permanent. Peers
+//! record it in place of an older directory; of two recoveries, the one with the later timestamp wins. Its
+//! starts are numbered from that timestamp, so they are above those of all earlier directories of the node.
+//! Only a directory that may not vote yet can become a recovered one, because it has promised nothing.
+//!
+//! Invariants:
+//! - The id of a directory is random and never changes. A start with conflicting settings is refused.
+//! - A recorded id is replaced only by that of a later recovery.
+//! - Every change is durable in both copies when the call returns.
+//! - The right to vote is never revoked.
+//! - A start creates no identity next to existing lanes, because their identity was lost.
+//!
+//! The store lives on core 0. Admission decides when the node may vote.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::path::{Path, PathBuf};
+
+use distribkv_base::ids::{ClusterId, DirectoryId, NodeId};
+use distribkv_env::Env;
+
+use super::mirrored_file::{Copies, MirrorReport, MirroredFile, MirroredKind};
+use super::starts::{Ancestors, START_ID_LIMIT, StartsStore};
+use crate::error::{Damage, DamageKind, Disagreement, Doing, LogFailure, OpenError};
+use crate::format::codec::Source;
+
+/// The version of a new data directory as a whole.
+pub const DIRECTORY_FORMAT: u32 = 2;
+
+/// The version of a directory that has recorded a peer with minor version 3, and the newest one.
+const FORMAT_WITH_MINOR_3: u32 = 3;
+
+/// The name of the file beside the identity with the settings that the cluster id is made of, for people and
+/// for error messages. A directory of an earlier version has none.
+pub const CLUSTER_FILE: &str = "cluster.toml";
+
+/// The prefix of the directories of lanes: `lane-0`, `lane-1`, …
+pub const LANE_DIR_PREFIX: &str = "lane-";
+
+const FIXED_BYTES: usize = 80;
+const PEER_BYTES: usize = 24;
+
+/// The most nodes that the format allows. The settings have a lower limit.
+pub const FORMAT_NODES_MAX: u32 = 1024;
+
+/// The most shards that the format allows: one for each slot. The settings have a lower limit.
+pub const FORMAT_SHARDS_MAX: u32 = 16_384;
+
+/// The time at which a directory replaced a lost one, in milliseconds since 1970 on the clock of its
+/// machine. It only orders recoveries.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct RecoveredAt(pub u64);
+
+impl RecoveredAt {
+    /// The value of a node's original directory.
+    pub const NEVER: Self = Self(0);
+}
+
+/// The operator's declaration that the directory of a node is lost.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LostDirectory {
+    /// The time of the declaration.
+    pub at: RecoveredAt,
+    /// The cluster id, if the cluster was restored from a backup: it does not follow from the settings.
+    pub cluster: Option<ClusterId>,
+}
+
+/// The recorded directory of a peer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PeerDirectory {
+    /// Its id.
+    pub directory: DirectoryId,
+    /// When it replaced a lost one.
+    pub recovered_at: RecoveredAt,
+}
+
+/// The identity of a data directory.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Identity {
+    /// The node.
+    pub node: NodeId,
+    /// The directory's own random id.
+    pub directory: DirectoryId,
+    /// The cluster.
+    pub cluster: ClusterId,
+    /// The hash of the cluster settings. Equals `cluster`, unless that was restored from a backup.
+    pub origin: ClusterId,
+    /// The number of nodes in the cluster.
+    pub nodes: u32,
+    /// The number of shards.
+    pub shards: u32,
+    /// The number of lanes, fixed when the directory is created.
+    pub lanes: u32,
+    /// The hash of the settings that all nodes must agree on, as of the last start.
+    pub cluster_hash: u64,
+    /// When it replaced a lost directory, whose votes and entries it lacks.
+    pub recovered_at: RecoveredAt,
+    /// The recorded directories of the other nodes.
+    pub peers: BTreeMap<NodeId, PeerDirectory>,
+    /// The recorded peers that have run a version with the additional groups.
+    pub upgraded: BTreeSet<NodeId>,
+    /// Those of them that have run a version with minor version 3 of the link protocol.
+    pub with_minor_3: BTreeSet<NodeId>,
+    /// Whether enough peers have recorded this directory, so that it may vote and acknowledge.
+    pub entitled: bool,
+    /// The version of the data directory.
+    pub format: u32,
+    /// The id of the latest start: see [`starts`](super::starts). Earlier versions stored a count here.
+    pub start_id: u64,
+    /// The starts before it. They are not part of the payload: [`IdentityStore::open_or_create`] adds them.
+    pub ancestors: Ancestors,
+}
+
+/// The settings of a start: they initialize a new identity, and must match an existing one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct IdentityConfig {
+    /// The node that is started.
+    pub node: NodeId,
+    /// The hash of the cluster settings.
+    pub cluster: ClusterId,
+    /// The number of nodes, 1 to [`FORMAT_NODES_MAX`].
+    pub nodes: u32,
+    /// The number of shards.
+    pub shards: u32,
+    /// The number of lanes of a new directory. An existing one keeps its number.
+    pub lanes: u32,
+    /// The hash of the settings that must agree. It may change from start to start; the last one is kept.
+    pub cluster_hash: u64,
+    /// Set if the operator has declared the node's directory lost.
+    pub recovery: Option<LostDirectory>,
+}
+
+/// Why the id of another node's data directory was not recorded.
+#[derive(Clone, Debug)]
+pub enum RecordPeerError {
+    /// Another directory is recorded for the node, and the new one was not recovered later.
+    AnotherKnown {
+        /// The recorded directory.
+        known: PeerDirectory,
+    },
+    /// The cluster has no such node.
+    NoSuchNode,
+    /// The write failed, so the id is not recorded.
+    Failed(LogFailure),
+}
+
+impl fmt::Display for RecordPeerError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::AnotherKnown { known } => {
+                write!(f, "another data directory is recorded for the node: {:016x}", known.directory.0)
+            }
+            Self::NoSuchNode => f.write_str("the cluster has no such node"),
+            Self::Failed(failure) => failure.fmt(f),
+        }
+    }
+}
+
+impl std::error::Error for RecordPeerError {}
+
+/// An identity and its files.
+#[derive(Debug)]
+pub struct IdentityStore<E: Env> {
+    file: MirroredFile<E>,
+    path: PathBuf,
+    identity: Identity,
+    starts: StartsStore<E>,
+    report: MirrorReport,
+}
+
+impl<E: Env> IdentityStore<E> {
+    /// Opens the identity of a directory, or creates it in a new one, and durably records this start.
+    ///
+    /// A directory that is marked as an old copy is not changed, and the caller must not serve from it: see
+    /// [`Self::starts`]. A recovery removes the mark if the directory may not vote yet.
+    pub async fn open_or_create(
+        env: E,
+        dir: &Path,
+        config: IdentityConfig,
+    ) -> Result<(Self, Identity), OpenError> {
+        assert!((1..=FORMAT_NODES_MAX).contains(&config.nodes), "a cluster of {} nodes", config.nodes);
+        let names = prepared_dir(&env, dir).await?;
+        let (file, payload, report) =
+            MirroredFile::open(env.clone(), dir, MirroredKind::Identity, Copies::Both).await?;
+        let path = dir.join(MirroredKind::Identity.names()[0]);
+        let damage = |kind| OpenError::Damaged(Damage { file: path.clone(), offset: 0, kind });
+        let identity = match payload {
+            Some(payload) => decode(&payload, &path)?.ok_or_else(|| damage(DamageKind::Content))?,
+            None if names.iter().any(|name| name.starts_with(LANE_DIR_PREFIX)) => {
+                return Err(damage(DamageKind::CopiesMissing));
+            }
+            None => config.new_identity(DirectoryId(env.random().max(1))),
+        };
+        let disagrees = |what| OpenError::Disagrees { dir: dir.to_path_buf(), what };
+        if let Some(what) = disagreement(&identity, &config) {
+            return Err(disagrees(what));
+        }
+        let starts = StartsStore::open(env, dir, &identity).await?;
+        let may_start =
+            starts.get().superseded.is_none() || (config.recovery.is_some() && !identity.entitled);
+        let mut store = Self { file, path, identity, starts, report };
+        if may_start {
+            if let Some(lost) = config.recovery {
+                store.identity.recover(lost).map_err(disagrees)?;
+            }
+            store.identity.cluster_hash = config.cluster_hash;
+            store.starts.begin(&mut store.identity).await?;
+            store.write().await?;
+        }
+        let identity = store.identity.clone();
+        Ok((store, identity))
+    }
+
+    /// Durably creates the identity of a restored directory, as the last step of the restore. `cluster` is
+    /// the id derived from the backup. This does not count as a start.
+    pub async fn create_restored(
+        env: E,
+        dir: &Path,
+        config: IdentityConfig,
+        cluster: ClusterId,
+    ) -> Result<Identity, OpenError> {
+        let (mut file, payload, _) =
+            MirroredFile::open(env.clone(), dir, MirroredKind::Identity, Copies::Both).await?;
+        let path = dir.join(MirroredKind::Identity.names()[0]);
+        assert!(payload.is_none(), "{} already exists", path.display());
+        let identity = Identity { cluster, ..config.new_identity(DirectoryId(env.random().max(1))) };
+        file.write(&encode(&identity), Copies::Both).await?;
+        Ok(identity)
+    }
+
+    /// The starts of this directory and of its peers.
+    pub fn starts(&mut self) -> &mut StartsStore<E> {
+        &mut self.starts
+    }
+
+    /// Verifies both copies of the identity and of the starts, and rewrites those of a file with a bad copy.
+    pub async fn scrub(&mut self) -> Result<(), LogFailure> {
+        let identity = self.file.scrub(&encode(&self.identity), Copies::Both).await;
+        identity.and(self.starts.scrub().await)
+    }
+
+    /// The current identity.
+    #[must_use]
+    pub fn identity(&self) -> &Identity {
+        &self.identity
+    }
+
+    /// The environment that the files are stored in.
+    #[must_use]
+    pub fn env(&self) -> &E {
+        self.file.env()
+    }
+
+    /// The state of the two copies when they were opened.
+    #[must_use]
+    pub fn report(&self) -> MirrorReport {
+        self.report
+    }
+
+    /// Durably records the directory of a peer, if none is known or this one was recovered later.
+    /// Idempotent.
+    pub async fn record_peer(&mut self, node: NodeId, peer: PeerDirectory) -> Result<(), RecordPeerError> {
+        if node == NodeId(0) || node.0 > self.identity.nodes {
+            return Err(RecordPeerError::NoSuchNode);
+        }
+        match self.identity.peers.get(&node) {
+            Some(known) if known.recovered_at < peer.recovered_at => {}
+            Some(known) if known.directory == peer.directory => return Ok(()),
+            Some(known) => return Err(RecordPeerError::AnotherKnown { known: *known }),
+            None => {}
+        }
+        let before = self.identity.peers.insert(node, peer);
+        self.write().await.map_err(|failure| {
+            self.identity.peers.remove(&node);
+            self.identity.peers.extend(before.map(|before| (node, before)));
+            RecordPeerError::Failed(failure)
+        })
+    }
+
+    /// Durably records that a recorded peer has the additional groups. Idempotent.
+    pub async fn record_upgraded(&mut self, node: NodeId) -> Result<(), LogFailure> {
+        assert!(self.identity.peers.contains_key(&node), "node {node} is not recorded");
+        if !self.identity.upgraded.insert(node) {
+            return Ok(());
+        }
+        self.write().await.inspect_err(|_| {
+            self.identity.upgraded.remove(&node);
+        })
+    }
+
+    /// Durably records that a recorded peer knows minor version 3, and so has the additional groups.
+    /// Idempotent.
+    pub async fn record_minor_3(&mut self, node: NodeId) -> Result<(), LogFailure> {
+        assert!(self.identity.peers.contains_key(&node), "node {node} is not recorded");
+        if self.identity.with_minor_3.contains(&node) {
+            return Ok(());
+        }
+        let before = self.identity.clone();
+        self.identity.upgraded.insert(node);
+        self.identity.with_minor_3.insert(node);
+        self.identity.format = FORMAT_WITH_MINOR_3;
+        self.write().await.inspect_err(|_| self.identity = before)
+    }
+
+    /// Durably raises the directory to at least version 2. Earlier programs refuse it from then on.
+    pub async fn upgrade(&mut self) -> Result<(), LogFailure> {
+        let before = self.identity.format;
+        self.identity.format = before.max(DIRECTORY_FORMAT);
+        self.write().await.inspect_err(|_| self.identity.format = before)
+    }
+
+    /// Durably records that this directory may vote.
+    pub async fn entitle(&mut self) -> Result<(), LogFailure> {
+        if self.identity.entitled {
+            return Ok(());
+        }
+        self.identity.entitled = true;
+        self.write().await.inspect_err(|_| self.identity.entitled = false)
+    }
+
+    /// The path of the first copy, for messages.
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    async fn write(&mut self) -> Result<(), LogFailure> {
+        self.file.write(&encode(&self.identity), Copies::Both).await
+    }
+}
+
+impl Identity {
+    /// Whether the directory has replicas of the additional groups.
+    #[must_use]
+    pub fn has_additional_groups(&self) -> bool {
+        self.format >= 2
+    }
+
+    /// Whether this directory replaced a lost one.
+    #[must_use]
+    pub fn is_recovered(&self) -> bool {
+        self.recovered_at != RecoveredAt::NEVER
+    }
+
+    /// Marks the directory as recovered. One that may vote is not changed: it is already recovered, or has
+    /// lost nothing.
+    fn recover(&mut self, LostDirectory { at, cluster }: LostDirectory) -> Result<(), Disagreement> {
+        assert!(at != RecoveredAt::NEVER, "a recovery needs a timestamp");
+        if self.entitled {
+            return if self.is_recovered() { Ok(()) } else { Err(Disagreement::NotLost) };
+        }
+        // A restored directory has all its data, although it may not vote yet.
+        if self.cluster != self.origin && !self.is_recovered() {
+            return Err(Disagreement::NotLost);
+        }
+        self.recovered_at = self.recovered_at.max(at);
+        self.cluster = cluster.unwrap_or(self.cluster);
+        Ok(())
+    }
+}
+
+impl IdentityConfig {
+    fn new_identity(&self, directory: DirectoryId) -> Identity {
+        Identity {
+            node: self.node,
+            directory,
+            cluster: self.cluster,
+            origin: self.cluster,
+            nodes: self.nodes,
+            shards: self.shards,
+            lanes: self.lanes,
+            cluster_hash: self.cluster_hash,
+            recovered_at: RecoveredAt::NEVER,
+            peers: BTreeMap::new(),
+            upgraded: BTreeSet::new(),
+            with_minor_3: BTreeSet::new(),
+            entitled: false,
+            format: DIRECTORY_FORMAT,
+            start_id: 0,
+            ancestors: Ancestors::default(),
+        }
+    }
+}
+
+/// Creates a directory if it is missing, syncs its parent, and lists it.
+pub(crate) async fn prepared_dir<E: Env>(env: &E, dir: &Path) -> Result<Vec<String>, OpenError> {
+    let failed = |source| LogFailure::new(Doing::Directory, dir, source);
+    env.create_dir(dir).await.map_err(failed)?;
+    if let Some(parent) = dir.parent().filter(|parent| !parent.as_os_str().is_empty()) {
+        env.sync_dir(parent).await.map_err(failed)?;
+    }
+    Ok(env.list(dir).await.map_err(failed)?)
+}
+
+fn disagreement(kept: &Identity, asked: &IdentityConfig) -> Option<Disagreement> {
+    if kept.node != asked.node {
+        Some(Disagreement::Node { kept: kept.node, asked: asked.node })
+    } else if kept.nodes != asked.nodes {
+        Some(Disagreement::Nodes { kept: kept.nodes, asked: asked.nodes })
+    } else if kept.shards != asked.shards {
+        Some(Disagreement::Shards { kept: kept.shards, asked: asked.shards })
+    } else if kept.origin != asked.cluster {
+        Some(Disagreement::Cluster { kept: kept.origin, asked: asked.cluster })
+    } else {
+        None
+    }
+}
+
+fn encode(identity: &Identity) -> Vec<u8> {
+    let count = u32::try_from(identity.peers.len()).expect("at most FORMAT_NODES_MAX peers");
+    let mut out = Vec::with_capacity(FIXED_BYTES + identity.peers.len() * PEER_BYTES);
+    let small = [identity.format, identity.node.0, identity.nodes, identity.shards, identity.lanes];
+    small.iter().for_each(|field| out.extend_from_slice(&field.to_le_bytes()));
+    out.extend_from_slice(&u32::from(identity.entitled).to_le_bytes());
+    let large = [identity.directory.0, identity.cluster.0, identity.cluster_hash, identity.start_id];
+    let last = [identity.recovered_at.0, u64::from(count), identity.origin.0];
+    let peers = identity.peers.iter().flat_map(|(node, peer)| {
+        let upgraded =
+            u64::from(identity.upgraded.contains(node)) + u64::from(identity.with_minor_3.contains(node));
+        [u64::from(node.0) | upgraded << 32, peer.directory.0, peer.recovered_at.0]
+    });
+    for field in large.into_iter().chain(last).chain(peers) {
+        out.extend_from_slice(&field.to_le_bytes());
+    }
+    out
+}
+
+/// Decodes the payload of the copy at `path`; `None` if it is invalid.
+///
+/// # Errors
+/// The format version is unknown.
+pub fn decode(payload: &[u8], path: &Path) -> Result<Option<Identity>, OpenError> {
+    let mut source = Source::new(payload);
+    let format = source.u32().unwrap_or(0);
+    if format > FORMAT_WITH_MINOR_3 {
+        let [found, known] = [format, FORMAT_WITH_MINOR_3].map(|it| u16::try_from(it).unwrap_or(u16::MAX));
+        return Err(OpenError::Format { file: path.to_path_buf(), found, known });
+    }
+    Ok(decode_fields(format, &mut source))
+}
+
+fn decode_fields(format: u32, source: &mut Source<'_>) -> Option<Identity> {
+    let node = NodeId(source.u32()?);
+    let nodes = source.u32()?;
+    let shards = source.u32()?;
+    let lanes = source.u32()?;
+    let entitled = source.u32()?;
+    let directory = DirectoryId(source.u64()?);
+    let cluster = ClusterId(source.u64()?);
+    let cluster_hash = source.u64()?;
+    let start_id = source.u64()?;
+    let recovered_at = RecoveredAt(source.u64()?);
+    let count = usize::try_from(source.u64()?).ok()?;
+    let origin = ClusterId(source.u64()?);
+    let is_placed = (1..=nodes).contains(&node.0) && (1..=shards).contains(&lanes);
+    let is_bounded = nodes <= FORMAT_NODES_MAX && shards <= FORMAT_SHARDS_MAX && start_id < START_ID_LIMIT;
+    if format == 0 || entitled > 1 || !is_placed || !is_bounded || count > nodes as usize {
+        return None;
+    }
+    let (mut peers, mut upgraded, mut with_minor_3) = (BTreeMap::new(), BTreeSet::new(), BTreeSet::new());
+    let level_max = if format < FORMAT_WITH_MINOR_3 { 1 } else { 2 };
+    for _ in 0..count {
+        let node = NodeId(source.u32()?);
+        let level = source.u32().filter(|level| *level <= level_max)?;
+        upgraded.extend((level >= 1).then_some(node));
+        with_minor_3.extend((level >= 2).then_some(node));
+        let directory = DirectoryId(source.u64()?);
+        peers.insert(node, PeerDirectory { directory, recovered_at: RecoveredAt(source.u64()?) });
+    }
+    let is_complete = peers.len() == count && source.is_empty();
+    let entitled = entitled == 1;
+    let identity = Identity {
+        node,
+        directory,
+        cluster,
+        origin,
+        nodes,
+        shards,
+        lanes,
+        cluster_hash,
+        recovered_at,
+        peers,
+        upgraded,
+        with_minor_3,
+        entitled,
+        format,
+        start_id,
+        ancestors: Ancestors::default(),
+    };
+    is_complete.then_some(identity)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_identity_round_trips() {
+        let config = IdentityConfig {
+            node: NodeId(2),
+            cluster: ClusterId(77),
+            nodes: 3,
+            shards: 8,
+            lanes: 2,
+            cluster_hash: u64::MAX,
+            recovery: None,
+        };
+        let mut identity = config.new_identity(DirectoryId(5));
+        let peer = |directory, at| PeerDirectory {
+            directory: DirectoryId(directory),
+            recovered_at: RecoveredAt(at),
+        };
+        identity.recovered_at = RecoveredAt(11);
+        identity.peers.insert(NodeId(1), peer(9, 0));
+        identity.peers.insert(NodeId(3), peer(10, 12));
+        identity.upgraded.extend([NodeId(1), NodeId(3)]);
+        identity.with_minor_3.insert(NodeId(3));
+        identity.format = FORMAT_WITH_MINOR_3;
+        identity.entitled = true;
+        identity.cluster = ClusterId(78);
+        let bytes = encode(&identity);
+        let path = Path::new("identity-a");
+        assert!(matches!(decode(&bytes, path), Ok(Some(back)) if back == identity));
+        for len in 4..bytes.len() {
+            assert!(matches!(decode(&bytes[..len], path), Ok(None)), "cut to {len}");
+        }
+    }
+}

@@ -1,0 +1,483 @@
+//! A lane's manifest: its segments with their salts and ends, and the table of each shard that has one.
+//! This is the payload of a [`MirroredFile`] in format version 1; later versions read it.
+//!
+//! ```text
+//! payload:  0      4          8                16            20       24
+//!           ├ lane ┼ segments ┼ start sequence ┼ start chain ┼ tables ┼ next segment id 8 ┤
+//!           then segments × segment, then tables × table
+//! table:    0       4          8            16      24     32      40                48
+//!           ├ shard ┼ flag 4   ┼ generation ┼ index ┼ term ┼ bytes ┼ footer checksum ┤
+//! segment:  0    8      16      24       28          32             40
+//!           ├ id ┼ salt ┼ bytes ┼ ended 4┼ end chain ┼ end sequence ┤
+//! ```
+//!
+//! - `start` is the last batch before the oldest segment, and its checksum. The first batch of that segment
+//!   must follow it.
+//! - `ended` is 1 if the end is recorded: the last batch of the segment, and its checksum. Data past the
+//!   end is ignored. 0 means that the segment ends where the next one begins, or at the end of the log.
+//! - A table replaces all entries of its shard up to `index`, which has term `term`. `generation`
+//!   identifies the file on this disk and is part of its name. It equals the salt in the file, which
+//!   identifies the contents on all nodes, if the table was built here, and differs if it was fetched.
+//!   `footer checksum` covers the footer and, through it, the whole table.
+//! - `flag` is 1 if a majority of the replicas has a different state than the one that this table
+//!   belongs to, else 0. Such a table is intact, but no read is answered from it. The next table of the
+//!   shard clears the mark.
+//! - `flag` is 2 for a *base*: an older table of the same shard as the record before, which then holds only
+//!   the later changes. Only the ordered keyspace has one.
+//!
+//! Invariants:
+//! - Segment ids ascend and are below the next id.
+//! - A segment or table is durable before it is entered. Its file is removed or recycled only after it is
+//!   dropped from the manifest.
+//! - A shard's table is replaced by one with a later index, or by one with the same index if it was
+//!   damaged.
+//!
+//! Everything but [`ManifestFile`] is pure. The manifest does not depend on the contents of tables.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use distribkv_base::ids::{Index, LaneId, ShardId, Term};
+use distribkv_env::{BLOCK_BYTES, Env};
+
+use super::mirrored_file::{Copies, MirrorReport, MirroredFile, MirroredKind, PAYLOAD_BYTES_MAX};
+use crate::error::{Damage, DamageKind, Disagreement, LogFailure, OpenError};
+use crate::format::batch::{BatchSequence, Chain, Place, SegmentId};
+use crate::format::codec::Source;
+
+/// Maximum number of segments of a lane.
+pub const SEGMENTS_MAX: usize = 65_536;
+
+const FIXED_BYTES: usize = 32;
+const SEGMENT_BYTES: usize = 40;
+const TABLE_BYTES: usize = 48;
+
+/// Maximum number of shards of a lane, and so of tables.
+pub const TABLES_MAX: usize = 16_384;
+
+const _: () =
+    assert!(FIXED_BYTES + SEGMENTS_MAX * SEGMENT_BYTES + TABLES_MAX * TABLE_BYTES <= PAYLOAD_BYTES_MAX);
+
+/// The flag of a base table.
+const BASE_FLAG: u32 = 2;
+
+const TABLE_NAME_START: &str = "table-";
+const TABLE_NAME_END: &str = ".tab";
+
+/// The table of one shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TableRef {
+    /// Identifies the file among all tables of the shard on this disk.
+    pub generation: u64,
+    /// The last entry that the table replaces.
+    pub index: Index,
+    /// The term of that entry.
+    pub term: Term,
+    /// Size of the file.
+    pub bytes: u64,
+    /// Checksum of the footer, which in turn covers the whole table.
+    pub footer_checksum: u64,
+}
+
+/// The file name of a shard's table.
+#[must_use]
+pub fn table_name(shard: ShardId, generation: u64) -> String {
+    format!("{TABLE_NAME_START}{:05}-{generation:016x}{TABLE_NAME_END}", shard.0)
+}
+
+/// Parses the file name of a table; `None` for any other file.
+#[must_use]
+pub fn table_of_name(name: &str) -> Option<(ShardId, u64)> {
+    let rest = name.strip_prefix(TABLE_NAME_START)?.strip_suffix(TABLE_NAME_END)?;
+    let (shard, generation) = rest.split_once('-')?;
+    let of = (ShardId(shard.parse().ok()?), u64::from_str_radix(generation, 16).ok()?);
+    (table_name(of.0, of.1) == name).then_some(of)
+}
+
+/// A position in the sequence of batches: the last batch before it, and its checksum.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Mark {
+    /// The last batch.
+    pub sequence: BatchSequence,
+    /// Its checksum.
+    pub chain: Chain,
+}
+
+/// The manifest entry of a segment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SegmentMeta {
+    /// The id, unique in the lane.
+    pub id: SegmentId,
+    /// The salt of its checksums.
+    pub salt: u64,
+    /// Size of the file.
+    pub bytes: u64,
+    /// Its last batch, if the end is recorded.
+    pub end: Option<Mark>,
+}
+
+/// The manifest of one lane.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Manifest {
+    /// The lane.
+    pub lane: LaneId,
+    /// The batch that the first one of the oldest segment follows.
+    pub start: Mark,
+    /// Greater than every id used so far.
+    pub next_segment: SegmentId,
+    /// The segments, oldest first.
+    pub segments: Vec<SegmentMeta>,
+    /// The tables of the shards.
+    pub tables: BTreeMap<ShardId, TableRef>,
+    /// The full tables below those of `tables` that hold only recent changes.
+    pub bases: BTreeMap<ShardId, TableRef>,
+    /// Shards whose tables are marked as not trusted.
+    pub doubted: BTreeSet<ShardId>,
+}
+
+impl Manifest {
+    /// The manifest of a new lane.
+    #[must_use]
+    pub fn new(lane: LaneId) -> Self {
+        Self {
+            lane,
+            start: Mark::default(),
+            next_segment: SegmentId(1),
+            segments: Vec::new(),
+            tables: BTreeMap::new(),
+            bases: BTreeMap::new(),
+            doubted: BTreeSet::new(),
+        }
+    }
+
+    /// The place that the batches of a segment must belong to.
+    #[must_use]
+    pub fn place(&self, segment: &SegmentMeta) -> Place {
+        Place { lane: self.lane, segment: segment.id, salt: segment.salt }
+    }
+
+    /// Allocates the id of a new segment. An id is never reused, even if the segment is not created.
+    pub fn take_segment_id(&mut self) -> SegmentId {
+        let id = self.next_segment;
+        self.next_segment = SegmentId(id.0.checked_add(1).expect("a counter from 1 never reaches u64::MAX"));
+        id
+    }
+
+    /// Excludes all ids up to this one from allocation.
+    pub fn skip_segment_id(&mut self, id: SegmentId) {
+        self.next_segment = self.next_segment.max(SegmentId(id.0.saturating_add(1)));
+    }
+
+    /// Adds the newest segment.
+    pub fn enter(&mut self, segment: SegmentMeta) {
+        let newest = self.segments.last().map_or(SegmentId(0), |last| last.id);
+        assert!(
+            segment.id > newest && segment.id < self.next_segment,
+            "{segment:?} must follow segment {newest}"
+        );
+        self.segments.push(segment);
+    }
+
+    /// Records the end of a segment. A recorded end never changes.
+    pub fn record_end(&mut self, id: SegmentId, end: Mark) {
+        if let Some(segment) = self.segments.iter_mut().find(|segment| segment.id == id) {
+            assert!(segment.end.is_none_or(|known| known == end), "{segment:?} has another end than {end:?}");
+            segment.end = Some(end);
+        }
+    }
+
+    /// Drops the oldest segment. The next one begins where it ended.
+    pub fn release_oldest(&mut self, id: SegmentId, end: Mark) {
+        assert_eq!(
+            self.segments.first().map(|first| first.id),
+            Some(id),
+            "only the oldest segment can be released"
+        );
+        self.segments.remove(0);
+        self.start = end;
+    }
+
+    /// All tables, including the bases.
+    pub fn table_files(&self) -> impl Iterator<Item = (ShardId, &TableRef)> {
+        self.bases.iter().chain(&self.tables).map(|(shard, table)| (*shard, table))
+    }
+
+    /// Installs a full table. Returns the replaced ones, whose files can be removed.
+    pub fn switch_table(&mut self, shard: ShardId, table: TableRef) -> Vec<TableRef> {
+        self.replace_newest(shard, table).into_iter().chain(self.bases.remove(&shard)).collect()
+    }
+
+    /// Installs a recent table over the shard's full one. Returns the replaced recent table, if any.
+    pub fn switch_recent_table(&mut self, shard: ShardId, table: TableRef) -> Vec<TableRef> {
+        let Some(before) = self.replace_newest(shard, table) else {
+            panic!("shard {shard} has no full table below {table:?}")
+        };
+        let base = *self.bases.entry(shard).or_insert(before);
+        assert!(base.index < table.index, "shard {shard}: {table:?} is not later than its base {base:?}");
+        if base == before { Vec::new() } else { vec![before] }
+    }
+
+    /// Returns the replaced table, unless both use the same file.
+    fn replace_newest(&mut self, shard: ShardId, table: TableRef) -> Option<TableRef> {
+        let before = self.tables.insert(shard, table);
+        self.doubted.remove(&shard);
+        let is_later = before.is_none_or(|before| before.index <= table.index);
+        assert!(is_later, "shard {shard}: {table:?} is older than {before:?}");
+        before.filter(|before| before.generation != table.generation)
+    }
+
+    /// Marks a shard's table as not trusted, if there is one.
+    pub fn doubt_table(&mut self, shard: ShardId) {
+        if self.tables.contains_key(&shard) {
+            self.doubted.insert(shard);
+        }
+    }
+
+    /// Encodes the payload of the mirrored file.
+    #[must_use]
+    pub fn encode(&self) -> Vec<u8> {
+        let count = self.segments.len();
+        assert!(count <= SEGMENTS_MAX, "{count} segments, limit {SEGMENTS_MAX}");
+        let count = u32::try_from(count).expect("at most SEGMENTS_MAX");
+        let tables = self.tables.len() + self.bases.len();
+        assert!(tables <= TABLES_MAX, "{tables} tables, limit {TABLES_MAX}");
+        let tables = u32::try_from(tables).expect("at most TABLES_MAX");
+        let of_segments = self.segments.len() * SEGMENT_BYTES;
+        let mut out = Vec::with_capacity(FIXED_BYTES + of_segments + self.tables.len() * TABLE_BYTES);
+        out.extend_from_slice(&self.lane.0.to_le_bytes());
+        out.extend_from_slice(&count.to_le_bytes());
+        out.extend_from_slice(&self.start.sequence.0.to_le_bytes());
+        out.extend_from_slice(&self.start.chain.0.to_le_bytes());
+        out.extend_from_slice(&tables.to_le_bytes());
+        out.extend_from_slice(&self.next_segment.0.to_le_bytes());
+        for segment in &self.segments {
+            let end = segment.end.unwrap_or_default();
+            out.extend_from_slice(&segment.id.0.to_le_bytes());
+            out.extend_from_slice(&segment.salt.to_le_bytes());
+            out.extend_from_slice(&segment.bytes.to_le_bytes());
+            out.extend_from_slice(&u32::from(segment.end.is_some()).to_le_bytes());
+            out.extend_from_slice(&end.chain.0.to_le_bytes());
+            out.extend_from_slice(&end.sequence.0.to_le_bytes());
+        }
+        for (shard, table) in &self.tables {
+            encode_table(&mut out, *shard, u32::from(self.doubted.contains(shard)), table);
+            if let Some(base) = self.bases.get(shard) {
+                encode_table(&mut out, *shard, BASE_FLAG, base);
+            }
+        }
+        out
+    }
+
+    /// Decodes a payload; `None` if it is invalid.
+    #[must_use]
+    pub fn decode(payload: &[u8]) -> Option<Self> {
+        let mut source = Source::new(payload);
+        let lane = LaneId(source.u32()?);
+        let count = source.u32()? as usize;
+        let sequence = BatchSequence(source.u64()?);
+        let chain = Chain(source.u32()?);
+        let tables = source.u32()? as usize;
+        let next_segment = SegmentId(source.u64()?);
+        let can_go_on = sequence.0 < u64::MAX && (1..u64::MAX).contains(&next_segment.0);
+        let is_bounded = count <= SEGMENTS_MAX && tables <= TABLES_MAX && can_go_on;
+        if !is_bounded || source.remaining() != count * SEGMENT_BYTES + tables * TABLE_BYTES {
+            return None;
+        }
+        let mut segments: Vec<SegmentMeta> = Vec::with_capacity(count);
+        for _ in 0..count {
+            let segment = decode_segment(&mut source)?;
+            let ascends =
+                segments.last().is_none_or(|last| last.id < segment.id) && segment.id < next_segment;
+            let whole =
+                segment.bytes >= 2 * BLOCK_BYTES as u64 && segment.bytes.is_multiple_of(BLOCK_BYTES as u64);
+            if !ascends || !whole {
+                return None;
+            }
+            segments.push(segment);
+        }
+        let mut manifest =
+            Self { start: Mark { sequence, chain }, next_segment, segments, ..Self::new(lane) };
+        (0..tables).try_for_each(|_| manifest.decode_table(&mut source))?;
+        Some(manifest)
+    }
+
+    fn decode_table(&mut self, source: &mut Source<'_>) -> Option<()> {
+        let (shard, flag) = (ShardId(source.u32()?), source.u32()?);
+        let (generation, index) = (source.u64()?, Index(source.u64()?));
+        let (term, bytes, footer_checksum) = (Term(source.u64()?), source.u64()?, source.u64()?);
+        let last = self.tables.last_key_value();
+        let is_in_order = match flag {
+            0 | 1 => last.is_none_or(|(last, _)| *last < shard),
+            BASE_FLAG => last.is_some_and(|(last, recent)| *last == shard && recent.index > index),
+            _ => false,
+        };
+        if !is_in_order || index == Index(0) || term == Term(0) || bytes == 0 {
+            return None;
+        }
+        if flag == 1 {
+            self.doubted.insert(shard);
+        }
+        let tables = if flag == BASE_FLAG { &mut self.bases } else { &mut self.tables };
+        tables
+            .insert(shard, TableRef { generation, index, term, bytes, footer_checksum })
+            .is_none()
+            .then_some(())
+    }
+}
+
+fn encode_table(out: &mut Vec<u8>, shard: ShardId, flag: u32, table: &TableRef) {
+    out.extend_from_slice(&shard.0.to_le_bytes());
+    out.extend_from_slice(&flag.to_le_bytes());
+    let TableRef { generation, index, term, bytes, footer_checksum } = *table;
+    for field in [generation, index.0, term.0, bytes, footer_checksum] {
+        out.extend_from_slice(&field.to_le_bytes());
+    }
+}
+
+fn decode_segment(source: &mut Source<'_>) -> Option<SegmentMeta> {
+    let id = Some(SegmentId(source.u64()?)).filter(|id| *id > SegmentId(0))?;
+    let salt = source.u64()?;
+    let bytes = source.u64()?;
+    let ended = source.u32()?;
+    let chain = Chain(source.u32()?);
+    let sequence = BatchSequence(source.u64()?);
+    let end = match ended {
+        0 => None,
+        1 if sequence.0 < u64::MAX => Some(Mark { sequence, chain }),
+        _ => return None,
+    };
+    Some(SegmentMeta { id, salt, bytes, end })
+}
+
+/// A manifest and its file.
+#[derive(Debug)]
+pub struct ManifestFile<E: Env> {
+    /// The current contents, including changes that are not written yet.
+    pub manifest: Manifest,
+    file: MirroredFile<E>,
+    /// The payload on disk. `None`: there is none, or the last write failed.
+    stored: Option<Vec<u8>>,
+    copies: Copies,
+}
+
+impl<E: Env> ManifestFile<E> {
+    /// Reads the manifest of a lane. For a new lane it is empty and not written yet.
+    pub async fn open(
+        env: E,
+        dir: &Path,
+        lane: LaneId,
+        copies: Copies,
+    ) -> Result<(Self, MirrorReport), OpenError> {
+        let (file, payload, report) = MirroredFile::open(env, dir, MirroredKind::Manifest, copies).await?;
+        let manifest = match &payload {
+            None => Manifest::new(lane),
+            Some(payload) => Manifest::decode(payload).ok_or_else(|| Damage {
+                file: dir.join(MirroredKind::Manifest.names()[0]),
+                offset: 0,
+                kind: DamageKind::Content,
+            })?,
+        };
+        if manifest.lane != lane {
+            let what = Disagreement::Lane { kept: manifest.lane, asked: lane };
+            return Err(OpenError::Disagrees { dir: dir.to_path_buf(), what });
+        }
+        Ok((Self { manifest, file, stored: payload, copies }, report))
+    }
+
+    /// Verifies that both copies hold the last written contents, and rewrites them if not. Later changes of
+    /// `manifest`, such as the id of a segment that is being preallocated, do not count.
+    pub async fn scrub(&mut self) -> Result<(), LogFailure> {
+        let Some(stored) = &self.stored else { return Ok(()) };
+        self.file.scrub(stored, self.copies).await.map(drop)
+    }
+
+    /// Writes all changes of `manifest`: both copies are durable when this returns.
+    pub async fn write(&mut self) -> Result<(), LogFailure> {
+        let payload = self.manifest.encode();
+        self.stored = None;
+        self.file.write(&payload, self.copies).await?;
+        self.stored = Some(payload);
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_base_stays_until_the_next_full_table() {
+        let table =
+            |at| TableRef { generation: at, index: Index(at), term: Term(1), bytes: 1, footer_checksum: 1 };
+        let (mut manifest, shard) = (Manifest::new(LaneId(0)), ShardId(8));
+        manifest.switch_table(shard.next(), table(9));
+        assert_eq!(manifest.switch_table(shard, table(1)), []);
+        assert_eq!(manifest.switch_recent_table(shard, table(2)), []);
+        assert_eq!(manifest.switch_recent_table(shard, table(3)), [table(2)]);
+        assert_eq!(Manifest::decode(&manifest.encode()).as_ref(), Some(&manifest));
+        assert_eq!(manifest.switch_table(shard, table(4)), [table(3), table(1)]);
+        manifest.bases.insert(shard, table(5));
+        assert_eq!(Manifest::decode(&manifest.encode()), None, "the base is later than its table");
+    }
+
+    #[test]
+    fn a_manifest_round_trips() {
+        let mut manifest = Manifest::new(LaneId(3));
+        assert_eq!(Manifest::decode(&manifest.encode()).as_ref(), Some(&manifest));
+        for salt in [5, u64::MAX] {
+            let id = manifest.take_segment_id();
+            manifest.enter(SegmentMeta { id, salt, bytes: 8192, end: None });
+        }
+        manifest.record_end(SegmentId(1), Mark { sequence: BatchSequence(9), chain: Chain(4) });
+        for (shard, index) in [(5, 7), (2, 9), (5, 8)] {
+            let (index, term) = (Index(index), Term(3));
+            let table = TableRef { generation: index.0 << 40, index, term, bytes: 8192, footer_checksum: 6 };
+            manifest.switch_table(ShardId(shard), table);
+        }
+        assert_eq!(manifest.tables.len(), 2);
+        [5, 2, 9].into_iter().for_each(|shard| manifest.doubt_table(ShardId(shard)));
+        let table =
+            TableRef { generation: 1, index: Index(9), term: Term(3), bytes: 8192, footer_checksum: 7 };
+        manifest.switch_table(ShardId(2), table);
+        assert_eq!(manifest.doubted, BTreeSet::from([ShardId(5)]));
+        let bytes = manifest.encode();
+        assert_eq!(Manifest::decode(&bytes).as_ref(), Some(&manifest));
+        for len in 0..bytes.len() {
+            assert_eq!(Manifest::decode(&bytes[..len]), None, "cut to {len}");
+        }
+    }
+
+    #[test]
+    fn numbers_without_a_successor_are_rejected() {
+        let last = u64::MAX;
+        let mut manifest = Manifest::new(LaneId(3));
+        let end = Some(Mark { sequence: BatchSequence(last), chain: Chain(4) });
+        manifest.next_segment = SegmentId(2);
+        manifest.enter(SegmentMeta { id: SegmentId(1), salt: 5, bytes: 8192, end });
+        assert_eq!(Manifest::decode(&manifest.encode()), None);
+        for next in [0, last] {
+            let manifest = Manifest { next_segment: SegmentId(next), ..Manifest::new(LaneId(3)) };
+            assert_eq!(Manifest::decode(&manifest.encode()), None);
+        }
+        let start = Mark { sequence: BatchSequence(last), chain: Chain(4) };
+        assert_eq!(Manifest::decode(&Manifest { start, ..Manifest::new(LaneId(3)) }.encode()), None);
+    }
+
+    #[test]
+    fn table_file_names_are_parsed() {
+        let name = table_name(ShardId(7), 0xabc);
+        assert_eq!(name, "table-00007-0000000000000abc.tab");
+        assert_eq!(table_of_name(&name), Some((ShardId(7), 0xabc)));
+        for other in ["table-7-0000000000000abc.tab", "table-00007-0000000000000ABC.tab", "table-00007.tab"] {
+            assert_eq!(table_of_name(other), None, "{other}");
+        }
+    }
+
+    #[test]
+    fn segment_ids_ascend_and_are_never_reused() {
+        let mut manifest = Manifest::new(LaneId(0));
+        assert_eq!(manifest.take_segment_id(), SegmentId(1));
+        manifest.skip_segment_id(SegmentId(7));
+        assert_eq!(manifest.take_segment_id(), SegmentId(8));
+    }
+}

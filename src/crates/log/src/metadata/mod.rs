@@ -1,0 +1,10 @@
+//! The small files beside the segments, each with two copies: a lane's manifest and reach mark, and a node's
+//! identity and starts.
+
+pub mod identity;
+pub mod manifest;
+pub mod mirrored_file;
+pub mod reach;
+pub(crate) mod reach_writer;
+pub mod starts;
+pub(crate) mod table_changes;

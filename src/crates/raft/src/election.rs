@@ -1,0 +1,333 @@
+//! Elections: timers, pre-votes, votes, and role changes when the term changes.
+//!
+//! Invariants:
+//! - A replica votes at most once per term, and only for a candidate whose log is at least as up-to-date as
+//!   its own. It sends the vote only after it is durable.
+//! - A voter that had contact with its leader within T does not vote for another candidate, unless the leader
+//!   itself started the election by a transfer (leader stickiness). So a partitioned node cannot depose a
+//!   working leader, and the leader's lease holds.
+//! - A node does not campaign while its disk is stalled or its write queue is full, while it drains, or while
+//!   it recovers from a loss of data.
+//! - Votes count only if the voter's [`Voice`] does.
+//!
+//! Out of scope: priorities between nodes. Leadership is moved by transfers.
+
+use std::collections::BTreeMap;
+
+use distribkv_base::ids::{Index, NodeId, Term};
+use distribkv_base::planted::PlantedBug;
+
+use crate::config::{Config, ReadMode};
+use crate::message::{Ballot, Body, Campaign, Message, Voice};
+use crate::{Raft, RoleState};
+
+/// The election timer and the promises to a leader, in ticks.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) struct Timer {
+    /// Ticks since the last reset.
+    elapsed: u32,
+    /// The value of `elapsed` at which the replica campaigns: T to 1.5 T.
+    timeout: u32,
+    /// The random number for the next reset.
+    pub(super) jitter: u32,
+    /// Ticks since the last contact with a leader.
+    pub(super) silent_ticks: u32,
+    /// With leases: ticks for which this replica still keeps its promise to a leader, even if the term
+    /// changes.
+    promise_ticks: u32,
+}
+
+impl Timer {
+    /// Starts a timer. With leases, a replica may have promised its leader before a restart not to vote for
+    /// another node within T. It does not know when, so it waits for a full T.
+    pub(super) fn new(config: &Config, term: Term, jitter: u32) -> Self {
+        let is_promised = config.read_mode == ReadMode::Lease && term.0 > 0;
+        let promise_ticks = if is_promised { config.election_ticks } else { 0 };
+        let mut timer = Self { elapsed: 0, timeout: 0, jitter, silent_ticks: 0, promise_ticks };
+        timer.reset(config);
+        timer
+    }
+
+    /// Records contact with a leader.
+    pub(super) fn record_contact(&mut self, config: &Config) {
+        self.silent_ticks = 0;
+        if config.read_mode == ReadMode::Lease {
+            self.promise_ticks = config.election_ticks;
+        }
+    }
+
+    fn reset(&mut self, config: &Config) {
+        self.elapsed = 0;
+        let waits = config.election_ticks + self.jitter % (config.election_ticks / 2).max(1);
+        // A single voter has no leader to wait for and no competing candidates.
+        self.timeout = if config.voters.len() == 1 { 1 } else { waits };
+    }
+
+    /// See [`Raft::ticks_until_due`]: the ticks until the election timer fires or the leader counts as lost.
+    pub(super) fn ticks_until_due(&self, config: &Config) -> u32 {
+        let campaigns = self.timeout.saturating_sub(self.elapsed).max(1);
+        let is_lost = (config.election_ticks + 1).saturating_sub(self.silent_ticks);
+        if is_lost > 0 { campaigns.min(is_lost) } else { campaigns }
+    }
+
+    fn tick(&mut self) {
+        self.elapsed += 1;
+        self.silent_ticks = self.silent_ticks.saturating_add(1);
+        self.promise_ticks = self.promise_ticks.saturating_sub(1);
+    }
+}
+
+/// The votes of an election, one per voter.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct Votes {
+    ballots: BTreeMap<NodeId, Ballot>,
+}
+
+impl Votes {
+    /// Records a vote. Only the first vote of each voter counts.
+    fn insert(&mut self, voter: NodeId, ballot: Ballot) {
+        self.ballots.entry(voter).or_insert(ballot);
+    }
+
+    fn count(&self, wanted: Ballot) -> usize {
+        self.ballots.values().filter(|&&ballot| ballot == wanted).count()
+    }
+
+    /// The result, once a quorum has decided.
+    fn decision(&self, config: &Config) -> Option<Ballot> {
+        if self.count(Ballot::Granted) >= config.quorum() {
+            return Some(Ballot::Granted);
+        }
+        let is_hopeless = self.count(Ballot::Refused) > config.voters.len() - config.quorum();
+        is_hopeless.then_some(Ballot::Refused)
+    }
+}
+
+impl Raft {
+    /// Advances the election timer by one tick.
+    pub(super) fn tick_election_timer(&mut self) {
+        self.timer.tick();
+        if self.timer.elapsed < self.timer.timeout {
+            return;
+        }
+        if self.may_campaign() {
+            self.start_pre_vote();
+        } else {
+            self.become_follower(None);
+        }
+    }
+
+    /// Whether this node may campaign: it accepts leadership, is whole, and can write to its disk.
+    pub(super) fn may_campaign(&self) -> bool {
+        let is_willing = self.willingness.may_lead() && self.is_whole();
+        is_willing && !self.disk_stalled() && !self.writes.is_full()
+    }
+
+    /// Whether a promise to a working leader forbids this replica to vote for another node.
+    pub(super) fn is_sticky(&self) -> bool {
+        if self.config.planted.is(PlantedBug::StickinessForgotten) {
+            return false;
+        }
+        let is_recent = self.timer.silent_ticks < self.config.election_ticks;
+        match self.role {
+            RoleState::Leader(_) => true,
+            RoleState::Follower { leader } => self.timer.promise_ticks > 0 || (leader.is_some() && is_recent),
+            RoleState::PreCandidate(_) | RoleState::Candidate(_) => self.timer.promise_ticks > 0,
+        }
+    }
+
+    /// Starts a pre-vote: asks whether an election would succeed, without disturbing the current leader.
+    pub(super) fn start_pre_vote(&mut self) {
+        self.timer.reset(&self.config);
+        let mut votes = Votes::default();
+        votes.insert(self.config.id, Ballot::Granted);
+        self.role = RoleState::PreCandidate(votes);
+        let (last_index, last_term) = (self.log.last_index(), self.log.last_term());
+        self.send_to_all(|_| Body::PreVote { last_index, last_term });
+        self.tally_pre_votes();
+    }
+
+    /// Starts an election: enters the next term and votes for itself. The vote requests are sent once this
+    /// and the log are durable. Otherwise a candidate could lose its last entries in a restart, campaign
+    /// again in the same term, and count votes that were granted for its longer log.
+    pub(super) fn start_vote(&mut self, cause: Campaign) {
+        self.set_term(self.term.next());
+        self.vote = Some(self.config.id);
+        self.role = RoleState::Candidate(Votes::default());
+        self.timer.reset(&self.config);
+        let (last_index, last_term) = (self.log.last_index(), self.log.last_term());
+        let peers: Vec<_> = self.config.peers().collect();
+        for peer in peers {
+            self.send_after_writes(peer, Body::Vote { last_index, last_term, cause });
+        }
+    }
+
+    /// Sends a message to every peer immediately.
+    pub(super) fn send_to_all(&mut self, body: impl Fn(NodeId) -> Body) {
+        let (from, term, voice) = (self.config.id, self.term, self.voice_in(self.term));
+        let messages = self.config.peers().map(|to| Message { from, to, term, voice, body: body(to) });
+        self.out.messages.extend(messages);
+    }
+
+    pub(super) fn set_term(&mut self, term: Term) {
+        assert!(term > self.term, "new term {term} is not newer than term {}", self.term);
+        self.term = term;
+        self.vote = None;
+        self.verified = self.commit;
+    }
+
+    /// Becomes a follower in the current term. A former leader cancels its pending reads.
+    pub(super) fn become_follower(&mut self, leader: Option<NodeId>) {
+        let before = std::mem::replace(&mut self.role, RoleState::Follower { leader });
+        if let RoleState::Leader(own) = before {
+            own.reads.cancel(&mut self.out.reads_lost);
+            self.out.fetch.clear();
+        }
+        self.timer.reset(&self.config);
+    }
+
+    /// Enters the newer term of a message, unless leader stickiness forbids it. Returns whether it did.
+    pub(super) fn enter_term_of(&mut self, message: &Message) -> bool {
+        let from = message.from;
+        let leader = match message.body {
+            Body::Vote { cause: Campaign::Timeout, .. } if self.is_sticky() => return false,
+            Body::Append { .. } | Body::Heartbeat { .. } | Body::Snapshot { .. } => Some(from),
+            Body::PreVote { .. }
+            | Body::PreVoteReply { .. }
+            | Body::Vote { .. }
+            | Body::VoteReply { .. }
+            | Body::AppendReply { .. }
+            | Body::HeartbeatReply { .. }
+            | Body::TimeoutNow
+            | Body::Outdated
+            | Body::EntriesAsk { .. }
+            | Body::EntriesReply(_)
+            | Body::TermAsk { .. }
+            | Body::TermTold { .. } => None,
+        };
+        self.set_term(message.term);
+        self.become_follower(leader);
+        true
+    }
+
+    /// Answers a request of an older term with [`Body::Outdated`]. Replies of an older term are ignored,
+    /// except for pre-vote replies: the voter may be in an older term than the candidate.
+    pub(super) fn on_older_term(&mut self, message: &Message) {
+        match message.body {
+            Body::PreVoteReply { asked, ballot } => {
+                self.on_pre_vote_reply(message.from, message.voice, asked, ballot)
+            }
+            Body::VoteReply { .. }
+            | Body::AppendReply { .. }
+            | Body::HeartbeatReply { .. }
+            | Body::EntriesAsk { .. }
+            | Body::EntriesReply(_)
+            | Body::TermAsk { .. }
+            | Body::TermTold { .. }
+            | Body::Outdated => {}
+            Body::PreVote { .. }
+            | Body::Vote { .. }
+            | Body::Append { .. }
+            | Body::Heartbeat { .. }
+            | Body::Snapshot { .. }
+            | Body::TimeoutNow => self.send(message.from, Body::Outdated),
+        }
+    }
+
+    /// Answers a pre-vote. This changes neither the term nor the timer.
+    pub(super) fn on_pre_vote(&mut self, message: &Message) {
+        let Body::PreVote { last_index, last_term } = message.body else { return };
+        let is_good = self.candidate_is_up_to_date(last_index, last_term)
+            || self.config.planted.is(PlantedBug::PreVoteIgnoresLog);
+        let ballot = if is_good && !self.is_sticky() { Ballot::Granted } else { Ballot::Refused };
+        let mut reply = self.message(message.from, Body::PreVoteReply { asked: message.term, ballot });
+        reply.voice = self.voice_in(message.term.next());
+        self.out.messages.push(reply);
+    }
+
+    /// Counts a pre-vote reply, if the request was of the current term.
+    pub(super) fn on_pre_vote_reply(&mut self, from: NodeId, voice: Voice, asked: Term, ballot: Ballot) {
+        let counts = self.counts_in_elections(voice);
+        let RoleState::PreCandidate(votes) = &mut self.role else { return };
+        if asked == self.term && counts {
+            votes.insert(from, ballot);
+            self.tally_pre_votes();
+        }
+    }
+
+    /// Whether a vote with this voice counts.
+    fn counts_in_elections(&self, voice: Voice) -> bool {
+        voice.counts() || self.config.planted.is(PlantedBug::RecoveringVoteCounted)
+    }
+
+    fn tally_pre_votes(&mut self) {
+        let RoleState::PreCandidate(votes) = &self.role else { return };
+        match votes.decision(&self.config) {
+            Some(Ballot::Granted) => self.start_vote(Campaign::Timeout),
+            Some(Ballot::Refused) => self.become_follower(None),
+            None => {}
+        }
+    }
+
+    /// Handles a vote request of the current term.
+    pub(super) fn on_vote(&mut self, from: NodeId, last_index: Index, last_term: Term, cause: Campaign) {
+        if cause == Campaign::Timeout && self.timer.promise_ticks > 0 && self.is_sticky() {
+            return;
+        }
+        let is_good = self.candidate_is_up_to_date(last_index, last_term)
+            || self.config.planted.is(PlantedBug::VoteIgnoresLog);
+        let is_free = self.vote.is_none() && self.leader().is_none();
+        if !is_good || !self.may_vote_in(self.term) || !(is_free || self.vote == Some(from)) {
+            return self.send(from, Body::VoteReply { ballot: Ballot::Refused });
+        }
+        if self.writes.is_full() {
+            return;
+        }
+        self.vote = Some(from);
+        self.timer.reset(&self.config);
+        let reply = Body::VoteReply { ballot: Ballot::Granted };
+        if self.config.planted.is(PlantedBug::VoteNotDurable) {
+            return self.send(from, reply);
+        }
+        self.send_after_writes(from, reply);
+    }
+
+    /// Counts a peer's vote.
+    pub(super) fn on_vote_reply(&mut self, from: NodeId, voice: Voice, ballot: Ballot) {
+        let counts = self.counts_in_elections(voice);
+        if let RoleState::Candidate(votes) = &mut self.role
+            && counts
+        {
+            votes.insert(from, ballot);
+            self.tally_votes();
+        }
+    }
+
+    /// Counts this candidate's own vote, once it is durable.
+    pub(super) fn count_own_vote(&mut self) {
+        let own = (self.term, Some(self.config.id));
+        if let RoleState::Candidate(votes) = &mut self.role
+            && self.writes.durable_ballot() == own
+        {
+            votes.insert(self.config.id, Ballot::Granted);
+            self.tally_votes();
+        }
+    }
+
+    fn tally_votes(&mut self) {
+        let RoleState::Candidate(votes) = &self.role else { return };
+        match votes.decision(&self.config) {
+            Some(Ballot::Granted) => self.become_leader(),
+            Some(Ballot::Refused) => self.become_follower(None),
+            None => {}
+        }
+    }
+
+    /// Handles a leadership transfer to this replica: campaigns without a pre-vote and overrides leader
+    /// stickiness.
+    pub(super) fn on_timeout_now(&mut self, from: NodeId) {
+        if self.leader() == Some(from) && self.may_campaign() {
+            self.start_vote(Campaign::Transfer);
+        }
+    }
+}

@@ -1,0 +1,737 @@
+//! The Raft consensus core of one replica. It is pure: time arrives as ticks, the network as messages, and
+//! the disk as write completions.
+//!
+//! ```text
+//!                 no leader for T .. 1.5 T               a quorum would vote yes
+//!   ┌── Follower ──────────────────────► PreCandidate ────────────────────► Candidate ──┐
+//!   │      ▲ ▲ ▲                              │            term + 1, own vote    │      │ a quorum votes,
+//!   │      │ │ └───── a quorum refuses ───────┘                                  │      │ itself included
+//!   │      │ └─────── a newer term, a leader of this one, or a quorum refused ───┘      ▼
+//!   │      └────────── a newer term, no quorum contact for T, disk stalled for T ──── Leader
+//!   └─ TimeoutNow: Candidate at once
+//! ```
+//!
+//! The driver calls [`Raft::tick`], [`Raft::step`], [`Raft::propose`], [`Raft::read`], [`Raft::persisted`],
+//! [`Raft::applied`] and the methods for tables, and then performs the work that [`Raft::ready`] returns, in
+//! the order that [`Ready`] describes. The rules follow the Raft dissertation (Ongaro 2014): §3 the log,
+//! §4.2.3 and §9.6 pre-vote, §6.2 and §6.4 reads, §3.10 leadership transfer.
+//!
+//! Invariants:
+//! - A term has at most one leader. A vote is sent only after it is durable, and a candidate counts its own
+//!   vote only then.
+//! - A follower acknowledges only durable entries. A leader counts its own copy only after its own disk has
+//!   persisted it.
+//! - Only entries of the current term are committed by counting replicas. Every term starts with a no-op, so
+//!   that there is such an entry.
+//! - An entry at or below the commit index is never truncated. A follower commits an entry only if it is
+//!   known to match the leader's.
+//! - A read is answered after a heartbeat round that began after the read arrived, and only if an entry of
+//!   the leader's term is committed.
+//! - Invalid messages from peers never cause a panic. Calls from the driver are checked by assertions.
+//! - Memory is bounded: [`Config`] and constants limit in-flight appends, proposals, reads and writes; the
+//!   entry cache is limited by [`Config`] plus the entries that the driver has not yet written or applied.
+//!
+//! Out of scope: membership changes, the contents of tables (`snapshot` only reports that one is needed),
+//! clocks, randomness and I/O. A `Raft` is owned by its shard's driver, on that shard's core.
+
+mod config;
+mod fragment;
+mod message;
+mod ready;
+mod standing;
+
+mod election;
+mod log;
+mod progress;
+mod reads;
+mod replication;
+mod snapshot;
+mod recovering;
+mod copying;
+mod transfer;
+mod writes;
+
+mod codec;
+
+#[cfg(test)]
+mod codec_tests;
+#[cfg(test)]
+mod log_tests;
+#[cfg(test)]
+mod replica_tests;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use distribkv_base::ids::{Index, NodeId, Term};
+
+pub use codec::{DecodeError, MESSAGE_BYTES_MAX};
+pub use config::{Config, ReadMode, VOTERS_MAX};
+pub use fragment::Fragment;
+pub use message::{
+    APPEND_ENTRIES_MAX, AppendOutcome, Ballot, Body, Campaign, CopiedEntries, ENTRY_BYTES_MAX,
+    ENTRY_OVERHEAD_BYTES, Entry, Message, Voice, Willingness,
+};
+pub use ready::{
+    Completion, CopyRead, Fetch, HardState, Installed, Persist, ProposeError, ReadError, ReadState, Ready,
+    RecoverError, Recovered, SnapshotNeed, SnapshotOffer, SnapshotOutcome, TransferError,
+};
+pub use standing::{STANDING_BYTES, Standing};
+
+use distribkv_base::planted::PlantedBug;
+
+use copying::Copying;
+use election::{Timer, Votes};
+use log::Log;
+use progress::Mode;
+use recovering::Recovery;
+use replication::Leader;
+use snapshot::{Offered, recovered_log};
+use writes::Writes;
+
+/// Messages with this term or a later one are invalid. No cluster ever reaches it, and the next term never
+/// overflows.
+const TERM_MAX: Term = Term(1 << 62);
+
+/// The role of a replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Role {
+    /// Follows a leader, or waits for one.
+    Follower,
+    /// Asks its peers whether an election would succeed.
+    PreCandidate,
+    /// Requests votes.
+    Candidate,
+    /// Leads the current term.
+    Leader,
+}
+
+/// The replication state of one follower, as its leader sees it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Peer {
+    /// The follower's node.
+    pub id: NodeId,
+    /// The last index that is durable on the follower and known to match the leader's log.
+    pub matched: Index,
+    /// The next index to send.
+    pub next: Index,
+    /// Whether the leader is still searching for the index at which the logs match.
+    pub is_probed: bool,
+    /// Unacknowledged appends.
+    pub in_flight: usize,
+    /// Whether the leader received a reply from it within T.
+    pub is_active: bool,
+    /// Whether it accepts leadership.
+    pub willing: Willingness,
+    /// Whether its latest reply counted towards a quorum.
+    pub voice: Voice,
+    /// While the follower fetches a table: the lowest index that the table must cover.
+    pub snapshot: Option<Index>,
+}
+
+/// The role and its state.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+enum RoleState {
+    Follower { leader: Option<NodeId> },
+    PreCandidate(Votes),
+    Candidate(Votes),
+    Leader(Box<Leader>),
+}
+
+/// Work that no [`Ready`] has returned yet.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+struct Outbox {
+    /// Sent immediately.
+    messages: Vec<Message>,
+    /// Sent once all writes so far are durable.
+    after_writes: Vec<Message>,
+    reads: Vec<ReadState>,
+    reads_lost: Vec<u64>,
+    fetch: Vec<Fetch>,
+    copies: Vec<CopyRead>,
+    snapshots: Vec<SnapshotNeed>,
+    /// The hard state of the latest persist.
+    hard_state: HardState,
+    /// Whether the next persist needs the hard state even if it has not changed.
+    is_hard_state_due: bool,
+    /// The standing of the latest persist.
+    standing: Standing,
+    /// The log's new start, if no persist has recorded it yet.
+    restart: Option<(Index, Term)>,
+    /// The commit index of the latest [`Ready`].
+    commit: Index,
+}
+
+/// One replica of a shard. See the module documentation.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Raft {
+    config: Arc<Config>,
+    term: Term,
+    vote: Option<NodeId>,
+    commit: Index,
+    log: Log,
+    writes: Writes,
+    role: RoleState,
+    timer: Timer,
+    /// Ticks since the start, plus the offset from [`Raft::align`].
+    now_tick: u64,
+    /// On a follower: the last index known to match the log of this term's leader, durable or not.
+    verified: Index,
+    /// The latest heartbeat round. It is never reset, so a process never reuses a round's id.
+    round: u64,
+    willingness: Willingness,
+    /// The latest table that a leader offered and this replica has not installed yet.
+    offered: Option<Offered>,
+    recovery: Recovery,
+    copying: Copying,
+    out: Outbox,
+}
+
+impl Raft {
+    /// Starts a replica from its recovered log, with nothing applied beyond the table. `jitter` is a random
+    /// number.
+    ///
+    /// # Errors
+    /// The recovered state is inconsistent, so durable data was lost.
+    pub fn new(config: Config, recovered: Recovered, jitter: u32) -> Result<Self, RecoverError> {
+        config.check();
+        check_recovered(&config, &recovered)?;
+        let (log, restart) = recovered_log(&recovered)?;
+        let Recovered { hard_state, standing, table, fragments, .. } = recovered;
+        let commit = hard_state.commit.max(table.0).min(log.last_index());
+        let recovery = Recovery::new(&config, standing);
+        let term = recovery.term_at_least(hard_state.term, &log);
+        let timer = Timer::new(&config, term, jitter);
+        let mut raft = Self {
+            config: Arc::new(config),
+            term,
+            vote: hard_state.vote.filter(|_| term == hard_state.term),
+            commit,
+            log,
+            writes: Writes::new(hard_state.term, hard_state.vote, recovery.standing_at_start()),
+            role: RoleState::Follower { leader: None },
+            timer,
+            now_tick: 0,
+            verified: commit,
+            round: 0,
+            willingness: Willingness::Willing,
+            offered: None,
+            recovery,
+            copying: Copying::new(fragments),
+            out: Outbox { hard_state, restart, ..Outbox::default() },
+        };
+        raft.ask_terms();
+        Ok(raft)
+    }
+
+    /// Advances time by one tick. `jitter` is a random number; the next reset of the election timer uses it.
+    pub fn tick(&mut self, jitter: u32) {
+        self.now_tick += 1;
+        self.timer.jitter = jitter;
+        self.tick_recovery();
+        match self.role {
+            RoleState::Leader(_) => self.tick_leader(),
+            RoleState::Follower { .. } | RoleState::PreCandidate(_) | RoleState::Candidate(_) => {
+                self.tick_election_timer()
+            }
+        }
+    }
+
+    /// Shifts the phase of the regular heartbeats by `ticks`, so that replicas that started at different
+    /// times send them together.
+    pub fn align(&mut self, ticks: u32) {
+        self.now_tick += u64::from(ticks % self.config.heartbeat_ticks);
+    }
+
+    /// The number of ticks until time alone can change the role or produce work, at least 1. Earlier ticks
+    /// have no effect, so a driver may sleep and deliver them afterwards.
+    #[must_use]
+    pub fn ticks_until_due(&self) -> u32 {
+        let is_settled = self.recovery.standing() == Standing::Whole && self.writes.is_idle();
+        match &self.role {
+            _ if !is_settled => 1,
+            RoleState::Leader(own) => own.ticks_until_due(&self.config, self.now_tick, self.commit),
+            RoleState::Follower { .. } | RoleState::PreCandidate(_) | RoleState::Candidate(_) => {
+                self.timer.ticks_until_due(&self.config)
+            }
+        }
+    }
+
+    /// Handles a message. It may be outdated, duplicated or invalid.
+    pub fn step(&mut self, message: Message) {
+        let is_known = self.config.voters.contains(&message.from) && message.from != self.config.id;
+        if !is_known || message.to != self.config.id || message.term >= TERM_MAX {
+            return;
+        }
+        match message.body {
+            Body::TermAsk { request } => return self.on_term_ask(message.from, request),
+            Body::TermTold { request } => return self.on_term_told(message.from, message.term, request),
+            Body::EntriesAsk { .. } if !message.voice.counts() => return,
+            Body::EntriesAsk { commit, term_ends } => {
+                return self.on_entries_ask(message.from, commit, &term_ends);
+            }
+            Body::EntriesReply(copied) => return self.on_entries_reply(message.from, message.term, *copied),
+            Body::PreVote { .. }
+            | Body::PreVoteReply { .. }
+            | Body::Vote { .. }
+            | Body::VoteReply { .. }
+            | Body::Append { .. }
+            | Body::AppendReply { .. }
+            | Body::Heartbeat { .. }
+            | Body::HeartbeatReply { .. }
+            | Body::TimeoutNow
+            | Body::Outdated
+            | Body::Snapshot { .. } => {}
+        }
+        if !self.is_participating() {
+            return;
+        }
+        if matches!(message.body, Body::PreVote { .. }) && message.term >= self.term {
+            return self.on_pre_vote(&message);
+        }
+        if message.term < self.term {
+            return self.on_older_term(&message);
+        }
+        if message.term > self.term && !self.enter_term_of(&message) {
+            return;
+        }
+        self.dispatch(message);
+        self.finish_recovery();
+    }
+
+    /// Handles a message of the current term, or a pre-vote reply, which may be of an older one.
+    fn dispatch(&mut self, message: Message) {
+        let (from, voice) = (message.from, message.voice);
+        match message.body {
+            Body::PreVote { .. } => self.on_pre_vote(&message),
+            Body::PreVoteReply { asked, ballot } => self.on_pre_vote_reply(from, voice, asked, ballot),
+            Body::Vote { last_index, last_term, cause } => self.on_vote(from, last_index, last_term, cause),
+            Body::VoteReply { ballot } => self.on_vote_reply(from, voice, ballot),
+            Body::Append { prev_index, prev_term, commit, entries } => {
+                self.on_append(from, prev_index, prev_term, commit, entries);
+            }
+            Body::AppendReply { outcome, willing } => self.on_append_reply(from, voice, outcome, willing),
+            Body::Heartbeat { commit, commit_term, round } => {
+                self.on_heartbeat(from, commit, commit_term, round)
+            }
+            Body::HeartbeatReply { .. } => self.on_heartbeat_reply(&message),
+            Body::TimeoutNow => self.on_timeout_now(from),
+            Body::Snapshot { index, term } => self.on_snapshot(from, index, term),
+            Body::Outdated
+            | Body::TermAsk { .. }
+            | Body::TermTold { .. }
+            | Body::EntriesAsk { .. }
+            | Body::EntriesReply(_) => {}
+        }
+    }
+
+    /// Appends a command to the leader's log. The proposal succeeded if the entry that is applied at the
+    /// returned index **has the returned term**. `data` must not be empty, nor longer than
+    /// [`ENTRY_BYTES_MAX`].
+    ///
+    /// # Errors
+    /// The command was rejected and is certainly not in the log.
+    pub fn propose(&mut self, data: Bytes) -> Result<(Index, Term), ProposeError> {
+        assert!(!data.is_empty(), "empty data is reserved for the no-op that starts a term");
+        assert!(data.len() <= ENTRY_BYTES_MAX, "entry of {} bytes exceeds {ENTRY_BYTES_MAX}", data.len());
+        let leader = self.leader();
+        let RoleState::Leader(own) = &self.role else { return Err(ProposeError::NotLeader { leader }) };
+        if own.transfer.is_some() {
+            return Err(ProposeError::Transferring);
+        }
+        let cost = data.len() + ENTRY_OVERHEAD_BYTES;
+        let is_over =
+            own.uncommitted_bytes > 0 && own.uncommitted_bytes + cost > self.config.uncommitted_bytes_max;
+        if is_over || self.writes.is_full() {
+            return Err(ProposeError::Full);
+        }
+        Ok((self.append_own(data), self.term))
+    }
+
+    /// Requests a linearizable read. [`Ready::reads`] returns the token when the read may be served,
+    /// [`Ready::reads_lost`] if the replica lost leadership before.
+    ///
+    /// # Errors
+    /// The read was rejected. No [`Ready`] will return its token.
+    pub fn read(&mut self, token: u64) -> Result<(), ReadError> {
+        self.begin_read(token)
+    }
+
+    /// Starts a leadership transfer to a node, or to the best follower, and returns the target. The transfer
+    /// is abandoned after T. Nothing happens if the target is the leader itself.
+    ///
+    /// # Errors
+    /// No transfer was started.
+    pub fn transfer(&mut self, to: Option<NodeId>) -> Result<NodeId, TransferError> {
+        self.begin_transfer(to)
+    }
+
+    /// Steps down, if this replica leads: for a driver that can no longer serve as leader. If it can wait,
+    /// use [`Raft::transfer`] instead.
+    pub fn step_down(&mut self) {
+        if self.role() == Role::Leader {
+            self.become_follower(None);
+        }
+    }
+
+    /// Sets whether this node accepts leadership. The leader learns it from the next reply.
+    pub fn set_willing(&mut self, willingness: Willingness) {
+        self.willingness = willingness;
+    }
+
+    /// Reports that the pending writes wait for free disk space. Their age is reset, so that the disk does
+    /// not count as stalled. A leader keeps its role, so that reads continue; the driver transfers leadership
+    /// to a node with free space.
+    pub fn waits_for_room(&mut self) {
+        self.writes.reset_age(self.now_tick);
+    }
+
+    /// Campaigns without waiting for the election timer, for tests and operators. Does nothing if this node
+    /// leads, may not campaign (it declines leadership, its disk is stalled, or it is recovering), or is
+    /// bound by a leader's lease.
+    pub fn campaign(&mut self) {
+        let is_promised = self.config.read_mode == ReadMode::Lease && self.is_sticky();
+        if self.role() != Role::Leader && !is_promised && self.may_campaign() {
+            self.start_pre_vote();
+        }
+    }
+
+    /// Marks a persist, and all persists before it, as durable.
+    pub fn persisted(&mut self, completion: Completion) {
+        let durable = self.writes.complete(completion);
+        let stale = durable.written.filter(|&(index, term)| self.log.term_at(index) == Some(term));
+        let stale = stale
+            .filter(|_| self.config.planted.is(PlantedBug::StaleCompletionTaken))
+            .map(|(index, _)| index);
+        if let Some(index) = stale.max(durable.valid_to) {
+            self.log.mark_persisted(index);
+        }
+        self.log.evict(self.config.cache_bytes_max);
+        self.finish_recovery();
+        self.count_own_vote();
+        self.advance_commit();
+    }
+
+    /// Marks all entries up to an index as applied.
+    pub fn applied(&mut self, index: Index) {
+        assert!(index <= self.commit, "applied index {index} is beyond commit index {}", self.commit);
+        self.log.mark_applied(index);
+        self.log.evict(self.config.cache_bytes_max);
+    }
+
+    /// Delivers the entries that a [`Fetch`] requested, or none if they could not be read.
+    pub fn fetched(&mut self, to: NodeId, entries: Vec<Entry>) {
+        self.send_fetched(to, entries);
+    }
+
+    /// Whether [`Raft::ready`] would return any work.
+    #[must_use]
+    pub fn has_ready(&self) -> bool {
+        let out = &self.out;
+        let has_messages = !out.messages.is_empty() || !out.after_writes.is_empty();
+        let has_reads = !out.reads.is_empty() || !out.reads_lost.is_empty() || !out.copies.is_empty();
+        let has_table = !out.snapshots.is_empty() || self.has_offer();
+        let has_persist = self.log.has_unsubmitted() || self.has_state_unwritten();
+        has_messages || has_reads || has_table || has_persist || out.commit != self.commit || self.has_due()
+    }
+
+    /// Returns all pending work. Each item is returned only once.
+    #[must_use = "each item is returned only once"]
+    pub fn ready(&mut self) -> Ready {
+        self.begin_read_round();
+        self.send_appends();
+        let persist = self.make_persist();
+        self.check_invariants();
+        self.out.commit = self.commit;
+        Ready {
+            messages: std::mem::take(&mut self.out.messages),
+            persist,
+            commit: self.commit,
+            reads: std::mem::take(&mut self.out.reads),
+            reads_lost: std::mem::take(&mut self.out.reads_lost),
+            fetch: std::mem::take(&mut self.out.fetch),
+            copies: std::mem::take(&mut self.out.copies),
+            snapshots: std::mem::take(&mut self.out.snapshots),
+            offer: self.take_offer(),
+        }
+    }
+
+    /// Asserts the invariants that hold whatever a peer sends. Runs before every [`Ready`].
+    fn check_invariants(&self) {
+        let (last, commit, applied) = (self.log.last_index(), self.commit, self.log.applied());
+        assert!(commit <= last, "commit index {commit} is beyond last index {last}");
+        assert!(applied <= commit, "applied index {applied} is beyond commit index {commit}");
+        assert!(
+            self.log.start() <= applied,
+            "log start {} is beyond applied index {applied}",
+            self.log.start()
+        );
+        assert!(self.verified <= last, "verified index {} is beyond last index {last}", self.verified);
+        assert!(
+            self.log.persisted() <= last,
+            "durable index {} is beyond last index {last}",
+            self.log.persisted()
+        );
+        assert!(
+            self.log.last_term() <= self.term,
+            "last entry of term {} in term {}",
+            self.log.last_term(),
+            self.term
+        );
+        let written = self.out.hard_state;
+        assert!(
+            written.term <= self.term,
+            "persisted term {} is newer than term {}",
+            written.term,
+            self.term
+        );
+        assert!(written.commit <= commit, "persisted commit index {} is beyond {commit}", written.commit);
+        match &self.role {
+            RoleState::Follower { leader } => {
+                assert!(*leader != Some(self.config.id), "replica follows itself in term {}", self.term);
+            }
+            RoleState::PreCandidate(_) => {}
+            RoleState::Candidate(_) => self.check_own_vote(),
+            RoleState::Leader(leader) => {
+                self.check_own_vote();
+                leader.check(last);
+            }
+        }
+    }
+
+    fn check_own_vote(&self) {
+        let (id, vote, term) = (self.config.id, self.vote, self.term);
+        assert!(vote == Some(id), "node {id} campaigns in term {term}, but voted for {vote:?}");
+    }
+
+    /// Whether the term or the vote changed since the latest persist.
+    fn is_ballot_unwritten(&self) -> bool {
+        (self.term, self.vote) != (self.out.hard_state.term, self.out.hard_state.vote)
+    }
+
+    /// Whether anything other than entries has to be written.
+    fn has_state_unwritten(&self) -> bool {
+        let is_standing_unwritten = self.recovery.standing() != self.out.standing;
+        self.is_ballot_unwritten() || is_standing_unwritten || self.out.restart.is_some()
+    }
+
+    /// Collects everything that has to be written. If there is nothing to write and no write is pending, the
+    /// messages that wait for writes are sent immediately.
+    fn make_persist(&mut self) -> Option<Persist> {
+        let has_content = self.has_state_unwritten() || self.log.has_unsubmitted();
+        if !has_content && self.writes.is_idle() {
+            self.out.messages.append(&mut self.out.after_writes);
+        }
+        if !has_content && self.out.after_writes.is_empty() {
+            return None;
+        }
+        let before = std::mem::replace(&mut self.out.standing, self.recovery.standing());
+        let standing = Some(self.out.standing).filter(|standing| *standing != before);
+        let hard_state = HardState { term: self.term, vote: self.vote, commit: self.commit };
+        let is_due = std::mem::take(&mut self.out.is_hard_state_due);
+        let is_changed = has_content && (is_due || hard_state != self.out.hard_state);
+        if is_changed {
+            self.out.hard_state = hard_state;
+        }
+        let entries = self.log.take_unsubmitted();
+        let last = entries.last().map(|entry| (entry.index, entry.term));
+        let ballot = is_changed.then_some((self.term, self.vote));
+        Some(Persist {
+            number: self.writes.submit(last, ballot, standing, self.now_tick),
+            hard_state: is_changed.then_some(hard_state),
+            standing,
+            restart: self.out.restart.take(),
+            entries,
+            then_send: std::mem::take(&mut self.out.after_writes),
+        })
+    }
+
+    /// Builds a message of the current term.
+    fn message(&self, to: NodeId, body: Body) -> Message {
+        Message { from: self.config.id, to, term: self.term, voice: self.voice_in(self.term), body }
+    }
+
+    /// Sends a message immediately.
+    fn send(&mut self, to: NodeId, body: Body) {
+        let message = self.message(to, body);
+        self.out.messages.push(message);
+    }
+
+    /// Sends a message once all writes so far, including the next persist, are durable.
+    fn send_after_writes(&mut self, to: NodeId, body: Body) {
+        let message = self.message(to, body);
+        self.out.after_writes.push(message);
+    }
+}
+
+/// Accessors.
+impl Raft {
+    /// The id of this node.
+    #[must_use]
+    pub fn id(&self) -> NodeId {
+        self.config.id
+    }
+
+    /// The replica's settings.
+    #[must_use]
+    pub fn config(&self) -> &Config {
+        &self.config
+    }
+
+    /// The current term.
+    #[must_use]
+    pub fn term(&self) -> Term {
+        self.term
+    }
+
+    /// The current role.
+    #[must_use]
+    pub fn role(&self) -> Role {
+        match self.role {
+            RoleState::Follower { .. } => Role::Follower,
+            RoleState::PreCandidate(_) => Role::PreCandidate,
+            RoleState::Candidate(_) => Role::Candidate,
+            RoleState::Leader(_) => Role::Leader,
+        }
+    }
+
+    /// The leader of the current term, if known.
+    #[must_use]
+    pub fn leader(&self) -> Option<NodeId> {
+        match self.role {
+            RoleState::Follower { leader } => leader,
+            RoleState::PreCandidate(_) | RoleState::Candidate(_) => None,
+            RoleState::Leader(_) => Some(self.config.id),
+        }
+    }
+
+    /// Whether this replica leads in exactly this term.
+    #[must_use]
+    pub fn leads_in(&self, term: Term) -> bool {
+        self.role() == Role::Leader && self.term == term
+    }
+
+    /// The commit index.
+    #[must_use]
+    pub fn commit(&self) -> Index {
+        self.commit
+    }
+
+    /// The last index of the log, durable or not.
+    #[must_use]
+    pub fn last_index(&self) -> Index {
+        self.log.last_index()
+    }
+
+    /// The last durable index of this replica's current log.
+    #[must_use]
+    pub fn persisted_index(&self) -> Index {
+        self.log.persisted()
+    }
+
+    /// The last index that the driver reported as applied.
+    #[must_use]
+    pub fn applied_index(&self) -> Index {
+        self.log.applied()
+    }
+
+    /// The last index that was compacted away; a table covers it. 0 if the log is complete.
+    #[must_use]
+    pub fn log_start(&self) -> Index {
+        self.log.start()
+    }
+
+    /// What this replica may do after a loss of data.
+    #[must_use]
+    pub fn standing(&self) -> Standing {
+        self.recovery.standing()
+    }
+
+    /// The term of an entry: 0 at index 0, the term of the table's last entry at the log's start, `None`
+    /// outside the log.
+    #[must_use]
+    pub fn term_at(&self, index: Index) -> Option<Term> {
+        self.log.term_at(index)
+    }
+
+    /// An entry, if it is in memory. Otherwise it is durable, and the driver reads it from the log.
+    #[must_use]
+    pub fn cached(&self, index: Index) -> Option<&Entry> {
+        self.log.cached(index)
+    }
+
+    /// The state of every follower on a leader; empty on other replicas.
+    #[must_use]
+    pub fn peers(&self) -> Vec<Peer> {
+        let RoleState::Leader(leader) = &self.role else { return Vec::new() };
+        let peer = |(&id, progress): (&NodeId, &progress::Progress)| Peer {
+            id,
+            matched: progress.matched(),
+            next: progress.next(),
+            is_probed: progress.mode() == Mode::Probe,
+            in_flight: progress.in_flight(),
+            is_active: progress.contact_ticks < self.config.election_ticks,
+            willing: progress.willing,
+            voice: progress.voice,
+            snapshot: match progress.mode() {
+                Mode::Snapshot { pending } => Some(pending),
+                Mode::Probe | Mode::Replicate => None,
+            },
+        };
+        leader.peers.iter().map(peer).collect()
+    }
+
+    /// Ticks since a follower last had contact with its leader, or a leader with a quorum; `None` without a
+    /// leader.
+    #[must_use]
+    pub fn contact_ticks(&self) -> Option<u32> {
+        match &self.role {
+            RoleState::Follower { leader } => leader.map(|_| self.timer.silent_ticks),
+            RoleState::PreCandidate(_) | RoleState::Candidate(_) => None,
+            RoleState::Leader(leader) => Some(leader.contact_ticks(&self.config)),
+        }
+    }
+
+    /// The target of the current leadership transfer.
+    #[must_use]
+    pub fn transferring(&self) -> Option<NodeId> {
+        let RoleState::Leader(leader) = &self.role else { return None };
+        leader.transfer.map(|transfer| transfer.to)
+    }
+
+    /// Whether the oldest pending write is older than T. The disk then counts as stalled, and this node must
+    /// not lead.
+    #[must_use]
+    pub fn disk_stalled(&self) -> bool {
+        self.writes.oldest_age(self.now_tick).is_some_and(|age| age > u64::from(self.config.election_ticks))
+    }
+}
+
+/// Checks that a recovered log is consistent.
+fn check_recovered(config: &Config, recovered: &Recovered) -> Result<(), RecoverError> {
+    let Recovered { hard_state, standing, table, terms, last_index, .. } = recovered;
+    let is_whole = *standing == Standing::Whole;
+    if !is_whole && config.voters.len() == 1 {
+        return Err(RecoverError::Alone);
+    }
+    let ascends = terms.windows(2).all(|pair| pair[0].0 < pair[1].0 && pair[0].1 < pair[1].1);
+    let first_is_valid = terms.first().is_none_or(|first| first.0.0 > 0 && first.1.0 > 0);
+    let last_is_valid = terms.last().is_none_or(|last| last.0 <= *last_index);
+    let table_is_valid = (table.0.0 == 0) == (table.1.0 == 0);
+    if !ascends || !first_is_valid || !last_is_valid || !table_is_valid {
+        return Err(RecoverError::TermsDisordered);
+    }
+    let last_term = terms.last().map_or(table.1, |last| last.1.max(table.1));
+    let (term, is_forgetful) = (hard_state.term, matches!(standing, Standing::Forgetful { .. }));
+    if (term < last_term && !is_forgetful) || term.max(last_term) >= TERM_MAX {
+        return Err(RecoverError::TermBehindLog { term, last_term });
+    }
+    let last_index = table.0.max(*last_index);
+    if hard_state.commit > last_index && is_whole {
+        return Err(RecoverError::CommitBeyondLog { commit: hard_state.commit, last_index });
+    }
+    match hard_state.vote.filter(|vote| !config.voters.contains(vote)) {
+        Some(vote) => Err(RecoverError::VoteUnknown(vote)),
+        None => Ok(()),
+    }
+}

@@ -1,0 +1,199 @@
+//! Linearizable reads without a log write, confirmed by heartbeat rounds or by leases.
+//!
+//! A read must return everything that was acknowledged before the read began. The leader's commit index
+//! covers that, provided that it is still the leader. To confirm this, it begins a *round*: it sends a
+//! heartbeat with a new id to all followers. If a quorum answers this round or a later one, no other leader
+//! was elected before the round began. The replies do not have to wait for the followers' disks: a vote is
+//! sent only once it is durable, and a follower that has voted for another candidate is in a newer term and
+//! no longer confirms the old leader.
+//!
+//! Invariants:
+//! - Round ids increase. A term and a round id together are unique.
+//! - Reads are rejected until an entry of the leader's term is committed, because its commit index may be
+//!   outdated before.
+//! - A lease starts when a heartbeat is sent that a quorum later acknowledges. It is not used any more in a
+//!   term in which the leader asked another node to campaign: that request may arrive late, and overrides the
+//!   voters' promise.
+//!
+//! Out of scope: linearizable reads on followers.
+
+use std::collections::VecDeque;
+
+use distribkv_base::ids::{Index, NodeId};
+use distribkv_base::planted::PlantedBug;
+
+use crate::config::{Config, ReadMode, VOTERS_MAX};
+use crate::ready::{ReadError, ReadState};
+use crate::{Raft, RoleState};
+
+/// The maximum number of concurrent read rounds. Reads that arrive while all are in use share the next one,
+/// which saves heartbeats under load.
+const ROUNDS_MAX: usize = 4;
+
+/// The pending reads of a leader.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct Reads {
+    /// Tokens that are not assigned to a round yet.
+    waiting: Vec<u64>,
+    rounds: VecDeque<ReadRound>,
+    /// The number of tokens in `waiting` and `rounds`.
+    pending: usize,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct ReadRound {
+    id: u64,
+    index: Index,
+    tokens: Vec<u64>,
+}
+
+impl Reads {
+    /// Whether a new round should begin.
+    pub(super) fn is_due(&self) -> bool {
+        !self.waiting.is_empty() && self.rounds.len() < ROUNDS_MAX
+    }
+
+    fn push(&mut self, token: u64) {
+        self.waiting.push(token);
+        self.pending += 1;
+    }
+
+    /// Assigns the waiting reads to a new round.
+    fn begin(&mut self, id: u64, index: Index) {
+        let tokens = std::mem::take(&mut self.waiting);
+        assert!(self.rounds.len() < ROUNDS_MAX, "{} read rounds already in progress", self.rounds.len());
+        self.rounds.push_back(ReadRound { id, index, tokens });
+    }
+
+    /// Answers the reads of all rounds up to `round`.
+    fn confirm(&mut self, round: u64, answers: &mut Vec<ReadState>) {
+        while let Some(first) = self.rounds.front().filter(|first| first.id <= round) {
+            let index = first.index;
+            self.pending -= first.tokens.len();
+            answers.extend(first.tokens.iter().map(|&token| ReadState { token, index }));
+            self.rounds.pop_front();
+        }
+    }
+
+    /// Adds the tokens of all pending reads to `lost`.
+    pub(super) fn cancel(self, lost: &mut Vec<u64>) {
+        lost.extend(self.rounds.into_iter().flat_map(|round| round.tokens));
+        lost.extend(self.waiting);
+    }
+}
+
+/// The send times of recent rounds, for leases: the first round of each tick within the last T.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct LeaseClock {
+    sent: VecDeque<(u64, u64)>,
+}
+
+impl LeaseClock {
+    /// Records that a round is sent at this tick.
+    fn sent(&mut self, now_tick: u64, round: u64, ticks_max: u64) {
+        while self.sent.front().is_some_and(|&(tick, _)| tick + ticks_max < now_tick) {
+            self.sent.pop_front();
+        }
+        if self.sent.back().is_none_or(|&(tick, _)| tick < now_tick) {
+            self.sent.push_back((now_tick, round));
+        }
+    }
+
+    /// The tick at which a round was sent, or `None` if that was longer than T ago.
+    pub(super) fn tick_of(&self, round: u64) -> Option<u64> {
+        self.sent.iter().rev().find(|&&(_, first)| first <= round).map(|&(tick, _)| tick)
+    }
+}
+
+impl Raft {
+    /// See [`Raft::read`].
+    pub(super) fn begin_read(&mut self, token: u64) -> Result<(), ReadError> {
+        let leader = self.leader();
+        let is_current = self.log.term_at(self.commit) == Some(self.term);
+        let is_early = !is_current && !self.config.planted.is(PlantedBug::ReadBeforeFirstCommit);
+        let has_lease = self.has_lease();
+        let RoleState::Leader(own) = &mut self.role else { return Err(ReadError::NotLeader { leader }) };
+        if is_early {
+            return Err(ReadError::NotYet);
+        }
+        if own.reads.pending >= self.config.reads_pending_max {
+            return Err(ReadError::Full);
+        }
+        if has_lease {
+            self.out.reads.push(ReadState { token, index: self.commit });
+        } else {
+            own.reads.push(token);
+        }
+        Ok(())
+    }
+
+    /// Whether no other node can be leader at this tick.
+    fn has_lease(&self) -> bool {
+        let RoleState::Leader(own) = &self.role else { return false };
+        if self.config.read_mode != ReadMode::Lease || own.is_lease_void {
+            return false;
+        }
+        let ticks = own.peers.values().map(|progress| progress.lease_tick);
+        let since = quorum_of(&self.config, Some(self.now_tick), ticks);
+        since.is_some_and(|since| self.now_tick - since < self.config.lease_ticks())
+    }
+
+    /// Begins a round for the waiting reads, if there are any. A single voter confirms it on its own.
+    pub(super) fn begin_read_round(&mut self) {
+        let RoleState::Leader(own) = &self.role else { return };
+        if !own.reads.is_due() {
+            return;
+        }
+        if !self.config.planted.is(PlantedBug::ReadIdReused) || self.round == 0 {
+            self.begin_round();
+        }
+        let (round, commit) = (self.round, self.commit);
+        self.send_heartbeats(|_| true);
+        if let RoleState::Leader(own) = &mut self.role {
+            own.reads.begin(round, commit);
+        }
+        self.confirm_reads();
+    }
+
+    /// Begins a heartbeat round. Its heartbeats go to all followers, so they replace the next regular one.
+    pub(super) fn begin_round(&mut self) {
+        self.round += 1;
+        let RoleState::Leader(own) = &mut self.role else { return };
+        own.heartbeat_elapsed = 0;
+        if self.config.read_mode == ReadMode::Lease {
+            own.lease.sent(self.now_tick, self.round, u64::from(self.config.election_ticks));
+        }
+    }
+
+    /// Answers the reads of every round that a quorum has acknowledged.
+    fn confirm_reads(&mut self) {
+        let RoleState::Leader(own) = &mut self.role else { return };
+        let rounds = own.peers.values().map(|progress| progress.round_acked);
+        let confirmed = quorum_of(&self.config, self.round, rounds);
+        own.reads.confirm(confirmed, &mut self.out.reads);
+    }
+
+    /// Records that a follower acknowledged a round.
+    pub(super) fn acknowledge_round(&mut self, from: NodeId, round: u64) {
+        let RoleState::Leader(own) = &mut self.role else { return };
+        let sent_tick = own.lease.tick_of(round);
+        let is_late = self.config.planted.is(PlantedBug::LeaseFromReceipt) && sent_tick.is_some();
+        let Some(progress) = own.peers.get_mut(&from) else { return };
+        progress.round_acked = progress.round_acked.max(round);
+        progress.lease_tick = progress.lease_tick.max(if is_late { Some(self.now_tick) } else { sent_tick });
+        self.confirm_reads();
+    }
+}
+
+/// The greatest value that a quorum has reached, given this node's own value and those of its peers.
+pub(super) fn quorum_of<T: Ord + Copy>(config: &Config, own: T, others: impl Iterator<Item = T>) -> T {
+    let mut values = [own; VOTERS_MAX];
+    let mut count = 1;
+    for value in others {
+        values[count] = value;
+        count += 1;
+    }
+    assert!(count == config.voters.len(), "{count} values for {} voters", config.voters.len());
+    values[..count].sort_unstable_by(|a, b| b.cmp(a));
+    values[config.quorum() - 1]
+}

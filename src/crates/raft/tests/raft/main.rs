@@ -1,0 +1,8 @@
+//! Whole Raft groups in memory: golden scripts, random schedules, exhaustive searches, and planted bugs.
+
+mod exhaustive;
+mod fuzz;
+mod harness;
+#[cfg(debug_assertions)]
+mod planted;
+mod scripts;

@@ -1,0 +1,521 @@
+//! Admission: which nodes may connect, and when a node may vote.
+//!
+//! Every link begins with a [`Hello`]. The receiver compares the settings that must agree, durably records
+//! the id of the sender's data directory, and answers with its own hello or with a refusal. A new node votes
+//! and acknowledges only after ⌊n/2⌋ + 1 other nodes (in a cluster of two: the other one) have recorded its
+//! directory:
+//!
+//! ```text
+//!   new ── hello ──► others record (node, directory) ── welcome ──► counted ── enough ──► entitled
+//!                    others know another directory of that node ── refusal ──► the process exits
+//! ```
+//!
+//! Any two sets of that size intersect. So a node whose directory was wiped cannot pass for a new one: at
+//! least one node in the set that it needs has recorded the old directory.
+//!
+//! Every hello of a recovered directory carries the time of the recovery. Each receiver records it in place
+//! of the lost one, including nodes that were offline during the recovery. The later of two recoveries wins,
+//! and only a recovered directory replaces another. Its replicas know that they may have forgotten votes and
+//! acknowledgements, and act accordingly (see `raft::recovering`); here it is treated like any new node. The
+//! directories that it had recorded are lost too, so it refuses to record a new directory of a node that it
+//! does not know. Otherwise a series of recoveries could leave no node that remembers the old directory.
+//!
+//! If the lost directory comes back, every node that has recorded the new one refuses it, so its process
+//! exits. Ordering a recovery is a promise by the operator that the lost directory is not in use: a node that
+//! knows only the old directory could otherwise count both.
+//!
+//! A node that has had the additional groups is refused if it returns without them. Otherwise a directory
+//! that an earlier version recovered would get whole replicas at its upgrade, although the lost ones have
+//! voted.
+//!
+//! An old copy of a directory has the right id. Its starts expose it: see [`descent`].
+//!
+//! A node that is refused for another reason may be right or wrong; [`refusals`] decides when it exits.
+//!
+//! Invariants:
+//! - A welcome is sent after the directory is durably recorded. So is the start, unless that write lacks
+//!   space even in place, or a file descriptor: the write is then retried in the background.
+//! - A recorded directory is replaced only by one of a later recovery.
+//! - Entitlement is durable before the runner learns of it, and is never revoked.
+//! - A node is entitled only after all its lanes exist durably, so a lane that is missing later was lost.
+//! - Of two links from the same core of another node the newer is kept, whichever cores of this node hold
+//!   them.
+//!
+//! Admission runs on core 0, which owns and scrubs the node's identity. The other cores send it their hellos
+//! over the mesh.
+
+pub mod descent;
+mod hello;
+mod held;
+pub mod refusals;
+mod settings;
+
+use std::cell::RefCell;
+use std::collections::{BTreeSet, VecDeque};
+use std::rc::Rc;
+use std::time::Duration;
+
+use distribkv_base::ids::{CoreId, NodeId};
+use distribkv_base::planted::{Planted, PlantedBug};
+use distribkv_env::signal::{AnswerReceiver, AnswerSender, Signal, answer};
+use distribkv_env::{Env, Instant};
+use distribkv_log::metadata::starts::{Ancestors, PeerStart, Superseded};
+use distribkv_log::{IdentityStore, LogFailure, PeerDirectory, RecordPeerError, RecoveredAt};
+
+pub use held::LinkPlace;
+pub use hello::{
+    HELLO_BYTES, Hello, LINK_FORMAT, LINK_MINOR, Refusal, Rejection, Standing, VERDICT_BYTES, Verdict,
+};
+pub use refusals::Refused;
+pub use settings::PeerSettings;
+
+use held::HeldLinks;
+use refusals::Refusals;
+
+const LOG_TARGET: &str = "distribkv::admission";
+
+/// The pause before a write that found the disk full is retried.
+const SPACE_RETRY_AFTER: Duration = Duration::from_millis(200);
+
+/// The most queued hellos. A node has few peers, each with few cores.
+const QUEUE_MAX: usize = 1024;
+
+/// The settings of admission.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct AdmissionConfig {
+    /// The time between two scrubs of the identity and the starts; `None`: no scrub.
+    pub scrub_interval: Option<Duration>,
+    /// The planted bug.
+    pub planted: Planted,
+}
+
+/// Why admission ended; the process ends with it.
+#[derive(Debug)]
+pub enum AdmissionEnd {
+    /// The identity could not be written.
+    Failed(LogFailure),
+    /// Other nodes refuse this one, and this one is wrong.
+    Refused(Refused),
+}
+
+/// The outcome of a hello.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Decision {
+    /// The answer to the sender.
+    pub verdict: Verdict,
+    /// The links that this one replaces; the cores that hold them must close them.
+    pub closes: Vec<LinkPlace>,
+}
+
+/// Records the directories of other nodes, and counts the nodes that have recorded this one's.
+pub struct Admission<E: Env> {
+    config: AdmissionConfig,
+    inner: Rc<RefCell<Inner>>,
+    wake: Signal,
+    entitled: Signal,
+    /// Taken by [`Self::run`].
+    store: Rc<RefCell<Option<IdentityStore<E>>>>,
+}
+
+impl<E: Env> Clone for Admission<E> {
+    fn clone(&self) -> Self {
+        Self {
+            config: self.config,
+            inner: Rc::clone(&self.inner),
+            wake: self.wake.clone(),
+            entitled: self.entitled.clone(),
+            store: Rc::clone(&self.store),
+        }
+    }
+}
+
+struct Inner {
+    own: Hello,
+    ancestors: Ancestors,
+    /// Set when a refusal shows that the directory is an old copy.
+    superseded: Option<Superseded>,
+    is_entitled: bool,
+    /// Whether every lane of the node exists durably.
+    has_lanes: bool,
+    queue: VecDeque<Work>,
+    recorded_by: BTreeSet<NodeId>,
+    needed: usize,
+    refusals: Refusals,
+    links: HeldLinks,
+    /// Set when the refusals show that this node is wrong.
+    refused: Option<Refused>,
+}
+
+enum Work {
+    Admit(Hello, LinkPlace, AnswerSender<Decision>),
+    Welcomed(Hello, AnswerSender<Verdict>),
+}
+
+impl<E: Env> Admission<E> {
+    /// Starts from a node's identity.
+    #[must_use]
+    pub fn new(store: IdentityStore<E>, config: AdmissionConfig) -> Self {
+        let own = Hello::of(store.identity());
+        let is_entitled = store.identity().entitled;
+        let needed = others_needed(own.nodes);
+        let admission = Self {
+            config,
+            inner: Rc::new(RefCell::new(Inner {
+                own,
+                ancestors: store.identity().ancestors.clone(),
+                superseded: None,
+                is_entitled,
+                has_lanes: false,
+                queue: VecDeque::new(),
+                recorded_by: BTreeSet::new(),
+                needed,
+                refusals: Refusals::default(),
+                links: HeldLinks::default(),
+                refused: None,
+            })),
+            wake: Signal::default(),
+            entitled: Signal::default(),
+            store: Rc::new(RefCell::new(Some(store))),
+        };
+        if is_entitled {
+            admission.entitled.raise();
+        }
+        admission.wake.raise();
+        admission
+    }
+
+    /// Raised once this node may vote.
+    #[must_use]
+    pub fn entitled(&self) -> Signal {
+        self.entitled.clone()
+    }
+
+    /// Whether this node may vote.
+    #[must_use]
+    pub fn is_entitled(&self) -> bool {
+        self.inner.borrow().is_entitled
+    }
+
+    /// Reports that every lane of this node is open and therefore durable, which entitlement requires. A lane
+    /// that is missing later was lost.
+    pub fn lanes_are_open(&self) {
+        self.inner.borrow_mut().has_lanes = true;
+        self.wake.raise();
+    }
+
+    /// The number of other nodes that have recorded this one's directory, as far as known since this start,
+    /// and the number required before it may vote.
+    #[must_use]
+    pub fn noted(&self) -> (usize, usize) {
+        let inner = self.inner.borrow();
+        (inner.recorded_by.len(), inner.needed)
+    }
+
+    /// The hello of this node for links from `core`.
+    #[must_use]
+    pub fn hello(&self, core: CoreId) -> Hello {
+        Hello { core, ..self.inner.borrow().own() }
+    }
+
+    /// Decides on the hello of another node, received on the link at `place`. The receiver gets no answer if
+    /// admission has ended or its queue is full.
+    #[must_use]
+    pub fn admit(&self, hello: Hello, place: LinkPlace) -> AnswerReceiver<Decision> {
+        let (sender, receiver) = answer();
+        match self.disagreement(&hello) {
+            Some(verdict) => sender.send(Decision { verdict, closes: Vec::new() }),
+            None => self.enqueue(Work::Admit(hello, place, sender)),
+        }
+        receiver
+    }
+
+    /// Handles the welcome of another node: that node has recorded this one's directory, and its own
+    /// directory is now recorded here. Returns the verdict of this node on the other: after a refusal the
+    /// welcome does not count and the link must not be used. The receiver gets no answer if admission has
+    /// ended or its queue is full.
+    #[must_use]
+    pub fn welcomed(&self, by: Hello) -> AnswerReceiver<Verdict> {
+        let (sender, receiver) = answer();
+        match self.disagreement(&by) {
+            Some(verdict) => sender.send(verdict),
+            None => self.enqueue(Work::Welcomed(by, sender)),
+        }
+        receiver
+    }
+
+    /// The refusal of a hello that disagrees with this node's own; does not read the identity.
+    fn disagreement(&self, hello: &Hello) -> Option<Verdict> {
+        let inner = self.inner.borrow();
+        inner.own.compare(hello).map(|rejection| inner.rejected(rejection))
+    }
+
+    /// Queues work. If the queue is full the work is dropped, and its sender with it: there is no answer.
+    fn enqueue(&self, work: Work) {
+        let mut inner = self.inner.borrow_mut();
+        if inner.queue.len() < QUEUE_MAX {
+            inner.queue.push_back(work);
+            self.wake.raise();
+        }
+    }
+
+    /// Handles the refusal of this node by another.
+    pub fn refused(&self, by: NodeId, refusal: Refusal) {
+        let mut inner = self.inner.borrow_mut();
+        if let Rejection::Incarnation { newest, theirs } = refusal.rejection {
+            if !inner.ancestors.include(newest) {
+                inner.superseded = Some(Superseded { by, unknown_start: newest, own_start: theirs });
+                self.wake.raise();
+            }
+            return;
+        }
+        let (nodes, own) = (inner.own.nodes, inner.standing());
+        if let Some(refused) = inner.refusals.add(by, refusal, nodes, own) {
+            inner.refused = Some(refused);
+            self.wake.raise();
+        }
+    }
+
+    /// Forgets the refusal of a node that cannot be reached: it may no longer refuse this one.
+    pub fn unreachable(&self, node: NodeId) {
+        self.inner.borrow_mut().refusals.remove(node);
+    }
+
+    /// Processes the queue until the process has to end: when the identity cannot be written for another
+    /// reason than a full disk, or when the refusals of other nodes show that this one is wrong.
+    ///
+    /// # Panics
+    /// It is called a second time.
+    pub async fn run(self) -> AdmissionEnd {
+        let store = &mut self.store.take().expect("admission runs once");
+        let mut scrub_at = self.next_scrub(store.env());
+        loop {
+            let superseded = self.inner.borrow().superseded;
+            if let Some(proof) = superseded {
+                // The next start may reach only nodes that cannot detect the copy.
+                store.starts().set_superseded(proof);
+                if let Err(failure) = store.starts().save().await {
+                    tracing::error!(
+                        target: LOG_TARGET, %failure, "cannot mark the data directory as an older copy"
+                    );
+                }
+                return AdmissionEnd::Refused(proof.into());
+            }
+            let refused = self.inner.borrow_mut().refused.take();
+            if let Some(refused) = refused {
+                return AdmissionEnd::Refused(refused);
+            }
+            let work = self.inner.borrow_mut().queue.pop_front();
+            let done = match work {
+                Some(Work::Admit(hello, place, sender)) => {
+                    self.decide(store, hello, place).await.map(|decision| sender.send(decision))
+                }
+                Some(Work::Welcomed(by, sender)) => {
+                    self.count_welcome(store, by).await.map(|verdict| sender.send(verdict))
+                }
+                None if self.is_due() => self.entitle(store).await,
+                None => self.idle(store, &mut scrub_at).await,
+            };
+            match done {
+                Ok(()) => {}
+                // Safe to continue: no welcome was sent, the peer retries its hello, and entitlement stays
+                // due.
+                Err(failure) if failure.is_full() => {
+                    tracing::warn!(
+                        target: LOG_TARGET, %failure, "disk full: cannot record node identities, retrying"
+                    );
+                    store.env().sleep(SPACE_RETRY_AFTER).await;
+                }
+                Err(failure) => return AdmissionEnd::Failed(failure),
+            }
+        }
+    }
+
+    fn next_scrub(&self, env: &E) -> Option<Instant> {
+        self.config.scrub_interval.map(|interval| env.now() + interval)
+    }
+
+    /// Retries the write of the starts, scrubs if that is due, and waits for work.
+    async fn idle(
+        &self,
+        store: &mut IdentityStore<E>,
+        scrub_at: &mut Option<Instant>,
+    ) -> Result<(), LogFailure> {
+        let env = store.env().clone();
+        store.starts().save().await?;
+        if scrub_at.is_some_and(|at| at <= env.now()) {
+            if let Err(failure) = store.scrub().await {
+                tracing::warn!(
+                    target: LOG_TARGET, %failure,
+                    "scrub of identity and starts failed, retrying in the next round"
+                );
+            }
+            *scrub_at = self.next_scrub(&env);
+        }
+        match if store.starts().is_saved() { *scrub_at } else { Some(env.now() + SPACE_RETRY_AFTER) } {
+            Some(at) => self.wake.wait_until(env.sleep(at.since(env.now()))).await,
+            None => self.wake.wait().await,
+        }
+        Ok(())
+    }
+
+    async fn decide(
+        &self,
+        store: &mut IdentityStore<E>,
+        hello: Hello,
+        place: LinkPlace,
+    ) -> Result<Decision, LogFailure> {
+        let verdict = self.record(store, hello).await?;
+        let closes = match verdict {
+            Verdict::Welcome(_) => self.inner.borrow_mut().links.hold(&hello, place),
+            Verdict::Rejected(_) => Vec::new(),
+        };
+        Ok(Decision { verdict, closes })
+    }
+
+    /// Durably records the directory and the start of another node, unless it has to be refused.
+    async fn record(&self, store: &mut IdentityStore<E>, hello: Hello) -> Result<Verdict, LogFailure> {
+        let own = self.inner.borrow().own();
+        let rejection = match record_directory(store, &own, &hello).await? {
+            None => self.record_start(store, &hello).await?,
+            rejection => rejection,
+        };
+        Ok(rejection.map_or(Verdict::Welcome(own), |rejection| self.inner.borrow().rejected(rejection)))
+    }
+
+    /// Records the start of another node, or returns the reason to refuse it.
+    async fn record_start(
+        &self,
+        store: &mut IdentityStore<E>,
+        hello: &Hello,
+    ) -> Result<Option<Rejection>, LogFailure> {
+        let (starts, planted) = (store.starts(), self.config.planted);
+        let recorded = starts.get().peer(hello.node).filter(|_| !planted.is(PlantedBug::DescentNotChecked));
+        let rejection = descent::check(recorded, hello).or_else(|| self.inner.borrow().links.outdated(hello));
+        if rejection.is_none() {
+            starts.set_peer(hello.node, PeerStart { of: hello.peer_directory(), start: hello.incarnation });
+            if !planted.is(PlantedBug::StartRecordedAfterWelcome) {
+                starts.save().await?;
+            }
+        }
+        Ok(rejection)
+    }
+
+    async fn count_welcome(&self, store: &mut IdentityStore<E>, by: Hello) -> Result<Verdict, LogFailure> {
+        let verdict = self.record(store, by).await?;
+        if let Verdict::Welcome(_) = verdict {
+            let mut inner = self.inner.borrow_mut();
+            inner.recorded_by.insert(by.node);
+            inner.refusals.remove(by.node);
+        }
+        Ok(verdict)
+    }
+
+    /// Whether this node can become entitled now.
+    fn is_due(&self) -> bool {
+        let inner = self.inner.borrow();
+        !inner.is_entitled && inner.has_lanes && inner.recorded_by.len() >= inner.needed
+    }
+
+    async fn entitle(&self, store: &mut IdentityStore<E>) -> Result<(), LogFailure> {
+        store.entitle().await?;
+        self.inner.borrow_mut().is_entitled = true;
+        self.entitled.raise();
+        Ok(())
+    }
+}
+
+impl Inner {
+    /// The hello of this node, with its current standing.
+    fn own(&self) -> Hello {
+        Hello { standing: self.standing(), ..self.own }
+    }
+
+    fn standing(&self) -> Standing {
+        if self.is_entitled { Standing::Entitled } else { Standing::New }
+    }
+
+    fn rejected(&self, rejection: Rejection) -> Verdict {
+        Verdict::Rejected(Refusal { rejection, standing: self.standing(), settings: None })
+    }
+}
+
+/// Durably records the directory of another node, or returns the reason to refuse it.
+async fn record_directory<E: Env>(
+    store: &mut IdentityStore<E>,
+    own: &Hello,
+    hello: &Hello,
+) -> Result<Option<Rejection>, LogFailure> {
+    let before = store.identity().peers.get(&hello.node).copied();
+    if let Some(rejection) = no_witness(own, hello).filter(|_| before.is_none()) {
+        return Ok(Some(rejection));
+    }
+    let (upgraded, with_minor_3) = (&store.identity().upgraded, &store.identity().with_minor_3);
+    let is_downgraded = (upgraded.contains(&hello.node) && !hello.has_additional_groups())
+        || (with_minor_3.contains(&hello.node) && !hello.knows_minor_3());
+    if is_downgraded {
+        return Ok(Some(Rejection::Format { ours: own.minor.into(), theirs: hello.minor.into() }));
+    }
+    match store.record_peer(hello.node, hello.peer_directory()).await {
+        Ok(()) => {
+            log_replacement(before, hello);
+            if hello.knows_minor_3() {
+                store.record_minor_3(hello.node).await?;
+            } else if hello.has_additional_groups() {
+                store.record_upgraded(hello.node).await?;
+            }
+            Ok(None)
+        }
+        Err(RecordPeerError::AnotherKnown { known }) => Ok(Some(other_directory(known, hello))),
+        Err(RecordPeerError::NoSuchNode) => Ok(Some(Rejection::Node { ours: own.node, theirs: hello.node })),
+        Err(RecordPeerError::Failed(failure)) => Err(failure),
+    }
+}
+
+/// The reason why a recovered node refuses a new directory of a node that it does not know, if it applies.
+fn no_witness(own: &Hello, hello: &Hello) -> Option<Rejection> {
+    let is_recovered = |of: &Hello| of.recovered_at != RecoveredAt::NEVER;
+    let is_new = hello.standing == Standing::New && !is_recovered(hello);
+    let ours = own.recovered_at;
+    (is_recovered(own) && is_new).then_some(Rejection::NoWitness { ours, theirs: hello.directory })
+}
+
+/// The reason to refuse a node that is known with another directory.
+fn other_directory(known: PeerDirectory, hello: &Hello) -> Rejection {
+    match hello.recovered_at {
+        RecoveredAt::NEVER => Rejection::Directory { noted: known.directory, theirs: hello.directory },
+        theirs => Rejection::Recovery { newest: known.recovered_at, theirs },
+    }
+}
+
+/// Logs that a recovered directory has replaced the recorded one.
+fn log_replacement(before: Option<PeerDirectory>, hello: &Hello) {
+    if let Some(before) = before.filter(|before| before.directory != hello.directory) {
+        let (node, lost, directory) = (hello.node, before.directory.0, hello.directory.0);
+        let (lost, directory) = (format!("{lost:016x}"), format!("{directory:016x}"));
+        tracing::warn!(
+            target: LOG_TARGET, %node, lost, directory,
+            "node recovered: its lost directory is refused from now on"
+        );
+    }
+}
+
+/// The number of other nodes that must have recorded a new directory before its node may vote.
+#[must_use]
+pub fn others_needed(nodes: u32) -> usize {
+    assert!(nodes > 0, "the cluster has no nodes");
+    (nodes / 2 + 1).min(nodes - 1) as usize
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn any_two_sets_of_witnesses_intersect() {
+        for nodes in 2..=7 {
+            let (others, needed) = (nodes as usize - 1, others_needed(nodes));
+            assert!(2 * needed > others, "{needed} of {others} others");
+        }
+        assert_eq!(others_needed(1), 0);
+    }
+}

@@ -1,0 +1,632 @@
+//! The calls that this core's edge has in flight: where each was sent, and when it is resent, failed or
+//! expired.
+//!
+//! ```text
+//!             leader known                     answer
+//!   ─► parked ────────────► sent (to, term) ────────────► finished
+//!        ▲   before the deadline: NO_LEADER     │
+//!        └── not proposed; lost and safe to ────┤ lost and not safe to resend: OUTCOME_UNKNOWN
+//!            resend                             └ deadline: DEADLINE_EXCEEDED
+//! ```
+//!
+//! Invariants:
+//! - Each attempt to send a call has its own number, so a late answer to an earlier attempt is not mistaken
+//!   for an answer to the current one. Answers to calls of an earlier process are ignored.
+//! - A change is resent only after "not proposed", or if it has a request id: the state machine then applies
+//!   it once. A term that ends without the change in its log counts as "not proposed": see `term_end`.
+//! - If an attempt was lost, a change ends with its stored answer or with an unknown outcome, never with "not
+//!   executed".
+//! - A read of the local replica may take long. If its caller is gone, it is cancelled at the next tick.
+//! - At most `calls_max` calls are held, so there is always room for the answer to an accepted call.
+
+pub(crate) mod outgoing_streams;
+pub(crate) mod pipeline;
+pub(crate) mod term_end;
+
+use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::hash::BuildHasherDefault;
+use std::hint::black_box;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use distribkv_base::ids::{IdHasher, NodeId, ShardId, Term};
+use distribkv_base::planted::PlantedBug;
+use distribkv_env::Instant;
+use distribkv_env::signal::{AnswerReceiver, AnswerSender};
+use distribkv_state::kv::Command;
+
+use self::outgoing_streams::{Member, Orders};
+use self::term_end::TermEnd;
+use crate::directory::Directory;
+use crate::route::call::{Answered, Consistency, Failure, FailureKind, Request};
+use crate::route::ordered;
+use crate::route::parcel::{Call, CallId, Order, Reply};
+use crate::runner_config::Config;
+
+/// The result of a call.
+pub(crate) type Outcome = Result<Answered, Failure>;
+
+/// A future that resolves to the result of a call.
+pub struct Answering {
+    answer: AnswerReceiver<Outcome>,
+}
+
+impl Answering {
+    pub(crate) fn new(answer: AnswerReceiver<Outcome>) -> Self {
+        Self { answer }
+    }
+}
+
+impl Future for Answering {
+    type Output = Result<Answered, Failure>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        Pin::new(&mut self.answer).poll(context).map(known)
+    }
+}
+
+/// The result of a call, or an unknown outcome if its answer was dropped.
+pub(crate) fn known(outcome: Option<Outcome>) -> Outcome {
+    outcome.unwrap_or_else(|| Err(Failure::of(FailureKind::OutcomeUnknown)))
+}
+
+/// Whether a call cancels the earlier one with its id: it is a read of the local replica without any time
+/// left. It gets no answer.
+pub(crate) fn is_cancellation(call: &Call) -> bool {
+    call.remaining.is_zero() && is_local_read(&call.request)
+}
+
+fn is_local_read(request: &Request) -> bool {
+    matches!(request, Request::Ordered(request) if matches!(**request, ordered::Request::Read { .. }))
+}
+
+/// A call to send, and its destination.
+pub(crate) type Sending = (NodeId, Call);
+
+/// A pending call. Boxed because it is large and moves between queues and maps.
+pub(crate) type Held = Box<Pending>;
+
+/// A call to start.
+pub(crate) struct NewCall {
+    pub(crate) shard: ShardId,
+    pub(crate) request: Request,
+    pub(crate) deadline: Instant,
+    /// Orders the call after the earlier calls of this stream.
+    pub(crate) stream: Option<u64>,
+    pub(crate) sender: AnswerSender<Outcome>,
+}
+
+/// A call that has no answer yet.
+pub(crate) struct Pending {
+    pub(crate) shard: ShardId,
+    pub(crate) request: Request,
+    pub(crate) deadline: Instant,
+    /// If no leader is known by then, the call fails with NO_LEADER.
+    no_leader_at: Instant,
+    sender: AnswerSender<Outcome>,
+    /// An attempt ended without an answer, so the call may have been executed.
+    pub(crate) was_lost: bool,
+    pub(crate) member: Option<Member>,
+    to: NodeId,
+    term: Term,
+    sent_at: Instant,
+    /// The start of the current wait for an answer.
+    waits_since: Instant,
+    /// The attempt counts as lost then, because its leader was voted out.
+    lost_at: Instant,
+    /// Attempts that ended without an answer.
+    resends: u32,
+    /// The node that last refused the call, and its term. It gets the call again only after `retry_at`.
+    refused_by: Option<(NodeId, Term)>,
+    retry_at: Instant,
+}
+
+/// The calls of one core.
+pub(crate) struct Calls {
+    config: Rc<Config>,
+    last_number: u64,
+    count: usize,
+    sent: HashMap<u64, Held, BuildHasherDefault<IdHasher>>,
+    /// No sent call needs a resend or expires before this time.
+    attention_at: Instant,
+    parked: BTreeMap<ShardId, VecDeque<Held>>,
+    parked_count: usize,
+    orders: Orders<Held>,
+}
+
+/// The current time and the known leaders.
+pub(crate) struct Moment<'a> {
+    pub(crate) now: Instant,
+    pub(crate) directory: &'a Directory,
+}
+
+impl Calls {
+    pub(crate) fn new(config: Rc<Config>) -> Self {
+        Self {
+            config,
+            last_number: 0,
+            count: 0,
+            sent: HashMap::default(),
+            attention_at: Instant::MAX,
+            parked: BTreeMap::new(),
+            parked_count: 0,
+            orders: Orders::default(),
+        }
+    }
+
+    /// The number of calls that have no answer yet.
+    pub(crate) fn len(&self) -> usize {
+        self.count
+    }
+
+    /// Opens a stream of ordered calls, and returns its number.
+    pub(crate) fn open_stream(&mut self) -> u64 {
+        self.orders.open()
+    }
+
+    /// Ends a stream: it gets no more calls.
+    pub(crate) fn end_stream(&mut self, stream: u64) {
+        self.orders.end(stream);
+    }
+
+    /// Accepts a call and sends it, or parks it until a leader is known.
+    pub(crate) fn start(&mut self, call: NewCall, moment: &Moment<'_>, out: &mut Vec<Sending>) {
+        let NewCall { shard, mut request, deadline, stream, sender } = call;
+        if self.config.planted.is(PlantedBug::ReadServedByAnyNode)
+            && let Request::Query { consistency, .. } = &mut request
+        {
+            *consistency = Consistency::Stale;
+        }
+        let has_parking = self.has_parking();
+        let is_stale = || matches!(request, Request::Query { consistency: Consistency::Stale, .. });
+        let waits = || !is_stale() && moment.directory.known(shard).leader.is_none();
+        let is_refused = stream.is_some() && !has_parking && waits();
+        if is_refused || self.count >= self.config.limits.calls_max {
+            return sender.send(Err(Failure::of(FailureKind::Overloaded)));
+        }
+        self.count += 1;
+        let member = stream.map(|stream| self.orders.join(stream, shard));
+        assert!(
+            self.count <= self.config.limits.calls_max,
+            "{} calls are held, more than calls_max",
+            self.count
+        );
+        let pending = Box::new(Pending {
+            shard,
+            request,
+            deadline,
+            no_leader_at: no_leader_at(moment.now, deadline, self.config.times.tick),
+            sender,
+            was_lost: false,
+            member,
+            to: self.config.node(),
+            term: Term(0),
+            sent_at: moment.now,
+            waits_since: moment.now,
+            lost_at: Instant::MAX,
+            resends: 0,
+            refused_by: None,
+            retry_at: moment.now,
+        });
+        match pending.member {
+            Some(member) => {
+                self.orders.queue(member, pending);
+                self.pump(member, moment, out);
+            }
+            None if has_parking || self.target(&pending, moment).is_some() => {
+                self.send_or_park(pending, moment, out);
+            }
+            None => self.finish(pending, Err(Failure::of(FailureKind::Overloaded))),
+        }
+    }
+
+    /// Whether a new call may wait for a leader. Unsent calls may take at most half of `calls_max`: otherwise
+    /// shards without a leader would block calls to the other shards.
+    fn has_parking(&self) -> bool {
+        self.count - self.sent.len() < self.config.limits.calls_max.div_ceil(2)
+    }
+
+    /// Prefetches these calls into the CPU cache before their answers are handled, so that their cache misses
+    /// overlap.
+    pub(crate) fn warm(&self, numbers: impl Iterator<Item = u64>) {
+        let held = numbers.filter_map(|number| self.sent.get(&number));
+        let fetched = held.map(|pending| {
+            usize::from(pending.was_lost) + usize::from(pending.member.is_some()) + pending.to.0 as usize
+        });
+        black_box(fetched.sum::<usize>());
+    }
+
+    /// Handles an answer.
+    pub(crate) fn reply(&mut self, reply: Reply, moment: &Moment<'_>, out: &mut Vec<Sending>) {
+        if !self.is_ours(&reply.id) {
+            return;
+        }
+        let Some(mut pending) = self.sent.remove(&reply.id.number) else { return };
+        let is_unknown =
+            matches!(&reply.outcome, Err(failure) if failure.kind == FailureKind::OutcomeUnknown);
+        let is_unproposed =
+            matches!(&reply.outcome, Err(failure) if failure.kind == FailureKind::NotProposed);
+        if is_unknown {
+            self.lost(pending, moment, out);
+        } else if is_unproposed {
+            self.unproposed(pending, moment, out);
+        } else {
+            if let Some(member) = pending.member.take() {
+                match &reply.outcome {
+                    Ok(_) | Err(Failure { kind: FailureKind::Refused(_), .. }) => {
+                        self.orders.answered(member)
+                    }
+                    Err(_) => self.orders.refused(member, None),
+                }
+                self.pump(member, moment, out);
+            }
+            self.finish(pending, reply.outcome);
+        }
+    }
+
+    /// Handles the loss of the link to `node`: the unanswered calls that were sent over it are lost.
+    pub(crate) fn link_down(&mut self, node: NodeId, moment: &Moment<'_>, out: &mut Vec<Sending>) {
+        for number in self.sent_where(|pending| pending.to == node) {
+            if let Some(pending) = self.sent.remove(&number) {
+                self.lost(pending, moment, out);
+            }
+        }
+    }
+
+    /// Handles a change of a shard's leader: sends the parked calls, and resends the calls of the old leader
+    /// for which that is safe.
+    pub(crate) fn leader_changed(&mut self, shard: ShardId, moment: &Moment<'_>, out: &mut Vec<Sending>) {
+        let known = moment.directory.known(shard);
+        if known.leader.is_none() {
+            return;
+        }
+        let is_deposed = |pending: &Pending| {
+            pending.shard == shard
+                && pending.term < known.term
+                && pending.to != known.leader.unwrap_or(pending.to)
+                && pending.may_be_sent_again(&self.config)
+        };
+        for number in self.sent_where(is_deposed) {
+            if let Some(pending) = self.sent.remove(&number) {
+                self.lost(pending, moment, out);
+            }
+        }
+        self.unpark(shard, moment, out);
+        self.orders.resume(Some(shard));
+        self.pump_all(moment, out);
+    }
+
+    /// Handles the end of a term for the calls that other nodes have not answered. A change that is not in
+    /// the log goes to the new leader. For any other call, only the old leader has the answer. It will send
+    /// it if it has handed over. If it was voted out, it gets T / 4, in case that only its disk is stalled.
+    pub(crate) fn term_ended(&mut self, end: &TermEnd, moment: &Moment<'_>, out: &mut Vec<Sending>) {
+        let (own, lost_at) = (self.config.node(), moment.now + self.config.times.election() / 4);
+        let is_affected =
+            |it: &Pending| it.shard == end.shard && it.to != own && end.terms.contains(&it.term);
+        for number in self.sent_where(is_affected) {
+            let Some(mut pending) = self.sent.remove(&number) else { continue };
+            if end.lacks(&pending.request, pending.sent_at) {
+                self.unproposed(pending, moment, out);
+                continue;
+            }
+            if pending.term != end.handed_over {
+                pending.lost_at = lost_at;
+                self.attention_at = self.attention_at.min(lost_at);
+            }
+            self.sent.insert(number, pending);
+        }
+    }
+
+    /// Expires calls past their deadline, resends late ones, and retries parked ones.
+    pub(crate) fn tick(&mut self, moment: &Moment<'_>, out: &mut Vec<Sending>) {
+        self.cancel_reads(out);
+        self.expire_sent(moment, out);
+        self.check();
+        let shards: Vec<ShardId> = self.parked.keys().copied().collect();
+        for shard in shards {
+            self.expire_parked(shard, moment.now);
+            self.unpark(shard, moment, out);
+        }
+        for pending in self.orders.take_expired(|pending| pending.is_abandoned(moment.now)) {
+            self.give_up(pending);
+        }
+        self.orders.resume(None);
+        self.pump_all(moment, out);
+    }
+
+    /// Fails every unsent call, because the node shuts down.
+    pub(crate) fn shut_down(&mut self) {
+        let parked: Vec<Held> = std::mem::take(&mut self.parked).into_values().flatten().collect();
+        self.parked_count = 0;
+        let of_streams = self.orders.take_expired(|_| true);
+        for pending in parked.into_iter().chain(of_streams) {
+            self.finish(pending, Err(Failure::of(FailureKind::ShuttingDown)));
+        }
+    }
+
+    /// Checks the invariants that hold between two events.
+    fn check(&self) {
+        let parked: usize = self.parked.values().map(VecDeque::len).sum();
+        assert_eq!(parked, self.parked_count, "the count of parked calls is wrong");
+        let held = parked + self.sent.len();
+        assert!(held <= self.count, "{held} calls are parked or sent, {} are held in all", self.count);
+        let newest = self.sent.keys().copied().max().unwrap_or(0);
+        assert!(
+            newest <= self.last_number,
+            "call {newest} was sent, the last number is {}",
+            self.last_number
+        );
+    }
+
+    /// The numbers of the sent calls that match, in sending order.
+    fn sent_where(&self, is_wanted: impl Fn(&Pending) -> bool) -> Vec<u64> {
+        let wanted = self.sent.iter().filter(|(_, pending)| is_wanted(pending));
+        let mut numbers: Vec<u64> = wanted.map(|(number, _)| *number).collect();
+        numbers.sort_unstable();
+        numbers
+    }
+
+    fn id(&self, number: u64) -> CallId {
+        let (node, core) = (self.config.node(), self.config.core());
+        CallId { node, incarnation: self.config.incarnation, core, number }
+    }
+
+    /// Ends the reads of the local replica whose callers are gone. See [`is_cancellation`].
+    fn cancel_reads(&mut self, out: &mut Vec<Sending>) {
+        for number in self.sent_where(|pending| pending.is_local_read() && !pending.sender.is_awaited()) {
+            let Some(pending) = self.sent.remove(&number) else { continue };
+            let (id, shard, request) = (self.id(number), pending.shard, pending.request.clone());
+            out.push((
+                pending.to,
+                Call { id, shard, term: None, remaining: Duration::ZERO, order: None, request },
+            ));
+            self.finish(pending, Err(Failure::of(FailureKind::DeadlineExceeded)));
+        }
+    }
+
+    /// Whether this core made the call since the process started: the numbers restart with each process.
+    fn is_ours(&self, id: &CallId) -> bool {
+        let (node, core) = (self.config.node(), self.config.core());
+        id.node == node && id.core == core && id.incarnation == self.config.incarnation
+    }
+
+    fn send_or_park(&mut self, pending: Held, moment: &Moment<'_>, out: &mut Vec<Sending>) {
+        let target = self.target(&pending, moment);
+        match target.filter(|(to, term)| pending.may_go_to((*to, term.unwrap_or_default()), moment.now)) {
+            Some((to, term)) => self.send(pending, to, term, None, moment, out),
+            None => {
+                self.parked_count += 1;
+                self.parked.entry(pending.shard).or_default().push_back(pending);
+            }
+        }
+    }
+
+    /// The destination of a call: the leader, or this node for a stale read. In a stream, stale reads also go
+    /// to the leader if it is known: each change of the destination would wait for all calls in flight.
+    fn target(&self, pending: &Pending, moment: &Moment<'_>) -> Option<(NodeId, Option<Term>)> {
+        let known = moment.directory.known(pending.shard);
+        let to_leader = known.leader.map(|leader| (leader, Some(known.term)));
+        match &pending.request {
+            Request::Ordered(_) if pending.is_local_read() => Some((self.config.node(), None)),
+            Request::Query { consistency: Consistency::Stale, .. } => {
+                let is_anywhere = self.config.planted.is(PlantedBug::ReadServedByAnyNode);
+                let in_stream = to_leader.filter(|_| pending.member.is_some() && !is_anywhere);
+                Some(in_stream.map_or((self.config.node(), None), |(leader, _)| (leader, None)))
+            }
+            Request::Query { consistency: Consistency::Linearizable, .. }
+            | Request::Command(_)
+            | Request::Transfer { .. }
+            | Request::Ordered(_) => to_leader,
+        }
+    }
+
+    fn send(
+        &mut self,
+        mut pending: Held,
+        to: NodeId,
+        term: Option<Term>,
+        order: Option<Order>,
+        moment: &Moment<'_>,
+        out: &mut Vec<Sending>,
+    ) {
+        self.last_number += 1;
+        let call = Call {
+            id: self.id(self.last_number),
+            shard: pending.shard,
+            term,
+            remaining: pending.deadline.since(moment.now),
+            order,
+            request: pending.request.clone(),
+        };
+        pending.to = to;
+        pending.term = term.unwrap_or_default();
+        (pending.sent_at, pending.waits_since, pending.lost_at) = (moment.now, moment.now, Instant::MAX);
+        self.attention_at = self.attention_at.min(pending.attention_at(self.config.times.resend_after));
+        let replaced = self.sent.insert(self.last_number, pending);
+        assert!(replaced.is_none(), "call number {} was used twice", self.last_number);
+        out.push((to, call));
+    }
+
+    /// Sends the calls that a stream may send to one shard now.
+    fn pump(&mut self, member: Member, moment: &Moment<'_>, out: &mut Vec<Sending>) {
+        while let Some((to, term)) = self.orders.peek(member).and_then(|pending| self.target(pending, moment))
+        {
+            let Some((pending, order)) = self.orders.take_next(member) else { return };
+            self.send(pending, to, term, Some(order), moment, out);
+        }
+    }
+
+    fn pump_all(&mut self, moment: &Moment<'_>, out: &mut Vec<Sending>) {
+        for member in self.orders.waiting() {
+            self.pump(member, moment, out);
+        }
+    }
+
+    fn unpark(&mut self, shard: ShardId, moment: &Moment<'_>, out: &mut Vec<Sending>) {
+        let has_local_read =
+            || self.parked.get(&shard).into_iter().flatten().any(|held| held.is_local_read());
+        if moment.directory.known(shard).leader.is_none() && !has_local_read() {
+            return;
+        }
+        let parked = self.parked.remove(&shard).unwrap_or_default();
+        self.parked_count -= parked.len();
+        for pending in parked {
+            self.send_or_park(pending, moment, out);
+        }
+    }
+
+    /// Handles an attempt that is certainly never executed: sends the call again.
+    fn unproposed(&mut self, mut pending: Held, moment: &Moment<'_>, out: &mut Vec<Sending>) {
+        if let Some(member) = pending.member {
+            self.orders.refused(member, Some(pending));
+            return self.pump(member, moment, out);
+        }
+        pending.refused_by = Some((pending.to, pending.term));
+        pending.retry_at = moment.now + self.config.times.tick * self.config.times.heartbeat_ticks;
+        self.send_or_park(pending, moment, out);
+    }
+
+    /// Handles an attempt that ended without an answer: resends the call, or fails it with an unknown
+    /// outcome.
+    fn lost(&mut self, mut pending: Held, moment: &Moment<'_>, out: &mut Vec<Sending>) {
+        pending.was_lost = true;
+        pending.resends += 1;
+        let again = pending.may_be_sent_again(&self.config);
+        let member = pending.member;
+        match (again, member) {
+            (true, Some(member)) => self.orders.refused(member, Some(pending)),
+            (true, None) => self.send_or_park(pending, moment, out),
+            (false, member) => {
+                if let Some(member) = member {
+                    self.orders.refused(member, None);
+                }
+                self.finish(pending, Err(Failure::of(FailureKind::OutcomeUnknown)));
+            }
+        }
+        if let Some(member) = member {
+            self.pump(member, moment, out);
+        }
+    }
+
+    fn expire_sent(&mut self, moment: &Moment<'_>, out: &mut Vec<Sending>) {
+        if moment.now < self.attention_at {
+            return;
+        }
+        let resend_after = self.config.times.resend_after;
+        for number in self.sent_where(|pending| pending.attention_at(resend_after) <= moment.now) {
+            let Some(mut pending) = self.sent.remove(&number) else { continue };
+            let is_lost = pending.lost_at <= moment.now
+                || pending.may_be_sent_again(&self.config)
+                || pending.member.is_some();
+            if pending.deadline > moment.now && is_lost {
+                self.lost(pending, moment, out);
+            } else if pending.deadline > moment.now {
+                pending.waits_since = moment.now;
+                self.sent.insert(number, pending);
+            } else {
+                if let Some(member) = pending.member {
+                    self.orders.refused(member, None);
+                    self.pump(member, moment, out);
+                }
+                self.finish(pending, Err(Failure::of(FailureKind::DeadlineExceeded)));
+            }
+        }
+        let next = self.sent.values().map(|pending| pending.attention_at(resend_after)).min();
+        self.attention_at = next.unwrap_or(Instant::MAX);
+    }
+
+    fn expire_parked(&mut self, shard: ShardId, now: Instant) {
+        let Some(queue) = self.parked.get_mut(&shard) else { return };
+        let (past, kept): (VecDeque<_>, VecDeque<_>) =
+            std::mem::take(queue).into_iter().partition(|pending| pending.is_abandoned(now));
+        self.parked_count -= past.len();
+        *queue = kept;
+        for pending in past {
+            self.give_up(pending);
+        }
+    }
+
+    /// Fails a call for which no leader was found in time.
+    fn give_up(&mut self, pending: Held) {
+        let kind = if pending.was_lost && pending.request.is_change() {
+            FailureKind::DeadlineExceeded
+        } else {
+            FailureKind::NoLeader
+        };
+        self.finish(pending, Err(Failure::of(kind)));
+    }
+
+    fn finish(&mut self, pending: Held, outcome: Outcome) {
+        assert!(self.count > 0, "finished a call that was not counted");
+        self.count -= 1;
+        let is_doubtful = pending.was_lost
+            && pending.request.is_change()
+            && !self.config.planted.is(PlantedBug::NotExecutedAfterLostSending);
+        let outcome = match outcome {
+            Err(failure) if is_doubtful && failure.kind != FailureKind::DeadlineExceeded => {
+                Err(Failure { kind: FailureKind::OutcomeUnknown, ..failure })
+            }
+            outcome => outcome,
+        };
+        pending.sender.send(outcome);
+    }
+}
+
+impl Pending {
+    /// Whether it reads this node's replica of the ordered keyspace, which needs no leader.
+    fn is_local_read(&self) -> bool {
+        is_local_read(&self.request)
+    }
+
+    /// Whether the call can safely be resent: it is a read, or the state machine deduplicates it by its id.
+    fn may_be_sent_again(&self, config: &Config) -> bool {
+        match &self.request {
+            Request::Query { .. } => true,
+            // A read of the local replica cannot be lost, and may take long.
+            Request::Ordered(request) => matches!(**request, ordered::Request::Leader(_)),
+            Request::Command(Command::Write { id, .. }) => {
+                id.is_some() || config.planted.is(PlantedBug::ResentWithoutAnswer)
+            }
+            Request::Command(
+                Command::OpenSession { .. }
+                | Command::KeepAlive { .. }
+                | Command::CloseSession { .. }
+                | Command::Expire { .. },
+            )
+            | Request::Transfer { .. } => false,
+        }
+    }
+
+    /// Whether the call may be sent there: not at once to the node that has just refused it.
+    fn may_go_to(&self, target: (NodeId, Term), now: Instant) -> bool {
+        self.refused_by != Some(target) || now >= self.retry_at
+    }
+
+    /// The time at which the answer is late or the deadline is reached.
+    fn attention_at(&self, resend_after: Duration) -> Instant {
+        // Exponential backoff: resends must not overload a slow node further.
+        let timeout = resend_after * (1 << self.resends.min(6));
+        self.deadline.min(self.lost_at).min(self.waits_since + timeout)
+    }
+
+    /// Whether an unsent call is to be dropped: its caller is gone, or no leader was found in time.
+    fn is_abandoned(&self, now: Instant) -> bool {
+        !self.sender.is_awaited() || now >= self.no_leader_at
+    }
+}
+
+/// The time at which a call fails with NO_LEADER. It is a tenth of the call's timeout before the deadline, at
+/// most 200 ms, so that the caller still receives the answer. Calls are checked at ticks, up to two ticks
+/// apart, so it is also at least three ticks before the deadline, but never in the first half of the timeout.
+fn no_leader_at(now: Instant, deadline: Instant, tick: Duration) -> Instant {
+    const EARLY_MAX: Duration = Duration::from_millis(200);
+    let wait = deadline.since(now);
+    let early = (wait / 10).min(EARLY_MAX).max((3 * tick).min(wait / 2));
+    assert!(early <= wait, "NO_LEADER {early:?} before the end of a timeout of {wait:?}");
+    now + (wait - early)
+}
+
+#[cfg(all(test, debug_assertions))]
+mod tests;

@@ -1,0 +1,745 @@
+//! Settings: their meaning, defaults, limits and sources.
+//!
+//! [`Cluster`] has the settings that must be the same on every node. Their hash is part of every hello, and a
+//! node with other values is refused. [`Node`] has the settings of one node. An invalid value is an error; it
+//! is never adjusted.
+//!
+//! The first source that has a setting wins: flags, the file of `--config`, the profile of `--profile`, the
+//! default. Both files are TOML with the tables `[cluster]` and `[node]`. Unknown keys are errors.
+
+use std::fmt;
+use std::path::PathBuf;
+
+use distribkv_base::input::address;
+use serde::Deserialize;
+
+mod compaction;
+mod place;
+mod read;
+mod tls;
+
+pub use compaction::{CompactionMode, Retention};
+
+/// The settings that must be the same on every node.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct Cluster {
+    /// Distinguishes this cluster from others on the same hosts. Part of the cluster id. Default `default`.
+    pub name: String,
+    /// The address of each node, `host:port`, in the order of their ids. 1 to 7 nodes. Part of the cluster
+    /// id. Files and flags accept every form that [`distribkv_base::input::address`] describes.
+    #[serde(deserialize_with = "read::addresses")]
+    pub peers: Vec<String>,
+    /// The number of shards (Raft groups). 1 to 1024. Fixed when the cluster is created. Part of the cluster
+    /// id. Default 8.
+    pub shards: u32,
+    /// The election timeout T in milliseconds: a follower without messages from a leader for T to 1.5 T
+    /// starts an election. 50 to 60,000. Default 1000.
+    #[serde(deserialize_with = "read::millis")]
+    pub election_timeout_ms: u64,
+    /// The heartbeat interval of a leader in milliseconds. At least 5, at most a third of the election
+    /// timeout. The effective interval is at least a 200th of the election timeout or 50 ms, whichever is
+    /// less. Default 100.
+    #[serde(deserialize_with = "read::millis")]
+    pub heartbeat_ms: u64,
+    /// Whether a leader serves linearizable reads under its lease, instead of after a round of heartbeats.
+    /// This is faster, but relies on clocks that run at the same rate on all nodes. The clock counts the time
+    /// in which a host is suspended, but that of a paused virtual machine may stand still: its node can then
+    /// return overwritten values. Default false.
+    pub lease_reads: bool,
+}
+
+/// The settings of one node.
+///
+/// They limit the memory of a node, whatever the amount of data. The etcd keyspace and the system group count
+/// as two further shards:
+/// - Changes that no table holds yet: twice `snapshot_bytes_max` for each shard, or four times for a follower
+///   that writes tables more slowly than its leader. The same again for each shard whose table is being
+///   written: at most `snapshots_at_once_max` shards, and one for each core.
+/// - Cached blocks: `block_cache_bytes` for each core.
+/// - Filters and indexes of tables: 10 bits for each key, and for each block of 16 KiB its first key and 24
+///   bytes. With keys of 16 bytes and values of 256 bytes this is 2 bytes for each key, less than 1 % of the
+///   data. It triples for a shard whose table is being written.
+/// - Data in transit: 8 MiB of recent entries for each shard, 16 MiB of read batches for each lane, and the
+///   requests that `calls_max` and the queue of the log admit.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct Node {
+    /// The id of this node: its position in `peers`, from 1. No default.
+    pub id: u32,
+    /// The data directory, for the log, the tables and the identity. Default `./data/node-<id>`.
+    #[serde(deserialize_with = "read::path")]
+    pub data_dir: Option<PathBuf>,
+    /// The address to listen on, `host:port`. Default: the address of this node in `peers`.
+    #[serde(deserialize_with = "read::address")]
+    pub listen: Option<String>,
+    /// The certificate for clients, followed by its intermediate CAs. Default: none, clients use plain text.
+    #[serde(deserialize_with = "read::path")]
+    pub cert_file: Option<PathBuf>,
+    /// The private key of `cert_file`.
+    #[serde(deserialize_with = "read::path")]
+    pub key_file: Option<PathBuf>,
+    /// If set, clients need a certificate of one of the CAs in this file.
+    #[serde(deserialize_with = "read::path")]
+    pub trusted_ca_file: Option<PathBuf>,
+    /// Whether the common name of a client's certificate is its user name. Default false.
+    pub client_cert_auth: bool,
+    /// The certificate for links between nodes. Default: none, links use plain text.
+    #[serde(deserialize_with = "read::path")]
+    pub peer_cert_file: Option<PathBuf>,
+    /// The private key of `peer_cert_file`.
+    #[serde(deserialize_with = "read::path")]
+    pub peer_key_file: Option<PathBuf>,
+    /// The CAs of the other nodes' certificates.
+    #[serde(deserialize_with = "read::path")]
+    pub peer_trusted_ca_file: Option<PathBuf>,
+    /// Whether other nodes need a certificate. `peer_trusted_ca_file` implies it. Default false.
+    pub peer_client_cert_auth: bool,
+    /// If not empty, the certificate of another node must have one of these common names.
+    pub peer_cert_allowed_cn: Vec<String>,
+    /// If not empty, the certificate of another node must be valid for one of these hosts.
+    pub peer_cert_allowed_hostname: Vec<String>,
+    /// Whether links with nodes that have no `peer_cert_file` use plain text. For turning TLS on or off with
+    /// rolling restarts. Default false.
+    pub peer_tls_optional: bool,
+    /// Seconds for which a token stays valid after its login or use at this node. 1 to 31,536,000.
+    /// Default 3600.
+    #[serde(deserialize_with = "read::seconds")]
+    pub auth_token_ttl_s: u64,
+    /// The CPUs to run on: `auto` (all that the process may use), a number of CPUs, or a list such as
+    /// `0,2,4-7`. Default `auto`.
+    pub cores: String,
+    /// Whether each executor is pinned to its CPU. Default true.
+    pub pin: bool,
+    /// The size of a log segment in bytes: a multiple of 4096, and at least twice `batch_bytes_max`. Default
+    /// 64 MiB.
+    pub segment_bytes: u64,
+    /// The largest batch write in bytes: a multiple of 4096, and at least 5 MiB, so that the largest entry
+    /// fits. Default 8 MiB.
+    pub batch_bytes_max: u64,
+    /// Microseconds that a batch waits for more entries after its first one. It waits only if the previous
+    /// batch had eight entries or more, so a single client is not delayed. 0 to 10,000. Default 0.
+    #[serde(deserialize_with = "read::micros")]
+    pub batch_delay_us: u64,
+    /// The number of segments in a lane above which the shards that need the oldest one write a table. The
+    /// log occupies about this number of segments and two more, or up to four times as many while another
+    /// node fetches a table. 2 to 65,000. Default 8.
+    pub log_segments_max: u64,
+    /// The bytes of changes to one shard after which it writes a table. Half the size of its last table is
+    /// also enough, but not less than `snapshot_bytes_min`. Until then the changes are in memory, and a
+    /// restart replays them from the log. At twice this value the shard refuses all writes but deletes, at
+    /// four times deletes as well. A node needs about three times this value in memory for each shard. 64 KiB
+    /// to 1 GiB. Default 32 MiB. An etcd keyspace above twice this value keeps its recent changes in a second
+    /// table, so that the large one is rewritten less often.
+    pub snapshot_bytes_max: u64,
+    /// With fewer bytes of changes than this, a shard writes a table only after some time, see
+    /// `snapshot_interval_s`, or if the lane has more than `log_segments_max` segments. So if the same keys
+    /// of a small table change again and again, the table is rewritten only once for this number of bytes.
+    /// Values above `snapshot_bytes_max` have the same effect as that value. 64 KiB to 1 GiB. Default 4 MiB.
+    pub snapshot_bytes_min: u64,
+    /// Seconds after which changes of an eighth of the size of the shard's table are enough to write a new
+    /// one. 1 to 86,400. Default 30.
+    #[serde(deserialize_with = "read::seconds")]
+    pub snapshot_interval_s: u64,
+    /// The number of cores that may write tables at the same time, one table each. A higher value does not
+    /// help if the cores share a disk, and each writer needs memory for the changes and disk space for the
+    /// new table. A value of 1 is too low if many cores receive writes, because a core spends at most a third
+    /// of its time on tables. 1 to 256. Default 4.
+    pub snapshots_at_once_max: u64,
+    /// The number of cores that may fetch tables from other nodes at the same time, one table each, to catch
+    /// up or to repair damage. A higher value restores replicas sooner, but takes more capacity from this
+    /// node, its peers and the network. 1 to 256. Default 1.
+    pub fetches_at_once_max: u64,
+    /// The number of entries that the log keeps although the shard's table includes them, so that a follower
+    /// need not fetch the table after a short outage. 0 to 1,000,000. Default 4096.
+    pub snapshot_keep_entries: u64,
+    /// The unit of `auto_compaction_retention`: `periodic` or `revision`. Default `periodic`.
+    pub auto_compaction_mode: CompactionMode,
+    /// The history that the etcd keyspace keeps: hours or a duration, or a number of revisions. The setting
+    /// of the keyspace's leader applies. Default 0: only clients compact.
+    #[serde(deserialize_with = "compaction::text")]
+    pub auto_compaction_retention: String,
+    /// The size of the block cache of each core, in bytes. 1 MiB to 1 TiB. Default 128 MiB.
+    pub block_cache_bytes: u64,
+    /// Bytes of heap memory that are prepared at startup, so that later requests do not wait for page faults.
+    /// If the settings may need more than 70 % of the memory available to the process, none is prepared, and
+    /// preparation stops when less than a quarter of that memory is free. 0 (off) to 512 MiB. Default 128
+    /// MiB.
+    pub heap_ready_bytes: u64,
+    /// The memory from which the limits for clients follow, such as the size of an answer. At least 64 MiB.
+    /// Default 0: the memory of the host, or the limit of the cgroup.
+    pub memory_bytes: u64,
+    /// Bytes of disk space to keep free, in addition to the node's own reserve (a second copy of its largest
+    /// table, the changes that no table holds yet, and two segments for each lane). Below this limit,
+    /// requests that grow the data are refused. 0 to 1 TiB. Default 0.
+    pub disk_reserve_bytes: u64,
+    /// The read rate of the scrubber in bytes per second for each core. The scrubber verifies files even if
+    /// no request reads them. 0 (off) to 1 GiB. Default 4 MiB.
+    pub scrub_bytes_per_s: u64,
+    /// The shortest time between the starts of two scrub rounds, in seconds. 1 to 31,536,000. Default 3600.
+    #[serde(deserialize_with = "read::seconds")]
+    pub scrub_interval_s: u64,
+    /// The most unanswered client requests of one core. Further ones fail with RESOURCE_EXHAUSTED. 16 to
+    /// 16,384. Default 16,384.
+    pub calls_max: u64,
+    /// The largest Put, DeleteRange or Txn of the etcd API that this node accepts, in bytes. 1 KiB to 4 MiB.
+    /// Default 1.5 MiB.
+    pub max_request_bytes: u64,
+    /// The time between two progress notifications of an idle watcher that asks for them, in milliseconds.
+    /// 100 ms to one day. Default 10 minutes.
+    pub watch_progress_notify_interval_ms: u64,
+    /// Microseconds that an idle executor polls for new work before it sleeps, as long as its recent waits
+    /// were shorter than that. This reduces latency and costs idle CPU time. No effect if the process has a
+    /// CPU quota at startup. 0 to 1000. Default 200.
+    #[serde(deserialize_with = "read::micros")]
+    pub spin_us: u64,
+    /// The format of log lines: `text` or `json`. Default `text`.
+    pub log_format: LogFormat,
+    /// The log level: `error`, `warn`, `info`, `debug`, `trace`, or a filter such as
+    /// `info,distribkv::raft=debug`. Default `info`.
+    pub log_level: String,
+    /// The peers as written in the file or flag, separated by commas, if that differs from their plain form.
+    /// Older versions hashed this text into the cluster id.
+    #[serde(skip)]
+    pub peers_as_written: Option<String>,
+}
+
+/// The format of log lines.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, clap::ValueEnum)]
+#[serde(rename_all = "lowercase")]
+pub enum LogFormat {
+    /// Plain text.
+    Text,
+    /// One JSON object on each line.
+    Json,
+}
+
+/// All settings of a process.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct Settings {
+    /// The settings that must be the same on every node.
+    pub cluster: Cluster,
+    /// The settings of this node.
+    pub node: Node,
+}
+
+impl Default for Cluster {
+    fn default() -> Self {
+        Self {
+            name: "default".into(),
+            peers: Vec::new(),
+            shards: 8,
+            election_timeout_ms: 1000,
+            heartbeat_ms: 100,
+            lease_reads: false,
+        }
+    }
+}
+
+impl Default for Node {
+    fn default() -> Self {
+        Self {
+            id: 0,
+            data_dir: None,
+            listen: None,
+            cert_file: None,
+            key_file: None,
+            trusted_ca_file: None,
+            client_cert_auth: false,
+            peer_cert_file: None,
+            peer_key_file: None,
+            peer_trusted_ca_file: None,
+            peer_client_cert_auth: false,
+            peer_cert_allowed_cn: Vec::new(),
+            peer_cert_allowed_hostname: Vec::new(),
+            peer_tls_optional: false,
+            auth_token_ttl_s: 3600,
+            cores: "auto".into(),
+            pin: true,
+            segment_bytes: 64 << 20,
+            batch_bytes_max: 8 << 20,
+            batch_delay_us: 0,
+            log_segments_max: 8,
+            snapshot_bytes_max: 32 << 20,
+            snapshot_bytes_min: 4 << 20,
+            snapshot_interval_s: 30,
+            snapshots_at_once_max: 4,
+            fetches_at_once_max: 1,
+            snapshot_keep_entries: 4096,
+            auto_compaction_mode: CompactionMode::Periodic,
+            auto_compaction_retention: "0".into(),
+            block_cache_bytes: 128 << 20,
+            heap_ready_bytes: 128 << 20,
+            memory_bytes: 0,
+            disk_reserve_bytes: 0,
+            scrub_bytes_per_s: 4 << 20,
+            scrub_interval_s: 3600,
+            calls_max: 16_384,
+            max_request_bytes: 1536 << 10,
+            watch_progress_notify_interval_ms: 600_000,
+            spin_us: 200,
+            log_format: LogFormat::Text,
+            log_level: "info".into(),
+            peers_as_written: None,
+        }
+    }
+}
+
+/// The profile for production: the defaults, written out.
+pub const PROFILE_BALANCED: &str = include_str!("../tuning/balanced.toml");
+/// The profile for low latency: short queues and a short election timeout.
+pub const PROFILE_LOW_LATENCY: &str = include_str!("../tuning/low-latency.toml");
+/// The profile for high throughput: large segments, more changes in memory, fewer tables.
+pub const PROFILE_THROUGHPUT: &str = include_str!("../tuning/throughput.toml");
+/// The profile for development machines: small files, no pinned executors.
+pub const PROFILE_DEV: &str = include_str!("../tuning/dev.toml");
+
+/// The names of the built-in profiles.
+pub const PROFILE_NAMES: [&str; 4] = ["balanced", "low-latency", "throughput", "dev"];
+
+/// The text of a built-in profile.
+#[must_use]
+pub fn built_in_profile(name: &str) -> Option<&'static str> {
+    match name {
+        "balanced" => Some(PROFILE_BALANCED),
+        "low-latency" => Some(PROFILE_LOW_LATENCY),
+        "throughput" => Some(PROFILE_THROUGHPUT),
+        "dev" => Some(PROFILE_DEV),
+        _ => None,
+    }
+}
+
+/// The most nodes of a cluster.
+const CLUSTER_NODES_MAX: usize = 7;
+/// The most shards of a cluster.
+const CLUSTER_SHARDS_MAX: u32 = 1024;
+/// The upper limit for the number of cores that do the same task at the same time.
+const CONCURRENT_CORES_MAX: u64 = Cores::MAX as u64;
+/// The lower limit of `batch_bytes_max`. An entry of 4 MiB fits.
+const BATCH_BYTES_MIN: u64 = 5 << 20;
+
+/// An invalid setting.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Invalid {
+    /// The flag or key.
+    pub setting: String,
+    /// The problem, and which values are valid.
+    pub reason: String,
+}
+
+impl fmt::Display for Invalid {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {}", self.setting, self.reason)
+    }
+}
+
+impl std::error::Error for Invalid {}
+
+/// The name of the layer that contains the flags. Errors in it name the flag, not a position in a file.
+pub const FLAGS: &str = "flags";
+
+impl Invalid {
+    /// Adds file, line and column to an error of [`Settings::validate`], if the value comes from a file.
+    /// `layers` are those that the settings were read from.
+    #[must_use]
+    pub fn located(self, layers: &[(String, String)]) -> Self {
+        let places =
+            layers.iter().rev().filter_map(|(name, text)| Some((name, place::find(text, &self.setting)?)));
+        match places.into_iter().next() {
+            Some((name, place)) if name != FLAGS => invalid(name, format!("{place}: {}", self.reason)),
+            Some(_) | None => self,
+        }
+    }
+}
+
+fn invalid(setting: &str, reason: impl Into<String>) -> Invalid {
+    Invalid { setting: setting.into(), reason: reason.into() }
+}
+
+impl Settings {
+    /// Reads settings from layers of TOML, each with its name for error messages. Later layers override
+    /// earlier ones.
+    pub fn of_layers(layers: &[(String, String)]) -> Result<Self, Invalid> {
+        let mut merged = toml::Table::new();
+        for (name, text) in layers {
+            let wrong = |error: toml::de::Error| invalid(name, place::describe(text, &error));
+            // Parse each layer separately, so that errors contain the position in its file.
+            toml::from_str::<Self>(text).map_err(wrong)?;
+            let table: toml::Table = text.parse().map_err(wrong)?;
+            merge(&mut merged, table);
+        }
+        let written = written_peers(&merged);
+        let mut settings = Self::deserialize(merged).map_err(|error| invalid("settings", error.message()))?;
+        settings.node.peers_as_written =
+            written.filter(|written| *written != settings.cluster.peers.join(","));
+        Ok(settings)
+    }
+
+    /// Checks the limits of all settings and the relations between them.
+    pub fn validate(&self) -> Result<(), Invalid> {
+        self.cluster.validate()?;
+        self.node.validate()?;
+        let nodes = self.cluster.peers.len();
+        if self.node.id == 0 || self.node.id as usize > nodes {
+            let got = self.node.id;
+            return Err(invalid(
+                "--id",
+                format!("is {got}, and --peers names {nodes} nodes: use 1 to {nodes}"),
+            ));
+        }
+        Ok(())
+    }
+
+    /// The texts that older versions may have hashed into the cluster id for the same peers, if these were
+    /// not written in their plain form. A data directory with such an id still belongs to this cluster.
+    #[must_use]
+    pub fn older_origins(&self) -> Vec<String> {
+        let bare = |peer: &String| match address::host_and_port(peer) {
+            Some((host, port)) if host.contains(':') => format!("{host}:{port}"),
+            Some(_) | None => peer.clone(),
+        };
+        let bare: Vec<String> = self.cluster.peers.iter().map(bare).collect();
+        let plain = self.cluster.peers.join(",");
+        let texts =
+            [self.node.peers_as_written.clone(), Some(self.cluster.peers.join(", ")), Some(bare.join(","))];
+        let others = texts.into_iter().flatten().filter(|text| *text != plain);
+        others.map(|text| self.cluster.origin_with(&text)).collect()
+    }
+
+    /// The data directory of this node.
+    #[must_use]
+    pub fn data_dir(&self) -> PathBuf {
+        self.node.data_dir.clone().unwrap_or_else(|| PathBuf::from(format!("./data/node-{}", self.node.id)))
+    }
+
+    /// The address that this node listens on.
+    #[must_use]
+    pub fn listen(&self) -> &str {
+        match &self.node.listen {
+            Some(listen) => listen,
+            None => &self.cluster.peers[self.node.id as usize - 1],
+        }
+    }
+}
+
+impl Cluster {
+    fn validate(&self) -> Result<(), Invalid> {
+        if self.name.is_empty() || self.name.len() > 64 {
+            return Err(invalid("--cluster-name", "has to be 1 to 64 bytes long"));
+        }
+        if self.peers.is_empty() || self.peers.len() > CLUSTER_NODES_MAX {
+            let got = self.peers.len();
+            return Err(invalid(
+                "--peers",
+                format!("names {got} nodes: use 1 to {CLUSTER_NODES_MAX}, as host:port,host:port"),
+            ));
+        }
+        for (at, peer) in self.peers.iter().enumerate() {
+            check_address("--peers", peer)?;
+            if let Some(same) = self.peers[..at].iter().find(|other| address::are_same(other, peer)) {
+                let also = if same == peer { String::new() } else { format!(", once as {same}") };
+                return Err(invalid("--peers", format!("names {peer} twice{also}")));
+            }
+        }
+        check_range("--shards", u64::from(self.shards), 1, u64::from(CLUSTER_SHARDS_MAX))?;
+        check_range("--election-timeout-ms", self.election_timeout_ms, 50, 60_000)?;
+        check_range("--heartbeat-ms", self.heartbeat_ms, 5, self.election_timeout_ms / 3)
+    }
+
+    /// The settings that must be the same on every node, in one line. Nodes exchange its hash, and error
+    /// messages contain it for comparison.
+    #[must_use]
+    pub fn agreement(&self) -> String {
+        format!(
+            "nodes={} shards={} election_timeout_ms={} heartbeat_ms={} lease_reads={}",
+            self.peers.len(),
+            self.shards,
+            self.election_timeout_ms,
+            self.heartbeat_ms,
+            self.lease_reads
+        )
+    }
+
+    /// The text whose hash is the cluster id.
+    #[must_use]
+    pub fn origin(&self) -> String {
+        self.origin_with(&self.peers.join(","))
+    }
+
+    fn origin_with(&self, peers: &str) -> String {
+        format!("name={} peers={peers} shards={}", self.name, self.shards)
+    }
+}
+
+impl Node {
+    fn validate(&self) -> Result<(), Invalid> {
+        if let Some(listen) = &self.listen {
+            check_address("--listen", listen)?;
+        }
+        tls::validate(self)?;
+        self.cores()?;
+        check_range("batch_bytes_max", self.batch_bytes_max, BATCH_BYTES_MIN, 1 << 30)?;
+        check_range("--segment-bytes", self.segment_bytes, 2 * self.batch_bytes_max, 4 << 30)?;
+        check_multiple("batch_bytes_max", self.batch_bytes_max)?;
+        check_multiple("--segment-bytes", self.segment_bytes)?;
+        check_range("batch_delay_us", self.batch_delay_us, 0, 10_000)?;
+        check_range("log_segments_max", self.log_segments_max, 2, 65_000)?;
+        check_range("snapshot_bytes_max", self.snapshot_bytes_max, 64 << 10, 1 << 30)?;
+        check_range("snapshot_bytes_min", self.snapshot_bytes_min, 64 << 10, 1 << 30)?;
+        check_range("snapshot_interval_s", self.snapshot_interval_s, 1, 86_400)?;
+        check_range("snapshots_at_once_max", self.snapshots_at_once_max, 1, CONCURRENT_CORES_MAX)?;
+        check_range("fetches_at_once_max", self.fetches_at_once_max, 1, CONCURRENT_CORES_MAX)?;
+        check_range("snapshot_keep_entries", self.snapshot_keep_entries, 0, 1_000_000)?;
+        self.retention()?;
+        check_range("block_cache_bytes", self.block_cache_bytes, 1 << 20, 1 << 40)?;
+        check_range("heap_ready_bytes", self.heap_ready_bytes, 0, 512 << 20)?;
+        check_range("disk_reserve_bytes", self.disk_reserve_bytes, 0, 1 << 40)?;
+        check_range("scrub_bytes_per_s", self.scrub_bytes_per_s, 0, 1 << 30)?;
+        if self.memory_bytes != 0 {
+            check_range("memory_bytes", self.memory_bytes, 64 << 20, 1 << 50)?;
+        }
+        check_range("auth_token_ttl_s", self.auth_token_ttl_s, 1, 31_536_000)?;
+        check_range("scrub_interval_s", self.scrub_interval_s, 1, 31_536_000)?;
+        check_range("calls_max", self.calls_max, 16, 16_384)?;
+        check_range("--max-request-bytes", self.max_request_bytes, 1 << 10, 4 << 20)?;
+        let interval = self.watch_progress_notify_interval_ms;
+        check_range("watch_progress_notify_interval_ms", interval, 100, 86_400_000)?;
+        check_range("spin_us", self.spin_us, 0, 1000)
+    }
+
+    /// The parsed setting `auto_compaction_retention`.
+    pub fn retention(&self) -> Result<Option<Retention>, Invalid> {
+        let retention = self.auto_compaction_mode.retention(&self.auto_compaction_retention);
+        retention.map_err(|reason| invalid("--auto-compaction-retention", reason))
+    }
+
+    /// The parsed setting `cores`.
+    pub fn cores(&self) -> Result<Cores, Invalid> {
+        Cores::parse(&self.cores)
+    }
+}
+
+/// Which CPUs to run on.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Cores {
+    /// All CPUs that the process may use.
+    Auto,
+    /// This number of CPUs.
+    Count(u32),
+    /// These CPUs.
+    List(Vec<u32>),
+}
+
+impl Cores {
+    /// The most cores of a node.
+    pub const MAX: u32 = 256;
+
+    /// Parses `auto`, `4` or `0,2,4-7`. A single number is a count; write `3-3` for a list of one CPU.
+    pub fn parse(text: &str) -> Result<Self, Invalid> {
+        let wrong =
+            || invalid("--cores", format!("{text:?} is neither auto, a number nor a list as 0,2,4-7"));
+        if text == "auto" {
+            return Ok(Self::Auto);
+        }
+        if let Ok(count) = text.parse::<u32>() {
+            check_range("--cores", u64::from(count), 1, u64::from(Self::MAX))?;
+            return Ok(Self::Count(count));
+        }
+        let mut cores = Vec::new();
+        // `4,` stays an error: it could be a count or a list.
+        let list = text.strip_suffix(',').filter(|list| list.contains([',', '-'])).unwrap_or(text);
+        for part in list.split(',') {
+            let (first, last) = part.split_once('-').unwrap_or((part, part));
+            let first: u32 = first.trim().parse().map_err(|_| wrong())?;
+            let last: u32 = last.trim().parse().map_err(|_| wrong())?;
+            if first > last || last >= 4096 {
+                return Err(wrong());
+            }
+            cores.extend(first..=last);
+        }
+        cores.sort_unstable();
+        cores.dedup();
+        check_range("--cores", cores.len() as u64, 1, u64::from(Self::MAX))?;
+        Ok(Self::List(cores))
+    }
+}
+
+/// Merges `over` into `under`, key by key. Values of `over` win.
+fn merge(under: &mut toml::Table, over: toml::Table) {
+    for (key, value) in over {
+        match (under.get_mut(&key), value) {
+            (Some(toml::Value::Table(below)), toml::Value::Table(above)) => merge(below, above),
+            (_, value) => {
+                under.insert(key, value);
+            }
+        }
+    }
+}
+
+fn check_range(setting: &str, value: u64, least: u64, most: u64) -> Result<(), Invalid> {
+    if value < least || value > most {
+        return Err(invalid(setting, format!("is {value}: use {least} to {most}")));
+    }
+    Ok(())
+}
+
+fn check_multiple(setting: &str, value: u64) -> Result<(), Invalid> {
+    if !value.is_multiple_of(4096) {
+        return Err(invalid(setting, format!("is {value}: use a multiple of 4096")));
+    }
+    Ok(())
+}
+
+fn check_address(setting: &str, text: &str) -> Result<(), Invalid> {
+    match address::parse(text) {
+        Ok(plain) if plain == text => Ok(()),
+        Ok(plain) => Err(invalid(setting, format!("{text:?} has to be written as {plain}"))),
+        Err(fault) => Err(invalid(setting, fault.to_string())),
+    }
+}
+
+/// The peers as written in the settings, before they are converted to their plain form.
+fn written_peers(merged: &toml::Table) -> Option<String> {
+    let peers = merged.get("cluster")?.get("peers")?.as_array()?;
+    Some(peers.iter().filter_map(toml::Value::as_str).collect::<Vec<_>>().join(","))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn three() -> Settings {
+        let text = "[cluster]\npeers = [\"a:1\", \"b:2\", \"c:3\"]\n[node]\nid = 2";
+        Settings::of_layers(&[("test".into(), text.into())]).expect("well formed")
+    }
+
+    #[test]
+    fn a_later_layer_overrides_single_keys() {
+        let layers = [
+            ("profile".into(), "[node]\npin = false\nsegment_bytes = 1".into()),
+            ("flags".into(), "[node]\nsegment_bytes = 2".into()),
+        ];
+        let settings = Settings::of_layers(&layers).expect("well formed");
+        assert!(!settings.node.pin);
+        assert_eq!(settings.node.segment_bytes, 2);
+    }
+
+    #[test]
+    fn an_unknown_key_is_an_error_that_names_the_file() {
+        let layers = [("file.toml".into(), "[node]\nshards = 3".into())];
+        let error = Settings::of_layers(&layers).expect_err("shards belongs to [cluster]");
+        assert_eq!(error.setting, "file.toml");
+        assert!(error.reason.contains("shards"), "{error}");
+    }
+
+    #[test]
+    fn limits_are_checked() {
+        assert_eq!(three().validate(), Ok(()));
+        assert_eq!(three().listen(), "b:2");
+        type Break = fn(&mut Settings);
+        let break_it: [(&str, Break); 10] = [
+            ("--id", |s| s.node.id = 4),
+            ("--peers", |s| s.cluster.peers[1] = "nowhere".into()),
+            ("--peers", |s| s.cluster.peers[1] = "a:1".into()),
+            ("--shards", |s| s.cluster.shards = 0),
+            ("--heartbeat-ms", |s| s.cluster.heartbeat_ms = 500),
+            ("--segment-bytes", |s| s.node.segment_bytes = 4096),
+            ("snapshots_at_once_max", |s| s.node.snapshots_at_once_max = 0),
+            ("fetches_at_once_max", |s| s.node.fetches_at_once_max = 257),
+            ("--cores", |s| s.node.cores = "many".into()),
+            ("--listen", |s| s.node.listen = Some("x".into())),
+        ];
+        for (setting, change) in break_it {
+            let mut settings = three();
+            change(&mut settings);
+            assert_eq!(settings.validate().expect_err(setting).setting, setting);
+        }
+    }
+
+    fn of_peers(peers: &str) -> Result<Settings, Invalid> {
+        let text = format!("[cluster]\npeers = {peers}\n[node]\nid = 1");
+        let settings = Settings::of_layers(&[("test".into(), text)])?;
+        settings.validate().map(|()| settings)
+    }
+
+    #[test]
+    fn the_cluster_id_does_not_depend_on_how_peers_are_written() {
+        let plain = of_peers(r#"["a:1", "b:2"]"#).expect("plain addresses");
+        assert_eq!(plain.node.peers_as_written, None);
+        let plain = plain.cluster;
+        assert_eq!(plain.origin(), "name=default peers=a:1,b:2 shards=8");
+        for written in [r#"[" a:1", "http://b:2/"]"#, r#"["a:1, b:2,"]"#, r#""a:1,b:2""#] {
+            let cluster = of_peers(written).expect(written).cluster;
+            assert_eq!((&cluster.peers, cluster.origin()), (&plain.peers, plain.origin()), "{written}");
+        }
+        let older = of_peers(r#"["a:1", " b:2", "::1:10001"]"#).expect("unambiguous");
+        assert_eq!(older.cluster.origin(), "name=default peers=a:1,b:2,[::1]:10001 shards=8");
+        let older = older.older_origins();
+        for peers in ["a:1, b:2,::1:10001", "a:1,b:2,::1:10001"] {
+            assert!(older.contains(&format!("name=default peers={peers} shards=8")), "{older:?}");
+        }
+    }
+
+    #[test]
+    fn durations_are_numbers_or_have_a_unit() {
+        let read = |text: &str| Settings::of_layers(&[("test".into(), text.into())]);
+        let units = "[cluster]\nelection_timeout_ms = \"2s\"\nheartbeat_ms = 50
+                     [node]\nspin_us = \"0.1ms\"\nbatch_delay_us = 7\nsnapshot_interval_s = \"1m30s\"
+                     scrub_interval_s = \"1d\"";
+        let Settings { cluster, node } = read(units).expect("durations");
+        assert_eq!((cluster.election_timeout_ms, cluster.heartbeat_ms), (2000, 50));
+        assert_eq!((node.spin_us, node.batch_delay_us), (100, 7));
+        assert_eq!((node.snapshot_interval_s, node.scrub_interval_s), (90, 86_400));
+        for (wrong, reason) in
+            [("-1", "milliseconds"), ("\"1500us\"", "whole number"), ("\"soon\"", "500ms"), ("1.5", "5s")]
+        {
+            let error = read(&format!("[cluster]\nheartbeat_ms = {wrong}")).expect_err(wrong);
+            assert!(error.reason.contains(reason), "{error}");
+        }
+    }
+
+    #[test]
+    fn invalid_peers_are_refused() {
+        for (peers, reason) in [
+            (r#"["a:1", "https://b:2"]"#, "TLS"),
+            (r#"["a:1", ""]"#, "no address"),
+            (r#"["a:1", "A:01"]"#, "twice"),
+            (r#"["a:1", 2]"#, "invalid type"),
+            ("7", "for example"),
+        ] {
+            let refused = of_peers(peers).expect_err(peers).to_string();
+            assert!(refused.contains(reason), "{peers}: {refused}");
+        }
+    }
+
+    #[test]
+    fn cores_are_parsed() {
+        assert_eq!(Cores::parse("auto"), Ok(Cores::Auto));
+        assert_eq!(Cores::parse("0, 1,"), Ok(Cores::List(vec![0, 1])));
+        assert_eq!(Cores::parse("3"), Ok(Cores::Count(3)));
+        assert_eq!(Cores::parse("0,2,4-6,2"), Ok(Cores::List(vec![0, 2, 4, 5, 6])));
+        for wrong in ["", "0", "1,", "5-2", "-1"] {
+            assert!(Cores::parse(wrong).is_err(), "{wrong:?}");
+        }
+    }
+
+    #[test]
+    fn the_profiles_are_valid() {
+        for name in PROFILE_NAMES {
+            let profile = built_in_profile(name).expect("it is built in");
+            let layers = [("profile".into(), profile.into())];
+            let mut settings = Settings::of_layers(&layers).expect("it is valid");
+            settings.cluster.peers = vec!["localhost:1".into()];
+            settings.node.id = 1;
+            assert_eq!(settings.validate(), Ok(()), "{name}");
+        }
+        assert_eq!(built_in_profile("balance"), None);
+    }
+
+    #[test]
+    fn the_balanced_profile_equals_the_defaults() {
+        let layers = [("profile".into(), PROFILE_BALANCED.into())];
+        assert_eq!(Settings::of_layers(&layers), Ok(Settings::default()));
+    }
+}

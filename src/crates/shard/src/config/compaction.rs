@@ -1,0 +1,68 @@
+//! The settings of automatic compaction, in etcd's notation.
+
+use std::time::Duration;
+
+use distribkv_base::input::duration;
+use serde::{Deserialize, Deserializer};
+
+/// The unit of `auto_compaction_retention`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum CompactionMode {
+    /// A duration. A number without a unit counts hours.
+    Periodic,
+    /// A number of revisions.
+    Revision,
+}
+
+/// The history that automatic compaction keeps.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Retention {
+    /// The revisions of this period.
+    Period(Duration),
+    /// This number of revisions.
+    Revisions(u64),
+}
+
+impl CompactionMode {
+    /// Parses a retention. `None`: automatic compaction is off.
+    pub fn retention(self, text: &str) -> Result<Option<Retention>, String> {
+        let period = match (self, text.trim().parse::<u64>()) {
+            (_, Ok(0)) => return Ok(None),
+            (Self::Revision, Ok(revisions)) => return Ok(Some(Retention::Revisions(revisions))),
+            (Self::Revision, Err(_)) => return Err(format!("is {text:?}: the mode revision needs a number")),
+            (Self::Periodic, Ok(hours)) => Duration::from_secs(hours.saturating_mul(3600)),
+            (Self::Periodic, Err(_)) => duration::parse_with_unit(text)?,
+        };
+        if !period.is_zero() && period < Duration::from_secs(1) {
+            return Err(format!("is {text}: use at least 1s, or 0 to keep the whole history"));
+        }
+        Ok((!period.is_zero()).then_some(Retention::Period(period)))
+    }
+}
+
+/// Reads a retention that is written as a number or as a string.
+pub(super) fn text<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
+    Ok(match toml::Value::deserialize(deserializer)? {
+        toml::Value::String(text) => text,
+        other => other.to_string(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::CompactionMode::{Periodic, Revision};
+    use super::*;
+
+    #[test]
+    fn retention_follows_the_mode() {
+        let period = |seconds| Ok(Some(Retention::Period(Duration::from_secs(seconds))));
+        assert_eq!(Periodic.retention("2"), period(7200));
+        assert_eq!(Periodic.retention("1h30m"), period(5400));
+        assert_eq!(Revision.retention("1000"), Ok(Some(Retention::Revisions(1000))));
+        assert_eq!((Periodic.retention("0s"), Revision.retention("0")), (Ok(None), Ok(None)));
+        for (mode, text) in [(Revision, "5m"), (Periodic, "5ms"), (Periodic, "-1"), (Periodic, "soon")] {
+            assert!(mode.retention(text).is_err(), "{text}");
+        }
+    }
+}

@@ -1,0 +1,125 @@
+//! The events that a runner handles, and the messages between the cores of a node.
+
+use std::sync::Arc;
+
+use distribkv_base::ids::{CoreId, NodeId, ShardId};
+use distribkv_log as log;
+use distribkv_raft::{CopyRead, Entry};
+use distribkv_state::engine::table::Block;
+
+use crate::calls::term_end::TermEnd;
+use crate::directory::LeaderUpdate;
+use crate::route::parcel::Parcel;
+use crate::snapshot::table_requests::{SnapshotAnswer, SnapshotAsk};
+use crate::status::CoreStatus;
+use crate::tables::TableReadError;
+
+/// An input of a runner, other than ticks and completed log writes.
+#[derive(Debug)]
+pub(crate) enum Event {
+    /// A parcel for a replica or a caller on this core.
+    Parcel(Parcel),
+    /// The link to a node went down: unanswered calls that were sent over it are lost.
+    LinkDown(NodeId),
+    /// The result of reading blocks of a shard's table.
+    BlocksRead {
+        /// The shard.
+        shard: ShardId,
+        /// The entry or read that waits for them.
+        waiter: BlocksFor,
+        /// The blocks. Some may be missing if the table was replaced.
+        result: Result<Vec<Block>, TableReadError>,
+    },
+    /// The result of reading entries from the log.
+    LogRead {
+        /// Their shard.
+        shard: ShardId,
+        /// The purpose of the read.
+        purpose: ReadPurpose,
+        /// The entries.
+        result: Result<Vec<Entry>, log::ReadError>,
+    },
+}
+
+/// The purpose of a read of table blocks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum BlocksFor {
+    /// Applying the next entry.
+    Apply,
+    /// Serving the read with this number.
+    Read(u64),
+}
+
+/// The purpose of a read of log entries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ReadPurpose {
+    /// Applying them.
+    Apply,
+    /// Sending them to a follower that is far behind.
+    Follower(NodeId),
+    /// Copying them to a replica that has no leader.
+    Copy(CopyRead),
+}
+
+/// A report of a replica to all cores of its node, other than a change of its leader.
+#[derive(Clone, Debug)]
+pub enum Notice {
+    /// The entries of earlier terms are final.
+    TermEnd(Arc<TermEnd>),
+    /// The replica has fallen too far behind to serve clients, or has caught up.
+    Lag {
+        /// Its shard.
+        shard: ShardId,
+        /// Whether it is behind.
+        is_lagging: bool,
+    },
+}
+
+/// A message between two cores of a node.
+#[derive(Clone, Debug)]
+pub enum MeshItem {
+    /// A parcel for a replica or a caller on the other core.
+    Parcel(Parcel),
+    /// A change of a shard's leader.
+    Leader(LeaderUpdate),
+    /// Any other report of a replica.
+    #[doc(hidden)]
+    Notice(Notice),
+    /// The disk space that a core reserves on the shared disk.
+    Reserve {
+        /// The core.
+        from: CoreId,
+        /// The size of its reserve.
+        bytes: u64,
+    },
+    /// A request for the status of a core.
+    StatusAsk {
+        /// The requesting core.
+        from: CoreId,
+        /// The number of the request.
+        number: u64,
+    },
+    /// The answer to [`Self::StatusAsk`].
+    StatusReply {
+        /// The number of the request.
+        number: u64,
+        /// The status.
+        status: CoreStatus,
+    },
+    /// A request for a table.
+    SnapshotAsk(SnapshotAsk),
+    /// The answer to [`Self::SnapshotAsk`].
+    SnapshotReply {
+        /// The number of the request.
+        number: u64,
+        /// The answer.
+        answer: SnapshotAnswer,
+    },
+    /// A backup found a table of the other core damaged.
+    TableDamaged {
+        /// The shard.
+        shard: ShardId,
+        /// The damage.
+        source: TableReadError,
+    },
+}

@@ -1,0 +1,75 @@
+//! The replicas of one core: connects Raft to the log, the state machine and the network.
+//!
+//! A [`Runner`] owns everything of one core: its lanes, the replicas whose logs are in them, the calls that
+//! its edge has in flight, and an outbox. It is one loop over one event queue. A turn takes the queued
+//! events, passes them to the replicas, drives each changed replica until it has no more work, and leaves
+//! parcels for other cores and nodes in the outbox:
+//!
+//! ```text
+//!   edge ── call ──►┌───────────────────────────── runner ──┐
+//!   link, mesh ────►│ inbox ─► replica: raft ─► persist ────┼─► lane log ─► durable ─► back into the inbox
+//!   timer ─────────►│            │                          │
+//!                   │            └► committed ─► kv.apply ──┼─► reply ─► edge, or outbox
+//!                   │ outbox ◄── messages, calls, replies   │
+//!                   └───────┬───────────────────────────────┘
+//!                           └──► links and mesh, transported by the caller
+//! ```
+//!
+//! The runner does not transport parcels. In production links and the mesh do; in the simulator, a packet
+//! network that loses, delays, duplicates and reorders them.
+//!
+//! Invariants:
+//! - A reply to a change is sent only when its entry is applied. So it always follows a quorum of durable
+//!   writes.
+//! - A receiver proposes a call at most once, and only as the leader of the term that the call names.
+//! - A change is resent only if the previous attempt was refused before it was proposed, if the log shows
+//!   that it is never applied (`term_end`), or if the change carries a request id.
+//! - If any attempt of a change may have been applied, the caller never gets "not executed".
+//! - A runner never waits for another queue. If a queue is full, Raft messages are dropped and calls are
+//!   refused.
+//! - A turn never awaits. Slow work (reading the log, reading and writing tables) runs in separate tasks
+//!   and reports back with an event.
+//! - Data that no request reads is verified as well, slowly: see `runner::scrub`.
+//! - A log entry is released only when a durable table of this node contains it.
+//!
+//! This module does not speak gRPC, open sockets or interpret keys.
+//!
+//! A `replica` connects parts that do not know each other: Raft, the writer of the log, the state machine,
+//! the entries to apply, the calls in progress, and the schedule of its tables. The files of tables are in
+//! [`tables`](crate::tables).
+//!
+//! All types stay on the core that created them.
+
+pub mod admission;
+pub mod config;
+pub mod route;
+pub mod tables;
+
+mod event;
+mod end;
+mod runner_config;
+mod turn;
+mod runner;
+mod replica;
+mod keyspace;
+mod snapshot;
+mod repair;
+mod calls;
+mod peer_versions;
+mod directory;
+mod status;
+mod counters;
+
+pub use calls::Answering;
+pub use calls::pipeline::Pipeline;
+pub use directory::{Directory, LeaderUpdate, ShardLeader};
+pub use end::RunEnd;
+pub use event::MeshItem;
+pub use repair::StateDamage;
+pub use replica::start::{ReplicaStart, StartError, StartTable, Unreadable};
+pub use runner::Runner;
+pub use runner::questions::Questions;
+pub use runner_config::{AutoCompaction, Config, Limits, Scrub, Times};
+pub use snapshot::backup::{Backup, BackupFacts, TableFailure};
+pub use snapshot::table_requests::{SnapshotAnswer, SnapshotAsk, TablePlace, Wanted, WriteFault};
+pub use status::{CoreStatus, Damages, LaneStatus, ReplicaStatus, Role};

@@ -1,0 +1,106 @@
+//! A shard that stays without a leader: when its replica asks the others for entries (`raft::copying`), and
+//! when it reports that only an operator can help.
+//!
+//! Pure, apart from its log lines.
+
+use std::collections::BTreeMap;
+
+use distribkv_base::ids::{Index, NodeId, ShardId};
+use distribkv_raft::{Body, Message, Raft, Standing, Voice};
+
+const LOG_TARGET: &str = "distribkv::shard::leaderless";
+
+/// Election timeouts without a leader before the first request for entries. An ordinary election takes less.
+const ASK_AFTER: u64 = 2;
+
+/// Election timeouts without a leader and without new entries before the first report.
+const REPORT_AFTER: u64 = 6;
+
+/// Election timeouts between two reports.
+const REPORT_EVERY: u64 = 60;
+
+/// Election timeouts for which a peer's request counts as current.
+const PEER_AGE_MAX: u64 = 3;
+
+const WAY_OUT: &str = "To continue without the lost data, stop all nodes and create a new cluster from the \
+    most complete directory with `kvserver restore --from-data-dir DIR`, or from a backup";
+
+/// The time since a replica last knew a leader.
+#[derive(Debug, Default)]
+pub(crate) struct Leaderless {
+    /// Ticks since `timeouts` last grew.
+    ticks: u32,
+    /// Election timeouts without a leader.
+    timeouts: u64,
+    /// The last index of the log at that time.
+    last_index: Option<Index>,
+    /// The value of `timeouts` from which the next report is due.
+    report_at: u64,
+    /// The peers that have no leader either, with the value of `timeouts` at their last request.
+    peers: BTreeMap<NodeId, (Voice, u64)>,
+}
+
+impl Leaderless {
+    /// Records the requests of peers that have no leader.
+    pub(crate) fn observe(&mut self, message: &Message, raft: &Raft) {
+        let is_request = matches!(message.body, Body::EntriesAsk { .. } | Body::TermAsk { .. });
+        if is_request && raft.config().voters.contains(&message.from) {
+            self.peers.insert(message.from, (message.voice, self.timeouts));
+        }
+    }
+
+    /// Postpones the report, because the replica got entries or the offer of a table.
+    pub(crate) fn progressed(&mut self) {
+        self.report_at = self.timeouts + REPORT_AFTER;
+    }
+
+    /// Advances time. Returns whether a request for entries is due.
+    pub(crate) fn tick(&mut self, ticks: u32, shard: ShardId, raft: &Raft) -> bool {
+        if raft.leader().is_some() {
+            *self = Self::default();
+            return false;
+        }
+        self.ticks = self.ticks.saturating_add(ticks);
+        if self.ticks < raft.config().election_ticks {
+            return false;
+        }
+        (self.ticks, self.timeouts) = (0, self.timeouts + 1);
+        if self.last_index.replace(raft.last_index()) != Some(raft.last_index()) {
+            self.progressed();
+        }
+        self.peers.retain(|_, (_, at)| self.timeouts - *at <= PEER_AGE_MAX);
+        if self.timeouts >= self.report_at && self.report(shard, raft) {
+            self.report_at = self.timeouts + REPORT_EVERY;
+        }
+        self.timeouts >= ASK_AFTER
+    }
+
+    /// Logs why no leader can be elected, if waiting for other nodes will not help. Returns whether it did.
+    fn report(&self, shard: ShardId, raft: &Raft) -> bool {
+        let (voters, quorum) = (raft.config().voters.len(), raft.config().quorum());
+        let own = matches!(raft.standing(), Standing::Forgetful { .. }).then(|| raft.id());
+        let peers = self.peers.iter().filter(|(_, (voice, _))| !voice.counts()).map(|(node, _)| *node);
+        let nodes: Vec<u32> = own.into_iter().chain(peers).map(|node| node.0).collect();
+        // One of two voters recovers from the other.
+        if nodes.len() > (voters - quorum).max(1) {
+            tracing::error!(
+                target: LOG_TARGET,
+                %shard, ?nodes,
+                "no leader can be elected: these nodes lost their votes, and the others are no majority. \
+                 {WAY_OUT}"
+            );
+            return true;
+        }
+        let Standing::Damaged { last_index, .. } = raft.standing() else { return false };
+        let is_stuck = self.peers.len() + 1 == voters && !raft.awaits_table();
+        if is_stuck {
+            tracing::error!(
+                target: LOG_TARGET,
+                %shard, first_missing = %raft.last_index().next(), %last_index,
+                "no leader can be elected: no node can supply entries that may have been acknowledged. \
+                 {WAY_OUT}"
+            );
+        }
+        is_stuck
+    }
+}

@@ -1,0 +1,792 @@
+//! One replica: passes the output of Raft to the log, the network and the state machine.
+//!
+//! [`Replica::drive`] is called after every event for the replica, and loops until Raft has no more output.
+//! It handles each `Ready` in this order: messages are sent first, so that AppendEntries travel while the
+//! leader's own write is in progress. Then the records to persist join the lane's next batch, with the
+//! messages that may be sent only after them. Then committed entries are applied, and their callers answered.
+//!
+//! A replica consists of parts that do not know each other: [`Raft`], the writer of its log, the state
+//! machine, the entries to apply, the calls in progress, and the schedule of its tables. The replica connects
+//! them.
+//!
+//! Invariants:
+//! - A message that depends on a write is sent after the lane reports that the write is durable.
+//! - While the state is damaged, no entries are applied, no reads are served, and no log is released.
+//! - Only log entries that a durable table of this node covers are released. While a follower fetches a
+//!   table, the entries after that table are kept.
+//! - Only a table that raft or a repair needs replaces the state. While it is being installed, the replica
+//!   writes no table of its own and applies no entry that the table covers, so the manifest and the state
+//!   agree.
+
+use distribkv_base::ids::{Index, LaneId, NodeId, ShardId, Term};
+use distribkv_base::planted::PlantedBug;
+use distribkv_env::metrics::{Metric, Totals};
+use distribkv_env::stages::Stage;
+use distribkv_env::{Env, Instant};
+use distribkv_log::{self as log, Lane};
+use distribkv_raft::{self as raft, Message, Raft, Role, SnapshotOffer, Standing, Willingness};
+use distribkv_state::engine::Retired;
+use distribkv_state::engine::table::Block;
+use distribkv_state::machine::State;
+
+use super::applying::{Applying, Step};
+use super::calls::ReplicaCalls;
+use super::expiry::SessionClock;
+use super::leadership_balance::{self, LeaderConditions, LeadershipBalance};
+use super::log_writer::{LogWriter, own_entries};
+use super::replication_timer::ReplicationTimer;
+use super::reporter::Reporter;
+use super::serving::Serving;
+use super::start::{Recovered, ReplicaStart, Unreadable, low_word};
+use super::state_machine::StateMachine;
+use crate::counters::RaftCounters;
+use crate::end::RunEnd;
+use crate::event::{BlocksFor, ReadPurpose};
+use crate::keyspace::Ordered;
+use crate::repair::digests::{Digests, Mismatch};
+use crate::repair::leaderless::Leaderless;
+use crate::repair::{Repair, StateDamage};
+use crate::route::parcel::{DigestReport, LeaseTimes, Parcel, Rebuild};
+use crate::runner_config::Config;
+use crate::snapshot::SnapshotSchedule;
+use crate::snapshot::replica_tables::{PendingTables, ReplicaTables};
+use crate::snapshot::space::{DiskSpace, Room};
+use crate::status::{self, Damages, ReplicaStatus};
+use crate::tables::cache::SharedCache;
+use crate::tables::fetch::FetchedTable;
+use crate::tables::{FetchProgress, TableReadError};
+use crate::turn::{LogRead, Output, Turn};
+
+const LOG_TARGET: &str = "distribkv::shard::replica";
+
+/// One replica of one shard.
+pub(crate) struct Replica<E: Env> {
+    shard: ShardId,
+    raft: Raft,
+    log: LogWriter<E>,
+    machine: StateMachine<E>,
+    applying: Applying,
+    serving: Serving,
+    /// Present in the replica of the ordered keyspace.
+    ordered: Option<Box<Ordered>>,
+    snapshots: SnapshotSchedule,
+    pending_tables: PendingTables<E>,
+    repair: Repair,
+    leaderless: Leaderless,
+    digests: Digests,
+    sessions: SessionClock,
+    balance: LeadershipBalance,
+    disk: DiskSpace,
+    replication: ReplicationTimer,
+    counters: RaftCounters,
+    reporter: Reporter,
+    /// The term that this replica leads.
+    led_term: Option<Term>,
+    /// The last entry of the log at the start of this replica.
+    recovered_last: Index,
+}
+
+impl<E: Env> Replica<E> {
+    /// Creates a replica from its table and log. No entry of the log is applied yet.
+    pub(crate) fn new(
+        config: &Config,
+        start: ReplicaStart<E>,
+        lane: Lane<E>,
+        cache: SharedCache,
+        now: Instant,
+        random: u64,
+    ) -> Result<Self, Unreadable> {
+        let shard = start.shard;
+        let Recovered { raft, state, files, lost } = start.recover(config, random)?;
+        let mut replica = Self {
+            shard,
+            log: LogWriter::new(shard, lane),
+            applying: Applying::new(shard, state.applied(), raft.commit()),
+            ordered: matches!(state, State::Mvcc(_)).then(|| Box::new(Ordered::new(shard, config, now))),
+            machine: StateMachine::new(state, files, cache),
+            serving: Serving::new(shard, &config.limits),
+            snapshots: SnapshotSchedule::at_start(config, shard, now),
+            pending_tables: PendingTables::new(),
+            repair: Repair::new(raft.standing()),
+            leaderless: Leaderless::default(),
+            digests: Digests::default(),
+            sessions: SessionClock::default(),
+            balance: LeadershipBalance::new(now),
+            disk: DiskSpace::default(),
+            replication: ReplicationTimer::default(),
+            counters: RaftCounters::new(&raft),
+            reporter: Reporter::default(),
+            led_term: None,
+            recovered_last: raft.last_index(),
+            raft,
+        };
+        if let Some(source) = lost {
+            let mut out = Output::default();
+            replica.mark_damaged(
+                StateDamage::Table(source),
+                &mut Turn { config, now, random, out: &mut out, watch: None },
+            );
+            assert!(out.end.is_none(), "shard {shard}: the only copy of the table is lost");
+        }
+        Ok(replica)
+    }
+
+    // ---- Raft and the log ----
+
+    /// Passes a message to Raft.
+    pub(crate) fn step(&mut self, mut message: Message) {
+        match &mut message.body {
+            raft::Body::Append { entries, .. } => own_entries(entries),
+            raft::Body::EntriesReply(copied) => own_entries(&mut copied.entries),
+            _ => self.leaderless.observe(&message, &self.raft),
+        }
+        self.reporter.observe(&message);
+        self.raft.step(message);
+    }
+
+    /// Accepts the times of leases from a leader that has handed over to this replica.
+    pub(crate) fn inherit_leases(&mut self, times: LeaseTimes) {
+        if let Some(ordered) = &mut self.ordered {
+            ordered.inherit_leases(times);
+        }
+    }
+
+    /// Advances Raft's clock.
+    pub(crate) fn tick(&mut self, ticks: u32, turn: &mut Turn<'_>) {
+        if self.log.lane().waits_for_room() {
+            self.raft.waits_for_room();
+        }
+        self.update_willingness();
+        for _ in 0..ticks {
+            self.raft.tick(low_word(turn.random));
+        }
+        let is_ask_due = self.leaderless.tick(ticks, self.shard, &self.raft);
+        if is_ask_due && !turn.config.planted.is(PlantedBug::EntriesNeverCopied) {
+            self.raft.ask_for_entries();
+        }
+        self.tick_repair(turn);
+        self.send_digests(turn);
+        self.serving.settle_transfers(self.machine.state().revision(), &self.raft, turn);
+        let has_room = !self.log.lane().is_exhausted();
+        if let Some(ordered) = self.ordered.as_mut().filter(|_| !self.repair.is_state_damaged()) {
+            ordered.tick(self.machine.mvcc(), &mut self.raft, has_room, turn.now);
+        }
+        if self.raft.role() == Role::Leader {
+            if has_room && let State::Kv(state) = self.machine.state() {
+                self.sessions.expire(state, &mut self.raft, turn.now);
+            }
+            let (shard, lane, is_disk_short) = (self.shard, self.log.lane(), self.disk.is_short());
+            let conditions = LeaderConditions { shard, lane, is_disk_short };
+            self.balance.transfer_if_due(&conditions, &mut self.raft, turn.config, turn.now);
+        }
+    }
+
+    /// Aligns the heartbeats with those of the other cores; see [`Raft::align`].
+    pub(crate) fn align(&mut self, ticks: u32) {
+        self.raft.align(ticks);
+    }
+
+    /// Ticks until the next one that can have an effect if no event arrives before; see
+    /// [`Raft::ticks_until_due`].
+    pub(crate) fn ticks_until_due(&self) -> u32 {
+        let is_busy = self.repair.is_state_damaged() || self.serving.is_transferring();
+        if is_busy { 1 } else { self.raft.ticks_until_due() }
+    }
+
+    /// Handles the lane's report that a write is durable.
+    pub(crate) fn persisted(&mut self, number: u64, turn: &mut Turn<'_>) {
+        let done = self.log.completed(number);
+        self.send(done.then_send, turn);
+        self.raft.persisted(done.completion);
+    }
+
+    /// Does all work that is possible without waiting.
+    pub(crate) fn drive(&mut self, turn: &mut Turn<'_>) {
+        self.log.write();
+        loop {
+            while self.raft.has_ready() {
+                let ready = self.raft.ready();
+                self.handle(ready, turn);
+                // Followers serve the reads and watches of the ordered keyspace.
+                if self.ordered.is_some() {
+                    self.raft.announce_commit();
+                }
+            }
+            self.apply(turn);
+            self.serving.retry_early_reads(&mut self.raft, turn);
+            self.calls().serve_streams(turn);
+            self.check_index(turn);
+            if let Some(ordered) = &mut self.ordered {
+                ordered.answer_questions(self.machine.mvcc(), &mut self.raft, turn);
+                // A follower's late acknowledgement causes no other output.
+                self.raft.announce_commit();
+            }
+            if !self.raft.has_ready() {
+                break;
+            }
+        }
+        if let Some(ordered) = &mut self.ordered {
+            ordered.run_reads(&self.machine, &self.raft, turn);
+        }
+        self.report_leadership(turn);
+        let is_readable = !self.repair.is_state_damaged() && !self.is_replaying();
+        self.reporter.lag(self.shard, is_readable.then(|| self.machine.applied()), &self.raft, turn);
+    }
+
+    fn handle(&mut self, ready: raft::Ready, turn: &mut Turn<'_>) {
+        self.send(ready.messages, turn);
+        if let Some(persist) = ready.persist {
+            if let Some(standing) = persist.standing {
+                let (shard, term) = (self.shard, self.raft.term());
+                tracing::info!(
+                    target: LOG_TARGET, %shard, %term, ?standing, "standing of the replica changed"
+                );
+            }
+            self.replication.proposed(&persist, &self.raft, turn.now);
+            self.log.persist(persist, &self.raft);
+        }
+        let entries = self.applying.commit(ready.commit);
+        let stages = turn.watch.map(|watch| watch.stages);
+        self.replication.committed(ready.commit, entries, &self.raft, turn.now, stages);
+        let (applied, commit) = (self.machine.applied(), ready.commit);
+        assert!(applied <= commit, "shard {}: applied {applied} of {commit} committed", self.shard);
+        if let Some(ordered) = &mut self.ordered {
+            ordered.confirmed(&ready.reads, &ready.reads_lost, &self.raft, turn);
+        }
+        self.serving.reads_confirmed(&ready.reads, &self.machine, &self.raft, turn);
+        for token in ready.reads_lost {
+            self.serving.read_lost(token, &self.raft, turn);
+        }
+        if let Some(offer) = ready.offer {
+            self.leaderless.progressed();
+            turn.out.offers.push((self.shard, offer));
+        }
+        for raft::SnapshotNeed { to, index } in ready.snapshots {
+            let shard = self.shard;
+            tracing::info!(
+                target: LOG_TARGET, %shard, %to, %index,
+                "follower is too far behind the log, sending it the table"
+            );
+        }
+        let fetches = ready.fetch.into_iter().map(|fetch| (ReadPurpose::Follower(fetch.to), fetch));
+        let copies = ready.copies.into_iter().map(|read| (ReadPurpose::Copy(read), read.fetch));
+        for (purpose, raft::Fetch { first, last, bytes_max, .. }) in fetches.chain(copies) {
+            turn.out.reads.push(LogRead { shard: self.shard, purpose, first, last, bytes_max });
+        }
+    }
+
+    fn send(&self, messages: Vec<Message>, turn: &mut Turn<'_>) {
+        let shard = self.shard;
+        let parcels = messages.into_iter().map(|message| (message.to, Parcel::Raft { shard, message }));
+        turn.out.parcels.extend(parcels);
+    }
+
+    /// Reports a change of the leader to the cores of the node, and handles gained or lost leadership.
+    fn report_leadership(&mut self, turn: &mut Turn<'_>) {
+        let leads = self.raft.role() == Role::Leader;
+        let led_term = leads.then(|| self.raft.term());
+        if led_term != self.led_term {
+            if self.led_term.is_some() {
+                self.serving.deposed(self.machine.state().revision(), &self.raft, turn);
+            }
+            // The first leader of a shard is arbitrary, so its election does not delay balancing.
+            if self.raft.last_index() > Index(1) {
+                self.balance.moved(turn.now);
+            }
+            self.sessions.restart();
+            self.led_term = led_term;
+        }
+        if self.reporter.leadership(self.shard, &self.raft, turn) {
+            self.counters.note_leadership(&self.raft);
+        }
+    }
+
+    /// The leader, if it is known.
+    pub(crate) fn leader(&self) -> Option<NodeId> {
+        self.raft.leader()
+    }
+
+    /// Prepares the shutdown of the node: this replica transfers its leadership and accepts none.
+    pub(crate) fn drain(&mut self) {
+        self.balance.drain();
+        self.update_willingness();
+    }
+
+    /// Whether the node may stop without interrupting this shard's leader.
+    pub(crate) fn is_drained(&self) -> bool {
+        leadership_balance::is_drained(&self.raft)
+    }
+
+    /// Updates whether this replica is willing to lead. It is not while the node drains, while its disk is
+    /// stalled or its log full, before it has applied the entries that were committed at its start, or
+    /// while its state is damaged. In all these cases it could not serve requests.
+    fn update_willingness(&mut self) {
+        let is_able = !self.is_replaying() && !self.repair.is_state_damaged();
+        let is_willing = !self.balance.is_draining() && !self.raft.disk_stalled() && is_able;
+        self.raft.set_willing(match self.disk.willingness(self.log.lane().is_exhausted()) {
+            willing if is_willing => willing,
+            willing if willing.has_room() => Willingness::Draining,
+            _ => Willingness::Full,
+        });
+    }
+
+    // ---- applying ----
+
+    /// Applies the committed entries that are in memory, up to the limit of one turn.
+    fn apply(&mut self, turn: &mut Turn<'_>) {
+        let before = self.machine.applied();
+        let watch = turn.watch.filter(|_| before < self.applying.committed());
+        let began = watch.map(|watch| (watch.clock)());
+        for _ in 0..turn.config.limits.apply_entries_max {
+            if !self.can_apply(turn.config) || !self.apply_next(turn) {
+                break;
+            }
+        }
+        let applied = self.machine.applied();
+        if let Some((watch, began)) = watch.zip(began).filter(|_| applied > before) {
+            watch.stages.add(Stage::Apply, (watch.clock)().since(began), applied.0 - before.0);
+        }
+        self.raft.applied(applied);
+        self.serving.answer_applied_reads(&self.machine, &self.raft, turn);
+    }
+
+    /// Applies the next entry. Returns false if it has to wait.
+    fn apply_next(&mut self, turn: &mut Turn<'_>) -> bool {
+        match self.applying.apply_next(&mut self.machine, &self.raft, turn) {
+            Step::Applied { term, bytes, outcome } => {
+                self.snapshots.add(bytes);
+                self.serving.entry_applied(self.machine.applied(), term, outcome, &self.raft, turn);
+            }
+            Step::Ordered { term, bytes, outcome, lease } => {
+                self.snapshots.add(bytes);
+                self.serving.ordered_applied(self.machine.mvcc(), term, outcome, &self.raft, turn);
+                if let Some((ordered, lease)) = self.ordered.as_mut().zip(lease) {
+                    ordered.lease_changed(lease, self.machine.mvcc(), turn.now);
+                }
+            }
+            Step::Noop { term } => {
+                self.serving.noop_applied(self.machine.applied(), term, &self.raft, turn);
+            }
+            Step::Waits => return false,
+            Step::Unknown(source) => {
+                let (shard, index) = (self.shard, self.machine.applied().next());
+                turn.out.end = Some(RunEnd::Command { shard, index, source });
+                return false;
+            }
+        }
+        self.digests.record(self.machine.state());
+        if self.machine.applied() == self.recovered_last {
+            self.machine.restarted();
+        }
+        true
+    }
+
+    /// Whether the next entry can be applied. Even a committed entry has to wait while:
+    /// - the state is damaged;
+    /// - a fetched table that covers the entry is about to replace the state;
+    /// - a table is due, which may only contain locally durable entries, and this entry is not durable yet;
+    /// - the memtable is full until the next table is written.
+    ///
+    /// An entry that is applied in part does not wait for a table, because the table waits for it.
+    fn can_apply(&self, config: &Config) -> bool {
+        let next = self.machine.applied().next();
+        let is_covered = self.pending_tables.holds_back(next);
+        let waits_for_disk = self.snapshots.waits_for_disk() && next > self.raft.persisted_index();
+        let waits_for_table =
+            (waits_for_disk || self.is_memory_full(config)) && !self.machine.state().is_applying();
+        let is_held_back = self.repair.is_state_damaged() || is_covered || waits_for_table;
+        self.applying.can_apply(next) && !is_held_back
+    }
+
+    /// Whether the next turn can apply entries or continue reads without waiting.
+    pub(crate) fn has_more_work(&self, config: &Config) -> bool {
+        (!self.applying.is_fetching() && self.can_apply(config))
+            || self.ordered.as_ref().is_some_and(|ordered| ordered.has_work())
+    }
+
+    /// Whether the replica is still applying the entries that were committed at its start.
+    pub(crate) fn is_replaying(&self) -> bool {
+        self.applying.is_replaying(self.machine.applied())
+    }
+
+    /// Whether the memtable has no room for more entries until a table contains part of it.
+    pub(crate) fn is_memory_full(&self, config: &Config) -> bool {
+        config.snapshots.is_memory_full(self.machine.state().memtable_bytes())
+    }
+
+    /// Handles the result of a block read: resumes the entry or the read that waits for the blocks.
+    pub(crate) fn blocks_read(
+        &mut self,
+        waiter: BlocksFor,
+        result: Result<Vec<Block>, TableReadError>,
+        turn: &mut Turn<'_>,
+    ) {
+        let blocks = match result {
+            Ok(blocks) => blocks,
+            Err(source) if self.is_table(&source) => {
+                return self.mark_damaged(StateDamage::Table(source), turn);
+            }
+            // The table was replaced meanwhile: the waiter loads blocks of the new one.
+            Err(_) => Vec::new(),
+        };
+        self.machine.cache_blocks(&blocks);
+        match waiter {
+            BlocksFor::Apply => {
+                self.applying.blocks_loaded(&blocks);
+                self.apply(turn);
+            }
+            BlocksFor::Read(number) => match &mut self.ordered {
+                Some(ordered) => ordered.blocks_loaded(number, &blocks),
+                None => self.serving.blocks_loaded(number, &blocks, &self.machine, &self.raft, turn),
+            },
+        }
+    }
+
+    /// Handles the result of a log read.
+    pub(crate) fn log_read(
+        &mut self,
+        purpose: ReadPurpose,
+        result: Result<Vec<raft::Entry>, log::ReadError>,
+        turn: &mut Turn<'_>,
+    ) {
+        match (purpose, result) {
+            (ReadPurpose::Follower(to), result) => {
+                let entries = self.entries_for_peer(to, result);
+                self.raft.fetched(to, entries);
+            }
+            (ReadPurpose::Copy(read), result) => {
+                let entries = self.entries_for_peer(read.fetch.to, result);
+                self.raft.copy_read(read, entries);
+            }
+            (ReadPurpose::Apply, Ok(entries)) => {
+                self.applying.entries_read(entries);
+                self.apply(turn);
+            }
+            (ReadPurpose::Apply, Err(source)) => {
+                self.applying.read_failed();
+                match source {
+                    // A table replaced the state, and covers the entries that were read.
+                    log::ReadError::Released { first } if first <= self.machine.applied().next() => {
+                        self.apply(turn);
+                    }
+                    source => self.mark_damaged(StateDamage::Log(source), turn),
+                }
+            }
+        }
+    }
+
+    /// The entries that were read for a peer. If they are damaged, the peer gets the table that includes
+    /// them.
+    fn entries_for_peer(
+        &mut self,
+        to: NodeId,
+        result: Result<Vec<raft::Entry>, log::ReadError>,
+    ) -> Vec<raft::Entry> {
+        let shard = self.shard;
+        match result {
+            Ok(entries) => entries,
+            // The log was truncated meanwhile: the follower gets the table.
+            Err(log::ReadError::Released { .. } | log::ReadError::Beyond { .. }) => Vec::new(),
+            // An I/O error, not corruption: raft reads again after the follower's next message, which may
+            // succeed.
+            Err(source @ log::ReadError::Failed(_)) => {
+                tracing::warn!(
+                    target: LOG_TARGET, %shard, %to, %source,
+                    "cannot read log entries for a follower, will retry"
+                );
+                Vec::new()
+            }
+            Err(log::ReadError::Damaged(damage)) => {
+                if self.log.lane().note_damage(&damage) == log::DamageNews::New {
+                    let source = log::ReadError::Damaged(damage);
+                    tracing::error!(
+                        target: LOG_TARGET,
+                        %shard, %to, %source,
+                        "damaged log entries: sending the follower a table"
+                    );
+                }
+                self.tables().unpin();
+                Vec::new()
+            }
+        }
+    }
+
+    // ---- calls ----
+
+    /// The operations that accept calls.
+    pub(crate) fn calls(&mut self) -> ReplicaCalls<'_, E> {
+        let Self { serving, ordered, raft, log, machine, applying, snapshots, repair, disk, .. } = self;
+        let ordered = ordered.as_deref_mut();
+        ReplicaCalls {
+            shard: self.shard,
+            serving,
+            ordered,
+            raft,
+            log,
+            machine,
+            applying,
+            snapshots,
+            repair,
+            disk,
+            lag: &mut self.reporter.lag,
+        }
+    }
+
+    /// Drops what no caller or peer needs any more.
+    pub(crate) fn sweep(&mut self, now: Instant) {
+        self.serving.sweep(self.raft.role() == Role::Leader, now);
+        self.pending_tables.close_idle(now);
+    }
+
+    // ---- tables ----
+
+    /// The operations on the tables of this replica.
+    pub(crate) fn tables(&mut self) -> ReplicaTables<'_, E> {
+        let Self { pending_tables: pending, snapshots, raft, log, machine, applying, repair, disk, .. } =
+            self;
+        ReplicaTables { shard: self.shard, pending, snapshots, raft, log, machine, applying, repair, disk }
+    }
+
+    /// Installs a fetched table; see [`ReplicaTables::replace_state`].
+    pub(crate) fn install_fetched(&mut self, table: FetchedTable<E>, turn: &mut Turn<'_>) -> Retired {
+        let (shard, at) = (self.shard, table.file.named().index);
+        let retired = self.tables().replace_state(table, turn.now);
+        self.sessions.restart();
+        if let Some(ordered) = &mut self.ordered {
+            ordered.state_replaced();
+        }
+        self.serving.table_installed(at, &self.raft, turn);
+        self.raft.applied(at);
+        self.digests = Digests::default();
+        if let Some(took) = self.repair.finish(turn.now) {
+            tracing::info!(
+                target: LOG_TARGET, %shard, index = %at, ms = took.as_millis(), "state is repaired"
+            );
+        }
+        retired
+    }
+
+    /// The state with its table.
+    pub(crate) fn machine(&self) -> &StateMachine<E> {
+        &self.machine
+    }
+
+    /// Whether a table is being written or installed.
+    pub(crate) fn is_snapshotting(&self) -> bool {
+        self.snapshots.is_busy()
+    }
+
+    /// Whether a due table waits until the applied index is durable on the local disk.
+    pub(crate) fn waits_for_disk(&self) -> bool {
+        self.snapshots.waits_for_disk() && !self.snapshots.is_busy() && !self.repair.is_state_damaged()
+    }
+
+    /// Whether the core should finish its current table soon, because this shard waits for one.
+    pub(crate) fn needs_table_soon(&self, config: &Config) -> bool {
+        self.snapshots.is_urgent(self.machine.state().memtable_bytes(), &config.snapshots)
+    }
+
+    /// Bytes written of the next table.
+    pub(crate) fn written_bytes(&self) -> u64 {
+        self.snapshots.written_bytes()
+    }
+
+    /// The lane that holds the log.
+    pub(crate) fn lane(&self) -> &Lane<E> {
+        self.log.lane()
+    }
+
+    // ---- damage and repair ----
+
+    /// Whether the state is damaged.
+    pub(crate) fn is_state_damaged(&self) -> bool {
+        self.repair.is_state_damaged()
+    }
+
+    /// Marks the state as damaged. In a cluster of one node this ends the process.
+    pub(crate) fn mark_damaged(&mut self, why: StateDamage, turn: &mut Turn<'_>) {
+        let shard = self.shard;
+        if turn.config.layout.voters().len() == 1 {
+            turn.out.end = Some(why.into_end(shard));
+            return;
+        }
+        let lane = self.log.lane();
+        if let StateDamage::Digest { .. } = why {
+            lane.doubt_table(shard);
+        }
+        // Unreadable entries can only be replaced by a table that includes them.
+        let index_min = match &why {
+            StateDamage::Log(_) => self.applying.committed().max(self.machine.applied()),
+            StateDamage::Table(_) | StateDamage::Merge(_) | StateDamage::Digest { .. } => {
+                self.machine.applied()
+            }
+        };
+        tracing::error!(
+            target: LOG_TARGET, %shard, %index_min, %why, "state is damaged, fetching it from a peer"
+        );
+        self.repair.mark_damaged(index_min, turn.now, || !why.is_counted_by(lane));
+        self.applying.reset();
+        self.serving.refuse_reads(&self.raft, turn);
+        if let Some(ordered) = &mut self.ordered {
+            ordered.refuse_all(&self.raft, turn);
+        }
+        self.step_aside();
+    }
+
+    /// Marks the state as damaged, unless it is already, or the damaged table was replaced meanwhile.
+    pub(crate) fn mark_damaged_once(&mut self, why: StateDamage, turn: &mut Turn<'_>) {
+        let is_current = match &why {
+            StateDamage::Table(source) => self.is_table(source),
+            StateDamage::Log(_) | StateDamage::Merge(_) | StateDamage::Digest { .. } => true,
+        };
+        if is_current && !self.repair.is_state_damaged() {
+            self.mark_damaged(why, turn);
+        }
+    }
+
+    /// Whether an error is one of a current table.
+    fn is_table(&self, error: &TableReadError) -> bool {
+        self.machine.files().iter().any(|file| file.path() == error.path())
+    }
+
+    /// Transfers the leadership of a replica that cannot serve, or steps down if no peer can take over.
+    fn step_aside(&mut self) {
+        self.update_willingness();
+        let leads = self.raft.role() == Role::Leader;
+        if leads && self.raft.transferring().is_none() && self.raft.transfer(None).is_err() {
+            self.raft.step_down();
+        }
+    }
+
+    /// Marks the state as damaged if a page of the table's mapped index is lost.
+    fn check_index(&mut self, turn: &mut Turn<'_>) {
+        if let Some(error) = self.machine.lost_index().filter(|_| !self.repair.is_state_damaged()) {
+            self.mark_damaged(StateDamage::Table(error), turn);
+        }
+    }
+
+    /// Advances a repair, with every tick.
+    fn tick_repair(&mut self, turn: &mut Turn<'_>) {
+        // An idle shard has no other check of its index.
+        self.check_index(turn);
+        if self.repair.is_state_damaged() {
+            self.step_aside();
+        }
+        if self.repair.update_standing(self.raft.standing()) {
+            let (shard, index) = (self.shard, self.raft.persisted_index());
+            tracing::info!(target: LOG_TARGET, %shard, %index, "log is whole again");
+        }
+    }
+
+    /// Whether a request for a peer's table is due.
+    pub(crate) fn is_repair_due(&self, now: Instant) -> bool {
+        self.repair.is_due(now)
+    }
+
+    /// Returns the next peer to ask for a table, and the least index of that table.
+    pub(crate) fn next_repair(&mut self, now: Instant) -> Option<(SnapshotOffer, Index)> {
+        self.repair.next_request(&self.raft, now)
+    }
+
+    /// Sends the digests to the leader, if they are due.
+    fn send_digests(&mut self, turn: &mut Turn<'_>) {
+        let has_state = !self.repair.is_state_damaged() && self.machine.applied() > Index(0);
+        if !has_state || !self.digests.begin_sending(turn.now) {
+            return;
+        }
+        let (shard, node) = (self.shard, turn.config.node());
+        if let Some(leader) = self.raft.leader().filter(|leader| *leader != node) {
+            self.digests.forget_others();
+            let digests = self.digests.own(self.machine.state());
+            turn.out.parcels.push((leader, Parcel::Digests(DigestReport { shard, node, digests })));
+        }
+    }
+
+    /// Leader: compares the digests of a follower with all others, and has the differing replicas repaired.
+    pub(crate) fn receive_digests(&mut self, received: DigestReport, turn: &mut Turn<'_>) {
+        let (shard, from) = (self.shard, turn.config.node());
+        let is_voter = self.raft.config().voters.contains(&received.node) && received.node != from;
+        if self.raft.role() != Role::Leader || !is_voter || self.repair.is_state_damaged() {
+            return;
+        }
+        let own = self.digests.own(self.machine.state());
+        for mismatch in self.digests.receive(received, &own, turn.config) {
+            match mismatch {
+                Mismatch::Own { index, own, majority } => {
+                    self.mark_damaged(StateDamage::Digest { index, own, majority }, turn);
+                }
+                Mismatch::Follower { node, index, majority: digest } => {
+                    turn.out.parcels.push((node, Parcel::Rebuild(Rebuild { shard, from, index, digest })));
+                }
+            }
+        }
+    }
+
+    /// Handles the leader's report that a majority has another digest.
+    pub(crate) fn rebuild(&mut self, request: Rebuild, turn: &mut Turn<'_>) {
+        if self.raft.leader() != Some(request.from) || self.repair.is_state_damaged() {
+            return;
+        }
+        if let Some(own) = self.digests.differing(&request, self.machine.state()) {
+            self.mark_damaged(
+                StateDamage::Digest { index: request.index, own, majority: request.digest },
+                turn,
+            );
+        }
+    }
+
+    // ---- status ----
+
+    /// Updates the disk space that the node has.
+    pub(crate) fn note_room(&mut self, room: Room, config: &Config) {
+        self.disk.note(room, &self.raft.peers(), config.layout.voters().len() / 2 + 1);
+    }
+
+    /// The damage since the start.
+    pub(crate) fn damages(&self) -> Damages {
+        self.repair.damages()
+    }
+
+    /// The status of the replica. `fetch` is the progress of a table that is being fetched for it.
+    pub(crate) fn report(&self, lane: LaneId, fetch: Option<FetchProgress>) -> ReplicaStatus {
+        let (raft, state) = (&self.raft, self.machine.state());
+        let (is_whole, is_state_damaged) =
+            (raft.standing() == Standing::Whole, self.repair.is_state_damaged());
+        let commit_index = self.applying.committed();
+        ReplicaStatus {
+            shard: self.shard,
+            role: status::Role::of(raft.role(), is_whole && !is_state_damaged),
+            leader: raft.leader(),
+            term: raft.term(),
+            last_index: raft.last_index(),
+            commit_index,
+            commit_term: raft.term_at(commit_index),
+            durable_index: raft.persisted_index(),
+            snapshot_index: self.machine.table_end(),
+            applied_index: state.applied(),
+            revision: state.revision(),
+            keys: state.keys(),
+            bytes: state.bytes(),
+            state_digest: state.digest(),
+            lane,
+            is_whole,
+            is_state_damaged,
+            snapshot_bytes_written: self.snapshots.written_bytes(),
+            fetch,
+            damages: self.repair.damages(),
+        }
+    }
+
+    /// Adds the counters of this replica to a scrape. Returns its followers, if it leads.
+    pub(crate) fn measure(&self, totals: &mut Totals) -> Vec<raft::Peer> {
+        self.counters.measure(&self.raft, totals);
+        totals.add(Metric::ProposalsFailed, self.serving.failed_proposals());
+        self.raft.peers()
+    }
+
+    /// Corrupts the state in memory, as a hardware fault would. For tests.
+    #[cfg(debug_assertions)]
+    pub(crate) fn corrupt(&mut self) {
+        self.machine.corrupt();
+    }
+}

@@ -1,0 +1,150 @@
+//! Balances leadership over the nodes, and transfers it before a node shuts down.
+//!
+//! The number of a shard determines its preferred leader. Only the current leader acts. It transfers
+//! leadership if the preferred node is active, caught up and willing (its disk is healthy, and it is not
+//! draining), but not within `spread_rest` (30 s by default) after the last transfer, so that two nodes do
+//! not pass it back and forth. A leader whose disk is short of space transfers leadership at once to any node
+//! with free space, which has no reason to pass it back. A leader whose log is full transfers leadership to
+//! any node, unless its own vote is needed to elect a leader and does not fit into the log.
+
+use std::time::Duration;
+
+use distribkv_base::ids::{NodeId, ShardId, Term};
+use distribkv_env::{Env, Instant};
+use distribkv_log::Lane;
+use distribkv_raft::{Peer, Raft, Role, Voice, Willingness};
+
+use crate::runner_config::Config;
+
+const LOG_TARGET: &str = "distribkv::shard::leadership_balance";
+
+/// The interval between two checks whether another node should lead.
+const CHECK_EVERY: Duration = Duration::from_secs(1);
+
+/// Entries that the target of a transfer may lack. It receives them while proposals wait.
+const BEHIND_MAX: u64 = 1024;
+
+/// The times of the last transfer and the last check.
+pub(crate) struct LeadershipBalance {
+    checked_at: Instant,
+    moved_at: Option<Instant>,
+    /// The term and the time of the last transfer that this replica began for balance or for disk space.
+    tried: Option<(Term, Instant)>,
+    is_draining: bool,
+}
+
+impl LeadershipBalance {
+    pub(crate) fn new(now: Instant) -> Self {
+        Self { checked_at: now, moved_at: None, tried: None, is_draining: false }
+    }
+
+    /// Records a change of leadership, or an attempt.
+    pub(crate) fn moved(&mut self, now: Instant) {
+        self.moved_at = Some(now);
+    }
+
+    fn is_time(&mut self, now: Instant, rest: Duration) -> bool {
+        if now.since(self.checked_at) < CHECK_EVERY {
+            return false;
+        }
+        self.checked_at = now;
+        self.moved_at.is_none_or(|at| now.since(at) >= rest)
+    }
+}
+
+/// What the balance of leadership depends on.
+pub(crate) struct LeaderConditions<'a, E: Env> {
+    pub(crate) shard: ShardId,
+    pub(crate) lane: &'a Lane<E>,
+    /// The disk of this node is short of space.
+    pub(crate) is_disk_short: bool,
+}
+
+impl<E: Env> LeaderConditions<'_, E> {
+    /// Whether the leader is about to be replaced by a node with free disk space.
+    pub(crate) fn yields_for_space(&self, raft: &Raft) -> bool {
+        let leaves = if self.lane.is_exhausted() { self.allows_election(raft) } else { self.is_disk_short };
+        leaves && successors(raft).next().is_some()
+    }
+
+    /// Whether a successor can be elected although the log is full.
+    fn allows_election(&self, raft: &Raft) -> bool {
+        self.lane.takes_votes() || others_can_elect(raft)
+    }
+}
+
+impl LeadershipBalance {
+    /// Transfers leadership to the preferred node if that is due. Only leaders call this.
+    pub(crate) fn transfer_if_due<E: Env>(
+        &mut self,
+        conditions: &LeaderConditions<'_, E>,
+        raft: &mut Raft,
+        config: &Config,
+        now: Instant,
+    ) {
+        let LeaderConditions { shard, lane, is_disk_short } = *conditions;
+        if self.is_draining || lane.is_exhausted() {
+            if self.is_draining || conditions.allows_election(raft) {
+                // This fails during a transfer, or if no follower is caught up. The next tick retries.
+                let _ = raft.transfer(None);
+            }
+            return;
+        }
+        let (own, preferred) = (config.node(), config.layout.preferred(shard));
+        let is_due = if is_disk_short {
+            // An attempt holds proposals back for up to T. After a failed one, deletes get their turn.
+            let has_rested = |at| now.since(at) >= 2 * config.times.election();
+            self.tried.is_none_or(|(term, at)| term != raft.term() || has_rested(at))
+        } else {
+            preferred != own && self.is_time(now, config.times.spread_rest)
+        };
+        if !is_due {
+            return;
+        }
+        let wanted = successors(raft).filter(|id| is_disk_short || *id == preferred);
+        let Some(to) = wanted.max_by_key(|id| *id == preferred) else { return };
+        // A failed transfer counts as well, because proposals wait for it.
+        self.moved(now);
+        self.tried = Some((raft.term(), now));
+        if raft.transfer(Some(to)).is_ok() {
+            tracing::debug!(target: LOG_TARGET, %shard, %to, is_disk_short, "transferring leadership");
+        }
+    }
+
+    /// Prepares the shutdown of the node: this replica transfers its leadership and accepts none.
+    pub(crate) fn drain(&mut self) {
+        self.is_draining = true;
+    }
+
+    /// Whether the node shuts down.
+    pub(crate) fn is_draining(&self) -> bool {
+        self.is_draining
+    }
+}
+
+/// The followers that have free disk space and can take over now. One that is still probed may not have
+/// reported its disk space in this term.
+fn successors(raft: &Raft) -> impl Iterator<Item = NodeId> + use<> {
+    let last = raft.last_index();
+    let is_ready = move |peer: &Peer| {
+        let is_close = last.0.saturating_sub(peer.matched.0) <= BEHIND_MAX;
+        let follows = peer.is_active && !peer.is_probed && peer.snapshot.is_none() && is_close;
+        follows && peer.willing == Willingness::Willing && peer.voice == Voice::Whole
+    };
+    raft.peers().into_iter().filter(is_ready).map(|peer| peer.id)
+}
+
+/// Whether the other nodes can elect a leader without this one. If they cannot, and the log has no room for
+/// the vote of this node either, it should continue to lead, so that reads are served.
+fn others_can_elect(raft: &Raft) -> bool {
+    let votes = |peer: &Peer| peer.is_active && peer.willing.may_lead() && peer.voice == Voice::Whole;
+    let others = raft.peers().into_iter().filter(votes).count();
+    others > raft.config().voters.len() / 2
+}
+
+/// Whether the node may stop without interrupting this shard's leader: the replica does not lead, or no other
+/// node can take over.
+pub(crate) fn is_drained(raft: &Raft) -> bool {
+    let takes_over = |peer: &Peer| peer.is_active && peer.willing.may_lead();
+    raft.role() != Role::Leader || !raft.peers().iter().any(takes_over)
+}

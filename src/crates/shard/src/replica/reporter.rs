@@ -1,0 +1,57 @@
+//! The reports of a replica to all cores of its node: its leader, its lag, and the end of a term.
+
+use std::sync::Arc;
+
+use distribkv_base::ids::{Index, ShardId};
+use distribkv_raft::{Message, Raft, Role, Standing};
+
+use crate::calls::term_end::Arrivals;
+use crate::directory::{LeaderUpdate, ShardLeader};
+use crate::event::Notice;
+use crate::replica::lag::Lag;
+use crate::turn::Turn;
+
+/// The last reports of a replica, and the input for the next ones.
+#[derive(Default)]
+pub(crate) struct Reporter {
+    pub(crate) lag: Lag,
+    arrivals: Arrivals,
+    leader: ShardLeader,
+    is_lagging: bool,
+}
+
+impl Reporter {
+    /// Inspects the message of a peer.
+    pub(crate) fn observe(&mut self, message: &Message) {
+        self.lag.observe(&message.body);
+        self.arrivals.observe(message);
+    }
+
+    /// Reports a change of the leader, and returns whether there is one. Reports the end of a term as well.
+    pub(crate) fn leadership(&mut self, shard: ShardId, raft: &Raft, turn: &mut Turn<'_>) -> bool {
+        if let Some(end) = self.arrivals.note(shard, raft, turn.now) {
+            turn.out.notices.push(Notice::TermEnd(Arc::new(end)));
+        }
+        let is_serving = raft.contact_ticks().is_some_and(|ticks| ticks <= turn.config.times.election_ticks);
+        let known = ShardLeader { leader: raft.leader(), term: raft.term(), is_serving };
+        let has_changed = std::mem::replace(&mut self.leader, known) != known;
+        if has_changed {
+            turn.out.news.push(LeaderUpdate { shard, known });
+        }
+        has_changed
+    }
+
+    /// Reports whether clients depend on this replica although it cannot serve them. `applied` is `None`
+    /// while the state must not be read.
+    pub(crate) fn lag(&mut self, shard: ShardId, applied: Option<Index>, raft: &Raft, turn: &mut Turn<'_>) {
+        self.lag.note_committed(raft.commit());
+        let is_behind = applied.is_none_or(|applied| self.lag.check(applied, turn.now))
+            || matches!(raft.standing(), Standing::Forgetful { .. });
+        // The follower of a hashed shard only forwards calls. The additional groups are read on every node.
+        let is_needed = shard.0 >= turn.config.layout.shards || raft.role() == Role::Leader;
+        let is_lagging = is_behind && is_needed;
+        if std::mem::replace(&mut self.is_lagging, is_lagging) != is_lagging {
+            turn.out.notices.push(Notice::Lag { shard, is_lagging });
+        }
+    }
+}

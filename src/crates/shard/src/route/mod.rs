@@ -1,0 +1,24 @@
+//! Request routing: the mapping from keys to shards and cores, and the messages between cores and nodes.
+//!
+//! - [`slot`] maps keys to slots and slots to shards. This mapping is part of the client contract.
+//! - [`place`] maps shards to the lanes and cores of a node.
+//! - [`call`] defines the requests that an edge sends to a shard, and their answers.
+//!   [`ordered`] defines those of the ordered keyspace.
+//! - [`parcel`] wraps them, and Raft messages, for the way between cores and nodes. [`codec`] is the wire
+//!   format.
+//! - [`outbox`] holds a limited number of outgoing parcels per destination.
+//! - [`window`] detects duplicate calls.
+//!
+//! The module is pure: it has no I/O and no clock. It makes no decisions either: leaders, retries and the
+//! meaning of outcomes are up to the `shard` module.
+
+pub mod place;
+pub mod call;
+pub mod ordered;
+pub mod parcel;
+pub mod codec;
+pub mod outbox;
+pub mod window;
+
+#[cfg(test)]
+mod codec_tests;

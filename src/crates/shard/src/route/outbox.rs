@@ -1,0 +1,116 @@
+//! The parcels that wait to leave a core. Each destination has its own queue with a size limit.
+//!
+//! Invariants:
+//! - A runner never waits for a full queue: [`Outbox::push`] returns the parcel immediately. The caller then
+//!   drops Raft messages, which Raft sends again, and answers calls with OVERLOADED.
+//! - Short replies are always accepted. Their number is limited, because the number of calls in flight is. A
+//!   long reply that does not fit is returned, and the caller replaces it by a short one.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use crate::route::parcel::Parcel;
+
+/// Replies up to this size are always accepted.
+const SHORT_REPLY_BYTES: usize = 1024;
+
+/// The maximum initial capacity of a queue, in parcels.
+const ROOM_AHEAD_MAX: usize = 1024;
+
+/// Outgoing parcels by destination. `P` is a node for links, or a core for the mesh.
+#[derive(Debug)]
+pub struct Outbox<P: Ord + Copy> {
+    queues: BTreeMap<P, Queue>,
+    bytes_max: usize,
+}
+
+#[derive(Debug, Default)]
+struct Queue {
+    parcels: VecDeque<Parcel>,
+    bytes: usize,
+}
+
+impl<P: Ord + Copy> Outbox<P> {
+    /// Creates an outbox that holds up to `bytes_max` bytes per destination.
+    #[must_use]
+    pub fn new(bytes_max: usize) -> Self {
+        assert!(bytes_max > 0, "bytes_max must not be 0");
+        Self { queues: BTreeMap::new(), bytes_max }
+    }
+
+    /// Queues a parcel for `to`, or returns it if that queue is full.
+    #[allow(clippy::result_large_err, reason = "the caller gets the parcel back")]
+    pub fn push(&mut self, to: P, parcel: Parcel) -> Result<(), Parcel> {
+        let queue = self.queues.entry(to).or_default();
+        let weight = parcel.weight();
+        let is_short_reply = matches!(parcel, Parcel::Reply(_)) && weight <= SHORT_REPLY_BYTES;
+        if !is_short_reply && !queue.parcels.is_empty() && queue.bytes + weight > self.bytes_max {
+            return Err(parcel);
+        }
+        queue.bytes += weight;
+        queue.parcels.push_back(parcel);
+        Ok(())
+    }
+
+    /// Takes all parcels for `to`, in order.
+    pub fn take(&mut self, to: P) -> VecDeque<Parcel> {
+        match self.queues.get_mut(&to) {
+            Some(queue) => {
+                queue.bytes = 0;
+                // The next batch is likely to be as large as this one, so its capacity is allocated at once.
+                let room = queue.parcels.len().min(ROOM_AHEAD_MAX);
+                std::mem::replace(&mut queue.parcels, VecDeque::with_capacity(room))
+            }
+            None => VecDeque::new(),
+        }
+    }
+
+    /// The destinations with waiting parcels, in order.
+    pub fn waiting(&self) -> impl Iterator<Item = P> + '_ {
+        self.queues.iter().filter(|(_, queue)| !queue.parcels.is_empty()).map(|(place, _)| *place)
+    }
+
+    /// Whether no parcels are waiting.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.queues.values().all(|queue| queue.parcels.is_empty())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use distribkv_base::ids::{CoreId, NodeId, Revision, ShardId, Term};
+    use distribkv_state::kv::{KeyValue, QueryAnswer};
+
+    use super::*;
+    use crate::route::call::{Answered, Body, Failure, FailureKind};
+    use crate::route::parcel::{CallId, Reply};
+
+    fn reply(bytes: usize) -> Reply {
+        let found = KeyValue {
+            key: Bytes::from_static(b"k"),
+            value: vec![0; bytes].into(),
+            create_revision: Revision(2),
+            mod_revision: Revision(2),
+            version: 1,
+        };
+        let (node, shard, term) = (NodeId(1), ShardId(0), Term(1));
+        let body = Body::Query(QueryAnswer::Get(Some(found)));
+        let id = CallId { node, incarnation: 1, core: CoreId(0), number: 1 };
+        Reply { id, outcome: Ok(Answered { node, shard, term, revision: Revision(2), body }) }
+    }
+
+    #[test]
+    fn rejected_long_reply_fits_after_it_is_shortened() {
+        let mut outbox = Outbox::new(64 << 10);
+        assert_eq!(outbox.push(2, Parcel::Reply(reply(60 << 10))), Ok(()));
+        let Err(Parcel::Reply(mut reply)) = outbox.push(2, Parcel::Reply(reply(60 << 10))) else {
+            panic!("the second long reply was accepted");
+        };
+        reply.shorten();
+        assert_eq!(reply.outcome, Err(Failure::of(FailureKind::Overloaded)));
+        assert_eq!(outbox.push(2, Parcel::Reply(reply)), Ok(()));
+        assert_eq!(outbox.take(2).len(), 2);
+        assert!(outbox.is_empty());
+    }
+}

@@ -1,0 +1,167 @@
+//! The placement of shards: their lane, their core, and their preferred leader.
+//!
+//! A cluster has its hashed shards and two *additional groups*, whose ids follow theirs: the ordered keyspace
+//! and the system group. They own no slots. Below the edge they are shards like any other.
+//!
+//! Invariants:
+//! - The lane of a shard is fixed when the data directory is created, and stored in its identity. Shards
+//!   never move to another lane.
+//! - The core of a lane depends on the current number of cores, which may change with every start.
+//! - The shards that prefer the same leader are spread over all of its lanes: `shard % nodes` selects the
+//!   node, and `shard / nodes` the lane.
+
+use distribkv_base::ids::{CoreId, LaneId, NodeId, ShardId};
+
+/// A core of a node: the source or destination of parcels.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Place {
+    /// The node.
+    pub node: NodeId,
+    /// The core of that node.
+    pub core: CoreId,
+}
+
+/// The Raft group of the ordered keyspace in a cluster with this number of hashed shards.
+#[must_use]
+pub fn ordered_group(shards: u32) -> ShardId {
+    ShardId(shards)
+}
+
+/// The Raft group of users and roles in a cluster with this number of hashed shards.
+#[must_use]
+pub fn system_group(shards: u32) -> ShardId {
+    ShardId(shards + 1)
+}
+
+/// The names of the [`additional_groups`], for operators.
+pub const GROUP_NAMES: [&str; 2] = ["etcd", "system"];
+
+/// The groups that follow this number of hashed shards, in order.
+#[must_use]
+pub fn additional_groups(shards: u32) -> [ShardId; 2] {
+    [ordered_group(shards), system_group(shards)]
+}
+
+/// The placement of a node's shards on its lanes and cores.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Layout {
+    /// The number of nodes when the cluster was created.
+    pub nodes: u32,
+    /// The number of hashed shards in the cluster.
+    pub shards: u32,
+    /// The number of lanes on this node: `min(cores at creation, shards)`.
+    pub lanes: u32,
+    /// The number of cores in use since this start.
+    pub cores: u32,
+}
+
+impl Layout {
+    /// Creates a layout. Panics if a number is 0, or if there are more lanes than shards.
+    #[must_use]
+    pub fn new(nodes: u32, shards: u32, lanes: u32, cores: u32) -> Self {
+        assert!(
+            nodes > 0 && shards > 0 && cores > 0,
+            "invalid layout: {nodes} nodes, {shards} shards, {cores} cores"
+        );
+        assert!(lanes > 0 && lanes <= shards, "invalid layout: {lanes} lanes for {shards} shards");
+        Self { nodes, shards, lanes, cores }
+    }
+
+    /// The number of Raft groups: the hashed shards and the additional groups.
+    #[must_use]
+    pub fn groups(&self) -> u32 {
+        system_group(self.shards).0 + 1
+    }
+
+    /// The groups whose log is in a lane, in order.
+    pub fn groups_in(&self, lane: LaneId) -> impl Iterator<Item = ShardId> + use<> {
+        let layout = *self;
+        (0..self.groups()).map(ShardId).filter(move |shard| layout.lane_of(*shard) == lane)
+    }
+
+    /// The lane whose log contains a shard.
+    #[must_use]
+    pub fn lane_of(&self, shard: ShardId) -> LaneId {
+        assert!(shard.0 < self.groups(), "group {shard} does not exist, there are {}", self.groups());
+        LaneId((shard.0 / self.nodes) % self.lanes)
+    }
+
+    /// The number of cores that own a lane. Additional cores own none.
+    #[must_use]
+    pub fn cores_with_lanes(&self) -> u32 {
+        self.lanes.min(self.cores)
+    }
+
+    /// The core that owns a lane.
+    #[must_use]
+    pub fn core_of_lane(&self, lane: LaneId) -> CoreId {
+        assert!(lane.0 < self.lanes, "lane {lane} does not exist, there are {}", self.lanes);
+        CoreId(lane.0 % self.cores)
+    }
+
+    /// The core that owns a shard's replica.
+    #[must_use]
+    pub fn core_of(&self, shard: ShardId) -> CoreId {
+        self.core_of_lane(self.lane_of(shard))
+    }
+
+    /// The lanes that a core owns, in order.
+    pub fn lanes_of(&self, core: CoreId) -> impl Iterator<Item = LaneId> + use<> {
+        (core.0..self.lanes).step_by(self.cores as usize).map(LaneId)
+    }
+
+    /// The groups whose replica is owned by a core, in order.
+    pub fn shards_of(&self, core: CoreId) -> impl Iterator<Item = ShardId> + use<> {
+        let layout = *self;
+        (0..self.groups()).map(ShardId).filter(move |shard| layout.core_of(*shard) == core)
+    }
+
+    /// The preferred leader of a shard. It spreads leaders evenly over the nodes.
+    #[must_use]
+    pub fn preferred(&self, shard: ShardId) -> NodeId {
+        NodeId(shard.0 % self.nodes + 1)
+    }
+
+    /// The voters of every shard: all nodes of the cluster.
+    #[must_use]
+    pub fn voters(&self) -> Vec<NodeId> {
+        (1..=self.nodes).map(NodeId).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_shard_has_exactly_one_core() {
+        for (nodes, shards, lanes, cores) in [(3, 8, 2, 2), (1, 1, 1, 4), (5, 64, 8, 3), (3, 8, 2, 1)] {
+            let layout = Layout::new(nodes, shards, lanes, cores);
+            let mut seen = Vec::new();
+            for core in 0..cores {
+                let lanes: Vec<LaneId> = layout.lanes_of(CoreId(core)).collect();
+                for shard in layout.shards_of(CoreId(core)) {
+                    assert!(lanes.contains(&layout.lane_of(shard)), "{shard} on core {core}");
+                    seen.push(shard);
+                }
+            }
+            let with_lanes = (0..cores).filter(|core| layout.lanes_of(CoreId(*core)).next().is_some());
+            assert_eq!(with_lanes.count(), layout.cores_with_lanes() as usize);
+            seen.sort();
+            assert_eq!(seen, (0..shards + 2).map(ShardId).collect::<Vec<_>>());
+        }
+    }
+
+    #[test]
+    fn preferred_leaders_are_spread_over_all_lanes() {
+        let layout = Layout::new(3, 12, 4, 4);
+        for node in layout.voters() {
+            let lanes: std::collections::BTreeSet<LaneId> = (0..12)
+                .map(ShardId)
+                .filter(|shard| layout.preferred(*shard) == node)
+                .map(|shard| layout.lane_of(shard))
+                .collect();
+            assert_eq!(lanes.len(), 4, "node {node}: {lanes:?}");
+        }
+    }
+}

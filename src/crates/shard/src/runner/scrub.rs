@@ -1,0 +1,238 @@
+//! Background verification of a core's files: the blocks of its tables, the manifests, and the log
+//! segments that are no longer written to.
+//!
+//! ```text
+//!   round: each shard's table (header, footer, sections, blocks) ─► each lane's old segments ─► log line
+//!            └─ after every piece: pause for bytes / rate             next round when it is due
+//! ```
+//!
+//! A disk does not report a flipped bit. Without a scrub, damage to a rarely read block would be found only
+//! when another replica is lost, and this one is needed to replace it.
+//!
+//! Invariants:
+//! - At most `bytes_per_s` are read. The reads bypass all caches, so that they verify the disk and evict no
+//!   blocks that requests use.
+//! - Damage in a table that was replaced meanwhile is ignored.
+//! - A failed read is retried once, as the failure may be transient. A second failure counts as damage,
+//!   like a wrong checksum.
+//!
+//! The scrub repairs nothing itself. It reports damage to the runner, on whose core it runs.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use distribkv_base::ids::{LaneId, ShardId};
+use distribkv_env::{Env, Instant};
+use distribkv_log::{ScrubStep, SegmentScrub};
+use distribkv_state::engine::table::TableIndex;
+
+use super::Runner;
+use crate::runner_config::Scrub;
+use crate::tables::file::{RETRY_AFTER, check_frame, read_twice};
+use crate::tables::{SharedTable, TableFile, TableReadError};
+
+const LOG_TARGET: &str = "distribkv::shard::runner::scrub";
+
+/// The longest sleep, and so the longest delay until a scrub ends after its runner.
+const SLEEP_MAX: Duration = Duration::from_secs(1);
+
+/// The first round begins after this fraction of the interval.
+const FIRST_ROUND: u32 = 60;
+
+/// The results of the current round.
+#[derive(Debug, Default)]
+struct Round {
+    tables: usize,
+    segments: usize,
+    bytes: u64,
+    /// Failed reads that were retried.
+    read_again: usize,
+    damaged: usize,
+}
+
+/// The scrub of one core.
+struct Scrubber<E: Env> {
+    env: E,
+    runner: Runner<E>,
+    settings: Scrub,
+    round: Round,
+}
+
+/// The runner has stopped.
+struct Stopped;
+
+/// Why the verification of a table ended early.
+enum Left {
+    Stopped,
+    Unreadable(TableReadError),
+}
+
+impl From<Stopped> for Left {
+    fn from(_: Stopped) -> Self {
+        Self::Stopped
+    }
+}
+
+impl From<TableReadError> for Left {
+    fn from(error: TableReadError) -> Self {
+        Self::Unreadable(error)
+    }
+}
+
+impl<E: Env> Runner<E> {
+    /// Verifies the files of this core, in rounds, until the runner stops.
+    pub(super) async fn scrub(self) {
+        let (core, settings) = (self.config().core(), self.config().scrub);
+        if settings.bytes_per_s == 0 {
+            return;
+        }
+        let mut due = self.env.now() + settings.round_min / FIRST_ROUND;
+        let mut scrubber =
+            Scrubber { env: self.env.clone(), runner: self, settings, round: Round::default() };
+        while let Ok(began) = scrubber.sleep_until(due).await {
+            due = began + settings.round_min;
+            scrubber.round = Round::default();
+            if scrubber.go_round().await.is_err() {
+                return;
+            }
+            let Round { tables, segments, bytes, read_again, damaged } = scrubber.round;
+            if bytes > 0 {
+                let took = scrubber.env.now().since(began);
+                tracing::info!(
+                    target: LOG_TARGET, %core, tables, segments, bytes, read_again, damaged, ?took, "scrubbed"
+                );
+            }
+        }
+    }
+}
+
+impl<E: Env> Scrubber<E> {
+    /// Verifies all files once.
+    async fn go_round(&mut self) -> Result<(), Stopped> {
+        let shards = self.runner.with_tables(|tables| tables.shard_ids());
+        for shard in shards {
+            self.tables(shard).await?;
+        }
+        let segments = self.runner.begin_log_scrub();
+        for (lane, scrubs) in segments {
+            for scrub in scrubs {
+                self.segment(lane, scrub).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Verifies the tables of a shard, and reports their damage.
+    async fn tables(&mut self, shard: ShardId) -> Result<(), Stopped> {
+        for SharedTable { file, index } in self.runner.with_tables(|tables| tables.current(shard)) {
+            self.round.tables += 1;
+            let error = match self.table(&file, &index).await {
+                Ok(()) => continue,
+                Err(Left::Stopped) => return Err(Stopped),
+                Err(Left::Unreadable(error)) => error,
+            };
+            if self.runner.with_tables(|tables| tables.is_current(shard, file.salt())) {
+                self.round.damaged += 1;
+                self.runner.table_damaged(shard, error);
+            }
+        }
+        Ok(())
+    }
+
+    /// Verifies a table.
+    async fn table(&mut self, file: &TableFile<E>, index: &TableIndex) -> Result<(), Left> {
+        check_frame(file, index, async |offset, len| self.part(file, offset, len).await).await?;
+        for at in 0..index.blocks() {
+            let handle = index.handle(at);
+            self.read(async || file.block(handle).await.map(drop)).await?;
+            self.pace(u64::from(handle.length)).await?;
+        }
+        Ok(())
+    }
+
+    /// Reads a part of a table unverified.
+    async fn part(&mut self, file: &TableFile<E>, offset: u64, len: usize) -> Result<Bytes, Left> {
+        let bytes = self.read(async || file.part(offset, len).await).await?;
+        self.pace(len as u64).await?;
+        Ok(bytes)
+    }
+
+    /// Reads, with one retry if the disk fails.
+    async fn read<T>(
+        &mut self,
+        read: impl AsyncFn() -> Result<T, TableReadError>,
+    ) -> Result<T, TableReadError> {
+        let (read, was_again) = read_twice(&self.env, read).await;
+        self.round.read_again += usize::from(was_again);
+        read
+    }
+
+    /// Verifies a segment of a lane.
+    async fn segment(&mut self, lane: LaneId, mut scrub: SegmentScrub<E>) -> Result<(), Stopped> {
+        let mut has_failed = false;
+        loop {
+            match scrub.step().await {
+                ScrubStep::Bytes(bytes) => {
+                    has_failed = false;
+                    self.pace(bytes).await?;
+                }
+                ScrubStep::Whole(bytes) => {
+                    self.round.segments += 1;
+                    return self.pace(bytes).await;
+                }
+                ScrubStep::Released => return Ok(()),
+                ScrubStep::Unread(damage) if !has_failed => {
+                    tracing::warn!(
+                        target: LOG_TARGET, %lane, %damage, "scrub failed to read the log, retrying"
+                    );
+                    self.round.read_again += 1;
+                    has_failed = true;
+                    self.env.sleep(RETRY_AFTER).await;
+                }
+                ScrubStep::Damaged(damage) | ScrubStep::Unread(damage) => {
+                    self.round.damaged += 1;
+                    self.runner.log_damaged(lane, damage);
+                    return Ok(());
+                }
+                ScrubStep::Failed(failure) if has_failed => {
+                    // The entries may never be needed. If they are, their reader or the next start handles
+                    // the failure.
+                    tracing::error!(
+                        target: LOG_TARGET, %lane, %failure, "scrub cannot read the log, skipping the segment"
+                    );
+                    return Ok(());
+                }
+                ScrubStep::Failed(failure) => {
+                    tracing::warn!(
+                        target: LOG_TARGET, %lane, %failure, "scrub failed to read the log, retrying"
+                    );
+                    self.round.read_again += 1;
+                    has_failed = true;
+                    self.env.sleep(RETRY_AFTER).await;
+                }
+            }
+        }
+    }
+
+    /// Pauses after a read, to keep the rate.
+    async fn pace(&mut self, bytes: u64) -> Result<(), Stopped> {
+        self.round.bytes += bytes;
+        let us = bytes.saturating_mul(1_000_000) / self.settings.bytes_per_s;
+        let until = self.env.now() + Duration::from_micros(us);
+        self.sleep_until(until).await.map(drop)
+    }
+
+    /// Sleeps until this time, and returns the current time. Fails if the runner has stopped.
+    async fn sleep_until(&self, until: Instant) -> Result<Instant, Stopped> {
+        loop {
+            let now = self.env.now();
+            if self.runner.has_stopped() {
+                return Err(Stopped);
+            }
+            if now >= until {
+                return Ok(now);
+            }
+            self.env.sleep(until.since(now).min(SLEEP_MAX)).await;
+        }
+    }
+}

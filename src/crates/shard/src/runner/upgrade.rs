@@ -1,0 +1,86 @@
+//! The runner's view of a rolling upgrade: the versions of the other nodes.
+
+use distribkv_base::ids::{NodeId, ShardId};
+use distribkv_env::Env;
+
+use super::Runner;
+use crate::route::parcel::Parcel;
+
+impl<E: Env> Runner<E> {
+    /// Records whether an admitted peer has the additional groups. Returns whether this changes anything.
+    pub fn note_peer_version(&self, node: NodeId, is_upgraded: bool) -> bool {
+        let mut inner = self.inner.borrow_mut();
+        let directory = inner.routes.directory_mut();
+        let has_changed = directory.peers_mut().note_version(node, is_upgraded);
+        if has_changed {
+            directory.touch();
+        }
+        has_changed
+    }
+
+    /// Records that an admitted peer knows minor version 3. Returns whether this changes anything.
+    pub fn note_minor_3(&self, node: NodeId) -> bool {
+        let mut inner = self.inner.borrow_mut();
+        let directory = inner.routes.directory_mut();
+        let has_changed = directory.peers_mut().note_minor_3(node);
+        if has_changed {
+            directory.touch();
+        }
+        has_changed
+    }
+
+    /// Whether a node, which may be this one, knows minor version 3 of the link protocol. Once true, it stays
+    /// true, also after a restart.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn knows_minor_3(&self, node: NodeId) -> bool {
+        let inner = self.inner.borrow();
+        node == inner.config.place.node || inner.routes.directory().peers().knows_minor_3(node)
+    }
+
+    /// Whether every member knows minor version 3, so that its commands may enter a log. Once true, it stays
+    /// true, also after a restart.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn all_know_minor_3(&self) -> bool {
+        let inner = self.inner.borrow();
+        inner.routes.directory().peers().all_know_minor_3(inner.config.layout.nodes)
+    }
+
+    /// Records whether the link to a peer is open.
+    pub fn note_link(&self, node: NodeId, is_up: bool) {
+        self.inner.borrow_mut().routes.directory_mut().peers_mut().note_link(node, is_up);
+    }
+
+    /// The groups that need a leader for this node to be ready and healthy. The additional groups do not
+    /// count during a rolling upgrade, which would otherwise stop at its first node.
+    pub fn required_groups(&self) -> impl Iterator<Item = ShardId> + use<E> {
+        let inner = self.inner.borrow();
+        let (layout, is_upgrading) = (inner.config.layout, inner.routes.directory().peers().is_upgrading());
+        (0..if is_upgrading { layout.shards } else { layout.groups() }).map(ShardId)
+    }
+
+    /// Whether an additional group is certainly empty, because too few nodes are upgraded for a quorum.
+    pub async fn awaits_upgrade(&self, group: ShardId) -> bool {
+        let mut replicas = self.status().await.into_iter().flat_map(|core| core.replicas);
+        let is_unused_here = replicas.any(|own| own.shard == group && own.is_whole && own.last_index.0 == 0);
+        let inner = self.inner.borrow();
+        inner.routes.directory().peers().rules_out_quorum(inner.config.layout.nodes, is_unused_here)
+    }
+
+    /// Whether a parcel is for an additional group. A node without these groups may not be able to decode it.
+    #[must_use]
+    pub fn is_for_additional_group(&self, parcel: &Parcel) -> bool {
+        let shard = match parcel {
+            Parcel::Raft { shard, .. } => *shard,
+            Parcel::Call(call) => call.shard,
+            Parcel::TableAsk(ask) => ask.shard,
+            Parcel::TablePart(part) => part.shard,
+            Parcel::Digests(report) => report.shard,
+            Parcel::Rebuild(request) => request.shard,
+            Parcel::LeaseTimes(times) => times.shard,
+            Parcel::Reply(_) | Parcel::Report(_) => return false,
+        };
+        shard.0 >= self.inner.borrow().config.layout.shards
+    }
+}

@@ -1,0 +1,137 @@
+//! When the disk counts as full, and which requests are refused then.
+
+use bytes::Bytes;
+use distribkv_base::ids::{Index, SessionId};
+use distribkv_state::kv::{Previous, Txn};
+
+use super::*;
+
+const MIB: u64 = 1 << 20;
+
+fn check(free: u64, lanes: Level) -> DiskCheck {
+    DiskCheck { free: Some(free * MIB), watermark: 80 * MIB, lanes }
+}
+
+/// The level after each of these checks, which are 200 ms apart.
+fn levels(checks: &[DiskCheck]) -> Vec<Level> {
+    let mut gauge = Gauge::new();
+    let times = (0u64..).map(|at| Instant(at * 200_000));
+    let judge = |(now, check): (Instant, &DiskCheck)| {
+        assert!(gauge.begin_check(now), "a check is due at {now:?}");
+        let before = gauge.room().level;
+        let changed = gauge.note(*check, now);
+        assert_eq!(changed.is_some(), before != gauge.room().level, "changes are returned");
+        gauge.room().level
+    };
+    times.zip(checks).map(judge).collect()
+}
+
+#[test]
+fn the_level_is_reserved_below_the_watermark_and_until_a_second_above_it() {
+    use Level::{Enough, Reserved};
+    let mut checks = vec![check(80, Enough), check(79, Enough), check(85, Enough), check(89, Enough)];
+    assert_eq!(levels(&checks), [Enough, Reserved, Reserved, Reserved], "85 is below 9/8 of 80");
+    checks.extend([check(90, Enough); 6]);
+    let found = levels(&checks);
+    assert_eq!(found[4..9], [Reserved; 5], "{found:?}");
+    assert_eq!(found[9], Enough, "a second after 90 MiB were free");
+    // A check that finds less free space restarts the second.
+    checks.truncate(8);
+    checks.push(check(89, Enough));
+    checks.extend([check(90, Enough); 5]);
+    assert_eq!(levels(&checks)[9..], [Reserved; 5]);
+}
+
+#[test]
+fn the_level_of_the_lanes_takes_effect_at_once() {
+    use Level::{Enough, Exhausted, Reserved};
+    let checks = [check(900, Enough), check(900, Reserved), check(900, Exhausted), check(900, Reserved)];
+    assert_eq!(levels(&checks), [Enough, Reserved, Exhausted, Reserved]);
+}
+
+#[test]
+fn the_level_stays_if_the_free_space_is_unknown() {
+    let silent = |lanes| DiskCheck { free: None, watermark: 80 * MIB, lanes };
+    assert_eq!(levels(&[silent(Level::Enough)]), [Level::Enough]);
+    let checks = [check(10, Level::Enough), silent(Level::Enough), silent(Level::Enough)];
+    assert_eq!(levels(&checks), [Level::Reserved; 3], "the last known value counts");
+}
+
+#[test]
+fn only_one_check_runs_at_a_time() {
+    let mut gauge = Gauge::new();
+    assert!(gauge.begin_check(Instant(0)));
+    assert!(!gauge.begin_check(Instant(900_000)), "the first has not ended");
+    gauge.note(check(900, Level::Enough), Instant(900_000));
+    assert!(gauge.begin_check(Instant(900_000)));
+}
+
+#[test]
+fn the_watermark_counts_every_core() {
+    let reserve = Reserve { table: 5 * MIB, changes: 7 * MIB, segments: 20 * MIB, lanes: 2 };
+    assert_eq!(reserve.bytes(), (5 + 7 + 40 + 2) * MIB);
+    let mut gauge = Gauge::new();
+    assert!(gauge.set_own(10) && !gauge.set_own(10), "changes are returned");
+    assert_eq!(gauge.watermark(1, 3), 13);
+    assert_eq!(gauge.watermark(3, 3), 33, "cores that have not reported count as this one");
+    gauge.set_other(CoreId(2), 4);
+    gauge.set_other(CoreId(2), 5);
+    assert_eq!(gauge.watermark(3, 3), 28);
+    assert_eq!(gauge.watermark(3, u64::MAX), u64::MAX);
+}
+
+#[test]
+fn only_puts_and_appends_grow_the_data() {
+    let key = || Bytes::from_static(b"k");
+    let (value, return_previous) = (key(), Previous::Omit);
+    let put = Operation::Put { key: key(), value: value.clone(), return_previous };
+    let append = Operation::Append { key: key(), value: value.clone() };
+    let delete = Operation::Delete { key: key(), return_previous };
+    let get = Operation::Get { key: key() };
+    let txn = |then: &[Operation], otherwise: &[Operation]| {
+        Write::Txn(Txn { then: then.to_vec(), otherwise: otherwise.to_vec(), ..Txn::default() })
+    };
+    let writes = [
+        (Write::Put { key: key(), value: value.clone(), if_mod_revision: None, return_previous }, true),
+        (Write::Append { key: key(), value, if_mod_revision: None }, true),
+        (Write::Delete { key: key(), if_mod_revision: None, return_previous }, false),
+        (txn(&[get.clone(), put], &[]), true),
+        (txn(std::slice::from_ref(&delete), &[append]), true),
+        (txn(&[delete.clone(), get], &[delete]), false),
+    ];
+    for (write, is_growth) in writes {
+        assert_eq!(grows(&Command::Write { id: None, write: write.clone() }), is_growth, "{write:?}");
+    }
+    let session = SessionId(1);
+    for command in [
+        Command::OpenSession { ttl_ms: 0 },
+        Command::CloseSession { session },
+        Command::Expire { session, last_active_index: Index(1) },
+    ] {
+        assert!(!grows(&command), "{command:?}");
+    }
+}
+
+#[test]
+fn a_refusal_names_the_free_space_that_ends_it() {
+    let mut disk = DiskSpace::default();
+    disk.note(Room { level: Level::Reserved, free: 85, watermark: 80 }, &[], 1);
+    let (key, value, if_mod_revision) = (Bytes::from_static(b"k"), Bytes::new(), None);
+    let growing = Command::Write { id: None, write: Write::Append { key, value, if_mod_revision } };
+    let other = Command::OpenSession { ttl_ms: 0 };
+    let refusal = |command, is_log_full, memtable_bytes| {
+        let pressure = Pressure {
+            is_log_full,
+            segment_bytes: 86,
+            table_bytes: 87,
+            found_disk_full: false,
+            memtable_bytes,
+        };
+        disk.refusal(grows(command), &pressure, &Snapshots::default())
+    };
+    let needs = |needed| Some(FailureKind::DiskFull { free: 85, needed });
+    assert_eq!(refusal(&growing, false, 0), needs(90), "9/8 of the watermark");
+    assert_eq!(refusal(&other, false, 0), None);
+    assert_eq!(refusal(&other, true, 0), needs(86), "the next segment");
+    assert_eq!(refusal(&other, false, usize::MAX), needs(87), "the next table");
+}

@@ -1,0 +1,349 @@
+//! The file of a shard's table: opened once, checked, and read block by block.
+//!
+//! ```text
+//!   manifest: generation, length, footer checksum ─► footer ─► index, filter (mapped) ─► sessions (once)
+//!                                                                  │
+//!                                      a key ─► block ─► checked ──┘─► cache
+//! ```
+//!
+//! # What is mapped, and what is read
+//!
+//! Index and filter (2 bytes a key, beside 256 of its value) are mapped: a start maps them instead of
+//! reading them into the heap. Another thread populates the mapping, locks it in memory and verifies the
+//! checksums before the table is used, so that requests never wait for a page fault. Sections beyond the
+//! limit on locked memory are copied into the heap.
+//!
+//! Blocks are read through io_uring when they are needed, into the cache of checked blocks; those of a table
+//! that is being made are put there before it is installed. Values exceed memory just when there is least
+//! time to fetch pages, and a page fault stops the core with all its Raft timers. `benches/page_faults.rs`
+//! measures it: a timer every 100 µs beside a reader of random blocks of 16 KiB of a file of 1 GiB, on one
+//! executor (2 cores of an AMD EPYC class machine, virtio disk, ext4, Linux 6.18; medians of three runs under
+//! `chrt -f 10`, one of them with a thread that writes and syncs meanwhile):
+//!
+//! | blocks | timer late: p99 | p99.9 | max |
+//! |---|---|---|---|
+//! | not read | 0.04 ms | 0.07 ms | 0.9 ms |
+//! | mapped, evicted | 1.1 ms | 1.2 ms | 44 ms |
+//! | read through io_uring | 0.04 ms | 0.06 ms | 0.3 ms |
+//! | mapped, in memory | 0.04 ms | 0.06 ms | 0.3 ms |
+//!
+//! A locked page can still be lost, if the file is cut short or its memory fails. That is damage of the table
+//! like any other: see [`TableIndex::is_lost`].
+//!
+//! Invariants:
+//! - An open table is the one in the manifest: shard, length, index, term and the checksum of its footer
+//!   are equal, and the footer's checksums cover salt, index, filter and sessions.
+//! - The salt identifies the contents of a table on every node, the generation identifies the file on this
+//!   disk. They are equal for a table that was built here, and differ for a fetched one: the replacement of a
+//!   damaged table may have the same contents, but never the same name.
+//! - Every block is verified after it is read, before it is used.
+//! - The file is never written to. Readers hold it open, so that it may be removed at any time.
+//!
+//! It lives on the core of its lane, and is owned by the shard's replica and the tasks that read it.
+
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
+use std::{fmt, io};
+
+use bytes::Bytes;
+use distribkv_base::ids::ShardId;
+use distribkv_env::{Env, File, MapOptions, OpenMode};
+use distribkv_log::{TableRef, table_name};
+use distribkv_state::engine::table::{
+    Block, BlockHandle, Footer, Header, LOST_FILTER_BYTE, PAGE_BYTES, Section, SectionCheck, TableError,
+    TableIndex,
+};
+
+const LOG_TARGET: &str = "distribkv::tables::file";
+
+/// The pause before a failed read is retried.
+pub(crate) const RETRY_AFTER: Duration = Duration::from_secs(1);
+
+/// The bytes of a section that are verified at a time.
+const PIECE_BYTES: usize = 256 << 10;
+
+/// The file of a table, open for reading.
+pub struct TableFile<E: Env> {
+    file: E::File,
+    path: PathBuf,
+    named: TableRef,
+    salt: u64,
+}
+
+/// An open table, verified except for its blocks.
+pub struct OpenTable<E: Env> {
+    /// The file.
+    pub file: TableFile<E>,
+    /// The index and the filter.
+    pub index: TableIndex,
+    /// The pages of the sessions.
+    pub sessions: Bytes,
+}
+
+/// A table that a replica shares with the tasks that read it.
+pub struct SharedTable<E: Env> {
+    pub(crate) file: Rc<TableFile<E>>,
+    pub(crate) index: Rc<TableIndex>,
+}
+
+/// Why a table could not be read.
+#[derive(Clone, Debug)]
+pub enum TableReadError {
+    /// The file could not be opened or read.
+    Io {
+        /// The file.
+        path: PathBuf,
+        /// The error, shared with readers on other cores.
+        source: Arc<io::Error>,
+    },
+    /// The contents are corrupt.
+    Damaged {
+        /// The file.
+        path: PathBuf,
+        /// The corruption and its place.
+        source: TableError,
+    },
+    /// An intact table, but not the one in the manifest.
+    Another {
+        /// The file.
+        path: PathBuf,
+        /// The manifest's entry.
+        named: TableRef,
+    },
+    /// An intact table whose state differs from that of the majority.
+    Doubted {
+        /// The file.
+        path: PathBuf,
+    },
+}
+
+impl fmt::Display for TableReadError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Io { path, source } => write!(f, "{}: {source}", path.display()),
+            Self::Damaged { path, source } => write!(f, "{}: {source}", path.display()),
+            Self::Another { path, named } => {
+                write!(f, "{}: not the table that the manifest names, {named:?}", path.display())
+            }
+            Self::Doubted { path } => {
+                write!(f, "{}: a majority had another state than the one of this table", path.display())
+            }
+        }
+    }
+}
+
+impl TableReadError {
+    fn failed(path: &Path, source: io::Error) -> Self {
+        Self::Io { path: path.to_path_buf(), source: Arc::new(source) }
+    }
+
+    /// The file that could not be read.
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        match self {
+            Self::Io { path, .. }
+            | Self::Damaged { path, .. }
+            | Self::Another { path, .. }
+            | Self::Doubted { path } => path,
+        }
+    }
+}
+
+impl std::error::Error for TableReadError {}
+
+/// Whether a write failed for lack of space: on the disk, in a quota, or within the process' file size
+/// limit. A short write has the same cause.
+pub fn is_disk_full(error: &io::Error) -> bool {
+    use io::ErrorKind::{FileTooLarge, QuotaExceeded, StorageFull, WriteZero};
+    matches!(error.kind(), StorageFull | QuotaExceeded | FileTooLarge | WriteZero)
+}
+
+/// The checksum of a footer's page, which covers all of it.
+#[must_use]
+pub fn footer_checksum(page: &[u8]) -> u64 {
+    let first = page.first_chunk().expect("a footer is a page");
+    u64::from_le_bytes(*first)
+}
+
+/// Reads, and retries once if the disk fails, which may be transient. Returns whether there was a retry.
+pub(crate) async fn read_twice<E: Env, T>(
+    env: &E,
+    read: impl AsyncFn() -> Result<T, TableReadError>,
+) -> (Result<T, TableReadError>, bool) {
+    match read().await {
+        Err(TableReadError::Io { path, source }) => {
+            tracing::warn!(target: LOG_TARGET, path = %path.display(), %source, "a table is read once more");
+            env.sleep(RETRY_AFTER).await;
+            (read().await, true)
+        }
+        read @ (Ok(_)
+        | Err(
+            TableReadError::Damaged { .. } | TableReadError::Another { .. } | TableReadError::Doubted { .. },
+        )) => (read, false),
+    }
+}
+
+/// Verifies an open table except for its blocks, piece by piece; `read` returns bytes of the file.
+///
+/// # Errors
+/// The file has changed since it was opened, or `read` fails.
+pub(crate) async fn check_frame<E: Env, F: From<TableReadError>>(
+    file: &TableFile<E>,
+    index: &TableIndex,
+    mut read: impl AsyncFnMut(u64, usize) -> Result<Bytes, F>,
+) -> Result<(), F> {
+    let bytes = index.footer().file_length;
+    file.check_header(index, &read(0, PAGE_BYTES).await?)?;
+    let page = read(Footer::offset(bytes), PAGE_BYTES).await?;
+    let footer = Footer::decode(&page, bytes).map_err(|source| file.damaged(source))?;
+    if footer != *index.footer() {
+        return Err(file.another().into());
+    }
+    for mut check in SectionCheck::all_of(&footer) {
+        while let Some((offset, wanted)) = check.next_piece(PIECE_BYTES) {
+            let piece = read(offset, wanted).await?;
+            check.take(wanted, &piece).map_err(|source| file.damaged(source))?;
+        }
+        check.finish().map_err(|source| file.damaged(source))?;
+    }
+    Ok(())
+}
+
+/// Opens the table in a lane's manifest.
+///
+/// # Errors
+/// It cannot be read, or differs from the manifest.
+pub async fn open_table<E: Env>(
+    env: &E,
+    dir: &Path,
+    shard: ShardId,
+    named: &TableRef,
+) -> Result<OpenTable<E>, TableReadError> {
+    open_table_at(env, dir.join(table_name(shard, named.generation)), shard, named).await
+}
+
+/// Opens a table under another name.
+pub(crate) async fn open_table_at<E: Env>(
+    env: &E,
+    path: PathBuf,
+    shard: ShardId,
+    named: &TableRef,
+) -> Result<OpenTable<E>, TableReadError> {
+    let opened = env.open(&path, OpenMode::Read).await;
+    let file = opened.map_err(|source| TableReadError::failed(&path, source))?;
+    let file = TableFile { file, path, named: *named, salt: 0 };
+    let page = file.read(Footer::offset(named.bytes), PAGE_BYTES as u64).await?;
+    let footer = Footer::decode(&page, named.bytes).map_err(|source| file.damaged(source))?;
+    let file = TableFile { salt: footer.header.salt, ..file };
+    let meta = &footer.meta;
+    let is_it = footer.header.shard == shard
+        && (meta.applied, meta.applied_term) == (named.index, named.term)
+        && footer_checksum(&page) == named.footer_checksum;
+    if !is_it {
+        return Err(TableReadError::Another { path: file.path, named: *named });
+    }
+    let sessions = file.section(&footer.sessions).await?;
+    let lost = Arc::new(AtomicBool::new(false));
+    let filter = file.map(&footer.filter, LOST_FILTER_BYTE, &lost).await?;
+    let index = file.map(&footer.index, 0, &lost).await?;
+    let checked = env.offload(move || TableIndex::open_mapped(footer, &index, &filter, lost)).await;
+    let index = checked.map_err(|source| file.damaged(source))?;
+    if index.is_lost() {
+        return Err(file.lost());
+    }
+    Ok(OpenTable { file, index, sessions })
+}
+
+impl<E: Env> TableFile<E> {
+    /// Identifies the contents of the table.
+    #[must_use]
+    pub fn salt(&self) -> u64 {
+        self.salt
+    }
+
+    /// The path of the file.
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// The manifest's entry.
+    #[must_use]
+    pub fn named(&self) -> TableRef {
+        self.named
+    }
+
+    /// Reads and checks a block.
+    ///
+    /// # Errors
+    /// It cannot be read, or is damaged.
+    pub async fn block(&self, handle: BlockHandle) -> Result<Block, TableReadError> {
+        assert_eq!(
+            handle.table,
+            self.salt(),
+            "a block of another table is read from {}",
+            self.path.display()
+        );
+        let bytes = self.read(handle.offset, u64::from(handle.length)).await?;
+        Block::decode(handle, bytes).map_err(|source| self.damaged(source))
+    }
+
+    /// Reads a part of the file unverified, for another node or a backup. A short read is an error.
+    pub(crate) async fn part(&self, offset: u64, len: usize) -> Result<Bytes, TableReadError> {
+        let part = self.read(offset, len as u64).await?;
+        if part.len() == len {
+            return Ok(part);
+        }
+        Err(TableReadError::failed(&self.path, io::ErrorKind::UnexpectedEof.into()))
+    }
+
+    /// The error for an index with a lost page.
+    pub fn lost(&self) -> TableReadError {
+        let text = "a mapped page of its index or filter cannot be read any more";
+        TableReadError::failed(&self.path, io::Error::other(text))
+    }
+
+    /// Maps a section. A lost page reads as `fill`.
+    async fn map(
+        &self,
+        section: &Section,
+        fill: u8,
+        lost: &Arc<AtomicBool>,
+    ) -> Result<Bytes, TableReadError> {
+        if section.length == 0 {
+            return Ok(Bytes::new());
+        }
+        let len = usize::try_from(section.padded_length()).expect("a footer was checked against its file");
+        let options = MapOptions { pos: section.offset, len, fill, lost: Arc::clone(lost) };
+        self.file.map(options).await.map_err(|source| TableReadError::failed(&self.path, source))
+    }
+
+    async fn section(&self, section: &Section) -> Result<Bytes, TableReadError> {
+        self.read(section.offset, section.padded_length()).await
+    }
+
+    async fn read(&self, offset: u64, len: u64) -> Result<Bytes, TableReadError> {
+        let len =
+            usize::try_from(len).expect("a part of a file that a footer or an index was checked to have");
+        let read = self.file.read_at(offset, len).await;
+        read.map(Bytes::from).map_err(|source| TableReadError::failed(&self.path, source))
+    }
+
+    /// Whether a page is the header of this table.
+    pub(crate) fn check_header(&self, index: &TableIndex, page: &Bytes) -> Result<(), TableReadError> {
+        let header = Header::decode(page).map_err(|source| self.damaged(source))?;
+        if header == index.footer().header { Ok(()) } else { Err(self.another()) }
+    }
+
+    /// The error for an intact table that is not the opened one.
+    pub(crate) fn another(&self) -> TableReadError {
+        TableReadError::Another { path: self.path.clone(), named: self.named }
+    }
+
+    pub fn damaged(&self, source: TableError) -> TableReadError {
+        TableReadError::Damaged { path: self.path.clone(), source }
+    }
+}

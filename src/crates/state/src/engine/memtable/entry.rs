@@ -1,0 +1,219 @@
+//! The in-memory entry of a key.
+//!
+//! A value is one contiguous shared buffer, so a Get only increments a reference count. An Append reuses the
+//! buffer if no answer shares it, and writes into its spare capacity: the amortized cost is that of the
+//! appended bytes. If an answer still shares the buffer (a Get being sent, or a stored answer of a session),
+//! the Append copies the value into a new buffer. A key that is read between any two Appends is therefore
+//! copied for each of them. After an Append, the buffer may be up to twice as large as its value, until the
+//! next Put of the key. A Put of the same length overwrites the buffer in place if it is not shared.
+//!
+//! Invariant: a key's version is 1 at creation and increases by one with each change. Its create revision
+//! never exceeds its mod revision.
+
+use std::num::NonZeroU64;
+
+use bytes::{Bytes, BytesMut};
+use distribkv_base::codec::Sink;
+use distribkv_base::ids::Revision;
+
+use crate::engine::digest::{self, Hasher, Kind};
+use crate::engine::table::EntryRef;
+
+/// An entry owned by a memtable.
+pub(crate) struct Entry {
+    value: Value,
+    create_revision: Revision,
+    mod_revision: Revision,
+    /// At least 1, so that a tombstone can use the niche and needs no extra space.
+    version: NonZeroU64,
+    /// This entry's part of the state's digest.
+    digest: u64,
+}
+
+enum Value {
+    /// Set by a Put, without spare capacity.
+    Put(Bytes),
+    /// Extended by at least one Append.
+    Grown(Box<Grown>),
+}
+
+struct Grown {
+    value: Bytes,
+    /// The capacity of the value's buffer.
+    capacity: usize,
+    /// The incremental hash of the value, so that an Append hashes only the appended bytes.
+    hasher: Hasher,
+}
+
+/// A view of an entry in a memtable or a table.
+#[derive(Clone, Copy)]
+pub(crate) struct EntryView<'a> {
+    /// `None` if only the length was resolved.
+    pub(crate) value: Option<&'a Bytes>,
+    pub(crate) value_bytes: usize,
+    pub(crate) create_revision: Revision,
+    pub(crate) mod_revision: Revision,
+    pub(crate) version: u64,
+    pub(crate) digest: u64,
+}
+
+impl Entry {
+    /// Creates an entry for a Put over the entry `before` of a lower layer.
+    pub(crate) fn put(key: &[u8], value: &[u8], before: Option<EntryView<'_>>, at: Revision) -> Self {
+        let value_hash = digest::of_value(value);
+        Self::new(key, Value::Put(Bytes::copy_from_slice(value)), value_hash, before, at)
+    }
+
+    /// Creates an entry for an Append to the entry `before` of a lower layer.
+    pub(crate) fn appended(key: &[u8], before: EntryView<'_>, piece: &[u8], at: Revision) -> Self {
+        let mut value = Value::Put(before.value().clone());
+        let value_hash = value.grow(piece);
+        Self::new(key, value, value_hash, Some(before), at)
+    }
+
+    /// Creates an entry with the numbers and the digest of `entry`. It shares `value` instead of copying it.
+    pub(crate) fn shared(entry: &EntryRef<'_>, value: Bytes) -> Self {
+        let EntryRef { create_revision, mod_revision, digest, .. } = *entry;
+        let version = NonZeroU64::new(entry.version).expect("versions start at 1");
+        Self { value: Value::Put(value), create_revision, mod_revision, version, digest }
+    }
+
+    fn new(key: &[u8], value: Value, value_hash: u64, before: Option<EntryView<'_>>, at: Revision) -> Self {
+        let (create_revision, version) =
+            before.map_or((at, 1), |before| (before.create_revision, before.version + 1));
+        assert!(create_revision <= at, "create revision {create_revision} is above mod revision {at}");
+        let digest = digest::of_entry(key, value_hash, create_revision, at, version);
+        let version = NonZeroU64::new(version).expect("versions start at 1");
+        Self { value, create_revision, mod_revision: at, version, digest }
+    }
+
+    /// Sets the value.
+    pub(crate) fn replace(&mut self, key: &[u8], value: &[u8], at: Revision) {
+        let value_hash = digest::of_value(value);
+        self.value.set(value);
+        self.changed(key, value_hash, at);
+    }
+
+    /// Appends to the value.
+    pub(crate) fn append(&mut self, key: &[u8], piece: &[u8], at: Revision) {
+        let value_hash = self.value.grow(piece);
+        self.changed(key, value_hash, at);
+    }
+
+    /// Flips a bit of the value without updating the digest.
+    #[cfg(debug_assertions)]
+    pub(crate) fn corrupt(&mut self) {
+        let mut value = self.value.bytes().to_vec();
+        value[0] ^= 1;
+        self.value.set(&value);
+    }
+
+    /// The heap memory of the value.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.value.memory_bytes()
+    }
+
+    /// What it is, whatever it lies in.
+    pub(crate) fn view(&self) -> EntryView<'_> {
+        let value = self.value.bytes();
+        EntryView {
+            value: Some(value),
+            value_bytes: value.len(),
+            create_revision: self.create_revision,
+            mod_revision: self.mod_revision,
+            version: self.version.get(),
+            digest: self.digest,
+        }
+    }
+
+    /// Updates revision, version and digest after the value has changed.
+    fn changed(&mut self, key: &[u8], value_hash: u64, at: Revision) {
+        assert!(at >= self.mod_revision, "changed at {at} after {}", self.mod_revision);
+        assert!(self.create_revision <= self.mod_revision, "created at {} later", self.create_revision);
+        self.mod_revision = at;
+        self.version = self.version.checked_add(1).expect("a key is changed fewer than 2^64 times");
+        self.digest = digest::of_entry(key, value_hash, self.create_revision, at, self.version.get());
+    }
+}
+
+impl Value {
+    fn bytes(&self) -> &Bytes {
+        match self {
+            Self::Put(value) => value,
+            Self::Grown(grown) => &grown.value,
+        }
+    }
+
+    fn memory_bytes(&self) -> usize {
+        match self {
+            Self::Put(value) => value.len(),
+            Self::Grown(grown) => size_of::<Grown>() + grown.capacity,
+        }
+    }
+
+    /// Replaces the value. Reuses the buffer if it has the same length and is not shared.
+    fn set(&mut self, value: &[u8]) {
+        let room = match std::mem::replace(self, Self::Put(Bytes::new())) {
+            Self::Put(room) if room.len() == value.len() => room.try_into_mut().ok(),
+            Self::Put(_) | Self::Grown(_) => None,
+        };
+        *self = Self::Put(match room {
+            Some(mut room) => {
+                room.copy_from_slice(value);
+                room.freeze()
+            }
+            None => Bytes::copy_from_slice(value),
+        });
+    }
+
+    /// Appends to the value and returns the hash of the whole value.
+    fn grow(&mut self, piece: &[u8]) -> u64 {
+        let mut grown = match std::mem::replace(self, Self::Put(Bytes::new())) {
+            Self::Grown(grown) => grown,
+            Self::Put(value) => {
+                let mut hasher = Hasher::new(Kind::Value);
+                hasher.put(&value);
+                Box::new(Grown { value, capacity: 0, hasher })
+            }
+        };
+        grown.hasher.put(piece);
+        let mut buffer = std::mem::take(&mut grown.value).try_into_mut().unwrap_or_else(|shared| {
+            let mut copy = BytesMut::with_capacity(2 * shared.len() + piece.len());
+            copy.extend_from_slice(&shared);
+            copy
+        });
+        buffer.extend_from_slice(piece);
+        grown.capacity = buffer.capacity();
+        grown.value = buffer.freeze();
+        let hash = grown.hasher.digest();
+        *self = Self::Grown(grown);
+        hash
+    }
+}
+
+const _: () = assert!(size_of::<Entry>() == 64);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A buffer that an answer shares is never overwritten.
+    #[test]
+    fn a_put_reuses_only_an_unshared_buffer() {
+        let mut value = Value::Put(Bytes::copy_from_slice(b"first"));
+        for (put, is_held) in [(&b"other"[..], false), (b"third", true), (b"again", false), (b"longer", true)]
+        {
+            let held = is_held.then(|| value.bytes().clone());
+            let held_before = held.as_ref().map(|held| held.to_vec());
+            value.set(put);
+            assert_eq!(value.bytes(), put);
+            assert!(held.as_ref().is_none_or(|held| held.as_ptr() != value.bytes().as_ptr()), "{put:?}");
+            assert_eq!(held.map(|held| held.to_vec()), held_before, "{put:?}");
+        }
+        value.set(b"");
+        assert!(value.bytes().is_empty());
+        value.grow(b"grown");
+        value.set(b"grown");
+        assert_eq!((value.bytes(), value.memory_bytes()), (&Bytes::from_static(b"grown"), 5));
+    }
+}

@@ -1,0 +1,179 @@
+//! The table entries that one command or query needs, copied from their blocks.
+//!
+//! # Why a base is never stale
+//!
+//! A [`Base`] contains entries of the immutable table. But every applied entry may hide more of the table's
+//! keys, and installing a new table changes the entries. A base therefore records the table and the applied
+//! index that it was made for, and [`State::apply`](super::State::apply) and
+//! [`State::query`](super::State::query) assert that both still match. The driver resolves when all blocks
+//! are cached and uses the base before anything else changes the state. Blocks that were loaded for an older
+//! state stay in the driver's cache. If their table was replaced, their
+//! [`BlockHandle`](crate::engine::table::BlockHandle) does not match the new one.
+//!
+//! Invariant: a base pins at most about twice the bytes that it uses, because its values become part of
+//! answers that may wait for slow clients.
+//!
+//! [`resolve`](super::resolve) makes bases, [`store`](super::store) reads them.
+
+use std::ops::Bound;
+
+use bytes::Bytes;
+use distribkv_base::ids::{Index, Revision};
+
+use super::layers::LayerItem;
+use crate::engine::memtable::EntryView;
+use crate::engine::table::{Block, EntryRef, TableIndex};
+
+/// The table entries that a command or a query needs.
+#[derive(Clone, Debug, Default)]
+pub struct Base {
+    /// The table's salt and the applied index that it is valid for; `None` for a state without a table.
+    made_for: Option<(u64, Index)>,
+    /// The resolved keys in order; `None` if the table does not contain the key.
+    keys: Vec<(Bytes, Option<TableEntry>)>,
+    run: Run,
+}
+
+/// The entries in a key range of the table that no memtable hides, in order.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Run {
+    entries: Vec<TableEntry>,
+    /// The exclusive end of the range if it is shorter than the scan's range.
+    until: Option<Bytes>,
+}
+
+/// An entry copied from its block.
+#[derive(Clone, Debug)]
+pub(super) struct TableEntry {
+    key: Bytes,
+    /// `None` if only the length was needed.
+    value: Option<Bytes>,
+    value_bytes: usize,
+    create_revision: Revision,
+    mod_revision: Revision,
+    version: u64,
+    digest: u64,
+}
+
+impl Base {
+    /// A base without entries for a state with this table and applied index.
+    pub(super) fn new(table: Option<&TableIndex>, applied: Index) -> Self {
+        Self { made_for: made_for(table, applied), ..Self::default() }
+    }
+
+    /// Adds the table's entry for a key, or `None` if the table does not contain it. Keys must ascend.
+    pub(super) fn push(&mut self, key: Bytes, found: Option<TableEntry>) {
+        self.keys.push((key, found));
+    }
+
+    /// Sets the entries for a scan.
+    pub(super) fn set_run(&mut self, run: Run) {
+        self.run = run;
+    }
+
+    /// Panics unless it was made for a state with this table and applied index.
+    pub(super) fn assert_made_for(&self, table: Option<&TableIndex>, applied: Index) {
+        let wanted = made_for(table, applied);
+        assert!(self.made_for == wanted, "a base made for {:?} is used at {wanted:?}", self.made_for);
+    }
+
+    /// The table's entry for a key, which must have been resolved.
+    pub(super) fn find(&self, key: &[u8]) -> Option<EntryView<'_>> {
+        match self.resolved(key) {
+            Some(found) => found,
+            None => panic!("key {key:?} was not resolved"),
+        }
+    }
+
+    /// The table's entry for a key. The outer `None` means that the key was not resolved.
+    pub(super) fn resolved(&self, key: &[u8]) -> Option<Option<EntryView<'_>>> {
+        let at = self.keys.binary_search_by(|(of, _)| of[..].cmp(key)).ok()?;
+        Some(self.keys[at].1.as_ref().map(TableEntry::view))
+    }
+
+    /// The exclusive upper bound of the page if the run ended before the scan's end.
+    pub(super) fn run_until(&self) -> Option<&Bytes> {
+        self.run.until.as_ref()
+    }
+
+    /// The entries collected for a scan, between two bounds.
+    pub(super) fn run_entries<'a>(
+        &'a self,
+        start: Bound<&[u8]>,
+        end: Bound<&[u8]>,
+    ) -> impl DoubleEndedIterator<Item = LayerItem<'a>> {
+        let entries = &self.run.entries;
+        let from = entries.partition_point(|entry| match start {
+            Bound::Included(start) => entry.key < start,
+            Bound::Excluded(start) => entry.key <= start,
+            Bound::Unbounded => false,
+        });
+        let to = entries.partition_point(|entry| match end {
+            Bound::Included(end) => entry.key <= end,
+            Bound::Excluded(end) => entry.key < end,
+            Bound::Unbounded => true,
+        });
+        entries[from..to.max(from)].iter().map(|entry| (&entry.key[..], Some(entry.view())))
+    }
+}
+
+/// The table and the applied index that a base is valid for.
+fn made_for(table: Option<&TableIndex>, applied: Index) -> Option<(u64, Index)> {
+    table.map(|table| (table.salt(), applied))
+}
+
+impl Run {
+    /// The number of entries.
+    pub(super) fn len(&self) -> usize {
+        self.entries.len()
+    }
+
+    /// Adds the next entry.
+    pub(super) fn push(&mut self, entry: TableEntry) {
+        self.entries.push(entry);
+    }
+
+    /// Ends the run before a key that the scan's range still contains.
+    pub(super) fn end_before(&mut self, key: &[u8]) {
+        self.until = Some(Bytes::copy_from_slice(key));
+    }
+}
+
+/// The needed part of a table entry.
+#[derive(Clone, Copy)]
+pub(super) enum Needed {
+    /// The whole entry.
+    Whole,
+    /// Everything except the value, which the operation overwrites without reading it. This saves copying it.
+    Length,
+}
+
+impl TableEntry {
+    /// Copies the needed part of an entry from its block.
+    pub(super) fn new(key: Bytes, block: &Block, entry: EntryRef<'_>, needed: Needed) -> Self {
+        let value = match needed {
+            Needed::Whole => Some(block.detached(entry.value)),
+            Needed::Length => None,
+        };
+        Self {
+            key,
+            value,
+            value_bytes: entry.value.len(),
+            create_revision: entry.create_revision,
+            mod_revision: entry.mod_revision,
+            version: entry.version,
+            digest: entry.digest,
+        }
+    }
+
+    fn view(&self) -> EntryView<'_> {
+        EntryView {
+            value: self.value.as_ref(),
+            value_bytes: self.value_bytes,
+            create_revision: self.create_revision,
+            mod_revision: self.mod_revision,
+            version: self.version,
+            digest: self.digest,
+        }
+    }
+}

@@ -1,0 +1,249 @@
+//! Commands, which go through the log and change a shard, and the identities that make retries safe.
+//!
+//! Invariants:
+//! - A command is plain data. Its result depends only on the command, the state and the limits that all
+//!   replicas share, never on a clock or randomness.
+//! - `Bytes` in a decoded command are slices of the input buffer. The state copies the bytes that it keeps.
+//!
+//! Commands do not know which shard a key belongs to: they are created after routing.
+
+use bytes::Bytes;
+use distribkv_base::ids::{Index, Revision, Sequence, SessionId, ShardId};
+
+/// The low bits of a [`SessionId`], which contain the log index of its Open entry. The high bits are the
+/// shard.
+pub const SESSION_INDEX_BITS: u32 = 48;
+
+/// The number of shards that a [`SessionId`] can name: 65536, four times the number of slots.
+pub const SESSION_SHARDS_MAX: u32 = 1 << (u64::BITS - SESSION_INDEX_BITS);
+
+/// The id of the session opened by the entry at `index` of `shard`'s log.
+///
+/// ```text
+///  63            48 47                                             0
+/// ┌────────────────┬────────────────────────────────────────────────┐
+/// │ shard          │ log index of the Open entry, from 1            │
+/// └────────────────┴────────────────────────────────────────────────┘
+/// ```
+///
+/// The id is unique, because a log has one entry at each index. It is never 0, because indexes start at 1. At
+/// a million entries a second, 48 bits last for nine years.
+#[must_use]
+pub fn session_id(shard: ShardId, index: Index) -> SessionId {
+    assert!(shard.0 < SESSION_SHARDS_MAX, "shard {shard} does not fit into a session id");
+    assert!(
+        index.0 > 0 && index.0 >> SESSION_INDEX_BITS == 0,
+        "index {index} does not fit into a session id"
+    );
+    SessionId(u64::from(shard.0) << SESSION_INDEX_BITS | index.0)
+}
+
+/// The shard that a session belongs to. The id may come from a client, so the shard may not exist.
+#[must_use]
+pub fn session_shard(session: SessionId) -> ShardId {
+    let shard = u32::try_from(session.0 >> SESSION_INDEX_BITS).expect("the shift leaves 16 bits");
+    ShardId(shard)
+}
+
+/// The identity of an exactly-once request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct RequestId {
+    /// The session. It must belong to the shard of the written keys.
+    pub session: SessionId,
+    /// The number of the request within the session, starting at 1.
+    pub sequence: Sequence,
+    /// The client has received the answers of all sequences up to this one. It is below `sequence`.
+    pub acknowledged: Sequence,
+}
+
+/// A command for a shard's log.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum Command {
+    /// A change of keys.
+    Write {
+        /// With an id, the write is applied at most once, even if the log contains it several times.
+        id: Option<RequestId>,
+        /// The change.
+        write: Write,
+    },
+    /// Opens a session. Its id is derived from the index of this entry.
+    OpenSession {
+        /// The time after which an idle session ends, in milliseconds; 0 for the default.
+        ttl_ms: u64,
+    },
+    /// Keeps a session alive without a request.
+    KeepAlive {
+        /// The session.
+        session: SessionId,
+        /// As in [`RequestId::acknowledged`].
+        acknowledged: Sequence,
+    },
+    /// Closes a session at the request of its client.
+    CloseSession {
+        /// The session.
+        session: SessionId,
+    },
+    /// Ends a session that was idle for its ttl by the clock of the proposing leader. It has no effect if an
+    /// entry after `last_active_index` used the session.
+    Expire {
+        /// The session.
+        session: SessionId,
+        /// The last entry that used the session when the leader proposed this.
+        last_active_index: Index,
+    },
+}
+
+impl Command {
+    /// The session that the command names, if any.
+    #[must_use]
+    pub fn session(&self) -> Option<SessionId> {
+        match self {
+            Self::Write { id, .. } => id.map(|id| id.session),
+            Self::OpenSession { .. } => None,
+            Self::KeepAlive { session, .. }
+            | Self::CloseSession { session }
+            | Self::Expire { session, .. } => Some(*session),
+        }
+    }
+}
+
+/// An atomic change of keys.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum Write {
+    /// Sets a value.
+    Put {
+        /// The key.
+        key: Bytes,
+        /// The new value.
+        value: Bytes,
+        /// Only change the key if its mod revision equals this; 0 if the key must not exist.
+        if_mod_revision: Option<Revision>,
+        /// Whether the answer contains the previous entry.
+        return_previous: Previous,
+    },
+    /// Appends to a value; a missing key counts as empty.
+    Append {
+        /// The key.
+        key: Bytes,
+        /// The bytes to append.
+        value: Bytes,
+        /// As in [`Write::Put`].
+        if_mod_revision: Option<Revision>,
+    },
+    /// Removes a key.
+    Delete {
+        /// The key.
+        key: Bytes,
+        /// As in [`Write::Put`].
+        if_mod_revision: Option<Revision>,
+        /// Whether the answer contains the previous entry.
+        return_previous: Previous,
+    },
+    /// Several operations that depend on conditions.
+    Txn(Txn),
+}
+
+/// Whether an answer contains the previous entry of a changed key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Previous {
+    /// The answer omits it.
+    Omit,
+    /// The answer contains it.
+    Return,
+}
+
+/// An atomic transaction: executes `then` if all conditions hold, otherwise `otherwise`. A refused
+/// transaction changes nothing.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Txn {
+    /// Evaluated on the state before the transaction.
+    pub conditions: Vec<Condition>,
+    /// Executed in order. Each operation sees the effects of the earlier ones.
+    pub then: Vec<Operation>,
+    /// Like `then`, if a condition does not hold.
+    pub otherwise: Vec<Operation>,
+}
+
+/// One operation of a [`Txn`]. A branch may write each key at most once.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum Operation {
+    /// Reads a key.
+    Get {
+        /// The key.
+        key: Bytes,
+    },
+    /// As [`Write::Put`].
+    Put {
+        /// The key.
+        key: Bytes,
+        /// The new value.
+        value: Bytes,
+        /// Whether the answer contains the previous entry.
+        return_previous: Previous,
+    },
+    /// As [`Write::Append`].
+    Append {
+        /// The key.
+        key: Bytes,
+        /// The bytes to append.
+        value: Bytes,
+    },
+    /// As [`Write::Delete`].
+    Delete {
+        /// The key.
+        key: Bytes,
+        /// Whether the answer contains the previous entry.
+        return_previous: Previous,
+    },
+}
+
+impl Operation {
+    /// The key that is read or written.
+    #[must_use]
+    pub fn key(&self) -> &Bytes {
+        match self {
+            Self::Get { key }
+            | Self::Put { key, .. }
+            | Self::Append { key, .. }
+            | Self::Delete { key, .. } => key,
+        }
+    }
+}
+
+/// A condition on one key.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Condition {
+    /// The key.
+    pub key: Bytes,
+    /// The required relation of the key's attribute to the target: `Less` holds if the attribute is lower.
+    pub comparison: Comparison,
+    /// The compared attribute and its operand.
+    pub target: Target,
+}
+
+/// How a [`Condition`] compares.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Comparison {
+    /// The attribute equals the target.
+    Equal,
+    /// The attribute differs from the target.
+    NotEqual,
+    /// The attribute is below the target.
+    Less,
+    /// The attribute is above the target.
+    Greater,
+}
+
+/// The attribute of a key that a [`Condition`] compares, and the operand. The numbers of a missing key are 0.
+/// A condition on the value of a missing key never holds.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum Target {
+    /// The number of changes since the key's creation, starting at 1.
+    Version(u64),
+    /// The revision that created the key.
+    CreateRevision(Revision),
+    /// The revision that last changed the key.
+    ModRevision(Revision),
+    /// The value, compared byte by byte.
+    Value(Bytes),
+}

@@ -1,0 +1,68 @@
+//! The state machine of a shard. Every replica applies the same committed entries in the same order.
+//!
+//! ```text
+//!             Command::check           log, Raft            State::apply
+//!   edge ───► valid by itself? ──────► committed entry ───► session: duplicate? within the window?
+//!                                                              │ new request
+//!                                                              ▼
+//!                                        conditions · limits · change · revision ───► answer (stored)
+//!
+//!   edge ───► Query::check ───► the driver ensures a fresh read ───► State::query
+//! ```
+//!
+//! | module | content |
+//! |---|---|
+//! | `command`, `query`, `answer` | requests and answers as plain data |
+//! | `check` | request validation that does not depend on the state |
+//! | `state` | [`State`], the state machine itself |
+//! | `write`, `txn` | execution of writes |
+//! | `sessions` | exactly-once retries |
+//! | `layers`, `store` | the live keys: the memtables and the table of the [`engine`](crate::engine) |
+//! | `resolve`, `base` | which entries of the table an operation needs; the state itself does no IO |
+//! | `merge` | the content of the next table |
+//! | `codec` | the encoding for logs and links |
+//!
+//! Invariants:
+//! - Pure: no clock, randomness, files or hash map iteration. The same entries produce the same state, the
+//!   same answers and the same digest on every replica and in every run.
+//! - A request with an identity is applied at most once, even if the log contains it several times.
+//! - A refused command changes no key.
+//!
+//! The [`State`] belongs to the shard's driver and lives on the core of the shard's lane. This module does
+//! not depend on Raft, leadership, routing or the protobuf messages.
+
+mod answer;
+mod base;
+mod check;
+mod codec;
+mod command;
+mod layers;
+mod merge;
+mod query;
+mod resolve;
+mod sessions;
+mod state;
+mod store;
+mod txn;
+mod write;
+
+#[cfg(test)]
+mod layers_tests;
+#[cfg(test)]
+mod state_tests;
+#[cfg(test)]
+mod strategies;
+
+pub use crate::config::Config;
+pub use crate::limits::{ANSWER_ENTRY_OVERHEAD_BYTES, Limits};
+pub use answer::{Answer, Applied, KeyValue, LimitKind, Malformed, OperationResult, Refusal};
+pub use base::Base;
+pub use codec::Peek;
+pub use command::{
+    Command, Comparison, Condition, Operation, Previous, RequestId, SESSION_INDEX_BITS, SESSION_SHARDS_MAX,
+    Target, Txn, Write, session_id, session_shard,
+};
+pub use distribkv_base::codec::DecodeError;
+pub use query::{Query, QueryAnswer, ReadTxn, ScanKeys};
+pub use resolve::{RUN_AHEAD_MAX, RUN_VISITED_MAX, Resolved, ScanRun};
+pub use state::State;

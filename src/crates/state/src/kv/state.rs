@@ -1,0 +1,419 @@
+//! The state machine of one shard: committed entries in, answers out.
+//!
+//! The shard's driver owns it on the core of the shard's lane. It applies the log's entries one by one, in
+//! the same order on every replica.
+//!
+//! Invariants:
+//! - Entries are applied in index order without gaps. A Raft no-op counts as an entry.
+//! - The state at an index depends only on the entries up to that index, so replicas at the same index have
+//!   the same digest.
+//! - The revision increases by one for each command that writes or removes a key, and for nothing else.
+//! - All sizes and counts are limited. A command that would exceed a limit is refused and changes no key.
+//!
+//! The state has no access to clocks, randomness or files. The driver ensures that a read is fresh enough.
+
+use std::ops::Bound;
+use std::rc::Rc;
+
+use bytes::Bytes;
+use distribkv_base::ids::{Index, Revision, SessionId, Term};
+use distribkv_base::planted::PlantedBug;
+
+use super::answer::{Answer, Applied, Refusal};
+use super::base::Base;
+use super::command::{Command, RequestId, Write};
+use super::merge::Snapshot;
+use super::query::{Query, QueryAnswer, ScanKeys};
+use super::resolve::{Resolved, Resolver, ScanRun};
+use super::sessions::{Admission, Sessions};
+use super::store::{Effect, Keys, Store};
+use super::{txn, write};
+use crate::config::Config;
+use crate::engine::memtable::EntryView;
+use crate::engine::sums::Sums;
+use crate::engine::table::{Footer, Part, TableError, TableErrorKind, TableIndex, TableMeta};
+use crate::engine::{BlockSource, digest};
+use crate::engine::{Frozen, Retired};
+use crate::limits::ANSWER_ENTRY_OVERHEAD_BYTES;
+
+/// The most keys in memory, deleted ones included, that one page of a scan visits. They take about 1 ms.
+const SCAN_VISITED_MAX: usize = 16_384;
+
+/// The state of one shard.
+pub struct State {
+    config: Config,
+    store: Store,
+    /// The frozen state, until the table with its content is installed.
+    frozen: Option<Frozen>,
+    sessions: Sessions,
+    revision: Revision,
+    applied: Index,
+}
+
+impl State {
+    /// The empty state of a new shard.
+    #[must_use]
+    pub fn new(config: Config) -> Self {
+        assert!(config.limits.is_consistent(), "inconsistent limits: {:?}", config.limits);
+        Self {
+            config,
+            store: Store::new(config),
+            frozen: None,
+            sessions: Sessions::new(config),
+            revision: Revision(1),
+            applied: Index(0),
+        }
+    }
+
+    /// A placeholder for a lost state, of which only the applied index is known. It must be replaced by a
+    /// peer's state before any read.
+    #[must_use]
+    pub fn missing(config: Config, applied: Index) -> Self {
+        Self { applied, ..Self::new(config) }
+    }
+
+    /// An empty state that continues after a table that is lost for good. Its revision is the highest that
+    /// the table can have had.
+    #[must_use]
+    pub fn after_loss(config: Config, applied: Index) -> Self {
+        Self { applied, revision: Revision(applied.next().0), ..Self::new(config) }
+    }
+
+    /// Opens the state stored in a table. `sessions` contains the pages that the footer's section names.
+    pub fn from_table(config: Config, table: TableIndex, sessions: &Bytes) -> Result<Self, TableError> {
+        let footer = table.footer().clone();
+        let section = footer.sessions;
+        let own = table.verify_sessions(sessions)?;
+        let of_body = |error| Part::Sessions.wrong(section.offset, TableErrorKind::Body(error));
+        let sessions = Sessions::decode(config, &own).map_err(of_body)?;
+        let mismatch = |what, wanted, found| {
+            let offset = Footer::offset(footer.file_length);
+            Part::Footer.wrong(offset, TableErrorKind::Mismatch { what, wanted, found })
+        };
+        if footer.header.shard != config.shard {
+            let (wanted, found) = (config.shard.0.into(), footer.header.shard.0.into());
+            return Err(mismatch("the shard", wanted, found));
+        }
+        let (revision, applied) = (footer.meta.revision, footer.meta.applied);
+        let state = Self {
+            store: Store::of_table(config, Rc::new(table)),
+            sessions,
+            revision,
+            applied,
+            ..Self::new(config)
+        };
+        if state.digest() != footer.meta.digest {
+            return Err(mismatch("the digest", state.digest(), footer.meta.digest));
+        }
+        Ok(state)
+    }
+
+    /// Resolves the table entries that [`Self::apply`] of this command needs. The driver may call it early to
+    /// start loading blocks, but must call it again once all earlier entries are applied.
+    pub fn resolve(&self, command: &Command, source: &mut impl BlockSource) -> Resolved {
+        Resolver::new(&self.store, self.applied, source).command(command)
+    }
+
+    /// Resolves the table entries that [`Self::query`] of this query needs. `run` keeps the progress of a
+    /// Scan between calls; other queries ignore it.
+    pub fn resolve_query(&self, query: &Query, run: &mut ScanRun, source: &mut impl BlockSource) -> Resolved {
+        Resolver::new(&self.store, self.applied, source).query(query, &self.config.limits, run)
+    }
+
+    /// Applies the entry at `index`, which must follow the last applied one. A refusal is a valid outcome of
+    /// an entry: it changes no key and is the same on every replica.
+    ///
+    /// # Panics
+    /// If `base` was not [resolved](Self::resolve) for the current state.
+    pub fn apply(&mut self, index: Index, command: &Command, base: &Base) -> Result<Applied, Refusal> {
+        base.assert_made_for(self.store.table().map(|table| &**table), self.applied);
+        self.advance(index);
+        let answer = match command {
+            Command::Write { id: None, write } => return self.write(write, base),
+            Command::Write { id: Some(id), write } => return self.write_once(index, *id, write, base),
+            Command::OpenSession { ttl_ms } => self.sessions.open(index, *ttl_ms)?,
+            Command::KeepAlive { session, acknowledged } => {
+                self.sessions.keep_alive(index, *session, *acknowledged)?
+            }
+            Command::CloseSession { session } => self.sessions.close(*session)?,
+            Command::Expire { session, last_active_index } => {
+                self.sessions.expire(*session, *last_active_index)?
+            }
+        };
+        Ok(Applied { revision: self.revision, answer })
+    }
+
+    /// A fast path of [`Self::apply`] for a plain Put of a key that the memtable contains, which is the most
+    /// common case. It needs no data of the table and searches the memtable once. Returns `None` and changes
+    /// nothing if the memtable has no value for the key.
+    pub fn overwrite(&mut self, index: Index, key: &[u8], value: &[u8]) -> Option<Applied> {
+        let at = self.revision.next();
+        let version = self.store.overwrite(key, value, at)?;
+        self.advance(index);
+        self.revision = at;
+        Some(Applied { revision: at, answer: Answer::Put { succeeded: true, previous: None, version } })
+    }
+
+    /// Prefetches these keys into the CPU caches before they are read or changed, so that their cache misses
+    /// overlap.
+    pub fn warm<'a>(&self, keys: impl Iterator<Item = &'a [u8]> + Clone) {
+        self.store.warm(keys);
+    }
+
+    /// Applies an entry without a command: a new leader's no-op or an internal entry of Raft.
+    pub fn apply_noop(&mut self, index: Index) {
+        self.advance(index);
+    }
+
+    /// Executes a query. Returns the answer and the revision that it was read at.
+    ///
+    /// # Panics
+    /// If `base` was not [resolved](Self::resolve_query) for the current state.
+    pub fn query(&self, query: &Query, base: &Base) -> Result<(Revision, QueryAnswer), Refusal> {
+        base.assert_made_for(self.store.table().map(|table| &**table), self.applied);
+        let stored = self.store.reading(base);
+        let answer = match query {
+            Query::Get { key } => QueryAnswer::Get(stored.get(key)),
+            Query::Scan { start, end, limit, bytes_max, keys } => {
+                let (keys_max, bytes_max) = self.config.limits.page_bounds(*limit, *bytes_max);
+                scan(stored, base, start, end, keys_max, bytes_max, *keys)
+            }
+            Query::Txn(txn) => txn::read(stored, &self.config.limits, txn)?,
+        };
+        Ok((self.revision, answer))
+    }
+
+    /// Freezes the current state, so that a [`Merge`](crate::engine::Merge) can write it to a table, and
+    /// starts a new memtable above it. The driver provides the term of the last applied entry and the group's
+    /// membership at that entry.
+    ///
+    /// # Panics
+    /// If a frozen state is not installed as a table yet.
+    pub fn freeze(&mut self, applied_term: Term, membership: Bytes) -> Frozen {
+        assert!(self.frozen.is_none(), "freeze at {}: the last frozen state is not installed", self.applied);
+        let has_sessions = !self.config.planted.is(PlantedBug::SessionsMissingFromTable);
+        let is_apart = self.config.planted.is(PlantedBug::AppliedIndexApartFromState);
+        let sums = self.store.sums();
+        let sessions_digest = if has_sessions { self.sessions.digest() } else { 0 };
+        let meta = TableMeta {
+            applied: if is_apart { self.applied.next() } else { self.applied },
+            applied_term,
+            revision: self.revision,
+            sums,
+            digest: digest::of_state(self.revision, sums.digest, sessions_digest),
+            membership,
+        };
+        let sessions = if has_sessions { self.sessions.frozen() } else { Vec::new() };
+        let frozen = Snapshot { shard: self.config.shard, meta, memtable: self.store.freeze(), sessions }
+            .into_frozen();
+        self.frozen = Some(frozen.clone());
+        frozen
+    }
+
+    /// The input of a merge that skips damaged blocks of the table. `sums` are the totals of the others.
+    ///
+    /// # Panics
+    /// If the state is not that of its table.
+    #[must_use]
+    pub fn freeze_part(&self, sums: Sums) -> Frozen {
+        let table = self.table().filter(|table| table.meta().applied == self.applied);
+        let Some(table) = table else { panic!("no table has the state at {}", self.applied) };
+        let digest = digest::of_state(self.revision, sums.digest, self.sessions.digest());
+        let meta = TableMeta { sums, digest, ..table.meta().clone() };
+        Snapshot { shard: self.config.shard, meta, memtable: Rc::default(), sessions: self.sessions.frozen() }
+            .into_frozen()
+    }
+
+    /// The frozen state that no table contains yet. A merge that was cancelled restarts from it.
+    #[must_use]
+    pub fn frozen(&self) -> Option<&Frozen> {
+        self.frozen.as_ref()
+    }
+
+    /// Replaces the frozen state and the table below it by the table merged from both. Returns the retired
+    /// memtable. The merge must be dropped before.
+    pub fn install_table(&mut self, table: TableIndex) -> Retired {
+        let Some(frozen) = self.frozen.take() else { panic!("a table is installed, nothing is frozen") };
+        let (wanted, found) = (frozen.meta(), table.meta());
+        assert!(wanted == found, "the table contains {found:?}, the frozen state is {wanted:?}");
+        assert!(table.footer().header.shard == self.config.shard, "wrong shard: {:?}", table.footer().header);
+        drop(frozen);
+        Retired::of([self.store.install(Rc::new(table))].into_iter())
+    }
+
+    /// The table below the memtables.
+    #[must_use]
+    pub fn table(&self) -> Option<&Rc<TableIndex>> {
+        self.store.table()
+    }
+
+    /// Consumes a state that another one replaces. Returns its retired memtables.
+    pub fn retire(self) -> Retired {
+        drop(self.frozen);
+        Retired::of(self.store.into_memtables())
+    }
+
+    /// The approximate memory use of the changes since the last freeze.
+    #[must_use]
+    pub fn memtable_bytes(&self) -> usize {
+        self.store.memtable_bytes()
+    }
+
+    /// The approximate memory use of the frozen changes.
+    #[must_use]
+    pub fn frozen_bytes(&self) -> usize {
+        self.frozen.as_ref().map_or(0, Frozen::memory_bytes)
+    }
+
+    /// The digest of live keys, sessions and revision. It is equal on all replicas at the same index.
+    #[must_use]
+    pub fn digest(&self) -> u64 {
+        digest::of_state(self.revision, self.store.sums().digest, self.sessions.digest())
+    }
+
+    /// The shard's counter of changes.
+    #[must_use]
+    pub fn revision(&self) -> Revision {
+        self.revision
+    }
+
+    /// The index of the last applied entry, or 0.
+    #[must_use]
+    pub fn applied(&self) -> Index {
+        self.applied
+    }
+
+    /// The number of live keys.
+    #[must_use]
+    pub fn keys(&self) -> u64 {
+        self.store.sums().keys
+    }
+
+    /// The total length of all live keys and values.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        self.store.sums().bytes
+    }
+
+    /// The live sessions in order: id, ttl in milliseconds, and the last entry that used the session. If that
+    /// entry does not change for a ttl by the leader's clock, the leader proposes to expire the session.
+    pub fn sessions(&self) -> impl Iterator<Item = (SessionId, u64, Index)> + '_ {
+        self.sessions.iter()
+    }
+
+    /// Triggers [`PlantedBug::SessionsLostOnRestart`], and has no
+    /// effect without that bug. The driver calls it after a restarted replica has replayed its log.
+    pub fn restarted(&mut self) {
+        if self.config.planted.is(PlantedBug::SessionsLostOnRestart) {
+            self.sessions.clear();
+        }
+    }
+
+    /// The keys with the entries of a base, for tests.
+    #[cfg(test)]
+    pub(super) fn reading<'a>(&'a self, base: &'a Base) -> Keys<'a> {
+        self.store.reading(base)
+    }
+
+    /// Changes the revision without an entry, like a memory fault, so that tests can check its detection.
+    #[cfg(debug_assertions)]
+    pub fn corrupt(&mut self) {
+        self.revision = self.revision.next();
+    }
+
+    /// Flips a bit of a value in memory without updating the digest, like a memory fault.
+    #[cfg(debug_assertions)]
+    pub fn corrupt_value(&mut self, key: &[u8]) {
+        self.store.corrupt_value(key);
+    }
+
+    fn advance(&mut self, index: Index) {
+        assert!(index == self.applied.next(), "entry {index} is applied after {}", self.applied);
+        self.applied = index;
+    }
+
+    /// Applies a write without deduplication.
+    fn write(&mut self, write: &Write, base: &Base) -> Result<Applied, Refusal> {
+        let at = self.revision.next();
+        let (answer, effect) = write::write(&mut self.store.writing(base), &self.config, at, write)?;
+        assert!(at > self.revision, "revision {at} follows {}", self.revision);
+        if effect == Effect::Changed || self.config.planted.is(PlantedBug::RevisionAlwaysSteps) {
+            self.revision = at;
+        }
+        Ok(Applied { revision: self.revision, answer })
+    }
+
+    /// Applies a write unless its session has an answer for it already, and stores the outcome.
+    fn write_once(
+        &mut self,
+        index: Index,
+        id: RequestId,
+        write: &Write,
+        base: &Base,
+    ) -> Result<Applied, Refusal> {
+        let request_hash = write.request_hash();
+        match self.sessions.admit(index, id, request_hash) {
+            Admission::Fresh => {
+                let outcome = self.write(write, base);
+                self.sessions.store(id, request_hash, &outcome);
+                outcome
+            }
+            Admission::Stored(outcome) => {
+                if self.config.planted.is(PlantedBug::AppendNotIdempotent)
+                    && matches!(write, Write::Append { .. })
+                {
+                    return self.write(write, base);
+                }
+                if self.config.planted.is(PlantedBug::ResendRevisionFresh) {
+                    return outcome.map(|applied| Applied { revision: self.revision, ..applied });
+                }
+                outcome
+            }
+            Admission::Refused(refusal) => Err(refusal),
+        }
+    }
+}
+
+/// Reads one page of keys in order. A page may be empty if it only visited deleted keys, but its `more`
+/// always lies beyond `start`, so that a scan makes progress.
+fn scan(
+    stored: Keys<'_>,
+    base: &Base,
+    start: &[u8],
+    end: &[u8],
+    keys_max: usize,
+    bytes_max: usize,
+    keys: ScanKeys,
+) -> QueryAnswer {
+    let asked = (!end.is_empty()).then_some(end);
+    // The table's entries are resolved only up to the end of the run.
+    let until = base.run_until().map(|until| &until[..]);
+    let bound = until.or(asked).map_or(Bound::Unbounded, Bound::Excluded);
+    let mut page: Vec<(&[u8], EntryView<'_>)> = Vec::new();
+    let mut more = base.run_until().map(|until| &until[..]);
+    let mut bytes = 0;
+    for (visited, (key, view)) in stored.walk(Bound::Included(start), bound).enumerate() {
+        if visited >= SCAN_VISITED_MAX {
+            more = Some(key);
+            break;
+        }
+        let Some(view) = view else { continue };
+        let value_bytes = match keys {
+            ScanKeys::KeysOnly => 0,
+            ScanKeys::Whole => view.value_bytes,
+        };
+        bytes += ANSWER_ENTRY_OVERHEAD_BYTES + key.len() + value_bytes;
+        let is_full = page.len() >= keys_max || bytes > bytes_max;
+        if is_full && !page.is_empty() {
+            more = Some(key);
+            break;
+        }
+        page.push((key, view));
+    }
+    // A separate pass clones the values: a reference count in another cache line would stall the walk above.
+    let answered = page.into_iter().map(|(key, view)| match keys {
+        ScanKeys::KeysOnly => view.key_alone(key),
+        ScanKeys::Whole => view.key_value(key),
+    });
+    QueryAnswer::Scan { kvs: answered.collect(), more: more.map(Bytes::copy_from_slice) }
+}

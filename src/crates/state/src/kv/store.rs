@@ -1,0 +1,357 @@
+//! The live keys of a shard across all layers, with their totals and digest.
+//!
+//! ```text
+//!  memtable      changes since the last freeze                        written here
+//!  frozen        earlier changes, being merged into the next table    immutable, dropped after the merge
+//!  table         everything older, on disk                            resolved by the driver: a `Base`
+//! ```
+//!
+//! Every key and value is copied on insertion. The bytes of a decoded command are slices of a network message
+//! or a log batch of unknown size. If the memtable kept such a slice, a value of ten bytes could pin
+//! megabytes. The copy is cheap compared to the disk write that precedes it.
+//!
+//! Invariants:
+//! - `keys`, `bytes` and `digest` describe the live keys across all layers after every operation.
+//! - A change of a key that the table contains stays in a memtable until the next table is installed. For
+//!   this reason a delete leaves a tombstone if a lower layer may contain the key.
+//! - A `Base` is only used with the state that it was made for: see [`Base`].
+//!
+//! Limits are checked by the callers before they write.
+
+use std::ops::Bound;
+use std::rc::Rc;
+
+use bytes::Bytes;
+use distribkv_base::ids::Revision;
+use distribkv_base::planted::PlantedBug;
+
+use super::answer::KeyValue;
+use super::base::Base;
+use super::layers::Walk;
+use crate::config::Config;
+use crate::engine::memtable::{Below, Entry, EntryView, Memtable, Record};
+use crate::engine::sums::{Summand, Sums};
+use crate::engine::table::TableIndex;
+
+/// All keys of a shard.
+pub(super) struct Store {
+    config: Config,
+    memtable: Memtable,
+    frozen: Option<Rc<Memtable>>,
+    table: Option<Rc<TableIndex>>,
+    sums: Sums,
+}
+
+/// The result of looking up a key in the layers above the table.
+pub(super) enum Lookup<'a> {
+    /// A memtable contains the key: `None` if it was deleted.
+    InMemtable(Option<EntryView<'a>>),
+    /// No memtable contains the key, but the table may.
+    MaybeInTable,
+    /// No layer contains the key.
+    Absent,
+}
+
+/// Whether a write changed a key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Effect {
+    /// At least one key was written or deleted.
+    Changed,
+    /// No key was changed.
+    Nothing,
+}
+
+/// Read access to the keys. Entries of the table come from the base.
+#[derive(Clone, Copy)]
+pub(super) struct Keys<'a> {
+    store: &'a Store,
+    base: &'a Base,
+}
+
+/// Write access to the keys.
+pub(super) struct KeysMut<'a> {
+    store: &'a mut Store,
+    base: &'a Base,
+}
+
+impl Store {
+    /// An empty store.
+    pub(super) fn new(config: Config) -> Self {
+        Self { config, memtable: Memtable::default(), frozen: None, table: None, sums: Sums::default() }
+    }
+
+    /// A store with the keys of a table and an empty memtable.
+    pub(super) fn of_table(config: Config, table: Rc<TableIndex>) -> Self {
+        Self { sums: table.meta().sums, table: Some(table), ..Self::new(config) }
+    }
+
+    pub(super) fn reading<'a>(&'a self, base: &'a Base) -> Keys<'a> {
+        Keys { store: self, base }
+    }
+
+    pub(super) fn writing<'a>(&'a mut self, base: &'a Base) -> KeysMut<'a> {
+        KeysMut { store: self, base }
+    }
+
+    /// The totals over the live keys.
+    pub(super) fn sums(&self) -> Sums {
+        self.sums
+    }
+
+    pub(super) fn table(&self) -> Option<&Rc<TableIndex>> {
+        self.table.as_ref()
+    }
+
+    /// The approximate memory use of the active memtable.
+    pub(super) fn memtable_bytes(&self) -> usize {
+        self.memtable.memory_bytes()
+    }
+
+    /// Freezes the active memtable and starts a new one above it.
+    pub(super) fn freeze(&mut self) -> Rc<Memtable> {
+        assert!(self.frozen.is_none(), "freeze while another memtable is frozen");
+        let frozen = Rc::new(std::mem::take(&mut self.memtable));
+        self.frozen = Some(Rc::clone(&frozen));
+        frozen
+    }
+
+    /// Installs a table in place of the frozen memtable and the old table. Returns that memtable.
+    pub(super) fn install(&mut self, table: Rc<TableIndex>) -> Rc<Memtable> {
+        let Some(frozen) = self.frozen.take() else { panic!("a table is installed, nothing is frozen") };
+        self.table = Some(table);
+        frozen
+    }
+
+    /// The memtables, for dropping them in steps.
+    pub(super) fn into_memtables(self) -> impl Iterator<Item = Rc<Memtable>> {
+        self.frozen.into_iter().chain([Rc::new(self.memtable)])
+    }
+
+    /// Looks up a key in the memtables and, if neither contains it, in the table's filter.
+    pub(super) fn look_up(&self, key: &[u8]) -> Lookup<'_> {
+        let record = self.memtable.get(key);
+        let record = record.or_else(|| self.frozen.as_ref().and_then(|frozen| frozen.get(key)));
+        match (record, &self.table) {
+            (Some(record), _) => Lookup::InMemtable(record.view()),
+            (None, Some(table)) if table.may_contain(key) => Lookup::MaybeInTable,
+            (None, Some(_) | None) => Lookup::Absent,
+        }
+    }
+
+    /// Sets the value of a key that is live in the active memtable; no other layer matters then. Returns the
+    /// key's new version, or `None` without any change if the memtable has no value for the key.
+    pub(super) fn overwrite(&mut self, key: &[u8], value: &[u8], at: Revision) -> Option<u64> {
+        let replace = |entry: &mut Entry| changed(entry, |entry| entry.replace(key, value, at));
+        let (before, after, version) = self.memtable.change(key, replace)?;
+        self.sums.replace(before, after);
+        Some(version)
+    }
+
+    /// Flips a bit of a value without updating its digest.
+    #[cfg(debug_assertions)]
+    pub(super) fn corrupt_value(&mut self, key: &[u8]) {
+        assert!(self.memtable.change(key, Entry::corrupt).is_some(), "the memtable has no key {key:?}");
+    }
+
+    /// Prefetches the memtable data of keys that will be read or changed soon.
+    pub(super) fn warm<'a>(&self, keys: impl Iterator<Item = &'a [u8]> + Clone) {
+        if let Some(frozen) = &self.frozen {
+            frozen.warm(keys.clone());
+        }
+        self.memtable.warm(keys);
+    }
+
+    /// Whether a memtable contains a key or its tombstone, which hides the table's entry.
+    pub(super) fn hides(&self, key: &[u8]) -> bool {
+        let frozen = self.frozen.as_ref();
+        self.memtable.get(key).is_some() || frozen.is_some_and(|frozen| frozen.get(key).is_some())
+    }
+
+    fn has_lost_index(&self) -> bool {
+        self.table.as_ref().is_some_and(|table| table.is_lost())
+    }
+
+    /// Whether a layer below the active memtable may contain a key, so that a delete needs a tombstone.
+    fn may_exist_below(&self, key: &[u8]) -> bool {
+        let in_frozen = self.frozen.as_ref().and_then(|frozen| frozen.get(key));
+        match in_frozen {
+            Some(record) => record.view().is_some(),
+            None => self.table.as_ref().is_some_and(|table| table.may_contain(key)),
+        }
+    }
+}
+
+impl<'a> Keys<'a> {
+    /// The current entry of a key.
+    pub(super) fn find(self, key: &[u8]) -> Option<EntryView<'a>> {
+        match self.store.look_up(key) {
+            Lookup::InMemtable(view) => view,
+            // If a page of the filter was lost after the base was resolved, the filter now passes keys that
+            // it excluded before. They were not resolved and are absent.
+            Lookup::MaybeInTable if self.store.has_lost_index() => self.base.resolved(key).flatten(),
+            Lookup::MaybeInTable => self.base.find(key),
+            Lookup::Absent => None,
+        }
+    }
+
+    /// A copy of a key's entry for an answer.
+    pub(super) fn get(self, key: &[u8]) -> Option<KeyValue> {
+        self.find(key).map(|view| view.key_value(key))
+    }
+
+    /// The length of a value in bytes.
+    pub(super) fn length(self, key: &[u8]) -> Option<usize> {
+        self.find(key).map(|view| view.value_bytes)
+    }
+
+    /// The version of a key, or 0 if it does not exist.
+    pub(super) fn version(self, key: &[u8]) -> u64 {
+        self.find(key).map_or(0, |view| view.version)
+    }
+
+    /// The mod revision of a key, or 0 if it does not exist.
+    pub(super) fn mod_revision(self, key: &[u8]) -> Revision {
+        self.find(key).map_or(Revision(0), |view| view.mod_revision)
+    }
+
+    /// Iterates over the keys between two bounds in either direction, deleted ones included. Entries of the
+    /// table are limited to those that were resolved.
+    pub(super) fn walk(self, start: Bound<&'a [u8]>, end: Bound<&'a [u8]>) -> Walk<'a> {
+        let mut walk = Walk::new();
+        for memtable in [Some(&self.store.memtable), self.store.frozen.as_deref()].into_iter().flatten() {
+            walk.push_layer(memtable.range(start, end).map(|(key, record)| (key, record.view())));
+        }
+        if self.store.table.is_some() {
+            walk.push_layer(self.base.run_entries(start, end));
+        }
+        walk
+    }
+}
+
+impl KeysMut<'_> {
+    pub(super) fn read(&self) -> Keys<'_> {
+        self.store.reading(self.base)
+    }
+
+    /// Sets a value and returns the key's new version.
+    pub(super) fn put(&mut self, key: &[u8], value: &[u8], at: Revision) -> u64 {
+        let change = |entry: &mut Entry| entry.replace(key, value, at);
+        let make = |before: Option<EntryView<'_>>| Entry::put(key, value, before, at);
+        self.change_or_make(key, change, make).1
+    }
+
+    /// Appends to a value and returns its new length and the key's new version.
+    pub(super) fn append(&mut self, key: &[u8], piece: &[u8], at: Revision) -> (u64, u64) {
+        let change = |entry: &mut Entry| entry.append(key, piece, at);
+        let make = |before: Option<EntryView<'_>>| match before {
+            Some(before) => Entry::appended(key, before, piece, at),
+            None => Entry::put(key, piece, None, at),
+        };
+        let (after, version) = self.change_or_make(key, change, make);
+        (after.value_bytes, version)
+    }
+
+    /// Changes a key's entry in the memtable, or inserts one that `make` derives from the entry in a lower
+    /// layer. Returns the entry's new share of the totals and its version.
+    fn change_or_make(
+        &mut self,
+        key: &[u8],
+        change: impl FnOnce(&mut Entry),
+        make: impl FnOnce(Option<EntryView<'_>>) -> Entry,
+    ) -> (Summand, u64) {
+        let Store { memtable, frozen, table, sums, .. } = &mut *self.store;
+        let (before, after, version) = memtable.change_or_make(
+            key,
+            |entry| {
+                let (before, after, version) = changed(entry, change);
+                (Some(before), after, version)
+            },
+            |below| {
+                let before = match below {
+                    Below::Hidden => None,
+                    Below::Visible => below_memtable(frozen.as_deref(), table.as_deref(), self.base, key),
+                };
+                let entry = make(before);
+                let (after, version) = (entry.view().summand(), entry.view().version);
+                (entry, (before.map(|before| before.summand()), after, version))
+            },
+        );
+        match before {
+            Some(before) => sums.replace(before, after),
+            None => sums.add(key, after),
+        }
+        (after, version)
+    }
+
+    /// Removes a key and returns its last entry.
+    pub(super) fn remove(&mut self, key: &[u8]) -> Option<KeyValue> {
+        let view = self.read().find(key)?;
+        let (before, removed) = (view.summand(), view.key_value(key));
+        let store = &mut *self.store;
+        if store.may_exist_below(key) && !store.config.planted.is(PlantedBug::TombstoneDroppedEarly) {
+            store.memtable.set(key, Record::Tombstone);
+        } else {
+            store.memtable.forget(key);
+        }
+        let keeps_digest = store.config.planted.is(PlantedBug::DigestKeepsDeleted);
+        store.sums.remove(key, if keeps_digest { Summand { digest: 0, ..before } } else { before });
+        Some(removed)
+    }
+}
+
+/// Changes an entry. Returns its share of the totals before and after, and its version.
+fn changed(entry: &mut Entry, change: impl FnOnce(&mut Entry)) -> (Summand, Summand, u64) {
+    let before = entry.view().summand();
+    change(entry);
+    let after = entry.view();
+    (before, after.summand(), after.version)
+}
+
+/// The entry of a key in the frozen memtable or the table.
+fn below_memtable<'a>(
+    frozen: Option<&'a Memtable>,
+    table: Option<&TableIndex>,
+    base: &'a Base,
+    key: &[u8],
+) -> Option<EntryView<'a>> {
+    if let Some(record) = frozen.and_then(|frozen| frozen.get(key)) {
+        return record.view();
+    }
+    // The base is searched first, which avoids probing the filter again.
+    match base.resolved(key) {
+        Some(found) => found,
+        None => {
+            // A filter with a lost page passes every key.
+            let is_known = table.is_some_and(|table| table.may_contain(key) && !table.is_lost());
+            assert!(!is_known, "key {key:?} was not resolved");
+            None
+        }
+    }
+}
+
+impl<'a> EntryView<'a> {
+    /// The value, which must have been resolved.
+    pub(crate) fn value(&self) -> &'a Bytes {
+        self.value.expect("operations that use a value resolve the whole entry")
+    }
+
+    fn summand(&self) -> Summand {
+        Summand { value_bytes: self.value_bytes as u64, digest: self.digest }
+    }
+
+    /// Converts it for an answer: the key is copied, the value is shared.
+    pub(super) fn key_value(&self, key: &[u8]) -> KeyValue {
+        KeyValue { value: self.value().clone(), ..self.key_alone(key) }
+    }
+
+    /// The same with an empty value.
+    pub(super) fn key_alone(&self, key: &[u8]) -> KeyValue {
+        KeyValue {
+            key: Bytes::copy_from_slice(key),
+            value: Bytes::new(),
+            create_revision: self.create_revision,
+            mod_revision: self.mod_revision,
+            version: self.version,
+        }
+    }
+}

@@ -1,0 +1,188 @@
+//! Transactions: several operations on one shard, executed atomically.
+//!
+//! The branch is processed twice. The first pass computes only lengths, to check the limits on values and on
+//! the answer. The second pass executes the operations and cannot fail. A refused transaction therefore needs
+//! no rollback, and an Append inside a transaction is as cheap as one outside.
+//!
+//! Invariants:
+//! - Conditions are evaluated on the state before the transaction.
+//! - Either all operations of the branch are executed, or none.
+//! - All writes of a transaction have the same revision.
+
+use std::cmp::Ordering;
+use std::collections::BTreeMap;
+
+use distribkv_base::ids::Revision;
+use distribkv_base::planted::PlantedBug;
+
+use super::answer::{Answer, KeyValue, LimitKind, OperationResult, Refusal};
+use super::check;
+use super::command::{Comparison, Condition, Operation, Previous, Target, Txn};
+use super::query::{QueryAnswer, ReadTxn};
+use super::store::{Effect, Keys, KeysMut};
+use crate::config::Config;
+use crate::engine::memtable::EntryView;
+use crate::limits::{ANSWER_ENTRY_OVERHEAD_BYTES, Limits};
+
+/// Executes a transaction. If it changes a key, it creates the revision `at`.
+pub(super) fn run(
+    keys: &mut KeysMut<'_>,
+    config: &Config,
+    at: Revision,
+    txn: &Txn,
+) -> Result<(Answer, Effect), Refusal> {
+    let succeeded = all_hold(keys.read(), &txn.conditions);
+    let branch = if succeeded { &txn.then } else { &txn.otherwise };
+    let mut plan =
+        Plan { keys: keys.read(), limits: &config.limits, lengths: BTreeMap::new(), answer_bytes: 0 };
+    let planned = branch.iter().try_for_each(|operation| plan.step(operation));
+    let answer_bytes = plan.answer_bytes;
+    if config.planted.is(PlantedBug::TxnNotAtomic) && planned.is_err() {
+        branch.iter().take(1).for_each(|operation| drop(execute(keys, at, operation)));
+    }
+    planned?;
+
+    let mut effect = Effect::Nothing;
+    let mut results = Vec::with_capacity(branch.len());
+    for operation in branch {
+        let (result, changed) = execute(keys, at, operation);
+        if changed == Effect::Changed {
+            effect = Effect::Changed;
+        }
+        results.push(result);
+    }
+    let size: usize = results.iter().map(result_size).sum();
+    assert!(size == answer_bytes, "an answer of {size} bytes was planned with {answer_bytes}");
+    Ok((Answer::Txn { succeeded, results }, effect))
+}
+
+/// Executes a read-only transaction.
+pub(super) fn read(keys: Keys<'_>, limits: &Limits, txn: &ReadTxn) -> Result<QueryAnswer, Refusal> {
+    let succeeded = all_hold(keys, &txn.conditions);
+    let branch = if succeeded { &txn.then } else { &txn.otherwise };
+    let mut answer_bytes = 0;
+    let mut results = Vec::with_capacity(branch.len());
+    for key in branch {
+        let found = keys.get(key);
+        answer_bytes += found.as_ref().map_or(0, entry_size);
+        check::at_most(LimitKind::AnswerBytes, answer_bytes, limits.answer_bytes_max)?;
+        results.push(found);
+    }
+    Ok(QueryAnswer::Txn { succeeded, results })
+}
+
+/// The size of a key and its value in an answer, for its limit.
+pub(super) fn entry_size(kv: &KeyValue) -> usize {
+    ANSWER_ENTRY_OVERHEAD_BYTES + kv.key.len() + kv.value.len()
+}
+
+/// Executes one operation. It cannot fail, because the plan has checked the limits.
+fn execute(keys: &mut KeysMut<'_>, at: Revision, operation: &Operation) -> (OperationResult, Effect) {
+    match operation {
+        Operation::Get { key } => (OperationResult::Get(keys.read().get(key)), Effect::Nothing),
+        Operation::Put { key, value, return_previous } => {
+            let previous = match return_previous {
+                Previous::Omit => None,
+                Previous::Return => keys.read().get(key),
+            };
+            let version = keys.put(key, value, at);
+            (OperationResult::Put { previous, version }, Effect::Changed)
+        }
+        Operation::Append { key, value } => {
+            let (length, version) = keys.append(key, value, at);
+            (OperationResult::Append { length, version }, Effect::Changed)
+        }
+        Operation::Delete { key, return_previous } => {
+            let removed = keys.remove(key);
+            let existed = removed.is_some();
+            let previous = match return_previous {
+                Previous::Omit => None,
+                Previous::Return => removed,
+            };
+            let effect = if existed { Effect::Changed } else { Effect::Nothing };
+            (OperationResult::Delete { existed, previous }, effect)
+        }
+    }
+}
+
+/// The size of a result in an answer.
+fn result_size(result: &OperationResult) -> usize {
+    match result {
+        OperationResult::Get(kv)
+        | OperationResult::Put { previous: kv, .. }
+        | OperationResult::Delete { previous: kv, .. } => kv.as_ref().map_or(0, entry_size),
+        OperationResult::Append { .. } => 0,
+    }
+}
+
+/// Computes the sizes that a branch will produce, without executing it.
+struct Plan<'a> {
+    keys: Keys<'a>,
+    limits: &'a Limits,
+    /// The lengths of the values written by the branch so far; `None` if the key was deleted.
+    lengths: BTreeMap<&'a [u8], Option<usize>>,
+    answer_bytes: usize,
+}
+
+impl<'a> Plan<'a> {
+    /// Plans the next operation. Fails if it would exceed a limit.
+    fn step(&mut self, operation: &'a Operation) -> Result<(), Refusal> {
+        let key = operation.key();
+        let before = self.lengths.get(&key[..]).copied().unwrap_or_else(|| self.keys.length(key));
+        match operation {
+            Operation::Get { .. } => self.add_entry(key, before),
+            Operation::Put { value, return_previous, .. } => {
+                self.lengths.insert(key, Some(value.len()));
+                self.add_previous(key, before, *return_previous)
+            }
+            Operation::Append { value, .. } => {
+                let wanted = before.unwrap_or(0).saturating_add(value.len());
+                check::at_most(LimitKind::AppendedBytes, wanted, self.limits.value_bytes_max)?;
+                self.lengths.insert(key, Some(wanted));
+                Ok(())
+            }
+            Operation::Delete { return_previous, .. } => {
+                self.lengths.insert(key, None);
+                self.add_previous(key, before, *return_previous)
+            }
+        }
+    }
+
+    fn add_previous(&mut self, key: &[u8], length: Option<usize>, wanted: Previous) -> Result<(), Refusal> {
+        match wanted {
+            Previous::Omit => Ok(()),
+            Previous::Return => self.add_entry(key, length),
+        }
+    }
+
+    /// Adds a key with a value of this length to the size of the answer.
+    fn add_entry(&mut self, key: &[u8], length: Option<usize>) -> Result<(), Refusal> {
+        self.answer_bytes += length.map_or(0, |length| ANSWER_ENTRY_OVERHEAD_BYTES + key.len() + length);
+        check::at_most(LimitKind::AnswerBytes, self.answer_bytes, self.limits.answer_bytes_max)
+    }
+}
+
+/// Whether all conditions hold.
+fn all_hold(keys: Keys<'_>, conditions: &[Condition]) -> bool {
+    conditions.iter().all(|condition| holds(keys, condition))
+}
+
+fn holds(keys: Keys<'_>, condition: &Condition) -> bool {
+    let found = keys.find(&condition.key);
+    let number = |of: fn(&EntryView<'_>) -> u64| found.as_ref().map_or(0, of);
+    let ordering = match &condition.target {
+        Target::Version(version) => number(|view| view.version).cmp(version),
+        Target::CreateRevision(revision) => number(|view| view.create_revision.0).cmp(&revision.0),
+        Target::ModRevision(revision) => number(|view| view.mod_revision.0).cmp(&revision.0),
+        Target::Value(value) => match &found {
+            Some(view) => view.value().cmp(value),
+            None => return false,
+        },
+    };
+    match condition.comparison {
+        Comparison::Equal => ordering == Ordering::Equal,
+        Comparison::NotEqual => ordering != Ordering::Equal,
+        Comparison::Less => ordering == Ordering::Less,
+        Comparison::Greater => ordering == Ordering::Greater,
+    }
+}

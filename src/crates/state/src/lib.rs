@@ -1,0 +1,20 @@
+//! The state machines of distribKV and their storage engine. All of it is pure: no clock, no randomness, no
+//! files. The same entries produce the same state on every replica.
+//!
+//! ```text
+//!  machine (either of the two)      auth (users and roles, stored in a kv group)
+//!  kv (hashed shards)      mvcc (the etcd keyspace)      these two never import each other
+//!  engine (memtables, tables, merges, digests, backups)
+//! ```
+//!
+//! This crate is internal to distribKV, and may change in any release.
+
+pub mod auth;
+mod config;
+pub mod engine;
+pub mod kv;
+mod limits;
+pub mod machine;
+pub mod mvcc;
+
+use config::Config;

@@ -1,0 +1,183 @@
+//! The state machine of any Raft group: [`kv`] for hashed shards and the system group, [`mvcc`] for the
+//! ordered keyspace.
+//!
+//! [`State`] has the operations that tables, repair and digests need, so that code is the same for both. It
+//! is an enum and not a type parameter, because one core drives replicas of both kinds in one collection.
+
+use std::rc::Rc;
+
+use bytes::Bytes;
+use distribkv_base::ids::{Index, Revision, ShardId, Term};
+
+use crate::engine::table::{TableError, TableIndex};
+use crate::engine::{Frozen, Retired};
+use crate::{kv, mvcc};
+
+/// The state machine that a group runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    /// [`kv::State`].
+    Kv,
+    /// [`mvcc::State`].
+    Mvcc,
+}
+
+impl Kind {
+    /// The kind of a group in a cluster with this number of hashed shards. The etcd keyspace follows them.
+    #[must_use]
+    pub fn of(group: ShardId, shards: u32) -> Self {
+        if group == ShardId(shards) { Self::Mvcc } else { Self::Kv }
+    }
+}
+
+/// The state of a group. [`kv::State`] documents the methods in detail.
+#[allow(clippy::large_enum_variant, reason = "a replica has one state, and does not move it")]
+pub enum State {
+    /// Keys without history, and sessions.
+    Kv(kv::State),
+    /// Keys with history, and leases.
+    Mvcc(Box<mvcc::State>),
+}
+
+/// Evaluates the same expression for either kind.
+macro_rules! either {
+    ($value:expr, $state:ident => $result:expr) => {
+        match $value {
+            State::Kv($state) => $result,
+            State::Mvcc($state) => $result,
+        }
+    };
+}
+
+impl State {
+    /// The empty state of a new group.
+    #[must_use]
+    pub fn new(kind: Kind, config: kv::Config) -> Self {
+        match kind {
+            Kind::Kv => Self::Kv(kv::State::new(config)),
+            Kind::Mvcc => Self::Mvcc(Box::new(mvcc::State::new(config))),
+        }
+    }
+
+    /// A placeholder for a lost state.
+    #[must_use]
+    pub fn missing(kind: Kind, config: kv::Config, applied: Index) -> Self {
+        match kind {
+            Kind::Kv => Self::Kv(kv::State::missing(config, applied)),
+            Kind::Mvcc => Self::Mvcc(Box::new(mvcc::State::missing(config, applied))),
+        }
+    }
+
+    /// Opens the state stored in a table.
+    pub fn from_table(
+        kind: Kind,
+        config: kv::Config,
+        table: TableIndex,
+        sessions: &Bytes,
+    ) -> Result<Self, TableError> {
+        Ok(match kind {
+            Kind::Kv => Self::Kv(kv::State::from_table(config, table, sessions)?),
+            Kind::Mvcc => Self::Mvcc(Box::new(mvcc::State::from_table(config, table, sessions)?)),
+        })
+    }
+
+    /// Whether an entry is applied in part. The state cannot be frozen until it is complete.
+    #[must_use]
+    pub fn is_applying(&self) -> bool {
+        matches!(self, Self::Mvcc(state) if state.is_applying())
+    }
+
+    /// Applies an entry without a command.
+    pub fn apply_noop(&mut self, index: Index) {
+        either!(self, state => state.apply_noop(index));
+    }
+
+    /// Freezes the changes for the next table.
+    pub fn freeze(&mut self, applied_term: Term, membership: Bytes) -> Frozen {
+        either!(self, state => state.freeze(applied_term, membership))
+    }
+
+    /// The frozen state that no table contains yet.
+    #[must_use]
+    pub fn frozen(&self) -> Option<&Frozen> {
+        either!(self, state => state.frozen())
+    }
+
+    /// Replaces the frozen state by the table that contains it.
+    pub fn install_table(&mut self, table: TableIndex) -> Retired {
+        either!(self, state => state.install_table(table))
+    }
+
+    /// The newest table.
+    #[must_use]
+    pub fn table(&self) -> Option<&Rc<TableIndex>> {
+        either!(self, state => state.table())
+    }
+
+    /// The full table below the newest one, if that holds only recent changes.
+    #[must_use]
+    pub fn base_table(&self) -> Option<&Rc<TableIndex>> {
+        match self {
+            Self::Kv(_) => None,
+            Self::Mvcc(state) => state.base_table(),
+        }
+    }
+
+    /// All tables, newest first. The last one is full.
+    pub fn tables(&self) -> impl Iterator<Item = &Rc<TableIndex>> {
+        self.table().into_iter().chain(self.base_table())
+    }
+
+    /// Consumes a state that another one replaces.
+    pub fn retire(self) -> Retired {
+        either!(self, state => state.retire())
+    }
+
+    /// The approximate memory use of the changes since the last freeze.
+    #[must_use]
+    pub fn memtable_bytes(&self) -> usize {
+        either!(self, state => state.memtable_bytes())
+    }
+
+    /// The approximate memory use of the frozen changes.
+    #[must_use]
+    pub fn frozen_bytes(&self) -> usize {
+        either!(self, state => state.frozen_bytes())
+    }
+
+    /// The hash that replicas compare.
+    #[must_use]
+    pub fn digest(&self) -> u64 {
+        either!(self, state => state.digest())
+    }
+
+    /// The counter of changes.
+    #[must_use]
+    pub fn revision(&self) -> Revision {
+        either!(self, state => state.revision())
+    }
+
+    /// The last applied entry, or 0.
+    #[must_use]
+    pub fn applied(&self) -> Index {
+        either!(self, state => state.applied())
+    }
+
+    /// The number of live keys.
+    #[must_use]
+    pub fn keys(&self) -> u64 {
+        either!(self, state => state.keys())
+    }
+
+    /// The size of the data that the next table would hold.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        either!(self, state => state.bytes())
+    }
+
+    /// Corrupts the state, like a memory fault. For tests.
+    #[cfg(debug_assertions)]
+    pub fn corrupt(&mut self) {
+        either!(self, state => state.corrupt());
+    }
+}

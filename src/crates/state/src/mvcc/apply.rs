@@ -1,0 +1,229 @@
+//! Applies one command in steps: first it is decided, which only reads, then its writes are made.
+
+use std::collections::VecDeque;
+
+use distribkv_base::ids::Revision;
+
+use super::answer::{Answer, Refusal};
+use super::blocks::Held;
+use super::entries::{Checkpoint, current_key};
+use super::execution::Execution;
+use super::lease_check::LeaseCheck;
+use super::ledger::Ledger;
+use super::limits::{ANSWER_BYTES_MAX, TXN_OPS_MAX};
+use super::meter::Meter;
+use super::plan::Write;
+use super::reader::{Reader, Stop};
+use super::request::{Alarm, Command, KeyRange, LeaseId, Limited, Op};
+use super::store::Store;
+use crate::engine::BlockSource;
+
+/// The cost of a write in the budget of a call, in addition to its memory.
+const WRITE_COST: usize = 1024;
+
+/// The progress of a command.
+#[derive(Default)]
+pub(super) struct Application {
+    pub(super) held: Held,
+    /// The cost of its steps so far.
+    pub(super) cost: usize,
+    is_admitted: bool,
+    /// The leases of the command, while their keys are checked.
+    checking: Option<Box<(Vec<LeaseId>, LeaseCheck)>>,
+    execution: Option<Box<Execution>>,
+    writing: Option<Writing>,
+}
+
+/// A decided command with several writes.
+struct Writing {
+    writes: VecDeque<Write>,
+    answer: Answer,
+    /// The lease that ends after the writes.
+    revoked: Option<LeaseId>,
+    /// The digest before the first write.
+    digest: u64,
+}
+
+/// What a command does.
+enum Decision {
+    Put(Write, Answer),
+    Writes(Writing),
+    Compact(Revision, Option<Checkpoint>),
+    Advance(Revision),
+    Grant { lease: LeaseId, ttl: u64 },
+    Alarm { alarm: Alarm, is_raised: bool },
+}
+
+impl Application {
+    /// The digest of the state before the command, if its writes have begun.
+    pub(super) fn digest_before(&self) -> Option<u64> {
+        self.writing.as_ref().map(|writing| writing.digest)
+    }
+
+    /// Continues the command.
+    pub(super) fn run(
+        &mut self,
+        store: &mut Store,
+        command: &Command,
+        source: &mut dyn BlockSource,
+        budget: usize,
+    ) -> Result<Answer, Stop> {
+        if let Some(writing) = self.writing.take() {
+            return self.write(store, writing, budget);
+        }
+        let reader = &mut Reader::new(&store.layers, source, &mut self.held, budget);
+        let admitted =
+            if self.is_admitted { Ok(()) } else { admit(reader, &store.ledger, command, &mut self.checking) };
+        self.is_admitted = admitted.is_ok();
+        let decision = admitted.and_then(|()| decide(reader, &store.ledger, command, &mut self.execution));
+        if matches!((&decision, command.inner()), (Err(Stop::Missing), Command::Txn(_))) {
+            prefetch(reader, command);
+        }
+        self.cost += budget - reader.budget();
+        if store.layers.is_lost() {
+            *self = Self::default();
+            return Err(Stop::Budget);
+        }
+        let ledger = &mut store.ledger;
+        match decision? {
+            Decision::Put(write, answer) => {
+                self.cost += cost_of(&write);
+                store.write(write, true);
+                Ok(answer)
+            }
+            Decision::Writes(writing) => self.write(store, writing, budget),
+            Decision::Compact(revision, checkpoint) => {
+                ledger.compaction = Some(revision);
+                ledger.dropped = checkpoint.map_or(ledger.dropped, |checkpoint| checkpoint.obsolete);
+                Ok(Answer::Done)
+            }
+            Decision::Advance(revision) => {
+                store.advance(revision);
+                Ok(Answer::Done)
+            }
+            Decision::Grant { lease, ttl } => Ok(ledger.leases.grant(lease, ttl).map(|()| Answer::Done)?),
+            Decision::Alarm { alarm, is_raised } => Ok(Answer::Alarm(ledger.set_alarm(alarm, is_raised)?)),
+        }
+    }
+
+    fn write(&mut self, store: &mut Store, mut writing: Writing, mut budget: usize) -> Result<Answer, Stop> {
+        while let Some(write) = writing.writes.pop_front() {
+            self.cost += cost_of(&write);
+            budget = budget.saturating_sub(cost_of(&write));
+            store.write(write, writing.writes.is_empty());
+            if budget == 0 && !writing.writes.is_empty() {
+                self.writing = Some(writing);
+                return Err(Stop::Budget);
+            }
+        }
+        if let Some(lease) = writing.revoked {
+            store.ledger.leases.remove(lease);
+        }
+        Ok(writing.answer)
+    }
+}
+
+fn cost_of(write: &Write) -> usize {
+    WRITE_COST + write.cost() as usize
+}
+
+/// Makes the checks that precede the execution of a command.
+fn admit(
+    reader: &mut Reader<'_>,
+    ledger: &Ledger,
+    command: &Command,
+    checking: &mut Option<Box<(Vec<LeaseId>, LeaseCheck)>>,
+) -> Result<(), Stop> {
+    if let Command::Limited(limited) = command
+        && let Limited { writable: Some(writable), work_max, .. } = &**limited
+    {
+        if checking.is_none() {
+            let leases = command.leases();
+            Meter::of_entry(*work_max).take(LeaseCheck::work(ledger, &leases, writable))?;
+            *checking = Some(Box::new((leases, LeaseCheck::default())));
+        }
+        let (leases, check) = &mut **checking.get_or_insert_default();
+        check.these(reader, ledger, leases, writable)?;
+    }
+    // The edge has checked the command, but the layers rely on it: a key changes once in a revision.
+    command.check()?;
+    if !ledger.alarms.is_empty() && command.grows() { Err(Refusal::NoSpace.into()) } else { Ok(()) }
+}
+
+fn decide(
+    reader: &mut Reader<'_>,
+    ledger: &Ledger,
+    command: &Command,
+    execution: &mut Option<Box<Execution>>,
+) -> Result<Decision, Stop> {
+    let start = || {
+        let meter = match command {
+            Command::Limited(limited) => Meter::of_entry(limited.work_max),
+            _ => Meter::default(),
+        };
+        Box::new(Execution::new(ledger.revision, ledger.compacted(), ANSWER_BYTES_MAX, meter))
+    };
+    let (answer, revoked) = match command.inner() {
+        Command::Limited(_) => unreachable!("limits are not nested"),
+        Command::Put(put) => {
+            // Outside a Txn, etcd reports a missing lease before a missing key.
+            put.lease
+                .filter(|lease| *lease != LeaseId::NONE)
+                .map(|lease| ledger.leases.get(lease))
+                .transpose()?;
+            let write = Write::of_put(reader, ledger, put)?;
+            write.check_lease(ledger, 0)?;
+            let answer = Answer::Op(write.put_result(put, ledger));
+            return Ok(Decision::Put(write, answer));
+        }
+        Command::DeleteRange(delete) => {
+            (Answer::Op(execution.get_or_insert_with(start).delete(reader, delete)?), None)
+        }
+        Command::Txn(txn) => {
+            (Answer::Op(execution.get_or_insert_with(start).txn(reader, ledger, txn)?), None)
+        }
+        &Command::Revoke { lease } => {
+            if ledger.leases.get(lease)?.load > 0 {
+                execution.get_or_insert_with(start).revoke(reader, lease)?;
+            }
+            (Answer::Done, Some(lease))
+        }
+        &Command::Compact { revision } => {
+            return match ledger.compaction {
+                Some(compacted) if revision <= compacted => Err(Refusal::Compacted { compacted }.into()),
+                _ if revision > ledger.revision => Err(Refusal::FutureRevision.into()),
+                _ => Ok(Decision::Compact(revision, reader.checkpoint(revision)?)),
+            };
+        }
+        &Command::Advance { revision } => return Ok(Decision::Advance(revision)),
+        &Command::Grant { lease, ttl } => return Ok(Decision::Grant { lease, ttl }),
+        &Command::Alarm { alarm, is_raised } => return Ok(Decision::Alarm { alarm, is_raised }),
+    };
+    let writes = execution.take().map(|mut done| done.take_plan().into_writes()).unwrap_or_default();
+    Ok(Decision::Writes(Writing { writes, answer, revoked, digest: ledger.digest() }))
+}
+
+/// Requests the blocks of the single keys that a command names outside nested transactions.
+pub(super) fn prefetch(reader: &mut Reader<'_>, command: &Command) {
+    fn single(keys: &KeyRange) -> Option<&[u8]> {
+        keys.end.is_empty().then_some(&keys.key)
+    }
+    let mut request = |key: &[u8]| drop(reader.get(&current_key(key)));
+    match command {
+        Command::Limited(limited) => prefetch(reader, &limited.command),
+        Command::Put(put) => request(&put.key),
+        Command::DeleteRange(delete) => single(&delete.keys).into_iter().for_each(request),
+        Command::Txn(txn) => {
+            let of_compares = txn.compares.iter().filter_map(|compare| single(&compare.keys));
+            let of_ops = txn.then.iter().chain(&txn.otherwise).filter_map(|op| match op {
+                Op::Range(range) => single(&range.keys),
+                Op::Put(put) => Some(&put.key[..]),
+                Op::DeleteRange(delete) => single(&delete.keys),
+                Op::Txn(_) => None,
+            });
+            of_compares.chain(of_ops).take(2 * TXN_OPS_MAX).for_each(request);
+        }
+        Command::Grant { .. } | Command::Revoke { .. } | Command::Compact { .. } | Command::Alarm { .. } => {}
+        Command::Advance { .. } => {}
+    }
+}

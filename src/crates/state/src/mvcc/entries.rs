@@ -1,0 +1,287 @@
+//! The internal entries that represent the keyspace in memtables and tables.
+//!
+//! | kind | key | value | create, mod, version |
+//! |---|---|---|---|
+//! | current | 0, key | lease: i64, value | of the version |
+//! | attachment | 1, lease: i64, key | empty | 1 |
+//! | history | 2, escaped key, 0, 0, r: u64 | as current, of the version that r ended | of that version |
+//! | change | 3, r: u64, sub: u32 | effect: u8, \[checkpoint\], key | r, r, sub + 1 |
+//! | tombstone | of a current entry or an attachment | empty | 0, 0, 1 |
+//!
+//! Numbers in keys are big-endian, so that they sort. Escaping writes 255 after each zero byte, which keeps
+//! the order of keys and keeps the history of a key contiguous.
+//!
+//! The last change of a revision has 2^32 − 1 as the sub-revision in its key, so that a point read finds it.
+//! Only it has a [`Checkpoint`]: entries, bytes, digest and hash, each a u64.
+
+use bytes::{Buf, Bytes};
+use distribkv_base::codec::Sink;
+use distribkv_base::ids::Revision;
+
+use super::answer::KeyValue;
+use super::request::{LeaseId, Position};
+use crate::engine::Sums;
+use crate::engine::table::EntryRef;
+
+// The first byte of an internal key.
+pub(super) const CURRENT: u8 = 0;
+pub(super) const ATTACHMENT: u8 = 1;
+pub(super) const HISTORY: u8 = 2;
+pub(super) const CHANGE: u8 = 3;
+/// The number of kinds.
+pub(super) const KINDS: usize = 4;
+
+/// The sub-revision in the key of a revision's last change.
+pub(super) const LAST_SUB: u32 = u32::MAX;
+const LEASE_BYTES: usize = 8;
+const CHECKPOINT_BYTES: usize = 32;
+
+pub(super) fn current_key(key: &[u8]) -> Vec<u8> {
+    [&[CURRENT], key].concat()
+}
+
+/// The client's key, if this internal key is that of a current entry.
+#[must_use]
+pub fn live_key(internal: &[u8]) -> Option<&[u8]> {
+    internal.strip_prefix(&[CURRENT])
+}
+
+pub(super) fn attachment_key(lease: LeaseId, key: &[u8]) -> Vec<u8> {
+    [&[ATTACHMENT][..], &lease.0.to_be_bytes(), key].concat()
+}
+
+/// The lowest internal key above all attachments of a lease.
+pub(super) fn attachments_end(lease: LeaseId) -> Vec<u8> {
+    let next = lease.0.cast_unsigned().checked_add(1);
+    next.map_or(vec![ATTACHMENT + 1], |next| attachment_key(LeaseId(next.cast_signed()), &[]))
+}
+
+/// The client's key in the key of an attachment.
+pub(super) fn attached_key(internal: &[u8]) -> &[u8] {
+    internal.get(1 + LEASE_BYTES..).unwrap_or_default()
+}
+
+pub(super) fn history_key(key: &[u8], ended: Revision) -> Vec<u8> {
+    let mut internal = Vec::with_capacity(key.len() + 24);
+    internal.push(HISTORY);
+    for piece in key.split_inclusive(|byte| *byte == 0) {
+        internal.put(piece);
+        if piece.ends_with(&[0]) {
+            internal.push(u8::MAX);
+        }
+    }
+    internal.put(&[0, 0]);
+    internal.put(&ended.0.to_be_bytes());
+    internal
+}
+
+/// The client's key in the key of a history entry.
+pub(super) fn historic_key(internal: &[u8]) -> Vec<u8> {
+    let escaped = internal.get(..internal.len().saturating_sub(10)).unwrap_or_default();
+    escaped.windows(2).filter(|pair| pair[0] != 0).map(|pair| pair[1]).collect()
+}
+
+/// The revision in the key of a history entry.
+fn ended_at(internal: &[u8]) -> Revision {
+    Revision(internal.last_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes)))
+}
+
+pub(super) fn change_key(revision: Revision, sub: u32) -> [u8; 13] {
+    let mut internal = [CHANGE; 13];
+    internal[1..9].copy_from_slice(&revision.0.to_be_bytes());
+    internal[9..].copy_from_slice(&sub.to_be_bytes());
+    internal
+}
+
+/// Sets `next` to the lowest key above `key`.
+pub(super) fn set_after(next: &mut Vec<u8>, key: &[u8]) {
+    next.clear();
+    next.put(key);
+    next.push(0);
+}
+
+/// An entry without a value and a digest.
+pub(super) fn marker(key: &[u8], revision: Revision) -> EntryRef<'_> {
+    EntryRef { key, value: &[], create_revision: revision, mod_revision: revision, version: 1, digest: 0 }
+}
+
+pub(super) fn is_tombstone(entry: &EntryRef<'_>) -> bool {
+    entry.mod_revision == Revision(0)
+}
+
+/// Whether no read at or after `compacted` needs an entry.
+pub(super) fn is_compacted(entry: &EntryRef<'_>, compacted: Revision) -> bool {
+    match entry.key.first() {
+        Some(&HISTORY) => ended_at(entry.key) <= compacted,
+        Some(&CHANGE) => entry.mod_revision < compacted,
+        _ => false,
+    }
+}
+
+/// The lease in the value of a current or history entry.
+pub(super) fn lease_of(data: &[u8]) -> LeaseId {
+    LeaseId(data.first_chunk().map_or(0, |bytes| i64::from_le_bytes(*bytes)))
+}
+
+/// The client's value in the value of a current or history entry.
+pub(super) fn value_of(data: &[u8]) -> &[u8] {
+    data.get(LEASE_BYTES..).unwrap_or_default()
+}
+
+/// The value of a current entry. It is a copy, because a slice would pin the command's whole log batch.
+pub(super) fn data_of(lease: LeaseId, value: &[u8]) -> Bytes {
+    [&lease.0.to_le_bytes(), value].concat().into()
+}
+
+/// An entry without its key, which owns its value.
+#[derive(Clone, Debug)]
+pub(super) struct Version {
+    pub(super) data: Bytes,
+    pub(super) create_revision: Revision,
+    pub(super) mod_revision: Revision,
+    pub(super) version: u64,
+}
+
+impl Version {
+    /// The numbers of `entry` with this value.
+    pub(super) fn of(entry: &EntryRef<'_>, data: Bytes) -> Self {
+        let EntryRef { create_revision, mod_revision, version, .. } = *entry;
+        Self { data, create_revision, mod_revision, version }
+    }
+
+    /// Its entry under an internal key, with the digest.
+    pub(super) fn entry<'a>(&'a self, key: &'a [u8]) -> EntryRef<'a> {
+        let Self { create_revision, mod_revision, version, .. } = *self;
+        EntryRef { key, value: &self.data, create_revision, mod_revision, version, digest: 0 }.with_digest()
+    }
+
+    pub(super) fn lease(&self) -> LeaseId {
+        lease_of(&self.data)
+    }
+
+    pub(super) fn into_key_value(self, key: Bytes) -> KeyValue {
+        let lease = self.lease();
+        let Self { data: mut value, create_revision, mod_revision, version } = self;
+        value.advance(LEASE_BYTES.min(value.len()));
+        KeyValue { key, value, create_revision, mod_revision, version, lease }
+    }
+}
+
+/// What a change did to its key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Effect {
+    Created = 0,
+    Replaced = 1,
+    Deleted = 2,
+}
+
+impl Effect {
+    /// The change of the number of live keys.
+    pub(super) fn delta(self) -> i8 {
+        1 - self as i8
+    }
+}
+
+/// The running totals at the end of a revision.
+#[derive(Clone, Copy)]
+pub(super) struct Checkpoint {
+    /// The totals of all entries ever written that [are compacted](is_compacted) at this revision.
+    pub(super) obsolete: Sums,
+    /// The hash of all changes so far.
+    pub(super) hash: u64,
+}
+
+/// A decoded change entry.
+pub(super) struct Change<'a> {
+    pub(super) at: Position,
+    pub(super) effect: Effect,
+    pub(super) checkpoint: Option<Checkpoint>,
+    pub(super) key: &'a [u8],
+}
+
+impl<'a> Change<'a> {
+    pub(super) fn decode(entry: &EntryRef<'a>) -> Option<Self> {
+        let (effect, mut key) = entry.value.split_first()?;
+        let effect = *[Effect::Created, Effect::Replaced, Effect::Deleted].get(usize::from(*effect))?;
+        let mut checkpoint = None;
+        if entry.key.ends_with(&LAST_SUB.to_be_bytes()) {
+            let mut number = || key.try_get_u64_le().ok();
+            let obsolete = Sums { keys: number()?, bytes: number()?, digest: number()? };
+            checkpoint = Some(Checkpoint { obsolete, hash: number()? });
+        }
+        let sub = u32::try_from(entry.version).ok()?.checked_sub(1)?;
+        Some(Self { at: Position { revision: entry.mod_revision, sub }, effect, checkpoint, key })
+    }
+
+    pub(super) fn internal_key(&self) -> [u8; 13] {
+        change_key(self.at.revision, if self.checkpoint.is_some() { LAST_SUB } else { self.at.sub })
+    }
+
+    pub(super) fn encode(&self) -> Version {
+        let mut data =
+            Vec::with_capacity(1 + self.checkpoint.map_or(0, |_| CHECKPOINT_BYTES) + self.key.len());
+        data.u8(self.effect as u8);
+        if let Some(Checkpoint { obsolete, hash }) = self.checkpoint {
+            [obsolete.keys, obsolete.bytes, obsolete.digest, hash].into_iter().for_each(|n| data.u64(n));
+        }
+        data.put(self.key);
+        let Position { revision, sub } = self.at;
+        Version {
+            data: data.into(),
+            create_revision: revision,
+            mod_revision: revision,
+            version: u64::from(sub) + 1,
+        }
+    }
+
+    /// The position of the next change.
+    pub(super) fn next(&self) -> Position {
+        match self.checkpoint {
+            Some(_) => Position { revision: self.at.revision.next(), sub: 0 },
+            None => Position { sub: self.at.sub + 1, ..self.at },
+        }
+    }
+}
+
+/// An entry of a table in readable form.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Described {
+    /// `current`, `history` or `attachment`; `put` or `delete` for a change; `removed` or `detached` for a
+    /// tombstone.
+    pub kind: &'static str,
+    /// The client's key, and those other fields that the entry has.
+    pub kv: KeyValue,
+    /// The position of a change, or the revision that ended a version of the history.
+    pub at: Option<Position>,
+}
+
+/// Decodes an entry of a table of the keyspace. `None` if it is malformed.
+#[must_use]
+pub fn describe(entry: &EntryRef<'_>) -> Option<Described> {
+    let bare = |key: &[u8]| KeyValue { key: Bytes::copy_from_slice(key), ..KeyValue::default() };
+    let whole = |key: Vec<u8>| {
+        let version = Version::of(entry, Bytes::copy_from_slice(entry.value));
+        (entry.value.len() >= LEASE_BYTES).then(|| version.into_key_value(key.into()))
+    };
+    let (kind, kv, at) = match entry.key.split_first()? {
+        (&CURRENT, key) if is_tombstone(entry) => ("removed", bare(key), None),
+        (&CURRENT, key) => ("current", whole(key.to_vec())?, None),
+        (&ATTACHMENT, rest) => {
+            let (lease, key) = rest.split_first_chunk()?;
+            let kv = KeyValue { lease: LeaseId(i64::from_be_bytes(*lease)), ..bare(key) };
+            (if is_tombstone(entry) { "detached" } else { "attachment" }, kv, None)
+        }
+        (&HISTORY, _) => {
+            let revision = ended_at(entry.key);
+            let key = Some(historic_key(entry.key)).filter(|key| history_key(key, revision) == entry.key)?;
+            ("history", whole(key)?, Some(Position { revision, sub: 0 }))
+        }
+        (&CHANGE, _) => {
+            let change = Change::decode(entry).filter(|change| change.internal_key() == entry.key)?;
+            let kv = KeyValue { mod_revision: change.at.revision, ..bare(change.key) };
+            (if change.effect == Effect::Deleted { "delete" } else { "put" }, kv, Some(change.at))
+        }
+        _ => return None,
+    };
+    Some(Described { kind, kv, at })
+}

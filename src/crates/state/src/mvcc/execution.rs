@@ -1,0 +1,246 @@
+//! Executes operations and transactions in steps, without changing the state. The results are an answer and
+//! a [`Plan`]. Conditions read the state alone, operations read it with the plan on top.
+
+use std::cmp::Ordering;
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+use distribkv_base::ids::Revision;
+
+use super::answer::{KeyValue, OpResult, Ranged, Refusal, TxnResult};
+use super::entries::{current_key, lease_of, value_of};
+use super::ledger::Ledger;
+use super::limits::ITEM_BYTES;
+use super::meter::{Meter, SLOW_KEY_WORK};
+use super::plan::{Plan, Write};
+use super::range::{RangeRun, View};
+use super::reader::{Reader, Stop};
+use super::request::{Compare, DeleteRange, LeaseId, Op, Operand, Put, Range, Relation, Txn};
+use super::scan::Scan;
+use super::selection::Room;
+use crate::engine::table::EntryRef;
+
+/// The progress of a command or a query.
+pub(super) struct Execution {
+    /// The newest revision at the start.
+    revision: Revision,
+    /// The oldest revision that may be read.
+    oldest: Revision,
+    plan: Plan,
+    room: Room,
+    meter: Meter,
+    /// The unfinished transactions, outermost first.
+    frames: Vec<Frame>,
+    step: Step,
+    /// The refusal of a Range's revision. As in etcd, the refusal of a later Put takes precedence.
+    deferred: Option<Refusal>,
+}
+
+/// The progress of one transaction.
+#[derive(Default)]
+struct Frame {
+    /// The number of evaluated conditions.
+    compared: usize,
+    has_failed: bool,
+    results: Vec<OpResult>,
+}
+
+/// The progress of one condition or operation.
+#[derive(Default)]
+struct Step {
+    range: RangeRun,
+    scan: Scan,
+    /// The keys that were compared or deleted.
+    keys: u64,
+    previous: Vec<KeyValue>,
+}
+
+impl Execution {
+    pub(super) fn new(revision: Revision, oldest: Revision, answer_bytes_max: usize, meter: Meter) -> Self {
+        let (plan, room) = (Plan::default(), Room::new(answer_bytes_max));
+        Self {
+            revision,
+            oldest,
+            plan,
+            room,
+            meter,
+            frames: Vec::new(),
+            step: Step::default(),
+            deferred: None,
+        }
+    }
+
+    pub(super) fn revision(&self) -> Revision {
+        self.revision
+    }
+
+    /// Takes note of compactions since the last call.
+    pub(super) fn set_oldest(&mut self, oldest: Revision) {
+        self.oldest = oldest;
+    }
+
+    pub(super) fn take_plan(&mut self) -> Plan {
+        std::mem::take(&mut self.plan)
+    }
+
+    pub(super) fn txn(
+        &mut self,
+        reader: &mut Reader<'_>,
+        ledger: &Ledger,
+        txn: &Txn,
+    ) -> Result<OpResult, Stop> {
+        let result = self.nested(reader, ledger, txn, 0)?;
+        self.deferred.map_or(Ok(result), |refusal| Err(refusal.into()))
+    }
+
+    fn nested(
+        &mut self,
+        reader: &mut Reader<'_>,
+        ledger: &Ledger,
+        txn: &Txn,
+        depth: usize,
+    ) -> Result<OpResult, Stop> {
+        if self.frames.len() == depth {
+            self.room.take(ITEM_BYTES)?;
+            self.frames.push(Frame::default());
+        }
+        while !self.frames[depth].has_failed
+            && let Some(compare) = txn.compares.get(self.frames[depth].compared)
+        {
+            self.frames[depth].has_failed = !self.compare(reader, compare)?;
+            self.frames[depth].compared += 1;
+            self.step = Step::default();
+            reader.advanced(0)?;
+        }
+        let succeeded = !self.frames[depth].has_failed;
+        let branch = if succeeded { &txn.then } else { &txn.otherwise };
+        while let Some(op) = branch.get(self.frames[depth].results.len()) {
+            if let Op::Range(range) = op {
+                self.deferred = self.deferred.or(self.revision_of(range).err());
+            }
+            let result = match op {
+                Op::Range(_) | Op::DeleteRange(_) if self.deferred.is_some() => {
+                    OpResult::Range(Ranged::default())
+                }
+                Op::Range(range) => self.range(reader, range)?,
+                Op::Put(put) => self.put(reader, ledger, put)?,
+                Op::DeleteRange(delete) => self.delete(reader, delete)?,
+                Op::Txn(txn) => self.nested(reader, ledger, txn, depth + 1)?,
+            };
+            self.frames[depth].results.push(result);
+            self.step = Step::default();
+            reader.advanced(0)?;
+        }
+        Ok(OpResult::Txn(TxnResult { succeeded, results: self.frames.remove(depth).results }))
+    }
+
+    fn compare(&mut self, reader: &mut Reader<'_>, compare: &Compare) -> Result<bool, Stop> {
+        let mut all_hold = true;
+        self.step.scan.keys(reader, &compare.keys, self.revision, &mut self.meter, |key, found, meter| {
+            let entry = found.entry();
+            meter.visit(key, entry.value)?;
+            self.step.keys += 1;
+            all_hold = holds(compare, Some(entry));
+            Ok(if all_hold { ControlFlow::Continue(entry.value.len() / 8) } else { ControlFlow::Break(()) })
+        })?;
+        Ok(if self.step.keys == 0 { holds(compare, None) } else { all_hold })
+    }
+
+    pub(super) fn range(&mut self, reader: &mut Reader<'_>, range: &Range) -> Result<OpResult, Stop> {
+        let plan = Some(&self.plan).filter(|plan| range.revision.is_none() && !plan.is_empty());
+        let revision = self.revision_of(range)?;
+        let is_older = revision < self.revision;
+        if is_older && !range.keys.end.is_empty() {
+            self.meter.scan_older(revision)?;
+        }
+        let view = View { revision, key_work: if is_older { SLOW_KEY_WORK } else { 0 }, plan };
+        let ranged = self.step.range.run(reader, range, view, &mut self.room, &mut self.meter)?;
+        self.room.take(ITEM_BYTES)?;
+        Ok(OpResult::Range(Ranged { revision: self.newest(), ..ranged }))
+    }
+
+    fn put(&mut self, reader: &mut Reader<'_>, ledger: &Ledger, put: &Put) -> Result<OpResult, Stop> {
+        let write = Write::of_put(reader, ledger, put)?;
+        let result = write.put_result(put, ledger);
+        self.plan.put(write, ledger)?;
+        self.room.take(result.weight())?;
+        Ok(result)
+    }
+
+    pub(super) fn delete(&mut self, reader: &mut Reader<'_>, delete: &DeleteRange) -> Result<OpResult, Stop> {
+        let Self { plan, room, meter, step, .. } = self;
+        step.scan.keys(reader, &delete.keys, self.revision, meter, |key, found, meter| {
+            if plan.hides(key) {
+                meter.visit(key, found.entry().value)?;
+                return Ok(ControlFlow::Continue(0));
+            }
+            let write = Write { key: Bytes::copy_from_slice(key), old: Some(found.version()), new: None };
+            if delete.wants_previous
+                && let Some(previous) = write.previous()
+            {
+                room.take(previous.weight())?;
+                step.previous.push(previous);
+            }
+            step.keys += 1;
+            plan.push(write);
+            plan.check_size()?;
+            Ok(ControlFlow::Continue(found.entry().value.len()))
+        })?;
+        room.take(ITEM_BYTES)?;
+        let (deleted, previous) = (step.keys, std::mem::take(&mut step.previous));
+        if deleted > 0 {
+            plan.deleted(&delete.keys);
+        }
+        Ok(OpResult::DeleteRange { revision: self.newest(), deleted, previous })
+    }
+
+    /// Plans the deletes of a lease's keys. The limit of a lease's load bounds them, so none is refused.
+    pub(super) fn revoke(&mut self, reader: &mut Reader<'_>, lease: LeaseId) -> Result<(), Stop> {
+        self.step.scan.attached(reader, lease, |reader, key| {
+            if let Some(found) = reader.get(&current_key(key))? {
+                reader.spend(found.entry().value.len());
+                self.plan.push(Write {
+                    key: Bytes::copy_from_slice(key),
+                    old: Some(found.version()),
+                    new: None,
+                });
+            }
+            Ok(())
+        })
+    }
+
+    /// The revision that a Range reads.
+    fn revision_of(&self, range: &Range) -> Result<Revision, Refusal> {
+        match range.revision.unwrap_or(self.revision) {
+            revision if revision > self.revision => Err(Refusal::FutureRevision),
+            revision if revision < self.oldest => Err(Refusal::Compacted { compacted: self.oldest }),
+            revision => Ok(revision),
+        }
+    }
+
+    /// The newest revision, including the writes so far.
+    fn newest(&self) -> Revision {
+        if self.plan.is_empty() { self.revision } else { self.revision.next() }
+    }
+}
+
+/// Whether a version, or a missing key, meets a condition.
+fn holds(compare: &Compare, entry: Option<EntryRef<'_>>) -> bool {
+    let number = |field: fn(EntryRef<'_>) -> u64| entry.map_or(0, field).cast_signed();
+    let order = match (&compare.operand, entry) {
+        (Operand::Version(operand), _) => number(|entry| entry.version).cmp(operand),
+        (Operand::Create(operand), _) => number(|entry| entry.create_revision.0).cmp(operand),
+        (Operand::Mod(operand), _) => number(|entry| entry.mod_revision.0).cmp(operand),
+        (Operand::Lease(operand), _) => {
+            entry.map_or(LeaseId::NONE, |entry| lease_of(entry.value)).cmp(operand)
+        }
+        (Operand::Value(operand), Some(entry)) => value_of(entry.value).cmp(&operand[..]),
+        (Operand::Value(_), None) => return false,
+    };
+    match compare.relation {
+        Relation::Equal => order == Ordering::Equal,
+        Relation::Greater => order == Ordering::Greater,
+        Relation::Less => order == Ordering::Less,
+        Relation::NotEqual => order != Ordering::Equal,
+    }
+}

@@ -1,0 +1,329 @@
+//! Commands, which go through the log, and queries, which do not. They are plain data.
+
+use bytes::Bytes;
+use distribkv_base::ids::Revision;
+
+use super::key_set::KeySet;
+
+/// The id of a lease. Clients may choose any number except 0, which means "no lease".
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct LeaseId(pub i64);
+
+impl LeaseId {
+    /// No lease.
+    pub const NONE: Self = Self(0);
+}
+
+/// The form of etcdctl: a sign and the magnitude, not the two's complement.
+impl std::fmt::LowerHex for LeaseId {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.pad_integral(self.0 >= 0, "0x", &format!("{:x}", self.0.unsigned_abs()))
+    }
+}
+
+/// A key or a range of keys, in the notation of the etcd API.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct KeyRange {
+    /// The first key.
+    pub key: Bytes,
+    /// The exclusive end. Empty: only `key`. A single zero byte: no end.
+    pub end: Bytes,
+}
+
+impl KeyRange {
+    /// All keys.
+    #[must_use]
+    pub fn all() -> Self {
+        Self { key: Bytes::from_static(&[0]), end: Bytes::from_static(&[0]) }
+    }
+
+    /// A single key.
+    #[must_use]
+    pub fn single(key: Bytes) -> Self {
+        Self { key, end: Bytes::new() }
+    }
+
+    /// Whether a key is in the range.
+    #[must_use]
+    pub fn contains(&self, key: &[u8]) -> bool {
+        match &self.end[..] {
+            [] => self.key == key,
+            [0] => self.key <= key,
+            end => self.key <= key && key < end,
+        }
+    }
+}
+
+/// A change of the keyspace.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Command {
+    /// Sets a key.
+    Put(Put),
+    /// Deletes keys.
+    DeleteRange(DeleteRange),
+    /// Runs a transaction.
+    Txn(Txn),
+    /// Creates a lease.
+    Grant {
+        /// Its id, not 0.
+        lease: LeaseId,
+        /// Its time to live in seconds.
+        ttl: u64,
+    },
+    /// Removes a lease and deletes its keys.
+    Revoke {
+        /// The lease.
+        lease: LeaseId,
+    },
+    /// Discards the history below a revision.
+    Compact {
+        /// The oldest revision that stays readable.
+        revision: Revision,
+    },
+    /// Continues at a higher revision and discards the history below it. Does nothing if the keyspace has
+    /// reached that revision. It is proposed only if all members know minor version 3 of the link protocol.
+    Advance {
+        /// The new revision.
+        revision: Revision,
+    },
+    /// Raises or clears an alarm.
+    Alarm {
+        /// The alarm.
+        alarm: Alarm,
+        /// Whether to raise it.
+        is_raised: bool,
+    },
+    /// Runs another command within limits: see [`Command::limited`].
+    Limited(Box<Limited>),
+}
+
+/// A command with its limits. Only nodes with minor version 3 of the link protocol can decode it.
+///
+/// The limits are part of the entry, so a later version can change them and still replay it alike.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Limited {
+    /// It is not limited itself.
+    pub(super) command: Command,
+    pub(super) work_max: u64,
+    pub(super) writable: Option<KeySet>,
+}
+
+/// A NOSPACE alarm that an operator raised. It blocks the commands that add data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Alarm {
+    /// The member id that the operator named.
+    pub member: u64,
+}
+
+/// Sets a key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Put {
+    /// The key.
+    pub key: Bytes,
+    /// The value. `None` keeps the value of the key, which must exist.
+    pub value: Option<Bytes>,
+    /// The lease, or [`LeaseId::NONE`]. `None` keeps the lease of the key, which must exist.
+    pub lease: Option<LeaseId>,
+    /// Whether to return the replaced version.
+    pub wants_previous: bool,
+}
+
+/// Deletes keys.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DeleteRange {
+    /// The keys.
+    pub keys: KeyRange,
+    /// Whether to return the deleted versions.
+    pub wants_previous: bool,
+}
+
+/// Reads keys. The order of work is filter, sort, limit.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Range {
+    /// The keys.
+    pub keys: KeyRange,
+    /// The revision to read at. `None`: the newest.
+    pub revision: Option<Revision>,
+    /// The most keys to return. 0: no limit.
+    pub limit: u64,
+    /// The order of the result.
+    pub sort: Sort,
+    /// The parts to return.
+    pub returned: Returned,
+    /// The filter on the mod revision.
+    pub modified: RevisionBounds,
+    /// The filter on the create revision.
+    pub created: RevisionBounds,
+}
+
+/// Inclusive bounds of a revision.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RevisionBounds {
+    /// The lower bound. 0: none.
+    pub min: i64,
+    /// The upper bound. 0: none.
+    pub max: i64,
+}
+
+/// The order of a result.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Sort {
+    /// The field to sort by. Equal fields stay in key order.
+    pub target: SortTarget,
+    /// Whether the largest comes first.
+    pub is_descending: bool,
+}
+
+/// The field that a result is sorted by.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum SortTarget {
+    /// The key.
+    #[default]
+    Key,
+    /// The version.
+    Version,
+    /// The create revision.
+    Create,
+    /// The mod revision.
+    Mod,
+    /// The value.
+    Value,
+}
+
+/// The parts that a [`Range`] returns besides the count.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Returned {
+    /// Keys with their values.
+    #[default]
+    Values,
+    /// Keys with empty values.
+    Keys,
+    /// Nothing else.
+    Count,
+}
+
+/// A transaction.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Txn {
+    /// The conditions. They see the state before the outermost transaction.
+    pub compares: Vec<Compare>,
+    /// The operations if all conditions hold.
+    pub then: Vec<Op>,
+    /// The operations otherwise.
+    pub otherwise: Vec<Op>,
+}
+
+/// A condition that every key of a range must meet.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Compare {
+    /// The keys.
+    pub keys: KeyRange,
+    /// The relation of the key's field to the operand.
+    pub relation: Relation,
+    /// The field, and the value to compare it with.
+    pub operand: Operand,
+}
+
+/// The operator of a [`Compare`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Relation {
+    /// `=`.
+    Equal,
+    /// `>`.
+    Greater,
+    /// `<`.
+    Less,
+    /// `≠`.
+    NotEqual,
+}
+
+/// The right side of a [`Compare`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Operand {
+    /// A version.
+    Version(i64),
+    /// A create revision.
+    Create(i64),
+    /// A mod revision.
+    Mod(i64),
+    /// A value.
+    Value(Bytes),
+    /// A lease.
+    Lease(LeaseId),
+}
+
+/// An operation of a transaction.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Op {
+    /// Reads keys.
+    Range(Range),
+    /// Sets a key.
+    Put(Put),
+    /// Deletes keys.
+    DeleteRange(DeleteRange),
+    /// Runs a nested transaction.
+    Txn(Txn),
+}
+
+/// A read of the keyspace.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Query {
+    /// Reads keys.
+    Range {
+        /// The read.
+        range: Range,
+        /// A larger answer is refused with [`AnswerTooLarge`](super::Refusal::AnswerTooLarge).
+        bytes_max: usize,
+    },
+    /// Runs a transaction without Put and DeleteRange.
+    Txn {
+        /// The transaction.
+        txn: Txn,
+        /// A larger answer is refused with [`AnswerTooLarge`](super::Refusal::AnswerTooLarge).
+        bytes_max: usize,
+    },
+    /// Reads a page of the history.
+    Events(EventsQuery),
+    /// Lists the keys of a lease.
+    LeaseKeys(LeaseId),
+    /// Lists the leases.
+    Leases,
+    /// Lists the leases, unless one of them has a key outside of the set.
+    LeasesWithin(KeySet),
+    /// Checks that all keys of some leases are in a set.
+    CheckLeases {
+        /// The leases. One that does not exist passes.
+        leases: Vec<LeaseId>,
+        /// The set.
+        permitted: KeySet,
+    },
+    /// Hashes the history up to a revision. `None`: the newest.
+    Hash(Option<Revision>),
+    /// Reads the compacted revision, the sizes and the alarms.
+    Summary,
+}
+
+/// The place of an event in the history.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Position {
+    /// The revision.
+    pub revision: Revision,
+    /// The number of the event within the revision, from 0.
+    pub sub: u32,
+}
+
+/// A request for a page of the history.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct EventsQuery {
+    /// The first position.
+    pub from: Position,
+    /// Only events of these keys are returned.
+    pub keys: KeyRange,
+    /// Whether events need the version that they replace.
+    pub wants_previous: bool,
+    /// Whether the reader follows the newest revision. It gets the recent events that are still in memory
+    /// even if they are compacted, so that a watcher that keeps up does not notice a compaction.
+    pub is_live: bool,
+    /// The size at which the page ends. The last event may exceed it.
+    pub bytes_max: usize,
+}

@@ -1,0 +1,194 @@
+//! Resumable scans: the keys of a range at a revision, their number, and the keys of a lease.
+
+use std::ops::ControlFlow;
+
+use distribkv_base::ids::Revision;
+
+use super::entries::{
+    CURRENT, Change, HISTORY, attached_key, attachment_key, attachments_end, change_key, current_key,
+    historic_key, history_key, is_tombstone, set_after,
+};
+use super::key_set::End;
+use super::meter::Meter;
+use super::reader::{Found, Reader, Stop};
+use super::request::{KeyRange, LeaseId};
+
+/// The number of consecutive absent keys that the [`Meter`] records together. They cost about a seek.
+const ABSENT_RUN: usize = if cfg!(test) { 2 } else { 8 };
+
+/// A visitor's decision: continue after this extra cost, or end the scan.
+pub(super) type Visited = Result<ControlFlow<(), usize>, Stop>;
+
+/// The progress of a scan.
+#[derive(Default)]
+pub(super) struct Scan {
+    /// The lowest key that was not visited. Empty at the start.
+    next: Vec<u8>,
+    /// The number of absent keys directly before `next` that the meter does not know, and where they start.
+    absent: usize,
+    absent_from: Vec<u8>,
+}
+
+/// The end of the current entries of a range with several keys.
+fn current_end(keys: &KeyRange) -> Vec<u8> {
+    if keys.end[..] == [0] { vec![CURRENT + 1] } else { current_key(&keys.end) }
+}
+
+impl Scan {
+    /// Visits the keys that exist at a revision, in order, each once. Returns whether it reached the end.
+    pub(super) fn keys(
+        &mut self,
+        reader: &mut Reader<'_>,
+        keys: &KeyRange,
+        revision: Revision,
+        meter: &mut Meter,
+        mut visit: impl FnMut(&[u8], &Found<'_>, &mut Meter) -> Visited,
+    ) -> Result<bool, Stop> {
+        if keys.end.is_empty() {
+            if let Some(found) = reader.version_at(&keys.key, revision)? {
+                reader.spend(visit(&keys.key, &found, meter)?.continue_value().unwrap_or(0));
+            }
+            return Ok(true);
+        }
+        if self.next.is_empty() {
+            self.next = keys.key.to_vec();
+        }
+        loop {
+            if let Some(is_complete) = self.keys_until_skip(reader, keys, revision, meter, &mut visit)? {
+                return Ok(is_complete);
+            }
+        }
+    }
+
+    /// Like [`Self::keys`] for a range. `None`: it has skipped absent keys, and needs a new seek.
+    fn keys_until_skip(
+        &mut self,
+        reader: &mut Reader<'_>,
+        keys: &KeyRange,
+        revision: Revision,
+        meter: &mut Meter,
+        mut visit: impl FnMut(&[u8], &Found<'_>, &mut Meter) -> Visited,
+    ) -> Result<Option<bool>, Stop> {
+        let (start, end) = (current_key(&self.next), current_end(keys));
+        let mut cursor = reader.cursor(&start, &end, Revision(0));
+        let mut current = cursor.next(reader)?;
+        // A key that was deleted after the revision is only in the history.
+        let mut historic = self.next_historic(reader, keys, revision)?;
+        loop {
+            let of_current = current.as_ref().and_then(|found| found.entry().key.get(1..));
+            let Some(key) = of_current.into_iter().chain(historic.as_deref()).min() else {
+                return Ok(Some(true));
+            };
+            let (is_current, is_historic) = (of_current == Some(key), historic.as_deref() == Some(key));
+            let found = match &current {
+                Some(found) if is_current && found.exists_at(revision) => Some(found.clone()),
+                _ if is_historic => reader.ended_version_at(key, revision)?,
+                _ => None,
+            };
+            self.absent = if found.is_some() { 0 } else { self.absent + 1 };
+            if self.absent == 1 {
+                self.absent_from.clone_from(&self.next);
+            }
+            let flow = found.map_or(Ok(ControlFlow::Continue(0)), |found| visit(key, &found, meter))?;
+            set_after(&mut self.next, key);
+            let ControlFlow::Continue(cost) = flow else { return Ok(Some(false)) };
+            if self.absent == ABSENT_RUN {
+                self.absent = 0;
+                let from = std::mem::take(&mut self.absent_from);
+                if let Some(End::Before(end)) = meter.skip_absent(revision, from, &self.next) {
+                    self.next = end.to_vec();
+                    return reader.advanced(key.len()).map(|()| None);
+                }
+            }
+            reader.advanced(key.len() + cost)?;
+            if is_current {
+                current = cursor.next(reader)?;
+            }
+            if is_historic {
+                historic = self.next_historic(reader, keys, revision)?;
+            }
+        }
+    }
+
+    /// The next key of the range that may have changed after a revision.
+    fn next_historic(
+        &self,
+        reader: &mut Reader<'_>,
+        keys: &KeyRange,
+        revision: Revision,
+    ) -> Result<Option<Vec<u8>>, Stop> {
+        if revision >= reader.layers.newest {
+            return Ok(None);
+        }
+        let end = if keys.end[..] == [0] { vec![HISTORY + 1] } else { history_key(&keys.end, Revision(0)) };
+        let first = reader.first(&history_key(&self.next, Revision(0)), &end, revision)?;
+        Ok(first.map(|found| historic_key(found.entry().key)).filter(|key| *key >= self.next))
+    }
+
+    /// Visits the keys of a lease in order. A key whose visit stops is visited again.
+    pub(super) fn attached(
+        &mut self,
+        reader: &mut Reader<'_>,
+        lease: LeaseId,
+        mut visit: impl FnMut(&mut Reader<'_>, &[u8]) -> Result<(), Stop>,
+    ) -> Result<(), Stop> {
+        let (start, end) = (attachment_key(lease, &self.next), attachments_end(lease));
+        let mut cursor = reader.cursor(&start, &end, Revision(0));
+        while let Some(found) = cursor.next(reader)? {
+            let entry = found.entry();
+            let key = attached_key(entry.key);
+            if !is_tombstone(&entry) {
+                visit(reader, key)?;
+            }
+            set_after(&mut self.next, key);
+            reader.advanced(key.len())?;
+        }
+        Ok(())
+    }
+}
+
+/// Counts the keys of a range without visiting them: takes their newest number from the layers' running
+/// totals, and takes back the changes after the revision.
+pub(super) struct Count {
+    keys: i64,
+    revision: Revision,
+    /// The internal keys of the changes that remain to be taken back.
+    changes: std::ops::Range<Vec<u8>>,
+}
+
+impl Count {
+    /// Starts to count a range with several keys. `None` if it has fewer keys than there are later revisions,
+    /// so that a scan is likely to be faster.
+    pub(super) fn start(
+        reader: &mut Reader<'_>,
+        range: &KeyRange,
+        revision: Revision,
+    ) -> Result<Option<Self>, Stop> {
+        let (start, end) =
+            (reader.keys_below(&current_key(&range.key)), reader.keys_below(&current_end(range)));
+        let keys = end?.wrapping_sub(start?).max(0);
+        let mut changes = change_key(revision.next(), 0).to_vec()..Vec::new();
+        set_after(&mut changes.end, &change_key(reader.layers.newest, reader.layers.newest_sub));
+        let later = reader.layers.newest.0.saturating_sub(revision.0);
+        Ok((later <= keys.cast_unsigned()).then_some(Self { keys, revision, changes }))
+    }
+
+    pub(super) fn finish(
+        &mut self,
+        reader: &mut Reader<'_>,
+        range: &KeyRange,
+        meter: &mut Meter,
+    ) -> Result<u64, Stop> {
+        let start = self.changes.start.clone();
+        let mut cursor = reader.cursor(&start, &self.changes.end, self.revision);
+        while let Some(found) = cursor.next(reader)? {
+            let entry = found.entry();
+            meter.visit(&[], entry.value)?;
+            let change = Change::decode(&entry).filter(|change| range.contains(change.key));
+            self.keys -= change.map_or(0, |change| i64::from(change.effect.delta()));
+            set_after(&mut self.changes.start, entry.key);
+            reader.advanced(0)?;
+        }
+        Ok(self.keys.max(0).cast_unsigned())
+    }
+}

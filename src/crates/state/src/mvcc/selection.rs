@@ -1,0 +1,124 @@
+//! Filters, sorts and limits the keys of a Range, one key at a time.
+
+use std::cmp::Ordering;
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use distribkv_base::ids::Revision;
+
+use super::answer::{KeyValue, Refusal};
+use super::reader::{Reader, Stop};
+use super::request::{Range, Returned, RevisionBounds, Sort, SortTarget};
+
+/// The weight of an answer so far, with its limit.
+#[derive(Clone, Copy)]
+pub(super) struct Room {
+    used: usize,
+    max: usize,
+}
+
+impl Room {
+    pub(super) fn new(max: usize) -> Self {
+        Self { used: 0, max }
+    }
+
+    pub(super) fn take(&mut self, weight: usize) -> Result<(), Refusal> {
+        self.used += weight;
+        if self.used > self.max { Err(Refusal::AnswerTooLarge { bytes: self.used as u64 }) } else { Ok(()) }
+    }
+}
+
+/// Whether a Range returns a version with these revisions, apart from its limit.
+pub(super) fn passes(range: &Range, created: Revision, modified: Revision) -> bool {
+    let is_within = |bounds: RevisionBounds, revision: Revision| {
+        let revision = revision.0.cast_signed();
+        revision >= bounds.min && (bounds.max == 0 || revision <= bounds.max)
+    };
+    range.returned != Returned::Count
+        && is_within(range.created, created)
+        && is_within(range.modified, modified)
+}
+
+/// The best keys so far.
+#[derive(Default)]
+pub(super) struct Selection {
+    /// Keys in their final order.
+    kvs: Vec<KeyValue>,
+    /// Keys that later ones may still precede.
+    candidates: BTreeSet<Ranked>,
+    has_more: bool,
+}
+
+impl Selection {
+    /// Whether the limit has excluded a key.
+    pub(super) fn has_more(&self) -> bool {
+        self.has_more
+    }
+
+    /// Adds a key that follows all earlier ones in the result.
+    pub(super) fn append(&mut self, kv: KeyValue, range: &Range, room: &mut Room) -> Result<(), Refusal> {
+        if range.limit > 0 && self.kvs.len() as u64 == range.limit {
+            self.has_more = true;
+            return Ok(());
+        }
+        let kv = trimmed(kv, range);
+        room.take(kv.weight())?;
+        self.kvs.push(kv);
+        Ok(())
+    }
+
+    /// Adds a key at its place in the order.
+    pub(super) fn insert(&mut self, kv: KeyValue, range: &Range, room: &mut Room) -> Result<(), Refusal> {
+        let kv = if range.sort.target == SortTarget::Value { kv } else { trimmed(kv, range) };
+        room.used += kv.weight();
+        self.candidates.insert(Ranked { kv, sort: range.sort });
+        if range.limit > 0 && self.candidates.len() as u64 > range.limit {
+            self.has_more = true;
+            room.used -= self.candidates.pop_last().map_or(0, |last| last.kv.weight());
+        }
+        room.take(0)
+    }
+
+    /// Returns the keys in order.
+    pub(super) fn finish(&mut self, reader: &mut Reader<'_>, range: &Range) -> Result<Vec<KeyValue>, Stop> {
+        self.kvs.reserve_exact(self.candidates.len());
+        while let Some(first) = self.candidates.pop_first() {
+            self.kvs.push(trimmed(first.kv, range));
+            reader.advanced(0)?;
+        }
+        Ok(std::mem::take(&mut self.kvs))
+    }
+}
+
+/// Removes the value unless the Range returns it.
+pub(super) fn trimmed(kv: KeyValue, range: &Range) -> KeyValue {
+    if range.returned == Returned::Values { kv } else { KeyValue { value: Bytes::new(), ..kv } }
+}
+
+/// A key that is ordered by its place in a result.
+#[derive(PartialEq, Eq)]
+struct Ranked {
+    kv: KeyValue,
+    sort: Sort,
+}
+
+impl Ord for Ranked {
+    fn cmp(&self, other: &Self) -> Ordering {
+        let (one, other) = (&self.kv, &other.kv);
+        let order = match self.sort.target {
+            SortTarget::Key => one.key.cmp(&other.key),
+            SortTarget::Version => one.version.cmp(&other.version),
+            SortTarget::Create => one.create_revision.cmp(&other.create_revision),
+            SortTarget::Mod => one.mod_revision.cmp(&other.mod_revision),
+            SortTarget::Value => one.value.cmp(&other.value),
+        };
+        let order = if self.sort.is_descending { order.reverse() } else { order };
+        order.then_with(|| one.key.cmp(&other.key))
+    }
+}
+
+impl PartialOrd for Ranked {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}

@@ -1,0 +1,366 @@
+//! The state machine of the keyspace: committed entries in, answers out.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+
+use bytes::Bytes;
+use distribkv_base::ids::{Index, Revision, Term};
+use distribkv_base::planted::PlantedBug;
+
+use super::answer::{Answer, Refusal};
+use super::apply::{Application, prefetch};
+use super::blocks::Held;
+use super::layers::{Memory, retire};
+use super::ledger::Ledger;
+use super::merge::{Snapshot, Target};
+use super::query::QueryRun;
+use super::reader::{Reader, STEP_COST, Stop};
+use super::request::{Command, LeaseId, Query};
+use super::store::Store;
+use super::table::Table;
+use crate::Config;
+use crate::engine::table::{BlockHandle, TableError, TableIndex, TableMeta};
+use crate::engine::{BlockSource, Frozen, Retired};
+
+/// The cost of consecutive entries after which applying pauses. Each entry has its own budget, so a backlog
+/// would otherwise block the core for seconds. The pause is between two entries, where a freeze is possible.
+const BATCH_COST_MAX: usize = 4 * STEP_COST;
+
+/// The result of one call of an operation.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Progress<T> {
+    /// The operation has finished.
+    Done(T),
+    /// Load these blocks and call again. The list is not empty and has no duplicates. It may have blocks of
+    /// both tables.
+    Missing(Vec<BlockHandle>),
+    /// The call has used about a millisecond: call again in the next turn. This is also the result while an
+    /// index [is lost](TableIndex::is_lost), which the driver has to check.
+    Again,
+}
+
+fn progress<T>(result: Result<T, Stop>, held: &Held) -> Progress<Result<T, Refusal>> {
+    match result {
+        Ok(done) => Progress::Done(Ok(done)),
+        Err(Stop::Refused(refusal)) => Progress::Done(Err(refusal)),
+        Err(Stop::Missing) => Progress::Missing(held.request()),
+        Err(Stop::Budget) => Progress::Again,
+    }
+}
+
+/// The state of the ordered keyspace.
+pub struct State {
+    config: Config,
+    store: Store,
+    applied: Index,
+    /// The unfinished next entry.
+    applying: Option<Application>,
+    /// The frozen state, until the table with its content is installed.
+    frozen: Option<(Frozen, Rc<Snapshot>)>,
+    /// The budget of one call.
+    step_cost: usize,
+    /// The cost of the entries since the last pause between two of them.
+    batch_cost: usize,
+}
+
+impl State {
+    /// The empty state of a new keyspace.
+    #[must_use]
+    pub fn new(config: Config) -> Self {
+        Self::missing(config, Index(0))
+    }
+
+    /// A placeholder for a lost state. It must be replaced by a peer's state before any read.
+    #[must_use]
+    pub fn missing(config: Config, applied: Index) -> Self {
+        Self::of_ledger(config, Ledger { revision: Revision(1), ..Ledger::default() }, applied)
+    }
+
+    /// An empty state that continues after a table that is lost for good. Its revision is the highest that
+    /// the table can have had.
+    #[must_use]
+    pub fn after_loss(config: Config, applied: Index) -> Self {
+        let mut ledger = Ledger::default();
+        ledger.restart_at(Revision(applied.next().0));
+        Self::of_ledger(config, ledger, applied)
+    }
+
+    /// Opens the state stored in a full table. `trailer` contains the pages of its sessions section.
+    pub fn from_table(config: Config, table: TableIndex, trailer: &Bytes) -> Result<Self, TableError> {
+        Self::open(config, table, trailer, None)
+    }
+
+    /// Continues a state that was just opened with the recent table above its full one.
+    pub fn with_recent(mut self, table: TableIndex, trailer: &Bytes) -> Result<Self, TableError> {
+        Self::open(self.config, table, trailer, self.store.layers.tables.pop())
+    }
+
+    /// Opens a recent table whose base is lost or is checked separately. The state has the right totals, and
+    /// [`Self::freeze_part`] salvages its keys. It must not get commands or queries.
+    pub fn without_base(config: Config, table: TableIndex, trailer: &Bytes) -> Result<Self, TableError> {
+        let (table, ledger) = Table::open(config.shard, table, trailer)?;
+        let mut state = Self::of_ledger(config, ledger, table.index.meta().applied);
+        state.store.layers.tables.push(Rc::new(table));
+        Ok(state)
+    }
+
+    fn open(
+        config: Config,
+        index: TableIndex,
+        trailer: &Bytes,
+        base: Option<Rc<Table>>,
+    ) -> Result<Self, TableError> {
+        let mut state = Self::without_base(config, index, trailer)?;
+        state.store.layers.tables[0].check_base(base.as_ref().map(|base| base.index.salt()))?;
+        state.store.layers.tables.extend(base);
+        Ok(state)
+    }
+
+    fn of_ledger(config: Config, ledger: Ledger, applied: Index) -> Self {
+        Self {
+            config,
+            store: Store::new(ledger),
+            applied,
+            applying: None,
+            frozen: None,
+            step_cost: STEP_COST,
+            batch_cost: 0,
+        }
+    }
+
+    /// Applies the entry at `index`, which must follow the last applied one. The driver repeats the call with
+    /// the same entry until it is done. A refusal changes nothing and is the same on every replica.
+    pub fn apply(
+        &mut self,
+        index: Index,
+        command: &Command,
+        source: &mut impl BlockSource,
+    ) -> Progress<Result<Answer, Refusal>> {
+        assert!(index == self.applied.next(), "entry {index} is applied after {}", self.applied);
+        if self.batch_cost >= BATCH_COST_MAX {
+            self.batch_cost = 0;
+            return Progress::Again;
+        }
+        let applying = self.applying.get_or_insert_default();
+        let progress =
+            progress(applying.run(&mut self.store, command, source, self.step_cost), &applying.held);
+        if matches!(progress, Progress::Done(_)) {
+            self.batch_cost += applying.cost;
+            (self.applied, self.applying) = (index, None);
+        }
+        progress
+    }
+
+    /// Applies an entry without a command.
+    pub fn apply_noop(&mut self, index: Index) {
+        assert!(index == self.applied.next(), "entry {index} is applied after {}", self.applied);
+        assert!(self.applying.is_none(), "entry {index} was begun as a command");
+        self.applied = index;
+    }
+
+    /// Whether an entry is partly written, so that the state cannot be frozen. An entry that waits for blocks
+    /// has written nothing yet.
+    #[must_use]
+    pub fn is_applying(&self) -> bool {
+        self.store.is_writing()
+    }
+
+    /// Blocks that a later command is likely to need and that `source` lacks.
+    pub fn prefetch(&self, command: &Command, source: &mut impl BlockSource) -> Vec<BlockHandle> {
+        let mut held = Held::default();
+        prefetch(&mut Reader::new(&self.store.layers, source, &mut held, self.step_cost), command);
+        if self.store.layers.is_lost() { Vec::new() } else { held.request() }
+    }
+
+    /// Continues a query. Returns the answer and the newest revision at the time of the read. Between two
+    /// calls the driver may apply entries, install a table, or replace the state by a later one.
+    pub fn query(
+        &self,
+        query: &Query,
+        run: &mut QueryRun,
+        source: &mut impl BlockSource,
+    ) -> Progress<Result<(Revision, Answer), Refusal>> {
+        let ignores_compaction = self.config.planted.is(PlantedBug::CompactedHistoryServed);
+        let oldest = if ignores_compaction { Revision(0) } else { self.compacted() };
+        let reader = &mut Reader::new(&self.store.layers, source, &mut run.held, self.step_cost);
+        let result = run.work.run(reader, &self.store, query, oldest);
+        if self.store.layers.is_lost() {
+            *run = QueryRun::default();
+            return Progress::Again;
+        }
+        progress(result, &run.held)
+    }
+
+    /// Freezes the state, so that a [`Merge`](crate::engine::Merge) can write it to a full table.
+    ///
+    /// # Panics
+    /// If a frozen state is not installed yet, or an entry [is partly written](Self::is_applying).
+    pub fn freeze(&mut self, applied_term: Term, membership: Bytes) -> Frozen {
+        self.freeze_for(Target::Full, applied_term, membership)
+    }
+
+    /// Like [`Self::freeze`], but the merge keeps the full table, if there is one, and writes a recent table.
+    pub fn freeze_recent(&mut self, applied_term: Term, membership: Bytes) -> Frozen {
+        let target = self.store.layers.tables.last().cloned().map_or(Target::Full, Target::Recent);
+        self.freeze_for(target, applied_term, membership)
+    }
+
+    fn freeze_for(&mut self, target: Target, applied_term: Term, membership: Bytes) -> Frozen {
+        let applied = self.applied;
+        assert!(self.frozen.is_none(), "freeze at {applied}: the last frozen state is not installed");
+        assert!(!self.is_applying(), "freeze at {applied}: the next entry is partly written");
+        let memory = Rc::new(std::mem::take(&mut self.store.layers.active));
+        self.store.layers.frozen = Some(Rc::clone(&memory));
+        let (revision, sums, digest) = (self.revision(), self.store.ledger.sums(), self.digest());
+        let meta = TableMeta { applied, applied_term, revision, sums, digest, membership };
+        let snapshot = self.snapshot(target, meta, memory);
+        self.frozen.insert((Rc::clone(&snapshot).into_frozen(), snapshot)).0.clone()
+    }
+
+    /// The input of a merge that skips damaged blocks. Its table has the remaining keys without history.
+    ///
+    /// # Panics
+    /// If the state is not that of its table.
+    #[must_use]
+    pub fn freeze_part(&self) -> Frozen {
+        let table = self.table().filter(|table| table.meta().applied == self.applied);
+        let Some(table) = table else { panic!("no table has the state at {}", self.applied) };
+        let meta = TableMeta { sums: self.store.ledger.live, ..table.meta().clone() };
+        self.snapshot(Target::Salvage, meta, Rc::default()).into_frozen()
+    }
+
+    fn snapshot(&self, target: Target, meta: TableMeta, memory: Rc<Memory>) -> Rc<Snapshot> {
+        let mut inputs = self.store.layers.tables.clone();
+        inputs.pop_if(|_| matches!(target, Target::Recent(_)));
+        let (shard, ledger) = (self.config.shard, self.store.ledger.clone());
+        Rc::new(Snapshot { shard, meta, ledger, memory, inputs, target, counts: RefCell::default() })
+    }
+
+    /// The frozen state that no table contains yet. A merge that was cancelled restarts from it.
+    #[must_use]
+    pub fn frozen(&self) -> Option<&Frozen> {
+        self.frozen.as_ref().map(|(frozen, _)| frozen)
+    }
+
+    /// Whether there is a frozen state that becomes a recent table.
+    #[must_use]
+    pub fn is_frozen_recent(&self) -> bool {
+        self.frozen.as_ref().is_some_and(|(_, snapshot)| snapshot.base().is_some())
+    }
+
+    /// Installs the table that the last merge of the frozen state wrote. Returns the retired memtables. The
+    /// merge must be dropped before.
+    pub fn install_table(&mut self, table: TableIndex) -> Retired {
+        let Some((frozen, snapshot)) = self.frozen.take() else {
+            panic!("a table is installed, nothing is frozen")
+        };
+        let (wanted, found) = (frozen.meta(), table.meta());
+        let is_same = (wanted.applied, wanted.digest) == (found.applied, found.digest);
+        assert!(is_same, "the table contains {found:?}, the frozen state is {wanted:?}");
+        let counts = snapshot.counts.take().expect("the merge that wrote the table has left its counts");
+        let table = Rc::new(Table { index: Rc::new(table), counts });
+        self.store.layers.tables = [table].into_iter().chain(snapshot.base().cloned()).collect();
+        drop((frozen, snapshot));
+        retire(self.store.layers.frozen.take().and_then(Rc::into_inner))
+    }
+
+    /// The newest table.
+    #[must_use]
+    pub fn table(&self) -> Option<&Rc<TableIndex>> {
+        self.store.layers.tables.first().map(|table| &table.index)
+    }
+
+    /// The full table below the newest one, if that is a recent table.
+    #[must_use]
+    pub fn base_table(&self) -> Option<&Rc<TableIndex>> {
+        self.store.layers.tables.get(1).map(|table| &table.index)
+    }
+
+    /// Consumes a state that another one replaces. Returns its retired memtables.
+    pub fn retire(self) -> Retired {
+        drop(self.frozen);
+        let layers = self.store.layers;
+        retire(layers.frozen.and_then(Rc::into_inner).into_iter().chain([layers.active]))
+    }
+
+    /// The approximate memory use of the changes since the last freeze.
+    #[must_use]
+    pub fn memtable_bytes(&self) -> usize {
+        self.store.layers.active.memory_bytes()
+    }
+
+    /// The approximate memory use of the frozen changes.
+    #[must_use]
+    pub fn frozen_bytes(&self) -> usize {
+        self.frozen().map_or(0, Frozen::memory_bytes)
+    }
+
+    /// The digest of the state at the applied index. It is equal on all replicas at that index.
+    #[must_use]
+    pub fn digest(&self) -> u64 {
+        self.applying
+            .as_ref()
+            .and_then(Application::digest_before)
+            .unwrap_or_else(|| self.store.ledger.digest())
+    }
+
+    /// The newest revision.
+    #[must_use]
+    pub fn revision(&self) -> Revision {
+        self.store.ledger.revision
+    }
+
+    /// The compacted revision, which is the oldest readable one, or 0.
+    #[must_use]
+    pub fn compacted(&self) -> Revision {
+        self.store.ledger.compacted()
+    }
+
+    /// The index of the last applied entry, or 0.
+    #[must_use]
+    pub fn applied(&self) -> Index {
+        self.applied
+    }
+
+    /// The number of live keys.
+    #[must_use]
+    pub fn keys(&self) -> u64 {
+        self.store.ledger.keys
+    }
+
+    /// The number of internal entries that a full table would have.
+    #[must_use]
+    pub fn entries(&self) -> u64 {
+        self.store.ledger.sums().keys
+    }
+
+    /// The total length of these entries' keys and values.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        self.store.ledger.sums().bytes
+    }
+
+    /// The time to live of a lease, in seconds.
+    #[must_use]
+    pub fn lease_ttl(&self, lease: LeaseId) -> Option<u64> {
+        self.store.ledger.leases.get(lease).ok().map(|lease| lease.ttl)
+    }
+
+    /// All leases in order, with their times to live in seconds.
+    pub fn leases(&self) -> impl ExactSizeIterator<Item = (LeaseId, u64)> {
+        self.store.ledger.leases.iter()
+    }
+
+    /// Changes the digest without an entry, like a memory fault, so that tests can check its detection.
+    #[cfg(debug_assertions)]
+    pub fn corrupt(&mut self) {
+        self.store.ledger.hash = self.store.ledger.hash.wrapping_add(1);
+    }
+
+    /// Sets the budget of a call and the size of the window, so that tests reach them with few keys.
+    #[cfg(test)]
+    pub(super) fn shrink(&mut self, step_cost: usize, window_bytes: usize) {
+        self.step_cost = step_cost;
+        self.store.window = super::window::Window::after(self.revision(), window_bytes);
+    }
+}

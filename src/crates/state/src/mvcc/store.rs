@@ -1,0 +1,127 @@
+//! The data of the keyspace, and the only code that writes keys.
+//!
+//! The writes of a revision may take several calls. The ledger's revision moves with the last one, so
+//! queries in between read the revision before, from the history that the writes leave.
+
+use bytes::Bytes;
+use distribkv_base::ids::Revision;
+
+use super::answer::{Event, EventKind, KeyValue};
+use super::entries::{
+    Change, Checkpoint, Effect, LAST_SUB, Version, attachment_key, current_key, history_key, marker,
+};
+use super::layers::Layers;
+use super::ledger::{Ledger, chain};
+use super::limits::delete_cost;
+use super::plan::Write;
+use super::request::{LeaseId, Position};
+use super::window::{WINDOW_BYTES_MAX, Window};
+use crate::engine::Sums;
+use crate::engine::memtable::Record;
+
+/// Entries, totals and recent events.
+pub(super) struct Store {
+    pub(super) layers: Layers,
+    pub(super) ledger: Ledger,
+    pub(super) window: Window,
+    /// The totals of the change entries of the unfinished revision.
+    changes: Sums,
+}
+
+impl Store {
+    pub(super) fn new(ledger: Ledger) -> Self {
+        let layers = Layers { newest: ledger.revision, newest_sub: LAST_SUB, ..Layers::default() };
+        let window = Window::after(ledger.revision, WINDOW_BYTES_MAX);
+        Self { layers, ledger, window, changes: Sums::default() }
+    }
+
+    /// Whether a revision is partly written.
+    pub(super) fn is_writing(&self) -> bool {
+        self.changes.keys > 0
+    }
+
+    /// Continues at a revision without any history, unless it is reached already.
+    pub(super) fn advance(&mut self, revision: Revision) {
+        if revision > self.ledger.revision {
+            self.ledger.restart_at(revision);
+            (self.layers.newest, self.layers.newest_sub) = (revision, LAST_SUB);
+            self.window.restart_after(revision);
+        }
+    }
+
+    /// Makes the next write of the next revision.
+    pub(super) fn write(&mut self, write: Write, is_last: bool) {
+        let sub = u32::try_from(self.changes.keys).expect("`DELETE_COST_MAX` limits the writes");
+        let at = Position { revision: self.ledger.revision.next(), sub };
+        let effect = match (&write.old, &write.new) {
+            (None, _) => Effect::Created,
+            (Some(_), Some(_)) => Effect::Replaced,
+            (Some(_), None) => Effect::Deleted,
+        };
+        self.write_versions(&write, effect, at.revision);
+        self.write_attachments(&write);
+        let checkpoint =
+            is_last.then_some(Checkpoint { obsolete: self.ledger.written, hash: self.ledger.hash });
+        let key = self.write_change(&Change { at, effect, checkpoint, key: &write.key });
+        let previous = write.old.map(|old| old.into_key_value(key.clone()));
+        let (kind, kv) = match write.new {
+            Some(new) => (EventKind::Put, new.into_key_value(key)),
+            None => (EventKind::Delete, KeyValue { key, mod_revision: at.revision, ..KeyValue::default() }),
+        };
+        self.window.push(Event { kind, sub, kv, previous });
+        (self.layers.newest, self.layers.newest_sub) = (at.revision, if is_last { LAST_SUB } else { sub });
+        if is_last {
+            self.ledger.written = self.ledger.written.plus(std::mem::take(&mut self.changes));
+            self.ledger.revision = at.revision;
+        }
+    }
+
+    /// Moves the old version to the history, and stores the new one.
+    fn write_versions(&mut self, write: &Write, effect: Effect, revision: Revision) {
+        let (memory, ledger) = (&mut self.layers.active, &mut self.ledger);
+        let key = current_key(&write.key);
+        if let Some(old) = &write.old {
+            ledger.live = ledger.live.minus(old.entry(&key).sums());
+            ledger.written = ledger.written.plus(memory.set(&history_key(&write.key, revision), old));
+        }
+        let delta = if effect == Effect::Replaced { 0 } else { memory.tally.add(&key, effect.delta()) };
+        match &write.new {
+            Some(new) => ledger.live = ledger.live.plus(memory.set(&key, new)),
+            // The key does not exist in the layers below, so it needs no tombstone.
+            None if delta == 0 => memory.of_mut(&key).forget(&key),
+            None => memory.of_mut(&key).set(&key, Record::Tombstone),
+        }
+        ledger.keys = ledger.keys.wrapping_add_signed(effect.delta().into());
+        ledger.hash = chain(ledger.hash, ledger.live.digest);
+    }
+
+    fn write_attachments(&mut self, write: &Write) {
+        let (memory, ledger) = (&mut self.layers.active, &mut self.ledger);
+        let [old, new] = [(&write.old, -1), (&write.new, 1)].map(|(version, sign)| {
+            let version = version.as_ref().filter(|version| version.lease() != LeaseId::NONE)?;
+            ledger
+                .leases
+                .add_load(version.lease(), sign * delete_cost(&write.key, &version.data).cast_signed());
+            Some(version.lease())
+        });
+        if old == new {
+            return;
+        }
+        let attachment = Version::of(&marker(&[], Revision(1)), Bytes::new());
+        if let Some(lease) = old {
+            let key = attachment_key(lease, &write.key);
+            memory.of_mut(&key).set(&key, Record::Tombstone);
+            ledger.live = ledger.live.minus(attachment.entry(&key).sums());
+        }
+        if let Some(lease) = new {
+            ledger.live = ledger.live.plus(memory.set(&attachment_key(lease, &write.key), &attachment));
+        }
+    }
+
+    /// Stores a change entry. Returns the client's key as a slice of it.
+    fn write_change(&mut self, change: &Change<'_>) -> Bytes {
+        let entry = change.encode();
+        self.changes = self.changes.plus(self.layers.active.set(&change.internal_key(), &entry));
+        entry.data.slice(entry.data.len() - change.key.len()..)
+    }
+}

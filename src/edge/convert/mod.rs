@@ -1,8 +1,0 @@
-//! Conversion between gRPC messages and the types of the store.
-//!
-//! The functions have no state. [`request`] validates a client's message and finds its shard. [`answer`]
-//! converts the shard's answer.
-
-pub(super) mod answer;
-pub(super) mod plain_put;
-pub(super) mod request;

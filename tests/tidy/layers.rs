@@ -1,0 +1,94 @@
+//! The layers inside the crates, and the parts of other crates that each layer may use.
+
+use crate::paths::{absolute, module_of, named};
+use crate::source::{Found, Source};
+use crate::{check, lines_found};
+
+/// Each layer, with the others that it may use. A module belongs to the layer with the longest matching path.
+/// Every layer may use `base`, and programs may use everything.
+const LAYERS: &[(&str, &str)] = &[
+    ("base", ""),
+    ("base::input", ""),
+    ("raft", ""),
+    ("env", ""),
+    ("env::metrics", "env"),
+    ("log", "raft env"),
+    ("state", "state::engine"),
+    ("state::engine", ""),
+    ("state::kv", "state state::engine"),
+    ("state::mvcc", "state state::engine"),
+    ("state::auth", "state::kv state::mvcc"),
+    ("state::machine", "state::engine state::kv state::mvcc"),
+    ("client::wire", ""),
+    ("client::tls", "base::input"),
+    ("client", "base::input client::wire client::tls"),
+    ("shard::config", "base::input"),
+    ("shard::admission", "log env shard::config"),
+    ("shard::route", "raft state::kv state::mvcc"),
+    ("shard::tables", "log env env::metrics state::engine state::kv state::mvcc state::machine shard::route"),
+    (
+        "shard",
+        "raft log env env::metrics state::engine state::kv state::mvcc state::machine shard::route \
+         shard::tables",
+    ),
+    (
+        "edge",
+        "env env::metrics state::kv state::mvcc state::auth client::wire client::tls shard shard::route",
+    ),
+    ("distribkv::flags", ""),
+    ("distribkv::tune", "shard::config"),
+    ("distribkv::inspect", "raft log env state::engine state::kv state::mvcc state::machine shard::route"),
+    (
+        "distribkv::host",
+        "base::input raft log env env::metrics state::engine state::kv state::mvcc state::auth \
+         state::machine client::tls shard shard::config shard::admission shard::route shard::tables edge",
+    ),
+];
+
+/// The files that only re-export the layers.
+const EXEMPT: [&str; 2] = ["src/lib.rs", "src/released.rs"];
+
+#[test]
+fn imports_respect_the_layers() {
+    check("a module may import only from lower layers: see LAYERS here", layer_violations);
+}
+
+fn layer_of(module: &[&str]) -> Option<&'static (&'static str, &'static str)> {
+    let contains = |layer: &str| module.starts_with(&Vec::from_iter(layer.split("::")));
+    LAYERS.iter().filter(|(layer, _)| contains(layer)).max_by_key(|(layer, _)| layer.len())
+}
+
+fn layer_violations(source: &Source, found: &mut Found) {
+    let Some(module) = module_of(source).filter(|_| !EXEMPT.contains(&&*source.path)) else { return };
+    let Some((layer, allowed)) = layer_of(&module) else {
+        found.push((1, format!("{} is missing in LAYERS", module.join("::"))));
+        return;
+    };
+    let may_use = |used: &str| allowed.split(' ').chain([*layer, "base"]).any(|name| name == used);
+    for (number, path) in named(source) {
+        // Only a whole path says which layer it names: `use other::{kv, mvcc}` is checked in its expanded
+        // form.
+        let Some(item) = absolute(&module, &path).filter(|item| item.len() > 1) else { continue };
+        if !layer_of(&item).is_some_and(|(used, _)| may_use(used)) {
+            found.push((number, format!("{layer} must not use {path}")));
+        }
+    }
+}
+
+#[test]
+fn layer_violations_are_found() {
+    let text = r"use crate::{engine::A, mvcc};
+use distribkv_base::{ids::B, input::C};
+fn a() {
+    super::super::mvcc::d();
+    super::e();
+}
+";
+    let found = |path| lines_found(path, text, layer_violations);
+    assert_eq!(found("src/crates/state/src/kv/x.rs"), [1, 2, 4]);
+    assert_eq!(found("src/crates/state/src/kv/codec/x.rs"), [1, 2]);
+    assert_eq!(found("src/crates/state/src/mvcc/x.rs"), [2]);
+    assert_eq!(found("src/crates/strange/src/lib.rs"), [1]);
+    assert_eq!(found("src/bin/x.rs"), [0; 0]);
+    assert_eq!(lines_found("src/host/x.rs", "use crate::shard::Runner;\n", layer_violations), [1]);
+}
