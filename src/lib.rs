@@ -1,7 +1,11 @@
 //! distribKV: a strongly consistent, replicated key-value store for Linux. This page is its architecture.
 //!
 //! Every CPU core of a node runs its own event loop, owns its own Raft groups and its own log on disk, and
-//! talks to the world over gRPC. Cores share no keys or logs: they exchange messages.
+//! talks to the world over gRPC. Cores share no keys or logs: they exchange messages. They share only
+//! memory budgets, permits for background work, certificates and the access policy.
+//!
+//! A program that only calls a cluster needs the crate `distribkv-client`, which is [`client`] here. This
+//! crate has the programs, and keeps the released paths of the server's internals, hidden from these pages.
 //!
 //! # Glossary
 //!
@@ -37,7 +41,7 @@
 //! | identity | the file that binds a data directory to a node and a cluster |
 //! | recovery | reading a lane at the start of a process |
 //! | repair | replacing damaged data of a replica by a peer's |
-//! | standing | what a replica may do after a loss: whole, damaged or forgetful (see [`raft`]) |
+//! | standing | what a replica may do after a loss: whole, damaged or forgetful (see `raft`) |
 //! | recovering replica | a replica whose standing is not whole yet |
 //! | memtable | changes in memory that no table holds yet |
 //! | table | an immutable, sorted, checksummed file with the state of a shard at one index; its snapshot |
@@ -73,41 +77,32 @@
 //! Two rules make this safe: **a write is answered only after it is durable on a quorum of nodes**, and **a
 //! leader counts its own copy only after its own disk write has completed**.
 //!
-//! # Layers
+//! # Crates
 //!
-//! Imports point downwards; `tests/tidy` checks them.
+//! The crates are in `src/crates`, and their packages are named `distribkv-NAME`. Each uses only those below
+//! it. `tests/tidy` checks the layers inside a crate.
 //!
 //! ```text
-//! bin        arguments, logging, exit codes                 client and loadgen: separate, use gRPC only
-//! host       a node: starts its cores, links them
-//! edge       HTTP/2, gRPC, the services of both APIs, access checks, HTTP/1.1
-//! admission  which nodes may join and vote
-//! shard      replicas: connects raft, the log and the state machine
-//! tables     writes, reads, caches, serves and fetches table files
-//! log        lanes: group commit, recovery, maintenance
-//! route      slots, placement, calls between cores and nodes
-//! raft, kv   pure, like mvcc and all codecs
-//! env        clock, random numbers, tasks, files
+//! distribkv  bin: the programs · host: a node with its cores and links · inspect · tune
+//! edge       connections, HTTP/2, gRPC, both APIs, watches, access checks, HTTP/1.1
+//! shard      replicas and their runner · route · tables · admission · config
+//! log        lanes: group commit, recovery, manifest; the identity of a data directory
+//! env        clock, random numbers, tasks, files, sockets · metrics
+//! state      pure: engine (memtables, tables, merges) · kv · mvcc · auth · machine
+//! raft       pure: the consensus of one replica
+//! client     the Clerk · wire: the gRPC messages · tls                loadgen needs only
+//! base       ids · slots · byte reader and writer · HTTP/2 frames · parsers      these two
 //! ```
 //!
-//! - [`raft`] implements the consensus of one replica, [`kv`] the state machine with its sessions. Both are
-//!   pure: time and random numbers are arguments.
-//! - [`mvcc`] is the pure state machine of the ordered keyspace. [`machine`] wraps either state machine.
-//! - [`auth`] defines users, roles and tokens. [`tls`] loads certificates and runs handshakes. [`metrics`]
-//!   has the counters.
-//! - [`log`] implements the log of a lane: group commit, recovery, the manifest of segments and tables, and
-//!   the identity of a data directory.
-//! - [`route`] determines the destination of a request, and defines the messages that carry it.
-//! - [`tables`] handles the files of tables, without knowing replicas.
-//! - [`shard`] drives the replicas: it connects raft with the log, the state machine and the network, and
-//!   decides when tables are written or fetched and which part of the log they replace.
-//! - [`admission`] decides which nodes may join and vote.
-//! - [`inspect`] reads the data directory of a stopped node without changing it.
-//! - [`host`] runs a node in production: cores, mesh, links. [`edge`] is the gRPC server.
-//! - [`env`](mod@env) abstracts the outside world: clock, random numbers, tasks and files. The simulator
-//!   (`tests/sim`) implements it too, and runs the unchanged code above it, with whole clusters in one
-//!   process.
-//! - [`client`] is the Clerk. Its decisions are pure, and run in the simulator as well.
+//! - Pure code takes time and random numbers as arguments, and does no IO.
+//! - `kv` is the state machine of the hashed shards and the system group, `mvcc` that of the etcd keyspace.
+//!   Both store their data in `engine`, and neither imports the other.
+//! - `shard` connects Raft with the log, the state machine and the network. It decides when tables are
+//!   written or fetched, and which part of the log they replace.
+//! - `env` abstracts the outside world. The simulator (`tests/sim`) implements it too, and runs the unchanged
+//!   code above it, with whole clusters in one process. The Clerk's decisions are pure, and run there as
+//!   well.
+//! - A log line names its target, such as `distribkv::shard::replica`. The targets stay when files move.
 //!
 //! # Tests
 //!

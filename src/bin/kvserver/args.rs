@@ -316,7 +316,7 @@ pub struct NodeArgs {
     /// Log format [default: text].
     #[arg(long, value_name = "text|json")]
     pub log_format: Option<LogFormat>,
-    /// Log level: error, warn, info, debug, trace, or a filter such as info,distribkv::raft=debug [default:
+    /// Log level: error, warn, info, debug, trace, or a filter such as info,distribkv::shard=debug [default:
     /// info].
     #[arg(long, value_name = "LEVEL")]
     pub log_level: Option<String>,

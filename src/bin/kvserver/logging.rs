@@ -77,7 +77,7 @@ mod tests {
             ("WARN", "warn"),
             ("err", "error"),
             ("verbose", "debug"),
-            ("info, distribkv::raft=Debug,", "info,distribkv::raft=debug"),
+            ("info, distribkv::shard=Debug,", "info,distribkv::shard=debug"),
             ("kvserver,3", "kvserver,info"),
             ("distribkv::log", "distribkv::log"),
             ("off", "off"),

@@ -1,5 +1,5 @@
-//! Compiles `proto/` to the messages and client stubs of `src/wire`. The compiler is a Rust crate, so
-//! `protoc` is not needed.
+//! Compiles `proto/` to the messages and client stubs of `src/crates/client/src/wire`. The compiler is a Rust
+//! crate, so `protoc` is not needed.
 
 use std::path::PathBuf;
 

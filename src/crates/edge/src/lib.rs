@@ -1,33 +1,23 @@
 //! The gRPC server of one core, which serves the clients. It runs on the core's executor.
 //!
 //! ```text
-//! listener ─ accept ─► first bytes ─┬─ HTTP/2 preface ─► connection ─► stream ─► service ─► Store
+//! listener ─ accept ─► first bytes ─┬─ HTTP/2 preface ─► connection ─► grpc ─► native, etcd ─► Store
 //!                                   ├─ HTTP/1 method  ─► web
 //!                                   └─ anything else  ─► the links between nodes
 //! ```
 //!
 //! | module | content |
 //! |---|---|
-//! | [`accept`], `handshakes`, [`io`] | binds the address, accepts clients and peers, and separates them |
-//! | `protocol`, `negotiation`, `tls_required` | the first bytes; TLS handshakes; refusal of plain text |
-//! | `connection`, `activity` | the task of a connection: socket, timers, shutdown; its open streams |
-//! | `http2` | the HTTP/2 protocol of a connection, without IO |
-//! | `graceful_close`, `refusals` | the end of connections; clients that are refused because of a limit |
-//! | `stream`, `grpc_metadata`, `method` | checks the headers of a new stream and finds its method |
+//! | [`connection`] | accepts clients and peers and separates them; TLS; the task of a connection |
+//! | [`http2`] | the HTTP/2 protocol of a connection, without IO |
+//! | [`grpc`] | a call: its method, metadata, messages, deadline and status |
+//! | `native`, `etcd` | the methods of the two APIs, and the conversion of their messages |
+//! | [`watch`] | the watchers of the etcd keyspace |
 //! | [`access`] | logins and permissions |
-//! | `calls` | unary calls to a shard, served by the connection's task; other streams have their own |
-//! | `guard` | ends a wait at the deadline of a call, or when its client cancels it |
-//! | `frame`, `gzip`, `message`, `reply` | received messages; answers |
-//! | `service`, `convert` | the methods; conversion between gRPC messages and the types of the store |
 //! | [`web`], `counters` | HTTP/1.1: metrics, probes and the status page; the counts and latencies of calls |
-//! | [`store`], [`keyspace`] | the interfaces to the shards and to the ordered keyspace |
-//! | `etcd` | the methods of the etcd API |
-//! | [`watch`] | the watchers of the ordered keyspace |
-//! | [`status`] | gRPC statuses of failed calls |
-//! | [`limits`], `budget`, `drain` | all limits; bytes in flight; shutdown of the core |
+//! | [`store`], [`keyspace`] | the interfaces to the shards and to the etcd keyspace |
+//! | [`limits`], [`budget`], `drain` | all limits; bytes in flight; shutdown of the core |
 //! | `memory`, `pool` | the limits that follow from the node's memory; memory that its clients share |
-//! | `long_calls` | streams and waiting calls, which only their memory limits |
-//! | `requests` | decoding and encoding without a connection, for fuzz tests and benches |
 //!
 //! An [`Edge`] belongs to the executor of one core. Cores share only certificates, access control and the
 //! pools of memory.

@@ -110,7 +110,7 @@ pub struct Identity {
     pub cluster: ClusterId,
     /// The answering node.
     pub node: NodeId,
-    /// The number of shards, from 1 to 16384.
+    /// The number of hashed shards.
     pub shards: u32,
 }
 

@@ -2,8 +2,9 @@
 //!
 //! Production ([`ring`]) and the simulator (`tests/sim`) implement [`Env`]. All code from the log to the
 //! sessions runs unchanged on both. The network has no trait: messages are data, which links carry in
-//! production, and a packet network in the simulator. No part of a node outside this module reads a clock
-//! or draws a random number.
+//! production, and a packet network in the simulator. Everything that decides about replication takes its
+//! time and its random numbers from here. Access control does not: tokens expire by the wall clock
+//! ([`os::time`]), salts and secrets come from the kernel, and TLS has its own clock and randomness.
 //!
 //! Invariants:
 //! - `write_at` writes the whole buffer or fails; a short write is an error.
@@ -14,7 +15,8 @@
 //! - The clock also counts the time in which the host is suspended. To a node that is the same as a process
 //!   that was stopped: the time jumps, and all sleeps that are overdue end.
 //!
-//! Only this module uses glommio. `requests.rs` and `timers.rs` describe the faults that it avoids.
+//! Only this crate uses glommio. `requests.rs` and `timers.rs` describe the faults that it avoids. The crate
+//! also has the [`metrics`] of a node.
 
 use std::future::Future;
 use std::io;

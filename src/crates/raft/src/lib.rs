@@ -1,6 +1,55 @@
 //! The Raft consensus core of one replica. It is pure: time arrives as ticks, the network as messages, and
 //! the disk as write completions.
 //!
+//! # Example
+//!
+//! A driver passes events to its replica, and does the work that the replica then asks for. This one drives a
+//! group of three, with a queue as the network and a disk that is done at once:
+//!
+//! ```
+//! use std::collections::VecDeque;
+//!
+//! use distribkv_base::ids::NodeId;
+//! use distribkv_raft::{Config, Raft, Recovered};
+//!
+//! /// Drives all replicas until none has work left.
+//! fn settle(group: &mut [Raft]) {
+//!     let mut network = VecDeque::new();
+//!     while let Some(raft) = group.iter_mut().find(|raft| raft.has_ready()) {
+//!         let ready = raft.ready();
+//!         network.extend(ready.messages);
+//!         if let Some(persist) = ready.persist {
+//!             // A real driver first makes `persist.hard_state` and `persist.entries` durable.
+//!             raft.persisted(persist.completion());
+//!             network.extend(persist.then_send);
+//!         }
+//!         // A real driver first applies the entries up to this index to its state machine.
+//!         raft.applied(ready.commit);
+//!         while let Some(message) = network.pop_front() {
+//!             group[message.to.0 as usize - 1].step(message);
+//!         }
+//!     }
+//! }
+//!
+//! let voters = vec![NodeId(1), NodeId(2), NodeId(3)];
+//! let start = |id: &NodeId| Raft::new(Config::new(*id, voters.clone()), Recovered::default(), id.0);
+//! let mut group: Vec<Raft> = voters.iter().map(start).collect::<Result<_, _>>()?;
+//!
+//! // Time passes for node 1 until it campaigns and wins. The argument is a random number.
+//! while group[0].leader().is_none() {
+//!     group[0].tick(0);
+//!     settle(&mut group);
+//! }
+//!
+//! let (index, _term) = group[0].propose("x = 1".into()).expect("node 1 leads");
+//! assert!(group[0].commit() < index);
+//! settle(&mut group);
+//! assert_eq!(group[0].commit(), index);
+//! # Ok::<(), distribkv_raft::RecoverError>(())
+//! ```
+//!
+//! # Roles and rules
+//!
 //! ```text
 //!                 no leader for T .. 1.5 T               a quorum would vote yes
 //!   ┌── Follower ──────────────────────► PreCandidate ────────────────────► Candidate ──┐

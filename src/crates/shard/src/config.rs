@@ -196,7 +196,7 @@ pub struct Node {
     /// The format of log lines: `text` or `json`. Default `text`.
     pub log_format: LogFormat,
     /// The log level: `error`, `warn`, `info`, `debug`, `trace`, or a filter such as
-    /// `info,distribkv::raft=debug`. Default `info`.
+    /// `info,distribkv::shard=debug`. Default `info`.
     pub log_level: String,
     /// The peers as written in the file or flag, separated by commas, if that differs from their plain form.
     /// Older versions hashed this text into the cluster id.

@@ -32,11 +32,20 @@
 //! - Data that no request reads is verified as well, slowly: see `runner::scrub`.
 //! - A log entry is released only when a durable table of this node contains it.
 //!
-//! This module does not speak gRPC, open sockets or interpret keys.
+//! This crate does not speak gRPC, open sockets or interpret keys.
 //!
-//! A `replica` connects parts that do not know each other: Raft, the writer of the log, the state machine,
-//! the entries to apply, the calls in progress, and the schedule of its tables. The files of tables are in
-//! [`tables`](crate::tables).
+//! | module | content |
+//! |---|---|
+//! | `runner`, `event`, `turn`, `runner_config`, `end` | the event loop of a core |
+//! | `replica` | one Raft group on this node: Raft, its log, its state machine and its callers |
+//! | `calls`, `directory` | the calls of this core's edge on their way to a leader; the known leaders |
+//! | `snapshot` | when tables are written and served; backups; disk space |
+//! | `repair` | digests, and the repair of a damaged replica |
+//! | `keyspace` | local reads, leases and automatic compaction of the etcd keyspace |
+//! | `status`, `counters`, `peer_versions` | reports of a core; the progress of a rolling upgrade |
+//! | [`route`] | placement, and the messages between cores and nodes (pure) |
+//! | [`tables`] | the files of tables, without knowing replicas |
+//! | [`admission`], [`config`] | which nodes may join and vote; the settings of a node |
 //!
 //! All types stay on the core that created them.
 

@@ -1,6 +1,5 @@
-//! Request routing: the mapping from keys to shards and cores, and the messages between cores and nodes.
+//! Request routing: the mapping from shards to cores, and the messages between cores and nodes.
 //!
-//! - [`slot`] maps keys to slots and slots to shards. This mapping is part of the client contract.
 //! - [`place`] maps shards to the lanes and cores of a node.
 //! - [`call`] defines the requests that an edge sends to a shard, and their answers.
 //!   [`ordered`] defines those of the ordered keyspace.
@@ -10,7 +9,7 @@
 //! - [`window`] detects duplicate calls.
 //!
 //! The module is pure: it has no I/O and no clock. It makes no decisions either: leaders, retries and the
-//! meaning of outcomes are up to the `shard` module.
+//! meaning of outcomes are up to the runner.
 
 pub mod place;
 pub mod call;
