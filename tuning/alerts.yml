@@ -1,5 +1,5 @@
 # Alert rules for Prometheus; see monitoring.md. They expect one job for each cluster, with "distribkv" in
-# its name. Titles in quotes are sections of README.md.
+# its name. The descriptions name other pages of this directory.
 groups:
   - name: distribkv
     rules:
@@ -19,7 +19,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "No majority of the nodes of {{ $labels.job }} is up."
-          description: Start the stopped nodes. If their disks are lost, see "When a majority is lost".
+          description: Start the stopped nodes. If their disks are lost, see "When a majority is lost" in recovery.md.
 
       - alert: DistribKVNoLeader
         expr: |
@@ -152,7 +152,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} has been repairing replicas for 30 min."
-          description: A repair needs the other nodes. See "Damaged files and lost nodes".
+          description: A repair needs the other nodes. See "Damaged files" in recovery.md.
 
       - alert: DistribKVTableWritesFailing
         expr: |
@@ -170,7 +170,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} refuses clients."
-          description: The log names the limit. See "Limits that refuse clients".
+          description: The log names the limit. See "Limits that refuse clients" in tuning.md.
 
       - alert: DistribKVOpenFilesHigh
         expr: |
