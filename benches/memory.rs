@@ -8,8 +8,6 @@
 //! Each command is decoded from a buffer of its own that is freed afterwards, like a log entry in a node, so
 //! the result includes the memory that the allocator retains. Then every key is overwritten once, to include
 //! the fragmentation that changes cause.
-//!
-//! The target is at most 1.5 times the size of keys and values, plus 64 MiB.
 
 #[allow(dead_code, reason = "each benchmark uses only a part of the module")]
 #[path = "support/inputs.rs"]

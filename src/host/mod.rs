@@ -21,7 +21,7 @@
 //! - [`exit`] defines the errors that end the process, and their exit codes.
 //!
 //! Invariants:
-//! - Cores share nothing but messages: every value here stays on the core that created it.
+//! - Cores share no keys or logs: every value here stays on the core that created it.
 //! - If a link or the mesh has no room, an item is dropped or refused. No sender waits.
 //!
 mod access;

@@ -52,7 +52,7 @@
 //! # }
 //! ```
 //!
-//! [`Clerk::keyspace`] leads to the ordered [`keyspace`], which has history, watches and leases.
+//! [`Clerk::keyspace`] leads to the etcd [`keyspace`], which has history, watches and leases.
 //!
 //! Invariants:
 //! - An attempt without an answer may have been executed, or may be executed later. A write with such an

@@ -1,6 +1,6 @@
 //! Busy polling: an executor with short waits polls for completions for a while before it sleeps.
 //!
-//! A sleeping thread may leave its CPU idle, and an idle CPU halts. Waking it takes 20 to 30 µs in a
+//! A sleeping thread may leave its CPU idle, and an idle CPU halts. Waking it takes tens of microseconds in a
 //! virtual machine (an interrupt between CPUs, and an exit to the hypervisor), three or four times for each
 //! put. Polling avoids that.
 //!

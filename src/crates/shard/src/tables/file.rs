@@ -15,17 +15,8 @@
 //!
 //! Blocks are read through io_uring when they are needed, into the cache of checked blocks; those of a table
 //! that is being made are put there before it is installed. Values exceed memory just when there is least
-//! time to fetch pages, and a page fault stops the core with all its Raft timers. `benches/page_faults.rs`
-//! measures it: a timer every 100 µs beside a reader of random blocks of 16 KiB of a file of 1 GiB, on one
-//! executor (2 cores of an AMD EPYC class machine, virtio disk, ext4, Linux 6.18; medians of three runs under
-//! `chrt -f 10`, one of them with a thread that writes and syncs meanwhile):
-//!
-//! | blocks | timer late: p99 | p99.9 | max |
-//! |---|---|---|---|
-//! | not read | 0.04 ms | 0.07 ms | 0.9 ms |
-//! | mapped, evicted | 1.1 ms | 1.2 ms | 44 ms |
-//! | read through io_uring | 0.04 ms | 0.06 ms | 0.3 ms |
-//! | mapped, in memory | 0.04 ms | 0.06 ms | 0.3 ms |
+//! time to fetch pages, and a page fault stops the core with all its Raft timers. `benches/README.md`
+//! has the measured delays.
 //!
 //! A locked page can still be lost, if the file is cut short or its memory fails. That is damage of the table
 //! like any other: see [`TableIndex::is_lost`].
