@@ -6,7 +6,7 @@ use std::sync::OnceLock;
 /// A word of the kernel's CPU sets.
 type Word = libc::c_ulong;
 
-/// The words of the largest set, for 4096 CPUs.
+/// The words of the largest set, for 4096 CPUs. The sets of rustix hold only 1024.
 const WORDS: usize = 4096 / Word::BITS as usize;
 
 type CpuSet = [Word; WORDS];
@@ -69,14 +69,13 @@ fn run_on(set: &CpuSet) -> io::Result<()> {
 
 /// Lets other threads of this CPU run first.
 pub fn yield_now() {
-    // SAFETY: the call has no arguments, and only yields the CPU.
-    unsafe { libc::sched_yield() };
+    rustix::thread::sched_yield();
 }
 
 /// Gives this thread about a third of the weight of its creator when they compete for a CPU.
 pub fn lower_priority() {
-    // SAFETY: the call takes no pointer. On Linux it affects only this thread, and needs no privilege.
-    unsafe { libc::nice(5) };
+    // On Linux this affects only this thread, and needs no privilege.
+    let _ = rustix::process::nice(5);
 }
 
 /// Lowers this thread to `SCHED_IDLE`: it runs only on CPUs that are otherwise idle.

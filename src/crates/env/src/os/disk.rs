@@ -1,13 +1,12 @@
 //! File systems and disks: free space, open files, and the errors of a bad medium.
 
-use std::ffi::CString;
 use std::fs::File;
 use std::io;
-use std::mem::MaybeUninit;
 use std::os::fd::AsRawFd as _;
-use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
+
+use rustix::fs::{StatVfs, fstatvfs, statfs, statvfs};
 
 use crate::BLOCK_BYTES;
 
@@ -17,9 +16,7 @@ use crate::BLOCK_BYTES;
 ///
 /// The kernel's error.
 pub fn free_bytes(dir: &Path) -> io::Result<u64> {
-    let path = CString::new(dir.as_os_str().as_bytes())?;
-    // SAFETY: the path ends with a zero.
-    Ok(free_bytes_of(&unsafe { filled(|found| libc::statvfs(path.as_ptr(), found)) }?))
+    Ok(free_bytes_of(&statvfs(dir)?))
 }
 
 /// The same for the file system of an open file, which may have lost its name.
@@ -28,8 +25,7 @@ pub fn free_bytes(dir: &Path) -> io::Result<u64> {
 ///
 /// The kernel's error.
 pub fn free_bytes_beside(file: &File) -> io::Result<u64> {
-    // SAFETY: the descriptor is open for as long as the file is borrowed.
-    Ok(free_bytes_of(&unsafe { filled(|found| libc::fstatvfs(file.as_raw_fd(), found)) }?))
+    Ok(free_bytes_of(&fstatvfs(file)?))
 }
 
 /// The size of the file system of `dir`, without the free space that only privileged processes may use.
@@ -38,9 +34,7 @@ pub fn free_bytes_beside(file: &File) -> io::Result<u64> {
 ///
 /// The kernel's error.
 pub fn size_bytes(dir: &Path) -> io::Result<u64> {
-    let path = CString::new(dir.as_os_str().as_bytes())?;
-    // SAFETY: the path ends with a zero.
-    let found = unsafe { filled(|found| libc::statvfs(path.as_ptr(), found)) }?;
+    let found = statvfs(dir)?;
     let used = found.f_blocks.saturating_sub(found.f_bfree).saturating_mul(found.f_frsize);
     Ok(used.saturating_add(free_bytes_of(&found)))
 }
@@ -51,30 +45,13 @@ pub fn size_bytes(dir: &Path) -> io::Result<u64> {
 ///
 /// The kernel's error.
 pub fn file_system_magic(dir: &Path) -> io::Result<u64> {
-    let path = CString::new(dir.as_os_str().as_bytes())?;
-    // SAFETY: the path ends with a zero.
-    let found: libc::statfs = unsafe { filled(|found| libc::statfs(path.as_ptr(), found)) }?;
     // The kernel's numbers have 32 bits, and may be sign-extended in a wider word.
     #[allow(clippy::unnecessary_cast, reason = "its type differs between platforms")]
-    Ok(found.f_type as u64 & 0xFFFF_FFFF)
+    Ok(statfs(dir)?.f_type as u64 & 0xFFFF_FFFF)
 }
 
-fn free_bytes_of(found: &libc::statvfs) -> u64 {
+fn free_bytes_of(found: &StatVfs) -> u64 {
     found.f_bavail.saturating_mul(found.f_frsize)
-}
-
-/// Returns the struct that a call of the kernel fills.
-///
-/// # Safety
-///
-/// The call fills its argument, or returns a value other than 0.
-unsafe fn filled<T>(call: impl FnOnce(*mut T) -> libc::c_int) -> io::Result<T> {
-    let mut found = MaybeUninit::uninit();
-    if call(found.as_mut_ptr()) != 0 {
-        return Err(io::Error::last_os_error());
-    }
-    // SAFETY: the call succeeded, so it is filled.
-    Ok(unsafe { found.assume_init() })
 }
 
 /// Whether no other descriptor, of any process, has a file open: only then the kernel grants a write lease,

@@ -60,10 +60,8 @@ pub fn make_ready(bytes: u64, has_room: impl Fn() -> bool) -> io::Result<u64> {
     let end = end_of_area(&maps, heap).ok_or(io::ErrorKind::NotFound)?;
     let begin = heap.next_multiple_of(STEP_BYTES);
     let end = end.min(begin.saturating_add(usize::try_from(bytes).unwrap_or(usize::MAX)));
-    // SAFETY: three numbers; 0 is the calling thread.
-    if unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, NICE) } != 0 {
-        return Err(io::Error::last_os_error());
-    }
+    // On Linux this affects only the calling thread.
+    rustix::process::setpriority_process(None, NICE)?;
     let mut at = begin;
     while at < end {
         if (at - begin).is_multiple_of(LOOK_BYTES) && !has_room() {

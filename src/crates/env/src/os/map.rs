@@ -20,7 +20,6 @@
 
 use std::fs::File;
 use std::io;
-use std::os::fd::AsRawFd as _;
 use std::ptr;
 use std::sync::atomic::{AtomicBool, AtomicPtr, AtomicU8, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
@@ -90,9 +89,7 @@ impl Mapping {
         self.bytes.unlock()?;
         // SAFETY: the pages of a read-only mapping of a file are read from it again.
         unsafe { self.bytes.unchecked_advise(UncheckedAdvice::DontNeed) }?;
-        // SAFETY: posix_fadvise takes numbers and touches no memory of ours.
-        let result = unsafe { libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_DONTNEED) };
-        if result == 0 { Ok(()) } else { Err(io::Error::from_raw_os_error(result)) }
+        Ok(rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed)?)
     }
 }
 
@@ -354,7 +351,7 @@ mod tests {
     #[test]
     fn a_bus_error_elsewhere_still_ends_the_process() {
         let program = std::env::current_exe().expect("this runs");
-        let test = "env::os::map::tests::read_a_lost_page_outside_of_mappings";
+        let test = "os::map::tests::read_a_lost_page_outside_of_mappings";
         let output = Command::new(program).args(["--ignored", "--exact", test]).output().expect("it starts");
         assert_eq!(output.status.signal(), Some(libc::SIGBUS), "{output:?}");
     }

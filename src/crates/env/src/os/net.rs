@@ -1,15 +1,12 @@
 //! Listening sockets with options that the standard library does not offer: first bound exclusively, then
 //! shared.
-//!
-//! Invariants:
-//! - A socket is always closed, because it is owned from its creation on.
-//! - An address is passed with the length of its family's struct.
 
 use std::io;
-use std::mem::size_of;
 use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::os::fd::{AsRawFd as _, FromRawFd as _, IntoRawFd as _, OwnedFd, RawFd};
+use std::os::fd::{FromRawFd as _, IntoRawFd as _, RawFd};
 use std::time::Duration;
+
+use socket2::{Domain, Protocol, Socket, Type};
 
 /// Whether other sockets of this process may listen on the same address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,7 +20,7 @@ pub enum Sharing {
 /// A socket bound to an address, not listening yet.
 #[derive(Debug)]
 pub struct BoundSocket {
-    socket: OwnedFd,
+    socket: Socket,
 }
 
 impl BoundSocket {
@@ -37,28 +34,23 @@ impl BoundSocket {
     ///
     /// The kernel's error: [`io::ErrorKind::AddrInUse`] if another process listens on the address.
     pub fn bind(address: SocketAddr, sharing: Sharing) -> io::Result<Self> {
-        let domain = if address.is_ipv6() { libc::AF_INET6 } else { libc::AF_INET };
-        // SAFETY: the call takes three numbers and returns a descriptor or -1.
-        let fd = unsafe { libc::socket(domain, libc::SOCK_STREAM | libc::SOCK_CLOEXEC, libc::IPPROTO_TCP) };
-        check(fd)?;
-        // SAFETY: `fd` was just created, and nothing else owns it.
-        let bound = Self { socket: unsafe { OwnedFd::from_raw_fd(fd) } };
-        bound.enable(libc::SOL_SOCKET, libc::SO_REUSEADDR)?;
+        let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
+        socket.set_reuse_address(true)?;
         // Restricts the socket to IPv6, except for the unspecified address, which also accepts IPv4.
         if address.is_ipv6() && !address.ip().is_unspecified() {
-            bound.enable(libc::IPPROTO_IPV6, libc::IPV6_V6ONLY)?;
+            socket.set_only_v6(true)?;
         }
         match sharing {
             Sharing::Shared => {
-                bound.enable(libc::SOL_SOCKET, libc::SO_REUSEPORT)?;
-                bound.bind_to(address)?;
+                socket.set_reuse_port(true)?;
+                socket.bind(&address.into())?;
             }
             Sharing::FirstAlone => {
-                bound.bind_to(address)?;
-                bound.enable(libc::SOL_SOCKET, libc::SO_REUSEPORT)?;
+                socket.bind(&address.into())?;
+                socket.set_reuse_port(true)?;
             }
         }
-        Ok(bound)
+        Ok(Self { socket })
     }
 
     /// Starts to listen.
@@ -67,63 +59,9 @@ impl BoundSocket {
     ///
     /// The kernel's error.
     pub fn listen(self, backlog: i32) -> io::Result<TcpListener> {
-        // SAFETY: a descriptor of ours and a number.
-        check(unsafe { libc::listen(self.socket.as_raw_fd(), backlog) })?;
-        let listener = TcpListener::from(self.socket);
-        listener.set_nonblocking(true)?;
-        Ok(listener)
-    }
-
-    fn enable(&self, level: i32, option: i32) -> io::Result<()> {
-        let on: libc::c_int = 1;
-        // SAFETY: the value is a `c_int` that lives across the call, and its size is given.
-        check(unsafe {
-            libc::setsockopt(
-                self.socket.as_raw_fd(),
-                level,
-                option,
-                (&raw const on).cast(),
-                size_of::<libc::c_int>() as libc::socklen_t,
-            )
-        })
-    }
-
-    fn bind_to(&self, address: SocketAddr) -> io::Result<()> {
-        match address {
-            SocketAddr::V4(v4) => {
-                let raw = libc::sockaddr_in {
-                    sin_family: libc::AF_INET as libc::sa_family_t,
-                    sin_port: v4.port().to_be(),
-                    sin_addr: libc::in_addr { s_addr: u32::from_ne_bytes(v4.ip().octets()) },
-                    sin_zero: [0; 8],
-                };
-                // SAFETY: the address lives across the call, and its size is given.
-                check(unsafe {
-                    libc::bind(
-                        self.socket.as_raw_fd(),
-                        (&raw const raw).cast(),
-                        size_of_val(&raw) as libc::socklen_t,
-                    )
-                })
-            }
-            SocketAddr::V6(v6) => {
-                let raw = libc::sockaddr_in6 {
-                    sin6_family: libc::AF_INET6 as libc::sa_family_t,
-                    sin6_port: v6.port().to_be(),
-                    sin6_flowinfo: v6.flowinfo(),
-                    sin6_addr: libc::in6_addr { s6_addr: v6.ip().octets() },
-                    sin6_scope_id: v6.scope_id(),
-                };
-                // SAFETY: the address lives across the call, and its size is given.
-                check(unsafe {
-                    libc::bind(
-                        self.socket.as_raw_fd(),
-                        (&raw const raw).cast(),
-                        size_of_val(&raw) as libc::socklen_t,
-                    )
-                })
-            }
-        }
+        self.socket.listen(backlog)?;
+        self.socket.set_nonblocking(true)?;
+        Ok(self.socket.into())
     }
 }
 
@@ -151,10 +89,6 @@ pub fn has_unread(socket: RawFd) -> bool {
     // SAFETY: the kernel writes at most one byte, into a byte that lives through the call; a wrong descriptor
     // is an error.
     unsafe { libc::recv(socket, (&raw mut byte).cast(), 1, flags) >= 0 }
-}
-
-fn check(returned: libc::c_int) -> io::Result<()> {
-    if returned < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
 /// Lets the kernel close a connection whose data is not acknowledged within this time.

@@ -2,6 +2,8 @@
 
 use std::io;
 
+use rustix::process::{self, Pid, Resource, Rlimit, Signal, getrlimit, setrlimit};
+
 /// Asks the kernel to end this process when the thread that started it ends. `parent` is the process id of
 /// the starter; a different parent means that it has ended already, which is an error.
 ///
@@ -12,14 +14,8 @@ use std::io;
 ///
 /// The parent is gone, or the kernel refuses.
 pub fn die_with_parent(parent: u32) -> io::Result<()> {
-    // SAFETY: PR_SET_PDEATHSIG takes a signal number and touches no memory of ours.
-    let result = unsafe { libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL) };
-    if result != 0 {
-        return Err(io::Error::last_os_error());
-    }
-    // SAFETY: getppid has no arguments and cannot fail.
-    let found = unsafe { libc::getppid() };
-    if u32::try_from(found) != Ok(parent) {
+    process::set_parent_process_death_signal(Some(Signal::KILL))?;
+    if u32::try_from(Pid::as_raw(process::getppid())) != Ok(parent) {
         return Err(io::Error::new(io::ErrorKind::NotFound, "the process that started this one has ended"));
     }
     Ok(())
@@ -27,12 +23,10 @@ pub fn die_with_parent(parent: u32) -> io::Result<()> {
 
 /// Asks a process to end (SIGTERM). Does nothing if there is none.
 pub fn terminate(pid: u32) {
-    let Ok(pid) = libc::pid_t::try_from(pid) else { return };
-    assert!(pid > 0, "{pid} is a process group, not a process");
-    // SAFETY: kill takes two numbers and touches no memory of ours.
-    let result = unsafe { libc::kill(pid, libc::SIGTERM) };
+    let Ok(pid) = i32::try_from(pid) else { return };
+    let pid = Pid::from_raw(pid).expect("0 is a process group, not a process");
     // The process may have ended a moment ago.
-    let _ = result;
+    let _ = process::kill_process(pid, Signal::TERM);
 }
 
 /// Makes a write beyond the limit on file sizes (`RLIMIT_FSIZE`) fail with `EFBIG` or end short, instead of
@@ -49,21 +43,11 @@ pub fn ignore_file_size_signal() -> io::Result<()> {
 
 /// Raises the limit on locked memory as far as this process may, and returns it in bytes. `u64::MAX` means
 /// that there is none.
-///
-/// # Errors
-///
-/// The kernel's error; it has no reason for one.
 pub fn raise_locked_limit() -> io::Result<u64> {
-    let before = limits(libc::RLIMIT_MEMLOCK)?;
+    let before = getrlimit(Resource::Memlock);
     // The first succeeds with CAP_SYS_RESOURCE alone.
-    for max in [libc::RLIM_INFINITY, before.rlim_max] {
-        let raised = libc::rlimit { rlim_cur: max, rlim_max: max };
-        // SAFETY: the kernel reads the struct, which lives through the call.
-        if unsafe { libc::setrlimit(libc::RLIMIT_MEMLOCK, &raw const raised) } == 0 {
-            return Ok(max);
-        }
-    }
-    Ok(before.rlim_cur)
+    let raised = [None, before.maximum].into_iter().find(|max| set_limit(Resource::Memlock, *max));
+    Ok(raised.unwrap_or(before.current).unwrap_or(u64::MAX))
 }
 
 /// Whether this process may exceed its limit on locked memory.
@@ -86,32 +70,20 @@ fn has_capability(number: u32) -> bool {
 }
 
 /// The limit on open files after [`raise_open_files`].
-///
-/// # Errors
-///
-/// The kernel's error.
 pub fn open_files_max() -> io::Result<u64> {
-    limits(libc::RLIMIT_NOFILE).map(|limit| limit.rlim_max)
+    Ok(getrlimit(Resource::Nofile).maximum.unwrap_or(u64::MAX))
 }
 
 /// Raises the limit on open files to the maximum, and returns it. The lower default protects programs that
 /// use select(2), which nothing here does.
-///
-/// # Errors
-///
-/// The kernel's error.
 pub fn raise_open_files() -> io::Result<u64> {
-    let before = limits(libc::RLIMIT_NOFILE)?;
-    let limit = libc::rlimit { rlim_cur: before.rlim_max, ..before };
-    // SAFETY: the kernel reads the struct, which lives through the call.
-    let result = unsafe { libc::setrlimit(libc::RLIMIT_NOFILE, &raw const limit) };
+    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     // Refused if the machine allows fewer files than this process was given before: the old limit stays.
-    Ok(if result == 0 { limit.rlim_cur } else { before.rlim_cur })
+    let limit = if set_limit(Resource::Nofile, maximum) { maximum } else { current };
+    Ok(limit.unwrap_or(u64::MAX))
 }
 
-fn limits(of: libc::__rlimit_resource_t) -> io::Result<libc::rlimit> {
-    let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
-    // SAFETY: the kernel fills the struct, which lives through the call.
-    let result = unsafe { libc::getrlimit(of, &raw mut limit) };
-    if result == 0 { Ok(limit) } else { Err(io::Error::last_os_error()) }
+/// Sets the soft and the hard limit; `None` is no limit. Returns whether the kernel allows it.
+fn set_limit(resource: Resource, limit: Option<u64>) -> bool {
+    setrlimit(resource, Rlimit { current: limit, maximum: limit }).is_ok()
 }

@@ -3,6 +3,8 @@
 use std::fs;
 use std::time::Duration;
 
+use rustix::time::{ClockId, clock_gettime};
+
 /// The resources of this process at one moment.
 #[derive(Clone, Copy, Debug)]
 pub struct Usage {
@@ -26,7 +28,7 @@ impl Usage {
             value.strip_suffix("kB")?.trim().parse::<u64>().ok()?.checked_mul(1024)
         };
         Self {
-            cpu: cpu_time(),
+            cpu: clock_gettime(ClockId::ProcessCPUTime).try_into().ok(),
             resident_bytes: bytes("VmRSS:"),
             virtual_bytes: bytes("VmSize:"),
             open_files: open_files(),
@@ -40,13 +42,4 @@ fn open_files() -> Option<u64> {
         0 => Some(fs::read_dir("/proc/self/fd").ok()?.count() as u64),
         count => Some(count),
     }
-}
-
-fn cpu_time() -> Option<Duration> {
-    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: the kernel fills the struct, which lives through the call.
-    if unsafe { libc::clock_gettime(libc::CLOCK_PROCESS_CPUTIME_ID, &raw mut time) } != 0 {
-        return None;
-    }
-    Some(Duration::new(time.tv_sec.try_into().ok()?, time.tv_nsec.try_into().ok()?))
 }
