@@ -7,7 +7,6 @@ mod access;
 mod access_args;
 mod args;
 mod backup;
-mod base64;
 mod commands;
 mod escape;
 mod failure;

@@ -4,12 +4,12 @@
 
 use std::io::{self, IsTerminal as _, Write as _};
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use distribkv_client::wire::health::health_check_response::ServingStatus;
 use distribkv_client::wire::v1;
 use distribkv_client::{Cause, Error, NodeHealth, NodeSnapshot, NodeStatus};
 use serde_json::{Map, Value, json};
 
-use crate::base64;
 use crate::failure::Failure;
 use crate::groups::Groups;
 use crate::tables::Table;
@@ -49,7 +49,7 @@ pub fn print_to_stderr(text: &str) {
 pub fn put_bytes(object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
     match std::str::from_utf8(bytes) {
         Ok(text) => object.insert(name.to_owned(), text.into()),
-        Err(_) => object.insert(format!("{name}_base64"), base64::encode(bytes).into()),
+        Err(_) => object.insert(format!("{name}_base64"), BASE64_STANDARD.encode(bytes).into()),
     };
 }
 

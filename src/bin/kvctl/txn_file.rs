@@ -4,14 +4,13 @@
 
 use std::fmt;
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
 use distribkv_base::input::text::without_mark;
 use distribkv_client::wire::v1;
 use distribkv_client::wire::v1::condition::{Comparison, Target};
 use distribkv_client::wire::v1::operation::Operation;
 use serde::Deserialize;
-
-use crate::base64;
 
 /// Why a file is not a valid transaction.
 #[derive(Debug)]
@@ -207,7 +206,7 @@ fn value(text: Option<String>, base64: Option<String>) -> Result<Bytes, TxnFault
 }
 
 fn decode(text: &str, field: &'static str) -> Result<Bytes, TxnFault> {
-    base64::decode(text).map(Bytes::from).ok_or(TxnFault::Base64(field))
+    BASE64_STANDARD.decode(text).map(Bytes::from).map_err(|_| TxnFault::Base64(field))
 }
 
 #[cfg(test)]
@@ -256,6 +255,8 @@ mod tests {
             (r#"{"then": [{"put": {"key": "a"}}]}"#, "one of value and value_base64"),
             (r#"{"then": [{"get": {}}]}"#, "one of key and key_base64"),
             (r#"{"then": [{"get": {"key_base64": "x"}}]}"#, "key_base64 is not base64"),
+            (r#"{"then": [{"get": {"key_base64": "Zg"}}]}"#, "key_base64 is not base64"),
+            (r#"{"then": [{"get": {"key_base64": "Zh=="}}]}"#, "key_base64 is not base64"),
             (r#"{"conditions": [{"key": "a"}]}"#, "exactly one of version"),
             (r#"{"conditions": [{"key": "a", "version": 1, "mod_revision": 2}]}"#, "exactly one of version"),
             (r#"{"conditions": [{"key": "a", "version": -1}]}"#, "not a transaction"),

@@ -17,6 +17,7 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
+use base64::prelude::{BASE64_STANDARD_NO_PAD, Engine as _};
 use prost::Message as _;
 
 use super::frame::Encoding;
@@ -32,7 +33,10 @@ pub(crate) fn status_fields(status: &Status) -> [Field; 3] {
     [
         Field { name: "grpc-status", value: status.code().as_str().to_owned() },
         Field { name: "grpc-message", value: percent_encode(&status.error().message) },
-        Field { name: "distribkv-error-bin", value: base64(&status.error().encode_to_vec()) },
+        Field {
+            name: "distribkv-error-bin",
+            value: BASE64_STANDARD_NO_PAD.encode(status.error().encode_to_vec()),
+        },
     ]
 }
 
@@ -96,20 +100,6 @@ fn percent_encode(text: &str) -> String {
     encoded
 }
 
-/// Base64 without padding, as in gRPC's binary headers.
-pub(crate) fn base64(bytes: &[u8]) -> String {
-    const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    let mut text = String::with_capacity(bytes.len().div_ceil(3) * 4);
-    for group in bytes.chunks(3) {
-        let number = group.iter().enumerate().fold(0, |n, (at, byte)| n | u32::from(*byte) << (16 - 8 * at));
-        for at in 0..=group.len() {
-            let index = (number >> (18 - 6 * at)) & 0x3F;
-            text.push(char::from(ALPHABET[index as usize]));
-        }
-    }
-    text
-}
-
 #[cfg(test)]
 mod tests {
     use distribkv_client::wire::v1::Reason;
@@ -118,13 +108,8 @@ mod tests {
     use crate::grpc::status::{Code, MESSAGE_BYTES_MAX};
 
     #[test]
-    fn encodings() {
+    fn percent_encoding() {
         assert_eq!(percent_encode("50 % of\n\u{e9}"), "50 %25 of%0A%C3%A9");
-        let vectors = [("", ""), ("f", "Zg"), ("fo", "Zm8"), ("foo", "Zm9v"), ("foob", "Zm9vYg")];
-        for (bytes, text) in vectors {
-            assert_eq!(base64(bytes.as_bytes()), text);
-        }
-        assert_eq!(base64(&[0xFB, 0xFF, 0xFE]), "+//+");
     }
 
     #[test]

@@ -6,11 +6,11 @@
 use std::sync::LazyLock;
 
 use aws_lc_rs::digest::{SHA256, digest};
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde_json::json;
 
 use super::response::{Code, Response};
 use super::source::NodeView;
-use crate::grpc::metadata::base64;
 use crate::store::Identity;
 
 const HTML: &str = include_str!("page.html");
@@ -18,9 +18,9 @@ const STYLE: &str = include_str!("page.css");
 const SCRIPT: &str = include_str!("page.js");
 
 static POLICY: LazyLock<String> = LazyLock::new(|| {
-    let hash = |text: &str| base64(digest(&SHA256, text.as_bytes()).as_ref());
+    let hash = |text: &str| BASE64_STANDARD.encode(digest(&SHA256, text.as_bytes()));
     format!(
-        "default-src 'none'; script-src 'sha256-{}='; style-src 'sha256-{}='; connect-src 'self'; \
+        "default-src 'none'; script-src 'sha256-{}'; style-src 'sha256-{}'; connect-src 'self'; \
          img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
         hash(SCRIPT),
         hash(STYLE),
