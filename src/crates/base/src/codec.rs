@@ -7,6 +7,7 @@
 //! input justifies.
 
 use std::fmt;
+use std::marker::PhantomData;
 
 use bytes::{Buf, Bytes, BytesMut};
 
@@ -134,67 +135,101 @@ impl Sink for Length {
     }
 }
 
-/// Decodes bytes from front to back.
-pub struct Reader {
-    bytes: Bytes,
+/// The input of a [`Reader`].
+pub trait Input: Buf {
+    /// Splits off the first `length` bytes without copying them. Panics if there are fewer.
+    fn split_front(&mut self, length: usize) -> Self;
 }
 
-impl Reader {
-    /// Starts at the beginning of `bytes`.
-    pub fn new(bytes: Bytes) -> Self {
-        Self { bytes }
+impl Input for Bytes {
+    fn split_front(&mut self, length: usize) -> Self {
+        self.split_to(length)
+    }
+}
+
+impl Input for &[u8] {
+    fn split_front(&mut self, length: usize) -> Self {
+        self.split_off(..length).expect("the reader has checked the length")
+    }
+}
+
+/// The error type of a format that a [`Reader`] decodes. This is not `From`, because a format may report its
+/// own truncation differently from that of a value inside it.
+pub trait FormatError {
+    fn from_reader(error: DecodeError) -> Self;
+}
+
+impl FormatError for DecodeError {
+    fn from_reader(error: DecodeError) -> Self {
+        error
+    }
+}
+
+/// Decodes bytes from front to back. Numbers are little-endian.
+pub struct Reader<B = Bytes, E = DecodeError> {
+    bytes: B,
+    error: PhantomData<E>,
+}
+
+pub type SliceReader<'a> = Reader<&'a [u8]>;
+
+impl<B: Input, E: FormatError> Reader<B, E> {
+    pub fn new(bytes: B) -> Self {
+        Self { bytes, error: PhantomData }
     }
 
-    /// Takes one byte.
-    pub fn u8(&mut self) -> Result<u8, DecodeError> {
-        self.need(1)?;
-        Ok(self.bytes.get_u8())
+    /// The number of unread bytes.
+    pub fn remaining(&self) -> usize {
+        self.bytes.remaining()
     }
 
-    /// Takes four bytes.
-    pub fn u32(&mut self) -> Result<u32, DecodeError> {
-        self.need(4)?;
-        Ok(self.bytes.get_u32_le())
+    /// The unread bytes.
+    pub fn into_rest(self) -> B {
+        self.bytes
     }
 
-    /// Takes eight bytes.
-    pub fn u64(&mut self) -> Result<u64, DecodeError> {
-        self.need(8)?;
-        Ok(self.bytes.get_u64_le())
+    pub fn u8(&mut self) -> Result<u8, E> {
+        self.need(1).map(|()| self.bytes.get_u8())
+    }
+
+    pub fn u32(&mut self) -> Result<u32, E> {
+        self.need(4).map(|()| self.bytes.get_u32_le())
+    }
+
+    pub fn u64(&mut self) -> Result<u64, E> {
+        self.need(8).map(|()| self.bytes.get_u64_le())
     }
 
     /// Takes one byte, which must be 0 or 1.
-    pub fn flag(&mut self) -> Result<bool, DecodeError> {
+    pub fn flag(&mut self) -> Result<bool, E> {
         match self.u8()? {
             0 => Ok(false),
             1 => Ok(true),
-            tag => Err(DecodeError::Unknown { what: "flag", tag }),
+            tag => Err(E::from_reader(DecodeError::Unknown { what: "flag", tag })),
         }
     }
 
+    /// Takes `length` bytes as a slice of the input.
+    pub fn take(&mut self, length: usize) -> Result<B, E> {
+        self.need(length).map(|()| self.bytes.split_front(length))
+    }
+
     /// Takes a length and returns that many bytes as a slice of the input.
-    pub fn blob(&mut self) -> Result<Bytes, DecodeError> {
+    pub fn blob(&mut self) -> Result<B, E> {
         let length = self.u32()?;
-        self.need(u64::from(length))?;
-        Ok(self.bytes.split_to(length as usize))
+        self.take(length as usize)
     }
 
     /// Takes a flag, and the value if there is one.
-    pub fn option<T>(
-        &mut self,
-        take: impl FnOnce(&mut Self) -> Result<T, DecodeError>,
-    ) -> Result<Option<T>, DecodeError> {
+    pub fn option<T>(&mut self, take: impl FnOnce(&mut Self) -> Result<T, E>) -> Result<Option<T>, E> {
         self.flag()?.then(|| take(self)).transpose()
     }
 
     /// Takes a count and the elements. Each element must have at least one byte.
-    pub fn list<T>(
-        &mut self,
-        take: impl Fn(&mut Self) -> Result<T, DecodeError>,
-    ) -> Result<Vec<T>, DecodeError> {
-        let count = self.u32()?;
-        self.need(u64::from(count))?;
-        let mut things = Vec::with_capacity(LIST_AHEAD_MAX.min(count as usize));
+    pub fn list<T>(&mut self, take: impl Fn(&mut Self) -> Result<T, E>) -> Result<Vec<T>, E> {
+        let count = self.u32()? as usize;
+        self.need(count)?;
+        let mut things = Vec::with_capacity(LIST_AHEAD_MAX.min(count));
         for _ in 0..count {
             things.push(take(self)?);
         }
@@ -202,17 +237,18 @@ impl Reader {
     }
 
     /// Fails unless the whole input was read.
-    pub fn end(&self) -> Result<(), DecodeError> {
-        match self.bytes.len() as u64 {
+    pub fn end(&self) -> Result<(), E> {
+        match self.remaining() as u64 {
             0 => Ok(()),
-            bytes => Err(DecodeError::Trailing { bytes }),
+            bytes => Err(E::from_reader(DecodeError::Trailing { bytes })),
         }
     }
 
-    fn need(&self, wanted: u64) -> Result<(), DecodeError> {
-        let left = self.bytes.len() as u64;
+    /// Fails unless at least `wanted` bytes are unread.
+    pub fn need(&self, wanted: usize) -> Result<(), E> {
+        let (wanted, left) = (wanted as u64, self.remaining() as u64);
         if wanted > left {
-            return Err(DecodeError::Truncated { wanted, left });
+            return Err(E::from_reader(DecodeError::Truncated { wanted, left }));
         }
         Ok(())
     }

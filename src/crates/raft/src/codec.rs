@@ -41,7 +41,8 @@
 //!
 //! Out of scope: whether a message is valid in the Raft protocol. [`crate::Raft::step`] checks that.
 
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
+use distribkv_base::codec::{self, FormatError};
 use distribkv_base::ids::{Index, NodeId, Term};
 
 use crate::message::{
@@ -107,6 +108,14 @@ impl std::fmt::Display for DecodeError {
 
 impl std::error::Error for DecodeError {}
 
+impl FormatError for DecodeError {
+    fn from_reader(error: codec::DecodeError) -> Self {
+        if matches!(error, codec::DecodeError::Trailing { .. }) { Self::TooLong } else { Self::TooShort }
+    }
+}
+
+type Reader = codec::Reader<Bytes, DecodeError>;
+
 impl Message {
     /// Appends the encoded message to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
@@ -153,17 +162,15 @@ impl Message {
         if bytes.len() > MESSAGE_BYTES_MAX {
             return Err(DecodeError::OverLimit);
         }
-        let mut reader = Reader { bytes };
+        let mut reader = Reader::new(bytes);
         let (kind, detail) = (reader.u8()?, reader.u8()?);
         let voice = voice_of(reader.u8()?)?;
         if reader.u8()? != 0 {
             return Err(DecodeError::ReservedSet);
         }
-        let (from, to, term) = (NodeId(reader.u32()?), NodeId(reader.u32()?), reader.term()?);
+        let (from, to, term) = (NodeId(reader.u32()?), NodeId(reader.u32()?), Term(reader.u64()?));
         let body = decode_body(kind, detail, &mut reader)?;
-        if !reader.bytes.is_empty() {
-            return Err(DecodeError::TooLong);
-        }
+        reader.end()?;
         Ok(Self { from, to, term, voice, body })
     }
 }
@@ -283,36 +290,37 @@ fn decode_body(kind: u8, detail: u8, reader: &mut Reader) -> Result<Body, Decode
     let ballot = || two(detail, Ballot::Refused, Ballot::Granted);
     let none = || if detail == 0 { Ok(()) } else { Err(DecodeError::DetailUnknown(detail)) };
     Ok(match kind {
-        PRE_VOTE => {
-            none().and(Ok(Body::PreVote { last_index: reader.index()?, last_term: reader.term()? }))?
-        }
-        PRE_VOTE_REPLY => Body::PreVoteReply { ballot: ballot()?, asked: reader.term()? },
+        PRE_VOTE => none()
+            .and(Ok(Body::PreVote { last_index: Index(reader.u64()?), last_term: Term(reader.u64()?) }))?,
+        PRE_VOTE_REPLY => Body::PreVoteReply { ballot: ballot()?, asked: Term(reader.u64()?) },
         VOTE => Body::Vote {
             cause: two(detail, Campaign::Timeout, Campaign::Transfer)?,
-            last_index: reader.index()?,
-            last_term: reader.term()?,
+            last_index: Index(reader.u64()?),
+            last_term: Term(reader.u64()?),
         },
         VOTE_REPLY => Body::VoteReply { ballot: ballot()? },
         APPEND => none().and(decode_append(reader))?,
         APPEND_ACCEPTED => Body::AppendReply {
             willing: willing()?,
-            outcome: AppendOutcome::Accepted { matched: reader.index()? },
+            outcome: AppendOutcome::Accepted { matched: Index(reader.u64()?) },
         },
         APPEND_REJECTED => Body::AppendReply { willing: willing()?, outcome: decode_rejected(reader)? },
         HEARTBEAT => {
             none()?;
-            let (commit, commit_term, round) = (reader.index()?, reader.term()?, reader.u64()?);
+            let (commit, commit_term, round) = (Index(reader.u64()?), Term(reader.u64()?), reader.u64()?);
             Body::Heartbeat { commit, commit_term, round }
         }
         HEARTBEAT_REPLY => Body::HeartbeatReply {
             willing: willing()?,
             round: reader.u64()?,
-            verified: reader.index()?,
-            durable: reader.index()?,
+            verified: Index(reader.u64()?),
+            durable: Index(reader.u64()?),
         },
         TIMEOUT_NOW => none().and(Ok(Body::TimeoutNow))?,
         OUTDATED => none().and(Ok(Body::Outdated))?,
-        SNAPSHOT => none().and(Ok(Body::Snapshot { index: reader.index()?, term: reader.term()? }))?,
+        SNAPSHOT => {
+            none().and(Ok(Body::Snapshot { index: Index(reader.u64()?), term: Term(reader.u64()?) }))?
+        }
         TERM_ASK => none().and(Ok(Body::TermAsk { request: reader.u64()? }))?,
         TERM_TOLD => none().and(Ok(Body::TermTold { request: reader.u64()? }))?,
         ENTRIES_ASK => none().and(decode_entries_ask(reader))?,
@@ -332,30 +340,31 @@ fn two<T>(detail: u8, zero: T, one: T) -> Result<T, DecodeError> {
 
 fn decode_rejected(reader: &mut Reader) -> Result<AppendOutcome, DecodeError> {
     Ok(AppendOutcome::Rejected {
-        prev_index: reader.index()?,
-        conflict_index: reader.index()?,
-        conflict_term: reader.term()?,
-        conflict_first: reader.index()?,
+        prev_index: Index(reader.u64()?),
+        conflict_index: Index(reader.u64()?),
+        conflict_term: Term(reader.u64()?),
+        conflict_first: Index(reader.u64()?),
     })
 }
 
 fn decode_append(reader: &mut Reader) -> Result<Body, DecodeError> {
-    let (prev_index, prev_term, commit) = (reader.index()?, reader.term()?, reader.index()?);
+    let (prev_index, prev_term, commit) = (Index(reader.u64()?), Term(reader.u64()?), Index(reader.u64()?));
     Ok(Body::Append { prev_index, prev_term, commit, entries: decode_entries(reader, prev_index)? })
 }
 
 fn decode_entries_ask(reader: &mut Reader) -> Result<Body, DecodeError> {
-    let (commit, count) = (reader.index()?, reader.u32()?);
+    let (commit, count) = (Index(reader.u64()?), reader.u32()?);
     if count as usize > TERM_ENDS_MAX {
         return Err(DecodeError::OverLimit);
     }
-    let term_ends = (0..count).map(|_| Ok((reader.index()?, reader.term()?))).collect::<Result<_, _>>()?;
+    let term_ends =
+        (0..count).map(|_| Ok((Index(reader.u64()?), Term(reader.u64()?)))).collect::<Result<_, _>>()?;
     Ok(Body::EntriesAsk { commit, term_ends })
 }
 
 fn decode_entries_reply(reader: &mut Reader) -> Result<Body, DecodeError> {
-    let (end_index, end_term) = (reader.index()?, reader.term()?);
-    let (prev_index, prev_term, commit) = (reader.index()?, reader.term()?, reader.index()?);
+    let (end_index, end_term) = (Index(reader.u64()?), Term(reader.u64()?));
+    let (prev_index, prev_term, commit) = (Index(reader.u64()?), Term(reader.u64()?), Index(reader.u64()?));
     let entries = decode_entries(reader, prev_index)?;
     let copied = CopiedEntries { prev_index, prev_term, commit, end_index, end_term, entries };
     Ok(Body::EntriesReply(Box::new(copied)))
@@ -366,53 +375,16 @@ fn decode_entries(reader: &mut Reader, prev_index: Index) -> Result<Vec<Entry>, 
     if count > APPEND_ENTRIES_MAX {
         return Err(DecodeError::OverLimit);
     }
-    if count * ENTRY_HEADER_BYTES > reader.bytes.len() {
-        return Err(DecodeError::TooShort);
-    }
+    reader.need(count * ENTRY_HEADER_BYTES)?;
     let mut entries = Vec::with_capacity(count);
     let mut index = prev_index;
     for _ in 0..count {
         index = Index(index.0.checked_add(1).ok_or(DecodeError::OverLimit)?);
-        let (term, len) = (reader.term()?, reader.u32()?);
-        entries.push(Entry { index, term, data: reader.slice(len)? });
-    }
-    Ok(entries)
-}
-
-/// The remaining input.
-struct Reader {
-    bytes: Bytes,
-}
-
-impl Reader {
-    fn u8(&mut self) -> Result<u8, DecodeError> {
-        self.bytes.try_get_u8().map_err(|_| DecodeError::TooShort)
-    }
-
-    fn u32(&mut self) -> Result<u32, DecodeError> {
-        self.bytes.try_get_u32_le().map_err(|_| DecodeError::TooShort)
-    }
-
-    fn u64(&mut self) -> Result<u64, DecodeError> {
-        self.bytes.try_get_u64_le().map_err(|_| DecodeError::TooShort)
-    }
-
-    fn term(&mut self) -> Result<Term, DecodeError> {
-        self.u64().map(Term)
-    }
-
-    fn index(&mut self) -> Result<Index, DecodeError> {
-        self.u64().map(Index)
-    }
-
-    fn slice(&mut self, len: u32) -> Result<Bytes, DecodeError> {
-        let len = usize::try_from(len).map_err(|_| DecodeError::OverLimit)?;
+        let (term, len) = (Term(reader.u64()?), reader.u32()? as usize);
         if len > ENTRY_BYTES_MAX {
             return Err(DecodeError::OverLimit);
         }
-        if len > self.bytes.len() {
-            return Err(DecodeError::TooShort);
-        }
-        Ok(self.bytes.split_to(len))
+        entries.push(Entry { index, term, data: reader.take(len)? });
     }
+    Ok(entries)
 }

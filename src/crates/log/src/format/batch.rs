@@ -28,10 +28,11 @@
 
 use std::fmt;
 
+use distribkv_base::codec::{Reader, SliceReader};
 use distribkv_base::ids::LaneId;
 use distribkv_env::BLOCK_BYTES;
 
-use super::codec::{Source, block_padded, put_u32, put_u64};
+use super::codec::{block_padded, put_u32, put_u64};
 use super::record::{Record, RecordError};
 
 /// Size of the header in bytes.
@@ -201,18 +202,18 @@ impl<'a> Batch<'a> {
 
     /// Verifies and decodes a batch after its length is checked; `None` if `bytes` ends too early.
     fn checked(bytes: &'a [u8], place: &Place) -> Option<Result<Self, NotABatch>> {
-        let mut fields = Source::new(bytes);
-        let _magic = fields.u32()?;
-        let format_and_zeros = fields.u32()?;
-        let _lane = fields.u32()?;
-        let count = fields.u32()?;
-        let _segment = fields.u64()?;
-        let sequence = BatchSequence(fields.u64()?);
-        let durable_through = BatchSequence(fields.u64()?);
-        let length = fields.u32()?;
-        let before = Chain(fields.u32()?);
-        let stored = fields.u32()?;
-        let body = fields.take(length as usize)?;
+        let mut fields = SliceReader::new(bytes);
+        let _magic = fields.u32().ok()?;
+        let format_and_zeros = fields.u32().ok()?;
+        let _lane = fields.u32().ok()?;
+        let count = fields.u32().ok()?;
+        let _segment = fields.u64().ok()?;
+        let sequence = BatchSequence(fields.u64().ok()?);
+        let durable_through = BatchSequence(fields.u64().ok()?);
+        let length = fields.u32().ok()?;
+        let before = Chain(fields.u32().ok()?);
+        let stored = fields.u32().ok()?;
+        let body = fields.take(length as usize).ok()?;
         if stored != checksum(place.salt, bytes.get(..CHECKSUM_AT)?, body) {
             return Some(Err(NotABatch::Checksum));
         }
@@ -242,11 +243,11 @@ impl<'a> Batch<'a> {
         &self,
         mut each: impl FnMut(Record<'a>) -> Result<(), E>,
     ) -> Result<(), E> {
-        let mut source = Source::new(self.body);
+        let mut reader = Reader::new(self.body);
         for _ in 0..self.count {
-            each(Record::decode(&mut source)?)?;
+            each(Record::decode(&mut reader)?)?;
         }
-        if source.is_empty() { Ok(()) } else { Err(RecordError::Length.into()) }
+        Ok(reader.end()?)
     }
 }
 

@@ -25,10 +25,11 @@
 
 use std::fmt;
 
+use distribkv_base::codec::{DecodeError, FormatError, Reader};
 use distribkv_base::ids::{Index, NodeId, ShardId, Term};
 use distribkv_raft::{HardState, STANDING_BYTES, Standing};
 
-use super::codec::{Source, put_u32, put_u64};
+use super::codec::{put_u32, put_u64};
 
 /// Size of the fixed part of a record in bytes.
 pub const RECORD_HEADER_BYTES: usize = 28;
@@ -145,6 +146,12 @@ pub enum RecordError {
     Field,
 }
 
+impl FormatError for RecordError {
+    fn from_reader(_: DecodeError) -> Self {
+        Self::Length
+    }
+}
+
 impl fmt::Display for RecordError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -216,18 +223,11 @@ impl<'a> Record<'a> {
         end
     }
 
-    /// Decodes the next record of the source.
-    pub fn decode(source: &mut Source<'a>) -> Result<Self, RecordError> {
-        let fixed = source.take(RECORD_HEADER_BYTES).ok_or(RecordError::Length)?;
-        let mut fields = Source::new(fixed);
-        let mut next_u32 = || fields.u32().ok_or(RecordError::Length);
-        let [kind, zeros @ ..] = next_u32()?.to_le_bytes();
-        let shard = ShardId(next_u32()?);
-        let mut next_u64 = || fields.u64().ok_or(RecordError::Length);
-        let index = Index(next_u64()?);
-        let term = Term(next_u64()?);
-        let length = fields.u32().ok_or(RecordError::Length)?;
-        let data = source.take(length as usize).ok_or(RecordError::Length)?;
+    /// Decodes the next record.
+    pub fn decode(reader: &mut Reader<&'a [u8], RecordError>) -> Result<Self, RecordError> {
+        let [kind, zeros @ ..] = reader.u32()?.to_le_bytes();
+        let (shard, index, term) = (ShardId(reader.u32()?), Index(reader.u64()?), Term(reader.u64()?));
+        let data = reader.blob()?;
         if zeros != [0; 3] {
             return Err(RecordError::Field);
         }
@@ -285,7 +285,7 @@ mod tests {
         for record in samples() {
             let mut bytes = vec![0xFF; record.encoded_bytes()];
             assert_eq!(record.encode(&mut bytes, 0), bytes.len());
-            assert_eq!(Record::decode(&mut Source::new(&bytes)), Ok(record));
+            assert_eq!(Record::decode(&mut Reader::new(&bytes[..])), Ok(record));
         }
     }
 
@@ -296,7 +296,7 @@ mod tests {
             record.encode(&mut bytes, 0);
             for len in 0..bytes.len() {
                 assert_eq!(
-                    Record::decode(&mut Source::new(&bytes[..len])),
+                    Record::decode(&mut Reader::new(&bytes[..len])),
                     Err(RecordError::Length),
                     "{record:?}"
                 );
@@ -309,9 +309,9 @@ mod tests {
         let mut bytes = vec![0; RELEASED_BYTES];
         Record::Released { shard: ShardId(1), index: Index(5), term: Term(2) }.encode(&mut bytes, 0);
         bytes[2] = 1;
-        assert_eq!(Record::decode(&mut Source::new(&bytes)), Err(RecordError::Field));
+        assert_eq!(Record::decode(&mut Reader::new(&bytes[..])), Err(RecordError::Field));
         bytes[2] = 0;
         bytes[0] = 9;
-        assert_eq!(Record::decode(&mut Source::new(&bytes)), Err(RecordError::Kind(9)));
+        assert_eq!(Record::decode(&mut Reader::new(&bytes[..])), Err(RecordError::Kind(9)));
     }
 }

@@ -20,11 +20,12 @@
 //!
 //! Pure. The end of a segment is not stored here: it is known from the manifest or from the next segment.
 
+use distribkv_base::codec::SliceReader;
 use distribkv_base::ids::LaneId;
 use distribkv_env::BLOCK_BYTES;
 
 use super::batch::{Place, SegmentId};
-use super::codec::{Source, put_u32, put_u64};
+use super::codec::{put_u32, put_u64};
 
 /// Offset of the first batch in a segment.
 pub const SEGMENT_DATA_AT: u64 = BLOCK_BYTES as u64;
@@ -77,15 +78,15 @@ pub fn is_segment_header(block: &[u8], place: &Place, bytes: u64) -> bool {
 #[must_use]
 pub fn decode_segment_header(block: &[u8]) -> Option<(Place, u64)> {
     let header = block.get(..HEADER_BYTES)?;
-    let mut fields = Source::new(header);
-    let magic = fields.u32()?;
-    let format = fields.u32()?;
-    let lane = LaneId(fields.u32()?);
-    let _zeros = fields.u32()?;
-    let segment = SegmentId(fields.u64()?);
-    let salt = fields.u64()?;
-    let bytes = fields.u64()?;
-    let right = fields.u32()? == crc32fast::hash(&header[..CHECKSUM_AT]);
+    let mut fields = SliceReader::new(header);
+    let magic = fields.u32().ok()?;
+    let format = fields.u32().ok()?;
+    let lane = LaneId(fields.u32().ok()?);
+    let _zeros = fields.u32().ok()?;
+    let segment = SegmentId(fields.u64().ok()?);
+    let salt = fields.u64().ok()?;
+    let bytes = fields.u64().ok()?;
+    let right = fields.u32().ok()? == crc32fast::hash(&header[..CHECKSUM_AT]);
     let known = magic == MAGIC && format == u32::from(FORMAT);
     (right && known).then_some((Place { lane, segment, salt }, bytes))
 }

@@ -41,13 +41,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::{Path, PathBuf};
 
+use distribkv_base::codec::SliceReader;
 use distribkv_base::ids::{ClusterId, DirectoryId, NodeId};
 use distribkv_env::Env;
 
 use super::mirrored_file::{Copies, MirrorReport, MirroredFile, MirroredKind};
 use super::starts::{Ancestors, START_ID_LIMIT, StartsStore};
 use crate::error::{Damage, DamageKind, Disagreement, Doing, LogFailure, OpenError};
-use crate::format::codec::Source;
 
 /// The version of a new data directory as a whole.
 pub const DIRECTORY_FORMAT: u32 = 2;
@@ -455,28 +455,28 @@ fn encode(identity: &Identity) -> Vec<u8> {
 /// # Errors
 /// The format version is unknown.
 pub fn decode(payload: &[u8], path: &Path) -> Result<Option<Identity>, OpenError> {
-    let mut source = Source::new(payload);
-    let format = source.u32().unwrap_or(0);
+    let mut fields = SliceReader::new(payload);
+    let format = fields.u32().unwrap_or(0);
     if format > FORMAT_WITH_MINOR_3 {
         let [found, known] = [format, FORMAT_WITH_MINOR_3].map(|it| u16::try_from(it).unwrap_or(u16::MAX));
         return Err(OpenError::Format { file: path.to_path_buf(), found, known });
     }
-    Ok(decode_fields(format, &mut source))
+    Ok(decode_fields(format, &mut fields))
 }
 
-fn decode_fields(format: u32, source: &mut Source<'_>) -> Option<Identity> {
-    let node = NodeId(source.u32()?);
-    let nodes = source.u32()?;
-    let shards = source.u32()?;
-    let lanes = source.u32()?;
-    let entitled = source.u32()?;
-    let directory = DirectoryId(source.u64()?);
-    let cluster = ClusterId(source.u64()?);
-    let cluster_hash = source.u64()?;
-    let start_id = source.u64()?;
-    let recovered_at = RecoveredAt(source.u64()?);
-    let count = usize::try_from(source.u64()?).ok()?;
-    let origin = ClusterId(source.u64()?);
+fn decode_fields(format: u32, fields: &mut SliceReader<'_>) -> Option<Identity> {
+    let node = NodeId(fields.u32().ok()?);
+    let nodes = fields.u32().ok()?;
+    let shards = fields.u32().ok()?;
+    let lanes = fields.u32().ok()?;
+    let entitled = fields.u32().ok()?;
+    let directory = DirectoryId(fields.u64().ok()?);
+    let cluster = ClusterId(fields.u64().ok()?);
+    let cluster_hash = fields.u64().ok()?;
+    let start_id = fields.u64().ok()?;
+    let recovered_at = RecoveredAt(fields.u64().ok()?);
+    let count = usize::try_from(fields.u64().ok()?).ok()?;
+    let origin = ClusterId(fields.u64().ok()?);
     let is_placed = (1..=nodes).contains(&node.0) && (1..=shards).contains(&lanes);
     let is_bounded = nodes <= FORMAT_NODES_MAX && shards <= FORMAT_SHARDS_MAX && start_id < START_ID_LIMIT;
     if format == 0 || entitled > 1 || !is_placed || !is_bounded || count > nodes as usize {
@@ -485,14 +485,14 @@ fn decode_fields(format: u32, source: &mut Source<'_>) -> Option<Identity> {
     let (mut peers, mut upgraded, mut with_minor_3) = (BTreeMap::new(), BTreeSet::new(), BTreeSet::new());
     let level_max = if format < FORMAT_WITH_MINOR_3 { 1 } else { 2 };
     for _ in 0..count {
-        let node = NodeId(source.u32()?);
-        let level = source.u32().filter(|level| *level <= level_max)?;
+        let node = NodeId(fields.u32().ok()?);
+        let level = fields.u32().ok().filter(|level| *level <= level_max)?;
         upgraded.extend((level >= 1).then_some(node));
         with_minor_3.extend((level >= 2).then_some(node));
-        let directory = DirectoryId(source.u64()?);
-        peers.insert(node, PeerDirectory { directory, recovered_at: RecoveredAt(source.u64()?) });
+        let directory = DirectoryId(fields.u64().ok()?);
+        peers.insert(node, PeerDirectory { directory, recovered_at: RecoveredAt(fields.u64().ok()?) });
     }
-    let is_complete = peers.len() == count && source.is_empty();
+    let is_complete = peers.len() == count && fields.end().is_ok();
     let entitled = entitled == 1;
     let identity = Identity {
         node,

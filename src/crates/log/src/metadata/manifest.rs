@@ -37,13 +37,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use distribkv_base::codec::SliceReader;
 use distribkv_base::ids::{Index, LaneId, ShardId, Term};
 use distribkv_env::{BLOCK_BYTES, Env};
 
 use super::mirrored_file::{Copies, MirrorReport, MirroredFile, MirroredKind, PAYLOAD_BYTES_MAX};
 use crate::error::{Damage, DamageKind, Disagreement, LogFailure, OpenError};
 use crate::format::batch::{BatchSequence, Chain, Place, SegmentId};
-use crate::format::codec::Source;
 
 /// Maximum number of segments of a lane.
 pub const SEGMENTS_MAX: usize = 65_536;
@@ -271,21 +271,21 @@ impl Manifest {
     /// Decodes a payload; `None` if it is invalid.
     #[must_use]
     pub fn decode(payload: &[u8]) -> Option<Self> {
-        let mut source = Source::new(payload);
-        let lane = LaneId(source.u32()?);
-        let count = source.u32()? as usize;
-        let sequence = BatchSequence(source.u64()?);
-        let chain = Chain(source.u32()?);
-        let tables = source.u32()? as usize;
-        let next_segment = SegmentId(source.u64()?);
+        let mut fields = SliceReader::new(payload);
+        let lane = LaneId(fields.u32().ok()?);
+        let count = fields.u32().ok()? as usize;
+        let sequence = BatchSequence(fields.u64().ok()?);
+        let chain = Chain(fields.u32().ok()?);
+        let tables = fields.u32().ok()? as usize;
+        let next_segment = SegmentId(fields.u64().ok()?);
         let can_go_on = sequence.0 < u64::MAX && (1..u64::MAX).contains(&next_segment.0);
         let is_bounded = count <= SEGMENTS_MAX && tables <= TABLES_MAX && can_go_on;
-        if !is_bounded || source.remaining() != count * SEGMENT_BYTES + tables * TABLE_BYTES {
+        if !is_bounded || fields.remaining() != count * SEGMENT_BYTES + tables * TABLE_BYTES {
             return None;
         }
         let mut segments: Vec<SegmentMeta> = Vec::with_capacity(count);
         for _ in 0..count {
-            let segment = decode_segment(&mut source)?;
+            let segment = decode_segment(&mut fields)?;
             let ascends =
                 segments.last().is_none_or(|last| last.id < segment.id) && segment.id < next_segment;
             let whole =
@@ -297,14 +297,15 @@ impl Manifest {
         }
         let mut manifest =
             Self { start: Mark { sequence, chain }, next_segment, segments, ..Self::new(lane) };
-        (0..tables).try_for_each(|_| manifest.decode_table(&mut source))?;
+        (0..tables).try_for_each(|_| manifest.decode_table(&mut fields))?;
         Some(manifest)
     }
 
-    fn decode_table(&mut self, source: &mut Source<'_>) -> Option<()> {
-        let (shard, flag) = (ShardId(source.u32()?), source.u32()?);
-        let (generation, index) = (source.u64()?, Index(source.u64()?));
-        let (term, bytes, footer_checksum) = (Term(source.u64()?), source.u64()?, source.u64()?);
+    fn decode_table(&mut self, fields: &mut SliceReader<'_>) -> Option<()> {
+        let (shard, flag) = (ShardId(fields.u32().ok()?), fields.u32().ok()?);
+        let (generation, index) = (fields.u64().ok()?, Index(fields.u64().ok()?));
+        let (term, bytes, footer_checksum) =
+            (Term(fields.u64().ok()?), fields.u64().ok()?, fields.u64().ok()?);
         let last = self.tables.last_key_value();
         let is_in_order = match flag {
             0 | 1 => last.is_none_or(|(last, _)| *last < shard),
@@ -334,13 +335,13 @@ fn encode_table(out: &mut Vec<u8>, shard: ShardId, flag: u32, table: &TableRef) 
     }
 }
 
-fn decode_segment(source: &mut Source<'_>) -> Option<SegmentMeta> {
-    let id = Some(SegmentId(source.u64()?)).filter(|id| *id > SegmentId(0))?;
-    let salt = source.u64()?;
-    let bytes = source.u64()?;
-    let ended = source.u32()?;
-    let chain = Chain(source.u32()?);
-    let sequence = BatchSequence(source.u64()?);
+fn decode_segment(fields: &mut SliceReader<'_>) -> Option<SegmentMeta> {
+    let id = Some(SegmentId(fields.u64().ok()?)).filter(|id| *id > SegmentId(0))?;
+    let salt = fields.u64().ok()?;
+    let bytes = fields.u64().ok()?;
+    let ended = fields.u32().ok()?;
+    let chain = Chain(fields.u32().ok()?);
+    let sequence = BatchSequence(fields.u64().ok()?);
     let end = match ended {
         0 => None,
         1 if sequence.0 < u64::MAX => Some(Mark { sequence, chain }),

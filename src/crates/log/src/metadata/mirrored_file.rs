@@ -41,10 +41,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
+use distribkv_base::codec::SliceReader;
 use distribkv_env::{Env, File, OpenMode};
 
 use crate::error::{Damage, DamageKind, Doing, LogFailure, OpenError};
-use crate::format::codec::{Source, block_padded, put_u32, put_u64};
+use crate::format::codec::{block_padded, put_u32, put_u64};
 use crate::read::bad_sectors::{RetryBudget, read_with_retries};
 
 const LOG_TARGET: &str = "distribkv::log::mirrored_file";
@@ -440,13 +441,13 @@ pub struct Copy<'a> {
 /// Decodes a copy; `None` if it is incomplete, invalid or of another kind.
 #[must_use]
 pub fn decode(bytes: &[u8], kind: MirroredKind) -> Option<Copy<'_>> {
-    let mut fields = Source::new(bytes);
-    let magic = fields.u32()?;
-    let format_and_kind = fields.u32()?;
-    let generation = fields.u64()?;
-    let length = fields.u32()?;
-    let stored = fields.u32()?;
-    let payload = fields.take(length as usize)?;
+    let mut fields = SliceReader::new(bytes);
+    let magic = fields.u32().ok()?;
+    let format_and_kind = fields.u32().ok()?;
+    let generation = fields.u64().ok()?;
+    let length = fields.u32().ok()?;
+    let stored = fields.u32().ok()?;
+    let payload = fields.take(length as usize).ok()?;
     let right = magic == MAGIC
         && format_and_kind >> 16 == u32::from(kind.number())
         && stored == checksum(bytes.get(..CHECKSUM_AT)?, payload);

@@ -18,13 +18,14 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
+use distribkv_base::codec::SliceReader;
 use distribkv_base::ids::LaneId;
 use distribkv_env::{BLOCK_BYTES, Env, File, OpenMode};
 
 use super::manifest::Manifest;
 use crate::error::{Doing, LogFailure};
 use crate::format::batch::{BatchSequence, Place, SegmentId};
-use crate::format::codec::{Source, put_u32, put_u64};
+use crate::format::codec::{put_u32, put_u64};
 use crate::read::bad_sectors::{RetryBudget, read_with_retries};
 
 const LOG_TARGET: &str = "distribkv::log::reach";
@@ -60,12 +61,15 @@ impl Reach {
     /// Decodes a mark; `None` if it is invalid.
     #[must_use]
     pub fn decode(block: &[u8]) -> Option<Self> {
-        let mut fields = Source::new(block);
-        let is_known = (fields.u32()?, fields.u32()?) == (MAGIC, FORMAT);
-        let place =
-            Place { lane: LaneId(fields.u32()?), segment: SegmentId(fields.u64()?), salt: fields.u64()? };
-        let sequence = BatchSequence(fields.u64()?);
-        let is_intact = fields.u32()? == crc32fast::hash(&block[..CHECKSUM_AT]);
+        let mut fields = SliceReader::new(block);
+        let is_known = (fields.u32().ok()?, fields.u32().ok()?) == (MAGIC, FORMAT);
+        let place = Place {
+            lane: LaneId(fields.u32().ok()?),
+            segment: SegmentId(fields.u64().ok()?),
+            salt: fields.u64().ok()?,
+        };
+        let sequence = BatchSequence(fields.u64().ok()?);
+        let is_intact = fields.u32().ok()? == crc32fast::hash(&block[..CHECKSUM_AT]);
         (is_known && is_intact).then_some(Self { place, sequence })
     }
 

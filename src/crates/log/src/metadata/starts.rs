@@ -24,13 +24,13 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use distribkv_base::codec::SliceReader;
 use distribkv_base::ids::{DirectoryId, NodeId};
 use distribkv_env::Env;
 
 use super::identity::{FORMAT_NODES_MAX, Identity, PeerDirectory, RecoveredAt};
 use super::mirrored_file::{Copies, MirroredFile, MirroredKind};
 use crate::error::{LogFailure, OpenError};
-use crate::format::codec::Source;
 
 const LOG_TARGET: &str = "distribkv::log::starts";
 
@@ -146,23 +146,23 @@ impl Starts {
     /// Decodes a payload; `None` if it is invalid.
     #[must_use]
     pub fn decode(payload: &[u8]) -> Option<Self> {
-        let mut source = Source::new(payload);
-        let directory = DirectoryId(source.u64()?);
-        let by = NodeId(u32::try_from(source.u64()?).ok()?);
-        let superseded = Superseded { by, unknown_start: source.u64()?, own_start: source.u64()? };
-        let (peer_count, start_count) = (source.u32()?, source.u32()?);
+        let mut fields = SliceReader::new(payload);
+        let directory = DirectoryId(fields.u64().ok()?);
+        let by = NodeId(u32::try_from(fields.u64().ok()?).ok()?);
+        let superseded = Superseded { by, unknown_start: fields.u64().ok()?, own_start: fields.u64().ok()? };
+        let (peer_count, start_count) = (fields.u32().ok()?, fields.u32().ok()?);
         if peer_count > FORMAT_NODES_MAX || start_count as usize > HISTORY_MAX {
             return None;
         }
         let mut peers = Vec::new();
         for _ in 0..peer_count {
-            let directory = DirectoryId(source.u64()?);
-            let of = PeerDirectory { directory, recovered_at: RecoveredAt(source.u64()?) };
-            peers.push(Some(PeerStart { of, start: source.u64()? }).filter(|peer| peer.start != 0));
+            let directory = DirectoryId(fields.u64().ok()?);
+            let of = PeerDirectory { directory, recovered_at: RecoveredAt(fields.u64().ok()?) };
+            peers.push(Some(PeerStart { of, start: fields.u64().ok()? }).filter(|peer| peer.start != 0));
         }
-        let ids = (0..start_count).map(|_| source.u64().filter(|id| *id < START_ID_LIMIT));
+        let ids = (0..start_count).map(|_| fields.u64().ok().filter(|id| *id < START_ID_LIMIT));
         let history: Vec<u64> = ids.collect::<Option<_>>()?;
-        let is_valid = source.is_empty() && history.is_sorted_by(|a, b| a < b);
+        let is_valid = fields.end().is_ok() && history.is_sorted_by(|a, b| a < b);
         is_valid.then_some(Self { directory, superseded: (by.0 != 0).then_some(superseded), peers, history })
     }
 }

@@ -34,7 +34,8 @@
 
 use std::time::Duration;
 
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
+use distribkv_base::codec::{self, FormatError};
 use distribkv_base::ids::{CoreId, Index, NodeId, Revision, ShardId, Term};
 use distribkv_raft as raft;
 use distribkv_state::kv;
@@ -98,6 +99,17 @@ impl From<kv::DecodeError> for DecodeError {
     }
 }
 
+impl FormatError for DecodeError {
+    fn from_reader(error: codec::DecodeError) -> Self {
+        match error {
+            codec::DecodeError::Trailing { bytes } => Self::Long { bytes: bytes as usize },
+            _ => Self::Short,
+        }
+    }
+}
+
+type Reader = codec::Reader<Bytes, DecodeError>;
+
 const RAFT: u8 = 1;
 const CALL: u8 = 2;
 const REPLY: u8 = 3;
@@ -153,20 +165,21 @@ impl Parcel {
     }
 
     /// Decodes a parcel that fills the whole buffer.
-    pub fn decode(mut bytes: Bytes) -> Result<Self, DecodeError> {
-        match take_u8(&mut bytes)? {
+    pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
+        let mut reader = Reader::new(bytes);
+        match reader.u8()? {
             RAFT => {
-                let shard = ShardId(take_u32(&mut bytes)?);
-                Ok(Self::Raft { shard, message: raft::Message::decode(bytes)? })
+                let shard = ShardId(reader.u32()?);
+                Ok(Self::Raft { shard, message: raft::Message::decode(reader.into_rest())? })
             }
-            CALL => Ok(Self::Call(decode_call(bytes)?)),
-            REPLY => Ok(Self::Reply(decode_reply(bytes)?)),
-            TABLE_ASK => Ok(Self::TableAsk(decode_ask(bytes)?)),
-            TABLE_PART => Ok(Self::TablePart(decode_part(bytes)?)),
-            DIGESTS => Ok(Self::Digests(decode_digests(bytes)?)),
-            REBUILD => Ok(Self::Rebuild(decode_rebuild(bytes)?)),
-            LEASE_TIMES => Ok(Self::LeaseTimes(decode_lease_times(bytes)?)),
-            REPORT => Ok(Self::Report(decode_report(bytes)?)),
+            CALL => Ok(Self::Call(decode_call(reader)?)),
+            REPLY => Ok(Self::Reply(decode_reply(reader)?)),
+            TABLE_ASK => Ok(Self::TableAsk(decode_ask(reader)?)),
+            TABLE_PART => Ok(Self::TablePart(decode_part(reader)?)),
+            DIGESTS => Ok(Self::Digests(decode_digests(reader)?)),
+            REBUILD => Ok(Self::Rebuild(decode_rebuild(reader)?)),
+            LEASE_TIMES => Ok(Self::LeaseTimes(decode_lease_times(reader)?)),
+            REPORT => Ok(Self::Report(decode_report(reader)?)),
             kind => Err(unknown("kind", kind)),
         }
     }
@@ -181,17 +194,17 @@ fn encode_ask(ask: &TableAsk, out: &mut Vec<u8>) {
     }
 }
 
-fn decode_ask(mut bytes: Bytes) -> Result<TableAsk, DecodeError> {
+fn decode_ask(mut reader: Reader) -> Result<TableAsk, DecodeError> {
     let ask = TableAsk {
-        shard: ShardId(take_u32(&mut bytes)?),
-        node: NodeId(take_u32(&mut bytes)?),
-        core: CoreId(take_u32(&mut bytes)?),
-        number: take_u64(&mut bytes)?,
-        generation: take_u64(&mut bytes)?,
-        index_min: Index(take_u64(&mut bytes)?),
-        offset: take_u64(&mut bytes)?,
+        shard: ShardId(reader.u32()?),
+        node: NodeId(reader.u32()?),
+        core: CoreId(reader.u32()?),
+        number: reader.u64()?,
+        generation: reader.u64()?,
+        index_min: Index(reader.u64()?),
+        offset: reader.u64()?,
     };
-    expect_end(&bytes)?;
+    reader.end()?;
     Ok(ask)
 }
 
@@ -207,18 +220,18 @@ fn encode_digests(message: &DigestReport, out: &mut Vec<u8>) {
     }
 }
 
-fn decode_digests(mut bytes: Bytes) -> Result<DigestReport, DecodeError> {
-    let (shard, node) = (ShardId(take_u32(&mut bytes)?), NodeId(take_u32(&mut bytes)?));
-    let count = take_u8(&mut bytes)?;
+fn decode_digests(mut reader: Reader) -> Result<DigestReport, DecodeError> {
+    let (shard, node) = (ShardId(reader.u32()?), NodeId(reader.u32()?));
+    let count = reader.u8()?;
     if usize::from(count) > DIGESTS_MAX {
         return Err(unknown("count of digests", count));
     }
     let mut digests = Vec::with_capacity(usize::from(count));
     for _ in 0..count {
-        let (index, digest) = (Index(take_u64(&mut bytes)?), take_u64(&mut bytes)?);
+        let (index, digest) = (Index(reader.u64()?), reader.u64()?);
         digests.push(Digest { index, digest });
     }
-    expect_end(&bytes)?;
+    reader.end()?;
     Ok(DigestReport { shard, node, digests })
 }
 
@@ -229,14 +242,14 @@ fn encode_rebuild(message: &Rebuild, out: &mut Vec<u8>) {
     out.extend_from_slice(&message.digest.to_le_bytes());
 }
 
-fn decode_rebuild(mut bytes: Bytes) -> Result<Rebuild, DecodeError> {
+fn decode_rebuild(mut reader: Reader) -> Result<Rebuild, DecodeError> {
     let message = Rebuild {
-        shard: ShardId(take_u32(&mut bytes)?),
-        from: NodeId(take_u32(&mut bytes)?),
-        index: Index(take_u64(&mut bytes)?),
-        digest: take_u64(&mut bytes)?,
+        shard: ShardId(reader.u32()?),
+        from: NodeId(reader.u32()?),
+        index: Index(reader.u64()?),
+        digest: reader.u64()?,
     };
-    expect_end(&bytes)?;
+    reader.end()?;
     Ok(message)
 }
 
@@ -252,18 +265,18 @@ fn encode_lease_times(times: &LeaseTimes, out: &mut Vec<u8>) {
     }
 }
 
-fn decode_lease_times(mut bytes: Bytes) -> Result<LeaseTimes, DecodeError> {
-    let (shard, from) = (ShardId(take_u32(&mut bytes)?), NodeId(take_u32(&mut bytes)?));
-    let (term, count) = (Term(take_u64(&mut bytes)?), take_u32(&mut bytes)?);
+fn decode_lease_times(mut reader: Reader) -> Result<LeaseTimes, DecodeError> {
+    let (shard, from) = (ShardId(reader.u32()?), NodeId(reader.u32()?));
+    let (term, count) = (Term(reader.u64()?), reader.u32()?);
     if count as usize > LEASE_TIMES_MAX {
         return Err(DecodeError::Unknown { field: "count of leases", value: count.into() });
     }
     let mut remaining = Vec::new();
     for _ in 0..count {
-        let lease = LeaseId(take_u64(&mut bytes)?.cast_signed());
-        remaining.push((lease, Duration::from_micros(take_u64(&mut bytes)?)));
+        let lease = LeaseId(reader.u64()?.cast_signed());
+        remaining.push((lease, Duration::from_micros(reader.u64()?)));
     }
-    expect_end(&bytes)?;
+    reader.end()?;
     Ok(LeaseTimes { shard, from, term, remaining })
 }
 
@@ -274,9 +287,9 @@ fn encode_report(report: &Report, out: &mut Vec<u8>) {
     out.extend_from_slice(report.summary.as_deref().unwrap_or_default());
 }
 
-fn decode_report(mut bytes: Bytes) -> Result<Report, DecodeError> {
-    let (from, core) = (NodeId(take_u32(&mut bytes)?), CoreId(take_u32(&mut bytes)?));
-    let number = take_u64(&mut bytes)?;
+fn decode_report(mut reader: Reader) -> Result<Report, DecodeError> {
+    let (from, core) = (NodeId(reader.u32()?), CoreId(reader.u32()?));
+    let (number, bytes) = (reader.u64()?, reader.into_rest());
     if bytes.len() > SUMMARY_BYTES_MAX {
         return Err(DecodeError::Long { bytes: bytes.len() - SUMMARY_BYTES_MAX });
     }
@@ -293,18 +306,18 @@ fn encode_part(part: &TablePart, out: &mut Vec<u8>) {
     out.extend_from_slice(&part.data);
 }
 
-fn decode_part(mut bytes: Bytes) -> Result<TablePart, DecodeError> {
-    let shard = ShardId(take_u32(&mut bytes)?);
-    let core = CoreId(take_u32(&mut bytes)?);
-    let number = take_u64(&mut bytes)?;
+fn decode_part(mut reader: Reader) -> Result<TablePart, DecodeError> {
+    let shard = ShardId(reader.u32()?);
+    let core = CoreId(reader.u32()?);
+    let number = reader.u64()?;
     let named = TableName {
-        generation: take_u64(&mut bytes)?,
-        index: Index(take_u64(&mut bytes)?),
-        term: Term(take_u64(&mut bytes)?),
-        bytes: take_u64(&mut bytes)?,
-        footer_checksum: take_u64(&mut bytes)?,
+        generation: reader.u64()?,
+        index: Index(reader.u64()?),
+        term: Term(reader.u64()?),
+        bytes: reader.u64()?,
+        footer_checksum: reader.u64()?,
     };
-    let offset = take_u64(&mut bytes)?;
+    let (offset, bytes) = (reader.u64()?, reader.into_rest());
     if bytes.len() > PART_BYTES_MAX || !bytes.len().is_multiple_of(PART_BLOCK_BYTES) {
         return Err(DecodeError::Unknown { field: "length of a part", value: bytes.len() as u64 });
     }
@@ -342,36 +355,32 @@ fn encode_call(call: &Call, out: &mut Vec<u8>) {
     }
 }
 
-fn decode_call(mut bytes: Bytes) -> Result<Call, DecodeError> {
-    let id = decode_id(&mut bytes)?;
-    let shard = ShardId(take_u32(&mut bytes)?);
-    let term = Some(take_u64(&mut bytes)?).filter(|term| *term != 0).map(Term);
-    let remaining = Duration::from_micros(take_u64(&mut bytes)?);
-    let order = match take_u8(&mut bytes)? {
+fn decode_call(mut reader: Reader) -> Result<Call, DecodeError> {
+    let id = decode_id(&mut reader)?;
+    let shard = ShardId(reader.u32()?);
+    let term = Some(reader.u64()?).filter(|term| *term != 0).map(Term);
+    let remaining = Duration::from_micros(reader.u64()?);
+    let order = match reader.u8()? {
         0 => None,
-        1 => Some(Order {
-            stream: take_u64(&mut bytes)?,
-            epoch: take_u64(&mut bytes)?,
-            position: take_u64(&mut bytes)?,
-        }),
+        1 => Some(Order { stream: reader.u64()?, epoch: reader.u64()?, position: reader.u64()? }),
         other => return Err(unknown("order", other)),
     };
-    let request = match take_u8(&mut bytes)? {
+    let request = match reader.u8()? {
         1 => {
-            let consistency = match take_u8(&mut bytes)? {
+            let consistency = match reader.u8()? {
                 0 => Consistency::Linearizable,
                 1 => Consistency::Stale,
                 other => return Err(unknown("consistency", other)),
             };
-            Request::Query { query: kv::Query::decode(bytes)?, consistency }
+            Request::Query { query: kv::Query::decode(reader.into_rest())?, consistency }
         }
-        2 => Request::Command(kv::Command::decode(bytes)?),
+        2 => Request::Command(kv::Command::decode(reader.into_rest())?),
         3 => {
-            let to = some_node(take_u32(&mut bytes)?);
-            expect_end(&bytes)?;
+            let to = some_node(reader.u32()?);
+            reader.end()?;
             Request::Transfer { to }
         }
-        kind => Request::Ordered(Box::new(decode_ordered_request(kind, bytes)?)),
+        kind => Request::Ordered(Box::new(decode_ordered_request(kind, reader)?)),
     };
     Ok(Call { id, shard, term, remaining, order, request })
 }
@@ -420,32 +429,32 @@ fn encode_body(body: &Body, out: &mut Vec<u8>) {
     }
 }
 
-fn decode_reply(mut bytes: Bytes) -> Result<Reply, DecodeError> {
-    let id = decode_id(&mut bytes)?;
-    let outcome = match take_u8(&mut bytes)? {
+fn decode_reply(mut reader: Reader) -> Result<Reply, DecodeError> {
+    let id = decode_id(&mut reader)?;
+    let outcome = match reader.u8()? {
         0 => Ok(Answered {
-            node: NodeId(take_u32(&mut bytes)?),
-            shard: ShardId(take_u32(&mut bytes)?),
-            term: Term(take_u64(&mut bytes)?),
-            revision: Revision(take_u64(&mut bytes)?),
-            body: decode_body(bytes)?,
+            node: NodeId(reader.u32()?),
+            shard: ShardId(reader.u32()?),
+            term: Term(reader.u64()?),
+            revision: Revision(reader.u64()?),
+            body: decode_body(reader)?,
         }),
-        1 => Err(decode_failure(bytes)?),
+        1 => Err(decode_failure(reader)?),
         other => return Err(unknown("outcome", other)),
     };
     Ok(Reply { id, outcome })
 }
 
-fn decode_body(mut bytes: Bytes) -> Result<Body, DecodeError> {
-    match take_u8(&mut bytes)? {
-        1 => Ok(Body::Query(kv::QueryAnswer::decode(bytes)?)),
-        2 => Ok(Body::Command(kv::Answer::decode(bytes)?)),
+fn decode_body(mut reader: Reader) -> Result<Body, DecodeError> {
+    match reader.u8()? {
+        1 => Ok(Body::Query(kv::QueryAnswer::decode(reader.into_rest())?)),
+        2 => Ok(Body::Command(kv::Answer::decode(reader.into_rest())?)),
         3 => {
-            let leader = NodeId(take_u32(&mut bytes)?);
-            expect_end(&bytes)?;
+            let leader = NodeId(reader.u32()?);
+            reader.end()?;
             Ok(Body::Transferred { leader })
         }
-        kind => Ok(Body::Ordered(Box::new(decode_ordered_body(kind, bytes)?))),
+        kind => Ok(Body::Ordered(Box::new(decode_ordered_body(kind, reader)?))),
     }
 }
 
@@ -467,15 +476,15 @@ fn encode_ordered_request(request: &ordered::Request, out: &mut Vec<u8>) {
     }
 }
 
-fn decode_ordered_request(kind: u8, mut bytes: Bytes) -> Result<ordered::Request, DecodeError> {
+fn decode_ordered_request(kind: u8, mut reader: Reader) -> Result<ordered::Request, DecodeError> {
     let question = match kind {
-        4 => return Ok(ordered::Request::Change(mvcc::Command::decode(bytes)?)),
+        4 => return Ok(ordered::Request::Change(mvcc::Command::decode(reader.into_rest())?)),
         5 => Question::ReadIndex,
-        6 => Question::KeepAlive(LeaseId(take_u64(&mut bytes)?.cast_signed())),
-        7 => Question::TimeToLive(LeaseId(take_u64(&mut bytes)?.cast_signed())),
+        6 => Question::KeepAlive(LeaseId(reader.u64()?.cast_signed())),
+        7 => Question::TimeToLive(LeaseId(reader.u64()?.cast_signed())),
         other => return Err(unknown("request", other)),
     };
-    expect_end(&bytes)?;
+    reader.end()?;
     Ok(ordered::Request::Leader(question))
 }
 
@@ -492,21 +501,21 @@ fn encode_ordered_body(body: &ordered::Body, out: &mut Vec<u8>) {
     }
 }
 
-fn decode_ordered_body(kind: u8, mut bytes: Bytes) -> Result<ordered::Body, DecodeError> {
+fn decode_ordered_body(kind: u8, mut reader: Reader) -> Result<ordered::Body, DecodeError> {
     let body = match kind {
         4 => {
-            let index = Index(take_u64(&mut bytes)?);
-            return Ok(ordered::Body::Changed { index, outcome: mvcc::decode_outcome(bytes)? });
+            let index = Index(reader.u64()?);
+            return Ok(ordered::Body::Changed { index, outcome: mvcc::decode_outcome(reader.into_rest())? });
         }
-        5 => ordered::Body::ReadIndex(Index(take_u64(&mut bytes)?)),
+        5 => ordered::Body::ReadIndex(Index(reader.u64()?)),
         6 => ordered::Body::Lease(None),
         7 => {
-            let (granted, remaining) = (take_u64(&mut bytes)?, take_u64(&mut bytes)?);
+            let (granted, remaining) = (reader.u64()?, reader.u64()?);
             ordered::Body::Lease(Some(LeaseTime { granted, remaining }))
         }
         other => return Err(unknown("body", other)),
     };
-    expect_end(&bytes)?;
+    reader.end()?;
     Ok(body)
 }
 
@@ -530,10 +539,10 @@ fn failure_code(kind: FailureKind) -> u8 {
     }
 }
 
-fn decode_failure(mut bytes: Bytes) -> Result<Failure, DecodeError> {
-    let code = take_u8(&mut bytes)?;
-    let leader = some_node(take_u32(&mut bytes)?);
-    let retry_after = Some(take_u64(&mut bytes)?).filter(|us| *us != 0).map(Duration::from_micros);
+fn decode_failure(mut reader: Reader) -> Result<Failure, DecodeError> {
+    let code = reader.u8()?;
+    let leader = some_node(reader.u32()?);
+    let retry_after = Some(reader.u64()?).filter(|us| *us != 0).map(Duration::from_micros);
     let kind = match code {
         1 => FailureKind::NotProposed,
         2 => FailureKind::NoLeader,
@@ -543,12 +552,12 @@ fn decode_failure(mut bytes: Bytes) -> Result<Failure, DecodeError> {
         6 => FailureKind::ShuttingDown,
         7 => FailureKind::Damaged,
         8 => FailureKind::TransferFailed,
-        REFUSED => FailureKind::Refused(kv::Refusal::decode(std::mem::take(&mut bytes))?),
-        DISK_FULL => FailureKind::DiskFull { free: take_u64(&mut bytes)?, needed: take_u64(&mut bytes)? },
+        REFUSED => FailureKind::Refused(kv::Refusal::decode(reader.take(reader.remaining())?)?),
+        DISK_FULL => FailureKind::DiskFull { free: reader.u64()?, needed: reader.u64()? },
         QUORUM_DISK_FULL => FailureKind::QuorumDiskFull,
         other => return Err(unknown("failure", other)),
     };
-    expect_end(&bytes)?;
+    reader.end()?;
     Ok(Failure { kind, leader, retry_after })
 }
 
@@ -559,30 +568,13 @@ fn encode_id(id: &CallId, out: &mut Vec<u8>) {
     out.extend_from_slice(&id.number.to_le_bytes());
 }
 
-fn decode_id(bytes: &mut Bytes) -> Result<CallId, DecodeError> {
+fn decode_id(reader: &mut Reader) -> Result<CallId, DecodeError> {
     Ok(CallId {
-        node: NodeId(take_u32(bytes)?),
-        incarnation: take_u64(bytes)?,
-        core: CoreId(take_u32(bytes)?),
-        number: take_u64(bytes)?,
+        node: NodeId(reader.u32()?),
+        incarnation: reader.u64()?,
+        core: CoreId(reader.u32()?),
+        number: reader.u64()?,
     })
-}
-
-fn take_u8(bytes: &mut Bytes) -> Result<u8, DecodeError> {
-    bytes.try_get_u8().map_err(|_| DecodeError::Short)
-}
-
-fn take_u32(bytes: &mut Bytes) -> Result<u32, DecodeError> {
-    bytes.try_get_u32_le().map_err(|_| DecodeError::Short)
-}
-
-fn take_u64(bytes: &mut Bytes) -> Result<u64, DecodeError> {
-    bytes.try_get_u64_le().map_err(|_| DecodeError::Short)
-}
-
-/// Returns an error if any input remains.
-fn expect_end(bytes: &Bytes) -> Result<(), DecodeError> {
-    if bytes.is_empty() { Ok(()) } else { Err(DecodeError::Long { bytes: bytes.len() }) }
 }
 
 fn unknown(field: &'static str, value: u8) -> DecodeError {

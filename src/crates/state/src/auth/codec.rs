@@ -10,7 +10,8 @@
 
 use std::fmt;
 
-use bytes::{BufMut as _, Bytes};
+use bytes::Bytes;
+use distribkv_base::codec::{self, DecodeError, FormatError, Sink as _};
 
 use super::password::PasswordHash;
 use super::policy::{Mode, Policy, Secret, User};
@@ -32,33 +33,41 @@ impl fmt::Display for UnreadablePolicy {
     }
 }
 
+impl FormatError for UnreadablePolicy {
+    fn from_reader(_: DecodeError) -> Self {
+        Self
+    }
+}
+
+type Reader<'a> = codec::Reader<&'a [u8], UnreadablePolicy>;
+
 impl Policy {
     /// The stored form.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = vec![FORMAT];
-        out.put_u64_le(self.revision);
+        out.u64(self.revision);
         put_choice(&mut out, &MODES, &self.mode);
-        out.put_slice(&self.secret.0);
-        put_count(&mut out, self.users.len());
+        out.put(&self.secret.0);
+        out.count(self.users.len());
         for (name, user) in &self.users {
-            put_bytes(&mut out, name.as_bytes());
-            out.put_u64_le(user.generation);
-            out.put_u8(user.password.is_some().into());
+            out.blob(name.as_bytes());
+            out.u64(user.generation);
+            out.flag(user.password.is_some());
             if let Some(password) = &user.password {
-                out.put_slice(&password.salt);
-                out.put_slice(&password.hash);
+                out.put(&password.salt);
+                out.put(&password.hash);
             }
-            put_count(&mut out, user.roles.len());
-            user.roles.iter().for_each(|role| put_bytes(&mut out, role.as_bytes()));
+            out.count(user.roles.len());
+            user.roles.iter().for_each(|role| out.blob(role.as_bytes()));
         }
-        put_count(&mut out, self.roles.len());
+        out.count(self.roles.len());
         for (name, role) in &self.roles {
-            put_bytes(&mut out, name.as_bytes());
-            put_count(&mut out, role.granted().len());
+            out.blob(name.as_bytes());
+            out.count(role.granted().len());
             for (keys, permission) in role.granted() {
-                put_bytes(&mut out, &keys.key);
-                put_bytes(&mut out, &keys.end);
+                out.blob(&keys.key);
+                out.blob(&keys.end);
                 put_choice(&mut out, &PERMISSIONS, permission);
             }
         }
@@ -67,71 +76,44 @@ impl Policy {
 
     /// Reads the stored form.
     pub fn decode(bytes: &[u8]) -> Result<Self, UnreadablePolicy> {
-        let mut reader = Reader(bytes.strip_prefix(&[FORMAT]).ok_or(UnreadablePolicy)?);
-        reader.policy().filter(|_| reader.0.is_empty()).ok_or(UnreadablePolicy)
+        let reader = &mut Reader::new(bytes.strip_prefix(&[FORMAT]).ok_or(UnreadablePolicy)?);
+        let (revision, mode, secret) = (reader.u64()?, choice(reader, &MODES)?, Secret(array(reader)?));
+        let users = reader.list(|reader| Ok((name(reader)?, user(reader)?)))?.into_iter().collect();
+        let roles = reader.list(|reader| Ok((name(reader)?, role(reader)?)))?.into_iter().collect();
+        reader.end()?;
+        Ok(Self { revision, mode, secret, users, roles })
     }
 }
 
 fn put_choice<T: PartialEq>(out: &mut Vec<u8>, choices: &[T], value: &T) {
     let (byte, _) = (0..).zip(choices).find(|(_, choice)| *choice == value).expect("the list is complete");
-    out.put_u8(byte);
+    out.u8(byte);
 }
 
-fn put_count(out: &mut Vec<u8>, count: usize) {
-    out.put_u32_le(u32::try_from(count).expect("policies and requests have a few megabytes at most"));
+fn user(reader: &mut Reader<'_>) -> Result<User, UnreadablePolicy> {
+    Ok(User {
+        generation: reader.u64()?,
+        password: reader.option(|reader| Ok(PasswordHash { salt: array(reader)?, hash: array(reader)? }))?,
+        roles: reader.list(name)?.into_iter().collect(),
+    })
 }
 
-fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
-    put_count(out, bytes.len());
-    out.put_slice(bytes);
+fn role(reader: &mut Reader<'_>) -> Result<Role, UnreadablePolicy> {
+    let granted = reader.list(|reader| {
+        let (key, end) = (Bytes::copy_from_slice(reader.blob()?), Bytes::copy_from_slice(reader.blob()?));
+        Ok((KeyRange { key, end }, choice(reader, &PERMISSIONS)?))
+    })?;
+    Ok(Role::new(granted.into_iter().collect()))
 }
 
-/// The bytes that are not decoded yet.
-struct Reader<'a>(&'a [u8]);
+fn choice<T: Copy>(reader: &mut Reader<'_>, choices: &[T]) -> Result<T, UnreadablePolicy> {
+    choices.get(usize::from(reader.u8()?)).copied().ok_or(UnreadablePolicy)
+}
 
-impl Reader<'_> {
-    fn policy(&mut self) -> Option<Policy> {
-        Some(Policy {
-            revision: u64::from_le_bytes(self.array()?),
-            mode: self.choice(&MODES)?,
-            secret: Secret(self.array()?),
-            users: self.list(|reader| Some((reader.name()?, reader.user()?)))?,
-            roles: self.list(|reader| Some((reader.name()?, Role::new(reader.list(Self::grant)?))))?,
-        })
-    }
+fn name(reader: &mut Reader<'_>) -> Result<String, UnreadablePolicy> {
+    String::from_utf8(reader.blob()?.into()).map_err(|_| UnreadablePolicy)
+}
 
-    fn user(&mut self) -> Option<User> {
-        let generation = u64::from_le_bytes(self.array()?);
-        let password = match self.choice(&[false, true])? {
-            true => Some(PasswordHash { salt: self.array()?, hash: self.array()? }),
-            false => None,
-        };
-        Some(User { generation, password, roles: self.list(Self::name)? })
-    }
-
-    fn grant(&mut self) -> Option<(KeyRange, Permission)> {
-        Some((KeyRange { key: self.bytes()?, end: self.bytes()? }, self.choice(&PERMISSIONS)?))
-    }
-
-    /// Every item has at least one byte, so the input bounds the list whatever its count claims.
-    fn list<T, C: FromIterator<T>>(&mut self, item: impl Fn(&mut Self) -> Option<T>) -> Option<C> {
-        (0..u32::from_le_bytes(self.array()?)).map(|_| item(self)).collect()
-    }
-
-    fn choice<T: Copy>(&mut self, choices: &[T]) -> Option<T> {
-        choices.get(usize::from(*self.0.split_off_first()?)).copied()
-    }
-
-    fn name(&mut self) -> Option<String> {
-        String::from_utf8(self.bytes()?.into()).ok()
-    }
-
-    fn bytes(&mut self) -> Option<Bytes> {
-        let length = u32::from_le_bytes(self.array()?) as usize;
-        self.0.split_off(..length).map(Bytes::copy_from_slice)
-    }
-
-    fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
-        self.0.split_off(..N)?.try_into().ok()
-    }
+fn array<const N: usize>(reader: &mut Reader<'_>) -> Result<[u8; N], UnreadablePolicy> {
+    reader.take(N)?.try_into().map_err(|_| UnreadablePolicy)
 }

@@ -56,6 +56,8 @@ use distribkv_base::codec::Sink;
 use distribkv_base::ids::{ClusterId, Index, NodeId, Revision, ShardId, Term};
 use xxhash_rust::xxh3::{Xxh3, xxh3_64_with_seed};
 
+use super::table::{u32_at, u64_at};
+
 /// The newest format version.
 pub const BACKUP_FORMAT: u32 = 2;
 /// The maximum number of shards in a backup, which is the number of slots.
@@ -479,16 +481,6 @@ fn finish_record(mut out: Vec<u8>, length: usize, at: u64) -> Vec<u8> {
 /// Computes the checksum of a record, which covers everything after the checksum field.
 fn checksum(record: &[u8], at: u64) -> u64 {
     xxh3_64_with_seed(&record[CHECKSUM_BYTES..], at)
-}
-
-fn u32_at(record: &[u8], at: usize) -> u32 {
-    let four = record[at..at + 4].try_into().expect("the slice has four bytes");
-    u32::from_le_bytes(four)
-}
-
-fn u64_at(record: &[u8], at: usize) -> u64 {
-    let eight = record[at..at + 8].try_into().expect("the slice has eight bytes");
-    u64::from_le_bytes(eight)
 }
 
 /// An invalid backup.

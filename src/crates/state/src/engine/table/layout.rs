@@ -112,13 +112,13 @@ pub(super) fn check_length(part: Part, offset: u64, wanted: u64, bytes: &[u8]) -
 }
 
 /// Reads a `u32` at offset `at`. The caller must have checked the length.
-pub(super) fn u32_at(bytes: &[u8], at: usize) -> u32 {
+pub(crate) fn u32_at(bytes: &[u8], at: usize) -> u32 {
     let four = bytes[at..at + 4].try_into().expect("the slice has four bytes");
     u32::from_le_bytes(four)
 }
 
 /// Reads a `u64` at offset `at`. The caller must have checked the length.
-pub(super) fn u64_at(bytes: &[u8], at: usize) -> u64 {
+pub(crate) fn u64_at(bytes: &[u8], at: usize) -> u64 {
     let eight = bytes[at..at + 8].try_into().expect("the slice has eight bytes");
     u64::from_le_bytes(eight)
 }

@@ -96,4 +96,5 @@ pub use error::{Part, TableError, TableErrorKind};
 pub use footer::{Footer, Header, MEMBERSHIP_BYTES_MAX, Section, TableMeta};
 pub use index::{LOST_FILTER_BYTE, Place, TableIndex};
 pub use layout::{ENTRY_BYTES_MAX, PAGE_BYTES, checksum};
+pub(super) use layout::{u32_at, u64_at};
 pub use writer::{CHUNK_BYTES, Chunk, TableId, TableWriter};
