@@ -8,22 +8,13 @@
 //!
 //! Invariant: [`unescape`] reverses [`escape`] for all bytes.
 
-use std::fmt;
-
 /// An invalid escape sequence.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the backslash at byte {offset} does not start \\\\, \\t, \\n or \\xNN")]
 pub struct EscapeFault {
     /// The offset of its backslash in the text.
     pub offset: usize,
 }
-
-impl fmt::Display for EscapeFault {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "the backslash at byte {} does not start \\\\, \\t, \\n or \\xNN", self.offset)
-    }
-}
-
-impl std::error::Error for EscapeFault {}
 
 pub fn escape(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());

@@ -1,7 +1,6 @@
 //! The reasons why a command did not succeed, each with its message and exit status.
 
 use std::ffi::OsString;
-use std::fmt;
 use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -25,105 +24,109 @@ pub const UNAVAILABLE: u8 = 3;
 /// The exit status if a change may have been made, or may still be made.
 pub const UNKNOWN: u8 = 4;
 
-const UNPROTECTED: &str = "\
-the source has access control and the target has none, so every client could read and \
-change the keys. Users and roles are not copied: create them in the target, run `kvctl auth \
-enable`, and import with --user. --allow-public imports anyway. Nothing was copied";
-
 /// Why a command did not succeed.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum Failure {
-    /// The key does not exist.
+    #[error("no such key: {}", escape(.0))]
     NotFound(Vec<u8>),
     /// The key does not have the expected mod revision. Its current one, if it is known; 0: no such key.
+    #[error("comparison failed, nothing was changed: {}", comparison(.0, *.1))]
     ComparisonFailed(Vec<u8>, Option<u64>),
     /// A negative result, which the output already contains.
+    #[error("negative result")]
     Negative,
     /// No node answered. The output already contains the reason for each node.
+    #[error("no node could be reached; check --endpoints (KVCTL_ENDPOINTS) and whether the nodes are up")]
     Unreachable,
-    /// The client rejected an endpoint.
+    #[error("{0}")]
     Endpoint(EndpointFault),
-    /// A certificate or key cannot be used.
+    #[error("{0}")]
     Tls(TlsError),
     /// This setting contains an invalid address.
+    #[error("{0} {1}")]
     Address(&'static str, AddressFault),
-    /// The file does not contain a valid transaction.
+    #[error("{0}: {1}; see `kvctl txn --help`")]
     Txn(PathBuf, TxnFault),
-    /// A file or standard input cannot be read.
+    #[error("cannot read {0}: {1}")]
     Read(PathBuf, io::Error),
-    /// The input exceeds this size limit.
+    #[error("{0} is longer than {1} bytes")]
     TooLong(PathBuf, u64),
-    /// A file cannot be created.
+    #[error("cannot create {0}: {1}")]
     Create(PathBuf, io::Error),
-    /// A file cannot be written.
+    #[error("cannot write {0}: {1}")]
     Save(PathBuf, io::Error),
-    /// This node sent an invalid or incomplete backup.
+    #[error("{0} sent a damaged backup: {1}")]
     Backup(String, BackupError),
-    /// The call for a backup failed.
+    #[error("backup failed: {}", last_attempt(.0))]
     BackupCall(Error),
-    /// This node sent no data of the backup for this long.
+    #[error(
+        "backup failed: {0} sent no data for {1:?}; it may be writing a large table: check \
+         its log, or retry with a longer --timeout"
+    )]
     NoData(String, Duration),
-    /// The backup of this node would lack the additional groups, which are in use.
+    #[error("{0} is not upgraded: its backup would lack the etcd keyspace and the users")]
     NotUpgraded(String),
-    /// Standard output cannot be written.
+    #[error("cannot write to standard output: {0}")]
     Write(io::Error),
-    /// The change was made, but standard output cannot be written.
+    #[error("the change was made, but cannot write to standard output: {0}")]
     ChangedButNotPrinted(io::Error),
-    /// The client returned this error.
-    Client(Error),
-    /// With `--escaped`, an argument contains an invalid escape sequence.
+    #[error(transparent)]
+    Client(#[from] Error),
+    #[error("--escaped {}: {}", .0.display(), .1)]
     Escaped(OsString, EscapeFault),
     /// A password cannot be read, for this reason.
+    #[error("{0}")]
     Password(String),
-    /// The prefix is empty, and would delete every key.
+    #[error("--prefix is empty: this would delete every key")]
     EmptyPrefix,
-    /// The key of a watch is empty.
+    #[error("the key is empty; without a key, watch prints all changes")]
     EmptyWatchKey,
     /// A scan failed after it printed this number of keys.
+    #[error("{}", end_of_scan(*.0, .1))]
     Scan(usize, Error),
     /// This number of keys was deleted before a call failed.
+    #[error("{}", end_of_deletion(*.0, .1))]
     PartlyDeleted(u64, Error),
-    /// The command works only in this keyspace.
+    #[error("this command works only with --keyspace {0}")]
     OnlyInKeyspace(&'static str),
-    /// A watch cannot continue at this revision.
+    #[error("cannot watch from revision {0}: {1}")]
     Watch(i64, WatchError),
-    /// The target of an import has this number of keys.
+    #[error("the target has {0} keys; --overwrite imports anyway")]
     NotEmpty(i64),
     /// The source of an import cannot be read. Nothing was written.
+    #[error("cannot read the source: {}", last_attempt(.0))]
     Source(Error),
-    /// The source of an import has access control, and the target has none.
+    #[error(
+        "the source has access control and the target has none, so every client could read and \
+         change the keys. Users and roles are not copied: create them in the target, run `kvctl auth \
+         enable`, and import with --user. --allow-public imports anyway. Nothing was copied"
+    )]
     Unprotected,
-    /// The revision of an import's target was not raised. No key was written.
+    #[error(
+        "cannot raise the revision of the target: {}. This needs permission to write all keys, and a \
+         current version on every node. No key was copied",
+        last_attempt(.0)
+    )]
     NotAdvanced(Error),
     /// An import failed after at least this number of keys.
+    #[error("import stopped after {0} keys: {1}; repeat it with --overwrite")]
     PartlyImported(usize, ImportFault),
 }
 
 /// Why an import stopped.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum ImportFault {
+    #[error("cannot read the source: {}", last_attempt(.0))]
     Source(Error),
+    #[error("cannot create a lease: {}", last_attempt(.0))]
     Grant(Error),
-    /// The history of the copy was not discarded.
+    #[error("cannot compact the target: {}", last_attempt(.0))]
     Compact(Error),
     /// The batch that starts with this key was not written.
+    #[error("cannot write the keys from {:.200} on: {}", escape(.0), last_attempt(.1))]
     Batch(Vec<u8>, Error),
-    /// The lease with this id was lost in the target.
+    #[error("lease {:x} in the target: {}", LeaseId(*.0), .1)]
     Lease(i64, LeaseLost),
-}
-
-impl fmt::Display for ImportFault {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Source(error) => write!(f, "cannot read the source: {}", last_attempt(error)),
-            Self::Grant(error) => write!(f, "cannot create a lease: {}", last_attempt(error)),
-            Self::Compact(error) => write!(f, "cannot compact the target: {}", last_attempt(error)),
-            Self::Batch(key, error) => {
-                write!(f, "cannot write the keys from {:.200} on: {}", escape(key), last_attempt(error))
-            }
-            Self::Lease(id, lost) => write!(f, "lease {:x} in the target: {lost}", LeaseId(*id)),
-        }
-    }
 }
 
 /// The cause of an error, without the advice for a single request.
@@ -136,10 +139,27 @@ fn is_compacted(error: &Error) -> bool {
     error.last().is_some_and(|last| last.detail.ends_with("required revision has been compacted"))
 }
 
+fn comparison(key: &[u8], mod_revision: Option<u64>) -> String {
+    match mod_revision {
+        Some(0) => format!("{} does not exist", escape(key)),
+        Some(revision) => format!("{} is at mod revision {revision}", escape(key)),
+        None => format!("read {} for its mod revision", escape(key)),
+    }
+}
+
 fn end_of_scan(keys: usize, error: &Error) -> String {
-    match is_compacted(error) {
-        true => format!("its revision was compacted after {keys} keys; repeat the scan"),
-        false => format!("the scan failed after {keys} keys: {}", last_attempt(error)),
+    let cause = match keys {
+        0 => return error.to_string(),
+        _ if is_compacted(error) => format!("its revision was compacted after {keys} keys; repeat the scan"),
+        _ => format!("the scan failed after {keys} keys: {}", last_attempt(error)),
+    };
+    format!("the output is incomplete: {cause}")
+}
+
+fn end_of_deletion(keys: u64, error: &Error) -> String {
+    match keys {
+        0 => error.to_string(),
+        _ => format!("{keys} keys were deleted, then a call failed: {error}; repeat the command"),
     }
 }
 
@@ -201,84 +221,5 @@ impl Failure {
             }
             failure => Some(failure.to_string()),
         }
-    }
-}
-
-impl fmt::Display for Failure {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::NotFound(key) => write!(f, "no such key: {}", escape(key)),
-            Self::ComparisonFailed(key, Some(0)) => {
-                write!(f, "comparison failed, nothing was changed: {} does not exist", escape(key))
-            }
-            Self::ComparisonFailed(key, Some(revision)) => write!(
-                f,
-                "comparison failed, nothing was changed: {} is at mod revision {revision}",
-                escape(key)
-            ),
-            Self::ComparisonFailed(key, None) => {
-                write!(f, "comparison failed, nothing was changed: read {} for its mod revision", escape(key))
-            }
-            Self::Negative => f.write_str("negative result"),
-            Self::Unreachable => f.write_str(
-                "no node could be reached; check --endpoints (KVCTL_ENDPOINTS) and whether the nodes are up",
-            ),
-            Self::Endpoint(fault) => fault.fmt(f),
-            Self::Tls(error) => error.fmt(f),
-            Self::Address(setting, fault) => write!(f, "{setting} {fault}"),
-            Self::Txn(file, fault) => write!(f, "{}: {fault}; see `kvctl txn --help`", file.display()),
-            Self::Read(file, error) => write!(f, "cannot read {}: {error}", file.display()),
-            Self::TooLong(file, limit) => write!(f, "{} is longer than {limit} bytes", file.display()),
-            Self::Create(file, error) => write!(f, "cannot create {}: {error}", file.display()),
-            Self::Save(file, error) => write!(f, "cannot write {}: {error}", file.display()),
-            Self::Backup(address, error) => write!(f, "{address} sent a damaged backup: {error}"),
-            Self::BackupCall(error) => match error.last() {
-                Some(last) => write!(f, "backup failed: {last}"),
-                None => write!(f, "backup failed: {error}"),
-            },
-            Self::NotUpgraded(address) => {
-                write!(f, "{address} is not upgraded: its backup would lack the etcd keyspace and the users")
-            }
-            Self::NoData(address, limit) => write!(
-                f,
-                "backup failed: {address} sent no data for {limit:?}; it may be writing a large table: check \
-                 its log, or retry with a longer --timeout"
-            ),
-            Self::Write(error) => write!(f, "cannot write to standard output: {error}"),
-            Self::ChangedButNotPrinted(error) => {
-                write!(f, "the change was made, but cannot write to standard output: {error}")
-            }
-            Self::Client(error) | Self::PartlyDeleted(0, error) | Self::Scan(0, error) => error.fmt(f),
-            Self::Scan(keys, error) => write!(f, "the output is incomplete: {}", end_of_scan(*keys, error)),
-            Self::EmptyWatchKey => f.write_str("the key is empty; without a key, watch prints all changes"),
-            Self::Unprotected => f.write_str(UNPROTECTED),
-            Self::NotAdvanced(error) => write!(
-                f,
-                "cannot raise the revision of the target: {}. This needs permission to write all keys, and a \
-                 current version on every node. No key was copied",
-                last_attempt(error)
-            ),
-            Self::Escaped(text, fault) => write!(f, "--escaped {}: {fault}", text.display()),
-            Self::OnlyInKeyspace(name) => write!(f, "this command works only with --keyspace {name}"),
-            Self::Watch(revision, error) => write!(f, "cannot watch from revision {revision}: {error}"),
-            Self::NotEmpty(keys) => write!(f, "the target has {keys} keys; --overwrite imports anyway"),
-            Self::Source(error) => write!(f, "cannot read the source: {}", last_attempt(error)),
-            Self::PartlyImported(keys, fault) => {
-                write!(f, "import stopped after {keys} keys: {fault}; repeat it with --overwrite")
-            }
-            Self::Password(reason) => f.write_str(reason),
-            Self::EmptyPrefix => f.write_str("--prefix is empty: this would delete every key"),
-            Self::PartlyDeleted(keys, error) => {
-                write!(f, "{keys} keys were deleted, then a call failed: {error}; repeat the command")
-            }
-        }
-    }
-}
-
-impl std::error::Error for Failure {}
-
-impl From<Error> for Failure {
-    fn from(error: Error) -> Self {
-        Self::Client(error)
     }
 }

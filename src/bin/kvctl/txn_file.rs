@@ -2,8 +2,6 @@
 //!
 //! Invariant: unknown fields are errors. If they were ignored, a misspelt condition would always hold.
 
-use std::fmt;
-
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
 use distribkv_base::input::text::without_mark;
@@ -13,30 +11,18 @@ use distribkv_client::wire::v1::operation::Operation;
 use serde::Deserialize;
 
 /// Why a file is not a valid transaction.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum TxnFault {
     /// The encoding is not supported.
+    #[error("{0}")]
     Encoding(&'static str),
-    /// The JSON is invalid, or does not have the form of a transaction.
+    #[error("not a transaction: {0}")]
     Json(serde_json::Error),
-    /// Exactly one of these fields must be present.
+    #[error("exactly one of {0} is needed")]
     OneOf(&'static str),
-    /// This field is not valid base64.
+    #[error("{0} is not base64")]
     Base64(&'static str),
 }
-
-impl fmt::Display for TxnFault {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Encoding(reason) => f.write_str(reason),
-            Self::Json(error) => write!(f, "not a transaction: {error}"),
-            Self::OneOf(fields) => write!(f, "exactly one of {fields} is needed"),
-            Self::Base64(field) => write!(f, "{field} is not base64"),
-        }
-    }
-}
-
-impl std::error::Error for TxnFault {}
 
 /// The content of the file. Missing lists are empty.
 #[derive(Deserialize)]

@@ -6,7 +6,6 @@
 //! Invariants: a [`Reader`] never reads beyond its input, never panics, and does not allocate more than the
 //! input justifies.
 
-use std::fmt;
 use std::marker::PhantomData;
 
 use bytes::{Buf, Bytes, BytesMut};
@@ -15,51 +14,20 @@ use bytes::{Buf, Bytes, BytesMut};
 const LIST_AHEAD_MAX: usize = 128;
 
 /// The reason why bytes cannot be decoded.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// The input is truncated, or contains a length that exceeds it.
-    Truncated {
-        /// The expected number of bytes.
-        wanted: u64,
-        /// The remaining number of bytes.
-        left: u64,
-    },
-    /// The format version is not supported.
+    #[error("truncated: {wanted} bytes expected, {left} left")]
+    Truncated { wanted: u64, left: u64 },
+    #[error("unsupported format version {0}, expected 1")]
     Format(u8),
-    /// A tag is unknown.
-    Unknown {
-        /// The type that the tag belongs to.
-        what: &'static str,
-        /// The tag.
-        tag: u8,
-    },
-    /// Elements are not in ascending order.
-    Unordered {
-        /// The type of the elements.
-        what: &'static str,
-        /// The id of the element that is not above its predecessor.
-        number: u64,
-    },
-    /// The value is followed by more bytes.
-    Trailing {
-        /// The number of these bytes.
-        bytes: u64,
-    },
+    #[error("unknown {what}: {tag}")]
+    Unknown { what: &'static str, tag: u8 },
+    #[error("{what} {number} is not above the previous one")]
+    Unordered { what: &'static str, number: u64 },
+    #[error("{bytes} trailing bytes")]
+    Trailing { bytes: u64 },
 }
-
-impl fmt::Display for DecodeError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Truncated { wanted, left } => write!(f, "truncated: {wanted} bytes expected, {left} left"),
-            Self::Format(format) => write!(f, "unsupported format version {format}, expected 1"),
-            Self::Unknown { what, tag } => write!(f, "unknown {what}: {tag}"),
-            Self::Unordered { what, number } => write!(f, "{what} {number} is not above the previous one"),
-            Self::Trailing { bytes } => write!(f, "{bytes} trailing bytes"),
-        }
-    }
-}
-
-impl std::error::Error for DecodeError {}
 
 /// A consumer of encoded bytes.
 pub trait Sink {

@@ -4,7 +4,6 @@
 //! client is dropped. The policy limits the number of addresses. Endpoints are `host:port` without a scheme.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
@@ -18,35 +17,24 @@ use crate::tls_connector::Connector;
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
 
 /// Why endpoints cannot be used.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EndpointFault {
     /// No endpoint was given.
+    #[error("no endpoint is given; name at least one as host:port")]
     None,
     /// More than [`TARGETS_MAX`](crate::routing::TARGETS_MAX) endpoints were given.
+    #[error("{count} endpoints are too many; name a few of the nodes")]
     TooMany {
         /// The number of endpoints.
         count: usize,
     },
     /// An endpoint is not `host:port`.
+    #[error("{endpoint:?} is not an endpoint; write host:port, as in localhost:10001")]
     Malformed {
         /// The endpoint as given.
         endpoint: String,
     },
 }
-
-impl fmt::Display for EndpointFault {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::None => f.write_str("no endpoint is given; name at least one as host:port"),
-            Self::TooMany { count } => write!(f, "{count} endpoints are too many; name a few of the nodes"),
-            Self::Malformed { endpoint } => {
-                write!(f, "{endpoint:?} is not an endpoint; write host:port, as in localhost:10001")
-            }
-        }
-    }
-}
-
-impl std::error::Error for EndpointFault {}
 
 /// The channels of a client.
 pub(super) struct Channels {

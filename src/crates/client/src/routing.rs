@@ -14,7 +14,6 @@
 //! Names are not resolved here, and addresses are never removed (there are at most [`TARGETS_MAX`]).
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -55,30 +54,21 @@ pub struct Table {
 }
 
 /// Why a routing table is invalid.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TableFault {
     /// A slot belongs to no shard or to several.
+    #[error("slot {at} is not covered exactly once")]
     Slots {
         /// The first such slot.
         at: u32,
     },
     /// There are too many nodes.
+    #[error("{count} nodes, more than {TABLE_NODES_MAX}")]
     Nodes {
         /// The number of nodes.
         count: usize,
     },
 }
-
-impl fmt::Display for TableFault {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Slots { at } => write!(f, "slot {at} is not covered exactly once"),
-            Self::Nodes { count } => write!(f, "{count} nodes, more than {TABLE_NODES_MAX}"),
-        }
-    }
-}
-
-impl std::error::Error for TableFault {}
 
 impl Table {
     /// Validates a table from a node. The shards can be in any order.

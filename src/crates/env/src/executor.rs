@@ -14,7 +14,7 @@ use std::cell::Cell;
 use std::future::Future;
 use std::sync::mpsc;
 use std::time::Duration;
-use std::{fmt, io, thread};
+use std::{io, thread};
 
 use glommio::{GlommioError, LocalExecutor, LocalExecutorBuilder, Placement, TaskQueueHandle};
 
@@ -147,19 +147,22 @@ fn schedule(task: impl Future<Output = ()> + 'static) {
 }
 
 /// Why an executor could not start. `kvserver` has an exit code for each reason.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum ExecutorError {
     /// The kernel does not support io_uring, or does not permit this process to use it. The text contains
     /// the reason.
+    #[error("io_uring is denied: {0}; allow it (sysctl kernel.io_uring_disabled=0, seccomp)")]
     IoUringDenied(String),
-    /// The user's processes may lock too little memory together.
-    LockableMemory {
-        /// The limit in bytes.
-        limit: u64,
-    },
+    #[error(
+        "too little lockable memory: {limit} bytes for all processes of this user, each core needs \
+         {LOCKED_BYTES_PER_CORE}, and a node at least {LOCKED_LIMIT_MIN}; raise `ulimit -l`"
+    )]
+    LockableMemory { limit: u64 },
     /// The CPU does not exist, or is not available to this process. The text names it.
+    #[error("an executor cannot be pinned: {0}; name other --cores, or start with --no-pin")]
     Cpu(String),
     /// The thread could not be started, or another system call failed.
+    #[error("the executor cannot start: {0}")]
     Io(io::Error),
 }
 
@@ -177,27 +180,6 @@ impl ExecutorError {
         }
     }
 }
-
-impl fmt::Display for ExecutorError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::IoUringDenied(text) => {
-                write!(f, "io_uring is denied: {text}; allow it (sysctl kernel.io_uring_disabled=0, seccomp)")
-            }
-            Self::LockableMemory { limit } => write!(
-                f,
-                "too little lockable memory: {limit} bytes for all processes of this user, each core needs \
-                 {LOCKED_BYTES_PER_CORE}, and a node at least {LOCKED_LIMIT_MIN}; raise `ulimit -l`"
-            ),
-            Self::Cpu(text) => {
-                write!(f, "an executor cannot be pinned: {text}; name other --cores, or start with --no-pin")
-            }
-            Self::Io(error) => write!(f, "the executor cannot start: {error}"),
-        }
-    }
-}
-
-impl std::error::Error for ExecutorError {}
 
 /// A running executor's thread.
 pub struct CoreThread<T> {

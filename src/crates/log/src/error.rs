@@ -21,16 +21,9 @@ use crate::read::bad_sectors::{BadBlock, BadSectorError};
 
 /// The lane's queue is full, or the lane failed or was closed. The append was not accepted; the caller
 /// keeps it and retries when the lane reports progress.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the lane accepts no appends now: its queue is full, or it is closed")]
 pub struct Full;
-
-impl fmt::Display for Full {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("the lane accepts no appends now: its queue is full, or it is closed")
-    }
-}
-
-impl std::error::Error for Full {}
 
 /// The operation that failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -131,7 +124,8 @@ impl std::error::Error for LogFailure {
 }
 
 /// Data on disk that differs from what was acknowledged. Reporting it changes no file.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{file} is damaged at byte {offset}: {kind}")]
 pub struct Damage {
     /// The damaged file.
     pub file: PathBuf,
@@ -150,84 +144,52 @@ impl Damage {
 }
 
 /// Kinds of damage.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DamageKind {
     /// Neither copy of a manifest or identity is readable.
+    #[error("neither copy can be read")]
     Copies,
     /// Both copies of a manifest or identity are missing, but files that they named exist.
+    #[error("both copies are gone, but not the files that they knew")]
     CopiesMissing,
-    /// The two copies have the same generation and different contents.
+    #[error("the two copies have the same generation but different contents")]
     CopiesDisagree,
     /// A manifest or identity has a valid checksum but invalid contents.
+    #[error("the checksum is valid, but the content is not")]
     Content,
     /// A file that the manifest names is missing.
+    #[error("the file is gone")]
     SegmentMissing,
     /// A segment is shorter than it was created.
-    SegmentLength {
-        /// Size in the manifest.
-        expected: u64,
-        /// Size of the file.
-        found: u64,
-    },
-    /// The header of a segment does not match the manifest.
+    #[error("the file has {found} bytes instead of {expected}")]
+    SegmentLength { expected: u64, found: u64 },
+    #[error("the header is not what the manifest says")]
     SegmentHeader,
-    /// The disk cannot read the file.
+    #[error("the disk does not give the file: {0}")]
     BadFile(BadSectorError),
     /// The disk cannot read a block of the file, or a batch.
+    #[error("the disk does not give it back: {0}")]
     BadBlock(BadSectorError),
-    /// A durable batch is invalid when it is read again.
-    Unreadable {
-        /// Why it is not a batch.
-        found: NotABatch,
-    },
+    #[error("a durable batch cannot be read again: {found}")]
+    Unreadable { found: NotABatch },
     /// No valid batch at a position that a later batch knew to be durable.
-    Batch {
-        /// The expected batch.
-        sequence: BatchSequence,
-        /// The later batch.
-        covered_by: BatchSequence,
-        /// Why there is no batch.
-        found: NotABatch,
-    },
+    #[error("batch {sequence} is damaged ({found}): batch {covered_by} knew it durable")]
+    Batch { sequence: BatchSequence, covered_by: BatchSequence, found: NotABatch },
     /// No valid batch at a position before the recorded end of its segment.
-    BeforeEnd {
-        /// The expected batch.
-        sequence: BatchSequence,
-        /// The last batch of the segment.
-        end: BatchSequence,
-        /// Why there is no batch.
-        found: NotABatch,
-    },
+    #[error("batch {sequence} is damaged ({found}): the segment was whole up to batch {end}")]
+    BeforeEnd { sequence: BatchSequence, end: BatchSequence, found: NotABatch },
     /// The log ends before the batch that its reach mark names.
-    BeforeReach {
-        /// The first missing batch.
-        sequence: BatchSequence,
-        /// The marked batch.
-        reach: BatchSequence,
-    },
-    /// A valid batch in a wrong position.
-    OutOfOrder {
-        /// The expected batch.
-        expected: BatchSequence,
-        /// The batch that was found.
-        found: BatchSequence,
-    },
-    /// A batch whose `before` is not the checksum of the previous batch.
-    Chain {
-        /// Its sequence.
-        sequence: BatchSequence,
-    },
+    #[error("batch {sequence} is damaged: the log was durable up to batch {reach}")]
+    BeforeReach { sequence: BatchSequence, reach: BatchSequence },
+    #[error("found batch {found} instead of batch {expected}")]
+    OutOfOrder { expected: BatchSequence, found: BatchSequence },
+    #[error("batch {sequence} does not match the checksum of the previous batch")]
+    Chain { sequence: BatchSequence },
     /// A valid batch with an invalid record.
+    #[error("{0}")]
     Record(RecordError),
-    /// Entries of a shard are missing between two others, or at the start.
-    Gap {
-        /// The shard.
-        shard: ShardId,
-        /// The last index before the gap.
-        after: Index,
-        /// The first index after the gap.
-        found: Index,
-    },
+    #[error("shard {shard}: the entries between {after} and {found} are missing")]
+    Gap { shard: ShardId, after: Index, found: Index },
 }
 
 impl DamageKind {
@@ -238,143 +200,49 @@ impl DamageKind {
     }
 }
 
-impl fmt::Display for DamageKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Copies => f.write_str("neither copy can be read"),
-            Self::CopiesMissing => f.write_str("both copies are gone, but not the files that they knew"),
-            Self::CopiesDisagree => {
-                f.write_str("the two copies have the same generation but different contents")
-            }
-            Self::Content => f.write_str("the checksum is valid, but the content is not"),
-            Self::SegmentMissing => f.write_str("the file is gone"),
-            Self::SegmentLength { expected, found } => {
-                write!(f, "the file has {found} bytes instead of {expected}")
-            }
-            Self::SegmentHeader => f.write_str("the header is not what the manifest says"),
-            Self::BadFile(error) => write!(f, "the disk does not give the file: {error}"),
-            Self::BadBlock(error) => write!(f, "the disk does not give it back: {error}"),
-            Self::Unreadable { found } => write!(f, "a durable batch cannot be read again: {found}"),
-            Self::Batch { sequence, covered_by, found } => {
-                write!(f, "batch {sequence} is damaged ({found}): batch {covered_by} knew it durable")
-            }
-            Self::BeforeEnd { sequence, end, found } => {
-                write!(f, "batch {sequence} is damaged ({found}): the segment was whole up to batch {end}")
-            }
-            Self::BeforeReach { sequence, reach } => {
-                write!(f, "batch {sequence} is damaged: the log was durable up to batch {reach}")
-            }
-            Self::OutOfOrder { expected, found } => {
-                write!(f, "found batch {found} instead of batch {expected}")
-            }
-            Self::Chain { sequence } => {
-                write!(f, "batch {sequence} does not match the checksum of the previous batch")
-            }
-            Self::Record(error) => error.fmt(f),
-            Self::Gap { shard, after, found } => {
-                write!(f, "shard {shard}: the entries between {after} and {found} are missing")
-            }
-        }
-    }
-}
-
-impl fmt::Display for Damage {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} is damaged at byte {}: {}", self.file.display(), self.offset, self.kind)
-    }
-}
-
-impl std::error::Error for Damage {}
-
-/// A difference between the settings stored on disk and those of this start.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// A difference between the settings stored on disk (`kept`) and those of this start (`asked`).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Disagreement {
-    /// The directory belongs to another node.
-    Node {
-        /// Stored value.
-        kept: NodeId,
-        /// Requested value.
-        asked: NodeId,
-    },
-    /// The directory belongs to another cluster.
-    Cluster {
-        /// Stored value.
-        kept: ClusterId,
-        /// Requested value.
-        asked: ClusterId,
-    },
-    /// The cluster was created with another number of nodes.
-    Nodes {
-        /// Stored value.
-        kept: u32,
-        /// Requested value.
-        asked: u32,
-    },
-    /// The cluster was created with another number of shards.
-    Shards {
-        /// Stored value.
-        kept: u32,
-        /// Requested value.
-        asked: u32,
-    },
-    /// The files belong to another lane.
-    Lane {
-        /// Stored value.
-        kept: LaneId,
-        /// Requested value.
-        asked: LaneId,
-    },
-    /// Recovery of a lost directory was requested, but this directory may vote and has lost nothing.
+    #[error("it belongs to node {kept}, not to node {asked}")]
+    Node { kept: NodeId, asked: NodeId },
+    #[error("it belongs to cluster {kept}, not to cluster {asked}")]
+    Cluster { kept: ClusterId, asked: ClusterId },
+    #[error("its cluster was made with {kept} nodes, not {asked}")]
+    Nodes { kept: u32, asked: u32 },
+    #[error("its cluster was made with {kept} shards, not {asked}")]
+    Shards { kept: u32, asked: u32 },
+    #[error("it holds lane {kept}, not lane {asked}")]
+    Lane { kept: LaneId, asked: LaneId },
+    #[error(
+        "--recover is for a node whose directory is lost, and this one is not: it knows what it has \
+         voted and acknowledged, and nothing was changed. Start without --recover; where the other \
+         nodes refuse this directory, move it away first"
+    )]
     NotLost,
-}
-
-impl fmt::Display for Disagreement {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Node { kept, asked } => write!(f, "it belongs to node {kept}, not to node {asked}"),
-            Self::Cluster { kept, asked } => {
-                write!(f, "it belongs to cluster {kept}, not to cluster {asked}")
-            }
-            Self::Nodes { kept, asked } => write!(f, "its cluster was made with {kept} nodes, not {asked}"),
-            Self::Shards { kept, asked } => write!(f, "its cluster was made with {kept} shards, not {asked}"),
-            Self::Lane { kept, asked } => write!(f, "it holds lane {kept}, not lane {asked}"),
-            Self::NotLost => f.write_str(
-                "--recover is for a node whose directory is lost, and this one is not: it knows what it has \
-                 voted and acknowledged, and nothing was changed. Start without --recover; where the other \
-                 nodes refuse this directory, move it away first",
-            ),
-        }
-    }
 }
 
 /// Why a log or an identity was not opened. Each variant ends the start with one line and its own exit
 /// code.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, thiserror::Error)]
 pub enum OpenError {
     /// A setting is out of range: correct it.
-    Settings(SettingsError),
+    #[error("{0}")]
+    Settings(#[source] SettingsError),
     /// Damage: repair from the peers, or restore a backup. No file was changed.
-    Damaged(Damage),
+    #[error("{0}; nothing was changed")]
+    Damaged(#[from] Damage),
     /// The file was written by a newer version: use that one.
-    Format {
-        /// The file.
-        file: PathBuf,
-        /// Format version of the file.
-        found: u16,
-        /// The newest format version that this build reads.
-        known: u16,
-    },
+    #[error("{file} has format {found}, this build reads up to {known}")]
+    Format { file: PathBuf, found: u16, known: u16 },
     /// The directory does not match the settings: correct the settings or the path.
-    Disagrees {
-        /// The directory.
-        dir: PathBuf,
-        /// The difference.
-        what: Disagreement,
-    },
+    #[error("{dir} is not the directory that was meant: {what}")]
+    Disagrees { dir: PathBuf, what: Disagreement },
     /// The disk is full: free space and start again.
-    DiskFull(LogFailure),
+    #[error("{0}")]
+    DiskFull(#[source] LogFailure),
     /// The disk failed: check it before the next start.
-    Failed(LogFailure),
+    #[error("{0}")]
+    Failed(#[source] LogFailure),
 }
 
 impl From<LogFailure> for OpenError {
@@ -383,111 +251,30 @@ impl From<LogFailure> for OpenError {
     }
 }
 
-impl From<Damage> for OpenError {
-    fn from(damage: Damage) -> Self {
-        Self::Damaged(damage)
-    }
-}
-
-impl fmt::Display for OpenError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Settings(error) => error.fmt(f),
-            Self::Damaged(damage) => write!(f, "{damage}; nothing was changed"),
-            Self::Format { file, found, known } => {
-                write!(f, "{} has format {found}, this build reads up to {known}", file.display())
-            }
-            Self::Disagrees { dir, what } => {
-                write!(f, "{} is not the directory that was meant: {what}", dir.display())
-            }
-            Self::DiskFull(failure) | Self::Failed(failure) => failure.fmt(f),
-        }
-    }
-}
-
-impl std::error::Error for OpenError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
-            Self::DiskFull(failure) | Self::Failed(failure) => Some(failure),
-            Self::Damaged(damage) => Some(damage),
-            Self::Settings(error) => Some(error),
-            Self::Format { .. } | Self::Disagrees { .. } => None,
-        }
-    }
-}
-
 /// A lane setting that is out of range.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SettingsError {
-    /// Not a multiple of the block size.
-    NotWholeBlocks {
-        /// Name of the setting.
-        setting: &'static str,
-        /// Its value.
-        value: u64,
-    },
-    /// Below the minimum.
-    TooSmall {
-        /// Name of the setting.
-        setting: &'static str,
-        /// Its value.
-        value: u64,
-        /// The minimum.
-        least: u64,
-    },
-    /// Above the maximum of the format.
-    TooLarge {
-        /// Name of the setting.
-        setting: &'static str,
-        /// Its value.
-        value: u64,
-        /// The maximum.
-        most: u64,
-    },
+    #[error("{setting} is {value}, not a multiple of 4096")]
+    NotWholeBlocks { setting: &'static str, value: u64 },
+    #[error("{setting} is {value}, below {least}")]
+    TooSmall { setting: &'static str, value: u64, least: u64 },
+    #[error("{setting} is {value}, above {most}")]
+    TooLarge { setting: &'static str, value: u64, most: u64 },
 }
-
-impl fmt::Display for SettingsError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::NotWholeBlocks { setting, value } => {
-                write!(f, "{setting} is {value}, not a multiple of 4096")
-            }
-            Self::TooSmall { setting, value, least } => write!(f, "{setting} is {value}, below {least}"),
-            Self::TooLarge { setting, value, most } => write!(f, "{setting} is {value}, above {most}"),
-        }
-    }
-}
-
-impl std::error::Error for SettingsError {}
 
 /// Why durable entries were not read.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, thiserror::Error)]
 pub enum ReadError {
     /// The entries were released: a snapshot holds them.
-    Released {
-        /// The first index in the log.
-        first: Index,
-    },
+    #[error("the log begins with entry {first}")]
+    Released { first: Index },
     /// The entries are not durable yet, or do not exist.
-    Beyond {
-        /// The last durable index.
-        last: Index,
-    },
+    #[error("the log ends with entry {last}")]
+    Beyond { last: Index },
     /// The entries are damaged. The log continues to work, but they must come from a peer.
+    #[error("{0}")]
     Damaged(Damage),
     /// The read failed for a reason that does not concern the stored data.
+    #[error("{0}")]
     Failed(LogFailure),
 }
-
-impl fmt::Display for ReadError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Released { first } => write!(f, "the log begins with entry {first}"),
-            Self::Beyond { last } => write!(f, "the log ends with entry {last}"),
-            Self::Damaged(damage) => damage.fmt(f),
-            Self::Failed(failure) => failure.fmt(f),
-        }
-    }
-}
-
-impl std::error::Error for ReadError {}

@@ -74,39 +74,24 @@ const ENTRIES_ASK: u8 = 15;
 const ENTRIES_REPLY: u8 = 16;
 
 /// Why a message cannot be decoded. The peer or the connection is faulty.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    /// The message is truncated.
+    #[error("truncated message")]
     TooShort,
-    /// There are bytes after the message.
+    #[error("trailing bytes after the message")]
     TooLong,
-    /// Unknown message kind.
+    #[error("unknown message kind {0}")]
     KindUnknown(u8),
-    /// The detail is not valid for this kind.
+    #[error("invalid detail {0} for this message kind")]
     DetailUnknown(u8),
-    /// Unknown voice.
+    #[error("unknown voice {0}")]
     VoiceUnknown(u8),
-    /// Reserved bytes are not zero.
+    #[error("reserved bytes are not zero")]
     ReservedSet,
     /// A limit is exceeded, or an index overflows.
+    #[error("message exceeds a limit")]
     OverLimit,
 }
-
-impl std::fmt::Display for DecodeError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::TooShort => write!(f, "truncated message"),
-            Self::TooLong => write!(f, "trailing bytes after the message"),
-            Self::KindUnknown(kind) => write!(f, "unknown message kind {kind}"),
-            Self::DetailUnknown(detail) => write!(f, "invalid detail {detail} for this message kind"),
-            Self::VoiceUnknown(voice) => write!(f, "unknown voice {voice}"),
-            Self::ReservedSet => write!(f, "reserved bytes are not zero"),
-            Self::OverLimit => write!(f, "message exceeds a limit"),
-        }
-    }
-}
-
-impl std::error::Error for DecodeError {}
 
 impl FormatError for DecodeError {
     fn from_reader(error: codec::DecodeError) -> Self {

@@ -59,65 +59,26 @@ pub struct Recovered {
 
 /// Why a recovered log is inconsistent. In each case durable data was damaged or lost, and the replica may
 /// start only with a [`Standing`] that records the loss.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RecoverError {
     /// The indexes or terms of the runs are not ascending, or outside the log.
+    #[error("the log's terms are out of order")]
     TermsDisordered,
     /// The hard state is older than the last entry, so a newer hard state was lost.
-    TermBehindLog {
-        /// The hard state's term.
-        term: Term,
-        /// The last entry's term.
-        last_term: Term,
-    },
+    #[error("hard state of term {term} is older than the last entry, of term {last_term}")]
+    TermBehindLog { term: Term, last_term: Term },
     /// The commit index is beyond the end of the log, so entries were lost.
-    CommitBeyondLog {
-        /// The hard state's commit index.
-        commit: Index,
-        /// The last index.
-        last_index: Index,
-    },
-    /// The vote is for a node that is not a voter.
+    #[error("commit index {commit} is beyond the last index {last_index}")]
+    CommitBeyondLog { commit: Index, last_index: Index },
+    #[error("the vote is for node {0}, which is not a voter")]
     VoteUnknown(NodeId),
-    /// Entries between the table and the log are missing.
-    Gap {
-        /// The table's last index.
-        table: Index,
-        /// The log's first index.
-        first: Index,
-    },
-    /// The table and the log hold different entries at a committed index.
-    TableContradicted {
-        /// The table's last index.
-        index: Index,
-    },
-    /// The group has no other voter that could restore the lost data.
+    #[error("entries are missing: the table ends at {table}, the log starts at {first}")]
+    Gap { table: Index, first: Index },
+    #[error("table and log differ at committed index {index}")]
+    TableContradicted { index: Index },
+    #[error("lost data cannot be restored: the group has no other voter")]
     Alone,
 }
-
-impl std::fmt::Display for RecoverError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::TermsDisordered => write!(f, "the log's terms are out of order"),
-            Self::TermBehindLog { term, last_term } => {
-                write!(f, "hard state of term {term} is older than the last entry, of term {last_term}")
-            }
-            Self::CommitBeyondLog { commit, last_index } => {
-                write!(f, "commit index {commit} is beyond the last index {last_index}")
-            }
-            Self::VoteUnknown(node) => write!(f, "the vote is for node {node}, which is not a voter"),
-            Self::Gap { table, first } => {
-                write!(f, "entries are missing: the table ends at {table}, the log starts at {first}")
-            }
-            Self::TableContradicted { index } => {
-                write!(f, "table and log differ at committed index {index}")
-            }
-            Self::Alone => write!(f, "lost data cannot be restored: the group has no other voter"),
-        }
-    }
-}
-
-impl std::error::Error for RecoverError {}
 
 /// The work that a replica requests from its driver.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

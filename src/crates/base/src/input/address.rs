@@ -14,26 +14,17 @@
 //! Everything else is refused with a reason. Host and port are never rewritten otherwise (no lower case, no
 //! leading zeros removed): the id of a cluster is a hash of its addresses.
 
-use std::fmt;
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 /// Why a text is not an address.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{value:?}: {reason}; expected host:port, for example kv1.example:10001 or [::1]:10001")]
 pub struct AddressFault {
     /// The text.
     pub value: String,
     /// What is wrong with it.
     pub reason: String,
 }
-
-impl fmt::Display for AddressFault {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { value, reason } = self;
-        write!(f, "{value:?}: {reason}; expected host:port, for example kv1.example:10001 or [::1]:10001")
-    }
-}
-
-impl std::error::Error for AddressFault {}
 
 /// Parses one address and returns its plain form.
 ///

@@ -3,7 +3,6 @@
 //! Invariant: the holder learns of a loss no later than the cluster may revoke the lease, because it counts
 //! the TTL from the time at which it sent the last successful renewal.
 
-use std::fmt;
 use std::time::Duration;
 
 use futures_lite::stream;
@@ -17,24 +16,15 @@ use crate::wire::etcdserverpb::LeaseKeepAliveRequest;
 use crate::wire::etcdserverpb::lease_client::LeaseClient;
 
 /// Why a lease can no longer be relied on.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LeaseLost {
     /// It has expired or was revoked.
+    #[error("the lease has expired or was revoked")]
     NotFound,
     /// It could not be renewed in time, and may expire.
+    #[error("the lease could not be renewed: {0}")]
     NotRenewed(Error),
 }
-
-impl fmt::Display for LeaseLost {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::NotFound => f.write_str("the lease has expired or was revoked"),
-            Self::NotRenewed(error) => write!(f, "the lease could not be renewed: {error}"),
-        }
-    }
-}
-
-impl std::error::Error for LeaseLost {}
 
 /// Keeps a lease alive. Dropping it stops the renewals, and the lease expires after its TTL.
 #[must_use = "the renewals stop when this value is dropped"]

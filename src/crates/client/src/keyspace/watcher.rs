@@ -3,7 +3,6 @@
 //! Invariant: every event before `request.start_revision` has been returned, and no other. A response holds
 //! whole revisions, so a new stream from that revision neither loses nor repeats an event.
 
-use std::fmt;
 use std::time::Duration;
 
 use futures_lite::stream::{self, StreamExt as _};
@@ -25,28 +24,19 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 const RESUME_DELAY: Duration = Duration::from_millis(50);
 
 /// Why a watcher returned no events.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WatchError {
     /// The next events have been compacted. Scan the keys again, and watch from the revision after the
     /// scan's.
+    #[error("the history before revision {revision} is compacted")]
     Compacted {
         /// The oldest revision from which a watch can start.
         revision: i64,
     },
     /// No node accepted the watch within the Clerk's timeout. Nothing is lost: the next call tries again.
+    #[error("{0}")]
     Failed(Error),
 }
-
-impl fmt::Display for WatchError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Compacted { revision } => write!(f, "the history before revision {revision} is compacted"),
-            Self::Failed(error) => error.fmt(f),
-        }
-    }
-}
-
-impl std::error::Error for WatchError {}
 
 /// The changes of a key or a range, in order and each once. Dropping it ends the watch.
 pub struct Watcher {

@@ -4,7 +4,8 @@ use std::path::Path;
 use std::{fmt, io};
 
 /// A TLS failure that a retry does not fix. The text names the reason and the file.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("TLS: {text}")]
 pub struct TlsError {
     text: String,
     /// Whether the other side does not use TLS.
@@ -27,14 +28,6 @@ impl TlsError {
         error.get_ref()?.downcast_ref()
     }
 }
-
-impl fmt::Display for TlsError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "TLS: {}", self.text)
-    }
-}
-
-impl std::error::Error for TlsError {}
 
 impl From<TlsError> for io::Error {
     fn from(error: TlsError) -> Self {

@@ -1,6 +1,5 @@
 //! The reasons for refusing a certificate, and the `openssl` commands that fix them.
 
-use std::fmt;
 use std::sync::Arc;
 
 use rustls::{CertificateError, OtherError};
@@ -47,7 +46,8 @@ impl Fix {
 }
 
 /// A reason that rustls has no error for.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{cause}")]
 pub(super) struct Fault {
     /// Continues the sentence "the certificate …".
     cause: String,
@@ -99,14 +99,6 @@ impl Fault {
         Self::new(cause, fix)
     }
 }
-
-impl fmt::Display for Fault {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.cause)
-    }
-}
-
-impl std::error::Error for Fault {}
 
 impl From<Fault> for CertificateError {
     fn from(fault: Fault) -> Self {

@@ -118,30 +118,21 @@ pub struct BatchHeader {
 }
 
 /// Why there is no valid batch at a position.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NotABatch {
     /// No batch header: nothing was written here, or the first sector is lost.
+    #[error("no batch begins here")]
     Magic,
     /// A batch of another lane or segment, left by a previous use of the file.
+    #[error("a batch of another segment")]
     Foreign,
-    /// The length is out of range.
+    #[error("invalid length")]
     Length,
-    /// The checksum does not match.
+    #[error("the checksum is wrong")]
     Checksum,
     /// The checksum matches, but this build does not know the format version.
+    #[error("unknown format {0}")]
     Format(u16),
-}
-
-impl fmt::Display for NotABatch {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Magic => f.write_str("no batch begins here"),
-            Self::Foreign => f.write_str("a batch of another segment"),
-            Self::Length => f.write_str("invalid length"),
-            Self::Checksum => f.write_str("the checksum is wrong"),
-            Self::Format(format) => write!(f, "unknown format {format}"),
-        }
-    }
 }
 
 /// A decoded batch whose records are still encoded.

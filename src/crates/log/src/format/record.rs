@@ -23,8 +23,6 @@
 //!
 //! Pure. A record has no checksum of its own, because a batch is valid only as a whole.
 
-use std::fmt;
-
 use distribkv_base::codec::{DecodeError, FormatError, Reader};
 use distribkv_base::ids::{Index, NodeId, ShardId, Term};
 use distribkv_raft::{HardState, STANDING_BYTES, Standing};
@@ -136,29 +134,20 @@ pub enum Record<'a> {
 }
 
 /// Why data with a valid checksum is not a record: it was written in another format, or by a bug.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
     /// The batch ends within a record, or continues after the last one.
+    #[error("a record does not end within its batch")]
     Length,
-    /// The kind is unknown in this format.
+    #[error("unknown record kind {0}")]
     Kind(u8),
-    /// The value or size of a field is invalid.
+    #[error("invalid field in a record")]
     Field,
 }
 
 impl FormatError for RecordError {
     fn from_reader(_: DecodeError) -> Self {
         Self::Length
-    }
-}
-
-impl fmt::Display for RecordError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Length => f.write_str("a record does not end within its batch"),
-            Self::Kind(kind) => write!(f, "unknown record kind {kind}"),
-            Self::Field => f.write_str("invalid field in a record"),
-        }
     }
 }
 

@@ -38,7 +38,6 @@
 //! The store lives on core 0. Admission decides when the node may vote.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::path::{Path, PathBuf};
 
 use distribkv_base::codec::SliceReader;
@@ -156,32 +155,17 @@ pub struct IdentityConfig {
 }
 
 /// Why the id of another node's data directory was not recorded.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, thiserror::Error)]
 pub enum RecordPeerError {
     /// Another directory is recorded for the node, and the new one was not recovered later.
-    AnotherKnown {
-        /// The recorded directory.
-        known: PeerDirectory,
-    },
-    /// The cluster has no such node.
+    #[error("another data directory is recorded for the node: {:016x}", .known.directory.0)]
+    AnotherKnown { known: PeerDirectory },
+    #[error("the cluster has no such node")]
     NoSuchNode,
     /// The write failed, so the id is not recorded.
+    #[error("{0}")]
     Failed(LogFailure),
 }
-
-impl fmt::Display for RecordPeerError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::AnotherKnown { known } => {
-                write!(f, "another data directory is recorded for the node: {:016x}", known.directory.0)
-            }
-            Self::NoSuchNode => f.write_str("the cluster has no such node"),
-            Self::Failed(failure) => failure.fmt(f),
-        }
-    }
-}
-
-impl std::error::Error for RecordPeerError {}
 
 /// An identity and its files.
 #[derive(Debug)]

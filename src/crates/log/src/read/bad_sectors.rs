@@ -12,26 +12,21 @@
 //! here outlast such an interruption before the data is treated as damaged.
 
 use std::cell::Cell;
+use std::io;
 use std::time::Duration;
-use std::{fmt, io};
 
 use distribkv_env::Env;
 use distribkv_env::os::disk::is_bad_medium;
 
 /// The error number with which the system reported unreadable data.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{}", io::Error::from_raw_os_error(self.0))]
 pub struct BadSectorError(i32);
 
 impl BadSectorError {
     /// `None` if the error does not concern the stored data.
     fn of(error: &io::Error) -> Option<Self> {
         error.raw_os_error().filter(|_| is_bad_medium(error)).map(Self)
-    }
-}
-
-impl fmt::Display for BadSectorError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        io::Error::from_raw_os_error(self.0).fmt(f)
     }
 }
 

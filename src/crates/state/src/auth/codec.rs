@@ -8,8 +8,6 @@
 //! name, key, end   length u32 | bytes
 //! ```
 
-use std::fmt;
-
 use bytes::Bytes;
 use distribkv_base::codec::{self, DecodeError, FormatError, Sink as _};
 
@@ -24,14 +22,9 @@ const MODES: [Mode; 3] = [Mode::Off, Mode::Enabling, Mode::On];
 const PERMISSIONS: [Permission; 3] = [Permission::Read, Permission::Write, Permission::ReadWrite];
 
 /// The bytes are not a policy in a format that this version knows.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the stored users and roles have an unknown format; upgrade this node")]
 pub struct UnreadablePolicy;
-
-impl fmt::Display for UnreadablePolicy {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("the stored users and roles have an unknown format; upgrade this node")
-    }
-}
 
 impl FormatError for UnreadablePolicy {
     fn from_reader(_: DecodeError) -> Self {

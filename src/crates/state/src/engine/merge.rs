@@ -19,7 +19,6 @@
 //!
 //! The driver writes the files, chooses the salt and schedules the steps.
 
-use std::fmt;
 use std::rc::Rc;
 
 use super::frozen::Frozen;
@@ -128,19 +127,11 @@ pub enum MergeStep {
 
 /// The merged entries differ from the frozen state. Either the old table contradicts its footer in a way that
 /// its checksums do not detect, or a value was corrupted in memory.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the merged entries have {found:?}, the frozen state has {wanted:?}")]
 pub struct MergeError {
     /// The totals of the frozen state.
     pub wanted: Sums,
     /// The totals of the merged entries.
     pub found: Sums,
 }
-
-impl fmt::Display for MergeError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { wanted, found } = self;
-        write!(f, "the merged entries have {found:?}, the frozen state has {wanted:?}")
-    }
-}
-
-impl std::error::Error for MergeError {}

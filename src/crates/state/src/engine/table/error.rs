@@ -34,51 +34,25 @@ pub struct TableError {
 }
 
 /// The reason why a part of a table is invalid.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TableErrorKind {
-    /// The length differs from the expected one.
-    Length {
-        /// The expected length.
-        wanted: u64,
-        /// The actual length.
-        found: u64,
-    },
-    /// The checksum does not match.
-    Checksum {
-        /// The checksum in the file.
-        stored: u64,
-        /// The checksum of the bytes.
-        computed: u64,
-    },
-    /// The magic number is not that of a table.
+    #[error("{found} bytes instead of {wanted}")]
+    Length { wanted: u64, found: u64 },
+    #[error("checksum mismatch: stored {stored:016x}, computed {computed:016x}")]
+    Checksum { stored: u64, computed: u64 },
+    #[error("magic number {0:016x} is not that of a table")]
     Magic(u64),
-    /// The format version is not supported.
+    #[error("unsupported format version {0}")]
     Format(u32),
-    /// A number is out of range.
-    Bound {
-        /// The name of the number.
-        what: &'static str,
-        /// The value in the file.
-        value: u64,
-        /// The maximum.
-        bound: u64,
-    },
+    #[error("{what} is {value}, the maximum is {bound}")]
+    Bound { what: &'static str, value: u64, bound: u64 },
     /// A value contradicts another part of the table, or the request of the caller.
-    Mismatch {
-        /// The name of the value.
-        what: &'static str,
-        /// The expected value.
-        wanted: u64,
-        /// The value in the file.
-        found: u64,
-    },
-    /// The elements are not in ascending order.
-    Order {
-        /// The number of the element that is not above its predecessor.
-        at: u64,
-    },
-    /// The content cannot be decoded.
-    Body(DecodeError),
+    #[error("{what} is {found}, expected {wanted}")]
+    Mismatch { what: &'static str, wanted: u64, found: u64 },
+    #[error("element {at} is not above the previous one")]
+    Order { at: u64 },
+    #[error("the content cannot be decoded")]
+    Body(#[source] DecodeError),
 }
 
 impl Part {
@@ -107,34 +81,8 @@ impl fmt::Display for TableError {
     }
 }
 
-impl fmt::Display for TableErrorKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Length { wanted, found } => write!(f, "{found} bytes instead of {wanted}"),
-            Self::Checksum { stored, computed } => {
-                write!(f, "checksum mismatch: stored {stored:016x}, computed {computed:016x}")
-            }
-            Self::Magic(magic) => write!(f, "magic number {magic:016x} is not that of a table"),
-            Self::Format(format) => write!(f, "unsupported format version {format}"),
-            Self::Bound { what, value, bound } => write!(f, "{what} is {value}, the maximum is {bound}"),
-            Self::Mismatch { what, wanted, found } => write!(f, "{what} is {found}, expected {wanted}"),
-            Self::Order { at } => write!(f, "element {at} is not above the previous one"),
-            Self::Body(_) => write!(f, "the content cannot be decoded"),
-        }
-    }
-}
-
 impl std::error::Error for TableError {
     fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match &self.kind {
-            TableErrorKind::Body(error) => Some(error),
-            TableErrorKind::Length { .. }
-            | TableErrorKind::Checksum { .. }
-            | TableErrorKind::Magic(_)
-            | TableErrorKind::Format(_)
-            | TableErrorKind::Bound { .. }
-            | TableErrorKind::Mismatch { .. }
-            | TableErrorKind::Order { .. } => None,
-        }
+        self.kind.source()
     }
 }
