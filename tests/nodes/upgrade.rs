@@ -1,10 +1,8 @@
-//! Upgrades from the version without the additional groups. The simulator has further cases.
+//! Upgrades from earlier versions. The simulator has further cases.
 //!
-//! The ignored tests need the programs of that version, with `kvctl` next to `kvserver`:
-//!
-//! ```text
-//! EARLIER_KVSERVER=/path/to/kvserver cargo test --test nodes upgrade:: -- --ignored
-//! ```
+//! The ignored tests need an earlier `kvserver` in `EARLIER_KVSERVER`, with its `kvctl` next to it. Those
+//! with `version_1` in their names need the version without the additional groups, and the other needs a
+//! later one. `.ci/long upgrade` builds every release and runs the tests that fit it.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -64,13 +62,13 @@ async fn directories_of_version_1_get_the_keyspace() {
 
 #[tokio::test]
 #[ignore = "needs the programs of an earlier version in EARLIER_KVSERVER"]
-async fn a_cluster_of_the_earlier_version_is_upgraded_under_load() {
+async fn a_cluster_of_version_1_is_upgraded_under_load() {
     tokio::task::LocalSet::new().run_until(upgrade_under_load()).await;
 }
 
 #[tokio::test]
 #[ignore = "needs the programs of an earlier version in EARLIER_KVSERVER"]
-async fn a_node_recovers_with_either_version_among_earlier_ones() {
+async fn a_node_recovers_with_either_version_among_those_of_version_1() {
     let mut cluster = earlier_cluster().await;
     for kvserver in [env!("CARGO_BIN_EXE_kvserver").into(), earlier_kvserver()] {
         cluster.wipe(1);
@@ -85,6 +83,25 @@ async fn a_node_recovers_with_either_version_among_earlier_ones() {
         wait_until("node 1 serves", async || cluster.node(1).kv().put(put("k", "v")).await.is_ok()).await;
         assert_eq!(cluster.back_up(1).await, 1);
     }
+}
+
+#[tokio::test]
+#[ignore = "needs the programs of an earlier version in EARLIER_KVSERVER"]
+async fn a_cluster_with_a_keyspace_is_upgraded_under_load() {
+    let rolling_upgrade = async {
+        let mut cluster = earlier_cluster().await;
+        sample::write(cluster.node(1)).await;
+        let load = Load::start(cluster.addresses(), 2);
+        load.wait_for_writes(100).await;
+        for id in 1..=3 {
+            upgrade(&mut cluster, id, &load).await;
+            sample::check(cluster.node(id)).await;
+            assert_eq!(cluster.back_up(id).await, 2);
+        }
+        load.stop_and_check().await;
+        cluster.wait_until_converged().await;
+    };
+    tokio::task::LocalSet::new().run_until(rolling_upgrade).await;
 }
 
 fn earlier_kvserver() -> PathBuf {

@@ -100,6 +100,7 @@ impl Run {
             ask_until_admitted(&self.distribkv.members[node].channel, method, &request),
         );
         let mut answers = <[Value; 2]>::from(answers).map(normalize::answer);
+        answers.iter_mut().for_each(|answer| normalize::leases_of_keys_only(&request, answer));
         if let Some(field) = unstable_sort {
             answers.iter_mut().for_each(|answer| normalize::ties(answer, field));
         }

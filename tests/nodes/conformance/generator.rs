@@ -1,6 +1,6 @@
 //! Random requests for the differential test, valid and invalid.
 //!
-//! It avoids the requests that etcd 3.5.1 handles wrongly:
+//! It avoids the requests that etcd 3.5.1 or 3.7.4 handles wrongly:
 //! - An unknown sort target ends the process.
 //! - With a sort target, a limit and no sort order, etcd applies the limit before it sorts.
 //! - A watch from the compacted revision misses a deletion at that revision.

@@ -29,6 +29,30 @@ pub fn answer(mut answer: Value) -> Value {
     answer
 }
 
+/// Removes the leases from the answer to a Range with `keys_only`, also within a Txn.
+///
+/// etcd 3.7 reads such keys from its index, which has no leases, unless it sorts them by value. etcd 3.5 and
+/// distribKV return the leases.
+pub fn leases_of_keys_only(request: &Value, answer: &mut Value) {
+    if request["keys_only"] == true && request["sort_target"] != "VALUE" {
+        for kv in items(answer, "kvs").filter_map(Value::as_object_mut) {
+            kv.remove("lease");
+        }
+    }
+    let branch = &request[if answer["succeeded"] == true { "success" } else { "failure" }];
+    for (index, response) in items(answer, "responses").enumerate() {
+        for kind in ["range", "txn"] {
+            if let Some(answer) = response.get_mut(format!("response_{kind}")) {
+                leases_of_keys_only(&branch[index][format!("request_{kind}")], answer);
+            }
+        }
+    }
+}
+
+fn items<'a>(message: &'a mut Value, field: &str) -> std::slice::IterMut<'a, Value> {
+    message.get_mut(field).and_then(Value::as_array_mut).map(|items| items.iter_mut()).unwrap_or_default()
+}
+
 /// Replaces the values of these fields by `"*"`, at any depth.
 pub fn mask(value: &mut Value, names: &[String]) {
     match value {
