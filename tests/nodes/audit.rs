@@ -3,6 +3,7 @@
 
 use std::path::PathBuf;
 use std::process::Command;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use serde_json::Value;
@@ -12,16 +13,19 @@ use crate::processes::{Cluster, Exit, Process};
 /// Few keys, so that every key is read soon after it is written; `--route any` reads from every node.
 const LOAD: &str = "--keys 8 --in-flight 32 --route any --warmup 0s --output json --audit";
 
-/// Builds the load generator with the profile of this test and returns its path. Cargo sets no
-/// `CARGO_BIN_EXE_…` for a binary of another package, so this runs cargo, which waits if a build is in
-/// progress.
-fn loadgen() -> PathBuf {
+static LOADGEN: LazyLock<PathBuf> = LazyLock::new(build_loadgen);
+
+/// Builds the load generator and returns its path. Cargo sets no `CARGO_BIN_EXE_…` for a binary of another
+/// package, so this runs cargo, which waits if a build is in progress.
+///
+/// The profile and the features are those of `cargo test --workspace`, after which nothing is compiled here.
+/// `cargo build` would resolve the features without the dev-dependencies.
+fn build_loadgen() -> PathBuf {
     let this = std::env::current_exe().expect("this test runs from a file");
     let built = this.parent().and_then(|deps| deps.parent()).expect("cargo has a directory for a profile");
     let (target, profile) = (built.parent().expect("cargo has a target directory"), built.file_name());
     let profile = match profile.and_then(|name| name.to_str()).expect("a profile has a name") {
         "debug" => "test",
-        "release" => "bench",
         name => name,
     };
     let mut build = Command::new(env!("CARGO"));
@@ -34,7 +38,7 @@ fn loadgen() -> PathBuf {
 
 /// Starts load on a cluster.
 fn start_load(cluster: &Cluster, more: &str) -> Process {
-    let mut command = Command::new(loadgen());
+    let mut command = Command::new(&*LOADGEN);
     command.args(["--endpoints", &cluster.addresses().join(",")]);
     command.args(LOAD.split_whitespace()).args(more.split_whitespace());
     Process::start(command)
@@ -100,7 +104,7 @@ async fn the_watch_lag_shows_a_stopped_follower() {
     addresses.swap(0, follower as usize - 1);
     // The second pause outlasts the run.
     for (duration, pause) in [("4s", Duration::from_secs(2)), ("3s", Duration::from_secs(4))] {
-        let mut command = Command::new(loadgen());
+        let mut command = Command::new(&*LOADGEN);
         command.args(["--endpoints", &addresses.join(","), "--duration", duration]);
         command.args("--target etcd --rate 100 --watchers 5 --warmup 0s --output json".split(' '));
         let mut load = Process::start(command);

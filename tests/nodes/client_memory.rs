@@ -13,7 +13,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Status, Streaming};
 
 use crate::long_calls::{all, assert_puts, create, in_time, wait_for_metric};
-use crate::processes::cgroup::Cgroup;
+use crate::processes::cgroup::{Cgroup, Limit};
 use crate::processes::etcd::{self, prefix, put, wait_until};
 use crate::processes::{Cluster, Node, Process};
 
@@ -22,8 +22,8 @@ const MEMORY_BYTES: u64 = 384 << 20;
 const REFUSALS: &str = "distribkv_network_client_refusals_total";
 
 /// One node under a memory limit. The node ends before its cgroup is removed.
-async fn small_node(test: &str) -> Option<(Cluster, Cgroup)> {
-    let cgroup = Cgroup::or_skip(test, "memory.limit_in_bytes", MEMORY_BYTES)?;
+async fn small_node() -> Option<(Cluster, Cgroup)> {
+    let cgroup = Cgroup::or_skip(Limit::MemoryBytes, MEMORY_BYTES)?;
     let mut cluster = Cluster::new_quick(1);
     cluster.nodes[0].process = Some(Process::start(cgroup.enclose(&cluster.command(1))));
     cluster.wait_until_ready(1).await;
@@ -65,7 +65,7 @@ async fn unread(channel: Channel, txn: pb::TxnRequest) -> Result<Streaming<pb::T
 
 #[tokio::test]
 async fn large_answers_stay_within_the_memory_of_the_node() {
-    let Some(small) = small_node("large answers").await else { return };
+    let Some(small) = small_node().await else { return };
     let node = small.0.node(1);
     fill(node, 500, 10_000).await;
     let refused = etcd::kv(node).txn(read_all(128)).await.expect_err("640 MB do not fit");
@@ -90,7 +90,7 @@ async fn large_answers_stay_within_the_memory_of_the_node() {
 
 #[tokio::test]
 async fn unread_answers_to_writes_stay_within_the_memory_of_the_node() {
-    let Some(small) = small_node("answers to writes").await else { return };
+    let Some(small) = small_node().await else { return };
     let (node, channel) = (small.0.node(1), small.0.node(1).channel());
     fill(node, 500, 10_000).await;
     let write = txn([Op::RequestPut(put("k", "v")), Op::RequestRange(prefix("big/"))]);
@@ -176,7 +176,7 @@ async fn the_watchers_of_one_user_leave_room_for_others() {
 
 #[tokio::test]
 async fn abandoned_watch_streams_make_room_for_new_ones() {
-    let Some(small) = small_node("abandoned streams").await else { return };
+    let Some(small) = small_node().await else { return };
     let (node, channel) = (small.0.node(1), small.0.node(1).channel());
     let abandon = |_| {
         let mut client = WatchClient::new(channel.clone());

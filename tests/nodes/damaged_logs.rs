@@ -221,8 +221,7 @@ async fn a_majority_that_lost_its_votes_waits_and_names_the_restore() {
 
 #[tokio::test]
 async fn a_node_that_starts_without_one_free_block_serves_reads() {
-    let test = "a_node_that_starts_without_one_free_block_serves_reads";
-    let Some(disk) = SmallDisk::or_skip(test, 100 << 20) else { return };
+    let Some(disk) = SmallDisk::or_skip(100 << 20) else { return };
     let mut cluster = Cluster::with_small_files(3, "snapshot_bytes_max = 1048576\n", &[]);
     cluster.nodes[B as usize - 1].data_dir = disk.path().join("data");
     cluster.start_all().await;

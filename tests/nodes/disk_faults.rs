@@ -1,9 +1,7 @@
 //! A cluster of real processes in which the disk of one node fails, runs out of backing space, or hangs.
 //!
-//! These tests need root and loop devices. Without them, each prints on standard error that it was skipped,
-//! and why.
+//! These tests need root and loop devices.
 
-use std::io::Write as _;
 use std::time::{Duration, Instant};
 
 use distribkv::wire::v1;
@@ -15,21 +13,6 @@ use crate::processes::{Cluster, QUICK_ELECTION, SHARDS, WAIT_MAX, get, key_of, p
 
 /// The timeout of a call through the node whose disk hangs.
 const CALL_MAX: Duration = Duration::from_secs(2);
-
-/// Returns a disk, or prints why the test is skipped if this machine cannot provide one.
-fn disk_or_skip(test: &str) -> Option<Disk> {
-    let why = match Disk::new() {
-        Ok(disk) => return Some(disk),
-        Err(why) => why,
-    };
-    // Written directly, because the test harness captures the output of `eprintln!` unless a test fails.
-    let text = format!(
-        "{test}: SKIPPED, cannot create a disk with injectable faults: {}\n",
-        why.lines().next().unwrap_or_default()
-    );
-    std::io::stderr().write_all(text.as_bytes()).expect("standard error is open");
-    None
-}
 
 /// Starts three nodes, the first of them on this disk.
 async fn cluster_on(disk: &Disk) -> Cluster {
@@ -72,7 +55,7 @@ async fn fail_disk_under_load(disk: &Disk, inject_fault: fn(&Disk, &Cluster), ca
 
 #[tokio::test]
 async fn a_failed_batch_write_stops_the_node_and_loses_no_write() {
-    let Some(disk) = disk_or_skip("a_failed_batch_write_stops_the_node_and_loses_no_write") else { return };
+    let Some(disk) = Disk::or_skip() else { return };
     let tasks = tokio::task::LocalSet::new();
     tasks.run_until(fail_disk_under_load(&disk, |disk, _| disk.fail_writes(), "os error 5")).await;
 }
@@ -80,7 +63,7 @@ async fn a_failed_batch_write_stops_the_node_and_loses_no_write() {
 /// Segments are preallocated, so ENOSPC for a batch is a failed write and not a full disk.
 #[tokio::test]
 async fn a_thin_disk_without_space_stops_the_node_and_loses_no_write() {
-    let Some(disk) = disk_or_skip("a_thin_disk_without_space_stops_the_node_and_loses_no_write") else {
+    let Some(disk) = Disk::or_skip() else {
         return;
     };
     let runs_out = |disk: &Disk, cluster: &Cluster| {
@@ -96,7 +79,7 @@ async fn a_thin_disk_without_space_stops_the_node_and_loses_no_write() {
 
 #[tokio::test]
 async fn a_leader_whose_disk_hangs_loses_leadership_and_recovers() {
-    let Some(disk) = disk_or_skip("a_leader_whose_disk_hangs_loses_leadership_and_recovers") else { return };
+    let Some(disk) = Disk::or_skip() else { return };
     tokio::task::LocalSet::new().run_until(hang_disk_under_load(&disk)).await;
 }
 

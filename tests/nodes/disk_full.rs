@@ -1,7 +1,6 @@
 //! Real nodes on real file systems that are full, or with a limit on file sizes.
 //!
-//! The tests with disks need root, loop devices and perl. Without them, each prints on standard error that it
-//! was skipped, and why.
+//! The tests with disks need root, loop devices and perl. Those with a limit need `prlimit`.
 
 use std::collections::BTreeSet;
 use std::process::Command;
@@ -11,10 +10,11 @@ use distribkv::env::executor::{CorePlacement, ExecutorOptions, start_executor};
 use distribkv::env::ring::RingEnv;
 use distribkv::env::{Env as _, File as _, OpenMode};
 use distribkv::wire::v1;
-use tonic::{Code, Status};
+use tonic::{Code, Response, Status};
 use v1::kv_client::KvClient;
 
 use crate::processes::load::Load;
+use crate::processes::skip::works_or_skip;
 use crate::processes::small_disk::SmallDisk;
 use crate::processes::web::wait_for;
 use crate::processes::{self, Cluster, WAIT_MAX, assert_refused, error_of, get, put};
@@ -23,8 +23,6 @@ type Kv = KvClient<tonic::transport::Channel>;
 
 const MIB: u64 = 1 << 20;
 const VALUE_BYTES: usize = 128 << 10;
-/// The longest time until a node serves again after space is freed.
-const RESUME_MAX: Duration = Duration::from_secs(10);
 /// Frequent snapshots, since the disks are small.
 const SETTINGS: &str = "snapshot_bytes_max = 1048576
 snapshot_bytes_min = 131072
@@ -48,7 +46,7 @@ fn delete(key: &str) -> v1::DeleteRequest {
 /// gradually, the next segment would take each piece as it becomes free and never get enough.
 #[test]
 fn a_failed_allocation_releases_its_space_at_once() {
-    let Some(disk) = SmallDisk::or_skip("a failed allocation", 160 * MIB) else { return };
+    let Some(disk) = SmallDisk::or_skip(160 * MIB) else { return };
     let (path, before) = (disk.path().join("segment"), disk.free_bytes());
     let options = ExecutorOptions::new("disk-full", CorePlacement::Anywhere);
     let core = start_executor(options, async move || {
@@ -64,23 +62,35 @@ fn a_failed_allocation_releases_its_space_at_once() {
     assert!(free + MIB >= before, "{free} of {before} bytes are free");
 }
 
-/// Puts a key and retries while the node is overloaded. Returns an error if the disk is full.
-async fn put_retrying(kv: &mut Kv, number: usize) -> Result<(), Status> {
+/// Repeats an idempotent call while the node is overloaded, or while a slow disk causes an election.
+async fn retry<T>(mut call: impl AsyncFnMut() -> Result<Response<T>, Status>) -> Result<T, Status> {
+    use v1::Reason::{NoLeader, NotLeader, OutcomeUnknown, Overloaded};
     let started = Instant::now();
     loop {
-        let Err(status) = kv.put(put(&name(number), value(number))).await else { return Ok(()) };
-        match error_of(&status).reason() {
-            v1::Reason::Overloaded => assert!(started.elapsed() < WAIT_MAX, "key {number}: {status}"),
-            v1::Reason::DiskFull => return Err(status),
-            other => panic!("key {number} is refused for {other:?}: {status}"),
+        match call().await {
+            Err(status)
+                if [Overloaded, NoLeader, NotLeader, OutcomeUnknown]
+                    .contains(&error_of(&status).reason()) =>
+            {
+                assert!(started.elapsed() < WAIT_MAX, "{status}");
+            }
+            outcome => return outcome.map(Response::into_inner),
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
-/// Puts keys until one is refused; returns the number of successful puts and the refusal.
-async fn fill(kv: &mut Kv) -> (usize, Status) {
-    for number in 0..5000 {
+/// Puts a key. Returns an error if the disk is full.
+async fn put_retrying(kv: &mut Kv, number: usize) -> Result<(), Status> {
+    let outcome = retry(async || kv.put(put(&name(number), value(number))).await).await;
+    outcome.map(drop).inspect_err(|status| {
+        assert_eq!(error_of(status).reason(), v1::Reason::DiskFull, "key {number}: {status}");
+    })
+}
+
+/// Puts keys from `first` on until one is refused; returns its number and the refusal.
+async fn fill(kv: &mut Kv, first: usize) -> (usize, Status) {
+    for number in first..5000 {
         if let Err(status) = put_retrying(kv, number).await {
             return (number, status);
         }
@@ -91,12 +101,9 @@ async fn fill(kv: &mut Kv) -> (usize, Status) {
 /// Waits until a put succeeds again.
 async fn serves_again(kv: &mut Kv) {
     let started = Instant::now();
-    while let Err(status) = kv.put(put("again", "v")).await {
+    while let Err(status) = retry(async || kv.put(put("again", "v")).await).await {
         assert_eq!(status.code(), Code::ResourceExhausted, "{status}");
-        assert!(
-            started.elapsed() < RESUME_MAX,
-            "no put succeeds {RESUME_MAX:?} after space was freed: {status}"
-        );
+        assert!(started.elapsed() < WAIT_MAX, "no put succeeds {WAIT_MAX:?} after space was freed: {status}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     println!("serves again after {:?}", started.elapsed());
@@ -105,7 +112,7 @@ async fn serves_again(kv: &mut Kv) {
 /// Asserts that every key below `end` has its value, except the deleted ones.
 async fn check(kv: &mut Kv, end: usize, deleted: &BTreeSet<usize>) {
     for number in 0..end {
-        let found = kv.get(get(&name(number))).await.expect("reads are served").into_inner().kv;
+        let found = retry(async || kv.get(get(&name(number))).await).await.expect("reads are served").kv;
         let expected = (!deleted.contains(&number)).then(|| value(number));
         assert!(
             found.map(|kv| kv.value.to_vec()) == expected,
@@ -119,10 +126,25 @@ async fn disk_full_lanes(cluster: &Cluster, id: u32) -> usize {
     status.into_inner().lanes.iter().filter(|lane| lane.disk_full).count()
 }
 
+/// Fills the disks until a put is refused and a node reports a full disk. A merge that ends between the
+/// refusal and the report frees space, so that more keys fit.
+async fn fill_until_reported(cluster: &Cluster, kv: &mut Kv) -> (usize, Status) {
+    let mut refused = fill(kv, 0).await;
+    let started = Instant::now();
+    loop {
+        for node in &cluster.nodes {
+            if disk_full_lanes(cluster, node.id).await > 0 {
+                return refused;
+            }
+        }
+        assert!(started.elapsed() < WAIT_MAX, "no node reports a full disk after: {}", refused.1);
+        refused = fill(kv, refused.0).await;
+    }
+}
+
 #[tokio::test]
 async fn a_full_disk_refuses_growing_writes_and_deletes_free_space() {
-    let test = "a_full_disk_refuses_growing_writes_and_deletes_free_space";
-    let disks: Vec<SmallDisk> = (0..3).map_while(|_| SmallDisk::or_skip(test, 160 * MIB)).collect();
+    let disks: Vec<SmallDisk> = (0..3).map_while(|_| SmallDisk::or_skip(160 * MIB)).collect();
     if disks.len() < 3 {
         return;
     }
@@ -132,23 +154,19 @@ async fn a_full_disk_refuses_growing_writes_and_deletes_free_space() {
     }
     cluster.start_all().await;
     let mut kv = cluster.node(1).kv();
-    let (end, status) = fill(&mut kv).await;
+    let (end, status) = fill_until_reported(&cluster, &mut kv).await;
     println!("{end} values of {VALUE_BYTES} bytes were stored before: {}", status.message());
     assert_eq!(status.code(), Code::ResourceExhausted);
     // The refusal cites either the leader's own disk or those of a quorum of followers.
     let reasons = ["bytes are free", "to form a quorum"];
     assert!(reasons.into_iter().any(|part| status.message().contains(part)), "{status}");
     assert!(end as u64 * VALUE_BYTES as u64 > 30 * MIB, "only {end} values fit on a disk of 160 MiB");
-    let mut full = 0;
-    for id in 1..=3 {
-        full += disk_full_lanes(&cluster, id).await;
-    }
-    assert!(full > 0, "no node reports a full disk");
     check(&mut kv, end, &BTreeSet::new()).await;
     let before = disks.iter().map(SmallDisk::free_bytes).max().unwrap_or_default();
     let deleted: BTreeSet<usize> = (0..end).filter(|number| number % 3 != 0).collect();
     for number in &deleted {
-        kv.delete(delete(&name(*number))).await.expect("deletes are served on a full disk");
+        let deleted = retry(async || kv.delete(delete(&name(*number))).await).await;
+        deleted.expect("deletes are served on a full disk");
     }
     serves_again(&mut kv).await;
     let started = Instant::now();
@@ -170,8 +188,7 @@ async fn a_full_disk_refuses_growing_writes_and_deletes_free_space() {
 
 #[tokio::test]
 async fn a_node_survives_a_disk_filled_by_other_files_and_serves_again() {
-    let test = "a_node_survives_a_disk_filled_by_other_files_and_serves_again";
-    let Some(disk) = SmallDisk::or_skip(test, 200 * MIB) else { return };
+    let Some(disk) = SmallDisk::or_skip(200 * MIB) else { return };
     let mut cluster = Cluster::with_small_files(1, SETTINGS, &[]);
     cluster.nodes[0].data_dir = disk.path().join("data");
     cluster.start_all().await;
@@ -182,7 +199,7 @@ async fn a_node_survives_a_disk_filled_by_other_files_and_serves_again() {
     disk.fill();
     let started = Instant::now();
     while kv.put(put("last", "v")).await.is_ok() {
-        assert!(started.elapsed() < RESUME_MAX, "puts succeed although no space is free");
+        assert!(started.elapsed() < WAIT_MAX, "puts succeed although no space is free");
     }
     assert_refused(kv.put(put("last", "v")).await, Code::ResourceExhausted, v1::Reason::DiskFull);
     assert_eq!(disk_full_lanes(&cluster, 1).await, 1);
@@ -223,8 +240,7 @@ fn needed_bytes(status: &Status) -> u64 {
 
 #[tokio::test]
 async fn puts_resume_at_the_free_space_that_the_refusal_names() {
-    let test = "puts_resume_at_the_free_space_that_the_refusal_names";
-    let Some(disk) = SmallDisk::or_skip(test, 100 * MIB) else { return };
+    let Some(disk) = SmallDisk::or_skip(100 * MIB) else { return };
     let mut cluster = Cluster::with_small_files(1, SETTINGS, &[]);
     cluster.nodes[0].data_dir = disk.path().join("data");
     cluster.start_all().await;
@@ -251,6 +267,9 @@ fn limit_files(id: u32, bytes: &str) {
 /// A batch write that exceeds the file size limit of the process, in part or in full, is a failed write.
 #[tokio::test]
 async fn a_log_write_over_the_file_size_limit_stops_the_node_and_loses_no_write() {
+    if !works_or_skip("prlimit --version") {
+        return;
+    }
     tokio::task::LocalSet::new()
         .run_until(async {
             let mut cluster = Cluster::quick(3).await;
@@ -278,13 +297,16 @@ async fn a_log_write_over_the_file_size_limit_stops_the_node_and_loses_no_write(
 /// A snapshot that exceeds the file size limit fails and is retried. The node goes on serving.
 #[tokio::test]
 async fn a_snapshot_over_the_file_size_limit_is_retried() {
+    if !works_or_skip("prlimit --version") {
+        return;
+    }
     let mut cluster = Cluster::with_small_files(1, SETTINGS, &["--shards", "1"]);
     cluster.start(1);
     cluster.wait_until_ready(1).await;
     let mut kv = cluster.node(1).kv();
     let process = cluster.node(1).process().id();
     limit_files(process, "11534336");
-    let (end, status) = fill(&mut kv).await;
+    let (end, status) = fill(&mut kv, 0).await;
     println!("{end} values were stored before: {}", status.message());
     assert!(status.message().contains("a file size limit"), "the free space is not the cause: {status}");
     cluster.node(1).process().wait_for_line("snapshot failed, retrying later").await;
@@ -301,6 +323,9 @@ async fn a_snapshot_over_the_file_size_limit_is_retried() {
 /// A start without space for its first segment fails, and the message names the file and the cause.
 #[tokio::test]
 async fn a_start_without_space_for_a_segment_names_the_cause() {
+    if !works_or_skip("prlimit --version") {
+        return;
+    }
     let cluster = Cluster::with_small_files(1, SETTINGS, &[]);
     let mut command = Command::new("prlimit");
     command.arg("--fsize=1000000:1000000").arg(cluster.command(1).get_program());

@@ -172,7 +172,7 @@ async fn wait_for_space(cluster: &Cluster, is_full: bool) {
 
 #[tokio::test]
 async fn a_full_disk_refuses_only_changes_that_grow_the_keyspace() {
-    let Some(disk) = SmallDisk::or_skip("the keyspace on a full disk", 160 << 20) else { return };
+    let Some(disk) = SmallDisk::or_skip(160 << 20) else { return };
     let settings = "snapshot_bytes_max = 1048576\nsnapshot_bytes_min = 131072\n";
     let mut cluster = Cluster::with_small_files(1, settings, &[]);
     cluster.nodes[0].data_dir = disk.path().join("data");

@@ -8,6 +8,7 @@ use std::process::{Command, Output, Stdio};
 use distribkv::wire::v1;
 use serde_json::{Value, json};
 
+use crate::processes::skip::works_or_skip;
 use crate::processes::{self, Cluster, SHARDS};
 
 /// Runs kvctl with an endpoint that refuses connections, and an empty standard input.
@@ -492,16 +493,12 @@ fn the_environment_does_not_change_help_and_usage_texts() {
 /// answers.
 #[test]
 fn an_empty_variable_counts_as_unset() {
-    let alone = || {
-        let mut command = Command::new("unshare");
-        command.args(["--user", "--map-root-user", "--net"]);
-        command
-    };
-    if !alone().arg("true").status().is_ok_and(|status| status.success()) {
-        std::io::stderr().write_all(b"an_empty_variable_counts_as_unset: SKIPPED, no unshare\n").ok();
+    let alone = "--user --map-root-user --net";
+    if !works_or_skip(&format!("unshare {alone} true")) {
         return;
     }
-    let mut command = alone();
+    let mut command = Command::new("unshare");
+    command.args(alone.split(' '));
     command.arg(env!("CARGO_BIN_EXE_kvctl")).args(["--timeout", "300ms", "get", "k"]);
     let output = command.env("KVCTL_ENDPOINTS", "").output().expect("unshare is installed");
     assert_fails(&output, 3, "localhost:1000");

@@ -85,8 +85,7 @@ async fn an_unresponsive_node_is_reported_beside_the_responsive_ones() {
 /// A node with a full disk reports that at once, and the backup is then taken from another node.
 #[tokio::test]
 async fn snapshot_and_backup_fail_with_the_reason_on_a_full_disk() {
-    let test = "snapshot_and_backup_fail_with_the_reason_on_a_full_disk";
-    let Some(disk) = SmallDisk::or_skip(test, 200 << 20) else { return };
+    let Some(disk) = SmallDisk::or_skip(200 << 20) else { return };
     let mut cluster = Cluster::with_small_files(3, "", &[]);
     cluster.nodes[0].data_dir = disk.path().join("data");
     cluster.start_all().await;

@@ -1,7 +1,7 @@
 //! `kvserver local`, the quick start for new users: it serves, prints example commands, and stops on Ctrl-C.
 
 use std::fs;
-use std::io::{self, BufRead as _, BufReader, Write as _};
+use std::io::{self, BufRead as _, BufReader};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -11,6 +11,7 @@ use distribkv::wire::v1;
 use tonic::transport::Endpoint;
 use v1::kv_client::KvClient;
 
+use crate::processes::skip::works_or_skip;
 use crate::processes::{self, Process, free_port, get, new_dir, put};
 
 /// The first of three consecutive free ports that no other test uses.
@@ -57,21 +58,12 @@ async fn a_local_cluster_serves_and_stops_on_an_interrupt() {
     }
 }
 
-/// Wraps a command so that it runs as process 1 of a container. Returns the reason if this machine forbids
-/// that.
-pub fn in_container(command: &Command) -> Result<Command, String> {
-    let container = || {
-        let mut unshare = Command::new("unshare");
-        unshare.args(["--user", "--map-root-user", "--pid", "--fork", "--kill-child", "--mount-proc"]);
-        unshare
-    };
-    let tried = container().arg("true").output().map_err(|error| format!("unshare: {error}"))?;
-    if !tried.status.success() {
-        return Err(String::from_utf8_lossy(&tried.stderr).trim_end().to_owned());
-    }
-    let mut contained = container();
-    contained.arg(command.get_program()).args(command.get_args());
-    Ok(contained)
+/// Wraps a command so that it runs as process 1 of a container, or skips the test.
+pub fn in_container_or_skip(command: &Command) -> Option<Command> {
+    let flags = "--user --map-root-user --pid --fork --kill-child --mount-proc";
+    let mut contained = Command::new("unshare");
+    contained.args(flags.split(' ')).arg(command.get_program()).args(command.get_args());
+    works_or_skip(&format!("unshare {flags} true")).then_some(contained)
 }
 
 #[tokio::test]
@@ -82,13 +74,7 @@ async fn a_local_cluster_serves_as_process_1_of_a_container() {
         .args(["local", "--nodes", "1", "--base-port", &port.to_string()])
         .arg("--data-dir")
         .arg(dir.path());
-    let contained = match in_container(&command) {
-        Ok(contained) => contained,
-        Err(why) => {
-            let text = format!("a_local_cluster_serves_as_process_1: SKIPPED, no container: {why}\n");
-            return io::stderr().write_all(text.as_bytes()).expect("standard error is open");
-        }
-    };
+    let Some(contained) = in_container_or_skip(&command) else { return };
     let local = Process::start(contained);
     local.wait_for_line("1 nodes serve on").await;
 }

@@ -3,7 +3,7 @@
 //! missing data directory. Each time the node must recover by itself, with every acknowledged write applied
 //! exactly once.
 //!
-//! The full disk needs root, loop devices and perl. Without them that part is skipped with a notice.
+//! The full disk needs root, loop devices and perl.
 
 use std::cmp::Reverse;
 use std::fs::{self, File};
@@ -204,7 +204,7 @@ async fn every_damage_to_the_files_of_a_node_is_repaired_under_load() {
 }
 
 async fn damage_everything() {
-    let disk = SmallDisk::or_skip("a full disk under load", 256 << 20);
+    let disk = SmallDisk::or_skip(256 << 20);
     let mut cluster = Cluster::with_small_files(3, SETTINGS, &[]);
     if let Some(disk) = &disk {
         cluster.nodes[VICTIM as usize - 1].data_dir = disk.path().join("data");

@@ -13,6 +13,7 @@ use futures_lite::stream;
 use serde_json::{Value, json};
 
 use crate::processes::etcd as keyspace;
+use crate::processes::skip::works_or_skip;
 use crate::processes::web::{samples, sum, wait_for};
 use crate::processes::{Cluster, Node, SHARDS, get, key_of, put};
 
@@ -45,6 +46,17 @@ async fn use_everything(node: &Node) -> tonic::Streaming<etcd::WatchResponse> {
     watch
 }
 
+/// Every shard has had one election, and at most one in each term. A lone node starts a further term if its
+/// vote takes long to reach the disk.
+async fn assert_elections(node: &Node, scrape: &str) {
+    let status = node.cluster().status(v1::StatusRequest {}).await.expect("the node answers");
+    let terms: u64 = status.into_inner().replicas.iter().map(|replica| replica.term).sum();
+    for name in ["elections", "leader_changes_seen"] {
+        let count = sum(scrape, &format!("distribkv_server_{name}_total hashed"));
+        assert!((f64::from(SHARDS)..=terms as f64).contains(&count), "{name}: {count} in {terms} terms");
+    }
+}
+
 #[tokio::test]
 async fn every_scrape_has_the_exact_counts_of_all_cores() {
     let mut cluster = Cluster::new(1, &["--cores", "2"]);
@@ -66,8 +78,6 @@ async fn every_scrape_has_the_exact_counts_of_all_cores() {
             ("distribkv_server_cores", 2),
             ("distribkv_server_groups_led", SHARDS + 2),
             ("distribkv_server_has_leader system", 1),
-            ("distribkv_server_elections_total hashed", SHARDS),
-            ("distribkv_server_leader_changes_seen_total hashed", SHARDS),
             ("distribkv_store_keys hashed", SHARDS + 2),
             ("distribkv_store_keys ordered", 1),
             ("distribkv_mvcc_current_revision", 2),
@@ -77,6 +87,7 @@ async fn every_scrape_has_the_exact_counts_of_all_cores() {
         ] {
             assert_eq!(sum(&scrape, selector), f64::from(expected), "{selector}");
         }
+        assert_elections(node, &scrape).await;
         let now = samples(&scrape);
         for (series, value) in samples(&before) {
             let is_counter = series.contains("_total") || series.contains("_seconds_");
@@ -193,13 +204,11 @@ fn words(text: &str) -> impl Iterator<Item = &str> {
     text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_')
 }
 
-/// Runs promtool, if it is installed.
 fn promtool(arguments: &[&str], input: Stdio) {
     let mut command = Command::new("promtool");
-    match command.args(arguments).current_dir(env!("CARGO_MANIFEST_DIR")).stdin(input).output() {
-        Ok(output) => assert!(output.status.success(), "{arguments:?}: {output:?}"),
-        Err(error) => eprintln!("skipped: promtool {arguments:?}: {error}"),
-    }
+    command.args(arguments).current_dir(env!("CARGO_MANIFEST_DIR")).stdin(input);
+    let output = command.output().expect("promtool is installed");
+    assert!(output.status.success(), "{arguments:?}: {output:?}");
 }
 
 #[tokio::test]
@@ -235,6 +244,9 @@ async fn the_dashboard_the_rules_and_the_page_use_the_metrics_of_a_real_scrape()
     let (rules_path, scrape_path) = (cluster.dir().join("queries.yml"), cluster.dir().join("scrape"));
     fs::write(&rules_path, rules.to_string()).expect("the directory is writable");
     fs::write(&scrape_path, &scrape).expect("the directory is writable");
+    if !works_or_skip("promtool --version") {
+        return;
+    }
     promtool(&["check", "metrics"], fs::File::open(scrape_path).expect("it was written").into());
     promtool(&["check", "rules", "tuning/alerts.yml", &rules_path.to_string_lossy()], Stdio::null());
     promtool(&["test", "rules", "tests/nodes/alerts_test.yml"], Stdio::null());

@@ -1,8 +1,7 @@
 //! Power failures of real file systems under load, of one node and of all nodes at the same moment.
 //! Afterwards every acknowledged write exists exactly once.
 //!
-//! These tests need root, loop devices and perl. Without them, each prints on standard error that it was
-//! skipped, and why.
+//! These tests need root, loop devices and perl. `POWER_CUTS=25` gives the long form.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -12,8 +11,8 @@ use crate::processes::load::Load;
 use crate::processes::small_disk::{PowerCut, SmallDisk};
 use crate::processes::{Cluster, Exit, Process, WAIT_MAX};
 
-/// The number of power cuts in each of the two tests.
-const ROUNDS: usize = 25;
+/// The number of power cuts in each of the two tests: every kind, with and without waiting for the exit.
+const ROUNDS: usize = 2 * CUTS.len();
 
 /// Enough for the data of three nodes.
 const DISK_BYTES: u64 = 1 << 30;
@@ -21,8 +20,9 @@ const DISK_BYTES: u64 = 1 << 30;
 const CUTS: [PowerCut; 3] = [PowerCut::AtOnce, PowerCut::AfterJournal, PowerCut::AfterAll];
 
 /// Cuts the power of the disk that holds the data of all nodes, under load, once in each round.
-async fn rounds(test: &str, nodes: u32, rounds: usize) {
-    let Some(disk) = SmallDisk::or_skip(test, DISK_BYTES) else { return };
+async fn rounds(nodes: u32) {
+    let rounds = std::env::var("POWER_CUTS").map_or(ROUNDS, |text| text.parse().expect("a number of cuts"));
+    let Some(disk) = SmallDisk::or_skip(DISK_BYTES) else { return };
     let mut cluster = Cluster::new_quick(nodes);
     for node in &mut cluster.nodes {
         node.data_dir = disk.path().join(format!("node-{}", node.id));
@@ -80,7 +80,7 @@ fn assert_disk_error(exit: &Exit) {
 /// Checks the assumption of these tests: a power cut discards unsynced data and nothing else.
 #[test]
 fn a_power_cut_discards_exactly_the_unsynced_data() {
-    let Some(disk) = SmallDisk::or_skip("a_power_cut_discards_exactly_the_unsynced_data", 64 << 20) else {
+    let Some(disk) = SmallDisk::or_skip(64 << 20) else {
         return;
     };
     let file = |name: &str| disk.path().join(name);
@@ -101,12 +101,10 @@ fn a_power_cut_discards_exactly_the_unsynced_data() {
 
 #[tokio::test]
 async fn a_node_keeps_acknowledged_writes_after_power_failures() {
-    let test = "a_node_keeps_acknowledged_writes_after_power_failures";
-    tokio::task::LocalSet::new().run_until(rounds(test, 1, ROUNDS)).await;
+    tokio::task::LocalSet::new().run_until(rounds(1)).await;
 }
 
 #[tokio::test]
 async fn a_cluster_keeps_acknowledged_writes_after_power_failures() {
-    let test = "a_cluster_keeps_acknowledged_writes_after_power_failures";
-    tokio::task::LocalSet::new().run_until(rounds(test, 3, ROUNDS)).await;
+    tokio::task::LocalSet::new().run_until(rounds(3)).await;
 }

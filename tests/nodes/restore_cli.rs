@@ -145,9 +145,7 @@ async fn a_directory_with_only_file_system_metadata_counts_as_empty() {
     assert_fails(&restore(&dir), 2, &["not empty", "notes"]);
     fs::remove_file(dir.join("notes")).expect("the file exists");
     assert!(restore(&dir).status.success());
-    let Some(disk) =
-        SmallDisk::or_skip("a_directory_with_only_file_system_metadata_counts_as_empty", 200 << 20)
-    else {
+    let Some(disk) = SmallDisk::or_skip(200 << 20) else {
         return assert_serves(&mut cluster, dir).await;
     };
     assert_eq!(names(&disk.path()), ["lost+found"]);

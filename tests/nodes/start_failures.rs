@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use distribkv::env::os::cpu;
 
+use crate::processes::skip::works_or_skip;
 use crate::processes::{Cluster, Exit, Process, die_with_parent_flag, get, put};
 
 const BLOCK: usize = 4096;
@@ -82,21 +83,26 @@ async fn an_invalid_address_is_refused_before_the_data_directory_is_created() {
     }
 }
 
+/// The same command with a limit on locked memory, or skips the test.
+fn with_lockable_kib_or_skip(kib: u32, command: &Command) -> Option<Command> {
+    const CAP_IPC_LOCK: u64 = 1 << 14;
+    let status = fs::read_to_string("/proc/self/status").expect("/proc is mounted");
+    let effective = status.lines().find_map(|line| line.strip_prefix("CapEff:")).expect("Linux has it");
+    let capabilities = u64::from_str_radix(effective.trim(), 16).expect("it is hexadecimal");
+    // The limit does not apply to a process with this capability, which root usually has.
+    let is_exempt = capabilities & CAP_IPC_LOCK != 0;
+    let launcher = if is_exempt { "setpriv --bounding-set=-ipc_lock --inh-caps=-ipc_lock" } else { "env" };
+    let mut limited = Command::new("sh");
+    limited.args(["-c", &format!("ulimit -l {kib}; exec {launcher} \"$@\""), "sh"]);
+    limited.arg(command.get_program()).args(command.get_args());
+    works_or_skip(&format!("{launcher} true")).then_some(limited)
+}
+
 #[tokio::test]
 async fn a_start_without_enough_lockable_memory_names_the_limit() {
     let cluster = Cluster::new(1, &[]);
-    let node = cluster.command(1);
-    let mut limited = Command::new("sh");
-    limited.args(["-c", "ulimit -l 0; exec \"$@\"", "sh"]).arg(node.get_program()).args(node.get_args());
-    let mut process = Process::start(limited);
-    // The limit does not apply to a process with CAP_IPC_LOCK, which root usually has.
-    while !process.has_exited() {
-        if process.output_lines().iter().any(|line| line.contains("kvserver ready")) {
-            return;
-        }
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-    process.wait_for_exit().await.assert_error(13, &["ulimit -l"]);
+    let Some(limited) = with_lockable_kib_or_skip(0, &cluster.command(1)) else { return };
+    run(limited).await.assert_error(13, &["ulimit -l"]);
 }
 
 /// The heap of a node consists of huge pages, in which the kernel refuses to register io_uring buffers. The
@@ -104,18 +110,7 @@ async fn a_start_without_enough_lockable_memory_names_the_limit() {
 #[tokio::test]
 async fn eight_cores_start_with_the_default_limit_on_locked_memory() {
     let cluster = Cluster::new(1, &["--cores", "8", "--no-pin"]);
-    let node = cluster.command(1);
-    // The capabilities are dropped, because the limit does not apply to root.
-    let limited = ["--bounding-set=-ipc_lock,-sys_resource", "sh", "-c", "ulimit -l 8192; exec \"$@\"", "sh"];
-    let mut command = Command::new("setpriv");
-    if command.args(limited).arg("true").status().is_ok_and(|status| status.success()) {
-        command = Command::new("setpriv");
-        command.args(limited);
-    } else {
-        command = Command::new("sh");
-        command.args(&limited[2..]);
-    }
-    command.arg(node.get_program()).args(node.get_args());
+    let Some(command) = with_lockable_kib_or_skip(8192, &cluster.command(1)) else { return };
     let process = Process::start(command);
     process.wait_for_line("kvserver ready").await;
     let text = process.output_lines();
@@ -144,9 +139,8 @@ fn executor_cpus(process: &Process) -> io::Result<Vec<String>> {
 
 #[tokio::test]
 async fn executors_are_pinned_only_to_the_allowed_cpus_of_the_process() {
-    if let Err(error) = Command::new("taskset").arg("--version").output() {
-        let text = format!("executors_are_pinned: SKIPPED, no taskset: {error}\n");
-        return io::stderr().write_all(text.as_bytes()).expect("standard error is open");
+    if !works_or_skip("taskset --version") {
+        return;
     }
     let allowed = cpu::allowed().expect("the affinity can be read");
     let (first, last) = (allowed[0], *allowed.last().expect("at least one CPU is allowed"));

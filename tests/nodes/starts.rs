@@ -2,7 +2,7 @@
 //! output nobody reads.
 
 use std::fs;
-use std::io::{self, Read as _, Write as _};
+use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt as _;
@@ -11,7 +11,7 @@ use std::os::unix::process::ExitStatusExt as _;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use crate::local::in_container;
+use crate::local::in_container_or_skip;
 use crate::processes::{Cluster, Process, WAIT_MAX, die_with_parent_flag, obeying_signals, put, send_signal};
 
 /// The segment size of the `dev` profile.
@@ -160,12 +160,7 @@ async fn a_second_signal_kills_a_draining_node_also_as_process_1() {
     // exits.
     let mut free = Command::new(node.get_program());
     free.args(node.get_args().filter(|arg| **arg != *die_with_parent_flag()));
-    let contained = in_container(&free);
-    if let Err(why) = &contained {
-        let text = format!("a_second_signal_ends_a_node: process 1 SKIPPED, no container: {why}\n");
-        io::stderr().write_all(text.as_bytes()).expect("standard error is open");
-    }
-    for (is_contained, command) in [(false, Some(node)), (true, contained.ok())] {
+    for (is_contained, command) in [(false, Some(node)), (true, in_container_or_skip(&free))] {
         let Some(command) = command else { continue };
         let mut process = Process::start(command);
         process.wait_for_line("kvserver ready").await;

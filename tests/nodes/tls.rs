@@ -22,6 +22,7 @@ use tempfile::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
+use crate::processes::skip::works_or_skip;
 use crate::processes::{Cluster, Exit, Process, WAIT_MAX, free_port, get, new_dir, put};
 
 mod bursts;
@@ -163,8 +164,8 @@ async fn the_ca_and_all_certificates_are_replaced_under_load() {
 
 #[tokio::test]
 async fn curl_scrapes_the_expiry_of_the_certificates() {
-    if let Err(error) = Command::new("curl").arg("--version").output() {
-        return eprintln!("skipped: curl: {error}");
+    if !works_or_skip("curl --version") {
+        return;
     }
     let pki = Pki::new();
     let cluster = pki.cluster(1, FOR_CLIENTS).await;

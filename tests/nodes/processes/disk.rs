@@ -11,7 +11,7 @@
 //! Invariants:
 //! - Dropping the value unfreezes, unmounts and detaches everything, also after a panic. The value must
 //!   outlive the processes that use the disk.
-//! - Creation fails with the reason if the test is not run by root or the kernel has no loop devices.
+//! - Creation skips the test without root or loop devices.
 //!
 //! Faults damage no data: everything written before the fault can be read after [`Disk::repair`].
 
@@ -24,6 +24,7 @@ use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
+use super::skip::or_skip;
 use super::{WAIT_MAX, new_dir};
 
 /// Sizes of the disk and of the backing file system. Both files are sparse.
@@ -68,8 +69,12 @@ pub(super) fn mount(file: &Path, at: &Path) -> Result<(), String> {
 }
 
 impl Disk {
-    /// Creates an empty disk without faults, or returns the reason if this machine cannot provide one.
-    pub fn new() -> Result<Self, String> {
+    /// Creates an empty disk without faults, or skips the test.
+    pub fn or_skip() -> Option<Self> {
+        or_skip("disk with injectable faults", Self::new())
+    }
+
+    fn new() -> Result<Self, String> {
         let disk = Self { dir: new_dir() };
         for directory in [disk.backing(), disk.path()] {
             fs::create_dir(directory).expect("the test directory is writable");

@@ -38,6 +38,7 @@ pub mod disk;
 pub mod etcd;
 pub mod load;
 pub mod sample;
+pub mod skip;
 pub mod small_disk;
 pub mod stored;
 pub mod web;

@@ -7,7 +7,7 @@
 //! Invariants:
 //! - Dropping the value unmounts and detaches the disk, also after a panic. The value must outlive the
 //!   processes that use the disk.
-//! - Creation fails with the reason if the test is not run by root or the kernel has no loop devices.
+//! - Creation skips the test without root, loop devices or perl.
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write as _};
@@ -18,6 +18,7 @@ use tempfile::TempDir;
 
 use super::disk::{make_file_system, mount, run, unmount};
 use super::new_dir;
+use super::skip::or_skip;
 
 /// `EXT4_IOC_SHUTDOWN`, `_IOR('X', 125, __u32)`, called from perl, because tests have no unsafe code.
 const SHUTDOWN: &str = "open(my $d, '<', $ARGV[0]) or die $!; my $how = pack('L', $ARGV[1]); \
@@ -48,19 +49,18 @@ pub struct SmallDisk {
 }
 
 impl SmallDisk {
-    /// Creates an empty disk of this size, or returns the reason if this machine cannot provide one.
-    pub fn new(bytes: u64) -> Result<Self, String> {
+    /// Creates an empty disk of this size, or skips the test.
+    pub fn or_skip(bytes: u64) -> Option<Self> {
+        or_skip("test disk", Self::new(bytes))
+    }
+
+    fn new(bytes: u64) -> Result<Self, String> {
         run("perl", &["-e", "1"].map(Path::new))?;
         let disk = Self { dir: new_dir() };
         fs::create_dir(disk.path()).expect("the test directory is writable");
         make_file_system(&disk.image(), bytes)?;
         mount(&disk.image(), &disk.path())?;
         Ok(disk)
-    }
-
-    /// Like [`SmallDisk::new`], but prints the reason on standard error, since the test is then skipped.
-    pub fn or_skip(test: &str, bytes: u64) -> Option<Self> {
-        Self::skip_unless(test, Self::new(bytes))
     }
 
     /// Like [`SmallDisk::or_skip`], for a disk that a node cannot use.
@@ -77,21 +77,7 @@ impl SmallDisk {
                mke2fs -q -F {format} $device && mount $device "$1""#
         );
         let made = run("sh", &[Path::new("-c"), Path::new(&script), &disk.image(), &disk.path()]);
-        Self::skip_unless(&format!("{kind:?}"), made.map(|()| disk))
-    }
-
-    fn skip_unless(test: &str, made: Result<Self, String>) -> Option<Self> {
-        let why = match made {
-            Ok(disk) => return Some(disk),
-            Err(why) => why,
-        };
-        // Written directly, because the test harness captures the output of `eprintln!` unless a test fails.
-        let text = format!(
-            "{test}: SKIPPED, cannot create a test disk: {}\n",
-            why.lines().next().unwrap_or_default()
-        );
-        std::io::stderr().write_all(text.as_bytes()).expect("standard error is open");
-        None
+        or_skip(&format!("test disk of the kind {kind:?}"), made.map(|()| disk))
     }
 
     /// The mount point.

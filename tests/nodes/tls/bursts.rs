@@ -9,7 +9,8 @@ use distribkv::http2::frame::PREFACE;
 
 use super::{FOR_CLIENTS, FOR_PEERS, Pki, begin_handshake, exchange, raw_config};
 use crate::processes::Cluster;
-use crate::processes::cgroup::Cgroup;
+use crate::processes::cgroup::{Cgroup, Limit};
+use crate::processes::skip::skip;
 
 /// The type of an HTTP/2 frame, which is the fourth byte of its head.
 const SETTINGS: u8 = 4;
@@ -18,7 +19,7 @@ const SETTINGS: u8 = 4;
 async fn more_slow_handshakes_than_the_limit_of_silent_connections_all_succeed() {
     let clients = EdgeLimits::DEFAULT.handshakes_max + 100;
     if raise_open_files().expect("a limit") < 4 * clients as u64 {
-        return eprintln!("skipped: the limit on open files is too low");
+        return skip("the limit on open files is too low");
     }
     let pki = Pki::new();
     let cluster = pki.cluster(1, "--cores 1 --cert-file node.crt --key-file node.key").await;
@@ -35,12 +36,12 @@ async fn more_slow_handshakes_than_the_limit_of_silent_connections_all_succeed()
 
 #[tokio::test]
 async fn a_node_that_may_start_no_thread_accepts_clients_and_peers() {
-    let Some(cgroup) = Cgroup::or_skip("handshakes at pids.max", "pids.max", 1000) else { return };
+    let Some(cgroup) = Cgroup::or_skip(Limit::Threads, 1000) else { return };
     let (pki, mut cluster) = (Pki::new(), Cluster::new(1, &["--shards", "1"]));
     let process = pki.spawn(cgroup.enclose(&cluster.command(1)), &[FOR_CLIENTS, FOR_PEERS].concat());
     cluster.nodes[0].process = Some(process);
     cluster.wait_until_ready(1).await;
-    cgroup.set("pids.max", 1);
+    cgroup.set(1);
     let node = cluster.node(1);
     let page = b"GET /version HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n";
     let answer = exchange(&pki, "client", &node.address, &[], page).expect("a handshake");

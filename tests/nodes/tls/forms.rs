@@ -5,6 +5,7 @@ use std::path::Path;
 use std::process::Command;
 
 use super::{KVCTL, KVSERVER, Pki, assert_exit};
+use crate::processes::skip::skip;
 use crate::processes::{Cluster, Exit, die_with_parent_flag, free_port};
 
 /// A directory with the fixtures, and `trusted.pem` with their CAs.
@@ -64,18 +65,18 @@ fn run_commands(pki: &Pki, message: &str, key: &str) {
     }
 }
 
-fn has_openssl() -> bool {
+fn has_openssl_or_skip() -> bool {
     let version = Command::new("openssl").arg("version").output();
     let is_there = version.is_ok_and(|version| version.stdout.starts_with(b"OpenSSL 3"));
     if !is_there {
-        eprintln!("skipped in part: OpenSSL 3 is not installed");
+        skip("OpenSSL 3 is not installed");
     }
     is_there
 }
 
 #[tokio::test]
 async fn a_refused_peer_certificate_is_explained_with_commands_that_fix_it() {
-    let (pki, has_openssl) = (fixtures(), has_openssl());
+    let (pki, has_openssl) = (fixtures(), has_openssl_or_skip());
     for (form, cause) in [
         ("version-1", "is not X.509 version 3"),
         ("critical-policies", "critical extension that cannot be checked, such as certificatePolicies"),
@@ -101,7 +102,7 @@ async fn a_refused_peer_certificate_is_explained_with_commands_that_fix_it() {
 
 #[tokio::test]
 async fn both_sides_explain_a_form_that_cannot_be_verified() {
-    let (pki, has_openssl) = (fixtures(), has_openssl());
+    let (pki, has_openssl) = (fixtures(), has_openssl_or_skip());
     let forms =
         [("version-1.pem", "is not X.509 version 3"), ("critical-policies.pem", "certificatePolicies")];
     for (file, cause) in forms {

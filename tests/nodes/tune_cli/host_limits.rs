@@ -6,7 +6,7 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use crate::processes::cgroup::Cgroup;
+use crate::processes::cgroup::{Cgroup, Limit};
 use crate::processes::small_disk::{SmallDisk, Unsuitable};
 use crate::processes::{Cluster, Process, new_dir};
 
@@ -36,7 +36,7 @@ fn cpus_of_threads(process: &str) -> Vec<String> {
 
 #[tokio::test]
 async fn executors_are_not_pinned_under_a_quota_below_the_allowed_cpus() {
-    let Some(cgroup) = Cgroup::or_skip("pinning", "cpu.cfs_quota_us", 100_000) else { return };
+    let Some(cgroup) = Cgroup::or_skip(Limit::CpuMicros, 100_000) else { return };
     let (cluster, allowed) = (Cluster::new_quick(1), cpus_of_threads("self").swap_remove(0));
     let profile = cluster.dir().join("pinned.toml");
     fs::write(&profile, crate::processes::SMALL_FILES.replace("pin = false", "pin = true"))
@@ -52,7 +52,7 @@ async fn executors_are_not_pinned_under_a_quota_below_the_allowed_cpus() {
 
 #[test]
 fn the_page_cache_of_a_cgroup_is_available_memory() {
-    let Some(cgroup) = Cgroup::or_skip("page cache", "memory.limit_in_bytes", 128 << 20) else { return };
+    let Some(cgroup) = Cgroup::or_skip(Limit::MemoryBytes, 128 << 20) else { return };
     let dir = new_dir();
     let mut fill = Command::new("dd");
     fill.args(["if=/dev/zero", "bs=1M", "count=100", "conv=fsync", "status=none"]);
