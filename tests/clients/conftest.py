@@ -15,6 +15,7 @@ REASON_CHARS_MAX = 300
 
 def pytest_addoption(parser):
     parser.addoption("--kvserver", required=True, help="server binary")
+    parser.addoption("--installed", required=True, help="directory of the installed clients")
 
 
 def pytest_configure(config):
@@ -36,10 +37,9 @@ def pytest_report_teststatus(report):
 
 
 @pytest.fixture(scope="session")
-def directory():
+def directory(request):
     """Lies below target/, on a real disk: /tmp may be in memory."""
-    below = Path(__file__).parents[2] / "target" / "clients"
-    with tempfile.TemporaryDirectory(prefix="run-", dir=below) as name:
+    with tempfile.TemporaryDirectory(prefix="run-", dir=request.config.getoption("--installed")) as name:
         yield Path(name)
 
 

@@ -5,7 +5,9 @@ import signal
 import socket
 import subprocess
 import time
+from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 
 READY_SECONDS = 30
 STOP_SECONDS = 20
@@ -50,13 +52,13 @@ http {{
 class Process:
     """A server program that listens on a free port of the loopback address and logs to a file."""
 
-    def __init__(self, name, directory):
+    def __init__(self, name: str, directory: Path) -> None:
         self.port = free_port()
         self.log = directory / f"{name}.log"
-        self.command = []
-        self.process = None
+        self.command: list[str] = []
+        self.process: subprocess.Popen[bytes] | None = None
 
-    def start(self):
+    def start(self) -> None:
         with self.log.open("wb") as log:
             self.process = subprocess.Popen(self.command, stdout=log, stderr=log)
         deadline = time.monotonic() + READY_SECONDS
@@ -65,24 +67,25 @@ class Process:
                 raise RuntimeError(f"{self.command[0]} did not start:\n{self.log.read_text()}")
             time.sleep(0.02)
 
-    def is_ready(self):
+    def is_ready(self) -> bool:
         with socket.socket() as client:
             return client.connect_ex(("127.0.0.1", self.port)) == 0
 
     @property
-    def address(self):
+    def address(self) -> str:
         return f"127.0.0.1:{self.port}"
 
     @contextmanager
-    def paused(self):
+    def paused(self) -> Iterator[None]:
         """Suspends the process: requests pile up, and it gets them all at once."""
+        assert self.process, "the process has not been started"
         self.process.send_signal(signal.SIGSTOP)
         try:
             yield
         finally:
             self.process.send_signal(signal.SIGCONT)
 
-    def stop(self):
+    def stop(self) -> None:
         """Sends SIGTERM, and SIGKILL if the process does not end."""
         if self.process is None:
             return
@@ -97,17 +100,17 @@ class Process:
 class Node(Process):
     """A cluster of one node. Two cores, so that calls are forwarded between cores on every machine."""
 
-    def __init__(self, kvserver, directory):
+    def __init__(self, kvserver: str, directory: Path) -> None:
         super().__init__("node", directory)
         self.command = [kvserver, "--id", "1", "--peers", self.address]
         self.command += ["--data-dir", str(directory / "data"), "--cores", "2", "--no-pin"]
 
-    def is_ready(self):
+    def is_ready(self) -> bool:
         return "kvserver ready" in self.log.read_text()
 
 
 class HAProxy(Process):
-    def __init__(self, directory, node_port):
+    def __init__(self, directory: Path, node_port: int) -> None:
         super().__init__("haproxy", directory)
         config = directory / "haproxy.cfg"
         config.write_text(HAPROXY.format(port=self.port, node_port=node_port))
@@ -115,14 +118,14 @@ class HAProxy(Process):
 
 
 class Nginx(Process):
-    def __init__(self, directory, node_port):
+    def __init__(self, directory: Path, node_port: int) -> None:
         super().__init__("nginx", directory)
         config = directory / "nginx.conf"
         config.write_text(NGINX.format(port=self.port, node_port=node_port, directory=directory))
         self.command = ["nginx", "-e", "stderr", "-p", str(directory), "-c", str(config)]
 
 
-def free_port():
+def free_port() -> int:
     """A free port below the ephemeral range, so that no client takes it while its server restarts."""
     while True:
         port = random.randrange(20000, 32000)

@@ -13,7 +13,7 @@ SECONDS = 60
 def run(*command):
     """Runs a program that has to succeed, and returns its output."""
     done = subprocess.run(command, capture_output=True, text=True, timeout=SECONDS, check=False)
-    assert done.returncode == 0, done.stderr
+    assert done.returncode == 0, done.stderr + done.stdout
     return done.stdout
 
 
