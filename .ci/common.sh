@@ -1,0 +1,97 @@
+# shellcheck shell=bash
+# Shared by the scripts of this folder, which source it in the top directory. Tools are installed below
+# target/tools where possible, and no service is ever installed.
+
+target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
+tools=$target/tools
+mkdir -p "$tools/bin"
+export PATH=$tools/bin:$PATH:/usr/sbin:/sbin
+# A test that this machine cannot run fails; see tests/nodes/processes/skip.rs.
+export FAIL_ON_SKIP=${FAIL_ON_SKIP:-1}
+# Nothing is built twice here: what an incremental build keeps would only take room.
+export CARGO_INCREMENTAL=0
+# A failure names its line without debug information, which only slows the build down.
+export CARGO_PROFILE_DEV_DEBUG=false CARGO_PROFILE_TEST_DEBUG=false
+
+fail() {
+  echo "$0: $*" >&2
+  exit 1
+}
+
+heading() {
+  printf '\n==== %s (after %d:%02d)\n' "$*" $((SECONDS / 60)) $((SECONDS % 60))
+}
+
+has() {
+  command -v "$1" >/dev/null
+}
+
+apt_get() {
+  DEBIAN_FRONTEND=noninteractive apt-get -qq -y --no-install-recommends "$@" >/dev/null
+}
+
+# prepare_apt PACKAGE: updates the package lists once, or exits if this package cannot be installed.
+prepare_apt() {
+  [[ -z ${is_apt_prepared:-} ]] || return 0
+  { has apt-get && ((EUID == 0)); } || fail "install the package $1; doing so here needs root and apt-get"
+  apt_get update || fail "apt-get update failed, so the package $1 cannot be installed"
+  is_apt_prepared=1
+}
+
+install_package() {
+  prepare_apt "$1"
+  apt_get install "$1" || fail "cannot install the Debian package $1"
+}
+
+# need PROGRAM PACKAGE: installs a Debian package if the program is missing.
+need() {
+  has "$1" || install_package "$2"
+}
+
+# need_unpacked PROGRAM PACKAGE: the same for the package of a server. Installing it would start a service,
+# so this only extracts the program and installs its libraries.
+need_unpacked() {
+  ! has "$1" || return 0
+  prepare_apt "$2"
+  local dir=$tools/unpacked libraries
+  rm -rf "$dir"
+  mkdir "$dir"
+  (cd "$dir" && apt_get -o APT::Sandbox::User=root download "$2") || fail "cannot download the package $2"
+  mapfile -t libraries < <(dpkg-deb -f "$dir"/*.deb Depends | sed 's/, /\n/g' | grep -P '^lib(?!js-)')
+  apt_get satisfy "${libraries[@]}" || fail "cannot install the libraries of the package $2"
+  dpkg-deb -x "$dir"/*.deb "$dir"
+  mv "$dir"/usr/*bin/"$1" "$tools/bin/" || fail "the package $2 has no program $1"
+  rm -r "$dir"
+}
+
+need_python() {
+  python3 -c 'import ensurepip' 2>/dev/null || install_package python3-venv
+}
+
+# The programs that tests/nodes and tests/clients/run call.
+install_test_tools() {
+  has cargo || fail "Rust is not installed: https://rustup.rs"
+  has go || fail "Go is not installed: https://go.dev/dl; tests/clients/etcd_go/go.mod names the version"
+  [[ $FAIL_ON_SKIP == 0 ]] || ((EUID == 0)) || fail "some tests need root; FAIL_ON_SKIP=0 lets them skip"
+  local program
+  for program in chrt fallocate fsfreeze prlimit setpriv taskset unshare; do
+    need "$program" util-linux
+  done
+  need losetup mount
+  need mkfs.ext4 e2fsprogs
+  need perl perl-base
+  need curl curl
+  need openssl openssl
+  need npm npm
+  need_python
+  need_unpacked promtool prometheus
+  need_unpacked haproxy haproxy
+  need_unpacked nginx nginx
+}
+
+# cargo_test ARGUMENTS: runs `cargo test`, appends its output to $log, and fails if no test has run.
+cargo_test() {
+  local output=${log:?}.last
+  cargo test --locked "$@" 2>&1 | tee "$output" | tee -a "$log"
+  grep -qE '^test result: ok\. [1-9]' "$output" || fail "no test has run: cargo test $*"
+}
