@@ -5,6 +5,7 @@
 use std::io;
 use std::sync::LazyLock;
 
+use tokio::runtime::Builder;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
@@ -17,7 +18,7 @@ static RECEIVED: LazyLock<watch::Sender<u32>> = LazyLock::new(|| watch::Sender::
 
 /// From now on the signals are counted, and only the last of [`SIGNALS_MAX`] ends the process.
 pub fn listen() -> io::Result<()> {
-    let runtime = crate::run::runtime()?;
+    let runtime = Builder::new_current_thread().enable_all().build()?;
     let (mut interrupt, mut terminate) = {
         let _entered = runtime.enter();
         (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?)

@@ -1,9 +1,10 @@
 //! The load generator of distribKV. It measures the throughput and latency of a cluster.
 //!
-//! It often shares the machine with the server under test, so it has its own HTTP/2 client (see [`http2`]):
-//! a general library needs several times as much CPU per call. Each thread runs one engine: a single future
-//! that polls its connections, without a task or an allocation per call. The result includes loadgen's own
-//! CPU time.
+//! It often shares the machine with the server under test, so it has its own HTTP/2 client (see [`protocol`]):
+//! a general library needs several times as much CPU per call. Each thread runs one [`engine`]: a single
+//! future that polls its connections, without a task or an allocation per call. It takes its operations from
+//! the [`workload`]. [`run`] supervises the engines, and [`report`] presents the result, which includes
+//! loadgen's own CPU time.
 //!
 //! Invariants:
 //! - In a closed loop (`--in-flight`) latency counts from the start of a call. In an open loop (`--rate`) it
@@ -19,64 +20,18 @@
 //!
 //! It does not check every response; the tests with the simulator and with real processes do.
 
-mod activity_results;
 mod args;
 mod audit;
-mod call;
-mod compaction;
 mod compare;
-mod completions;
-mod connection;
-mod control;
 mod engine;
-mod engine_thread;
-mod etcd;
-mod etcd_activity;
-mod field_extractor;
-mod header;
-mod hgrm;
-mod host;
-mod html;
-mod http2;
-mod inserted_keys;
 mod interrupt;
-mod interval_log;
-mod json;
-mod keys;
-mod links;
-mod live;
-mod login;
-mod message;
-mod method;
-mod monitor;
 mod multi_run;
-mod outcome_counts;
 mod output;
-mod pipeline;
-mod protobuf;
-mod random;
-mod ready;
-mod record;
+mod protocol;
 mod report;
-mod response;
-mod revisions;
-mod routing;
 mod run;
 mod saturation;
-mod schedule;
-mod series;
-mod shared;
-mod status;
-mod timer;
-mod trace;
-mod transport;
-mod units;
-mod usage;
-mod values;
-mod warnings;
-mod watchers;
 mod workload;
-mod zipfian;
 
 #[cfg(test)]
 mod testing;

@@ -11,7 +11,7 @@ use tokio::time::sleep;
 
 use crate::args::Settings;
 use crate::interrupt;
-use crate::record::Measurement;
+use crate::report::record::Measurement;
 use crate::run::{self, Reached, RunError};
 
 /// Why a run has no result.

@@ -6,7 +6,7 @@ use std::sync::mpsc::{Receiver, Sender};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use distribkv::tls::{Authority, Files, NodeOptions, NodeTls, Stream, Subject};
+use distribkv_client::tls::{Authority, Files, NodeOptions, NodeTls, Stream, Subject};
 use http::{HeaderMap, HeaderValue, Response};
 use tokio::net::{TcpListener, TcpStream};
 

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::ValueEnum as _;
-use distribkv::input::address::{self, Scheme};
-use distribkv::tls::TlsArgs;
+use distribkv_base::input::address::{self, Scheme};
+use distribkv_client::tls::TlsArgs;
 
 use super::settings::{Settings, usage_error};
 use super::{Args, Target};

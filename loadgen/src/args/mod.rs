@@ -11,8 +11,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Parser, ValueEnum};
-use distribkv::input::{duration, path};
-use distribkv::tls::TlsArgs;
+use distribkv_base::input::{duration, path};
+use distribkv_client::tls::TlsArgs;
 
 mod compare;
 mod distribution;

@@ -7,18 +7,18 @@ use std::time::Duration;
 
 use clap::CommandFactory as _;
 use clap::error::ErrorKind;
-use distribkv::input::address;
-use distribkv::tls::ClientTls;
+use distribkv_base::input::address;
+use distribkv_client::tls::ClientTls;
 
 use super::compare::{self, CompareSettings, PAUSE};
 use super::limit::Limits;
 use super::{Args, Arrivals, KeyDistribution, Kind, Output, RouteTo, Target, ValueSizes, Workload};
 use crate::audit::MARK_BYTES;
-use crate::login::Login;
-use crate::method::Method;
 use crate::output::ReportFile;
-use crate::schedule::LATE_NS;
-use crate::trace::Trace;
+use crate::protocol::login::Login;
+use crate::protocol::method::Method;
+use crate::workload::schedule::LATE_NS;
+use crate::workload::trace::Trace;
 
 /// Default number of concurrent calls in a closed loop.
 const IN_FLIGHT_CLOSED: usize = 64;

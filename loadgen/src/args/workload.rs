@@ -6,7 +6,7 @@ use std::str::FromStr;
 use clap::ValueEnum;
 
 use super::KeyDistribution;
-use crate::method::Method;
+use crate::protocol::method::Method;
 
 /// Accepted values, for error messages.
 const SPELLINGS: &str = "put, get, append, delete, mixed:<percent of reads>, cas, scan, or ycsb-a to ycsb-f";

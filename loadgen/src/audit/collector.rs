@@ -8,7 +8,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use crate::args::Settings;
 use crate::audit::SAMPLED_KEYS;
 use crate::audit::event::{Event, History};
-use crate::random::mix;
+use crate::workload::random::mix;
 
 /// Shared by the recorders of a run.
 #[derive(Debug)]
@@ -125,7 +125,7 @@ mod tests {
     #[test]
     fn the_sample_has_about_the_target_size() {
         let share = u64::MAX / 1_000_000 * SAMPLED_KEYS;
-        let is_in = |key: &u64| sampling_hash(5, &crate::keys::format_key(*key)) < share;
+        let is_in = |key: &u64| sampling_hash(5, &crate::workload::keys::format_key(*key)) < share;
         let count = (0..1_000_000).filter(is_in).count() as u64;
         assert!(count.abs_diff(SAMPLED_KEYS) < SAMPLED_KEYS / 10, "{count} keys");
     }

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use distribkv::tls::ClientTls;
+use distribkv_client::tls::ClientTls;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
@@ -16,11 +16,11 @@ use crate::args::Settings;
 use crate::audit::event::{Event, FinalRead, Outcome, Request};
 use crate::audit::verdict::Verdict;
 use crate::audit::{check, mark, response};
-use crate::control::{ControlError, Session, call, dial, limited};
-use crate::login::Login;
-use crate::message::Message;
-use crate::method::Method;
-use crate::shared::Shared;
+use crate::engine::shared::Shared;
+use crate::protocol::control::{ControlError, Session, call, dial, limited};
+use crate::protocol::login::Login;
+use crate::protocol::message::Message;
+use crate::protocol::method::Method;
 
 /// Number of concurrent readers.
 const READERS: usize = 16;

@@ -11,12 +11,12 @@ use crate::audit::collector::{sampling_hash, sampling_hash_max};
 use crate::audit::event::{Event, NEVER_NS, Outcome, Piece, Request};
 use crate::audit::mark::{self, MARK_BYTES, mark_of};
 use crate::audit::{EVENTS_MAX, response};
-use crate::engine_thread::EngineThread;
-use crate::method::Method;
-use crate::protobuf::{Field, PREFIX_BYTES, read_field};
-use crate::shared::Shared;
-use crate::status::Failure;
+use crate::engine::shared::Shared;
+use crate::protocol::method::Method;
+use crate::protocol::protobuf::{Field, PREFIX_BYTES, read_field};
+use crate::protocol::status::Failure;
 use crate::workload::Op;
+use crate::workload::engine_thread::EngineThread;
 
 /// Records the operations of a thread. Owned by the thread's engine.
 pub struct Recorder {

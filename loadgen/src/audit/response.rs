@@ -1,16 +1,16 @@
 //! Decodes answers of recorded operations into outcomes.
 //!
-//! An answer that cannot be decoded has an unknown outcome. [`etcd`](crate::etcd) documents the field numbers
+//! An answer that cannot be decoded has an unknown outcome. [`etcd`](crate::protocol::etcd) documents the field numbers
 //! of etcd's messages.
 
-use distribkv::wire::v1;
+use distribkv_client::wire::v1;
 use prost::Message as _;
 
 use crate::audit::event::{ObservedValue, Outcome, Position, Tail};
 use crate::audit::mark;
-use crate::method::Method;
-use crate::protobuf::{Field, read_field};
-use crate::status::{ErrorKind, Failure};
+use crate::protocol::method::Method;
+use crate::protocol::protobuf::{Field, read_field};
+use crate::protocol::status::{ErrorKind, Failure};
 
 /// The gRPC codes that mean that a request was not executed, if distribKV's own error details come with them:
 /// INVALID_ARGUMENT, RESOURCE_EXHAUSTED, FAILED_PRECONDITION, UNAVAILABLE.

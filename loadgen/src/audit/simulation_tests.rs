@@ -7,7 +7,7 @@ use crate::audit::check::{Violations, check};
 use crate::audit::event::{
     Event, FinalRead, History, NEVER_NS, ObservedValue, Outcome, Piece, Position, Request, Tail,
 };
-use crate::random::Random;
+use crate::workload::random::Random;
 
 const KEYS: u64 = 3;
 const CLIENTS: usize = 4;

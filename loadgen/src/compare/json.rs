@@ -21,7 +21,7 @@ use serde_json::{Map, Value, json};
 
 use crate::args::CompareSettings;
 use crate::compare::side::{Comparison, METRICS, Side, THROUGHPUT};
-use crate::json;
+use crate::report::json;
 
 /// Fields that are the same for all runs of a side.
 const OF_THE_SIDE: [&str; 3] = ["server", "host", "settings"];

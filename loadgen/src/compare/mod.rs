@@ -29,8 +29,8 @@ use tokio::sync::watch;
 use crate::args::{CompareSettings, Output, Settings};
 use crate::multi_run::{self, Stop};
 use crate::output;
-use crate::record::Measurement;
 use crate::report::Report;
+use crate::report::record::Measurement;
 use crate::run::{self, EXIT_FAILED, Reached, RunError};
 pub use side::Comparison;
 

@@ -3,10 +3,10 @@
 use crate::args::Workload;
 use crate::compare::report;
 use crate::compare::side::{Comparison, METRICS, P50, P99, Side, THROUGHPUT};
-use crate::html::{self, RunView, Table};
-use crate::json;
-use crate::monitor::pace;
 use crate::report::Report;
+use crate::report::html::{self, RunView, Table};
+use crate::report::json;
+use crate::report::monitor::pace;
 
 /// Renders the page.
 pub fn of(comparison: &Comparison) -> String {

@@ -5,10 +5,10 @@ use std::fmt::Write as _;
 use crate::args::{CompareSettings, Settings};
 use crate::compare::side::{Comparison, METRICS, Metric, NO_EFFECT, P50, P99, Side, THROUGHPUT};
 use crate::compare::statistics::Spread;
-use crate::header;
-use crate::host::Host;
 use crate::report::CLOSED;
-use crate::units;
+use crate::report::header;
+use crate::report::host::Host;
+use crate::report::units;
 
 /// Rows of the header that apply only to a single run.
 const SINGLE_RUN_ROWS: [&str; 3] = ["hgrm", "interval log", "audit"];

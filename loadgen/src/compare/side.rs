@@ -11,12 +11,12 @@ use serde_json::Value;
 
 use crate::args::{Output, Settings};
 use crate::compare::statistics::{self, Spread};
-use crate::control::ServerInfo;
-use crate::host::Host;
-use crate::record::{Measurement, Total};
+use crate::protocol::control::ServerInfo;
 use crate::report::Report;
-use crate::series::Series;
-use crate::{header, json, units, warnings};
+use crate::report::host::Host;
+use crate::report::record::{Measurement, Total};
+use crate::report::series::Series;
+use crate::report::{header, json, units, warnings};
 
 /// A metric by which the sides are compared.
 #[derive(Debug)]
@@ -290,11 +290,11 @@ fn labels(sides: [(&Settings, Option<&ServerInfo>); 2]) -> [String; 2] {
 #[cfg(test)]
 pub mod tests {
     use super::*;
-    use crate::record::Interval;
+    use crate::protocol::status::ErrorKind;
+    use crate::report::record::Interval;
+    use crate::report::series::Point;
     use crate::report::tests::{measurement, parsed};
-    use crate::series::Point;
-    use crate::status::ErrorKind;
-    use crate::usage::Usage;
+    use crate::report::usage::Usage;
 
     /// A comparison of kv and etcd. `rates` holds each round's operations per second.
     pub fn comparison(line: &str, rates: &[[u64; 2]]) -> Comparison {

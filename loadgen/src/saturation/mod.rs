@@ -31,14 +31,14 @@ use std::sync::Arc;
 use tokio::sync::watch;
 
 use crate::args::{FindMax, Limits, Output, Settings};
-use crate::control::ServerInfo;
-use crate::header::{self, header};
-use crate::host::Host;
 use crate::multi_run::{self, Stop};
 use crate::output;
-use crate::record::{Measurement, quantile_ns, stat_ns};
+use crate::protocol::control::ServerInfo;
+use crate::report::header::{self, header};
+use crate::report::host::Host;
+use crate::report::record::{Measurement, quantile_ns, stat_ns};
+use crate::report::{units, warnings};
 use crate::run::{self, EXIT_FAILED, Reached, RunError};
-use crate::{units, warnings};
 use search::{Next, Search};
 
 /// A trial must reach this share of its target rate.

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use super::{CHARTED, Findings, Trial, report};
-use crate::html::{self, RateChart, RatePoint, RunView, Table};
 use crate::report::Report;
-use crate::{json, units, warnings};
+use crate::report::html::{self, RateChart, RatePoint, RunView, Table};
+use crate::report::{json, units, warnings};
 
 /// Renders the page. Returns an empty page if there was no trial.
 pub fn of(findings: &Findings) -> String {

@@ -19,9 +19,9 @@ use std::fmt::Write as _;
 use serde_json::{Map, Value};
 
 use super::{Findings, Kind, Trial};
-use crate::json;
 use crate::report::Report;
-use crate::units;
+use crate::report::json;
+use crate::report::units;
 
 /// Column widths of a rate and of a latency.
 const RATE_CHARS: usize = 11;

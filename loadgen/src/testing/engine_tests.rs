@@ -9,14 +9,14 @@ use clap::Parser as _;
 use hdrhistogram::Histogram;
 
 use crate::args::{Args, Settings};
+use crate::engine::shared::Shared;
 use crate::engine::{Engine, schedule_of};
-use crate::engine_thread::EngineThread;
-use crate::record::{self, Measurement, SharedRecord};
-use crate::routing::Routing;
+use crate::protocol::routing::Routing;
+use crate::protocol::status::ErrorKind;
+use crate::report::record::{self, Measurement, SharedRecord};
 use crate::run::{RunError, reach, runtime, supervise};
-use crate::shared::Shared;
-use crate::status::ErrorKind;
 use crate::testing::server::{Fault, TestServer};
+use crate::workload::engine_thread::EngineThread;
 
 async fn run(server: &TestServer, line: &str) -> Measurement {
     outcome(&server.address, line).await.expect("the server is reachable")

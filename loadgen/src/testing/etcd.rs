@@ -2,7 +2,7 @@
 //! etcd's `rpc.proto` and `kv.proto`.
 
 use bytes::Bytes;
-use distribkv::wire::v1;
+use distribkv_client::wire::v1;
 use prost::Message;
 
 use crate::testing::server::{Inner, Reply};

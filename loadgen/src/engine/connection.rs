@@ -1,0 +1,505 @@
+//! A connection to a node, which reconnects by itself. Each turn of the engine needs one read and one write
+//! of the socket, however many calls they carry.
+//!
+//! ```text
+//!          due                handshake done
+//!   Down ───────► Connecting ──────────────► Up ──┐
+//!    ▲  backoff         │ failed, timed out       │ closed, lost, drained, protocol violation
+//!    └──────────────────┴─────────────────────────┘
+//! ```
+//! Invariants:
+//! - The pause before the next dial doubles after each failure, up to `BACKOFF_NS_MAX`.
+//! - When a connection ends, its calls fail before the next dial, so that a [`Route`] always refers to the
+//!   current connection.
+//! - A call that found no capacity is followed by a wake-up as soon as there is some.
+//!
+//! Retries and the choice of the node are not handled here.
+
+use std::future::{Future, poll_fn};
+use std::io;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::{Context, Poll, Waker, ready};
+use std::time::Duration;
+
+use distribkv_base::http2::error::ProtocolError;
+use distribkv_client::tls::{ClientTls, TlsError};
+use http::uri::Authority;
+use tokio::io::{AsyncRead as _, AsyncWrite as _, ReadBuf};
+
+use crate::engine::call::Route;
+use crate::engine::completions::{Completions, pipeline_failure};
+use crate::output;
+use crate::protocol::http2::{Event, EventKind, Request, RequestHeaders, Session};
+use crate::protocol::login::Tokens;
+use crate::protocol::message::Message;
+use crate::protocol::method::Method;
+use crate::protocol::pipeline::Pipeline;
+use crate::protocol::status::{ErrorKind, Failure};
+use crate::protocol::transport::{self, Socket};
+
+/// Size of the read buffer. It is larger than the largest frame, so that a partial frame always fits.
+const IN_BYTES_MAX: usize = 64 << 10;
+/// Reads per turn, before the other connections are served.
+const READS_MAX: usize = 16;
+/// Time limit for connecting, including the HTTP/2 handshake.
+const DIAL_TIME_MAX: Duration = Duration::from_secs(2);
+/// Pause after the first failure.
+const BACKOFF_NS_MIN: u64 = 50_000_000;
+/// Longest pause between dials.
+const BACKOFF_NS_MAX: u64 = 1_000_000_000;
+/// Token of a Pipeline's stream: no call has this index.
+const PIPELINE_TOKEN: u32 = u32::MAX;
+
+/// How operations are mapped to streams.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StreamMode {
+    /// Each operation has its own stream.
+    Unary,
+    /// All operations share one stream.
+    Pipeline,
+}
+
+/// An operation to be sent.
+#[derive(Clone, Copy, Debug)]
+pub struct Sending<'a> {
+    /// The request.
+    pub message: Message<'a>,
+    /// Tag of the call.
+    pub tag: u64,
+    /// Index of the call.
+    pub index: u32,
+}
+
+/// One connection, up or not.
+pub struct Link {
+    address: Rc<str>,
+    tls: Option<ClientTls>,
+    /// Index among the connections of the engine.
+    number: u32,
+    headers: Rc<RequestHeaders>,
+    stream_mode: StreamMode,
+    waker: Waker,
+    state: State,
+    backoff_ns: u64,
+    /// Whether it has been up, or has failed, at least once.
+    settled: bool,
+    /// Whether a call found no capacity since the last flush.
+    refused: bool,
+    /// When it was lost; `None` while it is up.
+    lost_ns: Option<u64>,
+    /// Whether it has ever been down for longer than the limit.
+    counted_lost: bool,
+}
+
+enum State {
+    /// Not connected; the next dial is at `until_ns`.
+    Down { until_ns: u64 },
+    /// TCP connect and HTTP/2 handshake are in progress.
+    Connecting(Pin<Box<dyn Future<Output = io::Result<Up>>>>),
+    /// Usable, or draining.
+    Up(Box<Up>),
+}
+
+/// How the state of a connection changed when it was polled.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LinkChange {
+    /// No change that matters to the engine.
+    Same,
+    /// It can take calls.
+    CameUp,
+    /// It was lost; its calls have failed.
+    WentDown,
+}
+
+/// The address is not a valid HTTP/2 authority.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BadAddress;
+
+impl Link {
+    /// A connection that has not been dialled yet. `waker` is woken when it should be polled. `timeout` is
+    /// sent with every unary call.
+    pub fn new(
+        address: &str,
+        tls: Option<ClientTls>,
+        tokens: Tokens,
+        number: u32,
+        stream_mode: StreamMode,
+        timeout: Duration,
+        waker: Waker,
+    ) -> Result<Self, BadAddress> {
+        let authority: Authority = address.parse().map_err(|_| BadAddress)?;
+        let headers = RequestHeaders::new(authority.as_str(), &grpc_timeout(timeout), &Method::PATHS)
+            .with_tokens(tokens);
+        Ok(Self {
+            address: address.into(),
+            tls,
+            number,
+            headers: Rc::new(headers),
+            stream_mode,
+            waker,
+            state: State::Down { until_ns: 0 },
+            backoff_ns: BACKOFF_NS_MIN,
+            settled: false,
+            refused: false,
+            lost_ns: None,
+            counted_lost: false,
+        })
+    }
+
+    /// Dials or reads. Pending writes wait for [`Link::flush`].
+    pub fn poll(&mut self, completions: &mut Completions<'_>) -> LinkChange {
+        let waker = self.waker.clone();
+        let mut context = Context::from_waker(&waker);
+        if let State::Down { until_ns } = self.state {
+            if completions.now_ns < until_ns {
+                return LinkChange::Same;
+            }
+            let dialling = dial(Rc::clone(&self.address), self.tls.clone(), Rc::clone(&self.headers));
+            self.state = State::Connecting(Box::pin(dialling));
+        }
+        let mut change = LinkChange::Same;
+        if let State::Connecting(dialling) = &mut self.state {
+            match dialling.as_mut().poll(&mut context) {
+                Poll::Pending => return LinkChange::Same,
+                Poll::Ready(Err(error)) => {
+                    if self.backoff_ns == BACKOFF_NS_MIN && TlsError::of_io(&error).is_some() {
+                        output::log(format!("{}: {error}", self.address));
+                    }
+                    return self.disconnect(completions);
+                }
+                Poll::Ready(Ok(up)) => {
+                    self.state = State::Up(Box::new(up));
+                    self.settled = true;
+                    self.lost_ns = None;
+                    change = LinkChange::CameUp;
+                }
+            }
+        }
+        let State::Up(up) = &mut self.state else { return change };
+        match up.poll(self.number, completions, &mut context) {
+            Ok(()) => {
+                self.backoff_ns = BACKOFF_NS_MIN;
+                change
+            }
+            Err(end) => {
+                if let End::Broken(violation) = end {
+                    output::log(format!("{} violated the protocol: {violation}", self.address));
+                }
+                self.disconnect(completions)
+            }
+        }
+    }
+
+    /// Drops the connection, fails its calls and schedules the next dial.
+    fn disconnect(&mut self, completions: &mut Completions<'_>) -> LinkChange {
+        if let State::Up(up) = &mut self.state {
+            let Up { session, pipeline, .. } = &mut **up;
+            session.lose(&mut |event| {
+                // The Pipeline's stream is gone with the connection, so there is nothing to cancel.
+                dispatch(event, self.number, pipeline, completions);
+            });
+            self.lost_ns = Some(completions.now_ns);
+        }
+        self.state = State::Down { until_ns: completions.now_ns + self.backoff_ns };
+        self.backoff_ns = (self.backoff_ns * 2).min(BACKOFF_NS_MAX);
+        self.settled = true;
+        LinkChange::WentDown
+    }
+
+    /// Whether it has been up, or has failed, at least once.
+    pub fn is_settled(&self) -> bool {
+        self.settled
+    }
+
+    /// Whether it was lost before `since_ns` and is still down, or was so in an earlier call.
+    pub fn was_lost(&mut self, since_ns: u64) -> bool {
+        self.counted_lost |= self.lost_ns.is_some_and(|lost_ns| lost_ns <= since_ns);
+        self.counted_lost
+    }
+
+    /// Whether it is up and the server accepts new streams.
+    pub fn is_up(&self) -> bool {
+        match &self.state {
+            State::Up(up) => up.session.is_open(),
+            State::Down { .. } | State::Connecting(_) => false,
+        }
+    }
+
+    /// When it is due to be dialled; `None` while it is up or connecting.
+    pub fn dial_ns(&self) -> Option<u64> {
+        match self.state {
+            State::Down { until_ns } => Some(until_ns),
+            State::Up(_) | State::Connecting(_) => None,
+        }
+    }
+
+    /// Queues an operation for the next [`Link::flush`]. Returns `None` if the connection is down or full.
+    pub fn send(&mut self, sending: &Sending<'_>) -> Option<Route> {
+        let State::Up(up) = &mut self.state else { return None };
+        if !up.session.has_room() {
+            self.refused = true;
+            return None;
+        }
+        let message = &sending.message;
+        let stream = match self.stream_mode {
+            StreamMode::Unary => {
+                let request = Request { token: sending.index, path: message.method.index() };
+                up.session.send(request, message.framed_len(), |out| message.write(out))
+            }
+            StreamMode::Pipeline => {
+                let session = &mut up.session;
+                let pipeline = up.pipeline.get_or_insert_with(|| {
+                    let request = Request { token: PIPELINE_TOKEN, path: Method::PIPELINE };
+                    Pipeline::new(session.open_streaming(request))
+                });
+                session.write(pipeline.stream, |out| message.write_pipelined(sending.tag, out));
+                pipeline.stream
+            }
+        };
+        Some(Route { link: self.number, stream })
+    }
+
+    /// Cancels a unary call. An operation of a Pipeline cannot be cancelled.
+    pub fn cancel(&mut self, stream: u32) {
+        match (&mut self.state, self.stream_mode) {
+            (State::Up(up), StreamMode::Unary) => up.session.cancel(stream),
+            (State::Up(_), StreamMode::Pipeline) | (State::Down { .. } | State::Connecting(_), _) => {}
+        }
+    }
+
+    /// Writes the queued bytes. After an error the next poll drops the connection.
+    pub fn flush(&mut self) {
+        let State::Up(up) = &mut self.state else { return };
+        let mut context = Context::from_waker(&self.waker);
+        if let Poll::Ready(Err(_)) = up.poll_write(&mut context) {
+            up.is_broken = true;
+            self.waker.wake_by_ref();
+        }
+        if self.refused && up.session.has_room() {
+            self.refused = false;
+            self.waker.wake_by_ref();
+        }
+    }
+}
+
+/// Why a connection ended. Only a protocol violation is logged.
+enum End {
+    /// The server closed it, or it was lost.
+    Closed,
+    /// The server violated the protocol.
+    Broken(ProtocolError),
+}
+
+/// An established connection: the socket and the HTTP/2 session on it.
+struct Up {
+    stream: Socket,
+    session: Session,
+    pipeline: Option<Pipeline>,
+    inbox: Box<[u8]>,
+    /// Bytes of `inbox` that hold an incomplete frame.
+    filled: usize,
+    /// Bytes of the session's `out` that have been written.
+    written: usize,
+    is_broken: bool,
+}
+
+impl Up {
+    fn new(stream: Socket, headers: Rc<RequestHeaders>) -> Self {
+        let inbox = vec![0; IN_BYTES_MAX].into_boxed_slice();
+        let session = Session::new(headers);
+        Self { stream, session, pipeline: None, inbox, filled: 0, written: 0, is_broken: false }
+    }
+
+    /// Reads until the socket is empty, up to [`READS_MAX`] times, and handles the frames. After a read that
+    /// did not fill the buffer, tokio reports an empty socket without another system call.
+    fn poll(
+        &mut self,
+        number: u32,
+        completions: &mut Completions<'_>,
+        context: &mut Context<'_>,
+    ) -> Result<(), End> {
+        for _ in 0..READS_MAX {
+            match self.poll_read(context) {
+                Poll::Pending => {
+                    let is_over = self.is_broken || self.session.is_finished();
+                    return if is_over { Err(End::Closed) } else { Ok(()) };
+                }
+                Poll::Ready(Err(_)) => return Err(End::Closed),
+                Poll::Ready(Ok(())) => completions.bytes_arrived(),
+            }
+            self.take(number, completions).map_err(End::Broken)?;
+        }
+        context.waker().wake_by_ref();
+        Ok(())
+    }
+
+    /// Handles the complete frames in the buffer.
+    fn take(&mut self, number: u32, completions: &mut Completions<'_>) -> Result<(), ProtocolError> {
+        let Self { session, pipeline, inbox, filled, .. } = self;
+        let mut malformed = None;
+        let taken = session.receive(&inbox[..*filled], &mut |event| {
+            if let Some(stream) = dispatch(event, number, pipeline, completions) {
+                malformed = Some(stream);
+            }
+        })?;
+        self.keep_rest(taken);
+        if let Some(stream) = malformed {
+            self.session.cancel(stream);
+        }
+        Ok(())
+    }
+
+    /// Moves the remaining bytes, an incomplete frame, to the front of the buffer.
+    fn keep_rest(&mut self, taken: usize) {
+        assert!(taken <= self.filled, "{taken} bytes taken of {}", self.filled);
+        self.inbox.copy_within(taken..self.filled, 0);
+        self.filled -= taken;
+    }
+
+    /// Performs the HTTP/2 handshake.
+    fn poll_handshake(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while !self.session.has_settings() {
+            if let Poll::Ready(written) = self.poll_write(context) {
+                written?;
+            }
+            ready!(self.poll_read(context))?;
+            let taken = self.session.receive(&self.inbox[..self.filled], &mut |_| {});
+            self.keep_rest(taken.map_err(io::Error::other)?);
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    /// Reads once. The end of the stream is an error.
+    fn poll_read(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let mut buf = ReadBuf::new(&mut self.inbox[self.filled..]);
+        assert!(buf.remaining() > 0, "a frame is larger than the read buffer");
+        ready!(Pin::new(&mut self.stream).poll_read(context, &mut buf))?;
+        match buf.filled().len() {
+            0 => Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into())),
+            read => {
+                self.filled += read;
+                Poll::Ready(Ok(()))
+            }
+        }
+    }
+
+    /// Writes until the session has no more sendable bytes or the socket is full.
+    fn poll_write(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        loop {
+            self.session.fill();
+            let out = self.session.output();
+            if out.is_empty() {
+                return Pin::new(&mut self.stream).poll_flush(context);
+            }
+            let written = ready!(Pin::new(&mut self.stream).poll_write(context, &out[self.written..]))?;
+            if written == 0 {
+                return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
+            }
+            self.written += written;
+            if self.written == out.len() {
+                self.session.output_written();
+                self.written = 0;
+            }
+        }
+    }
+}
+
+/// Passes an event on to its call or Pipeline. Returns the stream of a Pipeline that has failed.
+fn dispatch(
+    event: Event<'_>,
+    number: u32,
+    pipeline: &mut Option<Pipeline>,
+    completions: &mut Completions<'_>,
+) -> Option<u32> {
+    if event.token != PIPELINE_TOKEN {
+        completions.take(event);
+        return None;
+    }
+    let open = pipeline.as_mut()?;
+    let failure = match event.kind {
+        EventKind::Fields(fields) => {
+            open.take_fields(fields);
+            return None;
+        }
+        EventKind::Data(data) => {
+            match open.take(data, &mut |tag, outcome| completions.complete_pipelined(tag, outcome)) {
+                Ok(()) => return None,
+                Err(_) => Failure::of(ErrorKind::Malformed),
+            }
+        }
+        EventKind::End => pipeline_failure(open.status),
+        EventKind::Reset(code) => Failure::of(ErrorKind::Reset(code)),
+        EventKind::Lost => Failure::of(ErrorKind::ConnectionLost),
+    };
+    let stream = open.stream;
+    *pipeline = None;
+    completions.fail_pipelined(Route { link: number, stream }, failure);
+    Some(stream)
+}
+
+/// Encodes a timeout for the `grpc-timeout` header, rounded up to fit its limit of eight digits.
+fn grpc_timeout(timeout: Duration) -> String {
+    match timeout.as_micros().div_ceil(1000) {
+        millis @ 0..=99_999_999 => format!("{millis}m"),
+        millis => format!("{}S", millis.div_ceil(1000)),
+    }
+}
+
+/// Connects and performs the HTTP/2 handshake.
+async fn dial(address: Rc<str>, tls: Option<ClientTls>, headers: Rc<RequestHeaders>) -> io::Result<Up> {
+    let dialling = async {
+        let stream = transport::connect(&address, tls.as_ref()).await?;
+        let mut up = Up::new(stream, headers);
+        poll_fn(|context| up.poll_handshake(context)).await?;
+        Ok(up)
+    };
+    tokio::time::timeout(DIAL_TIME_MAX, dialling).await.unwrap_or(Err(io::ErrorKind::TimedOut.into()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::engine::shared::Shared;
+    use crate::protocol::routing::Routing;
+    use crate::workload::keys::format_key;
+
+    fn link(address: &str) -> Result<Link, BadAddress> {
+        Link::new(
+            address,
+            None,
+            crate::protocol::login::Login::default().tokens(),
+            0,
+            StreamMode::Unary,
+            Duration::from_secs(1),
+            Waker::noop().clone(),
+        )
+    }
+
+    #[test]
+    fn timeouts_and_addresses() {
+        assert_eq!(grpc_timeout(Duration::from_millis(1500)), "1500m");
+        assert_eq!(grpc_timeout(Duration::from_secs(100_000)), "100000S");
+        assert_eq!(link("not an address").err(), Some(BadAddress));
+    }
+
+    #[tokio::test(flavor = "current_thread")]
+    async fn failed_dials_back_off_exponentially() {
+        let mut link = link("127.0.0.1:1").expect("a good address");
+        let shared = Shared::new(Routing::any_of(&[]));
+        let (mut pauses, mut ended, mut now_ns) = (Vec::new(), Vec::new(), 0);
+        for _ in 0..7 {
+            let mut completions = Completions { calls: &mut [], ended: &mut ended, shared: &shared, now_ns };
+            while link.poll(&mut completions) != LinkChange::WentDown {
+                tokio::task::yield_now().await;
+            }
+            let next_ns = link.dial_ns().expect("it is down");
+            pauses.push((next_ns - now_ns) / 1_000_000);
+            now_ns = next_ns;
+        }
+        assert_eq!(pauses, [50, 100, 200, 400, 800, 1000, 1000]);
+        assert!(link.is_settled() && !link.is_up());
+        let message = Message { method: Method::Put, key: &format_key(1), value: b"", number: 0 };
+        assert_eq!(link.send(&Sending { message, tag: 0, index: 0 }), None);
+    }
+}

@@ -1,0 +1,247 @@
+//! All connections of one engine, grouped by node, and the routing of calls to them.
+//!
+//! A call goes to the leader of its shard. If the leader is unknown or disconnected, or if any node may serve
+//! it, the call goes to the next node, which forwards it. The connections of a node take turns, each for a
+//! few calls: the calls of one turn then share a write here and a read on the server, and a burst still uses
+//! all connections.
+//!
+//! Invariant: a node is redialled until the end of the run, even if it leaves the routing table. Nodes change
+//! rarely, and an extra connection costs little.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use distribkv_client::tls::ClientTls;
+
+use crate::args::RouteTo;
+use crate::engine::call::Route;
+use crate::engine::completions::Completions;
+use crate::engine::connection::{BadAddress, Link, LinkChange, Sending, StreamMode};
+use crate::engine::ready::ReadyList;
+use crate::output;
+use crate::protocol::login::Login;
+use crate::protocol::routing::Routing;
+
+/// Calls per turn that a connection takes before the next one is used.
+const CALLS_IN_A_ROW_MAX: usize = 16;
+
+/// The connections of an engine.
+pub struct Links {
+    links: Vec<Link>,
+    nodes: Vec<NodeLinks>,
+    routing: Routing,
+    /// For each node of the routing table its index in `nodes`, or `None` if its address is invalid.
+    routed: Vec<Option<usize>>,
+    /// The node that received the last call without a leader.
+    next_node: usize,
+    /// Connections with something to write; may contain duplicates.
+    dirty: Vec<u32>,
+    options: LinkOptions,
+}
+
+/// Number of connections.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ConnectionCount {
+    /// Those that are up.
+    pub up: usize,
+    /// All of them.
+    pub total: usize,
+}
+
+/// Options for new connections.
+#[derive(Clone)]
+pub struct LinkOptions {
+    /// `None`: plain text.
+    pub tls: Option<ClientTls>,
+    /// The source of the token.
+    pub login: Login,
+    /// Connections to each node.
+    pub per_node: usize,
+    /// How operations are mapped to streams.
+    pub stream_mode: StreamMode,
+    /// Which node receives a call.
+    pub route: RouteTo,
+    /// Timeout of a call, sent to the server.
+    pub timeout: Duration,
+    /// The list that their wakers add them to.
+    pub ready: Arc<ReadyList>,
+}
+
+struct NodeLinks {
+    address: String,
+    first: usize,
+    /// The connection that takes the next call, counted from `first`.
+    turn: usize,
+    /// Calls that it has taken in this turn.
+    taken: usize,
+}
+
+impl NodeLinks {
+    /// Switches to the next connection of the node.
+    fn next_connection(&mut self, connections: usize) {
+        self.turn = (self.turn + 1) % connections;
+        self.taken = 0;
+    }
+}
+
+impl Links {
+    /// Connections to all nodes of a routing table, which are not dialled yet.
+    pub fn new(routing: Routing, options: LinkOptions) -> Self {
+        let mut links = Self {
+            links: Vec::new(),
+            nodes: Vec::new(),
+            routing: Routing::any_of(&[]),
+            routed: Vec::new(),
+            next_node: 0,
+            dirty: Vec::new(),
+            options,
+        };
+        links.set_routing(routing);
+        links
+    }
+
+    /// Replaces the routing table. New nodes get connections, which the next [`Links::poll_due`] dials.
+    pub fn set_routing(&mut self, routing: Routing) {
+        self.routed = routing.nodes.iter().map(|node| self.node_index(&node.address)).collect();
+        self.routing = routing;
+    }
+
+    /// The index of the node with this address, which is added if it is new. Returns `None` if the address is
+    /// invalid.
+    fn node_index(&mut self, address: &str) -> Option<usize> {
+        if let Some(index) = self.nodes.iter().position(|node| node.address == address) {
+            return Some(index);
+        }
+        let first = self.links.len();
+        for index in first..first + self.options.per_node {
+            let waker = self.options.ready.waker(index as u32);
+            let (stream_mode, timeout) = (self.options.stream_mode, self.options.timeout);
+            match Link::new(
+                address,
+                self.options.tls.clone(),
+                self.options.login.tokens(),
+                index as u32,
+                stream_mode,
+                timeout,
+                waker,
+            ) {
+                Ok(link) => self.links.push(link),
+                Err(BadAddress) => {
+                    output::log(format!("ignoring a node with the invalid address '{address}'"));
+                    return None;
+                }
+            }
+        }
+        self.nodes.push(NodeLinks { address: address.to_owned(), first, turn: 0, taken: 0 });
+        Some(self.nodes.len() - 1)
+    }
+
+    /// Updates the leader of a shard from a hint in a response.
+    pub fn hint(&mut self, shard: usize, leader: u32) {
+        self.routing.hint(shard, leader);
+    }
+
+    /// The index of a key's shard.
+    pub fn shard_of(&self, key: &[u8]) -> usize {
+        self.routing.shard_of(key)
+    }
+
+    /// Polls one connection.
+    pub fn poll(&mut self, index: u32, completions: &mut Completions<'_>) -> LinkChange {
+        self.dirty.push(index);
+        self.links[index as usize].poll(completions)
+    }
+
+    /// Dials the connections whose backoff is over.
+    pub fn poll_due(&mut self, completions: &mut Completions<'_>) {
+        for link in &mut self.links {
+            if link.dial_ns().is_some_and(|dial_ns| dial_ns <= completions.now_ns) {
+                link.poll(completions);
+            }
+        }
+    }
+
+    /// Writes the queued calls, with one write per connection.
+    pub fn flush(&mut self) {
+        self.dirty.sort_unstable();
+        self.dirty.dedup();
+        for index in self.dirty.drain(..) {
+            self.links[index as usize].flush();
+        }
+        for node in self.nodes.iter_mut().filter(|node| node.taken > 0) {
+            node.next_connection(self.options.per_node);
+        }
+    }
+
+    /// Whether every connection has been up, or has failed, at least once.
+    pub fn are_settled(&self) -> bool {
+        self.links.iter().all(Link::is_settled)
+    }
+
+    /// The number of connections that are up, and of all.
+    pub fn up(&self) -> ConnectionCount {
+        ConnectionCount { up: self.links.iter().filter(|link| link.is_up()).count(), total: self.links.len() }
+    }
+
+    /// Number of connections that were lost before `since_ns` and are still down, or were so in an earlier
+    /// call.
+    pub fn count_lost(&mut self, since_ns: u64) -> usize {
+        self.links.iter_mut().map(|link| usize::from(link.was_lost(since_ns))).sum()
+    }
+
+    /// Queues an operation for the node that serves its shard, until the next [`Links::flush`]. Returns
+    /// `None` if no connection can take it now.
+    pub fn send(&mut self, shard: usize, sending: &Sending<'_>) -> Option<Route> {
+        let node = self.node_for(shard)?;
+        for _ in 0..self.options.per_node {
+            let entry = &mut self.nodes[node];
+            if entry.taken == CALLS_IN_A_ROW_MAX {
+                entry.next_connection(self.options.per_node);
+            }
+            let index = entry.first + entry.turn;
+            if let Some(route) = self.links[index].send(sending) {
+                entry.taken += 1;
+                self.mark_dirty(index as u32);
+                return Some(route);
+            }
+            entry.next_connection(self.options.per_node);
+        }
+        None
+    }
+
+    /// Cancels a call.
+    pub fn cancel(&mut self, route: Route) {
+        self.links[route.link as usize].cancel(route.stream);
+        self.mark_dirty(route.link);
+    }
+
+    /// Notes that a connection has something to write.
+    fn mark_dirty(&mut self, index: u32) {
+        if self.dirty.last() != Some(&index) {
+            self.dirty.push(index);
+        }
+    }
+
+    /// The shard's leader if it is known and connected, otherwise the next connected node.
+    fn node_for(&mut self, shard: usize) -> Option<usize> {
+        let leader = match self.options.route {
+            RouteTo::Leader => self.routing.leaders.get(shard).copied().flatten(),
+            RouteTo::Any => None,
+        };
+        if let Some(node) = leader.and_then(|index| self.routed[index]).filter(|node| self.is_up(*node)) {
+            return Some(node);
+        }
+        for _ in 0..self.nodes.len() {
+            self.next_node = (self.next_node + 1) % self.nodes.len();
+            if self.is_up(self.next_node) {
+                return Some(self.next_node);
+            }
+        }
+        None
+    }
+
+    fn is_up(&self, node: usize) -> bool {
+        let first = self.nodes[node].first;
+        self.links[first..first + self.options.per_node].iter().any(Link::is_up)
+    }
+}
