@@ -1,7 +1,6 @@
 //! The control connection to the cluster. It requests the routing table, and once the server's name and
 //! version.
 
-use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -67,45 +66,26 @@ pub struct ServerInfo {
 }
 
 /// Why a control request failed.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum ControlError {
     /// The address refused the connection or did not respond in time.
+    #[error(transparent)]
     Unreachable(std::io::Error),
     /// The connection broke, or the server does not speak HTTP/2.
+    #[error(transparent)]
     Http2(h2::Error),
     /// The address is invalid.
+    #[error(transparent)]
     Address(http::Error),
     /// The server returned an error.
+    #[error("{}", .0.kind)]
     Refused(Failure),
     /// The server does not accept plain text.
+    #[error("the node requires TLS; use https:// and --cacert")]
     TlsRequired,
     /// The routing table is invalid.
+    #[error(transparent)]
     Table(RoutingError),
-}
-
-impl fmt::Display for ControlError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Unreachable(error) => error.fmt(f),
-            Self::Http2(error) => error.fmt(f),
-            Self::Address(error) => error.fmt(f),
-            Self::Refused(failure) => write!(f, "{}", failure.kind),
-            Self::TlsRequired => f.write_str("the node requires TLS; use https:// and --cacert"),
-            Self::Table(error) => error.fmt(f),
-        }
-    }
-}
-
-impl std::error::Error for ControlError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
-            Self::Unreachable(error) => Some(error),
-            Self::Http2(error) => Some(error),
-            Self::Address(error) => Some(error),
-            Self::Table(error) => Some(error),
-            Self::Refused(_) | Self::TlsRequired => None,
-        }
-    }
 }
 
 impl Control {

@@ -3,8 +3,6 @@
 //! Invariants: every slot belongs to a shard. A leader that is not among the nodes of the table counts as
 //! unknown. An invalid table is rejected, and the previous one stays in use.
 
-use std::fmt;
-
 use distribkv_base::slot::{SLOTS, slot_of};
 use distribkv_client::wire::v1::ShardsResponse;
 
@@ -34,27 +32,16 @@ pub struct Routing {
 }
 
 /// Why a routing table was rejected.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RoutingError {
-    /// It has no shards, too many shards or too many nodes.
+    #[error("invalid routing table: no shards, or too many shards or nodes")]
     Counts,
     /// The slot range of a shard is inverted, or exceeds the last slot.
+    #[error("invalid routing table: a shard has an invalid slot range")]
     SlotRange,
-    /// This slot belongs to no shard.
+    #[error("invalid routing table: slot {0} has no shard")]
     SlotWithoutShard(usize),
 }
-
-impl fmt::Display for RoutingError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Counts => f.write_str("invalid routing table: no shards, or too many shards or nodes"),
-            Self::SlotRange => f.write_str("invalid routing table: a shard has an invalid slot range"),
-            Self::SlotWithoutShard(slot) => write!(f, "invalid routing table: slot {slot} has no shard"),
-        }
-    }
-}
-
-impl std::error::Error for RoutingError {}
 
 impl Routing {
     /// A table for a target without routing: a single shard without a leader, so that calls go to all

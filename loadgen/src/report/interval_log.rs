@@ -13,12 +13,10 @@
 
 use std::io::{self, Write};
 use std::ops::Range;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
-use hdrhistogram::Histogram;
-use hdrhistogram::serialization::{Serializer as _, V2DeflateSerializeError, V2DeflateSerializer};
+use hdrhistogram::serialization::V2DeflateSerializer;
+use hdrhistogram::serialization::interval_log::{IntervalLogWriterBuilder, Tag};
 
 use crate::report::record::Interval;
 
@@ -29,51 +27,56 @@ const UNIT_NS: f64 = 1e6;
 pub struct IntervalLog<W: Write> {
     to: W,
     serializer: V2DeflateSerializer,
-    encoded: Vec<u8>,
 }
 
 impl<W: Write> IntervalLog<W> {
     /// Writes the header of a log for a run that started at `start`.
     pub fn begin(mut to: W, start: SystemTime) -> io::Result<Self> {
-        let start_s = start.duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO).as_secs_f64();
-        writeln!(to, "#[loadgen {}, interval log of latency and service time]", env!("CARGO_PKG_VERSION"))?;
-        writeln!(to, "#[Histogram log format version 1.3]")?;
-        writeln!(to, "#[StartTime: {start_s:.3} (seconds since epoch)]")?;
-        let columns = ["StartTimestamp", "Interval_Length", "Interval_Max", "Interval_Compressed_Histogram"];
-        writeln!(to, "\"{}\"", columns.join("\",\""))?;
-        Ok(Self { to, serializer: V2DeflateSerializer::new(), encoded: Vec::new() })
+        let (mut serializer, version) = (V2DeflateSerializer::new(), env!("CARGO_PKG_VERSION"));
+        IntervalLogWriterBuilder::new()
+            .add_comment(&format!("[loadgen {version}, interval log of latency and service time]"))
+            .add_comment("[Histogram log format version 1.3]")
+            .with_start_time(start)
+            .begin_log_with(&mut to, &mut serializer)?;
+        writeln!(to, r#""StartTimestamp","Interval_Length","Interval_Max","Interval_Compressed_Histogram""#)?;
+        Ok(Self { to, serializer })
     }
 
     /// Writes the calls that ended in a span of seconds since the start. `warmup` is a part of `all`.
     pub fn write(&mut self, all: &Interval, warmup: &Interval, span_s: Range<f64>) -> io::Result<()> {
+        let [start, length] = [span_s.start, span_s.end - span_s.start].map(Duration::from_secs_f64);
+        // A writer borrows its output and the serializer, so each interval has a new one.
+        let mut text = Vec::new();
+        let mut writer = IntervalLogWriterBuilder::new()
+            .with_max_value_divisor(UNIT_NS)
+            .begin_log_with(&mut text, &mut self.serializer)?;
         let kinds = [
-            ("", &all.latency_ns, "Tag=warmup,", &warmup.latency_ns),
-            ("Tag=service,", &all.service_ns, "Tag=warmup-service,", &warmup.service_ns),
+            (None, &all.latency_ns, Tag::new("warmup"), &warmup.latency_ns),
+            (Tag::new("service"), &all.service_ns, Tag::new("warmup-service"), &warmup.service_ns),
         ];
         for (tag, all, warmup_tag, warmup) in kinds {
             let mut measured = all.clone();
             if !warmup.is_empty() {
-                self.write_line(warmup_tag, warmup, &span_s)?;
+                writer.write_histogram(warmup, start, length, warmup_tag).map_err(io::Error::other)?;
                 measured.subtract(warmup).map_err(io::Error::other)?;
             }
-            self.write_line(tag, &measured, &span_s)?;
+            writer.write_histogram(&measured, start, length, tag).map_err(io::Error::other)?;
+        }
+        // Every writer begins with a comment on the divisor, which the log does not need once a second.
+        for line in text.split_inclusive(|byte| *byte == b'\n').filter(|line| !line.starts_with(b"#")) {
+            self.to.write_all(line)?;
         }
         self.to.flush()
-    }
-
-    fn write_line(&mut self, tag: &str, times: &Histogram<u64>, span_s: &Range<f64>) -> io::Result<()> {
-        self.encoded.clear();
-        self.serializer.serialize(times, &mut self.encoded).map_err(|error| match error {
-            V2DeflateSerializeError::IoError(error) => error,
-            other => io::Error::other(other),
-        })?;
-        let (from_s, span_s, max) = (span_s.start, span_s.end - span_s.start, times.max() as f64 / UNIT_NS);
-        writeln!(self.to, "{tag}{from_s:.3},{span_s:.3},{max:.3},{}", STANDARD.encode(&self.encoded))
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::UNIX_EPOCH;
+
+    use base64::Engine as _;
+    use base64::engine::general_purpose::STANDARD;
+    use hdrhistogram::Histogram;
     use hdrhistogram::serialization::Deserializer;
     use hdrhistogram::serialization::interval_log::{IntervalLogIterator, LogEntry};
 
@@ -90,6 +93,7 @@ mod tests {
         log.write(&interval, &none, 0.0..1.0).expect("a vector takes it all");
         log.write(&none, &none, 1.0..2.001).expect("a vector takes it all");
 
+        assert_eq!(bytes.iter().filter(|byte| **byte == b'#').count(), 3, "only the header has comments");
         let entries: Vec<_> =
             IntervalLogIterator::new(&bytes).map(|entry| entry.expect("a good line")).collect();
         let [LogEntry::StartTime(start_s), intervals @ ..] = &entries[..] else { panic!("{entries:?}") };

@@ -12,7 +12,6 @@
 //! Invariants: a trace has at most `LINES_MAX` operations and `KEY_BYTES_TOTAL_MAX` bytes of keys, which take
 //! less than 400 MiB of memory. If a line is invalid, its number is reported and the whole file is rejected.
 
-use std::fmt;
 use std::io::{self, BufRead, BufReader, Read};
 
 use distribkv_base::input::text::without_mark;
@@ -48,76 +47,40 @@ struct Line {
 }
 
 /// Why a trace was rejected.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum TraceError {
     /// The file cannot be read.
+    #[error(transparent)]
     Io(io::Error),
     /// The file has an unsupported text encoding.
+    #[error("{0}")]
     Encoding(&'static str),
     /// This line is invalid; lines are counted from 1.
+    #[error("line {0}: {1}")]
     Line(u64, LineFault),
-    /// The file has no operations.
+    #[error("it has no operations")]
     Empty,
-    /// The trace exceeds the limits.
+    #[error("it exceeds the limit of {LINES_MAX} operations and {} MiB of keys", KEY_BYTES_TOTAL_MAX >> 20)]
     TooLong,
 }
 
 /// Why a line is invalid.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LineFault {
-    /// It exceeds [`LINE_BYTES_MAX`].
+    #[error("longer than {LINE_BYTES_MAX} bytes")]
     TooLong,
-    /// The first word is not an operation.
+    #[error("the operation must be get, put, append or delete")]
     Operation,
-    /// The key is missing.
+    #[error("the key is missing")]
     NoKey,
-    /// The key exceeds the store's limit.
+    #[error("the key is longer than {KEY_BYTES_MAX} bytes")]
     KeyTooLong,
-    /// The size is missing.
+    #[error("the size is missing")]
     NoSize,
-    /// The size is not a valid length of a value.
+    #[error("the size must be a number from 0 to {VALUE_BYTES_MAX}")]
     Size,
-    /// There are extra words.
+    #[error("unexpected extra words")]
     Trailing,
-}
-
-impl fmt::Display for TraceError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Io(error) => error.fmt(f),
-            Self::Encoding(reason) => f.write_str(reason),
-            Self::Line(number, fault) => write!(f, "line {number}: {fault}"),
-            Self::Empty => f.write_str("it has no operations"),
-            Self::TooLong => write!(
-                f,
-                "it exceeds the limit of {LINES_MAX} operations and {} MiB of keys",
-                KEY_BYTES_TOTAL_MAX >> 20
-            ),
-        }
-    }
-}
-
-impl std::error::Error for TraceError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
-            Self::Io(error) => Some(error),
-            Self::Encoding(_) | Self::Line(..) | Self::Empty | Self::TooLong => None,
-        }
-    }
-}
-
-impl fmt::Display for LineFault {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::TooLong => write!(f, "longer than {LINE_BYTES_MAX} bytes"),
-            Self::Operation => f.write_str("the operation must be get, put, append or delete"),
-            Self::NoKey => f.write_str("the key is missing"),
-            Self::KeyTooLong => write!(f, "the key is longer than {KEY_BYTES_MAX} bytes"),
-            Self::NoSize => f.write_str("the size is missing"),
-            Self::Size => write!(f, "the size must be a number from 0 to {VALUE_BYTES_MAX}"),
-            Self::Trailing => f.write_str("unexpected extra words"),
-        }
-    }
 }
 
 impl Trace {
