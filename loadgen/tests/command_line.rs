@@ -104,7 +104,7 @@ fn help_tells_of_the_audit_and_of_exit_codes() {
     let done = loadgen("--help");
     let said = String::from_utf8_lossy(&done.stdout).into_owned();
     assert_eq!(done.status.code(), Some(0), "{said}");
-    assert!(said.contains("Exit status: 0; 1 if") && said.contains("--audit"), "{said}");
+    assert!(said.contains("Exit status:\n  0  success") && said.contains("--audit"), "{said}");
 }
 
 #[test]

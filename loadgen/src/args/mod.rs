@@ -31,39 +31,68 @@ pub use workload::{Kind, Mix, Target, Workload};
 /// Longest duration that an option accepts.
 const SPAN_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// Measures throughput and latency of a distribKV cluster, of etcd, or of any gRPC server's health check.
-///
-/// Exit status: 0; 1 if no measured operation succeeded, the failures exceed --errors-max-percent, --load or
-/// --preload could not write a key, --audit found a wrong response or had nothing to check, or --find-max
-/// found no rate within the limits; 2 for invalid options; 3 if no endpoint could be reached.
-/// --compare ends with the status of the first failed run, or with 1 if it is interrupted before the first
-/// complete round.
+const EXAMPLES: &str = "\
+Examples:
+  loadgen --endpoints localhost:10001
+  loadgen --endpoints localhost:10001 --workload ycsb-a --preload --rate 5000 --html run.html
+  loadgen --endpoints localhost:10001 --workload mixed:50 --audit
+  loadgen --endpoints localhost:10001 --find-max 'p99<5ms'
+  loadgen --endpoints localhost:10001 --in-flight 256 --compare etcd@localhost:2379
+  loadgen --endpoints localhost:10001 --target etcd --rate 1000 --watchers 100";
+
+const EXIT_STATUS: &str = "\
+Exit status:
+  0  success
+  1  no measured operation succeeded, or the failures exceed --errors-max-percent;
+     --load or --preload could not write a key;
+     --audit found a wrong response or had nothing to check;
+     --find-max found no rate within the limits
+  2  invalid options
+  3  no endpoint could be reached
+--compare ends with the status of the first failed run, or with 1 if it is interrupted before the first \
+complete round.";
+
+/// Measures throughput and latency of a distribKV cluster, of etcd, or of any gRPC server's health check
+// `-h` shows only the first paragraph of each option.
 #[derive(Clone, Debug, Parser)]
-#[command(version)]
+#[command(version, max_term_width = 110)]
+#[command(after_help = EXAMPLES, after_long_help = format!("{EXIT_STATUS}\n\n{EXAMPLES}"))]
 pub struct Args {
-    /// Addresses to connect to, host:port, separated by commas. distribKV reports its other nodes; for etcd,
-    /// list all nodes, and they receive calls in turn. Write IPv6 addresses in brackets: [::1]:10001.
-    /// https:// turns TLS on, and http:// turns it off, separately for each side of --compare.
-    #[arg(long, required = true, value_name = "HOST:PORT,...")]
+    /// Addresses of the nodes, separated by commas
+    ///
+    /// distribKV reports its other nodes; for etcd, list all nodes, and they receive calls in turn. Write
+    /// IPv6 addresses in brackets: [::1]:10001. https:// turns TLS on, and http:// turns it off, separately
+    /// for each side of --compare.
+    #[arg(long, required = true, value_name = "HOST:PORT,...", help_heading = "Connection")]
     pub endpoints: Vec<String>,
+
+    /// The service to measure
+    #[arg(long, value_enum, default_value_t = Target::Kv, help_heading = "Connection")]
+    pub target: Target,
+
+    /// Log in as this user
+    ///
+    /// loadgen logs in on both sides of --compare, and again every 4 minutes. Without a password, it takes it
+    /// from LOADGEN_PASSWORD or asks for it.
+    #[arg(long, value_name = "NAME[:PASSWORD]", help_heading = "Connection")]
+    pub user: Option<String>,
+
+    /// Which node receives a call; etcd and health checks always use the endpoints
+    #[arg(long, value_enum, default_value_t = RouteTo::Leader, value_name = "ROUTE")]
+    #[arg(help_heading = "Connection")]
+    pub route: RouteTo,
+
+    /// Connections to each node [default: one per thread]
+    ///
+    /// They are divided among the threads. One per thread is what gRPC clients use. One core of a node serves
+    /// a connection, with up to 1024 concurrent calls; more calls wait in loadgen.
+    #[arg(long, value_name = "N", help_heading = "Connection")]
+    pub connections: Option<usize>,
 
     #[command(flatten)]
     pub tls: TlsArgs,
 
-    /// Logs in as this user, on both sides of --compare, and again every 4 minutes. Without a password,
-    /// loadgen takes it from LOADGEN_PASSWORD or asks for it.
-    #[arg(long, value_name = "NAME[:PASSWORD]")]
-    pub user: Option<String>,
-
-    /// The service to measure.
-    ///
-    /// kv: the key-value store, with one call per operation. pipeline: the same over Pipeline streams,
-    /// without scans. health: the standard gRPC health check, at the given endpoints only. etcd: etcd's v3
-    /// API, without append.
-    #[arg(long, value_enum, default_value_t = Target::Kv)]
-    pub target: Target,
-
-    /// The operations: put, get, append, delete, mixed:<percent of gets>, cas, scan, ycsb-a ... ycsb-f.
+    /// put, get, append, delete, mixed:<percent of gets>, cas, scan, or ycsb-a to ycsb-f [default: put]
     ///
     /// mixed: gets and puts. cas: compare-and-swap, a put on the condition that the key still has the
     /// revision that this thread last saw. If the condition fails, the operation counts as successful and as
@@ -79,19 +108,46 @@ pub struct Args {
     /// A get or delete of a missing key counts as a successful operation and as not found. An append makes
     /// the value longer with every call; when a value reaches the limit of 1 MiB, further appends fail.
     /// Choose --keys so that keys * 1 MiB exceeds the amount of data to append.
-    #[arg(long, value_name = "WORKLOAD")]
+    #[arg(long, value_name = "WORKLOAD", help_heading = "Workload")]
     pub workload: Option<Workload>,
 
-    /// Write every key once, then end. --workload, --rate, --duration and --warmup do not apply.
-    #[arg(long, conflicts_with_all = ["workload", "rate", "duration", "warmup", "trace", "preload"])]
-    pub load: bool,
+    /// Number of keys
+    #[arg(long, default_value_t = 100_000, value_name = "N", help_heading = "Workload")]
+    pub keys: u64,
 
-    /// Write every key once before the run, not measured, with --in-flight concurrent calls (with --rate: at
-    /// most 64).
-    #[arg(long, conflicts_with = "trace")]
+    /// uniform, zipfian, latest, hotset or sequential [default: uniform, or that of the YCSB workload]
+    ///
+    /// uniform: all keys are equally likely. zipfian, or zipfian:<constant>: a few hot keys, spread over all
+    /// shards, receive most calls; YCSB's constant is 0.99, a smaller one is more even. latest, or
+    /// latest:<constant>: zipfian by age, newest first: the keys that this thread has inserted, then the last
+    /// of --keys. hotset:<percent of keys>:<percent of calls>, such as hotset:10:90. sequential: all keys in
+    /// order, repeatedly.
+    #[arg(long, value_name = "DISTRIBUTION", help_heading = "Workload")]
+    pub key_distribution: Option<KeyDistribution>,
+
+    /// Bytes of a written or appended value
+    ///
+    /// One size: 256; a range: 64..1024 (uniform) or zipfian:64..1024 (mostly small); or sizes with weights:
+    /// 64:90,1024:9,16384:1.
+    #[arg(long, default_value = "256", value_name = "SIZES", help_heading = "Workload")]
+    pub value_size: ValueSizes,
+
+    /// Each scan asks for 1 to this many keys, uniformly distributed
+    #[arg(long, default_value_t = 100, value_name = "N", help_heading = "Workload")]
+    pub scan_length: u32,
+
+    /// Write every key once before the run
+    ///
+    /// This is not measured, and uses --in-flight concurrent calls (with --rate: at most 64).
+    #[arg(long, conflicts_with = "trace", help_heading = "Workload")]
     pub preload: bool,
 
-    /// Replay the operations of a text file instead of a workload.
+    /// Only write every key once; --workload, --rate, --duration and --warmup do not apply
+    #[arg(long, conflicts_with_all = ["workload", "rate", "duration", "warmup", "trace", "preload"])]
+    #[arg(help_heading = "Workload")]
+    pub load: bool,
+
+    /// Replay the operations of a text file instead of a workload
     ///
     /// One operation per line: get KEY, put KEY SIZE, append KEY SIZE or delete KEY, with the size in bytes.
     /// Empty lines and lines that begin with # are skipped. The file is kept in memory: at most 10000000
@@ -99,93 +155,31 @@ pub struct Args {
     /// its last operation the trace starts over.
     #[arg(long, value_name = "FILE", value_parser = path::parser())]
     #[arg(conflicts_with_all = ["workload", "keys", "key_distribution", "value_size"])]
+    #[arg(help_heading = "Workload")]
     pub trace: Option<PathBuf>,
 
-    /// End after one pass through the trace, or after --duration if that is shorter. Operations during
-    /// --warmup are not measured.
-    #[arg(long, requires = "trace")]
+    /// End after one pass through the trace
+    ///
+    /// The run ends after --duration if that is shorter. Operations during --warmup are not measured.
+    #[arg(long, requires = "trace", help_heading = "Workload")]
     pub trace_once: bool,
 
-    /// Check that the server's responses are linearizable.
-    ///
-    /// Records every operation on a sample of the keys, from the start of the run and also with --load. The
-    /// sample is all keys if there are up to 4096, otherwise about that many. After the run the last value of
-    /// each key is read, and the history is checked: it must be linearizable, with every write executed
-    /// exactly once. The result states what was checked and found. At most 524288 operations (64 MiB) are
-    /// recorded; then recording ends, the last values are not read, and the result says so. Scans are not
-    /// checked. No other client may write to the keys meanwhile. Written values begin with a mark, so they
-    /// must have at least 16 bytes.
-    #[arg(long)]
-    pub audit: bool,
+    /// Random seed for keys, values and arrivals
+    #[arg(long, default_value_t = 1, value_name = "N", help_heading = "Workload")]
+    pub seed: u64,
 
-    /// Compare with a second target and print the ratios of the two: [TARGET@]HOST:PORT,...
-    ///
-    /// For example etcd@localhost:2379. TARGET is a value of --target; by default both targets are of the
-    /// same type. All other settings apply to both, except that a health check has no workload; comparing
-    /// with one shows how much the other side's operations cost. Each round runs both sides, each with
-    /// --warmup and --duration, and the order alternates, so that drift affects both sides equally. Both
-    /// clusters stay up all the time, so each also bears the idle load of the other. A ratio is the median of
-    /// the rounds' ratios. To see the measurement noise, compare a cluster with itself. --preload loads each
-    /// side once, before the rounds.
-    #[arg(long, value_name = "[TARGET@]HOST:PORT,...")]
-    #[arg(conflicts_with_all = ["load", "audit", "trace_once", "hgrm", "interval_log"])]
-    pub compare: Option<CompareTarget>,
-
-    /// Replaces --cacert for the second side of --compare.
-    #[arg(long, requires = "compare", value_name = "FILE", value_parser = path::parser())]
-    pub compare_cacert: Option<PathBuf>,
-
-    /// Replaces --cert for the second side of --compare.
-    #[arg(long, requires = "compare", value_name = "FILE", value_parser = path::parser())]
-    pub compare_cert: Option<PathBuf>,
-
-    /// Replaces --key for the second side of --compare.
-    #[arg(long, requires = "compare", value_name = "FILE", value_parser = path::parser())]
-    pub compare_key: Option<PathBuf>,
-
-    /// Rounds of --compare, up to 1000. From 6 rounds on, each ratio has a confidence interval of at least
-    /// 95 % for its median.
-    #[arg(long, default_value_t = 5, requires = "compare", value_name = "N")]
-    pub rounds: usize,
-
-    /// With --target etcd: this many watchers on the prefix of all keys, up to 100000. Each has its own
-    /// stream and reads every event. The result states how many events arrived, and how late.
-    #[arg(long, default_value_t = 0, value_name = "N", conflicts_with_all = ["load", "trace"])]
-    #[arg(value_parser = clap::value_parser!(u32).range(..=100_000))]
-    pub watchers: u32,
-
-    /// With --target etcd: write at least this many revisions before each run, in passes over all --keys, and
-    /// compact them when the measured window begins. This discards the history of all keys of the server.
-    #[arg(long, value_name = "REVISIONS", conflicts_with_all = ["load", "trace", "audit", "find_max"])]
-    pub compact: Option<u64>,
-
-    /// Run the side of --compare without --watchers and --compact. With the same endpoints on both sides, the
-    /// ratios show the cost of these options.
-    #[arg(long, requires = "compare")]
-    pub baseline: bool,
-
-    /// Which node receives a call: the leader of its key, at its advertised address, or the given endpoints
-    /// in turn, which forward it. etcd and health checks always use the endpoints.
-    #[arg(long, value_enum, default_value_t = RouteTo::Leader, value_name = "ROUTE")]
-    pub route: RouteTo,
-
-    /// Connections to each node, divided among the threads [default: one per thread, like gRPC clients]. One
-    /// core of a node serves a connection, with up to 1024 concurrent calls; more calls wait in loadgen.
-    #[arg(long, value_name = "N")]
-    pub connections: Option<usize>,
-
-    /// Number of concurrent calls over all connections (closed loop, default 64). With --rate, the maximum
-    /// number of outstanding calls (default 1024).
-    #[arg(long, value_name = "N")]
+    /// Concurrent calls over all connections [default: 64]; with --rate, their maximum [default: 1024]
+    #[arg(long, value_name = "N", help_heading = "Rate and duration")]
     pub in_flight: Option<usize>,
 
-    /// Arrival rate in calls per second (open loop). Latency counts from the scheduled time of a call, which
-    /// avoids coordinated omission. The report counts calls sent more than 1 ms late, and calls dropped
-    /// because they waited longer than --timeout.
-    #[arg(long, value_name = "N", group = "schedule")]
+    /// Calls per second (open loop); without it the loop is closed
+    ///
+    /// Latency counts from the scheduled time of a call, which avoids coordinated omission. The report counts
+    /// calls sent more than 1 ms late, and calls dropped because they waited longer than --timeout.
+    #[arg(long, value_name = "N", group = "schedule", help_heading = "Rate and duration")]
     pub rate: Option<u64>,
 
-    /// Find the highest rate that stays within latency limits: 'p99<5ms', 'p99.9<=10ms,max<1s'.
+    /// Find the highest rate within latency limits: 'p99<5ms', 'p99.9<=10ms,max<1s'
     ///
     /// First a closed loop (--in-flight, 256 by default) measures the maximum throughput. Then trials run in
     /// an open loop, each at its own rate for --warmup and --duration, until the highest passing and the
@@ -198,93 +192,145 @@ pub struct Args {
     /// time.
     #[arg(long, value_name = "LIMIT,...", group = "schedule")]
     #[arg(conflicts_with_all = ["load", "audit", "trace_once", "hgrm", "interval_log", "compare"])]
+    #[arg(help_heading = "Rate and duration")]
     pub find_max: Option<Limits>,
 
-    /// Arrival process of --rate and --find-max: constant intervals, or random ones (a Poisson process), like
-    /// those of many independent clients.
+    /// Arrival process of --rate and --find-max
     #[arg(long, value_enum, default_value_t = Arrivals::Constant, requires = "schedule")]
-    #[arg(value_name = "ARRIVALS")]
+    #[arg(value_name = "ARRIVALS", help_heading = "Rate and duration")]
     pub arrivals: Arrivals,
 
-    /// Batch the calls of --rate or --find-max that become due within this time, up to 1ms; 0 sends each call
-    /// on its own. Latency includes the wait, service time does not. Calls that are further apart do not
-    /// wait.
+    /// Batch the calls that become due within this time
+    ///
+    /// For --rate and --find-max; up to 1ms, and 0 sends each call on its own. Latency includes the wait,
+    /// service time does not. Calls that are further apart do not wait.
     #[arg(long, default_value = "100us", value_parser = parse_span, requires = "schedule")]
-    #[arg(value_name = "SPAN")]
+    #[arg(value_name = "SPAN", help_heading = "Rate and duration")]
     pub gather: Duration,
 
-    /// Length of the measured window: 10s, 500ms, 1m30s, or a number of seconds. Latency covers the calls
-    /// that start in the window, throughput those that end in it.
+    /// Length of the measured window
+    ///
+    /// For example 10s, 500ms, 1m30s, or a number of seconds. Latency covers the calls that start in the
+    /// window, throughput those that end in it.
     #[arg(long, default_value = "10s", value_parser = parse_span, value_name = "SPAN")]
+    #[arg(help_heading = "Rate and duration")]
     pub duration: Duration,
 
-    /// Length of the warm-up before the measured window. For --find-max it must be longer than a call takes,
-    /// so that responses arrive at the full rate when the window begins.
+    /// Length of the warm-up before the window
+    ///
+    /// For --find-max it must be longer than a call takes, so that responses arrive at the full rate when the
+    /// window begins.
     #[arg(long, default_value = "2s", value_parser = parse_span, value_name = "SPAN")]
+    #[arg(help_heading = "Rate and duration")]
     pub warmup: Duration,
 
-    /// Timeout of a call, sent to the server as grpc-timeout. Operations of a Pipeline carry no timeout;
-    /// loadgen stops waiting for them.
+    /// Timeout of a call
+    ///
+    /// It is sent to the server as grpc-timeout. Operations of a Pipeline carry no timeout; loadgen stops
+    /// waiting for them.
     #[arg(long, default_value = "5s", value_parser = parse_span, value_name = "SPAN")]
+    #[arg(help_heading = "Rate and duration")]
     pub timeout: Duration,
 
-    /// Number of keys.
-    #[arg(long, default_value_t = 100_000, value_name = "N")]
-    pub keys: u64,
-
-    /// Distribution of the keys [default: uniform, or that of the YCSB workload].
-    ///
-    /// uniform: all keys are equally likely. zipfian, or zipfian:<constant>: a few hot keys, spread over all
-    /// shards, receive most calls; YCSB's constant is 0.99, a smaller one is more even. latest, or
-    /// latest:<constant>: zipfian by age, newest first: the keys that this thread has inserted, then the last
-    /// of --keys. hotset:<percent of keys>:<percent of calls>, such as hotset:10:90. sequential: all keys in
-    /// order, repeatedly.
-    #[arg(long, value_name = "DISTRIBUTION")]
-    pub key_distribution: Option<KeyDistribution>,
-
-    /// Size of written and appended values in bytes: 256; 64..1024 (uniform); zipfian:64..1024 (mostly
-    /// small); or sizes with weights: 64:90,1024:9,16384:1.
-    #[arg(long, default_value = "256", value_name = "SIZES")]
-    pub value_size: ValueSizes,
-
-    /// Maximum length of a scan; each scan asks for 1 to this many keys, uniformly distributed.
-    #[arg(long, default_value_t = 100, value_name = "N")]
-    pub scan_length: u32,
-
-    /// Number of threads, each with its own connections.
-    #[arg(long, default_value_t = 1, value_name = "N")]
+    /// Number of threads, each with its own connections
+    #[arg(long, default_value_t = 1, value_name = "N", help_heading = "Rate and duration")]
     pub threads: usize,
 
-    /// Format of the result on standard output.
-    #[arg(long, value_enum, default_value_t = Output::Table)]
+    /// Check that the server's responses are linearizable
+    ///
+    /// Records every operation on a sample of the keys, from the start of the run and also with --load. The
+    /// sample is all keys if there are up to 4096, otherwise about that many. After the run the last value of
+    /// each key is read, and the history is checked: it must be linearizable, with every write executed
+    /// exactly once. The result states what was checked and found. At most 524288 operations (64 MiB) are
+    /// recorded; then recording ends, the last values are not read, and the result says so. Scans are not
+    /// checked. No other client may write to the keys meanwhile. Written values begin with a mark, so they
+    /// must have at least 16 bytes.
+    #[arg(long, help_heading = "Checks")]
+    pub audit: bool,
+
+    /// Exit with 1 if more of the measured calls fail
+    #[arg(long, default_value_t = 1.0, value_name = "PERCENT", help_heading = "Checks")]
+    pub errors_max_percent: f64,
+
+    /// Compare with a second target and print the ratios
+    ///
+    /// For example etcd@localhost:2379. TARGET is a value of --target; by default both targets are of the
+    /// same type. All other settings apply to both, except that a health check has no workload; comparing
+    /// with one shows how much the other side's operations cost. Each round runs both sides, each with
+    /// --warmup and --duration, and the order alternates, so that drift affects both sides equally. Both
+    /// clusters stay up all the time, so each also bears the idle load of the other. A ratio is the median of
+    /// the rounds' ratios. To see the measurement noise, compare a cluster with itself. --preload loads each
+    /// side once, before the rounds.
+    #[arg(long, value_name = "[TARGET@]HOST:PORT,...")]
+    #[arg(conflicts_with_all = ["load", "audit", "trace_once", "hgrm", "interval_log"])]
+    #[arg(help_heading = "Comparison")]
+    pub compare: Option<CompareTarget>,
+
+    /// Number of rounds, up to 1000
+    ///
+    /// From 6 rounds on, each ratio has a confidence interval of at least 95 % for its median.
+    #[arg(long, default_value_t = 5, requires = "compare", value_name = "N", help_heading = "Comparison")]
+    pub rounds: usize,
+
+    /// Run the second side without --watchers and --compact
+    ///
+    /// With the same endpoints on both sides, the ratios show the cost of these options.
+    #[arg(long, requires = "compare", help_heading = "Comparison")]
+    pub baseline: bool,
+
+    /// Replace --cacert for the second side
+    #[arg(long, requires = "compare", value_name = "FILE", value_parser = path::parser())]
+    #[arg(help_heading = "Comparison")]
+    pub compare_cacert: Option<PathBuf>,
+
+    /// Replace --cert for the second side
+    #[arg(long, requires = "compare", value_name = "FILE", value_parser = path::parser())]
+    #[arg(help_heading = "Comparison")]
+    pub compare_cert: Option<PathBuf>,
+
+    /// Replace --key for the second side
+    #[arg(long, requires = "compare", value_name = "FILE", value_parser = path::parser())]
+    #[arg(help_heading = "Comparison")]
+    pub compare_key: Option<PathBuf>,
+
+    /// Watchers on the prefix of all keys, up to 100000
+    ///
+    /// Each has its own stream and reads every event. The result states how many events arrived, and how
+    /// late.
+    #[arg(long, default_value_t = 0, value_name = "N", conflicts_with_all = ["load", "trace"])]
+    #[arg(value_parser = clap::value_parser!(u32).range(..=100_000), help_heading = "With --target etcd")]
+    pub watchers: u32,
+
+    /// Compact this many revisions during the run. This discards the history of all keys of the server
+    ///
+    /// Writes at least this many revisions before each run, in passes over all --keys, and compacts them when
+    /// the measured window begins.
+    #[arg(long, value_name = "REVISIONS", conflicts_with_all = ["load", "trace", "audit", "find_max"])]
+    #[arg(help_heading = "With --target etcd")]
+    pub compact: Option<u64>,
+
+    /// Format of the result on standard output
+    #[arg(long, value_enum, default_value_t = Output::Table, help_heading = "Output")]
     pub output: Output,
 
-    /// Also write the latency distribution to a file in HdrHistogram's percentile format (.hgrm,
-    /// milliseconds).
-    #[arg(long, value_name = "FILE", value_parser = path::parser())]
-    pub hgrm: Option<PathBuf>,
-
-    /// Also write a histogram of every second to a file in HdrHistogram's interval log format (.hlog):
-    /// latency, and service time with the tag `service`. The warm-up has the tags `warmup` and
-    /// `warmup-service`.
-    #[arg(long, value_name = "FILE", value_parser = path::parser())]
-    pub interval_log: Option<PathBuf>,
-
-    /// Also write a report with charts to a file: a single HTML page that needs no network.
-    #[arg(long, value_name = "FILE", value_parser = path::parser())]
+    /// Write a page with charts that needs no network
+    #[arg(long, value_name = "FILE", value_parser = path::parser(), help_heading = "Output")]
     pub html: Option<PathBuf>,
 
-    /// Print a line per second instead of the live view on a terminal.
-    #[arg(long)]
+    /// Write the latency percentiles in HdrHistogram's format (.hgrm, milliseconds)
+    #[arg(long, value_name = "FILE", value_parser = path::parser(), help_heading = "Output")]
+    pub hgrm: Option<PathBuf>,
+
+    /// Write a histogram of every second in HdrHistogram's interval log format (.hlog)
+    ///
+    /// Lines without a tag hold the latency, and those with the tag `service` the service time. The warm-up
+    /// has the tags `warmup` and `warmup-service`.
+    #[arg(long, value_name = "FILE", value_parser = path::parser(), help_heading = "Output")]
+    pub interval_log: Option<PathBuf>,
+
+    /// Print a line per second instead of the live view on a terminal
+    #[arg(long, help_heading = "Output")]
     pub no_live: bool,
-
-    /// Random seed for keys, values and arrivals.
-    #[arg(long, default_value_t = 1, value_name = "N")]
-    pub seed: u64,
-
-    /// Percentage of measured calls that may fail; above it the exit status is 1.
-    #[arg(long, default_value_t = 1.0, value_name = "PERCENT")]
-    pub errors_max_percent: f64,
 }
 
 /// Arrival process of an open loop.
@@ -292,16 +338,16 @@ pub struct Args {
 pub enum Arrivals {
     /// Constant intervals.
     Constant,
-    /// Random intervals of a Poisson process.
+    /// Random intervals of a Poisson process, like those of many independent clients.
     Poisson,
 }
 
 /// Which node receives a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum RouteTo {
-    /// The leader of the key's shard, if it is known and connected.
+    /// The leader of the key's shard, at its advertised address, if it is known and connected.
     Leader,
-    /// The given endpoints in turn.
+    /// The given endpoints in turn, which forward the call.
     Any,
 }
 
@@ -339,7 +385,31 @@ fn checked_span(span: Duration) -> Result<Duration, String> {
 
 #[cfg(test)]
 mod tests {
+    use clap::CommandFactory as _;
+
     use super::*;
+
+    #[test]
+    fn both_helps_have_headings_and_examples() {
+        let mut command = Args::command();
+        let without_heading = command.get_arguments().find(|option| option.get_help_heading().is_none());
+        assert_eq!(without_heading, None);
+        for help in [command.render_help(), command.render_long_help()].map(|help| help.to_string()) {
+            for heading in ["Connection", "TLS", "Workload", "Comparison", "Output", "Examples"] {
+                assert!(help.contains(&format!("\n{heading}:\n")), "no {heading} in {help}");
+            }
+        }
+    }
+
+    #[test]
+    fn the_examples_are_valid() {
+        for line in EXAMPLES.lines().skip(1) {
+            let words = line.split_whitespace().map(|word| word.trim_matches('\''));
+            // The check would create the page.
+            let args = Args { html: None, ..Args::try_parse_from(words).expect(line) };
+            Settings::check(args).expect(line);
+        }
+    }
 
     #[test]
     fn spans() {

@@ -16,11 +16,11 @@ const SPELLINGS: &str = "put, get, append, delete, mixed:<percent of reads>, cas
 pub enum Target {
     /// The key-value store, with one unary call per operation.
     Kv,
-    /// The key-value store, with one Pipeline stream per connection.
+    /// The key-value store, with one Pipeline stream per connection; no scans.
     Pipeline,
-    /// The standard health check, `grpc.health.v1.Health/Check`.
+    /// The standard health check, `grpc.health.v1.Health/Check`, at the given endpoints only.
     Health,
-    /// etcd's v3 API: Range, Put, DeleteRange, Txn.
+    /// etcd's v3 API (Range, Put, DeleteRange, Txn; no append): etcd, or the etcd keyspace of distribKV.
     Etcd,
 }
 
