@@ -1,10 +1,10 @@
 //! The load generator of distribKV. It measures the throughput and latency of a cluster.
 //!
-//! It often shares the machine with the server under test, so it has its own HTTP/2 client (see [`protocol`]):
-//! a general library needs several times as much CPU per call. Each thread runs one [`engine`]: a single
-//! future that polls its connections, without a task or an allocation per call. It takes its operations from
-//! the [`workload`]. [`run`] supervises the engines, and [`report`] presents the result, which includes
-//! loadgen's own CPU time.
+//! It often shares the machine with the server under test, so it has its own HTTP/2 client (see
+//! [`protocol`]): a general library needs several times as much CPU per call. Each thread runs one
+//! [`engine`]: a single future that polls its connections, without a task or an allocation per call. It takes
+//! its operations from the [`workload`]. [`run`] supervises the engines, and [`report`] presents the result,
+//! which includes loadgen's own CPU time.
 //!
 //! Invariants:
 //! - In a closed loop (`--in-flight`) latency counts from the start of a call. In an open loop (`--rate`) it

@@ -19,7 +19,6 @@ use crate::run::{self, Reached, RunError};
 pub enum Stop {
     /// Interrupted by a signal.
     Interrupted,
-    /// The run failed.
     Failed(RunError),
 }
 

@@ -121,7 +121,6 @@ pub struct Settings {
 /// Settings of `--find-max`.
 #[derive(Clone, Debug)]
 pub struct FindMax {
-    /// The latency limits.
     pub limits: Limits,
     /// Maximum number of outstanding calls in a trial.
     pub in_flight: usize,

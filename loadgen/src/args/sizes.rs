@@ -35,7 +35,6 @@ pub enum ValueSizes {
 /// An inclusive range of sizes in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SizeRange {
-    /// The smallest.
     pub min: u32,
     /// The largest; at least `min`.
     pub max: u32,

@@ -76,7 +76,6 @@ impl Violations {
 
 /// Indexes of a history for the checks.
 pub struct Index<'a> {
-    /// The recorded history.
     pub history: &'a History,
     /// The events of each key.
     pub by_key: Vec<Vec<usize>>,

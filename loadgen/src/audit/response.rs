@@ -1,7 +1,7 @@
 //! Decodes answers of recorded operations into outcomes.
 //!
-//! An answer that cannot be decoded has an unknown outcome. [`etcd`](crate::protocol::etcd) documents the field numbers
-//! of etcd's messages.
+//! An answer that cannot be decoded has an unknown outcome. [`etcd`](crate::protocol::etcd) documents the
+//! field numbers of etcd's messages.
 
 use distribkv_client::wire::v1;
 use prost::Message as _;

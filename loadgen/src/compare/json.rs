@@ -28,7 +28,6 @@ const OF_THE_SIDE: [&str; 3] = ["server", "host", "settings"];
 /// Decimals of a ratio.
 const DECIMALS: i32 = 5;
 
-/// The report.
 pub fn of(comparison: &Comparison, compare_settings: &CompareSettings) -> Value {
     let [a, b] = &comparison.sides;
     json!({

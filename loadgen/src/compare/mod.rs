@@ -98,11 +98,9 @@ pub enum Ended {
     Completed,
     /// It was interrupted.
     Interrupted,
-    /// A side failed.
     Failed(Failed),
 }
 
-/// A failed side.
 #[derive(Debug)]
 pub struct Failed {
     /// Index of the side.

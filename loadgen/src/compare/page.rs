@@ -26,7 +26,6 @@ pub fn of(comparison: &Comparison) -> String {
     html::comparison(&title(comparison), &about, &runs)
 }
 
-/// The title.
 fn title(comparison: &Comparison) -> String {
     let [one, other] = &comparison.sides;
     let workload = match one.settings.workload {

@@ -16,9 +16,7 @@ const LEVEL_MIN: f64 = 0.95;
 pub struct Spread {
     /// The median; for an even number of values the mean of the middle two.
     pub median: f64,
-    /// The minimum.
     pub min: f64,
-    /// The maximum.
     pub max: f64,
     /// The confidence interval of the median, if there are enough values for one.
     pub interval: Option<Interval>,
@@ -27,9 +25,7 @@ pub struct Spread {
 /// A confidence interval.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Interval {
-    /// The lower bound.
     pub low: f64,
-    /// The upper bound.
     pub high: f64,
     /// The probability that the interval contains the true median, 0.95 or more.
     pub level: f64,

@@ -59,7 +59,6 @@ pub struct Session {
 pub struct ServerInfo {
     /// Name of the program.
     pub name: &'static str,
-    /// Its version.
     pub version: String,
     /// Name of its configuration profile, if it reports one.
     pub profile: Option<String>,

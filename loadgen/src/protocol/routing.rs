@@ -20,10 +20,8 @@ pub struct Node {
     pub address: String,
 }
 
-/// A routing table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Routing {
-    /// The nodes.
     pub nodes: Vec<Node>,
     /// For each slot the index of its shard in `leaders`.
     slots: Vec<u16>,

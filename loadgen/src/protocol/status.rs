@@ -46,7 +46,6 @@ const CODES: [&str; 17] = [
 pub enum ErrorKind {
     /// A gRPC status, with distribKV's reason if the server sent one (0: none).
     Status {
-        /// The status code.
         code: u16,
         /// A `distribkv.v1.Reason`.
         reason: i32,

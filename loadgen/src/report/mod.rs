@@ -41,9 +41,7 @@ pub const CLOSED: &str = "closed loop: latency hides stalls of the server (coord
 /// A run's settings with its result.
 #[derive(Clone, Copy, Debug)]
 pub struct Report<'a> {
-    /// The settings.
     pub settings: &'a Settings,
-    /// The result.
     pub measurement: &'a Measurement,
 }
 

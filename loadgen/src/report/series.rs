@@ -20,7 +20,6 @@ const TAIL_SHARE_MIN: f64 = 0.5;
 /// Percentiles of the times in an interval, in nanoseconds; NaN if no call succeeded.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Percentiles {
-    /// The median.
     pub p50: f64,
     /// 90th percentile.
     pub p90: f64,

@@ -138,7 +138,6 @@ pub const CHARTED: [(&str, f64); 3] = [("p50", 0.5), ("p99", 0.99), ("p99.9", 0.
 pub struct Findings {
     /// The settings of the whole search.
     pub settings: Arc<Settings>,
-    /// The latency limits.
     pub limits: Limits,
     /// The trials, in the order in which they ran.
     pub trials: Vec<Trial>,
@@ -164,7 +163,6 @@ pub enum Ended {
     Completed,
     /// It was interrupted.
     Interrupted,
-    /// A run failed.
     Failed(RunError),
 }
 

@@ -70,7 +70,6 @@ impl Search {
         Self { floor, highest_held: None, lowest_failed: None, probes: 0, confirmations: 0, next }
     }
 
-    /// The next step.
     pub fn next(&self) -> Next {
         self.next
     }

@@ -13,7 +13,6 @@ impl Random {
         Self { state: mix(seed ^ mix(thread as u64 + 1)) }
     }
 
-    /// The next number.
     pub fn next(&mut self) -> u64 {
         self.state = self.state.wrapping_add(0x9e37_79b9_7f4a_7c15);
         mix(self.state)

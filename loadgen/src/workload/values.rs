@@ -18,14 +18,12 @@ pub enum Sizes {
     Fixed(u32),
     /// All sizes of a range are equally likely.
     Uniform {
-        /// The smallest size.
         min: u32,
         /// Number of sizes in the range.
         count: u64,
     },
     /// Sizes of a range follow a zipfian distribution; small ones are the most frequent.
     Zipfian {
-        /// The smallest size.
         min: u32,
         /// Draws the difference to the smallest size.
         ranks: Zipfian,

@@ -43,15 +43,12 @@ pub struct Chart {
     pub about: String,
     /// Width and height in SVG units.
     pub size: (f64, f64),
-    /// The horizontal axis.
     pub x: Axis,
-    /// The vertical axis.
     pub y: Axis,
     /// End of the warm-up on the x axis; 0: none.
     pub warmup: f64,
     /// The curves; later ones are drawn on top.
     pub curves: Vec<Curve>,
-    /// The tooltips.
     pub tooltips: Vec<Tooltip>,
 }
 

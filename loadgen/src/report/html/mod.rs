@@ -27,7 +27,6 @@ pub struct RunView<'a> {
     pub label: String,
     /// The settings and the host, by name.
     pub facts: Vec<(String, String)>,
-    /// The measured result.
     pub measurement: &'a Measurement,
     /// Length of the warm-up.
     pub warmup_s: f64,
@@ -52,7 +51,6 @@ pub struct Comparison {
     pub merge_note: String,
 }
 
-/// A table.
 #[derive(Debug)]
 pub struct Table {
     /// The title of each column except the first.
