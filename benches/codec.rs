@@ -33,7 +33,7 @@ use distribkv_log::format::batch::{
     BATCH_HEADER_BYTES, Batch, BatchBuilder, BatchHeader, BatchSequence, Chain, Place, SegmentId, batch_bytes,
 };
 use distribkv_log::format::record::{Record, RecordError, entry_bytes};
-use distribkv_raft::{self as raft, Entry, Message, Voice};
+use distribkv_raft::{self as raft, Entry, Message, QuorumStatus};
 use distribkv_shard::route::call::{Answered, Body, Request};
 use distribkv_shard::route::parcel::{Call, CallId, Parcel};
 use distribkv_state::kv::{Answer, Command, KeyValue, Limits, QueryAnswer};
@@ -162,7 +162,7 @@ fn append(count: u64) -> Parcel {
         commit: Index(100),
         entries: entries.collect(),
     };
-    let message = Message { from: NodeId(1), to: NodeId(2), term: TERM, voice: Voice::Whole, body };
+    let message = Message { from: NodeId(1), to: NodeId(2), term: TERM, voice: QuorumStatus::Whole, body };
     Parcel::Raft { shard: SHARD, message }
 }
 

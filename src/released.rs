@@ -64,7 +64,9 @@ pub mod edge {
         pub use distribkv_edge::connection::accept::{BindError, Listeners, bind};
     }
     pub mod access {
-        pub use distribkv_edge::access::{AccessError, Knowledge, NodeAccess, PolicyStore, Stored};
+        pub use distribkv_edge::access::{
+            AccessError, NodeAccess, NodePolicy as Knowledge, PolicyStore, Stored,
+        };
     }
     pub mod budget {
         pub use distribkv_edge::budget::{Budget, CoreBudget};
@@ -144,7 +146,9 @@ pub mod env {
             pub use distribkv_env::os::ring_memory::{RingMemory, on_small_pages};
         }
         pub mod signal {
-            pub use distribkv_env::os::signal::{Bell, Ringer, bell, end_by, is_ignored, watch};
+            pub use distribkv_env::os::signal::{
+                Notification as Bell, Notifier as Ringer, end_by, is_ignored, notification as bell, watch,
+            };
         }
         pub mod time {
             pub use distribkv_env::os::time::{LocalTime, unix_time_ms};
@@ -247,10 +251,10 @@ pub mod kv {
 pub mod log {
     pub use distribkv_log::{
         Append, BadSectorError, CLUSTER_FILE, Completed, Cut, Damage, DamageKind, DamageNews, Disagreement,
-        Doing, Full, Identity, IdentityConfig, IdentityStore, LANE_DIR_PREFIX, Lane, LaneConfig, LogFailure,
-        LogStatus, LostDirectory, OnDamage, OpenError, PeerDirectory, ReadError, RecordPeerError,
-        RecoveredAt, RecoveredShard, Recovery, ScrubStep, SegmentScrub, SettingsError, Space, Survivor,
-        TableRef, table_name, table_of_name,
+        Full, Identity, IdentityConfig, IdentityStore, LANE_DIR_PREFIX, Lane, LaneConfig, LogFailure,
+        LogOperation as Doing, LogStatus, LostDirectory, OnDamage, OpenError, PeerDirectory, ReadError,
+        RecordPeerError, RecoveredAt, RecoveredShard, Recovery, ScrubStep, SegmentScrub, SettingsError,
+        Space, Survivor, TableRef, table_name, table_of_name,
     };
     pub mod batch {
         pub use distribkv_log::format::batch::{
@@ -260,7 +264,8 @@ pub mod log {
     }
     pub mod error {
         pub use distribkv_log::error::{
-            Damage, DamageKind, Disagreement, Doing, Full, LogFailure, OpenError, ReadError, SettingsError,
+            Damage, DamageKind, Disagreement, Full, LogFailure, LogOperation as Doing, OpenError, ReadError,
+            SettingsError,
         };
     }
     pub mod identity {
@@ -354,9 +359,9 @@ pub mod raft {
     pub use distribkv_raft::{
         APPEND_ENTRIES_MAX, AppendOutcome, Ballot, Body, Campaign, Completion, Config, CopiedEntries,
         CopyRead, DecodeError, ENTRY_BYTES_MAX, ENTRY_OVERHEAD_BYTES, Entry, Fetch, Fragment, HardState,
-        Installed, MESSAGE_BYTES_MAX, Message, Peer, Persist, ProposeError, Raft, ReadError, ReadMode,
-        ReadState, Ready, RecoverError, Recovered, Role, STANDING_BYTES, SnapshotNeed, SnapshotOffer,
-        SnapshotOutcome, Standing, TransferError, VOTERS_MAX, Voice, Willingness,
+        Installed, MESSAGE_BYTES_MAX, Message, Peer, Persist, ProposeError, QuorumStatus as Voice, Raft,
+        ReadError, ReadMode, ReadState, Ready, RecoverError, Recovered, Role, STANDING_BYTES, SnapshotNeed,
+        SnapshotOffer, SnapshotOutcome, Standing, TransferError, VOTERS_MAX, Willingness,
     };
 }
 

@@ -21,7 +21,7 @@ use distribkv_edge::connection::accept::{self, BindError, Listeners};
 use distribkv_edge::store::{BackupSource, Identity, PipelineOrder, Routing, Serving, Status, Store};
 use distribkv_edge::{Edge, EdgeLimits, EdgeOptions, EtcdOptions, SERVICES, Services};
 use distribkv_env::executor::{CorePlacement, ExecutorOptions, start_executor};
-use distribkv_env::os::signal::{self, Bell};
+use distribkv_env::os::signal::{self, Notification};
 use distribkv_env::ring::RingEnv;
 use distribkv_env::signal::Answers;
 use distribkv_env::stages::Stages;
@@ -71,8 +71,8 @@ fn main() -> ExitCode {
 }
 
 fn run(args: &Args) -> Result<(), Box<dyn std::error::Error>> {
-    let (ringer, stop_signal) = signal::bell();
-    signal::watch(move |_signal| ringer.ring())?;
+    let (notifier, stop_signal) = signal::notification();
+    signal::watch(move |_signal| notifier.ring())?;
     let clients = Files { cert: args.cert.clone(), key: args.key.clone(), ca: args.cacert.clone() };
     let tls = NodeTls::load(NodeOptions { clients, ..NodeOptions::default() })?;
     start_reloading(&tls)?;
@@ -94,7 +94,12 @@ fn bind(port: u16) -> Result<Listeners, BindError> {
 }
 
 /// Serves until a signal, then drains.
-async fn serve(listeners: Listeners, port: u16, tls: NodeTls, stop_signal: Bell) -> std::io::Result<()> {
+async fn serve(
+    listeners: Listeners,
+    port: u16,
+    tls: NodeTls,
+    stop_signal: Notification,
+) -> std::io::Result<()> {
     let env = RingEnv::new()?;
     let store = HealthStore::default();
     let options = EdgeOptions {

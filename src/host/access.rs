@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use distribkv_base::ids::Revision;
 use distribkv_edge::Store as _;
-use distribkv_edge::access::{AccessError, Knowledge, NodeAccess, PolicyStore, Stored, share_renewals};
+use distribkv_edge::access::{AccessError, NodeAccess, NodePolicy, PolicyStore, Stored, share_renewals};
 use distribkv_env::Env;
 use distribkv_shard::route::call::Consistency::{Linearizable, Stale};
 use distribkv_shard::route::place::system_group;
@@ -76,7 +76,7 @@ impl<E: Env> PolicyPoller<E> {
     async fn run(self) {
         let error = self.follow().await;
         tracing::error!(%error, "this node refuses all calls");
-        self.access.publish(Knowledge::Missing);
+        self.access.publish(NodePolicy::Missing);
     }
 
     /// Returns only if the policy cannot be decoded.
@@ -123,7 +123,7 @@ impl<E: Env> PolicyPoller<E> {
                 Err(_) => self.env.sleep(RETRY_INTERVAL).await,
             }
         }
-        self.access.publish(Knowledge::Missing);
+        self.access.publish(NodePolicy::Missing);
         let loaded = futures_lite::future::or(self.load_from_leader(), self.load_during_upgrade()).await?;
         self.access.learn(&loaded, Linearizable);
         Ok(())

@@ -25,7 +25,7 @@ use distribkv_edge::watch::WatchLimits;
 use distribkv_edge::{ClientMemory, Edge, EdgeLimits, EdgeOptions, EtcdOptions, Services};
 use distribkv_env::executor::{CorePlacement, CoreThread, ExecutorOptions, start_executor};
 use distribkv_env::os::cgroup;
-use distribkv_env::os::signal::Bell;
+use distribkv_env::os::signal::Notification;
 use distribkv_env::ring::{RingEnv, blocking};
 use distribkv_env::{Env, Instant};
 use distribkv_log::{Identity, IdentityStore, LostDirectory};
@@ -108,7 +108,7 @@ pub fn run(
     options: ServerOptions,
     placements: Vec<CorePlacement>,
     listeners: Listeners,
-    stop_signal: Bell,
+    stop_signal: Notification,
 ) -> Result<(), Exit> {
     let (sender, results) = mpsc::channel();
     options.starting.0.store(placements.len(), Ordering::SeqCst);
@@ -132,7 +132,7 @@ fn start_cores(
     shared: &Arc<Shared>,
     placements: Vec<CorePlacement>,
     listeners: Listeners,
-    stop_signal: Bell,
+    stop_signal: Notification,
 ) -> Result<Vec<CoreThread<()>>, Exit> {
     let (identity_senders, mut identity_receivers): (Vec<_>, Vec<_>) =
         (1..placements.len()).map(|_| mpsc::channel()).unzip();
@@ -158,7 +158,7 @@ fn start_cores(
 /// The role of a core at the start.
 enum StartRole {
     /// Opens the identity, sends it to the other cores, and receives the stop signal.
-    First(Vec<mpsc::Sender<Identity>>, Bell),
+    First(Vec<mpsc::Sender<Identity>>, Notification),
     /// Receives the identity.
     Other(mpsc::Receiver<Identity>),
 }
@@ -250,7 +250,7 @@ struct ServingCore {
 
 impl ServingCore {
     /// Serves until the node ends. Core 0 receives the stop signal, and measures the memory for clients.
-    async fn serve(self, stop_signal: Option<Bell>, listeners: Vec<TcpListener>) -> Result<(), Exit> {
+    async fn serve(self, stop_signal: Option<Notification>, listeners: Vec<TcpListener>) -> Result<(), Exit> {
         let edge = self.new_edge();
         edge.set_tls(self.shared.options.tls.clone());
         edge.set_source(self.monitor.clone());

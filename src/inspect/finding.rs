@@ -44,7 +44,7 @@ pub struct Finding {
     /// The affected shards. Empty if the finding is not limited to some shards.
     pub shards: Vec<ShardId>,
     /// The problem.
-    pub what: What,
+    pub what: Problem,
 }
 
 impl fmt::Display for Finding {
@@ -122,7 +122,7 @@ pub enum BatchFault {
 
 /// The problem of a finding.
 #[derive(Debug)]
-pub enum What {
+pub enum Problem {
     /// The file or directory cannot be read.
     Unreadable(Rc<io::Error>),
     /// The directory has no identity.
@@ -233,7 +233,10 @@ pub enum What {
     Strange,
 }
 
-impl fmt::Display for What {
+#[doc(hidden)]
+pub use self::Problem as What;
+
+impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Unreadable(error) => write!(f, "it cannot be read: {error}"),

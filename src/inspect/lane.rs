@@ -31,7 +31,7 @@ use distribkv_log::read::index::{LaneIndex, Notes, Position};
 use distribkv_log::recovery::scan::NoBatch;
 
 use super::files::Files;
-use super::finding::{BatchFault, Finding, Proof, Severity, What};
+use super::finding::{BatchFault, Finding, Problem, Proof, Severity};
 use super::mirrored_file::join;
 use super::segment::SegmentReader;
 
@@ -108,7 +108,7 @@ impl<F: Files> LogScan<'_, F> {
         let place = manifest.place(meta);
         let bytes = match self.files.len(file) {
             Ok(found) if found != meta.bytes => {
-                self.add(file, 0, What::Length { expected: meta.bytes, found });
+                self.add(file, 0, Problem::Length { expected: meta.bytes, found });
                 found.min(meta.bytes)
             }
             Ok(_) => meta.bytes,
@@ -122,7 +122,7 @@ impl<F: Files> LogScan<'_, F> {
             // The missing length was already reported.
             Ok([]) => {}
             Ok(header) if !is_segment_header(header, &place, meta.bytes) => {
-                self.add(file, 0, What::SegmentHeader);
+                self.add(file, 0, Problem::SegmentHeader);
             }
             Ok(_) => {}
             Err(error) => self.unreadable(file, 0, error),
@@ -163,7 +163,7 @@ impl<F: Files> LogScan<'_, F> {
                     offset += len;
                 }
                 Err(NoBatch::Invalid(NotABatch::Format(found))) => {
-                    self.add_as(Severity::Fatal, file, offset, What::Format { found, known: FORMAT });
+                    self.add_as(Severity::Fatal, file, offset, Problem::Format { found, known: FORMAT });
                     self.fail(file, offset, NotABatch::Format(found), false);
                     break;
                 }
@@ -186,7 +186,7 @@ impl<F: Files> LogScan<'_, F> {
         let expected = self.expected();
         let found = batch.header.sequence;
         let begins_segment = offset == SEGMENT_DATA_AT;
-        let other = What::Batch(BatchFault::Other { expected, found });
+        let other = Problem::Batch(BatchFault::Other { expected, found });
         match self.failing.take() {
             None if found == expected => true,
             None => {
@@ -224,7 +224,7 @@ impl<F: Files> LogScan<'_, F> {
     fn take(&mut self, file: &str, at: Position, batch: &Batch<'_>) {
         let sequence = batch.header.sequence;
         if self.is_chained && batch.header.before != self.last.chain {
-            self.add(file, at.offset, What::Batch(BatchFault::Chain { sequence }));
+            self.add(file, at.offset, Problem::Batch(BatchFault::Chain { sequence }));
         }
         self.notes.clear();
         let mut records = 0;
@@ -240,7 +240,7 @@ impl<F: Files> LogScan<'_, F> {
         self.last = Mark { sequence, chain: batch.chain };
         self.is_chained = true;
         if let Err(error) = read {
-            self.add(file, at.offset, What::Batch(BatchFault::Record { sequence, error }));
+            self.add(file, at.offset, Problem::Batch(BatchFault::Record { sequence, error }));
         }
     }
 
@@ -249,8 +249,8 @@ impl<F: Files> LogScan<'_, F> {
         let used = batch.used_bytes();
         let padding = whole.get(used..).unwrap_or_default();
         if let Some(at) = padding.iter().position(|byte| *byte != 0) {
-            let what = What::Batch(BatchFault::Padding { sequence: batch.header.sequence });
-            self.note(file, offset + (used + at) as u64, what);
+            let problem = Problem::Batch(BatchFault::Padding { sequence: batch.header.sequence });
+            self.note(file, offset + (used + at) as u64, problem);
         }
     }
 
@@ -264,10 +264,10 @@ impl<F: Files> LogScan<'_, F> {
                 self.add_lost(&failing, expected..=end.sequence, Proof::End(end.sequence));
             }
         } else if self.last.sequence == end.sequence && self.last.chain != end.chain {
-            self.add(file, offset, What::Batch(BatchFault::Chain { sequence: end.sequence }));
+            self.add(file, offset, Problem::Batch(BatchFault::Chain { sequence: end.sequence }));
         } else if self.last.sequence > end.sequence {
             // The manifest contradicts itself.
-            self.add(file, offset, What::Batch(BatchFault::Other { expected, found: end.sequence }));
+            self.add(file, offset, Problem::Batch(BatchFault::Other { expected, found: end.sequence }));
         }
         if self.last.sequence <= end.sequence {
             self.last = end;
@@ -314,7 +314,7 @@ impl<F: Files> LogScan<'_, F> {
         if let Some(Failing { file, offset, found, is_blank, unread }) = self.failing.take() {
             let is_clean = matches!(found, NotABatch::Magic | NotABatch::Foreign);
             if !is_clean && unread.is_empty() {
-                self.note(&file, offset, What::Batch(BatchFault::Torn { sequence, found }));
+                self.note(&file, offset, Problem::Batch(BatchFault::Torn { sequence, found }));
             }
             self.add_unread(unread, if is_blank { Severity::Note } else { Severity::Peers });
         }
@@ -322,9 +322,9 @@ impl<F: Files> LogScan<'_, F> {
             let after = index.released().map_or(Index(0), |(index, _)| index);
             let first = index.first();
             if first.0 > after.0.saturating_add(1) {
-                let what = What::Hole { first: Index(after.0 + 1), last: Index(first.0 - 1) };
+                let problem = Problem::Hole { first: Index(after.0 + 1), last: Index(first.0 - 1) };
                 let (severity, file, shards) = (Severity::Peers, dir.to_owned(), vec![shard]);
-                self.findings.push(Finding { severity, file, offset: 0, shards, what });
+                self.findings.push(Finding { severity, file, offset: 0, shards, what: problem });
             }
         }
         self.log
@@ -337,13 +337,13 @@ impl<F: Files> LogScan<'_, F> {
 
     fn unreadable(&mut self, file: &str, offset: u64, error: Rc<io::Error>) {
         let is_missing = error.kind() == io::ErrorKind::NotFound;
-        self.add(file, offset, if is_missing { What::Missing } else { What::Unreadable(error) });
+        self.add(file, offset, if is_missing { Problem::Missing } else { Problem::Unreadable(error) });
     }
 
     fn add_unread(&mut self, unread: Vec<Unread>, severity: Severity) {
         for Unread { file, offset, error, .. } in unread {
             match severity {
-                Severity::Note => self.note(&file, offset, What::Unreadable(error)),
+                Severity::Note => self.note(&file, offset, Problem::Unreadable(error)),
                 Severity::Copy | Severity::Peers | Severity::Fatal => self.unreadable(&file, offset, error),
             }
         }
@@ -351,22 +351,22 @@ impl<F: Files> LogScan<'_, F> {
 
     fn add_lost(&mut self, at: &Failing, lost: RangeInclusive<BatchSequence>, proof: Proof) {
         let (first, last) = lost.into_inner();
-        let what = What::Batch(BatchFault::Lost { first, last, found: at.found, proof });
-        self.add(&at.file, at.offset, what);
+        let problem = Problem::Batch(BatchFault::Lost { first, last, found: at.found, proof });
+        self.add(&at.file, at.offset, problem);
     }
 
     /// Adds a finding that is no damage.
-    fn note(&mut self, file: &str, offset: u64, what: What) {
+    fn note(&mut self, file: &str, offset: u64, problem: Problem) {
         let (severity, file, shards) = (Severity::Note, file.to_owned(), Vec::new());
-        self.findings.push(Finding { severity, file, offset, shards, what });
+        self.findings.push(Finding { severity, file, offset, shards, what: problem });
     }
 
-    fn add(&mut self, file: &str, offset: u64, what: What) {
-        self.add_as(Severity::Peers, file, offset, what);
+    fn add(&mut self, file: &str, offset: u64, problem: Problem) {
+        self.add_as(Severity::Peers, file, offset, problem);
     }
 
-    fn add_as(&mut self, severity: Severity, file: &str, offset: u64, what: What) {
+    fn add_as(&mut self, severity: Severity, file: &str, offset: u64, problem: Problem) {
         let (file, shards) = (file.to_owned(), self.shards.to_vec());
-        self.findings.push(Finding { severity, file, offset, shards, what });
+        self.findings.push(Finding { severity, file, offset, shards, what: problem });
     }
 }

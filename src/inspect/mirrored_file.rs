@@ -5,7 +5,7 @@ use std::io;
 use distribkv_log::metadata::mirrored_file::{self, FORMAT, MirroredKind, PAYLOAD_BYTES_MAX};
 
 use super::files::Files;
-use super::finding::{Finding, Severity, What};
+use super::finding::{Finding, Problem, Severity};
 
 /// The most bytes that are read of a copy.
 const FILE_BYTES_MAX: usize = PAYLOAD_BYTES_MAX + distribkv_env::BLOCK_BYTES;
@@ -66,24 +66,24 @@ impl MirroredCopies {
     pub(super) fn findings(self, findings: &mut Vec<Finding>) {
         let [name_a, name_b] = self.names;
         let [copy_a, copy_b] = self.copies;
-        let of = |severity, file: &String, what| finding(severity, file, what);
+        let of = |severity, file: &String, problem| finding(severity, file, problem);
         match (copy_a, copy_b) {
             (
                 CopyFound::Whole { generation: a, payload: first },
                 CopyFound::Whole { generation: b, payload: second },
             ) => {
-                let what = |generation: u64, newest: u64| What::CopyOlder { generation, newest };
+                let problem = |generation: u64, newest: u64| Problem::CopyOlder { generation, newest };
                 if a == b && first != second {
-                    findings.push(of(Severity::Fatal, &name_a, What::CopiesDisagree));
+                    findings.push(of(Severity::Fatal, &name_a, Problem::CopiesDisagree));
                 } else if b < a {
-                    findings.push(of(Severity::Note, &name_b, what(b, a)));
+                    findings.push(of(Severity::Note, &name_b, problem(b, a)));
                 } else if a < b {
                     // Each change writes this copy first, so a crash cannot leave it behind the other one.
-                    findings.push(of(Severity::Copy, &name_a, what(a, b)));
+                    findings.push(of(Severity::Copy, &name_a, problem(a, b)));
                 }
             }
             (CopyFound::Whole { generation: 1, .. }, CopyFound::Missing) => {
-                findings.push(of(Severity::Note, &name_b, What::CopyNotYet));
+                findings.push(of(Severity::Note, &name_b, Problem::CopyNotYet));
             }
             (CopyFound::Whole { .. }, lost) => findings.extend(lost.finding(Severity::Copy, &name_b)),
             (lost, CopyFound::Whole { .. }) => findings.extend(lost.finding(Severity::Copy, &name_a)),
@@ -93,7 +93,7 @@ impl MirroredCopies {
                 findings.extend(lost_a.finding(Severity::Fatal, &name_a));
                 findings.extend(lost_b.finding(Severity::Fatal, &name_b));
                 if !is_newer {
-                    findings.push(of(Severity::Fatal, &name_a, What::CopiesLost));
+                    findings.push(of(Severity::Fatal, &name_a, Problem::CopiesLost));
                 }
             }
         }
@@ -103,20 +103,20 @@ impl MirroredCopies {
 impl CopyFound {
     /// The finding about a copy that is not intact. The severity depends on the other copy.
     fn finding(self, severity: Severity, name: &str) -> Option<Finding> {
-        let (severity, what) = match self {
+        let (severity, problem) = match self {
             Self::Whole { .. } => return None,
-            Self::Missing => (severity, What::CopyMissing),
-            Self::Damaged => (severity, What::CopyDamaged),
+            Self::Missing => (severity, Problem::CopyMissing),
+            Self::Damaged => (severity, Problem::CopyDamaged),
             // A start refuses this format, regardless of the other copy.
-            Self::Format(found) => (Severity::Fatal, What::Format { found, known: FORMAT }),
-            Self::Unreadable(error) => (severity, What::Unreadable(error.into())),
+            Self::Format(found) => (Severity::Fatal, Problem::Format { found, known: FORMAT }),
+            Self::Unreadable(error) => (severity, Problem::Unreadable(error.into())),
         };
-        Some(finding(severity, name, what))
+        Some(finding(severity, name, problem))
     }
 }
 
-fn finding(severity: Severity, file: &str, what: What) -> Finding {
-    Finding { severity, file: file.to_owned(), offset: 0, shards: Vec::new(), what }
+fn finding(severity: Severity, file: &str, problem: Problem) -> Finding {
+    Finding { severity, file: file.to_owned(), offset: 0, shards: Vec::new(), what: problem }
 }
 
 fn read_copy(files: &impl Files, name: &str, kind: MirroredKind) -> CopyFound {

@@ -35,5 +35,5 @@ pub mod dump;
 
 pub use dump::{Fact, Selection, dump};
 pub use files::{DirFiles, Files};
-pub use finding::{BatchFault, Finding, Proof, Severity, What};
+pub use finding::{BatchFault, Finding, Problem, Proof, Severity, What};
 pub use verify::{Counts, Report, verify};

@@ -5,7 +5,7 @@ use distribkv_log::metadata::mirrored_file::MirroredKind;
 use distribkv_log::metadata::starts::Starts;
 
 use super::files::Files;
-use super::finding::{Finding, Severity, What};
+use super::finding::{Finding, Problem, Severity};
 use super::mirrored_file::MirroredCopies;
 
 /// The problems of the file. It is optional: restored directories and those of earlier versions have none.
@@ -18,22 +18,22 @@ pub(super) fn check_starts(files: &impl Files, identity: Option<&Identity>) -> V
     let (file, decoded) = (copies.names[0].clone(), copies.newest().map(Starts::decode));
     copies.findings(&mut findings);
     // A start replaces the file even if both copies are lost.
-    for finding in findings.iter_mut().filter(|finding| !matches!(finding.what, What::Format { .. })) {
+    for finding in findings.iter_mut().filter(|finding| !matches!(finding.what, Problem::Format { .. })) {
         finding.severity = finding.severity.min(Severity::Copy);
     }
     let problem = match decoded {
-        Some(None) => Some((Severity::Copy, What::Content)),
+        Some(None) => Some((Severity::Copy, Problem::Content)),
         Some(Some(starts)) if identity.is_some_and(|identity| starts.belongs_to(identity)) => {
-            starts.superseded.map(|proof| (Severity::Fatal, What::OldCopy(proof.by)))
+            starts.superseded.map(|proof| (Severity::Fatal, Problem::OldCopy(proof.by)))
         }
         Some(Some(_)) | None => None,
     };
-    findings.extend(problem.map(|(severity, what)| Finding {
+    findings.extend(problem.map(|(severity, problem)| Finding {
         severity,
         file,
         offset: 0,
         shards: Vec::new(),
-        what,
+        what: problem,
     }));
     findings
 }

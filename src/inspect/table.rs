@@ -13,7 +13,7 @@ use distribkv_state::machine::{Kind, State};
 use distribkv_state::mvcc;
 
 use super::files::Files;
-use super::finding::{Finding, Severity, What};
+use super::finding::{Finding, Problem, Severity};
 
 /// The most wrong keys of a table that are reported individually. The others are only counted.
 const KEYS_REPORTED_MAX: u64 = 10;
@@ -32,44 +32,44 @@ impl<'a, F: Files> TableReader<'a, F> {
     }
 
     /// Reads the footer.
-    pub(super) fn footer(&self) -> Result<Footer, What> {
-        Footer::decode(&self.page(Footer::offset(self.bytes))?, self.bytes).map_err(What::Table)
+    pub(super) fn footer(&self) -> Result<Footer, Problem> {
+        Footer::decode(&self.page(Footer::offset(self.bytes))?, self.bytes).map_err(Problem::Table)
     }
 
     /// Reads the index and the filter.
-    pub(super) fn index(&self, footer: Footer) -> Result<TableIndex, What> {
+    pub(super) fn index(&self, footer: Footer) -> Result<TableIndex, Problem> {
         let (index, filter) = (self.section(&footer.index)?, self.section(&footer.filter)?);
-        TableIndex::open(footer, &index, &filter).map_err(What::Table)
+        TableIndex::open(footer, &index, &filter).map_err(Problem::Table)
     }
 
     /// Reads the block with this number, from 0.
-    pub(super) fn block(&self, index: &TableIndex, at: usize) -> Result<Block, What> {
+    pub(super) fn block(&self, index: &TableIndex, at: usize) -> Result<Block, Problem> {
         let handle = index.handle(at);
         let bytes = self.part(handle.offset, u64::from(handle.length))?;
-        Block::decode(handle, bytes).map_err(What::Table)
+        Block::decode(handle, bytes).map_err(Problem::Table)
     }
 
     /// Reads the state without its keys.
-    fn state(&self, kind: Kind, shard: ShardId, index: TableIndex) -> Result<State, What> {
+    fn state(&self, kind: Kind, shard: ShardId, index: TableIndex) -> Result<State, Problem> {
         let sessions = self.section(&index.footer().sessions)?;
         State::from_table(kind, kv::Config::new(shard, Limits::DEFAULT), index, &sessions)
-            .map_err(What::Table)
+            .map_err(Problem::Table)
     }
 
-    fn section(&self, section: &Section) -> Result<Bytes, What> {
+    fn section(&self, section: &Section) -> Result<Bytes, Problem> {
         self.part(section.offset, section.padded_length())
     }
 
-    fn page(&self, offset: u64) -> Result<Bytes, What> {
+    fn page(&self, offset: u64) -> Result<Bytes, Problem> {
         self.part(offset, PAGE_BYTES as u64)
     }
 
-    fn part(&self, offset: u64, len: u64) -> Result<Bytes, What> {
+    fn part(&self, offset: u64, len: u64) -> Result<Bytes, Problem> {
         let len = usize::try_from(len).unwrap_or(usize::MAX);
         match self.files.read(self.file, offset, len) {
             Ok(bytes) => Ok(bytes.into()),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Err(What::Missing),
-            Err(error) => Err(What::Unreadable(error.into())),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Err(Problem::Missing),
+            Err(error) => Err(Problem::Unreadable(error.into())),
         }
     }
 }
@@ -94,11 +94,11 @@ pub(super) fn check_table<F: Files>(
 ) -> u64 {
     let reader = TableReader::new(files, file, named.bytes);
     let mut check = Check { shard, content, file, findings, keys: 0, live_keys: 0, wrong_keys: 0 };
-    if let Err(what) = check.all(&reader, named) {
-        check.add(what);
+    if let Err(problem) = check.all(&reader, named) {
+        check.add(problem);
     }
     if let Some(more) = check.wrong_keys.checked_sub(KEYS_REPORTED_MAX + 1) {
-        check.add(What::MoreKeys { count: more + 1 });
+        check.add(Problem::MoreKeys { count: more + 1 });
     }
     check.live_keys
 }
@@ -124,36 +124,37 @@ struct Sums {
 
 impl Check<'_> {
     /// Verifies all parts. Returns an error if it prevents reading the others.
-    fn all<F: Files>(&mut self, reader: &TableReader<'_, F>, named: &TableRef) -> Result<(), What> {
+    fn all<F: Files>(&mut self, reader: &TableReader<'_, F>, named: &TableRef) -> Result<(), Problem> {
         match reader.files.len(self.file) {
             Ok(found) if found != named.bytes => {
-                return Err(What::Length { expected: named.bytes, found });
+                return Err(Problem::Length { expected: named.bytes, found });
             }
             Ok(_) => {}
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Err(What::Missing),
-            Err(error) => return Err(What::Unreadable(error.into())),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Err(Problem::Missing),
+            Err(error) => return Err(Problem::Unreadable(error.into())),
         }
         let footer = reader.footer()?;
         self.compare_reference(&reader.page(Footer::offset(named.bytes))?, &footer, named);
         match reader.page(0).map(|page| Header::decode(&page)) {
             Ok(Ok(header)) if header == footer.header => {}
-            Ok(Ok(_)) => self.add(What::TableOther { what: "header than footer" }),
-            Ok(Err(error)) => self.add(What::Table(error)),
-            Err(what) => self.add(what),
+            Ok(Ok(_)) => self.add(Problem::TableOther { what: "header than footer" }),
+            Ok(Err(error)) => self.add(Problem::Table(error)),
+            Err(problem) => self.add(problem),
         }
         let index = reader.index(footer.clone())?;
         let Content::Full(kind) = self.content else {
             self.blocks(reader, &index);
             let (config, trailer) =
                 (kv::Config::new(self.shard, Limits::DEFAULT), reader.section(&footer.sessions)?);
-            self.live_keys = mvcc::State::without_base(config, index, &trailer).map_err(What::Table)?.keys();
+            self.live_keys =
+                mvcc::State::without_base(config, index, &trailer).map_err(Problem::Table)?.keys();
             return Ok(());
         };
         let open =
             |kind| reader.index(footer.clone()).and_then(|index| reader.state(kind, self.shard, index));
         match kind.map_or_else(|| open(Kind::Mvcc).or_else(|_| open(Kind::Kv)), open) {
             Ok(_) => {}
-            Err(what) => self.add(what),
+            Err(problem) => self.add(problem),
         }
         self.blocks(reader, &index);
         Ok(())
@@ -168,7 +169,7 @@ impl Check<'_> {
             ("footer checksum", checksum == Some(named.footer_checksum)),
         ];
         for (what, _) in facts.into_iter().filter(|(_, is_same)| !is_same) {
-            self.add(What::TableOther { what });
+            self.add(Problem::TableOther { what });
         }
     }
 
@@ -178,9 +179,9 @@ impl Check<'_> {
         for at in 0..index.blocks() {
             match reader.block(index, at) {
                 Ok(block) => block.iter().for_each(|entry| self.key(index, &block, &entry, &mut sums)),
-                Err(what) => {
+                Err(problem) => {
                     is_whole = false;
-                    self.add(what);
+                    self.add(problem);
                 }
             }
         }
@@ -192,7 +193,7 @@ impl Check<'_> {
         ];
         for (what, wanted, found) in facts {
             if is_whole && wanted != found {
-                self.add(What::Sums { what, wanted, found });
+                self.add(Problem::Sums { what, wanted, found });
             }
         }
     }
@@ -215,7 +216,7 @@ impl Check<'_> {
         if let Some(what) = wrong {
             self.wrong_keys += 1;
             if self.wrong_keys <= KEYS_REPORTED_MAX {
-                self.add(What::Key { number: self.keys, what });
+                self.add(Problem::Key { number: self.keys, what });
             }
         }
         self.keys += 1;
@@ -227,9 +228,9 @@ impl Check<'_> {
         last.extend_from_slice(entry.key);
     }
 
-    fn add(&mut self, what: What) {
-        let offset = if let What::Table(TableError { offset, .. }) = &what { *offset } else { 0 };
+    fn add(&mut self, problem: Problem) {
+        let offset = if let Problem::Table(TableError { offset, .. }) = &problem { *offset } else { 0 };
         let (severity, file, shards) = (Severity::Peers, self.file.to_owned(), vec![self.shard]);
-        self.findings.push(Finding { severity, file, offset, shards, what });
+        self.findings.push(Finding { severity, file, offset, shards, what: problem });
     }
 }

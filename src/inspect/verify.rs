@@ -20,7 +20,7 @@ use distribkv_shard::route::place::Layout;
 use distribkv_state::machine::Kind;
 
 use super::files::Files;
-use super::finding::{Finding, Severity, What};
+use super::finding::{Finding, Problem, Severity};
 use super::lane::{LaneLog, read_log};
 use super::mirrored_file::{MirroredCopies, join};
 use super::starts::check_starts;
@@ -78,16 +78,16 @@ impl Report {
     fn or_permission_denied(self) -> io::Result<Self> {
         let denied = io::ErrorKind::PermissionDenied;
         let is_denied =
-            |finding: &&Finding| matches!(&finding.what, What::Unreadable(why) if why.kind() == denied);
+            |finding: &&Finding| matches!(&finding.what, Problem::Unreadable(why) if why.kind() == denied);
         match self.findings.iter().find(is_denied) {
             None => Ok(self),
             Some(finding) => Err(io::Error::new(denied, finding.to_string())),
         }
     }
 
-    fn add(&mut self, severity: Severity, file: &str, what: What) {
+    fn add(&mut self, severity: Severity, file: &str, problem: Problem) {
         let (file, shards) = (file.to_owned(), Vec::new());
-        self.findings.push(Finding { severity, file, offset: 0, shards, what });
+        self.findings.push(Finding { severity, file, offset: 0, shards, what: problem });
     }
 }
 
@@ -143,34 +143,34 @@ pub fn verify(files: &impl Files) -> io::Result<Report> {
 }
 
 /// The identity that a start would use.
-pub(super) fn identity_of(mirrored: &MirroredCopies) -> Result<Option<Identity>, What> {
+pub(super) fn identity_of(mirrored: &MirroredCopies) -> Result<Option<Identity>, Problem> {
     let Some(payload) = mirrored.newest() else { return Ok(None) };
     match identity::decode(payload, Path::new(&mirrored.names[0])) {
         Ok(Some(identity)) => Ok(Some(identity)),
-        Err(OpenError::Format { found, known, .. }) => Err(What::Format { found, known }),
-        Ok(None) | Err(_) => Err(What::Content),
+        Err(OpenError::Format { found, known, .. }) => Err(Problem::Format { found, known }),
+        Ok(None) | Err(_) => Err(Problem::Content),
     }
 }
 
 /// The manifest of a lane that a start would use.
-pub(super) fn manifest_of(mirrored: &MirroredCopies) -> Result<Option<Manifest>, What> {
+pub(super) fn manifest_of(mirrored: &MirroredCopies) -> Result<Option<Manifest>, Problem> {
     let Some(payload) = mirrored.newest() else { return Ok(None) };
-    Manifest::decode(payload).map(Some).ok_or(What::Content)
+    Manifest::decode(payload).map(Some).ok_or(Problem::Content)
 }
 
 fn read_identity(files: &impl Files, names: &[String], report: &mut Report) -> Option<Identity> {
     let mirrored = MirroredCopies::read(files, "", MirroredKind::Identity);
     if mirrored.are_missing() {
         let has_lanes = names.iter().any(|name| lane_of(name).is_some());
-        let what = if has_lanes { What::CopiesMissing } else { What::IdentityMissing };
-        report.add(Severity::Fatal, &mirrored.names[0], what);
+        let problem = if has_lanes { Problem::CopiesMissing } else { Problem::IdentityMissing };
+        report.add(Severity::Fatal, &mirrored.names[0], problem);
         return None;
     }
     let name = mirrored.names[0].clone();
     let decoded = identity_of(&mirrored);
     mirrored.findings(&mut report.findings);
-    decoded.unwrap_or_else(|what| {
-        report.add(Severity::Fatal, &name, what);
+    decoded.unwrap_or_else(|problem| {
+        report.add(Severity::Fatal, &name, problem);
         None
     })
 }
@@ -202,24 +202,24 @@ fn shards_of(identity: Option<&Identity>, lane: LaneId) -> Vec<ShardId> {
 fn missing_lane(dir: &str, identity: Option<&Identity>, report: &mut Report) {
     // A node votes only after its lanes were created.
     if identity.is_some_and(|identity| identity.entitled) {
-        report.add(Severity::Fatal, dir, What::LaneMissing);
+        report.add(Severity::Fatal, dir, Problem::LaneMissing);
     } else {
-        report.add(Severity::Note, dir, What::LaneEmpty);
+        report.add(Severity::Note, dir, Problem::LaneEmpty);
     }
 }
 
 fn check_lane(files: &impl Files, dir: &str, lane: LaneId, identity: Option<&Identity>, report: &mut Report) {
     let names = match files.list(dir) {
         Ok(names) => names,
-        Err(error) => return report.add(Severity::Fatal, dir, What::Unreadable(error.into())),
+        Err(error) => return report.add(Severity::Fatal, dir, Problem::Unreadable(error.into())),
     };
     let mirrored = MirroredCopies::read(files, dir, MirroredKind::Manifest);
     let first_copy = mirrored.names[0].clone();
     if mirrored.are_missing() {
         let has_segments = names.iter().any(|name| segment_of_name(name).is_some());
         return match has_segments {
-            true => report.add(Severity::Fatal, &first_copy, What::CopiesMissing),
-            false => report.add(Severity::Note, dir, What::LaneEmpty),
+            true => report.add(Severity::Fatal, &first_copy, Problem::CopiesMissing),
+            false => report.add(Severity::Note, dir, Problem::LaneEmpty),
         };
     }
     let decoded = manifest_of(&mirrored);
@@ -227,10 +227,10 @@ fn check_lane(files: &impl Files, dir: &str, lane: LaneId, identity: Option<&Ide
     let manifest = match decoded {
         Ok(Some(manifest)) if manifest.lane == lane => manifest,
         Ok(Some(manifest)) => {
-            return report.add(Severity::Fatal, &first_copy, What::LaneOther(manifest.lane));
+            return report.add(Severity::Fatal, &first_copy, Problem::LaneOther(manifest.lane));
         }
         Ok(None) => return,
-        Err(what) => return report.add(Severity::Fatal, &first_copy, what),
+        Err(problem) => return report.add(Severity::Fatal, &first_copy, problem),
     };
     let log = read_log(files, dir, &manifest, &shards_of(identity, lane), &mut report.findings);
     check_tables(files, dir, identity, &manifest, &log, report);
@@ -267,16 +267,16 @@ fn check_tables(
                 file: file.clone(),
                 offset: 0,
                 shards: vec![*shard],
-                what: What::Doubted,
+                what: Problem::Doubted,
             });
         }
         let found = log_after_table(log, *shard, named);
-        report.findings.extend(found.map(|(severity, what)| Finding {
+        report.findings.extend(found.map(|(severity, problem)| Finding {
             severity,
             file,
             offset: 0,
             shards: vec![*shard],
-            what,
+            what: problem,
         }));
     }
     for (shard, index) in log.index.shards() {
@@ -286,25 +286,25 @@ fn check_tables(
             file: dir.to_owned(),
             offset: 0,
             shards: vec![shard],
-            what: What::EntriesLost { first: Index(1), last },
+            what: Problem::EntriesLost { first: Index(1), last },
         }));
     }
 }
 
 /// Checks whether the log continues at the end of a table.
-fn log_after_table(log: &LaneLog, shard: ShardId, named: &TableRef) -> Option<(Severity, What)> {
+fn log_after_table(log: &LaneLog, shard: ShardId, named: &TableRef) -> Option<(Severity, Problem)> {
     let index = log.index.shard(shard)?;
     let (first, last) = (index.first(), index.last());
     let released = index.released().map_or(Index(0), |(released, _)| released);
     if released > named.index {
         let (first, last) = (Index(named.index.0 + 1), released);
-        return Some((Severity::Peers, What::EntriesLost { first, last }));
+        return Some((Severity::Peers, Problem::EntriesLost { first, last }));
     }
     let at_end = index.terms().into_iter().rev().find(|(begins, _)| *begins <= named.index);
     let is_held = first <= named.index && named.index <= last;
     let is_other = is_held && at_end.is_some_and(|(_, term)| term != named.term);
     let is_apart = is_other || last < named.index;
-    is_apart.then_some((Severity::Note, What::LogApart { table: (named.index, named.term) }))
+    is_apart.then_some((Severity::Note, Problem::LogApart { table: (named.index, named.term) }))
 }
 
 /// Reports the files of a lane that its manifest does not contain.
@@ -322,13 +322,13 @@ fn unknown_files(names: &[String], dir: &str, report: &mut Report, is_known: imp
     for name in names.iter().filter(|name| !is_known(name)) {
         let is_ours = segment_of_name(name).is_some() || table_of_name(name).is_some();
         let of_table = name.strip_suffix(PART_SUFFIX).and_then(table_of_name);
-        let what = if is_ours || name.ends_with(FRESH_SUFFIX) {
-            What::Unnamed
+        let problem = if is_ours || name.ends_with(FRESH_SUFFIX) {
+            Problem::Unnamed
         } else if of_table.is_some() {
-            What::Part
+            Problem::Part
         } else {
-            What::Strange
+            Problem::Strange
         };
-        report.add(Severity::Note, &join(dir, name), what);
+        report.add(Severity::Note, &join(dir, name), problem);
     }
 }

@@ -13,14 +13,17 @@ pub const COLUMNS: usize = 116;
 
 /// The style of the output.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ink {
+pub enum Style {
     /// Without colours.
     Plain,
     /// With the escape codes of terminals for colours.
     Coloured,
 }
 
-impl Ink {
+#[doc(hidden)]
+pub use self::Style as Ink;
+
+impl Style {
     /// Colours a padded text by state.
     fn of_state(self, state: State, text: &str) -> String {
         let code = match state {
@@ -51,9 +54,9 @@ const WIDTHS: [usize; 4] = [6, 13, 27, 26];
 
 /// The table of findings: state, subject, found value, desired value, how to change it.
 #[must_use]
-pub fn findings_table(findings: &[Finding], ink: Ink) -> String {
+pub fn findings_table(findings: &[Finding], style: Style) -> String {
     let heads = ["state", "what", "found", "wanted", "how to change it"];
-    let mut out = row(&heads.map(str::to_owned), |_, text| ink.bold(text));
+    let mut out = row(&heads.map(str::to_owned), |_, text| style.bold(text));
     for finding in findings {
         let cells = [
             finding.state.word().to_owned(),
@@ -63,8 +66,8 @@ pub fn findings_table(findings: &[Finding], ink: Ink) -> String {
             finding.change.clone(),
         ];
         out += &row(&cells, |column, text| match column {
-            0 => ink.of_state(finding.state, text),
-            2 if finding.state > State::Unknown => ink.of_state(finding.state, text),
+            0 => style.of_state(finding.state, text),
+            2 if finding.state > State::Unknown => style.of_state(finding.state, text),
             _ => text.to_owned(),
         });
     }
@@ -121,17 +124,17 @@ fn wrap(text: &str, width: usize) -> Vec<String> {
 
 /// The table of the disk: latency of single writes, and rate and throughput by queue depth.
 #[must_use]
-pub fn disk_table(disk: &Disk, ink: Ink) -> String {
+pub fn disk_table(disk: &Disk, style: Style) -> String {
     let mut out = String::new();
     let head =
         format!("{:8} {:17}  {:^41}  {:^41}", "", "ms at depth 1", "writes/s at depth", "MB/s at depth");
-    out += &(ink.bold(head.trim_end()) + "\n");
+    out += &(style.bold(head.trim_end()) + "\n");
     let depths = |out: &mut String| DEPTHS.iter().for_each(|depth| *out += &format!("{depth:>7}"));
     let mut head = format!("{:8} {:>8} {:>8} ", "write", "p50", "p99");
     depths(&mut head);
     head.push_str("  ");
     depths(&mut head);
-    out += &(ink.bold(&head) + "\n");
+    out += &(style.bold(&head) + "\n");
     for bytes in SIZES {
         let alone = disk.cell(bytes, DEPTHS[0]);
         let ms = |us: Option<u64>| us.map_or("-".into(), |us| format!("{}.{:02}", us / 1000, us % 1000 / 10));
@@ -165,20 +168,20 @@ fn rate_text(rate: u64) -> String {
 
 /// The summary of the findings in one line.
 #[must_use]
-pub fn summary(findings: &[Finding], ink: Ink) -> String {
+pub fn summary(findings: &[Finding], style: Style) -> String {
     let count = |state| findings.iter().filter(|finding| finding.state == state).count();
     let (needed, better) = (count(State::Needed), count(State::Better));
     let things = |count: usize| if count == 1 { "thing" } else { "things" };
     match (needed, better) {
-        (0, 0) => ink.of_state(State::Ok, "This host is as a node wants it."),
+        (0, 0) => style.of_state(State::Ok, "This host is as a node wants it."),
         (0, better) => {
             let text = format!("A node runs here; {better} {} could be better.", things(better));
-            ink.of_state(State::Better, &text)
+            style.of_state(State::Better, &text)
         }
         (needed, better) => {
             let text = format!("{needed} {} missing that a node needs", things(needed));
             let also = if better > 0 { format!("; {better} could be better.") } else { ".".into() };
-            ink.of_state(State::Needed, &(text + &also))
+            style.of_state(State::Needed, &(text + &also))
         }
     }
 }
@@ -191,14 +194,14 @@ pub fn paragraph(text: &str) -> String {
 
 /// The recommended settings, each with its value and reason.
 #[must_use]
-pub fn advice_text(choices: &[Choice], ink: Ink) -> String {
+pub fn advice_text(choices: &[Choice], style: Style) -> String {
     let mut out = String::new();
     for choice in choices {
         let setting = format!("{} = {}", choice.key, choice.value);
         let lines = wrap(&choice.reason, COLUMNS - 40);
         let padded = format!("{setting:<37}");
         for (at, line) in lines.iter().enumerate() {
-            let before = if at == 0 { ink.bold(&padded) } else { " ".repeat(37) };
+            let before = if at == 0 { style.bold(&padded) } else { " ".repeat(37) };
             let _ = writeln!(out, "  {before} {line}");
         }
     }

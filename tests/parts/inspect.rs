@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::{Command, Output};
 use std::time::SystemTime;
 
-use distribkv::inspect::{BatchFault, Files, Finding, Proof, Report, Severity, What, verify};
+use distribkv::inspect::{BatchFault, Files, Finding, Problem, Proof, Report, Severity, verify};
 use distribkv_log::format::batch::{BatchSequence, NotABatch};
 
 use crate::directory::{BLOCK, Directory, new_directory, open_lane};
@@ -54,7 +54,7 @@ fn a_lost_batch_is_reported_with_its_position_and_proof() {
     let report = report_after(|directory| flip(directory, FIRST, BLOCK + 70));
     let finding = &report.findings[0];
     assert_eq!((finding.file.as_str(), finding.offset, finding.shards.len()), (FIRST, BLOCK as u64, 4));
-    let What::Batch(BatchFault::Lost { first, last, found, proof }) = finding.what else {
+    let Problem::Batch(BatchFault::Lost { first, last, found, proof }) = finding.what else {
         panic!("{finding}");
     };
     assert_eq!((first, last, found), (BatchSequence(1), BatchSequence(1), NotABatch::Checksum));
@@ -94,7 +94,8 @@ fn the_recorded_end_of_a_segment_proves_lost_batches() {
     let report = report_after(|directory| {
         directory.file(FIRST)[BLOCK..].fill(0);
     });
-    let What::Batch(BatchFault::Lost { first, proof: Proof::End(end), .. }) = report.findings[0].what else {
+    let Problem::Batch(BatchFault::Lost { first, proof: Proof::End(end), .. }) = report.findings[0].what
+    else {
         panic!("{report:?}");
     };
     assert!(first == BatchSequence(1) && end > first, "{report:?}");
@@ -222,7 +223,7 @@ fn a_damaged_copy_is_repairable_and_two_are_not() {
         let report = report_after(|directory| {
             ["a", "b"].iter().for_each(|copy| drop(directory.0.remove(&format!("{name}-{copy}"))));
         });
-        assert!(matches!(only_finding(&report).what, What::CopiesMissing), "{report:?}");
+        assert!(matches!(only_finding(&report).what, Problem::CopiesMissing), "{report:?}");
         assert_eq!(report.code(), 4);
     }
 }
@@ -238,7 +239,7 @@ fn an_unknown_format_is_fatal() {
         hasher.update(&bytes[24..24 + length]);
         bytes[20..24].copy_from_slice(&hasher.finalize().to_le_bytes());
     });
-    assert!(matches!(only_finding(&report).what, What::Format { found: 2, known: 1 }), "{report:?}");
+    assert!(matches!(only_finding(&report).what, Problem::Format { found: 2, known: 1 }), "{report:?}");
     assert_eq!(report.code(), 4);
 }
 
@@ -262,9 +263,9 @@ fn a_table_is_checked_down_to_its_keys() {
         assert_eq!((finding.file.as_str(), finding.offset), (table.as_str(), (block * BLOCK) as u64));
     }
     let report = report_after(|directory| drop(directory.0.remove(&table)));
-    assert!(matches!(only_finding(&report).what, What::Missing), "{report:?}");
+    assert!(matches!(only_finding(&report).what, Problem::Missing), "{report:?}");
     let report = report_after(|directory| directory.file(&table).truncate(BLOCK));
-    assert!(matches!(only_finding(&report).what, What::Length { .. }), "{report:?}");
+    assert!(matches!(only_finding(&report).what, Problem::Length { .. }), "{report:?}");
 }
 
 #[test]

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use distribkv::tune::disk::{DEPTHS, SIZES};
 use distribkv::tune::facts::{Cpus, Device, Dir, FileSystem, Host, IoUring, Memory};
-use distribkv::tune::page::{self, COLUMNS, Ink};
+use distribkv::tune::page::{self, COLUMNS, Style};
 use distribkv::tune::{Cell, Disk, Measured, Pace, State, advise, findings, matters_at_start};
 use distribkv_shard::config::Settings;
 
@@ -76,13 +76,13 @@ fn report(host: &Host, settings: &Settings, measured: &Measured) -> String {
     let disk = measured.disk.as_ref();
     let choices = advise(host, settings, disk);
     let mut text =
-        page::findings_table(&found, Ink::Plain) + "\n" + &page::summary(&found, Ink::Plain) + "\n\n";
+        page::findings_table(&found, Style::Plain) + "\n" + &page::summary(&found, Style::Plain) + "\n\n";
     if let Some(disk) = disk {
-        text += &page::disk_table(disk, Ink::Plain);
+        text += &page::disk_table(disk, Style::Plain);
         text += &page::paragraph(&distribkv::tune::advice::disk_words(host, settings, disk).join(" "));
         text.push('\n');
     }
-    text += &page::advice_text(&choices, Ink::Plain);
+    text += &page::advice_text(&choices, Style::Plain);
     text += "\nat a start:\n";
     for finding in matters_at_start(host, settings) {
         text += &format!("  {}: {}, wanted {}\n", finding.what, finding.found, finding.wanted);
@@ -216,7 +216,7 @@ fn colours_are_printed_only_on_request() {
     let host = Host { io_uring: IoUring::Works, open_files_max: 1024, ..good_host() };
     let found = findings(&host, &Settings::default(), &Measured::default());
     let (plain, coloured) =
-        (page::findings_table(&found, Ink::Plain), page::findings_table(&found, Ink::Coloured));
+        (page::findings_table(&found, Style::Plain), page::findings_table(&found, Style::Coloured));
     assert!(!plain.contains('\u{1b}') && coloured.contains('\u{1b}'));
     let mut stripped = String::new();
     let mut parts = coloured.split('\u{1b}');

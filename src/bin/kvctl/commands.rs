@@ -13,7 +13,7 @@ use distribkv_client::keyspace::{KeyRange, Keyspace};
 use distribkv_client::wire::health::health_check_response::ServingStatus;
 use distribkv_client::wire::v1;
 use distribkv_client::{
-    Cause, Clerk, Error, NodeHealth, NodeStatus, Options, Security, Setback, range_of_prefix,
+    Cause, Clerk, Error, FailedAttempt, NodeHealth, NodeStatus, Options, Security, range_of_prefix,
 };
 use serde_json::{Value, json};
 
@@ -484,7 +484,7 @@ impl Run {
 /// The health of an endpoint that accepts connections but does not respond.
 fn unresponsive_node(address: &str) -> NodeHealth {
     let (cause, detail) = (Cause::Unanswered, "no answer in time".to_owned());
-    let last = Some(Setback { address: address.into(), cause, detail });
+    let last = Some(FailedAttempt { address: address.into(), cause, detail });
     NodeHealth { address: address.to_owned(), health: Err(Error::TryAgain { last }) }
 }
 

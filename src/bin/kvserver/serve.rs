@@ -15,7 +15,7 @@ use distribkv_base::planted::Planted;
 use distribkv_edge::EdgeLimits;
 use distribkv_edge::connection::accept::{BindError, Listeners, bind};
 use distribkv_env::os::process;
-use distribkv_env::os::signal::{self, Bell};
+use distribkv_env::os::signal::{self, Notification};
 use distribkv_log::LostDirectory;
 use distribkv_shard::config::Settings;
 
@@ -105,21 +105,21 @@ fn connections_max(open_files_max: u64, cores: u32) -> usize {
 }
 
 /// Handles the signals that stop the process: exits immediately while cores are starting, and notifies core 0
-/// through the returned bell afterwards.
-fn watch_signals(starting: &Starting) -> Result<Bell, Exit> {
+/// through the returned notification afterwards.
+fn watch_signals(starting: &Starting) -> Result<Notification, Exit> {
     let failed = |source| Exit::Io { what: "handling signals".into(), source };
-    let (ringer, bell) = signal::bell();
+    let (notifier, notification) = signal::notification();
     let starting = starting.clone();
     signal::watch(move |signal| {
         if starting.is_starting() {
             tracing::info!(signal, "stopped during startup");
             output::exit(0);
         }
-        ringer.ring();
+        notifier.ring();
         tracing::info!(signal, "stopping");
     })
     .map_err(failed)?;
-    Ok(bell)
+    Ok(notification)
 }
 
 fn listen(settings: &Settings, cores: usize) -> Result<Listeners, Exit> {

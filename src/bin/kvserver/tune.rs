@@ -17,7 +17,7 @@ use std::time::Duration;
 use distribkv::host::exit::Exit;
 use distribkv::tune::advice::disk_words;
 use distribkv::tune::facts::{Host, IoUring};
-use distribkv::tune::page::{self, COLUMNS, Ink};
+use distribkv::tune::page::{self, COLUMNS, Style};
 use distribkv::tune::{Choice, Disk, Finding, Measured, State, advise, findings, matters_at_start};
 use distribkv_env::os::signal;
 use distribkv_shard::config::Settings;
@@ -49,14 +49,15 @@ pub fn run(args: &TuneArgs) -> Result<(), Exit> {
     let text = if args.json {
         json::report(&host, &measured, &found, &choices)
     } else {
-        let ink = ink();
-        let mut text = if args.check { check_text(&found, ink) } else { findings_text(&host, &found, ink) };
+        let style = style();
+        let mut text =
+            if args.check { check_text(&found, style) } else { findings_text(&host, &found, style) };
         if let Some(disk) = &measured.disk {
-            text += &disk_text(&host, disk, &settings, ink);
+            text += &disk_text(&host, disk, &settings, style);
         }
         if !args.check || args.write.is_some() {
             let file = args.write.as_deref().filter(|_| written.is_ok());
-            text += &advice_text(&choices, file, ink);
+            text += &advice_text(&choices, file, style);
         }
         text
     };
@@ -149,45 +150,46 @@ fn note(text: impl std::fmt::Display) {
     let _ = writeln!(io::stderr(), "{text}");
 }
 
-fn ink() -> Ink {
+fn style() -> Style {
     let is_disabled = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
-    if io::stdout().is_terminal() && !is_disabled { Ink::Coloured } else { Ink::Plain }
+    if io::stdout().is_terminal() && !is_disabled { Style::Coloured } else { Style::Plain }
 }
 
-fn title(text: &str, ink: Ink) -> String {
+fn title(text: &str, style: Style) -> String {
     let line = "─".repeat(COLUMNS - text.chars().count() - 4);
-    ink.bold(&format!("── {text} {line}")) + "\n"
+    style.bold(&format!("── {text} {line}")) + "\n"
 }
 
-fn findings_text(host: &Host, found: &[Finding], ink: Ink) -> String {
-    let head = title(&format!("Checks of this host for a node in {}", host.dir.path), ink);
-    head + &page::findings_table(found, ink) + "\n" + &page::summary(found, ink) + "\n"
+fn findings_text(host: &Host, found: &[Finding], style: Style) -> String {
+    let head = title(&format!("Checks of this host for a node in {}", host.dir.path), style);
+    head + &page::findings_table(found, style) + "\n" + &page::summary(found, style) + "\n"
 }
 
 /// The findings that need attention, and the summary.
-fn check_text(found: &[Finding], ink: Ink) -> String {
+fn check_text(found: &[Finding], style: Style) -> String {
     let relevant: Vec<Finding> =
         found.iter().filter(|finding| finding.state > State::Unknown).cloned().collect();
-    let table = if relevant.is_empty() { String::new() } else { page::findings_table(&relevant, ink) + "\n" };
-    table + &page::summary(found, ink) + "\n"
+    let table =
+        if relevant.is_empty() { String::new() } else { page::findings_table(&relevant, style) + "\n" };
+    table + &page::summary(found, style) + "\n"
 }
 
-fn disk_text(host: &Host, disk: &Disk, settings: &Settings, ink: Ink) -> String {
+fn disk_text(host: &Host, disk: &Disk, settings: &Settings, style: Style) -> String {
     let words = disk_words(host, settings, disk).join(" ");
-    let head = title("Disk: durable writes like those of the log (O_DIRECT, O_DSYNC, io_uring)", ink);
-    format!("\n{head}{}\n{}", page::disk_table(disk, ink), page::paragraph(&words))
+    let head = title("Disk: durable writes like those of the log (O_DIRECT, O_DSYNC, io_uring)", style);
+    format!("\n{head}{}\n{}", page::disk_table(disk, style), page::paragraph(&words))
 }
 
 /// The recommended settings, and how to apply them.
-fn advice_text(choices: &[Choice], file: Option<&Path>, ink: Ink) -> String {
-    let head = title("Recommended settings", ink);
+fn advice_text(choices: &[Choice], file: Option<&Path>, style: Style) -> String {
+    let head = title("Recommended settings", style);
     let next = match file {
         Some(file) => format!("Written to {0}: start the node with --profile {0}", file.display()),
         None => "Nothing was changed. To apply these settings, write them to a profile with --write FILE, \
                  and start the node with --profile FILE"
             .into(),
     };
-    format!("\n{head}{}\n{next}.\n", page::advice_text(choices, ink))
+    format!("\n{head}{}\n{next}.\n", page::advice_text(choices, style))
 }
 
 fn print(text: &str) -> Result<(), Exit> {

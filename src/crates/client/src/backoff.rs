@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use crate::error::Setback;
+use crate::error::FailedAttempt;
 use crate::message::Target;
 
 /// The delays between attempts.
@@ -63,7 +63,7 @@ pub(crate) struct RetryState {
     /// The target of the last failed attempt.
     pub(crate) avoid: Option<Target>,
     /// The last failure.
-    pub(crate) last: Option<Setback>,
+    pub(crate) last: Option<FailedAttempt>,
 }
 
 #[cfg(test)]

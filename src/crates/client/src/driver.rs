@@ -113,8 +113,8 @@ impl Driver {
                 Wakeup::AttemptEnded(ended) => {
                     let mismatch = self.first_contact.record(&ended);
                     self.policy.event(now, random, ended.event);
-                    if let Some(setback) = mismatch {
-                        self.policy.fail_waiting(&setback);
+                    if let Some(failed) = mismatch {
+                        self.policy.fail_waiting(&failed);
                     }
                 }
                 Wakeup::TimerFired => self.policy.tick(now, random),

@@ -16,27 +16,27 @@ pub enum Error {
     /// Not executed: no node could execute it in time. Try again later.
     TryAgain {
         /// The last failed attempt, if there was one.
-        last: Option<Setback>,
+        last: Option<FailedAttempt>,
     },
     /// Not executed: the cluster, a session or this Clerk has reached a load limit. Send fewer requests.
     SlowDown {
         /// The last failed attempt. `None` means that this Clerk has too many calls in progress.
-        last: Option<Setback>,
+        last: Option<FailedAttempt>,
     },
     /// Not executed: the disks of the shard's nodes are full. Free space, then try again.
     FreeSpace {
         /// The refusal.
-        last: Setback,
+        last: FailedAttempt,
     },
     /// Not executed: the request is invalid and would fail again. Change it.
     ChangeRequest {
         /// The refusal, with the reason.
-        last: Setback,
+        last: FailedAttempt,
     },
     /// The write may have been executed, or may be executed later. Read the key to find out.
     CheckOutcome {
         /// The last failed attempt, if there was one.
-        last: Option<Setback>,
+        last: Option<FailedAttempt>,
     },
     /// Not executed: this Clerk was closed. Connect a new one.
     Reconnect,
@@ -58,7 +58,7 @@ impl Error {
 
     /// The last failed attempt, if known.
     #[must_use]
-    pub fn last(&self) -> Option<&Setback> {
+    pub fn last(&self) -> Option<&FailedAttempt> {
         match self {
             Self::TryAgain { last } | Self::SlowDown { last } | Self::CheckOutcome { last } => last.as_ref(),
             Self::FreeSpace { last } | Self::ChangeRequest { last } => Some(last),
@@ -88,7 +88,7 @@ impl std::error::Error for Error {}
 
 /// A failed attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Setback {
+pub struct FailedAttempt {
     /// The address of the node.
     pub address: Arc<str>,
     /// The kind of failure.
@@ -97,7 +97,10 @@ pub struct Setback {
     pub detail: String,
 }
 
-impl fmt::Display for Setback {
+#[doc(hidden)]
+pub use self::FailedAttempt as Setback;
+
+impl fmt::Display for FailedAttempt {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.cause {
             Cause::Refused(reason) => write!(f, "{} refused: {reason}", self.address)?,
@@ -211,13 +214,13 @@ impl fmt::Display for Reason {
 mod tests {
     use super::*;
 
-    fn setback(cause: Cause, detail: &str) -> Setback {
-        Setback { address: "n1:1".into(), cause, detail: detail.to_owned() }
+    fn failed_attempt(cause: Cause, detail: &str) -> FailedAttempt {
+        FailedAttempt { address: "n1:1".into(), cause, detail: detail.to_owned() }
     }
 
     #[test]
     fn only_check_outcome_leaves_the_outcome_open() {
-        let last = || setback(Cause::Refused(Reason::DiskFull), "");
+        let last = || failed_attempt(Cause::Refused(Reason::DiskFull), "");
         let ends = [
             (Error::TryAgain { last: None }, true),
             (Error::SlowDown { last: Some(last()) }, true),
@@ -236,8 +239,8 @@ mod tests {
     }
 
     #[test]
-    fn a_setback_names_the_node_and_the_cause() {
-        let text = |cause, detail| setback(cause, detail).to_string();
+    fn a_failed_attempt_names_the_node_and_the_cause() {
+        let text = |cause, detail| failed_attempt(cause, detail).to_string();
         assert_eq!(text(Cause::Unreached, "refused"), "n1:1 could not be reached: refused");
         assert_eq!(text(Cause::Unanswered, ""), "n1:1 gave no answer");
         assert_eq!(text(Cause::Refused(Reason::Limit), "a key"), "n1:1 refused: over a limit: a key");

@@ -11,7 +11,7 @@ use tonic::Status;
 
 use crate::channels::EndpointFault;
 use crate::clerk::Clerk;
-use crate::error::{Cause, Error, Reason, Setback};
+use crate::error::{Cause, Error, FailedAttempt, Reason};
 use crate::login::UserChannel;
 use crate::message::Refusal;
 use crate::rpc;
@@ -297,7 +297,7 @@ pub(super) fn error_of_status(address: &str, status: &Status) -> Error {
 
 /// The client error for a failed request to one node.
 pub(super) fn error_of(address: &str, cause: Cause, detail: &str) -> Error {
-    let last = Setback { address: address.into(), cause, detail: detail.to_owned() };
+    let last = FailedAttempt { address: address.into(), cause, detail: detail.to_owned() };
     match cause {
         Cause::Refused(Reason::Limit | Reason::Invalid) => Error::ChangeRequest { last },
         Cause::Refused(_) | Cause::Unreached | Cause::Unanswered => Error::TryAgain { last: Some(last) },

@@ -39,7 +39,7 @@ use distribkv_base::ids::{NodeId, SessionId, ShardId};
 use distribkv_base::planted::{self, Planted};
 
 use crate::backoff::{Backoff, RetryState, Rng};
-use crate::error::{Cause, Error, Reaction, Reason, Setback};
+use crate::error::{Cause, Error, FailedAttempt, Reaction, Reason};
 use crate::message::{Action, Answer, AttemptId, CallId, Event, Kind, Refusal, Request, Route, Spec, Target};
 use crate::routing::Routing;
 use state::{Call, Refresh, ShardSession};
@@ -186,9 +186,9 @@ enum Timer {
 enum Outcome<A> {
     Answered(Answer<A>),
     /// Not executed.
-    Refused(Refusal, Setback),
+    Refused(Refusal, FailedAttempt),
     /// It may have been executed, or may be executed later.
-    Lost(Setback),
+    Lost(FailedAttempt),
 }
 
 impl<P: Clone, A> Policy<P, A> {
@@ -341,7 +341,7 @@ impl<P: Clone, A> Policy<P, A> {
     fn update_routing(&mut self, attempt: &Attempt, report: Report<A>) -> Outcome<A> {
         let shard = self.shard_of_attempt(attempt.purpose);
         let address = self.routing.address(attempt.target);
-        let setback = |cause, detail: String| Setback { address, cause, detail };
+        let failed_attempt = |cause, detail: String| FailedAttempt { address, cause, detail };
         match report {
             Report::Answered(answer) => {
                 self.routing.reached(attempt.target);
@@ -352,21 +352,21 @@ impl<P: Clone, A> Policy<P, A> {
                 if refusal.reason.reaction() == Reaction::RetryElsewhere {
                     self.leader_changed(shard, attempt.target, refusal.leader);
                 }
-                let setback = setback(Cause::Refused(refusal.reason), refusal.detail.clone());
-                Outcome::Refused(refusal, setback)
+                let failed = failed_attempt(Cause::Refused(refusal.reason), refusal.detail.clone());
+                Outcome::Refused(refusal, failed)
             }
             Report::Unreached(detail) => {
                 self.routing.failed(attempt.target, self.now);
-                Outcome::Refused(Refusal::of(Reason::Unavailable), setback(Cause::Unreached, detail))
+                Outcome::Refused(Refusal::of(Reason::Unavailable), failed_attempt(Cause::Unreached, detail))
             }
             Report::Unknown(leader, detail) => {
                 self.routing.reached(attempt.target);
                 self.leader_changed(shard, attempt.target, leader);
-                Outcome::Lost(setback(Cause::Unanswered, detail))
+                Outcome::Lost(failed_attempt(Cause::Unanswered, detail))
             }
             Report::Lost(detail) => {
                 self.routing.failed(attempt.target, self.now);
-                Outcome::Lost(setback(Cause::Unanswered, detail))
+                Outcome::Lost(failed_attempt(Cause::Unanswered, detail))
             }
         }
     }

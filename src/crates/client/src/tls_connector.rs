@@ -14,7 +14,7 @@ use tonic::Status;
 use tonic::codegen::{BoxFuture, Service, StdError};
 use tonic::transport::Uri;
 
-use crate::error::{Cause, Setback};
+use crate::error::{Cause, FailedAttempt};
 use crate::message::Event;
 use crate::tls::{ClientTls, REQUIRED_HEADER, Stream, TlsError};
 
@@ -81,7 +81,7 @@ pub(super) struct Ended<A> {
 pub(super) struct FirstContact {
     /// Whether each endpoint has failed in this round. Empty once a node was reached.
     has_failed: BTreeMap<String, bool>,
-    mismatch: Option<Setback>,
+    mismatch: Option<FailedAttempt>,
 }
 
 impl FirstContact {
@@ -93,12 +93,13 @@ impl FirstContact {
     }
 
     /// Returns the reason if the waiting calls should fail now.
-    pub(super) fn record<A>(&mut self, ended: &Ended<A>) -> Option<Setback> {
+    pub(super) fn record<A>(&mut self, ended: &Ended<A>) -> Option<FailedAttempt> {
         *self.has_failed.get_mut(&*ended.address)? = true;
         match &ended.event {
             Event::Unreached { detail, .. } | Event::Lost { detail, .. } if ended.is_mismatch => {
                 let address = Arc::clone(&ended.address);
-                self.mismatch = Some(Setback { address, cause: Cause::Unreached, detail: detail.clone() });
+                self.mismatch =
+                    Some(FailedAttempt { address, cause: Cause::Unreached, detail: detail.clone() });
             }
             Event::Unreached { .. } | Event::Lost { .. } => {}
             Event::Answered { .. } | Event::Refused { .. } | Event::Unknown { .. } => *self = Self::new(&[]),

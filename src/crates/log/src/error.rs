@@ -27,7 +27,7 @@ pub struct Full;
 
 /// The operation that failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Doing {
+pub enum LogOperation {
     /// Writing a batch.
     WriteBatch,
     /// Creating, preallocating, renaming or syncing a segment.
@@ -49,7 +49,7 @@ pub enum Doing {
 #[derive(Clone, Debug)]
 pub struct LogFailure {
     /// The operation that failed.
-    pub doing: Doing,
+    pub doing: LogOperation,
     /// The file or directory.
     pub file: PathBuf,
     /// Offset in the file.
@@ -61,14 +61,14 @@ pub struct LogFailure {
 impl LogFailure {
     /// A failure of a whole file or directory.
     #[must_use]
-    pub fn new(doing: Doing, file: &Path, source: io::Error) -> Self {
-        Self::at(doing, file, 0, source)
+    pub fn new(operation: LogOperation, file: &Path, source: io::Error) -> Self {
+        Self::at(operation, file, 0, source)
     }
 
     /// A failure at an offset of a file.
     #[must_use]
-    pub fn at(doing: Doing, file: &Path, offset: u64, source: io::Error) -> Self {
-        Self { doing, file: file.to_path_buf(), offset, source: Rc::new(source) }
+    pub fn at(operation: LogOperation, file: &Path, offset: u64, source: io::Error) -> Self {
+        Self { doing: operation, file: file.to_path_buf(), offset, source: Rc::new(source) }
     }
 
     /// Whether the cause is a lack of space: a full disk, a quota, or the process's file size limit. A
@@ -78,7 +78,7 @@ impl LogFailure {
     pub fn is_full(&self) -> bool {
         use io::ErrorKind::{FileTooLarge, QuotaExceeded, StorageFull, WriteZero};
         let kind = self.source.kind();
-        let is_short = kind == WriteZero && self.doing != Doing::WriteBatch;
+        let is_short = kind == WriteZero && self.doing != LogOperation::WriteBatch;
         is_short || matches!(kind, StorageFull | QuotaExceeded | FileTooLarge)
     }
 
@@ -104,16 +104,16 @@ impl LogFailure {
 
 impl fmt::Display for LogFailure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let doing = match self.doing {
-            Doing::WriteBatch => "writing a batch to",
-            Doing::PrepareSegment => "preparing",
-            Doing::RemoveSegment => "removing",
-            Doing::WriteCopy => "writing",
-            Doing::Read => "reading",
-            Doing::Sync => "syncing",
-            Doing::Directory => "accessing the directory",
+        let operation = match self.doing {
+            LogOperation::WriteBatch => "writing a batch to",
+            LogOperation::PrepareSegment => "preparing",
+            LogOperation::RemoveSegment => "removing",
+            LogOperation::WriteCopy => "writing",
+            LogOperation::Read => "reading",
+            LogOperation::Sync => "syncing",
+            LogOperation::Directory => "accessing the directory",
         };
-        write!(f, "{doing} {} failed at byte {}: {}", self.file.display(), self.offset, self.source)
+        write!(f, "{operation} {} failed at byte {}: {}", self.file.display(), self.offset, self.source)
     }
 }
 

@@ -85,7 +85,7 @@ mod write;
 
 pub use config::{LaneConfig, OnDamage};
 pub use error::{
-    Damage, DamageKind, Disagreement, Doing, Full, LogFailure, OpenError, ReadError, SettingsError,
+    Damage, DamageKind, Disagreement, Full, LogFailure, LogOperation, OpenError, ReadError, SettingsError,
 };
 pub use lane::{Append, Lane, LogStatus};
 pub use metadata::identity::{

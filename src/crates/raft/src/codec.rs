@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  0        1        2        3        4        8        12       20
-//!  | kind u8| detail | voice  | zero u8| from   | to     | term   | body by kind
+//!  | kind u8| detail | status | zero u8| from   | to     | term   | body by kind
 //!  |        | u8     | u8     |        | u32    | u32    | u64    |
 //!
 //!  kind                 detail                    body
@@ -25,7 +25,7 @@
 //! 15 EntriesAsk         0                         commit u64, count u32, count × { index u64, term u64 }
 //! 16 EntriesReply       0                         end_index u64, end_term u64, then the body of an Append
 //!
-//! voice: 0 whole, 1 damaged, 2 healing, 3 forgetful
+//! status (a `QuorumStatus`): 0 whole, 1 damaged, 2 healing, 3 forgetful
 //! willingness: 0 willing, 1 draining, 2 short, 3 full
 //! ```
 //!
@@ -47,7 +47,7 @@ use distribkv_base::ids::{Index, NodeId, Term};
 
 use crate::message::{
     APPEND_ENTRIES_MAX, AppendOutcome, Ballot, Body, Campaign, CopiedEntries, ENTRY_BYTES_MAX, Entry,
-    Message, TERM_ENDS_MAX, Voice, Willingness,
+    Message, QuorumStatus, TERM_ENDS_MAX, Willingness,
 };
 
 /// The maximum size of a message: an append with one entry of the maximum size.
@@ -84,7 +84,7 @@ pub enum DecodeError {
     KindUnknown(u8),
     #[error("invalid detail {0} for this message kind")]
     DetailUnknown(u8),
-    #[error("unknown voice {0}")]
+    #[error("unknown quorum status {0}")]
     VoiceUnknown(u8),
     #[error("reserved bytes are not zero")]
     ReservedSet,
@@ -105,7 +105,7 @@ impl Message {
     /// Appends the encoded message to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let (kind, detail) = head(&self.body);
-        out.extend_from_slice(&[kind, detail, voice_code(self.voice), 0]);
+        out.extend_from_slice(&[kind, detail, quorum_status_code(self.voice), 0]);
         out.extend_from_slice(&self.from.0.to_le_bytes());
         out.extend_from_slice(&self.to.0.to_le_bytes());
         put(out, &[self.term.0]);
@@ -149,14 +149,14 @@ impl Message {
         }
         let mut reader = Reader::new(bytes);
         let (kind, detail) = (reader.u8()?, reader.u8()?);
-        let voice = voice_of(reader.u8()?)?;
+        let status = quorum_status_of(reader.u8()?)?;
         if reader.u8()? != 0 {
             return Err(DecodeError::ReservedSet);
         }
         let (from, to, term) = (NodeId(reader.u32()?), NodeId(reader.u32()?), Term(reader.u64()?));
         let body = decode_body(kind, detail, &mut reader)?;
         reader.end()?;
-        Ok(Self { from, to, term, voice, body })
+        Ok(Self { from, to, term, voice: status, body })
     }
 }
 
@@ -187,21 +187,21 @@ fn head(body: &Body) -> (u8, u8) {
     }
 }
 
-fn voice_code(voice: Voice) -> u8 {
-    match voice {
-        Voice::Whole => 0,
-        Voice::Damaged => 1,
-        Voice::Healing => 2,
-        Voice::Forgetful => 3,
+fn quorum_status_code(status: QuorumStatus) -> u8 {
+    match status {
+        QuorumStatus::Whole => 0,
+        QuorumStatus::Damaged => 1,
+        QuorumStatus::Healing => 2,
+        QuorumStatus::Forgetful => 3,
     }
 }
 
-fn voice_of(code: u8) -> Result<Voice, DecodeError> {
+fn quorum_status_of(code: u8) -> Result<QuorumStatus, DecodeError> {
     match code {
-        0 => Ok(Voice::Whole),
-        1 => Ok(Voice::Damaged),
-        2 => Ok(Voice::Healing),
-        3 => Ok(Voice::Forgetful),
+        0 => Ok(QuorumStatus::Whole),
+        1 => Ok(QuorumStatus::Damaged),
+        2 => Ok(QuorumStatus::Healing),
+        3 => Ok(QuorumStatus::Forgetful),
         unknown => Err(DecodeError::VoiceUnknown(unknown)),
     }
 }

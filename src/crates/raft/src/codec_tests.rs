@@ -4,7 +4,7 @@ use bytes::Bytes;
 use distribkv_base::ids::{Index, NodeId, Term};
 
 use crate::codec::DecodeError;
-use crate::message::{AppendOutcome, Ballot, Body, Campaign, Entry, Message, Voice, Willingness};
+use crate::message::{AppendOutcome, Ballot, Body, Campaign, Entry, Message, QuorumStatus, Willingness};
 
 fn entry(index: u64, term: u64, data: &'static str) -> Entry {
     Entry { index: Index(index), term: Term(term), data: Bytes::from_static(data.as_bytes()) }
@@ -63,8 +63,8 @@ fn bodies() -> Vec<Body> {
 
 fn encoded(body: Body) -> Vec<u8> {
     let mut bytes = Vec::new();
-    let voice = Voice::Damaged;
-    Message { from: NodeId(1), to: NodeId(2), term: Term(5), voice, body }.encode(&mut bytes);
+    let status = QuorumStatus::Damaged;
+    Message { from: NodeId(1), to: NodeId(2), term: Term(5), voice: status, body }.encode(&mut bytes);
     bytes
 }
 
@@ -75,7 +75,7 @@ fn every_kind_round_trips() {
         let message = Message::decode(Bytes::from(bytes.clone())).expect("an encoded message can be decoded");
         assert_eq!(message.body, body);
         assert_eq!((message.from, message.to, message.term), (NodeId(1), NodeId(2), Term(5)));
-        assert_eq!(message.voice, Voice::Damaged);
+        assert_eq!(message.voice, QuorumStatus::Damaged);
         assert_eq!(encoded(message.body), bytes, "{body:?} has one encoding");
     }
 }

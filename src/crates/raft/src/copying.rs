@@ -87,7 +87,7 @@ impl Raft {
     }
 
     fn takes_copies(&self) -> bool {
-        let counts = self.is_participating() && self.voice_in(self.term).counts();
+        let counts = self.is_participating() && self.quorum_status_in(self.term).counts();
         counts && self.leader().is_none() && !self.writes.is_full()
     }
 

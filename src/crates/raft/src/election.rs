@@ -8,7 +8,7 @@
 //!   working leader, and the leader's lease holds.
 //! - A node does not campaign while its disk is stalled or its write queue is full, while it drains, or while
 //!   it recovers from a loss of data.
-//! - Votes count only if the voter's [`Voice`] does.
+//! - Votes count only if the voter's [`QuorumStatus`] does.
 //!
 //! Out of scope: priorities between nodes. Leadership is moved by transfers.
 
@@ -18,7 +18,7 @@ use distribkv_base::ids::{Index, NodeId, Term};
 use distribkv_base::planted::PlantedBug;
 
 use crate::config::{Config, ReadMode};
-use crate::message::{Ballot, Body, Campaign, Message, Voice};
+use crate::message::{Ballot, Body, Campaign, Message, QuorumStatus};
 use crate::{Raft, RoleState};
 
 /// The election timer and the promises to a leader, in ticks.
@@ -164,8 +164,9 @@ impl Raft {
 
     /// Sends a message to every peer immediately.
     pub(super) fn send_to_all(&mut self, body: impl Fn(NodeId) -> Body) {
-        let (from, term, voice) = (self.config.id, self.term, self.voice_in(self.term));
-        let messages = self.config.peers().map(|to| Message { from, to, term, voice, body: body(to) });
+        let (from, term, status) = (self.config.id, self.term, self.quorum_status_in(self.term));
+        let messages =
+            self.config.peers().map(|to| Message { from, to, term, voice: status, body: body(to) });
         self.out.messages.extend(messages);
     }
 
@@ -241,13 +242,19 @@ impl Raft {
             || self.config.planted.is(PlantedBug::PreVoteIgnoresLog);
         let ballot = if is_good && !self.is_sticky() { Ballot::Granted } else { Ballot::Refused };
         let mut reply = self.message(message.from, Body::PreVoteReply { asked: message.term, ballot });
-        reply.voice = self.voice_in(message.term.next());
+        reply.voice = self.quorum_status_in(message.term.next());
         self.out.messages.push(reply);
     }
 
     /// Counts a pre-vote reply, if the request was of the current term.
-    pub(super) fn on_pre_vote_reply(&mut self, from: NodeId, voice: Voice, asked: Term, ballot: Ballot) {
-        let counts = self.counts_in_elections(voice);
+    pub(super) fn on_pre_vote_reply(
+        &mut self,
+        from: NodeId,
+        status: QuorumStatus,
+        asked: Term,
+        ballot: Ballot,
+    ) {
+        let counts = self.counts_in_elections(status);
         let RoleState::PreCandidate(votes) = &mut self.role else { return };
         if asked == self.term && counts {
             votes.insert(from, ballot);
@@ -255,9 +262,9 @@ impl Raft {
         }
     }
 
-    /// Whether a vote with this voice counts.
-    fn counts_in_elections(&self, voice: Voice) -> bool {
-        voice.counts() || self.config.planted.is(PlantedBug::RecoveringVoteCounted)
+    /// Whether a vote with this status counts.
+    fn counts_in_elections(&self, status: QuorumStatus) -> bool {
+        status.counts() || self.config.planted.is(PlantedBug::RecoveringVoteCounted)
     }
 
     fn tally_pre_votes(&mut self) {
@@ -293,8 +300,8 @@ impl Raft {
     }
 
     /// Counts a peer's vote.
-    pub(super) fn on_vote_reply(&mut self, from: NodeId, voice: Voice, ballot: Ballot) {
-        let counts = self.counts_in_elections(voice);
+    pub(super) fn on_vote_reply(&mut self, from: NodeId, status: QuorumStatus, ballot: Ballot) {
+        let counts = self.counts_in_elections(status);
         if let RoleState::Candidate(votes) = &mut self.role
             && counts
         {

@@ -119,7 +119,7 @@ pub use config::{Config, ReadMode, VOTERS_MAX};
 pub use fragment::Fragment;
 pub use message::{
     APPEND_ENTRIES_MAX, AppendOutcome, Ballot, Body, Campaign, CopiedEntries, ENTRY_BYTES_MAX,
-    ENTRY_OVERHEAD_BYTES, Entry, Message, Voice, Willingness,
+    ENTRY_OVERHEAD_BYTES, Entry, Message, QuorumStatus, Willingness,
 };
 pub use ready::{
     Completion, CopyRead, Fetch, HardState, Installed, Persist, ProposeError, ReadError, ReadState, Ready,
@@ -173,7 +173,7 @@ pub struct Peer {
     /// Whether it accepts leadership.
     pub willing: Willingness,
     /// Whether its latest reply counted towards a quorum.
-    pub voice: Voice,
+    pub voice: QuorumStatus,
     /// While the follower fetches a table: the lowest index that the table must cover.
     pub snapshot: Option<Index>,
 }
@@ -350,16 +350,16 @@ impl Raft {
 
     /// Handles a message of the current term, or a pre-vote reply, which may be of an older one.
     fn dispatch(&mut self, message: Message) {
-        let (from, voice) = (message.from, message.voice);
+        let (from, status) = (message.from, message.voice);
         match message.body {
             Body::PreVote { .. } => self.on_pre_vote(&message),
-            Body::PreVoteReply { asked, ballot } => self.on_pre_vote_reply(from, voice, asked, ballot),
+            Body::PreVoteReply { asked, ballot } => self.on_pre_vote_reply(from, status, asked, ballot),
             Body::Vote { last_index, last_term, cause } => self.on_vote(from, last_index, last_term, cause),
-            Body::VoteReply { ballot } => self.on_vote_reply(from, voice, ballot),
+            Body::VoteReply { ballot } => self.on_vote_reply(from, status, ballot),
             Body::Append { prev_index, prev_term, commit, entries } => {
                 self.on_append(from, prev_index, prev_term, commit, entries);
             }
-            Body::AppendReply { outcome, willing } => self.on_append_reply(from, voice, outcome, willing),
+            Body::AppendReply { outcome, willing } => self.on_append_reply(from, status, outcome, willing),
             Body::Heartbeat { commit, commit_term, round } => {
                 self.on_heartbeat(from, commit, commit_term, round)
             }
@@ -597,7 +597,7 @@ impl Raft {
 
     /// Builds a message of the current term.
     fn message(&self, to: NodeId, body: Body) -> Message {
-        Message { from: self.config.id, to, term: self.term, voice: self.voice_in(self.term), body }
+        Message { from: self.config.id, to, term: self.term, voice: self.quorum_status_in(self.term), body }
     }
 
     /// Sends a message immediately.
@@ -721,7 +721,7 @@ impl Raft {
             in_flight: progress.in_flight(),
             is_active: progress.contact_ticks < self.config.election_ticks,
             willing: progress.willing,
-            voice: progress.voice,
+            voice: progress.quorum_status,
             snapshot: match progress.mode() {
                 Mode::Snapshot { pending } => Some(pending),
                 Mode::Probe | Mode::Replicate => None,

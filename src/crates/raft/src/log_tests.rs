@@ -6,7 +6,7 @@ use distribkv_base::ids::{Index, NodeId, Term};
 
 use crate::config::Config;
 use crate::log::{Log, Lookup};
-use crate::message::{ENTRY_OVERHEAD_BYTES, Entry, Voice};
+use crate::message::{ENTRY_OVERHEAD_BYTES, Entry, QuorumStatus};
 use crate::progress::{Mode, Progress};
 use crate::ready::{Completion, SnapshotOutcome};
 use crate::writes::Writes;
@@ -216,13 +216,13 @@ fn one_append_while_probing_then_up_to_the_window() {
     assert!(progress.is_due(&config, last));
     progress.sent(Index(7), 100, 0);
     assert!(!progress.is_due(&config, last), "one probe is in flight");
-    progress.accept(Index(7), Voice::Whole, 0);
+    progress.accept(Index(7), QuorumStatus::Whole, 0);
     assert_eq!((progress.mode(), progress.next()), (Mode::Replicate, Index(8)));
     progress.sent(Index(8), 50, 0);
     assert!(progress.is_due(&config, last));
     progress.sent(Index(9), 50, 0);
     assert!(!progress.is_due(&config, Index(12)), "the window is full");
-    progress.accept(Index(8), Voice::Whole, 0);
+    progress.accept(Index(8), QuorumStatus::Whole, 0);
     assert!(progress.is_due(&config, Index(12)));
 }
 
@@ -230,7 +230,7 @@ fn one_append_while_probing_then_up_to_the_window() {
 fn appends_missing_in_a_later_round_are_lost() {
     let mut progress = Progress::new(Index(0));
     progress.sent(Index(1), 10, 0);
-    progress.accept(Index(1), Voice::Whole, 0);
+    progress.accept(Index(1), QuorumStatus::Whole, 0);
     progress.sent(Index(2), 10, 4);
     progress.sent(Index(3), 10, 5);
     progress.record_round(4, Index(1));
@@ -247,7 +247,7 @@ fn outdated_rejections_are_ignored() {
     assert!(progress.is_rejected_at(Index(9)));
     progress.probe_from(Index(4));
     assert!(!progress.is_rejected_at(Index(9)), "the rejection is of an earlier probe");
-    progress.accept(Index(3), Voice::Whole, 0);
+    progress.accept(Index(3), QuorumStatus::Whole, 0);
     assert!(!progress.is_rejected_at(Index(3)), "the index is matched");
     assert!(!progress.is_rejected_at(Index(u64::MAX)));
 }
@@ -259,10 +259,10 @@ fn snapshot_mode_ends_when_the_follower_has_caught_up() {
     progress.begin_snapshot(Index(10));
     assert_eq!((progress.mode(), progress.next()), (Mode::Snapshot { pending: Index(10) }, Index(11)));
     assert!(!progress.is_due(&config, last), "no entries while the follower fetches a table");
-    progress.accept(Index(9), Voice::Whole, 0);
+    progress.accept(Index(9), QuorumStatus::Whole, 0);
     progress.resume_at(Index(10));
     assert!(matches!(progress.mode(), Mode::Snapshot { .. }), "entry 10 is compacted");
-    progress.accept(Index(12), Voice::Whole, 0);
+    progress.accept(Index(12), QuorumStatus::Whole, 0);
     progress.resume_at(Index(10));
     assert_eq!((progress.mode(), progress.next()), (Mode::Replicate, Index(13)));
 
@@ -280,12 +280,12 @@ fn snapshot_mode_ends_when_the_follower_has_caught_up() {
 #[test]
 fn uncounted_acknowledgements_do_not_change_the_counted_index() {
     let mut progress = Progress::new(Index(9));
-    progress.accept(Index(4), Voice::Whole, 0);
-    progress.accept(Index(7), Voice::Healing, 0);
+    progress.accept(Index(4), QuorumStatus::Whole, 0);
+    progress.accept(Index(7), QuorumStatus::Healing, 0);
     assert_eq!((progress.matched(), progress.counted()), (Index(7), Index(4)));
     progress.reset_match(Index(2));
     assert_eq!((progress.matched(), progress.counted(), progress.next()), (Index(0), Index(0), Index(3)));
-    progress.accept(Index(5), Voice::Damaged, 0);
+    progress.accept(Index(5), QuorumStatus::Damaged, 0);
     assert_eq!(progress.counted(), Index(5));
 }
 

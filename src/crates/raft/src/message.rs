@@ -24,7 +24,7 @@ pub struct Message {
     /// The sender's term.
     pub term: Term,
     /// Whether the sender's replies count towards a quorum.
-    pub voice: Voice,
+    pub voice: QuorumStatus,
     /// The content.
     pub body: Body,
 }
@@ -32,7 +32,7 @@ pub struct Message {
 /// Whether a replica's replies count towards a quorum in a term. It follows from the sender's
 /// [`crate::Standing`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Voice {
+pub enum QuorumStatus {
     /// They count.
     #[default]
     Whole,
@@ -46,7 +46,7 @@ pub enum Voice {
     Forgetful,
 }
 
-impl Voice {
+impl QuorumStatus {
     /// Whether a reply counts towards a quorum.
     #[must_use]
     pub fn counts(self) -> bool {

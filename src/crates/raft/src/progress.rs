@@ -11,7 +11,7 @@
 //! Invariants:
 //! - `counted ≤ matched < next`. The follower has acknowledged that its log is durable and equal to the
 //!   leader's up to `matched`. `counted` considers only acknowledgements that count towards a quorum
-//!   ([`Voice`]), and only `counted` decides what is committed.
+//!   ([`QuorumStatus`]), and only `counted` decides what is committed.
 //! - `counted` and `matched` decrease only if the follower reports lost entries, or if its replies show that
 //!   it restarted.
 //! - No entries are sent to a follower while it fetches a table.
@@ -27,7 +27,7 @@ use std::collections::VecDeque;
 use distribkv_base::ids::Index;
 
 use crate::config::Config;
-use crate::message::{Voice, Willingness};
+use crate::message::{QuorumStatus, Willingness};
 use crate::ready::SnapshotOutcome;
 
 /// The replication state of a follower. See the module documentation.
@@ -53,8 +53,8 @@ pub(super) struct Progress {
     pub(super) contact_ticks: u32,
     /// Ticks since the follower's latest reply that counted towards a quorum.
     pub(super) counted_ticks: u32,
-    /// The voice of the follower's latest reply.
-    pub(super) voice: Voice,
+    /// The quorum status of the follower's latest reply.
+    pub(super) quorum_status: QuorumStatus,
     /// Whether the follower accepts leadership.
     pub(super) willing: Willingness,
 }
@@ -110,7 +110,7 @@ impl Progress {
             lease_tick: None,
             contact_ticks: 0,
             counted_ticks: 0,
-            voice: Voice::Whole,
+            quorum_status: QuorumStatus::Whole,
             willing: Willingness::Willing,
         }
     }
@@ -172,11 +172,11 @@ impl Progress {
     }
 
     /// Records that the follower replied, and whether the reply counts.
-    pub(super) fn record_reply(&mut self, voice: Voice, willing: Willingness) {
+    pub(super) fn record_reply(&mut self, status: QuorumStatus, willing: Willingness) {
         self.contact_ticks = 0;
-        self.voice = voice;
+        self.quorum_status = status;
         self.willing = willing;
-        if voice.counts() {
+        if status.counts() {
             self.counted_ticks = 0;
         }
     }
@@ -188,11 +188,11 @@ impl Progress {
     }
 
     /// Records that the follower's log is durable and equal up to `matched`. `round` is the latest round.
-    pub(super) fn accept(&mut self, matched: Index, voice: Voice, round: u64) {
+    pub(super) fn accept(&mut self, matched: Index, status: QuorumStatus, round: u64) {
         if matched > self.matched {
             (self.matched, self.matched_in) = (matched, round);
         }
-        if voice.counts() {
+        if status.counts() {
             self.counted = self.counted.max(matched);
         }
         while let Some(first) = self.window.front().filter(|first| first.last <= self.matched) {
@@ -340,7 +340,7 @@ mod tests {
     #[test]
     fn delayed_reply_from_before_a_restart_skips_no_entry() {
         let mut follower = Progress::new(Index(99));
-        follower.accept(Index(99), Voice::Whole, 10);
+        follower.accept(Index(99), QuorumStatus::Whole, 10);
         follower.sent(Index(100), 1, 10);
         // The follower lost entry 100 before it answered round 13. Its reply to round 11 is delayed.
         follower.record_round(13, Index(99));

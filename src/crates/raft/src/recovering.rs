@@ -22,15 +22,15 @@
 //! ```text
 //!  untold    sends TermAsk to all peers; neither votes nor accepts entries
 //!     │      n - q + 1 peers that are not forgetful replied with their terms; m is the highest
-//!  told: m   in terms ≤ m: accepts entries, does not vote, is not counted     (Voice::Forgetful)
-//!     │      in terms > m: accepts entries, votes, is not counted             (Voice::Healing)
+//!  told: m   in terms ≤ m: accepts entries, does not vote, is not counted     (QuorumStatus::Forgetful)
+//!     │      in terms > m: accepts entries, votes, is not counted             (QuorumStatus::Healing)
 //!     │      stores a committed entry of a term > m durably
 //!  whole
 //! ```
 //!
 //! The new standing is durable before R sends any message that depends on it. "Not counted" is enforced by
-//! the receivers: each message carries a [`Voice`], and replies that do not count are ignored in elections,
-//! commits, read rounds, leases and the leader's check that it still reaches a quorum.
+//! the receivers: each message carries a [`QuorumStatus`], and replies that do not count are ignored in
+//! elections, commits, read rounds, leases and the leader's check that it still reaches a quorum.
 //!
 //! # Safety of the forgetful case
 //! Let f replicas, R among them, be forgetful and not whole yet. The other n - f are *intact*; this includes
@@ -94,8 +94,8 @@
 //! With n = 2, the peer alone is not a quorum, so the rules above would never make progress. But both
 //! replicas took part in every decision: the peer stores all committed entries and knows every elected
 //! leader. In terms newer than the reported one, R therefore counts like a damaged replica
-//! ([`Voice::Damaged`]). It votes for its peer whatever its own log contains, and commits with it, but does
-//! not campaign before it is whole.
+//! ([`QuorumStatus::Damaged`]). It votes for its peer whatever its own log contains, and commits with it, but
+//! does not campaign before it is whole.
 //!
 //! # Out of scope
 //! The driver detects the loss, draws the episode and chooses between the two cases. **When in doubt, the
@@ -108,7 +108,7 @@ use distribkv_base::planted::PlantedBug;
 
 use crate::config::Config;
 use crate::log::Log;
-use crate::message::{Body, Campaign, Voice};
+use crate::message::{Body, Campaign, QuorumStatus};
 use crate::progress::{Mode, Progress};
 use crate::standing::Standing;
 use crate::{Raft, RoleState};
@@ -168,18 +168,18 @@ impl Raft {
     }
 
     /// Whether this replica's replies count in a term.
-    pub(super) fn voice_in(&self, term: Term) -> Voice {
+    pub(super) fn quorum_status_in(&self, term: Term) -> QuorumStatus {
         match self.writes.durable_standing() {
-            Some(Standing::Whole) => Voice::Whole,
-            Some(Standing::Damaged { .. }) => Voice::Damaged,
+            Some(Standing::Whole) => QuorumStatus::Whole,
+            Some(Standing::Damaged { .. }) => QuorumStatus::Damaged,
             Some(Standing::Forgetful { told: Some(told), .. }) if term > told => {
                 if self.has_one_peer() {
-                    Voice::Damaged
+                    QuorumStatus::Damaged
                 } else {
-                    Voice::Healing
+                    QuorumStatus::Healing
                 }
             }
-            None | Some(Standing::Forgetful { .. }) => Voice::Forgetful,
+            None | Some(Standing::Forgetful { .. }) => QuorumStatus::Forgetful,
         }
     }
 
@@ -290,7 +290,7 @@ impl Raft {
         let is_established = before >= own.term_first && own.transfer.is_none() && is_heard;
         let waits = |progress: &Progress| {
             let is_near = progress.mode() == Mode::Replicate && progress.matched() >= before;
-            progress.voice == Voice::Forgetful && is_near
+            progress.quorum_status == QuorumStatus::Forgetful && is_near
         };
         if is_established && may_campaign && own.peers.values().any(waits) {
             self.become_follower(None);

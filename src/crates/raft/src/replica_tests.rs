@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use distribkv_base::ids::{Index, NodeId, Term};
 
-use crate::message::{AppendOutcome, Ballot, Body, Campaign, Entry, Message, Voice, Willingness};
+use crate::message::{AppendOutcome, Ballot, Body, Campaign, Entry, Message, QuorumStatus, Willingness};
 use crate::ready::{HardState, Installed, ReadState, RecoverError, Recovered};
 use crate::standing::Standing;
 use crate::{Config, Raft, Role};
@@ -37,7 +37,7 @@ fn settle(raft: &mut Raft) -> Vec<Message> {
 }
 
 fn from(from: u32, term: u64, body: Body) -> Message {
-    Message { from: NodeId(from), to: ME, term: Term(term), voice: Voice::Whole, body }
+    Message { from: NodeId(from), to: ME, term: Term(term), voice: QuorumStatus::Whole, body }
 }
 
 /// A leader of term 1 whose no-op is committed.
@@ -102,7 +102,7 @@ fn acknowledgements_of_one_ready_are_merged() {
         from: ME,
         to: NodeId(2),
         term: Term(1),
-        voice: Voice::Whole,
+        voice: QuorumStatus::Whole,
         body: Body::AppendReply { outcome, willing: Willingness::Willing },
     };
     assert_eq!(persist.then_send, [reply]);
@@ -273,8 +273,8 @@ impl MessageFuzzer {
         Term(self.number())
     }
 
-    fn voice(&mut self) -> Voice {
-        let others = [Voice::Damaged, Voice::Healing, Voice::Forgetful];
+    fn quorum_status(&mut self) -> QuorumStatus {
+        let others = [QuorumStatus::Damaged, QuorumStatus::Healing, QuorumStatus::Forgetful];
         let other = usize::try_from(self.next() % 12).ok().and_then(|at| others.get(at));
         other.copied().unwrap_or_default()
     }
@@ -398,8 +398,8 @@ fn invalid_messages_never_panic() {
                     let term = raft.term().0 + u64::from(fuzzer.next().is_multiple_of(40));
                     let peer = 2 + u32::from(fuzzer.next().is_multiple_of(2));
                     let term = term - term.min(u64::from(fuzzer.next().is_multiple_of(9)));
-                    let (body, voice) = (fuzzer.body(), fuzzer.voice());
-                    raft.step(Message { voice, ..from(peer, term, body) });
+                    let (body, status) = (fuzzer.body(), fuzzer.quorum_status());
+                    raft.step(Message { voice: status, ..from(peer, term, body) });
                 }
             }
             maybe_install_table(&mut fuzzer, &mut raft);

@@ -5,7 +5,8 @@
 //! - A follower advances its commit index only up to the last index that is known to match the leader's log.
 //! - Each [`crate::Ready`] holds at most one append per follower, unless byte limits split it.
 //! - If no append carries a new commit index, the followers receive it by heartbeat at the next tick.
-//! - Replies that do not count towards a quorum ([`Voice`]) only tell the leader which entries to send next.
+//! - Replies that do not count towards a quorum ([`QuorumStatus`]) only tell the leader which entries to send
+//!   next.
 //!
 //! Out of scope: followers that need compacted entries; see `snapshot`.
 
@@ -17,7 +18,7 @@ use distribkv_base::planted::PlantedBug;
 
 use crate::config::{Config, ReadMode};
 use crate::log::Lookup;
-use crate::message::{APPEND_ENTRIES_MAX, AppendOutcome, Body, Entry, Message, Voice, Willingness};
+use crate::message::{APPEND_ENTRIES_MAX, AppendOutcome, Body, Entry, Message, QuorumStatus, Willingness};
 use crate::progress::Progress;
 use crate::reads::{LeaseClock, Reads, quorum_of};
 use crate::ready::Fetch;
@@ -155,7 +156,7 @@ impl Raft {
     /// Sends a heartbeat with the latest round to the followers that `is_chosen` selects.
     pub(super) fn send_heartbeats(&mut self, is_chosen: impl Fn(&Progress) -> bool) {
         let (from, term, round, commit) = (self.config.id, self.term, self.round, self.commit);
-        let voice = self.voice_in(term);
+        let status = self.quorum_status_in(term);
         let RoleState::Leader(own) = &mut self.role else { return };
         for (&to, progress) in own.peers.iter_mut().filter(|(_, progress)| is_chosen(progress)) {
             let is_unbounded = self.config.planted.is(PlantedBug::CommitBeyondMatch);
@@ -164,7 +165,7 @@ impl Raft {
             progress.retry_fetch();
             let commit_term = self.log.term_at(commit).unwrap_or(Term(0));
             let body = Body::Heartbeat { commit, commit_term, round };
-            self.out.messages.push(Message { from, to, term, voice, body });
+            self.out.messages.push(Message { from, to, term, voice: status, body });
         }
     }
 
@@ -250,15 +251,15 @@ impl Raft {
     pub(super) fn on_append_reply(
         &mut self,
         from: NodeId,
-        voice: Voice,
+        status: QuorumStatus,
         outcome: AppendOutcome,
         willing: Willingness,
     ) {
         let (last, start, round) = (self.log.last_index(), self.log.start(), self.round);
-        let counted = self.voice_counted(voice);
+        let counted = self.counted_status(status);
         let RoleState::Leader(own) = &mut self.role else { return };
         let Some(progress) = own.peers.get_mut(&from) else { return };
-        progress.record_reply(voice, willing);
+        progress.record_reply(status, willing);
         match outcome {
             AppendOutcome::Accepted { matched } if matched <= last => {
                 progress.accept(matched, counted, round);
@@ -270,7 +271,10 @@ impl Raft {
                 let held = self.log.match_below(limit, conflict_term, conflict_first);
                 if progress.is_rejected_at(prev_index) {
                     progress.probe_from(held.max(progress.matched()).next());
-                } else if voice != Voice::Whole && prev_index <= progress.matched() && prev_index.0 > 0 {
+                } else if status != QuorumStatus::Whole
+                    && prev_index <= progress.matched()
+                    && prev_index.0 > 0
+                {
                     progress.reset_match(held);
                 }
             }
@@ -282,24 +286,24 @@ impl Raft {
     /// Handles a reply to a heartbeat. It shows that the follower is alive, acknowledges a round, and reports
     /// how far the logs match.
     pub(super) fn on_heartbeat_reply(&mut self, message: &Message) {
-        let (from, voice) = (message.from, message.voice);
+        let (from, status) = (message.from, message.voice);
         let Body::HeartbeatReply { round, verified, durable, willing } = message.body else { return };
         let (last, start) = (self.log.last_index(), self.log.start());
-        let counted = self.voice_counted(voice);
+        let counted = self.counted_status(status);
         let RoleState::Leader(own) = &mut self.role else { return };
         let Some(progress) = own.peers.get_mut(&from) else { return };
         if round > self.round || verified > last || durable > verified {
             return;
         }
-        progress.record_reply(voice, willing);
+        progress.record_reply(status, willing);
         progress.accept(durable, counted, self.round);
-        let has_lost = voice != Voice::Whole && verified < progress.matched();
+        let has_lost = status != QuorumStatus::Whole && verified < progress.matched();
         if has_lost || progress.has_restarted(round, verified) {
             progress.reset_match(verified);
         }
         progress.record_round(round, verified);
         progress.resume_at(start);
-        if voice.counts() {
+        if status.counts() {
             self.acknowledge_round(from, round);
         }
         self.advance_commit();
@@ -307,8 +311,8 @@ impl Raft {
     }
 
     /// How a reply counts on this leader.
-    fn voice_counted(&self, voice: Voice) -> Voice {
-        if self.config.planted.is(PlantedBug::RecoveringAckCounted) { Voice::Whole } else { voice }
+    fn counted_status(&self, status: QuorumStatus) -> QuorumStatus {
+        if self.config.planted.is(PlantedBug::RecoveringAckCounted) { QuorumStatus::Whole } else { status }
     }
 
     /// Advances the commit index to the last entry that a quorum stores, if that entry is of the current

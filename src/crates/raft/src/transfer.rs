@@ -15,7 +15,7 @@
 use distribkv_base::ids::NodeId;
 use distribkv_base::planted::PlantedBug;
 
-use crate::message::{Body, Voice};
+use crate::message::{Body, QuorumStatus};
 use crate::ready::TransferError;
 use crate::{Raft, RoleState};
 
@@ -54,8 +54,9 @@ impl Raft {
     /// chosen only on request, because it cannot catch up in time.
     fn transfer_target(&self, to: Option<NodeId>) -> Option<NodeId> {
         let peers = self.peers();
-        let may_lead =
-            |peer: &&crate::Peer| peer.is_active && peer.willing.may_lead() && peer.voice == Voice::Whole;
+        let may_lead = |peer: &&crate::Peer| {
+            peer.is_active && peer.willing.may_lead() && peer.voice == QuorumStatus::Whole
+        };
         let is_wanted = |peer: &&crate::Peer| to.is_none_or(|to| to == peer.id);
         let best = peers
             .iter()
@@ -73,7 +74,7 @@ impl Raft {
         let RoleState::Leader(own) = &mut self.role else { return };
         let Some(transfer) = &mut own.transfer else { return };
         let Some(progress) = own.peers.get(&transfer.to) else { return };
-        if !progress.willing.may_lead() || progress.voice != Voice::Whole {
+        if !progress.willing.may_lead() || progress.quorum_status != QuorumStatus::Whole {
             own.transfer = None;
             return;
         }

@@ -8,7 +8,7 @@ use distribkv_env::stages::Tallies;
 use distribkv_log::{Lane, Space};
 use distribkv_raft as raft;
 
-use crate::snapshot::space::{Level, Room};
+use crate::snapshot::space::{CheckedSpace, Level};
 use crate::tables::FetchProgress;
 
 /// The status of a core.
@@ -141,7 +141,7 @@ impl LaneStatus {
         lane: &Lane<E>,
         id: LaneId,
         core: CoreId,
-        room: Room,
+        space: CheckedSpace,
         of_replicas: Damages,
     ) -> Self {
         let status = lane.status();
@@ -157,7 +157,7 @@ impl LaneStatus {
                 found: status.damages_found + of_replicas.found,
                 ended: status.damages_ended + of_replicas.ended,
             },
-            is_disk_full: status.space == Space::Short || room.level != Level::Enough,
+            is_disk_full: status.space == Space::Short || space.level != Level::Enough,
         }
     }
 }

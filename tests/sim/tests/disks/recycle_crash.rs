@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use distribkv::inspect::{Finding, Severity, What};
+use distribkv::inspect::{Finding, Problem, Severity};
 use distribkv_base::ids::{CoreId, Index, LaneId, NodeId, ShardId, Term};
 use distribkv_base::planted::PlantedBug;
 use distribkv_env::Env;
@@ -131,7 +131,7 @@ fn is_clean(machine: &Machine) -> Result<(), String> {
     let report = distribkv::inspect::verify(&files).map_err(|error| error.to_string())?;
     // The test has only a lane: there is no identity, and entries are released although no table has them.
     let is_of_lane = |finding: &Finding| {
-        !finding.file.starts_with("identity") && !matches!(finding.what, What::EntriesLost { .. })
+        !finding.file.starts_with("identity") && !matches!(finding.what, Problem::EntriesLost { .. })
     };
     let is_damage = |finding: &&Finding| finding.severity > Severity::Note && is_of_lane(finding);
     let damage: Vec<String> = report.findings.iter().filter(is_damage).map(ToString::to_string).collect();

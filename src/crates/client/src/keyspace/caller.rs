@@ -11,7 +11,7 @@ use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Response, Status};
 
 use crate::clerk::Clerk;
-use crate::error::{Cause, Error, Reaction, Reason, Setback};
+use crate::error::{Cause, Error, FailedAttempt, Reaction, Reason};
 use crate::login::UserChannel;
 use crate::routing::TARGETS_MAX;
 use crate::status::Verdict;
@@ -137,7 +137,7 @@ impl Caller {
                     }
                 },
             };
-            let error = error_of(Setback { address: Arc::clone(&address), cause, detail }, access);
+            let error = error_of(FailedAttempt { address: Arc::clone(&address), cause, detail }, access);
             if matches!(error, Error::TryAgain { .. } | Error::CheckOutcome { .. }) {
                 self.avoid(&address);
             }
@@ -204,7 +204,7 @@ fn cause_of(status: &Status) -> Cause {
 }
 
 /// The error of a call whose last attempt failed in this way.
-fn error_of(last: Setback, access: Access) -> Error {
+fn error_of(last: FailedAttempt, access: Access) -> Error {
     match last.cause {
         Cause::Unanswered if access == Access::Write => Error::CheckOutcome { last: Some(last) },
         Cause::Unanswered | Cause::Unreached => Error::TryAgain { last: Some(last) },

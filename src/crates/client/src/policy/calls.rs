@@ -12,7 +12,7 @@ use std::time::Duration;
 use distribkv_base::ids::{NodeId, ShardId};
 use distribkv_base::planted::PlantedBug;
 
-use crate::error::{Cause, Error, Reaction, Setback};
+use crate::error::{Cause, Error, FailedAttempt, Reaction};
 use crate::message::{Action, Answer, CallId, Kind, Refusal, Request, Route, Stamp, Target};
 use crate::policy::state::Phase;
 use crate::policy::{Attempt, Outcome, Policy, Purpose, Timer, delay_after};
@@ -106,10 +106,10 @@ impl<P: Clone, A> Policy<P, A> {
             ) => {
                 let address = self.routing.address(attempt.target);
                 let detail = "the answer belongs to another request".to_owned();
-                self.call_lost(id, attempt, Setback { address, cause: Cause::Unanswered, detail });
+                self.call_lost(id, attempt, FailedAttempt { address, cause: Cause::Unanswered, detail });
             }
-            Outcome::Refused(refusal, setback) => self.call_refused(id, attempt, &refusal, setback),
-            Outcome::Lost(setback) => self.call_lost(id, attempt, setback),
+            Outcome::Refused(refusal, failed) => self.call_refused(id, attempt, &refusal, failed),
+            Outcome::Lost(failed) => self.call_lost(id, attempt, failed),
         }
     }
 
@@ -131,9 +131,9 @@ impl<P: Clone, A> Policy<P, A> {
     }
 
     /// Handles a refusal. The reaction depends on the reason and on whether an earlier attempt was lost.
-    fn call_refused(&mut self, id: CallId, attempt: &Attempt, refusal: &Refusal, setback: Setback) {
+    fn call_refused(&mut self, id: CallId, attempt: &Attempt, refusal: &Refusal, failed: FailedAttempt) {
         let Some(call) = self.calls.get_mut(&id) else { return };
-        call.retry.last = Some(setback);
+        call.retry.last = Some(failed);
         let reaction = refusal.reason.reaction();
         call.retry.avoid = (reaction == Reaction::RetryElsewhere).then_some(attempt.target);
         let lost = call.retry.lost > 0;
@@ -179,9 +179,9 @@ impl<P: Clone, A> Policy<P, A> {
     }
 
     /// Handles a lost attempt. From now on, only an answer can tell whether the call was executed.
-    fn call_lost(&mut self, id: CallId, attempt: &Attempt, setback: Setback) {
+    fn call_lost(&mut self, id: CallId, attempt: &Attempt, failed: FailedAttempt) {
         let Some(call) = self.calls.get_mut(&id) else { return };
-        call.retry.last = Some(setback);
+        call.retry.last = Some(failed);
         call.retry.avoid = Some(attempt.target);
         call.retry.lost += 1;
         if call.spec.kind == Kind::WriteOnce {
@@ -289,17 +289,17 @@ impl<P: Clone, A> Policy<P, A> {
     }
 
     /// Ends the calls without an attempt in flight, because no retry can succeed.
-    pub(crate) fn fail_waiting(&mut self, setback: &Setback) {
+    pub(crate) fn fail_waiting(&mut self, failed: &FailedAttempt) {
         let waiting =
             self.calls.iter().filter(|(_, call)| matches!(call.phase, Phase::Table | Phase::Backoff));
-        self.fail_queued(waiting.map(|(id, _)| *id).collect(), setback);
+        self.fail_queued(waiting.map(|(id, _)| *id).collect(), failed);
     }
 
     /// Ends calls that waited for a session or a routing table which was refused.
-    pub(super) fn fail_queued(&mut self, queued: BTreeSet<CallId>, setback: &Setback) {
+    pub(super) fn fail_queued(&mut self, queued: BTreeSet<CallId>, failed: &FailedAttempt) {
         for id in queued {
             if let Some(call) = self.calls.get_mut(&id) {
-                call.retry.last = Some(setback.clone());
+                call.retry.last = Some(failed.clone());
             }
             self.fail(id);
         }
@@ -307,7 +307,7 @@ impl<P: Clone, A> Policy<P, A> {
 }
 
 /// The error for a call that was certainly not executed.
-fn error_of(last: Option<Setback>) -> Error {
+fn error_of(last: Option<FailedAttempt>) -> Error {
     let Some(last) = last else { return Error::TryAgain { last: None } };
     let Cause::Refused(reason) = last.cause else { return Error::TryAgain { last: Some(last) } };
     match reason.reaction() {

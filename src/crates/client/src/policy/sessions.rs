@@ -26,7 +26,7 @@ use distribkv_base::ids::{Sequence, SessionId, ShardId};
 use distribkv_base::planted::PlantedBug;
 
 use crate::backoff::RetryState;
-use crate::error::{Cause, Reaction, Setback};
+use crate::error::{Cause, FailedAttempt, Reaction};
 use crate::message::{Answer, CallId, Request, Route, Stamp};
 use crate::policy::state::{Call, OpenSession, ShardSession, State};
 use crate::policy::{Attempt, Lifecycle, Outcome, Policy, Purpose, Timer, delay_after};
@@ -139,18 +139,23 @@ impl<P: Clone, A> Policy<P, A> {
                 let address = self.routing.address(attempt.target);
                 let detail = "the node opened a session on another shard".to_owned();
                 self.request_table();
-                self.open_failed(shard, attempt, Setback { address, cause: Cause::Unanswered, detail }, None);
+                self.open_failed(
+                    shard,
+                    attempt,
+                    FailedAttempt { address, cause: Cause::Unanswered, detail },
+                    None,
+                );
             }
-            Outcome::Refused(refusal, setback) => match refusal.reason.reaction() {
+            Outcome::Refused(refusal, failed) => match refusal.reason.reaction() {
                 Reaction::RetryElsewhere | Reaction::RetryLater => {
-                    self.open_failed(shard, attempt, setback, Some(&refusal));
+                    self.open_failed(shard, attempt, failed, Some(&refusal));
                 }
                 Reaction::FreeSpace | Reaction::NewSession | Reaction::OutcomeUnknown => {
-                    self.open_refused(shard, &setback, false);
+                    self.open_refused(shard, &failed, false);
                 }
-                Reaction::ChangeRequest => self.open_refused(shard, &setback, true),
+                Reaction::ChangeRequest => self.open_refused(shard, &failed, true),
             },
-            Outcome::Lost(setback) => self.open_failed(shard, attempt, setback, None),
+            Outcome::Lost(failed) => self.open_failed(shard, attempt, failed, None),
         }
     }
 
@@ -173,7 +178,7 @@ impl<P: Clone, A> Policy<P, A> {
     /// The session cannot be opened, so the queued writes end as not executed. If the refusal may concern
     /// only the key in the request, then only the writes of that key end, and the others retry with their own
     /// key.
-    fn open_refused(&mut self, shard: ShardId, setback: &Setback, may_concern_key: bool) {
+    fn open_refused(&mut self, shard: ShardId, failed: &FailedAttempt, may_concern_key: bool) {
         let Some(session) = self.sessions.get_mut(&shard) else { return };
         let refused_key = match std::mem::take(&mut session.state) {
             State::Opening(_, key) if may_concern_key => Some(Route::Key(key)),
@@ -187,7 +192,7 @@ impl<P: Clone, A> Policy<P, A> {
         };
         let (refused, others): (BTreeSet<CallId>, BTreeSet<CallId>) =
             waiting.into_iter().partition(is_refused);
-        self.fail_queued(refused, setback);
+        self.fail_queued(refused, failed);
         others.into_iter().for_each(|id| self.advance(id));
     }
 
@@ -196,13 +201,13 @@ impl<P: Clone, A> Policy<P, A> {
         &mut self,
         shard: ShardId,
         attempt: &Attempt,
-        setback: Setback,
+        failed: FailedAttempt,
         refusal: Option<&super::Refusal>,
     ) {
         let Some(session) = self.sessions.get_mut(&shard) else { return };
         let State::Opening(in_flight, _) = &mut session.state else { return };
         *in_flight = None;
-        session.retry.last = Some(setback);
+        session.retry.last = Some(failed);
         session.retry.avoid = Some(attempt.target);
         let retry = &mut session.retry;
         let delay = delay_after(&self.config, &self.routing, &mut self.rng, retry, attempt.target, refusal);

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use distribkv_base::ids::{SessionId, ShardId};
 
 use crate::backoff::RetryState;
-use crate::error::Setback;
+use crate::error::FailedAttempt;
 use crate::message::{AttemptId, CallId, Route, Spec, Stamp};
 use crate::window::Window;
 
@@ -104,7 +104,7 @@ impl ShardSession {
     }
 
     /// The last failure to open the session.
-    pub(super) fn last(&self) -> Option<Setback> {
+    pub(super) fn last(&self) -> Option<FailedAttempt> {
         self.retry.last.clone()
     }
 
@@ -147,7 +147,7 @@ pub(super) struct Refresh {
 
 impl Refresh {
     /// The last failure.
-    pub(super) fn last(&self) -> Option<Setback> {
+    pub(super) fn last(&self) -> Option<FailedAttempt> {
         self.retry.last.clone()
     }
 }

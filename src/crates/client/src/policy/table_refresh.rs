@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use crate::backoff::RetryState;
-use crate::error::{Cause, Reason, Setback};
+use crate::error::{Cause, FailedAttempt, Reason};
 use crate::message::{Answer, Request};
 use crate::policy::{Attempt, Outcome, Policy, Purpose, Timer, delay_after};
 
@@ -58,7 +58,7 @@ impl<P: Clone, A> Policy<P, A> {
     pub(super) fn on_table_outcome(&mut self, attempt: &Attempt, outcome: Outcome<A>) {
         self.refresh.in_flight = None;
         self.set_refresh_timer(None);
-        let (refusal, setback) = match outcome {
+        let (refusal, failed) = match outcome {
             Outcome::Answered(Answer::Table(table)) => {
                 self.refresh.retry = RetryState::default();
                 self.routing.install(table);
@@ -69,17 +69,17 @@ impl<P: Clone, A> Policy<P, A> {
             ) => {
                 let address = self.routing.address(attempt.target);
                 let detail = "the answer belongs to another request".to_owned();
-                (None, Setback { address, cause: Cause::Unanswered, detail })
+                (None, FailedAttempt { address, cause: Cause::Unanswered, detail })
             }
             // Access control has refused the client, which a retry does not change.
-            Outcome::Refused(refusal, setback) if refusal.reason == Reason::Invalid => {
-                return self.fail_queued(self.calls_without_table(), &setback);
+            Outcome::Refused(refusal, failed) if refusal.reason == Reason::Invalid => {
+                return self.fail_queued(self.calls_without_table(), &failed);
             }
-            Outcome::Refused(refusal, setback) => (Some(refusal), setback),
-            Outcome::Lost(setback) => (None, setback),
+            Outcome::Refused(refusal, failed) => (Some(refusal), failed),
+            Outcome::Lost(failed) => (None, failed),
         };
         let retry = &mut self.refresh.retry;
-        retry.last = Some(setback);
+        retry.last = Some(failed);
         retry.avoid = Some(attempt.target);
         let (asked, refusal) = (attempt.target, refusal.as_ref());
         let delay = delay_after(&self.config, &self.routing, &mut self.rng, retry, asked, refusal);

@@ -14,14 +14,14 @@ use super::caller::Caller;
 use super::error::AccessError;
 use super::freshness::{Freshness, Waiters};
 use super::methods::Requirement;
-use super::node::{Knowledge, NodeAccess, Stored};
+use super::node::{NodeAccess, NodePolicy, Stored};
 use crate::grpc::method::Method;
 
 /// Access control of one core.
 pub(crate) struct Access {
     node: Arc<NodeAccess>,
-    updates: RefCell<watch::Receiver<Knowledge>>,
-    cached: RefCell<Knowledge>,
+    updates: RefCell<watch::Receiver<NodePolicy>>,
+    cached: RefCell<NodePolicy>,
     waiters: Waiters,
 }
 
@@ -52,7 +52,7 @@ impl Access {
     }
 
     pub(super) fn is_known(&self) -> bool {
-        matches!(*self.knowledge(), Knowledge::Known(_))
+        matches!(*self.node_policy(), NodePolicy::Known(_))
     }
 
     /// The freshness for the check of a read. A stale read waits only if the node would refuse it.
@@ -76,7 +76,7 @@ impl Access {
     }
 
     /// Takes a lock only after a change.
-    fn knowledge(&self) -> Ref<'_, Knowledge> {
+    fn node_policy(&self) -> Ref<'_, NodePolicy> {
         let mut updates = self.updates.borrow_mut();
         if matches!(updates.has_changed(), Ok(true)) {
             self.cached.replace(updates.borrow_and_update().clone());
@@ -94,9 +94,9 @@ impl Access {
         if self.node.is_off() {
             return Ok(());
         }
-        match &*self.knowledge() {
-            Knowledge::Known(Stored { policy, .. }) => caller.check(policy, requirement),
-            Knowledge::Loading | Knowledge::Missing => Err(AccessError::UnknownPolicy),
+        match &*self.node_policy() {
+            NodePolicy::Known(Stored { policy, .. }) => caller.check(policy, requirement),
+            NodePolicy::Loading | NodePolicy::Missing => Err(AccessError::UnknownPolicy),
         }
     }
 
@@ -142,17 +142,17 @@ impl Access {
     }
 
     fn admit_by(&self, caller: &Caller, method: Method) -> Result<(), AccessError> {
-        let (knowledge, requirement) = (self.knowledge(), Requirement::of(method));
-        match (&*knowledge, requirement) {
-            (_, Requirement::Nothing) | (Knowledge::Known(_), Requirement::Policy) => Ok(()),
+        let (node_policy, requirement) = (self.node_policy(), Requirement::of(method));
+        match (&*node_policy, requirement) {
+            (_, Requirement::Nothing) | (NodePolicy::Known(_), Requirement::Policy) => Ok(()),
             // Every policy permits this.
-            (Knowledge::Missing, Requirement::Status)
+            (NodePolicy::Missing, Requirement::Status)
                 if caller.client().common_name.as_deref() == Some(ROOT) =>
             {
                 Ok(())
             }
-            (Knowledge::Loading | Knowledge::Missing, _) => Err(AccessError::UnknownPolicy),
-            (Knowledge::Known(Stored { policy, .. }), _) => {
+            (NodePolicy::Loading | NodePolicy::Missing, _) => Err(AccessError::UnknownPolicy),
+            (NodePolicy::Known(Stored { policy, .. }), _) => {
                 caller.accept_token(policy, self.node.tokens())?;
                 caller.check(policy, |rights| requirement.check(rights))
             }

@@ -37,7 +37,7 @@ pub(super) use caller::{Caller, Callers};
 pub(super) use checks::Access;
 pub use error::AccessError;
 pub(super) use freshness::{Freshness, admit_late, wait_for_policy};
-pub use node::{Knowledge, NodeAccess, Stored};
+pub use node::{NodeAccess, NodePolicy, Stored};
 pub(super) use passwords::Login;
 pub use store::PolicyStore;
 pub use token_exchange::share_renewals;

@@ -26,7 +26,7 @@ pub struct Stored {
 
 /// The policy as a node knows it.
 #[derive(Clone, Debug)]
-pub enum Knowledge {
+pub enum NodePolicy {
     /// The node has just started. Calls wait.
     Loading,
     /// The node's own copy is lost or may be too permissive. Calls wait for the leader's.
@@ -39,7 +39,7 @@ pub enum Knowledge {
 pub struct NodeAccess {
     /// Whether access control is off, and cannot be enabled without a confirmation from this process.
     is_off: AtomicBool,
-    knowledge: watch::Sender<Knowledge>,
+    node_policy: watch::Sender<NodePolicy>,
     passwords: Passwords,
     changing: Mutex<()>,
     tokens: Tokens,
@@ -62,10 +62,10 @@ impl NodeAccess {
     }
 
     fn with(token_ttl: Duration, new_secret: fn() -> Secret, planted: Planted) -> Arc<Self> {
-        let knowledge = watch::Sender::new(Knowledge::Loading);
+        let node_policy = watch::Sender::new(NodePolicy::Loading);
         Arc::new(Self {
             is_off: AtomicBool::new(false),
-            knowledge,
+            node_policy,
             passwords: Passwords::new(),
             changing: Mutex::default(),
             tokens: Tokens::new(token_ttl),
@@ -78,17 +78,17 @@ impl NodeAccess {
     #[must_use]
     pub fn off() -> Arc<Self> {
         let access = Self::new(Duration::ZERO);
-        access.publish(Knowledge::Known(Stored::default()));
+        access.publish(NodePolicy::Known(Stored::default()));
         access
     }
 
     /// Replaces the policy. Every later check on any core uses the new one.
-    pub fn publish(&self, knowledge: Knowledge) {
+    pub fn publish(&self, node_policy: NodePolicy) {
         // The flag changes first, because the woken streams read it.
         let is_off =
-            matches!(&knowledge, Knowledge::Known(Stored { policy, .. }) if policy.mode == Mode::Off);
+            matches!(&node_policy, NodePolicy::Known(Stored { policy, .. }) if policy.mode == Mode::Off);
         self.is_off.store(is_off, Ordering::SeqCst);
-        self.knowledge.send_replace(knowledge);
+        self.node_policy.send_replace(node_policy);
     }
 
     /// Records the result of a read of the policy. It is ignored if the node has a newer one.
@@ -96,9 +96,9 @@ impl NodeAccess {
     /// An earlier process of this node may have confirmed `auth enable`, which a stale read may not show yet.
     /// So only a linearizable read proves that access control is off, unless there never was a policy.
     pub fn learn(&self, read: &Stored, consistency: Consistency) {
-        self.knowledge.send_if_modified(|knowledge| {
-            let (newest, is_new) = match &*knowledge {
-                Knowledge::Known(own) if own.written_at >= read.written_at => (own, false),
+        self.node_policy.send_if_modified(|node_policy| {
+            let (newest, is_new) = match &*node_policy {
+                NodePolicy::Known(own) if own.written_at >= read.written_at => (own, false),
                 _ => (read, true),
             };
             let is_proven =
@@ -110,7 +110,7 @@ impl NodeAccess {
             };
             self.is_off.store(is_off, Ordering::SeqCst);
             if is_new {
-                *knowledge = Knowledge::Known(read.clone());
+                *node_policy = NodePolicy::Known(read.clone());
             }
             is_new
         });
@@ -118,7 +118,7 @@ impl NodeAccess {
 
     /// The policy that the node enforces, if it knows one.
     pub fn policy(&self) -> Option<Stored> {
-        if let Knowledge::Known(stored) = self.knowledge() { Some(stored) } else { None }
+        if let NodePolicy::Known(stored) = self.node_policy() { Some(stored) } else { None }
     }
 
     /// A new key for signing tokens.
@@ -134,8 +134,8 @@ impl NodeAccess {
         self.is_off.load(Ordering::SeqCst)
     }
 
-    pub(super) fn knowledge(&self) -> Knowledge {
-        self.knowledge.borrow().clone()
+    pub(super) fn node_policy(&self) -> NodePolicy {
+        self.node_policy.borrow().clone()
     }
 
     /// The changes of a node run one at a time. Concurrent ones would each copy the policy, and conflict.
@@ -147,8 +147,8 @@ impl NodeAccess {
         &self.tokens
     }
 
-    pub(super) fn subscribe(&self) -> watch::Receiver<Knowledge> {
-        self.knowledge.subscribe()
+    pub(super) fn subscribe(&self) -> watch::Receiver<NodePolicy> {
+        self.node_policy.subscribe()
     }
 
     /// Hashes a new password on another thread.
@@ -158,7 +158,7 @@ impl NodeAccess {
 
     /// Verifies a password, and returns a token. This needs no quorum.
     pub(crate) async fn log_in(&self, env: &impl Env, login: Login) -> Result<String, AccessError> {
-        let Knowledge::Known(Stored { policy, .. }) = self.knowledge() else {
+        let NodePolicy::Known(Stored { policy, .. }) = self.node_policy() else {
             return Err(AccessError::UnknownPolicy);
         };
         if !policy.is_enabled() {

@@ -26,7 +26,7 @@ use distribkv_env::os::net::{BoundSocket, Sharing, has_unread};
 use distribkv_env::socket::{Listener, Socket};
 use futures_lite::future::or;
 
-use super::handshakes::{Handshake, Handshakes, Room};
+use super::handshakes::{Fit, Handshake, Handshakes};
 use super::protocol::Protocol;
 use super::transport::TcpIo;
 use crate::store::Store;
@@ -206,10 +206,8 @@ impl<E: Env, S: Store> Edge<E, S> {
         loop {
             let free = self.limits().connections_max.saturating_sub(self.connections());
             match handshakes.make_room(free, self.env().now()) {
-                Room::Free => return,
-                Room::Full { retry_after } => {
-                    handshakes.changed.wait_until(self.env().sleep(retry_after)).await
-                }
+                Fit::Yes => return,
+                Fit::No { retry_after } => handshakes.changed.wait_until(self.env().sleep(retry_after)).await,
             }
         }
     }

@@ -46,10 +46,10 @@ pub(crate) struct Handshakes {
 
 /// Whether another connection fits.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Room {
-    Free,
+pub(crate) enum Fit {
+    Yes,
     /// Nothing can be evicted before this time has passed, or [`Handshakes::changed`] is raised.
-    Full {
+    No {
         retry_after: Duration,
     },
 }
@@ -66,7 +66,7 @@ impl Handshakes {
 
     /// Evicts silent connections until another one fits. `free` is the number of clients that the core can
     /// still take.
-    pub(crate) fn make_room(&self, free: usize, now: Instant) -> Room {
+    pub(crate) fn make_room(&self, free: usize, now: Instant) -> Fit {
         loop {
             let total: usize = self.stages.iter().map(|stage| stage.borrow().len()).sum();
             let stages: &[Stage] = if self.in_stage(Stage::Unidentified).borrow().len() >= self.count_max {
@@ -74,15 +74,15 @@ impl Handshakes {
             } else if total >= self.count_max.max(free) {
                 &[Stage::Unidentified, Stage::Tls]
             } else {
-                return Room::Free;
+                return Fit::Yes;
             };
             let first = |stage: &Stage| Some((*self.in_stage(*stage).borrow().first_key_value()?.0, *stage));
             let Some((key, stage)) = stages.iter().filter_map(first).min_by_key(|(key, _)| *key) else {
-                return Room::Full { retry_after: GRACE };
+                return Fit::No { retry_after: GRACE };
             };
             let silence = now.since(key.0);
             if silence < GRACE {
-                return Room::Full { retry_after: GRACE - silence };
+                return Fit::No { retry_after: GRACE - silence };
             }
             self.in_stage(stage).borrow_mut().remove(&key).iter().for_each(Signal::raise);
         }
@@ -153,13 +153,13 @@ mod tests {
         let handshakes = Rc::new(Handshakes::new(1));
         let client = handshakes.begin(at(0));
         client.enter(Stage::Signing, at(300));
-        assert_eq!(handshakes.make_room(0, at(60_000)), Room::Full { retry_after: GRACE });
+        assert_eq!(handshakes.make_room(0, at(60_000)), Fit::No { retry_after: GRACE });
         assert_eq!(client.silence(at(60_000)), Duration::from_millis(300));
         client.enter(Stage::Tls, at(60_000));
         let retry_after = Duration::from_millis(100);
-        assert_eq!(handshakes.make_room(0, at(60_600)), Room::Full { retry_after });
+        assert_eq!(handshakes.make_room(0, at(60_600)), Fit::No { retry_after });
         assert!(!client.is_evicted());
-        assert_eq!(handshakes.make_room(0, at(60_700)), Room::Free);
+        assert_eq!(handshakes.make_room(0, at(60_700)), Fit::Yes);
         assert!(client.is_evicted());
     }
 
@@ -169,7 +169,7 @@ mod tests {
         let clients = [0, 1, 2].map(|millis| handshakes.begin(at(millis)));
         clients[..2].iter().for_each(|client| client.enter(Stage::Tls, at(5)));
         let evicted_with = |free| {
-            assert_eq!(handshakes.make_room(free, at(5000)), Room::Free);
+            assert_eq!(handshakes.make_room(free, at(5000)), Fit::Yes);
             clients.each_ref().map(Handshake::is_evicted)
         };
         assert_eq!(evicted_with(9), [false, false, true]);

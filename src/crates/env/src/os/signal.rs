@@ -115,27 +115,27 @@ fn stop_set() -> libc::sigset_t {
 
 /// The sending end of a one-shot notification between threads.
 #[derive(Debug)]
-pub struct Ringer(oneshot::Sender<()>);
+pub struct Notifier(oneshot::Sender<()>);
 
 /// The receiving end of a one-shot notification, for a task of an executor.
 #[derive(Debug)]
-pub struct Bell(oneshot::Receiver<()>);
+pub struct Notification(oneshot::Receiver<()>);
 
 /// Creates a one-shot notification.
 #[must_use]
-pub fn bell() -> (Ringer, Bell) {
-    let (ringer, bell) = oneshot::channel();
-    (Ringer(ringer), Bell(bell))
+pub fn notification() -> (Notifier, Notification) {
+    let (notifier, notification) = oneshot::channel();
+    (Notifier(notifier), Notification(notification))
 }
 
-impl Ringer {
+impl Notifier {
     /// Sends the notification. Does nothing if the receiver is gone.
     pub fn ring(self) {
         self.0.send(()).ok();
     }
 }
 
-impl Bell {
+impl Notification {
     /// Waits for the notification, or until its sender is dropped.
     pub async fn rung(self) {
         self.0.await.ok();
@@ -148,15 +148,15 @@ mod tests {
     use crate::executor::{CorePlacement, ExecutorOptions, start_executor};
 
     #[test]
-    fn a_bell_wakes_a_task_whether_rung_before_or_during_the_wait() {
+    fn a_notification_wakes_a_task_whether_sent_before_or_during_the_wait() {
         for pause in [std::time::Duration::ZERO, std::time::Duration::from_millis(20)] {
-            let (ringer, bell) = bell();
+            let (notifier, notification) = notification();
             let ringing = thread::spawn(move || {
                 thread::sleep(pause);
-                ringer.ring();
+                notifier.ring();
             });
-            let options = ExecutorOptions::new("bell-test", CorePlacement::Anywhere);
-            let heard = start_executor(options, move || bell.rung()).expect("io_uring works here");
+            let options = ExecutorOptions::new("notification-test", CorePlacement::Anywhere);
+            let heard = start_executor(options, move || notification.rung()).expect("io_uring works here");
             heard.join().expect("no panic");
             ringing.join().expect("no panic");
         }

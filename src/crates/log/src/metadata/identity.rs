@@ -46,7 +46,7 @@ use distribkv_env::Env;
 
 use super::mirrored_file::{Copies, MirrorReport, MirroredFile, MirroredKind};
 use super::starts::{Ancestors, START_ID_LIMIT, StartsStore};
-use crate::error::{Damage, DamageKind, Disagreement, Doing, LogFailure, OpenError};
+use crate::error::{Damage, DamageKind, Disagreement, LogFailure, LogOperation, OpenError};
 
 /// The version of a new data directory as a whole.
 pub const DIRECTORY_FORMAT: u32 = 2;
@@ -393,7 +393,7 @@ impl IdentityConfig {
 
 /// Creates a directory if it is missing, syncs its parent, and lists it.
 pub(crate) async fn prepared_dir<E: Env>(env: &E, dir: &Path) -> Result<Vec<String>, OpenError> {
-    let failed = |source| LogFailure::new(Doing::Directory, dir, source);
+    let failed = |source| LogFailure::new(LogOperation::Directory, dir, source);
     env.create_dir(dir).await.map_err(failed)?;
     if let Some(parent) = dir.parent().filter(|parent| !parent.as_os_str().is_empty()) {
         env.sync_dir(parent).await.map_err(failed)?;

@@ -44,7 +44,7 @@ use std::rc::Rc;
 use distribkv_base::codec::SliceReader;
 use distribkv_env::{Env, File, OpenMode};
 
-use crate::error::{Damage, DamageKind, Doing, LogFailure, OpenError};
+use crate::error::{Damage, DamageKind, LogFailure, LogOperation, OpenError};
 use crate::format::codec::{block_padded, put_u32, put_u64};
 use crate::read::bad_sectors::{RetryBudget, read_with_retries};
 
@@ -308,7 +308,7 @@ impl<E: Env> MirroredFile<E> {
             match len.await {
                 Ok(len) if len >= block_padded(HEADER_BYTES + payload.len()) as u64 => {}
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                    return Err(LogFailure::new(Doing::Read, &path, error));
+                    return Err(LogFailure::new(LogOperation::Read, &path, error));
                 }
                 Ok(_) | Err(_) => return Ok(false),
             }
@@ -327,7 +327,7 @@ impl<E: Env> MirroredFile<E> {
             file.close().await?;
             self.env.sync_dir(&self.dir).await
         };
-        synced.await.map_err(|source| LogFailure::new(Doing::Sync, &path, source))?;
+        synced.await.map_err(|source| LogFailure::new(LogOperation::Sync, &path, source))?;
         if let Some(generation) = found[newest].generation() {
             self.generation = generation;
             self.advance_generation(2);
@@ -346,7 +346,7 @@ impl<E: Env> MirroredFile<E> {
                 file.write_at(Rc::clone(&buf), 0).await?;
                 file.close().await
             };
-            written.await.map_err(|source| LogFailure::new(Doing::WriteCopy, &path, source))?;
+            written.await.map_err(|source| LogFailure::new(LogOperation::WriteCopy, &path, source))?;
         }
         Ok(())
     }
@@ -361,7 +361,7 @@ impl<E: Env> MirroredFile<E> {
             }
             let path = self.dir.join(name);
             let fresh = self.dir.join(format!("{name}.new"));
-            let failed = |source| LogFailure::new(Doing::WriteCopy, &path, source);
+            let failed = |source| LogFailure::new(LogOperation::WriteCopy, &path, source);
             self.replace(&path, &fresh, &buf).await.map_err(failed)?;
             if copies.is_synced() {
                 self.env.sync_dir(&self.dir).await.map_err(failed)?;
@@ -405,7 +405,7 @@ async fn read_copy<E: Env>(env: &E, path: &Path, kind: MirroredKind) -> Result<F
         Ok(Ok(bytes)) => bytes,
         Ok(Err(_)) => return nothing(CopyState::Unreadable),
         Err(error) if error.kind() == io::ErrorKind::NotFound => return nothing(CopyState::Missing),
-        Err(error) => return Err(LogFailure::new(Doing::Read, path, error).into()),
+        Err(error) => return Err(LogFailure::new(LogOperation::Read, path, error).into()),
     };
     match decode(&bytes, kind) {
         Some(Copy { format: FORMAT, generation, payload }) => {

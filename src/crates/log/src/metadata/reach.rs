@@ -23,7 +23,7 @@ use distribkv_base::ids::LaneId;
 use distribkv_env::{BLOCK_BYTES, Env, File, OpenMode};
 
 use super::manifest::Manifest;
-use crate::error::{Doing, LogFailure};
+use crate::error::{LogFailure, LogOperation};
 use crate::format::batch::{BatchSequence, Place, SegmentId};
 use crate::format::codec::{put_u32, put_u64};
 use crate::read::bad_sectors::{RetryBudget, read_with_retries};
@@ -123,7 +123,7 @@ impl<E: Env> ReachFiles<E> {
 
     async fn try_write(&mut self, at: usize, reach: Reach) -> Result<(), LogFailure> {
         let written = self.write_to(at, reach).await;
-        match written.map_err(|source| LogFailure::new(Doing::WriteCopy, &self.paths[at], source)) {
+        match written.map_err(|source| LogFailure::new(LogOperation::WriteCopy, &self.paths[at], source)) {
             Ok(()) => (self.next, self.newest) = (1 - at, Some(reach)),
             Err(failure) if failure.is_retried() => {
                 tracing::debug!(target: LOG_TARGET, %failure, "cannot write a reach mark")
@@ -164,7 +164,7 @@ async fn read_mark<E: Env>(env: &E, path: &Path) -> Result<Option<Reach>, LogFai
     match read_with_retries(env, &RetryBudget::default(), read).await {
         Ok(block) => Ok(block.ok().and_then(|block| Reach::decode(&block))),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(LogFailure::new(Doing::Read, path, error)),
+        Err(error) => Err(LogFailure::new(LogOperation::Read, path, error)),
     }
 }
 

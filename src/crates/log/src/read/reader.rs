@@ -20,7 +20,7 @@ use distribkv_raft::Entry;
 use super::bad_sectors::{BadBlock, RetryBudget, read_with_retries};
 use super::batch_cache::{BatchAt, Lookup};
 use super::index::{ShardIndex, Span};
-use crate::error::{Damage, DamageKind, Doing, LogFailure, ReadError};
+use crate::error::{Damage, DamageKind, LogFailure, LogOperation, ReadError};
 use crate::format::batch::{Batch, NotABatch, Place};
 use crate::format::record::{Record, RecordError};
 use crate::shared::{Pin, Shared};
@@ -141,7 +141,7 @@ impl<'a, E: Env> Reader<'a, E> {
         let (segment, offset, len) = (span.at.segment, span.at.offset, span.at.bytes as usize);
         let _pin = Pin::new(self.shared, segment);
         let path = self.shared.path(segment);
-        let failed = |source| ReadError::Failed(LogFailure::at(Doing::Read, &path, offset, source));
+        let failed = |source| ReadError::Failed(LogFailure::at(LogOperation::Read, &path, offset, source));
         let bad = |error| ReadError::Damaged(Damage::of_block(path.clone(), BadBlock { offset, error }));
         let (env, retries) = (&self.shared.env, RetryBudget::default());
         let known = self.shared.open_files.borrow().get(segment);

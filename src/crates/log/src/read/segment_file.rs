@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use distribkv_env::{BLOCK_BYTES, Env, File, OpenMode};
 
 use super::bad_sectors::{BadSectorError, RetryBudget, read_with_retries};
-use crate::error::{Damage, DamageKind, Doing, LogFailure};
+use crate::error::{Damage, DamageKind, LogFailure, LogOperation};
 use crate::format::batch::Place;
 use crate::format::segment::is_segment_header;
 use crate::metadata::manifest::SegmentMeta;
@@ -42,7 +42,7 @@ impl<E: Env> SegmentFile<E> {
         meta: &SegmentMeta,
     ) -> Result<Opened<E>, LogFailure> {
         let damage = |kind| Some(Damage { file: path.to_path_buf(), offset: 0, kind });
-        let failed = |source| LogFailure::new(Doing::Read, path, source);
+        let failed = |source| LogFailure::new(LogOperation::Read, path, source);
         let retries = RetryBudget::default();
         let open = async || env.open(path, OpenMode::Read).await;
         let file = match read_with_retries(env, &retries, open).await {
@@ -80,13 +80,13 @@ impl<E: Env> SegmentFile<E> {
 
     /// Makes the data that was read durable.
     pub async fn sync(&self) -> Result<(), LogFailure> {
-        self.file.sync().await.map_err(|source| LogFailure::new(Doing::Sync, &self.path, source))
+        self.file.sync().await.map_err(|source| LogFailure::new(LogOperation::Sync, &self.path, source))
     }
 
     /// Closes the file.
     pub async fn close(self) -> Result<(), LogFailure> {
         let path = self.path;
-        self.file.close().await.map_err(|source| LogFailure::new(Doing::Read, &path, source))
+        self.file.close().await.map_err(|source| LogFailure::new(LogOperation::Read, &path, source))
     }
 }
 
@@ -97,6 +97,6 @@ impl<E: Env> SegmentSource for SegmentFile<E> {
     async fn read(&self, at: u64, len: usize) -> Result<ReadBytes<BadSectorError>, LogFailure> {
         let read = async || self.file.read_at(at, len).await;
         let read = read_with_retries(&self.env, &self.retries, read).await;
-        read.map_err(|source| LogFailure::at(Doing::Read, &self.path, at, source))
+        read.map_err(|source| LogFailure::at(LogOperation::Read, &self.path, at, source))
     }
 }

@@ -68,7 +68,7 @@ use distribkv_env::{BLOCK_BYTES, Env, File, OpenMode};
 use distribkv_raft::{Fragment, HardState, Standing};
 
 use crate::config::{LaneConfig, OnDamage};
-use crate::error::{Damage, DamageKind, Doing, LogFailure, OpenError};
+use crate::error::{Damage, DamageKind, LogFailure, LogOperation, OpenError};
 use crate::format::batch::{Batch, BatchBuilder, BatchHeader, BatchSequence, Place, SegmentId, batch_bytes};
 use crate::format::record::{
     END_BYTES, HARD_STATE_BYTES, RELEASED_BYTES, Record, RecordError, STANDING_RECORD_BYTES,
@@ -193,7 +193,7 @@ pub(super) async fn recover<E: Env>(
         scan.damages.push(no_manifest(dir));
         scan.index.begin_missing(shards.iter().copied());
     }
-    env.sync_dir(dir).await.map_err(|source| LogFailure::new(Doing::Sync, dir, source))?;
+    env.sync_dir(dir).await.map_err(|source| LogFailure::new(LogOperation::Sync, dir, source))?;
 
     let old_copy_wins = config.planted.is(PlantedBug::OldCopyWins);
     let report = if old_copy_wins { MirrorReport { copies: [report.copies[0]; 2] } } else { report };
@@ -522,9 +522,11 @@ impl Unreferenced {
         if self.are_removed && !found.is_empty() {
             for path in &found {
                 let removed = env.remove(path).await;
-                removed.map_err(|source| LogFailure::new(Doing::RemoveSegment, path, source))?;
+                removed.map_err(|source| LogFailure::new(LogOperation::RemoveSegment, path, source))?;
             }
-            env.sync_dir(dir).await.map_err(|source| LogFailure::new(Doing::RemoveSegment, dir, source))?;
+            env.sync_dir(dir)
+                .await
+                .map_err(|source| LogFailure::new(LogOperation::RemoveSegment, dir, source))?;
         }
         self.files.append(&mut found);
         Ok(())

@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use distribkv_env::{BLOCK_BYTES, Env, File, OpenMode};
 
-use crate::error::{Doing, LogFailure};
+use crate::error::{LogFailure, LogOperation};
 use crate::format::batch::Place;
 use crate::format::segment::{encode_segment_header, segment_name};
 
@@ -45,6 +45,6 @@ impl<E: Env> ActiveSegment<E> {
     /// Writes whole blocks. They are durable when this returns.
     pub(crate) async fn write(&self, buf: Rc<E::Buf>, offset: u64) -> Result<(), LogFailure> {
         let written = self.file.write_at(buf, offset).await;
-        written.map_err(|source| LogFailure::at(Doing::WriteBatch, &self.path, offset, source))
+        written.map_err(|source| LogFailure::at(LogOperation::WriteBatch, &self.path, offset, source))
     }
 }

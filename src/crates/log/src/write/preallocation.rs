@@ -16,7 +16,7 @@ use std::rc::Rc;
 use distribkv_env::{BLOCK_BYTES, Env, File, OpenMode};
 
 use super::active_segment::ActiveSegment;
-use crate::error::{Doing, LogFailure};
+use crate::error::{LogFailure, LogOperation};
 use crate::format::batch::Place;
 use crate::format::segment::{SEGMENT_DATA_AT, encode_segment_header, segment_name};
 
@@ -136,7 +136,7 @@ async fn create<E: Env>(env: &E, path: &Path, place: Place, bytes: u64) -> std::
 
 /// Returns the failure. The file is removed if preallocation will be retried.
 async fn failed<E: Env>(env: &E, path: &Path, source: std::io::Error) -> LogFailure {
-    let failure = LogFailure::new(Doing::PrepareSegment, path, source);
+    let failure = LogFailure::new(LogOperation::PrepareSegment, path, source);
     if failure.is_retried() {
         // The file may not exist. The original failure is reported, not this one.
         let _ = env.remove(path).await;

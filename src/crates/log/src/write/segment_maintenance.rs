@@ -38,7 +38,7 @@ use distribkv_env::{Env, Instant};
 use super::active_segment::ActiveSegment;
 use super::position::Space;
 use super::preallocation::Preallocation;
-use crate::error::{Doing, LogFailure};
+use crate::error::{LogFailure, LogOperation};
 use crate::format::batch::{Place, SegmentId};
 use crate::metadata::manifest::{ManifestFile, Mark, SEGMENTS_MAX, SegmentMeta};
 use crate::metadata::table_changes::Entered;
@@ -317,7 +317,7 @@ impl<E: Env> Maintenance<E> {
     ) -> Result<ActiveSegment<E>, LogFailure> {
         let path = self.shared.path(place.segment);
         let made = self.rename_recycled(old, place, bytes).await;
-        let made = made.map_err(|source| LogFailure::new(Doing::PrepareSegment, &path, source));
+        let made = made.map_err(|source| LogFailure::new(LogOperation::PrepareSegment, &path, source));
         if made.as_ref().err().is_some_and(LogFailure::is_retried) {
             for segment in [old, place.segment] {
                 // The file has one of the two names. The original failure is reported, not this one.
@@ -392,7 +392,7 @@ impl<E: Env> Maintenance<E> {
 
     async fn remove(&self, path: &Path) -> Result<(), LogFailure> {
         let shared = &self.shared;
-        let failed = |source| LogFailure::new(Doing::RemoveSegment, path, source);
+        let failed = |source| LogFailure::new(LogOperation::RemoveSegment, path, source);
         match shared.env.remove(path).await {
             Ok(()) => {}
             // Already removed from outside, and not needed.

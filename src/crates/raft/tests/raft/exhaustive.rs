@@ -15,8 +15,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use distribkv_base::ids::{Index, NodeId, Term};
 use distribkv_raft::{
-    Ballot, Body, Campaign, Config, Entry, HardState, Message, Persist, Raft, Recovered, Role, Standing,
-    Voice,
+    Ballot, Body, Campaign, Config, Entry, HardState, Message, Persist, QuorumStatus, Raft, Recovered, Role,
+    Standing,
 };
 use stateright::{Checker, HasDiscoveries, Model, Property};
 
@@ -295,7 +295,7 @@ impl Model for Bounds {
                     let from = NodeId(id.0 % NODES + 1);
                     let asked = node.raft.term();
                     let body = Body::PreVoteReply { asked, ballot: Ballot::Granted };
-                    node.raft.step(Message { from, to: id, term: asked, voice: Voice::Whole, body });
+                    node.raft.step(Message { from, to: id, term: asked, voice: QuorumStatus::Whole, body });
                 });
             }
             Action::Propose(id) => {

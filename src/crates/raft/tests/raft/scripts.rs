@@ -27,7 +27,9 @@ use std::str::FromStr;
 
 use bytes::Bytes;
 use distribkv_base::ids::{Index, NodeId, Term};
-use distribkv_raft::{Entry, HardState, Message, ReadMode, SnapshotOutcome, Standing, Voice, Willingness};
+use distribkv_raft::{
+    Entry, HardState, Message, QuorumStatus, ReadMode, SnapshotOutcome, Standing, Willingness,
+};
 use goldenscript::{ArgumentConsumer, Command, Context};
 
 use crate::harness::{Cluster, Disk, config, describe};
@@ -349,13 +351,13 @@ impl Script {
                 None => if peer.is_probed { "probes" } else { "replicates to" }.to_owned(),
             };
             let silent = if peer.is_active { "" } else { ", silent" };
-            let voice = match peer.voice {
-                Voice::Whole => "",
-                Voice::Damaged => ", damaged",
-                Voice::Healing => ", healing",
-                Voice::Forgetful => ", forgetful",
+            let status = match peer.voice {
+                QuorumStatus::Whole => "",
+                QuorumStatus::Damaged => ", damaged",
+                QuorumStatus::Healing => ", healing",
+                QuorumStatus::Forgetful => ", forgetful",
             };
-            let active = format!("{silent}{voice}");
+            let active = format!("{silent}{status}");
             let (to, matched, next, in_flight) = (peer.id, peer.matched, peer.next, peer.in_flight);
             format!("n{id} {mode} n{to}: matched {matched}, next {next}, {in_flight} in flight{active}")
         };

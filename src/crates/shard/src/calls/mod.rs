@@ -37,7 +37,7 @@ use distribkv_env::Instant;
 use distribkv_env::signal::{AnswerReceiver, AnswerSender};
 use distribkv_state::kv::Command;
 
-use self::outgoing_streams::{Member, Orders};
+use self::outgoing_streams::{Member, OutgoingStreams};
 use self::term_end::TermEnd;
 use crate::directory::Directory;
 use crate::route::call::{Answered, Consistency, Failure, FailureKind, Request};
@@ -133,7 +133,7 @@ pub(crate) struct Calls {
     attention_at: Instant,
     parked: BTreeMap<ShardId, VecDeque<Held>>,
     parked_count: usize,
-    orders: Orders<Held>,
+    streams: OutgoingStreams<Held>,
 }
 
 /// The current time and the known leaders.
@@ -152,7 +152,7 @@ impl Calls {
             attention_at: Instant::MAX,
             parked: BTreeMap::new(),
             parked_count: 0,
-            orders: Orders::default(),
+            streams: OutgoingStreams::default(),
         }
     }
 
@@ -163,12 +163,12 @@ impl Calls {
 
     /// Opens a stream of ordered calls, and returns its number.
     pub(crate) fn open_stream(&mut self) -> u64 {
-        self.orders.open()
+        self.streams.open()
     }
 
     /// Ends a stream: it gets no more calls.
     pub(crate) fn end_stream(&mut self, stream: u64) {
-        self.orders.end(stream);
+        self.streams.end(stream);
     }
 
     /// Accepts a call and sends it, or parks it until a leader is known.
@@ -187,7 +187,7 @@ impl Calls {
             return sender.send(Err(Failure::of(FailureKind::Overloaded)));
         }
         self.count += 1;
-        let member = stream.map(|stream| self.orders.join(stream, shard));
+        let member = stream.map(|stream| self.streams.join(stream, shard));
         assert!(
             self.count <= self.config.limits.calls_max,
             "{} calls are held, more than calls_max",
@@ -212,7 +212,7 @@ impl Calls {
         });
         match pending.member {
             Some(member) => {
-                self.orders.queue(member, pending);
+                self.streams.queue(member, pending);
                 self.pump(member, moment, out);
             }
             None if has_parking || self.target(&pending, moment).is_some() => {
@@ -256,9 +256,9 @@ impl Calls {
             if let Some(member) = pending.member.take() {
                 match &reply.outcome {
                     Ok(_) | Err(Failure { kind: FailureKind::Refused(_), .. }) => {
-                        self.orders.answered(member)
+                        self.streams.answered(member)
                     }
-                    Err(_) => self.orders.refused(member, None),
+                    Err(_) => self.streams.refused(member, None),
                 }
                 self.pump(member, moment, out);
             }
@@ -294,7 +294,7 @@ impl Calls {
             }
         }
         self.unpark(shard, moment, out);
-        self.orders.resume(Some(shard));
+        self.streams.resume(Some(shard));
         self.pump_all(moment, out);
     }
 
@@ -329,10 +329,10 @@ impl Calls {
             self.expire_parked(shard, moment.now);
             self.unpark(shard, moment, out);
         }
-        for pending in self.orders.take_expired(|pending| pending.is_abandoned(moment.now)) {
+        for pending in self.streams.take_expired(|pending| pending.is_abandoned(moment.now)) {
             self.give_up(pending);
         }
-        self.orders.resume(None);
+        self.streams.resume(None);
         self.pump_all(moment, out);
     }
 
@@ -340,7 +340,7 @@ impl Calls {
     pub(crate) fn shut_down(&mut self) {
         let parked: Vec<Held> = std::mem::take(&mut self.parked).into_values().flatten().collect();
         self.parked_count = 0;
-        let of_streams = self.orders.take_expired(|_| true);
+        let of_streams = self.streams.take_expired(|_| true);
         for pending in parked.into_iter().chain(of_streams) {
             self.finish(pending, Err(Failure::of(FailureKind::ShuttingDown)));
         }
@@ -451,15 +451,16 @@ impl Calls {
 
     /// Sends the calls that a stream may send to one shard now.
     fn pump(&mut self, member: Member, moment: &Moment<'_>, out: &mut Vec<Sending>) {
-        while let Some((to, term)) = self.orders.peek(member).and_then(|pending| self.target(pending, moment))
+        while let Some((to, term)) =
+            self.streams.peek(member).and_then(|pending| self.target(pending, moment))
         {
-            let Some((pending, order)) = self.orders.take_next(member) else { return };
+            let Some((pending, order)) = self.streams.take_next(member) else { return };
             self.send(pending, to, term, Some(order), moment, out);
         }
     }
 
     fn pump_all(&mut self, moment: &Moment<'_>, out: &mut Vec<Sending>) {
-        for member in self.orders.waiting() {
+        for member in self.streams.waiting() {
             self.pump(member, moment, out);
         }
     }
@@ -480,7 +481,7 @@ impl Calls {
     /// Handles an attempt that is certainly never executed: sends the call again.
     fn unproposed(&mut self, mut pending: Held, moment: &Moment<'_>, out: &mut Vec<Sending>) {
         if let Some(member) = pending.member {
-            self.orders.refused(member, Some(pending));
+            self.streams.refused(member, Some(pending));
             return self.pump(member, moment, out);
         }
         pending.refused_by = Some((pending.to, pending.term));
@@ -496,11 +497,11 @@ impl Calls {
         let again = pending.may_be_sent_again(&self.config);
         let member = pending.member;
         match (again, member) {
-            (true, Some(member)) => self.orders.refused(member, Some(pending)),
+            (true, Some(member)) => self.streams.refused(member, Some(pending)),
             (true, None) => self.send_or_park(pending, moment, out),
             (false, member) => {
                 if let Some(member) = member {
-                    self.orders.refused(member, None);
+                    self.streams.refused(member, None);
                 }
                 self.finish(pending, Err(Failure::of(FailureKind::OutcomeUnknown)));
             }
@@ -527,7 +528,7 @@ impl Calls {
                 self.sent.insert(number, pending);
             } else {
                 if let Some(member) = pending.member {
-                    self.orders.refused(member, None);
+                    self.streams.refused(member, None);
                     self.pump(member, moment, out);
                 }
                 self.finish(pending, Err(Failure::of(FailureKind::DeadlineExceeded)));

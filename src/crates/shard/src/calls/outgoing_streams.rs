@@ -35,13 +35,13 @@ pub(crate) struct Member {
 }
 
 /// The streams of one core, with their queued calls of type `C`.
-pub(crate) struct Orders<C> {
+pub(crate) struct OutgoingStreams<C> {
     last_stream: u64,
     lines: Slab<Line<C>>,
     places: BTreeMap<(u64, ShardId), usize>,
 }
 
-impl<C> Default for Orders<C> {
+impl<C> Default for OutgoingStreams<C> {
     fn default() -> Self {
         Self { last_stream: 0, lines: Slab::new(), places: BTreeMap::new() }
     }
@@ -63,7 +63,7 @@ struct Line<C> {
     waiting: VecDeque<(Member, C)>,
 }
 
-impl<C> Orders<C> {
+impl<C> OutgoingStreams<C> {
     pub(crate) fn open(&mut self) -> u64 {
         self.last_stream += 1;
         self.last_stream

@@ -1,5 +1,5 @@
 //! A stream of ordered calls, for a client that pipelines them; see
-//! [`orders`](crate::calls::outgoing_streams).
+//! [`outgoing_streams`](crate::calls::outgoing_streams).
 
 use std::task::{Context, Poll};
 

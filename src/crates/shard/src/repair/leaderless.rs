@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use distribkv_base::ids::{Index, NodeId, ShardId};
-use distribkv_raft::{Body, Message, Raft, Standing, Voice};
+use distribkv_raft::{Body, Message, QuorumStatus, Raft, Standing};
 
 const LOG_TARGET: &str = "distribkv::shard::leaderless";
 
@@ -37,7 +37,7 @@ pub(crate) struct Leaderless {
     /// The value of `timeouts` from which the next report is due.
     report_at: u64,
     /// The peers that have no leader either, with the value of `timeouts` at their last request.
-    peers: BTreeMap<NodeId, (Voice, u64)>,
+    peers: BTreeMap<NodeId, (QuorumStatus, u64)>,
 }
 
 impl Leaderless {
@@ -79,7 +79,7 @@ impl Leaderless {
     fn report(&self, shard: ShardId, raft: &Raft) -> bool {
         let (voters, quorum) = (raft.config().voters.len(), raft.config().quorum());
         let own = matches!(raft.standing(), Standing::Forgetful { .. }).then(|| raft.id());
-        let peers = self.peers.iter().filter(|(_, (voice, _))| !voice.counts()).map(|(node, _)| *node);
+        let peers = self.peers.iter().filter(|(_, (status, _))| !status.counts()).map(|(node, _)| *node);
         let nodes: Vec<u32> = own.into_iter().chain(peers).map(|node| node.0).collect();
         // One of two voters recovers from the other.
         if nodes.len() > (voters - quorum).max(1) {

@@ -50,7 +50,7 @@ use crate::route::parcel::{DigestReport, LeaseTimes, Parcel, Rebuild};
 use crate::runner_config::Config;
 use crate::snapshot::SnapshotSchedule;
 use crate::snapshot::replica_tables::{PendingTables, ReplicaTables};
-use crate::snapshot::space::{DiskSpace, Room};
+use crate::snapshot::space::{CheckedSpace, DiskSpace};
 use crate::status::{self, Damages, ReplicaStatus};
 use crate::tables::cache::SharedCache;
 use crate::tables::fetch::FetchedTable;
@@ -738,8 +738,8 @@ impl<E: Env> Replica<E> {
     // ---- status ----
 
     /// Updates the disk space that the node has.
-    pub(crate) fn note_room(&mut self, room: Room, config: &Config) {
-        self.disk.note(room, &self.raft.peers(), config.layout.voters().len() / 2 + 1);
+    pub(crate) fn note_space(&mut self, space: CheckedSpace, config: &Config) {
+        self.disk.note(space, &self.raft.peers(), config.layout.voters().len() / 2 + 1);
     }
 
     /// The damage since the start.

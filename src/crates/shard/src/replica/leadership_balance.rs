@@ -12,7 +12,7 @@ use std::time::Duration;
 use distribkv_base::ids::{NodeId, ShardId, Term};
 use distribkv_env::{Env, Instant};
 use distribkv_log::Lane;
-use distribkv_raft::{Peer, Raft, Role, Voice, Willingness};
+use distribkv_raft::{Peer, QuorumStatus, Raft, Role, Willingness};
 
 use crate::runner_config::Config;
 
@@ -129,7 +129,7 @@ fn successors(raft: &Raft) -> impl Iterator<Item = NodeId> + use<> {
     let is_ready = move |peer: &Peer| {
         let is_close = last.0.saturating_sub(peer.matched.0) <= BEHIND_MAX;
         let follows = peer.is_active && !peer.is_probed && peer.snapshot.is_none() && is_close;
-        follows && peer.willing == Willingness::Willing && peer.voice == Voice::Whole
+        follows && peer.willing == Willingness::Willing && peer.voice == QuorumStatus::Whole
     };
     raft.peers().into_iter().filter(is_ready).map(|peer| peer.id)
 }
@@ -137,7 +137,7 @@ fn successors(raft: &Raft) -> impl Iterator<Item = NodeId> + use<> {
 /// Whether the other nodes can elect a leader without this one. If they cannot, and the log has no room for
 /// the vote of this node either, it should continue to lead, so that reads are served.
 fn others_can_elect(raft: &Raft) -> bool {
-    let votes = |peer: &Peer| peer.is_active && peer.willing.may_lead() && peer.voice == Voice::Whole;
+    let votes = |peer: &Peer| peer.is_active && peer.willing.may_lead() && peer.voice == QuorumStatus::Whole;
     let others = raft.peers().into_iter().filter(votes).count();
     others > raft.config().voters.len() / 2
 }

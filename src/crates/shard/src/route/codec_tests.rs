@@ -87,8 +87,8 @@ fn ordered_parcels() -> impl Iterator<Item = Parcel> {
 /// One parcel of each kind and detail.
 fn parcels() -> Vec<Parcel> {
     let body = raft::Body::Heartbeat { commit: Index(3), commit_term: Term(2), round: 77 };
-    let voice = raft::Voice::Whole;
-    let message = raft::Message { from: NodeId(1), to: NodeId(2), term: Term(5), voice, body };
+    let status = raft::QuorumStatus::Whole;
+    let message = raft::Message { from: NodeId(1), to: NodeId(2), term: Term(5), voice: status, body };
     let order = Some(Order { stream: 11, epoch: 2, position: 0 });
     let mut parcels = vec![
         Parcel::Raft { shard: ShardId(6), message },

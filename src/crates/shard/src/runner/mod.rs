@@ -676,7 +676,7 @@ impl<E: Env> Inner<E> {
             return None;
         }
         self.core_tables().settle_waiters(now);
-        let level = self.gauge.room().level;
+        let level = self.gauge.space().level;
         self.tables.pace_merge(&self.shards, level);
         if self.has_stopped {
             self.config.permits.snapshots.withdraw(self.config.core());
@@ -735,7 +735,7 @@ impl<E: Env> Inner<E> {
     }
 
     fn ticks_until_due(&self) -> u32 {
-        let is_short = self.gauge.room().level != Level::Enough
+        let is_short = self.gauge.space().level != Level::Enough
             || self.shards.lanes().any(|lane| lane.space() != Space::Enough);
         let waits = self.routes.calls().len() > 0 || self.config.permits.snapshots.are_awaited();
         if waits || self.is_draining || is_short {
@@ -761,10 +761,10 @@ impl<E: Env> Inner<E> {
         let watermark = self.gauge.watermark(keeping, self.config.disk_reserve_bytes);
         let lanes = self.shards.level_of_lanes();
         let before = self.gauge.note(DiskCheck { free, watermark, lanes }, now);
-        let room = self.gauge.room();
-        self.shards.note_room(room);
+        let space = self.gauge.space();
+        self.shards.note_space(space);
         if let Some(lane) = self.shards.lanes().next().filter(|_| before.is_some()) {
-            room.log(self.config.core(), lane.dir());
+            space.log(self.config.core(), lane.dir());
         }
     }
 
@@ -780,7 +780,7 @@ impl<E: Env> Inner<E> {
     fn status(&self) -> CoreStatus {
         CoreStatus {
             replicas: self.shards.replica_reports(|shard| self.fetches.progress_of(shard)),
-            lanes: self.shards.lane_reports(self.gauge.room()),
+            lanes: self.shards.lane_reports(self.gauge.space()),
             stages: self.core_stages(),
         }
     }

@@ -31,7 +31,7 @@ impl<E: Env> Runner<E> {
         let (status, inner) = (self.report(), self.inner.borrow());
         measure_lanes(&status, readings);
         measure_stages(&status, readings);
-        readings.add(Metric::DiskWatermarkBytes, &[], inner.gauge.room().watermark);
+        readings.add(Metric::DiskWatermarkBytes, &[], inner.gauge.space().watermark);
         // The replicas of a core share one cache.
         inner.shards.iter().next().inspect(|replica| replica.machine().cache().borrow().measure(readings));
         measure_replicas(&inner, &status, readings)

@@ -12,7 +12,7 @@ use crate::replica::Replica;
 use crate::route::parcel::LeaseTimes;
 use crate::route::place::ordered_group;
 use crate::runner_config::Config;
-use crate::snapshot::space::{Level, Reserve, Room, SEGMENTS_MIN};
+use crate::snapshot::space::{CheckedSpace, Level, Reserve, SEGMENTS_MIN};
 use crate::snapshot::table_requests::SnapshotReply;
 use crate::status::{Damages, LaneStatus, ReplicaStatus};
 use crate::tables::{FetchProgress, Snapshots};
@@ -264,9 +264,9 @@ impl<E: Env> Shards<E> {
     }
 
     /// Informs replicas and lanes of the disk space.
-    pub(super) fn note_room(&mut self, room: Room) {
-        self.replicas.values_mut().for_each(|replica| replica.note_room(room, &self.config));
-        self.lanes.values().for_each(|lane| lane.note_room(room.level == Level::Enough));
+    pub(super) fn note_space(&mut self, space: CheckedSpace) {
+        self.replicas.values_mut().for_each(|replica| replica.note_space(space, &self.config));
+        self.lanes.values().for_each(|lane| lane.note_room(space.level == Level::Enough));
     }
 
     /// Informs a lane of damage in its log, and returns whether it is new.
@@ -293,7 +293,7 @@ impl<E: Env> Shards<E> {
     }
 
     /// The status of the lanes.
-    pub(super) fn lane_reports(&self, room: Room) -> Vec<LaneStatus> {
+    pub(super) fn lane_reports(&self, space: CheckedSpace) -> Vec<LaneStatus> {
         let core = self.config.core();
         let report = |(id, lane): (&LaneId, &Lane<E>)| {
             let of_lane =
@@ -302,7 +302,7 @@ impl<E: Env> Shards<E> {
                 of_lane.map(|(_, replica)| replica.damages()).fold(Damages::default(), |sums, damages| {
                     Damages { found: sums.found + damages.found, ended: sums.ended + damages.ended }
                 });
-            LaneStatus::of(lane, *id, core, room, sums)
+            LaneStatus::of(lane, *id, core, space, sums)
         };
         self.lanes.iter().map(report).collect()
     }

@@ -106,7 +106,7 @@ pub(crate) enum Level {
 
 /// The disk space at the last check.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Room {
+pub(crate) struct CheckedSpace {
     pub(crate) level: Level,
     /// Free bytes.
     pub(crate) free: u64,
@@ -153,7 +153,7 @@ impl Reserve {
 /// Derives the level of free space from the checks of a core.
 #[derive(Debug)]
 pub(crate) struct Gauge {
-    room: Room,
+    space: CheckedSpace,
     enough_since: Option<Instant>,
     checked_at: Option<Instant>,
     is_checking: bool,
@@ -164,7 +164,7 @@ pub(crate) struct Gauge {
 impl Gauge {
     pub(crate) fn new() -> Self {
         Self {
-            room: Room::default(),
+            space: CheckedSpace::default(),
             enough_since: None,
             checked_at: None,
             is_checking: false,
@@ -173,8 +173,8 @@ impl Gauge {
         }
     }
 
-    pub(crate) fn room(&self) -> Room {
-        self.room
+    pub(crate) fn space(&self) -> CheckedSpace {
+        self.space
     }
 
     /// Starts a check if one is due and none is running.
@@ -208,9 +208,9 @@ impl Gauge {
     /// Evaluates a check. Returns the previous level if it has changed.
     pub(crate) fn note(&mut self, check: DiskCheck, now: Instant) -> Option<Level> {
         self.is_checking = false;
-        let before = self.room.level;
-        let free = check.free.unwrap_or(self.room.free);
-        let is_known = check.free.is_some() || self.room.watermark > 0;
+        let before = self.space.level;
+        let free = check.free.unwrap_or(self.space.free);
+        let is_known = check.free.is_some() || self.space.watermark > 0;
         let watermark = check.watermark;
         let is_low = is_known && free < watermark;
         let is_high = !is_known || free >= resume_bytes(watermark);
@@ -224,12 +224,12 @@ impl Gauge {
             Level::Enough if is_low || (before != Level::Enough && !is_over) => Level::Reserved,
             Level::Enough => Level::Enough,
         };
-        self.room = Room { level, free, watermark };
+        self.space = CheckedSpace { level, free, watermark };
         (level != before).then_some(before)
     }
 }
 
-impl Room {
+impl CheckedSpace {
     /// Logs a change of the level.
     pub(crate) fn log(self, core: CoreId, dir: &Path) {
         let (Self { level, free, watermark }, dir) = (self, dir.display().to_string());
@@ -269,7 +269,7 @@ pub(crate) fn grows(command: &Command) -> bool {
 /// The disk space that a replica and its peers have.
 #[derive(Default)]
 pub(crate) struct DiskSpace {
-    room: Room,
+    space: CheckedSpace,
     /// On a leader: the nodes of the shard with free disk space are not a quorum.
     lacks_quorum: bool,
 }
@@ -291,9 +291,9 @@ pub(crate) struct Pressure {
 impl DiskSpace {
     /// Updates the disk space. Nodes that are down or fetching a table do not count as nodes with free space.
     /// But the lack of a quorum counts as a full disk only if some node reports that it is short of space.
-    pub(crate) fn note(&mut self, room: Room, peers: &[Peer], quorum: usize) {
-        self.room = room;
-        let has_room = room.level == Level::Enough;
+    pub(crate) fn note(&mut self, space: CheckedSpace, peers: &[Peer], quorum: usize) {
+        self.space = space;
+        let has_room = space.level == Level::Enough;
         let helps = |peer: &&Peer| peer.is_active && peer.voice.counts() && peer.snapshot.is_none();
         let is_any_short = !has_room || peers.iter().any(|peer| !peer.willing.has_room());
         let with_room = peers.iter().filter(helps).filter(|peer| peer.willing.has_room()).count();
@@ -302,7 +302,7 @@ impl DiskSpace {
 
     /// Whether the disk is short of space.
     pub(crate) fn is_short(&self) -> bool {
-        self.room.level != Level::Enough
+        self.space.level != Level::Enough
     }
 
     /// Returns the reason if a command must not be proposed now.
@@ -312,7 +312,7 @@ impl DiskSpace {
         pressure: &Pressure,
         settings: &Snapshots,
     ) -> Option<FailureKind> {
-        let Room { free, watermark, .. } = self.room;
+        let CheckedSpace { free, watermark, .. } = self.space;
         let is_short = self.is_short();
         if self.lacks_quorum && grows && !is_short {
             return Some(FailureKind::QuorumDiskFull);
@@ -333,7 +333,7 @@ impl DiskSpace {
 
     /// Whether a replica may lead, considering its disk space.
     pub(crate) fn willingness(&self, is_log_full: bool) -> Willingness {
-        match self.room.level {
+        match self.space.level {
             _ if is_log_full => Willingness::Full,
             Level::Enough => Willingness::Willing,
             Level::Reserved | Level::Exhausted => Willingness::Short,
@@ -342,12 +342,12 @@ impl DiskSpace {
 
     /// Whether a table of this size fits on the disk.
     pub(crate) fn fits(&self, bytes: u64) -> bool {
-        !self.is_short() || bytes <= self.room.free
+        !self.is_short() || bytes <= self.space.free
     }
 
     /// Free bytes.
     pub(crate) fn free_bytes(&self) -> u64 {
-        self.room.free
+        self.space.free
     }
 
     /// Whether the next table would free enough space to be written early.
@@ -362,7 +362,7 @@ impl DiskSpace {
         }
         let sizes = machine.table_sizes();
         let (held, gone) = (sizes.full + sizes.recent, sizes.obsolete);
-        let is_much = gone >= (held / 8).min(self.room.watermark / 8).max(1);
+        let is_much = gone >= (held / 8).min(self.space.watermark / 8).max(1);
         (is_much && age >= ROOM_REST) || (gone > 0 && age >= every)
     }
 }

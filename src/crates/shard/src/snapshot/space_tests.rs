@@ -18,10 +18,10 @@ fn levels(checks: &[DiskCheck]) -> Vec<Level> {
     let times = (0u64..).map(|at| Instant(at * 200_000));
     let judge = |(now, check): (Instant, &DiskCheck)| {
         assert!(gauge.begin_check(now), "a check is due at {now:?}");
-        let before = gauge.room().level;
+        let before = gauge.space().level;
         let changed = gauge.note(*check, now);
-        assert_eq!(changed.is_some(), before != gauge.room().level, "changes are returned");
-        gauge.room().level
+        assert_eq!(changed.is_some(), before != gauge.space().level, "changes are returned");
+        gauge.space().level
     };
     times.zip(checks).map(judge).collect()
 }
@@ -115,7 +115,7 @@ fn only_puts_and_appends_grow_the_data() {
 #[test]
 fn a_refusal_names_the_free_space_that_ends_it() {
     let mut disk = DiskSpace::default();
-    disk.note(Room { level: Level::Reserved, free: 85, watermark: 80 }, &[], 1);
+    disk.note(CheckedSpace { level: Level::Reserved, free: 85, watermark: 80 }, &[], 1);
     let (key, value, if_mod_revision) = (Bytes::from_static(b"k"), Bytes::new(), None);
     let growing = Command::Write { id: None, write: Write::Append { key, value, if_mod_revision } };
     let other = Command::OpenSession { ttl_ms: 0 };

@@ -17,7 +17,7 @@ use super::range::{RangeRun, View};
 use super::reader::{Reader, Stop};
 use super::request::{Compare, DeleteRange, LeaseId, Op, Operand, Put, Range, Relation, Txn};
 use super::scan::Scan;
-use super::selection::Room;
+use super::selection::AnswerWeight;
 use crate::engine::table::EntryRef;
 
 /// The progress of a command or a query.
@@ -27,7 +27,7 @@ pub(super) struct Execution {
     /// The oldest revision that may be read.
     oldest: Revision,
     plan: Plan,
-    room: Room,
+    weight: AnswerWeight,
     meter: Meter,
     /// The unfinished transactions, outermost first.
     frames: Vec<Frame>,
@@ -57,12 +57,12 @@ struct Step {
 
 impl Execution {
     pub(super) fn new(revision: Revision, oldest: Revision, answer_bytes_max: usize, meter: Meter) -> Self {
-        let (plan, room) = (Plan::default(), Room::new(answer_bytes_max));
+        let (plan, weight) = (Plan::default(), AnswerWeight::new(answer_bytes_max));
         Self {
             revision,
             oldest,
             plan,
-            room,
+            weight,
             meter,
             frames: Vec::new(),
             step: Step::default(),
@@ -101,7 +101,7 @@ impl Execution {
         depth: usize,
     ) -> Result<OpResult, Stop> {
         if self.frames.len() == depth {
-            self.room.take(ITEM_BYTES)?;
+            self.weight.add(ITEM_BYTES)?;
             self.frames.push(Frame::default());
         }
         while !self.frames[depth].has_failed
@@ -154,8 +154,8 @@ impl Execution {
             self.meter.scan_older(revision)?;
         }
         let view = View { revision, key_work: if is_older { SLOW_KEY_WORK } else { 0 }, plan };
-        let ranged = self.step.range.run(reader, range, view, &mut self.room, &mut self.meter)?;
-        self.room.take(ITEM_BYTES)?;
+        let ranged = self.step.range.run(reader, range, view, &mut self.weight, &mut self.meter)?;
+        self.weight.add(ITEM_BYTES)?;
         Ok(OpResult::Range(Ranged { revision: self.newest(), ..ranged }))
     }
 
@@ -163,12 +163,12 @@ impl Execution {
         let write = Write::of_put(reader, ledger, put)?;
         let result = write.put_result(put, ledger);
         self.plan.put(write, ledger)?;
-        self.room.take(result.weight())?;
+        self.weight.add(result.weight())?;
         Ok(result)
     }
 
     pub(super) fn delete(&mut self, reader: &mut Reader<'_>, delete: &DeleteRange) -> Result<OpResult, Stop> {
-        let Self { plan, room, meter, step, .. } = self;
+        let Self { plan, weight, meter, step, .. } = self;
         step.scan.keys(reader, &delete.keys, self.revision, meter, |key, found, meter| {
             if plan.hides(key) {
                 meter.visit(key, found.entry().value)?;
@@ -178,7 +178,7 @@ impl Execution {
             if delete.wants_previous
                 && let Some(previous) = write.previous()
             {
-                room.take(previous.weight())?;
+                weight.add(previous.weight())?;
                 step.previous.push(previous);
             }
             step.keys += 1;
@@ -186,7 +186,7 @@ impl Execution {
             plan.check_size()?;
             Ok(ControlFlow::Continue(found.entry().value.len()))
         })?;
-        room.take(ITEM_BYTES)?;
+        weight.add(ITEM_BYTES)?;
         let (deleted, previous) = (step.keys, std::mem::take(&mut step.previous));
         if deleted > 0 {
             plan.deleted(&delete.keys);

@@ -14,7 +14,7 @@ use super::range::read_single;
 use super::reader::{Reader, Stop};
 use super::request::{EventsQuery, LeaseId, Query};
 use super::scan::Scan;
-use super::selection::Room;
+use super::selection::AnswerWeight;
 use super::store::Store;
 
 /// The progress of a query. The driver creates it with `default` and keeps it next to the query.
@@ -52,7 +52,7 @@ impl Work {
         let answer = match query {
             Query::Range { range, bytes_max } if range.keys.end.is_empty() && range.revision.is_none() => {
                 let result = OpResult::Range(read_single(reader, range, ledger.revision)?);
-                Room::new(*bytes_max).take(result.weight())?;
+                AnswerWeight::new(*bytes_max).add(result.weight())?;
                 Answer::Op(result)
             }
             Query::Range { range, bytes_max } => {

@@ -14,7 +14,7 @@ use super::plan::Plan;
 use super::reader::{Reader, Stop, VISIT_COST};
 use super::request::{Range, Returned, Sort};
 use super::scan::{Count, Scan};
-use super::selection::{Room, Selection, passes, trimmed};
+use super::selection::{AnswerWeight, Selection, passes, trimmed};
 
 /// The state that a Range reads.
 #[derive(Clone, Copy)]
@@ -77,14 +77,14 @@ impl RangeRun {
         reader: &mut Reader<'_>,
         range: &Range,
         view: View<'_>,
-        room: &mut Room,
+        weight: &mut AnswerWeight,
         meter: &mut Meter,
     ) -> Result<Ranged, Stop> {
         let (keys, revision) = (&range.keys, view.revision);
         loop {
             self.phase = match &mut self.phase {
-                Phase::Start => self.start(reader, range, view, room, meter)?,
-                Phase::Select => self.select(reader, range, view, room, meter)?,
+                Phase::Start => self.start(reader, range, view, weight, meter)?,
+                Phase::Select => self.select(reader, range, view, weight, meter)?,
                 Phase::ChooseCount => {
                     Count::start(reader, keys, revision)?.map_or(Phase::CountByScan, Phase::CountByTotals)
                 }
@@ -112,7 +112,7 @@ impl RangeRun {
         reader: &mut Reader<'_>,
         range: &Range,
         view: View<'_>,
-        room: &mut Room,
+        weight: &mut AnswerWeight,
         meter: &mut Meter,
     ) -> Result<Phase, Stop> {
         for kv in view.plan.into_iter().flat_map(|plan| plan.puts_in(&range.keys)) {
@@ -121,7 +121,7 @@ impl RangeRun {
             self.count += 1;
             if passes(range, kv.create_revision, kv.mod_revision) {
                 meter.take(SLOW_KEY_WORK)?;
-                self.selection.insert(kv, range, room)?;
+                self.selection.insert(kv, range, weight)?;
             }
         }
         let only_counts =
@@ -134,7 +134,7 @@ impl RangeRun {
         reader: &mut Reader<'_>,
         range: &Range,
         view: View<'_>,
-        room: &mut Room,
+        weight: &mut AnswerWeight,
         meter: &mut Meter,
     ) -> Result<Phase, Stop> {
         let is_in_order = range.sort == Sort::default() && view.plan.is_none();
@@ -150,10 +150,10 @@ impl RangeRun {
                 let kv = found.version().into_key_value(Bytes::copy_from_slice(key));
                 if !is_in_order {
                     meter.take(SLOW_KEY_WORK)?;
-                    self.selection.insert(kv, range, room)?;
+                    self.selection.insert(kv, range, weight)?;
                     return Ok(ControlFlow::Continue(VISIT_COST + entry.value.len()));
                 }
-                self.selection.append(kv, range, room)?;
+                self.selection.append(kv, range, weight)?;
                 let is_full = self.selection.has_more();
                 Ok(if is_full { ControlFlow::Break(()) } else { ControlFlow::Continue(entry.value.len()) })
             })?;

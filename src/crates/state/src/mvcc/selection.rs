@@ -12,17 +12,17 @@ use super::request::{Range, Returned, RevisionBounds, Sort, SortTarget};
 
 /// The weight of an answer so far, with its limit.
 #[derive(Clone, Copy)]
-pub(super) struct Room {
+pub(super) struct AnswerWeight {
     used: usize,
     max: usize,
 }
 
-impl Room {
+impl AnswerWeight {
     pub(super) fn new(max: usize) -> Self {
         Self { used: 0, max }
     }
 
-    pub(super) fn take(&mut self, weight: usize) -> Result<(), Refusal> {
+    pub(super) fn add(&mut self, weight: usize) -> Result<(), Refusal> {
         self.used += weight;
         if self.used > self.max { Err(Refusal::AnswerTooLarge { bytes: self.used as u64 }) } else { Ok(()) }
     }
@@ -56,27 +56,37 @@ impl Selection {
     }
 
     /// Adds a key that follows all earlier ones in the result.
-    pub(super) fn append(&mut self, kv: KeyValue, range: &Range, room: &mut Room) -> Result<(), Refusal> {
+    pub(super) fn append(
+        &mut self,
+        kv: KeyValue,
+        range: &Range,
+        weight: &mut AnswerWeight,
+    ) -> Result<(), Refusal> {
         if range.limit > 0 && self.kvs.len() as u64 == range.limit {
             self.has_more = true;
             return Ok(());
         }
         let kv = trimmed(kv, range);
-        room.take(kv.weight())?;
+        weight.add(kv.weight())?;
         self.kvs.push(kv);
         Ok(())
     }
 
     /// Adds a key at its place in the order.
-    pub(super) fn insert(&mut self, kv: KeyValue, range: &Range, room: &mut Room) -> Result<(), Refusal> {
+    pub(super) fn insert(
+        &mut self,
+        kv: KeyValue,
+        range: &Range,
+        weight: &mut AnswerWeight,
+    ) -> Result<(), Refusal> {
         let kv = if range.sort.target == SortTarget::Value { kv } else { trimmed(kv, range) };
-        room.used += kv.weight();
+        weight.used += kv.weight();
         self.candidates.insert(Ranked { kv, sort: range.sort });
         if range.limit > 0 && self.candidates.len() as u64 > range.limit {
             self.has_more = true;
-            room.used -= self.candidates.pop_last().map_or(0, |last| last.kv.weight());
+            weight.used -= self.candidates.pop_last().map_or(0, |last| last.kv.weight());
         }
-        room.take(0)
+        weight.add(0)
     }
 
     /// Returns the keys in order.

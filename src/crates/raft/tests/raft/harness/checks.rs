@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use distribkv_base::ids::{Index, NodeId, Term};
-use distribkv_raft::{AppendOutcome, Ballot, Body, Entry, Message, ReadState, Role, Standing, Voice};
+use distribkv_raft::{AppendOutcome, Ballot, Body, Entry, Message, QuorumStatus, ReadState, Role, Standing};
 
 use super::{Node, describe, place};
 
@@ -73,17 +73,17 @@ impl Checks {
         if !is_kept {
             self.violation(format!("sent before it is durable: {}", describe::message(message)));
         }
-        self.check_voice(message, from.disk.standing, nodes.len());
+        self.check_quorum_status(message, from.disk.standing, nodes.len());
     }
 
     /// A recovering replica must not claim to be whole. Before its peers have reported their terms, a
     /// forgetful replica may only ask for them and serve copies.
-    fn check_voice(&mut self, message: &Message, standing: Standing, voters: usize) {
+    fn check_quorum_status(&mut self, message: &Message, standing: Standing, voters: usize) {
         let is_ask =
             matches!(message.body, Body::TermAsk { .. } | Body::EntriesAsk { .. } | Body::EntriesReply(_));
         let is_honest = match standing {
             Standing::Whole => true,
-            Standing::Damaged { .. } => message.voice != Voice::Whole,
+            Standing::Damaged { .. } => message.voice != QuorumStatus::Whole,
             Standing::Forgetful { told: Some(told), .. } => {
                 !message.voice.counts() || (voters == 2 && message.term.next() > told)
             }

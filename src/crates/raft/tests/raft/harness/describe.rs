@@ -2,8 +2,8 @@
 
 use distribkv_base::ids::{NodeId, Term};
 use distribkv_raft::{
-    AppendOutcome, Ballot, Body, Campaign, Entry, Message, Persist, ProposeError, ReadError, Role, Standing,
-    TransferError, Voice, Willingness,
+    AppendOutcome, Ballot, Body, Campaign, Entry, Message, Persist, ProposeError, QuorumStatus, ReadError,
+    Role, Standing, TransferError, Willingness,
 };
 
 /// `3@2 "x"`: index, term and data.
@@ -43,11 +43,11 @@ pub fn kind(body: &Body) -> &'static str {
 }
 
 pub fn message(message: &Message) -> String {
-    let Message { from, to, term, voice, body } = message;
+    let Message { from, to, term, voice: status, body } = message;
     let head = format!("n{from}->n{to} {} term={term}", kind(body));
     let rest = details(body);
     let line = if rest.is_empty() { head } else { format!("{head} {rest}") };
-    line + voice_suffix(*voice)
+    line + quorum_suffix(*status)
 }
 
 fn details(body: &Body) -> String {
@@ -79,12 +79,12 @@ fn details(body: &Body) -> String {
     }
 }
 
-fn voice_suffix(voice: Voice) -> &'static str {
-    match voice {
-        Voice::Whole => "",
-        Voice::Damaged => " (damaged)",
-        Voice::Healing => " (healing)",
-        Voice::Forgetful => " (forgetful)",
+fn quorum_suffix(status: QuorumStatus) -> &'static str {
+    match status {
+        QuorumStatus::Whole => "",
+        QuorumStatus::Damaged => " (damaged)",
+        QuorumStatus::Healing => " (healing)",
+        QuorumStatus::Forgetful => " (forgetful)",
     }
 }
 
