@@ -388,7 +388,7 @@ pub mod route {
     }
     pub mod place {
         pub use distribkv_shard::route::place::{
-            GROUP_NAMES, Layout, Place, additional_groups, ordered_group, system_group,
+            GROUP_NAMES, Layout, Place, additional_groups, etcd_group as ordered_group, system_group,
         };
     }
     pub mod slot {

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use distribkv_env::{Env, Instant};
 use distribkv_shard::config::Settings;
-use distribkv_shard::route::place::{ordered_group, system_group};
+use distribkv_shard::route::place::GroupKind;
 use futures_lite::future::or;
 
 use crate::host::mesh::AdmissionService;
@@ -136,13 +136,14 @@ fn unready_reasons<E: Env>(node: &NodeCore<E>, service: &AdmissionService<E>) ->
              before it may vote"
         ));
     }
-    let leaderless: Vec<_> = runner.required_groups().filter(|id| !runner.known(*id).is_serving).collect();
-    let without_leader = leaderless.iter().filter(|group| group.0 < shards).count();
+    let leaderless = runner.required_groups().filter(|id| !runner.known(*id).is_serving);
+    let leaderless: Vec<_> = leaderless.map(|id| GroupKind::of(id, shards)).collect();
+    let without_leader = leaderless.iter().filter(|group| **group == GroupKind::Hashed).count();
     if without_leader > 0 {
         reasons.push(format!("no leader of {without_leader} of {shards} shards"));
-    } else if leaderless.contains(&ordered_group(shards)) {
+    } else if leaderless.contains(&GroupKind::Etcd) {
         reasons.push("no leader of the etcd keyspace".to_owned());
-    } else if leaderless.contains(&system_group(shards)) {
+    } else if leaderless.contains(&GroupKind::System) {
         reasons.push("no leader of the system group".to_owned());
     }
     reasons

@@ -54,11 +54,11 @@ use distribkv_base::ids::{ClusterId, NodeId, ShardId};
 use distribkv_env::Env;
 use distribkv_log::IdentityStore;
 use distribkv_shard::config::Settings;
-use distribkv_shard::route::place::{GROUP_NAMES, Layout};
+use distribkv_shard::route::place::{GROUP_NAMES, GroupKind, Layout};
 use distribkv_state::engine::backup::{BackupPart, BackupReader, BackupSummary};
 use distribkv_state::engine::table::{Block, BlockHandle, Footer, Header, PAGE_BYTES, Section, TableIndex};
 use distribkv_state::kv;
-use distribkv_state::machine::{Kind, State};
+use distribkv_state::machine::State;
 
 use crate::host::open::{fresh_identity, stable_hash};
 
@@ -190,7 +190,8 @@ fn open_table<'a, F: BackupFile>(
     let (filter, index) = (section(&footer.filter)?, section(&footer.index)?);
     let index = TableIndex::open(footer, &index, &filter).map_err(damaged)?;
     let config = kv::Config::new(shard, kv::Limits::DEFAULT);
-    let state = State::from_table(Kind::of(shard, shards), config, index, &sessions).map_err(damaged)?;
+    let kind = GroupKind::of(shard, shards).machine();
+    let state = State::from_table(kind, config, index, &sessions).map_err(damaged)?;
     if state.keys() != part.keys {
         return Err(RestoreError::WrongTable { shard });
     }

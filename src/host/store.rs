@@ -13,7 +13,7 @@ use distribkv_env::os::time::unix_time_ms;
 use distribkv_env::stages::Stages;
 use distribkv_env::{Env, Instant};
 use distribkv_shard::route::call::{Answered, Failure, Request};
-use distribkv_shard::route::place::ordered_group;
+use distribkv_shard::route::place::{GroupKind, etcd_group};
 use distribkv_shard::{
     self as shard, Answering, BackupFacts, LaneStatus, ReplicaStatus, Runner, SnapshotAnswer, TableFailure,
     Wanted,
@@ -73,9 +73,9 @@ impl<E: Env> NodeStore<E> {
 
     /// The native API does not read the local replica of the ordered keyspace.
     fn serves_native_api(&self) -> bool {
-        let ordered = ordered_group(self.facts.shards);
+        let etcd = etcd_group(self.facts.shards);
         let mut groups = self.runner.required_groups();
-        groups.all(|group| if group == ordered { self.has_leader(group) } else { self.serves(group) })
+        groups.all(|group| if group == etcd { self.has_leader(group) } else { self.serves(group) })
     }
 }
 
@@ -154,7 +154,8 @@ impl<E: Env> Store for NodeStore<E> {
         stages.sort_by_key(|(core, _)| *core);
         replicas.sort_by_key(|replica| replica.shard);
         lanes.sort_by_key(|lane| lane.lane);
-        let groups = replicas.split_off(replicas.partition_point(|it| it.shard.0 < self.facts.shards));
+        let is_hashed = |it: &ReplicaStatus| GroupKind::of(it.shard, self.facts.shards) == GroupKind::Hashed;
+        let groups = replicas.split_off(replicas.partition_point(is_hashed));
         Status {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             profile: self.facts.profile.clone(),
@@ -206,7 +207,7 @@ impl<E: Env> Store for NodeStore<E> {
             }
             // During a rolling upgrade the node is healthy before the ordered keyspace has a leader.
             None if is_etcd_service(service) => {
-                self.serves_all() && self.serves(ordered_group(self.facts.shards))
+                self.serves_all() && self.serves(etcd_group(self.facts.shards))
             }
             None if service.is_empty() => self.serves_all(),
             None if SERVICES.contains(&service) => self.serves_native_api(),

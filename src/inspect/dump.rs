@@ -30,7 +30,7 @@ use distribkv_log::metadata::manifest::{Manifest, SegmentMeta, TableRef, table_n
 use distribkv_log::metadata::mirrored_file::MirroredKind;
 use distribkv_log::recovery::scan::NoBatch;
 use distribkv_raft::Standing;
-use distribkv_shard::route::place::{ordered_group, system_group};
+use distribkv_shard::route::place::GroupKind;
 use distribkv_state::engine::table::{EntryRef, Footer, TableIndex};
 use distribkv_state::kv::{Command, Write};
 
@@ -177,7 +177,7 @@ pub fn dump(
 /// How the entries and keys of a group are listed.
 #[derive(Clone, Copy)]
 struct Style {
-    is_ordered: bool,
+    is_etcd: bool,
     values: bool,
 }
 
@@ -202,9 +202,16 @@ impl<F: Files> Dump<'_, F> {
         self.selection.shard.is_none_or(|wanted| wanted == shard)
     }
 
+    fn kind_of(&self, shard: ShardId) -> GroupKind {
+        self.shards.map_or(GroupKind::Hashed, |shards| GroupKind::of(shard, shards))
+    }
+
     fn style(&self, shard: ShardId) -> Style {
-        let values = self.selection.values && self.shards.map(system_group) != Some(shard);
-        Style { is_ordered: self.shards.map(ordered_group) == Some(shard), values }
+        let group = self.kind_of(shard);
+        Style {
+            is_etcd: group == GroupKind::Etcd,
+            values: self.selection.values && group != GroupKind::System,
+        }
     }
 
     fn copies(&mut self, mirrored: &MirroredCopies) -> io::Result<()> {
@@ -387,7 +394,7 @@ impl<F: Files> Dump<'_, F> {
 
     fn blocks(&mut self, file: &str, reader: &TableReader<'_, F>, index: &TableIndex) -> io::Result<()> {
         let style = self.style(index.footer().header.shard);
-        let fact_of = if style.is_ordered { keyspace::key_fact } else { key_fact };
+        let fact_of = if style.is_etcd { keyspace::key_fact } else { key_fact };
         for at in 0..index.blocks() {
             let handle = index.handle(at);
             let fact = Fact::of("block").number("at", handle.offset).number("bytes", handle.length);
@@ -425,7 +432,7 @@ fn record_fact(record: &Record<'_>, style: Style) -> Fact {
             let fact = fact.number("term", term.0).number("bytes", data.len() as u64);
             match data {
                 [] => fact.text("command", "none"),
-                _ if style.is_ordered => keyspace::command_fact(fact, data, style.values),
+                _ if style.is_etcd => keyspace::command_fact(fact, data, style.values),
                 _ => command_fact(fact, data, style.values),
             }
         }

@@ -16,8 +16,7 @@ use distribkv_log::metadata::manifest::{Manifest, table_name, table_of_name};
 use distribkv_log::metadata::mirrored_file::MirroredKind;
 use distribkv_log::metadata::reach::REACH_NAMES;
 use distribkv_log::{CLUSTER_FILE, LANE_DIR_PREFIX, OpenError, TableRef};
-use distribkv_shard::route::place::Layout;
-use distribkv_state::machine::Kind;
+use distribkv_shard::route::place::{GroupKind, Layout};
 
 use super::files::Files;
 use super::finding::{Finding, Problem, Severity};
@@ -196,7 +195,11 @@ fn shards_of(identity: Option<&Identity>, lane: LaneId) -> Vec<ShardId> {
     let Some(identity) = identity else { return Vec::new() };
     let &Identity { nodes, shards, lanes, .. } = identity;
     let groups = Layout::new(nodes, shards, lanes, 1).groups_in(lane);
-    groups.filter(|group| group.0 < shards || identity.has_additional_groups()).collect()
+    groups
+        .filter(|group| {
+            GroupKind::of(*group, shards) == GroupKind::Hashed || identity.has_additional_groups()
+        })
+        .collect()
 }
 
 fn missing_lane(dir: &str, identity: Option<&Identity>, report: &mut Report) {
@@ -253,7 +256,7 @@ fn check_tables(
 ) {
     for (shard, named) in &manifest.tables {
         let file = join(dir, &table_name(*shard, named.generation));
-        let kind = identity.map(|identity| Kind::of(*shard, identity.shards));
+        let kind = identity.map(|identity| GroupKind::of(*shard, identity.shards).machine());
         let base = manifest.bases.get(shard);
         if let Some(base) = base {
             let file = join(dir, &table_name(*shard, base.generation));

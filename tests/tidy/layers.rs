@@ -24,7 +24,7 @@ const LAYERS: &[(&str, &str)] = &[
     ("client", "base::input client::wire client::tls"),
     ("shard::config", "base::input"),
     ("shard::admission", "log env shard::config"),
-    ("shard::route", "raft state::kv state::mvcc"),
+    ("shard::route", "raft state::kv state::mvcc state::machine"),
     ("shard::tables", "log env env::metrics state::engine state::kv state::mvcc state::machine shard::route"),
     (
         "shard",

@@ -15,7 +15,7 @@ use distribkv_base::ids::NodeId;
 use distribkv_env::executor::{CorePlacement, ExecutorOptions, start_executor};
 use distribkv_env::ring::RingEnv;
 use distribkv_shard::config::Settings;
-use distribkv_shard::route::place::GROUP_NAMES;
+use distribkv_shard::route::place::GroupKind;
 
 use crate::args::RestoreArgs;
 use crate::data_dir::{LOCK_FILE, lock, refuse_etcd};
@@ -112,7 +112,7 @@ fn print_report(report: &DirectoryReport, node: NodeId, nodes: usize) {
         }
     }
     for group in groups {
-        let (id, name) = (u64::from(group.shard.0), GROUP_NAMES[group.shard.0 as usize - shards.len()]);
+        let (id, name) = (u64::from(group.shard.0), GroupKind::of(group.shard, shards.len() as u32));
         let text = format!("kvserver restore: {name} group: {group}");
         out.last_line(Event::info("group_restored", &text).with("shard", id));
         for loss in &group.losses {

@@ -21,7 +21,7 @@ use distribkv_base::ids::{ClusterId, Index, LaneId, Revision, ShardId, Term};
 use distribkv_env::Env;
 use distribkv_log::{Identity, IdentityStore};
 use distribkv_shard::config::Settings;
-use distribkv_shard::route::place::Layout;
+use distribkv_shard::route::place::{GroupKind, Layout};
 
 use super::error::RestoreError;
 use super::new_lane::{AHEAD, OldPosition, TERMS_AHEAD, create_lane};
@@ -59,10 +59,11 @@ pub async fn restore_directory<E: Env>(
     for lane in (0..fresh.lanes).map(LaneId) {
         let table_of = async |shard: ShardId, dir: &Path| {
             let Some(source) = survivor.shards.get(&shard) else { return Ok(None) };
-            let mut replay = Replay::new(env, settings, dir, shard);
+            let group = layout.kind_of(shard);
+            let mut replay = Replay::new(env, settings, dir, shard, group.machine());
             let report = replay.run(source).await?;
             // As in a backup, an unused additional group is left out.
-            if shard.0 >= layout.shards && replay.is_unused() && report.losses.is_empty() {
+            if group != GroupKind::Hashed && replay.is_unused() && report.losses.is_empty() {
                 return Ok(None);
             }
             let old = OldPosition {

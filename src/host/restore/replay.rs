@@ -58,8 +58,8 @@ pub(super) struct Replay<'a, E: Env> {
 
 impl<'a, E: Env> Replay<'a, E> {
     /// An empty shard whose tables are written to `dir`.
-    pub(super) fn new(env: &'a E, settings: &Settings, dir: &'a Path, shard: ShardId) -> Self {
-        let (node, kind) = (&settings.node, Kind::of(shard, settings.cluster.shards));
+    pub(super) fn new(env: &'a E, settings: &Settings, dir: &'a Path, shard: ShardId, kind: Kind) -> Self {
+        let node = &settings.node;
         Self {
             env,
             dir,

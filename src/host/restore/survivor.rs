@@ -23,7 +23,7 @@ use distribkv_log::read::read_only::{ReadOnlyLane, ShardLog, is_old_copy, read_i
 use distribkv_log::{Identity, OpenError, TableRef, table_name};
 use distribkv_raft::Standing;
 use distribkv_shard::config::Settings;
-use distribkv_shard::route::place::Layout;
+use distribkv_shard::route::place::{GroupKind, Layout};
 use distribkv_shard::tables::{OpenTable, TableFile, TableReadError, open_table};
 use distribkv_state::engine::Sums;
 use distribkv_state::engine::table::BlockHandle;
@@ -103,7 +103,9 @@ impl Survivor {
         }
         for id in (0..layout.lanes).map(LaneId) {
             let has_groups = survivor.identity.has_additional_groups();
-            let shards = layout.groups_in(id).filter(|shard| shard.0 < layout.shards || has_groups);
+            let shards = layout
+                .groups_in(id)
+                .filter(|shard| has_groups || layout.kind_of(*shard) == GroupKind::Hashed);
             let shards: Vec<ShardId> = shards.collect();
             let config = lane_config(settings, &layout, id, true, Planted::NONE);
             match ReadOnlyLane::open(env, dir.join(lane_dir(id)), config, &shards).await {
@@ -130,7 +132,7 @@ impl Survivor {
         self.damages.extend(lane.damages.iter().map(ToString::to_string));
         for (shard, log) in logs {
             let mut source = ShardSource { lane: Some(Rc::clone(&lane)), log, ..ShardSource::default() };
-            let kind = Kind::of(shard, self.identity.shards);
+            let kind = GroupKind::of(shard, self.identity.shards).machine();
             if let Some(named) = lane.manifest.tables.get(&shard)
                 && let Err(damage) = source.check_tables(env, &lane, kind, shard, *named).await
             {

@@ -17,7 +17,6 @@ use distribkv_shard::ShardLeader;
 use distribkv_shard::route::call::{self, Consistency, Failure, FailureKind};
 pub use distribkv_shard::route::ordered::LeaseTime;
 use distribkv_shard::route::ordered::{self, After, Body, Question, Request};
-use distribkv_shard::route::place::ordered_group;
 use distribkv_state::mvcc::{
     Answer, Command, Events, EventsQuery, KeySet, LeaseId, Query, Refusal, WORK_MAX,
 };
@@ -89,7 +88,7 @@ impl<E: Env, S: Store> Keyspace<E, S> {
     /// Like [`Self::new`], with a deliberate bug.
     #[doc(hidden)]
     pub fn with_planted(env: E, store: S, planted: Planted) -> Self {
-        let group = ordered_group(store.identity().shards);
+        let group = store.identity().etcd_group();
         Self(Rc::new(Inner {
             env,
             store,

@@ -18,6 +18,7 @@ use distribkv_base::ids::{ClusterId, CoreId, NodeId, ShardId};
 use distribkv_env::Instant;
 use distribkv_env::stages::{Stages, Tallies};
 use distribkv_shard::route::call::{Answered, Failure, Request};
+use distribkv_shard::route::place::{etcd_group, system_group};
 use distribkv_shard::{LaneStatus, ReplicaStatus, ShardLeader, TableFailure};
 
 /// The shards, as the edge of one core sees them. Cloning is cheap: it is a handle.
@@ -112,6 +113,18 @@ pub struct Identity {
     pub node: NodeId,
     /// The number of hashed shards.
     pub shards: u32,
+}
+
+impl Identity {
+    /// The Raft group of the etcd keyspace.
+    pub(crate) fn etcd_group(&self) -> ShardId {
+        etcd_group(self.shards)
+    }
+
+    /// The Raft group of users and roles.
+    pub(crate) fn system_group(&self) -> ShardId {
+        system_group(self.shards)
+    }
 }
 
 /// The routing table.

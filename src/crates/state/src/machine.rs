@@ -24,6 +24,7 @@ pub enum Kind {
 
 impl Kind {
     /// The kind of a group in a cluster with this number of hashed shards. The etcd keyspace follows them.
+    /// For users of the library: the server asks the `GroupKind` of a replica.
     #[must_use]
     pub fn of(group: ShardId, shards: u32) -> Self {
         if group == ShardId(shards) { Self::Mvcc } else { Self::Kv }

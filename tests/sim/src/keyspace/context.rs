@@ -11,7 +11,7 @@ use distribkv_edge::keyspace::Keyspace;
 use distribkv_edge::watch::{Hub, WatchLimits};
 use distribkv_env::signal::{AnswerReceiver, answer};
 use distribkv_env::{Env, Instant};
-use distribkv_shard::route::place::ordered_group;
+use distribkv_shard::route::place::etcd_group;
 
 use super::record::Record;
 use crate::cluster::{Cluster, EdgeCore};
@@ -63,7 +63,7 @@ impl Context {
 
     /// The highest revision of any running replica.
     pub(super) fn newest_revision(&self) -> Revision {
-        let group = ordered_group(self.cluster.config().shards);
+        let group = etcd_group(self.cluster.config().shards);
         let replicas = self.cluster.reports().into_iter().flat_map(|(_, core)| core.replicas);
         replicas
             .filter(|replica| replica.shard == group)

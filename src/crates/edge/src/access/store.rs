@@ -13,7 +13,6 @@ use bytes::Bytes;
 use distribkv_base::ids::{NodeId, Revision};
 use distribkv_env::{Env, Instant};
 use distribkv_shard::route::call::{Body, Consistency, Failure, FailureKind, Request};
-use distribkv_shard::route::place::system_group;
 use distribkv_state::auth::{Change, Policy, ROOT};
 use distribkv_state::kv::{self, KeyValue, ReadTxn};
 
@@ -158,7 +157,7 @@ impl<'a, E: Env, S: Store> PolicyStore<'a, E, S> {
     }
 
     async fn call(&self, request: Request) -> Result<Body, AccessError> {
-        let group = system_group(self.store.identity().shards);
+        let group = self.store.identity().system_group();
         Ok(self.store.call(group, request, self.deadline).await.map_err(AccessError::Failed)?.body)
     }
 }

@@ -9,7 +9,6 @@ use distribkv_base::ids::Revision;
 use distribkv_client::wire::etcdserverpb as pb;
 use distribkv_env::Env;
 use distribkv_shard::route::call::Consistency;
-use distribkv_shard::route::place::ordered_group;
 use distribkv_state::mvcc::{Alarm, Answer, Command, Query, Refusal};
 
 use super::call::{Call, Response};
@@ -98,7 +97,7 @@ pub(super) async fn compact<E: Env, S: Store>(
 /// Waits until the local replica has merged its changes into a table.
 async fn merge<E: Env, S: Store>(call: &Call<'_, E, S>) -> Result<(), Status> {
     let store = call.edge.store();
-    let group = ordered_group(store.identity().shards);
+    let group = store.identity().etcd_group();
     store.snapshot(vec![group], call.due_late()).await.map_err(|failure| status_of(&failure))
 }
 
@@ -125,7 +124,7 @@ async fn status<E: Env, S: Store>(call: &Call<'_, E, S>) -> Result<pb::StatusRes
         return Err(error::mismatch());
     };
     let (node, identity) = (node_status(call).await?, call.edge.store().identity());
-    let replica = node.groups.iter().find(|replica| replica.shard == ordered_group(identity.shards));
+    let replica = node.groups.iter().find(|replica| replica.shard == identity.etcd_group());
     let replica = replica.ok_or_else(error::too_many_requests)?;
     let leaderless = replica.leader.is_none().then(|| error::no_leader().into_error().message);
     let alarms = with_disk_alarm(alarms, identity, &node).into_iter().map(|alarm| match alarm.member {

@@ -11,7 +11,6 @@ use distribkv_base::ids::ShardId;
 use distribkv_env::Env;
 use distribkv_env::metrics::{Metric, Readings};
 use distribkv_shard::route::call::{self, Consistency, FailureKind};
-use distribkv_shard::route::place::system_group;
 use distribkv_state::kv::Query;
 use distribkv_state::mvcc::{self, Answer};
 use futures_lite::future::zip;
@@ -194,7 +193,8 @@ async fn read_shards<E: Env, S: Store>(edge: &Edge<E, S>, consistency: Consisten
     let (shards, deadline) = (edge.store().identity().shards, edge.env().now() + READ_TIMEOUT);
     let first = edge.env().random() as u32 % shards;
     let hashed = (0..shards.min(SHARDS_READ_MAX)).map(|offset| ShardId((first + offset) % shards));
-    let system = Some(system_group(shards)).filter(|group| edge.store().leader(*group).is_serving);
+    let system = edge.store().identity().system_group();
+    let system = edge.store().leader(system).is_serving.then_some(system);
     let start = |shard: ShardId| {
         let query = Query::Get { key: Bytes::from_static(b"health") };
         (shard, edge.store().call(shard, call::Request::Query { query, consistency }, deadline))

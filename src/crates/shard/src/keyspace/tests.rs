@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use distribkv_env::ring::RingEnv;
+use distribkv_state::machine::Kind;
 use distribkv_state::mvcc::{KeyRange, LeaseId, Progress, Put, Range};
 
 use super::*;
@@ -35,7 +36,8 @@ impl Leader {
         let config = Config::for_tests(1);
         let start =
             ReplicaStart::<RingEnv> { shard: SHARD, recovered: <_>::default(), table: StartTable::None };
-        let Recovered { raft, state, .. } = start.recover(&config, 0).expect("an empty log is valid");
+        let Recovered { raft, state, .. } =
+            start.recover(&config, Kind::Mvcc, 0).expect("an empty log is valid");
         let machine = StateMachine::new(state, <_>::default(), BlockCache::new(1 << 20));
         let ordered = Ordered::new(SHARD, &config, NOW);
         let mut leader = Self { config, raft, machine, ordered, out: Output::default() };

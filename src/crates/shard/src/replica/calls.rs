@@ -19,7 +19,7 @@ use crate::replica::state_machine::StateMachine;
 use crate::route::call::{Consistency, FailureKind, Request};
 use crate::route::ordered::{self, After};
 use crate::route::parcel::Call;
-use crate::route::place::system_group;
+use crate::route::place::GroupKind;
 use crate::runner_config::Config;
 use crate::snapshot::SnapshotSchedule;
 use crate::snapshot::space::{DiskSpace, Pressure, grows, next_table_bytes};
@@ -28,6 +28,7 @@ use crate::turn::Turn;
 /// The parts of a replica that a call borrows.
 pub(crate) struct ReplicaCalls<'a, E: Env> {
     pub(crate) shard: ShardId,
+    pub(crate) group: GroupKind,
     pub(crate) serving: &'a mut Serving,
     pub(crate) ordered: Option<&'a mut Ordered>,
     pub(crate) raft: &'a mut Raft,
@@ -75,7 +76,7 @@ impl<E: Env> ReplicaCalls<'_, E> {
             Request::Query { query, consistency } => self.read(Read { caller, query }, consistency, turn),
             Request::Command(command) => {
                 // Users and roles are small, and a permission must be revocable on a full disk.
-                let is_system = call.shard == system_group(turn.config.layout.shards);
+                let is_system = self.group == GroupKind::System;
                 let refusal = self.refusal(grows(&command) && !is_system, call.term, turn.config);
                 match refusal {
                     Some(kind) => self.serving.fail(caller, kind, self.raft, turn),
@@ -146,7 +147,7 @@ impl<E: Env> ReplicaCalls<'_, E> {
         }
         // The read is retried until the replay ends, unless the replay waits for disk space. An outdated
         // access policy is not served even then.
-        let is_stuck = self.shard != system_group(config.layout.shards)
+        let is_stuck = self.group != GroupKind::System
             && self.disk.is_short()
             && config.snapshots.is_memory_full(self.machine.state().memtable_bytes());
         (self.applying.is_replaying(self.machine.applied()) && !is_stuck).then_some(FailureKind::NotProposed)

@@ -47,6 +47,7 @@ use crate::repair::digests::{Digests, Mismatch};
 use crate::repair::leaderless::Leaderless;
 use crate::repair::{Repair, StateDamage};
 use crate::route::parcel::{DigestReport, LeaseTimes, Parcel, Rebuild};
+use crate::route::place::GroupKind;
 use crate::runner_config::Config;
 use crate::snapshot::SnapshotSchedule;
 use crate::snapshot::replica_tables::{PendingTables, ReplicaTables};
@@ -62,6 +63,7 @@ const LOG_TARGET: &str = "distribkv::shard::replica";
 /// One replica of one shard.
 pub(crate) struct Replica<E: Env> {
     shard: ShardId,
+    pub(crate) group: GroupKind,
     raft: Raft,
     log: LogWriter<E>,
     machine: StateMachine<E>,
@@ -96,13 +98,14 @@ impl<E: Env> Replica<E> {
         now: Instant,
         random: u64,
     ) -> Result<Self, Unreadable> {
-        let shard = start.shard;
-        let Recovered { raft, state, files, lost } = start.recover(config, random)?;
+        let (shard, group) = (start.shard, config.layout.kind_of(start.shard));
+        let Recovered { raft, state, files, lost } = start.recover(config, group.machine(), random)?;
         let mut replica = Self {
             shard,
+            group,
             log: LogWriter::new(shard, lane),
             applying: Applying::new(shard, state.applied(), raft.commit()),
-            ordered: matches!(state, State::Mvcc(_)).then(|| Box::new(Ordered::new(shard, config, now))),
+            ordered: (group == GroupKind::Etcd).then(|| Box::new(Ordered::new(shard, config, now))),
             machine: StateMachine::new(state, files, cache),
             serving: Serving::new(shard, &config.limits),
             snapshots: SnapshotSchedule::at_start(config, shard, now),
@@ -115,7 +118,7 @@ impl<E: Env> Replica<E> {
             disk: DiskSpace::default(),
             replication: ReplicationTimer::default(),
             counters: RaftCounters::new(&raft),
-            reporter: Reporter::default(),
+            reporter: Reporter::new(group),
             led_term: None,
             recovered_last: raft.last_index(),
             raft,
@@ -519,6 +522,7 @@ impl<E: Env> Replica<E> {
         let ordered = ordered.as_deref_mut();
         ReplicaCalls {
             shard: self.shard,
+            group: self.group,
             serving,
             ordered,
             raft,

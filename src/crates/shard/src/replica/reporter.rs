@@ -9,6 +9,7 @@ use crate::calls::term_end::Arrivals;
 use crate::directory::{LeaderUpdate, ShardLeader};
 use crate::event::Notice;
 use crate::replica::lag::Lag;
+use crate::route::place::GroupKind;
 use crate::turn::Turn;
 
 /// The last reports of a replica, and the input for the next ones.
@@ -18,9 +19,15 @@ pub(crate) struct Reporter {
     arrivals: Arrivals,
     leader: ShardLeader,
     is_lagging: bool,
+    /// The additional groups are read on every node. The follower of a hashed shard only forwards calls.
+    is_read_on_followers: bool,
 }
 
 impl Reporter {
+    pub(crate) fn new(group: GroupKind) -> Self {
+        Self { is_read_on_followers: group != GroupKind::Hashed, ..Self::default() }
+    }
+
     /// Inspects the message of a peer.
     pub(crate) fn observe(&mut self, message: &Message) {
         self.lag.observe(&message.body);
@@ -47,8 +54,7 @@ impl Reporter {
         self.lag.note_committed(raft.commit());
         let is_behind = applied.is_none_or(|applied| self.lag.check(applied, turn.now))
             || matches!(raft.standing(), Standing::Forgetful { .. });
-        // The follower of a hashed shard only forwards calls. The additional groups are read on every node.
-        let is_needed = shard.0 >= turn.config.layout.shards || raft.role() == Role::Leader;
+        let is_needed = self.is_read_on_followers || raft.role() == Role::Leader;
         let is_lagging = is_behind && is_needed;
         if std::mem::replace(&mut self.is_lagging, is_lagging) != is_lagging {
             turn.out.notices.push(Notice::Lag { shard, is_lagging });

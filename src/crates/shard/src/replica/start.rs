@@ -87,17 +87,26 @@ impl<E: Env> ReplicaStart<E> {
     ///
     /// # Errors
     /// They contradict each other.
-    pub(crate) fn recover(self, config: &Config, random: u64) -> Result<Recovered<E>, Unreadable> {
+    pub(crate) fn recover(
+        self,
+        config: &Config,
+        kind: Kind,
+        random: u64,
+    ) -> Result<Recovered<E>, Unreadable> {
         let shard = self.shard;
-        recover(config, self, random).map_err(|source| Unreadable { shard, source })
+        recover(config, self, kind, random).map_err(|source| Unreadable { shard, source })
     }
 }
 
-fn recover<E: Env>(config: &Config, start: ReplicaStart<E>, random: u64) -> Result<Recovered<E>, StartError> {
+fn recover<E: Env>(
+    config: &Config,
+    start: ReplicaStart<E>,
+    kind: Kind,
+    random: u64,
+) -> Result<Recovered<E>, StartError> {
     let ReplicaStart { shard, mut recovered, table } = start;
     let has_peers = config.layout.voters().len() > 1;
     let kv_config = kv_config(config, shard);
-    let kind = Kind::of(shard, config.layout.shards);
     let (at, state, files, lost) = match table {
         StartTable::None => (<_>::default(), State::new(kind, kv_config), Vec::new(), None),
         StartTable::Open { table, base } => {

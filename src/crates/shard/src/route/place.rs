@@ -1,7 +1,8 @@
 //! The placement of shards: their lane, their core, and their preferred leader.
 //!
 //! A cluster has its hashed shards and two *additional groups*, whose ids follow theirs: the ordered keyspace
-//! and the system group. They own no slots. Below the edge they are shards like any other.
+//! and the system group. They own no slots. Below the edge they are shards like any other, except that
+//! each replica knows its [`GroupKind`].
 //!
 //! Invariants:
 //! - The lane of a shard is fixed when the data directory is created, and stored in its identity. Shards
@@ -10,7 +11,10 @@
 //! - The shards that prefer the same leader are spread over all of its lanes: `shard % nodes` selects the
 //!   node, and `shard / nodes` the lane.
 
+use std::fmt;
+
 use distribkv_base::ids::{CoreId, LaneId, NodeId, ShardId};
+use distribkv_state::machine::Kind;
 
 /// A core of a node: the source or destination of parcels.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -21,9 +25,55 @@ pub struct Place {
     pub core: CoreId,
 }
 
-/// The Raft group of the ordered keyspace in a cluster with this number of hashed shards.
+/// What a Raft group holds. It is displayed as its name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum GroupKind {
+    /// A part of the native API's keys.
+    Hashed,
+    /// The etcd keyspace.
+    Etcd,
+    /// Users and roles.
+    System,
+}
+
+impl GroupKind {
+    /// The kind of a group in a cluster with this number of hashed shards. Code that has a replica asks the
+    /// replica instead.
+    #[must_use]
+    pub fn of(group: ShardId, shards: u32) -> Self {
+        match group.0.checked_sub(shards) {
+            None => Self::Hashed,
+            Some(0) => Self::Etcd,
+            Some(_) => Self::System,
+        }
+    }
+
+    /// The state machine that the group runs.
+    #[must_use]
+    pub fn machine(self) -> Kind {
+        if self == Self::Etcd { Kind::Mvcc } else { Kind::Kv }
+    }
+
+    /// The name for operators.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Hashed => "hashed",
+            Self::Etcd => "etcd",
+            Self::System => "system",
+        }
+    }
+}
+
+impl fmt::Display for GroupKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name())
+    }
+}
+
+/// The Raft group of the etcd keyspace in a cluster with this number of hashed shards.
 #[must_use]
-pub fn ordered_group(shards: u32) -> ShardId {
+pub fn etcd_group(shards: u32) -> ShardId {
     ShardId(shards)
 }
 
@@ -34,12 +84,12 @@ pub fn system_group(shards: u32) -> ShardId {
 }
 
 /// The names of the [`additional_groups`], for operators.
-pub const GROUP_NAMES: [&str; 2] = ["etcd", "system"];
+pub const GROUP_NAMES: [&str; 2] = [GroupKind::Etcd.name(), GroupKind::System.name()];
 
 /// The groups that follow this number of hashed shards, in order.
 #[must_use]
 pub fn additional_groups(shards: u32) -> [ShardId; 2] {
-    [ordered_group(shards), system_group(shards)]
+    [etcd_group(shards), system_group(shards)]
 }
 
 /// The placement of a node's shards on its lanes and cores.
@@ -71,6 +121,12 @@ impl Layout {
     #[must_use]
     pub fn groups(&self) -> u32 {
         system_group(self.shards).0 + 1
+    }
+
+    /// The kind of a group.
+    #[must_use]
+    pub fn kind_of(&self, group: ShardId) -> GroupKind {
+        GroupKind::of(group, self.shards)
     }
 
     /// The groups whose log is in a lane, in order.
@@ -132,6 +188,16 @@ impl Layout {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_additional_groups_follow_the_hashed_shards() {
+        let kinds = [0, 7, 8, 9].map(|id| GroupKind::of(ShardId(id), 8));
+        assert_eq!(kinds, [GroupKind::Hashed, GroupKind::Hashed, GroupKind::Etcd, GroupKind::System]);
+        assert_eq!(additional_groups(8).map(|group| GroupKind::of(group, 8).name()), GROUP_NAMES);
+        for group in (0..10).map(ShardId) {
+            assert_eq!(GroupKind::of(group, 8).machine(), Kind::of(group, 8), "group {group}");
+        }
+    }
 
     #[test]
     fn every_shard_has_exactly_one_core() {

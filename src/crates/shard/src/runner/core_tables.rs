@@ -11,7 +11,6 @@ use distribkv_env::signal::AnswerReceiver;
 use distribkv_env::{Env, Instant};
 use distribkv_log::TableRef;
 use distribkv_state::engine::Retired;
-use distribkv_state::machine::Kind;
 
 use super::fetches::{FetchRequest, Fetches};
 use super::routes::Routes;
@@ -150,7 +149,7 @@ impl<'a, E: Env> CoreTables<'a, E> {
             lane: replica.lane().clone(),
             settings: self.config.snapshots,
             kv: kv_config(self.config, shard),
-            kind: Kind::of(shard, self.config.layout.shards),
+            group: replica.group,
             progress: self.fetches.begin(shard),
         })
     }

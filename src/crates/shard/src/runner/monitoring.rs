@@ -10,7 +10,7 @@ use distribkv_env::stages::Stage;
 
 use super::{Inner, Runner};
 use crate::route::parcel::{Parcel, Report};
-use crate::route::place::{ordered_group, system_group};
+use crate::route::place::GroupKind;
 use crate::status::{CoreStatus, ReplicaStatus, Role};
 
 impl<E: Env> Runner<E> {
@@ -43,15 +43,10 @@ fn measure_replicas<E: Env>(
     core: &CoreStatus,
     readings: &mut Readings,
 ) -> Vec<ReplicaSummary> {
-    let shards = inner.config.layout.shards;
     let (mut groups, mut peers) = (BTreeMap::<_, Totals>::new(), BTreeMap::<_, Totals>::new());
     let mut listed = Vec::new();
     for (status, replica) in core.replicas.iter().zip(inner.shards.iter()) {
-        let group = match status.shard {
-            shard if shard == ordered_group(shards) => "ordered",
-            shard if shard == system_group(shards) => "system",
-            _ => "hashed",
-        };
+        let group = if replica.group == GroupKind::Etcd { "ordered" } else { replica.group.name() };
         let totals = groups.entry(group).or_default();
         let is_serving = inner.routes.directory().known(status.shard).is_serving;
         totals.add(Metric::Groups, 1u64);
@@ -64,7 +59,7 @@ fn measure_replicas<E: Env>(
         totals.add(Metric::ReplicasRecovering, !status.is_whole);
         totals.add(Metric::TableBytes, replica.machine().table_bytes());
         totals.add(Metric::MemtableBytes, replica.machine().unmerged_bytes());
-        if replica.machine().is_ordered() {
+        if replica.group == GroupKind::Etcd {
             let state = replica.machine().mvcc();
             totals.add(Metric::Revision, state.revision().0);
             totals.add(Metric::CompactedRevision, state.compacted().0);
@@ -74,7 +69,8 @@ fn measure_replicas<E: Env>(
             let lag = status.commit_index.0.saturating_sub(follower.matched.0);
             peers.entry(follower.id).or_default().add(Metric::FollowerLag, lag);
         }
-        let is_always_listed = (status.shard.0 as usize) < SHARDS_LISTED || status.shard.0 >= shards;
+        let is_always_listed =
+            (status.shard.0 as usize) < SHARDS_LISTED || replica.group != GroupKind::Hashed;
         let has_problem = !is_serving || status.role == Role::Recovering || status.fetch.is_some();
         if is_always_listed || (has_problem && listed.len() < 2 * SHARDS_LISTED) {
             listed.push(summary_of(status, is_serving));

@@ -10,7 +10,7 @@ use distribkv_raft::ReadMode;
 
 use crate::replica::Replica;
 use crate::route::parcel::LeaseTimes;
-use crate::route::place::ordered_group;
+use crate::route::place::GroupKind;
 use crate::runner_config::Config;
 use crate::snapshot::space::{CheckedSpace, Level, Reserve, SEGMENTS_MIN};
 use crate::snapshot::table_requests::SnapshotReply;
@@ -29,6 +29,8 @@ pub(super) struct Shards<E: Env> {
     replicas: BTreeMap<ShardId, Replica<E>>,
     /// The replicas to drive in the next turn.
     changed: Vec<ShardId>,
+    /// The replica of the etcd keyspace, if this core has it.
+    keyspace: Option<ShardId>,
 }
 
 impl<E: Env> Shards<E> {
@@ -38,7 +40,9 @@ impl<E: Env> Shards<E> {
         replicas: BTreeMap<ShardId, Replica<E>>,
     ) -> Self {
         let changed = replicas.keys().copied().collect();
-        Self { config, lanes, replicas, changed }
+        let keyspace =
+            replicas.iter().find(|(_, replica)| replica.group == GroupKind::Etcd).map(|(id, _)| *id);
+        Self { config, lanes, replicas, changed, keyspace }
     }
 
     /// The shards of this core.
@@ -137,7 +141,7 @@ impl<E: Env> Shards<E> {
 
     /// Whether the replica of the ordered keyspace has to be driven.
     pub(super) fn has_ordered_work(&self) -> bool {
-        self.changed.contains(&ordered_group(self.config.layout.shards))
+        self.keyspace.is_some_and(|shard| self.changed.contains(&shard))
     }
 
     /// Whether a replica has to be driven.

@@ -5,6 +5,7 @@ use distribkv_env::Env;
 
 use super::Runner;
 use crate::route::parcel::Parcel;
+use crate::route::place::GroupKind;
 
 impl<E: Env> Runner<E> {
     /// Records whether an admitted peer has the additional groups. Returns whether this changes anything.
@@ -81,6 +82,6 @@ impl<E: Env> Runner<E> {
             Parcel::LeaseTimes(times) => times.shard,
             Parcel::Reply(_) | Parcel::Report(_) => return false,
         };
-        shard.0 >= self.inner.borrow().config.layout.shards
+        self.inner.borrow().config.layout.kind_of(shard) != GroupKind::Hashed
     }
 }

@@ -40,7 +40,7 @@ use distribkv_state::mvcc;
 
 use crate::route::call::{Answered, Body, Consistency, Failure, Request};
 use crate::route::ordered::{self, After, Question};
-use crate::route::place::{ordered_group, system_group};
+use crate::route::place::{GroupKind, etcd_group, system_group};
 use crate::runner::Runner;
 use crate::snapshot::table_requests::{SnapshotAnswer, TablePlace, Wanted, WriteFault};
 use crate::tables::file::open_table_at;
@@ -153,6 +153,7 @@ enum Stage<E: Env> {
 #[derive(Clone, Copy)]
 struct Wait {
     shard: ShardId,
+    kind: Kind,
     wanted: Wanted,
     behind: u32,
     replaced: u32,
@@ -200,11 +201,12 @@ impl<E: Env> Backup<E> {
             }
             Stage::Shard(writer, shard) if shard.0 == self.header.parts() => Ok(Some(writer.finish().into())),
             Stage::Shard(writer, shard) => {
-                let wanted = match Kind::of(shard, self.header.shards) {
+                let kind = GroupKind::of(shard, self.header.shards).machine();
+                let wanted = match kind {
                     Kind::Kv => Wanted::Revision(self.revision_of(shard).await?),
                     Kind::Mvcc => Wanted::Index(self.read_index(shard).await?),
                 };
-                self.wait(writer, Wait { shard, wanted, behind: 0, replaced: 0 }).await.map(Some)
+                self.wait(writer, Wait { shard, kind, wanted, behind: 0, replaced: 0 }).await.map(Some)
             }
             Stage::Waiting(writer, wait) => self.wait(writer, wait).await.map(Some),
             Stage::Table(mut writer, mut reading) => {
@@ -227,12 +229,12 @@ impl<E: Env> Backup<E> {
 
     /// Waits for this node's table of a shard, and starts its part of the backup if the table is available.
     async fn wait(&mut self, mut writer: Box<BackupWriter>, mut wait: Wait) -> Result<Bytes, TableFailure> {
-        let Wait { shard, wanted, .. } = wait;
+        let Wait { shard, kind, wanted, .. } = wait;
         match self.runner.ask_snapshot(shard, wanted, TABLE_WAIT).await {
             Some(SnapshotAnswer::Durable(Some(TablePlace { named, path }))) => {
                 match open_table_at(&self.env, path, shard, &named).await {
                     Ok(table) => {
-                        let opened = open_part(Kind::of(shard, self.header.shards), shard, table);
+                        let opened = open_part(kind, shard, table);
                         let (part, server) =
                             opened.map_err(|source| TableFailure::Unreadable { shard, source })?;
                         let bytes = writer.begin_part(&part);
@@ -287,7 +289,7 @@ impl<E: Env> Backup<E> {
 
     /// Whether the ordered keyspace has ever had a key, or has a lease.
     async fn is_keyspace_used(&self) -> Result<bool, TableFailure> {
-        let shard = ordered_group(self.header.shards);
+        let shard = etcd_group(self.header.shards);
         if self.runner.awaits_upgrade(shard).await {
             return Ok(false);
         }

@@ -39,9 +39,10 @@ use distribkv_env::{BLOCK_BYTES, Env, File, OpenMode};
 use distribkv_log::{Lane, TableRef, table_name};
 use distribkv_state::engine::table::PAGE_BYTES;
 use distribkv_state::kv;
-use distribkv_state::machine::{Kind, State};
+use distribkv_state::machine::State;
 
 use crate::route::parcel::{PART_BYTES_MAX, TableName, TablePart};
+use crate::route::place::GroupKind;
 use crate::tables::config::Snapshots;
 use crate::tables::file::{OpenTable, TableFile, TableReadError, is_disk_full, open_table, open_table_at};
 use crate::tables::progress::{FetchProgress, Milestones, SharedProgress};
@@ -62,7 +63,7 @@ pub(crate) struct Fetch<E: Env> {
     pub(crate) settings: Snapshots,
     /// The configuration of the shard's state machine.
     pub(crate) kv: kv::Config,
-    pub(crate) kind: Kind,
+    pub(crate) group: GroupKind,
     /// The progress, shared with the status report.
     pub(crate) progress: SharedProgress,
 }
@@ -372,7 +373,7 @@ impl CompleteTable {
 async fn open<E: Env>(env: &E, fetch: &Fetch<E>, named: &TableRef) -> Result<FetchedTable<E>, FetchError> {
     let opened = open_table(env, fetch.lane.dir(), fetch.shard, named).await;
     let OpenTable { file, index, sessions } = opened.map_err(FetchError::Damaged)?;
-    let state = State::from_table(fetch.kind, fetch.kv, index, &sessions);
+    let state = State::from_table(fetch.group.machine(), fetch.kv, index, &sessions);
     let state = state.map_err(|source| FetchError::Damaged(file.damaged(source)))?;
     Ok(FetchedTable { file, state })
 }
