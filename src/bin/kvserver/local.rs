@@ -7,6 +7,8 @@
 //! - An exited node gets no signal: its process id may belong to another process.
 //! - Unread output never blocks the nodes.
 
+use std::env;
+use std::ffi::OsStr;
 use std::io::{self, BufRead, BufReader};
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
@@ -236,18 +238,38 @@ fn print_next_steps(args: &LocalArgs, peers: &[String]) {
     let is_default = peers.first().is_some_and(|peer| peer == KVCTL_DEFAULT_ENDPOINT);
     let endpoints_flag = if is_default { String::new() } else { format!("--endpoints {endpoints} ") };
     let tls = tls_of(args).map(|tls| tls.client_flags()).unwrap_or_default();
+    let [kvctl, loadgen] = client_commands();
     for command in ["put greeting hello", "get greeting", "status"] {
-        print_line(&format!("  cargo run --release --bin kvctl -- {endpoints_flag}{tls}{command}"));
+        print_line(&format!("  {kvctl} {endpoints_flag}{tls}{command}"));
     }
-    print_line(&format!(
-        "  cargo run --release -p loadgen -- --endpoints {endpoints} {tls}--workload put --duration 10s"
-    ));
+    print_line(&format!("  {loadgen} --endpoints {endpoints} {tls}--workload put --duration 10s"));
     if args.tls {
         print_line(&format!("  etcdctl --endpoints https://{} {tls}put greeting hello", peers[0]));
         print_line(&format!("  curl {tls}https://{}/health", peers[0]));
     }
     print_line("Ctrl-C stops them.");
     print_line("");
+}
+
+/// The commands that start `kvctl` and `loadgen` in the way that this program was started.
+fn client_commands() -> [String; 2] {
+    // Cargo sets this variable for the programs that it runs.
+    if env::var_os("CARGO_PKG_NAME").is_some_and(|name| name == env!("CARGO_PKG_NAME")) {
+        return ["--bin kvctl", "-p loadgen"].map(|target| format!("cargo run --release {target} --"));
+    }
+    let (path, own) = (env::var_os("PATH").unwrap_or_default(), env::current_exe().unwrap_or_default());
+    ["kvctl", "loadgen"].map(|name| installed_command(name, &path, &own))
+}
+
+/// The name of a program, with its directory if it is beside the program `own` but not on the search `path`.
+fn installed_command(name: &str, path: &OsStr, own: &Path) -> String {
+    let beside = own.with_file_name(name);
+    if !beside.is_file() || env::split_paths(path).any(|dir| dir.join(name).is_file()) {
+        return name.to_owned();
+    }
+    let beside = beside.display().to_string();
+    let is_plain = beside.chars().all(|letter| letter.is_alphanumeric() || "/._-".contains(letter));
+    if is_plain { beside } else { format!("'{}'", beside.replace('\'', r"'\''")) }
 }
 
 /// Sends SIGTERM to every running node, and kills those that do not stop in time. Returns whether all stopped
@@ -280,6 +302,17 @@ fn running(children: &mut [Child]) -> impl Iterator<Item = &mut Child> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_suggested_program_has_its_directory_only_if_the_shell_needs_it() {
+        let root = tempfile::tempdir().expect("a temporary directory");
+        let dir = root.path().join("my bin");
+        std::fs::create_dir(&dir).and_then(|()| std::fs::write(dir.join("kvctl"), "")).expect("a new file");
+        let (own, elsewhere) = (dir.join("kvserver"), root.path().as_os_str());
+        assert_eq!(installed_command("kvctl", dir.as_os_str(), &own), "kvctl");
+        assert_eq!(installed_command("kvctl", elsewhere, &own), format!("'{}/kvctl'", dir.display()));
+        assert_eq!(installed_command("loadgen", elsewhere, &own), "loadgen");
+    }
 
     #[test]
     fn only_running_processes_get_a_signal() {
