@@ -27,7 +27,8 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} reaches no leader of some {{ $labels.group }} group."
+          summary: >-
+            {{ $labels.instance }} reaches no leader of some {{ or $labels.keyspace $labels.group }} group.
           description: Requests to that group fail on this node. Check the other nodes and the network.
 
       - alert: DistribKVPeerUnreachable
@@ -45,7 +46,9 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} saw more than 5 leaders per {{ $labels.group }} group in 15 min."
+          summary: >-
+            {{ $labels.instance }} saw more than 5 leaders per {{ or $labels.keyspace $labels.group }} group
+            in 15 min.
           description: Look for slow disks, packet loss or a lack of CPU time.
 
       - alert: DistribKVFollowerBehind

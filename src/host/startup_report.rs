@@ -146,7 +146,7 @@ impl StartupReport {
         for lost in &self.lost {
             let (shard, end, standing) = (lost.shard, lost.end.0, lost.standing);
             tracing::error!(
-                %shard, %end, ?standing,
+                %shard, %end, %standing,
                 "part of the shard's log is lost: repairing it from peers"
             );
         }

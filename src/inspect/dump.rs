@@ -190,8 +190,16 @@ struct Dump<'a, F: Files> {
 }
 
 impl<F: Files> Dump<'_, F> {
+    /// Passes a fact to the sink. A fact about an additional group ends with the name of the group.
     fn emit(&mut self, fact: Fact) -> io::Result<()> {
-        (self.sink)(fact)
+        let group = fact.fields.iter().find_map(|field| match field {
+            ("shard", Field::Number(id)) => Some(self.kind_of(ShardId(u32::try_from(*id).ok()?))),
+            _ => None,
+        });
+        (self.sink)(match group {
+            None | Some(GroupKind::Hashed) => fact,
+            Some(group) => fact.text("group", group),
+        })
     }
 
     fn problem(&mut self, file: &str, what: impl fmt::Display) -> io::Result<()> {

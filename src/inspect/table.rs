@@ -79,7 +79,7 @@ impl<'a, F: Files> TableReader<'a, F> {
 pub(super) enum Content {
     /// A whole state. Its kind is unknown if the identity is lost.
     Full(Option<Kind>),
-    /// The changes of the ordered keyspace since its full table. Its number of keys is that of both tables.
+    /// The changes of the etcd keyspace since its full table. Its number of keys is that of both tables.
     Recent,
 }
 
@@ -199,7 +199,7 @@ impl Check<'_> {
     }
 
     fn key(&mut self, index: &TableIndex, block: &Block, entry: &EntryRef<'_>, sums: &mut Sums) {
-        let is_ordered = matches!(self.content, Content::Full(Some(Kind::Mvcc)) | Content::Recent);
+        let is_etcd = matches!(self.content, Content::Full(Some(Kind::Mvcc)) | Content::Recent);
         let wrong = if !entry.has_its_digest() {
             Some("its digest does not match its key and value")
         } else if sums.last_key.as_ref().is_some_and(|last| &last[..] >= entry.key) {
@@ -208,8 +208,8 @@ impl Check<'_> {
             Some("the index or the filter does not find the key")
         } else if entry.mod_revision > index.meta().revision {
             Some("its revision is greater than the shard's")
-        } else if is_ordered && mvcc::describe(entry).is_none() {
-            Some("it is no entry of the ordered keyspace")
+        } else if is_etcd && mvcc::describe(entry).is_none() {
+            Some("it is no entry of the etcd keyspace")
         } else {
             None
         };
@@ -220,7 +220,7 @@ impl Check<'_> {
             }
         }
         self.keys += 1;
-        self.live_keys += u64::from(!is_ordered || mvcc::live_key(entry.key).is_some());
+        self.live_keys += u64::from(!is_etcd || mvcc::live_key(entry.key).is_some());
         sums.bytes += (entry.key.len() + entry.value.len()) as u64;
         sums.digest = sums.digest.wrapping_add(entry.digest);
         let last = sums.last_key.get_or_insert_default();

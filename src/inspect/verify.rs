@@ -16,7 +16,7 @@ use distribkv_log::metadata::manifest::{Manifest, table_name, table_of_name};
 use distribkv_log::metadata::mirrored_file::MirroredKind;
 use distribkv_log::metadata::reach::REACH_NAMES;
 use distribkv_log::{CLUSTER_FILE, LANE_DIR_PREFIX, OpenError, TableRef};
-use distribkv_shard::route::place::{GroupKind, Layout};
+use distribkv_shard::route::place::{GroupKind, Layout, additional_groups, legend};
 
 use super::files::Files;
 use super::finding::{Finding, Problem, Severity};
@@ -71,6 +71,20 @@ impl Report {
             Severity::Copy | Severity::Peers => 3,
             Severity::Fatal => 4,
         }
+    }
+
+    /// Lines that name the additional groups among the shards of the findings. `files` is the verified
+    /// directory.
+    #[must_use]
+    pub fn legend(&self, files: &impl Files) -> Vec<String> {
+        let mirrored = MirroredCopies::read(files, "", MirroredKind::Identity);
+        let Ok(Some(Identity { shards, .. })) = identity_of(&mirrored) else { return Vec::new() };
+        let is_affected = |id: &ShardId| self.findings.iter().any(|finding| finding.shards.contains(id));
+        additional_groups(shards)
+            .into_iter()
+            .filter(is_affected)
+            .filter_map(|id| legend(id, shards))
+            .collect()
     }
 
     /// A file that may not be read for lack of permission is an error, not damage.

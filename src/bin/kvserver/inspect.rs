@@ -20,10 +20,11 @@ use crate::data_dir::{LOCK_FILE, refuse_etcd};
 /// Checks a data directory, prints the findings, and returns the exit code.
 pub fn verify(args: &VerifyArgs) -> Result<i32, Exit> {
     let _lock = lock(&args.data_dir)?;
-    let report =
-        inspect::verify(&DirFiles::new(&args.data_dir)).map_err(|source| io_exit(&args.data_dir, source))?;
+    let files = DirFiles::new(&args.data_dir);
+    let report = inspect::verify(&files).map_err(|source| io_exit(&args.data_dir, source))?;
     let mut out = BufWriter::new(io::stdout().lock());
-    let printed = report.findings.iter().try_for_each(|finding| writeln!(out, "{finding}"));
+    let mut lines = report.findings.iter().map(ToString::to_string).chain(report.legend(&files));
+    let printed = lines.try_for_each(|line| writeln!(out, "{line}"));
     printed.and_then(|()| writeln!(out, "{report}")).and_then(|()| out.flush()).or_else(ignore_closed)?;
     Ok(report.code())
 }

@@ -18,6 +18,7 @@ use distribkv_env::os::process;
 use distribkv_env::os::signal::{self, Notification};
 use distribkv_log::LostDirectory;
 use distribkv_shard::config::Settings;
+use distribkv_shard::route::place::{additional_groups, legend};
 
 use crate::event::Event;
 use crate::placement::placements;
@@ -52,6 +53,10 @@ pub fn run(
     let addresses = listeners.addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(" and ");
     let agreement = settings.cluster.agreement();
     tracing::info!(node = settings.node.id, cores, dir = %dir.display(), %addresses, %agreement, "starting");
+    // Messages of the log and of table files know only the id of a group.
+    let shards = settings.cluster.shards;
+    let groups: Vec<_> = additional_groups(shards).into_iter().filter_map(|id| legend(id, shards)).collect();
+    tracing::info!("{}", groups.join(", "));
     if is_unreachable(&settings, &listeners.addresses) {
         tracing::warn!(
             %addresses,

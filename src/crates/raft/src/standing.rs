@@ -35,6 +35,8 @@
 //!
 //! Out of scope: the transitions between standings; see `recovering`.
 
+use std::fmt;
+
 use distribkv_base::ids::{Index, Term};
 
 use crate::codec::DecodeError;
@@ -69,6 +71,21 @@ pub enum Standing {
         /// The highest term that the peers reported, once enough of them have replied.
         told: Option<Term>,
     },
+}
+
+impl fmt::Display for Standing {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Whole => f.write_str("whole"),
+            Self::Damaged { last_index, last_term } => {
+                write!(f, "damaged (the log reached entry {last_index} of term {last_term})")
+            }
+            Self::Forgetful { told: None, .. } => f.write_str("forgetful (asking the peers for their terms)"),
+            Self::Forgetful { told: Some(term), .. } => {
+                write!(f, "forgetful (not counted up to term {term})")
+            }
+        }
+    }
 }
 
 impl Standing {

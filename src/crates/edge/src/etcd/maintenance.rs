@@ -97,8 +97,9 @@ pub(super) async fn compact<E: Env, S: Store>(
 /// Waits until the local replica has merged its changes into a table.
 async fn merge<E: Env, S: Store>(call: &Call<'_, E, S>) -> Result<(), Status> {
     let store = call.edge.store();
-    let group = store.identity().etcd_group();
-    store.snapshot(vec![group], call.due_late()).await.map_err(|failure| status_of(&failure))
+    let identity = store.identity();
+    let merged = store.snapshot(vec![identity.etcd_group()], call.due_late()).await;
+    merged.map_err(|failure| status_of(&failure, identity.shards))
 }
 
 async fn node_status<E: Env, S: Store>(call: &Call<'_, E, S>) -> Result<store::Status, Status> {

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use distribkv_base::ids::ShardId;
 use distribkv_client::wire::v1::{self, Reason};
 use distribkv_env::{Env, Instant};
-use distribkv_shard::route::place::additional_groups;
+use distribkv_shard::route::place::{additional_groups, legend};
 use distribkv_shard::{TableFailure, WriteFault};
 
 use super::{Edge, encode};
@@ -43,7 +43,7 @@ pub(crate) async fn snapshot<E: Env, S: Store>(
     } else {
         requested.into_iter().map(ShardId).collect()
     };
-    edge.store().snapshot(requested, deadline).await.map_err(|failure| status_of(&failure))?;
+    edge.store().snapshot(requested, deadline).await.map_err(|failure| status_of(&failure, count))?;
     encode(edge, &v1::SnapshotResponse {})
 }
 
@@ -81,7 +81,7 @@ pub(crate) async fn backup<E: Env, S: Store>(
         let chunk = match guard(edge.env(), deadline, |context| answers.poll_gone(context), next).await {
             Guarded::Done(Ok(Some(chunk))) => chunk,
             Guarded::Done(Ok(None)) => break Ok(()),
-            Guarded::Done(Err(failure)) => break Err(status_of(&failure)),
+            Guarded::Done(Err(failure)) => break Err(status_of(&failure, edge.store().identity().shards)),
             Guarded::TimedOut => break Err(Status::deadline_exceeded()),
             Guarded::Gone => return,
         };
@@ -106,24 +106,26 @@ pub(crate) async fn backup<E: Env, S: Store>(
 
 /// Converts the failure of a table. The keys are unchanged in any case, so the client may try another node
 /// immediately.
-pub(crate) fn status_of(failure: &TableFailure) -> Status {
+pub(crate) fn status_of(failure: &TableFailure, shards: u32) -> Status {
+    let (TableFailure::Read { shard, .. }
+    | TableFailure::Making { shard }
+    | TableFailure::Unwritten { shard, .. }
+    | TableFailure::Behind { shard }
+    | TableFailure::Busy { shard }
+    | TableFailure::Unreadable { shard, .. }) = failure;
+    let text = legend(*shard, shards).map_or_else(|| failure.to_string(), |it| format!("{failure} ({it})"));
     match failure {
         TableFailure::Read { failure, .. } => Status::of_failure(failure),
-        TableFailure::Making { .. } => {
-            Status::new(Code::DeadlineExceeded, Reason::OutcomeUnknown, failure.to_string())
-        }
+        TableFailure::Making { .. } => Status::new(Code::DeadlineExceeded, Reason::OutcomeUnknown, text),
         TableFailure::Unwritten { fault: WriteFault { is_disk_full: true, .. }, .. } => {
-            Status::new(Code::ResourceExhausted, Reason::DiskFull, failure.to_string())
+            Status::new(Code::ResourceExhausted, Reason::DiskFull, text)
         }
-        TableFailure::Unwritten { .. } => {
-            Status::new(Code::Unavailable, Reason::Unspecified, failure.to_string())
+        TableFailure::Unwritten { .. } | TableFailure::Behind { .. } => {
+            Status::new(Code::Unavailable, Reason::Unspecified, text)
         }
-        TableFailure::Behind { .. } => {
-            Status::new(Code::Unavailable, Reason::Unspecified, failure.to_string())
-        }
-        TableFailure::Busy { .. } => Status::overloaded(failure.to_string()),
+        TableFailure::Busy { .. } => Status::overloaded(text),
         TableFailure::Unreadable { .. } => {
-            tracing::error!(target: LOG_TARGET, %failure, "backup failed: a table is damaged");
+            tracing::error!(target: LOG_TARGET, failure = %text, "backup failed: a table is damaged");
             Status::new(
                 Code::Unavailable,
                 Reason::Damaged,

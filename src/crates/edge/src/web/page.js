@@ -279,14 +279,14 @@ function showShards(status, nodes) {
     const replicas = listed.map(replicas => replicas.get(shard));
     const newest = replicas.filter(Boolean).reduce((a, b) => (b.applied > a.applied ? b : a));
     return [
-      ["etcd API", "system"][shard - status.shards] ?? shard,
+      ["etcd", "system"][shard - status.shards] ?? shard,
       count(newest.keys), bytes(newest.bytes), exact(newest.term), exact(newest.applied),
       ...nodes.map((node, n) => replicaCell(node, replicas[n], newest)),
     ];
   });
   const shown = shards.filter(shard => shard < status.shards).length;
   byId("shards-note").textContent =
-    `${plural(status.shards, "hashed shard")}, and the Raft groups of the etcd API and of users and roles.` +
+    `${plural(status.shards, "hashed shard")}, and the Raft groups of the etcd keyspace and of users and roles.` +
     (shown < status.shards ? ` ${shown} shards are listed: the first ones, and others with a problem.` : "");
   const heads = ["Shard", "Keys", "Size", "Term", "Applied", ...nodes.map(node => `Node ${node.id}`)];
   show("shards", table(heads, rows));

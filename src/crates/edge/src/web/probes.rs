@@ -209,7 +209,8 @@ async fn read_shards<E: Env, S: Store>(edge: &Edge<E, S>, consistency: Consisten
             Consistency::Linearizable => failure.kind != FailureKind::Overloaded,
         };
         if has_failed {
-            return Err(format!("shard {shard}: {}", Status::of_failure(&failure).error().message));
+            let name = if Some(shard) == system { "system group".into() } else { format!("shard {shard}") };
+            return Err(format!("{name}: {}", Status::of_failure(&failure).error().message));
         }
     }
     Ok(())

@@ -136,7 +136,7 @@ impl Digests {
             if is_split && index > self.disputed {
                 self.disputed = index;
                 tracing::error!(
-                    target: LOG_TARGET, %shard, %index, ?votes,
+                    target: LOG_TARGET, %shard, group = %config.layout.kind_of(shard), %index, ?votes,
                     "replicas differ, cannot repair without a majority"
                 );
             }

@@ -8,6 +8,8 @@ use std::collections::BTreeMap;
 use distribkv_base::ids::{Index, NodeId, ShardId};
 use distribkv_raft::{Body, Message, QuorumStatus, Raft, Standing};
 
+use crate::route::place::GroupKind;
+
 const LOG_TARGET: &str = "distribkv::shard::leaderless";
 
 /// Election timeouts without a leader before the first request for entries. An ordinary election takes less.
@@ -55,7 +57,7 @@ impl Leaderless {
     }
 
     /// Advances time. Returns whether a request for entries is due.
-    pub(crate) fn tick(&mut self, ticks: u32, shard: ShardId, raft: &Raft) -> bool {
+    pub(crate) fn tick(&mut self, ticks: u32, shard: ShardId, group: GroupKind, raft: &Raft) -> bool {
         if raft.leader().is_some() {
             *self = Self::default();
             return false;
@@ -69,14 +71,14 @@ impl Leaderless {
             self.progressed();
         }
         self.peers.retain(|_, (_, at)| self.timeouts - *at <= PEER_AGE_MAX);
-        if self.timeouts >= self.report_at && self.report(shard, raft) {
+        if self.timeouts >= self.report_at && self.report(shard, group, raft) {
             self.report_at = self.timeouts + REPORT_EVERY;
         }
         self.timeouts >= ASK_AFTER
     }
 
     /// Logs why no leader can be elected, if waiting for other nodes will not help. Returns whether it did.
-    fn report(&self, shard: ShardId, raft: &Raft) -> bool {
+    fn report(&self, shard: ShardId, group: GroupKind, raft: &Raft) -> bool {
         let (voters, quorum) = (raft.config().voters.len(), raft.config().quorum());
         let own = matches!(raft.standing(), Standing::Forgetful { .. }).then(|| raft.id());
         let peers = self.peers.iter().filter(|(_, (status, _))| !status.counts()).map(|(node, _)| *node);
@@ -85,7 +87,7 @@ impl Leaderless {
         if nodes.len() > (voters - quorum).max(1) {
             tracing::error!(
                 target: LOG_TARGET,
-                %shard, ?nodes,
+                %shard, %group, ?nodes,
                 "no leader can be elected: these nodes lost their votes, and the others are no majority. \
                  {WAY_OUT}"
             );
@@ -96,7 +98,7 @@ impl Leaderless {
         if is_stuck {
             tracing::error!(
                 target: LOG_TARGET,
-                %shard, first_missing = %raft.last_index().next(), %last_index,
+                %shard, %group, first_missing = %raft.last_index().next(), %last_index,
                 "no leader can be elected: no node can supply entries that may have been acknowledged. \
                  {WAY_OUT}"
             );

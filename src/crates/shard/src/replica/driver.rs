@@ -163,7 +163,7 @@ impl<E: Env> Replica<E> {
         for _ in 0..ticks {
             self.raft.tick(low_word(turn.random));
         }
-        let is_ask_due = self.leaderless.tick(ticks, self.shard, &self.raft);
+        let is_ask_due = self.leaderless.tick(ticks, self.shard, self.group, &self.raft);
         if is_ask_due && !turn.config.planted.is(PlantedBug::EntriesNeverCopied) {
             self.raft.ask_for_entries();
         }
@@ -240,9 +240,9 @@ impl<E: Env> Replica<E> {
         self.send(ready.messages, turn);
         if let Some(persist) = ready.persist {
             if let Some(standing) = persist.standing {
-                let (shard, term) = (self.shard, self.raft.term());
+                let (shard, group, term) = (self.shard, self.group, self.raft.term());
                 tracing::info!(
-                    target: LOG_TARGET, %shard, %term, ?standing, "standing of the replica changed"
+                    target: LOG_TARGET, %shard, %group, %term, %standing, "standing of the replica changed"
                 );
             }
             self.replication.proposed(&persist, &self.raft, turn.now);
@@ -265,9 +265,8 @@ impl<E: Env> Replica<E> {
             turn.out.offers.push((self.shard, offer));
         }
         for raft::SnapshotNeed { to, index } in ready.snapshots {
-            let shard = self.shard;
             tracing::info!(
-                target: LOG_TARGET, %shard, %to, %index,
+                target: LOG_TARGET, shard = %self.shard, group = %self.group, %to, %index,
                 "follower is too far behind the log, sending it the table"
             );
         }
@@ -494,7 +493,7 @@ impl<E: Env> Replica<E> {
             // succeed.
             Err(source @ log::ReadError::Failed(_)) => {
                 tracing::warn!(
-                    target: LOG_TARGET, %shard, %to, %source,
+                    target: LOG_TARGET, %shard, group = %self.group, %to, %source,
                     "cannot read log entries for a follower, will retry"
                 );
                 Vec::new()
@@ -504,7 +503,7 @@ impl<E: Env> Replica<E> {
                     let source = log::ReadError::Damaged(damage);
                     tracing::error!(
                         target: LOG_TARGET,
-                        %shard, %to, %source,
+                        %shard, group = %self.group, %to, %source,
                         "damaged log entries: sending the follower a table"
                     );
                 }
@@ -546,9 +545,9 @@ impl<E: Env> Replica<E> {
 
     /// The operations on the tables of this replica.
     pub(crate) fn tables(&mut self) -> ReplicaTables<'_, E> {
-        let Self { pending_tables: pending, snapshots, raft, log, machine, applying, repair, disk, .. } =
-            self;
-        ReplicaTables { shard: self.shard, pending, snapshots, raft, log, machine, applying, repair, disk }
+        let Self { snapshots, raft, log, machine, applying, repair, disk, .. } = self;
+        let (shard, group, pending) = (self.shard, self.group, &mut self.pending_tables);
+        ReplicaTables { shard, group, pending, snapshots, raft, log, machine, applying, repair, disk }
     }
 
     /// Installs a fetched table; see [`ReplicaTables::replace_state`].
@@ -564,7 +563,8 @@ impl<E: Env> Replica<E> {
         self.digests = Digests::default();
         if let Some(took) = self.repair.finish(turn.now) {
             tracing::info!(
-                target: LOG_TARGET, %shard, index = %at, ms = took.as_millis(), "state is repaired"
+                target: LOG_TARGET, %shard, group = %self.group, index = %at, ms = took.as_millis(),
+                "state is repaired"
             );
         }
         retired
@@ -626,7 +626,8 @@ impl<E: Env> Replica<E> {
             }
         };
         tracing::error!(
-            target: LOG_TARGET, %shard, %index_min, %why, "state is damaged, fetching it from a peer"
+            target: LOG_TARGET, %shard, group = %self.group, %index_min, %why,
+            "state is damaged, fetching it from a peer"
         );
         self.repair.mark_damaged(index_min, turn.now, || !why.is_counted_by(lane));
         self.applying.reset();
@@ -678,7 +679,7 @@ impl<E: Env> Replica<E> {
         }
         if self.repair.update_standing(self.raft.standing()) {
             let (shard, index) = (self.shard, self.raft.persisted_index());
-            tracing::info!(target: LOG_TARGET, %shard, %index, "log is whole again");
+            tracing::info!(target: LOG_TARGET, %shard, group = %self.group, %index, "log is whole again");
         }
     }
 

@@ -92,6 +92,16 @@ pub fn additional_groups(shards: u32) -> [ShardId; 2] {
     [etcd_group(shards), system_group(shards)]
 }
 
+/// Explains the id of an additional group to operators, for a message that has only this id.
+#[must_use]
+pub fn legend(group: ShardId, shards: u32) -> Option<String> {
+    match GroupKind::of(group, shards) {
+        GroupKind::Hashed => None,
+        GroupKind::Etcd => Some(format!("shard {group} is the etcd keyspace")),
+        GroupKind::System => Some(format!("shard {group} is the system group")),
+    }
+}
+
 /// The placement of a node's shards on its lanes and cores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Layout {
@@ -194,6 +204,8 @@ mod tests {
         let kinds = [0, 7, 8, 9].map(|id| GroupKind::of(ShardId(id), 8));
         assert_eq!(kinds, [GroupKind::Hashed, GroupKind::Hashed, GroupKind::Etcd, GroupKind::System]);
         assert_eq!(additional_groups(8).map(|group| GroupKind::of(group, 8).name()), GROUP_NAMES);
+        assert_eq!(legend(ShardId(7), 8), None);
+        assert_eq!(legend(ShardId(8), 8).as_deref(), Some("shard 8 is the etcd keyspace"));
         for group in (0..10).map(ShardId) {
             assert_eq!(GroupKind::of(group, 8).machine(), Kind::of(group, 8), "group {group}");
         }

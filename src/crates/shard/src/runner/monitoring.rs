@@ -46,6 +46,7 @@ fn measure_replicas<E: Env>(
     let (mut groups, mut peers) = (BTreeMap::<_, Totals>::new(), BTreeMap::<_, Totals>::new());
     let mut listed = Vec::new();
     for (status, replica) in core.replicas.iter().zip(inner.shards.iter()) {
+        // Existing queries select the etcd keyspace by this value. The encoder adds its name.
         let group = if replica.group == GroupKind::Etcd { "ordered" } else { replica.group.name() };
         let totals = groups.entry(group).or_default();
         let is_serving = inner.routes.directory().known(status.shard).is_serving;

@@ -25,6 +25,7 @@ use super::fetches::FetchRequest;
 use super::{Runner, table_reads};
 use crate::repair::StateDamage;
 use crate::route::parcel::{TableAsk, TablePart};
+use crate::route::place::GroupKind;
 use crate::snapshot::table_requests::WriteFault;
 use crate::tables::fetch::{CompleteTable, Fetch, FetchError, PartRequest, TableReceiver, remove_parts};
 use crate::tables::server::TableServer;
@@ -71,7 +72,7 @@ impl<E: Env> Runner<E> {
     /// Writes a table, adds it to the manifest and installs it. The permit is released after that, or after a
     /// failure. A full disk or a failed write is not fatal: the snapshot is retried later.
     pub(super) async fn write_snapshot(self, job: WriteJob<E>, permit: Permit) {
-        let (shard, began) = (job.shard, self.env.now());
+        let (shard, group, began) = (job.shard, job.group, self.env.now());
         let (lane, settings, cache) = (job.lane.clone(), job.settings, Rc::clone(&job.cache));
         let (replaced, is_recent) = (job.replaced_salts(), job.is_recent);
         let written = write_table(&self.env, &job).await;
@@ -79,13 +80,13 @@ impl<E: Env> Runner<E> {
         drop(job);
         let (named, table) = match written {
             Ok(written) => written,
-            Err(error) => return self.snapshot_failed(shard, error),
+            Err(error) => return self.snapshot_failed(shard, group, error),
         };
         if self.with_tables(|tables| tables.is_state_damaged(shard)) {
             // The table was built from a damaged state. If its removal fails, it remains unreferenced.
             let path = lane.dir().join(table_name(shard, named.generation));
             if let Err(source) = self.env.remove(&path).await {
-                tracing::warn!(target: LOG_TARGET, %shard, %source, "cannot remove an unused table");
+                tracing::warn!(target: LOG_TARGET, %shard, %group, %source, "cannot remove an unused table");
             }
             return self.snapshot_ended(shard, false);
         }
@@ -97,7 +98,8 @@ impl<E: Env> Runner<E> {
         let TableRef { index, bytes, .. } = named;
         let ms = self.env.now().since(began).as_millis();
         tracing::info!(
-            target: LOG_TARGET, %shard, %index, bytes, ms, recent = is_recent.then_some(true), "table written"
+            target: LOG_TARGET, %shard, %group, %index, bytes, ms, recent = is_recent.then_some(true),
+            "table written"
         );
         self.with_tables(|tables| tables.counters().written(bytes, self.env.now().since(began)));
         let mut retired = self.install_snapshot(shard, table);
@@ -105,7 +107,7 @@ impl<E: Env> Runner<E> {
         // A leftover part file of a fetched table is older than this table, unless it is in use.
         let is_fetching = self.with_tables(|tables| tables.is_fetching(shard));
         if !is_fetching && let Err(source) = remove_parts(&self.env, &lane, shard).await {
-            tracing::warn!(target: LOG_TARGET, %shard, %source, "cannot remove a leftover part file");
+            tracing::warn!(target: LOG_TARGET, %shard, %group, %source, "cannot remove a leftover part file");
         }
         while retired.drop_some(RETIRED_KEYS) {
             self.env.sleep(settings.rest).await;
@@ -115,13 +117,15 @@ impl<E: Env> Runner<E> {
         }
     }
 
-    fn snapshot_failed(&self, shard: ShardId, error: WriteError) {
+    fn snapshot_failed(&self, shard: ShardId, group: GroupKind, error: WriteError) {
         self.with_tables(|tables| tables.counters().write_failed());
         match error {
             WriteError::Write { path, source } => {
                 let is_disk_full = is_disk_full(&source);
                 let failure = WriteError::Write { path, source };
-                tracing::warn!(target: LOG_TARGET, %shard, %failure, "snapshot failed, retrying later");
+                tracing::warn!(
+                    target: LOG_TARGET, %shard, %group, %failure, "snapshot failed, retrying later"
+                );
                 self.snapshot_ended(shard, is_disk_full);
                 let fault = WriteFault { is_disk_full, reason: failure.to_string() };
                 self.with_tables(|tables| tables.fail_waiters(shard, &fault));
@@ -170,7 +174,7 @@ impl<E: Env> Runner<E> {
     /// Fetches a table and installs it, or reports the failure to the replica. The permit is released in both
     /// cases.
     async fn run_fetch(self, fetch: Fetch<E>, permit: Permit) {
-        let (shard, from, began) = (fetch.shard, fetch.from, self.env.now());
+        let (shard, group, from, began) = (fetch.shard, fetch.group, fetch.from, self.env.now());
         let outcome = match self.receive_table(&fetch).await {
             Ok(table) => self.install_fetched(&fetch, table).await,
             Err(failure) => Err(failure),
@@ -181,7 +185,8 @@ impl<E: Env> Runner<E> {
                 drop(permit);
                 let ms = self.env.now().since(began).as_millis();
                 tracing::info!(
-                    target: LOG_TARGET, %shard, %from, %index, bytes, ms, "fetched and installed a table"
+                    target: LOG_TARGET, %shard, %group, %from, %index, bytes, ms,
+                    "fetched and installed a table"
                 );
                 while retired.drop_some(RETIRED_KEYS) {
                     self.env.sleep(fetch.settings.rest).await;
@@ -189,13 +194,15 @@ impl<E: Env> Runner<E> {
             }
             Err(failure) => {
                 tracing::warn!(
-                    target: LOG_TARGET, %shard, %from, %failure,
+                    target: LOG_TARGET, %shard, %group, %from, %failure,
                     "fetching a table failed; retried if still needed"
                 );
                 if failure.is_disk_full()
                     && let Err(source) = remove_parts(&self.env, &fetch.lane, shard).await
                 {
-                    tracing::warn!(target: LOG_TARGET, %shard, %source, "cannot remove an incomplete table");
+                    tracing::warn!(
+                        target: LOG_TARGET, %shard, %group, %source, "cannot remove an incomplete table"
+                    );
                 }
                 self.with_tables(|tables| tables.fetch_failed(shard, self.env.now()));
             }
@@ -282,9 +289,9 @@ impl<E: Env> Runner<E> {
     }
 
     fn served_damaged(&self, ask: &TableAsk, server: &Rc<TableServer<E>>, source: TableReadError) {
-        let (shard, to) = (ask.shard, ask.node);
+        let (shard, group, to) = (ask.shard, self.config().layout.kind_of(ask.shard), ask.node);
         tracing::error!(
-            target: LOG_TARGET, %shard, %to, %source, "a table that a peer is fetching is damaged"
+            target: LOG_TARGET, %shard, %group, %to, %source, "a table that a peer is fetching is damaged"
         );
         self.with_tables(|tables| tables.stop_serving(ask, server));
         self.table_damaged(shard, source);

@@ -19,6 +19,7 @@ use crate::replica::applying::Applying;
 use crate::replica::log_writer::LogWriter;
 use crate::replica::state_machine::StateMachine;
 use crate::route::parcel::TableAsk;
+use crate::route::place::GroupKind;
 use crate::runner_config::Config;
 use crate::snapshot::served_table::ServedTable;
 use crate::snapshot::space::{DiskSpace, next_table_bytes};
@@ -58,6 +59,7 @@ impl<E: Env> PendingTables<E> {
 /// The parts of a replica that a table operation borrows.
 pub(crate) struct ReplicaTables<'a, E: Env> {
     pub(crate) shard: ShardId,
+    pub(crate) group: GroupKind,
     pub(crate) pending: &'a mut PendingTables<E>,
     pub(crate) snapshots: &'a mut SnapshotSchedule,
     pub(crate) raft: &'a mut Raft,
@@ -115,7 +117,7 @@ impl<E: Env> ReplicaTables<'_, E> {
             shard,
             frozen,
             below: self.machine.tables().collect(),
-            is_ordered: self.machine.is_ordered(),
+            group: self.group,
             is_recent: self.machine.is_frozen_recent(),
             lane: self.log.lane().clone(),
             cache: Rc::clone(self.machine.cache()),

@@ -255,8 +255,8 @@ async fn open_part<E: Env>(
     } else {
         env.open(&path, OpenMode::Create).await.map_err(failed)?
     };
-    let (shard, index, bytes) = (fetch.shard, named.index, named.bytes);
-    tracing::info!(target: LOG_TARGET, %shard, %index, bytes, from, "fetching a table");
+    let (shard, group, index, bytes) = (fetch.shard, fetch.group, named.index, named.bytes);
+    tracing::info!(target: LOG_TARGET, %shard, %group, %index, bytes, from, "fetching a table");
     let progress = FetchProgress { bytes_done: from, bytes_total: bytes };
     fetch.progress.set(Some(progress));
     let milestones = Milestones::new(progress, env.now());
@@ -269,10 +269,11 @@ impl<E: Env> PartialTable<E> {
         let progress = FetchProgress { bytes_done: self.bytes, bytes_total: self.named.bytes };
         fetch.progress.set(Some(progress));
         if self.milestones.is_due(progress, env.now()) {
-            let (shard, from) = (fetch.shard, fetch.from);
+            let (shard, group, from) = (fetch.shard, fetch.group, fetch.from);
             let FetchProgress { bytes_done, bytes_total } = progress;
             tracing::info!(
-                target: LOG_TARGET, %shard, %from, bytes_done, bytes_total, "fetching a table: progress"
+                target: LOG_TARGET, %shard, %group, %from, bytes_done, bytes_total,
+                "fetching a table: progress"
             );
         }
     }

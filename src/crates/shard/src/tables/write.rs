@@ -24,6 +24,7 @@ use distribkv_log::{Lane, TableRef, table_name};
 use distribkv_state::engine::table::{Chunk, PAGE_BYTES};
 use distribkv_state::engine::{Frozen, Merge, MergeError, MergeStep};
 
+use crate::route::place::GroupKind;
 use crate::tables::cache::SharedCache;
 use crate::tables::cache_fill::CacheFill;
 use crate::tables::config::Snapshots;
@@ -45,8 +46,7 @@ pub(crate) struct WriteJob<E: Env> {
     pub(crate) frozen: Frozen,
     /// The tables below the changes, newest first.
     pub(crate) below: Vec<SharedTable<E>>,
-    /// The shard is the ordered keyspace.
-    pub(crate) is_ordered: bool,
+    pub(crate) group: GroupKind,
     /// The new table is a recent one: the last table below is not merged, and stays.
     pub(crate) is_recent: bool,
     pub(crate) lane: Lane<E>,
@@ -118,10 +118,11 @@ pub(crate) async fn write_table<E: Env>(
 async fn write<E: Env>(env: &E, job: &WriteJob<E>, path: &Path) -> Result<TableRef, WriteError> {
     let failed = |source| WriteError::Write { path: path.to_path_buf(), source };
     let file = env.open(path, OpenMode::Create).await.map_err(failed)?;
-    let read_bytes = if job.is_ordered { ORDERED_READ_BYTES } else { 0 };
+    let is_etcd = job.group == GroupKind::Etcd;
+    let read_bytes = if is_etcd { ORDERED_READ_BYTES } else { 0 };
     let mut readers: Vec<_> = job.below.iter().map(|table| ReadAhead::new(table, read_bytes)).collect();
     let mut indexes = job.below.iter().map(|table| Rc::clone(&table.index));
-    let cache_fill = CacheFill::new(Rc::clone(&job.cache), indexes.clone()).with_history(job.is_ordered);
+    let cache_fill = CacheFill::new(Rc::clone(&job.cache), indexes.clone()).with_history(is_etcd);
     let mut merge = Merge::new(job.frozen.clone(), indexes.next(), job.salt);
     let mut slice = TimeSlice::new(env, job);
     let (mut checksum, mut buf) = (0, None);
@@ -136,7 +137,7 @@ async fn write<E: Env>(env: &E, job: &WriteJob<E>, path: &Path) -> Result<TableR
                     None => slice.wait_for(reader.read(handle)).await,
                 };
                 merge.feed(block.map_err(WriteError::Read)?);
-                if job.is_ordered {
+                if is_etcd {
                     // A step that ends for a block does not report its work.
                     slice.merged(SLICE_BYTES / 2).await;
                 }
@@ -183,7 +184,7 @@ impl<'a, E: Env> TimeSlice<'a, E> {
     async fn merged(&mut self, bytes: usize) {
         self.bytes += bytes;
         let settings = &self.job.settings;
-        let steps = match self.job.is_ordered {
+        let steps = match self.job.group == GroupKind::Etcd {
             false => 1,
             true if self.job.rest.get() > settings.rest => ORDERED_CALM_STEPS,
             true => ORDERED_URGENT_STEPS,
