@@ -15,8 +15,8 @@
 //! | core | one CPU core of a node, with its own executor over io_uring |
 //! | slot | one of the 16384 hash buckets of the key space |
 //! | shard | one Raft group: a range of slots, and its replicas |
-//! | ordered keyspace | the Raft group of the etcd API: keys with their history, and leases |
-//! | system group | the Raft group of users and roles; like the ordered keyspace, it owns no slots |
+//! | etcd keyspace | the Raft group of the etcd API: keys with their history, and leases |
+//! | system group | the Raft group of users and roles; like the etcd keyspace, it owns no slots |
 //! | replica | a shard's copy on one node; the driver that connects Raft, log and state machine |
 //! | voter | a replica whose vote and acknowledgement count towards a quorum |
 //! | leader, follower, candidate, term | as in the Raft paper |
@@ -26,7 +26,7 @@
 //! | committed, applied | stored by a quorum; executed by the state machine |
 //! | read index | the commit index that a linearizable read must wait for |
 //! | lease | of a leader: the time in which it answers reads alone; of keys: their time to live |
-//! | compaction | discarding the history of the ordered keyspace below a revision |
+//! | compaction | discarding the history of the etcd keyspace below a revision |
 //! | lane | one append-only log on disk, shared by several shards of a core |
 //! | segment | one preallocated file of a lane |
 //! | batch | one durable write: records of any shards of the lane (group commit) |

@@ -17,7 +17,7 @@
 //! newer than the backup. A session id contains the index of its entry, so the new cluster never reuses an id
 //! that the old one issued after the backup.
 //!
-//! The ordered keyspace keeps its keys and leases, and is compacted at its new revision: a watcher that
+//! The etcd keyspace keeps its keys and leases, and is compacted at its new revision: a watcher that
 //! resumes learns that it has to read again. A backup of format 1 leaves both additional groups empty.
 //!
 //! # Why only nodes of the same restore form a cluster

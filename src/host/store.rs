@@ -71,7 +71,7 @@ impl<E: Env> NodeStore<E> {
         self.runner.required_groups().all(|group| self.serves(group))
     }
 
-    /// The native API does not read the local replica of the ordered keyspace.
+    /// The native API does not read the local replica of the etcd keyspace.
     fn serves_native_api(&self) -> bool {
         let etcd = etcd_group(self.facts.shards);
         let mut groups = self.runner.required_groups();
@@ -205,7 +205,7 @@ impl<E: Env> Store for NodeStore<E> {
                 let shard = number.parse().ok().filter(|shard| *shard < self.facts.shards)?;
                 self.serves(ShardId(shard))
             }
-            // During a rolling upgrade the node is healthy before the ordered keyspace has a leader.
+            // During a rolling upgrade the node is healthy before the etcd keyspace has a leader.
             None if is_etcd_service(service) => {
                 self.serves_all() && self.serves(etcd_group(self.facts.shards))
             }

@@ -56,7 +56,7 @@ pub async fn run(args: Args) -> Result<(), Failure> {
     result
 }
 
-/// Whether `--keyspace` selects the ordered keyspace. Fails if the command does not exist in the selected
+/// Whether `--keyspace` selects the etcd keyspace. Fails if the command does not exist in the selected
 /// one.
 fn is_ordered(command: &Command, name: Option<KeyspaceName>) -> Result<bool, Failure> {
     match (command, name) {

@@ -1,4 +1,4 @@
-//! `kvctl import-etcd`: copies the keys and leases of a running etcd into the ordered keyspace.
+//! `kvctl import-etcd`: copies the keys and leases of a running etcd into the etcd keyspace.
 //!
 //! Invariants:
 //! - The source is only read, and all its keys at one revision.

@@ -1,4 +1,4 @@
-//! `--keyspace etcd`: get, put, delete and scan in the ordered keyspace.
+//! `--keyspace etcd`: get, put, delete and scan in the etcd keyspace.
 //!
 //! Changes take the requests of the native API and return its responses, so that both keyspaces have the same
 //! output and exit status.

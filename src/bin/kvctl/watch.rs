@@ -1,4 +1,4 @@
-//! `kvctl watch`: prints the changes of the ordered keyspace as they happen.
+//! `kvctl watch`: prints the changes of the etcd keyspace as they happen.
 
 use distribkv_client::keyspace::{KeyRange, Keyspace};
 use distribkv_client::wire::etcdserverpb::WatchCreateRequest;

@@ -67,7 +67,7 @@ pub enum Loss {
     KeyCount(u64),
     /// The table, which ends at this entry, cannot be opened.
     Table(Index),
-    /// The recent table of the ordered keyspace is damaged, or cannot be opened.
+    /// The recent table of the etcd keyspace is damaged, or cannot be opened.
     RecentTable {
         /// The first entry that it covers.
         first: Index,

@@ -7,7 +7,7 @@
 //! | damaged blocks | with `skip_damaged`: the other blocks |
 //! | cannot be opened | with `skip_damaged`: the empty state at the table's index |
 //!
-//! If the ordered keyspace has two tables, `skip_damaged` uses the readable blocks of both.
+//! If the etcd keyspace has two tables, `skip_damaged` uses the readable blocks of both.
 //!
 //! Invariant: nothing is written.
 
@@ -281,7 +281,7 @@ pub(super) async fn open_state<E: Env>(
     Ok((state.map_err(|source| file.damaged(source))?, file))
 }
 
-/// Opens a recent table of the ordered keyspace, over the state of its full table if there is one.
+/// Opens a recent table of the etcd keyspace, over the state of its full table if there is one.
 pub(super) async fn open_recent<E: Env>(
     env: &E,
     dir: &Path,

@@ -1,4 +1,4 @@
-//! The facts about commands and table entries of the ordered keyspace.
+//! The facts about commands and table entries of the etcd keyspace.
 
 use bytes::Bytes;
 use distribkv_state::engine::table::EntryRef;

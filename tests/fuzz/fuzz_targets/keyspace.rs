@@ -1,4 +1,4 @@
-//! Fuzzes the codecs and the state machine of the ordered keyspace. See `targets`.
+//! Fuzzes the codecs and the state machine of the etcd keyspace. See `targets`.
 #![no_main]
 
 #[allow(dead_code, reason = "each target uses its own part of this")]

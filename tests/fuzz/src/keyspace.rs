@@ -1,4 +1,4 @@
-//! Fuzzes the ordered keyspace. The input is a sequence of pieces, each a length byte and that many bytes. A
+//! Fuzzes the etcd keyspace. The input is a sequence of pieces, each a length byte and that many bytes. A
 //! piece is decoded as an outcome, as an entry of a table and as a command. Commands are applied, and the
 //! resulting state must merge into a table, which checks its totals.
 

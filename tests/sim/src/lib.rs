@@ -18,7 +18,7 @@
 //! | [`history`], [`linear`] | the history of client operations, and the linearizability checker |
 //! | [`cluster`] | nodes of the product on simulated machines |
 //! | [`clerk`], [`workload`] | the product's Clerk, and the client workload |
-//! | [`keyspace`] | clients, watchers and checks of the ordered keyspace |
+//! | [`keyspace`] | clients, watchers and checks of the etcd keyspace |
 //! | [`access`] | changes of the access policy, and calls through the product's edge that must obey them |
 //! | [`nemesis`], [`corruption`], [`old_copy`] | fault injection |
 //! | [`observer`] | invariants across nodes, checked during the run |

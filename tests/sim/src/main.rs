@@ -28,7 +28,7 @@ struct Args {
     /// Run many concurrent writers, so that the log's batches wait for more records.
     #[arg(long)]
     crowd: bool,
-    /// Run the clients of the ordered keyspace, with watches and leases.
+    /// Run the clients of the etcd keyspace, with watches and leases.
     #[arg(long)]
     keyspace: bool,
     /// Change the access policy, and check that every node obeys it.

@@ -37,7 +37,7 @@ pub struct Options {
     pub disks_fill: bool,
     /// Whether many streams write concurrently, so that log batches wait for more records.
     pub is_crowded: bool,
-    /// Whether most clients use the ordered keyspace, with watches and leases.
+    /// Whether most clients use the etcd keyspace, with watches and leases.
     pub uses_keyspace: bool,
     /// Whether an administrator changes the access policy while a user calls every node.
     pub changes_policy: bool,

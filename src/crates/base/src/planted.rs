@@ -202,7 +202,7 @@ planted_bugs! {
         /// A delete leaves no tombstone although a lower layer contains the key.
         TombstoneDroppedEarly,
     }
-    /// Bugs of the ordered keyspace.
+    /// Bugs of the etcd keyspace.
     MVCC {
         /// Reads and watches below the compacted revision are served from the history that is left.
         CompactedHistoryServed,
@@ -238,7 +238,7 @@ planted_bugs! {
         LogReleasedBeforeTable,
         /// Replicas without a leader do not copy entries from each other.
         EntriesNeverCopied,
-        /// A new leader of the ordered keyspace does not restart the time of its leases.
+        /// A new leader of the etcd keyspace does not restart the time of its leases.
         LeaseRevokedEarlyAfterFailover,
         /// A leader answers a KeepAlive without confirming that it still leads.
         LeaseKeptByDeposedLeader,

@@ -1,4 +1,4 @@
-//! The ordered keyspace, as the services of one core use it. It does not depend on gRPC, so the simulator
+//! The etcd keyspace, as the services of one core use it. It does not depend on gRPC, so the simulator
 //! runs it unchanged.
 //!
 //! Changes and lease times go to the leader. Reads go to this node's replica; see [`ordered`].
@@ -54,7 +54,7 @@ pub enum KeyspaceError {
 
 type Outcome<T> = Result<Served<T>, KeyspaceError>;
 
-/// A handle to the ordered keyspace. Callers validate commands and queries with their `check` methods.
+/// A handle to the etcd keyspace. Callers validate commands and queries with their `check` methods.
 pub struct Keyspace<E: Env, S: Store>(Rc<Inner<E, S>>);
 
 impl<E: Env, S: Store> Clone for Keyspace<E, S> {

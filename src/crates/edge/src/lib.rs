@@ -217,7 +217,7 @@ impl<E: Env, S: Store> Edge<E, S> {
         self.inner.connections.get()
     }
 
-    /// The ordered keyspace.
+    /// The etcd keyspace.
     #[must_use]
     pub fn keyspace(&self) -> &Keyspace<E, S> {
         &self.inner.keyspace

@@ -169,7 +169,7 @@ pub struct Status {
     pub uptime: Duration,
     /// The replicas of the hashed shards, in order.
     pub replicas: Vec<ReplicaStatus>,
-    /// The replicas of the ordered keyspace and of the system group, in this order.
+    /// The replicas of the etcd keyspace and of the system group, in this order.
     pub groups: Vec<ReplicaStatus>,
     /// The lanes, in order.
     pub lanes: Vec<LaneStatus>,

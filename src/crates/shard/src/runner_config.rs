@@ -35,13 +35,13 @@ pub struct Config {
     pub disk_reserve_bytes: u64,
     /// The background verification of files.
     pub scrub: Scrub,
-    /// The history that the ordered keyspace keeps.
+    /// The history that the etcd keyspace keeps.
     pub auto_compaction: AutoCompaction,
     /// A deliberate bug, to prove that the tests find it.
     pub planted: Planted,
 }
 
-/// The history that the ordered keyspace keeps if no client compacts it.
+/// The history that the etcd keyspace keeps if no client compacts it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AutoCompaction {
     /// All of it.

@@ -1,5 +1,5 @@
 //! The state machine of any Raft group: [`kv`] for hashed shards and the system group, [`mvcc`] for the
-//! ordered keyspace.
+//! etcd keyspace.
 //!
 //! [`State`] has the operations that tables, repair and digests need, so that code is the same for both. It
 //! is an enum and not a type parameter, because one core drives replicas of both kinds in one collection.

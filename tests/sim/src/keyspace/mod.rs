@@ -1,4 +1,4 @@
-//! The workload and the checks of the ordered keyspace.
+//! The workload and the checks of the etcd keyspace.
 //!
 //! Revisions state the order of all changes, so linearizability needs no search. One client copies every
 //! event to an archive, and others compact only what it holds. After the run:

@@ -11,7 +11,7 @@ use distribkv_state::mvcc::{Command, LeaseId, Put};
 use sim::cluster::EdgeCore;
 use sim::scenario::{LONG, Outcome, Scenario};
 
-/// The group of the ordered keyspace in a cluster with one shard.
+/// The group of the etcd keyspace in a cluster with one shard.
 pub const ORDERED: ShardId = ShardId(1);
 
 /// A call that has been started.
@@ -70,7 +70,7 @@ pub fn ask(question: ordered::Question) -> Request {
     Request::Ordered(Box::new(ordered::Request::Leader(question)))
 }
 
-/// A Put to the ordered keyspace.
+/// A Put to the etcd keyspace.
 pub fn put(key: &str, value_bytes: usize) -> Request {
     let (key, value) = (key.to_owned().into(), Some(vec![b'v'; value_bytes].into()));
     change(Command::Put(Put { key, value, lease: Some(LeaseId::NONE), wants_previous: false }))

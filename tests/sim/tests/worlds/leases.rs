@@ -1,4 +1,4 @@
-//! The time of leases when the leader of the ordered keyspace changes.
+//! The time of leases when the leader of the etcd keyspace changes.
 
 use std::time::Duration;
 

@@ -46,7 +46,7 @@ const PLANTED: [(&str, u64); 34] = [
     ("ClerkResendWithNewSequence", 3),
 ];
 
-/// The faults that the clients of the ordered keyspace detect. `leases` has a scenario for
+/// The faults that the clients of the etcd keyspace detect. `leases` has a scenario for
 /// `LeaseKeptByDeposedLeader`, which few seeds find.
 const OF_KEYSPACE: [(&str, u64); 7] = [
     ("WatchEventLostAtLeaderChange", 1),

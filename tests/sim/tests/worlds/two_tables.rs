@@ -1,4 +1,4 @@
-//! An ordered keyspace that is large enough for a recent table over its full one.
+//! An etcd keyspace that is large enough for a recent table over its full one.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

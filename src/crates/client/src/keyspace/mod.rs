@@ -1,4 +1,4 @@
-//! The ordered keyspace, which etcd clients see: keys with history, watches and leases.
+//! The etcd keyspace, which etcd clients see: keys with history, watches and leases.
 //!
 //! ```no_run
 //! use distribkv_client::Clerk;
@@ -47,14 +47,14 @@ pub use lease::{KeepAlive, LeaseLost};
 pub use pages::Pages;
 pub use watcher::{WatchError, Watcher};
 
-/// A client of the ordered keyspace. It is cheap to clone, and shares the connections of its [`Clerk`].
+/// A client of the etcd keyspace. It is cheap to clone, and shares the connections of its [`Clerk`].
 #[derive(Clone)]
 pub struct Keyspace {
     caller: Caller,
 }
 
 impl Clerk {
-    /// The ordered keyspace. Its keys are separate from those of the Clerk's own calls.
+    /// The etcd keyspace. Its keys are separate from those of the Clerk's own calls.
     #[must_use]
     pub fn keyspace(&self) -> Keyspace {
         Keyspace { caller: Caller::new(self.clone()) }

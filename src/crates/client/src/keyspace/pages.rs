@@ -11,7 +11,7 @@ const PAGE_BYTES: usize = 4 << 20;
 const FIRST_PAGE_KEYS: usize = 32;
 const PAGE_KEYS_MAX: usize = 10_000;
 
-/// A scan of the ordered keyspace in progress. Its pages form one snapshot.
+/// A scan of the etcd keyspace in progress. Its pages form one snapshot.
 pub struct Pages {
     caller: Caller,
     /// The request for the next page.

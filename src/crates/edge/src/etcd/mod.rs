@@ -1,4 +1,4 @@
-//! The etcd v3 API, served from the ordered keyspace. `proto/etcd/README.md` describes it for users.
+//! The etcd v3 API, served from the etcd keyspace. `proto/etcd/README.md` describes it for users.
 //!
 //! | module | content |
 //! |---|---|

@@ -1,4 +1,4 @@
-//! The interface between the watches and the local replica of the ordered keyspace.
+//! The interface between the watches and the local replica of the etcd keyspace.
 
 use distribkv_env::{Env, Instant};
 use distribkv_shard::route::call::Consistency;

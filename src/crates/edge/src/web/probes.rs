@@ -169,7 +169,7 @@ async fn read<E: Env, S: Store>(edge: &Edge<E, S>, consistency: Consistency) -> 
     shards.and(keyspace)
 }
 
-/// Reads the local replica of the ordered keyspace, as a Range does. Returns whether it has a NOSPACE alarm.
+/// Reads the local replica of the etcd keyspace, as a Range does. Returns whether it has a NOSPACE alarm.
 async fn read_keyspace<E: Env, S: Store>(
     edge: &Edge<E, S>,
     consistency: Consistency,

@@ -183,11 +183,11 @@ catalog! {
     TableWrittenBytes: Counter distribkv_table_write_bytes_total();
     /// Tables that could not be written.
     TableWriteFailures: Counter distribkv_table_write_failures_total();
-    /// The revision of the ordered keyspace.
+    /// The revision of the etcd keyspace.
     Revision: Max distribkv_mvcc_current_revision();
     /// The oldest revision that can be read.
     CompactedRevision: Max distribkv_mvcc_compact_revision();
-    /// Leases of the ordered keyspace.
+    /// Leases of the etcd keyspace.
     Leases: Gauge distribkv_mvcc_leases();
     /// Watchers on this node.
     Watchers: Gauge distribkv_mvcc_watchers();

@@ -23,7 +23,7 @@
 //!   belongs to, else 0. Such a table is intact, but no read is answered from it. The next table of the
 //!   shard clears the mark.
 //! - `flag` is 2 for a *base*: an older table of the same shard as the record before, which then holds only
-//!   the later changes. Only the ordered keyspace has one.
+//!   the later changes. Only the etcd keyspace has one.
 //!
 //! Invariants:
 //! - Segment ids ascend and are below the next id.

@@ -18,7 +18,7 @@
 //! Nodes of different minor versions serve together. Minor version 0 sends zeros for `minor` and
 //! `predecessor`. It reads `minor` as part of `core`, which it uses only to tell the links of a node apart.
 //! It reads any bit of the last word as "may vote", so a node that may not vote names a predecessor only
-//! when a peer asks for it. Minor version 2 adds the ordered keyspace and the system group. Minor version
+//! when a peer asks for it. Minor version 2 adds the etcd keyspace and the system group. Minor version
 //! 3 adds commands and parcels that are used only when their receivers are known to have it.
 //!
 //! Pure: encodes and decodes. The consequences of a verdict are decided elsewhere.

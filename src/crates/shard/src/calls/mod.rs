@@ -576,7 +576,7 @@ impl Calls {
 }
 
 impl Pending {
-    /// Whether it reads this node's replica of the ordered keyspace, which needs no leader.
+    /// Whether it reads this node's replica of the etcd keyspace, which needs no leader.
     fn is_local_read(&self) -> bool {
         is_local_read(&self.request)
     }

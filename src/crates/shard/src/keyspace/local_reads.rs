@@ -1,4 +1,4 @@
-//! The reads of this node's replica of the ordered keyspace.
+//! The reads of this node's replica of the etcd keyspace.
 //!
 //! ```text
 //! waits for an index or a revision ─► fresh ─► first step ─► answer

@@ -1,4 +1,4 @@
-//! The parts that only a replica of the ordered keyspace has.
+//! The parts that only a replica of the etcd keyspace has.
 //!
 //! | module | content |
 //! |---|---|
@@ -37,7 +37,7 @@ use lease_transfer::LeaseTransfer;
 use local_reads::LocalReads;
 use questions::Questions;
 
-/// The reads, leases and automatic compaction of the ordered keyspace.
+/// The reads, leases and automatic compaction of the etcd keyspace.
 pub(crate) struct Ordered {
     shard: ShardId,
     reads: LocalReads,

@@ -51,7 +51,7 @@ pub(crate) struct Applying {
 /// An entry that waits for blocks of the table, or for its next step.
 struct Blocked {
     entry: Entry,
-    /// Its command, if it is one of the ordered keyspace. Decoding a large one costs more than a step.
+    /// Its command, if it is one of the etcd keyspace. Decoding a large one costs more than a step.
     command: Option<mvcc::Command>,
     pinned: Pinned,
     is_loading: bool,
@@ -61,7 +61,7 @@ struct Blocked {
 pub(crate) enum Step {
     /// A command was applied.
     Applied { term: Term, bytes: usize, outcome: Result<Applied, Refusal> },
-    /// A command of the ordered keyspace was applied. `lease` is that of a Grant or a Revoke.
+    /// A command of the etcd keyspace was applied. `lease` is that of a Grant or a Revoke.
     Ordered { term: Term, bytes: usize, outcome: Result<Answer, mvcc::Refusal>, lease: Option<LeaseId> },
     /// An entry without a command was applied.
     Noop { term: Term },
@@ -164,7 +164,7 @@ impl Applying {
         }
     }
 
-    /// Takes one step of an entry of the ordered keyspace. Its state keeps the progress and the blocks that
+    /// Takes one step of an entry of the etcd keyspace. Its state keeps the progress and the blocks that
     /// it still needs.
     fn apply_ordered<E: Env>(
         &mut self,

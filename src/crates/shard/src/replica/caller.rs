@@ -51,7 +51,7 @@ impl Signature {
         Answered { node: self.node, shard: self.shard, term: self.term, revision, body }
     }
 
-    /// Answers a call to the ordered keyspace. Such calls are in no stream.
+    /// Answers a call to the etcd keyspace. Such calls are in no stream.
     pub(crate) fn reply(
         &self,
         caller: &Caller,

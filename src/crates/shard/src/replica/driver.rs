@@ -69,7 +69,7 @@ pub(crate) struct Replica<E: Env> {
     machine: StateMachine<E>,
     applying: Applying,
     serving: Serving,
-    /// Present in the replica of the ordered keyspace.
+    /// Present in the replica of the etcd keyspace.
     ordered: Option<Box<Ordered>>,
     snapshots: SnapshotSchedule,
     pending_tables: PendingTables<E>,
@@ -210,7 +210,7 @@ impl<E: Env> Replica<E> {
             while self.raft.has_ready() {
                 let ready = self.raft.ready();
                 self.handle(ready, turn);
-                // Followers serve the reads and watches of the ordered keyspace.
+                // Followers serve the reads and watches of the etcd keyspace.
                 if self.ordered.is_some() {
                     self.raft.announce_commit();
                 }

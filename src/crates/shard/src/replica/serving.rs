@@ -113,7 +113,7 @@ impl Serving {
         is_proposed
     }
 
-    /// Answers the caller that waits for the last applied entry of the ordered keyspace.
+    /// Answers the caller that waits for the last applied entry of the etcd keyspace.
     pub(crate) fn ordered_applied(
         &mut self,
         state: &mvcc::State,

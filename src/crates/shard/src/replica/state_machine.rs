@@ -52,24 +52,24 @@ impl<E: Env> StateMachine<E> {
         &self.state
     }
 
-    /// The state of a hashed shard or of the system group. Panics for the ordered keyspace.
+    /// The state of a hashed shard or of the system group. Panics for the etcd keyspace.
     fn kv(&self) -> &kv::State {
-        let State::Kv(state) = &self.state else { panic!("a native request reached the ordered keyspace") };
+        let State::Kv(state) = &self.state else { panic!("a native request reached the etcd keyspace") };
         state
     }
 
     fn kv_mut(&mut self) -> &mut kv::State {
-        let State::Kv(state) = &mut self.state else { panic!("a native entry reached the ordered keyspace") };
+        let State::Kv(state) = &mut self.state else { panic!("a native entry reached the etcd keyspace") };
         state
     }
 
-    /// The state of the ordered keyspace. Panics for another group.
+    /// The state of the etcd keyspace. Panics for another group.
     pub(crate) fn mvcc(&self) -> &mvcc::State {
-        let State::Mvcc(state) = &self.state else { panic!("this is not the ordered keyspace") };
+        let State::Mvcc(state) = &self.state else { panic!("this is not the etcd keyspace") };
         state
     }
 
-    /// Whether this is the ordered keyspace.
+    /// Whether this is the etcd keyspace.
     pub(crate) fn is_ordered(&self) -> bool {
         matches!(self.state, State::Mvcc(_))
     }
@@ -174,7 +174,7 @@ impl<E: Env> StateMachine<E> {
         }
     }
 
-    /// Takes one step of a command of the ordered keyspace.
+    /// Takes one step of a command of the etcd keyspace.
     pub(crate) fn apply_ordered(
         &mut self,
         index: Index,
@@ -182,12 +182,12 @@ impl<E: Env> StateMachine<E> {
         pinned: &Pinned,
     ) -> Result<Progress<Result<mvcc::Answer, mvcc::Refusal>>, IndexLost> {
         self.intact(())?;
-        let State::Mvcc(state) = &mut self.state else { panic!("this is not the ordered keyspace") };
+        let State::Mvcc(state) = &mut self.state else { panic!("this is not the etcd keyspace") };
         let progress = state.apply(index, command, &mut CachedBlocks { cache: &self.cache, pinned });
         self.intact(progress)
     }
 
-    /// Takes one step of a query of the ordered keyspace.
+    /// Takes one step of a query of the etcd keyspace.
     pub(crate) fn query_ordered(
         &self,
         query: &mvcc::Query,

@@ -25,7 +25,7 @@ pub enum Request {
         /// The next leader. `None` selects the best follower.
         to: Option<NodeId>,
     },
-    /// A request to the ordered keyspace.
+    /// A request to the etcd keyspace.
     Ordered(Box<ordered::Request>),
 }
 

@@ -9,7 +9,7 @@
 //!          | request u8  1 query: consistency u8 (0 linearizable, 1 stale) | query…
 //!                        2 command: command…
 //!                        3 transfer: to u32 (0: the best follower)
-//!                        4 change of the ordered keyspace: command…
+//!                        4 change of the etcd keyspace: command…
 //!                        5 read index   6 keep alive: lease i64   7 time to live: lease i64
 //! reply    id | outcome u8
 //!            0 answered: node u32 | shard u32 | term u64 | revision u64
@@ -472,7 +472,7 @@ fn encode_ordered_request(request: &ordered::Request, out: &mut Vec<u8>) {
         ordered::Request::Leader(Question::ReadIndex) => out.push(5),
         ordered::Request::Leader(Question::KeepAlive(id)) => put_fields(6, &[id.0.cast_unsigned()], out),
         ordered::Request::Leader(Question::TimeToLive(id)) => put_fields(7, &[id.0.cast_unsigned()], out),
-        ordered::Request::Read { .. } => unreachable!("a read of the ordered keyspace stays on its node"),
+        ordered::Request::Read { .. } => unreachable!("a read of the etcd keyspace stays on its node"),
     }
 }
 
@@ -497,7 +497,7 @@ fn encode_ordered_body(body: &ordered::Body, out: &mut Vec<u8>) {
         ordered::Body::ReadIndex(index) => put_fields(5, &[index.0], out),
         ordered::Body::Lease(None) => out.push(6),
         ordered::Body::Lease(Some(time)) => put_fields(7, &[time.granted, time.remaining], out),
-        ordered::Body::Read(_) => unreachable!("a read of the ordered keyspace stays on its node"),
+        ordered::Body::Read(_) => unreachable!("a read of the etcd keyspace stays on its node"),
     }
 }
 

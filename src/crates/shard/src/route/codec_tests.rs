@@ -64,7 +64,7 @@ fn kinds() -> [FailureKind; 11] {
     ]
 }
 
-/// The calls and replies of the ordered keyspace that cross a link.
+/// The calls and replies of the etcd keyspace that cross a link.
 fn ordered_parcels() -> impl Iterator<Item = Parcel> {
     use distribkv_state::mvcc::{Answer, Command, LeaseId, Refusal};
 

@@ -1,4 +1,4 @@
-//! The requests to the group of the ordered keyspace, and their answers.
+//! The requests to the group of the etcd keyspace, and their answers.
 //!
 //! Answers to reads may exceed the frames of a link. So a read never leaves its node: the leader only
 //! provides the read index, and the local replica answers when it has applied that index.
@@ -6,7 +6,7 @@
 use distribkv_base::ids::{Index, Revision};
 use distribkv_state::mvcc::{Answer, Command, LeaseId, Query, Refusal};
 
-/// A request to the ordered group.
+/// A request to the etcd group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Request {
     /// A change. It is written to the log, and never resent after an attempt without an answer.

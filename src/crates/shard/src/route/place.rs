@@ -1,6 +1,6 @@
 //! The placement of shards: their lane, their core, and their preferred leader.
 //!
-//! A cluster has its hashed shards and two *additional groups*, whose ids follow theirs: the ordered keyspace
+//! A cluster has its hashed shards and two *additional groups*, whose ids follow theirs: the etcd keyspace
 //! and the system group. They own no slots. Below the edge they are shards like any other, except that
 //! each replica knows its [`GroupKind`].
 //!

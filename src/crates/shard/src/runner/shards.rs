@@ -139,7 +139,7 @@ impl<E: Env> Shards<E> {
         }
     }
 
-    /// Whether the replica of the ordered keyspace has to be driven.
+    /// Whether the replica of the etcd keyspace has to be driven.
     pub(super) fn has_ordered_work(&self) -> bool {
         self.keyspace.is_some_and(|shard| self.changed.contains(&shard))
     }

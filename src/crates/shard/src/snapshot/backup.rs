@@ -12,7 +12,7 @@
 //! contains all of them. Any node can create a backup, since each has a replica of every shard. A node whose
 //! replica does not reach the revision reports that, and another node can be asked.
 //!
-//! The ordered keyspace uses the read index instead, because a new lease takes no revision. While it and the
+//! The etcd keyspace uses the read index instead, because a new lease takes no revision. While it and the
 //! system group are unused, the backup omits them and has format 1, which earlier versions read. Otherwise
 //! it has format 2, which they refuse.
 //!
@@ -276,7 +276,7 @@ impl<E: Env> Backup<E> {
         Ok(self.call(shard, request).await?.revision)
     }
 
-    /// An index of the ordered group that covers every acknowledged change.
+    /// An index of the etcd group that covers every acknowledged change.
     async fn read_index(&self, shard: ShardId) -> Result<Index, TableFailure> {
         let request = Request::Ordered(Box::new(ordered::Request::Leader(Question::ReadIndex)));
         if let Body::Ordered(body) = self.call(shard, request).await?.body
@@ -287,7 +287,7 @@ impl<E: Env> Backup<E> {
         Err(TableFailure::Behind { shard })
     }
 
-    /// Whether the ordered keyspace has ever had a key, or has a lease.
+    /// Whether the etcd keyspace has ever had a key, or has a lease.
     async fn is_keyspace_used(&self) -> Result<bool, TableFailure> {
         let shard = etcd_group(self.header.shards);
         if self.runner.awaits_upgrade(shard).await {

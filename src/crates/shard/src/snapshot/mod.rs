@@ -51,7 +51,7 @@ pub(crate) struct SnapshotSchedule {
     rests_until: Instant,
     /// A table was requested, regardless of the changes.
     is_requested: bool,
-    /// A peer or a backup waits for a full table of the ordered keyspace.
+    /// A peer or a backup waits for a full table of the etcd keyspace.
     wants_full: bool,
     /// The table that is due is a recent one: see [`table_sizes`](table_sizes).
     is_recent_due: bool,
@@ -137,7 +137,7 @@ impl SnapshotSchedule {
         self.is_requested = true;
     }
 
-    /// Requests a full table of the ordered keyspace. One that is being written counts.
+    /// Requests a full table of the etcd keyspace. One that is being written counts.
     pub(crate) fn request_full(&mut self) {
         self.wants_full = true;
     }

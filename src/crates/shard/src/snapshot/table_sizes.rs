@@ -1,4 +1,4 @@
-//! Chooses between a full and a recent table for the ordered keyspace.
+//! Chooses between a full and a recent table for the etcd keyspace.
 //!
 //! A full table of T bytes that is rewritten after every C bytes of changes costs T / C written bytes for a
 //! changed one. Above 2 C the changes are therefore merged into a *recent* table, and both tables into a full

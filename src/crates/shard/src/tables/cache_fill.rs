@@ -13,7 +13,7 @@
 //!
 //! A new block replaces the cached blocks that contained its keys. If any of them is cached, the new block
 //! is inserted, and evicts others if necessary. All other blocks are inserted only while the cache has free
-//! space. The history of the ordered keyspace is rarely read, and is not inserted.
+//! space. The history of the etcd keyspace is rarely read, and is not inserted.
 //!
 //! Invariants:
 //! - No request reads blocks of a table that is not installed yet.
@@ -38,7 +38,7 @@ const REPLACED_BLOCKS_MAX: usize = 64;
 pub(crate) struct CacheFill {
     cache: SharedCache,
     below: Vec<Rc<TableIndex>>,
-    /// The table is of the ordered keyspace, whose live keys precede all other entries.
+    /// The table is of the etcd keyspace, whose live keys precede all other entries.
     has_history: bool,
     is_past_live_keys: Cell<bool>,
 }
@@ -54,7 +54,7 @@ impl CacheFill {
         }
     }
 
-    /// Sets whether the table is of the ordered keyspace.
+    /// Sets whether the table is of the etcd keyspace.
     pub(crate) fn with_history(self, has_history: bool) -> Self {
         Self { has_history, ..self }
     }

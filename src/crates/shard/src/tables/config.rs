@@ -40,7 +40,7 @@ use std::time::Duration;
 /// | 40 MB | default | 4.8 | 3.0 |
 /// | 40 MB | 4 MiB | 7.7 | 5.8 |
 ///
-/// Above twice `changes_bytes_max` the ordered keyspace has two tables, which lowers T / C to √(2 T / C).
+/// Above twice `changes_bytes_max` the etcd keyspace has two tables, which lowers T / C to √(2 T / C).
 ///
 /// # Disk space
 ///

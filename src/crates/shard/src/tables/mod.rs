@@ -1,7 +1,7 @@
 //! The table files of shards: writing, opening, caching, reading, serving and fetching them.
 //!
 //! A table is an immutable file with the state of one shard at one index;
-//! [`kv::table`](distribkv_state::engine::table) defines the format. A large ordered keyspace also has a
+//! [`kv::table`](distribkv_state::engine::table) defines the format. A large etcd keyspace also has a
 //! *recent* table, with the changes since its *full* one. Only full tables are served and fetched.
 //!
 //! ```text

@@ -34,7 +34,7 @@ use crate::tables::read_ahead::ReadAhead;
 /// Bytes merged between two clock checks.
 const SLICE_BYTES: usize = 8 << 10;
 
-/// The ordered keyspace takes the writes that hashed shards share, and keeps their history. To keep up, its
+/// The etcd keyspace takes the writes that hashed shards share, and keeps their history. To keep up, its
 /// merges read more at a time, and their steps are longer by these factors.
 const ORDERED_READ_BYTES: u64 = 1 << 20;
 const ORDERED_CALM_STEPS: u32 = 4;

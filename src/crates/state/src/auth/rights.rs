@@ -193,7 +193,7 @@ impl<'a> Rights<'a> {
         }
     }
 
-    /// Checks a Range or a read-only Txn of the ordered keyspace. Any other query needs the role `root`.
+    /// Checks a Range or a read-only Txn of the etcd keyspace. Any other query needs the role `root`.
     pub fn query(self, query: &mvcc::Query) -> Result<(), Denied> {
         match query {
             mvcc::Query::Range { range, .. } => self.range(Action::Read, &range.keys),
@@ -202,7 +202,7 @@ impl<'a> Rights<'a> {
         }
     }
 
-    /// Checks a command of the ordered keyspace. The caller checks the keys that are attached to its leases.
+    /// Checks a command of the etcd keyspace. The caller checks the keys that are attached to its leases.
     pub fn command(self, command: &mvcc::Command) -> Result<(), Denied> {
         match command {
             mvcc::Command::Put(put) => self.write(&put.key, put.wants_previous),
@@ -222,7 +222,7 @@ impl<'a> Rights<'a> {
         if delete.wants_previous { self.range(Action::Read, &delete.keys) } else { Ok(()) }
     }
 
-    /// Checks a transaction of the ordered keyspace, with all nested ones.
+    /// Checks a transaction of the etcd keyspace, with all nested ones.
     pub fn txn(self, txn: &mvcc::Txn) -> Result<(), Denied> {
         txn.compares.iter().try_for_each(|compare| self.range(Action::Read, &compare.keys))?;
         txn.then.iter().chain(&txn.otherwise).try_for_each(|op| match op {

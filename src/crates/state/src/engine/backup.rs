@@ -1,6 +1,6 @@
 //! The backup format: one file with the table of every shard. Each table is at a revision of its own.
 //!
-//! Format 1 holds the hashed shards. In format 2 the ordered keyspace and the system group follow them as
+//! Format 1 holds the hashed shards. In format 2 the etcd keyspace and the system group follow them as
 //! two further parts; `shards` counts the hashed shards in the header, and all parts in the trailer.
 //!
 //! This module does no IO: a [`BackupWriter`] creates the records between the

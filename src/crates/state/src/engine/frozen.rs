@@ -64,7 +64,7 @@ impl Frozen {
         &self.0.content
     }
 
-    /// The keys of this state at a new index and revision, without sessions. The ordered keyspace keeps its
+    /// The keys of this state at a new index and revision, without sessions. The etcd keyspace keeps its
     /// leases, and all older revisions count as compacted.
     #[must_use]
     pub fn restored_at(&self, at: RestoredAt) -> Self {

@@ -1,4 +1,4 @@
-//! The state machine of the ordered keyspace, which the etcd API serves: keys with their history, and leases.
+//! The state machine of the etcd keyspace, which the etcd API serves: keys with their history, and leases.
 //!
 //! ```text
 //!  State::apply ─► decide: read, check, plan the writes ─► write: current, history, change ─► answer

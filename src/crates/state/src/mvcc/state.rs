@@ -48,7 +48,7 @@ fn progress<T>(result: Result<T, Stop>, held: &Held) -> Progress<Result<T, Refus
     }
 }
 
-/// The state of the ordered keyspace.
+/// The state of the etcd keyspace.
 pub struct State {
     config: Config,
     store: Store,

@@ -75,7 +75,7 @@
 //!
 //! The format has no compression and no shared key prefixes: they would save little on typical values, and a
 //! block can be verified and searched as it is. It has no levels either, because a hashed shard has exactly
-//! one table. The ordered keyspace has up to two: `mvcc` gives their entries and sessions section its own
+//! one table. The etcd keyspace has up to two: `mvcc` gives their entries and sessions section its own
 //! meaning.
 
 mod block;
