@@ -93,6 +93,9 @@ fn end_of_area(maps: &str, address: usize) -> Option<usize> {
 mod tests {
     use super::*;
 
+    #[global_allocator]
+    static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
     #[test]
     fn the_option_has_the_right_number() {
         // SAFETY: any option may be read.
