@@ -28,35 +28,17 @@ const FRAME_BYTES_AIM: usize = 256 << 10;
 const HEADER_BYTES: usize = 8;
 
 /// Why received bytes are not a valid frame. The link is closed.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
-    /// The frame is longer than [`FRAME_BYTES_MAX`].
-    TooLong {
-        /// The length of its payload.
-        bytes: usize,
-    },
-    /// The checksum of the payload does not match.
+    #[error("frame of {bytes} bytes exceeds the limit of {FRAME_BYTES_MAX}")]
+    TooLong { bytes: usize },
+    #[error("frame checksum does not match")]
     Checksum,
-    /// A parcel extends beyond the end of its frame.
+    #[error("parcel extends beyond its frame")]
     Overrun,
-    /// A parcel cannot be decoded.
+    #[error("{0}")]
     Parcel(DecodeError),
 }
-
-impl std::fmt::Display for FrameError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::TooLong { bytes } => {
-                write!(f, "frame of {bytes} bytes exceeds the limit of {FRAME_BYTES_MAX}")
-            }
-            Self::Checksum => write!(f, "frame checksum does not match"),
-            Self::Overrun => write!(f, "parcel extends beyond its frame"),
-            Self::Parcel(source) => write!(f, "{source}"),
-        }
-    }
-}
-
-impl std::error::Error for FrameError {}
 
 /// Appends one frame to `out`, with parcels up to `FRAME_BYTES_AIM`. Without parcels it is a heartbeat.
 pub fn encode(parcels: &mut impl Iterator<Item = Parcel>, out: &mut Vec<u8>) {

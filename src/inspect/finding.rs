@@ -121,172 +121,83 @@ pub enum BatchFault {
 }
 
 /// The problem of a finding.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum Problem {
-    /// The file or directory cannot be read.
+    #[error("it cannot be read: {0}")]
     Unreadable(Rc<io::Error>),
-    /// The directory has no identity.
+    #[error("no identity: this is not a data directory")]
     IdentityMissing,
-    /// This node has refused the directory as an old copy.
+    #[error("node {0} has refused this directory as an older copy")]
     OldCopy(NodeId),
-    /// A lane that the identity contains has no directory.
+    #[error("the directory of the lane is missing")]
     LaneMissing,
-    /// A lane without a manifest and without segments.
+    #[error("the lane is not initialized yet")]
     LaneEmpty,
-    /// This copy is missing.
+    #[error("this copy is missing")]
     CopyMissing,
     /// This copy was not written yet, because of a crash after the first one.
+    #[error("this copy is not written yet")]
     CopyNotYet,
-    /// This copy is damaged.
+    #[error("this copy is damaged")]
     CopyDamaged,
-    /// This copy is older than the other one.
-    CopyOlder {
-        /// The generation of this copy.
-        generation: u64,
-        /// The generation of the other copy.
-        newest: u64,
-    },
-    /// Neither copy can be read.
+    #[error("this copy has generation {generation}, the other one {newest}")]
+    CopyOlder { generation: u64, newest: u64 },
+    #[error("neither copy can be read")]
     CopiesLost,
-    /// Both copies are missing, but not the files that they list.
+    #[error("both copies are missing, but not the files that they list")]
     CopiesMissing,
-    /// The two copies have the same generation but different contents.
+    #[error("the copies have the same generation but different contents")]
     CopiesDisagree,
-    /// The checksum is valid, but the contents are not.
+    #[error("valid checksum, but invalid contents")]
     Content,
-    /// This build does not support the version of the format.
-    Format {
-        /// The version of the file.
-        found: u16,
-        /// The newest supported version.
-        known: u16,
-    },
-    /// The files belong to another lane.
+    #[error("format {found} is not supported, only formats up to {known}")]
+    Format { found: u16, known: u16 },
+    #[error("the files belong to lane {0}")]
     LaneOther(LaneId),
-    /// The file is missing.
+    #[error("the file is gone")]
     Missing,
-    /// The file has the wrong length.
-    Length {
-        /// The length according to the manifest.
-        expected: u64,
-        /// The length of the file.
-        found: u64,
-    },
-    /// The header of a segment differs from the manifest.
+    #[error("{found} bytes long instead of {expected}")]
+    Length { expected: u64, found: u64 },
+    #[error("the header differs from the manifest")]
     SegmentHeader,
-    /// A problem with batches.
+    #[error("{0}")]
     Batch(BatchFault),
-    /// The log lacks entries between two others, or before the first one.
-    Hole {
-        /// The first missing entry.
-        first: Index,
-        /// The last missing entry.
-        last: Index,
-    },
-    /// Entries are neither in a table nor in the log.
-    EntriesLost {
-        /// The first missing entry.
-        first: Index,
-        /// The last missing entry.
-        last: Index,
-    },
-    /// The log does not match the end of the table. The next start restarts the log after the table.
-    LogApart {
-        /// The last entry of the table.
-        table: (Index, Term),
-    },
-    /// The manifest marks the table as doubted.
+    #[error("entries {first} to {last} are missing in the log")]
+    Hole { first: Index, last: Index },
+    #[error("entries {first} to {last} are neither in a table nor in the log")]
+    EntriesLost { first: Index, last: Index },
+    #[error(
+        "the log does not match the end of the table, entry {} of term {}: the next \
+         start restarts the log there",
+        .table.0, .table.1
+    )]
+    LogApart { table: (Index, Term) },
+    #[error("the table is intact, but its state differs from that of the majority")]
     Doubted,
-    /// The table differs from its entry in the manifest.
-    TableOther {
-        /// The differing property.
-        what: &'static str,
-    },
-    /// A part of a table is damaged.
+    #[error("the table differs from the manifest: another {what}")]
+    TableOther { what: &'static str },
+    #[error("{}: {}", .0.part, .0.kind)]
     Table(TableError),
     /// A key of a table contradicts the table, its block or the state.
-    Key {
-        /// The number of the entry in the table, from 0.
-        number: u64,
-        /// The contradiction.
-        what: &'static str,
-    },
-    /// The number of further wrong keys of the table.
-    MoreKeys {
-        /// The number of keys.
-        count: u64,
-    },
-    /// The keys of a table do not add up to a sum in its footer.
-    Sums {
-        /// The name of the sum.
-        what: &'static str,
-        /// The value in the footer.
-        wanted: u64,
-        /// The value computed from the keys.
-        found: u64,
-    },
+    #[error("entry {number} of the table: {what}")]
+    Key { number: u64, what: &'static str },
+    #[error("{count} more keys of the table are wrong")]
+    MoreKeys { count: u64 },
+    #[error("{what} {wanted} in the footer, but {found} according to the keys")]
+    Sums { what: &'static str, wanted: u64, found: u64 },
     /// A file that the manifest does not contain, left by a crash.
+    #[error("not in the manifest: the next start removes it")]
     Unnamed,
     /// An incomplete table that was being fetched from another node.
+    #[error("an incomplete table from another node")]
     Part,
     /// A file that does not belong to a node.
+    #[error("unknown file")]
     Strange,
 }
 
 #[doc(hidden)]
 pub use self::Problem as What;
-
-impl fmt::Display for Problem {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Unreadable(error) => write!(f, "it cannot be read: {error}"),
-            Self::IdentityMissing => f.write_str("no identity: this is not a data directory"),
-            Self::OldCopy(by) => write!(f, "node {by} has refused this directory as an older copy"),
-            Self::LaneMissing => f.write_str("the directory of the lane is missing"),
-            Self::LaneEmpty => f.write_str("the lane is not initialized yet"),
-            Self::CopyMissing => f.write_str("this copy is missing"),
-            Self::CopyNotYet => f.write_str("this copy is not written yet"),
-            Self::CopyDamaged => f.write_str("this copy is damaged"),
-            Self::CopyOlder { generation, newest } => {
-                write!(f, "this copy has generation {generation}, the other one {newest}")
-            }
-            Self::CopiesLost => f.write_str("neither copy can be read"),
-            Self::CopiesMissing => f.write_str("both copies are missing, but not the files that they list"),
-            Self::CopiesDisagree => f.write_str("the copies have the same generation but different contents"),
-            Self::Content => f.write_str("valid checksum, but invalid contents"),
-            Self::Format { found, known } => {
-                write!(f, "format {found} is not supported, only formats up to {known}")
-            }
-            Self::LaneOther(lane) => write!(f, "the files belong to lane {lane}"),
-            Self::Missing => f.write_str("the file is gone"),
-            Self::Length { expected, found } => write!(f, "{found} bytes long instead of {expected}"),
-            Self::SegmentHeader => f.write_str("the header differs from the manifest"),
-            Self::Batch(fault) => fault.fmt(f),
-            Self::Hole { first, last } => write!(f, "entries {first} to {last} are missing in the log"),
-            Self::EntriesLost { first, last } => {
-                write!(f, "entries {first} to {last} are neither in a table nor in the log")
-            }
-            Self::LogApart { table: (index, term) } => write!(
-                f,
-                "the log does not match the end of the table, entry {index} of term {term}: the next \
-                 start restarts the log there"
-            ),
-            Self::Doubted => {
-                f.write_str("the table is intact, but its state differs from that of the majority")
-            }
-            Self::TableOther { what } => write!(f, "the table differs from the manifest: another {what}"),
-            Self::Table(error) => write!(f, "{}: {}", error.part, error.kind),
-            Self::Key { number, what } => write!(f, "entry {number} of the table: {what}"),
-            Self::MoreKeys { count } => write!(f, "{count} more keys of the table are wrong"),
-            Self::Sums { what, wanted, found } => {
-                write!(f, "{what} {wanted} in the footer, but {found} according to the keys")
-            }
-            Self::Unnamed => f.write_str("not in the manifest: the next start removes it"),
-            Self::Part => f.write_str("an incomplete table from another node"),
-            Self::Strange => f.write_str("unknown file"),
-        }
-    }
-}
 
 impl fmt::Display for BatchFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

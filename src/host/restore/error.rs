@@ -1,6 +1,5 @@
 //! The errors of a restore, with their messages and exit codes.
 
-use std::fmt;
 use std::io;
 use std::path::PathBuf;
 
@@ -13,70 +12,55 @@ use distribkv_state::engine::backup::{BackupError, BackupErrorKind};
 use distribkv_state::engine::table::TableError;
 
 /// Why a restore failed.
-#[derive(Debug)]
+// `r#source` is no `Error::source`: the message already contains the cause.
+#[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
     /// The backup cannot be read.
+    #[error("{0}")]
     Read(io::Error),
     /// The file is damaged or not a backup.
+    #[error("{0}")]
     Backup(BackupError),
     /// A table in the backup is damaged.
-    Table {
-        /// The shard.
-        shard: ShardId,
-        /// The damage.
-        source: TableError,
-    },
-    /// A table in the backup is intact, but does not match the header of its part.
-    WrongTable {
-        /// The shard.
-        shard: ShardId,
-    },
+    #[error("the table of shard {shard}: {source}")]
+    Table { shard: ShardId, r#source: TableError },
+    #[error("the table of shard {shard} does not match the header of its part")]
+    WrongTable { shard: ShardId },
     /// The keys of a table do not match its footer.
-    Merge {
-        /// The shard.
-        shard: ShardId,
-        /// The difference.
-        source: MergeError,
-    },
-    /// The settings have another number of shards than the backup.
-    Shards {
-        /// In the backup.
-        backup: u32,
-        /// In the settings.
-        settings: u32,
-    },
-    /// An index, term or revision in the backup exceeds its limit.
-    NumbersTooHigh {
-        /// The shard.
-        shard: ShardId,
-    },
-    /// The source directory has no identity.
+    #[error("the table of shard {shard}: {source}")]
+    Merge { shard: ShardId, r#source: MergeError },
+    #[error(
+        "it has {backup} shards, but the settings have {settings}: use --shards {backup}, here and \
+         for every start of the nodes"
+    )]
+    Shards { backup: u32, settings: u32 },
+    #[error("an index, term or revision of shard {shard} is too high to restore it")]
+    NumbersTooHigh { shard: ShardId },
+    #[error("it has no identity file, so it is not the directory of a node")]
     NoIdentity,
     /// The source directory cannot be read.
+    #[error("{0}")]
     Source(Box<OpenError>),
     /// A table or a manifest of the source directory is damaged, and the operator did not allow to skip it.
+    #[error(
+        "{0}. Use another survivor or a backup, or pass --skip-damaged to restore without the \
+         affected keys"
+    )]
     Damaged(String),
     /// A table that was verified or just written cannot be read.
+    #[error("{0}")]
     TableFile(Box<TableReadError>),
     /// An entry of the source directory has a command that this version does not know.
-    Command {
-        /// The shard.
-        shard: ShardId,
-        /// The entry.
-        index: Index,
-        /// Why it cannot be decoded.
-        source: DecodeError,
-    },
+    #[error("entry {index} of shard {shard}: {source}: use the version that wrote it")]
+    Command { shard: ShardId, index: Index, r#source: DecodeError },
     /// A file could not be written.
-    Write {
-        /// The file.
-        path: PathBuf,
-        /// The error of the operating system.
-        source: io::Error,
-    },
+    #[error("{path}: {source}")]
+    Write { path: PathBuf, r#source: io::Error },
     /// A lane or the identity could not be created, or a verified batch could not be read again.
+    #[error("{0}")]
     Open(OpenError),
     /// The log could not be written.
+    #[error("{0}")]
     Log(LogFailure),
 }
 
@@ -124,44 +108,6 @@ impl RestoreError {
         }
     }
 }
-
-impl fmt::Display for RestoreError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Read(source) => source.fmt(f),
-            Self::Backup(source) => source.fmt(f),
-            Self::Table { shard, source } => write!(f, "the table of shard {shard}: {source}"),
-            Self::WrongTable { shard } => {
-                write!(f, "the table of shard {shard} does not match the header of its part")
-            }
-            Self::Merge { shard, source } => write!(f, "the table of shard {shard}: {source}"),
-            Self::Shards { backup, settings } => write!(
-                f,
-                "it has {backup} shards, but the settings have {settings}: use --shards {backup}, here and \
-                 for every start of the nodes"
-            ),
-            Self::NumbersTooHigh { shard } => {
-                write!(f, "an index, term or revision of shard {shard} is too high to restore it")
-            }
-            Self::Write { path, source } => write!(f, "{}: {source}", path.display()),
-            Self::NoIdentity => f.write_str("it has no identity file, so it is not the directory of a node"),
-            Self::Damaged(damage) => write!(
-                f,
-                "{damage}. Use another survivor or a backup, or pass --skip-damaged to restore without the \
-                 affected keys"
-            ),
-            Self::TableFile(source) => source.fmt(f),
-            Self::Command { shard, index, source } => {
-                write!(f, "entry {index} of shard {shard}: {source}: use the version that wrote it")
-            }
-            Self::Source(source) => source.fmt(f),
-            Self::Open(source) => source.fmt(f),
-            Self::Log(source) => source.fmt(f),
-        }
-    }
-}
-
-impl std::error::Error for RestoreError {}
 
 impl From<TableReadError> for RestoreError {
     fn from(error: TableReadError) -> Self {

@@ -7,7 +7,6 @@
 //! The first source that has a setting wins: flags, the file of `--config`, the profile of `--profile`, the
 //! default. Both files are TOML with the tables `[cluster]` and `[node]`. Unknown keys are errors.
 
-use std::fmt;
 use std::path::PathBuf;
 
 use distribkv_base::input::address;
@@ -320,21 +319,14 @@ const CONCURRENT_CORES_MAX: u64 = Cores::MAX as u64;
 const BATCH_BYTES_MIN: u64 = 5 << 20;
 
 /// An invalid setting.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{setting}: {reason}")]
 pub struct Invalid {
     /// The flag or key.
     pub setting: String,
     /// The problem, and which values are valid.
     pub reason: String,
 }
-
-impl fmt::Display for Invalid {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.setting, self.reason)
-    }
-}
-
-impl std::error::Error for Invalid {}
 
 /// The name of the layer that contains the flags. Errors in it name the flag, not a position in a file.
 pub const FLAGS: &str = "flags";

@@ -19,7 +19,7 @@ use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
 use std::os::fd::AsRawFd as _;
 use std::rc::Rc;
 use std::time::Duration;
-use std::{fmt, io, net, thread};
+use std::{io, net, thread};
 
 use distribkv_env::Env;
 use distribkv_env::os::net::{BoundSocket, Sharing, has_unread};
@@ -56,37 +56,16 @@ const BIND_PAUSE: Duration = Duration::from_millis(20);
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 /// Why an address cannot be listened on.
-#[derive(Debug)]
+// `r#source` is no `Error::source`: the message already contains the cause.
+#[derive(Debug, thiserror::Error)]
 pub enum BindError {
-    /// The host name has no address.
-    Resolve {
-        /// The name.
-        host: String,
-        /// The resolver's error.
-        source: io::Error,
-    },
-    /// Another process listens there.
+    #[error("cannot resolve {host:?}: {source}")]
+    Resolve { host: String, r#source: io::Error },
+    #[error("{0} is in use by another process; choose another port")]
     InUse(SocketAddr),
-    /// Any other error of the kernel.
-    Io {
-        /// The address.
-        address: SocketAddr,
-        /// The error.
-        source: io::Error,
-    },
+    #[error("cannot listen on {address}: {source}")]
+    Io { address: SocketAddr, r#source: io::Error },
 }
-
-impl fmt::Display for BindError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Resolve { host, source } => write!(f, "cannot resolve {host:?}: {source}"),
-            Self::InUse(address) => write!(f, "{address} is in use by another process; choose another port"),
-            Self::Io { address, source } => write!(f, "cannot listen on {address}: {source}"),
-        }
-    }
-}
-
-impl std::error::Error for BindError {}
 
 /// The listeners of a node: one for each core and address.
 #[derive(Debug)]

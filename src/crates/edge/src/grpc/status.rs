@@ -101,7 +101,8 @@ impl Code {
 }
 
 /// The status of a failed call.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, thiserror::Error)]
+#[error("{code:?}: {}", .error.message)]
 pub struct Status {
     code: Code,
     error: v1::Error,
@@ -264,14 +265,6 @@ impl Status {
         self.error
     }
 }
-
-impl fmt::Display for Status {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?}: {}", self.code, self.error.message)
-    }
-}
-
-impl std::error::Error for Status {}
 
 #[cfg(test)]
 mod tests {

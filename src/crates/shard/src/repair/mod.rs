@@ -35,7 +35,6 @@
 pub(crate) mod digests;
 pub(crate) mod leaderless;
 
-use std::fmt;
 use std::time::Duration;
 
 use distribkv_base::ids::{Index, NodeId, ShardId, Term};
@@ -52,36 +51,19 @@ use crate::tables::TableReadError;
 const ASK_AGAIN_AFTER: Duration = Duration::from_millis(500);
 
 /// Why a replica's state is damaged.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum StateDamage {
     /// Its table cannot be read.
+    #[error("{0}")]
     Table(TableReadError),
     /// Committed entries cannot be read from the log.
+    #[error("{0}")]
     Log(log::ReadError),
     /// The sums of table and memtable differ from the recorded ones.
+    #[error("{0}")]
     Merge(MergeError),
-    /// Its digest differs from that of the majority.
-    Digest {
-        /// The index at which the digests were computed.
-        index: Index,
-        /// The local digest.
-        own: u64,
-        /// The majority's digest.
-        majority: u64,
-    },
-}
-
-impl fmt::Display for StateDamage {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Table(source) => source.fmt(f),
-            Self::Log(source) => source.fmt(f),
-            Self::Merge(source) => source.fmt(f),
-            Self::Digest { index, own, majority } => {
-                write!(f, "the digest at {index} is {own:016x}, that of the majority {majority:016x}")
-            }
-        }
-    }
+    #[error("the digest at {index} is {own:016x}, that of the majority {majority:016x}")]
+    Digest { index: Index, own: u64, majority: u64 },
 }
 
 impl StateDamage {

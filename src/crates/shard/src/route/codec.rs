@@ -49,43 +49,19 @@ use crate::route::parcel::{
 };
 
 /// Why a parcel cannot be decoded. The sender does not use this format, so the link is closed.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    /// The parcel is truncated.
+    #[error("truncated parcel")]
     Short,
-    /// There are bytes after the parcel.
-    Long {
-        /// The number of additional bytes.
-        bytes: usize,
-    },
-    /// A field has an unknown value.
-    Unknown {
-        /// The name of the field.
-        field: &'static str,
-        /// The value.
-        value: u64,
-    },
-    /// The Raft message is invalid.
+    #[error("{bytes} trailing bytes after the parcel")]
+    Long { bytes: usize },
+    #[error("unknown value {value} of the parcel's {field}")]
+    Unknown { field: &'static str, value: u64 },
+    #[error("invalid raft message in parcel: {0}")]
     Raft(raft::DecodeError),
-    /// The command, query, answer or refusal is invalid.
+    #[error("invalid content in parcel: {0}")]
     Kv(kv::DecodeError),
 }
-
-impl std::fmt::Display for DecodeError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Short => write!(f, "truncated parcel"),
-            Self::Long { bytes } => write!(f, "{bytes} trailing bytes after the parcel"),
-            Self::Unknown { field, value } => {
-                write!(f, "unknown value {value} of the parcel's {field}")
-            }
-            Self::Raft(source) => write!(f, "invalid raft message in parcel: {source}"),
-            Self::Kv(source) => write!(f, "invalid content in parcel: {source}"),
-        }
-    }
-}
-
-impl std::error::Error for DecodeError {}
 
 impl From<raft::DecodeError> for DecodeError {
     fn from(source: raft::DecodeError) -> Self {

@@ -30,9 +30,9 @@
 //!
 //! A fetch runs on the core of its shard.
 
+use std::io;
 use std::path::PathBuf;
 use std::rc::Rc;
-use std::{fmt, io};
 
 use distribkv_base::ids::{Index, NodeId, ShardId};
 use distribkv_env::{BLOCK_BYTES, Env, File, OpenMode};
@@ -69,40 +69,27 @@ pub(crate) struct Fetch<E: Env> {
 }
 
 /// Why an attempt to fetch a table failed.
+// `r#source` is no `Error::source`: the message already contains the cause.
+#[derive(Debug, thiserror::Error)]
 pub(crate) enum FetchError {
-    /// The other node does not answer.
+    #[error("node {0} does not answer")]
     Timeout(NodeId),
-    /// The other node has no table that covers the required index.
+    #[error("node {0} has no table that is recent enough")]
     NoTable(NodeId),
-    /// The other node sent a part that does not belong to the table.
+    #[error("node {0} sent an invalid part")]
     InvalidPart(NodeId),
     /// The disk failed.
-    Disk { path: PathBuf, source: io::Error },
-    /// The rest of the table does not fit beside the space that the log needs.
+    #[error("{path}: {source}")]
+    Disk { path: PathBuf, r#source: io::Error },
+    #[error("disk full: {free} bytes are free, the table and two log segments need {needed}")]
     DiskFull { needed: u64, free: u64 },
     /// The received file is not a valid table.
+    #[error("{0}")]
     Damaged(TableReadError),
-    /// The replica no longer needs the table.
+    #[error("the table is no longer needed")]
     Unwanted,
-    /// The lane has ended.
+    #[error("the lane has ended")]
     LaneEnded,
-}
-
-impl fmt::Display for FetchError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Timeout(node) => write!(f, "node {node} does not answer"),
-            Self::NoTable(node) => write!(f, "node {node} has no table that is recent enough"),
-            Self::InvalidPart(node) => write!(f, "node {node} sent an invalid part"),
-            Self::Disk { path, source } => write!(f, "{}: {source}", path.display()),
-            Self::DiskFull { needed, free } => {
-                write!(f, "disk full: {free} bytes are free, the table and two log segments need {needed}")
-            }
-            Self::Damaged(source) => source.fmt(f),
-            Self::Unwanted => f.write_str("the table is no longer needed"),
-            Self::LaneEnded => f.write_str("the lane has ended"),
-        }
-    }
 }
 
 impl FetchError {

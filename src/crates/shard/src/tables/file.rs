@@ -32,12 +32,12 @@
 //!
 //! It lives on the core of its lane, and is owned by the shard's replica and the tasks that read it.
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
-use std::{fmt, io};
 
 use bytes::Bytes;
 use distribkv_base::ids::ShardId;
@@ -81,49 +81,21 @@ pub struct SharedTable<E: Env> {
 }
 
 /// Why a table could not be read.
-#[derive(Clone, Debug)]
+// `r#source` is no `Error::source`: the message already contains the cause.
+#[derive(Clone, Debug, thiserror::Error)]
 pub enum TableReadError {
     /// The file could not be opened or read.
-    Io {
-        /// The file.
-        path: PathBuf,
-        /// The error, shared with readers on other cores.
-        source: Arc<io::Error>,
-    },
+    #[error("{path}: {source}")]
+    Io { path: PathBuf, r#source: Arc<io::Error> },
     /// The contents are corrupt.
-    Damaged {
-        /// The file.
-        path: PathBuf,
-        /// The corruption and its place.
-        source: TableError,
-    },
+    #[error("{path}: {source}")]
+    Damaged { path: PathBuf, r#source: TableError },
     /// An intact table, but not the one in the manifest.
-    Another {
-        /// The file.
-        path: PathBuf,
-        /// The manifest's entry.
-        named: TableRef,
-    },
+    #[error("{path}: not the table that the manifest names, {named:?}")]
+    Another { path: PathBuf, named: TableRef },
     /// An intact table whose state differs from that of the majority.
-    Doubted {
-        /// The file.
-        path: PathBuf,
-    },
-}
-
-impl fmt::Display for TableReadError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Io { path, source } => write!(f, "{}: {source}", path.display()),
-            Self::Damaged { path, source } => write!(f, "{}: {source}", path.display()),
-            Self::Another { path, named } => {
-                write!(f, "{}: not the table that the manifest names, {named:?}", path.display())
-            }
-            Self::Doubted { path } => {
-                write!(f, "{}: a majority had another state than the one of this table", path.display())
-            }
-        }
-    }
+    #[error("{path}: a majority had another state than the one of this table")]
+    Doubted { path: PathBuf },
 }
 
 impl TableReadError {
@@ -142,8 +114,6 @@ impl TableReadError {
         }
     }
 }
-
-impl std::error::Error for TableReadError {}
 
 /// Whether a write failed for lack of space: on the disk, in a quota, or within the process' file size
 /// limit. A short write has the same cause.

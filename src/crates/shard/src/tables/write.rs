@@ -12,10 +12,10 @@
 //! Invariant: if the sums of a merge differ from those of the frozen state, the merge produces no table.
 
 use std::cell::Cell;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
-use std::{fmt, io};
 
 use bytes::Bytes;
 use distribkv_base::ids::{NodeId, ShardId};
@@ -73,23 +73,18 @@ pub fn membership_of(voters: &[NodeId]) -> Bytes {
 }
 
 /// Why a table could not be written.
+// `r#source` is no `Error::source`: the message already contains the cause.
+#[derive(Debug, thiserror::Error)]
 pub(crate) enum WriteError {
     /// The file could not be written.
-    Write { path: PathBuf, source: io::Error },
+    #[error("{path}: {source}")]
+    Write { path: PathBuf, r#source: io::Error },
     /// The table below or the new table could not be read.
+    #[error("{0}")]
     Read(TableReadError),
     /// The merged data differ from the frozen state.
+    #[error("{0}")]
     Merge(MergeError),
-}
-
-impl fmt::Display for WriteError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Write { path, source } => write!(f, "{}: {source}", path.display()),
-            Self::Read(source) => source.fmt(f),
-            Self::Merge(source) => source.fmt(f),
-        }
-    }
 }
 
 /// Writes a table and opens it. If either fails, the file is removed. The manifest does not list it yet.
