@@ -54,7 +54,8 @@ fn a_failed_allocation_releases_its_space_at_once() {
         let file = env.open(&path, OpenMode::Create).await.expect("the file can be created");
         let full = file.allocate(before + 64 * MIB).await.expect_err("the disk is small");
         assert_eq!(full.kind(), std::io::ErrorKind::StorageFull, "{full}");
-        drop(file);
+        // A drop only queues the close, and the executor may end before it is submitted.
+        file.close().await.expect("the file is open");
         env.remove(&path).await.expect("the file exists");
     });
     core.expect("io_uring works here").join().expect("the executor does not panic");

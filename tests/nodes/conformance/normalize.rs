@@ -49,6 +49,21 @@ pub fn leases_of_keys_only(request: &Value, answer: &mut Value) {
     }
 }
 
+/// Whether two refusals of a Txn may name different faults of it.
+///
+/// etcd 3.7 checks the operations in order, and the lease of a Put before its key. etcd 3.5 and distribKV
+/// check all Puts before the Ranges, and the key first.
+pub fn are_faults_of_one_txn(etcd: &Value, distribkv: &Value) -> bool {
+    let is = |answer: &Value, code: &str, text: &str| {
+        *answer == json!({"code": code, "text": format!("etcdserver: {text}")})
+    };
+    let lacks_lease = |answer| is(answer, "NotFound", "requested lease not found");
+    let lacks_revision = is(etcd, "OutOfRange", "mvcc: required revision has been compacted")
+        || is(etcd, "OutOfRange", "mvcc: required revision is a future revision");
+    let lacks_key = is(distribkv, "InvalidArgument", "key not found");
+    (lacks_revision && (lacks_key || lacks_lease(distribkv))) || (lacks_lease(etcd) && lacks_key)
+}
+
 fn items<'a>(message: &'a mut Value, field: &str) -> std::slice::IterMut<'a, Value> {
     message.get_mut(field).and_then(Value::as_array_mut).map(|items| items.iter_mut()).unwrap_or_default()
 }
