@@ -211,8 +211,18 @@ impl Workload {
             })
             .collect();
         let answers = cluster.pipeline(EdgeCore { node, core: random.index(4) }, requests, CALL_TIMEOUT);
+        // The lowest revisions that the order of the stream allows for the next read and the next change.
+        let (mut read_min, mut change_min) = (0, 0);
         for ((answer, id), call) in answers.into_iter().zip(ids).zip(&calls) {
-            let outcome = match answer.await {
+            let answer = answer.await;
+            if let Some(Ok(Answered { revision, .. })) = &answer {
+                let is_read = matches!(call, Call::Get);
+                let min = if is_read { read_min } else { change_min };
+                assert!(revision.0 >= min, "{call} of a stream has revision {revision}, below {min}");
+                change_min = change_min.max(revision.0 + 1);
+                read_min = if is_read { read_min } else { revision.0 };
+            }
+            let outcome = match answer {
                 Some(Ok(answered)) => Outcome::Answered(to_history_answer(call, answered)),
                 Some(Err(failure)) if is_never_executed(failure.kind) => Outcome::NotExecuted,
                 Some(Err(_)) | None => Outcome::Unknown,

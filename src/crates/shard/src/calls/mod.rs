@@ -286,7 +286,7 @@ impl Calls {
             pending.shard == shard
                 && pending.term < known.term
                 && pending.to != known.leader.unwrap_or(pending.to)
-                && pending.may_be_sent_again(&self.config)
+                && self.may_resend(pending)
         };
         for number in self.sent_where(is_deposed) {
             if let Some(pending) = self.sent.remove(&number) {
@@ -454,7 +454,10 @@ impl Calls {
         while let Some((to, term)) =
             self.streams.peek(member).and_then(|pending| self.target(pending, moment))
         {
-            let Some((pending, order)) = self.streams.take_next(member) else { return };
+            let Some((pending, order)) = self.streams.take_next(member, |call| call.request.is_change())
+            else {
+                return;
+            };
             self.send(pending, to, term, Some(order), moment, out);
         }
     }
@@ -489,12 +492,19 @@ impl Calls {
         self.send_or_park(pending, moment, out);
     }
 
+    /// Whether a call in flight can be resent without changing its result.
+    fn may_resend(&self, pending: &Pending) -> bool {
+        let would_see_later_change = !pending.request.is_change()
+            && pending.member.is_some_and(|member| self.streams.precedes_change(member));
+        pending.may_be_sent_again(&self.config) && !would_see_later_change
+    }
+
     /// Handles an attempt that ended without an answer: resends the call, or fails it with an unknown
     /// outcome.
     fn lost(&mut self, mut pending: Held, moment: &Moment<'_>, out: &mut Vec<Sending>) {
         pending.was_lost = true;
         pending.resends += 1;
-        let again = pending.may_be_sent_again(&self.config);
+        let again = self.may_resend(&pending);
         let member = pending.member;
         match (again, member) {
             (true, Some(member)) => self.streams.refused(member, Some(pending)),

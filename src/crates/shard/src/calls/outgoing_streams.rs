@@ -12,6 +12,7 @@
 //!
 //! Invariants:
 //! - Within an epoch, the sent positions are 0, 1, 2, … without a gap.
+//! - A read is not resent once a later change of its stream may have been executed: it would see that change.
 //! - A line keeps its slab index as long as any of its calls is queued or in flight.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -55,6 +56,8 @@ struct Line<C> {
     epoch: u64,
     position: u64,
     in_flight: usize,
+    /// The sequence of the last change that was sent in this epoch, or 0.
+    last_change: u64,
     is_closing: bool,
     /// A call was refused. Nothing is sent until the next tick or the next leader. Otherwise two nodes that
     /// disagree about the leader could bounce calls back and forth endlessly.
@@ -106,10 +109,13 @@ impl<C> OutgoingStreams<C> {
     }
 
     /// Takes that call, with its order.
-    pub(crate) fn take_next(&mut self, member: Member) -> Option<(C, Order)> {
+    pub(crate) fn take_next(&mut self, member: Member, is_change: impl Fn(&C) -> bool) -> Option<(C, Order)> {
         let line = self.line(member);
         assert!(!line.is_closing, "a closing epoch sends nothing: epoch {}", line.epoch);
-        let (_, call) = line.waiting.pop_front()?;
+        let (taken, call) = line.waiting.pop_front()?;
+        if is_change(&call) {
+            line.last_change = taken.sequence;
+        }
         let order = Order { stream: member.stream, epoch: line.epoch, position: line.position };
         line.position += 1;
         line.in_flight += 1;
@@ -121,6 +127,11 @@ impl<C> OutgoingStreams<C> {
         );
         assert!(line.in_flight as u64 <= line.position, "{} of {} calls", line.in_flight, line.position);
         Some((call, order))
+    }
+
+    /// Whether a later change of its stream was sent after this call, which is in flight.
+    pub(crate) fn precedes_change(&self, member: Member) -> bool {
+        self.lines[member.line].last_change > member.sequence
     }
 
     /// Handles the answer of a call.
@@ -201,6 +212,7 @@ impl<C> Line<C> {
             epoch: 0,
             position: 0,
             in_flight: 0,
+            last_change: 0,
             is_closing: false,
             is_paused: false,
             has_ended: false,
@@ -218,6 +230,7 @@ impl<C> Line<C> {
         if self.is_closing && self.in_flight == 0 {
             self.epoch += 1;
             self.position = 0;
+            self.last_change = 0;
             self.is_closing = false;
         }
     }

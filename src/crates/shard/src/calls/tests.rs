@@ -255,6 +255,34 @@ fn after_a_refused_call_a_stream_resends_only_when_all_its_calls_returned() {
 }
 
 #[test]
+fn a_lost_read_of_a_stream_is_resent_only_if_no_later_change_was_sent() {
+    let mut bench = Bench::new(Planted::NONE);
+    let stream = Some(bench.calls.open_stream());
+    let [mut before, _change, mut after] = [read(), change(None), read()].map(|it| bench.start(it, stream));
+    let sent: Vec<Call> = bench.out.drain(..).map(|(_, call)| call).collect();
+    bench.reply(&sent[1], done(&sent[1]));
+    bench.link_down();
+    bench.pass(Duration::from_millis(10));
+    assert_eq!(ended(&mut before), Some(Err(FailureKind::OutcomeUnknown)), "it would see the change");
+    assert_eq!(ended(&mut after), None);
+    assert_eq!(bench.sent().request, read());
+}
+
+#[test]
+fn a_read_before_a_change_of_its_stream_waits_for_the_old_leader() {
+    let mut bench = Bench::new(Planted::NONE);
+    let stream = Some(bench.calls.open_stream());
+    let [mut first, _change] = [read(), change(None)].map(|it| bench.start(it, stream));
+    let sent: Vec<Call> = bench.out.drain(..).map(|(_, call)| call).collect();
+    bench.leader(Some(NodeId(3)), 2);
+    assert_eq!((ended(&mut first), bench.out.len()), (None, 0));
+    sent.iter().for_each(|call| bench.reply(call, failed(FailureKind::NotProposed)));
+    bench.pass(Duration::from_millis(10));
+    let resent: Vec<_> = bench.out.iter().map(|(to, call)| (*to, call.request.clone())).collect();
+    assert_eq!(resent, [(NodeId(3), read()), (NodeId(3), change(None))]);
+}
+
+#[test]
 fn a_shutdown_fails_every_unsent_call() {
     let mut bench = Bench::new(Planted::NONE);
     bench.leader(None, 2);
