@@ -119,6 +119,15 @@ mod tests {
 
     #[test]
     fn prefaulted_memory_is_resident() {
+        let program = std::env::current_exe().expect("this runs");
+        let arguments = ["--ignored", "--exact", "os::heap::tests::prefault_a_new_heap"];
+        let output = std::process::Command::new(program).args(arguments).output().expect("it starts");
+        assert!(String::from_utf8_lossy(&output.stdout).contains("ok. 1 passed"), "{output:?}");
+    }
+
+    #[test]
+    #[ignore = "other tests change the resident memory: started by the previous one"]
+    fn prefault_a_new_heap() {
         let resident = || {
             let status = std::fs::read_to_string("/proc/self/status").expect("Linux has it");
             let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).expect("a process has it");
