@@ -43,14 +43,12 @@ pub enum NodeItem {
         from: CoreId,
         /// The number of the question.
         number: u64,
-        /// The question.
         question: Question,
     },
     /// From core 0: the answer of admission.
     Verdict {
         /// The number of the question.
         number: u64,
-        /// The verdict.
         verdict: Verdict,
     },
     /// From core 0: close the incoming link with this number, because a newer link replaces it.

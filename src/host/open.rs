@@ -45,7 +45,6 @@ const DISK_FULL_RETRY: Duration = Duration::from_secs(1);
 
 /// The configuration of a node, which all its cores share.
 pub struct NodeConfig {
-    /// The settings.
     pub settings: Settings,
     /// The number of cores.
     pub cores: u32,

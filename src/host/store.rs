@@ -21,9 +21,7 @@ use distribkv_shard::{
 
 /// Facts about the node that its status and routing table contain, and that the runner does not know.
 pub struct NodeFacts {
-    /// The cluster.
     pub cluster: ClusterId,
-    /// The node.
     pub node: NodeId,
     /// The number of shards of the cluster.
     pub shards: u32,

@@ -57,7 +57,6 @@ pub struct Selection {
 /// The value of a field.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Field {
-    /// A number.
     Number(u64),
     /// A number that is shown in hexadecimal.
     Hex(u64),
@@ -70,7 +69,6 @@ pub enum Field {
 /// A fact, with its kind and fields.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fact {
-    /// The kind.
     pub kind: &'static str,
     /// The fields, in order.
     pub fields: Vec<(&'static str, Field)>,

@@ -32,10 +32,8 @@ impl fmt::Display for Severity {
     }
 }
 
-/// A finding.
 #[derive(Debug)]
 pub struct Finding {
-    /// The severity.
     pub severity: Severity,
     /// The file or directory, relative to the data directory. An empty name is the data directory itself.
     pub file: String,
@@ -43,7 +41,6 @@ pub struct Finding {
     pub offset: u64,
     /// The affected shards. Empty if the finding is not limited to some shards.
     pub shards: Vec<ShardId>,
-    /// The problem.
     pub what: Problem,
 }
 
@@ -88,12 +85,7 @@ pub enum BatchFault {
         proof: Proof,
     },
     /// An intact batch at the position of another one.
-    Other {
-        /// The expected batch.
-        expected: BatchSequence,
-        /// The found batch.
-        found: BatchSequence,
-    },
+    Other { expected: BatchSequence, found: BatchSequence },
     /// A batch whose checksum of the previous batch does not match.
     Chain {
         /// Its sequence number.

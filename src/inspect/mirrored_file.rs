@@ -15,7 +15,6 @@ const FILE_BYTES_MAX: usize = PAYLOAD_BYTES_MAX + distribkv_env::BLOCK_BYTES;
 pub(super) enum CopyFound {
     /// Intact.
     Whole {
-        /// The generation.
         generation: u64,
         /// The contents.
         payload: Vec<u8>,

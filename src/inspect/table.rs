@@ -18,7 +18,6 @@ use super::finding::{Finding, Problem, Severity};
 /// The most wrong keys of a table that are reported individually. The others are only counted.
 const KEYS_REPORTED_MAX: u64 = 10;
 
-/// A table file.
 pub(super) struct TableReader<'a, F: Files> {
     files: &'a F,
     file: &'a str,

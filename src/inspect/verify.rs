@@ -39,11 +39,9 @@ pub struct Counts {
     pub segments: u64,
     /// Batches in place.
     pub batches: u64,
-    /// Their records.
     pub records: u64,
     /// Tables.
     pub tables: u64,
-    /// Their keys.
     pub keys: u64,
 }
 

@@ -18,7 +18,6 @@ pub struct Choice {
     pub key: &'static str,
     /// Its value in TOML syntax.
     pub value: String,
-    /// The reason.
     pub reason: String,
 }
 

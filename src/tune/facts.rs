@@ -11,9 +11,7 @@ pub struct Host {
     pub lockable_bytes: u64,
     /// The limit on open files.
     pub open_files_max: u64,
-    /// Its CPUs.
     pub cpus: Cpus,
-    /// Its memory.
     pub memory: Memory,
     /// The directory of the node's data.
     pub dir: Dir,
@@ -86,7 +84,6 @@ impl Memory {
 pub struct Dir {
     /// The directory that was checked: the data directory, or its nearest existing parent.
     pub path: String,
-    /// Its file system.
     pub file_system: FileSystem,
     /// Whether it is mounted with `discard`, so that the disk is informed of freed blocks immediately.
     pub discards: bool,
@@ -152,7 +149,6 @@ impl FileSystem {
 /// A block device, according to `/sys/block`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Device {
-    /// Its name.
     pub name: String,
     /// The mode of its write cache: `write back` or `write through`.
     pub write_cache: Option<String>,

@@ -24,7 +24,6 @@ pub struct DirectoryReport {
 /// The restored state of a shard, in the numbers of the old cluster.
 #[derive(Clone, Debug)]
 pub struct ShardReport {
-    /// The shard.
     pub shard: ShardId,
     /// The last applied entry.
     pub index: Index,

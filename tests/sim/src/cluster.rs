@@ -55,7 +55,6 @@ pub struct ClusterConfig {
     pub shards: u32,
     /// The disk of each node.
     pub disk: DiskConfig,
-    /// The network.
     pub network: NetworkConfig,
     /// The election timeout.
     pub election: Duration,
@@ -86,7 +85,6 @@ pub struct ClusterConfig {
 /// The core that receives a client's request.
 #[derive(Clone, Copy, Debug)]
 pub struct EdgeCore {
-    /// Its node.
     pub node: NodeId,
     /// Its number, modulo the number of cores.
     pub core: usize,

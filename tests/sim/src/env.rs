@@ -70,7 +70,6 @@ impl Machine {
         self.disk.crash(crash);
     }
 
-    /// The node.
     #[must_use]
     pub fn node(&self) -> NodeId {
         self.node
@@ -103,7 +102,6 @@ impl SimEnv {
         self.process
     }
 
-    /// The core.
     #[must_use]
     pub fn core(&self) -> CoreId {
         self.core

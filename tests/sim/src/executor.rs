@@ -51,7 +51,6 @@ const TASKS_MAX: usize = 1 << 20;
 /// One process of a node, from its start to its end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Process {
-    /// The node.
     pub node: NodeId,
     /// The number of the process among those of the node, counted from 1.
     pub incarnation: u64,

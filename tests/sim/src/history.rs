@@ -22,24 +22,15 @@ pub enum Call {
     /// Reads the key.
     Get,
     /// Sets the value if the condition holds.
-    Put {
-        /// The value.
-        value: Vec<u8>,
-        /// The condition.
-        condition: Condition,
-    },
+    Put { value: Vec<u8>, condition: Condition },
     /// Appends to the value if the condition holds. A missing key counts as empty.
     Append {
         /// The appended bytes.
         value: Vec<u8>,
-        /// The condition.
         condition: Condition,
     },
     /// Deletes the key if the condition holds.
-    Delete {
-        /// The condition.
-        condition: Condition,
-    },
+    Delete { condition: Condition },
 }
 
 /// The condition of a change.
@@ -59,7 +50,6 @@ pub enum Condition {
 /// The state of a key in an answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Observed {
-    /// The value.
     pub value: Vec<u8>,
     /// The version: 1 after the creation, incremented by each change.
     pub version: u64,
@@ -135,9 +125,7 @@ pub struct OperationId(pub usize);
 pub struct Operation {
     /// The index in the history.
     pub id: OperationId,
-    /// The client.
     pub client: Client,
-    /// The key.
     pub key: Vec<u8>,
     /// The request.
     pub call: Call,

@@ -26,11 +26,9 @@ pub struct BatchImage {
     pub file: String,
     /// Its bytes in that file, without the padding.
     pub bytes: Range<usize>,
-    /// Its sequence.
     pub sequence: BatchSequence,
     /// Whether it has no appends.
     pub is_seal: bool,
-    /// Its entries.
     pub entries: Vec<EntryId>,
 }
 

@@ -71,7 +71,6 @@ pub enum Verdict {
 /// A key whose answers cannot be explained by any order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// The key.
     pub key: Vec<u8>,
     /// The longest order found that explains a part of the answers.
     pub explained: Vec<OperationId>,

@@ -32,9 +32,7 @@ use crate::random::{Chance, Random};
 /// The sender or receiver of packets: one core of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Endpoint {
-    /// The node.
     pub node: NodeId,
-    /// The core.
     pub core: CoreId,
 }
 
@@ -179,14 +177,12 @@ impl<T> Default for Link<T> {
     }
 }
 
-/// A packet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Packet<T> {
     /// The sender.
     pub from: Endpoint,
     /// The receiver.
     pub to: Endpoint,
-    /// The payload.
     pub payload: T,
 }
 

@@ -20,27 +20,21 @@ const REMEMBERED_MAX: usize = 4096;
 pub enum InvariantViolation {
     /// Two nodes are leader in the same term.
     TwoLeaders {
-        /// The shard.
         shard: ShardId,
-        /// The term.
         term: Term,
         /// The first and the second value found.
         nodes: (NodeId, NodeId),
     },
     /// Two nodes committed entries of different terms at the same index.
     ConflictingCommit {
-        /// The shard.
         shard: ShardId,
-        /// The index.
         index: Index,
         /// The first and the second value found.
         terms: (Term, Term),
     },
     /// A commit index decreased while the process ran.
     CommitIndexDecreased {
-        /// The node.
         node: NodeId,
-        /// The shard.
         shard: ShardId,
         /// The index before and after.
         from_to: (Index, Index),
@@ -49,16 +43,13 @@ pub enum InvariantViolation {
     CommittedWithoutQuorum {
         /// The node that reports it as committed.
         node: NodeId,
-        /// The shard.
         shard: ShardId,
-        /// The index.
         index: Index,
         /// The last durable index of each node.
         durable: Vec<(NodeId, Index)>,
     },
     /// A log is damaged although no corruption was injected: the node wrote it so.
     UnexpectedDamage {
-        /// The node.
         node: NodeId,
         /// The damage that the node reported.
         text: String,
@@ -67,16 +58,13 @@ pub enum InvariantViolation {
     WrongWelcome {
         /// The welcoming node.
         node: NodeId,
-        /// The peer.
         peer: NodeId,
         /// What is wrong with the peer.
         reason: &'static str,
     },
     /// Two replicas have applied the same index and have different states.
     DivergentStates {
-        /// The shard.
         shard: ShardId,
-        /// The index.
         index: Index,
         /// Digest and revision: those reported first, and those of `node`.
         states: [(u64, Revision); 2],

@@ -22,7 +22,6 @@ pub const LONG: Duration = Duration::from_secs(20);
 pub struct Scenario {
     /// The simulated world.
     pub world: World,
-    /// The cluster.
     pub cluster: Cluster,
 }
 

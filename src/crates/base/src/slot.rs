@@ -19,7 +19,6 @@ use crate::ids::{ShardId, Slot};
 /// The number of slots, which is also the maximum number of shards.
 pub const SLOTS: u32 = 16384;
 
-/// The slot of a key.
 #[must_use]
 pub fn slot_of(key: &[u8]) -> Slot {
     let slot = crc32fast::hash(tag_of(key)) % SLOTS;

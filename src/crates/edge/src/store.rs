@@ -107,7 +107,6 @@ pub trait BackupSource: 'static {
 /// The cluster, the answering node, and the number of shards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Identity {
-    /// The cluster.
     pub cluster: ClusterId,
     /// The answering node.
     pub node: NodeId,
@@ -139,11 +138,9 @@ pub struct Routing {
 /// The nodes of one shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShardRoute {
-    /// The shard.
     pub shard: ShardId,
     /// The leader, if known.
     pub leader: Option<NodeId>,
-    /// The voters.
     pub voters: Vec<NodeId>,
     /// The replicas without a vote.
     pub learners: Vec<NodeId>,
@@ -152,7 +149,6 @@ pub struct ShardRoute {
 /// The address of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeAddress {
-    /// The node.
     pub node: NodeId,
     /// Host and port for clients.
     pub address: String,

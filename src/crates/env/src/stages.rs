@@ -118,7 +118,6 @@ pub struct Tally {
     pub times: u64,
     /// The number of items.
     pub items: u64,
-    /// The total duration.
     pub total: Duration,
     /// The number of measurements by duration; see [`BUCKETS`].
     pub buckets: [u64; BUCKETS],
@@ -148,7 +147,6 @@ impl Tally {
     }
 }
 
-/// The bucket of a duration.
 fn bucket_of(took: Duration) -> usize {
     let bits = u128::BITS - took.as_micros().leading_zeros();
     (bits as usize).min(BUCKETS - 1)

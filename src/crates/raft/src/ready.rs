@@ -201,9 +201,7 @@ pub struct ReadState {
 pub struct Fetch {
     /// The follower.
     pub to: NodeId,
-    /// The first index.
     pub first: Index,
-    /// The last index.
     pub last: Index,
     /// The maximum total of [`Entry::cost_bytes`]. The first entry is always included.
     pub bytes_max: usize,

@@ -25,7 +25,6 @@ pub struct ShardLeader {
 /// A change of a shard's known leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaderUpdate {
-    /// The shard.
     pub shard: ShardId,
     /// The new value.
     pub known: ShardLeader,

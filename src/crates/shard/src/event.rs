@@ -23,7 +23,6 @@ pub(crate) enum Event {
     LinkDown(NodeId),
     /// The result of reading blocks of a shard's table.
     BlocksRead {
-        /// The shard.
         shard: ShardId,
         /// The entry or read that waits for them.
         waiter: BlocksFor,
@@ -32,7 +31,6 @@ pub(crate) enum Event {
     },
     /// The result of reading entries from the log.
     LogRead {
-        /// Their shard.
         shard: ShardId,
         /// The purpose of the read.
         purpose: ReadPurpose,
@@ -68,7 +66,6 @@ pub enum Notice {
     TermEnd(Arc<TermEnd>),
     /// The replica has fallen too far behind to serve clients, or has caught up.
     Lag {
-        /// Its shard.
         shard: ShardId,
         /// Whether it is behind.
         is_lagging: bool,
@@ -87,7 +84,6 @@ pub enum MeshItem {
     Notice(Notice),
     /// The disk space that a core reserves on the shared disk.
     Reserve {
-        /// The core.
         from: CoreId,
         /// The size of its reserve.
         bytes: u64,
@@ -103,7 +99,6 @@ pub enum MeshItem {
     StatusReply {
         /// The number of the request.
         number: u64,
-        /// The status.
         status: CoreStatus,
     },
     /// A request for a table.
@@ -112,12 +107,10 @@ pub enum MeshItem {
     SnapshotReply {
         /// The number of the request.
         number: u64,
-        /// The answer.
         answer: SnapshotAnswer,
     },
     /// A backup found a table of the other core damaged.
     TableDamaged {
-        /// The shard.
         shard: ShardId,
         /// The damage.
         source: TableReadError,

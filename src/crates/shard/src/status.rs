@@ -16,7 +16,6 @@ use crate::tables::FetchProgress;
 pub struct CoreStatus {
     /// Its replicas, by shard.
     pub replicas: Vec<ReplicaStatus>,
-    /// Its lanes.
     pub lanes: Vec<LaneStatus>,
     /// The time that its requests spent in each stage.
     pub stages: CoreStages,
@@ -25,7 +24,6 @@ pub struct CoreStatus {
 /// The time that a core's requests spent in each stage.
 #[derive(Clone, Debug, Default)]
 pub struct CoreStages {
-    /// The core.
     pub core: CoreId,
     /// The totals of each stage since the start.
     pub tallies: Box<Tallies>,
@@ -57,17 +55,13 @@ pub struct Damages {
 /// The status of a replica.
 #[derive(Clone, Debug)]
 pub struct ReplicaStatus {
-    /// Its shard.
     pub shard: ShardId,
-    /// Its role.
     pub role: Role,
     /// The leader, if it is known.
     pub leader: Option<NodeId>,
-    /// Its term.
     pub term: Term,
     /// The last index of its log.
     pub last_index: Index,
-    /// Its commit index.
     pub commit_index: Index,
     /// The term of the entry at the commit index, if it is known.
     pub commit_term: Option<Term>,

@@ -13,26 +13,20 @@ const FAULTS_MAX: usize = 64;
 pub enum Fault {
     /// One operation fails: the one after `after` others of its kind, counted from the injection.
     Once {
-        /// The kind.
         kind: Kind,
         /// The number of operations of the kind that still succeed.
         after: u64,
     },
     /// Every operation of the kind fails until [`super::Disk::heal`].
-    Always {
-        /// The kind.
-        kind: Kind,
-    },
+    Always { kind: Kind },
     /// Each operation of the kind fails with a probability.
     Sometimes {
-        /// The kind.
         kind: Kind,
         /// The probability.
         chance: Chance,
     },
     /// One write is acknowledged but lost or misdirected: the one after `after` others.
     SilentWrite {
-        /// The fault.
         fault: SilentFault,
         /// The number of writes that still succeed.
         after: u64,

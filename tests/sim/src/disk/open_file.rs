@@ -12,7 +12,6 @@ use super::settings::Kind;
 use super::tree::InodeId;
 use crate::executor::Process;
 
-/// An open file.
 pub(crate) struct OpenFile {
     disk: Disk,
     process: Process,

@@ -13,40 +13,15 @@ use crate::history::{Answer, Call, Condition, History, Operation, OperationId, O
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AppendFault {
     /// A read contains a token that no client appended.
-    Foreign {
-        /// The read.
-        read: OperationId,
-        /// The token.
-        token: Vec<u8>,
-    },
+    Foreign { read: OperationId, token: Vec<u8> },
     /// A read contains an append twice.
-    Twice {
-        /// The read.
-        read: OperationId,
-        /// The append.
-        append: OperationId,
-    },
+    Twice { read: OperationId, append: OperationId },
     /// A read contains an append whose outcome is "not executed".
-    NotExecuted {
-        /// The read.
-        read: OperationId,
-        /// The append.
-        append: OperationId,
-    },
+    NotExecuted { read: OperationId, append: OperationId },
     /// A read contains an append that was invoked after the read had ended.
-    Early {
-        /// The read.
-        read: OperationId,
-        /// The append.
-        append: OperationId,
-    },
+    Early { read: OperationId, append: OperationId },
     /// A read lacks an append that was acknowledged before the read was invoked.
-    Lost {
-        /// The read.
-        read: OperationId,
-        /// The append.
-        append: OperationId,
-    },
+    Lost { read: OperationId, append: OperationId },
     /// Of two reads, neither is a prefix of the other.
     Diverged {
         /// One read.

@@ -27,7 +27,6 @@ pub enum Frame<'a> {
     Headers(HeaderBlock<'a>),
     /// The other side has ended a stream early.
     Reset {
-        /// The stream.
         stream: u32,
         /// The error code.
         code: u32,
@@ -59,7 +58,6 @@ pub enum Frame<'a> {
 /// A part of a body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Data<'a> {
-    /// The stream.
     pub stream: u32,
     /// The data, without padding.
     pub bytes: &'a [u8],
@@ -72,7 +70,6 @@ pub struct Data<'a> {
 /// A complete header block.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HeaderBlock<'a> {
-    /// The stream.
     pub stream: u32,
     /// The encoded fields.
     pub bytes: Cow<'a, [u8]>,

@@ -18,7 +18,6 @@ use super::tokens::Tokens;
 /// A policy that was read from the system group. The default is that of a new cluster.
 #[derive(Clone, Debug, Default)]
 pub struct Stored {
-    /// The policy.
     pub policy: Arc<Policy>,
     /// The group's revision that wrote it, or 0.
     pub written_at: Revision,

@@ -161,7 +161,6 @@ pub enum Name {
     Other,
 }
 
-/// A parsed field.
 #[derive(Clone, Debug)]
 pub enum ParsedField {
     Method { is_post: bool },

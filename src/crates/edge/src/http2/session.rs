@@ -48,7 +48,6 @@ const SHUTDOWN_PING: [u8; 8] = *b"going...";
 /// A stream that the client has opened.
 #[derive(Debug)]
 pub struct NewStream {
-    /// Its id.
     pub id: u32,
     /// The headers of its request.
     pub fields: RequestFields,

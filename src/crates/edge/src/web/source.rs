@@ -21,7 +21,6 @@ pub trait Source {
 /// A node as this one sees it.
 #[derive(Clone, Debug, Serialize)]
 pub struct NodeView {
-    /// Its id.
     pub id: u32,
     /// Its host and port.
     pub address: String,

@@ -60,7 +60,6 @@ pub struct ReplicaSummary {
     pub is_serving: bool,
     /// The leader that it knows.
     pub leader: Option<u32>,
-    /// Its term.
     pub term: u64,
     /// Its last applied entry.
     pub applied: u64,

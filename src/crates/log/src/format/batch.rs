@@ -89,9 +89,7 @@ impl BatchSequence {
 /// The fields that a batch must match to belong to a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Place {
-    /// The lane.
     pub lane: LaneId,
-    /// The segment.
     pub segment: SegmentId,
     /// The segment's salt, which seeds the checksum.
     pub salt: u64,

@@ -69,7 +69,6 @@ pub fn entry_bytes(data: usize) -> usize {
 pub enum Record<'a> {
     /// An entry. It replaces all entries of its shard at its index and above.
     Entry {
-        /// The shard.
         shard: ShardId,
         /// Index in the shard's log.
         index: Index,
@@ -79,15 +78,9 @@ pub enum Record<'a> {
         data: &'a [u8],
     },
     /// Term, vote and commit index of a shard. Replaces the previous hard state.
-    HardState {
-        /// The shard.
-        shard: ShardId,
-        /// The hard state.
-        state: HardState,
-    },
+    HardState { shard: ShardId, state: HardState },
     /// All entries of the shard up to this index are stored elsewhere and not needed from the log.
     Released {
-        /// The shard.
         shard: ShardId,
         /// The last released entry.
         index: Index,
@@ -95,16 +88,10 @@ pub enum Record<'a> {
         term: Term,
     },
     /// The standing of a replica. Replaces the previous one.
-    Standing {
-        /// The shard.
-        shard: ShardId,
-        /// The standing.
-        standing: Standing,
-    },
+    Standing { shard: ShardId, standing: Standing },
     /// The shard's log restarts after this index. All earlier entry records are dropped, including entries
     /// with a higher index.
     Restart {
-        /// The shard.
         shard: ShardId,
         /// The last entry that is stored elsewhere.
         index: Index,
@@ -114,7 +101,6 @@ pub enum Record<'a> {
     /// A part of the lane's log was lost, and the shard's remaining log ends with this entry. Later entries
     /// in earlier records are dropped.
     End {
-        /// The shard.
         shard: ShardId,
         /// The last remaining entry.
         index: Index,
@@ -124,7 +110,6 @@ pub enum Record<'a> {
     /// The shard's log ends with this entry at this point. It changes nothing, but proves the end after a
     /// hole. It is part of a summary, and precedes an append that begins with another term.
     Last {
-        /// The shard.
         shard: ShardId,
         /// The last entry; 0 if there is none.
         index: Index,

@@ -31,7 +31,6 @@ const INTERVAL_IF_LARGE: Duration = Duration::from_secs(1);
 pub(crate) struct BatchPlan {
     /// Size of its summary; 0 if it has none.
     pub summary_bytes: usize,
-    /// Its appends.
     pub appends: Plan,
 }
 

@@ -92,7 +92,6 @@ pub struct LostDirectory {
 /// The recorded directory of a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerDirectory {
-    /// Its id.
     pub directory: DirectoryId,
     /// When it replaced a lost one.
     pub recovered_at: RecoveredAt,
@@ -101,11 +100,9 @@ pub struct PeerDirectory {
 /// The identity of a data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
-    /// The node.
     pub node: NodeId,
     /// The directory's own random id.
     pub directory: DirectoryId,
-    /// The cluster.
     pub cluster: ClusterId,
     /// The hash of the cluster settings. Equals `cluster`, unless that was restored from a backup.
     pub origin: ClusterId,

@@ -119,7 +119,6 @@ pub struct SegmentMeta {
 /// The manifest of one lane.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Manifest {
-    /// The lane.
     pub lane: LaneId,
     /// The batch that the first one of the oldest segment follows.
     pub start: Mark,

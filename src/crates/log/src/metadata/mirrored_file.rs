@@ -95,10 +95,7 @@ impl MirroredKind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CopyState {
     /// Complete and valid.
-    Intact {
-        /// Its generation.
-        generation: u64,
-    },
+    Intact { generation: u64 },
     /// The file does not exist.
     Missing,
     /// The file exists, but is incomplete or invalid.
@@ -432,9 +429,7 @@ async fn read_whole<E: Env>(env: &E, path: &Path) -> io::Result<Vec<u8>> {
 pub struct Copy<'a> {
     /// Format version. The payload has a known format only if this is [`FORMAT`].
     pub format: u16,
-    /// Its generation.
     pub generation: u64,
-    /// Its payload.
     pub payload: &'a [u8],
 }
 

@@ -42,7 +42,6 @@ const CHECKSUM_AT: usize = 36;
 pub struct Reach {
     /// Its segment.
     pub place: Place,
-    /// Its sequence.
     pub sequence: BatchSequence,
 }
 

@@ -26,7 +26,6 @@ pub use missing::Survivor;
 /// Position of a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Position {
-    /// The segment.
     pub segment: SegmentId,
     /// Offset in the segment.
     pub offset: u64,
@@ -39,7 +38,6 @@ pub struct Position {
 pub enum Note {
     /// Consecutive entries of one term.
     Entries {
-        /// The shard.
         shard: ShardId,
         /// The first entry.
         first: Index,
@@ -48,32 +46,24 @@ pub enum Note {
         /// The term of the entries.
         term: Term,
     },
-    /// A hard state.
     HardState {
-        /// The shard.
         shard: ShardId,
-        /// The hard state.
         state: HardState,
     },
     /// A released mark: entries up to `index` are not needed from the log.
     Released {
-        /// The shard.
         shard: ShardId,
         /// The last released entry.
         index: Index,
         /// The term of that entry.
         term: Term,
     },
-    /// A standing.
     Standing {
-        /// The shard.
         shard: ShardId,
-        /// The standing.
         standing: Standing,
     },
     /// A restart of the log after `index`.
     Restart {
-        /// The shard.
         shard: ShardId,
         /// The last index before the new beginning.
         index: Index,
@@ -82,7 +72,6 @@ pub enum Note {
     },
     /// The end of a shard's log after a part of the lane's log was lost.
     End {
-        /// The shard.
         shard: ShardId,
         /// The last remaining index.
         index: Index,
@@ -91,7 +80,6 @@ pub enum Note {
     },
     /// The last entry of a shard's log at this point.
     Last {
-        /// The shard.
         shard: ShardId,
         /// The last index.
         index: Index,
@@ -164,7 +152,6 @@ impl Notes {
 /// A gap before a shard's entries that no released mark covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Gap {
-    /// The shard.
     pub shard: ShardId,
     /// The last index before the gap.
     pub after: Index,

@@ -166,7 +166,6 @@ pub(super) struct RecoveredLog<E: Env> {
     pub is_sealed: bool,
     /// The ends of the segments written by earlier processes, which are all but the current one.
     pub ends: BTreeMap<SegmentId, Mark>,
-    /// The damaged segments.
     pub damaged: BTreeSet<SegmentId>,
     /// The new segment.
     pub current: ActiveSegment<E>,

@@ -94,7 +94,6 @@ pub(crate) struct UncoveredBatch {
     pub before: Mark,
     /// The batch itself.
     pub mark: Mark,
-    /// Its position.
     pub at: Position,
     /// Its contents, for the index.
     pub notes: Notes,
@@ -122,7 +121,6 @@ pub(crate) struct ScannedLog {
     pub cut: Option<Cut>,
     /// Skipped damage.
     pub damages: Vec<Damage>,
-    /// The damaged segments.
     pub damaged: BTreeSet<SegmentId>,
     /// Whether the log ends in a hole, which begins after the uncovered batch.
     pub ends_in_hole: bool,

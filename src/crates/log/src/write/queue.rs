@@ -31,7 +31,6 @@ pub const FIXED_BYTES_MAX: usize =
 /// The source of an append, which is notified when it is durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Origin {
-    /// A shard.
     Shard {
         /// The number in the completion.
         number: u64,
@@ -43,7 +42,6 @@ pub enum Origin {
 /// A queued append.
 #[derive(Clone, Debug)]
 pub struct Pending {
-    /// The shard.
     pub shard: ShardId,
     /// The source.
     pub origin: Origin,
@@ -173,7 +171,6 @@ impl Plan {
 /// An append that was removed from the queue completely.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Taken {
-    /// The shard.
     pub shard: ShardId,
     /// The source.
     pub origin: Origin,

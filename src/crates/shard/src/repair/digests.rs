@@ -52,9 +52,16 @@ pub(crate) struct Digests {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Mismatch {
     /// The leader itself.
-    Own { index: Index, own: u64, majority: u64 },
-    /// A follower.
-    Follower { node: NodeId, index: Index, majority: u64 },
+    Own {
+        index: Index,
+        own: u64,
+        majority: u64,
+    },
+    Follower {
+        node: NodeId,
+        index: Index,
+        majority: u64,
+    },
 }
 
 impl Digests {

@@ -69,7 +69,6 @@ impl Signature {
         turn.out.parcels.push((caller.id.node, Parcel::Reply(Reply { id: caller.id, outcome })));
     }
 
-    /// A failure.
     pub(crate) fn failure(&self, kind: FailureKind) -> Failure {
         Failure { kind, leader: self.leader, retry_after: None }
     }

@@ -28,7 +28,6 @@ pub(crate) struct Reads {
     last_loading: u64,
 }
 
-/// A read.
 pub(crate) struct Read {
     pub(crate) caller: Caller,
     pub(crate) query: Query,

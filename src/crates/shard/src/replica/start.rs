@@ -16,11 +16,9 @@ use crate::tables::{OpenTable, TableFile, TableReadError};
 
 /// The input for starting a replica.
 pub struct ReplicaStart<E: Env> {
-    /// The shard.
     pub shard: ShardId,
     /// The recovered log.
     pub recovered: raft::Recovered,
-    /// The table.
     pub table: StartTable<E>,
 }
 
@@ -39,7 +37,6 @@ pub enum StartTable<E: Env> {
     Lost {
         /// The entry of the manifest.
         named: log::TableRef,
-        /// The read error.
         source: TableReadError,
     },
 }
@@ -47,7 +44,6 @@ pub enum StartTable<E: Env> {
 /// The log and the table of a shard contradict each other: corruption that no checksum detects.
 #[derive(Clone, Copy, Debug)]
 pub struct Unreadable {
-    /// The shard.
     pub shard: ShardId,
     /// The contradiction.
     pub source: StartError,

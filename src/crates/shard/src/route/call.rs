@@ -13,7 +13,6 @@ use crate::route::ordered;
 pub enum Request {
     /// A read. It is not written to the log.
     Query {
-        /// The query.
         query: Query,
         /// The required consistency.
         consistency: Consistency,

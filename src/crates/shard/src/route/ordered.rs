@@ -15,7 +15,6 @@ pub enum Request {
     Leader(Question),
     /// A read of this node's replica.
     Read {
-        /// The query.
         query: Query,
         /// What the replica has to apply first.
         after: After,
@@ -54,7 +53,6 @@ pub enum Body {
         /// The decision of the state machine.
         outcome: Result<Answer, Refusal>,
     },
-    /// The read index.
     ReadIndex(Index),
     /// The time of a lease. `None`: it does not exist.
     Lease(Option<LeaseTime>),

@@ -17,12 +17,7 @@ use crate::route::call::{self, Answered, Failure, FailureKind, Request};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Parcel {
     /// A Raft message between two replicas of a shard.
-    Raft {
-        /// The shard.
-        shard: ShardId,
-        /// The message.
-        message: Message,
-    },
+    Raft { shard: ShardId, message: Message },
     /// A request to the replica that serves it.
     Call(Call),
     /// The result of a call.
@@ -87,7 +82,6 @@ pub struct Digest {
 /// The digests of a replica's state after some entries.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DigestReport {
-    /// The shard.
     pub shard: ShardId,
     /// The node of the replica.
     pub node: NodeId,
@@ -98,7 +92,6 @@ pub struct DigestReport {
 /// Notifies a replica that its state differs from the majority's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Rebuild {
-    /// The shard.
     pub shard: ShardId,
     /// The leader, which compared the digests.
     pub from: NodeId,
@@ -117,7 +110,6 @@ pub const PART_BLOCK_BYTES: usize = 4096;
 /// A request for a part of a shard's table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TableAsk {
-    /// The shard.
     pub shard: ShardId,
     /// The node that requests the part.
     pub node: NodeId,
@@ -137,7 +129,6 @@ pub struct TableAsk {
 /// A part of a shard's table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TablePart {
-    /// The shard.
     pub shard: ShardId,
     /// The core that requested the part.
     pub core: CoreId,
@@ -192,7 +183,6 @@ pub struct Call {
     pub remaining: Duration,
     /// The position in a stream whose operations take effect in order.
     pub order: Option<Order>,
-    /// The request.
     pub request: Request,
 }
 

@@ -19,7 +19,6 @@ use distribkv_state::machine::Kind;
 /// A core of a node: the source or destination of parcels.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Place {
-    /// The node.
     pub node: NodeId,
     /// The core of that node.
     pub core: CoreId,

@@ -77,7 +77,6 @@ impl<E: Env> Shards<E> {
         self.replicas.iter_mut().map(|(shard, replica)| (*shard, replica))
     }
 
-    /// The lanes.
     pub(super) fn lanes(&self) -> impl Iterator<Item = &Lane<E>> {
         self.lanes.values()
     }

@@ -64,7 +64,6 @@ const PIECE_REST: Duration = Duration::from_micros(100);
 /// The parts of a backup's header that the node does not know.
 #[derive(Clone, Copy, Debug)]
 pub struct BackupFacts {
-    /// The cluster.
     pub cluster: ClusterId,
     /// The wall clock time: milliseconds since 1970.
     pub made_ms: u64,
@@ -75,36 +74,24 @@ pub struct BackupFacts {
 pub enum TableFailure {
     /// The read of the shard's revision failed.
     Read {
-        /// The shard.
         shard: ShardId,
         /// The failure of the read.
         failure: Failure,
     },
     /// This node's replica did not catch up with the shard's leader in time.
-    Behind {
-        /// The shard.
-        shard: ShardId,
-    },
+    Behind { shard: ShardId },
     /// Its table was not written in time.
-    Making {
-        /// The shard.
-        shard: ShardId,
-    },
+    Making { shard: ShardId },
     /// Too many requests wait for tables of the shard.
-    Busy {
-        /// The shard.
-        shard: ShardId,
-    },
+    Busy { shard: ShardId },
     /// The file of its table cannot be written.
     Unwritten {
-        /// The shard.
         shard: ShardId,
         /// The cause.
         fault: WriteFault,
     },
     /// Its table cannot be read.
     Unreadable {
-        /// The shard.
         shard: ShardId,
         /// The cause.
         source: TableReadError,

@@ -46,7 +46,6 @@ pub struct SnapshotAsk {
     pub from: CoreId,
     /// The number of the request, unique on that core.
     pub number: u64,
-    /// The shard.
     pub shard: ShardId,
     /// The state that the table has to contain.
     pub wanted: Wanted,

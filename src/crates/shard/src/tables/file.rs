@@ -66,7 +66,6 @@ pub struct TableFile<E: Env> {
 
 /// An open table, verified except for its blocks.
 pub struct OpenTable<E: Env> {
-    /// The file.
     pub file: TableFile<E>,
     /// The index and the filter.
     pub index: TableIndex,

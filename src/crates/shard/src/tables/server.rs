@@ -57,7 +57,6 @@ impl<E: Env> TableServer<E> {
         Self { file, index, frame: Cell::new(Frame::Unverified), long_block: RefCell::default() }
     }
 
-    /// Its file.
     pub(crate) fn file(&self) -> &Rc<TableFile<E>> {
         &self.file
     }

@@ -30,7 +30,6 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// A user.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct User {
     /// `None`: the user logs in by certificate only.

@@ -78,7 +78,6 @@ const TRAILER_BYTES: usize = 48;
 /// The origin of a backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BackupHeader {
-    /// The cluster.
     pub cluster: ClusterId,
     /// The number of its shards: 1 to [`BACKUP_SHARDS_MAX`].
     pub shards: u32,
@@ -95,7 +94,6 @@ pub struct BackupHeader {
 /// The record of one shard, which precedes its table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BackupPart {
-    /// The shard.
     pub shard: ShardId,
     /// The revision of the table.
     pub revision: Revision,
@@ -124,11 +122,9 @@ impl fmt::Display for BackupHash {
 /// The content of a completely verified backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BackupSummary {
-    /// The header.
     pub header: BackupHeader,
     /// The shards and then any additional groups, in order, each with the file offset of its table.
     pub parts: Vec<(BackupPart, u64)>,
-    /// The hash.
     pub hash: BackupHash,
     /// The length of the file in bytes.
     pub length: u64,

@@ -25,11 +25,9 @@ pub(crate) enum Kind {
     Entry = 2,
     /// A session without its answers.
     Session = 3,
-    /// A stored answer.
     StoredAnswer = 4,
     /// The content of a request, to compare it with its resends.
     Request = 5,
-    /// A revision.
     Revision = 6,
 }
 

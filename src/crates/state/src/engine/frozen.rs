@@ -74,7 +74,6 @@ impl Frozen {
         self.content().restored_at(at)
     }
 
-    /// The shard.
     #[must_use]
     pub fn shard(&self) -> ShardId {
         self.0.shard

@@ -13,9 +13,7 @@ use distribkv_base::ids::{Revision, SessionId};
 /// A key with its entry.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct KeyValue {
-    /// The key.
     pub key: Bytes,
-    /// Its value.
     pub value: Bytes,
     /// The revision that created it.
     pub create_revision: Revision,
@@ -31,7 +29,6 @@ pub struct Applied {
     /// The revision created by the write, or the shard's current one if nothing was written. A resend returns
     /// the original revision.
     pub revision: Revision,
-    /// The answer.
     pub answer: Answer,
 }
 

@@ -73,20 +73,15 @@ pub enum Command {
     },
     /// Keeps a session alive without a request.
     KeepAlive {
-        /// The session.
         session: SessionId,
         /// As in [`RequestId::acknowledged`].
         acknowledged: Sequence,
     },
     /// Closes a session at the request of its client.
-    CloseSession {
-        /// The session.
-        session: SessionId,
-    },
+    CloseSession { session: SessionId },
     /// Ends a session that was idle for its ttl by the clock of the proposing leader. It has no effect if an
     /// entry after `last_active_index` used the session.
     Expire {
-        /// The session.
         session: SessionId,
         /// The last entry that used the session when the leader proposed this.
         last_active_index: Index,
@@ -112,7 +107,6 @@ impl Command {
 pub enum Write {
     /// Sets a value.
     Put {
-        /// The key.
         key: Bytes,
         /// The new value.
         value: Bytes,
@@ -123,7 +117,6 @@ pub enum Write {
     },
     /// Appends to a value; a missing key counts as empty.
     Append {
-        /// The key.
         key: Bytes,
         /// The bytes to append.
         value: Bytes,
@@ -132,7 +125,6 @@ pub enum Write {
     },
     /// Removes a key.
     Delete {
-        /// The key.
         key: Bytes,
         /// As in [`Write::Put`].
         if_mod_revision: Option<Revision>,
@@ -168,13 +160,9 @@ pub struct Txn {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Operation {
     /// Reads a key.
-    Get {
-        /// The key.
-        key: Bytes,
-    },
+    Get { key: Bytes },
     /// As [`Write::Put`].
     Put {
-        /// The key.
         key: Bytes,
         /// The new value.
         value: Bytes,
@@ -183,14 +171,12 @@ pub enum Operation {
     },
     /// As [`Write::Append`].
     Append {
-        /// The key.
         key: Bytes,
         /// The bytes to append.
         value: Bytes,
     },
     /// As [`Write::Delete`].
     Delete {
-        /// The key.
         key: Bytes,
         /// Whether the answer contains the previous entry.
         return_previous: Previous,
@@ -213,7 +199,6 @@ impl Operation {
 /// A condition on one key.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Condition {
-    /// The key.
     pub key: Bytes,
     /// The required relation of the key's attribute to the target: `Less` holds if the attribute is lower.
     pub comparison: Comparison,

@@ -18,10 +18,7 @@ use super::command::{Condition, Operation, Txn};
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Query {
     /// One key.
-    Get {
-        /// The key.
-        key: Bytes,
-    },
+    Get { key: Bytes },
     /// A page of keys in order.
     Scan {
         /// The first key, inclusive. Empty for the start of the keyspace.
@@ -63,7 +60,6 @@ pub enum ScanKeys {
 /// A read-only transaction: reads the keys of `then` if all conditions hold, otherwise those of `otherwise`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct ReadTxn {
-    /// The conditions.
     pub conditions: Vec<Condition>,
     /// The keys to read, in this order.
     pub then: Vec<Bytes>,

@@ -8,9 +8,7 @@ use super::request::{Alarm, LeaseId, Position};
 /// One version of a key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeyValue {
-    /// The key.
     pub key: Bytes,
-    /// The value.
     pub value: Bytes,
     /// The revision that created the key.
     pub create_revision: Revision,
@@ -89,7 +87,6 @@ pub enum OpResult {
 pub struct Ranged {
     /// The newest revision at the time of the operation, even if an older one was read.
     pub revision: Revision,
-    /// The keys.
     pub kvs: Vec<KeyValue>,
     /// Whether the limit cut the result.
     pub has_more: bool,

@@ -37,7 +37,6 @@ impl KeyRange {
         Self { key: Bytes::from_static(&[0]), end: Bytes::from_static(&[0]) }
     }
 
-    /// A single key.
     #[must_use]
     pub fn single(key: Bytes) -> Self {
         Self { key, end: Bytes::new() }
@@ -71,10 +70,7 @@ pub enum Command {
         ttl: u64,
     },
     /// Removes a lease and deletes its keys.
-    Revoke {
-        /// The lease.
-        lease: LeaseId,
-    },
+    Revoke { lease: LeaseId },
     /// Discards the history below a revision.
     Compact {
         /// The oldest revision that stays readable.
@@ -88,7 +84,6 @@ pub enum Command {
     },
     /// Raises or clears an alarm.
     Alarm {
-        /// The alarm.
         alarm: Alarm,
         /// Whether to raise it.
         is_raised: bool,
@@ -118,7 +113,6 @@ pub struct Alarm {
 /// Sets a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Put {
-    /// The key.
     pub key: Bytes,
     /// The value. `None` keeps the value of the key, which must exist.
     pub value: Option<Bytes>,
@@ -131,7 +125,6 @@ pub struct Put {
 /// Deletes keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeleteRange {
-    /// The keys.
     pub keys: KeyRange,
     /// Whether to return the deleted versions.
     pub wants_previous: bool,
@@ -140,7 +133,6 @@ pub struct DeleteRange {
 /// Reads keys. The order of work is filter, sort, limit.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Range {
-    /// The keys.
     pub keys: KeyRange,
     /// The revision to read at. `None`: the newest.
     pub revision: Option<Revision>,
@@ -177,16 +169,13 @@ pub struct Sort {
 /// The field that a result is sorted by.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum SortTarget {
-    /// The key.
     #[default]
     Key,
-    /// The version.
     Version,
     /// The create revision.
     Create,
     /// The mod revision.
     Mod,
-    /// The value.
     Value,
 }
 
@@ -216,7 +205,6 @@ pub struct Txn {
 /// A condition that every key of a range must meet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Compare {
-    /// The keys.
     pub keys: KeyRange,
     /// The relation of the key's field to the operand.
     pub relation: Relation,
@@ -240,15 +228,12 @@ pub enum Relation {
 /// The right side of a [`Compare`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Operand {
-    /// A version.
     Version(i64),
     /// A create revision.
     Create(i64),
     /// A mod revision.
     Mod(i64),
-    /// A value.
     Value(Bytes),
-    /// A lease.
     Lease(LeaseId),
 }
 
@@ -294,7 +279,6 @@ pub enum Query {
     CheckLeases {
         /// The leases. One that does not exist passes.
         leases: Vec<LeaseId>,
-        /// The set.
         permitted: KeySet,
     },
     /// Hashes the history up to a revision. `None`: the newest.
@@ -306,7 +290,6 @@ pub enum Query {
 /// The place of an event in the history.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Position {
-    /// The revision.
     pub revision: Revision,
     /// The number of the event within the revision, from 0.
     pub sub: u32,

@@ -26,7 +26,6 @@ pub struct HeaderField<'a> {
     pub index: usize,
     /// The name, in lower case.
     pub name: &'a str,
-    /// The value.
     pub value: &'a str,
 }
 

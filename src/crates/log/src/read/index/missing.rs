@@ -75,7 +75,6 @@ impl Missing {
 /// anything depends on it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Survivor {
-    /// The shard.
     pub shard: ShardId,
     /// The last known hard state.
     pub hard_state: HardState,

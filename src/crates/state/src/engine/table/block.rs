@@ -55,9 +55,7 @@ struct Inner {
 /// An entry in a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EntryRef<'a> {
-    /// The key.
     pub key: &'a [u8],
-    /// Its value.
     pub value: &'a [u8],
     /// The revision that created it.
     pub create_revision: Revision,

@@ -11,7 +11,6 @@ pub enum Part {
     Header = 1,
     /// A block of entries.
     Block = 2,
-    /// The sessions.
     Sessions = 3,
     /// The Bloom filter.
     Filter = 4,

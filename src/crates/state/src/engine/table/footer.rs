@@ -32,7 +32,6 @@ const _: () = assert!(MEMBERSHIP_AT + 4 + MEMBERSHIP_BYTES_MAX <= PAGE_BYTES);
 /// The first page of a table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header {
-    /// The shard.
     pub shard: ShardId,
     /// The seed of the file's checksums. It is random for each table and also identifies the table.
     pub salt: u64,
@@ -78,11 +77,8 @@ pub struct Footer {
     pub meta: TableMeta,
     /// The number of blocks.
     pub blocks: u64,
-    /// The sessions section.
     pub sessions: Section,
-    /// The filter section.
     pub filter: Section,
-    /// The index section.
     pub index: Section,
 }
 

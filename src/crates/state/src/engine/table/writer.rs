@@ -32,7 +32,6 @@ const _: () = assert!(CHUNK_BYTES.is_multiple_of(PAGE_BYTES));
 /// The identity of a new table.
 #[derive(Clone, Copy, Debug)]
 pub struct TableId {
-    /// The shard.
     pub shard: ShardId,
     /// The salt: random, and never used for another table.
     pub salt: u64,
