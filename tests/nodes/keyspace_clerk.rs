@@ -1,4 +1,4 @@
-//! The Clerk's client of the ordered keyspace, against real processes.
+//! The Clerk's client of the etcd keyspace, against real processes.
 
 use std::time::Duration;
 

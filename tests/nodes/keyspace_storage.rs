@@ -1,4 +1,4 @@
-//! The ordered keyspace in everything that stores or moves a shard: log, tables, repair, backup and restore.
+//! The etcd keyspace in everything that stores or moves a shard: log, tables, repair, backup and restore.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! kvctl's commands for the ordered keyspace: `--keyspace etcd`, `watch` and `import-etcd`.
+//! kvctl's commands for the etcd keyspace: `--keyspace etcd`, `watch` and `import-etcd`.
 
 use std::fs::File;
 use std::io::Read as _;

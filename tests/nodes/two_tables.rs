@@ -1,4 +1,4 @@
-//! Backup, restore and inspection of an ordered keyspace with a recent table over its full one.
+//! Backup, restore and inspection of an etcd keyspace with a recent table over its full one.
 
 use std::fs;
 

@@ -1,4 +1,4 @@
-//! Sample contents of the ordered keyspace, with history and leases, and their checks.
+//! Sample contents of the etcd keyspace, with history and leases, and their checks.
 //!
 //! | revision | change |
 //! |---|---|
