@@ -28,7 +28,8 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: >-
-            {{ $labels.instance }} reaches no leader of some {{ or $labels.keyspace $labels.group }} group.
+            {{ $labels.instance }} reaches no leader of some
+            {{ reReplaceAll "ordered" "etcd" $labels.group }} group.
           description: Requests to that group fail on this node. Check the other nodes and the network.
 
       - alert: DistribKVPeerUnreachable
@@ -47,8 +48,8 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: >-
-            {{ $labels.instance }} saw more than 5 leaders per {{ or $labels.keyspace $labels.group }} group
-            in 15 min.
+            {{ $labels.instance }} saw more than 5 leaders per
+            {{ reReplaceAll "ordered" "etcd" $labels.group }} group in 15 min.
           description: Look for slow disks, packet loss or a lack of CPU time.
 
       - alert: DistribKVFollowerBehind

@@ -49,14 +49,8 @@ impl Collector for Scrape {
     }
 }
 
-/// The labels of a series. Those of the etcd keyspace keep `group="ordered"` for existing queries, and have
-/// its name in a second label.
-fn labels(metric: Metric, values: &[String]) -> Vec<(&'static str, &str)> {
-    let mut labels: Vec<_> = metric.labels().iter().copied().zip(values.iter().map(String::as_str)).collect();
-    if labels.contains(&("group", "ordered")) {
-        labels.push(("keyspace", "etcd"));
-    }
-    labels
+fn labels(metric: Metric, values: &[String]) -> Vec<(&'static str, &String)> {
+    metric.labels().iter().copied().zip(values).collect()
 }
 
 fn encode_number(metric: Metric, number: u64, mut series: MetricEncoder<'_>) -> fmt::Result {
@@ -96,7 +90,6 @@ mod tests {
         readings.add_histogram(Metric::CommitSeconds, &[], &histogram);
         readings.add_time(Metric::CpuSeconds, &[], Duration::from_millis(1500));
         readings.add(Metric::Keys, &["hashed"], 7);
-        readings.add(Metric::Keys, &["ordered"], 3);
         readings.add(Metric::OpenFilesLimit, &[], u64::MAX);
         let text = encode(Arc::new(readings));
         assert_eq!(text.matches("_bucket{").count(), 18, "2^5 to 2^21 µs, and +Inf");
@@ -104,7 +97,6 @@ mod tests {
             "# TYPE process_cpu_seconds_total counter",
             "process_cpu_seconds_total 1.5",
             "distribkv_store_keys{group=\"hashed\"} 7",
-            "distribkv_store_keys{group=\"ordered\",keyspace=\"etcd\"} 3",
             "distribkv_server_commit_duration_seconds_bucket{le=\"3.2e-05\"} 4",
             "distribkv_server_commit_duration_seconds_bucket{le=\"6.4e-05\"} 6",
             "distribkv_server_commit_duration_seconds_bucket{le=\"2.097152\"} 6",
