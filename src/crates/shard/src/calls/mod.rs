@@ -441,7 +441,9 @@ impl Calls {
             request: pending.request.clone(),
         };
         pending.to = to;
-        pending.term = term.unwrap_or_default();
+        // A stale read names no term. In a stream it still ends with the term of the leader that it went to.
+        let known_term = || order.map(|_| moment.directory.known(pending.shard).term);
+        pending.term = term.or_else(known_term).unwrap_or_default();
         (pending.sent_at, pending.waits_since, pending.lost_at) = (moment.now, moment.now, Instant::MAX);
         self.attention_at = self.attention_at.min(pending.attention_at(self.config.times.resend_after));
         let replaced = self.sent.insert(self.last_number, pending);

@@ -283,6 +283,16 @@ fn a_read_before_a_change_of_its_stream_waits_for_the_old_leader() {
 }
 
 #[test]
+fn a_stale_read_of_a_stream_belongs_to_the_term_of_its_leader() {
+    let mut bench = Bench::new(Planted::NONE);
+    let stream = Some(bench.calls.open_stream());
+    let Request::Query { query, .. } = read() else { panic!("a read is a query") };
+    let _answer = bench.start(Request::Query { query, consistency: Consistency::Stale }, stream);
+    let call = bench.sent();
+    assert_eq!((call.term, bench.calls.sent[&call.id.number].term), (None, Term(1)));
+}
+
+#[test]
 fn a_shutdown_fails_every_unsent_call() {
     let mut bench = Bench::new(Planted::NONE);
     bench.leader(None, 2);
