@@ -23,6 +23,8 @@ type Kv = KvClient<tonic::transport::Channel>;
 
 const MIB: u64 = 1 << 20;
 const VALUE_BYTES: usize = 128 << 10;
+/// The longest time until a node serves again after space is freed.
+const RESUME_MAX: Duration = Duration::from_secs(10);
 /// Frequent snapshots, since the disks are small.
 const SETTINGS: &str = "snapshot_bytes_max = 1048576
 snapshot_bytes_min = 131072
@@ -63,16 +65,13 @@ fn a_failed_allocation_releases_its_space_at_once() {
     assert!(free + MIB >= before, "{free} of {before} bytes are free");
 }
 
-/// Repeats an idempotent call while the node is overloaded, or while a slow disk causes an election.
+/// Repeats an idempotent call while a slow disk causes an election.
 async fn retry<T>(mut call: impl AsyncFnMut() -> Result<Response<T>, Status>) -> Result<T, Status> {
-    use v1::Reason::{NoLeader, NotLeader, OutcomeUnknown, Overloaded};
+    use v1::Reason::{NoLeader, NotLeader, OutcomeUnknown};
     let started = Instant::now();
     loop {
         match call().await {
-            Err(status)
-                if [Overloaded, NoLeader, NotLeader, OutcomeUnknown]
-                    .contains(&error_of(&status).reason()) =>
-            {
+            Err(status) if [NoLeader, NotLeader, OutcomeUnknown].contains(&error_of(&status).reason()) => {
                 assert!(started.elapsed() < WAIT_MAX, "{status}");
             }
             outcome => return outcome.map(Response::into_inner),
@@ -81,12 +80,18 @@ async fn retry<T>(mut call: impl AsyncFnMut() -> Result<Response<T>, Status>) ->
     }
 }
 
-/// Puts a key. Returns an error if the disk is full.
+/// Puts a key, and retries while the node is overloaded. Returns an error if the disk is full.
 async fn put_retrying(kv: &mut Kv, number: usize) -> Result<(), Status> {
-    let outcome = retry(async || kv.put(put(&name(number), value(number))).await).await;
-    outcome.map(drop).inspect_err(|status| {
-        assert_eq!(error_of(status).reason(), v1::Reason::DiskFull, "key {number}: {status}");
-    })
+    let started = Instant::now();
+    while let Err(status) = retry(async || kv.put(put(&name(number), value(number))).await).await {
+        match error_of(&status).reason() {
+            v1::Reason::Overloaded => assert!(started.elapsed() < WAIT_MAX, "key {number}: {status}"),
+            v1::Reason::DiskFull => return Err(status),
+            other => panic!("key {number} is refused for {other:?}: {status}"),
+        }
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    Ok(())
 }
 
 /// Puts keys from `first` on until one is refused; returns its number and the refusal.
@@ -104,7 +109,10 @@ async fn serves_again(kv: &mut Kv) {
     let started = Instant::now();
     while let Err(status) = retry(async || kv.put(put("again", "v")).await).await {
         assert_eq!(status.code(), Code::ResourceExhausted, "{status}");
-        assert!(started.elapsed() < WAIT_MAX, "no put succeeds {WAIT_MAX:?} after space was freed: {status}");
+        assert!(
+            started.elapsed() < RESUME_MAX,
+            "no put succeeds {RESUME_MAX:?} after space was freed: {status}"
+        );
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     println!("serves again after {:?}", started.elapsed());
@@ -200,7 +208,7 @@ async fn a_node_survives_a_disk_filled_by_other_files_and_serves_again() {
     disk.fill();
     let started = Instant::now();
     while kv.put(put("last", "v")).await.is_ok() {
-        assert!(started.elapsed() < WAIT_MAX, "puts succeed although no space is free");
+        assert!(started.elapsed() < RESUME_MAX, "puts succeed although no space is free");
     }
     assert_refused(kv.put(put("last", "v")).await, Code::ResourceExhausted, v1::Reason::DiskFull);
     assert_eq!(disk_full_lanes(&cluster, 1).await, 1);

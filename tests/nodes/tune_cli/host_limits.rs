@@ -66,7 +66,11 @@ fn the_page_cache_of_a_cgroup_is_available_memory() {
 
 #[tokio::test]
 async fn the_check_and_the_start_name_a_file_system_that_cannot_hold_a_log() {
-    for (kind, cause) in [(Unsuitable::Ext3, "cannot preallocate"), (Unsuitable::LargeSectors, "4 KiB")] {
+    // Before Linux 6.19, no ext4 has such sectors.
+    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").expect("this is Linux");
+    let version: Vec<u32> = release.split(['.', '-']).take(2).flat_map(str::parse).collect();
+    let large = (version[..] >= [6, 19][..]).then_some((Unsuitable::LargeSectors, "4 KiB"));
+    for (kind, cause) in [(Unsuitable::Ext3, "cannot preallocate")].into_iter().chain(large) {
         let Some(disk) = SmallDisk::unsuitable_or_skip(kind) else { continue };
         let (code, found) = finding(check(&disk.path()), "O_DIRECT");
         assert!(code == Some(21) && found.contains(cause), "{kind:?}: {code:?}, {found}");
