@@ -15,20 +15,27 @@ const PURE: &[&str] = &[
     "src/crates/base/src/slot.rs",
     "src/crates/raft/src/",
     "src/crates/shard/src/route/",
-    "src/crates/state/src/config.rs",
-    "src/crates/state/src/engine/",
-    "src/crates/state/src/kv/",
-    "src/crates/state/src/limits.rs",
-    "src/crates/state/src/machine.rs",
-    "src/crates/state/src/mvcc/",
+    "src/crates/state/src/",
     "src/tune/",
 ];
 /// The crates that pure code may use.
-const PURE_CRATES: [&str; 9] =
-    ["std", "core", "alloc", "bytes", "crc32fast", "foldhash", "hashbrown", "thiserror", "xxhash_rust"];
-/// The parts of the standard library that pure code must not use.
-const IMPURE_PATHS: &str =
-    "std::env std::fs std::net std::os std::process std::thread std::time::Instant std::time::SystemTime";
+const PURE_CRATES: [&str; 12] = [
+    "std",
+    "core",
+    "alloc",
+    "argon2",
+    "aws_lc_rs",
+    "base64",
+    "bytes",
+    "crc32fast",
+    "foldhash",
+    "hashbrown",
+    "thiserror",
+    "xxhash_rust",
+];
+/// The parts of these crates that pure code must not use.
+const IMPURE_PATHS: &str = "aws_lc_rs::rand std::env std::fs std::net std::os std::process std::thread \
+     std::time::Instant std::time::SystemTime";
 /// Words that must not occur in pure code.
 const IMPURE_WORDS: [&str; 4] = ["HashMap", "HashSet", "async", "await"];
 /// The ways to read a clock.
@@ -68,7 +75,11 @@ fn pure_modules_are_pure() {
 }
 
 fn read_clocks(source: &Source, found: &mut Found) {
-    if !source.path.starts_with("src/") || CLOCK_PLACES.iter().any(|place| source.path.starts_with(place)) {
+    // TLS runs in nodes too. It reads only the wall clock, for the validity of certificates.
+    let is_tls = source.path.contains("/tls/") && source.path.starts_with("src/crates/client/");
+    let is_exempt = CLOCK_PLACES.iter().any(|place| source.path.starts_with(place))
+        && (!is_tls || source.path.ends_with("/certificate.rs"));
+    if is_exempt || !source.path.starts_with("src/") {
         return;
     }
     for (number, path) in named(source) {

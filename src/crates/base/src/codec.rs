@@ -221,3 +221,31 @@ impl<B: Input, E: FormatError> Reader<B, E> {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn decode<B: Input>(bytes: B) -> Result<(u64, Option<u32>, Vec<B>), DecodeError> {
+        let mut reader = Reader::<B>::new(bytes);
+        let fields = (reader.u64()?, reader.option(Reader::u32)?, reader.list(Reader::blob)?);
+        reader.end().map(|()| fields)
+    }
+
+    #[test]
+    fn fields_round_trip_and_every_other_length_is_refused() {
+        let (mut bytes, blobs) = (Vec::new(), [&b"ab"[..], b""]);
+        bytes.u64(u64::MAX - 1);
+        bytes.option(Some(&7), |sink, number| sink.u32(*number));
+        bytes.list(&blobs, |sink, blob| sink.blob(blob));
+        assert_eq!(decode(&bytes[..]), Ok((u64::MAX - 1, Some(7), blobs.to_vec())));
+        for length in 0..bytes.len() {
+            let cut = Bytes::copy_from_slice(&bytes[..length]);
+            assert!(matches!(decode(cut), Err(DecodeError::Truncated { .. })), "{length} bytes");
+        }
+        bytes.push(0);
+        assert_eq!(decode(&bytes[..]), Err(DecodeError::Trailing { bytes: 1 }));
+        bytes[8] = 2;
+        assert_eq!(decode(&bytes[..]), Err(DecodeError::Unknown { what: "flag", tag: 2 }));
+    }
+}
