@@ -8,8 +8,8 @@ mkdir -p "$tools/bin"
 export PATH=$tools/bin:$PATH:/usr/sbin:/sbin
 # A test that this machine cannot run fails; see tests/nodes/processes/skip.rs.
 export FAIL_ON_SKIP=${FAIL_ON_SKIP:-1}
-# Nothing is built twice here: what an incremental build keeps would only take room.
-export CARGO_INCREMENTAL=0
+# Nothing is built twice here, so incremental builds gain nothing, and one unit for each crate is fastest.
+export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_CODEGEN_UNITS=1
 # A failure names its line without debug information, which only slows the build down.
 export CARGO_PROFILE_DEV_DEBUG=false CARGO_PROFILE_TEST_DEBUG=false
 
