@@ -1,5 +1,5 @@
-//! The paths that releases of this crate have made public. Each name is listed, so that new items of the
-//! internal crates do not become public here. Nothing is added; `tests/parts/released_paths.rs` imports all.
+//! The public paths of this crate. The names of the server are listed one by one, so that new items of the
+//! internal crates do not become public here. `tests/parts/released_paths.rs` imports all of them.
 
 pub use distribkv_client as client;
 pub use distribkv_client::wire;

@@ -1,4 +1,5 @@
-//! Every path that a release has made public. This file compiles only while all of them exist.
+//! Every path that was public before the library became several crates. This file compiles only while all of
+//! them exist.
 
 /// Imports the names of each module in a block of its own, because some names occur in several modules.
 macro_rules! released {
