@@ -6,7 +6,7 @@
 //! tasks of the node's process, so that a crash ends them too.
 //!
 //! Invariants:
-//! - Everything that a node runs is a task of its current [`Process`], so that a crash ends all of it at
+//! - Everything that a node runs is a task of its current `Process`, so that a crash ends all of it at
 //!   once.
 //! - Nodes exchange state only through packets.
 

@@ -9,7 +9,7 @@
 //!
 //! | nodes | damage | limit |
 //! |---|---|---|
-//! | one | see [`Ruin`] | a lost end of the log begins at a batch that a mark covers |
+//! | one | see `Ruin` | a lost end of the log begins at a batch that a mark covers |
 //! | all, or all but one | flipped bits, lost batches | each entry is intact somewhere; a seal follows |
 
 use std::collections::{BTreeMap, BTreeSet};

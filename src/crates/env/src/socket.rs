@@ -1,7 +1,7 @@
 //! The TCP connections and listeners of an executor.
 //!
 //! A socket asks io_uring only when it will be ready, and then calls the kernel itself. No such request is
-//! ever cancelled; [`crate::requests`] has the reason. The lines are those of glommio-ng 0.12.0.
+//! ever cancelled; `crate::requests` has the reason. The lines are those of glommio-ng 0.12.0.
 //!
 //! Invariants:
 //! - A dropped socket is shut down. The peer notices that at once, and the socket's requests complete.

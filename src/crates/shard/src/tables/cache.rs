@@ -6,7 +6,7 @@
 //!
 //! Every change to a key of a newly installed table would have to wait for the disk if none of its blocks
 //! were cached. So blocks of a table are inserted while the table is still being written
-//! ([`BlockCache::insert_prefetched`]).
+//! (`BlockCache::insert_prefetched`).
 //!
 //! Invariants:
 //! - The cached blocks take at most `bytes_max` bytes, except for a single larger block.
