@@ -15,35 +15,30 @@
 //!
 //! Retries and the choice of the node are not handled here.
 
-use std::future::{Future, poll_fn};
+use std::future::Future;
 use std::io;
 use std::pin::Pin;
 use std::rc::Rc;
-use std::task::{Context, Poll, Waker, ready};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use distribkv_base::http2::error::ProtocolError;
 use distribkv_client::tls::{ClientTls, TlsError};
 use http::uri::Authority;
-use tokio::io::{AsyncRead as _, AsyncWrite as _, ReadBuf};
 
 use crate::engine::call::Route;
 use crate::engine::completions::{Completions, pipeline_failure};
 use crate::output;
-use crate::protocol::http2::{Event, EventKind, Request, RequestHeaders, Session};
+use crate::protocol::connection::{Connection, grpc_timeout};
+use crate::protocol::http2::{Event, EventKind, Request, RequestHeaders};
 use crate::protocol::login::Tokens;
 use crate::protocol::message::Message;
 use crate::protocol::method::Method;
 use crate::protocol::pipeline::Pipeline;
 use crate::protocol::status::{ErrorKind, Failure};
-use crate::protocol::transport::{self, Socket};
 
-/// Size of the read buffer. It is larger than the largest frame, so that a partial frame always fits.
-const IN_BYTES_MAX: usize = 64 << 10;
 /// Reads per turn, before the other connections are served.
 const READS_MAX: usize = 16;
-/// Time limit for connecting, including the HTTP/2 handshake.
-const DIAL_TIME_MAX: Duration = Duration::from_secs(2);
 /// Pause after the first failure.
 const BACKOFF_NS_MIN: u64 = 50_000_000;
 /// Longest pause between dials.
@@ -96,7 +91,7 @@ enum State {
     /// Not connected; the next dial is at `until_ns`.
     Down { until_ns: u64 },
     /// TCP connect and HTTP/2 handshake are in progress.
-    Connecting(Pin<Box<dyn Future<Output = io::Result<Up>>>>),
+    Connecting(Pin<Box<dyn Future<Output = io::Result<Connection>>>>),
     /// Usable, or draining.
     Up(Box<Up>),
 }
@@ -155,7 +150,8 @@ impl Link {
             if completions.now_ns < until_ns {
                 return LinkChange::Same;
             }
-            let dialling = dial(Rc::clone(&self.address), self.tls.clone(), Rc::clone(&self.headers));
+            let dialling =
+                Connection::dial(Rc::clone(&self.address), self.tls.clone(), Rc::clone(&self.headers));
             self.state = State::Connecting(Box::pin(dialling));
         }
         let mut change = LinkChange::Same;
@@ -168,8 +164,8 @@ impl Link {
                     }
                     return self.disconnect(completions);
                 }
-                Poll::Ready(Ok(up)) => {
-                    self.state = State::Up(Box::new(up));
+                Poll::Ready(Ok(connection)) => {
+                    self.state = State::Up(Box::new(Up { connection, pipeline: None, is_broken: false }));
                     self.settled = true;
                     self.lost_ns = None;
                     change = LinkChange::CameUp;
@@ -194,8 +190,8 @@ impl Link {
     /// Drops the connection, fails its calls and schedules the next dial.
     fn disconnect(&mut self, completions: &mut Completions<'_>) -> LinkChange {
         if let State::Up(up) = &mut self.state {
-            let Up { session, pipeline, .. } = &mut **up;
-            session.lose(&mut |event| {
+            let Up { connection, pipeline, .. } = &mut **up;
+            connection.session.lose(&mut |event| {
                 // The Pipeline's stream is gone with the connection, so there is nothing to cancel.
                 dispatch(event, self.number, pipeline, completions);
             });
@@ -221,7 +217,7 @@ impl Link {
     /// Whether it is up and the server accepts new streams.
     pub fn is_up(&self) -> bool {
         match &self.state {
-            State::Up(up) => up.session.is_open(),
+            State::Up(up) => up.connection.session.is_open(),
             State::Down { .. } | State::Connecting(_) => false,
         }
     }
@@ -237,7 +233,7 @@ impl Link {
     /// Queues an operation for the next [`Link::flush`]. Returns `None` if the connection is down or full.
     pub fn send(&mut self, sending: &Sending<'_>) -> Option<Route> {
         let State::Up(up) = &mut self.state else { return None };
-        if !up.session.has_room() {
+        if !up.connection.session.has_room() {
             self.refused = true;
             return None;
         }
@@ -245,10 +241,10 @@ impl Link {
         let stream = match self.stream_mode {
             StreamMode::Unary => {
                 let request = Request { token: sending.index, path: message.method.index() };
-                up.session.send(request, message.framed_len(), |out| message.write(out))
+                up.connection.session.send(request, message.framed_len(), |out| message.write(out))
             }
             StreamMode::Pipeline => {
-                let session = &mut up.session;
+                let session = &mut up.connection.session;
                 let pipeline = up.pipeline.get_or_insert_with(|| {
                     let request = Request { token: PIPELINE_TOKEN, path: Method::PIPELINE };
                     Pipeline::new(session.open_streaming(request))
@@ -263,7 +259,7 @@ impl Link {
     /// Cancels a unary call. An operation of a Pipeline cannot be cancelled.
     pub fn cancel(&mut self, stream: u32) {
         match (&mut self.state, self.stream_mode) {
-            (State::Up(up), StreamMode::Unary) => up.session.cancel(stream),
+            (State::Up(up), StreamMode::Unary) => up.connection.session.cancel(stream),
             (State::Up(_), StreamMode::Pipeline) | (State::Down { .. } | State::Connecting(_), _) => {}
         }
     }
@@ -272,11 +268,11 @@ impl Link {
     pub fn flush(&mut self) {
         let State::Up(up) = &mut self.state else { return };
         let mut context = Context::from_waker(&self.waker);
-        if let Poll::Ready(Err(_)) = up.poll_write(&mut context) {
+        if let Poll::Ready(Err(_)) = up.connection.poll_write(&mut context) {
             up.is_broken = true;
             self.waker.wake_by_ref();
         }
-        if self.refused && up.session.has_room() {
+        if self.refused && up.connection.session.has_room() {
             self.refused = false;
             self.waker.wake_by_ref();
         }
@@ -291,26 +287,14 @@ enum End {
     Broken(ProtocolError),
 }
 
-/// An established connection: the socket and the HTTP/2 session on it.
+/// An established connection with its Pipeline.
 struct Up {
-    stream: Socket,
-    session: Session,
+    connection: Connection,
     pipeline: Option<Pipeline>,
-    inbox: Box<[u8]>,
-    /// Bytes of `inbox` that hold an incomplete frame.
-    filled: usize,
-    /// Bytes of the session's `out` that have been written.
-    written: usize,
     is_broken: bool,
 }
 
 impl Up {
-    fn new(stream: Socket, headers: Rc<RequestHeaders>) -> Self {
-        let inbox = vec![0; IN_BYTES_MAX].into_boxed_slice();
-        let session = Session::new(headers);
-        Self { stream, session, pipeline: None, inbox, filled: 0, written: 0, is_broken: false }
-    }
-
     /// Reads until the socket is empty, up to [`READS_MAX`] times, and handles the frames. After a read that
     /// did not fill the buffer, tokio reports an empty socket without another system call.
     fn poll(
@@ -320,9 +304,9 @@ impl Up {
         context: &mut Context<'_>,
     ) -> Result<(), End> {
         for _ in 0..READS_MAX {
-            match self.poll_read(context) {
+            match self.connection.poll_read(context) {
                 Poll::Pending => {
-                    let is_over = self.is_broken || self.session.is_finished();
+                    let is_over = self.is_broken || self.connection.session.is_finished();
                     return if is_over { Err(End::Closed) } else { Ok(()) };
                 }
                 Poll::Ready(Err(_)) => return Err(End::Closed),
@@ -336,72 +320,17 @@ impl Up {
 
     /// Handles the complete frames in the buffer.
     fn take(&mut self, number: u32, completions: &mut Completions<'_>) -> Result<(), ProtocolError> {
-        let Self { session, pipeline, inbox, filled, .. } = self;
+        let Self { connection, pipeline, .. } = self;
         let mut malformed = None;
-        let taken = session.receive(&inbox[..*filled], &mut |event| {
+        connection.receive(&mut |event| {
             if let Some(stream) = dispatch(event, number, pipeline, completions) {
                 malformed = Some(stream);
             }
         })?;
-        self.keep_rest(taken);
         if let Some(stream) = malformed {
-            self.session.cancel(stream);
+            self.connection.session.cancel(stream);
         }
         Ok(())
-    }
-
-    /// Moves the remaining bytes, an incomplete frame, to the front of the buffer.
-    fn keep_rest(&mut self, taken: usize) {
-        assert!(taken <= self.filled, "{taken} bytes taken of {}", self.filled);
-        self.inbox.copy_within(taken..self.filled, 0);
-        self.filled -= taken;
-    }
-
-    /// Performs the HTTP/2 handshake.
-    fn poll_handshake(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        while !self.session.has_settings() {
-            if let Poll::Ready(written) = self.poll_write(context) {
-                written?;
-            }
-            ready!(self.poll_read(context))?;
-            let taken = self.session.receive(&self.inbox[..self.filled], &mut |_| {});
-            self.keep_rest(taken.map_err(io::Error::other)?);
-        }
-        Poll::Ready(Ok(()))
-    }
-
-    /// Reads once. The end of the stream is an error.
-    fn poll_read(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let mut buf = ReadBuf::new(&mut self.inbox[self.filled..]);
-        assert!(buf.remaining() > 0, "a frame is larger than the read buffer");
-        ready!(Pin::new(&mut self.stream).poll_read(context, &mut buf))?;
-        match buf.filled().len() {
-            0 => Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into())),
-            read => {
-                self.filled += read;
-                Poll::Ready(Ok(()))
-            }
-        }
-    }
-
-    /// Writes until the session has no more sendable bytes or the socket is full.
-    fn poll_write(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        loop {
-            self.session.fill();
-            let out = self.session.output();
-            if out.is_empty() {
-                return Pin::new(&mut self.stream).poll_flush(context);
-            }
-            let written = ready!(Pin::new(&mut self.stream).poll_write(context, &out[self.written..]))?;
-            if written == 0 {
-                return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
-            }
-            self.written += written;
-            if self.written == out.len() {
-                self.session.output_written();
-                self.written = 0;
-            }
-        }
     }
 }
 
@@ -436,25 +365,6 @@ fn dispatch(
     *pipeline = None;
     completions.fail_pipelined(Route { link: number, stream }, failure);
     Some(stream)
-}
-
-/// Encodes a timeout for the `grpc-timeout` header, rounded up to fit its limit of eight digits.
-fn grpc_timeout(timeout: Duration) -> String {
-    match timeout.as_micros().div_ceil(1000) {
-        millis @ 0..=99_999_999 => format!("{millis}m"),
-        millis => format!("{}S", millis.div_ceil(1000)),
-    }
-}
-
-/// Connects and performs the HTTP/2 handshake.
-async fn dial(address: Rc<str>, tls: Option<ClientTls>, headers: Rc<RequestHeaders>) -> io::Result<Up> {
-    let dialling = async {
-        let stream = transport::connect(&address, tls.as_ref()).await?;
-        let mut up = Up::new(stream, headers);
-        poll_fn(|context| up.poll_handshake(context)).await?;
-        Ok(up)
-    };
-    tokio::time::timeout(DIAL_TIME_MAX, dialling).await.unwrap_or(Err(io::ErrorKind::TimedOut.into()))
 }
 
 #[cfg(test)]
