@@ -73,6 +73,15 @@ pub struct Extracted {
     pub current_revision: u64,
 }
 
+/// A part of a response, for callers that need more than [`Extracted`].
+#[derive(Clone, Copy, Debug)]
+pub enum Piece<'a> {
+    /// The start of a field: its path, and its number or length.
+    Field(u32, u64),
+    /// Some bytes of the field with this path, which is not a nested message.
+    Content(u32, &'a [u8]),
+}
+
 /// Parser state for one response.
 #[derive(Clone, Debug, Default)]
 pub struct FieldExtractor {
@@ -84,6 +93,7 @@ pub struct FieldExtractor {
     head_len: usize,
     /// Remaining bytes of a skipped field.
     skip: usize,
+    skipped_path: u32,
     malformed: bool,
     found: Extracted,
 }
@@ -94,7 +104,29 @@ struct OpenMessage {
     remaining: usize,
 }
 
+/// The tag of a field and the number after it.
+#[derive(Clone, Copy)]
+struct FieldHead {
+    tag: u64,
+    number: u64,
+    /// The encoded length of both.
+    len: usize,
+}
+
+impl FieldHead {
+    fn read(bytes: &[u8]) -> Option<Self> {
+        let (tag, rest) = read_varint(bytes)?;
+        let (number, rest) = read_varint(rest)?;
+        Some(Self { tag, number, len: bytes.len() - rest.len() })
+    }
+}
+
 impl FieldExtractor {
+    /// Whether the bytes so far cannot be the start of a response.
+    pub fn is_malformed(&self) -> bool {
+        self.malformed
+    }
+
     /// Resets the parser for the next response.
     pub fn clear(&mut self) {
         (self.depth, self.head_len, self.skip, self.malformed) = (0, 0, 0, false);
@@ -102,18 +134,30 @@ impl FieldExtractor {
     }
 
     /// Parses more bytes, which are messages with their prefixes.
-    pub fn push(&mut self, paths: &FieldPaths, mut bytes: &[u8]) {
+    pub fn push(&mut self, paths: &FieldPaths, bytes: &[u8]) {
+        self.visit(paths, bytes, &mut |_| {});
+    }
+
+    /// Like [`Self::push`], and passes every field to `visitor` without copying it.
+    pub fn visit(&mut self, paths: &FieldPaths, mut bytes: &[u8], visitor: &mut impl FnMut(Piece<'_>)) {
         while !bytes.is_empty() && !self.malformed {
             if self.skip > 0 {
                 let skipped = self.skip.min(bytes.len());
                 self.skip -= skipped;
+                visitor(Piece::Content(self.skipped_path, &bytes[..skipped]));
                 bytes = &bytes[skipped..];
+                continue;
+            }
+            let may_start_field = self.depth > 0 && self.head_len == 0;
+            if let Some(head) = may_start_field.then(|| FieldHead::read(bytes)).flatten() {
+                bytes = &bytes[head.len..];
+                self.take_field(paths, head, visitor);
                 continue;
             }
             self.head[self.head_len] = bytes[0];
             self.head_len += 1;
             bytes = &bytes[1..];
-            if self.depth == 0 { self.take_prefix() } else { self.take_head(paths) }
+            if self.depth == 0 { self.take_prefix() } else { self.take_head(paths, visitor) }
         }
     }
 
@@ -147,14 +191,17 @@ impl FieldExtractor {
     }
 
     /// Handles a field once its tag and number are complete.
-    fn take_head(&mut self, paths: &FieldPaths) {
-        let head = &self.head[..self.head_len];
-        let number = read_varint(head).and_then(|(tag, rest)| Some((tag, read_varint(rest)?.0)));
-        let Some((tag, number)) = number else {
+    fn take_head(&mut self, paths: &FieldPaths, visitor: &mut impl FnMut(Piece<'_>)) {
+        let Some(head) = FieldHead::read(&self.head[..self.head_len]) else {
             self.malformed = self.head_len == HEAD_BYTES_MAX;
             return;
         };
-        let head_len = std::mem::take(&mut self.head_len);
+        self.head_len = 0;
+        self.take_field(paths, head, visitor);
+    }
+
+    fn take_field(&mut self, paths: &FieldPaths, head: FieldHead, visitor: &mut impl FnMut(Piece<'_>)) {
+        let FieldHead { tag, number, len: head_len } = head;
         let held = match tag & 7 {
             0 => Some(0),
             2 => usize::try_from(number).ok(),
@@ -170,10 +217,11 @@ impl FieldExtractor {
         };
         outer.remaining = remaining;
         self.store(paths, path, number);
+        visitor(Piece::Field(path, number));
         if tag & 7 == 2 && self.depth < DEPTH_MAX && paths.nested.contains(&path) {
             self.open(path, held);
         } else {
-            self.skip = held;
+            (self.skip, self.skipped_path) = (held, path);
             self.close();
         }
     }
