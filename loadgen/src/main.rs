@@ -4,7 +4,8 @@
 //! [`protocol`]): a general library needs several times as much CPU per call. Each thread runs one
 //! [`engine`]: a single future that polls its connections, without a task or an allocation per call. It takes
 //! its operations from the [`workload`]. [`run`] supervises the engines, and [`report`] presents the result,
-//! which includes loadgen's own CPU time.
+//! which includes loadgen's own CPU time. [`kubernetes`] is a workload in phases, with its own event loop and
+//! report.
 //!
 //! Invariants:
 //! - In a closed loop (`--in-flight`) latency counts from the start of a call. In an open loop (`--rate`) it
@@ -13,8 +14,8 @@
 //!   reported too.
 //! - A call is measured if its start time lies in the measured window; its response may arrive after the
 //!   window. Only throughput counts the calls that end within the window.
-//! - Every call is sent once. Failures are counted by kind, never hidden by a retry. Only `--load` and
-//!   `--preload` retry writes.
+//! - Every call is sent once. Failures are counted by kind, never hidden by a retry. Only `--load`,
+//!   `--preload` and the creates of [`kubernetes`] retry writes.
 //! - Everything is bounded: calls, connections, bytes waiting for a socket, the duration of a call.
 //! - With `--audit` it checks a sample of the responses for linearizability (see [`audit`]).
 //!
@@ -25,6 +26,7 @@ mod audit;
 mod compare;
 mod engine;
 mod interrupt;
+mod kubernetes;
 mod multi_run;
 mod output;
 mod protocol;
@@ -51,6 +53,9 @@ fn main() -> ExitCode {
     if let Err(error) = interrupt::listen() {
         output::log(error);
         return ExitCode::from(run::EXIT_FAILED);
+    }
+    if let Some(options) = &settings.kubernetes {
+        return kubernetes::run(&settings, options);
     }
     if let Some(find_max) = settings.find_max.clone() {
         return saturation::run(settings, &find_max);

@@ -166,7 +166,7 @@ pub async fn supervise(settings: &Arc<Settings>) -> Result<Measurement, RunError
 }
 
 /// Runs a step of the preparation, which a signal abandons.
-async fn unless_interrupted<T>(step: impl Future<Output = Result<T, RunError>>) -> Result<T, RunError> {
+pub async fn unless_interrupted<T>(step: impl Future<Output = Result<T, RunError>>) -> Result<T, RunError> {
     tokio::select! {
         biased;
         () = interrupt::nth(1) => Err(RunError::Interrupted),

@@ -16,6 +16,7 @@ use distribkv_client::tls::TlsArgs;
 
 mod compare;
 mod distribution;
+mod kubernetes;
 mod limit;
 mod settings;
 mod sizes;
@@ -23,6 +24,7 @@ mod workload;
 
 pub use compare::{CompareSettings, CompareTarget, ROUNDS_MAX};
 pub use distribution::KeyDistribution;
+pub use kubernetes::{KubernetesArgs, KubernetesSettings, PhaseName};
 pub use limit::Limits;
 pub use settings::{FindMax, Settings, TraceSettings};
 pub use sizes::{SizeRange, VALUE_BYTES_MAX, ValueSizes, WeightedSize};
@@ -38,7 +40,8 @@ Examples:
   loadgen --endpoints localhost:10001 --workload mixed:50 --audit
   loadgen --endpoints localhost:10001 --find-max 'p99<5ms'
   loadgen --endpoints localhost:10001 --in-flight 256 --compare etcd@localhost:2379
-  loadgen --endpoints localhost:10001 --target etcd --rate 1000 --watchers 100";
+  loadgen --endpoints localhost:10001 --target etcd --rate 1000 --watchers 100
+  loadgen --endpoints localhost:10001 --target etcd --workload kubernetes --keys 250000 --duration 90s";
 
 const EXIT_STATUS: &str = "\
 Exit status:
@@ -46,7 +49,8 @@ Exit status:
   1  no measured operation succeeded, or the failures exceed --errors-max-percent;
      --load or --preload could not write a key;
      --audit found a wrong response or had nothing to check;
-     --find-max found no rate within the limits
+     --find-max found no rate within the limits;
+     --workload kubernetes could not complete a phase, or lost a watcher or an event
   2  invalid options
   3  no endpoint could be reached
 --compare ends with the status of the first failed run, or with 1 if it is interrupted before the first \
@@ -92,7 +96,8 @@ pub struct Args {
     #[command(flatten)]
     pub tls: TlsArgs,
 
-    /// put, get, append, delete, mixed:<percent of gets>, cas, scan, or ycsb-a to ycsb-f [default: put]
+    /// put, get, append, delete, mixed:<percent of gets>, cas, scan, ycsb-a to ycsb-f, or kubernetes
+    /// [default: put]
     ///
     /// mixed: gets and puts. cas: compare-and-swap, a put on the condition that the key still has the
     /// revision that this thread last saw. If the condition fails, the operation counts as successful and as
@@ -104,6 +109,10 @@ pub struct Args {
     /// insert, zipfian. f: 50 % get, 50 % read-modify-write, zipfian. A read-modify-write is a get and then a
     /// put of the same key, measured as one operation and reported as get+put. Inserts write new keys after
     /// the last of --keys; the next run starts with the same new keys.
+    ///
+    /// kubernetes: the requests of a Kubernetes API server, in --phases, for --target etcd. Its defaults are
+    /// --value-size 4096, --in-flight 96 and --timeout 60s, and it has no warm-up. Its compactions discard
+    /// the history of all keys of the server.
     ///
     /// A get or delete of a missing key counts as a successful operation and as not found. An append makes
     /// the value longer with every call; when a value reaches the limit of 1 MiB, further appends fail.
@@ -130,6 +139,7 @@ pub struct Args {
     /// One size: 256; a range: 64..1024 (uniform) or zipfian:64..1024 (mostly small); or sizes with weights:
     /// 64:90,1024:9,16384:1.
     #[arg(long, default_value = "256", value_name = "SIZES", help_heading = "Workload")]
+    #[arg(default_value_if("workload", "kubernetes", "4096"))]
     pub value_size: ValueSizes,
 
     /// Each scan asks for 1 to this many keys, uniformly distributed
@@ -229,7 +239,7 @@ pub struct Args {
     /// It is sent to the server as grpc-timeout. Operations of a Pipeline carry no timeout; loadgen stops
     /// waiting for them.
     #[arg(long, default_value = "5s", value_parser = parse_span, value_name = "SPAN")]
-    #[arg(help_heading = "Rate and duration")]
+    #[arg(default_value_if("workload", "kubernetes", "60s"), help_heading = "Rate and duration")]
     pub timeout: Duration,
 
     /// Number of threads, each with its own connections
@@ -308,6 +318,9 @@ pub struct Args {
     #[arg(long, value_name = "REVISIONS", conflicts_with_all = ["load", "trace", "audit", "find_max"])]
     #[arg(help_heading = "With --target etcd")]
     pub compact: Option<u64>,
+
+    #[command(flatten)]
+    pub kubernetes: KubernetesArgs,
 
     /// Format of the result on standard output
     #[arg(long, value_enum, default_value_t = Output::Table, help_heading = "Output")]

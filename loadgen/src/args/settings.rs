@@ -11,6 +11,7 @@ use distribkv_base::input::address;
 use distribkv_client::tls::ClientTls;
 
 use super::compare::{self, CompareSettings, PAUSE};
+use super::kubernetes::{self, KubernetesSettings};
 use super::limit::Limits;
 use super::{Args, Arrivals, KeyDistribution, Kind, Output, RouteTo, Target, ValueSizes, Workload};
 use crate::audit::MARK_BYTES;
@@ -26,6 +27,8 @@ const IN_FLIGHT_CLOSED: usize = 64;
 const IN_FLIGHT_CEILING: usize = 256;
 /// Default limit on outstanding calls in an open loop.
 const IN_FLIGHT_OPEN: usize = 1024;
+/// Default number of concurrent calls of `--workload kubernetes`.
+const IN_FLIGHT_KUBERNETES: usize = 96;
 /// Maximum of `--in-flight`.
 const IN_FLIGHT_MAX: usize = 1 << 16;
 /// Maximum number of connections to a node.
@@ -110,6 +113,8 @@ pub struct Settings {
     pub compare: Option<CompareSettings>,
     /// The search of `--find-max`.
     pub find_max: Option<FindMax>,
+    /// The options of [`Workload::Kubernetes`].
+    pub kubernetes: Option<KubernetesSettings>,
     /// Time limit for writing one key of a load. The load ends when a key exceeds it.
     pub key_time_max: Duration,
     /// Random seed for keys, values and arrivals.
@@ -142,17 +147,14 @@ pub struct TraceSettings {
 impl Settings {
     /// Validates the options. The error prints a message and sets the exit status.
     pub fn check(args: Args) -> Result<Self, clap::Error> {
+        let kubernetes = kubernetes::checked(&args).map_err(|text| usage_error(&text))?;
         if let Some(against) = &args.compare {
             return compare::checked(&args, against);
         }
         check_ranges(&args)?;
         let workload = workload_of(&args)?;
         let (endpoints, tls) = endpoints_of(&args)?;
-        let in_flight = args.in_flight.unwrap_or(match (args.rate, &args.find_max) {
-            (None, None) => IN_FLIGHT_CLOSED.max(args.threads),
-            (None, Some(_)) => IN_FLIGHT_CEILING.max(args.threads),
-            (Some(_), _) => IN_FLIGHT_OPEN.max(args.threads),
-        });
+        let in_flight = args.in_flight.unwrap_or(default_in_flight(&args));
         let find_max = args.find_max.clone().map(|limits| FindMax {
             limits,
             in_flight: args.in_flight.unwrap_or(IN_FLIGHT_OPEN.max(args.threads)),
@@ -200,6 +202,7 @@ impl Settings {
             quiet: false,
             compare: None,
             find_max,
+            kubernetes,
             key_time_max: KEY_TIME_MAX,
             seed: args.seed,
             errors_max_percent: args.errors_max_percent,
@@ -219,6 +222,16 @@ impl Settings {
     pub fn without_files(&self) -> Self {
         Self { hgrm: None, interval_log: None, html: None, ..self.clone() }
     }
+}
+
+fn default_in_flight(args: &Args) -> usize {
+    let calls = match (args.rate, &args.find_max) {
+        _ if args.workload == Some(Workload::Kubernetes) => IN_FLIGHT_KUBERNETES,
+        (None, None) => IN_FLIGHT_CLOSED,
+        (None, Some(_)) => IN_FLIGHT_CEILING,
+        (Some(_), _) => IN_FLIGHT_OPEN,
+    };
+    calls.max(args.threads)
 }
 
 /// Opens an output file without truncating it; its content is replaced when the report is ready.

@@ -9,7 +9,8 @@ use super::KeyDistribution;
 use crate::protocol::method::Method;
 
 /// Accepted values, for error messages.
-const SPELLINGS: &str = "put, get, append, delete, mixed:<percent of reads>, cas, scan, or ycsb-a to ycsb-f";
+const SPELLINGS: &str =
+    "put, get, append, delete, mixed:<percent of reads>, cas, scan, ycsb-a to ycsb-f, or kubernetes";
 
 /// The service to measure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -72,6 +73,8 @@ pub enum Workload {
     Scan,
     /// One of YCSB's core workloads.
     Ycsb(Ycsb),
+    /// The requests of a Kubernetes API server, in phases.
+    Kubernetes,
     /// The operations of a trace file.
     Trace,
     /// Health checks.
@@ -130,7 +133,7 @@ pub struct Mix {
 }
 
 impl Workload {
-    /// The mix of operations; `None` for a trace, a load and health checks.
+    /// The mix of operations; `None` for Kubernetes' phases, a trace, a load and health checks.
     pub fn mix(self) -> Option<Mix> {
         let (first, first_percent, rest) = match self {
             Self::Put => (Kind::Put, 100, Kind::Put),
@@ -145,7 +148,7 @@ impl Workload {
             Self::Ycsb(Ycsb::D) => (Kind::Get, 95, Kind::Insert),
             Self::Ycsb(Ycsb::E) => (Kind::Scan, 95, Kind::Insert),
             Self::Ycsb(Ycsb::F) => (Kind::Get, 50, Kind::ReadModifyWrite),
-            Self::Trace | Self::Check | Self::Load => return None,
+            Self::Kubernetes | Self::Trace | Self::Check | Self::Load => return None,
         };
         Some(Mix { first, first_percent, rest })
     }
@@ -163,7 +166,7 @@ impl Workload {
             Self::Put | Self::Get | Self::Append | Self::Delete | Self::Mixed(_) | Self::Cas | Self::Scan => {
                 KeyDistribution::Uniform
             }
-            Self::Trace | Self::Check | Self::Load => KeyDistribution::Uniform,
+            Self::Kubernetes | Self::Trace | Self::Check | Self::Load => KeyDistribution::Uniform,
         }
     }
 }
@@ -192,6 +195,7 @@ impl FromStr for Workload {
             "ycsb-d" => Ok(Self::Ycsb(Ycsb::D)),
             "ycsb-e" => Ok(Self::Ycsb(Ycsb::E)),
             "ycsb-f" => Ok(Self::Ycsb(Ycsb::F)),
+            "kubernetes" => Ok(Self::Kubernetes),
             _ => match text.strip_prefix("mixed:") {
                 Some(percent) => match percent.parse() {
                     Ok(percent @ 0..=100) => Ok(Self::Mixed(percent)),
@@ -219,6 +223,7 @@ impl fmt::Display for Workload {
             Self::Ycsb(Ycsb::D) => "ycsb-d",
             Self::Ycsb(Ycsb::E) => "ycsb-e",
             Self::Ycsb(Ycsb::F) => "ycsb-f",
+            Self::Kubernetes => "kubernetes",
             Self::Trace => "trace",
             Self::Check => "check",
             Self::Load => "load",
@@ -247,6 +252,7 @@ mod tests {
             "ycsb-d",
             "ycsb-e",
             "ycsb-f",
+            "kubernetes",
         ];
         for text in all {
             assert_eq!(text.parse::<Workload>().expect(text).to_string(), text);

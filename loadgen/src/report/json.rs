@@ -189,7 +189,7 @@ fn words(text: &str) -> String {
 }
 
 /// A setting in readable form: its name without the unit, and its value with the unit.
-fn plain(name: &str, value: &Value) -> (String, String) {
+pub fn plain(name: &str, value: &Value) -> (String, String) {
     let units = [("_s", " s"), ("_us", " µs")];
     let named = units.iter().find_map(|(end, unit)| Some((name.strip_suffix(end)?, *unit)));
     let (name, unit) = named.unwrap_or((name, ""));
@@ -233,7 +233,8 @@ fn by_operation(total: &Total) -> Map<String, Value> {
     kinds.collect()
 }
 
-fn distribution(times_ns: &Histogram<u64>) -> Map<String, Value> {
+/// The statistics of a histogram, in microseconds.
+pub fn distribution(times_ns: &Histogram<u64>) -> Map<String, Value> {
     let mut fields = Map::new();
     fields.insert("min".into(), us(stat_ns(times_ns, |times| times.min() as f64)));
     fields.insert("mean".into(), us(stat_ns(times_ns, Histogram::mean)));
@@ -264,7 +265,7 @@ fn times(of: &Percentiles) -> Value {
 }
 
 /// Converts nanoseconds to microseconds with one decimal; NaN becomes null.
-fn us(ns: f64) -> Value {
+pub fn us(ns: f64) -> Value {
     rounded(ns / 1e3, 1).into()
 }
 

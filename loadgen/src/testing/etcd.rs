@@ -2,6 +2,7 @@
 //! etcd's `rpc.proto` and `kv.proto`.
 
 use bytes::Bytes;
+use distribkv_client::wire::etcdserverpb::CompactionRequest;
 use distribkv_client::wire::v1;
 use prost::Message;
 
@@ -21,6 +22,21 @@ struct RangeRequest {
     range_end: Bytes,
     #[prost(int64, tag = "3")]
     limit: i64,
+    #[prost(int64, tag = "4")]
+    revision: i64,
+    #[prost(bool, tag = "8")]
+    keys_only: bool,
+}
+
+/// A request for a bounded range.
+#[derive(Clone, Copy, Debug)]
+pub struct Page {
+    pub limit: i64,
+    pub keys_only: bool,
+    /// The requested revision. The server has no history, and always reads the newest one.
+    pub revision: i64,
+    /// The revision of the store.
+    pub served_at: i64,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -43,6 +59,8 @@ struct RangeResponse {
     header: Option<Header>,
     #[prost(message, repeated, tag = "2")]
     kvs: Vec<KeyValue>,
+    #[prost(bool, tag = "3")]
+    more: bool,
     #[prost(int64, tag = "4")]
     count: i64,
 }
@@ -134,6 +152,11 @@ pub fn store(path: &str, message: Bytes, inner: &mut Inner) -> Reply {
             let request = TxnRequest::decode(message).map_err(malformed)?;
             Ok(txn(request, inner).encode_to_vec())
         }
+        "/etcdserverpb.KV/Compact" => {
+            let request = CompactionRequest::decode(message).map_err(malformed)?;
+            inner.compactions.push((request.revision as u64, inner.revision));
+            Ok(ChangeResponse { header: header(inner), deleted: 0 }.encode_to_vec())
+        }
         _ => Err((12, v1::Reason::Unspecified)),
     }
 }
@@ -142,21 +165,31 @@ fn header(inner: &Inner) -> Option<Header> {
     Some(Header { revision: inner.revision as i64 })
 }
 
-fn range(request: RangeRequest, inner: &Inner) -> RangeResponse {
+fn range(request: RangeRequest, inner: &mut Inner) -> RangeResponse {
     let (one, limit) = (request.range_end.is_empty(), request.limit as usize);
+    let is_bounded = !one && request.range_end != [0][..];
+    if is_bounded {
+        let RangeRequest { limit, keys_only, revision, .. } = request;
+        inner.pages.push(Page { limit, keys_only, revision, served_at: inner.revision as i64 });
+    }
     let within = inner.keys.range(request.key.clone()..);
-    let found = within.filter(|(key, _)| !one || **key == request.key);
+    let found =
+        within.take_while(
+            |(key, _)| if one { **key == request.key } else { !is_bounded || **key < request.range_end },
+        );
     let kvs: Vec<KeyValue> = found
+        .clone()
         .take(if one { 1 } else { limit })
         .map(|(key, stored)| KeyValue {
             key: key.clone(),
             create_revision: stored.created as i64,
             mod_revision: stored.revision as i64,
             version: stored.version as i64,
-            value: stored.value.clone(),
+            value: if request.keys_only { Bytes::new() } else { stored.value.clone() },
         })
         .collect();
-    RangeResponse { header: header(inner), count: kvs.len() as i64, kvs }
+    let count = if is_bounded { found.count() } else { kvs.len() };
+    RangeResponse { header: header(inner), more: count > kvs.len(), count: count as i64, kvs }
 }
 
 /// Only comparisons of revisions for equality are supported.

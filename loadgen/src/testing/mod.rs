@@ -2,7 +2,9 @@
 
 mod etcd;
 pub mod server;
+mod watch;
 
 mod compare_tests;
 mod saturation_tests;
 mod engine_tests;
+mod kubernetes_tests;

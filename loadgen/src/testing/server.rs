@@ -15,6 +15,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::Instant;
 
 use crate::testing::etcd;
+use crate::testing::watch::Watchers;
 
 /// Maximum number of concurrent streams per connection, like a node's.
 const STREAMS_MAX: u32 = 1024;
@@ -38,6 +39,11 @@ pub struct Inner {
     pub keys: BTreeMap<Bytes, StoredValue>,
     /// The revision of the last change.
     pub revision: u64,
+    pub watchers: Watchers,
+    /// The revision of each compaction, and the revision of the store at that time.
+    pub compactions: Vec<(u64, u64)>,
+    /// The requests for bounded ranges.
+    pub pages: Vec<etcd::Page>,
     calls: u64,
     fault: Option<Fault>,
     /// An older state of the keys and its revision, for [`Fault::StaleEvery`].
@@ -111,6 +117,11 @@ impl TestServer {
         self.state.inner.lock().expect("no test panics while it holds the lock").calls
     }
 
+    /// Reads or changes the state of the server.
+    pub fn inspect<T>(&self, inspect: impl FnOnce(&mut Inner) -> T) -> T {
+        inspect(&mut self.state.inner.lock().expect("no test panics while it holds the lock"))
+    }
+
     /// Number of stored keys.
     pub fn keys(&self) -> usize {
         self.state.inner.lock().expect("no test panics while it holds the lock").keys.len()
@@ -132,6 +143,9 @@ async fn stream(request: Request<RecvStream>, respond: SendResponse<Bytes>, stat
     assert_eq!(head.headers["content-type"], "application/grpc");
     if head.uri.path() == "/distribkv.v1.KV/Pipeline" {
         return pipeline(body, respond, state).await;
+    }
+    if head.uri.path() == "/etcdserverpb.Watch/Watch" {
+        return watch(body, respond, state).await;
     }
     let is_load = head.headers.contains_key("grpc-timeout");
     assert!(is_load || is_supervisor_call(head.uri.path()), "{}", head.uri);
@@ -212,6 +226,19 @@ async fn pipeline(mut body: RecvStream, mut respond: SendResponse<Bytes>, state:
     }
 }
 
+/// Registers the watcher of a stream, and keeps the stream open.
+async fn watch(mut body: RecvStream, mut respond: SendResponse<Bytes>, state: Arc<State>) {
+    let Some(Ok(request)) = body.data().await else { return };
+    let response = Response::builder().header("content-type", "application/grpc");
+    let Ok(out) = respond.send_response(response.body(()).expect("a response"), false) else { return };
+    {
+        let mut inner = state.inner.lock().expect("no test panics while it holds the lock");
+        let revision = inner.revision;
+        inner.watchers.create(request.slice(5..), out, revision);
+    }
+    while let Some(Ok(_)) = body.data().await {}
+}
+
 /// Executes one operation of a Pipeline.
 fn execute_piped(request: v1::PipelineRequest, state: &State) -> v1::PipelineResponse {
     use v1::operation::Operation;
@@ -245,7 +272,7 @@ fn execute_piped(request: v1::PipelineRequest, state: &State) -> v1::PipelineRes
     v1::PipelineResponse { tag: request.tag, outcome: Some(outcome) }
 }
 
-fn framed(message: Vec<u8>) -> Bytes {
+pub fn framed(message: Vec<u8>) -> Bytes {
     let mut framed = vec![0];
     framed.extend((message.len() as u32).to_be_bytes());
     framed.extend(message);
@@ -342,6 +369,7 @@ impl Inner {
         let revision = self.revision;
         let before = self.keys.get(&key).map(|stored| (stored.created, stored.version));
         let (created, version) = before.map_or((revision, 1), |(created, version)| (created, version + 1));
+        self.watchers.notify(&key, &value, revision);
         self.keys.insert(key, StoredValue { value, revision, created, version });
         version
     }
