@@ -1,0 +1,1 @@
+large/main.py
