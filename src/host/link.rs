@@ -434,6 +434,7 @@ fn is_from(parcel: &Parcel, from: NodeId) -> bool {
         Parcel::Rebuild(rebuild) => rebuild.from == from,
         Parcel::Report(report) => report.from == from,
         Parcel::LeaseTimes(times) => times.from == from,
+        Parcel::ApplyLag(lag) => lag.from == from,
         Parcel::Reply(_) | Parcel::TablePart(_) => true,
     }
 }

@@ -59,8 +59,8 @@ pub enum NodeItem {
     CaughtUp,
     /// From core 0: an admitted node, and whether it has the additional groups.
     PeerVersion(NodeId, bool),
-    /// From core 0: an admitted node knows minor version 3 of the link protocol.
-    PeerKnowsMinor3(NodeId),
+    /// From core 0: the minor version of the link protocol that an admitted node knows.
+    PeerMinor(NodeId, u16),
     /// From core 0: this node may vote and acknowledge.
     Entitled,
     /// From core 0: the node shuts down.
@@ -273,8 +273,8 @@ impl<E: Env> Mesh<E> {
         if self.runner.note_peer_version(node, is_upgraded) {
             self.broadcast(|| NodeItem::PeerVersion(node, is_upgraded));
         }
-        if hello.knows_minor_3() && self.runner.note_minor_3(node) {
-            self.broadcast(|| NodeItem::PeerKnowsMinor3(node));
+        if self.runner.note_minor(node, hello.minor) {
+            self.broadcast(|| NodeItem::PeerMinor(node, hello.minor));
         }
     }
 
@@ -503,8 +503,8 @@ impl<E: Env> Mesh<E> {
             NodeItem::PeerVersion(node, is_upgraded) => {
                 self.runner.note_peer_version(node, is_upgraded);
             }
-            NodeItem::PeerKnowsMinor3(node) => {
-                self.runner.note_minor_3(node);
+            NodeItem::PeerMinor(node, minor) => {
+                self.runner.note_minor(node, minor);
             }
             NodeItem::CaughtUp => self.state.caught_up.set(self.state.caught_up.get() + 1),
             NodeItem::Entitled => {

@@ -17,6 +17,8 @@ use std::time::Duration;
 use distribkv_base::ids::{ClusterId, CoreId, LaneId, NodeId, ShardId};
 use distribkv_base::planted::Planted;
 use distribkv_env::Env;
+use distribkv_env::os::cgroup;
+use distribkv_log::metadata::identity::DIRECTORY_FORMAT;
 use distribkv_log::{
     self as log, Disagreement, Identity, IdentityConfig, IdentityStore, LANE_DIR_PREFIX, Lane, LaneConfig,
     LostDirectory, OnDamage, OpenError,
@@ -24,7 +26,7 @@ use distribkv_log::{
 use distribkv_raft as raft;
 use distribkv_shard::config::{self, Settings};
 use distribkv_shard::route::place::{Layout, Place, additional_groups};
-use distribkv_shard::tables::{NodePermits, Permits, Snapshots, TableReadError, open_table};
+use distribkv_shard::tables::{MemoryBudget, NodePermits, OpenSnapshot, Permits, Snapshots, TableReadError};
 use distribkv_shard::{
     AutoCompaction, Config, Limits, ReplicaStart, RunEnd, Runner, Scrub, StartTable, Times,
 };
@@ -54,6 +56,7 @@ pub struct NodeConfig {
     pub planted: Planted,
     /// Permits for work that only a limited number of cores may do at the same time.
     permits: NodePermits,
+    budget: MemoryBudget,
 }
 
 impl NodeConfig {
@@ -63,8 +66,14 @@ impl NodeConfig {
         let of = |max| Permits::new(u32::try_from(max).expect("validated to be few"), cores);
         let config::Node { snapshots_at_once_max, fetches_at_once_max, .. } = settings.node;
         let permits = NodePermits { snapshots: of(snapshots_at_once_max), fetches: of(fetches_at_once_max) };
-        Self { settings, cores, recovery: None, planted: Planted::NONE, permits }
+        let budget = MemoryBudget::of_node(memory_bytes(&settings), cores);
+        Self { settings, cores, recovery: None, planted: Planted::NONE, permits, budget }
     }
+}
+
+/// The memory that a node may use.
+pub(super) fn memory_bytes(settings: &Settings) -> u64 {
+    Some(settings.node.memory_bytes).filter(|bytes| *bytes > 0).unwrap_or_else(cgroup::memory_bytes)
 }
 
 /// Opens the identity of a node's data directory, or creates it. Fails if it is known to be an old copy.
@@ -91,7 +100,7 @@ pub async fn open_identity<E: Env>(env: &E, node: &NodeConfig) -> Result<(Identi
         Some(proof) => {
             Err(Exit::Refused { refused: Box::new(proof.into()), cluster: settings.cluster.clone() })
         }
-        None if identity.has_additional_groups() => Ok((store, identity)),
+        None if identity.format >= DIRECTORY_FORMAT => Ok((store, identity)),
         None => {
             let upgraded = upgrade_directory(env, node, &mut store).await;
             upgraded.map_err(|source| Exit::Open { dir: settings.data_dir(), source })?;
@@ -101,7 +110,7 @@ pub async fn open_identity<E: Env>(env: &E, node: &NodeConfig) -> Result<(Identi
     }
 }
 
-/// Adds the additional groups to a directory of version 1.
+/// Raises a directory to the newest version. One of version 1 gets the additional groups first.
 async fn upgrade_directory<E: Env>(
     env: &E,
     node: &NodeConfig,
@@ -112,7 +121,7 @@ async fn upgrade_directory<E: Env>(
     let mut added: BTreeMap<LaneId, Vec<ShardId>> = BTreeMap::new();
     // A directory that was never admitted may replace a lost one of version 2, whose replicas have voted.
     // Peers that knew such a directory do not admit one of version 1.
-    if identity.entitled {
+    if identity.entitled && !identity.has_additional_groups() {
         for group in additional_groups(identity.shards) {
             added.entry(layout.lane_of(group)).or_default().push(group);
         }
@@ -127,7 +136,9 @@ async fn upgrade_directory<E: Env>(
         report.log(layout.core_of_lane(lane));
     }
     retry_while_disk_full(env, async || Ok(store.upgrade().await?)).await?;
-    tracing::info!("data directory upgraded to version 2: earlier versions of kvserver cannot open it");
+    tracing::info!(
+        "data directory upgraded to version {DIRECTORY_FORMAT}: earlier versions of kvserver cannot open it"
+    );
     Ok(())
 }
 
@@ -203,9 +214,11 @@ pub async fn open_core<E: Env>(
     for peer in identity.peers.keys() {
         runner.note_peer_version(*peer, identity.upgraded.contains(peer));
     }
-    for peer in &identity.with_minor_3 {
-        runner.note_minor_3(*peer);
+    for (peer, minor) in &identity.minors {
+        runner.note_minor(*peer, *minor);
     }
+    let cache_bytes = usize::try_from(settings.node.block_cache_bytes).ok().filter(|bytes| *bytes > 0);
+    runner.set_memory_budget(node.budget.clone(), cache_bytes);
     Ok((runner, report))
 }
 
@@ -235,8 +248,8 @@ async fn replica_starts<E: Env>(
                 StartTable::Lost { named: *named, source: TableReadError::Doubted { path } }
             }
             Some(named) => {
-                match open_tables(env, opened.dir(), shard, named, recovery.bases.get(&shard)).await {
-                    Ok(table) => table,
+                match OpenSnapshot::open(env, opened.dir(), shard, &recovery.snapshots[&shard]).await {
+                    Ok(snapshot) => StartTable::Snapshot(snapshot),
                     Err(source) if identity.nodes > 1 => StartTable::Lost { named: *named, source },
                     Err(source) => return Err(Exit::Table(RunEnd::Table { shard, source })),
                 }
@@ -245,19 +258,6 @@ async fn replica_starts<E: Env>(
         starts.push(ReplicaStart { shard, recovered, table });
     }
     Ok(starts)
-}
-
-/// Opens the table of a shard, and its base if it has one.
-async fn open_tables<E: Env>(
-    env: &E,
-    dir: &Path,
-    shard: ShardId,
-    named: &log::TableRef,
-    base: Option<&log::TableRef>,
-) -> Result<StartTable<E>, TableReadError> {
-    let table = Box::new(open_table(env, dir, shard, named).await?);
-    let Some(base) = base else { return Ok(StartTable::Open { table, base: None }) };
-    Ok(StartTable::Open { table, base: Some(Box::new(open_table(env, dir, shard, base).await?)) })
 }
 
 /// The standing of a replica whose log contains none, because it never had to store one. In a recovered
@@ -313,7 +313,7 @@ fn snapshots(node: &config::Node) -> Snapshots {
         every: Duration::from_secs(node.snapshot_interval_s),
         keep_entries: node.snapshot_keep_entries,
         log_segments_max: usize::try_from(node.log_segments_max).expect("validated to be few"),
-        cache_bytes_max: bytes(node.block_cache_bytes),
+        cache_bytes_max: bytes(node.nominal_cache_bytes()),
         ..defaults
     }
 }

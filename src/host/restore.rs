@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!   backup ─► verify all checksums ─► check the settings ─► create empty lanes
-//!          ─► each shard: rewrite its table, without sessions, with higher numbers ─► manifest ─► log
+//!          ─► each shard: rewrite its files, without sessions, with higher numbers ─► manifest ─► log
 //!          ─► identity, last
 //! ```
 //!
@@ -41,30 +41,29 @@
 
 pub mod directory;
 pub mod error;
+mod backup_part;
 mod new_lane;
 mod replay;
+mod salvage;
 pub mod report;
 mod survivor;
 
 use std::io;
 use std::path::Path;
 
-use bytes::Bytes;
 use distribkv_base::ids::{ClusterId, NodeId, ShardId};
 use distribkv_env::Env;
 use distribkv_log::IdentityStore;
 use distribkv_shard::config::Settings;
-use distribkv_shard::route::place::{GROUP_NAMES, GroupKind, Layout};
-use distribkv_state::engine::backup::{BackupPart, BackupReader, BackupSummary};
-use distribkv_state::engine::table::{Block, BlockHandle, Footer, Header, PAGE_BYTES, Section, TableIndex};
-use distribkv_state::kv;
-use distribkv_state::machine::State;
+use distribkv_shard::route::place::{GROUP_NAMES, Layout};
+use distribkv_state::engine::backup::{BackupReader, BackupSummary};
 
 use crate::host::open::{fresh_identity, stable_hash};
 
+use backup_part::OpenPart;
 pub use error::RestoreError;
+use new_lane::create_lane;
 pub use new_lane::{AHEAD, ATTEMPTS_MAX, TERMS_AHEAD};
-use new_lane::{OldPosition, create_lane, write_table};
 
 /// The bytes that one read of the backup requests.
 const READ_BYTES: usize = 1 << 20;
@@ -120,18 +119,14 @@ pub async fn restore<E: Env>(
         return Err(RestoreError::Shards { backup, settings });
     }
     for (part, at) in &backup.parts {
-        open_table(from, part, *at, fresh.shards)?.check()?;
+        OpenPart::open(from, part, *at, fresh.shards)?.check()?;
     }
     let layout = Layout::new(fresh.nodes, fresh.shards, fresh.lanes, cores);
     for lane in (0..fresh.lanes).map(distribkv_base::ids::LaneId) {
         let table_of = async |shard: ShardId, dir: &Path| {
             // A verified backup has one part for each shard, in order.
             let Some((part, at)) = backup.parts.get(shard.0 as usize) else { return Ok(None) };
-            let mut table = open_table(from, part, *at, fresh.shards)?;
-            let ahead = OldPosition::of(table.index().meta()).ahead(attempt, &layout);
-            let frozen = table.state.freeze(part.term, Bytes::new()).restored_at(ahead);
-            let read_block = async |handle| table.block(handle).map(Some);
-            write_table(env, dir, frozen, table.state.table().cloned(), read_block).await.map(Some)
+            OpenPart::open(from, part, *at, fresh.shards)?.restore(env, dir, attempt, &layout).await.map(Some)
         };
         create_lane(env, settings, &layout, lane, table_of).await?;
     }
@@ -153,77 +148,6 @@ fn check(from: &impl BackupFile) -> Result<BackupSummary, RestoreError> {
         }
         reader.feed(&piece).map_err(RestoreError::Backup)?;
         offset += piece.len() as u64;
-    }
-}
-
-/// A table in a backup.
-struct BackupTable<'a, F> {
-    from: &'a F,
-    part: &'a BackupPart,
-    /// The offset of the table in the file.
-    at: u64,
-    state: State,
-}
-
-/// Opens a table of a cluster with this number of hashed shards, and verifies its sessions and its digest.
-fn open_table<'a, F: BackupFile>(
-    from: &'a F,
-    part: &'a BackupPart,
-    at: u64,
-    shards: u32,
-) -> Result<BackupTable<'a, F>, RestoreError> {
-    let shard = part.shard;
-    let damaged = |source| RestoreError::Table { shard, source };
-    let page = |offset| read(from, at + offset, PAGE_BYTES as u64);
-    let footer = Footer::decode(&page(Footer::offset(part.length))?, part.length).map_err(damaged)?;
-    let header = Header::decode(&page(0)?).map_err(damaged)?;
-    let meta = &footer.meta;
-    let matches = footer.header == header
-        && header.shard == shard
-        && (meta.applied, meta.applied_term, meta.revision) == (part.index, part.term, part.revision)
-        && meta.sums.bytes == part.bytes;
-    if !matches {
-        return Err(RestoreError::WrongTable { shard });
-    }
-    let section = |section: &Section| read(from, at + section.offset, section.padded_length());
-    let sessions = section(&footer.sessions)?;
-    let (filter, index) = (section(&footer.filter)?, section(&footer.index)?);
-    let index = TableIndex::open(footer, &index, &filter).map_err(damaged)?;
-    let config = kv::Config::new(shard, kv::Limits::DEFAULT);
-    let kind = GroupKind::of(shard, shards).machine();
-    let state = State::from_table(kind, config, index, &sessions).map_err(damaged)?;
-    if state.keys() != part.keys {
-        return Err(RestoreError::WrongTable { shard });
-    }
-    Ok(BackupTable { from, part, at, state })
-}
-
-fn read(from: &impl BackupFile, offset: u64, length: u64) -> Result<Bytes, RestoreError> {
-    let wanted = usize::try_from(length).expect("a length within a verified file");
-    let bytes = from.read_at(offset, wanted).map_err(RestoreError::Read)?;
-    if bytes.len() < wanted {
-        return Err(RestoreError::Read(io::ErrorKind::UnexpectedEof.into()));
-    }
-    Ok(bytes.into())
-}
-
-impl<F: BackupFile> BackupTable<'_, F> {
-    fn index(&self) -> &TableIndex {
-        self.state.table().expect("the state was opened from a table")
-    }
-
-    /// Verifies every block, and that the position leaves room for the new cluster.
-    fn check(&self) -> Result<(), RestoreError> {
-        for block in 0..self.index().blocks() {
-            self.block(self.index().handle(block))?;
-        }
-        OldPosition::of(self.index().meta()).check(self.part.shard)
-    }
-
-    fn block(&self, handle: BlockHandle) -> Result<Block, RestoreError> {
-        let bytes = read(self.from, self.at + handle.offset, u64::from(handle.length))?;
-        let shard = self.part.shard;
-        Block::decode(handle, bytes).map_err(|source| RestoreError::Table { shard, source })
     }
 }
 

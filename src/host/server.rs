@@ -24,7 +24,7 @@ use distribkv_edge::connection::transport::TcpIo;
 use distribkv_edge::watch::WatchLimits;
 use distribkv_edge::{ClientMemory, Edge, EdgeLimits, EdgeOptions, EtcdOptions, Services};
 use distribkv_env::executor::{CorePlacement, CoreThread, ExecutorOptions, start_executor};
-use distribkv_env::os::cgroup;
+
 use distribkv_env::os::signal::Notification;
 use distribkv_env::ring::{RingEnv, blocking};
 use distribkv_env::{Env, Instant};
@@ -40,6 +40,7 @@ use crate::host::link::{self, Links, Outgoing};
 use crate::host::mesh::{MeshEnds, Question, mesh};
 use crate::host::monitor::Monitor;
 use crate::host::node::NodeCore;
+use crate::host::open::memory_bytes;
 use crate::host::open::{self, NodeConfig};
 use crate::host::readiness::{Announce, report_reading_log, report_ready};
 use crate::host::store::{NodeFacts, NodeStore};
@@ -113,8 +114,8 @@ pub fn run(
     let (sender, results) = mpsc::channel();
     options.starting.0.store(placements.len(), Ordering::SeqCst);
     let access = NodeAccess::new(Duration::from_secs(node.settings.node.auth_token_ttl_s));
-    let memory_bytes = Some(node.settings.node.memory_bytes).filter(|bytes| *bytes > 0);
-    let memory = ClientMemory::of_node(memory_bytes.unwrap_or_else(cgroup::memory_bytes), placements.len());
+
+    let memory = ClientMemory::of_node(memory_bytes(&node.settings), placements.len());
     let shared = Arc::new(Shared { node: Arc::new(node), options, access, memory, results: sender });
     let threads = start_cores(&shared, placements, listeners, stop_signal)?;
     // The first error ends the node.

@@ -16,6 +16,7 @@ use distribkv_env::Env;
 use distribkv_log::{Recovery, Survivor};
 use distribkv_shard::tables::OpenTable;
 use distribkv_shard::{ReplicaStart, StartTable};
+use distribkv_state::engine::table::TableIndex;
 
 /// What a core has recovered from its lanes.
 #[derive(Clone, Debug, Default)]
@@ -110,6 +111,11 @@ impl StartupReport {
                     base.iter().for_each(|base| self.add_table(base));
                     table.index.meta().applied
                 }
+                StartTable::Snapshot(snapshot) => {
+                    snapshot.runs.iter().for_each(|run| self.add_table(run));
+                    snapshot.values.iter().for_each(|values| self.add_file(values.table.index()));
+                    snapshot.runs.first().map_or(Index(0), |newest| newest.index.meta().applied)
+                }
                 StartTable::Lost { named, .. } => {
                     self.tables_lost += 1;
                     named.index
@@ -119,12 +125,16 @@ impl StartupReport {
         }
     }
 
-    /// Adds an opened table.
+    /// Adds an opened run.
     fn add_table<E: Env>(&mut self, table: &OpenTable<E>) {
-        self.tables += 1;
-        self.table_bytes += table.index.footer().file_length;
+        self.add_file(&table.index);
         self.table_keys += table.index.meta().sums.keys;
-        self.table_memory_bytes += table.index.memory_bytes();
+    }
+
+    fn add_file(&mut self, index: &TableIndex) {
+        self.tables += 1;
+        self.table_bytes += index.footer().file_length;
+        self.table_memory_bytes += index.memory_bytes();
     }
 
     /// Logs the recovery of the log and the tables.

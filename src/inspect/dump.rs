@@ -8,7 +8,7 @@
 //! | `batch` | an intact batch of a segment, up to the segment's recorded end |
 //! | `entry`, `hard-state`, `released`, `standing`, `restart`, `end` | a record of the preceding batch |
 //! | `no-batch` | blocks without a batch, up to the next batch or the end |
-//! | `footer`, `block`, `key` | the contents of a table |
+//! | `footer`, `block`, `key`, `removed`, `value` | the contents of a run or of a value file |
 //! | `problem` | an object that cannot be read; `verify` gives details |
 //!
 //! This module does not distinguish torn tails from damage. Values of the system group are not shown, because
@@ -31,13 +31,15 @@ use distribkv_log::metadata::mirrored_file::MirroredKind;
 use distribkv_log::recovery::scan::NoBatch;
 use distribkv_raft::Standing;
 use distribkv_shard::route::place::GroupKind;
-use distribkv_state::engine::table::{EntryRef, Footer, TableIndex};
+use distribkv_state::engine::table::{EntryRef, Footer, Row, RowValue, TableIndex};
+use distribkv_state::engine::values::handle_of;
 use distribkv_state::kv::{Command, Write};
 
 use super::files::Files;
 use super::mirrored_file::{CopyFound, MirroredCopies, join};
 use super::segment::SegmentReader;
 use super::table::TableReader;
+use super::values::Values;
 use super::verify::{identity_of, lanes, manifest_of};
 
 /// The most bytes of a key or value that are shown.
@@ -276,11 +278,26 @@ impl<F: Files> Dump<'_, F> {
         for meta in &manifest.segments {
             self.segment(&dir, &manifest, meta)?;
         }
-        for (shard, named) in &manifest.tables {
-            if let Some(base) = manifest.bases.get(shard) {
-                self.table(&dir, *shard, base, false)?;
+        for (shard, newest) in &manifest.tables {
+            if !self.wants(*shard) || self.selection.segment.is_some() {
+                continue;
             }
-            self.table(&dir, *shard, named, manifest.doubted.contains(shard))?;
+            let named = manifest.snapshot(*shard);
+            let values = Values::open(
+                self.files,
+                &dir,
+                *shard,
+                if self.style(*shard).values { &named.values } else { &[] },
+            );
+            for table in named.runs.iter().rev().chain(&named.values) {
+                self.table(
+                    &dir,
+                    *shard,
+                    table,
+                    table == newest && manifest.doubted.contains(shard),
+                    &values,
+                )?;
+            }
         }
         Ok(())
     }
@@ -350,10 +367,14 @@ impl<F: Files> Dump<'_, F> {
         }
     }
 
-    fn table(&mut self, dir: &str, shard: ShardId, named: &TableRef, is_doubted: bool) -> io::Result<()> {
-        if !self.wants(shard) || self.selection.segment.is_some() {
-            return Ok(());
-        }
+    fn table(
+        &mut self,
+        dir: &str,
+        shard: ShardId,
+        named: &TableRef,
+        is_doubted: bool,
+        values: &Values<'_, F>,
+    ) -> io::Result<()> {
         let file = join(dir, &table_name(shard, named.generation));
         let fact = Fact::of("table")
             .text("file", &file)
@@ -373,7 +394,7 @@ impl<F: Files> Dump<'_, F> {
             Err(what) => Err(what),
         };
         match index {
-            Ok(index) => self.blocks(&file, &reader, &index),
+            Ok(index) => self.blocks(&file, &reader, &index, values),
             Err(what) => self.problem(&file, what),
         }
     }
@@ -398,18 +419,20 @@ impl<F: Files> Dump<'_, F> {
         self.emit(fact)
     }
 
-    fn blocks(&mut self, file: &str, reader: &TableReader<'_, F>, index: &TableIndex) -> io::Result<()> {
-        let style = self.style(index.footer().header.shard);
-        let fact_of = if style.is_etcd { keyspace::key_fact } else { key_fact };
+    fn blocks(
+        &mut self,
+        file: &str,
+        reader: &TableReader<'_, F>,
+        index: &TableIndex,
+        values: &Values<'_, F>,
+    ) -> io::Result<()> {
         for at in 0..index.blocks() {
             let handle = index.handle(at);
             let fact = Fact::of("block").number("at", handle.offset).number("bytes", handle.length);
             match reader.block(index, at) {
                 Ok(block) => {
                     self.emit(fact.number("keys", block.len() as u64))?;
-                    for entry in block.iter() {
-                        self.emit(fact_of(&entry, style.values))?;
-                    }
+                    block.rows().try_for_each(|row| self.row(file, index.footer(), &row, values))?;
                 }
                 Err(what) => {
                     self.emit(fact)?;
@@ -419,9 +442,44 @@ impl<F: Files> Dump<'_, F> {
         }
         Ok(())
     }
+
+    fn row(&mut self, file: &str, footer: &Footer, row: &Row<'_>, values: &Values<'_, F>) -> io::Result<()> {
+        let style = self.style(footer.header.shard);
+        let fact_of = if style.is_etcd { keyspace::key_fact } else { key_fact };
+        let reference = match row.value {
+            RowValue::Inline(stored) if footer.is_packed() => {
+                return self.emit(stored_value_fact(&row.with_value(stored)));
+            }
+            RowValue::Inline(value) => return self.emit(fact_of(&row.with_value(value), style.values)),
+            RowValue::Separate(reference) => reference,
+        };
+        let loaded = style.values.then(|| values.get(&reference)).transpose();
+        let fact = if let Ok(Some(value)) = &loaded {
+            fact_of(&row.with_value(value), true)
+        } else {
+            // The fact shows only the length and the lease.
+            let mut blank = reference.prefix.to_vec();
+            blank.resize(reference.length as usize, 0);
+            fact_of(&row.with_value(&blank), false)
+        };
+        self.emit(fact.number("value_id", reference.id))?;
+        loaded.map_or_else(|what| self.problem(file, what), |_| Ok(()))
+    }
+}
+
+fn stored_value_fact(record: &EntryRef<'_>) -> Fact {
+    let id = handle_of(record).and_then(|handle| handle.value_id());
+    let fact = id.map_or_else(
+        || Fact::of("value").bytes("key", record.key),
+        |id| Fact::of("value").number("value_id", id),
+    );
+    fact.number("value_bytes", record.version).number("stored_bytes", record.value.len() as u64)
 }
 
 fn key_fact(entry: &EntryRef<'_>, values: bool) -> Fact {
+    if Row::from(*entry).is_tombstone() {
+        return Fact::of("removed").bytes("key", entry.key);
+    }
     let fact = Fact::of("key")
         .bytes("key", entry.key)
         .number("value_bytes", entry.value.len() as u64)

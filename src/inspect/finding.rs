@@ -144,6 +144,8 @@ pub enum Problem {
     Content,
     #[error("format {found} is not supported, only formats up to {known}")]
     Format { found: u16, known: u16 },
+    #[error("no value file has the value with id {id}")]
+    ValueMissing { id: u64 },
     #[error("the files belong to lane {0}")]
     LaneOther(LaneId),
     #[error("the file is gone")]

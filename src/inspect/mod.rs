@@ -30,6 +30,7 @@ mod mirrored_file;
 mod segment;
 mod starts;
 mod table;
+mod values;
 pub mod verify;
 pub mod dump;
 

@@ -1,19 +1,21 @@
-//! Verifies a table down to each key.
+//! Verifies the files of a shard down to each key and value.
 
 use std::io;
 
 use bytes::Bytes;
 use distribkv_base::ids::ShardId;
-use distribkv_log::TableRef;
+use distribkv_log::{TableRef, TableSet, table_name};
 use distribkv_state::engine::table::{
-    Block, EntryRef, Footer, Header, PAGE_BYTES, Place, Section, TableError, TableIndex,
+    Block, BlockHandle, Footer, Header, PAGE_BYTES, Place, Row, Section, TableError, TableIndex,
 };
+use distribkv_state::engine::values::{ValueTable, handle_of};
 use distribkv_state::kv::{self, Limits};
 use distribkv_state::machine::{Kind, State};
 use distribkv_state::mvcc;
 
 use super::files::Files;
 use super::finding::{Finding, Problem, Severity};
+use super::mirrored_file::join;
 
 /// The most wrong keys of a table that are reported individually. The others are only counted.
 const KEYS_REPORTED_MAX: u64 = 10;
@@ -43,16 +45,31 @@ impl<'a, F: Files> TableReader<'a, F> {
 
     /// Reads the block with this number, from 0.
     pub(super) fn block(&self, index: &TableIndex, at: usize) -> Result<Block, Problem> {
-        let handle = index.handle(at);
+        self.block_at(index.handle(at))
+    }
+
+    pub(super) fn block_at(&self, handle: BlockHandle) -> Result<Block, Problem> {
         let bytes = self.part(handle.offset, u64::from(handle.length))?;
         Block::decode(handle, bytes).map_err(Problem::Table)
     }
 
-    /// Reads the state without its keys.
-    fn state(&self, kind: Kind, shard: ShardId, index: TableIndex) -> Result<State, Problem> {
-        let sessions = self.section(&index.footer().sessions)?;
-        State::from_table(kind, kv::Config::new(shard, Limits::DEFAULT), index, &sessions)
-            .map_err(Problem::Table)
+    /// Opens it as a value file.
+    pub(super) fn values(&self) -> Result<ValueTable, Problem> {
+        let index = self.index(self.footer()?)?;
+        let trailer = self.section(&index.footer().sessions)?;
+        ValueTable::open(index, &trailer).map_err(Problem::Table)
+    }
+
+    /// Continues a state with this run. Unless it `has_older_runs`, the state lacks some.
+    fn state(&self, below: State, has_older_runs: bool) -> Result<State, Problem> {
+        let index = self.index(self.footer()?)?;
+        let trailer = self.section(&index.footer().sessions)?;
+        let state = if has_older_runs {
+            below.with_run(index, &trailer)
+        } else {
+            below.with_any_run(index, &trailer)
+        };
+        state.map_err(Problem::Table)
     }
 
     fn section(&self, section: &Section) -> Result<Bytes, Problem> {
@@ -73,44 +90,49 @@ impl<'a, F: Files> TableReader<'a, F> {
     }
 }
 
-/// What a table holds.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Content {
-    /// A whole state. Its kind is unknown if the identity is lost.
-    Full(Option<Kind>),
-    /// The changes of the etcd keyspace since its full table. Its number of keys is that of both tables.
-    Recent,
-}
-
-/// Verifies a table of the manifest, and adds the problems to the findings. Returns the number of its keys.
-pub(super) fn check_table<F: Files>(
+/// Verifies the files of a shard, and adds the problems to the findings. Returns the number of its keys. The
+/// kind of its state is unknown if the identity is lost.
+pub(super) fn check_snapshot<F: Files>(
     files: &F,
-    file: &str,
-    shard: ShardId,
-    content: Content,
-    named: &TableRef,
+    dir: &str,
+    (shard, kind): (ShardId, Option<Kind>),
+    named: &TableSet,
     findings: &mut Vec<Finding>,
 ) -> u64 {
-    let reader = TableReader::new(files, file, named.bytes);
-    let mut check = Check { shard, content, file, findings, keys: 0, live_keys: 0, wrong_keys: 0 };
-    if let Err(problem) = check.all(&reader, named) {
-        check.add(problem);
-    }
-    if let Some(more) = check.wrong_keys.checked_sub(KEYS_REPORTED_MAX + 1) {
-        check.add(Problem::MoreKeys { count: more + 1 });
-    }
-    check.live_keys
+    let before = findings.len();
+    let mut check = Check {
+        shard,
+        kind,
+        file: String::new(),
+        findings,
+        keys: 0,
+        wrong_keys: 0,
+        values: Vec::new(),
+        has_all_values: false,
+        state: None,
+        has_older_runs: true,
+    };
+    named.values.iter().for_each(|named| check.table(files, dir, named, true));
+    check.values.sort_unstable_by_key(BlockHandle::value_id);
+    check.has_all_values = check.findings.len() == before;
+    named.runs.iter().rev().for_each(|named| check.table(files, dir, named, false));
+    check.state.map_or(0, |state| state.keys())
 }
 
 struct Check<'a> {
     shard: ShardId,
-    content: Content,
-    file: &'a str,
-    findings: &'a mut Vec<Finding>,
+    kind: Option<Kind>,
+    /// The current file, with its entries so far and those that are wrong.
+    file: String,
     keys: u64,
-    /// The same without the entries of history and leases.
-    live_keys: u64,
     wrong_keys: u64,
+    findings: &'a mut Vec<Finding>,
+    /// The intact values, and whether there are no others.
+    values: Vec<BlockHandle>,
+    has_all_values: bool,
+    /// The state of the runs so far, and whether all of them could be opened.
+    state: Option<State>,
+    has_older_runs: bool,
 }
 
 /// The sums over the keys of a table.
@@ -122,9 +144,27 @@ struct Sums {
 }
 
 impl Check<'_> {
+    /// Verifies a value file, or the next newer run.
+    fn table<F: Files>(&mut self, files: &F, dir: &str, named: &TableRef, has_values: bool) {
+        let file = join(dir, &table_name(self.shard, named.generation));
+        (self.file, self.keys, self.wrong_keys) = (file.clone(), 0, 0);
+        if let Err(problem) = self.all(&TableReader::new(files, &file, named.bytes), named, has_values) {
+            self.has_older_runs &= has_values;
+            self.add(problem);
+        }
+        if let Some(more) = self.wrong_keys.checked_sub(KEYS_REPORTED_MAX + 1) {
+            self.add(Problem::MoreKeys { count: more + 1 });
+        }
+    }
+
     /// Verifies all parts. Returns an error if it prevents reading the others.
-    fn all<F: Files>(&mut self, reader: &TableReader<'_, F>, named: &TableRef) -> Result<(), Problem> {
-        match reader.files.len(self.file) {
+    fn all<F: Files>(
+        &mut self,
+        reader: &TableReader<'_, F>,
+        named: &TableRef,
+        has_values: bool,
+    ) -> Result<(), Problem> {
+        match reader.files.len(&self.file) {
             Ok(found) if found != named.bytes => {
                 return Err(Problem::Length { expected: named.bytes, found });
             }
@@ -140,22 +180,22 @@ impl Check<'_> {
             Ok(Err(error)) => self.add(Problem::Table(error)),
             Err(problem) => self.add(problem),
         }
-        let index = reader.index(footer.clone())?;
-        let Content::Full(kind) = self.content else {
-            self.blocks(reader, &index);
-            let (config, trailer) =
-                (kv::Config::new(self.shard, Limits::DEFAULT), reader.section(&footer.sessions)?);
-            self.live_keys =
-                mvcc::State::without_base(config, index, &trailer).map_err(Problem::Table)?.keys();
+        if has_values {
+            let values = reader.values()?;
+            self.blocks(reader, values.index(), Some(&values));
             return Ok(());
-        };
-        let open =
-            |kind| reader.index(footer.clone()).and_then(|index| reader.state(kind, self.shard, index));
-        match kind.map_or_else(|| open(Kind::Mvcc).or_else(|_| open(Kind::Kv)), open) {
-            Ok(_) => {}
-            Err(problem) => self.add(problem),
         }
-        self.blocks(reader, &index);
+        let index = reader.index(footer)?;
+        let open = |below| reader.state(below, self.has_older_runs);
+        let empty = |kind| State::new(kind, kv::Config::new(self.shard, Limits::DEFAULT));
+        let opened = match (self.state.take(), self.kind) {
+            (Some(below), _) => open(below),
+            (None, Some(kind)) => open(empty(kind)),
+            (None, None) => open(empty(Kind::Mvcc)).or_else(|_| open(empty(Kind::Kv))),
+        };
+        self.has_older_runs &= opened.is_ok();
+        self.state = opened.map_err(|problem| self.add(problem)).ok();
+        self.blocks(reader, &index, None);
         Ok(())
     }
 
@@ -172,12 +212,25 @@ impl Check<'_> {
         }
     }
 
-    fn blocks<F: Files>(&mut self, reader: &TableReader<'_, F>, index: &TableIndex) {
+    fn blocks<F: Files>(
+        &mut self,
+        reader: &TableReader<'_, F>,
+        index: &TableIndex,
+        values: Option<&ValueTable>,
+    ) {
         let mut sums = Sums::default();
         let mut is_whole = true;
         for at in 0..index.blocks() {
             match reader.block(index, at) {
-                Ok(block) => block.iter().for_each(|entry| self.key(index, &block, &entry, &mut sums)),
+                Ok(block) => {
+                    for row in block.rows() {
+                        let wrong = match values {
+                            Some(values) => self.wrong_value(values, &block, &row),
+                            None => self.wrong_key(index, &block, &row),
+                        };
+                        self.key(&row, wrong, &mut sums);
+                    }
+                }
                 Err(problem) => {
                     is_whole = false;
                     self.add(problem);
@@ -197,21 +250,47 @@ impl Check<'_> {
         }
     }
 
-    fn key(&mut self, index: &TableIndex, block: &Block, entry: &EntryRef<'_>, sums: &mut Sums) {
-        let is_etcd = matches!(self.content, Content::Full(Some(Kind::Mvcc)) | Content::Recent);
-        let wrong = if !entry.has_its_digest() {
+    /// What is wrong with an entry of a run, if anything.
+    fn wrong_key(&self, index: &TableIndex, block: &Block, row: &Row<'_>) -> Option<&'static str> {
+        let is_missing = |wanted: BlockHandle| {
+            let found = self.values.binary_search_by_key(&wanted.value_id(), BlockHandle::value_id);
+            found.map_or(self.has_all_values, |at| self.values[at] != wanted)
+        };
+        if !row.has_its_digest() {
             Some("its digest does not match its key and value")
-        } else if sums.last_key.as_ref().is_some_and(|last| &last[..] >= entry.key) {
-            Some("the keys are not in ascending order")
-        } else if index.locate(entry.key) != Place::Block(block.handle()) {
+        } else if index.locate(row.key) != Place::Block(block.handle()) {
             Some("the index or the filter does not find the key")
-        } else if entry.mod_revision > index.meta().revision {
+        } else if row.mod_revision > index.meta().revision {
             Some("its revision is greater than the shard's")
-        } else if is_etcd && mvcc::describe(entry).is_none() {
+        } else if self.kind == Some(Kind::Mvcc) && mvcc::describe_row(row).is_none() {
             Some("it is no entry of the etcd keyspace")
+        } else if row.value.reference().is_some_and(|reference| is_missing(reference.handle())) {
+            Some("no value file has its value")
         } else {
             None
+        }
+    }
+
+    /// What is wrong with an entry of a value file, if anything.
+    fn wrong_value(&mut self, values: &ValueTable, block: &Block, row: &Row<'_>) -> Option<&'static str> {
+        let handle = row.value.inline().and_then(|stored| handle_of(&row.with_value(stored)));
+        let Some((handle, id)) = handle.and_then(|handle| Some((handle, handle.value_id()?))) else {
+            return Some("it is no entry of a value file");
         };
+        if !values.ids().contains(&id) || values.block_of(id) != Some(block.handle()) {
+            return Some("the index does not find the value");
+        }
+        if values.value(block, handle).is_err() {
+            return Some("the value does not match its hash");
+        }
+        self.values.push(handle);
+        None
+    }
+
+    /// Counts an entry, and reports it if it is `wrong` or out of order.
+    fn key(&mut self, entry: &Row<'_>, wrong: Option<&'static str>, sums: &mut Sums) {
+        let is_unordered = sums.last_key.as_ref().is_some_and(|last| &last[..] >= entry.key);
+        let wrong = is_unordered.then_some("the keys are not in ascending order").or(wrong);
         if let Some(what) = wrong {
             self.wrong_keys += 1;
             if self.wrong_keys <= KEYS_REPORTED_MAX {
@@ -219,8 +298,7 @@ impl Check<'_> {
             }
         }
         self.keys += 1;
-        self.live_keys += u64::from(!is_etcd || mvcc::live_key(entry.key).is_some());
-        sums.bytes += (entry.key.len() + entry.value.len()) as u64;
+        sums.bytes += entry.sums().bytes;
         sums.digest = sums.digest.wrapping_add(entry.digest);
         let last = sums.last_key.get_or_insert_default();
         last.clear();
@@ -229,7 +307,7 @@ impl Check<'_> {
 
     fn add(&mut self, problem: Problem) {
         let offset = if let Problem::Table(TableError { offset, .. }) = &problem { *offset } else { 0 };
-        let (severity, file, shards) = (Severity::Peers, self.file.to_owned(), vec![self.shard]);
+        let (severity, file, shards) = (Severity::Peers, self.file.clone(), vec![self.shard]);
         self.findings.push(Finding { severity, file, offset, shards, what: problem });
     }
 }

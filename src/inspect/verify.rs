@@ -23,7 +23,7 @@ use super::finding::{Finding, Problem, Severity};
 use super::lane::{LaneLog, read_log};
 use super::mirrored_file::{MirroredCopies, join};
 use super::starts::check_starts;
-use super::table::{Content, check_table};
+use super::table::check_snapshot;
 
 /// The suffix of a copy that is being written.
 const FRESH_SUFFIX: &str = ".new";
@@ -269,13 +269,8 @@ fn check_tables(
     for (shard, named) in &manifest.tables {
         let file = join(dir, &table_name(*shard, named.generation));
         let kind = identity.map(|identity| GroupKind::of(*shard, identity.shards).machine());
-        let base = manifest.bases.get(shard);
-        if let Some(base) = base {
-            let file = join(dir, &table_name(*shard, base.generation));
-            check_table(files, &file, *shard, Content::Full(kind), base, &mut report.findings);
-        }
-        let content = if base.is_some() { Content::Recent } else { Content::Full(kind) };
-        report.counts.keys += check_table(files, &file, *shard, content, named, &mut report.findings);
+        report.counts.keys +=
+            check_snapshot(files, dir, (*shard, kind), &manifest.snapshot(*shard), &mut report.findings);
         if manifest.doubted.contains(shard) {
             report.findings.push(Finding {
                 severity: Severity::Peers,

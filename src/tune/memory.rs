@@ -33,8 +33,10 @@ pub fn memory_bytes_max(settings: &Settings, cores: u64) -> u64 {
     let lanes = cores_with_lanes(settings, cores);
     let tables = node.snapshots_at_once_max.min(lanes);
     let of_shards = (changes + RECENT_BYTES).saturating_mul(shards).saturating_add(changes * tables);
-    let of_cores =
-        node.block_cache_bytes.saturating_mul(lanes).saturating_add(UNDER_WAY_BYTES.saturating_mul(cores));
+    let of_cores = node
+        .nominal_cache_bytes()
+        .saturating_mul(lanes)
+        .saturating_add(UNDER_WAY_BYTES.saturating_mul(cores));
     PROCESS_BYTES.saturating_add(of_shards).saturating_add(of_cores)
 }
 

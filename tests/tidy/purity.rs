@@ -19,10 +19,11 @@ const PURE: &[&str] = &[
     "src/tune/",
 ];
 /// The crates that pure code may use.
-const PURE_CRATES: [&str; 12] = [
+const PURE_CRATES: [&str; 13] = [
     "std",
     "core",
     "alloc",
+    "lz4_flex",
     "argon2",
     "aws_lc_rs",
     "base64",

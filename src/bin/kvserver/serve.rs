@@ -25,8 +25,8 @@ use crate::placement::placements;
 use crate::tune::{self, gather};
 use crate::{data_dir, heap, output, recover, tls};
 
-/// File descriptors that are reserved for logs, tables and links.
-const RESERVED_FILES: u64 = 512;
+/// File descriptors that are reserved for logs, tables and links: a quarter of all, within these bounds.
+const RESERVED_FILES: std::ops::RangeInclusive<u64> = 512..=32_768;
 
 /// Runs a node until it stops. `profile` is the name of its profile; `recovery` is set if its data directory
 /// was declared lost.
@@ -104,7 +104,8 @@ fn announce(announcement: Announcement<'_>) {
 
 /// The limit on connections of one core, so that file descriptors remain for logs, tables and links.
 fn connections_max(open_files_max: u64, cores: u32) -> usize {
-    let for_clients = open_files_max.saturating_sub(RESERVED_FILES).max(open_files_max / 4);
+    let reserved = (open_files_max / 4).clamp(*RESERVED_FILES.start(), *RESERVED_FILES.end());
+    let for_clients = open_files_max.saturating_sub(reserved).max(open_files_max / 4);
     let share = usize::try_from(for_clients / u64::from(cores)).unwrap_or(usize::MAX);
     share.clamp(1, EdgeLimits::DEFAULT.connections_max)
 }

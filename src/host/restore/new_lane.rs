@@ -1,18 +1,21 @@
-//! Writes a lane of a restored node: one table for each shard, and a log that begins after it.
+//! Writes a lane of a restored node: one run for each shard, its value files, and a log that begins after it.
 
+use std::ops::Range;
 use std::path::Path;
 use std::rc::Rc;
 
 use distribkv_base::ids::{Index, LaneId, Revision, ShardId, Term};
 use distribkv_base::planted::Planted;
+use distribkv_env::Env;
 use distribkv_env::signal::Signal;
-use distribkv_env::{Env, File, OpenMode};
-use distribkv_log::{Append, Lane, TableRef, table_name};
+use distribkv_log::{Append, Lane, TableRef, TableSet};
 use distribkv_raft::HardState;
 use distribkv_shard::config::Settings;
 use distribkv_shard::route::place::Layout;
-use distribkv_shard::tables::{footer_checksum, membership_of};
-use distribkv_state::engine::table::{Block, BlockHandle, PAGE_BYTES, TableIndex, TableMeta};
+use distribkv_shard::tables::membership_of;
+use distribkv_shard::tables::sink::{FileSink, SinkError};
+use distribkv_state::engine::table::{Block, BlockHandle, TableId, TableMeta};
+use distribkv_state::engine::values::ValueTable;
 use distribkv_state::engine::{Frozen, Merge, MergeStep, RestoredAt};
 
 use super::error::RestoreError;
@@ -68,14 +71,14 @@ impl OldPosition {
     }
 }
 
-/// Creates a lane. `table_of` writes the table of a shard into the given directory, or none for a group that
+/// Creates a lane. `table_of` writes the files of a shard into the given directory, or none for a group that
 /// starts empty. Everything is durable on return.
 pub(super) async fn create_lane<E: Env>(
     env: &E,
     settings: &Settings,
     layout: &Layout,
     id: LaneId,
-    mut table_of: impl AsyncFnMut(ShardId, &Path) -> Result<Option<TableRef>, RestoreError>,
+    mut table_of: impl AsyncFnMut(ShardId, &Path) -> Result<Option<TableSet>, RestoreError>,
 ) -> Result<(), RestoreError> {
     let dir = settings.data_dir().join(lane_dir(id));
     let config = lane_config(settings, layout, id, false, Planted::NONE);
@@ -87,8 +90,9 @@ pub(super) async fn create_lane<E: Env>(
         raised.raise();
     });
     for (number, shard) in (1..).zip(layout.groups_in(id)) {
-        let Some(named) = table_of(shard, &dir).await? else { continue };
-        if lane.switch_table(shard, named).await.is_none() {
+        let Some(files) = table_of(shard, &dir).await? else { continue };
+        let named = files.runs[0];
+        if lane.switch_snapshot(shard, files).await.is_none() {
             break;
         }
         // The log begins after the table, in its term and without a vote.
@@ -104,21 +108,45 @@ pub(super) async fn create_lane<E: Env>(
     lane.failed().map_or(Ok(()), |failure| Err(RestoreError::Log(failure)))
 }
 
-/// Merges a frozen state and the table `below` it into a durable table in `dir`. `read_block` returns a block
-/// of the old table, or `None` if the frozen state does not count its keys.
-pub(super) async fn write_table<E: Env>(
+/// Merges a frozen state into a durable run in `dir`, without the entries whose values have the `lost` ids.
+/// `read_block` returns a block of an input, or `None` if it is damaged.
+pub(super) async fn write_run<E: Env>(
     env: &E,
     dir: &Path,
     frozen: Frozen,
-    below: Option<Rc<TableIndex>>,
+    lost: &[Range<u64>],
     read_block: impl AsyncFn(BlockHandle) -> Result<Option<Block>, RestoreError>,
 ) -> Result<TableRef, RestoreError> {
-    let (shard, salt) = (frozen.shard(), env.random().max(1));
-    let path = dir.join(table_name(shard, salt));
-    let failed = |source| RestoreError::Write { path: path.clone(), source };
-    let mut merge = Merge::new(frozen, below, salt);
-    let file = env.open(&path, OpenMode::Create).await.map_err(failed)?;
-    let mut checksum = 0;
+    let shard = frozen.shard();
+    let mut merge = Merge::new(frozen, None, env.random().max(1));
+    merge.skip_values(lost.to_vec());
+    write(FileSink::new(env, dir, shard), shard, merge, read_block).await
+}
+
+/// Copies value files to `dir`, like [`write_run`].
+pub(super) async fn copy_values<E: Env>(
+    env: &E,
+    dir: &Path,
+    files: impl Iterator<Item = &Rc<ValueTable>>,
+    read_block: impl AsyncFn(BlockHandle) -> Result<Option<Block>, RestoreError>,
+) -> Result<Vec<TableRef>, RestoreError> {
+    let mut copies = Vec::new();
+    for file in files {
+        let id = TableId { shard: file.index().footer().header.shard, salt: env.random().max(1) };
+        let merge = Merge::of_values(vec![Rc::clone(file)], None, id);
+        copies.push(write(FileSink::new(env, dir, id.shard), id.shard, merge, &read_block).await?);
+    }
+    Ok(copies)
+}
+
+/// Runs a merge that writes one file.
+async fn write<E: Env>(
+    mut sink: FileSink<'_, E>,
+    shard: ShardId,
+    mut merge: Merge,
+    read_block: impl AsyncFn(BlockHandle) -> Result<Option<Block>, RestoreError>,
+) -> Result<TableRef, RestoreError> {
+    let failed = |SinkError { path, source }| RestoreError::Write { path, source };
     loop {
         match merge.step(STEP_BYTES).map_err(|source| RestoreError::Merge { shard, source })? {
             MergeStep::Again => {}
@@ -127,25 +155,11 @@ pub(super) async fn write_table<E: Env>(
                 None => merge.skip_block(),
             },
             MergeStep::Output => {
-                while let Some(chunk) = merge.take_output() {
-                    checksum = footer_checksum(&chunk.bytes[chunk.bytes.len() - PAGE_BYTES..]);
-                    let mut buf = env.buf(chunk.bytes.len());
-                    buf.as_mut().copy_from_slice(chunk.bytes);
-                    file.write_at(Rc::new(buf), chunk.offset).await.map_err(failed)?;
+                while let Some(output) = merge.take_chunk() {
+                    sink.write(&output).await.map_err(failed)?;
                 }
             }
-            MergeStep::Done => break,
+            MergeStep::Done => return Ok(sink.finish().await.map_err(failed)?[0]),
         }
     }
-    file.sync().await.map_err(failed)?;
-    file.close().await.map_err(failed)?;
-    env.sync_dir(dir).await.map_err(failed)?;
-    let footer = merge.footer().expect("a finished merge has a footer");
-    Ok(TableRef {
-        generation: salt,
-        index: footer.meta.applied,
-        term: footer.meta.applied_term,
-        bytes: footer.file_length,
-        footer_checksum: checksum,
-    })
 }

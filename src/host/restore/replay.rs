@@ -10,17 +10,19 @@
 //! - Only intermediate tables are removed.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use distribkv_base::ids::{Index, Revision, ShardId, Term};
 use distribkv_env::Env;
-use distribkv_log::TableRef;
 use distribkv_log::read::read_only::EntryReader;
+use distribkv_log::{TableSet, table_name};
 use distribkv_raft::{Entry, Standing};
 use distribkv_shard::config::Settings;
-use distribkv_shard::tables::TableFile;
+use distribkv_shard::tables::GroupFiles;
 use distribkv_shard::tables::cache::{BlockCache, CachedBlocks, Pinned, SharedCache};
+use distribkv_shard::tables::load::read_all;
 use distribkv_state::engine::table::{Block, BlockHandle};
 use distribkv_state::engine::{Frozen, RestoredAt};
 use distribkv_state::kv::{self, Command, Resolved, session_id};
@@ -28,9 +30,10 @@ use distribkv_state::machine::{Kind, State};
 use distribkv_state::mvcc::{self, Progress};
 
 use super::error::RestoreError;
-use super::new_lane::write_table;
+use super::new_lane::{copy_values, write_run};
 use super::report::{Loss, ShardReport};
-use super::survivor::{Base, ShardSource, open_recent, open_state};
+use super::salvage::{self, Salvage};
+use super::survivor::{Base, ShardSource};
 
 /// The command of an entry.
 enum Decoded {
@@ -48,8 +51,12 @@ pub(super) struct Replay<'a, E: Env> {
     state: State,
     /// The term of the last applied entry.
     term: Term,
-    /// The files of the state's tables, newest first.
-    files: Vec<TableFile<E>>,
+    /// The state's runs, and the survivor's value files.
+    files: GroupFiles<E>,
+    /// The blocks of these files that cannot be read.
+    damaged: BTreeSet<BlockHandle>,
+    /// The sessions up to this index are lost.
+    sessions_lost: Index,
     /// The path of the table, if it is an intermediate table.
     intermediate: Option<PathBuf>,
     cache: SharedCache,
@@ -67,9 +74,13 @@ impl<'a, E: Env> Replay<'a, E> {
             kind,
             state: State::new(kind, kv::Config::new(shard, kv::Limits::DEFAULT)),
             term: Term(0),
-            files: Vec::new(),
+            files: GroupFiles::default(),
+            damaged: BTreeSet::new(),
+            sessions_lost: Index(0),
             intermediate: None,
-            cache: BlockCache::new(usize::try_from(node.block_cache_bytes).expect("validated to fit memory")),
+            cache: BlockCache::new(
+                usize::try_from(node.nominal_cache_bytes()).expect("validated to fit memory"),
+            ),
             memtable_bytes_max: node.snapshot_bytes_max,
         }
     }
@@ -79,10 +90,10 @@ impl<'a, E: Env> Replay<'a, E> {
         let ShardSource { lane, base, log, losses } = source;
         let mut losses = losses.clone();
         if let Some(lane) = lane {
-            self.load(&lane.dir, base).await?;
+            self.load(&lane.dir, base, &mut losses).await?;
             // A crash during the installation of a leader's table leaves the log that the table replaces.
             if log.term_at(self.state.applied()).is_none_or(|term| term == self.term) {
-                self.apply_all(EntryReader::new(self.env, lane, self.shard, log), base).await?;
+                self.apply_all(EntryReader::new(self.env, lane, self.shard, log)).await?;
                 if self.state.applied() < log.known_end {
                     losses.push(Loss::Entries { first: self.state.applied().next(), last: log.known_end });
                 }
@@ -114,90 +125,81 @@ impl<'a, E: Env> Replay<'a, E> {
         }
     }
 
-    /// Writes the first table of the new cluster.
-    pub(super) async fn finish(mut self, at: RestoredAt) -> Result<TableRef, RestoreError> {
+    /// Writes the first files of the new cluster.
+    pub(super) async fn finish(mut self, at: RestoredAt) -> Result<TableSet, RestoreError> {
         let frozen = self.state.freeze(self.term, Bytes::new()).restored_at(at);
-        self.merge(frozen, &BTreeSet::new()).await
+        let mut files = self.merge(frozen, &[]).await?;
+        let values = self.files.values().iter().map(|values| &values.table);
+        files.values =
+            copy_values(self.env, self.dir, values, async |handle| self.block(handle).await).await?;
+        Ok(files)
     }
 
-    async fn load(&mut self, old_dir: &Path, base: &Base) -> Result<(), RestoreError> {
+    async fn load(
+        &mut self,
+        old_dir: &Path,
+        base: &Base,
+        losses: &mut Vec<Loss>,
+    ) -> Result<(), RestoreError> {
         self.term = base.table().map_or(Term(0), |table| table.term);
         match base {
             Base::Empty => {}
             Base::Lost(named) => {
                 let config = kv::Config::new(self.shard, kv::Limits::DEFAULT);
+                self.sessions_lost = named.index;
                 self.state = match self.kind {
                     Kind::Kv => State::Kv(kv::State::after_loss(config, named.index)),
                     Kind::Mvcc => State::Mvcc(Box::new(mvcc::State::after_loss(config, named.index))),
                 };
             }
-            Base::Recent { named, damaged, full } => {
-                self.load_both(old_dir, named, damaged.as_ref(), full).await?
-            }
-            Base::Table { named, damaged, sums } => {
-                self.open(old_dir, named).await?;
-                if !damaged.is_empty() {
-                    let frozen = match &self.state {
-                        State::Kv(state) => state.freeze_part(*sums),
-                        State::Mvcc(state) => state.freeze_part(),
-                    };
-                    self.spill(frozen, damaged).await?;
+            Base::Files(salvage) => {
+                (self.state, self.files) =
+                    salvage::open(self.env, old_dir, self.kind, self.shard, &salvage.files).await?;
+                if salvage.first_damage.is_some() {
+                    self.drop_damaged(salvage, losses).await?;
                 }
             }
         }
         Ok(())
     }
 
-    /// Loads the readable parts of a recent table and of the full one below it. One of them can be opened.
-    async fn load_both(
-        &mut self,
-        dir: &Path,
-        recent: &TableRef,
-        damaged: Option<&BTreeSet<BlockHandle>>,
-        full: &Base,
-    ) -> Result<(), RestoreError> {
-        let (mut skipped, mut state) = (damaged.cloned().unwrap_or_default(), None);
-        if let Base::Table { named, damaged, .. } = full {
-            let (opened, file) = open_state(self.env, dir, self.kind, self.shard, named).await?;
-            (state, self.files) = (Some(opened), vec![file]);
-            skipped.extend(damaged);
-        }
-        if damaged.is_some() {
-            let (opened, file) = open_recent(self.env, dir, self.shard, recent, state).await?;
-            state = Some(opened);
-            self.files.insert(0, file);
-        }
-        let Some(State::Mvcc(state)) = state else { panic!("no table of the keyspace can be opened") };
-        let mut frozen = state.freeze_part();
-        if damaged.is_none() {
-            // The log continues after the lost table. Each of its entries may have taken a revision.
-            let revision = Revision(state.revision().0 + (recent.index.0 - state.applied().0));
-            let (applied, term) = (recent.index, recent.term);
+    /// Continues from a run of the keys that are intact.
+    async fn drop_damaged(&mut self, salvage: &Salvage, losses: &mut Vec<Loss>) -> Result<(), RestoreError> {
+        let (Salvage { newest, damaged, lost_ids, .. }, keys) = (salvage, self.state.keys());
+        let mut frozen = self.state.freeze_salvage();
+        if self.state.applied() < newest.index {
+            // The log continues after the lost run. Each of its entries may have taken a revision.
+            let revision = Revision(self.state.revision().0 + (newest.index.0 - self.state.applied().0));
+            let (applied, term) = (newest.index, newest.term);
             frozen = frozen.restored_at(RestoredAt { applied, term, revision, membership: Bytes::new() });
+            self.sessions_lost = applied;
         }
-        self.state = State::Mvcc(state);
-        let is_intact = self.state.base_table().is_some() && skipped.is_empty();
-        if is_intact { Ok(()) } else { self.spill(frozen, &skipped).await }
+        self.damaged.clone_from(damaged);
+        self.spill(frozen, lost_ids).await?;
+        if !lost_ids.is_empty() && self.state.keys() < keys {
+            losses.retain(|loss| !matches!(loss, Loss::KeyCount(_)));
+            losses.push(Loss::KeyCount(keys - self.state.keys()));
+        }
+        Ok(())
     }
 
-    async fn apply_all(&mut self, mut reader: EntryReader<'_, E>, base: &Base) -> Result<(), RestoreError> {
+    async fn apply_all(&mut self, mut reader: EntryReader<'_, E>) -> Result<(), RestoreError> {
         while let Some(entries) = reader.read(self.state.applied().next()).await? {
             for entry in entries {
-                self.apply(entry, base).await?;
+                self.apply(entry).await?;
             }
         }
         Ok(())
     }
 
-    async fn apply(&mut self, entry: Entry, base: &Base) -> Result<(), RestoreError> {
+    async fn apply(&mut self, entry: Entry) -> Result<(), RestoreError> {
         let (shard, Entry { index, term, data }) = (self.shard, entry);
         self.term = term;
         if data.is_empty() {
             self.state.apply_noop(index);
             return Ok(());
         }
-        let command =
-            self.decode(data, base).map_err(|source| RestoreError::Command { shard, index, source })?;
+        let command = self.decode(data).map_err(|source| RestoreError::Command { shard, index, source })?;
         let mut pinned = Pinned::default();
         loop {
             match self.step(index, &command, &pinned) {
@@ -208,9 +210,8 @@ impl<'a, E: Env> Replay<'a, E> {
                         // It holds the blocks that it still needs, and a range may cover the whole table.
                         pinned = Pinned::default();
                     }
-                    for handle in handles {
-                        let block = self.block(handle).await?;
-                        self.cache.borrow_mut().insert(block.clone());
+                    for block in read_all(self.env, &self.files, &handles).await? {
+                        self.cache.borrow_mut().insert(shard, block.clone());
                         pinned.add(&[block]);
                     }
                 }
@@ -218,26 +219,28 @@ impl<'a, E: Env> Replay<'a, E> {
         }
         if self.state.memtable_bytes() as u64 > self.memtable_bytes_max {
             let frozen = self.state.freeze(term, Bytes::new());
-            self.spill(frozen, &BTreeSet::new()).await?;
+            self.spill(frozen, &[]).await?;
         }
         Ok(())
     }
 
-    fn decode(&self, data: Bytes, base: &Base) -> Result<Decoded, kv::DecodeError> {
+    fn decode(&self, data: Bytes) -> Result<Decoded, kv::DecodeError> {
         if self.kind == Kind::Mvcc {
             return mvcc::Command::decode(data).map(Decoded::Mvcc);
         }
         let mut command = Command::decode(data)?;
-        if let (Base::Lost(table), Command::Write { id, .. }) = (base, &mut command) {
+        if let Command::Write { id, .. } = &mut command
+            && self.sessions_lost > Index(0)
+        {
             // The sessions of a lost table are unknown, so their writes would be refused.
-            id.take_if(|id| id.session <= session_id(self.shard, table.index));
+            id.take_if(|id| id.session <= session_id(self.shard, self.sessions_lost));
         }
         Ok(Decoded::Kv(command))
     }
 
     /// Continues to apply a command. A refusal is a valid outcome, and no client waits for the answer.
     fn step(&mut self, index: Index, command: &Decoded, pinned: &Pinned) -> Progress<()> {
-        let blocks = &mut CachedBlocks { cache: &self.cache, pinned };
+        let blocks = &mut CachedBlocks { shard: self.shard, cache: &self.cache, pinned };
         match (&mut self.state, command) {
             (State::Kv(state), Decoded::Kv(command)) => match state.resolve(command, blocks) {
                 Resolved::Done(resolved) => {
@@ -257,48 +260,39 @@ impl<'a, E: Env> Replay<'a, E> {
 
     /// Fails if the mapped index of the table could not be read.
     fn check_index(&self) -> Result<(), RestoreError> {
-        let lost = self.state.tables().zip(&self.files).find(|(index, _)| index.is_lost());
-        lost.map_or(Ok(()), |(_, file)| Err(file.lost().into()))
+        let lost =
+            self.state.tables().find(|index| index.is_lost()).and_then(|index| self.files.run(index.salt()));
+        lost.map_or(Ok(()), |file| Err(file.lost().into()))
     }
 
-    /// Writes an intermediate table, and continues from it.
-    async fn spill(&mut self, frozen: Frozen, skipped: &BTreeSet<BlockHandle>) -> Result<(), RestoreError> {
-        let named = self.merge(frozen, skipped).await?;
-        self.open(self.dir, &named).await?;
-        self.intermediate = self.files.first().map(|table| table.path().to_owned());
+    /// Writes an intermediate run, and continues from it.
+    async fn spill(&mut self, frozen: Frozen, lost_ids: &[Range<u64>]) -> Result<(), RestoreError> {
+        let named = self.merge(frozen, lost_ids).await?;
+        let (state, mut files) = salvage::open(self.env, self.dir, self.kind, self.shard, &named).await?;
+        files.edit(&[], None, self.files.values().to_vec());
+        (self.state, self.files) = (state, files);
+        self.intermediate = Some(self.dir.join(table_name(self.shard, named.runs[0].generation)));
         Ok(())
     }
 
-    /// Writes a table without the `skipped` blocks, and removes the intermediate table that it replaces.
-    async fn merge(
-        &mut self,
-        frozen: Frozen,
-        skipped: &BTreeSet<BlockHandle>,
-    ) -> Result<TableRef, RestoreError> {
-        let read_block = async |handle| match skipped.contains(&handle) {
-            true => Ok(None),
-            false => self.block(handle).await.map(Some),
-        };
-        let named = write_table(self.env, self.dir, frozen, self.state.table().cloned(), read_block).await?;
+    /// Writes a full run, and removes the intermediate one that it replaces.
+    async fn merge(&mut self, frozen: Frozen, lost_ids: &[Range<u64>]) -> Result<TableSet, RestoreError> {
+        let named =
+            write_run(self.env, self.dir, frozen, lost_ids, async |handle| self.block(handle).await).await?;
         self.check_index()?;
-        for table in self.files.drain(..) {
-            self.cache.borrow_mut().remove_table(table.salt());
-        }
+        self.state.tables().for_each(|run| self.cache.borrow_mut().remove_table(run.salt()));
         if let Some(path) = self.intermediate.take() {
             self.env.remove(&path).await.map_err(|source| RestoreError::Write { path, source })?;
         }
-        Ok(named)
+        Ok(TableSet::of_run(named))
     }
 
-    async fn open(&mut self, dir: &Path, named: &TableRef) -> Result<(), RestoreError> {
-        let (state, file) = open_state(self.env, dir, self.kind, self.shard, named).await?;
-        (self.state, self.files) = (state, vec![file]);
-        Ok(())
-    }
-
-    async fn block(&self, handle: BlockHandle) -> Result<Block, RestoreError> {
-        let table = self.files.iter().find(|file| file.salt() == handle.table);
-        let table = table.expect("a state needs blocks only of its tables");
-        Ok(table.block(handle).await?)
+    /// A block of a run or a value file; `None` if it is damaged.
+    async fn block(&self, handle: BlockHandle) -> Result<Option<Block>, RestoreError> {
+        if self.damaged.contains(&handle) {
+            return Ok(None);
+        }
+        let file = self.files.iter().find(|file| file.salt() == handle.table);
+        Ok(Some(file.expect("a merge needs blocks only of the shard's files").block(handle).await?))
     }
 }

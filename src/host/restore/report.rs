@@ -66,7 +66,7 @@ pub enum Loss {
     KeyCount(u64),
     /// The table, which ends at this entry, cannot be opened.
     Table(Index),
-    /// The recent table of the etcd keyspace is damaged, or cannot be opened.
+    /// A run above the full one is damaged, or cannot be opened.
     RecentTable {
         /// The first entry that it covers.
         first: Index,

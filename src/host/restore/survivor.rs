@@ -1,17 +1,17 @@
 //! Reads and verifies the data directory of a surviving node, and decides what each shard is restored from.
 //!
-//! | table of the shard | base of the replay |
+//! | files of the shard | base of the replay |
 //! |---|---|
-//! | intact | the table |
+//! | intact | its files |
 //! | none; or damaged, and the log still has all entries | the empty state |
 //! | damaged blocks | with `skip_damaged`: the other blocks |
-//! | cannot be opened | with `skip_damaged`: the empty state at the table's index |
+//! | no run can be opened | with `skip_damaged`: the empty state at the table's index |
 //!
-//! If the etcd keyspace has two tables, `skip_damaged` uses the readable blocks of both.
+//! [`Salvage`] describes what damaged files lose.
 //!
 //! Invariant: nothing is written.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::path::Path;
 use std::rc::Rc;
@@ -24,18 +24,13 @@ use distribkv_log::{Identity, OpenError, TableRef, table_name};
 use distribkv_raft::Standing;
 use distribkv_shard::config::Settings;
 use distribkv_shard::route::place::{GroupKind, Layout};
-use distribkv_shard::tables::{OpenTable, TableFile, TableReadError, open_table};
-use distribkv_state::engine::Sums;
-use distribkv_state::engine::table::BlockHandle;
-use distribkv_state::machine::{Kind, State};
-use distribkv_state::{kv, mvcc};
+use distribkv_shard::tables::TableReadError;
+use distribkv_state::machine::Kind;
 
 use super::error::RestoreError;
 use super::report::Loss;
+use super::salvage::Salvage;
 use crate::host::open::{lane_config, lane_dir};
-
-/// The most ranges of lost keys that are reported for a table. Further keys are only counted.
-const RANGES_MAX: usize = 100;
 
 /// A verified data directory.
 pub(super) struct Survivor {
@@ -59,19 +54,18 @@ pub(super) struct ShardSource {
 pub(super) enum Base {
     #[default]
     Empty,
-    /// A table, without its `damaged` blocks. `sums` are the totals of the others.
-    Table { named: TableRef, damaged: BTreeSet<BlockHandle>, sums: Sums },
+    /// The readable parts of the shard's files.
+    Files(Box<Salvage>),
     /// The empty state in place of this table.
     Lost(TableRef),
-    /// A recent table over a `full` one. `damaged` is `None` if it cannot be opened.
-    Recent { named: TableRef, damaged: Option<BTreeSet<BlockHandle>>, full: Box<Base> },
 }
 
 impl Base {
     pub(super) fn table(&self) -> Option<&TableRef> {
         match self {
             Self::Empty => None,
-            Self::Table { named, .. } | Self::Lost(named) | Self::Recent { named, .. } => Some(named),
+            Self::Files(salvage) => Some(&salvage.newest),
+            Self::Lost(named) => Some(named),
         }
     }
 }
@@ -134,7 +128,7 @@ impl Survivor {
             let mut source = ShardSource { lane: Some(Rc::clone(&lane)), log, ..ShardSource::default() };
             let kind = GroupKind::of(shard, self.identity.shards).machine();
             if let Some(named) = lane.manifest.tables.get(&shard)
-                && let Err(damage) = source.check_tables(env, &lane, kind, shard, *named).await
+                && let Err(damage) = source.check_tables(env, &lane, kind, shard).await
             {
                 if let TableReadError::Io { source, .. } = &damage
                     && source.kind() == ErrorKind::PermissionDenied
@@ -161,140 +155,25 @@ impl Survivor {
 }
 
 impl ShardSource {
-    /// Reads the table of a shard, and the full one below it if it is a recent table. Returns the first
-    /// damage.
+    /// Reads the files of a shard, and makes their readable parts the base. Returns the first damage.
     async fn check_tables<E: Env>(
         &mut self,
         env: &E,
         lane: &ReadOnlyLane,
         kind: Kind,
         shard: ShardId,
-        named: TableRef,
     ) -> Result<(), TableReadError> {
-        let full = lane.manifest.bases.get(&shard).filter(|_| kind == Kind::Mvcc);
-        let mut result = self.check_table(env, lane, kind, shard, *full.unwrap_or(&named)).await;
-        let Some(full) = full else { return result };
-        let loss = Loss::RecentTable { first: full.index.next(), last: named.index };
-        let full = Box::new(std::mem::take(&mut self.base));
-        let (state, file) = match open_recent(env, &lane.dir, shard, &named, None).await {
-            Ok(opened) => opened,
-            Err(error) => {
-                self.losses.push(loss);
-                let is_lost = matches!(*full, Base::Lost(_));
-                self.base =
-                    if is_lost { Base::Lost(named) } else { Base::Recent { named, damaged: None, full } };
-                return result.and(Err(error));
-            }
-        };
-        let index = state.table().expect("the state was opened from a table");
-        let (mut damaged, mut has_lost_keys) = (BTreeSet::new(), false);
-        for at in 0..index.blocks() {
-            if let Err(error) = file.block(index.handle(at)).await {
-                has_lost_keys |= at == 0 || mvcc::live_key(index.first_key(at)).is_some();
-                damaged.insert(index.handle(at));
-                result = result.and(Err(error));
-            }
-        }
-        self.losses.extend(has_lost_keys.then_some(loss));
-        self.base = Base::Recent { named, damaged: Some(damaged), full };
-        result
-    }
-
-    /// Reads a whole table, and makes its readable part the base. Returns the first damage.
-    async fn check_table<E: Env>(
-        &mut self,
-        env: &E,
-        lane: &ReadOnlyLane,
-        kind: Kind,
-        shard: ShardId,
-        named: TableRef,
-    ) -> Result<(), TableReadError> {
-        let (state, file) = open_state(env, &lane.dir, kind, shard, &named).await.inspect_err(|_| {
-            self.base = Base::Lost(named);
-            self.losses.push(Loss::Table(named.index));
-        })?;
-        let index = state.table().expect("the state was opened from a table");
-        let (mut sums, mut damaged, mut result) = (Sums::default(), BTreeSet::new(), Ok(()));
-        let mut last_key: Option<Vec<u8>> = None;
-        for handle in (0..index.blocks()).map(|at| index.handle(at)) {
-            match file.block(handle).await {
-                Ok(block) => {
-                    for entry in block.iter() {
-                        let Some(key) = live_key(kind, entry.key) else { continue };
-                        end_lost_range(&mut self.losses, key);
-                        key.clone_into(last_key.get_or_insert_default());
-                        sums.keys += 1;
-                        sums.bytes += (entry.key.len() + entry.value.len()) as u64;
-                        sums.digest = sums.digest.wrapping_add(entry.digest);
-                    }
-                }
-                Err(error) => {
-                    let is_adjacent = matches!(self.losses.last(), Some(Loss::Keys { before: None, .. }));
-                    if !is_adjacent && self.losses.len() < RANGES_MAX {
-                        self.losses.push(Loss::Keys { after: last_key.take(), before: None });
-                    }
-                    damaged.insert(handle);
-                    result = result.and(Err(error));
-                }
-            }
-        }
-        if sums.keys == state.keys() {
-            // Any damaged blocks held history, which is not restored anyway.
-            self.losses.clear();
-        } else if !damaged.is_empty() {
-            self.losses.push(Loss::KeyCount(state.keys().saturating_sub(sums.keys)));
-        }
-        self.base = Base::Table { named, damaged, sums };
-        if lane.manifest.doubted.contains(&shard) {
+        let mut salvage = Salvage::read(env, &lane.dir, kind, shard, &lane.manifest.snapshot(shard)).await;
+        let (newest, damage) = (salvage.newest, salvage.first_damage.clone());
+        self.losses.append(&mut salvage.losses);
+        self.base =
+            if salvage.files.runs.is_empty() { Base::Lost(newest) } else { Base::Files(Box::new(salvage)) };
+        if lane.manifest.doubted.contains(&shard) && matches!(self.base, Base::Files(_)) {
             self.losses.push(Loss::Diverged);
-            return Err(TableReadError::Doubted { path: lane.dir.join(table_name(shard, named.generation)) });
+            return Err(TableReadError::Doubted {
+                path: lane.dir.join(table_name(shard, newest.generation)),
+            });
         }
-        result
+        damage.map_or(Ok(()), Err)
     }
-}
-
-/// Records the first readable key after damaged blocks.
-fn end_lost_range(losses: &mut [Loss], key: &[u8]) {
-    if let Some(Loss::Keys { before: before @ None, .. }) = losses.last_mut() {
-        *before = Some(key.to_vec());
-    }
-}
-
-/// The client's key of a table entry. `None`: the entry belongs to the history or to a lease.
-fn live_key(kind: Kind, stored: &[u8]) -> Option<&[u8]> {
-    match kind {
-        Kind::Kv => Some(stored),
-        Kind::Mvcc => mvcc::live_key(stored),
-    }
-}
-
-/// Opens a table and the state that it holds.
-pub(super) async fn open_state<E: Env>(
-    env: &E,
-    dir: &Path,
-    kind: Kind,
-    shard: ShardId,
-    named: &TableRef,
-) -> Result<(State, TableFile<E>), TableReadError> {
-    let OpenTable { file, index, sessions } = open_table(env, dir, shard, named).await?;
-    let state = State::from_table(kind, kv::Config::new(shard, kv::Limits::DEFAULT), index, &sessions);
-    Ok((state.map_err(|source| file.damaged(source))?, file))
-}
-
-/// Opens a recent table of the etcd keyspace, over the state of its full table if there is one.
-pub(super) async fn open_recent<E: Env>(
-    env: &E,
-    dir: &Path,
-    shard: ShardId,
-    named: &TableRef,
-    full: Option<State>,
-) -> Result<(State, TableFile<E>), TableReadError> {
-    let OpenTable { file, index, sessions } = open_table(env, dir, shard, named).await?;
-    let state = match full {
-        Some(State::Mvcc(full)) => full.with_recent(index, &sessions),
-        Some(State::Kv(_)) | None => {
-            mvcc::State::without_base(kv::Config::new(shard, kv::Limits::DEFAULT), index, &sessions)
-        }
-    };
-    Ok((State::Mvcc(Box::new(state.map_err(|source| file.damaged(source))?)), file))
 }

@@ -69,7 +69,7 @@ macro_rules! planted_bugs {
         impl PlantedBug {
             $($(#[$group_doc])* pub const $group: &'static [Self] = &[$(Self::$bug,)*];)*
             /// All bugs, by module.
-            pub const GROUPS: [&'static [Self]; 7] = [$(Self::$group,)*];
+            pub const GROUPS: [&'static [Self]; 8] = [$(Self::$group,)*];
         }
     };
 }
@@ -248,6 +248,27 @@ planted_bugs! {
         PolicyReadJoinedLate,
         /// A node checks no requests between the two steps of `auth enable`.
         EnablingTakenForOff,
+    }
+    /// Bugs of the storage engine.
+    STORAGE {
+        /// A merge that is not full drops tombstones, although a lower run has their keys.
+        NeededTombstoneDropped,
+        /// A merge of runs drops the history up to a compaction that no run contains yet.
+        UnflushedCompactionUsed,
+        /// The marks of a full merge also count for value files that are newer than its runs.
+        MarksAppliedToNewerFile,
+        /// The values that only the event window refers to are not marked.
+        WindowValueCollected,
+        /// The files of a snapshot are not kept while a peer fetches them.
+        ServedFileNotPinned,
+        /// The manifest names a file before it is durable.
+        FileNamedBeforeDurable,
+        /// A merged run is placed above the runs that were written meanwhile.
+        RunsInWrongOrder,
+        /// A cached value is found by its id alone, also after a peer's snapshot has replaced all ids.
+        CachedValueKeptAfterInstall,
+        /// A fetch takes an own value file for the one at the same place in the peer's snapshot.
+        FilesOfTwoNodesMixed,
     }
     /// Bugs of the watches.
     WATCH {

@@ -30,7 +30,8 @@ use crate::config::LaneConfig;
 use crate::error::{Damage, Full, LogFailure, OpenError, ReadError};
 use crate::format::record::entry_bytes;
 use crate::format::segment::segment_of_name;
-use crate::metadata::manifest::TableRef;
+use crate::metadata::manifest::{TableRef, TableSet};
+use crate::metadata::table_changes::Change;
 use crate::read::reader::Reader;
 use crate::read::scrub::SegmentScrub;
 use crate::recovery::damaged_segments::DamageNews;
@@ -177,20 +178,30 @@ impl<E: Env> Lane<E> {
     /// be released. The file of the previous table is removed right after. If the receiver gets no answer,
     /// the lane failed or was closed, and the table may or may not be installed.
     pub fn switch_table(&self, shard: ShardId, table: TableRef) -> AnswerReceiver<()> {
-        self.switch(shard, table, false)
+        self.switch_snapshot(shard, TableSet::of_run(table))
+    }
+
+    /// Like [`Self::switch_table`] for several files. Some of them may be in use already.
+    pub fn switch_snapshot(&self, shard: ShardId, files: TableSet) -> AnswerReceiver<()> {
+        self.switch(shard, Change::Replace(files))
+    }
+
+    /// Like [`Self::switch_table`], but adds files and drops only those with the `removed` generations.
+    pub fn edit_snapshot(&self, shard: ShardId, removed: Vec<u64>, added: TableSet) -> AnswerReceiver<()> {
+        self.switch(shard, Change::Edit { removed, added })
     }
 
     /// Like [`Self::switch_table`] for a table with only the changes since the shard's full table, which
     /// stays.
     pub fn switch_recent_table(&self, shard: ShardId, table: TableRef) -> AnswerReceiver<()> {
-        self.switch(shard, table, true)
+        self.switch(shard, Change::Recent(table))
     }
 
-    fn switch(&self, shard: ShardId, table: TableRef, is_recent: bool) -> AnswerReceiver<()> {
+    fn switch(&self, shard: ShardId, change: Change) -> AnswerReceiver<()> {
         let receiver = if self.shared.has_failed() || self.shared.is_closing() {
             answer().1
         } else {
-            self.shared.tables.borrow_mut().switch(shard, table, is_recent)
+            self.shared.tables.borrow_mut().switch(shard, change)
         };
         self.shared.maintenance_wake.raise();
         receiver

@@ -92,7 +92,7 @@ pub use metadata::identity::{
     CLUSTER_FILE, Identity, IdentityConfig, IdentityStore, LANE_DIR_PREFIX, LostDirectory, PeerDirectory,
     RecordPeerError, RecoveredAt,
 };
-pub use metadata::manifest::{TableRef, table_name, table_of_name};
+pub use metadata::manifest::{TableRef, TableSet, table_name, table_of_name};
 pub use read::bad_sectors::BadSectorError;
 pub use read::index::Survivor;
 pub use read::scrub::{ScrubStep, SegmentScrub};

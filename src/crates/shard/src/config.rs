@@ -55,7 +55,8 @@ pub struct Cluster {
 /// - Changes that no table holds yet: twice `snapshot_bytes_max` for each shard, or four times for a follower
 ///   that writes tables more slowly than its leader. The same again for each shard whose table is being
 ///   written: at most `snapshots_at_once_max` shards, and one for each core.
-/// - Cached blocks: `block_cache_bytes` for each core.
+/// - The cache: what these changes, the event window and the indexes leave of half of `memory_bytes`, or
+///   `block_cache_bytes` for each core.
 /// - Filters and indexes of tables: 10 bits for each key, and for each block of 16 KiB its first key and 24
 ///   bytes. With keys of 16 bytes and values of 256 bytes this is 2 bytes for each key, less than 1 % of the
 ///   data. It triples for a shard whose table is being written.
@@ -124,12 +125,11 @@ pub struct Node {
     /// log occupies about this number of segments and two more, or up to four times as many while another
     /// node fetches a table. 2 to 65,000. Default 8.
     pub log_segments_max: u64,
-    /// The bytes of changes to one shard after which it writes a table. Half the size of its last table is
+    /// The bytes of changes to one shard after which it flushes them to a table. Half the size of its tables is
     /// also enough, but not less than `snapshot_bytes_min`. Until then the changes are in memory, and a
     /// restart replays them from the log. At twice this value the shard refuses all writes but deletes, at
     /// four times deletes as well. A node needs about three times this value in memory for each shard. 64 KiB
-    /// to 1 GiB. Default 32 MiB. An etcd keyspace above twice this value keeps its recent changes in a second
-    /// table, so that the large one is rewritten less often.
+    /// to 1 GiB. Default 32 MiB.
     pub snapshot_bytes_max: u64,
     /// With fewer bytes of changes than this, a shard writes a table only after some time, see
     /// `snapshot_interval_s`, or if the lane has more than `log_segments_max` segments. So if the same keys
@@ -140,10 +140,9 @@ pub struct Node {
     /// one. 1 to 86,400. Default 30.
     #[serde(deserialize_with = "read::seconds")]
     pub snapshot_interval_s: u64,
-    /// The number of cores that may write tables at the same time, one table each. A higher value does not
+    /// The number of cores that may flush at the same time, one shard each. Merges do not count. A higher value does not
     /// help if the cores share a disk, and each writer needs memory for the changes and disk space for the
-    /// new table. A value of 1 is too low if many cores receive writes, because a core spends at most a third
-    /// of its time on tables. 1 to 256. Default 4.
+    /// new table. A value of 1 is too low if many cores receive writes. 1 to 256. Default 4.
     pub snapshots_at_once_max: u64,
     /// The number of cores that may fetch tables from other nodes at the same time, one table each, to catch
     /// up or to repair damage. A higher value restores replicas sooner, but takes more capacity from this
@@ -158,14 +157,15 @@ pub struct Node {
     /// of the keyspace's leader applies. Default 0: only clients compact.
     #[serde(deserialize_with = "compaction::text")]
     pub auto_compaction_retention: String,
-    /// The size of the block cache of each core, in bytes. 1 MiB to 1 TiB. Default 128 MiB.
+    /// The size of each core's cache of blocks and values, in bytes. 1 MiB to 1 TiB. Default 0: the cores share
+    /// a budget of half of `memory_bytes`, and take it as they need it.
     pub block_cache_bytes: u64,
     /// Bytes of heap memory that are prepared at startup, so that later requests do not wait for page faults.
     /// If the settings may need more than 70 % of the memory available to the process, none is prepared, and
     /// preparation stops when less than a quarter of that memory is free. 0 (off) to 512 MiB. Default 128
     /// MiB.
     pub heap_ready_bytes: u64,
-    /// The memory from which the limits for clients follow, such as the size of an answer. At least 64 MiB.
+    /// The memory of the node. The budget for its data and the limits for clients follow from it. At least 64 MiB.
     /// Default 0: the memory of the host, or the limit of the cgroup.
     pub memory_bytes: u64,
     /// Bytes of disk space to keep free, in addition to the node's own reserve (a second copy of its largest
@@ -268,7 +268,7 @@ impl Default for Node {
             snapshot_keep_entries: 4096,
             auto_compaction_mode: CompactionMode::Periodic,
             auto_compaction_retention: "0".into(),
-            block_cache_bytes: 128 << 20,
+            block_cache_bytes: 0,
             heap_ready_bytes: 128 << 20,
             memory_bytes: 0,
             disk_reserve_bytes: 0,
@@ -465,6 +465,12 @@ impl Cluster {
 }
 
 impl Node {
+    /// The size of a core's cache for estimates and tools: `block_cache_bytes`, or 128 MiB if the budget decides.
+    #[must_use]
+    pub fn nominal_cache_bytes(&self) -> u64 {
+        if self.block_cache_bytes == 0 { 128 << 20 } else { self.block_cache_bytes }
+    }
+
     fn validate(&self) -> Result<(), Invalid> {
         if let Some(listen) = &self.listen {
             check_address("--listen", listen)?;
@@ -484,7 +490,9 @@ impl Node {
         check_range("fetches_at_once_max", self.fetches_at_once_max, 1, CONCURRENT_CORES_MAX)?;
         check_range("snapshot_keep_entries", self.snapshot_keep_entries, 0, 1_000_000)?;
         self.retention()?;
-        check_range("block_cache_bytes", self.block_cache_bytes, 1 << 20, 1 << 40)?;
+        if self.block_cache_bytes != 0 {
+            check_range("block_cache_bytes", self.block_cache_bytes, 1 << 20, 1 << 40)?;
+        }
         check_range("heap_ready_bytes", self.heap_ready_bytes, 0, 512 << 20)?;
         check_range("disk_reserve_bytes", self.disk_reserve_bytes, 0, 1 << 40)?;
         check_range("scrub_bytes_per_s", self.scrub_bytes_per_s, 0, 1 << 30)?;

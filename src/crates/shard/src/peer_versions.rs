@@ -1,5 +1,4 @@
-//! The progress of a rolling upgrade: which peers have the additional groups, and which know minor version
-//! 3 of the link protocol.
+//! The progress of a rolling upgrade: which peers have the additional groups, and which minor version of the link protocol they know.
 //!
 //! Every core has its own copy. A peer counts as upgraded after admission has durably recorded that, and
 //! never returns to an earlier version.
@@ -8,6 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use distribkv_base::ids::NodeId;
 
+/// The minor version from which a node reads snapshots with several runs and with value files.
+pub(crate) const MINOR_WITH_RUNS: u16 = 4;
+
 /// The versions of the other nodes.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PeerVersions {
@@ -15,8 +17,8 @@ pub(crate) struct PeerVersions {
     admitted: BTreeMap<NodeId, bool>,
     /// The peers with an open link. Any other peer may have been upgraded since its last hello.
     linked: BTreeSet<NodeId>,
-    /// The peers that were admitted with minor version 3, in this start of the node or an earlier one.
-    with_minor_3: BTreeSet<NodeId>,
+    /// The highest minor version that each peer was admitted with, in this start of the node or an earlier one.
+    minors: BTreeMap<NodeId, u16>,
 }
 
 impl PeerVersions {
@@ -26,19 +28,20 @@ impl PeerVersions {
         self.admitted.insert(node, is_upgraded) != Some(is_upgraded)
     }
 
-    /// Records that an admitted peer knows minor version 3. Returns whether this changes anything.
-    pub fn note_minor_3(&mut self, node: NodeId) -> bool {
-        self.with_minor_3.insert(node)
+    /// Records the minor version of an admitted peer. Returns whether this changes anything.
+    pub(crate) fn note_minor(&mut self, node: NodeId, minor: u16) -> bool {
+        let known = self.minors.entry(node).or_default();
+        std::mem::replace(known, minor.max(*known)) < minor
     }
 
-    pub(crate) fn knows_minor_3(&self, peer: NodeId) -> bool {
-        self.with_minor_3.contains(&peer)
+    pub(crate) fn knows(&self, peer: NodeId, minor: u16) -> bool {
+        self.minors.get(&peer) >= Some(&minor)
     }
 
-    /// Whether every member of a cluster of `nodes` nodes knows minor version 3. A peer that was never
-    /// admitted may run any version.
-    pub(crate) fn all_know_minor_3(&self, nodes: u32) -> bool {
-        self.with_minor_3.len() + 1 >= nodes as usize
+    /// Whether every member of a cluster of `nodes` nodes knows a minor version. A peer that was never admitted
+    /// may run any version.
+    pub(crate) fn all_know(&self, minor: u16, nodes: u32) -> bool {
+        self.minors.values().filter(|known| **known >= minor).count() + 1 >= nodes as usize
     }
 
     pub(crate) fn note_link(&mut self, node: NodeId, is_up: bool) {

@@ -27,6 +27,8 @@ pub(crate) struct Output {
     pub(crate) notices: Vec<Notice>,
     /// Tables that leaders offer.
     pub(crate) offers: Vec<(ShardId, raft::SnapshotOffer)>,
+    /// Whether a replica delays entries or calls, and has to be driven again soon.
+    pub(crate) is_held_back: bool,
     /// The reason to end the process.
     pub(crate) end: Option<RunEnd>,
 }

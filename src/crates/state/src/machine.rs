@@ -9,8 +9,9 @@ use std::rc::Rc;
 use bytes::Bytes;
 use distribkv_base::ids::{Index, Revision, ShardId, Term};
 
-use crate::engine::table::{TableError, TableIndex};
-use crate::engine::{Frozen, Retired};
+use crate::engine::table::{BlockHandle, TableError, TableIndex};
+use crate::engine::values::Marks;
+use crate::engine::{Frozen, Retired, Run};
 use crate::{kv, mvcc};
 
 /// The state machine that a group runs.
@@ -69,7 +70,7 @@ impl State {
         }
     }
 
-    /// Opens the state stored in a table.
+    /// Opens the state stored in a full run.
     pub fn from_table(
         kind: Kind,
         config: kv::Config,
@@ -79,6 +80,21 @@ impl State {
         Ok(match kind {
             Kind::Kv => Self::Kv(kv::State::from_table(config, table, sessions)?),
             Kind::Mvcc => Self::Mvcc(Box::new(mvcc::State::from_table(config, table, sessions)?)),
+        })
+    }
+
+    /// Continues a state that is new or was just opened with the next newer run.
+    pub fn with_run(self, table: TableIndex, trailer: &Bytes) -> Result<Self, TableError> {
+        let state = self.with_any_run(table, trailer)?;
+        state.runs()[0].check_below(state.runs().get(1).map(|run| &**run)).map(|()| state)
+    }
+
+    /// The same if runs in between may be lost. The state has the totals of the newest run, and
+    /// [`Self::freeze_salvage`] saves its keys. It must not get commands or queries.
+    pub fn with_any_run(self, table: TableIndex, trailer: &Bytes) -> Result<Self, TableError> {
+        Ok(match self {
+            Self::Kv(state) => Self::Kv(state.with_run(table, trailer)?),
+            Self::Mvcc(state) => Self::Mvcc(Box::new(state.with_run(table, trailer)?)),
         })
     }
 
@@ -93,9 +109,52 @@ impl State {
         either!(self, state => state.apply_noop(index));
     }
 
-    /// Freezes the changes for the next table.
+    /// Freezes the changes for a full run.
     pub fn freeze(&mut self, applied_term: Term, membership: Bytes) -> Frozen {
         either!(self, state => state.freeze(applied_term, membership))
+    }
+
+    /// Freezes the changes for a run above the present ones.
+    pub fn freeze_flush(&mut self, applied_term: Term, membership: Bytes) -> Frozen {
+        either!(self, state => state.freeze_with(0, applied_term, membership))
+    }
+
+    /// The input of a merge of some runs, by their positions in [`Self::runs`]. `trailer` has the pages of the
+    /// newest one's trailer.
+    pub fn freeze_runs(&self, inputs: std::ops::Range<usize>, trailer: &Bytes) -> Result<Frozen, TableError> {
+        either!(self, state => state.freeze_runs(&state.runs()[inputs.start..], inputs.len(), trailer))
+    }
+
+    /// The input of a full merge that skips damaged blocks and values. The state must be that of its runs.
+    #[must_use]
+    pub fn freeze_salvage(&self) -> Frozen {
+        match self {
+            Self::Kv(state) => state.freeze_salvage(),
+            Self::Mvcc(state) => state.freeze_part(),
+        }
+    }
+
+    /// Replaces the runs of [`Self::freeze_runs`] by the table that was merged from them.
+    pub fn install_merged(&mut self, frozen: &Frozen, table: TableIndex) {
+        either!(self, state => state.install_merged(frozen, table));
+    }
+
+    /// Adds the values that only memory refers to, after a full merge has marked those of its run.
+    pub fn complete_marks(&self, marks: &mut Marks) {
+        if let Self::Mvcc(state) = self {
+            state.mark_window(marks);
+        }
+    }
+
+    /// The values that were replaced since the last call, and are unlikely to be read again.
+    pub fn take_released(&mut self) -> std::vec::Drain<'_, BlockHandle> {
+        either!(self, state => state.take_released())
+    }
+
+    /// The runs, newest first. The last one is full.
+    #[must_use]
+    pub fn runs(&self) -> &[Rc<Run>] {
+        either!(self, state => state.runs())
     }
 
     /// The frozen state that no table contains yet.
@@ -109,24 +168,21 @@ impl State {
         either!(self, state => state.install_table(table))
     }
 
-    /// The newest table.
+    /// The newest run.
     #[must_use]
     pub fn table(&self) -> Option<&Rc<TableIndex>> {
         either!(self, state => state.table())
     }
 
-    /// The full table below the newest one, if that holds only recent changes.
+    /// The full run, if there are newer ones.
     #[must_use]
     pub fn base_table(&self) -> Option<&Rc<TableIndex>> {
-        match self {
-            Self::Kv(_) => None,
-            Self::Mvcc(state) => state.base_table(),
-        }
+        self.runs().iter().skip(1).next_back().map(|run| run.index())
     }
 
-    /// All tables, newest first. The last one is full.
+    /// The indexes of all runs, newest first.
     pub fn tables(&self) -> impl Iterator<Item = &Rc<TableIndex>> {
-        self.table().into_iter().chain(self.base_table())
+        self.runs().iter().map(|run| run.index())
     }
 
     /// Consumes a state that another one replaces.
@@ -170,7 +226,7 @@ impl State {
         either!(self, state => state.keys())
     }
 
-    /// The size of the data that the next table would hold.
+    /// The size of the data that a full merge would keep.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         either!(self, state => state.bytes())

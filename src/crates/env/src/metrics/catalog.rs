@@ -183,6 +183,18 @@ catalog! {
     TableWrittenBytes: Counter distribkv_table_write_bytes_total();
     /// Tables that could not be written.
     TableWriteFailures: Counter distribkv_table_write_failures_total();
+    /// Sorted runs of keys.
+    Runs: Gauge distribkv_table_runs(group);
+    /// Files of large values.
+    ValueFiles: Gauge distribkv_table_value_files(group);
+    /// Keys and values in files that are replaced, deleted or compacted, before compression.
+    DeadBytes: Gauge distribkv_table_dead_bytes(group);
+    /// Work that writes owe to the running flushes, merges and collections.
+    MergeDebtBytes: Gauge distribkv_merge_debt_bytes();
+    /// Time in which applying waited for flushes, merges and collections.
+    MergeWaitSeconds: Counter distribkv_merge_wait_seconds_total();
+    /// Writes that waited because a follower could not keep up.
+    WritesThrottled: Counter distribkv_server_writes_throttled_total(group);
     /// The revision of the etcd keyspace.
     Revision: Max distribkv_mvcc_current_revision();
     /// The oldest revision that can be read.
@@ -217,7 +229,7 @@ catalog! {
     // Memory
     /// Memory of the changes that no table holds yet.
     MemtableBytes: Gauge distribkv_memtable_size_bytes(group);
-    /// Memory of the cached blocks of tables.
+    /// Memory of the cached blocks and values.
     CacheBytes: Gauge distribkv_block_cache_size_bytes();
     /// The limits of all block caches together.
     CacheLimitBytes: Gauge distribkv_block_cache_limit_bytes();
@@ -225,6 +237,12 @@ catalog! {
     CacheHits: Counter distribkv_block_cache_hits_total();
     /// Lookups that did not.
     CacheMisses: Counter distribkv_block_cache_misses_total();
+    /// Memory of the cached values.
+    ValueCacheBytes: Gauge distribkv_value_cache_size_bytes();
+    /// Lookups that found their value in the cache.
+    ValueCacheHits: Counter distribkv_value_cache_hits_total();
+    /// Lookups of values that did not.
+    ValueCacheMisses: Counter distribkv_value_cache_misses_total();
     /// Memory of requests and answers in progress.
     InFlightBytes: Gauge distribkv_grpc_in_flight_bytes();
     /// Memory of large answers, and of long-lived calls and watchers.

@@ -1,8 +1,7 @@
 //! The identity of a data directory: its node, its cluster, its own random id, and the directory ids of its
 //! peers. It is the payload of a [`MirroredFile`], and is durable before the first hello. Its format is the
 //! version of the data directory: version 1 has only the hashed shards, version 2 also the additional groups.
-//! A directory gets version 3 when it records a peer that knows minor version 3 of the link protocol. That
-//! peer refuses an earlier program on this node, so the earlier program must refuse the directory.
+//! Version 3 records the minor versions of peers, and version 4 may have several runs and value files for each group.
 //!
 //! ```text
 //! payload:  0        4      8       12       16      20         24
@@ -12,7 +11,7 @@
 //! peers:    count × { node 4, upgraded 4, directory 8, recovered_at 8 }
 //! ```
 //!
-//! `upgraded` is 2 if the peer has known minor version 3, else 1 if it has had a directory of version 2, and
+//! `upgraded` is one less than the highest minor version of the link protocol that the peer has known, from 3 on. Else it is 1 if it has had a directory of version 2, and
 //! 0 otherwise.
 //!
 //! The directory id exposes a wiped disk. Its node has lost its votes and acknowledged entries, so it must
@@ -49,10 +48,11 @@ use super::starts::{Ancestors, START_ID_LIMIT, StartsStore};
 use crate::error::{Damage, DamageKind, Disagreement, LogFailure, LogOperation, OpenError};
 
 /// The version of a new data directory as a whole.
-pub const DIRECTORY_FORMAT: u32 = 2;
+pub const DIRECTORY_FORMAT: u32 = 4;
 
-/// The version of a directory that has recorded a peer with minor version 3, and the newest one.
-const FORMAT_WITH_MINOR_3: u32 = 3;
+/// The first versions of a directory with the additional groups, and with the minor versions of peers.
+const FORMAT_WITH_GROUPS: u32 = 2;
+const FORMAT_WITH_MINORS: u32 = 3;
 
 /// The name of the file beside the identity with the settings that the cluster id is made of, for people and
 /// for error messages. A directory of an earlier version has none.
@@ -120,8 +120,8 @@ pub struct Identity {
     pub peers: BTreeMap<NodeId, PeerDirectory>,
     /// The recorded peers that have run a version with the additional groups.
     pub upgraded: BTreeSet<NodeId>,
-    /// Those of them that have run a version with minor version 3 of the link protocol.
-    pub with_minor_3: BTreeSet<NodeId>,
+    /// The highest minor version of the link protocol that each of them has run, if that is at least 3.
+    pub minors: BTreeMap<NodeId, u16>,
     /// Whether enough peers have recorded this directory, so that it may vote and acknowledge.
     pub entitled: bool,
     /// The version of the data directory.
@@ -294,21 +294,24 @@ impl<E: Env> IdentityStore<E> {
         })
     }
 
-    /// Durably records that a recorded peer knows minor version 3, and so has the additional groups.
-    /// Idempotent.
-    pub async fn record_minor_3(&mut self, node: NodeId) -> Result<(), LogFailure> {
-        assert!(self.identity.peers.contains_key(&node), "node {node} is not recorded");
-        if self.identity.with_minor_3.contains(&node) {
+    /// Durably records that a recorded peer knows a minor version of at least 3, and so has the additional
+    /// groups. Idempotent.
+    pub async fn record_minor(&mut self, node: NodeId, minor: u16) -> Result<(), LogFailure> {
+        assert!(
+            self.identity.peers.contains_key(&node) && minor >= 3,
+            "node {node} with minor version {minor}"
+        );
+        if self.identity.minors.get(&node) >= Some(&minor) {
             return Ok(());
         }
         let before = self.identity.clone();
         self.identity.upgraded.insert(node);
-        self.identity.with_minor_3.insert(node);
-        self.identity.format = FORMAT_WITH_MINOR_3;
+        self.identity.minors.insert(node, minor);
+        self.identity.format = before.format.max(FORMAT_WITH_MINORS);
         self.write().await.inspect_err(|_| self.identity = before)
     }
 
-    /// Durably raises the directory to at least version 2. Earlier programs refuse it from then on.
+    /// Durably raises the directory to the newest version. Earlier programs refuse it from then on.
     pub async fn upgrade(&mut self) -> Result<(), LogFailure> {
         let before = self.identity.format;
         self.identity.format = before.max(DIRECTORY_FORMAT);
@@ -339,7 +342,7 @@ impl Identity {
     /// Whether the directory has replicas of the additional groups.
     #[must_use]
     pub fn has_additional_groups(&self) -> bool {
-        self.format >= 2
+        self.format >= FORMAT_WITH_GROUPS
     }
 
     /// Whether this directory replaced a lost one.
@@ -379,7 +382,7 @@ impl IdentityConfig {
             recovered_at: RecoveredAt::NEVER,
             peers: BTreeMap::new(),
             upgraded: BTreeSet::new(),
-            with_minor_3: BTreeSet::new(),
+            minors: BTreeMap::new(),
             entitled: false,
             format: DIRECTORY_FORMAT,
             start_id: 0,
@@ -421,8 +424,10 @@ fn encode(identity: &Identity) -> Vec<u8> {
     let large = [identity.directory.0, identity.cluster.0, identity.cluster_hash, identity.start_id];
     let last = [identity.recovered_at.0, u64::from(count), identity.origin.0];
     let peers = identity.peers.iter().flat_map(|(node, peer)| {
-        let upgraded =
-            u64::from(identity.upgraded.contains(node)) + u64::from(identity.with_minor_3.contains(node));
+        let upgraded = identity
+            .minors
+            .get(node)
+            .map_or(identity.upgraded.contains(node).into(), |minor| u64::from(minor - 1));
         [u64::from(node.0) | upgraded << 32, peer.directory.0, peer.recovered_at.0]
     });
     for field in large.into_iter().chain(last).chain(peers) {
@@ -438,8 +443,8 @@ fn encode(identity: &Identity) -> Vec<u8> {
 pub fn decode(payload: &[u8], path: &Path) -> Result<Option<Identity>, OpenError> {
     let mut fields = SliceReader::new(payload);
     let format = fields.u32().unwrap_or(0);
-    if format > FORMAT_WITH_MINOR_3 {
-        let [found, known] = [format, FORMAT_WITH_MINOR_3].map(|it| u16::try_from(it).unwrap_or(u16::MAX));
+    if format > DIRECTORY_FORMAT {
+        let [found, known] = [format, DIRECTORY_FORMAT].map(|it| u16::try_from(it).unwrap_or(u16::MAX));
         return Err(OpenError::Format { file: path.to_path_buf(), found, known });
     }
     Ok(decode_fields(format, &mut fields))
@@ -463,13 +468,13 @@ fn decode_fields(format: u32, fields: &mut SliceReader<'_>) -> Option<Identity> 
     if format == 0 || entitled > 1 || !is_placed || !is_bounded || count > nodes as usize {
         return None;
     }
-    let (mut peers, mut upgraded, mut with_minor_3) = (BTreeMap::new(), BTreeSet::new(), BTreeSet::new());
-    let level_max = if format < FORMAT_WITH_MINOR_3 { 1 } else { 2 };
+    let (mut peers, mut upgraded, mut minors) = (BTreeMap::new(), BTreeSet::new(), BTreeMap::new());
+    let level_max = if format < FORMAT_WITH_MINORS { 1 } else { u32::from(u16::MAX - 1) };
     for _ in 0..count {
         let node = NodeId(fields.u32().ok()?);
         let level = fields.u32().ok().filter(|level| *level <= level_max)?;
         upgraded.extend((level >= 1).then_some(node));
-        with_minor_3.extend((level >= 2).then_some(node));
+        minors.extend((level >= 2).then_some((node, level as u16 + 1)));
         let directory = DirectoryId(fields.u64().ok()?);
         peers.insert(node, PeerDirectory { directory, recovered_at: RecoveredAt(fields.u64().ok()?) });
     }
@@ -487,7 +492,7 @@ fn decode_fields(format: u32, fields: &mut SliceReader<'_>) -> Option<Identity> 
         recovered_at,
         peers,
         upgraded,
-        with_minor_3,
+        minors,
         entitled,
         format,
         start_id,
@@ -520,8 +525,7 @@ mod tests {
         identity.peers.insert(NodeId(1), peer(9, 0));
         identity.peers.insert(NodeId(3), peer(10, 12));
         identity.upgraded.extend([NodeId(1), NodeId(3)]);
-        identity.with_minor_3.insert(NodeId(3));
-        identity.format = FORMAT_WITH_MINOR_3;
+        identity.minors.insert(NodeId(3), 4);
         identity.entitled = true;
         identity.cluster = ClusterId(78);
         let bytes = encode(&identity);

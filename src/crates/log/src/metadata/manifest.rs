@@ -1,4 +1,4 @@
-//! A lane's manifest: its segments with their salts and ends, and the table of each shard that has one.
+//! A lane's manifest: its segments with their salts and ends, and the tables of each shard.
 //! This is the payload of a [`MirroredFile`] in format version 1; later versions read it.
 //!
 //! ```text
@@ -20,20 +20,20 @@
 //!   identifies the contents on all nodes, if the table was built here, and differs if it was fetched.
 //!   `footer checksum` covers the footer and, through it, the whole table.
 //! - `flag` is 1 if a majority of the replicas has a different state than the one that this table
-//!   belongs to, else 0. Such a table is intact, but no read is answered from it. The next table of the
-//!   shard clears the mark.
-//! - `flag` is 2 for a *base*: an older table of the same shard as the record before, which then holds only
-//!   the later changes. Only the etcd keyspace has one.
+//!   belongs to, else 0. Such a table is intact, but no read is answered from it. A peer's snapshot clears the mark.
+//! - `flag` is 2 for an older run of the same shard as the record before, with a lower index, and 3 for one of
+//!   its value files. These follow the runs. Directories before version 4 have at most one older run, and no
+//!   value files.
 //!
 //! Invariants:
 //! - Segment ids ascend and are below the next id.
 //! - A segment or table is durable before it is entered. Its file is removed or recycled only after it is
 //!   dropped from the manifest.
-//! - A shard's table is replaced by one with a later index, or by one with the same index if it was
-//!   damaged.
+//! - The index of a shard's newest run never decreases.
 //!
 //! Everything but [`ManifestFile`] is pure. The manifest does not depend on the contents of tables.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
@@ -52,19 +52,21 @@ const FIXED_BYTES: usize = 32;
 const SEGMENT_BYTES: usize = 40;
 const TABLE_BYTES: usize = 48;
 
-/// Maximum number of shards of a lane, and so of tables.
-pub const TABLES_MAX: usize = 16_384;
+/// Maximum number of tables of a lane: the runs and value files of all its shards.
+pub const TABLES_MAX: usize = 262_144;
 
 const _: () =
     assert!(FIXED_BYTES + SEGMENTS_MAX * SEGMENT_BYTES + TABLES_MAX * TABLE_BYTES <= PAYLOAD_BYTES_MAX);
 
-/// The flag of a base table.
-const BASE_FLAG: u32 = 2;
+/// The flag of a run below the newest one.
+const OLDER_FLAG: u32 = 2;
+/// The flag of a value file.
+const VALUES_FLAG: u32 = 3;
 
 const TABLE_NAME_START: &str = "table-";
 const TABLE_NAME_END: &str = ".tab";
 
-/// The table of one shard.
+/// One file of a shard: a run or a value file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TableRef {
     /// Identifies the file among all tables of the shard on this disk.
@@ -77,6 +79,33 @@ pub struct TableRef {
     pub bytes: u64,
     /// Checksum of the footer, which in turn covers the whole table.
     pub footer_checksum: u64,
+}
+
+/// Files of one shard. All of them together are its snapshot.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TableSet {
+    /// Newest first.
+    pub runs: Vec<TableRef>,
+    pub values: Vec<TableRef>,
+}
+
+impl TableSet {
+    /// A snapshot that consists of one full run.
+    #[must_use]
+    pub fn of_run(run: TableRef) -> Self {
+        Self { runs: vec![run], values: Vec::new() }
+    }
+
+    /// The runs, then the value files.
+    pub fn iter(&self) -> impl Iterator<Item = &TableRef> {
+        self.runs.iter().chain(&self.values)
+    }
+
+    /// The total size of the files.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        self.iter().fold(0, |sum, file| sum.saturating_add(file.bytes))
+    }
 }
 
 /// The file name of a shard's table.
@@ -126,10 +155,12 @@ pub struct Manifest {
     pub next_segment: SegmentId,
     /// The segments, oldest first.
     pub segments: Vec<SegmentMeta>,
-    /// The tables of the shards.
+    /// The newest run of each shard.
     pub tables: BTreeMap<ShardId, TableRef>,
-    /// The full tables below those of `tables` that hold only recent changes.
+    /// The oldest run of each shard that has several.
     pub bases: BTreeMap<ShardId, TableRef>,
+    /// The runs in between, and the value files. No set is empty.
+    pub others: BTreeMap<ShardId, TableSet>,
     /// Shards whose tables are marked as not trusted.
     pub doubted: BTreeSet<ShardId>,
 }
@@ -145,6 +176,7 @@ impl Manifest {
             segments: Vec::new(),
             tables: BTreeMap::new(),
             bases: BTreeMap::new(),
+            others: BTreeMap::new(),
             doubted: BTreeSet::new(),
         }
     }
@@ -196,33 +228,68 @@ impl Manifest {
         self.start = end;
     }
 
-    /// All tables, including the bases.
+    /// All runs and value files.
     pub fn table_files(&self) -> impl Iterator<Item = (ShardId, &TableRef)> {
-        self.bases.iter().chain(&self.tables).map(|(shard, table)| (*shard, table))
+        let others =
+            self.others.iter().flat_map(|(shard, files)| files.iter().map(move |file| (shard, file)));
+        self.bases.iter().chain(&self.tables).chain(others).map(|(shard, table)| (*shard, table))
+    }
+
+    /// The files of a shard.
+    #[must_use]
+    pub fn snapshot(&self, shard: ShardId) -> TableSet {
+        let TableSet { runs, values } = self.others.get(&shard).cloned().unwrap_or_default();
+        let (newest, oldest) = (self.tables.get(&shard).copied(), self.bases.get(&shard).copied());
+        TableSet { runs: newest.into_iter().chain(runs).chain(oldest).collect(), values }
+    }
+
+    /// Replaces all files of a shard, and trusts the new ones. Returns the files that can be removed.
+    pub fn switch_snapshot(&mut self, shard: ShardId, files: TableSet) -> Vec<TableRef> {
+        self.doubted.remove(&shard);
+        self.set_snapshot(shard, files)
+    }
+
+    /// Adds files to a shard, and drops those with the `removed` generations. Returns the dropped files.
+    pub fn edit_snapshot(&mut self, shard: ShardId, removed: &[u64], added: TableSet) -> Vec<TableRef> {
+        let mut files = self.snapshot(shard);
+        for (files, added) in [(&mut files.runs, added.runs), (&mut files.values, added.values)] {
+            files.retain(|file| !removed.contains(&file.generation));
+            files.extend(added);
+        }
+        files.runs.sort_by_key(|run| Reverse(run.index));
+        self.set_snapshot(shard, files)
     }
 
     /// Installs a full table. Returns the replaced ones, whose files can be removed.
     pub fn switch_table(&mut self, shard: ShardId, table: TableRef) -> Vec<TableRef> {
-        self.replace_newest(shard, table).into_iter().chain(self.bases.remove(&shard)).collect()
+        self.switch_snapshot(shard, TableSet::of_run(table))
     }
 
-    /// Installs a recent table over the shard's full one. Returns the replaced recent table, if any.
+    /// Installs a run in place of all but the shard's full one. Returns the replaced runs.
     pub fn switch_recent_table(&mut self, shard: ShardId, table: TableRef) -> Vec<TableRef> {
-        let Some(before) = self.replace_newest(shard, table) else {
-            panic!("shard {shard} has no full table below {table:?}")
-        };
-        let base = *self.bases.entry(shard).or_insert(before);
-        assert!(base.index < table.index, "shard {shard}: {table:?} is not later than its base {base:?}");
-        if base == before { Vec::new() } else { vec![before] }
+        let TableSet { runs, values } = self.snapshot(shard);
+        let Some(full) = runs.last() else { panic!("shard {shard} has no full table below {table:?}") };
+        self.switch_snapshot(shard, TableSet { runs: vec![table, *full], values })
     }
 
-    /// Returns the replaced table, unless both use the same file.
-    fn replace_newest(&mut self, shard: ShardId, table: TableRef) -> Option<TableRef> {
-        let before = self.tables.insert(shard, table);
-        self.doubted.remove(&shard);
-        let is_later = before.is_none_or(|before| before.index <= table.index);
-        assert!(is_later, "shard {shard}: {table:?} is older than {before:?}");
-        before.filter(|before| before.generation != table.generation)
+    fn set_snapshot(&mut self, shard: ShardId, mut files: TableSet) -> Vec<TableRef> {
+        let before = self.snapshot(shard);
+        let is_sorted = files.runs.is_sorted_by(|newer, older| newer.index > older.index);
+        let is_later =
+            files.runs.first().is_some_and(|new| before.runs.iter().all(|old| old.index <= new.index));
+        assert!(
+            is_sorted && is_later,
+            "shard {shard}: {:?} is older than {:?}, or unordered",
+            files.runs,
+            before.runs
+        );
+        let kept: BTreeSet<u64> = files.iter().map(|file| file.generation).collect();
+        self.tables.insert(shard, files.runs.remove(0));
+        self.bases.remove(&shard);
+        self.bases.extend(files.runs.pop().map(|oldest| (shard, oldest)));
+        self.others.remove(&shard);
+        self.others.extend((files != TableSet::default()).then_some((shard, files)));
+        before.iter().filter(|file| !kept.contains(&file.generation)).copied().collect()
     }
 
     /// Marks a shard's table as not trusted, if there is one.
@@ -238,7 +305,7 @@ impl Manifest {
         let count = self.segments.len();
         assert!(count <= SEGMENTS_MAX, "{count} segments, limit {SEGMENTS_MAX}");
         let count = u32::try_from(count).expect("at most SEGMENTS_MAX");
-        let tables = self.tables.len() + self.bases.len();
+        let tables = self.table_files().count();
         assert!(tables <= TABLES_MAX, "{tables} tables, limit {TABLES_MAX}");
         let tables = u32::try_from(tables).expect("at most TABLES_MAX");
         let of_segments = self.segments.len() * SEGMENT_BYTES;
@@ -260,9 +327,9 @@ impl Manifest {
         }
         for (shard, table) in &self.tables {
             encode_table(&mut out, *shard, u32::from(self.doubted.contains(shard)), table);
-            if let Some(base) = self.bases.get(shard) {
-                encode_table(&mut out, *shard, BASE_FLAG, base);
-            }
+            let TableSet { runs, values } = self.snapshot(*shard);
+            runs[1..].iter().for_each(|run| encode_table(&mut out, *shard, OLDER_FLAG, run));
+            values.iter().for_each(|file| encode_table(&mut out, *shard, VALUES_FLAG, file));
         }
         out
     }
@@ -305,23 +372,36 @@ impl Manifest {
         let (generation, index) = (fields.u64().ok()?, Index(fields.u64().ok()?));
         let (term, bytes, footer_checksum) =
             (Term(fields.u64().ok()?), fields.u64().ok()?, fields.u64().ok()?);
-        let last = self.tables.last_key_value();
+        let table = TableRef { generation, index, term, bytes, footer_checksum };
+        let last = self
+            .tables
+            .last_key_value()
+            .map(|(last, newest)| (*last, self.bases.get(last).unwrap_or(newest)));
+        let has_values = self.others.get(&shard).is_some_and(|files| !files.values.is_empty());
         let is_in_order = match flag {
-            0 | 1 => last.is_none_or(|(last, _)| *last < shard),
-            BASE_FLAG => last.is_some_and(|(last, recent)| *last == shard && recent.index > index),
+            0 | 1 => last.is_none_or(|(last, _)| last < shard),
+            OLDER_FLAG => {
+                last.is_some_and(|(last, newer)| last == shard && newer.index > index) && !has_values
+            }
+            VALUES_FLAG => last.is_some_and(|(last, _)| last == shard),
             _ => false,
         };
         if !is_in_order || index == Index(0) || term == Term(0) || bytes == 0 {
             return None;
         }
-        if flag == 1 {
-            self.doubted.insert(shard);
+        match flag {
+            OLDER_FLAG => {
+                if let Some(newer) = self.bases.insert(shard, table) {
+                    self.others.entry(shard).or_default().runs.push(newer);
+                }
+            }
+            VALUES_FLAG => self.others.entry(shard).or_default().values.push(table),
+            _ => {
+                self.tables.insert(shard, table);
+                self.doubted.extend((flag == 1).then_some(shard));
+            }
         }
-        let tables = if flag == BASE_FLAG { &mut self.bases } else { &mut self.tables };
-        tables
-            .insert(shard, TableRef { generation, index, term, bytes, footer_checksum })
-            .is_none()
-            .then_some(())
+        Some(())
     }
 }
 

@@ -51,7 +51,7 @@ use crate::read::bad_sectors::{RetryBudget, read_with_retries};
 const LOG_TARGET: &str = "distribkv::log::mirrored_file";
 
 /// Maximum payload size.
-pub const PAYLOAD_BYTES_MAX: usize = 4 << 20;
+pub const PAYLOAD_BYTES_MAX: usize = 16 << 20;
 
 /// Format version of a copy.
 pub const FORMAT: u16 = 1;

@@ -3,7 +3,7 @@
 use distribkv_base::ids::ShardId;
 use distribkv_env::signal::{AnswerReceiver, AnswerSender, answer};
 
-use super::manifest::{Manifest, TableRef, table_name};
+use super::manifest::{Manifest, TableRef, TableSet, table_name};
 
 /// New tables, and tables that are not trusted.
 #[derive(Default)]
@@ -14,10 +14,18 @@ pub(crate) struct TableChanges {
 
 struct Switch {
     shard: ShardId,
-    table: TableRef,
-    /// The table keeps the shard's full table as its base.
-    is_recent: bool,
+    change: Change,
     sender: AnswerSender<()>,
+}
+
+/// A change of the files of one shard.
+pub(crate) enum Change {
+    /// See [`Manifest::switch_snapshot`].
+    Replace(TableSet),
+    /// See [`Manifest::switch_recent_table`].
+    Recent(TableRef),
+    /// See [`Manifest::edit_snapshot`].
+    Edit { removed: Vec<u64>, added: TableSet },
 }
 
 /// A table in the manifest that is not written yet.
@@ -30,11 +38,11 @@ pub(crate) struct Entered {
 
 impl TableChanges {
     /// Installs a table with the next manifest write, which sends the answer.
-    pub(crate) fn switch(&mut self, shard: ShardId, table: TableRef, is_recent: bool) -> AnswerReceiver<()> {
+    pub(crate) fn switch(&mut self, shard: ShardId, change: Change) -> AnswerReceiver<()> {
         let (sender, receiver) = answer();
         // A pending mark refers to the table that this one replaces.
-        self.doubts.retain(|doubted| *doubted != shard);
-        self.switches.push(Switch { shard, table, is_recent, sender });
+        self.doubts.retain(|doubted| *doubted != shard || matches!(change, Change::Edit { .. }));
+        self.switches.push(Switch { shard, change, sender });
         receiver
     }
 
@@ -50,10 +58,13 @@ impl TableChanges {
 
     /// Moves all changes to the manifest.
     pub(crate) fn enter(&mut self, manifest: &mut Manifest) -> Vec<Entered> {
-        let entered = self.switches.drain(..).map(|Switch { shard, table, is_recent, sender }| {
-            let switch = if is_recent { Manifest::switch_recent_table } else { Manifest::switch_table };
-            let before = switch(manifest, shard, table).into_iter();
-            let replaced = before.map(|before| table_name(shard, before.generation)).collect();
+        let entered = self.switches.drain(..).map(|Switch { shard, change, sender }| {
+            let dropped = match change {
+                Change::Replace(files) => manifest.switch_snapshot(shard, files),
+                Change::Recent(table) => manifest.switch_recent_table(shard, table),
+                Change::Edit { removed, added } => manifest.edit_snapshot(shard, &removed, added),
+            };
+            let replaced = dropped.iter().map(|file| table_name(shard, file.generation)).collect();
             Entered { sender, replaced }
         });
         let entered = entered.collect();

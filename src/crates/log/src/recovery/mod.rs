@@ -76,7 +76,7 @@ use crate::format::record::{
 use crate::format::segment::{SEGMENT_DATA_AT, segment_name, segment_of_name};
 use crate::metadata::identity::prepared_dir;
 use crate::metadata::manifest::{
-    Manifest, ManifestFile, Mark, SegmentMeta, TableRef, table_name, table_of_name,
+    Manifest, ManifestFile, Mark, SegmentMeta, TableRef, TableSet, table_name, table_of_name,
 };
 use crate::metadata::mirrored_file::{Copies, MirrorReport, MirroredKind};
 use crate::metadata::reach::{Reach, ReachFiles};
@@ -103,10 +103,12 @@ const _: () = assert!(batch_bytes(SURVIVORS_IN_BATCH * SURVIVOR_BYTES) <= 64 << 
 pub struct Recovery {
     /// The shards that have records in the log.
     pub shards: BTreeMap<ShardId, RecoveredShard>,
-    /// The tables of the shards. The entries that a table replaces may be missing from the log.
+    /// The newest run of each shard. The entries that it replaces may be missing from the log.
     pub tables: BTreeMap<ShardId, TableRef>,
-    /// The full tables below those of `tables` that hold only recent changes.
+    /// The oldest run of each shard that has several.
     pub bases: BTreeMap<ShardId, TableRef>,
+    /// All files of each shard that has any.
+    pub snapshots: BTreeMap<ShardId, TableSet>,
     /// Shards whose tables are marked as not trusted.
     pub doubted: BTreeSet<ShardId>,
     /// The torn tail, if one was truncated.
@@ -558,6 +560,7 @@ fn summarize(scan: &ScannedLog, manifest: &Manifest, copies: MirrorReport) -> Re
         shards: shards.collect(),
         tables: manifest.tables.clone(),
         bases: manifest.bases.clone(),
+        snapshots: manifest.tables.keys().map(|shard| (*shard, manifest.snapshot(*shard))).collect(),
         doubted: manifest.doubted.clone(),
         cut: scan.cut.clone(),
         carried: None,

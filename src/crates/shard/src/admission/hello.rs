@@ -33,7 +33,7 @@ use super::settings::PeerSettings;
 pub const LINK_FORMAT: u32 = 1;
 
 /// The minor version of the protocol. A node sends a peer only messages that the peer's minor version knows.
-pub const LINK_MINOR: u16 = 3;
+pub const LINK_MINOR: u16 = 4;
 
 /// The size of an encoded hello.
 pub const HELLO_BYTES: usize = 64;
@@ -170,11 +170,6 @@ impl Hello {
     #[must_use]
     pub fn has_additional_groups(&self) -> bool {
         self.minor >= 2
-    }
-
-    /// Whether the sender knows the commands and parcels of minor version 3.
-    pub fn knows_minor_3(&self) -> bool {
-        self.minor >= 3
     }
 
     /// The hello of the node with this identity, from core 0.

@@ -449,17 +449,17 @@ async fn record_directory<E: Env>(
     if let Some(rejection) = no_witness(own, hello).filter(|_| before.is_none()) {
         return Ok(Some(rejection));
     }
-    let (upgraded, with_minor_3) = (&store.identity().upgraded, &store.identity().with_minor_3);
+    let (upgraded, minors) = (&store.identity().upgraded, &store.identity().minors);
     let is_downgraded = (upgraded.contains(&hello.node) && !hello.has_additional_groups())
-        || (with_minor_3.contains(&hello.node) && !hello.knows_minor_3());
+        || minors.get(&hello.node) > Some(&hello.minor);
     if is_downgraded {
         return Ok(Some(Rejection::Format { ours: own.minor.into(), theirs: hello.minor.into() }));
     }
     match store.record_peer(hello.node, hello.peer_directory()).await {
         Ok(()) => {
             log_replacement(before, hello);
-            if hello.knows_minor_3() {
-                store.record_minor_3(hello.node).await?;
+            if hello.minor >= 3 {
+                store.record_minor(hello.node, hello.minor.min(LINK_MINOR)).await?;
             } else if hello.has_additional_groups() {
                 store.record_upgraded(hello.node).await?;
             }

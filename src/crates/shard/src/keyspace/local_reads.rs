@@ -232,6 +232,11 @@ impl LocalReads {
         self.queues.iter().any(|queue| !queue.started.is_empty() || queue.can_start() || queue.can_resume())
     }
 
+    /// Whether the read that waits for a load is a scan.
+    pub(super) fn is_scan(&self, number: u64) -> bool {
+        self.queues[SCANS].loading.contains_key(&number)
+    }
+
     /// Does the work of one turn.
     pub(super) fn run<E: Env>(
         &mut self,

@@ -127,6 +127,11 @@ impl Ordered {
         self.reads.has_work()
     }
 
+    /// Whether the read that waits for a load is a scan.
+    pub(crate) fn is_scan(&self, number: u64) -> bool {
+        self.reads.is_scan(number)
+    }
+
     /// Continues a read with its loaded blocks.
     pub(crate) fn blocks_loaded(&mut self, number: u64, blocks: &[Block]) {
         self.reads.blocks_loaded(number, blocks);

@@ -36,6 +36,10 @@ impl<T> ByIndex<T> {
         self.places.remove(place).map(|(_, value)| value)
     }
 
+    pub(crate) fn contains(&self, index: Index) -> bool {
+        self.find(index).is_ok()
+    }
+
     /// Removes and returns the values of all entries up to and including `last`.
     pub(crate) fn take_until(&mut self, last: Index) -> VecDeque<(Index, T)> {
         let count = self.places.partition_point(|(index, _)| *index <= last);

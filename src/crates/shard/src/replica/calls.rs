@@ -16,13 +16,14 @@ use crate::replica::log_writer::LogWriter;
 use crate::replica::reads::Read;
 use crate::replica::serving::Serving;
 use crate::replica::state_machine::StateMachine;
+use crate::replica::throttle::Admission;
 use crate::route::call::{Consistency, FailureKind, Request};
 use crate::route::ordered::{self, After};
 use crate::route::parcel::Call;
 use crate::route::place::GroupKind;
 use crate::runner_config::Config;
 use crate::snapshot::SnapshotSchedule;
-use crate::snapshot::space::{DiskSpace, Pressure, grows, next_table_bytes};
+use crate::snapshot::space::{DiskSpace, Pressure, grows};
 use crate::turn::Turn;
 
 /// The parts of a replica that a call borrows.
@@ -49,6 +50,24 @@ impl<E: Env> ReplicaCalls<'_, E> {
         {
             return ordered.cancel_read(call.id);
         }
+        match self.serving.throttle.admit(call, turn.now) {
+            Admission::Now(call) => self.admit(call, turn),
+            Admission::Queued => {}
+            Admission::Refused(call) => {
+                self.serving.fail(Caller::of(&call, turn.now), FailureKind::Overloaded, self.raft, turn)
+            }
+        }
+    }
+
+    /// Serves the calls that the throttle no longer delays.
+    pub(crate) fn serve_throttled(&mut self, turn: &mut Turn<'_>) {
+        while let Some(call) = self.serving.throttle.next(turn.now) {
+            self.admit(call, turn);
+        }
+        turn.out.is_held_back |= self.serving.throttle.has_queued();
+    }
+
+    fn admit(&mut self, call: Call, turn: &mut Turn<'_>) {
         match self.serving.accept(call, self.raft, turn) {
             Some(call) => self.serve(call, turn),
             None => self.serve_streams(turn),
@@ -163,7 +182,7 @@ impl<E: Env> ReplicaCalls<'_, E> {
         let pressure = Pressure {
             is_log_full: self.log.lane().is_exhausted(),
             segment_bytes: self.log.lane().segment_bytes(),
-            table_bytes: next_table_bytes(self.machine.state(), self.log.lane().wanted_bytes()),
+            table_bytes: &|| self.machine.flush_bytes(&config.snapshots) + self.log.lane().wanted_bytes(),
             found_disk_full: self.snapshots.found_disk_full(),
             memtable_bytes: self.machine.state().memtable_bytes(),
         };

@@ -18,6 +18,8 @@
 //!   writes no table of its own and applies no entry that the table covers, so the manifest and the state
 //!   agree.
 
+use std::rc::Rc;
+
 use distribkv_base::ids::{Index, LaneId, NodeId, ShardId, Term};
 use distribkv_base::planted::PlantedBug;
 use distribkv_env::metrics::{Metric, Totals};
@@ -50,11 +52,13 @@ use crate::route::parcel::{DigestReport, LeaseTimes, Parcel, Rebuild};
 use crate::route::place::GroupKind;
 use crate::runner_config::Config;
 use crate::snapshot::SnapshotSchedule;
+use crate::snapshot::merges::Merges;
 use crate::snapshot::replica_tables::{PendingTables, ReplicaTables};
 use crate::snapshot::space::{CheckedSpace, DiskSpace};
 use crate::status::{self, Damages, ReplicaStatus};
 use crate::tables::cache::SharedCache;
-use crate::tables::fetch::FetchedTable;
+use crate::tables::fetch::FetchedSnapshot;
+use crate::tables::pace::Pace;
 use crate::tables::{FetchProgress, TableReadError};
 use crate::turn::{LogRead, Output, Turn};
 
@@ -73,6 +77,7 @@ pub(crate) struct Replica<E: Env> {
     ordered: Option<Box<Ordered>>,
     snapshots: SnapshotSchedule,
     pending_tables: PendingTables<E>,
+    pace: Rc<Pace>,
     repair: Repair,
     leaderless: Leaderless,
     digests: Digests,
@@ -82,6 +87,8 @@ pub(crate) struct Replica<E: Env> {
     replication: ReplicationTimer,
     counters: RaftCounters,
     reporter: Reporter,
+    /// Whether applying waits for the core's merges.
+    is_paced: bool,
     /// The term that this replica leads.
     led_term: Option<Term>,
     /// The last entry of the log at the start of this replica.
@@ -94,7 +101,7 @@ impl<E: Env> Replica<E> {
         config: &Config,
         start: ReplicaStart<E>,
         lane: Lane<E>,
-        cache: SharedCache,
+        (cache, pace): (SharedCache, Rc<Pace>),
         now: Instant,
         random: u64,
     ) -> Result<Self, Unreadable> {
@@ -106,10 +113,11 @@ impl<E: Env> Replica<E> {
             log: LogWriter::new(shard, lane),
             applying: Applying::new(shard, state.applied(), raft.commit()),
             ordered: (group == GroupKind::Etcd).then(|| Box::new(Ordered::new(shard, config, now))),
-            machine: StateMachine::new(state, files, cache),
+            machine: StateMachine::new(shard, state, files, cache),
             serving: Serving::new(shard, &config.limits),
             snapshots: SnapshotSchedule::at_start(config, shard, now),
             pending_tables: PendingTables::new(),
+            pace,
             repair: Repair::new(raft.standing()),
             leaderless: Leaderless::default(),
             digests: Digests::default(),
@@ -119,6 +127,7 @@ impl<E: Env> Replica<E> {
             replication: ReplicationTimer::default(),
             counters: RaftCounters::new(&raft),
             reporter: Reporter::new(group),
+            is_paced: false,
             led_term: None,
             recovered_last: raft.last_index(),
             raft,
@@ -206,6 +215,7 @@ impl<E: Env> Replica<E> {
     /// Does all work that is possible without waiting.
     pub(crate) fn drive(&mut self, turn: &mut Turn<'_>) {
         self.log.write();
+        self.calls().serve_throttled(turn);
         loop {
             while self.raft.has_ready() {
                 let ready = self.raft.ready();
@@ -337,9 +347,14 @@ impl<E: Env> Replica<E> {
     /// Applies the committed entries that are in memory, up to the limit of one turn.
     fn apply(&mut self, turn: &mut Turn<'_>) {
         let before = self.machine.applied();
+        let logged = self.snapshots.changed_bytes();
         let watch = turn.watch.filter(|_| before < self.applying.committed());
         let began = watch.map(|watch| (watch.clock)());
-        for _ in 0..turn.config.limits.apply_entries_max {
+        let memtable_bytes = self.machine.state().memtable_bytes();
+        self.is_paced = self.can_apply(turn.config)
+            && self.pace.holds_back(turn.config.snapshots.is_flush_late(memtable_bytes), turn.now);
+        turn.out.is_held_back |= self.is_paced;
+        for _ in 0..if self.is_paced { 0 } else { turn.config.limits.apply_entries_max } {
             if !self.can_apply(turn.config) || !self.apply_next(turn) {
                 break;
             }
@@ -348,12 +363,19 @@ impl<E: Env> Replica<E> {
         if let Some((watch, began)) = watch.zip(began).filter(|_| applied > before) {
             watch.stages.add(Stage::Apply, (watch.clock)().since(began), applied.0 - before.0);
         }
+        self.pace.owe(
+            (self.snapshots.changed_bytes() - logged)
+                .max(self.machine.state().memtable_bytes().saturating_sub(memtable_bytes)),
+        );
         self.raft.applied(applied);
         self.serving.answer_applied_reads(&self.machine, &self.raft, turn);
     }
 
     /// Applies the next entry. Returns false if it has to wait.
     fn apply_next(&mut self, turn: &mut Turn<'_>) -> bool {
+        if self.ordered.is_some() {
+            self.machine.set_has_caller(self.serving.has_caller(self.machine.applied().next()));
+        }
         match self.applying.apply_next(&mut self.machine, &self.raft, turn) {
             Step::Applied { term, bytes, outcome } => {
                 self.snapshots.add(bytes);
@@ -402,7 +424,7 @@ impl<E: Env> Replica<E> {
 
     /// Whether the next turn can apply entries or continue reads without waiting.
     pub(crate) fn has_more_work(&self, config: &Config) -> bool {
-        (!self.applying.is_fetching() && self.can_apply(config))
+        (!self.applying.is_fetching() && !self.is_paced && self.can_apply(config))
             || self.ordered.as_ref().is_some_and(|ordered| ordered.has_work())
     }
 
@@ -431,7 +453,9 @@ impl<E: Env> Replica<E> {
             // The table was replaced meanwhile: the waiter loads blocks of the new one.
             Err(_) => Vec::new(),
         };
-        self.machine.cache_blocks(&blocks);
+        let is_scan =
+            |number| self.ordered.as_ref().map_or(self.serving.is_scan(number), |it| it.is_scan(number));
+        self.machine.cache_blocks(&blocks, matches!(waiter, BlocksFor::Read(number) if is_scan(number)));
         match waiter {
             BlocksFor::Apply => {
                 self.applying.blocks_loaded(&blocks);
@@ -538,7 +562,7 @@ impl<E: Env> Replica<E> {
     /// Drops what no caller or peer needs any more.
     pub(crate) fn sweep(&mut self, now: Instant) {
         self.serving.sweep(self.raft.role() == Role::Leader, now);
-        self.pending_tables.close_idle(now);
+        self.pending_tables.close_idle(self.disk.is_short(), now);
     }
 
     // ---- tables ----
@@ -551,8 +575,8 @@ impl<E: Env> Replica<E> {
     }
 
     /// Installs a fetched table; see [`ReplicaTables::replace_state`].
-    pub(crate) fn install_fetched(&mut self, table: FetchedTable<E>, turn: &mut Turn<'_>) -> Retired {
-        let (shard, at) = (self.shard, table.file.named().index);
+    pub(crate) fn install_fetched(&mut self, table: FetchedSnapshot<E>, turn: &mut Turn<'_>) -> Retired {
+        let (shard, at) = (self.shard, table.named.index);
         let retired = self.tables().replace_state(table, turn.now);
         self.sessions.restart();
         if let Some(ordered) = &mut self.ordered {
@@ -590,9 +614,9 @@ impl<E: Env> Replica<E> {
         self.snapshots.is_urgent(self.machine.state().memtable_bytes(), &config.snapshots)
     }
 
-    /// Bytes written of the next table.
-    pub(crate) fn written_bytes(&self) -> u64 {
-        self.snapshots.written_bytes()
+    /// The jobs that write files.
+    pub(crate) fn merges(&self) -> &Merges {
+        &self.pending_tables.merges
     }
 
     /// The lane that holds the log.
@@ -631,6 +655,7 @@ impl<E: Env> Replica<E> {
         );
         self.repair.mark_damaged(index_min, turn.now, || !why.is_counted_by(lane));
         self.applying.reset();
+        self.merges().cancel();
         self.serving.refuse_reads(&self.raft, turn);
         if let Some(ordered) = &mut self.ordered {
             ordered.refuse_all(&self.raft, turn);
@@ -776,7 +801,7 @@ impl<E: Env> Replica<E> {
             lane,
             is_whole,
             is_state_damaged,
-            snapshot_bytes_written: self.snapshots.written_bytes(),
+            snapshot_bytes_written: self.merges().written_bytes(),
             fetch,
             damages: self.repair.damages(),
         }
@@ -786,6 +811,7 @@ impl<E: Env> Replica<E> {
     pub(crate) fn measure(&self, totals: &mut Totals) -> Vec<raft::Peer> {
         self.counters.measure(&self.raft, totals);
         totals.add(Metric::ProposalsFailed, self.serving.failed_proposals());
+        totals.add(Metric::WritesThrottled, self.serving.throttle.delayed);
         self.raft.peers()
     }
 

@@ -23,6 +23,8 @@ pub(crate) struct Lag {
     measured: Option<(Index, Instant)>,
     /// Whether the last measured entry was late.
     is_late: bool,
+    /// The delay of the last measured entry.
+    delay: Duration,
 }
 
 impl Lag {
@@ -46,13 +48,19 @@ impl Lag {
         if let Some((index, since)) = self.measured {
             let is_overdue = now.since(since) >= DELAY_MAX;
             self.is_late = is_overdue || (self.is_late && applied < index);
+            self.delay = if applied < index { self.delay.max(now.since(since)) } else { now.since(since) };
             self.measured = self.measured.filter(|_| applied < index);
         }
         if applied >= self.committed {
-            self.is_late = false;
+            (self.is_late, self.delay) = (false, Duration::ZERO);
         } else if self.measured.is_none() {
             self.measured = Some((self.committed, now));
         }
         self.is_late || applied < self.offered
+    }
+
+    /// How long entries take to be applied, as of the last check. `None` while the replica needs a table.
+    pub(crate) fn delay(&self, applied: Index) -> Option<Duration> {
+        (applied >= self.offered).then_some(self.delay)
     }
 }

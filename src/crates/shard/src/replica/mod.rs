@@ -27,5 +27,6 @@ pub(crate) mod serving;
 pub(crate) mod start;
 pub(crate) mod state_machine;
 pub(crate) mod streams;
+mod throttle;
 
 pub(crate) use driver::Replica;

@@ -107,6 +107,10 @@ impl Proposals {
         self.failed
     }
 
+    pub(crate) fn has_caller(&self, index: Index) -> bool {
+        self.waiters.contains(index)
+    }
+
     /// The callers whose deadline has passed.
     pub(crate) fn take_expired(&mut self, now: Instant) -> Vec<Caller> {
         self.take_where(|caller| caller.deadline <= now)

@@ -140,6 +140,11 @@ impl Reads {
         self.loading.remove(&number)
     }
 
+    /// Whether the read that waits for a load is a scan.
+    pub(crate) fn is_scan(&self, number: u64) -> bool {
+        self.loading.get(&number).is_some_and(|reading| matches!(reading.read.query, Query::Scan { .. }))
+    }
+
     /// The callers of all reads that need the state of this replica, or its leadership in this term.
     pub(crate) fn take_all(&mut self) -> Vec<Caller> {
         let loading = std::mem::take(&mut self.loading).into_values().map(|reading| reading.read);

@@ -1,14 +1,18 @@
 //! The reports of a replica to all cores of its node: its leader, its lag, and the end of a term.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use distribkv_base::ids::{Index, ShardId};
+use distribkv_env::Instant;
 use distribkv_raft::{Message, Raft, Role, Standing};
 
 use crate::calls::term_end::Arrivals;
 use crate::directory::{LeaderUpdate, ShardLeader};
 use crate::event::Notice;
 use crate::replica::lag::Lag;
+use crate::replica::throttle::{INTERVAL, LAG_MAX};
+use crate::route::parcel::{ApplyLag, Parcel};
 use crate::route::place::GroupKind;
 use crate::turn::Turn;
 
@@ -21,6 +25,8 @@ pub(crate) struct Reporter {
     is_lagging: bool,
     /// The additional groups are read on every node. The follower of a hashed shard only forwards calls.
     is_read_on_followers: bool,
+    /// When the leader was last told that this replica cannot keep up.
+    lag_sent_at: Instant,
 }
 
 impl Reporter {
@@ -54,10 +60,24 @@ impl Reporter {
         self.lag.note_committed(raft.commit());
         let is_behind = applied.is_none_or(|applied| self.lag.check(applied, turn.now))
             || matches!(raft.standing(), Standing::Forgetful { .. });
+        if let Some(lag) = applied.and_then(|applied| self.lag.delay(applied)) {
+            self.send_lag(shard, lag, raft, turn);
+        }
         let is_needed = self.is_read_on_followers || raft.role() == Role::Leader;
         let is_lagging = is_behind && is_needed;
         if std::mem::replace(&mut self.is_lagging, is_lagging) != is_lagging {
             turn.out.notices.push(Notice::Lag { shard, is_lagging });
+        }
+    }
+
+    /// Asks the leader to slow the writers, if this follower is late and is not recovering.
+    fn send_lag(&mut self, shard: ShardId, lag: Duration, raft: &Raft, turn: &mut Turn<'_>) {
+        let is_due = lag > LAG_MAX
+            && turn.now.since(self.lag_sent_at) >= INTERVAL
+            && raft.standing() == Standing::Whole;
+        if is_due && let Some(leader) = raft.leader().filter(|leader| *leader != raft.id()) {
+            self.lag_sent_at = turn.now;
+            turn.out.parcels.push((leader, Parcel::ApplyLag(ApplyLag { shard, from: raft.id(), lag })));
         }
     }
 }

@@ -17,6 +17,7 @@ use crate::replica::proposals::Proposals;
 use crate::replica::reads::{Read, Reading, Reads};
 use crate::replica::state_machine::{IndexLost, Outcome, StateMachine};
 use crate::replica::streams::{StreamKey, Streams};
+use crate::replica::throttle::Throttle;
 use crate::route::call::{Answered, Body, Failure, FailureKind};
 use crate::route::ordered;
 use crate::route::parcel::{Call, Parcel, Reply};
@@ -30,6 +31,7 @@ pub(crate) struct Serving {
     proposals: Proposals,
     reads: Reads,
     transfers: Vec<Transfer>,
+    pub(crate) throttle: Throttle,
 }
 
 /// A transfer of leadership in progress.
@@ -48,6 +50,7 @@ impl Serving {
             proposals: Proposals::new(),
             reads: Reads::new(limits.reads_pending_max),
             transfers: Vec::new(),
+            throttle: Throttle::default(),
         }
     }
 
@@ -68,6 +71,16 @@ impl Serving {
     /// The proposals whose callers got no result of their entry.
     pub(crate) fn failed_proposals(&self) -> u64 {
         self.proposals.failed()
+    }
+
+    /// Whether a caller waits for an entry.
+    pub(crate) fn has_caller(&self, index: Index) -> bool {
+        self.proposals.has_caller(index)
+    }
+
+    /// Whether the read that waits for a load is a scan.
+    pub(crate) fn is_scan(&self, number: u64) -> bool {
+        self.reads.is_scan(number)
     }
 
     /// Refuses the calls of streams that follow a refused one.

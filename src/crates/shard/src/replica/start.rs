@@ -1,9 +1,8 @@
 //! The start of a replica: combines its recovered log and its table.
 
 use std::fmt;
-use std::rc::Rc;
 
-use distribkv_base::ids::ShardId;
+use distribkv_base::ids::{Index, ShardId, Term};
 use distribkv_env::Env;
 use distribkv_log as log;
 use distribkv_raft::{self as raft, Raft};
@@ -12,7 +11,7 @@ use distribkv_state::kv;
 use distribkv_state::machine::{Kind, State};
 
 use crate::runner_config::Config;
-use crate::tables::{OpenTable, TableFile, TableReadError};
+use crate::tables::{GroupFiles, OpenSnapshot, OpenTable, TableReadError};
 
 /// The input for starting a replica.
 pub struct ReplicaStart<E: Env> {
@@ -33,6 +32,8 @@ pub enum StartTable<E: Env> {
         /// The full table below it, if it holds only recent changes.
         base: Option<Box<OpenTable<E>>>,
     },
+    /// Any number of open, verified runs and value files.
+    Snapshot(OpenSnapshot<E>),
     /// The table in the manifest cannot be read. The state is fetched from a peer.
     Lost {
         /// The entry of the manifest.
@@ -72,8 +73,7 @@ impl fmt::Display for Unreadable {
 pub(crate) struct Recovered<E: Env> {
     pub(crate) raft: Raft,
     pub(crate) state: State,
-    /// The files of the state's tables, newest first.
-    pub(crate) files: Vec<Rc<TableFile<E>>>,
+    pub(crate) files: GroupFiles<E>,
     /// The reason if the table cannot be read.
     pub(crate) lost: Option<TableReadError>,
 }
@@ -103,47 +103,35 @@ fn recover<E: Env>(
     let ReplicaStart { shard, mut recovered, table } = start;
     let has_peers = config.layout.voters().len() > 1;
     let kv_config = kv_config(config, shard);
-    let (at, state, files, lost) = match table {
-        StartTable::None => (<_>::default(), State::new(kind, kv_config), Vec::new(), None),
-        StartTable::Open { table, base } => {
-            let at = (table.index.meta().applied, table.index.meta().applied_term);
-            let mut files = Vec::new();
-            match open_state(kind, kv_config, *table, base, &mut files) {
-                Ok(state) => (at, state, files, None),
-                Err(source) if has_peers => {
-                    (at, State::missing(kind, kv_config, at.0), Vec::new(), Some(files[0].damaged(source)))
-                }
-                Err(source) => return Err(StartError::Table(source)),
-            }
+    let missing = |at: (Index, Term), source| {
+        (at, State::missing(kind, kv_config, at.0), GroupFiles::default(), Some(source))
+    };
+    let open = |snapshot: OpenSnapshot<E>| {
+        let at = snapshot
+            .runs
+            .first()
+            .map(|newest| newest.file.named())
+            .map(|named| (named.index, named.term))
+            .unwrap_or_default();
+        match snapshot.into_state(kind, kv_config) {
+            Ok((state, files)) => Ok((at, state, files, None)),
+            Err(TableReadError::Damaged { source, .. }) if !has_peers => Err(StartError::Table(source)),
+            Err(source) => Ok(missing(at, source)),
         }
-        StartTable::Lost { named, source } => (
-            (named.index, named.term),
-            State::missing(kind, kv_config, named.index),
-            Vec::new(),
-            Some(source),
-        ),
+    };
+    let of_runs = |runs| OpenSnapshot { runs, values: Vec::new() };
+    let (at, state, files, lost) = match table {
+        StartTable::None => open(of_runs(Vec::new()))?,
+        StartTable::Open { table, base } => {
+            open(of_runs([table].into_iter().chain(base).map(|run| *run).collect()))?
+        }
+        StartTable::Snapshot(snapshot) => open(snapshot)?,
+        StartTable::Lost { named, source } => missing((named.index, named.term), source),
     };
     recovered.table = at;
     let mut raft = Raft::new(raft_config(config), recovered, low_word(random)).map_err(StartError::Log)?;
     raft.applied(at.0);
     Ok(Recovered { raft, state, files, lost })
-}
-
-/// Opens the state in a table and its base, and collects their files. An error is one of the first file.
-fn open_state<E: Env>(
-    kind: Kind,
-    config: kv::Config,
-    table: OpenTable<E>,
-    base: Option<Box<OpenTable<E>>>,
-    files: &mut Vec<Rc<TableFile<E>>>,
-) -> Result<State, TableError> {
-    let below = base.map(|base| open_state(kind, config, *base, None, files)).transpose()?;
-    let OpenTable { file, index, sessions } = table;
-    files.insert(0, Rc::new(file));
-    match below {
-        Some(State::Mvcc(below)) => Ok(State::Mvcc(Box::new(below.with_recent(index, &sessions)?))),
-        Some(State::Kv(_)) | None => State::from_table(kind, config, index, &sessions),
-    }
 }
 
 pub(crate) fn kv_config(config: &Config, shard: ShardId) -> kv::Config {

@@ -1,5 +1,4 @@
-//! The state machine of one replica: the state, the file of the table below its memtable, and the cache of
-//! that file's blocks.
+//! The state machine of one replica: the state, the files below its memtables, and the cache of their content.
 //!
 //! It reads no file itself. If an operation needs blocks of the table that are not in memory, it returns
 //! their handles, and the caller repeats the operation when they are loaded.
@@ -9,7 +8,7 @@
 use std::rc::Rc;
 
 use bytes::Bytes;
-use distribkv_base::ids::{Index, Revision, Term};
+use distribkv_base::ids::{Index, Revision, ShardId, Term};
 use distribkv_env::Env;
 use distribkv_state::engine::table::{Block, BlockHandle};
 use distribkv_state::engine::{Frozen, Retired};
@@ -17,15 +16,15 @@ use distribkv_state::kv::{self, Applied, Command, Query, QueryAnswer, Refusal, R
 use distribkv_state::machine::State;
 use distribkv_state::mvcc::{self, Progress, QueryRun};
 
-use crate::snapshot::table_sizes::TableSizes;
+use crate::snapshot::space::table_bytes_of;
 use crate::tables::cache::{CachedBlocks, Pinned, SharedCache};
-use crate::tables::{OpenTable, SharedTable, TableFile, TableReadError};
+use crate::tables::{GroupFiles, OpenSnapshot, SharedTable, Snapshots, TableReadError, ValueFile};
 
 /// The state of a shard on this node.
 pub(crate) struct StateMachine<E: Env> {
+    shard: ShardId,
     state: State,
-    /// The files of the state's tables, newest first.
-    files: Vec<Rc<TableFile<E>>>,
+    files: GroupFiles<E>,
     cache: SharedCache,
 }
 
@@ -44,8 +43,8 @@ pub(crate) enum Outcome<T> {
 }
 
 impl<E: Env> StateMachine<E> {
-    pub(crate) fn new(state: State, files: Vec<Rc<TableFile<E>>>, cache: SharedCache) -> Self {
-        Self { state, files, cache }
+    pub(crate) fn new(shard: ShardId, state: State, files: GroupFiles<E>, cache: SharedCache) -> Self {
+        Self { shard, state, files, cache }
     }
 
     pub(crate) fn state(&self) -> &State {
@@ -93,32 +92,86 @@ impl<E: Env> StateMachine<E> {
         (self.state.memtable_bytes() + self.state.frozen_bytes()) as u64
     }
 
-    /// The length of the tables' files.
+    /// The length of all files.
     pub(crate) fn table_bytes(&self) -> u64 {
-        self.state.tables().map(|table| table.footer().file_length).sum()
+        self.files.iter().map(|file| file.named().bytes).sum()
     }
 
-    /// The sizes of the tables' entries.
-    pub(crate) fn table_sizes(&self) -> TableSizes {
-        let bytes = || self.state.tables().map(|table| table.meta().sums.bytes);
-        let (held, full) = (bytes().sum::<u64>(), bytes().last().unwrap_or(0));
-        TableSizes { full, recent: held - full, obsolete: held.saturating_sub(self.state.bytes()) }
+    /// The length of the runs' files.
+    fn run_bytes(&self) -> u64 {
+        self.state.tables().map(|run| run.footer().file_length).sum()
     }
 
-    /// The files of the tables, newest first. The last one is full.
-    pub(crate) fn files(&self) -> &[Rc<TableFile<E>>] {
+    /// The approximate size of a run with the whole state, with the values that it separates.
+    pub(crate) fn full_run_bytes(&self) -> u64 {
+        let sums = self.state.runs().first().map(|newest| newest.state_sums()).unwrap_or_default();
+        table_bytes_of(sums.keys, sums.bytes).min(self.run_bytes())
+    }
+
+    /// The space that merges and collections of this group may need beside its files.
+    pub(crate) fn reserve_bytes(&self, settings: &Snapshots) -> u64 {
+        let has_values = !self.files.values().is_empty();
+        self.run_bytes() + if has_values { settings.value_file_bytes_max() } else { 0 }
+    }
+
+    /// The approximate size of the files of the next flush.
+    pub(crate) fn flush_bytes(&self, settings: &Snapshots) -> u64 {
+        let changes = self.state.frozen().map_or(self.state.memtable_bytes(), Frozen::memory_bytes) as u64;
+        let entries = if let State::Mvcc(state) = &self.state { state.entries() } else { self.state.keys() };
+        let sums = self.state.frozen().map(|frozen| frozen.meta().sums);
+        let whole = sums.map_or(table_bytes_of(entries, self.state.bytes()), |sums| {
+            table_bytes_of(sums.keys, sums.bytes)
+        });
+        let runs: u64 = self.state.runs().iter().map(|run| run.stored_bytes()).sum();
+        if runs <= settings.small_runs_bytes_max() {
+            whole.min(table_bytes_of(0, changes + runs))
+        } else {
+            table_bytes_of(0, changes)
+        }
+    }
+
+    /// The size of the event window.
+    pub(crate) fn window_bytes(&self) -> usize {
+        if let State::Mvcc(state) = &self.state { state.window_bytes().0 } else { 0 }
+    }
+
+    /// The memory of the memtables, the event window and the indexes.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        let runs = self.state.runs().iter().map(|run| run.memory_bytes());
+        let values = self.files.values().iter().map(|values| values.table.index().memory_bytes());
+        self.unmerged_bytes() as usize + self.window_bytes() + runs.chain(values).sum::<usize>()
+    }
+
+    /// Sets the limit of the event window, if there is one.
+    pub(crate) fn resize_window(&mut self, bytes_max: usize) {
+        if let State::Mvcc(state) = &mut self.state {
+            state.resize_window(bytes_max);
+        }
+        self.release_values();
+    }
+
+    pub(crate) fn files(&self) -> &GroupFiles<E> {
         &self.files
     }
 
-    /// The same files with their indexes.
-    pub(crate) fn tables(&self) -> impl Iterator<Item = SharedTable<E>> {
-        let tables = self.files.iter().cloned().zip(self.state.tables().cloned());
-        tables.map(|(file, index)| SharedTable { file, index })
+    /// The runs, newest first. The last one is full.
+    pub(crate) fn runs(&self) -> impl Iterator<Item = SharedTable<E>> {
+        self.state.tables().map(|index| SharedTable {
+            file: Rc::clone(self.files.run(index.salt()).expect("each run has its file")),
+            index: Rc::clone(index),
+        })
     }
 
-    /// The error if a page of a table's mapped index is lost.
+    /// The run or the value file with this salt.
+    pub(crate) fn table(&self, salt: u64) -> Option<SharedTable<E>> {
+        let values =
+            || self.files.values().iter().find(|values| values.file.salt() == salt).map(ValueFile::shared);
+        self.runs().find(|run| run.file.salt() == salt).or_else(values)
+    }
+
+    /// The error if a page of a run's mapped index is lost.
     pub(crate) fn lost_index(&self) -> Option<TableReadError> {
-        self.state.tables().position(|table| table.is_lost()).map(|number| self.files[number].lost())
+        Some(self.files.run(self.state.tables().find(|table| table.is_lost())?.salt())?.lost())
     }
 
     fn is_index_lost(&self) -> bool {
@@ -149,13 +202,18 @@ impl<E: Env> StateMachine<E> {
     ) -> Result<Outcome<Result<Applied, Refusal>>, IndexLost> {
         Ok(match self.resolve(command, pinned)? {
             Resolved::Missing(handles) => Outcome::Missing(handles),
-            Resolved::Done(base) => Outcome::Done(self.kv_mut().apply(index, command, &base)),
+            Resolved::Done(base) => {
+                let outcome = self.kv_mut().apply(index, command, &base);
+                self.release_values();
+                Outcome::Done(outcome)
+            }
         })
     }
 
     /// Finds the entries of the table that a command needs.
     fn resolve(&self, command: &Command, pinned: &Pinned) -> Result<Resolved, IndexLost> {
-        let resolved = self.kv().resolve(command, &mut CachedBlocks { cache: &self.cache, pinned });
+        let resolved =
+            self.kv().resolve(command, &mut CachedBlocks { shard: self.shard, cache: &self.cache, pinned });
         self.intact(resolved)
     }
 
@@ -166,11 +224,23 @@ impl<E: Env> StateMachine<E> {
         run: &mut ScanRun,
         pinned: &Pinned,
     ) -> Result<Outcome<QueryResult>, IndexLost> {
-        let at_hand = &mut CachedBlocks { cache: &self.cache, pinned };
+        let at_hand = &mut CachedBlocks { shard: self.shard, cache: &self.cache, pinned };
         let resolved = self.kv().resolve_query(query, run, at_hand);
         match self.intact(resolved)? {
             Resolved::Missing(handles) => Ok(Outcome::Missing(handles)),
             Resolved::Done(base) => self.intact(Outcome::Done(self.kv().query(query, &base))),
+        }
+    }
+
+    /// Evicts the values that writes have replaced.
+    fn release_values(&mut self) {
+        self.state.take_released().for_each(|handle| self.cache.borrow_mut().release(self.shard, &handle));
+    }
+
+    /// Sets whether a caller waits for the answer of the next entry.
+    pub(crate) fn set_has_caller(&mut self, has_caller: bool) {
+        if let State::Mvcc(state) = &mut self.state {
+            state.set_has_caller(has_caller);
         }
     }
 
@@ -183,7 +253,9 @@ impl<E: Env> StateMachine<E> {
     ) -> Result<Progress<Result<mvcc::Answer, mvcc::Refusal>>, IndexLost> {
         self.intact(())?;
         let State::Mvcc(state) = &mut self.state else { panic!("this is not the etcd keyspace") };
-        let progress = state.apply(index, command, &mut CachedBlocks { cache: &self.cache, pinned });
+        let progress =
+            state.apply(index, command, &mut CachedBlocks { shard: self.shard, cache: &self.cache, pinned });
+        self.release_values();
         self.intact(progress)
     }
 
@@ -194,12 +266,21 @@ impl<E: Env> StateMachine<E> {
         run: &mut QueryRun,
         pinned: &Pinned,
     ) -> Result<Progress<OrderedResult>, IndexLost> {
-        self.intact(self.mvcc().query(query, run, &mut CachedBlocks { cache: &self.cache, pinned }))
+        let mut progress = self.mvcc().query(
+            query,
+            run,
+            &mut CachedBlocks { shard: self.shard, cache: &self.cache, pinned },
+        );
+        if let Progress::Done(Ok((_, mvcc::Answer::Summary { stored_bytes, .. }))) = &mut progress {
+            // The state knows only its runs.
+            *stored_bytes += self.table_bytes() - self.run_bytes();
+        }
+        self.intact(progress)
     }
 
     /// The uncached blocks that an encoded command is likely to need. `None`: it is not a command.
     pub(crate) fn missing_blocks(&self, data: Bytes, pinned: &Pinned) -> Option<Vec<BlockHandle>> {
-        let source = &mut CachedBlocks { cache: &self.cache, pinned };
+        let source = &mut CachedBlocks { shard: self.shard, cache: &self.cache, pinned };
         let handles = match &self.state {
             State::Kv(state) => match state.resolve(&Command::decode(data).ok()?, source) {
                 Resolved::Missing(handles) => handles,
@@ -217,42 +298,51 @@ impl<E: Env> StateMachine<E> {
         }
     }
 
-    /// Caches loaded blocks, unless they are of a replaced table.
-    pub(crate) fn cache_blocks(&self, blocks: &[Block]) {
-        let is_current = |block: &&Block| self.files.iter().any(|file| file.salt() == block.handle().table);
-        for block in blocks.iter().filter(is_current) {
-            self.cache.borrow_mut().insert(block.clone());
+    /// Caches loaded blocks, unless they are of a replaced run. Values that a scan has loaded only fill free space.
+    pub(crate) fn cache_blocks(&self, blocks: &[Block], is_scan: bool) {
+        let mut cache = self.cache.borrow_mut();
+        for block in blocks {
+            let is_wanted = match block.handle().value_id() {
+                Some(_) => !is_scan || cache.has_room(block),
+                None => self.files.run(block.handle().table).is_some(),
+            };
+            if is_wanted {
+                cache.insert(self.shard, block.clone());
+            }
         }
     }
 
-    /// Freezes the changes for the next table, without a copy.
-    pub(crate) fn freeze(&mut self, applied_term: Term, membership: Bytes, is_recent: bool) -> Frozen {
-        match &mut self.state {
-            State::Mvcc(state) if is_recent => state.freeze_recent(applied_term, membership),
-            state => state.freeze(applied_term, membership),
+    /// Freezes the changes for the next flush, without a copy. If it `is_full`, it takes all runs.
+    pub(crate) fn freeze(&mut self, applied_term: Term, membership: Bytes, is_full: bool) -> Frozen {
+        if is_full {
+            self.state.freeze(applied_term, membership)
+        } else {
+            self.state.freeze_flush(applied_term, membership)
         }
     }
 
-    /// Whether the frozen changes become a recent table.
-    pub(crate) fn is_frozen_recent(&self) -> bool {
-        matches!(&self.state, State::Mvcc(state) if state.is_frozen_recent())
-    }
-
-    /// Replaces the frozen changes by the table that contains them. The replaced memtable is returned, to be
-    /// freed in steps.
-    pub(crate) fn install_table(&mut self, table: OpenTable<E>) -> Retired {
-        let base = self.files.pop().filter(|_| self.is_frozen_recent());
-        self.files = [Rc::new(table.file)].into_iter().chain(base).collect();
-        self.state.install_table(table.index)
-    }
-
-    /// Replaces the state by that of another node's table. The old state is returned, to be freed in steps.
-    pub(crate) fn replace(&mut self, file: TableFile<E>, state: State) -> Retired {
-        let before = std::mem::replace(&mut self.state, state);
-        for table in std::mem::replace(&mut self.files, vec![Rc::new(file)]) {
-            self.cache.borrow_mut().remove_table(table.salt());
+    /// Replaces the files with the salts `inputs` by the output of their merge. A run contains `merged`, or else the
+    /// frozen changes. The replaced memtable is returned, to be freed in steps.
+    pub(crate) fn install(
+        &mut self,
+        inputs: &[u64],
+        merged: Option<&Frozen>,
+        mut output: OpenSnapshot<E>,
+    ) -> Retired {
+        let (file, index) = output.runs.pop().map(|run| (run.file, run.index)).unzip();
+        self.files.edit(inputs, file, output.values);
+        match (index, merged) {
+            (Some(index), None) => return self.state.install_table(index),
+            (Some(index), Some(merged)) => self.state.install_merged(merged, index),
+            (None, _) => {}
         }
-        before.retire()
+        Retired::default()
+    }
+
+    /// Replaces the state by that of another node's snapshot. The old state is returned, to be freed in steps.
+    pub(crate) fn replace(&mut self, files: GroupFiles<E>, state: State) -> Retired {
+        self.files = files;
+        std::mem::replace(&mut self.state, state).retire()
     }
 
     /// Records that all entries of the log at the start of the process are applied.

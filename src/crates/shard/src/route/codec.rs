@@ -44,8 +44,9 @@ use distribkv_state::mvcc::{self, LeaseId};
 use crate::route::call::{Answered, Body, Consistency, Failure, FailureKind, Request};
 use crate::route::ordered::{self, LeaseTime, Question};
 use crate::route::parcel::{
-    Call, CallId, DIGESTS_MAX, Digest, DigestReport, LEASE_TIMES_MAX, LeaseTimes, Order, PART_BLOCK_BYTES,
-    PART_BYTES_MAX, Parcel, Rebuild, Reply, Report, SUMMARY_BYTES_MAX, TableAsk, TableName, TablePart,
+    ApplyLag, Call, CallId, DIGESTS_MAX, Digest, DigestReport, LEASE_TIMES_MAX, LeaseTimes, Order,
+    PART_BLOCK_BYTES, PART_BYTES_MAX, Parcel, Rebuild, Reply, Report, SUMMARY_BYTES_MAX, TableAsk, TableName,
+    TablePart,
 };
 
 /// Why a parcel cannot be decoded. The sender does not use this format, so the link is closed.
@@ -95,6 +96,7 @@ const DIGESTS: u8 = 6;
 const REBUILD: u8 = 7;
 const REPORT: u8 = 32;
 const LEASE_TIMES: u8 = 33;
+const APPLY_LAG: u8 = 34;
 
 impl Parcel {
     /// Appends the encoded parcel to `out`.
@@ -129,6 +131,12 @@ impl Parcel {
                 out.push(REBUILD);
                 encode_rebuild(message, out);
             }
+            Self::ApplyLag(ApplyLag { shard, from, lag }) => {
+                out.push(APPLY_LAG);
+                out.extend_from_slice(&shard.0.to_le_bytes());
+                out.extend_from_slice(&from.0.to_le_bytes());
+                out.extend_from_slice(&micros(*lag).to_le_bytes());
+            }
             Self::LeaseTimes(times) => {
                 out.push(LEASE_TIMES);
                 encode_lease_times(times, out);
@@ -155,6 +163,7 @@ impl Parcel {
             DIGESTS => Ok(Self::Digests(decode_digests(reader)?)),
             REBUILD => Ok(Self::Rebuild(decode_rebuild(reader)?)),
             LEASE_TIMES => Ok(Self::LeaseTimes(decode_lease_times(reader)?)),
+            APPLY_LAG => Ok(Self::ApplyLag(decode_apply_lag(reader)?)),
             REPORT => Ok(Self::Report(decode_report(reader)?)),
             kind => Err(unknown("kind", kind)),
         }
@@ -254,6 +263,13 @@ fn decode_lease_times(mut reader: Reader) -> Result<LeaseTimes, DecodeError> {
     }
     reader.end()?;
     Ok(LeaseTimes { shard, from, term, remaining })
+}
+
+fn decode_apply_lag(mut reader: Reader) -> Result<ApplyLag, DecodeError> {
+    let (shard, from) = (ShardId(reader.u32()?), NodeId(reader.u32()?));
+    let lag = Duration::from_micros(reader.u64()?);
+    reader.end()?;
+    Ok(ApplyLag { shard, from, lag })
 }
 
 fn encode_report(report: &Report, out: &mut Vec<u8>) {

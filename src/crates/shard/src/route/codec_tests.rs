@@ -117,6 +117,11 @@ fn parcels() -> Vec<Parcel> {
             node: NodeId(2),
             digests: vec![Digest { index: Index(3), digest: 4 }; DIGESTS_MAX],
         }),
+        Parcel::ApplyLag(super::parcel::ApplyLag {
+            shard: ShardId(3),
+            from: NodeId(2),
+            lag: Duration::from_millis(250),
+        }),
         Parcel::LeaseTimes(super::parcel::LeaseTimes {
             shard: ShardId(8),
             from: NodeId(2),

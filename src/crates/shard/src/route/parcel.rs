@@ -35,6 +35,19 @@ pub enum Parcel {
     /// The remaining times of leases, from a leader that has handed over to its successor.
     #[doc(hidden)]
     LeaseTimes(LeaseTimes),
+    /// A follower cannot keep up, and asks its leader to slow the writers.
+    #[doc(hidden)]
+    ApplyLag(ApplyLag),
+}
+
+/// How long a follower takes to apply entries that it knows to be committed.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ApplyLag {
+    pub(crate) shard: ShardId,
+    /// The follower.
+    pub from: NodeId,
+    pub(crate) lag: Duration,
 }
 
 /// The most leases in one [`LeaseTimes`].
@@ -120,7 +133,8 @@ pub struct TableAsk {
     /// The salt of the requested table. If the receiver has another table, it answers with that one, from its
     /// beginning.
     pub generation: u64,
-    /// The lowest index that the table must cover.
+    /// The lowest index that the table must cover. From minor version 4 on, 0 requests the file with this salt
+    /// of the snapshot that the receiver has listed last, and nothing else.
     pub index_min: Index,
     /// The start of the part in the file.
     pub offset: u64,
@@ -225,6 +239,7 @@ impl Parcel {
     #[must_use]
     pub fn minor_version(&self) -> u16 {
         match self {
+            Self::ApplyLag(_) => 4,
             Self::LeaseTimes(_) => 3,
             Self::Report(_) => 2,
             Self::Raft { message, .. } => {
@@ -266,7 +281,7 @@ impl Parcel {
                     Ok(answered) => answered.weight(),
                     Err(_) => 0,
                 },
-                Self::TableAsk(_) | Self::Digests(_) | Self::Rebuild(_) => 0,
+                Self::TableAsk(_) | Self::Digests(_) | Self::Rebuild(_) | Self::ApplyLag(_) => 0,
                 Self::LeaseTimes(times) => size_of_val(&times.remaining[..]),
                 Self::TablePart(part) => part.data.len(),
                 Self::Report(report) => report.summary.as_ref().map_or(0, Bytes::len),

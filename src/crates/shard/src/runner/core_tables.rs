@@ -3,14 +3,18 @@
 //! Nothing here waits or does I/O. The drivers in [`tables`](super::tables) take these steps between two
 //! turns, and wake the runner if a step leaves work for it.
 
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use distribkv_base::ids::{CoreId, NodeId, ShardId};
+use distribkv_base::planted::PlantedBug;
 use distribkv_env::signal::AnswerReceiver;
 use distribkv_env::{Env, Instant};
-use distribkv_log::TableRef;
-use distribkv_state::engine::Retired;
+use distribkv_log::{TableRef, TableSet};
+use distribkv_state::engine::values::Marks;
+use distribkv_state::engine::{Frozen, Merge, Retired};
 
 use super::fetches::{FetchRequest, Fetches};
 use super::routes::Routes;
@@ -22,10 +26,12 @@ use crate::replica::Replica;
 use crate::replica::start::kv_config;
 use crate::route::parcel::{Parcel, TableAsk, TablePart};
 use crate::runner_config::Config;
+use crate::snapshot::merges::JobKind;
+use crate::snapshot::replica_tables::JobOutput;
 use crate::snapshot::table_requests::{SnapshotAnswer, SnapshotAsk, Wanted, WriteFault};
 use crate::tables::fetch::{Fetch, PartRequest};
-use crate::tables::server::TableServer;
-use crate::tables::{OpenTable, Permit, SharedTable, TableReadError};
+use crate::tables::write::WriteJob;
+use crate::tables::{GroupFiles, Permit, SharedTable, TableReadError};
 
 /// The parts of a core that a table operation borrows.
 pub(super) struct CoreTables<'a, E: Env> {
@@ -55,14 +61,14 @@ impl<'a, E: Env> CoreTables<'a, E> {
         self.shards.ids()
     }
 
-    /// The current tables of a shard.
-    pub(super) fn current(&self, shard: ShardId) -> Vec<SharedTable<E>> {
-        self.shards.get(shard).into_iter().flat_map(|replica| replica.machine().tables()).collect()
+    /// The current files of a shard.
+    pub(super) fn files(&self, shard: ShardId) -> GroupFiles<E> {
+        self.shards.get(shard).map(|replica| replica.machine().files().clone()).unwrap_or_default()
     }
 
-    /// Whether a shard has the table with this salt.
-    pub(super) fn is_current(&self, shard: ShardId, salt: u64) -> bool {
-        self.current(shard).iter().any(|table| table.file.salt() == salt)
+    /// The run or value file of a shard with this salt, if it is current.
+    pub(super) fn table(&self, shard: ShardId, salt: u64) -> Option<SharedTable<E>> {
+        self.shards.get(shard)?.machine().table(salt)
     }
 
     // ---- requests for tables ----
@@ -99,7 +105,7 @@ impl<'a, E: Env> CoreTables<'a, E> {
 
     /// Answers the requests for tables whose result is known now.
     pub(super) fn settle_waiters(&mut self, now: Instant) {
-        let replies = self.shards.settle_table_waiters(now);
+        let replies = self.shards.settle_table_waiters(now, self.work.context(self.routes, 0).is_upgraded);
         self.work.reply(replies, self.routes);
     }
 
@@ -112,16 +118,32 @@ impl<'a, E: Env> CoreTables<'a, E> {
 
     // ---- writing tables ----
 
-    /// Installs a table that the manifest contains. Returns the replaced memtable, to be freed in steps.
-    pub(super) fn install_snapshot(&mut self, shard: ShardId, table: OpenTable<E>) -> Retired {
-        let replica = self.shards.change(shard).expect("a replica stays where it was started");
-        replica.tables().install_snapshot(table, self.config.snapshots.keep_entries)
+    /// The merge of a job whose inputs are runs. `trailer` has the pages of the newest one's.
+    pub(super) fn merge_runs(
+        &mut self,
+        job: &WriteJob<E>,
+        trailer: &Bytes,
+    ) -> Result<(Frozen, Merge), TableReadError> {
+        let replica = self.shards.get_mut(job.shard).expect("a replica stays where it was started");
+        let merged = replica.tables().merge_runs(job, trailer, &self.work.context(self.routes, job.salt));
+        merged.map_err(|source| job.inputs[0].file.damaged(source))
     }
 
-    /// Ends a snapshot that produced no table.
-    pub(super) fn snapshot_failed(&mut self, shard: ShardId, is_disk_full: bool, now: Instant) {
-        if let Some(replica) = self.shards.get_mut(shard) {
-            replica.tables().snapshot_failed(is_disk_full, now);
+    /// Installs files that the manifest contains. Returns the replaced memtable, to be freed in steps, and the
+    /// shard's marks.
+    pub(super) fn install(&mut self, shard: ShardId, output: JobOutput<E>) -> (Retired, Option<Rc<Marks>>) {
+        self.work.check_soon();
+        let replica = self.shards.change(shard).expect("a replica stays where it was started");
+        (
+            replica.tables().install(output, self.config.snapshots.keep_entries),
+            replica.merges().marks().cloned(),
+        )
+    }
+
+    /// Ends a job that produced no files.
+    pub(super) fn job_failed(&mut self, job: &WriteJob<E>, kind: JobKind, is_disk_full: bool, now: Instant) {
+        if let Some(replica) = self.shards.get_mut(job.shard) {
+            replica.tables().job_failed(kind, job.salt, is_disk_full, now);
         }
     }
 
@@ -173,9 +195,24 @@ impl<'a, E: Env> CoreTables<'a, E> {
         receiver
     }
 
-    /// Whether this table is already the shard's current one.
-    pub(super) fn is_own_table(&self, shard: ShardId, salt: u64) -> bool {
-        !self.is_state_damaged(shard) && self.is_current(shard, salt)
+    /// The intact files of a shard that a peer's snapshot has too, by salt.
+    pub(super) fn own_files(&self, shard: ShardId, snapshot: &TableSet) -> BTreeMap<u64, TableRef> {
+        let files = if self.is_state_damaged(shard) { GroupFiles::default() } else { self.files(shard) };
+        if self.config.planted.is(PlantedBug::FilesOfTwoNodesMixed) {
+            return snapshot
+                .values
+                .iter()
+                .zip(files.values())
+                .map(|(theirs, own)| (theirs.generation, own.file.named()))
+                .collect();
+        }
+        let own: BTreeMap<u64, _> = files.iter().map(|file| (file.salt(), file)).collect();
+        let same = |theirs: &TableRef| {
+            own.get(&theirs.generation)
+                .filter(|own| own.named_by_salt() == *theirs)
+                .map(|own| (own.salt(), own.named()))
+        };
+        snapshot.iter().filter_map(same).collect()
     }
 
     /// Whether the leader that offered its table has been replaced. The new leader offers its own table. A
@@ -185,8 +222,7 @@ impl<'a, E: Env> CoreTables<'a, E> {
         replica.and_then(|replica| replica.leader()).is_some_and(|leader| leader != offering)
     }
 
-    /// Whether a fetched table may replace the state; if so, reserves its installation. `None` while the
-    /// replica writes a table of its own.
+    /// Whether a fetched table may replace the state; if so, reserves its installation. `None` until the replica's own jobs have ended.
     pub(super) fn reserve_install(&mut self, shard: ShardId, named: &TableRef) -> Option<bool> {
         let replica = self.shards.get_mut(shard).expect("a replica stays where it was started");
         replica.tables().reserve_install(named)
@@ -213,10 +249,10 @@ impl<'a, E: Env> CoreTables<'a, E> {
     }
 
     /// Refuses a request for a part of a damaged table, and stops serving the table.
-    pub(super) fn stop_serving(&mut self, ask: &TableAsk, server: &Rc<TableServer<E>>) {
+    pub(super) fn stop_serving(&mut self, ask: &TableAsk, salt: u64) {
         refuse_part(ask, self.routes);
         if let Some(replica) = self.shards.get_mut(ask.shard) {
-            replica.tables().stop_serving(server);
+            replica.tables().stop_serving(salt);
         }
     }
 

@@ -30,13 +30,13 @@ pub(super) struct Fetches {
     resting: BTreeMap<ShardId, Instant>,
     /// When the node last had no permit for this core.
     claimed_at: Option<Instant>,
-    part: Option<PartRequested>,
+    /// The requested parts, by the numbers of their requests.
+    parts: BTreeMap<u64, PartRequested>,
     last_number: u64,
 }
 
 /// The requested part of a table.
 struct PartRequested {
-    number: u64,
     from: NodeId,
     at: Instant,
     sender: AnswerSender<TablePart>,
@@ -130,13 +130,13 @@ impl Fetches {
     pub(super) fn request_part(&mut self, from: NodeId, at: Instant) -> (u64, AnswerReceiver<TablePart>) {
         let (sender, receiver) = answer();
         self.last_number += 1;
-        self.part = Some(PartRequested { number: self.last_number, from, at, sender });
+        self.parts.insert(self.last_number, PartRequested { from, at, sender });
         (self.last_number, receiver)
     }
 
-    /// Accepts a part, if it is the requested one.
+    /// Accepts a part, if it was requested.
     pub(super) fn part_received(&mut self, part: TablePart) {
-        if let Some(requested) = self.part.take_if(|requested| requested.number == part.number) {
+        if let Some(requested) = self.parts.remove(&part.number) {
             requested.sender.send(part);
         }
     }
@@ -144,11 +144,11 @@ impl Fetches {
     /// Handles the loss of the link to a node. Dropping the request informs its waiter that there will be no
     /// answer.
     pub(super) fn link_down(&mut self, node: NodeId) {
-        self.part = self.part.take().filter(|requested| requested.from != node);
+        self.parts.retain(|_, requested| requested.from != node);
     }
 
     /// Drops an overdue request, which informs its waiter of the timeout.
     pub(super) fn drop_late(&mut self, now: Instant) {
-        self.part = self.part.take().filter(|requested| now.since(requested.at) < PART_WAIT_MAX);
+        self.parts.retain(|_, requested| now.since(requested.at) < PART_WAIT_MAX);
     }
 }

@@ -6,7 +6,11 @@
 
 mod clock;
 mod core_tables;
+mod disk;
 mod fetches;
+mod fetching;
+mod jobs;
+mod memory;
 mod monitoring;
 pub(super) mod questions;
 mod routes;
@@ -41,15 +45,17 @@ use crate::route::call::{Failure, FailureKind, Request};
 use crate::route::parcel::{Call, Parcel};
 use crate::route::window::Windows;
 use crate::runner_config::Config;
-use crate::snapshot::space::{DiskCheck, Gauge, Level};
+use crate::snapshot::space::{Gauge, Level};
 use crate::status::{CoreStages, CoreStatus};
-use crate::tables::Permit;
-use crate::tables::cache::BlockCache;
-use crate::tables::write::WriteJob;
+use crate::tables::cache::{BlockCache, SharedCache};
+use crate::tables::pace::Pace;
+use crate::tables::{MemoryBudget, Permit};
 use crate::turn::{LogRead, Output, Turn, Watch};
 use clock::Clock;
 use core_tables::CoreTables;
 use fetches::{FetchRequest, Fetches};
+use jobs::Job;
+use memory::CoreMemory;
 use questions::Questions;
 use routes::Routes;
 use shards::Shards;
@@ -61,6 +67,9 @@ const LOG_TARGET: &str = "distribkv::shard::runner";
 const SWEEP_EVERY: Duration = Duration::from_secs(1);
 /// The pause between two steps of long work. Unlike a yield, it lets the executor poll for IO.
 const PAUSE: Duration = Duration::from_micros(20);
+
+/// The time until a replica that delays entries or calls is driven again.
+const HELD_BACK_PAUSE: Duration = Duration::from_millis(1);
 
 /// A handle to everything that one core owns.
 pub struct Runner<E: Env> {
@@ -95,6 +104,10 @@ struct Inner<E: Env> {
     swept_at: Instant,
     tables: TableWork<E>,
     fetches: Fetches,
+    cache: SharedCache,
+    memory: CoreMemory,
+    /// Whether a task will drive the replicas that are held back.
+    is_resuming: bool,
     /// The disk space.
     gauge: Gauge,
     status_questions: Questions<CoreStatus>,
@@ -129,12 +142,15 @@ impl<E: Env> Runner<E> {
             lane.set_signal(wake.clone());
         }
         let cache = BlockCache::new(config.snapshots.cache_bytes_max);
+        cache.borrow_mut().planted = config.planted;
+        let pace = Rc::new(Pace::new(config.snapshots));
         let mut replicas = BTreeMap::new();
         for start in starts {
             let shard = start.shard;
             let lane = lanes.get(&config.layout.lane_of(shard)).expect("a core owns its shards' lanes");
             assert!(!replicas.contains_key(&shard), "shard {shard} is started twice");
-            let replica = Replica::new(&config, start, lane.clone(), Rc::clone(&cache), now, env.random())?;
+            let shared = (Rc::clone(&cache), Rc::clone(&pace));
+            let replica = Replica::new(&config, start, lane.clone(), shared, now, env.random())?;
             replicas.insert(shard, replica);
         }
         let stages = Stages::default();
@@ -144,8 +160,11 @@ impl<E: Env> Runner<E> {
             windows: Windows::default(),
             clock: Clock::new(now, &config.times),
             swept_at: now,
-            tables: TableWork::new(Rc::clone(&config), now),
+            tables: TableWork::new(Rc::clone(&config), pace, now),
             fetches: Fetches::default(),
+            memory: CoreMemory::new(Rc::clone(&cache), now),
+            cache,
+            is_resuming: false,
             gauge: Gauge::new(),
             status_questions: Questions::default(),
             stages: stages.clone(),
@@ -157,6 +176,12 @@ impl<E: Env> Runner<E> {
             config,
         };
         Ok(Self { env, inner: Rc::new(RefCell::new(inner)), wake, outgoing: Signal::default(), stages })
+    }
+
+    /// Sizes the event window by the node's budget, and the cache too unless it has a fixed size.
+    #[doc(hidden)]
+    pub fn set_memory_budget(&self, budget: MemoryBudget, cache_bytes: Option<usize>) {
+        self.inner.borrow_mut().memory.set_budget(budget, cache_bytes);
     }
 
     /// Runs the event loop, the writers of the lanes and the clock. Returns after [`Self::stop`], when the
@@ -431,7 +456,8 @@ impl<E: Env> Runner<E> {
         self.stages.add(Stage::Turn, ended.since(now), events);
         inner.routes.note_waiting(|| ended);
         let has_more = inner.routes.has_events() || inner.shards.have_changed();
-        let snapshot = inner.due_snapshot(now, random);
+        let job = inner.due_job(now, random);
+        let resumes = out.is_held_back && !std::mem::replace(&mut inner.is_resuming, true);
         let repair = inner.due_repair(now);
         inner.plan_ticks(now);
         let part_requests = inner.tables.take_part_requests();
@@ -439,13 +465,16 @@ impl<E: Env> Runner<E> {
         drop(inner);
         out.reads.into_iter().for_each(|read| self.read_log(read));
         out.loads.into_iter().for_each(|load| self.read_blocks(load));
-        part_requests.into_iter().for_each(|(ask, server)| self.serve_part(ask, server));
+        part_requests.into_iter().for_each(|(ask, source)| self.serve_part(ask, source));
         out.offers.into_iter().for_each(|(shard, offer)| self.fetch_offered(shard, offer));
         if let Some((wanted, permit)) = repair {
             self.start_fetch(wanted, permit);
         }
-        if let Some((job, permit)) = snapshot {
-            self.env.spawn(self.clone().write_snapshot(job, permit));
+        if let Some(job) = job {
+            self.env.spawn(self.clone().run_job(job));
+        }
+        if resumes {
+            self.env.spawn(self.clone().resume());
         }
         self.check_disk(now);
         if has_more {
@@ -453,6 +482,15 @@ impl<E: Env> Runner<E> {
         }
         self.outgoing.raise();
         end
+    }
+
+    /// Drives all replicas after a pause.
+    async fn resume(self) {
+        self.env.sleep(HELD_BACK_PAUSE).await;
+        let mut inner = self.inner.borrow_mut();
+        inner.is_resuming = false;
+        inner.shards.change_all();
+        self.wake.raise();
     }
 
     /// Reads entries in a separate task, which reports them with an event.
@@ -468,26 +506,6 @@ impl<E: Env> Runner<E> {
                 _ => lane.read(shard, first, last, bytes_max).await,
             };
             runner.enter(Event::LogRead { shard, purpose, result });
-        });
-    }
-
-    /// Checks the disk in a separate task if a check is due.
-    fn check_disk(&self, now: Instant) {
-        let mut inner = self.inner.borrow_mut();
-        let Some(dir) = inner.shards.lanes().next().map(|lane| lane.dir().to_path_buf()) else { return };
-        if !inner.gauge.begin_check(now) {
-            return;
-        }
-        drop(inner);
-        let runner = self.clone();
-        self.env.spawn(async move {
-            let free = runner.env.free_bytes(&dir).await.inspect_err(|source| {
-                tracing::debug!(
-                    target: LOG_TARGET, dir = %dir.display(), %source, "cannot read the free disk space"
-                );
-            });
-            runner.inner.borrow_mut().disk_checked(free.ok(), runner.env.now());
-            runner.outgoing.raise();
         });
     }
 
@@ -517,6 +535,10 @@ impl<E: Env> Runner<E> {
 
     fn config(&self) -> Rc<Config> {
         Rc::clone(&self.inner.borrow().config)
+    }
+
+    fn cache(&self) -> SharedCache {
+        Rc::clone(&self.inner.borrow().cache)
     }
 
     fn has_stopped(&self) -> bool {
@@ -635,6 +657,11 @@ impl<E: Env> Inner<E> {
                 }
             }
             Parcel::LeaseTimes(times) => self.shards.inherit_leases(times),
+            Parcel::ApplyLag(lag) => {
+                if let Some(replica) = self.shards.get_mut(lag.shard) {
+                    replica.calls().serving.throttle.reported(turn.now);
+                }
+            }
             Parcel::TablePart(part) => self.fetches.part_received(part),
             // The link passes it to the monitor, if there is one.
             Parcel::Report(_) => {}
@@ -670,19 +697,22 @@ impl<E: Env> Inner<E> {
         CoreTables::new(&self.config, &mut self.shards, &mut self.routes, &mut self.tables, &mut self.fetches)
     }
 
-    /// Returns the table to write next, if one is due.
-    fn due_snapshot(&mut self, now: Instant, random: u64) -> Option<(WriteJob<E>, Permit)> {
+    /// Returns the next flush, merge or collection, if one is due.
+    fn due_job(&mut self, now: Instant, random: u64) -> Option<Job<E>> {
         if !self.tables.begin_check(now) {
             return None;
         }
         self.core_tables().settle_waiters(now);
         let level = self.gauge.space().level;
         self.tables.pace_merge(&self.shards, level);
+        self.memory.adjust(&mut self.shards, &self.config, level != Level::Enough, now);
         if self.has_stopped {
             self.config.permits.snapshots.withdraw(self.config.core());
             return None;
         }
-        self.tables.begin_snapshot(&mut self.shards, level, now, random)
+        let Self { tables, shards, routes, fetches, .. } = self;
+        let flush = tables.begin_flush(shards, routes, level, now, random);
+        flush.or_else(|| tables.begin_job(shards, routes, |shard| fetches.is_for(shard), now, random))
     }
 
     /// Returns the table to fetch for a repair, if one is due.
@@ -744,28 +774,6 @@ impl<E: Env> Inner<E> {
         // Never more ticks than may be counted at once.
         let max = self.clock.sleep_ticks_max().min(self.shards.ticks_at_once_max()).max(1);
         if self.is_entitled { self.shards.ticks_until_due(max) } else { max }
-    }
-
-    // ---- disk space; see [`crate::snapshot::space`] ----
-
-    fn disk_checked(&mut self, free: Option<u64>, now: Instant) {
-        let (own, cores) = (self.shards.reserve().bytes(), self.config.layout.cores);
-        if self.gauge.set_own(own) {
-            let from = self.config.core();
-            for core in (0..cores).map(CoreId).filter(|core| *core != from) {
-                self.routes.push_mesh(core, MeshItem::Reserve { from, bytes: own });
-            }
-        }
-        // A core without lanes has no reserve, and never reports one.
-        let keeping = self.config.layout.cores_with_lanes();
-        let watermark = self.gauge.watermark(keeping, self.config.disk_reserve_bytes);
-        let lanes = self.shards.level_of_lanes();
-        let before = self.gauge.note(DiskCheck { free, watermark, lanes }, now);
-        let space = self.gauge.space();
-        self.shards.note_space(space);
-        if let Some(lane) = self.shards.lanes().next().filter(|_| before.is_some()) {
-            space.log(self.config.core(), lane.dir());
-        }
     }
 
     // ---- status ----

@@ -32,6 +32,9 @@ impl<E: Env> Runner<E> {
         measure_lanes(&status, readings);
         measure_stages(&status, readings);
         readings.add(Metric::DiskWatermarkBytes, &[], inner.gauge.space().watermark);
+        let (debt, waited) = inner.tables.pace().totals();
+        readings.add(Metric::MergeDebtBytes, &[], debt);
+        readings.add_time(Metric::MergeWaitSeconds, &[], waited);
         // The replicas of a core share one cache.
         inner.shards.iter().next().inspect(|replica| replica.machine().cache().borrow().measure(readings));
         measure_replicas(&inner, &status, readings)
@@ -59,6 +62,10 @@ fn measure_replicas<E: Env>(
         totals.add(Metric::ReplicasDamaged, status.is_state_damaged);
         totals.add(Metric::ReplicasRecovering, !status.is_whole);
         totals.add(Metric::TableBytes, replica.machine().table_bytes());
+        let sizes = replica.merges().sizes(replica.machine());
+        totals.add(Metric::Runs, replica.machine().state().runs().len() as u64);
+        totals.add(Metric::ValueFiles, replica.machine().files().values().len() as u64);
+        totals.add(Metric::DeadBytes, sizes.obsolete() + sizes.dead);
         totals.add(Metric::MemtableBytes, replica.machine().unmerged_bytes());
         if replica.group == GroupKind::Etcd {
             let state = replica.machine().mvcc();

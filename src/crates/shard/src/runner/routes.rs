@@ -300,9 +300,11 @@ impl Routes {
             Parcel::TablePart(part) if part.core.0 < layout.cores => part.core,
             Parcel::Digests(message) if message.shard.0 < layout.groups() => layout.core_of(message.shard),
             Parcel::Rebuild(message) if message.shard.0 < layout.groups() => layout.core_of(message.shard),
+            Parcel::ApplyLag(lag) if lag.shard.0 < layout.groups() => layout.core_of(lag.shard),
             Parcel::LeaseTimes(times) if times.shard.0 < layout.groups() => layout.core_of(times.shard),
             Parcel::Raft { .. }
             | Parcel::LeaseTimes(_)
+            | Parcel::ApplyLag(_)
             | Parcel::Call(_)
             | Parcel::Reply(_)
             | Parcel::TableAsk(_)

@@ -18,6 +18,7 @@
 //!
 //! The scrub repairs nothing itself. It reports damage to the runner, on whose core it runs.
 
+use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -124,14 +125,21 @@ impl<E: Env> Scrubber<E> {
 
     /// Verifies the tables of a shard, and reports their damage.
     async fn tables(&mut self, shard: ShardId) -> Result<(), Stopped> {
-        for SharedTable { file, index } in self.runner.with_tables(|tables| tables.current(shard)) {
+        let salts: Vec<u64> =
+            self.runner.with_tables(|tables| tables.files(shard)).iter().map(|file| file.salt()).collect();
+        for salt in salts {
+            let Some(SharedTable { file, index }) =
+                self.runner.with_tables(|tables| tables.table(shard, salt))
+            else {
+                continue;
+            };
             self.round.tables += 1;
             let error = match self.table(&file, &index).await {
                 Ok(()) => continue,
                 Err(Left::Stopped) => return Err(Stopped),
                 Err(Left::Unreadable(error)) => error,
             };
-            if self.runner.with_tables(|tables| tables.is_current(shard, file.salt())) {
+            if self.runner.with_tables(|tables| tables.table(shard, salt)).is_some() {
                 self.round.damaged += 1;
                 self.runner.table_damaged(shard, error);
             }
@@ -140,9 +148,10 @@ impl<E: Env> Scrubber<E> {
     }
 
     /// Verifies a table.
-    async fn table(&mut self, file: &TableFile<E>, index: &TableIndex) -> Result<(), Left> {
+    async fn table(&mut self, file: &Rc<TableFile<E>>, index: &TableIndex) -> Result<(), Left> {
         check_frame(file, index, async |offset, len| self.part(file, offset, len).await).await?;
-        for at in 0..index.blocks() {
+        // A replaced file is released, so that its space is freed.
+        for at in (0..index.blocks()).take_while(|_| Rc::strong_count(file) > 1) {
             let handle = index.handle(at);
             self.read(async || file.block(handle).await.map(drop)).await?;
             self.pace(u64::from(handle.length)).await?;

@@ -12,6 +12,7 @@ use crate::replica::Replica;
 use crate::route::parcel::LeaseTimes;
 use crate::route::place::GroupKind;
 use crate::runner_config::Config;
+use crate::snapshot::merges::{Due, JobKind};
 use crate::snapshot::space::{CheckedSpace, Level, Reserve, SEGMENTS_MIN};
 use crate::snapshot::table_requests::SnapshotReply;
 use crate::status::{Damages, LaneStatus, ReplicaStatus};
@@ -148,6 +149,11 @@ impl<E: Env> Shards<E> {
         !self.changed.is_empty()
     }
 
+    /// Drives all replicas in the next turn.
+    pub(super) fn change_all(&mut self) {
+        self.changed.extend(self.replicas.keys());
+    }
+
     /// The ticks until the next one that can have an effect on a replica, at most `max`.
     pub(super) fn ticks_until_due(&self, max: u32) -> u32 {
         let mut due = max;
@@ -193,6 +199,24 @@ impl<E: Env> Shards<E> {
         due.max_by_key(|(urgency, _)| *urgency).map(|(_, shard)| shard)
     }
 
+    /// The most urgent merge or collection. A shard that `is_fetching` a snapshot keeps its files as they are.
+    pub(super) fn job_due(
+        &mut self,
+        is_fetching: impl Fn(ShardId) -> bool,
+        now: Instant,
+    ) -> Option<(ShardId, Due)> {
+        let running: Vec<JobKind> =
+            self.replicas.values().flat_map(|replica| replica.merges().kinds()).collect();
+        let has_place =
+            |kind: JobKind| running.iter().filter(|other| **other == kind).count() < kind.of_core_max();
+        let Self { config, replicas, .. } = self;
+        let replicas = replicas.iter_mut().filter(|(shard, _)| !is_fetching(**shard));
+        let due = replicas.filter_map(|(shard, replica)| {
+            Some((*shard, replica.tables().job_due(config, &has_place, now)?))
+        });
+        due.max_by_key(|(_, due)| (due.kind, due.urgency))
+    }
+
     /// Whether a table is due as soon as the local disk has caught up. If that is soon, the core keeps its
     /// place in the queue for a permit.
     pub(super) fn wait_for_disk(&self, now: Instant) -> bool {
@@ -231,11 +255,16 @@ impl<E: Env> Shards<E> {
     }
 
     /// Returns the replies to table requests that are ready.
-    pub(super) fn settle_table_waiters(&mut self, now: Instant) -> Vec<SnapshotReply> {
-        let is_merging = self.replicas.values().any(Replica::is_snapshotting);
+    pub(super) fn settle_table_waiters(&mut self, now: Instant, is_upgraded: bool) -> Vec<SnapshotReply> {
+        let is_merging = self
+            .replicas
+            .values()
+            .any(|replica| replica.is_snapshotting() || replica.merges().kinds().next().is_some());
         self.replicas
             .values_mut()
-            .flat_map(|replica| replica.tables().settle_table_waiters(now, is_merging))
+            .flat_map(|replica| {
+                replica.tables().settle_table_waiters(&self.config, now, is_merging, is_upgraded)
+            })
             .collect()
     }
 
@@ -245,9 +274,13 @@ impl<E: Env> Shards<E> {
     pub(super) fn reserve(&self) -> Reserve {
         let changes_min = self.config.snapshots.changes_bytes_max.saturating_mul(2) as u64;
         let replicas = self.replicas.values();
-        let largest = replicas.clone().map(|replica| replica.machine().table_bytes()).max().unwrap_or(0);
+        let largest = replicas
+            .clone()
+            .map(|replica| replica.machine().reserve_bytes(&self.config.snapshots))
+            .max()
+            .unwrap_or(0);
         // The written part of a new table already uses the reserve.
-        let written: u64 = replicas.clone().map(Replica::written_bytes).sum();
+        let written: u64 = replicas.clone().map(|replica| replica.merges().written_bytes()).sum();
         Reserve {
             table: largest.saturating_sub(written),
             changes: replicas.map(|replica| replica.machine().unmerged_bytes()).sum::<u64>().max(changes_min),

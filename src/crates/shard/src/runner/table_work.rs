@@ -1,34 +1,36 @@
 //! Decides which table a core writes next and how fast, and queues the requests for its tables.
 //!
-//! Nothing here waits or does I/O. The tasks are in [`tables`](super::tables).
+//! Nothing here waits or does I/O. The tasks are in [`jobs`](super::jobs) and [`tables`](super::tables).
 
-use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use distribkv_base::ids::Index;
+use distribkv_base::ids::{Index, ShardId};
 use distribkv_env::signal::AnswerReceiver;
 use distribkv_env::{Env, Instant};
 
+use super::jobs::{Job, JobInput};
 use super::questions::Questions;
 use super::routes::Routes;
 use super::shards::Shards;
 use crate::counters::TableCounters;
 use crate::event::MeshItem;
+use crate::peer_versions::MINOR_WITH_RUNS;
 use crate::route::parcel::{Parcel, TableAsk, TableName, TablePart};
 use crate::runner_config::Config;
+use crate::snapshot::merges::JobKind;
+use crate::snapshot::replica_tables::JobContext;
+use crate::snapshot::served::Source;
 use crate::snapshot::space::Level;
 use crate::snapshot::table_requests::{SnapshotAnswer, SnapshotAsk, SnapshotReply};
-use crate::tables::server::TableServer;
-use crate::tables::write::WriteJob;
-use crate::tables::{Permit, Snapshots};
+use crate::tables::pace::Pace;
 
 /// The interval between two checks whether a table is due, and the one after the node had no permit left.
 const SNAPSHOT_CHECK_EVERY: Duration = Duration::from_millis(100);
 const PERMIT_RETRY_AFTER: Duration = Duration::from_millis(10);
 
 /// The most requests for parts of tables that a turn answers. The requesters retry the others.
-const PART_REQUESTS_MAX: usize = 4;
+const PART_REQUESTS_MAX: usize = 32;
 
 /// The work on tables that a turn starts.
 pub(super) struct TableWork<E: Env> {
@@ -36,22 +38,20 @@ pub(super) struct TableWork<E: Env> {
     counters: TableCounters,
     /// The next check whether a table is due.
     check_at: Instant,
-    /// The pause between two steps of a merge, shared with the running merge.
-    merge_rest: Rc<Cell<Duration>>,
+    pace: Rc<Pace>,
     /// Requests of other nodes for parts of tables.
-    part_requests: Vec<(TableAsk, Rc<TableServer<E>>)>,
+    part_requests: Vec<(TableAsk, Source<E>)>,
     /// This core's requests for tables that have no answer yet.
     questions: Questions<SnapshotAnswer>,
 }
 
 impl<E: Env> TableWork<E> {
-    pub(super) fn new(config: Rc<Config>, now: Instant) -> Self {
-        let merge_rest = Rc::new(Cell::new(config.snapshots.rest));
+    pub(super) fn new(config: Rc<Config>, pace: Rc<Pace>, now: Instant) -> Self {
         Self {
             config,
             counters: TableCounters::default(),
             check_at: now,
-            merge_rest,
+            pace,
             part_requests: Vec::new(),
             questions: Questions::default(),
         }
@@ -66,15 +66,53 @@ impl<E: Env> TableWork<E> {
         is_due
     }
 
-    /// Freezes the shard whose table is most overdue, if this core is not already writing one and the node
-    /// has a permit left.
-    pub(super) fn begin_snapshot(
+    /// Makes the next turn check for due tables.
+    pub(super) fn check_soon(&mut self) {
+        self.check_at = Instant::default();
+    }
+
+    pub(super) fn pace(&self) -> &Rc<Pace> {
+        &self.pace
+    }
+
+    /// What this core contributes to a job with a random salt.
+    pub(super) fn context(&self, routes: &Routes, salt: u64) -> JobContext<'_> {
+        let is_upgraded = routes.directory().peers().all_know(MINOR_WITH_RUNS, self.config.layout.nodes);
+        JobContext { config: &self.config, pace: &self.pace, salt: salt.max(1), is_upgraded }
+    }
+
+    /// Begins the most urgent merge or collection, if one is due.
+    pub(super) fn begin_job(
         &mut self,
         shards: &mut Shards<E>,
+        routes: &Routes,
+        is_fetching: impl Fn(ShardId) -> bool,
+        now: Instant,
+        random: u64,
+    ) -> Option<Job<E>> {
+        let (shard, due) = shards.job_due(is_fetching, now)?;
+        let (kind, mut tables) = (due.kind, shards.get_mut(shard)?.tables());
+        let write = tables.begin_job(due, &self.context(routes, random));
+        let input = match kind {
+            JobKind::Collection => JobInput::Merge(tables.merge_values(&write)),
+            JobKind::Removal => JobInput::Nothing,
+            _ => JobInput::Runs,
+        };
+        // Another one may be due as well.
+        self.check_soon();
+        Some(Job { kind, write, input, permit: None })
+    }
+
+    /// Freezes the shard whose flush is most overdue, if this core is not already flushing and the node has a
+    /// permit left.
+    pub(super) fn begin_flush(
+        &mut self,
+        shards: &mut Shards<E>,
+        routes: &Routes,
         level: Level,
         now: Instant,
         random: u64,
-    ) -> Option<(WriteJob<E>, Permit)> {
+    ) -> Option<Job<E>> {
         let (permits, core) = (&self.config.permits.snapshots, self.config.core());
         let Some(shard) = shards.most_due(now, level) else {
             if !shards.wait_for_disk(now) {
@@ -87,17 +125,17 @@ impl<E: Env> TableWork<E> {
             return None;
         };
         let replica = shards.get_mut(shard).expect("its table was just found to be due");
-        let rest = Rc::clone(&self.merge_rest);
-        Some((replica.tables().begin_snapshot(&self.config, now, random, rest), permit))
+        let (write, merge) = replica.tables().begin_flush(&self.context(routes, random), now);
+        self.check_soon();
+        Some(Job { kind: JobKind::Flush, write, input: JobInput::Merge(merge), permit: Some(permit) })
     }
 
     /// Sets the pace of the current or next merge. It is slow unless a shard of this core, a core that
     /// waits for the permit, or a disk that is short of space needs the table soon. Tables free space.
     pub(super) fn pace_merge(&self, shards: &Shards<E>, level: Level) {
-        let Snapshots { rest, rest_calm, .. } = self.config.snapshots;
         let is_awaited = self.config.permits.snapshots.are_awaited() || level != Level::Enough;
         let is_urgent = is_awaited || shards.need_table_soon();
-        self.merge_rest.set(if is_urgent { rest } else { rest_calm });
+        self.pace.set_urgent(is_urgent);
     }
 
     /// Accepts a request for a part of a table.
@@ -112,8 +150,9 @@ impl<E: Env> TableWork<E> {
             return;
         }
         let Some(replica) = shards.get_mut(ask.shard) else { return };
-        match replica.tables().serve_table(&ask, now) {
-            Some(server) => self.part_requests.push((ask, server)),
+        let reads_listings = routes.directory().peers().knows(ask.node, MINOR_WITH_RUNS);
+        match replica.tables().serve(&ask, reads_listings, &self.config, now) {
+            Some(source) => self.part_requests.push((ask, source)),
             None => refuse_part(&ask, routes),
         }
     }
@@ -123,7 +162,7 @@ impl<E: Env> TableWork<E> {
     }
 
     /// Takes the requests for parts of tables.
-    pub(super) fn take_part_requests(&mut self) -> Vec<(TableAsk, Rc<TableServer<E>>)> {
+    pub(super) fn take_part_requests(&mut self) -> Vec<(TableAsk, Source<E>)> {
         std::mem::take(&mut self.part_requests)
     }
 
@@ -147,8 +186,7 @@ impl<E: Env> TableWork<E> {
     ) {
         let replica = shards.get_mut(ask.shard).expect("a shard's core has its replica");
         self.reply(replica.tables().request_table(ask, now), routes);
-        // The next turn checks whether the table is due.
-        self.check_at = Instant::default();
+        self.check_soon();
     }
 
     /// Sends answers to the cores that requested tables.

@@ -19,11 +19,11 @@ impl<E: Env> Runner<E> {
         has_changed
     }
 
-    /// Records that an admitted peer knows minor version 3. Returns whether this changes anything.
-    pub fn note_minor_3(&self, node: NodeId) -> bool {
+    /// Records the minor version of an admitted peer. Returns whether this changes anything.
+    pub fn note_minor(&self, node: NodeId, minor: u16) -> bool {
         let mut inner = self.inner.borrow_mut();
         let directory = inner.routes.directory_mut();
-        let has_changed = directory.peers_mut().note_minor_3(node);
+        let has_changed = directory.peers_mut().note_minor(node, minor);
         if has_changed {
             directory.touch();
         }
@@ -36,7 +36,7 @@ impl<E: Env> Runner<E> {
     #[must_use]
     pub fn knows_minor_3(&self, node: NodeId) -> bool {
         let inner = self.inner.borrow();
-        node == inner.config.place.node || inner.routes.directory().peers().knows_minor_3(node)
+        node == inner.config.place.node || inner.routes.directory().peers().knows(node, 3)
     }
 
     /// Whether every member knows minor version 3, so that its commands may enter a log. Once true, it stays
@@ -45,7 +45,7 @@ impl<E: Env> Runner<E> {
     #[must_use]
     pub fn all_know_minor_3(&self) -> bool {
         let inner = self.inner.borrow();
-        inner.routes.directory().peers().all_know_minor_3(inner.config.layout.nodes)
+        inner.routes.directory().peers().all_know(3, inner.config.layout.nodes)
     }
 
     /// Records whether the link to a peer is open.
@@ -80,6 +80,7 @@ impl<E: Env> Runner<E> {
             Parcel::Digests(report) => report.shard,
             Parcel::Rebuild(request) => request.shard,
             Parcel::LeaseTimes(times) => times.shard,
+            Parcel::ApplyLag(lag) => lag.shard,
             Parcel::Reply(_) | Parcel::Report(_) => return false,
         };
         self.inner.borrow().config.layout.kind_of(shard) != GroupKind::Hashed

@@ -4,7 +4,7 @@
 //!   for each shard, in order:
 //!     a linearizable read ─► the shard's revision
 //!       ─► this node's table at that revision or later, written now if it does not exist
-//!       ─► its file, part by part, every block verified
+//!       ─► its files, part by part, every block verified
 //! ```
 //!
 //! Why no acknowledged change is missing: the read starts after the request for the backup, so its revision
@@ -13,18 +13,21 @@
 //! replica does not reach the revision reports that, and another node can be asked.
 //!
 //! The etcd keyspace uses the read index instead, because a new lease takes no revision. While it and the
-//! system group are unused, the backup omits them and has format 1, which earlier versions read. Otherwise
-//! it has format 2, which they refuse.
+//! system group are unused, the backup omits them and has format 1, which earlier versions read. Otherwise it has format 2, which they refuse.
+//!
+//! The part of a shard with several files has all of them, then their [listing](crate::tables::listing). Until
+//! all nodes are upgraded, each part is one full run.
 //!
 //! Invariants:
 //! - Each shard is captured at one revision, that of its table. Different shards are at different revisions.
 //! - Bytes of a table are returned only after their checksum is verified.
-//! - The table being read stays open, even if its file is removed.
+//! - The files of the shard being read stay open, even if they are removed.
 //! - A table that is corrupt, or whose read fails twice, ends the backup and is repaired like any other.
 //!
 //! The backup runs on the core whose edge serves it, and reads the files of the other cores' lanes; tables
 //! are never modified. It is independent of the consumer of its output.
 
+use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::io;
 use std::rc::Rc;
@@ -33,9 +36,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use distribkv_base::ids::{ClusterId, Index, Revision, ShardId};
 use distribkv_env::{Env, Instant};
+use distribkv_log::TableSet;
 use distribkv_state::engine::backup::{BackupHeader, BackupPart, BackupWriter};
 use distribkv_state::kv::{self, Query, ReadTxn};
-use distribkv_state::machine::{Kind, State};
+use distribkv_state::machine::Kind;
 use distribkv_state::mvcc;
 
 use crate::route::call::{Answered, Body, Consistency, Failure, Request};
@@ -43,9 +47,9 @@ use crate::route::ordered::{self, After, Question};
 use crate::route::place::{GroupKind, etcd_group, system_group};
 use crate::runner::Runner;
 use crate::snapshot::table_requests::{SnapshotAnswer, TablePlace, Wanted, WriteFault};
-use crate::tables::file::open_table_at;
+
 use crate::tables::server::TableServer;
-use crate::tables::{OpenTable, TableReadError};
+use crate::tables::{OpenSnapshot, OpenTable, TableReadError, listing};
 
 /// Bytes read from a table at a time.
 const PIECE_BYTES: usize = 256 << 10;
@@ -57,7 +61,7 @@ const TABLE_WAIT: Duration = Duration::from_secs(2);
 /// table that is being written has no limit, since a large one takes long.
 const BEHIND_MAX: u32 = 5;
 /// The most times in a row that a table may be replaced before it is opened.
-const REPLACED_MAX: u32 = 8;
+const REPLACED_MAX: u32 = 32;
 /// The pause between two pieces, in which the core does other work.
 const PIECE_REST: Duration = Duration::from_micros(100);
 
@@ -125,6 +129,8 @@ pub struct Backup<E: Env> {
     runner: Runner<E>,
     header: BackupHeader,
     stage: Stage<E>,
+    /// The files of the next shard that are open while its snapshot changes, by generation.
+    opened: BTreeMap<u64, OpenTable<E>>,
 }
 
 /// The next step of a backup.
@@ -146,12 +152,15 @@ struct Wait {
     replaced: u32,
 }
 
-/// A table that is being read.
+/// The files of a shard that are being read.
 struct Reading<E: Env> {
     shard: ShardId,
-    server: TableServer<E>,
-    /// The bytes of the file returned so far.
+    /// The remaining files.
+    servers: VecDeque<TableServer<E>>,
+    /// The bytes of the first of them that were returned so far.
     offset: u64,
+    /// The rest of the listing, which follows the files.
+    listing: Bytes,
 }
 
 impl<E: Env> Runner<E> {
@@ -167,7 +176,7 @@ impl<E: Env> Runner<E> {
             node,
             made_ms: facts.made_ms,
         };
-        Backup { env, runner: self.clone(), header, stage: Stage::Begin }
+        Backup { env, runner: self.clone(), header, stage: Stage::Begin, opened: BTreeMap::new() }
     }
 }
 
@@ -218,14 +227,15 @@ impl<E: Env> Backup<E> {
     async fn wait(&mut self, mut writer: Box<BackupWriter>, mut wait: Wait) -> Result<Bytes, TableFailure> {
         let Wait { shard, kind, wanted, .. } = wait;
         match self.runner.ask_snapshot(shard, wanted, TABLE_WAIT).await {
-            Some(SnapshotAnswer::Durable(Some(TablePlace { named, path }))) => {
-                match open_table_at(&self.env, path, shard, &named).await {
-                    Ok(table) => {
-                        let opened = open_part(kind, shard, table);
-                        let (part, server) =
+            Some(SnapshotAnswer::Durable(Some(TablePlace { path, files, .. }))) => {
+                let dir = path.parent().expect("a table is in the directory of its lane");
+                match OpenSnapshot::open_rest(&self.env, dir, shard, &files, &mut self.opened).await {
+                    Ok(snapshot) => {
+                        self.opened.clear();
+                        let opened = open_part(kind, shard, snapshot);
+                        let (part, reading) =
                             opened.map_err(|source| TableFailure::Unreadable { shard, source })?;
                         let bytes = writer.begin_part(&part);
-                        let reading = Reading { shard, server, offset: 0 };
                         self.stage = Stage::Table(writer, Box::new(reading));
                         return Ok(bytes.into());
                     }
@@ -305,42 +315,44 @@ fn is_missing(error: &TableReadError) -> bool {
     matches!(error, TableReadError::Io { source, .. } if source.kind() == io::ErrorKind::NotFound)
 }
 
-/// The record of a table in the backup, and the source of its bytes.
+/// The record of a snapshot in the backup, and the source of its bytes.
 fn open_part<E: Env>(
     kind: Kind,
     shard: ShardId,
-    table: OpenTable<E>,
-) -> Result<(BackupPart, TableServer<E>), TableReadError> {
-    let OpenTable { file, index, sessions } = table;
-    let (keys, index) = match kind {
-        Kind::Kv => (index.meta().sums.keys, Rc::new(index)),
-        // Its footer also counts the entries of the history.
-        Kind::Mvcc => {
-            let state =
-                State::from_table(kind, kv::Config::new(shard, kv::Limits::DEFAULT), index, &sessions);
-            let state = state.map_err(|source| file.damaged(source))?;
-            (state.keys(), Rc::clone(state.table().expect("the state was opened from a table")))
-        }
-    };
-    let (named, meta) = (file.named(), index.meta());
+    snapshot: OpenSnapshot<E>,
+) -> Result<(BackupPart, Reading<E>), TableReadError> {
+    let (state, files) = snapshot.into_state(kind, kv::Config::new(shard, kv::Limits::DEFAULT))?;
+    let runs = state.tables().map(|index| (files.run(index.salt()).expect("each run has its file"), index));
+    let values = files.values().iter().map(|values| (&values.file, values.table.index()));
+    let server = |(file, index)| TableServer::new(Rc::clone(file), Rc::clone(index));
+    let servers: VecDeque<_> = runs.chain(values).map(server).collect();
+    let mut runs: Vec<_> = servers.iter().map(|server| server.file().named_by_salt()).collect();
+    let named = TableSet { values: runs.split_off(state.runs().len()), runs };
+    let listing = if servers.len() > 1 { listing::encode(&named) } else { Bytes::new() };
     let part = BackupPart {
         shard,
-        revision: meta.revision,
-        index: named.index,
-        term: named.term,
-        length: named.bytes,
-        keys,
-        bytes: meta.sums.bytes,
+        revision: state.revision(),
+        index: named.runs[0].index,
+        term: named.runs[0].term,
+        length: named.bytes() + listing.len() as u64,
+        keys: state.keys(),
+        bytes: state.bytes(),
     };
-    Ok((part, TableServer::new(Rc::new(file), index)))
+    Ok((part, Reading { shard, servers, offset: 0, listing }))
 }
 
 impl<E: Env> Reading<E> {
-    /// The next part of the file.
+    /// The next bytes of the part.
     async fn piece(&mut self, env: &E) -> Result<Bytes, TableReadError> {
-        let piece = self.server.part(env, self.offset, PIECE_BYTES).await?;
-        let piece = piece.expect("a backup is the only reader of its table server");
+        let Some(server) = self.servers.front() else {
+            return Ok(self.listing.split_to(PIECE_BYTES.min(self.listing.len())));
+        };
+        let piece = server.part(env, self.offset, PIECE_BYTES).await?;
         self.offset += piece.len() as u64;
+        if self.offset == server.file().named().bytes {
+            self.servers.pop_front();
+            self.offset = 0;
+        }
         Ok(piece)
     }
 }

@@ -1,12 +1,12 @@
-//! Decides when the next table of a shard is written; [`Snapshots`] has the thresholds.
+//! Decides when the changes of a shard are flushed to a run; [`Snapshots`] has the thresholds.
 //!
 //! ```text
 //!   due ─► freeze (no copy) ─► written (see `tables::write`) ─► manifest ─► installed ─► log released
 //!                                └─ failed: retried after a pause, with the same frozen changes
 //! ```
 //!
-//! A core writes one table at a time, and a node at most as many as it has
-//! [permits](crate::tables::Permits) for.
+//! A core runs one flush at a time, and a node at most as many as it has [permits](crate::tables::Permits) for.
+//! [`merges`] decides about the runs and value files that flushes leave.
 //!
 //! Invariants:
 //! - A state is frozen only at an index that is durable on the local disk.
@@ -14,18 +14,18 @@
 //!   with them.
 
 pub(crate) mod backup;
+mod merge_policy;
+pub(crate) mod merges;
 pub(crate) mod replica_tables;
-pub(crate) mod served_table;
+pub(crate) mod served;
 pub(crate) mod space;
 pub(crate) mod table_requests;
-pub(crate) mod table_sizes;
 
-use std::cell::Cell;
-use std::rc::Rc;
 use std::time::Duration;
 
-use distribkv_base::ids::ShardId;
+use distribkv_base::ids::{Index, ShardId};
 use distribkv_env::{Env, Instant};
+use distribkv_state::engine::RUNS_MAX;
 
 use self::space::DiskSpace;
 use crate::replica::state_machine::StateMachine;
@@ -51,16 +51,13 @@ pub(crate) struct SnapshotSchedule {
     rests_until: Instant,
     /// A table was requested, regardless of the changes.
     is_requested: bool,
-    /// A peer or a backup waits for a full table of the etcd keyspace.
-    wants_full: bool,
-    /// The table that is due is a recent one: see [`table_sizes`](table_sizes).
-    is_recent_due: bool,
+    /// A peer or a backup waits for a full run that includes this index.
+    wanted_full: Index,
     /// The table that is being written was requested.
     is_awaited: bool,
     /// A table is due, but the applied index is not durable on the local disk yet.
     waits_for_disk: bool,
-    /// Bytes written of the current table.
-    written: Rc<Cell<u64>>,
+
     /// The last snapshot failed because the disk was full.
     found_disk_full: bool,
 }
@@ -98,11 +95,10 @@ impl SnapshotSchedule {
             stage: Stage::Idle,
             rests_until: now,
             is_requested: false,
-            wants_full: false,
-            is_recent_due: false,
+            wanted_full: Index(0),
             is_awaited: false,
             waits_for_disk: false,
-            written: Rc::default(),
+
             found_disk_full: false,
         }
     }
@@ -112,14 +108,19 @@ impl SnapshotSchedule {
         self.bytes += bytes;
     }
 
+    /// The bytes of the entries that were applied since the last freeze.
+    pub(crate) fn changed_bytes(&self) -> usize {
+        self.bytes
+    }
+
     /// Whether a table is being written or installed.
     pub(crate) fn is_busy(&self) -> bool {
         self.stage != Stage::Idle
     }
 
-    /// Bytes written of the current table.
-    pub(crate) fn written_bytes(&self) -> u64 {
-        self.written.get()
+    /// The time since the last freeze.
+    pub(crate) fn age(&self, now: Instant) -> Duration {
+        now.since(self.since)
     }
 
     /// Whether the last table could not be written because the disk was full.
@@ -137,14 +138,15 @@ impl SnapshotSchedule {
         self.is_requested = true;
     }
 
-    /// Requests a full table of the etcd keyspace. One that is being written counts.
-    pub(crate) fn request_full(&mut self) {
-        self.wants_full = true;
+    /// Requests a full run that includes an index, which is applied.
+    pub(crate) fn request_full(&mut self, index: Index) {
+        self.wanted_full = self.wanted_full.max(index);
     }
 
-    /// Whether the table that was found to be due is a recent one.
-    pub(crate) fn is_recent_due(&self) -> bool {
-        self.is_recent_due
+    /// Whether a requested full run is still missing, and the runs have all its changes.
+    pub(crate) fn wants_full_merge<E: Env>(&self, machine: &StateMachine<E>) -> bool {
+        let full_end = machine.state().tables().last().map_or(Index(0), |full| full.meta().applied);
+        full_end < self.wanted_full && self.wanted_full <= machine.table_end()
     }
 
     /// Returns the urgency of the next table if it is due.
@@ -167,64 +169,56 @@ impl SnapshotSchedule {
         if state.frozen().is_some() {
             return Some(CONTINUED);
         }
-        let sizes = machine.table_sizes();
-        let is_large = machine.is_ordered() && sizes.is_large(settings);
-        // Deleted data takes disk space until the table is rewritten, although the deletes themselves are
-        // short.
-        let deleted = if is_large { 0 } else { usize::try_from(sizes.obsolete).unwrap_or(usize::MAX) };
-        let bytes = self.bytes.max(state.memtable_bytes()).max(deleted);
+        // Deleted data takes disk space until a flush lets a merge see the deletes, although these are short.
+        let stored = state.runs().first().map_or(0, |newest| newest.state_sums().bytes);
+        let deleted = stored.saturating_sub(state.bytes());
+        let bytes =
+            self.bytes.max(state.memtable_bytes()).max(usize::try_from(deleted).unwrap_or(usize::MAX));
         let table = usize::try_from(machine.table_bytes()).unwrap_or(usize::MAX);
-        let (age, every) = (now.since(self.since), settings.every);
-        let needs_full = self.wants_full
-            || space.frees_enough(machine, age, every)
-            || (is_large && sizes.has_much_obsolete(age, settings));
-        let is_due = if machine.applied() > machine.table_end() {
-            settings.is_due(bytes, age, table, self.share) || self.is_requested || needs_full
-        } else {
-            needs_full && state.base_table().is_some()
-        };
-        self.is_recent_due = is_large && !needs_full && !sizes.is_recent_large(settings);
+        let (age, is_requested) =
+            (self.age(now), self.is_requested || self.wanted_full > machine.table_end());
+        let is_due = machine.applied() > machine.table_end()
+            && state.runs().len() < RUNS_MAX
+            && (settings.is_due(bytes, age, table, self.share)
+                || is_requested
+                || space.frees_enough(stored, deleted, age, settings.every));
         // If the local disk lags, the table waits until the applied index is durable.
         self.waits_for_disk = is_due && !is_durable;
-        (is_due && is_durable).then_some(if self.is_requested || self.wants_full { REQUESTED } else { bytes })
+        (is_due && is_durable).then_some(if is_requested { REQUESTED } else { bytes })
     }
 
     /// Whether the core should finish its current table soon, because this shard waits for one.
     pub(crate) fn is_urgent(&self, memtable_bytes: usize, settings: &Snapshots) -> bool {
         let bytes = self.bytes.max(memtable_bytes);
-        self.is_requested || self.wants_full || self.is_awaited || bytes >= settings.changes_bytes_max / 4 * 3
+        self.is_requested || self.is_awaited || bytes >= settings.changes_bytes_max / 4 * 3
     }
 
     /// Starts to count the changes of the next table, because the state is frozen now.
     pub(crate) fn frozen(&mut self, now: Instant) {
-        *self = Self { is_awaited: self.is_requested, wants_full: self.wants_full, ..Self::new(now) };
+        *self = Self { is_awaited: self.is_requested, wanted_full: self.wanted_full, ..Self::new(now) };
     }
 
-    /// Begins to write a table. Returns the counter of its written bytes.
-    pub(crate) fn begin(&mut self) -> Rc<Cell<u64>> {
+    /// Begins a flush.
+    pub(crate) fn begin(&mut self) {
         assert!(!self.is_busy(), "{:?} and a new table at once", self.stage);
         self.stage = Stage::Writing;
-        Rc::clone(&self.written)
     }
 
     /// Handles the installation of the written table.
-    pub(crate) fn succeeded(&mut self, is_full: bool) {
-        self.wants_full &= !is_full;
+    pub(crate) fn succeeded(&mut self) {
         (self.stage, self.found_disk_full, self.is_awaited) = (Stage::Idle, false, false);
-        self.written.set(0);
     }
 
     /// Handles a failed snapshot.
     pub(crate) fn failed(&mut self, is_disk_full: bool, now: Instant) {
         (self.stage, self.found_disk_full) = (Stage::Idle, is_disk_full);
-        self.written.set(0);
+
         self.rests_until = now + RETRY_AFTER;
     }
 
-    /// Whether another node's table may be installed now. If a table is being written, it becomes urgent.
-    pub(crate) fn can_install(&mut self) -> bool {
-        self.is_awaited |= self.is_busy();
-        !self.is_busy()
+    /// Whether another node's snapshot is being installed.
+    pub(crate) fn is_installing(&self) -> bool {
+        self.stage == Stage::Installing
     }
 
     /// Begins to install another node's table: no own table is written meanwhile.

@@ -3,16 +3,17 @@
 //!
 //! The tasks that write and fetch tables belong to the runner, which passes their results to these methods.
 
-use std::cell::Cell;
 use std::rc::Rc;
-use std::time::Duration;
 
+use bytes::Bytes;
 use distribkv_base::ids::{Index, ShardId};
 use distribkv_base::planted::PlantedBug;
 use distribkv_env::{Env, Instant};
 use distribkv_log::TableRef;
 use distribkv_raft::{Installed, Raft};
-use distribkv_state::engine::Retired;
+use distribkv_state::engine::table::{TableError, TableId};
+use distribkv_state::engine::values::Marks;
+use distribkv_state::engine::{Frozen, Merge, Retired};
 
 use crate::repair::Repair;
 use crate::replica::applying::Applying;
@@ -21,28 +22,39 @@ use crate::replica::state_machine::StateMachine;
 use crate::route::parcel::TableAsk;
 use crate::route::place::GroupKind;
 use crate::runner_config::Config;
-use crate::snapshot::served_table::ServedTable;
-use crate::snapshot::space::{DiskSpace, next_table_bytes};
+use crate::snapshot::merges::{self, Due, JobKind, Merges};
+use crate::snapshot::served::{Served, Source};
+use crate::snapshot::space::DiskSpace;
 use crate::snapshot::table_requests::{
     SnapshotAsk, SnapshotReply, TableConditions, TableRequests, WriteFault,
 };
 use crate::snapshot::{Conditions, SnapshotSchedule};
-use crate::tables::fetch::FetchedTable;
-use crate::tables::server::TableServer;
+use crate::tables::cache_fill::CacheFill;
+use crate::tables::fetch::FetchedSnapshot;
+use crate::tables::pace::Pace;
 use crate::tables::write::WriteJob;
-use crate::tables::{OpenTable, SharedTable, membership_of};
+use crate::tables::{OpenSnapshot, ValueFile, membership_of};
+
+/// A longer table is sent with a listing, because several parts of a listed file are in flight at a time.
+const UNLISTED_BYTES_MAX: u64 = 8 << 20;
 
 /// The table operations of a replica that are in progress.
 pub(crate) struct PendingTables<E: Env> {
     requests: TableRequests,
-    served: ServedTable<E>,
+    served: Served<E>,
+    pub(crate) merges: Merges,
     /// The last entry of a fetched table that is being installed.
     installing: Option<Index>,
 }
 
 impl<E: Env> PendingTables<E> {
     pub(crate) fn new() -> Self {
-        Self { requests: TableRequests::default(), served: ServedTable::default(), installing: None }
+        Self {
+            requests: TableRequests::default(),
+            served: Served::default(),
+            merges: Merges::default(),
+            installing: None,
+        }
     }
 
     /// Whether this entry must wait, because a table that is being installed ends at or before it.
@@ -50,10 +62,32 @@ impl<E: Env> PendingTables<E> {
         self.installing.is_some_and(|index| entry >= index)
     }
 
-    /// Closes the served table if no peer fetches it any more.
-    pub(crate) fn close_idle(&mut self, now: Instant) {
-        self.served.close_idle(now);
+    /// Closes the served snapshots that no peer fetches any more.
+    pub(crate) fn close_idle(&mut self, is_disk_short: bool, now: Instant) {
+        self.served.close_idle(is_disk_short, now);
     }
+}
+
+/// What a core contributes to a job.
+pub(crate) struct JobContext<'a> {
+    pub(crate) config: &'a Config,
+    pub(crate) pace: &'a Rc<Pace>,
+    /// Not zero.
+    pub(crate) salt: u64,
+    /// Whether every member reads value files, so that values may be separated.
+    pub(crate) is_upgraded: bool,
+}
+
+/// The result of a job, in the manifest.
+pub(crate) struct JobOutput<E: Env> {
+    pub(crate) kind: JobKind,
+    pub(crate) salt: u64,
+    /// The salts of the files that it replaces.
+    pub(crate) inputs: Vec<u64>,
+    /// The input of a merge of runs.
+    pub(crate) frozen: Option<Frozen>,
+    pub(crate) files: OpenSnapshot<E>,
+    pub(crate) marks: Option<Marks>,
 }
 
 /// The parts of a replica that a table operation borrows.
@@ -78,72 +112,153 @@ impl<E: Env> ReplicaTables<'_, E> {
 
     /// Returns the urgency of the next table if it is due.
     pub(crate) fn snapshot_due(&mut self, config: &Config, now: Instant) -> Option<usize> {
-        // Finish the replay of the log first, unless it fills the memory.
-        let is_memory_full = config.snapshots.is_memory_full(self.machine.state().memtable_bytes());
-        let is_starting = self.applying.is_replaying(self.machine.applied()) && !is_memory_full;
-        if self.repair.is_state_damaged() || is_starting || self.machine.state().is_applying() {
+        if !self.may_write(config) || self.machine.state().is_applying() {
             return None;
         }
         let is_durable = self.machine.applied() <= self.raft.persisted_index();
-        let fits_disk = self.disk.fits(self.next_table_bytes());
+        let fits_disk = self.disk.fits(self.flush_bytes(config));
         let conditions = Conditions { space: self.disk, fits_disk, is_durable };
         self.snapshots.due(self.machine, &conditions, &config.snapshots, now)
     }
 
-    /// Freezes the state for a table, or continues with changes that are already frozen.
-    pub(crate) fn begin_snapshot(
-        &mut self,
+    /// Whether jobs may start. The replay of the log comes first, unless it fills the memory.
+    fn may_write(&self, config: &Config) -> bool {
+        let is_memory_full = config.snapshots.is_memory_full(self.machine.state().memtable_bytes());
+        let is_starting = self.applying.is_replaying(self.machine.applied()) && !is_memory_full;
+        !self.repair.is_state_damaged() && !is_starting && !self.snapshots.is_installing()
+    }
+
+    /// The merge or collection that is due, among the kinds for which the core `has_place`.
+    pub(crate) fn job_due(
+        &self,
         config: &Config,
+        has_place: &dyn Fn(JobKind) -> bool,
         now: Instant,
-        salt: u64,
-        rest: Rc<Cell<Duration>>,
-    ) -> WriteJob<E> {
-        let (shard, applied) = (self.shard, self.machine.applied());
+    ) -> Option<Due> {
+        let (wants_full, idle) = (self.snapshots.wants_full_merge(self.machine), self.snapshots.age(now));
+        let conditions = merges::Conditions { config, disk: self.disk, has_place, wants_full, idle, now };
+        self.may_write(config).then(|| self.pending.merges.due(self.machine, &conditions))?
+    }
+
+    /// Freezes the state for a flush, or continues with changes that are already frozen.
+    pub(crate) fn begin_flush(&mut self, context: &JobContext<'_>, now: Instant) -> (WriteJob<E>, Merge) {
+        let (shard, applied, config) = (self.shard, self.machine.applied(), context.config);
         let frozen = match self.machine.state().frozen() {
             Some(frozen) => frozen.clone(),
             None => {
                 let durable = self.raft.persisted_index();
                 assert!(applied <= durable, "shard {shard}: frozen at {applied}, {durable} is durable");
                 let term = self.raft.term_at(applied).expect("the log knows the term of what was applied");
-                let is_recent = self.snapshots.is_recent_due();
+                let is_full = self.pending.merges.is_flush_full(self.machine, config);
                 self.snapshots.frozen(now);
-                self.machine.freeze(term, membership_of(&config.layout.voters()), is_recent)
+                self.machine.freeze(term, membership_of(&config.layout.voters()), is_full)
             }
         };
         if config.planted.is(PlantedBug::LogReleasedBeforeTable) {
             self.log.release(applied, self.raft);
         }
+        self.snapshots.begin();
+        let inputs = frozen.inputs().iter().map(|run| run.index().salt()).collect();
+        let job = self.begin_job(Due { kind: JobKind::Flush, inputs, urgency: 0 }, context);
+        (job, self.merge_of(frozen, context))
+    }
+
+    /// Begins a job that is due.
+    pub(crate) fn begin_job(&mut self, due: Due, context: &JobContext<'_>) -> WriteJob<E> {
+        let table = |salt: &u64| self.machine.table(*salt).expect("a job's inputs are current");
+        let inputs = due.inputs.iter().map(table).collect();
+        let cache = Rc::clone(self.machine.cache());
+        let writes_run = !matches!(due.kind, JobKind::Collection | JobKind::Removal);
+        // A block of a flush replaces cached blocks of any run, and one of a merge those of its inputs.
+        let below = self
+            .machine
+            .state()
+            .tables()
+            .filter(|run| due.kind == JobKind::Flush || due.inputs.contains(&run.salt()));
+        let cache_fill =
+            CacheFill::new(Rc::clone(&cache), below.cloned()).with_history(self.group == GroupKind::Etcd);
         WriteJob {
-            shard,
-            frozen,
-            below: self.machine.tables().collect(),
-            group: self.group,
-            is_recent: self.machine.is_frozen_recent(),
+            shard: self.shard,
+            salt: context.salt,
+            inputs,
+            cache_fill: writes_run.then_some(cache_fill),
             lane: self.log.lane().clone(),
-            cache: Rc::clone(self.machine.cache()),
-            settings: config.snapshots,
-            salt: salt.max(1),
-            written: self.snapshots.begin(),
-            rest,
+            cache,
+            pace: Rc::clone(context.pace),
+            progress: self.pending.merges.begin(context.salt, due.kind, due.inputs),
+            planted: context.config.planted,
         }
     }
 
-    /// Installs a table that the manifest contains. The replaced memtable is returned, to be freed in
-    /// steps. The log keeps the last `keep_entries` that the table covers, which followers may still need.
-    pub(crate) fn install_snapshot(&mut self, table: OpenTable<E>, keep_entries: u64) -> Retired {
-        let retired = self.machine.install_table(table);
+    /// The merge of a job whose inputs are runs. `trailer` has the pages of the newest one's.
+    pub(crate) fn merge_runs(
+        &mut self,
+        job: &WriteJob<E>,
+        trailer: &Bytes,
+        context: &JobContext<'_>,
+    ) -> Result<(Frozen, Merge), TableError> {
+        let state = self.machine.state();
+        let first = state.tables().position(|run| run.salt() == job.inputs[0].file.salt());
+        let first = first.expect("a job's inputs stay until it ends");
+        let frozen = state.freeze_runs(first..first + job.inputs.len(), trailer)?;
+        let merge = if frozen.is_full() {
+            self.merge_of(frozen.clone(), context)
+        } else {
+            Merge::new(frozen.clone(), None, job.salt)
+        };
+        Ok((frozen, merge))
+    }
+
+    /// The merge of a job whose inputs are value files.
+    pub(crate) fn merge_values(&self, job: &WriteJob<E>) -> Merge {
+        let is_input =
+            |values: &&ValueFile<E>| job.inputs.iter().any(|input| Rc::ptr_eq(&input.file, &values.file));
+        let inputs =
+            self.machine.files().values().iter().filter(is_input).map(|values| Rc::clone(&values.table));
+        Merge::of_values(
+            inputs.collect(),
+            self.pending.merges.marks().cloned(),
+            TableId { shard: self.shard, salt: job.salt },
+        )
+    }
+
+    /// A flush or a full merge. Only these separate values.
+    fn merge_of(&mut self, frozen: Frozen, context: &JobContext<'_>) -> Merge {
+        let (separation, marks) =
+            self.pending.merges.plan_values(context.salt, &frozen, self.machine, context.config);
+        let mut merge = Merge::new(frozen, None, context.salt);
+        separation
+            .into_iter()
+            .filter(|_| context.is_upgraded)
+            .for_each(|separation| merge.separate(separation));
+        marks.into_iter().for_each(|marks| merge.mark(marks));
+        merge
+    }
+
+    /// Installs the files of a job. The memtable of a flush is returned, to be freed in steps. The log keeps the
+    /// last `keep_entries` that the flush covers, which followers may still need.
+    pub(crate) fn install(&mut self, output: JobOutput<E>, keep_entries: u64) -> Retired {
+        let JobOutput { kind, salt, inputs, frozen, files, mut marks } = output;
+        let retired = self.machine.install(&inputs, frozen.as_ref(), files);
+        marks.iter_mut().for_each(|marks| self.machine.state().complete_marks(marks));
+        self.pending.merges.succeeded(salt, marks);
         self.applying.table_changed();
-        self.snapshots.succeeded(self.machine.state().base_table().is_none());
-        if !self.is_sending_table() {
-            let last = Index(self.machine.table_end().0.saturating_sub(keep_entries));
-            self.log.release(last, self.raft);
+        if kind == JobKind::Flush {
+            self.snapshots.succeeded();
+            if !self.is_sending_table() {
+                let last = Index(self.machine.table_end().0.saturating_sub(keep_entries));
+                self.log.release(last, self.raft);
+            }
         }
         retired
     }
 
-    /// Handles a failed snapshot.
-    pub(crate) fn snapshot_failed(&mut self, is_disk_full: bool, now: Instant) {
-        self.snapshots.failed(is_disk_full, now);
+    /// Handles a job that produced no files.
+    pub(crate) fn job_failed(&mut self, kind: JobKind, salt: u64, is_disk_full: bool, now: Instant) {
+        self.pending.merges.failed(salt, now);
+        if kind == JobKind::Flush {
+            self.snapshots.failed(is_disk_full, now);
+        }
     }
 
     /// Whether an active peer is fetching a table or needs one.
@@ -162,31 +277,52 @@ impl<E: Env> ReplicaTables<'_, E> {
         }
     }
 
-    /// The full table from which to answer a peer's request, if one covers the required index.
-    pub(crate) fn serve_table(&mut self, ask: &TableAsk, now: Instant) -> Option<Rc<TableServer<E>>> {
+    /// The source of the answer to a peer's request, if a snapshot covers the required index. A peer that does not
+    /// `read_listings` gets only a full run with inline values.
+    pub(crate) fn serve(
+        &mut self,
+        ask: &TableAsk,
+        reads_listings: bool,
+        config: &Config,
+        now: Instant,
+    ) -> Option<Source<E>> {
+        let served = &mut self.pending.served;
         if self.repair.is_state_damaged() {
             return None;
         }
-        let table = self.machine.tables().last().filter(|table| table.file.named().index >= ask.index_min);
-        if table.is_none() && self.machine.applied() >= ask.index_min {
-            // The state covers the required index, but no table does yet: write one.
-            self.request_full();
+        if reads_listings && ask.index_min == Index(0) {
+            let is_dropped = config.planted.is(PlantedBug::ServedFileNotPinned)
+                && self.machine.table(ask.generation).is_none();
+            return served.file(ask.node, ask.generation, now).filter(|_| !is_dropped);
         }
-        let SharedTable { file, index } = table?;
-        Some(self.pending.served.server_for(ask, file, index, now))
-    }
-
-    /// Stops serving a table because it is damaged.
-    pub(crate) fn stop_serving(&mut self, server: &Rc<TableServer<E>>) {
-        self.pending.served.close(server);
-    }
-
-    /// Whether a fetched table may replace the state; if so, reserves its installation. `None` while the
-    /// replica writes a table of its own.
-    pub(crate) fn reserve_install(&mut self, named: &TableRef) -> Option<bool> {
-        if !self.snapshots.can_install() {
+        if served.continues(ask) {
+            return served.start(ask.node, now);
+        }
+        let mut runs: Vec<_> = self.machine.runs().collect();
+        let values: Vec<_> = self.machine.files().values().iter().map(ValueFile::shared).collect();
+        runs.drain(..if reads_listings { 0 } else { runs.len().saturating_sub(1) });
+        let Some(newest) =
+            runs.first().map(|run| run.file.named()).filter(|named| named.index >= ask.index_min)
+        else {
+            // The state covers the required index, but no file does yet: write one.
+            if self.machine.applied() >= ask.index_min {
+                self.request(ask.index_min, !reads_listings);
+            }
             return None;
-        }
+        };
+        let is_listed =
+            runs.len() + values.len() > 1 || (reads_listings && newest.bytes > UNLISTED_BYTES_MAX);
+        (reads_listings || !is_listed).then(|| served.pin(ask.node, runs, values, is_listed))?;
+        served.start(ask.node, now)
+    }
+
+    /// Stops serving a file because it is damaged.
+    pub(crate) fn stop_serving(&mut self, salt: u64) {
+        self.pending.served.close(salt);
+    }
+
+    /// Whether a fetched table may replace the state; if so, reserves its installation. `None` until the replica's own jobs have ended, which this cancels.
+    pub(crate) fn reserve_install(&mut self, named: &TableRef) -> Option<bool> {
         let TableRef { index, term, .. } = *named;
         let is_wanted = if self.repair.is_state_damaged() {
             self.repair.accepts(index, term, self.raft)
@@ -194,6 +330,7 @@ impl<E: Env> ReplicaTables<'_, E> {
             self.raft.wants_table(index, term) && index > self.machine.table_end()
         };
         if is_wanted {
+            self.pending.merges.cancel().then_some(())?;
             self.snapshots.begin_install();
             self.pending.installing = Some(index);
         }
@@ -202,9 +339,8 @@ impl<E: Env> ReplicaTables<'_, E> {
 
     /// Replaces the state by that of a fetched table, which is durable and in the manifest. Returns the old
     /// state, to be freed in steps.
-    pub(crate) fn replace_state(&mut self, table: FetchedTable<E>, now: Instant) -> Retired {
-        let FetchedTable { file, state } = table;
-        let TableRef { index: at, term, .. } = file.named();
+    pub(crate) fn replace_state(&mut self, snapshot: FetchedSnapshot<E>, now: Instant) -> Retired {
+        let FetchedSnapshot { named: TableRef { index: at, term, .. }, files, state } = snapshot;
         let (shard, applied, reserved) = (self.shard, self.machine.applied(), self.pending.installing.take());
         assert!(reserved == Some(at), "shard {shard}: installed a table to {at}, reserved was {reserved:?}");
         let is_repair = self.repair.is_state_damaged();
@@ -214,7 +350,8 @@ impl<E: Env> ReplicaTables<'_, E> {
         let became = self.raft.installed(at, term);
         let is_taken = became != Installed::Stale || (is_repair && at == self.raft.log_start());
         assert!(is_taken, "shard {shard}: raft refused the table to {at}");
-        let retired = self.machine.replace(file, state);
+        let retired = self.machine.replace(files, state);
+        self.pending.merges = Merges::default();
         self.applying.table_installed(at);
         retired
     }
@@ -233,24 +370,29 @@ impl<E: Env> ReplicaTables<'_, E> {
     }
 
     /// Returns the replies that are ready, and schedules a snapshot for the remaining requests.
-    /// `is_core_merging`: this core writes a table.
-    pub(crate) fn settle_table_waiters(&mut self, now: Instant, is_core_merging: bool) -> Vec<SnapshotReply> {
+    /// `is_core_merging`: this core writes a table. Unless the cluster `is_upgraded`, a snapshot is one full run.
+    pub(crate) fn settle_table_waiters(
+        &mut self,
+        config: &Config,
+        now: Instant,
+        is_core_merging: bool,
+        is_upgraded: bool,
+    ) -> Vec<SnapshotReply> {
         if self.pending.requests.is_empty() {
             return Vec::new();
         }
-        let needed = self.next_table_bytes();
+        let needed = self.flush_bytes(config);
         let conditions = TableConditions {
             is_damaged: self.repair.is_state_damaged(),
             is_log_full: self.log.lane().is_exhausted(),
             fits_disk: self.disk.fits(needed),
             is_core_merging,
+            needs_full: !is_upgraded,
             free_bytes: self.disk.free_bytes(),
             needed_bytes: needed,
         };
-        let (replies, needs_snapshot) = self.pending.requests.settle(self.machine, &conditions, now);
-        if needs_snapshot {
-            self.request_full();
-        }
+        let (replies, wanted) = self.pending.requests.settle(self.machine, &conditions, now);
+        wanted.into_iter().for_each(|index| self.request(index, !is_upgraded));
         replies
     }
 
@@ -259,13 +401,14 @@ impl<E: Env> ReplicaTables<'_, E> {
         self.pending.requests.fail(fault)
     }
 
-    /// Requests a table that has the whole state.
-    fn request_full(&mut self) {
-        if self.machine.is_ordered() { self.snapshots.request_full() } else { self.snapshots.request() }
+    /// Requests a snapshot that includes an applied index.
+    fn request(&mut self, index: Index, is_full: bool) {
+        if is_full { self.snapshots.request_full(index) } else { self.snapshots.request() }
     }
 
-    fn next_table_bytes(&self) -> u64 {
-        next_table_bytes(self.machine.state(), self.log.lane().wanted_bytes())
+    /// The approximate space for the next flush, with the segments that the log needs meanwhile.
+    fn flush_bytes(&self, config: &Config) -> u64 {
+        self.machine.flush_bytes(&config.snapshots).saturating_add(self.log.lane().wanted_bytes())
     }
 
     /// Refuses an offered table for now. Its leader will offer it again.

@@ -21,7 +21,7 @@
 //!
 //! | part | for |
 //! |---|---|
-//! | the tables of a core's largest shard | a merge writes the new table before the old one is removed |
+//! | the runs of a core's largest shard, and a value file | a merge writes its output before its inputs are removed |
 //! | the changes of a core that no table contains | they are written to tables before the log releases them |
 //! | two segments a lane | writes in progress at the time of the check; elections, sessions, deletes |
 //! | 1 MiB a lane | manifests, directories |
@@ -66,12 +66,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use distribkv_base::ids::CoreId;
-use distribkv_env::{Env, Instant};
+use distribkv_env::Instant;
 use distribkv_raft::{Peer, Willingness};
 use distribkv_state::kv::{Command, Operation, Write};
-use distribkv_state::machine::State;
 
-use crate::replica::state_machine::StateMachine;
 use crate::route::call::FailureKind;
 use crate::tables::Snapshots;
 
@@ -133,7 +131,7 @@ pub(crate) struct DiskCheck {
 /// The space that a core reserves.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Reserve {
-    /// Its largest table, less the bytes already written of the next one.
+    /// The output of its largest merge, less the bytes that merges have already written.
     pub(crate) table: u64,
     /// Changes that no table contains.
     pub(crate) changes: u64,
@@ -275,13 +273,13 @@ pub(crate) struct DiskSpace {
 }
 
 /// The limits other than disk space that may require to refuse a command.
-pub(crate) struct Pressure {
+pub(crate) struct Pressure<'a> {
     /// The lane has used up its reserve.
     pub(crate) is_log_full: bool,
     /// The size of the lane's next segment.
     pub(crate) segment_bytes: u64,
     /// The approximate space that the next table needs.
-    pub(crate) table_bytes: u64,
+    pub(crate) table_bytes: &'a dyn Fn() -> u64,
     /// The last table did not fit on the disk.
     pub(crate) found_disk_full: bool,
     /// The size of the memtable.
@@ -309,7 +307,7 @@ impl DiskSpace {
     pub(crate) fn refusal(
         &self,
         grows: bool,
-        pressure: &Pressure,
+        pressure: &Pressure<'_>,
         settings: &Snapshots,
     ) -> Option<FailureKind> {
         let CheckedSpace { free, watermark, .. } = self.space;
@@ -323,12 +321,13 @@ impl DiskSpace {
         }
         // Tables cannot be written for lack of space, or take longer than the changes.
         let has_no_table = is_short || pressure.found_disk_full;
-        let too_many = if has_no_table { no_room(pressure.table_bytes) } else { FailureKind::Overloaded };
+        let too_many =
+            || if has_no_table { no_room((pressure.table_bytes)()) } else { FailureKind::Overloaded };
         // Deletes are small and free space, so their limit is higher.
         let bytes = pressure.memtable_bytes;
         let is_over =
             if grows { settings.has_too_many_changes(bytes) } else { settings.is_memory_full(bytes) };
-        is_over.then_some(too_many)
+        is_over.then(too_many)
     }
 
     /// Whether a replica may lead, considering its disk space.
@@ -350,35 +349,15 @@ impl DiskSpace {
         self.space.free
     }
 
-    /// Whether the next table would free enough space to be written early.
-    pub(crate) fn frees_enough<E: Env>(
-        &self,
-        machine: &StateMachine<E>,
-        age: Duration,
-        every: Duration,
-    ) -> bool {
-        if !self.is_short() {
-            return false;
-        }
-        let sizes = machine.table_sizes();
-        let (held, gone) = (sizes.full + sizes.recent, sizes.obsolete);
+    /// Whether dropping `gone` of `held` bytes frees enough space to be done early.
+    pub(crate) fn frees_enough(&self, held: u64, gone: u64, age: Duration, every: Duration) -> bool {
         let is_much = gone >= (held / 8).min(self.space.watermark / 8).max(1);
-        (is_much && age >= ROOM_REST) || (gone > 0 && age >= every)
+        self.is_short() && ((is_much && age >= ROOM_REST) || (gone > 0 && age >= every))
     }
 }
 
-/// The approximate size of the next table of a state, with the segments that its log needs meanwhile.
-pub(crate) fn next_table_bytes(state: &State, log_bytes: u64) -> u64 {
-    let sums = state.frozen().map(|frozen| frozen.meta().sums);
-    let (keys, bytes) = match sums {
-        Some(sums) => (sums.keys, sums.bytes),
-        None => (if let State::Mvcc(state) = state { state.entries() } else { state.keys() }, state.bytes()),
-    };
-    table_bytes_of(keys, bytes).saturating_add(log_bytes)
-}
-
 /// The approximate size of a table: its data, filter and index, and partly filled pages.
-fn table_bytes_of(keys: u64, bytes: u64) -> u64 {
+pub(crate) fn table_bytes_of(keys: u64, bytes: u64) -> u64 {
     const OF_KEY: u64 = 64;
     const FIXED: u64 = 64 << 10;
     bytes.saturating_add(bytes / 8).saturating_add(keys.saturating_mul(OF_KEY)).saturating_add(FIXED)

@@ -15,7 +15,7 @@
 //! ```
 //!
 //! Invariants:
-//! - `Durable` names a full table that the manifest names and that holds at least the wanted state.
+//! - `Durable` names files of the manifest that hold at least the wanted state.
 //! - Every request is answered by its deadline, or one tick later. A full disk is reported before the
 //!   deadline.
 //! - At most [`WAITING_MAX`] requests wait for one shard.
@@ -27,11 +27,11 @@ use std::time::Duration;
 
 use distribkv_base::ids::{CoreId, Index, Revision, ShardId};
 use distribkv_env::{Env, Instant};
-use distribkv_log::TableRef;
+use distribkv_log::{TableRef, TableSet};
+use distribkv_state::engine::table::TableMeta;
 use distribkv_state::machine::State;
 
 use crate::replica::state_machine::StateMachine;
-use crate::tables::TableFile;
 
 /// The most requests that wait for a table of one shard.
 const WAITING_MAX: usize = 64;
@@ -88,13 +88,15 @@ pub struct WriteFault {
     pub reason: String,
 }
 
-/// The location of a table.
+/// The location of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TablePlace {
-    /// The entry of the manifest.
+    /// The manifest's entry of its newest run.
     pub named: TableRef,
     /// Its file, which is removed when a newer table replaces it.
     pub path: PathBuf,
+    /// All its files, which are in the same directory.
+    pub files: TableSet,
 }
 
 /// A request that waits for its table.
@@ -134,6 +136,8 @@ pub(crate) struct TableConditions {
     pub(crate) fits_disk: bool,
     /// This core writes a table, which frees the space of the table that it replaces.
     pub(crate) is_core_merging: bool,
+    /// Only the full run counts, because earlier versions have to be able to restore a backup.
+    pub(crate) needs_full: bool,
     /// The free disk space, for the error message.
     pub(crate) free_bytes: u64,
     /// The expected size of the next table, for the error message.
@@ -171,25 +175,27 @@ impl TableRequests {
         self.waiters.is_empty()
     }
 
-    /// Returns the answers that are known now, and whether the other requests need a snapshot.
+    /// Returns the answers that are known now, and the index that a snapshot for the other requests needs.
     pub(crate) fn settle<E: Env>(
         &mut self,
         machine: &StateMachine<E>,
         conditions: &TableConditions,
         now: Instant,
-    ) -> (Vec<SnapshotReply>, bool) {
-        let (mut replies, mut needs_snapshot) = (Vec::new(), false);
+    ) -> (Vec<SnapshotReply>, Option<Index>) {
+        let (mut replies, mut wanted) = (Vec::new(), None);
         for waiter in std::mem::take(&mut self.waiters) {
             let has_applied = waiter.target.is_applied(machine.state());
             match waiter.answer(machine, has_applied, conditions, now) {
                 Some(answer) => replies.push(SnapshotReply { ask: waiter.ask, answer }),
                 None => {
-                    needs_snapshot |= has_applied;
+                    let is_flushed = waiter.target.is_in(machine.state().table().map(|newest| newest.meta()));
+                    let index = if is_flushed { machine.table_end() } else { machine.applied() };
+                    wanted = wanted.max(has_applied.then_some(index));
                     self.waiters.push(waiter);
                 }
             }
         }
-        (replies, needs_snapshot)
+        (replies, wanted)
     }
 
     /// Fails all requests, because the file of the table could not be written.
@@ -212,8 +218,9 @@ impl TableWaiter {
         if conditions.is_damaged {
             return Some(SnapshotAnswer::Behind);
         }
-        if self.target.is_in_table(machine.state()) {
-            return Some(SnapshotAnswer::Durable(machine.files().last().map(|file| place_of(file))));
+        let skipped = if conditions.needs_full { machine.state().runs().len().saturating_sub(1) } else { 0 };
+        if self.target.is_in(machine.state().tables().nth(skipped).map(|run| run.meta())) {
+            return Some(SnapshotAnswer::Durable(place_of(machine, skipped)));
         }
         if now >= self.until.min(self.since + ROOM_WAIT)
             && let Some(fault) = conditions.disk_full(has_applied)
@@ -233,8 +240,7 @@ impl Target {
         }
     }
 
-    fn is_in_table(self, state: &State) -> bool {
-        let meta = state.tables().last().map(|table| table.meta());
+    fn is_in(self, meta: Option<&TableMeta>) -> bool {
         match self {
             Self::Index(index) => meta.map_or(Index(0), |meta| meta.applied) >= index,
             Self::Revision(revision) => meta.is_some_and(|meta| meta.revision >= revision),
@@ -242,6 +248,14 @@ impl Target {
     }
 }
 
-fn place_of<E: Env>(file: &TableFile<E>) -> TablePlace {
-    TablePlace { named: file.named(), path: file.path().to_path_buf() }
+/// The snapshot without its `skipped` newest runs.
+fn place_of<E: Env>(machine: &StateMachine<E>, skipped: usize) -> Option<TablePlace> {
+    let newest = machine.runs().nth(skipped)?.file;
+    let runs = machine.runs().skip(skipped).map(|run| run.file.named()).collect();
+    let values = machine.files().values().iter().map(|values| values.file.named()).collect();
+    Some(TablePlace {
+        named: newest.named(),
+        path: newest.path().to_path_buf(),
+        files: TableSet { runs, values },
+    })
 }

@@ -1,145 +1,149 @@
-//! The block cache of a core: verified blocks of tables in memory. A request pins the blocks that it needs
-//! until it is served.
+//! The cache of a core: verified blocks of runs, and uncompressed values. A request pins what it needs until it
+//! is served.
 //!
-//! Eviction uses the clock algorithm: a block that was used since the hand last passed it is kept for another
-//! round. This costs one flag per use, and a single scan does not evict the blocks that are read repeatedly.
-//!
-//! Every change to a key of a newly installed table would have to wait for the disk if none of its blocks
-//! were cached. So blocks of a table are inserted while the table is still being written
-//! (`BlockCache::insert_prefetched`).
+//! Blocks outrank values, because every write needs the block of its key. Both enter the cache while they are
+//! written, so that it is warm when their files are installed.
 //!
 //! Invariants:
-//! - The cached blocks take at most `bytes_max` bytes, except for a single larger block.
-//! - Every block was verified before it was inserted.
+//! - The content takes at most `bytes_max` bytes.
+//! - Every block and value was verified before it was inserted.
+//! - A value is returned only for a reference with its hash. Ids are reused after a peer's snapshot is
+//!   installed.
 //!
 //! Each core has one cache, shared by its replicas. It does not read files.
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use distribkv_base::ids::ShardId;
+use distribkv_base::planted::{Planted, PlantedBug};
 use distribkv_env::metrics::{Metric, Readings};
 use distribkv_state::engine::BlockSource;
 use distribkv_state::engine::table::{Block, BlockHandle};
 
-/// The block cache of a core.
+use super::clock_map::ClockMap;
+
+/// Values keep this fraction of the cache, even if blocks have to be evicted for it.
+const VALUES_SHARE_MIN: usize = 8;
+/// The most bytes by which one call lowers the limit, so that the core is not blocked.
+const SHRINK_BYTES_MAX: usize = 16 << 20;
+
+/// The cache of a core.
 pub struct BlockCache {
-    blocks: BTreeMap<BlockHandle, Cached>,
-    /// Every cached block once, in the order in which the clock hand passes them. Handles of removed blocks
-    /// may remain.
-    order: VecDeque<BlockHandle>,
-    bytes: usize,
+    blocks: ClockMap<BlockHandle>,
+    /// By group and id.
+    values: ClockMap<(ShardId, u64)>,
     bytes_max: usize,
-    hits: u64,
-    misses: u64,
+    pub(crate) planted: Planted,
 }
 
-struct Cached {
-    block: Block,
-    was_used: bool,
-}
-
-/// A block cache shared by replicas.
+/// A cache shared by replicas.
 pub type SharedCache = Rc<RefCell<BlockCache>>;
 
 impl BlockCache {
     pub fn new(bytes_max: usize) -> SharedCache {
-        let (blocks, order) = (BTreeMap::new(), VecDeque::new());
-        Rc::new(RefCell::new(Self { blocks, order, bytes: 0, bytes_max, hits: 0, misses: 0 }))
+        let (blocks, values) = (ClockMap::new(), ClockMap::new());
+        Rc::new(RefCell::new(Self { blocks, values, bytes_max, planted: Planted::NONE }))
     }
 
-    /// Inserts a block, and evicts others if the cache is full.
-    pub fn insert(&mut self, block: Block) {
-        self.add(block, false);
+    /// Inserts a block or a value of a group, and evicts others if the cache is full.
+    pub fn insert(&mut self, shard: ShardId, block: Block) {
+        match block.handle().value_id() {
+            Some(id) => self.values.insert((shard, id), block, false),
+            None => self.blocks.insert(block.handle(), block, false),
+        }
+        self.evict();
     }
 
-    /// Inserts a block of a table that is not installed yet. It counts as used, so it survives the first pass
-    /// of the clock hand.
+    /// Inserts a block of a run that is not installed yet. It counts as used, so it survives the first pass of
+    /// the clock hand.
     pub(crate) fn insert_prefetched(&mut self, block: Block) {
-        self.add(block, true);
+        self.blocks.insert(block.handle(), block, true);
+        self.evict();
     }
 
-    fn add(&mut self, block: Block, was_used: bool) {
-        let (handle, bytes) = (block.handle(), block.memory_bytes());
-        if self.blocks.insert(handle, Cached { block, was_used }).is_none() {
-            self.order.push_back(handle);
-            self.bytes += bytes;
+    fn evict(&mut self) {
+        while self.bytes() > self.bytes_max {
+            let takes_value = self.values.bytes() > self.bytes_max / VALUES_SHARE_MIN;
+            if takes_value || !self.blocks.evict() {
+                self.values.evict();
+            }
         }
-        while self.bytes > self.bytes_max && self.order.len() > 1 {
-            self.advance_hand();
-        }
-        let (order, blocks) = (self.order.len(), self.blocks.len());
-        assert!(order >= blocks, "{blocks} blocks are cached, but only {order} can be evicted");
     }
 
-    /// Whether `bytes` more fit without an eviction.
-    pub(crate) fn has_room(&self, bytes: usize) -> bool {
-        self.bytes.saturating_add(bytes) <= self.bytes_max
+    pub(crate) fn bytes(&self) -> usize {
+        self.blocks.bytes() + self.values.bytes()
+    }
+
+    /// Moves the limit towards `bytes_max`.
+    pub(crate) fn resize(&mut self, bytes_max: usize) {
+        self.bytes_max = bytes_max.max(self.bytes().saturating_sub(SHRINK_BYTES_MAX));
+        self.evict();
+    }
+
+    /// Whether a block or a value fits without evicting another of its kind.
+    pub(crate) fn has_room(&self, block: &Block) -> bool {
+        let is_value = block.handle().value_id().is_some();
+        let values = if is_value {
+            self.values.bytes()
+        } else {
+            self.values.bytes().min(self.bytes_max / VALUES_SHARE_MIN)
+        };
+        self.blocks.bytes() + values + ClockMap::<BlockHandle>::cost(block) <= self.bytes_max
     }
 
     /// Returns a cached block without marking it as used.
     pub(crate) fn peek(&self, handle: &BlockHandle) -> Option<Block> {
-        self.blocks.get(handle).map(|cached| cached.block.clone())
+        self.blocks.peek(handle).cloned()
     }
 
-    /// Removes the blocks of a table that was replaced.
+    /// Removes the blocks of a run that was replaced.
     pub fn remove_table(&mut self, salt: u64) {
-        while self.remove_some(salt, usize::MAX) {}
+        self.remove_some(salt, usize::MAX);
     }
 
-    /// Removes up to `count` blocks of a table that was replaced. Returns whether more may remain.
+    /// Removes up to `count` blocks of a run that was replaced. Returns whether more may remain.
     pub(crate) fn remove_some(&mut self, salt: u64, count: usize) -> bool {
-        let (first, last) = (
-            BlockHandle { table: salt, offset: 0, length: 0 },
-            BlockHandle { table: salt, offset: u64::MAX, length: u32::MAX },
-        );
-        let of_table = self.blocks.range(first..=last).map(|(handle, _)| *handle);
-        let removed: Vec<BlockHandle> = of_table.take(count).collect();
-        for handle in &removed {
-            self.remove(handle);
-        }
-        let has_more = removed.len() == count;
-        if !has_more {
-            self.order.retain(|handle| handle.table != salt);
-        }
-        has_more
+        let [first, last] = [0, u64::MAX].map(|offset| BlockHandle { table: salt, offset, length: 0 });
+        self.blocks.sweep(first..=last, count, |_| false).is_some()
+    }
+
+    /// Removes a value that is unlikely to be read again.
+    pub(crate) fn release(&mut self, shard: ShardId, handle: &BlockHandle) {
+        handle.value_id().into_iter().for_each(|id| self.values.remove(&(shard, id)));
+    }
+
+    /// Visits up to `count` values of a group from an id on, and removes those that are not live. Returns the id to
+    /// continue at.
+    pub(crate) fn sweep_values(
+        &mut self,
+        shard: ShardId,
+        first: u64,
+        count: usize,
+        is_live: impl Fn(u64) -> bool,
+    ) -> Option<u64> {
+        let is_kept = |(_, id): &(ShardId, u64)| {
+            is_live(*id) || self.planted.is(PlantedBug::CachedValueKeptAfterInstall)
+        };
+        self.values.sweep((shard, first)..=(shard, u64::MAX), count, is_kept).map(|(_, last)| last + 1)
     }
 
     /// Adds the metrics of this cache to a scrape.
     pub(crate) fn measure(&self, readings: &mut Readings) {
-        readings.add(Metric::CacheBytes, &[], self.bytes as u64);
+        readings.add(Metric::CacheBytes, &[], self.bytes() as u64);
         readings.add(Metric::CacheLimitBytes, &[], self.bytes_max as u64);
-        readings.add(Metric::CacheHits, &[], self.hits);
-        readings.add(Metric::CacheMisses, &[], self.misses);
+        readings.add(Metric::CacheHits, &[], self.blocks.hits);
+        readings.add(Metric::CacheMisses, &[], self.blocks.misses);
+        readings.add(Metric::ValueCacheBytes, &[], self.values.bytes() as u64);
+        readings.add(Metric::ValueCacheHits, &[], self.values.hits);
+        readings.add(Metric::ValueCacheMisses, &[], self.values.misses);
     }
 
-    fn get(&mut self, handle: &BlockHandle) -> Option<Block> {
-        let Some(cached) = self.blocks.get_mut(handle) else {
-            self.misses += 1;
-            return None;
-        };
-        self.hits += 1;
-        cached.was_used = true;
-        Some(cached.block.clone())
-    }
-
-    /// Moves the clock hand past one block: evicts it, or keeps it for another round if it was used.
-    fn advance_hand(&mut self) {
-        let Some(handle) = self.order.pop_front() else { return };
-        let was_used = self.blocks.get_mut(&handle).is_some_and(|block| std::mem::take(&mut block.was_used));
-        if was_used {
-            self.order.push_back(handle);
-        } else {
-            self.remove(&handle);
-        }
-    }
-
-    fn remove(&mut self, handle: &BlockHandle) {
-        if let Some(cached) = self.blocks.remove(handle) {
-            let bytes = cached.block.memory_bytes();
-            assert!(self.bytes >= bytes, "removed a block of {bytes} bytes, only {} are cached", self.bytes);
-            self.bytes -= bytes;
-        }
+    fn get(&mut self, shard: ShardId, handle: &BlockHandle) -> Option<Block> {
+        let Some(id) = handle.value_id() else { return self.blocks.get(handle, |_| true) };
+        let trusts_id = self.planted.is(PlantedBug::CachedValueKeptAfterInstall);
+        self.values.get(&(shard, id), |value| trusts_id || value.handle() == *handle)
     }
 }
 
@@ -156,13 +160,14 @@ impl Pinned {
 
 /// The blocks available to the state machine for one request: its pinned blocks, then the cache.
 pub struct CachedBlocks<'a> {
+    pub shard: ShardId,
     pub cache: &'a SharedCache,
     pub pinned: &'a Pinned,
 }
 
 impl BlockSource for CachedBlocks<'_> {
     fn block(&mut self, handle: &BlockHandle) -> Option<Block> {
-        self.pinned.0.get(handle).cloned().or_else(|| self.cache.borrow_mut().get(handle))
+        self.pinned.0.get(handle).cloned().or_else(|| self.cache.borrow_mut().get(self.shard, handle))
     }
 }
 

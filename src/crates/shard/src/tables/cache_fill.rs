@@ -31,7 +31,7 @@ use distribkv_state::mvcc;
 
 use crate::tables::cache::SharedCache;
 
-/// The most old blocks that are looked up for a new one. A block of a recent table may span its whole base.
+/// The most old blocks that are looked up for a new one. A block of a small run may span a whole larger one.
 const REPLACED_BLOCKS_MAX: usize = 64;
 
 /// Inserts the blocks of a new table into the cache.
@@ -59,11 +59,6 @@ impl CacheFill {
         Self { has_history, ..self }
     }
 
-    /// A block of the table below, if it is cached.
-    pub(crate) fn cached(&self, handle: &BlockHandle) -> Option<Block> {
-        self.cache.borrow().peek(handle)
-    }
-
     /// Caches selected blocks of a chunk.
     pub(crate) fn take(&self, chunk: &Chunk<'_>) {
         for handle in chunk.blocks.iter().take_while(|_| !self.is_past_live_keys.get()) {
@@ -73,9 +68,7 @@ impl CacheFill {
             let last = block.entry(block.len() - 1).key;
             self.is_past_live_keys.set(self.has_history && mvcc::live_key(last).is_none());
             let mut cache = self.cache.borrow_mut();
-            if cache.has_room(block.memory_bytes())
-                || self.replaces_cached(&block, |old| cache.peek(old).is_some())
-            {
+            if cache.has_room(&block) || self.replaces_cached(&block, |old| cache.peek(old).is_some()) {
                 cache.insert_prefetched(block);
             }
         }

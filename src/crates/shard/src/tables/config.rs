@@ -2,50 +2,21 @@
 
 use std::time::Duration;
 
-/// When the state of a shard is written to its next table, and at what pace.
+/// When the changes of a shard are flushed to a run, and at what pace runs are merged.
 ///
-/// A table is due as soon as the changes since the last one, including the bytes deleted from it, reach one
-/// of:
+/// A flush is due as soon as the changes since the last one, including the bytes that they delete, reach one of:
 /// - `changes_bytes_max`;
-/// - half the size of the last table, but at least `changes_bytes_min`;
-/// - an eighth of the size of the last table, after `every`;
+/// - half the size of the shard's files, but at least `changes_bytes_min`;
+/// - an eighth of the size of the files, after `every`;
 /// - any change at all, after 16 times `every`, or if the log would otherwise keep more than
 ///   `log_segments_max` segments.
 ///
-/// The first table after a start is due up to twice as soon, so that shards with equal write loads do not
-/// write their tables at the same time.
+/// The first flush after a start is due up to twice as soon, so that shards with equal write loads do not flush
+/// at the same time. Changes are counted by their size in memory: 1.4 times the data, with 16-byte keys and
+/// 256-byte values.
 ///
-/// # Write amplification
-///
-/// Under a load that reaches the byte limits before the times, a table of T bytes is rewritten after every
-/// min(`changes_bytes_max`, max(T / 2, `changes_bytes_min`)) bytes of changes; call that C. So a changed byte
-/// costs its place in the log and T / C bytes of tables:
-///
-/// | T | bytes written per changed byte |
-/// |---|---|
-/// | up to 2 `changes_bytes_min` | 1 + T / `changes_bytes_min`, at most 3 |
-/// | up to 2 `changes_bytes_max` | 3 |
-/// | above | 1 + T / `changes_bytes_max` |
-///
-/// Changes are counted by their size in memory: 1.4 times the data, with 16-byte keys and 256-byte values.
-/// The table part is an upper bound: changes that arrive while a table is written or waits for a permit share
-/// the next one. The log part exceeds 1 because of headers and of the padding of a batch's last block: 1.4
-/// for full batches, a whole block for a single small change. A trickle of changes costs T for each table.
-///
-/// Measured on one node of eight shards, with such keys overwritten at random:
-///
-/// | T | `changes_bytes_max` | bytes written per byte of keys and values | of these, tables |
-/// |---|---|---|---|
-/// | 4 MB | default | 2.4 | 1.0 |
-/// | 40 MB | default | 4.8 | 3.0 |
-/// | 40 MB | 4 MiB | 7.7 | 5.8 |
-///
-/// Above twice `changes_bytes_max` the etcd keyspace has two tables, which lowers T / C to √(2 T / C).
-///
-/// # Disk space
-///
-/// A shard takes T (1.17 bytes per byte of such keys and values), twice T while its table is written, and its
-/// log segments: 1.7 bytes per byte with T of 40 MB.
+/// The sizes at which merges and collections are due follow from these, so that small settings exercise all of
+/// them with little data.
 #[derive(Clone, Copy, Debug)]
 pub struct Snapshots {
     /// The bytes of changes in memory and in the log at which a table is due whatever its size. At twice this
@@ -73,11 +44,31 @@ pub struct Snapshots {
     pub log_segments_max: usize,
     /// The pause of a follower between two parts of a table that it fetches.
     pub part_rest: Duration,
-    /// The size of a core's block cache.
+    /// The size of a core's cache, unless it follows from the node's memory budget.
     pub cache_bytes_max: usize,
 }
 
 impl Snapshots {
+    /// The length from which a value is moved to a value file.
+    pub(crate) fn value_bytes_min(&self) -> usize {
+        (self.changes_bytes_max / 128).clamp(16, 512)
+    }
+
+    /// The size from which a value file gets no more values.
+    pub(crate) fn value_file_bytes_max(&self) -> u64 {
+        self.changes_bytes_max.min(32 << 20) as u64
+    }
+
+    /// Runs of this total size are rewritten by every flush. That is cheap, and leaves one run to search.
+    pub(crate) fn small_runs_bytes_max(&self) -> u64 {
+        self.changes_bytes_max as u64 / 4
+    }
+
+    /// Whether a memtable of this size is so close to the limit of writes that applying slows down.
+    pub(crate) fn is_flush_late(&self, memtable_bytes: usize) -> bool {
+        memtable_bytes > self.changes_bytes_max.saturating_mul(3) / 2
+    }
+
     /// Whether a memtable of this size is so large that writes are refused until a table contains part of it.
     pub(crate) fn has_too_many_changes(&self, memtable_bytes: usize) -> bool {
         memtable_bytes > self.changes_bytes_max.saturating_mul(2)

@@ -1,18 +1,17 @@
-//! Fetches a table from another node, in parts.
+//! Receives a snapshot from another node, in parts.
 //!
-//! A replica that is behind its leader's log fetches the leader's table. A replica with a damaged state
-//! fetches a table from any peer. Each part is requested after the previous one is written.
+//! A replica that is behind its leader's log fetches the leader's snapshot. A replica with a damaged state
+//! fetches that of any peer. A snapshot arrives as one table, or as a [listing](super::listing) and its files.
 //!
 //! ```text
-//!   offer ─► request (generation, offset) ───────► the peer reads and verifies a part of its table
-//!        ◄── part: table, offset, bytes ──────────┘
-//!        ─► written to table-….part ─► the next … ─► the whole file verified, block by block
-//!        ─► renamed to a table, durable ─► manifest ─► installed; raft continues after it
+//!   request (salt, offset) ───────► the peer reads and verifies a part of the file
+//!        ◄── part ──────────────────┘
+//!        ─► written to table-….part ─► the next … ─► the whole file verified, block by block ─► the next file
+//!        ─► all renamed to tables, durable ─► manifest ─► installed; raft continues after it
 //! ```
 //!
-//! The requests limit the rate: one part is in flight at a time, with a pause after each; a core fetches one
-//! table at a time, and the cores of a node share [`permits`](crate::tables::permits). A part file survives a
-//! restart: the next attempt requests the rest of the same table, as long as the peer still has it.
+//! Part files survive a restart. The next attempt requests only the files, and the rest of a file, that it
+//! lacks. A salt and a checksum identify the content of a file, so the files of two snapshots cannot be mixed.
 //!
 //! Why a crash is safe at any point: no manifest lists a part file. It becomes a table only after all its
 //! blocks are verified and its installation is reserved. Its new file name is unique on this node, like that
@@ -30,13 +29,14 @@
 //!
 //! A fetch runs on the core of its shard.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 use std::rc::Rc;
 
 use distribkv_base::ids::{Index, NodeId, ShardId};
 use distribkv_env::{BLOCK_BYTES, Env, File, OpenMode};
-use distribkv_log::{Lane, TableRef, table_name};
+use distribkv_log::{Lane, TableRef, TableSet, table_name};
 use distribkv_state::engine::table::PAGE_BYTES;
 use distribkv_state::kv;
 use distribkv_state::machine::State;
@@ -44,8 +44,10 @@ use distribkv_state::machine::State;
 use crate::route::parcel::{PART_BYTES_MAX, TableName, TablePart};
 use crate::route::place::GroupKind;
 use crate::tables::config::Snapshots;
-use crate::tables::file::{OpenTable, TableFile, TableReadError, is_disk_full, open_table, open_table_at};
+use crate::tables::file::{OpenTable, SharedTable, TableReadError, is_disk_full, open_table_at};
+use crate::tables::group_files::{GroupFiles, OpenSnapshot};
 use crate::tables::progress::{FetchProgress, Milestones, SharedProgress};
+use crate::tables::read_ahead::check_blocks;
 
 const LOG_TARGET: &str = "distribkv::tables::fetch";
 
@@ -88,6 +90,8 @@ pub(crate) enum FetchError {
     Damaged(TableReadError),
     #[error("the table is no longer needed")]
     Unwanted,
+    #[error("own files that the snapshot shares were merged meanwhile")]
+    OwnFilesReplaced,
     #[error("the lane has ended")]
     LaneEnded,
 }
@@ -103,6 +107,7 @@ impl FetchError {
             | Self::InvalidPart(_)
             | Self::Damaged(_)
             | Self::Unwanted
+            | Self::OwnFilesReplaced
             | Self::LaneEnded => false,
         }
     }
@@ -117,94 +122,241 @@ pub(crate) struct PartRequest {
     pub(crate) offset: u64,
 }
 
-/// Writes the received parts of a table to a part file.
-pub(crate) struct TableReceiver<'a, E: Env> {
+/// Writes the received parts of a snapshot to part files.
+pub(crate) struct Receiver<'a, E: Env> {
     env: &'a E,
     fetch: &'a Fetch<E>,
-    next: PartRequest,
-    partial: Option<PartialTable<E>>,
-}
-
-/// A table that is being received.
-struct PartialTable<E: Env> {
-    named: TableRef,
-    file: E::File,
-    path: PathBuf,
-    /// The bytes written so far.
-    bytes: u64,
+    /// The lengths of the part files, by salt.
+    parts: BTreeMap<u64, u64>,
+    /// The snapshot, named by salts. It is empty until the peer has named one.
+    files: TableSet,
+    /// The files of the snapshot that the replica has already, by salt.
+    own: BTreeMap<u64, TableRef>,
+    /// The open part file and its salt.
+    open: Option<(u64, E::File)>,
+    progress: FetchProgress,
     milestones: Milestones,
 }
 
-/// A complete and verified table, in a file that is not in the manifest. Its generation is its salt.
-pub(crate) struct CompleteTable {
+/// A fetched snapshot that the manifest lists, with the state that it contains.
+pub(crate) struct FetchedSnapshot<E: Env> {
+    /// The newest run.
     pub(crate) named: TableRef,
-    part: PathBuf,
-}
-
-/// A fetched table that the manifest lists, with the state that it contains.
-pub(crate) struct FetchedTable<E: Env> {
-    pub(crate) file: TableFile<E>,
+    pub(crate) files: GroupFiles<E>,
     pub(crate) state: State,
 }
 
-impl<'a, E: Env> TableReceiver<'a, E> {
-    /// Starts to receive a table, or continues with the part file of an earlier attempt.
+impl From<TableName> for TableRef {
+    fn from(named: TableName) -> Self {
+        let TableName { generation, index, term, bytes, footer_checksum } = named;
+        Self { generation, index, term, bytes, footer_checksum }
+    }
+}
+
+impl From<TableRef> for TableName {
+    fn from(named: TableRef) -> Self {
+        let TableRef { generation, index, term, bytes, footer_checksum } = named;
+        Self { generation, index, term, bytes, footer_checksum }
+    }
+}
+
+impl<'a, E: Env> Receiver<'a, E> {
+    /// Finds the part files of earlier attempts.
     pub(crate) async fn new(env: &'a E, fetch: &'a Fetch<E>) -> Result<Self, FetchError> {
-        let (generation, offset) = existing_part(env, fetch).await?;
-        let next = PartRequest { generation, index_min: fetch.index_min, offset };
-        Ok(Self { env, fetch, next, partial: None })
-    }
-
-    /// The next part to request.
-    pub(crate) fn next(&self) -> PartRequest {
-        self.next
-    }
-
-    /// Writes a part. Returns whether the table is complete.
-    pub(crate) async fn accept(&mut self, part: TablePart) -> Result<bool, FetchError> {
-        let Self { env, fetch, next, partial } = self;
-        if part.named.generation != next.generation || partial.is_none() {
-            let is_resumed = part.named.generation == next.generation && part.offset == next.offset;
-            let from = if is_resumed { next.offset } else { 0 };
-            *partial = Some(open_part(*env, fetch, reference(part.named), from).await?);
-            next.generation = part.named.generation;
+        let (dir, mut parts) = (fetch.lane.dir(), BTreeMap::new());
+        for name in env.list(dir).await.map_err(failed(dir))? {
+            let Some(salt) = part_of_name(&name, fetch.shard) else { continue };
+            let path = dir.join(name);
+            let file = env.open(&path, OpenMode::Read).await.map_err(failed(&path))?;
+            let length = file.len().await.map_err(failed(&path))?;
+            parts.insert(salt, length / BLOCK_BYTES as u64 * BLOCK_BYTES as u64);
         }
-        let Some(table) = partial else { return Ok(false) };
-        write_part(*env, fetch, table, part).await?;
-        table.report_progress(*env, fetch);
-        next.offset = table.bytes;
-        Ok(table.bytes == table.named.bytes)
+        let progress = FetchProgress { bytes_done: 0, bytes_total: 0 };
+        let milestones = Milestones::new(progress, env.now());
+        Ok(Self {
+            env,
+            fetch,
+            parts,
+            files: TableSet::default(),
+            own: BTreeMap::new(),
+            open: None,
+            progress,
+            milestones,
+        })
     }
 
-    /// Verifies the complete table.
-    pub(crate) async fn finish(self) -> Result<CompleteTable, FetchError> {
-        let table = self.partial.ok_or(FetchError::InvalidPart(self.fetch.from))?;
-        finish(self.env, self.fetch, table).await
+    /// The request for a snapshot. It names a part file, in case the snapshot is that one table.
+    pub(crate) fn offer_request(&self) -> PartRequest {
+        let (generation, offset) =
+            self.parts.first_key_value().map_or((0, 0), |(salt, length)| (*salt, *length));
+        PartRequest { generation, index_min: self.fetch.index_min.max(Index(1)), offset }
+    }
+
+    /// The snapshot that is being received.
+    pub(crate) fn files(&self) -> &TableSet {
+        &self.files
+    }
+
+    /// Whether the replica's files `own` still include all that were not received.
+    pub(crate) fn has_all_with(&self, own: &BTreeMap<u64, TableRef>) -> bool {
+        self.own.iter().all(|(salt, file)| own.get(salt) == Some(file))
+    }
+
+    /// The received bytes of a file; `None` if the replica has the file already.
+    pub(crate) fn received(&self, salt: u64) -> Option<u64> {
+        (!self.own.contains_key(&salt)).then(|| self.parts.get(&salt).copied().unwrap_or(0))
+    }
+
+    /// Begins to receive a snapshot, of which the replica has the files `own`. Removes all other part files.
+    pub(crate) async fn begin(
+        &mut self,
+        files: TableSet,
+        own: BTreeMap<u64, TableRef>,
+    ) -> Result<(), FetchError> {
+        let Self { env, fetch, .. } = *self;
+        let wanted = files.iter().filter(|file| !own.contains_key(&file.generation));
+        let wanted: BTreeMap<u64, u64> = wanted.map(|file| (file.generation, file.bytes)).collect();
+        self.open = None;
+        let obsolete: Vec<_> =
+            self.parts.extract_if(.., |salt, length| wanted.get(salt) < Some(length)).collect();
+        for path in obsolete.into_iter().map(|(salt, _)| self.part_path(salt)) {
+            env.remove(&path).await.map_err(failed(&path))?;
+        }
+        let bytes = files.bytes();
+        let from = own.values().map(|file| file.bytes).chain(self.parts.values().copied()).sum();
+        let free = env.free_bytes(fetch.lane.dir()).await.map_err(failed(fetch.lane.dir()))?;
+        let needed = bytes.saturating_sub(from).saturating_add(fetch.lane.segment_bytes().saturating_mul(2));
+        if free < needed {
+            return Err(FetchError::DiskFull { needed, free });
+        }
+        let (shard, group, index) = (fetch.shard, fetch.group, files.runs[0].index);
+        tracing::info!(target: LOG_TARGET, %shard, %group, %index, bytes, from, "fetching a table");
+        self.progress = FetchProgress { bytes_done: from, bytes_total: bytes };
+        fetch.progress.set(Some(self.progress));
+        (self.files, self.own, self.milestones) = (files, own, Milestones::new(self.progress, env.now()));
+        Ok(())
+    }
+
+    /// Writes a part of a file of the snapshot. A part that does not continue the file is ignored.
+    pub(crate) async fn accept(&mut self, named: &TableRef, part: &TablePart) -> Result<(), FetchError> {
+        let (env, bytes, salt) = (self.env, part.data.len(), named.generation);
+        let is_whole = bytes.is_multiple_of(BLOCK_BYTES) && bytes <= PART_BYTES_MAX;
+        let fits = part.offset.saturating_add(bytes as u64) <= named.bytes;
+        if !is_whole || !fits || TableRef::from(part.named) != *named {
+            return Err(FetchError::InvalidPart(self.fetch.from));
+        }
+        if Some(part.offset) != self.received(salt) || bytes == 0 {
+            return Ok(());
+        }
+        let path = self.part_path(salt);
+        let file = match self.open.take().filter(|(open, _)| *open == salt) {
+            Some((_, file)) => file,
+            None => {
+                let mode = if self.parts.contains_key(&salt) { OpenMode::Durable } else { OpenMode::Create };
+                env.open(&path, mode).await.map_err(failed(&path))?
+            }
+        };
+        let mut buf = env.dirty_buf(bytes);
+        buf.as_mut().copy_from_slice(&part.data);
+        file.write_at(Rc::new(buf), part.offset).await.map_err(failed(&path))?;
+        self.open = Some((salt, file));
+        self.parts.insert(salt, part.offset + bytes as u64);
+        self.report_progress(bytes as u64);
+        Ok(())
+    }
+
+    /// Publishes the progress, and logs it from time to time.
+    fn report_progress(&mut self, bytes: u64) {
+        self.progress.bytes_done += bytes;
+        self.fetch.progress.set(Some(self.progress));
+        if self.milestones.is_due(self.progress, self.env.now()) {
+            let Fetch { shard, group, from, .. } = self.fetch;
+            let FetchProgress { bytes_done, bytes_total } = self.progress;
+            tracing::info!(
+                target: LOG_TARGET,
+                %shard, %group, %from, bytes_done, bytes_total, "fetching a table: progress"
+            );
+        }
+    }
+
+    /// Syncs and verifies a fully received file. If it is damaged, the next attempt receives it again.
+    pub(crate) async fn finish_file(&mut self, named: &TableRef) -> Result<(), FetchError> {
+        let path = self.part_path(named.generation);
+        let file = match self.open.take().filter(|(open, _)| *open == named.generation) {
+            Some((_, file)) => file,
+            // An earlier attempt may have ended before its sync.
+            None => self.env.open(&path, OpenMode::Durable).await.map_err(failed(&path))?,
+        };
+        file.sync().await.map_err(failed(&path))?;
+        file.close().await.map_err(failed(&path))?;
+        let Err(source) = self.verify(path.clone(), named).await else { return Ok(()) };
+        self.env.remove(&path).await.map_err(failed(&path))?;
+        Err(FetchError::Damaged(source))
+    }
+
+    async fn verify(&self, path: PathBuf, named: &TableRef) -> Result<(), TableReadError> {
+        let OpenTable { file, index, .. } = open_table_at(self.env, path, self.fetch.shard, named).await?;
+        // A later attempt requests the rest of this table by the salt in the file name, so both must match.
+        if file.salt() != named.generation {
+            return Err(file.another());
+        }
+        file.check_header(&index, &file.part(0, PAGE_BYTES).await?)?;
+        let table = SharedTable { file: Rc::new(file), index: Rc::new(index) };
+        check_blocks(&table, async || self.env.sleep(self.fetch.settings.rest).await).await
+    }
+
+    /// Renames the part files to tables with names that are new on this node, opens the snapshot, and puts it in the
+    /// manifest. The replica must have reserved the installation.
+    pub(crate) async fn install(self) -> Result<FetchedSnapshot<E>, FetchError> {
+        let Self { env, fetch, .. } = self;
+        let (mut files, mut renamed) = (self.files.clone(), Vec::new());
+        let opened = self.rename_and_open(&mut files, &mut renamed).await;
+        if opened.is_err() {
+            for path in renamed {
+                env.remove(&path).await.map_err(failed(&path))?;
+            }
+        }
+        let (named, (state, opened)) = (files.runs[0], opened?);
+        fetch.lane.switch_snapshot(fetch.shard, files).await.ok_or(FetchError::LaneEnded)?;
+        Ok(FetchedSnapshot { named, files: opened, state })
+    }
+
+    async fn rename_and_open(
+        &self,
+        files: &mut TableSet,
+        renamed: &mut Vec<PathBuf>,
+    ) -> Result<(State, GroupFiles<E>), FetchError> {
+        let (Self { env, fetch, .. }, dir) = (self, self.fetch.lane.dir());
+        for file in files.runs.iter_mut().chain(&mut files.values) {
+            if let Some(own) = self.own.get(&file.generation) {
+                *file = *own;
+                continue;
+            }
+            let part = self.part_path(std::mem::replace(&mut file.generation, env.random().max(1)));
+            let path = dir.join(table_name(fetch.shard, file.generation));
+            env.rename(&part, &path).await.map_err(failed(&path))?;
+            renamed.push(path);
+        }
+        env.sync_dir(dir).await.map_err(failed(dir))?;
+        let opened = OpenSnapshot::open(*env, dir, fetch.shard, files).await;
+        opened
+            .and_then(|opened| opened.into_state(fetch.group.machine(), fetch.kv))
+            .map_err(FetchError::Damaged)
+    }
+
+    fn part_path(&self, salt: u64) -> PathBuf {
+        self.fetch.lane.dir().join(format!("{}{PART_SUFFIX}", table_name(self.fetch.shard, salt)))
     }
 }
 
-fn reference(named: TableName) -> TableRef {
-    let TableName { generation, index, term, bytes, footer_checksum } = named;
-    TableRef { generation, index, term, bytes, footer_checksum }
+fn failed(path: &std::path::Path) -> impl FnOnce(io::Error) -> FetchError {
+    move |source| FetchError::Disk { path: path.to_path_buf(), source }
 }
 
-/// The generation and length of the part file that an earlier attempt left, or zeros.
-async fn existing_part<E: Env>(env: &E, fetch: &Fetch<E>) -> Result<(u64, u64), FetchError> {
-    let dir = fetch.lane.dir();
-    let failed = |path: &std::path::Path, source| FetchError::Disk { path: path.to_path_buf(), source };
-    let names = env.list(dir).await.map_err(|source| failed(dir, source))?;
-    let mut parts = names.iter().filter_map(|name| Some((name, part_of_name(name, fetch.shard)?)));
-    let Some((name, generation)) = parts.next() else { return Ok((0, 0)) };
-    let path = dir.join(name);
-    let file = env.open(&path, OpenMode::Read).await.map_err(|source| failed(&path, source))?;
-    let len = file.len().await.map_err(|source| failed(&path, source))?;
-    Ok((generation, len / BLOCK_BYTES as u64 * BLOCK_BYTES as u64))
-}
-
-/// The generation in the name of a part file, if it belongs to this shard.
+/// The salt in the name of a part file, if it belongs to this shard.
 fn part_of_name(name: &str, shard: ShardId) -> Option<u64> {
     let table = name.strip_suffix(PART_SUFFIX)?;
-    distribkv_log::table_of_name(table).filter(|(of, _)| *of == shard).map(|(_, generation)| generation)
+    distribkv_log::table_of_name(table).filter(|(of, _)| *of == shard).map(|(_, salt)| salt)
 }
 
 /// Removes the part files of a shard.
@@ -215,161 +367,4 @@ pub(crate) async fn remove_parts<E: Env>(env: &E, lane: &Lane<E>, shard: ShardId
         }
     }
     Ok(())
-}
-
-/// Creates the part file of a table, or reopens it to continue at offset `from`.
-async fn open_part<E: Env>(
-    env: &E,
-    fetch: &Fetch<E>,
-    named: TableRef,
-    from: u64,
-) -> Result<PartialTable<E>, FetchError> {
-    let name = format!("{}{PART_SUFFIX}", table_name(fetch.shard, named.generation));
-    let path = fetch.lane.dir().join(name);
-    let failed = |source| FetchError::Disk { path: path.clone(), source };
-    // Part files of other tables are obsolete.
-    if from == 0 {
-        remove_parts(env, &fetch.lane, fetch.shard).await.map_err(failed)?;
-    }
-    let free = env.free_bytes(fetch.lane.dir()).await.map_err(failed)?;
-    let wanted = named.bytes.saturating_sub(from);
-    let needed = wanted.saturating_add(fetch.lane.segment_bytes().saturating_mul(2));
-    if free < needed {
-        return Err(FetchError::DiskFull { needed, free });
-    }
-    let file = if from > 0 {
-        env.open(&path, OpenMode::Durable).await.map_err(failed)?
-    } else {
-        env.open(&path, OpenMode::Create).await.map_err(failed)?
-    };
-    let (shard, group, index, bytes) = (fetch.shard, fetch.group, named.index, named.bytes);
-    tracing::info!(target: LOG_TARGET, %shard, %group, %index, bytes, from, "fetching a table");
-    let progress = FetchProgress { bytes_done: from, bytes_total: bytes };
-    fetch.progress.set(Some(progress));
-    let milestones = Milestones::new(progress, env.now());
-    Ok(PartialTable { named, file, path, bytes: from, milestones })
-}
-
-impl<E: Env> PartialTable<E> {
-    /// Publishes the progress, and logs it from time to time.
-    fn report_progress(&mut self, env: &E, fetch: &Fetch<E>) {
-        let progress = FetchProgress { bytes_done: self.bytes, bytes_total: self.named.bytes };
-        fetch.progress.set(Some(progress));
-        if self.milestones.is_due(progress, env.now()) {
-            let (shard, group, from) = (fetch.shard, fetch.group, fetch.from);
-            let FetchProgress { bytes_done, bytes_total } = progress;
-            tracing::info!(
-                target: LOG_TARGET, %shard, %group, %from, bytes_done, bytes_total,
-                "fetching a table: progress"
-            );
-        }
-    }
-}
-
-/// Writes a part to the file. An out-of-order part is a duplicate and is ignored.
-async fn write_part<E: Env>(
-    env: &E,
-    fetch: &Fetch<E>,
-    table: &mut PartialTable<E>,
-    part: TablePart,
-) -> Result<(), FetchError> {
-    let bytes = part.data.len();
-    let is_whole = bytes.is_multiple_of(BLOCK_BYTES) && bytes <= PART_BYTES_MAX;
-    let fits = part.offset.saturating_add(bytes as u64) <= table.named.bytes;
-    if !is_whole || !fits || reference(part.named) != table.named {
-        return Err(FetchError::InvalidPart(fetch.from));
-    }
-    if part.offset != table.bytes || bytes == 0 {
-        return Ok(());
-    }
-    let mut buf = env.buf(bytes);
-    buf.as_mut().copy_from_slice(&part.data);
-    let written = table.file.write_at(Rc::new(buf), part.offset).await;
-    written.map_err(|source| FetchError::Disk { path: table.path.clone(), source })?;
-    table.bytes += bytes as u64;
-    Ok(())
-}
-
-/// Verifies a fully received table. It keeps the name of a part file until its installation is reserved.
-async fn finish<E: Env>(
-    env: &E,
-    fetch: &Fetch<E>,
-    table: PartialTable<E>,
-) -> Result<CompleteTable, FetchError> {
-    let PartialTable { named, file, path, .. } = table;
-    let failed = |source| FetchError::Disk { path: path.clone(), source };
-    file.sync().await.map_err(failed)?;
-    file.close().await.map_err(failed)?;
-    if let Err(source) = verify(env, fetch, &path, &named).await {
-        // The next attempt starts from the beginning.
-        return Err(discard(env, path, FetchError::Damaged(source)).await);
-    }
-    Ok(CompleteTable { named, part: path })
-}
-
-async fn verify<E: Env>(
-    env: &E,
-    fetch: &Fetch<E>,
-    path: &std::path::Path,
-    named: &TableRef,
-) -> Result<(), TableReadError> {
-    let table = open_table_at(env, path.to_path_buf(), fetch.shard, named).await?;
-    // A later attempt requests the rest of this table by the salt in the file name, so both must match.
-    if table.file.salt() != named.generation {
-        return Err(table.file.another());
-    }
-    table.file.check_header(&table.index, &table.file.part(0, PAGE_BYTES).await?)?;
-    for at in 0..table.index.blocks() {
-        table.file.block(table.index.handle(at)).await?;
-        if at % 16 == 15 {
-            env.sleep(fetch.settings.rest).await;
-        }
-    }
-    Ok(())
-}
-
-impl CompleteTable {
-    /// Renames the file to a table with a name that is new on this node, opens it, and adds it to the
-    /// manifest. The replica must have reserved the installation.
-    pub(crate) async fn install<E: Env>(
-        self,
-        env: &E,
-        fetch: &Fetch<E>,
-    ) -> Result<FetchedTable<E>, FetchError> {
-        let named = TableRef { generation: env.random().max(1), ..self.named };
-        let path = fetch.lane.dir().join(table_name(fetch.shard, named.generation));
-        let failed = |source| FetchError::Disk { path: path.clone(), source };
-        env.rename(&self.part, &path).await.map_err(failed)?;
-        let opened = match env.sync_dir(fetch.lane.dir()).await {
-            Ok(()) => open(env, fetch, &named).await,
-            Err(source) => Err(failed(source)),
-        };
-        let table = match opened {
-            Ok(table) => table,
-            Err(failure) => return Err(discard(env, path, failure).await),
-        };
-        fetch.lane.switch_table(fetch.shard, named).await.ok_or(FetchError::LaneEnded)?;
-        Ok(table)
-    }
-
-    /// Removes the file, because the replica no longer needs the table.
-    pub(crate) async fn discard<E: Env>(self, env: &E) -> FetchError {
-        discard(env, self.part, FetchError::Unwanted).await
-    }
-}
-
-async fn open<E: Env>(env: &E, fetch: &Fetch<E>, named: &TableRef) -> Result<FetchedTable<E>, FetchError> {
-    let opened = open_table(env, fetch.lane.dir(), fetch.shard, named).await;
-    let OpenTable { file, index, sessions } = opened.map_err(FetchError::Damaged)?;
-    let state = State::from_table(fetch.group.machine(), fetch.kv, index, &sessions);
-    let state = state.map_err(|source| FetchError::Damaged(file.damaged(source)))?;
-    Ok(FetchedTable { file, state })
-}
-
-/// Removes a file that is not in the manifest. Returns `why`, or the error of the removal.
-async fn discard<E: Env>(env: &E, path: PathBuf, why: FetchError) -> FetchError {
-    match env.remove(&path).await {
-        Ok(()) => why,
-        Err(source) => FetchError::Disk { path, source },
-    }
 }

@@ -79,6 +79,12 @@ pub struct SharedTable<E: Env> {
     pub(crate) index: Rc<TableIndex>,
 }
 
+impl<E: Env> Clone for SharedTable<E> {
+    fn clone(&self) -> Self {
+        Self { file: Rc::clone(&self.file), index: Rc::clone(&self.index) }
+    }
+}
+
 /// Why a table could not be read.
 // `r#source` is no `Error::source`: the message already contains the cause.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -206,6 +212,12 @@ pub(crate) async fn open_table_at<E: Env>(
         return Err(TableReadError::Another { path: file.path, named: *named });
     }
     let sessions = file.section(&footer.sessions).await?;
+    if footer.is_packed() {
+        // A group may have thousands of value files, and their indexes are small.
+        let index = file.section(&footer.index).await?;
+        let index = TableIndex::open(footer, &index, &Bytes::new()).map_err(|source| file.damaged(source))?;
+        return Ok(OpenTable { file, index, sessions });
+    }
     let lost = Arc::new(AtomicBool::new(false));
     let filter = file.map(&footer.filter, LOST_FILTER_BYTE, &lost).await?;
     let index = file.map(&footer.index, 0, &lost).await?;
@@ -236,6 +248,12 @@ impl<E: Env> TableFile<E> {
         self.named
     }
 
+    /// The manifest's entry as other nodes know the file: with the salt in place of the generation.
+    #[must_use]
+    pub fn named_by_salt(&self) -> TableRef {
+        TableRef { generation: self.salt, ..self.named }
+    }
+
     /// Reads and checks a block.
     ///
     /// # Errors
@@ -252,7 +270,7 @@ impl<E: Env> TableFile<E> {
     }
 
     /// Reads a part of the file unverified, for another node or a backup. A short read is an error.
-    pub(crate) async fn part(&self, offset: u64, len: usize) -> Result<Bytes, TableReadError> {
+    pub async fn part(&self, offset: u64, len: usize) -> Result<Bytes, TableReadError> {
         let part = self.read(offset, len as u64).await?;
         if part.len() == len {
             return Ok(part);
@@ -281,7 +299,8 @@ impl<E: Env> TableFile<E> {
         self.file.map(options).await.map_err(|source| TableReadError::failed(&self.path, source))
     }
 
-    async fn section(&self, section: &Section) -> Result<Bytes, TableReadError> {
+    /// Reads a section unverified.
+    pub(crate) async fn section(&self, section: &Section) -> Result<Bytes, TableReadError> {
         self.read(section.offset, section.padded_length()).await
     }
 

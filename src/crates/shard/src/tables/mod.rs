@@ -1,36 +1,43 @@
 //! The table files of shards: writing, opening, caching, reading, serving and fetching them.
 //!
-//! A table is an immutable file with the state of one shard at one index;
-//! [`kv::table`](distribkv_state::engine::table) defines the format. A large etcd keyspace also has a
-//! *recent* table, with the changes since its *full* one. Only full tables are served and fetched.
+//! A table is an immutable file: a run or a value file. [`engine`](distribkv_state::engine) defines both. The
+//! tables of a shard that the manifest names are its snapshot.
 //!
 //! ```text
-//!   write: frozen memtable + table below ─► merge ─► file ─► manifest
-//!   read:  key ─► index ─► block ─► verified ─► cache
-//!   serve: verified parts ─► link ─► another node: fetch ─► file ─► verified ─► manifest
+//!   write: frozen memtable, runs or value files ─► merge ─► files ─► manifest
+//!   read:  key ─► index ─► block ─► verified ─► cache ─► id ─► value ─► verified ─► cache
+//!   serve: verified parts ─► link ─► another node: fetch ─► files ─► verified ─► manifest
 //! ```
 //!
 //! This module does not know replicas, and makes no decisions about them. Its callers in
 //! [`shard`](crate) decide when a table is written, fetched or installed, run the work in tasks of
 //! their own, and handle the results.
 //!
-//! All types stay on the core that created them. Only the counters of [`Permits`] are shared between cores.
+//! All types stay on the core that created them. Only the counters of [`Permits`] and of the [`MemoryBudget`] are shared between cores.
 
 pub mod cache;
 pub(crate) mod cache_fill;
+mod clock_map;
 mod config;
 pub(crate) mod fetch;
 pub(crate) mod file;
-pub(crate) mod load;
+mod group_files;
+pub mod listing;
+pub mod load;
+mod memory;
+pub(crate) mod pace;
 mod permits;
 mod progress;
 mod read_ahead;
 pub(crate) mod server;
+pub mod sink;
 pub(crate) mod write;
 
 pub use config::Snapshots;
 pub use file::{OpenTable, TableFile, TableReadError, open_table};
 pub use file::{SharedTable, footer_checksum, is_disk_full};
+pub use group_files::{GroupFiles, OpenSnapshot, ValueFile};
+pub use memory::MemoryBudget;
 pub(crate) use permits::Permit;
 pub use permits::{NodePermits, Permits};
 pub use progress::FetchProgress;

@@ -2,7 +2,7 @@
 
 use super::table::{Block, BlockHandle};
 
-/// A source of cached, verified blocks.
+/// A source of cached, verified blocks and values.
 pub trait BlockSource {
     /// Returns a block if it is cached. Blocks that were loaded for an operation must stay cached until it
     /// runs again.
@@ -16,5 +16,24 @@ pub struct NoBlocks;
 impl BlockSource for NoBlocks {
     fn block(&mut self, _handle: &BlockHandle) -> Option<Block> {
         None
+    }
+}
+
+/// The values that writes have replaced. They are unlikely to be read again, so the driver evicts them.
+#[derive(Default)]
+pub(crate) struct Released(Vec<BlockHandle>);
+
+impl Released {
+    /// More are forgotten, because a driver need not take them.
+    const VALUES_MAX: usize = 4096;
+
+    pub(crate) fn push(&mut self, handle: BlockHandle) {
+        if self.0.len() < Self::VALUES_MAX {
+            self.0.push(handle);
+        }
+    }
+
+    pub(crate) fn take(&mut self) -> std::vec::Drain<'_, BlockHandle> {
+        self.0.drain(..)
     }
 }

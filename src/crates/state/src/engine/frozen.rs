@@ -1,48 +1,66 @@
-//! Frozen states, which are merged into tables, and retired memtables, which are dropped in steps.
+//! The inputs of merges, and retired memtables, which are dropped in steps.
+//!
+//! A [`Frozen`] is the state at one index: a frozen memtable, which may be empty, with the newest runs that
+//! are merged with it. A flush has no runs, and a full merge has all of them.
 //!
 //! Invariants:
 //! - A [`Frozen`] never changes, even if its state does. A cancelled merge can therefore start again.
 //! - Freezing copies no keys or sessions: the memtable and the sessions are shared.
 //!
-//! Restoring a backup uses the same path. The first table of a new cluster is merged from the backup's table
-//! and an empty frozen memtable without sessions.
+//! Restoring a backup uses the same path. The first run of a new cluster is merged from the backup's runs and
+//! an empty frozen memtable without sessions.
 //!
 //! The driver decides when to freeze. It only freezes at an index whose entries are durable in its log.
 
-use std::rc::Rc;
+use std::cell::RefCell;
+use std::rc::{Rc, Weak};
 
 use bytes::Bytes;
 use distribkv_base::ids::{Index, Revision, ShardId, Term};
+use distribkv_base::planted::PlantedBug;
 
 use super::memtable::{Memtable, RetiredMemtable};
-use super::merge::Merger;
+use super::run::{Below, Run, RunFacts};
+use super::run_merge::Merger;
 use super::table::{TableIndex, TableMeta};
+use crate::Config;
 
-/// The changes since the last table, frozen at one index. A clone is another reference.
+/// The state at one index, as the input of a merge. A clone is another reference.
 #[derive(Clone)]
 pub struct Frozen(Rc<Inner>);
 
 struct Inner {
-    shard: ShardId,
+    config: Config,
+    /// The totals are those of the state.
     meta: TableMeta,
     content: Rc<dyn FrozenContent>,
+    /// Newest first.
+    inputs: Vec<Rc<Run>>,
+    /// The runs below the inputs. They may be merged meanwhile, and their files must then be released.
+    lower: Vec<Weak<Run>>,
+    below: Below,
+    /// The number of keys that the lower runs count.
+    keys_below: i64,
+    /// The result of the last finished merge, so that the installation need not decode the trailer.
+    written: RefCell<Option<RunFacts>>,
 }
 
 /// The part of a frozen state that only its state machine understands.
 pub(crate) trait FrozenContent {
+    /// The memtables. All keys of one are below those of the next.
+    fn memtables(&self) -> &[Memtable];
+
     /// The approximate memory use.
     fn memory_bytes(&self) -> usize;
-    /// The approximate number of entries in the next table.
-    fn entries(&self) -> u64;
-    /// The chunks that a merge writes at once.
-    fn chunks(&self) -> usize;
-    /// See [`Frozen::restored_at`].
-    fn restored_at(&self, at: RestoredAt) -> Frozen;
-    /// Starts a merge with the table below.
-    fn merger(self: Rc<Self>, table: Option<Rc<TableIndex>>) -> Box<dyn Merger>;
+
+    /// See [`Frozen::restored_at`]. It sets the totals and the digest in `meta`, which has the new position.
+    fn restored_at(&self, meta: &mut TableMeta) -> Rc<dyn FrozenContent>;
+
+    /// Starts a merge.
+    fn merger(self: Rc<Self>, frozen: &Frozen) -> Box<dyn Merger>;
 }
 
-/// The position at which a restored shard starts.
+// The position at which a restored shard starts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RestoredAt {
     /// The last entry that the table includes. It must be above the index in the backup.
@@ -56,30 +74,108 @@ pub struct RestoredAt {
 }
 
 impl Frozen {
-    pub(crate) fn new(shard: ShardId, meta: TableMeta, content: Rc<dyn FrozenContent>) -> Self {
-        Self(Rc::new(Inner { shard, meta, content }))
+    /// Freezes `content` with the first `inputs` of `runs`.
+    pub(crate) fn new(
+        config: Config,
+        meta: TableMeta,
+        content: Rc<dyn FrozenContent>,
+        runs: &[Rc<Run>],
+        inputs: usize,
+    ) -> Self {
+        let (inputs, lower) = runs.split_at(inputs);
+        Self(Rc::new(Inner {
+            config,
+            meta,
+            content,
+            inputs: inputs.to_vec(),
+            lower: lower.iter().map(Rc::downgrade).collect(),
+            below: lower.first().map_or(Below::Nothing, |run| Below::Index(run.index.meta().applied)),
+            keys_below: lower.iter().fold(0, |keys, run| keys.wrapping_add(run.facts.counts.total())),
+            written: RefCell::default(),
+        }))
     }
 
     pub(super) fn content(&self) -> &Rc<dyn FrozenContent> {
         &self.0.content
     }
 
-    /// The keys of this state at a new index and revision, without sessions. The etcd keyspace keeps its
+    pub(crate) fn config(&self) -> &Config {
+        &self.0.config
+    }
+
+    pub(super) fn below(&self) -> Below {
+        self.0.below
+    }
+
+    pub(crate) fn keys_below(&self) -> i64 {
+        self.0.keys_below
+    }
+
+    /// The runs that are merged, newest first.
+    #[must_use]
+    pub fn inputs(&self) -> &[Rc<Run>] {
+        &self.0.inputs
+    }
+
+    /// Whether the merge takes all runs.
+    #[must_use]
+    pub fn is_full(&self) -> bool {
+        self.0.below == Below::Nothing
+    }
+
+    /// The most entries that the merge writes.
+    #[must_use]
+    pub fn entries(&self) -> u64 {
+        let in_memory = self.content().memtables().iter().map(|memtable| memtable.len() as u64);
+        in_memory
+            .chain(self.inputs().iter().map(|run| run.index.meta().sums.keys))
+            .fold(0, u64::saturating_add)
+    }
+
+    pub(super) fn set_written(&self, facts: RunFacts) {
+        self.0.written.replace(Some(facts));
+    }
+
+    /// Replaces the inputs among `runs` by the table that the last merge wrote.
+    pub(crate) fn install(&self, runs: &mut Vec<Rc<Run>>, table: TableIndex) {
+        let (wanted, found) = (self.meta(), table.meta());
+        let is_same = (wanted.applied, wanted.digest) == (found.applied, found.digest);
+        assert!(is_same, "the table contains {found:?}, the frozen state is {wanted:?}");
+        assert!(table.footer().header.shard == self.shard(), "wrong shard: {:?}", table.footer().header);
+        let facts = self.0.written.take().expect("the merge that wrote the table has left its facts");
+        let first = self
+            .inputs()
+            .first()
+            .map_or(Some(0), |newest| runs.iter().position(|run| Rc::ptr_eq(run, newest)));
+        let first = first.expect("the inputs of a merge stay until it is installed");
+        let replaced: Vec<_> = runs.drain(first..first + self.inputs().len()).collect();
+        let are_inputs = replaced.iter().zip(self.inputs()).all(|(run, input)| Rc::ptr_eq(run, input));
+        assert!(are_inputs, "another merge has replaced inputs of the run at {}", found.applied);
+        let at = if self.config().planted.is(PlantedBug::RunsInWrongOrder) { 0 } else { first };
+        runs.insert(at, Rc::new(Run { index: Rc::new(table), facts }));
+    }
+
+    // The keys of this state at a new index and revision, without sessions. The etcd keyspace keeps its
     /// leases, and all older revisions count as compacted.
     #[must_use]
     pub fn restored_at(&self, at: RestoredAt) -> Self {
         let before = self.meta();
         let is_ahead = at.applied > before.applied && at.revision > before.revision;
         assert!(is_ahead, "{at:?} is not above entry {}, revision {}", before.applied, before.revision);
-        self.content().restored_at(at)
+        let RestoredAt { applied, term: applied_term, revision, membership } = at;
+        let mut meta = TableMeta { applied, applied_term, revision, membership, ..*before };
+        let content = self.content().restored_at(&mut meta);
+        let lower = self.0.lower.iter().map(|run| run.upgrade().expect("the state still has its runs"));
+        let runs: Vec<_> = self.inputs().iter().cloned().chain(lower).collect();
+        Self::new(self.0.config, meta, content, &runs, runs.len())
     }
 
     #[must_use]
     pub fn shard(&self) -> ShardId {
-        self.0.shard
+        self.0.config.shard
     }
 
-    /// The metadata for the table's footer.
+    /// The position, the totals and the digest of the state.
     #[must_use]
     pub fn meta(&self) -> &TableMeta {
         &self.0.meta

@@ -1,4 +1,4 @@
-//! Merges a frozen state and the tables below it into the next table, in steps.
+//! Writes new files from old ones, in steps: a run from a frozen state, or a value file from others.
 //!
 //! ```text
 //!             ┌────────── feed(block) ◄── Block(handle): the driver reads it ──┐
@@ -9,52 +9,97 @@
 //!                                                                              └─ Done: read back, install
 //! ```
 //!
-//! The state machine produces the entries, as a `Merger`. [`Merge::next_blocks`] returns the upcoming blocks
-//! for read-ahead.
-//!
 //! Invariants:
-//! - The finished table has the same keys, bytes and digest as the frozen state. If the merge lost, changed
-//!   or added an entry, it fails and produces no table.
-//! - A cancelled merge leaves nothing behind except pages of an unreferenced file.
+//! - If a merge lost, changed or added an entry, it fails and produces no table.
+//! - A cancelled merge leaves nothing behind except pages of unreferenced files.
 //!
 //! The driver writes the files, chooses the salt and schedules the steps.
 
+use std::ops::Range;
 use std::rc::Rc;
 
 use super::frozen::Frozen;
+use super::run_merge::RunMerge;
 use super::sums::Sums;
 use super::table::{Block, BlockHandle, Chunk, Footer, TableId, TableIndex, TableWriter};
+use super::values::{Collection, Marks, Separation, Separator, ValueTable};
 
 /// A merge in progress.
 pub struct Merge {
-    merger: Box<dyn Merger>,
-    writer: TableWriter,
+    work: Work,
     /// The block that was requested and not provided yet.
     requested: Option<BlockHandle>,
     is_finished: bool,
 }
 
+enum Work {
+    Runs(Box<RunMerge>),
+    Values(Box<Collection>),
+}
+
+/// Finished pages of one of the files that a merge writes.
+pub struct FileChunk<'a> {
+    pub salt: u64,
+    pub chunk: Chunk<'a>,
+    /// Whether the pages end with the file's footer.
+    pub is_last: bool,
+}
+
 impl Merge {
-    /// Starts a merge of a frozen state with the table below it. The new table gets the given salt.
+    /// Starts to merge a frozen state into a run with the given salt. `table` is the state's newest table.
     #[must_use]
     pub fn new(frozen: Frozen, table: Option<Rc<TableIndex>>, salt: u64) -> Self {
         let old = table.as_ref().map(|table| table.salt());
         assert!(old != Some(salt), "the new table has the salt of the old one, {salt:016x}");
-        let content = frozen.content();
-        let mut writer = TableWriter::new(TableId { shard: frozen.shard(), salt }, content.entries());
-        writer.scale_chunks(content.chunks());
-        Self { merger: Rc::clone(content).merger(table), writer, requested: None, is_finished: false }
+        Self { work: Work::Runs(Box::new(RunMerge::new(frozen, salt))), requested: None, is_finished: false }
+    }
+
+    /// Starts to copy the values of neighbouring files into one, except those that `marks` know to be dead.
+    #[must_use]
+    pub fn of_values(inputs: Vec<Rc<ValueTable>>, marks: Option<Rc<Marks>>, id: TableId) -> Self {
+        let work = Work::Values(Box::new(Collection::new(inputs, marks, id)));
+        Self { work, requested: None, is_finished: false }
+    }
+
+    fn runs(&mut self) -> &mut RunMerge {
+        let Work::Runs(merge) = &mut self.work else { panic!("this merge writes no run") };
+        merge
+    }
+
+    /// Makes a new merge write large values to value files. The driver must use [`Self::take_chunk`].
+    pub fn separate(&mut self, separation: Separation) {
+        let merge = self.runs();
+        let run = TableId { shard: merge.frozen().shard(), salt: merge.output.writer.salt() };
+        merge.output.separator = Some(Separator::new(separation, run, merge.frozen().meta().clone()));
+    }
+
+    /// Makes a new full merge mark the values that its run refers to.
+    pub fn mark(&mut self, marks: Marks) {
+        assert!(self.runs().frozen().is_full(), "only a full merge sees all references");
+        self.runs().output.marks = Some(marks);
+    }
+
+    /// Makes a new merge drop the entries whose values have these ids, which are sorted.
+    pub fn skip_values(&mut self, ids: Vec<Range<u64>>) {
+        self.runs().output.lost_values = ids;
     }
 
     /// Processes about `budget_bytes` of keys and values, or less if the merge needs a block or has output.
     pub fn step(&mut self, budget_bytes: usize) -> Result<MergeStep, MergeError> {
-        if self.writer.has_output() {
+        let has_output = match &self.work {
+            Work::Runs(merge) => merge.output.has_output(),
+            Work::Values(collection) => collection.writer().has_output(),
+        };
+        if has_output {
             return Ok(MergeStep::Output);
         }
         if self.is_finished {
-            return Ok(if self.writer.footer().is_some() { MergeStep::Done } else { MergeStep::Output });
+            return Ok(if self.footer().is_some() { MergeStep::Done } else { MergeStep::Output });
         }
-        let step = self.merger.step(&mut self.writer, budget_bytes)?;
+        let step = match &mut self.work {
+            Work::Runs(merge) => merge.step(budget_bytes.max(1))?,
+            Work::Values(collection) => collection.step()?,
+        };
         match step {
             Some(MergeStep::Block(handle)) => self.requested = Some(handle),
             Some(_) => {}
@@ -65,59 +110,81 @@ impl Merge {
 
     /// Provides the block that [`MergeStep::Block`] requested.
     pub fn feed(&mut self, block: Block) {
-        let wanted = self.requested.take();
+        let wanted = self.requested;
         assert!(wanted == Some(block.handle()), "{:?} instead of {wanted:?}", block.handle());
-        self.merger.feed(Some(block));
+        self.answer(Some(block));
     }
 
     /// Skips the block that [`MergeStep::Block`] requested. The totals of the frozen state must not include
     /// its entries.
     pub fn skip_block(&mut self) {
-        assert!(self.requested.take().is_some(), "no block was requested");
-        self.merger.feed(None);
+        self.answer(None);
     }
 
-    /// The next blocks that the merge will request, at most `count`, if its state machine knows them.
+    fn answer(&mut self, block: Option<Block>) {
+        let Some(handle) = self.requested.take() else { panic!("no block was requested") };
+        match &mut self.work {
+            Work::Runs(merge) => merge.feed(handle, block),
+            Work::Values(collection) => collection.feed(block.as_ref()),
+        }
+    }
+
+    /// The next blocks of its newest run that the merge will request, at most `count`.
     pub fn next_blocks(&self, count: usize) -> impl Iterator<Item = BlockHandle> + '_ {
-        (0..count).map_while(|ahead| self.merger.next_block(ahead))
+        (0..count).map_while(|ahead| match &self.work {
+            Work::Runs(merge) => merge.next_block(ahead),
+            Work::Values(_) => None,
+        })
     }
 
     /// The next finished pages of the new table. The caller must copy them before the next call.
     pub fn take_output(&mut self) -> Option<Chunk<'_>> {
-        self.writer.take_output()
+        self.take_chunk().map(|output| output.chunk)
+    }
+
+    /// The same for a merge that may write several files.
+    pub fn take_chunk(&mut self) -> Option<FileChunk<'_>> {
+        let writer: &mut TableWriter = match &mut self.work {
+            Work::Runs(merge) => {
+                let output = &mut merge.output;
+                output.separator.as_mut().and_then(Separator::output).unwrap_or(&mut output.writer)
+            }
+            Work::Values(collection) => collection.writer_mut(),
+        };
+        let salt = writer.salt();
+        writer.take_chunk().map(|(chunk, is_last)| FileChunk { salt, chunk, is_last })
+    }
+
+    /// The values from memory that were separated since the last call, and that clients are likely to read.
+    pub fn take_separated(&mut self) -> Vec<Block> {
+        if let Work::Runs(merge) = &mut self.work {
+            std::mem::take(&mut merge.output.separated)
+        } else {
+            Vec::new()
+        }
+    }
+
+    /// The marks of a finished merge.
+    pub fn take_marks(&mut self) -> Option<Marks> {
+        if let Work::Runs(merge) = &mut self.work { merge.output.marks.take() } else { None }
     }
 
     /// The last page of the new table, once the table is complete and all output was taken.
     #[must_use]
     pub fn footer(&self) -> Option<&Footer> {
-        self.writer.footer()
+        match &self.work {
+            Work::Runs(merge) => merge.output.writer.footer(),
+            Work::Values(collection) => collection.writer().footer(),
+        }
     }
 }
 
-/// Produces the content of a table.
-pub(crate) trait Merger {
-    /// Writes about `budget_bytes`. Returns `None` once it has finished the writer.
-    fn step(
-        &mut self,
-        writer: &mut TableWriter,
-        budget_bytes: usize,
-    ) -> Result<Option<MergeStep>, MergeError>;
-
-    /// Provides the requested block, or skips it.
-    fn feed(&mut self, block: Option<Block>);
-
-    /// The block that will be requested after `ahead` others, if that is known.
-    fn next_block(&self, _ahead: usize) -> Option<BlockHandle> {
-        None
-    }
-}
-
-/// The driver's next action for a merge.
+// The driver's next action for a merge.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MergeStep {
     /// Call `Merge::step` again: the budget is used up.
     Again,
-    /// Read this block of the old table and pass it to `Merge::feed`.
+    /// Read this block of an input and pass it to `Merge::feed`.
     Block(BlockHandle),
     /// Call `Merge::take_output` until it returns `None`, and write each chunk.
     Output,

@@ -1,36 +1,49 @@
-//! The storage engine of both state machines: changes in memtables, over immutable tables on disk.
+//! The storage engine of both state machines: changes in memtables, over a stack of sorted runs for keys, and
+//! value files for large values.
 //!
 //! ```text
-//!  writes ─► memtable ─ freeze ─► Frozen ─┬─► Merge ─► next table
-//!  reads  ─► memtables, then blocks ◄─ table ─┘
+//!  writes ─► memtable ─ freeze ─► flush ─┬─► newest run ─► merges ─► … ─► full run ─► marks ─┐
+//!                                        └─► value file ─► collection ◄──────────────────────┘
+//!  reads  ─► memtables, then runs from newest to oldest, then the value by its id
 //! ```
 //!
 //! | module | content |
 //! |---|---|
-//! | `memtable` | the sorted changes since the last table |
-//! | [`table`], `block_source` | the table format; the cached blocks that a driver provides |
-//! | `frozen`, `merge` | freezing a state, and merging it into the next table |
+//! | `memtable` | the sorted changes since the last flush |
+//! | [`table`], `run`, `counts`, [`values`] | the format of all files; runs; value files |
+//! | `block_source`, `held`, `cursor` | the cached blocks that a driver provides; reading several runs |
+//! | `frozen`, `merge`, `run_merge` | the input of a merge, its steps, and its loop |
 //! | `sums`, `digest` | the totals of a state, and the hash that replicas compare |
-//! | [`backup`] | the backup format: the tables of all shards in one file |
+//! | [`backup`] | the backup format: the files of all shards in one file |
 //!
-//! The engine is pure, and knows neither state machine. Each of them gives the meaning to its entries, and
-//! produces the content of a table by the traits `FrozenContent` and `Merger`.
+//! The keys of large objects are a small part of the data, so runs are merged whole. Values are written once,
+//! and again only when their file is mostly dead.
+//!
+//! The engine is pure, and knows neither state machine. Each of them gives the meaning to its entries, by the
+//! traits `FrozenContent` and `Merger`. Outcomes and digests never depend on the layout or on the cache.
 
 pub mod backup;
 mod block_source;
+pub(crate) mod counts;
+pub(crate) mod cursor;
 pub(crate) mod digest;
 mod frozen;
+pub(crate) mod held;
 pub(crate) mod memtable;
 mod merge;
+pub(crate) mod run;
+pub(crate) mod run_merge;
 pub(crate) mod sums;
 pub mod table;
+pub mod values;
 
 #[cfg(test)]
 mod backup_tests;
 
+pub(crate) use block_source::Released;
 pub use block_source::{BlockSource, NoBlocks};
 pub(crate) use frozen::FrozenContent;
 pub use frozen::{Frozen, RestoredAt, Retired};
-pub(crate) use merge::Merger;
-pub use merge::{Merge, MergeError, MergeStep};
+pub use merge::{FileChunk, Merge, MergeError, MergeStep};
+pub use run::{RUNS_MAX, Run};
 pub use sums::Sums;

@@ -22,7 +22,8 @@ pub(crate) struct Summand {
 
 impl Sums {
     /// The totals with other entries.
-    pub(crate) fn plus(self, other: Self) -> Self {
+    #[must_use]
+    pub fn plus(self, other: Self) -> Self {
         Self {
             keys: self.keys.wrapping_add(other.keys),
             bytes: self.bytes.wrapping_add(other.bytes),

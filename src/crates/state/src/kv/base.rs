@@ -2,7 +2,7 @@
 //!
 //! # Why a base is never stale
 //!
-//! A [`Base`] contains entries of the immutable table. But every applied entry may hide more of the table's
+//! A [`Base`] contains entries of the immutable runs, which this module calls the table. But every applied entry may hide more of the table's
 //! keys, and installing a new table changes the entries. A base therefore records the table and the applied
 //! index that it was made for, and [`State::apply`](super::State::apply) and
 //! [`State::query`](super::State::query) assert that both still match. The driver resolves when all blocks
@@ -22,21 +22,21 @@ use distribkv_base::ids::{Index, Revision};
 
 use super::layers::LayerItem;
 use crate::engine::memtable::EntryView;
-use crate::engine::table::{Block, EntryRef, TableIndex};
+use crate::engine::table::{Block, BlockHandle, Data, Row, TableIndex, ValueRef};
 
 /// The table entries that a command or a query needs.
 #[derive(Clone, Debug, Default)]
 pub struct Base {
-    /// The table's salt and the applied index that it is valid for; `None` for a state without a table.
+    /// The salt of the newest run and the applied index that it is valid for; `None` for a state without a table.
     made_for: Option<(u64, Index)>,
     /// The resolved keys in order; `None` if the table does not contain the key.
     keys: Vec<(Bytes, Option<TableEntry>)>,
-    run: Run,
+    run: Span,
 }
 
 /// The entries in a key range of the table that no memtable hides, in order.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Run {
+pub(super) struct Span {
     entries: Vec<TableEntry>,
     /// The exclusive end of the range if it is shorter than the scan's range.
     until: Option<Bytes>,
@@ -46,8 +46,9 @@ pub(super) struct Run {
 #[derive(Clone, Debug)]
 pub(super) struct TableEntry {
     key: Bytes,
-    /// `None` if only the length was needed.
+    /// `None` if only the length was needed, or the value is not loaded yet.
     value: Option<Bytes>,
+    reference: Option<ValueRef>,
     value_bytes: usize,
     create_revision: Revision,
     mod_revision: Revision,
@@ -67,7 +68,7 @@ impl Base {
     }
 
     /// Sets the entries for a scan.
-    pub(super) fn set_run(&mut self, run: Run) {
+    pub(super) fn set_run(&mut self, run: Span) {
         self.run = run;
     }
 
@@ -77,12 +78,15 @@ impl Base {
         assert!(self.made_for == wanted, "a base made for {:?} is used at {wanted:?}", self.made_for);
     }
 
-    /// The table's entry for a key, which must have been resolved.
-    pub(super) fn find(&self, key: &[u8]) -> Option<EntryView<'_>> {
-        match self.resolved(key) {
-            Some(found) => found,
-            None => panic!("key {key:?} was not resolved"),
-        }
+    /// The entries of the resolved keys that exist.
+    pub(super) fn entries(&self) -> impl Iterator<Item = &TableEntry> {
+        self.keys.iter().filter_map(|(_, found)| found.as_ref())
+    }
+
+    /// The entry of a resolved key that exists.
+    pub(super) fn entry_mut(&mut self, key: &[u8]) -> Option<&mut TableEntry> {
+        let at = self.keys.binary_search_by(|(of, _)| of[..].cmp(key)).ok()?;
+        self.keys[at].1.as_mut()
     }
 
     /// The table's entry for a key. The outer `None` means that the key was not resolved.
@@ -122,10 +126,14 @@ fn made_for(table: Option<&TableIndex>, applied: Index) -> Option<(u64, Index)> 
     table.map(|table| (table.salt(), applied))
 }
 
-impl Run {
+impl Span {
     /// The number of entries.
     pub(super) fn len(&self) -> usize {
         self.entries.len()
+    }
+
+    pub(super) fn entries_mut(&mut self) -> &mut [TableEntry] {
+        &mut self.entries
     }
 
     /// Adds the next entry.
@@ -149,21 +157,39 @@ pub(super) enum Needed {
 }
 
 impl TableEntry {
-    /// Copies the needed part of an entry from its block.
-    pub(super) fn new(key: Bytes, block: &Block, entry: EntryRef<'_>, needed: Needed) -> Self {
+    /// Copies the needed part of an entry from its block. A separate value has to be [loaded](Self::load).
+    pub(super) fn new(key: Bytes, block: &Block, row: &Row<'_>, needed: Needed) -> Self {
         let value = match needed {
-            Needed::Whole => Some(block.detached(entry.value)),
+            Needed::Whole => Some(block.detached(row.value)),
             Needed::Length => None,
         };
         Self {
             key,
-            value,
-            value_bytes: entry.value.len(),
-            create_revision: entry.create_revision,
-            mod_revision: entry.mod_revision,
-            version: entry.version,
-            digest: entry.digest,
+            value: if let Some(Data::Inline(value)) = value { Some(value) } else { None },
+            reference: row.value.reference(),
+            value_bytes: row.value.length(),
+            create_revision: row.create_revision,
+            mod_revision: row.mod_revision,
+            version: row.version,
+            digest: row.digest,
         }
+    }
+
+    pub(super) fn key(&self) -> &[u8] {
+        &self.key
+    }
+
+    /// The handle of the value, if it is separate.
+    pub(super) fn handle(&self) -> Option<BlockHandle> {
+        self.reference.map(|reference| reference.handle())
+    }
+
+    /// Takes a separate value from `get`, unless the entry has it. Returns its handle if it is not available.
+    pub(super) fn load(&mut self, get: impl FnOnce(BlockHandle) -> Option<Block>) -> Result<(), BlockHandle> {
+        if let Some(handle) = self.handle().filter(|_| self.value.is_none()) {
+            self.value = Some(get(handle).ok_or(handle)?.value().clone());
+        }
+        Ok(())
     }
 
     fn view(&self) -> EntryView<'_> {

@@ -17,9 +17,9 @@
 //! | `state` | [`State`], the state machine itself |
 //! | `write`, `txn` | execution of writes |
 //! | `sessions` | exactly-once retries |
-//! | `layers`, `store` | the live keys: the memtables and the table of the [`engine`](crate::engine) |
-//! | `resolve`, `base` | which entries of the table an operation needs; the state itself does no IO |
-//! | `merge` | the content of the next table |
+//! | `layers`, `store` | the live keys: the memtables and the runs of the [`engine`](crate::engine) |
+//! | `resolve`, `base` | which entries of the runs an operation needs; the state itself does no IO |
+//! | `merge` | the shard's part in a merge |
 //! | `codec` | the encoding for logs and links |
 //!
 //! Invariants:

@@ -1,4 +1,4 @@
-//! Finds the table entries that a command or a query needs. The state itself reads no files.
+//! Finds the entries of runs that a command or a query needs. The state itself reads no files.
 //!
 //! ```text
 //!             ┌──────────────── load them ◄── Missing(handles) ──┐
@@ -10,29 +10,32 @@
 //! the driver gets a list of missing blocks, loads them asynchronously and resolves again from the start.
 //! That is cheap: an operation needs few blocks, and each costs one lookup.
 //!
+//! Blocks come first, then only the separate values that the operation uses: an overwrite or a delete loads
+//! none.
+//!
 //! Invariants:
-//! - A run collects at most about one page, visits at most [`RUN_VISITED_MAX`] entries, and requests at most
-//!   [`RUN_AHEAD_MAX`] blocks at once. A page that ends early returns the start of the next one, even if it
-//!   has no keys itself, so a scan always makes progress.
+//! - A scan collects at most about one page, and visits at most [`RUN_VISITED_MAX`] entries. A page that ends
+//!   early returns the start of the next one, even if it has no keys itself, so a scan always makes progress.
 //!
 //! Caching and IO belong to the driver, which implements [`BlockSource`].
-
-use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use distribkv_base::ids::Index;
 
-use super::base::{Base, Needed, Run, TableEntry};
-use super::command::{Command, Condition, Operation, Previous, Txn, Write};
+use super::base::{Base, Needed, Span, TableEntry};
+use super::command::{Command, Condition, Operation, Previous, Target, Write};
 use super::query::{Query, ReadTxn, ScanKeys};
-use super::store::{Lookup, Store};
+use super::store::Store;
+use super::txn::all_hold;
 use crate::engine::BlockSource;
-use crate::engine::table::{Block, BlockHandle, EntryRef, TableIndex};
+use crate::engine::cursor::RunCursor;
+use crate::engine::held::Held;
+use crate::engine::table::{Block, BlockHandle, Place, Row};
 use crate::limits::{ANSWER_ENTRY_OVERHEAD_BYTES, Limits};
 
-/// The most entries of the table that one page of a scan visits, hidden ones included. They take about 1 ms.
+// The most entries of the table that one page of a scan visits, hidden ones included. They take about 1 ms.
 pub const RUN_VISITED_MAX: usize = 8192;
-/// The most blocks that a scan requests at once.
+/// The most blocks of one run that a scan requests at once.
 pub const RUN_AHEAD_MAX: usize = 8;
 
 /// The result of resolving a command or a query.
@@ -48,13 +51,16 @@ pub enum Resolved {
 /// `default`.
 #[derive(Debug, Default)]
 pub struct ScanRun {
-    /// The salt of the table that the entries come from.
-    table: Option<u64>,
-    /// The key at which the run continues.
-    next: Bytes,
-    run: Run,
+    /// The index of the newest run. Merges do not change the entries that the runs have at an index.
+    index: Option<Index>,
+    /// The key at which the scan continues; `None` once the page has all its keys.
+    next: Option<Vec<u8>>,
+    span: Span,
+    /// The entries before this number have their values.
+    loaded: usize,
     bytes: usize,
     visited: usize,
+    held: Held,
 }
 
 /// Looks up what an operation needs of the table below a state.
@@ -72,43 +78,38 @@ impl<'a, S: BlockSource> Resolver<'a, S> {
 
     /// Resolves what a command needs.
     pub(super) fn command(&mut self, command: &Command) -> Resolved {
-        match command {
-            Command::Write { write, .. } => match write {
-                // An unconditional Put that does not return the previous value never reads it.
-                Write::Put { key, if_mod_revision: None, return_previous: Previous::Omit, .. } => {
-                    self.key(key, Needed::Length)
-                }
-                Write::Put { key, .. } | Write::Append { key, .. } | Write::Delete { key, .. } => {
-                    self.key(key, Needed::Whole)
-                }
-                Write::Txn(txn) => self.keys(keys_of_txn(txn)),
-            },
-            Command::OpenSession { .. }
-            | Command::KeepAlive { .. }
-            | Command::CloseSession { .. }
-            | Command::Expire { .. } => Resolved::Done(self.base()),
+        let Command::Write { write, .. } = command else { return Resolved::Done(self.base()) };
+        match write {
+            // A failed condition returns the value as well.
+            Write::Put { key, if_mod_revision, return_previous, .. }
+            | Write::Delete { key, if_mod_revision, return_previous } => self.key(key, |row| {
+                *return_previous == Previous::Return
+                    || if_mod_revision.is_some_and(|wanted| wanted != row.mod_revision)
+            }),
+            Write::Append { key, .. } => self.key(key, |_| true),
+            Write::Txn(txn) => self.txn(&txn.conditions, [&txn.then, &txn.otherwise], |operation| {
+                (operation.key(), uses_value(operation))
+            }),
         }
     }
 
     /// Resolves what a query needs. `run` keeps the progress of a scan.
     pub(super) fn query(&mut self, query: &Query, limits: &Limits, run: &mut ScanRun) -> Resolved {
-        match (query, self.store.table()) {
-            (Query::Scan { start, end, limit, bytes_max, keys }, Some(table)) => {
+        match query {
+            Query::Scan { start, end, limit, bytes_max, keys } => {
                 let (keys_max, bytes_max) = limits.page_bounds(*limit, *bytes_max);
                 let page = Page { start, end, keys_max, bytes_max, keys: *keys };
-                if let Err(missing) = run.gather(&page, self.store, table, self.source) {
-                    return Resolved::Missing(missing);
+                if !run.gather(&page, self.store, self.source) {
+                    return Resolved::Missing(run.held.request());
                 }
                 let mut base = self.base();
-                base.set_run(std::mem::take(run).run);
+                base.set_run(std::mem::take(run).span);
                 Resolved::Done(base)
             }
-            (Query::Get { key }, _) => self.key(key, Needed::Whole),
-            (Query::Txn(ReadTxn { conditions, then, otherwise }), _) => {
-                let of_conditions = conditions.iter().map(|condition| &condition.key);
-                self.keys(of_conditions.chain(then).chain(otherwise))
+            Query::Get { key } => self.key(key, |_| true),
+            Query::Txn(ReadTxn { conditions, then, otherwise }) => {
+                self.txn(conditions, [then, otherwise], |key| (key, true))
             }
-            (Query::Scan { .. }, None) => Resolved::Done(self.base()),
         }
     }
 
@@ -118,44 +119,107 @@ impl<'a, S: BlockSource> Resolver<'a, S> {
     }
 
     /// Resolves a single key without allocating a list of keys.
-    fn key(&mut self, key: &Bytes, needed: Needed) -> Resolved {
+    fn key(&mut self, key: &Bytes, uses_value: impl FnOnce(&Row<'_>) -> bool) -> Resolved {
         let mut base = self.base();
-        if let Lookup::MaybeInTable = self.store.look_up(key) {
-            match self.read_table(key, needed) {
-                Ok(found) => base.push(key.clone(), found),
-                Err(missing) => return Resolved::Missing(vec![missing]),
+        if self.store.runs().is_empty() || self.store.hides(key) {
+            return Resolved::Done(base);
+        }
+        let found = self.find(key).and_then(|found| {
+            let Some((block, at)) = found else { return Ok(None) };
+            let row = block.row(at);
+            if !uses_value(&row) {
+                return Ok(Some(TableEntry::new(key.clone(), &block, &row, Needed::Length)));
             }
+            let mut entry = TableEntry::new(key.clone(), &block, &row, Needed::Whole);
+            entry.load(|handle| self.source.block(&handle)).map(|()| Some(entry))
+        });
+        match found {
+            Ok(found) => base.push(key.clone(), found),
+            Err(missing) => return Resolved::Missing(vec![missing]),
         }
         Resolved::Done(base)
     }
 
-    fn keys<'k>(&mut self, keys: impl Iterator<Item = &'k Bytes>) -> Resolved {
-        let mut base = self.base();
-        let mut missing = BTreeSet::new();
-        for key in keys_to_read(self.store, keys) {
-            match self.read_table(&key, Needed::Whole) {
-                Ok(found) => base.push(key, found),
-                Err(handle) => drop(missing.insert(handle)),
-            }
+    /// Resolves the keys of a transaction, then the values of its conditions and of the branch that runs.
+    /// `key_of` returns the key of an operation, and whether it uses the value.
+    fn txn<T>(
+        &mut self,
+        conditions: &[Condition],
+        branches: [&[T]; 2],
+        key_of: fn(&T) -> (&Bytes, bool),
+    ) -> Resolved {
+        if self.store.runs().is_empty() {
+            return Resolved::Done(self.base());
         }
-        if missing.is_empty() {
-            Resolved::Done(base)
-        } else {
-            Resolved::Missing(missing.into_iter().collect())
-        }
+        let of_conditions =
+            conditions.iter().map(|condition| (&condition.key, matches!(condition.target, Target::Value(_))));
+        let all = of_conditions.clone().chain(branches.into_iter().flatten().map(key_of));
+        let resolved = self.keys(all.map(|(key, _)| key)).and_then(|mut base| {
+            self.load(&mut base, of_conditions)?;
+            let branch = branches[usize::from(!all_hold(self.store.reading(&base), conditions))];
+            self.load(&mut base, branch.iter().map(key_of)).map(|()| base)
+        });
+        resolved.map_or_else(Resolved::Missing, Resolved::Done)
     }
 
-    /// Reads a key's entry from its block. Returns the block's handle as the error if it is not cached.
-    fn read_table(&mut self, key: &Bytes, needed: Needed) -> Result<Option<TableEntry>, BlockHandle> {
-        let table = self.store.table().expect("only a state with a table looks up keys in it");
-        let Some(at) = table.block_for(key) else { return Ok(None) };
-        let handle = table.handle(at);
-        let block = self.source.block(&handle).ok_or(handle)?;
-        Ok(block.get(key).map(|entry| TableEntry::new(key.clone(), &block, entry, needed)))
+    fn keys<'k>(&mut self, keys: impl Iterator<Item = &'k Bytes>) -> Result<Base, Vec<BlockHandle>> {
+        let mut keys: Vec<&Bytes> = keys.filter(|key| !self.store.hides(key)).collect();
+        keys.sort_unstable();
+        keys.dedup();
+        let (mut base, mut missing) = (self.base(), Vec::new());
+        for key in keys {
+            let entry = |(block, at): (Block, usize)| {
+                TableEntry::new(key.clone(), &block, &block.row(at), Needed::Whole)
+            };
+            match self.find(key) {
+                Ok(found) => base.push(key.clone(), found.map(entry)),
+                Err(handle) => missing.push(handle),
+            }
+        }
+        none_of(missing).map(|()| base)
+    }
+
+    /// Loads the separate values of the keys whose flag is set.
+    fn load<'k>(
+        &mut self,
+        base: &mut Base,
+        keys: impl Iterator<Item = (&'k Bytes, bool)>,
+    ) -> Result<(), Vec<BlockHandle>> {
+        let load =
+            |(key, _): (&Bytes, bool)| base.entry_mut(key)?.load(|handle| self.source.block(&handle)).err();
+        none_of(keys.filter(|(_, uses_value)| *uses_value).filter_map(load).collect())
+    }
+
+    /// Finds a key in the newest run that has it. The error is a block that is not cached.
+    fn find(&mut self, key: &[u8]) -> Result<Option<(Block, usize)>, BlockHandle> {
+        for run in self.store.runs() {
+            let Place::Block(handle) = run.index.locate(key) else { continue };
+            let block = self.source.block(&handle).ok_or(handle)?;
+            if let Some(at) = block.position(key) {
+                return Ok((!block.row(at).is_tombstone()).then_some((block, at)));
+            }
+        }
+        Ok(None)
     }
 }
 
-/// The range and the limits of one page of a scan.
+/// Fails with the distinct handles, if there are any.
+fn none_of(mut missing: Vec<BlockHandle>) -> Result<(), Vec<BlockHandle>> {
+    missing.sort_unstable();
+    missing.dedup();
+    if missing.is_empty() { Ok(()) } else { Err(missing) }
+}
+
+fn uses_value(operation: &Operation) -> bool {
+    match operation {
+        Operation::Get { .. } | Operation::Append { .. } => true,
+        Operation::Put { return_previous, .. } | Operation::Delete { return_previous, .. } => {
+            *return_previous == Previous::Return
+        }
+    }
+}
+
+// The range and the limits of one page of a scan.
 struct Page<'a> {
     start: &'a Bytes,
     end: &'a Bytes,
@@ -171,95 +235,77 @@ impl Page<'_> {
 }
 
 impl ScanRun {
-    /// Collects entries until the page is complete. Returns the missing blocks otherwise.
-    fn gather(
-        &mut self,
-        page: &Page<'_>,
-        store: &Store,
-        table: &TableIndex,
-        source: &mut impl BlockSource,
-    ) -> Result<(), Vec<BlockHandle>> {
-        if self.table != Some(table.salt()) {
-            *self = Self { table: Some(table.salt()), next: page.start.clone(), ..Self::default() };
+    /// Collects the entries of a page, then their values. Returns false if blocks are missing.
+    fn gather(&mut self, page: &Page<'_>, store: &Store, source: &mut dyn BlockSource) -> bool {
+        let index = store.table().map(|table| table.meta().applied);
+        if self.index != index {
+            *self = Self { index, next: Some(page.start.to_vec()), ..Self::default() };
         }
-        let Some(first) = table.block_for(&self.next) else { return Ok(()) };
-        for at in first..table.blocks() {
-            if at > first && page.is_beyond(table.first_key(at)) {
-                return Ok(());
-            }
-            let Some(block) = source.block(&table.handle(at)) else {
-                return Err(missing_from(at, page, table, source));
-            };
-            let ended =
-                block.iter_from(&self.next.clone()).any(|entry| self.take(entry, page, store, &block));
-            if ended {
-                return Ok(());
-            }
-            if at + 1 < table.blocks() {
-                self.next = Bytes::copy_from_slice(table.first_key(at + 1));
-            }
+        self.held.receive(source, store.runs().len());
+        if let Some(start) = self.next.take() {
+            self.next = self.gather_keys(start, page, store, source);
         }
-        Ok(())
+        self.next.is_none() && (page.keys == ScanKeys::KeysOnly || self.load_values(source))
     }
 
-    /// Adds an entry unless a memtable hides it. Returns whether the run ends before this entry.
-    fn take(&mut self, entry: EntryRef<'_>, page: &Page<'_>, store: &Store, block: &Block) -> bool {
-        if page.is_beyond(entry.key) {
+    /// Collects entries from `start` on. Returns the key to continue at if blocks are missing.
+    fn gather_keys(
+        &mut self,
+        start: Vec<u8>,
+        page: &Page<'_>,
+        store: &Store,
+        source: &mut dyn BlockSource,
+    ) -> Option<Vec<u8>> {
+        let (mut cursor, mut next) = (RunCursor::new(store.runs().iter(), &start), start.clone());
+        let end = Some(&page.end[..]).filter(|end| !end.is_empty());
+        while cursor.fill(&start, end, |index, number| self.held.fetch(index, number, Some(page.end), source))
+        {
+            let (block, at) = cursor.head()?;
+            let row = block.row(at);
+            if self.take(&row, page, store, block) {
+                return None;
+            }
+            row.key.clone_into(&mut next);
+            next.push(0);
+            cursor.advance();
+        }
+        Some(next)
+    }
+
+    /// Returns whether all entries have their values.
+    fn load_values(&mut self, source: &mut dyn BlockSource) -> bool {
+        let mut is_complete = true;
+        for entry in &mut self.span.entries_mut()[self.loaded..] {
+            is_complete &= entry.load(|handle| self.held.get(handle, source)).is_ok();
+            self.loaded += usize::from(is_complete);
+            if !is_complete && !self.held.has_room() {
+                break;
+            }
+        }
+        is_complete
+    }
+
+    /// Adds an entry unless it is deleted or a memtable hides it. Returns whether the page ends before it.
+    fn take(&mut self, row: &Row<'_>, page: &Page<'_>, store: &Store, block: &Block) -> bool {
+        if page.is_beyond(row.key) {
             return true;
         }
-        let value_bytes = match page.keys {
-            ScanKeys::KeysOnly => 0,
-            ScanKeys::Whole => entry.value.len(),
+        let (value_bytes, needed) = match page.keys {
+            ScanKeys::KeysOnly => (0, Needed::Length),
+            ScanKeys::Whole => (row.value.length(), Needed::Whole),
         };
-        let bytes = self.bytes + ANSWER_ENTRY_OVERHEAD_BYTES + entry.key.len() + value_bytes;
-        let gathered = self.run.len();
+        let bytes = self.bytes + ANSWER_ENTRY_OVERHEAD_BYTES + row.key.len() + value_bytes;
+        let gathered = self.span.len();
         let is_full = gathered > 0 && (gathered >= page.keys_max || bytes > page.bytes_max);
         if is_full || self.visited >= RUN_VISITED_MAX {
-            self.run.end_before(entry.key);
+            self.span.end_before(row.key);
             return true;
         }
         self.visited += 1;
-        if store.hides(entry.key) {
-            return false;
+        if !row.is_tombstone() && !store.hides(row.key) {
+            self.bytes = bytes;
+            self.span.push(TableEntry::new(Bytes::copy_from_slice(row.key), block, row, needed));
         }
-        self.bytes = bytes;
-        let needed = match page.keys {
-            ScanKeys::KeysOnly => Needed::Length,
-            ScanKeys::Whole => Needed::Whole,
-        };
-        self.run.push(TableEntry::new(Bytes::copy_from_slice(entry.key), block, entry, needed));
         false
     }
-}
-
-/// Uncached blocks that the page may need, starting with block `first`: at most [`RUN_AHEAD_MAX`].
-fn missing_from(
-    first: usize,
-    page: &Page<'_>,
-    table: &TableIndex,
-    source: &mut impl BlockSource,
-) -> Vec<BlockHandle> {
-    let last = table.blocks().min(first + RUN_AHEAD_MAX);
-    let wanted = (first..last).take_while(|at| *at == first || !page.is_beyond(table.first_key(*at)));
-    let handles = wanted.map(|at| table.handle(at));
-    handles.filter(|handle| source.block(handle).is_none()).collect()
-}
-
-/// The keys that must be looked up in the table, without duplicates: no memtable contains them, and the
-/// filter does not exclude them.
-fn keys_to_read<'a>(store: &Store, keys: impl Iterator<Item = &'a Bytes>) -> Vec<Bytes> {
-    if store.table().is_none() {
-        return Vec::new();
-    }
-    let keys = keys.filter(|key| matches!(store.look_up(key), Lookup::MaybeInTable));
-    let mut keys: Vec<Bytes> = keys.cloned().collect();
-    keys.sort_unstable();
-    keys.dedup();
-    keys
-}
-
-/// The keys that either branch or a condition of a Txn reads or changes.
-fn keys_of_txn(txn: &Txn) -> impl Iterator<Item = &Bytes> {
-    let of_conditions = txn.conditions.iter().map(|condition: &Condition| &condition.key);
-    of_conditions.chain(txn.then.iter().chain(&txn.otherwise).map(Operation::key))
 }

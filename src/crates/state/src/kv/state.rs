@@ -22,7 +22,7 @@ use distribkv_base::planted::PlantedBug;
 use super::answer::{Answer, Applied, Refusal};
 use super::base::Base;
 use super::command::{Command, RequestId, Write};
-use super::merge::Snapshot;
+use super::merge::{Snapshot, StoredSessions};
 use super::query::{Query, QueryAnswer, ScanKeys};
 use super::resolve::{Resolved, Resolver, ScanRun};
 use super::sessions::{Admission, Sessions};
@@ -30,10 +30,10 @@ use super::store::{Effect, Keys, Store};
 use super::{txn, write};
 use crate::config::Config;
 use crate::engine::memtable::EntryView;
+use crate::engine::run::{invalid_trailer, split_trailer};
 use crate::engine::sums::Sums;
-use crate::engine::table::{Footer, Part, TableError, TableErrorKind, TableIndex, TableMeta};
-use crate::engine::{BlockSource, digest};
-use crate::engine::{Frozen, Retired};
+use crate::engine::table::{BlockHandle, TableError, TableIndex, TableMeta};
+use crate::engine::{BlockSource, Frozen, Released, Retired, Run, digest};
 use crate::limits::ANSWER_ENTRY_OVERHEAD_BYTES;
 
 /// The most keys in memory, deleted ones included, that one page of a scan visits. They take about 1 ms.
@@ -48,6 +48,7 @@ pub struct State {
     sessions: Sessions,
     revision: Revision,
     applied: Index,
+    released: Released,
 }
 
 impl State {
@@ -62,6 +63,7 @@ impl State {
             sessions: Sessions::new(config),
             revision: Revision(1),
             applied: Index(0),
+            released: Released::default(),
         }
     }
 
@@ -79,33 +81,25 @@ impl State {
         Self { applied, revision: Revision(applied.next().0), ..Self::new(config) }
     }
 
-    /// Opens the state stored in a table. `sessions` contains the pages that the footer's section names.
+    /// Opens the state stored in a full run. `sessions` contains the pages that the footer's section names.
     pub fn from_table(config: Config, table: TableIndex, sessions: &Bytes) -> Result<Self, TableError> {
-        let footer = table.footer().clone();
-        let section = footer.sessions;
-        let own = table.verify_sessions(sessions)?;
-        let of_body = |error| Part::Sessions.wrong(section.offset, TableErrorKind::Body(error));
-        let sessions = Sessions::decode(config, &own).map_err(of_body)?;
-        let mismatch = |what, wanted, found| {
-            let offset = Footer::offset(footer.file_length);
-            Part::Footer.wrong(offset, TableErrorKind::Mismatch { what, wanted, found })
-        };
-        if footer.header.shard != config.shard {
-            let (wanted, found) = (config.shard.0.into(), footer.header.shard.0.into());
-            return Err(mismatch("the shard", wanted, found));
+        let state = Self::new(config).with_run(table, sessions)?;
+        state.runs()[0].check_below(None).map(|()| state)
+    }
+
+    /// Continues a state that was just opened with a newer run. The caller checks that none is missing.
+    pub(crate) fn with_run(self, table: TableIndex, trailer: &Bytes) -> Result<Self, TableError> {
+        let (config, (run, sessions)) = (self.config, Run::open(self.config.shard, table, trailer)?);
+        let sessions =
+            Sessions::decode(config, &sessions).map_err(|error| invalid_trailer(&run.index, error))?;
+        let TableMeta { revision, applied, digest, sums, .. } = *run.index.meta();
+        if run.is_full() {
+            run.check("the digest of the entries", run.state_sums().digest, sums.digest)?;
         }
-        let (revision, applied) = (footer.meta.revision, footer.meta.applied);
-        let state = Self {
-            store: Store::of_table(config, Rc::new(table)),
-            sessions,
-            revision,
-            applied,
-            ..Self::new(config)
-        };
-        if state.digest() != footer.meta.digest {
-            return Err(mismatch("the digest", state.digest(), footer.meta.digest));
-        }
-        Ok(state)
+        let runs = [Rc::new(run)].into_iter().chain(self.runs().iter().cloned()).collect();
+        let state =
+            Self { store: Store::of_runs(config, runs), sessions, revision, applied, ..Self::new(config) };
+        state.runs()[0].check("the digest", state.digest(), digest).map(|()| state)
     }
 
     /// Resolves the table entries that [`Self::apply`] of this command needs. The driver may call it early to
@@ -183,13 +177,18 @@ impl State {
         Ok((self.revision, answer))
     }
 
-    /// Freezes the current state, so that a [`Merge`](crate::engine::Merge) can write it to a table, and
+    /// Freezes the current state, so that a [`Merge`](crate::engine::Merge) can write it to a full run, and
     /// starts a new memtable above it. The driver provides the term of the last applied entry and the group's
     /// membership at that entry.
     ///
     /// # Panics
     /// If a frozen state is not installed as a table yet.
     pub fn freeze(&mut self, applied_term: Term, membership: Bytes) -> Frozen {
+        self.freeze_with(self.runs().len(), applied_term, membership)
+    }
+
+    /// Like [`Self::freeze`], but the merge takes only this number of the newest runs.
+    pub(crate) fn freeze_with(&mut self, inputs: usize, applied_term: Term, membership: Bytes) -> Frozen {
         assert!(self.frozen.is_none(), "freeze at {}: the last frozen state is not installed", self.applied);
         let has_sessions = !self.config.planted.is(PlantedBug::SessionsMissingFromTable);
         let is_apart = self.config.planted.is(PlantedBug::AppliedIndexApartFromState);
@@ -203,9 +202,9 @@ impl State {
             digest: digest::of_state(self.revision, sums.digest, sessions_digest),
             membership,
         };
-        let sessions = if has_sessions { self.sessions.frozen() } else { Vec::new() };
-        let frozen = Snapshot { shard: self.config.shard, meta, memtable: self.store.freeze(), sessions }
-            .into_frozen();
+        let sessions = StoredSessions::Frozen(if has_sessions { self.sessions.frozen() } else { Vec::new() });
+        let snapshot = Snapshot { memtable: self.store.freeze(), sessions, is_salvage: false };
+        let frozen = Frozen::new(self.config, meta, Rc::new(snapshot), self.runs(), inputs);
         self.frozen = Some(frozen.clone());
         frozen
     }
@@ -216,12 +215,42 @@ impl State {
     /// If the state is not that of its table.
     #[must_use]
     pub fn freeze_part(&self, sums: Sums) -> Frozen {
+        self.freeze_stored(sums, false)
+    }
+
+    /// Like [`Self::freeze_part`] if the totals are not known.
+    pub(crate) fn freeze_salvage(&self) -> Frozen {
+        self.freeze_stored(self.store.sums(), true)
+    }
+
+    fn freeze_stored(&self, sums: Sums, is_salvage: bool) -> Frozen {
         let table = self.table().filter(|table| table.meta().applied == self.applied);
         let Some(table) = table else { panic!("no table has the state at {}", self.applied) };
         let digest = digest::of_state(self.revision, sums.digest, self.sessions.digest());
         let meta = TableMeta { sums, digest, ..table.meta().clone() };
-        Snapshot { shard: self.config.shard, meta, memtable: Rc::default(), sessions: self.sessions.frozen() }
-            .into_frozen()
+        let snapshot = Snapshot {
+            memtable: Rc::default(),
+            sessions: StoredSessions::Frozen(self.sessions.frozen()),
+            is_salvage,
+        };
+        Frozen::new(self.config, meta, Rc::new(snapshot), self.runs(), self.runs().len())
+    }
+
+    /// The input of a merge of the first `inputs` of `runs`. `trailer` has the pages of the first one's.
+    pub(crate) fn freeze_runs(
+        &self,
+        runs: &[Rc<Run>],
+        inputs: usize,
+        trailer: &Bytes,
+    ) -> Result<Frozen, TableError> {
+        let (facts, sessions) = split_trailer(&runs[0].index, trailer)?;
+        let meta = TableMeta { sums: facts.state, ..runs[0].index.meta().clone() };
+        let snapshot = Snapshot {
+            memtable: Rc::default(),
+            sessions: StoredSessions::Encoded(sessions),
+            is_salvage: false,
+        };
+        Ok(Frozen::new(self.config, meta, Rc::new(snapshot), runs, inputs))
     }
 
     /// The frozen state that no table contains yet. A merge that was cancelled restarts from it.
@@ -230,18 +259,31 @@ impl State {
         self.frozen.as_ref()
     }
 
-    /// Replaces the frozen state and the table below it by the table merged from both. Returns the retired
-    /// memtable. The merge must be dropped before.
+    /// Replaces the frozen state and the runs that were merged with it by the resulting table. Returns the
+    /// retired memtable. The merge must be dropped before.
     pub fn install_table(&mut self, table: TableIndex) -> Retired {
         let Some(frozen) = self.frozen.take() else { panic!("a table is installed, nothing is frozen") };
-        let (wanted, found) = (frozen.meta(), table.meta());
-        assert!(wanted == found, "the table contains {found:?}, the frozen state is {wanted:?}");
-        assert!(table.footer().header.shard == self.config.shard, "wrong shard: {:?}", table.footer().header);
+        self.install_merged(&frozen, table);
         drop(frozen);
-        Retired::of([self.store.install(Rc::new(table))].into_iter())
+        Retired::of(self.store.take_frozen().into_iter())
     }
 
-    /// The table below the memtables.
+    /// Replaces the inputs of a merge by its output.
+    pub(crate) fn install_merged(&mut self, frozen: &Frozen, table: TableIndex) {
+        self.store.install(frozen, table);
+    }
+
+    /// The runs, newest first.
+    pub(crate) fn runs(&self) -> &[Rc<Run>] {
+        self.store.runs()
+    }
+
+    /// The values that were replaced since the last call.
+    pub(crate) fn take_released(&mut self) -> std::vec::Drain<'_, BlockHandle> {
+        self.released.take()
+    }
+
+    /// The newest run.
     #[must_use]
     pub fn table(&self) -> Option<&Rc<TableIndex>> {
         self.store.table()
@@ -339,6 +381,11 @@ impl State {
         assert!(at > self.revision, "revision {at} follows {}", self.revision);
         if effect == Effect::Changed || self.config.planted.is(PlantedBug::RevisionAlwaysSteps) {
             self.revision = at;
+        }
+        for entry in base.entries() {
+            if let Some(handle) = entry.handle().filter(|_| self.store.hides(entry.key())) {
+                self.released.push(handle);
+            }
         }
         Ok(Applied { revision: self.revision, answer })
     }

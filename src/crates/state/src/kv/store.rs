@@ -2,8 +2,8 @@
 //!
 //! ```text
 //!  memtable      changes since the last freeze                        written here
-//!  frozen        earlier changes, being merged into the next table    immutable, dropped after the merge
-//!  table         everything older, on disk                            resolved by the driver: a `Base`
+//!  frozen        earlier changes, being flushed to the next run       immutable, dropped after the merge
+//!  runs          everything older, on disk                            resolved by the driver: a `Base`
 //! ```
 //!
 //! Every key and value is copied on insertion. The bytes of a decoded command are slices of a network message
@@ -12,8 +12,7 @@
 //!
 //! Invariants:
 //! - `keys`, `bytes` and `digest` describe the live keys across all layers after every operation.
-//! - A change of a key that the table contains stays in a memtable until the next table is installed. For
-//!   this reason a delete leaves a tombstone if a lower layer may contain the key.
+//! - A delete leaves a tombstone if a lower layer may contain the key.
 //! - A `Base` is only used with the state that it was made for: see [`Base`].
 //!
 //! Limits are checked by the callers before they write.
@@ -27,29 +26,22 @@ use distribkv_base::planted::PlantedBug;
 
 use super::answer::KeyValue;
 use super::base::Base;
+use super::command::Previous;
 use super::layers::Walk;
 use crate::config::Config;
 use crate::engine::memtable::{Below, Entry, EntryView, Memtable, Record};
 use crate::engine::sums::{Summand, Sums};
 use crate::engine::table::TableIndex;
+use crate::engine::{Frozen, Run};
 
 /// All keys of a shard.
 pub(super) struct Store {
     config: Config,
     memtable: Memtable,
     frozen: Option<Rc<Memtable>>,
-    table: Option<Rc<TableIndex>>,
+    /// Newest first.
+    runs: Vec<Rc<Run>>,
     sums: Sums,
-}
-
-/// The result of looking up a key in the layers above the table.
-pub(super) enum Lookup<'a> {
-    /// A memtable contains the key: `None` if it was deleted.
-    InMemtable(Option<EntryView<'a>>),
-    /// No memtable contains the key, but the table may.
-    MaybeInTable,
-    /// No layer contains the key.
-    Absent,
 }
 
 /// Whether a write changed a key.
@@ -77,12 +69,16 @@ pub(super) struct KeysMut<'a> {
 impl Store {
     /// An empty store.
     pub(super) fn new(config: Config) -> Self {
-        Self { config, memtable: Memtable::default(), frozen: None, table: None, sums: Sums::default() }
+        Self { config, memtable: Memtable::default(), frozen: None, runs: Vec::new(), sums: Sums::default() }
     }
 
-    /// A store with the keys of a table and an empty memtable.
-    pub(super) fn of_table(config: Config, table: Rc<TableIndex>) -> Self {
-        Self { sums: table.meta().sums, table: Some(table), ..Self::new(config) }
+    /// A store with the keys of these runs and an empty memtable.
+    pub(super) fn of_runs(config: Config, runs: Vec<Rc<Run>>) -> Self {
+        Self {
+            sums: runs.first().map_or_else(Sums::default, |newest| newest.state_sums()),
+            runs,
+            ..Self::new(config)
+        }
     }
 
     pub(super) fn reading<'a>(&'a self, base: &'a Base) -> Keys<'a> {
@@ -98,8 +94,18 @@ impl Store {
         self.sums
     }
 
+    /// The newest run.
     pub(super) fn table(&self) -> Option<&Rc<TableIndex>> {
-        self.table.as_ref()
+        self.runs.first().map(|run| &run.index)
+    }
+
+    pub(super) fn runs(&self) -> &[Rc<Run>] {
+        &self.runs
+    }
+
+    /// Replaces the inputs of a merge by its output.
+    pub(super) fn install(&mut self, frozen: &Frozen, table: TableIndex) {
+        frozen.install(&mut self.runs, table);
     }
 
     /// The approximate memory use of the active memtable.
@@ -115,27 +121,14 @@ impl Store {
         frozen
     }
 
-    /// Installs a table in place of the frozen memtable and the old table. Returns that memtable.
-    pub(super) fn install(&mut self, table: Rc<TableIndex>) -> Rc<Memtable> {
-        let Some(frozen) = self.frozen.take() else { panic!("a table is installed, nothing is frozen") };
-        self.table = Some(table);
-        frozen
+    /// Removes the frozen memtable, which a run contains now.
+    pub(super) fn take_frozen(&mut self) -> Option<Rc<Memtable>> {
+        self.frozen.take()
     }
 
     /// The memtables, for dropping them in steps.
     pub(super) fn into_memtables(self) -> impl Iterator<Item = Rc<Memtable>> {
         self.frozen.into_iter().chain([Rc::new(self.memtable)])
-    }
-
-    /// Looks up a key in the memtables and, if neither contains it, in the table's filter.
-    pub(super) fn look_up(&self, key: &[u8]) -> Lookup<'_> {
-        let record = self.memtable.get(key);
-        let record = record.or_else(|| self.frozen.as_ref().and_then(|frozen| frozen.get(key)));
-        match (record, &self.table) {
-            (Some(record), _) => Lookup::InMemtable(record.view()),
-            (None, Some(table)) if table.may_contain(key) => Lookup::MaybeInTable,
-            (None, Some(_) | None) => Lookup::Absent,
-        }
     }
 
     /// Sets the value of a key that is live in the active memtable; no other layer matters then. Returns the
@@ -167,16 +160,12 @@ impl Store {
         self.memtable.get(key).is_some() || frozen.is_some_and(|frozen| frozen.get(key).is_some())
     }
 
-    fn has_lost_index(&self) -> bool {
-        self.table.as_ref().is_some_and(|table| table.is_lost())
-    }
-
     /// Whether a layer below the active memtable may contain a key, so that a delete needs a tombstone.
     fn may_exist_below(&self, key: &[u8]) -> bool {
         let in_frozen = self.frozen.as_ref().and_then(|frozen| frozen.get(key));
         match in_frozen {
             Some(record) => record.view().is_some(),
-            None => self.table.as_ref().is_some_and(|table| table.may_contain(key)),
+            None => self.runs.iter().any(|run| run.index.may_contain(key)),
         }
     }
 }
@@ -184,14 +173,10 @@ impl Store {
 impl<'a> Keys<'a> {
     /// The current entry of a key.
     pub(super) fn find(self, key: &[u8]) -> Option<EntryView<'a>> {
-        match self.store.look_up(key) {
-            Lookup::InMemtable(view) => view,
-            // If a page of the filter was lost after the base was resolved, the filter now passes keys that
-            // it excluded before. They were not resolved and are absent.
-            Lookup::MaybeInTable if self.store.has_lost_index() => self.base.resolved(key).flatten(),
-            Lookup::MaybeInTable => self.base.find(key),
-            Lookup::Absent => None,
-        }
+        let Store { memtable, frozen, runs, .. } = self.store;
+        memtable
+            .get(key)
+            .map_or_else(|| below_memtable(frozen.as_deref(), runs, self.base, key), Record::view)
     }
 
     /// A copy of a key's entry for an answer.
@@ -221,7 +206,7 @@ impl<'a> Keys<'a> {
         for memtable in [Some(&self.store.memtable), self.store.frozen.as_deref()].into_iter().flatten() {
             walk.push_layer(memtable.range(start, end).map(|(key, record)| (key, record.view())));
         }
-        if self.store.table.is_some() {
+        if !self.store.runs.is_empty() {
             walk.push_layer(self.base.run_entries(start, end));
         }
         walk
@@ -259,7 +244,7 @@ impl KeysMut<'_> {
         change: impl FnOnce(&mut Entry),
         make: impl FnOnce(Option<EntryView<'_>>) -> Entry,
     ) -> (Summand, u64) {
-        let Store { memtable, frozen, table, sums, .. } = &mut *self.store;
+        let Store { memtable, frozen, runs, sums, .. } = &mut *self.store;
         let (before, after, version) = memtable.change_or_make(
             key,
             |entry| {
@@ -269,7 +254,7 @@ impl KeysMut<'_> {
             |below| {
                 let before = match below {
                     Below::Hidden => None,
-                    Below::Visible => below_memtable(frozen.as_deref(), table.as_deref(), self.base, key),
+                    Below::Visible => below_memtable(frozen.as_deref(), runs, self.base, key),
                 };
                 let entry = make(before);
                 let (after, version) = (entry.view().summand(), entry.view().version);
@@ -283,10 +268,10 @@ impl KeysMut<'_> {
         (after, version)
     }
 
-    /// Removes a key and returns its last entry.
-    pub(super) fn remove(&mut self, key: &[u8]) -> Option<KeyValue> {
-        let view = self.read().find(key)?;
-        let (before, removed) = (view.summand(), view.key_value(key));
+    /// Removes a key. Returns whether it existed, and its last entry if that is wanted.
+    pub(super) fn remove(&mut self, key: &[u8], wanted: Previous) -> (bool, Option<KeyValue>) {
+        let Some(view) = self.read().find(key) else { return (false, None) };
+        let (before, removed) = (view.summand(), (wanted == Previous::Return).then(|| view.key_value(key)));
         let store = &mut *self.store;
         if store.may_exist_below(key) && !store.config.planted.is(PlantedBug::TombstoneDroppedEarly) {
             store.memtable.set(key, Record::Tombstone);
@@ -295,7 +280,7 @@ impl KeysMut<'_> {
         }
         let keeps_digest = store.config.planted.is(PlantedBug::DigestKeepsDeleted);
         store.sums.remove(key, if keeps_digest { Summand { digest: 0, ..before } } else { before });
-        Some(removed)
+        (true, removed)
     }
 }
 
@@ -310,23 +295,16 @@ fn changed(entry: &mut Entry, change: impl FnOnce(&mut Entry)) -> (Summand, Summ
 /// The entry of a key in the frozen memtable or the table.
 fn below_memtable<'a>(
     frozen: Option<&'a Memtable>,
-    table: Option<&TableIndex>,
+    runs: &[Rc<Run>],
     base: &'a Base,
     key: &[u8],
 ) -> Option<EntryView<'a>> {
     if let Some(record) = frozen.and_then(|frozen| frozen.get(key)) {
         return record.view();
     }
-    // The base is searched first, which avoids probing the filter again.
-    match base.resolved(key) {
-        Some(found) => found,
-        None => {
-            // A filter with a lost page passes every key.
-            let is_known = table.is_some_and(|table| table.may_contain(key) && !table.is_lost());
-            assert!(!is_known, "key {key:?} was not resolved");
-            None
-        }
-    }
+    let resolved = base.resolved(key);
+    assert!(resolved.is_some() || runs.is_empty(), "key {key:?} was not resolved");
+    resolved.flatten()
 }
 
 impl<'a> EntryView<'a> {

@@ -93,12 +93,7 @@ fn execute(keys: &mut KeysMut<'_>, at: Revision, operation: &Operation) -> (Oper
             (OperationResult::Append { length, version }, Effect::Changed)
         }
         Operation::Delete { key, return_previous } => {
-            let removed = keys.remove(key);
-            let existed = removed.is_some();
-            let previous = match return_previous {
-                Previous::Omit => None,
-                Previous::Return => removed,
-            };
+            let (existed, previous) = keys.remove(key, *return_previous);
             let effect = if existed { Effect::Changed } else { Effect::Nothing };
             (OperationResult::Delete { existed, previous }, effect)
         }
@@ -163,7 +158,7 @@ impl<'a> Plan<'a> {
 }
 
 /// Whether all conditions hold.
-fn all_hold(keys: Keys<'_>, conditions: &[Condition]) -> bool {
+pub(super) fn all_hold(keys: Keys<'_>, conditions: &[Condition]) -> bool {
     conditions.iter().all(|condition| holds(keys, condition))
 }
 

@@ -88,12 +88,7 @@ fn delete(
         let answer = Answer::Delete { succeeded: false, existed: previous.is_some(), previous };
         return (answer, Effect::Nothing);
     }
-    let removed = keys.remove(key);
-    let existed = removed.is_some();
-    let previous = match return_previous {
-        Previous::Omit => None,
-        Previous::Return => removed,
-    };
+    let (existed, previous) = keys.remove(key, return_previous);
     let effect = if existed { Effect::Changed } else { Effect::Nothing };
     (Answer::Delete { succeeded: true, existed, previous }, effect)
 }

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use distribkv_base::ids::Revision;
 
 use super::answer::{Answer, Refusal};
-use super::blocks::Held;
+
 use super::entries::{Checkpoint, current_key};
 use super::execution::Execution;
 use super::lease_check::LeaseCheck;
@@ -14,12 +14,13 @@ use super::limits::{ANSWER_BYTES_MAX, TXN_OPS_MAX};
 use super::meter::Meter;
 use super::plan::Write;
 use super::reader::{Reader, Stop};
-use super::request::{Alarm, Command, KeyRange, LeaseId, Limited, Op};
+use super::request::{Alarm, Command, KeyRange, LeaseId, Limited, Op, Put};
 use super::store::Store;
 use crate::engine::BlockSource;
+use crate::engine::held::Held;
 
 /// The cost of a write in the budget of a call, in addition to its memory.
-const WRITE_COST: usize = 1024;
+const WRITE_COST: usize = 2048;
 
 /// The progress of a command.
 #[derive(Default)]
@@ -67,11 +68,13 @@ impl Application {
         command: &Command,
         source: &mut dyn BlockSource,
         budget: usize,
+        has_caller: bool,
     ) -> Result<Answer, Stop> {
         if let Some(writing) = self.writing.take() {
             return self.write(store, writing, budget);
         }
         let reader = &mut Reader::new(&store.layers, source, &mut self.held, budget);
+        reader.has_caller = has_caller;
         let admitted =
             if self.is_admitted { Ok(()) } else { admit(reader, &store.ledger, command, &mut self.checking) };
         self.is_admitted = admitted.is_ok();
@@ -124,7 +127,8 @@ impl Application {
 }
 
 fn cost_of(write: &Write) -> usize {
-    WRITE_COST + write.cost() as usize
+    let inline = write.old.iter().chain(&write.new).filter_map(|version| version.data.view().inline());
+    WRITE_COST + 4 * write.key.len() + inline.map(<[u8]>::len).sum::<usize>()
 }
 
 /// Makes the checks that precede the execution of a command.
@@ -173,7 +177,7 @@ fn decide(
                 .transpose()?;
             let write = Write::of_put(reader, ledger, put)?;
             write.check_lease(ledger, 0)?;
-            let answer = Answer::Op(write.put_result(put, ledger));
+            let answer = Answer::Op(write.put_result(reader, put, ledger)?.0);
             return Ok(Decision::Put(write, answer));
         }
         Command::DeleteRange(delete) => {
@@ -208,22 +212,37 @@ pub(super) fn prefetch(reader: &mut Reader<'_>, command: &Command) {
     fn single(keys: &KeyRange) -> Option<&[u8]> {
         keys.end.is_empty().then_some(&keys.key)
     }
-    let mut request = |key: &[u8]| drop(reader.get(&current_key(key)));
+
     match command {
         Command::Limited(limited) => prefetch(reader, &limited.command),
-        Command::Put(put) => request(&put.key),
-        Command::DeleteRange(delete) => single(&delete.keys).into_iter().for_each(request),
+        Command::Put(put) => prefetch_key(reader, &put.key, Some(put)),
+        Command::DeleteRange(delete) => {
+            single(&delete.keys).into_iter().for_each(|key| prefetch_key(reader, key, None))
+        }
         Command::Txn(txn) => {
-            let of_compares = txn.compares.iter().filter_map(|compare| single(&compare.keys));
+            let of_compares = txn.compares.iter().filter_map(|compare| Some((single(&compare.keys)?, None)));
             let of_ops = txn.then.iter().chain(&txn.otherwise).filter_map(|op| match op {
-                Op::Range(range) => single(&range.keys),
-                Op::Put(put) => Some(&put.key[..]),
-                Op::DeleteRange(delete) => single(&delete.keys),
+                Op::Range(range) => Some((single(&range.keys)?, None)),
+                Op::Put(put) => Some((&put.key[..], Some(put).filter(|_| txn.compares.is_empty()))),
+                Op::DeleteRange(delete) => Some((single(&delete.keys)?, None)),
                 Op::Txn(_) => None,
             });
-            of_compares.chain(of_ops).take(2 * TXN_OPS_MAX).for_each(request);
+            of_compares
+                .chain(of_ops)
+                .take(2 * TXN_OPS_MAX)
+                .for_each(|(key, put)| prefetch_key(reader, key, put));
         }
         Command::Grant { .. } | Command::Revoke { .. } | Command::Compact { .. } | Command::Alarm { .. } => {}
         Command::Advance { .. } => {}
+    }
+}
+
+/// Requests the block of a key. If that is cached, requests the value that an unconditional Put needs.
+fn prefetch_key(reader: &mut Reader<'_>, key: &[u8], put: Option<&Put>) {
+    let needs_value = put.is_some_and(|put| put.value.is_none() || (put.wants_previous && reader.has_caller));
+    if let Ok(Some(found)) = reader.get(&current_key(key))
+        && let Some(reference) = found.row().value.reference().filter(|_| needs_value)
+    {
+        drop(reader.value(&reference));
     }
 }

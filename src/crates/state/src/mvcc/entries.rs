@@ -19,9 +19,10 @@ use distribkv_base::codec::Sink;
 use distribkv_base::ids::Revision;
 
 use super::answer::KeyValue;
+use super::loading::Item;
 use super::request::{LeaseId, Position};
 use crate::engine::Sums;
-use crate::engine::table::EntryRef;
+use crate::engine::table::{Data, EntryRef, Row, RowValue};
 
 // The first byte of an internal key.
 pub(super) const CURRENT: u8 = 0;
@@ -33,7 +34,7 @@ pub(super) const KINDS: usize = 4;
 
 /// The sub-revision in the key of a revision's last change.
 pub(super) const LAST_SUB: u32 = u32::MAX;
-const LEASE_BYTES: usize = 8;
+pub(super) const LEASE_BYTES: usize = 8;
 const CHECKPOINT_BYTES: usize = 32;
 
 pub(super) fn current_key(key: &[u8]) -> Vec<u8> {
@@ -82,7 +83,7 @@ pub(super) fn historic_key(internal: &[u8]) -> Vec<u8> {
 }
 
 /// The revision in the key of a history entry.
-fn ended_at(internal: &[u8]) -> Revision {
+pub(super) fn ended_at(internal: &[u8]) -> Revision {
     Revision(internal.last_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes)))
 }
 
@@ -100,17 +101,8 @@ pub(super) fn set_after(next: &mut Vec<u8>, key: &[u8]) {
     next.push(0);
 }
 
-/// An entry without a value and a digest.
-pub(super) fn marker(key: &[u8], revision: Revision) -> EntryRef<'_> {
-    EntryRef { key, value: &[], create_revision: revision, mod_revision: revision, version: 1, digest: 0 }
-}
-
-pub(super) fn is_tombstone(entry: &EntryRef<'_>) -> bool {
-    entry.mod_revision == Revision(0)
-}
-
 /// Whether no read at or after `compacted` needs an entry.
-pub(super) fn is_compacted(entry: &EntryRef<'_>, compacted: Revision) -> bool {
+pub(super) fn is_compacted(entry: &Row<'_>, compacted: Revision) -> bool {
     match entry.key.first() {
         Some(&HISTORY) => ended_at(entry.key) <= compacted,
         Some(&CHANGE) => entry.mod_revision < compacted,
@@ -119,8 +111,8 @@ pub(super) fn is_compacted(entry: &EntryRef<'_>, compacted: Revision) -> bool {
 }
 
 /// The lease in the value of a current or history entry.
-pub(super) fn lease_of(data: &[u8]) -> LeaseId {
-    LeaseId(data.first_chunk().map_or(0, |bytes| i64::from_le_bytes(*bytes)))
+pub(super) fn lease_of(data: RowValue<'_>) -> LeaseId {
+    LeaseId(i64::from_le_bytes(data.prefix()))
 }
 
 /// The client's value in the value of a current or history entry.
@@ -136,38 +128,56 @@ pub(super) fn data_of(lease: LeaseId, value: &[u8]) -> Bytes {
 /// An entry without its key, which owns its value.
 #[derive(Clone, Debug)]
 pub(super) struct Version {
-    pub(super) data: Bytes,
+    pub(super) data: Data,
     pub(super) create_revision: Revision,
     pub(super) mod_revision: Revision,
     pub(super) version: u64,
 }
 
 impl Version {
-    /// The numbers of `entry` with this value.
-    pub(super) fn of(entry: &EntryRef<'_>, data: Bytes) -> Self {
-        let EntryRef { create_revision, mod_revision, version, .. } = *entry;
+    /// The numbers of `row` with this value.
+    pub(super) fn of(row: &Row<'_>, data: Data) -> Self {
+        let Row { create_revision, mod_revision, version, .. } = *row;
         Self { data, create_revision, mod_revision, version }
     }
 
-    /// Its entry under an internal key, with the digest.
-    pub(super) fn entry<'a>(&'a self, key: &'a [u8]) -> EntryRef<'a> {
+    /// Its entry under an internal key, with the digest. `hash` is that of its value.
+    pub(super) fn row<'a>(&'a self, key: &'a [u8], hash: u64) -> Row<'a> {
         let Self { create_revision, mod_revision, version, .. } = *self;
-        EntryRef { key, value: &self.data, create_revision, mod_revision, version, digest: 0 }.with_digest()
+        Row { key, value: self.data.view(), create_revision, mod_revision, version, digest: 0 }
+            .with_digest_of(hash)
+    }
+
+    pub(super) fn hash(&self) -> u64 {
+        self.data.view().hash()
+    }
+
+    /// The length of the value with the lease.
+    pub(super) fn length(&self) -> usize {
+        self.data.view().length()
     }
 
     pub(super) fn lease(&self) -> LeaseId {
-        lease_of(&self.data)
+        lease_of(self.data.view())
     }
 
-    pub(super) fn into_key_value(self, key: Bytes) -> KeyValue {
-        let lease = self.lease();
-        let Self { data: mut value, create_revision, mod_revision, version } = self;
-        value.advance(LEASE_BYTES.min(value.len()));
-        KeyValue { key, value, create_revision, mod_revision, version, lease }
+    pub(super) fn into_item(self, key: Bytes) -> Item {
+        let (lease, Self { data, create_revision, mod_revision, version }) = (self.lease(), self);
+        let (value, pending) = match data {
+            Data::Inline(data) => (client_value(data), None),
+            Data::Separate(reference) => (Bytes::new(), Some(reference)),
+        };
+        Item { kv: KeyValue { key, value, create_revision, mod_revision, version, lease }, pending }
     }
 }
 
-/// What a change did to its key.
+/// Like [`value_of`] for an owned value.
+pub(super) fn client_value(mut data: Bytes) -> Bytes {
+    data.advance(LEASE_BYTES.min(data.len()));
+    data
+}
+
+// What a change did to its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Effect {
     Created = 0,
@@ -200,8 +210,8 @@ pub(super) struct Change<'a> {
 }
 
 impl<'a> Change<'a> {
-    pub(super) fn decode(entry: &EntryRef<'a>) -> Option<Self> {
-        let (effect, mut key) = entry.value.split_first()?;
+    pub(super) fn decode(entry: &Row<'a>) -> Option<Self> {
+        let (effect, mut key) = entry.value.inline()?.split_first()?;
         let effect = *[Effect::Created, Effect::Replaced, Effect::Deleted].get(usize::from(*effect))?;
         let mut checkpoint = None;
         if entry.key.ends_with(&LAST_SUB.to_be_bytes()) {
@@ -227,7 +237,7 @@ impl<'a> Change<'a> {
         data.put(self.key);
         let Position { revision, sub } = self.at;
         Version {
-            data: data.into(),
+            data: Data::Inline(data.into()),
             create_revision: revision,
             mod_revision: revision,
             version: u64::from(sub) + 1,
@@ -258,18 +268,27 @@ pub struct Described {
 /// Decodes an entry of a table of the keyspace. `None` if it is malformed.
 #[must_use]
 pub fn describe(entry: &EntryRef<'_>) -> Option<Described> {
+    describe_row(&Row::from(*entry))
+}
+
+/// The same for an entry whose value may be separate. Such a value is empty in the result.
+#[must_use]
+pub fn describe_row(entry: &Row<'_>) -> Option<Described> {
     let bare = |key: &[u8]| KeyValue { key: Bytes::copy_from_slice(key), ..KeyValue::default() };
     let whole = |key: Vec<u8>| {
-        let version = Version::of(entry, Bytes::copy_from_slice(entry.value));
-        (entry.value.len() >= LEASE_BYTES).then(|| version.into_key_value(key.into()))
+        let data = match entry.value {
+            RowValue::Inline(value) => Data::Inline(Bytes::copy_from_slice(value)),
+            RowValue::Separate(reference) => Data::Separate(reference),
+        };
+        (entry.value.length() >= LEASE_BYTES).then(|| Version::of(entry, data).into_item(key.into()).kv)
     };
     let (kind, kv, at) = match entry.key.split_first()? {
-        (&CURRENT, key) if is_tombstone(entry) => ("removed", bare(key), None),
+        (&CURRENT, key) if entry.is_tombstone() => ("removed", bare(key), None),
         (&CURRENT, key) => ("current", whole(key.to_vec())?, None),
         (&ATTACHMENT, rest) => {
             let (lease, key) = rest.split_first_chunk()?;
             let kv = KeyValue { lease: LeaseId(i64::from_be_bytes(*lease)), ..bare(key) };
-            (if is_tombstone(entry) { "detached" } else { "attachment" }, kv, None)
+            (if entry.is_tombstone() { "detached" } else { "attachment" }, kv, None)
         }
         (&HISTORY, _) => {
             let revision = ended_at(entry.key);

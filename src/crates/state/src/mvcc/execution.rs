@@ -7,18 +7,20 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use distribkv_base::ids::Revision;
 
-use super::answer::{KeyValue, OpResult, Ranged, Refusal, TxnResult};
+use super::answer::{OpResult, Ranged, Refusal, TxnResult};
 use super::entries::{current_key, lease_of, value_of};
 use super::ledger::Ledger;
 use super::limits::ITEM_BYTES;
+use super::loading::Items;
 use super::meter::{Meter, SLOW_KEY_WORK};
+use super::page_counts::PageCounts;
 use super::plan::{Plan, Write};
 use super::range::{RangeRun, View};
 use super::reader::{Reader, Stop};
 use super::request::{Compare, DeleteRange, LeaseId, Op, Operand, Put, Range, Relation, Txn};
 use super::scan::Scan;
 use super::selection::AnswerWeight;
-use crate::engine::table::EntryRef;
+use crate::engine::table::Row;
 
 /// The progress of a command or a query.
 pub(super) struct Execution {
@@ -52,7 +54,9 @@ struct Step {
     scan: Scan,
     /// The keys that were compared or deleted.
     keys: u64,
-    previous: Vec<KeyValue>,
+    /// Whether a delete has planned all its writes.
+    is_planned: bool,
+    previous: Items,
 }
 
 impl Execution {
@@ -136,17 +140,38 @@ impl Execution {
 
     fn compare(&mut self, reader: &mut Reader<'_>, compare: &Compare) -> Result<bool, Stop> {
         let mut all_hold = true;
-        self.step.scan.keys(reader, &compare.keys, self.revision, &mut self.meter, |key, found, meter| {
-            let entry = found.entry();
-            meter.visit(key, entry.value)?;
+        self.step.scan.loads_values = matches!(compare.operand, Operand::Value(_));
+        self.step.scan.keys(reader, &compare.keys, self.revision, &mut self.meter, |visit, meter| {
+            let entry = visit.row();
+            meter.visit(visit.key, entry.value.length())?;
             self.step.keys += 1;
             all_hold = holds(compare, Some(entry));
-            Ok(if all_hold { ControlFlow::Continue(entry.value.len() / 8) } else { ControlFlow::Break(()) })
+            Ok(if all_hold {
+                ControlFlow::Continue(entry.value.inline().map_or(0, <[u8]>::len) / 8)
+            } else {
+                ControlFlow::Break(())
+            })
         })?;
         Ok(if self.step.keys == 0 { holds(compare, None) } else { all_hold })
     }
 
-    pub(super) fn range(&mut self, reader: &mut Reader<'_>, range: &Range) -> Result<OpResult, Stop> {
+    /// Runs a Range that is a whole query, and may be a page of a list.
+    pub(super) fn page(
+        &mut self,
+        reader: &mut Reader<'_>,
+        range: &Range,
+        counts: &PageCounts,
+    ) -> Result<OpResult, Stop> {
+        let (revision, known) = (self.revision_of(range)?, &mut self.step.range.known_count);
+        *known = known.or_else(|| counts.take(&range.keys, revision));
+        let result = self.range(reader, range)?;
+        if let OpResult::Range(page) = &result {
+            counts.note(range, revision, page);
+        }
+        Ok(result)
+    }
+
+    fn range(&mut self, reader: &mut Reader<'_>, range: &Range) -> Result<OpResult, Stop> {
         let plan = Some(&self.plan).filter(|plan| range.revision.is_none() && !plan.is_empty());
         let revision = self.revision_of(range)?;
         let is_older = revision < self.revision;
@@ -161,20 +186,30 @@ impl Execution {
 
     fn put(&mut self, reader: &mut Reader<'_>, ledger: &Ledger, put: &Put) -> Result<OpResult, Stop> {
         let write = Write::of_put(reader, ledger, put)?;
-        let result = write.put_result(put, ledger);
+        let (result, weight) = write.put_result(reader, put, ledger)?;
         self.plan.put(write, ledger)?;
-        self.weight.add(result.weight())?;
+        self.weight.add(weight)?;
         Ok(result)
     }
 
     pub(super) fn delete(&mut self, reader: &mut Reader<'_>, delete: &DeleteRange) -> Result<OpResult, Stop> {
+        if !self.step.is_planned {
+            self.plan_delete(reader, delete)?;
+            self.step.is_planned = true;
+        }
+        let previous = self.step.previous.finish(reader)?;
+        Ok(OpResult::DeleteRange { revision: self.newest(), deleted: self.step.keys, previous })
+    }
+
+    fn plan_delete(&mut self, reader: &mut Reader<'_>, delete: &DeleteRange) -> Result<(), Stop> {
         let Self { plan, weight, meter, step, .. } = self;
-        step.scan.keys(reader, &delete.keys, self.revision, meter, |key, found, meter| {
-            if plan.hides(key) {
-                meter.visit(key, found.entry().value)?;
+        step.scan.keys(reader, &delete.keys, self.revision, meter, |visit, meter| {
+            if plan.hides(visit.key) {
+                meter.visit(visit.key, visit.row().value.length())?;
                 return Ok(ControlFlow::Continue(0));
             }
-            let write = Write { key: Bytes::copy_from_slice(key), old: Some(found.version()), new: None };
+            let write =
+                Write { key: Bytes::copy_from_slice(visit.key), old: Some(visit.version()), new: None };
             if delete.wants_previous
                 && let Some(previous) = write.previous()
             {
@@ -184,21 +219,20 @@ impl Execution {
             step.keys += 1;
             plan.push(write);
             plan.check_size()?;
-            Ok(ControlFlow::Continue(found.entry().value.len()))
+            Ok(ControlFlow::Continue(visit.row().value.inline().map_or(0, <[u8]>::len)))
         })?;
         weight.add(ITEM_BYTES)?;
-        let (deleted, previous) = (step.keys, std::mem::take(&mut step.previous));
-        if deleted > 0 {
+        if step.keys > 0 {
             plan.deleted(&delete.keys);
         }
-        Ok(OpResult::DeleteRange { revision: self.newest(), deleted, previous })
+        Ok(())
     }
 
     /// Plans the deletes of a lease's keys. The limit of a lease's load bounds them, so none is refused.
     pub(super) fn revoke(&mut self, reader: &mut Reader<'_>, lease: LeaseId) -> Result<(), Stop> {
         self.step.scan.attached(reader, lease, |reader, key| {
             if let Some(found) = reader.get(&current_key(key))? {
-                reader.spend(found.entry().value.len());
+                reader.spend(found.row().value.inline().map_or(0, <[u8]>::len));
                 self.plan.push(Write {
                     key: Bytes::copy_from_slice(key),
                     old: Some(found.version()),
@@ -225,8 +259,8 @@ impl Execution {
 }
 
 /// Whether a version, or a missing key, meets a condition.
-fn holds(compare: &Compare, entry: Option<EntryRef<'_>>) -> bool {
-    let number = |field: fn(EntryRef<'_>) -> u64| entry.map_or(0, field).cast_signed();
+fn holds(compare: &Compare, entry: Option<Row<'_>>) -> bool {
+    let number = |field: fn(Row<'_>) -> u64| entry.map_or(0, field).cast_signed();
     let order = match (&compare.operand, entry) {
         (Operand::Version(operand), _) => number(|entry| entry.version).cmp(operand),
         (Operand::Create(operand), _) => number(|entry| entry.create_revision.0).cmp(operand),
@@ -234,7 +268,9 @@ fn holds(compare: &Compare, entry: Option<EntryRef<'_>>) -> bool {
         (Operand::Lease(operand), _) => {
             entry.map_or(LeaseId::NONE, |entry| lease_of(entry.value)).cmp(operand)
         }
-        (Operand::Value(operand), Some(entry)) => value_of(entry.value).cmp(&operand[..]),
+        (Operand::Value(operand), Some(entry)) => {
+            value_of(entry.value.inline().expect("the scan has loaded the value")).cmp(&operand[..])
+        }
         (Operand::Value(_), None) => return false,
     };
     match compare.relation {

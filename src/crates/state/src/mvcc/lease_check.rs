@@ -6,7 +6,7 @@
 use distribkv_base::ids::Revision;
 
 use super::answer::Refusal;
-use super::entries::{attached_key, attachment_key, attachments_end, is_tombstone, set_after};
+use super::entries::{attached_key, attachment_key, attachments_end, set_after};
 use super::key_set::{End, KeySet};
 use super::ledger::Ledger;
 use super::limits::delete_cost;
@@ -27,7 +27,7 @@ pub(super) struct LeaseCheck {
 impl LeaseCheck {
     /// An upper bound of the [work](super::meter) of [`Self::these`].
     pub(super) fn work(ledger: &Ledger, leases: &[LeaseId], permitted: &KeySet) -> u64 {
-        let keys_max = |lease: &LeaseId| load_of(ledger, *lease) / delete_cost(&[], &[]);
+        let keys_max = |lease: &LeaseId| load_of(ledger, *lease) / delete_cost(&[], 0);
         leases.iter().map(|lease| keys_max(lease).min(permitted.spans().len() as u64) * SEEK_WORK).sum()
     }
 
@@ -87,13 +87,13 @@ impl LeaseCheck {
         let end = attachments_end(lease);
         let mut cursor = reader.cursor(&start, &end, Revision(0));
         while let Some(found) = cursor.next(reader)? {
-            let entry = found.entry();
+            let entry = found.row();
             let key = attached_key(entry.key);
             if permitted.contains(key) {
                 key.clone_into(&mut self.next);
                 return reader.advanced(key.len()).map(|()| true);
             }
-            if !is_tombstone(&entry) {
+            if !entry.is_tombstone() {
                 return Err(Refusal::NotPermitted.into());
             }
             set_after(&mut self.next, key);

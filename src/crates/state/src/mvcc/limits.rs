@@ -11,8 +11,7 @@ pub const TXN_PARTS_MAX: usize = 16_384;
 pub const ANSWER_BYTES_MAX: usize = 12 << 20;
 /// The weight of a key or a result in an answer, in addition to its key and value.
 pub const ITEM_BYTES: usize = 64;
-/// The most memory that the writes of one command may take, because the replaced versions pass through the
-/// memtable. A key costs its value, four times its own length, and 520 bytes: the limit is about 1.2 million
+/// The most memory that the writes of one command may take if all replaced values pass through the memtable. A key costs its value, four times its own length, and 520 bytes: the limit is about 1.2 million
 /// keys with values of 256 bytes. The keys of a lease have the same limit, so that a revoke always fits.
 pub const DELETE_COST_MAX: u64 = 1 << 30;
 /// The most work of a Txn. Each key that a condition or a Range examines counts 1, and 1 more for each KiB
@@ -27,7 +26,7 @@ pub(super) const ADVANCE_REVISION_MAX: u64 = 1 << 51;
 /// The most raised alarms.
 pub(super) const ALARMS_MAX: usize = 64;
 
-/// The approximate memory for deleting a key whose current entry has the value `data`.
-pub(super) fn delete_cost(key: &[u8], data: &[u8]) -> u64 {
-    (512 + 4 * key.len() + data.len()) as u64
+/// The cost of deleting a key whose current entry has a value of this length.
+pub(super) fn delete_cost(key: &[u8], length: usize) -> u64 {
+    (512 + 4 * key.len() + length) as u64
 }

@@ -58,8 +58,8 @@ impl Meter {
     }
 
     /// Counts the visit of a key.
-    pub(super) fn visit(&mut self, key: &[u8], value: &[u8]) -> Result<(), Refusal> {
-        self.take(1 + (key.len() + value.len()) as u64 / UNIT_BYTES)
+    pub(super) fn visit(&mut self, key: &[u8], value_bytes: usize) -> Result<(), Refusal> {
+        self.take(1 + (key.len() + value_bytes) as u64 / UNIT_BYTES)
     }
 
     /// Counts the first scan of an older revision. Idempotent.

@@ -15,8 +15,9 @@
 //! | `execution`, `plan`, `range`, `selection` | transactions and their operations |
 //! | `window`, `events` | recent and older events |
 //! | `store`, `ledger` | writing keys; revisions, totals and leases |
-//! | `layers`, `reader`, `blocks`, `scan`, `tally` | reading and counting through memtables and tables |
-//! | `entries`, `table`, `merge` | the formats on disk; writing the next table |
+//! | `layers`, `reader`, `scan`, `history`, `loading` | reading keys and values through memtables and runs |
+//! | `tally`, `page_counts` | counting keys |
+//! | `entries`, `table`, `merge` | the formats on disk; the keyspace's part in a merge |
 //!
 //! A compaction is one entry that moves the compacted revision. It takes the totals of the obsolete entries
 //! from that revision's last change, so size and digest change at once. Later merges drop the entries.
@@ -30,20 +31,22 @@
 
 mod answer;
 mod apply;
-mod blocks;
 mod check;
 mod codec;
 mod entries;
 mod events;
+mod history;
 mod execution;
 mod key_set;
 mod layers;
 mod lease_check;
 mod ledger;
 mod limited;
+mod loading;
 mod limits;
 mod merge;
 mod meter;
+mod page_counts;
 mod plan;
 mod query;
 mod range;
@@ -63,7 +66,7 @@ mod tests;
 
 pub use answer::{Answer, Event, EventKind, Events, KeyValue, OpResult, Ranged, Refusal, TxnResult};
 pub use codec::{decode_outcome, encode_outcome};
-pub use entries::{Described, describe, live_key};
+pub use entries::{Described, describe, describe_row, live_key};
 pub(crate) use key_set::End;
 #[doc(hidden)]
 pub use key_set::KeySet;
@@ -79,3 +82,4 @@ pub use request::{
     Range, Relation, Returned, RevisionBounds, Sort, SortTarget, Txn,
 };
 pub use state::{Progress, State};
+pub use window::WINDOW_BYTES_MIN;

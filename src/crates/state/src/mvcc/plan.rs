@@ -6,13 +6,16 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 
-use super::answer::{KeyValue, OpResult, Refusal};
+use super::answer::{OpResult, Refusal};
 use super::entries::{Version, current_key, data_of, value_of};
 use super::key_set::KeySet;
 use super::ledger::Ledger;
+use super::limits::ITEM_BYTES;
 use super::limits::{DELETE_COST_MAX, delete_cost};
+use super::loading::Item;
 use super::reader::{Reader, Stop};
 use super::request::{KeyRange, LeaseId, Put};
+use crate::engine::table::Data;
 
 /// The change of one key. At least one of the versions exists.
 pub(super) struct Write {
@@ -25,13 +28,14 @@ impl Write {
     /// The write of a Put. The caller checks the lease.
     pub(super) fn of_put(reader: &mut Reader<'_>, ledger: &Ledger, put: &Put) -> Result<Self, Stop> {
         let old = reader.get(&current_key(&put.key))?.map(|found| found.version());
-        let value = put.value.as_deref().or(old.as_ref().map(|old| value_of(&old.data)));
-        let lease = put.lease.or(old.as_ref().map(Version::lease));
-        let (value, lease) = value.zip(lease).ok_or(Refusal::KeyNotFound)?;
+        let lease = put.lease.or(old.as_ref().map(Version::lease)).ok_or(Refusal::KeyNotFound)?;
+        let kept =
+            old.as_ref().filter(|_| put.value.is_none()).map(|old| reader.data(&old.data)).transpose()?;
+        let value = put.value.as_deref().or(kept.as_deref().map(value_of)).ok_or(Refusal::KeyNotFound)?;
         reader.spend(value.len());
         let revision = ledger.revision.next();
         let new = Version {
-            data: data_of(lease, value),
+            data: Data::Inline(data_of(lease, value)),
             create_revision: old.as_ref().map_or(revision, |old| old.create_revision),
             mod_revision: revision,
             version: old.as_ref().map_or(1, |old| old.version.saturating_add(1)),
@@ -40,19 +44,26 @@ impl Write {
     }
 
     /// The replaced version for an answer.
-    pub(super) fn previous(&self) -> Option<KeyValue> {
-        self.old.clone().map(|old| old.into_key_value(self.key.clone()))
+    pub(super) fn previous(&self) -> Option<Item> {
+        self.old.clone().map(|old| old.into_item(self.key.clone()))
     }
 
-    /// The result of the Put that this write comes from.
-    pub(super) fn put_result(&self, put: &Put, ledger: &Ledger) -> OpResult {
+    /// The result of the Put that this write comes from, and its weight.
+    pub(super) fn put_result(
+        &self,
+        reader: &mut Reader<'_>,
+        put: &Put,
+        ledger: &Ledger,
+    ) -> Result<(OpResult, usize), Stop> {
         let previous = if put.wants_previous { self.previous() } else { None };
-        OpResult::Put { revision: ledger.revision.next(), previous }
+        let weight = ITEM_BYTES + previous.as_ref().map_or(0, Item::weight);
+        let previous = previous.map(|previous| previous.into_answer(reader)).transpose()?;
+        Ok((OpResult::Put { revision: ledger.revision.next(), previous }, weight))
     }
 
-    /// The approximate memory that the write takes.
+    /// The cost of the write for the limit of a command.
     pub(super) fn cost(&self) -> u64 {
-        self.old.iter().chain(&self.new).map(|version| delete_cost(&self.key, &version.data)).sum()
+        self.old.iter().chain(&self.new).map(|version| delete_cost(&self.key, version.length())).sum()
     }
 
     /// The lease of the new version, if it has one.
@@ -66,7 +77,7 @@ impl Write {
         let Some(lease) = self.lease() else { return Ok(0) };
         let load = |version: &Option<Version>| {
             let attached = version.as_ref().filter(|version| version.lease() == lease);
-            attached.map_or(0, |version| delete_cost(&self.key, &version.data))
+            attached.map_or(0, |version| delete_cost(&self.key, version.length()))
         };
         let added = load(&self.new).saturating_sub(load(&self.old));
         let total = ledger.leases.get(lease)?.load.saturating_add(planned + added);
@@ -123,10 +134,10 @@ impl Plan {
     }
 
     /// The new versions in a range.
-    pub(super) fn puts_in(&self, keys: &KeyRange) -> impl Iterator<Item = KeyValue> {
+    pub(super) fn puts_in(&self, keys: &KeyRange) -> impl Iterator<Item = Item> {
         let from = self.puts.range::<[u8], _>((Bound::Included(&keys.key[..]), Bound::Unbounded));
         let within = from.take_while(|(key, _)| keys.contains(key));
-        within.filter_map(|(key, number)| Some(self.writes[*number].new.clone()?.into_key_value(key.clone())))
+        within.filter_map(|(key, number)| Some(self.writes[*number].new.clone()?.into_item(key.clone())))
     }
 
     pub(super) fn into_writes(self) -> VecDeque<Write> {

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use distribkv_base::ids::Revision;
 
 use super::answer::{Answer, Events, OpResult, Refusal};
-use super::blocks::Held;
+
 use super::events::EventsRun;
 use super::execution::Execution;
 use super::lease_check::LeaseCheck;
@@ -16,12 +16,15 @@ use super::request::{EventsQuery, LeaseId, Query};
 use super::scan::Scan;
 use super::selection::AnswerWeight;
 use super::store::Store;
+use crate::engine::held::Held;
 
 /// The progress of a query. The driver creates it with `default` and keeps it next to the query.
 #[derive(Default)]
 pub struct QueryRun {
     pub(super) held: Held,
     pub(super) work: Work,
+    /// Identifies the state that the references to values belong to.
+    pub(super) origin: u64,
 }
 
 impl std::fmt::Debug for QueryRun {
@@ -57,7 +60,10 @@ impl Work {
             }
             Query::Range { range, bytes_max } => {
                 let execution = self.execution(ledger.revision, oldest, *bytes_max, Meter::default());
-                return Ok((execution.revision(), Answer::Op(execution.range(reader, range)?)));
+                return Ok((
+                    execution.revision(),
+                    Answer::Op(execution.page(reader, range, &store.page_counts)?),
+                ));
             }
             Query::Txn { txn, bytes_max } => {
                 let execution = self.execution(ledger.revision, oldest, *bytes_max, Meter::of_query(ledger));
@@ -102,14 +108,15 @@ impl Work {
         query: &EventsQuery,
         oldest: Revision,
     ) -> Result<Events, Stop> {
-        let is_recent = store.window.covers(query.from);
+        let events = self.events.get_or_insert_default();
+        let is_recent = store.window.covers(events.next(query));
         if query.from.revision < oldest && !(query.is_live && is_recent) {
             return Err(Refusal::Compacted { compacted: oldest }.into());
         }
         if is_recent {
-            return Ok(store.window.page(query, &store.ledger));
+            return events.run_recent(reader, query, &store.window, &store.ledger);
         }
-        self.events.get_or_insert_default().run(reader, query, &store.ledger)
+        events.run(reader, query, &store.ledger)
     }
 
     /// Attachments have no history. A list that takes several steps has each key as it was at one of them.
@@ -147,7 +154,7 @@ fn hash(reader: &mut Reader<'_>, store: &Store, revision: Option<Revision>) -> R
 
 fn summary(store: &Store) -> Answer {
     let Store { layers, ledger, .. } = store;
-    let files = layers.tables.iter().map(|table| table.index.footer().file_length);
+    let files = layers.runs.iter().map(|run| run.index.footer().file_length);
     Answer::Summary {
         compacted: ledger.compacted(),
         bytes: ledger.sums().bytes,

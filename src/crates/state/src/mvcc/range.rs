@@ -9,10 +9,11 @@ use bytes::Bytes;
 use distribkv_base::ids::Revision;
 
 use super::answer::{Ranged, Refusal};
+use super::loading::Item;
 use super::meter::{Meter, SLOW_KEY_WORK};
 use super::plan::Plan;
 use super::reader::{Reader, Stop, VISIT_COST};
-use super::request::{Range, Returned, Sort};
+use super::request::{Range, Returned, Sort, SortTarget};
 use super::scan::{Count, Scan};
 use super::selection::{AnswerWeight, Selection, passes, trimmed};
 
@@ -28,9 +29,9 @@ pub(super) struct View<'a> {
 
 impl View<'_> {
     /// Counts the visit of a key.
-    fn visit(&self, key: &[u8], value: &[u8], meter: &mut Meter) -> Result<(), Refusal> {
+    fn visit(&self, key: &[u8], value_bytes: usize, meter: &mut Meter) -> Result<(), Refusal> {
         meter.take(self.key_work)?;
-        meter.visit(key, value)
+        meter.visit(key, value_bytes)
     }
 }
 
@@ -41,6 +42,8 @@ pub(super) struct RangeRun {
     scan: Scan,
     selection: Selection,
     count: u64,
+    /// The number of keys in the range, if an earlier page has left it.
+    pub(super) known_count: Option<u64>,
 }
 
 #[derive(Default)]
@@ -65,8 +68,8 @@ pub(super) fn read_single(
     let version = reader.version_at(key, revision)?.map(|found| found.version());
     let count = u64::from(version.is_some());
     let returned = version.filter(|version| passes(range, version.create_revision, version.mod_revision));
-    let kvs =
-        returned.map_or_else(Vec::new, |version| vec![trimmed(version.into_key_value(key.clone()), range)]);
+    let kv = returned.map(|version| trimmed(version.into_item(key.clone()), range).into_answer(reader));
+    let kvs = kv.transpose()?.map_or_else(Vec::new, |kv| vec![kv]);
     Ok(Ranged { revision, kvs, has_more: false, count })
 }
 
@@ -85,6 +88,10 @@ impl RangeRun {
             self.phase = match &mut self.phase {
                 Phase::Start => self.start(reader, range, view, weight, meter)?,
                 Phase::Select => self.select(reader, range, view, weight, meter)?,
+                Phase::ChooseCount if let Some(count) = self.known_count => {
+                    self.count = count;
+                    Phase::Finish
+                }
                 Phase::ChooseCount => {
                     Count::start(reader, keys, revision)?.map_or(Phase::CountByScan, Phase::CountByTotals)
                 }
@@ -93,8 +100,8 @@ impl RangeRun {
                     Phase::Finish
                 }
                 Phase::CountByScan => {
-                    self.scan.keys(reader, keys, revision, meter, |key, found, meter| {
-                        view.visit(key, found.entry().value, meter)?;
+                    self.scan.keys(reader, keys, revision, meter, |visit, meter| {
+                        view.visit(visit.key, visit.row().value.length(), meter)?;
                         self.count += 1;
                         Ok(ControlFlow::Continue(0))
                     })?;
@@ -115,13 +122,14 @@ impl RangeRun {
         weight: &mut AnswerWeight,
         meter: &mut Meter,
     ) -> Result<Phase, Stop> {
-        for kv in view.plan.into_iter().flat_map(|plan| plan.puts_in(&range.keys)) {
+        self.scan.loads_values = range.sort.target == SortTarget::Value && range.returned != Returned::Count;
+        for item in view.plan.into_iter().flat_map(|plan| plan.puts_in(&range.keys)) {
             reader.spend(VISIT_COST);
-            meter.visit(&kv.key, &kv.value)?;
+            meter.visit(&item.kv.key, item.value_bytes())?;
             self.count += 1;
-            if passes(range, kv.create_revision, kv.mod_revision) {
+            if passes(range, item.kv.create_revision, item.kv.mod_revision) {
                 meter.take(SLOW_KEY_WORK)?;
-                self.selection.insert(kv, range, weight)?;
+                self.selection.insert(item, range, weight)?;
             }
         }
         let only_counts =
@@ -138,25 +146,28 @@ impl RangeRun {
         meter: &mut Meter,
     ) -> Result<Phase, Stop> {
         let is_in_order = range.sort == Sort::default() && view.plan.is_none();
-        let is_complete =
-            self.scan.keys(reader, &range.keys, view.revision, meter, |key, found, meter| {
-                let entry = found.entry();
-                view.visit(key, entry.value, meter)?;
-                let is_hidden = view.plan.is_some_and(|plan| plan.hides(key));
-                self.count += u64::from(!is_hidden);
-                if is_hidden || !passes(range, entry.create_revision, entry.mod_revision) {
-                    return Ok(ControlFlow::Continue(0));
-                }
-                let kv = found.version().into_key_value(Bytes::copy_from_slice(key));
-                if !is_in_order {
-                    meter.take(SLOW_KEY_WORK)?;
-                    self.selection.insert(kv, range, weight)?;
-                    return Ok(ControlFlow::Continue(VISIT_COST + entry.value.len()));
-                }
-                self.selection.append(kv, range, weight)?;
-                let is_full = self.selection.has_more();
-                Ok(if is_full { ControlFlow::Break(()) } else { ControlFlow::Continue(entry.value.len()) })
-            })?;
+        let needs_values = range.returned == Returned::Values || self.scan.loads_values;
+        let is_complete = self.scan.keys(reader, &range.keys, view.revision, meter, |visit, meter| {
+            let (key, entry) = (visit.key, visit.row());
+            view.visit(key, entry.value.length(), meter)?;
+            let is_hidden = view.plan.is_some_and(|plan| plan.hides(key));
+            self.count += u64::from(!is_hidden);
+            if is_hidden || !passes(range, entry.create_revision, entry.mod_revision) {
+                return Ok(ControlFlow::Continue(0));
+            }
+            let key = Bytes::copy_from_slice(key);
+            let kv =
+                if needs_values { visit.version().into_item(key) } else { Item::without_value(key, &entry) };
+            let copied = entry.value.inline().filter(|_| needs_values).map_or(0, <[u8]>::len);
+            if !is_in_order {
+                meter.take(SLOW_KEY_WORK)?;
+                self.selection.insert(kv, range, weight)?;
+                return Ok(ControlFlow::Continue(VISIT_COST + copied));
+            }
+            self.selection.append(kv, range, weight)?;
+            let is_full = self.selection.has_more();
+            Ok(if is_full { ControlFlow::Break(()) } else { ControlFlow::Continue(copied) })
+        })?;
         Ok(if is_complete { Phase::Finish } else { Phase::ChooseCount })
     }
 }

@@ -3,30 +3,27 @@
 //! A read stops if a block is not in memory or the budget is used up. Its caller records its progress as
 //! keys and revisions, which stay valid when entries are applied or tables replaced before the next call.
 
+use std::cmp::Ordering;
 use std::iter::Peekable;
 
 use bytes::Bytes;
 use distribkv_base::ids::Revision;
 
 use super::answer::Refusal;
-use super::blocks::Held;
-use super::entries::{
-    Change, Checkpoint, LAST_SUB, Version, change_key, current_key, history_key, is_tombstone,
-};
-use super::layers::{Layers, entry_of};
-use super::table::Table;
-use crate::engine::BlockSource;
+use super::entries::{Change, Checkpoint, LAST_SUB, Version, change_key, current_key, history_key};
+use super::layers::{Layers, Memory};
+use crate::engine::cursor::RunCursor;
+use crate::engine::held::Held;
 use crate::engine::memtable::Record;
-use crate::engine::table::{Block, BlockHandle, EntryRef, Place, TableIndex};
+use crate::engine::table::{Block, BlockHandle, Data, Place, Row, ValueRef};
+use crate::engine::{BlockSource, Run};
 
-/// The budget of one call, in units of about a nanosecond. A copied byte costs one unit.
+// The budget of one call, in units of about a nanosecond. A copied byte costs one unit.
 pub(super) const STEP_COST: usize = 1 << 20;
 /// The cost of visiting an entry.
 pub(super) const VISIT_COST: usize = 256;
 /// The cost of a search in all layers.
 const SEEK_COST: usize = 1024;
-/// The blocks that a scan reads ahead.
-const READ_AHEAD: usize = 8;
 
 /// Why an operation did not finish in this call.
 pub(super) enum Stop {
@@ -52,26 +49,34 @@ pub(super) enum Found<'a> {
 }
 
 impl Found<'_> {
-    pub(super) fn entry(&self) -> EntryRef<'_> {
+    pub(super) fn row(&self) -> Row<'_> {
         match self {
-            Self::Memory(key, record) => entry_of(key, record),
-            Self::Table(block, at) => block.entry(*at),
+            Self::Memory(key, record) => record.row(key),
+            Self::Table(block, at) => block.row(*at),
+        }
+    }
+
+    pub(super) fn key(&self) -> &[u8] {
+        match self {
+            Self::Memory(key, _) => key,
+            Self::Table(block, at) => block.key(*at),
         }
     }
 
     /// Whether it is a version that was written at or before a revision.
     pub(super) fn exists_at(&self, revision: Revision) -> bool {
-        let entry = self.entry();
-        !is_tombstone(&entry) && entry.mod_revision <= revision
+        let row = self.row();
+        !row.is_tombstone() && row.mod_revision <= revision
     }
 
     pub(super) fn version(&self) -> Version {
-        let entry = self.entry();
+        let row = self.row();
         let data = match self {
-            Self::Memory(_, record) => record.view().map_or_else(Bytes::new, |view| view.value().clone()),
-            Self::Table(block, _) => block.detached(entry.value),
+            Self::Memory(_, Record::Live(entry)) => entry.data(),
+            Self::Memory(_, Record::Tombstone) => Data::Inline(Bytes::new()),
+            Self::Table(block, _) => block.detached(row.value),
         };
-        Version::of(&entry, data)
+        Version::of(&row, data)
     }
 }
 
@@ -81,6 +86,8 @@ pub(super) struct Reader<'a> {
     source: &'a mut dyn BlockSource,
     held: &'a mut Held,
     budget: usize,
+    /// Whether anyone gets the answer. Otherwise the values that only fill it are not loaded.
+    pub(super) has_caller: bool,
 }
 
 impl<'a> Reader<'a> {
@@ -90,8 +97,8 @@ impl<'a> Reader<'a> {
         held: &'a mut Held,
         budget: usize,
     ) -> Self {
-        held.receive(source);
-        Self { layers, source, held, budget }
+        held.receive(source, layers.runs.len());
+        Self { layers, source, held, budget, has_caller: true }
     }
 
     /// The unused part of the budget.
@@ -117,14 +124,32 @@ impl<'a> Reader<'a> {
         if let Some((key, record)) = layers.memories().find_map(|memory| memory.of(key).get_key_value(key)) {
             return Ok(matches!(record, Record::Live(_)).then_some(Found::Memory(key, record)));
         }
-        for table in &layers.tables {
-            let Place::Block(handle) = table.index.locate(key) else { continue };
+        for run in &layers.runs {
+            let Place::Block(handle) = run.index.locate(key) else { continue };
             let block = self.block(handle)?;
             if let Some(at) = block.position(key) {
-                return Ok((!is_tombstone(&block.entry(at))).then_some(Found::Table(block, at)));
+                return Ok((!block.row(at).is_tombstone()).then_some(Found::Table(block, at)));
             }
         }
         Ok(None)
+    }
+
+    /// Loads a separate value.
+    pub(super) fn value(&mut self, reference: &ValueRef) -> Result<Bytes, Stop> {
+        Ok(self.block(reference.handle())?.value().clone())
+    }
+
+    /// The bytes of a value, wherever it is.
+    pub(super) fn data(&mut self, data: &Data) -> Result<Bytes, Stop> {
+        match data {
+            Data::Inline(value) => Ok(value.clone()),
+            Data::Separate(reference) => self.value(reference),
+        }
+    }
+
+    /// Whether more missing blocks would be loaded with those so far.
+    pub(super) fn can_request(&self) -> bool {
+        self.held.has_room()
     }
 
     /// The version of a client's key at a revision.
@@ -151,7 +176,7 @@ impl<'a> Reader<'a> {
     /// The totals at the end of a revision. The first revision has none.
     pub(super) fn checkpoint(&mut self, revision: Revision) -> Result<Option<Checkpoint>, Stop> {
         let found = self.get(&change_key(revision, LAST_SUB))?;
-        Ok(found.and_then(|found| Change::decode(&found.entry())?.checkpoint))
+        Ok(found.and_then(|found| Change::decode(&found.row())?.checkpoint))
     }
 
     /// The first entry of a [cursor](Self::cursor), without reading ahead.
@@ -161,40 +186,45 @@ impl<'a> Reader<'a> {
         end: &[u8],
         after: Revision,
     ) -> Result<Option<Found<'a>>, Stop> {
-        Cursor { read_ahead: 0, ..self.cursor(start, end, after) }.next(self)
+        Cursor { reads_ahead: false, ..self.cursor(start, end, after) }.next(self)
     }
 
-    /// Iterates over entries and tombstones of one kind from `start` to before `end`. It omits the tables
-    /// that have nothing from later than revision `after`.
-    pub(super) fn cursor<'k>(&mut self, start: &'k [u8], end: &'k [u8], after: Revision) -> Cursor<'a, 'k> {
+    /// Iterates over entries and tombstones of one kind from `start` to before `end`. It omits the runs that have nothing from later than revision `after`.
+    pub(super) fn cursor<'k>(&mut self, start: &[u8], end: &'k [u8], after: Revision) -> Cursor<'a, 'k> {
         let layers = self.layers;
         self.spend(SEEK_COST + start.len());
-        let memories = layers.memories().map(|memory| {
-            let records: Records<'a> = Box::new(memory.of(start).iter_from(start));
-            Source::Memory(records.peekable())
-        });
-        let tables = layers.tables.iter().map(|table| &*table.index);
-        let tables = tables.filter(|index| index.meta().revision > after).map(|index| {
-            Source::Table(TableCursor { index, next_block: index.block_for(start).unwrap_or(0), place: None })
-        });
-        Cursor { sources: memories.chain(tables).collect(), start, end, read_ahead: READ_AHEAD }
+        let records =
+            |memory: &'a Memory| (Box::new(memory.of(start).iter_from(start)) as Records<'a>).peekable();
+        let runs = layers.runs.iter().take_while(|run| run.index.meta().revision > after);
+        Cursor {
+            memories: layers.memories().map(records).collect(),
+            runs: RunCursor::new(runs, start),
+            start: start.to_vec(),
+            end,
+            reads_ahead: true,
+        }
     }
 
-    /// The number of live keys whose current entries are below an internal key.
+    // The number of live keys whose current entries are below an internal key.
     pub(super) fn keys_below(&mut self, bound: &[u8]) -> Result<i64, Stop> {
         let layers = self.layers;
         self.spend(SEEK_COST);
         let mut keys: i64 = layers.memories().map(|memory| memory.tally.below(bound)).sum();
-        for table in &layers.tables {
-            keys = keys.wrapping_add(table.counts.before(self.entries_below(table, bound)?));
+        // All runs are asked, so that their missing blocks are loaded together.
+        let mut result = Ok(());
+        for run in &layers.runs {
+            match self.entries_below(run, bound) {
+                Ok(entries) => keys = keys.wrapping_add(run.facts.counts.before(entries)),
+                Err(stop) => result = Err(stop),
+            }
         }
-        Ok(keys)
+        result.map(|()| keys)
     }
 
-    fn entries_below(&mut self, table: &Table, bound: &[u8]) -> Result<u64, Stop> {
-        let Some(number) = table.index.block_for(bound) else { return Ok(0) };
-        let Some(start) = table.counts.start_of(number) else { return Ok(u64::MAX) };
-        Ok(start.saturating_add(self.block(table.index.handle(number))?.lower_bound(bound) as u64))
+    fn entries_below(&mut self, run: &Run, bound: &[u8]) -> Result<u64, Stop> {
+        let Some(number) = run.index.block_for(bound) else { return Ok(0) };
+        let Some(start) = run.facts.counts.start_of(number) else { return Ok(u64::MAX) };
+        Ok(start.saturating_add(self.block(run.index.handle(number))?.lower_bound(bound) as u64))
     }
 
     fn block(&mut self, handle: BlockHandle) -> Result<Block, Stop> {
@@ -207,85 +237,44 @@ type Records<'a> = Box<dyn Iterator<Item = (&'a [u8], &'a Record)> + 'a>;
 /// A merging iterator over the layers, for one call.
 pub(super) struct Cursor<'a, 'k> {
     /// Topmost first.
-    sources: Vec<Source<'a>>,
-    start: &'k [u8],
+    memories: Vec<Peekable<Records<'a>>>,
+    runs: RunCursor,
+    start: Vec<u8>,
     end: &'k [u8],
-    read_ahead: usize,
-}
-
-enum Source<'a> {
-    Memory(Peekable<Records<'a>>),
-    Table(TableCursor<'a>),
-}
-
-struct TableCursor<'a> {
-    index: &'a TableIndex,
-    next_block: usize,
-    /// The next entry, if its block is loaded.
-    place: Option<(Block, usize)>,
+    reads_ahead: bool,
 }
 
 impl<'a> Cursor<'a, '_> {
     /// The next entry or tombstone.
     pub(super) fn next(&mut self, reader: &mut Reader<'a>) -> Result<Option<Found<'a>>, Stop> {
-        for source in &mut self.sources {
-            if let Source::Table(table) = source {
-                table.load(reader, self.start..self.end, self.read_ahead)?;
-            }
+        let ahead = self.reads_ahead.then_some(self.end);
+        let fetch = |index: &_, number| reader.held.fetch(index, number, ahead, reader.source);
+        if !self.runs.fill(&self.start, Some(self.end), fetch) {
+            return Err(Stop::Missing);
         }
         // The first of several equal keys is the topmost.
-        let heads = self.sources.iter_mut().filter_map(Source::peek);
-        let lowest = heads.min_by(|one, other| one.entry().key.cmp(other.entry().key));
-        let Some(found) = lowest.filter(|found| found.entry().key < self.end) else { return Ok(None) };
-        let key = found.entry().key;
-        self.sources.iter_mut().for_each(|source| source.skip(key));
-        Ok(Some(found))
-    }
-}
-
-impl<'a> Source<'a> {
-    fn peek(&mut self) -> Option<Found<'a>> {
-        match self {
-            Self::Memory(records) => records.peek().map(|(key, record)| Found::Memory(key, record)),
-            Self::Table(table) => table.place.clone().map(|(block, at)| Found::Table(block, at)),
-        }
-    }
-
-    /// Advances if the next entry has this key.
-    fn skip(&mut self, key: &[u8]) {
-        match self {
-            Self::Memory(records) => drop(records.next_if(|(own, _)| *own == key)),
-            Self::Table(table) => {
-                let Some((block, at)) = &mut table.place else { return };
-                *at += usize::from(block.entry(*at).key == key);
-                if *at == block.len() {
-                    table.place = None;
+        let in_memory = self
+            .memories
+            .iter_mut()
+            .filter_map(|records| records.peek().copied())
+            .min_by_key(|(key, _)| *key);
+        let order = match (in_memory, self.runs.head()) {
+            (Some((key, _)), Some((block, at))) => key.cmp(block.key(at)),
+            (Some(_), None) => Ordering::Less,
+            (None, _) => Ordering::Greater,
+        };
+        let found = match in_memory.filter(|_| order.is_le()) {
+            Some((key, record)) => {
+                for records in &mut self.memories {
+                    records.next_if(|(own, _)| *own == key);
                 }
+                Some(Found::Memory(key, record))
             }
+            None => self.runs.head().map(|(block, at)| Found::Table(block.clone(), at)),
+        };
+        if order.is_ge() {
+            self.runs.advance();
         }
-    }
-}
-
-impl TableCursor<'_> {
-    /// Loads the block of the next entry, unless the table has no more of these keys.
-    fn load(
-        &mut self,
-        reader: &mut Reader<'_>,
-        keys: std::ops::Range<&[u8]>,
-        read_ahead: usize,
-    ) -> Result<(), Stop> {
-        let index = self.index;
-        let is_wanted = |number: &usize| *number < index.blocks() && index.first_key(*number) < keys.end;
-        while self.place.is_none() && is_wanted(&self.next_block) {
-            let Ok(block) = reader.block(index.handle(self.next_block)) else {
-                let ahead = (self.next_block + 1..).take(read_ahead).take_while(is_wanted);
-                ahead.for_each(|number| drop(reader.block(index.handle(number))));
-                return Err(Stop::Missing);
-            };
-            self.next_block += 1;
-            let at = block.lower_bound(keys.start);
-            self.place = (at < block.len()).then_some((block, at));
-        }
-        Ok(())
+        Ok(found.filter(|found| found.key() < self.end))
     }
 }

@@ -2,22 +2,49 @@
 
 use std::ops::ControlFlow;
 
+use bytes::Bytes;
 use distribkv_base::ids::Revision;
 
+use super::entries::Version;
 use super::entries::{
     CURRENT, Change, HISTORY, attached_key, attachment_key, attachments_end, change_key, current_key,
-    historic_key, history_key, is_tombstone, set_after,
+    history_key, set_after,
 };
+use super::history::History;
 use super::key_set::End;
 use super::meter::Meter;
-use super::reader::{Found, Reader, Stop};
+use super::reader::{Cursor, Found, Reader, Stop};
 use super::request::{KeyRange, LeaseId};
+use crate::engine::table::{Data, Row, RowValue};
 
 /// The number of consecutive absent keys that the [`Meter`] records together. They cost about a seek.
 const ABSENT_RUN: usize = if cfg!(test) { 2 } else { 8 };
 
+/// The entries after a missing value whose values are requested with it.
+const VALUES_AHEAD: usize = 64;
+
 /// A visitor's decision: continue after this extra cost, or end the scan.
 pub(super) type Visited = Result<ControlFlow<(), usize>, Stop>;
+
+/// A key that a scan visits.
+pub(super) struct Visit<'a> {
+    pub(super) key: &'a [u8],
+    found: &'a Found<'a>,
+    /// The value, if it is separate and the scan loads values.
+    loaded: Option<Bytes>,
+}
+
+impl Visit<'_> {
+    pub(super) fn row(&self) -> Row<'_> {
+        let row = self.found.row();
+        self.loaded.as_ref().map_or(row, |value| Row { value: RowValue::Inline(value), ..row })
+    }
+
+    pub(super) fn version(&self) -> Version {
+        let version = self.found.version();
+        Version { data: self.loaded.clone().map_or(version.data, Data::Inline), ..version }
+    }
+}
 
 /// The progress of a scan.
 #[derive(Default)]
@@ -27,11 +54,26 @@ pub(super) struct Scan {
     /// The number of absent keys directly before `next` that the meter does not know, and where they start.
     absent: usize,
     absent_from: Vec<u8>,
+    /// Whether the visitor gets the versions with their values loaded.
+    pub(super) loads_values: bool,
 }
 
 /// The end of the current entries of a range with several keys.
 fn current_end(keys: &KeyRange) -> Vec<u8> {
     if keys.end[..] == [0] { vec![CURRENT + 1] } else { current_key(&keys.end) }
+}
+
+/// The same for its history.
+fn history_end(keys: &KeyRange) -> Vec<u8> {
+    if keys.end[..] == [0] { vec![HISTORY + 1] } else { history_key(&keys.end, Revision(0)) }
+}
+
+/// Requests the values of the next entries together with a missing one.
+fn request_values<'a>(reader: &mut Reader<'a>, cursor: &mut Cursor<'a, '_>) {
+    for _ in 0..VALUES_AHEAD {
+        let Ok(Some(found)) = cursor.next(reader) else { return };
+        drop(found.row().value.reference().map(|reference| reader.value(&reference)));
+    }
 }
 
 impl Scan {
@@ -42,11 +84,13 @@ impl Scan {
         keys: &KeyRange,
         revision: Revision,
         meter: &mut Meter,
-        mut visit: impl FnMut(&[u8], &Found<'_>, &mut Meter) -> Visited,
+        mut visit: impl FnMut(&Visit<'_>, &mut Meter) -> Visited,
     ) -> Result<bool, Stop> {
         if keys.end.is_empty() {
             if let Some(found) = reader.version_at(&keys.key, revision)? {
-                reader.spend(visit(&keys.key, &found, meter)?.continue_value().unwrap_or(0));
+                let loaded = self.load(reader, &found)?;
+                let flow = visit(&Visit { key: &keys.key, found: &found, loaded }, meter)?;
+                reader.spend(flow.continue_value().unwrap_or(0));
             }
             return Ok(true);
         }
@@ -67,29 +111,35 @@ impl Scan {
         keys: &KeyRange,
         revision: Revision,
         meter: &mut Meter,
-        mut visit: impl FnMut(&[u8], &Found<'_>, &mut Meter) -> Visited,
+        mut visit: impl FnMut(&Visit<'_>, &mut Meter) -> Visited,
     ) -> Result<Option<bool>, Stop> {
         let (start, end) = (current_key(&self.next), current_end(keys));
         let mut cursor = reader.cursor(&start, &end, Revision(0));
         let mut current = cursor.next(reader)?;
         // A key that was deleted after the revision is only in the history.
-        let mut historic = self.next_historic(reader, keys, revision)?;
+        let history_end = history_end(keys);
+        let mut history = History::new(reader, &self.next, &history_end, revision);
+        let mut historic = history.next(reader)?;
         loop {
-            let of_current = current.as_ref().and_then(|found| found.entry().key.get(1..));
-            let Some(key) = of_current.into_iter().chain(historic.as_deref()).min() else {
+            let of_current = current.as_ref().and_then(|found| found.key().get(1..));
+            let of_history = historic.as_ref().map(|(key, _)| &key[..]).filter(|key| *key >= &self.next[..]);
+            let Some(key) = of_current.into_iter().chain(of_history).min() else {
                 return Ok(Some(true));
             };
-            let (is_current, is_historic) = (of_current == Some(key), historic.as_deref() == Some(key));
-            let found = match &current {
-                Some(found) if is_current && found.exists_at(revision) => Some(found.clone()),
-                _ if is_historic => reader.ended_version_at(key, revision)?,
+            let (is_current, is_historic) = (of_current == Some(key), of_history == Some(key));
+            let found = match (&current, &historic) {
+                (Some(found), _) if is_current && found.exists_at(revision) => Some(found),
+                (_, Some((_, version))) if is_historic => version.as_ref(),
                 _ => None,
             };
+            let loaded = found.map_or(Ok(None), |found| self.load(reader, found));
+            let loaded = loaded.inspect_err(|_| request_values(reader, &mut cursor))?;
             self.absent = if found.is_some() { 0 } else { self.absent + 1 };
             if self.absent == 1 {
                 self.absent_from.clone_from(&self.next);
             }
-            let flow = found.map_or(Ok(ControlFlow::Continue(0)), |found| visit(key, &found, meter))?;
+            let flow = found
+                .map_or(Ok(ControlFlow::Continue(0)), |found| visit(&Visit { key, found, loaded }, meter))?;
             set_after(&mut self.next, key);
             let ControlFlow::Continue(cost) = flow else { return Ok(Some(false)) };
             if self.absent == ABSENT_RUN {
@@ -105,24 +155,15 @@ impl Scan {
                 current = cursor.next(reader)?;
             }
             if is_historic {
-                historic = self.next_historic(reader, keys, revision)?;
+                historic = history.next(reader)?;
             }
         }
     }
 
-    /// The next key of the range that may have changed after a revision.
-    fn next_historic(
-        &self,
-        reader: &mut Reader<'_>,
-        keys: &KeyRange,
-        revision: Revision,
-    ) -> Result<Option<Vec<u8>>, Stop> {
-        if revision >= reader.layers.newest {
-            return Ok(None);
-        }
-        let end = if keys.end[..] == [0] { vec![HISTORY + 1] } else { history_key(&keys.end, Revision(0)) };
-        let first = reader.first(&history_key(&self.next, Revision(0)), &end, revision)?;
-        Ok(first.map(|found| historic_key(found.entry().key)).filter(|key| *key >= self.next))
+    /// The value of a version, if it is separate and the visitor needs it.
+    fn load(&self, reader: &mut Reader<'_>, found: &Found<'_>) -> Result<Option<Bytes>, Stop> {
+        let reference = self.loads_values.then(|| found.row().value.reference()).flatten();
+        reference.map(|reference| reader.value(&reference)).transpose()
     }
 
     /// Visits the keys of a lease in order. A key whose visit stops is visited again.
@@ -135,9 +176,9 @@ impl Scan {
         let (start, end) = (attachment_key(lease, &self.next), attachments_end(lease));
         let mut cursor = reader.cursor(&start, &end, Revision(0));
         while let Some(found) = cursor.next(reader)? {
-            let entry = found.entry();
+            let entry = found.row();
             let key = attached_key(entry.key);
-            if !is_tombstone(&entry) {
+            if !entry.is_tombstone() {
                 visit(reader, key)?;
             }
             set_after(&mut self.next, key);
@@ -179,11 +220,10 @@ impl Count {
         range: &KeyRange,
         meter: &mut Meter,
     ) -> Result<u64, Stop> {
-        let start = self.changes.start.clone();
-        let mut cursor = reader.cursor(&start, &self.changes.end, self.revision);
+        let mut cursor = reader.cursor(&self.changes.start, &self.changes.end, self.revision);
         while let Some(found) = cursor.next(reader)? {
-            let entry = found.entry();
-            meter.visit(&[], entry.value)?;
+            let entry = found.row();
+            meter.visit(&[], entry.value.length())?;
             let change = Change::decode(&entry).filter(|change| range.contains(change.key));
             self.keys -= change.map_or(0, |change| i64::from(change.effect.delta()));
             set_after(&mut self.changes.start, entry.key);

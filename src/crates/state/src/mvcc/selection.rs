@@ -7,6 +7,7 @@ use bytes::Bytes;
 use distribkv_base::ids::Revision;
 
 use super::answer::{KeyValue, Refusal};
+use super::loading::{Item, Items};
 use super::reader::{Reader, Stop};
 use super::request::{Range, Returned, RevisionBounds, Sort, SortTarget};
 
@@ -43,7 +44,7 @@ pub(super) fn passes(range: &Range, created: Revision, modified: Revision) -> bo
 #[derive(Default)]
 pub(super) struct Selection {
     /// Keys in their final order.
-    kvs: Vec<KeyValue>,
+    kvs: Items,
     /// Keys that later ones may still precede.
     candidates: BTreeSet<Ranked>,
     has_more: bool,
@@ -58,7 +59,7 @@ impl Selection {
     /// Adds a key that follows all earlier ones in the result.
     pub(super) fn append(
         &mut self,
-        kv: KeyValue,
+        kv: Item,
         range: &Range,
         weight: &mut AnswerWeight,
     ) -> Result<(), Refusal> {
@@ -75,7 +76,7 @@ impl Selection {
     /// Adds a key at its place in the order.
     pub(super) fn insert(
         &mut self,
-        kv: KeyValue,
+        kv: Item,
         range: &Range,
         weight: &mut AnswerWeight,
     ) -> Result<(), Refusal> {
@@ -89,32 +90,35 @@ impl Selection {
         weight.add(0)
     }
 
-    /// Returns the keys in order.
+    /// Returns the keys in order, once their values are loaded.
     pub(super) fn finish(&mut self, reader: &mut Reader<'_>, range: &Range) -> Result<Vec<KeyValue>, Stop> {
-        self.kvs.reserve_exact(self.candidates.len());
         while let Some(first) = self.candidates.pop_first() {
             self.kvs.push(trimmed(first.kv, range));
             reader.advanced(0)?;
         }
-        Ok(std::mem::take(&mut self.kvs))
+        self.kvs.finish(reader)
     }
 }
 
 /// Removes the value unless the Range returns it.
-pub(super) fn trimmed(kv: KeyValue, range: &Range) -> KeyValue {
-    if range.returned == Returned::Values { kv } else { KeyValue { value: Bytes::new(), ..kv } }
+pub(super) fn trimmed(item: Item, range: &Range) -> Item {
+    if range.returned == Returned::Values {
+        item
+    } else {
+        Item { kv: KeyValue { value: Bytes::new(), ..item.kv }, pending: None }
+    }
 }
 
 /// A key that is ordered by its place in a result.
 #[derive(PartialEq, Eq)]
 struct Ranked {
-    kv: KeyValue,
+    kv: Item,
     sort: Sort,
 }
 
 impl Ord for Ranked {
     fn cmp(&self, other: &Self) -> Ordering {
-        let (one, other) = (&self.kv, &other.kv);
+        let (one, other) = (&self.kv.kv, &other.kv.kv);
         let order = match self.sort.target {
             SortTarget::Key => one.key.cmp(&other.key),
             SortTarget::Version => one.version.cmp(&other.version),

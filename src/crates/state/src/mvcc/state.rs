@@ -1,6 +1,5 @@
 //! The state machine of the keyspace: committed entries in, answers out.
 
-use std::cell::RefCell;
 use std::rc::Rc;
 
 use bytes::Bytes;
@@ -9,30 +8,34 @@ use distribkv_base::planted::PlantedBug;
 
 use super::answer::{Answer, Refusal};
 use super::apply::{Application, prefetch};
-use super::blocks::Held;
-use super::layers::{Memory, retire};
+
+use super::layers::retire;
 use super::ledger::Ledger;
-use super::merge::{Snapshot, Target};
+use super::merge::Snapshot;
 use super::query::QueryRun;
 use super::reader::{Reader, STEP_COST, Stop};
 use super::request::{Command, LeaseId, Query};
 use super::store::Store;
-use super::table::Table;
+use super::table;
 use crate::Config;
+use crate::engine::held::Held;
 use crate::engine::table::{BlockHandle, TableError, TableIndex, TableMeta};
-use crate::engine::{BlockSource, Frozen, Retired};
+use crate::engine::values::Marks;
+use crate::engine::{BlockSource, Frozen, Retired, Run};
 
 /// The cost of consecutive entries after which applying pauses. Each entry has its own budget, so a backlog
 /// would otherwise block the core for seconds. The pause is between two entries, where a freeze is possible.
 const BATCH_COST_MAX: usize = 4 * STEP_COST;
+
+/// The most events that a smaller window drops in one call.
+const WINDOW_TRIM_EVENTS: usize = 4096;
 
 /// The result of one call of an operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Progress<T> {
     /// The operation has finished.
     Done(T),
-    /// Load these blocks and call again. The list is not empty and has no duplicates. It may have blocks of
-    /// both tables.
+    /// Load these blocks and call again. The list is not empty and has no duplicates. It may have blocks of several runs, and values.
     Missing(Vec<BlockHandle>),
     /// The call has used about a millisecond: call again in the next turn. This is also the result while an
     /// index [is lost](TableIndex::is_lost), which the driver has to check.
@@ -56,7 +59,11 @@ pub struct State {
     /// The unfinished next entry.
     applying: Option<Application>,
     /// The frozen state, until the table with its content is installed.
-    frozen: Option<(Frozen, Rc<Snapshot>)>,
+    frozen: Option<Frozen>,
+    /// The salt of the newest run that it was opened from. Ids of values differ between origins.
+    origin: u64,
+    /// Whether anyone gets the answer of the next entry.
+    has_caller: bool,
     /// The budget of one call.
     step_cost: usize,
     /// The cost of the entries since the last pause between two of them.
@@ -85,34 +92,29 @@ impl State {
         Self::of_ledger(config, ledger, applied)
     }
 
-    /// Opens the state stored in a full table. `trailer` contains the pages of its sessions section.
+    /// Opens the state stored in a full run. `trailer` contains the pages of its sessions section.
     pub fn from_table(config: Config, table: TableIndex, trailer: &Bytes) -> Result<Self, TableError> {
-        Self::open(config, table, trailer, None)
+        Self::new(config).with_recent(table, trailer)
     }
 
-    /// Continues a state that was just opened with the recent table above its full one.
-    pub fn with_recent(mut self, table: TableIndex, trailer: &Bytes) -> Result<Self, TableError> {
-        Self::open(self.config, table, trailer, self.store.layers.tables.pop())
+    /// Continues a state that was just opened with the next newer run.
+    pub fn with_recent(self, table: TableIndex, trailer: &Bytes) -> Result<Self, TableError> {
+        let state = self.with_run(table, trailer)?;
+        state.runs()[0].check_below(state.runs().get(1).map(|run| &**run)).map(|()| state)
     }
 
-    /// Opens a recent table whose base is lost or is checked separately. The state has the right totals, and
+    /// Opens a run whose older runs are lost or are checked separately. The state has the right totals, and
     /// [`Self::freeze_part`] salvages its keys. It must not get commands or queries.
     pub fn without_base(config: Config, table: TableIndex, trailer: &Bytes) -> Result<Self, TableError> {
-        let (table, ledger) = Table::open(config.shard, table, trailer)?;
-        let mut state = Self::of_ledger(config, ledger, table.index.meta().applied);
-        state.store.layers.tables.push(Rc::new(table));
-        Ok(state)
+        Self::new(config).with_run(table, trailer)
     }
 
-    fn open(
-        config: Config,
-        index: TableIndex,
-        trailer: &Bytes,
-        base: Option<Rc<Table>>,
-    ) -> Result<Self, TableError> {
-        let mut state = Self::without_base(config, index, trailer)?;
-        state.store.layers.tables[0].check_base(base.as_ref().map(|base| base.index.salt()))?;
-        state.store.layers.tables.extend(base);
+    /// Like [`Self::with_recent`], but the caller checks that no run is missing.
+    pub(crate) fn with_run(self, table: TableIndex, trailer: &Bytes) -> Result<Self, TableError> {
+        let (run, ledger) = table::open(self.config.shard, table, trailer)?;
+        let mut state = Self::of_ledger(self.config, ledger, run.index.meta().applied);
+        state.origin = run.index.salt();
+        state.store.layers.runs = [Rc::new(run)].into_iter().chain(self.store.layers.runs).collect();
         Ok(state)
     }
 
@@ -123,6 +125,8 @@ impl State {
             applied,
             applying: None,
             frozen: None,
+            origin: 0,
+            has_caller: true,
             step_cost: STEP_COST,
             batch_cost: 0,
         }
@@ -142,13 +146,20 @@ impl State {
             return Progress::Again;
         }
         let applying = self.applying.get_or_insert_default();
-        let progress =
-            progress(applying.run(&mut self.store, command, source, self.step_cost), &applying.held);
+        let progress = progress(
+            applying.run(&mut self.store, command, source, self.step_cost, self.has_caller),
+            &applying.held,
+        );
         if matches!(progress, Progress::Done(_)) {
             self.batch_cost += applying.cost;
             (self.applied, self.applying) = (index, None);
         }
         progress
+    }
+
+    /// Sets whether anyone gets the answers of the next entries. If not, they lack their separate values.
+    pub fn set_has_caller(&mut self, has_caller: bool) {
+        self.has_caller = has_caller;
     }
 
     /// Applies an entry without a command.
@@ -168,7 +179,9 @@ impl State {
     /// Blocks that a later command is likely to need and that `source` lacks.
     pub fn prefetch(&self, command: &Command, source: &mut impl BlockSource) -> Vec<BlockHandle> {
         let mut held = Held::default();
-        prefetch(&mut Reader::new(&self.store.layers, source, &mut held, self.step_cost), command);
+        let reader = &mut Reader::new(&self.store.layers, source, &mut held, self.step_cost);
+        reader.has_caller = self.has_caller;
+        prefetch(reader, command);
         if self.store.layers.is_lost() { Vec::new() } else { held.request() }
     }
 
@@ -180,6 +193,9 @@ impl State {
         run: &mut QueryRun,
         source: &mut impl BlockSource,
     ) -> Progress<Result<(Revision, Answer), Refusal>> {
+        if run.origin != self.origin {
+            *run = QueryRun { origin: self.origin, ..QueryRun::default() };
+        }
         let ignores_compaction = self.config.planted.is(PlantedBug::CompactedHistoryServed);
         let oldest = if ignores_compaction { Revision(0) } else { self.compacted() };
         let reader = &mut Reader::new(&self.store.layers, source, &mut run.held, self.step_cost);
@@ -191,21 +207,21 @@ impl State {
         progress(result, &run.held)
     }
 
-    /// Freezes the state, so that a [`Merge`](crate::engine::Merge) can write it to a full table.
+    /// Freezes the state, so that a [`Merge`](crate::engine::Merge) can write it to a full run.
     ///
     /// # Panics
     /// If a frozen state is not installed yet, or an entry [is partly written](Self::is_applying).
     pub fn freeze(&mut self, applied_term: Term, membership: Bytes) -> Frozen {
-        self.freeze_for(Target::Full, applied_term, membership)
+        self.freeze_with(self.runs().len(), applied_term, membership)
     }
 
-    /// Like [`Self::freeze`], but the merge keeps the full table, if there is one, and writes a recent table.
+    /// Like [`Self::freeze`], but the merge keeps the full run, if there is one.
     pub fn freeze_recent(&mut self, applied_term: Term, membership: Bytes) -> Frozen {
-        let target = self.store.layers.tables.last().cloned().map_or(Target::Full, Target::Recent);
-        self.freeze_for(target, applied_term, membership)
+        self.freeze_with(self.runs().len().saturating_sub(1), applied_term, membership)
     }
 
-    fn freeze_for(&mut self, target: Target, applied_term: Term, membership: Bytes) -> Frozen {
+    /// Like [`Self::freeze`], but the merge takes only this number of the newest runs.
+    pub(crate) fn freeze_with(&mut self, inputs: usize, applied_term: Term, membership: Bytes) -> Frozen {
         let applied = self.applied;
         assert!(self.frozen.is_none(), "freeze at {applied}: the last frozen state is not installed");
         assert!(!self.is_applying(), "freeze at {applied}: the next entry is partly written");
@@ -213,11 +229,11 @@ impl State {
         self.store.layers.frozen = Some(Rc::clone(&memory));
         let (revision, sums, digest) = (self.revision(), self.store.ledger.sums(), self.digest());
         let meta = TableMeta { applied, applied_term, revision, sums, digest, membership };
-        let snapshot = self.snapshot(target, meta, memory);
-        self.frozen.insert((Rc::clone(&snapshot).into_frozen(), snapshot)).0.clone()
+        let snapshot = Rc::new(Snapshot::new(self.store.ledger.clone(), memory));
+        self.frozen.insert(Frozen::new(self.config, meta, snapshot, &self.store.layers.runs, inputs)).clone()
     }
 
-    /// The input of a merge that skips damaged blocks. Its table has the remaining keys without history.
+    // The input of a merge that skips damaged blocks. Its table has the remaining keys without history.
     ///
     /// # Panics
     /// If the state is not that of its table.
@@ -226,54 +242,90 @@ impl State {
         let table = self.table().filter(|table| table.meta().applied == self.applied);
         let Some(table) = table else { panic!("no table has the state at {}", self.applied) };
         let meta = TableMeta { sums: self.store.ledger.live, ..table.meta().clone() };
-        self.snapshot(Target::Salvage, meta, Rc::default()).into_frozen()
+        let snapshot =
+            Snapshot { is_salvage: true, ..Snapshot::new(self.store.ledger.clone(), Rc::default()) };
+        Frozen::new(self.config, meta, Rc::new(snapshot), self.runs(), self.runs().len())
     }
 
-    fn snapshot(&self, target: Target, meta: TableMeta, memory: Rc<Memory>) -> Rc<Snapshot> {
-        let mut inputs = self.store.layers.tables.clone();
-        inputs.pop_if(|_| matches!(target, Target::Recent(_)));
-        let (shard, ledger) = (self.config.shard, self.store.ledger.clone());
-        Rc::new(Snapshot { shard, meta, ledger, memory, inputs, target, counts: RefCell::default() })
+    /// The input of a merge of the first `inputs` of `runs`. `trailer` has the pages of the first one's.
+    pub(crate) fn freeze_runs(
+        &self,
+        runs: &[Rc<Run>],
+        inputs: usize,
+        trailer: &Bytes,
+    ) -> Result<Frozen, TableError> {
+        let mut snapshot = Snapshot::new(table::ledger_of(&runs[0].index, trailer)?, Rc::default());
+        if self.config.planted.is(PlantedBug::UnflushedCompactionUsed) {
+            snapshot.compacted = self.compacted();
+        }
+        let meta = TableMeta { sums: snapshot.ledger.sums(), ..runs[0].index.meta().clone() };
+        Ok(Frozen::new(self.config, meta, Rc::new(snapshot), runs, inputs))
     }
 
-    /// The frozen state that no table contains yet. A merge that was cancelled restarts from it.
+    // The frozen state that no table contains yet. A merge that was cancelled restarts from it.
     #[must_use]
     pub fn frozen(&self) -> Option<&Frozen> {
-        self.frozen.as_ref().map(|(frozen, _)| frozen)
+        self.frozen.as_ref()
     }
 
-    /// Whether there is a frozen state that becomes a recent table.
+    /// Whether there is a frozen state that becomes a run above others.
     #[must_use]
     pub fn is_frozen_recent(&self) -> bool {
-        self.frozen.as_ref().is_some_and(|(_, snapshot)| snapshot.base().is_some())
+        self.frozen.as_ref().is_some_and(|frozen| !frozen.is_full())
     }
 
     /// Installs the table that the last merge of the frozen state wrote. Returns the retired memtables. The
     /// merge must be dropped before.
     pub fn install_table(&mut self, table: TableIndex) -> Retired {
-        let Some((frozen, snapshot)) = self.frozen.take() else {
-            panic!("a table is installed, nothing is frozen")
-        };
-        let (wanted, found) = (frozen.meta(), table.meta());
-        let is_same = (wanted.applied, wanted.digest) == (found.applied, found.digest);
-        assert!(is_same, "the table contains {found:?}, the frozen state is {wanted:?}");
-        let counts = snapshot.counts.take().expect("the merge that wrote the table has left its counts");
-        let table = Rc::new(Table { index: Rc::new(table), counts });
-        self.store.layers.tables = [table].into_iter().chain(snapshot.base().cloned()).collect();
-        drop((frozen, snapshot));
+        let Some(frozen) = self.frozen.take() else { panic!("a table is installed, nothing is frozen") };
+        self.install_merged(&frozen, table);
+        drop(frozen);
         retire(self.store.layers.frozen.take().and_then(Rc::into_inner))
     }
 
-    /// The newest table.
-    #[must_use]
-    pub fn table(&self) -> Option<&Rc<TableIndex>> {
-        self.store.layers.tables.first().map(|table| &table.index)
+    /// Replaces the inputs of a merge by its output.
+    pub(crate) fn install_merged(&mut self, frozen: &Frozen, table: TableIndex) {
+        frozen.install(&mut self.store.layers.runs, table);
     }
 
-    /// The full table below the newest one, if that is a recent table.
+    /// The runs, newest first.
+    pub(crate) fn runs(&self) -> &[Rc<Run>] {
+        &self.store.layers.runs
+    }
+
+    /// Marks the values that the event window refers to.
+    pub(crate) fn mark_window(&self, marks: &mut Marks) {
+        if !self.config.planted.is(PlantedBug::WindowValueCollected) {
+            self.store.window.mark(marks);
+        }
+    }
+
+    /// The replaced values that have left the event window since the last call.
+    pub(crate) fn take_released(&mut self) -> std::vec::Drain<'_, BlockHandle> {
+        self.store.window.released.take()
+    }
+
+    /// The size of the event window, and that of all events since the state was opened.
+    #[must_use]
+    pub fn window_bytes(&self) -> (usize, u64) {
+        self.store.window.bytes()
+    }
+
+    /// Sets the limit of the event window. A smaller one takes effect over several calls.
+    pub fn resize_window(&mut self, bytes_max: usize) {
+        self.store.window.resize(bytes_max, WINDOW_TRIM_EVENTS);
+    }
+
+    /// The newest run.
+    #[must_use]
+    pub fn table(&self) -> Option<&Rc<TableIndex>> {
+        self.runs().first().map(|run| &run.index)
+    }
+
+    /// The full run, if there are newer ones.
     #[must_use]
     pub fn base_table(&self) -> Option<&Rc<TableIndex>> {
-        self.store.layers.tables.get(1).map(|table| &table.index)
+        self.runs().iter().skip(1).next_back().map(|run| &run.index)
     }
 
     /// Consumes a state that another one replaces. Returns its retired memtables.

@@ -8,22 +8,25 @@ use distribkv_base::ids::Revision;
 
 use super::answer::{Event, EventKind, KeyValue};
 use super::entries::{
-    Change, Checkpoint, Effect, LAST_SUB, Version, attachment_key, current_key, history_key, marker,
+    Change, Checkpoint, Effect, LAST_SUB, Version, attachment_key, current_key, history_key,
 };
 use super::layers::Layers;
 use super::ledger::{Ledger, chain};
 use super::limits::delete_cost;
+use super::page_counts::PageCounts;
 use super::plan::Write;
 use super::request::{LeaseId, Position};
-use super::window::{WINDOW_BYTES_MAX, Window};
+use super::window::{WINDOW_BYTES_MIN, Window};
 use crate::engine::Sums;
 use crate::engine::memtable::Record;
+use crate::engine::table::{Data, Row};
 
 /// Entries, totals and recent events.
 pub(super) struct Store {
     pub(super) layers: Layers,
     pub(super) ledger: Ledger,
     pub(super) window: Window,
+    pub(super) page_counts: PageCounts,
     /// The totals of the change entries of the unfinished revision.
     changes: Sums,
 }
@@ -31,8 +34,8 @@ pub(super) struct Store {
 impl Store {
     pub(super) fn new(ledger: Ledger) -> Self {
         let layers = Layers { newest: ledger.revision, newest_sub: LAST_SUB, ..Layers::default() };
-        let window = Window::after(ledger.revision, WINDOW_BYTES_MAX);
-        Self { layers, ledger, window, changes: Sums::default() }
+        let window = Window::after(ledger.revision, WINDOW_BYTES_MIN);
+        Self { layers, ledger, window, page_counts: PageCounts::default(), changes: Sums::default() }
     }
 
     /// Whether a revision is partly written.
@@ -63,12 +66,12 @@ impl Store {
         let checkpoint =
             is_last.then_some(Checkpoint { obsolete: self.ledger.written, hash: self.ledger.hash });
         let key = self.write_change(&Change { at, effect, checkpoint, key: &write.key });
-        let previous = write.old.map(|old| old.into_key_value(key.clone()));
+        let previous = write.old.map(|old| old.into_item(key.clone()));
         let (kind, kv) = match write.new {
-            Some(new) => (EventKind::Put, new.into_key_value(key)),
+            Some(new) => (EventKind::Put, new.into_item(key).kv),
             None => (EventKind::Delete, KeyValue { key, mod_revision: at.revision, ..KeyValue::default() }),
         };
-        self.window.push(Event { kind, sub, kv, previous });
+        self.window.push(Event { kind, sub, kv, previous: None }, previous);
         (self.layers.newest, self.layers.newest_sub) = (at.revision, if is_last { LAST_SUB } else { sub });
         if is_last {
             self.ledger.written = self.ledger.written.plus(std::mem::take(&mut self.changes));
@@ -81,12 +84,13 @@ impl Store {
         let (memory, ledger) = (&mut self.layers.active, &mut self.ledger);
         let key = current_key(&write.key);
         if let Some(old) = &write.old {
-            ledger.live = ledger.live.minus(old.entry(&key).sums());
-            ledger.written = ledger.written.plus(memory.set(&history_key(&write.key, revision), old));
+            let hash = old.hash();
+            ledger.live = ledger.live.minus(old.row(&key, hash).sums());
+            ledger.written = ledger.written.plus(memory.set(&history_key(&write.key, revision), old, hash));
         }
         let delta = if effect == Effect::Replaced { 0 } else { memory.tally.add(&key, effect.delta()) };
         match &write.new {
-            Some(new) => ledger.live = ledger.live.plus(memory.set(&key, new)),
+            Some(new) => ledger.live = ledger.live.plus(memory.set(&key, new, new.hash())),
             // The key does not exist in the layers below, so it needs no tombstone.
             None if delta == 0 => memory.of_mut(&key).forget(&key),
             None => memory.of_mut(&key).set(&key, Record::Tombstone),
@@ -101,27 +105,30 @@ impl Store {
             let version = version.as_ref().filter(|version| version.lease() != LeaseId::NONE)?;
             ledger
                 .leases
-                .add_load(version.lease(), sign * delete_cost(&write.key, &version.data).cast_signed());
+                .add_load(version.lease(), sign * delete_cost(&write.key, version.length()).cast_signed());
             Some(version.lease())
         });
         if old == new {
             return;
         }
-        let attachment = Version::of(&marker(&[], Revision(1)), Bytes::new());
+        let attachment = Version::of(&Row::marker(&[], Revision(1)), Data::Inline(Bytes::new()));
+        let hash = attachment.hash();
         if let Some(lease) = old {
             let key = attachment_key(lease, &write.key);
             memory.of_mut(&key).set(&key, Record::Tombstone);
-            ledger.live = ledger.live.minus(attachment.entry(&key).sums());
+            ledger.live = ledger.live.minus(attachment.row(&key, hash).sums());
         }
         if let Some(lease) = new {
-            ledger.live = ledger.live.plus(memory.set(&attachment_key(lease, &write.key), &attachment));
+            ledger.live = ledger.live.plus(memory.set(&attachment_key(lease, &write.key), &attachment, hash));
         }
     }
 
     /// Stores a change entry. Returns the client's key as a slice of it.
     fn write_change(&mut self, change: &Change<'_>) -> Bytes {
         let entry = change.encode();
-        self.changes = self.changes.plus(self.layers.active.set(&change.internal_key(), &entry));
-        entry.data.slice(entry.data.len() - change.key.len()..)
+        self.changes =
+            self.changes.plus(self.layers.active.set(&change.internal_key(), &entry, entry.hash()));
+        let Data::Inline(data) = entry.data else { unreachable!("a change is encoded in memory") };
+        data.slice(data.len() - change.key.len()..)
     }
 }

@@ -1,5 +1,6 @@
-//! The most recent events, in memory. They share their values with the memtables, and serve the watchers
-//! that keep up without any lookup.
+//! The most recent events, in memory. They share their values with the memtables, and serve the watchers that
+//! keep up without any lookup. A previous value in a value file is only referred to, and has to be
+//! [marked](Window::mark): a compaction may have dropped all entries that refer to it.
 //!
 //! Invariant: the window has every event from `start` on.
 
@@ -7,28 +8,64 @@ use std::collections::VecDeque;
 
 use distribkv_base::ids::Revision;
 
-use super::answer::{Event, Events};
-use super::ledger::Ledger;
-use super::request::{EventsQuery, Position};
+use super::answer::Event;
+use super::loading::Item;
+use super::request::Position;
+use crate::engine::Released;
+use crate::engine::table::ValueRef;
+use crate::engine::values::Marks;
 
-/// The memory of the window.
-pub(super) const WINDOW_BYTES_MAX: usize = 16 << 20;
-/// The most events that one page visits, including those of other keys.
-pub(super) const PAGE_VISITS_MAX: usize = 8192;
+/// The size of the window unless the driver sets another.
+pub const WINDOW_BYTES_MIN: usize = 16 << 20;
+/// The most events that one write removes, so that a smaller limit takes effect gradually.
+const REMOVED_MAX: usize = 64;
 
 /// The most recent events.
 pub(super) struct Window {
-    events: VecDeque<Event>,
+    events: VecDeque<Recent>,
     start: Position,
+    /// The weight of the events. It includes the previous values, which they keep from being collected.
     bytes: usize,
     bytes_max: usize,
+    /// The weight of all events so far.
+    total_bytes: u64,
+    /// The previous values of the events that have left the window.
+    pub(super) released: Released,
+}
+
+/// An event in the window.
+pub(super) struct Recent {
+    /// It has no previous version.
+    pub(super) event: Event,
+    pub(super) previous: Option<Item>,
+}
+
+impl Recent {
+    pub(super) fn position(&self) -> Position {
+        Position { revision: self.event.kv.mod_revision, sub: self.event.sub }
+    }
+
+    pub(super) fn reference(&self) -> Option<&ValueRef> {
+        self.previous.as_ref()?.pending.as_ref()
+    }
+
+    fn weight(&self) -> usize {
+        size_of::<Self>() + self.event.weight() + self.previous.as_ref().map_or(0, Item::weight)
+    }
 }
 
 impl Window {
     /// A window for the events after a revision.
     pub(super) fn after(revision: Revision, bytes_max: usize) -> Self {
         let start = Position { revision: Revision(revision.0.saturating_add(1)), sub: 0 };
-        Self { events: VecDeque::new(), start, bytes: 0, bytes_max }
+        Self {
+            events: VecDeque::new(),
+            start,
+            bytes: 0,
+            bytes_max,
+            total_bytes: 0,
+            released: Released::default(),
+        }
     }
 
     /// Drops all events, so that no live watcher continues across a gap in the revisions.
@@ -36,51 +73,46 @@ impl Window {
         *self = Self::after(revision, self.bytes_max);
     }
 
-    pub(super) fn push(&mut self, event: Event) {
-        self.bytes += memory_bytes(&event);
-        self.events.push_back(event);
-        while self.bytes > self.bytes_max
-            && let Some(oldest) = self.events.pop_front()
-        {
-            self.bytes -= memory_bytes(&oldest);
-            self.start = Position { sub: oldest.sub + 1, ..position(&oldest) };
+    pub(super) fn push(&mut self, event: Event, previous: Option<Item>) {
+        let recent = Recent { event, previous };
+        let weight = recent.weight();
+        (self.bytes, self.total_bytes) = (self.bytes + weight, self.total_bytes + weight as u64);
+        self.events.push_back(recent);
+        // A large event makes room for itself at once.
+        self.trim(REMOVED_MAX + weight / size_of::<Recent>());
+    }
+
+    /// Sets the size, and removes up to `count` events that exceed it.
+    pub(super) fn resize(&mut self, bytes_max: usize, count: usize) {
+        self.bytes_max = bytes_max;
+        self.trim(count);
+    }
+
+    fn trim(&mut self, count: usize) {
+        for _ in 0..count {
+            let Some(oldest) = self.events.pop_front_if(|_| self.bytes > self.bytes_max) else { return };
+            self.bytes -= oldest.weight();
+            self.start = Position { sub: oldest.event.sub + 1, ..oldest.position() };
+            oldest.reference().into_iter().for_each(|reference| self.released.push(reference.handle()));
         }
+    }
+
+    /// The weight of the events in the window, and that of all events so far.
+    pub(super) fn bytes(&self) -> (usize, u64) {
+        (self.bytes, self.total_bytes)
     }
 
     pub(super) fn covers(&self, from: Position) -> bool {
         from >= self.start
     }
 
-    /// Reads a page that the window covers. Events of an unfinished revision are left out.
-    pub(super) fn page(&self, query: &EventsQuery, ledger: &Ledger) -> Events {
-        let end = Position { revision: ledger.revision.next(), sub: 0 };
-        let mut page =
-            Events { events: Vec::new(), next: end.max(query.from), compacted: ledger.compacted() };
-        let first = self.events.partition_point(|event| position(event) < query.from);
-        let mut bytes = 0;
-        for (visits, event) in
-            self.events.range(first..).take_while(|event| position(event) < end).enumerate()
-        {
-            if visits >= PAGE_VISITS_MAX || bytes >= query.bytes_max.max(1) {
-                page.next = position(event);
-                break;
-            }
-            if query.keys.contains(&event.kv.key) {
-                let is_kept = query.is_live || event.kv.mod_revision > page.compacted;
-                let previous = event.previous.as_ref().filter(|_| query.wants_previous && is_kept).cloned();
-                let event = Event { kind: event.kind, sub: event.sub, kv: event.kv.clone(), previous };
-                bytes += event.weight();
-                page.events.push(event);
-            }
-        }
-        page
+    /// The events from a position on.
+    pub(super) fn iter_from(&self, from: Position) -> impl Iterator<Item = &Recent> + Clone {
+        self.events.range(self.events.partition_point(|recent| recent.position() < from)..)
     }
-}
 
-fn position(event: &Event) -> Position {
-    Position { revision: event.kv.mod_revision, sub: event.sub }
-}
-
-fn memory_bytes(event: &Event) -> usize {
-    size_of::<Event>() + event.weight()
+    /// Marks the values that the events refer to.
+    pub(super) fn mark(&self, marks: &mut Marks) {
+        self.events.iter().filter_map(Recent::reference).for_each(|reference| marks.mark(reference));
+    }
 }

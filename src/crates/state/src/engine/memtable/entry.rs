@@ -17,7 +17,7 @@ use distribkv_base::codec::Sink;
 use distribkv_base::ids::Revision;
 
 use crate::engine::digest::{self, Hasher, Kind};
-use crate::engine::table::EntryRef;
+use crate::engine::table::{Data, Row, RowValue, ValueRef};
 
 /// An entry owned by a memtable.
 pub(crate) struct Entry {
@@ -33,8 +33,15 @@ pub(crate) struct Entry {
 enum Value {
     /// Set by a Put, without spare capacity.
     Put(Bytes),
+    Boxed(Boxed),
+}
+
+/// The rare kinds of values. As a separate type they fit beside the niche of `Bytes`.
+enum Boxed {
     /// Extended by at least one Append.
     Grown(Box<Grown>),
+    /// In a value file. Only the history of the etcd keyspace has such entries, and they never change.
+    Separate(Box<ValueRef>),
 }
 
 struct Grown {
@@ -71,11 +78,15 @@ impl Entry {
         Self::new(key, value, value_hash, Some(before), at)
     }
 
-    /// Creates an entry with the numbers and the digest of `entry`. It shares `value` instead of copying it.
-    pub(crate) fn shared(entry: &EntryRef<'_>, value: Bytes) -> Self {
-        let EntryRef { create_revision, mod_revision, digest, .. } = *entry;
-        let version = NonZeroU64::new(entry.version).expect("versions start at 1");
-        Self { value: Value::Put(value), create_revision, mod_revision, version, digest }
+    /// Creates an entry with the numbers and the digest of `row`. It shares `data` instead of copying it.
+    pub(crate) fn shared(row: &Row<'_>, data: Data) -> Self {
+        let Row { create_revision, mod_revision, digest, .. } = *row;
+        let version = NonZeroU64::new(row.version).expect("versions start at 1");
+        let value = match data {
+            Data::Inline(value) => Value::Put(value),
+            Data::Separate(reference) => Value::Boxed(Boxed::Separate(Box::new(reference))),
+        };
+        Self { value, create_revision, mod_revision, version, digest }
     }
 
     fn new(key: &[u8], value: Value, value_hash: u64, before: Option<EntryView<'_>>, at: Revision) -> Self {
@@ -103,7 +114,7 @@ impl Entry {
     /// Flips a bit of the value without updating the digest.
     #[cfg(debug_assertions)]
     pub(crate) fn corrupt(&mut self) {
-        let mut value = self.value.bytes().to_vec();
+        let mut value = self.view().value().to_vec();
         value[0] ^= 1;
         self.value.set(&value);
     }
@@ -113,12 +124,28 @@ impl Entry {
         self.value.memory_bytes()
     }
 
-    /// What it is, whatever it lies in.
+    /// The entry as a run has it.
+    pub(crate) fn row<'a>(&'a self, key: &'a [u8]) -> Row<'a> {
+        let Self { create_revision, mod_revision, digest, .. } = *self;
+        let value = self
+            .value
+            .bytes()
+            .map_or_else(|reference| RowValue::Separate(*reference), |value| RowValue::Inline(value));
+        Row { key, value, create_revision, mod_revision, version: self.version.get(), digest }
+    }
+
+    /// The value, shared.
+    pub(crate) fn data(&self) -> Data {
+        self.value
+            .bytes()
+            .map_or_else(|reference| Data::Separate(*reference), |value| Data::Inline(value.clone()))
+    }
+
     pub(crate) fn view(&self) -> EntryView<'_> {
         let value = self.value.bytes();
         EntryView {
-            value: Some(value),
-            value_bytes: value.len(),
+            value: value.ok(),
+            value_bytes: value.map_or_else(|reference| reference.length as usize, Bytes::len),
             create_revision: self.create_revision,
             mod_revision: self.mod_revision,
             version: self.version.get(),
@@ -137,17 +164,20 @@ impl Entry {
 }
 
 impl Value {
-    fn bytes(&self) -> &Bytes {
+    /// The value, or its reference if it is not in memory.
+    fn bytes(&self) -> Result<&Bytes, &ValueRef> {
         match self {
-            Self::Put(value) => value,
-            Self::Grown(grown) => &grown.value,
+            Self::Put(value) => Ok(value),
+            Self::Boxed(Boxed::Grown(grown)) => Ok(&grown.value),
+            Self::Boxed(Boxed::Separate(reference)) => Err(reference),
         }
     }
 
     fn memory_bytes(&self) -> usize {
         match self {
             Self::Put(value) => value.len(),
-            Self::Grown(grown) => size_of::<Grown>() + grown.capacity,
+            Self::Boxed(Boxed::Grown(grown)) => size_of::<Grown>() + grown.capacity,
+            Self::Boxed(Boxed::Separate(_)) => size_of::<ValueRef>(),
         }
     }
 
@@ -155,7 +185,7 @@ impl Value {
     fn set(&mut self, value: &[u8]) {
         let room = match std::mem::replace(self, Self::Put(Bytes::new())) {
             Self::Put(room) if room.len() == value.len() => room.try_into_mut().ok(),
-            Self::Put(_) | Self::Grown(_) => None,
+            Self::Put(_) | Self::Boxed(_) => None,
         };
         *self = Self::Put(match room {
             Some(mut room) => {
@@ -169,7 +199,8 @@ impl Value {
     /// Appends to the value and returns the hash of the whole value.
     fn grow(&mut self, piece: &[u8]) -> u64 {
         let mut grown = match std::mem::replace(self, Self::Put(Bytes::new())) {
-            Self::Grown(grown) => grown,
+            Self::Boxed(Boxed::Grown(grown)) => grown,
+            Self::Boxed(Boxed::Separate(reference)) => panic!("an Append to {reference:?}"),
             Self::Put(value) => {
                 let mut hasher = Hasher::new(Kind::Value);
                 hasher.put(&value);
@@ -186,7 +217,7 @@ impl Value {
         grown.capacity = buffer.capacity();
         grown.value = buffer.freeze();
         let hash = grown.hasher.digest();
-        *self = Self::Grown(grown);
+        *self = Self::Boxed(Boxed::Grown(grown));
         hash
     }
 }

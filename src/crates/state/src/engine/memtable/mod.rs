@@ -34,12 +34,14 @@ use std::hash::BuildHasher;
 use std::hint::black_box;
 use std::ops::Bound;
 
+use distribkv_base::ids::Revision;
 use foldhash::quality::RandomState;
 use hashbrown::HashTable;
 
 pub(crate) use self::entry::{Entry, EntryView};
 pub(crate) use self::key::Key;
 use self::slab::{CellId, Slab};
+use crate::engine::table::Row;
 
 /// The memory per key in tree, index and cell. Tree and index are assumed to be two thirds full.
 const KEY_BYTES: usize =
@@ -298,6 +300,14 @@ fn key_memory_bytes(key: &[u8]) -> usize {
 }
 
 impl Record {
+    /// The entry or tombstone as a run has it. A tombstone has no digest yet.
+    pub(crate) fn row<'a>(&'a self, key: &'a [u8]) -> Row<'a> {
+        match self {
+            Self::Live(entry) => entry.row(key),
+            Self::Tombstone => Row::marker(key, Revision(0)),
+        }
+    }
+
     /// The entry; `None` for a tombstone.
     pub(crate) fn view(&self) -> Option<EntryView<'_>> {
         match self {

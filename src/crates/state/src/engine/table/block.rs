@@ -21,24 +21,26 @@ use super::layout::{
     BLOCK_HEADER_BYTES, ENTRY_BYTES_MAX, ENTRY_HEADER_BYTES, PAGE_BYTES, check_length, checksum, key_hash,
     u32_at, u64_at, verify_leading_checksum,
 };
-use crate::engine::digest;
-use crate::engine::sums::Sums;
+use super::row::{Data, REFERENCE_BYTES, Row, RowValue, VALUE_ID_LIMIT, ValueRef};
 
 /// The minimum size of a block: one page.
 pub(super) const BLOCK_BYTES_MIN: u64 = PAGE_BYTES as u64;
 
+/// Set in the value length of an entry that has a [`ValueRef`] in place of its value.
+const SEPARATE_BIT: u32 = 1 << 31;
+
 /// The location of a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BlockHandle {
-    /// The salt of the table. A shard has two tables while one replaces the other.
+    /// The salt of the table.
     pub table: u64,
-    /// The file offset, a multiple of the page size.
+    /// The file offset. In a run it is a multiple of the page size.
     pub offset: u64,
-    /// The length in bytes, a multiple of the page size.
+    /// The length in bytes. In a run it is a multiple of the page size.
     pub length: u32,
 }
 
-/// A verified block. A clone is another reference to it.
+/// A verified block, or a verified value of a value file. A clone is another reference to it.
 #[derive(Clone, Debug)]
 pub struct Block(Rc<Inner>);
 
@@ -52,7 +54,7 @@ struct Inner {
     tags: Box<[u8]>,
 }
 
-/// An entry in a block.
+/// An entry in a block, as it is stored. [`Row`] also decodes references to values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EntryRef<'a> {
     pub key: &'a [u8],
@@ -68,9 +70,17 @@ pub struct EntryRef<'a> {
 }
 
 impl EntryRef<'_> {
+    /// Whether the stored digest matches the key and the value. Readers of untrusted tables check it.
+    #[must_use]
+    pub fn has_its_digest(&self) -> bool {
+        Row::from(*self).has_its_digest()
+    }
+}
+
+impl Row<'_> {
     /// The encoded length.
     pub(super) fn encoded_len(&self) -> usize {
-        ENTRY_HEADER_BYTES + self.key.len() + self.value.len()
+        ENTRY_HEADER_BYTES + self.key.len() + self.value.inline().map_or(REFERENCE_BYTES, <[u8]>::len)
     }
 
     /// Appends it to a block.
@@ -79,32 +89,16 @@ impl EntryRef<'_> {
         assert!(length <= ENTRY_BYTES_MAX, "an entry of {length} bytes is too large for a table");
         block.reserve(length);
         block.count(self.key.len());
-        block.count(self.value.len());
+        block.count(self.value.inline().map_or(SEPARATE_BIT as usize | REFERENCE_BYTES, <[u8]>::len));
         block.u64(self.create_revision.0);
         block.u64(self.mod_revision.0);
         block.u64(self.version);
         block.u64(self.digest);
         block.put(self.key);
-        block.put(self.value);
-    }
-
-    /// Whether the stored digest matches the key and the value. Readers of untrusted tables check it.
-    #[must_use]
-    pub fn has_its_digest(&self) -> bool {
-        self.with_digest().digest == self.digest
-    }
-
-    /// The totals of this entry alone.
-    pub(crate) fn sums(&self) -> Sums {
-        Sums { keys: 1, bytes: (self.key.len() + self.value.len()) as u64, digest: self.digest }
-    }
-
-    /// The entry with the digest of its other fields.
-    pub(crate) fn with_digest(self) -> Self {
-        let value_hash = digest::of_value(self.value);
-        let computed =
-            digest::of_entry(self.key, value_hash, self.create_revision, self.mod_revision, self.version);
-        Self { digest: computed, ..self }
+        match &self.value {
+            RowValue::Inline(value) => block.put(value),
+            RowValue::Separate(reference) => reference.put(block),
+        }
     }
 }
 
@@ -131,6 +125,17 @@ impl Block {
         Ok(Self(Rc::new(Inner { handle, bytes, starts: starts.into(), tags: tags.into() })))
     }
 
+    /// Wraps a value that matches its handle. The result has no entries.
+    pub(crate) fn of_value(handle: BlockHandle, bytes: Bytes) -> Self {
+        Self(Rc::new(Inner { handle, bytes, starts: Box::default(), tags: Box::default() }))
+    }
+
+    /// The value, if this block was requested by the [handle of a value](ValueRef::handle).
+    #[must_use]
+    pub fn value(&self) -> &Bytes {
+        &self.0.bytes
+    }
+
     /// The location of the block.
     #[must_use]
     pub fn handle(&self) -> BlockHandle {
@@ -143,7 +148,7 @@ impl Block {
         self.0.starts.len()
     }
 
-    /// Always `false`: a block has at least one entry.
+    /// Whether it is a value: a block of a table has at least one entry.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.starts.is_empty()
@@ -167,7 +172,7 @@ impl Block {
     /// The number of a key's entry.
     pub(crate) fn position(&self, key: &[u8]) -> Option<usize> {
         let tag = tag_of(self.0.handle.table, key);
-        self.0.tags.iter().enumerate().position(|(at, found)| *found == tag && self.entry(at).key == key)
+        self.0.tags.iter().enumerate().position(|(at, found)| *found == tag && self.key(at) == key)
     }
 
     /// Iterates over all entries in either direction.
@@ -192,7 +197,7 @@ impl Block {
         let bytes = &self.0.bytes[..];
         let key_at = start + ENTRY_HEADER_BYTES;
         let value_at = key_at + u32_at(bytes, start) as usize;
-        let end = value_at + u32_at(bytes, start + 4) as usize;
+        let end = value_at + (u32_at(bytes, start + 4) & !SEPARATE_BIT) as usize;
         EntryRef {
             key: &bytes[key_at..value_at],
             value: &bytes[value_at..end],
@@ -203,12 +208,33 @@ impl Block {
         }
     }
 
+    /// The same with its reference decoded, if it has one.
+    #[must_use]
+    pub fn row(&self, at: usize) -> Row<'_> {
+        let entry = self.entry(at);
+        if u32_at(&self.0.bytes, self.0.starts[at] as usize + 4) & SEPARATE_BIT == 0 {
+            return entry.into();
+        }
+        Row { value: RowValue::Separate(ValueRef::decode(entry.value)), ..entry.into() }
+    }
+
+    /// Iterates over all entries.
+    pub fn rows(&self) -> impl Iterator<Item = Row<'_>> {
+        (0..self.len()).map(|at| self.row(at))
+    }
+
+    /// The key of the entry with this number.
+    pub(crate) fn key(&self, at: usize) -> &[u8] {
+        let entry = &self.0.bytes[self.0.starts[at] as usize..];
+        &entry[ENTRY_HEADER_BYTES..][..u32_at(entry, 0) as usize]
+    }
+
     /// The number of the first entry whose key is not below `key`.
     pub(crate) fn lower_bound(&self, key: &[u8]) -> usize {
         let (mut low, mut high) = (0, self.len());
         while low < high {
             let middle = low + (high - low) / 2;
-            if self.entry(middle).key < key {
+            if self.key(middle) < key {
                 low = middle + 1;
             } else {
                 high = middle;
@@ -220,9 +246,14 @@ impl Block {
     /// Returns a value of this block without the entry's lifetime. If the value makes up at least half of the
     /// block, it is a slice of the block, otherwise a copy. It therefore pins at most about twice its own
     /// length.
-    pub(crate) fn detached(&self, value: &[u8]) -> Bytes {
-        let is_most = value.len() >= self.0.bytes.len() / 2;
-        if is_most { self.0.bytes.slice_ref(value) } else { Bytes::copy_from_slice(value) }
+    pub(crate) fn detached(&self, value: RowValue<'_>) -> Data {
+        match value {
+            RowValue::Separate(reference) => Data::Separate(reference),
+            RowValue::Inline(value) if value.len() >= self.0.bytes.len() / 2 => {
+                Data::Inline(self.0.bytes.slice_ref(value))
+            }
+            RowValue::Inline(value) => Data::Inline(Bytes::copy_from_slice(value)),
+        }
     }
 
     fn range(&self, places: Range<usize>) -> impl DoubleEndedIterator<Item = EntryRef<'_>> {
@@ -248,6 +279,8 @@ fn decode_entries(table: u64, used: &[u8], entries: u32) -> Result<(Vec<u32>, Ve
             return Err(TableErrorKind::Length { wanted, found });
         }
         let (key_length, value_length) = (u32_at(used, at), u32_at(used, at + 4));
+        let is_separate = value_length == SEPARATE_BIT | REFERENCE_BYTES as u32;
+        let value_length = if is_separate { REFERENCE_BYTES as u32 } else { value_length };
         let wanted = ENTRY_HEADER_BYTES as u64 + u64::from(key_length) + u64::from(value_length);
         if wanted > left as u64 {
             return Err(TableErrorKind::Length { wanted, found: left as u64 });
@@ -264,6 +297,9 @@ fn decode_entries(table: u64, used: &[u8], entries: u32) -> Result<(Vec<u32>, Ve
         if version == 0 {
             return Err(TableErrorKind::Mismatch { what: "a version", wanted: 1, found: 0 });
         }
+        if is_separate {
+            check_reference(&ValueRef::decode(&used[at + ENTRY_HEADER_BYTES + key.len()..]))?;
+        }
         starts.push(u32::try_from(at).expect("the offset is below a length that is a u32"));
         tags.push(tag_of(table, key));
         last = Some(key);
@@ -279,11 +315,20 @@ fn decode_entries(table: u64, used: &[u8], entries: u32) -> Result<(Vec<u32>, Ve
     }
 }
 
-/// Finishes a block that will be written to `offset`: pads it to whole pages and writes its header.
-pub(super) fn seal(block: &mut Vec<u8>, entries: u32, salt: u64, offset: u64) {
+/// Checks the bounds of a reference.
+fn check_reference(reference: &ValueRef) -> Result<(), TableErrorKind> {
+    let bounds = [
+        ("the id of a value", reference.id, VALUE_ID_LIMIT - 1),
+        ("the length of a value", reference.length.into(), ENTRY_BYTES_MAX as u64),
+    ];
+    let exceeded = bounds.into_iter().find(|(_, value, bound)| value > bound);
+    exceeded.map_or(Ok(()), |(what, value, bound)| Err(TableErrorKind::Bound { what, value, bound }))
+}
+
+/// Writes the header of a block that will be written to `offset`. The bytes after `used` are padding.
+pub(super) fn seal(block: &mut [u8], used: usize, entries: u32, salt: u64, offset: u64) {
     assert!(entries > 0, "the block at {offset} has no entries");
-    let used = u32::try_from(block.len()).expect("`ENTRY_BYTES_MAX` limits the length of a block");
-    block.resize(block.len().next_multiple_of(PAGE_BYTES), 0);
+    let used = u32::try_from(used).expect("`ENTRY_BYTES_MAX` limits the length of a block");
     block[8..12].copy_from_slice(&entries.to_le_bytes());
     block[12..16].copy_from_slice(&used.to_le_bytes());
     let own = checksum(salt, Part::Block, offset, &block[8..]);

@@ -11,8 +11,8 @@ use super::block::BLOCK_BYTES_MIN;
 use super::error::{Part, TableError, TableErrorKind};
 use super::filter::LINE_BYTES;
 use super::layout::{
-    FORMAT, INDEX_ENTRY_HEADER_BYTES, PAGE, PAGE_BYTES, check_equal, check_length, checksum, padded, u32_at,
-    u64_at, verify, verify_leading_checksum,
+    ENTRY_HEADER_BYTES, FORMAT, FORMAT_WITH_VALUES, INDEX_ENTRY_HEADER_BYTES, PAGE, PAGE_BYTES, check_equal,
+    check_length, checksum, padded, u32_at, u64_at, verify, verify_leading_checksum,
 };
 use crate::engine::sums::Sums;
 
@@ -84,11 +84,11 @@ pub struct Footer {
 
 impl Header {
     /// The page.
-    pub(super) fn encode(&self) -> Vec<u8> {
+    pub(super) fn encode(&self, format: u32) -> Vec<u8> {
         let mut page = Vec::with_capacity(PAGE_BYTES);
         page.u64(0);
         page.u64(HEADER_MAGIC);
-        page.u32(FORMAT);
+        page.u32(format);
         page.u32(self.shard.0);
         page.u64(self.salt);
         finish_page(page, self.salt, Part::Header, 0)
@@ -142,13 +142,19 @@ impl Footer {
         file_length.saturating_sub(PAGE)
     }
 
+    /// Whether this is a value file, which has no filter and no padding between its blocks.
+    #[must_use]
+    pub fn is_packed(&self) -> bool {
+        self.filter.length == 0
+    }
+
     /// The page.
-    pub(super) fn encode(&self) -> Vec<u8> {
+    pub(super) fn encode(&self, format: u32) -> Vec<u8> {
         let mut page = Vec::with_capacity(PAGE_BYTES);
         let meta = &self.meta;
         page.u64(0);
         page.u64(FOOTER_MAGIC);
-        page.u32(FORMAT);
+        page.u32(format);
         page.u32(self.header.shard.0);
         page.u64(self.header.salt);
         page.u64(self.file_length);
@@ -187,7 +193,7 @@ impl Footer {
         };
         check_equal(Part::Footer, offset, "the length of the file", footer.file_length, file_length)?;
         footer.fills_the_file(offset)?;
-        footer.counts_agree(offset)?;
+        footer.counts_agree(offset, u32_at(page, 16))?;
         Ok(footer)
     }
 
@@ -209,9 +215,10 @@ impl Footer {
     }
 
     /// Checks that the numbers of blocks and keys are possible with these section lengths.
-    fn counts_agree(&self, offset: u64) -> Result<(), TableError> {
+    fn counts_agree(&self, offset: u64, format: u32) -> Result<(), TableError> {
+        let block_bytes_min = if self.is_packed() { ENTRY_HEADER_BYTES as u64 } else { BLOCK_BYTES_MIN };
         let bounds = [
-            ("the number of blocks", self.blocks, (self.sessions.offset - PAGE) / BLOCK_BYTES_MIN),
+            ("the number of blocks", self.blocks, (self.sessions.offset - PAGE) / block_bytes_min),
             ("the number of blocks", self.blocks, self.index.length / INDEX_ENTRY_HEADER_BYTES as u64),
             ("the number of blocks", self.blocks, self.meta.sums.keys),
             ("the filter's length modulo its line size", self.filter.length % LINE_BYTES as u64, 0),
@@ -223,7 +230,8 @@ impl Footer {
         }
         let has_keys = u64::from(self.meta.sums.keys > 0);
         check_equal(Part::Footer, offset, "the presence of blocks", has_keys, u64::from(self.blocks > 0))?;
-        check_equal(Part::Footer, offset, "the presence of a filter", 1, u64::from(self.filter.length > 0))
+        let is_valid = !self.is_packed() || format == FORMAT_WITH_VALUES;
+        check_equal(Part::Footer, offset, "the presence of a filter", 1, is_valid.into())
     }
 }
 
@@ -260,7 +268,7 @@ fn check_magic(page: &[u8], magic: u64, part: Part, offset: u64) -> Result<(), T
     if found != magic {
         return Err(part.wrong(offset, TableErrorKind::Magic(found)));
     }
-    if format != FORMAT {
+    if !(FORMAT..=FORMAT_WITH_VALUES).contains(&format) {
         return Err(part.wrong(offset, TableErrorKind::Format(format)));
     }
     Ok(())

@@ -94,7 +94,7 @@ impl TableIndex {
 
     /// Verifies the pages of the sessions section and returns its content for
     /// [`State::from_table`](crate::kv::State::from_table).
-    pub(crate) fn verify_sessions(&self, padded: &Bytes) -> Result<Bytes, TableError> {
+    pub fn verify_sessions(&self, padded: &Bytes) -> Result<Bytes, TableError> {
         self.footer.sessions.verify(self.salt(), Part::Sessions, padded)
     }
 
@@ -193,7 +193,7 @@ fn decode_starts(footer: &Footer, index: &[u8]) -> Result<Vec<usize>, TableError
             return Err(wrong(TableErrorKind::Length { wanted: wanted as u64, found: left as u64 }));
         }
         check_equal(Part::Index, footer.index.offset, "the offset of a block", offset, u64_at(index, at))?;
-        offset = offset.saturating_add(block_length(u32_at(index, at + 8)).map_err(wrong)?);
+        offset = offset.saturating_add(block_length(u32_at(index, at + 8), footer).map_err(wrong)?);
         let is_in_order = match starts.last() {
             None => key_length == 0,
             Some(last) => key_at(index, *last) < key_at(index, at),
@@ -210,7 +210,7 @@ fn decode_starts(footer: &Footer, index: &[u8]) -> Result<Vec<usize>, TableError
 }
 
 /// Validates the length of a block.
-fn block_length(length: u32) -> Result<u64, TableErrorKind> {
+fn block_length(length: u32, footer: &Footer) -> Result<u64, TableErrorKind> {
     let length = u64::from(length);
     if length == 0 || length > BLOCK_BYTES_MAX {
         return Err(TableErrorKind::Bound {
@@ -221,6 +221,7 @@ fn block_length(length: u32) -> Result<u64, TableErrorKind> {
     }
     match length % PAGE {
         0 => Ok(length),
+        _ if footer.is_packed() => Ok(length),
         found => Err(TableErrorKind::Mismatch { what: "a block's length modulo 4096", wanted: 0, found }),
     }
 }

@@ -9,8 +9,12 @@ use super::error::{Part, TableError, TableErrorKind};
 pub const PAGE_BYTES: usize = 4096;
 /// The page size as a file offset.
 pub(super) const PAGE: u64 = PAGE_BYTES as u64;
-/// The only format version that is written and read.
+/// The format of a table whose values are inline and whose blocks are whole pages.
 pub(super) const FORMAT: u32 = 1;
+/// The format of a value file, and in the footer of a run that refers to values.
+pub(super) const FORMAT_WITH_VALUES: u32 = 2;
+/// The target size of a block in a value file. A read of one value takes its whole block.
+pub(super) const VALUE_BLOCK_TARGET_BYTES: usize = 8 << 10;
 /// The target size of a block. Only a block with a single large entry exceeds it.
 pub(super) const BLOCK_TARGET_BYTES: usize = 16 << 10;
 /// The size of a block's header.

@@ -1,5 +1,7 @@
-//! The table format: an immutable, sorted, checksummed file with the state of one shard at one index.
+//! The table format: an immutable, sorted, checksummed file. [Runs](super::Run) and
+//! [value files](super::values) have it.
 //!
+//! Later versions must read formats 1 and 2.
 //! This is format version 1; later versions must read it. This module does no IO. A [`TableWriter`] converts
 //! sorted entries to pages, which the driver writes. [`Header`], [`Footer`], [`TableIndex`] and [`Block`]
 //! decode bytes that the driver has read.
@@ -50,8 +52,15 @@
 //!   0  offset: u64              8  length: u64, without padding              16  checksum: u64, with padding
 //! ```
 //!
-//! The digest of an entry is its share of the state's digest (`kv::digest`). Overwriting a key therefore does
-//! not require hashing its old value. The membership is opaque to this module.
+//! The digest of an entry is its share of the state's digest. Overwriting a key therefore does not require
+//! hashing its old value. The membership is opaque to this module.
+//!
+//! # Format 2
+//!
+//! - A run may refer to values. The length of such a value is 2^31 + 28, and its bytes are `id: u64 │
+//!   length: u32 │ hash: u64 │ its first 8 bytes`. Only the footer of such a run has format 2, because the
+//!   header is written before that is known.
+//! - A value file has no filter, and blocks of 8 KiB of which only the last is padded.
 //!
 //! # Checksums
 //!
@@ -68,15 +77,12 @@
 //! entries that the new one replaces are deleted after the manifest references the new one.
 //!
 //! Invariants:
-//! - Keys are strictly ascending through the whole file. There are no tombstones.
+//! - Keys are strictly ascending through the whole file. A tombstone has the revisions 0.
 //! - The sections are adjacent and fill the file. Decoding a [`Footer`] checks this against the file length,
 //!   so a corrupt length cannot cause an allocation larger than the file.
 //! - Decoding any input returns a value or a [`TableError`] and never panics.
 //!
-//! The format has no compression and no shared key prefixes: they would save little on typical values, and a
-//! block can be verified and searched as it is. It has no levels either, because a hashed shard has exactly
-//! one table. The etcd keyspace has up to two: `mvcc` gives their entries and sessions section its own
-//! meaning.
+//! Keys are not compressed and share no prefixes, so that a block can be verified and searched as it is.
 
 mod block;
 mod check;
@@ -85,6 +91,7 @@ mod filter;
 mod footer;
 mod index;
 mod layout;
+mod row;
 mod writer;
 
 #[cfg(test)]
@@ -97,4 +104,6 @@ pub use footer::{Footer, Header, MEMBERSHIP_BYTES_MAX, Section, TableMeta};
 pub use index::{LOST_FILTER_BYTE, Place, TableIndex};
 pub use layout::{ENTRY_BYTES_MAX, PAGE_BYTES, checksum};
 pub(super) use layout::{u32_at, u64_at};
+pub(crate) use row::{Data, VALUE_ID_LIMIT};
+pub use row::{Row, RowValue, ValueRef};
 pub use writer::{CHUNK_BYTES, Chunk, TableId, TableWriter};

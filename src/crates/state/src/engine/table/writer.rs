@@ -22,8 +22,12 @@ use super::block::{BlockHandle, EntryRef, seal};
 use super::error::Part;
 use super::filter::FilterBuilder;
 use super::footer::{Footer, Header, Section, TableMeta};
-use super::layout::{BLOCK_HEADER_BYTES, BLOCK_TARGET_BYTES, Checksum, PAGE, PAGE_BYTES, padded};
-use crate::engine::sums::{Summand, Sums};
+use super::layout::{
+    BLOCK_HEADER_BYTES, BLOCK_TARGET_BYTES, Checksum, FORMAT, FORMAT_WITH_VALUES, PAGE, PAGE_BYTES,
+    VALUE_BLOCK_TARGET_BYTES, padded,
+};
+use super::row::Row;
+use crate::engine::sums::Sums;
 
 /// The size of a chunk, which is written at once. One block may exceed it.
 pub const CHUNK_BYTES: usize = 256 << 10;
@@ -45,7 +49,7 @@ pub struct Chunk<'a> {
     pub offset: u64,
     /// A whole number of pages.
     pub bytes: &'a [u8],
-    /// The blocks that the pages contain, each of them complete.
+    /// The blocks that the pages contain, each of them complete. Empty for a value file.
     pub blocks: &'a [BlockHandle],
 }
 
@@ -63,7 +67,7 @@ impl Chunk<'_> {
 pub struct TableWriter {
     id: TableId,
     chunk_bytes: usize,
-    /// Finished pages. The first `taken` bytes were returned by the last [`Self::take_output`].
+    /// Finished bytes, then the current block. The last [`Self::take_output`] returned the first `taken`.
     out: Vec<u8>,
     taken: usize,
     /// The file offset of `out`.
@@ -71,15 +75,19 @@ pub struct TableWriter {
     /// The blocks in `out`. The first `sealed_taken` were returned by the last [`Self::take_output`].
     sealed: Vec<BlockHandle>,
     sealed_taken: usize,
-    block: Vec<u8>,
+    /// The length of the current block.
+    block_bytes: usize,
     block_entries: u32,
     /// The index key of the current block.
     separator: Vec<u8>,
     last_key: Vec<u8>,
     index: Vec<u8>,
-    filter: FilterBuilder,
+    /// `None` in a value file.
+    filter: Option<FilterBuilder>,
     blocks: u64,
     sums: Sums,
+    /// The total length of the values that the entries refer to.
+    referenced_bytes: u64,
     phase: Phase,
 }
 
@@ -114,21 +122,32 @@ impl TableWriter {
     /// Starts a table. The filter is sized for about `keys` keys.
     #[must_use]
     pub fn new(id: TableId, keys: u64) -> Self {
+        Self::with_filter(id, Some(FilterBuilder::new(id.salt, keys)))
+    }
+
+    /// Starts a value file.
+    pub(crate) fn packed(id: TableId) -> Self {
+        Self::with_filter(id, None)
+    }
+
+    fn with_filter(id: TableId, filter: Option<FilterBuilder>) -> Self {
+        let format = if filter.is_some() { FORMAT } else { FORMAT_WITH_VALUES };
         Self {
             id,
             chunk_bytes: CHUNK_BYTES,
-            out: Header { shard: id.shard, salt: id.salt }.encode(),
+            out: Header { shard: id.shard, salt: id.salt }.encode(format),
             taken: 0,
             out_offset: 0,
             sealed: Vec::new(),
             sealed_taken: 0,
-            block: Vec::new(),
+            block_bytes: 0,
             block_entries: 0,
             separator: Vec::new(),
             last_key: Vec::new(),
             index: Vec::new(),
-            filter: FilterBuilder::new(id.salt, keys),
+            filter,
             blocks: 0,
+            referenced_bytes: 0,
             sums: Sums::default(),
             phase: Phase::Entries,
         }
@@ -141,30 +160,49 @@ impl TableWriter {
 
     /// Adds an entry. Its key must be above all previous ones.
     pub fn push(&mut self, entry: &EntryRef<'_>) {
+        self.push_row(&Row::from(*entry));
+    }
+
+    /// The same for an entry that may refer to its value.
+    pub(crate) fn push_row(&mut self, row: &Row<'_>) {
         assert!(matches!(self.phase, Phase::Entries), "an entry after the sessions");
         let is_first = self.sums.keys == 0;
         assert!(
-            is_first || entry.key > &self.last_key[..],
+            is_first || row.key > &self.last_key[..],
             "key {:?} comes after {:?}",
-            entry.key,
+            row.key,
             self.last_key
         );
-        if self.block_entries > 0 && self.block.len() + entry.encoded_len() > BLOCK_TARGET_BYTES {
-            self.seal_block();
+        let target = if self.filter.is_some() { BLOCK_TARGET_BYTES } else { VALUE_BLOCK_TARGET_BYTES };
+        if self.block_entries > 0 && self.block_bytes + row.encoded_len() > target {
+            self.seal_block(self.filter.is_some());
         }
         if self.block_entries == 0 {
             self.separator.clear();
             if !is_first {
-                self.separator.extend_from_slice(separator(&self.last_key, entry.key));
+                self.separator.extend_from_slice(separator(&self.last_key, row.key));
             }
-            self.block.resize(BLOCK_HEADER_BYTES, 0);
+            self.out.put(&[0; BLOCK_HEADER_BYTES]);
+            self.block_bytes = BLOCK_HEADER_BYTES;
         }
-        entry.put(&mut self.block);
+        row.put(&mut self.out);
+        self.block_bytes += row.encoded_len();
         self.block_entries += 1;
-        self.filter.insert(entry.key);
-        self.last_key.clear();
-        self.last_key.extend_from_slice(entry.key);
-        self.sums.add(entry.key, Summand { value_bytes: entry.value.len() as u64, digest: entry.digest });
+        if let Some(filter) = &mut self.filter {
+            filter.insert(row.key);
+        }
+        row.key.clone_into(&mut self.last_key);
+        self.sums = self.sums.plus(row.sums());
+        self.referenced_bytes += row.value.reference().map_or(0, |reference| u64::from(reference.length));
+    }
+
+    pub(crate) fn salt(&self) -> u64 {
+        self.id.salt
+    }
+
+    /// The total length of the values that the entries so far refer to.
+    pub(crate) fn referenced_bytes(&self) -> u64 {
+        self.referenced_bytes
     }
 
     /// The totals over the entries so far.
@@ -205,6 +243,11 @@ impl TableWriter {
     /// The next finished pages. `None` if there are too few so far, or after [`Self::finish`] if all were
     /// taken.
     pub fn take_output(&mut self) -> Option<Chunk<'_>> {
+        self.take_chunk().map(|(chunk, _)| chunk)
+    }
+
+    /// The same with whether the pages are the last ones.
+    pub(crate) fn take_chunk(&mut self) -> Option<(Chunk<'_>, bool)> {
         self.out.drain(..self.taken);
         self.out_offset += self.taken as u64;
         self.taken = 0;
@@ -212,18 +255,22 @@ impl TableWriter {
         self.sealed_taken = 0;
         while self.out.len() < self.chunk_bytes && self.extend_tail() {}
         let is_whole = matches!(self.phase, Phase::Complete(_));
-        if self.out.is_empty() || (self.out.len() < self.chunk_bytes && !is_whole) {
+        let finished = self.out.len() - self.block_bytes;
+        if finished == 0 || (finished < self.chunk_bytes && !is_whole) {
             return None;
         }
-        self.taken = self.out.len() / PAGE_BYTES * PAGE_BYTES;
+        self.taken = finished / PAGE_BYTES * PAGE_BYTES;
         self.sealed_taken = self.sealed.len();
-        Some(Chunk { offset: self.out_offset, bytes: &self.out[..self.taken], blocks: &self.sealed })
+        Some((
+            Chunk { offset: self.out_offset, bytes: &self.out[..self.taken], blocks: &self.sealed },
+            is_whole,
+        ))
     }
 
     /// Whether a full chunk is available, which should be taken before adding more.
     #[must_use]
     pub fn has_output(&self) -> bool {
-        self.out.len() - self.taken >= self.chunk_bytes
+        self.out.len() - self.block_bytes - self.taken >= self.chunk_bytes
     }
 
     /// The last page, once all output was taken.
@@ -236,23 +283,27 @@ impl TableWriter {
         }
     }
 
-    /// The file offset after the finished pages.
-    fn end(&self) -> u64 {
-        self.out_offset + self.out.len() as u64
+    /// The file offset after the finished bytes.
+    pub(crate) fn end(&self) -> u64 {
+        self.out_offset + (self.out.len() - self.block_bytes) as u64
     }
 
-    fn seal_block(&mut self) {
-        let offset = self.end();
-        assert!(offset.is_multiple_of(PAGE), "a block begins at {offset}");
-        seal(&mut self.block, self.block_entries, self.id.salt, offset);
+    /// Finishes the current block. If it `is_padded`, it extends to the end of its last page.
+    fn seal_block(&mut self, is_padded: bool) {
+        let (offset, start) = (self.end(), self.out.len() - self.block_bytes);
+        if is_padded {
+            self.out.resize(self.out.len().next_multiple_of(PAGE_BYTES), 0);
+        }
+        let block = &mut self.out[start..];
+        seal(block, self.block_bytes, self.block_entries, self.id.salt, offset);
+        let length = u32::try_from(block.len()).expect("`ENTRY_BYTES_MAX` limits the length of a block");
         self.index.u64(offset);
-        self.index.count(self.block.len());
+        self.index.u32(length);
         self.index.blob(&self.separator);
-        let length = u32::try_from(self.block.len()).expect("`ENTRY_BYTES_MAX` limits the length of a block");
-        self.sealed.push(BlockHandle { table: self.id.salt, offset, length });
-        self.out.extend_from_slice(&self.block);
-        self.block.clear();
-        self.block_entries = 0;
+        if self.filter.is_some() {
+            self.sealed.push(BlockHandle { table: self.id.salt, offset, length });
+        }
+        (self.block_bytes, self.block_entries) = (0, 0);
         self.blocks += 1;
     }
 
@@ -262,7 +313,7 @@ impl TableWriter {
             return;
         }
         if self.block_entries > 0 {
-            self.seal_block();
+            self.seal_block(true);
         }
         self.phase = Phase::Sessions(Box::new(SectionWriter::new(self.id.salt, Part::Sessions, self.end())));
     }
@@ -270,7 +321,8 @@ impl TableWriter {
     /// Generates the next piece of the sections after the sessions. Returns whether there was any.
     fn extend_tail(&mut self) -> bool {
         let Phase::Tail(tail) = &mut self.phase else { return false };
-        let whole = if tail.filter.is_none() { self.filter.bytes() } else { &self.index[..] };
+        let filter = self.filter.as_ref().map_or(&[][..], FilterBuilder::bytes);
+        let whole = if tail.filter.is_none() { filter } else { &self.index[..] };
         let done = usize::try_from(tail.open_section.length).expect("the section is in memory");
         let piece = &whole[done..whole.len().min(done + self.chunk_bytes)];
         if !piece.is_empty() {
@@ -293,7 +345,12 @@ impl TableWriter {
                     index: section,
                 };
                 assert!(section.end() == self.out_offset + self.out.len() as u64, "wrong offset: {footer:?}");
-                self.out.extend_from_slice(&footer.encode());
+                let has_values = footer.is_packed() || self.referenced_bytes > 0;
+                self.out.extend_from_slice(&footer.encode(if has_values {
+                    FORMAT_WITH_VALUES
+                } else {
+                    FORMAT
+                }));
                 self.phase = Phase::Complete(Box::new(footer));
             }
         }

@@ -1,0 +1,52 @@
+//! The periodic check of a core's disk space; see [`space`](crate::snapshot::space).
+
+use distribkv_base::ids::CoreId;
+use distribkv_env::{Env, Instant};
+
+use super::{Inner, LOG_TARGET, Runner};
+use crate::event::MeshItem;
+use crate::snapshot::space::DiskCheck;
+
+impl<E: Env> Runner<E> {
+    /// Checks the disk in a separate task if a check is due.
+    pub(super) fn check_disk(&self, now: Instant) {
+        let mut inner = self.inner.borrow_mut();
+        let Some(dir) = inner.shards.lanes().next().map(|lane| lane.dir().to_path_buf()) else { return };
+        if !inner.gauge.begin_check(now) {
+            return;
+        }
+        drop(inner);
+        let runner = self.clone();
+        self.env.spawn(async move {
+            let free = runner.env.free_bytes(&dir).await.inspect_err(|source| {
+                tracing::debug!(
+                    target: LOG_TARGET, dir = %dir.display(), %source, "cannot read the free disk space"
+                );
+            });
+            runner.inner.borrow_mut().disk_checked(free.ok(), runner.env.now());
+            runner.outgoing.raise();
+        });
+    }
+}
+
+impl<E: Env> Inner<E> {
+    fn disk_checked(&mut self, free: Option<u64>, now: Instant) {
+        let (own, cores) = (self.shards.reserve().bytes(), self.config.layout.cores);
+        if self.gauge.set_own(own) {
+            let from = self.config.core();
+            for core in (0..cores).map(CoreId).filter(|core| *core != from) {
+                self.routes.push_mesh(core, MeshItem::Reserve { from, bytes: own });
+            }
+        }
+        // A core without lanes has no reserve, and never reports one.
+        let keeping = self.config.layout.cores_with_lanes();
+        let watermark = self.gauge.watermark(keeping, self.config.disk_reserve_bytes);
+        let lanes = self.shards.level_of_lanes();
+        let before = self.gauge.note(DiskCheck { free, watermark, lanes }, now);
+        let space = self.gauge.space();
+        self.shards.note_space(space);
+        if let Some(lane) = self.shards.lanes().next().filter(|_| before.is_some()) {
+            space.log(self.config.core(), lane.dir());
+        }
+    }
+}

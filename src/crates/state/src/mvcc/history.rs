@@ -1,0 +1,62 @@
+//! Finds, during a scan at an older revision, the versions that later revisions have ended.
+//!
+//! One cursor stays open, and omits the runs that are not newer than the revision. It steps through the first
+//! versions of each key, and seeks past a longer history.
+
+use distribkv_base::ids::Revision;
+
+use super::entries::{ended_at, historic_key, history_key};
+use super::reader::{Cursor, Found, Reader, Stop};
+
+/// The versions of one key that are visited before a seek.
+const STEPS_MAX: usize = if cfg!(test) { 2 } else { 8 };
+
+/// A client's key with history, and its version at the revision if the history has that.
+pub(super) type Historic<'a> = (Vec<u8>, Option<Found<'a>>);
+
+/// A position in the history, for one call.
+pub(super) struct History<'a, 'k> {
+    /// `None` if no later revision exists.
+    cursor: Option<Cursor<'a, 'k>>,
+    /// The first entry of the next key, if the cursor has returned it.
+    ahead: Option<Found<'a>>,
+    end: &'k [u8],
+    revision: Revision,
+}
+
+impl<'a, 'k> History<'a, 'k> {
+    /// Starts at a client's key. `end` is an internal key.
+    pub(super) fn new(reader: &mut Reader<'a>, start: &[u8], end: &'k [u8], revision: Revision) -> Self {
+        let is_older = revision < reader.layers.newest;
+        let cursor = is_older.then(|| reader.cursor(&history_key(start, Revision(0)), end, revision));
+        Self { cursor, ahead: None, end, revision }
+    }
+
+    /// The next key that may have changed after the revision.
+    pub(super) fn next(&mut self, reader: &mut Reader<'a>) -> Result<Option<Historic<'a>>, Stop> {
+        let Some(cursor) = &mut self.cursor else { return Ok(None) };
+        let first = self.ahead.take().map_or_else(|| cursor.next(reader), |first| Ok(Some(first)))?;
+        let Some(first) = first else { return Ok(None) };
+        let key = historic_key(first.key());
+        let is_same = |other: &Found<'_>| without_revision(other.key()) == without_revision(first.key());
+        let is_wanted =
+            |found: &Found<'_>| ended_at(found.key()) > self.revision && found.exists_at(self.revision);
+        let mut version = Some(first.clone()).filter(is_wanted);
+        for _ in 0..STEPS_MAX {
+            self.ahead = cursor.next(reader)?;
+            let Some(later) = self.ahead.take_if(|next| is_same(next)) else {
+                return Ok(Some((key, version)));
+            };
+            version = version.or(Some(later).filter(is_wanted));
+        }
+        if version.is_none() {
+            version = reader.ended_version_at(&key, self.revision)?;
+        }
+        *cursor = reader.cursor(&history_key(&key, Revision(u64::MAX)), self.end, self.revision);
+        Ok(Some((key, version)))
+    }
+}
+
+fn without_revision(internal: &[u8]) -> &[u8] {
+    &internal[..internal.len().saturating_sub(size_of::<Revision>())]
+}
