@@ -3,6 +3,7 @@
 #![allow(rustdoc::broken_intra_doc_links, reason = "help texts are not Markdown")]
 
 use std::fmt::Write as _;
+use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -12,6 +13,7 @@ use distribkv_base::ids::ClusterId;
 use distribkv_base::input::duration::{self, Unit};
 use distribkv_base::input::{address, path, text};
 use distribkv_base::planted::Planted;
+use distribkv_env::os::cgroup;
 use distribkv_log::{LostDirectory, RecoveredAt};
 use distribkv_shard::config::{FLAGS, LogFormat, PROFILE_NAMES, Settings, built_in_profile};
 
@@ -351,6 +353,9 @@ pub struct NodeArgs {
     /// Exit when the parent process, which has this id, exits.
     #[arg(long, hide = true, require_equals = true, value_name = "PID")]
     pub die_with_parent: Option<u32>,
+    /// The number of nodes that share the memory of this host, unless the settings give the node's memory.
+    #[arg(long, hide = true, value_name = "N")]
+    pub nodes_on_host: Option<NonZeroU64>,
     /// Enable a deliberate bug, to prove that the tests detect it.
     #[cfg(debug_assertions)]
     #[arg(long, hide = true)]
@@ -382,6 +387,9 @@ impl NodeArgs {
             settings.node.data_dir = Some(dir.clone());
         }
         self.tls.apply(&mut settings.node);
+        if let Some(nodes) = self.nodes_on_host.filter(|_| settings.node.memory_bytes == 0) {
+            settings.node.memory_bytes = (cgroup::memory_bytes() / nodes).max(64 << 20);
+        }
         if settings.cluster.peers.is_empty() && self.config.is_none() {
             settings.cluster.peers = vec!["localhost:10001".into()];
             settings.node.id = settings.node.id.max(1);

@@ -128,6 +128,7 @@ fn start(args: &LocalArgs, node: u16, peers: &str, events: &mpsc::Sender<Event>)
     }
     command
         .arg(format!("--die-with-parent={}", std::process::id()))
+        .args(["--nodes-on-host", &args.nodes.to_string()])
         .args(["--log-level", &args.log_level, "--data-dir"])
         .arg(args.data_dir.join(format!("node-{node}")));
     if args.log_format.is_some() {
