@@ -182,6 +182,7 @@ mod tests {
             shards: BTreeMap::new(),
             tables: BTreeMap::new(),
             bases: BTreeMap::new(),
+            snapshots: BTreeMap::new(),
             doubted: BTreeSet::new(),
             cut: None,
             carried: None,

@@ -38,7 +38,7 @@ impl Leader {
             ReplicaStart::<RingEnv> { shard: SHARD, recovered: <_>::default(), table: StartTable::None };
         let Recovered { raft, state, .. } =
             start.recover(&config, Kind::Mvcc, 0).expect("an empty log is valid");
-        let machine = StateMachine::new(state, <_>::default(), BlockCache::new(1 << 20));
+        let machine = StateMachine::new(ShardId(0), state, <_>::default(), BlockCache::new(1 << 20));
         let ordered = Ordered::new(SHARD, &config, NOW);
         let mut leader = Self { config, raft, machine, ordered, out: Output::default() };
         for _ in 0..200 {

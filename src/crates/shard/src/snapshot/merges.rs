@@ -75,8 +75,10 @@ struct Job {
     salt: u64,
     kind: JobKind,
     inputs: Vec<u64>,
-    /// The first of its ids, if it has any.
+    /// The lowest id that it may write, if it is a flush or a full merge.
     first_id: Option<u64>,
+    /// Values from this id on belong to runs that were not installed at its start.
+    mark_limit: u64,
     progress: Rc<JobProgress>,
 }
 
@@ -230,9 +232,18 @@ impl Merges {
     }
 
     /// Begins a job. Returns its progress.
-    pub(crate) fn begin(&mut self, salt: u64, kind: JobKind, inputs: Vec<u64>) -> Rc<JobProgress> {
-        let progress = Rc::<JobProgress>::default();
-        self.jobs.push(Job { salt, kind, inputs, first_id: None, progress: Rc::clone(&progress) });
+    pub(crate) fn begin<E: Env>(
+        &mut self,
+        salt: u64,
+        due: Due,
+        machine: &StateMachine<E>,
+    ) -> Rc<JobProgress> {
+        let (Due { kind, inputs, .. }, progress) = (due, Rc::<JobProgress>::default());
+        self.next_id =
+            self.next_id.max(machine.files().values().last().map_or(0, |last| last.table.ids().end));
+        let first_id = matches!(kind, JobKind::Flush | JobKind::FullMerge).then_some(self.next_id);
+        let mark_limit = self.first_pending_id().min(self.next_id);
+        self.jobs.push(Job { salt, kind, inputs, first_id, mark_limit, progress: Rc::clone(&progress) });
         progress
     }
 
@@ -246,12 +257,11 @@ impl Merges {
         config: &Config,
     ) -> (Option<Separation>, Option<Marks>) {
         let files = machine.files().values();
-        let first = self.next_id.max(files.last().map_or(0, |last| last.table.ids().end));
-        let ids: Range<u64> = first..first + frozen.entries();
+        let ids: Range<u64> = self.next_id..self.next_id + frozen.entries();
         self.next_id = ids.end;
-        self.jobs.iter_mut().filter(|job| job.salt == salt).for_each(|job| job.first_id = Some(first));
-        let is_unlimited = config.planted.is(PlantedBug::MarksAppliedToNewerFile);
-        let limit = if is_unlimited { u64::MAX } else { self.first_pending_id() };
+        let job = self.jobs.iter().find(|job| job.salt == salt).expect("the job has begun");
+        let limit =
+            if config.planted.is(PlantedBug::MarksAppliedToNewerFile) { u64::MAX } else { job.mark_limit };
         let marks =
             frozen.is_full().then(|| Marks::new(files.iter().map(|file| file.table.ids().start), limit));
         let (value_bytes_min, file_bytes_max) =

@@ -185,7 +185,7 @@ impl<E: Env> ReplicaTables<'_, E> {
             lane: self.log.lane().clone(),
             cache,
             pace: Rc::clone(context.pace),
-            progress: self.pending.merges.begin(context.salt, due.kind, due.inputs),
+            progress: self.pending.merges.begin(context.salt, due, self.machine),
             planted: context.config.planted,
         }
     }

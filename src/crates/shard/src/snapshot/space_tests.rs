@@ -123,7 +123,7 @@ fn a_refusal_names_the_free_space_that_ends_it() {
         let pressure = Pressure {
             is_log_full,
             segment_bytes: 86,
-            table_bytes: 87,
+            table_bytes: &|| 87,
             found_disk_full: false,
             memtable_bytes,
         };

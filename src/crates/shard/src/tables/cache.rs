@@ -176,22 +176,40 @@ mod tests {
     use bytes::Bytes;
     use distribkv_base::ids::{Index, ShardId, Term};
     use distribkv_state::engine::table::TableIndex;
+    use distribkv_state::engine::values::Separation;
     use distribkv_state::engine::{Merge, MergeStep, NoBlocks};
     use distribkv_state::kv::{Command, Config, Limits, Previous, Resolved, State, Write};
 
     use super::*;
 
-    /// The blocks of a table with `count` keys, one key per block.
-    fn blocks(salt: u64, count: u64) -> Vec<Block> {
+    const SHARD: ShardId = ShardId(0);
+
+    /// A merge of `count` keys with values of 20,000 bytes.
+    fn merge(salt: u64, count: u64, byte: u8) -> Merge {
         let mut state = State::new(Config::new(ShardId(0), Limits::DEFAULT));
         for at in 1..=count {
-            let (key, value) = (Bytes::from(format!("{at:04}")), Bytes::from(vec![0; 20_000]));
+            let (key, value) = (Bytes::from(format!("{at:04}")), Bytes::from(vec![byte; 20_000]));
             let write = Write::Put { key, value, if_mod_revision: None, return_previous: Previous::Omit };
             let command = Command::Write { id: None, write };
             let Resolved::Done(base) = state.resolve(&command, &mut NoBlocks) else { panic!("no table yet") };
             assert!(state.apply(Index(at), &command, &base).is_ok());
         }
-        let mut merge = Merge::new(state.freeze(Term(1), Bytes::new()), None, salt);
+        Merge::new(state.freeze(Term(1), Bytes::new()), None, salt)
+    }
+
+    /// The values of `count` keys, with the ids from 0 on.
+    fn values(count: u64, byte: u8) -> Vec<Block> {
+        let mut merge = merge(1, count, byte);
+        merge.separate(Separation { value_bytes_min: 1, file_bytes_max: u64::MAX, ids: 0..count });
+        while merge.step(1 << 30) != Ok(MergeStep::Done) {
+            while merge.take_chunk().is_some() {}
+        }
+        merge.take_separated()
+    }
+
+    /// The blocks of a table with `count` keys, one key per block.
+    fn blocks(salt: u64, count: u64) -> Vec<Block> {
+        let mut merge = merge(salt, count, 0);
         let mut file = Vec::new();
         loop {
             match merge.step(1 << 20).expect("there is no table to merge with") {
@@ -220,19 +238,19 @@ mod tests {
     #[test]
     fn used_blocks_stay_and_others_are_evicted() {
         let blocks = blocks(7, 8);
-        let bytes = blocks[0].memory_bytes();
+        let bytes = ClockMap::<u8>::cost(&blocks[0]);
         let cache = BlockCache::new(4 * bytes + bytes / 2);
         let pinned = Pinned::default();
         for block in &blocks {
-            cache.borrow_mut().insert(block.clone());
-            let mut source = CachedBlocks { cache: &cache, pinned: &pinned };
+            cache.borrow_mut().insert(SHARD, block.clone());
+            let mut source = CachedBlocks { shard: SHARD, cache: &cache, pinned: &pinned };
             assert!(source.block(&blocks[0].handle()).is_some(), "the first block is used repeatedly");
-            assert!(cache.borrow().bytes <= 4 * bytes + bytes / 2, "{} bytes", cache.borrow().bytes);
+            assert!(cache.borrow().bytes() <= 4 * bytes + bytes / 2, "{} bytes", cache.borrow().bytes());
         }
-        assert_eq!(cache.borrow().blocks.len(), 4);
+        assert_eq!(cache.borrow().bytes(), 4 * bytes);
         cache.borrow_mut().remove_table(7);
-        assert!(cache.borrow().blocks.is_empty() && cache.borrow().order.is_empty());
-        assert_eq!(cache.borrow().bytes, 0);
+
+        assert_eq!(cache.borrow().bytes(), 0);
     }
 
     #[test]
@@ -241,7 +259,29 @@ mod tests {
         let cache = BlockCache::new(1);
         let mut pinned = Pinned::default();
         pinned.add(&blocks);
-        let mut source = CachedBlocks { cache: &cache, pinned: &pinned };
+        let mut source = CachedBlocks { shard: SHARD, cache: &cache, pinned: &pinned };
         assert!(blocks.iter().all(|block| source.block(&block.handle()).is_some()));
+    }
+
+    #[test]
+    fn blocks_outrank_values() {
+        let (blocks, values) = (blocks(7, 14), values(40, 1));
+        let cache = BlockCache::new(18 * ClockMap::<u8>::cost(&blocks[0]));
+        let mut cache = cache.borrow_mut();
+        blocks.iter().chain(&values).for_each(|block| cache.insert(SHARD, block.clone()));
+        assert!(blocks.iter().all(|block| cache.get(SHARD, &block.handle()).is_some()));
+        assert_eq!(values.iter().filter_map(|value| cache.get(SHARD, &value.handle())).count(), 4);
+    }
+
+    #[test]
+    fn a_value_is_found_only_for_its_group_and_its_hash() {
+        let (old, new, cache) = (values(1, 1).remove(0), values(1, 2).remove(0), BlockCache::new(1 << 20));
+        let mut cache = cache.borrow_mut();
+        cache.insert(SHARD, old.clone());
+        assert_eq!(old.handle().value_id(), new.handle().value_id());
+        assert!(cache.get(SHARD, &new.handle()).is_none() && cache.get(ShardId(1), &old.handle()).is_none());
+        assert!(cache.get(SHARD, &old.handle()).is_some());
+        assert_eq!(cache.sweep_values(SHARD, 0, 10, |_| false), None);
+        assert_eq!(cache.bytes(), 0);
     }
 }

@@ -158,7 +158,7 @@ mod tests {
         let bytes = old[0].memory_bytes();
         let cache = BlockCache::new(4 * bytes + bytes / 2);
         for at in [3, 5, 6, 11] {
-            cache.borrow_mut().insert(old[at].clone());
+            cache.borrow_mut().insert(ShardId(0), old[at].clone());
         }
         let cache_fill = CacheFill::new(Rc::clone(&cache), Some(below));
         let (_, new) = table(&mut state(), 2, &cache_fill);

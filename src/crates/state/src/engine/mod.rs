@@ -39,6 +39,8 @@ pub mod values;
 
 #[cfg(test)]
 mod backup_tests;
+#[cfg(test)]
+pub(crate) mod test_files;
 
 pub(crate) use block_source::Released;
 pub use block_source::{BlockSource, NoBlocks};

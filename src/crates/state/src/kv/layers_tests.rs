@@ -254,7 +254,7 @@ enum Event {
     Scan(Bytes, Bytes, u32, u32, ScanKeys),
 }
 
-fn key() -> impl Strategy<Value = Bytes> {
+pub(super) fn key() -> impl Strategy<Value = Bytes> {
     let short = (0..30_u32).prop_map(|number| Bytes::from(format!("k{number:02}")));
     let long = (0..6_u32).prop_map(|number| Bytes::from(format!("k{number}{}", "-".repeat(100))));
     prop_oneof![4 => short, 1 => long, 1 => strategies::key()]
@@ -279,7 +279,7 @@ fn write() -> impl Strategy<Value = Write> {
     ]
 }
 
-fn command() -> impl Strategy<Value = Command> {
+pub(super) fn command() -> impl Strategy<Value = Command> {
     let id = (1..6_u64, 1..6_u64, 0..4_u64).prop_map(|(session, sequence, acknowledged)| RequestId {
         session: SessionId(7 << 48 | session),
         sequence: Sequence(sequence),

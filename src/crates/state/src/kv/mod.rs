@@ -49,6 +49,8 @@ mod write;
 #[cfg(test)]
 mod layers_tests;
 #[cfg(test)]
+mod runs_tests;
+#[cfg(test)]
 mod state_tests;
 #[cfg(test)]
 mod strategies;

@@ -6,7 +6,7 @@
 use distribkv_base::ids::Revision;
 
 use super::entries::{ended_at, historic_key, history_key};
-use super::reader::{Cursor, Found, Reader, Stop};
+use super::reader::{Cursor, Found, Reader, Stop, VISIT_COST};
 
 /// The versions of one key that are visited before a seek.
 const STEPS_MAX: usize = if cfg!(test) { 2 } else { 8 };
@@ -43,6 +43,7 @@ impl<'a, 'k> History<'a, 'k> {
             |found: &Found<'_>| ended_at(found.key()) > self.revision && found.exists_at(self.revision);
         let mut version = Some(first.clone()).filter(is_wanted);
         for _ in 0..STEPS_MAX {
+            reader.spend(VISIT_COST / 4);
             self.ahead = cursor.next(reader)?;
             let Some(later) = self.ahead.take_if(|next| is_same(next)) else {
                 return Ok(Some((key, version)));

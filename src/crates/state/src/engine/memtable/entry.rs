@@ -234,17 +234,24 @@ mod tests {
         let mut value = Value::Put(Bytes::copy_from_slice(b"first"));
         for (put, is_held) in [(&b"other"[..], false), (b"third", true), (b"again", false), (b"longer", true)]
         {
-            let held = is_held.then(|| value.bytes().clone());
+            let held = is_held.then(|| value.bytes().expect("it is inline").clone());
             let held_before = held.as_ref().map(|held| held.to_vec());
             value.set(put);
-            assert_eq!(value.bytes(), put);
-            assert!(held.as_ref().is_none_or(|held| held.as_ptr() != value.bytes().as_ptr()), "{put:?}");
+            assert_eq!(value.bytes().expect("it is inline"), put);
+            assert!(
+                held.as_ref()
+                    .is_none_or(|held| held.as_ptr() != value.bytes().expect("it is inline").as_ptr()),
+                "{put:?}"
+            );
             assert_eq!(held.map(|held| held.to_vec()), held_before, "{put:?}");
         }
         value.set(b"");
-        assert!(value.bytes().is_empty());
+        assert!(value.bytes().expect("it is inline").is_empty());
         value.grow(b"grown");
         value.set(b"grown");
-        assert_eq!((value.bytes(), value.memory_bytes()), (&Bytes::from_static(b"grown"), 5));
+        assert_eq!(
+            (value.bytes().expect("it is inline"), value.memory_bytes()),
+            (&Bytes::from_static(b"grown"), 5)
+        );
     }
 }

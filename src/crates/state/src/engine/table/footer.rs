@@ -221,6 +221,11 @@ impl Footer {
             ("the number of blocks", self.blocks, (self.sessions.offset - PAGE) / block_bytes_min),
             ("the number of blocks", self.blocks, self.index.length / INDEX_ENTRY_HEADER_BYTES as u64),
             ("the number of blocks", self.blocks, self.meta.sums.keys),
+            (
+                "the number of keys",
+                self.meta.sums.keys,
+                (self.sessions.offset - PAGE) / ENTRY_HEADER_BYTES as u64,
+            ),
             ("the filter's length modulo its line size", self.filter.length % LINE_BYTES as u64, 0),
         ];
         for (what, value, bound) in bounds {

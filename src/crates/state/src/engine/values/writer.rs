@@ -76,7 +76,7 @@ impl Separator {
 
     /// Whether a value belongs into a value file.
     pub(in crate::engine) fn takes(&self, value: &[u8]) -> bool {
-        value.len() >= self.settings.value_bytes_min.max(1)
+        value.len() >= self.settings.value_bytes_min.max(1) && !self.settings.ids.is_empty()
     }
 
     /// Writes a value with this hash. All [output](Self::output) must have been taken.

@@ -7,7 +7,8 @@ use distribkv_base::ids::Revision;
 use distribkv_base::planted::Planted;
 
 use super::replica::{Loaded, Replica};
-use crate::mvcc::entries::{Version, data_of, marker};
+use crate::engine::table::{Data, Row};
+use crate::mvcc::entries::{Version, data_of};
 use crate::mvcc::ledger::Ledger;
 use crate::mvcc::plan::{Plan, Write};
 use crate::mvcc::*;
@@ -94,7 +95,8 @@ fn a_large_answer_is_refused_before_any_change() {
 
 #[test]
 fn a_lease_holds_no_more_than_one_command_may_delete() {
-    let version = Some(Version::of(&marker(&[], Revision(2)), data_of(LEASE, &vec![0; 1 << 20])));
+    let version =
+        Some(Version::of(&Row::marker(&[], Revision(2)), Data::Inline(data_of(LEASE, &vec![0; 1 << 20]))));
     let (mut ledger, mut plan) = (Ledger::default(), Plan::default());
     ledger.leases.grant(LEASE, 9).expect("it is accepted");
     let create = Write { key: key(0), old: None, new: version.clone() };
@@ -171,7 +173,7 @@ fn a_recent_table_opens_only_over_its_base() {
 #[test]
 fn a_lost_index_yields_no_result_and_no_change() {
     let mut replica = filled(5, 1);
-    replica.lost.store(true, Ordering::Release);
+    replica.files.lost.store(true, Ordering::Release);
     assert_eq!(replica.step(&put(9, 1), &mut Loaded::default()), None);
     assert_eq!(replica.state.memtable_bytes(), 0);
     let query =

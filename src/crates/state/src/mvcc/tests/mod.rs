@@ -6,3 +6,4 @@ mod generate;
 mod model;
 mod random;
 mod replica;
+mod values;

@@ -1,5 +1,5 @@
 //! Random commands and queries against the model. Their steps interleave with each other and with freezes,
-//! merges, reopenings and restores. A second replica never merges, and must have the same outcomes and
+//! merges, collections, reopenings and restores. A second replica never merges, and must have the same outcomes and
 //! digests, also at the limit of work.
 
 use bytes::Bytes;
@@ -41,6 +41,7 @@ impl World {
         let mut world =
             Self { random: Generator::new(seed), model: Model::new(), replica, unmerged, reads: Vec::new() };
         world.shrink();
+        world.replica.files.value_bytes_min = world.random.pick(&[None, Some(9), Some(9), Some(100)]);
         for _ in 0..COMMANDS {
             world.command();
             let is_full = world.random.one_in(4);
@@ -65,6 +66,8 @@ impl World {
 
     fn command(&mut self) {
         let (command, loaded) = (self.random.command(), &mut Loaded::default());
+        let has_caller = !self.random.one_in(4);
+        self.replica.state.set_has_caller(has_caller);
         let outcome = loop {
             assert_eq!(self.replica.state.digest(), self.unmerged.state.digest());
             self.interleave();
@@ -72,10 +75,14 @@ impl World {
                 break outcome;
             }
         };
-        if outcome != Err(Refusal::TooMuchWork) {
-            assert_eq!(outcome, self.model.apply(&command), "{command:?}");
+        let expected = self.unmerged.apply(&command);
+        if expected != Err(Refusal::TooMuchWork) {
+            assert_eq!(expected, self.model.apply(&command), "{command:?}");
         }
-        assert_eq!(outcome, self.unmerged.apply(&command), "{command:?}");
+        assert!(
+            outcome == expected || (!has_caller && outcome.is_ok() && expected.is_ok()),
+            "{command:?}: {outcome:?}, not {expected:?}"
+        );
         let state = &self.replica.state;
         assert_eq!((state.revision(), state.keys()), (self.model.revision, self.model.keys().len() as u64));
         assert!(state.leases().eq(self.model.leases.clone()));
@@ -85,8 +92,16 @@ impl World {
     }
 
     fn interleave(&mut self) {
-        match self.random.below(40) {
-            0 if !self.replica.state.is_applying() => drop(self.replica.freeze(self.random.one_in(5))),
+        let runs = self.replica.state.runs().len() as u64;
+        match self.random.below(60) {
+            2..8 if !self.replica.state.is_applying() => self.replica.freeze_flush(),
+            8 => {
+                let [one, other] = [(); 2].map(|()| self.random.below(runs + 1) as usize);
+                self.replica.merge_runs(one.min(other)..one.max(other));
+            }
+            0 if !self.replica.state.is_applying() && self.random.one_in(3) => {
+                drop(self.replica.freeze(self.random.one_in(3)))
+            }
             1 => self.replica.install(),
             _ => {}
         }

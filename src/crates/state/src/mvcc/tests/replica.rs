@@ -1,36 +1,23 @@
 //! A driver for tests. Its tables are in memory, and it caches nothing.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-
 use bytes::Bytes;
 use distribkv_base::ids::{ShardId, Term};
 use distribkv_base::planted::Planted;
 
 use crate::Config;
-use crate::engine::table::{Block, BlockHandle, Footer, Section, TableIndex};
-use crate::engine::{BlockSource, Frozen, Merge, MergeStep};
+use crate::engine::table::{BlockHandle, TableIndex};
+pub(super) use crate::engine::test_files::Loaded;
+use crate::engine::test_files::TestFiles;
+use crate::engine::{Frozen, RUNS_MAX};
 use crate::limits::Limits;
 use crate::mvcc::*;
-
-/// The blocks of an operation's last request.
-#[derive(Default)]
-pub(super) struct Loaded(Vec<Block>);
-
-impl BlockSource for Loaded {
-    fn block(&mut self, handle: &BlockHandle) -> Option<Block> {
-        self.0.iter().find(|block| block.handle() == *handle).cloned()
-    }
-}
 
 pub(super) struct Replica {
     pub(super) state: State,
     pub(super) config: Config,
-    /// The files by salt.
-    files: Vec<(Footer, Bytes)>,
-    blocks: BTreeMap<BlockHandle, Block>,
-    pub(super) lost: Arc<AtomicBool>,
+    pub(super) files: TestFiles,
+    /// The number of loaded values.
+    pub(super) value_loads: usize,
     /// The number of loaded blocks.
     pub(super) loads: usize,
     /// The number of calls that used up their budget.
@@ -40,8 +27,14 @@ pub(super) struct Replica {
 impl Replica {
     pub(super) fn new(planted: Planted) -> Self {
         let config = Config { shard: ShardId(8), limits: Limits::DEFAULT, planted };
-        let (state, files, blocks) = (State::new(config), Vec::new(), BTreeMap::new());
-        Self { state, config, files, blocks, lost: Arc::default(), loads: 0, pauses: 0 }
+        Self {
+            state: State::new(config),
+            config,
+            files: TestFiles::default(),
+            value_loads: 0,
+            loads: 0,
+            pauses: 0,
+        }
     }
 
     /// Returns the result of an operation, or prepares its next call.
@@ -53,7 +46,8 @@ impl Replica {
             Progress::Missing(handles) => {
                 assert!(!handles.is_empty());
                 self.loads += handles.len();
-                loaded.0.extend(handles.iter().map(|handle| self.blocks[handle].clone()));
+                self.value_loads += handles.iter().filter_map(BlockHandle::value_id).count();
+                loaded.0.extend(handles.iter().map(|handle| self.files.load(*handle)));
             }
         }
         None
@@ -77,45 +71,17 @@ impl Replica {
 
     /// Writes a table without a block. Returns its salt.
     pub(super) fn write(&mut self, frozen: Frozen, skipped: Option<BlockHandle>) -> u64 {
-        let salt = self.files.len() as u64;
-        let (mut merge, mut file) = (Merge::new(frozen, self.state.table().cloned(), salt), Vec::new());
-        loop {
-            match merge.step(if salt.is_multiple_of(2) { 8192 } else { 100 }).expect("the totals agree") {
-                MergeStep::Again => {}
-                MergeStep::Block(handle) if Some(handle) == skipped => merge.skip_block(),
-                MergeStep::Block(handle) => merge.feed(self.blocks[&handle].clone()),
-                MergeStep::Output => {
-                    while let Some(chunk) = merge.take_output() {
-                        file.extend_from_slice(chunk.bytes);
-                    }
-                }
-                MergeStep::Done => break,
-            }
-        }
-        let file = Bytes::from(file);
-        self.files.push((merge.footer().expect("the merge is done").clone(), file.clone()));
+        let salt = self.files.write(frozen, skipped);
         let (index, _) = self.open(salt);
-        for handle in (0..index.blocks()).map(|number| index.handle(number)) {
-            let bytes = file.slice(handle.offset as usize..).slice(..handle.length as usize);
-            let block = Block::decode(handle, bytes).expect("the table is intact");
-            assert!(block.iter().all(|entry| entry.has_its_digest() && describe(&entry).is_some()));
-            self.blocks.insert(handle, block);
+        for block in (0..index.blocks()).map(|number| self.files.load(index.handle(number))) {
+            assert!(block.rows().all(|row| describe_row(&row).is_some()));
         }
         salt
     }
 
     /// The index and the trailer of a table.
     pub(super) fn open(&self, salt: u64) -> (TableIndex, Bytes) {
-        let (footer, file) = &self.files[salt as usize];
-        let pages = |section: Section| {
-            file.slice(section.offset as usize..).slice(..section.padded_length() as usize)
-        };
-        let (index, filter) = (pages(footer.index), pages(footer.filter));
-        (
-            TableIndex::open_mapped(footer.clone(), &index, &filter, self.lost.clone())
-                .expect("the table is intact"),
-            pages(footer.sessions),
-        )
+        self.files.open(salt)
     }
 
     /// Replaces the state by that of a full table.
@@ -126,11 +92,10 @@ impl Replica {
 
     /// Opens the state from its tables again.
     pub(super) fn reopen(&mut self) {
-        let newest = self.state.table().expect("a table is installed").salt();
-        let Some(base) = self.state.base_table() else { return self.load(newest) };
-        let ((base, base_trailer), (recent, trailer)) = (self.open(base.salt()), self.open(newest));
-        let state = State::from_table(self.config, base, &base_trailer).expect("the table is intact");
-        self.state = state.with_recent(recent, &trailer).expect("the table is intact");
+        let runs = self.state.runs().iter().rev().map(|run| self.open(run.index().salt()));
+        let with =
+            |state: State, (index, trailer)| state.with_recent(index, &trailer).expect("the table is intact");
+        self.state = runs.fold(State::new(self.config), with);
     }
 
     /// Merges and installs the frozen state, if there is one.
@@ -139,6 +104,46 @@ impl Replica {
         let salt = self.write(frozen, None);
         let mut retired = self.state.install_table(self.open(salt).0);
         while retired.drop_some(7) {}
+        self.collect();
+    }
+
+    /// Collects the values that the last merge has found to be dead.
+    fn collect(&mut self) {
+        if let Some(mut marks) = self.files.marks.take() {
+            self.state.mark_window(&mut marks);
+            self.files.collect(marks, 3);
+        }
+    }
+
+    /// Freezes the changes for a run above the others.
+    pub(super) fn freeze_flush(&mut self) {
+        self.install();
+        if self.state.runs().len() == RUNS_MAX {
+            self.merge_runs(0..RUNS_MAX);
+        }
+        if self.state.table().is_none_or(|newest| newest.meta().applied < self.state.applied()) {
+            self.state.freeze_with(0, Term(1), Bytes::new());
+        }
+    }
+
+    /// Merges runs, unless a frozen state has some of them.
+    pub(super) fn merge_runs(&mut self, inputs: std::ops::Range<usize>) {
+        // A full merge starts with all runs: newer ones may refer to values that it does not see.
+        let is_partial_below = inputs.start > 0 && inputs.end == self.state.runs().len();
+        if inputs.is_empty()
+            || is_partial_below
+            || self.state.frozen().is_some_and(|frozen| frozen.is_full() || !frozen.inputs().is_empty())
+        {
+            return;
+        }
+        let runs = &self.state.runs()[inputs.start..];
+        let frozen = self
+            .state
+            .freeze_runs(runs, inputs.len(), &self.open(runs[0].index().salt()).1)
+            .expect("it is intact");
+        let salt = self.write(frozen.clone(), None);
+        self.state.install_merged(&frozen, self.open(salt).0);
+        self.collect();
     }
 
     pub(super) fn freeze(&mut self, is_full: bool) -> Frozen {

@@ -1,0 +1,126 @@
+//! The files of a group in memory, for the tests of both state machines.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+use bytes::Bytes;
+
+use super::table::{Block, BlockHandle, Footer, PAGE_BYTES, Section, TableId, TableIndex};
+use super::values::{Marks, Separation, ValueTable};
+use super::{BlockSource, Frozen, Merge, MergeStep};
+
+/// The blocks of an operation's last request. Nothing else is cached.
+#[derive(Default)]
+pub(crate) struct Loaded(pub(crate) Vec<Block>);
+
+impl BlockSource for Loaded {
+    fn block(&mut self, handle: &BlockHandle) -> Option<Block> {
+        self.0.iter().find(|block| block.handle() == *handle).cloned()
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct TestFiles {
+    /// By salt.
+    files: BTreeMap<u64, Bytes>,
+    blocks: BTreeMap<BlockHandle, Block>,
+    /// The value files in use, in order.
+    pub(crate) values: Vec<Rc<ValueTable>>,
+    /// The length from which full merges and flushes separate values, if they do.
+    pub(crate) value_bytes_min: Option<usize>,
+    /// The marks of the last full merge.
+    pub(crate) marks: Option<Marks>,
+    next_id: u64,
+    next_salt: u64,
+    pub(crate) lost: Arc<AtomicBool>,
+}
+
+impl TestFiles {
+    /// A block or a value.
+    pub(crate) fn load(&self, handle: BlockHandle) -> Block {
+        let Some(id) = handle.value_id() else { return self.blocks[&handle].clone() };
+        let file = self.values.iter().find(|file| file.ids().contains(&id)).expect("a file covers the value");
+        let block = &self.blocks[&file.block_of(id).expect("the file has values")];
+        file.value(block, handle).expect("the file has the value")
+    }
+
+    /// The index and the trailer of a file.
+    pub(crate) fn open(&self, salt: u64) -> (TableIndex, Bytes) {
+        let file = &self.files[&salt];
+        let footer =
+            Footer::decode(&file.slice(file.len() - PAGE_BYTES..), file.len() as u64).expect("it is intact");
+        let pages = |section: Section| {
+            file.slice(section.offset as usize..).slice(..section.padded_length() as usize)
+        };
+        let (index, filter, trailer) = (pages(footer.index), pages(footer.filter), pages(footer.sessions));
+        (TableIndex::open_mapped(footer, &index, &filter, self.lost.clone()).expect("it is intact"), trailer)
+    }
+
+    /// Writes a run without a block. Returns its salt.
+    pub(crate) fn write(&mut self, frozen: Frozen, skipped: Option<BlockHandle>) -> u64 {
+        let (salt, ids) = (self.next_salt, self.next_id..self.next_id + frozen.entries());
+        let marks =
+            frozen.is_full().then(|| Marks::new(self.values.iter().map(|file| file.ids().start), ids.start));
+        self.next_id = ids.end;
+        let mut merge = Merge::new(frozen, None, salt);
+        marks.into_iter().for_each(|marks| merge.mark(marks));
+        if let Some(value_bytes_min) = self.value_bytes_min {
+            merge.separate(Separation { value_bytes_min, file_bytes_max: 20_000, ids });
+        }
+        self.run(&mut merge, skipped);
+        self.marks = merge.take_marks();
+        salt
+    }
+
+    /// Copies the marked values of each `count` neighbouring files into one.
+    pub(crate) fn collect(&mut self, marks: Marks, count: usize) {
+        let marks = Rc::new(marks);
+        for inputs in std::mem::take(&mut self.values).chunks(count) {
+            let id = TableId { shard: inputs[0].index().footer().header.shard, salt: self.next_salt };
+            self.run(&mut Merge::of_values(inputs.to_vec(), Some(Rc::clone(&marks)), id), None);
+        }
+        self.values.retain(|file| file.content().values > 0);
+    }
+
+    fn run(&mut self, merge: &mut Merge, skipped: Option<BlockHandle>) {
+        self.next_salt += 1;
+        let mut open = BTreeMap::<u64, Vec<u8>>::new();
+        loop {
+            match merge
+                .step(if self.next_salt.is_multiple_of(2) { 100 } else { 8192 })
+                .expect("the totals agree")
+            {
+                MergeStep::Again => {}
+                MergeStep::Block(handle) if Some(handle) == skipped => merge.skip_block(),
+                MergeStep::Block(handle) => merge.feed(self.load(handle)),
+                MergeStep::Output => {
+                    while let Some(output) = merge.take_chunk() {
+                        let file = open.entry(output.salt).or_default();
+                        assert_eq!(output.chunk.offset, file.len() as u64);
+                        file.extend_from_slice(output.chunk.bytes);
+                        if output.is_last {
+                            self.add(output.salt, std::mem::take(file).into());
+                        }
+                    }
+                }
+                MergeStep::Done => return assert!(open.values().all(Vec::is_empty), "a file is incomplete"),
+            }
+        }
+    }
+
+    fn add(&mut self, salt: u64, file: Bytes) {
+        self.files.insert(salt, file.clone());
+        let (index, trailer) = self.open(salt);
+        for handle in (0..index.blocks()).map(|number| index.handle(number)) {
+            let bytes = file.slice(handle.offset as usize..).slice(..handle.length as usize);
+            let block = Block::decode(handle, bytes).expect("the table is intact");
+            assert!(index.footer().is_packed() || block.rows().all(|row| row.has_its_digest()));
+            self.blocks.insert(handle, block);
+        }
+        if index.footer().is_packed() {
+            self.values.push(Rc::new(ValueTable::open(index, &trailer).expect("the file is intact")));
+        }
+    }
+}
