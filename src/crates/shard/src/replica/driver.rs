@@ -604,6 +604,11 @@ impl<E: Env> Replica<E> {
         self.snapshots.is_busy()
     }
 
+    /// Whether it is not known to be within reach of a leader's log.
+    pub(crate) fn may_need_snapshot(&self) -> bool {
+        self.raft.leader().is_none() || self.reporter.lag.delay(self.machine.applied()).is_none()
+    }
+
     /// Whether a due table waits until the applied index is durable on the local disk.
     pub(crate) fn waits_for_disk(&self) -> bool {
         self.snapshots.waits_for_disk() && !self.snapshots.is_busy() && !self.repair.is_state_damaged()

@@ -110,9 +110,9 @@ impl<'a, E: Env> CoreTables<'a, E> {
     }
 
     /// Fails all requests that wait for a table whose file could not be written.
-    pub(super) fn fail_waiters(&mut self, shard: ShardId, fault: &WriteFault) {
+    pub(super) fn fail_waiters(&mut self, shard: ShardId, kind: JobKind, fault: &WriteFault) {
         if let Some(replica) = self.shards.get_mut(shard) {
-            self.work.reply(replica.tables().fail_table_waiters(fault), self.routes);
+            self.work.reply(replica.tables().fail_table_waiters(kind, fault), self.routes);
         }
     }
 
@@ -176,8 +176,9 @@ impl<'a, E: Env> CoreTables<'a, E> {
         })
     }
 
-    pub(super) fn is_fetching(&self, shard: ShardId) -> bool {
-        self.fetches.is_for(shard)
+    /// Whether a shard fetches a snapshot, or may soon continue a fetch.
+    pub(super) fn needs_parts(&self, shard: ShardId) -> bool {
+        self.fetches.is_for(shard) || self.shards.get(shard).is_some_and(Replica::may_need_snapshot)
     }
 
     /// Queues a request for a part of a table, and returns the pending answer.

@@ -98,7 +98,8 @@ impl<E: Env> Runner<E> {
                 for named in files.iter() {
                     self.receive_file(fetch, &mut receiver, named).await?;
                 }
-                return Ok(receiver);
+                // The peer closes its snapshot after some time without a request, so nothing is verified before.
+                return receiver.finish().await.map(|()| receiver);
             }
             if receiver.files().runs != [named] {
                 self.begin(fetch, &mut receiver, TableSet::of_run(named)).await?;
@@ -106,7 +107,7 @@ impl<E: Env> Runner<E> {
             receiver.accept(&named, &part).await?;
             let offset = receiver.received(named.generation).ok_or(FetchError::Unwanted)?;
             if offset == named.bytes {
-                return receiver.finish_file(&named).await.map(|()| receiver);
+                return receiver.finish().await.map(|()| receiver);
             }
             next = PartRequest { generation: named.generation, offset, ..next };
             self.env.sleep(fetch.settings.part_rest).await;
@@ -172,10 +173,7 @@ impl<E: Env> Runner<E> {
         named: &TableRef,
     ) -> Result<(), FetchError> {
         let mut timeouts = 0;
-        while let Some(first) = receiver.received(named.generation) {
-            if first == named.bytes {
-                return receiver.finish_file(named).await;
-            }
+        while let Some(first) = receiver.received(named.generation).filter(|first| *first < named.bytes) {
             let request = |offset| {
                 self.request_part(
                     fetch,

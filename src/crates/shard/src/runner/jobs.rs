@@ -94,7 +94,7 @@ impl<E: Env> Runner<E> {
         drop((job, permit));
         // Leftover part files of a fetched snapshot are older than this flush, unless they are in use.
         if kind == JobKind::Flush
-            && !self.with_tables(|tables| tables.is_fetching(shard))
+            && !self.with_tables(|tables| tables.needs_parts(shard))
             && let Err(source) = remove_parts(&self.env, &lane, shard).await
         {
             tracing::warn!(target: LOG_TARGET, %shard, %group, %source, "cannot remove a leftover part file");
@@ -138,9 +138,7 @@ impl<E: Env> Runner<E> {
             WriteError::Write(failure) => {
                 tracing::warn!(target: LOG_TARGET, %shard, %group, ?kind, %failure, "snapshot failed, retrying later");
                 let fault = WriteFault { is_disk_full, reason: failure.to_string() };
-                if kind == JobKind::Flush {
-                    self.with_tables(|tables| tables.fail_waiters(shard, &fault));
-                }
+                self.with_tables(|tables| tables.fail_waiters(shard, kind, &fault));
                 self.outgoing.raise();
             }
             WriteError::Read(source) => self.mark_damaged(shard, StateDamage::Table(source)),

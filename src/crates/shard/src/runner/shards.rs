@@ -207,13 +207,11 @@ impl<E: Env> Shards<E> {
     ) -> Option<(ShardId, Due)> {
         let running: Vec<JobKind> =
             self.replicas.values().flat_map(|replica| replica.merges().kinds()).collect();
-        let has_place =
-            |kind: JobKind| running.iter().filter(|other| **other == kind).count() < kind.of_core_max();
+
         let Self { config, replicas, .. } = self;
         let replicas = replicas.iter_mut().filter(|(shard, _)| !is_fetching(**shard));
-        let due = replicas.filter_map(|(shard, replica)| {
-            Some((*shard, replica.tables().job_due(config, &has_place, now)?))
-        });
+        let due = replicas
+            .filter_map(|(shard, replica)| Some((*shard, replica.tables().job_due(config, &running, now)?)));
         due.max_by_key(|(_, due)| (due.kind, due.urgency))
     }
 

@@ -41,9 +41,13 @@ pub(crate) enum JobKind {
 }
 
 impl JobKind {
-    /// The most jobs of this kind on one core. The disk's reserve has room for their files.
-    pub(crate) fn of_core_max(self) -> usize {
-        if self == Self::Merge { 3 } else { 1 }
+    /// Whether a core with these `running` jobs may start one of this kind. A disk that `is_short` of space has room
+    /// for the files of one merge or collection.
+    pub(crate) fn has_place(self, running: &[Self], is_short: bool) -> bool {
+        let rewrites = |kind: &Self| !matches!(kind, Self::Flush | Self::Removal);
+        let same = running.iter().filter(|kind| **kind == self).count();
+        same < if self == Self::Merge { 3 } else { 1 }
+            && !(is_short && rewrites(&self) && running.iter().any(rewrites))
     }
 }
 
@@ -61,6 +65,8 @@ pub(crate) struct Due {
 pub(crate) struct Conditions<'a> {
     pub(crate) config: &'a Config,
     pub(crate) disk: &'a DiskSpace,
+    /// The space that the log needs while a job runs.
+    pub(crate) log_bytes: u64,
     /// Whether the core may start another job of a kind.
     pub(crate) has_place: &'a dyn Fn(JobKind) -> bool,
     /// A peer or a backup waits for a snapshot that consists of one run.
@@ -68,6 +74,13 @@ pub(crate) struct Conditions<'a> {
     /// The time since the last flush.
     pub(crate) idle: Duration,
     pub(crate) now: Instant,
+}
+
+impl Conditions<'_> {
+    /// Whether the disk has room for a file of this size.
+    fn fits(&self, bytes: u64) -> bool {
+        self.disk.fits(bytes.saturating_add(self.log_bytes))
+    }
 }
 
 /// A job in progress.
@@ -144,9 +157,9 @@ impl Merges {
     fn merge_due<E: Env>(&self, machine: &StateMachine<E>, conditions: &Conditions<'_>) -> Option<Due> {
         let (runs, free) = (machine.state().runs(), self.free_runs(machine));
         let sizes = self.sizes(machine);
-        let fits = |count: usize| conditions.disk.fits(free[..count].iter().sum::<u64>() / 4 * 5);
+        let fits = |count: &usize| conditions.fits(free[..*count].iter().sum::<u64>() / 4 * 5);
         let can_be_full =
-            (conditions.has_place)(JobKind::FullMerge) && conditions.disk.fits(machine.full_run_bytes());
+            (conditions.has_place)(JobKind::FullMerge) && conditions.fits(machine.full_run_bytes());
         let is_full_due =
             !runs.is_empty() && can_be_full && self.is_full_merge_due(machine, sizes, conditions);
         let is_all_free = free.len() == runs.len();
@@ -156,8 +169,8 @@ impl Merges {
             true if runs.len() < RUNS_MAX / 2 => return None,
             _ => {
                 let partial = free.len() - usize::from(is_all_free && !can_be_full && !runs.is_empty());
-                runs_to_merge(&free[..partial], runs.len())
-                    .filter(|count| *count == runs.len() || fits(*count))?
+                let fitting = (1..=partial).rev().find(|count| *count == runs.len() || fits(count))?;
+                runs_to_merge(&free[..fitting], runs.len())?
             }
         };
         let inputs = runs[..count].iter().map(|run| run.index().salt()).collect();
@@ -203,9 +216,15 @@ impl Merges {
             files_max: value_files_max(config),
             is_short: disk.is_short(),
         };
-        let taken = files_to_collect(&candidates, limits)?;
-        let fits =
-            disk.fits(candidates[taken.clone()].iter().map(Candidate::stored_live).sum::<u64>() / 4 * 5);
+        let fits = |files: &[Candidate]| {
+            conditions.fits(files.iter().map(Candidate::stored_live).sum::<u64>() / 4 * 5)
+        };
+        // A file whose copy does not fit must not keep smaller ones from being collected.
+        let choices = candidates
+            .iter()
+            .map(|file| if fits(&[*file]) { *file } else { Candidate { live: file.content, ..*file } });
+        let taken = files_to_collect(&choices.collect::<Vec<_>>(), limits)?;
+        let fits = fits(&candidates[taken.clone()]);
         let inputs = files[taken].iter().map(|file| file.file.salt()).collect();
         fits.then_some(Due { kind: JobKind::Collection, inputs, urgency })
     }

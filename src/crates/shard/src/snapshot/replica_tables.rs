@@ -128,15 +128,13 @@ impl<E: Env> ReplicaTables<'_, E> {
         !self.repair.is_state_damaged() && !is_starting && !self.snapshots.is_installing()
     }
 
-    /// The merge or collection that is due, among the kinds for which the core `has_place`.
-    pub(crate) fn job_due(
-        &self,
-        config: &Config,
-        has_place: &dyn Fn(JobKind) -> bool,
-        now: Instant,
-    ) -> Option<Due> {
+    /// The merge or collection that is due, beside those that are `running` on the core.
+    pub(crate) fn job_due(&self, config: &Config, running: &[JobKind], now: Instant) -> Option<Due> {
         let (wants_full, idle) = (self.snapshots.wants_full_merge(self.machine), self.snapshots.age(now));
-        let conditions = merges::Conditions { config, disk: self.disk, has_place, wants_full, idle, now };
+        let (has_place, log_bytes) =
+            (&|kind: JobKind| kind.has_place(running, self.disk.is_short()), self.log.lane().wanted_bytes());
+        let conditions =
+            merges::Conditions { config, disk: self.disk, log_bytes, has_place, wants_full, idle, now };
         self.may_write(config).then(|| self.pending.merges.due(self.machine, &conditions))?
     }
 
@@ -381,7 +379,9 @@ impl<E: Env> ReplicaTables<'_, E> {
         if self.pending.requests.is_empty() {
             return Vec::new();
         }
-        let needed = self.flush_bytes(config);
+        let of_full =
+            if is_upgraded { 0 } else { self.machine.full_run_bytes() + self.log.lane().wanted_bytes() };
+        let needed = self.flush_bytes(config).max(of_full);
         let conditions = TableConditions {
             is_damaged: self.repair.is_state_damaged(),
             is_log_full: self.log.lane().is_exhausted(),
@@ -396,9 +396,11 @@ impl<E: Env> ReplicaTables<'_, E> {
         replies
     }
 
-    /// Fails all requests that wait for a table of this shard, because its file could not be written.
-    pub(crate) fn fail_table_waiters(&mut self, fault: &WriteFault) -> Vec<SnapshotReply> {
-        self.pending.requests.fail(fault)
+    /// Fails all requests that wait for a job of this kind, because its files could not be written.
+    pub(crate) fn fail_table_waiters(&mut self, kind: JobKind, fault: &WriteFault) -> Vec<SnapshotReply> {
+        let is_awaited = kind == JobKind::Flush
+            || (kind == JobKind::FullMerge && self.snapshots.wants_full_merge(self.machine));
+        if is_awaited { self.pending.requests.fail(fault) } else { Vec::new() }
     }
 
     /// Requests a snapshot that includes an applied index.

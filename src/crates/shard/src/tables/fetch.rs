@@ -6,7 +6,7 @@
 //! ```text
 //!   request (salt, offset) ───────► the peer reads and verifies a part of the file
 //!        ◄── part ──────────────────┘
-//!        ─► written to table-….part ─► the next … ─► the whole file verified, block by block ─► the next file
+//!        ─► written to table-….part ─► the next … ─► the next file … ─► all verified, block by block
 //!        ─► all renamed to tables, durable ─► manifest ─► installed; raft continues after it
 //! ```
 //!
@@ -279,19 +279,23 @@ impl<'a, E: Env> Receiver<'a, E> {
         }
     }
 
-    /// Syncs and verifies a fully received file. If it is damaged, the next attempt receives it again.
-    pub(crate) async fn finish_file(&mut self, named: &TableRef) -> Result<(), FetchError> {
-        let path = self.part_path(named.generation);
-        let file = match self.open.take().filter(|(open, _)| *open == named.generation) {
-            Some((_, file)) => file,
-            // An earlier attempt may have ended before its sync.
-            None => self.env.open(&path, OpenMode::Durable).await.map_err(failed(&path))?,
-        };
-        file.sync().await.map_err(failed(&path))?;
-        file.close().await.map_err(failed(&path))?;
-        let Err(source) = self.verify(path.clone(), named).await else { return Ok(()) };
-        self.env.remove(&path).await.map_err(failed(&path))?;
-        Err(FetchError::Damaged(source))
+    /// Syncs and verifies all received files. The next attempt receives the damaged ones again.
+    pub(crate) async fn finish(&mut self) -> Result<(), FetchError> {
+        if let Some((salt, file)) = self.open.take() {
+            file.close().await.map_err(failed(&self.part_path(salt)))?;
+        }
+        let mut result = Ok(());
+        for named in self.files.iter().filter(|named| !self.own.contains_key(&named.generation)) {
+            let path = self.part_path(named.generation);
+            let file = self.env.open(&path, OpenMode::Durable).await.map_err(failed(&path))?;
+            file.sync().await.map_err(failed(&path))?;
+            file.close().await.map_err(failed(&path))?;
+            if let Err(source) = self.verify(path.clone(), named).await {
+                self.env.remove(&path).await.map_err(failed(&path))?;
+                result = result.and(Err(FetchError::Damaged(source)));
+            }
+        }
+        result
     }
 
     async fn verify(&self, path: PathBuf, named: &TableRef) -> Result<(), TableReadError> {

@@ -63,7 +63,7 @@ pub fn membership_of(voters: &[NodeId]) -> Bytes {
 pub(crate) enum WriteError {
     #[error("{0}")]
     Write(SinkError),
-    /// An input or a new file could not be read.
+    /// An input could not be read.
     #[error("{0}")]
     Read(TableReadError),
     /// The merged data differ from the frozen state.
@@ -89,8 +89,14 @@ pub(crate) async fn write_files<E: Env>(
         let (runs, values) =
             written.partition(|file| file.generation == job.salt && job.cache_fill.is_some());
         let files = TableSet { runs, values };
-        let opened =
-            OpenSnapshot::open(env, job.lane.dir(), job.shard, &files).await.map_err(WriteError::Read)?;
+        // The inputs are intact even if a new file cannot be opened, so the job is retried.
+        let unusable = |error: TableReadError| {
+            WriteError::Write(SinkError {
+                path: error.path().to_owned(),
+                source: std::io::Error::other(error),
+            })
+        };
+        let opened = OpenSnapshot::open(env, job.lane.dir(), job.shard, &files).await.map_err(unusable)?;
         if job.progress.is_cancelled.get() { Err(WriteError::Cancelled) } else { Ok((files, opened)) }
     };
     let made = made.await;
