@@ -46,7 +46,9 @@ pub(super) async fn repeat<E: Env, S: Store>(
     let due = call.due_late();
     while limit < limit_max {
         let expected = usize::try_from(estimate.saturating_add(estimate / 4)).unwrap_or(usize::MAX);
-        let [wanted, least] = [GROWTH, GROWTH_MIN].map(|growth| expected.max(limit * growth).min(limit_max));
+        let wanted = expected.max(limit * GROWTH).min(limit_max);
+        // The estimate may be far too high, so the read does not wait for all of it.
+        let least = expected.clamp(limit * GROWTH_MIN, limit * GROWTH).min(limit_max);
         // The highest limit needs an empty pool, which a busy node may never have. A lower one may be enough.
         let lower =
             Some(expected.max(limit + limit / 2)).filter(|lower| least == limit_max && *lower < least);

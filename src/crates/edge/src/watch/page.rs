@@ -13,6 +13,7 @@ use bytes::Bytes;
 use distribkv_base::ids::Revision;
 use distribkv_client::wire::mvccpb;
 use distribkv_state::mvcc::{Event, EventKind};
+use prost::Message;
 
 use super::batch::Batch;
 use super::memory::Memory;
@@ -21,6 +22,13 @@ use crate::etcd::convert::key_value;
 
 /// The number of the field `events` in a `WatchResponse`.
 const EVENTS_FIELD: u32 = 11;
+
+/// The most bytes that a previous version adds to an event beside its own: its tag, its length, and a longer
+/// length of the event.
+const PREVIOUS_OVERHEAD_BYTES_MAX: usize = 10;
+/// The copies of each event that are sent regardless of the throttle, so that a few watchers, such as the API
+/// servers of Kubernetes, keep up with any load.
+const FREE_COPIES: usize = 4;
 
 /// The events that a page holds, or that a watcher needs.
 #[derive(Clone, Debug)]
@@ -69,26 +77,35 @@ impl Page {
         let has_previous = events.iter().any(|event| event.previous.is_some());
         let key_of = |index: &usize| &events[*index].kv.key;
         let extremes = (0..events.len()).min_by_key(key_of).zip((0..events.len()).max_by_key(key_of));
-        let estimate = events.iter().map(|event| 2 * event.kv.key.len() + event.kv.value.len() + 32).sum();
-        let (mut buffer, mut second, mut keys) = (Vec::with_capacity(estimate), Vec::new(), Vec::new());
-        let mut slots = Vec::with_capacity(events.len());
-        for Event { kind, kv, previous, .. } in events {
-            let (revision, key) = (kv.mod_revision, keys.len()..keys.len() + kv.key.len());
-            keys.extend_from_slice(&kv.key);
-            let mut event = mvccpb::Event { r#type: type_of(kind), kv: Some(key_value(kv)), prev_kv: None };
-            let plain = encode(&event, &mut buffer);
-            event.prev_kv = previous.map(key_value);
-            let with_previous = if has_previous { encode(&event, &mut second) } else { plain.clone() };
-            slots.push(Slot { revision, kind, plain, with_previous, key });
+        let slot = |event: &Event| Slot {
+            revision: event.kv.mod_revision,
+            kind: event.kind,
+            plain: 0..0,
+            with_previous: 0..0,
+            key: 0..0,
+        };
+        let mut slots: Vec<Slot> = events.iter().map(slot).collect();
+        let mut messages: Vec<_> = events.into_iter().map(message_of).collect();
+        let previous: Vec<_> = messages.iter_mut().map(|event| event.prev_kv.take()).collect();
+        // The buffer never grows, so each value is copied once for each form of its event.
+        let plain_bytes = prost::encoding::message::encoded_len_repeated(EVENTS_FIELD, &messages);
+        let previous_bytes =
+            previous.iter().flatten().map(|kv| kv.encoded_len() + PREVIOUS_OVERHEAD_BYTES_MAX);
+        let second_bytes = if has_previous { plain_bytes + previous_bytes.sum::<usize>() } else { 0 };
+        let kvs = || messages.iter().filter_map(|event| event.kv.as_ref());
+        let mut buffer =
+            Vec::with_capacity(plain_bytes + second_bytes + kvs().map(|kv| kv.key.len()).sum::<usize>());
+        for (slot, event) in slots.iter_mut().zip(&messages) {
+            slot.plain = encode(event, &mut buffer);
         }
-        let shift = |range: &mut Range<usize>, by| *range = range.start + by..range.end + by;
-        for slot in &mut slots {
-            shift(&mut slot.with_previous, if has_previous { buffer.len() } else { 0 });
-            shift(&mut slot.key, buffer.len() + second.len());
+        for ((slot, event), prev_kv) in slots.iter_mut().zip(&mut messages).zip(previous) {
+            event.prev_kv = prev_kv;
+            slot.with_previous = if has_previous { encode(event, &mut buffer) } else { slot.plain.clone() };
         }
-        buffer.reserve_exact(second.len() + keys.len());
-        buffer.append(&mut second);
-        buffer.append(&mut keys);
+        for (slot, kv) in slots.iter_mut().zip(messages.iter().filter_map(|event| event.kv.as_ref())) {
+            slot.key = buffer.len()..buffer.len() + kv.key.len();
+            buffer.extend_from_slice(&kv.key);
+        }
         let (buffer, extremes) = (memory.share(buffer), extremes.map(<[usize; 2]>::from));
         Self { revisions, scope, buffer, slots, extremes, by_key: OnceCell::new(), sent: Cell::new(0) }
     }
@@ -107,9 +124,9 @@ impl Page {
         self.slots.iter().map(|slot| (slot.revision, &self.buffer[slot.key.clone()]))
     }
 
-    /// Whether more events were sent than the page has: it is being fanned out.
+    /// Whether its free copies are sent: it is being fanned out.
     pub(super) fn is_resent(&self) -> bool {
-        self.sent.get() > self.slots.len()
+        self.sent.get() > FREE_COPIES * self.slots.len()
     }
 
     /// Whether the page has everything that the cursor needs next.
@@ -180,9 +197,14 @@ fn encode(event: &mvccpb::Event, buffer: &mut Vec<u8>) -> Range<usize> {
     start..buffer.len()
 }
 
-fn type_of(kind: EventKind) -> i32 {
-    match kind {
-        EventKind::Put => mvccpb::event::EventType::Put as i32,
-        EventKind::Delete => mvccpb::event::EventType::Delete as i32,
+fn message_of(event: Event) -> mvccpb::Event {
+    let kind = match event.kind {
+        EventKind::Put => mvccpb::event::EventType::Put,
+        EventKind::Delete => mvccpb::event::EventType::Delete,
+    };
+    mvccpb::Event {
+        r#type: kind as i32,
+        kv: Some(key_value(event.kv)),
+        prev_kv: event.previous.map(key_value),
     }
 }

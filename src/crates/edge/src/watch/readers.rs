@@ -28,6 +28,10 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// A larger page is encoded on another thread, because it would block the executor for milliseconds.
 const INLINE_ENCODE_BYTES_MAX: usize = 2 << 20;
 
+/// While the feed is behind, each of its pages is twice as large as the last, up to this factor. One read takes
+/// a turn of the replica, which may apply many pages of changes.
+const FEED_GROWTH_MAX: usize = 16;
+
 /// The readable revisions of the replica.
 #[derive(Clone, Copy)]
 pub(super) struct Bounds {
@@ -78,13 +82,13 @@ pub(super) fn start_history<E: Env, K: Source>(shared: &Rc<Shared<E, K>>) {
 }
 
 async fn feed<E: Env, K: Source>(shared: Rc<Shared<E, K>>) {
-    let mut term = shared.term.get();
+    let (mut term, mut growth) = (shared.term.get(), 1);
     while shared.watchers.borrow().len() > 0 {
         let from = shared.pages.borrow().end();
         let has_previous = shared.watchers.borrow().any_wants_previous();
         let wanted = Wanted { from, scope: Scope { span: Span::all(), has_previous } };
         let next_read = shared.env.now() + shared.limits.feed_interval;
-        match read_revisions(&shared, &wanted, true).await {
+        match read_revisions(&shared, &wanted, Some(growth)).await {
             Ok(read) if read.end <= from => {}
             // A watcher that was created during the read needs more than it returned.
             Ok(_) if !has_previous && shared.watchers.borrow().any_wants_previous() => continue,
@@ -94,6 +98,7 @@ async fn feed<E: Env, K: Source>(shared: Rc<Shared<E, K>>) {
                     events.retain(|event| event.kv.mod_revision > from);
                 }
                 publish(&shared, encode(&shared, wanted, end, events).await);
+                growth = if has_more { (2 * growth).min(FEED_GROWTH_MAX) } else { (growth / 2).max(1) };
                 if has_more {
                     continue;
                 }
@@ -130,7 +135,7 @@ async fn read_history<E: Env, K: Source>(shared: Rc<Shared<E, K>>) {
         futures_lite::future::yield_now().await;
         shared.throttle.admit(&shared.env, &mut account).await;
         let Some(wanted) = shared.watchers.borrow().wanted(round) else { break };
-        match read_revisions(&shared, &wanted, false).await {
+        match read_revisions(&shared, &wanted, None).await {
             Ok(read) if read.end <= wanted.from => shared.env.sleep(RETRY_DELAY).await,
             Ok(Revisions { events, end, .. }) => {
                 let page = encode(&shared, wanted, end, events).await;
@@ -150,12 +155,11 @@ async fn read_history<E: Env, K: Source>(shared: Rc<Shared<E, K>>) {
     shared.is_reading_history.set(false);
 }
 
-/// Reads until the first revision is complete, and drops an incomplete last one. The state machine limits the
-/// size of a revision.
+/// Reads until the first revision is complete, and drops an incomplete last one. The state machine limits the size of a revision. `feed_growth` is `None` for a read of the history.
 async fn read_revisions<E: Env, K: Source>(
     shared: &Shared<E, K>,
     wanted: &Wanted,
-    is_live: bool,
+    feed_growth: Option<usize>,
 ) -> Result<Revisions, KeyspaceError> {
     let mut events = Vec::new();
     let mut from = Position { revision: wanted.from, sub: 0 };
@@ -164,8 +168,8 @@ async fn read_revisions<E: Env, K: Source>(
             from,
             keys: wanted.scope.span.to_range(),
             wants_previous: wanted.scope.has_previous,
-            is_live,
-            bytes_max: shared.limits.page_bytes_max,
+            is_live: feed_growth.is_some(),
+            bytes_max: shared.limits.page_bytes_max * feed_growth.unwrap_or(1),
         };
         let served = shared.source.follow(query, shared.env.now() + READ_TIMEOUT).await?;
         shared.term.set(served.term);

@@ -340,7 +340,7 @@ impl<E: Env, K: Source> WatchStream<E, K> {
             watchers.set_state(slot, State::Behind);
             readers::start_history(&shared);
         }
-        // The first copy of each event is free, so that watchers of distinct keys keep up with any load.
+        // The first copies of each event are free, so that watchers of distinct keys keep up with any load.
         let sending = if search.is_fan_out { Cost::of_response(batch.bytes()) } else { Cost::default() };
         shared.throttle.charge(&mut self.account, sending.plus(Cost::of_searches(search.pages + 1)));
         let mut fragments = batch.finish().into_iter();

@@ -163,8 +163,13 @@ impl Execution {
         counts: &PageCounts,
     ) -> Result<OpResult, Stop> {
         let (revision, known) = (self.revision_of(range)?, &mut self.step.range.known_count);
-        *known = known.or_else(|| counts.take(&range.keys, revision));
-        let result = self.range(reader, range)?;
+        *known = known.or_else(|| counts.get(&range.keys, revision));
+        let result = self.range(reader, range).map_err(|stop| match stop {
+            Stop::Refused(Refusal::AnswerTooLarge { bytes }) => {
+                Refusal::AnswerTooLarge { bytes: self.step.range.estimate(range, bytes) }.into()
+            }
+            stop => stop,
+        })?;
         if let OpResult::Range(page) = &result {
             counts.note(range, revision, page);
         }

@@ -20,11 +20,9 @@ const LISTS_MAX: usize = 64;
 pub(super) struct PageCounts(RefCell<VecDeque<(KeyRange, Revision, u64)>>);
 
 impl PageCounts {
-    /// Removes and returns the count of a range.
-    pub(super) fn take(&self, keys: &KeyRange, revision: Revision) -> Option<u64> {
-        let mut counts = self.0.borrow_mut();
-        let at = counts.iter().position(|(of, at, _)| *at == revision && of == keys)?;
-        counts.remove(at).map(|(_, _, count)| count)
+    /// The count of a range. It stays, because a page that exceeds its limit of bytes is read again.
+    pub(super) fn get(&self, keys: &KeyRange, revision: Revision) -> Option<u64> {
+        self.0.borrow().iter().find(|(of, at, _)| *at == revision && of == keys).map(|(_, _, count)| *count)
     }
 
     /// Remembers the count of the range that begins directly after a page.
@@ -36,6 +34,7 @@ impl PageCounts {
         let keys =
             KeyRange { key: [&last.key[..], &[0]].concat().into(), end: range.keys.end.to_vec().into() };
         let mut counts = self.0.borrow_mut();
+        counts.retain(|(of, at, _)| *at != revision || *of != range.keys);
         counts.truncate(LISTS_MAX - 1);
         counts.push_front((keys, revision, page.count.saturating_sub(page.kvs.len() as u64)));
     }

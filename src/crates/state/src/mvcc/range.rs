@@ -74,6 +74,13 @@ pub(super) fn read_single(
 }
 
 impl RangeRun {
+    /// Estimates the size of an answer whose keys so far have `bytes`, so that its next attempt fits.
+    pub(super) fn estimate(&self, range: &Range, bytes: u64) -> u64 {
+        let keys =
+            self.known_count.map_or(0, |count| if range.limit > 0 { count.min(range.limit) } else { count });
+        bytes.max((bytes / self.count.max(1)).saturating_mul(keys))
+    }
+
     /// Continues the Range. The result has the revision of the view.
     pub(super) fn run(
         &mut self,
