@@ -44,10 +44,19 @@
 //! | standing | what a replica may do after a loss: whole, damaged or forgetful (see `raft`) |
 //! | recovering replica | a replica whose standing is not whole yet |
 //! | memtable | changes in memory that no table holds yet |
-//! | table | an immutable, sorted, checksummed file with the state of a shard at one index; its snapshot |
-//! | merge | writing the next table from the last one and the memtable |
+//! | table | an immutable, sorted, checksummed file: a run or a value file |
+//! | run | a table with the changes of a shard between two indexes; the runs of a shard form a stack |
+//! | full run | the oldest run: the whole state at its index, without tombstones |
+//! | value file | a table of large values, which runs refer to by id |
+//! | snapshot | the tables of a shard that the manifest names: its state at one index |
+//! | listing | the list of a snapshot's files, in a transfer or a backup |
+//! | flush | writing the memtable to a new run, and its large values to value files |
+//! | merge | rewriting the newest runs as one |
+//! | full merge | a merge of all runs; only it finds dead values |
+//! | marks | the ids of the values that were in use after a full merge |
+//! | collection | copying the marked values of value files to a new one, which frees the others |
 //! | filter, index | the mapped parts of a table that find a key's block |
-//! | block cache | blocks of tables in memory |
+//! | block cache | blocks of runs, and values, in memory |
 //! | digest | a hash of a shard's state, compared between replicas |
 //! | watermark, reserve | free disk space below which growing writes are refused; what is kept for deletes |
 //! | revision | a shard's counter of changes |
@@ -88,7 +97,7 @@
 //! shard      replicas and their runner · route · tables · admission · config
 //! log        lanes: group commit, recovery, manifest; the identity of a data directory
 //! env        clock, random numbers, tasks, files, sockets · metrics
-//! state      pure: engine (memtables, tables, merges) · kv · mvcc · auth · machine
+//! state      pure: engine (memtables, runs, value files) · kv · mvcc · auth · machine
 //! raft       pure: the consensus of one replica
 //! client     the Clerk · wire: the gRPC messages · tls                loadgen needs only
 //! base       ids · slots · byte reader and writer · HTTP/2 frames · parsers      these two
@@ -98,7 +107,7 @@
 //! - `kv` is the state machine of the hashed shards and the system group, `mvcc` that of the etcd keyspace.
 //!   Both store their data in `engine`, and neither imports the other.
 //! - `shard` connects Raft with the log, the state machine and the network. It decides when tables are
-//!   written or fetched, and which part of the log they replace.
+//!   written, merged or fetched, and which part of the log they replace.
 //! - `env` abstracts the outside world. The simulator (`tests/sim`) implements it too, and runs the unchanged
 //!   code above it, with whole clusters in one process. The Clerk's decisions are pure, and run there as
 //!   well.
