@@ -23,6 +23,7 @@
 //! | [`nemesis`], [`corruption`], [`old_copy`] | fault injection |
 //! | [`observer`] | invariants across nodes, checked during the run |
 //! | [`scenario`] | small clusters for tests that script each step |
+//! | [`storage`] | seeds with tiny runs and value files, checked against a model |
 //! | [`run`](mod@run) | one seed from boot to the final checks |
 //!
 //! Invariants:
@@ -50,6 +51,7 @@ pub mod old_copy;
 pub mod random;
 pub mod run;
 pub mod scenario;
+pub mod storage;
 pub mod trace;
 pub mod workload;
 

@@ -4,7 +4,7 @@ use std::process::ExitCode;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use clap::Parser;
-use sim::run::{Options, run};
+use sim::run::{Options, Report, run};
 use sim::trace::Text;
 
 /// Runs simulated clusters under fault injection, one run per seed.
@@ -34,9 +34,19 @@ struct Args {
     /// Change the access policy, and check that every node obeys it.
     #[arg(long)]
     access: bool,
+    /// Run one client against tiny runs and value files, instead of the other workloads.
+    #[arg(long, conflicts_with_all = ["full_disks", "crowd", "keyspace", "access"])]
+    storage: bool,
     /// Print every event to standard error.
     #[arg(long)]
     trace: bool,
+}
+
+fn run_seed(seed: u64, options: &Options, is_storage: bool) -> Result<Report, String> {
+    if is_storage {
+        return sim::storage::run(seed, options).map(|(report, _)| report);
+    }
+    run(seed, options).map_err(|failure| failure.to_string())
 }
 
 fn main() -> ExitCode {
@@ -64,7 +74,7 @@ fn main() -> ExitCode {
     let began = Instant::now();
     let mut failed = 0;
     for seed in first..first + count {
-        let outcome = std::panic::catch_unwind(|| run(seed, &options).map_err(|failure| failure.to_string()));
+        let outcome = std::panic::catch_unwind(|| run_seed(seed, &options, args.storage));
         match outcome.unwrap_or_else(|_| Err("an assertion failed".to_owned())) {
             Ok(report) => {
                 println!(
@@ -83,7 +93,8 @@ fn main() -> ExitCode {
                 let crowd = if args.crowd { " --crowd" } else { "" };
                 let keyspace = if args.keyspace { " --keyspace" } else { "" };
                 let access = if args.access { " --access" } else { "" };
-                let flags = format!("{bug}{disks}{crowd}{keyspace}{access}");
+                let storage = if args.storage { " --storage" } else { "" };
+                let flags = format!("{bug}{disks}{crowd}{keyspace}{access}{storage}");
                 println!("reproduce with: cargo run --profile sim -p sim -- --seed {seed}{flags}");
             }
         }

@@ -19,6 +19,7 @@ mod repairs;
 mod scenarios;
 mod seeds;
 mod snapshot_limits;
+mod storage;
 mod two_tables;
 mod upgrade;
 mod watch_hub;
