@@ -221,20 +221,20 @@ impl Check<'_> {
         let mut sums = Sums::default();
         let mut is_whole = true;
         for at in 0..index.blocks() {
-            match reader.block(index, at) {
-                Ok(block) => {
-                    for row in block.rows() {
-                        let wrong = match values {
-                            Some(values) => self.wrong_value(values, &block, &row),
-                            None => self.wrong_key(index, &block, &row),
-                        };
-                        self.key(&row, wrong, &mut sums);
-                    }
-                }
+            let block = match reader.block(index, at) {
+                Ok(block) => block,
                 Err(problem) => {
                     is_whole = false;
                     self.add(problem);
+                    continue;
                 }
+            };
+            for row in block.rows() {
+                let wrong = match values {
+                    Some(values) => self.wrong_value(values, &block, &row),
+                    None => self.wrong_key(index, &block, &row),
+                };
+                self.key(&row, wrong, &mut sums);
             }
         }
         let footer = index.meta().sums;

@@ -24,6 +24,9 @@ pub struct Choice {
 /// The limits of recommended values, in bytes.
 const CHANGES_LEAST: u64 = 1 << 20;
 const CACHE_LEAST: u64 = 8 << 20;
+
+/// A cache that does not count. With 0 it would take its size from the memory budget.
+const NO_CACHE: u64 = 1;
 const CACHE_MOST: u64 = 4 << 30;
 const READY_MOST: u64 = 512 << 20;
 const SEGMENT_LEAST: u64 = 16 << 20;
@@ -143,10 +146,10 @@ fn memory(host: &Host, settings: &Settings, cores: u64, lanes: u64, disk: Option
         memory_bytes_max(&settings, cores)
     };
     let mut changes = Node::default().snapshot_bytes_max;
-    while changes > CHANGES_LEAST && with(changes, 0) > budget / 2 {
+    while changes > CHANGES_LEAST && with(changes, NO_CACHE) > budget / 2 {
         changes /= 2;
     }
-    let left = budget.saturating_sub(with(changes, 0)) / lanes;
+    let left = budget.saturating_sub(with(changes, NO_CACHE)) / lanes;
     // The rest is left to the kernel's page cache and to other processes.
     let share = left.min(limit / 4 / lanes).clamp(CACHE_LEAST, CACHE_MOST);
     let cache = if share >= 32 << 20 { share >> 24 << 24 } else { share >> 20 << 20 };

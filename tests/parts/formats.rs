@@ -7,7 +7,8 @@
 //! | `directory-1` | a data directory: identity, manifest, segments with batches, a table |
 //! | `directory-1.dump` | the output of `kvserver dump` for it |
 //! | `directory-2` | the same directory with its starts and reach marks, still of version 1 |
-//! | `directory-3` | the same directory as the current version writes it, of version 2 |
+//! | `directory-3` | the same directory of version 2 |
+//! | `directory-4` | the same directory as the current version writes it, of version 4 |
 //! | `link-1` | the first bytes of a link in both directions, and frames with a parcel of each kind |
 //!
 //! (`table-1`, a single table, is read by the tests of the state machine. `backup-1` and `backup-2` are
@@ -55,9 +56,9 @@ fn dumped(directory: &Directory) -> String {
 fn a_new_directory_equals_the_newest_fixture() {
     let created = new_directory(3);
     if is_update() {
-        created.write(&fixture("directory-3"));
+        created.write(&fixture("directory-4"));
     }
-    let kept = Directory::read(&fixture("directory-3"));
+    let kept = Directory::read(&fixture("directory-4"));
     assert_eq!(created.0.keys().collect::<Vec<_>>(), kept.0.keys().collect::<Vec<_>>());
     for (name, bytes) in &kept.0 {
         assert!(created.0[name] == *bytes, "{name} differs from the fixture");
@@ -77,12 +78,17 @@ fn a_directory_of_version_1_can_be_dumped_and_verified() {
 }
 
 #[test]
-fn version_2_of_a_directory_changes_only_its_identity() {
-    let (old, new) = (Directory::read(&fixture("directory-2")), new_directory(3));
-    let changed: Vec<_> = old.0.keys().filter(|name| old.0[*name] != new.0[*name]).collect();
-    assert_eq!(changed, ["identity-a", "identity-b"]);
-    let identity = open_identity(&old.env(), 3).expect("the identity is intact");
-    assert!(!identity.has_additional_groups() && identity.upgraded.is_empty(), "{identity:?}");
+fn later_versions_of_a_small_directory_change_only_its_identity() {
+    for (name, has_groups) in [("directory-2", false), ("directory-3", true)] {
+        let (old, new) = (Directory::read(&fixture(name)), new_directory(3));
+        let changed: Vec<_> = old.0.keys().filter(|name| old.0[*name] != new.0[*name]).collect();
+        assert_eq!(changed, ["identity-a", "identity-b"]);
+        let identity = open_identity(&old.env(), 3).expect("the identity is intact");
+        assert!(
+            identity.has_additional_groups() == has_groups && identity.upgraded.is_empty(),
+            "{identity:?}"
+        );
+    }
 }
 
 #[test]

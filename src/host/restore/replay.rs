@@ -5,7 +5,7 @@
 //!
 //! Invariants:
 //! - Memory is bounded by the settings of the node. A memtable above `snapshot_bytes_max` is merged into an
-//!   intermediate table in the new lane, and the block cache has `block_cache_bytes`.
+//!   intermediate table in the new lane, and the block cache has a fixed size.
 //! - The resulting state does not depend on these settings.
 //! - Only intermediate tables are removed.
 

@@ -9,7 +9,7 @@
 //!
 //! ```text
 //! segment     batches: length u16 | sequence i8 | durable i8 | count u8 | flags u8 | records
-//! table       pages: length u16 | the first bytes of the page
+//! table       pages: length u16 | the first bytes of the page; a run, a value file or a listing
 //! manifest    a copy of the file, or the payload of one
 //! peer_frame  a frame, or the payload of one, or one parcel
 //! grpc_frame  method u8 | chunk size u8 | a stream, or one message
@@ -47,6 +47,8 @@ use distribkv_state::kv::{self, Command, Limits, Query, State};
 
 use crate::log_mem::MemEnv;
 use connection::{replay_answered, replay_unanswered};
+use distribkv_shard::tables::listing;
+use distribkv_state::engine::values::{self, ValueTable};
 
 pub mod access;
 pub mod connection;
@@ -337,6 +339,7 @@ pub fn table(data: &[u8]) {
     if file.len() < 2 * PAGE_BYTES {
         return;
     }
+    read_listing(file.clone());
     seal_table(&mut file);
     read_table(&Bytes::from(file.clone()));
     inspect_table(file);
@@ -353,7 +356,8 @@ fn seal_table(file: &mut [u8]) {
     let footer_at = length - PAGE_BYTES;
     for (at, magic) in [(0, b"kvtable\0"), (footer_at, b"kvtfoot\0")] {
         file[at + 8..at + 16].copy_from_slice(magic);
-        file[at + 16..at + 20].copy_from_slice(&1_u32.to_le_bytes());
+        let format = if file[at + 16] == 2 { 2_u32 } else { 1 };
+        file[at + 16..at + 20].copy_from_slice(&format.to_le_bytes());
         let salt_at = if at == 0 { 24 } else { at + 24 };
         file[salt_at..salt_at + 8].copy_from_slice(&SALT.to_le_bytes());
     }
@@ -404,13 +408,17 @@ fn read_table(file: &Bytes) {
         let config = kv::Config::new(footer.header.shard, Limits::DEFAULT);
         let _ = distribkv_state::mvcc::State::without_base(config, index, &sessions);
     }
+    let opened = TableIndex::open(footer.clone(), &index, &filter);
+    if let Ok(values) = opened.and_then(|index| ValueTable::open(index, &sessions)) {
+        read_values(&values, part);
+    }
     let Ok(index) = TableIndex::open(footer.clone(), &index, &filter) else { return };
     let mut keys = 0;
     for at in 0..index.blocks() {
         let handle = index.handle(at);
         let Ok(block) = Block::decode(handle, part(handle.offset, handle.length.into())) else { continue };
+        keys += block.rows().count() as u64;
         for entry in block.iter() {
-            keys += 1;
             assert_eq!(block.get(entry.key), Some(entry), "a block must find its own keys");
             let _ = (entry.has_its_digest(), index.locate(entry.key));
         }
@@ -419,6 +427,29 @@ fn read_table(file: &Bytes) {
     let shard = footer.header.shard;
     if shard.0 < kv::SESSION_SHARDS_MAX {
         let _ = State::from_table(kv::Config::new(shard, Limits::DEFAULT), index, &sessions);
+    }
+}
+
+/// Loads every value of a value file.
+fn read_values(file: &ValueTable, part: impl Fn(u64, u64) -> Bytes) {
+    for at in 0..file.index().blocks() {
+        let (handle, _) = (file.index().handle(at), file.ids_of_block(at));
+        let Ok(block) = Block::decode(handle, part(handle.offset, handle.length.into())) else { continue };
+        for value in block.iter().filter_map(|entry| values::handle_of(&entry)) {
+            let _ = (value.value_id().and_then(|id| file.block_of(id)), file.value(&block, value));
+        }
+    }
+}
+
+/// Decodes pages as the listing of a snapshot, with a valid checksum.
+fn read_listing(mut file: Vec<u8>) {
+    let last_page = file.len() - PAGE_BYTES;
+    file[last_page..][..8].fill(0);
+    let sum = table::checksum(0, Part::Footer, 0, &file);
+    file[last_page..][..8].copy_from_slice(&sum.to_le_bytes());
+    if listing::decode(&file).is_some() {
+        assert!(listing::is_start(&file));
+        assert_eq!(listing::length_of(&file[last_page..]), Some(file.len() as u64));
     }
 }
 

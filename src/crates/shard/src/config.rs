@@ -59,7 +59,7 @@ pub struct Cluster {
 ///   `block_cache_bytes` for each core.
 /// - Filters and indexes of tables: 10 bits for each key, and for each block of 16 KiB its first key and 24
 ///   bytes. With keys of 16 bytes and values of 256 bytes this is 2 bytes for each key, less than 1 % of the
-///   data. It triples for a shard whose table is being written.
+///   data. It triples during a full merge.
 /// - Data in transit: 8 MiB of recent entries for each shard, 16 MiB of read batches for each lane, and the
 ///   requests that `calls_max` and the queue of the log admit.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
@@ -125,8 +125,8 @@ pub struct Node {
     /// log occupies about this number of segments and two more, or up to four times as many while another
     /// node fetches a table. 2 to 65,000. Default 8.
     pub log_segments_max: u64,
-    /// The bytes of changes to one shard after which it flushes them to a table. Half the size of its tables is
-    /// also enough, but not less than `snapshot_bytes_min`. Until then the changes are in memory, and a
+    /// The bytes of changes to one shard after which it flushes them to a table. Half the size of its tables
+    /// is also enough, but not less than `snapshot_bytes_min`. Until then the changes are in memory, and a
     /// restart replays them from the log. At twice this value the shard refuses all writes but deletes, at
     /// four times deletes as well. A node needs about three times this value in memory for each shard. 64 KiB
     /// to 1 GiB. Default 32 MiB.
@@ -140,13 +140,13 @@ pub struct Node {
     /// one. 1 to 86,400. Default 30.
     #[serde(deserialize_with = "read::seconds")]
     pub snapshot_interval_s: u64,
-    /// The number of cores that may flush at the same time, one shard each. Merges do not count. A higher value does not
-    /// help if the cores share a disk, and each writer needs memory for the changes and disk space for the
-    /// new table. A value of 1 is too low if many cores receive writes. 1 to 256. Default 4.
+    /// The number of cores that may flush at the same time, one shard each. Merges do not count. A higher
+    /// value does not help if the cores share a disk, and each writer needs memory for the changes and disk
+    /// space for the new table. A value of 1 is too low if many cores receive writes. 1 to 256. Default 4.
     pub snapshots_at_once_max: u64,
-    /// The number of cores that may fetch tables from other nodes at the same time, one table each, to catch
-    /// up or to repair damage. A higher value restores replicas sooner, but takes more capacity from this
-    /// node, its peers and the network. 1 to 256. Default 1.
+    /// The number of cores that may fetch tables from other nodes at the same time, one snapshot each, to
+    /// catch up or to repair damage. A higher value restores replicas sooner, but takes more capacity from
+    /// this node, its peers and the network. 1 to 256. Default 1.
     pub fetches_at_once_max: u64,
     /// The number of entries that the log keeps although the shard's table includes them, so that a follower
     /// need not fetch the table after a short outage. 0 to 1,000,000. Default 4096.
@@ -157,16 +157,16 @@ pub struct Node {
     /// of the keyspace's leader applies. Default 0: only clients compact.
     #[serde(deserialize_with = "compaction::text")]
     pub auto_compaction_retention: String,
-    /// The size of each core's cache of blocks and values, in bytes. 1 MiB to 1 TiB. Default 0: the cores share
-    /// a budget of half of `memory_bytes`, and take it as they need it.
+    /// The size of each core's cache of blocks and values, in bytes. 1 MiB to 1 TiB. Default 0: the cores
+    /// share a budget of half of `memory_bytes`, and take it as they need it.
     pub block_cache_bytes: u64,
     /// Bytes of heap memory that are prepared at startup, so that later requests do not wait for page faults.
     /// If the settings may need more than 70 % of the memory available to the process, none is prepared, and
     /// preparation stops when less than a quarter of that memory is free. 0 (off) to 512 MiB. Default 128
     /// MiB.
     pub heap_ready_bytes: u64,
-    /// The memory of the node. The budget for its data and the limits for clients follow from it. At least 64 MiB.
-    /// Default 0: the memory of the host, or the limit of the cgroup.
+    /// The memory of the node. The budget for its data and the limits for clients follow from it. At least 64
+    /// MiB. Default 0: the memory of the host, or the limit of the cgroup.
     pub memory_bytes: u64,
     /// Bytes of disk space to keep free, in addition to the node's own reserve (a second copy of its largest
     /// table, the changes that no table holds yet, and two segments for each lane). Below this limit,
@@ -465,7 +465,8 @@ impl Cluster {
 }
 
 impl Node {
-    /// The size of a core's cache for estimates and tools: `block_cache_bytes`, or 128 MiB if the budget decides.
+    /// The size of a core's cache for estimates and tools: `block_cache_bytes`, or 128 MiB if the budget
+    /// decides.
     #[must_use]
     pub fn nominal_cache_bytes(&self) -> u64 {
         if self.block_cache_bytes == 0 { 128 << 20 } else { self.block_cache_bytes }

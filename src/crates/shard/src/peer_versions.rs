@@ -1,4 +1,5 @@
-//! The progress of a rolling upgrade: which peers have the additional groups, and which minor version of the link protocol they know.
+//! The progress of a rolling upgrade: which peers have the additional groups, and which minor version of the
+//! link protocol they know.
 //!
 //! Every core has its own copy. A peer counts as upgraded after admission has durably recorded that, and
 //! never returns to an earlier version.
@@ -17,7 +18,8 @@ pub(crate) struct PeerVersions {
     admitted: BTreeMap<NodeId, bool>,
     /// The peers with an open link. Any other peer may have been upgraded since its last hello.
     linked: BTreeSet<NodeId>,
-    /// The highest minor version that each peer was admitted with, in this start of the node or an earlier one.
+    /// The highest minor version that each peer was admitted with, in this start of the node or an earlier
+    /// one.
     minors: BTreeMap<NodeId, u16>,
 }
 
@@ -38,8 +40,8 @@ impl PeerVersions {
         self.minors.get(&peer) >= Some(&minor)
     }
 
-    /// Whether every member of a cluster of `nodes` nodes knows a minor version. A peer that was never admitted
-    /// may run any version.
+    /// Whether every member of a cluster of `nodes` nodes knows a minor version. A peer that was never
+    /// admitted may run any version.
     pub(crate) fn all_know(&self, minor: u16, nodes: u32) -> bool {
         self.minors.values().filter(|known| **known >= minor).count() + 1 >= nodes as usize
     }

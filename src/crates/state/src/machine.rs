@@ -119,8 +119,8 @@ impl State {
         either!(self, state => state.freeze_with(0, applied_term, membership))
     }
 
-    /// The input of a merge of some runs, by their positions in [`Self::runs`]. `trailer` has the pages of the
-    /// newest one's trailer.
+    /// The input of a merge of some runs, by their positions in [`Self::runs`]. `trailer` has the pages of
+    /// the newest one's trailer.
     pub fn freeze_runs(&self, inputs: std::ops::Range<usize>, trailer: &Bytes) -> Result<Frozen, TableError> {
         either!(self, state => state.freeze_runs(&state.runs()[inputs.start..], inputs.len(), trailer))
     }

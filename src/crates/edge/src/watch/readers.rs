@@ -28,8 +28,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// A larger page is encoded on another thread, because it would block the executor for milliseconds.
 const INLINE_ENCODE_BYTES_MAX: usize = 2 << 20;
 
-/// While the feed is behind, each of its pages is twice as large as the last, up to this factor. One read takes
-/// a turn of the replica, which may apply many pages of changes.
+/// While the feed is behind, each of its pages is twice as large as the last, up to this factor. One read
+/// takes a turn of the replica, which may apply many pages of changes.
 const FEED_GROWTH_MAX: usize = 16;
 
 /// The readable revisions of the replica.
@@ -155,7 +155,8 @@ async fn read_history<E: Env, K: Source>(shared: Rc<Shared<E, K>>) {
     shared.is_reading_history.set(false);
 }
 
-/// Reads until the first revision is complete, and drops an incomplete last one. The state machine limits the size of a revision. `feed_growth` is `None` for a read of the history.
+/// Reads until the first revision is complete, and drops an incomplete last one. The state machine limits the
+/// size of a revision. `feed_growth` is `None` for a read of the history.
 async fn read_revisions<E: Env, K: Source>(
     shared: &Shared<E, K>,
     wanted: &Wanted,

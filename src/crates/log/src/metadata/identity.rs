@@ -1,7 +1,8 @@
 //! The identity of a data directory: its node, its cluster, its own random id, and the directory ids of its
 //! peers. It is the payload of a [`MirroredFile`], and is durable before the first hello. Its format is the
 //! version of the data directory: version 1 has only the hashed shards, version 2 also the additional groups.
-//! Version 3 records the minor versions of peers, and version 4 may have several runs and value files for each group.
+//! Version 3 records the minor versions of peers, and version 4 may have several runs and value files for
+//! each group.
 //!
 //! ```text
 //! payload:  0        4      8       12       16      20         24
@@ -11,8 +12,8 @@
 //! peers:    count × { node 4, upgraded 4, directory 8, recovered_at 8 }
 //! ```
 //!
-//! `upgraded` is one less than the highest minor version of the link protocol that the peer has known, from 3 on. Else it is 1 if it has had a directory of version 2, and
-//! 0 otherwise.
+//! `upgraded` is one less than the highest minor version of the link protocol that the peer has known, from 3
+//! on. Else it is 1 if it has had a directory of version 2, and 0 otherwise.
 //!
 //! The directory id exposes a wiped disk. Its node has lost its votes and acknowledged entries, so it must
 //! not pass for a new node. A new directory may vote only after enough peers have durably recorded its id,

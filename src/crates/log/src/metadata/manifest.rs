@@ -20,10 +20,11 @@
 //!   identifies the contents on all nodes, if the table was built here, and differs if it was fetched.
 //!   `footer checksum` covers the footer and, through it, the whole table.
 //! - `flag` is 1 if a majority of the replicas has a different state than the one that this table
-//!   belongs to, else 0. Such a table is intact, but no read is answered from it. A peer's snapshot clears the mark.
-//! - `flag` is 2 for an older run of the same shard as the record before, with a lower index, and 3 for one of
-//!   its value files. These follow the runs. Directories before version 4 have at most one older run, and no
-//!   value files.
+//!   belongs to, else 0. Such a table is intact, but no read is answered from it. A peer's snapshot clears
+//!   the mark.
+//! - `flag` is 2 for an older run of the same shard as the record before, with a lower index, and 3 for one
+//!   of its value files. These follow the runs. Directories before version 4 have at most one older run, and
+//!   no value files.
 //!
 //! Invariants:
 //! - Segment ids ascend and are below the next id.

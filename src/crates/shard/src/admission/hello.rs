@@ -19,7 +19,8 @@
 //! `predecessor`. It reads `minor` as part of `core`, which it uses only to tell the links of a node apart.
 //! It reads any bit of the last word as "may vote", so a node that may not vote names a predecessor only
 //! when a peer asks for it. Minor version 2 adds the etcd keyspace and the system group. Minor version
-//! 3 adds commands and parcels that are used only when their receivers are known to have it.
+//! 3 adds commands and parcels that are used only when their receivers are known to have it. Minor
+//! version 4 adds snapshots of several files, and reports of the apply lag.
 //!
 //! Pure: encodes and decodes. The consequences of a verdict are decided elsewhere.
 

@@ -1,4 +1,5 @@
-//! The state machine of one replica: the state, the files below its memtables, and the cache of their content.
+//! The state machine of one replica: the state, the files below its memtables, and the cache of their
+//! content.
 //!
 //! It reads no file itself. If an operation needs blocks of the table that are not in memory, it returns
 //! their handles, and the caller repeats the operation when they are loaded.
@@ -298,7 +299,8 @@ impl<E: Env> StateMachine<E> {
         }
     }
 
-    /// Caches loaded blocks, unless they are of a replaced run. Values that a scan has loaded only fill free space.
+    /// Caches loaded blocks, unless they are of a replaced run. Values that a scan has loaded only fill free
+    /// space.
     pub(crate) fn cache_blocks(&self, blocks: &[Block], is_scan: bool) {
         let mut cache = self.cache.borrow_mut();
         for block in blocks {
@@ -321,8 +323,8 @@ impl<E: Env> StateMachine<E> {
         }
     }
 
-    /// Replaces the files with the salts `inputs` by the output of their merge. A run contains `merged`, or else the
-    /// frozen changes. The replaced memtable is returned, to be freed in steps.
+    /// Replaces the files with the salts `inputs` by the output of their merge. A run contains `merged`, or
+    /// else the frozen changes. The replaced memtable is returned, to be freed in steps.
     pub(crate) fn install(
         &mut self,
         inputs: &[u64],
@@ -339,7 +341,8 @@ impl<E: Env> StateMachine<E> {
         Retired::default()
     }
 
-    /// Replaces the state by that of another node's snapshot. The old state is returned, to be freed in steps.
+    /// Replaces the state by that of another node's snapshot. The old state is returned, to be freed in
+    /// steps.
     pub(crate) fn replace(&mut self, files: GroupFiles<E>, state: State) -> Retired {
         self.files = files;
         std::mem::replace(&mut self.state, state).retire()

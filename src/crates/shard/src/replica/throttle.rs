@@ -1,8 +1,8 @@
 //! Slows the writers of a group while a follower cannot keep up, so that its reads do not time out.
 //!
-//! A follower reports its apply lag while that is above [`LAG_MAX`]. The leader then admits a falling share of
-//! the rate that it had before, at least a quarter. The share rises again when the reports end, so a silent
-//! follower does not count. Calls above the rate wait in a bounded queue.
+//! A follower reports its apply lag while that is above [`LAG_MAX`]. The leader then admits a falling share
+//! of the rate that it had before, at least a quarter. The share rises again when the reports end, so a
+//! silent follower does not count. Calls above the rate wait in a bounded queue.
 
 use std::collections::VecDeque;
 use std::time::Duration;

@@ -133,8 +133,8 @@ pub struct TableAsk {
     /// The salt of the requested table. If the receiver has another table, it answers with that one, from its
     /// beginning.
     pub generation: u64,
-    /// The lowest index that the table must cover. From minor version 4 on, 0 requests the file with this salt
-    /// of the snapshot that the receiver has listed last, and nothing else.
+    /// The lowest index that the table must cover. From minor version 4 on, 0 requests the file with this
+    /// salt of the snapshot that the receiver has listed last, and nothing else.
     pub index_min: Index,
     /// The start of the part in the file.
     pub offset: u64,

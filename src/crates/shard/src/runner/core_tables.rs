@@ -129,8 +129,8 @@ impl<'a, E: Env> CoreTables<'a, E> {
         merged.map_err(|source| job.inputs[0].file.damaged(source))
     }
 
-    /// Installs files that the manifest contains. Returns the replaced memtable, to be freed in steps, and the
-    /// shard's marks.
+    /// Installs files that the manifest contains. Returns the replaced memtable, to be freed in steps, and
+    /// the shard's marks.
     pub(super) fn install(&mut self, shard: ShardId, output: JobOutput<E>) -> (Retired, Option<Rc<Marks>>) {
         self.work.check_soon();
         let replica = self.shards.change(shard).expect("a replica stays where it was started");
@@ -223,7 +223,8 @@ impl<'a, E: Env> CoreTables<'a, E> {
         replica.and_then(|replica| replica.leader()).is_some_and(|leader| leader != offering)
     }
 
-    /// Whether a fetched table may replace the state; if so, reserves its installation. `None` until the replica's own jobs have ended.
+    /// Whether a fetched table may replace the state; if so, reserves its installation. `None` until the
+    /// replica's own jobs have ended.
     pub(super) fn reserve_install(&mut self, shard: ShardId, named: &TableRef) -> Option<bool> {
         let replica = self.shards.get_mut(shard).expect("a replica stays where it was started");
         replica.tables().reserve_install(named)

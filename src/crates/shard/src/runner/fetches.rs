@@ -1,6 +1,7 @@
-//! The table that a core fetches from another node, and the permit that it needs.
+//! The snapshot that a core fetches from another node, and the permit that it needs.
 //!
-//! A core fetches one table at a time, and a node no more than it has [permits](crate::tables::Permits) for.
+//! A core fetches one snapshot at a time, and a node no more than it has [permits](crate::tables::Permits)
+//! for.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -109,7 +110,7 @@ impl Fetches {
 
     /// Begins to fetch a table, and returns the progress to update.
     pub(super) fn begin(&mut self, shard: ShardId) -> SharedProgress {
-        assert!(self.is_idle(), "shard {shard}: a core fetches one table at a time");
+        assert!(self.is_idle(), "shard {shard}: a core fetches one snapshot at a time");
         let progress = SharedProgress::default();
         self.current = Some((shard, Rc::clone(&progress)));
         progress

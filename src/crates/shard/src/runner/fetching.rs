@@ -1,7 +1,7 @@
 //! The task of a core that fetches a snapshot from another node, for a leader's offer or for a repair.
 //!
-//! The requests limit the rate: a few parts are in flight at a time, with a pause after them. A core fetches one
-//! snapshot at a time, and the [permits](crate::tables::Permits) limit them across the node.
+//! The requests limit the rate: a few parts are in flight at a time, with a pause after them. A core fetches
+//! one snapshot at a time, and the [permits](crate::tables::Permits) limit them across the node.
 //!
 //! Invariant: a request for a part ends with the part or with a timeout.
 
@@ -49,8 +49,8 @@ impl<E: Env> Runner<E> {
         self.env.spawn(self.clone().run_fetch(fetch, permit));
     }
 
-    /// Fetches a snapshot and installs it, or reports the failure to the replica. The permit is released in both
-    /// cases.
+    /// Fetches a snapshot and installs it, or reports the failure to the replica. The permit is released in
+    /// both cases.
     async fn run_fetch(self, fetch: Fetch<E>, permit: Permit) {
         let (shard, group, from, began) = (fetch.shard, fetch.group, fetch.from, self.env.now());
         let outcome = match self.receive(&fetch).await {
@@ -77,15 +77,17 @@ impl<E: Env> Runner<E> {
                 if (failure.is_disk_full() || matches!(failure, FetchError::Unwanted))
                     && let Err(source) = remove_parts(&self.env, &fetch.lane, shard).await
                 {
-                    tracing::warn!(target: LOG_TARGET, %shard, %group, %source, "cannot remove an incomplete table");
+                    tracing::warn!(
+                        target: LOG_TARGET, %shard, %group, %source, "cannot remove an incomplete table"
+                    );
                 }
                 self.with_tables(|tables| tables.fetch_failed(shard, self.env.now()));
             }
         }
     }
 
-    /// Receives and verifies all files of the peer's snapshot. The peer may change to another at any part of an
-    /// unlisted table.
+    /// Receives and verifies all files of the peer's snapshot. The peer may change to another at any part of
+    /// an unlisted table.
     async fn receive<'a>(&'a self, fetch: &'a Fetch<E>) -> Result<Receiver<'a, E>, FetchError> {
         let mut receiver = Receiver::new(&self.env, fetch).await?;
         let mut next = receiver.offer_request();
@@ -98,7 +100,8 @@ impl<E: Env> Runner<E> {
                 for named in files.iter() {
                     self.receive_file(fetch, &mut receiver, named).await?;
                 }
-                // The peer closes its snapshot after some time without a request, so nothing is verified before.
+                // The peer closes its snapshot after some time without a request, so nothing is verified
+                // before.
                 return receiver.finish().await.map(|()| receiver);
             }
             if receiver.files().runs != [named] {

@@ -3,8 +3,9 @@
 //! A turn only starts a task. Its result returns between two turns, through
 //! [`CoreTables`](super::core_tables::CoreTables).
 //!
-//! Until the manifest contains a new file, the next start removes it as unreferenced. Afterwards it is complete,
-//! and durable with its directory. Its inputs are removed only then. So a crash is safe at any point.
+//! Until the manifest contains a new file, the next start removes it as unreferenced. Afterwards it is
+//! complete, and durable with its directory. Its inputs are removed only then. So a crash is safe at any
+//! point.
 
 use std::rc::Rc;
 
@@ -64,8 +65,8 @@ impl<E: Env> Runner<E> {
         self.with_tables(|tables| tables.request_snapshots());
     }
 
-    /// Writes the files of a job, adds them to the manifest and installs them. A full disk or a failed write is
-    /// not fatal: the job is retried later.
+    /// Writes the files of a job, adds them to the manifest and installs them. A full disk or a failed write
+    /// is not fatal: the job is retried later.
     pub(super) async fn run_job(self, job: Job<E>) {
         let Job { kind, write: job, input, permit } = job;
         let (shard, began) = (job.shard, self.env.now());
@@ -81,7 +82,9 @@ impl<E: Env> Runner<E> {
         let (group, took) = (self.config().layout.kind_of(shard), self.env.now().since(began));
         if let Some(index) = index {
             let (ms, inputs) = (took.as_millis(), job.inputs.len());
-            tracing::info!(target: LOG_TARGET, %shard, %group, %index, bytes, ms, ?kind, inputs, "table written");
+            tracing::info!(
+                target: LOG_TARGET, %shard, %group, %index, bytes, ms, ?kind, inputs, "table written"
+            );
             self.with_tables(|tables| tables.counters().written(bytes, took));
         }
         let (runs, has_marks) = (output.inputs.clone(), output.marks.is_some());
@@ -136,7 +139,9 @@ impl<E: Env> Runner<E> {
         match error {
             WriteError::Cancelled => return,
             WriteError::Write(failure) => {
-                tracing::warn!(target: LOG_TARGET, %shard, %group, ?kind, %failure, "snapshot failed, retrying later");
+                tracing::warn!(
+                    target: LOG_TARGET, %shard, %group, ?kind, %failure, "snapshot failed, retrying later"
+                );
                 let fault = WriteFault { is_disk_full, reason: failure.to_string() };
                 self.with_tables(|tables| tables.fail_waiters(shard, kind, &fault));
                 self.outgoing.raise();

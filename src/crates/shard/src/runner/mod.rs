@@ -20,6 +20,7 @@ mod table_reads;
 mod table_requests;
 mod table_work;
 mod tables;
+mod ticks;
 mod upgrade;
 
 use std::cell::{Cell, RefCell};
@@ -32,8 +33,8 @@ use distribkv_base::planted::PlantedBug;
 use distribkv_env::signal::{AnswerReceiver, Signal, answer};
 use distribkv_env::stages::{Stage, Stages};
 use distribkv_env::{Env, Instant};
-use distribkv_log::{Damage, Lane, SegmentScrub, Space};
-use distribkv_raft::{CopyRead, ReadMode};
+use distribkv_log::{Damage, Lane, SegmentScrub};
+use distribkv_raft::CopyRead;
 
 use crate::calls::{Answering, Calls, NewCall};
 use crate::directory::ShardLeader;
@@ -731,49 +732,6 @@ impl<E: Env> Inner<E> {
         if !std::mem::replace(&mut self.is_entitled, true) {
             self.shards.align(self.clock.ticks());
         }
-    }
-
-    /// Counts the ticks without effect, and returns their number; see [`clock`]. Leases are measured in
-    /// ticks, too. With leases, all passed ticks are counted before a read relies on one.
-    fn count_idle_ticks(&mut self, turn: &mut Turn<'_>) -> u32 {
-        let until = match self.config.read_mode {
-            ReadMode::ReadIndex => self.clock.idle_until().min(turn.now),
-            ReadMode::Lease => turn.now,
-        };
-        self.count_ticks(until, 0, turn)
-    }
-
-    /// Counts the ticks up to `until`. `before` is the number of ticks already counted in this turn.
-    /// Returns the sum.
-    fn count_ticks(&mut self, until: Instant, before: u32, turn: &mut Turn<'_>) -> u32 {
-        let ticks = self.clock.advance(until);
-        let left = self.shards.ticks_at_once_max().saturating_sub(before);
-        let counted = u32::try_from(ticks).unwrap_or(u32::MAX).min(left);
-        if self.is_entitled && ticks > u64::from(counted) {
-            self.shards.align(ticks - u64::from(counted));
-        }
-        if self.is_entitled && counted > 0 {
-            self.shards.tick(counted, turn);
-        }
-        before + counted
-    }
-
-    /// Computes, at the end of a turn, the next tick that can have an effect.
-    fn plan_ticks(&mut self, now: Instant) {
-        let ticks = self.ticks_until_due();
-        self.clock.plan(ticks, now);
-    }
-
-    fn ticks_until_due(&self) -> u32 {
-        let is_short = self.gauge.space().level != Level::Enough
-            || self.shards.lanes().any(|lane| lane.space() != Space::Enough);
-        let waits = self.routes.calls().len() > 0 || self.config.permits.snapshots.are_awaited();
-        if waits || self.is_draining || is_short {
-            return 1;
-        }
-        // Never more ticks than may be counted at once.
-        let max = self.clock.sleep_ticks_max().min(self.shards.ticks_at_once_max()).max(1);
-        if self.is_entitled { self.shards.ticks_until_due(max) } else { max }
     }
 
     // ---- status ----

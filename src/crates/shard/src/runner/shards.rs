@@ -199,7 +199,8 @@ impl<E: Env> Shards<E> {
         due.max_by_key(|(urgency, _)| *urgency).map(|(_, shard)| shard)
     }
 
-    /// The most urgent merge or collection. A shard that `is_fetching` a snapshot keeps its files as they are.
+    /// The most urgent merge or collection. A shard that `is_fetching` a snapshot keeps its files as they
+    /// are.
     pub(super) fn job_due(
         &mut self,
         is_fetching: impl Fn(ShardId) -> bool,

@@ -1,10 +1,10 @@
 //! The tasks of a core that read tables for its replicas and for peers, and the reports of their damage.
 //!
-//! Each read runs in a task of its own. A turn only starts the task. Its result returns as an event, or between
-//! two turns through [`CoreTables`](super::core_tables::CoreTables).
+//! Each read runs in a task of its own. A turn only starts the task. Its result returns as an event, or
+//! between two turns through [`CoreTables`](super::core_tables::CoreTables).
 //!
-//! Invariant: served parts are verified, see [`server`](crate::tables::server). Damage found by this is repaired
-//! like any other.
+//! Invariant: served parts are verified, see [`server`](crate::tables::server). Damage found by this is
+//! repaired like any other.
 
 use distribkv_base::ids::ShardId;
 use distribkv_env::Env;

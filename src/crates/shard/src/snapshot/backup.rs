@@ -13,10 +13,11 @@
 //! replica does not reach the revision reports that, and another node can be asked.
 //!
 //! The etcd keyspace uses the read index instead, because a new lease takes no revision. While it and the
-//! system group are unused, the backup omits them and has format 1, which earlier versions read. Otherwise it has format 2, which they refuse.
+//! system group are unused, the backup omits them and has format 1, which earlier versions read. Otherwise it
+//! has format 2, which they refuse.
 //!
-//! The part of a shard with several files has all of them, then their [listing](crate::tables::listing). Until
-//! all nodes are upgraded, each part is one full run.
+//! The part of a shard with several files has all of them, then their [listing](crate::tables::listing).
+//! Until all nodes are upgraded, each part is one full run.
 //!
 //! Invariants:
 //! - Each shard is captured at one revision, that of its table. Different shards are at different revisions.

@@ -1,9 +1,9 @@
 //! Chooses the runs to merge and the value files to collect. These are pure functions of sizes.
 //!
-//! - **A run is merged with all newer ones** when these are three times its size, so an entry is rewritten once
-//!   for each factor of four. A tall stack is merged sooner.
-//! - **A full merge** is the only one that drops tombstones and finds dead values. It is due when the obsolete
-//!   data are worth a rewrite of all runs.
+//! - **A run is merged with all newer ones** when these are three times its size, so an entry is rewritten
+//!   once for each factor of four. A tall stack is merged sooner.
+//! - **A full merge** is the only one that drops tombstones and finds dead values. It is due when the
+//!   obsolete data are worth a rewrite of all runs.
 //! - **A collection** takes the deadest files until the value files are at most 1.25 times the uncompressed
 //!   live values, and any file that is three quarters dead. It also joins small files.
 

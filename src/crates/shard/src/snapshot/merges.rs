@@ -41,8 +41,8 @@ pub(crate) enum JobKind {
 }
 
 impl JobKind {
-    /// Whether a core with these `running` jobs may start one of this kind. A disk that `is_short` of space has room
-    /// for the files of one merge or collection.
+    /// Whether a core with these `running` jobs may start one of this kind. A disk that `is_short` of space
+    /// has room for the files of one merge or collection.
     pub(crate) fn has_place(self, running: &[Self], is_short: bool) -> bool {
         let rewrites = |kind: &Self| !matches!(kind, Self::Flush | Self::Removal);
         let same = running.iter().filter(|kind| **kind == self).count();

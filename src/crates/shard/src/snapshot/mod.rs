@@ -5,8 +5,8 @@
 //!                                └─ failed: retried after a pause, with the same frozen changes
 //! ```
 //!
-//! A core runs one flush at a time, and a node at most as many as it has [permits](crate::tables::Permits) for.
-//! [`merges`] decides about the runs and value files that flushes leave.
+//! A core runs one flush at a time, and a node at most as many as it has [permits](crate::tables::Permits)
+//! for. [`merges`] decides about the runs and value files that flushes leave.
 //!
 //! Invariants:
 //! - A state is frozen only at an index that is durable on the local disk.

@@ -233,8 +233,8 @@ impl<E: Env> ReplicaTables<'_, E> {
         merge
     }
 
-    /// Installs the files of a job. The memtable of a flush is returned, to be freed in steps. The log keeps the
-    /// last `keep_entries` that the flush covers, which followers may still need.
+    /// Installs the files of a job. The memtable of a flush is returned, to be freed in steps. The log keeps
+    /// the last `keep_entries` that the flush covers, which followers may still need.
     pub(crate) fn install(&mut self, output: JobOutput<E>, keep_entries: u64) -> Retired {
         let JobOutput { kind, salt, inputs, frozen, files, mut marks } = output;
         let retired = self.machine.install(&inputs, frozen.as_ref(), files);
@@ -275,8 +275,8 @@ impl<E: Env> ReplicaTables<'_, E> {
         }
     }
 
-    /// The source of the answer to a peer's request, if a snapshot covers the required index. A peer that does not
-    /// `read_listings` gets only a full run with inline values.
+    /// The source of the answer to a peer's request, if a snapshot covers the required index. A peer that
+    /// does not `read_listings` gets only a full run with inline values.
     pub(crate) fn serve(
         &mut self,
         ask: &TableAsk,
@@ -319,7 +319,8 @@ impl<E: Env> ReplicaTables<'_, E> {
         self.pending.served.close(salt);
     }
 
-    /// Whether a fetched table may replace the state; if so, reserves its installation. `None` until the replica's own jobs have ended, which this cancels.
+    /// Whether a fetched table may replace the state; if so, reserves its installation. `None` until the
+    /// replica's own jobs have ended, which this cancels.
     pub(crate) fn reserve_install(&mut self, named: &TableRef) -> Option<bool> {
         let TableRef { index, term, .. } = *named;
         let is_wanted = if self.repair.is_state_damaged() {
@@ -368,7 +369,8 @@ impl<E: Env> ReplicaTables<'_, E> {
     }
 
     /// Returns the replies that are ready, and schedules a snapshot for the remaining requests.
-    /// `is_core_merging`: this core writes a table. Unless the cluster `is_upgraded`, a snapshot is one full run.
+    /// `is_core_merging`: this core writes a table. Unless the cluster `is_upgraded`, a snapshot is one full
+    /// run.
     pub(crate) fn settle_table_waiters(
         &mut self,
         config: &Config,
@@ -379,20 +381,23 @@ impl<E: Env> ReplicaTables<'_, E> {
         if self.pending.requests.is_empty() {
             return Vec::new();
         }
+        // The operator's request is also etcd's Defragment, which has to drop the compacted history.
+        let needs_full =
+            !is_upgraded || (self.group == GroupKind::Etcd && self.pending.requests.has_operator());
         let of_full =
-            if is_upgraded { 0 } else { self.machine.full_run_bytes() + self.log.lane().wanted_bytes() };
+            if needs_full { self.machine.full_run_bytes() + self.log.lane().wanted_bytes() } else { 0 };
         let needed = self.flush_bytes(config).max(of_full);
         let conditions = TableConditions {
             is_damaged: self.repair.is_state_damaged(),
             is_log_full: self.log.lane().is_exhausted(),
             fits_disk: self.disk.fits(needed),
             is_core_merging,
-            needs_full: !is_upgraded,
+            needs_full,
             free_bytes: self.disk.free_bytes(),
             needed_bytes: needed,
         };
         let (replies, wanted) = self.pending.requests.settle(self.machine, &conditions, now);
-        wanted.into_iter().for_each(|index| self.request(index, !is_upgraded));
+        wanted.into_iter().for_each(|index| self.request(index, needs_full));
         replies
     }
 

@@ -21,7 +21,7 @@
 //!
 //! | part | for |
 //! |---|---|
-//! | the runs of a core's largest shard, and a value file | a merge writes its output before its inputs are removed |
+//! | the runs of a core's largest shard, and a value file | a merge needs room beside its inputs |
 //! | the changes of a core that no table contains | they are written to tables before the log releases them |
 //! | two segments a lane | writes in progress at the time of the check; elections, sessions, deletes |
 //! | 1 MiB a lane | manifests, directories |

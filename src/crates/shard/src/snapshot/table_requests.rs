@@ -136,7 +136,7 @@ pub(crate) struct TableConditions {
     pub(crate) fits_disk: bool,
     /// This core writes a table, which frees the space of the table that it replaces.
     pub(crate) is_core_merging: bool,
-    /// Only the full run counts, because earlier versions have to be able to restore a backup.
+    /// Only the full run counts, for example because earlier versions have to restore the backup.
     pub(crate) needs_full: bool,
     /// The free disk space, for the error message.
     pub(crate) free_bytes: u64,
@@ -173,6 +173,11 @@ impl TableRequests {
     /// Whether no request waits.
     pub(crate) fn is_empty(&self) -> bool {
         self.waiters.is_empty()
+    }
+
+    /// Whether a request of an operator waits. Those of backups name their state.
+    pub(crate) fn has_operator(&self) -> bool {
+        self.waiters.iter().any(|waiter| waiter.ask.wanted == Wanted::Applied)
     }
 
     /// Returns the answers that are known now, and the index that a snapshot for the other requests needs.

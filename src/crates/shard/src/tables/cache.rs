@@ -1,5 +1,5 @@
-//! The cache of a core: verified blocks of runs, and uncompressed values. A request pins what it needs until it
-//! is served.
+//! The cache of a core: verified blocks of runs, and uncompressed values. A request pins what it needs until
+//! it is served.
 //!
 //! Blocks outrank values, because every write needs the block of its key. Both enter the cache while they are
 //! written, so that it is warm when their files are installed.
@@ -56,8 +56,8 @@ impl BlockCache {
         self.evict();
     }
 
-    /// Inserts a block of a run that is not installed yet. It counts as used, so it survives the first pass of
-    /// the clock hand.
+    /// Inserts a block of a run that is not installed yet. It counts as used, so it survives the first pass
+    /// of the clock hand.
     pub(crate) fn insert_prefetched(&mut self, block: Block) {
         self.blocks.insert(block.handle(), block, true);
         self.evict();
@@ -114,8 +114,8 @@ impl BlockCache {
         handle.value_id().into_iter().for_each(|id| self.values.remove(&(shard, id)));
     }
 
-    /// Visits up to `count` values of a group from an id on, and removes those that are not live. Returns the id to
-    /// continue at.
+    /// Visits up to `count` values of a group from an id on, and removes those that are not live. Returns the
+    /// id to continue at.
     pub(crate) fn sweep_values(
         &mut self,
         shard: ShardId,

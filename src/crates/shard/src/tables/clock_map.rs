@@ -1,6 +1,7 @@
-//! A map of cached blocks that evicts by the clock algorithm: a block that was used since the hand last passed
-//! it is kept for another round. This costs one flag per use, and a single scan does not evict the blocks that
-//! are read repeatedly. The hand moves in the order of the keys, so no second structure is needed.
+//! A map of cached blocks that evicts by the clock algorithm: a block that was used since the hand last
+//! passed it is kept for another round. This costs one flag per use, and a single scan does not evict the
+//! blocks that are read repeatedly. The hand moves in the order of the keys, so no second structure is
+//! needed.
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, RangeBounds};
@@ -61,8 +62,8 @@ impl<K: Ord + Copy> ClockMap<K> {
         self.bytes -= self.blocks.remove(key).map_or(0, |(block, _)| Self::cost(&block));
     }
 
-    /// Visits up to `count` keys of a range, and removes those that are not kept. Returns the last visited key
-    /// if more may follow.
+    /// Visits up to `count` keys of a range, and removes those that are not kept. Returns the last visited
+    /// key if more may follow.
     pub(super) fn sweep(
         &mut self,
         keys: impl RangeBounds<K>,

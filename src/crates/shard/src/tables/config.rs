@@ -4,19 +4,20 @@ use std::time::Duration;
 
 /// When the changes of a shard are flushed to a run, and at what pace runs are merged.
 ///
-/// A flush is due as soon as the changes since the last one, including the bytes that they delete, reach one of:
+/// A flush is due as soon as the changes since the last one, including the bytes that they delete, reach one
+/// of:
 /// - `changes_bytes_max`;
 /// - half the size of the shard's files, but at least `changes_bytes_min`;
 /// - an eighth of the size of the files, after `every`;
 /// - any change at all, after 16 times `every`, or if the log would otherwise keep more than
 ///   `log_segments_max` segments.
 ///
-/// The first flush after a start is due up to twice as soon, so that shards with equal write loads do not flush
-/// at the same time. Changes are counted by their size in memory: 1.4 times the data, with 16-byte keys and
-/// 256-byte values.
+/// The first flush after a start is due up to twice as soon, so that shards with equal write loads do not
+/// flush at the same time. Changes are counted by their size in memory: 1.4 times the data, with 16-byte keys
+/// and 256-byte values.
 ///
-/// The sizes at which merges and collections are due follow from these, so that small settings exercise all of
-/// them with little data.
+/// The sizes at which merges and collections are due follow from these, so that small settings exercise all
+/// of them with little data.
 #[derive(Clone, Copy, Debug)]
 pub struct Snapshots {
     /// The bytes of changes in memory and in the log at which a table is due whatever its size. At twice this

@@ -1,7 +1,8 @@
 //! Receives a snapshot from another node, in parts.
 //!
 //! A replica that is behind its leader's log fetches the leader's snapshot. A replica with a damaged state
-//! fetches that of any peer. A snapshot arrives as one table, or as a [listing](super::listing) and its files.
+//! fetches that of any peer. A snapshot arrives as one table, or as a [listing](super::listing) and its
+//! files.
 //!
 //! ```text
 //!   request (salt, offset) ───────► the peer reads and verifies a part of the file
@@ -11,7 +12,8 @@
 //! ```
 //!
 //! Part files survive a restart. The next attempt requests only the files, and the rest of a file, that it
-//! lacks. A salt and a checksum identify the content of a file, so the files of two snapshots cannot be mixed.
+//! lacks. A salt and a checksum identify the content of a file, so the files of two snapshots cannot be
+//! mixed.
 //!
 //! Why a crash is safe at any point: no manifest lists a part file. It becomes a table only after all its
 //! blocks are verified and its installation is reserved. Its new file name is unique on this node, like that
@@ -309,8 +311,8 @@ impl<'a, E: Env> Receiver<'a, E> {
         check_blocks(&table, async || self.env.sleep(self.fetch.settings.rest).await).await
     }
 
-    /// Renames the part files to tables with names that are new on this node, opens the snapshot, and puts it in the
-    /// manifest. The replica must have reserved the installation.
+    /// Renames the part files to tables with names that are new on this node, opens the snapshot, and puts it
+    /// in the manifest. The replica must have reserved the installation.
     pub(crate) async fn install(self) -> Result<FetchedSnapshot<E>, FetchError> {
         let Self { env, fetch, .. } = self;
         let (mut files, mut renamed) = (self.files.clone(), Vec::new());

@@ -1,7 +1,7 @@
 //! The open files of one group: its runs and its value files.
 //!
-//! All of them stay open. A reader, a transfer or a backup pins a file by holding it, so the manifest can drop
-//! and remove any file at any time.
+//! All of them stay open. A reader, a transfer or a backup pins a file by holding it, so the manifest can
+//! drop and remove any file at any time.
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -1,8 +1,8 @@
 //! Reads blocks and values of a group's files concurrently.
 //!
-//! A request, or the next entries to apply, may need a hundred blocks. Read one after another, each would cost
-//! the latency of the disk. Blocks that are close to each other in a file are read together. The callers limit
-//! the number of blocks in a request.
+//! A request, or the next entries to apply, may need a hundred blocks. Read one after another, each would
+//! cost the latency of the disk. Blocks that are close to each other in a file are read together. The callers
+//! limit the number of blocks in a request.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;

@@ -1,8 +1,8 @@
 //! The memory that a node uses for its data: memtables, event windows, indexes and caches.
 //!
 //! One core owns the etcd keyspace, so cores do not get equal parts. Each takes what the others leave, and is
-//! only guaranteed an equal part. Its cache gets what remains after its other uses. The cores publish their use
-//! several times a second, so the limit can be exceeded by the growth in that time.
+//! only guaranteed an equal part. Its cache gets what remains after its other uses. The cores publish their
+//! use several times a second, so the limit can be exceeded by the growth in that time.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -13,7 +13,8 @@
 //! [`shard`](crate) decide when a table is written, fetched or installed, run the work in tasks of
 //! their own, and handle the results.
 //!
-//! All types stay on the core that created them. Only the counters of [`Permits`] and of the [`MemoryBudget`] are shared between cores.
+//! All types stay on the core that created them. Only the counters of [`Permits`] and of the [`MemoryBudget`]
+//! are shared between cores.
 
 pub mod cache;
 pub(crate) mod cache_fill;

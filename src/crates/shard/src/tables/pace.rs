@@ -1,9 +1,9 @@
 //! Divides the time of a core between writes and the merges that they cause.
 //!
 //! While a flush, a merge or a collection runs on a core, each byte that is added to a memtable owes
-//! [`DEBT_FACTOR`] bytes of their work. A job with a debt takes long steps, and yields only briefly. Without one
-//! it takes short steps with pauses, so idle time pays too. If the jobs still fall behind, applying waits for
-//! them, but never for long: reads wait for applied entries.
+//! [`DEBT_FACTOR`] bytes of their work. A job with a debt takes long steps, and yields only briefly. Without
+//! one it takes short steps with pauses, so idle time pays too. If the jobs still fall behind, applying waits
+//! for them, but never for long: reads wait for applied entries.
 
 use std::cell::Cell;
 use std::rc::Rc;

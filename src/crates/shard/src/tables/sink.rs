@@ -32,11 +32,13 @@ pub struct FileSink<'a, E: Env> {
     created: Vec<u64>,
     open: BTreeMap<u64, Rc<E::File>>,
     complete: Vec<TableRef>,
-    /// The write in flight, with the salt of its file and its buffer.
-    pending: Option<(u64, Rc<E::Buf>, AnswerReceiver<io::Result<()>>)>,
+    pending: Option<PendingWrite<E::Buf>>,
     /// Files are not synced: a planted bug.
     pub(crate) skips_sync: bool,
 }
+
+/// A write in flight, with the salt of its file and its buffer.
+type PendingWrite<B> = (u64, Rc<B>, AnswerReceiver<io::Result<()>>);
 
 impl<'a, E: Env> FileSink<'a, E> {
     pub fn new(env: &'a E, dir: &'a Path, shard: ShardId) -> Self {

@@ -6,8 +6,8 @@
 //!
 //! Other work of the core runs between two steps: see [`pace`](super::pace).
 //!
-//! A crash is safe at any point: the caller adds the finished files to the manifest, and the next start removes
-//! files that no manifest lists.
+//! A crash is safe at any point: the caller adds the finished files to the manifest, and the next start
+//! removes files that no manifest lists.
 
 use std::cell::Cell;
 use std::rc::Rc;

@@ -1,4 +1,7 @@
-//! The backup format: one file with the table of every shard. Each table is at a revision of its own.
+//! The backup format: one file with the snapshot of every shard, each at a revision of its own.
+//!
+//! A snapshot of one file is stored as that table. Otherwise its files and their listing take the place of
+//! the table.
 //!
 //! Format 1 holds the hashed shards. In format 2 the etcd keyspace and the system group follow them as
 //! two further parts; `shards` counts the hashed shards in the header, and all parts in the trailer.

@@ -17,20 +17,20 @@ use std::rc::{Rc, Weak};
 
 use bytes::Bytes;
 use distribkv_base::ids::{Index, Revision, ShardId, Term};
-use distribkv_base::planted::PlantedBug;
+use distribkv_base::planted::{Planted, PlantedBug};
 
 use super::memtable::{Memtable, RetiredMemtable};
 use super::run::{Below, Run, RunFacts};
 use super::run_merge::Merger;
 use super::table::{TableIndex, TableMeta};
-use crate::Config;
 
 /// The state at one index, as the input of a merge. A clone is another reference.
 #[derive(Clone)]
 pub struct Frozen(Rc<Inner>);
 
 struct Inner {
-    config: Config,
+    shard: ShardId,
+    planted: Planted,
     /// The totals are those of the state.
     meta: TableMeta,
     content: Rc<dyn FrozenContent>,
@@ -60,7 +60,7 @@ pub(crate) trait FrozenContent {
     fn merger(self: Rc<Self>, frozen: &Frozen) -> Box<dyn Merger>;
 }
 
-// The position at which a restored shard starts.
+/// The position at which a restored shard starts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RestoredAt {
     /// The last entry that the table includes. It must be above the index in the backup.
@@ -76,7 +76,8 @@ pub struct RestoredAt {
 impl Frozen {
     /// Freezes `content` with the first `inputs` of `runs`.
     pub(crate) fn new(
-        config: Config,
+        shard: ShardId,
+        planted: Planted,
         meta: TableMeta,
         content: Rc<dyn FrozenContent>,
         runs: &[Rc<Run>],
@@ -84,7 +85,8 @@ impl Frozen {
     ) -> Self {
         let (inputs, lower) = runs.split_at(inputs);
         Self(Rc::new(Inner {
-            config,
+            shard,
+            planted,
             meta,
             content,
             inputs: inputs.to_vec(),
@@ -99,8 +101,8 @@ impl Frozen {
         &self.0.content
     }
 
-    pub(crate) fn config(&self) -> &Config {
-        &self.0.config
+    pub(super) fn planted(&self) -> Planted {
+        self.0.planted
     }
 
     pub(super) fn below(&self) -> Below {
@@ -151,11 +153,11 @@ impl Frozen {
         let replaced: Vec<_> = runs.drain(first..first + self.inputs().len()).collect();
         let are_inputs = replaced.iter().zip(self.inputs()).all(|(run, input)| Rc::ptr_eq(run, input));
         assert!(are_inputs, "another merge has replaced inputs of the run at {}", found.applied);
-        let at = if self.config().planted.is(PlantedBug::RunsInWrongOrder) { 0 } else { first };
+        let at = if self.planted().is(PlantedBug::RunsInWrongOrder) { 0 } else { first };
         runs.insert(at, Rc::new(Run { index: Rc::new(table), facts }));
     }
 
-    // The keys of this state at a new index and revision, without sessions. The etcd keyspace keeps its
+    /// The keys of this state at a new index and revision, without sessions. The etcd keyspace keeps its
     /// leases, and all older revisions count as compacted.
     #[must_use]
     pub fn restored_at(&self, at: RestoredAt) -> Self {
@@ -167,12 +169,12 @@ impl Frozen {
         let content = self.content().restored_at(&mut meta);
         let lower = self.0.lower.iter().map(|run| run.upgrade().expect("the state still has its runs"));
         let runs: Vec<_> = self.inputs().iter().cloned().chain(lower).collect();
-        Self::new(self.0.config, meta, content, &runs, runs.len())
+        Self::new(self.shard(), self.planted(), meta, content, &runs, runs.len())
     }
 
     #[must_use]
     pub fn shard(&self) -> ShardId {
-        self.0.config.shard
+        self.0.shard
     }
 
     /// The position, the totals and the digest of the state.

@@ -8,7 +8,7 @@
 //! the run is full and has all its values inline, this comes first:
 //!
 //! ```text
-//! 130: u8 │ index of the run below, or 0: u64 │ length of the separate values: u64 │
+//! 130: u8 │ 1 + index of the run below, or 0: u64 │ length of the separate values: u64 │
 //! totals of the state: keys, bytes, digest, each a u64
 //! ```
 //!
@@ -60,7 +60,7 @@ pub(crate) enum Below {
 impl RunFacts {
     /// The start of the trailer.
     pub(super) fn prefix(&self) -> Vec<u8> {
-        let below = if let Below::Index(index) = self.below { index.0 } else { 0 };
+        let below = if let Below::Index(index) = self.below { index.0 + 1 } else { 0 };
         if below == 0 && self.referenced_bytes == 0 {
             return Vec::new();
         }
@@ -72,7 +72,7 @@ impl RunFacts {
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
         let (_, below, referenced_bytes) = (reader.u8()?, reader.u64()?, reader.u64()?);
         let state = Sums { keys: reader.u64()?, bytes: reader.u64()?, digest: reader.u64()? };
-        let below = if below == 0 { Below::Nothing } else { Below::Index(Index(below)) };
+        let below = below.checked_sub(1).map_or(Below::Nothing, |index| Below::Index(Index(index)));
         Ok(Self { below, referenced_bytes, state, counts: Counts::default() })
     }
 }

@@ -16,8 +16,8 @@ use super::counts::Counts;
 use super::cursor::{Fetched, RunCursor};
 use super::frozen::Frozen;
 use super::memtable::Record;
-use super::merge::{MergeError, MergeStep};
 use super::run::RunFacts;
+use super::step::{MergeError, MergeStep};
 use super::sums::Sums;
 use super::table::{Block, BlockHandle, Data, Row, RowValue, TableId, TableMeta, TableWriter};
 use super::values::{Marks, Separator};
@@ -45,7 +45,7 @@ pub(crate) enum Fate {
     Live,
     /// The same, and it has this delta in the run's [`Counts`].
     Counted(i8),
-    //// It is kept, and rarely read.
+    /// It is kept, and rarely read.
     History,
     /// It is kept with its value inline, whatever its length.
     Inline,
@@ -204,7 +204,7 @@ impl Output {
     /// Writes the newest entry of a key unless it is obsolete. `record` is its place in a memtable.
     fn push(&mut self, mut row: Row<'_>, delta: i8, record: Option<&Record>) -> Result<(), MergeError> {
         let drops_tombstones =
-            self.frozen.is_full() || self.frozen.config().planted.is(PlantedBug::NeededTombstoneDropped);
+            self.frozen.is_full() || self.frozen.planted().is(PlantedBug::NeededTombstoneDropped);
         if (row.is_tombstone() && drops_tombstones) || self.is_lost(&row) {
             return Ok(());
         }
@@ -247,7 +247,8 @@ impl Output {
         lost.is_some_and(|ids| ids.contains(&id))
     }
 
-    /// Checks the totals. Returns the start of the trailer, the footer's metadata, and the rest of the trailer.
+    /// Checks the totals. Returns the start of the trailer, the footer's metadata, and the rest of the
+    /// trailer.
     fn finish(&mut self) -> Result<(Bytes, Ending), MergeError> {
         let (meta, pieces) = self.merger.finish(&mut self.writer, &self.counts)?;
         let (wanted, found) = (meta.sums, self.writer.sums());

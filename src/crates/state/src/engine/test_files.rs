@@ -41,9 +41,9 @@ impl TestFiles {
     /// A block or a value.
     pub(crate) fn load(&self, handle: BlockHandle) -> Block {
         let Some(id) = handle.value_id() else { return self.blocks[&handle].clone() };
-        let file = self.values.iter().find(|file| file.ids().contains(&id)).expect("a file covers the value");
+        let file = self.values.iter().find(|file| file.ids().contains(&id)).expect("a file has the value");
         let block = &self.blocks[&file.block_of(id).expect("the file has values")];
-        file.value(block, handle).expect("the file has the value")
+        file.value(block, handle).expect("a file has the value")
     }
 
     /// The index and the trailer of a file.
@@ -95,17 +95,19 @@ impl TestFiles {
                 MergeStep::Again => {}
                 MergeStep::Block(handle) if Some(handle) == skipped => merge.skip_block(),
                 MergeStep::Block(handle) => merge.feed(self.load(handle)),
-                MergeStep::Output => {
-                    while let Some(output) = merge.take_chunk() {
-                        let file = open.entry(output.salt).or_default();
-                        assert_eq!(output.chunk.offset, file.len() as u64);
-                        file.extend_from_slice(output.chunk.bytes);
-                        if output.is_last {
-                            self.add(output.salt, std::mem::take(file).into());
-                        }
-                    }
-                }
+                MergeStep::Output => self.take_chunks(merge, &mut open),
                 MergeStep::Done => return assert!(open.values().all(Vec::is_empty), "a file is incomplete"),
+            }
+        }
+    }
+
+    fn take_chunks(&mut self, merge: &mut Merge, open: &mut BTreeMap<u64, Vec<u8>>) {
+        while let Some(output) = merge.take_chunk() {
+            let file = open.entry(output.salt).or_default();
+            assert_eq!(output.chunk.offset, file.len() as u64);
+            file.extend_from_slice(output.chunk.bytes);
+            if output.is_last {
+                self.add(output.salt, std::mem::take(file).into());
             }
         }
     }

@@ -2,12 +2,12 @@
 //!
 //! # Why a base is never stale
 //!
-//! A [`Base`] contains entries of the immutable runs, which this module calls the table. But every applied entry may hide more of the table's
-//! keys, and installing a new table changes the entries. A base therefore records the table and the applied
-//! index that it was made for, and [`State::apply`](super::State::apply) and
-//! [`State::query`](super::State::query) assert that both still match. The driver resolves when all blocks
-//! are cached and uses the base before anything else changes the state. Blocks that were loaded for an older
-//! state stay in the driver's cache. If their table was replaced, their
+//! A [`Base`] contains entries of the immutable runs, which this module calls the table. But every applied
+//! entry may hide more of the table's keys, and installing a new table changes the entries. A base therefore
+//! records the table and the applied index that it was made for, and [`State::apply`](super::State::apply)
+//! and [`State::query`](super::State::query) assert that both still match. The driver resolves when all
+//! blocks are cached and uses the base before anything else changes the state. Blocks that were loaded for an
+//! older state stay in the driver's cache. If their table was replaced, their
 //! [`BlockHandle`](crate::engine::table::BlockHandle) does not match the new one.
 //!
 //! Invariant: a base pins at most about twice the bytes that it uses, because its values become part of
@@ -27,7 +27,8 @@ use crate::engine::table::{Block, BlockHandle, Data, Row, TableIndex, ValueRef};
 /// The table entries that a command or a query needs.
 #[derive(Clone, Debug, Default)]
 pub struct Base {
-    /// The salt of the newest run and the applied index that it is valid for; `None` for a state without a table.
+    /// The salt of the newest run and the applied index that it is valid for; `None` for a state without a
+    /// table.
     made_for: Option<(u64, Index)>,
     /// The resolved keys in order; `None` if the table does not contain the key.
     keys: Vec<(Bytes, Option<TableEntry>)>,

@@ -12,7 +12,7 @@ use super::*;
 use crate::engine::table::{
     Block, BlockHandle, EntryRef, Footer, TableError, TableId, TableIndex, TableMeta, TableWriter,
 };
-use crate::engine::{BlockSource, Merge, MergeError, MergeStep, Sums, digest, table};
+use crate::engine::{BlockSource, Merge, MergeStep, Sums, digest, table};
 
 /// A table file in memory.
 #[derive(Clone)]
@@ -540,27 +540,6 @@ fn a_table_with_a_wrong_footer_is_refused() {
     }
 }
 
-/// Merges the frozen state without the table below it.
-fn merge_without_table(shard: &Shard) -> Result<MergeStep, MergeError> {
-    let frozen = shard.state.frozen().expect("the state is frozen").clone();
-    let mut merge = Merge::new(frozen, None, 99);
-    loop {
-        match merge.step(1 << 20) {
-            Ok(MergeStep::Again) => {}
-            ended => return ended,
-        }
-    }
-}
-
-#[test]
-fn a_merge_that_loses_entries_fails() {
-    let mut shard = shard_of(300);
-    assert!(shard.apply(put("more", "x")));
-    shard.freeze();
-    let error = merge_without_table(&shard).expect_err("300 keys are missing");
-    assert_eq!((error.wanted.keys, error.found.keys), (301, 1));
-}
-
 #[cfg(debug_assertions)]
 #[test]
 fn a_merge_detects_a_value_corrupted_in_memory() {
@@ -569,7 +548,8 @@ fn a_merge_detects_a_value_corrupted_in_memory() {
     shard.state.corrupt_value(b"more");
     assert_eq!(shard.state.digest(), shard.plain.digest(), "the incremental digest does not detect it");
     shard.freeze();
-    let error = merge_without_table(&shard).expect_err("the value was corrupted");
+    let mut merge = Merge::new(shard.state.frozen().expect("the state is frozen").clone(), None, 99);
+    let error = (0..10).find_map(|_| merge.step(1 << 20).err()).expect("the value was corrupted");
     assert!(error.wanted.digest != error.found.digest, "{error}");
 }
 

@@ -33,7 +33,7 @@ use crate::engine::held::Held;
 use crate::engine::table::{Block, BlockHandle, Place, Row};
 use crate::limits::{ANSWER_ENTRY_OVERHEAD_BYTES, Limits};
 
-// The most entries of the table that one page of a scan visits, hidden ones included. They take about 1 ms.
+/// The most entries of the table that one page of a scan visits, hidden ones included. They take about 1 ms.
 pub const RUN_VISITED_MAX: usize = 8192;
 /// The most blocks of one run that a scan requests at once.
 pub const RUN_AHEAD_MAX: usize = 8;
@@ -219,7 +219,7 @@ fn uses_value(operation: &Operation) -> bool {
     }
 }
 
-// The range and the limits of one page of a scan.
+/// The range and the limits of one page of a scan.
 struct Page<'a> {
     start: &'a Bytes,
     end: &'a Bytes,

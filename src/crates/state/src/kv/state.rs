@@ -204,7 +204,8 @@ impl State {
         };
         let sessions = StoredSessions::Frozen(if has_sessions { self.sessions.frozen() } else { Vec::new() });
         let snapshot = Snapshot { memtable: self.store.freeze(), sessions, is_salvage: false };
-        let frozen = Frozen::new(self.config, meta, Rc::new(snapshot), self.runs(), inputs);
+        let frozen =
+            Frozen::new(self.config.shard, self.config.planted, meta, Rc::new(snapshot), self.runs(), inputs);
         self.frozen = Some(frozen.clone());
         frozen
     }
@@ -233,7 +234,14 @@ impl State {
             sessions: StoredSessions::Frozen(self.sessions.frozen()),
             is_salvage,
         };
-        Frozen::new(self.config, meta, Rc::new(snapshot), self.runs(), self.runs().len())
+        Frozen::new(
+            self.config.shard,
+            self.config.planted,
+            meta,
+            Rc::new(snapshot),
+            self.runs(),
+            self.runs().len(),
+        )
     }
 
     /// The input of a merge of the first `inputs` of `runs`. `trailer` has the pages of the first one's.
@@ -250,7 +258,7 @@ impl State {
             sessions: StoredSessions::Encoded(sessions),
             is_salvage: false,
         };
-        Ok(Frozen::new(self.config, meta, Rc::new(snapshot), runs, inputs))
+        Ok(Frozen::new(self.config.shard, self.config.planted, meta, Rc::new(snapshot), runs, inputs))
     }
 
     /// The frozen state that no table contains yet. A merge that was cancelled restarts from it.

@@ -303,8 +303,8 @@ fn below_memtable<'a>(
         return record.view();
     }
     let resolved = base.resolved(key);
-    // A key that its own transaction has deleted was in the memtable, so it is not resolved. It left no tombstone
-    // only if all filters exclude it. A filter with a lost page passes every key.
+    // A key that its own transaction has deleted was in the memtable, so it is not resolved. It left no
+    // tombstone only if all filters exclude it. A filter with a lost page passes every key.
     let is_in_runs = || runs.iter().any(|run| run.index.may_contain(key) && !run.index.is_lost());
     assert!(resolved.is_some() || !is_in_runs(), "key {key:?} was not resolved");
     resolved.flatten()

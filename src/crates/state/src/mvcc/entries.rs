@@ -19,10 +19,9 @@ use distribkv_base::codec::Sink;
 use distribkv_base::ids::Revision;
 
 use super::answer::KeyValue;
-use super::loading::Item;
 use super::request::{LeaseId, Position};
 use crate::engine::Sums;
-use crate::engine::table::{Data, EntryRef, Row, RowValue};
+use crate::engine::table::{Data, EntryRef, Row, RowValue, ValueRef};
 
 // The first byte of an internal key.
 pub(super) const CURRENT: u8 = 0;
@@ -161,13 +160,14 @@ impl Version {
         lease_of(self.data.view())
     }
 
-    pub(super) fn into_item(self, key: Bytes) -> Item {
+    /// The key with its value, or with an empty one and the reference.
+    pub(super) fn into_key_value(self, key: Bytes) -> (KeyValue, Option<ValueRef>) {
         let (lease, Self { data, create_revision, mod_revision, version }) = (self.lease(), self);
         let (value, pending) = match data {
             Data::Inline(data) => (client_value(data), None),
             Data::Separate(reference) => (Bytes::new(), Some(reference)),
         };
-        Item { kv: KeyValue { key, value, create_revision, mod_revision, version, lease }, pending }
+        (KeyValue { key, value, create_revision, mod_revision, version, lease }, pending)
     }
 }
 
@@ -177,7 +177,7 @@ pub(super) fn client_value(mut data: Bytes) -> Bytes {
     data
 }
 
-// What a change did to its key.
+/// What a change did to its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Effect {
     Created = 0,
@@ -280,7 +280,7 @@ pub fn describe_row(entry: &Row<'_>) -> Option<Described> {
             RowValue::Inline(value) => Data::Inline(Bytes::copy_from_slice(value)),
             RowValue::Separate(reference) => Data::Separate(reference),
         };
-        (entry.value.length() >= LEASE_BYTES).then(|| Version::of(entry, data).into_item(key.into()).kv)
+        (entry.value.length() >= LEASE_BYTES).then(|| Version::of(entry, data).into_key_value(key.into()).0)
     };
     let (kind, kv, at) = match entry.key.split_first()? {
         (&CURRENT, key) if entry.is_tombstone() => ("removed", bare(key), None),

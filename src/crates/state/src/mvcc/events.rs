@@ -128,7 +128,7 @@ impl EventsRun {
         Ok(Some(Event { kind, sub, kv, previous: previous? }))
     }
 
-    // Requests the blocks of the next events. Their versions are scattered over the tables.
+    /// Requests the blocks of the next events. Their versions are scattered over the tables.
     fn look_ahead<'a>(&self, reader: &mut Reader<'a>, query: &EventsQuery, cursor: &mut Cursor<'a, '_>) {
         for _ in 0..LOOK_AHEAD {
             let Ok(Some(found)) = cursor.next(reader) else { return };

@@ -11,8 +11,9 @@ pub const TXN_PARTS_MAX: usize = 16_384;
 pub const ANSWER_BYTES_MAX: usize = 12 << 20;
 /// The weight of a key or a result in an answer, in addition to its key and value.
 pub const ITEM_BYTES: usize = 64;
-/// The most memory that the writes of one command may take if all replaced values pass through the memtable. A key costs its value, four times its own length, and 520 bytes: the limit is about 1.2 million
-/// keys with values of 256 bytes. The keys of a lease have the same limit, so that a revoke always fits.
+/// The most memory that the writes of one command may take if all replaced values pass through the memtable.
+/// A key costs its value, four times its own length, and 520 bytes: the limit is about 1.2 million keys with
+/// values of 256 bytes. The keys of a lease have the same limit, so that a revoke always fits.
 pub const DELETE_COST_MAX: u64 = 1 << 30;
 /// The most work of a Txn. Each key that a condition or a Range examines counts 1, and 1 more for each KiB
 /// of its key and value. It counts 3 more if it is sorted, and 3 more if it is read at an older revision.

@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 
 use super::answer::KeyValue;
-use super::entries::{LEASE_BYTES, client_value, lease_of};
+use super::entries::{LEASE_BYTES, Version, client_value, lease_of};
 use super::reader::{Reader, Stop};
 use crate::engine::table::{Row, ValueRef};
 
@@ -16,6 +16,13 @@ pub(super) struct Item {
     pub(super) kv: KeyValue,
     /// The value, if `kv` does not have it yet.
     pub(super) pending: Option<ValueRef>,
+}
+
+impl Version {
+    pub(super) fn into_item(self, key: Bytes) -> Item {
+        let (kv, pending) = self.into_key_value(key);
+        Item { kv, pending }
+    }
 }
 
 impl Item {

@@ -107,7 +107,7 @@ impl Merger for Filter {
     }
 }
 
-// The ledger and the attachments of the keys that a salvage finds.
+/// The ledger and the attachments of the keys that a salvage finds.
 struct Salvage {
     ledger: Ledger,
     attachments: BTreeSet<Vec<u8>>,

@@ -18,7 +18,7 @@ use crate::engine::memtable::Record;
 use crate::engine::table::{Block, BlockHandle, Data, Place, Row, ValueRef};
 use crate::engine::{BlockSource, Run};
 
-// The budget of one call, in units of about a nanosecond. A copied byte costs one unit.
+/// The budget of one call, in units of about a nanosecond. A copied byte costs one unit.
 pub(super) const STEP_COST: usize = 1 << 20;
 /// The cost of visiting an entry.
 pub(super) const VISIT_COST: usize = 256;
@@ -189,7 +189,8 @@ impl<'a> Reader<'a> {
         Cursor { reads_ahead: false, ..self.cursor(start, end, after) }.next(self)
     }
 
-    /// Iterates over entries and tombstones of one kind from `start` to before `end`. It omits the runs that have nothing from later than revision `after`.
+    /// Iterates over entries and tombstones of one kind from `start` to before `end`. It omits the runs that
+    /// have nothing from later than revision `after`.
     pub(super) fn cursor<'k>(&mut self, start: &[u8], end: &'k [u8], after: Revision) -> Cursor<'a, 'k> {
         let layers = self.layers;
         self.spend(SEEK_COST + start.len());
@@ -205,7 +206,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    // The number of live keys whose current entries are below an internal key.
+    /// The number of live keys whose current entries are below an internal key.
     pub(super) fn keys_below(&mut self, bound: &[u8]) -> Result<i64, Stop> {
         let layers = self.layers;
         self.spend(SEEK_COST);

@@ -35,7 +35,8 @@ const WINDOW_TRIM_EVENTS: usize = 4096;
 pub enum Progress<T> {
     /// The operation has finished.
     Done(T),
-    /// Load these blocks and call again. The list is not empty and has no duplicates. It may have blocks of several runs, and values.
+    /// Load these blocks and call again. The list is not empty and has no duplicates. It may have blocks of
+    /// several runs, and values.
     Missing(Vec<BlockHandle>),
     /// The call has used about a millisecond: call again in the next turn. This is also the result while an
     /// index [is lost](TableIndex::is_lost), which the driver has to check.
@@ -230,7 +231,16 @@ impl State {
         let (revision, sums, digest) = (self.revision(), self.store.ledger.sums(), self.digest());
         let meta = TableMeta { applied, applied_term, revision, sums, digest, membership };
         let snapshot = Rc::new(Snapshot::new(self.store.ledger.clone(), memory));
-        self.frozen.insert(Frozen::new(self.config, meta, snapshot, &self.store.layers.runs, inputs)).clone()
+        self.frozen
+            .insert(Frozen::new(
+                self.config.shard,
+                self.config.planted,
+                meta,
+                snapshot,
+                &self.store.layers.runs,
+                inputs,
+            ))
+            .clone()
     }
 
     // The input of a merge that skips damaged blocks. Its table has the remaining keys without history.
@@ -244,7 +254,14 @@ impl State {
         let meta = TableMeta { sums: self.store.ledger.live, ..table.meta().clone() };
         let snapshot =
             Snapshot { is_salvage: true, ..Snapshot::new(self.store.ledger.clone(), Rc::default()) };
-        Frozen::new(self.config, meta, Rc::new(snapshot), self.runs(), self.runs().len())
+        Frozen::new(
+            self.config.shard,
+            self.config.planted,
+            meta,
+            Rc::new(snapshot),
+            self.runs(),
+            self.runs().len(),
+        )
     }
 
     /// The input of a merge of the first `inputs` of `runs`. `trailer` has the pages of the first one's.
@@ -259,10 +276,10 @@ impl State {
             snapshot.compacted = self.compacted();
         }
         let meta = TableMeta { sums: snapshot.ledger.sums(), ..runs[0].index.meta().clone() };
-        Ok(Frozen::new(self.config, meta, Rc::new(snapshot), runs, inputs))
+        Ok(Frozen::new(self.config.shard, self.config.planted, meta, Rc::new(snapshot), runs, inputs))
     }
 
-    // The frozen state that no table contains yet. A merge that was cancelled restarts from it.
+    /// The frozen state that no table contains yet. A merge that was cancelled restarts from it.
     #[must_use]
     pub fn frozen(&self) -> Option<&Frozen> {
         self.frozen.as_ref()

@@ -1,8 +1,7 @@
 //! The table format: an immutable, sorted, checksummed file. [Runs](super::Run) and
 //! [value files](super::values) have it.
 //!
-//! Later versions must read formats 1 and 2.
-//! This is format version 1; later versions must read it. This module does no IO. A [`TableWriter`] converts
+//! Later versions must read formats 1 and 2. This module does no IO. A [`TableWriter`] converts
 //! sorted entries to pages, which the driver writes. [`Header`], [`Footer`], [`TableIndex`] and [`Block`]
 //! decode bytes that the driver has read.
 //!
@@ -18,7 +17,7 @@
 //! └────────┴─────────┴─────────┴───── … ─────┴─────────┴──────────┴────────┴───────┴────────┘
 //!
 //! header, one page
-//!   0  checksum: u64, of bytes 8 to 4096     16  format: u32, 1       24  salt: u64, unique to the table
+//!   0  checksum: u64, of bytes 8 to 4096     16  format: u32, 1 or 2  24  salt: u64, unique to the table
 //!   8  magic: u64                            20  shard: u32           32  zeros
 //!
 //! block, as many pages as it needs: 16 KiB of entries, or one larger entry
@@ -43,7 +42,7 @@
 //! footer, one page
 //!   0  checksum: u64, of bytes 8 to 4096     40  applied index: u64     96  number of blocks: u64
 //!   8  magic: u64                            48  its term: u64         104  sessions: section
-//!  16  format: u32, 1                        56  revision: u64         128  filter: section
+//!  16  format: u32, 1 or 2                   56  revision: u64         128  filter: section
 //!  20  shard: u32                            64  keys: u64             152  index: section
 //!  24  salt: u64                             72  bytes: u64            176  membership length: u32
 //!  32  length of the file: u64               80  digest of keys: u64   180  membership, zeros

@@ -6,7 +6,7 @@ use std::rc::Rc;
 
 use super::writer::ValueWriter;
 use super::{Marks, ValueTable, handle_of};
-use crate::engine::merge::{MergeError, MergeStep};
+use crate::engine::step::{MergeError, MergeStep};
 use crate::engine::sums::Sums;
 use crate::engine::table::{Block, TableId, TableWriter};
 

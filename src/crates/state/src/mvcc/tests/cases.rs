@@ -164,6 +164,7 @@ fn a_salvage_leaves_a_consistent_state_whichever_block_is_lost() {
 fn a_recent_table_opens_only_over_its_base() {
     let mut replica = filled(5, 1);
     replica.merge(false);
+    replica.apply(&put(0, 2)).expect("it is accepted");
     replica.merge(true);
     let ((alone, trailer), (recent, _)) = (replica.open(1), replica.open(1));
     assert!(State::from_table(replica.config, alone, &trailer).is_err());

@@ -1,6 +1,6 @@
 //! Random commands and queries against the model. Their steps interleave with each other and with freezes,
-//! merges, collections, reopenings and restores. A second replica never merges, and must have the same outcomes and
-//! digests, also at the limit of work.
+//! merges, collections, reopenings and restores. A second replica never merges, and must have the same
+//! outcomes and digests, also at the limit of work.
 
 use bytes::Bytes;
 use distribkv_base::ids::{Index, Revision, Term};

@@ -108,7 +108,7 @@ fn the_window_keeps_its_previous_values_until_it_drops_their_events() {
 
 #[test]
 #[cfg(debug_assertions)]
-#[should_panic(expected = "a file covers the value")]
+#[should_panic(expected = "a file has the value")]
 fn collecting_a_value_of_the_window_is_found() {
     previous_after_collection(&mut filled(Planted::bug(
         distribkv_base::planted::PlantedBug::WindowValueCollected,

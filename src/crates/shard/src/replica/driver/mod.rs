@@ -18,6 +18,8 @@
 //!   writes no table of its own and applies no entry that the table covers, so the manifest and the state
 //!   agree.
 
+mod damage;
+
 use std::rc::Rc;
 
 use distribkv_base::ids::{Index, LaneId, NodeId, ShardId, Term};
@@ -26,7 +28,7 @@ use distribkv_env::metrics::{Metric, Totals};
 use distribkv_env::stages::Stage;
 use distribkv_env::{Env, Instant};
 use distribkv_log::{self as log, Lane};
-use distribkv_raft::{self as raft, Message, Raft, Role, SnapshotOffer, Standing, Willingness};
+use distribkv_raft::{self as raft, Message, Raft, Role, Standing, Willingness};
 use distribkv_state::engine::Retired;
 use distribkv_state::engine::table::Block;
 use distribkv_state::machine::State;
@@ -45,10 +47,10 @@ use crate::counters::RaftCounters;
 use crate::end::RunEnd;
 use crate::event::{BlocksFor, ReadPurpose};
 use crate::keyspace::Ordered;
-use crate::repair::digests::{Digests, Mismatch};
+use crate::repair::digests::Digests;
 use crate::repair::leaderless::Leaderless;
 use crate::repair::{Repair, StateDamage};
-use crate::route::parcel::{DigestReport, LeaseTimes, Parcel, Rebuild};
+use crate::route::parcel::{LeaseTimes, Parcel};
 use crate::route::place::GroupKind;
 use crate::runner_config::Config;
 use crate::snapshot::SnapshotSchedule;
@@ -627,147 +629,6 @@ impl<E: Env> Replica<E> {
     /// The lane that holds the log.
     pub(crate) fn lane(&self) -> &Lane<E> {
         self.log.lane()
-    }
-
-    // ---- damage and repair ----
-
-    /// Whether the state is damaged.
-    pub(crate) fn is_state_damaged(&self) -> bool {
-        self.repair.is_state_damaged()
-    }
-
-    /// Marks the state as damaged. In a cluster of one node this ends the process.
-    pub(crate) fn mark_damaged(&mut self, why: StateDamage, turn: &mut Turn<'_>) {
-        let shard = self.shard;
-        if turn.config.layout.voters().len() == 1 {
-            turn.out.end = Some(why.into_end(shard));
-            return;
-        }
-        let lane = self.log.lane();
-        if let StateDamage::Digest { .. } = why {
-            lane.doubt_table(shard);
-        }
-        // Unreadable entries can only be replaced by a table that includes them.
-        let index_min = match &why {
-            StateDamage::Log(_) => self.applying.committed().max(self.machine.applied()),
-            StateDamage::Table(_) | StateDamage::Merge(_) | StateDamage::Digest { .. } => {
-                self.machine.applied()
-            }
-        };
-        tracing::error!(
-            target: LOG_TARGET, %shard, group = %self.group, %index_min, %why,
-            "state is damaged, fetching it from a peer"
-        );
-        self.repair.mark_damaged(index_min, turn.now, || !why.is_counted_by(lane));
-        self.applying.reset();
-        self.merges().cancel();
-        self.serving.refuse_reads(&self.raft, turn);
-        if let Some(ordered) = &mut self.ordered {
-            ordered.refuse_all(&self.raft, turn);
-        }
-        self.step_aside();
-    }
-
-    /// Marks the state as damaged, unless it is already, or the damaged table was replaced meanwhile.
-    pub(crate) fn mark_damaged_once(&mut self, why: StateDamage, turn: &mut Turn<'_>) {
-        let is_current = match &why {
-            StateDamage::Table(source) => self.is_table(source),
-            StateDamage::Log(_) | StateDamage::Merge(_) | StateDamage::Digest { .. } => true,
-        };
-        if is_current && !self.repair.is_state_damaged() {
-            self.mark_damaged(why, turn);
-        }
-    }
-
-    /// Whether an error is one of a current table.
-    fn is_table(&self, error: &TableReadError) -> bool {
-        self.machine.files().iter().any(|file| file.path() == error.path())
-    }
-
-    /// Transfers the leadership of a replica that cannot serve, or steps down if no peer can take over.
-    fn step_aside(&mut self) {
-        self.update_willingness();
-        let leads = self.raft.role() == Role::Leader;
-        if leads && self.raft.transferring().is_none() && self.raft.transfer(None).is_err() {
-            self.raft.step_down();
-        }
-    }
-
-    /// Marks the state as damaged if a page of the table's mapped index is lost.
-    fn check_index(&mut self, turn: &mut Turn<'_>) {
-        if let Some(error) = self.machine.lost_index().filter(|_| !self.repair.is_state_damaged()) {
-            self.mark_damaged(StateDamage::Table(error), turn);
-        }
-    }
-
-    /// Advances a repair, with every tick.
-    fn tick_repair(&mut self, turn: &mut Turn<'_>) {
-        // An idle shard has no other check of its index.
-        self.check_index(turn);
-        if self.repair.is_state_damaged() {
-            self.step_aside();
-        }
-        if self.repair.update_standing(self.raft.standing()) {
-            let (shard, index) = (self.shard, self.raft.persisted_index());
-            tracing::info!(target: LOG_TARGET, %shard, group = %self.group, %index, "log is whole again");
-        }
-    }
-
-    /// Whether a request for a peer's table is due.
-    pub(crate) fn is_repair_due(&self, now: Instant) -> bool {
-        self.repair.is_due(now)
-    }
-
-    /// Returns the next peer to ask for a table, and the least index of that table.
-    pub(crate) fn next_repair(&mut self, now: Instant) -> Option<(SnapshotOffer, Index)> {
-        self.repair.next_request(&self.raft, now)
-    }
-
-    /// Sends the digests to the leader, if they are due.
-    fn send_digests(&mut self, turn: &mut Turn<'_>) {
-        let has_state = !self.repair.is_state_damaged() && self.machine.applied() > Index(0);
-        if !has_state || !self.digests.begin_sending(turn.now) {
-            return;
-        }
-        let (shard, node) = (self.shard, turn.config.node());
-        if let Some(leader) = self.raft.leader().filter(|leader| *leader != node) {
-            self.digests.forget_others();
-            let digests = self.digests.own(self.machine.state());
-            turn.out.parcels.push((leader, Parcel::Digests(DigestReport { shard, node, digests })));
-        }
-    }
-
-    /// Leader: compares the digests of a follower with all others, and has the differing replicas repaired.
-    pub(crate) fn receive_digests(&mut self, received: DigestReport, turn: &mut Turn<'_>) {
-        let (shard, from) = (self.shard, turn.config.node());
-        let is_voter = self.raft.config().voters.contains(&received.node) && received.node != from;
-        if self.raft.role() != Role::Leader || !is_voter || self.repair.is_state_damaged() {
-            return;
-        }
-        let own = self.digests.own(self.machine.state());
-        for mismatch in self.digests.receive(received, &own, turn.config) {
-            match mismatch {
-                Mismatch::Own { index, own, majority } => {
-                    self.mark_damaged(StateDamage::Digest { index, own, majority }, turn);
-                }
-                Mismatch::Follower { node, index, majority: digest } => {
-                    turn.out.parcels.push((node, Parcel::Rebuild(Rebuild { shard, from, index, digest })));
-                }
-            }
-        }
-    }
-
-    /// Handles the leader's report that a majority has another digest.
-    pub(crate) fn rebuild(&mut self, request: Rebuild, turn: &mut Turn<'_>) {
-        if self.raft.leader() != Some(request.from) || self.repair.is_state_damaged() {
-            return;
-        }
-        if let Some(own) = self.digests.differing(&request, self.machine.state()) {
-            self.mark_damaged(
-                StateDamage::Digest { index: request.index, own, majority: request.digest },
-                turn,
-            );
-        }
     }
 
     // ---- status ----
