@@ -16,6 +16,7 @@ use v1::kv_client::KvClient;
 use crate::processes::load::Load;
 use crate::processes::skip::works_or_skip;
 use crate::processes::small_disk::SmallDisk;
+use crate::processes::stored::noise;
 use crate::processes::web::wait_for;
 use crate::processes::{self, Cluster, WAIT_MAX, assert_refused, error_of, get, put};
 
@@ -32,8 +33,9 @@ snapshot_interval_s = 5
 block_cache_bytes = 8388608
 ";
 
+/// A value that cannot be compressed.
 fn value(number: usize) -> Vec<u8> {
-    number.to_le_bytes().repeat(VALUE_BYTES / 8)
+    noise(number, VALUE_BYTES).into()
 }
 
 fn name(number: usize) -> String {
@@ -309,7 +311,9 @@ async fn a_snapshot_over_the_file_size_limit_is_retried() {
     if !works_or_skip("prlimit --version") {
         return;
     }
-    let mut cluster = Cluster::with_small_files(1, SETTINGS, &["--shards", "1"]);
+    // The value file of a flush is longer than a segment.
+    let settings = "snapshot_bytes_max = 16777216\nsnapshot_bytes_min = 16777216\n";
+    let mut cluster = Cluster::with_small_files(1, settings, &["--shards", "1"]);
     cluster.start(1);
     cluster.wait_until_ready(1).await;
     let mut kv = cluster.node(1).kv();

@@ -6,7 +6,7 @@ use distribkv::wire::v1;
 use tonic::Code;
 
 use crate::processes::small_disk::SmallDisk;
-use crate::processes::stored::Stored;
+use crate::processes::stored::{Stored, noise};
 use crate::processes::tools::{backup_format, fixture};
 use crate::processes::{Cluster, SHARDS, WAIT_MAX, get, sample};
 
@@ -131,9 +131,9 @@ async fn backups_of_both_formats_are_restored() {
 #[tokio::test]
 async fn the_keyspace_is_restored_from_the_table_and_the_log_of_a_survivor() {
     let mut cluster = with_sample(1).await;
-    // Large values keep the key `p2` in a block of its own.
-    for key in ["old", "p1", "p2", "p3"] {
-        sample::put(cluster.node(1), key, &key.repeat(20_000), 0).await.expect("the key is put");
+    // Large values keep the value of `p2` in a block of its own.
+    for (number, key) in ["old", "p1", "p2", "p3"].into_iter().enumerate() {
+        sample::put(cluster.node(1), key, &noise(number, 40_000), 0).await.expect("the key is put");
     }
     snapshot(&cluster, 1).await;
     sample::delete(cluster.node(1), "o", "p").await;
@@ -144,7 +144,7 @@ async fn the_keyspace_is_restored_from_the_table_and_the_log_of_a_survivor() {
     sample::check_restored(cluster.node(1)).await;
     cluster.kill(1);
 
-    Stored::find(&survivor, TABLE, "p2p2p2p2").flip_bit();
+    Stored::find(&survivor, TABLE, &noise(2, 30)).flip_bit();
     cluster.restore_node(1, &survivor, &[]).await.assert_error(17, &[TABLE, "--skip-damaged"]);
     let restored = cluster.restore_node(1, &survivor, &["--skip-damaged"]).await;
     restored.assert_prints(&["between \"p1\" and \"p3\"", "revision 12: 4 keys"]);

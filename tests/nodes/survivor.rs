@@ -9,7 +9,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use distribkv::wire::v1;
 
-use crate::processes::stored::{Stored, lane_files};
+use crate::processes::stored::{Stored, lane_files, noise};
 use crate::processes::{Cluster, Exit, Process, SHARDS, WAIT_MAX, error_of, get, key_of, put};
 
 /// Runs a restore of node `id` into `dir`.
@@ -61,7 +61,7 @@ async fn contents(cluster: &Cluster) -> Vec<v1::KeyValue> {
 async fn append_all(cluster: &Cluster, numbers: std::ops::Range<usize>, bytes: usize) {
     let mut kv = cluster.node(1).kv();
     for number in numbers {
-        let (key, value) = (format!("key-{number:03}"), format!("value-{number:03}{}", ".".repeat(bytes)));
+        let (key, value) = (format!("key-{number:03}"), format!("value-{number:03}{}", noise(number, bytes)));
         let append = v1::AppendRequest { key: key.into(), value: value.into(), ..Default::default() };
         kv.append(append).await.expect("the call succeeds");
     }
@@ -271,7 +271,12 @@ async fn a_damaged_table_is_skipped_on_request_and_the_lost_keys_are_named() {
     assert_has(&report, &format!("{lost} keys of the table are missing"));
 
     cluster.kill(1);
-    fs::remove_file(stored.file).expect("the table exists");
+    fs::remove_file(&stored.file).expect("the value file exists");
+    assert_has(
+        &replace(&mut cluster, 1, &from, &["--skip-damaged"]).await,
+        "30 keys of the table are missing",
+    );
+    fs::remove_file(Stored::find(&from, "table-", "key-015").file).expect("the run exists");
     assert_has(&replace(&mut cluster, 1, &from, &["--skip-damaged"]).await, "all writes up to entry 31");
     cluster.start_all().await;
     assert_eq!(kvctl_scan(&cluster, &[]).await.output, "key-030\nkey-031\nkey-032\nkey-033\nkey-034");

@@ -1,4 +1,4 @@
-//! Backup, restore and inspection of an etcd keyspace with a recent table over its full one.
+//! Backup, restore and inspection of an etcd keyspace with a second run over its full one.
 
 use std::fs;
 
@@ -10,19 +10,19 @@ use crate::processes::{Cluster, SHARDS, sample};
 const TABLE: &str = "table-00008";
 
 /// A stopped node. Its full table has `a`, `b` and `c`; its recent one replaces `b` and deletes `c`; its log
-/// has `d`. Revisions 5 and 8 add filling.
+/// has `d`. Revision 5 makes the full run too large to be rewritten by a flush, which revision 8 causes.
 async fn with_two_tables() -> Cluster {
     let mut cluster = Cluster::with_small_files(1, "snapshot_bytes_max = 65536\n", &[]);
     cluster.start_all().await;
     let node = cluster.node(1);
-    for (key, value) in [("a", "in-full"), ("b", "old"), ("c", "doomed"), ("x", &"x".repeat(300_000))] {
+    for (key, value) in [("a", "in-full"), ("b", "old"), ("c", "doomed"), (&"x".repeat(20_000), "")] {
         sample::put(node, key, value, 0).await.expect("the key is put");
     }
     node.maintenance().snapshot(v1::SnapshotRequest::default()).await.expect("tables are written");
     sample::put(node, "b", "in-recent", 0).await.expect("the key is put");
     sample::delete(node, "c", "").await;
     sample::put(node, "y", &"y".repeat(70_000), 0).await.expect("the key is put");
-    node.process().wait_for_line("recent=true").await;
+    node.process().wait_for_line("table written shard=8 group=etcd index=8").await;
     sample::put(node, "d", "in-log", 0).await.expect("the key is put");
     cluster.kill(1);
     cluster
@@ -59,7 +59,7 @@ async fn a_survivor_is_restored_from_the_readable_parts_of_both_tables() {
     assert_eq!(contents(&mut cluster).await, ALL);
     let (without_full, without_recent) = ("b=in-recent d=in-log", "a=in-full b=old c=doomed d=in-log");
     for (text, is_removed, loss, left) in [
-        ("in-full", false, "between its start and \"x\"", without_full),
+        ("in-full", false, "between its start and \"x", without_full),
         ("in-full", true, "all writes up to entry", without_full),
         ("in-recent", false, "have older values", without_recent),
         ("in-recent", true, "have older values", without_recent),

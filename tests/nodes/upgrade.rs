@@ -57,7 +57,7 @@ async fn directories_of_version_1_get_the_keyspace() {
     assert_eq!(keys, [3, 1], "the keys of the fixture");
     cluster.kill(3);
     cluster.verify(3).assert_prints(&["clean: 0 damaged"]);
-    cluster.dump_group(3, 2).await.assert_prints(&["format=3", "standing shard=2 standing=whole"]);
+    cluster.dump_group(3, 2).await.assert_prints(&["format=4", "standing shard=2 standing=whole"]);
 }
 
 #[tokio::test]

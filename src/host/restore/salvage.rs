@@ -11,7 +11,7 @@ use distribkv_base::ids::{Index, ShardId};
 use distribkv_env::Env;
 use distribkv_log::{TableRef, TableSet};
 use distribkv_shard::tables::{GroupFiles, OpenTable, TableFile, TableReadError, ValueFile, open_table};
-use distribkv_state::engine::table::{Block, BlockHandle, TableIndex};
+use distribkv_state::engine::table::{Block, BlockHandle, RowValue, TableIndex, ValueRef};
 use distribkv_state::machine::{Kind, State};
 use distribkv_state::{kv, mvcc};
 
@@ -44,6 +44,7 @@ impl Salvage {
     ) -> Self {
         let (files, damaged, lost_ids, losses) = Default::default();
         let mut salvage = Self { newest: all.runs[0], files, damaged, lost_ids, losses, first_damage: None };
+        salvage.read_values(env, dir, shard, &all.values).await;
         let mut below = Index(0);
         for named in all.runs.iter().rev() {
             let loss = if below == Index(0) {
@@ -63,7 +64,6 @@ impl Salvage {
             }
             below = named.index;
         }
-        salvage.read_values(env, dir, shard, &all.values).await;
         salvage
     }
 
@@ -71,33 +71,38 @@ impl Salvage {
     async fn read_run<E: Env>(&mut self, kind: Kind, state: &State, files: &GroupFiles<E>, loss: Loss) {
         let index = state.table().expect("the state was opened from a run");
         let file = files.run(index.salt()).expect("each run has its file");
-        let (mut ranges, mut keys, mut last_key, mut has_lost_keys) = (Vec::new(), 0, None::<Vec<u8>>, false);
+        let (mut gaps, mut has_lost_keys) = (KeyGaps::default(), false);
         for at in 0..index.blocks() {
             let Some(block) = self.block(file, index, at).await else {
                 has_lost_keys |= at == 0 || live_key(kind, index.first_key(at)).is_some();
-                if !matches!(ranges.last(), Some(Loss::Keys { before: None, .. }))
-                    && ranges.len() < RANGES_MAX
-                {
-                    ranges.push(Loss::Keys { after: last_key.take(), before: None });
-                }
+                gaps.add_lost();
                 continue;
             };
-            for key in block.iter().filter_map(|entry| live_key(kind, entry.key)) {
-                if let Some(Loss::Keys { before: before @ None, .. }) = ranges.last_mut() {
-                    *before = Some(key.to_vec());
+            for row in block.rows() {
+                match live_key(kind, row.key) {
+                    Some(_) if self.is_lost(row.value) => gaps.add_lost(),
+                    Some(key) => gaps.add_intact(key),
+                    None => {}
                 }
-                key.clone_into(last_key.get_or_insert_default());
-                keys += 1;
             }
         }
+        let KeyGaps { ranges, keys, .. } = gaps;
         // Other damaged blocks held history, which is not restored anyway.
         match loss {
             Loss::Table(_) if keys < state.keys() => {
                 self.losses.extend(ranges.into_iter().chain([Loss::KeyCount(state.keys() - keys)]));
             }
             Loss::RecentTable { .. } if has_lost_keys => self.losses.push(loss),
+            Loss::RecentTable { .. } if !self.lost_ids.is_empty() => self.losses.extend(ranges),
             _ => {}
         }
+    }
+
+    fn is_lost(&self, value: RowValue<'_>) -> bool {
+        let RowValue::Separate(ValueRef { id, .. }) = value else { return false };
+        self.lost_ids
+            .get(self.lost_ids.partition_point(|ids| ids.end <= id))
+            .is_some_and(|ids| ids.start <= id)
     }
 
     async fn read_values<E: Env>(&mut self, env: &E, dir: &Path, shard: ShardId, all: &[TableRef]) {
@@ -127,6 +132,33 @@ impl Salvage {
             self.first_damage.get_or_insert_with(|| error.clone());
         }
         read.ok()
+    }
+}
+
+/// Finds the ranges of lost keys in one pass over a run.
+#[derive(Default)]
+struct KeyGaps {
+    ranges: Vec<Loss>,
+    /// The number of intact keys, and the last one.
+    keys: u64,
+    last_key: Option<Vec<u8>>,
+}
+
+impl KeyGaps {
+    fn add_lost(&mut self) {
+        if !matches!(self.ranges.last(), Some(Loss::Keys { before: None, .. }))
+            && self.ranges.len() < RANGES_MAX
+        {
+            self.ranges.push(Loss::Keys { after: self.last_key.take(), before: None });
+        }
+    }
+
+    fn add_intact(&mut self, key: &[u8]) {
+        if let Some(Loss::Keys { before: before @ None, .. }) = self.ranges.last_mut() {
+            *before = Some(key.to_vec());
+        }
+        key.clone_into(self.last_key.get_or_insert_default());
+        self.keys += 1;
     }
 }
 

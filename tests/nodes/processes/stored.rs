@@ -1,6 +1,7 @@
 //! Finds and damages bytes in the files of a stopped node with one lane.
 
 use std::fs::{self, File};
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
@@ -14,6 +15,13 @@ pub fn lane_files(data_dir: &Path, prefix: &str) -> Vec<PathBuf> {
     let mut files: Vec<PathBuf> = wanted.map(|entry| entry.path()).collect();
     files.sort();
     files
+}
+
+/// Text that cannot be compressed, and differs for each number.
+pub fn noise(number: usize, bytes: usize) -> String {
+    let hasher = BuildHasherDefault::<DefaultHasher>::default();
+    let random = (0..).flat_map(|at: u32| hasher.hash_one((number, at)).to_le_bytes());
+    random.take(bytes).map(|byte| char::from(b'0' + byte % 64)).collect()
 }
 
 /// A position in a file.

@@ -85,7 +85,7 @@ pub struct ReplicaStatus {
     pub is_whole: bool,
     /// Whether its state is damaged and being replaced by a peer's.
     pub is_state_damaged: bool,
-    /// Bytes written of its next table; 0 if none is being written.
+    /// Bytes that its flush has written; 0 if none is in progress.
     pub snapshot_bytes_written: u64,
     /// The progress of a table that is being fetched for it.
     pub fetch: Option<FetchProgress>,

@@ -12,6 +12,7 @@ use sim::cluster::{Cluster, ClusterConfig, Ending};
 use sim::disk::{Crash, Disk, DiskConfig};
 use sim::executor::{World, WorldConfig};
 use sim::network::NetworkConfig;
+use sim::random::Random;
 use sim::run::{Options, run};
 
 const SHARD: ShardId = ShardId(0);
@@ -222,8 +223,10 @@ fn name(key: u32) -> Bytes {
     format!("key-{key:07}").into()
 }
 
+/// A value that cannot be compressed.
 fn value(number: u32) -> Bytes {
-    number.to_le_bytes().repeat(VALUE_BYTES / 4).into()
+    let mut random = Random::new(number.into());
+    (0..VALUE_BYTES / 8).flat_map(|_| random.draw().to_le_bytes()).collect()
 }
 
 fn put(key: u32, number: u32) -> Write {

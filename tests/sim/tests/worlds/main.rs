@@ -20,6 +20,6 @@ mod scenarios;
 mod seeds;
 mod snapshot_limits;
 mod storage;
-mod two_tables;
+mod two_runs;
 mod upgrade;
 mod watch_hub;

@@ -1,5 +1,6 @@
 //! Damage in the log, in a table or in memory, found at startup or while a node serves. The
 //! replica reports it, answers nothing wrong, and recovers without help.
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -12,6 +13,7 @@ use distribkv_state::engine::table::Footer;
 use distribkv_state::kv::Query;
 use sim::cluster::{ClusterConfig, EdgeCore, Ending};
 use sim::disk::{Crash, Fault, Kind, Stall};
+use sim::random::Random;
 use sim::scenario::{LONG, Scenario, replica, with_small_tables};
 
 /// Three nodes with tables and later log entries; and the value of the key.
@@ -290,18 +292,23 @@ fn footer_of(table: &[u8]) -> Footer {
     Footer::decode(&page.into(), length).expect("the table is intact")
 }
 
+/// The path and the footer of a node's run, or of its value file.
+fn table_of(story: &Scenario, node: NodeId, has_values: bool) -> (PathBuf, Footer) {
+    let mut all = files(story, node, ".tab").into_iter().map(|(path, bytes)| (path, footer_of(&bytes)));
+    all.find(|(_, footer)| footer.is_packed() == has_values).expect("the node has such a file")
+}
+
 /// A sector under the mapped index or filter goes bad. The node returns nothing from it, and recovers
 /// without a restart.
 #[test]
 fn a_lost_mapped_page_is_repaired_from_the_peers() {
     for role in ["leader", "follower"] {
-        for section in ["index", "filter"] {
+        for section in ["index", "filter", "index of values"] {
             let (story, wanted) = with_tables_and_log();
             let leader = story.leader().expect("the shard has a leader");
             let damaged = if role == "leader" { leader } else { story.others(leader)[0] };
-            let (path, bytes) = files(&story, damaged, ".tab").remove(0);
-            let footer = footer_of(&bytes);
-            let offset = if section == "index" { footer.index.offset } else { footer.filter.offset };
+            let (path, footer) = table_of(&story, damaged, section == "index of values");
+            let offset = if section == "filter" { footer.filter.offset } else { footer.index.offset };
             story.cluster.expect_damage(damaged);
             story.cluster.machine(damaged).disk().mark_block_bad(&path, offset);
             let found = happens_soon(&story, |story| {
@@ -394,8 +401,10 @@ fn a_large_block_is_fetched_in_parts_across_restarts() {
     story.wait(|story| story.leader().is_some());
     let leader = story.leader().expect("the shard has a leader");
     let [away, _] = story.others(leader);
-    let piece: &'static str = Box::leak("0123456789".repeat(2000).into_boxed_str());
-    for _ in 0..45 {
+    // The value cannot be compressed.
+    let mut random = Random::new(1);
+    let wanted = &*(0..900_000).map(|_| char::from(random.below(128) as u8)).collect::<String>().leak();
+    for piece in (0..45).map(|number| &wanted[number * 20_000..][..20_000]) {
         assert!(matches!(story.append(leader, piece), Some(Ok(_))), "all nodes are up");
     }
     let has_all = |story: &Scenario, node| replica(story, node).is_some_and(|of| of.snapshot_index.0 > 40);
@@ -412,9 +421,8 @@ fn a_large_block_is_fetched_in_parts_across_restarts() {
         story.cluster.crash(away, Crash::Process);
         story.cluster.boot(away);
     }
-    let wanted = piece.repeat(45);
     assert!(happens_soon(&story, |story| is_whole(story, away)), "the wiped node stays empty");
-    wait_until_intact(&story, &wanted);
+    wait_until_intact(&story, wanted);
     for node in story.cluster.nodes() {
         assert_eq!(
             replica(&story, node).and_then(|of| of.fetch),
@@ -454,7 +462,7 @@ fn with_copied_table() -> (Scenario, NodeId, NodeId, String) {
 }
 
 /// The contents of a node's tables.
-fn tables(story: &Scenario, node: NodeId) -> Vec<Vec<u8>> {
+fn tables(story: &Scenario, node: NodeId) -> BTreeSet<Vec<u8>> {
     files(story, node, ".tab").into_iter().map(|(_, bytes)| bytes).collect()
 }
 
@@ -468,10 +476,9 @@ fn no_read_is_answered_from_a_damaged_index() {
         story.call(other, request, Duration::from_millis(2))
     };
     assert!(matches!(read(), Some(Ok(_))), "the table has the key");
-    let (path, bytes) = files(&story, other, ".tab").remove(0);
-    let index = footer_of(&bytes).index.offset;
+    let (path, footer) = table_of(&story, other, false);
     story.cluster.expect_damage(other);
-    story.cluster.machine(other).disk().mark_block_bad(&path, index);
+    story.cluster.machine(other).disk().mark_block_bad(&path, footer.index.offset);
     let answer = read();
     assert!(!matches!(answer, Some(Ok(_))), "{answer:?}");
     wait_until_intact(&story, &wanted);
@@ -482,7 +489,8 @@ fn no_read_is_answered_from_a_damaged_index() {
 #[test]
 fn an_unused_fetched_table_does_not_remove_the_current_one() {
     let (story, leader, other, wanted) = with_copied_table();
-    flip(&story, leader, ".tab", 4096 + 100);
+    story.cluster.expect_damage(leader);
+    story.cluster.machine(leader).disk().flip_bit(&table_of(&story, leader, false).0, 4096 + 100, 3);
     let damaged = files(&story, leader, ".tab");
     // No node can be elected for now, but a table can still be read and sent.
     let [_, third] = story.others(leader);

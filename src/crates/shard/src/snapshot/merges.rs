@@ -120,6 +120,12 @@ impl Merges {
         self.jobs.iter().map(|job| job.progress.written_bytes.get()).sum()
     }
 
+    /// The same for the flush alone.
+    pub(crate) fn flushed_bytes(&self) -> u64 {
+        let flush = self.jobs.iter().find(|job| job.kind == JobKind::Flush);
+        flush.map_or(0, |job| job.progress.written_bytes.get())
+    }
+
     /// Whether a flush should take all runs, which are small and which no merge uses.
     pub(crate) fn is_flush_full<E: Env>(&self, machine: &StateMachine<E>, config: &Config) -> bool {
         let runs = machine.state().runs();

@@ -667,7 +667,7 @@ impl<E: Env> Replica<E> {
             lane,
             is_whole,
             is_state_damaged,
-            snapshot_bytes_written: self.merges().written_bytes(),
+            snapshot_bytes_written: self.merges().flushed_bytes(),
             fetch,
             damages: self.repair.damages(),
         }

@@ -1,4 +1,4 @@
-//! An etcd keyspace that is large enough for a recent table over its full one.
+//! An etcd keyspace with a second run over its full one, and value files.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -30,7 +30,8 @@ struct Story {
 }
 
 impl Story {
-    /// Starts nodes that have a full table of 30 kB, and merge after 2 kB.
+    /// Starts nodes that flush after 2 kB. A long key makes their full run too large to be rewritten by a
+    /// flush.
     fn begin(nodes: u32, scrub_bytes_per_s: u64) -> Self {
         let scenario = Scenario::prepared_with(nodes, None, |config| {
             (config.snapshot_bytes_max, config.snapshot_keep_entries) = (2000, 0);
@@ -40,15 +41,15 @@ impl Story {
         scenario.cluster.nodes().into_iter().for_each(|node| scenario.cluster.boot(node));
         let mut story = Self { scenario, keys: BTreeMap::new(), index: Index(0), revision: Revision(1) };
         story.wait_until_equal();
-        assert!(story.put("doomed", 1) && story.put("large", 30_000));
+        assert!(story.put("doomed", 1) && story.put("k".repeat(900).leak(), 1) && story.put("large", 30_000));
         story
     }
 
-    /// Adds a recent table with a tombstone and a new key.
+    /// Adds a run with a tombstone and a new key.
     fn with_recent(mut self) -> Self {
         self.delete("doomed");
         assert!(self.put("new", 2500));
-        assert_eq!(self.tables(FIRST).len(), 2);
+        assert_eq!(self.tables(FIRST).iter().filter(|(_, footer)| !footer.is_packed()).count(), 2);
         self
     }
 
@@ -144,32 +145,7 @@ impl Story {
 }
 
 #[test]
-fn the_full_table_is_rewritten_only_for_a_large_recent_one() {
-    let mut story = Story::begin(1, 0).with_recent();
-    let full = story.tables(FIRST).remove(0);
-    let kept = (0..20).take_while(|_| story.put("new", 2500) && story.tables(FIRST)[0] == full).count();
-    assert_eq!((kept, story.tables(FIRST).len()), (4, 1));
-    assert!(story.serves(FIRST));
-}
-
-#[test]
-fn space_returns_after_a_compaction_without_further_writes() {
-    // A small share of obsolete data waits longer.
-    for (key, seconds, bytes_max) in [("large", 0, 10_000), ("medium", 35, 34_000)] {
-        let mut story = Story::begin(1, 0).with_recent();
-        assert!(story.put("medium", 5000));
-        story.delete(key);
-        assert!(story.change(Command::Compact { revision: story.revision }));
-        story.scenario.pass(Duration::from_secs(seconds));
-        let tables = story.tables(FIRST);
-        assert!(tables.len() == 1 && tables[0].1.meta.sums.bytes < bytes_max, "{tables:?}");
-        assert!(story.serves(FIRST));
-    }
-}
-
-/// The three Puts write the first recent table, replace it, and merge it into the full one.
-#[test]
-fn a_crash_during_any_kind_of_merge_loses_nothing() {
+fn a_crash_at_any_point_of_a_flush_loses_nothing() {
     // The stride is odd, so that both crash points of an operation are met.
     for point in (1..).step_by(3) {
         let mut story = Story::begin(1, 0);
@@ -181,7 +157,7 @@ fn a_crash_during_any_kind_of_merge_loses_nothing() {
         let is_done =
             [2500, 15_000, 2400].into_iter().all(|bytes| story.put("new", bytes) && disk.points() < at);
         if is_done {
-            return assert!(point > 50 && story.tables(FIRST).len() == 1, "{point} points");
+            return assert!(point > 50, "{point} points");
         }
         assert!(disk.points() >= at, "a Put failed before the crash");
         cluster.crash(FIRST, crash);
@@ -193,12 +169,14 @@ fn a_crash_during_any_kind_of_merge_loses_nothing() {
         // A start keeps unreferenced files if the copies of the manifest differ. The next one removes them.
         cluster.crash(FIRST, Crash::Process);
         story.scenario.boot(FIRST.0);
-        assert!(story.tables(FIRST).len() <= 2, "point {point} leaves a file behind");
+        let report = sim::inspect::check(&cluster, FIRST).expect("the directory exists");
+        let left = report.findings.iter().map(ToString::to_string).find(|text| text.contains("table-00001"));
+        assert_eq!(left, None, "point {point} leaves a file behind");
     }
 }
 
 #[test]
-fn a_lagging_follower_gets_a_full_table_of_an_idle_leader() {
+fn a_lagging_follower_gets_the_files_of_an_idle_leader() {
     let mut story = Story::begin(3, 0).with_recent();
     story.scenario.cluster.crash(THIRD, Crash::Power);
     story.scenario.pass(Duration::from_secs(1));
@@ -207,21 +185,18 @@ fn a_lagging_follower_gets_a_full_table_of_an_idle_leader() {
     story.wait_until_equal();
     assert!(story.serves(THIRD));
     story.scenario.pass(SETTLE);
-    assert_eq!(story.tables(THIRD).len(), 1);
-    // The fetched table, whose name differs from its salt, becomes a base.
+    // The fetched runs, whose names differ from their salts, get another one above them.
     assert!(story.put("later", 2500));
     story.scenario.cluster.crash(THIRD, Crash::Power);
-    assert!(story.tables(THIRD).len() == 2 && story.is_clean(THIRD));
+    assert!(story.is_clean(THIRD));
     story.scenario.cluster.boot(THIRD);
     story.wait_until_equal();
     assert!(story.serves(THIRD));
 }
 
 #[test]
-fn damage_of_either_table_is_repaired() {
-    for (number, finder) in
-        [0, 1].into_iter().flat_map(|number| ["start", "scrub", "read"].map(|by| (number, by)))
-    {
+fn damage_of_any_file_is_repaired() {
+    for (number, finder) in (0..4).flat_map(|number| ["start", "scrub", "read"].map(|by| (number, by))) {
         let story = Story::begin(3, if finder == "scrub" { 4 << 20 } else { 0 }).with_recent();
         let (cluster, (path, _)) = (&story.scenario.cluster, story.tables(THIRD).remove(number));
         cluster.crash(THIRD, Crash::Process);
