@@ -24,8 +24,8 @@ fn key(number: u32) -> Bytes {
     Bytes::from(format!("{number:03}"))
 }
 
-/// A single node whose only shard has a table, and the path of that table.
-fn node_with_table(block_cache_bytes: u64) -> (World, Cluster, PathBuf) {
+/// A single node whose only shard has runs and value files, and their paths and lengths.
+fn node_with_table(block_cache_bytes: u64) -> (World, Cluster, Vec<(PathBuf, u64)>) {
     let world = World::new(WorldConfig::seeded(3));
     let config = ClusterConfig {
         nodes: 1,
@@ -60,10 +60,10 @@ fn node_with_table(block_cache_bytes: u64) -> (World, Cluster, PathBuf) {
     world.run_for(Duration::from_secs(5));
     let dir = Path::new("/data/dir-0/lane-0");
     let files = cluster.machine(NODE).disk().files(dir);
-    let table = files.iter().find(|(name, bytes)| name.starts_with("table-") && bytes.len() > 64 << 10);
-    let (name, _) = table.unwrap_or_else(|| panic!("no table of all keys among {:?}", names(&files)));
-    let path = dir.join(name);
-    (world, cluster, path)
+    let tables = files.iter().filter(|(name, _)| name.starts_with("table-00000"));
+    let tables: Vec<_> = tables.map(|(name, bytes)| (dir.join(name), bytes.len() as u64)).collect();
+    assert!(tables.len() >= 2, "no run and value file among {:?}", names(&files));
+    (world, cluster, tables)
 }
 
 /// The result of a call whose time is up.
@@ -117,19 +117,16 @@ fn a_scrub_of_an_intact_table_reports_nothing() {
 }
 
 #[test]
-fn the_scrubber_finds_damage_in_every_part_of_a_table() {
-    let bytes = {
-        let (_world, cluster, path) = node_with_table(CACHE);
-        let files = cluster.machine(NODE).disk().files(path.parent().expect("the table has a directory"));
-        files.into_iter().find(|(name, _)| path.ends_with(name)).map_or(0, |(_, bytes)| bytes.len() as u64)
-    };
-    // Header, first block, sessions, filter, index and footer. The last four have one page each.
-    for place in [100, PAGE + 900, bytes - 4 * PAGE + 1, bytes - 3 * PAGE, bytes - 2 * PAGE, bytes - 2000] {
-        let (world, cluster, path) = node_with_table(CACHE);
-        cluster.machine(NODE).disk().flip_bit(&path, place, 3);
-        world.run_for(SCRUB_MAX);
-        let ending = cluster.ending(NODE);
-        let is_found = matches!(&ending, Ending::Exit { text, .. } if text.contains("the table of shard 0"));
-        assert!(is_found, "byte {place} of {bytes}: {ending:?}");
+fn the_scrubber_finds_damage_in_every_page_of_runs_and_value_files() {
+    for (path, bytes) in node_with_table(CACHE).2 {
+        for place in (0..bytes / PAGE).map(|page| page * PAGE + 1) {
+            let (world, cluster, _) = node_with_table(CACHE);
+            cluster.machine(NODE).disk().flip_bit(&path, place, 3);
+            world.run_for(SCRUB_MAX);
+            let ending = cluster.ending(NODE);
+            let is_found =
+                matches!(&ending, Ending::Exit { text, .. } if text.contains("the table of shard 0"));
+            assert!(is_found, "byte {place} of {bytes} in {}: {ending:?}", path.display());
+        }
     }
 }

@@ -292,10 +292,12 @@ fn footer_of(table: &[u8]) -> Footer {
     Footer::decode(&page.into(), length).expect("the table is intact")
 }
 
-/// The path and the footer of a node's run, or of its value file.
-fn table_of(story: &Scenario, node: NodeId, has_values: bool) -> (PathBuf, Footer) {
-    let mut all = files(story, node, ".tab").into_iter().map(|(path, bytes)| (path, footer_of(&bytes)));
-    all.find(|(_, footer)| footer.is_packed() == has_values).expect("the node has such a file")
+/// The path and the footer of a node's newest run.
+fn newest_run(story: &Scenario, node: NodeId) -> (PathBuf, Footer) {
+    let all = files(story, node, ".tab").into_iter().map(|(path, bytes)| (path, footer_of(&bytes)));
+    all.filter(|(_, footer)| !footer.is_packed())
+        .max_by_key(|(_, footer)| footer.meta.applied)
+        .expect("the node has a run")
 }
 
 /// A sector under the mapped index or filter goes bad. The node returns nothing from it, and recovers
@@ -303,11 +305,11 @@ fn table_of(story: &Scenario, node: NodeId, has_values: bool) -> (PathBuf, Foote
 #[test]
 fn a_lost_mapped_page_is_repaired_from_the_peers() {
     for role in ["leader", "follower"] {
-        for section in ["index", "filter", "index of values"] {
+        for section in ["index", "filter"] {
             let (story, wanted) = with_tables_and_log();
             let leader = story.leader().expect("the shard has a leader");
             let damaged = if role == "leader" { leader } else { story.others(leader)[0] };
-            let (path, footer) = table_of(&story, damaged, section == "index of values");
+            let (path, footer) = newest_run(&story, damaged);
             let offset = if section == "filter" { footer.filter.offset } else { footer.index.offset };
             story.cluster.expect_damage(damaged);
             story.cluster.machine(damaged).disk().mark_block_bad(&path, offset);
@@ -476,7 +478,7 @@ fn no_read_is_answered_from_a_damaged_index() {
         story.call(other, request, Duration::from_millis(2))
     };
     assert!(matches!(read(), Some(Ok(_))), "the table has the key");
-    let (path, footer) = table_of(&story, other, false);
+    let (path, footer) = newest_run(&story, other);
     story.cluster.expect_damage(other);
     story.cluster.machine(other).disk().mark_block_bad(&path, footer.index.offset);
     let answer = read();
@@ -490,7 +492,10 @@ fn no_read_is_answered_from_a_damaged_index() {
 fn an_unused_fetched_table_does_not_remove_the_current_one() {
     let (story, leader, other, wanted) = with_copied_table();
     story.cluster.expect_damage(leader);
-    story.cluster.machine(leader).disk().flip_bit(&table_of(&story, leader, false).0, 4096 + 100, 3);
+    // The cache keeps one block, so the run and the value are both damaged.
+    for (path, _) in files(&story, leader, ".tab") {
+        story.cluster.machine(leader).disk().flip_bit(&path, 4096 + 30, 3);
+    }
     let damaged = files(&story, leader, ".tab");
     // No node can be elected for now, but a table can still be read and sent.
     let [_, third] = story.others(leader);

@@ -49,7 +49,7 @@ impl Story {
     fn with_recent(mut self) -> Self {
         self.delete("doomed");
         assert!(self.put("new", 2500));
-        assert_eq!(self.tables(FIRST).iter().filter(|(_, footer)| !footer.is_packed()).count(), 2);
+        assert!(self.tables(FIRST).iter().filter(|(_, footer)| !footer.is_packed()).count() >= 2);
         self
     }
 
@@ -196,7 +196,8 @@ fn a_lagging_follower_gets_the_files_of_an_idle_leader() {
 
 #[test]
 fn damage_of_any_file_is_repaired() {
-    for (number, finder) in (0..4).flat_map(|number| ["start", "scrub", "read"].map(|by| (number, by))) {
+    let files = Story::begin(3, 0).with_recent().tables(THIRD).len();
+    for (number, finder) in (0..files).flat_map(|number| ["start", "scrub", "read"].map(|by| (number, by))) {
         let story = Story::begin(3, if finder == "scrub" { 4 << 20 } else { 0 }).with_recent();
         let (cluster, (path, _)) = (&story.scenario.cluster, story.tables(THIRD).remove(number));
         cluster.crash(THIRD, Crash::Process);

@@ -175,11 +175,6 @@ impl<E: Env> StateMachine<E> {
         Some(self.files.run(self.state.tables().find(|table| table.is_lost())?.salt())?.lost())
     }
 
-    /// The same for the value files. They are many, and a load verifies its value, so a rare check suffices.
-    pub(crate) fn lost_value_index(&self) -> Option<TableReadError> {
-        Some(self.files.values().iter().find(|values| values.table.index().is_lost())?.file.lost())
-    }
-
     fn is_index_lost(&self) -> bool {
         self.state.tables().any(|table| table.is_lost())
     }

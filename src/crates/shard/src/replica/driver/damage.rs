@@ -85,9 +85,6 @@ impl<E: Env> Replica<E> {
     pub(super) fn tick_repair(&mut self, turn: &mut Turn<'_>) {
         // An idle shard has no other check of its index.
         self.check_index(turn);
-        if let Some(error) = self.machine.lost_value_index() {
-            self.mark_damaged_once(StateDamage::Table(error), turn);
-        }
         if self.repair.is_state_damaged() {
             self.step_aside();
         }
