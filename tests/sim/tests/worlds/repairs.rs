@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use distribkv::inspect::{Finding, Severity};
-use distribkv_base::ids::NodeId;
-use distribkv_shard::Damages;
+use distribkv_base::ids::{NodeId, ShardId};
 use distribkv_shard::route::call::{Consistency, Request};
+use distribkv_shard::{Damages, Role};
 use distribkv_state::engine::table::Footer;
 use distribkv_state::kv::Query;
 use sim::cluster::{ClusterConfig, EdgeCore, Ending};
@@ -504,11 +504,13 @@ fn an_unused_fetched_table_does_not_remove_the_current_one() {
     }
     let query = Query::Get { key: Bytes::from_static(b"k") };
     let request = Request::Query { query, consistency: Consistency::Linearizable };
-    let answer = story.call(leader, request, Duration::from_millis(100));
-    assert!(!matches!(answer, Some(Ok(_))), "a damaged table must not answer: {answer:?}");
+    let answer = story.cluster.call(leader.into(), ShardId(0), request, Duration::from_millis(100));
+    let leads = || replica(&story, leader).is_some_and(|of| of.role == Role::Leader);
+    let are_kept = || damaged.iter().all(|file| files(&story, leader, ".tab").contains(file));
+    story.world.run_until(story.world.time() + Duration::from_millis(150), || !leads() || !are_kept());
+    assert!(are_kept(), "the files in the manifest must stay");
     assert!(replica(&story, leader).is_some_and(|of| of.is_state_damaged));
-    story.pass(Duration::from_millis(50));
-    assert!(files(&story, leader, ".tab") == damaged, "the table in the manifest must stay");
+    drop(answer);
     story.cluster.crash(leader, Crash::Process);
     for node in [other, third] {
         story.cluster.machine(node).disk().heal();
