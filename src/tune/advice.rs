@@ -2,7 +2,7 @@
 //! disk.
 //!
 //! A node may use at most seven tenths of the available memory. The changes of the shards get up to half of
-//! that, and the block caches of all cores the rest.
+//! that. The cache follows the node's memory budget, or has a fixed size if the memory is small.
 
 use distribkv_shard::config::{Node, Settings};
 
@@ -27,7 +27,6 @@ const CACHE_LEAST: u64 = 8 << 20;
 
 /// A cache that does not count. With 0 it would take its size from the memory budget.
 const NO_CACHE: u64 = 1;
-const CACHE_MOST: u64 = 4 << 30;
 const READY_MOST: u64 = 512 << 20;
 const SEGMENT_LEAST: u64 = 16 << 20;
 const SEGMENT_MOST: u64 = 256 << 20;
@@ -150,12 +149,16 @@ fn memory(host: &Host, settings: &Settings, cores: u64, lanes: u64, disk: Option
         changes /= 2;
     }
     let left = budget.saturating_sub(with(changes, NO_CACHE)) / lanes;
-    // The rest is left to the kernel's page cache and to other processes.
-    let share = left.min(limit / 4 / lanes).clamp(CACHE_LEAST, CACHE_MOST);
-    let cache = if share >= 32 << 20 { share >> 24 << 24 } else { share >> 20 << 20 };
+    let (cache, cache_reason) = if with(changes, 0) <= budget {
+        (0, "The cores share half of the memory by need, because one of them has the whole etcd keyspace.")
+    } else {
+        // The rest is left to the kernel's page cache and to other processes.
+        let share = left.min(limit / 4 / lanes).max(CACHE_LEAST);
+        (share >> 20 << 20, "The memory is small, so each core gets a fixed cache of the part that is left.")
+    };
     let (shards, groups) = (settings.cluster.shards, replicas(settings));
     let fits = if with(changes, cache) <= budget {
-        format!("with it the node stays within {} of {}", bytes_text(with(changes, cache)), bytes_text(limit))
+        format!("with it the node needs {} of {}", bytes_text(with(changes, cache)), bytes_text(limit))
     } else {
         format!(
             "the least; still a node of {shards} shards may need {} of {}: give it more memory",
@@ -172,11 +175,7 @@ fn memory(host: &Host, settings: &Settings, cores: u64, lanes: u64, disk: Option
                  those that tables are made of: {fits}."
             ),
         ),
-        choice(
-            "block_cache_bytes",
-            grouped(cache),
-            "Blocks of tables, a core: what is left of 7/10 of memory, for all a quarter of it at most.",
-        ),
+        choice("block_cache_bytes", grouped(cache), cache_reason),
     )
 }
 

@@ -25,6 +25,9 @@ pub fn cores_with_lanes(settings: &Settings, cores: u64) -> u64 {
 /// and data in flight. Memory that is prefaulted at the start is used for these. This does not include a
 /// follower that falls behind its leader, which may have twice the changes (see
 /// [`distribkv_shard::config::Node`]), and the allocator's overhead for separate size classes.
+///
+/// A cache without a fixed size counts with 128 MiB for each core. It grows beyond that only into the free
+/// part of the node's memory budget, and shrinks if the changes need the budget.
 #[must_use]
 pub fn memory_bytes_max(settings: &Settings, cores: u64) -> u64 {
     let node = &settings.node;

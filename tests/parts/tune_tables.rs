@@ -127,7 +127,7 @@ fn a_suitable_host() {
     let settings = check("good_host", &host, &with_disk(disk(30, 2500, 32)));
     assert_eq!(worst(&host), State::Ok);
     assert_eq!(settings.node.segment_bytes, 256 << 20);
-    assert!(settings.node.block_cache_bytes > 512 << 20);
+    assert_eq!(settings.node.block_cache_bytes, 0, "the cache follows the memory budget");
 }
 
 #[test]
@@ -206,6 +206,7 @@ fn a_cgroup_of_512_mib() {
     (measured.pace, measured.disk_pace) = (Some(Pace { slots: uneven(9) }), Some(Pace { slots: uneven(5) }));
     let settings = check("cgroup_of_512_mib", &host, &measured);
     assert_eq!(worst(&host), State::Needed, "the default settings may exceed the memory limit");
+    assert_eq!(settings.node.block_cache_bytes, 64 << 20, "little memory gets a fixed cache");
     let with_profile = findings(&host, &settings, &Measured::default());
     let memory = with_profile.iter().find(|finding| finding.what == "memory").expect("the memory is checked");
     assert_eq!(memory.state, State::Ok, "the recommended profile must fit: {memory:?}");

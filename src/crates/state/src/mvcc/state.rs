@@ -243,7 +243,7 @@ impl State {
             .clone()
     }
 
-    // The input of a merge that skips damaged blocks. Its table has the remaining keys without history.
+    /// The input of a merge that skips damaged blocks. Its table has the remaining keys without history.
     ///
     /// # Panics
     /// If the state is not that of its table.
