@@ -1,9 +1,12 @@
-//! Decides whether a node keeps freed memory and prefaults its heap at the start: see [`heap`].
+//! Decides whether a node keeps freed memory and prefaults its heap at the start, and returns kept memory
+//! before the node reaches its limit: see [`heap`].
 
 use std::thread;
+use std::time::Duration;
 
 use distribkv::tune::memory_bytes_max;
-use distribkv_env::os::heap;
+use distribkv_env::os::usage::Usage;
+use distribkv_env::os::{cgroup, heap};
 use distribkv_shard::config::Settings;
 
 use crate::tune::{executors, gather};
@@ -12,6 +15,9 @@ use crate::tune::{executors, gather};
 /// rest is left for other processes, the page cache and other allocations of the node. Nodes that share a
 /// machine see the memory that the others have prefaulted.
 const AVAILABLE_DIVISOR_MIN: u64 = 4;
+
+/// The interval between two checks of the resident memory.
+const TRIM_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Whether the node's memory limits add up to at most 70 % of the usable memory, the rule of `kvserver tune
 /// --write`. Kept and prefaulted memory adds about 10 % to the use of a node: if memory is short, that could
@@ -27,6 +33,24 @@ pub fn keep(settings: &Settings) {
     if has_spare_memory(settings) {
         heap::keep();
     }
+}
+
+/// Returns kept memory whenever the process has more than three quarters of the node's memory. The cache
+/// fills up with values first and with blocks later, and the allocator cannot use the memory of one for the
+/// other.
+pub fn trim_near_limit(settings: &Settings) {
+    let memory = Some(settings.node.memory_bytes).filter(|bytes| *bytes > 0);
+    let resident_max = memory.unwrap_or_else(cgroup::memory_bytes) / 4 * 3;
+    let check = move || {
+        loop {
+            thread::sleep(TRIM_CHECK_INTERVAL);
+            if Usage::read().resident_bytes.is_some_and(|bytes| bytes > resident_max) {
+                heap::trim();
+            }
+        }
+    };
+    // If no thread can be started, the node fails to start as well, and reports the reason.
+    drop(thread::Builder::new().name("heap-trim".into()).spawn(check));
 }
 
 /// Prefaults the heap in the background, if there is memory to spare.

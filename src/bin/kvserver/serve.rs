@@ -75,6 +75,7 @@ pub fn run(
     }
     tune::warn_at_start(&settings);
     heap::make_ready(&settings);
+    heap::trim_near_limit(&settings);
     let options = ServerOptions {
         profile,
         connections_max: connections_max(open_files_max, cores),

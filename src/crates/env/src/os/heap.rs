@@ -14,12 +14,16 @@
 //!
 //! Only a program that has mimalloc as its allocator calls this module.
 
+use std::ffi::c_long;
 use std::io;
 
-use libmimalloc_sys::{mi_option_set_default, mi_option_t};
+use libmimalloc_sys::{mi_collect, mi_option_set_default, mi_option_t};
 
 /// `mi_option_purge_delay` of mimalloc.h: the milliseconds after which unused memory is returned.
 const PURGE_DELAY: mi_option_t = 15;
+/// Three weeks. With a negative delay, which means never, mimalloc would not track the unused memory for
+/// [`trim`].
+const KEPT_MILLISECONDS: c_long = 21 * 24 * 3600 * 1000;
 
 /// Bytes that one call prefaults: a huge page. Threads that map or unmap memory wait for the call, and
 /// longer if other processes preempt this thread.
@@ -34,12 +38,17 @@ const NICE: i32 = 19;
 /// Keeps freed memory in the process for later allocations, unless the environment sets
 /// `MIMALLOC_PURGE_DELAY`. Call it before the process has a second thread.
 ///
-/// The memory use of the process then never shrinks. mimalloc keeps small, medium and large objects apart,
-/// so a load of one kind followed by one of another may use as much memory as both together.
+/// The memory use of the process then shrinks only by [`trim`]. mimalloc keeps small, medium and large
+/// objects apart, so a load of one kind followed by one of another may use as much memory as both together.
 pub fn keep() {
-    // SAFETY: the option takes any number; a negative one means never. No other thread reads it, because
-    // there is none.
-    unsafe { mi_option_set_default(PURGE_DELAY, -1) };
+    // SAFETY: the option takes any number. No other thread reads it, because there is none.
+    unsafe { mi_option_set_default(PURGE_DELAY, KEPT_MILLISECONDS) };
+}
+
+/// Returns the freed memory of all threads to the kernel. The calling thread must have allocated before.
+pub fn trim() {
+    // SAFETY: any thread may call it. It collects the pages of this thread, and purges unused ones of all.
+    unsafe { mi_collect(true) };
 }
 
 /// Prefaults the heap up to this number of bytes, but not beyond the mapping that contains the heap
@@ -104,7 +113,7 @@ mod tests {
         let before = asked();
         assert!(is_said || before == 1000, "{before}: the default, which no option next to it has");
         keep();
-        assert_eq!(asked(), if is_said { before } else { -1 });
+        assert_eq!(asked(), if is_said { before } else { KEPT_MILLISECONDS });
     }
 
     #[test]
@@ -117,23 +126,43 @@ mod tests {
         assert_eq!(end_of_area("not of this kind", 0), None);
     }
 
-    #[test]
-    fn prefaulted_memory_is_resident() {
+    /// Runs an ignored test in a process of its own, because other tests change the resident memory.
+    fn run_alone(name: &str) {
         let program = std::env::current_exe().expect("this runs");
-        let arguments = ["--ignored", "--exact", "os::heap::tests::prefault_a_new_heap"];
+        let arguments = ["--ignored", "--exact", &format!("os::heap::tests::{name}")];
         let output = std::process::Command::new(program).args(arguments).output().expect("it starts");
         assert!(String::from_utf8_lossy(&output.stdout).contains("ok. 1 passed"), "{output:?}");
     }
 
+    fn resident() -> u64 {
+        crate::os::usage::Usage::read().resident_bytes.expect("Linux reports it")
+    }
+
     #[test]
-    #[ignore = "other tests change the resident memory: started by the previous one"]
+    fn freed_memory_is_kept_until_it_is_trimmed() {
+        run_alone("free_and_trim");
+    }
+
+    #[test]
+    #[ignore = "started by the previous test"]
+    fn free_and_trim() {
+        keep();
+        let before = resident();
+        let allocate = || drop(std::hint::black_box(vec![vec![1_u8; 4104]; 50_000]));
+        std::thread::spawn(allocate).join().expect("it does not panic");
+        assert!(resident() > before + (200 << 20), "{} bytes after {before}", resident());
+        trim();
+        assert!(resident() < before + (50 << 20), "{} bytes after {before}", resident());
+    }
+
+    #[test]
+    fn prefaulted_memory_is_resident() {
+        run_alone("prefault_a_new_heap");
+    }
+
+    #[test]
+    #[ignore = "started by the previous test"]
     fn prefault_a_new_heap() {
-        let resident = || {
-            let status = std::fs::read_to_string("/proc/self/status").expect("Linux has it");
-            let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).expect("a process has it");
-            let kib: u64 = line.trim().trim_end_matches(" kB").parse().expect("a number of KiB");
-            kib << 10
-        };
         let (wanted, before) = (64 << 20, resident());
         let ready =
             std::thread::spawn(move || make_ready(wanted, || true)).join().expect("it does not panic");

@@ -158,7 +158,9 @@ impl Block {
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
         let beside = size_of_val(&*self.0.starts) + size_of_val(&*self.0.tags);
-        size_of::<Inner>() + self.0.bytes.len() + beside
+        // Allocators have four size classes for each power of two.
+        let class = (self.0.bytes.len().next_power_of_two() / 8).max(1);
+        size_of::<Inner>() + self.0.bytes.len().next_multiple_of(class) + beside
     }
 
     /// Looks up a key.
