@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use distribkv_base::ids::{CoreId, Index, LaneId, NodeId, ShardId, Term};
 use distribkv_base::planted::Planted;
-use distribkv_env::Env as _;
+use distribkv_env::{Env as _, OpenMode};
 use distribkv_log::format::segment::segment_name;
-use distribkv_log::{Append, Lane, LaneConfig, OnDamage, Space, TableRef};
+use distribkv_log::{Append, Lane, LaneConfig, OnDamage, Space, TableRef, TableSet, table_name};
 use distribkv_raft::{Entry, HardState};
 use sim::disk::{Disk, DiskConfig, Latencies};
 use sim::env::{Machine, SimEnv};
@@ -87,6 +87,36 @@ fn a_table_switch_does_not_wait_for_the_spare_segment() {
         assert_eq!(lane.status().segments, 1, "the spare must not be complete yet");
         env.sleep(Duration::from_secs(1)).await;
         assert_eq!(lane.status().segments, 2);
+        lane.close();
+    });
+}
+
+#[test]
+fn a_table_switch_does_not_wait_for_the_removal_of_many_files() {
+    run(|env, _| async move {
+        let lane = open(&env, 4 << 20).await;
+        env.spawn(lane.clone().run());
+        let table = |generation| TableRef {
+            generation,
+            index: Index(generation),
+            term: Term(1),
+            bytes: 4096,
+            footer_checksum: 1,
+        };
+        for generation in 1..=500 {
+            let path = Path::new(DIR).join(table_name(SHARD, generation));
+            env.open(&path, OpenMode::Create).await.expect("the disk works");
+        }
+        let files = TableSet { runs: vec![table(500)], values: (1..500).map(table).collect() };
+        lane.switch_snapshot(SHARD, files).await.expect("the lane runs");
+        lane.switch_table(SHARD, table(501)).await.expect("the lane runs");
+        let asked = env.now();
+        lane.switch_table(SHARD, table(502)).await.expect("the lane runs");
+        let took = env.now().since(asked);
+        assert!(took < Duration::from_millis(50), "{took:?}");
+        env.sleep(Duration::from_secs(3)).await;
+        let names = env.list(Path::new(DIR)).await.expect("the disk works");
+        assert!(!names.iter().any(|name| name.starts_with("table-")), "{names:?}");
         lane.close();
     });
 }

@@ -27,6 +27,7 @@
 //! The task is spawned by the writer on the lane's core, and ends before the writer. It does not decide
 //! which entries are needed: callers do, with `release`.
 
+use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
@@ -55,6 +56,9 @@ const PAUSE_FACTOR: u32 = 9;
 /// Maximum pause, so that a segment is ready in time even after the disk stalled.
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 
+/// The most replaced tables that are removed between two other tasks.
+const REMOVALS_MAX: usize = 8;
+
 enum Task {
     Wait,
     WaitForSpace,
@@ -69,6 +73,7 @@ enum Task {
     EnterTables,
     /// Remove a released file: more are kept than allowed.
     Discard,
+    RemoveTables,
     End,
 }
 
@@ -86,6 +91,8 @@ pub(crate) struct Maintenance<E: Env> {
     released: Option<SegmentId>,
     /// The tables that the next manifest write installs.
     tables: Vec<Entered>,
+    /// The files of tables that the manifest has dropped. The next start removes those that are left.
+    replaced: VecDeque<PathBuf>,
     /// The oldest segment, if the states stored only there were written again.
     rewritten_for: Option<SegmentId>,
 }
@@ -102,6 +109,7 @@ impl<E: Env> Maintenance<E> {
             made: None,
             released: None,
             tables: Vec::new(),
+            replaced: VecDeque::new(),
             rewritten_for: None,
         }
     }
@@ -160,6 +168,7 @@ impl<E: Env> Maintenance<E> {
                 self.is_changed = true;
             }
             Task::Discard => return Some(self.discard().await),
+            Task::RemoveTables => return Some(self.remove_tables().await),
             Task::End => return None,
         }
         Some(Ok(()))
@@ -181,16 +190,20 @@ impl<E: Env> Maintenance<E> {
         if self.shared.segments.borrow().has_surplus() {
             return Task::Discard;
         }
+        let is_short = self.shared.position.borrow().space() == Space::Short;
+        if is_short && !self.replaced.is_empty() {
+            return Task::RemoveTables;
+        }
         let unneeded = self.oldest_unneeded();
         // On a full disk, existing segments are released before a new one is requested.
-        let makes_room = self.shared.position.borrow().space() == Space::Short
-            && unneeded.is_some_and(|(id, _)| !self.awaits_states(id));
+        let makes_room = is_short && unneeded.is_some_and(|(id, _)| !self.awaits_states(id));
         let wants_spare = self.shared.position.borrow().wants_spare(is_closing) && !makes_room;
         let idle = match self.next_spare_task() {
             Task::Pause(time) if wants_spare => Task::Pause(time),
             chore if wants_spare => return chore,
             _ => Task::Wait,
         };
+        let idle = if self.replaced.is_empty() { idle } else { Task::RemoveTables };
         let Some((id, end)) = unneeded.filter(|_| !is_closing) else { return idle };
         let lost = self.shared.index.borrow().states_in(id);
         let lost = if self.shared.config.planted.is(PlantedBug::HardStateLostWithSegment) {
@@ -357,14 +370,21 @@ impl<E: Env> Maintenance<E> {
             sender.send(());
             replaced
         });
-        let replaced: Vec<PathBuf> = replaced.map(|name| self.shared.dir.join(name)).collect();
-        for path in replaced {
-            self.remove(&path).await?;
-        }
+        self.replaced.extend(replaced.map(|name| self.shared.dir.join(name)));
         match self.released.take() {
             Some(id) => self.dispose_released(id).await,
-            None => Ok(()),
+            None => self.remove_tables().await,
         }
+    }
+
+    /// Removes some of the replaced tables. A snapshot may have thousands.
+    async fn remove_tables(&mut self) -> Result<(), LogFailure> {
+        for _ in 0..REMOVALS_MAX {
+            let Some(path) = self.replaced.front() else { break };
+            self.remove(path).await?;
+            self.replaced.pop_front();
+        }
+        Ok(())
     }
 
     /// Adds the spare to the log.
