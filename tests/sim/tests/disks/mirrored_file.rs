@@ -87,9 +87,17 @@ fn a_crash_on_a_full_disk_leaves_the_old_or_the_new_payload() {
 }
 
 #[test]
-fn a_larger_payload_fails_on_a_full_disk_and_changes_nothing() {
+fn a_manifest_grows_by_a_block_on_a_full_disk() {
     let scene = Scene::new(1, 0);
     let written = scene.run(async |mut file, _| file.write(&[2; 2 * PAYLOAD_BYTES], Copies::Both).await);
+    assert!(matches!(written, Some(Ok(()))));
+    assert_eq!(scene.read(), 2);
+}
+
+#[test]
+fn a_larger_payload_fails_on_a_full_disk_and_changes_nothing() {
+    let scene = Scene::new(1, 0);
+    let written = scene.run(async |mut file, _| file.write(&[2; 3 * PAYLOAD_BYTES], Copies::Both).await);
     assert!(matches!(written, Some(Err(failure)) if failure.is_full()));
     assert_eq!(scene.read(), 1);
 }

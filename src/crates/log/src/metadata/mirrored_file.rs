@@ -30,6 +30,9 @@
 //! one generation two contents. A torn or outdated copy is reported as damage; the next change or scrub
 //! replaces it.
 //!
+//! A manifest that fills half a block gets a spare block, so that it can grow in place. Otherwise a change
+//! that no longer fits would hold back the later ones that free space.
+//!
 //! Invariants:
 //! - Generations on disk only grow, and copies of the same generation have the same contents.
 //! - A payload is bounded, block-aligned and checksummed.
@@ -42,7 +45,7 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 use distribkv_base::codec::SliceReader;
-use distribkv_env::{Env, File, OpenMode};
+use distribkv_env::{BLOCK_BYTES, Env, File, OpenMode};
 
 use crate::error::{Damage, DamageKind, LogFailure, LogOperation, OpenError};
 use crate::format::codec::{block_padded, put_u32, put_u64};
@@ -336,7 +339,7 @@ impl<E: Env> MirroredFile<E> {
 
     /// Durably overwrites one copy after the other.
     async fn overwrite(&self, order: [usize; 2], payload: &[u8]) -> Result<(), LogFailure> {
-        let buf = Rc::new(self.encoded(payload));
+        let buf = Rc::new(self.encoded(payload, 0));
         for path in order.map(|place| self.path(place)) {
             let written = async {
                 let file = self.env.open(&path, OpenMode::Durable).await?;
@@ -351,7 +354,8 @@ impl<E: Env> MirroredFile<E> {
     /// Replaces one copy after the other by a new file.
     async fn replace_copies(&mut self, payload: &[u8], copies: Copies) -> Result<(), LogFailure> {
         self.advance_generation(1);
-        let buf = Rc::new(self.encoded(payload));
+        let may_grow = self.kind == MirroredKind::Manifest && payload.len() > BLOCK_BYTES / 2;
+        let buf = Rc::new(self.encoded(payload, if may_grow { BLOCK_BYTES } else { 0 }));
         for (place, name) in self.kind.names().into_iter().enumerate() {
             if !copies.has(place, self.generation) {
                 continue;
@@ -380,8 +384,8 @@ impl<E: Env> MirroredFile<E> {
         self.env.rename(fresh, path).await
     }
 
-    fn encoded(&self, payload: &[u8]) -> E::Buf {
-        let mut buf = self.env.buf(block_padded(HEADER_BYTES + payload.len()));
+    fn encoded(&self, payload: &[u8], spare_bytes: usize) -> E::Buf {
+        let mut buf = self.env.buf(block_padded(HEADER_BYTES + payload.len()) + spare_bytes);
         let out = buf.as_mut();
         let length = u32::try_from(payload.len()).expect("at most PAYLOAD_BYTES_MAX");
         put_u32(out, 0, MAGIC);
