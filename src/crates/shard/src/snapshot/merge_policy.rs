@@ -95,8 +95,24 @@ pub(crate) struct CollectionLimits {
     pub(crate) is_short: bool,
 }
 
+/// The files that are due to be collected, if a copy of their size `fits` on the disk.
+pub(crate) fn fitting_collection(
+    files: &[Candidate],
+    limits: CollectionLimits,
+    fits: impl Fn(u64) -> bool,
+) -> Option<Range<usize>> {
+    // A file whose copy does not fit must not keep smaller ones from being collected.
+    let as_choice = |file: &Candidate| {
+        if fits(file.stored_live()) { *file } else { Candidate { live: file.content, ..*file } }
+    };
+    let choices: Vec<Candidate> = files.iter().map(as_choice).collect();
+    let without_neighbours = CollectionLimits { file_bytes_max: 0, ..limits };
+    let mut taken = [limits, without_neighbours].into_iter().filter_map(|it| files_to_collect(&choices, it));
+    taken.find(|taken| fits(files[taken.clone()].iter().map(Candidate::stored_live).sum()))
+}
+
 /// The neighbouring files that are due to be copied into one. Files without live values are not expected.
-pub(crate) fn files_to_collect(files: &[Candidate], limits: CollectionLimits) -> Option<Range<usize>> {
+fn files_to_collect(files: &[Candidate], limits: CollectionLimits) -> Option<Range<usize>> {
     let small = limits.file_bytes_max / 8;
     let (at, deadest) = files.iter().enumerate().rev().max_by_key(|(_, file)| file.deadness())?;
     let stored: u64 = files.iter().map(|file| file.stored).sum();
@@ -205,6 +221,13 @@ mod tests {
         let files = files(&[(800, 600), (800, 800)]);
         assert_eq!(files_to_collect(&files, LIMITS), None);
         assert_eq!(files_to_collect(&files, CollectionLimits { is_short: true, ..LIMITS }), Some(0..1));
+    }
+
+    #[test]
+    fn a_file_is_collected_alone_if_its_neighbours_do_not_fit() {
+        let files = files(&[(800, 100), (800, 90), (800, 100)]);
+        let taken = |free: u64| fitting_collection(&files, LIMITS, |bytes| bytes <= free);
+        assert_eq!([taken(300), taken(150), taken(50)], [Some(0..3), Some(1..2), None]);
     }
 
     #[test]

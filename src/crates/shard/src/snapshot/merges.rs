@@ -17,7 +17,7 @@ use distribkv_log::metadata::manifest::TABLES_MAX;
 use distribkv_state::engine::values::{Marks, Separation};
 use distribkv_state::engine::{Frozen, RUNS_MAX, Sums};
 
-use super::merge_policy::{Candidate, CollectionLimits, FileSizes, files_to_collect, runs_to_merge};
+use super::merge_policy::{Candidate, CollectionLimits, FileSizes, fitting_collection, runs_to_merge};
 use super::space::DiskSpace;
 use crate::replica::state_machine::StateMachine;
 use crate::runner_config::Config;
@@ -157,7 +157,11 @@ impl Merges {
         }
         let due =
             self.merge_due(machine, conditions).into_iter().chain(self.collection_due(machine, conditions));
-        due.filter(|due| (conditions.has_place)(due.kind)).max_by_key(|due| due.kind)
+        // With large values only a collection frees space, so further full merges must not hold it back.
+        let frees_space =
+            |kind| kind == JobKind::Removal || (kind == JobKind::Collection && conditions.disk.is_short());
+        let due = due.filter(|due| (conditions.has_place)(due.kind));
+        due.max_by_key(|due| (due.kind == JobKind::Merge || frees_space(due.kind), due.kind))
     }
 
     fn merge_due<E: Env>(&self, machine: &StateMachine<E>, conditions: &Conditions<'_>) -> Option<Due> {
@@ -222,17 +226,9 @@ impl Merges {
             files_max: value_files_max(config),
             is_short: disk.is_short(),
         };
-        let fits = |files: &[Candidate]| {
-            conditions.fits(files.iter().map(Candidate::stored_live).sum::<u64>() / 4 * 5)
-        };
-        // A file whose copy does not fit must not keep smaller ones from being collected.
-        let choices = candidates
-            .iter()
-            .map(|file| if fits(&[*file]) { *file } else { Candidate { live: file.content, ..*file } });
-        let taken = files_to_collect(&choices.collect::<Vec<_>>(), limits)?;
-        let fits = fits(&candidates[taken.clone()]);
+        let taken = fitting_collection(&candidates, limits, |bytes| conditions.fits(bytes / 4 * 5))?;
         let inputs = files[taken].iter().map(|file| file.file.salt()).collect();
-        fits.then_some(Due { kind: JobKind::Collection, inputs, urgency })
+        Some(Due { kind: JobKind::Collection, inputs, urgency })
     }
 
     fn candidate<E: Env>(&self, file: &ValueFile<E>) -> Candidate {
