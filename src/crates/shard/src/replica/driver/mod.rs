@@ -353,7 +353,9 @@ impl<E: Env> Replica<E> {
         let watch = turn.watch.filter(|_| before < self.applying.committed());
         let began = watch.map(|watch| (watch.clock)());
         let memtable_bytes = self.machine.state().memtable_bytes();
+        // No flush can start within an entry, so waiting there would only prolong a large delete.
         self.is_paced = self.can_apply(turn.config)
+            && !self.machine.state().is_applying()
             && self.pace.holds_back(turn.config.snapshots.is_flush_late(memtable_bytes), turn.now);
         turn.out.is_held_back |= self.is_paced;
         for _ in 0..if self.is_paced { 0 } else { turn.config.limits.apply_entries_max } {
