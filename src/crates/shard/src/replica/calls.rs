@@ -50,7 +50,12 @@ impl<E: Env> ReplicaCalls<'_, E> {
         {
             return ordered.cancel_read(call.id);
         }
-        match self.serving.throttle.admit(call, turn.now) {
+        let admission = self.serving.throttle.admit(call, turn.now);
+        self.follow(admission, turn);
+    }
+
+    fn follow(&mut self, admission: Admission, turn: &mut Turn<'_>) {
+        match admission {
             Admission::Now(call) => self.admit(call, turn),
             Admission::Queued => {}
             Admission::Refused(call) => {
@@ -61,8 +66,8 @@ impl<E: Env> ReplicaCalls<'_, E> {
 
     /// Serves the calls that the throttle no longer delays.
     pub(crate) fn serve_throttled(&mut self, turn: &mut Turn<'_>) {
-        while let Some(call) = self.serving.throttle.next(turn.now) {
-            self.admit(call, turn);
+        while let Some(admission) = self.serving.throttle.next(turn.now) {
+            self.follow(admission, turn);
         }
         turn.out.is_held_back |= self.serving.throttle.has_queued();
     }

@@ -9,8 +9,22 @@ use distribkv_base::ids::Index;
 use distribkv_env::Instant;
 use distribkv_raft::Body;
 
+use super::throttle::LAG_MAX;
+
 /// The longest time that a healthy replica takes to apply an entry that it knows to be committed.
 const DELAY_MAX: Duration = Duration::from_secs(2);
+
+/// The interval in which the backlog of a replica that catches up has to shrink.
+const CATCH_UP_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The progress of a replica after its start, an outage or a transfer.
+#[derive(Clone, Copy)]
+struct CatchUp {
+    /// The committed entries that were not applied at the last sample, and its time.
+    backlog: u64,
+    sampled_at: Instant,
+    is_shrinking: bool,
+}
 
 /// The distance between the committed entries and the state of a replica.
 #[derive(Default)]
@@ -25,6 +39,7 @@ pub(crate) struct Lag {
     is_late: bool,
     /// The delay of the last measured entry.
     delay: Duration,
+    catch_up: Option<CatchUp>,
 }
 
 impl Lag {
@@ -59,8 +74,44 @@ impl Lag {
         self.is_late || applied < self.offered
     }
 
+    /// Whether the replica works off the backlog of an outage, so that its delay is no reason to slow the
+    /// writers. `applied` is `None` while it cannot follow a leader.
+    pub(crate) fn is_catching_up(&mut self, applied: Option<Index>, now: Instant) -> bool {
+        let Some(applied) = applied.filter(|applied| *applied >= self.offered) else {
+            self.catch_up = Some(CatchUp { backlog: u64::MAX, sampled_at: now, is_shrinking: true });
+            return true;
+        };
+        if let Some(last) = self.catch_up.filter(|last| now.since(last.sampled_at) >= CATCH_UP_INTERVAL) {
+            let backlog = self.committed.0.saturating_sub(applied.0);
+            let next = CatchUp { backlog, sampled_at: now, is_shrinking: backlog < last.backlog };
+            self.catch_up = (self.delay > LAG_MAX).then_some(next);
+        }
+        self.catch_up.is_some_and(|catch_up| catch_up.is_shrinking)
+    }
+
     /// How long entries take to be applied, as of the last check. `None` while the replica needs a table.
     pub(crate) fn delay(&self, applied: Index) -> Option<Duration> {
         (applied >= self.offered).then_some(self.delay)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_replica_catches_up_after_an_outage_as_long_as_its_backlog_shrinks() {
+        let mut lag = Lag::default();
+        assert!(lag.is_catching_up(None, Instant(0)));
+        let mut at = |ms: u64, applied, committed| {
+            lag.note_committed(Index(committed));
+            lag.check(Index(applied), Instant(ms * 1000));
+            lag.is_catching_up(Some(Index(applied)), Instant(ms * 1000))
+        };
+        assert!(at(100, 0, 1000) && at(1000, 300, 1100) && at(2000, 600, 1200));
+        assert!(!at(3000, 650, 1300), "the backlog grows");
+        assert!(at(4000, 1000, 1400));
+        assert!(!at(5000, 1500, 1500), "it has caught up");
+        assert!(!at(5100, 1500, 3000) && !at(6000, 2000, 3000) && !at(7000, 2500, 3000), "no outage");
     }
 }

@@ -60,7 +60,8 @@ impl Reporter {
         self.lag.note_committed(raft.commit());
         let is_behind = applied.is_none_or(|applied| self.lag.check(applied, turn.now))
             || matches!(raft.standing(), Standing::Forgetful { .. });
-        if let Some(lag) = applied.and_then(|applied| self.lag.delay(applied)) {
+        let is_catching_up = self.lag.is_catching_up(applied.filter(|_| raft.leader().is_some()), turn.now);
+        if !is_catching_up && let Some(lag) = applied.and_then(|applied| self.lag.delay(applied)) {
             self.send_lag(shard, lag, raft, turn);
         }
         let is_needed = self.is_read_on_followers || raft.role() == Role::Leader;

@@ -8,6 +8,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use distribkv_env::Instant;
+use distribkv_state::kv::Command;
 
 use crate::route::call::Request;
 use crate::route::ordered;
@@ -47,7 +48,7 @@ pub(crate) struct Throttle {
 pub(crate) enum Admission {
     Now(Call),
     Queued,
-    /// The queue is full.
+    /// The queue is full, or the call has expired in it.
     Refused(Call),
 }
 
@@ -86,13 +87,16 @@ impl Throttle {
         Admission::Queued
     }
 
-    /// The next queued call that may be served.
-    pub(crate) fn next(&mut self, now: Instant) -> Option<Call> {
-        let cost = cost_of(&self.queue.front()?.0);
-        self.take(cost, now).then_some(())?;
-        let (call, since) = self.queue.pop_front()?;
+    /// The decision about the oldest queued call. One whose caller has given up is refused, so that it does
+    /// not use the rate.
+    pub(crate) fn next(&mut self, now: Instant) -> Option<Admission> {
+        let (call, since) = self.queue.front()?;
+        let (cost, remaining) = (cost_of(call), call.remaining.saturating_sub(now.since(*since)));
+        let is_expired = remaining.is_zero() && call.order.is_none();
+        (is_expired || self.take(cost, now)).then_some(())?;
+        let call = Call { remaining, ..self.queue.pop_front()?.0 };
         self.queued_cost -= cost.max(CHANGE_COST);
-        Some(Call { remaining: call.remaining.saturating_sub(now.since(since)), ..call })
+        Some(if is_expired { Admission::Refused(call) } else { Admission::Now(call) })
     }
 
     /// Counts a cost, unless the rate has no room for it yet.
@@ -120,9 +124,10 @@ impl Throttle {
     }
 }
 
-/// The cost of a change; 0 for any other call.
+/// The cost of a change; 0 for any other call, and for the renewal of a session, which must not expire.
 fn cost_of(call: &Call) -> u64 {
     match &call.request {
+        Request::Command(Command::KeepAlive { .. }) => 0,
         Request::Command(command) => CHANGE_COST + command.encoded_len() as u64,
         Request::Ordered(request) if matches!(**request, ordered::Request::Change(_)) => {
             CHANGE_COST + request.weight() as u64
@@ -133,7 +138,11 @@ fn cost_of(call: &Call) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use distribkv_base::ids::{CoreId, NodeId, Revision, ShardId};
+    use distribkv_state::mvcc;
+
     use super::*;
+    use crate::route::parcel::CallId;
 
     /// Offers 100 changes of 1 KiB in each millisecond. Returns how many were admitted in the last interval.
     fn admitted(throttle: &mut Throttle, milliseconds: std::ops::Range<u64>, is_late: bool) -> usize {
@@ -145,6 +154,30 @@ mod tests {
             counts.push((0..100).filter(|_| throttle.take(1024, now)).count());
         }
         counts.iter().rev().take(100).sum()
+    }
+
+    #[test]
+    fn a_call_that_expires_in_the_queue_is_refused() {
+        let throttle = &mut Throttle::default();
+        admitted(throttle, 0..3000, true);
+        let id = CallId { node: NodeId(1), incarnation: 1, core: CoreId(0), number: 1 };
+        let compact = mvcc::Command::Compact { revision: Revision(1) };
+        let request = Request::Ordered(Box::new(ordered::Request::Change(compact)));
+        let call = |remaining| Call {
+            id,
+            shard: ShardId(0),
+            term: None,
+            remaining,
+            order: None,
+            request: request.clone(),
+        };
+        let now = Instant(2_999_000);
+        for remaining in [Duration::from_millis(10), Duration::from_secs(1)] {
+            assert!(matches!(throttle.admit(call(remaining), now), Admission::Queued));
+        }
+        let later = now + Duration::from_millis(50);
+        assert!(matches!(throttle.next(later), Some(Admission::Refused(_))));
+        assert!(matches!(throttle.next(later), Some(Admission::Now(_))));
     }
 
     #[test]
