@@ -83,6 +83,9 @@ pub(super) fn start_history<E: Env, K: Source>(shared: &Rc<Shared<E, K>>) {
 
 async fn feed<E: Env, K: Source>(shared: Rc<Shared<E, K>>) {
     let (mut term, mut growth) = (shared.term.get(), 1);
+    // One page must not evict the whole window.
+    let growth_max =
+        (shared.limits.window_bytes_max / 2 / shared.limits.page_bytes_max).clamp(1, FEED_GROWTH_MAX);
     while shared.watchers.borrow().len() > 0 {
         let from = shared.pages.borrow().end();
         let has_previous = shared.watchers.borrow().any_wants_previous();
@@ -98,7 +101,7 @@ async fn feed<E: Env, K: Source>(shared: Rc<Shared<E, K>>) {
                     events.retain(|event| event.kv.mod_revision > from);
                 }
                 publish(&shared, encode(&shared, wanted, end, events).await);
-                growth = if has_more { (2 * growth).min(FEED_GROWTH_MAX) } else { (growth / 2).max(1) };
+                growth = if has_more { (2 * growth).min(growth_max) } else { (growth / 2).max(1) };
                 if has_more {
                     continue;
                 }
@@ -108,7 +111,10 @@ async fn feed<E: Env, K: Source>(shared: Rc<Shared<E, K>>) {
                 shared.watchers.borrow_mut().wake_idle(from);
                 shared.pages.replace(Pages::starting_at(compacted.max(from)));
             }
-            Err(error) => back_off(&shared, error).await,
+            Err(error) => {
+                growth = 1;
+                back_off(&shared, error).await;
+            }
         }
         let pause = next_read.since(shared.env.now());
         if !pause.is_zero() {
