@@ -250,7 +250,9 @@ async fn replica_starts<E: Env>(
             Some(named) => {
                 match OpenSnapshot::open(env, opened.dir(), shard, &recovery.snapshots[&shard]).await {
                     Ok(snapshot) => StartTable::Snapshot(snapshot),
-                    Err(source) if identity.nodes > 1 => StartTable::Lost { named: *named, source },
+                    Err(source) if identity.nodes > 1 && !source.is_out_of_file_handles() => {
+                        StartTable::Lost { named: *named, source }
+                    }
                     Err(source) => return Err(Exit::Table(RunEnd::Table { shard, source })),
                 }
             }

@@ -13,6 +13,7 @@ use distribkv::host::restore::report::DirectoryReport;
 use distribkv::host::restore::{RestoreError, restore, restored_text};
 use distribkv_base::ids::NodeId;
 use distribkv_env::executor::{CorePlacement, ExecutorOptions, start_executor};
+use distribkv_env::os::process;
 use distribkv_env::ring::RingEnv;
 use distribkv_shard::config::Settings;
 use distribkv_shard::route::place::GroupKind;
@@ -44,6 +45,9 @@ pub fn run(args: &RestoreArgs) -> Result<(), Exit> {
     let settings = event::settings_of(&args.node)?;
     follow_parent(args.node.die_with_parent)?;
     logging::start(&settings)?;
+    // All value files of a group are open at once.
+    let not_raised = |source| Exit::Io { what: "raising the limit on open files".into(), source };
+    process::raise_open_files().map_err(not_raised)?;
     match (&args.from, &args.from_data_dir) {
         (Some(file), _) => from_backup(settings, file, args.attempt),
         (None, Some(path)) => {

@@ -85,7 +85,7 @@ impl LogFailure {
     /// Whether the process or the machine has too many open files, which may pass.
     #[must_use]
     pub fn is_out_of_file_handles(&self) -> bool {
-        matches!(self.source.raw_os_error(), Some(libc::EMFILE | libc::ENFILE))
+        distribkv_env::os::disk::is_out_of_file_handles(&self.source)
     }
 
     /// Whether segment maintenance retries after this failure.

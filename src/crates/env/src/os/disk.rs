@@ -125,6 +125,12 @@ pub fn is_bad_medium(error: &io::Error) -> bool {
     error.raw_os_error().is_some_and(|number| NUMBERS.contains(&number))
 }
 
+/// Whether the process or the host has too many open files.
+#[must_use]
+pub fn is_out_of_file_handles(error: &io::Error) -> bool {
+    matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

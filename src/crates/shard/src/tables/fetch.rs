@@ -85,7 +85,10 @@ pub(crate) enum FetchError {
     /// The disk failed.
     #[error("{path}: {source}")]
     Disk { path: PathBuf, r#source: io::Error },
-    #[error("disk full: {free} bytes are free, the table and two log segments need {needed}")]
+    #[error(
+        "disk full: {free} bytes are free, the table and two log segments need {needed}; free space, or \
+         start this node with an empty directory and --recover"
+    )]
     DiskFull { needed: u64, free: u64 },
     /// The received file is not a valid table.
     #[error("{0}")]
@@ -293,7 +296,9 @@ impl<'a, E: Env> Receiver<'a, E> {
             file.sync().await.map_err(failed(&path))?;
             file.close().await.map_err(failed(&path))?;
             if let Err(source) = self.verify(path.clone(), named).await {
-                self.env.remove(&path).await.map_err(failed(&path))?;
+                if !source.is_out_of_file_handles() {
+                    self.env.remove(&path).await.map_err(failed(&path))?;
+                }
                 result = result.and(Err(FetchError::Damaged(source)));
             }
         }
@@ -317,9 +322,11 @@ impl<'a, E: Env> Receiver<'a, E> {
         let Self { env, fetch, .. } = self;
         let (mut files, mut renamed) = (self.files.clone(), Vec::new());
         let opened = self.rename_and_open(&mut files, &mut renamed).await;
-        if opened.is_err() {
-            for path in renamed {
-                env.remove(&path).await.map_err(failed(&path))?;
+        if let Err(error) = &opened {
+            let is_intact = matches!(error, FetchError::Damaged(source) if source.is_out_of_file_handles());
+            for (part, path) in renamed {
+                let undone = if is_intact { env.rename(&path, &part).await } else { env.remove(&path).await };
+                undone.map_err(failed(&path))?;
             }
         }
         let (named, (state, opened)) = (files.runs[0], opened?);
@@ -330,7 +337,7 @@ impl<'a, E: Env> Receiver<'a, E> {
     async fn rename_and_open(
         &self,
         files: &mut TableSet,
-        renamed: &mut Vec<PathBuf>,
+        renamed: &mut Vec<(PathBuf, PathBuf)>,
     ) -> Result<(State, GroupFiles<E>), FetchError> {
         let (Self { env, fetch, .. }, dir) = (self, self.fetch.lane.dir());
         for file in files.runs.iter_mut().chain(&mut files.values) {
@@ -341,7 +348,7 @@ impl<'a, E: Env> Receiver<'a, E> {
             let part = self.part_path(std::mem::replace(&mut file.generation, env.random().max(1)));
             let path = dir.join(table_name(fetch.shard, file.generation));
             env.rename(&part, &path).await.map_err(failed(&path))?;
-            renamed.push(path);
+            renamed.push((part, path));
         }
         env.sync_dir(dir).await.map_err(failed(dir))?;
         let opened = OpenSnapshot::open(*env, dir, fetch.shard, files).await;

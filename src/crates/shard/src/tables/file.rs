@@ -41,6 +41,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use distribkv_base::ids::ShardId;
+use distribkv_env::os::disk::is_out_of_file_handles;
 use distribkv_env::{Env, File, MapOptions, OpenMode};
 use distribkv_log::{TableRef, table_name};
 use distribkv_state::engine::table::{
@@ -106,6 +107,12 @@ pub enum TableReadError {
 impl TableReadError {
     fn failed(path: &Path, source: io::Error) -> Self {
         Self::Io { path: path.to_path_buf(), source: Arc::new(source) }
+    }
+
+    /// Whether the cause is the limit on open files, so that the table may well be intact.
+    #[must_use]
+    pub fn is_out_of_file_handles(&self) -> bool {
+        matches!(self, Self::Io { source, .. } if is_out_of_file_handles(source))
     }
 
     /// The file that could not be read.

@@ -2,16 +2,16 @@
 
 use std::fs;
 
-use distribkv::wire::v1;
+use distribkv::wire::{etcdserverpb, v1};
 
 use crate::processes::stored::Stored;
-use crate::processes::{Cluster, SHARDS, sample};
+use crate::processes::{Cluster, SHARDS, etcd, sample, web};
 
 const TABLE: &str = "table-00008";
 
 /// A stopped node. Its full table has `a`, `b` and `c`; its recent one replaces `b` and deletes `c`; its log
 /// has `d`. Revision 5 makes the full run too large to be rewritten by a flush, which revision 8 causes.
-async fn with_two_tables() -> Cluster {
+async fn with_two_runs() -> Cluster {
     let mut cluster = Cluster::with_small_files(1, "snapshot_bytes_max = 65536\n", &[]);
     cluster.start_all().await;
     let node = cluster.node(1);
@@ -39,8 +39,8 @@ async fn contents(cluster: &mut Cluster) -> String {
 const ALL: &str = "a=in-full b=in-recent d=in-log";
 
 #[tokio::test]
-async fn both_tables_are_inspected_opened_and_backed_up() {
-    let mut cluster = with_two_tables().await;
+async fn both_runs_are_inspected_opened_and_backed_up() {
+    let mut cluster = with_two_runs().await;
     cluster.verify(1).assert_prints(&[" tables, 4 keys"]);
     cluster.dump_group(1, SHARDS).await.assert_prints(&["kind=current key=\"c\"", "kind=removed key=\"c\""]);
     assert_eq!(contents(&mut cluster).await, ALL);
@@ -52,8 +52,26 @@ async fn both_tables_are_inspected_opened_and_backed_up() {
 }
 
 #[tokio::test]
-async fn a_survivor_is_restored_from_the_readable_parts_of_both_tables() {
-    let mut cluster = with_two_tables().await;
+async fn a_defragmentation_merges_all_runs_and_drops_the_compacted_history() {
+    let mut cluster = with_two_runs().await;
+    assert_eq!(contents(&mut cluster).await, ALL);
+    let node = cluster.node(1);
+    sample::compact(node, 9).await;
+    etcd::maintenance(node)
+        .defragment(etcdserverpb::DefragmentRequest {})
+        .await
+        .expect("the runs are merged");
+    let scrape = web::wait_for(node, "/metrics", 200, |_| true).await;
+    assert_eq!(web::sum(&scrape, "distribkv_table_runs ordered") as u64, 1);
+    cluster.kill(1);
+    let dump = cluster.dump_group(1, SHARDS).await;
+    dump.assert_prints(&["kind=current key=\"b\""]);
+    assert!(!dump.output.contains("kind=history key=\"c\""), "{}", dump.output);
+}
+
+#[tokio::test]
+async fn a_survivor_is_restored_from_the_readable_parts_of_both_runs() {
+    let mut cluster = with_two_runs().await;
     let survivor = cluster.node(1).data_dir.clone();
     cluster.restore_node(1, &survivor, &[]).await.assert_prints(&["revision 9: 5 keys"]);
     assert_eq!(contents(&mut cluster).await, ALL);
