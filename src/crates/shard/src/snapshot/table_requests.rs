@@ -103,6 +103,8 @@ pub struct TablePlace {
 struct TableWaiter {
     ask: SnapshotAsk,
     target: Target,
+    /// The index that was requested for it. A later one would cause a second full merge.
+    requested: Option<Index>,
     since: Instant,
     until: Instant,
 }
@@ -166,7 +168,13 @@ impl TableRequests {
             Wanted::Index(index) => Target::Index(index),
             Wanted::Revision(revision) => Target::Revision(revision),
         };
-        self.waiters.push(TableWaiter { ask, target, since: now, until: now + ask.patience });
+        self.waiters.push(TableWaiter {
+            ask,
+            target,
+            requested: None,
+            since: now,
+            until: now + ask.patience,
+        });
         None
     }
 
@@ -188,14 +196,15 @@ impl TableRequests {
         now: Instant,
     ) -> (Vec<SnapshotReply>, Option<Index>) {
         let (mut replies, mut wanted) = (Vec::new(), None);
-        for waiter in std::mem::take(&mut self.waiters) {
+        for mut waiter in std::mem::take(&mut self.waiters) {
             let has_applied = waiter.target.is_applied(machine.state());
             match waiter.answer(machine, has_applied, conditions, now) {
                 Some(answer) => replies.push(SnapshotReply { ask: waiter.ask, answer }),
                 None => {
                     let is_flushed = waiter.target.is_in(machine.state().table().map(|newest| newest.meta()));
                     let index = if is_flushed { machine.table_end() } else { machine.applied() };
-                    wanted = wanted.max(has_applied.then_some(index));
+                    waiter.requested = waiter.requested.or(has_applied.then_some(index));
+                    wanted = wanted.max(waiter.requested);
                     self.waiters.push(waiter);
                 }
             }
