@@ -1,10 +1,10 @@
 //! Upgrades from earlier versions. The simulator has further cases.
 //!
 //! The ignored tests need an earlier `kvserver` in `EARLIER_KVSERVER`, with its `kvctl` next to it. Those
-//! with `version_1` in their names need the version without the additional groups, and the other needs a
+//! with `version_1` in their names need the version without the additional groups, and the others need a
 //! later one. `.ci/long upgrade` builds every release and runs the tests that fit it.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use distribkv::env::executor::{CorePlacement, ExecutorOptions, start_executor};
@@ -15,10 +15,11 @@ use distribkv::wire::health::HealthCheckRequest;
 use distribkv::wire::health::health_check_response::ServingStatus;
 use distribkv::wire::v1;
 
-use crate::processes::etcd::wait_until;
+use crate::processes::etcd::{self, wait_until};
 use crate::processes::load::Load;
+use crate::processes::stored::noise;
 use crate::processes::tools::fixture;
-use crate::processes::{Cluster, Exit, put, sample};
+use crate::processes::{Cluster, Exit, put, sample, web};
 
 /// Gives a node a copy of the fixture `directory-1`, whose identity is changed to a recovered directory of
 /// that node. Its version stays 1.
@@ -102,6 +103,63 @@ async fn a_cluster_with_a_keyspace_is_upgraded_under_load() {
         cluster.wait_until_converged().await;
     };
     tokio::task::LocalSet::new().run_until(rolling_upgrade).await;
+}
+
+#[tokio::test]
+#[ignore = "needs the programs of an earlier version in EARLIER_KVSERVER"]
+async fn snapshots_pass_between_versions_in_both_directions() {
+    let rolling_upgrade = async {
+        let (earlier, current) = (&earlier_kvserver(), Path::new(env!("CARGO_BIN_EXE_kvserver")));
+        let mut cluster = Cluster::with_small_files(3, "snapshot_bytes_max = 262144\n", &[]);
+        (1..=3).for_each(|id| cluster.start_program(id, earlier, &[]));
+        for id in 1..=3 {
+            cluster.wait_until_ready(id).await;
+        }
+        let load = Load::start(cluster.addresses(), 2);
+        transfer(&mut cluster, &load, (1, current), ([2, 3], earlier)).await;
+        upgrade(&mut cluster, 2, &load).await;
+        transfer(&mut cluster, &load, (3, earlier), ([1, 2], current)).await;
+        assert_eq!(metric(&cluster, 1, "distribkv_table_value_files").await, 0);
+        upgrade(&mut cluster, 3, &load).await;
+        transfer(&mut cluster, &load, (2, current), ([1, 3], current)).await;
+        assert!(metric(&cluster, 2, "distribkv_table_value_files").await > 0);
+        load.stop_and_check().await;
+        cluster.wait_until_converged().await;
+    };
+    tokio::task::LocalSet::new().run_until(rolling_upgrade).await;
+}
+
+/// Makes a node miss so many writes that it needs the snapshots of the others.
+/// Each id comes with its program.
+async fn transfer(cluster: &mut Cluster, load: &Load, receiver: (u32, &Path), senders: ([u32; 2], &Path)) {
+    let ((receiver, receiving), (senders, sending)) = (receiver, senders);
+    cluster.kill(receiver);
+    let values: Vec<String> = (0..500).map(|key| noise(1000 * receiver as usize + key, 4096)).collect();
+    for (key, value) in values.iter().enumerate() {
+        let key = format!("large/{key:03}");
+        let is_put = async || sample::put(cluster.node(senders[0]), &key, value, 0).await.is_ok();
+        wait_until("the key is put", is_put).await;
+    }
+    load.wait_for_writes(100).await;
+    for id in senders {
+        // The backup flushes every group, and the restart drops the entries in memory.
+        cluster.back_up(id).await;
+        cluster.kill(id);
+        cluster.start_program(id, sending, &[]);
+        cluster.wait_until_ready(id).await;
+    }
+    cluster.start_program(receiver, receiving, &[]);
+    cluster.wait_until_ready(receiver).await;
+    sample::read(cluster.node(receiver), 0).await.expect("the replica catches up");
+    let found =
+        etcd::kv(cluster.node(receiver)).range(etcd::prefix("large/")).await.expect("the node serves");
+    assert!(found.into_inner().kvs.iter().map(|kv| &kv.value).eq(&values), "node {receiver}");
+    let has_fetched = async || metric(cluster, receiver, "distribkv_table_fetches_total").await > 1;
+    wait_until("the keyspace and a shard are fetched", has_fetched).await;
+}
+
+async fn metric(cluster: &Cluster, id: u32, name: &str) -> u64 {
+    web::sum(&web::wait_for(cluster.node(id), "/metrics", 200, |_| true).await, name) as u64
 }
 
 fn earlier_kvserver() -> PathBuf {
