@@ -8,6 +8,7 @@ The exit status is 1 if a scenario could not be completed or one of its loads fa
 
 import argparse
 import json
+import os
 import signal
 import subprocess
 import sys
@@ -26,6 +27,7 @@ GET_SECONDS_MAX = 30
 SMALL_SECONDS_MAX = 10
 # A new cluster preallocates its first log segments for this long.
 PREALLOCATION_SECONDS = 45
+TXN_OPS_MAX = 128
 
 
 @dataclass
@@ -87,6 +89,24 @@ class Run:
         self.result["loads"][name] = {**report, "usage": usage_between(first, self.cluster.sample())}
         print(f"  {name}: {report['throughput_per_s']:,.0f} /s, {report['errors']} failed", file=sys.stderr)
         self.cluster.check()
+
+    def etcdctl(self, *arguments: str, text: str = "") -> str:
+        command = [self.options.etcdctl, f"--endpoints={self.cluster.addresses[0]}", "--command-timeout=120s"]
+        done = subprocess.run([*command, *arguments], input=text, capture_output=True, text=True, check=False)
+        if done.returncode != 0:
+            raise BenchmarkError(f"etcdctl {arguments[0]}: {done.stderr}")
+        return done.stdout
+
+    def during_puts(self, name: str, *arguments: str) -> None:
+        """Runs one command of etcdctl during 1,000 Puts a second to other keys."""
+        flags = "--target etcd --workload put --keys 1000 --rate 1000 --timeout 60s --warmup 0 --duration 20s"
+        with running(self.command(flags), subprocess.PIPE, subprocess.DEVNULL) as loadgen:
+            time.sleep(2)
+            started = time.monotonic()
+            self.etcdctl(*arguments)
+            seconds = time.monotonic() - started
+            report = self.report_of(loadgen.communicate()[0], loadgen.returncode)
+        self.result["loads"][name] = {**report, "command_s": seconds}
 
     def writes(self, objects: str) -> None:
         self.phases(f"{objects} --phases create,update --duration {self.options.duration}")
@@ -154,6 +174,17 @@ def small_benchmarks(run: Run) -> None:
     run.load("etcd-put", f"{common} --target etcd --workload put")
 
 
+def deletes(run: Run) -> None:
+    run.phases(f"{run.objects(200_000)} --phases create")
+    run.during_puts("delete", "del", "--prefix", "/registry/pods/")
+    lease, count = run.etcdctl("lease", "grant", "3600").split()[1], run.scaled(100_000)
+    for first in range(0, count, TXN_OPS_MAX):
+        keys = range(first, min(first + TXN_OPS_MAX, count))
+        puts = "".join(f"put --lease={lease} /leased/{key} {os.urandom(2048).hex()}\n" for key in keys)
+        run.etcdctl("txn", "--interactive=false", text=f"\n{puts}\n\n")
+    run.during_puts("revoke", "lease", "revoke", lease)
+
+
 def twenty_gigabytes(run: Run) -> None:
     objects = run.objects(5_000_000)
     run.writes(objects)
@@ -199,7 +230,9 @@ def wiped(run: Run) -> None:
 def soak(run: Run) -> None:
     objects, seconds = run.objects(250_000), run.options.soak_duration
     interval_ms = max(round(seconds * 1000 / 60), 1000)
-    run.phases(f"{objects} --phases create,update --duration {seconds} --report-interval {interval_ms}ms")
+    pace = f"--rate {run.options.soak_rate}" if run.options.soak_rate else ""
+    run.phases(f"{objects} --phases create")
+    run.phases(f"{objects} --phases update --duration {seconds} --report-interval {interval_ms}ms {pace}")
 
 
 @dataclass
@@ -219,6 +252,7 @@ SCENARIOS = {
     "incompressible": Scenario(incompressible, 3, OURS, "bytes written, with 1 GB of incompressible values"),
     "native": Scenario(native, 1, OURS, "native overwrites of 1 KiB at 0.1 GB and at 4 GB"),
     "small-benchmarks": Scenario(small_benchmarks, 3, (*BOTH, "baseline"), "puts and gets of 256 B"),
+    "deletes": Scenario(deletes, 3, BOTH, "a delete of 200,000 objects, and the end of a lease of 100,000"),
     "20gb": Scenario(twenty_gigabytes, 1, OURS, "20 GB in 2 GiB of memory, and a kill; needs root", 2 << 30),
     "wiped": Scenario(wiped, 3, OURS, "the interrupted recovery of a wiped node at 4 GB, under load"),
     "soak": Scenario(soak, 3, OURS, "updates of 1 GB for --soak-duration"),
@@ -266,11 +300,13 @@ def parse_options() -> argparse.Namespace:
     add("--kvserver", default=str(RELEASE / "kvserver"), help="default: the release build")
     add("--loadgen", default=str(RELEASE / "loadgen"), help="default: the release build")
     add("--etcd", default="etcd", help="etcd 3.7 (default: from PATH)")
+    add("--etcdctl", default="etcdctl", help="the client of deletes (default: from PATH)")
     add("--baseline", help="an older kvserver, which small-benchmarks compares with")
     add("--only", choices=["ours", "etcd", "baseline"], help="measure only this side")
     add("--scale", type=positive, default=1.0, help="factor for the number of keys and the memory limit")
     add("--duration", type=positive, default=90.0, help="seconds of updates (default: 90)")
     add("--soak-duration", type=positive, default=3600.0, help="seconds of soak (default: 3600)")
+    add("--soak-rate", type=int, default=3000, help="updates a second in soak; 0: no limit (default: 3000)")
     add("--wiped-rate", type=int, default=1000, help="updates a second in wiped; 0: no limit (default: 1000)")
     add("--data-dir", type=Path, default=Path("data"), help="parent of the servers' data (default: data)")
     add("--base-port", type=int, default=21001, help="first of up to 13 ports (default: 21001)")

@@ -93,6 +93,10 @@ def native_refusals(result: Json) -> float:
     return float(result["loads"]["put-0.1gb"]["errors"] + result["loads"]["put-4gb"]["errors"])
 
 
+def longest_put_s(load: str) -> Measure:
+    return lambda result: result["loads"][load]["latency_us"]["max"] / 1e6
+
+
 STEADY = "bytes written for one updated, after three updates of each key"
 SMALL = ("small-benchmarks",)
 FIGURES = [
@@ -123,6 +127,10 @@ FIGURES = [
         "etcd Puts a second, against the baseline", SMALL, throughput("etcd-put"), ">= 0.9", "", "baseline"
     ),
     Figure("etcd Puts a second", SMALL, throughput("etcd-put"), "", ">= 6", "etcd"),
+    Figure("time of the delete, s", ("deletes",), lambda it: it["loads"]["delete"]["command_s"]),
+    Figure("longest Put during the delete, s", ("deletes",), longest_put_s("delete"), "<= 2"),
+    Figure("time of the revoke, s", ("deletes",), lambda it: it["loads"]["revoke"]["command_s"]),
+    Figure("longest Put during the revoke, s", ("deletes",), longest_put_s("revoke"), "<= 2"),
     Figure("time to serve after `kill -9`, s", ("20gb",), lambda it: it["restart_s"], "<= 3"),
     Figure("files without the log, against data and history", ("20gb",), files_per_data, "<= 1.5"),
     Figure("updates a second, against 4gb-1", ("20gb",), rate("update"), "", ">= 0.5", "4gb-1"),
