@@ -23,7 +23,6 @@ struct CatchUp {
     /// The committed entries that were not applied at the last sample, and its time.
     backlog: u64,
     sampled_at: Instant,
-    is_shrinking: bool,
 }
 
 /// The distance between the committed entries and the state of a replica.
@@ -75,18 +74,19 @@ impl Lag {
     }
 
     /// Whether the replica works off the backlog of an outage, so that its delay is no reason to slow the
-    /// writers. `applied` is `None` while it cannot follow a leader.
+    /// writers. That ends when the backlog stops shrinking: afterwards it may shrink only because they are
+    /// slowed. `applied` is `None` while it cannot follow a leader.
     pub(crate) fn is_catching_up(&mut self, applied: Option<Index>, now: Instant) -> bool {
         let Some(applied) = applied.filter(|applied| *applied >= self.offered) else {
-            self.catch_up = Some(CatchUp { backlog: u64::MAX, sampled_at: now, is_shrinking: true });
+            self.catch_up = Some(CatchUp { backlog: u64::MAX, sampled_at: now });
             return true;
         };
         if let Some(last) = self.catch_up.filter(|last| now.since(last.sampled_at) >= CATCH_UP_INTERVAL) {
             let backlog = self.committed.0.saturating_sub(applied.0);
-            let next = CatchUp { backlog, sampled_at: now, is_shrinking: backlog < last.backlog };
-            self.catch_up = (self.delay > LAG_MAX).then_some(next);
+            let is_gaining = self.delay > LAG_MAX && backlog < last.backlog;
+            self.catch_up = is_gaining.then_some(CatchUp { backlog, sampled_at: now });
         }
-        self.catch_up.is_some_and(|catch_up| catch_up.is_shrinking)
+        self.catch_up.is_some()
     }
 
     /// How long entries take to be applied, as of the last check. `None` while the replica needs a table.
@@ -110,8 +110,6 @@ mod tests {
         };
         assert!(at(100, 0, 1000) && at(1000, 300, 1100) && at(2000, 600, 1200));
         assert!(!at(3000, 650, 1300), "the backlog grows");
-        assert!(at(4000, 1000, 1400));
-        assert!(!at(5000, 1500, 1500), "it has caught up");
-        assert!(!at(5100, 1500, 3000) && !at(6000, 2000, 3000) && !at(7000, 2500, 3000), "no outage");
+        assert!(!at(4000, 1000, 1400), "the throttle has to stay until the replica is in time");
     }
 }
