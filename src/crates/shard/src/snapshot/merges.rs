@@ -157,11 +157,7 @@ impl Merges {
         }
         let due =
             self.merge_due(machine, conditions).into_iter().chain(self.collection_due(machine, conditions));
-        // With large values only a collection frees space, so further full merges must not hold it back.
-        let frees_space =
-            |kind| kind == JobKind::Removal || (kind == JobKind::Collection && conditions.disk.is_short());
-        let due = due.filter(|due| (conditions.has_place)(due.kind));
-        due.max_by_key(|due| (due.kind == JobKind::Merge || frees_space(due.kind), due.kind))
+        due.filter(|due| (conditions.has_place)(due.kind)).max_by_key(|due| due.kind)
     }
 
     fn merge_due<E: Env>(&self, machine: &StateMachine<E>, conditions: &Conditions<'_>) -> Option<Due> {
