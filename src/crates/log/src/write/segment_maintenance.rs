@@ -20,7 +20,7 @@
 //! - A damaged segment is kept until every shard has repaired its loss.
 //! - A file is created only if no released one is kept for reuse, so there are never more files than segments
 //!   were needed at once.
-//! - A manifest change that failed on a full disk is retried before anything else.
+//! - A manifest change that failed on a full disk is retried before anything but the removal of tables.
 //! - Preallocation uses a tenth of the disk's time, and more only if the current segment fills up faster.
 //!   Other tasks run between its pieces.
 //!
@@ -359,7 +359,12 @@ impl<E: Env> Maintenance<E> {
 
     /// Writes the manifest. Its changes take effect only then.
     async fn write_manifest(&mut self) -> Result<(), LogFailure> {
-        self.file.write().await?;
+        match self.file.write().await {
+            Err(failure) if failure.is_full() && !self.replaced.is_empty() => {
+                return self.remove_tables().await;
+            }
+            written => written?,
+        }
         self.is_changed = false;
         if let Some(made) = self.made.take() {
             self.publish(made);
