@@ -21,9 +21,9 @@ use libmimalloc_sys::{mi_collect, mi_option_set_default, mi_option_t};
 
 /// `mi_option_purge_delay` of mimalloc.h: the milliseconds after which unused memory is returned.
 const PURGE_DELAY: mi_option_t = 15;
-/// Three weeks. With a negative delay, which means never, mimalloc would not track the unused memory for
+/// A century. With a negative delay, which means never, mimalloc would not track the unused memory for
 /// [`trim`].
-const KEPT_MILLISECONDS: c_long = 21 * 24 * 3600 * 1000;
+const KEPT_MILLISECONDS: c_long = 100 * 365 * 24 * 3600 * 1000;
 
 /// Bytes that one call prefaults: a huge page. Threads that map or unmap memory wait for the call, and
 /// longer if other processes preempt this thread.
