@@ -96,3 +96,19 @@ async fn a_survivor_is_restored_from_the_readable_parts_of_both_runs() {
         fs::write(&stored.file, intact).expect("the directory is writable");
     }
 }
+
+#[tokio::test]
+async fn a_restore_reports_a_transaction_that_reads_lost_history() {
+    let mut cluster = with_two_runs().await;
+    assert_eq!(contents(&mut cluster).await, ALL);
+    let old = etcdserverpb::RangeRequest { revision: 4, ..etcd::get("b") };
+    let read =
+        etcdserverpb::RequestOp { request: Some(etcdserverpb::request_op::Request::RequestRange(old)) };
+    let success = vec![read, etcd::put_op(etcd::put("e", "after-the-read"))];
+    let txn = etcdserverpb::TxnRequest { success, ..Default::default() };
+    etcd::kv(cluster.node(1)).txn(txn).await.expect("the history exists");
+    cluster.kill(1);
+    let survivor = cluster.node(1).data_dir.clone();
+    Stored::find(&survivor, TABLE, "in-full").flip_bit();
+    cluster.restore_node(1, &survivor, &["--skip-damaged"]).await.assert_prints(&["reads lost history"]);
+}

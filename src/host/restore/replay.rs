@@ -27,7 +27,7 @@ use distribkv_state::engine::table::{Block, BlockHandle};
 use distribkv_state::engine::{Frozen, RestoredAt};
 use distribkv_state::kv::{self, Command, Resolved, session_id};
 use distribkv_state::machine::{Kind, State};
-use distribkv_state::mvcc::{self, Progress};
+use distribkv_state::mvcc::{self, Progress, Refusal};
 
 use super::error::RestoreError;
 use super::new_lane::{copy_values, write_run};
@@ -57,6 +57,10 @@ pub(super) struct Replay<'a, E: Env> {
     damaged: BTreeSet<BlockHandle>,
     /// The sessions up to this index are lost.
     sessions_lost: Index,
+    /// The history up to this revision was dropped together with damaged blocks.
+    history_lost: Option<Revision>,
+    /// The first transaction that was refused for that reason.
+    refused: Option<Index>,
     /// The path of the table, if it is an intermediate table.
     intermediate: Option<PathBuf>,
     cache: SharedCache,
@@ -77,6 +81,8 @@ impl<'a, E: Env> Replay<'a, E> {
             files: GroupFiles::default(),
             damaged: BTreeSet::new(),
             sessions_lost: Index(0),
+            history_lost: None,
+            refused: None,
             intermediate: None,
             cache: BlockCache::new(
                 usize::try_from(node.nominal_cache_bytes()).expect("validated to fit memory"),
@@ -94,6 +100,7 @@ impl<'a, E: Env> Replay<'a, E> {
             // A crash during the installation of a leader's table leaves the log that the table replaces.
             if log.term_at(self.state.applied()).is_none_or(|term| term == self.term) {
                 self.apply_all(EntryReader::new(self.env, lane, self.shard, log)).await?;
+                losses.extend(self.refused.map(Loss::History));
                 if self.state.applied() < log.known_end {
                     losses.push(Loss::Entries { first: self.state.applied().next(), last: log.known_end });
                 }
@@ -176,6 +183,7 @@ impl<'a, E: Env> Replay<'a, E> {
         }
         self.damaged.clone_from(damaged);
         self.spill(frozen, lost_ids).await?;
+        self.history_lost = Some(self.state.revision());
         if !lost_ids.is_empty() && self.state.keys() < keys {
             losses.retain(|loss| !matches!(loss, Loss::KeyCount(_)));
             losses.push(Loss::KeyCount(keys - self.state.keys()));
@@ -250,6 +258,13 @@ impl<'a, E: Env> Replay<'a, E> {
                 Resolved::Missing(handles) => Progress::Missing(handles),
             },
             (State::Mvcc(state), Decoded::Mvcc(command)) => match state.apply(index, command, blocks) {
+                Progress::Done(Err(Refusal::Compacted { compacted }))
+                    if Some(compacted) == self.history_lost
+                        && matches!(command.inner(), mvcc::Command::Txn(_)) =>
+                {
+                    self.refused.get_or_insert(index);
+                    Progress::Done(())
+                }
                 Progress::Done(_) => Progress::Done(()),
                 Progress::Missing(handles) => Progress::Missing(handles),
                 Progress::Again => Progress::Again,

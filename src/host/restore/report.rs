@@ -73,6 +73,8 @@ pub enum Loss {
         /// The last one.
         last: Index,
     },
+    /// The transaction in this entry is the first that was refused, because it reads dropped history.
+    History(Index),
     /// The table is used, although the other replicas had another state.
     Diverged,
     /// The manifest of the shard's lane is lost.
@@ -120,6 +122,10 @@ impl fmt::Display for Loss {
                 f,
                 "writes of entries {first} to {last} are missing: keys may be absent, have older values, or \
                  exist although they were deleted. {REPLAYED}"
+            ),
+            Self::History(index) => write!(
+                f,
+                "the transaction in entry {index} reads lost history, so its writes are missing. {REPLAYED}"
             ),
             Self::Diverged => {
                 f.write_str("its state differed from that of the other nodes, and may be wrong")
