@@ -44,7 +44,7 @@ pub fn advise(host: &Host, settings: &Settings, disk: Option<&Disk>) -> Vec<Choi
     let (changes, cache) = memory(host, settings, cores, lanes, disk);
     let mut choices = placed;
     choices.extend(log(host, settings, lanes, disk));
-    choices.extend([changes, tables_at_once(lanes, disk), cache, heap_ready(host), spin(host)]);
+    choices.extend([changes, tables_at_once(lanes, disk), cache, heap_ready(host, settings), spin(host)]);
     choices
 }
 
@@ -132,10 +132,15 @@ fn log(host: &Host, settings: &Settings, lanes: u64, disk: Option<&Disk>) -> Vec
     ]
 }
 
+/// The memory of the host, or the part of it that the settings give to the node.
+fn node_memory(host: &Host, settings: &Settings) -> u64 {
+    let own = Some(settings.node.memory_bytes).filter(|bytes| *bytes > 0);
+    host.memory.limit().min(own.unwrap_or(u64::MAX))
+}
+
 /// The memory for the changes of the shards and for the block caches.
 fn memory(host: &Host, settings: &Settings, cores: u64, lanes: u64, disk: Option<&Disk>) -> (Choice, Choice) {
-    let memory = &host.memory;
-    let limit = memory.limit();
+    let limit = node_memory(host, settings);
     let budget = limit / 10 * 7;
     let with = |changes: u64, cache: u64| {
         let mut settings = settings.clone();
@@ -202,8 +207,8 @@ fn tables_at_once(lanes: u64, disk: Option<&Disk>) -> Choice {
 }
 
 /// The memory that is prefaulted at the start.
-fn heap_ready(host: &Host) -> Choice {
-    let bytes = (host.memory.limit() / 16).min(READY_MOST) >> 22 << 22;
+fn heap_ready(host: &Host, settings: &Settings) -> Choice {
+    let bytes = (node_memory(host, settings) / 16).min(READY_MOST) >> 22 << 22;
     let reason = "Made ready at the start, so that no answer waits while the kernel clears a page: a \
                   sixteenth of memory, 512 MiB at most.";
     choice("heap_ready_bytes", grouped(bytes), reason)

@@ -213,6 +213,14 @@ fn a_cgroup_of_512_mib() {
 }
 
 #[test]
+fn the_advice_follows_the_memory_of_the_settings() {
+    let mut settings = Settings::default();
+    settings.node.memory_bytes = 1 << 30;
+    let limited = Host { memory: Memory { cgroup_max: Some(1 << 30), ..good_host().memory }, ..good_host() };
+    assert_eq!(advise(&good_host(), &settings, None), advise(&limited, &Settings::default(), None));
+}
+
+#[test]
 fn colours_are_printed_only_on_request() {
     let host = Host { io_uring: IoUring::Works, open_files_max: 1024, ..good_host() };
     let found = findings(&host, &Settings::default(), &Measured::default());
