@@ -306,7 +306,7 @@ def parse_options() -> argparse.Namespace:
     add("--scale", type=positive, default=1.0, help="factor for the number of keys and the memory limit")
     add("--duration", type=positive, default=90.0, help="seconds of updates (default: 90)")
     add("--soak-duration", type=positive, default=3600.0, help="seconds of soak (default: 3600)")
-    add("--soak-rate", type=int, default=3000, help="updates a second in soak; 0: no limit (default: 3000)")
+    add("--soak-rate", type=int, default=2000, help="updates a second in soak; 0: no limit (default: 2000)")
     add("--wiped-rate", type=int, default=1000, help="updates a second in wiped; 0: no limit (default: 1000)")
     add("--data-dir", type=Path, default=Path("data"), help="parent of the servers' data (default: data)")
     add("--base-port", type=int, default=21001, help="first of up to 13 ports (default: 21001)")
