@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use distribkv_base::ids::{NodeId, Revision};
-use distribkv_shard::route::call::{Answered, Body, Consistency, Request};
+use distribkv_shard::route::call::{Body, Consistency, Request};
 use distribkv_state::kv::{Answer, Command, KeyValue, Previous, Query, QueryAnswer, ScanKeys, Write};
 
 use super::driver::{ATTEMPTS_MAX, Driver};
@@ -47,8 +47,9 @@ impl NativeClient {
             13..16 => Write::Delete { key, if_mod_revision, return_previous },
             16..18 => return self.scan(driver, node, key, random.between(1, 30) as u32).map(drop),
             _ => {
-                let wanted = QueryAnswer::Get(self.keys.get(&key).cloned());
-                return self.read(driver, node, Query::Get { key }, wanted).map(drop);
+                let wanted = Body::Query(QueryAnswer::Get(self.keys.get(&key).cloned()));
+                let body = self.read(driver, node, Query::Get { key: key.clone() })?;
+                return body.map_or(Ok(()), |body| compare(&(node, key), &body, &wanted));
             }
         };
         self.write(driver, write)
@@ -58,25 +59,27 @@ impl NativeClient {
         self.keys.clone().into_keys().try_for_each(|key| self.write(driver, delete(key)))
     }
 
+    /// Checks one page. It may end early, if the replica applies a delete while the scan waits for its disk.
+    /// Returns whether the node answered with a current state, and with all remaining keys.
     fn scan(&self, driver: &mut Driver, node: NodeId, start: Bytes, limit: u32) -> Checked<bool> {
-        let kvs = self.keys.range(start.clone()..).map(|(_, kv)| kv.clone());
-        let kvs = kvs.take(if limit == 0 { usize::MAX } else { limit as usize }).collect();
+        let keys = self.keys.range(start.clone()..).map(|(_, kv)| kv.clone());
         let query =
             Query::Scan { start, end: Bytes::new(), limit, bytes_max: 1 << 20, keys: ScanKeys::Whole };
-        self.read(driver, node, query, QueryAnswer::Scan { kvs, more: None })
+        let Some(body) = self.read(driver, node, query.clone())? else { return Ok(false) };
+        let more = if let Body::Query(QueryAnswer::Scan { more, .. }) = &body { more.clone() } else { None };
+        let is_complete = more.is_none();
+        let kvs: Vec<_> = keys.take_while(|kv| more.as_ref().is_none_or(|more| kv.key < more)).collect();
+        if limit > 0 && kvs.len() > limit as usize {
+            return Err(format!("the page of node {node} for {query:?} covers {} keys: {body:?}", kvs.len()));
+        }
+        compare(&(node, query), &body, &Body::Query(QueryAnswer::Scan { kvs, more })).map(|()| is_complete)
     }
 
-    /// Returns whether the node answered with a current state. The continuation of a scan is not compared.
-    fn read(&self, driver: &mut Driver, node: NodeId, query: Query, wanted: QueryAnswer) -> Checked<bool> {
+    /// The answer of a node, if it has a current state.
+    fn read(&self, driver: &mut Driver, node: NodeId, query: Query) -> Checked<Option<Body>> {
         let request = Request::Query { query, consistency: Consistency::Stale };
-        let answered = driver.call(node, SHARD, request.clone())?.and_then(Result::ok);
-        let Some(Answered { mut body, .. }) = answered.filter(|it| it.revision >= self.revision) else {
-            return Ok(false);
-        };
-        if let Body::Query(QueryAnswer::Scan { more, .. }) = &mut body {
-            *more = None;
-        }
-        compare(&(node, request), &body, &Body::Query(wanted)).map(|()| true)
+        let answered = driver.call(node, SHARD, request)?.and_then(Result::ok);
+        Ok(answered.filter(|it| it.revision >= self.revision).map(|it| it.body))
     }
 
     /// Executes a write exactly once.

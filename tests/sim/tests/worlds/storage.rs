@@ -35,6 +35,13 @@ fn seeds_pass_and_run_every_kind_of_job_and_transfer() {
 }
 
 #[test]
+fn a_page_of_a_scan_may_end_early() {
+    for seed in [26_125_187, 26_128_449] {
+        assert_eq!(storage::run(seed, &Options::default()).err(), None, "seed {seed}");
+    }
+}
+
+#[test]
 fn a_seed_repeats_its_trace() {
     let hash = || storage::run(2, &Options::default()).expect("the seed passes").0.trace_hash;
     assert_eq!(hash(), hash());
