@@ -11,8 +11,8 @@
 //! Invariants:
 //! - A node writes the file after its identity was opened, if it is missing or differs. A data directory of
 //!   an earlier version gets it at its first start that succeeds, and earlier versions ignore it.
-//! - Nothing but messages depends on it. Its content is used only if it hashes to the origin in the identity,
-//!   which makes a checksum unnecessary.
+//! - Only messages and a start with etcd's settings depend on it. Its content is used only if it hashes to
+//!   the origin in the identity, which makes a checksum unnecessary.
 //!
 //! All functions block. They run when a node starts or is restored, under the lock of the directory.
 
@@ -20,7 +20,7 @@ use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::Path;
 
-use distribkv_base::ids::ClusterId;
+use distribkv_base::ids::{ClusterId, NodeId};
 use distribkv_log::metadata::identity::{self, Identity};
 use distribkv_log::metadata::mirrored_file::{self, MirroredKind};
 use distribkv_log::{CLUSTER_FILE, Disagreement, OpenError};
@@ -61,6 +61,22 @@ fn read(dir: &Path, origin: ClusterId) -> Option<Cluster> {
     let text = fs::read_to_string(dir.join(CLUSTER_FILE)).ok()?;
     let Settings { cluster, .. } = Settings::of_layers(&[(CLUSTER_FILE.into(), text)]).ok()?;
     (origin_of(&cluster) == origin).then_some(cluster)
+}
+
+/// The cluster and the node that a directory belongs to, if it has both on record.
+#[doc(hidden)]
+#[must_use]
+pub fn founded(dir: &Path) -> Option<(Cluster, NodeId)> {
+    let identity = read_identity(dir)?;
+    let cluster = read(dir, identity.origin)?;
+    (1..=cluster.peers.len()).contains(&(identity.node.0 as usize)).then_some((cluster, identity.node))
+}
+
+/// Whether a node was created in a directory.
+#[doc(hidden)]
+#[must_use]
+pub fn has_identity(dir: &Path) -> bool {
+    MirroredKind::Identity.names().into_iter().any(|name| dir.join(name).exists())
 }
 
 fn encode(cluster: &Cluster) -> String {

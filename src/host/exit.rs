@@ -218,7 +218,7 @@ impl fmt::Display for Exit {
             Self::AddressInUse(address) => write!(
                 f,
                 "address {address} is in use by another process: stop it, or give this node another --listen \
-                 address"
+                 address or URL. Two lists of URLs cannot share a port either"
             ),
             Self::Executor(error) => write!(f, "{error}"),
             Self::Unfit { needed: 1 } => {
@@ -296,7 +296,11 @@ pub fn refused_text(
                     .to_owned()
             } else {
                 let differences = differences.join(", ");
-                format!("{differences}. --cluster-name, --peers and --shards must be the same on all nodes")
+                format!(
+                    "{differences}. --cluster-name, --peers and --shards must be the same on all nodes; with \
+                     etcd's settings, --initial-cluster-token and --initial-cluster. If one node was \
+                     restored, restore all"
+                )
             };
             format!(
                 "{refuser} belongs to cluster {ours}, this node to {theirs}: {why}. This node was started \

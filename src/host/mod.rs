@@ -15,6 +15,7 @@
 //!   the edge to the replicas, and [`readiness`] reports when the node serves.
 //! - `access` keeps the users and roles of the node current.
 //! - [`monitor`] gathers the metrics of all cores, and the summaries of the other nodes for the status page.
+//!   `traffic` measures the links.
 //! - [`cluster_file`] stores the cluster settings in readable form, and explains a start with different ones.
 //! - [`restore`] creates a data directory from a backup, or from that of a surviving node.
 //! - [`startup_report`] counts and logs what a core has recovered, and how long it took.
@@ -40,6 +41,7 @@ pub mod restore;
 pub mod server;
 pub mod startup_report;
 pub mod store;
+mod traffic;
 
 #[doc(hidden)]
 pub use access::PolicyPoller;

@@ -305,7 +305,7 @@ fn runner_config(node: &NodeConfig, identity: &Identity, place: Place, layout: L
     }
 }
 
-fn snapshots(node: &config::Node) -> Snapshots {
+pub(super) fn snapshots(node: &config::Node) -> Snapshots {
     let bytes = |bytes| usize::try_from(bytes).expect("validated to fit memory");
     let defaults = Snapshots::default();
     let changes_bytes_max = bytes(node.snapshot_bytes_max);
@@ -332,7 +332,7 @@ pub(super) fn lane_config(
     let damage = if has_peers { OnDamage::Lose(layout.groups_in(lane).collect()) } else { OnDamage::Stop };
     LaneConfig {
         lane,
-        segment_bytes: settings.node.segment_bytes,
+        segment_bytes: settings.node.segment_file_bytes(),
         batch_bytes_max: usize::try_from(settings.node.batch_bytes_max).expect("validated to be below 1 GiB"),
         batch_delay: Duration::from_micros(settings.node.batch_delay_us),
         queue_bytes_max: LANE_QUEUE_BYTES_MAX,

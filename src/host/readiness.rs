@@ -18,6 +18,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
+use distribkv_edge::members::Members;
 use distribkv_env::{Env, Instant};
 use distribkv_shard::config::Settings;
 use distribkv_shard::route::place::GroupKind;
@@ -101,6 +102,17 @@ pub async fn report_ready<E: Env>(
     settings: &Settings,
     announce: Announce,
 ) {
+    report_ready_with(env, (node, service), &Members::default(), settings, announce).await;
+}
+
+/// Like [`report_ready`], and also waits until the other nodes can learn the client URLs of this one.
+pub(super) async fn report_ready_with<E: Env>(
+    env: &E,
+    (node, service): (&NodeCore<E>, &AdmissionService<E>),
+    members: &Members,
+    settings: &Settings,
+    announce: Announce,
+) {
     let runner = &node.runner;
     let mut limit = RateLimit::new(env.now());
     let mut seen = 0;
@@ -108,7 +120,10 @@ pub async fn report_ready<E: Env>(
         if runner.is_draining() {
             return;
         }
-        let reasons = unready_reasons(node, service);
+        let mut reasons = unready_reasons(node, service);
+        if reasons.is_empty() && members.is_publishing(node.identity.node) {
+            reasons.push("its client URLs are not published yet".to_owned());
+        }
         if reasons.is_empty() {
             return announce(Announcement::Ready(&ready_line(settings)));
         }

@@ -1,5 +1,6 @@
 //! Creates the data directory of a node from a backup. All nodes of the new cluster are created from the same
-//! file. [`directory`] does the same from the data directory of a surviving node.
+//! file. [`directory`] does the same from the data directory of a surviving node, and [`etcd`] from
+//! a snapshot of etcd.
 //!
 //! ```text
 //!   backup ─► verify all checksums ─► check the settings ─► create empty lanes
@@ -41,6 +42,8 @@
 
 pub mod directory;
 pub mod error;
+#[doc(hidden)]
+pub mod etcd;
 mod backup_part;
 mod new_lane;
 mod replay;

@@ -9,7 +9,7 @@
 //! [`Starting`] counts the cores that do not serve yet. Until it is zero, the process may exit at any moment:
 //! acknowledged writes are durable, and the next recovery starts from the same files.
 
-use std::cell::Cell;
+use std::cell::{Cell, OnceCell};
 use std::net::TcpListener;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -20,7 +20,9 @@ use distribkv_base::ids::{CoreId, NodeId};
 use distribkv_client::tls::NodeTls;
 use distribkv_edge::access::NodeAccess;
 use distribkv_edge::connection::accept::Listeners;
+use distribkv_edge::connection::port::Port;
 use distribkv_edge::connection::transport::TcpIo;
+use distribkv_edge::members::Members;
 use distribkv_edge::watch::WatchLimits;
 use distribkv_edge::{ClientMemory, Edge, EdgeLimits, EdgeOptions, EtcdOptions, Services};
 use distribkv_env::executor::{CorePlacement, CoreThread, ExecutorOptions, start_executor};
@@ -29,7 +31,7 @@ use distribkv_env::os::signal::Notification;
 use distribkv_env::ring::{RingEnv, blocking};
 use distribkv_env::{Env, Instant};
 use distribkv_log::{Identity, IdentityStore, LostDirectory};
-use distribkv_shard::admission::PeerSettings;
+use distribkv_shard::admission::{Hello, PeerSettings, Verdict};
 use distribkv_state::kv;
 
 use crate::host::access::PolicyPoller;
@@ -42,8 +44,9 @@ use crate::host::monitor::Monitor;
 use crate::host::node::NodeCore;
 use crate::host::open::memory_bytes;
 use crate::host::open::{self, NodeConfig};
-use crate::host::readiness::{Announce, report_reading_log, report_ready};
+use crate::host::readiness::{Announce, report_reading_log, report_ready_with};
 use crate::host::store::{NodeFacts, NodeStore};
+use crate::host::traffic::{LinkTraffic, Metered};
 
 /// The result of a core. An error, with exit code and text, ends the process.
 type CoreResult = Result<(), (i32, String)>;
@@ -86,12 +89,23 @@ pub struct ServerOptions {
     pub exit_text: fn(&Exit) -> String,
 }
 
+/// The listeners of a node, and the URLs under which clients know the nodes.
+#[doc(hidden)]
+pub struct Network {
+    pub listeners: Vec<(Port, Listeners)>,
+    pub members: Members,
+}
+
+/// The listeners of one core.
+type CoreListeners = Vec<(Port, TcpListener)>;
+
 /// State that all cores share from the start.
 struct Shared {
     node: Arc<NodeConfig>,
     options: ServerOptions,
     access: Arc<NodeAccess>,
     memory: ClientMemory,
+    members: Members,
     results: mpsc::Sender<CoreResult>,
 }
 
@@ -111,12 +125,37 @@ pub fn run(
     listeners: Listeners,
     stop_signal: Notification,
 ) -> Result<(), Exit> {
+    let members = Members::new(vec![None; node.settings.cluster.peers.len()]);
+    run_on(
+        node,
+        options,
+        placements,
+        Network { listeners: vec![(Port::default(), listeners)], members },
+        stop_signal,
+    )
+}
+
+/// Like [`run`], with several ports.
+#[doc(hidden)]
+pub fn run_on(
+    node: NodeConfig,
+    options: ServerOptions,
+    placements: Vec<CorePlacement>,
+    Network { listeners: ports, members }: Network,
+    stop_signal: Notification,
+) -> Result<(), Exit> {
+    let mut listeners: Vec<CoreListeners> = placements.iter().map(|_| Vec::new()).collect();
+    for (port, bound) in ports {
+        for (all, of_core) in listeners.iter_mut().zip(bound.cores) {
+            all.extend(of_core.into_iter().map(|listener| (port, listener)));
+        }
+    }
     let (sender, results) = mpsc::channel();
     options.starting.0.store(placements.len(), Ordering::SeqCst);
     let access = NodeAccess::new(Duration::from_secs(node.settings.node.auth_token_ttl_s));
 
     let memory = ClientMemory::of_node(memory_bytes(&node.settings), placements.len());
-    let shared = Arc::new(Shared { node: Arc::new(node), options, access, memory, results: sender });
+    let shared = Arc::new(Shared { node: Arc::new(node), options, access, memory, members, results: sender });
     let threads = start_cores(&shared, placements, listeners, stop_signal)?;
     // The first error ends the node.
     for _ in 0..threads.len() {
@@ -132,7 +171,7 @@ pub fn run(
 fn start_cores(
     shared: &Arc<Shared>,
     placements: Vec<CorePlacement>,
-    listeners: Listeners,
+    listeners: Vec<CoreListeners>,
     stop_signal: Notification,
 ) -> Result<Vec<CoreThread<()>>, Exit> {
     let (identity_senders, mut identity_receivers): (Vec<_>, Vec<_>) =
@@ -140,9 +179,7 @@ fn start_cores(
     identity_receivers.reverse();
     let mut first = Some((identity_senders, stop_signal));
     let mut threads = Vec::new();
-    for ((placement, listeners), ends) in
-        placements.into_iter().zip(listeners.cores).zip(mesh(shared.node.cores))
-    {
+    for ((placement, listeners), ends) in placements.into_iter().zip(listeners).zip(mesh(shared.node.cores)) {
         let name = format!("kv-core-{}", ends.core());
         let options = ExecutorOptions { spin: shared.options.spin, ..ExecutorOptions::new(&name, placement) };
         let shared = Arc::clone(shared);
@@ -164,7 +201,7 @@ enum StartRole {
     Other(mpsc::Receiver<Identity>),
 }
 
-async fn run_core(shared: Arc<Shared>, role: StartRole, listeners: Vec<TcpListener>, ends: MeshEnds) {
+async fn run_core(shared: Arc<Shared>, role: StartRole, listeners: CoreListeners, ends: MeshEnds) {
     match serve_core(&shared, role, listeners, ends).await {
         // Without a receiver the process is already exiting.
         Ok(()) => drop(shared.results.send(Ok(()))),
@@ -175,7 +212,7 @@ async fn run_core(shared: Arc<Shared>, role: StartRole, listeners: Vec<TcpListen
 async fn serve_core(
     shared: &Arc<Shared>,
     role: StartRole,
-    listeners: Vec<TcpListener>,
+    listeners: CoreListeners,
     ends: MeshEnds,
 ) -> Result<(), Exit> {
     let env = RingEnv::new().map_err(|source| Exit::Io { what: "starting an executor".into(), source })?;
@@ -251,7 +288,7 @@ struct ServingCore {
 
 impl ServingCore {
     /// Serves until the node ends. Core 0 receives the stop signal, and measures the memory for clients.
-    async fn serve(self, stop_signal: Option<Notification>, listeners: Vec<TcpListener>) -> Result<(), Exit> {
+    async fn serve(self, stop_signal: Option<Notification>, listeners: CoreListeners) -> Result<(), Exit> {
         let edge = self.new_edge();
         edge.set_tls(self.shared.options.tls.clone());
         edge.set_source(self.monitor.clone());
@@ -262,9 +299,9 @@ impl ServingCore {
             pools.iter().for_each(|pools| pools.measure(readings));
         }));
         let serve_peer = self.peer_handler();
-        for listener in listeners {
+        for (port, listener) in listeners {
             let (edge, serve_peer) = (edge.clone(), serve_peer.clone());
-            self.env.spawn(async move { edge.accept(listener, serve_peer).await });
+            self.env.spawn(async move { edge.accept_on(listener, port, serve_peer).await });
         }
         self.start_links();
         self.report_ready();
@@ -292,6 +329,10 @@ impl ServingCore {
             started_at: self.started_at,
         };
         let store = NodeStore::new(self.env.clone(), self.node.runner.clone(), facts);
+        let store = store.with_members(self.shared.members.clone());
+        if self.node.core == CoreId(0) {
+            self.env.spawn(self.shared.members.clone().maintain(self.env.clone(), store.clone()));
+        }
         self.start_access_control(&store);
         let connections_max = self.shared.options.connections_max;
         let settings = &self.shared.node.settings;
@@ -303,6 +344,8 @@ impl ServingCore {
             kv_limits: kv::Limits::DEFAULT,
             etcd: EtcdOptions {
                 request_bytes_max: settings.node.max_request_bytes as usize,
+                txn_ops_max: settings.node.max_txn_ops as usize,
+                quota_bytes: Some(settings.node.quota_backend_bytes).filter(|bytes| *bytes > 0),
                 election_timeout: Duration::from_millis(settings.cluster.election_timeout_ms),
                 watches: WatchLimits { progress_notify_interval, ..WatchLimits::DEFAULT },
                 ..EtcdOptions::DEFAULT
@@ -354,20 +397,29 @@ impl ServingCore {
             };
             let connector =
                 Connector::new(address.clone(), links.election * 3, self.shared.options.tls.clone());
-            let connect = async move || connector.connect().await;
+            let (env, traffic) = (self.env.clone(), Rc::new(OnceCell::from(self.monitor.traffic(to))));
+            let connect =
+                async move || Ok(Metered::new(env.clone(), connector.connect().await?, Rc::clone(&traffic)));
             self.env.spawn(link::keep_outgoing(links, outgoing, connect, on_welcome, on_news));
         }
     }
 
     /// Returns the handler of connections that do not start with the HTTP/2 preface: links of other nodes.
     fn peer_handler(&self) -> impl Fn(TcpIo) + Clone + 'static + use<> {
-        let (links, mesh) = (self.links(), self.node.mesh.clone());
+        let (links, mesh, monitor) = (self.links(), self.node.mesh.clone(), self.monitor.clone());
         move |stream| {
-            let (links, mesh) = (links.clone(), mesh.clone());
+            let (links, mesh, monitor) = (links.clone(), mesh.clone(), monitor.clone());
             let env = links.env.clone();
             env.spawn(async move {
-                let incoming = mesh.incoming();
-                let judge = async |hello| mesh.ask(Question::Admit(hello, incoming.place)).await;
+                let (incoming, traffic) = (mesh.incoming(), LinkTraffic::default());
+                let stream = Metered::new(links.env.clone(), stream, Rc::clone(&traffic));
+                let judge = async |hello: Hello| {
+                    let verdict = mesh.ask(Question::Admit(hello, incoming.place)).await;
+                    if let Some(Verdict::Welcome(_)) = verdict {
+                        traffic.get_or_init(|| monitor.traffic(hello.node));
+                    }
+                    verdict
+                };
                 let served = link::serve_incoming(&links, stream, judge, &incoming.closed).await;
                 if let Err(end) = served {
                     tracing::debug!(?end, "incoming link ended");
@@ -381,7 +433,9 @@ impl ServingCore {
         let Some(service) = self.node.admission.clone() else { return };
         let (env, node, shared) = (self.env.clone(), self.node.clone(), Arc::clone(&self.shared));
         self.env.spawn(async move {
-            report_ready(&env, &node, &service, &shared.node.settings, shared.options.announce).await;
+            let Shared { members, options, .. } = &*shared;
+            report_ready_with(&env, (&node, &service), members, &shared.node.settings, options.announce)
+                .await;
         });
     }
 }

@@ -5,6 +5,8 @@ use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use distribkv_base::ids::{ClusterId, NodeId, ShardId};
+use distribkv_base::input::address::parse_endpoints;
+use distribkv_edge::members::Members;
 use distribkv_edge::store::{
     BackupSource, Identity, NodeAddress, PipelineOrder, Routing, Serving, ShardRoute, Status, Store,
 };
@@ -38,11 +40,13 @@ pub struct NodeStore<E: Env> {
     env: E,
     runner: Runner<E>,
     facts: Rc<NodeFacts>,
+    members: Members,
 }
 
 impl<E: Env> Clone for NodeStore<E> {
     fn clone(&self) -> Self {
-        Self { env: self.env.clone(), runner: self.runner.clone(), facts: Rc::clone(&self.facts) }
+        let (facts, members) = (Rc::clone(&self.facts), self.members.clone());
+        Self { env: self.env.clone(), runner: self.runner.clone(), facts, members }
     }
 }
 
@@ -50,7 +54,19 @@ impl<E: Env> NodeStore<E> {
     /// The store of the core with this runner.
     #[must_use]
     pub fn new(env: E, runner: Runner<E>, facts: NodeFacts) -> Self {
-        Self { env, runner, facts: Rc::new(facts) }
+        Self { env, runner, facts: Rc::new(facts), members: Members::default() }
+    }
+
+    pub(super) fn with_members(self, members: Members) -> Self {
+        Self { members, ..self }
+    }
+
+    /// The host and port at which a node serves clients: its first client URL, or else `address`.
+    fn client_address(&self, node: NodeId, address: &str) -> String {
+        let urls =
+            self.members.get(node, self.facts.node).map(|member| member.client_urls).unwrap_or_default();
+        let advertised = urls.iter().find_map(|url| parse_endpoints(&[url]).ok()?.addresses.pop());
+        advertised.unwrap_or_else(|| address.to_owned())
     }
 
     fn voters(&self) -> Vec<NodeId> {
@@ -123,11 +139,18 @@ impl<E: Env> Store for NodeStore<E> {
             voters: self.voters(),
             learners: Vec::new(),
         };
-        let address = |(node, address): (NodeId, &String)| NodeAddress { node, address: address.clone() };
+        let address = |(node, address): (NodeId, &String)| NodeAddress {
+            node,
+            address: self.client_address(node, address),
+        };
         Routing {
             shards: self.runner.directory().into_iter().take(self.facts.shards as usize).map(route).collect(),
             nodes: self.voters().into_iter().zip(&self.facts.addresses).map(address).collect(),
         }
+    }
+
+    fn members(&self) -> Members {
+        self.members.clone()
     }
 
     fn leader(&self, group: ShardId) -> shard::ShardLeader {
@@ -138,8 +161,8 @@ impl<E: Env> Store for NodeStore<E> {
         self.runner.knows_minor_3(node)
     }
 
-    fn all_know_minor_3(&self) -> bool {
-        self.runner.all_know_minor_3()
+    fn all_know_minor(&self, minor: u16) -> bool {
+        self.runner.all_know_minor(minor)
     }
 
     async fn status(&self) -> Status {

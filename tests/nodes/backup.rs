@@ -340,9 +340,7 @@ async fn an_unsuitable_backup_or_directory_is_refused_and_nothing_is_written() {
         restore(&cluster, 1, &bad, &fresh, &[])
             .await
             .assert_error(17, &["bad.backup", word, "Nothing was restored"]);
-        let made: Vec<_> =
-            fs::read_dir(&fresh).expect("the restore locked the directory").flatten().collect();
-        assert!(made.iter().all(|entry| entry.file_name() == "LOCK"), "{word}: {made:?}");
+        assert!(!fresh.exists(), "{word}");
     }
     for (content, word) in whole_but_wrong(&bytes) {
         fs::write(&bad, content).expect("the test directory is writable");

@@ -33,9 +33,11 @@ async fn fail_disk_under_load(disk: &Disk, inject_fault: fn(&Disk, &Cluster), ca
     let mut process = cluster.nodes[0].process.take().expect("the process was started");
     let exit = process.wait_for_exit().await;
     let lane = cluster.node(1).data_dir.join("lane-");
-    // The next segment may still be preallocated in the background, and that write can fail first.
-    let write = if exit.output.contains("uncertain: preparing") { "preparing" } else { "writing a batch to" };
-    exit.assert_error(18, &[write, &lane.to_string_lossy(), "seg-", " at byte ", cause]);
+    // The next segment or a manifest may be written in the background, and that write can fail first.
+    exit.assert_error(18, &[cause]);
+    if exit.output.contains("writing a batch to") {
+        exit.assert_error(18, &[&lane.to_string_lossy(), "seg-", " at byte "]);
+    }
     load.wait_for_writes(500).await;
     assert!(
         cluster.leaders(2).await.iter().all(|leader| *leader != 1),

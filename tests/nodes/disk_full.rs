@@ -217,15 +217,20 @@ async fn a_node_survives_a_disk_filled_by_other_files_and_serves_again() {
     wait_for(cluster.node(1), "/health", 503, |body| body.contains("ALARM NOSPACE")).await;
     wait_for(cluster.node(1), "/health?exclude=NOSPACE", 200, |body| body.contains("true")).await;
     // Deletes are logged until the preallocated segments are full; then they are refused as well.
-    let mut deletes = 0;
+    let (mut deletes, started) = (0, Instant::now());
     let refused = loop {
+        assert!(started.elapsed() < 4 * WAIT_MAX, "{deletes} deletes were logged on a full disk");
+        // A merge or a removal that ends late frees space, with which the log could be reused for ever.
+        if disk.free_bytes() >= 4096 {
+            disk.fill();
+        }
         match kv.delete(delete(&format!("no-key-{deletes}"))).await {
             Ok(_) => deletes += 1,
             Err(status) => break status,
         }
     };
     assert_eq!(error_of(&refused).reason(), v1::Reason::DiskFull, "after {deletes} deletes: {refused}");
-    assert_eq!(needed_bytes(&refused), 10 * MIB, "a delete needs one segment");
+    assert_eq!(needed_bytes(&refused), 12 * MIB, "a delete needs one segment");
     assert!(deletes > 500, "{deletes} deletes were logged");
     cluster.node(1).process().wait_for_line("the log cannot be written until space is freed").await;
     check(&mut kv, 200, &BTreeSet::new()).await;
@@ -311,14 +316,14 @@ async fn a_snapshot_over_the_file_size_limit_is_retried() {
     if !works_or_skip("prlimit --version") {
         return;
     }
-    // The value file of a flush is longer than a segment.
-    let settings = "snapshot_bytes_max = 16777216\nsnapshot_bytes_min = 16777216\n";
+    // The value file of a flush is longer than a segment, unless a full log starts the flush early.
+    let settings = "snapshot_bytes_max = 16777216\nsnapshot_bytes_min = 16777216\nlog_segments_max = 4\n";
     let mut cluster = Cluster::with_small_files(1, settings, &["--shards", "1"]);
     cluster.start(1);
     cluster.wait_until_ready(1).await;
     let mut kv = cluster.node(1).kv();
     let process = cluster.node(1).process().id();
-    limit_files(process, "11534336");
+    limit_files(process, "13631488");
     let (end, status) = fill(&mut kv, 0).await;
     println!("{end} values were stored before: {}", status.message());
     assert!(status.message().contains("a file size limit"), "the free space is not the cause: {status}");

@@ -142,7 +142,7 @@ async fn a_disk_that_is_short_of_space_raises_an_alarm() {
     }
     cluster.start_all().await;
     let node = cluster.node(1);
-    wait_until("an alarm", async || etcd::status(node).await.errors == ["memberID:1 alarm:NOSPACE "]).await;
+    wait_until("an alarm", async || etcd::status(node).await.errors == ["memberID:1 alarm:NOSPACE"]).await;
     let listed = etcd::maintenance(node).alarm(pb::AlarmRequest::default()).await.expect("a list");
     let own = pb::AlarmMember { member_id: 1, alarm: pb::AlarmType::Nospace.into() };
     assert_eq!(listed.into_inner().alarms, [own]);

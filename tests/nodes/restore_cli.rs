@@ -84,7 +84,7 @@ async fn a_piped_backup_is_verified_before_it_is_restored() {
     ] {
         let words = ["backup standard input", word, "Nothing was restored"];
         assert_fails(&restore_piped(&cluster, bad, &dir), 17, &words);
-        assert_eq!(names(&dir), ["LOCK"], "{word}");
+        assert!(!dir.exists(), "{word}");
     }
     let restored = restore_piped(&cluster, &bytes, &dir);
     assert!(restored.status.success(), "{}", String::from_utf8_lossy(&restored.stderr));
@@ -247,7 +247,10 @@ async fn a_directory_of_etcd_is_refused_unless_it_has_a_node() {
     }
     assert_eq!((names(&etcd), names(&etcd.join("member"))), (vec!["member".into()], vec!["snap".into()]));
     cluster.restore_node(1, &etcd, &[]).await.assert_error(15, &["kvctl import-etcd"]);
-    cluster.restore_node(1, &etcd.join("member/snap/db"), &[]).await.assert_error(17, &["kvctl import-etcd"]);
+    cluster
+        .restore_node(1, &etcd.join("member/snap/db"), &[])
+        .await
+        .assert_error(17, &["nor a snapshot of etcd"]);
     assert_serves(&mut cluster, own).await;
 }
 

@@ -61,6 +61,16 @@ fn etcd_requests_are_replayed() {
 }
 
 #[test]
+fn etcd_snapshots_are_replayed() {
+    replay("etcd_snapshot", targets::etcd_snapshot::run);
+}
+
+#[test]
+fn gateway_requests_are_replayed() {
+    replay("gateway", targets::gateway::run);
+}
+
+#[test]
 fn http1_requests_are_replayed() {
     replay("http1", targets::http1);
 }

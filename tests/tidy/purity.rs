@@ -19,7 +19,7 @@ const PURE: &[&str] = &[
     "src/tune/",
 ];
 /// The crates that pure code may use.
-const PURE_CRATES: [&str; 13] = [
+const PURE_CRATES: [&str; 14] = [
     "std",
     "core",
     "alloc",
@@ -27,6 +27,7 @@ const PURE_CRATES: [&str; 13] = [
     "argon2",
     "aws_lc_rs",
     "base64",
+    "bcrypt",
     "bytes",
     "crc32fast",
     "foldhash",

@@ -1,4 +1,4 @@
-//! The command line of `kvserver`, and the settings that result from it.
+//! The command line of `kvserver`.
 
 #![allow(rustdoc::broken_intra_doc_links, reason = "help texts are not Markdown")]
 
@@ -11,21 +11,25 @@ use clap::{Args, Parser, Subcommand};
 use distribkv::host::restore::ATTEMPTS_MAX;
 use distribkv_base::ids::ClusterId;
 use distribkv_base::input::duration::{self, Unit};
-use distribkv_base::input::{address, path, text};
+use distribkv_base::input::{path, text};
 use distribkv_base::planted::Planted;
-use distribkv_env::os::cgroup;
 use distribkv_log::{LostDirectory, RecoveredAt};
-use distribkv_shard::config::{FLAGS, LogFormat, PROFILE_NAMES, Settings, built_in_profile};
+use distribkv_shard::config::{LogFormat, PROFILE_NAMES, Settings, built_in_profile};
 
-use crate::tls::{TlsFlags, with_variable};
+use crate::etcd_settings::Given;
+use crate::tls::TlsFlags;
 
 /// A node of a distribKV cluster, a strongly consistent, replicated key-value store.
 ///
 /// To run a cluster on three hosts, start kvserver on each of them with the same --peers and its own --id.
 /// Without --peers and --config the node is a single-node cluster on localhost:10001. Flags can also be
 /// written with one dash.
+///
+/// In place of --peers and --id, a node takes etcd's flags, ETCD_* variables and --config-file: see
+/// proto/etcd/settings.md.
 #[derive(Debug, Parser)]
-#[command(version, args_conflicts_with_subcommands = true, after_help = AFTER_HELP)]
+#[command(version, args_conflicts_with_subcommands = true, args_override_self = true)]
+#[command(after_help = AFTER_HELP)]
 pub struct Cli {
     /// Without a subcommand, the process runs one node.
     #[command(subcommand)]
@@ -35,7 +39,7 @@ pub struct Cli {
     pub node: NodeArgs,
 }
 
-const PROFILE_DEFAULT: &str = "balanced";
+pub const PROFILE_DEFAULT: &str = "balanced";
 
 const AFTER_HELP: &str = "Exit codes:
   0   stopped on request
@@ -63,7 +67,8 @@ that the majority refuses exits with code 19.";
 pub enum Command {
     /// Run a whole cluster on this machine, one process per node, until Ctrl-C.
     Local(LocalArgs),
-    /// Create the data directory of one node of a new cluster from a backup or a survivor, and exit.
+    /// Create the data directory of one node of a new cluster from a backup, a snapshot of etcd or a
+    /// survivor, and exit.
     ///
     /// Run it once for each node, with the same backup file and with the flags that the node is started with
     /// afterwards. The number of nodes may differ from the backup's, the number of shards may not. The hash
@@ -91,7 +96,7 @@ pub enum Command {
 /// The flags of `kvserver restore`.
 #[derive(Debug, Args)]
 pub struct RestoreArgs {
-    /// The backup, as `kvctl backup` wrote it; - reads it from standard input.
+    /// The backup, as `kvctl backup` or `etcdctl snapshot save` wrote it; - reads it from standard input.
     ///
     /// A backup from a pipe is first copied to a temporary file on the volume of the data directory, which
     /// needs space for the copy and the restored node. The file is removed when the command exits, even if
@@ -113,6 +118,9 @@ pub struct RestoreArgs {
     /// The command prints which keys are missing. Without this flag, such damage ends it with exit code 17.
     #[arg(long, conflicts_with = "from")]
     pub skip_damaged: bool,
+    /// With --from: accept a snapshot of etcd that has no SHA-256, such as a copy of member/snap/db.
+    #[arg(long, conflicts_with = "from_data_dir")]
+    pub skip_hash_check: bool,
     /// Number of restores since the source was last written, including this one; the same on all nodes.
     ///
     /// Clients may know revisions and sessions of an earlier restore, of this backup or of another one. Each
@@ -299,13 +307,18 @@ pub struct NodeArgs {
     /// [default: 0, only clients compact].
     #[arg(long, value_name = "RETENTION")]
     pub auto_compaction_retention: Option<String>,
-    /// Largest write request of the etcd API in bytes, at most 4194304 [default: 1572864].
+    /// Largest write request of the etcd API in bytes, at most 10485760 [default: 1572864].
     #[arg(long, value_name = "BYTES")]
     pub max_request_bytes: Option<u64>,
+    /// Most conditions of an etcd Txn, and most operations in each branch [default: 128].
+    #[arg(long, value_name = "N")]
+    pub max_txn_ops: Option<u32>,
+    /// Size of the etcd keyspace at which writes raise a NOSPACE alarm [default: 0, no quota].
+    #[arg(long, value_name = "BYTES", allow_negative_numbers = true)]
+    pub quota_backend_bytes: Option<i64>,
     /// Time between two progress notifications of an idle watcher in milliseconds, or a duration such as 5s
     /// [default: 10m].
-    #[arg(long, alias = "experimental-watch-progress-notify-interval")]
-    #[arg(value_name = "MS", value_parser = millis)]
+    #[arg(long, value_name = "MS", value_parser = millis)]
     pub watch_progress_notify_interval: Option<u64>,
     /// Set of defaults: balanced, low-latency, throughput, dev, or the path to a settings file [default:
     /// balanced].
@@ -360,6 +373,18 @@ pub struct NodeArgs {
     #[cfg(debug_assertions)]
     #[arg(long, hide = true)]
     pub planted_bug: Option<String>,
+    /// The flags that only etcd has, and its variables.
+    #[arg(skip)]
+    pub etcd: EtcdArgs,
+}
+
+/// The settings of etcd that a process was started with.
+#[derive(Clone, Debug, Default)]
+pub struct EtcdArgs {
+    pub flags: Vec<Given>,
+    pub variables: Vec<Given>,
+    /// Whether the program was started under the name `etcd`.
+    pub is_program_name: bool,
 }
 
 /// Parses a cluster id in the form that `kvctl status` and refusals print.
@@ -368,39 +393,6 @@ fn cluster_id(text: &str) -> Result<ClusterId, String> {
 }
 
 impl NodeArgs {
-    /// Merges flags, configuration file and profile, and validates the result.
-    pub fn settings(&self) -> Result<Settings, String> {
-        for peers in self.peers.iter().flatten() {
-            address::parse_list(peers).map_err(|fault| format!("--peers {fault}"))?;
-        }
-        if let Some(listen) = &self.listen {
-            address::parse(listen).map_err(|fault| format!("--listen {fault}"))?;
-        }
-        let mut layers = vec![self.profile_layer()?];
-        if let Some(file) = &self.config {
-            let text = text::read(file).map_err(|error| format!("--config {}: {error}", file.display()))?;
-            layers.push((format!("--config {}", file.display()), text));
-        }
-        layers.push((FLAGS.into(), self.flags_layer()));
-        let mut settings = Settings::of_layers(&layers).map_err(|invalid| invalid.to_string())?;
-        if let Some(dir) = &self.data_dir {
-            settings.node.data_dir = Some(dir.clone());
-        }
-        self.tls.apply(&mut settings.node);
-        if let Some(nodes) = self.nodes_on_host.filter(|_| settings.node.memory_bytes == 0) {
-            settings.node.memory_bytes = (cgroup::memory_bytes() / nodes).max(64 << 20);
-        }
-        if settings.cluster.peers.is_empty() && self.config.is_none() {
-            settings.cluster.peers = vec!["localhost:10001".into()];
-            settings.node.id = settings.node.id.max(1);
-        }
-        // Users have no file of a built-in profile, so an error in one names only the setting.
-        let is_built_in = built_in_profile(self.profile.as_deref().unwrap_or(PROFILE_DEFAULT)).is_some();
-        let files = &layers[usize::from(is_built_in)..];
-        settings.validate().map_err(|invalid| with_variable(invalid.located(files)).to_string())?;
-        Ok(settings)
-    }
-
     /// The declaration that the data directory is lost, with the current time, if `--recover` is given.
     pub fn recovery(&self, settings: &Settings) -> Result<Option<LostDirectory>, String> {
         if self.recover.is_some() && settings.cluster.peers.len() == 1 {
@@ -438,7 +430,7 @@ impl NodeArgs {
         file.map_or_else(|| named.to_owned(), |file| file.to_string_lossy().into_owned())
     }
 
-    fn profile_layer(&self) -> Result<(String, String), String> {
+    pub fn profile_layer(&self) -> Result<(String, String), String> {
         let name = self.profile.as_deref().unwrap_or(PROFILE_DEFAULT);
         let text = match built_in_profile(name) {
             Some(text) => text.to_owned(),
@@ -450,7 +442,7 @@ impl NodeArgs {
     }
 
     /// The given flags in the format of a configuration file.
-    fn flags_layer(&self) -> String {
+    pub fn flags_layer(&self) -> String {
         let mut cluster = String::from("[cluster]\n");
         let mut node = String::from("[node]\n");
         let text = |value: &str| toml::Value::String(value.to_owned()).to_string();
@@ -477,7 +469,10 @@ impl NodeArgs {
         put(&mut node, "auto_compaction_retention", self.auto_compaction_retention.as_deref().map(text));
         put(&mut node, "segment_bytes", self.segment_bytes.map(|value| value.to_string()));
         put(&mut node, "max_request_bytes", self.max_request_bytes.map(|value| value.to_string()));
-        let interval = self.watch_progress_notify_interval.map(|value| value.to_string());
+        put(&mut node, "max_txn_ops", self.max_txn_ops.map(|value| value.to_string()));
+        put(&mut node, "quota_backend_bytes", self.quota_backend_bytes.map(|value| value.max(0).to_string()));
+        // As in etcd, 0 means the default.
+        let interval = self.watch_progress_notify_interval.filter(|ms| *ms > 0).map(|ms| ms.to_string());
         put(&mut node, "watch_progress_notify_interval_ms", interval);
         let format = self.log_format.map(|format| match format {
             LogFormat::Text => text("text"),

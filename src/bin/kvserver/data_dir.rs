@@ -5,8 +5,8 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 
+use distribkv::host::cluster_file::has_identity;
 use distribkv::host::exit::Exit;
-use distribkv_log::metadata::mirrored_file::MirroredKind;
 
 /// The lock file of a data directory.
 pub const LOCK_FILE: &str = "LOCK";
@@ -39,12 +39,14 @@ pub fn lock(dir: &Path) -> Result<File, Exit> {
 pub fn refuse_etcd(dir: &Path) -> Result<(), Exit> {
     let has = |path: &&str| dir.join(path).exists();
     match ETCD_PATHS.into_iter().find(has) {
-        Some(found) if !MirroredKind::Identity.names().iter().any(has) => Err(Exit::Message {
+        Some(found) if !has_identity(dir) => Err(Exit::Message {
             code: FOREIGN,
             text: format!(
                 "{} is a data directory of etcd (it contains {found}), which distribKV cannot read. To \
-                 migrate, keep etcd running, start distribKV with another --data-dir, and copy the keys with \
-                 `kvctl import-etcd ETCD_HOST:PORT`. Nothing was changed",
+                 migrate, run `etcdctl snapshot save FILE`, move this directory away, and run `kvserver \
+                 restore --from FILE` with the flags of this node and all members in --initial-cluster; or \
+                 copy the keys into a running cluster with `kvctl import-etcd ETCD_HOST:PORT`. Nothing was \
+                 changed",
                 dir.display()
             ),
         }),

@@ -13,13 +13,14 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use distribkv::host::exit::Exit;
-use distribkv_shard::config::{LogFormat, Settings};
+use distribkv_shard::config::LogFormat;
 use serde::de::IgnoredAny;
 use serde_json::Value;
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::{FormatTime as _, SystemTime};
 
 use crate::args::NodeArgs;
+use crate::settings::NodeSettings;
 
 static IS_JSON: AtomicBool = AtomicBool::new(false);
 
@@ -38,9 +39,9 @@ pub fn is_json() -> bool {
 ///
 /// # Errors
 /// A setting is invalid.
-pub fn settings_of(args: &NodeArgs) -> Result<Settings, Exit> {
-    let settings = args.settings().map_err(Exit::Usage);
-    set_format(settings.as_ref().map_or_else(|_| format_of(args), |settings| settings.node.log_format));
+pub fn settings_of(args: &NodeArgs) -> Result<NodeSettings, Exit> {
+    let settings = args.resolve().map_err(Exit::Usage);
+    set_format(settings.as_ref().map_or_else(|_| format_of(args), |it| it.settings.node.log_format));
     settings
 }
 

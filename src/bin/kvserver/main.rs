@@ -6,6 +6,7 @@
 
 mod args;
 mod data_dir;
+mod etcd_settings;
 mod event;
 mod heap;
 mod inspect;
@@ -17,31 +18,35 @@ mod placement;
 mod restore;
 mod restore_history;
 mod restore_input;
+mod restore_progress;
 mod recover;
 mod serve;
+mod settings;
 mod tls;
 mod tune;
 
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::ffi::OsString;
+use std::path::Path;
 
 use clap::{CommandFactory as _, Parser as _};
 use distribkv::flags;
 use distribkv::host::exit::Exit;
+use distribkv_edge::ETCD_VERSION;
 use distribkv_env::os::ring_memory::RingMemory;
 use distribkv_shard::config::LogFormat;
 use mimalloc::MiMalloc;
 
-use args::{Cli, Command, NodeArgs};
+use args::{Cli, Command, EtcdArgs, NodeArgs};
 use event::Event;
+use settings::NodeSettings;
 
 #[global_allocator]
 static ALLOCATOR: RingMemory<MiMalloc> = RingMemory(MiMalloc);
 
 fn main() {
     abort_on_panic();
-    let args = flags::with_two_dashes(std::env::args_os(), &Cli::command());
-    let cli = Cli::try_parse_from(&args).unwrap_or_else(|error| exit_with_usage(&args, &error));
+    let cli = parse_command_line();
     let code = match cli.command {
         Some(Command::Local(args)) => local::run(&args),
         Some(Command::Restore(args)) => report_result(restore::run(&args)),
@@ -51,6 +56,27 @@ fn main() {
         None => report_result(run_node(&cli.node)),
     };
     output::exit(code);
+}
+
+/// Parses the flags of `kvserver` and those of etcd, or exits.
+fn parse_command_line() -> Cli {
+    let (args, flags) = etcd_settings::split_flags(std::env::args_os().collect());
+    let args = flags::with_two_dashes(args, &Cli::command());
+    let is_program_name = args.first().is_some_and(|program| Path::new(program).ends_with("etcd"));
+    if is_program_name && args.get(1).is_some_and(|flag| flag == "--version") {
+        // Scripts read the first line of etcd's answer.
+        let own = env!("CARGO_PKG_VERSION");
+        output::stdout().last_line(format!("etcd Version: {ETCD_VERSION}\nServed by: kvserver {own}"));
+        output::exit(0);
+    }
+    let mut cli = Cli::try_parse_from(&args).unwrap_or_else(|error| exit_with_usage(&args, &error));
+    let node = match &mut cli.command {
+        Some(Command::Restore(args)) => &mut args.node,
+        Some(Command::Tune(args)) => &mut args.node,
+        _ => &mut cli.node,
+    };
+    node.etcd = EtcdArgs { flags, variables: etcd_settings::variables(std::env::vars_os()), is_program_name };
+    cli
 }
 
 /// Prints the reason of a failure, if there is one, and returns the exit code.
@@ -78,14 +104,23 @@ fn exit_with_usage(args: &[OsString], error: &clap::Error) -> ! {
 }
 
 fn run_node(args: &NodeArgs) -> Result<(), Exit> {
-    let settings = event::settings_of(args)?;
+    let NodeSettings { settings, topology, etcd, notices } = event::settings_of(args)?;
+    etcd.check_protections(&settings.node, &topology).map_err(Exit::Usage)?;
+    if topology.lacks_directory && args.recover.is_none() {
+        return Err(Exit::Usage(format!(
+            "--initial-cluster-state is existing, but {} has no node. The members of a cluster are fixed: \
+             start with --recover to replace the lost directory of one of them",
+            settings.data_dir().display()
+        )));
+    }
     heap::keep(&settings);
     let planted = args.planted().map_err(Exit::Usage)?;
     let recovery = args.recovery(&settings).map_err(Exit::Usage)?;
     let new_root_password = args.new_root_password().map_err(Exit::Usage)?;
     serve::follow_parent(args.die_with_parent)?;
     logging::start(&settings)?;
-    serve::run(settings, args.profile_name(), recovery, new_root_password, planted)
+    notices.iter().for_each(|notice| tracing::warn!("{notice}"));
+    serve::run(settings, topology, args.profile_name(), recovery, new_root_password, planted)
 }
 
 /// Makes a panic on any thread abort the process: a node must not continue without one of its executors.

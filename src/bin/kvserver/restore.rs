@@ -1,7 +1,8 @@
-//! `kvserver restore`: creates the data directory of one node from a backup or a survivor, and exits.
+//! `kvserver restore`: creates the data directory of one node from a backup, a snapshot of etcd or a
+//! survivor, and exits.
 
 use std::ffi::OsStr;
-use std::fs;
+use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 use std::sync::mpsc;
@@ -9,9 +10,11 @@ use std::sync::mpsc;
 use distribkv::host::cluster_file;
 use distribkv::host::exit::Exit;
 use distribkv::host::restore::directory::{SourceDirectory, restore_directory};
+use distribkv::host::restore::etcd::{EtcdSnapshot, restore_etcd};
 use distribkv::host::restore::report::DirectoryReport;
-use distribkv::host::restore::{RestoreError, restore, restored_text};
+use distribkv::host::restore::{BackupFile, RestoreError, restore, restored_text};
 use distribkv_base::ids::NodeId;
+use distribkv_edge::etcd_snapshot::{Contents, HashCheck, MAGIC_END, SnapshotError, Step, is_snapshot};
 use distribkv_env::executor::{CorePlacement, ExecutorOptions, start_executor};
 use distribkv_env::os::process;
 use distribkv_env::ring::RingEnv;
@@ -24,6 +27,7 @@ use crate::event::{self, Event};
 use crate::placement::cores_of;
 use crate::restore_history::History;
 use crate::restore_input::{Input, SPOOL_FILE};
+use crate::restore_progress::Progress;
 use crate::serve::follow_parent;
 use crate::{inspect, logging, output};
 
@@ -42,14 +46,14 @@ const FILE_SYSTEM_ENTRIES: [&str; 9] = [
 ];
 
 pub fn run(args: &RestoreArgs) -> Result<(), Exit> {
-    let settings = event::settings_of(&args.node)?;
+    let settings = event::settings_of(&args.node)?.settings;
     follow_parent(args.node.die_with_parent)?;
     logging::start(&settings)?;
     // All value files of a group are open at once.
     let not_raised = |source| Exit::Io { what: "raising the limit on open files".into(), source };
     process::raise_open_files().map_err(not_raised)?;
     match (&args.from, &args.from_data_dir) {
-        (Some(file), _) => from_backup(settings, file, args.attempt),
+        (Some(file), _) => from_file(settings, file, args),
         (None, Some(path)) => {
             let source = SourceDirectory { path: path.clone(), skip_damaged: args.skip_damaged };
             from_directory(settings, source, args.attempt)
@@ -58,14 +62,66 @@ pub fn run(args: &RestoreArgs) -> Result<(), Exit> {
     }
 }
 
-fn from_backup(settings: Settings, file: &Path, given: Option<u64>) -> Result<(), Exit> {
-    let input = Input::open(file)?;
-    let dir = settings.data_dir();
+fn from_file(settings: Settings, file: &Path, args: &RestoreArgs) -> Result<(), Exit> {
+    let (input, dir) = (Input::open(file)?, settings.data_dir());
     check_empty(&dir)?;
+    let is_new = !dir.exists();
     let _lock = lock(&dir)?;
+    let name = input.name().display().to_string();
+    let restored = input.into_file(&dir).and_then(|file| {
+        if BackupFile::read_at(&file, 0, MAGIC_END).is_ok_and(|start| is_snapshot(&start)) {
+            return from_etcd(settings, file, format!("etcd snapshot {name}"), args);
+        }
+        from_backup(settings, file, format!("backup {name}"), args.attempt)
+    });
+    if restored.is_err() && is_new && check_empty(&dir).is_ok() {
+        // The error of the restore is the one to report.
+        let _ = fs::remove_file(dir.join(LOCK_FILE)).and_then(|()| fs::remove_dir(&dir));
+    }
+    restored
+}
+
+fn from_etcd(settings: Settings, file: File, from: String, args: &RestoreArgs) -> Result<(), Exit> {
+    let length = file.metadata().map_err(|source| Exit::Io { what: from.clone(), source })?.len();
+    let check = if args.skip_hash_check { HashCheck::Optional } else { HashCheck::Required };
+    let progress = Progress::start();
+    let on_step = |step| {
+        progress.report(|| match step {
+            Step::Hashed(bytes) => format!("verified {} of {} MiB", bytes >> 20, length >> 20),
+            Step::Read(revision) => format!("read the changes up to revision {revision}"),
+        });
+    };
+    let contents = Contents::read(&|offset, length| file.read_at(offset, length), length, check, on_step);
+    let contents = contents.map_err(|error| Exit::Message {
+        code: if matches!(error, SnapshotError::Read(_)) { 1 } else { 17 },
+        text: format!("{from}: {error}. Nothing was restored"),
+    })?;
+    let history = History::of_etcd_snapshot(&file, &contents);
+    let attempt = args.attempt.map_or_else(|| history.default_attempt(&settings), Ok)?;
+    let (keys, policy) = (contents.key_count(), &contents.policy);
+    let summary = format!(
+        "{keys} keys and {} leases of revision {}, {} users, {} roles, access control {}",
+        contents.leases.len(),
+        contents.revision,
+        policy.users.len(),
+        policy.roles.len(),
+        if policy.is_enabled() { "on" } else { "off" }
+    );
+    let cluster = restore_on_executor(settings.clone(), from, async move |env, settings, cores| {
+        let read = &|offset, length| file.read_at(offset, length);
+        let on_progress = &|stored| progress.report(|| format!("stored {stored} of {keys} keys"));
+        restore_etcd(env, settings, cores, &EtcdSnapshot { contents: &contents, read, on_progress }, attempt)
+            .await
+    })?;
+    history.finish(&settings, attempt, args.attempt.is_some(), output::stderr());
+    let (node, nodes) = (settings.node.id, settings.cluster.peers.len());
+    let text = format!("kvserver restore: node {node} of {nodes} restored: cluster {cluster}, {summary}");
+    output::stdout().last_line(Event::info("restored", &text));
+    Ok(())
+}
+
+fn from_backup(settings: Settings, backup: File, from: String, given: Option<u64>) -> Result<(), Exit> {
     let (node, nodes) = (NodeId(settings.node.id), settings.cluster.peers.len());
-    let from = format!("backup {}", input.name().display());
-    let backup = input.into_file(&dir)?;
     let history = History::of_backup(&backup);
     let attempt = given.map_or_else(|| history.default_attempt(&settings), Ok)?;
     let restored = restore_on_executor(settings.clone(), from, async move |env, settings, cores| {

@@ -25,6 +25,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use distribkv::host::exit::Exit;
 use distribkv::host::open::stable_hash;
 use distribkv::host::restore::{AHEAD, ATTEMPTS_MAX, BackupFile};
+use distribkv_edge::etcd_snapshot::Contents;
 use distribkv_log::metadata::mirrored_file::MirroredKind;
 use distribkv_shard::config::Settings;
 use distribkv_state::engine::backup::BackupReader;
@@ -85,9 +86,16 @@ impl History {
         let Some((header, part)) = reader.feed(&start).ok().and_then(|()| reader.first_part()) else {
             return Self::default();
         };
-        // Also finds the file behind a link or a redirected standard input. The copy of a pipe has no name.
-        let file = record_beside(Path::new(&format!("/proc/self/fd/{}", backup.as_raw_fd())));
+        let file = record_beside_open(backup);
         Self { file, source: xxh3_64(&start), made_ms: Some(header.made_ms), level: part.index.0 / AHEAD }
+    }
+
+    /// The history of a snapshot of etcd. Only its file tells when it was made.
+    pub fn of_etcd_snapshot(snapshot: &File, contents: &Contents) -> Self {
+        let made = snapshot.metadata().and_then(|file| file.modified()).ok();
+        let made_ms = made.and_then(|made| made.duration_since(UNIX_EPOCH).ok()?.as_millis().try_into().ok());
+        let (source, level) = (xxh3_64(&contents.hash), contents.revision.0 / AHEAD);
+        Self { file: record_beside_open(snapshot), source, made_ms, level }
     }
 
     /// The history of a survivor's data directory.
@@ -187,6 +195,11 @@ impl History {
         file.sync_all()?;
         path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())
     }
+}
+
+/// Also finds the file behind a link or a redirected standard input. The copy of a pipe has no name.
+fn record_beside_open(source: &File) -> Option<PathBuf> {
+    record_beside(Path::new(&format!("/proc/self/fd/{}", source.as_raw_fd())))
 }
 
 fn record_beside(source: &Path) -> Option<PathBuf> {

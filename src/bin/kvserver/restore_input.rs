@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 
 use distribkv::host::exit::Exit;
 use distribkv::host::restore::RestoreError;
+use distribkv_edge::etcd_snapshot::{MAGIC_END, is_snapshot};
 use distribkv_state::engine::backup::BackupReader;
 
 /// The name that the temporary file has for a moment.
@@ -51,7 +52,7 @@ impl Input {
     }
 
     /// Returns a file that can be read more than once: the backup itself, or a temporary copy of the stream
-    /// on the volume of `dir`. The stream is verified while it is copied.
+    /// on the volume of `dir`. A backup is verified while it is copied.
     pub fn into_file(mut self, dir: &Path) -> Result<File, Exit> {
         let Self { file, name } = &mut self;
         let failed = |source| Exit::Io { what: format!("backup {}", name.display()), source };
@@ -72,18 +73,24 @@ impl Input {
             source,
         };
         let mut spool = create_unnamed(dir).map_err(unwritten)?;
-        let (mut reader, mut piece) = (BackupReader::default(), vec![0; PIECE_BYTES]);
+        let (mut start, mut piece) = (Vec::new(), vec![0; PIECE_BYTES]);
+        file.take(MAGIC_END as u64)
+            .read_to_end(&mut start)
+            .map_err(|error| refused(RestoreError::Read(error)))?;
+        let (mut reader, mut stream) =
+            ((!is_snapshot(&start)).then(BackupReader::default), start.chain(file));
         loop {
-            let length = match file.read(&mut piece) {
+            let length = match stream.read(&mut piece) {
                 Ok(0) => break,
                 Ok(length) => length,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
                 Err(error) => return Err(refused(RestoreError::Read(error))),
             };
-            reader.feed(&piece[..length]).map_err(|error| refused(RestoreError::Backup(error)))?;
+            let fed = reader.as_mut().map(|reader| reader.feed(&piece[..length]));
+            fed.transpose().map_err(|error| refused(RestoreError::Backup(error)))?;
             spool.write_all(&piece[..length]).map_err(unwritten)?;
         }
-        reader.finish().map_err(|error| refused(RestoreError::Backup(error)))?;
+        reader.map(BackupReader::finish).transpose().map_err(|error| refused(RestoreError::Backup(error)))?;
         Ok(spool)
     }
 }

@@ -9,17 +9,21 @@ use std::time::Duration;
 use distribkv::host::exit::Exit;
 use distribkv::host::open::NodeConfig;
 use distribkv::host::readiness::Announcement;
-use distribkv::host::server::{self, ServerOptions, Starting};
+use distribkv::host::server::{self, Network, ServerOptions, Starting};
 use distribkv_base::input::address::host_and_port;
 use distribkv_base::planted::Planted;
 use distribkv_edge::EdgeLimits;
-use distribkv_edge::connection::accept::{BindError, Listeners, bind};
+use distribkv_edge::connection::accept::{BindError, Listeners, bind, bind_unix};
+use distribkv_edge::connection::port::{Port, Role};
+use distribkv_edge::members::Members;
 use distribkv_env::os::process;
 use distribkv_env::os::signal::{self, Notification};
 use distribkv_log::LostDirectory;
 use distribkv_shard::config::Settings;
 use distribkv_shard::route::place::{additional_groups, legend};
+use sd_notify::NotifyState;
 
+use crate::etcd_settings::{Place, Topology};
 use crate::event::Event;
 use crate::placement::placements;
 use crate::tune::{self, gather};
@@ -32,6 +36,7 @@ const RESERVED_FILES: std::ops::RangeInclusive<u64> = 512..=32_768;
 /// was declared lost.
 pub fn run(
     settings: Settings,
+    topology: Topology,
     profile: String,
     recovery: Option<LostDirectory>,
     new_root_password: Option<String>,
@@ -49,30 +54,21 @@ pub fn run(
     let dir = settings.data_dir();
     let _lock = data_dir::lock(&dir)?;
     let cores = u32::try_from(placements.len()).expect("validated to be few");
-    let listeners = listen(&settings, placements.len())?;
-    let addresses = listeners.addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(" and ");
+    let listeners =
+        topology.listeners.iter().map(|(place, port)| Ok((*port, listen(place, placements.len())?)));
+    let listeners = listeners.collect::<Result<Vec<_>, Exit>>()?;
+    let bound: Vec<_> = listeners
+        .iter()
+        .flat_map(|(port, bound)| bound.addresses.iter().map(|address| (*address, *port)))
+        .collect();
+    let addresses = bound.iter().map(|(address, _)| address.to_string()).collect::<Vec<_>>().join(" and ");
     let agreement = settings.cluster.agreement();
     tracing::info!(node = settings.node.id, cores, dir = %dir.display(), %addresses, %agreement, "starting");
     // Messages of the log and of table files know only the id of a group.
     let shards = settings.cluster.shards;
     let groups: Vec<_> = additional_groups(shards).into_iter().filter_map(|id| legend(id, shards)).collect();
     tracing::info!("{}", groups.join(", "));
-    if is_unreachable(&settings, &listeners.addresses) {
-        tracing::warn!(
-            %addresses,
-            "other hosts cannot reach this node: its name resolves to a loopback address (check /etc/hosts); \
-             listen on a network address, or on all addresses with --listen 0.0.0.0:PORT"
-        );
-    }
-    for warning in tls::plain_text_warnings(&settings, &listeners.addresses) {
-        tracing::warn!("{warning}");
-    }
-    if settings.cluster.lease_reads {
-        tracing::warn!(
-            "lease_reads is on: a paused virtual machine may not count the pause, and its node can then \
-             return overwritten values; turn it off if machines are paused, snapshotted or migrated"
-        );
-    }
+    warn_about_risks(&settings, &bound, &addresses);
     tune::warn_at_start(&settings);
     heap::make_ready(&settings);
     heap::trim_near_limit(&settings);
@@ -89,18 +85,45 @@ pub fn run(
     let mut node = NodeConfig::new(settings, cores);
     node.recovery = recovery;
     node.planted = planted;
-    server::run(node, options, placements, listeners, stop_signal)?;
+    let network = Network { listeners, members: Members::new(topology.members) };
+    server::run_on(node, options, placements, network, stop_signal)?;
     tracing::info!("stopped");
     Ok(())
 }
 
-/// Prints that the node is ready, or why it is not, on standard output.
+fn warn_about_risks(settings: &Settings, bound: &[(SocketAddr, Port)], addresses: &str) {
+    let for_peers = bound.iter().filter(|(_, port)| matches!(port.role, Role::All | Role::Peers));
+    if is_unreachable(settings, &for_peers.map(|(address, _)| *address).collect::<Vec<_>>()) {
+        tracing::warn!(
+            %addresses,
+            "other hosts cannot reach this node: its name resolves to a loopback address (check /etc/hosts); \
+             listen on a network address, or on all addresses with --listen 0.0.0.0:PORT or \
+             --listen-peer-urls"
+        );
+    }
+    for warning in tls::plain_text_warnings(settings, bound) {
+        tracing::warn!("{warning}");
+    }
+    if settings.cluster.lease_reads {
+        tracing::warn!(
+            "lease_reads is on: a paused virtual machine may not count the pause, and its node can then \
+             return overwritten values; turn it off if machines are paused, snapshotted or migrated"
+        );
+    }
+}
+
+/// Prints that the node is ready, or why it is not, on standard output. Tells systemd too, if that waits.
 fn announce(announcement: Announcement<'_>) {
-    let event = match announcement {
-        Announcement::Waiting(text) => Event::info("waiting", text),
-        Announcement::Ready(text) => Event::info("ready", text),
+    let (event, states) = match announcement {
+        Announcement::Waiting(text) => (Event::info("waiting", text), vec![NotifyState::Status(text)]),
+        Announcement::Ready(text) => {
+            (Event::info("ready", text), vec![NotifyState::Status(text), NotifyState::Ready])
+        }
     };
     output::stdout().line(event);
+    if let Err(error) = sd_notify::notify(&states) {
+        tracing::warn!(%error, "cannot send the state of this node to NOTIFY_SOCKET");
+    }
 }
 
 /// The limit on connections of one core, so that file descriptors remain for logs, tables and links.
@@ -129,8 +152,16 @@ fn watch_signals(starting: &Starting) -> Result<Notification, Exit> {
     Ok(notification)
 }
 
-fn listen(settings: &Settings, cores: usize) -> Result<Listeners, Exit> {
-    let address = settings.listen();
+fn listen(place: &Place, cores: usize) -> Result<Listeners, Exit> {
+    let address = match place {
+        Place::Tcp(address) => address,
+        Place::Unix(path) => {
+            return bind_unix(path, cores).map_err(|source| match source.kind() {
+                std::io::ErrorKind::AddrInUse => Exit::AddressInUse(path.display().to_string()),
+                _ => Exit::Io { what: format!("listening on {}", path.display()), source },
+            });
+        }
+    };
     let (host, port) = host_and_port(address).expect("validated to be host:port");
     bind(host, port, cores).map_err(|error| match error {
         BindError::InUse(address) => Exit::AddressInUse(address.to_string()),

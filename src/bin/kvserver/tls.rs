@@ -6,11 +6,8 @@ use std::path::PathBuf;
 use distribkv::host::exit::Exit;
 use distribkv_base::input::path;
 use distribkv_client::tls::{Files, NodeOptions, NodeTls, PeerPolicy, start_reloading};
-use distribkv_shard::config::{Invalid, Node, Settings};
-
-use variables::Variables;
-
-mod variables;
+use distribkv_edge::connection::port::{Port, Role};
+use distribkv_shard::config::{Node, Settings};
 
 /// The TLS flags of a node.
 #[derive(Debug, Default, clap::Args)]
@@ -57,10 +54,26 @@ pub struct TlsFlags {
 }
 
 impl TlsFlags {
-    /// Completes the settings from files with etcd's variables, and overrides both. The flags bypass TOML,
-    /// because a path need not be UTF-8.
+    /// The flags for the settings that differ from their defaults.
+    pub fn of_settings(node: &Node) -> Self {
+        let names = |names: &Vec<String>| Some(names.clone()).filter(|names| !names.is_empty());
+        Self {
+            cert_file: node.cert_file.clone(),
+            key_file: node.key_file.clone(),
+            trusted_ca_file: node.trusted_ca_file.clone(),
+            client_cert_auth: node.client_cert_auth.then_some(true),
+            peer_cert_file: node.peer_cert_file.clone(),
+            peer_key_file: node.peer_key_file.clone(),
+            peer_trusted_ca_file: node.peer_trusted_ca_file.clone(),
+            peer_client_cert_auth: node.peer_client_cert_auth.then_some(true),
+            peer_cert_allowed_cn: names(&node.peer_cert_allowed_cn),
+            peer_cert_allowed_hostname: names(&node.peer_cert_allowed_hostname),
+            peer_tls_optional: node.peer_tls_optional.then_some(true),
+        }
+    }
+
+    /// Overrides the settings that have a flag.
     pub fn apply(&self, node: &mut Node) {
-        Variables::of_process().apply(node);
         for (flag, setting) in [
             (&self.cert_file, &mut node.cert_file),
             (&self.key_file, &mut node.key_file),
@@ -83,20 +96,9 @@ impl TlsFlags {
     }
 }
 
-/// Adds the name of etcd's variable to an error about a flag, if the variable is set.
-pub fn with_variable(mut invalid: Invalid) -> Invalid {
-    if let Some(variable) = Variables::of_process().of_flag(&invalid.setting) {
-        invalid.setting = format!("{} (variable {variable})", invalid.setting);
-    }
-    invalid
-}
-
 /// Loads the certificates of a node, and keeps them up to date.
 pub fn start(settings: &Settings) -> Result<NodeTls, Exit> {
     let node = settings.node.clone();
-    for warning in Variables::of_process().check(&node).map_err(Exit::Usage)? {
-        tracing::warn!("{warning}");
-    }
     let policy = PeerPolicy {
         allowed_common_names: node.peer_cert_allowed_cn,
         allowed_hosts: node.peer_cert_allowed_hostname,
@@ -115,7 +117,7 @@ pub fn start(settings: &Settings) -> Result<NodeTls, Exit> {
 }
 
 /// The warnings for a node that other hosts can reach in plain text.
-pub fn plain_text_warnings(settings: &Settings, addresses: &[SocketAddr]) -> Vec<String> {
+pub fn plain_text_warnings(settings: &Settings, addresses: &[(SocketAddr, Port)]) -> Vec<String> {
     let mut warnings = Vec::new();
     if settings.node.peer_tls_optional {
         warnings.push(
@@ -124,16 +126,21 @@ pub fn plain_text_warnings(settings: &Settings, addresses: &[SocketAddr]) -> Vec
                 .into(),
         );
     }
-    let Some(address) = addresses.iter().find(|address| !address.ip().to_canonical().is_loopback()) else {
-        return warnings;
+    let exposed = |is_wanted: &dyn Fn(Port) -> bool| {
+        let remote = addresses.iter().filter(|(address, _)| !address.ip().to_canonical().is_loopback());
+        remote.into_iter().find(|(_, port)| is_wanted(*port)).map(|(address, _)| address)
     };
-    if settings.node.cert_file.is_none() {
+    let is_plain = |port: Port| port.allows_plain_text || settings.node.cert_file.is_none();
+    if let Some(address) =
+        exposed(&|port| matches!(port.role, Role::All | Role::Clients | Role::Http) && is_plain(port))
+    {
         warnings.push(format!(
             "serving clients on {address} without TLS: data and passwords are readable on the network; set \
-             --cert-file and --key-file"
+             --cert-file and --key-file, and use https in a URL"
         ));
     }
-    if settings.node.peer_cert_file.is_none() && settings.cluster.peers.len() > 1 {
+    let has_plain_links = settings.node.peer_cert_file.is_none() && settings.cluster.peers.len() > 1;
+    if let Some(address) = exposed(&|port| matches!(port.role, Role::All | Role::Peers) && has_plain_links) {
         warnings.push(format!(
             "accepting peers on {address} without TLS: any host that reaches this port can pose as a node \
              and bypass access control; set --peer-cert-file, --peer-key-file and --peer-trusted-ca-file"
@@ -151,7 +158,7 @@ mod tests {
         let warnings = |node: &str, address: &str| {
             let text = format!("[cluster]\npeers = 'a:1,b:1'\n[node]\n{node}");
             let settings = Settings::of_layers(&[("test".into(), text)]).expect("valid settings");
-            plain_text_warnings(&settings, &[address.parse().expect("an address")])
+            plain_text_warnings(&settings, &[(address.parse().expect("an address"), Port::default())])
         };
         assert!(warnings("", "127.0.0.1:1").is_empty() && warnings("", "[::1]:1").is_empty());
         assert_eq!(warnings("", "0.0.0.0:1").len(), 2);

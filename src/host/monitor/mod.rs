@@ -29,6 +29,7 @@ use futures_lite::future::{or, zip};
 use crate::host::link::LinkStatus;
 use crate::host::node::NodeCore;
 use crate::host::open::NodeConfig;
+use crate::host::traffic::Traffic;
 
 pub mod item;
 mod process;
@@ -69,6 +70,7 @@ struct Inner<E: Env> {
 struct Link {
     error: Option<String>,
     disconnects: u64,
+    traffic: Rc<Traffic>,
 }
 
 #[derive(Clone)]
@@ -84,7 +86,8 @@ impl<E: Env> Monitor<E> {
     pub fn new(env: E, node: NodeCore<E>, config: Arc<NodeConfig>, started_at: Instant) -> Self {
         let nodes = (1..).map(NodeId).take(config.settings.cluster.peers.len());
         let peers = nodes.filter(|peer| *peer != node.identity.node);
-        let links = peers.map(|peer| (peer, Link { error: Some("connecting".to_owned()), disconnects: 0 }));
+        let link = || Link { error: Some("connecting".to_owned()), disconnects: 0, traffic: Rc::default() };
+        let links = peers.map(|peer| (peer, link()));
         Self(Rc::new(Inner {
             started_unix: Duration::from_millis(unix_time_ms()).saturating_sub(env.now().since(started_at)),
             links: RefCell::new(links.collect()),
@@ -151,8 +154,14 @@ impl<E: Env> Monitor<E> {
         };
         if let Some(link) = self.0.links.borrow_mut().get_mut(&peer) {
             link.disconnects += u64::from(link.error.is_none() && error.is_some());
+            error.iter().for_each(|_| link.traffic.fail());
             link.error = error;
         }
+    }
+
+    /// The counters of this core's links with another node.
+    pub(super) fn traffic(&self, peer: NodeId) -> Rc<Traffic> {
+        self.0.links.borrow().get(&peer).map(|link| Rc::clone(&link.traffic)).unwrap_or_default()
     }
 }
 
@@ -175,6 +184,7 @@ impl<E: Env> Inner<E> {
         readings.add(Metric::Cores, &[], 1);
         readings.add_time(Metric::StartTime, &[], self.started_unix);
         for (peer, link) in self.links.borrow().iter() {
+            link.traffic.measure(*peer, &mut readings);
             let peer = peer.to_string();
             readings.add(Metric::PeerUp, &[&peer], link.error.is_none().into());
             readings.add(Metric::PeerDisconnects, &[&peer], link.disconnects);
@@ -205,6 +215,7 @@ impl<E: Env> Inner<E> {
             readings.merge(of_core);
             replicas.extend(listed);
         }
+        readings.add_etcd_names(self.config.settings.node.quota_backend_bytes);
         // The two groups after the hashed shards are always listed.
         replicas.sort_by_key(|replica| (replica.shard < self.node.identity.shards, replica.shard));
         replicas.truncate(2 + 2 * SHARDS_LISTED);

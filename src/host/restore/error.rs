@@ -21,6 +21,9 @@ pub enum RestoreError {
     /// The file is damaged or not a backup.
     #[error("{0}")]
     Backup(BackupError),
+    /// A snapshot of etcd cannot be read again, after it was verified.
+    #[error("{0}")]
+    EtcdSnapshot(String),
     /// A table in the backup is damaged.
     #[error("the table of shard {shard}: {source}")]
     Table { shard: ShardId, r#source: TableError },
@@ -70,7 +73,7 @@ impl RestoreError {
     #[must_use]
     pub fn code(&self) -> i32 {
         match self {
-            Self::Read(_) | Self::Write { .. } | Self::Log(_) => 1,
+            Self::Read(_) | Self::EtcdSnapshot(_) | Self::Write { .. } | Self::Log(_) => 1,
             Self::Shards { .. } | Self::NoIdentity => 2,
             Self::Source(source) => match **source {
                 OpenError::Format { .. } => 16,
@@ -100,6 +103,7 @@ impl RestoreError {
             | Self::Damaged(_)
             | Self::NumbersTooHigh { .. } => true,
             Self::Merge { .. }
+            | Self::EtcdSnapshot(_)
             | Self::Write { .. }
             | Self::Open(_)
             | Self::Log(_)

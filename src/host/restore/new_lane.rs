@@ -120,7 +120,7 @@ pub(super) async fn write_run<E: Env>(
     let shard = frozen.shard();
     let mut merge = Merge::new(frozen, None, env.random().max(1));
     merge.skip_values(lost.to_vec());
-    write(FileSink::new(env, dir, shard), shard, merge, read_block).await
+    Ok(write(FileSink::new(env, dir, shard), shard, merge, read_block).await?[0])
 }
 
 /// Copies value files to `dir`, like [`write_run`].
@@ -134,18 +134,18 @@ pub(super) async fn copy_values<E: Env>(
     for file in files {
         let id = TableId { shard: file.index().footer().header.shard, salt: env.random().max(1) };
         let merge = Merge::of_values(vec![Rc::clone(file)], None, id);
-        copies.push(write(FileSink::new(env, dir, id.shard), id.shard, merge, &read_block).await?);
+        copies.push(write(FileSink::new(env, dir, id.shard), id.shard, merge, &read_block).await?[0]);
     }
     Ok(copies)
 }
 
-/// Runs a merge that writes one file.
-async fn write<E: Env>(
+/// Runs a merge, and returns its files.
+pub(super) async fn write<E: Env>(
     mut sink: FileSink<'_, E>,
     shard: ShardId,
     mut merge: Merge,
     read_block: impl AsyncFn(BlockHandle) -> Result<Option<Block>, RestoreError>,
-) -> Result<TableRef, RestoreError> {
+) -> Result<Vec<TableRef>, RestoreError> {
     let failed = |SinkError { path, source }| RestoreError::Write { path, source };
     loop {
         match merge.step(STEP_BYTES).map_err(|source| RestoreError::Merge { shard, source })? {
@@ -159,7 +159,7 @@ async fn write<E: Env>(
                     sink.write(&output).await.map_err(failed)?;
                 }
             }
-            MergeStep::Done => return Ok(sink.finish().await.map_err(failed)?[0]),
+            MergeStep::Done => return sink.finish().await.map_err(failed),
         }
     }
 }

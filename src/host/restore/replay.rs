@@ -200,7 +200,7 @@ impl<'a, E: Env> Replay<'a, E> {
         Ok(())
     }
 
-    async fn apply(&mut self, entry: Entry) -> Result<(), RestoreError> {
+    pub(super) async fn apply(&mut self, entry: Entry) -> Result<(), RestoreError> {
         let (shard, Entry { index, term, data }) = (self.shard, entry);
         self.term = term;
         if data.is_empty() {

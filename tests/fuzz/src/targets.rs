@@ -53,6 +53,8 @@ use distribkv_state::engine::values::{self, ValueTable};
 pub mod access;
 pub mod connection;
 pub mod etcd_request;
+pub mod etcd_snapshot;
+pub mod gateway;
 pub mod keyspace;
 
 const BLOCK: usize = 4096;

@@ -43,7 +43,7 @@ pub fn request_of(path: &str, text: &str, id: i64) -> Option<Vec<u8>> {
         (true, "Txn") => v1::TxnRequest { otherwise: vec![operation], ..Default::default() }.encode_to_vec(),
         (true, "Scan") => v1::ScanRequest { start: key, end, ..Default::default() }.encode_to_vec(),
         (true, "Pipeline") => v1::PipelineRequest { tag: 1, operation: Some(operation) }.encode_to_vec(),
-        (_, "Range") => range.encode_to_vec(),
+        (_, "Range" | "RangeStream") => range.encode_to_vec(),
         (_, "Put") => etcd::PutRequest { key, ..Default::default() }.encode_to_vec(),
         (_, "DeleteRange") => etcd::DeleteRangeRequest { key, ..Default::default() }.encode_to_vec(),
         (_, "Txn") => {
@@ -123,7 +123,7 @@ async fn no_method_is_served_without_its_permission() {
     for path in paths.iter().filter(|path| !path.ends_with("/Authenticate")) {
         let call =
             |token| first_result(node, token, path, request_of(path, "secret", LEASE).unwrap_or_default());
-        if path.starts_with("/grpc.") {
+        if path.starts_with("/grpc.") || path.ends_with("/AuthStatus") {
             assert!(call("").await.is_ok(), "{path}");
             continue;
         }

@@ -106,9 +106,7 @@ impl Run {
         }
         let [expected, received] = answers;
         self.operations += 1;
-        if !(method == "Txn" && normalize::are_faults_of_one_txn(&expected, &received)) {
-            self.assert_equal(&format!("{method} {request}"), &expected, &received);
-        }
+        self.assert_equal(&format!("{method} {request}"), &expected, &received);
         let outcome = format!("{method}: {}", expected["text"].as_str().unwrap_or("ok"));
         *self.outcomes.entry(outcome).or_default() += 1;
         self.generator.revision = expected["header"]["revision"].as_i64().unwrap_or(self.generator.revision);

@@ -1,11 +1,8 @@
 //! Random requests for the differential test, valid and invalid.
 //!
-//! It avoids the requests that etcd 3.5.1 or 3.7.4 handles wrongly:
-//! - An unknown sort target ends the process.
+//! It avoids the requests that etcd 3.7.4 handles wrongly:
 //! - With a sort target, a limit and no sort order, etcd applies the limit before it sorts.
-//! - A watch from the compacted revision misses a deletion at that revision.
-//! - A negative revision means the newest one in a Range, but may count as compacted in a Txn or a watch.
-//! - An empty `range_end` means no end if it is encoded, although proto3 equates it with an omitted one.
+//! - A negative revision means the newest one in a Range, but may count as compacted in a Txn.
 //! - The check for duplicate keys in a Txn misses a deletion whose range has no end, and a deletion in a
 //!   nested Txn of a key that an earlier nested Txn puts.
 
@@ -88,9 +85,8 @@ impl Generator {
     pub fn watch(&mut self) -> Value {
         let mut request = self.span();
         request["prev_kv"] = self.percent(50).into();
-        let start = self.any_revision().max(0);
-        if self.percent(70) && start != self.compacted {
-            request["start_revision"] = start.into();
+        if self.percent(70) {
+            request["start_revision"] = self.any_revision().into();
         }
         if self.percent(25) {
             request["filters"] = json!([self.pick(&["NOPUT", "NODELETE"])]);

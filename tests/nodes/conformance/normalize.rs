@@ -9,6 +9,9 @@ use crate::processes::WAIT_MAX;
 
 /// Removes the ids and the term of the header, the remaining time of a lease, and the order of sets.
 pub fn answer(mut answer: Value) -> Value {
+    if let Some(part) = answer.get_mut("range_response") {
+        *part = self::answer(part.take());
+    }
     if let Some(Value::Object(header)) = answer.get_mut("header") {
         for name in ["cluster_id", "member_id", "raft_term"] {
             if header.remove(name).is_none() {
@@ -31,8 +34,8 @@ pub fn answer(mut answer: Value) -> Value {
 
 /// Removes the leases from the answer to a Range with `keys_only`, also within a Txn.
 ///
-/// etcd 3.7 reads such keys from its index, which has no leases, unless it sorts them by value. etcd 3.5 and
-/// distribKV return the leases.
+/// etcd 3.7 reads such keys from its index, which has no leases, unless it sorts them by value. distribKV
+/// returns the leases.
 pub fn leases_of_keys_only(request: &Value, answer: &mut Value) {
     if request["keys_only"] == true && request["sort_target"] != "VALUE" {
         for kv in items(answer, "kvs").filter_map(Value::as_object_mut) {
@@ -47,21 +50,6 @@ pub fn leases_of_keys_only(request: &Value, answer: &mut Value) {
             }
         }
     }
-}
-
-/// Whether two refusals of a Txn may name different faults of it.
-///
-/// etcd 3.7 checks the operations in order, and the lease of a Put before its key. etcd 3.5 and distribKV
-/// check all Puts before the Ranges, and the key first.
-pub fn are_faults_of_one_txn(etcd: &Value, distribkv: &Value) -> bool {
-    let is = |answer: &Value, code: &str, text: &str| {
-        *answer == json!({"code": code, "text": format!("etcdserver: {text}")})
-    };
-    let lacks_lease = |answer| is(answer, "NotFound", "requested lease not found");
-    let lacks_revision = is(etcd, "OutOfRange", "mvcc: required revision has been compacted")
-        || is(etcd, "OutOfRange", "mvcc: required revision is a future revision");
-    let lacks_key = is(distribkv, "InvalidArgument", "key not found");
-    (lacks_revision && (lacks_key || lacks_lease(distribkv))) || (lacks_lease(etcd) && lacks_key)
 }
 
 fn items<'a>(message: &'a mut Value, field: &str) -> std::slice::IterMut<'a, Value> {

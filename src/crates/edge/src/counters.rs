@@ -18,6 +18,7 @@ use distribkv_env::metrics::{Histogram, Metric, Readings};
 use distribkv_env::{Env, Instant};
 use prost::Message as _;
 
+use crate::grpc::method::is_etcd_service;
 use crate::grpc::status::{Code, Status};
 
 /// The gRPC status codes by number, spelled as in the metrics of Go servers.
@@ -42,6 +43,15 @@ const CODES: [&str; 17] = [
 ];
 const OK: usize = 0;
 const CANCELLED: usize = 1;
+/// The codes in use that etcd's alert rules count as failures.
+const ALERTED_CODES: [Code; 6] = [
+    Code::Unknown,
+    Code::DeadlineExceeded,
+    Code::ResourceExhausted,
+    Code::FailedPrecondition,
+    Code::Internal,
+    Code::Unavailable,
+];
 
 /// The kinds of operations in a Pipeline. They take the first rows.
 const OPERATIONS: [&str; 6] = ["Get", "Put", "Append", "Delete", "Txn", "Empty"];
@@ -136,6 +146,7 @@ pub(super) struct CallCounters {
     runs: RefCell<Vec<Run>>,
     rejected: Cell<u64>,
     events: Cell<u64>,
+    received_bytes: Cell<u64>,
 }
 
 impl CallCounters {
@@ -151,6 +162,7 @@ impl CallCounters {
             runs: RefCell::default(),
             rejected: Cell::new(0),
             events: Cell::new(0),
+            received_bytes: Cell::new(0),
         })
     }
 
@@ -168,6 +180,11 @@ impl CallCounters {
     pub(super) fn reject(&self) -> CallTimer {
         self.rejected.set(self.rejected.get() + 1);
         CallTimer { counters: None, begun: Begun { row: Row(0), at: Instant(0) } }
+    }
+
+    /// Counts bytes that were read from a gRPC connection.
+    pub(super) fn add_received(&self, bytes: usize) {
+        self.received_bytes.set(self.received_bytes.get() + bytes as u64);
     }
 
     /// Counts events that are sent to a watcher.
@@ -221,6 +238,7 @@ impl CallCounters {
         self.settle_now();
         readings.add(Metric::CallsRejected, &[], self.rejected.get());
         readings.add(Metric::WatchEvents, &[], self.events.get());
+        readings.add(Metric::EtcdClientReceivedBytes, &[], self.received_bytes.get());
         let rows = self.rows.borrow();
         for (name, counts) in OPERATIONS.into_iter().zip(rows.iter()) {
             counts.by_code().for_each(|(code, count)| readings.add(Metric::Operations, &[code, name], count));
@@ -234,7 +252,11 @@ impl CallCounters {
             for (code, count) in counts.by_code() {
                 readings.add(Metric::CallsHandled, &[code, name, service, kind], count);
             }
-            if counts.started > 0 {
+            // A rate misses the first value of a new series.
+            for code in ALERTED_CODES.into_iter().filter(|_| is_etcd_service(service)) {
+                readings.add(Metric::CallsHandled, &[CODES[code as usize], name, service, kind], 0);
+            }
+            if counts.started > 0 || service == "etcdserverpb.KV" {
                 readings.add_histogram(Metric::CallSeconds, &[name, service, kind], &counts.latency);
             }
         }

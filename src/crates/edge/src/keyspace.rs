@@ -16,9 +16,12 @@ use distribkv_env::{Env, Instant};
 use distribkv_shard::ShardLeader;
 use distribkv_shard::route::call::{self, Consistency, Failure, FailureKind};
 pub use distribkv_shard::route::ordered::LeaseTime;
-use distribkv_shard::route::ordered::{self, After, Body, Question, Request};
+use distribkv_shard::route::ordered::{
+    self, After, Body, HISTORY_KEPT_FOR, MINOR_EXTENDED, Question, Request,
+};
 use distribkv_state::mvcc::{
-    Answer, Command, Events, EventsQuery, KeySet, LeaseId, Query, Refusal, WORK_MAX,
+    Answer, Command, EXTENDED_ANSWER_BYTES_MAX, Events, EventsQuery, KeySet, LeaseId, Query, Refusal,
+    WORK_MAX,
 };
 
 use crate::store::Store;
@@ -105,6 +108,11 @@ impl<E: Env, S: Store> Keyspace<E, S> {
         self.0.store.leader(self.0.group)
     }
 
+    /// Whether all members know extended commands and large entries.
+    pub(crate) fn is_extended(&self) -> bool {
+        self.0.store.all_know_minor(MINOR_EXTENDED)
+    }
+
     /// Executes a command at most once.
     ///
     /// An overloaded leader refuses it at once, for example while writes outrun the merges. The Clerk retries
@@ -125,8 +133,12 @@ impl<E: Env, S: Store> Keyspace<E, S> {
         writable: Option<KeySet>,
         deadline: Instant,
     ) -> Outcome<Answer> {
-        let has_limits = (writable.is_some() || matches!(command, Command::Txn(_)))
-            && self.0.store.all_know_minor_3()
+        let may_answer_much = match &command {
+            Command::DeleteRange(delete) => delete.wants_previous,
+            other => matches!(other, Command::Txn(_)),
+        };
+        let has_limits = (writable.is_some() || may_answer_much)
+            && self.0.store.all_know_minor(3)
             && !self.0.planted.is(PlantedBug::LeaseCheckedOnlyBeforeProposal);
         // A Revoke in the log delays the renewals of its lease, even if it is refused later.
         if let Some(writable) = &writable
@@ -135,7 +147,9 @@ impl<E: Env, S: Store> Keyspace<E, S> {
             let query = Query::CheckLeases { leases: command.leases(), permitted: writable.clone() };
             Box::pin(self.read(query, Consistency::Linearizable, deadline)).await?;
         }
-        if has_limits {
+        if has_limits && may_answer_much && self.is_extended() {
+            command = command.extended(WORK_MAX, writable, EXTENDED_ANSWER_BYTES_MAX);
+        } else if has_limits {
             command = command.limited(WORK_MAX, writable);
         }
         let outcome = loop {
@@ -184,6 +198,26 @@ impl<E: Env, S: Store> Keyspace<E, S> {
     pub async fn time_to_live(&self, lease: LeaseId, deadline: Instant) -> Outcome<Option<LeaseTime>> {
         let answering = self.call(Request::Leader(Question::TimeToLive(lease)), deadline);
         served(answering.await)?.try_map(|body| lease_time(&body))
+    }
+
+    /// All leases in the order of their expiry. The keyspace must [be extended](Self::is_extended).
+    pub(crate) async fn leases_by_expiry(&self, deadline: Instant) -> Outcome<Vec<LeaseId>> {
+        served(self.call(Request::Leader(Question::Leases), deadline).await)?.try_map(|body| match body {
+            Body::Leases(leases) => Ok(leases),
+            _ => Err(unexpected()),
+        })
+    }
+
+    /// Keeps automatic compactions from passing a revision, until the future is dropped.
+    pub(crate) async fn keep_history<T>(&self, revision: Revision) -> T {
+        loop {
+            let next = self.0.env.now() + HISTORY_KEPT_FOR / 5;
+            if self.is_extended() {
+                // The next round repeats a failed question.
+                drop(self.call(Request::Leader(Question::KeepHistory(revision)), next).await);
+            }
+            self.0.env.sleep(next.since(self.0.env.now())).await;
+        }
     }
 
     /// Makes a node the leader.

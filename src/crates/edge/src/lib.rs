@@ -14,7 +14,8 @@
 //! | `native`, `etcd` | the methods of the two APIs, and the conversion of their messages |
 //! | [`watch`] | the watchers of the etcd keyspace |
 //! | [`access`] | logins and permissions |
-//! | [`web`], `counters` | HTTP/1.1: metrics, probes and the status page; the counts and latencies of calls |
+//! | [`web`], `counters` | HTTP/1.1: metrics, probes, status page, JSON gateway; statistics of calls |
+//! | [`members`], [`etcd_snapshot`] | the names and URLs of the nodes; etcd's snapshot files |
 //! | [`store`], [`keyspace`] | the interfaces to the shards and to the etcd keyspace |
 //! | [`limits`], [`budget`], `drain` | all limits; bytes in flight; shutdown of the core |
 //! | `memory`, `pool` | the limits that follow from the node's memory; memory that its clients share |
@@ -46,6 +47,8 @@ use tokio::io::{AsyncRead, AsyncWrite};
 pub mod limits;
 pub mod store;
 pub mod keyspace;
+pub mod members;
+pub mod etcd_snapshot;
 pub mod watch;
 pub mod access;
 pub mod budget;
@@ -111,6 +114,7 @@ struct EdgeInner<E: Env, S: Store> {
     keyspace: Keyspace<E, S>,
     watches: Hub<E, Keyspace<E, S>>,
     recent_grants: RecentGrants,
+    usage: etcd::quota::Usage,
     options: EdgeOptions,
     access: Access,
     budget: CoreBudget,
@@ -161,6 +165,7 @@ impl<E: Env, S: Store> Edge<E, S> {
         let inner = EdgeInner {
             watches: Hub::new(env.clone(), keyspace.clone(), options.etcd.watches, Planted::NONE),
             recent_grants: RecentGrants::default(),
+            usage: etcd::quota::Usage::default(),
             keyspace,
             counters: counters::CallCounters::of_env(env.clone()),
             web: web::Web::default(),

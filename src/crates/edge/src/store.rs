@@ -21,6 +21,8 @@ use distribkv_shard::route::call::{Answered, Failure, Request};
 use distribkv_shard::route::place::{etcd_group, system_group};
 use distribkv_shard::{LaneStatus, ReplicaStatus, ShardLeader, TableFailure};
 
+use crate::members::Members;
+
 /// The shards, as the edge of one core sees them. Cloning is cheap: it is a handle.
 #[allow(async_fn_in_trait, reason = "each core has one thread, so its futures need not be Send")]
 pub trait Store: Clone + 'static {
@@ -39,6 +41,11 @@ pub trait Store: Clone + 'static {
     fn identity(&self) -> Identity;
     /// The routing table, as this node knows it.
     fn routing(&self) -> Routing;
+    /// The names and URLs of the nodes.
+    #[doc(hidden)]
+    fn members(&self) -> Members {
+        Members::default()
+    }
     /// The leader of a shard or of an additional group, as this node knows it. A store without Raft has none.
     fn leader(&self, _group: ShardId) -> ShardLeader {
         ShardLeader::default()
@@ -49,10 +56,10 @@ pub trait Store: Clone + 'static {
     fn knows_minor_3(&self, _node: NodeId) -> bool {
         false
     }
-    /// Whether every member is known to have minor version 3, so that its commands and requests may be used.
+    /// Whether every member is known to have a minor version, so that its commands and requests may be used.
     /// Once true, it stays true. [`Store::health_changed`] signals the change.
     #[doc(hidden)]
-    fn all_know_minor_3(&self) -> bool {
+    fn all_know_minor(&self, _minor: u16) -> bool {
         false
     }
 

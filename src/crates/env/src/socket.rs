@@ -155,7 +155,7 @@ pub struct Listener {
 }
 
 impl Listener {
-    /// Takes a listener that does not block.
+    /// Takes a listener that does not block. It may have the descriptor of a Unix socket.
     pub fn new(listener: net::TcpListener) -> Self {
         Self { socket: Rc::new(pollable(listener)) }
     }
@@ -166,9 +166,11 @@ impl Listener {
         uncancelled(async move { socket.readable().await }).await.map_err(cause)
     }
 
-    /// Accepts a connection, or fails with [`io::ErrorKind::WouldBlock`].
-    pub fn accept(&self) -> io::Result<(Socket, SocketAddr)> {
-        self.socket.get_ref().accept().map(|(stream, from)| (stream.into(), from))
+    /// Accepts a connection, or fails with [`io::ErrorKind::WouldBlock`]. One of a Unix socket has no
+    /// address.
+    pub fn accept(&self) -> io::Result<(Socket, Option<SocketAddr>)> {
+        let (stream, from) = socket2::SockRef::from(self.socket.get_ref()).accept()?;
+        Ok((net::TcpStream::from(stream).into(), from.as_socket()))
     }
 }
 

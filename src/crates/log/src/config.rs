@@ -9,6 +9,7 @@ use distribkv_env::BLOCK_BYTES;
 use crate::error::SettingsError;
 use crate::format::batch::{BATCH_BYTES_LIMIT, BATCH_HEADER_BYTES, Place};
 use crate::format::record::RECORD_HEADER_BYTES;
+use crate::format::segment::SEGMENT_DATA_AT;
 use crate::write::queue::FIXED_BYTES_MAX;
 
 /// Settings of one lane.
@@ -55,6 +56,14 @@ impl LaneConfig {
     #[must_use]
     pub fn entry_bytes_max(&self) -> usize {
         self.batch_bytes_max.saturating_sub(BATCH_HEADER_BYTES + FIXED_BYTES_MAX + RECORD_HEADER_BYTES)
+    }
+
+    /// Maximum data size of an entry that exceeds [`Self::entry_bytes_max`], and takes a batch alone.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn large_entry_bytes_max(&self) -> usize {
+        let batch = (self.segment_bytes - SEGMENT_DATA_AT).min(BATCH_BYTES_LIMIT as u64) as usize;
+        self.entry_bytes_max() + batch.saturating_sub(self.batch_bytes_max)
     }
 
     /// Checks all limits.

@@ -147,7 +147,12 @@ impl<E: Env> Lane<E> {
     /// Panics if the entries are not consecutive or leave a gap after the shard's previous appends.
     pub fn append(&self, append: Append) -> Result<(), Full> {
         let Append { shard, number, hard_state, standing, restart, previous_term, entries } = append;
-        self.shared.tails.borrow().check(shard, restart, &entries, self.shared.config.entry_bytes_max());
+        self.shared.tails.borrow().check(
+            shard,
+            restart,
+            &entries,
+            self.shared.config.large_entry_bytes_max(),
+        );
         let pending = Pending::of(shard, Origin::Shard { number }, self.shared.env.now());
         self.push(Pending { hard_state, standing, restart, previous_term, entries, ..pending })
     }

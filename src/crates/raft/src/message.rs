@@ -80,7 +80,7 @@ impl Entry {
 pub const ENTRY_OVERHEAD_BYTES: usize = 48;
 
 /// The maximum size of an entry's data. The driver rejects larger commands.
-pub const ENTRY_BYTES_MAX: usize = 8 << 20;
+pub const ENTRY_BYTES_MAX: usize = (11 << 20) + (512 << 10);
 
 /// The maximum number of entries in an append.
 pub const APPEND_ENTRIES_MAX: usize = 16 << 10;

@@ -111,11 +111,11 @@ pub struct Node {
     pub cores: String,
     /// Whether each executor is pinned to its CPU. Default true.
     pub pin: bool,
-    /// The size of a log segment in bytes: a multiple of 4096, and at least twice `batch_bytes_max`. Default
-    /// 64 MiB.
+    /// The size of a log segment in bytes: a multiple of 4096, and at least twice `batch_bytes_max`. The
+    /// files have at least 12 MiB, so that the largest entry fits. Default 64 MiB.
     pub segment_bytes: u64,
-    /// The largest batch write in bytes: a multiple of 4096, and at least 5 MiB, so that the largest entry
-    /// fits. Default 8 MiB.
+    /// The largest batch write in bytes: a multiple of 4096, and at least 5 MiB. A larger entry is written
+    /// alone. Default 8 MiB.
     pub batch_bytes_max: u64,
     /// Microseconds that a batch waits for more entries after its first one. It waits only if the previous
     /// batch had eight entries or more, so a single client is not delayed. 0 to 10,000. Default 0.
@@ -181,9 +181,13 @@ pub struct Node {
     /// The most unanswered client requests of one core. Further ones fail with RESOURCE_EXHAUSTED. 16 to
     /// 16,384. Default 16,384.
     pub calls_max: u64,
-    /// The largest Put, DeleteRange or Txn of the etcd API that this node accepts, in bytes. 1 KiB to 4 MiB.
+    /// The largest Put, DeleteRange or Txn of the etcd API that this node accepts, in bytes. 1 KiB to 10 MiB.
     /// Default 1.5 MiB.
     pub max_request_bytes: u64,
+    /// The most conditions of a Txn of the etcd API, and the most operations in each branch. Default 128.
+    pub max_txn_ops: u32,
+    /// The size of the etcd keyspace from which this node raises a NOSPACE alarm. Default 0: no quota.
+    pub quota_backend_bytes: u64,
     /// The time between two progress notifications of an idle watcher that asks for them, in milliseconds.
     /// 100 ms to one day. Default 10 minutes.
     pub watch_progress_notify_interval_ms: u64,
@@ -208,6 +212,7 @@ pub struct Node {
 #[serde(rename_all = "lowercase")]
 pub enum LogFormat {
     /// Plain text.
+    #[value(alias = "console")]
     Text,
     /// One JSON object on each line.
     Json,
@@ -276,6 +281,8 @@ impl Default for Node {
             scrub_interval_s: 3600,
             calls_max: 16_384,
             max_request_bytes: 1536 << 10,
+            max_txn_ops: 128,
+            quota_backend_bytes: 0,
             watch_progress_notify_interval_ms: 600_000,
             spin_us: 200,
             log_format: LogFormat::Text,
@@ -317,6 +324,8 @@ const CLUSTER_SHARDS_MAX: u32 = 1024;
 const CONCURRENT_CORES_MAX: u64 = Cores::MAX as u64;
 /// The lower limit of `batch_bytes_max`. An entry of 4 MiB fits.
 const BATCH_BYTES_MIN: u64 = 5 << 20;
+/// The smallest segment file. The largest entry of any other node fits.
+const SEGMENT_FILE_BYTES_MIN: u64 = 12 << 20;
 
 /// An invalid setting.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -436,7 +445,9 @@ impl Cluster {
         }
         check_range("--shards", u64::from(self.shards), 1, u64::from(CLUSTER_SHARDS_MAX))?;
         check_range("--election-timeout-ms", self.election_timeout_ms, 50, 60_000)?;
-        check_range("--heartbeat-ms", self.heartbeat_ms, 5, self.election_timeout_ms / 3)
+        check_range("--heartbeat-ms", self.heartbeat_ms, 5, self.election_timeout_ms / 3).map_err(|invalid| {
+            Invalid { reason: format!("{}, a third of the election timeout", invalid.reason), ..invalid }
+        })
     }
 
     /// The settings that must be the same on every node, in one line. Nodes exchange its hash, and error
@@ -472,6 +483,14 @@ impl Node {
         if self.block_cache_bytes == 0 { 128 << 20 } else { self.block_cache_bytes }
     }
 
+    /// The size of a segment file. Settings below the valid range, which only tests have, are kept.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn segment_file_bytes(&self) -> u64 {
+        let is_valid = self.batch_bytes_max >= BATCH_BYTES_MIN;
+        self.segment_bytes.max(if is_valid { SEGMENT_FILE_BYTES_MIN } else { 0 })
+    }
+
     fn validate(&self) -> Result<(), Invalid> {
         if let Some(listen) = &self.listen {
             check_address("--listen", listen)?;
@@ -503,7 +522,8 @@ impl Node {
         check_range("auth_token_ttl_s", self.auth_token_ttl_s, 1, 31_536_000)?;
         check_range("scrub_interval_s", self.scrub_interval_s, 1, 31_536_000)?;
         check_range("calls_max", self.calls_max, 16, 16_384)?;
-        check_range("--max-request-bytes", self.max_request_bytes, 1 << 10, 4 << 20)?;
+        check_range("--max-request-bytes", self.max_request_bytes, 1 << 10, 10 << 20)?;
+        check_range("--max-txn-ops", self.max_txn_ops.into(), 1, u32::MAX.into())?;
         let interval = self.watch_progress_notify_interval_ms;
         check_range("watch_progress_notify_interval_ms", interval, 100, 86_400_000)?;
         check_range("spin_us", self.spin_us, 0, 1000)

@@ -66,7 +66,7 @@ async fn change_as(
     writable: Option<KeySet>,
     command: Command,
 ) -> Result<Served<Answer>, KeyspaceError> {
-    if writable.is_some() && !edge.store.all_know_minor_3() {
+    if writable.is_some() && !edge.store.all_know_minor(3) {
         return Err(KeyspaceError::Failed(Failure::of(FailureKind::NotProposed)));
     }
     edge.keyspace.change_within(command, writable, edge.deadline()).await

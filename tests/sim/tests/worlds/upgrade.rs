@@ -90,13 +90,13 @@ fn a_node_remembers_that_all_members_are_upgraded_while_they_are_down() {
     let store = |story: &Scenario| story.cluster.store(A.into()).map(|(_, store)| store);
     [A, B].into_iter().for_each(|node| upgrade(&story, node));
     story.wait(|story| store(story).is_some_and(|store| store.knows_minor_3(B)));
-    assert!(store(&story).is_some_and(|store| !store.knows_minor_3(C) && !store.all_know_minor_3()));
+    assert!(store(&story).is_some_and(|store| !store.knows_minor_3(C) && !store.all_know_minor(3)));
     upgrade(&story, C);
-    story.wait(|story| store(story).is_some_and(|store| store.all_know_minor_3()));
+    story.wait(|story| store(story).is_some_and(|store| store.all_know_minor(3)));
     [A, B, C].into_iter().for_each(|node| story.cluster.crash(node, Crash::Power));
     story.cluster.boot(A);
     story.wait(|story| store(story).is_some());
-    assert!(store(&story).is_some_and(|store| store.all_know_minor_3()));
+    assert!(store(&story).is_some_and(|store| store.all_know_minor(3)));
 }
 
 #[test]

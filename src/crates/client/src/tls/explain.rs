@@ -105,6 +105,9 @@ impl Explainer {
             | AlertDescription::InsufficientSecurity => {
                 return format!("the {remote} supports no version, cipher or type of key that this side has");
             }
+            AlertDescription::NoApplicationProtocol => {
+                return format!("the {remote} speaks another protocol: it may be an etcd or a web server");
+            }
             other => return format!("the {remote} ended the connection with the alert {}", u8::from(other)),
         };
         format!("the {remote} refused the certificate {}: {reason}", name(&self.files.cert))

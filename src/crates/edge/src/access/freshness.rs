@@ -65,13 +65,15 @@ impl Freshness {
             | Method::Reflection
             | Method::Scan
             | Method::Pipeline
-            | Method::Etcd(EtcdMethod::Kv(KvCall::Range | KvCall::Txn))
+            | Method::Etcd(EtcdMethod::Kv(KvCall::Range | KvCall::Txn) | EtcdMethod::RangeStream)
             | Method::Etcd(EtcdMethod::MemberList | EtcdMethod::Maintenance(Status)) => Self::Local,
             // These work without a quorum.
             Method::Unary(Unary::Snapshot)
             | Method::Etcd(EtcdMethod::Auth(AuthCall::Authenticate))
             | Method::Etcd(EtcdMethod::Watch | EtcdMethod::Election(ElectionCall::Observe))
-            | Method::Etcd(EtcdMethod::Maintenance(Defragment | Hash | HashKV)) => Self::Preferred,
+            | Method::Etcd(EtcdMethod::Maintenance(Defragment | Hash | HashKV) | EtcdMethod::Snapshot) => {
+                Self::Preferred
+            }
             _ => Self::Confirmed,
         }
     }

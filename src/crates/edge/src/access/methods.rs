@@ -46,9 +46,10 @@ impl Requirement {
         use AuthCall::*;
         use MaintenanceCall::*;
         match method {
-            EtcdMethod::Auth(Authenticate) => Self::Policy,
+            EtcdMethod::Auth(Authenticate | AuthStatus) => Self::Policy,
             EtcdMethod::MemberList => Self::Status,
             EtcdMethod::Kv(KvCall::Range | KvCall::Put | KvCall::DeleteRange | KvCall::Txn)
+            | EtcdMethod::RangeStream
             | EtcdMethod::Watch
             | EtcdMethod::Lease(LeaseCall::TimeToLive | LeaseCall::Leases)
             | EtcdMethod::Election(ElectionCall::Leader | ElectionCall::Observe)
@@ -62,12 +63,13 @@ impl Requirement {
             | EtcdMethod::Election(ElectionCall::Campaign)
             | EtcdMethod::Election(ElectionCall::Proclaim | ElectionCall::Resign) => Self::Writer,
             EtcdMethod::Maintenance(Defragment | Hash | HashKV | MoveLeader)
-            | EtcdMethod::Auth(AuthEnable | AuthDisable | AuthStatus)
+            | EtcdMethod::Auth(AuthEnable | AuthDisable)
             | EtcdMethod::Auth(UserAdd | UserList | UserDelete | UserChangePassword)
             | EtcdMethod::Auth(UserGrantRole | UserRevokeRole)
             | EtcdMethod::Auth(
                 RoleAdd | RoleList | RoleDelete | RoleGrantPermission | RoleRevokePermission,
             )
+            | EtcdMethod::Snapshot
             | EtcdMethod::Unserved(_) => Self::Root,
         }
     }

@@ -151,8 +151,13 @@ impl NodeAccess {
     }
 
     /// Hashes a new password on another thread.
-    pub(crate) async fn hash(&self, env: &impl Env, password: String) -> Result<PasswordHash, AccessError> {
-        self.passwords.hash(env, password).await
+    pub(crate) async fn hash(
+        &self,
+        env: &impl Env,
+        password: String,
+        may_use_bcrypt: bool,
+    ) -> Result<PasswordHash, AccessError> {
+        self.passwords.hash(env, password, may_use_bcrypt).await
     }
 
     /// Verifies a password, and returns a token. This needs no quorum.

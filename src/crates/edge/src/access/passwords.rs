@@ -1,7 +1,7 @@
 //! Hashes and verifies passwords on other threads, within limits for the whole node.
 //!
 //! ```text
-//! login ─► queue of its address ─► throttle ─► recognized password? ─► queue for a thread ─► Argon2id
+//! login ─► queue of its address ─► throttle ─► recognized password? ─► queue for a thread ─► hash
 //! ```
 //!
 //! Invariants:
@@ -74,10 +74,16 @@ impl Passwords {
         Self { threads: Arc::new(Semaphore::new(HASHES_MAX)), state: Arc::default() }
     }
 
-    /// Hashes a new password. All of these share one queue.
-    pub(super) async fn hash(&self, env: &impl Env, password: String) -> Result<PasswordHash, AccessError> {
+    /// Hashes a new password. All of these share one queue. `may_use_bcrypt`: all members can verify that.
+    pub(super) async fn hash(
+        &self,
+        env: &impl Env,
+        password: String,
+        may_use_bcrypt: bool,
+    ) -> Result<PasswordHash, AccessError> {
         let turn = self.take_turn(None).await?;
-        self.run(env, turn, move || PasswordHash::new(&password, random_bytes())).await
+        let hash = if may_use_bcrypt { PasswordHash::portable } else { PasswordHash::new };
+        self.run(env, turn, move || hash(&password, random_bytes())).await
     }
 
     /// Verifies a password, and returns the generation of its user. An unknown user takes as long as a wrong
@@ -94,7 +100,10 @@ impl Passwords {
         }
         let source = address.map(network_of);
         let stored = policy.users.get(&user).and_then(|user| Some((user.generation, user.password.clone()?)));
-        let (generation, hash) = stored.unwrap_or_default();
+        let (generation, hash) = stored.unwrap_or_else(|| {
+            let other = policy.users.values().find_map(|user| user.password.as_ref());
+            (0, other.map(PasswordHash::decoy).unwrap_or_default())
+        });
         let attempt = ((source, user.clone()), auth::password_tag(&policy.secret, generation, &password));
         let turn = self.take_turn(source).await?;
         let now = Duration::from_micros(env.now().0);

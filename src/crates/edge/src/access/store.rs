@@ -13,14 +13,16 @@ use bytes::Bytes;
 use distribkv_base::ids::{NodeId, Revision};
 use distribkv_env::{Env, Instant};
 use distribkv_shard::route::call::{Body, Consistency, Failure, FailureKind, Request};
-use distribkv_state::auth::{Change, Policy, ROOT};
+use distribkv_shard::route::ordered::MINOR_EXTENDED;
+use distribkv_state::auth::{Change, PasswordHash, Policy, ROOT};
 use distribkv_state::kv::{self, KeyValue, ReadTxn};
 
 use super::error::AccessError;
 use super::node::{NodeAccess, Stored};
 use crate::store::Store;
 
-const POLICY_KEY: Bytes = Bytes::from_static(b"auth/policy");
+/// The key of the policy in the system group.
+pub const POLICY_KEY: Bytes = Bytes::from_static(b"auth/policy");
 /// How long a change waits for the confirmation of a node. It is below the default timeout of etcdctl.
 const CONFIRMATION_WAIT_MAX: Duration = Duration::from_secs(3);
 /// The pause between two reads of the confirmations.
@@ -99,9 +101,14 @@ impl<'a, E: Env, S: Store> PolicyStore<'a, E, S> {
         Err(AccessError::Failed(Failure::of(FailureKind::DeadlineExceeded)))
     }
 
+    /// Hashes a new password in a form that all members can verify.
+    pub(crate) async fn hash(&self, password: String) -> Result<PasswordHash, AccessError> {
+        self.node.hash(self.env, password, self.store.all_know_minor(MINOR_EXTENDED)).await
+    }
+
     /// Sets the password of root without a login, on behalf of the operator of this node.
     pub async fn reset_root_password(&self, password: String) -> Result<(), AccessError> {
-        let password = self.node.hash(self.env, password).await?;
+        let password = self.hash(password).await?;
         let changed = self.change(&Change::SetPassword { user: ROOT.into(), password }, |_| Ok(())).await?;
         self.wait_for_nodes(changed.revision).await;
         Ok(())

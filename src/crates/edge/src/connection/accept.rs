@@ -1,4 +1,5 @@
-//! Clients and peers share one port. A client starts with HTTP, a peer with something else:
+//! Clients and peers share a port, unless its [`Port`] excludes one of them. A client starts with HTTP, a
+//! peer with something else:
 //!
 //! ```text
 //! first bytes   "PRI * HTTP/2.0"       client ─► Edge
@@ -15,18 +16,22 @@
 //!
 //! This module does not know the first bytes of a peer: everything that is not HTTP is passed on.
 
-use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
-use std::os::fd::AsRawFd as _;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs as _};
+use std::os::fd::{AsRawFd as _, OwnedFd};
+use std::os::unix::fs::FileTypeExt as _;
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
-use std::{io, net, thread};
+use std::{fs, io, net, thread};
 
 use distribkv_env::Env;
-use distribkv_env::os::net::{BoundSocket, Sharing, has_unread};
+use distribkv_env::os::net::{BoundSocket, Sharing, has_unread, set_keepalive};
 use distribkv_env::socket::{Listener, Socket};
 use futures_lite::future::or;
 
 use super::handshakes::{Fit, Handshake, Handshakes};
+use super::port::Port;
 use super::protocol::Protocol;
 use super::transport::TcpIo;
 use crate::store::Store;
@@ -112,6 +117,26 @@ pub fn bind(host: &str, port: u16, cores: usize) -> Result<Listeners, BindError>
     }
 }
 
+/// Listens on a Unix socket, which all cores share. It replaces the socket file of a process that has ended.
+///
+/// # Errors
+///
+/// The kernel's error.
+pub fn bind_unix(path: &Path, cores: usize) -> io::Result<Listeners> {
+    let is_socket = fs::symlink_metadata(path).is_ok_and(|file| file.file_type().is_socket());
+    for _ in 0..if is_socket { BIND_TRIES_MAX } else { 0 } {
+        if UnixStream::connect(path).is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused) {
+            fs::remove_file(path)?;
+            break;
+        }
+        thread::sleep(BIND_PAUSE);
+    }
+    let listener = UnixListener::bind(path)?;
+    listener.set_nonblocking(true)?;
+    let cores = (0..cores).map(|_| Ok(vec![OwnedFd::from(listener.try_clone()?).into()]));
+    Ok(Listeners { cores: cores.collect::<io::Result<_>>()?, addresses: Vec::new() })
+}
+
 /// Whether the error means that this machine does not have the address or its protocol.
 fn is_not_local(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EADDRNOTAVAIL | libc::EAFNOSUPPORT))
@@ -150,14 +175,25 @@ impl<E: Env, S: Store> Edge<E, S> {
     /// Accepts connections on the executor of this thread until the core shuts down. If a connection does
     /// not start with the HTTP/2 preface, it is passed to `on_peer`.
     pub async fn accept(&self, listener: net::TcpListener, on_peer: impl Fn(TcpIo) + Clone + 'static) {
+        self.accept_on(listener, Port::default(), on_peer).await;
+    }
+
+    /// Like [`Self::accept`], for a listener with fewer services.
+    #[doc(hidden)]
+    pub async fn accept_on(
+        &self,
+        listener: net::TcpListener,
+        port: Port,
+        on_peer: impl Fn(TcpIo) + Clone + 'static,
+    ) {
         let listener = Listener::new(listener);
         let drained = async {
             self.inner.drain.begun().await;
         };
-        or(drained, self.accept_all(&listener, on_peer)).await;
+        or(drained, self.accept_all(&listener, port, on_peer)).await;
     }
 
-    async fn accept_all(&self, listener: &Listener, on_peer: impl Fn(TcpIo) + Clone + 'static) {
+    async fn accept_all(&self, listener: &Listener, port: Port, on_peer: impl Fn(TcpIo) + Clone + 'static) {
         let handshakes = Rc::new(Handshakes::new(self.limits().handshakes_max));
         loop {
             if listener.readable().await.is_err() {
@@ -166,7 +202,7 @@ impl<E: Env, S: Store> Edge<E, S> {
             for _ in 0..ACCEPTS_PER_TURN_MAX {
                 self.make_room(&handshakes).await;
                 match listener.accept() {
-                    Ok((stream, from)) => self.start_handshake(stream, from, &handshakes, on_peer.clone()),
+                    Ok(accepted) => self.start_handshake(accepted, port, &handshakes, on_peer.clone()),
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
                     // The client has closed the connection already.
                     Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
@@ -194,23 +230,29 @@ impl<E: Env, S: Store> Edge<E, S> {
     /// Starts a task that identifies a new connection and serves it.
     fn start_handshake(
         &self,
-        stream: Socket,
-        from: SocketAddr,
+        (stream, from): (Socket, Option<SocketAddr>),
+        port: Port,
         handshakes: &Rc<Handshakes>,
         on_peer: impl Fn(TcpIo) + 'static,
     ) {
         let (edge, handshake) = (self.clone(), handshakes.begin(self.env().now()));
         self.env().spawn(async move {
-            let nodelay = stream.set_nodelay();
+            // The client of a Unix socket is on this host.
+            let nodelay = from.map_or(Ok(()), |_| stream.set_nodelay());
+            let from = from.map_or(Ipv4Addr::LOCALHOST.into(), |from| from.ip().to_canonical());
             let mut io = TcpIo::new(stream);
             let identified = match nodelay {
-                Ok(()) => edge.identify(&mut io, from.ip().to_canonical(), &handshake).await,
+                Ok(()) => edge.identify(&mut io, from, port, &handshake).await,
                 Err(_) => None,
             };
             drop(handshake);
             let Some((protocol, info)) = identified else { return };
             match protocol {
-                Protocol::Http1 => Box::pin(edge.serve_http(io, info)).await,
+                Protocol::Http1 => {
+                    // HTTP/1 has no pings that would end the watch of a lost client. Unix sockets need none.
+                    let _ = set_keepalive(io.as_raw_fd(), edge.limits().keepalive_interval);
+                    Box::pin(edge.serve_http_as(io, info, port.role)).await;
+                }
                 Protocol::Http2 => edge.serve_client(io, info).await,
                 Protocol::Other => on_peer(io),
                 Protocol::Tls => unreachable!("a negotiation returns the protocol inside TLS"),
@@ -223,6 +265,7 @@ impl<E: Env, S: Store> Edge<E, S> {
         &self,
         io: &mut TcpIo,
         from: IpAddr,
+        port: Port,
         handshake: &Handshake,
     ) -> Option<(Protocol, ClientInfo)> {
         let socket = io.as_raw_fd();
@@ -245,6 +288,6 @@ impl<E: Env, S: Store> Edge<E, S> {
             self.inner.drain.begun().await;
             None
         };
-        or(self.negotiate(io, from, handshake), or(expired, drained)).await
+        or(self.negotiate(io, from, port, handshake), or(expired, drained)).await
     }
 }

@@ -26,6 +26,7 @@ pub(crate) mod activity;
 pub(crate) mod client_info;
 pub(crate) mod graceful_close;
 pub(crate) mod handshakes;
+pub mod port;
 pub mod transport;
 pub(crate) mod negotiation;
 pub(crate) mod protocol;
@@ -47,6 +48,7 @@ use crate::access::Callers;
 use crate::budget::Budget;
 use crate::drain::{Drain, DrainBegun};
 use crate::grpc::calls::Calls;
+use crate::grpc::ends::{Inlet, Outlet};
 use crate::grpc::stream::{self, Incoming, MethodCache, Rejection};
 use crate::http2::{Channel, NewStream, Session};
 use crate::store::Store;
@@ -142,6 +144,7 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> Transport<IO> {
         self.input.copy_within(taken..self.received, 0);
         self.received -= taken;
         if taken > 0 {
+            edge.inner.counters.add_received(taken);
             let took = edge.env().now().since(began);
             edge.store().stages().add(Stage::Frames, took, (new_streams.len() - before) as u64);
         }
@@ -329,9 +332,9 @@ where
     /// Starts a stream, either as a call of this task or as a separate task.
     fn start_stream(&mut self, NewStream { id, fields }: NewStream, context: &mut Context<'_>) {
         let active = self.activity.begin_stream();
-        let (body, sender) = self.channel.stream(id);
+        let ((body, sender), caller) = (self.channel.stream(id), self.callers.of(fields.token.as_ref()));
         let incoming =
-            Incoming { headers: &fields, caller: self.callers.of(fields.token.as_ref()), body, sender };
+            Incoming { headers: &fields, caller, body: Inlet::Http2(body), sender: Outlet::Http2(sender) };
         let accepted = match stream::accept(&self.edge, &self.budget, &mut self.methods, incoming) {
             Ok(accepted) => accepted,
             Err(rejection) => return self.reject_stream(rejection, active, context),
@@ -350,7 +353,7 @@ where
     /// Answers a rejected stream after the client has ended its request.
     fn reject_stream(
         &mut self,
-        mut rejection: Rejection,
+        mut rejection: Box<Rejection>,
         active: ActiveStream<E>,
         context: &mut Context<'_>,
     ) {

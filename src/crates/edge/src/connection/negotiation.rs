@@ -3,7 +3,7 @@
 //! Invariants:
 //! - If links must use TLS, only a handshake with the peer certificates leads to a link. Such a handshake
 //!   never leads to a client's service.
-//! - If clients use TLS, no request in plain text is executed.
+//! - If clients use TLS, no request in plain text is executed, except on a port that allows it.
 //! - A refused connection is sent the reason in its own protocol, and the reason is logged.
 //!
 //! The caller limits the time and the number of negotiations.
@@ -16,6 +16,7 @@ use distribkv_env::Env;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::handshakes::{Handshake, Stage};
+use super::port::Port;
 use super::protocol::{Protocol, classify};
 use super::tls_required;
 use super::transport::TcpIo;
@@ -54,13 +55,25 @@ impl<E: Env, S: Store> Edge<E, S> {
         &self,
         io: &mut TcpIo,
         from: IpAddr,
+        port: Port,
         handshake: &Handshake,
     ) -> Option<(Protocol, ClientInfo)> {
-        let protocol = read_protocol(io).await?;
+        let is_served = |protocol| {
+            if !port.role.serves(protocol) {
+                self.log_refused_connection(from, port.role.refusal().into());
+            }
+            port.role.serves(protocol)
+        };
+        let protocol = read_protocol(io).await.filter(|protocol| is_served(*protocol))?;
         if protocol == Protocol::Tls {
-            return Box::pin(self.negotiate_tls(io, from, handshake)).await;
+            return Box::pin(self.negotiate_tls(io, from, handshake))
+                .await
+                .filter(|(inner, _)| is_served(*inner));
         }
-        let needs_tls = if protocol == Protocol::Other { self.has_peer_tls() } else { self.has_client_tls() };
+        let needs_tls = match protocol {
+            Protocol::Other => self.has_peer_tls(),
+            _ => self.has_client_tls() && !port.allows_plain_text,
+        };
         if needs_tls {
             Box::pin(self.refuse_plain_text(io, from, protocol)).await;
             return None;

@@ -10,7 +10,6 @@ use std::cell::Cell;
 use std::sync::Arc;
 
 use distribkv_base::ids::{NodeId, Revision};
-use distribkv_client::wire::authpb::{self, permission};
 use distribkv_client::wire::etcdserverpb as pb;
 use distribkv_client::wire::v1::Reason;
 use distribkv_env::Env;
@@ -22,6 +21,7 @@ use distribkv_state::mvcc::{KeyRange, Query};
 
 use super::auth_error::of_access;
 use super::call::{Call, Response};
+use super::convert::{permission_message, permission_of};
 use super::error;
 use super::method::AuthCall;
 use crate::access::{AccessError, Login, PolicyStore};
@@ -103,23 +103,11 @@ pub(super) async fn answer<E: Env, S: Store>(
 
 fn grant_of(request: pb::AuthRoleGrantPermissionRequest) -> Result<Change, Status> {
     let granted = request.perm.ok_or_else(|| error::etcd(Code::InvalidArgument, "permission not given"))?;
-    let permission = match permission::Type::try_from(granted.perm_type) {
-        Ok(permission::Type::Read) => Permission::Read,
-        Ok(permission::Type::Write) => Permission::Write,
-        Ok(permission::Type::Readwrite) => Permission::ReadWrite,
-        Err(_) => return Err(error::etcd(Code::InvalidArgument, "invalid permission type")),
-    };
+    let permission = permission_of(granted.perm_type);
+    let permission =
+        permission.ok_or_else(|| error::etcd(Code::InvalidArgument, "invalid permission type"))?;
     let keys = KeyRange { key: granted.key, end: granted.range_end };
     Ok(Change::GrantPermission { role: request.name, keys, permission })
-}
-
-fn message_of(keys: &KeyRange, permission: Permission) -> authpb::Permission {
-    let kind = match permission {
-        Permission::Read => permission::Type::Read,
-        Permission::Write => permission::Type::Write,
-        Permission::ReadWrite => permission::Type::Readwrite,
-    };
-    authpb::Permission { perm_type: kind.into(), key: keys.key.clone(), range_end: keys.end.clone() }
 }
 
 fn names_of(nodes: &[NodeId]) -> Option<String> {
@@ -140,7 +128,7 @@ impl<E: Env, S: Store> Service<'_, E, S> {
     }
 
     async fn status(&self, _: pb::AuthStatusRequest) -> Result<Response, Status> {
-        let policy = self.read(|rights| rights.root()).await?;
+        let policy = self.store().read().await.map_err(of_access)?.policy;
         let (enabled, auth_revision) = (policy.is_enabled(), policy.revision);
         Response::of(&pb::AuthStatusResponse { header: self.header().await, enabled, auth_revision })
     }
@@ -176,10 +164,12 @@ impl<E: Env, S: Store> Service<'_, E, S> {
             .read(|rights| if rights.user().roles.contains(&role) { Ok(()) } else { rights.root() })
             .await?;
         let perm = match policy.roles.get(&role) {
-            _ if role == ROOT => vec![message_of(&KeyRange::all(), Permission::ReadWrite)],
-            Some(role) => {
-                role.granted().iter().map(|(keys, permission)| message_of(keys, *permission)).collect()
-            }
+            _ if role == ROOT => vec![permission_message(&KeyRange::all(), Permission::ReadWrite)],
+            Some(role) => role
+                .granted()
+                .iter()
+                .map(|(keys, permission)| permission_message(keys, *permission))
+                .collect(),
             None => return Err(of_access(AccessError::Refused(Refusal::RoleNotFound))),
         };
         Response::of(&pb::AuthRoleGetResponse { header: self.header().await, perm })
@@ -259,7 +249,7 @@ impl<E: Env, S: Store> Service<'_, E, S> {
 
     async fn hash(&self, password: String) -> Result<PasswordHash, Status> {
         auth::check_password(&password).map_err(|text| error::etcd(Code::InvalidArgument, &text))?;
-        self.call.edge.access().node().hash(self.call.edge.env(), password).await.map_err(of_access)
+        self.store().hash(password).await.map_err(of_access)
     }
 
     fn store(&self) -> PolicyStore<'_, E, S> {

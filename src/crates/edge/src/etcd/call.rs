@@ -7,6 +7,7 @@ use distribkv_base::ids::{Revision, Term};
 use distribkv_client::wire::etcdserverpb::ResponseHeader;
 use distribkv_env::{Env, Instant};
 use distribkv_shard::route::call::{Consistency, FailureKind};
+use distribkv_shard::route::ordered::PLAIN_ENTRY_BYTES_MAX;
 use distribkv_state::auth::{Denied, Rights};
 use distribkv_state::mvcc::{Answer, Command, Query};
 use futures_lite::future::or;
@@ -24,7 +25,7 @@ use crate::grpc::frame::{self, Messages, ReadError};
 use crate::grpc::guard::{Guarded, guard};
 use crate::grpc::message::RawMessage;
 use crate::grpc::method::Method;
-use crate::grpc::reply::Reply;
+use crate::grpc::reply::{Answers, Reply, SendError};
 use crate::grpc::status::Status;
 use crate::keyspace::{KeyspaceError, Served};
 use crate::store::Store;
@@ -62,6 +63,14 @@ impl Response {
 /// Encodes a message with its prefix. Only protobuf's own limit applies.
 pub(super) fn encode(message: &impl Message) -> Result<Bytes, Status> {
     frame::encode(message, i32::MAX as usize)
+}
+
+/// Refuses a command that a member of an earlier version could not store or apply.
+fn check_for_earlier_versions(command: &Command) -> Result<(), Status> {
+    if command.encoded_len() > PLAIN_ENTRY_BYTES_MAX {
+        return Err(error::request_too_large());
+    }
+    command.check().map_err(error::of_refusal)
 }
 
 impl<E: Env, S: Store> Call<'_, E, S> {
@@ -180,6 +189,13 @@ impl<E: Env, S: Store> Call<'_, E, S> {
             self.confirm().await?;
         }
         let writable = auth_leases::authorize(self, &command)?;
+        if !self.edge.keyspace().is_extended() {
+            check_for_earlier_versions(&command)?;
+        }
+        if let Some(quota) = self.options().quota_bytes.filter(|_| command.grows()) {
+            let admitted = self.edge.inner.usage.admit(self.edge, quota, &command, self.due());
+            Box::pin(admitted).await.map_err(|error| self.status_of(&error))?;
+        }
         let _memory = auth_leases::reserve(self, writable.as_ref())?;
         let outcome = self.edge.keyspace().change_within(command, writable, self.due()).await;
         outcome.map_err(|error| self.status_of(&error))
@@ -218,6 +234,38 @@ impl<E: Env, S: Store> Call<'_, E, S> {
         or(stopped, leaderless).await
     }
 
+    /// Waits for the only request of a call.
+    async fn request(&self, messages: &mut Messages, reply: &mut Reply) -> Result<RawMessage, ReadError> {
+        let due = Some(self.edge.deadline(self.deadline));
+        match guard(self.edge.env(), due, |context| reply.poll_gone(context), messages.single()).await {
+            Guarded::Done(received) => received,
+            Guarded::TimedOut => Err(ReadError::Status(error::deadline_exceeded())),
+            Guarded::Gone => Err(ReadError::Gone),
+        }
+    }
+
+    /// Serves a call with one request and many answers. `handler` sends them, and is dropped if the node
+    /// stops.
+    pub(super) async fn server_stream(
+        &self,
+        mut messages: Messages,
+        mut reply: Reply,
+        handler: impl AsyncFnOnce(RawMessage, &mut Answers<E>) -> Result<(), SendError>,
+    ) {
+        let message = match self.request(&mut messages, &mut reply).await {
+            Ok(message) => message,
+            Err(ReadError::Status(status)) => return reply.fail(self.edge, &status),
+            Err(ReadError::Gone) => return,
+        };
+        let Ok(mut answers) = reply.start(self.edge, self.deadline) else { return };
+        let interrupted = async { Err(self.interrupted().await.into()) };
+        match or(handler(message, &mut answers), interrupted).await {
+            Ok(()) => answers.finish(Ok(())),
+            Err(SendError::Failed(status)) => answers.finish(Err(status)),
+            Err(SendError::Gone) => {}
+        }
+    }
+
     /// Serves a unary call. `handler` enforces its own deadline, and is dropped if the client cancels.
     pub(super) async fn unary<F: Future<Output = Result<Response, Status>>>(
         &self,
@@ -226,14 +274,11 @@ impl<E: Env, S: Store> Call<'_, E, S> {
         handler: impl FnOnce(RawMessage) -> F,
     ) {
         let edge = self.edge;
-        let due = Some(edge.deadline(self.deadline));
-        let message =
-            match guard(edge.env(), due, |context| reply.poll_gone(context), messages.single()).await {
-                Guarded::Done(Ok(message)) => message,
-                Guarded::Done(Err(ReadError::Status(status))) => return reply.fail(edge, &status),
-                Guarded::TimedOut => return reply.fail(edge, &error::deadline_exceeded()),
-                Guarded::Done(Err(ReadError::Gone)) | Guarded::Gone => return,
-            };
+        let message = match self.request(&mut messages, &mut reply).await {
+            Ok(message) => message,
+            Err(ReadError::Status(status)) => return reply.fail(edge, &status),
+            Err(ReadError::Gone) => return,
+        };
         let answering = pin!(async {
             if self.is_always_confirmed() {
                 self.confirm().await?;

@@ -1,9 +1,11 @@
 //! Converts the results of the keyspace to messages of the etcd API. Keys and values are not copied.
 
 use distribkv_base::ids::Revision;
+use distribkv_client::wire::authpb::{self, permission};
 use distribkv_client::wire::etcdserverpb::response_op::Response;
 use distribkv_client::wire::{etcdserverpb as pb, mvccpb};
-use distribkv_state::mvcc::{KeyValue, OpResult};
+use distribkv_state::auth::Permission;
+use distribkv_state::mvcc::{KeyRange, KeyValue, OpResult};
 
 /// The etcd API has signed numbers.
 pub(crate) fn signed(number: u64) -> i64 {
@@ -19,6 +21,24 @@ pub(crate) fn key_value(kv: KeyValue) -> mvccpb::KeyValue {
         value: kv.value,
         lease: kv.lease.0,
     }
+}
+
+pub(crate) fn permission_message(keys: &KeyRange, permission: Permission) -> authpb::Permission {
+    let kind = match permission {
+        Permission::Read => permission::Type::Read,
+        Permission::Write => permission::Type::Write,
+        Permission::ReadWrite => permission::Type::Readwrite,
+    };
+    authpb::Permission { perm_type: kind.into(), key: keys.key.clone(), range_end: keys.end.clone() }
+}
+
+/// The permission of a number in a message.
+pub(crate) fn permission_of(kind: i32) -> Option<Permission> {
+    Some(match permission::Type::try_from(kind).ok()? {
+        permission::Type::Read => Permission::Read,
+        permission::Type::Write => Permission::Write,
+        permission::Type::Readwrite => Permission::ReadWrite,
+    })
 }
 
 /// Converts a result. `outer` is the header of the call, or `None` inside a Txn. There a header has only the

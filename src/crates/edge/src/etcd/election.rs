@@ -126,7 +126,7 @@ async fn observe<E: Env, S: Store>(call: &Call<'_, E, S>, mut messages: Messages
         let Some(_reserved) = call.budget.try_reserve(frame.len()) else { break error::too_many_requests() };
         match answers.send(frame).await {
             Ok(()) => {}
-            Err(SendError::TimedOut(status)) => break status,
+            Err(SendError::Failed(status)) => break status,
             Err(SendError::Gone) => return,
         }
     };

@@ -63,7 +63,7 @@ async fn answer_all<E: Env, S: Store>(
         match (answers.send(batch.frames.freeze()).await, batch.end) {
             (Ok(()), None) => {}
             (Ok(()), Some(end)) => return end,
-            (Err(SendError::TimedOut(status)), _) => return Err(status),
+            (Err(SendError::Failed(status)), _) => return Err(status),
             (Err(SendError::Gone), _) => return Ok(()),
         }
     }

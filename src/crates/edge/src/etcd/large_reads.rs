@@ -120,7 +120,10 @@ pub(super) fn try_reserve<E: Env, S: Store>(call: &Call<'_, E, S>, bytes: usize)
 }
 
 /// Waits for memory, at most as long as a stalled client can hold it.
-async fn reserve<E: Env, S: Store>(call: &Call<'_, E, S>, bytes: usize) -> Result<Reservation, Status> {
+pub(super) async fn reserve<E: Env, S: Store>(
+    call: &Call<'_, E, S>,
+    bytes: usize,
+) -> Result<Reservation, Status> {
     if let Some(reserved) = call.budget.try_reserve_spare(bytes) {
         return Ok(reserved);
     }

@@ -13,7 +13,7 @@ use super::method::LeaseCall;
 use super::{auth_leases, error, large_reads};
 use crate::grpc::message::RawMessage;
 use crate::grpc::status::{Code, Status};
-use crate::keyspace::KeyspaceError;
+use crate::keyspace::{KeyspaceError, Served};
 use crate::store::Store;
 
 /// The longest TTL in seconds.
@@ -37,16 +37,31 @@ pub(super) async fn answer<E: Env, S: Store>(
         LeaseCall::TimeToLive => list_response(call, time_to_live(call, message.decode()?.0).await?).await,
         LeaseCall::Leases => {
             let (pb::LeaseLeasesRequest {}, _) = message.decode()?;
-            let memory = large_reads::reserve_for_list(call).await?;
-            let query =
-                auth_leases::permitted(call, Action::Read)?.map_or(Query::Leases, Query::LeasesWithin);
-            let served = call.read(query, Consistency::Linearizable).await?;
-            drop(memory);
-            let Answer::Leases(leases) = &served.value else { return Err(error::mismatch()) };
-            let leases = leases.iter().map(|lease| pb::LeaseStatus { id: lease.0 }).collect();
+            let served = leases(call).await?;
+            let leases = served.value.iter().map(|lease| pb::LeaseStatus { id: lease.0 }).collect();
             list_response(call, pb::LeaseLeasesResponse { header: call.header(&served), leases }).await
         }
     }
+}
+
+/// Lists the leases in the order of their expiry, or of their ids during an upgrade.
+async fn leases<E: Env, S: Store>(call: &Call<'_, E, S>) -> Result<Served<Vec<LeaseId>>, Status> {
+    let _memory = large_reads::reserve_for_list(call).await?;
+    let query = auth_leases::permitted(call, Action::Read)?.map_or(Query::Leases, Query::LeasesWithin);
+    let Served { revision, term, value } = call.read(query, Consistency::Linearizable).await?;
+    let Answer::Leases(by_id) = value else { return Err(error::mismatch()) };
+    let keyspace = call.edge.keyspace();
+    if by_id.len() < 2 || !keyspace.is_extended() {
+        return Ok(Served { revision, term, value: by_id });
+    }
+    let mut value =
+        keyspace.leases_by_expiry(call.due()).await.map_err(|error| call.status_of(&error))?.value;
+    // The keys of a newer lease were not checked.
+    let checked = move || {
+        value.retain(|lease| by_id.binary_search(lease).is_ok());
+        value
+    };
+    Ok(Served { revision, term, value: call.edge.env().offload(checked).await })
 }
 
 /// Encodes a list that may be long, or refuses the call if too many answers are unread.

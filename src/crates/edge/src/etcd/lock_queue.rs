@@ -26,7 +26,7 @@ use crate::store::Store;
 use crate::watch::{Body, WatchStream};
 
 /// The limit of the answer to a read, which has at most one value.
-pub(super) const READ_BYTES_MAX: usize = 8 << 20;
+pub(super) const READ_BYTES_MAX: usize = 15 << 20;
 /// The pause before a failed request to the keyspace is repeated.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(100);
 

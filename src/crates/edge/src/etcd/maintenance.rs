@@ -14,7 +14,7 @@ use distribkv_state::mvcc::{Alarm, Answer, Command, Query, Refusal};
 use super::call::{Call, Response};
 use super::convert::signed;
 use super::method::MaintenanceCall;
-use super::options::ETCD_VERSION;
+use super::options::{CLUSTER_VERSION, ETCD_VERSION};
 use super::{error, request};
 use crate::grpc::guard::{Guarded, guard};
 use crate::grpc::message::RawMessage;
@@ -68,7 +68,7 @@ async fn advance<E: Env, S: Store>(
     call: &Call<'_, E, S>,
     request: pb::AdvanceRevisionRequest,
 ) -> Result<pb::AdvanceRevisionResponse, Status> {
-    if !call.edge.store().all_know_minor_3() {
+    if !call.edge.store().all_know_minor(3) {
         let text = "the revision cannot advance until this node has seen every member with a current version";
         return Err(error::etcd(Code::Unavailable, text));
     }
@@ -129,14 +129,19 @@ async fn status<E: Env, S: Store>(call: &Call<'_, E, S>) -> Result<pb::StatusRes
     let replica = replica.ok_or_else(error::too_many_requests)?;
     let leaderless = replica.leader.is_none().then(|| error::no_leader().into_error().message);
     let alarms = with_disk_alarm(alarms, identity, &node).into_iter().map(|alarm| match alarm.member {
-        0 => "alarm:NOSPACE ".to_owned(),
-        member => format!("memberID:{member} alarm:NOSPACE "),
+        0 => "alarm:NOSPACE".to_owned(),
+        member => format!("memberID:{member} alarm:NOSPACE"),
     });
+    // Never 0, because monitors divide by it.
+    let db_size = stored_bytes.max(bytes).max(1);
+    let quota = match call.options().quota_bytes {
+        Some(quota) => quota,
+        None => call.edge.inner.usage.disk_quota(call.edge).await,
+    };
     Ok(pb::StatusResponse {
         header,
         version: ETCD_VERSION.to_owned(),
-        // Never 0, because monitors divide by it.
-        db_size: signed(stored_bytes.max(bytes).max(1)),
+        db_size: signed(db_size),
         leader: replica.leader.map_or(0, |node| node.0.into()),
         raft_index: replica.commit_index.0,
         raft_term: replica.term.0,
@@ -144,6 +149,9 @@ async fn status<E: Env, S: Store>(call: &Call<'_, E, S>) -> Result<pb::StatusRes
         errors: leaderless.into_iter().chain(alarms).collect(),
         db_size_in_use: signed(bytes.max(1)),
         is_learner: false,
+        storage_version: CLUSTER_VERSION.to_owned(),
+        db_size_quota: signed(quota),
+        downgrade_info: Some(pb::DowngradeInfo::default()),
     })
 }
 
@@ -188,7 +196,8 @@ async fn hash<E: Env, S: Store>(
     let served = call.read(Query::Hash(revision), consistency).await?;
     let Answer::Hash { hash, compacted } = served.value else { return Err(error::mismatch()) };
     let compact_revision = if compacted.0 == 0 { -1 } else { signed(compacted.0) };
-    Ok(pb::HashKvResponse { header: call.header(&served), hash, compact_revision })
+    let hash_revision = signed(revision.unwrap_or(served.revision).0);
+    Ok(pb::HashKvResponse { header: call.header(&served), hash, compact_revision, hash_revision })
 }
 
 async fn move_leader<E: Env, S: Store>(

@@ -4,12 +4,14 @@
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum EtcdMethod {
     Kv(KvCall),
+    RangeStream,
     Compact,
     Watch,
     Lease(LeaseCall),
     LeaseKeepAlive,
     MemberList,
     Maintenance(MaintenanceCall),
+    Snapshot,
     Auth(AuthCall),
     Lock(LockCall),
     Election(ElectionCall),
@@ -45,7 +47,7 @@ methods! {
     LeaseCall: Grant, Revoke, TimeToLive, Leases
 }
 methods! {
-    /// The served methods of `etcdserverpb.Maintenance`.
+    /// The served unary methods of `etcdserverpb.Maintenance`.
     MaintenanceCall: Alarm, Status, Defragment, Hash, HashKV, MoveLeader, AdvanceRevision
 }
 methods! {
@@ -67,7 +69,6 @@ methods! {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Unserved {
     MemberChange,
-    Snapshot,
     Downgrade,
 }
 
@@ -79,7 +80,6 @@ impl Unserved {
                 "the members of a distribKV cluster are fixed: replace a lost node with `kvserver \
                  --recover`, or move to other nodes with `kvctl backup` and `kvserver restore`"
             }
-            Self::Snapshot => "distribKV writes no etcd snapshots: use `kvctl backup` and `kvserver restore`",
             Self::Downgrade => {
                 "distribKV has no downgrade: run `kvserver restore` of the older version on a backup that \
                  this older version made"
@@ -93,6 +93,7 @@ impl EtcdMethod {
     pub(crate) fn of(service: &str, name: &str) -> Option<Self> {
         match (service, name) {
             ("etcdserverpb.KV", "Compact") => Some(Self::Compact),
+            ("etcdserverpb.KV", "RangeStream") => Some(Self::RangeStream),
             ("etcdserverpb.KV", _) => KvCall::of(name).map(Self::Kv),
             ("etcdserverpb.Watch", "Watch") => Some(Self::Watch),
             ("etcdserverpb.Lease", "LeaseKeepAlive") => Some(Self::LeaseKeepAlive),
@@ -101,7 +102,7 @@ impl EtcdMethod {
             ("etcdserverpb.Cluster", "MemberAdd" | "MemberRemove" | "MemberUpdate" | "MemberPromote") => {
                 Some(Self::Unserved(Unserved::MemberChange))
             }
-            ("etcdserverpb.Maintenance", "Snapshot") => Some(Self::Unserved(Unserved::Snapshot)),
+            ("etcdserverpb.Maintenance", "Snapshot") => Some(Self::Snapshot),
             ("etcdserverpb.Maintenance", "Downgrade") => Some(Self::Unserved(Unserved::Downgrade)),
             ("etcdserverpb.Maintenance", _) => MaintenanceCall::of(name).map(Self::Maintenance),
             ("etcdserverpb.Auth", _) => AuthCall::of(name).map(Self::Auth),

@@ -6,11 +6,14 @@
 //! | `call` | deadlines, headers, the life of a unary call |
 //! | `request`, `convert`, `error` | messages to commands and queries; results to messages; statuses |
 //! | `kv`, `large_reads` | Range, Put, DeleteRange, Txn; the memory of large answers |
+//! | `range_stream`, `pages` | RangeStream; reading a range in bounded memory |
+//! | `quota` | the optional limit of the keyspace's size |
 //! | `lease`, `keep_alive` | leases |
 //! | `watch` | watches |
 //! | `lock`, `election`, `lock_queue`, `lock_waiter` | locks; elections; their keys; a call that waits |
 //! | `auth`, `auth_error`, `auth_leases` | users and roles; errors of access control; access to leases |
 //! | `cluster`, `maintenance` | members; status, alarms, hashes, compaction, leadership |
+//! | `snapshot` | the keyspace as a snapshot file of etcd |
 
 use distribkv_env::Env;
 
@@ -27,6 +30,9 @@ pub(super) mod request;
 pub(super) mod call;
 mod large_reads;
 mod kv;
+mod pages;
+mod range_stream;
+pub(super) mod quota;
 mod lease;
 mod keep_alive;
 mod watch;
@@ -36,6 +42,7 @@ mod lock;
 mod election;
 mod cluster;
 mod maintenance;
+mod snapshot;
 mod auth;
 pub(super) mod auth_error;
 mod auth_leases;
@@ -53,6 +60,10 @@ pub(super) async fn serve<E: Env, S: Store>(
     let call = &call;
     match method {
         EtcdMethod::Kv(kv) => call.unary(messages, reply, |message| kv::answer(call, kv, message)).await,
+        EtcdMethod::RangeStream => {
+            let send = async |message, answers: &mut _| range_stream::send(call, message, answers).await;
+            Box::pin(call.server_stream(messages, reply, send)).await;
+        }
         EtcdMethod::Compact => {
             Box::pin(call.unary(messages, reply, |message| maintenance::compact(call, message))).await;
         }
@@ -71,6 +82,10 @@ pub(super) async fn serve<E: Env, S: Store>(
         }
         EtcdMethod::Maintenance(method) => {
             Box::pin(call.unary(messages, reply, |message| maintenance::answer(call, method, message))).await;
+        }
+        EtcdMethod::Snapshot => {
+            let send = async |message, answers: &mut _| snapshot::send(call, message, answers).await;
+            Box::pin(call.server_stream(messages, reply, send)).await;
         }
         EtcdMethod::Unserved(method) => {
             let refuse = |_| std::future::ready(Err(Status::unimplemented(method.advice())));

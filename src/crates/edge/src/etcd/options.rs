@@ -2,10 +2,14 @@
 
 use std::time::Duration;
 
+use distribkv_state::mvcc::TXN_OPS_MAX;
+
 use crate::watch::WatchLimits;
 
-/// The etcd release whose behaviour is served. kube-apiserver sends progress requests only from this one on.
-pub const ETCD_VERSION: &str = "3.5.13";
+/// The etcd release whose behaviour is served.
+pub const ETCD_VERSION: &str = "3.7.4";
+/// Its cluster version and storage version.
+pub(crate) const CLUSTER_VERSION: &str = "3.7.0";
 
 /// The bytes that etcd adds to a request before it compares the size with its limit.
 const ENVELOPE_BYTES: usize = 18;
@@ -17,6 +21,10 @@ const MESSAGE_MARGIN_BYTES: usize = 512 << 10;
 pub struct EtcdOptions {
     /// The limit of a request that changes keys, in bytes. 1.5 MiB.
     pub request_bytes_max: usize,
+    /// The most conditions of a Txn, and the most operations in each branch. 128.
+    pub txn_ops_max: usize,
+    /// The size of the keyspace from which this node raises a NOSPACE alarm. None.
+    pub quota_bytes: Option<u64>,
     /// The limit of one answer to a read, in bytes. All large answers together may take four times as much
     /// memory. 1 GiB, or a sixteenth of the node's memory if that is less.
     pub answer_bytes_max: usize,
@@ -30,6 +38,8 @@ impl EtcdOptions {
     /// The default settings.
     pub const DEFAULT: Self = Self {
         request_bytes_max: 1536 << 10,
+        txn_ops_max: TXN_OPS_MAX,
+        quota_bytes: None,
         answer_bytes_max: 1 << 30,
         election_timeout: Duration::from_secs(1),
         watches: WatchLimits::DEFAULT,

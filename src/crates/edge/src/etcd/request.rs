@@ -1,7 +1,7 @@
 //! Decodes and validates the requests of `etcdserverpb.KV`.
 //!
 //! Invariants:
-//! - A returned command or query has passed its `check`.
+//! - A returned command or query has passed its `check_within`.
 //! - The memory of a decoded Txn counts as bytes in flight, because it can be many times that of the message.
 
 use bytes::Bytes;
@@ -10,7 +10,7 @@ use distribkv_client::wire::etcdserverpb as pb;
 use distribkv_shard::route::call::Consistency;
 use distribkv_state::mvcc::{
     Command, Compare, DeleteRange, KeyRange, LeaseId, Op, Operand, Put, Query, Range, Refusal, Relation,
-    Returned, RevisionBounds, Sort, SortTarget, TXN_OPS_MAX, Txn,
+    Returned, RevisionBounds, Sort, SortTarget, Txn,
 };
 
 use super::error;
@@ -25,8 +25,9 @@ use pb::request_op::Request;
 
 /// The limit of the first attempt of a read, which reserves no memory for its answer.
 pub(super) const SHORT_ANSWER_BYTES: usize = 32 << 10;
-/// The largest command in the log. A Txn of many small operations is longer there than its message.
-const ENTRY_BYTES_MAX: usize = 4 << 20;
+/// The largest command in the log. A Txn of many small operations is longer there than its message. With the
+/// writable keys of its user, at most 1 MB, it stays below the limit of a Raft entry.
+const ENTRY_BYTES_MAX: usize = (10 << 20) + (64 << 10);
 
 /// A valid Range, Put, DeleteRange or Txn of the etcd API.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -59,24 +60,24 @@ pub(crate) fn decode(
             let (message, reserved) = message.decode()?;
             (KvRequest::Change(Command::DeleteRange(delete_range(message)?)), reserved)
         }
-        KvCall::Txn => decode_txn(message)?,
+        KvCall::Txn => decode_txn(message, options.txn_ops_max)?,
     };
     match &request {
-        KvRequest::Read(query, _) => query.check().map_err(error::of_refusal)?,
+        KvRequest::Read(query, _) => query.check_within(options.txn_ops_max).map_err(error::of_refusal)?,
         KvRequest::Change(command)
             if !options.admits_change(message_bytes) || command.encoded_len() > ENTRY_BYTES_MAX =>
         {
             return Err(error::request_too_large());
         }
-        KvRequest::Change(command) => command.check().map_err(error::of_refusal)?,
+        KvRequest::Change(command) => command.check_within(options.txn_ops_max).map_err(error::of_refusal)?,
     }
     Ok((request, reserved))
 }
 
-fn decode_txn(message: RawMessage) -> Result<(KvRequest, Reservation), Status> {
+fn decode_txn(message: RawMessage, ops_max: usize) -> Result<(KvRequest, Reservation), Status> {
     let (message, mut reserved) = message.decode::<pb::TxnRequest>()?;
     let consistency = consistency(is_serializable(&message));
-    let txn = txn(message, TXN_OPS_MAX)?;
+    let txn = txn(message, ops_max)?;
     if !reserved.try_grow(decoded_bytes(&txn)) {
         return Err(error::too_many_requests());
     }
@@ -94,7 +95,7 @@ fn is_serializable(txn: &pb::TxnRequest) -> bool {
         && ops.all(|op| matches!(&op.request, Some(Request::RequestRange(range)) if range.serializable))
 }
 
-fn consistency(is_serializable: bool) -> Consistency {
+pub(super) fn consistency(is_serializable: bool) -> Consistency {
     if is_serializable { Consistency::Stale } else { Consistency::Linearizable }
 }
 
@@ -120,7 +121,7 @@ fn key(key: Bytes) -> Result<Bytes, Status> {
     if key.is_empty() { Err(error::of_refusal(Refusal::EmptyKey)) } else { Ok(key) }
 }
 
-fn range(message: pb::RangeRequest) -> Result<Range, Status> {
+pub(super) fn range(message: pb::RangeRequest) -> Result<Range, Status> {
     let keys = KeyRange { key: key(message.key)?, end: message.range_end };
     let target = match WireTarget::try_from(message.sort_target) {
         Ok(WireTarget::Key) => SortTarget::Key,
@@ -130,10 +131,8 @@ fn range(message: pb::RangeRequest) -> Result<Range, Status> {
         Ok(WireTarget::Value) => SortTarget::Value,
         Err(_) => return Err(invalid("invalid sort option")),
     };
-    let sort = match SortOrder::try_from(message.sort_order) {
-        Ok(order) => Sort { target, is_descending: order == SortOrder::Descend },
-        Err(_) => Sort::default(),
-    };
+    let order = SortOrder::try_from(message.sort_order).map_err(|_| invalid("invalid sort option"))?;
+    let sort = Sort { target, is_descending: order == SortOrder::Descend };
     let returned = match (message.count_only, message.keys_only) {
         (true, _) => Returned::Count,
         (false, true) => Returned::Keys,

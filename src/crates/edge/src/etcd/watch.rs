@@ -48,6 +48,8 @@ const CHUNK_BYTES_MAX: usize = 256 << 10;
 const JOINED_BYTES_MAX: usize = 4 << 10;
 /// The reason for a watcher without permission. Clients compare it with etcd's.
 const DENIED: &str = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
+/// The reason for a watcher with a negative revision.
+const NEGATIVE: &str = "etcdserver: mvcc: required revision has been compacted";
 const EVICTED: &str = "too many half-closed watch streams of this client: the oldest ones end";
 
 enum Step {
@@ -120,7 +122,7 @@ async fn relay<E: Env, S: Store>(
             Step::Hub(Ok(Some(response))) => {
                 match send(call, answers, response, interrupted.as_mut()).await {
                     Ok(()) => {}
-                    Err(SendError::TimedOut(status)) => return Some(status),
+                    Err(SendError::Failed(status)) => return Some(status),
                     Err(SendError::Gone) => return None,
                 }
             }
@@ -201,6 +203,7 @@ async fn submit<E: Env, S: Store>(
 ) -> Result<(), Status> {
     let (request, _reserved) = message.decode::<pb::WatchRequest>()?;
     match request.request_union {
+        Some(RequestUnion::CreateRequest(create)) if create.start_revision < 0 => watches.reject(NEGATIVE),
         Some(RequestUnion::CreateRequest(create)) => {
             let create = create_of(create);
             let (access, reads) =
@@ -247,12 +250,12 @@ async fn send<E: Env, S: Store>(
     if matches!(&response.body, Body::Rejected(reason) if reason == TOO_MANY) {
         call.edge.log_refusal(TOO_MANY);
     }
-    for mut part in encode(call, response).map_err(SendError::TimedOut)? {
+    for mut part in encode(call, response).map_err(SendError::Failed)? {
         while !part.is_empty() {
             let chunk = part.split_to(part.len().min(CHUNK_BYTES_MAX));
             let stalled = async {
                 call.edge.env().sleep(STALL).await;
-                Err(SendError::TimedOut(or(interrupted.as_mut(), short_of_memory(call)).await))
+                Err(SendError::Failed(or(interrupted.as_mut(), short_of_memory(call)).await))
             };
             or(answers.send(chunk), stalled).await?;
         }

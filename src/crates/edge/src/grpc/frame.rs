@@ -25,13 +25,14 @@ use distribkv_client::wire::v1::Reason;
 use distribkv_env::Env;
 use prost::Message;
 
+use super::ends::Inlet;
 use super::gzip::Inflater;
 use super::message::RawMessage;
+pub use super::metadata::Encoding;
 use super::status::{Code, Status};
 use crate::budget::{Budget, Reservation};
-use crate::http2::Body;
 
-const PREFIX_BYTES: usize = 5;
+pub(crate) const PREFIX_BYTES: usize = 5;
 
 /// Bytes that are read and discarded after the first message of a unary call, before it is answered without
 /// waiting for the end of the request.
@@ -79,19 +80,9 @@ pub(crate) enum ReadError {
     Status(Status),
 }
 
-/// The compression of a stream's messages, from its `grpc-encoding`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Encoding {
-    /// No compression.
-    #[default]
-    Identity,
-    /// Messages may be compressed with gzip. The prefix of each message has a flag for it.
-    Gzip,
-}
-
 /// The received messages of one stream.
 pub(crate) struct Messages {
-    body: Body,
+    body: Inlet,
     deframer: Deframer,
     /// The message of a unary call, or the error, until the client has ended its request.
     single: Option<Result<RawMessage, Status>>,
@@ -123,7 +114,7 @@ struct Partial {
 }
 
 impl Messages {
-    pub(crate) fn new(body: Body, deframer: Deframer) -> Self {
+    pub(crate) fn new(body: Inlet, deframer: Deframer) -> Self {
         Self { body, deframer, single: None, discarded: 0 }
     }
 

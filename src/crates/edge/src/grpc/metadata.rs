@@ -20,13 +20,22 @@ use std::time::Duration;
 use base64::prelude::{BASE64_STANDARD_NO_PAD, Engine as _};
 use prost::Message as _;
 
-use super::frame::Encoding;
 use super::status::Status;
 use crate::http2::{Field, RequestFields};
 
 const METHOD_NOT_ALLOWED: u16 = 405;
 const UNSUPPORTED_MEDIA_TYPE: u16 = 415;
 const HEADERS_TOO_LARGE: u16 = 431;
+
+/// The compression of a stream's messages, from its `grpc-encoding`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Encoding {
+    /// No compression.
+    #[default]
+    Identity,
+    /// Messages may be compressed with gzip. The prefix of each message has a flag for it.
+    Gzip,
+}
 
 /// The fields of a failure. They are sent as trailers, or in the headers of an answer without messages.
 pub(crate) fn status_fields(status: &Status) -> [Field; 3] {

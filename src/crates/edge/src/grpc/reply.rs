@@ -20,8 +20,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use distribkv_env::{Env, Instant};
 
+use super::ends::Outlet;
 use super::guard::{Guarded, guard};
-use super::metadata as grpc_metadata;
 use super::status::Status;
 use crate::Edge;
 use crate::counters::CallTimer;
@@ -33,8 +33,14 @@ use crate::store::Store;
 pub(crate) enum SendError {
     /// The client cancelled the call, or the connection is lost.
     Gone,
-    /// The client did not accept the answer in time. It gets this status.
-    TimedOut(Status),
+    /// The client did not accept the answer in time, or the rest of it failed. It gets this status.
+    Failed(Status),
+}
+
+impl From<Status> for SendError {
+    fn from(status: Status) -> Self {
+        Self::Failed(status)
+    }
 }
 
 impl From<Gone> for SendError {
@@ -45,12 +51,12 @@ impl From<Gone> for SendError {
 
 /// A stream that is not answered yet.
 pub(crate) struct Reply {
-    stream: Sender,
+    stream: Outlet,
     timer: CallTimer,
 }
 
 impl Reply {
-    pub(crate) fn new(stream: Sender, timer: CallTimer) -> Self {
+    pub(crate) fn new(stream: Outlet, timer: CallTimer) -> Self {
         Self { stream, timer }
     }
 
@@ -61,24 +67,26 @@ impl Reply {
 
     /// Exempts the call from the connection's limit of concurrent streams.
     pub(crate) fn mark_long_lived(&mut self) {
-        self.stream.mark_long_lived();
+        self.stream.http2().into_iter().for_each(Sender::mark_long_lived);
     }
 
     /// Answers a request that is not gRPC with an HTTP status.
     pub(crate) fn http(self, status: u16) {
-        self.stream.http(status);
+        if let Outlet::Http2(sender) = self.stream {
+            sender.http(status);
+        }
     }
 
-    /// Whether the client has cancelled the call.
+    /// Whether the client has cancelled the stream of HTTP/2.
     pub(crate) fn is_gone(&self) -> bool {
-        self.stream.is_gone()
+        matches!(&self.stream, Outlet::Http2(sender) if sender.is_gone())
     }
 
     /// Fails the call with a single HEADERS frame. Logs the failure if a limit of this node is its cause.
     pub(crate) fn fail<E: Env, S: Store>(mut self, edge: &Edge<E, S>, status: &Status) {
         self.timer.end(Some(status));
         edge.log_if_overloaded(status);
-        self.stream.fail(&grpc_metadata::status_fields(status));
+        self.stream.fail(status);
     }
 
     /// Sends a successful answer of one message. If the message exceeds the client's windows, only the
@@ -102,14 +110,14 @@ impl Reply {
         edge: &Edge<E, S>,
         deadline: Option<Instant>,
     ) -> Result<Answers<E>, Gone> {
-        self.stream.head()?;
+        self.stream.http2().map(Sender::head).transpose()?;
         Ok(Answers::new(self.stream, self.timer, edge, deadline))
     }
 }
 
 /// A started answer whose single message exceeds the client's windows.
 pub(crate) struct BlockedReply {
-    stream: Sender,
+    stream: Outlet,
     timer: CallTimer,
 }
 
@@ -125,7 +133,7 @@ impl BlockedReply {
 
 /// A stream whose headers are sent.
 pub(crate) struct Answers<E: Env> {
-    stream: Sender,
+    stream: Outlet,
     timer: CallTimer,
     env: E,
     deadline: Option<Instant>,
@@ -134,7 +142,7 @@ pub(crate) struct Answers<E: Env> {
 
 impl<E: Env> Answers<E> {
     /// The headers have to be sent already.
-    fn new<S: Store>(stream: Sender, timer: CallTimer, edge: &Edge<E, S>, deadline: Option<Instant>) -> Self {
+    fn new<S: Store>(stream: Outlet, timer: CallTimer, edge: &Edge<E, S>, deadline: Option<Instant>) -> Self {
         Self { stream, timer, env: edge.env().clone(), deadline, stall_timeout: edge.limits().stall_timeout }
     }
 
@@ -147,7 +155,7 @@ impl<E: Env> Answers<E> {
     pub(crate) async fn send(&mut self, mut frames: Bytes) -> Result<(), SendError> {
         while !frames.is_empty() {
             let capacity = self.wait_for_capacity(frames.len()).await?;
-            self.stream.data(&frames.split_to(capacity.min(frames.len())))?;
+            self.stream.data(frames.split_to(capacity.min(frames.len())))?;
         }
         Ok(())
     }
@@ -156,7 +164,7 @@ impl<E: Env> Answers<E> {
     /// others that make progress.
     async fn wait_for_capacity(&mut self, requested: usize) -> Result<usize, SendError> {
         loop {
-            let before = self.stream.connection_progress();
+            let before = self.stream.http2().map_or(0, |sender| sender.connection_progress());
             let stalled = self.env.now() + self.stall_timeout;
             let due = self.deadline.map_or(stalled, |deadline| deadline.min(stalled));
             let capacity = poll_fn(|context| self.stream.poll_capacity(requested, context));
@@ -164,11 +172,13 @@ impl<E: Env> Answers<E> {
                 Guarded::Done(Ok(capacity)) => return Ok(capacity),
                 Guarded::Done(Err(Gone)) | Guarded::Gone => return Err(SendError::Gone),
                 Guarded::TimedOut if due < stalled => {
-                    return Err(SendError::TimedOut(Status::deadline_exceeded()));
+                    return Err(SendError::Failed(Status::deadline_exceeded()));
                 }
                 Guarded::TimedOut
-                    if self.stream.is_queued() && self.stream.connection_progress() > before => {}
-                Guarded::TimedOut => return Err(SendError::TimedOut(Status::stalled(self.stall_timeout))),
+                    if self.stream.http2().is_some_and(|sender| {
+                        sender.is_queued() && sender.connection_progress() > before
+                    }) => {}
+                Guarded::TimedOut => return Err(SendError::Failed(Status::stalled(self.stall_timeout))),
             }
         }
     }
@@ -178,12 +188,20 @@ impl<E: Env> Answers<E> {
         self.stream.poll_gone(context)
     }
 
+    /// Runs work that enforces its own deadline, unless the client cancels the call first.
+    pub(crate) async fn unless_gone<T>(
+        &mut self,
+        work: impl Future<Output = Result<T, Status>>,
+    ) -> Result<T, SendError> {
+        match guard(&self.env, None, |context| self.stream.poll_gone(context), Box::pin(work)).await {
+            Guarded::Done(outcome) => Ok(outcome?),
+            Guarded::TimedOut | Guarded::Gone => Err(SendError::Gone),
+        }
+    }
+
     /// Sends the trailers.
     pub(crate) fn finish(mut self, outcome: Result<(), Status>) {
         self.timer.end(outcome.as_ref().err());
-        match outcome {
-            Ok(()) => self.stream.trailers(None),
-            Err(status) => self.stream.trailers(Some(&grpc_metadata::status_fields(&status))),
-        }
+        self.stream.trailers(outcome);
     }
 }

@@ -20,6 +20,7 @@ use bytes::Bytes;
 use distribkv_env::{Env, Instant};
 use futures_lite::future::or;
 
+use super::ends::{Inlet, Outlet};
 use super::frame::{Deframer, Encoding, Messages, ReadError};
 use super::guard::{Guarded, guard};
 use super::long_calls;
@@ -32,7 +33,7 @@ use crate::budget::{Budget, Reservation};
 use crate::counters::Row;
 use crate::etcd::call::Call;
 use crate::etcd::method::{AuthCall, EtcdMethod};
-use crate::http2::{Body, RequestFields, Sender};
+use crate::http2::RequestFields;
 use crate::native::{self as service, Retry};
 use crate::store::Store;
 use crate::{Edge, etcd};
@@ -44,8 +45,8 @@ const REQUEST_END_TIMEOUT: Duration = Duration::from_millis(100);
 pub(crate) struct Incoming<'a> {
     pub(crate) headers: &'a RequestFields,
     pub(crate) caller: Caller,
-    pub(crate) body: Body,
-    pub(crate) sender: Sender,
+    pub(crate) body: Inlet,
+    pub(crate) sender: Outlet,
 }
 
 /// A stream with valid headers.
@@ -59,7 +60,7 @@ pub(crate) enum Opened {
 /// A stream whose credentials are not checked yet. Its request is not read.
 pub(crate) struct Unchecked {
     method: Method,
-    body: Body,
+    body: Inlet,
     encoding: Encoding,
     reply: Reply,
     deadline: Option<Instant>,
@@ -116,7 +117,7 @@ impl MethodCache {
 
 /// A stream that is rejected because of its headers.
 pub(crate) struct Rejection {
-    body: Body,
+    body: Inlet,
     reply: Reply,
     error: HeaderError,
 }
@@ -150,7 +151,7 @@ pub(crate) fn accept<E: Env, S: Store>(
     budget: &Budget,
     methods: &mut MethodCache,
     Incoming { headers, caller, body, sender }: Incoming<'_>,
-) -> Result<Opened, Rejection> {
+) -> Result<Opened, Box<Rejection>> {
     let (found, counters) =
         (methods.of(headers.path.as_ref(), edge.inner.options.services), &edge.inner.counters);
     let timer = match found {
@@ -169,7 +170,7 @@ pub(crate) fn accept<E: Env, S: Store>(
                 false => Opened::Waiting(Box::new(stream)),
             })
         }
-        Err(error) => Err(Rejection { body, reply, error }),
+        Err(error) => Err(Box::new(Rejection { body, reply, error })),
     }
 }
 

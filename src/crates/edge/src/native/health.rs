@@ -94,7 +94,7 @@ async fn follow<E: Env, S: Store>(
             };
             match answers.send(frame).await {
                 Ok(()) => {}
-                Err(SendError::TimedOut(status)) => return Some(status),
+                Err(SendError::Failed(status)) => return Some(status),
                 Err(SendError::Gone) => return None,
             }
         }

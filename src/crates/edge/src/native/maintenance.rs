@@ -97,7 +97,7 @@ pub(crate) async fn backup<E: Env, S: Store>(
         let reserved = budget.force_reserve(frame.len());
         match answers.send(frame).await {
             Ok(()) => drop(reserved),
-            Err(SendError::TimedOut(status)) => break Err(status),
+            Err(SendError::Failed(status)) => break Err(status),
             Err(SendError::Gone) => return,
         }
     };

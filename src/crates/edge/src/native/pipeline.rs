@@ -108,7 +108,7 @@ async fn run<E: Env, O: PipelineOrder>(
                 Some(Ok(())) => Poll::Ready(Some(Ok(()))),
                 Some(Err(ReadError::Gone)) | None => Poll::Ready(None),
             },
-            Poll::Ready(Err(SendError::TimedOut(status))) => Poll::Ready(Some(Err(status))),
+            Poll::Ready(Err(SendError::Failed(status))) => Poll::Ready(Some(Err(status))),
             Poll::Ready(Err(SendError::Gone)) => Poll::Ready(None),
             Poll::Pending => Poll::Pending,
         }

@@ -184,7 +184,7 @@ async fn answer_one<E: Env, S: Store>(
     let frame = encode(edge, &edge.inner.reflection.answer(request))?;
     match answers.send(frame).await {
         Ok(()) => Ok(true),
-        Err(SendError::TimedOut(status)) => Err(status),
+        Err(SendError::Failed(status)) => Err(status),
         Err(SendError::Gone) => Ok(false),
     }
 }

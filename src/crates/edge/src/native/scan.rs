@@ -81,7 +81,7 @@ pub(crate) async fn serve<E: Env, S: Store>(
         let reserved = budget.force_reserve(frame.len());
         match answers.send(frame).await {
             Ok(()) => drop(reserved),
-            Err(SendError::TimedOut(status)) => break Err(status),
+            Err(SendError::Failed(status)) => break Err(status),
             Err(SendError::Gone) => return,
         }
         let due = page_deadline();

@@ -1,18 +1,21 @@
-//! HTTP/1.1 on the port of the gRPC server: metrics, health probes and the status page.
+//! HTTP/1.1 on the port of the gRPC server: metrics, health probes, the status page and the JSON gateway.
 //!
 //! | module | content |
 //! |---|---|
 //! | `login` | access control of the status page |
 //! | `connection` | the task of a connection: limits, timeouts, keep-alive |
+//! | `wire` | its socket: reading heads and bodies, and writing |
 //! | [`request`], `response` | the messages, without IO |
+//! | `gateway` | the etcd API as JSON |
 //! | `routes` | the paths |
 //! | `probes` | `/health`, `/livez`, `/readyz` |
 //! | `page` | the status page and its data |
 //! | [`source`] | the interface to the other cores and nodes |
 //!
 //! Invariants:
-//! - No request changes anything. Request bodies are never read.
-//! - These connections have their own limit, so that probes work while gRPC clients are refused.
+//! - Only requests to the gateway change anything, and only their bodies are read.
+//! - These connections have their own limit, so that probes work while gRPC clients are refused. From its
+//!   first request to the gateway on, a connection counts as a gRPC connection instead.
 
 use std::cell::OnceCell;
 use std::rc::Rc;
@@ -26,12 +29,14 @@ use crate::store::Store;
 
 pub mod request;
 pub mod source;
+pub mod gateway;
 mod connection;
 mod login;
 mod page;
 mod probes;
 mod response;
 mod routes;
+mod wire;
 
 use source::Source;
 
@@ -53,6 +58,11 @@ impl Web {
         let Ok(source) = self.source() else { return false };
         let mut summaries = source.nodes().await.into_iter().flatten().filter_map(|node| node.summary);
         summaries.any(|summary| summary.totals.get(Metric::AccessControlOff.name()) == Some(&1))
+    }
+
+    /// The value of a metric of the whole node.
+    pub(super) async fn total(&self, metric: Metric) -> Option<u64> {
+        self.source().ok()?.readings().await.ok()?.total(metric)
     }
 
     fn source(&self) -> Result<&dyn Source, String> {

@@ -19,6 +19,26 @@ pub struct Request {
     /// The length of the head.
     pub bytes: usize,
     query: String,
+    pub(super) body: Framing,
+    /// Whether the client wants to send another request after this one and its body.
+    pub(super) is_persistent: bool,
+    /// Whether the client knows chunks and interim responses.
+    pub(super) is_http_1_1: bool,
+    /// Whether the client waits for `100 Continue` before it sends the body.
+    pub(super) expects_continue: bool,
+    /// Whether it has the field `Origin`, which browsers add to every POST.
+    pub(super) has_origin: bool,
+    /// Whether it has etcd's metadata `hasleader`.
+    pub(super) requires_leader: bool,
+}
+
+/// How the end of a request's body is found.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Framing {
+    Length(usize),
+    Chunked,
+    /// The fields are malformed or contradict each other.
+    Invalid,
 }
 
 /// Why a request is refused. The connection is closed afterwards.
@@ -59,8 +79,19 @@ impl Request {
             values("connection")
                 .any(|list| list.split(',').any(|one| one.trim().eq_ignore_ascii_case(option)))
         };
-        let has_body = values("transfer-encoding").next().is_some()
-            || values("content-length").any(|length| length != "0");
+        let has_value = |name, value| values(name).any(|found| found.trim().eq_ignore_ascii_case(value));
+        let lengths: Vec<_> = values("content-length").collect();
+        let body = match (values("transfer-encoding").count(), &lengths[..]) {
+            (0, []) => Framing::Length(0),
+            (0, [length, others @ ..])
+                if length.bytes().all(|byte| byte.is_ascii_digit())
+                    && others.iter().all(|other| other == length) =>
+            {
+                length.parse().map_or(Framing::Invalid, Framing::Length)
+            }
+            (1, []) if has_value("transfer-encoding", "chunked") => Framing::Chunked,
+            _ => Framing::Invalid,
+        };
         let is_persistent = !has_option("close") && (head.version == Some(1) || has_option("keep-alive"));
         let target = head.path.unwrap_or_default();
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
@@ -73,9 +104,15 @@ impl Request {
             method: head.method.unwrap_or_default().to_owned(),
             path: path.to_owned(),
             authorization: values("authorization").next().map(Into::into),
-            keep_alive: is_persistent && !has_body,
+            keep_alive: is_persistent && body == Framing::Length(0),
             bytes,
             query: query.to_owned(),
+            body,
+            is_persistent,
+            is_http_1_1: head.version == Some(1),
+            expects_continue: head.version == Some(1) && has_value("expect", "100-continue"),
+            has_origin: values("origin").next().is_some(),
+            requires_leader: has_value("grpc-metadata-hasleader", "true"),
         }
     }
 

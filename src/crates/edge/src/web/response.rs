@@ -12,6 +12,8 @@ pub(crate) enum Code {
     TooManyRequests,
     HeadTooLarge,
     Unavailable,
+    /// A status of the gateway, with the rest of its status line.
+    Other(&'static str),
 }
 
 impl Code {
@@ -27,6 +29,7 @@ impl Code {
             Self::TooManyRequests => "429 Too Many Requests",
             Self::HeadTooLarge => "431 Request Header Fields Too Large",
             Self::Unavailable => "503 Service Unavailable",
+            Self::Other(text) => text,
         }
     }
 }
@@ -56,13 +59,17 @@ impl Response {
 
     /// Encodes everything before the body.
     pub(super) fn head(&self, keep_alive: bool) -> String {
+        self.head_with(&format!("Content-Length: {}\r\n", self.body.len()), keep_alive)
+    }
+
+    /// Like [`Self::head`], with the line that frames another body. Without one, it ends with the connection.
+    pub(super) fn head_with(&self, framing: &str, keep_alive: bool) -> String {
         format!(
-            "HTTP/1.1 {}\r\nContent-Type: {}\r\nContent-Length: {}\r\nConnection: {}\r\n\
+            "HTTP/1.1 {}\r\nContent-Type: {}\r\n{framing}Connection: {}\r\n\
              Cache-Control: no-store\r\nX-Content-Type-Options: nosniff\r\n\
              Content-Security-Policy: {}\r\n\r\n",
             self.code.text(),
             self.content_type,
-            self.body.len(),
             if keep_alive { "keep-alive" } else { "close" },
             self.policy,
         )

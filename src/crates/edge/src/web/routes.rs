@@ -7,6 +7,8 @@ use super::probes::{self, Check};
 use super::request::Request;
 use super::response::{Code, Response};
 use super::{login, page};
+use crate::connection::port::Role;
+use crate::etcd::options::CLUSTER_VERSION;
 use crate::store::Store;
 use crate::{ClientInfo, ETCD_VERSION, Edge};
 
@@ -33,9 +35,11 @@ impl Route {
 pub(super) async fn respond<E: Env, S: Store>(
     edge: &Edge<E, S>,
     client: &ClientInfo,
+    role: Role,
     request: &Request,
 ) -> Response {
-    let Some(route) = Route::of(&request.path) else {
+    let is_served = |route: &Route| role != Role::Metrics || !matches!(route, Route::StatusPage);
+    let Some(route) = Route::of(&request.path).filter(is_served) else {
         return Response::text(
             Code::NotFound,
             "not found; try /, /metrics, /health, /livez, /readyz, /version",
@@ -72,8 +76,9 @@ async fn metrics<E: Env, S: Store>(edge: &Edge<E, S>) -> Result<Response, String
 
 /// Clients of etcd choose their API by the first two fields.
 fn version() -> Response {
-    let (minor, _) = ETCD_VERSION.rsplit_once('.').expect("a version has three parts");
     let own = env!("CARGO_PKG_VERSION");
-    let body = format!(r#"{{"etcdserver":"{ETCD_VERSION}","etcdcluster":"{minor}.0","distribkv":"{own}"}}"#);
+    let body = format!(
+        r#"{{"etcdserver":"{ETCD_VERSION}","etcdcluster":"{CLUSTER_VERSION}","storage":"{CLUSTER_VERSION}","#
+    ) + &format!(r#""distribkv":"{own}"}}"#);
     Response::new(Code::Ok, "application/json", body)
 }

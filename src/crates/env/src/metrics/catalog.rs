@@ -269,6 +269,44 @@ catalog! {
     OpenFilesLimit: Gauge process_max_fds();
     /// When the node started, as Unix time.
     StartTime: Min process_start_time_seconds();
+
+    // The names that etcd's alert rules and dashboard use. See `etcd` for those that follow from others.
+    /// 1 if the etcd keyspace has a leader that this node reaches.
+    EtcdHasLeader: Min etcd_server_has_leader();
+    /// 1 if this node leads the etcd keyspace.
+    EtcdIsLeader: Max etcd_server_is_leader();
+    /// Terms in which the etcd keyspace had a leader that this node learned of.
+    EtcdLeaderChanges: Counter etcd_server_leader_changes_seen_total();
+    /// Entries of the etcd keyspace committed since the start.
+    EtcdProposalsCommitted: Counter etcd_server_proposals_committed_total();
+    /// Entries of the etcd keyspace applied since the start.
+    EtcdProposalsApplied: Counter etcd_server_proposals_applied_total();
+    /// Proposals to the etcd keyspace that were refused, replaced or abandoned.
+    EtcdProposalsFailed: Counter etcd_server_proposals_failed_total();
+    /// Uncommitted entries of the etcd keyspace, if this node leads it.
+    EtcdProposalsPending: Gauge etcd_server_proposals_pending();
+    /// The quota. Without one: the size of the etcd keyspace plus the disk space above the watermark.
+    EtcdQuotaBytes: Max etcd_server_quota_backend_bytes();
+    /// Stored size of the etcd keyspace, including compacted history that no merge has dropped yet.
+    EtcdSizeBytes: Max etcd_mvcc_db_total_size_in_bytes();
+    /// Size of its live keys and its readable history.
+    EtcdUsedBytes: Max etcd_mvcc_db_total_size_in_use_in_bytes();
+    /// Time of one durable write of the log.
+    EtcdFsyncSeconds: STAGES etcd_disk_wal_fsync_duration_seconds();
+    /// The same, because requests wait for no other durable write.
+    EtcdBackendCommitSeconds: STAGES etcd_disk_backend_commit_duration_seconds();
+    /// Bytes written to gRPC connections.
+    EtcdClientSentBytes: Counter etcd_network_client_grpc_sent_bytes_total();
+    /// Bytes read from gRPC connections.
+    EtcdClientReceivedBytes: Counter etcd_network_client_grpc_received_bytes_total();
+    /// Bytes written to the links to this node.
+    EtcdPeerSentBytes: Counter etcd_network_peer_sent_bytes_total(To);
+    /// Bytes read from the links of this node.
+    EtcdPeerReceivedBytes: Counter etcd_network_peer_received_bytes_total(From);
+    /// Links to this node that were lost or could not be opened.
+    EtcdPeerFailures: Counter etcd_network_peer_sent_failures_total(To);
+    /// Round-trip time of the links to this node, as TCP measures it, sampled every second.
+    EtcdPeerRoundTripSeconds: STAGES etcd_network_peer_round_trip_time_seconds(To);
 }
 
 #[cfg(test)]

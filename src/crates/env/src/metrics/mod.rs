@@ -11,6 +11,7 @@
 //! - A counter never decreases while the process runs.
 
 mod catalog;
+mod etcd;
 mod histogram;
 mod readings;
 pub mod summary;

@@ -3,10 +3,10 @@
 
 use std::io;
 use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::os::fd::{FromRawFd as _, IntoRawFd as _, RawFd};
+use std::os::fd::{BorrowedFd, FromRawFd as _, IntoRawFd as _, RawFd};
 use std::time::Duration;
 
-use socket2::{Domain, Protocol, Socket, Type};
+use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
 
 /// Whether other sockets of this process may listen on the same address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -106,6 +106,32 @@ pub fn set_user_timeout(socket: RawFd, patience: Duration) -> io::Result<()> {
         libc::setsockopt(socket, libc::IPPROTO_TCP, libc::TCP_USER_TIMEOUT, option, length)
     };
     if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+}
+
+/// The smoothed round-trip time of a TCP connection.
+#[must_use]
+pub fn round_trip_time(socket: RawFd) -> Option<Duration> {
+    // SAFETY: the struct has only integers, for which zero is valid.
+    let mut info: libc::tcp_info = unsafe { std::mem::zeroed() };
+    let mut length = libc::socklen_t::try_from(size_of_val(&info)).ok()?;
+    // SAFETY: the kernel writes at most `length` bytes into `info`, and both live through the call; a wrong
+    // descriptor is an error.
+    let result = unsafe {
+        libc::getsockopt(socket, libc::IPPROTO_TCP, libc::TCP_INFO, (&raw mut info).cast(), &raw mut length)
+    };
+    (result == 0).then(|| Duration::from_micros(info.tcpi_rtt.into()))
+}
+
+/// Lets the kernel probe a connection that is silent for this time, and close it if its peer is gone.
+///
+/// # Errors
+///
+/// The kernel's error.
+pub fn set_keepalive(socket: RawFd, silence: Duration) -> io::Result<()> {
+    // SAFETY: the caller keeps the descriptor open during the call.
+    let socket = unsafe { BorrowedFd::borrow_raw(socket) };
+    let probes = TcpKeepalive::new().with_time(silence).with_interval(silence / 3).with_retries(3);
+    SockRef::from(&socket).set_tcp_keepalive(&probes)
 }
 
 #[cfg(test)]

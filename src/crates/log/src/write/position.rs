@@ -57,6 +57,11 @@ impl<E: Env> WritePosition<E> {
         self.offset + len as u64 <= self.current.bytes()
     }
 
+    /// Whether the current segment is empty, and a batch of this size does not fit into it.
+    pub(crate) fn is_too_short(&self, len: usize) -> bool {
+        self.offset == SEGMENT_DATA_AT && !self.fits(len)
+    }
+
     /// Makes the spare the current segment. Returns the id of the previous one, or `None` if there is no
     /// spare yet.
     pub(crate) fn switch_to_spare(&mut self) -> Option<SegmentId> {

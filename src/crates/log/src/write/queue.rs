@@ -4,6 +4,7 @@
 //! - Order is kept: an append is never in a later batch than one that was queued after it.
 //! - The hard state and entries of an append are in one batch if they fit. A longer append starts a batch
 //!   of its own with the hard state first, and completes with its last entry.
+//! - Only a batch with a single entry may exceed `batch_bytes_max`.
 //! - Queued and in-flight bytes never exceed `queue_bytes_max`, except for a single larger append.
 //!
 //! Pure. Entries are queued unencoded and encoded once, into a buffer of exactly the batch's size, because
@@ -107,13 +108,14 @@ impl Pending {
         Some(Record::Last { shard: self.shard, index: Index(next.index.0 - 1), term })
     }
 
-    /// How many entries fit into `capacity` bytes together with the other records, and the total size.
+    /// How many entries fit into `capacity` bytes together with the other records, and the total size. The
+    /// first entry is always included.
     fn fitting(&self, capacity: usize) -> (usize, usize) {
         let mut bytes = self.fixed_bytes();
         let mut count = 0;
         for entry in &self.entries[self.next..] {
             let with = bytes + entry_bytes(entry.data.len());
-            if with > capacity {
+            if with > capacity && count > 0 {
                 break;
             }
             bytes = with;
@@ -247,8 +249,12 @@ impl Queue {
             }
             if plan.bytes == 0 {
                 let (part, bytes) = queued.pending.fitting(capacity);
-                assert!(part > 0, "an entry of shard {} exceeds {capacity} bytes", queued.pending.shard);
-                plan = Plan { part, bytes, ..plan };
+                let is_all = queued.pending.next + part == queued.pending.entries.len();
+                plan = if is_all {
+                    Plan { whole: plan.whole + 1, part: 0, bytes }
+                } else {
+                    Plan { part, bytes, ..plan }
+                };
             }
             break;
         }

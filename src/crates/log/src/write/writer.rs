@@ -103,6 +103,10 @@ impl<E: Env> Writer<E> {
     fn form(&mut self, appends: Plan) -> Option<BatchWrite<E>> {
         let (now, index) = (self.shared.env.now(), self.shared.index.borrow());
         let mut plan = self.summaries.plan(appends, &index, now);
+        // A segment must not end without a batch. One that was made on a full disk may be short.
+        if self.shared.position.borrow().is_too_short(plan.bytes()) {
+            plan = self.summaries.plan(Plan::EMPTY, &index, now);
+        }
         if self.shared.config.planted.is(PlantedBug::SummariesOmitted) {
             plan.summary_bytes = 0;
         }

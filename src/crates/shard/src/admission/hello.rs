@@ -20,7 +20,8 @@
 //! It reads any bit of the last word as "may vote", so a node that may not vote names a predecessor only
 //! when a peer asks for it. Minor version 2 adds the etcd keyspace and the system group. Minor version
 //! 3 adds commands and parcels that are used only when their receivers are known to have it. Minor
-//! version 4 adds snapshots of several files, and reports of the apply lag.
+//! version 4 adds snapshots of several files, and reports of the apply lag. Minor version 5 adds
+//! extended commands, entries above 4 MiB, the order of leases, and bcrypt hashes in the access policy.
 //!
 //! Pure: encodes and decodes. The consequences of a verdict are decided elsewhere.
 
@@ -34,7 +35,7 @@ use super::settings::PeerSettings;
 pub const LINK_FORMAT: u32 = 1;
 
 /// The minor version of the protocol. A node sends a peer only messages that the peer's minor version knows.
-pub const LINK_MINOR: u16 = 4;
+pub const LINK_MINOR: u16 = 5;
 
 /// The size of an encoded hello.
 pub const HELLO_BYTES: usize = 64;

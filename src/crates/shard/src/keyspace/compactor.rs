@@ -3,12 +3,13 @@
 //! Every replica samples its revision, so that a new leader continues without a pause. Samples are not
 //! stored: after a restart, the whole retention passes before this replica compacts again.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use distribkv_base::ids::Revision;
 use distribkv_env::Instant;
 
+use crate::route::ordered::HISTORY_KEPT_FOR;
 use crate::runner_config::AutoCompaction;
 
 /// The interval of compactions by revisions.
@@ -21,6 +22,8 @@ pub(super) struct Compactor {
     mode: AutoCompaction,
     check_at: Instant,
     samples: VecDeque<Sample>,
+    /// The revisions that exports are reading, each with the end of its protection.
+    kept: BTreeMap<Revision, Instant>,
 }
 
 struct Sample {
@@ -30,11 +33,23 @@ struct Sample {
 
 impl Compactor {
     pub(super) fn new(mode: AutoCompaction, now: Instant) -> Self {
-        Self { mode, check_at: now, samples: VecDeque::new() }
+        Self { mode, check_at: now, samples: VecDeque::new(), kept: BTreeMap::new() }
+    }
+
+    /// Keeps a revision readable for [`HISTORY_KEPT_FOR`].
+    pub(super) fn keep(&mut self, revision: Revision, now: Instant) {
+        self.kept.retain(|_, until| *until > now);
+        self.kept.insert(revision, now + HISTORY_KEPT_FOR);
     }
 
     /// Returns the revision to compact, if a compaction is due.
     pub(super) fn due(&mut self, revision: Revision, now: Instant) -> Option<Revision> {
+        let scheduled = self.scheduled(revision, now)?;
+        let oldest_kept = self.kept.iter().find(|(_, until)| **until > now);
+        Some(oldest_kept.map_or(scheduled, |(kept, _)| scheduled.min(*kept)))
+    }
+
+    fn scheduled(&mut self, revision: Revision, now: Instant) -> Option<Revision> {
         if now < self.check_at {
             return None;
         }
@@ -63,6 +78,14 @@ mod tests {
         let mut compactor = Compactor::new(mode, Instant(0));
         let mut due = |second| compactor.due(Revision(1 + second), Instant(0) + Duration::from_secs(second));
         (0..=seconds).filter_map(|second| Some((second, due(second)?.0))).collect()
+    }
+
+    #[test]
+    fn a_kept_revision_limits_compactions_for_a_time() {
+        let mut compactor = Compactor::new(AutoCompaction::Revisions(1), Instant(0));
+        compactor.keep(Revision(5), Instant(0));
+        assert_eq!(compactor.due(Revision(50), Instant(0)), Some(Revision(5)));
+        assert_eq!(compactor.due(Revision(50), Instant(0) + HISTORY_KEPT_FOR), Some(Revision(49)));
     }
 
     #[test]

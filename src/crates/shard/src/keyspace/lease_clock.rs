@@ -122,6 +122,12 @@ impl LeaseClock {
         self.by_deadline.iter().map(move |(deadline, id)| (*id, deadline.saturating_sub(at)))
     }
 
+    /// All leases in the order of their expiry. Those with a Revoke in the log come first.
+    pub(super) fn by_expiry(&self) -> Vec<LeaseId> {
+        let revoked = self.revokes.keys().filter(|id| self.contains(**id));
+        revoked.chain(self.by_deadline.iter().map(|(_, id)| id)).copied().collect()
+    }
+
     /// Continues the time of a lease that the leader of the previous term reported after that term.
     pub(super) fn inherit(&mut self, id: LeaseId, remaining: Duration, now: Instant) {
         let deadline = self.read(now).saturating_add(remaining);

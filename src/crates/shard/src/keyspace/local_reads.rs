@@ -122,7 +122,7 @@ fn queue_of(query: &Query) -> usize {
         Query::Range { range, .. } if range.keys.end.is_empty() => SHORT,
         Query::Events(_) | Query::Summary => SHORT,
         Query::CheckLeases { .. } => LEASE_CHECKS,
-        Query::LeasesWithin(_) => SCANS,
+        Query::LeasesWithin(_) | Query::Grants => SCANS,
         Query::Range { .. } | Query::Txn { .. } | Query::LeaseKeys(_) | Query::Leases | Query::Hash(_) => {
             SCANS
         }

@@ -82,6 +82,9 @@ impl Ordered {
         if let Question::KeepAlive(lease) = question {
             self.leases.renew(lease, turn.now);
         }
+        if let Question::KeepHistory(revision) = question {
+            self.compactor.keep(revision, turn.now);
+        }
         self.questions.accept(caller, question, Signature::of(self.shard, raft), raft, turn);
     }
 

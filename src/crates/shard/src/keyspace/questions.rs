@@ -95,7 +95,7 @@ impl Questions {
     ) {
         for &ReadState { token, index } in reads {
             let Some(asked) = self.unconfirmed.remove(&token) else { continue };
-            if asked.question == Question::ReadIndex {
+            if matches!(asked.question, Question::ReadIndex | Question::KeepHistory(_)) {
                 // The revision at that index may not be known yet.
                 signature.reply(&asked.caller, Revision(0), Body::ReadIndex(index), turn);
             } else if matches!(asked.question, Question::KeepAlive(lease) if leases.contains(lease)) {
@@ -122,6 +122,10 @@ impl Questions {
             let ((_, token), asked) = first.remove_entry();
             let lease = match asked.question {
                 Question::KeepAlive(lease) | Question::TimeToLive(lease) if leases.is_running() => lease,
+                Question::Leases if leases.is_running() => {
+                    signature.reply(&asked.caller, state.revision(), Body::Leases(leases.by_expiry()), turn);
+                    continue;
+                }
                 _ => {
                     signature.refuse(&asked.caller, FailureKind::NotProposed, turn);
                     continue;

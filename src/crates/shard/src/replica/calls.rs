@@ -123,7 +123,11 @@ impl<E: Env> ReplicaCalls<'_, E> {
     ) {
         let is_damaged = self.repair.is_state_damaged();
         let refusal = match &request {
-            ordered::Request::Change(command) => self.refusal(command.grows(), term, turn.config),
+            ordered::Request::Change(command) => {
+                // The end of a full log is reserved for entries of the usual size.
+                let needs_space = command.grows() || command.encoded_len() > ordered::PLAIN_ENTRY_BYTES_MAX;
+                self.refusal(needs_space, term, turn.config)
+            }
             ordered::Request::Leader(_) => is_damaged.then_some(FailureKind::NotProposed),
             ordered::Request::Read { after: After::Applied(index), .. } => {
                 self.lag.note_committed(*index);

@@ -10,12 +10,14 @@
 //!                        2 command: command…
 //!                        3 transfer: to u32 (0: the best follower)
 //!                        4 change of the etcd keyspace: command…
-//!                        5 read index   6 keep alive: lease i64   7 time to live: lease i64
+//!                        5 read index   6 keep alive: lease i64   7 time to live: lease i64   8 leases
+//!                        9 keep history: revision u64
 //! reply    id | outcome u8
 //!            0 answered: node u32 | shard u32 | term u64 | revision u64
 //!                | body u8  1 query answer…  2 command answer…  3 transferred: leader u32
 //!                           4 changed: index u64 | outcome…  5 read index: index u64
 //!                           6 no such lease  7 lease: granted u64 | remaining u64
+//!                           8 leases: count u64 | lease i64…
 //!            1 failed: kind u8 | leader u32 (0: unknown) | retry_after_us u64 (0: unknown)
 //!                | refusal… (only kind 9) | free u64 | needed u64 (only kind 10)
 //! ask      shard u32 | node u32 | core u32 | number u64 | generation u64 | index_min u64 | offset u64
@@ -464,6 +466,8 @@ fn encode_ordered_request(request: &ordered::Request, out: &mut Vec<u8>) {
         ordered::Request::Leader(Question::ReadIndex) => out.push(5),
         ordered::Request::Leader(Question::KeepAlive(id)) => put_fields(6, &[id.0.cast_unsigned()], out),
         ordered::Request::Leader(Question::TimeToLive(id)) => put_fields(7, &[id.0.cast_unsigned()], out),
+        ordered::Request::Leader(Question::Leases) => out.push(8),
+        ordered::Request::Leader(Question::KeepHistory(revision)) => put_fields(9, &[revision.0], out),
         ordered::Request::Read { .. } => unreachable!("a read of the etcd keyspace stays on its node"),
     }
 }
@@ -474,6 +478,8 @@ fn decode_ordered_request(kind: u8, mut reader: Reader) -> Result<ordered::Reque
         5 => Question::ReadIndex,
         6 => Question::KeepAlive(LeaseId(reader.u64()?.cast_signed())),
         7 => Question::TimeToLive(LeaseId(reader.u64()?.cast_signed())),
+        8 => Question::Leases,
+        9 => Question::KeepHistory(Revision(reader.u64()?)),
         other => return Err(unknown("request", other)),
     };
     reader.end()?;
@@ -489,6 +495,10 @@ fn encode_ordered_body(body: &ordered::Body, out: &mut Vec<u8>) {
         ordered::Body::ReadIndex(index) => put_fields(5, &[index.0], out),
         ordered::Body::Lease(None) => out.push(6),
         ordered::Body::Lease(Some(time)) => put_fields(7, &[time.granted, time.remaining], out),
+        ordered::Body::Leases(leases) => {
+            put_fields(8, &[leases.len() as u64], out);
+            out.extend(leases.iter().flat_map(|lease| lease.0.to_le_bytes()));
+        }
         ordered::Body::Read(_) => unreachable!("a read of the etcd keyspace stays on its node"),
     }
 }
@@ -504,6 +514,10 @@ fn decode_ordered_body(kind: u8, mut reader: Reader) -> Result<ordered::Body, De
         7 => {
             let (granted, remaining) = (reader.u64()?, reader.u64()?);
             ordered::Body::Lease(Some(LeaseTime { granted, remaining }))
+        }
+        8 => {
+            let leases = (0..reader.u64()?).map(|_| reader.u64().map(|id| LeaseId(id.cast_signed())));
+            ordered::Body::Leases(leases.collect::<Result<_, _>>()?)
         }
         other => return Err(unknown("body", other)),
     };

@@ -70,7 +70,13 @@ fn ordered_parcels() -> impl Iterator<Item = Parcel> {
 
     use crate::route::ordered::{self, LeaseTime, Question};
     let lease = LeaseId(-7);
-    let questions = [Question::ReadIndex, Question::KeepAlive(lease), Question::TimeToLive(lease)];
+    let questions = [
+        Question::ReadIndex,
+        Question::KeepAlive(lease),
+        Question::TimeToLive(lease),
+        Question::Leases,
+        Question::KeepHistory(Revision(3)),
+    ];
     let change = ordered::Request::Change(Command::Grant { lease, ttl: 5 });
     let requests = questions.into_iter().map(ordered::Request::Leader).chain([change]);
     let bodies = [
@@ -78,6 +84,7 @@ fn ordered_parcels() -> impl Iterator<Item = Parcel> {
         ordered::Body::Changed { index: Index(4), outcome: Err(Refusal::LeaseExists) },
         ordered::Body::ReadIndex(Index(9)),
         ordered::Body::Lease(None),
+        ordered::Body::Leases(vec![lease]),
         ordered::Body::Lease(Some(LeaseTime { granted: 5, remaining: 3 })),
     ];
     let calls = requests.map(|request| Parcel::Call(call(Request::Ordered(Box::new(request)))));

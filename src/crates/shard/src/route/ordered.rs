@@ -3,8 +3,19 @@
 //! Answers to reads may exceed the frames of a link. So a read never leaves its node: the leader only
 //! provides the read index, and the local replica answers when it has applied that index.
 
+use std::time::Duration;
+
 use distribkv_base::ids::{Index, Revision};
 use distribkv_state::mvcc::{Answer, Command, LeaseId, Query, Refusal};
+
+/// The minor version of the links from which nodes know extended commands, large entries,
+/// [`Question::Leases`] and [`Question::KeepHistory`].
+pub const MINOR_EXTENDED: u16 = 5;
+/// The largest command for nodes of earlier versions.
+pub const PLAIN_ENTRY_BYTES_MAX: usize = 4 << 20;
+
+/// The time for which a leader follows a [`Question::KeepHistory`].
+pub const HISTORY_KEPT_FOR: Duration = Duration::from_secs(15);
 
 /// A request to the etcd group.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -30,6 +41,10 @@ pub enum Question {
     KeepAlive(LeaseId),
     /// Returns the time of a lease.
     TimeToLive(LeaseId),
+    /// Lists all leases in the order of their expiry.
+    Leases,
+    /// Like `ReadIndex`, and keeps automatic compactions from passing a revision for [`HISTORY_KEPT_FOR`].
+    KeepHistory(Revision),
 }
 
 /// The condition that a read waits for.
@@ -56,6 +71,8 @@ pub enum Body {
     ReadIndex(Index),
     /// The time of a lease. `None`: it does not exist.
     Lease(Option<LeaseTime>),
+    /// All leases, in the order of their expiry.
+    Leases(Vec<LeaseId>),
     /// The result of a read.
     Read(Result<Answer, Refusal>),
 }
@@ -86,6 +103,7 @@ impl Body {
     pub fn weight(&self) -> usize {
         match self {
             Self::Changed { outcome, .. } | Self::Read(outcome) => outcome.as_ref().map_or(0, Answer::weight),
+            Self::Leases(leases) => size_of_val(&leases[..]),
             Self::ReadIndex(_) | Self::Lease(_) => 0,
         }
     }

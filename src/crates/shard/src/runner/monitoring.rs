@@ -71,6 +71,7 @@ fn measure_replicas<E: Env>(
             let state = replica.machine().mvcc();
             totals.add(Metric::Revision, state.revision().0);
             totals.add(Metric::CompactedRevision, state.compacted().0);
+            totals.add(Metric::EtcdSizeBytes, state.stored_bytes().max(state.bytes()).max(1));
             totals.add(Metric::Leases, state.leases().len() as u64);
         }
         for follower in replica.measure(totals) {

@@ -39,13 +39,13 @@ impl<E: Env> Runner<E> {
         node == inner.config.place.node || inner.routes.directory().peers().knows(node, 3)
     }
 
-    /// Whether every member knows minor version 3, so that its commands may enter a log. Once true, it stays
+    /// Whether every member knows a minor version, so that its commands may enter a log. Once true, it stays
     /// true, also after a restart.
     #[doc(hidden)]
     #[must_use]
-    pub fn all_know_minor_3(&self) -> bool {
+    pub fn all_know_minor(&self, minor: u16) -> bool {
         let inner = self.inner.borrow();
-        inner.routes.directory().peers().all_know(3, inner.config.layout.nodes)
+        inner.routes.directory().peers().all_know(minor, inner.config.layout.nodes)
     }
 
     /// Records whether the link to a peer is open.

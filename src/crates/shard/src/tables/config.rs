@@ -51,12 +51,14 @@ pub struct Snapshots {
 
 impl Snapshots {
     /// The length from which a value is moved to a value file.
-    pub(crate) fn value_bytes_min(&self) -> usize {
+    #[doc(hidden)]
+    pub fn value_bytes_min(&self) -> usize {
         (self.changes_bytes_max / 128).clamp(16, 512)
     }
 
     /// The size from which a value file gets no more values.
-    pub(crate) fn value_file_bytes_max(&self) -> u64 {
+    #[doc(hidden)]
+    pub fn value_file_bytes_max(&self) -> u64 {
         self.changes_bytes_max.min(32 << 20) as u64
     }
 

@@ -92,10 +92,7 @@ impl Change {
         let mut next = current.clone();
         let revision = current.revision + 1;
         self.clone().edit(&mut next, revision)?;
-        if next.is_enabled() {
-            root_of(&next).map_err(|_| Refusal::RootIsProtected)?;
-        }
-        within(next.encode().len(), POLICY_BYTES_MAX, "bytes of users and roles")?;
+        next.check()?;
         // Each attempt to enable needs its own confirmations from the nodes.
         let is_attempt = matches!(self, Self::PrepareEnable { .. }) && !next.is_enabled();
         if is_attempt || next != *current {
@@ -164,6 +161,17 @@ impl Change {
             }
         }
         Ok(())
+    }
+}
+
+impl Policy {
+    /// Checks the size, and that root can administer a policy that is enforced.
+    #[doc(hidden)]
+    pub fn check(&self) -> Result<(), Refusal> {
+        if self.is_enabled() {
+            root_of(self).map_err(|_| Refusal::RootIsProtected)?;
+        }
+        within(self.encode().len(), POLICY_BYTES_MAX, "bytes of users and roles")
     }
 }
 

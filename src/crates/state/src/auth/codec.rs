@@ -3,7 +3,8 @@
 //! ```text
 //! policy    format u8 = 1 | revision u64 | mode u8 | secret 32 | count u32 | user … | count u32 | role …
 //! user      name | generation u64 | password | count u32 | name of a role …
-//! password  0 u8, or 1 u8 (Argon2id with the costs in `password`) | salt 16 | hash 32
+//! password  0 u8, or 1 u8 (Argon2id with the costs in `password`) | salt 16 | hash 32,
+//!           or 2 u8 (bcrypt) | cost u8 | salt 16 | hash 32
 //! role      name | count u32 | (key | end | permission u8) …
 //! name, key, end   length u32 | bytes
 //! ```
@@ -11,7 +12,7 @@
 use bytes::Bytes;
 use distribkv_base::codec::{self, DecodeError, FormatError, Sink as _};
 
-use super::password::PasswordHash;
+use super::password::{BCRYPT_COSTS, PasswordHash};
 use super::policy::{Mode, Policy, Secret, User};
 use super::role::{Permission, Role};
 use crate::mvcc::KeyRange;
@@ -46,8 +47,9 @@ impl Policy {
         for (name, user) in &self.users {
             out.blob(name.as_bytes());
             out.u64(user.generation);
-            out.flag(user.password.is_some());
+            out.u8(user.password.as_ref().map_or(0, |password| 1 + u8::from(password.is_portable())));
             if let Some(password) = &user.password {
+                password.bcrypt_cost.into_iter().for_each(|cost| out.u8(cost));
                 out.put(&password.salt);
                 out.put(&password.hash);
             }
@@ -86,9 +88,19 @@ fn put_choice<T: PartialEq>(out: &mut Vec<u8>, choices: &[T], value: &T) {
 fn user(reader: &mut Reader<'_>) -> Result<User, UnreadablePolicy> {
     Ok(User {
         generation: reader.u64()?,
-        password: reader.option(|reader| Ok(PasswordHash { salt: array(reader)?, hash: array(reader)? }))?,
+        password: password(reader)?,
         roles: reader.list(name)?.into_iter().collect(),
     })
+}
+
+fn password(reader: &mut Reader<'_>) -> Result<Option<PasswordHash>, UnreadablePolicy> {
+    let bcrypt_cost = match reader.u8()? {
+        0 => return Ok(None),
+        1 => None,
+        2 => Some(Some(reader.u8()?).filter(|cost| BCRYPT_COSTS.contains(cost)).ok_or(UnreadablePolicy)?),
+        _ => return Err(UnreadablePolicy),
+    };
+    Ok(Some(PasswordHash { salt: array(reader)?, hash: array(reader)?, bcrypt_cost }))
 }
 
 fn role(reader: &mut Reader<'_>) -> Result<Role, UnreadablePolicy> {

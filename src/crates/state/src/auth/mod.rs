@@ -5,7 +5,7 @@
 //! | `policy`, `change`, `codec` | all users and roles as one value; its changes and limits; its format |
 //! | `role` | the permissions of a role |
 //! | `rights` | the permissions that each request of both APIs needs |
-//! | `password`, `token` | Argon2id hashes; signed tokens |
+//! | `password`, `token` | bcrypt and Argon2id hashes; signed tokens |
 //! | `renewals` | the expiry of tokens that are in use |
 //! | `session` | session ids that work only for their user |
 //! | `throttle` | the rate limit of failed logins |

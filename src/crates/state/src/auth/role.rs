@@ -42,7 +42,9 @@ pub struct Role {
 }
 
 impl Role {
-    pub(super) fn new(granted: BTreeMap<KeyRange, Permission>) -> Self {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn new(granted: BTreeMap<KeyRange, Permission>) -> Self {
         let keys_of = |action| {
             granted
                 .iter()

@@ -18,7 +18,10 @@ fn after(policy: &Policy, changes: &[Change]) -> Result<Policy, Refusal> {
 }
 
 fn add_user(user: &str) -> Change {
-    Change::AddUser { user: user.into(), password: Some(PasswordHash { salt: [1; 16], hash: [2; 32] }) }
+    Change::AddUser {
+        user: user.into(),
+        password: Some(PasswordHash { salt: [1; 16], hash: [2; 32], bcrypt_cost: None }),
+    }
 }
 
 fn grant_role(user: &str, role: &str) -> Change {
@@ -232,4 +235,25 @@ proptest! {
         let changed = format!("{}{other}{}", &token[..at], &token[at + 1..]);
         prop_assert_eq!(Claims::verify(&changed, &secret).is_some(), changed == token);
     }
+}
+
+#[test]
+fn a_hash_keeps_its_password_in_text_form_and_in_a_policy() {
+    let long = "x".repeat(72);
+    for (password, is_portable) in [("secret", true), (&long[..], false)] {
+        let hash = PasswordHash::portable(password, [7; 16]);
+        assert_eq!(hash.is_portable(), is_portable);
+        assert_eq!(PasswordHash::of_text(&hash.to_text()).as_ref(), Some(&hash));
+        assert!(
+            hash.matches(password)
+                && !hash.matches(&format!("{password}x"))
+                && !hash.decoy().matches(password)
+        );
+        let policy = Change::AddUser { user: "a".into(), password: Some(hash) }.apply(&Policy::default());
+        let policy = policy.expect("a new user");
+        assert_eq!(Policy::decode(&policy.encode()), Ok(policy));
+    }
+    let text = PasswordHash::portable("secret", [7; 16]).to_text();
+    assert_eq!(bcrypt::verify("secret", &text).ok(), Some(true));
+    assert_eq!(PasswordHash::of_text(&text.replace("$10$", "$32$")), None);
 }

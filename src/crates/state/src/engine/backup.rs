@@ -522,9 +522,7 @@ impl fmt::Display for BackupError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let offset = self.offset;
         match self.kind {
-            BackupErrorKind::NotABackup => {
-                f.write_str("not a backup file (to move from etcd, use `kvctl import-etcd`)")
-            }
+            BackupErrorKind::NotABackup => f.write_str("not a backup file, nor a snapshot of etcd"),
             BackupErrorKind::Format { found } => {
                 write!(f, "backup format {found} is not supported, this build reads up to {BACKUP_FORMAT}")
             }

@@ -35,6 +35,8 @@ pub enum Answer {
     LeaseKeys(Vec<Bytes>),
     /// All leases.
     Leases(Vec<LeaseId>),
+    /// All leases, with their times to live in seconds.
+    Grants(Vec<(LeaseId, u64)>),
     /// The hash of the history.
     Hash {
         /// The hash. It is equal on all replicas.

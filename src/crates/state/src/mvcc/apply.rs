@@ -10,7 +10,7 @@ use super::entries::{Checkpoint, current_key};
 use super::execution::Execution;
 use super::lease_check::LeaseCheck;
 use super::ledger::Ledger;
-use super::limits::{ANSWER_BYTES_MAX, TXN_OPS_MAX};
+use super::limits::TXN_OPS_MAX;
 use super::meter::Meter;
 use super::plan::Write;
 use super::reader::{Reader, Stop};
@@ -165,16 +165,11 @@ fn decide(
             Command::Limited(limited) => Meter::of_entry(limited.work_max),
             _ => Meter::default(),
         };
-        Box::new(Execution::new(ledger.revision, ledger.compacted(), ANSWER_BYTES_MAX, meter))
+        Box::new(Execution::new(ledger.revision, ledger.compacted(), command.answer_bytes_max(), meter))
     };
     let (answer, revoked) = match command.inner() {
         Command::Limited(_) => unreachable!("limits are not nested"),
         Command::Put(put) => {
-            // Outside a Txn, etcd reports a missing lease before a missing key.
-            put.lease
-                .filter(|lease| *lease != LeaseId::NONE)
-                .map(|lease| ledger.leases.get(lease))
-                .transpose()?;
             let write = Write::of_put(reader, ledger, put)?;
             write.check_lease(ledger, 0)?;
             let answer = Answer::Op(write.put_result(reader, put, ledger)?.0);

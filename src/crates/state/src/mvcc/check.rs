@@ -7,13 +7,21 @@ use super::request::{Command, KeyRange, Op, Query, Txn};
 impl Command {
     /// Validates a command before it is proposed.
     pub fn check(&self) -> Result<(), Refusal> {
+        self.check_within(TXN_OPS_MAX)
+    }
+
+    /// Like [`Self::check`], with another limit of the lists of a Txn.
+    #[doc(hidden)]
+    pub fn check_within(&self, ops_max: usize) -> Result<(), Refusal> {
         match self {
             Self::Put(put) => check_key(&put.key),
             Self::DeleteRange(delete) => check_range(&delete.keys),
-            Self::Txn(txn) => check_txn(txn),
+            Self::Txn(txn) => check_txn(txn, ops_max),
             Self::Advance { revision } if revision.0 > ADVANCE_REVISION_MAX => Err(Refusal::FutureRevision),
             Self::Advance { .. } => Ok(()),
-            Self::Limited(limited) => limited.command.check(),
+            Self::Limited(limited) => {
+                limited.command.check_within(limited.answer_bytes_max.map_or(ops_max, |_| TXN_PARTS_MAX))
+            }
             Self::Grant { .. } | Self::Revoke { .. } | Self::Compact { .. } | Self::Alarm { .. } => Ok(()),
         }
     }
@@ -34,11 +42,17 @@ impl Command {
 impl Query {
     /// Validates a query before it is run.
     pub fn check(&self) -> Result<(), Refusal> {
+        self.check_within(TXN_OPS_MAX)
+    }
+
+    /// Like [`Self::check`], with another limit of the lists of a Txn.
+    #[doc(hidden)]
+    pub fn check_within(&self, ops_max: usize) -> Result<(), Refusal> {
         match self {
             Self::Range { range, .. } => check_range(&range.keys),
-            Self::Txn { txn, .. } => check_txn(txn),
+            Self::Txn { txn, .. } => check_txn(txn, ops_max),
             Self::Events(_) | Self::LeaseKeys(_) | Self::Leases | Self::Hash(_) | Self::Summary => Ok(()),
-            Self::LeasesWithin(_) | Self::CheckLeases { .. } => Ok(()),
+            Self::Grants | Self::LeasesWithin(_) | Self::CheckLeases { .. } => Ok(()),
         }
     }
 }
@@ -71,8 +85,8 @@ fn check_range(keys: &KeyRange) -> Result<(), Refusal> {
     if keys.key.is_empty() { Err(Refusal::EmptyKey) } else { Ok(()) }
 }
 
-fn check_txn(txn: &Txn) -> Result<(), Refusal> {
-    if check_parts(txn, TXN_OPS_MAX)? > TXN_PARTS_MAX {
+fn check_txn(txn: &Txn, ops_max: usize) -> Result<(), Refusal> {
+    if check_parts(txn, ops_max)? > TXN_PARTS_MAX {
         return Err(Refusal::TooManyOps);
     }
     check_duplicates(&txn.then)?;

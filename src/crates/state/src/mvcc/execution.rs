@@ -34,8 +34,6 @@ pub(super) struct Execution {
     /// The unfinished transactions, outermost first.
     frames: Vec<Frame>,
     step: Step,
-    /// The refusal of a Range's revision. As in etcd, the refusal of a later Put takes precedence.
-    deferred: Option<Refusal>,
 }
 
 /// The progress of one transaction.
@@ -62,16 +60,7 @@ struct Step {
 impl Execution {
     pub(super) fn new(revision: Revision, oldest: Revision, answer_bytes_max: usize, meter: Meter) -> Self {
         let (plan, weight) = (Plan::default(), AnswerWeight::new(answer_bytes_max));
-        Self {
-            revision,
-            oldest,
-            plan,
-            weight,
-            meter,
-            frames: Vec::new(),
-            step: Step::default(),
-            deferred: None,
-        }
+        Self { revision, oldest, plan, weight, meter, frames: Vec::new(), step: Step::default() }
     }
 
     pub(super) fn revision(&self) -> Revision {
@@ -93,8 +82,7 @@ impl Execution {
         ledger: &Ledger,
         txn: &Txn,
     ) -> Result<OpResult, Stop> {
-        let result = self.nested(reader, ledger, txn, 0)?;
-        self.deferred.map_or(Ok(result), |refusal| Err(refusal.into()))
+        self.nested(reader, ledger, txn, 0)
     }
 
     fn nested(
@@ -119,13 +107,7 @@ impl Execution {
         let succeeded = !self.frames[depth].has_failed;
         let branch = if succeeded { &txn.then } else { &txn.otherwise };
         while let Some(op) = branch.get(self.frames[depth].results.len()) {
-            if let Op::Range(range) = op {
-                self.deferred = self.deferred.or(self.revision_of(range).err());
-            }
             let result = match op {
-                Op::Range(_) | Op::DeleteRange(_) if self.deferred.is_some() => {
-                    OpResult::Range(Ranged::default())
-                }
                 Op::Range(range) => self.range(reader, range)?,
                 Op::Put(put) => self.put(reader, ledger, put)?,
                 Op::DeleteRange(delete) => self.delete(reader, delete)?,

@@ -1,6 +1,7 @@
 //! Commands with limits that every replica enforces when it applies them.
 
 use super::key_set::KeySet;
+use super::limits::ANSWER_BYTES_MAX;
 use super::request::{Command, LeaseId, Limited, Op, Txn};
 
 impl Command {
@@ -8,7 +9,25 @@ impl Command {
     /// if one of its [leases](Self::leases) has a key outside of `writable`.
     #[must_use]
     pub fn limited(self, work_max: u64, writable: Option<KeySet>) -> Self {
-        Self::Limited(Box::new(Limited { command: self.into_inner(), work_max, writable }))
+        let command = self.into_inner();
+        Self::Limited(Box::new(Limited { command, work_max, writable, answer_bytes_max: None }))
+    }
+
+    /// Like [`Self::limited`], with another limit of the answer. Only [`TXN_PARTS_MAX`](super::TXN_PARTS_MAX)
+    /// limits the lists of its Txn. Only nodes with minor version 5 of the link protocol can decode it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn extended(self, work_max: u64, writable: Option<KeySet>, answer_bytes_max: u32) -> Self {
+        let (command, answer_bytes_max) = (self.into_inner(), Some(answer_bytes_max));
+        Self::Limited(Box::new(Limited { command, work_max, writable, answer_bytes_max }))
+    }
+
+    /// The limit of its answer.
+    pub(super) fn answer_bytes_max(&self) -> usize {
+        match self {
+            Self::Limited(limited) if let Some(bytes) = limited.answer_bytes_max => bytes as usize,
+            _ => ANSWER_BYTES_MAX,
+        }
     }
 
     /// The command without its limits.

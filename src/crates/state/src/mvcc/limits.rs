@@ -9,6 +9,8 @@ pub const TXN_OPS_MAX: usize = 128;
 pub const TXN_PARTS_MAX: usize = 16_384;
 /// The largest [weight](super::Answer::weight) of the answer to a command.
 pub const ANSWER_BYTES_MAX: usize = 12 << 20;
+/// The same for an [extended](super::Command::extended) command. Such an answer fits into a frame of a link.
+pub const EXTENDED_ANSWER_BYTES_MAX: u32 = 15 << 20;
 /// The weight of a key or a result in an answer, in addition to its key and value.
 pub const ITEM_BYTES: usize = 64;
 /// The most memory that the writes of one command may take if all replaced values pass through the memtable.

@@ -71,8 +71,8 @@ pub(crate) use key_set::End;
 #[doc(hidden)]
 pub use key_set::KeySet;
 pub use limits::{
-    ANSWER_BYTES_MAX, DELETE_COST_MAX, ITEM_BYTES, KEY_BYTES_MAX, LEASES_MAX, TXN_OPS_MAX, TXN_PARTS_MAX,
-    WORK_MAX,
+    ANSWER_BYTES_MAX, DELETE_COST_MAX, EXTENDED_ANSWER_BYTES_MAX, ITEM_BYTES, KEY_BYTES_MAX, LEASES_MAX,
+    TXN_OPS_MAX, TXN_PARTS_MAX, WORK_MAX,
 };
 pub use query::QueryRun;
 #[doc(hidden)]

@@ -25,8 +25,12 @@ pub(super) struct Write {
 }
 
 impl Write {
-    /// The write of a Put. The caller checks the lease.
+    /// The write of a Put. The caller checks the load of the lease.
     pub(super) fn of_put(reader: &mut Reader<'_>, ledger: &Ledger, put: &Put) -> Result<Self, Stop> {
+        // As in etcd, a missing lease is reported before a missing key.
+        if let Some(lease) = put.lease.filter(|lease| *lease != LeaseId::NONE) {
+            ledger.leases.get(lease)?;
+        }
         let old = reader.get(&current_key(&put.key))?.map(|found| found.version());
         let lease = put.lease.or(old.as_ref().map(Version::lease)).ok_or(Refusal::KeyNotFound)?;
         let kept =

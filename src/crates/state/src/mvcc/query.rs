@@ -74,6 +74,7 @@ impl Work {
             Query::Events(query) => Answer::Events(self.events(reader, store, query, oldest)?),
             Query::LeaseKeys(lease) => Answer::LeaseKeys(self.lease_keys(reader, store, *lease)?),
             Query::Leases => Answer::Leases(ledger.leases.iter().map(|(id, _)| id).collect()),
+            Query::Grants => Answer::Grants(ledger.leases.iter().collect()),
             Query::LeasesWithin(permitted) => {
                 Answer::Leases(self.lease_check.get_or_insert_default().all(reader, ledger, permitted)?)
             }
@@ -142,7 +143,7 @@ impl Work {
 fn hash(reader: &mut Reader<'_>, store: &Store, revision: Option<Revision>) -> Result<Answer, Stop> {
     let (ledger, compacted) = (&store.ledger, store.ledger.compacted());
     let hash = match revision {
-        Some(revision) if revision <= compacted => return Err(Refusal::Compacted { compacted }.into()),
+        Some(revision) if revision < compacted => return Err(Refusal::Compacted { compacted }.into()),
         Some(revision) if revision > ledger.revision => return Err(Refusal::FutureRevision.into()),
         Some(revision) => reader.checkpoint(revision)?.map_or(0, |checkpoint| checkpoint.hash),
         None if store.is_writing() => return Err(Stop::Budget),
@@ -153,12 +154,11 @@ fn hash(reader: &mut Reader<'_>, store: &Store, revision: Option<Revision>) -> R
 }
 
 fn summary(store: &Store) -> Answer {
-    let Store { layers, ledger, .. } = store;
-    let files = layers.runs.iter().map(|run| run.index.footer().file_length);
+    let ledger = &store.ledger;
     Answer::Summary {
         compacted: ledger.compacted(),
         bytes: ledger.sums().bytes,
-        stored_bytes: files.chain(layers.memories().map(|memory| memory.memory_bytes() as u64)).sum(),
+        stored_bytes: store.stored_bytes(),
         leases: ledger.leases.iter().len() as u64,
         alarms: ledger.alarms.iter().copied().collect(),
     }

@@ -101,6 +101,8 @@ pub struct Limited {
     pub(super) command: Command,
     pub(super) work_max: u64,
     pub(super) writable: Option<KeySet>,
+    /// The limit of the answer of an [extended](Command::extended) command.
+    pub(super) answer_bytes_max: Option<u32>,
 }
 
 /// A NOSPACE alarm that an operator raised. It blocks the commands that add data.
@@ -273,6 +275,8 @@ pub enum Query {
     LeaseKeys(LeaseId),
     /// Lists the leases.
     Leases,
+    /// Lists the leases with their times to live.
+    Grants,
     /// Lists the leases, unless one of them has a key outside of the set.
     LeasesWithin(KeySet),
     /// Checks that all keys of some leases are in a set.

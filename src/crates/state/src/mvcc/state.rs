@@ -6,7 +6,7 @@ use bytes::Bytes;
 use distribkv_base::ids::{Index, Revision, Term};
 use distribkv_base::planted::PlantedBug;
 
-use super::answer::{Answer, Refusal};
+use super::answer::{Answer, KeyValue, Refusal};
 use super::apply::{Application, prefetch};
 
 use super::layers::retire;
@@ -91,6 +91,32 @@ impl State {
         let mut ledger = Ledger::default();
         ledger.restart_at(Revision(applied.next().0));
         Self::of_ledger(config, ledger, applied)
+    }
+
+    /// A state at a revision without any history, with these leases and their times to live.
+    #[doc(hidden)]
+    pub fn imported(
+        config: Config,
+        revision: Revision,
+        mut leases: impl Iterator<Item = (LeaseId, u64)>,
+    ) -> Result<Self, Refusal> {
+        let mut ledger = Ledger::default();
+        ledger.restart_at(revision);
+        leases.try_for_each(|(lease, ttl)| ledger.leases.grant(lease, ttl))?;
+        Ok(Self::of_ledger(config, ledger, Index(0)))
+    }
+
+    /// Adds a key to an [imported](Self::imported) state, which must not have it yet.
+    ///
+    /// # Panics
+    /// If its revision or its lease does not exist, or its numbers are those of no version.
+    #[doc(hidden)]
+    pub fn import(&mut self, kv: &KeyValue) {
+        let (created, modified) = (kv.create_revision, kv.mod_revision);
+        let is_valid = Revision(0) < created && created <= modified && modified <= self.revision();
+        assert!(is_valid && kv.version > 0, "version {} at {created} and {modified}", kv.version);
+        assert!(kv.lease == LeaseId::NONE || self.lease_ttl(kv.lease).is_some(), "no lease {:x}", kv.lease);
+        self.store.import(kv);
     }
 
     /// Opens the state stored in a full run. `trailer` contains the pages of its sessions section.
@@ -407,6 +433,13 @@ impl State {
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.store.ledger.sums().bytes
+    }
+
+    /// The size of the runs and memtables, including compacted history that no merge has dropped yet.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn stored_bytes(&self) -> u64 {
+        self.store.stored_bytes()
     }
 
     /// The time to live of a lease, in seconds.

@@ -8,7 +8,7 @@ use distribkv_base::ids::Revision;
 
 use super::answer::{Event, EventKind, KeyValue};
 use super::entries::{
-    Change, Checkpoint, Effect, LAST_SUB, Version, attachment_key, current_key, history_key,
+    Change, Checkpoint, Effect, LAST_SUB, Version, attachment_key, current_key, data_of, history_key,
 };
 use super::layers::Layers;
 use super::ledger::{Ledger, chain};
@@ -41,6 +41,12 @@ impl Store {
     /// Whether a revision is partly written.
     pub(super) fn is_writing(&self) -> bool {
         self.changes.keys > 0
+    }
+
+    /// The size of the runs and memtables.
+    pub(super) fn stored_bytes(&self) -> u64 {
+        let files = self.layers.runs.iter().map(|run| run.index.footer().file_length);
+        files.chain(self.layers.memories().map(|memory| memory.memory_bytes() as u64)).sum()
     }
 
     /// Continues at a revision without any history, unless it is reached already.
@@ -77,6 +83,20 @@ impl Store {
             self.ledger.written = self.ledger.written.plus(std::mem::take(&mut self.changes));
             self.ledger.revision = at.revision;
         }
+    }
+
+    /// Stores a key with its own revisions, and without a change. The key must not exist.
+    pub(super) fn import(&mut self, kv: &KeyValue) {
+        let KeyValue { create_revision, mod_revision, version, .. } = *kv;
+        let new = Version {
+            data: Data::Inline(data_of(kv.lease, &kv.value)),
+            create_revision,
+            mod_revision,
+            version,
+        };
+        let write = Write { key: kv.key.clone(), old: None, new: Some(new) };
+        self.write_versions(&write, Effect::Created, mod_revision);
+        self.write_attachments(&write);
     }
 
     /// Moves the old version to the history, and stores the new one.

@@ -12,6 +12,7 @@ impl Answer {
             Self::Events(page) => page.events.iter().map(Event::weight).sum(),
             Self::LeaseKeys(keys) => keys.iter().map(|key| ITEM_BYTES + key.len()).sum(),
             Self::Leases(leases) => size_of_val(&leases[..]),
+            Self::Grants(leases) => size_of_val(&leases[..]),
             Self::Summary { alarms, .. } => size_of_val(&alarms[..]),
             Self::Done | Self::Alarm(_) | Self::Hash { .. } => 0,
         };

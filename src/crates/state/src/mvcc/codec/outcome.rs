@@ -41,6 +41,7 @@ pub fn encode_outcome(outcome: &Result<Answer, Refusal>, out: &mut Vec<u8>) {
             Answer::Events(_)
             | Answer::LeaseKeys(_)
             | Answer::Leases(_)
+            | Answer::Grants(_)
             | Answer::Hash { .. }
             | Answer::Summary { .. },
         ) => panic!("the answer to a query is sent to another node"),

@@ -150,6 +150,7 @@ impl Generator {
         match self.below(14) {
             0 => Query::Txn { txn: self.txn(1, false), bytes_max: usize::MAX },
             1 => Query::LeaseKeys(self.lease()),
+            2 if self.one_in(2) => Query::Grants,
             2 => Query::Leases,
             12 => Query::LeasesWithin(self.key_set()),
             13 => Query::CheckLeases { leases: self.list(3, Self::lease), permitted: self.key_set() },

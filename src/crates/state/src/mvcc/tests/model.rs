@@ -24,7 +24,6 @@ pub(super) struct Draft<'a> {
     revision: Revision,
     keys: Keys,
     events: Vec<Event>,
-    bad_range: Option<Refusal>,
 }
 
 impl Model {
@@ -50,13 +49,7 @@ impl Model {
     }
 
     pub(super) fn draft(&self, revision: Revision) -> Draft<'_> {
-        Draft {
-            model: self,
-            revision,
-            keys: self.states[&revision].clone(),
-            events: Vec::new(),
-            bad_range: None,
-        }
+        Draft { model: self, revision, keys: self.states[&revision].clone(), events: Vec::new() }
     }
 
     pub(super) fn check_leases(&self, leases: &[LeaseId], permitted: &KeySet) -> Result<(), Refusal> {
@@ -126,8 +119,7 @@ impl Model {
 
 impl Draft<'_> {
     pub(super) fn run(&mut self, op: &Op) -> Result<Answer, Refusal> {
-        let result = self.op(op)?;
-        self.bad_range.map_or(Ok(Answer::Op(result)), Err)
+        self.op(op).map(Answer::Op)
     }
 
     fn newest(&self) -> Revision {
@@ -137,11 +129,7 @@ impl Draft<'_> {
     fn op(&mut self, op: &Op) -> Result<OpResult, Refusal> {
         Ok(match op {
             Op::Put(put) => self.put(put)?,
-            Op::Range(range) => {
-                let ranged = self.range(range);
-                self.bad_range = self.bad_range.or(ranged.clone().err());
-                OpResult::Range(ranged.unwrap_or_default())
-            }
+            Op::Range(range) => OpResult::Range(self.range(range)?),
             Op::DeleteRange(delete) => {
                 let mut previous = self.delete(|kv| delete.keys.contains(&kv.key));
                 let deleted = previous.len() as u64;
@@ -159,10 +147,10 @@ impl Draft<'_> {
 
     fn put(&mut self, put: &Put) -> Result<OpResult, Refusal> {
         let (previous, revision) = (self.keys.get(&put.key).cloned(), self.revision.next());
+        self.model.has_lease(put.lease)?;
         if previous.is_none() && (put.value.is_none() || put.lease.is_none()) {
             return Err(Refusal::KeyNotFound);
         }
-        self.model.has_lease(put.lease)?;
         let fresh = KeyValue { key: put.key.clone(), create_revision: revision, ..KeyValue::default() };
         let mut kv = previous.clone().unwrap_or(fresh);
         (kv.mod_revision, kv.version) = (revision, kv.version + 1);

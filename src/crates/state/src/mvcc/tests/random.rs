@@ -150,6 +150,9 @@ fn check(model: &mut Model, read: &Read, outcome: Result<(Revision, Answer), Ref
         Query::Range { range, .. } => Op::Range(range.clone()),
         Query::Txn { txn, .. } => Op::Txn(txn.clone()),
         Query::Events(query) => return check_events(model, read, query, outcome),
+        Query::Grants => {
+            return assert_eq!(outcome, Ok(Answer::Grants(model.leases.clone().into_iter().collect())));
+        }
         Query::Leases => {
             return assert_eq!(outcome, Ok(Answer::Leases(model.leases.keys().copied().collect())));
         }

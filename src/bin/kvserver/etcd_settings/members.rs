@@ -1,0 +1,228 @@
+//! Derives the nodes and the listeners from etcd's names and URLs.
+//!
+//! The founders are sorted by name, which gives their ids. The first peer URL of each is its address.
+//!
+//! Invariants:
+//! - Once a data directory belongs to a cluster, it decides the addresses and the id. kubeadm lists only the
+//!   node itself in `--initial-cluster` when it writes a manifest again.
+//! - The state `existing` never founds a cluster.
+
+use std::collections::BTreeMap;
+
+use distribkv::host::cluster_file;
+use distribkv_base::input::address::are_same;
+use distribkv_edge::connection::port::{Port, Role};
+use distribkv_edge::members::Member;
+use distribkv_shard::config::{Node, Settings};
+
+use super::EtcdSettings;
+use super::url::{Place, Url};
+
+const NAME_DEFAULT: &str = "default";
+const TOKEN_DEFAULT: &str = "etcd-cluster";
+const CLIENT_URL_DEFAULT: &str = "http://localhost:2379";
+const PEER_URL_DEFAULT: &str = "http://localhost:2380";
+
+/// The settings that a node with `--peers` cannot have.
+const FOUNDING: [&str; 6] = [
+    "name",
+    "initial-cluster",
+    "initial-cluster-state",
+    "initial-cluster-token",
+    "initial-advertise-peer-urls",
+    "listen-peer-urls",
+];
+
+/// The listeners of a node, and the names and URLs of all nodes as far as they are known.
+#[derive(Debug)]
+pub struct Topology {
+    pub listeners: Vec<(Place, Port)>,
+    /// In the order of the ids.
+    pub members: Vec<Option<Member>>,
+    /// Whether the settings say that the cluster exists, but the data directory is new.
+    pub lacks_directory: bool,
+}
+
+impl EtcdSettings {
+    /// The topology of a node with `--peers`. Flags with URLs add listeners to its port.
+    pub fn topology_with_peers(&self, settings: &Settings) -> Result<Topology, String> {
+        if let Some(given) = FOUNDING.into_iter().find_map(|name| self.get(name)) {
+            return Err(format!(
+                "{} is for a node without --peers, --id and --listen: use one kind",
+                given.source
+            ));
+        }
+        let mut listeners = vec![(Place::Tcp(settings.listen().to_owned()), Port::default())];
+        listeners.extend(self.client_listeners(None)?);
+        let (mut members, id) = (vec![None; settings.cluster.peers.len()], settings.node.id as usize);
+        members[id - 1] = self.urls("advertise-client-urls")?.map(|urls| Member {
+            name: format!("node-{id}"),
+            peer_urls: vec![peer_url(&settings.cluster.peers[id - 1], &settings.node)],
+            client_urls: texts(&urls),
+        });
+        Ok(Topology { listeners, members, lacks_directory: false })
+    }
+
+    /// Sets the cluster, the id and the address of a node with etcd's settings.
+    pub fn topology_of_member(&self, settings: &mut Settings) -> Result<Topology, String> {
+        let name = self.text("name").unwrap_or(NAME_DEFAULT.into());
+        settings.node.data_dir.get_or_insert_with(|| format!("{name}.etcd").into());
+        let founders = self.founders(&name)?;
+        let has_directory = self.join(&name, &founders, settings)?;
+        let mut listeners = self.client_listeners(Some(CLIENT_URL_DEFAULT))?;
+        for url in self.urls_or("listen-peer-urls", PEER_URL_DEFAULT)? {
+            add_listener(&mut listeners, url, Role::Peers);
+        }
+        let first_address =
+            |(place, _): &(Place, Port)| if let Place::Tcp(it) = place { Some(it.clone()) } else { None };
+        settings.node.listen = listeners.iter().find_map(first_address);
+        let member = |(id, address): (u32, &String)| {
+            let founder = founders.iter().find(|(_, urls)| has_address(urls, address));
+            Member {
+                name: founder.map_or_else(|| format!("node-{id}"), |(name, _)| name.clone()),
+                peer_urls: founder
+                    .map_or_else(|| vec![peer_url(address, &settings.node)], |(_, urls)| texts(urls)),
+                client_urls: Vec::new(),
+            }
+        };
+        let mut members: Vec<_> = (1..).zip(&settings.cluster.peers).map(member).collect();
+        let listened = self.urls_or("listen-client-urls", CLIENT_URL_DEFAULT)?;
+        let own = &mut members[settings.node.id as usize - 1];
+        (own.name, own.client_urls) = (name, texts(&self.urls("advertise-client-urls")?.unwrap_or(listened)));
+        let lacks_directory = self.is_existing()? && !has_directory;
+        Ok(Topology { listeners, members: members.into_iter().map(Some).collect(), lacks_directory })
+    }
+
+    /// The peer URLs of each founder.
+    fn founders(&self, name: &str) -> Result<BTreeMap<String, Vec<Url>>, String> {
+        let Some(given) = self.get("initial-cluster") else {
+            return Ok(
+                [(name.to_owned(), self.urls_or("initial-advertise-peer-urls", PEER_URL_DEFAULT)?)].into()
+            );
+        };
+        let mut founders = BTreeMap::<_, Vec<_>>::new();
+        for item in given.value.to_string_lossy().split(',').map(str::trim).filter(|item| !item.is_empty()) {
+            let pair = item.split_once('=').ok_or_else(|| format!("{item:?} is not NAME=URL"));
+            let parsed = pair.and_then(|(name, url)| Ok((name.trim().to_owned(), Url::parse(url)?)));
+            let (name, url) = parsed.map_err(|reason| format!("{}: {reason}", given.source))?;
+            founders.entry(name).or_default().push(url);
+        }
+        Ok(founders)
+    }
+
+    /// Sets the cluster and the id. Returns whether the data directory has a node.
+    fn join(
+        &self,
+        name: &str,
+        founders: &BTreeMap<String, Vec<Url>>,
+        settings: &mut Settings,
+    ) -> Result<bool, String> {
+        let dir = settings.data_dir();
+        if let Some((cluster, id)) = cluster_file::founded(&dir) {
+            // Directories that were restored for one member each would serve as separate clusters.
+            if founders.len() > cluster.peers.len() {
+                return Err(format!(
+                    "--initial-cluster has {} members, but {} belongs to a cluster of {}: restore it with \
+                     all members in --initial-cluster",
+                    founders.len(),
+                    dir.display(),
+                    cluster.peers.len()
+                ));
+            }
+            let is_other = |(other, address): &(u32, &String)| {
+                let has = |urls: &Vec<Url>| has_address(urls, address);
+                *other != id.0
+                    && founders.get(name).is_some_and(|urls| {
+                        has(urls) && !has_address(urls, &cluster.peers[id.0 as usize - 1])
+                    })
+            };
+            if let Some((_, address)) = (1..).zip(&cluster.peers).find(is_other) {
+                let (dir, owner) = (dir.display(), &cluster.peers[id.0 as usize - 1]);
+                return Err(format!(
+                    "--name {name} is the member at {address}, but {dir} belongs to that at {owner}"
+                ));
+            }
+            (settings.cluster.name, settings.cluster.peers, settings.node.id) =
+                (cluster.name, cluster.peers, id.0);
+            return Ok(true);
+        }
+        let known = || founders.keys().cloned().collect::<Vec<_>>().join(", ");
+        let id = (1..).zip(founders.keys()).find(|(_, founder)| *founder == name).map(|(id, _)| id);
+        settings.node.id =
+            id.ok_or_else(|| format!("--name {name} is not in --initial-cluster, which has {}", known()))?;
+        let advertised = self.urls("initial-advertise-peer-urls")?.unwrap_or_default();
+        let addresses = advertised.iter().filter_map(Url::address);
+        if let Some(address) = addresses.into_iter().find(|address| !is_listed(&founders[name], address)) {
+            return Err(format!(
+                "--initial-cluster lacks {address} of --initial-advertise-peer-urls for {name}"
+            ));
+        }
+        let address = |urls: &Vec<Url>| urls.iter().find_map(Url::address).map(str::to_owned);
+        let peers = founders.values().map(address).collect::<Option<_>>();
+        settings.cluster.peers =
+            peers.ok_or("--initial-cluster: every member needs a URL with http or https")?;
+        settings.cluster.name = self.text("initial-cluster-token").unwrap_or(TOKEN_DEFAULT.into());
+        Ok(cluster_file::has_identity(&dir))
+    }
+
+    fn is_existing(&self) -> Result<bool, String> {
+        match self.text("initial-cluster-state").as_deref() {
+            None | Some("new") => Ok(false),
+            Some("existing") => Ok(true),
+            Some(other) => Err(format!("--initial-cluster-state: {other:?} is neither new nor existing")),
+        }
+    }
+
+    fn client_listeners(&self, default: Option<&str>) -> Result<Vec<(Place, Port)>, String> {
+        let lists = [
+            ("listen-client-urls", Role::Clients, default),
+            ("listen-client-http-urls", Role::Http, None),
+            ("listen-metrics-urls", Role::Metrics, None),
+        ];
+        let mut listeners = Vec::new();
+        for (name, role, default) in lists {
+            let urls = self.urls(name)?.map(Ok).or(default.map(Url::parse_list)).transpose()?;
+            urls.into_iter().flatten().for_each(|url| add_listener(&mut listeners, url, role));
+        }
+        Ok(listeners)
+    }
+
+    fn urls(&self, name: &str) -> Result<Option<Vec<Url>>, String> {
+        let Some(given) = self.get(name) else { return Ok(None) };
+        Url::parse_list(&given.value.to_string_lossy())
+            .map(Some)
+            .map_err(|reason| format!("{}: {reason}", given.source))
+    }
+
+    fn urls_or(&self, name: &str, default: &str) -> Result<Vec<Url>, String> {
+        self.urls(name)?.map_or_else(|| Url::parse_list(default), Ok)
+    }
+}
+
+/// URLs of one list with the same address share a listener.
+fn add_listener(listeners: &mut Vec<(Place, Port)>, url: Url, role: Role) {
+    let allows_plain_text = !url.is_tls && role != Role::Peers;
+    match listeners.iter_mut().find(|(place, port)| *place == url.place && port.role == role) {
+        Some((_, port)) => port.allows_plain_text |= allows_plain_text,
+        None => listeners.push((url.place, Port { role, allows_plain_text })),
+    }
+}
+
+fn has_address(urls: &[Url], address: &str) -> bool {
+    urls.iter().filter_map(Url::address).any(|own| are_same(own, address))
+}
+
+/// etcd compares the two after it has resolved their names. Without a resolver, a name matches any address.
+fn is_listed(urls: &[Url], address: &str) -> bool {
+    let is_literal = |address: &str| address.parse::<std::net::SocketAddr>().is_ok();
+    has_address(urls, address)
+        || urls.iter().filter_map(Url::address).any(|own| !is_literal(own) || !is_literal(address))
+}
+
+fn texts(urls: &[Url]) -> Vec<String> {
+    urls.iter().map(|url| url.text.clone()).collect()
+}
+
+fn peer_url(address: &str, node: &Node) -> String {
+    format!("{}://{address}", if node.peer_cert_file.is_some() { "https" } else { "http" })
+}

@@ -1,0 +1,212 @@
+//! Reads etcd's settings from the command line, the environment and a YAML file.
+
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::OsStrExt as _;
+use std::{fmt, slice};
+
+use yaml_rust2::{Yaml, YamlLoader};
+
+use super::table::{FALSE, Meaning, Row, TRUE};
+
+/// The subcommands that have no flags of a node.
+const OTHER_COMMANDS: [&str; 4] = ["local", "verify", "dump", "help"];
+
+/// A setting as it was given.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Given {
+    /// `None`: no release of etcd has it.
+    pub row: Option<Row>,
+    pub value: OsString,
+    pub source: Source,
+}
+
+/// The place of a setting, with its name there.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Source {
+    Flag(String),
+    Variable(String),
+    File(String),
+}
+
+impl Source {
+    pub fn name(&self) -> &str {
+        let (Self::Flag(name) | Self::Variable(name) | Self::File(name)) = self;
+        name
+    }
+}
+
+impl fmt::Display for Source {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Flag(name) => write!(f, "{name}"),
+            Self::Variable(name) => write!(f, "variable {name}"),
+            Self::File(name) => write!(f, "{name} in --config-file"),
+        }
+    }
+}
+
+impl Given {
+    pub fn meaning(&self) -> Meaning {
+        self.row.map_or(Meaning::Ignored, |row| row.meaning)
+    }
+
+    pub fn is_variable(&self) -> bool {
+        matches!(self.source, Source::Variable(_))
+    }
+
+    /// The setting as a flag of `kvserver`, if that has one.
+    pub fn as_own_flag(&self) -> Option<Result<OsString, String>> {
+        let (mut flag, text) =
+            (OsString::from(format!("--{}=", self.row?.own_name()?)), self.value.to_string_lossy());
+        flag.push(match self.meaning() {
+            Meaning::OwnSwitch if TRUE.contains(&&*text) => OsStr::new("true"),
+            Meaning::OwnSwitch if FALSE.contains(&&*text) => OsStr::new("false"),
+            Meaning::OwnSwitch => {
+                return Some(Err(format!("{}: {text:?} is neither true nor false", self.source)));
+            }
+            _ => &self.value,
+        });
+        Some(Ok(flag))
+    }
+}
+
+/// Removes the flags that only etcd has from a command line, and gives the others the names of `kvserver`.
+pub fn split_flags(args: Vec<OsString>) -> (Vec<OsString>, Vec<Given>) {
+    if args.get(1).is_some_and(|first| OTHER_COMMANDS.iter().any(|name| first == name)) {
+        return (args, Vec::new());
+    }
+    let (mut own, mut flags, mut args) = (Vec::new(), Vec::new(), args.into_iter().peekable());
+    while let Some(arg) = args.next() {
+        let Some((name, value)) = flag_of(&arg) else {
+            own.push(arg);
+            continue;
+        };
+        let (row, source) = (Row::named(name), Source::Flag(format!("--{name}")));
+        match (row.and_then(Row::own_name), value) {
+            (Some(own_name), None) => own.push(format!("--{own_name}").into()),
+            // The parser reports an invalid value.
+            (Some(_), Some(value)) => {
+                own.push(
+                    Given { row, value: value.into(), source }
+                        .as_own_flag()
+                        .and_then(Result::ok)
+                        .unwrap_or(arg),
+                );
+            }
+            (None, _) if row.is_none() && !name.starts_with("experimental-") => own.push(arg),
+            // No argument of a node is positional. So a word that is no flag is a value, and a switch has
+            // none.
+            (None, value) => {
+                let value = value.map(Into::into).or_else(|| args.next_if(|next| flag_of(next).is_none()));
+                let is_switch =
+                    !matches!(row.map(|row| row.meaning), Some(Meaning::Member | Meaning::ConfigFile));
+                flags.push(Given {
+                    row,
+                    value: value.unwrap_or(if is_switch { "true" } else { "" }.into()),
+                    source,
+                });
+            }
+        }
+    }
+    (own, flags)
+}
+
+/// The name and the value of `-name`, `--name` or `--name=value`.
+fn flag_of(arg: &OsStr) -> Option<(&str, Option<&OsStr>)> {
+    let flag = arg.as_bytes().strip_prefix(b"-")?;
+    let mut parts = flag.strip_prefix(b"-").unwrap_or(flag).splitn(2, |byte| *byte == b'=');
+    let name = str::from_utf8(parts.next()?).ok().filter(|name| name.starts_with(char::is_alphabetic))?;
+    Some((name, parts.next().map(OsStr::from_bytes)))
+}
+
+/// The variables `ETCD_*` that are not empty, in order.
+pub fn variables(all: impl Iterator<Item = (OsString, OsString)>) -> Vec<Given> {
+    let given = all.filter(|(_, value)| !value.is_empty()).filter_map(|(name, value)| {
+        let name = name.into_string().ok()?;
+        let row = Row::named(&name.strip_prefix("ETCD_")?.to_lowercase().replace('_', "-"));
+        Some(Given { row, value, source: Source::Variable(name) })
+    });
+    let mut given: Vec<_> = given.collect();
+    given.sort_by(|one, other| one.source.name().cmp(other.source.name()));
+    given
+}
+
+/// The settings of a YAML file that are not empty.
+pub fn file(text: &str) -> Result<Vec<Given>, String> {
+    let mut given = Vec::new();
+    for document in YamlLoader::load_from_str(text).map_err(|error| error.to_string())? {
+        for (key, value) in entries(&document, "the file")? {
+            if !matches!(key, "client-transport-security" | "peer-transport-security") {
+                given.extend(of_entry(key, key.into(), value)?);
+                continue;
+            }
+            for (inner, value) in entries(value, key)? {
+                given.extend(of_entry(&flag_in_section(key, inner), format!("{key}.{inner}"), value)?);
+            }
+        }
+    }
+    Ok(given)
+}
+
+fn entries<'a>(map: &'a Yaml, what: &str) -> Result<Vec<(&'a str, &'a Yaml)>, String> {
+    let entries = match map {
+        Yaml::Null | Yaml::BadValue => Some(Vec::new()),
+        Yaml::Hash(map) => map.iter().map(|(key, value)| Some((key.as_str()?, value))).collect(),
+        _ => None,
+    };
+    let own = entries.ok_or_else(|| format!("{what} must consist of lines `name: value`"))?;
+    let (merges, own): (Vec<_>, Vec<_>) = own.into_iter().partition(|(key, _)| *key == "<<");
+    // A merge key adds the entries of other maps. An own entry wins, and then that of the first map.
+    let maps = merges.iter().flat_map(|(_, value)| value.as_vec().map_or(slice::from_ref(*value), |all| all));
+    let mut all = own;
+    for map in maps {
+        let mut merged = self::entries(map, what)?;
+        merged.retain(|(key, _)| all.iter().all(|(other, _)| other != key));
+        all.extend(merged);
+    }
+    Ok(all)
+}
+
+/// The flag of a key in one of the two sections about TLS.
+fn flag_in_section(section: &str, key: &str) -> String {
+    match (section.starts_with("peer"), key) {
+        (true, "allowed-cn" | "allowed-hostname") => format!("peer-cert-{key}"),
+        (true, _) => format!("peer-{key}"),
+        (false, "allowed-cn" | "allowed-hostname") => format!("client-cert-{key}"),
+        (false, "crl-file") => format!("client-{key}"),
+        (false, _) => key.to_owned(),
+    }
+}
+
+fn of_entry(flag: &str, name: String, value: &Yaml) -> Result<Option<Given>, String> {
+    let (row, source) = (Row::named(flag), Source::File(name));
+    let text = match value {
+        // The file has durations in nanoseconds.
+        Yaml::Integer(nanos) if flag.ends_with("watch-progress-notify-interval") => {
+            Some(if *nanos == 0 { String::new() } else { format!("{}ms", nanos / 1_000_000) })
+        }
+        // etcd reads YAML 1.1, which has more booleans.
+        Yaml::String(text) if row.is_some_and(Row::is_switch) => Some(match &*text.to_lowercase() {
+            "y" | "yes" | "on" => "true".into(),
+            "n" | "no" | "off" => "false".into(),
+            _ => text.clone(),
+        }),
+        Yaml::Array(items) => {
+            items.iter().map(scalar).collect::<Option<Vec<_>>>().map(|items| items.join(","))
+        }
+        Yaml::Hash(_) if row.is_none_or(|row| row.meaning == Meaning::Ignored) => Some("true".into()),
+        other => scalar(other),
+    };
+    let text = text.ok_or_else(|| format!("{} must be a value or a list", source.name()))?;
+    Ok((!text.is_empty()).then(|| Given { row, value: text.into(), source }))
+}
+
+fn scalar(value: &Yaml) -> Option<String> {
+    match value {
+        Yaml::Null => Some(String::new()),
+        Yaml::String(text) | Yaml::Real(text) => Some(text.clone()),
+        Yaml::Integer(number) => Some(number.to_string()),
+        Yaml::Boolean(switch) => Some(switch.to_string()),
+        _ => None,
+    }
+}

@@ -1,0 +1,84 @@
+//! The optional quota of the keyspace. As in etcd, the first write that would exceed it raises a NOSPACE
+//! alarm, which stays until an operator clears it.
+//!
+//! The size is that of the live keys and the readable history, so a compaction lowers it at once. A core
+//! reads it only from time to time, so the writes of other cores and nodes may exceed the quota meanwhile.
+
+use std::cell::Cell;
+use std::time::Duration;
+
+use distribkv_env::metrics::Metric;
+use distribkv_env::{Env, Instant};
+use distribkv_shard::route::call::Consistency;
+use distribkv_state::mvcc::{Alarm, Answer, Command, Query, Refusal};
+use futures_lite::future::or;
+
+use crate::Edge;
+use crate::keyspace::KeyspaceError;
+use crate::store::Store;
+
+const LOG_TARGET: &str = "distribkv::edge::etcd::quota";
+
+/// The time for which a size is used.
+const SIZE_AGE_MAX: Duration = Duration::from_millis(100);
+/// The time for which the room on the disk is used, and the longest wait for it.
+const DISK_AGE_MAX: Duration = Duration::from_secs(5);
+const DISK_WAIT_MAX: Duration = Duration::from_millis(200);
+
+/// The size of the keyspace, as one core estimates it.
+#[derive(Default)]
+pub(crate) struct Usage {
+    /// The last size that was read, plus the commands since.
+    bytes: Cell<u64>,
+    valid_until: Cell<Instant>,
+    disk_quota: Cell<u64>,
+    disk_valid_until: Cell<Instant>,
+}
+
+impl Usage {
+    /// The size that the disk allows, or 0 if it is unknown. Reading it takes a round of metrics.
+    pub(super) async fn disk_quota<E: Env, S: Store>(&self, edge: &Edge<E, S>) -> u64 {
+        let now = edge.env().now();
+        if now >= self.disk_valid_until.get() {
+            let timeout = async {
+                edge.env().sleep(DISK_WAIT_MAX).await;
+                None
+            };
+            if let Some(quota) = or(edge.inner.web.total(Metric::EtcdQuotaBytes), timeout).await {
+                self.disk_quota.set(quota);
+            }
+            self.disk_valid_until.set(now + DISK_AGE_MAX);
+        }
+        self.disk_quota.get()
+    }
+
+    /// Counts a command that adds data, or refuses it.
+    pub(super) async fn admit<E: Env, S: Store>(
+        &self,
+        edge: &Edge<E, S>,
+        quota: u64,
+        command: &Command,
+        deadline: Instant,
+    ) -> Result<(), KeyspaceError> {
+        let (keyspace, now, added) = (edge.keyspace(), edge.env().now(), command.encoded_len() as u64);
+        if now >= self.valid_until.get() || self.bytes.get() + added > quota {
+            // A replica that cannot answer must not stop the writes.
+            let summary = keyspace.read(Query::Summary, Consistency::Stale, deadline).await;
+            let Ok(Answer::Summary { bytes, alarms, .. }) = summary.map(|served| served.value) else {
+                return Ok(());
+            };
+            self.bytes.set(bytes);
+            self.valid_until.set(now + SIZE_AGE_MAX);
+            if bytes + added > quota {
+                if alarms.is_empty() {
+                    tracing::warn!(target: LOG_TARGET, bytes, quota, "quota exceeded: raising NOSPACE");
+                    let alarm = Alarm { member: edge.store().identity().node.0.into() };
+                    keyspace.change(Command::Alarm { alarm, is_raised: true }, deadline).await?;
+                }
+                return Err(KeyspaceError::Refused(Refusal::NoSpace));
+            }
+        }
+        self.bytes.set(self.bytes.get() + added);
+        Ok(())
+    }
+}

@@ -1,0 +1,250 @@
+//! Verifies a snapshot of etcd, and finds the newest version of each key. The values stay in the file.
+
+use std::collections::BTreeMap;
+
+use aws_lc_rs::digest::{Context, SHA256};
+use bytes::Bytes;
+use distribkv_base::ids::Revision;
+use distribkv_client::wire::mvccpb;
+use distribkv_state::auth::{Mode, PasswordHash, Policy, Refusal, Role, Secret, User};
+use distribkv_state::mvcc::{KEY_BYTES_MAX, KeyRange, KeyValue, LEASES_MAX, LeaseId};
+use prost::Message;
+
+use super::schema::{self, HASH_BYTES};
+use super::tree_reader::{Entry, ReadAt, SnapshotError, TreeReader, damaged};
+use crate::etcd::convert::permission_of;
+
+/// The bytes that are hashed at a time.
+const PIECE_BYTES: usize = 1 << 20;
+/// The largest value. Its key can be deleted with the previous value in the answer.
+const VALUE_BYTES_MAX: usize = 14 << 20;
+
+/// What to do with a file that has no SHA-256.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HashCheck {
+    Required,
+    /// It is accepted. A file that has one is still verified.
+    Optional,
+}
+
+/// The progress of [`Contents::read`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// This many bytes of the file are verified.
+    Hashed(u64),
+    /// The changes up to this revision are read.
+    Read(Revision),
+}
+
+/// The state in a snapshot, at its newest revision.
+pub struct Contents {
+    /// The SHA-256 of the database.
+    pub hash: [u8; HASH_BYTES],
+    pub revision: Revision,
+    /// The time to live of each lease.
+    pub leases: BTreeMap<LeaseId, u64>,
+    pub policy: Policy,
+    /// The offset and the length of each live key's message.
+    keys: BTreeMap<Box<[u8]>, (u64, usize)>,
+}
+
+impl Contents {
+    /// Reads a file of this length.
+    ///
+    /// # Errors
+    /// It is damaged, or exceeds a limit.
+    pub fn read(
+        read: ReadAt<'_>,
+        length: u64,
+        check: HashCheck,
+        mut on_step: impl FnMut(Step),
+    ) -> Result<Self, SnapshotError> {
+        let mut tree = TreeReader::open(read, length)?;
+        let hash = verify(read, length, check, &mut on_step)?;
+        let (leases, policy, keys) = Default::default();
+        let mut contents = Self { hash, revision: Revision(1), leases, policy, keys };
+        let buckets = tree.buckets()?;
+        if !buckets.iter().any(|bucket| bucket.key == schema::KEYS) {
+            return Err(damaged("it is a database of bbolt, but has no keys of etcd"));
+        }
+        for bucket in &buckets {
+            let add: fn(&mut Self, &Entry) -> Result<(), SnapshotError> = match str::from_utf8(&bucket.key) {
+                Ok(schema::KEYS) => Self::add_change,
+                Ok(schema::META) => Self::add_meta,
+                Ok(schema::LEASES) => Self::add_lease,
+                Ok(schema::AUTH) => Self::add_auth,
+                Ok(schema::USERS) => Self::add_user,
+                Ok(schema::ROLES) => Self::add_role,
+                _ => continue,
+            };
+            tree.visit(bucket, |entry| {
+                add(&mut contents, &entry).map(|()| on_step(Step::Read(contents.revision)))
+            })?;
+        }
+        contents.check_limits()?;
+        contents.complete_policy()?;
+        Ok(contents)
+    }
+
+    /// The number of live keys.
+    #[must_use]
+    pub fn key_count(&self) -> u64 {
+        self.keys.len() as u64
+    }
+
+    /// Reads the live keys in order. As in etcd, a key whose lease is missing does not expire.
+    pub fn keys(&self, read: ReadAt<'_>) -> impl Iterator<Item = Result<KeyValue, SnapshotError>> {
+        self.keys.iter().map(move |(key, (offset, length))| {
+            let message = read(*offset, *length).map_err(SnapshotError::Read)?;
+            let kv = version_of(decode(message.into(), "a key")?);
+            let kv = kv.filter(|kv| kv.key == **key && kv.mod_revision <= self.revision);
+            let kv = kv.ok_or_else(|| damaged("the file changed while it was read"))?;
+            Ok(KeyValue {
+                lease: if self.leases.contains_key(&kv.lease) { kv.lease } else { LeaseId::NONE },
+                ..kv
+            })
+        })
+    }
+
+    fn add_change(&mut self, entry: &Entry) -> Result<(), SnapshotError> {
+        let (revision, is_delete) =
+            schema::revision_of(&entry.key).ok_or_else(|| damaged("a revision is invalid"))?;
+        let message: mvccpb::KeyValue = decode(entry.value.clone(), "a key")?;
+        self.revision = self.revision.max(revision);
+        // `etcdutl snapshot restore --bump-revision` leaves an entry without a key.
+        if is_delete || entry.value.is_empty() {
+            self.keys.remove(&message.key[..]);
+            return Ok(());
+        }
+        let kv = version_of(message).filter(|kv| kv.mod_revision == revision);
+        let kv = kv.ok_or_else(|| damaged(format!("a key of revision {revision} has invalid numbers")))?;
+        self.keys.insert(kv.key[..].into(), (entry.offset, entry.value.len()));
+        Ok(())
+    }
+
+    /// A compaction may have removed all changes of the newest revision.
+    fn add_meta(&mut self, entry: &Entry) -> Result<(), SnapshotError> {
+        if schema::COMPACTIONS.iter().any(|name| entry.key == name) {
+            let (revision, _) =
+                schema::revision_of(&entry.value).ok_or_else(|| damaged("a compaction is invalid"))?;
+            self.revision = self.revision.max(revision);
+        }
+        Ok(())
+    }
+
+    fn add_lease(&mut self, entry: &Entry) -> Result<(), SnapshotError> {
+        let schema::Lease { id, ttl } = decode(entry.value.clone(), "a lease")?;
+        self.leases.extend((id != 0).then_some((LeaseId(id), ttl.max(1).cast_unsigned())));
+        Ok(())
+    }
+
+    fn add_auth(&mut self, entry: &Entry) -> Result<(), SnapshotError> {
+        if entry.key == schema::AUTH_ENABLED && entry.value != [0][..] {
+            self.policy.mode = Mode::On;
+        } else if entry.key == schema::AUTH_REVISION {
+            let revision = entry.value[..].try_into().map(u64::from_be_bytes).ok().filter(|it| *it < 1 << 62);
+            self.policy.revision =
+                revision.ok_or_else(|| damaged("the revision of the users is invalid"))?.max(1);
+        }
+        Ok(())
+    }
+
+    fn add_user(&mut self, entry: &Entry) -> Result<(), SnapshotError> {
+        let schema::User { name, password, roles, options } = decode(entry.value.clone(), "a user")?;
+        let has_password = !password.is_empty() && !options.is_some_and(|options| options.no_password);
+        let unknown =
+            || SnapshotError::Unsupported(format!("the password hash of user {name:?} is not bcrypt"));
+        let password =
+            has_password.then(|| PasswordHash::of_text(&password).ok_or_else(unknown)).transpose()?;
+        self.policy.users.insert(name, User { password, generation: 1, roles: roles.into_iter().collect() });
+        Ok(())
+    }
+
+    fn add_role(&mut self, entry: &Entry) -> Result<(), SnapshotError> {
+        let schema::Role { name, permissions } = decode(entry.value.clone(), "a role")?;
+        let granted = permissions.into_iter().map(|granted| {
+            Some((KeyRange { key: granted.key, end: granted.range_end }, permission_of(granted.perm_type)?))
+        });
+        let granted =
+            granted.collect::<Option<_>>().ok_or_else(|| damaged(format!("role {name:?} is invalid")))?;
+        self.policy.roles.insert(name, Role::new(granted));
+        Ok(())
+    }
+
+    fn check_limits(&self) -> Result<(), SnapshotError> {
+        let mut sizes = self.keys.iter().map(|(key, (_, length))| (key, *length));
+        let reason = match sizes.find(|(key, length)| key.len() > KEY_BYTES_MAX || *length > VALUE_BYTES_MAX)
+        {
+            Some((key, _)) => format!(
+                "the key \"{}\" exceeds {KEY_BYTES_MAX} bytes, or its value {VALUE_BYTES_MAX}",
+                key[..key.len().min(100)].escape_ascii()
+            ),
+            None if self.leases.len() > LEASES_MAX => format!("it has more than {LEASES_MAX} leases"),
+            None => return Ok(()),
+        };
+        Err(SnapshotError::Unsupported(reason))
+    }
+
+    /// All nodes need the same key for tokens. It depends on the salts of the passwords, so a published hash
+    /// of the file does not reveal it.
+    fn complete_policy(&mut self) -> Result<(), SnapshotError> {
+        if self.policy.is_enabled() {
+            let mut secret = Context::new(&SHA256);
+            [&self.policy.encode()[..], &self.hash].into_iter().for_each(|part| secret.update(part));
+            self.policy.secret = Secret(finish(secret));
+        }
+        self.policy.check().map_err(|refusal| {
+            SnapshotError::Unsupported(match refusal {
+                Refusal::Limit { unit, max } => format!("it has more than {max} {unit}"),
+                _ => "access control is on, but there is no user root with the role root".into(),
+            })
+        })
+    }
+}
+
+/// Returns the hash of the database.
+fn verify(
+    read: ReadAt<'_>,
+    length: u64,
+    check: HashCheck,
+    on_step: &mut impl FnMut(Step),
+) -> Result<[u8; HASH_BYTES], SnapshotError> {
+    let has_hash = length % 512 == HASH_BYTES as u64;
+    if !has_hash && check == HashCheck::Required {
+        return Err(SnapshotError::NoHash);
+    }
+    let (end, mut context) = (length - if has_hash { HASH_BYTES as u64 } else { 0 }, Context::new(&SHA256));
+    for offset in (0..end).step_by(PIECE_BYTES) {
+        on_step(Step::Hashed(offset));
+        context.update(
+            &read(offset, (end - offset).min(PIECE_BYTES as u64) as usize).map_err(SnapshotError::Read)?,
+        );
+    }
+    let hash = finish(context);
+    if has_hash && read(end, HASH_BYTES).map_err(SnapshotError::Read)? != hash {
+        return Err(SnapshotError::WrongHash);
+    }
+    Ok(hash)
+}
+
+fn finish(context: Context) -> [u8; HASH_BYTES] {
+    context.finish().as_ref().try_into().expect("a SHA-256 has 32 bytes")
+}
+
+fn decode<M: Message + Default>(bytes: Bytes, what: &str) -> Result<M, SnapshotError> {
+    M::decode(bytes).map_err(|error| damaged(format!("{what} is invalid: {error}")))
+}
+
+/// `None` if no version of a key can have these fields.
+fn version_of(kv: mvccpb::KeyValue) -> Option<KeyValue> {
+    let is_valid =
+        !kv.key.is_empty() && kv.version > 0 && (1..=kv.mod_revision).contains(&kv.create_revision);
+    is_valid.then(|| KeyValue {
+        key: kv.key,
+        value: kv.value,
+        create_revision: Revision(kv.create_revision.cast_unsigned()),
+        mod_revision: Revision(kv.mod_revision.cast_unsigned()),
+        version: kv.version.cast_unsigned(),
+        lease: LeaseId(kv.lease),
+    })
+}

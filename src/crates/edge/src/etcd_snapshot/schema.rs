@@ -1,0 +1,69 @@
+//! The buckets of etcd 3.4 to 3.7, and their values. Numbers are big-endian.
+//!
+//! | bucket | key | value |
+//! |---|---|---|
+//! | `key` | revision u64, `_`, sub-revision u64, and `t` for a delete | `mvccpb.KeyValue` |
+//! | `meta` | `finishedCompactRev`, `scheduledCompactRev` | like the key of a revision |
+//! | `lease` | id i64 | [`Lease`] |
+//! | `auth` | `authEnabled`; `authRevision` | u8; u64 |
+//! | `authUsers`, `authRoles` | name | [`User`], [`Role`] |
+
+use bytes::Bytes;
+use distribkv_base::ids::Revision;
+use distribkv_client::wire::authpb;
+
+pub(super) const KEYS: &str = "key";
+pub(super) const META: &str = "meta";
+pub(super) const LEASES: &str = "lease";
+pub(super) const AUTH: &str = "auth";
+pub(super) const USERS: &str = "authUsers";
+pub(super) const ROLES: &str = "authRoles";
+/// The other buckets that etcd expects. A restore replaces the members, and has no use for alarms.
+pub(super) const UNUSED: [&str; 4] = ["alarm", "cluster", "members", "members_removed"];
+
+pub(super) const COMPACTIONS: [&str; 2] = ["finishedCompactRev", "scheduledCompactRev"];
+pub(super) const AUTH_ENABLED: &str = "authEnabled";
+pub(super) const AUTH_REVISION: &str = "authRevision";
+
+/// The length of the SHA-256 at the end of a file.
+pub(super) const HASH_BYTES: usize = 32;
+
+pub(super) fn revision_key(revision: Revision, sub: u64) -> Bytes {
+    [&revision.0.to_be_bytes()[..], b"_", &sub.to_be_bytes()].concat().into()
+}
+
+/// The revision of a key in the bucket `key`, and whether it marks a delete.
+pub(super) fn revision_of(key: &[u8]) -> Option<(Revision, bool)> {
+    let (revision, rest) = key.split_first_chunk()?;
+    let mark = rest.strip_prefix(b"_")?.get(8..)?;
+    matches!(mark, b"" | b"t").then(|| (Revision(u64::from_be_bytes(*revision)), mark == b"t"))
+}
+
+#[derive(prost::Message)]
+pub(super) struct Lease {
+    #[prost(int64, tag = "1")]
+    pub(super) id: i64,
+    #[prost(int64, tag = "2")]
+    pub(super) ttl: i64,
+}
+
+#[derive(prost::Message)]
+pub(super) struct User {
+    #[prost(string, tag = "1")]
+    pub(super) name: String,
+    /// The text form of a hash.
+    #[prost(string, tag = "2")]
+    pub(super) password: String,
+    #[prost(string, repeated, tag = "3")]
+    pub(super) roles: Vec<String>,
+    #[prost(message, optional, tag = "4")]
+    pub(super) options: Option<authpb::UserAddOptions>,
+}
+
+#[derive(prost::Message)]
+pub(super) struct Role {
+    #[prost(string, tag = "1")]
+    pub(super) name: String,
+    #[prost(message, repeated, tag = "2")]
+    pub(super) permissions: Vec<authpb::Permission>,
+}

@@ -1,0 +1,117 @@
+//! Writes keys, leases, users and roles as a snapshot of etcd. It is compacted at its revision.
+
+use aws_lc_rs::digest::{Context, SHA256};
+use bytes::Bytes;
+use distribkv_base::ids::Revision;
+use distribkv_client::wire::authpb;
+use distribkv_state::auth::{PasswordHash, Policy};
+use distribkv_state::mvcc::LeaseId;
+use prost::Message as _;
+
+use super::page::Meta;
+use super::schema::{self, HASH_BYTES, revision_key};
+use super::tree_writer::TreeWriter;
+use crate::etcd::convert::{permission_message, signed};
+
+/// The layout of a file. A writer without a plan makes one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Plan(Meta);
+
+impl Plan {
+    pub(crate) fn file_bytes(self) -> u64 {
+        self.0.pages * u64::from(self.0.page_bytes) + HASH_BYTES as u64
+    }
+}
+
+/// The caller adds the keys, then the leases, and then finishes the file.
+pub(crate) struct SnapshotWriter {
+    tree: TreeWriter,
+    /// `None`: the output is discarded.
+    hash: Option<Context>,
+    /// The revision of the last key, and the number of keys with that revision.
+    last: (Revision, u64),
+}
+
+impl SnapshotWriter {
+    /// With a plan, the writer must get keys, leases and a policy of the same sizes as the one that made it.
+    pub(crate) fn new(plan: Option<Plan>) -> Self {
+        let tree = TreeWriter::new(plan.map(|plan| plan.0).unwrap_or_default());
+        Self { tree, hash: plan.map(|_| Context::new(&SHA256)), last: (Revision(0), 0) }
+    }
+
+    /// Adds an encoded `mvccpb.KeyValue`. The revisions must not fall.
+    pub(crate) fn push_key(&mut self, modified: Revision, message: Bytes) {
+        let sub = if self.last.0 == modified { self.last.1 } else { 0 };
+        self.last = (modified, sub + 1);
+        self.tree.push(revision_key(modified, sub), message);
+    }
+
+    pub(crate) fn end_keys(&mut self) {
+        self.tree.end_bucket(schema::KEYS);
+    }
+
+    /// Adds a lease. The ids must ascend as unsigned numbers.
+    pub(crate) fn push_lease(&mut self, LeaseId(id): LeaseId, ttl: u64) {
+        self.tree.push(
+            id.to_be_bytes().to_vec().into(),
+            schema::Lease { id, ttl: signed(ttl) }.encode_to_vec().into(),
+        );
+    }
+
+    /// Returns the layout, and the rest of the output.
+    pub(crate) fn finish(mut self, revision: Revision, policy: &Policy) -> (Plan, Vec<u8>) {
+        self.tree.end_bucket(schema::LEASES);
+        self.write_policy(policy);
+        self.write_meta(revision);
+        schema::UNUSED.into_iter().for_each(|name| self.tree.end_bucket(name));
+        let plan = Plan(self.tree.finish());
+        let mut rest = self.take_output(0).unwrap_or_default();
+        self.hash.into_iter().for_each(|hash| rest.extend(hash.finish().as_ref()));
+        (plan, rest)
+    }
+
+    /// Takes the finished bytes, if there are at least that many.
+    pub(crate) fn take_output(&mut self, bytes_min: usize) -> Option<Vec<u8>> {
+        let output = self.tree.output();
+        let Some(hash) = &mut self.hash else {
+            output.clear();
+            return None;
+        };
+        (output.len() >= bytes_min).then(|| std::mem::take(output)).inspect(|output| hash.update(output))
+    }
+
+    fn write_policy(&mut self, policy: &Policy) {
+        self.tree.push(schema::AUTH_ENABLED.into(), vec![u8::from(policy.is_enabled())].into());
+        self.tree.push(schema::AUTH_REVISION.into(), policy.revision.to_be_bytes().to_vec().into());
+        self.tree.end_bucket(schema::AUTH);
+        for (name, user) in &policy.users {
+            let message = schema::User {
+                name: name.clone(),
+                password: user.password.as_ref().map(PasswordHash::to_text).unwrap_or_default(),
+                roles: user.roles.iter().cloned().collect(),
+                options: Some(authpb::UserAddOptions { no_password: user.password.is_none() }),
+            };
+            self.tree.push(name.clone().into(), message.encode_to_vec().into());
+        }
+        self.tree.end_bucket(schema::USERS);
+        for (name, role) in &policy.roles {
+            let permissions = role.granted().iter().map(|(keys, granted)| permission_message(keys, *granted));
+            let message = schema::Role { name: name.clone(), permissions: permissions.collect() };
+            self.tree.push(name.clone().into(), message.encode_to_vec().into());
+        }
+        self.tree.end_bucket(schema::ROLES);
+    }
+
+    /// The entries of etcd 3.5, which earlier and later versions read too. `etcdutl` replaces the position.
+    fn write_meta(&mut self, revision: Revision) {
+        let one = Bytes::from(1_u64.to_be_bytes().to_vec());
+        self.tree.push("confState".into(), r#"{"voters":[1],"auto_leave":false}"#.into());
+        self.tree.push("consistent_index".into(), one.clone());
+        // A new store of etcd is not compacted, and its first revision has no key.
+        for name in schema::COMPACTIONS.into_iter().filter(|_| revision > Revision(1)) {
+            self.tree.push(name.into(), revision_key(revision, 0));
+        }
+        self.tree.push("term".into(), one);
+        self.tree.end_bucket(schema::META);
+    }
+}

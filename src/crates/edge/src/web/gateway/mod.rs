@@ -1,0 +1,339 @@
+//! The etcd API as JSON under `/v3/`. A request becomes a gRPC call of this core, so it has the same
+//! services, access control, limits and metrics.
+//!
+//! ```text
+//! POST body ─► json ─► messages ─► grpc::stream, in a task of its own ─► Pipe ─► json ─► response
+//! ```
+//!
+//! Invariants:
+//! - A request of a browser is refused. Any page can make a browser send a POST, with its user's certificate.
+//! - Each message of a stream is one line, and one chunk of the response.
+//! - The call is cancelled when the client closes the connection.
+
+use std::rc::Rc;
+
+use bytes::{Buf as _, Bytes, BytesMut};
+use distribkv_client::wire::v1::Reason;
+use distribkv_env::Env;
+use futures_lite::future::or;
+use serde_json::json;
+use tokio::io::{AsyncRead, AsyncWrite};
+
+use super::request::Request;
+use super::response::{Code as HttpCode, Response};
+use super::wire::{BodyBuffer, Wire, within};
+use crate::access::{Caller, Callers};
+use crate::budget::{Budget, Reservation};
+use crate::etcd::error;
+use crate::grpc::ends::{Inlet, Pipe};
+use crate::grpc::frame::{PREFIX_BYTES, ReadError};
+use crate::grpc::status::{Code, Status};
+use crate::grpc::stream::{self, Incoming, MethodCache};
+use crate::http2::RequestFields;
+use crate::store::Store;
+use crate::{ClientInfo, ConnectionSlot, Edge};
+
+mod json;
+mod paths;
+
+pub use json::Route;
+
+/// Longer messages are converted on another thread, and longer answers need memory that is free.
+const SHORT_BYTES_MAX: usize = 32 << 10;
+/// The memory of an answer and its JSON form, as a multiple of its length.
+const MEMORY_PER_BYTE: usize = 4;
+/// The longest answer to a write or a watcher that may exceed the bytes in flight.
+const FORCED_BYTES_MAX: usize = 16 << 20;
+/// The part of a response that the client has to accept within the stall timeout.
+const WRITE_BYTES: usize = 256 << 10;
+
+/// Whether a path belongs to the gateway.
+pub(super) fn has_path(path: &str) -> bool {
+    paths::below_prefix(path).is_some()
+}
+
+/// The state of a connection that uses the gateway.
+pub(super) struct Gateway<E: Env, S: Store> {
+    slot: ConnectionSlot<E, S>,
+    budget: Budget,
+    callers: Callers,
+    methods: MethodCache,
+}
+
+/// The answers of a running call.
+struct Answers {
+    route: &'static Route,
+    caller: Caller,
+    pipe: Pipe,
+    /// Bytes of the pipe that follow the last message.
+    unread: BytesMut,
+}
+
+/// An answer as JSON, with its memory.
+type Converted = (Vec<u8>, Reservation);
+
+impl<E: Env, S: Store> Gateway<E, S> {
+    /// `None`: the core has too many connections.
+    pub(super) fn new(edge: &Edge<E, S>, client: ClientInfo) -> Option<Self> {
+        let budget = edge.inner.budget.connection(edge.limits().connection_bytes_max);
+        budget.widen();
+        Some(Self {
+            slot: edge.take_slot()?,
+            budget,
+            callers: Callers::new(client),
+            methods: MethodCache::default(),
+        })
+    }
+
+    /// Answers a request whose head was read. Returns whether another one may follow.
+    pub(super) async fn exchange(
+        &mut self,
+        wire: &mut Wire<impl AsyncRead + AsyncWrite + Unpin>,
+        request: &Request,
+    ) -> bool {
+        let (route, body) = match self.receive(wire, request).await {
+            Ok(received) => received,
+            Err(ReadError::Gone) => return false,
+            Err(ReadError::Status(status)) => return self.fail(wire, &status, false).await,
+        };
+        let keep_alive = request.is_persistent && self.slot.edge.inner.drain.deadline().is_none();
+        let mut answers = match self.convert(route, body).await {
+            Ok((frames, reserved)) => self.start(route, request, frames, reserved),
+            Err(status) => return self.fail(wire, &status, keep_alive).await,
+        };
+        let first = match self.next(&mut answers, wire).await {
+            Ok(first) => first,
+            Err(ReadError::Gone) => return false,
+            Err(ReadError::Status(status)) => return self.fail(wire, &status, keep_alive).await,
+        };
+        let head = Response::new(HttpCode::Ok, "application/json", String::new());
+        let Some((json, _memory)) = first else {
+            return self.send(wire, &[head.head(keep_alive).as_bytes()]).await && keep_alive;
+        };
+        if !route.streams_answers() {
+            let head = head.head_with(&format!("Content-Length: {}\r\n", json.len()), keep_alive);
+            return self.send(wire, &[head.as_bytes(), &json]).await && keep_alive;
+        }
+        let (is_chunked, keep_alive) = (request.is_http_1_1, keep_alive && request.is_http_1_1);
+        let head = head.head_with(if is_chunked { "Transfer-Encoding: chunked\r\n" } else { "" }, keep_alive);
+        self.send(wire, &[head.as_bytes()]).await
+            && self.stream(wire, answers, (json, _memory), is_chunked).await
+            && keep_alive
+    }
+
+    /// Checks the head of a request, and reads its body.
+    async fn receive(
+        &self,
+        wire: &mut Wire<impl AsyncRead + AsyncWrite + Unpin>,
+        request: &Request,
+    ) -> Result<(&'static Route, BodyBuffer), ReadError> {
+        let edge = &self.slot.edge;
+        let refuse = |code, text: &str| Err(ReadError::Status(Status::new(code, Reason::Unspecified, text)));
+        let Some(route) = Route::of(&request.path) else { return refuse(Code::NotFound, "Not Found") };
+        if request.method != "POST" {
+            return refuse(Code::Unimplemented, "Method Not Allowed: use POST");
+        }
+        if request.has_origin {
+            return refuse(
+                Code::PermissionDenied,
+                "requests of web pages are refused: this one has an Origin",
+            );
+        }
+        // Base64 takes a third more, and the names of the fields need some room.
+        let bytes_max = edge.inner.options.etcd.message_bytes_max() * 3 / 2;
+        let mut body = BodyBuffer { bytes: Vec::new(), bytes_max, reserved: self.budget.force_reserve(0) };
+        let timeout = edge.limits().stall_timeout;
+        match within(edge.env(), timeout, wire.read_body(request, &mut body)).await {
+            Some(read) => read.map(|()| (route, body)),
+            None => refuse(Code::DeadlineExceeded, &format!("the request is incomplete after {timeout:?}")),
+        }
+    }
+
+    /// Converts a body to gRPC messages.
+    async fn convert(&self, route: &'static Route, body: BodyBuffer) -> Result<(Bytes, Reservation), Status> {
+        let BodyBuffer { bytes, mut reserved, .. } = body;
+        let frames = if bytes.len() <= SHORT_BYTES_MAX {
+            route.requests_of(&bytes)
+        } else {
+            let _memory =
+                self.reserve(None, json::memory_for(&bytes)).ok_or_else(error::too_many_requests)?;
+            self.slot.edge.env().offload(move || route.requests_of(&bytes)).await
+        };
+        // The call counts each message that it takes. Only a stream has others that wait.
+        reserved.shrink_to(if route.streams_answers() { frames.as_ref().map_or(0, Bytes::len) } else { 0 });
+        Ok((frames.map_err(Status::invalid)?, reserved))
+    }
+
+    /// Starts the call.
+    fn start(
+        &mut self,
+        route: &'static Route,
+        request: &Request,
+        frames: Bytes,
+        reserved: Reservation,
+    ) -> Answers {
+        let token = request.authorization.as_deref().map(|text| text.strip_prefix("Bearer ").unwrap_or(text));
+        let caller = self.callers.of(token.filter(|token| !token.is_empty()).map(Rc::from).as_ref());
+        let mut headers = RequestFields::default();
+        (headers.is_post, headers.is_grpc) = (Some(true), Some(true));
+        (headers.path, headers.requires_leader) =
+            (Some(route.grpc_path.as_str().into()), request.requires_leader);
+        let (edge, budget, (pipe, sender)) = (self.slot.edge.clone(), self.budget.clone(), Pipe::open());
+        let incoming =
+            Incoming { headers: &headers, caller: caller.clone(), body: Inlet::Whole(Some(frames)), sender };
+        match stream::accept(&edge, &budget, &mut self.methods, incoming) {
+            Ok(opened) => self.slot.edge.env().spawn(async move {
+                stream::serve(&edge, &budget, opened).await;
+                drop(reserved);
+            }),
+            Err(rejection) => rejection.answer(&edge),
+        }
+        Answers { route, caller, pipe, unread: BytesMut::new() }
+    }
+
+    /// Sends the lines of a stream. Returns whether the response is complete.
+    async fn stream(
+        &self,
+        wire: &mut Wire<impl AsyncRead + AsyncWrite + Unpin>,
+        mut answers: Answers,
+        first: Converted,
+        is_chunked: bool,
+    ) -> bool {
+        let mut next = Ok(Some(first));
+        loop {
+            let (line, memory) = match next {
+                Ok(Some((line, memory))) => (line, Some(memory)),
+                Ok(None) => break,
+                Err(ReadError::Gone) => return false,
+                Err(ReadError::Status(status)) => (error_line(&status).into_bytes(), None),
+            };
+            let size = format!("{:x}\r\n", line.len());
+            let chunk: &[&[u8]] = if is_chunked { &[size.as_bytes(), &line, b"\r\n"] } else { &[&line] };
+            if !self.send(wire, chunk).await {
+                return false;
+            }
+            let Some(memory) = memory else { break };
+            drop((line, memory));
+            next = self.next(&mut answers, wire).await;
+        }
+        !is_chunked || self.send(wire, &[b"0\r\n\r\n"]).await
+    }
+
+    /// The next answer, or `None` after the last one.
+    async fn next(
+        &self,
+        answers: &mut Answers,
+        wire: &mut Wire<impl AsyncRead + AsyncWrite + Unpin>,
+    ) -> Result<Option<Converted>, ReadError> {
+        let closed = async {
+            wire.closed().await;
+            Err(ReadError::Gone)
+        };
+        let next = or(async { self.next_message(answers).await.map_err(ReadError::Status) }, closed).await?;
+        let (Some((message, memory)), route) = (next, answers.route) else { return Ok(None) };
+        let json = match message.len() <= SHORT_BYTES_MAX {
+            true => route.json_of(&message),
+            false => self.slot.edge.env().offload(move || route.json_of(&message)).await,
+        };
+        Ok(Some((json.ok_or_else(|| ReadError::Status(error::mismatch()))?, memory)))
+    }
+
+    async fn next_message(&self, answers: &mut Answers) -> Result<Option<(Bytes, Reservation)>, Status> {
+        if !answers.fill(PREFIX_BYTES).await? {
+            return Ok(None);
+        }
+        answers.unread.advance(1);
+        let length = answers.unread.get_u32() as usize;
+        let bytes = length * MEMORY_PER_BYTE;
+        let may_force =
+            length <= SHORT_BYTES_MAX || (length <= FORCED_BYTES_MAX && !self.budget.is_overdrawn());
+        let forced = || may_force.then(|| self.budget.force_reserve(bytes));
+        let memory = self.reserve(Some(&answers.caller), bytes).or_else(forced).ok_or_else(|| {
+            let text =
+                format!("no memory for the JSON of an answer of {length} bytes: read in pages, or use gRPC");
+            Status::new(Code::ResourceExhausted, Reason::OutcomeUnknown, text)
+        })?;
+        answers.unread.reserve(length.saturating_sub(answers.unread.len()));
+        if !answers.fill(length).await? {
+            return Err(error::mismatch());
+        }
+        // The rest moves to a new buffer, so that an idle watch does not keep that of its largest message.
+        let rest = BytesMut::from(&answers.unread[length..]);
+        Ok(Some((std::mem::replace(&mut answers.unread, rest).freeze().slice(..length), memory)))
+    }
+
+    /// Reserves memory for a conversion, if it is free. Without a caller it counts for the client's host.
+    fn reserve(&self, caller: Option<&Caller>, bytes: usize) -> Option<Reservation> {
+        self.budget.try_reserve_spare(bytes).or_else(|| {
+            let (edge, host) = (&self.slot.edge, self.callers.anonymous());
+            let mut memory =
+                edge.allocation(&edge.inner.memory.answers, &self.budget, caller.unwrap_or(&host));
+            memory.try_grow(bytes).then(|| self.budget.of_pool(memory))
+        })
+    }
+
+    async fn fail(
+        &self,
+        wire: &mut Wire<impl AsyncRead + AsyncWrite + Unpin>,
+        status: &Status,
+        keep_alive: bool,
+    ) -> bool {
+        let text = &status.error().message;
+        let body = json!({ "error": text, "code": status.code() as i32, "message": text });
+        let response = Response::json(HttpCode::Other(http_status(status.code())), &body);
+        self.send(wire, &[(response.head(keep_alive) + &response.body).as_bytes()]).await && keep_alive
+    }
+
+    /// Writes short output at once, and long output in parts that each have a timeout.
+    async fn send(&self, wire: &mut Wire<impl AsyncRead + AsyncWrite + Unpin>, parts: &[&[u8]]) -> bool {
+        let edge = &self.slot.edge;
+        let joined =
+            (parts.iter().map(|part| part.len()).sum::<usize>() <= WRITE_BYTES).then(|| parts.concat());
+        let joined = joined.as_deref().map(|joined| [joined]);
+        for piece in
+            joined.as_ref().map_or(parts, |joined| joined).iter().flat_map(|part| part.chunks(WRITE_BYTES))
+        {
+            if within(edge.env(), edge.limits().stall_timeout, wire.send(piece)).await != Some(true) {
+                return false;
+            }
+        }
+        true
+    }
+}
+
+impl Answers {
+    /// Reads from the pipe until this many bytes are unread. Returns false if the call has ended before.
+    async fn fill(&mut self, bytes: usize) -> Result<bool, Status> {
+        while self.unread.len() < bytes {
+            let Some(chunk) = self.pipe.read().await? else { return Ok(false) };
+            self.unread.extend_from_slice(&chunk);
+        }
+        Ok(true)
+    }
+}
+
+/// The last line of a failed stream. It has the fields of etcd 3.5 and those of later versions.
+fn error_line(status: &Status) -> String {
+    let (code, text) = (status.code() as i32, &status.error().message);
+    let (number, phrase) = http_status(status.code()).split_at(3);
+    let (number, phrase) = (number.parse::<u16>().unwrap_or_default(), phrase.trim_start());
+    let error = json!({
+        "code": code, "message": text, "grpc_code": code, "http_code": number, "http_status": phrase,
+    });
+    format!("{}\n", json!({ "error": error }))
+}
+
+fn http_status(code: Code) -> &'static str {
+    match code {
+        Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => "400 Bad Request",
+        Code::Unauthenticated => "401 Unauthorized",
+        Code::PermissionDenied => "403 Forbidden",
+        Code::NotFound => "404 Not Found",
+        Code::ResourceExhausted => "429 Too Many Requests",
+        Code::Cancelled => "499 Client Closed Request",
+        Code::Unknown | Code::Internal => "500 Internal Server Error",
+        Code::Unimplemented => "501 Not Implemented",
+        Code::Unavailable => "503 Service Unavailable",
+        Code::DeadlineExceeded => "504 Gateway Timeout",
+    }
+}

@@ -1,0 +1,32 @@
+//! The fuzz target for snapshots of etcd. An input is a file, and also a list of changes to a valid one:
+//! `offset u16 | byte u8`. The second use gets past the checksum of the first page.
+
+use distribkv_edge::etcd_snapshot::{Contents, HashCheck};
+
+const VALID: &[u8] = include_bytes!("../../fixtures/etcd-snapshot");
+const HASH_BYTES: usize = 32;
+
+/// Reads both files.
+pub fn run(data: &[u8]) {
+    let mut changed = VALID[..VALID.len() - HASH_BYTES].to_vec();
+    for change in data.chunks_exact(3) {
+        let offset = usize::from(u16::from_le_bytes([change[0], change[1]])) % changed.len();
+        changed[offset] = change[2];
+    }
+    read(data);
+    read(&changed);
+}
+
+/// The keys of an accepted file must be in order, and not newer than its revision.
+fn read(file: &[u8]) {
+    let read_at = |offset: u64, length: usize| {
+        let rest = file.get(offset as usize..).unwrap_or_default();
+        Ok(rest[..length.min(rest.len())].to_vec())
+    };
+    let Ok(contents) = Contents::read(&read_at, file.len() as u64, HashCheck::Optional, drop) else { return };
+    let keys: Vec<_> = contents.keys(&read_at).flatten().collect();
+    assert!(keys.is_sorted_by(|one, next| one.key < next.key));
+    assert!(
+        keys.iter().all(|kv| kv.create_revision <= kv.mod_revision && kv.mod_revision <= contents.revision)
+    );
+}

@@ -1,0 +1,98 @@
+//! Nodes that are started as etcd is, with separate listeners, and watched as etcd is.
+
+use std::io::{Read as _, Write as _};
+use std::os::unix::net::{UnixDatagram, UnixStream};
+use std::process::Command;
+
+use distribkv::wire::etcdserverpb as pb;
+
+use crate::processes::etcd::{kv, put};
+use crate::processes::web::{samples, sum, wait_for};
+use crate::processes::{Cluster, Node, Process, WAIT_MAX, die_with_parent_flag, free_port};
+
+/// The order of the ids is that of the names.
+const NAMES: [&str; 3] = ["c", "a", "b"];
+
+fn new_address() -> String {
+    format!("127.0.0.1:{}", free_port())
+}
+
+/// Another port of a node.
+fn port(address: &str) -> Node {
+    Node { id: 0, address: address.to_owned(), data_dir: "".into(), process: None }
+}
+
+#[tokio::test]
+async fn members_start_with_the_settings_of_etcd_and_have_its_metrics() {
+    let mut cluster = Cluster::new(3, &[]);
+    let (peers, metrics) = (NAMES.map(|_| new_address()), NAMES.map(|_| new_address()));
+    let initial: Vec<_> = NAMES.iter().zip(&peers).map(|(name, at)| format!("{name}=http://{at}")).collect();
+    let sockets = tempfile::tempdir().expect("a directory with a short path");
+    let [program, unix, notify] = ["etcd", "clients", "notify"].map(|name| sockets.path().join(name));
+    std::os::unix::fs::symlink(env!("CARGO_BIN_EXE_kvserver"), &program).expect("it is writable");
+    let systemd = UnixDatagram::bind(&notify).expect("it is writable");
+    for (index, node) in cluster.nodes.iter_mut().enumerate() {
+        let (mut command, url) = (Command::new(&program), format!("http://{}", node.address));
+        command.args([&die_with_parent_flag(), "--profile", "dev", "--snapshot-count=10000"]);
+        command.env("ETCD_NAME", NAMES[index]).env("ETCD_DATA_DIR", &node.data_dir);
+        command.args(["--initial-cluster", &initial.join(","), "--advertise-client-urls", &url]);
+        command.arg(format!("--listen-peer-urls=http://{}", peers[index]));
+        command.arg(format!("--listen-metrics-urls=http://{}", metrics[index]));
+        if index == 0 {
+            command.env("NOTIFY_SOCKET", &notify);
+            command.arg(format!("--listen-client-urls={url},unix://{}", unix.display()));
+        } else {
+            command.arg(format!("--listen-client-urls={url}"));
+        }
+        node.process = Some(Process::start(command));
+    }
+    for node in &cluster.nodes {
+        node.process().wait_for_line("kvserver ready:").await;
+    }
+    cluster.node(1).process().wait_for_line("snapshot-count").await;
+    let mut message = [0; 100];
+    systemd.set_read_timeout(Some(WAIT_MAX)).expect("it is open");
+    while !message.split(|byte| *byte == b'\n').any(|line| line == b"READY=1") {
+        systemd.recv(&mut message).expect("the node notifies systemd");
+    }
+
+    let (mut socket, mut answer) = (UnixStream::connect(&unix).expect("the node listens"), String::new());
+    socket.write_all(b"POST /v3/maintenance/status HTTP/1.0\r\n\r\n").expect("it is open");
+    socket.read_to_string(&mut answer).expect("the node answers");
+    assert!(answer.contains(r#""member_id":"3""#), "{answer}");
+    check_members(&cluster, &peers).await;
+    for address in [&peers[0], &metrics[0]] {
+        kv(&port(address)).put(put("k", "v")).await.expect_err("this port serves no clients");
+    }
+    check_metrics(&mut cluster, &port(&metrics[0])).await;
+}
+
+async fn check_members(cluster: &Cluster, peers: &[String; 3]) {
+    let mut client = pb::cluster_client::ClusterClient::new(cluster.node(2).channel());
+    let list = client.member_list(pb::MemberListRequest { linearizable: true }).await;
+    let members = list.expect("it is served").into_inner().members;
+    let found = members.into_iter().map(|member| (member.name, member.peer_ur_ls, member.client_ur_ls));
+    let urls = |address: &str| vec![format!("http://{address}")];
+    let expected = [1, 2, 0].map(|at| (NAMES[at].into(), urls(&peers[at]), urls(&cluster.nodes[at].address)));
+    assert_eq!(found.collect::<Vec<_>>(), expected);
+}
+
+async fn check_metrics(cluster: &mut Cluster, metrics: &Node) {
+    let before = wait_for(metrics, "/metrics", 200, |page| page.contains("etcd_server_has_leader 1")).await;
+    assert!(samples(&before).contains_key("etcd_server_proposals_failed_total"));
+    kv(cluster.node(1)).put(put("k", vec![1; 100_000])).await.expect("it is served");
+    let growth = [
+        ("etcd_server_proposals_applied_total", 1.0),
+        ("etcd_disk_wal_fsync_duration_seconds_count", 1.0),
+        ("etcd_mvcc_db_total_size_in_use_in_bytes", 100_000.0),
+        ("etcd_network_client_grpc_received_bytes_total", 100_000.0),
+        ("etcd_network_peer_sent_bytes_total", 100_000.0),
+        ("etcd_network_peer_round_trip_time_seconds_count", 1.0),
+    ];
+    wait_for(metrics, "/metrics", 200, |page| {
+        growth.iter().all(|(name, least)| sum(page, name) >= sum(&before, name) + least)
+    })
+    .await;
+    (2..=3).for_each(|id| cluster.kill(id));
+    wait_for(metrics, "/metrics", 200, |page| sum(page, "etcd_server_has_leader") == 0.0).await;
+}
