@@ -4,18 +4,16 @@ package clients
 
 import (
 	"context"
-	"errors"
 	"flag"
 	"net/url"
 	"reflect"
 	"strconv"
-	"sync"
 	"testing"
 	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"go.etcd.io/etcd/client/v3/concurrency"
 	"go.etcd.io/etcd/server/v3/embed"
 	"go.uber.org/zap"
 )
@@ -34,7 +32,12 @@ type scene struct {
 
 var cases = map[string]func(scene){
 	"kv": keys, "txn": txn, "watch": watch, "compaction": compaction, "lease": lease,
-	"mutex": mutex, "election": election, "stm": stm,
+	"session": session, "mutex": mutex, "mutex_contention": mutexContention, "election": election,
+	"stm": stm, "stm_conflict": stmConflict,
+	"range_stream": rangeStream, "range_stream_revision": rangeStreamRevision,
+	"range_stream_errors": rangeStreamErrors,
+	"status":              memberStatus, "hash_kv": hashKV, "snapshot": snapshot,
+	"watch_negative_revision": watchNegativeRevision, "lease_order": leaseOrder,
 }
 
 func TestKvserver(t *testing.T) {
@@ -107,11 +110,16 @@ func (s scene) values(options ...clientv3.OpOption) []string {
 	return values
 }
 
-func (s scene) session() *concurrency.Session {
+// eventually polls until the condition holds, or until the deadline of the case.
+func (s scene) eventually(what string, condition func() bool) {
 	s.Helper()
-	session := must(concurrency.NewSession(s.client))(s)
-	s.Cleanup(func() { session.Close() })
-	return session
+	for !condition() {
+		select {
+		case <-s.ctx.Done():
+			s.Fatalf("timeout while waiting for %s", what)
+		case <-time.After(10 * time.Millisecond):
+		}
+	}
 }
 
 func keys(s scene) {
@@ -155,6 +163,28 @@ func watch(s scene) {
 	s.equal(events, []string{"PUT >1", "PUT 1>2", "DELETE 2>"})
 }
 
+func watchNegativeRevision(s scene) {
+	stream := must(pb.NewWatchClient(s.client.ActiveConnection()).Watch(s.ctx))(s)
+	create := func(revision int64) *pb.WatchResponse {
+		request := &pb.WatchCreateRequest{Key: []byte(s.key), StartRevision: revision}
+		union := &pb.WatchRequest_CreateRequest{CreateRequest: request}
+		s.equal(stream.Send(&pb.WatchRequest{RequestUnion: union}), nil)
+		return must(stream.Recv())(s)
+	}
+	refused := create(-1)
+	s.equal([]any{refused.Created, refused.Canceled, refused.WatchId}, []any{true, true, int64(-1)})
+	s.equal(refused.CancelReason, rpctypes.ErrCompacted.Error())
+	// The stream stays open, and the refused watcher has taken no id.
+	accepted := create(0)
+	s.equal([]any{accepted.Created, accepted.Canceled, accepted.WatchId}, []any{true, false, int64(0)})
+
+	changes := s.client.Watch(s.ctx, s.key, clientv3.WithRev(-1))
+	response := <-changes
+	s.equal(response.Err(), rpctypes.ErrCompacted)
+	_, isOpen := <-changes
+	s.equal(isOpen, false)
+}
+
 func compaction(s scene) {
 	old, current := s.put(s.key, "1"), s.put(s.key, "2")
 	must(s.client.Compact(s.ctx, current))(s)
@@ -174,44 +204,19 @@ func lease(s scene) {
 	s.equal(err, rpctypes.ErrLeaseNotFound)
 }
 
-func mutex(s scene) {
-	holder := s.session()
-	first, second := concurrency.NewMutex(holder, s.key), concurrency.NewMutex(s.session(), s.key)
-	s.equal(first.Lock(s.ctx), nil)
-	s.equal(second.TryLock(s.ctx), concurrency.ErrLocked)
-	locked := make(chan error, 1)
-	go func() { locked <- second.Lock(s.ctx) }()
-	s.equal(holder.Close(), nil)
-	s.equal(<-locked, nil)
-	s.equal(second.Unlock(s.ctx), nil)
-}
-
-func election(s scene) {
-	first, second := concurrency.NewElection(s.session(), s.key), concurrency.NewElection(s.session(), s.key)
-	leader := func() string { return string(must(second.Leader(s.ctx))(s).Kvs[0].Value) }
-	s.equal(first.Campaign(s.ctx, "first"), nil)
-	elected := make(chan error, 1)
-	go func() { elected <- second.Campaign(s.ctx, "second") }()
-	s.equal(leader(), "first")
-	s.equal(first.Resign(s.ctx), nil)
-	s.equal(<-elected, nil)
-	s.equal(leader(), "second")
-}
-
-// stm appends concurrently in software transactions, which retry after a conflict.
-func stm(s scene) {
-	appendOne := func(memory concurrency.STM) error {
-		memory.Put(s.key, memory.Get(s.key)+"x")
-		return nil
+// leaseOrder grants leases so that the order of expiry is neither that of the ids nor that of the grants.
+func leaseOrder(s scene) {
+	leases, base := pb.NewLeaseClient(s.client.ActiveConnection()), time.Now().UnixNano()
+	for number, ttl := range []int64{300, 100, 500, 200, 400} {
+		id := base + int64(number)
+		must(leases.LeaseGrant(s.ctx, &pb.LeaseGrantRequest{ID: id, TTL: ttl}))(s)
+		defer s.client.Revoke(s.ctx, clientv3.LeaseID(id))
 	}
-	var writers sync.WaitGroup
-	failures := make([]error, 8)
-	for number := range failures {
-		writers.Go(func() {
-			_, failures[number] = concurrency.NewSTM(s.client, appendOne, concurrency.WithAbortContext(s.ctx))
-		})
+	var numbers []int64
+	for _, listed := range must(s.client.Leases(s.ctx))(s).Leases {
+		if number := int64(listed.ID) - base; number >= 0 && number < 5 {
+			numbers = append(numbers, number)
+		}
 	}
-	writers.Wait()
-	s.equal(errors.Join(failures...), nil)
-	s.equal(s.values(), []string{"xxxxxxxx"})
+	s.equal(numbers, []int64{1, 3, 0, 4, 2})
 }
