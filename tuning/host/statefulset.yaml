@@ -1,0 +1,121 @@
+# Three members with etcd's flags. Clients connect to distribkv-N.distribkv.NAMESPACE.svc:2379.
+#
+#   1. Build the image with Containerfile, push it to your registry, and enter its name below.
+#   2. Copy seccomp.json to /var/lib/kubelet/seccomp/ on each Kubernetes node. The default profile forbids io_uring.
+#   3. kubectl apply -f statefulset.yaml
+#
+# The members are fixed when the cluster is created: do not change `replicas` or the namespace afterwards.
+# Connections are plain text. Add the flags of tuning/tls.md before clients use the cluster.
+
+apiVersion: v1
+kind: Service
+metadata:
+  name: distribkv
+spec:
+  clusterIP: None
+  # Members need each other's addresses to become ready.
+  publishNotReadyAddresses: true
+  selector: {app.kubernetes.io/name: distribkv}
+  ports:
+    - {name: client, port: 2379}
+    - {name: peer, port: 2380}
+    - {name: metrics, port: 2381}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: distribkv
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {app.kubernetes.io/name: distribkv}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: distribkv
+spec:
+  serviceName: distribkv
+  replicas: 3
+  # The first start needs all members.
+  podManagementPolicy: Parallel
+  selector:
+    matchLabels: {app.kubernetes.io/name: distribkv}
+  template:
+    metadata:
+      labels: {app.kubernetes.io/name: distribkv}
+    spec:
+      automountServiceAccountToken: false
+      # A service named etcd in this namespace would set ETCD_* variables, which a node reads as settings.
+      enableServiceLinks: false
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels: {app.kubernetes.io/name: distribkv}
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        runAsGroup: 10001
+        fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile: {type: Localhost, localhostProfile: seccomp.json}
+      containers:
+        - name: kvserver
+          image: registry.example/distribkv:0.1.0
+          command: [kvserver]
+          args:
+            - --name=$(POD_NAME)
+            - --data-dir=/var/lib/distribkv/data
+            - --listen-client-urls=http://0.0.0.0:2379
+            - --listen-peer-urls=http://0.0.0.0:2380
+            - --listen-metrics-urls=http://0.0.0.0:2381
+            - --advertise-client-urls=http://$(POD_NAME).distribkv.$(POD_NAMESPACE).svc:2379
+            - --initial-advertise-peer-urls=http://$(POD_NAME).distribkv.$(POD_NAMESPACE).svc:2380
+            - "--initial-cluster=\
+              distribkv-0=http://distribkv-0.distribkv.$(POD_NAMESPACE).svc:2380,\
+              distribkv-1=http://distribkv-1.distribkv.$(POD_NAMESPACE).svc:2380,\
+              distribkv-2=http://distribkv-2.distribkv.$(POD_NAMESPACE).svc:2380"
+            - --initial-cluster-state=new
+            - --initial-cluster-token=distribkv
+          env:
+            - name: POD_NAME
+              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            - name: POD_NAMESPACE
+              valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
+          ports:
+            - {name: client, containerPort: 2379}
+            - {name: peer, containerPort: 2380}
+            - {name: metrics, containerPort: 2381}
+          # A node answers after it has read its log. /readyz needs a quorum, so it must not cause a restart.
+          startupProbe:
+            httpGet: {port: metrics, path: /livez}
+            periodSeconds: 5
+            timeoutSeconds: 5
+            failureThreshold: 120
+          livenessProbe:
+            httpGet: {port: metrics, path: /livez}
+            periodSeconds: 10
+            timeoutSeconds: 5
+            failureThreshold: 6
+          readinessProbe:
+            httpGet: {port: metrics, path: /readyz}
+            periodSeconds: 5
+            timeoutSeconds: 5
+          # Give whole CPUs. Any other quota stops executors in the middle of their turns.
+          resources:
+            limits: {cpu: "2", memory: 4Gi}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/distribkv}
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources:
+          requests: {storage: 20Gi}
