@@ -56,12 +56,20 @@ class Process:
         self.port = free_port()
         self.log = directory / f"{name}.log"
         self.command: list[str] = []
+        self.environment: dict[str, str] | None = None
         self.process: subprocess.Popen[bytes] | None = None
 
     def start(self) -> None:
+        self.launch()
+        self.wait_until_ready()
+
+    def launch(self) -> None:
         with self.log.open("wb") as log:
-            self.process = subprocess.Popen(self.command, stdout=log, stderr=log)
-        deadline = time.monotonic() + READY_SECONDS
+            self.process = subprocess.Popen(self.command, stdout=log, stderr=log, env=self.environment)
+
+    def wait_until_ready(self, seconds: float = READY_SECONDS) -> None:
+        assert self.process, "the process has not been started"
+        deadline = time.monotonic() + seconds
         while not self.is_ready():
             if self.process.poll() is not None or time.monotonic() > deadline:
                 raise RuntimeError(f"{self.command[0]} did not start:\n{self.log.read_text()}")
@@ -107,6 +115,21 @@ class Node(Process):
 
     def is_ready(self) -> bool:
         return "kvserver ready" in self.log.read_text()
+
+
+class Etcd(Process):
+    """A real etcd of one member, as a control. It elects itself within 0.1 s and hashes passwords fast."""
+
+    def __init__(self, directory: Path) -> None:
+        super().__init__("etcd", directory)
+        clients, peers = f"http://{self.address}", f"http://127.0.0.1:{free_port()}"
+        self.command = ["etcd", f"--data-dir={directory / 'data'}", f"--initial-cluster=default={peers}"]
+        self.command += [f"--listen-client-urls={clients}", f"--advertise-client-urls={clients}"]
+        self.command += [f"--listen-peer-urls={peers}", f"--initial-advertise-peer-urls={peers}"]
+        self.command += ["--heartbeat-interval=10", "--election-timeout=100", "--bcrypt-cost=4"]
+
+    def is_ready(self) -> bool:
+        return "serving client traffic" in self.log.read_text()
 
 
 class HAProxy(Process):

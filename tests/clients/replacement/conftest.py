@@ -1,0 +1,46 @@
+"""Fixtures: a directory for each case, and the store under test."""
+
+import signal
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from cluster import ETCD, Cluster, Store, distribkv
+from support import INSTALLED
+
+LOG_LINES_MAX = 15
+LINE_CHARS_MAX = 400
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--kvserver", type=Path, help="server binary; without it, etcd takes its place")
+
+
+def pytest_configure() -> None:
+    # SIGTERM stops the run like Ctrl-C: the cases end their processes.
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+
+
+@pytest.fixture
+def directory() -> Iterator[Path]:
+    """Lies below target/, on a real disk. pytest shows the end of each log if the case fails."""
+    with tempfile.TemporaryDirectory(prefix="run-", dir=INSTALLED) as name:
+        yield Path(name)
+        for log in sorted(Path(name).glob("*.log")):
+            lines = log.read_text(errors="replace").splitlines()[-LOG_LINES_MAX:]
+            print(f"== {log.name}", *(line[:LINE_CHARS_MAX] for line in lines), sep="\n")
+
+
+@pytest.fixture
+def store(request: pytest.FixtureRequest, directory: Path) -> Store:
+    kvserver = request.config.getoption("--kvserver")
+    return distribkv(kvserver, directory) if kvserver else ETCD
+
+
+@pytest.fixture
+def cluster(store: Store, directory: Path) -> Iterator[Cluster]:
+    """Three members that are not started yet."""
+    with Cluster(store, directory) as cluster:
+        yield cluster
