@@ -162,7 +162,14 @@ fn append(count: u64) -> Parcel {
         commit: Index(100),
         entries: entries.collect(),
     };
-    let message = Message { from: NodeId(1), to: NodeId(2), term: TERM, voice: QuorumStatus::Whole, body };
+    let message = Message {
+        from: NodeId(1),
+        to: NodeId(2),
+        term: TERM,
+        voice: QuorumStatus::Whole,
+        envelope: <_>::default(),
+        body,
+    };
     Parcel::Raft { shard: SHARD, message }
 }
 

@@ -152,8 +152,14 @@ fn parcels() -> Vec<Parcel> {
     let id = CallId { node: NodeId(2), incarnation: 4, core: CoreId(1), number: 9 };
     let entries = vec![Entry { index: Index(6), term: Term(3), data: Bytes::from_static(b"\x01data") }];
     let body = raft::Body::Append { prev_index: Index(5), prev_term: Term(2), commit: Index(4), entries };
-    let message =
-        raft::Message { from: NodeId(2), to: NodeId(1), term: Term(3), voice: QuorumStatus::Whole, body };
+    let message = raft::Message {
+        from: NodeId(2),
+        to: NodeId(1),
+        term: Term(3),
+        voice: QuorumStatus::Whole,
+        envelope: <_>::default(),
+        body,
+    };
     let query = Query::Get { key: Bytes::from_static(b"k") };
     let named =
         TableName { generation: 0x5a17, index: Index(4), term: Term(2), bytes: 8192, footer_checksum: 11 };
@@ -224,7 +230,13 @@ fn a_link_of_version_1_can_be_read_and_written() {
 fn only_requests_for_entries_are_withheld_from_nodes_of_minor_version_0() {
     assert!(parcels().iter().all(|parcel| parcel.minor_version() == 0));
     let body = raft::Body::EntriesAsk { commit: Index(1), term_ends: Vec::new() };
-    let message =
-        raft::Message { from: NodeId(2), to: NodeId(1), term: Term(3), voice: QuorumStatus::Whole, body };
+    let message = raft::Message {
+        from: NodeId(2),
+        to: NodeId(1),
+        term: Term(3),
+        voice: QuorumStatus::Whole,
+        envelope: <_>::default(),
+        body,
+    };
     assert_eq!(Parcel::Raft { shard: ShardId(1), message }.minor_version(), 1);
 }

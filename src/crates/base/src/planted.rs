@@ -69,7 +69,7 @@ macro_rules! planted_bugs {
         impl PlantedBug {
             $($(#[$group_doc])* pub const $group: &'static [Self] = &[$(Self::$bug,)*];)*
             /// All bugs, by module.
-            pub const GROUPS: [&'static [Self]; 8] = [$(Self::$group,)*];
+            pub const GROUPS: [&'static [Self]; 9] = [$(Self::$group,)*];
         }
     };
 }
@@ -117,6 +117,45 @@ planted_bugs! {
         SnapshotOlderThanLogTruncates,
         /// A follower acknowledges a table when it is offered, not when it is durable.
         SnapshotAckBeforeDurable,
+    }
+    /// Bugs of Raft's changes of members.
+    MEMBERS {
+        /// A vote is granted to a candidate with an older configuration.
+        VoteIgnoresStamp,
+        /// A vote is compared with the durable configuration, although a newer one is being written.
+        PendingStampIgnored,
+        /// A new leader does not mark the configuration with its term.
+        RestampOmitted,
+        /// A replica reports a stamp before it is durable.
+        StampAcknowledgedEarly,
+        /// The next configuration is issued before a quorum stores the current one.
+        ChangeBeforeStampQuorum,
+        /// The next configuration is issued before a quorum of the current one stores the commit index.
+        ChangeBeforeCommitQuorum,
+        /// The voters change although no quorum of the new ones is ready.
+        ChangeWithoutReadyQuorum,
+        /// A new replica passes for the one that its node has lost.
+        ReplicaIdUnchecked,
+        /// A forgetful replica recovers under its old id, although the voters may have changed.
+        ForgetfulKeepsId,
+        /// A damaged replica that knows two voters votes for any log, although it may have missed a third.
+        TwoVoterShortcutKept,
+        /// A learner counts for quorums.
+        LearnerCounted,
+        /// A replica that has missed its promotion refuses its vote.
+        LearnerRefusesVotes,
+        /// A learner is promoted although it no longer answers.
+        DeadLearnerPromoted,
+        /// A voter leaves the configuration without being a learner first.
+        VoterDroppedAtOnce,
+        /// A leader follows a target that is older than its configuration.
+        OutdatedTargetObeyed,
+        /// Leadership is transferred to a follower that lacks the configuration.
+        TransferBeforeStamp,
+        /// A new replica serves no copies to those that know only its predecessor.
+        CopyingChecksIds,
+        /// The copy of a replica that does not vote replaces entries.
+        LearnerCopyReplaces,
     }
     /// Bugs of the log.
     LOG {

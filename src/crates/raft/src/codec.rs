@@ -2,8 +2,11 @@
 //!
 //! ```text
 //!  0        1        2        3        4        8        12       20
-//!  | kind u8| detail | status | zero u8| from   | to     | term   | body by kind
+//!  | kind u8| detail | status | flag u8| from   | to     | term   | envelope, if the flag is 1 | body by
+//! kind
 //!  |        | u8     | u8     |        | u32    | u32    | u64    |
+//!
+//!  envelope: from u64, to u64, term u64, version u64; omitted if all are 0
 //!
 //!  kind                 detail                    body
 //!  1 PreVote            0                         last_index u64, last_term u64
@@ -24,6 +27,9 @@
 //! 14 TermTold           0                         request u64
 //! 15 EntriesAsk         0                         commit u64, count u32, count × { index u64, term u64 }
 //! 16 EntriesReply       0                         end_index u64, end_term u64, then the body of an Append
+//! 17 Configuration      0                         term u64, version u64, revision u64, count u32,
+//!                                                 count × { node u32, replica u64, 0 learner or 1 voter u8 }
+//! 18 Replaced           0                         gone u64
 //!
 //! status (a `QuorumStatus`): 0 whole, 1 damaged, 2 healing, 3 forgetful
 //! willingness: 0 willing, 1 draining, 2 short, 3 full
@@ -45,9 +51,10 @@ use bytes::Bytes;
 use distribkv_base::codec::{self, FormatError};
 use distribkv_base::ids::{Index, NodeId, Term};
 
+use crate::configuration::{Configuration, MEMBERS_MAX, Member, ReplicaId, Stamp};
 use crate::message::{
     APPEND_ENTRIES_MAX, AppendOutcome, Ballot, Body, Campaign, CopiedEntries, ENTRY_BYTES_MAX, Entry,
-    Message, QuorumStatus, TERM_ENDS_MAX, Willingness,
+    Envelope, Message, QuorumStatus, TERM_ENDS_MAX, Willingness,
 };
 
 /// The maximum size of a message: an append with one entry of the maximum size.
@@ -72,6 +79,8 @@ const TERM_ASK: u8 = 13;
 const TERM_TOLD: u8 = 14;
 const ENTRIES_ASK: u8 = 15;
 const ENTRIES_REPLY: u8 = 16;
+const CONFIGURATION: u8 = 17;
+const REPLACED: u8 = 18;
 
 /// Why a message cannot be decoded. The peer or the connection is faulty.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -105,10 +114,15 @@ impl Message {
     /// Appends the encoded message to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let (kind, detail) = head(&self.body);
-        out.extend_from_slice(&[kind, detail, quorum_status_code(self.voice), 0]);
+        let has_envelope = self.envelope != Envelope::default();
+        out.extend_from_slice(&[kind, detail, quorum_status_code(self.voice), has_envelope.into()]);
         out.extend_from_slice(&self.from.0.to_le_bytes());
         out.extend_from_slice(&self.to.0.to_le_bytes());
         put(out, &[self.term.0]);
+        if has_envelope {
+            let Envelope { from, to, stamp } = self.envelope;
+            put(out, &[from.0, to.0, stamp.term.0, stamp.version]);
+        }
         match &self.body {
             Body::PreVote { last_index, last_term } | Body::Vote { last_index, last_term, cause: _ } => {
                 put(out, &[last_index.0, last_term.0]);
@@ -136,6 +150,8 @@ impl Message {
                 put(out, &[end_index.0, end_term.0, prev_index.0, prev_term.0, commit.0]);
                 encode_entries(entries, out);
             }
+            Body::Configuration(configuration) => encode_configuration(configuration, out),
+            Body::Replaced { gone } => put(out, &[gone.0]),
         }
     }
 
@@ -150,13 +166,12 @@ impl Message {
         let mut reader = Reader::new(bytes);
         let (kind, detail) = (reader.u8()?, reader.u8()?);
         let status = quorum_status_of(reader.u8()?)?;
-        if reader.u8()? != 0 {
-            return Err(DecodeError::ReservedSet);
-        }
+        let has_envelope = two(reader.u8()?, false, true).map_err(|_| DecodeError::ReservedSet)?;
         let (from, to, term) = (NodeId(reader.u32()?), NodeId(reader.u32()?), Term(reader.u64()?));
+        let envelope = if has_envelope { decode_envelope(&mut reader)? } else { Envelope::default() };
         let body = decode_body(kind, detail, &mut reader)?;
         reader.end()?;
-        Ok(Self { from, to, term, voice: status, body })
+        Ok(Self { from, to, term, voice: status, envelope, body })
     }
 }
 
@@ -184,6 +199,8 @@ fn head(body: &Body) -> (u8, u8) {
         Body::TermTold { .. } => (TERM_TOLD, 0),
         Body::EntriesAsk { .. } => (ENTRIES_ASK, 0),
         Body::EntriesReply(_) => (ENTRIES_REPLY, 0),
+        Body::Configuration(_) => (CONFIGURATION, 0),
+        Body::Replaced { .. } => (REPLACED, 0),
     }
 }
 
@@ -270,6 +287,36 @@ fn encode_outcome(outcome: &AppendOutcome, out: &mut Vec<u8>) {
     }
 }
 
+fn encode_configuration(Configuration { stamp, revision, members }: &Configuration, out: &mut Vec<u8>) {
+    put(out, &[stamp.term.0, stamp.version, *revision]);
+    out.extend_from_slice(&length(members.len()));
+    for member in members {
+        out.extend_from_slice(&member.node.0.to_le_bytes());
+        put(out, &[member.replica.0]);
+        out.push(member.is_voter.into());
+    }
+}
+
+fn decode_envelope(reader: &mut Reader) -> Result<Envelope, DecodeError> {
+    let (from, to) = (ReplicaId(reader.u64()?), ReplicaId(reader.u64()?));
+    let envelope = Envelope { from, to, stamp: Stamp { term: Term(reader.u64()?), version: reader.u64()? } };
+    if envelope == Envelope::default() { Err(DecodeError::ReservedSet) } else { Ok(envelope) }
+}
+
+fn decode_configuration(reader: &mut Reader) -> Result<Body, DecodeError> {
+    let stamp = Stamp { term: Term(reader.u64()?), version: reader.u64()? };
+    let (revision, count) = (reader.u64()?, reader.u32()?);
+    if count as usize > MEMBERS_MAX {
+        return Err(DecodeError::OverLimit);
+    }
+    let member = |_| {
+        let (node, replica) = (NodeId(reader.u32()?), ReplicaId(reader.u64()?));
+        Ok(Member { node, replica, is_voter: two(reader.u8()?, false, true)? })
+    };
+    let members = (0..count).map(member).collect::<Result<_, _>>()?;
+    Ok(Body::Configuration(Box::new(Configuration { stamp, revision, members })))
+}
+
 fn decode_body(kind: u8, detail: u8, reader: &mut Reader) -> Result<Body, DecodeError> {
     let willing = || willing_of(detail);
     let ballot = || two(detail, Ballot::Refused, Ballot::Granted);
@@ -310,6 +357,8 @@ fn decode_body(kind: u8, detail: u8, reader: &mut Reader) -> Result<Body, Decode
         TERM_TOLD => none().and(Ok(Body::TermTold { request: reader.u64()? }))?,
         ENTRIES_ASK => none().and(decode_entries_ask(reader))?,
         ENTRIES_REPLY => none().and(decode_entries_reply(reader))?,
+        CONFIGURATION => none().and(decode_configuration(reader))?,
+        REPLACED => none().and(Ok(Body::Replaced { gone: ReplicaId(reader.u64()?) }))?,
         unknown => return Err(DecodeError::KindUnknown(unknown)),
     })
 }

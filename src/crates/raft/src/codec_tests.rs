@@ -5,6 +5,7 @@ use distribkv_base::ids::{Index, NodeId, Term};
 
 use crate::codec::DecodeError;
 use crate::message::{AppendOutcome, Ballot, Body, Campaign, Entry, Message, QuorumStatus, Willingness};
+use crate::{Configuration, Envelope, Member, ReplicaId, Stamp};
 
 fn entry(index: u64, term: u64, data: &'static str) -> Entry {
     Entry { index: Index(index), term: Term(term), data: Bytes::from_static(data.as_bytes()) }
@@ -24,6 +25,7 @@ fn bodies() -> Vec<Body> {
     let entries = vec![entry(5, 2, ""), entry(6, 3, "some data")];
     let (willing, draining) = (Willingness::Willing, Willingness::Draining);
     let (short, full) = (Willingness::Short, Willingness::Full);
+    let member = |node, id, is_voter| Member { node: NodeId(node), replica: ReplicaId(id), is_voter };
     let (verified, durable) = (Index(5), Index(4));
     vec![
         Body::PreVote { last_index, last_term },
@@ -58,13 +60,19 @@ fn bodies() -> Vec<Body> {
             end_term: Term(6),
             entries: vec![Entry { index: Index(5), term: Term(2), data: Bytes::from_static(b"data") }],
         })),
+        Body::Configuration(Box::new(Configuration {
+            stamp: Stamp { term: Term(4), version: 6 },
+            revision: 9,
+            members: vec![member(1, 0, true), member(7, u64::MAX, false)],
+        })),
+        Body::Replaced { gone: ReplicaId(77) },
     ]
 }
 
 fn encoded(body: Body) -> Vec<u8> {
     let mut bytes = Vec::new();
-    let status = QuorumStatus::Damaged;
-    Message { from: NodeId(1), to: NodeId(2), term: Term(5), voice: status, body }.encode(&mut bytes);
+    let (voice, envelope) = (QuorumStatus::Damaged, Envelope::default());
+    Message { from: NodeId(1), to: NodeId(2), term: Term(5), voice, envelope, body }.encode(&mut bytes);
     bytes
 }
 
@@ -130,6 +138,19 @@ fn format_matches_the_documentation() {
     let head = [5, 0, 1, 0, 1, 0, 0, 0, 2, 0, 0, 0, 5, 0, 0, 0, 0, 0, 0, 0];
     assert_eq!(bytes[..20], head);
     assert_eq!(bytes[44..], [1, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, b'a', b'b']);
+}
+
+#[test]
+fn an_envelope_follows_the_term_unless_it_is_empty() {
+    let (plain, mut bytes) = (encoded(Body::Outdated), Vec::new());
+    let envelope =
+        Envelope { from: ReplicaId(1), to: ReplicaId(2), stamp: Stamp { term: Term(3), version: 4 } };
+    let message = Message { envelope, ..Message::decode(plain.clone().into()).expect("it is valid") };
+    message.encode(&mut bytes);
+    assert_eq!((bytes[3], &bytes[20..]), (1, &[1, 2, 3, 4].map(u64::to_le_bytes).concat()[..]));
+    assert_eq!(Message::decode(bytes.clone().into()), Ok(message));
+    bytes[20..].fill(0);
+    assert_eq!(Message::decode(bytes.into()), Err(DecodeError::ReservedSet));
 }
 
 #[test]

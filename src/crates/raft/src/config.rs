@@ -1,4 +1,4 @@
-//! The settings of a replica: its id, the voters, and all limits.
+//! The settings of a replica: its id, the founders, and all limits.
 //!
 //! Invariants: every [`crate::Raft`] runs with settings that passed [`Config::check`]. Invalid settings are
 //! rejected, never adjusted.
@@ -34,7 +34,8 @@ pub enum ReadMode {
 pub struct Config {
     /// The id of this node.
     pub id: NodeId,
-    /// All voters, including this node, without duplicates.
+    /// The founders, without duplicates. They vote until the [members change](crate::Raft::set_target). A
+    /// node that joins later is not among them, and starts as [forgetful](crate::Standing::Forgetful).
     pub voters: Vec<NodeId>,
     /// T, in ticks: a follower without contact to a leader campaigns after T to 1.5 T. At least 2 heartbeat
     /// intervals.
@@ -81,13 +82,13 @@ impl Config {
         }
     }
 
-    /// The number of voters in a quorum.
+    /// The number of founders in a quorum.
     #[must_use]
     pub fn quorum(&self) -> usize {
         self.voters.len() / 2 + 1
     }
 
-    /// All voters except this node.
+    /// All founders except this node.
     pub fn peers(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.voters.iter().copied().filter(|&voter| voter != self.id)
     }
@@ -96,7 +97,7 @@ impl Config {
     /// user's mistake.
     pub(super) fn check(&self) {
         let voters = &self.voters;
-        assert!(voters.contains(&self.id), "node {} is not among the voters {voters:?}", self.id);
+        assert!(self.id.0 != 0 && !voters.is_empty(), "node {} with the founders {voters:?}", self.id);
         assert!(voters.len() <= VOTERS_MAX, "{} voters exceed the maximum of {VOTERS_MAX}", voters.len());
         for (position, voter) in voters.iter().enumerate() {
             assert!(voter.0 != 0, "voter id 0 is invalid: {voters:?}");

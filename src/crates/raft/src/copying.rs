@@ -28,13 +28,16 @@
 //! they know of every such commit. With more, that copy can still be replaced; the shard then waits for an
 //! operator, because the damaged replicas refuse their votes.
 //!
-//! A forgetful replica serves entries but takes none, because it needs a leader to become whole.
+//! A forgetful replica serves entries but takes none, because it needs a leader to become whole. Neither does
+//! a replica that is no voter, and its own entries may only extend a log: it may be the successor of one that
+//! has forgotten its last term.
 //!
 //! Invariant: at most one read for each asker is in progress, and it is no larger than an append.
 
 use std::collections::BTreeSet;
 
 use distribkv_base::ids::{Index, NodeId, Term};
+use distribkv_base::planted::PlantedBug;
 
 use crate::fragment::Fragment;
 use crate::message::{Body, CopiedEntries, Entry, TERM_ENDS_MAX};
@@ -66,7 +69,7 @@ impl Raft {
     /// Asks all replicas for entries that this one lacks. The driver calls it at intervals while no leader is
     /// elected.
     pub fn ask_for_entries(&mut self) {
-        if self.leader().is_none() && self.writes.is_idle() {
+        if self.leader().is_none() && self.writes.is_idle() && self.is_voter() {
             self.copying.best_end = <_>::default();
             self.send_entries_asks();
         }
@@ -78,7 +81,7 @@ impl Raft {
         let mut term_ends: Vec<_> = log.term_ends().iter().copied().filter(|end| end.0 >= commit).collect();
         // The oldest term always matches, and the newest ones show the progress.
         term_ends.drain(1..=term_ends.len().saturating_sub(TERM_ENDS_MAX));
-        for peer in self.config.peers().collect::<Vec<_>>() {
+        for peer in self.other_nodes() {
             self.send_after_writes(peer, Body::EntriesAsk { commit, term_ends: term_ends.clone() });
         }
         if self.takes_copies() {
@@ -88,11 +91,17 @@ impl Raft {
 
     fn takes_copies(&self) -> bool {
         let counts = self.is_participating() && self.quorum_status_in(self.term).counts();
-        counts && self.leader().is_none() && !self.writes.is_full()
+        counts && self.is_voter() && self.leader().is_none() && !self.writes.is_full()
     }
 
     /// Stores copied entries, or has the source's table fetched. `term` is the source's.
-    pub(super) fn on_entries_reply(&mut self, from: NodeId, term: Term, copied: CopiedEntries) {
+    pub(super) fn on_entries_reply(
+        &mut self,
+        from: NodeId,
+        term: Term,
+        is_voter: bool,
+        copied: CopiedEntries,
+    ) {
         let CopiedEntries { prev_index, prev_term, commit, end_index, end_term, entries } = copied;
         let is_valid = end_term < TERM_MAX && is_well_formed(end_term, prev_index, prev_term, &entries);
         if !is_valid || !self.takes_copies() || self.contradicts_commit(prev_index, prev_term, &entries) {
@@ -109,7 +118,9 @@ impl Raft {
         let end = (end_term, end_index);
         let is_better = end > (self.log.last_term(), self.log.last_index()) && end >= self.copying.best_end;
         let is_new = last > self.commit && self.log.term_at(last) != Some(last_term);
-        let is_allowed = prev_index == self.log.last_index() || !self.may_have_lost_after(end_term);
+        let is_voter = is_voter || self.config.planted.is(PlantedBug::LearnerCopyReplaces);
+        let is_allowed =
+            prev_index == self.log.last_index() || (is_voter && !self.may_have_lost_after(end_term));
         if !is_matching || !is_better || !is_new || !is_allowed {
             return;
         }
@@ -149,16 +160,17 @@ impl Raft {
         if self.leader().is_some() || self.copying.reading_for.contains(&from) {
             return;
         }
-        if self.standing() == Standing::Whole {
+        if self.standing() == Standing::Whole && self.is_voter() {
             self.copying.fragments.clear();
         }
         let (log, bytes_max) = (self.log.outline(), self.config.append_bytes_max);
+        let is_voter = self.is_voter() || self.config.planted.is(PlantedBug::LearnerCopyReplaces);
         let fragments = self.copying.fragments.iter().enumerate().map(|(at, source)| (Some(at), source));
         let reads = fragments.chain([(None, &log)]).filter_map(|(fragment, source)| {
             let (prev_index, prev_term) = source.continues(term_ends).filter(|prev| prev.0 >= commit)?;
             let (end, end_term) = source.end();
             let fetch = Fetch { to: from, first: prev_index.next(), last: end, bytes_max };
-            let is_allowed = prev_index == last || !self.may_have_lost_after(end_term);
+            let is_allowed = prev_index == last || (is_voter && !self.may_have_lost_after(end_term));
             is_allowed.then_some(CopyRead { fetch, fragment, prev_term, end_term })
         });
         let end_of = |read: &CopyRead| (read.end_term, read.fetch.last);
@@ -188,7 +200,7 @@ impl Raft {
         let (prev_index, commit) = (Index(first.0 - 1), if is_in_log { self.commit } else { Index(0) });
         let copied = CopiedEntries { prev_index, prev_term, commit, end_index: last, end_term, entries };
         if to == self.config.id {
-            self.on_entries_reply(to, self.term, copied);
+            self.on_entries_reply(to, self.term, self.is_voter(), copied);
         } else {
             self.send(to, Body::EntriesReply(Box::new(copied)));
         }

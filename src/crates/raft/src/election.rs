@@ -8,17 +8,20 @@
 //!   working leader, and the leader's lease holds.
 //! - A node does not campaign while its disk is stalled or its write queue is full, while it drains, or while
 //!   it recovers from a loss of data.
-//! - Votes count only if the voter's [`QuorumStatus`] does.
+//! - Votes count only if the voter's [`crate::QuorumStatus`] does, and the candidate's configuration lists
+//!   it.
+//! - A candidate with an older configuration gets no vote, and only a voter campaigns.
 //!
 //! Out of scope: priorities between nodes. Leadership is moved by transfers.
 
 use std::collections::BTreeMap;
 
-use distribkv_base::ids::{Index, NodeId, Term};
+use distribkv_base::ids::{NodeId, Term};
 use distribkv_base::planted::PlantedBug;
 
 use crate::config::{Config, ReadMode};
-use crate::message::{Ballot, Body, Campaign, Message, QuorumStatus};
+use crate::configuration::Configuration;
+use crate::message::{Ballot, Body, Campaign, Message};
 use crate::{Raft, RoleState};
 
 /// The election timer and the promises to a leader, in ticks.
@@ -40,11 +43,11 @@ pub(super) struct Timer {
 impl Timer {
     /// Starts a timer. With leases, a replica may have promised its leader before a restart not to vote for
     /// another node within T. It does not know when, so it waits for a full T.
-    pub(super) fn new(config: &Config, term: Term, jitter: u32) -> Self {
+    pub(super) fn new(config: &Config, term: Term, jitter: u32, is_only_voter: bool) -> Self {
         let is_promised = config.read_mode == ReadMode::Lease && term.0 > 0;
         let promise_ticks = if is_promised { config.election_ticks } else { 0 };
         let mut timer = Self { elapsed: 0, timeout: 0, jitter, silent_ticks: 0, promise_ticks };
-        timer.reset(config);
+        timer.reset(config, is_only_voter);
         timer
     }
 
@@ -56,11 +59,11 @@ impl Timer {
         }
     }
 
-    fn reset(&mut self, config: &Config) {
+    fn reset(&mut self, config: &Config, is_only_voter: bool) {
         self.elapsed = 0;
         let waits = config.election_ticks + self.jitter % (config.election_ticks / 2).max(1);
         // A single voter has no leader to wait for and no competing candidates.
-        self.timeout = if config.voters.len() == 1 { 1 } else { waits };
+        self.timeout = if is_only_voter { 1 } else { waits };
     }
 
     /// See [`Raft::ticks_until_due`]: the ticks until the election timer fires or the leader counts as lost.
@@ -94,11 +97,12 @@ impl Votes {
     }
 
     /// The result, once a quorum has decided.
-    fn decision(&self, config: &Config) -> Option<Ballot> {
-        if self.count(Ballot::Granted) >= config.quorum() {
+    fn decision(&self, configuration: &Configuration) -> Option<Ballot> {
+        if self.count(Ballot::Granted) >= configuration.quorum() {
             return Some(Ballot::Granted);
         }
-        let is_hopeless = self.count(Ballot::Refused) > config.voters.len() - config.quorum();
+        let is_hopeless =
+            self.count(Ballot::Refused) > configuration.voters().count() - configuration.quorum();
         is_hopeless.then_some(Ballot::Refused)
     }
 }
@@ -117,10 +121,15 @@ impl Raft {
         }
     }
 
-    /// Whether this node may campaign: it accepts leadership, is whole, and can write to its disk.
+    fn reset_timer(&mut self) {
+        self.timer.reset(&self.config, self.members.is_only_voter(self.config.id));
+    }
+
+    /// Whether this node may campaign: it votes, accepts leadership, is whole, and can write to its disk.
     pub(super) fn may_campaign(&self) -> bool {
         let is_willing = self.willingness.may_lead() && self.is_whole();
-        is_willing && !self.disk_stalled() && !self.writes.is_full()
+        let is_voter = self.is_voter() && !self.members.is_pending();
+        is_willing && is_voter && !self.disk_stalled() && !self.writes.is_full()
     }
 
     /// Whether a promise to a working leader forbids this replica to vote for another node.
@@ -138,7 +147,7 @@ impl Raft {
 
     /// Starts a pre-vote: asks whether an election would succeed, without disturbing the current leader.
     pub(super) fn start_pre_vote(&mut self) {
-        self.timer.reset(&self.config);
+        self.reset_timer();
         let mut votes = Votes::default();
         votes.insert(self.config.id, Ballot::Granted);
         self.role = RoleState::PreCandidate(votes);
@@ -154,20 +163,16 @@ impl Raft {
         self.set_term(self.term.next());
         self.vote = Some(self.config.id);
         self.role = RoleState::Candidate(Votes::default());
-        self.timer.reset(&self.config);
+        self.reset_timer();
         let (last_index, last_term) = (self.log.last_index(), self.log.last_term());
-        let peers: Vec<_> = self.config.peers().collect();
-        for peer in peers {
+        for peer in self.other_nodes() {
             self.send_after_writes(peer, Body::Vote { last_index, last_term, cause });
         }
     }
 
-    /// Sends a message to every peer immediately.
+    /// Sends a message to every other member immediately. A learner may reply with a newer configuration.
     pub(super) fn send_to_all(&mut self, body: impl Fn(NodeId) -> Body) {
-        let (from, term, status) = (self.config.id, self.term, self.quorum_status_in(self.term));
-        let messages =
-            self.config.peers().map(|to| Message { from, to, term, voice: status, body: body(to) });
-        self.out.messages.extend(messages);
+        self.other_nodes().into_iter().for_each(|to| self.send(to, body(to)));
     }
 
     pub(super) fn set_term(&mut self, term: Term) {
@@ -184,7 +189,7 @@ impl Raft {
             own.reads.cancel(&mut self.out.reads_lost);
             self.out.fetch.clear();
         }
-        self.timer.reset(&self.config);
+        self.reset_timer();
     }
 
     /// Enters the newer term of a message, unless leader stickiness forbids it. Returns whether it did.
@@ -203,6 +208,8 @@ impl Raft {
             | Body::Outdated
             | Body::EntriesAsk { .. }
             | Body::EntriesReply(_)
+            | Body::Configuration(_)
+            | Body::Replaced { .. }
             | Body::TermAsk { .. }
             | Body::TermTold { .. } => None,
         };
@@ -215,14 +222,14 @@ impl Raft {
     /// except for pre-vote replies: the voter may be in an older term than the candidate.
     pub(super) fn on_older_term(&mut self, message: &Message) {
         match message.body {
-            Body::PreVoteReply { asked, ballot } => {
-                self.on_pre_vote_reply(message.from, message.voice, asked, ballot)
-            }
+            Body::PreVoteReply { asked, ballot } => self.on_pre_vote_reply(message, asked, ballot),
             Body::VoteReply { .. }
             | Body::AppendReply { .. }
             | Body::HeartbeatReply { .. }
             | Body::EntriesAsk { .. }
             | Body::EntriesReply(_)
+            | Body::Configuration(_)
+            | Body::Replaced { .. }
             | Body::TermAsk { .. }
             | Body::TermTold { .. }
             | Body::Outdated => {}
@@ -240,6 +247,7 @@ impl Raft {
         let Body::PreVote { last_index, last_term } = message.body else { return };
         let is_good = self.candidate_is_up_to_date(last_index, last_term)
             || self.config.planted.is(PlantedBug::PreVoteIgnoresLog);
+        let is_good = is_good && self.accepts_configuration_of(message);
         let ballot = if is_good && !self.is_sticky() { Ballot::Granted } else { Ballot::Refused };
         let mut reply = self.message(message.from, Body::PreVoteReply { asked: message.term, ballot });
         reply.voice = self.quorum_status_in(message.term.next());
@@ -247,29 +255,33 @@ impl Raft {
     }
 
     /// Counts a pre-vote reply, if the request was of the current term.
-    pub(super) fn on_pre_vote_reply(
-        &mut self,
-        from: NodeId,
-        status: QuorumStatus,
-        asked: Term,
-        ballot: Ballot,
-    ) {
-        let counts = self.counts_in_elections(status);
+    pub(super) fn on_pre_vote_reply(&mut self, reply: &Message, asked: Term, ballot: Ballot) {
+        let counts = self.counts_in_elections(reply);
         let RoleState::PreCandidate(votes) = &mut self.role else { return };
         if asked == self.term && counts {
-            votes.insert(from, ballot);
+            votes.insert(reply.from, ballot);
             self.tally_pre_votes();
         }
     }
 
-    /// Whether a vote with this status counts.
-    fn counts_in_elections(&self, status: QuorumStatus) -> bool {
-        status.counts() || self.config.planted.is(PlantedBug::RecoveringVoteCounted)
+    /// Whether the vote in a reply counts.
+    fn counts_in_elections(&self, reply: &Message) -> bool {
+        let is_intact = reply.voice.counts() || self.config.planted.is(PlantedBug::RecoveringVoteCounted);
+        is_intact && self.is_from_member(reply, true)
+    }
+
+    /// Whether a candidate's configuration is at least as new as this replica's.
+    fn accepts_configuration_of(&self, request: &Message) -> bool {
+        let planted = self.config.planted;
+        let is_recordable = self.members.is_activated() || self.config.voters.contains(&request.from);
+        is_recordable
+            && (request.envelope.stamp >= self.newest_stamp() || planted.is(PlantedBug::VoteIgnoresStamp))
+            && (self.is_voter() || !planted.is(PlantedBug::LearnerRefusesVotes))
     }
 
     fn tally_pre_votes(&mut self) {
         let RoleState::PreCandidate(votes) = &self.role else { return };
-        match votes.decision(&self.config) {
+        match votes.decision(self.configuration()) {
             Some(Ballot::Granted) => self.start_vote(Campaign::Timeout),
             Some(Ballot::Refused) => self.become_follower(None),
             None => {}
@@ -277,12 +289,16 @@ impl Raft {
     }
 
     /// Handles a vote request of the current term.
-    pub(super) fn on_vote(&mut self, from: NodeId, last_index: Index, last_term: Term, cause: Campaign) {
+    pub(super) fn on_vote(&mut self, request: &Message) {
+        let Message { from, body: Body::Vote { last_index, last_term, cause }, .. } = *request else {
+            return;
+        };
         if cause == Campaign::Timeout && self.timer.promise_ticks > 0 && self.is_sticky() {
             return;
         }
         let is_good = self.candidate_is_up_to_date(last_index, last_term)
             || self.config.planted.is(PlantedBug::VoteIgnoresLog);
+        let is_good = is_good && self.accepts_configuration_of(request);
         let is_free = self.vote.is_none() && self.leader().is_none();
         if !is_good || !self.may_vote_in(self.term) || !(is_free || self.vote == Some(from)) {
             return self.send(from, Body::VoteReply { ballot: Ballot::Refused });
@@ -291,7 +307,7 @@ impl Raft {
             return;
         }
         self.vote = Some(from);
-        self.timer.reset(&self.config);
+        self.reset_timer();
         let reply = Body::VoteReply { ballot: Ballot::Granted };
         if self.config.planted.is(PlantedBug::VoteNotDurable) {
             return self.send(from, reply);
@@ -300,12 +316,12 @@ impl Raft {
     }
 
     /// Counts a peer's vote.
-    pub(super) fn on_vote_reply(&mut self, from: NodeId, status: QuorumStatus, ballot: Ballot) {
-        let counts = self.counts_in_elections(status);
+    pub(super) fn on_vote_reply(&mut self, reply: &Message, ballot: Ballot) {
+        let counts = self.counts_in_elections(reply);
         if let RoleState::Candidate(votes) = &mut self.role
             && counts
         {
-            votes.insert(from, ballot);
+            votes.insert(reply.from, ballot);
             self.tally_votes();
         }
     }
@@ -323,7 +339,7 @@ impl Raft {
 
     fn tally_votes(&mut self) {
         let RoleState::Candidate(votes) = &self.role else { return };
-        match votes.decision(&self.config) {
+        match votes.decision(self.configuration()) {
             Some(Ballot::Granted) => self.become_leader(),
             Some(Ballot::Refused) => self.become_follower(None),
             None => {}

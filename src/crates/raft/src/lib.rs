@@ -80,10 +80,14 @@
 //! - Memory is bounded: [`Config`] and constants limit in-flight appends, proposals, reads and writes; the
 //!   entry cache is limited by [`Config`] plus the entries that the driver has not yet written or applied.
 //!
-//! Out of scope: membership changes, the contents of tables (`snapshot` only reports that one is needed),
+//! The founders vote until a driver sets a [`Target`]. `membership` and `changes` have the rules from then
+//! on.
+//!
+//! Out of scope: the contents of tables (`snapshot` only reports that one is needed),
 //! clocks, randomness and I/O. A `Raft` is owned by its shard's driver, on that shard's core.
 
 mod config;
+mod configuration;
 mod fragment;
 mod message;
 mod ready;
@@ -98,7 +102,11 @@ mod snapshot;
 mod recovering;
 mod copying;
 mod transfer;
+mod membership;
+mod changes;
 mod writes;
+mod start;
+mod accessors;
 
 mod codec;
 
@@ -116,10 +124,11 @@ use distribkv_base::ids::{Index, NodeId, Term};
 
 pub use codec::{DecodeError, MESSAGE_BYTES_MAX};
 pub use config::{Config, ReadMode, VOTERS_MAX};
+pub use configuration::{Configuration, MEMBERS_MAX, Member, Membership, ReplicaId, Stamp, Target};
 pub use fragment::Fragment;
 pub use message::{
     APPEND_ENTRIES_MAX, AppendOutcome, Ballot, Body, Campaign, CopiedEntries, ENTRY_BYTES_MAX,
-    ENTRY_OVERHEAD_BYTES, Entry, Message, QuorumStatus, Willingness,
+    ENTRY_OVERHEAD_BYTES, Entry, Envelope, Message, QuorumStatus, Willingness,
 };
 pub use ready::{
     Completion, CopyRead, Fetch, HardState, Installed, Persist, ProposeError, ReadError, ReadState, Ready,
@@ -132,10 +141,10 @@ use distribkv_base::planted::PlantedBug;
 use copying::Copying;
 use election::{Timer, Votes};
 use log::Log;
-use progress::Mode;
+use membership::Members;
 use recovering::Recovery;
 use replication::Leader;
-use snapshot::{Offered, recovered_log};
+use snapshot::Offered;
 use writes::Writes;
 
 /// Messages with this term or a later one are invalid. No cluster ever reaches it, and the next term never
@@ -160,6 +169,8 @@ pub enum Role {
 pub struct Peer {
     /// The follower's node.
     pub id: NodeId,
+    /// Whether it counts for quorums. Otherwise it is a learner.
+    pub is_voter: bool,
     /// The last index that is durable on the follower and known to match the leader's log.
     pub matched: Index,
     /// The next index to send.
@@ -233,46 +244,11 @@ pub struct Raft {
     offered: Option<Offered>,
     recovery: Recovery,
     copying: Copying,
+    members: Members,
     out: Outbox,
 }
 
 impl Raft {
-    /// Starts a replica from its recovered log, with nothing applied beyond the table. `jitter` is a random
-    /// number.
-    ///
-    /// # Errors
-    /// The recovered state is inconsistent, so durable data was lost.
-    pub fn new(config: Config, recovered: Recovered, jitter: u32) -> Result<Self, RecoverError> {
-        config.check();
-        check_recovered(&config, &recovered)?;
-        let (log, restart) = recovered_log(&recovered)?;
-        let Recovered { hard_state, standing, table, fragments, .. } = recovered;
-        let commit = hard_state.commit.max(table.0).min(log.last_index());
-        let recovery = Recovery::new(&config, standing);
-        let term = recovery.term_at_least(hard_state.term, &log);
-        let timer = Timer::new(&config, term, jitter);
-        let mut raft = Self {
-            config: Arc::new(config),
-            term,
-            vote: hard_state.vote.filter(|_| term == hard_state.term),
-            commit,
-            log,
-            writes: Writes::new(hard_state.term, hard_state.vote, recovery.standing_at_start()),
-            role: RoleState::Follower { leader: None },
-            timer,
-            now_tick: 0,
-            verified: commit,
-            round: 0,
-            willingness: Willingness::Willing,
-            offered: None,
-            recovery,
-            copying: Copying::new(fragments),
-            out: Outbox { hard_state, restart, ..Outbox::default() },
-        };
-        raft.ask_terms();
-        Ok(raft)
-    }
-
     /// Advances time by one tick. `jitter` is a random number; the next reset of the election timer uses it.
     pub fn tick(&mut self, jitter: u32) {
         self.now_tick += 1;
@@ -308,18 +284,31 @@ impl Raft {
 
     /// Handles a message. It may be outdated, duplicated or invalid.
     pub fn step(&mut self, message: Message) {
-        let is_known = self.config.voters.contains(&message.from) && message.from != self.config.id;
-        if !is_known || message.to != self.config.id || message.term >= TERM_MAX {
+        if message.from == self.config.id || message.to != self.config.id || message.term >= TERM_MAX {
             return;
         }
+        self.members.asker = Some((message.from, message.envelope.from));
+        if self.check_envelope(&message) {
+            self.handle(message);
+        }
+        self.members.asker = None;
+    }
+
+    /// Handles a message that is meant for this replica.
+    fn handle(&mut self, message: Message) {
+        let Message { from, term, envelope, .. } = message;
         match message.body {
-            Body::TermAsk { request } => return self.on_term_ask(message.from, request),
-            Body::TermTold { request } => return self.on_term_told(message.from, message.term, request),
+            Body::TermAsk { request } => return self.on_term_ask(from, request),
+            Body::TermTold { request } => return self.on_term_told(from, term, request),
             Body::EntriesAsk { .. } if !message.voice.counts() => return,
-            Body::EntriesAsk { commit, term_ends } => {
-                return self.on_entries_ask(message.from, commit, &term_ends);
+            Body::EntriesAsk { commit, term_ends } => return self.on_entries_ask(from, commit, &term_ends),
+            Body::EntriesReply(copied) => {
+                let is_voter = self.configuration().has_voter(from, envelope.from);
+                return self.on_entries_reply(from, term, is_voter, *copied);
             }
-            Body::EntriesReply(copied) => return self.on_entries_reply(message.from, message.term, *copied),
+            Body::Configuration(offered) if !offered.is_valid_in(term) => return,
+            Body::Configuration(offered) => return self.on_configuration(*offered),
+            Body::Replaced { gone } => return self.on_replaced(from, gone, envelope.from),
             Body::PreVote { .. }
             | Body::PreVoteReply { .. }
             | Body::Vote { .. }
@@ -351,11 +340,17 @@ impl Raft {
     /// Handles a message of the current term, or a pre-vote reply, which may be of an older one.
     fn dispatch(&mut self, message: Message) {
         let (from, status) = (message.from, message.voice);
+        if matches!(message.body, Body::AppendReply { .. } | Body::HeartbeatReply { .. }) {
+            if !self.is_from_member(&message, false) {
+                return;
+            }
+            self.record_stamp(&message);
+        }
         match message.body {
             Body::PreVote { .. } => self.on_pre_vote(&message),
-            Body::PreVoteReply { asked, ballot } => self.on_pre_vote_reply(from, status, asked, ballot),
-            Body::Vote { last_index, last_term, cause } => self.on_vote(from, last_index, last_term, cause),
-            Body::VoteReply { ballot } => self.on_vote_reply(from, status, ballot),
+            Body::PreVoteReply { asked, ballot } => self.on_pre_vote_reply(&message, asked, ballot),
+            Body::Vote { .. } => self.on_vote(&message),
+            Body::VoteReply { ballot } => self.on_vote_reply(&message, ballot),
             Body::Append { prev_index, prev_term, commit, entries } => {
                 self.on_append(from, prev_index, prev_term, commit, entries);
             }
@@ -370,7 +365,9 @@ impl Raft {
             | Body::TermAsk { .. }
             | Body::TermTold { .. }
             | Body::EntriesAsk { .. }
-            | Body::EntriesReply(_) => {}
+            | Body::EntriesReply(_)
+            | Body::Configuration(_)
+            | Body::Replaced { .. } => {}
         }
     }
 
@@ -456,6 +453,9 @@ impl Raft {
             self.log.mark_persisted(index);
         }
         self.log.evict(self.config.cache_bytes_max);
+        if let Some(membership) = durable.membership {
+            self.membership_persisted(*membership);
+        }
         self.finish_recovery();
         self.count_own_vote();
         self.advance_commit();
@@ -561,7 +561,10 @@ impl Raft {
     /// Whether anything other than entries has to be written.
     fn has_state_unwritten(&self) -> bool {
         let is_standing_unwritten = self.recovery.standing() != self.out.standing;
-        self.is_ballot_unwritten() || is_standing_unwritten || self.out.restart.is_some()
+        self.is_ballot_unwritten()
+            || is_standing_unwritten
+            || self.members.is_unwritten()
+            || self.out.restart.is_some()
     }
 
     /// Collects everything that has to be written. If there is nothing to write and no write is pending, the
@@ -582,13 +585,15 @@ impl Raft {
         if is_changed {
             self.out.hard_state = hard_state;
         }
-        let entries = self.log.take_unsubmitted();
+        let (entries, membership) =
+            (self.log.take_unsubmitted(), self.members.take_unwritten().map(Box::new));
         let last = entries.last().map(|entry| (entry.index, entry.term));
         let ballot = is_changed.then_some((self.term, self.vote));
         Some(Persist {
-            number: self.writes.submit(last, ballot, standing, self.now_tick),
+            number: self.writes.submit(last, ballot, standing, membership.clone(), self.now_tick),
             hard_state: is_changed.then_some(hard_state),
             standing,
+            membership,
             restart: self.out.restart.take(),
             entries,
             then_send: std::mem::take(&mut self.out.after_writes),
@@ -597,7 +602,13 @@ impl Raft {
 
     /// Builds a message of the current term.
     fn message(&self, to: NodeId, body: Body) -> Message {
-        Message { from: self.config.id, to, term: self.term, voice: self.quorum_status_in(self.term), body }
+        let (voice, envelope) = (self.quorum_status_in(self.term), self.envelope(to));
+        Message { from: self.config.id, to, term: self.term, voice, envelope, body }
+    }
+
+    /// Builds a message that is sent once all writes so far are durable.
+    fn message_after_writes(&self, to: NodeId, body: Body) -> Message {
+        Message { envelope: self.envelope_of(&self.members.latest, to), ..self.message(to, body) }
     }
 
     /// Sends a message immediately.
@@ -608,179 +619,7 @@ impl Raft {
 
     /// Sends a message once all writes so far, including the next persist, are durable.
     fn send_after_writes(&mut self, to: NodeId, body: Body) {
-        let message = self.message(to, body);
+        let message = self.message_after_writes(to, body);
         self.out.after_writes.push(message);
-    }
-}
-
-/// Accessors.
-impl Raft {
-    /// The id of this node.
-    #[must_use]
-    pub fn id(&self) -> NodeId {
-        self.config.id
-    }
-
-    /// The replica's settings.
-    #[must_use]
-    pub fn config(&self) -> &Config {
-        &self.config
-    }
-
-    /// The current term.
-    #[must_use]
-    pub fn term(&self) -> Term {
-        self.term
-    }
-
-    /// The current role.
-    #[must_use]
-    pub fn role(&self) -> Role {
-        match self.role {
-            RoleState::Follower { .. } => Role::Follower,
-            RoleState::PreCandidate(_) => Role::PreCandidate,
-            RoleState::Candidate(_) => Role::Candidate,
-            RoleState::Leader(_) => Role::Leader,
-        }
-    }
-
-    /// The leader of the current term, if known.
-    #[must_use]
-    pub fn leader(&self) -> Option<NodeId> {
-        match self.role {
-            RoleState::Follower { leader } => leader,
-            RoleState::PreCandidate(_) | RoleState::Candidate(_) => None,
-            RoleState::Leader(_) => Some(self.config.id),
-        }
-    }
-
-    /// Whether this replica leads in exactly this term.
-    #[must_use]
-    pub fn leads_in(&self, term: Term) -> bool {
-        self.role() == Role::Leader && self.term == term
-    }
-
-    /// The commit index.
-    #[must_use]
-    pub fn commit(&self) -> Index {
-        self.commit
-    }
-
-    /// The last index of the log, durable or not.
-    #[must_use]
-    pub fn last_index(&self) -> Index {
-        self.log.last_index()
-    }
-
-    /// The last durable index of this replica's current log.
-    #[must_use]
-    pub fn persisted_index(&self) -> Index {
-        self.log.persisted()
-    }
-
-    /// The last index that the driver reported as applied.
-    #[must_use]
-    pub fn applied_index(&self) -> Index {
-        self.log.applied()
-    }
-
-    /// The last index that was compacted away; a table covers it. 0 if the log is complete.
-    #[must_use]
-    pub fn log_start(&self) -> Index {
-        self.log.start()
-    }
-
-    /// What this replica may do after a loss of data.
-    #[must_use]
-    pub fn standing(&self) -> Standing {
-        self.recovery.standing()
-    }
-
-    /// The term of an entry: 0 at index 0, the term of the table's last entry at the log's start, `None`
-    /// outside the log.
-    #[must_use]
-    pub fn term_at(&self, index: Index) -> Option<Term> {
-        self.log.term_at(index)
-    }
-
-    /// An entry, if it is in memory. Otherwise it is durable, and the driver reads it from the log.
-    #[must_use]
-    pub fn cached(&self, index: Index) -> Option<&Entry> {
-        self.log.cached(index)
-    }
-
-    /// The state of every follower on a leader; empty on other replicas.
-    #[must_use]
-    pub fn peers(&self) -> Vec<Peer> {
-        let RoleState::Leader(leader) = &self.role else { return Vec::new() };
-        let peer = |(&id, progress): (&NodeId, &progress::Progress)| Peer {
-            id,
-            matched: progress.matched(),
-            next: progress.next(),
-            is_probed: progress.mode() == Mode::Probe,
-            in_flight: progress.in_flight(),
-            is_active: progress.contact_ticks < self.config.election_ticks,
-            willing: progress.willing,
-            voice: progress.quorum_status,
-            snapshot: match progress.mode() {
-                Mode::Snapshot { pending } => Some(pending),
-                Mode::Probe | Mode::Replicate => None,
-            },
-        };
-        leader.peers.iter().map(peer).collect()
-    }
-
-    /// Ticks since a follower last had contact with its leader, or a leader with a quorum; `None` without a
-    /// leader.
-    #[must_use]
-    pub fn contact_ticks(&self) -> Option<u32> {
-        match &self.role {
-            RoleState::Follower { leader } => leader.map(|_| self.timer.silent_ticks),
-            RoleState::PreCandidate(_) | RoleState::Candidate(_) => None,
-            RoleState::Leader(leader) => Some(leader.contact_ticks(&self.config)),
-        }
-    }
-
-    /// The target of the current leadership transfer.
-    #[must_use]
-    pub fn transferring(&self) -> Option<NodeId> {
-        let RoleState::Leader(leader) = &self.role else { return None };
-        leader.transfer.map(|transfer| transfer.to)
-    }
-
-    /// Whether the oldest pending write is older than T. The disk then counts as stalled, and this node must
-    /// not lead.
-    #[must_use]
-    pub fn disk_stalled(&self) -> bool {
-        self.writes.oldest_age(self.now_tick).is_some_and(|age| age > u64::from(self.config.election_ticks))
-    }
-}
-
-/// Checks that a recovered log is consistent.
-fn check_recovered(config: &Config, recovered: &Recovered) -> Result<(), RecoverError> {
-    let Recovered { hard_state, standing, table, terms, last_index, .. } = recovered;
-    let is_whole = *standing == Standing::Whole;
-    if !is_whole && config.voters.len() == 1 {
-        return Err(RecoverError::Alone);
-    }
-    let ascends = terms.windows(2).all(|pair| pair[0].0 < pair[1].0 && pair[0].1 < pair[1].1);
-    let first_is_valid = terms.first().is_none_or(|first| first.0.0 > 0 && first.1.0 > 0);
-    let last_is_valid = terms.last().is_none_or(|last| last.0 <= *last_index);
-    let table_is_valid = (table.0.0 == 0) == (table.1.0 == 0);
-    if !ascends || !first_is_valid || !last_is_valid || !table_is_valid {
-        return Err(RecoverError::TermsDisordered);
-    }
-    let last_term = terms.last().map_or(table.1, |last| last.1.max(table.1));
-    let (term, is_forgetful) = (hard_state.term, matches!(standing, Standing::Forgetful { .. }));
-    if (term < last_term && !is_forgetful) || term.max(last_term) >= TERM_MAX {
-        return Err(RecoverError::TermBehindLog { term, last_term });
-    }
-    let last_index = table.0.max(*last_index);
-    if hard_state.commit > last_index && is_whole {
-        return Err(RecoverError::CommitBeyondLog { commit: hard_state.commit, last_index });
-    }
-    match hard_state.vote.filter(|vote| !config.voters.contains(vote)) {
-        Some(vote) => Err(RecoverError::VoteUnknown(vote)),
-        None => Ok(()),
     }
 }

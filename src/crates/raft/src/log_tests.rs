@@ -186,11 +186,11 @@ fn truncation_reduces_the_durable_index() {
 fn writes_exclude_overwritten_entries() {
     let mut writes = Writes::new(Term(1), None, None);
     let last = |index, term| Some((Index(index), Term(term)));
-    assert_eq!(writes.submit(last(5, 1), None, None, 0), 1);
+    assert_eq!(writes.submit(last(5, 1), None, None, None, 0), 1);
     writes.mark_overwritten(Index(4));
-    assert_eq!(writes.submit(last(4, 2), Some((Term(2), Some(NodeId(2)))), None, 3), 2);
+    assert_eq!(writes.submit(last(4, 2), Some((Term(2), Some(NodeId(2)))), None, None, 3), 2);
     writes.mark_overwritten(Index(4));
-    assert_eq!(writes.submit(last(5, 1), None, None, 4), 3);
+    assert_eq!(writes.submit(last(5, 1), None, None, None, 4), 3);
     assert_eq!(writes.oldest_age(10), Some(10));
 
     assert_eq!(writes.complete(Completion { number: 1, last: last(5, 1) }).valid_to, Some(Index(3)));

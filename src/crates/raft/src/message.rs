@@ -8,11 +8,12 @@
 //! - `voice` states whether the sender counts towards a quorum. Every count of votes, acknowledgements or
 //!   heartbeat replies checks it.
 //!
-//! Out of scope: membership changes, which will get their own messages, and the contents of tables. A message
-//! only announces that a table is available.
+//! Out of scope: the contents of tables. A message only announces that a table is available.
 
 use bytes::Bytes;
 use distribkv_base::ids::{Index, NodeId, Term};
+
+use crate::configuration::{Configuration, ReplicaId, Stamp};
 
 /// A message between two replicas of a shard.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -25,8 +26,21 @@ pub struct Message {
     pub term: Term,
     /// Whether the sender's replies count towards a quorum.
     pub voice: QuorumStatus,
+    /// The replicas at both ends, and the sender's configuration.
+    pub envelope: Envelope,
     /// The content.
     pub body: Body,
+}
+
+/// What a message says about the members of its group. All zeros until they change for the first time.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Envelope {
+    /// The sending replica.
+    pub from: ReplicaId,
+    /// The replica that the sender expects on the receiving node.
+    pub to: ReplicaId,
+    /// The stamp of the sender's durable configuration.
+    pub stamp: Stamp,
 }
 
 /// Whether a replica's replies count towards a quorum in a term. It follows from the sender's
@@ -196,6 +210,13 @@ pub enum Body {
     },
     /// Reply to [`Body::EntriesAsk`], if the sender has such entries.
     EntriesReply(Box<CopiedEntries>),
+    /// The sender's durable configuration, for a replica with an older one.
+    Configuration(Box<Configuration>),
+    /// Reply to a message for another replica of this node. The sender is its successor.
+    Replaced {
+        /// The replica that the message was for.
+        gone: ReplicaId,
+    },
 }
 
 /// Entries from a replica that does not lead.

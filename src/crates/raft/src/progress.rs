@@ -27,6 +27,7 @@ use std::collections::VecDeque;
 use distribkv_base::ids::Index;
 
 use crate::config::Config;
+use crate::configuration::{ReplicaId, Stamp};
 use crate::message::{QuorumStatus, Willingness};
 use crate::ready::SnapshotOutcome;
 
@@ -57,6 +58,13 @@ pub(super) struct Progress {
     pub(super) quorum_status: QuorumStatus,
     /// Whether the follower accepts leadership.
     pub(super) willing: Willingness,
+    /// The follower's id and role in the configuration.
+    pub(super) replica: ReplicaId,
+    pub(super) is_voter: bool,
+    /// The newest stamp that the follower acknowledged in this term.
+    pub(super) stamp: Stamp,
+    /// The replica that has answered in the follower's place.
+    pub(super) successor: Option<ReplicaId>,
 }
 
 /// How entries are sent to a follower.
@@ -112,6 +120,10 @@ impl Progress {
             counted_ticks: 0,
             quorum_status: QuorumStatus::Whole,
             willing: Willingness::Willing,
+            replica: ReplicaId(0),
+            is_voter: true,
+            stamp: Stamp::default(),
+            successor: None,
         }
     }
 

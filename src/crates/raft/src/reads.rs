@@ -22,7 +22,7 @@ use std::collections::VecDeque;
 use distribkv_base::ids::{Index, NodeId};
 use distribkv_base::planted::PlantedBug;
 
-use crate::config::{Config, ReadMode, VOTERS_MAX};
+use crate::config::ReadMode;
 use crate::ready::{ReadError, ReadState};
 use crate::{Raft, RoleState};
 
@@ -133,8 +133,7 @@ impl Raft {
         if self.config.read_mode != ReadMode::Lease || own.is_lease_void {
             return false;
         }
-        let ticks = own.peers.values().map(|progress| progress.lease_tick);
-        let since = quorum_of(&self.config, Some(self.now_tick), ticks);
+        let since = own.quorum_of(Some(self.now_tick), |progress| progress.lease_tick);
         since.is_some_and(|since| self.now_tick - since < self.config.lease_ticks())
     }
 
@@ -166,10 +165,9 @@ impl Raft {
     }
 
     /// Answers the reads of every round that a quorum has acknowledged.
-    fn confirm_reads(&mut self) {
+    pub(super) fn confirm_reads(&mut self) {
         let RoleState::Leader(own) = &mut self.role else { return };
-        let rounds = own.peers.values().map(|progress| progress.round_acked);
-        let confirmed = quorum_of(&self.config, self.round, rounds);
+        let confirmed = own.quorum_of(self.round, |progress| progress.round_acked);
         own.reads.confirm(confirmed, &mut self.out.reads);
     }
 
@@ -183,17 +181,4 @@ impl Raft {
         progress.lease_tick = progress.lease_tick.max(if is_late { Some(self.now_tick) } else { sent_tick });
         self.confirm_reads();
     }
-}
-
-/// The greatest value that a quorum has reached, given this node's own value and those of its peers.
-pub(super) fn quorum_of<T: Ord + Copy>(config: &Config, own: T, others: impl Iterator<Item = T>) -> T {
-    let mut values = [own; VOTERS_MAX];
-    let mut count = 1;
-    for value in others {
-        values[count] = value;
-        count += 1;
-    }
-    assert!(count == config.voters.len(), "{count} values for {} voters", config.voters.len());
-    values[..count].sort_unstable_by(|a, b| b.cmp(a));
-    values[config.quorum() - 1]
 }

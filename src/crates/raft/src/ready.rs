@@ -21,6 +21,7 @@
 
 use distribkv_base::ids::{Index, NodeId, Term};
 
+use crate::configuration::Membership;
 use crate::fragment::Fragment;
 use crate::message::{Entry, Message};
 use crate::standing::Standing;
@@ -55,6 +56,9 @@ pub struct Recovered {
     pub last_index: Index,
     /// Intact entries that damage has detached from the log.
     pub fragments: Vec<Fragment>,
+    /// The last membership in the log. If a later one may be lost, the replica is forgetful. A driver that
+    /// knows of an activation passes the default for a wiped replica.
+    pub membership: Option<Membership>,
 }
 
 /// Why a recovered log is inconsistent. In each case durable data was damaged or lost, and the replica may
@@ -78,6 +82,9 @@ pub enum RecoverError {
     TableContradicted { index: Index },
     #[error("lost data cannot be restored: the group has no other voter")]
     Alone,
+    /// A replica that is no founder has lost its id, or its configuration is invalid.
+    #[error("the replica id or the configuration is missing or invalid")]
+    MembershipInvalid,
 }
 
 /// The work that a replica requests from its driver.
@@ -154,6 +161,9 @@ pub struct Persist {
     pub hard_state: Option<HardState>,
     /// The standing, if it changed.
     pub standing: Option<Standing>,
+    /// The replica id and the configuration, if one changed. It must become durable together with the hard
+    /// state and the standing.
+    pub membership: Option<Box<Membership>>,
     /// The log restarts after this index and term, which the durable table covers. All entries are removed,
     /// **also those after the index**, before the entries of this persist are written.
     pub restart: Option<(Index, Term)>,
@@ -167,7 +177,7 @@ impl Persist {
     /// Whether there is nothing to write.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        let has_state = self.hard_state.is_some() || self.standing.is_some();
+        let has_state = self.hard_state.is_some() || self.standing.is_some() || self.membership.is_some();
         !has_state && self.restart.is_none() && self.entries.is_empty()
     }
 

@@ -4,6 +4,9 @@
 //! that did lose some of them records it as its [`Standing`] and follows the rules below until it is whole
 //! again. There are n voters, and a quorum is q = ⌊n/2⌋ + 1 of them.
 //!
+//! The rules for forgetful replicas and for two voters hold only while the founders vote. For a group whose
+//! members change, see `membership`.
+//!
 //! # Damaged: some entries are lost
 //! The term, the vote and the index and term of the last entry are known, but earlier entries are unreadable.
 //! The replica keeps every promise except one: it no longer stores all entries that it acknowledged.
@@ -134,6 +137,12 @@ impl Recovery {
         self.standing
     }
 
+    /// Makes the replica whole without a recovery, because it has become a new one.
+    pub(super) fn end(&mut self) {
+        self.standing = Standing::Whole;
+        self.told.clear();
+    }
+
     /// The standing that is known to be durable at the start. A recovering replica always writes its standing
     /// again, because it may be new.
     pub(super) fn standing_at_start(&self) -> Option<Standing> {
@@ -183,9 +192,13 @@ impl Raft {
         }
     }
 
-    /// Whether the group has two voters, so that the peer took part in every decision.
+    /// Whether the group has two voters, so that the peer took part in every decision. After version 0, a
+    /// replica that knows two may have missed a third.
     fn has_one_peer(&self) -> bool {
-        self.config.voters.len() == 2
+        let configuration = &self.members.latest.configuration;
+        let is_fixed =
+            configuration.stamp.version == 0 || self.config.planted.is(PlantedBug::TwoVoterShortcutKept);
+        is_fixed && configuration.voters().count() == 2
     }
 
     /// Whether this replica may vote in a term.
@@ -286,7 +299,7 @@ impl Raft {
         let may_campaign = self.may_campaign();
         let RoleState::Leader(own) = &mut self.role else { return };
         let before = std::mem::replace(&mut own.commit_at_heartbeat, commit);
-        let is_heard = own.contact_ticks(&self.config) <= self.config.heartbeat_ticks;
+        let is_heard = own.contact_ticks() <= self.config.heartbeat_ticks;
         let is_established = before >= own.term_first && own.transfer.is_none() && is_heard;
         let waits = |progress: &Progress| {
             let is_near = progress.mode() == Mode::Replicate && progress.matched() >= before;

@@ -6,7 +6,7 @@ use distribkv_base::ids::{Index, NodeId, Term};
 use crate::message::{AppendOutcome, Ballot, Body, Campaign, Entry, Message, QuorumStatus, Willingness};
 use crate::ready::{HardState, Installed, ReadState, RecoverError, Recovered};
 use crate::standing::Standing;
-use crate::{Config, Raft, Role};
+use crate::{Config, Configuration, Envelope, Member, Membership, Raft, ReplicaId, Role, Stamp, Target};
 
 const ME: NodeId = NodeId(1);
 
@@ -37,7 +37,8 @@ fn settle(raft: &mut Raft) -> Vec<Message> {
 }
 
 fn from(from: u32, term: u64, body: Body) -> Message {
-    Message { from: NodeId(from), to: ME, term: Term(term), voice: QuorumStatus::Whole, body }
+    let (voice, envelope) = <_>::default();
+    Message { from: NodeId(from), to: ME, term: Term(term), voice, envelope, body }
 }
 
 /// A leader of term 1 whose no-op is committed.
@@ -103,6 +104,7 @@ fn acknowledgements_of_one_ready_are_merged() {
         to: NodeId(2),
         term: Term(1),
         voice: QuorumStatus::Whole,
+        envelope: Envelope::default(),
         body: Body::AppendReply { outcome, willing: Willingness::Willing },
     };
     assert_eq!(persist.then_send, [reply]);
@@ -362,6 +364,106 @@ impl MessageFuzzer {
             }
             _ => Body::Outdated,
         }
+    }
+}
+
+/// A message about the members, from any of five nodes.
+fn about_members(fuzzer: &mut MessageFuzzer, raft: &Raft) -> Message {
+    let stamp = Stamp { term: fuzzer.term(), version: fuzzer.number() };
+    let mut small = |limit: u64| fuzzer.next() % limit;
+    let envelope = Envelope { from: ReplicaId(small(2)), to: ReplicaId(small(4) / 3), stamp };
+    let (sender, count, kind) = (small(5) as u32, small(5), small(6));
+    let mut member = |_| Member {
+        node: NodeId(small(6) as u32),
+        replica: ReplicaId(small(4) / 3),
+        is_voter: small(3) > 0,
+    };
+    let members = (0..count).map(&mut member).collect();
+    let body = match kind {
+        0 | 1 => Body::Configuration(Box::new(Configuration { stamp, revision: fuzzer.number(), members })),
+        2 => Body::Replaced { gone: envelope.to },
+        _ => fuzzer.body(),
+    };
+    Message { envelope, ..from(sender, raft.term().0, body) }
+}
+
+#[test]
+fn invalid_messages_about_members_never_panic() {
+    let (mut stored, mut led) = (0, 0);
+    for seed in 1..400 {
+        let (mut fuzzer, mut raft) = (MessageFuzzer(seed * 0x9e37_79b9), leader());
+        for revision in 0..300 {
+            match fuzzer.next() % 8 {
+                0 => (0..10).for_each(|_| raft.tick(0)),
+                1 => raft.campaign(),
+                2 => raft.set_target(Target { revision, voters: vec![ME, NodeId(4)], learners: vec![] }),
+                3 | 4 => {
+                    let envelope =
+                        Envelope { stamp: raft.membership().configuration.stamp, ..<_>::default() };
+                    raft.step(Message { envelope, ..from(3, raft.term().0, fuzzer.help(&raft)) });
+                }
+                _ => raft.step(about_members(&mut fuzzer, &raft)),
+            }
+            settle(&mut raft).iter().for_each(|message| message.encode(&mut Vec::new()));
+            let is_changed = raft.membership().configuration.stamp.version > 0;
+            stored += u32::from(is_changed);
+            led += u32::from(is_changed && raft.role() == Role::Leader);
+        }
+    }
+    assert!(stored > 10_000 && led > 1000, "{stored} steps with a configuration, {led} of them as leader");
+}
+
+#[test]
+fn a_replica_writes_no_membership_before_its_activation() {
+    let (mut raft, stamp) = (fresh(), Stamp { term: Term(1), version: 1 });
+    let configuration = Configuration { stamp, ..Configuration::founding(&[ME, NodeId(4)]) };
+    let envelope = Envelope { stamp, ..Envelope::default() };
+    let offer = Message { envelope, ..from(4, 1, Body::Configuration(Box::new(configuration.clone()))) };
+    raft.step(offer.clone());
+    assert!(!raft.has_ready());
+    raft.activate();
+    raft.step(offer);
+    let written = raft.ready().persist.and_then(|persist| persist.membership);
+    assert_eq!(written.as_deref(), Some(&Membership { replica: ReplicaId(0), configuration }));
+    assert_eq!(raft.membership().configuration.stamp.version, 0, "it is not durable yet");
+}
+
+#[test]
+fn a_replica_that_is_no_founder_needs_an_id() {
+    let new = |standing| {
+        Raft::new(Config { id: NodeId(4), ..config() }, Recovered { standing, ..Recovered::default() }, 0)
+    };
+    assert_eq!(new(Standing::Whole), Err(RecoverError::MembershipInvalid));
+    let mut raft = new(Standing::Forgetful { episode: 77, told: None }).expect("it is new");
+    assert_eq!(settle(&mut raft), []);
+    assert_eq!((raft.membership().replica, raft.standing()), (ReplicaId(77), Standing::Whole));
+}
+
+#[test]
+fn a_new_replica_starts_again_from_what_it_has_written() {
+    let stamp = Stamp { term: Term(5), version: 1 };
+    let configuration = Configuration { stamp, ..Configuration::founding(&[ME]) };
+    let membership = Some(Membership { replica: ReplicaId(0), configuration });
+    let standing = Standing::Forgetful { episode: 77, told: None };
+    let raft = Raft::new(config(), Recovered { standing, membership, ..Recovered::default() }, 0);
+    let persist = raft.expect("it may have had peers").ready().persist.expect("it writes its id");
+    let (hard_state, membership) = (persist.hard_state.expect("a term"), persist.membership.map(|own| *own));
+    let again = Raft::new(config(), Recovered { hard_state, membership, ..Recovered::default() }, 0);
+    assert_eq!(again.map(|raft| (raft.term(), raft.membership().replica)), Ok((Term(5), ReplicaId(77))));
+}
+
+#[test]
+fn a_forgetful_founder_keeps_its_id_until_it_sees_a_later_version() {
+    let standing = Standing::Forgetful { episode: 77, told: None };
+    let mut raft =
+        Raft::new(config(), Recovered { standing, ..Recovered::default() }, 0).expect("it is valid");
+    raft.activate();
+    for (version, replica) in [(0, 0), (1, 77)] {
+        let envelope =
+            Envelope { from: ReplicaId(4), stamp: Stamp { term: Term(version), version }, ..<_>::default() };
+        raft.step(Message { envelope, ..from(4, 1, Body::Outdated) });
+        settle(&mut raft);
+        assert_eq!(raft.membership().replica, ReplicaId(replica));
     }
 }
 

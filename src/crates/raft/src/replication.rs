@@ -10,17 +10,20 @@
 //!
 //! Out of scope: followers that need compacted entries; see `snapshot`.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use distribkv_base::ids::{Index, NodeId, Term};
 use distribkv_base::planted::PlantedBug;
 
-use crate::config::{Config, ReadMode};
+use crate::config::{Config, ReadMode, VOTERS_MAX};
 use crate::log::Lookup;
-use crate::message::{APPEND_ENTRIES_MAX, AppendOutcome, Body, Entry, Message, QuorumStatus, Willingness};
+use crate::message::{
+    APPEND_ENTRIES_MAX, AppendOutcome, Body, Entry, Envelope, Message, QuorumStatus, Willingness,
+};
 use crate::progress::Progress;
-use crate::reads::{LeaseClock, Reads, quorum_of};
+use crate::reads::{LeaseClock, Reads};
 use crate::ready::Fetch;
 use crate::transfer::Transfer;
 use crate::{Raft, RoleState};
@@ -42,6 +45,8 @@ pub(super) struct Leader {
     /// Whether a transfer target was asked to campaign in this term. Leases are no longer safe then.
     pub(super) is_lease_void: bool,
     pub(super) transfer: Option<Transfer>,
+    /// The first tick at which it may start a transfer for its own demotion.
+    pub(super) leave_tick: u64,
 }
 
 impl Leader {
@@ -81,14 +86,24 @@ impl Leader {
         let since_common =
             u32::try_from(now_tick % u64::from(every)).expect("a remainder of a u32 fits a u32");
         let heartbeat = every - since_common.max(self.heartbeat_elapsed.min(every - 1));
-        let cut_off = config.election_ticks.saturating_sub(self.contact_ticks(config)).max(1);
+        let cut_off = config.election_ticks.saturating_sub(self.contact_ticks()).max(1);
         heartbeat.min(cut_off)
     }
 
     /// Ticks since the last contact with a quorum. Only replies that count are considered.
-    pub(super) fn contact_ticks(&self, config: &Config) -> u32 {
-        let silent = self.peers.values().map(|progress| std::cmp::Reverse(progress.counted_ticks));
-        quorum_of(config, std::cmp::Reverse(0), silent).0
+    pub(super) fn contact_ticks(&self) -> u32 {
+        self.quorum_of(Reverse(0), |progress| Reverse(progress.counted_ticks)).0
+    }
+
+    /// The greatest value that a quorum of the voters has reached, given the leader's own.
+    pub(super) fn quorum_of<T: Ord + Copy>(&self, own: T, value_of: impl Fn(&Progress) -> T) -> T {
+        let (mut values, mut count) = ([own; VOTERS_MAX], 1);
+        for progress in self.peers.values().filter(|progress| progress.is_voter) {
+            values[count] = value_of(progress);
+            count += 1;
+        }
+        values[..count].sort_unstable_by(|a, b| b.cmp(a));
+        values[count / 2]
     }
 }
 
@@ -98,9 +113,8 @@ impl Raft {
     /// match.
     pub(super) fn become_leader(&mut self) {
         let last = self.log.last_index();
-        let peers = self.config.peers().map(|peer| (peer, Progress::new(last))).collect();
         self.role = RoleState::Leader(Box::new(Leader {
-            peers,
+            peers: BTreeMap::new(),
             term_first: last.next(),
             commit_at_heartbeat: self.commit,
             heartbeat_elapsed: 0,
@@ -109,7 +123,10 @@ impl Raft {
             lease: LeaseClock::default(),
             is_lease_void: false,
             transfer: None,
+            leave_tick: 0,
         }));
+        self.follow_members();
+        self.restamp();
         self.append_own(Bytes::new());
     }
 
@@ -130,7 +147,7 @@ impl Raft {
         own.heartbeat_elapsed += 1;
         own.peers.values_mut().for_each(Progress::tick);
         let is_heartbeat_due = own.heartbeat_is_due(self.now_tick, self.config.heartbeat_ticks);
-        let is_cut_off = own.contact_ticks(&self.config) >= self.config.election_ticks;
+        let is_cut_off = own.contact_ticks() >= self.config.election_ticks;
         if (is_cut_off && !self.config.planted.is(PlantedBug::QuorumNeverChecked)) || self.disk_stalled() {
             return self.become_follower(None);
         }
@@ -140,6 +157,7 @@ impl Raft {
             self.send_heartbeats(|_| true);
             self.repeat_transfer();
             self.repeat_snapshots();
+            self.advance_configuration();
             self.open_term_for_recovering();
         } else {
             self.announce_commit();
@@ -156,7 +174,7 @@ impl Raft {
     /// Sends a heartbeat with the latest round to the followers that `is_chosen` selects.
     pub(super) fn send_heartbeats(&mut self, is_chosen: impl Fn(&Progress) -> bool) {
         let (from, term, round, commit) = (self.config.id, self.term, self.round, self.commit);
-        let status = self.quorum_status_in(term);
+        let (status, own_end) = (self.quorum_status_in(term), self.envelope(from));
         let RoleState::Leader(own) = &mut self.role else { return };
         for (&to, progress) in own.peers.iter_mut().filter(|(_, progress)| is_chosen(progress)) {
             let is_unbounded = self.config.planted.is(PlantedBug::CommitBeyondMatch);
@@ -165,7 +183,8 @@ impl Raft {
             progress.retry_fetch();
             let commit_term = self.log.term_at(commit).unwrap_or(Term(0));
             let body = Body::Heartbeat { commit, commit_term, round };
-            self.out.messages.push(Message { from, to, term, voice: status, body });
+            let envelope = Envelope { to: progress.replica, ..own_end };
+            self.out.messages.push(Message { from, to, term, voice: status, envelope, body });
         }
     }
 
@@ -181,9 +200,9 @@ impl Raft {
         if !matches!(self.role, RoleState::Leader(_)) {
             return;
         }
-        for place in 0..self.config.voters.len() {
-            let voter = self.config.voters[place];
-            while voter != self.config.id && self.send_append(voter) {}
+        for place in 0..self.configuration().members.len() {
+            let node = self.configuration().members[place].node;
+            while node != self.config.id && self.send_append(node) {}
         }
     }
 
@@ -321,8 +340,7 @@ impl Raft {
         let RoleState::Leader(own) = &mut self.role else { return };
         let is_early = self.config.planted.is(PlantedBug::OwnCopyCountedEarly);
         let own_copy = if is_early { self.log.last_index() } else { self.log.persisted() };
-        let counted = own.peers.values().map(Progress::counted);
-        let reached = quorum_of(&self.config, own_copy, counted);
+        let reached = own.quorum_of(own_copy, Progress::counted);
         let is_current = self.log.term_at(reached) == Some(self.term);
         if reached <= self.commit
             || !(is_current || self.config.planted.is(PlantedBug::CommitOlderTermByCounting))
@@ -413,7 +431,7 @@ impl Raft {
         if self.config.planted.is(PlantedBug::AcknowledgeBeforeWrite) {
             return self.send(to, body);
         }
-        let message = self.message(to, body);
+        let message = self.message_after_writes(to, body);
         if let Some(last) = self.out.after_writes.last_mut()
             && (last.to, last.term) == (to, self.term)
             && let Body::AppendReply { outcome: AppendOutcome::Accepted { matched: before }, .. } = last.body

@@ -6,7 +6,8 @@
 //! ```
 //!
 //! Invariants:
-//! - At most one transfer runs at a time, and only a follower that has all entries is asked to campaign.
+//! - At most one transfer runs at a time, and only a voter that has all entries and the configuration is
+//!   asked to campaign.
 //! - TimeoutNow is repeated with every heartbeat. A follower that already campaigned is in a newer term and
 //!   ignores it.
 //!
@@ -55,7 +56,8 @@ impl Raft {
     fn transfer_target(&self, to: Option<NodeId>) -> Option<NodeId> {
         let peers = self.peers();
         let may_lead = |peer: &&crate::Peer| {
-            peer.is_active && peer.willing.may_lead() && peer.voice == QuorumStatus::Whole
+            let is_voter = self.members.latest.configuration.member(peer.id).is_some_and(|it| it.is_voter);
+            is_voter && peer.is_active && peer.willing.may_lead() && peer.voice == QuorumStatus::Whole
         };
         let is_wanted = |peer: &&crate::Peer| to.is_none_or(|to| to == peer.id);
         let best = peers
@@ -80,7 +82,9 @@ impl Raft {
         }
         let is_caught_up =
             progress.matched() == last || self.config.planted.is(PlantedBug::TransferWithoutCatchUp);
-        if is_caught_up && !transfer.is_requested {
+        let has_stamp = progress.stamp == self.members.latest.configuration.stamp
+            || self.config.planted.is(PlantedBug::TransferBeforeStamp);
+        if is_caught_up && has_stamp && !transfer.is_requested {
             transfer.is_requested = true;
             own.is_lease_void = true;
             let to = transfer.to;

@@ -15,6 +15,7 @@ use std::collections::VecDeque;
 
 use distribkv_base::ids::{Index, NodeId, Term};
 
+use crate::configuration::Membership;
 use crate::ready::Completion;
 use crate::standing::Standing;
 
@@ -45,17 +46,21 @@ struct Write {
     ballot: Option<(Term, Option<NodeId>)>,
     /// The standing, if it contains one.
     standing: Option<Standing>,
+    /// The membership, if it contains one.
+    membership: Option<Box<Membership>>,
     /// The tick at which it was submitted.
     since_tick: u64,
 }
 
 /// The effect of a completion.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Durable {
     /// The current log is durable up to this index. `None` if the completed writes contain no valid entry.
     pub(super) valid_to: Option<Index>,
     /// The last entry of the completed writes, even if it was overwritten since.
     pub(super) written: Option<(Index, Term)>,
+    /// The last membership of the completed writes.
+    pub(super) membership: Option<Box<Membership>>,
 }
 
 impl Writes {
@@ -70,12 +75,13 @@ impl Writes {
         last: Option<(Index, Term)>,
         ballot: Option<(Term, Option<NodeId>)>,
         standing: Option<Standing>,
+        membership: Option<Box<Membership>>,
         since_tick: u64,
     ) -> u64 {
         self.number += 1;
-        let valid_to = last.map(|(index, _)| index);
-        self.pending.push_back(Write { number: self.number, last, valid_to, ballot, standing, since_tick });
-        self.number
+        let (number, valid_to) = (self.number, last.map(|(index, _)| index));
+        self.pending.push_back(Write { number, last, valid_to, ballot, standing, membership, since_tick });
+        number
     }
 
     /// Records that all entries from an index on are about to be overwritten.
@@ -91,7 +97,7 @@ impl Writes {
         let Completion { number, last } = completion;
         assert!(number <= self.number, "completion of persist {number}, but the latest is {}", self.number);
         let mut durable = Durable::default();
-        while let Some(write) = self.pending.front().filter(|write| write.number <= number) {
+        while let Some(write) = self.pending.front_mut().filter(|write| write.number <= number) {
             if write.number == number {
                 assert!(
                     write.last == last,
@@ -103,6 +109,7 @@ impl Writes {
             durable.written = write.last.or(durable.written);
             self.durable = write.ballot.unwrap_or(self.durable);
             self.standing = write.standing.or(self.standing);
+            durable.membership = write.membership.take().or(durable.membership);
             self.pending.pop_front();
         }
         durable

@@ -95,7 +95,14 @@ fn ordered_parcels() -> impl Iterator<Item = Parcel> {
 fn parcels() -> Vec<Parcel> {
     let body = raft::Body::Heartbeat { commit: Index(3), commit_term: Term(2), round: 77 };
     let status = raft::QuorumStatus::Whole;
-    let message = raft::Message { from: NodeId(1), to: NodeId(2), term: Term(5), voice: status, body };
+    let message = raft::Message {
+        from: NodeId(1),
+        to: NodeId(2),
+        term: Term(5),
+        voice: status,
+        envelope: <_>::default(),
+        body,
+    };
     let order = Some(Order { stream: 11, epoch: 2, position: 0 });
     let mut parcels = vec![
         Parcel::Raft { shard: ShardId(6), message },

@@ -269,6 +269,8 @@ impl Parcel {
                     | Body::Snapshot { .. }
                     | Body::TermAsk { .. }
                     | Body::TermTold { .. }
+                    | Body::Configuration(_)
+                    | Body::Replaced { .. }
                     | Body::TimeoutNow
                     | Body::Outdated => 0,
                 },

@@ -6,12 +6,14 @@
 //! data is limited ([`Chaos::may_lose`]), because no cluster could recover beyond that.
 
 use distribkv_base::ids::{Index, NodeId, Term};
-use distribkv_raft::{Config, ReadMode, Role, SnapshotOutcome, Standing, Willingness};
+use distribkv_raft::{Config, ReadMode, Role, SnapshotOutcome, Standing, Target, Willingness};
 
 use super::{Cluster, Disk, config};
 
 /// In runs from this seed on, replicas without a leader also copy entries from each other.
 pub const COPYING_SEEDS_FROM: u64 = 1 << 32;
+/// In runs from this seed on, the members change as well; see [`super::member_faults`].
+pub const MEMBER_SEEDS_FROM: u64 = 2 << 32;
 
 /// A seeded random number generator (splitmix64).
 #[derive(Clone)]
@@ -65,7 +67,9 @@ pub fn run(seed: u64, config: Config, steps: usize) -> Result<Chaos, String> {
 /// A random run.
 pub struct Chaos {
     pub cluster: Cluster,
-    chance: Chance,
+    pub(super) chance: Chance,
+    /// The targets so far, oldest first. Empty in a run with fixed members.
+    pub(super) targets: Vec<Target>,
     seed: u64,
     count: u64,
     /// A paused process: it gets no ticks and no messages.
@@ -91,7 +95,11 @@ impl Chaos {
         cluster.nodes.values_mut().for_each(|node| node.is_manual = true);
         let mut chance = Chance::new(seed);
         let losses = [0, 3, 10][chance.below(3)];
-        Self { cluster, chance, seed, count: 0, paused: None, losses }
+        let mut chaos = Self { cluster, chance, targets: Vec::new(), seed, count: 0, paused: None, losses };
+        if seed >= MEMBER_SEEDS_FROM {
+            chaos.begin_changes();
+        }
+        chaos
     }
 
     fn check(&mut self) -> Result<(), String> {
@@ -106,24 +114,26 @@ impl Chaos {
         Ok(())
     }
 
-    fn any_node(&mut self) -> NodeId {
-        let voters = &self.cluster.config.voters;
-        voters[self.chance.below(voters.len())]
+    pub(super) fn any_node(&mut self) -> NodeId {
+        self.cluster.ids()[self.chance.below(self.cluster.nodes.len())]
     }
 
     /// The current leader if there is one, otherwise a random node.
-    fn likely_leader(&mut self) -> NodeId {
+    pub(super) fn likely_leader(&mut self) -> NodeId {
         let any = self.any_node();
         let leads = |id: &&NodeId| {
             let raft = self.cluster.node(**id).raft.as_ref();
             raft.is_some_and(|raft| raft.role() == Role::Leader)
         };
-        self.cluster.config.voters.iter().find(leads).copied().unwrap_or(any)
+        self.cluster.nodes.keys().find(leads).copied().unwrap_or(any)
     }
 
     fn step(&mut self) {
         if self.chance.below(1000) < self.losses {
             self.lose();
+        }
+        if !self.targets.is_empty() && self.change_members() {
+            return;
         }
         match self.chance.below(if self.seed >= COPYING_SEEDS_FROM { 108 } else { 105 }) {
             0..45 => self.network(),
@@ -187,8 +197,8 @@ impl Chaos {
         self.tick_all();
     }
 
-    fn tick_all(&mut self) {
-        for id in self.cluster.config.voters.clone() {
+    pub(super) fn tick_all(&mut self) {
+        for id in self.cluster.ids() {
             self.tick(id);
         }
     }
@@ -279,10 +289,10 @@ impl Chaos {
     fn lose(&mut self) {
         let id = self.any_node();
         let loss = [Loss::Wiped, Loss::Tail, Loss::Table][self.chance.below(3)];
-        if !self.may_lose(id, loss) {
+        if !(if self.targets.is_empty() { self.may_lose(id, loss) } else { self.member_may_lose(id) }) {
             return;
         }
-        let episode = self.chance.next() | 1;
+        let episode = self.chance.next() >> if self.targets.is_empty() { 0 } else { 40 } | 1;
         let length = self.cluster.node(id).disk.entries.len();
         match loss {
             Loss::Wiped => self.cluster.wipe(id, episode),
@@ -332,21 +342,21 @@ impl Chaos {
     /// Ends all faults. One more proposal must then be committed and applied on all nodes.
     fn end_faults(&mut self) {
         self.cluster.cut.clear();
-        for id in self.cluster.config.voters.clone() {
+        for id in self.cluster.ids() {
             if self.cluster.node(id).raft.is_none() {
                 self.cluster.start(id);
             }
             self.cluster.node_mut(id).is_manual = false;
             self.cluster.act(id, |raft| raft.set_willing(Willingness::Willing));
         }
-        let last = format!("last of {}", self.seed);
+        let (last, expected) = (format!("last of {}", self.seed), self.end_changes());
         for round in 0..300 {
             if !self.cluster.checks.violations.is_empty() {
                 return;
             }
             self.tick_all();
             self.cluster.stabilize();
-            for id in self.cluster.config.voters.clone() {
+            for id in self.cluster.ids() {
                 self.cluster.install(id);
             }
             if round == 200 {
@@ -354,7 +364,8 @@ impl Chaos {
                 self.cluster.propose(id.0, &last);
             }
         }
-        for id in self.cluster.config.voters.clone() {
+        self.check_target_is_met(&expected);
+        for id in expected {
             let node = self.cluster.node(id);
             let has_it = node.log.last().is_some_and(|entry| entry.data == last.as_bytes());
             let is_whole = node.disk.standing == Standing::Whole;

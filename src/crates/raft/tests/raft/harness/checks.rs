@@ -3,13 +3,17 @@
 use std::collections::BTreeMap;
 
 use distribkv_base::ids::{Index, NodeId, Term};
-use distribkv_raft::{AppendOutcome, Ballot, Body, Entry, Message, QuorumStatus, ReadState, Role, Standing};
+use distribkv_raft::{
+    AppendOutcome, Ballot, Body, Configuration, Entry, Member, Message, QuorumStatus, ReadState, Role, Stamp,
+    Standing,
+};
 
 use super::{Node, describe, place};
 
 /// The state that the rules need, and the violations.
 pub struct Checks {
-    quorum: usize,
+    /// Every configuration that was issued, and version 0.
+    pub(super) configurations: BTreeMap<Stamp, Configuration>,
     /// The leader of each term.
     leaders: BTreeMap<Term, NodeId>,
     /// Every committed entry, with the term of the first replica that knew it as committed.
@@ -18,8 +22,9 @@ pub struct Checks {
 }
 
 impl Checks {
-    pub fn new(quorum: usize) -> Self {
-        Self { quorum, leaders: BTreeMap::new(), committed: BTreeMap::new(), violations: Vec::new() }
+    pub fn new(founders: &[NodeId]) -> Self {
+        let configurations = [(Stamp::default(), Configuration::founding(founders))].into();
+        Self { configurations, leaders: BTreeMap::new(), committed: BTreeMap::new(), violations: Vec::new() }
     }
 
     pub fn violation(&mut self, what: String) {
@@ -38,7 +43,7 @@ impl Checks {
 
     /// A vote or an acknowledgement must be durable before it is sent.
     pub fn on_send(&mut self, message: &Message, nodes: &BTreeMap<NodeId, Node>) {
-        let (from, to) = (&nodes[&message.from], &nodes[&message.to]);
+        let (from, Some(to)) = (&nodes[&message.from], nodes.get(&message.to)) else { return };
         let durable = from.disk.hard_state;
         let has_term = durable.term >= message.term;
         let last = from.disk.last_index();
@@ -61,19 +66,24 @@ impl Checks {
             | Body::EntriesReply(_)
             | Body::TermAsk { .. }
             | Body::TermTold { .. }
+            | Body::Configuration(_)
+            | Body::Replaced { .. }
             | Body::Outdated => true,
             Body::Snapshot { index, term } => {
                 from.disk.table.get(place(index)).is_some_and(|last| last.term == term)
             }
             Body::TimeoutNow => {
-                let is_whole = to.disk.standing == Standing::Whole;
+                let is_whole =
+                    to.disk.standing == Standing::Whole && to.disk.replica() == message.envelope.to;
                 !is_whole || place(to.disk.last_index().next()) >= from.log.len()
             }
         };
         if !is_kept {
             self.violation(format!("sent before it is durable: {}", describe::message(message)));
         }
-        self.check_quorum_status(message, from.disk.standing, nodes.len());
+        self.check_envelope(message, from, to);
+        let founders = self.configurations[&Stamp::default()].members.len();
+        self.check_quorum_status(message, from.disk.standing, founders);
     }
 
     /// A recovering replica must not claim to be whole. Before its peers have reported their terms, a
@@ -120,9 +130,15 @@ impl Checks {
             return;
         }
         // An acknowledgement that was sent before a loss of data still counts.
-        let holds = |node: &&Node| node.disk.holds(entry) || node.disk.standing != Standing::Whole;
-        let count = nodes.values().filter(holds).count();
-        if count < self.quorum {
+        let configuration = self.configuration_of(&nodes[&id].disk);
+        let holds = |voter: &Member| {
+            let disk = nodes.get(&voter.node).map(|node| &node.disk);
+            disk.is_some_and(|it| {
+                it.holds(entry) || it.standing != Standing::Whole || it.replica() != voter.replica
+            })
+        };
+        let count = configuration.voters().filter(holds).count();
+        if count < configuration.quorum() {
             let what = describe::entry(entry);
             self.violation(format!("n{id} commits {what}, but only {count} disks hold it"));
         }
@@ -145,6 +161,7 @@ impl Checks {
 
     /// The invariants of the whole cluster.
     pub fn on_state(&mut self, nodes: &BTreeMap<NodeId, Node>) {
+        self.check_candidates(nodes);
         for node in nodes.values() {
             self.check_leader(node);
             self.check_persisted(node);

@@ -2,8 +2,8 @@
 
 use distribkv_base::ids::{NodeId, Term};
 use distribkv_raft::{
-    AppendOutcome, Ballot, Body, Campaign, Entry, Message, Persist, ProposeError, QuorumStatus, ReadError,
-    Role, Standing, TransferError, Willingness,
+    AppendOutcome, Ballot, Body, Campaign, Configuration, Entry, Envelope, Member, Message, Persist,
+    ProposeError, QuorumStatus, ReadError, Role, Standing, TransferError, Willingness,
 };
 
 /// `3@2 "x"`: index, term and data.
@@ -39,15 +39,30 @@ pub fn kind(body: &Body) -> &'static str {
         Body::TermTold { .. } => "TermTold",
         Body::EntriesAsk { .. } => "EntriesAsk",
         Body::EntriesReply(_) => "EntriesReply",
+        Body::Configuration(_) => "Configuration",
+        Body::Replaced { .. } => "Replaced",
     }
 }
 
 pub fn message(message: &Message) -> String {
-    let Message { from, to, term, voice: status, body } = message;
+    let Message { from, to, term, voice: status, envelope, body } = message;
     let head = format!("n{from}->n{to} {} term={term}", kind(body));
     let rest = details(body);
     let line = if rest.is_empty() { head } else { format!("{head} {rest}") };
-    line + quorum_suffix(*status)
+    let Envelope { from, to, stamp } = *envelope;
+    let ends = format!(" (r{}->r{} v{}@{})", from.0, to.0, stamp.version, stamp.term);
+    line + quorum_suffix(*status) + if *envelope == Envelope::default() { "" } else { &ends }
+}
+
+/// `v2@1 [n1 n2/r7 (n3)] target=5`: version and term, and the members with their ids. Learners are in
+/// brackets.
+pub fn configuration(Configuration { stamp, revision, members }: &Configuration) -> String {
+    let name = |member: &Member| {
+        let id = if member.replica.0 == 0 { String::new() } else { format!("/r{}", member.replica.0) };
+        if member.is_voter { format!("n{}{id}", member.node) } else { format!("(n{}{id})", member.node) }
+    };
+    let names: Vec<_> = members.iter().map(name).collect();
+    format!("v{}@{} [{}] target={revision}", stamp.version, stamp.term, names.join(" "))
 }
 
 fn details(body: &Body) -> String {
@@ -69,6 +84,8 @@ fn details(body: &Body) -> String {
         Body::HeartbeatReply { round, verified, durable, willing } => {
             format!("round={round} verified={verified} durable={durable}") + willing_suffix(*willing)
         }
+        Body::Configuration(offered) => configuration(offered),
+        Body::Replaced { gone } => format!("gone=r{}", gone.0),
         Body::TimeoutNow | Body::Outdated => String::new(),
         Body::Snapshot { index, term } => format!("table={index}@{term}"),
         Body::TermAsk { request } | Body::TermTold { request } => format!("request={request}"),
@@ -135,6 +152,9 @@ pub fn persist(id: NodeId, persist: &Persist) -> String {
     }
     if let Some(now) = persist.standing {
         line += &format!(" {}", standing(now));
+    }
+    if let Some(own) = &persist.membership {
+        line += &format!(" r{} {}", own.replica.0, configuration(&own.configuration));
     }
     if let Some((index, term)) = persist.restart {
         line += &format!(" begins after {index}@{term}");

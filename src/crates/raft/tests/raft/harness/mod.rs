@@ -7,14 +7,16 @@
 pub mod chaos;
 pub mod checks;
 pub mod describe;
+pub mod member_checks;
+pub mod member_faults;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use distribkv_base::ids::{Index, NodeId, Term};
 use distribkv_raft::{
-    Config, CopyRead, Entry, Fetch, Fragment, HardState, Installed, Message, Persist, Raft, ReadMode, Ready,
-    Recovered, Role, SnapshotOffer, Standing,
+    Config, CopyRead, Entry, Fetch, Fragment, HardState, Installed, Membership, Message, Persist, Raft,
+    ReadMode, Ready, Recovered, Role, SnapshotOffer, Standing,
 };
 
 use checks::Checks;
@@ -24,6 +26,7 @@ use checks::Checks;
 pub struct Disk {
     pub hard_state: HardState,
     pub standing: Standing,
+    pub membership: Option<Membership>,
     /// All entries. Those up to `released` are only in the table, no longer in the log.
     pub entries: Vec<Entry>,
     pub released: usize,
@@ -37,6 +40,7 @@ impl Disk {
     pub fn write(&mut self, persist: &Persist) {
         self.hard_state = persist.hard_state.unwrap_or(self.hard_state);
         self.standing = persist.standing.unwrap_or(self.standing);
+        self.membership = persist.membership.as_deref().cloned().or(self.membership.take());
         if let Some((index, _)) = persist.restart {
             let length = place(index.next());
             assert!(length <= self.table.len(), "the log restarts at {index}, but no table covers it");
@@ -75,6 +79,7 @@ impl Disk {
         Recovered {
             hard_state: self.hard_state,
             standing: self.standing,
+            membership: self.membership.clone(),
             table,
             terms: runs(log),
             fragments: self.fragments.iter().map(outline).collect(),
@@ -160,28 +165,40 @@ impl Cluster {
             wire: Vec::new(),
             cut: BTreeSet::new(),
             events: Vec::new(),
-            checks: Checks::new(config.quorum()),
+            checks: Checks::new(&config.voters),
             jitter: 0,
             config,
         };
-        for id in cluster.config.voters.clone() {
-            let told = (Role::Follower, Term(0), None);
-            let node = Node {
-                id,
-                raft: None,
-                disk: Disk::default(),
-                writing: VecDeque::new(),
-                log: Vec::new(),
-                applied: Index(0),
-                offer: None,
-                reads: BTreeMap::new(),
-                is_manual: false,
-                told,
-            };
-            cluster.nodes.insert(id, node);
-            cluster.start(id);
-        }
+        cluster.config.voters.clone().into_iter().for_each(|id| cluster.add(id, Disk::default()));
         cluster
+    }
+
+    /// Starts a node that is no founder. Its replica id is ten times its own.
+    pub fn join(&mut self, id: NodeId) {
+        let standing = Standing::Forgetful { episode: u64::from(id.0) * 10, told: None };
+        self.add(id, Disk { standing, ..Disk::default() });
+    }
+
+    fn add(&mut self, id: NodeId, disk: Disk) {
+        let node = Node {
+            id,
+            raft: None,
+            disk,
+            writing: VecDeque::new(),
+            log: Vec::new(),
+            applied: Index(0),
+            offer: None,
+            reads: BTreeMap::new(),
+            is_manual: false,
+            told: (Role::Follower, Term(0), None),
+        };
+        self.nodes.insert(id, node);
+        self.start(id);
+    }
+
+    /// The ids of all nodes.
+    pub fn ids(&self) -> Vec<NodeId> {
+        self.nodes.keys().copied().collect()
     }
 
     /// Starts a node from its disk.
@@ -361,7 +378,7 @@ impl Cluster {
 
     /// Delivers a message, unless its connection is cut.
     pub fn arrive(&mut self, message: Message) {
-        if self.cut.contains(&(message.from, message.to)) {
+        if self.cut.contains(&(message.from, message.to)) || !self.nodes.contains_key(&message.to) {
             self.events.push(format!("lost: {}", describe::message(&message)));
             return;
         }
@@ -400,7 +417,7 @@ impl Cluster {
 
     /// Cuts all connections of a node.
     pub fn isolate(&mut self, id: NodeId) {
-        for &other in &self.config.voters {
+        for other in self.ids() {
             self.cut.insert((id, other));
             self.cut.insert((other, id));
         }
@@ -443,6 +460,7 @@ impl Cluster {
         }
         if let Some(persist) = persist {
             self.events.push(describe::persist(id, &persist));
+            self.checks.on_persist(id, &persist, &self.nodes);
             let node = self.node_mut(id);
             overwrite(&mut node.log, &persist.entries);
             node.writing.push_back(persist);

@@ -8,6 +8,9 @@
 //! candidate because of a working leader. Safety does not depend on either rule.
 //!
 //! By symmetry of the node ids, node 1 campaigns first, and the second campaign is by node 1 or 2.
+//! [`members`] has searches with four replicas whose members change.
+
+mod members;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,12 +18,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 use distribkv_base::ids::{Index, NodeId, Term};
 use distribkv_raft::{
-    Ballot, Body, Campaign, Config, Entry, HardState, Message, Persist, QuorumStatus, Raft, Recovered, Role,
-    Standing,
+    Ballot, Body, Campaign, Config, Entry, Envelope, HardState, Member, Membership, Message, Persist, Raft,
+    Recovered, Role, Standing, Target,
 };
 use stateright::{Checker, HasDiscoveries, Model, Property};
 
-const NODES: u32 = 3;
+use crate::harness::{overwrite, runs};
+
 const CAMPAIGNS_MAX: u32 = 2;
 
 /// A replica: its process, its disk, and its pending writes.
@@ -29,6 +33,7 @@ struct Node {
     raft: Raft,
     hard_state: HardState,
     standing: Standing,
+    membership: Option<Membership>,
     disk: Vec<Entry>,
     writing: Vec<Persist>,
     log: Vec<Entry>,
@@ -39,6 +44,8 @@ struct Node {
 struct Cluster {
     nodes: Vec<Arc<Node>>,
     wire: BTreeSet<Message>,
+    /// The number of actions of the plan that were taken.
+    planned: usize,
     campaigns: u32,
     proposals: u32,
     crashes: u32,
@@ -53,6 +60,8 @@ struct Cluster {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum Action {
     Campaign(NodeId),
+    /// A leader takes one step towards a target.
+    Change(NodeId, Target),
     Propose(NodeId),
     Deliver(Message),
     CompleteWrite(NodeId),
@@ -63,6 +72,14 @@ enum Action {
 /// The limits of the search.
 struct Bounds {
     config: Config,
+    /// The founders, and the nodes that join.
+    nodes: u32,
+    /// If set, the search begins when node 1 leads and has reached it.
+    first_target: Option<Target>,
+    /// If not empty, the only campaigns, changes, proposals and faults, in this order.
+    plan: Vec<Action>,
+    /// The nodes whose writes are durable at once.
+    fast_disks: &'static [u32],
     proposals_max: u32,
     crashes_max: u32,
     /// The nodes that may be wiped. Only one of them is wiped in each run.
@@ -70,8 +87,16 @@ struct Bounds {
 }
 
 fn bounds(proposals_max: u32, crashes_max: u32) -> Bounds {
-    let config = Config::new(NodeId(1), (1..=NODES).map(NodeId).collect());
-    Bounds { config, proposals_max, crashes_max, wipes: &[] }
+    Bounds {
+        config: Config::new(NodeId(1), (1..=3).map(NodeId).collect()),
+        nodes: 3,
+        first_target: None,
+        plan: Vec::new(),
+        fast_disks: &[],
+        proposals_max,
+        crashes_max,
+        wipes: &[],
+    }
 }
 
 fn bounds_with_wipe(wipes: &'static [NodeId]) -> Bounds {
@@ -79,31 +104,34 @@ fn bounds_with_wipe(wipes: &'static [NodeId]) -> Bounds {
 }
 
 impl Bounds {
-    fn start(&self, id: NodeId, hard_state: HardState, standing: Standing, disk: Vec<Entry>) -> Node {
-        let mut config = self.config.clone();
-        config.id = id;
-        let mut terms: Vec<(Index, Term)> = Vec::new();
-        for entry in &disk {
-            if terms.last().is_none_or(|last| last.1 != entry.term) {
-                terms.push((entry.index, entry.term));
-            }
-        }
+    /// Starts a node with an empty disk.
+    fn start(&self, id: NodeId, standing: Standing) -> Node {
+        let raft = self.raft_of(id, Recovered { standing, ..Recovered::default() });
+        let (hard_state, disk, log) = <_>::default();
+        Node { raft, hard_state, standing, membership: None, disk, log, writing: Vec::new() }
+    }
+
+    fn restart(&self, node: &Node) -> Node {
+        let Node { hard_state, standing, membership, disk, .. } = node.clone();
         let last_index = disk.last().map_or(Index(0), |entry| entry.index);
-        let recovered = Recovered { hard_state, standing, terms, last_index, ..Recovered::default() };
-        let raft = Raft::new(config, recovered, 0).expect("the written state is valid");
-        Node { raft, hard_state, standing, log: disk.clone(), disk, writing: Vec::new() }
+        let recovered = Recovered {
+            hard_state,
+            standing,
+            membership,
+            terms: runs(&disk),
+            last_index,
+            ..Recovered::default()
+        };
+        Node { raft: self.raft_of(node.raft.id(), recovered), log: disk, writing: Vec::new(), ..node.clone() }
+    }
+
+    fn raft_of(&self, id: NodeId, recovered: Recovered) -> Raft {
+        Raft::new(Config { id, ..self.config.clone() }, recovered, 0).expect("the written state is valid")
     }
 }
 
 fn at(id: NodeId) -> usize {
     usize::try_from(id.0 - 1).expect("ids are small")
-}
-
-fn overwrite(log: &mut Vec<Entry>, entries: &[Entry]) {
-    if let Some(first) = entries.first() {
-        log.truncate(usize::try_from(first.index.0 - 1).expect("logs are short"));
-        log.extend_from_slice(entries);
-    }
 }
 
 impl Cluster {
@@ -131,7 +159,20 @@ impl Cluster {
         for mut message in messages {
             match &mut message.body {
                 Body::PreVote { .. } | Body::PreVoteReply { .. } => continue,
+                // They can only end a candidacy or a leadership early. The searches with changes have no room
+                // for them.
+                Body::VoteReply { ballot: Ballot::Refused } | Body::Outdated
+                    if message.envelope.stamp.version > 0 =>
+                {
+                    continue;
+                }
                 Body::Vote { cause, .. } => *cause = Campaign::Transfer,
+                // Its sender does not matter, so all offers of one configuration become one.
+                Body::Configuration(offered) => {
+                    let stamp = offered.stamp;
+                    (message.from, message.term) = (NodeId(message.to.0 % 4 + 1), stamp.term);
+                    message.envelope = Envelope { stamp, ..Envelope::default() };
+                }
                 Body::VoteReply { .. }
                 | Body::Append { .. }
                 | Body::AppendReply { .. }
@@ -143,6 +184,7 @@ impl Cluster {
                 | Body::EntriesAsk { .. }
                 | Body::EntriesReply(_)
                 | Body::TermAsk { .. }
+                | Body::Replaced { .. }
                 | Body::TermTold { .. } => {}
             }
             self.wire.insert(message);
@@ -155,6 +197,7 @@ impl Cluster {
             let persist = node.writing.remove(0);
             node.hard_state = persist.hard_state.unwrap_or(node.hard_state);
             node.standing = persist.standing.unwrap_or(node.standing);
+            node.membership = persist.membership.as_deref().cloned().or(node.membership.take());
             overwrite(&mut node.disk, &persist.entries);
             let completion = persist.completion();
             messages = persist.then_send;
@@ -195,10 +238,13 @@ impl Cluster {
         for index in shared..commit {
             let entry = &node.log[index];
             // An acknowledgement that was sent before the loss still counts.
-            let holds =
-                |node: &&Arc<Node>| node.disk.get(index) == Some(entry) || node.standing != Standing::Whole;
-            let count = self.nodes.iter().filter(holds).count();
-            if count <= self.nodes.len() / 2 {
+            let holds = |voter: &Member| {
+                let Node { disk, standing, raft, .. } = &*self.nodes[at(voter.node)];
+                let is_lost = *standing != Standing::Whole || raft.membership().replica != voter.replica;
+                disk.get(index) == Some(entry) || is_lost
+            };
+            let configuration = &node.raft.membership().configuration;
+            if configuration.voters().filter(holds).count() < configuration.quorum() {
                 self.broken = Some("committed entries are on a quorum");
             }
             self.committed.push((entry.clone(), node.raft.term()));
@@ -206,11 +252,15 @@ impl Cluster {
     }
 
     /// Removes messages that are older than the durable term of their receiver: their only effect would be
-    /// that the sender learns this term. Also removes term requests and replies that are no longer needed.
+    /// that the sender learns this term. Also removes requests and replies that nobody needs any more.
     fn remove_obsolete_messages(&mut self) {
         let nodes = &self.nodes;
         let is_untold = |id| matches!(nodes[at(id)].standing, Standing::Forgetful { told: None, .. });
         self.wire.retain(|message| {
+            if let Body::Configuration(offered) = &message.body {
+                let stored = nodes[at(message.to)].membership.as_ref();
+                return stored.is_none_or(|stored| stored.configuration.stamp < offered.stamp);
+            }
             if matches!(message.body, Body::TermAsk { .. }) {
                 return is_untold(message.from);
             }
@@ -224,8 +274,57 @@ impl Cluster {
     fn wipe(&mut self, bounds: &Bounds, id: NodeId) {
         self.wiped = Some(id);
         let standing = Standing::Forgetful { episode: 77, told: None };
-        self.nodes[at(id)] = Arc::new(bounds.start(id, HardState::default(), standing, Vec::new()));
-        self.act(id, |_| {});
+        self.nodes[at(id)] = Arc::new(bounds.start(id, standing));
+        self.act(id, |node| bounds.first_target.iter().for_each(|_| node.raft.activate()));
+    }
+
+    /// Starts an election, as if all pre-votes were granted.
+    fn campaign(&mut self, id: NodeId) {
+        self.act(id, |Node { raft, .. }| {
+            raft.campaign();
+            let (Membership { replica, configuration }, asked) = (raft.membership().clone(), raft.term());
+            for voter in configuration.voters() {
+                let envelope = Envelope { from: voter.replica, to: replica, stamp: configuration.stamp };
+                let (voice, body) = (<_>::default(), Body::PreVoteReply { asked, ballot: Ballot::Granted });
+                raft.step(Message { from: voter.node, to: id, term: asked, voice, envelope, body });
+            }
+        });
+    }
+
+    /// Completes all writes of the nodes that `is_chosen` selects.
+    fn complete_writes(&mut self, is_chosen: impl Fn(NodeId) -> bool) {
+        for id in (1..).map(NodeId).take(self.nodes.len()).filter(|id| is_chosen(*id)) {
+            while !self.nodes[at(id)].writing.is_empty() {
+                self.complete_write(id);
+            }
+        }
+    }
+
+    /// Completes the writes to fast disks, and delivers all replies.
+    fn take_prompt_steps(&mut self, fast_disks: &[u32]) {
+        let is_reply = |message: &&Message| {
+            matches!(message.body, Body::VoteReply { .. } | Body::AppendReply { .. } | Body::Replaced { .. })
+        };
+        self.complete_writes(|id| fast_disks.contains(&id.0));
+        while let Some(reply) = self.wire.iter().find(is_reply).cloned() {
+            self.wire.remove(&reply);
+            self.act(reply.to, |node| node.raft.step(reply));
+            self.complete_writes(|id| fast_disks.contains(&id.0));
+        }
+    }
+
+    /// Lets node 1 lead and reach a target, without any fault.
+    fn reach(&mut self, target: &Target) {
+        self.campaign(NodeId(1));
+        for id in (1..=self.nodes.len() as u32).map(NodeId).cycle().take(40) {
+            self.act(id, |node| node.raft.set_target(target.clone()));
+            self.complete_writes(|_| true);
+            while let Some(message) = self.wire.pop_first() {
+                self.act(message.to, |node| node.raft.step(message));
+                self.complete_writes(|_| true);
+            }
+        }
+        assert_eq!(self.nodes[0].raft.settled_revision(), Some(target.revision));
     }
 
     fn logs_match(&self) -> bool {
@@ -234,8 +333,8 @@ impl Cluster {
             let same = (0..shared).rev().find(|&index| one.log[index].term == other.log[index].term);
             same.is_none_or(|same| one.log[..=same] == other.log[..=same])
         };
-        let pairs = [(0, 1), (0, 2), (1, 2)];
-        pairs.iter().all(|&(one, other)| pair_matches(&self.nodes[one], &self.nodes[other]))
+        let mut pairs = (0..self.nodes.len()).flat_map(|one| (0..one).map(move |other| (one, other)));
+        pairs.all(|(one, other)| pair_matches(&self.nodes[one], &self.nodes[other]))
     }
 }
 
@@ -244,10 +343,14 @@ impl Model for Bounds {
     type Action = Action;
 
     fn init_states(&self) -> Vec<Cluster> {
-        let start =
-            |id| Arc::new(self.start(NodeId(id), HardState::default(), Standing::default(), Vec::new()));
-        vec![Cluster {
-            nodes: (1..=NODES).map(start).collect(),
+        let start = |id| {
+            let is_founder = self.config.voters.contains(&id);
+            let joining = Standing::Forgetful { episode: u64::from(id.0), told: None };
+            Arc::new(self.start(id, if is_founder { Standing::Whole } else { joining }))
+        };
+        let mut cluster = Cluster {
+            nodes: (1..=self.nodes).map(NodeId).map(start).collect(),
+            planned: 0,
             wire: BTreeSet::new(),
             campaigns: 0,
             proposals: 0,
@@ -256,11 +359,18 @@ impl Model for Bounds {
             leaders: Vec::new(),
             committed: Vec::new(),
             broken: None,
-        }]
+        };
+        self.first_target.iter().for_each(|target| cluster.reach(target));
+        vec![cluster]
     }
 
     fn actions(&self, state: &Cluster, actions: &mut Vec<Action>) {
         actions.extend(state.wire.iter().cloned().map(Action::Deliver));
+        let writing = (1..).map(NodeId).zip(&state.nodes).filter(|(_, node)| !node.writing.is_empty());
+        actions.extend(writing.map(|(id, _)| Action::CompleteWrite(id)));
+        if !self.plan.is_empty() {
+            return actions.extend(self.plan.get(state.planned).cloned());
+        }
         let candidates = if state.campaigns == 0 { 1..=1 } else { 1..=2 };
         for id in candidates.map(NodeId) {
             let raft = &state.nodes[at(id)].raft;
@@ -270,9 +380,6 @@ impl Model for Bounds {
             }
         }
         for (id, node) in (1..).map(NodeId).zip(&state.nodes) {
-            if !node.writing.is_empty() {
-                actions.push(Action::CompleteWrite(id));
-            }
             if node.raft.role() == Role::Leader && state.proposals < self.proposals_max {
                 actions.push(Action::Propose(id));
             }
@@ -287,17 +394,18 @@ impl Model for Bounds {
 
     fn next_state(&self, last: &Cluster, action: Action) -> Option<Cluster> {
         let mut next = last.clone();
+        let is_planned = self.plan.get(last.planned) == Some(&action);
+        next.planned += usize::from(is_planned);
+        let writer = match action {
+            Action::Campaign(id) | Action::Change(id, _) | Action::Propose(id) if is_planned => Some(at(id)),
+            _ => None,
+        };
         match action {
             Action::Campaign(id) => {
                 next.campaigns += 1;
-                next.act(id, |node| {
-                    node.raft.campaign();
-                    let from = NodeId(id.0 % NODES + 1);
-                    let asked = node.raft.term();
-                    let body = Body::PreVoteReply { asked, ballot: Ballot::Granted };
-                    node.raft.step(Message { from, to: id, term: asked, voice: QuorumStatus::Whole, body });
-                });
+                next.campaign(id);
             }
+            Action::Change(id, target) => next.act(id, |node| node.raft.set_target(target)),
             Action::Propose(id) => {
                 next.proposals += 1;
                 next.act(id, |node| _ = node.raft.propose(Bytes::from_static(b"x")));
@@ -306,19 +414,22 @@ impl Model for Bounds {
                 next.wire.remove(&message);
                 next.act(message.to, |node| node.raft.step(message));
             }
-            Action::CompleteWrite(id) => {
-                next.complete_write(id);
-                next.remove_obsolete_messages();
-            }
+            Action::CompleteWrite(id) => next.complete_write(id),
             Action::Crash(id) => {
                 next.crashes += 1;
-                let node = &last.nodes[at(id)];
-                next.nodes[at(id)] =
-                    Arc::new(self.start(id, node.hard_state, node.standing, node.disk.clone()));
+                next.nodes[at(id)] = Arc::new(self.restart(&last.nodes[at(id)]));
                 next.act(id, |_| {});
             }
             Action::Wipe(id) => next.wipe(self, id),
         }
+        // A planned action waits until the replica accepts it.
+        if writer.is_some_and(|at| next.nodes[at].writing.len() == last.nodes[at].writing.len()) {
+            return None;
+        }
+        if self.first_target.is_some() {
+            next.take_prompt_steps(self.fast_disks);
+        }
+        next.remove_obsolete_messages();
         Some(next)
     }
 
@@ -333,6 +444,9 @@ impl Model for Bounds {
                 let overwritten =
                     |node: &Arc<Node>| node.log.iter().zip(&node.disk).any(|(log, disk)| log != disk);
                 state.nodes.iter().any(overwritten)
+            }),
+            Property::sometimes("the plan is completed", |bounds: &Self, state: &Cluster| {
+                state.planned > 0 && state.planned == bounds.plan.len()
             }),
             Property::sometimes("wiped node becomes whole", |_, state: &Cluster| {
                 state.wiped.is_some_and(|id| {

@@ -3,6 +3,9 @@
 //!
 //! Random runs detect some faults within a few seeds. The other faults have a scenario of their own, which
 //! runs with and without the fault.
+
+mod members;
+
 use distribkv_base::ids::{Index, NodeId, Term};
 use distribkv_base::planted::{Planted, PlantedBug};
 use distribkv_raft::{Body, Entry, HardState, Raft, ReadMode, Role};

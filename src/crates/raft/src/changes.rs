@@ -1,0 +1,248 @@
+//! How a leader moves its group towards a [`Target`], one configuration at a time.
+//!
+//! ```text
+//!  add as learner ─► catch up ─► promote        demote to learner ─► drop
+//!  a replica is gone ─► its successor is a learner in its place ─► catch up ─► promote
+//! ```
+//!
+//! This is the logless reconfiguration of MongoDB (arXiv 2102.11960). There is no joint consensus.
+//!
+//! # Safety
+//! 1. Consecutive configurations differ by at most one voter, so their quorums intersect.
+//! 2. A leader issues the next one only when the current one is *settled*: in this term, a quorum of its
+//!    voters has acknowledged its stamp, and a quorum stores the commit index. Both are of this term.
+//! 3. A voter refuses a candidate with an older stamp. So the quorum of 2 stops every configuration that is
+//!    not adjacent, and every later leader meets a replica with all committed entries.
+//! 4. A new leader restamps the configuration with its term. So the quorum of 2 also stops the unsettled
+//!    change of an earlier leader, which has a higher version.
+//!
+//! # Availability
+//! A change of voters must leave a quorum that is *ready*: whole, active and caught up. So a node that never
+//! starts stays a learner. A leader does not demote itself, but transfers its leadership first. A demoted
+//! voter is dropped only by a further change, because until then it may have the last copy of an entry.
+
+use distribkv_base::ids::NodeId;
+use distribkv_base::planted::PlantedBug;
+
+use crate::config::VOTERS_MAX;
+use crate::configuration::{Configuration, MEMBERS_MAX, Member, ReplicaId, Stamp, Target};
+use crate::message::{Message, QuorumStatus};
+use crate::progress::Progress;
+use crate::replication::Leader;
+use crate::{Raft, RoleState};
+
+/// The next step towards a target.
+enum Step {
+    Issue(Vec<Member>),
+    Transfer(NodeId),
+}
+
+/// A leader with a settled configuration, which chooses its next step.
+struct Planner<'a> {
+    raft: &'a Raft,
+    own: &'a Leader,
+    current: &'a Configuration,
+    target: &'a Target,
+}
+
+impl Raft {
+    /// Sets the nodes that the group should have, unless the replica knows a later target, and
+    /// [activates](Self::activate) it. The target is not stored: every replica needs it after each start.
+    ///
+    /// # Panics
+    /// The target has no voter, too many nodes, or a node twice.
+    pub fn set_target(&mut self, target: Target) {
+        assert!(target.is_valid(), "invalid {target:?}");
+        self.activate();
+        if self.members.target.as_ref().is_none_or(|known| known.revision < target.revision) {
+            self.members.target = Some(target);
+        }
+        self.advance_configuration();
+    }
+
+    /// The revision of the target, if this replica leads a settled configuration that meets it. From then on,
+    /// the group needs no node outside the target.
+    #[must_use]
+    pub fn settled_revision(&self) -> Option<u64> {
+        let (RoleState::Leader(own), Some(target)) = (&self.role, &self.members.target) else { return None };
+        let is_met = self.configuration().stamp.version > 0 && target.is_met_by(self.configuration());
+        (is_met && self.is_settled(own)).then_some(target.revision)
+    }
+
+    /// Marks the configuration of a new leader with its term.
+    pub(super) fn restamp(&mut self) {
+        let current = self.configuration();
+        if current.stamp.version > 0 && !self.config.planted.is(PlantedBug::RestampOmitted) {
+            let stamp = Stamp { term: self.term, ..current.stamp };
+            self.members.store(Configuration { stamp, ..current.clone() });
+        }
+    }
+
+    /// Records the stamp in a follower's reply of this term.
+    pub(super) fn record_stamp(&mut self, reply: &Message) {
+        let RoleState::Leader(own) = &mut self.role else { return };
+        if let Some(progress) = own.peers.get_mut(&reply.from).filter(|_| reply.voice.counts()) {
+            progress.stamp = progress.stamp.max(reply.envelope.stamp);
+        }
+    }
+
+    /// Records that a member's node has another replica now.
+    pub(super) fn on_replaced(&mut self, node: NodeId, gone: ReplicaId, successor: ReplicaId) {
+        let RoleState::Leader(own) = &mut self.role else { return };
+        if let Some(progress) = own.peers.get_mut(&node).filter(|progress| progress.replica == gone) {
+            progress.successor = Some(successor).filter(|successor| *successor != gone);
+        }
+    }
+
+    /// Takes the next step towards the target, if one is possible. Called with every regular heartbeat.
+    pub(super) fn advance_configuration(&mut self) {
+        let (RoleState::Leader(own), current) = (&self.role, self.configuration()) else { return };
+        let obeys_any = self.config.planted.is(PlantedBug::OutdatedTargetObeyed);
+        let known = self.members.target.as_ref().filter(|it| it.revision >= current.revision || obeys_any);
+        let is_fixed = known.is_none() && current.stamp.version == 0;
+        if is_fixed || own.transfer.is_some() || self.writes.is_full() || !self.is_settled(own) {
+            return;
+        }
+        // Without a current target, the leader still replaces the replicas that are gone.
+        let target = &known.cloned().unwrap_or_else(|| Target::of(current));
+        let revision = target.revision;
+        let stamp = Stamp { term: self.term, version: current.stamp.version + 1 };
+        match (Planner { raft: self, own, current, target }).next_step() {
+            Some(Step::Issue(members)) => self.members.store(Configuration { stamp, revision, members }),
+            Some(Step::Transfer(to)) => self.leave_to(to),
+            None => {}
+        }
+    }
+
+    /// Starts the transfer of a leader that is to be demoted. If it fails, proposals get T before the next.
+    fn leave_to(&mut self, to: NodeId) {
+        let RoleState::Leader(own) = &mut self.role else { return };
+        if self.now_tick >= own.leave_tick {
+            own.leave_tick = self.now_tick + 2 * u64::from(self.config.election_ticks);
+            // A refused transfer is repeated like a failed one.
+            _ = self.begin_transfer(Some(to));
+        }
+    }
+
+    /// See the module documentation.
+    fn is_settled(&self, own: &Leader) -> bool {
+        let (stamp, planted) = (self.configuration().stamp, self.config.planted);
+        let has_stamp = own.quorum_of(true, |progress| progress.stamp == stamp);
+        let has_commit = self.commit >= own.term_first
+            && own.quorum_of(self.log.persisted(), Progress::counted) >= self.commit;
+        !self.members.is_pending()
+            && (has_stamp || planted.is(PlantedBug::ChangeBeforeStampQuorum))
+            && (has_commit || planted.is(PlantedBug::ChangeBeforeCommitQuorum))
+    }
+}
+
+impl Planner<'_> {
+    fn next_step(&self) -> Option<Step> {
+        let unchanged = || self.current.members.clone();
+        // Version 1 only tells a quorum that members may change.
+        if self.current.stamp.version == 0 {
+            return self.if_available(unchanged()).map(Step::Issue);
+        }
+        let change = self.replace().or_else(|| self.change_voters()).or_else(|| self.change_learners());
+        let is_new = self.current.revision != self.target.revision;
+        change.or_else(|| is_new.then(unchanged)).map(Step::Issue).or_else(|| self.transfer())
+    }
+
+    /// Replaces a replica that is gone by its successor, as a learner.
+    fn replace(&self) -> Option<Vec<Member>> {
+        self.current.members.iter().find_map(|member| {
+            let replica = self.own.peers.get(&member.node)?.successor?;
+            let members = self.with(Member { replica, is_voter: false, ..*member });
+            if member.is_voter { self.if_available(members) } else { Some(members) }
+        })
+    }
+
+    /// Drops the learners that the target lacks, and adds its new nodes as learners.
+    fn change_learners(&self) -> Option<Vec<Member>> {
+        let mut members = self.current.members.clone();
+        members.retain(|member| member.is_voter || self.target.nodes().any(|node| node == member.node));
+        let added = self.target.nodes().filter(|node| self.current.member(*node).is_none());
+        members.extend(added.map(|node| Member { node, replica: ReplicaId(0), is_voter: false }));
+        members.truncate(MEMBERS_MAX);
+        (members != self.current.members).then_some(members)
+    }
+
+    /// Demotes or promotes one member. A voter that works stays until its replacement votes.
+    fn change_voters(&self) -> Option<Vec<Member>> {
+        let due = self.due_learner();
+        let may_leave = |it: &Member| self.has_spare_voter() || (due.is_some() && !self.is_alive(it));
+        let mut surplus: Vec<Member> = self.current.voters().filter(|it| !self.is_wanted(it)).collect();
+        surplus.retain(|member| member.node != self.raft.id() && may_leave(member));
+        surplus.sort_by_key(|member| self.is_ready(member));
+        let demotions = surplus.into_iter().map(|member| self.demoted(member));
+        let due = due.filter(|_| self.current.voters().count() < VOTERS_MAX);
+        let promotion = due.map(|member| self.with(Member { is_voter: true, ..member }));
+        demotions.chain(promotion).find_map(|members| self.if_available(members))
+    }
+
+    /// Hands over if the leader is a voter that the group can spare.
+    fn transfer(&self) -> Option<Step> {
+        let to = self.current.voters().find(|member| self.is_fit_to_vote(member))?;
+        let is_leaving = self.has_spare_voter() && !self.target.voters.contains(&self.raft.id());
+        is_leaving.then_some(Step::Transfer(to.node))
+    }
+
+    /// A learner that can be promoted.
+    fn due_learner(&self) -> Option<Member> {
+        self.current.members.iter().copied().find(|member| !member.is_voter && self.is_fit_to_vote(member))
+    }
+
+    /// Whether the group has more voters than its target, or no room for a promotion.
+    fn has_spare_voter(&self) -> bool {
+        let voters = self.current.voters().count();
+        voters > self.target.voters.len() || (voters == VOTERS_MAX && self.due_learner().is_some())
+    }
+
+    /// Whether a follower is a voter of the target, is ready, and could lead.
+    fn is_fit_to_vote(&self, member: &Member) -> bool {
+        let is_willing = self.own.peers.get(&member.node).is_some_and(|progress| progress.willing.may_lead());
+        is_willing && self.is_wanted(member) && self.is_ready(member)
+    }
+
+    fn is_wanted(&self, member: &Member) -> bool {
+        self.target.voters.contains(&member.node)
+    }
+
+    /// Whether a member has answered within T, and is not gone.
+    fn is_alive(&self, member: &Member) -> bool {
+        let Some(progress) = self.own.peers.get(&member.node) else { return true };
+        let is_active = progress.contact_ticks < self.raft.config.election_ticks
+            || self.raft.config.planted.is(PlantedBug::DeadLearnerPromoted);
+        is_active && progress.successor.is_none()
+    }
+
+    /// Whether a member is alive and whole, and stores the stamp and the previous heartbeat's commit index.
+    fn is_ready(&self, member: &Member) -> bool {
+        let Some(progress) = self.own.peers.get(&member.node) else { return true };
+        self.is_alive(member)
+            && progress.quorum_status == QuorumStatus::Whole
+            && progress.stamp == self.current.stamp
+            && progress.matched() >= self.own.commit_at_heartbeat.max(self.own.term_first)
+    }
+
+    /// The members, if a quorum of their voters is ready.
+    fn if_available(&self, members: Vec<Member>) -> Option<Vec<Member>> {
+        let voters = || members.iter().filter(|member| member.is_voter);
+        let is_available = voters().filter(|member| self.is_ready(member)).count() > voters().count() / 2;
+        (is_available || self.raft.config.planted.is(PlantedBug::ChangeWithoutReadyQuorum)).then_some(members)
+    }
+
+    fn demoted(&self, member: Member) -> Vec<Member> {
+        let mut members = self.with(Member { is_voter: false, ..member });
+        if self.raft.config.planted.is(PlantedBug::VoterDroppedAtOnce) {
+            members.retain(|other| other.node != member.node);
+        }
+        members
+    }
+
+    /// The current members, with this one on its node.
+    fn with(&self, changed: Member) -> Vec<Member> {
+        let members = self.current.members.iter();
+        members.map(|member| if member.node == changed.node { changed } else { *member }).collect()
+    }
+}
