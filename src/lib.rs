@@ -19,6 +19,10 @@
 //! | system group | the Raft group of users and roles; like the etcd keyspace, it owns no slots |
 //! | replica | a shard's copy on one node; the driver that connects Raft, log and state machine |
 //! | voter | a replica whose vote and acknowledgement count towards a quorum |
+//! | learner | a replica that gets all entries, and is no voter |
+//! | member, founder | a node in the catalog; one that the cluster was created with |
+//! | catalog, target | the members, in the system group; the voters and learners that it wants |
+//! | configuration | the voters and learners of one group, in its hard state |
 //! | leader, follower, candidate, term | as in the Raft paper |
 //! | T | the election timeout |
 //! | entry | one command in a shard's log, identified by index and term |

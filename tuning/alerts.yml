@@ -158,6 +158,24 @@ groups:
           summary: "{{ $labels.instance }} has been repairing replicas for 30 min."
           description: A repair needs the other nodes. See "Damaged files" in recovery.md.
 
+      - alert: DistribKVMemberChangeStuck
+        expr: |
+          max by (job, state) (distribkv_cluster_members{state=~"unstarted|joining|promoting|leaving"}) > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "A member of {{ $labels.job }} has been {{ $labels.state }} for 30 min."
+          description: "`kvctl member list` shows what it waits for. See members.md."
+
+      - alert: DistribKVTwoVoters
+        expr: |
+          max by (job) (distribkv_cluster_members{state="voter"}) == 2
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} has two voters, so it needs both nodes and both disks."
+          description: Add a third member. See members.md.
+
       - alert: DistribKVTableWritesFailing
         expr: |
           increase(distribkv_table_write_failures_total[5m]) > 0

@@ -5,7 +5,7 @@
 //! | there never was a user or a role | this replica, at once and without messages to other nodes |
 //! | access control is off | this replica; writes and linearizable reads wait until the leader confirms it |
 //! | access control is on | the leader's policy, or this replica's while no leader answers |
-//! | damaged, wiped, or in the middle of `auth enable` | only the leader's policy |
+//! | damaged, wiped, a learner, or in the middle of `auth enable` | only the leader's policy |
 //!
 //! The poll serves stale reads and open streams. Other requests read the policy themselves, unless access
 //! control is off. That exception is safe because `auth enable` takes two steps: from the first one on, a
@@ -23,6 +23,7 @@ use distribkv_base::ids::Revision;
 use distribkv_edge::Store as _;
 use distribkv_edge::access::{AccessError, NodeAccess, NodePolicy, PolicyStore, Stored, share_renewals};
 use distribkv_env::Env;
+use distribkv_shard::members::Catalog;
 use distribkv_shard::route::call::Consistency::{Linearizable, Stale};
 use distribkv_shard::route::place::system_group;
 use distribkv_shard::{ReplicaStatus, Runner};
@@ -107,7 +108,10 @@ impl<E: Env> PolicyPoller<E> {
 
     /// Reads the first policy, as the table of this module describes.
     async fn load(&self) -> Result<(), AccessError> {
-        while self.replica().is_some_and(|replica| replica.is_whole && !replica.is_state_damaged) {
+        while self
+            .replica()
+            .is_some_and(|replica| replica.is_whole && !replica.is_state_damaged && !replica.is_learner)
+        {
             match self.policies().read_newer(Revision(0), Stale).await.map(Option::unwrap_or_default) {
                 Ok(mut own) if own.policy.mode != Mode::Enabling => {
                     if own.policy.is_enabled()
@@ -130,6 +134,12 @@ impl<E: Env> PolicyPoller<E> {
     }
 
     async fn load_from_leader(&self) -> Result<Stored, AccessError> {
+        // `auth enable` waits only for the members that have started.
+        let is_unstarted =
+            |all: Arc<Catalog>| all.node(self.runner.node()).is_some_and(|it| !all.has_started(it));
+        while is_unstarted(self.runner.members()) {
+            self.env.sleep(RETRY_INTERVAL).await;
+        }
         loop {
             match self.policies().read_newer(Revision(0), Linearizable).await {
                 Err(AccessError::Failed(_)) => self.env.sleep(RETRY_INTERVAL).await,

@@ -25,6 +25,7 @@ use distribkv_log::metadata::identity::{self, Identity};
 use distribkv_log::metadata::mirrored_file::{self, MirroredKind};
 use distribkv_log::{CLUSTER_FILE, Disagreement, OpenError};
 use distribkv_shard::config::{Cluster, Settings};
+use distribkv_shard::members::Catalog;
 
 use crate::host::exit::Exit;
 use crate::host::open::stable_hash;
@@ -70,6 +71,26 @@ pub fn founded(dir: &Path) -> Option<(Cluster, NodeId)> {
     let identity = read_identity(dir)?;
     let cluster = read(dir, identity.origin)?;
     (1..=cluster.peers.len()).contains(&(identity.node.0 as usize)).then_some((cluster, identity.node))
+}
+
+/// The catalog and the node of a directory whose cluster has changed its members.
+///
+/// # Errors
+/// Both copies of the catalog are lost, or have an unknown format.
+#[doc(hidden)]
+pub fn stored_members(dir: &Path) -> Result<Option<(Catalog, NodeId)>, Exit> {
+    let Some(identity) = read_identity(dir).filter(Identity::has_members) else { return Ok(None) };
+    let read = |name| {
+        let bytes = fs::read(dir.join(name)).ok()?;
+        Catalog::decode(mirrored_file::decode(&bytes, MirroredKind::Members)?.payload)
+    };
+    let newest = MirroredKind::Members.names().into_iter().filter_map(read).max_by_key(|it| it.revision);
+    let text = format!(
+        "data directory {}: neither members-a nor members-b can be read. If both are lost, move the \
+         directory away, and start this node with --join and --recover",
+        dir.display()
+    );
+    Ok(Some((newest.ok_or(Exit::Message { code: 17, text })?, identity.node)))
 }
 
 /// Whether a node was created in a directory.
@@ -128,9 +149,15 @@ fn explanation(dir: &Path, asked: &Cluster, refusal: &OpenError) -> Option<Strin
     } else {
         ""
     };
+    let join = if differences.contains("--peers") {
+        ". If `kvctl member` has changed the members while this node was stopped, name one with --join"
+    } else {
+        ""
+    };
     Some(format!(
         "data directory {} was created with other cluster settings: {differences}. To start this node, use \
-         the old settings. For a new, empty cluster, use another --data-dir{restore}. Nothing was changed",
+         the old settings. For a new, empty cluster, use another --data-dir{restore}{join}. Nothing was \
+         changed",
         dir.display()
     ))
 }

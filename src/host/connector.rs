@@ -20,39 +20,40 @@ use distribkv_env::socket::Socket;
 /// continues, and the next caller gets its result. So a resolver that answers only after 5 s, because its
 /// first server is down, still succeeds, and one that never answers blocks only one thread.
 pub(super) struct Connector {
-    address: String,
     timeout: Duration,
     tls: NodeTls,
-    pending: RefCell<Option<Attempt>>,
+    pending: RefCell<Option<(String, Attempt)>>,
 }
 
 type Attempt = Pin<Box<dyn Future<Output = io::Result<TcpIo>>>>;
 
 impl Connector {
-    /// Connects to this address. Each of its IP addresses gets `timeout` to answer.
-    pub(super) fn new(address: String, timeout: Duration, tls: NodeTls) -> Self {
-        Self { address, timeout, tls, pending: RefCell::default() }
+    /// Each IP address of a name gets `timeout` to answer.
+    pub(super) fn new(timeout: Duration, tls: NodeTls) -> Self {
+        Self { timeout, tls, pending: RefCell::default() }
     }
 
     /// Opens a connection, including its TLS handshake. If TLS is optional and the other node answers that it
     /// has none, a second connection uses plain text. The caller limits the time.
-    pub(super) async fn connect(&self) -> io::Result<TcpIo> {
-        let mut io = self.connect_tcp().await?;
-        match self.tls.connect_to_peer(&mut io, &self.address).await {
+    pub(super) async fn connect(&self, address: &str) -> io::Result<TcpIo> {
+        let address = &self.pending.borrow().as_ref().map_or(address, |(pending, _)| pending).to_owned();
+        let mut io = self.connect_tcp(address).await?;
+        match self.tls.connect_to_peer(&mut io, address).await {
             Ok(Some(session)) => io.encrypt(session),
             Ok(None) => {}
-            Err(error) if self.tls.allows_plain_text_after(&error) => io = self.connect_tcp().await?,
+            Err(error) if self.tls.allows_plain_text_after(&error) => io = self.connect_tcp(address).await?,
             Err(error) => return Err(error),
         }
         Ok(io)
     }
 
     /// Waits for the pending attempt, or for a new one.
-    async fn connect_tcp(&self) -> io::Result<TcpIo> {
+    async fn connect_tcp(&self, address: &str) -> io::Result<TcpIo> {
         poll_fn(|context| {
             let mut pending = self.pending.borrow_mut();
-            let attempt =
-                pending.get_or_insert_with(|| Box::pin(connect_to_any(self.address.clone(), self.timeout)));
+            let (_, attempt) = pending.get_or_insert_with(|| {
+                (address.to_owned(), Box::pin(connect_to_any(address.to_owned(), self.timeout)))
+            });
             let connected = ready!(attempt.as_mut().poll(context));
             *pending = None;
             Poll::Ready(connected)

@@ -97,6 +97,17 @@ pub enum Exit {
 }
 
 impl Exit {
+    /// The end of a start of a node that is no member any more.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn removed(node: NodeId) -> Self {
+        let text = format!(
+            "node {node} was removed from its cluster, and its data directory may be deleted. To return, it \
+             needs `kvctl member add` and an empty directory"
+        );
+        Self::Message { code: 0, text }
+    }
+
     /// The error for the end of admission.
     #[must_use]
     pub fn of_admission(end: AdmissionEnd, cluster: &Cluster) -> Self {
@@ -133,6 +144,8 @@ impl Exit {
             | Rejection::Cluster { .. }
             | Rejection::Settings { .. }
             | Rejection::Node { .. }
+            | Rejection::Members { .. }
+            | Rejection::Instance { .. }
             | Rejection::Incarnation { .. } => false,
         }
     }
@@ -191,6 +204,7 @@ fn refused_code(rejection: Rejection) -> i32 {
         | Rejection::Recovery { .. }
         | Rejection::NoWitness { .. } => 20,
         Rejection::Cluster { .. } | Rejection::Settings { .. } | Rejection::Node { .. } => 19,
+        Rejection::Members { .. } | Rejection::Instance { .. } => 19,
     }
 }
 
@@ -299,7 +313,8 @@ pub fn refused_text(
                 format!(
                     "{differences}. --cluster-name, --peers and --shards must be the same on all nodes; with \
                      etcd's settings, --initial-cluster-token and --initial-cluster. If one node was \
-                     restored, restore all"
+                     restored, restore all. If this node is to join a running cluster, move its new data \
+                     directory away, and start it with --join or --initial-cluster-state existing"
                 )
             };
             format!(
@@ -331,6 +346,8 @@ pub fn refusal_text(rejection: Rejection, refuser: &str, refused: &str, cluster:
         | Rejection::Directory { .. }
         | Rejection::Incarnation { .. }
         | Rejection::Recovery { .. }
+        | Rejection::Members { .. }
+        | Rejection::Instance { .. }
         | Rejection::NoWitness { .. } => text,
     }
 }

@@ -1,9 +1,7 @@
-//! The encoding of parcels on a link. The last byte of the magic is the version, 1.
+//! The encoding of parcels on a link, which follow the handshake.
 //!
 //! ```text
-//! link     magic 8 B "DKVLINK1" | hello 64 B  ──►
-//!                                             ◄── verdict 68 B
-//!          frame | frame | …                  ──►
+//! link     frame | frame | …
 //! frame    length u32 | crc32 u32 of the payload | payload
 //! payload  { length u32 | parcel } …             empty: a heartbeat
 //! ```

@@ -26,21 +26,22 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use distribkv_base::ids::NodeId;
-use distribkv_client::tls::{PLAIN_TEXT_ALERT, TlsError};
+use distribkv_client::tls::TlsError;
 use distribkv_env::Env;
 use distribkv_env::signal::Signal;
 use distribkv_log::metadata::starts::Ancestors;
 use distribkv_shard::Runner;
 use distribkv_shard::admission::descent::second_hello;
 use distribkv_shard::admission::{
-    HELLO_BYTES, Hello, PeerSettings, Refusal, Rejection, VERDICT_BYTES, Verdict,
+    Greeting, Hello, Invitation, PeerSettings, Refusal, Rejection, Standing, Verdict,
 };
-use distribkv_shard::route::call::{Failure, FailureKind};
-use distribkv_shard::route::parcel::{Parcel, Reply, Report};
+use distribkv_shard::members::MINOR_WITH_MEMBERS;
+use distribkv_shard::route::parcel::{Parcel, Report};
 use futures_lite::future::or;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 
-use crate::host::frame::{self, MAGIC};
+use crate::host::frame;
+use crate::host::handshake::{self, Opening, invalid};
 
 /// The first and the longest delay before a reconnect.
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
@@ -119,6 +120,8 @@ pub struct Links<E: Env> {
     pub settings: Option<PeerSettings>,
     /// Receives the reports of other nodes.
     pub on_report: Rc<dyn Fn(Report)>,
+    /// Describes the cluster to a node that wants to join.
+    pub(super) invite: Option<Rc<dyn Fn() -> Invitation>>,
     /// The number of incoming connections in the handshake.
     handshakes: Rc<Cell<usize>>,
 }
@@ -127,7 +130,15 @@ impl<E: Env> Links<E> {
     /// Creates the state without any connection.
     #[must_use]
     pub fn new(env: E, runner: Runner<E>, election: Duration) -> Self {
-        Self { env, runner, election, settings: None, on_report: Rc::new(drop), handshakes: Rc::default() }
+        Self {
+            env,
+            runner,
+            election,
+            settings: None,
+            on_report: Rc::new(drop),
+            invite: None,
+            handshakes: Rc::default(),
+        }
     }
 
     /// The time limit for a handshake.
@@ -165,6 +176,7 @@ impl<E: Env> Clone for Links<E> {
             election: self.election,
             settings: self.settings,
             on_report: Rc::clone(&self.on_report),
+            invite: self.invite.clone(),
             handshakes: Rc::clone(&self.handshakes),
         }
     }
@@ -247,12 +259,7 @@ async fn while_dropping<E: Env, T>(
 /// Drops queued parcels, and fails queued calls. Runs until it is cancelled.
 async fn drop_waiting<E: Env, T>(links: &Links<E>, to: NodeId, waiting: &Signal) -> T {
     loop {
-        for parcel in links.runner.take_link(to) {
-            if let Parcel::Call(call) = parcel {
-                let outcome = Err(Failure::of(FailureKind::NotProposed));
-                links.runner.deliver(Parcel::Reply(Reply { id: call.id, outcome }));
-            }
-        }
+        links.runner.drop_link(to);
         waiting.wait().await;
     }
 }
@@ -266,23 +273,16 @@ async fn open<E: Env, IO: AsyncRead + AsyncWrite + Unpin>(
     welcomed: &impl AsyncFn(Hello) -> Option<Verdict>,
 ) -> Result<OpenLink<IO>, LinkEnd> {
     let mut stream = within(links, "connecting", connect()).await?;
-    let mut opening = MAGIC.to_vec();
-    opening.extend_from_slice(&hello.encode());
     let peer = in_time(links, links.handshake_timeout(), "the handshake", async {
-        stream.write_all(&opening).await?;
-        stream.flush().await?;
-        let mut verdict = [0; VERDICT_BYTES];
-        let read = stream.read_exact(&mut verdict).await;
-        if read.is_err() && verdict.starts_with(PLAIN_TEXT_ALERT) {
-            let reason = "the peer requires TLS, but this node has no --peer-cert-file";
-            return Err(LinkEnd::Io(TlsError::new(reason).into()));
-        }
-        read?;
-        let by = match Verdict::decode(&verdict) {
-            Some(Verdict::Welcome(by)) if by.node == to => by,
-            Some(Verdict::Welcome(by)) => return Err(LinkEnd::WrongNode(by.node)),
-            Some(Verdict::Rejected(refusal)) => return Err(LinkEnd::Refused(refusal)),
-            None => return Err(LinkEnd::Io(invalid("the peer sent an invalid verdict"))),
+        Opening::Link(hello, Greeting::new(to, links.runner.members())).send(&mut stream).await?;
+        let by = match handshake::receive_verdict(&mut stream).await? {
+            (_, Some(catalog)) => {
+                links.runner.offer_members(catalog);
+                return Err(LinkEnd::Io(io::Error::other("the nodes have different lists of members")));
+            }
+            (Verdict::Welcome(by), _) if by.node == to => by,
+            (Verdict::Welcome(by), _) => return Err(LinkEnd::WrongNode(by.node)),
+            (Verdict::Rejected(refusal), _) => return Err(end_of(refusal, to, &links.runner)),
         };
         match welcomed(by).await.ok_or_else(busy)? {
             Verdict::Welcome(_) => Ok(by),
@@ -291,6 +291,16 @@ async fn open<E: Env, IO: AsyncRead + AsyncWrite + Unpin>(
     })
     .await?;
     Ok(OpenLink { stream, peer })
+}
+
+/// Once the members have changed, a node refuses a hello that is meant for another.
+fn end_of<E: Env>(refusal: Refusal, to: NodeId, runner: &Runner<E>) -> LinkEnd {
+    match refusal.rejection {
+        Rejection::Node { ours, .. } if ours != to && runner.members().is_activated() => {
+            LinkEnd::WrongNode(ours)
+        }
+        _ => LinkEnd::Refused(refusal),
+    }
 }
 
 /// Sends parcels until the stream ends. The peer sends nothing after its verdict, so reading detects when it
@@ -313,6 +323,9 @@ async fn send_parcels<E: Env, IO: AsyncRead + AsyncWrite + Unpin>(
     let send = async {
         let mut out = Vec::new();
         loop {
+            if let Err(error) = check_version(links, &peer) {
+                return error;
+            }
             // A peer closes the link on a message that it does not know.
             let is_known = |parcel: &Parcel| {
                 let has_group = peer.has_additional_groups() || !links.runner.is_for_additional_group(parcel);
@@ -322,7 +335,7 @@ async fn send_parcels<E: Env, IO: AsyncRead + AsyncWrite + Unpin>(
             loop {
                 // One write for each frame, so that a long backlog on a slow link does not count as stalled.
                 frame::encode(&mut parcels, &mut out);
-                if let Err(error) = within(links, "a write", write_frames(&mut writer, &out)).await {
+                if let Err(error) = within(links, "a write", handshake::send(&mut writer, &out)).await {
                     return error;
                 }
                 out.clear();
@@ -337,11 +350,6 @@ async fn send_parcels<E: Env, IO: AsyncRead + AsyncWrite + Unpin>(
     or(watch, send).await
 }
 
-async fn write_frames(writer: &mut (impl AsyncWrite + Unpin), frames: &[u8]) -> io::Result<()> {
-    writer.write_all(frames).await?;
-    writer.flush().await
-}
-
 /// Serves the receiving end of a link: performs the handshake, then delivers parcels until the link ends.
 ///
 /// `judge` asks admission. `closed` is raised when a newer link from the same core of that node replaces this
@@ -353,13 +361,14 @@ pub async fn serve_incoming<E: Env, IO: AsyncRead + AsyncWrite + Unpin>(
     closed: &Signal,
 ) -> Result<(), LinkEnd> {
     let handshake = links.begin_handshake().ok_or_else(busy)?;
-    let received = receive_hello(&mut stream, judge, links.settings);
-    let (hello, verdict) = in_time(links, links.handshake_timeout(), "the handshake", received).await?;
+    let received = receive_hello(links, &mut stream, judge);
+    let judged = in_time(links, links.handshake_timeout(), "the handshake", received).await?;
+    let Some((hello, verdict)) = judged else { return Ok(()) };
     drop(handshake);
     if let Verdict::Rejected(refusal) = verdict {
         return Err(LinkEnd::PeerRefused(refusal.rejection));
     }
-    let ended = or(receive_parcels(links, hello.node, &mut stream), async {
+    let ended = or(receive_parcels(links, &hello, &mut stream), async {
         closed.wait().await;
         Ok(())
     })
@@ -369,29 +378,32 @@ pub async fn serve_incoming<E: Env, IO: AsyncRead + AsyncWrite + Unpin>(
     ended
 }
 
-/// Reads the hello and answers it with the verdict of admission.
-async fn receive_hello(
+/// Reads the hello and answers it with the verdict of admission. `None`: the peer only wanted an invitation.
+async fn receive_hello<E: Env>(
+    links: &Links<E>,
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     judge: impl AsyncFn(Hello) -> Option<Verdict>,
-    settings: Option<PeerSettings>,
-) -> Result<(Hello, Verdict), LinkEnd> {
-    let mut magic = [0; MAGIC.len()];
-    stream.read_exact(&mut magic).await?;
-    if magic != MAGIC {
-        return Err(LinkEnd::Io(invalid("the connection starts neither as HTTP/2 nor as a link")));
-    }
-    let mut hello = [0; HELLO_BYTES];
-    stream.read_exact(&mut hello).await?;
-    let hello = Hello::decode(&hello);
-    let verdict = judge(hello).await.ok_or_else(busy)?;
-    write_frames(stream, &verdict.with_settings(settings).encode()).await?;
-    Ok((hello, verdict))
+) -> Result<Option<(Hello, Verdict)>, LinkEnd> {
+    let Opening::Link(hello, greeting) = Opening::receive(stream).await? else {
+        if let Some(invite) = &links.invite {
+            handshake::send_invitation(stream, &invite()).await?;
+        }
+        return Ok(None);
+    };
+    let verdict = match links.runner.greet(&hello, greeting) {
+        Some(rejection) => {
+            Verdict::Rejected(Refusal { rejection, standing: Standing::Entitled, settings: None })
+        }
+        None => judge(hello).await.ok_or_else(busy)?,
+    };
+    handshake::send_verdict(stream, verdict.with_settings(links.settings), &links.runner.members()).await?;
+    Ok(Some((hello, verdict)))
 }
 
 /// Delivers parcels until the stream ends.
 async fn receive_parcels<E: Env>(
     links: &Links<E>,
-    from: NodeId,
+    from: &Hello,
     stream: &mut (impl AsyncRead + Unpin),
 ) -> Result<(), LinkEnd> {
     let mut buffer = BytesMut::with_capacity(64 << 10);
@@ -400,11 +412,20 @@ async fn receive_parcels<E: Env>(
         if read == 0 {
             return Ok(());
         }
-        deliver_frames(links, from, &mut buffer)?;
+        check_version(links, from)?;
+        deliver_frames(links, from.node, &mut buffer)?;
         if buffer.capacity() - buffer.len() < 16 << 10 {
             buffer.reserve(64 << 10);
         }
     }
+}
+
+/// Ends a link that was opened before the members changed, if its peer cannot follow them.
+fn check_version<E: Env>(links: &Links<E>, peer: &Hello) -> io::Result<()> {
+    if peer.minor < MINOR_WITH_MEMBERS && links.runner.members().is_activated() {
+        return Err(invalid("the members have changed, and the peer runs an earlier version"));
+    }
+    Ok(())
 }
 
 fn deliver_frames<E: Env>(links: &Links<E>, from: NodeId, buffer: &mut BytesMut) -> io::Result<()> {
@@ -435,7 +456,7 @@ fn is_from(parcel: &Parcel, from: NodeId) -> bool {
         Parcel::Report(report) => report.from == from,
         Parcel::LeaseTimes(times) => times.from == from,
         Parcel::ApplyLag(lag) => lag.from == from,
-        Parcel::Reply(_) | Parcel::TablePart(_) => true,
+        Parcel::Reply(_) | Parcel::TablePart(_) | Parcel::Members(_) => true,
     }
 }
 
@@ -464,8 +485,4 @@ async fn in_time<E: Env, T, Error: From<io::Error>>(
 
 fn busy() -> io::Error {
     io::Error::new(io::ErrorKind::ResourceBusy, "too many handshakes at the same time")
-}
-
-fn invalid(text: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, text.to_owned())
 }

@@ -11,11 +11,13 @@
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
+use std::sync::Arc;
 
 use distribkv_base::ids::{CoreId, NodeId};
 use distribkv_env::Env;
 use distribkv_env::signal::{AnswerReceiver, AnswerSender, Signal, answer};
 use distribkv_shard::admission::{Admission, Hello, LinkPlace, Verdict};
+use distribkv_shard::members::Catalog;
 use distribkv_shard::{MeshItem, Runner};
 use tokio::sync::mpsc::{self, Receiver, Sender};
 
@@ -61,6 +63,8 @@ pub enum NodeItem {
     PeerVersion(NodeId, bool),
     /// From core 0: the minor version of the link protocol that an admitted node knows.
     PeerMinor(NodeId, u16),
+    /// From core 0: the catalog that the node has adopted.
+    Members(Arc<Catalog>),
     /// From core 0: this node may vote and acknowledge.
     Entitled,
     /// From core 0: the node shuts down.
@@ -278,6 +282,13 @@ impl<E: Env> Mesh<E> {
         }
     }
 
+    /// Core 0: puts a stored catalog into effect on every core, and closes the links of departed nodes.
+    pub(super) fn set_members(&self, catalog: &Arc<Catalog>, closes: Vec<LinkPlace>) {
+        closes.into_iter().for_each(|link| self.close(link));
+        self.broadcast(|| NodeItem::Members(Arc::clone(catalog)));
+        self.receive(NodeItem::Members(Arc::clone(catalog)));
+    }
+
     /// Core 0: closes a link on the core that holds it.
     fn close(&self, link: LinkPlace) {
         if link.core == self.core {
@@ -435,7 +446,10 @@ impl<E: Env> Mesh<E> {
             }
         }
         for node in self.runner.waiting_links() {
-            self.link_signal(node).raise();
+            match self.runner.members().node(node) {
+                Some(_) => self.link_signal(node).raise(),
+                None => self.runner.drop_link(node),
+            }
         }
     }
 
@@ -505,6 +519,10 @@ impl<E: Env> Mesh<E> {
             }
             NodeItem::PeerMinor(node, minor) => {
                 self.runner.note_minor(node, minor);
+            }
+            NodeItem::Members(catalog) => {
+                self.state.links.borrow_mut().retain(|node, _| catalog.node(*node).is_some());
+                self.runner.set_members(&catalog);
             }
             NodeItem::CaughtUp => self.state.caught_up.set(self.state.caught_up.get() + 1),
             NodeItem::Entitled => {

@@ -8,6 +8,8 @@
 //! ```
 //!
 //! - [`frame`] encodes parcels for a link; [`link`] drives either end of a link over any byte stream.
+//!   `handshake` has its first bytes, and `outgoing` keeps one to each member.
+//! - `join` asks other nodes for their members.
 //! - [`mesh`] connects the cores of a node.
 //! - [`peers`] tracks the links to the other nodes on core 0, and decides which changes are logged.
 //! - [`open`] opens the data directory: the identity and the lanes. [`node`] starts, drains and stops a core.
@@ -30,11 +32,15 @@ pub mod cluster_file;
 mod connector;
 pub mod exit;
 pub mod frame;
+mod handshake;
+#[doc(hidden)]
+pub mod join;
 pub mod link;
 pub mod mesh;
 pub mod monitor;
 pub mod node;
 pub mod open;
+mod outgoing;
 pub mod peers;
 pub mod readiness;
 pub mod restore;

@@ -21,6 +21,7 @@ use distribkv_base::ids::CoreId;
 use distribkv_env::Env;
 use distribkv_log::{Identity, IdentityStore};
 use distribkv_shard::admission::{Admission, AdmissionConfig, Hello, Standing};
+use distribkv_shard::members::Catalog;
 use distribkv_shard::{ReplicaStatus, Runner};
 use futures_lite::future::or;
 
@@ -34,6 +35,8 @@ use crate::host::startup_report::StartupReport;
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 /// During a drain, the maximum time for clients to finish their streams.
 const STREAMS_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time in which the clients of a removed node can still learn the other members from it.
+const SERVE_AFTER_REMOVAL: Duration = Duration::from_secs(2);
 /// How often a start checks whether replicas have caught up, and a drain whether they are drained.
 const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -87,6 +90,10 @@ impl<E: Env> NodeCore<E> {
             (Self { env: env.clone(), core, identity, runner, mesh, admission }, Rc::new(report));
         started.report_catch_up(Rc::clone(&report));
         started.grant_votes();
+        if core == CoreId(0) {
+            let election = Duration::from_millis(config.settings.cluster.election_timeout_ms);
+            env.spawn(started.clone().adopt_members(election));
+        }
         Ok((started, report))
     }
 
@@ -123,6 +130,37 @@ impl<E: Env> NodeCore<E> {
             }
             admission.lanes_are_open();
         });
+    }
+
+    /// Core 0: adopts newer catalogs, and stops the node when it is removed. Sends the catalog to the peers
+    /// after each change and each `interval`, because parcels may be lost.
+    async fn adopt_members(self, interval: Duration) {
+        let Some(AdmissionService { admission, peers }) = &self.admission else { return };
+        loop {
+            let before = self.runner.members();
+            peers.borrow_mut().follow(&before);
+            let due = async {
+                match before.is_activated() {
+                    true => self.env.sleep(interval).await,
+                    false => std::future::pending().await,
+                }
+                None
+            };
+            if let Some(catalog) = or(async { Some(self.runner.offered_members().await) }, due).await {
+                let Some(closes) = admission.adopt(Arc::clone(&catalog)).await else { continue };
+                log_members(&before, &catalog);
+                self.mesh.set_members(&catalog, closes);
+                if catalog.has_removed(self.identity.node) && !before.has_removed(self.identity.node) {
+                    tracing::warn!("this node was removed from its cluster, and stops");
+                    let node = self.clone();
+                    self.env.spawn(async move {
+                        node.env.sleep(SERVE_AFTER_REMOVAL).await;
+                        node.stop().await;
+                    });
+                }
+            }
+            self.runner.send_members();
+        }
     }
 
     /// The hello of this core's links. The node may have become entitled since the start.
@@ -165,6 +203,27 @@ impl<E: Env> NodeCore<E> {
     }
 }
 
+/// Logs the members that have changed.
+fn log_members(before: &Catalog, after: &Catalog) {
+    if !before.is_activated() {
+        tracing::info!(
+            "the members have changed: earlier versions of kvserver cannot open this data directory"
+        );
+    }
+    for member in &after.members {
+        let (state, address) = (after.state_name(member), member.address());
+        if before
+            .node(member.id)
+            .is_none_or(|old| before.state_name(old) != state || old.address() != address)
+        {
+            tracing::info!(node = %member.id, name = member.name, address, state, "member changed");
+        }
+    }
+    if after.voters().count() == 2 && before.voters().count() != 2 {
+        tracing::warn!("the cluster has two voters: it needs both, and both data directories");
+    }
+}
+
 /// Runs the admission of the node until it fails.
 fn run_admission<E: Env>(
     env: &E,
@@ -174,7 +233,8 @@ fn run_admission<E: Env>(
 ) -> AdmissionService<E> {
     let node = &config.settings.node;
     let scrub_interval = (node.scrub_bytes_per_s > 0).then(|| Duration::from_secs(node.scrub_interval_s));
-    let admission = Admission::new(store, AdmissionConfig { scrub_interval, planted: config.planted });
+    let settings = AdmissionConfig { scrub_interval, planted: config.planted };
+    let admission = Admission::with_starts(store, settings, config.starts.clone());
     let peers = Rc::new(RefCell::new(Peers::new(config.settings.cluster.clone())));
     let (running, config) = (admission.clone(), Arc::clone(config));
     env.spawn(async move {

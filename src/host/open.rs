@@ -12,6 +12,7 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use distribkv_base::ids::{ClusterId, CoreId, LaneId, NodeId, ShardId};
@@ -19,12 +20,16 @@ use distribkv_base::planted::Planted;
 use distribkv_env::Env;
 use distribkv_env::os::cgroup;
 use distribkv_log::metadata::identity::DIRECTORY_FORMAT;
+use distribkv_log::metadata::mirrored_file::MirroredKind;
+use distribkv_log::read::read_only::read_identity;
 use distribkv_log::{
     self as log, Disagreement, Identity, IdentityConfig, IdentityStore, LANE_DIR_PREFIX, Lane, LaneConfig,
     LostDirectory, OnDamage, OpenError,
 };
 use distribkv_raft as raft;
+use distribkv_shard::admission::{Invitation, RecordedStarts};
 use distribkv_shard::config::{self, Settings};
+use distribkv_shard::members::{Catalog, Roster};
 use distribkv_shard::route::place::{Layout, Place, additional_groups};
 use distribkv_shard::tables::{MemoryBudget, NodePermits, OpenSnapshot, Permits, Snapshots, TableReadError};
 use distribkv_shard::{
@@ -57,6 +62,9 @@ pub struct NodeConfig {
     /// Permits for work that only a limited number of cores may do at the same time.
     permits: NodePermits,
     budget: MemoryBudget,
+    /// The stored catalog at the start. Core 0 sets it before the other cores get the identity.
+    members: OnceLock<Catalog>,
+    pub(super) starts: RecordedStarts,
 }
 
 impl NodeConfig {
@@ -67,7 +75,15 @@ impl NodeConfig {
         let config::Node { snapshots_at_once_max, fetches_at_once_max, .. } = settings.node;
         let permits = NodePermits { snapshots: of(snapshots_at_once_max), fetches: of(fetches_at_once_max) };
         let budget = MemoryBudget::of_node(memory_bytes(&settings), cores);
-        Self { settings, cores, recovery: None, planted: Planted::NONE, permits, budget }
+        let (members, starts) = Default::default();
+        Self { settings, cores, recovery: None, planted: Planted::NONE, permits, budget, members, starts }
+    }
+
+    /// What this node tells one that wants to join.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn invitation(&self, identity: &Identity, catalog: &Catalog) -> Invitation {
+        Invitation::new(identity, &self.settings.cluster, catalog, &self.starts)
     }
 }
 
@@ -79,8 +95,7 @@ pub(super) fn memory_bytes(settings: &Settings) -> u64 {
 /// Opens the identity of a node's data directory, or creates it. Fails if it is known to be an old copy.
 pub async fn open_identity<E: Env>(env: &E, node: &NodeConfig) -> Result<(IdentityStore<E>, Identity), Exit> {
     let NodeConfig { settings, recovery, .. } = node;
-    let (dir, nodes) = (settings.data_dir(), nodes_of(settings));
-    assert!(recovery.is_none() || nodes > 1, "a cluster of one node has no peers to recover from");
+    let dir = settings.data_dir();
     let mut fresh = IdentityConfig { recovery: *recovery, ..fresh_identity(settings, node.cores) };
     let open = async |fresh| {
         let open = async || IdentityStore::open_or_create(env.clone(), &dir, fresh).await;
@@ -88,14 +103,23 @@ pub async fn open_identity<E: Env>(env: &E, node: &NodeConfig) -> Result<(Identi
     };
     let mut opened = open(fresh).await;
     // Refusing a directory does not change it. An older version may have hashed another spelling of the
-    // peers.
+    // peers, which the catalog does not have.
     if let Err(OpenError::Disagrees { what: Disagreement::Cluster { kept, .. }, .. }) = &opened
-        && is_older_id(settings, *kept)
+        && (is_older_id(settings, *kept)
+            || matches!(read_identity(env, &dir).await, Ok(Some(it)) if it.has_members()))
     {
         fresh.cluster = *kept;
         opened = open(fresh).await;
     }
     let (mut store, identity) = opened.map_err(|source| Exit::Open { dir, source })?;
+    if let Some(payload) = store.members() {
+        let file = settings.data_dir().join(MirroredKind::Members.names()[0]);
+        let text = || format!("{} has a format that this version cannot read", file.display());
+        let catalog = Catalog::decode(payload).ok_or_else(|| Exit::Message { code: 16, text: text() })?;
+        if node.members.get_or_init(|| catalog).has_removed(identity.node) {
+            return Err(Exit::removed(identity.node));
+        }
+    }
     match store.starts().get().superseded {
         Some(proof) => {
             Err(Exit::Refused { refused: Box::new(proof.into()), cluster: settings.cluster.clone() })
@@ -108,6 +132,18 @@ pub async fn open_identity<E: Env>(env: &E, node: &NodeConfig) -> Result<(Identi
             Ok((store, identity))
         }
     }
+}
+
+/// Creates the data directory of a node that joins an activated cluster. Its settings have the node's id, and
+/// the founders of the invitation.
+#[doc(hidden)]
+pub async fn create_joined<E: Env>(env: &E, node: &NodeConfig, invitation: &Invitation) -> Result<(), Exit> {
+    let (dir, fresh) = (node.settings.data_dir(), fresh_identity(&node.settings, node.cores));
+    let fresh = IdentityConfig { cluster: ClusterId(invitation.origin), recovery: node.recovery, ..fresh };
+    let (members, starts) = (invitation.catalog.encode(), invitation.starts(fresh.node));
+    let config = (fresh, invitation.catalog.cluster());
+    let create = async || IdentityStore::create_joined(env.clone(), &dir, config, &members, &starts).await;
+    retry_while_disk_full(env, create).await.map_err(|source| Exit::Open { dir: dir.clone(), source })
 }
 
 /// Raises a directory to the newest version. One of version 1 gets the additional groups first.
@@ -193,22 +229,29 @@ pub async fn open_core<E: Env>(
     let mut report = StartupReport::default();
     let mut lanes = BTreeMap::new();
     let mut starts = Vec::new();
+    let members = node.members.get().cloned();
+    let members = members.unwrap_or_else(|| Catalog::founding(identity.cluster, &settings.cluster));
+    let has_peers = members.has_other_voter(identity.node);
     for lane in layout.lanes_of(core) {
         let began = env.now();
-        let lane_config = lane_config(settings, &layout, lane, identity.entitled, node.planted);
+        let lane_config = LaneConfig {
+            damage: on_damage(has_peers, &layout, lane),
+            ..lane_config(settings, &layout, lane, identity.entitled, node.planted)
+        };
         let path = dir.join(lane_dir(lane));
         let open = async || Lane::open(env.clone(), &path, lane_config.clone()).await;
         let opened = retry_while_disk_full(env, open).await;
         let (opened, recovery) = opened.map_err(|source| Exit::Open { dir: dir.clone(), source })?;
         let recovered = env.now();
         report.add_lane(lane, &recovery, recovered.since(began));
-        let lane_starts = replica_starts(env, identity, layout.groups_in(lane), &opened, recovery).await?;
+        let lane_starts =
+            replica_starts(env, (identity, has_peers), layout.groups_in(lane), &opened, recovery).await?;
         report.add_shards(&lane_starts, env.now().since(recovered));
         starts.extend(lane_starts);
         lanes.insert(lane, opened);
     }
     let place = Place { node: identity.node, core };
-    let config = runner_config(node, identity, place, layout);
+    let config = runner_config(node, identity, place, layout, members);
     let runner = Runner::new(env.clone(), config, lanes, starts);
     let runner = runner.map_err(|source| Exit::Unreadable { dir, source })?;
     for peer in identity.peers.keys() {
@@ -225,7 +268,7 @@ pub async fn open_core<E: Env>(
 /// The initial state of each replica of a lane, from its log and its table.
 async fn replica_starts<E: Env>(
     env: &E,
-    identity: &Identity,
+    (identity, has_peers): (&Identity, bool),
     shards: impl Iterator<Item = ShardId>,
     opened: &Lane<E>,
     mut recovery: log::Recovery,
@@ -239,18 +282,19 @@ async fn replica_starts<E: Env>(
             terms: held.terms,
             last_index: held.last_index,
             fragments: held.fragments,
+            membership: held.membership,
             ..raft::Recovered::default()
         };
         let table = match recovery.tables.get(&shard) {
             None => StartTable::None,
-            Some(named) if recovery.doubted.contains(&shard) && identity.nodes > 1 => {
+            Some(named) if recovery.doubted.contains(&shard) && has_peers => {
                 let path = opened.dir().join(log::table_name(shard, named.generation));
                 StartTable::Lost { named: *named, source: TableReadError::Doubted { path } }
             }
             Some(named) => {
                 match OpenSnapshot::open(env, opened.dir(), shard, &recovery.snapshots[&shard]).await {
                     Ok(snapshot) => StartTable::Snapshot(snapshot),
-                    Err(source) if identity.nodes > 1 && !source.is_out_of_file_handles() => {
+                    Err(source) if has_peers && !source.is_out_of_file_handles() => {
                         StartTable::Lost { named: *named, source }
                     }
                     Err(source) => return Err(Exit::Table(RunEnd::Table { shard, source })),
@@ -263,22 +307,30 @@ async fn replica_starts<E: Env>(
 }
 
 /// The standing of a replica whose log contains none, because it never had to store one. In a recovered
-/// directory the replica is forgetful: it may have voted and acknowledged from the lost directory.
+/// directory the replica is forgetful: it may have voted and acknowledged from the lost directory. So is
+/// that of a node that has joined, which makes it draw an id.
 fn initial_standing<E: Env>(env: &E, identity: &Identity) -> raft::Standing {
-    if identity.is_recovered() {
+    if identity.is_recovered() || identity.node.0 > identity.nodes {
         raft::Standing::Forgetful { episode: env.random().max(1), told: None }
     } else {
         raft::Standing::Whole
     }
 }
 
-fn runner_config(node: &NodeConfig, identity: &Identity, place: Place, layout: Layout) -> Config {
+fn runner_config(
+    node: &NodeConfig,
+    identity: &Identity,
+    place: Place,
+    layout: Layout,
+    members: Catalog,
+) -> Config {
     let NodeConfig { settings, permits, planted, .. } = node;
     let cluster = &settings.cluster;
     Config {
         place,
         incarnation: identity.start_id,
         layout,
+        members: Roster::new(Arc::new(members)),
         times: Times::of(
             Duration::from_millis(cluster.election_timeout_ms),
             Duration::from_millis(cluster.heartbeat_ms),
@@ -314,6 +366,7 @@ pub(super) fn snapshots(node: &config::Node) -> Snapshots {
         changes_bytes_min: changes_bytes_max.min(bytes(node.snapshot_bytes_min)),
         every: Duration::from_secs(node.snapshot_interval_s),
         keep_entries: node.snapshot_keep_entries,
+        join_bytes_per_s: node.join_bytes_per_s,
         log_segments_max: usize::try_from(node.log_segments_max).expect("validated to be few"),
         cache_bytes_max: bytes(node.nominal_cache_bytes()),
         ..defaults
@@ -327,9 +380,6 @@ pub(super) fn lane_config(
     was_there: bool,
     planted: Planted,
 ) -> LaneConfig {
-    // Peers can replace a lost part of the log. A single node has none, so it stops.
-    let has_peers = settings.cluster.peers.len() > 1;
-    let damage = if has_peers { OnDamage::Lose(layout.groups_in(lane).collect()) } else { OnDamage::Stop };
     LaneConfig {
         lane,
         segment_bytes: settings.node.segment_file_bytes(),
@@ -337,10 +387,15 @@ pub(super) fn lane_config(
         batch_delay: Duration::from_micros(settings.node.batch_delay_us),
         queue_bytes_max: LANE_QUEUE_BYTES_MAX,
         seal_after: SEAL_AFTER,
-        damage,
+        damage: on_damage(settings.cluster.peers.len() > 1, layout, lane),
         was_there,
         planted,
     }
+}
+
+/// Peers can replace a lost part of the log. A single node has none, so it stops.
+fn on_damage(has_peers: bool, layout: &Layout, lane: LaneId) -> OnDamage {
+    if has_peers { OnDamage::Lose(layout.groups_in(lane).collect()) } else { OnDamage::Stop }
 }
 
 fn nodes_of(settings: &Settings) -> u32 {

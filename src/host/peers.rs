@@ -13,15 +13,18 @@
 use std::collections::BTreeMap;
 
 use distribkv_base::ids::NodeId;
-use distribkv_shard::admission::{Hello, Rejection, Verdict};
+use distribkv_shard::admission::{Hello, Refusal, Rejection, Verdict};
 use distribkv_shard::config::Cluster;
+use distribkv_shard::members::Catalog;
 
-use crate::host::exit::{node_name, refusal_text, refused_text};
+use crate::host::exit::{refusal_text, refused_text};
 use crate::host::link::LinkStatus;
 
 /// The links to the other nodes.
 pub struct Peers {
     cluster: Cluster,
+    /// The address of each node.
+    addresses: BTreeMap<NodeId, String>,
     /// The last status of a link to each node.
     links: BTreeMap<NodeId, LinkStatus>,
     /// The last logged status of each node.
@@ -34,12 +37,31 @@ impl Peers {
     /// Starts without any known link.
     #[must_use]
     pub fn new(cluster: Cluster) -> Self {
-        Self { cluster, links: BTreeMap::new(), logged: BTreeMap::new(), refused: BTreeMap::new() }
+        let addresses = (1..).map(NodeId).zip(cluster.peers.clone()).collect();
+        Self { cluster, addresses, links: BTreeMap::new(), logged: BTreeMap::new(), refused: BTreeMap::new() }
+    }
+
+    /// Follows the members.
+    pub(super) fn follow(&mut self, catalog: &Catalog) {
+        self.addresses = catalog.listed().map(|member| (member.id, member.address())).collect();
+        self.links.retain(|node, _| self.addresses.contains_key(node));
+        self.logged.retain(|node, _| self.addresses.contains_key(node));
+        self.refused.retain(|node, _| self.addresses.contains_key(node));
+    }
+
+    /// Whether a node has the address of another one, or that one is no member any more.
+    fn has_address_of(&self, node: NodeId, other: NodeId) -> bool {
+        self.addresses.get(&other).is_none_or(|address| Some(address) == self.addresses.get(&node))
+    }
+
+    fn name(&self, node: NodeId) -> String {
+        self.addresses.get(&node).map_or(format!("node {node}"), |address| format!("node {node} ({address})"))
     }
 
     /// Records the status of a link to a node. Returns the error to log, if any.
     pub fn link_changed(&mut self, of: NodeId, status: LinkStatus) -> Option<String> {
-        let name = node_name(of, &self.cluster);
+        self.addresses.get(&of)?;
+        let name = self.name(of);
         let text = match &status {
             LinkStatus::Up => {
                 self.logged.remove(&of);
@@ -57,6 +79,8 @@ impl Peers {
                 let why = refusal_text(*rejection, "this node", &name, &self.cluster);
                 Some(format!("{name} accepts this node, but is refused by it: {why}"))
             }
+            // It replaces that member at the same address.
+            LinkStatus::WrongNode(node) if self.has_address_of(*node, of) => None,
             LinkStatus::WrongNode(node) => {
                 Some(format!("node {node} answers at the address of {name}: check --peers and --id"))
             }
@@ -71,7 +95,7 @@ impl Peers {
     #[must_use]
     pub fn missing_links(&self) -> Vec<String> {
         let missing = self.links.iter().filter_map(|(node, status)| {
-            let name = node_name(*node, &self.cluster);
+            let name = self.name(*node);
             match status {
                 LinkStatus::Up => None,
                 LinkStatus::Down(why) => Some(format!("no link to {name}: {why}")),
@@ -89,13 +113,15 @@ impl Peers {
 
     /// Records the verdict about a hello of another node. Returns the warning to log, if any.
     pub fn hello_judged(&mut self, hello: &Hello, verdict: &Verdict) -> Option<String> {
-        let is_known = (1..=self.cluster.peers.len()).contains(&(hello.node.0 as usize));
+        let is_known = self.addresses.contains_key(&hello.node);
         let key = if is_known { hello.node } else { NodeId(0) };
         let rejection = match verdict {
             Verdict::Welcome(_) => {
                 self.refused.remove(&key);
                 return None;
             }
+            // The refused node gets the catalog with the verdict.
+            Verdict::Rejected(Refusal { rejection: Rejection::Members { .. }, .. }) => return None,
             Verdict::Rejected(refusal) => refusal.rejection,
         };
         // Probably this node has missed starts, and a second hello follows. An old copy logs its own error.
@@ -108,7 +134,7 @@ impl Peers {
         if self.refused.insert(key, rejection) == Some(rejection) {
             return None;
         }
-        let name = node_name(hello.node, &self.cluster);
+        let name = self.name(hello.node);
         let why = refusal_text(rejection, "this node", &name, &self.cluster);
         let (here, there) = (self.cluster.peers.len(), hello.nodes);
         let count = if there as usize == here {

@@ -18,9 +18,9 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use distribkv_edge::members::Members;
 use distribkv_env::{Env, Instant};
 use distribkv_shard::config::Settings;
+use distribkv_shard::members::Catalog;
 use distribkv_shard::route::place::GroupKind;
 use futures_lite::future::or;
 
@@ -88,7 +88,7 @@ pub async fn report_reading_log<E: Env>(
         if is_read.get() {
             return;
         }
-        let text = limit.next(env.now(), || waiting_line(&settings, "core 0 is reading its log"));
+        let text = limit.next(env.now(), || waiting_line(&settings, None, "core 0 is reading its log"));
         text.inspect(|text| announce(Announcement::Waiting(text)));
     }
 }
@@ -102,14 +102,14 @@ pub async fn report_ready<E: Env>(
     settings: &Settings,
     announce: Announce,
 ) {
-    report_ready_with(env, (node, service), &Members::default(), settings, announce).await;
+    report_ready_with(env, (node, service), || false, settings, announce).await;
 }
 
 /// Like [`report_ready`], and also waits until the other nodes can learn the client URLs of this one.
 pub(super) async fn report_ready_with<E: Env>(
     env: &E,
     (node, service): (&NodeCore<E>, &AdmissionService<E>),
-    members: &Members,
+    is_publishing: impl Fn() -> bool,
     settings: &Settings,
     announce: Announce,
 ) {
@@ -121,15 +121,15 @@ pub(super) async fn report_ready_with<E: Env>(
             return;
         }
         let mut reasons = unready_reasons(node, service);
-        if reasons.is_empty() && members.is_publishing(node.identity.node) {
+        if reasons.is_empty() && is_publishing() {
             reasons.push("its client URLs are not published yet".to_owned());
         }
         if reasons.is_empty() {
-            return announce(Announcement::Ready(&ready_line(settings)));
+            return announce(Announcement::Ready(&ready_line(settings, Some(&runner.members()))));
         }
         let text = limit.next(env.now(), || {
             let links = service.peers.borrow().missing_links();
-            waiting_line(settings, &[reasons, links].concat().join("; "))
+            waiting_line(settings, Some(&runner.members()), &[reasons, links].concat().join("; "))
         });
         text.inspect(|text| announce(Announcement::Waiting(text)));
         or(async { seen = runner.directory_changed(seen).await }, env.sleep(CHECK_INTERVAL)).await;
@@ -164,17 +164,20 @@ fn unready_reasons<E: Env>(node: &NodeCore<E>, service: &AdmissionService<E>) ->
     reasons
 }
 
-fn waiting_line(settings: &Settings, reasons: &str) -> String {
-    format!("kvserver waiting: {}: {reasons}", node_text(settings))
+fn waiting_line(settings: &Settings, members: Option<&Catalog>, reasons: &str) -> String {
+    format!("kvserver waiting: {}: {reasons}", node_text(settings, members))
 }
 
-fn ready_line(settings: &Settings) -> String {
-    format!("kvserver ready: {}", node_text(settings))
+fn ready_line(settings: &Settings, members: Option<&Catalog>) -> String {
+    format!("kvserver ready: {}", node_text(settings, members))
 }
 
-fn node_text(settings: &Settings) -> String {
-    let (id, nodes) = (settings.node.id, settings.cluster.peers.len());
-    format!("node {id} of {nodes}, listening on {}", settings.listen())
+/// Once the members have changed, an id may exceed their number.
+fn node_text(settings: &Settings, members: Option<&Catalog>) -> String {
+    let (id, listen) = (settings.node.id, settings.listen());
+    let nodes = members.map_or(settings.cluster.peers.len(), |members| members.listed().count());
+    let of = if id as usize <= nodes { format!(" of {nodes}") } else { String::new() };
+    format!("node {id}{of}, listening on {listen}")
 }
 
 #[cfg(test)]
@@ -199,6 +202,6 @@ mod tests {
     fn the_ready_line_keeps_the_form_that_scripts_wait_for() {
         let layers = [("test".into(), "[cluster]\npeers = [\"a:1\", \"b:2\"]\n[node]\nid = 2".into())];
         let settings = Settings::of_layers(&layers).expect("well formed");
-        assert_eq!(ready_line(&settings), "kvserver ready: node 2 of 2, listening on b:2");
+        assert_eq!(ready_line(&settings, None), "kvserver ready: node 2 of 2, listening on b:2");
     }
 }

@@ -9,20 +9,20 @@
 //! [`Starting`] counts the cores that do not serve yet. Until it is zero, the process may exit at any moment:
 //! acknowledged writes are durable, and the next recovery starts from the same files.
 
-use std::cell::{Cell, OnceCell};
+use std::cell::Cell;
 use std::net::TcpListener;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use distribkv_base::ids::{CoreId, NodeId};
+use distribkv_base::ids::CoreId;
 use distribkv_client::tls::NodeTls;
 use distribkv_edge::access::NodeAccess;
 use distribkv_edge::connection::accept::Listeners;
 use distribkv_edge::connection::port::Port;
 use distribkv_edge::connection::transport::TcpIo;
-use distribkv_edge::members::Members;
+use distribkv_edge::members::{Controller, Members};
 use distribkv_edge::watch::WatchLimits;
 use distribkv_edge::{ClientMemory, Edge, EdgeLimits, EdgeOptions, EtcdOptions, Services};
 use distribkv_env::executor::{CorePlacement, CoreThread, ExecutorOptions, start_executor};
@@ -32,18 +32,20 @@ use distribkv_env::ring::{RingEnv, blocking};
 use distribkv_env::{Env, Instant};
 use distribkv_log::{Identity, IdentityStore, LostDirectory};
 use distribkv_shard::admission::{Hello, PeerSettings, Verdict};
+use distribkv_shard::members::Start;
 use distribkv_state::kv;
 
 use crate::host::access::PolicyPoller;
 use crate::host::cluster_file;
-use crate::host::connector::Connector;
 use crate::host::exit::Exit;
-use crate::host::link::{self, Links, Outgoing};
+use crate::host::join::Contacts;
+use crate::host::link::{self, Links};
 use crate::host::mesh::{MeshEnds, Question, mesh};
 use crate::host::monitor::Monitor;
 use crate::host::node::NodeCore;
 use crate::host::open::memory_bytes;
 use crate::host::open::{self, NodeConfig};
+use crate::host::outgoing::OutgoingLinks;
 use crate::host::readiness::{Announce, report_reading_log, report_ready_with};
 use crate::host::store::{NodeFacts, NodeStore};
 use crate::host::traffic::{LinkTraffic, Metered};
@@ -94,6 +96,20 @@ pub struct ServerOptions {
 pub struct Network {
     pub listeners: Vec<(Port, Listeners)>,
     pub members: Members,
+    pub own: Advertised,
+    /// Nodes that may know the members better than the data directory does.
+    pub contacts: Vec<String>,
+}
+
+/// How the settings of a node describe it to the other nodes and to clients.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default)]
+pub struct Advertised {
+    pub name: Option<String>,
+    /// Its address for peers.
+    pub address: String,
+    /// `None`: it serves clients at that address.
+    pub client_urls: Option<Vec<String>>,
 }
 
 /// The listeners of one core.
@@ -106,6 +122,8 @@ struct Shared {
     access: Arc<NodeAccess>,
     memory: ClientMemory,
     members: Members,
+    own: Advertised,
+    contacts: Vec<String>,
     results: mpsc::Sender<CoreResult>,
 }
 
@@ -126,13 +144,10 @@ pub fn run(
     stop_signal: Notification,
 ) -> Result<(), Exit> {
     let members = Members::new(vec![None; node.settings.cluster.peers.len()]);
-    run_on(
-        node,
-        options,
-        placements,
-        Network { listeners: vec![(Port::default(), listeners)], members },
-        stop_signal,
-    )
+    let own = Advertised { address: node.settings.listen().to_owned(), ..Advertised::default() };
+    let network =
+        Network { listeners: vec![(Port::default(), listeners)], members, own, contacts: Vec::new() };
+    run_on(node, options, placements, network, stop_signal)
 }
 
 /// Like [`run`], with several ports.
@@ -141,7 +156,7 @@ pub fn run_on(
     node: NodeConfig,
     options: ServerOptions,
     placements: Vec<CorePlacement>,
-    Network { listeners: ports, members }: Network,
+    Network { listeners: ports, members, own, contacts }: Network,
     stop_signal: Notification,
 ) -> Result<(), Exit> {
     let mut listeners: Vec<CoreListeners> = placements.iter().map(|_| Vec::new()).collect();
@@ -155,7 +170,16 @@ pub fn run_on(
     let access = NodeAccess::new(Duration::from_secs(node.settings.node.auth_token_ttl_s));
 
     let memory = ClientMemory::of_node(memory_bytes(&node.settings), placements.len());
-    let shared = Arc::new(Shared { node: Arc::new(node), options, access, memory, members, results: sender });
+    let shared = Arc::new(Shared {
+        node: Arc::new(node),
+        options,
+        access,
+        memory,
+        members,
+        own,
+        contacts,
+        results: sender,
+    });
     let threads = start_cores(&shared, placements, listeners, stop_signal)?;
     // The first error ends the node.
     for _ in 0..threads.len() {
@@ -332,6 +356,8 @@ impl ServingCore {
         let store = store.with_members(self.shared.members.clone());
         if self.node.core == CoreId(0) {
             self.env.spawn(self.shared.members.clone().maintain(self.env.clone(), store.clone()));
+            self.env
+                .spawn(Controller { env: self.env.clone(), store: store.clone(), start: self.start() }.run());
         }
         self.start_access_control(&store);
         let connections_max = self.shared.options.connections_max;
@@ -356,6 +382,12 @@ impl ServingCore {
         Edge::with_memory(self.env.clone(), store, memory.limit(options), access, memory)
     }
 
+    /// The entry of this node in the catalog.
+    fn start(&self) -> Start {
+        let Advertised { name, address, client_urls } = self.shared.own.clone();
+        Start { name, address, client_urls, directory: self.node.hello().peer_directory() }
+    }
+
     fn start_access_control(&self, store: &NodeStore<RingEnv>) {
         let poller = PolicyPoller {
             env: self.env.clone(),
@@ -374,34 +406,24 @@ impl ServingCore {
         links.settings = Some(PeerSettings::of(cluster));
         let monitor = self.monitor.clone();
         links.on_report = Rc::new(move |report| monitor.receive(report));
+        let (config, node) = (Arc::clone(&self.shared.node), self.node.clone());
+        links.invite = Some(Rc::new(move || config.invitation(&node.identity, &node.runner.members())));
         links
     }
 
     /// Keeps a link to every other node.
     fn start_links(&self) {
-        let addresses = &self.shared.node.settings.cluster.peers;
-        for (to, address) in (1u32..).map(NodeId).zip(addresses) {
-            if to == self.node.identity.node {
-                continue;
-            }
-            let (links, waiting) = (self.links(), self.node.mesh.link_signal(to));
-            let node = self.node.clone();
-            let hello = move || node.hello();
-            let outgoing = Outgoing { to, hello, ancestors: self.node.identity.ancestors.clone(), waiting };
-            let mesh = self.node.mesh.clone();
-            let on_welcome = async move |by| mesh.ask(Question::Welcomed(by)).await;
-            let (mesh, monitor) = (self.node.mesh.clone(), self.monitor.clone());
-            let on_news = move |news| {
-                monitor.link_changed(to, &news);
-                mesh.report_link(to, news);
-            };
-            let connector =
-                Connector::new(address.clone(), links.election * 3, self.shared.options.tls.clone());
-            let (env, traffic) = (self.env.clone(), Rc::new(OnceCell::from(self.monitor.traffic(to))));
-            let connect =
-                async move || Ok(Metered::new(env.clone(), connector.connect().await?, Rc::clone(&traffic)));
-            self.env.spawn(link::keep_outgoing(links, outgoing, connect, on_welcome, on_news));
+        let (tls, contacts) = (self.shared.options.tls.clone(), &self.shared.contacts);
+        if self.node.core == CoreId(0) {
+            self.env.spawn(Contacts::new(contacts, &tls).refresh(self.env.clone(), self.node.runner.clone()));
         }
+        let links = OutgoingLinks {
+            node: self.node.clone(),
+            links: self.links(),
+            monitor: self.monitor.clone(),
+            tls,
+        };
+        self.env.spawn(links.run(contacts.clone()));
     }
 
     /// Returns the handler of connections that do not start with the HTTP/2 preface: links of other nodes.
@@ -432,10 +454,21 @@ impl ServingCore {
     fn report_ready(&self) {
         let Some(service) = self.node.admission.clone() else { return };
         let (env, node, shared) = (self.env.clone(), self.node.clone(), Arc::clone(&self.shared));
+        let start = self.start();
         self.env.spawn(async move {
             let Shared { members, options, .. } = &*shared;
-            report_ready_with(&env, (&node, &service), members, &shared.node.settings, options.announce)
-                .await;
+            let is_publishing = || match node.runner.members() {
+                catalog if catalog.is_activated() => catalog.started(node.identity.node, &start).is_some(),
+                _ => members.is_publishing(node.identity.node),
+            };
+            report_ready_with(
+                &env,
+                (&node, &service),
+                is_publishing,
+                &shared.node.settings,
+                options.announce,
+            )
+            .await;
         });
     }
 }

@@ -1,12 +1,14 @@
 //! Connects the edge of a core to its runner: an implementation of [`Store`].
 
 use std::rc::Rc;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use distribkv_base::ids::{ClusterId, NodeId, ShardId};
 use distribkv_base::input::address::parse_endpoints;
-use distribkv_edge::members::Members;
+use distribkv_base::planted::Planted;
+use distribkv_edge::members::{Members, described};
 use distribkv_edge::store::{
     BackupSource, Identity, NodeAddress, PipelineOrder, Routing, Serving, ShardRoute, Status, Store,
 };
@@ -14,6 +16,7 @@ use distribkv_edge::{SERVICES, is_etcd_service};
 use distribkv_env::os::time::unix_time_ms;
 use distribkv_env::stages::Stages;
 use distribkv_env::{Env, Instant};
+use distribkv_shard::members::{Catalog, Member};
 use distribkv_shard::route::call::{Answered, Failure, Request};
 use distribkv_shard::route::place::{GroupKind, etcd_group};
 use distribkv_shard::{
@@ -29,7 +32,7 @@ pub struct NodeFacts {
     pub shards: u32,
     /// The name of the profile that the node was started with.
     pub profile: String,
-    /// The address of each node, in the order of their ids.
+    /// The address of each founder, in the order of their ids. The runner knows the current members.
     pub addresses: Vec<String>,
     /// When the process started.
     pub started_at: Instant,
@@ -61,18 +64,6 @@ impl<E: Env> NodeStore<E> {
         Self { members, ..self }
     }
 
-    /// The host and port at which a node serves clients: its first client URL, or else `address`.
-    fn client_address(&self, node: NodeId, address: &str) -> String {
-        let urls =
-            self.members.get(node, self.facts.node).map(|member| member.client_urls).unwrap_or_default();
-        let advertised = urls.iter().find_map(|url| parse_endpoints(&[url]).ok()?.addresses.pop());
-        advertised.unwrap_or_else(|| address.to_owned())
-    }
-
-    fn voters(&self) -> Vec<NodeId> {
-        (1u32..).take(self.facts.addresses.len()).map(NodeId).collect()
-    }
-
     fn has_leader(&self, group: ShardId) -> bool {
         !self.runner.is_draining() && self.runner.known(group).is_serving
     }
@@ -91,6 +82,13 @@ impl<E: Env> NodeStore<E> {
         let mut groups = self.runner.required_groups();
         groups.all(|group| if group == etcd { self.has_leader(group) } else { self.serves(group) })
     }
+}
+
+/// The host and port at which a member serves clients: its first client URL, or else its address for peers.
+fn client_address(member: &Member) -> String {
+    let mut urls = member.client_urls.iter().flatten();
+    urls.find_map(|url| parse_endpoints(&[url]).ok()?.addresses.pop())
+        .unwrap_or_else(|| member.started_address())
 }
 
 /// An ordered stream of calls to the runner.
@@ -133,24 +131,40 @@ impl<E: Env> Store for NodeStore<E> {
     }
 
     fn routing(&self) -> Routing {
+        let catalog = described(self, self.catalog());
+        let started = || catalog.listed().filter(|member| catalog.has_started(member));
+        let nodes = |votes| started().filter(|it| it.state.may_vote() == votes).map(|it| it.id).collect();
         let route = |(shard, known): (ShardId, shard::ShardLeader)| ShardRoute {
             shard,
             leader: known.leader,
-            voters: self.voters(),
-            learners: Vec::new(),
+            voters: nodes(true),
+            learners: nodes(false),
         };
-        let address = |(node, address): (NodeId, &String)| NodeAddress {
-            node,
-            address: self.client_address(node, address),
-        };
+        let address = |member: &Member| NodeAddress { node: member.id, address: client_address(member) };
         Routing {
             shards: self.runner.directory().into_iter().take(self.facts.shards as usize).map(route).collect(),
-            nodes: self.voters().into_iter().zip(&self.facts.addresses).map(address).collect(),
+            nodes: started().map(address).collect(),
         }
     }
 
     fn members(&self) -> Members {
         self.members.clone()
+    }
+
+    fn catalog(&self) -> Arc<Catalog> {
+        self.runner.members()
+    }
+
+    fn offer_catalog(&self, catalog: Arc<Catalog>) {
+        self.runner.offer_members(catalog);
+    }
+
+    fn linked_without_minor(&self, minor: u16) -> Option<NodeId> {
+        self.runner.linked_without_minor(minor)
+    }
+
+    fn planted(&self) -> Planted {
+        self.runner.planted()
     }
 
     fn leader(&self, group: ShardId) -> shard::ShardLeader {

@@ -3,10 +3,11 @@
 //! | fact | is |
 //! |---|---|
 //! | `identity`, `noted` | the identity of the directory, and the recorded ones of other nodes |
+//! | `member` | a member in the catalog, once the members have changed |
 //! | `copy` | one copy of an identity or a manifest |
 //! | `lane`, `segment`, `table` | the contents of a manifest |
 //! | `batch` | an intact batch of a segment, up to the segment's recorded end |
-//! | `entry`, `hard-state`, `released`, `standing`, `restart`, `end` | a record of the preceding batch |
+//! | `entry`, `hard-state`, `released`, `standing`, `membership`, `restart`, `end` | a record of the batch |
 //! | `no-batch` | blocks without a batch, up to the next batch or the end |
 //! | `footer`, `block`, `key`, `removed`, `value` | the contents of a run or of a value file |
 //! | `problem` | an object that cannot be read; `verify` gives details |
@@ -29,13 +30,14 @@ use distribkv_log::metadata::identity::Identity;
 use distribkv_log::metadata::manifest::{Manifest, SegmentMeta, TableRef, table_name};
 use distribkv_log::metadata::mirrored_file::MirroredKind;
 use distribkv_log::recovery::scan::NoBatch;
-use distribkv_raft::Standing;
+use distribkv_raft::{Membership, Standing};
 use distribkv_shard::route::place::GroupKind;
 use distribkv_state::engine::table::{EntryRef, Footer, Row, RowValue, TableIndex};
 use distribkv_state::engine::values::handle_of;
 use distribkv_state::kv::{Command, Write};
 
 use super::files::Files;
+use super::members::check_members;
 use super::mirrored_file::{CopyFound, MirroredCopies, join};
 use super::segment::SegmentReader;
 use super::table::TableReader;
@@ -256,6 +258,13 @@ impl<F: Files> Dump<'_, F> {
         for (node, noted) in &identity.peers {
             let fact = Fact::of("noted").number("node", node.0).hex("directory", noted.directory.0);
             self.emit(fact.number("recovered_at", noted.recovered_at.0))?;
+        }
+        let Some(catalog) = check_members(self.files, identity, &mut Vec::new()) else { return Ok(()) };
+        for member in &catalog.members {
+            let fact =
+                Fact::of("member").number("node", member.id.0).text("state", catalog.state_name(member));
+            let (name, urls) = (member.name.as_bytes(), member.peer_urls.join(","));
+            self.emit(fact.bytes("name", name).bytes("peer_urls", urls.as_bytes()))?;
         }
         Ok(())
     }
@@ -510,6 +519,7 @@ fn record_fact(record: &Record<'_>, style: Style) -> Fact {
         Record::Standing { shard, standing } => {
             standing_fact(Fact::of("standing").number("shard", shard.0), standing)
         }
+        Record::Membership { shard, data } => membership_fact(shard, data),
         Record::Restart { shard, index, term } => {
             Fact::of("restart").number("shard", shard.0).number("index", index.0).number("term", term.0)
         }
@@ -520,6 +530,17 @@ fn record_fact(record: &Record<'_>, style: Style) -> Fact {
             Fact::of("end").number("shard", shard.0).number("index", index.0).number("term", term.0)
         }
     }
+}
+
+fn membership_fact(shard: ShardId, data: &[u8]) -> Fact {
+    let Membership { replica, configuration } = Membership::decode(data.to_vec().into()).unwrap_or_default();
+    let nodes = |is_voter| {
+        let members = configuration.members.iter().filter(|member| member.is_voter == is_voter);
+        members.map(|member| member.node.to_string()).collect::<Vec<_>>().join(",")
+    };
+    let fact = Fact::of("membership").number("shard", shard.0).hex("replica", replica.0);
+    let fact = fact.number("term", configuration.stamp.term.0).number("version", configuration.stamp.version);
+    fact.text("voters", nodes(true)).text("learners", nodes(false))
 }
 
 fn standing_fact(fact: Fact, standing: Standing) -> Fact {

@@ -26,6 +26,7 @@
 pub mod files;
 pub mod finding;
 mod lane;
+mod members;
 mod mirrored_file;
 mod segment;
 mod starts;

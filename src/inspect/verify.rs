@@ -21,6 +21,7 @@ use distribkv_shard::route::place::{GroupKind, Layout, additional_groups, legend
 use super::files::Files;
 use super::finding::{Finding, Problem, Severity};
 use super::lane::{LaneLog, read_log};
+use super::members::check_members;
 use super::mirrored_file::{MirroredCopies, join};
 use super::starts::check_starts;
 use super::table::check_snapshot;
@@ -130,6 +131,7 @@ pub fn verify(files: &impl Files) -> io::Result<Report> {
     let mut report = Report::default();
     let identity = read_identity(files, &names, &mut report);
     report.findings.extend(check_starts(files, identity.as_ref()));
+    let members = identity.as_ref().and_then(|identity| check_members(files, identity, &mut report.findings));
     let lanes = lanes(&names, identity.as_ref());
     for (lane, is_there) in lanes {
         let dir = format!("{LANE_DIR_PREFIX}{lane}");
@@ -144,8 +146,9 @@ pub fn verify(files: &impl Files) -> io::Result<Report> {
             || lane_of(name).is_some()
             || MirroredKind::Identity.names().contains(&name)
             || MirroredKind::Starts.names().contains(&name)
+            || MirroredKind::Members.names().contains(&name)
     });
-    if identity.is_some_and(|identity| identity.nodes == 1) {
+    if identity.is_some_and(|own| members.map_or(own.nodes == 1, |all| !all.has_other_voter(own.node))) {
         // No other node has the data.
         let of_peers = report.findings.iter_mut().filter(|finding| finding.severity == Severity::Peers);
         of_peers.for_each(|finding| finding.severity = Severity::Fatal);

@@ -218,7 +218,7 @@ impl MapStore {
                 state.apply(shard, command).map_err(|refusal| Failure::of(FailureKind::Refused(refusal)))?,
             ),
             Request::Transfer { to } => Body::Transferred { leader: to.unwrap_or(NodeId(3)) },
-            Request::Ordered(_) => return Err(Failure::of(FailureKind::NoLeader)),
+            Request::Ordered(_) | Request::Members => return Err(Failure::of(FailureKind::NoLeader)),
         };
         Ok(Answered { node: NodeId(1), shard, term: Term(4), revision: Revision(state.revision), body })
     }
@@ -317,6 +317,8 @@ impl Store for MapStore {
             state_digest: 5,
             lane: LaneId(1),
             is_whole: true,
+            is_learner: false,
+            configuration: <_>::default(),
             is_state_damaged: false,
             snapshot_bytes_written: 0,
             fetch: Some(FetchProgress { bytes_done: 3, bytes_total: 4 }),

@@ -50,3 +50,17 @@ tests:
           - {labels: '{alertname="DistribKVDiskFilling",instance="b"}', value: 1}
           - {labels: '{alertname="DistribKVDamageFound",instance="b"}', value: 1}
           - {labels: '{alertname="DistribKVCertificateExpiresSoon",instance="b"}', value: 1}
+
+  - name: a learner is no change of members
+    interval: 1m
+    input_series:
+      - {series: 'distribkv_cluster_members{job="a",state="voter"}', values: 3+0x40}
+      - {series: 'distribkv_cluster_members{job="a",state="learner"}', values: 1+0x40}
+      - {series: 'distribkv_cluster_members{job="b",state="voter"}', values: 2+0x40}
+      - {series: 'distribkv_cluster_members{job="b",state="unstarted"}', values: 1+0x40}
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 39m
+        exp_samples:
+          - {labels: '{alertname="DistribKVMemberChangeStuck",job="b"}', value: 1}
+          - {labels: '{alertname="DistribKVTwoVoters",job="b"}', value: 1}

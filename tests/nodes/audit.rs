@@ -13,7 +13,7 @@ use crate::processes::{Cluster, Exit, Process};
 /// Few keys, so that every key is read soon after it is written; `--route any` reads from every node.
 const LOAD: &str = "--keys 8 --in-flight 32 --route any --warmup 0s --output json --audit";
 
-static LOADGEN: LazyLock<PathBuf> = LazyLock::new(build_loadgen);
+pub static LOADGEN: LazyLock<PathBuf> = LazyLock::new(build_loadgen);
 
 /// Builds the load generator and returns its path. Cargo sets no `CARGO_BIN_EXE_…` for a binary of another
 /// package, so this runs cargo, which waits if a build is in progress.

@@ -90,8 +90,6 @@ async fn every_member_has_the_same_history_after_a_compaction_and_a_restart() {
     let list = members.member_list(pb::MemberListRequest { linearizable: true }).await.expect("a list");
     let urls = list.into_inner().members.into_iter().flat_map(|member| member.client_ur_ls);
     assert!(urls.eq(cluster.addresses().iter().map(|address| format!("http://{address}"))));
-    let status = members.member_remove(pb::MemberRemoveRequest { id: 1 }).await.expect_err("fixed members");
-    assert!(status.code() == Code::Unimplemented && status.message().contains("--recover"), "{status:?}");
 }
 
 #[tokio::test]

@@ -37,6 +37,7 @@ mod local;
 mod long_calls;
 mod mapped_tables;
 mod mass_close;
+mod members;
 mod mishaps;
 mod monitoring;
 mod old_copy;

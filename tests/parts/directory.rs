@@ -17,7 +17,9 @@ use distribkv_log::{
     Append, Identity, IdentityConfig, IdentityStore, Lane, LaneConfig, OnDamage, OpenError, PeerDirectory,
     RecoveredAt, Recovery, TableRef, table_name,
 };
-use distribkv_raft::{Entry, HardState, Standing};
+use distribkv_raft::{Configuration, Entry, HardState, Member, Membership, ReplicaId, Stamp, Standing};
+use distribkv_shard::config::Cluster;
+use distribkv_shard::members::{Add, Catalog, Change};
 use distribkv_shard::tables::OpenTable;
 use distribkv_state::kv::{self, Command, Limits, Previous, RequestId, State, Write, session_id};
 
@@ -204,6 +206,33 @@ pub fn new_directory(nodes: u32) -> Directory {
     append(&env, &lane, Append { entries: entries(SHARDS[0], 6..=6), ..of(SHARDS[0], 5) });
     end(&env, &lane);
     Directory::of(&env)
+}
+
+/// The directory of a node of three, after a fourth member was added.
+pub fn directory_with_members() -> Directory {
+    let env = new_directory(3).env();
+    let peers = (1..=3).map(|node| format!("host:{node}")).collect();
+    let founders = Catalog::founding(ClusterId(77), &Cluster { peers, shards: 2, ..Cluster::default() });
+    let add = Add { name: "new".into(), peer_urls: vec!["https://host:4".into()], ..Add::default() };
+    let (its, catalog) = (env.clone(), founders.changed(&Change::Add(add), &[]).expect("valid"));
+    env.run(async move {
+        let opened = IdentityStore::open_or_create(its, Path::new("/"), fresh(3)).await;
+        let (mut store, _) = opened.expect("the directory is intact");
+        let nodes = catalog.members.iter().map(|member| (member.id, None)).collect();
+        store.set_members(catalog.encode(), &nodes).await.expect("the files are written");
+    });
+    let lane = begin(&env);
+    append(&env, &lane, Append { membership: Some(Box::new(membership())), ..of(SHARDS[0], 5) });
+    end(&env, &lane);
+    Directory::of(&env)
+}
+
+/// The membership of the first shard in [`directory_with_members`].
+pub fn membership() -> Membership {
+    let mut configuration = Configuration::founding(&[1, 2, 3].map(NodeId));
+    configuration.members.push(Member { node: NodeId(4), replica: ReplicaId(0x4444), is_voter: false });
+    (configuration.stamp, configuration.revision) = (Stamp { term: Term(2), version: 3 }, 1);
+    Membership { replica: ReplicaId(0), configuration }
 }
 
 fn of(shard: ShardId, commit: u64) -> Append {

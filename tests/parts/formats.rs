@@ -9,6 +9,7 @@
 //! | `directory-2` | the same directory with its starts and reach marks, still of version 1 |
 //! | `directory-3` | the same directory of version 2 |
 //! | `directory-4` | the same directory as the current version writes it, of version 4 |
+//! | `directory-5` | the same directory after a change of the members, of version 5 |
 //! | `link-1` | the first bytes of a link in both directions, and frames with a parcel of each kind |
 //!
 //! (`table-1`, a single table, is read by the tests of the state machine. `backup-1` and `backup-2` are
@@ -31,7 +32,10 @@ use distribkv_shard::route::parcel::{
 };
 use distribkv_state::kv::{self, Command, Limits, Query, State};
 
-use crate::directory::{Directory, SHARDS, commands, new_directory, open_identity, open_lane, open_table};
+use crate::directory::{
+    Directory, SHARDS, commands, directory_with_members, membership, new_directory, open_identity, open_lane,
+    open_table,
+};
 
 fn fixture(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures").join(name)
@@ -54,15 +58,27 @@ fn dumped(directory: &Directory) -> String {
 
 #[test]
 fn a_new_directory_equals_the_newest_fixture() {
-    let created = new_directory(3);
-    if is_update() {
-        created.write(&fixture("directory-4"));
+    for (created, name) in [(new_directory(3), "directory-4"), (directory_with_members(), "directory-5")] {
+        if is_update() {
+            created.write(&fixture(name));
+        }
+        let kept = Directory::read(&fixture(name));
+        assert_eq!(created.0.keys().collect::<Vec<_>>(), kept.0.keys().collect::<Vec<_>>());
+        for (file, bytes) in &kept.0 {
+            assert!(created.0[file] == *bytes, "{file} differs from the fixture {name}");
+        }
     }
-    let kept = Directory::read(&fixture("directory-4"));
-    assert_eq!(created.0.keys().collect::<Vec<_>>(), kept.0.keys().collect::<Vec<_>>());
-    for (name, bytes) in &kept.0 {
-        assert!(created.0[name] == *bytes, "{name} differs from the fixture");
-    }
+}
+
+#[test]
+fn a_directory_with_members_can_be_verified_and_opened() {
+    let kept = Directory::read(&fixture("directory-5"));
+    let report = verify(&kept).expect("the directory can be read");
+    assert!(report.findings.is_empty() && dumped(&kept).contains("https://host:4"), "{report:?}");
+    let env = kept.env();
+    assert!(open_identity(&env, 3).expect("the identity is intact").has_members());
+    let (_, recovery) = open_lane(&env).expect("the lane is intact");
+    assert_eq!(recovery.shards[&SHARDS[0]].membership, Some(membership()));
 }
 
 #[test]

@@ -181,6 +181,7 @@ impl Script {
         let append = Append {
             shard,
             number: self.number,
+            membership: None,
             hard_state,
             standing,
             restart,
@@ -310,6 +311,7 @@ fn record_text(record: &Record<'_>) -> String {
         Record::Entry { shard, index, term, data } => {
             format!("shard {shard} {}", entry_text(index, term, data))
         }
+        Record::Membership { shard, data } => format!("shard {shard} membership of {} bytes", data.len()),
         Record::HardState { shard, state } => {
             let vote = state.vote.map_or(0, |node| node.0);
             format!("shard {shard} term {} vote {vote} commit {}", state.term, state.commit)

@@ -23,25 +23,32 @@ const LAYERS: &[(&str, &str)] = &[
     ("client::tls", "base::input"),
     ("client", "base::input client::wire client::tls"),
     ("shard::config", "base::input"),
-    ("shard::admission", "log env shard::config"),
-    ("shard::route", "raft state::kv state::mvcc state::machine"),
+    ("shard::members", "base::input raft log shard::config"),
+    ("shard::admission", "log env shard::config shard::members"),
+    ("shard::route", "raft state::kv state::mvcc state::machine shard::members"),
     ("shard::tables", "log env env::metrics state::engine state::kv state::mvcc state::machine shard::route"),
     (
         "shard",
         "raft log env env::metrics state::engine state::kv state::mvcc state::machine shard::route \
-         shard::tables",
+         shard::tables shard::members shard::admission",
     ),
     (
         "edge",
-        "env env::metrics state::kv state::mvcc state::auth client::wire client::tls shard shard::route",
+        "env env::metrics state::kv state::mvcc state::auth client::wire client::tls shard shard::route \
+         shard::config shard::members",
     ),
     ("distribkv::flags", ""),
     ("distribkv::tune", "shard::config"),
-    ("distribkv::inspect", "raft log env state::engine state::kv state::mvcc state::machine shard::route"),
+    (
+        "distribkv::inspect",
+        "raft log env state::engine state::kv state::mvcc state::machine shard::route \
+         shard::members",
+    ),
     (
         "distribkv::host",
         "base::input raft log env env::metrics state::engine state::kv state::mvcc state::auth \
-         state::machine client::tls shard shard::config shard::admission shard::route shard::tables edge",
+         state::machine client::tls shard shard::config shard::admission shard::route shard::tables edge \
+         shard::members",
     ),
 ];
 

@@ -5,8 +5,8 @@
 //! few calls: the calls of one turn then share a write here and a read on the server, and a burst still uses
 //! all connections.
 //!
-//! Invariant: a node is redialled until the end of the run, even if it leaves the routing table. Nodes change
-//! rarely, and an extra connection costs little.
+//! A node that leaves the routing table gets no new calls, and is not redialled. Its connections keep their
+//! indexes, so that the calls in flight can end.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,6 +32,8 @@ pub struct Links {
     routing: Routing,
     /// For each node of the routing table its index in `nodes`, or `None` if its address is invalid.
     routed: Vec<Option<usize>>,
+    /// The connections of the nodes in the routing table.
+    current: Vec<usize>,
     /// The node that received the last call without a leader.
     next_node: usize,
     /// Connections with something to write; may contain duplicates.
@@ -92,6 +94,7 @@ impl Links {
             nodes: Vec::new(),
             routing: Routing::any_of(&[]),
             routed: Vec::new(),
+            current: Vec::new(),
             next_node: 0,
             dirty: Vec::new(),
             options,
@@ -103,6 +106,10 @@ impl Links {
     /// Replaces the routing table. New nodes get connections, which the next [`Links::poll_due`] dials.
     pub fn set_routing(&mut self, routing: Routing) {
         self.routed = routing.nodes.iter().map(|node| self.node_index(&node.address)).collect();
+        let firsts = self.routed.iter().flatten().map(|node| self.nodes[*node].first);
+        self.current = firsts.flat_map(|first| first..first + self.options.per_node).collect();
+        self.current.sort_unstable();
+        self.current.dedup();
         self.routing = routing;
     }
 
@@ -154,7 +161,8 @@ impl Links {
 
     /// Dials the connections whose backoff is over.
     pub fn poll_due(&mut self, completions: &mut Completions<'_>) {
-        for link in &mut self.links {
+        for index in &self.current {
+            let link = &mut self.links[*index];
             if link.dial_ns().is_some_and(|dial_ns| dial_ns <= completions.now_ns) {
                 link.poll(completions);
             }
@@ -175,18 +183,19 @@ impl Links {
 
     /// Whether every connection has been up, or has failed, at least once.
     pub fn are_settled(&self) -> bool {
-        self.links.iter().all(Link::is_settled)
+        self.current.iter().all(|index| self.links[*index].is_settled())
     }
 
     /// The number of connections that are up, and of all.
     pub fn up(&self) -> ConnectionCount {
-        ConnectionCount { up: self.links.iter().filter(|link| link.is_up()).count(), total: self.links.len() }
+        let up = self.current.iter().filter(|index| self.links[**index].is_up()).count();
+        ConnectionCount { up, total: self.current.len() }
     }
 
     /// Number of connections that were lost before `since_ns` and are still down, or were so in an earlier
     /// call.
     pub fn count_lost(&mut self, since_ns: u64) -> usize {
-        self.links.iter_mut().map(|link| usize::from(link.was_lost(since_ns))).sum()
+        self.current.iter().map(|index| usize::from(self.links[*index].was_lost(since_ns))).sum()
     }
 
     /// Queues an operation for the node that serves its shard, until the next [`Links::flush`]. Returns
@@ -233,7 +242,7 @@ impl Links {
         }
         for _ in 0..self.nodes.len() {
             self.next_node = (self.next_node + 1) % self.nodes.len();
-            if self.is_up(self.next_node) {
+            if self.is_up(self.next_node) && self.routed.contains(&Some(self.next_node)) {
                 return Some(self.next_node);
             }
         }

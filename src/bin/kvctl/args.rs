@@ -10,6 +10,7 @@ use distribkv_client::tls::TlsArgs;
 
 use crate::access_args::AccessCommand;
 use crate::failure::Failure;
+use crate::member_args::MemberCommand;
 
 // Each paragraph is one line, which clap wraps to the width of the terminal.
 const AFTER_HELP: &str = "\
@@ -107,7 +108,8 @@ pub struct Args {
     )]
     pub output: Format,
     /// Timeout of the command: 500ms, 5s, 1m30s, or a number of seconds. For scan, delete --prefix,
-    /// import-etcd and backup, the maximum time without progress; for watch, without a node [default: 10s]
+    /// import-etcd, backup and member, the maximum time without progress; for watch, without a node [default:
+    /// 10s]
     // An option, because backup has another default.
     #[arg(long, value_parser = duration, value_name = "TIME", global = true)]
     pub timeout: Option<Duration>,
@@ -314,6 +316,9 @@ pub enum Command {
         #[arg(value_parser = path::parser())]
         file: PathBuf,
     },
+    /// Lists, adds, replaces, moves and removes the nodes of the cluster while it serves
+    #[command(subcommand)]
+    Member(MemberCommand),
     #[command(flatten)]
     Access(AccessCommand),
 }

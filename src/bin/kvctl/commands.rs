@@ -26,7 +26,7 @@ use crate::groups::Groups;
 use crate::import::{Import, connect_source};
 use crate::output::{self, json_of_optional, note, print, print_json, revision_of};
 use crate::prefix::{Deleted, delete_prefix};
-use crate::{access, backup, keyspace, stages, txn_file, watch};
+use crate::{access, backup, keyspace, members, stages, txn_file, watch};
 
 /// The maximum size of a value or transaction that is read from a file or standard input: the size limit of
 /// gRPC messages.
@@ -133,6 +133,7 @@ impl Run {
             Command::Status { all: false } => self.status(Detail::Nodes).await,
             Command::Stages { interval } => self.stages(interval).await,
             Command::Access(command) => access::run(&self.clerk, self.format, command).await,
+            Command::Member(command) => members::run(&self.clerk, self.format, self.timeout, command).await,
             Command::Shards => self.shards().await,
             Command::Health { service, watch: true } => self.watch(&service).await,
             Command::Health { service, watch: false } => self.health(&service).await,

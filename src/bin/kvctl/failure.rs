@@ -108,6 +108,17 @@ pub enum Failure {
         last_attempt(.0)
     )]
     NotAdvanced(Error),
+    #[error("the cluster has no member {0:?}; see `kvctl member list`")]
+    NoMember(String),
+    #[error("the nodes run a version that cannot change members: upgrade them first")]
+    NoMemberCalls,
+    #[error("{0:?} is the name or id of two members: write id={1} or id={2}")]
+    TwoMembers(String, u32, u32),
+    #[error("refused, nothing was changed: {}", .0.last().map_or("", |last| &last.detail))]
+    MemberRefused(Error),
+    /// A change of members has made no progress for this time, in this state.
+    #[error("no progress for {0:?}: {1}. The change continues; follow it with `kvctl member list --wait`")]
+    MemberStalled(Duration, String),
     /// An import failed after at least this number of keys.
     #[error("import stopped after {0} keys: {1}; repeat it with --overwrite")]
     PartlyImported(usize, ImportFault),
@@ -176,7 +187,13 @@ impl Failure {
             // The request was valid, and can be repeated.
             Self::Scan(_, error) if is_compacted(error) => UNAVAILABLE,
             Self::PartlyDeleted(1.., _) | Self::PartlyImported(..) => UNKNOWN,
-            Self::OnlyInKeyspace(_) | Self::NotEmpty(_) => USAGE,
+            Self::OnlyInKeyspace(_)
+            | Self::NotEmpty(_)
+            | Self::NoMember(_)
+            | Self::NoMemberCalls
+            | Self::TwoMembers(..)
+            | Self::MemberRefused(_) => USAGE,
+            Self::MemberStalled(..) => UNKNOWN,
             Self::Watch(_, WatchError::Compacted { .. }) => NEGATIVE,
             Self::Save(..) | Self::Backup(..) | Self::NoData(..) | Self::NotUpgraded(_) => UNAVAILABLE,
             // The reader closed the pipe early, as `head` does.

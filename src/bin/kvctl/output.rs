@@ -200,10 +200,12 @@ fn cells_of_status(status: &v1::StatusResponse, groups: &Groups) -> [String; 7] 
 fn state_of(status: &v1::StatusResponse, groups: &Groups) -> String {
     let count = |what: &str, n: usize| (n > 0).then(|| format!("{n} {what}"));
     let recovering = |r: &&v1::ReplicaStatus| r.role() == v1::replica_status::Role::Recovering;
+    let learning = |r: &&v1::ReplicaStatus| r.role() == v1::replica_status::Role::Learner;
     let problems = [
         count("lanes poisoned", status.lanes.iter().filter(|lane| lane.poisoned).count()),
         count("lanes with a full disk", status.lanes.iter().filter(|lane| lane.disk_full).count()),
         count("replicas recovering", status.replicas.iter().filter(recovering).count()),
+        count("replicas without a vote", status.replicas.iter().filter(learning).count()),
         count("replicas without a leader", status.replicas.iter().filter(|r| r.leader == 0).count()),
         text_of_fetches(status),
     ];

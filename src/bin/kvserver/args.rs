@@ -14,7 +14,7 @@ use distribkv_base::input::duration::{self, Unit};
 use distribkv_base::input::{path, text};
 use distribkv_base::planted::Planted;
 use distribkv_log::{LostDirectory, RecoveredAt};
-use distribkv_shard::config::{LogFormat, PROFILE_NAMES, Settings, built_in_profile};
+use distribkv_shard::config::{LogFormat, PROFILE_NAMES, built_in_profile};
 
 use crate::etcd_settings::Given;
 use crate::tls::TlsFlags;
@@ -42,7 +42,7 @@ pub struct Cli {
 pub const PROFILE_DEFAULT: &str = "balanced";
 
 const AFTER_HELP: &str = "Exit codes:
-  0   stopped on request
+  0   stopped on request, or removed from the cluster
   1   I/O error on a file or socket
   2   invalid flags, settings or certificates
   10  data directory in use
@@ -59,9 +59,9 @@ const AFTER_HELP: &str = "Exit codes:
   21  `kvserver tune`: this host does not meet a requirement
 
 These settings must be the same on all nodes: --peers, --shards, --cluster-name, --election-timeout-ms,
---heartbeat-ms, lease_reads. Peers, shards and name are fixed when the cluster is created. To change one of
-the others, stop all nodes, then start all of them with the new value: a rolling change fails, because a node
-that the majority refuses exits with code 19.";
+--heartbeat-ms, lease_reads. Shards and name are fixed when the cluster is created, and `kvctl member`
+changes its nodes. To change one of the others, stop all nodes, then start all of them with the new value: a
+rolling change fails, because a node that the majority refuses exits with code 19.";
 
 #[derive(Debug, Subcommand)]
 pub enum Command {
@@ -278,6 +278,14 @@ pub struct NodeArgs {
     /// [::1]:10001.
     #[arg(long, value_name = "A,B,C")]
     pub peers: Option<Vec<String>>,
+    /// Join a running cluster through one of these members, after `kvctl member add`.
+    ///
+    /// Give the address that was added with --initial-advertise-peer-urls, and a name with --name. The node
+    /// serves clients and peers at that address or at --listen, unless --listen-peer-urls separates them. Its
+    /// data directory is NAME.etcd by default. Later starts take the same flags, and use the addresses only
+    /// if the members have changed meanwhile.
+    #[arg(long, value_name = "HOST:PORT,...")]
+    pub join: Option<String>,
     /// Name that distinguishes this cluster from others [default: default].
     #[arg(long, value_name = "NAME")]
     pub cluster_name: Option<String>,
@@ -394,15 +402,10 @@ fn cluster_id(text: &str) -> Result<ClusterId, String> {
 
 impl NodeArgs {
     /// The declaration that the data directory is lost, with the current time, if `--recover` is given.
-    pub fn recovery(&self, settings: &Settings) -> Result<Option<LostDirectory>, String> {
-        if self.recover.is_some() && settings.cluster.peers.len() == 1 {
-            let text = "--recover: a single-node cluster has no other node to fetch the data from. Bring the \
-                        data directory back, or start without --recover, with an empty directory";
-            return Err(text.into());
-        }
+    pub fn recovery(&self) -> Option<LostDirectory> {
         let now = SystemTime::now().duration_since(UNIX_EPOCH);
         let now = now.map_or(1, |since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX).max(1));
-        Ok(self.recover.map(|cluster| LostDirectory { at: RecoveredAt(now), cluster }))
+        self.recover.map(|cluster| LostDirectory { at: RecoveredAt(now), cluster })
     }
 
     /// The password in the file of `--reset-root-password`.
@@ -600,14 +603,13 @@ mod tests {
     #[test]
     fn a_single_node_cluster_cannot_recover_its_node() {
         let alone = Cli::parse_from(["kvserver", "--recover"]).node;
-        let settings = alone.settings().expect("valid flags");
-        let error = alone.recovery(&settings).expect_err("there is no other node");
+        let resolved = alone.resolve().expect("valid flags");
+        let checked = crate::join::check_flags(&resolved.settings, &resolved.topology, true);
+        let error = checked.expect_err("there is no other node");
         assert!(error.contains("--recover"), "{error}");
         let of_three = |more: &[&'static str]| {
             let line = ["kvserver", "--id", "2", "--peers", "a:1,b:2,c:3"];
-            let node = Cli::parse_from(line.iter().chain(more)).node;
-            let settings = node.settings().expect("valid flags");
-            node.recovery(&settings).expect("there are other nodes")
+            Cli::parse_from(line.iter().chain(more)).node.recovery()
         };
         assert_eq!(of_three(&[]), None);
         let lost = of_three(&["--recover"]).expect("--recover is given");

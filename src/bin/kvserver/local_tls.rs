@@ -7,7 +7,7 @@ use std::{fs, io};
 
 use distribkv_client::tls::{Authority, ClientTls, Files, Subject};
 
-use crate::recover::quoted;
+use distribkv_base::input::text::shell_word;
 
 const VALID_DAYS: i64 = 365;
 
@@ -50,7 +50,7 @@ impl LocalTls {
     /// The flags for kvctl, loadgen, etcdctl and curl, each followed by a space.
     pub fn client_flags(&self) -> String {
         [("cacert", "ca.crt"), ("cert", "client.crt"), ("key", "client.key")]
-            .map(|(flag, file)| format!("--{flag} {} ", quoted(&self.dir.join(file).to_string_lossy())))
+            .map(|(flag, file)| format!("--{flag} {} ", shell_word(&self.dir.join(file).to_string_lossy())))
             .concat()
     }
 }

@@ -10,6 +10,7 @@ mod etcd_settings;
 mod event;
 mod heap;
 mod inspect;
+mod join;
 mod local;
 mod local_tls;
 mod logging;
@@ -87,7 +88,8 @@ fn report_result(result: Result<(), Exit>) -> i32 {
 /// Prints why the process exits, and returns its exit code.
 fn report(exit: Exit) -> i32 {
     let (code, text) = (exit.code(), format!("kvserver: {exit}"));
-    output::stderr().last_line(Event::error("exit", &text).with("code", u64::from(code.unsigned_abs())));
+    let event = if code == 0 { Event::info("exit", &text) } else { Event::error("exit", &text) };
+    output::stderr().last_line(event.with("code", u64::from(code.unsigned_abs())));
     code
 }
 
@@ -106,16 +108,10 @@ fn exit_with_usage(args: &[OsString], error: &clap::Error) -> ! {
 fn run_node(args: &NodeArgs) -> Result<(), Exit> {
     let NodeSettings { settings, topology, etcd, notices } = event::settings_of(args)?;
     etcd.check_protections(&settings.node, &topology).map_err(Exit::Usage)?;
-    if topology.lacks_directory && args.recover.is_none() {
-        return Err(Exit::Usage(format!(
-            "--initial-cluster-state is existing, but {} has no node. The members of a cluster are fixed: \
-             start with --recover to replace the lost directory of one of them",
-            settings.data_dir().display()
-        )));
-    }
+    join::check_flags(&settings, &topology, args.recover.is_some()).map_err(Exit::Usage)?;
     heap::keep(&settings);
     let planted = args.planted().map_err(Exit::Usage)?;
-    let recovery = args.recovery(&settings).map_err(Exit::Usage)?;
+    let recovery = args.recovery();
     let new_root_password = args.new_root_password().map_err(Exit::Usage)?;
     serve::follow_parent(args.die_with_parent)?;
     logging::start(&settings)?;

@@ -1,9 +1,8 @@
 //! Messages about a node whose data directory was lost, and the command that recovers it.
 
-use std::borrow::Cow;
-
 use distribkv::host::exit::Exit;
 use distribkv_base::ids::ClusterId;
+use distribkv_base::input::text::shell_word;
 
 /// Removed from the command: `kvserver local` sets this flag, and its process may have exited.
 const PARENT_FLAG: &str = "die-with-parent";
@@ -32,18 +31,8 @@ fn command(args: impl Iterator<Item = String>) -> String {
         name.starts_with('-') && name.trim_start_matches('-') == flag
     };
     let words = args.filter(|word| !is_flag(word, PARENT_FLAG) && !is_flag(word, RECOVER_FLAG));
-    let words: Vec<String> = words.map(|word| quoted(&word).into_owned()).collect();
+    let words: Vec<String> = words.map(|word| shell_word(&word).into_owned()).collect();
     words.join(" ") + " --" + RECOVER_FLAG
-}
-
-/// Quotes a word for a shell if necessary.
-pub fn quoted(word: &str) -> Cow<'_, str> {
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_./:,=+@%".contains(&byte);
-    if !word.is_empty() && word.bytes().all(is_plain) {
-        Cow::Borrowed(word)
-    } else {
-        Cow::Owned(format!("'{}'", word.replace('\'', "'\\''")))
-    }
 }
 
 #[cfg(test)]

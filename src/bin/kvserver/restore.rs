@@ -23,13 +23,16 @@ use distribkv_shard::route::place::GroupKind;
 
 use crate::args::RestoreArgs;
 use crate::data_dir::{LOCK_FILE, lock, refuse_etcd};
+use crate::etcd_settings::Origin;
 use crate::event::{self, Event};
 use crate::placement::cores_of;
 use crate::restore_history::History;
 use crate::restore_input::{Input, SPOOL_FILE};
 use crate::restore_progress::Progress;
 use crate::serve::follow_parent;
+use crate::settings::NodeSettings;
 use crate::{inspect, logging, output};
+use distribkv_shard::config::CLUSTER_NODES_MAX;
 
 /// Entries that file systems create in the root of a volume: ext4, JFS, quota files, NILFS, and the snapshots
 /// of ZFS and of network storage.
@@ -46,7 +49,14 @@ const FILE_SYSTEM_ENTRIES: [&str; 9] = [
 ];
 
 pub fn run(args: &RestoreArgs) -> Result<(), Exit> {
-    let settings = event::settings_of(&args.node)?.settings;
+    let NodeSettings { settings, topology, .. } = event::settings_of(&args.node)?;
+    // The nodes would serve as separate clusters.
+    if topology.origin == Origin::Join || topology.contacts.len() >= CLUSTER_NODES_MAX {
+        return Err(Exit::Usage(format!(
+            "a restore founds a cluster: name its nodes, at most {CLUSTER_NODES_MAX}, with --peers or \
+             --initial-cluster, and leave out --join"
+        )));
+    }
     follow_parent(args.node.die_with_parent)?;
     logging::start(&settings)?;
     // All value files of a group are open at once.

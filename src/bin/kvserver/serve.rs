@@ -25,6 +25,7 @@ use sd_notify::NotifyState;
 
 use crate::etcd_settings::{Place, Topology};
 use crate::event::Event;
+use crate::join::{self, Joiner};
 use crate::placement::placements;
 use crate::tune::{self, gather};
 use crate::{data_dir, heap, output, recover, tls};
@@ -35,10 +36,10 @@ const RESERVED_FILES: std::ops::RangeInclusive<u64> = 512..=32_768;
 /// Runs a node until it stops. `profile` is the name of its profile; `recovery` is set if its data directory
 /// was declared lost.
 pub fn run(
-    settings: Settings,
-    topology: Topology,
+    mut settings: Settings,
+    mut topology: Topology,
     profile: String,
-    recovery: Option<LostDirectory>,
+    mut recovery: Option<LostDirectory>,
     new_root_password: Option<String>,
     planted: Planted,
 ) -> Result<(), Exit> {
@@ -49,7 +50,8 @@ pub fn run(
     let open_files_max = process::raise_open_files().map_err(not_raised)?;
     let stop_signal = watch_signals(&starting)?;
     output::start();
-    let tls = tls::start(&settings)?;
+    let joins = join::follow_directory(&mut settings, &mut topology)?;
+    let tls = tls::start(&settings, &topology.own.address)?;
     let placements = placements(&settings)?;
     let dir = settings.data_dir();
     let _lock = data_dir::lock(&dir)?;
@@ -57,6 +59,10 @@ pub fn run(
     let listeners =
         topology.listeners.iter().map(|(place, port)| Ok((*port, listen(place, placements.len())?)));
     let listeners = listeners.collect::<Result<Vec<_>, Exit>>()?;
+    if joins {
+        let joiner = Joiner { settings, topology, recovery, cores };
+        Joiner { settings, topology, recovery, .. } = joiner.join(tls.clone(), announce)?;
+    }
     let bound: Vec<_> = listeners
         .iter()
         .flat_map(|(port, bound)| bound.addresses.iter().map(|address| (*address, *port)))
@@ -85,7 +91,8 @@ pub fn run(
     let mut node = NodeConfig::new(settings, cores);
     node.recovery = recovery;
     node.planted = planted;
-    let network = Network { listeners, members: Members::new(topology.members) };
+    let Topology { members, own, contacts, .. } = topology;
+    let network = Network { listeners, members: Members::new(members), own, contacts };
     server::run_on(node, options, placements, network, stop_signal)?;
     tracing::info!("stopped");
     Ok(())

@@ -14,7 +14,7 @@ use distribkv_env::os::cgroup;
 use distribkv_shard::config::{FLAGS, Invalid, Settings, built_in_profile};
 
 use crate::args::{NodeArgs, PROFILE_DEFAULT};
-use crate::etcd_settings::{EtcdSettings, Given, Topology};
+use crate::etcd_settings::{EtcdSettings, Given, Origin, Topology};
 use crate::tls::TlsFlags;
 
 /// The address of a node without any settings.
@@ -59,7 +59,11 @@ impl NodeArgs {
         }
         let files = self.files()?;
         let mut etcd = EtcdSettings::read(self.etcd.variables.clone(), self.etcd.flags.clone())?;
-        let is_member = self.is_etcd_member(&files.merge(&[], &[self])?, &etcd);
+        let contacts = self.join.as_ref().map(|join| address::parse_endpoints(&[join])).transpose();
+        let contacts = contacts.map_err(|fault| format!("--join {fault}"))?.map(|join| join.addresses);
+        let own = files.merge(&[], &[self])?;
+        let is_joiner = contacts.is_some() && (own.cluster.peers.is_empty() || own.node.id == 0);
+        let is_member = is_joiner || self.is_etcd_member(&own, &etcd);
         if !is_member {
             etcd.set_has_peers()?;
         }
@@ -77,13 +81,18 @@ impl NodeArgs {
         if let Some(nodes) = self.nodes_on_host.filter(|_| settings.node.memory_bytes == 0) {
             settings.node.memory_bytes = (cgroup::memory_bytes() / nodes).max(64 << 20);
         }
-        let of_member = is_member.then(|| etcd.topology_of_member(&mut settings)).transpose()?;
+        let topology =
+            if is_joiner { EtcdSettings::topology_of_joiner } else { EtcdSettings::topology_of_member };
+        let of_member = is_member.then(|| topology(&etcd, &mut settings)).transpose()?;
         if settings.cluster.peers.is_empty() && self.config.is_none() {
             settings.cluster.peers = vec![ADDRESS_DEFAULT.into()];
             settings.node.id = settings.node.id.max(1);
         }
         settings.validate().map_err(|invalid| self.explain(invalid, &files, &etcd, is_member))?;
-        let topology = of_member.map_or_else(|| etcd.topology_with_peers(&settings), Ok)?;
+        let mut topology = of_member.map_or_else(|| etcd.topology_with_peers(&settings), Ok)?;
+        if let Some(contacts) = contacts {
+            (topology.contacts, topology.origin) = (contacts, Origin::Join);
+        }
         Ok(NodeSettings { settings, topology, etcd, notices })
     }
 
@@ -102,7 +111,9 @@ impl NodeArgs {
         }
         // Variables alone do not move a node that already runs without any settings.
         let dir = own.node.data_dir.clone().unwrap_or_else(|| "./data/node-1".into());
+        let members = cluster_file::stored_members(&dir).ok().flatten();
         let is_bare = cluster_file::has_identity(&dir)
+            && members.is_none_or(|(catalog, id)| catalog.is_founder(id))
             && cluster_file::founded(&dir).is_none_or(|(cluster, _)| cluster.peers == [ADDRESS_DEFAULT]);
         self.etcd.is_program_name || etcd.names_member() || (etcd.has_member_variables() && !is_bare)
     }

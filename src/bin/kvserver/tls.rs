@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+use distribkv::host::cluster_file;
 use distribkv::host::exit::Exit;
 use distribkv_base::input::path;
 use distribkv_client::tls::{Files, NodeOptions, NodeTls, PeerPolicy, start_reloading};
@@ -97,7 +98,7 @@ impl TlsFlags {
 }
 
 /// Loads the certificates of a node, and keeps them up to date.
-pub fn start(settings: &Settings) -> Result<NodeTls, Exit> {
+pub fn start(settings: &Settings, own_address: &str) -> Result<NodeTls, Exit> {
     let node = settings.node.clone();
     let policy = PeerPolicy {
         allowed_common_names: node.peer_cert_allowed_cn,
@@ -109,7 +110,7 @@ pub fn start(settings: &Settings) -> Result<NodeTls, Exit> {
         client_cert_auth: node.client_cert_auth,
         peers: Files { cert: node.peer_cert_file, key: node.peer_key_file, ca: node.peer_trusted_ca_file },
         addresses: settings.cluster.peers.clone(),
-        own_address: settings.cluster.peers[node.id as usize - 1].clone(),
+        own_address: own_address.to_owned(),
     };
     let tls = NodeTls::load_with(options, policy).map_err(|error| Exit::Usage(error.to_string()))?;
     start_reloading(&tls).map_err(|source| Exit::Io { what: "watching the TLS files".into(), source })?;
@@ -139,7 +140,9 @@ pub fn plain_text_warnings(settings: &Settings, addresses: &[(SocketAddr, Port)]
              --cert-file and --key-file, and use https in a URL"
         ));
     }
-    let has_plain_links = settings.node.peer_cert_file.is_none() && settings.cluster.peers.len() > 1;
+    let has_members = matches!(cluster_file::stored_members(&settings.data_dir()), Ok(Some(_)));
+    let has_plain_links =
+        settings.node.peer_cert_file.is_none() && (settings.cluster.peers.len() > 1 || has_members);
     if let Some(address) = exposed(&|port| matches!(port.role, Role::All | Role::Peers) && has_plain_links) {
         warnings.push(format!(
             "accepting peers on {address} without TLS: any host that reaches this port can pose as a node \

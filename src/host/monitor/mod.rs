@@ -23,6 +23,7 @@ use distribkv_env::metrics::{Metric, Readings};
 use distribkv_env::os::time::unix_time_ms;
 use distribkv_env::{Env, Instant};
 use distribkv_shard::Questions;
+use distribkv_shard::members::{Catalog, Member};
 use distribkv_shard::route::parcel::Report;
 use futures_lite::future::{or, zip};
 
@@ -84,13 +85,10 @@ impl<E: Env> Monitor<E> {
     /// Creates the monitor of a core. It answers nothing before [`Self::run`].
     #[must_use]
     pub fn new(env: E, node: NodeCore<E>, config: Arc<NodeConfig>, started_at: Instant) -> Self {
-        let nodes = (1..).map(NodeId).take(config.settings.cluster.peers.len());
-        let peers = nodes.filter(|peer| *peer != node.identity.node);
-        let link = || Link { error: Some("connecting".to_owned()), disconnects: 0, traffic: Rc::default() };
-        let links = peers.map(|peer| (peer, link()));
-        Self(Rc::new(Inner {
+        let catalog = node.runner.members();
+        let monitor = Self(Rc::new(Inner {
             started_unix: Duration::from_millis(unix_time_ms()).saturating_sub(env.now().since(started_at)),
-            links: RefCell::new(links.collect()),
+            links: RefCell::default(),
             core_questions: RefCell::default(),
             peer_questions: RefCell::default(),
             node_rounds: Rounds::new(),
@@ -101,7 +99,19 @@ impl<E: Env> Monitor<E> {
             node,
             config,
             started_at,
-        }))
+        }));
+        monitor.follow(&catalog);
+        monitor
+    }
+
+    /// Keeps the state of one link for each other member.
+    pub(super) fn follow(&self, catalog: &Catalog) {
+        let mut links = self.0.links.borrow_mut();
+        links.retain(|peer, _| catalog.member(*peer).is_some());
+        let link = || Link { error: Some("connecting".to_owned()), disconnects: 0, traffic: Rc::default() };
+        for peer in catalog.listed().filter(|member| member.id != self.0.node.identity.node) {
+            links.entry(peer.id).or_insert_with(link);
+        }
     }
 
     /// Handles the messages for this core forever. `measure_edge` adds the metrics of the core's edge.
@@ -183,6 +193,13 @@ impl<E: Env> Inner<E> {
         readings.add(Metric::Info, &[&cluster, &node, env!("CARGO_PKG_VERSION")], 1);
         readings.add(Metric::Cores, &[], 1);
         readings.add_time(Metric::StartTime, &[], self.started_unix);
+        let catalog = self.node.runner.members();
+        for state in ["voter", "learner", "unstarted", "joining", "promoting", "leaving"] {
+            let count = catalog.listed().filter(|member| catalog.state_name(member) == state).count();
+            readings.add(Metric::Members, &[state], count as u64);
+        }
+        let is_learner = catalog.member(identity.node).is_some_and(|own| own.is_learner);
+        readings.add(Metric::EtcdIsLearner, &[], is_learner.into());
         for (peer, link) in self.links.borrow().iter() {
             link.traffic.measure(*peer, &mut readings);
             let peer = peer.to_string();
@@ -248,14 +265,16 @@ impl<E: Env> Inner<E> {
     async fn gather_nodes(&self) -> Result<Vec<NodeView>, String> {
         let (own, mut summaries) = zip(self.summary(), self.ask_peers()).await;
         summaries.insert(self.node.identity.node, own?);
-        let links = self.links.borrow();
-        let view = |(id, address): (u32, &String)| NodeView {
-            id,
-            address: address.clone(),
-            link_error: links.get(&NodeId(id)).and_then(|link| link.error.clone()),
-            summary: summaries.remove(&NodeId(id)),
+        let (links, catalog) = (self.links.borrow(), self.node.runner.members());
+        let view = |member: &Member| NodeView {
+            id: member.id.0,
+            name: member.name.clone(),
+            state: catalog.state_name(member),
+            address: member.address(),
+            link_error: links.get(&member.id).and_then(|link| link.error.clone()),
+            summary: summaries.remove(&member.id),
         };
-        Ok((1..).zip(&self.config.settings.cluster.peers).map(view).collect())
+        Ok(catalog.listed().map(view).collect())
     }
 
     /// The summaries of the other nodes that have a link and answer in time.

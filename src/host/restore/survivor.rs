@@ -145,7 +145,9 @@ impl Survivor {
             }
             // In a recovered directory, a replica without a standing has not reached its peers yet.
             let is_forgetful = |standing| matches!(standing, Standing::Forgetful { .. });
-            if source.log.standing.map_or(self.identity.is_recovered(), is_forgetful) {
+            let is_learner = source.log.is_learner_on(self.identity.node);
+            let began_empty = self.identity.is_recovered() || self.identity.node.0 > self.identity.nodes;
+            if is_learner || source.log.standing.map_or(began_empty, is_forgetful) {
                 source.losses.push(Loss::UnknownEnd);
             }
             self.shards.insert(shard, source);

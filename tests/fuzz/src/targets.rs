@@ -39,7 +39,9 @@ use distribkv_log::metadata::reach::Reach;
 use distribkv_log::metadata::starts::Starts;
 use distribkv_log::{Lane, LaneConfig, OpenError};
 use distribkv_raft as raft;
+use distribkv_shard::admission::Invitation;
 use distribkv_shard::admission::{HELLO_BYTES, Hello, VERDICT_BYTES, Verdict};
+use distribkv_shard::members::Catalog;
 use distribkv_shard::route::call::Request;
 use distribkv_shard::route::parcel::Parcel;
 use distribkv_state::engine::table::{self, Block, Footer, Header, PAGE_BYTES, Part, TableIndex};
@@ -144,6 +146,7 @@ fn twin_file(kind: MirroredKind, payload: &[u8]) -> Vec<u8> {
         MirroredKind::Manifest => 1,
         MirroredKind::Identity => 2,
         MirroredKind::Starts => 3,
+        MirroredKind::Members => 4,
     };
     let mut bytes = b"dKVt".to_vec();
     bytes.extend_from_slice(&mirrored_file::FORMAT.to_le_bytes());
@@ -481,14 +484,16 @@ pub fn manifest(data: &[u8]) {
         reach.encode(&mut block);
         assert_eq!(Reach::decode(&block), Some(reach), "a decoded reach mark must encode to the same one");
     }
-    for kind in [MirroredKind::Manifest, MirroredKind::Identity, MirroredKind::Starts] {
+    for kind in [MirroredKind::Manifest, MirroredKind::Identity, MirroredKind::Starts, MirroredKind::Members]
+    {
         let payload = mirrored_file::decode(data, kind).map(|copy| copy.payload.to_vec());
         for payload in [payload.as_deref(), Some(data)].into_iter().flatten() {
             read_payload(kind, payload);
         }
     }
     let mut directory = Directory(BTreeMap::new());
-    for kind in [MirroredKind::Manifest, MirroredKind::Identity, MirroredKind::Starts] {
+    for kind in [MirroredKind::Manifest, MirroredKind::Identity, MirroredKind::Starts, MirroredKind::Members]
+    {
         let dir = if kind == MirroredKind::Manifest { "lane-0/" } else { "" };
         let [a, b] = kind.names().map(|name| format!("{dir}{name}"));
         directory.0.insert(a, twin_file(kind, data));
@@ -512,6 +517,12 @@ fn read_payload(kind: MirroredKind, payload: &[u8]) {
                     "a manifest must round-trip"
                 );
             }
+        }
+        MirroredKind::Members => {
+            if let Some(read) = Catalog::decode(payload) {
+                assert_eq!(Catalog::decode(&read.encode()), Some(read), "a catalog must round-trip");
+            }
+            drop(Invitation::decode(payload).map(|read| read.starts(distribkv_base::ids::NodeId(1))));
         }
         MirroredKind::Starts => {
             if let Some(read) = Starts::decode(payload) {
@@ -603,7 +614,7 @@ fn assert_round_trip(request: &Request) {
             query.encode(&mut bytes);
             assert_eq!(Query::decode(bytes.into()).as_ref(), Ok(query));
         }
-        Request::Transfer { .. } | Request::Ordered(_) => {}
+        Request::Transfer { .. } | Request::Ordered(_) | Request::Members => {}
     }
 }
 

@@ -10,8 +10,15 @@ use super::support::{Stream, add_users, as_root, code_of, token_of};
 use crate::processes::{Cluster, Node, get, put};
 
 /// The methods that any user may call. An empty Alarm request lists the alarms.
-const FOR_USERS: [&str; 6] =
-    ["Cluster/Status", "Cluster/Shards", "Cluster/Groups", "MemberList", "Maintenance/Status", "Alarm"];
+const FOR_USERS: [&str; 7] = [
+    "Cluster/Members",
+    "Cluster/Status",
+    "Cluster/Shards",
+    "Cluster/Groups",
+    "MemberList",
+    "Maintenance/Status",
+    "Alarm",
+];
 /// The methods that a user may call who can write any key.
 const FOR_WRITERS: [&str; 4] = ["Session/Open", "Session/KeepAlive", "Session/Close", "LeaseGrant"];
 /// A lease with a key that only root may use.

@@ -33,6 +33,7 @@ enum Outcome {
 struct Record {
     appends: Vec<(String, String, Outcome)>,
     creations: Vec<(String, Outcome)>,
+    longest_round: Duration,
 }
 
 /// Running writers.
@@ -57,7 +58,11 @@ pub struct Tally {
 impl Load {
     /// Starts this many writers on the current `LocalSet`.
     pub fn start(addresses: Vec<String>, writers: usize) -> Self {
-        let clerk = Clerk::connect(addresses).expect("well-formed addresses");
+        Self::with_clerk(Clerk::connect(addresses).expect("well-formed addresses"), writers)
+    }
+
+    /// Like [`Self::start`], with this client.
+    pub fn with_clerk(clerk: Clerk, writers: usize) -> Self {
         let stop = Rc::new(Cell::new(false));
         let records: Vec<Rc<RefCell<Record>>> = (0..writers).map(|_| Rc::default()).collect();
         let start = |(number, record): (usize, &Rc<RefCell<Record>>)| {
@@ -82,6 +87,11 @@ impl Load {
             }
         }
         tally
+    }
+
+    /// The longest time that a writer needed for two writes.
+    pub fn longest_pause(&self) -> Duration {
+        self.records.iter().map(|record| record.borrow().longest_round).max().unwrap_or_default()
     }
 
     /// Waits until this many further writes are acknowledged.
@@ -123,7 +133,7 @@ async fn write(number: usize, clerk: Clerk, record: Rc<RefCell<Record>>, stop: R
             return;
         }
         let key = keys[at % keys.len()].clone();
-        let token = format!("{number}.{at};");
+        let (token, began) = (format!("{number}.{at};"), std::time::Instant::now());
         let outcome =
             outcome_of(clerk.append(key.clone(), token.clone()).await.map(|response| response.succeeded));
         record.borrow_mut().appends.push((key, token, outcome));
@@ -131,6 +141,8 @@ async fn write(number: usize, clerk: Clerk, record: Rc<RefCell<Record>>, stop: R
         let created = clerk.compare_and_swap(key.clone(), 0, key.clone()).await;
         let outcome = outcome_of(created.map(|response| response.succeeded));
         record.borrow_mut().creations.push((key, outcome));
+        let longest = record.borrow().longest_round.max(began.elapsed());
+        record.borrow_mut().longest_round = longest;
         tokio::time::sleep(PAUSE).await;
     }
 }

@@ -67,7 +67,7 @@ impl SimClerk {
         config: Config,
         loss: Chance,
     ) -> Self {
-        let endpoints: Vec<String> = cluster.nodes().into_iter().map(address).collect();
+        let endpoints: Vec<String> = cluster.machines().into_iter().map(address).collect();
         Self {
             world: world.clone(),
             cluster: cluster.clone(),

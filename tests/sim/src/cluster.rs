@@ -12,6 +12,7 @@
 
 mod earlier_version;
 mod links;
+mod members;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -33,6 +34,7 @@ use distribkv_env::Env;
 use distribkv_env::signal::{AnswerReceiver, answer};
 use distribkv_log::{LostDirectory, RecoveredAt};
 use distribkv_shard::config::{Cluster as ClusterSettings, Node as NodeSettings, Settings};
+use distribkv_shard::members::State;
 use distribkv_shard::route::call::{Answered, Failure, Request};
 use distribkv_shard::{BackupFacts, CoreStatus, Role, Runner, ShardLeader, TableFailure};
 
@@ -43,6 +45,7 @@ use crate::executor::{World, WorldHandle};
 use crate::network::{Network, NetworkConfig};
 use crate::observer::{InvariantViolation, Observer};
 use links::{CoreLinks, OpenLinks, Packet};
+pub use members::Presence;
 
 /// The settings of a cluster.
 #[derive(Clone, Debug)]
@@ -130,6 +133,9 @@ struct Node {
     is_earlier_version: Cell<bool>,
     /// Whether its disk may have lost data without a trace.
     silent_loss: Cell<SilentLoss>,
+    presence: Cell<Presence>,
+    /// The configuration of its last start.
+    config: RefCell<Option<Arc<NodeConfig>>>,
 }
 
 /// The exit code of a node that the simulator stops because its disk may have lost data without a trace.
@@ -147,14 +153,21 @@ struct Inner {
     network: Network<Packet>,
     nodes: BTreeMap<NodeId, Node>,
     observer: RefCell<Observer>,
+    is_dropped: RefCell<Option<links::ParcelFilter>>,
 }
 
 impl Cluster {
     /// Creates a cluster with empty disks. No node runs yet.
     #[must_use]
     pub fn new(world: &World, config: ClusterConfig) -> Self {
+        Self::with_spares(world, config, 0)
+    }
+
+    /// Like [`Self::new`], with machines for the nodes that join later. Only then do nodes change members.
+    #[must_use]
+    pub fn with_spares(world: &World, config: ClusterConfig, spares: u32) -> Self {
         let handle = world.handle();
-        let nodes = (1..=config.nodes).map(NodeId).map(|id| {
+        let nodes = (1..=config.nodes + spares).map(NodeId).map(|id| {
             let machine = Machine::new(&handle, id, config.disk.clone());
             machine.disk().prepare_dir(&data_root());
             let node = Node {
@@ -170,18 +183,36 @@ impl Cluster {
                 is_directory_lost: Cell::new(false),
                 is_earlier_version: Cell::new(false),
                 silent_loss: Cell::default(),
+                presence: Cell::new(if id.0 <= config.nodes { Presence::Member } else { Presence::Spare }),
+                config: RefCell::default(),
             };
             (id, node)
         });
         let nodes = nodes.collect();
         let network = Network::new(&handle, config.network);
-        let observer = RefCell::new(Observer::new(config.nodes));
-        Self { inner: Rc::new(Inner { world: handle, config, network, nodes, observer }) }
+        let observer = RefCell::new(Observer::new(spares > 0));
+        Self {
+            inner: Rc::new(Inner {
+                world: handle,
+                config,
+                network,
+                nodes,
+                observer,
+                is_dropped: RefCell::default(),
+            }),
+        }
     }
 
-    /// All nodes, sorted by id.
+    /// The members that have a machine, sorted by id.
     #[must_use]
     pub fn nodes(&self) -> Vec<NodeId> {
+        let is_member = |node: &NodeId| matches!(self.presence(*node), Presence::Member | Presence::Dead);
+        self.machines().into_iter().filter(is_member).collect()
+    }
+
+    /// All nodes that ever may run, sorted by id.
+    #[must_use]
+    pub fn machines(&self) -> Vec<NodeId> {
         self.inner.nodes.keys().copied().collect()
     }
 
@@ -267,8 +298,11 @@ impl Cluster {
         self.boot(node);
     }
 
-    /// Starts a stopped node.
+    /// Starts a stopped node, unless its machine is destroyed.
     pub fn boot(&self, node: NodeId) {
+        if matches!(self.presence(node), Presence::Dead | Presence::Gone) {
+            return;
+        }
         assert!(!self.is_running(node), "node {node} is already running");
         let entry = self.node(node);
         *entry.ending.borrow_mut() = Ending::None;
@@ -292,7 +326,7 @@ impl Cluster {
 
     /// Reports closed links to the other nodes, each after a delay of its own.
     fn close_links_to(&self, down: NodeId) {
-        for (at, node) in (1u64..).zip(self.nodes()) {
+        for (at, node) in (1u64..).zip(self.machines()) {
             let cluster = self.clone();
             self.inner.world.after(Duration::from_micros(700 * at), move || {
                 cluster.node(node).links.borrow_mut().close_ended(down, &cluster.inner.world);
@@ -322,8 +356,10 @@ impl Cluster {
     #[must_use]
     pub fn is_whole(&self, node: NodeId) -> bool {
         let cores = self.node(node).cores.borrow();
+        let may_learn = cores.first().and_then(|core| core.runner.members().member(node).map(|it| it.state));
+        let may_learn = may_learn != Some(State::Voter);
         let is_whole = |core: CoreStatus| {
-            core.replicas.iter().all(|replica| replica.role != Role::Recovering)
+            core.replicas.iter().all(|it| it.role != Role::Recovering && (may_learn || !it.is_learner))
                 && core.lanes.iter().all(|lane| lane.oldest_pending.is_zero())
         };
         self.may_vote(node) && cores.iter().all(|core| is_whole(core.runner.report()))
@@ -541,6 +577,8 @@ impl Cluster {
         config.recovery = self.node(node).is_directory_lost.take().then_some(lost);
         config.planted = self.inner.config.planted;
         let config = Arc::new(config);
+        self.node(node).config.replace(Some(Arc::clone(&config)));
+        self.join(&env, &config).await?;
         let (store, identity) = open_identity(&env, &config).await?;
         let cluster = self.clone();
         let mut first = Some((store, move |exit: Exit| cluster.exit(node, exit.code(), &exit)));
@@ -587,6 +625,7 @@ impl Cluster {
         let draining = core.clone();
         env.spawn(async move { draining.drain(async |_| {}).await });
         CoreLinks::spawn(self, core, env);
+        self.spawn_controller(core);
     }
 
     /// Ends the process when all its cores have stopped.

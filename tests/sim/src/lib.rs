@@ -21,7 +21,8 @@
 //! | [`keyspace`] | clients, watchers and checks of the etcd keyspace |
 //! | [`access`] | changes of the access policy, and calls through the product's edge that must obey them |
 //! | [`nemesis`], [`corruption`], [`old_copy`] | fault injection |
-//! | [`observer`] | invariants across nodes, checked during the run |
+//! | [`operator`] | changes of the members, and the checks of their answers |
+//! | [`observer`], [`member_checks`] | invariants across nodes, checked during the run |
 //! | [`scenario`] | small clusters for tests that script each step |
 //! | [`storage`] | seeds with tiny runs and value files, checked against a model |
 //! | [`run`](mod@run) | one seed from boot to the final checks |
@@ -42,7 +43,9 @@ pub mod history;
 pub mod inspect;
 pub mod keyspace;
 pub mod linear;
+pub mod member_checks;
 pub mod nemesis;
+pub mod operator;
 pub mod outage;
 pub mod lane_image;
 pub mod network;

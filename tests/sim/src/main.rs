@@ -34,8 +34,11 @@ struct Args {
     /// Change the access policy, and check that every node obeys it.
     #[arg(long)]
     access: bool,
+    /// Add, promote, replace and remove members.
+    #[arg(long, conflicts_with = "access")]
+    members: bool,
     /// Run one client against tiny runs and value files, instead of the other workloads.
-    #[arg(long, conflicts_with_all = ["full_disks", "crowd", "keyspace", "access"])]
+    #[arg(long, conflicts_with_all = ["full_disks", "crowd", "keyspace", "access", "members"])]
     storage: bool,
     /// Print every event to standard error.
     #[arg(long)]
@@ -58,6 +61,7 @@ fn main() -> ExitCode {
         is_crowded: args.crowd,
         uses_keyspace: args.keyspace,
         changes_policy: args.access,
+        changes_members: args.members,
         ..Options::default()
     };
     if let Some(name) = &args.planted_bug
@@ -94,7 +98,8 @@ fn main() -> ExitCode {
                 let keyspace = if args.keyspace { " --keyspace" } else { "" };
                 let access = if args.access { " --access" } else { "" };
                 let storage = if args.storage { " --storage" } else { "" };
-                let flags = format!("{bug}{disks}{crowd}{keyspace}{access}{storage}");
+                let members = if args.members { " --members" } else { "" };
+                let flags = format!("{bug}{disks}{crowd}{keyspace}{access}{members}{storage}");
                 println!("reproduce with: cargo run --profile sim -p sim -- --seed {seed}{flags}");
             }
         }

@@ -5,6 +5,8 @@
 //! or corrupted disk: the next one is hit only after that node is recovered and whole. So a majority of nodes
 //! always keeps its durable data, and after healing all nodes must become whole. The exception is an
 //! [`Outage`], which may damage all nodes, but leaves a copy of every entry.
+//!
+//! While members change, data is lost only if three voters stay: two tolerate no loss.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -86,6 +88,16 @@ pub struct Nemesis {
     /// Whether the victim can detect all of the corruption. If so, it must repair itself; if not, its disk is
     /// replaced by the end of the run.
     is_detectable: bool,
+    /// What the changes of members allow.
+    pub allowed: Loss,
+}
+
+/// The loss of data that a cluster must survive now.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Loss {
+    Nothing,
+    OneNode,
+    Outage,
 }
 
 /// The exit code of a node whose data directory is unknown to the other nodes.
@@ -110,6 +122,7 @@ impl Nemesis {
             victim: None,
             has_corruption: false,
             is_detectable: false,
+            allowed: if cluster.config().nodes >= 3 { Loss::Outage } else { Loss::Nothing },
         }
     }
 
@@ -159,8 +172,8 @@ impl Nemesis {
                 }
             }
             FaultKind::Outage => {
-                self.outage =
-                    self.may_lose_data(node).then(|| Outage::begin(&self.cluster, &mut self.random));
+                self.outage = (self.may_lose_data(node) && self.allowed == Loss::Outage)
+                    .then(|| Outage::begin(&self.cluster, &mut self.random));
             }
             FaultKind::Partition => self.partition(duration),
             FaultKind::CutOneWay => self.set_random_link(LinkState::Cut, duration),
@@ -196,13 +209,14 @@ impl Nemesis {
     /// restarts on it if it can detect the corruption, and on an empty disk if not.
     pub fn heal(&mut self) {
         self.cluster.heal_network();
+        self.outage = None;
         if let Some(victim) = self.victim.filter(|_| self.has_corruption) {
             self.cluster.crash(victim, Crash::Process);
             if !self.is_detectable {
                 self.replace_disk(victim);
             }
         }
-        for node in self.cluster.nodes() {
+        for node in self.cluster.machines() {
             let disk = self.cluster.machine(node).disk();
             disk.heal();
             disk.configure(|config| config.capacity_bytes = u64::MAX);
@@ -216,6 +230,7 @@ impl Nemesis {
     /// Restarts the nodes that are down, as a supervisor or an operator would: with the recovery flag, on a
     /// new disk, or after the disk's faults are cleared, depending on the exit code.
     pub fn restart_ended(&mut self) {
+        self.stop_one_of_two_damaged();
         for node in self.cluster.nodes() {
             if !self.cluster.is_running(node) {
                 match self.cluster.ending(node) {
@@ -242,29 +257,50 @@ impl Nemesis {
         }
     }
 
+    /// After a read error on both of two voters, each waits for the other's table. A restart reads its own.
+    fn stop_one_of_two_damaged(&self) {
+        let reports = self.cluster.reports();
+        let replicas = reports.iter().flat_map(|(node, core)| core.replicas.iter().map(|it| (*node, it)));
+        let damaged: Vec<_> = replicas.filter(|(_, it)| it.is_state_damaged).collect();
+        for (node, replica) in &damaged {
+            let is_damaged = |of| damaged.iter().any(|(node, it)| (*node, it.shard) == (of, replica.shard));
+            if replica.configuration.voters().map(|voter| is_damaged(voter.node)).eq([true, true]) {
+                return self.cluster.crash(*node, Crash::Process);
+            }
+        }
+    }
+
     /// Whether this node may lose durable data now. No other corrupted disk may be in use, and all nodes must
     /// be up and whole. Every shard must have committed an entry, because the first start of a cluster needs
     /// all data directories.
-    fn may_lose_data(&self, node: NodeId) -> bool {
-        let reports = self.cluster.reports();
+    pub fn may_lose_data(&self, node: NodeId) -> bool {
+        self.allowed >= Loss::OneNode && self.is_intact() && self.cluster.is_up(node)
+    }
+
+    /// Whether no node has lost data that it still lacks, or is about to.
+    #[must_use]
+    pub fn is_intact(&self) -> bool {
+        let (reports, nodes) = (self.cluster.reports(), self.cluster.nodes());
+        let of_members: Vec<_> = reports.iter().filter(|(node, _)| nodes.contains(node)).collect();
         let has_begun =
-            reports.iter().all(|(_, core)| core.replicas.iter().all(|replica| replica.commit_index.0 > 0));
-        let cores = self.cluster.config().nodes * self.cluster.config().cores;
-        let all_are_up = reports.len() == cores as usize;
-        let all_are_whole = self.cluster.nodes().into_iter().all(|node| self.cluster.is_whole(node));
-        !self.has_corruption
-            && self.cluster.config().nodes >= 3
-            && all_are_up
-            && all_are_whole
-            && has_begun
-            && self.cluster.is_up(node)
+            of_members.iter().all(|(_, core)| core.replicas.iter().all(|it| it.commit_index.0 > 0));
+        let all_are_up = of_members.len() == nodes.len() * self.cluster.config().cores as usize;
+        let all_are_whole = nodes.iter().all(|node| self.cluster.is_whole(*node));
+        let has_corruption = nodes.iter().any(|node| self.is_corrupted(*node));
+        !has_corruption && self.outage.is_none() && all_are_up && all_are_whole && has_begun
+    }
+
+    /// Whether an outage has begun, and its damage is still to come.
+    #[must_use]
+    pub fn has_outage(&self) -> bool {
+        self.outage.is_some()
     }
 
     /// Restarts a node with an empty data directory. The other nodes know it by its old one, so it must be
     /// recovered: at once, or after it was refused.
     fn wipe(&mut self, node: NodeId) {
         if self.may_lose_data(node) && self.random.index(2) == 0 {
-            self.victim = Some(node);
+            self.set_victim(node, false);
             self.cluster.crash(node, Crash::Process);
             self.cluster.replace_data_dir(node);
             if self.random.index(2) == 0 {
@@ -283,7 +319,10 @@ impl Nemesis {
 
     fn put_back_old_copy(&mut self) {
         let Some(copy) = &self.old_copy else { return };
-        if self.may_lose_data(copy.node()) && copy.is_detectable(&self.cluster) {
+        if self.cluster.nodes().contains(&copy.node())
+            && self.may_lose_data(copy.node())
+            && copy.is_detectable(&self.cluster)
+        {
             copy.inject(&self.cluster, &mut self.random);
             self.old_copy = None;
         }
@@ -292,7 +331,7 @@ impl Nemesis {
     /// Corrupts the disk of a running node.
     fn corrupt(&mut self, node: NodeId, what: Corruption) {
         if self.may_lose_data(node) && self.random.index(2) == 0 {
-            (self.victim, self.has_corruption) = (Some(node), true);
+            self.set_victim(node, true);
             let silent_loss = corrupt(&self.cluster, node, what, &mut self.random);
             self.cluster.assume_silent_loss(node, silent_loss);
             self.is_detectable = silent_loss == SilentLoss::None;
@@ -308,6 +347,10 @@ impl Nemesis {
             self.cluster.crash(node, Crash::Process);
             self.cluster.boot(node);
         }
+    }
+
+    fn set_victim(&mut self, node: NodeId, has_corruption: bool) {
+        (self.victim, self.has_corruption) = (Some(node), has_corruption);
     }
 
     fn is_corrupted(&self, node: NodeId) -> bool {

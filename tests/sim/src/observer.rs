@@ -2,14 +2,17 @@
 //! - a shard has at most one leader per term;
 //! - a committed index has one term, and a commit index never decreases while a process runs;
 //! - a log without injected corruption has no damage;
-//! - a committed entry is, or was before a disk was lost, durable on a quorum of disks;
+//! - a committed entry is, or was before a disk was lost, durable on a quorum of the voters' disks;
 //! - replicas that have applied the same index have the same digest and revision.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
 use distribkv_base::ids::{Index, NodeId, Revision, ShardId, Term};
+use distribkv_raft::Message;
 use distribkv_shard::{CoreStatus, ReplicaStatus, Role};
+
+use crate::member_checks::MemberChecks;
 
 /// The indexes of a shard whose state is remembered. Replicas that are further apart are compared again when
 /// both have applied the same index.
@@ -62,6 +65,8 @@ pub enum InvariantViolation {
         /// What is wrong with the peer.
         reason: &'static str,
     },
+    /// A rule for changes of members is broken.
+    Configuration { shard: ShardId, fault: &'static str },
     /// Two replicas have applied the same index and have different states.
     DivergentStates {
         shard: ShardId,
@@ -82,7 +87,10 @@ impl fmt::Display for InvariantViolation {
 /// Checks the invariants, and keeps what earlier reports contained.
 #[derive(Default)]
 pub struct Observer {
-    quorum: usize,
+    changes_members: bool,
+    /// The voters of each replica when it was last seen, and those that it had before.
+    voters: BTreeMap<(ShardId, NodeId), [Vec<NodeId>; 2]>,
+    members: BTreeMap<ShardId, MemberChecks>,
     leaders: BTreeMap<(ShardId, Term), NodeId>,
     committed: BTreeMap<ShardId, BTreeMap<Index, Term>>,
     commit_indexes: BTreeMap<(NodeId, ShardId), Index>,
@@ -92,10 +100,18 @@ pub struct Observer {
 }
 
 impl Observer {
-    /// Creates an observer for a cluster of `nodes` nodes.
+    /// Creates an observer for a cluster that may change its members, or not.
     #[must_use]
-    pub fn new(nodes: u32) -> Self {
-        Self { quorum: nodes as usize / 2 + 1, ..Self::default() }
+    pub fn new(changes_members: bool) -> Self {
+        Self { changes_members, ..Self::default() }
+    }
+
+    /// Whether each group has a replica that was last seen with a configuration in which a node has no vote.
+    #[must_use]
+    pub fn was_demoted_everywhere(&self, node: NodeId) -> bool {
+        let lacks =
+            |shard| self.voters.iter().any(|((of, _), voters)| *of == shard && !voters[0].contains(&node));
+        self.voters.keys().all(|(shard, _)| lacks(*shard))
     }
 
     /// Records that a node found damage on a disk without injected corruption. The next check fails.
@@ -118,6 +134,35 @@ impl Observer {
         for (node, replica) in replicas(reports) {
             let durable = self.durable.entry((replica.shard, node)).or_default();
             *durable = replica.durable_index.max(*durable);
+            let [last, before] = self.voters.entry((replica.shard, node)).or_default();
+            let voters = || replica.configuration.voters().map(|voter| voter.node);
+            if !last.iter().copied().eq(voters()) {
+                *before = std::mem::replace(last, voters().collect());
+            }
+        }
+        let mut groups = BTreeMap::<_, Vec<_>>::new();
+        for (node, replica) in replicas(reports).filter(|_| self.changes_members) {
+            groups.entry(replica.shard).or_default().push((node, replica));
+        }
+        for (shard, replicas) in groups {
+            if let Err(fault) = self.members.entry(shard).or_default().record(&replicas) {
+                self.report(InvariantViolation::Configuration { shard, fault });
+            }
+        }
+    }
+
+    /// Records a message as it is sent. The next check fails if it breaks a rule.
+    pub fn record_message(
+        &mut self,
+        shard: ShardId,
+        message: &Message,
+        reports: impl FnOnce() -> Vec<(NodeId, CoreStatus)>,
+    ) {
+        if self.members.entry(shard).or_default().needs_reports(message) {
+            self.record_durable(&reports());
+        }
+        if let Err(fault) = self.members[&shard].check_message(message) {
+            self.report(InvariantViolation::Configuration { shard, fault });
         }
     }
 
@@ -169,7 +214,15 @@ impl Observer {
             .range((shard, NodeId(0))..=(shard, NodeId(u32::MAX)))
             .map(|((_, node), index)| (*node, *index))
             .collect();
-        if durable.iter().filter(|(_, held)| *held >= index).count() < self.quorum {
+        let has_quorum = |voters: &Vec<NodeId>| {
+            durable.iter().filter(|(of, held)| *held >= index && voters.contains(of)).count()
+                > voters.len() / 2
+        };
+        // Only the leader that committed an entry knows its voters, which may have changed since the last
+        // check.
+        let is_witness = !self.changes_members
+            || (replica.role == Role::Leader && replica.commit_term == Some(replica.term));
+        if is_witness && !self.voters[&(shard, node)].iter().any(has_quorum) {
             return Err(InvariantViolation::CommittedWithoutQuorum { node, shard, index, durable });
         }
         Ok(())

@@ -24,6 +24,7 @@ use crate::linear::{self, STATES_MAX, Verdict};
 use crate::nemesis::Nemesis;
 use crate::network::{LinkConfig, NetworkConfig};
 use crate::observer::InvariantViolation;
+use crate::operator::{Operator, SPARES};
 use crate::random::{Chance, Random};
 use crate::trace::Text;
 use crate::workload::{STREAM_BURST, Workload, WorkloadConfig, is_stream_key};
@@ -41,6 +42,8 @@ pub struct Options {
     pub uses_keyspace: bool,
     /// Whether an administrator changes the access policy while a user calls every node.
     pub changes_policy: bool,
+    /// Whether an operator changes the members.
+    pub changes_members: bool,
     /// Whether the text of the trace is kept or printed.
     pub text: Text,
 }
@@ -69,6 +72,8 @@ pub enum Failure {
     History(String),
     /// A node did not obey the access policy.
     Access(String),
+    /// A change of members had a wrong answer.
+    Members(String),
     /// The cluster did not converge after all faults were healed.
     Stuck(String),
     /// The linearizability checker reached its state limit.
@@ -83,6 +88,7 @@ impl fmt::Display for Failure {
             Self::Invariant(violation) => write!(f, "invariant violated: {violation}"),
             Self::History(explanation) => write!(f, "the client history is not linearizable:\n{explanation}"),
             Self::Access(what) => write!(f, "the access policy is violated: {what}"),
+            Self::Members(what) => write!(f, "a change of members is wrong: {what}"),
             Self::Stuck(what) => write!(f, "the cluster did not converge after healing: {what}"),
             Self::Undecided(what) => write!(f, "the linearizability check is undecided: {what}"),
             Self::Damaged(what) => {
@@ -108,10 +114,12 @@ pub fn run(seed: u64, options: &Options) -> Result<Report, Failure> {
     config.text = options.text;
     let world = World::new(config);
     let mut random = world.random(0x7275_6e00);
-    let cluster = Cluster::new(&world, draw_cluster(&mut random, options));
+    let spares = if options.changes_members { SPARES } else { 0 };
+    let cluster = Cluster::with_spares(&world, draw_cluster(&mut random, options), spares);
     let workload_config = draw_workload(&mut random, options);
     let mut run = Run {
         nemesis: Nemesis::new(&world, &cluster).with_full_disks(options.disks_fill),
+        operator: options.changes_members.then(|| Operator::new(&world, &cluster)),
         world,
         cluster,
         keyspace: None,
@@ -125,6 +133,7 @@ pub fn run(seed: u64, options: &Options) -> Result<Report, Failure> {
     run.nemesis.heal();
     run.keyspace.iter().for_each(KeyspaceWorkload::stop_writing);
     run.access.iter().for_each(AccessWorkload::stop);
+    run.operator.iter_mut().for_each(Operator::finish);
     run.converge(&workload)?;
     check_history(&workload)?;
     if let Some(keyspace) = &run.keyspace {
@@ -134,6 +143,7 @@ pub fn run(seed: u64, options: &Options) -> Result<Report, Failure> {
         trace_hash: run.world.trace().hash(),
         operations: workload.with_history(|history| history.operations().len())
             + run.keyspace.as_ref().map_or(0, KeyspaceWorkload::operations)
+            + run.operator.as_ref().map_or(0, |operator| operator.revision() as usize)
             + run.access.as_ref().map_or(0, AccessWorkload::operations),
         elapsed: Duration::from_micros(run.world.time().0),
         steps: run.world.steps(),
@@ -190,6 +200,9 @@ fn draw_workload(random: &mut Random, options: &Options) -> WorkloadConfig {
     if options.changes_policy {
         return WorkloadConfig { clients: 1, streams: 0, pause_us_max: 200_000, ..drawn };
     }
+    if options.changes_members && !options.uses_keyspace && !options.is_crowded {
+        return WorkloadConfig { clients: 3, pause_us_max: 100_000 + drawn.pause_us_max, ..drawn };
+    }
     if options.uses_keyspace {
         return WorkloadConfig { clients: 1, streams: 0, ..drawn };
     }
@@ -205,6 +218,7 @@ struct Run {
     nemesis: Nemesis,
     keyspace: Option<KeyspaceWorkload>,
     access: Option<AccessWorkload>,
+    operator: Option<Operator>,
 }
 
 impl Run {
@@ -222,7 +236,7 @@ impl Run {
 
     fn inject_faults(&mut self, workload: &Workload) -> Result<(), Failure> {
         let mut left = FAULTS_TIME_MAX;
-        while !workload.is_done() && !left.is_zero() {
+        while (!workload.is_done() || self.operator.iter().any(Operator::is_busy)) && !left.is_zero() {
             let pause = self.nemesis.pause().min(left);
             self.run_checked(pause)?;
             left -= pause;
@@ -241,6 +255,7 @@ impl Run {
         while !(workload.is_done()
             && self.access.iter().all(AccessWorkload::is_done)
             && self.replicas_agree()
+            && self.operator.iter().all(|operator| operator.unfinished().is_none())
             && self.unfinished_keyspace().is_none())
         {
             if left.is_zero() {
@@ -262,6 +277,11 @@ impl Run {
             assert!(stop != Stop::Livelock, "livelock at {:?}: no time passes", self.world.time());
             self.cluster.check_invariants().map_err(Failure::Invariant)?;
             self.access.iter().try_for_each(AccessWorkload::check).map_err(Failure::Access)?;
+            let nemesis = &mut self.nemesis;
+            self.operator
+                .iter_mut()
+                .try_for_each(|operator| operator.step(nemesis))
+                .map_err(Failure::Members)?;
             if stop == Stop::Quiescent {
                 break;
             }
@@ -274,13 +294,14 @@ impl Run {
     }
 
     fn replicas_agree(&self) -> bool {
-        let reports = self.cluster.reports();
-        let cores = self.cluster.config().nodes * self.cluster.config().cores;
+        let (mut reports, nodes) = (self.cluster.reports(), self.cluster.nodes());
+        reports.retain(|(node, _)| nodes.contains(node));
+        let cores = nodes.len() * self.cluster.config().cores as usize;
         let replicas_of = |shard| {
             let replicas = reports.iter().flat_map(|(_, core): &(_, CoreStatus)| &core.replicas);
             replicas.filter(move |replica| replica.shard == shard)
         };
-        reports.len() == cores as usize
+        reports.len() == cores
             && self.cluster.nodes().into_iter().all(|node| self.cluster.is_whole(node))
             && (0..=system_group(self.cluster.config().shards).0).map(ShardId).all(|shard| {
                 let states: Vec<_> =
@@ -309,6 +330,7 @@ impl Run {
         let mut text = format!("clients done: {}\n", workload.is_done());
         text.extend(self.unfinished_keyspace().map(|what| format!("keyspace: {what}\n")));
         text.extend(self.access.iter().map(|access| format!("administrator done: {}\n", access.is_done())));
+        text.extend(self.operator.iter().filter_map(|it| Some(format!("members: {}\n", it.unfinished()?))));
         for node in self.cluster.nodes() {
             text +=
                 &format!("node {node}: up {} {:?}\n", self.cluster.is_up(node), self.cluster.ending(node));

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use distribkv_base::ids::{NodeId, ShardId};
+use distribkv_base::ids::{Index, NodeId, ShardId};
 use distribkv_shard::ReplicaStatus;
 use distribkv_shard::route::call::{Answered, Body, Consistency, Failure, Request};
 use distribkv_state::kv::{Command, Query, QueryAnswer, Write};
@@ -11,7 +11,9 @@ use distribkv_state::kv::{Command, Query, QueryAnswer, Write};
 use crate::cluster::{Cluster, ClusterConfig, Ending};
 use crate::disk::DiskConfig;
 use crate::executor::{World, WorldConfig, WorldTime};
+use crate::lane_image::{BatchImage, LaneImage};
 use crate::network::NetworkConfig;
+use crate::outage::lanes;
 use crate::run::Options;
 
 /// The only hashed shard of a scenario's cluster.
@@ -47,6 +49,17 @@ impl Scenario {
     /// Creates nodes with one shard and a changed configuration, without starting them.
     #[must_use]
     pub fn prepared_with(nodes: u32, planted: Option<&str>, change: impl FnOnce(&mut ClusterConfig)) -> Self {
+        Self::with_spares(nodes, 0, planted, change)
+    }
+
+    /// Like [`Self::prepared_with`], with machines for nodes that join later.
+    #[must_use]
+    pub fn with_spares(
+        nodes: u32,
+        spares: u32,
+        planted: Option<&str>,
+        change: impl FnOnce(&mut ClusterConfig),
+    ) -> Self {
         let mut options = Options::default();
         if let Some(name) = planted {
             crate::plant(&mut options, name).expect("the planted bug exists");
@@ -72,7 +85,7 @@ impl Scenario {
             planted: options.planted,
         };
         change(&mut config);
-        let cluster = Cluster::new(&world, config);
+        let cluster = Cluster::with_spares(&world, config, spares);
         Self { world, cluster }
     }
 
@@ -136,6 +149,24 @@ impl Scenario {
         self.call(node, append(value), LONG)
     }
 
+    /// Changes the files in the first lane of a stopped node.
+    pub fn damage(&self, node: NodeId, change: impl FnOnce(&mut LaneImage)) {
+        let mut lane = lanes(&self.cluster, node).remove(0);
+        change(&mut lane);
+        lane.write(self.cluster.machine(node).disk());
+        self.cluster.expect_damage(node);
+    }
+
+    /// Damages the batch with an entry of [`SHARD`].
+    pub fn flip_entry(&self, node: NodeId, index: Index) {
+        self.damage(node, |lane| {
+            let mut batches = lane.batches();
+            batches.retain(|batch| batch.entries.iter().any(|entry| (entry.0, entry.1) == (SHARD, index)));
+            let batch = batches.pop().expect("the log has the entry");
+            lane.file(&batch.file)[batch.bytes.end - 1] ^= 1;
+        });
+    }
+
     /// The value of `k` in a linearizable read through a node.
     pub fn value(&self, node: NodeId) -> Option<Bytes> {
         let query = Query::Get { key: Bytes::from_static(b"k") };
@@ -155,6 +186,15 @@ pub fn append(value: &'static str) -> Request {
     let (key, value) = (Bytes::from_static(b"k"), Bytes::from_static(value.as_bytes()));
     let write = Write::Append { key, value, if_mod_revision: None };
     Request::Command(Command::Write { id: None, write })
+}
+
+/// Destroys the end of a log, from the last batch with an entry of [`SHARD`] on.
+pub fn zero_last_batch_and_seal(lane: &mut LaneImage) {
+    let batches = lane.batches();
+    let has_entry = |batch: &BatchImage| batch.entries.iter().any(|entry| entry.0 == SHARD);
+    for batch in &batches[batches.iter().rposition(has_entry).expect("the log has entries")..] {
+        lane.file(&batch.file)[batch.bytes.clone()].fill(0);
+    }
 }
 
 /// The status report of a node's replica of [`SHARD`].

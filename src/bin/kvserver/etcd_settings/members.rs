@@ -5,15 +5,17 @@
 //! Invariants:
 //! - Once a data directory belongs to a cluster, it decides the addresses and the id. kubeadm lists only the
 //!   node itself in `--initial-cluster` when it writes a manifest again.
-//! - The state `existing` never founds a cluster.
+//! - The state `existing` never founds a cluster: the node joins through the other members in the list.
 
 use std::collections::BTreeMap;
 
 use distribkv::host::cluster_file;
+use distribkv::host::server::Advertised;
 use distribkv_base::input::address::are_same;
 use distribkv_edge::connection::port::{Port, Role};
 use distribkv_edge::members::Member;
-use distribkv_shard::config::{Node, Settings};
+use distribkv_shard::config::{CLUSTER_NODES_MAX, Node, Settings};
+use distribkv_shard::members::{address_of, is_unspecified};
 
 use super::EtcdSettings;
 use super::url::{Place, Url};
@@ -21,7 +23,9 @@ use super::url::{Place, Url};
 const NAME_DEFAULT: &str = "default";
 const TOKEN_DEFAULT: &str = "etcd-cluster";
 const CLIENT_URL_DEFAULT: &str = "http://localhost:2379";
+pub const PEER_ADDRESS_DEFAULT: &str = "localhost:2380";
 const PEER_URL_DEFAULT: &str = "http://localhost:2380";
+const NEEDS_TCP: &str = "--initial-cluster: every member needs a URL with http or https";
 
 /// The settings that a node with `--peers` cannot have.
 const FOUNDING: [&str; 6] = [
@@ -39,8 +43,23 @@ pub struct Topology {
     pub listeners: Vec<(Place, Port)>,
     /// In the order of the ids.
     pub members: Vec<Option<Member>>,
-    /// Whether the settings say that the cluster exists, but the data directory is new.
-    pub lacks_directory: bool,
+    pub own: Advertised,
+    /// The addresses of other nodes that the settings name.
+    pub contacts: Vec<String>,
+    pub origin: Origin,
+}
+
+/// Where a node with an empty data directory gets its cluster from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Origin {
+    /// It founds the cluster of `--peers`.
+    Peers,
+    /// It founds the cluster of `--initial-cluster`.
+    InitialCluster,
+    /// It joins through the others in `--initial-cluster`.
+    Existing,
+    /// It joins through `--join`.
+    Join,
 }
 
 impl EtcdSettings {
@@ -60,15 +79,42 @@ impl EtcdSettings {
             peer_urls: vec![peer_url(&settings.cluster.peers[id - 1], &settings.node)],
             client_urls: texts(&urls),
         });
-        Ok(Topology { listeners, members, lacks_directory: false })
+        let mut contacts = settings.cluster.peers.clone();
+        let client_urls = members[id - 1].clone().map(|own| own.client_urls);
+        let own = Advertised { name: None, address: contacts.remove(id - 1), client_urls };
+        Ok(Topology { listeners, members, own, contacts, origin: Origin::Peers })
     }
 
-    /// Sets the cluster, the id and the address of a node with etcd's settings.
-    pub fn topology_of_member(&self, settings: &mut Settings) -> Result<Topology, String> {
-        let name = self.text("name").unwrap_or(NAME_DEFAULT.into());
-        settings.node.data_dir.get_or_insert_with(|| format!("{name}.etcd").into());
-        let founders = self.founders(&name)?;
-        let has_directory = self.join(&name, &founders, settings)?;
+    /// The topology of a node with `--join`. Its cluster is not known yet, so the settings name only itself.
+    pub fn topology_of_joiner(&self, settings: &mut Settings) -> Result<Topology, String> {
+        let (name, given) = (self.text("name"), self.text("initial-advertise-peer-urls"));
+        let first = |urls: &String| {
+            address_of(urls.split(',').next().unwrap_or_default().trim()).ok_or_else(|| {
+                format!("--initial-advertise-peer-urls: {urls:?} is neither a URL nor HOST:PORT")
+            })
+        };
+        let listen = settings.node.listen.clone().filter(|listen| !is_unspecified(listen));
+        let address = given.as_ref().map(first).transpose()?.or(listen);
+        let address =
+            address.ok_or("--join needs --initial-advertise-peer-urls: the address that was added")?;
+        let default_dir = name.as_ref().map(|name| format!("{name}.etcd").into());
+        let dir = settings.node.data_dir.take().or(default_dir);
+        settings.node.data_dir = Some(dir.ok_or("--join needs --name or --data-dir")?);
+        (settings.cluster.peers, settings.node.id) = (vec![address.clone()], 1);
+        let mut client_urls = self.urls("advertise-client-urls")?;
+        let listeners = if self.get("listen-peer-urls").is_some() {
+            client_urls.get_or_insert(self.urls_or("listen-client-urls", CLIENT_URL_DEFAULT)?);
+            self.separate_listeners(settings)?
+        } else {
+            let shared = (Place::Tcp(settings.listen().to_owned()), Port::default());
+            [vec![shared], self.client_listeners(None)?].concat()
+        };
+        let own = Advertised { name, address, client_urls: client_urls.as_deref().map(texts) };
+        Ok(Topology { listeners, members: Vec::new(), own, contacts: Vec::new(), origin: Origin::Join })
+    }
+
+    /// The listeners for clients, and those for peers.
+    fn separate_listeners(&self, settings: &mut Settings) -> Result<Vec<(Place, Port)>, String> {
         let mut listeners = self.client_listeners(Some(CLIENT_URL_DEFAULT))?;
         for url in self.urls_or("listen-peer-urls", PEER_URL_DEFAULT)? {
             add_listener(&mut listeners, url, Role::Peers);
@@ -76,6 +122,16 @@ impl EtcdSettings {
         let first_address =
             |(place, _): &(Place, Port)| if let Place::Tcp(it) = place { Some(it.clone()) } else { None };
         settings.node.listen = listeners.iter().find_map(first_address);
+        Ok(listeners)
+    }
+
+    /// Sets the cluster, the id and the address of a node with etcd's settings.
+    pub fn topology_of_member(&self, settings: &mut Settings) -> Result<Topology, String> {
+        let name = self.text("name").unwrap_or(NAME_DEFAULT.into());
+        settings.node.data_dir.get_or_insert_with(|| format!("{name}.etcd").into());
+        let founders = self.founders(&name)?;
+        self.set_cluster(&name, &founders, settings)?;
+        let listeners = self.separate_listeners(settings)?;
         let member = |(id, address): (u32, &String)| {
             let founder = founders.iter().find(|(_, urls)| has_address(urls, address));
             Member {
@@ -89,8 +145,18 @@ impl EtcdSettings {
         let listened = self.urls_or("listen-client-urls", CLIENT_URL_DEFAULT)?;
         let own = &mut members[settings.node.id as usize - 1];
         (own.name, own.client_urls) = (name, texts(&self.urls("advertise-client-urls")?.unwrap_or(listened)));
-        let lacks_directory = self.is_existing()? && !has_directory;
-        Ok(Topology { listeners, members: members.into_iter().map(Some).collect(), lacks_directory })
+        // It differs from that in the data directory if the node was moved while it was stopped.
+        let given = founders.get(&own.name).and_then(|urls| first_address(urls));
+        let address = given
+            .filter(|it| it != PEER_ADDRESS_DEFAULT && self.get("initial-advertise-peer-urls").is_some());
+        let address =
+            address.unwrap_or_else(|| settings.cluster.peers[settings.node.id as usize - 1].clone());
+        let own =
+            Advertised { name: Some(own.name.clone()), address, client_urls: Some(own.client_urls.clone()) };
+        let others = founders.iter().filter(|(name, _)| Some(*name) != own.name.as_ref());
+        let contacts = others.filter_map(|(_, urls)| first_address(urls)).collect();
+        let origin = if self.is_existing()? { Origin::Existing } else { Origin::InitialCluster };
+        Ok(Topology { listeners, members: members.into_iter().map(Some).collect(), own, contacts, origin })
     }
 
     /// The peer URLs of each founder.
@@ -110,20 +176,29 @@ impl EtcdSettings {
         Ok(founders)
     }
 
-    /// Sets the cluster and the id. Returns whether the data directory has a node.
-    fn join(
+    /// Sets the cluster and the id. If the catalog of members decides them later, the cluster is this node.
+    fn set_cluster(
         &self,
         name: &str,
         founders: &BTreeMap<String, Vec<Url>>,
         settings: &mut Settings,
-    ) -> Result<bool, String> {
+    ) -> Result<(), String> {
         let dir = settings.data_dir();
+        let has_catalog = !matches!(cluster_file::stored_members(&dir), Ok(None));
+        if has_catalog || (self.is_existing()? && founders.len() > CLUSTER_NODES_MAX) {
+            let advertised = self.urls_or("initial-advertise-peer-urls", PEER_URL_DEFAULT)?;
+            let listed = founders.get(name).filter(|_| self.get("initial-advertise-peer-urls").is_none());
+            let address = first_address(listed.unwrap_or(&advertised)).ok_or(NEEDS_TCP)?;
+            (settings.cluster.peers, settings.node.id) = (vec![address], 1);
+            return Ok(());
+        }
         if let Some((cluster, id)) = cluster_file::founded(&dir) {
             // Directories that were restored for one member each would serve as separate clusters.
             if founders.len() > cluster.peers.len() {
                 return Err(format!(
                     "--initial-cluster has {} members, but {} belongs to a cluster of {}: restore it with \
-                     all members in --initial-cluster",
+                     all members in --initial-cluster. If members were added while it was stopped, name one \
+                     with --join",
                     founders.len(),
                     dir.display(),
                     cluster.peers.len()
@@ -144,7 +219,7 @@ impl EtcdSettings {
             }
             (settings.cluster.name, settings.cluster.peers, settings.node.id) =
                 (cluster.name, cluster.peers, id.0);
-            return Ok(true);
+            return Ok(());
         }
         let known = || founders.keys().cloned().collect::<Vec<_>>().join(", ");
         let id = (1..).zip(founders.keys()).find(|(_, founder)| *founder == name).map(|(id, _)| id);
@@ -157,12 +232,10 @@ impl EtcdSettings {
                 "--initial-cluster lacks {address} of --initial-advertise-peer-urls for {name}"
             ));
         }
-        let address = |urls: &Vec<Url>| urls.iter().find_map(Url::address).map(str::to_owned);
-        let peers = founders.values().map(address).collect::<Option<_>>();
-        settings.cluster.peers =
-            peers.ok_or("--initial-cluster: every member needs a URL with http or https")?;
+        let peers = founders.values().map(|urls| first_address(urls)).collect::<Option<_>>();
+        settings.cluster.peers = peers.ok_or(NEEDS_TCP)?;
         settings.cluster.name = self.text("initial-cluster-token").unwrap_or(TOKEN_DEFAULT.into());
-        Ok(cluster_file::has_identity(&dir))
+        Ok(())
     }
 
     fn is_existing(&self) -> Result<bool, String> {
@@ -206,6 +279,10 @@ fn add_listener(listeners: &mut Vec<(Place, Port)>, url: Url, role: Role) {
         Some((_, port)) => port.allows_plain_text |= allows_plain_text,
         None => listeners.push((url.place, Port { role, allows_plain_text })),
     }
+}
+
+fn first_address(urls: &[Url]) -> Option<String> {
+    urls.iter().find_map(Url::address).map(str::to_owned)
 }
 
 fn has_address(urls: &[Url], address: &str) -> bool {

@@ -22,7 +22,7 @@ mod sources;
 mod table;
 mod url;
 
-pub use members::Topology;
+pub use members::{Origin, PEER_ADDRESS_DEFAULT, Topology};
 pub use sources::{Given, split_flags, variables};
 pub use url::Place;
 

@@ -69,7 +69,7 @@ macro_rules! planted_bugs {
         impl PlantedBug {
             $($(#[$group_doc])* pub const $group: &'static [Self] = &[$(Self::$bug,)*];)*
             /// All bugs, by module.
-            pub const GROUPS: [&'static [Self]; 9] = [$(Self::$group,)*];
+            pub const GROUPS: [&'static [Self]; 10] = [$(Self::$group,)*];
         }
     };
 }
@@ -287,6 +287,17 @@ planted_bugs! {
         PolicyReadJoinedLate,
         /// A node checks no requests between the two steps of `auth enable`.
         EnablingTakenForOff,
+    }
+    /// Bugs of the catalog of members, and of the drivers that follow it.
+    CATALOG {
+        /// A member counts as removed before every group has settled without its vote.
+        RemovedBeforeSettled,
+        /// A group counts as settled although it has met only an earlier target.
+        EarlierSettlingAccepted,
+        /// A linearizable list of the members is served from the node's own copy.
+        StaleMemberList,
+        /// The replica id and the configuration are not written to the log.
+        MembershipNotWritten,
     }
     /// Bugs of the storage engine.
     STORAGE {

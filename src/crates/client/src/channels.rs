@@ -1,7 +1,7 @@
 //! One gRPC channel for each address, created on first use.
 //!
 //! A channel connects when the first request is sent, and reconnects by itself, so it is kept until the
-//! client is dropped. The policy limits the number of addresses. Endpoints are `host:port` without a scheme.
+//! client is dropped, or has more channels than addresses in use. Endpoints are `host:port` without a scheme.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -10,6 +10,7 @@ use std::time::Duration;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::login::UserChannel;
+use crate::routing::TARGETS_MAX;
 use crate::security::Security;
 use crate::tls_connector::Connector;
 
@@ -22,7 +23,7 @@ pub enum EndpointFault {
     /// No endpoint was given.
     #[error("no endpoint is given; name at least one as host:port")]
     None,
-    /// More than [`TARGETS_MAX`](crate::routing::TARGETS_MAX) endpoints were given.
+    /// More than [`TARGETS_MAX`] endpoints were given.
     #[error("{count} endpoints are too many; name a few of the nodes")]
     TooMany {
         /// The number of endpoints.
@@ -57,6 +58,9 @@ impl Channels {
         }
         let channel = self.security.channel(address, self.connect_timeout)?;
         let channel = UserChannel::new(channel, self.security.credentials.clone());
+        if channels.len() >= 2 * TARGETS_MAX {
+            channels.clear();
+        }
         channels.insert(address.to_owned(), channel.clone());
         Ok(channel)
     }

@@ -9,7 +9,7 @@
 //!
 //! A Clerk runs on the tokio runtime in which [`Clerk::connect`] was called.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -20,6 +20,7 @@ use tokio::sync::{mpsc, oneshot};
 use crate::channels::{Channels, endpoint_of};
 use crate::driver::{COMMANDS_MAX, Command, Driver};
 use crate::error::Error;
+use crate::keyspace_nodes::KeyspaceNodes;
 use crate::message::{Kind, Spec};
 use crate::operation::{Operation, Reply, StreamEnd};
 use crate::policy::{Config, Policy};
@@ -64,6 +65,7 @@ pub struct Clerk {
     pub(super) channels: Arc<Channels>,
     pub(super) endpoints: Arc<[String]>,
     pub(super) options: Arc<Options>,
+    pub(super) keyspace_nodes: Arc<Mutex<KeyspaceNodes>>,
 }
 
 /// Calls on keys.
@@ -131,7 +133,14 @@ impl Clerk {
         let channels = Arc::new(Channels::new(options.connect_timeout, security));
         let (commands, queue) = mpsc::channel(COMMANDS_MAX);
         tokio::spawn(Driver::new(policy, &endpoints, Arc::clone(&channels), queue).run());
-        Ok(Self { commands, channels, endpoints: endpoints.into(), options: Arc::new(options) })
+        let keyspace_nodes = Arc::new(Mutex::new(KeyspaceNodes::new(&endpoints)));
+        Ok(Self {
+            commands,
+            channels,
+            endpoints: endpoints.into(),
+            options: Arc::new(options),
+            keyspace_nodes,
+        })
     }
 
     /// Returns a handle of the same client with another time limit for calls.

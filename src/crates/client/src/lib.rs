@@ -72,6 +72,7 @@ pub mod backoff;
 pub mod clerk;
 pub mod error;
 pub mod keyspace;
+mod keyspace_nodes;
 pub mod message;
 pub mod policy;
 pub mod routing;

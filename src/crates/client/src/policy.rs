@@ -246,7 +246,7 @@ impl<P: Clone, A> Policy<P, A> {
         self.calls.insert(id, Call::new(spec, deadline));
         assert!(self.calls.len() <= self.config.calls_max, "{} calls in progress", self.calls.len());
         self.timers.insert((deadline, Timer::Call(id)));
-        self.request_table_if_missing();
+        self.request_table_if_due();
         self.advance(id);
         id
     }
@@ -356,7 +356,7 @@ impl<P: Clone, A> Policy<P, A> {
                 Outcome::Refused(refusal, failed)
             }
             Report::Unreached(detail) => {
-                self.routing.failed(attempt.target, self.now);
+                self.address_failed(attempt);
                 Outcome::Refused(Refusal::of(Reason::Unavailable), failed_attempt(Cause::Unreached, detail))
             }
             Report::Unknown(leader, detail) => {
@@ -365,7 +365,7 @@ impl<P: Clone, A> Policy<P, A> {
                 Outcome::Lost(failed_attempt(Cause::Unanswered, detail))
             }
             Report::Lost(detail) => {
-                self.routing.failed(attempt.target, self.now);
+                self.address_failed(attempt);
                 Outcome::Lost(failed_attempt(Cause::Unanswered, detail))
             }
         }

@@ -11,7 +11,8 @@
 //! - A [`Table`] covers every slot exactly once, whatever the node sent.
 //! - There is always an address to try: if none is in use, a call tries one of the others.
 //!
-//! Names are not resolved here, and addresses are never removed (there are at most [`TARGETS_MAX`]).
+//! An advertised address that a later table lacks is no longer used, and its place is reused. The given
+//! endpoints always stay. Names are not resolved here.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -107,6 +108,8 @@ struct Place {
     failures: u32,
     /// No request is sent there before this time, if there is another address.
     paused_until: Duration,
+    /// Whether only an earlier table had it.
+    has_departed: bool,
 }
 
 /// The result of the last request to an address.
@@ -140,6 +143,8 @@ impl Place {
 #[derive(Clone, Debug)]
 pub struct Routing {
     places: Vec<Place>,
+    /// The number of given endpoints, which have the first places.
+    given: usize,
     table: Option<Table>,
     nodes: BTreeMap<NodeId, Target>,
     leaders: BTreeMap<ShardId, NodeId>,
@@ -152,12 +157,18 @@ impl Routing {
     /// There is no endpoint.
     #[must_use]
     pub fn new(endpoints: &[String]) -> Self {
-        let mut routing =
-            Self { places: Vec::new(), table: None, nodes: BTreeMap::new(), leaders: BTreeMap::new() };
+        let mut routing = Self {
+            places: Vec::new(),
+            given: 0,
+            table: None,
+            nodes: BTreeMap::new(),
+            leaders: BTreeMap::new(),
+        };
         for endpoint in endpoints {
             routing.intern(endpoint, AddressState::Given);
         }
         assert!(!routing.places.is_empty(), "a client needs at least one endpoint");
+        routing.given = routing.places.len();
         routing
     }
 
@@ -165,6 +176,9 @@ impl Routing {
     pub fn install(&mut self, table: Table) {
         assert!(!table.shards.is_empty(), "a checked table covers every slot: {table:?}");
         self.nodes.clear();
+        for place in &mut self.places[self.given..] {
+            place.has_departed = !table.nodes.iter().any(|(_, address)| **address == *place.address);
+        }
         for (node, address) in &table.nodes {
             if let Some(target) = self.intern(address, AddressState::Unproven) {
                 self.nodes.insert(*node, target);
@@ -265,8 +279,8 @@ impl Routing {
         Some(group[usize::try_from(at).expect("below a length")])
     }
 
-    fn targets(&self) -> impl Iterator<Item = Target> + use<> {
-        (0_u32..).take(self.places.len()).map(Target)
+    fn targets(&self) -> impl Iterator<Item = Target> {
+        (0_u32..).zip(&self.places).filter(|(_, place)| !place.has_departed).map(|(at, _)| Target(at))
     }
 
     /// Selects an address for a background probe: one that is not in use and whose pause is over, preferably
@@ -290,6 +304,11 @@ impl Routing {
         place.paused_until = Duration::ZERO;
     }
 
+    /// Whether calls use an address.
+    pub(crate) fn is_in_use(&self, target: Target) -> bool {
+        self.place(target).is_in_use()
+    }
+
     /// Records that `target` did not answer.
     pub fn failed(&mut self, target: Target, now: Duration) {
         let place = self.place_mut(target);
@@ -302,14 +321,25 @@ impl Routing {
     /// The target of an address, added if it is new. `None` if there are too many addresses.
     fn intern(&mut self, address: &str, state: AddressState) -> Option<Target> {
         let known = self.places.iter().position(|place| &*place.address == address);
-        if known.is_none() && self.places.len() == TARGETS_MAX {
-            return None;
-        }
-        let at = known.unwrap_or_else(|| {
-            let address = address.into();
-            self.places.push(Place { address, state, failures: 0, paused_until: Duration::ZERO });
-            self.places.len() - 1
-        });
+        let new = || Place {
+            address: address.into(),
+            state,
+            failures: 0,
+            paused_until: Duration::ZERO,
+            has_departed: false,
+        };
+        let at = match known {
+            Some(at) => at,
+            None if self.places.len() < TARGETS_MAX => {
+                self.places.push(new());
+                self.places.len() - 1
+            }
+            None => {
+                let at = self.places.iter().position(|place| place.has_departed)?;
+                self.places[at] = new();
+                at
+            }
+        };
         Some(Target(u32::try_from(at).expect("at most TARGETS_MAX")))
     }
 

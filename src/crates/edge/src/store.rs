@@ -10,13 +10,17 @@
 //!   [`Overloaded`](distribkv_shard::route::call::FailureKind::Overloaded).
 
 use std::future::Future;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
 use distribkv_base::ids::{ClusterId, CoreId, NodeId, ShardId};
+use distribkv_base::planted::Planted;
 use distribkv_env::Instant;
 use distribkv_env::stages::{Stages, Tallies};
+use distribkv_shard::config::Cluster;
+use distribkv_shard::members::Catalog;
 use distribkv_shard::route::call::{Answered, Failure, Request};
 use distribkv_shard::route::place::{etcd_group, system_group};
 use distribkv_shard::{LaneStatus, ReplicaStatus, ShardLeader, TableFailure};
@@ -45,6 +49,25 @@ pub trait Store: Clone + 'static {
     #[doc(hidden)]
     fn members(&self) -> Members {
         Members::default()
+    }
+    /// The catalog of members that the node has adopted. [`Store::health_changed`] signals a change.
+    #[doc(hidden)]
+    fn catalog(&self) -> Arc<Catalog> {
+        let peers = self.routing().nodes.into_iter().map(|node| node.address).collect();
+        Arc::new(Catalog::founding(self.identity().cluster, &Cluster { peers, ..Cluster::default() }))
+    }
+    /// Asks the node to adopt a committed catalog, if it is newer.
+    #[doc(hidden)]
+    fn offer_catalog(&self, _catalog: Arc<Catalog>) {}
+    /// A peer with an open link that does not know a minor version.
+    #[doc(hidden)]
+    fn linked_without_minor(&self, _minor: u16) -> Option<NodeId> {
+        None
+    }
+    /// The deliberate bug.
+    #[doc(hidden)]
+    fn planted(&self) -> Planted {
+        Planted::NONE
     }
     /// The leader of a shard or of an additional group, as this node knows it. A store without Raft has none.
     fn leader(&self, _group: ShardId) -> ShardLeader {

@@ -24,11 +24,11 @@ use distribkv_base::ids::{Index, ShardId, Term};
 use distribkv_env::signal::{AnswerReceiver, Signal, answer};
 use distribkv_env::stages::Tally;
 use distribkv_env::{BLOCK_BYTES, Env, Instant};
-use distribkv_raft::{Entry, HardState, Standing};
+use distribkv_raft::{Entry, HardState, Membership, Standing};
 
 use crate::config::LaneConfig;
 use crate::error::{Damage, Full, LogFailure, OpenError, ReadError};
-use crate::format::record::entry_bytes;
+use crate::format::record::{MEMBERSHIP_BYTES_MAX, entry_bytes};
 use crate::format::segment::segment_of_name;
 use crate::metadata::manifest::{TableRef, TableSet};
 use crate::metadata::table_changes::Change;
@@ -57,6 +57,8 @@ pub struct Append {
     pub hard_state: Option<HardState>,
     /// The replica's standing, if it changed.
     pub standing: Option<Standing>,
+    /// The replica id and the configuration, if one changed.
+    pub membership: Option<Box<Membership>>,
     /// Restarts the log after this index and term: all existing entries are dropped, including later ones.
     pub restart: Option<(Index, Term)>,
     /// The term of the entry before the first one, if it is known.
@@ -146,7 +148,8 @@ impl<E: Env> Lane<E> {
     ///
     /// Panics if the entries are not consecutive or leave a gap after the shard's previous appends.
     pub fn append(&self, append: Append) -> Result<(), Full> {
-        let Append { shard, number, hard_state, standing, restart, previous_term, entries } = append;
+        let Append { shard, number, hard_state, standing, membership, restart, previous_term, entries } =
+            append;
         self.shared.tails.borrow().check(
             shard,
             restart,
@@ -154,14 +157,16 @@ impl<E: Env> Lane<E> {
             self.shared.config.large_entry_bytes_max(),
         );
         let pending = Pending::of(shard, Origin::Shard { number }, self.shared.env.now());
-        self.push(Pending { hard_state, standing, restart, previous_term, entries, ..pending })
+        let membership = membership.map(|membership| membership.encode());
+        self.push(Pending { hard_state, standing, membership, restart, previous_term, entries, ..pending })
     }
 
     /// Whether [`Self::append`] would accept this append now.
     #[must_use]
     pub fn has_room(&self, append: &Append) -> bool {
         let entries = append.entries.iter().map(|entry| entry_bytes(entry.data.len()));
-        self.is_open_for(FIXED_BYTES_MAX + entries.sum::<usize>())
+        let membership = if append.membership.is_some() { MEMBERSHIP_BYTES_MAX } else { 0 };
+        self.is_open_for(FIXED_BYTES_MAX + membership + entries.sum::<usize>())
     }
 
     /// Releases a shard's entries up to `index`, which are durable elsewhere. The released mark is written

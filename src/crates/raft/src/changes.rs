@@ -69,6 +69,16 @@ impl Raft {
         (is_met && self.is_settled(own)).then_some(target.revision)
     }
 
+    /// The members that could vote now, as far as a leader knows: those that have answered in its term, are
+    /// whole, active and caught up. Empty on other replicas.
+    #[must_use]
+    pub fn ready_nodes(&self) -> Vec<NodeId> {
+        let (RoleState::Leader(own), current) = (&self.role, self.configuration()) else { return Vec::new() };
+        let planner = Planner { raft: self, own, current, target: &Target::of(current) };
+        let is_ready = |it: &&Member| planner.is_ready(it) && (it.is_voter || planner.is_willing(it));
+        current.members.iter().filter(is_ready).map(|member| member.node).collect()
+    }
+
     /// Marks the configuration of a new leader with its term.
     pub(super) fn restamp(&mut self) {
         let current = self.configuration();
@@ -200,8 +210,11 @@ impl Planner<'_> {
 
     /// Whether a follower is a voter of the target, is ready, and could lead.
     fn is_fit_to_vote(&self, member: &Member) -> bool {
-        let is_willing = self.own.peers.get(&member.node).is_some_and(|progress| progress.willing.may_lead());
-        is_willing && self.is_wanted(member) && self.is_ready(member)
+        self.is_willing(member) && self.is_wanted(member) && self.is_ready(member)
+    }
+
+    fn is_willing(&self, member: &Member) -> bool {
+        self.own.peers.get(&member.node).is_some_and(|progress| progress.willing.may_lead())
     }
 
     fn is_wanted(&self, member: &Member) -> bool {

@@ -51,7 +51,7 @@ use bytes::Bytes;
 use distribkv_base::codec::{self, FormatError};
 use distribkv_base::ids::{Index, NodeId, Term};
 
-use crate::configuration::{Configuration, MEMBERS_MAX, Member, ReplicaId, Stamp};
+use crate::configuration::{Configuration, MEMBERS_MAX, Member, Membership, ReplicaId, Stamp};
 use crate::message::{
     APPEND_ENTRIES_MAX, AppendOutcome, Ballot, Body, Campaign, CopiedEntries, ENTRY_BYTES_MAX, Entry,
     Envelope, Message, QuorumStatus, TERM_ENDS_MAX, Willingness,
@@ -287,6 +287,27 @@ fn encode_outcome(outcome: &AppendOutcome, out: &mut Vec<u8>) {
     }
 }
 
+impl Membership {
+    /// The size of the largest record.
+    pub const BYTES_MAX: usize = 36 + 13 * MEMBERS_MAX;
+
+    /// Encodes the record: the replica id, and the configuration as in a message.
+    #[must_use]
+    pub fn encode(&self) -> Bytes {
+        let mut out = self.replica.0.to_le_bytes().to_vec();
+        encode_configuration(&self.configuration, &mut out);
+        out.into()
+    }
+
+    /// Decodes a record.
+    pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
+        let mut reader = Reader::new(bytes);
+        let (replica, configuration) = (ReplicaId(reader.u64()?), decode_configuration(&mut reader)?);
+        reader.end()?;
+        Ok(Self { replica, configuration })
+    }
+}
+
 fn encode_configuration(Configuration { stamp, revision, members }: &Configuration, out: &mut Vec<u8>) {
     put(out, &[stamp.term.0, stamp.version, *revision]);
     out.extend_from_slice(&length(members.len()));
@@ -303,7 +324,7 @@ fn decode_envelope(reader: &mut Reader) -> Result<Envelope, DecodeError> {
     if envelope == Envelope::default() { Err(DecodeError::ReservedSet) } else { Ok(envelope) }
 }
 
-fn decode_configuration(reader: &mut Reader) -> Result<Body, DecodeError> {
+fn decode_configuration(reader: &mut Reader) -> Result<Configuration, DecodeError> {
     let stamp = Stamp { term: Term(reader.u64()?), version: reader.u64()? };
     let (revision, count) = (reader.u64()?, reader.u32()?);
     if count as usize > MEMBERS_MAX {
@@ -314,7 +335,7 @@ fn decode_configuration(reader: &mut Reader) -> Result<Body, DecodeError> {
         Ok(Member { node, replica, is_voter: two(reader.u8()?, false, true)? })
     };
     let members = (0..count).map(member).collect::<Result<_, _>>()?;
-    Ok(Body::Configuration(Box::new(Configuration { stamp, revision, members })))
+    Ok(Configuration { stamp, revision, members })
 }
 
 fn decode_body(kind: u8, detail: u8, reader: &mut Reader) -> Result<Body, DecodeError> {
@@ -357,7 +378,7 @@ fn decode_body(kind: u8, detail: u8, reader: &mut Reader) -> Result<Body, Decode
         TERM_TOLD => none().and(Ok(Body::TermTold { request: reader.u64()? }))?,
         ENTRIES_ASK => none().and(decode_entries_ask(reader))?,
         ENTRIES_REPLY => none().and(decode_entries_reply(reader))?,
-        CONFIGURATION => none().and(decode_configuration(reader))?,
+        CONFIGURATION => Body::Configuration(Box::new(none().and(decode_configuration(reader))?)),
         REPLACED => none().and(Ok(Body::Replaced { gone: ReplicaId(reader.u64()?) }))?,
         unknown => return Err(DecodeError::KindUnknown(unknown)),
     })

@@ -120,13 +120,15 @@ impl Raft {
     }
 
     /// The configuration that is in effect.
-    pub(super) fn configuration(&self) -> &Configuration {
+    #[must_use]
+    pub fn configuration(&self) -> &Configuration {
         &self.members.durable.configuration
     }
 
-    /// Whether this replica votes in that configuration.
-    pub(super) fn is_voter(&self) -> bool {
-        self.configuration().has_voter(self.config.id, self.members.durable.replica)
+    /// Whether this replica votes in that configuration. One that is taking a new id does not.
+    #[must_use]
+    pub fn is_voter(&self) -> bool {
+        self.configuration().has_voter(self.config.id, self.members.latest.replica)
     }
 
     /// The nodes of the other members.

@@ -148,6 +148,10 @@ pub struct Node {
     /// catch up or to repair damage. A higher value restores replicas sooner, but takes more capacity from
     /// this node, its peers and the network. 1 to 256. Default 1.
     pub fetches_at_once_max: u64,
+    /// The rate at which a new member fetches its first snapshot of a group, in bytes per second. Later
+    /// fetches have no limit, so that it catches up under any load. 0 (no limit), or 1 MiB to 1 TiB. Default
+    /// 32 MiB.
+    pub join_bytes_per_s: u64,
     /// The number of entries that the log keeps although the shard's table includes them, so that a follower
     /// need not fetch the table after a short outage. 0 to 1,000,000. Default 4096.
     pub snapshot_keep_entries: u64,
@@ -270,6 +274,7 @@ impl Default for Node {
             snapshot_interval_s: 30,
             snapshots_at_once_max: 4,
             fetches_at_once_max: 1,
+            join_bytes_per_s: 32 << 20,
             snapshot_keep_entries: 4096,
             auto_compaction_mode: CompactionMode::Periodic,
             auto_compaction_retention: "0".into(),
@@ -316,8 +321,8 @@ pub fn built_in_profile(name: &str) -> Option<&'static str> {
     }
 }
 
-/// The most nodes of a cluster.
-const CLUSTER_NODES_MAX: usize = 7;
+/// The most founders of a cluster, and the most voters.
+pub const CLUSTER_NODES_MAX: usize = 7;
 /// The most shards of a cluster.
 const CLUSTER_SHARDS_MAX: u32 = 1024;
 /// The upper limit for the number of cores that do the same task at the same time.
@@ -425,7 +430,7 @@ impl Settings {
 }
 
 impl Cluster {
-    fn validate(&self) -> Result<(), Invalid> {
+    pub(crate) fn validate(&self) -> Result<(), Invalid> {
         if self.name.is_empty() || self.name.len() > 64 {
             return Err(invalid("--cluster-name", "has to be 1 to 64 bytes long"));
         }
@@ -515,6 +520,9 @@ impl Node {
         }
         check_range("heap_ready_bytes", self.heap_ready_bytes, 0, 512 << 20)?;
         check_range("disk_reserve_bytes", self.disk_reserve_bytes, 0, 1 << 40)?;
+        if self.join_bytes_per_s != 0 {
+            check_range("join_bytes_per_s", self.join_bytes_per_s, 1 << 20, 1 << 40)?;
+        }
         check_range("scrub_bytes_per_s", self.scrub_bytes_per_s, 0, 1 << 30)?;
         if self.memory_bytes != 0 {
             check_range("memory_bytes", self.memory_bytes, 64 << 20, 1 << 50)?;
@@ -659,7 +667,7 @@ mod tests {
         assert_eq!(three().validate(), Ok(()));
         assert_eq!(three().listen(), "b:2");
         type Break = fn(&mut Settings);
-        let break_it: [(&str, Break); 10] = [
+        let break_it: [(&str, Break); 11] = [
             ("--id", |s| s.node.id = 4),
             ("--peers", |s| s.cluster.peers[1] = "nowhere".into()),
             ("--peers", |s| s.cluster.peers[1] = "a:1".into()),
@@ -668,6 +676,7 @@ mod tests {
             ("--segment-bytes", |s| s.node.segment_bytes = 4096),
             ("snapshots_at_once_max", |s| s.node.snapshots_at_once_max = 0),
             ("fetches_at_once_max", |s| s.node.fetches_at_once_max = 257),
+            ("join_bytes_per_s", |s| s.node.join_bytes_per_s = 32),
             ("--cores", |s| s.node.cores = "many".into()),
             ("--listen", |s| s.node.listen = Some("x".into())),
         ];

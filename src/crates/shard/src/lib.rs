@@ -44,6 +44,7 @@
 //! | `keyspace` | local reads, leases and automatic compaction of the etcd keyspace |
 //! | `status`, `counters`, `peer_versions` | reports of a core; the progress of a rolling upgrade |
 //! | [`route`] | placement, and the messages between cores and nodes (pure) |
+//! | [`members`] | the catalog of members, and the decisions about its changes (pure) |
 //! | [`tables`] | the files of tables, without knowing replicas |
 //! | [`admission`], [`config`] | which nodes may join and vote; the settings of a node |
 //!
@@ -51,6 +52,7 @@
 
 pub mod admission;
 pub mod config;
+pub mod members;
 pub mod route;
 pub mod tables;
 

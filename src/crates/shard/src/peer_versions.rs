@@ -8,6 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use distribkv_base::ids::NodeId;
 
+use crate::members::{Catalog, MINOR_WITH_MEMBERS};
+
 /// The minor version from which a node reads snapshots with several runs and with value files.
 pub(crate) const MINOR_WITH_RUNS: u16 = 4;
 
@@ -21,6 +23,8 @@ pub(crate) struct PeerVersions {
     /// The highest minor version that each peer was admitted with, in this start of the node or an earlier
     /// one.
     minors: BTreeMap<NodeId, u16>,
+    /// Links with an earlier minor version are refused.
+    minor_min: u16,
 }
 
 impl PeerVersions {
@@ -37,13 +41,27 @@ impl PeerVersions {
     }
 
     pub(crate) fn knows(&self, peer: NodeId, minor: u16) -> bool {
-        self.minors.get(&peer) >= Some(&minor)
+        minor <= self.minor_min || self.minors.get(&peer) >= Some(&minor)
+    }
+
+    /// Follows the catalog of an activated cluster.
+    pub(crate) fn note_members(&mut self, members: &Catalog) {
+        self.minor_min = MINOR_WITH_MEMBERS;
+        self.admitted.retain(|node, _| members.node(*node).is_some());
+        self.linked.retain(|node| members.node(*node).is_some());
+        self.minors.retain(|node, _| members.node(*node).is_some());
+    }
+
+    /// A peer with an open link that does not know a minor version.
+    pub(crate) fn linked_without(&self, minor: u16) -> Option<NodeId> {
+        self.linked.iter().copied().find(|peer| !self.knows(*peer, minor))
     }
 
     /// Whether every member of a cluster of `nodes` nodes knows a minor version. A peer that was never
     /// admitted may run any version.
     pub(crate) fn all_know(&self, minor: u16, nodes: u32) -> bool {
-        self.minors.values().filter(|known| **known >= minor).count() + 1 >= nodes as usize
+        let known = self.minors.values().filter(|known| **known >= minor).count();
+        minor <= self.minor_min || known + 1 >= nodes as usize
     }
 
     pub(crate) fn note_link(&mut self, node: NodeId, is_up: bool) {
@@ -56,14 +74,14 @@ impl PeerVersions {
 
     /// Whether a peer was last seen with an earlier version.
     pub(crate) fn is_upgrading(&self) -> bool {
-        self.admitted.values().any(|is_upgraded| !is_upgraded)
+        self.minor_min == 0 && self.admitted.values().any(|is_upgraded| !is_upgraded)
     }
 
     /// Whether an additional group cannot have committed anything, because every quorum includes a node that
     /// never took part in it. `is_unused_here`: this node is such a node.
     pub(crate) fn rules_out_quorum(&self, nodes: u32, is_unused_here: bool) -> bool {
         let old = self.linked.iter().filter(|node| self.admitted.get(node) == Some(&false)).count();
-        old > 0 && 2 * (old + usize::from(is_unused_here)) >= nodes as usize
+        self.is_upgrading() && old > 0 && 2 * (old + usize::from(is_unused_here)) >= nodes as usize
     }
 }
 

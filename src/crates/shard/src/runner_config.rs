@@ -7,6 +7,7 @@ use distribkv_base::planted::Planted;
 use distribkv_raft as raft;
 use distribkv_state::kv;
 
+use crate::members::Roster;
 use crate::route::place::{Layout, Place};
 use crate::tables::{NodePermits, Snapshots};
 
@@ -19,6 +20,8 @@ pub struct Config {
     pub incarnation: u64,
     /// The placement of shards on nodes and cores.
     pub layout: Layout,
+    /// The members of the cluster.
+    pub members: Roster,
     /// Ticks and timeouts.
     pub times: Times,
     /// Limits of its queues and buffers.
@@ -174,6 +177,11 @@ impl Config {
         self.place.node
     }
 
+    /// Whether another node may have the data of this one. Otherwise damage ends the process.
+    pub(crate) fn has_peers(&self) -> bool {
+        self.members.get().has_other_voter(self.node())
+    }
+
     /// The core of this runner.
     #[must_use]
     pub fn core(&self) -> CoreId {
@@ -193,6 +201,7 @@ mod tests {
                 place: Place { node: NodeId(1), core: CoreId(0) },
                 incarnation: 1,
                 layout: Layout::new(nodes, 1, 1, 1),
+                members: Roster::new(crate::members::tests::founders(nodes).into()),
                 times: Times::of(Duration::from_secs(1), Duration::from_millis(100)),
                 limits: Limits::default(),
                 read_mode: raft::ReadMode::ReadIndex,

@@ -83,6 +83,10 @@ pub struct ReplicaStatus {
     pub lane: LaneId,
     /// Whether its log has all entries that it ever acknowledged.
     pub is_whole: bool,
+    /// Whether it has no vote in its configuration.
+    pub is_learner: bool,
+    /// Its durable configuration.
+    pub configuration: raft::Configuration,
     /// Whether its state is damaged and being replaced by a peer's.
     pub is_state_damaged: bool,
     /// Bytes that its flush has written; 0 if none is in progress.

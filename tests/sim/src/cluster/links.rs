@@ -8,8 +8,9 @@
 //! Unlike real links, one handshake serves all cores, and parcels are lost, duplicated and reordered.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -20,7 +21,8 @@ use distribkv_base::ids::{CoreId, NodeId};
 use distribkv_base::planted::PlantedBug;
 use distribkv_env::Env;
 use distribkv_shard::admission::descent::second_hello;
-use distribkv_shard::admission::{Hello, LinkPlace, Verdict};
+use distribkv_shard::admission::{Greeting, Hello, LinkPlace, Refusal, Rejection, Standing, Verdict};
+use distribkv_shard::members::Catalog;
 use distribkv_shard::route::call::{Failure, FailureKind};
 use distribkv_shard::route::parcel::{Parcel, Reply};
 
@@ -44,7 +46,9 @@ pub(super) struct Packet {
 #[derive(Clone, Debug)]
 enum Body {
     Parcel(Bytes),
-    Hello(Hello),
+    Hello(Hello, Option<Greeting>),
+    /// The refusal of a hello for the reason "members", or the end of a departed node's link.
+    Members(Arc<Catalog>),
     /// The answer to a hello of this process.
     Verdict(Process, Verdict),
 }
@@ -63,6 +67,16 @@ pub(super) struct CoreLinks {
     env: SimEnv,
     endpoint: Endpoint,
     process: Process,
+}
+
+/// Selects parcels by their receiver and content.
+pub(super) type ParcelFilter = Box<dyn Fn(NodeId, &Parcel) -> bool>;
+
+impl Cluster {
+    /// From now on, loses the parcels that `is_dropped` selects by their receiver and content, and no others.
+    pub fn drop_parcels(&self, is_dropped: impl Fn(NodeId, &Parcel) -> bool + 'static) {
+        self.inner.is_dropped.replace(Some(Box::new(is_dropped)));
+    }
 }
 
 impl OpenLinks {
@@ -84,8 +98,10 @@ impl CoreLinks {
             endpoint,
             process,
         });
-        for to in links.peers() {
-            env.spawn(Rc::clone(&links).send_parcels(to));
+        if cluster.has_spares() {
+            env.spawn(Rc::clone(&links).follow_members());
+        } else {
+            links.peers().for_each(|to| env.spawn(Rc::clone(&links).send_parcels(to)));
         }
         if core.core == CoreId(0) {
             env.spawn(Rc::clone(&links).connect());
@@ -100,7 +116,18 @@ impl CoreLinks {
     }
 
     fn peers(&self) -> impl Iterator<Item = NodeId> {
-        self.cluster.nodes().into_iter().filter(|node| *node != self.endpoint.node)
+        let members: Vec<_> = self.core.runner.members().members.iter().map(|member| member.id).collect();
+        members.into_iter().filter(|node| *node != self.endpoint.node)
+    }
+
+    async fn follow_members(self: Rc<Self>) {
+        let (mut served, mut seen) = (BTreeSet::new(), 0);
+        loop {
+            for to in self.peers().filter(|to| served.insert(*to)) {
+                self.env.spawn(Rc::clone(&self).send_parcels(to));
+            }
+            seen = self.core.runner.directory_changed(seen).await;
+        }
     }
 
     fn open(&self) -> &RefCell<OpenLinks> {
@@ -113,7 +140,10 @@ impl CoreLinks {
 
     fn send(&self, to: NodeId, body: Body) {
         let body = match body {
-            Body::Hello(hello) => Body::Hello(self.cluster.hello_of_version(hello)),
+            Body::Hello(hello, greeting) => Body::Hello(self.cluster.hello_of_version(hello), greeting),
+            Body::Verdict(_, Verdict::Rejected(Refusal { rejection: Rejection::Members { .. }, .. })) => {
+                Body::Members(self.core.runner.members())
+            }
             Body::Verdict(asker, Verdict::Welcome(by)) => {
                 Body::Verdict(asker, Verdict::Welcome(self.cluster.hello_of_version(by)))
             }
@@ -124,7 +154,10 @@ impl CoreLinks {
     }
 
     fn send_hello(&self, to: NodeId, hello: Hello) {
-        self.send(to, Body::Hello(Hello::decode(&hello.encode())));
+        self.send(
+            to,
+            Body::Hello(Hello::decode(&hello.encode()), Greeting::new(to, self.core.runner.members())),
+        );
     }
 
     async fn connect(self: Rc<Self>) {
@@ -150,6 +183,13 @@ impl CoreLinks {
                 if lacks_groups && self.core.runner.is_for_additional_group(&parcel) {
                     continue;
                 }
+                if let Parcel::Raft { shard, message } = &parcel {
+                    let observer = &self.cluster.inner.observer;
+                    observer.borrow_mut().record_message(*shard, message, || self.cluster.reports());
+                }
+                if self.cluster.inner.is_dropped.borrow().as_ref().is_some_and(|is| is(to, &parcel)) {
+                    continue;
+                }
                 if is_open {
                     let mut bytes = Vec::new();
                     parcel.encode(&mut bytes);
@@ -165,13 +205,23 @@ impl CoreLinks {
     fn receive(self: &Rc<Self>, from: NodeId, packet: Packet) {
         let Packet { sender, body } = packet;
         match body {
+            Body::Members(catalog) => self.core.runner.offer_members(catalog),
+            Body::Parcel(_) if self.core.runner.members().node(from).is_none() => {
+                self.send(from, Body::Members(self.core.runner.members()));
+            }
             Body::Parcel(bytes) => {
                 if self.open().borrow().incoming.get(&from) == Some(&sender) || self.ignores_admission() {
                     let parcel = Parcel::decode(bytes).expect("the network does not change payloads");
                     self.core.runner.deliver(parcel);
                 }
             }
-            Body::Hello(hello) => self.env.spawn(Rc::clone(self).judge(hello, sender)),
+            Body::Hello(hello, greeting) => match self.core.runner.greet(&hello, greeting) {
+                None => self.env.spawn(Rc::clone(self).judge(hello, sender)),
+                Some(rejection) => {
+                    let refusal = Refusal { rejection, standing: Standing::Entitled, settings: None };
+                    self.send(from, Body::Verdict(sender, Verdict::Rejected(refusal)));
+                }
+            },
             Body::Verdict(asker, _) if asker != self.process => {}
             Body::Verdict(_, Verdict::Welcome(by)) => self.env.spawn(Rc::clone(self).welcomed(by, sender)),
             Body::Verdict(_, Verdict::Rejected(_)) if self.ignores_admission() => {}

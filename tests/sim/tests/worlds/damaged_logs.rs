@@ -7,8 +7,7 @@ use distribkv_base::ids::{Index, NodeId};
 use sim::cluster::ClusterConfig;
 use sim::disk::Crash;
 use sim::lane_image::LaneImage;
-use sim::outage::lanes;
-use sim::scenario::{SHARD, Scenario, replica};
+use sim::scenario::{Scenario, replica, zero_last_batch_and_seal};
 
 const A: NodeId = NodeId(1);
 const B: NodeId = NodeId(2);
@@ -65,23 +64,6 @@ impl Story {
         self.scenario.pass(A_WHILE);
     }
 
-    fn damage(&self, node: NodeId, change: impl FnOnce(&mut LaneImage)) {
-        let cluster = &self.scenario.cluster;
-        let mut lane = lanes(cluster, node).remove(0);
-        change(&mut lane);
-        lane.write(cluster.machine(node).disk());
-        cluster.expect_damage(node);
-    }
-
-    fn flip_entry(&self, node: NodeId, index: Index) {
-        self.damage(node, |lane| {
-            let mut batches = lane.batches();
-            batches.retain(|batch| batch.entries.iter().any(|entry| (entry.0, entry.1) == (SHARD, index)));
-            let batch = batches.pop().expect("the log has the entry");
-            lane.file(&batch.file)[batch.bytes.end - 1] ^= 1;
-        });
-    }
-
     /// Starts all nodes. Returns whether all shards have leaders and whole replicas, and nothing is lost.
     fn heals(&self) -> bool {
         let cluster = &self.scenario.cluster;
@@ -102,21 +84,13 @@ fn zero_segments_in_use(lane: &mut LaneImage) {
     lane.file("reach-b").fill(0);
 }
 
-fn zero_last_batch_and_seal(lane: &mut LaneImage) {
-    let batches = lane.batches();
-    let has_entry = |batch: &sim::lane_image::BatchImage| batch.entries.iter().any(|entry| entry.0 == SHARD);
-    for batch in &batches[batches.iter().rposition(has_entry).expect("the log has entries")..] {
-        lane.file(&batch.file)[batch.bytes.clone()].fill(0);
-    }
-}
-
 /// Only A and B have the last write. B is damaged, and starts together with C.
 fn b_waits_for_a(mut story: Story, damage: fn(&mut LaneImage)) -> bool {
     story.append(2);
     story.kill(&[C]);
     story.append(1);
     story.kill(&[A, B]);
-    story.damage(B, damage);
+    story.scenario.damage(B, damage);
     story.boot(&[B, C]);
     story.scenario.cluster.is_up(B) && story.scenario.leader().is_none() && story.heals()
 }
@@ -141,7 +115,7 @@ fn with_flips(mut story: Story, nodes: &[NodeId]) -> Story {
     let indexes: Vec<Index> = nodes.iter().map(|_| story.append(2)).collect();
     story.append(1);
     story.kill(&story.scenario.cluster.nodes());
-    nodes.iter().zip(indexes).for_each(|(node, index)| story.flip_entry(*node, index));
+    nodes.iter().zip(indexes).for_each(|(node, index)| story.scenario.flip_entry(*node, index));
     story
 }
 
@@ -209,7 +183,11 @@ fn a_shard_waits_if_a_majority_lost_its_votes_or_an_acknowledged_entry_is_gone()
         let index = story.append(1);
         story.kill(&[A, B]);
         for node in [A, B] {
-            if loses_votes { story.damage(node, zero_segments_in_use) } else { story.flip_entry(node, index) }
+            if loses_votes {
+                story.scenario.damage(node, zero_segments_in_use)
+            } else {
+                story.scenario.flip_entry(node, index)
+            }
         }
         story.boot(&[A, B, C]);
         for node in [A, B, C] {

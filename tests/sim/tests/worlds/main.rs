@@ -10,6 +10,8 @@ mod identity;
 mod leases;
 mod links;
 #[cfg(debug_assertions)]
+mod members;
+#[cfg(debug_assertions)]
 mod old_copies;
 #[cfg(debug_assertions)]
 mod planted;

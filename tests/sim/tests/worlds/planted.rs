@@ -62,6 +62,22 @@ const OF_KEYSPACE: [(&str, u64); 7] = [
 const OF_ACCESS: [(&str, u64); 3] =
     [("PolicyNotConfirmed", 1), ("PolicyReadJoinedLate", 11), ("EnablingTakenForOff", 1)];
 
+/// The faults that changes of members detect. `members` has scenarios for the others.
+const OF_MEMBERS: [(&str, u64); 12] = [
+    ("RemovedBeforeSettled", 1),
+    ("EarlierSettlingAccepted", 1),
+    ("StaleMemberList", 2),
+    ("MembershipNotWritten", 1),
+    ("RestampOmitted", 1),
+    ("StampAcknowledgedEarly", 1),
+    ("ChangeBeforeStampQuorum", 2),
+    ("ReplicaIdUnchecked", 1),
+    ("ForgetfulKeepsId", 22),
+    ("LearnerCounted", 1),
+    ("VoterDroppedAtOnce", 1),
+    ("TransferBeforeStamp", 2),
+];
+
 /// The first seed that detects a fault, and the violation: a failed check, or an assertion of the product.
 fn find(name: &str, first: u64, mut options: Options) -> Option<(u64, String)> {
     sim::plant(&mut options, name).expect("the fault is known");
@@ -101,4 +117,9 @@ fn deliberate_faults_of_the_keyspace_are_detected() {
 #[test]
 fn deliberate_faults_of_access_control_are_detected() {
     find_all(OF_ACCESS.iter(), &Options { changes_policy: true, ..Options::default() });
+}
+
+#[test]
+fn deliberate_faults_in_changes_of_members_are_detected() {
+    find_all(OF_MEMBERS.iter(), &Options { changes_members: true, ..Options::default() });
 }

@@ -12,11 +12,15 @@ const KEYSPACE_SEEDS: u64 = 300;
 /// The number of runs with changes of the access policy.
 const ACCESS_SEEDS: u64 = 20;
 
+/// The number of runs with changes of members.
+const MEMBER_SEEDS: u64 = 60;
+
 /// The number of runs with many clients. Each takes as long as about twenty others.
 const CROWDED_SEEDS: u64 = 24;
 
 /// Seeds that have revealed faults of the product or of the simulator.
 const REGRESSIONS: [u64; 10] = [113, 168, 226, 444, 809, 5036, 5042, 5457, 5575, 701_243];
+const MEMBER_REGRESSIONS: [u64; 1] = [1_798_315_488_338];
 
 fn run_all(seeds: impl Iterator<Item = u64>) {
     run_all_with(&Options::default(), "", seeds);
@@ -64,16 +68,25 @@ fn runs_with_access_control_are_correct() {
 }
 
 #[test]
+fn runs_with_changes_of_members_are_correct() {
+    let options = Options { changes_members: true, ..Options::default() };
+    run_all_with(&options, " --members", (0..MEMBER_SEEDS).chain(MEMBER_REGRESSIONS));
+    let options = Options { uses_keyspace: true, disks_fill: true, ..options };
+    run_all_with(&options, " --members --keyspace --full-disks", 0..MEMBER_SEEDS / 6);
+}
+
+#[test]
 fn regression_seeds_are_correct() {
     run_all(REGRESSIONS.into_iter());
 }
 
 #[test]
 fn a_seed_determines_the_trace() {
-    for seed in 3..11 {
+    for seed in 2..11 {
         let options = Options {
             uses_keyspace: (6..9).contains(&seed),
             changes_policy: seed >= 9,
+            changes_members: seed == 2,
             ..Options::default()
         };
         let hash =

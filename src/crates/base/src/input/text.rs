@@ -1,5 +1,6 @@
 //! Text files that users write: UTF-8, with or without the byte-order mark that Windows programs put first.
 
+use std::borrow::Cow;
 use std::path::Path;
 
 const UTF8_MARK: &[u8] = b"\xef\xbb\xbf";
@@ -27,6 +28,17 @@ pub fn read(path: &Path) -> Result<String, String> {
         let line = text[..error.valid_up_to()].iter().filter(|byte| **byte == b'\n').count() + 1;
         format!("line {line} is not UTF-8: save the file as UTF-8")
     })
+}
+
+/// Quotes a word for a shell if necessary.
+#[must_use]
+pub fn shell_word(word: &str) -> Cow<'_, str> {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_./:,=+@%".contains(&byte);
+    if !word.is_empty() && word.bytes().all(is_plain) {
+        Cow::Borrowed(word)
+    } else {
+        Cow::Owned(format!("'{}'", word.replace('\'', "'\\''")))
+    }
 }
 
 #[cfg(test)]

@@ -2,23 +2,25 @@
 
 use std::error::Error as _;
 use std::hash::{BuildHasher as _, RandomState};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use distribkv_base::input::address;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Response, Status};
 
 use crate::clerk::Clerk;
 use crate::error::{Cause, Error, FailedAttempt, Reaction, Reason};
+use crate::keyspace_nodes::KeyspaceNodes;
 use crate::login::UserChannel;
-use crate::routing::TARGETS_MAX;
 use crate::status::Verdict;
 use crate::wire::etcdserverpb as pb;
 use crate::{rpc, tls_connector as tls};
 use pb::cluster_client::ClusterClient;
 use pb::kv_client::KvClient;
+
+/// The time after which a call lists the members again. A removed node serves for longer than that.
+const LIST_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Determines when a request may be repeated, and whether it needs a leader.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -31,16 +33,9 @@ pub(super) enum Access {
     Write,
 }
 
-/// The known nodes. The first one gets the requests.
-struct Nodes {
-    addresses: Vec<Arc<str>>,
-    has_members: bool,
-}
-
 #[derive(Clone)]
 pub(super) struct Caller {
     clerk: Clerk,
-    nodes: Arc<Mutex<Nodes>>,
 }
 
 /// A response with the node that sent it.
@@ -51,16 +46,15 @@ pub(super) struct Answered<T> {
 
 impl Caller {
     pub(super) fn new(clerk: Clerk) -> Self {
-        let addresses = clerk.endpoints.iter().map(|address| address.as_str().into()).collect();
-        Self { clerk, nodes: Arc::new(Mutex::new(Nodes { addresses, has_members: false })) }
+        Self { clerk }
     }
 
     pub(super) fn with_timeout(&self, timeout: Duration) -> Self {
-        Self { clerk: self.clerk.with_timeout(timeout), nodes: Arc::clone(&self.nodes) }
+        Self { clerk: self.clerk.with_timeout(timeout) }
     }
 
-    fn nodes(&self) -> MutexGuard<'_, Nodes> {
-        self.nodes.lock().unwrap_or_else(PoisonError::into_inner)
+    fn nodes(&self) -> MutexGuard<'_, KeyspaceNodes> {
+        self.clerk.keyspace_nodes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Moves on to the next node, unless another call has done so.
@@ -68,6 +62,7 @@ impl Caller {
         let mut nodes = self.nodes();
         if *nodes.addresses[0] == *address {
             nodes.addresses.rotate_left(1);
+            nodes.listed_at = None;
         }
     }
 
@@ -76,17 +71,43 @@ impl Caller {
         if std::mem::replace(&mut self.nodes().has_members, true) {
             return;
         }
+        self.nodes().listed_at = Some(Instant::now());
         let send = |channel, request| async move { ClusterClient::new(channel).member_list(request).await };
-        let list = self.call(Access::StaleRead, pb::MemberListRequest::default(), send).await;
-        let mut nodes = self.nodes();
-        nodes.has_members = list.is_ok();
-        let urls = list.iter().flat_map(|list| &list.members).flat_map(|member| &member.client_ur_ls);
-        let addresses = urls.filter_map(|url| address::parse_list(url.rsplit("://").next()?).ok()).flatten();
-        for address in addresses.map(Arc::from) {
-            if nodes.addresses.len() < TARGETS_MAX && !nodes.addresses.contains(&address) {
-                nodes.addresses.push(address);
-            }
+        if let Ok(list) = self.call(Access::StaleRead, pb::MemberListRequest::default(), send).await {
+            self.note_members(&list);
         }
+    }
+
+    /// Lists the members in the background at a node that has just answered, if that is due.
+    pub(super) fn follow_members(&self, address: &str) {
+        let (mut nodes, now) = (self.nodes(), Instant::now());
+        if nodes.listed_at.is_some_and(|at| now < at + LIST_INTERVAL) {
+            return;
+        }
+        nodes.listed_at = Some(now);
+        let (Ok(channel), caller) = (self.clerk.channels.to(address), self.clone()) else { return };
+        tokio::spawn(async move {
+            let mut client = ClusterClient::new(channel);
+            let listed = timeout(LIST_INTERVAL, client.member_list(pb::MemberListRequest::default())).await;
+            if let Ok(Ok(list)) = listed {
+                caller.note_members(list.get_ref());
+            }
+        });
+    }
+
+    /// Adds the new members, and drops those that have left.
+    fn note_members(&self, list: &pb::MemberListResponse) {
+        let (mut nodes, ids) =
+            (self.nodes(), list.members.iter().map(|member| member.id).collect::<Vec<_>>());
+        nodes.has_members |= *nodes.first_ids.get_or_insert_with(|| ids.clone()) != ids;
+        nodes.set_members(list.members.iter().flat_map(|member| &member.client_ur_ls));
+    }
+
+    /// Uses the endpoints and these client URLs from now on.
+    pub(super) fn use_addresses<'a>(&self, urls: impl Iterator<Item = &'a String>) {
+        let mut nodes = self.nodes();
+        nodes.has_members = true;
+        nodes.set_members(urls);
     }
 
     pub(super) async fn range(&self, request: pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
@@ -125,7 +146,10 @@ impl Caller {
             let (cause, detail) = match attempt {
                 Err(fault) => (Cause::Unreached, fault.to_string()),
                 Ok(attempt) => match timeout(limit, attempt).await {
-                    Ok(Ok(response)) => return Ok(Answered { address, response: response.into_inner() }),
+                    Ok(Ok(response)) => {
+                        self.follow_members(&address);
+                        return Ok(Answered { address, response: response.into_inner() });
+                    }
                     Ok(Err(status)) => {
                         is_mismatch = tls::is_mismatch(&status);
                         (cause_of(&status), status.message().to_owned())
@@ -140,6 +164,9 @@ impl Caller {
             let error = error_of(FailedAttempt { address: Arc::clone(&address), cause, detail }, access);
             if matches!(error, Error::TryAgain { .. } | Error::CheckOutcome { .. }) {
                 self.avoid(&address);
+            }
+            if cause == Cause::Unreached && failures as usize + 1 >= self.clerk.endpoints.len() {
+                self.nodes().use_listed_members();
             }
             let round = failures / self.nodes().addresses.len() as u32;
             has_reached |= cause != Cause::Unreached;

@@ -29,6 +29,7 @@
 
 mod caller;
 mod lease;
+mod members;
 mod pages;
 mod watcher;
 
@@ -44,6 +45,7 @@ use pb::lease_client::LeaseClient;
 use pb::maintenance_client::MaintenanceClient;
 
 pub use lease::{KeepAlive, LeaseLost};
+pub use members::Members;
 pub use pages::Pages;
 pub use watcher::{WatchError, Watcher};
 

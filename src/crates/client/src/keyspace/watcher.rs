@@ -101,6 +101,7 @@ impl Watcher {
         };
         let received = timeout_at(self.due, stream.responses.message()).await;
         self.due = Instant::now() + PROGRESS_INTERVAL;
+        self.caller.follow_members(address);
         match received {
             Ok(Ok(Some(response))) if !response.canceled || response.compact_revision > 0 => {
                 return Ok(Some(response));

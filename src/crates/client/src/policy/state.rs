@@ -141,6 +141,8 @@ impl OpenSession {
 pub(super) struct Refresh {
     pub(super) in_flight: Option<AttemptId>,
     pub(super) asked_at: Option<Duration>,
+    /// Whether an address has failed since then.
+    pub(super) is_doubted: bool,
     pub(super) wake_at: Option<Duration>,
     pub(super) retry: RetryState,
 }

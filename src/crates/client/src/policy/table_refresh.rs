@@ -1,9 +1,9 @@
-//! Fetches the routing table: with the first call, and when a node names a leader that the table does not
-//! contain.
+//! Fetches the routing table: with the first call, when a node names a leader that the table does not
+//! contain, when an address stops answering, and with a call if the table is old.
 //!
 //! The client learns leaders from the answers to its calls, so it rarely needs a new table. There is at most
 //! one request at a time, with a minimum interval between two. If there is no table yet, the request is
-//! retried as long as a call is in progress. There is no periodic refresh.
+//! retried as long as a call is in progress. An idle client asks for none.
 
 use std::time::Duration;
 
@@ -12,11 +12,25 @@ use crate::error::{Cause, FailedAttempt, Reason};
 use crate::message::{Answer, Request};
 use crate::policy::{Attempt, Outcome, Policy, Purpose, Timer, delay_after};
 
+/// The age from which a call renews the table, so that the client knows a new member before the old ones go.
+const TABLE_AGE_MAX: Duration = Duration::from_secs(30);
+
 impl<P: Clone, A> Policy<P, A> {
-    /// Requests the routing table if there is none.
-    pub(super) fn request_table_if_missing(&mut self) {
-        if !self.routing.has_table() {
+    /// Requests the routing table if there is none, or it is old.
+    pub(super) fn request_table_if_due(&mut self) {
+        let age_max = if self.refresh.is_doubted { self.config.refresh_pause } else { TABLE_AGE_MAX };
+        if !self.routing.has_table() || self.refresh.asked_at.is_some_and(|at| at + age_max <= self.now) {
             self.request_table();
+        }
+    }
+
+    /// Records that an attempt got no answer. Its node may have left the cluster.
+    pub(super) fn address_failed(&mut self, attempt: &Attempt) {
+        let was_in_use = self.routing.is_in_use(attempt.target);
+        self.routing.failed(attempt.target, self.now);
+        if was_in_use && self.routing.has_table() && attempt.purpose != Purpose::Shards {
+            // The next call asks, because a request now could go to the address that has just failed.
+            self.refresh.is_doubted = true;
         }
     }
 
@@ -40,7 +54,7 @@ impl<P: Clone, A> Policy<P, A> {
         let timeout = self.config.attempt_timeout;
         let attempt = self.send(Purpose::Shards, target, Request::Shards, timeout);
         self.refresh.in_flight = Some(attempt);
-        self.refresh.asked_at = Some(self.now);
+        (self.refresh.asked_at, self.refresh.is_doubted) = (Some(self.now), false);
         self.set_refresh_timer(Some(self.now + timeout));
     }
 

@@ -585,7 +585,8 @@ fn a_write_does_not_wait_for_an_address_that_drops_packets() {
         rig.now += SECOND;
         rig.start(Kind::Write);
     }
-    assert!(rig.policy.attempts.len() <= 4, "{:?}", rig.policy.attempts);
+    // The write, a probe of each address, and a request for the table.
+    assert!(rig.policy.attempts.len() <= 5, "{:?}", rig.policy.attempts);
 }
 
 #[test]

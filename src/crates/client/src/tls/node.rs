@@ -13,7 +13,7 @@
 
 use std::io;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
 use rustls::pki_types::{ServerName, UnixTime};
@@ -30,7 +30,7 @@ use super::files::{Contents, Files, Reloadable};
 use super::handshake::{Handshake, Turn, server_name};
 use super::stream::Session;
 use super::trust::{Presented, Trust};
-use super::verifier::{PeerNames, Verifier};
+use super::verifier::{NodeHosts, PeerNames, Verifier};
 use super::workers::Workers;
 
 pub(super) const PEER_PROTOCOL: &[u8] = b"distribkv-peer";
@@ -104,6 +104,7 @@ pub struct NodeTls {
     pub(super) peers: Option<Arc<Side>>,
     client_cert_auth: bool,
     peer_policy: Arc<PeerPolicy>,
+    hosts: NodeHosts,
 }
 
 /// The TLS for clients, or that for peers. Each has its own threads, so that a burst of clients does not keep
@@ -148,12 +149,21 @@ impl NodeTls {
         if options.peers != Files::default() {
             let explainer = Arc::new(Explainer::new("peer", options.peers.clone()));
             let (for_build, names) = (Arc::clone(&explainer), peer_names(&options, &tls.peer_policy)?);
+            tls.hosts = Arc::clone(&names.hosts);
             let build =
                 move |contents: &Contents| peer_configs(contents, &options.own_address, &names, &for_build);
             let configs = Reloadable::load(&explainer.files, Box::new(build))?;
             tls.peers = Some(Arc::new(Side { configs, explainer, workers: Workers::start("tls-peers") }));
         }
         Ok(tls)
+    }
+
+    /// Replaces [`NodeOptions::addresses`] for later handshakes. A host that no certificate can name is left
+    /// out.
+    #[doc(hidden)]
+    pub fn set_addresses(&self, addresses: impl Iterator<Item = String>) {
+        let hosts = addresses.filter_map(|address| server_name(&address).ok()).collect();
+        *self.hosts.write().unwrap_or_else(PoisonError::into_inner) = hosts;
     }
 
     /// Whether clients must use TLS.
@@ -292,8 +302,9 @@ fn peer_names(options: &NodeOptions, policy: &PeerPolicy) -> Result<PeerNames, T
         let invalid = |_| format!("--peer-cert-allowed-hostname: {host:?} is no host name or IP address");
         ServerName::try_from(host.trim_end_matches('.').to_owned()).map_err(invalid).map_err(TlsError::new)
     });
+    let hosts = options.addresses.iter().map(|address| server_name(address)).collect::<Result<_, _>>()?;
     Ok(PeerNames {
-        hosts: options.addresses.iter().map(|address| server_name(address)).collect::<Result<_, _>>()?,
+        hosts: Arc::new(RwLock::new(hosts)),
         allowed_common_names: policy.allowed_common_names.clone(),
         allowed_hosts: allowed.collect::<Result<_, _>>()?,
     })

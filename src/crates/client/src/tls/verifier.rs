@@ -4,7 +4,7 @@
 //! therefore not enough for a peer: its certificate must also be a valid server certificate for the host of a
 //! node, and have one of the allowed names. Both ends of a link check the names.
 
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError, RwLock};
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
@@ -17,11 +17,13 @@ use super::certificate::Certificate;
 use super::fault::{Fault, Fix, SUPPORTED_KEYS};
 use super::trust::{Presented, Purpose, Trust};
 
+/// The hosts of the members. They change with the members.
+pub(super) type NodeHosts = Arc<RwLock<Vec<ServerName<'static>>>>;
+
 /// The names that identify a node. An empty list of allowed names allows all.
 #[derive(Clone, Debug)]
 pub(super) struct PeerNames {
-    /// The hosts in `--peers`.
-    pub(super) hosts: Vec<ServerName<'static>>,
+    pub(super) hosts: NodeHosts,
     pub(super) allowed_common_names: Vec<String>,
     pub(super) allowed_hosts: Vec<ServerName<'static>>,
 }
@@ -80,7 +82,8 @@ impl Verifier {
     fn check_client(&self, presented: Presented<'_>) -> Result<(), CertificateError> {
         self.trust.verify(presented, Purpose::Client, self.algorithms.all)?;
         let Some(peers) = &self.peers else { return Ok(()) };
-        let is_node = peers.hosts.iter().any(|host| has_host(presented.leaf, host))
+        let hosts = peers.hosts.read().unwrap_or_else(PoisonError::into_inner).clone();
+        let is_node = hosts.iter().any(|host| has_host(presented.leaf, host))
             && self.trust.verify(presented, Purpose::Server, self.algorithms.all).is_ok();
         if !is_node {
             return Err(CertificateError::ApplicationVerificationFailure);

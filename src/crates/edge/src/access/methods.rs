@@ -32,12 +32,14 @@ impl Requirement {
             Method::Unary(Unary::HealthCheck | Unary::HealthList)
             | Method::HealthWatch
             | Method::Reflection => Self::Nothing,
-            Method::Unary(Unary::ClusterStatus | Unary::ClusterShards | Unary::ClusterGroups) => Self::Status,
+            Method::Unary(Unary::ClusterStatus | Unary::ClusterShards | Unary::ClusterGroups)
+            | Method::Unary(Unary::ClusterMembers) => Self::Status,
             Method::Unary(Unary::Shard(Get | Put | Append | Delete | Txn))
             | Method::Scan
             | Method::Pipeline => Self::User,
             Method::Unary(Unary::Shard(SessionOpen | SessionKeepAlive | SessionClose)) => Self::Writer,
-            Method::Unary(Unary::Shard(TransferLeadership) | Unary::Snapshot) | Method::Backup => Self::Root,
+            Method::Unary(Unary::Shard(TransferLeadership) | Unary::Snapshot | Unary::ChangeMembers)
+            | Method::Backup => Self::Root,
             Method::Etcd(method) => Self::of_etcd(method),
         }
     }
@@ -70,7 +72,8 @@ impl Requirement {
                 RoleAdd | RoleList | RoleDelete | RoleGrantPermission | RoleRevokePermission,
             )
             | EtcdMethod::Snapshot
-            | EtcdMethod::Unserved(_) => Self::Root,
+            | EtcdMethod::Member(_)
+            | EtcdMethod::Downgrade => Self::Root,
         }
     }
 

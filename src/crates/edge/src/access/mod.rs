@@ -39,5 +39,6 @@ pub use error::AccessError;
 pub(super) use freshness::{Freshness, admit_late, wait_for_policy};
 pub use node::{NodeAccess, NodePolicy, Stored};
 pub(super) use passwords::Login;
+pub(crate) use store::confirmation_key;
 pub use store::{POLICY_KEY, PolicyStore};
 pub use token_exchange::share_renewals;

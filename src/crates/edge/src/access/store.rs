@@ -19,6 +19,7 @@ use distribkv_state::kv::{self, KeyValue, ReadTxn};
 
 use super::error::AccessError;
 use super::node::{NodeAccess, Stored};
+use crate::members::CatalogStore;
 use crate::store::Store;
 
 /// The key of the policy in the system group.
@@ -124,7 +125,16 @@ impl<'a, E: Env, S: Store> PolicyStore<'a, E, S> {
     /// confirm it in time. The deadline does not shorten this wait.
     pub(crate) async fn wait_for_nodes(&self, revision: u64) -> Vec<NodeId> {
         let reader = Self { deadline: self.env.now() + CONFIRMATION_WAIT_MAX, ..*self };
-        let mut missing: Vec<_> = self.store.routing().nodes.iter().map(|node| node.node).collect();
+        // A node that starts later reads the policy after it is listed as started.
+        let (mut catalog, mut is_current) = (self.store.catalog(), false);
+        while !is_current && self.env.now() < reader.deadline {
+            match CatalogStore::new(self.env, self.store, reader.deadline).current().await {
+                Ok(current) => (catalog, is_current) = (current, true),
+                Err(_) => self.env.sleep(CONFIRMATION_POLL_INTERVAL).await,
+            }
+        }
+        let started = catalog.listed().filter(|member| catalog.has_started(member));
+        let mut missing: Vec<_> = started.map(|member| member.id).collect();
         while !missing.is_empty() && self.env.now() < reader.deadline {
             self.env.sleep(CONFIRMATION_POLL_INTERVAL).await;
             let txn = ReadTxn {
@@ -169,6 +179,6 @@ impl<'a, E: Env, S: Store> PolicyStore<'a, E, S> {
     }
 }
 
-fn confirmation_key(node: NodeId) -> Bytes {
+pub(crate) fn confirmation_key(node: NodeId) -> Bytes {
     format!("auth/confirmed/{node}").into()
 }

@@ -1,53 +1,131 @@
-//! `etcdserverpb.Cluster/MemberList`. The id of a member is that of its node.
+//! `etcdserverpb.Cluster`. The id of a member is that of its node.
 
-use distribkv_base::ids::Revision;
+use distribkv_base::ids::{NodeId, Revision};
 use distribkv_client::wire::etcdserverpb as pb;
 use distribkv_env::Env;
+use distribkv_shard::members::{Add, Catalog, Change, ChangeError, Member};
 use distribkv_shard::route::call::Consistency;
 use distribkv_state::mvcc::Query;
 
 use super::call::{Call, Response};
+use super::error;
+use super::method::MemberCall;
+use crate::access::Freshness;
 use crate::grpc::message::RawMessage;
-use crate::grpc::status::Status;
-use crate::members::Member;
-use crate::store::{NodeAddress, Store};
+use crate::grpc::status::{Code, Status};
+use crate::keyspace::KeyspaceError;
+use crate::members::{CatalogStore, MemberError, described, urls_of};
+use crate::store::Store;
 
 pub(super) async fn member_list<E: Env, S: Store>(
     call: &Call<'_, E, S>,
     message: RawMessage,
 ) -> Result<Response, Status> {
     let (pb::MemberListRequest { linearizable }, _) = message.decode()?;
-    // The members never change, but clients use this call to test for a quorum.
-    if linearizable {
-        call.read(Query::Summary, Consistency::Linearizable).await?;
-    }
     let store = call.edge.store();
-    let (members, identity, nodes) = (store.members(), store.identity(), store.routing().nodes);
-    let is_unpublished = |node: &NodeAddress| {
-        members.get(node.node, identity.node).is_some_and(|it| it.client_urls.is_empty())
-    };
-    if nodes.iter().any(is_unpublished) && store.leader(identity.system_group()).is_serving {
+    let mut catalog = store.catalog();
+    if linearizable {
+        // Clients also use this call to test the keyspace for a quorum. A learner may not have it yet.
+        if is_learning(&catalog, store.identity().node) {
+            call.wait_for_policy(Freshness::Confirmed).await?;
+        } else {
+            call.read(Query::Summary, Consistency::Linearizable).await?;
+        }
+        let current = CatalogStore::new(call.edge.env(), store, call.due()).current().await;
+        catalog = current.map_err(|error| status_of(call, error))?;
+    }
+    let is_unpublished = |member: &Member| member.client_urls.as_ref().is_some_and(Vec::is_empty);
+    if !catalog.is_activated()
+        && described(store, catalog.clone()).listed().any(is_unpublished)
+        && store.leader(store.identity().system_group()).is_serving
+    {
         // The member may have started since the last poll. If the read fails, the list has no URL for it.
         let due = call.due().min(call.edge.env().now() + call.options().election_timeout);
-        let _ = members.refresh(store, Consistency::Linearizable, due).await;
+        let _ = store.members().refresh(store, Consistency::Linearizable, due).await;
     }
-    // Clients replace their endpoints by these URLs, so they get the scheme that they use.
-    let scheme = if call.caller.client().is_tls { "https" } else { "http" };
-    let member = |NodeAddress { node, address }| {
-        let Member { name, peer_urls, client_urls } = members.get(node, identity.node).unwrap_or_else(|| {
-            let urls = vec![format!("{scheme}://{address}")];
-            Member { name: format!("node-{node}"), peer_urls: urls.clone(), client_urls: urls }
-        });
-        pb::Member {
-            id: node.0.into(),
-            name,
-            peer_ur_ls: peer_urls,
-            client_ur_ls: client_urls,
-            is_learner: false,
+    let members = members_of(call, &described(store, catalog));
+    Response::of(&pb::MemberListResponse { header: header(call), members })
+}
+
+fn is_learning(catalog: &Catalog, own: NodeId) -> bool {
+    catalog.member(own).is_some_and(|own| !own.state.may_vote())
+}
+
+pub(super) async fn change<E: Env, S: Store>(
+    call: &Call<'_, E, S>,
+    method: MemberCall,
+    message: RawMessage,
+) -> Result<Response, Status> {
+    // No member has the id 0.
+    let node = |id: u64| NodeId(id.try_into().unwrap_or(0));
+    let change = match method {
+        MemberCall::Add => {
+            let (pb::MemberAddRequest { peer_ur_ls, is_learner }, _) = message.decode()?;
+            Change::Add(Add { peer_urls: with_schemes(peer_ur_ls)?, is_learner, ..Add::default() })
+        }
+        MemberCall::Promote => Change::Promote(node(message.decode::<pb::MemberPromoteRequest>()?.0.id)),
+        MemberCall::Remove => Change::Remove(node(message.decode::<pb::MemberRemoveRequest>()?.0.id)),
+        MemberCall::Update => {
+            let (pb::MemberUpdateRequest { id, peer_ur_ls }, _) = message.decode()?;
+            Change::Update(node(id), with_schemes(peer_ur_ls)?)
         }
     };
-    Response::of(&pb::MemberListResponse {
-        header: call.header_at(Revision(0), call.edge.keyspace().leader().term),
-        members: nodes.into_iter().map(member).collect(),
-    })
+    let catalogs = CatalogStore::new(call.edge.env(), call.edge.store(), call.due_late());
+    let (id, catalog) = catalogs.complete(&change).await.map_err(|error| status_of(call, error))?;
+    catalogs.wait_until_adopted(&catalog).await;
+    let (header, members) = (header(call), members_of(call, &catalog));
+    match method {
+        MemberCall::Add => {
+            let member = members.iter().find(|member| member.id == u64::from(id.0)).cloned();
+            Response::of(&pb::MemberAddResponse { header, member, members })
+        }
+        MemberCall::Promote => Response::of(&pb::MemberPromoteResponse { header, members }),
+        MemberCall::Remove => Response::of(&pb::MemberRemoveResponse { header, members }),
+        MemberCall::Update => Response::of(&pb::MemberUpdateResponse { header, members }),
+    }
+}
+
+fn with_schemes(urls: Vec<String>) -> Result<Vec<String>, Status> {
+    if urls.iter().all(|url| url.contains("://")) { Ok(urls) } else { Err(invalid_urls()) }
+}
+
+fn invalid_urls() -> Status {
+    error::etcd(Code::InvalidArgument, "given member URLs are invalid")
+}
+
+fn header<E: Env, S: Store>(call: &Call<'_, E, S>) -> Option<pb::ResponseHeader> {
+    call.header_at(Revision(0), call.edge.keyspace().leader().term)
+}
+
+fn members_of<E: Env, S: Store>(call: &Call<'_, E, S>, catalog: &Catalog) -> Vec<pb::Member> {
+    let member = |member: &Member| {
+        let (peer_ur_ls, client_ur_ls) = urls_of(member, call.caller.client().is_tls);
+        // Clients wait for the name of a member to learn that it has started.
+        let name = if catalog.has_started(member) { member.name.clone() } else { String::new() };
+        pb::Member { id: member.id.0.into(), name, peer_ur_ls, client_ur_ls, is_learner: member.is_learner }
+    };
+    catalog.listed().map(member).collect()
+}
+
+fn status_of<E: Env, S: Store>(call: &Call<'_, E, S>, error: MemberError) -> Status {
+    let (code, text) = match error {
+        MemberError::Failed(failure) => return call.status_of(&KeyspaceError::Failed(failure)),
+        MemberError::Refused(ChangeError::InvalidUrls(_)) => return invalid_urls(),
+        MemberError::Refused(ChangeError::NotFound) => (Code::NotFound, "member not found"),
+        MemberError::Refused(ChangeError::UrlInUse { .. }) => {
+            (Code::FailedPrecondition, "Peer URLs already exists")
+        }
+        MemberError::Refused(ChangeError::NotLearner) => {
+            (Code::FailedPrecondition, "can only promote a learner member")
+        }
+        MemberError::Refused(ChangeError::NotInSync) => {
+            (Code::FailedPrecondition, "can only promote a learner member which is in sync with leader")
+        }
+        MemberError::Refused(ChangeError::NoQuorum { .. }) => (Code::Unavailable, "unhealthy cluster"),
+        MemberError::Refused(ChangeError::LastVoter) => {
+            (Code::Unknown, "re-configuration failed due to not enough started members")
+        }
+        other => return error::etcd(Code::FailedPrecondition, &other.to_string()),
+    };
+    error::etcd(code, text)
 }

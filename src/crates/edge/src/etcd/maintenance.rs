@@ -148,7 +148,7 @@ async fn status<E: Env, S: Store>(call: &Call<'_, E, S>) -> Result<pb::StatusRes
         raft_applied_index: replica.applied_index.0,
         errors: leaderless.into_iter().chain(alarms).collect(),
         db_size_in_use: signed(bytes.max(1)),
-        is_learner: false,
+        is_learner: call.edge.store().catalog().member(identity.node).is_some_and(|own| own.is_learner),
         storage_version: CLUSTER_VERSION.to_owned(),
         db_size_quota: signed(quota),
         downgrade_info: Some(pb::DowngradeInfo::default()),
@@ -208,8 +208,9 @@ async fn move_leader<E: Env, S: Store>(
     if keyspace.leader().leader != Some(own) {
         return Err(error::etcd(Code::FailedPrecondition, "not leader"));
     }
-    let mut nodes = call.edge.store().routing().nodes.into_iter().map(|address| address.node);
-    let Some(target) = nodes.find(|node| u64::from(node.0) == request.target_id) else {
+    let Some(target) =
+        call.edge.store().catalog().voters().find(|node| u64::from(node.0) == request.target_id)
+    else {
         return Err(error::etcd(Code::FailedPrecondition, "bad leader transferee"));
     };
     if target != own {

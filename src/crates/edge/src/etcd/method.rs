@@ -10,12 +10,14 @@ pub(crate) enum EtcdMethod {
     Lease(LeaseCall),
     LeaseKeepAlive,
     MemberList,
+    Member(MemberCall),
     Maintenance(MaintenanceCall),
     Snapshot,
     Auth(AuthCall),
     Lock(LockCall),
     Election(ElectionCall),
-    Unserved(Unserved),
+    /// Answers UNIMPLEMENTED.
+    Downgrade,
 }
 
 /// Defines an enum whose variants have the names of gRPC methods.
@@ -65,27 +67,9 @@ methods! {
     ElectionCall: Campaign, Proclaim, Leader, Observe, Resign
 }
 
-/// Methods that answer UNIMPLEMENTED.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Unserved {
-    MemberChange,
-    Downgrade,
-}
-
-impl Unserved {
-    /// The error message, with the alternative.
-    pub(super) fn advice(self) -> &'static str {
-        match self {
-            Self::MemberChange => {
-                "the members of a distribKV cluster are fixed: replace a lost node with `kvserver \
-                 --recover`, or move to other nodes with `kvctl backup` and `kvserver restore`"
-            }
-            Self::Downgrade => {
-                "distribKV has no downgrade: run `kvserver restore` of the older version on a backup that \
-                 this older version made"
-            }
-        }
-    }
+methods! {
+    /// The changes of `etcdserverpb.Cluster`, without their prefix `Member`.
+    MemberCall: Add, Promote, Remove, Update
 }
 
 impl EtcdMethod {
@@ -99,11 +83,9 @@ impl EtcdMethod {
             ("etcdserverpb.Lease", "LeaseKeepAlive") => Some(Self::LeaseKeepAlive),
             ("etcdserverpb.Lease", _) => LeaseCall::of(name.strip_prefix("Lease")?).map(Self::Lease),
             ("etcdserverpb.Cluster", "MemberList") => Some(Self::MemberList),
-            ("etcdserverpb.Cluster", "MemberAdd" | "MemberRemove" | "MemberUpdate" | "MemberPromote") => {
-                Some(Self::Unserved(Unserved::MemberChange))
-            }
+            ("etcdserverpb.Cluster", _) => MemberCall::of(name.strip_prefix("Member")?).map(Self::Member),
             ("etcdserverpb.Maintenance", "Snapshot") => Some(Self::Snapshot),
-            ("etcdserverpb.Maintenance", "Downgrade") => Some(Self::Unserved(Unserved::Downgrade)),
+            ("etcdserverpb.Maintenance", "Downgrade") => Some(Self::Downgrade),
             ("etcdserverpb.Maintenance", _) => MaintenanceCall::of(name).map(Self::Maintenance),
             ("etcdserverpb.Auth", _) => AuthCall::of(name).map(Self::Auth),
             ("v3lockpb.Lock", _) => LockCall::of(name).map(Self::Lock),

@@ -77,6 +77,9 @@ pub(super) async fn serve<E: Env, S: Store>(
         EtcdMethod::MemberList => {
             Box::pin(call.unary(messages, reply, |message| cluster::member_list(call, message))).await;
         }
+        EtcdMethod::Member(method) => {
+            Box::pin(call.unary(messages, reply, |message| cluster::change(call, method, message))).await;
+        }
         EtcdMethod::Auth(method) => {
             Box::pin(call.unary(messages, reply, |message| auth::answer(call, method, message))).await;
         }
@@ -87,8 +90,10 @@ pub(super) async fn serve<E: Env, S: Store>(
             let send = async |message, answers: &mut _| snapshot::send(call, message, answers).await;
             Box::pin(call.server_stream(messages, reply, send)).await;
         }
-        EtcdMethod::Unserved(method) => {
-            let refuse = |_| std::future::ready(Err(Status::unimplemented(method.advice())));
+        EtcdMethod::Downgrade => {
+            let advice = "distribKV has no downgrade: run `kvserver restore` of the older version on a \
+                          backup that this older version made";
+            let refuse = |_| std::future::ready(Err(Status::unimplemented(advice)));
             Box::pin(call.unary(messages, reply, refuse)).await;
         }
     }

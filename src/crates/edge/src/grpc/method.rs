@@ -79,6 +79,10 @@ pub(crate) enum Unary {
     ClusterShards,
     /// `distribkv.v1.Cluster/Groups`.
     ClusterGroups,
+    /// `distribkv.v1.Cluster/Members`.
+    ClusterMembers,
+    /// `distribkv.v1.Maintenance/ChangeMembers`.
+    ChangeMembers,
     /// `distribkv.v1.Maintenance/Snapshot`.
     Snapshot,
     /// `grpc.health.v1.Health/Check`.
@@ -160,6 +164,7 @@ impl Method {
         match name {
             "Status" => Some(Self::Unary(Unary::ClusterStatus)),
             "Groups" => Some(Self::Unary(Unary::ClusterGroups)),
+            "Members" => Some(Self::Unary(Unary::ClusterMembers)),
             "Shards" => Some(Self::Unary(Unary::ClusterShards)),
             _ => None,
         }
@@ -169,6 +174,7 @@ impl Method {
         match name {
             "TransferLeadership" => Some(Self::to_shard(ShardCall::TransferLeadership)),
             "Snapshot" => Some(Self::Unary(Unary::Snapshot)),
+            "ChangeMembers" => Some(Self::Unary(Unary::ChangeMembers)),
             "Backup" => Some(Self::Backup),
             _ => None,
         }

@@ -292,11 +292,11 @@ async fn serve_unary<E: Env, S: Store>(
     };
     // The store enforces the deadline of its calls, so they need no timer here.
     let limit = match method {
-        Unary::Shard(_) => None,
+        Unary::Shard(_) | Unary::ChangeMembers => None,
         Unary::ClusterStatus | Unary::ClusterShards | Unary::ClusterGroups | Unary::Snapshot => {
             Some(deadline)
         }
-        Unary::HealthCheck | Unary::HealthList => Some(deadline),
+        Unary::HealthCheck | Unary::HealthList | Unary::ClusterMembers => Some(deadline),
     };
     let answering = pin!(service::answer_unary(edge, budget, caller, method, message, deadline));
     match guard(edge.env(), limit, |context| reply.poll_gone(context), answering).await {

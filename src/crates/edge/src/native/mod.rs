@@ -30,6 +30,7 @@ pub(crate) mod convert;
 pub(super) mod cluster;
 pub(super) mod health;
 pub(super) mod maintenance;
+mod members;
 pub(super) mod pipeline;
 pub(super) mod reflection;
 pub(super) mod scan;
@@ -67,6 +68,8 @@ pub(super) async fn answer_unary<E: Env, S: Store>(
         Unary::ClusterStatus => Box::pin(cluster::status(edge, message)).await,
         Unary::ClusterGroups => cluster::groups(edge, message).await,
         Unary::ClusterShards => cluster::shards(edge, message),
+        Unary::ClusterMembers => Box::pin(members::list(edge, caller, message, deadline)).await,
+        Unary::ChangeMembers => Box::pin(members::change(edge, caller, message, deadline)).await,
         Unary::Snapshot => {
             // The request may arrive long after the check of its headers.
             edge.access().check(caller, |rights| rights.root())?;
@@ -131,7 +134,7 @@ pub(super) fn send_to_shard<E: Env, S: Store>(
         Request::Query { query, consistency } => {
             Some(Read { shard, query: query.clone(), consistency: *consistency })
         }
-        Request::Command(_) | Request::Transfer { .. } | Request::Ordered(_) => None,
+        Request::Command(_) | Request::Transfer { .. } | Request::Ordered(_) | Request::Members => None,
     };
     let answer = if edge.access().is_off() {
         Answering::Sent(edge.store().call(shard, request, deadline))

@@ -38,7 +38,7 @@ mod response;
 mod routes;
 mod wire;
 
-use source::Source;
+use source::{NodeView, Source};
 
 /// The HTTP state of a core.
 #[derive(Default)]
@@ -55,9 +55,14 @@ impl Web {
 
     /// Asks the other nodes whether one of them knows that access control is off.
     pub(super) async fn has_peer_without_access_control(&self) -> bool {
-        let Ok(source) = self.source() else { return false };
-        let mut summaries = source.nodes().await.into_iter().flatten().filter_map(|node| node.summary);
+        let mut summaries = self.nodes().await.into_iter().filter_map(|node| node.summary);
         summaries.any(|summary| summary.totals.get(Metric::AccessControlOff.name()) == Some(&1))
+    }
+
+    /// All nodes, or none if they cannot be gathered.
+    pub(super) async fn nodes(&self) -> Vec<NodeView> {
+        let Ok(source) = self.source() else { return Vec::new() };
+        source.nodes().await.unwrap_or_default()
     }
 
     /// The value of a metric of the whole node.

@@ -6,6 +6,11 @@ const TIMEOUT_MS = 6000;
 const WINDOW_MS = 10000;
 const CHART_POINTS_MAX = 90;
 // Nodes report at slightly different times, so a smaller difference between replicas means nothing.
+const CHANGES = {
+  joining: "is joining: it votes when it has all data",
+  promoting: "is becoming a voter",
+  leaving: "is leaving the cluster",
+};
 const LAG_ENTRIES_MIN = 5000;
 const CERTIFICATE_DAYS_MIN = 30;
 // The overall latency covers these calls. Others, such as Lock, may wait on purpose.
@@ -102,6 +107,9 @@ function traffic(nodes, name) {
 
 // The problems of a node, the worst first.
 function problemsOf(node) {
+  if (node.state === "unstarted") {
+    return [{ tone: "warn", state: "not started", text: "was added, and has not started" }];
+  }
   if (!node.summary) {
     const silent = "does not report: it is stalled, starting, or of an older version";
     return node.link_error === null
@@ -120,6 +128,7 @@ function problemsOf(node) {
     [damaged, "warn", "repairing", `is repairing ${plural(damaged, "damaged replica")}`],
     [recovering, "warn", "recovering", `is recovering ${plural(recovering, "replica")}`],
     [days < CERTIFICATE_DAYS_MIN, "warn", "certificate", `has a certificate that ${expiry}`],
+    [node.state in CHANGES, "accent", node.state, CHANGES[node.state]],
   ].filter(([applies]) => applies).map(([, tone, state, text]) => ({ tone, state, text }));
 }
 
@@ -186,7 +195,8 @@ function showHealth(status, nodes) {
     // Followers keep their leader until the election timeout.
     showVerdict("bad", "Partly unavailable", [...lines, "Some shards wait for a new leader."]);
   } else if (lines.length > 0) {
-    showVerdict("warn", "Degraded", [...lines, "Every shard has a leader."]);
+    const isChange = nodes.flatMap(problemsOf).every(problem => problem.tone === "accent");
+    showVerdict("warn", isChange ? "Changing members" : "Degraded", [...lines, "Every shard has a leader."]);
   } else {
     showVerdict("good", "Healthy", [`${plural(nodes.length, "node")} up. Every shard has a leader.`]);
   }
@@ -214,11 +224,13 @@ function showTiles(reporting) {
 }
 
 function nodeCard(node) {
-  const [{ tone, state, text } = { tone: "good", state: "up" }] = problemsOf(node);
+  const up = { tone: "good", state: node.state === "learner" ? "learner" : "up" };
+  const [{ tone, state, text } = up] = problemsOf(node);
+  const place = node.name && node.name !== `node-${node.id}` ? `${node.name} · ${node.address}` : node.address;
   const card = element(`article.${tone}`, element("h3", `Node ${node.id}`, badge(tone, state)));
   if (!node.summary) {
     const seen = lastSeen.get(node.id);
-    card.append(element("p", node.address), element("p.reason", `It ${text}.`));
+    card.append(element("p", place), element("p.reason", `It ${text}.`));
     if (seen) card.append(element("p", `Last report at ${seen.toLocaleTimeString()}.`));
     return card;
   }
@@ -238,7 +250,7 @@ function nodeCard(node) {
   const used = element(`div.${metric(node, "disk_full") ? "bad" : free < size / 10 ? "warn" : "accent"}`);
   used.style.width = `${100 * (1 - free / size) || 0}%`;
   card.append(
-    element("p", `${node.address} · v${version} · up ${age(uptime_ms)}`),
+    element("p", `${place} · v${version} · up ${age(uptime_ms)}`),
     element("dl", facts.map(([name, value]) => element("div", element("dt", name), element("dd", value)))),
     element("div.bar", used),
     element("p", `Disk: ${bytes(free)} free of ${bytes(size)}`),
@@ -266,10 +278,10 @@ function replicaCell(node, replica, newest) {
   if (replica.fetched_percent !== null) return badge("warn", `fetching ${replica.fetched_percent} %`);
   if (replica.role === "leader" && !replica.is_serving) return badge("bad", "no quorum");
   if (replica.role === "leader") return badge("accent", "leader");
-  if (replica.role !== "follower") return badge("warn", replica.role);
+  if (!["follower", "learner"].includes(replica.role)) return badge("warn", replica.role);
   if (!replica.is_serving) return badge("warn", "no leader");
   const lag = newest.applied - replica.applied;
-  return lag >= LAG_ENTRIES_MIN ? badge("warn", `${count(lag)} behind`) : element("small", "follower");
+  return lag >= LAG_ENTRIES_MIN ? badge("warn", `${count(lag)} behind`) : element("small", replica.role);
 }
 
 function showShards(status, nodes) {

@@ -22,6 +22,9 @@ pub trait Source {
 #[derive(Clone, Debug, Serialize)]
 pub struct NodeView {
     pub id: u32,
+    pub name: String,
+    /// `voter`, `learner`, `unstarted`, `joining`, `promoting` or `leaving`.
+    pub state: &'static str,
     /// Its host and port.
     pub address: String,
     /// Why there is no link to it.

@@ -221,6 +221,14 @@ catalog! {
     ReplicasDamaged: Gauge distribkv_replicas_damaged(group);
     /// Replicas whose log may lack entries that they acknowledged.
     ReplicasRecovering: Gauge distribkv_replicas_recovering(group);
+    /// Replicas without a vote.
+    ReplicasLearning: Gauge distribkv_replicas_learning(group);
+    /// Replicas without a vote that have not caught up since the start.
+    ReplicasFilling: Gauge distribkv_replicas_filling(group);
+    /// The received bytes of the tables that are being fetched.
+    FetchedBytes: Gauge distribkv_table_fetch_progress_bytes(group);
+    /// Members of the cluster: voter, learner, unstarted, joining, promoting or leaving.
+    Members: Max distribkv_cluster_members(state);
     /// Tables that were fetched from a peer and installed.
     TableFetches: Counter distribkv_table_fetches_total();
     /// Fetches that failed.
@@ -273,6 +281,8 @@ catalog! {
     // The names that etcd's alert rules and dashboard use. See `etcd` for those that follow from others.
     /// 1 if the etcd keyspace has a leader that this node reaches.
     EtcdHasLeader: Min etcd_server_has_leader();
+    /// 1 if etcd's clients see this node as a learner.
+    EtcdIsLearner: Max etcd_server_is_learner();
     /// 1 if this node leads the etcd keyspace.
     EtcdIsLeader: Max etcd_server_is_leader();
     /// Terms in which the etcd keyspace had a leader that this node learned of.

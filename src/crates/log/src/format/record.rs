@@ -1,5 +1,6 @@
 //! A record of a batch: an entry, or a change of a shard's state in the log. The format is that of the
-//! batch: kinds 1 to 6 are of version 1, kind 7 is of version 2.
+//! batch: kinds 1 to 6 are of version 1, kinds 7 and 8 are of version 2. Only a data directory of version 5
+//! has kind 8.
 //!
 //! ```text
 //!  0        1         4        8        16       24        28
@@ -15,6 +16,7 @@
 //! | 5 restart | the last index before the new beginning | term of that entry | none |
 //! | 6 end | the last remaining index after a loss, 0 for none | term of that entry | none |
 //! | 7 last | the last index of the shard's log at this point | term of that entry | none |
+//! | 8 membership | 0 | 0 | Raft's encoding of the replica id and the configuration |
 //!
 //! Invariants:
 //! - A record never extends past its batch.
@@ -23,9 +25,10 @@
 //!
 //! Pure. A record has no checksum of its own, because a batch is valid only as a whole.
 
+use bytes::Bytes;
 use distribkv_base::codec::{DecodeError, FormatError, Reader};
 use distribkv_base::ids::{Index, NodeId, ShardId, Term};
-use distribkv_raft::{HardState, STANDING_BYTES, Standing};
+use distribkv_raft::{HardState, Membership, STANDING_BYTES, Standing};
 
 use super::codec::{put_u32, put_u64};
 
@@ -50,6 +53,9 @@ pub const LAST_BYTES: usize = RECORD_HEADER_BYTES;
 /// Size of a released mark.
 pub const RELEASED_BYTES: usize = RECORD_HEADER_BYTES;
 
+/// Size of the largest membership record.
+pub const MEMBERSHIP_BYTES_MAX: usize = RECORD_HEADER_BYTES + Membership::BYTES_MAX;
+
 const KIND_ENTRY: u8 = 1;
 const KIND_HARD_STATE: u8 = 2;
 const KIND_RELEASED: u8 = 3;
@@ -57,6 +63,7 @@ const KIND_STANDING: u8 = 4;
 const KIND_RESTART: u8 = 5;
 const KIND_END: u8 = 6;
 const KIND_LAST: u8 = 7;
+const KIND_MEMBERSHIP: u8 = 8;
 
 /// Size of the record of an entry with `data` bytes.
 #[must_use]
@@ -116,6 +123,9 @@ pub enum Record<'a> {
         /// The term of that entry.
         term: Term,
     },
+    /// An encoded [`Membership`]. Replaces the previous one. Once a shard has one, it follows each of its
+    /// hard states in the same batch.
+    Membership { shard: ShardId, data: &'a [u8] },
 }
 
 /// Why data with a valid checksum is not a record: it was written in another format, or by a bug.
@@ -147,6 +157,7 @@ impl<'a> Record<'a> {
             | Self::Standing { shard, .. }
             | Self::Restart { shard, .. }
             | Self::Last { shard, .. }
+            | Self::Membership { shard, .. }
             | Self::End { shard, .. } => shard,
         }
     }
@@ -155,7 +166,7 @@ impl<'a> Record<'a> {
     #[must_use]
     pub fn encoded_bytes(&self) -> usize {
         match self {
-            Self::Entry { data, .. } => entry_bytes(data.len()),
+            Self::Entry { data, .. } | Self::Membership { data, .. } => entry_bytes(data.len()),
             Self::HardState { .. } => HARD_STATE_BYTES,
             Self::Released { .. } => RELEASED_BYTES,
             Self::Standing { .. } => STANDING_RECORD_BYTES,
@@ -185,6 +196,7 @@ impl<'a> Record<'a> {
             Self::Restart { shard, index, term } => (KIND_RESTART, shard, index, term, &[][..]),
             Self::End { shard, index, term } => (KIND_END, shard, index, term, &[][..]),
             Self::Last { shard, index, term } => (KIND_LAST, shard, index, term, &[][..]),
+            Self::Membership { shard, data } => (KIND_MEMBERSHIP, shard, Index(0), Term(0), data),
         };
         let length =
             u32::try_from(data.len()).expect("a record is smaller than its batch, which is below 2^32 bytes");
@@ -224,10 +236,17 @@ impl<'a> Record<'a> {
             }
             KIND_END if data.is_empty() => Ok(Self::End { shard, index, term }),
             KIND_LAST if data.is_empty() => Ok(Self::Last { shard, index, term }),
-            KIND_RELEASED | KIND_STANDING | KIND_RESTART | KIND_END | KIND_LAST => Err(RecordError::Field),
+            KIND_MEMBERSHIP if index == Index(0) && term == Term(0) && is_membership(data) => {
+                Ok(Self::Membership { shard, data })
+            }
+            KIND_RELEASED..=KIND_MEMBERSHIP => Err(RecordError::Field),
             other => Err(RecordError::Kind(other)),
         }
     }
+}
+
+fn is_membership(data: &[u8]) -> bool {
+    data.len() <= Membership::BYTES_MAX && Membership::decode(Bytes::copy_from_slice(data)).is_ok()
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! The summary at the start of a batch: hard state, standing and last entry of every shard of the lane.
+//! The summary at the start of a batch: hard state, membership, standing and last entry of every shard.
 //!
 //! A damaged batch may have held records of any shard. A summary after it proves what each shard had
 //! promised, so that an idle shard stays whole and a busy one keeps its vote (`index::missing`).
@@ -16,7 +16,7 @@ use std::time::Duration;
 use distribkv_env::{BLOCK_BYTES, Instant};
 
 use super::batch::batch_bytes;
-use super::record::{HARD_STATE_BYTES, LAST_BYTES};
+use super::record::{HARD_STATE_BYTES, LAST_BYTES, entry_bytes};
 use crate::read::index::LaneIndex;
 use crate::write::queue::Plan;
 
@@ -98,9 +98,10 @@ impl SummarySchedule {
     }
 }
 
-/// Size of the summary if all replicas are whole.
+/// Size of the summary if all replicas are whole, and have the members of the first one.
 fn bytes_min(index: &LaneIndex) -> usize {
-    index.shards().len() * (HARD_STATE_BYTES + LAST_BYTES)
+    let membership = index.shards().next().and_then(|(_, first)| first.membership());
+    index.shards().len() * (HARD_STATE_BYTES + LAST_BYTES + membership.map_or(0, |it| entry_bytes(it.len())))
 }
 
 #[cfg(test)]

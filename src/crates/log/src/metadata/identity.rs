@@ -2,7 +2,8 @@
 //! peers. It is the payload of a [`MirroredFile`], and is durable before the first hello. Its format is the
 //! version of the data directory: version 1 has only the hashed shards, version 2 also the additional groups.
 //! Version 3 records the minor versions of peers, and version 4 may have several runs and value files for
-//! each group.
+//! each group. A directory gets version 5 when its cluster first changes its members. It then has the file
+//! `members`, its logs have memberships, and node ids may exceed `nodes`, the number of founders.
 //!
 //! ```text
 //! payload:  0        4      8       12       16      20         24
@@ -45,7 +46,7 @@ use distribkv_base::ids::{ClusterId, DirectoryId, NodeId};
 use distribkv_env::Env;
 
 use super::mirrored_file::{Copies, MirrorReport, MirroredFile, MirroredKind};
-use super::starts::{Ancestors, START_ID_LIMIT, StartsStore};
+use super::starts::{Ancestors, PeerStart, START_ID_LIMIT, StartsStore};
 use crate::error::{Damage, DamageKind, Disagreement, LogFailure, LogOperation, OpenError};
 
 /// The version of a new data directory as a whole.
@@ -54,6 +55,9 @@ pub const DIRECTORY_FORMAT: u32 = 4;
 /// The first versions of a directory with the additional groups, and with the minor versions of peers.
 const FORMAT_WITH_GROUPS: u32 = 2;
 const FORMAT_WITH_MINORS: u32 = 3;
+
+/// The version of a directory whose cluster has changed its members.
+pub const FORMAT_WITH_MEMBERS: u32 = 5;
 
 /// The name of the file beside the identity with the settings that the cluster id is made of, for people and
 /// for error messages. A directory of an earlier version has none.
@@ -107,7 +111,7 @@ pub struct Identity {
     pub cluster: ClusterId,
     /// The hash of the cluster settings. Equals `cluster`, unless that was restored from a backup.
     pub origin: ClusterId,
-    /// The number of nodes in the cluster.
+    /// The number of nodes that founded the cluster.
     pub nodes: u32,
     /// The number of shards.
     pub shards: u32,
@@ -172,6 +176,8 @@ pub struct IdentityStore<E: Env> {
     path: PathBuf,
     identity: Identity,
     starts: StartsStore<E>,
+    /// The file `members` and its payload, from version 5 on.
+    members: Option<(MirroredFile<E>, Vec<u8>)>,
     report: MirrorReport,
 }
 
@@ -202,10 +208,14 @@ impl<E: Env> IdentityStore<E> {
         if let Some(what) = disagreement(&identity, &config) {
             return Err(disagrees(what));
         }
+        let members = match identity.has_members() {
+            true => Some(open_members(env.clone(), dir).await?),
+            false => None,
+        };
         let starts = StartsStore::open(env, dir, &identity).await?;
         let may_start =
             starts.get().superseded.is_none() || (config.recovery.is_some() && !identity.entitled);
-        let mut store = Self { file, path, identity, starts, report };
+        let mut store = Self { file, path, identity, starts, members, report };
         if may_start {
             if let Some(lost) = config.recovery {
                 store.identity.recover(lost).map_err(disagrees)?;
@@ -235,15 +245,82 @@ impl<E: Env> IdentityStore<E> {
         Ok(identity)
     }
 
+    /// Durably creates the files of a node that joins a cluster, the identity last. This does not count as
+    /// a start. `starts` are those that a member has recorded.
+    pub async fn create_joined(
+        env: E,
+        dir: &Path,
+        (config, cluster): (IdentityConfig, ClusterId),
+        members: &[u8],
+        starts: &[(NodeId, PeerStart)],
+    ) -> Result<(), OpenError> {
+        let names = prepared_dir(&env, dir).await?;
+        let path = dir.join(MirroredKind::Identity.names()[0]);
+        if names.iter().any(|name| name.starts_with(LANE_DIR_PREFIX)) {
+            return Err(Damage { file: path, offset: 0, kind: DamageKind::CopiesMissing }.into());
+        }
+        let fresh = config.new_identity(DirectoryId(env.random().max(1)));
+        let recovered_at = config.recovery.map_or(RecoveredAt::NEVER, |lost| lost.at);
+        let identity = Identity { cluster, recovered_at, format: FORMAT_WITH_MEMBERS, ..fresh };
+        let mut recorded = StartsStore::open(env.clone(), dir, &identity).await?;
+        starts.iter().for_each(|(node, start)| recorded.set_peer(*node, *start));
+        recorded.save().await?;
+        new_members_file(env.clone(), dir).await?.write(members, Copies::Both).await?;
+        let mut file = MirroredFile::replacing(env, dir, MirroredKind::Identity);
+        Ok(file.write(&encode(&identity), Copies::Both).await?)
+    }
+
+    /// The payload of the file `members`.
+    #[must_use]
+    pub fn members(&self) -> Option<&[u8]> {
+        self.members.as_ref().map(|(_, payload)| &payload[..])
+    }
+
+    /// Durably replaces the file `members`, and raises the directory to version 5. Forgets the peers that
+    /// `nodes` lacks. The directory that it names for a peer replaces a recorded one, unless that is newer.
+    pub async fn set_members(
+        &mut self,
+        payload: Vec<u8>,
+        nodes: &BTreeMap<NodeId, Option<PeerDirectory>>,
+    ) -> Result<(), LogFailure> {
+        if let Some((file, stored)) = &mut self.members {
+            file.write(&payload, Copies::Both).await?;
+            *stored = payload;
+        } else {
+            let dir = self.path.parent().expect("the identity is in a directory");
+            let mut file = new_members_file(self.env().clone(), dir).await?;
+            file.write(&payload, Copies::Both).await?;
+            self.members = Some((file, payload));
+        }
+        self.starts.retain(|node| nodes.contains_key(&node));
+        let before = self.identity.clone();
+        let Identity { peers, upgraded, minors, format, .. } = &mut self.identity;
+        *format = FORMAT_WITH_MEMBERS;
+        peers.retain(|node, _| nodes.contains_key(node));
+        upgraded.retain(|node| nodes.contains_key(node));
+        minors.retain(|node, _| nodes.contains_key(node));
+        for (node, known) in peers {
+            *known = nodes[node].filter(|named| named.recovered_at >= known.recovered_at).unwrap_or(*known);
+        }
+        if self.identity == before {
+            return Ok(());
+        }
+        self.write().await.inspect_err(|_| self.identity = before)
+    }
+
     /// The starts of this directory and of its peers.
     pub fn starts(&mut self) -> &mut StartsStore<E> {
         &mut self.starts
     }
 
-    /// Verifies both copies of the identity and of the starts, and rewrites those of a file with a bad copy.
+    /// Verifies both copies of each file, and rewrites those of a file with a bad copy.
     pub async fn scrub(&mut self) -> Result<(), LogFailure> {
         let identity = self.file.scrub(&encode(&self.identity), Copies::Both).await;
-        identity.and(self.starts.scrub().await)
+        let members = match &mut self.members {
+            Some((file, payload)) => file.scrub(payload, Copies::Both).await.map(drop),
+            None => Ok(()),
+        };
+        identity.and(members).and(self.starts.scrub().await)
     }
 
     /// The current identity.
@@ -267,7 +344,7 @@ impl<E: Env> IdentityStore<E> {
     /// Durably records the directory of a peer, if none is known or this one was recovered later.
     /// Idempotent.
     pub async fn record_peer(&mut self, node: NodeId, peer: PeerDirectory) -> Result<(), RecordPeerError> {
-        if node == NodeId(0) || node.0 > self.identity.nodes {
+        if node == NodeId(0) || (node.0 > self.identity.nodes && !self.identity.has_members()) {
             return Err(RecordPeerError::NoSuchNode);
         }
         match self.identity.peers.get(&node) {
@@ -346,6 +423,12 @@ impl Identity {
         self.format >= FORMAT_WITH_GROUPS
     }
 
+    /// Whether the directory has the file `members`.
+    #[must_use]
+    pub fn has_members(&self) -> bool {
+        self.format >= FORMAT_WITH_MEMBERS
+    }
+
     /// Whether this directory replaced a lost one.
     #[must_use]
     pub fn is_recovered(&self) -> bool {
@@ -360,7 +443,7 @@ impl Identity {
             return if self.is_recovered() { Ok(()) } else { Err(Disagreement::NotLost) };
         }
         // A restored directory has all its data, although it may not vote yet.
-        if self.cluster != self.origin && !self.is_recovered() {
+        if self.cluster != self.origin && !self.is_recovered() && self.node.0 <= self.nodes {
             return Err(Disagreement::NotLost);
         }
         self.recovered_at = self.recovered_at.max(at);
@@ -389,6 +472,22 @@ impl IdentityConfig {
             start_id: 0,
             ancestors: Ancestors::default(),
         }
+    }
+}
+
+/// Opens the file `members` of a directory that must have one.
+async fn open_members<E: Env>(env: E, dir: &Path) -> Result<(MirroredFile<E>, Vec<u8>), OpenError> {
+    let (file, payload, _) = MirroredFile::open(env, dir, MirroredKind::Members, Copies::Both).await?;
+    let path = dir.join(MirroredKind::Members.names()[0]);
+    Ok((file, payload.ok_or(Damage { file: path, offset: 0, kind: DamageKind::CopiesMissing })?))
+}
+
+/// The file `members` before its first use. An interrupted attempt may have left copies.
+async fn new_members_file<E: Env>(env: E, dir: &Path) -> Result<MirroredFile<E>, LogFailure> {
+    match MirroredFile::open(env.clone(), dir, MirroredKind::Members, Copies::Both).await {
+        Ok((file, ..)) => Ok(file),
+        Err(OpenError::Failed(failure) | OpenError::DiskFull(failure)) => Err(failure),
+        Err(_) => Ok(MirroredFile::replacing(env, dir, MirroredKind::Members)),
     }
 }
 
@@ -444,8 +543,8 @@ fn encode(identity: &Identity) -> Vec<u8> {
 pub fn decode(payload: &[u8], path: &Path) -> Result<Option<Identity>, OpenError> {
     let mut fields = SliceReader::new(payload);
     let format = fields.u32().unwrap_or(0);
-    if format > DIRECTORY_FORMAT {
-        let [found, known] = [format, DIRECTORY_FORMAT].map(|it| u16::try_from(it).unwrap_or(u16::MAX));
+    if format > FORMAT_WITH_MEMBERS {
+        let [found, known] = [format, FORMAT_WITH_MEMBERS].map(|it| u16::try_from(it).unwrap_or(u16::MAX));
         return Err(OpenError::Format { file: path.to_path_buf(), found, known });
     }
     Ok(decode_fields(format, &mut fields))
@@ -464,9 +563,11 @@ fn decode_fields(format: u32, fields: &mut SliceReader<'_>) -> Option<Identity> 
     let recovered_at = RecoveredAt(fields.u64().ok()?);
     let count = usize::try_from(fields.u64().ok()?).ok()?;
     let origin = ClusterId(fields.u64().ok()?);
-    let is_placed = (1..=nodes).contains(&node.0) && (1..=shards).contains(&lanes);
+    let (id_max, count_max) =
+        if format < FORMAT_WITH_MEMBERS { (nodes, nodes) } else { (u32::MAX, FORMAT_NODES_MAX) };
+    let is_placed = nodes > 0 && (1..=id_max).contains(&node.0) && (1..=shards).contains(&lanes);
     let is_bounded = nodes <= FORMAT_NODES_MAX && shards <= FORMAT_SHARDS_MAX && start_id < START_ID_LIMIT;
-    if format == 0 || entitled > 1 || !is_placed || !is_bounded || count > nodes as usize {
+    if format == 0 || entitled > 1 || !is_placed || !is_bounded || count > count_max as usize {
         return None;
     }
     let (mut peers, mut upgraded, mut minors) = (BTreeMap::new(), BTreeSet::new(), BTreeMap::new());

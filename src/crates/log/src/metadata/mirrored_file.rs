@@ -1,4 +1,4 @@
-//! A small file with two copies: a lane's manifest, a node's identity or its starts. This is format
+//! A small file with two copies: a lane's manifest, a node's identity, starts or members. This is format
 //! version 1; later versions read it.
 //!
 //! ```text
@@ -72,6 +72,8 @@ pub enum MirroredKind {
     Identity,
     /// The starts of a node and its peers: `starts-a`, `starts-b`.
     Starts,
+    /// The members of a cluster that has changed them: `members-a`, `members-b`.
+    Members,
 }
 
 impl MirroredKind {
@@ -80,6 +82,7 @@ impl MirroredKind {
             Self::Manifest => 1,
             Self::Identity => 2,
             Self::Starts => 3,
+            Self::Members => 4,
         }
     }
 
@@ -90,6 +93,7 @@ impl MirroredKind {
             Self::Manifest => ["manifest-a", "manifest-b"],
             Self::Identity => ["identity-a", "identity-b"],
             Self::Starts => ["starts-a", "starts-b"],
+            Self::Members => ["members-a", "members-b"],
         }
     }
 }

@@ -8,7 +8,8 @@
 //! payload:     0           8            32           36            40
 //!              ├ directory ┼ superseded ┼ peer count ┼ start count ┼ peers … ┼ start ids, ascending …
 //! superseded:  node 8, unknown start 8, own start 8; zeros unless the directory is an old copy
-//! peers:       one for each node, in order: directory 8, recovered_at 8, start 8; zeros if none is recorded
+//! peers:       one for each founder, in order: directory 8, recovered_at 8, start 8; zeros if none is known
+//! joined:      after the start ids, for each later node: node 8, and the fields of a peer
 //! ```
 //!
 //! Why a crash is safe: a start writes its id here, then to the identity, and only then sends a hello. So the
@@ -19,8 +20,9 @@
 //! Invariants:
 //! - Start ids grow, and the history has at most [`HISTORY_MAX`] of them.
 //! - Losing the file or a change of it never locks a node out. It only makes detection weaker.
-//! - Only a start changes the size of the payload, so a full disk can record peers in place.
+//! - Only a start or a new member changes the size of the payload, so a full disk can record peers in place.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -99,8 +101,10 @@ pub struct Starts {
     pub directory: DirectoryId,
     /// Set if this directory is an old copy.
     pub superseded: Option<Superseded>,
-    /// One entry for each node, in the order of their ids.
+    /// One entry for each founder, in the order of their ids.
     pub peers: Vec<Option<PeerStart>>,
+    /// The entries of the nodes that joined later.
+    pub joined: BTreeMap<NodeId, PeerStart>,
     /// The ids of the latest starts of this directory, ascending.
     pub history: Vec<u64>,
 }
@@ -109,7 +113,8 @@ impl Starts {
     /// The last accepted start of a peer.
     #[must_use]
     pub fn peer(&self, node: NodeId) -> Option<PeerStart> {
-        *self.peers.get((node.0 as usize).checked_sub(1)?)?
+        let founder = self.peers.get((node.0 as usize).checked_sub(1)?);
+        founder.map_or_else(|| self.joined.get(&node).copied(), |start| *start)
     }
 
     /// Whether the file belongs to this identity. A start ignores any other.
@@ -140,7 +145,11 @@ impl Starts {
         for peer in &self.peers {
             words.extend(peer.map_or([0; 3], |it| [it.of.directory.0, it.of.recovered_at.0, it.start]));
         }
-        words.iter().chain(&self.history).flat_map(|word| word.to_le_bytes()).collect()
+        words.extend(&self.history);
+        for (node, it) in &self.joined {
+            words.extend([node.0.into(), it.of.directory.0, it.of.recovered_at.0, it.start]);
+        }
+        words.iter().flat_map(|word| word.to_le_bytes()).collect()
     }
 
     /// Decodes a payload; `None` if it is invalid.
@@ -154,17 +163,25 @@ impl Starts {
         if peer_count > FORMAT_NODES_MAX || start_count as usize > HISTORY_MAX {
             return None;
         }
-        let mut peers = Vec::new();
-        for _ in 0..peer_count {
-            let directory = DirectoryId(fields.u64().ok()?);
-            let of = PeerDirectory { directory, recovered_at: RecoveredAt(fields.u64().ok()?) };
-            peers.push(Some(PeerStart { of, start: fields.u64().ok()? }).filter(|peer| peer.start != 0));
-        }
+        let peers = (0..peer_count).map(|_| decode_peer(&mut fields).map(|it| (it.start != 0).then_some(it)));
+        let peers = peers.collect::<Option<_>>()?;
         let ids = (0..start_count).map(|_| fields.u64().ok().filter(|id| *id < START_ID_LIMIT));
         let history: Vec<u64> = ids.collect::<Option<_>>()?;
-        let is_valid = fields.end().is_ok() && history.is_sorted_by(|a, b| a < b);
-        is_valid.then_some(Self { directory, superseded: (by.0 != 0).then_some(superseded), peers, history })
+        let mut joined = BTreeMap::new();
+        while fields.remaining() > 0 {
+            let before = joined.keys().next_back().map_or(peer_count, |node: &NodeId| node.0);
+            let node = u32::try_from(fields.u64().ok()?).ok().filter(|node| *node > before)?;
+            joined.insert(NodeId(node), decode_peer(&mut fields)?);
+        }
+        let superseded = (by.0 != 0).then_some(superseded);
+        history.is_sorted_by(|a, b| a < b).then_some(Self { directory, superseded, peers, joined, history })
     }
+}
+
+fn decode_peer(fields: &mut SliceReader<'_>) -> Option<PeerStart> {
+    let directory = DirectoryId(fields.u64().ok()?);
+    let of = PeerDirectory { directory, recovered_at: RecoveredAt(fields.u64().ok()?) };
+    Some(PeerStart { of, start: fields.u64().ok()? })
 }
 
 /// The starts and their files. Changes are made in memory, and are durable after [`Self::save`].
@@ -197,6 +214,7 @@ impl<E: Env> StartsStore<E> {
             directory: identity.directory,
             superseded: None,
             peers: vec![None; identity.nodes as usize],
+            joined: BTreeMap::new(),
             history: Vec::new(),
         });
         Ok(Self { file, starts, is_saved: true, has_warned: false })
@@ -230,10 +248,20 @@ impl<E: Env> StartsStore<E> {
         Ok(())
     }
 
-    /// Sets the last accepted start of a peer. Panics if the cluster has no such node.
+    /// Sets the last accepted start of a peer.
     pub fn set_peer(&mut self, node: NodeId, start: PeerStart) {
-        let before = self.starts.peers[node.0 as usize - 1].replace(start);
+        let before = match self.starts.peers.get_mut(node.0 as usize - 1) {
+            Some(founder) => founder.replace(start),
+            None => self.starts.joined.insert(node, start),
+        };
         self.is_saved &= before == Some(start);
+    }
+
+    /// Forgets the joined nodes that are no longer members.
+    pub(crate) fn retain(&mut self, is_member: impl Fn(NodeId) -> bool) {
+        let before = self.starts.joined.len();
+        self.starts.joined.retain(|node, _| is_member(*node));
+        self.is_saved &= before == self.starts.joined.len();
     }
 
     /// Marks the directory as an old copy.
@@ -282,7 +310,13 @@ mod tests {
     use super::*;
 
     fn with_history(history: Vec<u64>) -> Starts {
-        Starts { directory: DirectoryId(5), superseded: None, peers: vec![None; 3], history }
+        Starts {
+            directory: DirectoryId(5),
+            superseded: None,
+            peers: vec![None; 3],
+            joined: BTreeMap::new(),
+            history,
+        }
     }
 
     #[test]

@@ -13,6 +13,7 @@ mod missing;
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use distribkv_base::ids::{Index, ShardId, Term};
 use distribkv_raft::{self as raft, HardState, Standing};
 
@@ -92,6 +93,9 @@ pub enum Note {
 #[derive(Clone, Debug, Default)]
 pub struct Notes {
     notes: Vec<Note>,
+    /// The shard of each membership, and the end of its bytes in `membership_bytes`.
+    memberships: Vec<(ShardId, usize)>,
+    membership_bytes: Vec<u8>,
 }
 
 impl Notes {
@@ -110,6 +114,10 @@ impl Notes {
             Record::Restart { shard, index, term } => Note::Restart { shard, index, term },
             Record::End { shard, index, term } => Note::End { shard, index, term },
             Record::Last { shard, index, term } => Note::Last { shard, index, term },
+            Record::Membership { shard, data } => {
+                self.membership_bytes.extend_from_slice(data);
+                return self.memberships.push((shard, self.membership_bytes.len()));
+            }
         };
         self.notes.push(note);
     }
@@ -122,6 +130,12 @@ impl Notes {
             _ => 0,
         };
         self.notes.iter().map(count).sum()
+    }
+
+    /// The size of the largest membership.
+    pub(crate) fn membership_bytes_max(&self) -> Option<usize> {
+        let starts = std::iter::once(0).chain(self.memberships.iter().map(|(_, end)| *end));
+        self.memberships.iter().zip(starts).map(|((_, end), start)| end - start).max()
     }
 
     /// Whether the batch has no appends. A summary ends with a [`Note::Last`], and an append never does.
@@ -146,6 +160,8 @@ impl Notes {
     /// Removes all notes and keeps the allocation.
     pub fn clear(&mut self) {
         self.notes.clear();
+        self.memberships.clear();
+        self.membership_bytes.clear();
     }
 }
 
@@ -179,6 +195,7 @@ pub struct ShardIndex {
     hard_state: HardState,
     released: Option<(Index, Term)>,
     standing: Option<Standing>,
+    membership: Option<Bytes>,
     standing_segment: SegmentId,
     state_segment: SegmentId,
     mark_segment: SegmentId,
@@ -218,6 +235,12 @@ impl ShardIndex {
     #[must_use]
     pub fn standing(&self) -> Option<Standing> {
         self.standing
+    }
+
+    /// The encoded membership, if one was ever written. It is in the batch of the last hard state.
+    #[must_use]
+    pub fn membership(&self) -> Option<&Bytes> {
+        self.membership.as_ref()
     }
 
     /// The first index and the term of each run of entries with equal terms.
@@ -309,6 +332,14 @@ pub struct LaneIndex {
 impl LaneIndex {
     /// Adds a durable batch.
     pub fn apply(&mut self, at: Position, notes: &Notes) {
+        let mut start = 0;
+        for &(shard, end) in &notes.memberships {
+            let data = &notes.membership_bytes[std::mem::replace(&mut start, end)..end];
+            let known = &mut self.shards.entry(shard).or_default().membership;
+            if known.as_deref() != Some(data) {
+                *known = Some(Bytes::copy_from_slice(data));
+            }
+        }
         for note in &notes.notes {
             match *note {
                 Note::Entries { shard, first, last, term } => {
@@ -349,12 +380,13 @@ impl LaneIndex {
         }
     }
 
-    /// The records that restate hard state, standing and last entry of every shard.
-    pub fn summary(&self) -> impl Iterator<Item = Record<'static>> {
+    /// The records that restate hard state, membership, standing and last entry of every shard.
+    pub fn summary(&self) -> impl Iterator<Item = Record<'_>> {
         self.shards().flat_map(|(shard, known)| {
             let (index, term) = known.end();
             let standing = known.standing.filter(|standing| *standing != Standing::Whole);
             std::iter::once(Record::HardState { shard, state: known.hard_state })
+                .chain(known.membership.as_deref().map(|data| Record::Membership { shard, data }))
                 .chain(standing.map(|standing| Record::Standing { shard, standing }))
                 .chain([Record::Last { shard, index, term }])
         })

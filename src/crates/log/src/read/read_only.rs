@@ -12,9 +12,9 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use distribkv_base::ids::{Index, ShardId, Term};
+use distribkv_base::ids::{Index, NodeId, ShardId, Term};
 use distribkv_env::Env;
-use distribkv_raft::{Entry, Standing};
+use distribkv_raft::{Entry, Membership, Standing};
 
 use super::index::{ShardIndex, Span};
 use super::reader::entries_of;
@@ -57,6 +57,7 @@ pub struct ShardLog {
     pub commit: Index,
     /// The standing that a start would find, if the log has one.
     pub standing: Option<Standing>,
+    membership: Option<Membership>,
 }
 
 impl ShardLog {
@@ -69,7 +70,14 @@ impl ShardLog {
             _ => index.last(),
         };
         let commit = index.hard_state().commit;
-        Self { spans: spans.collect(), terms: index.terms(), known_end, commit, standing }
+        let membership = index.membership().and_then(|data| Membership::decode(data.clone()).ok());
+        Self { spans: spans.collect(), terms: index.terms(), known_end, commit, standing, membership }
+    }
+
+    /// Whether the replica had no vote, so that it may lack any part of the data.
+    #[must_use]
+    pub fn is_learner_on(&self, node: NodeId) -> bool {
+        self.membership.as_ref().is_some_and(|own| !own.configuration.has_voter(node, own.replica))
     }
 
     /// The term of an entry, if it is usable.

@@ -65,13 +65,13 @@ use std::rc::Rc;
 use distribkv_base::ids::{Index, ShardId, Term};
 use distribkv_base::planted::PlantedBug;
 use distribkv_env::{BLOCK_BYTES, Env, File, OpenMode};
-use distribkv_raft::{Fragment, HardState, Standing};
+use distribkv_raft::{Fragment, HardState, Membership, Standing};
 
 use crate::config::{LaneConfig, OnDamage};
 use crate::error::{Damage, DamageKind, LogFailure, LogOperation, OpenError};
 use crate::format::batch::{Batch, BatchBuilder, BatchHeader, BatchSequence, Place, SegmentId, batch_bytes};
 use crate::format::record::{
-    END_BYTES, HARD_STATE_BYTES, RELEASED_BYTES, Record, RecordError, STANDING_RECORD_BYTES,
+    END_BYTES, HARD_STATE_BYTES, RELEASED_BYTES, Record, RecordError, STANDING_RECORD_BYTES, entry_bytes,
 };
 use crate::format::segment::{SEGMENT_DATA_AT, segment_name, segment_of_name};
 use crate::metadata::identity::prepared_dir;
@@ -90,7 +90,7 @@ const LOG_TARGET: &str = "distribkv::log::recovery";
 /// Survivors written in one batch.
 const SURVIVORS_IN_BATCH: usize = 256;
 
-/// Size of the records of one survivor.
+/// Size of the records of one survivor, without its membership.
 const SURVIVOR_BYTES: usize = HARD_STATE_BYTES + STANDING_RECORD_BYTES + RELEASED_BYTES + END_BYTES;
 
 /// Unused space at the end of a segment is freed only above this size; less is not worth a system call.
@@ -146,6 +146,8 @@ pub struct RecoveredShard {
     pub released: Option<(Index, Term)>,
     /// The replica's standing, if it was ever written.
     pub standing: Option<Standing>,
+    /// The replica id and the configuration, if they were ever written.
+    pub membership: Option<Membership>,
     /// The first index in the log; one past `last_index` if the log is empty.
     pub first_index: Index,
     /// The last index in the log; the last released index if the log is empty.
@@ -368,7 +370,11 @@ fn survivors_bytes_max(config: &LaneConfig, scan: &ScannedLog, added: usize) -> 
         OnDamage::Stop => added,
     };
     let batches = shards.div_ceil(SURVIVORS_IN_BATCH);
-    (batches * batch_bytes(shards.min(SURVIVORS_IN_BATCH) * SURVIVOR_BYTES)) as u64
+    // The last batch is not in the index yet, and may have the largest membership.
+    let memberships = scan.index.shards().filter_map(|(_, index)| Some(index.membership()?.len()));
+    let last = scan.uncovered.as_ref().and_then(|last| last.notes.membership_bytes_max());
+    let membership = memberships.chain(last).max().map_or(0, entry_bytes);
+    (batches * batch_bytes(shards.min(SURVIVORS_IN_BATCH) * (SURVIVOR_BYTES + membership))) as u64
 }
 
 /// The remaining state of the shards that may have lost data. A gap in the entries of a single shard is
@@ -428,7 +434,11 @@ async fn write_survivors<E: Env>(
     survivors: &[Survivor],
 ) -> Result<(), OpenError> {
     for some in survivors.chunks(SURVIVORS_IN_BATCH) {
-        let records: Vec<Record<'_>> = some.iter().flat_map(Survivor::records).collect();
+        let membership_of =
+            |it: &Survivor| Some((it.shard, scan.index.shard(it.shard)?.membership()?.clone()));
+        let memberships: Vec<_> = some.iter().filter_map(membership_of).collect();
+        let mut records: Vec<Record<'_>> = some.iter().flat_map(Survivor::records).collect();
+        records.extend(memberships.iter().map(|(shard, data)| Record::Membership { shard: *shard, data }));
         let bytes = records.iter().map(Record::encoded_bytes).sum();
         let mut buf = env.buf(batch_bytes(bytes));
         let mut builder = BatchBuilder::new(buf.as_mut());
@@ -550,6 +560,9 @@ fn summarize(scan: &ScannedLog, manifest: &Manifest, copies: MirrorReport) -> Re
             terms: index.terms(),
             released: index.released(),
             standing: index.standing(),
+            membership: index.membership().map(|data| {
+                Membership::decode(data.clone()).expect("it was checked when its record was decoded")
+            }),
             first_index: index.first(),
             last_index: index.last(),
             fragments: index.fragments(),

@@ -156,9 +156,9 @@ impl GroupCommit {
     }
 
     /// Encodes a summary and the planned appends into a buffer of exactly their size.
-    pub(crate) fn encode(
+    pub(crate) fn encode<'a>(
         &mut self,
-        summary: impl Iterator<Item = Record<'static>>,
+        summary: impl Iterator<Item = Record<'a>>,
         plan: Plan,
         place: &Place,
         buf: &mut [u8],

@@ -12,6 +12,7 @@
 
 use std::collections::VecDeque;
 
+use bytes::Bytes;
 use distribkv_base::ids::{Index, ShardId, Term};
 use distribkv_env::Instant;
 use distribkv_raft::{Entry, HardState, Standing};
@@ -25,7 +26,7 @@ use crate::read::index::Notes;
 /// Fixed cost of an append in addition to its bytes, so that the number of empty appends is limited too.
 pub const APPEND_COST_BYTES: usize = 64;
 
-/// Maximum size of an append's records other than entries.
+/// Maximum size of an append's records other than entries and the membership.
 pub const FIXED_BYTES_MAX: usize =
     HARD_STATE_BYTES + RELEASED_BYTES + STANDING_RECORD_BYTES + RESTART_BYTES + LAST_BYTES;
 
@@ -48,6 +49,8 @@ pub struct Pending {
     pub origin: Origin,
     /// The hard state, until it is written.
     pub hard_state: Option<HardState>,
+    /// The encoded membership, until it is written.
+    pub membership: Option<Bytes>,
     /// The released mark, until it is written.
     pub released: Option<(Index, Term)>,
     /// The standing, until it is written.
@@ -73,6 +76,7 @@ impl Pending {
             shard,
             origin,
             hard_state: None,
+            membership: None,
             released: None,
             standing: None,
             restart: None,
@@ -97,7 +101,8 @@ impl Pending {
         let standing = if self.standing.is_some() { STANDING_RECORD_BYTES } else { 0 };
         let restart = if self.restart.is_some() { RESTART_BYTES } else { 0 };
         let link = if self.link().is_some() { LAST_BYTES } else { 0 };
-        hard_state + released + standing + restart + link
+        let membership = self.membership.as_ref().map_or(0, |data| entry_bytes(data.len()));
+        hard_state + membership + released + standing + restart + link
     }
 
     /// The record that names the predecessor of the next entry, if their terms differ. Without it, the entry
@@ -132,6 +137,9 @@ impl Pending {
         };
         if let Some(state) = self.hard_state.take() {
             put(Record::HardState { shard, state });
+        }
+        if let Some(data) = &self.membership.take() {
+            put(Record::Membership { shard, data });
         }
         if let Some((index, term)) = self.released.take() {
             put(Record::Released { shard, index, term });

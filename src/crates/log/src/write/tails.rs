@@ -4,11 +4,14 @@
 //! - Entries leave no gap after the shard's previous appends.
 //! - A standing that is not whole is written with every hard state: a hard state without a standing means
 //!   that nothing was lost (see `index::missing`).
+//! - Hard state and membership are written together. So a hole cannot separate a vote or an acknowledgement
+//!   from the replica id and the configuration under which it was given.
 //!
 //! Pure.
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use distribkv_base::ids::{Index, ShardId, Term};
 use distribkv_env::Instant;
 use distribkv_raft::{Entry, HardState, Standing};
@@ -20,6 +23,7 @@ use crate::read::index::LaneIndex;
 #[derive(Debug, Default)]
 pub(crate) struct Tails {
     shards: BTreeMap<ShardId, Tail>,
+    memberships: BTreeMap<ShardId, Bytes>,
 }
 
 /// The last appended values of one shard.
@@ -53,7 +57,8 @@ impl Tails {
             };
             (shard, tail)
         });
-        Self { shards: tails.collect() }
+        let memberships = index.shards().filter_map(|(shard, it)| Some((shard, it.membership()?.clone())));
+        Self { shards: tails.collect(), memberships: memberships.collect() }
     }
 
     /// The last index that the shard released.
@@ -95,11 +100,17 @@ impl Tails {
         }
     }
 
-    /// Updates the shard's values from an append, and adds its standing if that has to be written too.
+    /// Updates the shard's values from an append, and adds those that have to be written with it.
     pub(crate) fn update(&mut self, pending: &mut Pending) {
         let tail = self.shards.entry(pending.shard).or_default();
         tail.hard_state = pending.hard_state.unwrap_or(tail.hard_state);
         tail.standing = pending.standing.or(tail.standing);
+        if let Some(membership) = &pending.membership {
+            self.memberships.insert(pending.shard, membership.clone());
+            pending.hard_state = Some(tail.hard_state);
+        } else if pending.hard_state.is_some() {
+            pending.membership = self.memberships.get(&pending.shard).cloned();
+        }
         if pending.hard_state.is_some() && pending.standing.is_none() {
             pending.standing = tail.standing.filter(|standing| *standing != Standing::Whole);
         }

@@ -65,6 +65,12 @@ impl HeldLinks {
         (theirs < newest).then_some(Rejection::Incarnation { newest, theirs })
     }
 
+    /// Forgets the nodes that are no longer members. Returns their links, to be closed.
+    pub(super) fn retain(&mut self, is_member: impl Fn(NodeId) -> bool) -> Vec<LinkPlace> {
+        let gone = self.nodes.extract_if(.., |node, _| !is_member(*node));
+        gone.flat_map(|(_, node)| node.links.into_values()).map(|held| held.place).collect()
+    }
+
     /// Adds the link of a hello that is not outdated. Returns the links that it replaces, to be closed.
     pub(super) fn hold(&mut self, hello: &Hello, place: LinkPlace) -> Vec<LinkPlace> {
         let node = self.nodes.entry(hello.node).or_default();

@@ -12,8 +12,8 @@
 //!           ├ reason ┼ ours ┼ theirs ┼ may vote ┼ settings of who refuses, for reasons 2 and 3; else zeros ┤
 //! ```
 //!
-//! Reasons: 1 format, 2 cluster, 3 settings, 4 node, 5 directory, 6 incarnation, 7 recovery, 8 no witness.
-//! All numbers are little-endian.
+//! Reasons: 1 format, 2 cluster, 3 settings, 4 node, 5 directory, 6 incarnation, 7 recovery, 8 no witness,
+//! 9 members, 10 instance. All numbers are little-endian.
 //!
 //! Nodes of different minor versions serve together. Minor version 0 sends zeros for `minor` and
 //! `predecessor`. It reads `minor` as part of `core`, which it uses only to tell the links of a node apart.
@@ -22,6 +22,7 @@
 //! 3 adds commands and parcels that are used only when their receivers are known to have it. Minor
 //! version 4 adds snapshots of several files, and reports of the apply lag. Minor version 5 adds
 //! extended commands, entries above 4 MiB, the order of leases, and bcrypt hashes in the access policy.
+//! Minor version 6 adds changes of members.
 //!
 //! Pure: encodes and decodes. The consequences of a verdict are decided elsewhere.
 
@@ -30,12 +31,13 @@ use distribkv_base::ids::{ClusterId, CoreId, DirectoryId, NodeId};
 use distribkv_log::{Identity, PeerDirectory, RecoveredAt};
 
 use super::settings::PeerSettings;
+use crate::members::{Catalog, MINOR_WITH_MEMBERS};
 
 /// The version of the protocol between nodes.
 pub const LINK_FORMAT: u32 = 1;
 
 /// The minor version of the protocol. A node sends a peer only messages that the peer's minor version knows.
-pub const LINK_MINOR: u16 = 5;
+pub const LINK_MINOR: u16 = 6;
 
 /// The size of an encoded hello.
 pub const HELLO_BYTES: usize = 64;
@@ -54,7 +56,7 @@ pub struct Hello {
     pub node: NodeId,
     /// The sender's core that opened the link.
     pub core: CoreId,
-    /// The number of nodes in the sender's settings.
+    /// The number of founders of its cluster.
     pub nodes: u32,
     /// The cluster of the sender.
     pub cluster: ClusterId,
@@ -135,6 +137,18 @@ pub enum Rejection {
         /// The directory in the hello.
         theirs: DirectoryId,
     },
+    /// One of the nodes needs the other's catalog of members first, or the refused node is no member.
+    Members {
+        /// The revision of the refusing node's catalog.
+        ours: u64,
+    },
+    /// The nodes belong to two clusters that were founded with the same settings.
+    Instance {
+        /// The instance of the refusing node.
+        ours: u64,
+        /// The instance of the refused node.
+        theirs: u64,
+    },
 }
 
 /// Whether a node may vote and acknowledge.
@@ -199,18 +213,39 @@ impl Hello {
         PeerDirectory { directory: self.directory, recovered_at: self.recovered_at }
     }
 
-    /// The reason to refuse the other hello, as far as it follows from the two hellos alone.
-    pub(super) fn compare(&self, other: &Self) -> Option<Rejection> {
+    /// The reason to refuse the other hello, as far as it follows from the two hellos and the members.
+    pub(super) fn compare(&self, other: &Self, members: Option<&Catalog>) -> Option<Rejection> {
         if other.format != self.format {
             Some(Rejection::Format { ours: self.format, theirs: other.format })
         } else if other.cluster != self.cluster {
             Some(Rejection::Cluster { ours: self.cluster, theirs: other.cluster })
         } else if other.settings != self.settings || other.nodes != self.nodes {
             Some(Rejection::Settings { ours: self.settings, theirs: other.settings })
-        } else if other.node == self.node || other.node.0 == 0 || other.node.0 > self.nodes {
+        } else if other.node == self.node
+            || other.node.0 == 0
+            || (members.is_none() && other.node.0 > self.nodes)
+        {
             Some(Rejection::Node { ours: self.node, theirs: other.node })
         } else {
-            None
+            self.compare_member(other, members?)
+        }
+    }
+
+    fn compare_member(&self, other: &Self, members: &Catalog) -> Option<Rejection> {
+        if other.minor < MINOR_WITH_MEMBERS {
+            return Some(Rejection::Format { ours: self.minor.into(), theirs: other.minor.into() });
+        }
+        let Some(member) = members.node(other.node) else {
+            return Some(Rejection::Members { ours: members.revision });
+        };
+        member.other_directory(other.peer_directory()).map(|known| other.other_directory(known))
+    }
+
+    /// The reason to refuse the sender, which is known with another directory.
+    pub(super) fn other_directory(&self, known: PeerDirectory) -> Rejection {
+        match self.recovered_at {
+            RecoveredAt::NEVER => Rejection::Directory { noted: known.directory, theirs: self.directory },
+            theirs => Rejection::Recovery { newest: known.recovered_at, theirs },
         }
     }
 
@@ -321,6 +356,8 @@ impl Rejection {
             Self::Incarnation { newest, theirs } => (6, newest, theirs),
             Self::Recovery { newest, theirs } => (7, newest.0, theirs.0),
             Self::NoWitness { ours, theirs } => (8, ours.0, theirs.0),
+            Self::Members { ours } => (9, ours, 0),
+            Self::Instance { ours, theirs } => (10, ours, theirs),
         }
     }
 
@@ -335,6 +372,8 @@ impl Rejection {
             6 => Some(Self::Incarnation { newest: ours, theirs }),
             7 => Some(Self::Recovery { newest: RecoveredAt(ours), theirs: RecoveredAt(theirs) }),
             8 => Some(Self::NoWitness { ours: RecoveredAt(ours), theirs: DirectoryId(theirs) }),
+            9 => Some(Self::Members { ours }),
+            10 => Some(Self::Instance { ours, theirs }),
             _ => None,
         }
     }
@@ -394,6 +433,14 @@ impl Rejection {
                  start {refused} with --recover: it then gets from them what it may have forgotten",
                 theirs.0
             ),
+            Self::Members { ours } => {
+                format!(
+                    "{refuser} has revision {ours} of the members: {refused} has another, or is no member"
+                )
+            }
+            Self::Instance { .. } => format!(
+                "{refuser} and {refused} belong to two clusters that were founded with the same settings"
+            ),
         }
     }
 }
@@ -450,7 +497,7 @@ mod tests {
     #[test]
     fn both_ends_name_the_same_values_for_the_same_node() {
         let (mine, other) = (hello_with_settings(1), hello_with_settings(2));
-        let rejection = mine.compare(&other).expect("the settings differ");
+        let rejection = mine.compare(&other, None).expect("the settings differ");
         let (at_refuser, at_refused) =
             (rejection.text("this node", "node 2"), rejection.text("node 1", "this node"));
         assert!(at_refuser.contains("this node has cluster settings with hash 0000000000000001"));

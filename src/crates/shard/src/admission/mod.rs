@@ -30,6 +30,12 @@
 //!
 //! An old copy of a directory has the right id. Its starts expose it: see [`descent`].
 //!
+//! # After the members have changed
+//! The catalog then decides which nodes exist, and names the directory of each that has started. Sets of
+//! witnesses no longer intersect, so replica ids take their place: the replicas of a joined or recovered
+//! directory are new to their groups, and one welcome entitles it. The first directory of a founder has the
+//! replica ids of the founding, so it still needs its witnesses among the founders.
+//!
 //! A node that is refused for another reason may be right or wrong; [`refusals`] decides when it exits.
 //!
 //! Invariants:
@@ -45,14 +51,17 @@
 //! over the mesh.
 
 pub mod descent;
+mod greeting;
 mod hello;
 mod held;
+mod invitation;
 pub mod refusals;
 mod settings;
 
 use std::cell::RefCell;
 use std::collections::{BTreeSet, VecDeque};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use distribkv_base::ids::{CoreId, NodeId};
@@ -62,13 +71,16 @@ use distribkv_env::{Env, Instant};
 use distribkv_log::metadata::starts::{Ancestors, PeerStart, Superseded};
 use distribkv_log::{IdentityStore, LogFailure, PeerDirectory, RecordPeerError, RecoveredAt};
 
+pub use greeting::Greeting;
 pub use held::LinkPlace;
 pub use hello::{
     HELLO_BYTES, Hello, LINK_FORMAT, LINK_MINOR, Refusal, Rejection, Standing, VERDICT_BYTES, Verdict,
 };
+pub use invitation::{Invitation, RecordedStarts};
 pub use refusals::Refused;
 pub use settings::PeerSettings;
 
+use crate::members::Catalog;
 use held::HeldLinks;
 use refusals::Refusals;
 
@@ -139,7 +151,9 @@ struct Inner {
     has_lanes: bool,
     queue: VecDeque<Work>,
     recorded_by: BTreeSet<NodeId>,
-    needed: usize,
+    /// The stored catalog; `None` before the activation.
+    members: Option<Arc<Catalog>>,
+    starts: RecordedStarts,
     refusals: Refusals,
     links: HeldLinks,
     /// Set when the refusals show that this node is wrong.
@@ -149,15 +163,23 @@ struct Inner {
 enum Work {
     Admit(Hello, LinkPlace, AnswerSender<Decision>),
     Welcomed(Hello, AnswerSender<Verdict>),
+    Adopt(Arc<Catalog>, AnswerSender<Vec<LinkPlace>>),
 }
 
 impl<E: Env> Admission<E> {
     /// Starts from a node's identity.
     #[must_use]
     pub fn new(store: IdentityStore<E>, config: AdmissionConfig) -> Self {
+        Self::with_starts(store, config, RecordedStarts::default())
+    }
+
+    /// Like [`Self::new`], and keeps `starts` current.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_starts(mut store: IdentityStore<E>, config: AdmissionConfig, starts: RecordedStarts) -> Self {
         let own = Hello::of(store.identity());
         let is_entitled = store.identity().entitled;
-        let needed = others_needed(own.nodes);
+        starts.set(&own, store.starts().get());
         let admission = Self {
             config,
             inner: Rc::new(RefCell::new(Inner {
@@ -168,7 +190,8 @@ impl<E: Env> Admission<E> {
                 has_lanes: false,
                 queue: VecDeque::new(),
                 recorded_by: BTreeSet::new(),
-                needed,
+                members: store.members().and_then(Catalog::decode).map(Arc::new),
+                starts,
                 refusals: Refusals::default(),
                 links: HeldLinks::default(),
                 refused: None,
@@ -208,7 +231,7 @@ impl<E: Env> Admission<E> {
     #[must_use]
     pub fn noted(&self) -> (usize, usize) {
         let inner = self.inner.borrow();
-        (inner.recorded_by.len(), inner.needed)
+        inner.witnesses()
     }
 
     /// The hello of this node for links from `core`.
@@ -243,10 +266,20 @@ impl<E: Env> Admission<E> {
         receiver
     }
 
+    /// Durably stores a catalog, and judges hellos by it from then on. Returns the links of departed nodes,
+    /// which must be closed. The receiver gets no answer if the catalog is not newer or was not stored.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn adopt(&self, catalog: Arc<Catalog>) -> AnswerReceiver<Vec<LinkPlace>> {
+        let (sender, receiver) = answer();
+        self.enqueue(Work::Adopt(catalog, sender));
+        receiver
+    }
+
     /// The refusal of a hello that disagrees with this node's own; does not read the identity.
     fn disagreement(&self, hello: &Hello) -> Option<Verdict> {
         let inner = self.inner.borrow();
-        inner.own.compare(hello).map(|rejection| inner.rejected(rejection))
+        inner.own.compare(hello, inner.members.as_deref()).map(|rejection| inner.rejected(rejection))
     }
 
     /// Queues work. If the queue is full the work is dropped, and its sender with it: there is no answer.
@@ -268,7 +301,15 @@ impl<E: Env> Admission<E> {
             }
             return;
         }
-        let (nodes, own) = (inner.own.nodes, inner.standing());
+        let members = inner.members.as_deref();
+        let votes = members.is_none_or(|members| members.voters().any(|voter| voter == by));
+        // A voter's address may have passed to another node.
+        let is_misdirected = members.is_some() && matches!(refusal.rejection, Rejection::Node { .. });
+        if !votes || is_misdirected || matches!(refusal.rejection, Rejection::Members { .. }) {
+            return inner.refusals.remove(by);
+        }
+        let nodes = members.map_or(inner.own.nodes, |members| members.voters().count() as u32);
+        let own = inner.standing();
         if let Some(refused) = inner.refusals.add(by, refusal, nodes, own) {
             inner.refused = Some(refused);
             self.wake.raise();
@@ -312,6 +353,7 @@ impl<E: Env> Admission<E> {
                 Some(Work::Welcomed(by, sender)) => {
                     self.count_welcome(store, by).await.map(|verdict| sender.send(verdict))
                 }
+                Some(Work::Adopt(catalog, sender)) => self.store_members(store, catalog, sender).await,
                 None if self.is_due() => self.entitle(store).await,
                 None => self.idle(store, &mut scrub_at).await,
             };
@@ -358,6 +400,37 @@ impl<E: Env> Admission<E> {
         Ok(())
     }
 
+    async fn store_members(
+        &self,
+        store: &mut IdentityStore<E>,
+        catalog: Arc<Catalog>,
+        sender: AnswerSender<Vec<LinkPlace>>,
+    ) -> Result<(), LogFailure> {
+        let (own, stored) = (self.inner.borrow().own, self.inner.borrow().members.clone());
+        if stored.is_some_and(|stored| !stored.is_replaced_by(&catalog)) {
+            return Ok(());
+        }
+        // The directory stays as it is, so that it can be recovered.
+        if let Some(known) = catalog.node(own.node).and_then(|it| it.other_directory(own.peer_directory())) {
+            let by = catalog.voters().filter(|voter| *voter != own.node).collect();
+            let refused = Refused { by, rejection: own.other_directory(known), settings: None };
+            self.inner.borrow_mut().refused = Some(refused);
+            return Ok(());
+        }
+        let nodes = catalog.members.iter().map(|member| (member.id, member.binding.map(PeerDirectory::from)));
+        match store.set_members(catalog.encode(), &nodes.collect()).await {
+            // The peers repeat their offers.
+            Err(failure) if failure.is_retried() && !failure.is_full() => return Ok(()),
+            stored => stored?,
+        }
+        let mut inner = self.inner.borrow_mut();
+        inner.refusals = Refusals::default();
+        inner.recorded_by.retain(|node| catalog.is_founder(*node) || catalog.node(*node).is_some());
+        sender.send(inner.links.retain(|node| catalog.node(node).is_some()));
+        inner.members = Some(catalog);
+        Ok(())
+    }
+
     async fn decide(
         &self,
         store: &mut IdentityStore<E>,
@@ -374,6 +447,10 @@ impl<E: Env> Admission<E> {
 
     /// Durably records the directory and the start of another node, unless it has to be refused.
     async fn record(&self, store: &mut IdentityStore<E>, hello: Hello) -> Result<Verdict, LogFailure> {
+        // The members may have changed while the hello was queued.
+        if let Some(verdict) = self.disagreement(&hello) {
+            return Ok(verdict);
+        }
         let own = self.inner.borrow().own();
         let rejection = match record_directory(store, &own, &hello).await? {
             None => self.record_start(store, &hello).await?,
@@ -396,6 +473,8 @@ impl<E: Env> Admission<E> {
             if !planted.is(PlantedBug::StartRecordedAfterWelcome) {
                 starts.save().await?;
             }
+            let inner = self.inner.borrow();
+            inner.starts.set(&inner.own, starts.get());
         }
         Ok(rejection)
     }
@@ -413,7 +492,8 @@ impl<E: Env> Admission<E> {
     /// Whether this node can become entitled now.
     fn is_due(&self) -> bool {
         let inner = self.inner.borrow();
-        !inner.is_entitled && inner.has_lanes && inner.recorded_by.len() >= inner.needed
+        let (witnesses, needed) = inner.witnesses();
+        !inner.is_entitled && inner.has_lanes && witnesses >= needed
     }
 
     async fn entitle(&self, store: &mut IdentityStore<E>) -> Result<(), LogFailure> {
@@ -428,6 +508,15 @@ impl Inner {
     /// The hello of this node, with its current standing.
     fn own(&self) -> Hello {
         Hello { standing: self.standing(), ..self.own }
+    }
+
+    /// The nodes that have recorded this directory, and the number that it needs.
+    fn witnesses(&self) -> (usize, usize) {
+        let Hello { node, nodes, recovered_at, .. } = self.own;
+        if self.members.is_some() && (node.0 > nodes || recovered_at != RecoveredAt::NEVER) {
+            return (self.recorded_by.len(), 1);
+        }
+        (self.recorded_by.range(..=NodeId(nodes)).count(), others_needed(nodes))
     }
 
     fn standing(&self) -> Standing {
@@ -465,26 +554,18 @@ async fn record_directory<E: Env>(
             }
             Ok(None)
         }
-        Err(RecordPeerError::AnotherKnown { known }) => Ok(Some(other_directory(known, hello))),
+        Err(RecordPeerError::AnotherKnown { known }) => Ok(Some(hello.other_directory(known))),
         Err(RecordPeerError::NoSuchNode) => Ok(Some(Rejection::Node { ours: own.node, theirs: hello.node })),
         Err(RecordPeerError::Failed(failure)) => Err(failure),
     }
 }
 
-/// The reason why a recovered node refuses a new directory of a node that it does not know, if it applies.
+/// The reason why a recovered node refuses a new directory of a founder that it does not know, if it applies.
 fn no_witness(own: &Hello, hello: &Hello) -> Option<Rejection> {
     let is_recovered = |of: &Hello| of.recovered_at != RecoveredAt::NEVER;
-    let is_new = hello.standing == Standing::New && !is_recovered(hello);
+    let is_new = hello.standing == Standing::New && !is_recovered(hello) && hello.node.0 <= hello.nodes;
     let ours = own.recovered_at;
     (is_recovered(own) && is_new).then_some(Rejection::NoWitness { ours, theirs: hello.directory })
-}
-
-/// The reason to refuse a node that is known with another directory.
-fn other_directory(known: PeerDirectory, hello: &Hello) -> Rejection {
-    match hello.recovered_at {
-        RecoveredAt::NEVER => Rejection::Directory { noted: known.directory, theirs: hello.directory },
-        theirs => Rejection::Recovery { newest: known.recovered_at, theirs },
-    }
 }
 
 /// Logs that a recovered directory has replaced the recorded one.

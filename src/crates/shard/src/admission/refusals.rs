@@ -25,6 +25,9 @@
 //! with new settings is refused by the others and exits. Stop all nodes, then start all with the new
 //! settings.
 //!
+//! Once the members have changed, only voters count, and n is their number. The address of a learner may be
+//! mistyped, and belong to any process.
+//!
 //! A refusal counts until its node sends another answer or becomes unreachable. Pure: no clock, no IO.
 
 use std::collections::BTreeMap;
@@ -103,6 +106,7 @@ fn authority(rejection: Rejection) -> Authority {
         }
         Rejection::Settings { .. } | Rejection::Node { .. } => Authority::Peer,
         Rejection::Format { .. } | Rejection::Cluster { .. } | Rejection::NoWitness { .. } => Authority::None,
+        Rejection::Members { .. } | Rejection::Instance { .. } => Authority::None,
     }
 }
 

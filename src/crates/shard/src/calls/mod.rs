@@ -418,6 +418,7 @@ impl Calls {
             Request::Query { consistency: Consistency::Linearizable, .. }
             | Request::Command(_)
             | Request::Transfer { .. }
+            | Request::Members
             | Request::Ordered(_) => to_leader,
         }
     }
@@ -596,7 +597,7 @@ impl Pending {
     /// Whether the call can safely be resent: it is a read, or the state machine deduplicates it by its id.
     fn may_be_sent_again(&self, config: &Config) -> bool {
         match &self.request {
-            Request::Query { .. } => true,
+            Request::Query { .. } | Request::Members => true,
             // A read of the local replica cannot be lost, and may take long.
             Request::Ordered(request) => matches!(**request, ordered::Request::Leader(_)),
             Request::Command(Command::Write { id, .. }) => {

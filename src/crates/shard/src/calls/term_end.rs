@@ -50,7 +50,7 @@ impl TermEnd {
                 ordered::Request::Change(command) => command.encode(&mut data),
                 ordered::Request::Leader(_) | ordered::Request::Read { .. } => return false,
             },
-            Request::Query { .. } | Request::Transfer { .. } => return false,
+            Request::Query { .. } | Request::Transfer { .. } | Request::Members => return false,
         }
         let equal = self.listed.get(&crc32fast::hash(&data));
         self.listed_since < sent_at && equal.is_none_or(|arrived_at| *arrived_at < sent_at)

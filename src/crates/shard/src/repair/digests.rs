@@ -22,6 +22,7 @@ use std::time::Duration;
 use distribkv_base::ids::{Index, NodeId, ShardId};
 use distribkv_base::planted::PlantedBug;
 use distribkv_env::Instant;
+use distribkv_raft::Configuration;
 use distribkv_state::machine::State;
 
 use crate::route::parcel::{DIGESTS_MAX, Digest, DigestReport, Rebuild};
@@ -103,14 +104,16 @@ impl Digests {
         &mut self,
         received: DigestReport,
         own: &[Digest],
+        members: &Configuration,
         config: &Config,
     ) -> Vec<Mismatch> {
         let DigestReport { shard, node, digests } = received;
         let indexes: Vec<Index> = digests.iter().map(|digest| digest.index).collect();
         self.others.insert(node, digests);
+        self.others.retain(|node, _| members.member(*node).is_some());
         let mut found = Vec::new();
         for index in indexes {
-            self.compare(shard, index, own, config, &mut found);
+            self.compare(shard, index, own, (members, config), &mut found);
             if matches!(found.last(), Some(Mismatch::Own { .. })) {
                 break;
             }
@@ -123,16 +126,15 @@ impl Digests {
         shard: ShardId,
         index: Index,
         own: &[Digest],
-        config: &Config,
+        (members, config): (&Configuration, &Config),
         found: &mut Vec<Mismatch>,
     ) {
         let at = |digests: &[Digest]| digests.iter().find(|digest| digest.index == index).map(|d| d.digest);
         let others = self.others.iter().map(|(node, digests)| (*node, at(digests)));
         let all = others.chain([(config.node(), at(own))]);
         let votes: Vec<(NodeId, u64)> = all.filter_map(|(node, digest)| Some((node, digest?))).collect();
-        let voters = config.layout.voters().len();
-        let count = |digest: u64| votes.iter().filter(|vote| vote.1 == digest).count();
-        let mut majority = votes.iter().map(|vote| vote.1).find(|digest| count(*digest) > voters / 2);
+        let count = |digest: u64| members.voters().filter(|it| votes.contains(&(it.node, digest))).count();
+        let mut majority = votes.iter().map(|vote| vote.1).find(|digest| count(*digest) >= members.quorum());
         if config.planted.is(PlantedBug::DigestOfLeaderCounts) {
             majority = at(own);
         }

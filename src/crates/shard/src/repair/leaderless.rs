@@ -46,7 +46,7 @@ impl Leaderless {
     /// Records the requests of peers that have no leader.
     pub(crate) fn observe(&mut self, message: &Message, raft: &Raft) {
         let is_request = matches!(message.body, Body::EntriesAsk { .. } | Body::TermAsk { .. });
-        if is_request && raft.config().voters.contains(&message.from) {
+        if is_request && raft.configuration().voters().any(|voter| voter.node == message.from) {
             self.peers.insert(message.from, (message.voice, self.timeouts));
         }
     }
@@ -79,7 +79,7 @@ impl Leaderless {
 
     /// Logs why no leader can be elected, if waiting for other nodes will not help. Returns whether it did.
     fn report(&self, shard: ShardId, group: GroupKind, raft: &Raft) -> bool {
-        let (voters, quorum) = (raft.config().voters.len(), raft.config().quorum());
+        let (voters, quorum) = (raft.configuration().voters().count(), raft.configuration().quorum());
         let own = matches!(raft.standing(), Standing::Forgetful { .. }).then(|| raft.id());
         let peers = self.peers.iter().filter(|(_, (status, _))| !status.counts()).map(|(node, _)| *node);
         let nodes: Vec<u32> = own.into_iter().chain(peers).map(|node| node.0).collect();

@@ -169,7 +169,8 @@ impl Repair {
     pub(crate) fn next_request(&mut self, raft: &Raft, now: Instant) -> Option<(SnapshotOffer, Index)> {
         let own = raft.id();
         let pending = self.pending.as_mut().filter(|pending| now >= pending.asks_at)?;
-        let others: Vec<NodeId> = raft.config().voters.iter().copied().filter(|node| *node != own).collect();
+        let others: Vec<NodeId> =
+            raft.configuration().voters().map(|it| it.node).filter(|node| *node != own).collect();
         let leader = raft.leader().filter(|leader| *leader != own && pending.asked.is_multiple_of(2));
         let from = leader.or_else(|| others.get(pending.asked / 2 % others.len().max(1)).copied())?;
         pending.asked += 1;

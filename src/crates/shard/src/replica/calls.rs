@@ -111,6 +111,7 @@ impl<E: Env> ReplicaCalls<'_, E> {
                 let revision = self.machine.state().revision();
                 self.serving.begin_transfer(to, caller, revision, self.raft, turn);
             }
+            Request::Members => self.serving.report_members(caller, self.raft, turn),
         }
     }
 
@@ -170,7 +171,7 @@ impl<E: Env> ReplicaCalls<'_, E> {
     fn stale_refusal(&self, config: &Config) -> Option<FailureKind> {
         // Without its log, the applied state is empty or very old.
         let is_forgetful = matches!(self.raft.standing(), Standing::Forgetful { .. });
-        if self.repair.is_state_damaged() || is_forgetful {
+        if self.repair.is_state_damaged() || is_forgetful || self.lag.is_filling(self.raft) {
             return Some(FailureKind::Damaged);
         }
         // The read is retried until the replay ends, unless the replay waits for disk space. An outdated

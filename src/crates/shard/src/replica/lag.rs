@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use distribkv_base::ids::Index;
 use distribkv_env::Instant;
-use distribkv_raft::Body;
+use distribkv_raft::{Body, Raft};
 
 use super::throttle::LAG_MAX;
 
@@ -39,6 +39,8 @@ pub(crate) struct Lag {
     /// The delay of the last measured entry.
     delay: Duration,
     catch_up: Option<CatchUp>,
+    /// Whether the state has been current since the start.
+    was_current: bool,
 }
 
 impl Lag {
@@ -54,6 +56,18 @@ impl Lag {
     /// Notes that an entry is committed.
     pub(crate) fn note_committed(&mut self, index: Index) {
         self.committed = self.committed.max(index);
+    }
+
+    /// Notes whether the replica has applied all entries that it knows of, and one of its leader's term.
+    pub(crate) fn note_applied(&mut self, applied: Index, raft: &Raft) {
+        let is_of_leader = || raft.leader().is_some() && raft.term_at(applied) == Some(raft.term());
+        self.was_current =
+            self.was_current || (applied >= self.committed.max(self.offered) && is_of_leader());
+    }
+
+    /// Whether the replica is a learner that may still lack most of the data.
+    pub(crate) fn is_filling(&self, raft: &Raft) -> bool {
+        !self.was_current && !raft.is_voter()
     }
 
     /// Whether the replica needs a table or applies entries late. After a late entry, this holds until one is

@@ -14,6 +14,7 @@ use distribkv_env::{Env, Instant};
 use distribkv_log::Lane;
 use distribkv_raft::{Peer, QuorumStatus, Raft, Role, Willingness};
 
+use crate::members::Catalog;
 use crate::runner_config::Config;
 
 const LOG_TARGET: &str = "distribkv::shard::leadership_balance";
@@ -90,7 +91,7 @@ impl LeadershipBalance {
             }
             return;
         }
-        let (own, preferred) = (config.node(), config.layout.preferred(shard));
+        let (own, preferred) = (config.node(), preferred_leader(shard, &config.members.get()));
         let is_due = if is_disk_short {
             // An attempt holds proposals back for up to T. After a failed one, deletes get their turn.
             let has_rested = |at| now.since(at) >= 2 * config.times.election();
@@ -122,6 +123,16 @@ impl LeadershipBalance {
     }
 }
 
+/// Spreads the leaders evenly over the voters.
+fn preferred_leader(shard: ShardId, members: &Catalog) -> NodeId {
+    members.voters().nth(shard.0 as usize % members.voters().count()).expect("a catalog has a voter")
+}
+
+/// The followers that vote.
+fn other_voters(raft: &Raft) -> impl Iterator<Item = Peer> + use<> {
+    raft.peers().into_iter().filter(|peer| peer.is_voter)
+}
+
 /// The followers that have free disk space and can take over now. One that is still probed may not have
 /// reported its disk space in this term.
 fn successors(raft: &Raft) -> impl Iterator<Item = NodeId> + use<> {
@@ -131,20 +142,19 @@ fn successors(raft: &Raft) -> impl Iterator<Item = NodeId> + use<> {
         let follows = peer.is_active && !peer.is_probed && peer.snapshot.is_none() && is_close;
         follows && peer.willing == Willingness::Willing && peer.voice == QuorumStatus::Whole
     };
-    raft.peers().into_iter().filter(is_ready).map(|peer| peer.id)
+    other_voters(raft).filter(is_ready).map(|peer| peer.id)
 }
 
 /// Whether the other nodes can elect a leader without this one. If they cannot, and the log has no room for
 /// the vote of this node either, it should continue to lead, so that reads are served.
 fn others_can_elect(raft: &Raft) -> bool {
     let votes = |peer: &Peer| peer.is_active && peer.willing.may_lead() && peer.voice == QuorumStatus::Whole;
-    let others = raft.peers().into_iter().filter(votes).count();
-    others > raft.config().voters.len() / 2
+    other_voters(raft).filter(votes).count() >= raft.configuration().quorum()
 }
 
 /// Whether the node may stop without interrupting this shard's leader: the replica does not lead, or no other
 /// node can take over.
 pub(crate) fn is_drained(raft: &Raft) -> bool {
-    let takes_over = |peer: &Peer| peer.is_active && peer.willing.may_lead();
-    raft.role() != Role::Leader || !raft.peers().iter().any(takes_over)
+    let takes_over = |peer: Peer| peer.is_active && peer.willing.may_lead();
+    raft.role() != Role::Leader || !other_voters(raft).any(takes_over)
 }

@@ -9,6 +9,7 @@ use std::collections::VecDeque;
 
 use bytes::BytesMut;
 use distribkv_base::ids::{Index, ShardId};
+use distribkv_base::planted::PlantedBug;
 use distribkv_env::Env;
 use distribkv_log::{self as log, Lane};
 use distribkv_raft::{self as raft, Message, Raft};
@@ -50,6 +51,9 @@ impl<E: Env> LogWriter<E> {
             number: persist.number,
             hard_state: persist.hard_state,
             standing: persist.standing,
+            membership: persist
+                .membership
+                .filter(|_| !raft.config().planted.is(PlantedBug::MembershipNotWritten)),
             restart: persist.restart,
             previous_term: persist.entries.first().and_then(|first| raft.term_at(Index(first.index.0 - 1))),
             entries: persist.entries,

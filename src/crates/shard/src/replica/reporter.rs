@@ -58,8 +58,10 @@ impl Reporter {
     /// while the state must not be read.
     pub(crate) fn lag(&mut self, shard: ShardId, applied: Option<Index>, raft: &Raft, turn: &mut Turn<'_>) {
         self.lag.note_committed(raft.commit());
+        applied.inspect(|applied| self.lag.note_applied(*applied, raft));
         let is_behind = applied.is_none_or(|applied| self.lag.check(applied, turn.now))
-            || matches!(raft.standing(), Standing::Forgetful { .. });
+            || matches!(raft.standing(), Standing::Forgetful { .. })
+            || self.lag.is_filling(raft);
         let is_catching_up = self.lag.is_catching_up(applied.filter(|_| raft.leader().is_some()), turn.now);
         if !is_catching_up && let Some(lag) = applied.and_then(|applied| self.lag.delay(applied)) {
             self.send_lag(shard, lag, raft, turn);
@@ -71,11 +73,12 @@ impl Reporter {
         }
     }
 
-    /// Asks the leader to slow the writers, if this follower is late and is not recovering.
+    /// Asks the leader to slow the writers, if this follower is a late voter and is not recovering.
     fn send_lag(&mut self, shard: ShardId, lag: Duration, raft: &Raft, turn: &mut Turn<'_>) {
         let is_due = lag > LAG_MAX
             && turn.now.since(self.lag_sent_at) >= INTERVAL
-            && raft.standing() == Standing::Whole;
+            && raft.standing() == Standing::Whole
+            && raft.is_voter();
         if is_due && let Some(leader) = raft.leader().filter(|leader| *leader != raft.id()) {
             self.lag_sent_at = turn.now;
             turn.out.parcels.push((leader, Parcel::ApplyLag(ApplyLag { shard, from: raft.id(), lag })));

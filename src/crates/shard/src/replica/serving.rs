@@ -12,6 +12,7 @@ use distribkv_state::kv::{Answer, Applied, Command, Refusal};
 use distribkv_state::mvcc;
 
 use crate::event::BlocksFor;
+use crate::members::GroupReport;
 use crate::replica::caller::{Caller, Signature};
 use crate::replica::proposals::Proposals;
 use crate::replica::reads::{Read, Reading, Reads};
@@ -330,6 +331,16 @@ impl Serving {
         turn: &mut Turn<'_>,
     ) {
         let answered = Signature::of(self.shard, raft).answer(revision, Body::Transferred { leader });
+        self.reply(caller, Ok(answered), turn);
+    }
+
+    /// Answers with what a leader knows about the members.
+    pub(crate) fn report_members(&mut self, caller: Caller, raft: &Raft, turn: &mut Turn<'_>) {
+        if raft.leader() != Some(raft.id()) {
+            return self.fail(caller, FailureKind::NotProposed, raft, turn);
+        }
+        let report = GroupReport { settled: raft.settled_revision().unwrap_or(0), ready: raft.ready_nodes() };
+        let answered = Signature::of(self.shard, raft).answer(Revision(0), Body::Members(report));
         self.reply(caller, Ok(answered), turn);
     }
 

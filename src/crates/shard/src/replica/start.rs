@@ -101,7 +101,7 @@ fn recover<E: Env>(
     random: u64,
 ) -> Result<Recovered<E>, StartError> {
     let ReplicaStart { shard, mut recovered, table } = start;
-    let has_peers = config.layout.voters().len() > 1;
+    let has_peers = config.has_peers();
     let kv_config = kv_config(config, shard);
     let missing = |at: (Index, Term), source| {
         (at, State::missing(kind, kv_config, at.0), GroupFiles::default(), Some(source))
@@ -129,8 +129,15 @@ fn recover<E: Env>(
         StartTable::Lost { named, source } => missing((named.index, named.term), source),
     };
     recovered.table = at;
+    let members = config.members.get();
+    if members.is_activated() && matches!(recovered.standing, raft::Standing::Forgetful { .. }) {
+        recovered.membership.get_or_insert_default();
+    }
     let mut raft = Raft::new(raft_config(config), recovered, low_word(random)).map_err(StartError::Log)?;
     raft.applied(at.0);
+    if members.is_activated() {
+        raft.set_target(members.target());
+    }
     Ok(Recovered { raft, state, files, lost })
 }
 

@@ -132,7 +132,7 @@ fn cost_of(call: &Call) -> u64 {
         Request::Ordered(request) if matches!(**request, ordered::Request::Change(_)) => {
             CHANGE_COST + request.weight() as u64
         }
-        Request::Ordered(_) | Request::Query { .. } | Request::Transfer { .. } => 0,
+        Request::Ordered(_) | Request::Query { .. } | Request::Transfer { .. } | Request::Members => 0,
     }
 }
 

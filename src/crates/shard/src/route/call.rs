@@ -6,6 +6,7 @@ use std::time::Duration;
 use distribkv_base::ids::{NodeId, Revision, ShardId, Term};
 use distribkv_state::kv::{Answer, Command, Query, QueryAnswer, Refusal};
 
+use crate::members::GroupReport;
 use crate::route::ordered;
 
 /// A request to one shard.
@@ -26,6 +27,9 @@ pub enum Request {
     },
     /// A request to the etcd keyspace.
     Ordered(Box<ordered::Request>),
+    /// Asks the leader for the state of its members.
+    #[doc(hidden)]
+    Members,
 }
 
 /// The consistency of a read.
@@ -67,6 +71,9 @@ pub enum Body {
     },
     /// The result of a [`Request::Ordered`].
     Ordered(Box<ordered::Body>),
+    /// The result of a [`Request::Members`].
+    #[doc(hidden)]
+    Members(GroupReport),
 }
 
 /// A failed [`Request`].
@@ -114,6 +121,14 @@ pub enum FailureKind {
     Refused(Refusal),
 }
 
+impl FailureKind {
+    /// Whether a retry needs more disk space.
+    #[must_use]
+    pub fn is_disk_full(&self) -> bool {
+        matches!(self, Self::DiskFull { .. } | Self::QuorumDiskFull)
+    }
+}
+
 impl Failure {
     /// A failure without a known leader or retry delay.
     #[must_use]
@@ -127,7 +142,7 @@ impl Request {
     #[must_use]
     pub fn is_change(&self) -> bool {
         match self {
-            Self::Query { .. } => false,
+            Self::Query { .. } | Self::Members => false,
             Self::Command(_) | Self::Transfer { .. } => true,
             Self::Ordered(request) => matches!(**request, ordered::Request::Change(_)),
         }
@@ -141,7 +156,7 @@ impl Answered {
         match &self.body {
             Body::Query(answer) => answer.weight(),
             Body::Command(answer) => answer.weight(),
-            Body::Transferred { .. } => 0,
+            Body::Transferred { .. } | Body::Members(_) => 0,
             Body::Ordered(body) => body.weight(),
         }
     }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! parcel   kind u8                 1 raft, 2 call, 3 reply, 4 table ask, 5 table part, 6 digests, 7 rebuild,
-//!                                  32 report, 33 lease times
+//!                                  32 report, 33 lease times, 34 apply lag, 35 catalog of members: JSON…
 //! raft     shard u32 | message…                                     in the format of raft's codec
 //! call     id | shard u32 | term u64 (0: none) | remaining_us u64
 //!          | ordered u8 (0, 1) [ stream u64 | epoch u64 | position u64 ]
@@ -11,13 +11,14 @@
 //!                        3 transfer: to u32 (0: the best follower)
 //!                        4 change of the etcd keyspace: command…
 //!                        5 read index   6 keep alive: lease i64   7 time to live: lease i64   8 leases
-//!                        9 keep history: revision u64
+//!                        9 keep history: revision u64   10 members
 //! reply    id | outcome u8
 //!            0 answered: node u32 | shard u32 | term u64 | revision u64
 //!                | body u8  1 query answer…  2 command answer…  3 transferred: leader u32
 //!                           4 changed: index u64 | outcome…  5 read index: index u64
 //!                           6 no such lease  7 lease: granted u64 | remaining u64
 //!                           8 leases: count u64 | lease i64…
+//!                           9 members: settled u64 | count u64 | ready node u32…
 //!            1 failed: kind u8 | leader u32 (0: unknown) | retry_after_us u64 (0: unknown)
 //!                | refusal… (only kind 9) | free u64 | needed u64 (only kind 10)
 //! ask      shard u32 | node u32 | core u32 | number u64 | generation u64 | index_min u64 | offset u64
@@ -43,6 +44,7 @@ use distribkv_raft as raft;
 use distribkv_state::kv;
 use distribkv_state::mvcc::{self, LeaseId};
 
+use crate::members::{Catalog, GroupReport};
 use crate::route::call::{Answered, Body, Consistency, Failure, FailureKind, Request};
 use crate::route::ordered::{self, LeaseTime, Question};
 use crate::route::parcel::{
@@ -99,6 +101,7 @@ const REBUILD: u8 = 7;
 const REPORT: u8 = 32;
 const LEASE_TIMES: u8 = 33;
 const APPLY_LAG: u8 = 34;
+const MEMBERS: u8 = 35;
 
 impl Parcel {
     /// Appends the encoded parcel to `out`.
@@ -143,6 +146,10 @@ impl Parcel {
                 out.push(LEASE_TIMES);
                 encode_lease_times(times, out);
             }
+            Self::Members(catalog) => {
+                out.push(MEMBERS);
+                out.append(&mut catalog.encode());
+            }
             Self::Report(report) => {
                 out.push(REPORT);
                 encode_report(report, out);
@@ -167,6 +174,10 @@ impl Parcel {
             LEASE_TIMES => Ok(Self::LeaseTimes(decode_lease_times(reader)?)),
             APPLY_LAG => Ok(Self::ApplyLag(decode_apply_lag(reader)?)),
             REPORT => Ok(Self::Report(decode_report(reader)?)),
+            MEMBERS => match Catalog::decode(&reader.into_rest()) {
+                Some(catalog) => Ok(Self::Members(catalog.into())),
+                None => Err(unknown("catalog", MEMBERS)),
+            },
             kind => Err(unknown("kind", kind)),
         }
     }
@@ -346,6 +357,7 @@ fn encode_call(call: &Call, out: &mut Vec<u8>) {
             out.extend_from_slice(&node_or_zero(*to).to_le_bytes());
         }
         Request::Ordered(request) => encode_ordered_request(request, out),
+        Request::Members => out.push(10),
     }
 }
 
@@ -374,6 +386,7 @@ fn decode_call(mut reader: Reader) -> Result<Call, DecodeError> {
             reader.end()?;
             Request::Transfer { to }
         }
+        10 => reader.end().map(|()| Request::Members)?,
         kind => Request::Ordered(Box::new(decode_ordered_request(kind, reader)?)),
     };
     Ok(Call { id, shard, term, remaining, order, request })
@@ -420,6 +433,10 @@ fn encode_body(body: &Body, out: &mut Vec<u8>) {
             out.extend_from_slice(&leader.0.to_le_bytes());
         }
         Body::Ordered(body) => encode_ordered_body(body, out),
+        Body::Members(GroupReport { settled, ready }) => {
+            put_fields(9, &[*settled, ready.len() as u64], out);
+            out.extend(ready.iter().flat_map(|node| node.0.to_le_bytes()));
+        }
     }
 }
 
@@ -447,6 +464,11 @@ fn decode_body(mut reader: Reader) -> Result<Body, DecodeError> {
             let leader = NodeId(reader.u32()?);
             reader.end()?;
             Ok(Body::Transferred { leader })
+        }
+        9 => {
+            let settled = reader.u64()?;
+            let ready = (0..reader.u64()?).map(|_| reader.u32().map(NodeId)).collect::<Result<_, _>>()?;
+            reader.end().map(|()| Body::Members(GroupReport { settled, ready }))
         }
         kind => Ok(Body::Ordered(Box::new(decode_ordered_body(kind, reader)?))),
     }

@@ -64,6 +64,11 @@ impl<P: Ord + Copy> Outbox<P> {
         }
     }
 
+    /// Frees the empty queues of the destinations that are gone.
+    pub(crate) fn retain(&mut self, exists: impl Fn(P) -> bool) {
+        self.queues.retain(|to, queue| exists(*to) || !queue.parcels.is_empty());
+    }
+
     /// The destinations with waiting parcels, in order.
     pub fn waiting(&self) -> impl Iterator<Item = P> + '_ {
         self.queues.iter().filter(|(_, queue)| !queue.parcels.is_empty()).map(|(place, _)| *place)

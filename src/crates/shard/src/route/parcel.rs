@@ -4,13 +4,15 @@
 //! that its receiver can ignore duplicates, and names a leader's term, so that it is not proposed in a later
 //! one. A [`Reply`] is dropped if no caller waits for it any more.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use distribkv_base::ids::{CoreId, Index, NodeId, ShardId, Term};
-use distribkv_raft::{Body, Entry, Message};
+use distribkv_raft::{Body, Entry, Envelope, Message};
 use distribkv_state::mvcc::LeaseId;
 
+use crate::members::{Catalog, MINOR_WITH_MEMBERS};
 use crate::route::call::{self, Answered, Failure, FailureKind, Request};
 
 /// A message between cores or nodes.
@@ -38,6 +40,9 @@ pub enum Parcel {
     /// A follower cannot keep up, and asks its leader to slow the writers.
     #[doc(hidden)]
     ApplyLag(ApplyLag),
+    /// A committed catalog of members.
+    #[doc(hidden)]
+    Members(Arc<Catalog>),
 }
 
 /// How long a follower takes to apply entries that it knows to be committed.
@@ -239,6 +244,8 @@ impl Parcel {
     #[must_use]
     pub fn minor_version(&self) -> u16 {
         match self {
+            Self::Members(_) | Self::Call(Call { request: Request::Members, .. }) => MINOR_WITH_MEMBERS,
+            Self::Raft { message, .. } if message.envelope != Envelope::default() => MINOR_WITH_MEMBERS,
             Self::ApplyLag(_) => 4,
             Self::LeaseTimes(_) => 3,
             Self::Report(_) => 2,
@@ -275,7 +282,7 @@ impl Parcel {
                     | Body::Outdated => 0,
                 },
                 Self::Call(call) => match &call.request {
-                    Request::Query { .. } | Request::Transfer { .. } => 0,
+                    Request::Query { .. } | Request::Transfer { .. } | Request::Members => 0,
                     Request::Command(command) => command.encoded_len(),
                     Request::Ordered(request) => request.weight(),
                 },
@@ -285,6 +292,7 @@ impl Parcel {
                 },
                 Self::TableAsk(_) | Self::Digests(_) | Self::Rebuild(_) | Self::ApplyLag(_) => 0,
                 Self::LeaseTimes(times) => size_of_val(&times.remaining[..]),
+                Self::Members(catalog) => FIXED * catalog.members.len(),
                 Self::TablePart(part) => part.data.len(),
                 Self::Report(report) => report.summary.as_ref().map_or(0, Bytes::len),
             }

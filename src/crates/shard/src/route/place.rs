@@ -181,13 +181,13 @@ impl Layout {
         (0..self.groups()).map(ShardId).filter(move |shard| layout.core_of(*shard) == core)
     }
 
-    /// The preferred leader of a shard. It spreads leaders evenly over the nodes.
+    /// The preferred leader of a shard while the founders vote. It spreads leaders evenly over the nodes.
     #[must_use]
     pub fn preferred(&self, shard: ShardId) -> NodeId {
         NodeId(shard.0 % self.nodes + 1)
     }
 
-    /// The voters of every shard: all nodes of the cluster.
+    /// The founders, who vote in every shard until the members change.
     #[must_use]
     pub fn voters(&self) -> Vec<NodeId> {
         (1..=self.nodes).map(NodeId).collect()

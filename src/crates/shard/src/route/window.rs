@@ -43,6 +43,11 @@ impl Windows {
         }
         window.admit(id.number)
     }
+
+    /// Forgets the callers that are no longer members. Their links are refused.
+    pub(crate) fn retain(&mut self, is_member: impl Fn(NodeId) -> bool) {
+        self.origins.retain(|(node, _), _| is_member(*node));
+    }
 }
 
 impl Window {

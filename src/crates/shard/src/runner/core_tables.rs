@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use distribkv_base::ids::{CoreId, NodeId, ShardId};
+use distribkv_base::ids::{CoreId, Index, NodeId, ShardId};
 use distribkv_base::planted::PlantedBug;
 use distribkv_env::signal::AnswerReceiver;
 use distribkv_env::{Env, Instant};
@@ -24,7 +24,7 @@ use crate::counters::TableCounters;
 use crate::event::MeshItem;
 use crate::replica::Replica;
 use crate::replica::start::kv_config;
-use crate::route::parcel::{Parcel, TableAsk, TablePart};
+use crate::route::parcel::{PART_BYTES_MAX, Parcel, TableAsk, TablePart};
 use crate::runner_config::Config;
 use crate::snapshot::merges::JobKind;
 use crate::snapshot::replica_tables::JobOutput;
@@ -164,7 +164,12 @@ impl<'a, E: Env> CoreTables<'a, E> {
     pub(super) fn begin_fetch(&mut self, request: FetchRequest) -> Option<Fetch<E>> {
         let FetchRequest { shard, offer, index_min } = request;
         let replica = self.shards.get(shard).filter(|_| self.fetches.is_idle())?;
+        let members = self.config.members.get();
+        let is_new = members.member(self.config.node()).is_some_and(|own| !own.state.may_vote())
+            && replica.machine().table_end() == Index(0);
+        let rate = Some(self.config.snapshots.join_bytes_per_s).filter(|rate| is_new && *rate > 0);
         Some(Fetch {
+            part_time: rate.map(|rate| Duration::from_nanos(PART_BYTES_MAX as u64 * 1_000_000_000 / rate)),
             shard,
             from: offer.from,
             index_min,

@@ -113,7 +113,7 @@ impl<E: Env> Runner<E> {
                 return receiver.finish().await.map(|()| receiver);
             }
             next = PartRequest { generation: named.generation, offset, ..next };
-            self.env.sleep(fetch.settings.part_rest).await;
+            self.env.sleep(fetch.part_time.unwrap_or(fetch.settings.part_rest)).await;
         }
     }
 
@@ -183,8 +183,14 @@ impl<E: Env> Runner<E> {
                     PartRequest { generation: named.generation, index_min: Index(0), offset },
                 )
             };
+            // With a limited rate, the parts are spread evenly: a burst would delay the calls of clients.
+            let rest = fetch.settings.part_rest;
+            let parts = fetch
+                .part_time
+                .map_or(PARTS_MAX, |time| (rest.div_duration_f32(time) as usize).clamp(1, PARTS_MAX));
+            let due = fetch.part_time.map(|time| self.env.now() + time * parts as u32);
             let requests: Vec<_> =
-                (first..named.bytes).step_by(PART_BYTES_MAX).take(PARTS_MAX).map(request).collect();
+                (first..named.bytes).step_by(PART_BYTES_MAX).take(parts).map(request).collect();
             for request in requests {
                 match request.await {
                     Some(part) if part.named.generation == 0 => return Err(FetchError::NoTable(fetch.from)),
@@ -196,7 +202,7 @@ impl<E: Env> Runner<E> {
             if timeouts >= TIMEOUTS_MAX {
                 return Err(FetchError::Timeout(fetch.from));
             }
-            self.env.sleep(fetch.settings.part_rest).await;
+            self.env.sleep(due.map_or(rest, |due| due.since(self.env.now()))).await;
         }
         Ok(())
     }

@@ -10,6 +10,7 @@ mod disk;
 mod fetches;
 mod fetching;
 mod jobs;
+mod members;
 mod memory;
 mod monitoring;
 pub(super) mod questions;
@@ -101,6 +102,7 @@ struct Inner<E: Env> {
     routes: Routes,
     /// The calls of other nodes and cores that were accepted, to ignore duplicates.
     windows: Windows,
+    offers: members::Offers,
     clock: Clock,
     swept_at: Instant,
     tables: TableWork<E>,
@@ -155,10 +157,11 @@ impl<E: Env> Runner<E> {
             replicas.insert(shard, replica);
         }
         let stages = Stages::default();
-        let inner = Inner {
+        let mut inner = Inner {
             shards: Shards::new(Rc::clone(&config), lanes, replicas),
             routes: Routes::new(Rc::clone(&config)),
             windows: Windows::default(),
+            offers: members::Offers::default(),
             clock: Clock::new(now, &config.times),
             swept_at: now,
             tables: TableWork::new(Rc::clone(&config), pace, now),
@@ -176,6 +179,9 @@ impl<E: Env> Runner<E> {
             has_stopped: false,
             config,
         };
+        if let Some(members) = Some(inner.config.members.get()).filter(|members| members.is_activated()) {
+            inner.routes.note_members(&members);
+        }
         Ok(Self { env, inner: Rc::new(RefCell::new(inner)), wake, outgoing: Signal::default(), stages })
     }
 
@@ -517,12 +523,12 @@ impl<E: Env> Runner<E> {
         inner.shards.segments_to_scrub()
     }
 
-    /// Handles damage in the log of a lane. In a cluster of one node, the process ends. Otherwise the
+    /// Handles damage in the log of a lane. Without another voter, the process ends. Otherwise the
     /// shards that need the damaged segment write tables of their state, so that the log can be released up
     /// to there.
     fn log_damaged(&self, lane: LaneId, source: Damage) {
         let mut inner = self.inner.borrow_mut();
-        if inner.config.layout.voters().len() == 1 {
+        if !inner.config.has_peers() {
             inner.end.get_or_insert(RunEnd::LogDamaged { lane, source });
         } else if inner.shards.log_damaged(lane, &source) {
             tracing::error!(
@@ -663,6 +669,7 @@ impl<E: Env> Inner<E> {
                     replica.calls().serving.throttle.reported(turn.now);
                 }
             }
+            Parcel::Members(catalog) => self.offers.add(catalog, &self.config.members.get()),
             Parcel::TablePart(part) => self.fetches.part_received(part),
             // The link passes it to the monitor, if there is one.
             Parcel::Report(_) => {}

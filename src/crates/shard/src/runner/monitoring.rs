@@ -61,6 +61,8 @@ fn measure_replicas<E: Env>(
         totals.add(Metric::LiveBytes, status.bytes);
         totals.add(Metric::ReplicasDamaged, status.is_state_damaged);
         totals.add(Metric::ReplicasRecovering, !status.is_whole);
+        totals.add(Metric::ReplicasLearning, status.is_learner);
+        totals.add(Metric::FetchedBytes, status.fetch.map_or(0, |fetch| fetch.bytes_done));
         totals.add(Metric::TableBytes, replica.machine().table_bytes());
         let sizes = replica.merges().sizes(replica.machine());
         totals.add(Metric::Runs, replica.machine().state().runs().len() as u64);
@@ -93,6 +95,7 @@ fn measure_replicas<E: Env>(
 fn summary_of(status: &ReplicaStatus, is_serving: bool) -> ReplicaSummary {
     let role = match status.role {
         _ if status.is_state_damaged => "damaged",
+        Role::Follower if status.is_learner => "learner",
         Role::Leader => "leader",
         Role::Follower => "follower",
         Role::Candidate => "candidate",

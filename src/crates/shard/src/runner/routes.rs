@@ -15,6 +15,7 @@ use distribkv_env::Instant;
 use crate::calls::{Calls, Moment, Sending};
 use crate::directory::{Directory, LeaderUpdate};
 use crate::event::{Event, MeshItem, Notice};
+use crate::members::Catalog;
 use crate::route::call::{Failure, FailureKind};
 use crate::route::outbox::Outbox;
 use crate::route::parcel::{Call, Parcel, Reply};
@@ -132,6 +133,13 @@ impl Routes {
     /// Takes the parcels for a node.
     pub(super) fn take_link(&mut self, node: NodeId) -> VecDeque<Parcel> {
         self.links.take(node)
+    }
+
+    /// Follows the catalog of an activated cluster.
+    pub(super) fn note_members(&mut self, members: &Catalog) {
+        self.links.retain(|node| members.node(node).is_some());
+        self.directory.peers_mut().note_members(members);
+        self.directory.touch();
     }
 
     /// The other cores of this node that messages are queued for.
@@ -302,6 +310,7 @@ impl Routes {
             Parcel::Rebuild(message) if message.shard.0 < layout.groups() => layout.core_of(message.shard),
             Parcel::ApplyLag(lag) if lag.shard.0 < layout.groups() => layout.core_of(lag.shard),
             Parcel::LeaseTimes(times) if times.shard.0 < layout.groups() => layout.core_of(times.shard),
+            Parcel::Members(_) => CoreId(0),
             Parcel::Raft { .. }
             | Parcel::LeaseTimes(_)
             | Parcel::ApplyLag(_)

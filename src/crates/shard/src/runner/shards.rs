@@ -300,7 +300,7 @@ impl<E: Env> Shards<E> {
 
     /// Informs replicas and lanes of the disk space.
     pub(super) fn note_space(&mut self, space: CheckedSpace) {
-        self.replicas.values_mut().for_each(|replica| replica.note_space(space, &self.config));
+        self.replicas.values_mut().for_each(|replica| replica.note_space(space));
         self.lanes.values().for_each(|lane| lane.note_room(space.level == Level::Enough));
     }
 

@@ -45,7 +45,14 @@ impl<E: Env> Runner<E> {
     #[must_use]
     pub fn all_know_minor(&self, minor: u16) -> bool {
         let inner = self.inner.borrow();
-        inner.routes.directory().peers().all_know(minor, inner.config.layout.nodes)
+        inner.routes.directory().peers().all_know(minor, inner.config.members.get().members.len() as u32)
+    }
+
+    /// A peer with an open link that does not know a minor version.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn linked_without_minor(&self, minor: u16) -> Option<NodeId> {
+        self.inner.borrow().routes.directory().peers().linked_without(minor)
     }
 
     /// Records whether the link to a peer is open.
@@ -81,7 +88,7 @@ impl<E: Env> Runner<E> {
             Parcel::Rebuild(request) => request.shard,
             Parcel::LeaseTimes(times) => times.shard,
             Parcel::ApplyLag(lag) => lag.shard,
-            Parcel::Reply(_) | Parcel::Report(_) => return false,
+            Parcel::Reply(_) | Parcel::Report(_) | Parcel::Members(_) => return false,
         };
         self.inner.borrow().config.layout.kind_of(shard) != GroupKind::Hashed
     }

@@ -45,6 +45,8 @@ pub struct Snapshots {
     pub log_segments_max: usize,
     /// The pause of a follower between two parts of a table that it fetches.
     pub part_rest: Duration,
+    /// The rate of a new member's first fetch of a group; 0: that of other fetches.
+    pub join_bytes_per_s: u64,
     /// The size of a core's cache, unless it follows from the node's memory budget.
     pub cache_bytes_max: usize,
 }
@@ -98,6 +100,7 @@ impl Default for Snapshots {
             keep_entries: 4096,
             log_segments_max: 8,
             part_rest: Duration::from_millis(2),
+            join_bytes_per_s: 0,
             cache_bytes_max: 128 << 20,
         }
     }

@@ -35,6 +35,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 use std::rc::Rc;
+use std::time::Duration;
 
 use distribkv_base::ids::{Index, NodeId, ShardId};
 use distribkv_env::{BLOCK_BYTES, Env, File, OpenMode};
@@ -65,6 +66,8 @@ pub(crate) struct Fetch<E: Env> {
     pub(crate) index_min: Index,
     pub(crate) lane: Lane<E>,
     pub(crate) settings: Snapshots,
+    /// If the rate is limited: the time for each part.
+    pub(crate) part_time: Option<Duration>,
     /// The configuration of the shard's state machine.
     pub(crate) kv: kv::Config,
     pub(crate) group: GroupKind,
@@ -313,7 +316,9 @@ impl<'a, E: Env> Receiver<'a, E> {
         }
         file.check_header(&index, &file.part(0, PAGE_BYTES).await?)?;
         let table = SharedTable { file: Rc::new(file), index: Rc::new(index) };
-        check_blocks(&table, async || self.env.sleep(self.fetch.settings.rest).await).await
+        // A read has two parts, and costs the peer nothing.
+        let pause = self.fetch.part_time.map_or(self.fetch.settings.rest, |time| time / 2);
+        check_blocks(&table, async || self.env.sleep(pause).await).await
     }
 
     /// Renames the part files to tables with names that are new on this node, opens the snapshot, and puts it

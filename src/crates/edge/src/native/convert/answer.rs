@@ -74,7 +74,11 @@ pub(crate) fn txn(cluster: ClusterId, answered: Answered) -> Result<v1::TxnRespo
         Body::Query(QueryAnswer::Txn { succeeded, results }) => {
             (succeeded, results.into_iter().map(|kv| txn_result(OperationResult::Get(kv))).collect())
         }
-        Body::Command(_) | Body::Query(_) | Body::Transferred { .. } | Body::Ordered(_) => {
+        Body::Command(_)
+        | Body::Query(_)
+        | Body::Transferred { .. }
+        | Body::Ordered(_)
+        | Body::Members(_) => {
             return Err(unexpected_answer("Txn"));
         }
     };
@@ -96,6 +100,7 @@ pub(crate) fn operation(cluster: ClusterId, answered: Answered) -> Result<v1::Op
         Body::Query(QueryAnswer::Scan { .. })
         | Body::Command(_)
         | Body::Transferred { .. }
+        | Body::Members(_)
         | Body::Ordered(_) => {
             return Err(unexpected_answer("Pipeline"));
         }
@@ -158,6 +163,7 @@ pub(crate) fn transferred(
 pub(crate) fn replica_status(replica: &ReplicaStatus) -> v1::ReplicaStatus {
     use v1::replica_status::Role;
     let role = match replica.role {
+        shard::Role::Follower if replica.is_learner => Role::Learner,
         shard::Role::Follower => Role::Follower,
         shard::Role::Candidate => Role::Candidate,
         shard::Role::Leader => Role::Leader,

@@ -10,7 +10,7 @@
 //!
 //! - The last hard state after the hole is the current one, and so is the standing. A standing that is not
 //!   whole is written with every hard state, so a hard state without one means that nothing was lost at
-//!   that time.
+//!   that time. So is the membership: an older one is used only by a forgetful replica, which gets a new id.
 //! - The last entry or [`Record::Last`] after the hole is the end of the log, since an entry replaces all
 //!   later ones.
 //! - The log is complete if the entries after the hole continue from a table, from a restart, or from an

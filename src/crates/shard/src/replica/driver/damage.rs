@@ -17,10 +17,10 @@ impl<E: Env> Replica<E> {
         self.repair.is_state_damaged()
     }
 
-    /// Marks the state as damaged. In a cluster of one node this ends the process.
+    /// Marks the state as damaged. Without another voter this ends the process.
     pub(crate) fn mark_damaged(&mut self, why: StateDamage, turn: &mut Turn<'_>) {
         let shard = self.shard;
-        if turn.config.layout.voters().len() == 1 {
+        if !turn.config.has_peers() {
             turn.out.end = Some(why.into_end(shard));
             return;
         }
@@ -121,12 +121,12 @@ impl<E: Env> Replica<E> {
     /// Leader: compares the digests of a follower with all others, and has the differing replicas repaired.
     pub(crate) fn receive_digests(&mut self, received: DigestReport, turn: &mut Turn<'_>) {
         let (shard, from) = (self.shard, turn.config.node());
-        let is_voter = self.raft.config().voters.contains(&received.node) && received.node != from;
-        if self.raft.role() != Role::Leader || !is_voter || self.repair.is_state_damaged() {
+        let is_member = self.raft.configuration().member(received.node).is_some() && received.node != from;
+        if self.raft.role() != Role::Leader || !is_member || self.repair.is_state_damaged() {
             return;
         }
         let own = self.digests.own(self.machine.state());
-        for mismatch in self.digests.receive(received, &own, turn.config) {
+        for mismatch in self.digests.receive(received, &own, self.raft.configuration(), turn.config) {
             match mismatch {
                 Mismatch::Own { index, own, majority } => {
                     self.mark_damaged(StateDamage::Digest { index, own, majority }, turn);

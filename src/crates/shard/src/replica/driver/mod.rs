@@ -158,6 +158,11 @@ impl<E: Env> Replica<E> {
         self.raft.step(message);
     }
 
+    /// Sets the nodes that the group should have.
+    pub(crate) fn set_target(&mut self, target: raft::Target) {
+        self.raft.set_target(target);
+    }
+
     /// Accepts the times of leases from a leader that has handed over to this replica.
     pub(crate) fn inherit_leases(&mut self, times: LeaseTimes) {
         if let Some(ordered) = &mut self.ordered {
@@ -636,8 +641,9 @@ impl<E: Env> Replica<E> {
     // ---- status ----
 
     /// Updates the disk space that the node has.
-    pub(crate) fn note_space(&mut self, space: CheckedSpace, config: &Config) {
-        self.disk.note(space, &self.raft.peers(), config.layout.voters().len() / 2 + 1);
+    pub(crate) fn note_space(&mut self, space: CheckedSpace) {
+        let voters: Vec<_> = self.raft.peers().into_iter().filter(|peer| peer.is_voter).collect();
+        self.disk.note(space, &voters, self.raft.configuration().quorum());
     }
 
     /// The damage since the start.
@@ -668,6 +674,8 @@ impl<E: Env> Replica<E> {
             state_digest: state.digest(),
             lane,
             is_whole,
+            is_learner: !raft.is_voter(),
+            configuration: raft.configuration().clone(),
             is_state_damaged,
             snapshot_bytes_written: self.merges().flushed_bytes(),
             fetch,
@@ -679,6 +687,7 @@ impl<E: Env> Replica<E> {
     pub(crate) fn measure(&self, totals: &mut Totals) -> Vec<raft::Peer> {
         self.counters.measure(&self.raft, totals);
         totals.add(Metric::ProposalsFailed, self.serving.failed_proposals());
+        totals.add(Metric::ReplicasFilling, self.reporter.lag.is_filling(&self.raft));
         totals.add(Metric::WritesThrottled, self.serving.throttle.delayed);
         self.raft.peers()
     }

@@ -1,4 +1,4 @@
-//! The names and URLs of the nodes, for clusters that have etcd's settings.
+//! The names and URLs of the nodes, for clusters that have etcd's settings and no catalog yet.
 //!
 //! A node knows only its own client URLs from its settings. It publishes them in the system group, and polls
 //! those of the others:
@@ -16,7 +16,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use distribkv_base::ids::NodeId;
 use distribkv_env::{Env, Instant};
-use distribkv_shard::route::call::{Body, Consistency, Failure, FailureKind, Request};
+use distribkv_shard::route::call::{Body, Consistency, Failure, Request};
 use distribkv_state::kv::{self, ReadTxn};
 use serde::{Deserialize, Serialize};
 
@@ -68,18 +68,18 @@ impl Members {
         !self.0.is_settled.load(Ordering::Relaxed) && self.get(own, own).is_some()
     }
 
-    /// Keeps the own entry in the system group and the others in memory, as long as the node runs.
+    /// Keeps the own entry in the system group and the others in memory, until the catalog has them.
     pub async fn maintain(self, env: impl Env, store: impl Store) {
-        loop {
+        while !store.catalog().is_activated() {
             let outcome = self.update(&store, env.now() + CALL_TIMEOUT).await;
             // A node with a full disk is ready without its entry.
-            let is_full = |kind| matches!(kind, FailureKind::DiskFull { .. } | FailureKind::QuorumDiskFull);
-            if outcome.err().is_none_or(|failure| is_full(failure.kind)) {
+            if outcome.err().is_none_or(|failure| failure.kind.is_disk_full()) {
                 self.0.is_settled.store(true, Ordering::Relaxed);
             }
             let is_publishing = self.is_publishing(store.identity().node);
             env.sleep(if is_publishing { RETRY_INTERVAL } else { POLL_INTERVAL }).await;
         }
+        self.0.is_settled.store(true, Ordering::Relaxed);
     }
 
     async fn update(&self, store: &impl Store, deadline: Instant) -> Result<(), Failure> {

@@ -1,0 +1,239 @@
+//! Finds the cluster of a node that its settings do not describe: in its data directory once the members have
+//! changed, or from a member if the directory is empty.
+
+use std::sync::mpsc;
+use std::time::Duration;
+
+use distribkv::host::cluster_file::{self, has_identity};
+use distribkv::host::exit::Exit;
+use distribkv::host::join::Contacts;
+use distribkv::host::open::{NodeConfig, create_joined};
+use distribkv::host::readiness::{Announce, Announcement};
+use distribkv_base::ids::NodeId;
+use distribkv_base::input::address::are_same;
+use distribkv_client::tls::NodeTls;
+use distribkv_edge::members::Member;
+use distribkv_env::Env;
+use distribkv_env::executor::{CorePlacement, ExecutorOptions, start_executor};
+use distribkv_env::ring::RingEnv;
+use distribkv_log::LostDirectory;
+use distribkv_shard::admission::Invitation;
+use distribkv_shard::config::Settings;
+use distribkv_shard::members::Founding;
+
+use crate::etcd_settings::{Origin, PEER_ADDRESS_DEFAULT, Topology};
+
+/// The pause between two questions to the members.
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// An unchanged reason to wait is printed again after this number of questions.
+const REPEAT_AFTER: u32 = 120;
+/// The questions before a node believes that its member has started. A contact may not know the successor
+/// yet.
+const QUESTIONS_ABOUT_STARTED: u32 = 4;
+/// The exit codes for the directory of another node, for other settings, and for a lost directory.
+const OTHER_NODE: i32 = 15;
+const OTHER_SETTINGS: i32 = 19;
+const OTHER_DIRECTORY: i32 = 20;
+
+/// Refuses the flags that need other nodes, if the settings name none.
+pub fn check_flags(settings: &Settings, topology: &Topology, recovers: bool) -> Result<(), String> {
+    let dir = settings.data_dir();
+    if !topology.contacts.is_empty() || !matches!(cluster_file::stored_members(&dir), Ok(None)) {
+        return Ok(());
+    }
+    if recovers && settings.cluster.peers.len() == 1 {
+        return Err("--recover: a single-node cluster has no other node to fetch the data from. Bring the \
+                    data directory back, or start without --recover, with an empty directory. If members \
+                    were added, name one with --join"
+            .into());
+    }
+    if topology.origin == Origin::Existing && !has_identity(&dir) {
+        let dir = dir.display();
+        return Err(format!(
+            "--initial-cluster-state is existing, but {dir} has no node, and --initial-cluster names no \
+             other member to join through"
+        ));
+    }
+    Ok(())
+}
+
+/// Takes the cluster and the id from a data directory that has them. Returns whether the node has to join.
+pub fn follow_directory(settings: &mut Settings, topology: &mut Topology) -> Result<bool, Exit> {
+    let dir = settings.data_dir();
+    let Some((catalog, id)) = cluster_file::stored_members(&dir)? else {
+        let joins = matches!(topology.origin, Origin::Existing | Origin::Join) && !has_identity(&dir);
+        if topology.origin == Origin::Join
+            && let Some((cluster, id)) = cluster_file::founded(&dir)
+        {
+            let founding = Founding { name: cluster.name, peers: cluster.peers, shards: cluster.shards };
+            place(settings, topology, founding, id);
+        } else if topology.origin != Origin::Join && !joins {
+            topology.contacts.clear();
+        }
+        return Ok(joins);
+    };
+    let own = catalog.member(id).ok_or_else(|| Exit::removed(id))?;
+    let address = &mut topology.own.address;
+    if !own.is_at(address) && own.addresses().any(|known| are_same(&known, settings.listen())) {
+        *address = settings.listen().to_owned();
+    } else if !own.is_at(address) && address == PEER_ADDRESS_DEFAULT {
+        *address = own.started_address();
+    }
+    if !own.is_at(address) {
+        if let Some(other) = catalog.member_at(address).filter(|other| catalog.has_started(other)) {
+            let (other, dir) = (other.id, dir.display());
+            let text = format!(
+                "the settings are those of node {other} at {address}, but data directory {dir} belongs to \
+                 node {id}"
+            );
+            return Err(Exit::Message { code: OTHER_NODE, text });
+        }
+        tracing::warn!(
+            "this node's list of members has it at {}, but its settings have {address}: `kvctl member \
+             update` moves a node",
+            own.address()
+        );
+    }
+    let peers = &settings.cluster.peers;
+    let is_current = peers.iter().all(|peer| catalog.member_at(peer).is_some());
+    if topology.origin == Origin::Peers && *peers != catalog.founding.peers && !is_current {
+        tracing::warn!(
+            "--peers differs from the members, which `kvctl member` changes: it only names contacts"
+        );
+    }
+    if topology.origin != Origin::Join {
+        topology
+            .contacts
+            .retain(|it| catalog.member_at(it).is_none() && !catalog.founding.peers.contains(it));
+    }
+    place(settings, topology, catalog.founding, id);
+    Ok(false)
+}
+
+/// Sets the cluster and the id, and keeps what the earlier values implied.
+fn place(settings: &mut Settings, topology: &mut Topology, founding: Founding, id: NodeId) {
+    (settings.node.data_dir, settings.node.listen) =
+        (Some(settings.data_dir()), Some(settings.listen().into()));
+    let cluster = &mut settings.cluster;
+    (cluster.name, cluster.peers, cluster.shards) = (founding.name, founding.peers, founding.shards);
+    settings.node.id = id.0;
+    if topology.origin == Origin::Join || topology.members.len() != cluster.peers.len() {
+        let own = &topology.own;
+        let member = |node| {
+            let name = own.name.clone().unwrap_or_else(|| format!("node-{id}"));
+            let client_urls = own.client_urls.clone().filter(|_| node == id.0)?;
+            Some(Member { name, peer_urls: vec![own.address.clone()], client_urls })
+        };
+        topology.members = (1..).take(cluster.peers.len()).map(member).collect();
+    }
+}
+
+/// A node with an empty data directory.
+pub struct Joiner {
+    pub settings: Settings,
+    pub topology: Topology,
+    pub recovery: Option<LostDirectory>,
+    pub cores: u32,
+}
+
+impl Joiner {
+    /// Waits until the cluster lists this node, and creates its data directory. Blocks.
+    pub fn join(mut self, tls: NodeTls, announce: Announce) -> Result<Self, Exit> {
+        let (sender, outcome) = mpsc::channel();
+        let options = ExecutorOptions::new("kv-join", CorePlacement::Anywhere);
+        let thread = start_executor(options, move || async move {
+            let joined = match RingEnv::new() {
+                Ok(env) => self.ask_and_create(&env, &tls, announce).await,
+                Err(source) => Err(Exit::Io { what: "starting an executor".into(), source }),
+            };
+            // `Exit` is not `Send`. The caller waits for the result.
+            _ = sender.send(joined.map(|()| self).map_err(|exit| (exit.code(), exit.to_string())));
+        });
+        let _thread = thread.map_err(Exit::Executor)?;
+        let gone = |_| Exit::Message { code: 1, text: "the executor ended without a result".into() };
+        outcome.recv().map_err(gone)?.map_err(|(code, text)| Exit::Message { code, text })
+    }
+
+    async fn ask_and_create(&mut self, env: &RingEnv, tls: &NodeTls, announce: Announce) -> Result<(), Exit> {
+        let (contacts, address) =
+            (Contacts::new(&self.topology.contacts, tls), self.topology.own.address.clone());
+        let (mut printed, mut repeats, mut questions_left) = (String::new(), 0, QUESTIONS_ABOUT_STARTED);
+        loop {
+            let answer = contacts.ask(env).await;
+            // Until the members change, these settings describe the cluster, also to nodes of earlier
+            // versions.
+            if self.topology.origin == Origin::Existing
+                && self.recovery.is_some()
+                && self.settings.cluster.peers.len() > 1
+                && answer
+                    .as_ref()
+                    .map_or_else(|it| it.may_be_earlier_version, |it| !it.catalog.is_activated())
+            {
+                return Ok(());
+            }
+            let reason = match answer {
+                Ok(invitation) => match invitation.catalog.member_at(&address) {
+                    Some(member) if self.is_taken(&invitation, member.id) && questions_left > 0 => {
+                        questions_left -= 1;
+                        format!("member {} has this address, and has started", member.id)
+                    }
+                    Some(member) => return self.create(env, &invitation, member.id).await,
+                    None => format!(
+                        "no member has the address {address}: run `kvctl member add NAME --peer-urls \
+                         {address}`"
+                    ),
+                },
+                Err(unanswered) => unanswered.reasons,
+            };
+            repeats = if reason == printed { (repeats + 1) % REPEAT_AFTER } else { 0 };
+            if repeats == 0 {
+                announce(Announcement::Waiting(&format!("kvserver waiting: joining as {address}: {reason}")));
+            }
+            printed = reason;
+            env.sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    async fn create(&mut self, env: &RingEnv, invitation: &Invitation, id: NodeId) -> Result<(), Exit> {
+        let catalog = &invitation.catalog;
+        self.check(invitation, id)?;
+        place(&mut self.settings, &mut self.topology, catalog.founding.clone(), id);
+        self.recovery = self.recovery.map(|lost| LostDirectory { cluster: Some(catalog.cluster()), ..lost });
+        if catalog.is_activated() {
+            let mut node = NodeConfig::new(self.settings.clone(), self.cores);
+            node.recovery = self.recovery;
+            create_joined(env, &node, invitation).await?;
+        }
+        tracing::info!(node = %id, cluster = %catalog.cluster(), "joining the cluster");
+        Ok(())
+    }
+
+    /// Whether a member has a data directory that this node does not replace.
+    fn is_taken(&self, Invitation { catalog, .. }: &Invitation, id: NodeId) -> bool {
+        self.recovery.is_none() && catalog.member(id).is_some_and(|member| catalog.has_started(member))
+    }
+
+    fn check(&self, invitation: &Invitation, id: NodeId) -> Result<(), Exit> {
+        let Invitation { election_timeout_ms, heartbeat_ms, lease_reads, .. } = invitation;
+        let own = &self.settings.cluster;
+        if (own.election_timeout_ms, own.heartbeat_ms, own.lease_reads)
+            != (*election_timeout_ms, *heartbeat_ms, *lease_reads)
+        {
+            let text = format!(
+                "the cluster has other settings: use the profile of its nodes, or --election-timeout-ms \
+                 {election_timeout_ms} --heartbeat-ms {heartbeat_ms} and lease_reads = {lease_reads}"
+            );
+            return Err(Exit::Message { code: OTHER_SETTINGS, text });
+        }
+        if self.is_taken(invitation, id) {
+            let (address, dir) = (&self.topology.own.address, self.settings.data_dir());
+            let text = format!(
+                "member {id} at {address} has started with another data directory than {}. If that is lost \
+                 for good, add --recover, or run `kvctl member replace` first",
+                dir.display()
+            );
+            return Err(Exit::Message { code: OTHER_DIRECTORY, text });
+        }
+        Ok(())
+    }
+}

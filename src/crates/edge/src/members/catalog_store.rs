@@ -1,0 +1,244 @@
+//! The catalog in the system group, under the key `members/<cluster>/catalog`. A restored cluster has another
+//! id, so it starts without a catalog, on all its founders.
+//!
+//! Invariant: every catalog that is read or written here is committed, and is offered to the node.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use distribkv_base::ids::{NodeId, Revision, ShardId};
+use distribkv_base::planted::PlantedBug;
+use distribkv_env::{Env, Instant};
+use distribkv_shard::members::{Catalog, Change, ChangeError, GroupReport, MINOR_WITH_MEMBERS, State};
+use distribkv_shard::route::call::{Body, Consistency, Failure, FailureKind, Request};
+use distribkv_state::kv;
+use futures_lite::future::or;
+
+use super::described;
+use crate::store::Store;
+
+/// The pause before a change is tried again.
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+/// The time for which a refusal that may pass is checked again.
+const PATIENCE: Duration = Duration::from_secs(1);
+/// The longest wait for this node's disk, after a change is committed.
+const ADOPTION_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Why a change was not made, or is not known to be complete.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum MemberError {
+    /// Nothing was changed.
+    #[error("{0}")]
+    Refused(ChangeError),
+    /// Nothing was changed.
+    #[error("node {0} runs a version that cannot change members: upgrade it first, or stop it")]
+    EarlierVersion(NodeId),
+    #[error("the list of members has a format that this version cannot read")]
+    Unreadable,
+    /// A call to a group failed.
+    #[error("{:?}", .0.kind)]
+    Failed(Failure),
+}
+
+/// A catalog, and the revision of its key.
+pub(super) struct Stored {
+    pub(super) catalog: Arc<Catalog>,
+    written_at: Revision,
+}
+
+/// Reads and changes the catalog, until a deadline.
+pub struct CatalogStore<'a, E, S> {
+    env: &'a E,
+    store: &'a S,
+    deadline: Instant,
+}
+
+impl<'a, E: Env, S: Store> CatalogStore<'a, E, S> {
+    /// The deadline applies to all calls together.
+    pub fn new(env: &'a E, store: &'a S, deadline: Instant) -> Self {
+        Self { env, store, deadline }
+    }
+
+    /// The catalog with every change that was acknowledged before this call.
+    pub async fn current(&self) -> Result<Arc<Catalog>, MemberError> {
+        if self.store.planted().is(PlantedBug::StaleMemberList) {
+            return Ok(self.store.catalog());
+        }
+        Ok(self.read(Consistency::Linearizable).await?.catalog)
+    }
+
+    /// Records a change. Returns its member, and the catalog that has the change.
+    pub async fn begin(&self, change: &Change) -> Result<(NodeId, Arc<Catalog>), MemberError> {
+        let refuse_at = self.env.now() + PATIENCE;
+        // The member of a write whose outcome is unknown.
+        let mut attempted = None;
+        loop {
+            let error = match self.attempt(change, &mut attempted).await {
+                Ok(Some(begun)) => return Ok(begun),
+                Ok(None) => MemberError::Failed(Failure::of(FailureKind::DeadlineExceeded)),
+                Err(MemberError::Refused(why)) if why.may_pass() && self.env.now() < refuse_at => {
+                    MemberError::Refused(why)
+                }
+                Err(MemberError::Failed(failure)) if attempted.is_some() || !failure.kind.is_disk_full() => {
+                    failure.into()
+                }
+                Err(error) => return Err(error),
+            };
+            if self.env.now() + 2 * RETRY_INTERVAL >= self.deadline {
+                let unknown = MemberError::Failed(Failure::of(FailureKind::OutcomeUnknown));
+                return Err(if attempted.is_some() { unknown } else { error });
+            }
+            self.env.sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    /// Makes a change. Waits until a promoted member votes in every group, or no group needs a removed one.
+    /// After the deadline the change continues.
+    pub async fn complete(&self, change: &Change) -> Result<(NodeId, Arc<Catalog>), MemberError> {
+        let (id, mut catalog) = self.begin(change).await?;
+        loop {
+            let seen = self.store.health_version();
+            catalog = std::cmp::max_by_key(catalog, self.store.catalog(), |catalog| catalog.revision);
+            match (change, catalog.member(id).map(|member| member.state)) {
+                (Change::Promote(_), Some(State::Promoting)) | (Change::Remove(_), Some(_)) => {}
+                (Change::Promote(_), Some(State::Leaving) | None) => {
+                    return Err(MemberError::Refused(ChangeError::NotFound));
+                }
+                _ => return Ok((id, catalog)),
+            }
+            if self.env.now() >= self.deadline {
+                return Err(MemberError::Failed(Failure::of(FailureKind::DeadlineExceeded)));
+            }
+            let changed = async { _ = self.store.health_changed(seen).await };
+            or(changed, self.env.sleep(self.deadline.since(self.env.now()))).await;
+        }
+    }
+
+    /// Waits a moment for this node to store a catalog, so that its own lists and invitations have the
+    /// change.
+    pub async fn wait_until_adopted(&self, catalog: &Catalog) {
+        let until = self.deadline.min(self.env.now() + ADOPTION_TIMEOUT);
+        loop {
+            let seen = self.store.health_version();
+            if self.store.catalog().revision >= catalog.revision || self.env.now() >= until {
+                return;
+            }
+            let changed = async { _ = self.store.health_changed(seen).await };
+            or(changed, self.env.sleep(until.since(self.env.now()))).await;
+        }
+    }
+
+    /// `None`: another change came first.
+    async fn attempt(
+        &self,
+        change: &Change,
+        attempted: &mut Option<NodeId>,
+    ) -> Result<Option<(NodeId, Arc<Catalog>)>, MemberError> {
+        let stored = self.read(Consistency::Linearizable).await?;
+        if let Some(id) = attempted.filter(|id| has_change(&stored.catalog, change, *id)) {
+            return Ok(Some((id, stored.catalog)));
+        }
+        let mut catalog = stored.catalog.clone();
+        if !catalog.is_activated() {
+            if let Some(node) = self.store.linked_without_minor(MINOR_WITH_MEMBERS) {
+                return Err(MemberError::EarlierVersion(node));
+            }
+            let published = self.store.members();
+            published.refresh(self.store, Consistency::Linearizable, self.deadline).await?;
+            catalog = described(self.store, catalog);
+            Arc::make_mut(&mut catalog).instance = self.env.random();
+        }
+        // A request that is refused in any case does not wait for all groups.
+        let mut next = catalog.changed(change, &[]).map_err(MemberError::Refused)?;
+        if catalog.needs_reports(change) {
+            next = catalog.changed(change, &self.reports().await?).map_err(MemberError::Refused)?;
+        }
+        let id = match *change {
+            Change::Add(_) => next.members.last().expect("a member was added").id,
+            Change::Promote(id) | Change::Remove(id) | Change::Update(id, _) => id,
+        };
+        if next.revision == catalog.revision {
+            return Ok(Some((id, catalog)));
+        }
+        let written = self.write(&stored, next).await;
+        if let Err(MemberError::Failed(failure)) = &written
+            && matches!(failure.kind, FailureKind::DeadlineExceeded | FailureKind::OutcomeUnknown)
+        {
+            *attempted = Some(id);
+        }
+        Ok(written?.map(|catalog| (id, catalog)))
+    }
+
+    pub(super) async fn read(&self, consistency: Consistency) -> Result<Stored, MemberError> {
+        let query = kv::Query::Get { key: self.key() };
+        let Body::Query(kv::QueryAnswer::Get(found)) =
+            self.call(Request::Query { query, consistency }).await?
+        else {
+            return Err(MemberError::Unreadable);
+        };
+        let Some(found) = found else {
+            // If the node has adopted a catalog since the read, a write that is based on this one fails.
+            return Ok(Stored { catalog: self.store.catalog(), written_at: Revision(0) });
+        };
+        let catalog = Arc::new(Catalog::decode(&found.value).ok_or(MemberError::Unreadable)?);
+        self.store.offer_catalog(Arc::clone(&catalog));
+        Ok(Stored { catalog, written_at: found.mod_revision })
+    }
+
+    /// Replaces a catalog. `None`: it was replaced meanwhile.
+    pub(super) async fn write(
+        &self,
+        old: &Stored,
+        new: Catalog,
+    ) -> Result<Option<Arc<Catalog>>, MemberError> {
+        let (key, value, if_mod_revision) = (self.key(), new.encode().into(), Some(old.written_at));
+        let write = kv::Write::Put { key, value, if_mod_revision, return_previous: kv::Previous::Omit };
+        let answer = self.call(Request::Command(kv::Command::Write { id: None, write })).await?;
+        let is_written = matches!(answer, Body::Command(kv::Answer::Put { succeeded: true, .. }));
+        let written = is_written.then(|| Arc::new(new));
+        Ok(written.inspect(|catalog| self.store.offer_catalog(Arc::clone(catalog))))
+    }
+
+    /// The reports of the leaders of all groups.
+    pub(super) async fn reports(&self) -> Result<Vec<GroupReport>, MemberError> {
+        let groups = (0..=self.store.identity().system_group().0).map(ShardId).collect::<Vec<_>>();
+        let mut reports = Vec::new();
+        // Fewer than the lowest limit of calls in flight.
+        for some in groups.chunks(12) {
+            let ask = |group: &ShardId| self.store.call(*group, Request::Members, self.deadline);
+            for answering in some.iter().map(ask).collect::<Vec<_>>() {
+                let Body::Members(report) = answering.await?.body else {
+                    return Err(MemberError::Unreadable);
+                };
+                reports.push(report);
+            }
+        }
+        Ok(reports)
+    }
+
+    pub(super) async fn call(&self, request: Request) -> Result<Body, MemberError> {
+        Ok(self.store.call(self.store.identity().system_group(), request, self.deadline).await?.body)
+    }
+
+    fn key(&self) -> Bytes {
+        format!("members/{}/catalog", self.store.identity().cluster).into()
+    }
+}
+
+impl From<Failure> for MemberError {
+    fn from(failure: Failure) -> Self {
+        Self::Failed(failure)
+    }
+}
+
+/// Whether a catalog has a change of the member `id`.
+fn has_change(catalog: &Catalog, change: &Change, id: NodeId) -> bool {
+    let member = catalog.member(id);
+    match change {
+        Change::Add(add) => member.is_some_and(|member| member.peer_urls == add.peer_urls),
+        Change::Promote(_) => member.is_some_and(|member| member.state.is_wanted_voter()),
+        Change::Remove(_) => member.is_none(),
+        Change::Update(..) => false,
+    }
+}

@@ -1,0 +1,97 @@
+//! The task of each node for the catalog: it polls the local replica, publishes the node's own entry, and
+//! completes changes while the node leads the system group.
+//!
+//! It keeps no state that a change depends on. Any step may fail, and is repeated by this node or another.
+
+use std::time::Duration;
+
+use distribkv_env::{Env, Instant};
+use distribkv_shard::members::{Catalog, Start, State};
+use distribkv_shard::route::call::{Consistency, Request};
+use distribkv_state::kv;
+use futures_lite::future::or;
+
+use super::catalog_store::{CatalogStore, MemberError};
+use crate::access::confirmation_key;
+use crate::store::Store;
+
+const LOG_TARGET: &str = "distribkv::edge::members";
+
+/// The pause between two reads of the local replica. Peers usually send a new catalog before that.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The pause between two steps of a change.
+const STEP_INTERVAL: Duration = Duration::from_millis(50);
+/// The time limit of one step.
+const STEP_TIMEOUT: Duration = Duration::from_secs(3);
+/// The time for which a removed member keeps its links. It is longer than a drain.
+const DRAIN_TIME: Duration = Duration::from_secs(12);
+
+/// The task of one node.
+pub struct Controller<E, S> {
+    pub env: E,
+    pub store: S,
+    /// The node's own entry.
+    pub start: Start,
+}
+
+impl<E: Env, S: Store> Controller<E, S> {
+    /// Runs as long as the node.
+    pub async fn run(self) {
+        // The adopted revision, and when this task first saw it.
+        let mut adopted = (0, self.env.now());
+        let mut poll_at = self.env.now();
+        loop {
+            let (seen, catalog) = (self.store.health_version(), self.store.catalog());
+            if adopted.0 != catalog.revision {
+                adopted = (catalog.revision, self.env.now());
+            }
+            let is_busy = self.step(&catalog, adopted.1).await.unwrap_or_else(|error| {
+                tracing::debug!(target: LOG_TARGET, %error, "cannot update the members, retrying");
+                true
+            });
+            if poll_at <= self.env.now() {
+                poll_at = self.env.now() + POLL_INTERVAL;
+                // A replica that cannot be read yet is read again with the next poll.
+                _ = self.catalogs().read(Consistency::Stale).await;
+            }
+            self.env.sleep(STEP_INTERVAL).await;
+            if !is_busy {
+                let changed = async { _ = self.store.health_changed(seen).await };
+                or(changed, self.env.sleep(poll_at.since(self.env.now()))).await;
+            }
+        }
+    }
+
+    /// Returns whether another step is due soon. `since` is the time of the catalog's adoption.
+    async fn step(&self, adopted: &Catalog, since: Instant) -> Result<bool, MemberError> {
+        let (identity, catalogs) = (self.store.identity(), self.catalogs());
+        let leads = self.store.leader(identity.system_group()).leader == Some(identity.node);
+        let is_unpublished = adopted.started(identity.node, &self.start).is_some();
+        let is_drained = self.env.now().since(since) >= DRAIN_TIME && adopted.purged().is_some();
+        if !adopted.is_activated() || !(is_unpublished || (leads && (adopted.is_changing() || is_drained))) {
+            return Ok(false);
+        }
+        let stored = catalogs.read(Consistency::Linearizable).await?;
+        let catalog = &stored.catalog;
+        let mut next = catalog.started(identity.node, &self.start);
+        if next.is_none() && leads && is_drained && catalog.revision == adopted.revision {
+            for gone in catalog.members.iter().filter(|member| member.state == State::Removed) {
+                let (key, return_previous) = (confirmation_key(gone.id), kv::Previous::Omit);
+                let write = kv::Write::Delete { key, if_mod_revision: None, return_previous };
+                catalogs.call(Request::Command(kv::Command::Write { id: None, write })).await?;
+            }
+            next = catalog.purged();
+        }
+        if next.is_none() && leads && catalog.is_changing() {
+            next = catalog.advanced(&catalogs.reports().await?, self.store.planted());
+        }
+        if let Some(next) = next {
+            catalogs.write(&stored, next).await?;
+        }
+        Ok(true)
+    }
+
+    fn catalogs(&self) -> CatalogStore<'_, E, S> {
+        CatalogStore::new(&self.env, &self.store, self.env.now() + STEP_TIMEOUT)
+    }
+}

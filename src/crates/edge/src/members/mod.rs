@@ -1,0 +1,50 @@
+//! The members of the cluster, for both APIs. [`distribkv_shard::members`] makes the decisions.
+//!
+//! | module | content |
+//! |---|---|
+//! | `catalog_store` | reads and changes the catalog in the system group |
+//! | `controller` | the task of each node that completes the changes |
+//! | `published` | the names and URLs of the founders, before there is a catalog |
+
+mod catalog_store;
+mod controller;
+mod published;
+
+use std::sync::Arc;
+
+use distribkv_shard::members::{self, Catalog};
+
+pub use catalog_store::{CatalogStore, MemberError};
+pub use controller::Controller;
+pub use published::{Member, Members};
+
+use crate::store::Store;
+
+/// A catalog with the names and URLs that the founders have published, if it is not activated.
+pub fn described(store: &impl Store, catalog: Arc<Catalog>) -> Arc<Catalog> {
+    if catalog.is_activated() {
+        return catalog;
+    }
+    let (mut catalog, published, own) =
+        (Arc::unwrap_or_clone(catalog), store.members(), store.identity().node);
+    for founder in &mut catalog.members {
+        if let Some(Member { name, peer_urls, client_urls }) = published.get(founder.id, own) {
+            (founder.name, founder.client_urls) = (name, Some(client_urls));
+            if peer_urls.iter().any(|url| members::address_of(url).is_some()) {
+                founder.peer_urls = peer_urls;
+            }
+        }
+    }
+    Arc::new(catalog)
+}
+
+/// The peer URLs and the client URLs of a member. An address without a scheme gets the one that the client
+/// uses, because clients replace their endpoints by these URLs.
+pub(crate) fn urls_of(member: &members::Member, is_tls: bool) -> (Vec<String>, Vec<String>) {
+    let scheme = if is_tls { "https" } else { "http" };
+    let with_scheme =
+        |url: &String| if url.contains("://") { url.clone() } else { format!("{scheme}://{url}") };
+    let client_urls =
+        member.client_urls.clone().unwrap_or_else(|| vec![with_scheme(&member.started_address())]);
+    (member.peer_urls.iter().map(with_scheme).collect(), client_urls)
+}

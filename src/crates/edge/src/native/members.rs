@@ -1,0 +1,108 @@
+//! `Cluster/Members` and `Maintenance/ChangeMembers`.
+
+use bytes::Bytes;
+use distribkv_base::ids::NodeId;
+use distribkv_client::wire::v1::change_members_request::Change as Requested;
+use distribkv_client::wire::v1::{self, Reason, member_info};
+use distribkv_env::metrics::Metric;
+use distribkv_env::{Env, Instant};
+use distribkv_shard::members::{Add, Catalog, Change, ChangeError, Member, State};
+
+use super::{Edge, encode};
+use crate::access::{Caller, Freshness, wait_for_policy};
+use crate::grpc::message::RawMessage;
+use crate::grpc::status::{Code, Status};
+use crate::members::{CatalogStore, MemberError, described, urls_of};
+use crate::store::Store;
+use crate::web::source::NodeView;
+
+pub(super) async fn list<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    caller: &Caller,
+    message: RawMessage,
+    deadline: Instant,
+) -> Result<Bytes, Status> {
+    let (v1::MembersRequest { linearizable, progress }, _reserved) = message.decode()?;
+    let store = edge.store();
+    let nodes = if progress { edge.inner.web.nodes().await } else { Vec::new() };
+    let catalog = match linearizable {
+        true => CatalogStore::new(edge.env(), store, deadline).current().await.map_err(status_of)?,
+        false => store.catalog(),
+    };
+    let members = members_of(&described(store, catalog), caller, &nodes);
+    encode(edge, &v1::MembersResponse { members, node_id: store.identity().node.0 })
+}
+
+pub(super) async fn change<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    caller: &Caller,
+    message: RawMessage,
+    deadline: Instant,
+) -> Result<Bytes, Status> {
+    let (v1::ChangeMembersRequest { change }, _reserved) = message.decode()?;
+    // The request may arrive long after the check of its headers.
+    wait_for_policy(edge, Freshness::Confirmed, deadline).await?;
+    edge.access().check(caller, |rights| rights.root())?;
+    let change = match change.ok_or_else(|| Status::invalid("the request names no change"))? {
+        Requested::Add(add) => Change::Add(Add {
+            name: add.name,
+            peer_urls: add.peer_urls,
+            is_learner: add.learner,
+            replaces: (add.replaces != 0).then_some(NodeId(add.replaces)),
+        }),
+        Requested::Promote(id) => Change::Promote(NodeId(id)),
+        Requested::Remove(id) => Change::Remove(NodeId(id)),
+        Requested::Update(update) => Change::Update(NodeId(update.node_id), update.peer_urls),
+    };
+    let catalogs = CatalogStore::new(edge.env(), edge.store(), deadline);
+    let (id, catalog) = catalogs.begin(&change).await.map_err(status_of)?;
+    catalogs.wait_until_adopted(&catalog).await;
+    encode(edge, &v1::ChangeMembersResponse { node_id: id.0, members: members_of(&catalog, caller, &[]) })
+}
+
+fn members_of(catalog: &Catalog, caller: &Caller, nodes: &[NodeView]) -> Vec<v1::MemberInfo> {
+    let view = |id: NodeId| nodes.iter().find(|node| node.id == id.0);
+    let total = |id, metric: Metric| view(id)?.summary.as_ref()?.totals.get(metric.name()).copied();
+    let voters = catalog.listed().filter(|member| member.state.may_vote());
+    let bytes_total = voters.filter_map(|voter| total(voter.id, Metric::TableBytes)).max().unwrap_or(0);
+    let info = |member: &Member| {
+        let (peer_urls, client_urls) = urls_of(member, caller.client().is_tls);
+        let bytes_total = if member.state.may_vote() { 0 } else { bytes_total };
+        let held = [Metric::TableBytes, Metric::FetchedBytes].map(|metric| total(member.id, metric));
+        let behind = total(member.id, Metric::ReplicasFilling).unwrap_or(1).try_into().unwrap_or(u32::MAX);
+        let state = match member.state {
+            State::Learner => member_info::State::Learner,
+            State::Joining => member_info::State::Joining,
+            State::Promoting => member_info::State::Promoting,
+            State::Voter => member_info::State::Voter,
+            State::Leaving | State::Removed => member_info::State::Leaving,
+        };
+        v1::MemberInfo {
+            node_id: member.id.0,
+            name: member.name.clone(),
+            peer_urls,
+            client_urls,
+            previous_urls: member.previous_urls.clone(),
+            state: state.into(),
+            started: catalog.has_started(member),
+            replaces: member.replaces.unwrap_or(0),
+            link_error: view(member.id).and_then(|node| node.link_error.clone()).unwrap_or_default(),
+            bytes_done: held.into_iter().flatten().sum::<u64>().min(bytes_total),
+            bytes_total,
+            replicas_behind: if member.state.may_vote() || nodes.is_empty() { 0 } else { behind },
+        }
+    };
+    catalog.listed().map(info).collect()
+}
+
+fn status_of(error: MemberError) -> Status {
+    let code = match &error {
+        MemberError::Failed(failure) => return Status::of_failure(failure),
+        MemberError::Refused(ChangeError::NotFound) => Code::NotFound,
+        MemberError::Refused(ChangeError::InvalidUrls(_) | ChangeError::InvalidName) => {
+            return Status::invalid(error.to_string());
+        }
+        _ => Code::FailedPrecondition,
+    };
+    Status::new(code, Reason::Unspecified, error.to_string())
+}

@@ -1,0 +1,75 @@
+//! What a member tells a node that wants to join, or that has lost track of the members. It is JSON.
+//!
+//! Asking changes nothing, so a joiner may repeat it after any crash. The joiner then creates its directory,
+//! opens links, and binds the directory to its member by compare-and-swap. If two processes take the same
+//! member, their replicas have different ids, and the one that loses the binding exits.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use distribkv_base::ids::NodeId;
+use distribkv_log::Identity;
+use distribkv_log::metadata::starts::{PeerStart, Starts};
+use serde::{Deserialize, Serialize};
+
+use super::hello::Hello;
+use crate::config::Cluster;
+use crate::members::{Binding, Catalog};
+
+/// The description of a cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Invitation {
+    pub catalog: Catalog,
+    /// The hash of the founders' settings, as the identity has it.
+    pub origin: u64,
+    pub election_timeout_ms: u64,
+    pub heartbeat_ms: u64,
+    pub lease_reads: bool,
+    /// The last accepted start of each node, so that the joiner detects old copies too.
+    starts: BTreeMap<u32, (Binding, u64)>,
+}
+
+/// The starts that admission has recorded, for invitations on any core. Cloning is cheap: it is a handle.
+#[derive(Clone, Debug, Default)]
+pub struct RecordedStarts(Arc<Mutex<BTreeMap<u32, (Binding, u64)>>>);
+
+impl RecordedStarts {
+    pub(super) fn set(&self, own: &Hello, starts: &Starts) {
+        let founders = (1..).zip(&starts.peers).filter_map(|(node, start)| Some((node, (*start)?)));
+        let joined = starts.joined.iter().map(|(node, start)| (node.0, *start));
+        let own = (own.node.0, PeerStart { of: own.peer_directory(), start: own.incarnation });
+        let all = founders.chain(joined).chain([own]).map(|(node, it)| (node, (it.of.into(), it.start)));
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = all.collect();
+    }
+}
+
+impl Invitation {
+    #[must_use]
+    pub fn new(identity: &Identity, settings: &Cluster, catalog: &Catalog, starts: &RecordedStarts) -> Self {
+        let Cluster { election_timeout_ms, heartbeat_ms, lease_reads, .. } = *settings;
+        let starts = starts.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let (catalog, origin) = (catalog.clone(), identity.origin.0);
+        Self { catalog, origin, election_timeout_ms, heartbeat_ms, lease_reads, starts }
+    }
+
+    /// The starts of the members other than `own`.
+    #[must_use]
+    pub fn starts(&self, own: NodeId) -> Vec<(NodeId, PeerStart)> {
+        let all = self
+            .starts
+            .iter()
+            .map(|(node, (of, start))| (NodeId(*node), PeerStart { of: (*of).into(), start: *start }));
+        all.filter(|(node, _)| *node != own && self.catalog.node(*node).is_some()).collect()
+    }
+
+    #[must_use]
+    pub fn encode(&self) -> Vec<u8> {
+        serde_json::to_vec(self).expect("all keys are strings or numbers")
+    }
+
+    /// `None`: the bytes are invalid, or of a later format.
+    #[must_use]
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
+        serde_json::from_slice(bytes).ok().filter(|invitation: &Self| invitation.catalog.is_valid())
+    }
+}

@@ -1,0 +1,345 @@
+//! The list of members. It is JSON in the system group, in the file `members` and on links.
+//!
+//! Invariants of a decoded catalog:
+//! - Ids ascend and are below `next_id`. An id below `next_id` that is not listed was removed.
+//! - The target has a voter, and every member has an address.
+
+use distribkv_base::ids::{ClusterId, DirectoryId, NodeId};
+use distribkv_base::input::address;
+use distribkv_log::{PeerDirectory, RecoveredAt};
+use distribkv_raft::{self as raft, Target};
+use serde::{Deserialize, Serialize};
+
+use crate::config::Cluster;
+
+/// The version of the encoding.
+const FORMAT: u32 = 1;
+
+/// The size of the largest encoded catalog.
+pub const CATALOG_BYTES_MAX: usize = 256 << 10;
+
+/// The members of a cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Catalog {
+    format: u32,
+    cluster: u64,
+    /// Drawn at the activation. It tells apart two clusters that were founded with the same settings.
+    pub instance: u64,
+    pub founding: Founding,
+    /// The number of changes.
+    pub revision: u64,
+    /// The revision at which voters or learners last changed.
+    pub(super) target_revision: u64,
+    pub(super) next_id: u32,
+    /// Includes those that are [`State::Removed`].
+    pub members: Vec<Member>,
+}
+
+/// The settings that are fixed when a cluster is created.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Founding {
+    pub name: String,
+    pub peers: Vec<String>,
+    pub shards: u32,
+}
+
+/// A node of the cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Member {
+    #[serde(with = "node_id")]
+    pub id: NodeId,
+    /// May be empty until it starts.
+    pub name: String,
+    /// As they were given: URLs, or `host:port`.
+    pub peer_urls: Vec<String>,
+    /// Its URLs before an update, until it starts with a new one. So a mistyped update cuts no link.
+    pub previous_urls: Vec<String>,
+    /// `None`: it serves clients at its address for peers.
+    pub client_urls: Option<Vec<String>>,
+    pub state: State,
+    /// Whether etcd's clients see a learner. One that is promoted automatically is none for them.
+    pub is_learner: bool,
+    /// The member that leaves when this one is promoted.
+    pub replaces: Option<u32>,
+    /// Its data directory, once it has started in the activated cluster.
+    pub binding: Option<Binding>,
+}
+
+/// The data directory of a member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Binding {
+    directory: u64,
+    recovered_at: u64,
+}
+
+/// The state of a member: see the [module](super).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum State {
+    /// It gets all data, and has no vote.
+    Learner,
+    /// A learner that is promoted when it has caught up.
+    Joining,
+    /// It votes in some groups.
+    Promoting,
+    Voter,
+    /// It may still vote in some groups.
+    Leaving,
+    /// No group needs it, and users no longer see it. It keeps its links while it drains.
+    Removed,
+}
+
+impl State {
+    /// The name for operators.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Learner => "learner",
+            Self::Joining => "joining",
+            Self::Promoting => "promoting",
+            Self::Voter => "voter",
+            Self::Leaving => "leaving",
+            Self::Removed => "removed",
+        }
+    }
+
+    /// Whether the member is a voter of the target.
+    #[must_use]
+    pub fn is_wanted_voter(self) -> bool {
+        matches!(self, Self::Promoting | Self::Voter)
+    }
+
+    /// Whether the member may be a voter of a group.
+    #[must_use]
+    pub fn may_vote(self) -> bool {
+        self.is_wanted_voter() || self == Self::Leaving
+    }
+}
+
+impl From<PeerDirectory> for Binding {
+    fn from(of: PeerDirectory) -> Self {
+        Self { directory: of.directory.0, recovered_at: of.recovered_at.0 }
+    }
+}
+
+impl From<Binding> for PeerDirectory {
+    fn from(binding: Binding) -> Self {
+        Self { directory: DirectoryId(binding.directory), recovered_at: RecoveredAt(binding.recovered_at) }
+    }
+}
+
+impl Member {
+    /// The addresses at which other nodes try to reach it, as `host:port`.
+    pub fn addresses(&self) -> impl Iterator<Item = String> {
+        self.peer_urls.iter().chain(&self.previous_urls).filter_map(|url| address_of(url))
+    }
+
+    /// The first of its [addresses](Self::addresses).
+    #[must_use]
+    pub fn address(&self) -> String {
+        self.addresses().next().unwrap_or_default()
+    }
+
+    /// The address at which it last started.
+    #[must_use]
+    pub fn started_address(&self) -> String {
+        self.previous_urls.iter().find_map(|url| address_of(url)).unwrap_or_else(|| self.address())
+    }
+
+    /// Whether one of its current URLs has this address.
+    #[must_use]
+    pub fn is_at(&self, wanted: &str) -> bool {
+        self.peer_urls.iter().filter_map(|url| address_of(url)).any(|own| address::are_same(&own, wanted))
+    }
+
+    /// The directory that it is bound to, if that rules out this one. Only a later recovery replaces it.
+    #[must_use]
+    pub fn other_directory(&self, offered: PeerDirectory) -> Option<PeerDirectory> {
+        let bound = PeerDirectory::from(self.binding?);
+        (bound.directory != offered.directory && bound.recovered_at >= offered.recovered_at).then_some(bound)
+    }
+}
+
+impl Catalog {
+    /// Revision 0: the founders vote.
+    #[must_use]
+    pub fn founding(cluster: ClusterId, settings: &Cluster) -> Self {
+        let founder = |(id, address): (u32, &String)| Member {
+            id: NodeId(id),
+            name: format!("node-{id}"),
+            peer_urls: vec![address.clone()],
+            previous_urls: Vec::new(),
+            client_urls: None,
+            state: State::Voter,
+            is_learner: false,
+            replaces: None,
+            binding: None,
+        };
+        let Cluster { name, peers, shards, .. } = settings.clone();
+        let members: Vec<Member> = (1..).zip(&peers).map(founder).collect();
+        Self {
+            format: FORMAT,
+            cluster: cluster.0,
+            instance: 0,
+            founding: Founding { name, peers, shards },
+            revision: 0,
+            target_revision: 0,
+            next_id: members.last().map_or(1, |last| last.id.0 + 1),
+            members,
+        }
+    }
+
+    #[must_use]
+    pub fn cluster(&self) -> ClusterId {
+        ClusterId(self.cluster)
+    }
+
+    /// Whether the members have ever changed.
+    #[must_use]
+    pub fn is_activated(&self) -> bool {
+        self.revision > 0
+    }
+
+    /// A node that may have links, also if it is [`State::Removed`].
+    #[must_use]
+    pub fn node(&self, id: NodeId) -> Option<&Member> {
+        self.members.iter().find(|member| member.id == id)
+    }
+
+    /// The members that users see.
+    pub fn listed(&self) -> impl Iterator<Item = &Member> {
+        self.members.iter().filter(|member| member.state != State::Removed)
+    }
+
+    /// One of the [listed](Self::listed) members.
+    #[must_use]
+    pub fn member(&self, id: NodeId) -> Option<&Member> {
+        self.listed().find(|member| member.id == id)
+    }
+
+    /// The member that a node with this address is. One that replaces a leaving member is preferred.
+    #[must_use]
+    pub fn member_at(&self, address: &str) -> Option<&Member> {
+        self.listed().filter(|member| member.is_at(address)).last()
+    }
+
+    /// Whether a node was a member, and no longer is.
+    #[must_use]
+    pub fn has_removed(&self, id: NodeId) -> bool {
+        id.0 < self.next_id && self.member(id).is_none()
+    }
+
+    #[must_use]
+    pub fn is_founder(&self, id: NodeId) -> bool {
+        id.0 as usize <= self.founding.peers.len()
+    }
+
+    #[must_use]
+    pub fn has_started(&self, member: &Member) -> bool {
+        member.binding.is_some() || self.is_founder(member.id)
+    }
+
+    /// The state of a member, as metrics and the status page name it.
+    #[must_use]
+    pub fn state_name(&self, member: &Member) -> &'static str {
+        if self.has_started(member) || member.state == State::Removed {
+            member.state.name()
+        } else {
+            "unstarted"
+        }
+    }
+
+    /// Whether another node may have the data of this one. Otherwise damage cannot be repaired.
+    #[must_use]
+    pub fn has_other_voter(&self, own: NodeId) -> bool {
+        self.members.iter().any(|member| member.id != own && member.state.may_vote())
+    }
+
+    /// The voters of the target.
+    pub fn voters(&self) -> impl Iterator<Item = NodeId> + Clone {
+        self.members.iter().filter(|member| member.state.is_wanted_voter()).map(|member| member.id)
+    }
+
+    /// The nodes that every group should have.
+    #[must_use]
+    pub fn target(&self) -> Target {
+        let learners = self.members.iter().filter(|member| !member.state.is_wanted_voter());
+        let learners = learners.map(|member| member.id).collect();
+        Target { revision: self.target_revision, voters: self.voters().collect(), learners }
+    }
+
+    /// Whether `other` is a later catalog of the same cluster.
+    #[must_use]
+    pub fn is_replaced_by(&self, other: &Self) -> bool {
+        let is_same_instance = !self.is_activated() || self.instance == other.instance;
+        self.cluster == other.cluster && is_same_instance && self.revision < other.revision
+    }
+
+    /// The next revision, with a change of the members.
+    pub(super) fn edited(&self, edit: impl FnOnce(&mut Self)) -> Self {
+        let mut next = self.clone();
+        edit(&mut next);
+        next.revision += 1;
+        if !self.is_activated() || next.target() != self.target() {
+            next.target_revision = next.revision;
+        }
+        next
+    }
+
+    /// Changes a member, if it exists.
+    pub(super) fn edit(&mut self, id: NodeId, edit: impl FnOnce(&mut Member)) {
+        if let Some(member) = self.members.iter_mut().find(|member| member.id == id) {
+            edit(member);
+        }
+    }
+
+    #[must_use]
+    pub fn encode(&self) -> Vec<u8> {
+        serde_json::to_vec(self).expect("all keys are strings")
+    }
+
+    /// `None`: the bytes are invalid, or of a later format.
+    #[must_use]
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
+        (bytes.len() <= CATALOG_BYTES_MAX).then_some(())?;
+        serde_json::from_slice(bytes).ok().filter(Self::is_valid)
+    }
+
+    pub(crate) fn is_valid(&self) -> bool {
+        let Founding { name, peers, shards } = self.founding.clone();
+        let is_member = |it: &Member| (1..self.next_id).contains(&it.id.0) && it.addresses().next().is_some();
+        self.format == FORMAT
+            && Cluster { name, peers, shards, ..Cluster::default() }.validate().is_ok()
+            && (self.target_revision..1 << 62).contains(&self.revision)
+            && self.members.len() <= raft::MEMBERS_MAX
+            && self.members.iter().all(is_member)
+            && self.members.is_sorted_by(|a, b| a.id < b.id)
+            && (1..=raft::VOTERS_MAX).contains(&self.voters().count())
+    }
+}
+
+/// The `host:port` of a URL with `http`, `https` or no scheme.
+#[must_use]
+pub fn address_of(url: &str) -> Option<String> {
+    let rest = url.strip_prefix("http://").or(url.strip_prefix("https://")).unwrap_or(url);
+    address::parse(rest).ok().filter(|_| !rest.contains("://"))
+}
+
+/// Whether an address stands for all addresses of a host, so that no other host can connect to it.
+#[must_use]
+pub fn is_unspecified(address: &str) -> bool {
+    address.parse::<std::net::SocketAddr>().is_ok_and(|address| address.ip().is_unspecified())
+}
+
+mod node_id {
+    use super::{Deserialize, NodeId};
+
+    #[allow(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
+    pub(super) fn serialize<S: serde::Serializer>(id: &NodeId, to: S) -> Result<S::Ok, S::Error> {
+        to.serialize_u32(id.0)
+    }
+
+    pub(super) fn deserialize<'a, D: serde::Deserializer<'a>>(from: D) -> Result<NodeId, D::Error> {
+        u32::deserialize(from).map(NodeId)
+    }
+}

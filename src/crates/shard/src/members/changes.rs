@@ -1,0 +1,280 @@
+//! The requests of an operator, and the reasons to refuse them.
+//!
+//! The checks of a quorum only spare the operator a change that cannot finish. Safety does not depend on
+//! them: a leader never changes voters without a quorum that is ready.
+
+use distribkv_base::ids::NodeId;
+use distribkv_log::PeerDirectory;
+
+use super::catalog::{Catalog, Member, State, address_of, is_unspecified};
+use super::controller::GroupReport;
+
+/// The most voters, once all changes are done.
+const VOTERS_MAX: usize = crate::config::CLUSTER_NODES_MAX;
+/// The most voters and learners.
+const MEMBERS_MAX: usize = 16;
+/// The limits of a member's texts. With them, the largest catalog fits its format.
+const NAME_BYTES_MAX: usize = 255;
+const URL_LIST_BYTES_MAX: usize = 1024;
+
+/// A request of an operator.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Change {
+    Add(Add),
+    Promote(NodeId),
+    Remove(NodeId),
+    /// Sets the peer URLs.
+    Update(NodeId, Vec<String>),
+}
+
+/// A new member.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Add {
+    /// Empty: the node names itself when it starts.
+    pub name: String,
+    pub peer_urls: Vec<String>,
+    /// Whether it stays a learner until it is promoted by hand.
+    pub is_learner: bool,
+    /// The member that leaves when the new one has caught up, or at once if it has the same address.
+    pub replaces: Option<NodeId>,
+}
+
+/// What a node knows about itself when it starts.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Start {
+    /// `None`: its settings have no name.
+    pub name: Option<String>,
+    /// Its address for peers, according to its settings.
+    pub address: String,
+    pub client_urls: Option<Vec<String>>,
+    pub directory: PeerDirectory,
+}
+
+/// Why a change is refused. Nothing was changed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ChangeError {
+    #[error("the cluster has no such member")]
+    NotFound,
+    #[error("{0}")]
+    InvalidUrls(String),
+    #[error("a name has at most {NAME_BYTES_MAX} bytes, no control characters, and not only digits")]
+    InvalidName,
+    #[error("{address} is the address of member {by}")]
+    UrlInUse { address: String, by: NodeId },
+    #[error("member {by} has this name")]
+    NameInUse { by: NodeId },
+    #[error("a cluster has at most {VOTERS_MAX} voters, and {MEMBERS_MAX} members with its learners")]
+    TooMany,
+    #[error("member {by} is already replacing this member")]
+    BeingReplaced { by: NodeId },
+    #[error("the member is not a learner: it has its vote, or gets it by itself when it has caught up")]
+    NotLearner,
+    #[error("the member has not started, or has not caught up in every group")]
+    NotInSync,
+    #[error("the member is the last voter")]
+    LastVoter,
+    #[error(
+        "the change would cost the quorum: of the voters that remain, {} must be up and caught up, and these \
+         are not: {}",
+        .quorum,
+        .missing.iter().map(|node| format!("member {node}")).collect::<Vec<_>>().join(", ")
+    )]
+    NoQuorum { quorum: usize, missing: Vec<NodeId> },
+}
+
+impl ChangeError {
+    /// Whether the refusal follows from the reports, which are incomplete just after an election.
+    #[must_use]
+    pub fn may_pass(&self) -> bool {
+        matches!(self, Self::NotInSync | Self::NoQuorum { .. })
+    }
+}
+
+impl Catalog {
+    /// Whether [`Self::changed`] needs the reports of the groups.
+    #[must_use]
+    pub fn needs_reports(&self, change: &Change) -> bool {
+        let may_vote = |id: &NodeId| self.member(*id).is_some_and(|member| member.state.is_wanted_voter());
+        match change {
+            Change::Add(add) => add.replaces.as_ref().is_some_and(may_vote),
+            Change::Remove(id) => may_vote(id),
+            Change::Promote(_) => true,
+            Change::Update(..) => false,
+        }
+    }
+
+    /// The catalog after a change. A promotion or removal that is in progress changes nothing.
+    pub fn changed(&self, change: &Change, reports: &[GroupReport]) -> Result<Self, ChangeError> {
+        match change {
+            Change::Add(add) => self.add(add, reports),
+            Change::Promote(id) => self.promote(*id, reports),
+            Change::Remove(id) => self.remove(*id, reports),
+            Change::Update(id, urls) => self.update(*id, urls),
+        }
+    }
+
+    /// The catalog with what a started node knows about itself. `None` if it has that already, or has no
+    /// place for this directory.
+    #[must_use]
+    pub fn started(&self, id: NodeId, start: &Start) -> Option<Self> {
+        let own = self.member(id).filter(|own| own.other_directory(start.directory).is_none())?;
+        let name = start.name.clone().filter(|name| self.check_name(name, Some(id)).is_ok());
+        let unnamed = || if own.name.is_empty() { format!("node-{id}") } else { own.name.clone() };
+        let wanted = Member {
+            name: name.unwrap_or_else(unnamed),
+            previous_urls: if own.is_at(&start.address) { Vec::new() } else { own.previous_urls.clone() },
+            client_urls: start.client_urls.clone().map(|urls| within_limit(&urls).to_vec()),
+            binding: Some(start.directory.into()),
+            ..own.clone()
+        };
+        (wanted != *own).then(|| self.edited(|next| next.edit(id, |own| *own = wanted)))
+    }
+
+    fn add(&self, add: &Add, reports: &[GroupReport]) -> Result<Self, ChangeError> {
+        let old = add.replaces.map(|id| self.member(id).ok_or(ChangeError::NotFound)).transpose()?;
+        let replaces = add.replaces.map(|id| id.0);
+        if let Some(other) = self.listed().find(|it| replaces.is_some() && it.replaces == replaces) {
+            return Err(ChangeError::BeingReplaced { by: other.id });
+        }
+        self.check_name(&add.name, add.replaces)?;
+        let addresses = self.check_urls(&add.peer_urls, add.replaces)?;
+        let is_learner = add.is_learner || old.is_some_and(|old| old.state == State::Learner);
+        // Two nodes cannot share an address, and a learner needs no successor before it goes.
+        let leaves_now = |old: &&Member| !old.state.may_vote() || addresses.iter().any(|it| old.is_at(it));
+        let mut base = match old.filter(leaves_now) {
+            Some(old) => self.remove(old.id, reports)?,
+            None => self.clone(),
+        };
+        (base.revision, base.target_revision) = (self.revision, self.target_revision);
+        let member = Member {
+            id: NodeId(self.next_id),
+            name: add.name.clone(),
+            peer_urls: add.peer_urls.clone(),
+            previous_urls: Vec::new(),
+            client_urls: Some(Vec::new()),
+            state: if is_learner { State::Learner } else { State::Joining },
+            is_learner,
+            replaces,
+            binding: None,
+        };
+        let next_id = self.next_id.checked_add(1).ok_or(ChangeError::TooMany)?;
+        let next = base.edited(|next| {
+            next.members.push(member);
+            next.next_id = next_id;
+        });
+        next.check_size()
+    }
+
+    fn promote(&self, id: NodeId, reports: &[GroupReport]) -> Result<Self, ChangeError> {
+        let member = self.member(id).ok_or(ChangeError::NotFound)?;
+        match member.state {
+            State::Learner if self.is_in_sync(member, reports) => {
+                self.edited(|next| next.begin_promotion(id)).check_size()
+            }
+            State::Learner => Err(ChangeError::NotInSync),
+            State::Promoting if member.is_learner => Ok(self.clone()),
+            _ => Err(ChangeError::NotLearner),
+        }
+    }
+
+    fn remove(&self, id: NodeId, reports: &[GroupReport]) -> Result<Self, ChangeError> {
+        let member = self.member(id).ok_or(ChangeError::NotFound)?;
+        let state = match member.state {
+            State::Leaving | State::Removed => return Ok(self.clone()),
+            // It never was a voter of a target.
+            State::Learner | State::Joining => State::Removed,
+            State::Promoting | State::Voter => State::Leaving,
+        };
+        // This cancels a replacement, if the old member is up and still has its address.
+        let old = member
+            .replaces
+            .and_then(|old| self.member(NodeId(old)))
+            .filter(|old| old.state == State::Leaving);
+        let stays =
+            old.filter(|old| self.is_in_sync(old, reports) && !member.addresses().any(|it| old.is_at(&it)));
+        let stays = stays.filter(|_| state == State::Leaving);
+        let next = self.edited(|next| {
+            next.edit(id, |member| (member.state, member.replaces) = (state, None));
+            stays.iter().for_each(|old| next.edit(old.id, |old| old.state = State::Promoting));
+        });
+        if state == State::Leaving {
+            next.check_quorum(reports)?;
+        }
+        Ok(next)
+    }
+
+    fn update(&self, id: NodeId, urls: &[String]) -> Result<Self, ChangeError> {
+        let member = self.member(id).ok_or(ChangeError::NotFound)?;
+        let addresses = self.check_urls(urls, Some(id))?;
+        if member.peer_urls == urls {
+            return Ok(self.clone());
+        }
+        let known = if member.previous_urls.is_empty() { &member.peer_urls } else { &member.previous_urls };
+        let is_dropped = |url: &&String| address_of(url).is_some_and(|it| !addresses.contains(&it));
+        let previous = known.iter().filter(|url| self.has_started(member) && is_dropped(url));
+        let changed =
+            Member { peer_urls: urls.to_vec(), previous_urls: previous.cloned().collect(), ..member.clone() };
+        Ok(self.edited(|next| next.edit(id, |member| *member = changed)))
+    }
+
+    fn check_quorum(&self, reports: &[GroupReport]) -> Result<(), ChangeError> {
+        let voters = self.voters().count();
+        if voters == 0 {
+            return Err(ChangeError::LastVoter);
+        }
+        let quorum = voters / 2 + 1;
+        let missing_in = |it: &GroupReport| self.voters().filter(|id| !it.ready.contains(id)).collect();
+        let worst = reports.iter().map(missing_in).find(|missing: &Vec<_>| voters - missing.len() < quorum);
+        worst.map_or(Ok(()), |missing| Err(ChangeError::NoQuorum { quorum, missing }))
+    }
+
+    fn check_size(self) -> Result<Self, ChangeError> {
+        let is_replaced = |it: &Member| self.listed().any(|new| new.replaces == Some(it.id.0));
+        let will_vote = |it: &&Member| it.state.is_wanted_voter() || it.state == State::Joining;
+        let voters = self.listed().filter(will_vote).filter(|it| !is_replaced(it)).count();
+        let fits = voters <= VOTERS_MAX && self.listed().count() <= MEMBERS_MAX;
+        let is_stored = Self::decode(&self.encode()).is_some() && self.members.len() <= 2 * MEMBERS_MAX;
+        if fits && is_stored { Ok(self) } else { Err(ChangeError::TooMany) }
+    }
+
+    /// `except` may have the name already.
+    fn check_name(&self, name: &str, except: Option<NodeId>) -> Result<(), ChangeError> {
+        // Commands accept an id in place of a name.
+        let is_number = !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_digit());
+        if name.len() > NAME_BYTES_MAX || name.contains(char::is_control) || is_number {
+            return Err(ChangeError::InvalidName);
+        }
+        let others = self.listed().filter(|it| Some(it.id) != except && it.state != State::Leaving);
+        let same = others.into_iter().find(|other| !name.is_empty() && other.name == name);
+        same.map_or(Ok(()), |other| Err(ChangeError::NameInUse { by: other.id }))
+    }
+
+    /// Returns the addresses. `except` may have them already.
+    fn check_urls(&self, urls: &[String], except: Option<NodeId>) -> Result<Vec<String>, ChangeError> {
+        if urls.is_empty() || within_limit(urls).len() < urls.len() {
+            let text =
+                format!("a member needs a peer URL, and all of them have at most {URL_LIST_BYTES_MAX} bytes");
+            return Err(ChangeError::InvalidUrls(text));
+        }
+        let check = |url: &String| {
+            let invalid = || format!("{url:?} is no peer URL such as https://HOST:PORT or HOST:PORT");
+            let address = address_of(url).filter(|address| !is_unspecified(address));
+            let address = address.ok_or_else(invalid).map_err(ChangeError::InvalidUrls)?;
+            match self.listed().find(|other| Some(other.id) != except && other.is_at(&address)) {
+                Some(other) => Err(ChangeError::UrlInUse { address, by: other.id }),
+                None => Ok(address),
+            }
+        };
+        urls.iter().map(check).collect()
+    }
+}
+
+/// The first URLs, as many as the limit allows.
+fn within_limit(urls: &[String]) -> &[String] {
+    let mut bytes = 0;
+    let fits = |url: &&String| {
+        bytes += url.escape_default().count() + 3;
+        bytes <= URL_LIST_BYTES_MAX
+    };
+    &urls[..urls.iter().take_while(fits).count()]
+}

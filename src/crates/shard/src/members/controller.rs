@@ -1,0 +1,75 @@
+//! The steps of a change that need no operator. The leader of the system group runs them.
+//!
+//! Invariant: a member becomes a voter, or is removed, only when **every** group has settled on the current
+//! target. A settled configuration is committed, so the report of a deposed leader is evidence too.
+
+use distribkv_base::ids::NodeId;
+use distribkv_base::planted::{Planted, PlantedBug};
+
+use super::catalog::{Catalog, Member, State};
+
+/// What the leader of a group knows about its members.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct GroupReport {
+    /// The revision of the target that its settled configuration meets; 0 if there is none.
+    pub settled: u64,
+    /// The members that are whole, active and caught up.
+    pub ready: Vec<NodeId>,
+}
+
+impl Catalog {
+    /// Whether [`Self::advanced`] can have a result.
+    #[must_use]
+    pub fn is_changing(&self) -> bool {
+        self.members.iter().any(|member| match member.state {
+            State::Joining => member.binding.is_some(),
+            State::Promoting | State::Leaving => true,
+            State::Learner | State::Voter | State::Removed => false,
+        })
+    }
+
+    /// The next catalog, if the reports of all groups allow a step.
+    #[must_use]
+    pub fn advanced(&self, reports: &[GroupReport], planted: Planted) -> Option<Self> {
+        let has_settled = |report: &GroupReport| {
+            report.settled == self.target_revision
+                || (report.settled > 0 && planted.is(PlantedBug::EarlierSettlingAccepted))
+        };
+        let is_settled = reports.iter().all(has_settled) || planted.is(PlantedBug::RemovedBeforeSettled);
+        let next = self.edited(|next| {
+            for member in next.members.iter_mut().filter(|_| is_settled) {
+                match member.state {
+                    State::Promoting => {
+                        (member.state, member.is_learner, member.replaces) = (State::Voter, false, None);
+                    }
+                    State::Leaving => member.state = State::Removed,
+                    State::Learner | State::Joining | State::Voter | State::Removed => {}
+                }
+            }
+            let is_due = |it: &&Member| it.state == State::Joining && self.is_in_sync(it, reports);
+            self.members.iter().filter(is_due).for_each(|member| next.begin_promotion(member.id));
+        });
+        (next.members != self.members && next.is_valid()).then_some(next)
+    }
+
+    /// The catalog without the members that are [`State::Removed`], if it has any.
+    #[must_use]
+    pub fn purged(&self) -> Option<Self> {
+        let next = self.edited(|next| next.members.retain(|member| member.state != State::Removed));
+        (next.members != self.members).then_some(next)
+    }
+
+    /// Whether a member has started, and could vote in every group.
+    pub(super) fn is_in_sync(&self, member: &Member, reports: &[GroupReport]) -> bool {
+        self.has_started(member) && reports.iter().all(|report| report.ready.contains(&member.id))
+    }
+
+    /// Makes a member a voter of the target, in place of the one that it replaces.
+    pub(super) fn begin_promotion(&mut self, id: NodeId) {
+        self.edit(id, |member| member.state = State::Promoting);
+        let replaced = self.member(id).and_then(|member| self.member(NodeId(member.replaces?)));
+        if let Some(old) = replaced.filter(|old| old.state.is_wanted_voter()).map(|old| old.id) {
+            self.edit(old, |old| old.state = State::Leaving);
+        }
+    }
+}

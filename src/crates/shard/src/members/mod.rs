@@ -1,0 +1,65 @@
+//! The members of a cluster, and the decisions about their changes. Pure.
+//!
+//! | module | content |
+//! |---|---|
+//! | `catalog` | the list of members, and its format |
+//! | `changes` | the requests of an operator: add, promote, remove, update |
+//! | `controller` | the steps that follow from the reports of the Raft groups |
+//!
+//! The **catalog** is one key of the system group, changed by compare-and-swap. It gives every group its
+//! *target*, towards which the group's leader moves its configuration. Only configurations define quorums, so
+//! groups elect, serve and repair with an outdated catalog too.
+//!
+//! ```text
+//!  add --learner ─► Learner ── promote ──┐
+//!  add ───────────► Joining ─ caught up ─┴► Promoting ─ settled ─► Voter
+//!  remove ─┬─ Promoting, Voter ─► Leaving ─ settled ─┬► Removed ─ it had time to drain ─► not listed
+//!          └─ Learner, Joining ──────────────────────┘
+//! ```
+//!
+//! A leaving member stays a learner of every group, so it serves until no group needs it. Every state is in
+//! the catalog, so any leader of the system group continues a change.
+//!
+//! # Activation
+//! A cluster that never changed its members has no stored catalog. Its nodes use revision 0, which lists the
+//! founders, and write only formats that earlier versions read. The first change *activates* the cluster for
+//! good. A node **adopts** a catalog by storing it, and only then passes its target to the replicas. It gets
+//! catalogs from the system group, from its peers and in handshakes; all of them are committed, so the higher
+//! revision wins.
+
+mod catalog;
+mod changes;
+mod controller;
+#[cfg(test)]
+pub(crate) mod tests;
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::sync::Arc;
+
+pub use catalog::{Binding, CATALOG_BYTES_MAX, Catalog, Founding, Member, State, address_of, is_unspecified};
+pub use changes::{Add, Change, ChangeError, Start};
+pub use controller::GroupReport;
+
+/// The minor version of the link protocol from which a node can change members.
+pub const MINOR_WITH_MEMBERS: u16 = 6;
+
+/// The adopted catalog, as one core knows it. Cloning is cheap: it is a handle.
+#[derive(Clone, Debug)]
+pub struct Roster(Rc<RefCell<Arc<Catalog>>>);
+
+impl Roster {
+    #[must_use]
+    pub fn new(catalog: Arc<Catalog>) -> Self {
+        Self(Rc::new(RefCell::new(catalog)))
+    }
+
+    #[must_use]
+    pub fn get(&self) -> Arc<Catalog> {
+        Arc::clone(&self.0.borrow())
+    }
+
+    pub(crate) fn set(&self, catalog: Arc<Catalog>) {
+        self.0.replace(catalog);
+    }
+}

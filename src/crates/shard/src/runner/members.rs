@@ -1,0 +1,131 @@
+//! The runner's part in changes of members: it passes the adopted catalog to its replicas, and collects the
+//! newer ones that arrive.
+
+use std::sync::Arc;
+
+use distribkv_base::ids::NodeId;
+use distribkv_base::planted::Planted;
+use distribkv_env::Env;
+use distribkv_env::signal::Signal;
+
+use super::{LOG_TARGET, Runner};
+use crate::admission::{Greeting, Hello, Rejection};
+use crate::members::Catalog;
+use crate::route::call::{Failure, FailureKind};
+use crate::route::parcel::{Parcel, Reply};
+
+/// On core 0: the newest catalog that waits for its adoption.
+#[derive(Default)]
+pub(super) struct Offers {
+    newest: Option<Arc<Catalog>>,
+    arrived: Signal,
+    /// On any core: whether a catalog that was not accepted has been logged.
+    has_warned: bool,
+}
+
+impl Offers {
+    pub(super) fn add(&mut self, offered: Arc<Catalog>, adopted: &Catalog) {
+        let is_newest = self.newest.as_ref().is_none_or(|newest| newest.is_replaced_by(&offered));
+        if adopted.is_replaced_by(&offered) && is_newest {
+            self.newest = Some(offered);
+            self.arrived.raise();
+        }
+    }
+}
+
+#[doc(hidden)]
+impl<E: Env> Runner<E> {
+    /// The adopted catalog. A change increases [`Self::directory_version`].
+    #[must_use]
+    pub fn members(&self) -> Arc<Catalog> {
+        self.inner.borrow().config.members.get()
+    }
+
+    /// The deliberate bug.
+    #[must_use]
+    pub fn planted(&self) -> Planted {
+        self.inner.borrow().config.planted
+    }
+
+    /// The node of this runner.
+    #[must_use]
+    pub fn node(&self) -> NodeId {
+        self.inner.borrow().config.node()
+    }
+
+    /// Asks the node to adopt a committed catalog, if it is newer. The offer is lost if a queue is full.
+    pub fn offer_members(&self, catalog: Arc<Catalog>) {
+        if self.members().is_replaced_by(&catalog) {
+            self.deliver(Parcel::Members(catalog));
+        }
+    }
+
+    /// Offers the catalog of a greeting. Returns the reason to refuse its hello without asking admission.
+    #[must_use]
+    pub fn greet(&self, hello: &Hello, greeting: Option<Greeting>) -> Option<Rejection> {
+        let rejection = Greeting::check(greeting.as_ref(), hello, self.node(), &self.members());
+        let Some(Greeting { catalog, .. }) = greeting.filter(|it| it.to == self.node()) else {
+            return rejection;
+        };
+        // A single node needs no TLS for peers, so it believes only its own system group.
+        let own = self.members();
+        if own.is_activated() || own.members.len() > 1 {
+            self.offer_members(catalog);
+        } else if own.is_replaced_by(&catalog)
+            && !std::mem::replace(&mut self.inner.borrow_mut().offers.has_warned, true)
+        {
+            tracing::error!(
+                target: LOG_TARGET, node = %hello.node,
+                "another node lists this one as a member, but this one serves a cluster of its own. If its \
+                 data directory was lost, stop it, move the new directory away, and start it with --join and \
+                 --recover"
+            );
+        }
+        rejection
+    }
+
+    /// Core 0: waits for a catalog that is newer than the adopted one. Only one task may wait.
+    pub async fn offered_members(&self) -> Arc<Catalog> {
+        let arrived = self.inner.borrow().offers.arrived.clone();
+        loop {
+            if let Some(catalog) = self.inner.borrow_mut().offers.newest.take() {
+                return catalog;
+            }
+            arrived.wait().await;
+        }
+    }
+
+    /// Puts a catalog into effect that the node has stored.
+    pub fn set_members(&self, catalog: &Catalog) {
+        let mut inner = self.inner.borrow_mut();
+        inner.routes.note_members(catalog);
+        inner.windows.retain(|node| catalog.node(node).is_some());
+        inner.shards.iter_mut().for_each(|(_, replica)| replica.set_target(catalog.target()));
+        inner.shards.change_all();
+        // A copy of its own keeps the count of references off the other cores.
+        inner.config.members.set(Arc::new(catalog.clone()));
+        drop(inner);
+        self.wake.raise();
+    }
+
+    /// Sends the adopted catalog to all other nodes in it.
+    pub fn send_members(&self) {
+        let (catalog, mut inner) = (self.members(), self.inner.borrow_mut());
+        let own = inner.config.node();
+        for member in catalog.members.iter().filter(|member| member.id != own) {
+            inner.routes.try_link(member.id, Parcel::Members(Arc::clone(&catalog)));
+        }
+        self.outgoing.raise();
+    }
+
+    /// Drops the parcels for a node without a link. Calls fail with NOT_PROPOSED, because they were never
+    /// sent.
+    pub fn drop_link(&self, node: NodeId) {
+        for parcel in self.take_link(node) {
+            if let Parcel::Call(call) = parcel {
+                let outcome = Err(Failure::of(FailureKind::NotProposed));
+                self.deliver(Parcel::Reply(Reply { id: call.id, outcome }));
+            }
+        }
+    }
+}

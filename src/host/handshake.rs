@@ -1,0 +1,148 @@
+//! The first bytes of a connection between two nodes.
+//!
+//! ```text
+//! link                 "DKVLINK1" | hello 64 B                       ──►
+//! link, if activated   "DKVLINK2" | hello 64 B | to u32 | catalog    ──►
+//!                                                                    ◄── verdict 68 B [ catalog ]
+//! invitation           "DKVJOIN1"                                    ──►
+//!                                                                    ◄── invitation
+//! catalog, invitation  length u32 | JSON
+//! ```
+//!
+//! A catalog follows the verdict only for the reason "members". Earlier versions know only the first form.
+
+use std::io;
+use std::sync::Arc;
+
+use distribkv_base::ids::NodeId;
+use distribkv_client::tls::{PLAIN_TEXT_ALERT, TlsError};
+use distribkv_shard::admission::{
+    Greeting, HELLO_BYTES, Hello, Invitation, Refusal, Rejection, VERDICT_BYTES, Verdict,
+};
+use distribkv_shard::members::{CATALOG_BYTES_MAX, Catalog};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+
+use crate::host::frame::MAGIC;
+
+const MAGIC_WITH_GREETING: [u8; 8] = *b"DKVLINK2";
+const MAGIC_OF_JOINER: [u8; 8] = *b"DKVJOIN1";
+
+/// The size of the largest JSON text.
+const TEXT_BYTES_MAX: usize = 2 * CATALOG_BYTES_MAX;
+
+/// What a connection asks for.
+pub(super) enum Opening {
+    Link(Hello, Option<Greeting>),
+    Invitation,
+}
+
+impl Opening {
+    pub(super) async fn send(&self, stream: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
+        let bytes = match self {
+            Self::Link(hello, None) => [&MAGIC[..], &hello.encode()].concat(),
+            Self::Link(hello, Some(Greeting { to, catalog })) => {
+                let (to, catalog) = (to.0.to_le_bytes(), with_length(&catalog.encode()));
+                [&MAGIC_WITH_GREETING[..], &hello.encode(), &to, &catalog].concat()
+            }
+            Self::Invitation => MAGIC_OF_JOINER.to_vec(),
+        };
+        send(stream, &bytes).await
+    }
+
+    pub(super) async fn receive(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Self> {
+        let magic = receive(stream).await?;
+        match magic {
+            MAGIC | MAGIC_WITH_GREETING => {}
+            MAGIC_OF_JOINER => return Ok(Self::Invitation),
+            _ => return Err(invalid("the connection starts neither as HTTP/2 nor as a link")),
+        }
+        let hello = Hello::decode(&receive::<HELLO_BYTES>(stream).await?);
+        if magic == MAGIC {
+            return Ok(Self::Link(hello, None));
+        }
+        let to = NodeId(u32::from_le_bytes(receive(stream).await?));
+        Ok(Self::Link(hello, Some(Greeting { to, catalog: receive_catalog(stream).await? })))
+    }
+}
+
+pub(super) async fn send_verdict(
+    stream: &mut (impl AsyncWrite + Unpin),
+    verdict: Verdict,
+    catalog: &Catalog,
+) -> io::Result<()> {
+    let catalog = if has_catalog(&verdict) { with_length(&catalog.encode()) } else { Vec::new() };
+    send(stream, &[&verdict.encode()[..], &catalog].concat()).await
+}
+
+pub(super) async fn receive_verdict(
+    stream: &mut (impl AsyncRead + Unpin),
+) -> io::Result<(Verdict, Option<Arc<Catalog>>)> {
+    let verdict = Verdict::decode(&receive::<VERDICT_BYTES>(stream).await?);
+    let verdict = verdict.ok_or_else(|| invalid("the peer sent an invalid verdict"))?;
+    Ok((verdict, if has_catalog(&verdict) { Some(receive_catalog(stream).await?) } else { None }))
+}
+
+fn has_catalog(verdict: &Verdict) -> bool {
+    matches!(verdict, Verdict::Rejected(Refusal { rejection: Rejection::Members { .. }, .. }))
+}
+
+pub(super) async fn send_invitation(
+    stream: &mut (impl AsyncWrite + Unpin),
+    invitation: &Invitation,
+) -> io::Result<()> {
+    send(stream, &with_length(&invitation.encode())).await
+}
+
+/// Asks the node at the other end for the description of its cluster.
+pub(super) async fn ask_invitation(
+    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
+) -> io::Result<Invitation> {
+    Opening::Invitation.send(stream).await?;
+    Invitation::decode(&receive_text(stream).await?)
+        .ok_or_else(|| invalid("the answer has an unknown format"))
+}
+
+async fn receive_catalog(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Arc<Catalog>> {
+    let catalog = Catalog::decode(&receive_text(stream).await?);
+    Ok(Arc::new(catalog.ok_or_else(|| invalid("the peer's list of members has an unknown format"))?))
+}
+
+async fn receive_text(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
+    let length: [u8; 4] = receive(stream).await?;
+    if PLAIN_TEXT_ALERT.starts_with(&length) || length.starts_with(PLAIN_TEXT_ALERT) {
+        return Err(requires_tls());
+    }
+    let (length, mut text) = (u32::from_le_bytes(length), Vec::new());
+    if length as usize > TEXT_BYTES_MAX {
+        return Err(invalid("the peer does not speak the protocol of distribKV's nodes"));
+    }
+    stream.take(length.into()).read_to_end(&mut text).await?;
+    if text.len() == length as usize { Ok(text) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
+}
+
+async fn receive<const N: usize>(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<[u8; N]> {
+    let mut bytes = [0; N];
+    match stream.read_exact(&mut bytes).await {
+        Ok(_) => Ok(bytes),
+        Err(_) if bytes.starts_with(PLAIN_TEXT_ALERT) => Err(requires_tls()),
+        Err(error) => Err(error),
+    }
+}
+
+fn requires_tls() -> io::Error {
+    TlsError::new("the peer requires TLS, but this node has no --peer-cert-file").into()
+}
+
+fn with_length(text: &[u8]) -> Vec<u8> {
+    let length = u32::try_from(text.len()).expect("a catalog is far smaller than 4 GiB");
+    [&length.to_le_bytes(), text].concat()
+}
+
+pub(super) async fn send(stream: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> io::Result<()> {
+    stream.write_all(bytes).await?;
+    stream.flush().await
+}
+
+pub(super) fn invalid(text: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, text.to_owned())
+}

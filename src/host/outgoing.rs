@@ -1,0 +1,92 @@
+//! The outgoing links of one core: one to each other node of the adopted catalog.
+
+use std::cell::{Cell, OnceCell};
+use std::collections::BTreeMap;
+use std::io;
+use std::rc::Rc;
+
+use distribkv_base::ids::{CoreId, NodeId};
+use distribkv_client::tls::NodeTls;
+use distribkv_env::Env;
+use distribkv_env::ring::RingEnv;
+use distribkv_env::signal::Signal;
+use distribkv_shard::members::Member;
+use futures_lite::future::or;
+
+use crate::host::connector::Connector;
+use crate::host::link::{self, LinkStatus, Links, Outgoing};
+use crate::host::mesh::Question;
+use crate::host::monitor::Monitor;
+use crate::host::node::NodeCore;
+use crate::host::traffic::Metered;
+
+/// What the links of a core need.
+#[derive(Clone)]
+pub(super) struct OutgoingLinks {
+    pub(super) node: NodeCore<RingEnv>,
+    pub(super) links: Links<RingEnv>,
+    pub(super) monitor: Monitor<RingEnv>,
+    pub(super) tls: NodeTls,
+}
+
+impl OutgoingLinks {
+    /// Opens and closes links as the members change. Core 0 also tells TLS which hosts are nodes: the members
+    /// and the `contacts`.
+    pub(super) async fn run(self, contacts: Vec<String>) {
+        let runner = &self.node.runner;
+        // The signal that closes each link.
+        let mut open = BTreeMap::<NodeId, Signal>::new();
+        loop {
+            let (mut seen, catalog) = (runner.directory_version(), runner.members());
+            if self.node.core == CoreId(0) {
+                self.tls.set_addresses(
+                    catalog.members.iter().flat_map(Member::addresses).chain(contacts.clone()),
+                );
+            }
+            self.monitor.follow(&catalog);
+            open.extract_if(.., |node, _| catalog.node(*node).is_none())
+                .for_each(|(_, closed)| closed.raise());
+            for to in catalog.members.iter().map(|member| member.id).filter(|id| *id != runner.node()) {
+                open.entry(to).or_insert_with(|| self.start(to));
+            }
+            while runner.members().revision == catalog.revision {
+                seen = runner.directory_changed(seen).await;
+            }
+        }
+    }
+
+    /// Keeps a link until the returned signal is raised.
+    fn start(&self, to: NodeId) -> Signal {
+        let (closed, this) = (Signal::default(), self.clone());
+        let raised = closed.clone();
+        self.links.env.spawn(async move {
+            or(raised.wait(), this.keep(to)).await;
+            this.node.runner.link_down(to);
+            this.node.runner.drop_link(to);
+        });
+        closed
+    }
+
+    async fn keep(&self, to: NodeId) {
+        let Self { node, links, monitor, tls } = self;
+        let (ancestors, waiting) = (node.identity.ancestors.clone(), node.mesh.link_signal(to));
+        let outgoing = Outgoing { to, hello: || node.hello(), ancestors, waiting };
+        // After each failure, the next of the member's addresses is tried.
+        let failures = Cell::new(0usize);
+        let on_news = |news| {
+            failures.set(failures.get().wrapping_add(usize::from(news != LinkStatus::Up)));
+            monitor.link_changed(to, &news);
+            node.mesh.report_link(to, news);
+        };
+        let connector = Connector::new(links.election * 3, tls.clone());
+        let traffic = Rc::new(OnceCell::from(monitor.traffic(to)));
+        let connect = async || {
+            let all: Vec<_> =
+                node.runner.members().node(to).into_iter().flat_map(Member::addresses).collect();
+            let address = all.get(failures.get() % all.len().max(1)).ok_or(io::ErrorKind::NotFound)?;
+            Ok(Metered::new(links.env.clone(), connector.connect(address).await?, Rc::clone(&traffic)))
+        };
+        let on_welcome = async |by| node.mesh.ask(Question::Welcomed(by)).await;
+        link::keep_outgoing(links.clone(), outgoing, connect, on_welcome, on_news).await;
+    }
+}

@@ -1,0 +1,25 @@
+//! Verifies the two copies of the file `members`.
+
+use distribkv_log::Identity;
+use distribkv_log::metadata::mirrored_file::MirroredKind;
+use distribkv_shard::members::Catalog;
+
+use super::files::Files;
+use super::finding::{Finding, Problem, Severity};
+use super::mirrored_file::MirroredCopies;
+
+/// Adds the problems of the file, if the directory must have it. Returns its catalog.
+pub(super) fn check_members(
+    files: &impl Files,
+    of: &Identity,
+    findings: &mut Vec<Finding>,
+) -> Option<Catalog> {
+    let copies = of.has_members().then(|| MirroredCopies::read(files, "", MirroredKind::Members))?;
+    let (file, decoded) = (copies.names[0].clone(), copies.newest().map(Catalog::decode));
+    copies.findings(findings);
+    if decoded == Some(None) {
+        let (severity, what) = (Severity::Fatal, Problem::Content);
+        findings.push(Finding { severity, file, offset: 0, shards: Vec::new(), what });
+    }
+    decoded.flatten()
+}

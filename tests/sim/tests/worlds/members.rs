@@ -1,0 +1,231 @@
+//! Changes of members at moments that random runs rarely hit. Each story also runs with the planted bug that
+//! it detects.
+
+use std::time::Duration;
+
+use distribkv_base::ids::{Index, NodeId};
+use distribkv_edge::members::MemberError;
+use distribkv_raft::{Body, Message};
+use distribkv_shard::members::{Add, Change, ChangeError};
+use distribkv_shard::route::parcel::Parcel;
+use distribkv_shard::{ReplicaStatus, Role};
+use sim::cluster::Presence;
+use sim::disk::{Crash, Stall};
+use sim::scenario::{LONG, SHARD, Scenario, append, replica, zero_last_batch_and_seal};
+
+const A: NodeId = NodeId(1);
+const B: NodeId = NodeId(2);
+const C: NodeId = NodeId(3);
+const D: NodeId = NodeId(4);
+const SECOND: Duration = Duration::from_secs(1);
+
+/// Runs a story that returns whether it ended well. Node A leads the founders, and the next node is a
+/// learner.
+fn detects(planted: &str, founders: u32, ends_well: fn(&Scenario) -> bool) {
+    for planted in [None, Some(planted)] {
+        let story = Scenario::with_spares(founders, 2, planted, |_| {});
+        story.cluster.nodes().into_iter().for_each(|node| story.cluster.boot(node));
+        story.wait(|story| story.leader() == Some(A));
+        let learner = NodeId(founders + 1);
+        assert_eq!(change(&story, add(learner)), Ok(()));
+        story.cluster.set_presence(learner, Presence::Member);
+        story.boot(learner.0);
+        assert_eq!(story.leader(), Some(A));
+        let outcome = (ends_well(&story), story.cluster.check_invariants());
+        assert_eq!(outcome == (true, Ok(())), planted.is_none(), "{planted:?}: {outcome:?}");
+    }
+}
+
+fn add(node: NodeId) -> Change {
+    Change::Add(Add { peer_urls: vec![format!("node-{node}:1")], is_learner: true, ..Add::default() })
+}
+
+fn change(story: &Scenario, change: Change) -> Result<(), MemberError> {
+    let answer = story.cluster.change_members(A.into(), Some(change), 2 * SECOND);
+    let answered = story.world.run(story.world.start(NodeId(2000)), LONG, answer);
+    story.world.crash(NodeId(2000));
+    answered.ok().flatten().expect("the node runs").map(drop)
+}
+
+/// Loses some of the shard's messages. The other groups work.
+fn drop_messages(story: &Scenario, is_dropped: fn(&Message) -> bool) {
+    story.cluster.drop_parcels(
+        move |_, it| matches!(it, Parcel::Raft { shard: SHARD, message } if is_dropped(message)),
+    );
+}
+
+fn is_configuration(message: &Message) -> bool {
+    matches!(message.body, Body::Configuration(_))
+}
+
+fn is_append(message: &Message) -> bool {
+    matches!(message.body, Body::Append { .. })
+}
+
+fn is_campaign(message: &Message) -> bool {
+    matches!(message.body, Body::PreVote { .. } | Body::TimeoutNow)
+}
+
+fn status(story: &Scenario, node: NodeId) -> ReplicaStatus {
+    replica(story, node).expect("the node runs")
+}
+
+fn voters(story: &Scenario, node: NodeId) -> Vec<NodeId> {
+    status(story, node).configuration.voters().map(|voter| voter.node).collect()
+}
+
+/// Appends an entry, which may not commit. Returns its index when it is sealed.
+fn propose(story: &Scenario, node: NodeId) -> Index {
+    story.call(node, append("x"), Duration::from_millis(30));
+    story.pass(Duration::from_millis(30));
+    status(story, node).last_index
+}
+
+fn crash(story: &Scenario, nodes: &[NodeId]) {
+    nodes.iter().for_each(|node| story.cluster.crash(*node, Crash::Power));
+}
+
+fn serves(story: &Scenario, node: NodeId) -> bool {
+    matches!(story.append(node, "x"), Some(Ok(_)))
+}
+
+#[test]
+fn a_learner_that_has_died_is_not_promoted() {
+    detects("DeadLearnerPromoted", 1, |story| {
+        crash(story, &[B]);
+        story.pass(SECOND);
+        change(story, Change::Promote(B)) == Err(MemberError::Refused(ChangeError::NotInSync))
+            && serves(story, A)
+    });
+}
+
+#[test]
+fn an_accepted_removal_waits_if_another_voter_dies() {
+    detects("ChangeWithoutReadyQuorum", 3, |story| {
+        drop_messages(story, is_campaign);
+        assert!(change(story, Change::Remove(A)).is_err(), "A cannot hand over");
+        crash(story, &[C]);
+        story.pass(SECOND);
+        drop_messages(story, |_| false);
+        story.pass(3 * SECOND);
+        serves(story, B)
+    });
+}
+
+#[test]
+fn a_candidate_that_missed_a_change_gets_no_vote() {
+    detects("VoteIgnoresStamp", 3, |story| {
+        drop_messages(story, |it| (is_configuration(it) && it.to == C) || (is_campaign(it) && it.from != C));
+        assert_eq!(change(story, Change::Promote(D)), Ok(()));
+        crash(story, &[A]);
+        story.pass(3 * SECOND);
+        status(story, C).role != Role::Leader
+    });
+}
+
+#[test]
+fn a_configuration_that_is_being_written_counts_in_votes() {
+    detects("PendingStampIgnored", 3, |story| {
+        drop_messages(story, |it| is_configuration(it) && it.to != D);
+        assert!(change(story, Change::Promote(D)).is_err(), "B and C lack the change");
+        // B gets the change from D, just before C's request.
+        crash(story, &[A]);
+        drop_messages(story, |it| is_configuration(it) || is_campaign(it));
+        story.pass(SECOND);
+        story.cluster.machine(B).disk().stall(Stall::Writes);
+        drop_messages(story, |it| {
+            let is_request = matches!(it.body, Body::Vote { .. });
+            is_configuration(it) && it.to == C
+                || (is_campaign(it) && it.from != C)
+                || (is_request && it.to == D)
+        });
+        let term = status(story, C).term;
+        story.world.run_until(story.world.time() + SECOND, || status(story, B).term > term);
+        story.cluster.machine(B).disk().stall(Stall::Nothing);
+        story.pass(SECOND);
+        true
+    });
+}
+
+#[test]
+fn the_next_change_waits_until_the_new_voters_have_the_committed_entries() {
+    detects("ChangeBeforeCommitQuorum", 3, |story| {
+        // C still counts as caught up for one heartbeat.
+        let _removal = story.cluster.change_members(A.into(), Some(Change::Remove(B)), SECOND);
+        drop_messages(story, |it| is_append(it) && it.to == C);
+        propose(story, A);
+        assert_eq!(voters(story, A), [A, C]);
+        assert_eq!(change(story, add(NodeId(5))), Ok(()));
+        story.pass(SECOND);
+        true
+    });
+}
+
+#[test]
+fn a_leader_with_an_old_catalog_does_not_undo_a_change() {
+    detects("OutdatedTargetObeyed", 3, |story| {
+        let misses_catalog =
+            |to, parcel: &Parcel| to == B && !matches!(parcel, Parcel::Raft { shard: SHARD, .. });
+        story.cluster.drop_parcels(misses_catalog);
+        assert_eq!(change(story, Change::Promote(D)), Ok(()));
+        crash(story, &[A]);
+        story.cluster.drop_parcels(move |to, parcel| match parcel {
+            Parcel::Raft { shard: SHARD, message } => is_campaign(message) && message.from != B,
+            _ => misses_catalog(to, parcel),
+        });
+        story.pass(3 * SECOND);
+        status(story, B).role == Role::Leader && voters(story, B).contains(&D)
+    });
+}
+
+#[test]
+fn a_learner_that_missed_its_promotion_votes() {
+    detects("LearnerRefusesVotes", 1, |story| {
+        drop_messages(story, is_configuration);
+        assert!(change(story, Change::Promote(B)).is_err(), "B lacks the change");
+        crash(story, &[A]);
+        story.boot(A.0);
+        serves(story, A)
+    });
+}
+
+#[test]
+fn a_damaged_voter_that_knows_two_may_have_missed_a_third() {
+    detects("TwoVoterShortcutKept", 2, |story| {
+        drop_messages(story, |it| (is_configuration(it) && it.to == B) || (is_append(it) && it.to == C));
+        assert_eq!(change(story, Change::Promote(C)), Ok(()));
+        let index = propose(story, A);
+        crash(story, &[A, B]);
+        story.flip_entry(B, index);
+        story.boot(B.0);
+        status(story, C).role != Role::Leader
+    });
+}
+
+#[test]
+fn a_new_replica_serves_the_last_copy_of_an_entry() {
+    detects("CopyingChecksIds", 3, |story| {
+        crash(story, &[B, D]);
+        let (index, _) = (propose(story, A), propose(story, A));
+        crash(story, &[A, C]);
+        story.flip_entry(A, index);
+        story.damage(C, zero_last_batch_and_seal);
+        [C, A, B].iter().for_each(|node| story.boot(node.0));
+        serves(story, A) && story.value(A).is_some_and(|value| value == "xxx")
+    });
+}
+
+#[test]
+fn the_copy_of_a_new_replica_replaces_no_entry() {
+    detects("LearnerCopyReplaces", 3, |story| {
+        drop_messages(story, |it| is_append(it) || (is_campaign(it) && it.from != C));
+        let index = propose(story, A);
+        crash(story, &[A, D]);
+        story.wait(|story| status(story, C).role == Role::Leader);
+        assert!([propose(story, C), propose(story, C)][0] > index);
+        crash(story, &[B, C]);
+        story.damage(C, zero_last_batch_and_seal);
+        [C, A].iter().for_each(|node| story.boot(node.0));
+        status(story, A).last_index == index
+    });
+}
