@@ -1,0 +1,90 @@
+"""The members of the store change beneath a running Kubernetes API server."""
+
+import json
+import os
+import threading
+from contextlib import ExitStack
+
+import pytest
+
+from kubernetes import ApiServer
+from support import Server, attempt, run, wait_for
+
+SMALL = ["--profile", "dev", "--cores", "1", "--no-pin"]
+
+
+class Writer(threading.Thread):
+    """Creates one ConfigMap after another, and records the acknowledged ones."""
+
+    def __init__(self, api):
+        super().__init__(daemon=True)
+        self.api, self.created, self.attempts, self.done = api, [], 0, threading.Event()
+
+    def run(self):
+        while not self.done.wait(0.05):
+            self.attempts += 1
+            name = f"map-{self.attempts}"
+            if attempt(*self.api.kubectl_command("create", "configmap", name)).returncode == 0:
+                self.created.append(name)
+
+    def wait_for_more(self):
+        before = len(self.created)
+        wait_for("more writes", lambda: len(self.created) > before + 3)
+
+
+def test_upgrade_and_replacement_of_all_nodes(request, directory):
+    kvserver, earlier = request.config.getoption("--kvserver"), os.environ.get("EARLIER_KVSERVER")
+    if not kvserver:
+        pytest.skip("etcd has no kvctl")
+    with ExitStack() as stack:
+        nodes = [stack.enter_context(Server(f"n{number}", directory)) for number in range(1, 7)]
+        old, new = nodes[:3], nodes[3:]
+        urls = [f"http://{node.address}" for node in nodes]
+        kvctl = [kvserver.parent / "kvctl", "--endpoints", ",".join(node.address for node in nodes)]
+        for number, node in enumerate(old, 1):
+            node.command = [earlier or str(kvserver), *SMALL, f"--data-dir={directory}/n{number}"]
+            node.command += [f"--id={number}", f"--peers={','.join(peer.address for peer in old)}"]
+            node.launch()
+        for node in old:
+            node.wait_until_ready()
+        # The API server does not follow the members, so it gets the future addresses too.
+        api = stack.enter_context(ApiServer(directory, urls))
+        api.start()
+        watch = stack.enter_context(Server("watch", directory))
+        watch.command = api.kubectl_command("get", "configmaps", "--watch", "--output=name")
+        watch.command += ["--request-timeout=0"]
+        watch.launch()
+        writer = Writer(api)
+        writer.start()
+        stack.callback(writer.done.set)
+
+        for node in old if earlier else []:
+            writer.wait_for_more()
+            if node is old[-1]:
+                refused = attempt(kvctl[0], f"--endpoints={old[0].address}", "member", "remove", "3")
+                assert "node 3 runs a version that cannot change members" in refused.stderr
+            node.stop()
+            node.command[0] = str(kvserver)
+            node.start()
+
+        for number, (gone, node) in enumerate(zip(old, new, strict=True), 1):
+            writer.wait_for_more()
+            replace = ["member", "replace", str(number), f"new{number}", f"--peer-urls={node.address}"]
+            added = json.loads(run(*kvctl, "--output=json", *replace))
+            node.command = [str(kvserver), *added["start_command"].split()[1:], *SMALL]
+            node.command += [f"--data-dir={directory}/new{number}"]
+            node.start()
+            run(*kvctl, "member", "list", "--wait")
+            assert gone.process.wait(timeout=30) == 0
+
+        writer.wait_for_more()
+        writer.done.set()
+        writer.join()
+        members = json.loads(run("etcdctl", "--endpoints", urls[-1], "member", "list", "--write-out=json"))
+        assert [member["name"] for member in members["members"]] == ["new1", "new2", "new3"]
+        stored = {item["metadata"]["name"] for item in api.read("configmaps")["items"]}
+        assert stored >= set(writer.created)
+        log = directory / "watch.log"
+        wait_for("all events", lambda: {f"configmap/{name}" for name in stored} <= set(log.read_text().split()))
+        assert api.is_running()
+        print(f"{len(writer.created)} of {writer.attempts} writes were acknowledged")
