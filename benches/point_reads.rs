@@ -22,13 +22,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Parser;
-use distribkv_base::ids::{CoreId, LaneId, NodeId, ShardId};
+use distribkv_base::ids::{ClusterId, CoreId, LaneId, NodeId, ShardId};
 use distribkv_base::planted::Planted;
 use distribkv_env::Env;
 use distribkv_env::ring::RingEnv;
 use distribkv_env::signal::answer;
 use distribkv_log::{Lane, LaneConfig, OnDamage};
 use distribkv_raft::{ReadMode, Recovered};
+use distribkv_shard::config::Cluster;
+use distribkv_shard::members::{Catalog, Roster};
 use distribkv_shard::route::call::{Body, Consistency, Request};
 use distribkv_shard::route::place::{Layout, Place};
 use distribkv_shard::tables::{NodePermits, Permits, Snapshots};
@@ -105,10 +107,12 @@ async fn start(env: &RingEnv, args: &Args) -> Runner<RingEnv> {
         planted: Planted::NONE,
     };
     let (lane, _) = Lane::open(env.clone(), &args.dir, lane).await.expect("a new directory");
+    let alone = Cluster { peers: vec!["localhost:1".into()], ..Cluster::default() };
     let config = Config {
         place: PLACE,
         incarnation: 1,
         layout: Layout::new(1, 1, 1, 1),
+        members: Roster::new(Catalog::founding(ClusterId(1), &alone).into()),
         times: Times::of(Duration::from_millis(200), Duration::from_millis(20)),
         limits: Limits::default(),
         read_mode: ReadMode::ReadIndex,

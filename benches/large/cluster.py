@@ -38,6 +38,8 @@ class Cluster:
     log: BinaryIO
     cgroup: Path | None
     processes: dict[int, "subprocess.Popen[bytes]"] = field(default_factory=dict)
+    # The nodes that are no founders.
+    joined: set[int] = field(default_factory=set)
 
     @property
     def addresses(self) -> list[str]:
@@ -63,6 +65,8 @@ class Cluster:
                 self.stop(node, signal.SIGKILL)
 
     def flags(self, node: int) -> list[str]:
+        if node in self.joined:
+            return [f"--join={self.addresses[0]}", f"--initial-advertise-peer-urls={self.addresses[node]}"]
         if not self.is_etcd:
             return [f"--id={node + 1}", f"--peers={','.join(self.addresses)}"]
         peers = [f"http://127.0.0.1:{port + ETCD_PEER_PORT_OFFSET}" for port in self.ports]
@@ -103,21 +107,26 @@ class Cluster:
             if process.poll() is not None:
                 raise BenchmarkError(f"node {node + 1} exited with {process.returncode}")
 
-    def answers(self, node: int, probe: str) -> bool:
+    def get(self, node: int, path: str) -> str | None:
+        """The body of an answer with status 200."""
         with closing(http.client.HTTPConnection("127.0.0.1", self.ports[node], timeout=1)) as connection:
             try:
-                connection.request("GET", f"/{probe}")
-                return connection.getresponse().status == 200
+                connection.request("GET", f"/{path}")
+                response = connection.getresponse()
+                return response.read().decode() if response.status == 200 else None
             except (OSError, http.client.HTTPException):
-                return False
+                return None
 
-    def wait_until(self, description: str, condition: Callable[[], bool]) -> None:
+    def answers(self, node: int, probe: str) -> bool:
+        return self.get(node, probe) is not None
+
+    def wait_until(self, description: str, condition: Callable[[], bool], pause_s: float = 0.05) -> None:
         deadline = time.monotonic() + WAIT_SECONDS_MAX
         while not condition():
             self.check()
             if time.monotonic() > deadline:
                 raise BenchmarkError(f"timeout while waiting until {description}")
-            time.sleep(0.05)
+            time.sleep(pause_s)
 
     def wait_until_ready(self, nodes: list[int]) -> None:
         """A ready node has answered a linearizable read, and none of its replicas is recovering."""
@@ -135,10 +144,10 @@ class Cluster:
                     )
         return use
 
-    def sample(self) -> Json:
-        """The counters and sizes of each node."""
+    def sample(self, only: list[int] | None = None) -> Json:
+        """The counters and sizes of each node, or of some."""
         self.check()
-        nodes = [{**process_use(it.pid), **self.disk_use(node)} for node, it in self.processes.items()]
+        nodes = [{**process_use(self.processes[it].pid), **self.disk_use(it)} for it in only or self.processes]
         return {"nodes": nodes, **{name: fmean(node[name] for node in nodes) for name in nodes[0]}}
 
 

@@ -227,6 +227,32 @@ def wiped(run: Run) -> None:
     run.result["phases"]["update"] = report["phases"][0]
 
 
+def join(run: Run) -> None:
+    """Adds a fourth node. Compares the updates from its start to its promotion with those before."""
+    cluster, objects, new = run.cluster, run.objects(500_000), len(run.cluster.ports)
+    updates = f"{objects} --phases update --errors-max-percent 0 --rate {run.options.join_rate}"
+    run.phases(f"{objects} --phases create")
+    # The first ones run during the merges that the creates have left.
+    for name in ("settling", "before"):
+        run.phases(f"{updates} --duration {run.options.duration}", name)
+    command = run.command(f"{updates} --duration 7d --report-interval 7d")
+    with running(command, subprocess.PIPE, subprocess.PIPE) as loadgen:
+        if "update: started\n" not in (loadgen.stderr or []):
+            raise BenchmarkError("the load did not start")
+        started, first = time.monotonic(), cluster.sample()
+        cluster.ports.append(cluster.ports[-1] + 1)
+        run.etcdctl("member", "add", "new", f"--peer-urls=http://{cluster.addresses[new]}")
+        cluster.joined.add(new)
+        cluster.start(new)
+        voters = f'distribkv_cluster_members{{state="voter"}} {new + 1}\n'
+        cluster.wait_until("the new node votes", lambda: voters in (cluster.get(0, "metrics") or ""), 1)
+        run.result.update(caught_up_s=time.monotonic() - started, joined=cluster.disk_use(new))
+        last = cluster.sample(list(range(new)))
+        loadgen.terminate()
+        report = run.report_of(loadgen.communicate()[0], loadgen.returncode)
+    run.result["phases"]["join"] = {**report["phases"][0], "usage": usage_between(first, last)}
+
+
 def soak(run: Run) -> None:
     objects, seconds = run.objects(250_000), run.options.soak_duration
     interval_ms = max(round(seconds * 1000 / 60), 1000)
@@ -255,6 +281,7 @@ SCENARIOS = {
     "deletes": Scenario(deletes, 3, BOTH, "a delete of 200,000 objects, and the end of a lease of 100,000"),
     "20gb": Scenario(twenty_gigabytes, 1, OURS, "20 GB in 2 GiB of memory, and a kill; needs root", 2 << 30),
     "wiped": Scenario(wiped, 3, OURS, "the interrupted recovery of a wiped node at 4 GB, under load"),
+    "join": Scenario(join, 3, OURS, "a fourth node joins at 2 GB, under load"),
     "soak": Scenario(soak, 3, OURS, "updates of 1 GB for --soak-duration"),
 }
 
@@ -300,7 +327,7 @@ def parse_options() -> argparse.Namespace:
     add("--kvserver", default=str(RELEASE / "kvserver"), help="default: the release build")
     add("--loadgen", default=str(RELEASE / "loadgen"), help="default: the release build")
     add("--etcd", default="etcd", help="etcd 3.7 (default: from PATH)")
-    add("--etcdctl", default="etcdctl", help="the client of deletes (default: from PATH)")
+    add("--etcdctl", default="etcdctl", help="the client of deletes and join (default: from PATH)")
     add("--baseline", help="an older kvserver, which small-benchmarks compares with")
     add("--only", choices=["ours", "etcd", "baseline"], help="measure only this side")
     add("--scale", type=positive, default=1.0, help="factor for the number of keys and the memory limit")
@@ -308,6 +335,7 @@ def parse_options() -> argparse.Namespace:
     add("--soak-duration", type=positive, default=3600.0, help="seconds of soak (default: 3600)")
     add("--soak-rate", type=int, default=2000, help="updates a second in soak; 0: no limit (default: 2000)")
     add("--wiped-rate", type=int, default=1000, help="updates a second in wiped; 0: no limit (default: 1000)")
+    add("--join-rate", type=int, default=1000, help="updates a second in join (default: 1000)")
     add("--data-dir", type=Path, default=Path("data"), help="parent of the servers' data (default: data)")
     add("--base-port", type=int, default=21001, help="first of up to 13 ports (default: 21001)")
     add("--results", type=Path, default=Path("data/large-results"), help="default: data/large-results")

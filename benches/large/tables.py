@@ -12,6 +12,7 @@ Measure = Callable[[Json], float]
 KEY_BYTES = 40
 MAIN = ("1gb-3", "4gb-1")
 LATENCY = (*MAIN, "small-objects")
+CATCH_UP = ("wiped", "join")
 
 
 @dataclass
@@ -93,6 +94,11 @@ def native_refusals(result: Json) -> float:
     return float(result["loads"]["put-0.1gb"]["errors"] + result["loads"]["put-4gb"]["errors"])
 
 
+def join_ratio(result: Json) -> float:
+    during, before = (result["phases"][name]["calls"]["latency_us"]["p99"] for name in ("join", "before"))
+    return float(during / before)
+
+
 def longest_put_s(load: str) -> Measure:
     return lambda result: result["loads"][load]["latency_us"]["max"] / 1e6
 
@@ -100,7 +106,7 @@ def longest_put_s(load: str) -> Measure:
 STEADY = "bytes written for one updated, after three updates of each key"
 SMALL = ("small-benchmarks",)
 FIGURES = [
-    Figure("**failed calls**", (*LATENCY, "incompressible", "20gb", "wiped", "soak"), failed_calls, "<= 0"),
+    Figure("**failed calls**", (*LATENCY, "incompressible", "20gb", *CATCH_UP, "soak"), failed_calls, "<= 0"),
     Figure("**longest write or get**, s", LATENCY, longest_s, "<= 1", "<= 0.2"),
     Figure("**p99 of the watch lag**, s", LATENCY, watch_lag_s, "<= 0.5", "<= 0.05"),
     Figure("creates a second", MAIN, rate("create"), ">= 3", ">= 6", "etcd"),
@@ -135,7 +141,8 @@ FIGURES = [
     Figure("files without the log, against data and history", ("20gb",), files_per_data, "<= 1.5"),
     Figure("updates a second, against 4gb-1", ("20gb",), rate("update"), "", ">= 0.5", "4gb-1"),
     Figure("kills before the end of the transfer", ("wiped",), lambda it: int(it["was_interrupted"]), ">= 1"),
-    Figure("time until the node has caught up, s", ("wiped",), lambda it: it["caught_up_s"]),
+    Figure("time until the node has caught up, s", CATCH_UP, lambda it: it["caught_up_s"]),
+    Figure("p99 of updates, against the time before", ("join",), join_ratio, "<= 2"),
 ]
 
 
