@@ -4,7 +4,7 @@
 #   2. Copy seccomp.json to /var/lib/kubelet/seccomp/ on each Kubernetes node. The default profile forbids io_uring.
 #   3. kubectl apply -f statefulset.yaml
 #
-# The members are fixed when the cluster is created: do not change `replicas` or the namespace afterwards.
+# This file creates the cluster. Another `replicas` or namespace does not change its members: see tuning/members.md.
 # Connections are plain text. Add the flags of tuning/tls.md before clients use the cluster.
 
 apiVersion: v1
