@@ -230,7 +230,7 @@ impl Nemesis {
     /// Restarts the nodes that are down, as a supervisor or an operator would: with the recovery flag, on a
     /// new disk, or after the disk's faults are cleared, depending on the exit code.
     pub fn restart_ended(&mut self) {
-        self.stop_one_of_two_damaged();
+        self.stop_if_all_are_damaged();
         for node in self.cluster.nodes() {
             if !self.cluster.is_running(node) {
                 match self.cluster.ending(node) {
@@ -257,15 +257,17 @@ impl Nemesis {
         }
     }
 
-    /// After a read error on both of two voters, each waits for the other's table. A restart reads its own.
-    fn stop_one_of_two_damaged(&self) {
+    /// With one or two voters, read errors may hit all replicas of a group. Each then waits for another's
+    /// table, and a restart reads its own again.
+    fn stop_if_all_are_damaged(&self) {
         let reports = self.cluster.reports();
         let replicas = reports.iter().flat_map(|(node, core)| core.replicas.iter().map(|it| (*node, it)));
-        let damaged: Vec<_> = replicas.filter(|(_, it)| it.is_state_damaged).collect();
-        for (node, replica) in &damaged {
-            let is_damaged = |of| damaged.iter().any(|(node, it)| (*node, it.shard) == (of, replica.shard));
-            if replica.configuration.voters().map(|voter| is_damaged(voter.node)).eq([true, true]) {
-                return self.cluster.crash(*node, Crash::Process);
+        let (damaged, intact): (Vec<_>, Vec<_>) = replicas.partition(|(_, it)| it.is_state_damaged);
+        for (node, replica) in damaged {
+            let (members, voters) = (&replica.configuration, replica.configuration.voters().count());
+            let is_source = |of| members.member(of).is_some_and(|it| it.is_voter || voters == 1);
+            if voters < 3 && !intact.iter().any(|(of, it)| it.shard == replica.shard && is_source(*of)) {
+                return self.cluster.crash(node, Crash::Process);
             }
         }
     }

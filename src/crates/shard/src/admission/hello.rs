@@ -132,7 +132,7 @@ pub enum Rejection {
     /// The refusing node was recovered and does not know the other, whose directory is new: it may have
     /// forgotten an older directory of that node.
     NoWitness {
-        /// When the refusing node was recovered.
+        /// When the refusing node was recovered. Never: the founders that could know it were removed.
         ours: RecoveredAt,
         /// The directory in the hello.
         theirs: DirectoryId,
@@ -426,6 +426,10 @@ impl Rejection {
                  {refused} with --recover and the right time, on an empty data directory if this one has \
                  voted",
                 newest.0, theirs.0
+            ),
+            Self::NoWitness { ours: RecoveredAt::NEVER, .. } => format!(
+                "{refused} has never voted, and too few founders remain to vouch that it had no other data \
+                 directory before"
             ),
             Self::NoWitness { theirs, .. } => format!(
                 "{refuser} was recovered itself: it does not remember whether {refused} had another data \

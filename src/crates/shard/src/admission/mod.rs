@@ -34,7 +34,8 @@
 //! The catalog then decides which nodes exist, and names the directory of each that has started. Sets of
 //! witnesses no longer intersect, so replica ids take their place: the replicas of a joined or recovered
 //! directory are new to their groups, and one welcome entitles it. The first directory of a founder has the
-//! replica ids of the founding, so it still needs its witnesses among the founders.
+//! replica ids of the founding, so it still needs its witnesses among the founders. If too few of them
+//! remain, its process exits, and it has to be recovered.
 //!
 //! A node that is refused for another reason may be right or wrong; [`refusals`] decides when it exits.
 //!
@@ -342,7 +343,7 @@ impl<E: Env> Admission<E> {
                 return AdmissionEnd::Refused(proof.into());
             }
             let refused = self.inner.borrow_mut().refused.take();
-            if let Some(refused) = refused {
+            if let Some(refused) = refused.or_else(|| self.inner.borrow().lack_of_witnesses()) {
                 return AdmissionEnd::Refused(refused);
             }
             let work = self.inner.borrow_mut().queue.pop_front();
@@ -517,6 +518,21 @@ impl Inner {
             return (self.recorded_by.len(), 1);
         }
         (self.recorded_by.range(..=NodeId(nodes)).count(), others_needed(nodes))
+    }
+
+    /// The refusal of a founder's first directory, if too many of the founders that it waits for were
+    /// removed.
+    fn lack_of_witnesses(&self) -> Option<Refused> {
+        let Hello { node, nodes, recovered_at, directory, .. } = self.own;
+        let is_waiting = !self.is_entitled && node.0 <= nodes && recovered_at == RecoveredAt::NEVER;
+        let members = self.members.as_ref().filter(|it| is_waiting && !it.has_removed(node))?;
+        let can_vouch =
+            |id: &NodeId| *id != node && (self.recorded_by.contains(id) || !members.has_removed(*id));
+        ((1..=nodes).map(NodeId).filter(can_vouch).count() < others_needed(nodes)).then(|| Refused {
+            by: members.voters().filter(|voter| *voter != node).collect(),
+            rejection: Rejection::NoWitness { ours: RecoveredAt::NEVER, theirs: directory },
+            settings: None,
+        })
     }
 
     fn standing(&self) -> Standing {

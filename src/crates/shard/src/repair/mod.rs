@@ -44,6 +44,7 @@ use distribkv_raft::{Raft, SnapshotOffer, Standing};
 use distribkv_state::engine::MergeError;
 
 use crate::end::RunEnd;
+use crate::members::Catalog;
 use crate::status::Damages;
 use crate::tables::TableReadError;
 
@@ -166,11 +167,21 @@ impl Repair {
 
     /// Returns the next peer to ask for a table, and the least index of that table. Every second request
     /// goes to the leader, the others to each peer in turn.
-    pub(crate) fn next_request(&mut self, raft: &Raft, now: Instant) -> Option<(SnapshotOffer, Index)> {
+    pub(crate) fn next_request(
+        &mut self,
+        raft: &Raft,
+        catalog: &Catalog,
+        now: Instant,
+    ) -> Option<(SnapshotOffer, Index)> {
         let own = raft.id();
         let pending = self.pending.as_mut().filter(|pending| now >= pending.asks_at)?;
-        let others: Vec<NodeId> =
-            raft.configuration().voters().map(|it| it.node).filter(|node| *node != own).collect();
+        // The only voter has no other source than its learners.
+        let members = raft.configuration().members.iter().filter(|it| it.node != own);
+        let has_other_voter = members.clone().any(|it| it.is_voter);
+        let others: Vec<NodeId> = members
+            .filter(|it| it.is_voter || !(has_other_voter || catalog.has_removed(it.node)))
+            .map(|it| it.node)
+            .collect();
         let leader = raft.leader().filter(|leader| *leader != own && pending.asked.is_multiple_of(2));
         let from = leader.or_else(|| others.get(pending.asked / 2 % others.len().max(1)).copied())?;
         pending.asked += 1;

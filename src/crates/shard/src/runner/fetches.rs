@@ -64,7 +64,7 @@ impl Fetches {
         }
         let permit = self.take_permit(config, now)?;
         let request = shards.iter_mut().find_map(|(shard, replica)| {
-            let (offer, index_min) = replica.next_repair(now)?;
+            let (offer, index_min) = replica.next_repair(&config.members.get(), now)?;
             Some(FetchRequest { shard, offer, index_min })
         })?;
         Some((request, permit))

@@ -5,6 +5,7 @@ use distribkv_env::{Env, Instant};
 use distribkv_raft::{Role, SnapshotOffer};
 
 use super::{LOG_TARGET, Replica};
+use crate::members::Catalog;
 use crate::repair::StateDamage;
 use crate::repair::digests::Mismatch;
 use crate::route::parcel::{DigestReport, Parcel, Rebuild};
@@ -100,8 +101,8 @@ impl<E: Env> Replica<E> {
     }
 
     /// Returns the next peer to ask for a table, and the least index of that table.
-    pub(crate) fn next_repair(&mut self, now: Instant) -> Option<(SnapshotOffer, Index)> {
-        self.repair.next_request(&self.raft, now)
+    pub(crate) fn next_repair(&mut self, catalog: &Catalog, now: Instant) -> Option<(SnapshotOffer, Index)> {
+        self.repair.next_request(&self.raft, catalog, now)
     }
 
     /// Sends the digests to the leader, if they are due.
