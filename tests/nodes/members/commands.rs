@@ -1,6 +1,9 @@
 //! The procedures of an operator: learners, replacements, moves, mistakes, lost directories and restores.
 
 use std::process::Command;
+use std::time::Duration;
+
+use distribkv::client::Clerk;
 
 use super::fleet::Fleet;
 use crate::audit::LOADGEN;
@@ -101,6 +104,20 @@ async fn a_learner_serves_is_promoted_and_moves() {
 }
 
 #[tokio::test]
+async fn a_keyspace_client_survives_the_move_of_its_only_endpoint() {
+    let mut fleet = Fleet::plain(3).await;
+    let clerk = Clerk::connect([fleet.address(1)]).expect("a valid address");
+    // The calls list the members in the background.
+    for _ in 0..3 {
+        clerk.keyspace().put("key", "value").await.expect("the cluster serves");
+        tokio::time::sleep(Duration::from_millis(600)).await;
+    }
+    fleet.kvctl("member update 1 --peer-urls 127.0.0.9:1").await.assert_prints(&["updated"]);
+    fleet.cluster.terminate(1).await.assert_prints(&[]);
+    assert_eq!(clerk.keyspace().get("key").await.expect("the others serve").count, 1);
+}
+
+#[tokio::test]
 async fn the_directory_decides_the_id_whatever_the_flags_list() {
     let mut fleet = Fleet::plain(3).await;
     fleet.kvctl("member remove 1").await.assert_prints(&["removed"]);
@@ -171,6 +188,19 @@ async fn a_node_that_missed_its_removal_exits_and_a_restore_forgets_the_members(
         fleet.exit(1).await.assert_prints(&["was removed from its cluster"]);
     }
     fleet.cluster.back_up(2).await;
+    let mut joining = Command::new(env!("CARGO_BIN_EXE_kvserver"));
+    joining.args([
+        "restore",
+        "--name",
+        "n",
+        "--listen",
+        fleet.address(1),
+        "--join",
+        fleet.address(2),
+        "--from",
+    ]);
+    joining.arg(fleet.cluster.backup_file()).current_dir(fleet.cluster.dir());
+    assert_refused(&Process::start(joining).wait_for_exit().await, "leave out --join");
     [2, 3].into_iter().for_each(|id| fleet.cluster.kill(id));
     for (id, from) in [
         (1, format!("--from {}", fleet.cluster.backup_file().display())),
