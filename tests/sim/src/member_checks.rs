@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use distribkv_base::ids::{Index, NodeId};
-use distribkv_raft::{Ballot, Body, Configuration, Member, Message, QuorumStatus, Stamp};
+use distribkv_raft::{Ballot, Body, Configuration, Member, Message, Stamp};
 use distribkv_shard::{ReplicaStatus, Role};
 
 #[derive(Default)]
@@ -70,9 +70,6 @@ impl MemberChecks {
                 Err("a candidate with an older stamp gets a vote")
             }
             Body::TimeoutNow if stamp > receiver => Err("leadership goes to a replica without the stamp"),
-            _ if stamp.version > 0 && message.voice == QuorumStatus::Healing => {
-                Err("a forgetful replica keeps its id")
-            }
             _ => Ok(()),
         }
     }

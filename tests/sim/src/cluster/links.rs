@@ -26,7 +26,7 @@ use distribkv_shard::members::Catalog;
 use distribkv_shard::route::call::{Failure, FailureKind};
 use distribkv_shard::route::parcel::{Parcel, Reply};
 
-use super::Cluster;
+use super::{Cluster, Presence};
 use crate::env::SimEnv;
 use crate::executor::{Process, WorldHandle};
 use crate::network::Endpoint;
@@ -259,7 +259,8 @@ impl CoreLinks {
     fn check_welcome(&self, hello: &Hello) {
         let (cluster, node, peer) = (&self.cluster, self.endpoint.node, hello.node);
         let stored = stored_starts(cluster, node).filter(|_| !cluster.node(node).expects_damage.get());
-        let reason = if cluster.has_old_copy(peer) {
+        // A removed node may have missed the starts that expose a copy.
+        let reason = if cluster.has_old_copy(peer) && cluster.presence(node) == Presence::Member {
             "it runs on an old copy of its directory"
         } else if stored.is_some_and(|starts| starts.peer(peer).map(|it| it.start) != Some(hello.incarnation))
         {

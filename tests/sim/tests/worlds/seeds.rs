@@ -20,7 +20,8 @@ const CROWDED_SEEDS: u64 = 24;
 
 /// Seeds that have revealed faults of the product or of the simulator.
 const REGRESSIONS: [u64; 10] = [113, 168, 226, 444, 809, 5036, 5042, 5457, 5575, 701_243];
-const MEMBER_REGRESSIONS: [u64; 3] = [1_798_315_483_633, 1_798_315_488_338, 1_798_315_488_989];
+const MEMBER_REGRESSIONS: [u64; 5] =
+    [1_798_315_483_633, 1_798_315_488_338, 1_798_315_488_989, 1_798_317_616_871, 1_798_317_617_038];
 
 fn run_all(seeds: impl Iterator<Item = u64>) {
     run_all_with(&Options::default(), "", seeds);
