@@ -37,10 +37,13 @@ const PIECE_BYTES_MAX: u64 = 4 << 20;
 const PIECES: u64 = 64;
 /// The pause between two pieces.
 const REST: Duration = Duration::from_millis(10);
-/// The interval between two checks whether a file is open elsewhere, and the most checks. The first check
-/// waits as well, so that a process that has just found the name has opened the file.
+/// The interval between two checks whether a file is open elsewhere. The first check waits as well, so that a
+/// process that has just found the name has opened the file.
 const CHECK_EVERY: Duration = Duration::from_millis(100);
+/// After this number of checks a file only waits while the queue has room for a log segment. The files of a
+/// snapshot stay open for as long as a peer fetches it, which may be minutes.
 const CHECKS_MAX: u32 = 100;
+const LONG_WAIT_BYTES_MAX: u64 = BYTES_MAX - (256 << 20);
 /// The most files that wait for truncation, and their most bytes. Each file counts with at least its share.
 const FILES_MAX: u64 = 64;
 const BYTES_MAX: u64 = 1 << 30;
@@ -131,8 +134,8 @@ fn truncate_all(files: &Receiver<Waiting>) {
 /// Otherwise it is closed, and removed with its last descriptor.
 fn check(waiting: &mut Waiting) -> bool {
     match disk::is_open_here_alone(&waiting.file) {
-        Ok(false) if waiting.checks < CHECKS_MAX => {
-            waiting.checks += 1;
+        Ok(false) if may_wait(waiting.checks, BYTES_WAITING.load(Ordering::Relaxed)) => {
+            waiting.checks = waiting.checks.saturating_add(1);
             waiting.due = Instant::now() + CHECK_EVERY;
             true
         }
@@ -142,6 +145,10 @@ fn check(waiting: &mut Waiting) -> bool {
         }
         Ok(false) | Err(_) => false,
     }
+}
+
+fn may_wait(checks: u32, bytes_waiting: u64) -> bool {
+    checks < CHECKS_MAX || bytes_waiting <= LONG_WAIT_BYTES_MAX
 }
 
 /// Truncates a file in steps, as long as there is enough free space.
@@ -255,6 +262,29 @@ mod tests {
         assert_eq!((is_open("read"), len(&reader)), (2, 3 * PIECE_BYTES_MIN));
         drop((reader, sender));
         truncating.join().expect("it ends with its sender");
+    }
+
+    /// A snapshot stays open for as long as a peer fetches it.
+    #[test]
+    fn a_file_that_stays_open_for_long_is_still_truncated_in_steps() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let path = dir.path().join("served");
+        drop(made(&path));
+        let reader = File::open(&path).expect("it is there");
+        let file = File::options().write(true).open(&path).expect("it is there");
+        std::fs::remove_file(&path).expect("it is there");
+        let mut waiting = Waiting::new(file, 0).expect("there is room");
+        assert!((0..10 * CHECKS_MAX).all(|_| check(&mut waiting)), "it is freed at once by its reader");
+        assert_eq!(len(&reader), 3 * PIECE_BYTES_MIN);
+        drop(reader);
+        assert!(!check(&mut waiting));
+        assert_eq!(len(&waiting.file), PIECE_BYTES_MIN);
+    }
+
+    #[test]
+    fn files_that_stay_open_for_long_leave_room_for_others() {
+        assert!(may_wait(CHECKS_MAX - 1, BYTES_MAX));
+        assert!(!may_wait(CHECKS_MAX, BYTES_MAX));
     }
 
     #[test]
