@@ -326,7 +326,7 @@ async fn supervise_engines(
     tokio::select! {
         () = async { while engines.reports.recv().await.is_some() {} } => {}
         () = refreshing => {}
-        () = settings.login.renew(&settings.endpoints, settings.tls.as_ref()) => {}
+        () = settings.login.renew(|| shared.addresses(&settings.endpoints), settings.tls.as_ref()) => {}
         () = monitor.run() => {}
         () = stop_at_signal(shared, is_live) => {}
     }

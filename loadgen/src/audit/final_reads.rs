@@ -69,7 +69,7 @@ async fn read_all(settings: &Settings, shared: &Arc<Shared>, keys: &[Box<[u8]>])
         let reader = Reader {
             method,
             shared: Arc::clone(shared),
-            endpoints: settings.endpoints.clone(),
+            addresses: shared.addresses(&settings.endpoints),
             tls: settings.tls.clone(),
             login: settings.login.clone(),
             node,
@@ -95,7 +95,7 @@ async fn read_all(settings: &Settings, shared: &Arc<Shared>, keys: &[Box<[u8]>])
 struct Reader {
     method: Method,
     shared: Arc<Shared>,
-    endpoints: Vec<String>,
+    addresses: Vec<String>,
     tls: Option<ClientTls>,
     login: Login,
     node: usize,
@@ -138,7 +138,7 @@ impl Reader {
         let mut session = match self.session.take() {
             Some(session) => session,
             None => {
-                dial(&self.endpoints[self.node % self.endpoints.len()], self.tls.as_ref(), &self.login)
+                dial(&self.addresses[self.node % self.addresses.len()], self.tls.as_ref(), &self.login)
                     .await?
             }
         };

@@ -67,6 +67,14 @@ impl Shared {
         }
     }
 
+    /// The endpoints, then the other nodes of the routing table, which may have replaced them.
+    pub fn addresses(&self, endpoints: &[String]) -> Vec<String> {
+        let routing = self.routing.lock().unwrap_or_else(PoisonError::into_inner);
+        let nodes = routing.nodes.iter().map(|node| &node.address);
+        let others = nodes.filter(|address| !address.is_empty() && !endpoints.contains(address));
+        endpoints.iter().chain(others).cloned().collect()
+    }
+
     /// The routing table and its version, if it is not the given version.
     pub fn routing_after(&self, version: u64) -> Option<(Arc<Routing>, u64)> {
         let newest = self.routing_version.load(Ordering::Acquire);
@@ -90,6 +98,15 @@ mod tests {
         assert!(shared.routing_after(version).is_none());
         shared.publish(table("b:1"));
         assert_eq!(*shared.routing_after(version).expect("the second table").0, table("b:1"));
+    }
+
+    #[test]
+    fn the_addresses_follow_the_table() {
+        let endpoints = ["a:1".to_owned()];
+        let shared = Shared::new(Routing::any_of(&endpoints));
+        assert_eq!(shared.addresses(&endpoints), ["a:1"]);
+        shared.publish(Routing::any_of(&[String::new(), "b:1".to_owned()]));
+        assert_eq!(shared.addresses(&endpoints), ["a:1", "b:1"]);
     }
 
     #[test]

@@ -66,11 +66,11 @@ impl Login {
         Err(format!("--user: cannot log in: {}", reasons.join("; ")))
     }
 
-    /// Renews the token until the future is dropped.
-    pub async fn renew(&self, endpoints: &[String], tls: Option<&ClientTls>) {
+    /// Renews the token at the current addresses, until the future is dropped.
+    pub async fn renew(&self, addresses: impl Fn() -> Vec<String>, tls: Option<&ClientTls>) {
         loop {
             tokio::time::sleep(RENEW_EVERY).await;
-            self.log_in(endpoints, tls).await.unwrap_or_else(output::log);
+            self.log_in(&addresses(), tls).await.unwrap_or_else(output::log);
         }
     }
 }

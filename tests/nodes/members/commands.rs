@@ -244,5 +244,5 @@ async fn loadgen_follows_a_replacement_of_its_only_endpoint() {
     wait_until("loadgen writes to the new node", async || revision().await > before + 20).await;
     load.signal("INT");
     let exit = load.wait_for_exit().await;
-    assert!(exit.output.contains("passed"), "{}", exit.output);
+    assert!(exit.output.contains("passed") && !exit.output.contains("could not be read"), "{}", exit.output);
 }
