@@ -15,7 +15,7 @@
 //!   other descriptor is closed, or not at all. Waiting for one file does not delay others.
 //! - At most [`FILES_MAX`] files with [`BYTES_MAX`] bytes wait. Further files, and those that still wait
 //!   when the process ends, are removed at once.
-//! - No file waits while less than [`FREE_MIN`] is free.
+//! - While less than [`FREE_MIN`] is free, a file only waits for its other descriptors.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -61,6 +61,8 @@ struct Waiting {
     /// The time of the next check.
     due: Instant,
     checks: u32,
+    /// With less free space than this, it is freed at once.
+    free_min: u64,
 }
 
 impl Drop for Waiting {
@@ -80,7 +82,7 @@ impl Waiting {
         let bytes = metadata.len().max(BYTES_MAX / FILES_MAX);
         let has_room = |waiting: u64| waiting.checked_add(bytes).filter(|sum| *sum <= BYTES_MAX);
         BYTES_WAITING.fetch_update(Ordering::Relaxed, Ordering::Relaxed, has_room).ok()?;
-        Some(Self { file, bytes, due: Instant::now() + CHECK_EVERY, checks: 0 })
+        Some(Self { file, bytes, due: Instant::now() + CHECK_EVERY, checks: 0, free_min })
     }
 }
 
@@ -140,7 +142,7 @@ fn check(waiting: &mut Waiting) -> bool {
             true
         }
         Ok(true) => {
-            let _ = truncate(&waiting.file, FREE_MIN);
+            let _ = truncate(&waiting.file, waiting.free_min);
             false
         }
         Ok(false) | Err(_) => false,
@@ -181,6 +183,15 @@ mod tests {
         file.metadata().expect("it is open").len()
     }
 
+    /// A child process of another test has copies of all descriptors until its `exec`.
+    fn wait_until_alone(file: &File) {
+        let began = Instant::now();
+        while !disk::is_open_here_alone(file).expect("the file system has leases") {
+            assert!(began.elapsed() < 100 * CHECK_EVERY, "the file stays open elsewhere");
+            thread::sleep(REST);
+        }
+    }
+
     #[test]
     fn a_file_is_truncated_in_steps() {
         let dir = tempfile::tempdir().expect("a directory");
@@ -203,7 +214,7 @@ mod tests {
         let file = File::options().write(true).open(&path).expect("it is there");
         assert!(!disk::is_open_here_alone(&file).expect("the file system has leases"));
         drop(reader);
-        assert!(disk::is_open_here_alone(&file).expect("the file system has leases"));
+        wait_until_alone(&file);
         let began = Instant::now();
         let reader = File::open(&path).expect("the lease does not prevent opening it");
         assert!(began.elapsed() < Duration::from_secs(1));
@@ -277,6 +288,7 @@ mod tests {
         assert!((0..10 * CHECKS_MAX).all(|_| check(&mut waiting)), "it is freed at once by its reader");
         assert_eq!(len(&reader), 3 * PIECE_BYTES_MIN);
         drop(reader);
+        wait_until_alone(&waiting.file);
         assert!(!check(&mut waiting));
         assert_eq!(len(&waiting.file), PIECE_BYTES_MIN);
     }
