@@ -126,6 +126,8 @@ planted_bugs! {
         PendingStampIgnored,
         /// A new leader does not mark the configuration with its term.
         RestampOmitted,
+        /// A configuration counts as settled although the quorum has its version from an earlier term.
+        OlderTermStampSettles,
         /// A replica reports a stamp before it is durable.
         StampAcknowledgedEarly,
         /// The next configuration is issued before a quorum stores the current one.
@@ -142,6 +144,8 @@ planted_bugs! {
         TwoVoterShortcutKept,
         /// A learner counts for quorums.
         LearnerCounted,
+        /// The reply of a voter that was removed extends the leader's lease.
+        RemovedVoterExtendsLease,
         /// A replica that has missed its promotion refuses its vote.
         LearnerRefusesVotes,
         /// A learner is promoted although it no longer answers.
@@ -200,6 +204,8 @@ planted_bugs! {
         SummariesOmitted,
         /// Intact entries after a hole are dropped.
         FragmentsDropped,
+        /// After a hole, a replica continues with the configuration that it had before the hole.
+        OlderConfigurationAfterDamage,
     }
     /// Bugs of the state machine.
     KV {

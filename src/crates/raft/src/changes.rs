@@ -137,7 +137,9 @@ impl Raft {
     /// See the module documentation.
     fn is_settled(&self, own: &Leader) -> bool {
         let (stamp, planted) = (self.configuration().stamp, self.config.planted);
-        let has_stamp = own.quorum_of(true, |progress| progress.stamp == stamp);
+        let ignores_term = planted.is(PlantedBug::OlderTermStampSettles);
+        let is_current = |it: Stamp| it == stamp || (ignores_term && it.version == stamp.version);
+        let has_stamp = own.quorum_of(true, |progress| is_current(progress.stamp));
         let has_commit = self.commit >= own.term_first
             && own.quorum_of(self.log.persisted(), Progress::counted) >= self.commit;
         !self.members.is_pending()

@@ -133,7 +133,11 @@ impl Raft {
         if self.config.read_mode != ReadMode::Lease || own.is_lease_void {
             return false;
         }
-        let since = own.quorum_of(Some(self.now_tick), |progress| progress.lease_tick);
+        let mut since = own.quorum_of(Some(self.now_tick), |progress| progress.lease_tick);
+        if self.config.planted.is(PlantedBug::RemovedVoterExtendsLease) {
+            let learners = own.peers.values().filter(|progress| !progress.is_voter);
+            since = learners.map(|progress| progress.lease_tick).fold(since, Option::max);
+        }
         since.is_some_and(|since| self.now_tick - since < self.config.lease_ticks())
     }
 

@@ -7,9 +7,11 @@ use distribkv_base::ids::{Index, NodeId};
 use distribkv_edge::members::MemberError;
 use distribkv_raft::{Body, Message};
 use distribkv_shard::members::{Add, Change, ChangeError};
+use distribkv_shard::route::call::{Consistency, Request};
 use distribkv_shard::route::parcel::Parcel;
 use distribkv_shard::{ReplicaStatus, Role};
-use sim::cluster::Presence;
+use distribkv_state::kv::Query;
+use sim::cluster::{ClusterConfig, Presence};
 use sim::disk::{Crash, Stall};
 use sim::scenario::{LONG, SHARD, Scenario, append, replica, zero_last_batch_and_seal};
 
@@ -22,8 +24,12 @@ const SECOND: Duration = Duration::from_secs(1);
 /// Runs a story that returns whether it ended well. Node A leads the founders, and the next node is a
 /// learner.
 fn detects(planted: &str, founders: u32, ends_well: fn(&Scenario) -> bool) {
+    detects_with(planted, founders, |_| {}, ends_well);
+}
+
+fn detects_with(planted: &str, founders: u32, set: fn(&mut ClusterConfig), ends_well: fn(&Scenario) -> bool) {
     for planted in [None, Some(planted)] {
-        let story = Scenario::with_spares(founders, 2, planted, |_| {});
+        let story = Scenario::with_spares(founders, 2, planted, set);
         story.cluster.nodes().into_iter().for_each(|node| story.cluster.boot(node));
         story.wait(|story| story.leader() == Some(A));
         let learner = NodeId(founders + 1);
@@ -158,6 +164,55 @@ fn the_next_change_waits_until_the_new_voters_have_the_committed_entries() {
         assert_eq!(change(story, add(NodeId(5))), Ok(()));
         story.pass(SECOND);
         true
+    });
+}
+
+#[test]
+fn a_new_leader_changes_nothing_before_a_quorum_has_its_stamp() {
+    detects("OlderTermStampSettles", 3, |story| {
+        let term = status(story, A).term;
+        drop_messages(story, |it| is_configuration(it) || (is_campaign(it) && it.from != A));
+        crash(story, &[A]);
+        story.boot(A.0);
+        assert!(status(story, A).term > term && serves(story, A));
+        assert_eq!(change(story, add(NodeId(5))), Ok(()));
+        story.pass(SECOND);
+        true
+    });
+}
+
+#[test]
+fn a_removed_voter_does_not_extend_the_lease() {
+    let with_leases = |config: &mut ClusterConfig| config.lease_reads = true;
+    detects_with("RemovedVoterExtendsLease", 3, with_leases, |story| {
+        let reads = || {
+            let (query, consistency) = (Query::Get { key: "k".into() }, Consistency::Linearizable);
+            let answer = story.call(A, Request::Query { query, consistency }, Duration::from_millis(2));
+            matches!(answer, Some(Ok(_)))
+        };
+        drop_messages(story, |it| is_configuration(it) && it.to == B);
+        assert!(change(story, Change::Remove(C)).is_err(), "B lacks the change, so C stays a learner");
+        assert_eq!(voters(story, A), [A, B]);
+        drop_messages(story, |it| [B, D].contains(&it.to) || it.from == B);
+        assert!(reads(), "the lease holds");
+        // The lease ends before the leader steps down.
+        story.pass(story.cluster.config().election * 7 / 8);
+        assert_eq!(status(story, A).role, Role::Leader);
+        !reads()
+    });
+}
+
+#[test]
+fn a_damaged_replica_does_not_return_to_an_older_configuration() {
+    detects("OlderConfigurationAfterDamage", 3, |story| {
+        let index = propose(story, A);
+        assert_eq!(change(story, Change::Promote(D)), Ok(()));
+        propose(story, A);
+        crash(story, &[A, B, C, D]);
+        story.flip_entry(B, index);
+        story.boot(B.0);
+        assert!(!status(story, B).is_whole);
+        voters(story, B) == [A, B, C, D]
     });
 }
 

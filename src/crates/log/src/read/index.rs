@@ -15,6 +15,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use distribkv_base::ids::{Index, ShardId, Term};
+use distribkv_base::planted::{Planted, PlantedBug};
 use distribkv_raft::{self as raft, HardState, Standing};
 
 use crate::format::batch::SegmentId;
@@ -327,16 +328,22 @@ impl ShardIndex {
 #[derive(Clone, Debug, Default)]
 pub struct LaneIndex {
     shards: BTreeMap<ShardId, ShardIndex>,
+    planted: Planted,
 }
 
 impl LaneIndex {
+    pub(crate) fn new(planted: Planted) -> Self {
+        Self { planted, ..Self::default() }
+    }
+
     /// Adds a durable batch.
     pub fn apply(&mut self, at: Position, notes: &Notes) {
         let mut start = 0;
         for &(shard, end) in &notes.memberships {
             let data = &notes.membership_bytes[std::mem::replace(&mut start, end)..end];
-            let known = &mut self.shards.entry(shard).or_default().membership;
-            if known.as_deref() != Some(data) {
+            let ShardIndex { membership: known, missing, .. } = self.shards.entry(shard).or_default();
+            let is_ignored = missing.is_some() && self.planted.is(PlantedBug::OlderConfigurationAfterDamage);
+            if known.as_deref() != Some(data) && !is_ignored {
                 *known = Some(Bytes::copy_from_slice(data));
             }
         }

@@ -41,7 +41,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use distribkv_base::planted::PlantedBug;
+use distribkv_base::planted::{Planted, PlantedBug};
 use distribkv_env::{BLOCK_BYTES, Env};
 
 use super::scan::NoBatch;
@@ -195,9 +195,9 @@ pub(crate) async fn scan_segments<E: Env>(
 }
 
 impl ScannedLog {
-    fn new(start: Mark) -> Self {
+    fn new(start: Mark, planted: Planted) -> Self {
         Self {
-            index: LaneIndex::default(),
+            index: LaneIndex::new(planted),
             last: start,
             ends: BTreeMap::new(),
             uncovered: None,
@@ -234,7 +234,7 @@ impl<'a> RecoveryScan<'a> {
     fn new(config: &'a LaneConfig, start: Mark) -> Self {
         Self {
             config,
-            log: ScannedLog::new(start),
+            log: ScannedLog::new(start, config.planted),
             end_candidate: None,
             is_in_hole: false,
             previous_open: None,
