@@ -203,6 +203,9 @@ impl Joiner {
             let mut node = NodeConfig::new(self.settings.clone(), self.cores);
             node.recovery = self.recovery;
             create_joined(env, &node, invitation).await?;
+        } else {
+            // Once the identity exists, a start with `--join` learns the founders only from this file.
+            cluster_file::write_or_warn(&self.settings.data_dir(), &self.settings.cluster);
         }
         tracing::info!(node = %id, cluster = %catalog.cluster(), "joining the cluster");
         Ok(())

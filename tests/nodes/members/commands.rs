@@ -178,6 +178,26 @@ async fn lost_directories_are_recovered_after_a_change() {
 }
 
 #[tokio::test]
+async fn a_founder_that_recovers_with_join_continues_after_a_failure() {
+    let mut fleet = Fleet::plain(3).await;
+    fleet.kvctl("put key value").await.assert_prints(&[]);
+    fleet.cluster.wipe(3);
+    let flags =
+        format!("--name n3 --join {} --initial-advertise-peer-urls {}", fleet.address(1), fleet.address(3));
+    fleet.flags.insert(3, flags);
+    // The start fails between the two copies of the identity.
+    let obstacle = fleet.cluster.node(3).data_dir.join("identity-b.new");
+    std::fs::create_dir_all(&obstacle).expect("writable");
+    fleet.start(3, "--recover");
+    assert_ne!(fleet.exit(3).await.code, Some(0));
+    assert!(obstacle.with_file_name("identity-a").exists());
+    std::fs::remove_dir(obstacle).expect("it is empty");
+    fleet.start(3, "--recover");
+    fleet.ready(3).await;
+    fleet.kvctl_at(3, "get key").await.assert_prints(&["value"]);
+}
+
+#[tokio::test]
 async fn a_node_that_missed_its_removal_exits_and_a_restore_forgets_the_members() {
     let mut fleet = Fleet::plain(3).await;
     fleet.kvctl("put key value").await.assert_prints(&[]);
