@@ -120,18 +120,19 @@ pub async fn open_identity<E: Env>(env: &E, node: &NodeConfig) -> Result<(Identi
             return Err(Exit::removed(identity.node));
         }
     }
-    match store.starts().get().superseded {
-        Some(proof) => {
-            Err(Exit::Refused { refused: Box::new(proof.into()), cluster: settings.cluster.clone() })
-        }
-        None if identity.format >= DIRECTORY_FORMAT => Ok((store, identity)),
-        None => {
-            let upgraded = upgrade_directory(env, node, &mut store).await;
-            upgraded.map_err(|source| Exit::Open { dir: settings.data_dir(), source })?;
-            let identity = store.identity().clone();
-            Ok((store, identity))
-        }
+    if let Some(proof) = store.starts().get().superseded {
+        return Err(Exit::Refused { refused: Box::new(proof.into()), cluster: settings.cluster.clone() });
     }
+    let failed = |source| Exit::Open { dir: settings.data_dir(), source };
+    if identity.format < DIRECTORY_FORMAT {
+        upgrade_directory(env, node, &mut store).await.map_err(failed)?;
+    }
+    // The last process may have ended between the writes of the members and of the identity.
+    if let Some(nodes) = store.members().and_then(Catalog::decode).map(|catalog| catalog.directories()) {
+        retry_while_disk_full(env, async || Ok(store.follow_members(&nodes).await?)).await.map_err(failed)?;
+    }
+    let identity = store.identity().clone();
+    Ok((store, identity))
 }
 
 /// Creates the data directory of a node that joins an activated cluster. Its settings have the node's id, and

@@ -218,8 +218,7 @@ pub fn directory_with_members() -> Directory {
     env.run(async move {
         let opened = IdentityStore::open_or_create(its, Path::new("/"), fresh(3)).await;
         let (mut store, _) = opened.expect("the directory is intact");
-        let nodes = catalog.members.iter().map(|member| (member.id, None)).collect();
-        store.set_members(catalog.encode(), &nodes).await.expect("the files are written");
+        store.set_members(catalog.encode(), &catalog.directories()).await.expect("the files are written");
     });
     let lane = begin(&env);
     append(&env, &lane, Append { membership: Some(Box::new(membership())), ..of(SHARDS[0], 5) });

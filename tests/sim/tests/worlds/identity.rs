@@ -16,6 +16,7 @@ use distribkv_log::{
     RecoveredAt,
 };
 use distribkv_shard::config::Settings;
+use distribkv_shard::members::{Add, Catalog, Change};
 use sim::disk::{Crash, DiskConfig, Fault, Kind};
 use sim::env::{Machine, SimEnv};
 use sim::executor::{World, WorldConfig};
@@ -278,6 +279,30 @@ fn a_successful_update_of_an_identity_survives_any_disk_failure() {
         let failed = (0..16).filter(|after| one_failure(kind, *after)).count();
         assert!(failed >= 3, "only {failed} failures of {kind:?}");
     }
+}
+
+/// Two processes took member 4. This node recorded the one that lost, and crashed after it wrote `members`.
+#[test]
+fn a_start_completes_an_interrupted_change_of_the_members() {
+    let text = format!("[cluster]\npeers = ['a:1', 'b:2', 'c:3']\n[node]\nid = 2\ndata_dir = {DIR:?}");
+    let settings = Settings::of_layers(&[("test".into(), text)]).expect("valid");
+    let (world, machine) = machine();
+    let node = NodeConfig::new(settings.clone(), 2);
+    run_process(&machine, &world, |env| async move {
+        let (mut store, identity) = open_identity(&env, &node).await.expect("a new directory");
+        let add = Change::Add(Add { peer_urls: vec!["d:4".into()], ..Add::default() });
+        let founders = Catalog::founding(identity.cluster, &node.settings.cluster);
+        let mut catalog = founders.changed(&add, &[]).expect("valid");
+        let unbound = catalog.directories();
+        store.set_members(catalog.encode(), &unbound).await.expect("the disk works");
+        store.record_peer(NodeId(4), first(8)).await.expect("the first directory");
+        catalog.members[3].binding = Some(first(9).into());
+        store.set_members(catalog.encode(), &unbound).await.expect("the disk works");
+    });
+    run_process(&machine, &world, |env| async move {
+        let (mut store, _) = open_identity(&env, &NodeConfig::new(settings, 2)).await.expect("intact");
+        store.record_peer(NodeId(4), first(9)).await.expect("the bound directory is accepted");
+    });
 }
 
 /// Older versions hashed the peers exactly as written, including blanks, and without brackets around IPv6

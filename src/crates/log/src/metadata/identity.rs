@@ -276,8 +276,7 @@ impl<E: Env> IdentityStore<E> {
         self.members.as_ref().map(|(_, payload)| &payload[..])
     }
 
-    /// Durably replaces the file `members`, and raises the directory to version 5. Forgets the peers that
-    /// `nodes` lacks. The directory that it names for a peer replaces a recorded one, unless that is newer.
+    /// Durably replaces the file `members`, and then calls [`Self::follow_members`].
     pub async fn set_members(
         &mut self,
         payload: Vec<u8>,
@@ -292,6 +291,19 @@ impl<E: Env> IdentityStore<E> {
             file.write(&payload, Copies::Both).await?;
             self.members = Some((file, payload));
         }
+        self.follow_members(nodes).await
+    }
+
+    /// Durably raises the directory to version 5, and forgets the peers that `nodes` lacks. The directory
+    /// that it names for a peer replaces a recorded one, unless that is newer. Idempotent.
+    ///
+    /// # Panics
+    /// The directory has no file `members`.
+    pub async fn follow_members(
+        &mut self,
+        nodes: &BTreeMap<NodeId, Option<PeerDirectory>>,
+    ) -> Result<(), LogFailure> {
+        assert!(self.members.is_some(), "the members are not stored");
         self.starts.retain(|node| nodes.contains_key(&node));
         let before = self.identity.clone();
         let Identity { peers, upgraded, minors, format, .. } = &mut self.identity;

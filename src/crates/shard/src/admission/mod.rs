@@ -418,8 +418,7 @@ impl<E: Env> Admission<E> {
             self.inner.borrow_mut().refused = Some(refused);
             return Ok(());
         }
-        let nodes = catalog.members.iter().map(|member| (member.id, member.binding.map(PeerDirectory::from)));
-        match store.set_members(catalog.encode(), &nodes.collect()).await {
+        match store.set_members(catalog.encode(), &catalog.directories()).await {
             // The peers repeat their offers.
             Err(failure) if failure.is_retried() && !failure.is_full() => return Ok(()),
             stored => stored?,

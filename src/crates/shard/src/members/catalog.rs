@@ -4,6 +4,8 @@
 //! - Ids ascend and are below `next_id`. An id below `next_id` that is not listed was removed.
 //! - The target has a voter, and every member has an address.
 
+use std::collections::BTreeMap;
+
 use distribkv_base::ids::{ClusterId, DirectoryId, NodeId};
 use distribkv_base::input::address;
 use distribkv_log::{PeerDirectory, RecoveredAt};
@@ -204,6 +206,12 @@ impl Catalog {
     #[must_use]
     pub fn node(&self, id: NodeId) -> Option<&Member> {
         self.members.iter().find(|member| member.id == id)
+    }
+
+    /// Each node that may have links, with the data directory that it is bound to.
+    #[must_use]
+    pub fn directories(&self) -> BTreeMap<NodeId, Option<PeerDirectory>> {
+        self.members.iter().map(|member| (member.id, member.binding.map(PeerDirectory::from))).collect()
     }
 
     /// The members that users see.
