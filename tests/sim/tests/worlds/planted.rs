@@ -10,19 +10,19 @@ const TRIES: u64 = 150;
 
 /// The faults, each with the first seed to try.
 const PLANTED: [(&str, u64); 34] = [
-    ("HeaderDamageIgnored", 101),
+    ("HeaderDamageIgnored", 128),
     ("ReachIgnored", 167),
     ("SummariesOmitted", 8),
-    ("FragmentsDropped", 64),
-    ("EntriesNeverCopied", 67),
+    ("FragmentsDropped", 82),
+    ("EntriesNeverCopied", 82),
     ("ReplyFromDeposedLeader", 4),
-    ("ResentWithoutAnswer", 6),
-    ("RepeatsAdmitted", 11),
+    ("ResentWithoutAnswer", 8),
+    ("RepeatsAdmitted", 30),
     ("ReadBeforeApplied", 38),
     ("ReadServedByAnyNode", 6),
-    ("AcknowledgeBeforeWrite", 7),
+    ("AcknowledgeBeforeWrite", 8),
     ("OwnCopyCountedEarly", 9),
-    ("ReadBeforeFirstCommit", 6),
+    ("ReadBeforeFirstCommit", 9),
     ("CommitBeyondMatch", 12),
     ("SessionsLostOnRestart", 1),
     ("WipedVotesInForgottenTerm", 223),
@@ -30,15 +30,15 @@ const PLANTED: [(&str, u64); 34] = [
     ("DescentNotChecked", 1),
     ("SessionsMissingFromTable", 1),
     ("AppliedIndexApartFromState", 1),
-    ("LogReleasedBeforeTable", 13),
+    ("LogReleasedBeforeTable", 14),
     ("HardStateLostWithSegment", 16),
     ("OldCopyWins", 1),
-    ("DirectoryNotSynced", 21),
+    ("DirectoryNotSynced", 29),
     ("HeaderKept", 1),
     ("StaleBatchAccepted", 1),
-    ("AnswerNotStored", 2),
-    ("AppendNotIdempotent", 2),
-    ("RecoveryActsOnUnsynced", 509),
+    ("AnswerNotStored", 3),
+    ("AppendNotIdempotent", 3),
+    ("RecoveryActsOnUnsynced", 570),
     ("CutNotRecorded", 1),
     ("CompletedBeforeWrite", 31),
     ("BlockRewritten", 201),
@@ -60,7 +60,7 @@ const OF_KEYSPACE: [(&str, u64); 7] = [
 
 /// The faults that the changes of the access policy detect.
 const OF_ACCESS: [(&str, u64); 3] =
-    [("PolicyNotConfirmed", 1), ("PolicyReadJoinedLate", 11), ("EnablingTakenForOff", 1)];
+    [("PolicyNotConfirmed", 1), ("PolicyReadJoinedLate", 32), ("EnablingTakenForOff", 1)];
 
 /// The faults that changes of members detect. `members` has scenarios for the others.
 const OF_MEMBERS: [(&str, u64); 12] = [

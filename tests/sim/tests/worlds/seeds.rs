@@ -4,10 +4,11 @@
 use sim::run::{Options, run};
 
 /// The number of seeds in the fixed range. Two tests share them, so that two cores can run in parallel.
-const SEEDS: u64 = 1400;
+/// `.ci/run` continues this range and the next one.
+const SEEDS: u64 = 200;
 
 /// The number of runs with clients of the etcd keyspace.
-const KEYSPACE_SEEDS: u64 = 300;
+const KEYSPACE_SEEDS: u64 = 50;
 
 /// The number of runs with changes of the access policy.
 const ACCESS_SEEDS: u64 = 20;
@@ -60,7 +61,7 @@ fn runs_of_the_keyspace_are_correct() {
     let options = Options { uses_keyspace: true, ..Options::default() };
     run_all_with(&options, " --keyspace", 0..KEYSPACE_SEEDS);
     let options = Options { disks_fill: true, ..options };
-    run_all_with(&options, " --keyspace --full-disks", 0..KEYSPACE_SEEDS / 10);
+    run_all_with(&options, " --keyspace --full-disks", 0..30);
 }
 
 #[test]
