@@ -11,8 +11,9 @@
 //! Invariants:
 //! - A node writes the file after its identity was opened, if it is missing or differs. A data directory of
 //!   an earlier version gets it at its first start that succeeds, and earlier versions ignore it.
-//! - Only messages and a start with etcd's settings depend on it. Its content is used only if it hashes to
-//!   the origin in the identity, which makes a checksum unnecessary.
+//!   A founder that recovers with `--join` writes it before its identity, because its flags lack the peers.
+//! - Only messages and a start with `--join` or etcd's settings depend on it. Its content is used only if it
+//!   hashes to the origin in the identity, which makes a checksum unnecessary.
 //!
 //! All functions block. They run when a node starts or is restored, under the lock of the directory.
 
@@ -30,8 +31,8 @@ use distribkv_shard::members::Catalog;
 use crate::host::exit::Exit;
 use crate::host::open::stable_hash;
 
-/// Writes the settings that the cluster id is made of, if the directory does not have them yet. A node can
-/// run without the file, so a failure is only logged.
+/// Writes the settings that the cluster id is made of, if the directory does not have them yet. A running
+/// node does not need the file, so a failure is only logged.
 pub fn write_or_warn(dir: &Path, cluster: &Cluster) {
     if let Err(error) = write(dir, cluster) {
         let file = dir.join(CLUSTER_FILE);
@@ -43,7 +44,12 @@ pub fn write_or_warn(dir: &Path, cluster: &Cluster) {
     }
 }
 
-fn write(dir: &Path, cluster: &Cluster) -> io::Result<()> {
+/// Like [`write_or_warn`], for a start that cannot be repeated without the file.
+///
+/// # Errors
+/// The file cannot be written.
+#[doc(hidden)]
+pub fn write(dir: &Path, cluster: &Cluster) -> io::Result<()> {
     let path = dir.join(CLUSTER_FILE);
     let text = encode(cluster);
     if fs::read(&path).is_ok_and(|found| found == text.as_bytes()) {

@@ -16,7 +16,7 @@ use distribkv_edge::members::Member;
 use distribkv_env::Env;
 use distribkv_env::executor::{CorePlacement, ExecutorOptions, start_executor};
 use distribkv_env::ring::RingEnv;
-use distribkv_log::LostDirectory;
+use distribkv_log::{CLUSTER_FILE, LostDirectory};
 use distribkv_shard::admission::Invitation;
 use distribkv_shard::config::Settings;
 use distribkv_shard::members::Founding;
@@ -205,7 +205,9 @@ impl Joiner {
             create_joined(env, &node, invitation).await?;
         } else {
             // Once the identity exists, a start with `--join` learns the founders only from this file.
-            cluster_file::write_or_warn(&self.settings.data_dir(), &self.settings.cluster);
+            let dir = self.settings.data_dir();
+            let failed = |source| Exit::Io { what: dir.join(CLUSTER_FILE).display().to_string(), source };
+            cluster_file::write(&dir, &self.settings.cluster).map_err(failed)?;
         }
         tracing::info!(node = %id, cluster = %catalog.cluster(), "joining the cluster");
         Ok(())

@@ -31,7 +31,7 @@
 //!
 //! Invariants:
 //! - The id of a directory is random and never changes. A start with conflicting settings is refused.
-//! - A recorded id is replaced only by that of a later recovery.
+//! - A recorded id is replaced only by that of a later recovery, or by the one that `members` names.
 //! - Every change is durable in both copies when the call returns.
 //! - The right to vote is never revoked.
 //! - A start creates no identity next to existing lanes, because their identity was lost.
@@ -59,8 +59,8 @@ const FORMAT_WITH_MINORS: u32 = 3;
 /// The version of a directory whose cluster has changed its members.
 pub const FORMAT_WITH_MEMBERS: u32 = 5;
 
-/// The name of the file beside the identity with the settings that the cluster id is made of, for people and
-/// for error messages. A directory of an earlier version has none.
+/// The name of the file beside the identity with the settings that the cluster id is made of, in readable
+/// form. A directory of an earlier version has none.
 pub const CLUSTER_FILE: &str = "cluster.toml";
 
 /// The prefix of the directories of lanes: `lane-0`, `lane-1`, …

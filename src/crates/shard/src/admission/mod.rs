@@ -42,7 +42,7 @@
 //! Invariants:
 //! - A welcome is sent after the directory is durably recorded. So is the start, unless that write lacks
 //!   space even in place, or a file descriptor: the write is then retried in the background.
-//! - A recorded directory is replaced only by one of a later recovery.
+//! - A recorded directory is replaced only by one of a later recovery, or by the one in the catalog.
 //! - Entitlement is durable before the runner learns of it, and is never revoked.
 //! - A node is entitled only after all its lanes exist durably, so a lane that is missing later was lost.
 //! - Of two links from the same core of another node the newer is kept, whichever cores of this node hold
