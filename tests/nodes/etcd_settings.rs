@@ -96,3 +96,18 @@ async fn check_metrics(cluster: &mut Cluster, metrics: &Node) {
     (2..=3).for_each(|id| cluster.kill(id));
     wait_for(metrics, "/metrics", 200, |page| sum(page, "etcd_server_has_leader") == 0.0).await;
 }
+
+#[tokio::test]
+async fn a_node_with_an_ignored_setting_drains_on_a_signal() {
+    let mut cluster = Cluster::new(1, &["--snapshot-count=10000"]);
+    cluster.start_all().await;
+    // The kernel may give a signal to any thread that does not block it. `sigwait` unblocks it while it waits.
+    let threads = std::fs::read_dir(format!("/proc/{}/task", cluster.node(1).process().id()));
+    for thread in threads.expect("the node runs").flatten() {
+        let Ok(status) = std::fs::read_to_string(thread.path().join("status")) else { continue };
+        let is_exiting = status.contains("Threads:\t0");
+        let blocks = !status.contains("SigBlk:\t0000000000000000");
+        assert!(blocks || is_exiting || status.starts_with("Name:\tsignals"), "{status}");
+    }
+    cluster.terminate(1).await.assert_prints(&["snapshot-count", "stopped"]);
+}

@@ -114,9 +114,12 @@ fn run_node(args: &NodeArgs) -> Result<(), Exit> {
     let recovery = args.recovery();
     let new_root_password = args.new_root_password().map_err(Exit::Usage)?;
     serve::follow_parent(args.die_with_parent)?;
+    // The first log line starts a thread, which has to inherit the signal mask.
+    let signals = serve::watch_signals()?;
     logging::start(&settings)?;
     notices.iter().for_each(|notice| tracing::warn!("{notice}"));
-    serve::run(settings, topology, args.profile_name(), recovery, new_root_password, planted)
+    let profile = args.profile_name();
+    serve::run(settings, topology, serve::Options { profile, recovery, new_root_password, planted }, signals)
 }
 
 /// Makes a panic on any thread abort the process: a node must not continue without one of its executors.

@@ -33,22 +33,35 @@ use crate::{data_dir, heap, output, recover, tls};
 /// File descriptors that are reserved for logs, tables and links: a quarter of all, within these bounds.
 const RESERVED_FILES: std::ops::RangeInclusive<u64> = 512..=32_768;
 
-/// Runs a node until it stops. `profile` is the name of its profile; `recovery` is set if its data directory
-/// was declared lost.
+/// The flags of a node that are no settings.
+pub struct Options {
+    /// The name of its profile.
+    pub profile: String,
+    /// Set if its data directory was declared lost.
+    pub recovery: Option<LostDirectory>,
+    pub new_root_password: Option<String>,
+    pub planted: Planted,
+}
+
+/// The result of [`watch_signals`].
+pub struct Signals {
+    starting: Starting,
+    stop_signal: Notification,
+}
+
+/// Runs a node until it stops.
 pub fn run(
     mut settings: Settings,
     mut topology: Topology,
-    profile: String,
-    mut recovery: Option<LostDirectory>,
-    new_root_password: Option<String>,
-    planted: Planted,
+    options: Options,
+    signals: Signals,
 ) -> Result<(), Exit> {
-    let starting = Starting::default();
+    let Options { profile, mut recovery, new_root_password, planted } = options;
+    let Signals { starting, stop_signal } = signals;
     let not_ignored = |source| Exit::Io { what: "ignoring SIGXFSZ".into(), source };
     process::ignore_file_size_signal().map_err(not_ignored)?;
     let not_raised = |source| Exit::Io { what: "raising the limit on open files".into(), source };
     let open_files_max = process::raise_open_files().map_err(not_raised)?;
-    let stop_signal = watch_signals(&starting)?;
     output::start();
     let joins = join::follow_directory(&mut settings, &mut topology)?;
     let tls = tls::start(&settings, &topology.own.address)?;
@@ -142,11 +155,12 @@ fn connections_max(open_files_max: u64, cores: u32) -> usize {
 }
 
 /// Handles the signals that stop the process: exits immediately while cores are starting, and notifies core 0
-/// through the returned notification afterwards.
-fn watch_signals(starting: &Starting) -> Result<Notification, Exit> {
+/// through the returned notification afterwards. Call it before the process has a second thread.
+pub fn watch_signals() -> Result<Signals, Exit> {
     let failed = |source| Exit::Io { what: "handling signals".into(), source };
-    let (notifier, notification) = signal::notification();
-    let starting = starting.clone();
+    let (notifier, stop_signal) = signal::notification();
+    let starting = Starting::default();
+    let signals = Signals { starting: starting.clone(), stop_signal };
     signal::watch(move |signal| {
         if starting.is_starting() {
             tracing::info!(signal, "stopped during startup");
@@ -156,7 +170,7 @@ fn watch_signals(starting: &Starting) -> Result<Notification, Exit> {
         tracing::info!(signal, "stopping");
     })
     .map_err(failed)?;
-    Ok(notification)
+    Ok(signals)
 }
 
 fn listen(place: &Place, cores: usize) -> Result<Listeners, Exit> {
