@@ -22,6 +22,7 @@ use std::io::{self, Write as _};
 use std::path::Path;
 
 use distribkv_base::ids::{ClusterId, NodeId};
+use distribkv_log::metadata::etcd_guard;
 use distribkv_log::metadata::identity::{self, Identity};
 use distribkv_log::metadata::mirrored_file::{self, MirroredKind};
 use distribkv_log::{CLUSTER_FILE, Disagreement, OpenError};
@@ -31,9 +32,16 @@ use distribkv_shard::members::Catalog;
 use crate::host::exit::Exit;
 use crate::host::open::stable_hash;
 
-/// Writes the settings that the cluster id is made of, if the directory does not have them yet. A running
-/// node does not need the file, so a failure is only logged.
+/// Writes the settings that the cluster id is made of, and the guard against etcd, if the directory does not
+/// have them yet. A running node needs neither, so a failure is only logged.
 pub fn write_or_warn(dir: &Path, cluster: &Cluster) {
+    if let Err(error) = etcd_guard::write(dir) {
+        tracing::warn!(
+            dir = %dir.display(),
+            %error,
+            "cannot write member/snap/db, which keeps etcd out of this directory: the next start tries again"
+        );
+    }
     if let Err(error) = write(dir, cluster) {
         let file = dir.join(CLUSTER_FILE);
         tracing::warn!(

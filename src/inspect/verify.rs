@@ -11,6 +11,7 @@ use std::path::Path;
 
 use distribkv_base::ids::{Index, LaneId, ShardId};
 use distribkv_log::format::segment::{segment_name, segment_of_name};
+use distribkv_log::metadata::etcd_guard::MEMBER_DIR;
 use distribkv_log::metadata::identity::{self, Identity};
 use distribkv_log::metadata::manifest::{Manifest, table_name, table_of_name};
 use distribkv_log::metadata::mirrored_file::MirroredKind;
@@ -142,7 +143,7 @@ pub fn verify(files: &impl Files) -> io::Result<Report> {
         }
     }
     unknown_files(&names, "", &mut report, |name| {
-        ["LOCK", CLUSTER_FILE].contains(&name)
+        ["LOCK", CLUSTER_FILE, MEMBER_DIR].contains(&name)
             || lane_of(name).is_some()
             || MirroredKind::Identity.names().contains(&name)
             || MirroredKind::Starts.names().contains(&name)

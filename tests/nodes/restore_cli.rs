@@ -88,7 +88,7 @@ async fn a_piped_backup_is_verified_before_it_is_restored() {
     }
     let restored = restore_piped(&cluster, &bytes, &dir);
     assert!(restored.status.success(), "{}", String::from_utf8_lossy(&restored.stderr));
-    assert_eq!(names(&dir), ["LOCK", "cluster.toml", "identity-a", "identity-b", "lane-0"]);
+    assert_eq!(names(&dir), ["LOCK", "cluster.toml", "identity-a", "identity-b", "lane-0", "member"]);
     assert_serves(&mut cluster, dir.clone()).await;
     assert_fails(&restore_piped(&cluster, &bytes, &dir), 2, &["not empty", "Nothing was changed"]);
     // Standard input by its device name, and standard input redirected from a file.
@@ -222,7 +222,7 @@ async fn a_node_with_peers_refuses_to_repeat_a_restore_that_may_have_had_clients
 }
 
 #[tokio::test]
-async fn a_directory_of_etcd_is_refused_unless_it_has_a_node() {
+async fn a_directory_of_etcd_is_refused_with_or_without_a_node() {
     let (mut cluster, file) = backed_up().await;
     let (etcd, own) = (cluster.dir().join("etcd"), cluster.node(1).data_dir.clone());
     for dir in [&etcd, &own] {
@@ -251,7 +251,28 @@ async fn a_directory_of_etcd_is_refused_unless_it_has_a_node() {
         .restore_node(1, &etcd.join("member/snap/db"), &[])
         .await
         .assert_error(17, &["nor a snapshot of etcd"]);
+    let mut beside = cluster.bare_command(1);
+    beside.arg("--data-dir").arg(&own);
+    let ways = ["two stores", "member out of the directory", "kvserver restore --from"];
+    Process::start(beside).wait_for_exit().await.assert_error(15, &ways);
+    fs::remove_dir_all(own.join("member")).expect("the node is stopped");
     assert_serves(&mut cluster, own).await;
+}
+
+#[tokio::test]
+async fn new_restored_and_older_directories_get_a_file_at_which_etcd_fails() {
+    let has_guard = |dir: &Path| {
+        let text = fs::read_to_string(dir.join("member/snap/db")).unwrap_or_default();
+        text.contains("distribKV") && dir.join("member/wal").is_dir()
+    };
+    let (mut cluster, file) = backed_up().await;
+    assert!(has_guard(&cluster.node(1).data_dir));
+    cluster.restore_node(1, &file, &[]).await.assert_prints(&["restored"]);
+    let restored = cluster.node(1).data_dir.clone();
+    assert!(has_guard(&restored));
+    fs::remove_dir_all(restored.join("member")).expect("the node is stopped");
+    assert_serves(&mut cluster, restored.clone()).await;
+    assert!(has_guard(&restored));
 }
 
 #[tokio::test]

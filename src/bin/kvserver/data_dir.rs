@@ -7,6 +7,7 @@ use std::path::Path;
 
 use distribkv::host::cluster_file::has_identity;
 use distribkv::host::exit::Exit;
+use distribkv_log::metadata::etcd_guard;
 
 /// The lock file of a data directory.
 pub const LOCK_FILE: &str = "LOCK";
@@ -25,6 +26,7 @@ pub fn create(dir: &Path) -> io::Result<()> {
 /// Creates the directory if it is missing, and locks it for this process. Closing the file unlocks it.
 pub fn lock(dir: &Path) -> Result<File, Exit> {
     refuse_etcd(dir)?;
+    refuse_two_stores(dir)?;
     let failed = |source| Exit::Io { what: format!("data directory {}", dir.display()), source };
     create(dir).map_err(failed)?;
     let file = File::create(dir.join(LOCK_FILE)).map_err(failed)?;
@@ -35,11 +37,26 @@ pub fn lock(dir: &Path) -> Result<File, Exit> {
     }
 }
 
-/// Refuses a directory with the files of etcd, unless an earlier version has created a node next to them.
+/// Refuses the directory of a node if it also has a store of etcd: either may be the one that is meant.
+fn refuse_two_stores(dir: &Path) -> Result<(), Exit> {
+    let Some(found) = etcd_guard::etcd_store(dir) else { return Ok(()) };
+    let folder = found.split('/').next().unwrap_or(found);
+    let text = format!(
+        "{} has two stores: that of this node, and one of etcd ({found}). To keep the data of this node, move \
+         {} out of the directory. To continue with the data of etcd, stop all nodes, move their data \
+         directories away, and run `kvserver restore --from SNAPSHOT` with the flags of each node. Nothing \
+         was changed",
+        dir.display(),
+        dir.join(folder).display()
+    );
+    Err(Exit::Message { code: FOREIGN, text })
+}
+
+/// Refuses a directory that has the files of etcd, and no node.
 pub fn refuse_etcd(dir: &Path) -> Result<(), Exit> {
     let has = |path: &&str| dir.join(path).exists();
     match ETCD_PATHS.into_iter().find(has) {
-        Some(found) if !has_identity(dir) => Err(Exit::Message {
+        Some(found) if !has_identity(dir) && !etcd_guard::is_written(dir) => Err(Exit::Message {
             code: FOREIGN,
             text: format!(
                 "{} is a data directory of etcd (it contains {found}), which distribKV cannot read. To \

@@ -18,6 +18,7 @@ use distribkv_edge::etcd_snapshot::{Contents, HashCheck, MAGIC_END, SnapshotErro
 use distribkv_env::executor::{CorePlacement, ExecutorOptions, start_executor};
 use distribkv_env::os::process;
 use distribkv_env::ring::RingEnv;
+use distribkv_log::metadata::etcd_guard;
 use distribkv_shard::config::Settings;
 use distribkv_shard::route::place::GroupKind;
 
@@ -228,7 +229,8 @@ fn check_empty(dir: &Path) -> Result<(), Exit> {
     };
     for entry in entries {
         let name = entry.map_err(failed)?.file_name();
-        if !is_ignored(&name) {
+        let is_guard = name == etcd_guard::MEMBER_DIR && etcd_guard::is_written(dir);
+        if !is_ignored(&name) && !is_guard {
             return Err(Exit::Usage(format!(
                 "--data-dir {} is not empty, it contains {}: a node is restored into an empty directory. Use \
                  another one, or empty it if an interrupted restore left this. Nothing was changed",
