@@ -111,3 +111,54 @@ async fn a_node_with_an_ignored_setting_drains_on_a_signal() {
     }
     cluster.terminate(1).await.assert_prints(&["snapshot-count", "stopped"]);
 }
+
+/// Asserts that a node refuses a YAML file together with a flag. `URL` stands for a free address.
+async fn assert_file_is_refused(cluster: &Cluster, text: &str, flag: &str, cause: &str) {
+    let text = format!("listen-peer-urls: http://{}\n{}", new_address(), text.replace("URL", &new_address()));
+    std::fs::write(cluster.dir().join("etcd.yml"), text).expect("it is writable");
+    let mut command = Command::new(env!("CARGO_BIN_EXE_kvserver"));
+    command.args([&die_with_parent_flag(), "--profile=dev", "--config-file=etcd.yml"]);
+    command.args(flag.replace("URL", &new_address()).split_whitespace()).current_dir(cluster.dir());
+    Process::start(command).wait_for_exit().await.assert_error(2, &[cause]);
+}
+
+#[tokio::test]
+async fn a_file_with_discovery_is_refused() {
+    let cluster = Cluster::new(0, &[]);
+    for (section, cause) in
+        [("{token: t}", "config.token"), ("{client: {endpoints: [h]}}", "client.endpoints")]
+    {
+        let text = format!("listen-client-urls: http://URL\ndiscovery-config: {section}");
+        assert_file_is_refused(&cluster, &text, "", cause).await;
+    }
+}
+
+#[tokio::test]
+async fn a_leftover_flag_does_not_hide_the_data_of_a_file() {
+    let mut cluster = Cluster::quick(1).await;
+    cluster.kill(1);
+    for (line, flag, cause) in [
+        ("data-dir: node-1", "--data-dir=old", "the data of --config-file is in node-1"),
+        ("initial-cluster-state: existing", "--initial-cluster-state=new", "overrides initial-cluster-state"),
+        ("---\ndata-dir: old", "", "several documents"),
+    ] {
+        assert_file_is_refused(&cluster, &format!("listen-client-urls: http://URL\n{line}"), flag, cause)
+            .await;
+    }
+    assert!(!cluster.dir().join("old").exists());
+}
+
+#[tokio::test]
+async fn a_leftover_flag_does_not_remove_a_protection_of_a_file() {
+    let cluster = Cluster::new(0, &[]);
+    let text = "listen-client-urls: https://URL\n\
+                client-transport-security: {cert-file: c, key-file: k, trusted-CA-file: ca, client-cert-auth: true}";
+    for (flag, cause) in [
+        ("--listen-client-urls=http://URL", "without the TLS of --config-file"),
+        ("--listen-client-http-urls=http://URL", "without the TLS of --config-file"),
+        ("--trusted-ca-file=old", "overrides client-transport-security.trusted-CA-file"),
+        ("--client-cert-auth=false", "overrides client-transport-security.client-cert-auth"),
+    ] {
+        assert_file_is_refused(&cluster, text, flag, cause).await;
+    }
+}

@@ -20,7 +20,7 @@ use distribkv_shard::members::{address_of, is_unspecified};
 use super::EtcdSettings;
 use super::url::{Place, Url};
 
-const NAME_DEFAULT: &str = "default";
+pub(super) const NAME_DEFAULT: &str = "default";
 const TOKEN_DEFAULT: &str = "etcd-cluster";
 const CLIENT_URL_DEFAULT: &str = "http://localhost:2379";
 pub const PEER_ADDRESS_DEFAULT: &str = "localhost:2380";

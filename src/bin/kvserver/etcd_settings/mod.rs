@@ -5,6 +5,7 @@
 //! | `table` | every setting and its meaning |
 //! | `sources` | reads the command line, the environment and the file |
 //! | `members`, `url` | nodes and listeners from names and URLs |
+//! | `overrides` | refuses the flags that would hide the file's data or remove its protections |
 //!
 //! A flag overrides the file, and the file overrides a variable.
 //!
@@ -18,6 +19,7 @@ use distribkv_shard::config::Node;
 use table::{Meaning, Scope};
 
 mod members;
+mod overrides;
 mod sources;
 mod table;
 mod url;
@@ -120,10 +122,11 @@ impl EtcdSettings {
 
     /// Checks that a node with these settings gives every protection that was asked for.
     pub fn check_protections(&self, node: &Node, topology: &Topology) -> Result<(), String> {
+        self.check_overrides(node)?;
         for given in &self.all {
             let Some(row) = given.row else { continue };
-            // A later value replaces it.
-            if self.get(row.name).is_some_and(|newest| newest != given) {
+            // A later value replaces it. In etcd, none replaces that of the file.
+            if !given.is_of_file() && self.get(row.name).is_some_and(|newest| newest != given) {
                 continue;
             }
             let value = given.value.to_string_lossy();

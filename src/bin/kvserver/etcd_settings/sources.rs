@@ -11,6 +11,16 @@ use super::table::{FALSE, Meaning, Row, TRUE};
 /// The subcommands that have no flags of a node.
 const OTHER_COMMANDS: [&str; 4] = ["local", "verify", "dump", "help"];
 
+/// The maps of a YAML file that contain settings.
+const SECTIONS: [&str; 6] = [
+    "client-transport-security",
+    "peer-transport-security",
+    "discovery-config",
+    "discovery-config.client",
+    "clienttlsinfo",
+    "peertlsinfo",
+];
+
 /// A setting as it was given.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Given {
@@ -52,6 +62,10 @@ impl Given {
 
     pub fn is_variable(&self) -> bool {
         matches!(self.source, Source::Variable(_))
+    }
+
+    pub fn is_of_file(&self) -> bool {
+        matches!(self.source, Source::File(_))
     }
 
     /// The setting as a flag of `kvserver`, if that has one.
@@ -131,21 +145,30 @@ pub fn variables(all: impl Iterator<Item = (OsString, OsString)>) -> Vec<Given> 
     given
 }
 
-/// The settings of a YAML file that are not empty.
+/// The settings of a YAML file that are not empty. As in etcd, the letter case of a key does not matter.
 pub fn file(text: &str) -> Result<Vec<Given>, String> {
+    let mut documents = YamlLoader::load_from_str(text).map_err(|error| error.to_string())?;
+    documents.retain(|document| !document.is_null() && !document.is_badvalue());
+    if documents.len() > 1 {
+        return Err("it has several documents, of which etcd reads only the first: remove `---`".into());
+    }
     let mut given = Vec::new();
-    for document in YamlLoader::load_from_str(text).map_err(|error| error.to_string())? {
-        for (key, value) in entries(&document, "the file")? {
-            if !matches!(key, "client-transport-security" | "peer-transport-security") {
-                given.extend(of_entry(key, key.into(), value)?);
-                continue;
-            }
-            for (inner, value) in entries(value, key)? {
-                given.extend(of_entry(&flag_in_section(key, inner), format!("{key}.{inner}"), value)?);
-            }
-        }
+    for (key, value) in entries(documents.first().unwrap_or(&Yaml::Null), "the file")? {
+        add_entry(key, value, &mut given)?;
     }
     Ok(given)
+}
+
+/// Adds a setting, or those of a section. `path` has the keys from the top of the file, with dots.
+fn add_entry(path: &str, value: &Yaml, given: &mut Vec<Given>) -> Result<(), String> {
+    let folded = path.to_uppercase().to_lowercase();
+    if !SECTIONS.contains(&&*folded) {
+        given.extend(of_entry(&flag_of_path(&folded), path.into(), value)?);
+        return Ok(());
+    }
+    entries(value, path)?
+        .into_iter()
+        .try_for_each(|(key, value)| add_entry(&format!("{path}.{key}"), value, given))
 }
 
 fn entries<'a>(map: &'a Yaml, what: &str) -> Result<Vec<(&'a str, &'a Yaml)>, String> {
@@ -167,14 +190,22 @@ fn entries<'a>(map: &'a Yaml, what: &str) -> Result<Vec<(&'a str, &'a Yaml)>, St
     Ok(all)
 }
 
-/// The flag of a key in one of the two sections about TLS.
-fn flag_in_section(section: &str, key: &str) -> String {
-    match (section.starts_with("peer"), key) {
-        (true, "allowed-cn" | "allowed-hostname") => format!("peer-cert-{key}"),
-        (true, _) => format!("peer-{key}"),
-        (false, "allowed-cn" | "allowed-hostname") => format!("client-cert-{key}"),
-        (false, "crl-file") => format!("client-{key}"),
-        (false, _) => key.to_owned(),
+/// The flag of a path in lower case.
+fn flag_of_path(path: &str) -> String {
+    let Some((section, key)) = path.rsplit_once('.') else { return path.to_owned() };
+    match (section, key) {
+        ("peer-transport-security", "allowed-cn" | "allowed-hostname") => format!("peer-cert-{key}"),
+        ("peer-transport-security", _) => format!("peer-{key}"),
+        ("client-transport-security", "allowed-cn" | "allowed-hostname") => format!("client-cert-{key}"),
+        ("client-transport-security", "crl-file") => format!("client-{key}"),
+        ("client-transport-security", _) => key.to_owned(),
+        ("discovery-config" | "discovery-config.client", _) => format!("discovery-{key}"),
+        // etcd also fills the fields of its Go structs, and these are not overwritten afterwards.
+        ("clienttlsinfo", "crlfile") => "client-crl-file".into(),
+        ("peertlsinfo", "crlfile") => "peer-crl-file".into(),
+        ("clienttlsinfo", "allowedcn" | "allowedhostname") => key.replace("allowed", "client-cert-allowed-"),
+        ("peertlsinfo", "allowedcn" | "allowedhostname") => key.replace("allowed", "peer-cert-allowed-"),
+        _ => path.to_owned(),
     }
 }
 

@@ -129,3 +129,25 @@ fn a_wrong_setting_is_named_with_its_cause() {
         assert!(error.contains(cause), "{environment} {line}: {error}");
     }
 }
+
+fn resolve_file(text: &str, environment: &str, flags: &str) -> Result<NodeSettings, String> {
+    let file = tempfile::NamedTempFile::new().expect("a temporary file");
+    std::fs::write(&file, text).expect("it is writable");
+    resolve(environment, &format!("--config-file {} {flags}", file.path().display()))
+}
+
+#[test]
+fn the_keys_of_a_file_have_any_letter_case() {
+    let text = "Listen-Client-URLs: https://h:1\n\
+                Client-Transport-Security: {cert-file: c, key-file: k, trusted-CA-file: ca}";
+    assert_eq!(resolve_file(text, "", "").expect("valid").settings.node.trusted_ca_file, Some("ca".into()));
+}
+
+#[test]
+fn settings_beside_a_file_apply_if_they_lose_nothing() {
+    let text = "data-dir: unused\nlisten-client-urls: https://h:1\n\
+                discovery-config: {token: '', client: {}}\n\
+                client-transport-security: {cert-file: c, key-file: k, trusted-ca-file: ca}";
+    let flags = "--data-dir other --listen-client-urls https://h:2 --trusted-ca-file ca --client-cert-auth";
+    assert_eq!(resolve_file(text, "", flags).expect("valid").settings.data_dir(), PathBuf::from("other"));
+}
