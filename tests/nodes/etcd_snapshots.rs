@@ -157,3 +157,26 @@ async fn a_damaged_file_is_refused_and_leaves_nothing() {
     }
     cluster.restore_node(1, &file, &["--skip-hash-check"]).await.assert_prints(&["3 keys"]);
 }
+
+#[tokio::test]
+async fn a_snapshot_has_the_deletes_of_its_revision_and_a_storage_version() {
+    let mut cluster = Cluster::quick(1).await;
+    let (file, mut client) = (cluster.backup_file(), kv(cluster.node(1)));
+    let has = |part: &[u8]| fs::read(&file).expect("it exists").windows(part.len()).any(|it| it == part);
+    let tombstone = |revision: i64, sub: u64, message: &[u8]| {
+        [&revision.to_be_bytes()[..], b"_", &sub.to_be_bytes(), b"t", message].concat()
+    };
+    for key in ["a", "b", "c"] {
+        client.put(put(key, "v")).await.expect("it is served");
+    }
+    let delete = pb::DeleteRangeRequest { key: "b".into(), range_end: "d".into(), prev_kv: false };
+    client.delete_range(delete).await.expect("it is served");
+    save(cluster.node(1), "", &file).await;
+    assert!(has(&tombstone(5, 0, b"\x0a\x01b")) && has(&tombstone(5, 1, b"\x0a\x01c")));
+    assert!(has(b"storageVersion3.6.0"));
+
+    restore(&mut cluster, &file, "1 keys and 0 leases of revision 5").await;
+    let header = kv(cluster.node(1)).range(get("a")).await.expect("it is served").into_inner().header;
+    save(cluster.node(1), "", &file).await;
+    assert!(has(&tombstone(header.expect("a header").revision, 0, b"")), "a revision without a change");
+}

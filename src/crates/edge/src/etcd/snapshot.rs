@@ -16,7 +16,9 @@ use distribkv_client::wire::etcdserverpb as pb;
 use distribkv_env::Env;
 use distribkv_shard::route::call::Consistency;
 use distribkv_state::auth::Policy;
-use distribkv_state::mvcc::{Answer, KeyRange, LeaseId, Op, OpResult, Query, Range, Txn};
+use distribkv_state::mvcc::{
+    Answer, EventKind, EventsQuery, KeyRange, LeaseId, Op, OpResult, Position, Query, Range, Txn,
+};
 use futures_lite::future::{or, yield_now};
 use prost::Message as _;
 
@@ -43,8 +45,8 @@ const BATCH_BYTES_MAX: usize = 1 << 20;
 /// The memory of a [`Note`] without its key.
 const NOTE_BYTES: usize = 96;
 
-/// A live key with its revision, and the length of its message.
-type Note = (Revision, Box<[u8]>, usize);
+/// A key with its revision, and the length of its message. `None`: the newest revision has deleted it.
+type Note = (Revision, Box<[u8]>, Option<usize>);
 
 /// The first keys after a position, in the order of their revisions.
 #[derive(Default)]
@@ -120,15 +122,18 @@ impl<E: Env, S: Store> Export<'_, E, S> {
     async fn scan(&mut self, start: Option<&Note>) -> Result<Window, SendError> {
         let range = Range { keys: KeyRange::all(), revision: Some(self.revision), ..Range::default() };
         let (mut pages, mut window) = (Pages::new(range, Consistency::Stale), Window::default());
+        let mut add = |note: Note| {
+            if start.is_none_or(|start| *start <= note) {
+                window.add(note, self.call.options().answer_bytes_max / 4);
+            }
+        };
         while !pages.is_complete() {
             let (page, _memory) = self.answers.unless_gone(pages.next(self.call)).await?;
             for kv in page.value.kvs {
-                let note = (kv.mod_revision, kv.key[..].into(), key_value(kv).encoded_len());
-                if start.is_none_or(|start| *start <= note) {
-                    window.add(note, self.call.options().answer_bytes_max / 4);
-                }
+                add((kv.mod_revision, kv.key[..].into(), Some(key_value(kv).encoded_len())));
             }
         }
+        self.answers.unless_gone(note_deletes(self.call, self.revision, add)).await?;
         Ok(window)
     }
 
@@ -148,7 +153,7 @@ impl<E: Env, S: Store> Export<'_, E, S> {
             let Some(end) = end else { break };
             window = Rc::new(self.scan(Some(&end)).await?);
         }
-        writer.end_keys();
+        writer.end_keys(self.revision);
         for batch in leases.chunks(BATCH_KEYS_MAX) {
             batch.iter().for_each(|(lease, ttl)| writer.push_lease(*lease, *ttl));
             self.send(writer.take_output(BLOB_BYTES)).await?;
@@ -164,7 +169,7 @@ impl<E: Env, S: Store> Export<'_, E, S> {
                 && bytes < BATCH_BYTES_MAX
                 && let Some(note) = notes.next()
             {
-                bytes += note.2;
+                bytes += note.2.unwrap_or(note.1.len());
                 batch.push(note);
             }
             if batch.is_empty() {
@@ -172,11 +177,14 @@ impl<E: Env, S: Store> Export<'_, E, S> {
             }
             let messages = match self.remaining {
                 Some(_) => self.answers.unless_gone(messages_of(self.call, self.revision, &batch)).await?,
-                None => batch.iter().map(|(.., length)| vec![0; *length].into()).collect(),
+                None => batch.iter().map(|(.., length)| length.map(|it| vec![0; it].into())).collect(),
             };
-            for ((modified, _, length), message) in batch.drain(..messages.len()).zip(messages) {
-                bytes -= length;
-                writer.push_key(*modified, message);
+            for ((modified, key, length), message) in batch.drain(..messages.len()).zip(messages) {
+                bytes -= length.unwrap_or(key.len());
+                match length {
+                    Some(_) => writer.push_key(*modified, message.ok_or_else(error::mismatch)?),
+                    None => writer.push_delete(*modified, key),
+                }
             }
             self.send(writer.take_output(BLOB_BYTES)).await?;
         }
@@ -219,12 +227,39 @@ impl Window {
     }
 }
 
-/// Reads the messages of the first keys of a batch, at least one.
+/// Notes the keys that a revision has deleted.
+async fn note_deletes<E: Env, S: Store>(
+    call: &Call<'_, E, S>,
+    revision: Revision,
+    mut add: impl FnMut(Note),
+) -> Result<(), Status> {
+    let mut from = Position { revision, sub: 0 };
+    while from.revision == revision {
+        let query_of = |_, bytes_max| {
+            let keys = KeyRange::all();
+            Query::Events(EventsQuery { from, keys, wants_previous: false, is_live: false, bytes_max })
+        };
+        let (served, _memory) = read_some(call, 1, query_of, Consistency::Stale).await?;
+        let Answer::Events(page) = served.value else { return Err(error::mismatch()) };
+        if page.next <= from {
+            return Err(error::mismatch());
+        }
+        for event in page.events {
+            if event.kind == EventKind::Delete && event.kv.mod_revision == revision {
+                add((revision, event.kv.key[..].into(), None));
+            }
+        }
+        from = page.next;
+    }
+    Ok(())
+}
+
+/// Reads the messages of the first keys of a batch, at least one. `None`: the key does not exist.
 async fn messages_of<E: Env, S: Store>(
     call: &Call<'_, E, S>,
     revision: Revision,
     batch: &[&Note],
-) -> Result<Vec<Bytes>, Status> {
+) -> Result<Vec<Option<Bytes>>, Status> {
     let read = |(_, key, _): &&Note| {
         let keys = KeyRange::single(Bytes::copy_from_slice(key));
         Op::Range(Range { keys, revision: Some(revision), ..Range::default() })
@@ -236,7 +271,7 @@ async fn messages_of<E: Env, S: Store>(
     let (served, _memory) = read_some(call, batch.len() as u64, query_of, Consistency::Stale).await?;
     let Answer::Op(OpResult::Txn(txn)) = served.value else { return Err(error::mismatch()) };
     let message = |result| match result {
-        OpResult::Range(mut found) => Some(key_value(found.kvs.pop()?).encode_to_vec().into()),
+        OpResult::Range(mut found) => Some(found.kvs.pop().map(|kv| key_value(kv).encode_to_vec().into())),
         _ => None,
     };
     txn.results.into_iter().map(message).collect::<Option<_>>().ok_or_else(error::mismatch)
@@ -249,7 +284,7 @@ mod tests {
     #[test]
     fn consecutive_windows_have_every_key_once_and_in_order() {
         let notes: Vec<Note> =
-            (0..50_u8).map(|key| (Revision(u64::from(key) * 7 % 11), [key].into(), 0)).collect();
+            (0..50_u8).map(|key| (Revision(u64::from(key) * 7 % 11), [key].into(), Some(0))).collect();
         let (mut start, mut found) = (None, Vec::new());
         while found.is_empty() || start.is_some() {
             let mut window = Window::default();

@@ -22,6 +22,8 @@ pub(super) const ROLES: &str = "authRoles";
 pub(super) const UNUSED: [&str; 4] = ["alarm", "cluster", "members", "members_removed"];
 
 pub(super) const COMPACTIONS: [&str; 2] = ["finishedCompactRev", "scheduledCompactRev"];
+/// The oldest value of `storageVersion`. etcd 3.6 refuses a higher one, and earlier versions ignore it.
+pub(super) const STORAGE_VERSION: &str = "3.6.0";
 pub(super) const AUTH_ENABLED: &str = "authEnabled";
 pub(super) const AUTH_REVISION: &str = "authRevision";
 

@@ -28,7 +28,7 @@ fn file_of(keys: &[KeyValue]) -> Vec<u8> {
             writer.push_key(kv.mod_revision, key_value(kv.clone()).encode_to_vec().into());
             file.extend(writer.take_output(10_000).unwrap_or_default());
         }
-        writer.end_keys();
+        writer.end_keys(Revision(1 << 40));
         writer.push_lease(LeaseId(-5), 60);
         let (plan, rest) = writer.finish(Revision(1 << 40), &Policy::default());
         (plan, [file, rest].concat())
@@ -65,7 +65,7 @@ fn the_empty_entry_of_a_bumped_revision_is_no_key() {
     let write = |plan| {
         let mut writer = SnapshotWriter::new(plan);
         writer.push_key(Revision(1000), Default::default());
-        writer.end_keys();
+        writer.end_keys(Revision(1000));
         writer.finish(Revision(1000), &Policy::default())
     };
     let (_, file) = write(Some(write(None).0));

@@ -1,9 +1,11 @@
 //! Writes keys, leases, users and roles as a snapshot of etcd. It is compacted at its revision.
+//!
+//! etcd serves a watch from the compacted revision, so the file needs the deletes of that revision too.
 
 use aws_lc_rs::digest::{Context, SHA256};
 use bytes::Bytes;
 use distribkv_base::ids::Revision;
-use distribkv_client::wire::authpb;
+use distribkv_client::wire::{authpb, mvccpb};
 use distribkv_state::auth::{PasswordHash, Policy};
 use distribkv_state::mvcc::LeaseId;
 use prost::Message as _;
@@ -41,12 +43,29 @@ impl SnapshotWriter {
 
     /// Adds an encoded `mvccpb.KeyValue`. The revisions must not fall.
     pub(crate) fn push_key(&mut self, modified: Revision, message: Bytes) {
-        let sub = if self.last.0 == modified { self.last.1 } else { 0 };
-        self.last = (modified, sub + 1);
-        self.tree.push(revision_key(modified, sub), message);
+        let key = self.next_key(modified);
+        self.tree.push(key, message);
     }
 
-    pub(crate) fn end_keys(&mut self) {
+    /// Adds the delete of a key, in the same order.
+    pub(crate) fn push_delete(&mut self, deleted: Revision, key: &[u8]) {
+        let tombstone = [&self.next_key(deleted)[..], b"t"].concat();
+        let message = mvccpb::KeyValue { key: Bytes::copy_from_slice(key), ..Default::default() };
+        self.tree.push(tombstone.into(), message.encode_to_vec().into());
+    }
+
+    fn next_key(&mut self, revision: Revision) -> Bytes {
+        let sub = if self.last.0 == revision { self.last.1 } else { 0 };
+        self.last = (revision, sub + 1);
+        revision_key(revision, sub)
+    }
+
+    /// `etcdutl` takes the last entry for the revision of the file. The revision of a restore has no change, so
+    /// it gets a delete of the empty key, which is in no watcher's range.
+    pub(crate) fn end_keys(&mut self, revision: Revision) {
+        if self.last.0.max(Revision(1)) < revision {
+            self.push_delete(revision, b"");
+        }
         self.tree.end_bucket(schema::KEYS);
     }
 
@@ -102,7 +121,7 @@ impl SnapshotWriter {
         self.tree.end_bucket(schema::ROLES);
     }
 
-    /// The entries of etcd 3.5, which earlier and later versions read too. `etcdutl` replaces the position.
+    /// The entries of etcd 3.6, which earlier and later versions read too. `etcdutl` replaces the position.
     fn write_meta(&mut self, revision: Revision) {
         let one = Bytes::from(1_u64.to_be_bytes().to_vec());
         self.tree.push("confState".into(), r#"{"voters":[1],"auto_leave":false}"#.into());
@@ -111,6 +130,7 @@ impl SnapshotWriter {
         for name in schema::COMPACTIONS.into_iter().filter(|_| revision > Revision(1)) {
             self.tree.push(name.into(), revision_key(revision, 0));
         }
+        self.tree.push("storageVersion".into(), schema::STORAGE_VERSION.into());
         self.tree.push("term".into(), one);
         self.tree.end_bucket(schema::META);
     }
