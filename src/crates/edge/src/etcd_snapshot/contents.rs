@@ -6,13 +6,13 @@ use aws_lc_rs::digest::{Context, SHA256};
 use bytes::Bytes;
 use distribkv_base::ids::Revision;
 use distribkv_client::wire::mvccpb;
-use distribkv_state::auth::{Mode, PasswordHash, Policy, Refusal, Role, Secret, User};
-use distribkv_state::mvcc::{KEY_BYTES_MAX, KeyRange, KeyValue, LEASES_MAX, LeaseId};
+use distribkv_state::auth::{Mode, PasswordHash, Policy, Refusal, Secret, User};
+use distribkv_state::mvcc::{KEY_BYTES_MAX, KeyValue, LEASES_MAX, LeaseId};
 use prost::Message;
 
+use super::roles::role_of;
 use super::schema::{self, HASH_BYTES};
 use super::tree_reader::{Entry, ReadAt, SnapshotError, TreeReader, damaged};
-use crate::etcd::convert::permission_of;
 
 /// The bytes that are hashed at a time.
 const PIECE_BYTES: usize = 1 << 20;
@@ -162,12 +162,7 @@ impl Contents {
 
     fn add_role(&mut self, entry: &Entry) -> Result<(), SnapshotError> {
         let schema::Role { name, permissions } = decode(entry.value.clone(), "a role")?;
-        let granted = permissions.into_iter().map(|granted| {
-            Some((KeyRange { key: granted.key, end: granted.range_end }, permission_of(granted.perm_type)?))
-        });
-        let granted =
-            granted.collect::<Option<_>>().ok_or_else(|| damaged(format!("role {name:?} is invalid")))?;
-        self.policy.roles.insert(name, Role::new(granted));
+        self.policy.roles.insert(name, role_of(permissions));
         Ok(())
     }
 

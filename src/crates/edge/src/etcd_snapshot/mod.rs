@@ -6,12 +6,14 @@
 //! | `tree_reader`, `tree_writer` | visits the entries of a file; writes a file in one direction |
 //! | `schema` | etcd's buckets and their values |
 //! | `contents`, `writer` | the keys, leases, users and roles of a file, in both directions |
+//! | `roles` | the grants that mean something else in etcd |
 //!
 //! The only crate for bbolt maps the file and trusts its pages, and cannot write to a stream. Here every
 //! offset is checked, and no function does IO of its own.
 
 mod contents;
 mod page;
+mod roles;
 mod schema;
 mod tree_reader;
 mod tree_writer;

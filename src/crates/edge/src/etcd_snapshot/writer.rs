@@ -11,9 +11,10 @@ use distribkv_state::mvcc::LeaseId;
 use prost::Message as _;
 
 use super::page::Meta;
+use super::roles::grants_of;
 use super::schema::{self, HASH_BYTES, revision_key};
 use super::tree_writer::TreeWriter;
-use crate::etcd::convert::{permission_message, signed};
+use crate::etcd::convert::signed;
 
 /// The layout of a file. A writer without a plan makes one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,8 +61,8 @@ impl SnapshotWriter {
         revision_key(revision, sub)
     }
 
-    /// `etcdutl` takes the last entry for the revision of the file. The revision of a restore has no change, so
-    /// it gets a delete of the empty key, which is in no watcher's range.
+    /// `etcdutl` takes the last entry for the revision of the file. The revision of a restore has no change,
+    /// so it gets a delete of the empty key, which is in no watcher's range.
     pub(crate) fn end_keys(&mut self, revision: Revision) {
         if self.last.0.max(Revision(1)) < revision {
             self.push_delete(revision, b"");
@@ -114,8 +115,7 @@ impl SnapshotWriter {
         }
         self.tree.end_bucket(schema::USERS);
         for (name, role) in &policy.roles {
-            let permissions = role.granted().iter().map(|(keys, granted)| permission_message(keys, *granted));
-            let message = schema::Role { name: name.clone(), permissions: permissions.collect() };
+            let message = schema::Role { name: name.clone(), permissions: grants_of(role) };
             self.tree.push(name.clone().into(), message.encode_to_vec().into());
         }
         self.tree.end_bucket(schema::ROLES);
