@@ -13,11 +13,14 @@ use prost::Message;
 use super::roles::role_of;
 use super::schema::{self, HASH_BYTES};
 use super::tree_reader::{Entry, ReadAt, SnapshotError, TreeReader, damaged};
+use crate::grpc::status::quoted;
 
 /// The bytes that are hashed at a time.
 const PIECE_BYTES: usize = 1 << 20;
 /// The largest value. Its key can be deleted with the previous value in the answer.
 const VALUE_BYTES_MAX: usize = 14 << 20;
+/// The largest user or role. It exceeds the limit of the whole policy.
+const POLICY_ENTRY_BYTES_MAX: usize = 2 << 20;
 
 /// What to do with a file that has no SHA-256.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -150,10 +153,11 @@ impl Contents {
     }
 
     fn add_user(&mut self, entry: &Entry) -> Result<(), SnapshotError> {
-        let schema::User { name, password, roles, options } = decode(entry.value.clone(), "a user")?;
+        let schema::User { name, password, roles, options } = decode_small(entry, "a user")?;
         let has_password = !password.is_empty() && !options.is_some_and(|options| options.no_password);
-        let unknown =
-            || SnapshotError::Unsupported(format!("the password hash of user {name:?} is not bcrypt"));
+        let unknown = || {
+            SnapshotError::Unsupported(format!("the password hash of user {} is not bcrypt", quoted(&name)))
+        };
         let password =
             has_password.then(|| PasswordHash::of_text(&password).ok_or_else(unknown)).transpose()?;
         self.policy.users.insert(name, User { password, generation: 1, roles: roles.into_iter().collect() });
@@ -161,7 +165,7 @@ impl Contents {
     }
 
     fn add_role(&mut self, entry: &Entry) -> Result<(), SnapshotError> {
-        let schema::Role { name, permissions } = decode(entry.value.clone(), "a role")?;
+        let schema::Role { name, permissions } = decode_small(entry, "a role")?;
         self.policy.roles.insert(name, role_of(permissions));
         Ok(())
     }
@@ -228,6 +232,14 @@ fn finish(context: Context) -> [u8; HASH_BYTES] {
 
 fn decode<M: Message + Default>(bytes: Bytes, what: &str) -> Result<M, SnapshotError> {
     M::decode(bytes).map_err(|error| damaged(format!("{what} is invalid: {error}")))
+}
+
+/// Decodes a message with a list, whose items take far more memory than their encoding.
+fn decode_small<M: Message + Default>(entry: &Entry, what: &str) -> Result<M, SnapshotError> {
+    if entry.value.len() > POLICY_ENTRY_BYTES_MAX {
+        return Err(SnapshotError::Unsupported(format!("{what} exceeds {POLICY_ENTRY_BYTES_MAX} bytes")));
+    }
+    decode(entry.value.clone(), what)
 }
 
 /// `None` if no version of a key can have these fields.

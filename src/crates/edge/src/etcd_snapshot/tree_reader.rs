@@ -118,6 +118,8 @@ impl<'a> TreeReader<'a> {
             let invalid = || damaged(format!("the page at byte {} is invalid", node.offset));
             let header = Header::decode(&node.bytes).filter(|it| [BRANCH, LEAF].contains(&it.kind));
             let Header { kind, count, .. } = header.ok_or_else(invalid)?;
+            // Entries that overlap would multiply the work.
+            let mut unused = node.bytes.len();
             for number in 0..usize::from(count) {
                 if kind == BRANCH {
                     pending.push(node.child(usize::from(count) - 1 - number).ok_or_else(invalid)?);
@@ -127,6 +129,7 @@ impl<'a> TreeReader<'a> {
                     .entry(number)
                     .filter(|entry| last.as_ref() < Some(&entry.key))
                     .ok_or_else(invalid)?;
+                unused = unused.checked_sub(entry.key.len() + entry.value.len()).ok_or_else(invalid)?;
                 last = Some(entry.key.clone());
                 visit(entry)?;
             }

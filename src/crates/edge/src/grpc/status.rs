@@ -47,6 +47,14 @@ use distribkv_state::kv::Refusal;
 
 /// The most bytes of a status message. Longer ones are truncated.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 1024;
+/// The most bytes of a client's text that a message quotes.
+const QUOTED_BYTES_MAX: usize = 128;
+
+/// The start of a client's text in quotes, for a message. Escaping all of it would take six times its size.
+pub(crate) fn quoted(text: &str) -> String {
+    let start = &text[..text.floor_char_boundary(QUOTED_BYTES_MAX)];
+    format!("{start:?}{}", if start.len() < text.len() { "..." } else { "" })
+}
 
 /// The gRPC status codes that are in use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -115,6 +123,7 @@ impl Status {
         let mut message = message.into();
         // The message may quote input of any size, but answer headers have a size limit.
         message.truncate(message.floor_char_boundary(MESSAGE_BYTES_MAX));
+        message.shrink_to(MESSAGE_BYTES_MAX);
         let error =
             v1::Error { code: code as i32, message, reason: reason as i32, leader: 0, retry_after_ms: 0 };
         Self { code, error }

@@ -19,7 +19,7 @@ use crate::grpc::frame::{Messages, ReadError};
 use crate::grpc::guard::{Guarded, guard};
 use crate::grpc::message::RawMessage;
 use crate::grpc::reply::{Answers, Reply, SendError};
-use crate::grpc::status::{Code, Status};
+use crate::grpc::status::{Code, Status, quoted};
 use crate::store::{Serving, Store};
 
 /// The service name for liveness probes. It is healthy as long as the process responds: a restart would not
@@ -32,7 +32,11 @@ pub(crate) fn check<E: Env, S: Store>(edge: &Edge<E, S>, message: RawMessage) ->
     let (wire::HealthCheckRequest { service }, _reserved) = message.decode()?;
     match serving(edge, &service) {
         Some(serving) => encode(edge, &response(status_of(serving))),
-        None => Err(Status::new(Code::NotFound, Reason::Unspecified, format!("unknown service {service:?}"))),
+        None => Err(Status::new(
+            Code::NotFound,
+            Reason::Unspecified,
+            format!("unknown service {}", quoted(&service)),
+        )),
     }
 }
 

@@ -20,7 +20,7 @@ use crate::grpc::guard::{Guarded, guard};
 use crate::grpc::message::RawMessage;
 use crate::grpc::method::{SERVICES, Services};
 use crate::grpc::reply::{Answers, Reply, SendError};
-use crate::grpc::status::{Code, Status};
+use crate::grpc::status::{Code, Status, quoted};
 use crate::store::Store;
 use v1::server_reflection_request::MessageRequest;
 use v1::server_reflection_response::MessageResponse;
@@ -91,10 +91,10 @@ impl Reflection {
             Some(MessageRequest::FileByFilename(name)) => self.file(name),
             Some(MessageRequest::FileContainingSymbol(symbol)) => match self.symbols.get(symbol) {
                 Some(name) => self.file(name),
-                None => not_found(format!("unknown symbol {symbol:?}")),
+                None => not_found(format!("unknown symbol {}", quoted(symbol))),
             },
             Some(MessageRequest::FileContainingExtension(extension)) => {
-                not_found(format!("{:?} has no extensions", extension.containing_type))
+                not_found(format!("{} has no extensions", quoted(&extension.containing_type)))
             }
             Some(MessageRequest::AllExtensionNumbersOfType(name)) => self.no_extensions(name),
             Some(MessageRequest::ListServices(_)) => self.list(),
@@ -113,7 +113,7 @@ impl Reflection {
         let mut at = 0;
         while let Some(name) = names.get(at) {
             let Some(file) = self.files.get(*name) else {
-                return not_found(format!("unknown file {name:?}"));
+                return not_found(format!("unknown file {}", quoted(name)));
             };
             encoded.push(file.encoded.clone());
             let imports = file.imports.iter().map(String::as_str);
@@ -126,7 +126,7 @@ impl Reflection {
 
     fn no_extensions(&self, name: &str) -> MessageResponse {
         if !self.symbols.contains_key(name) {
-            return not_found(format!("unknown type {name:?}"));
+            return not_found(format!("unknown type {}", quoted(name)));
         }
         let response =
             v1::ExtensionNumberResponse { base_type_name: name.to_owned(), extension_number: vec![] };
