@@ -84,3 +84,13 @@ async fn a_refused_request_names_the_cause_and_changes_nothing() {
     }
     assert_eq!(kv(cluster.node(1)).range(get("a")).await.expect("it is served").into_inner().count, 0);
 }
+
+#[tokio::test]
+async fn an_error_does_not_quote_the_body() {
+    let cluster = Cluster::quick(1).await;
+    let text = format!("\"{}\"", "\x7f".repeat(3_000_000));
+    for body in [format!(r#"{{"compare":{text}}}"#), format!(r#"{{"compare":[{text}]}}"#), text] {
+        let (code, error) = Client::of(&cluster).await.post("/v3/kv/txn", "", &body).await;
+        assert!(code == 400 && error["message"].to_string().len() < 200, "{code} {error}");
+    }
+}

@@ -5,11 +5,15 @@ use distribkv_edge::etcd_request_of;
 use distribkv_edge::web::gateway::Route;
 
 const PATHS: [&str; 4] = ["/v3/kv/txn", "/v3/kv/range", "/v3/watch", "/v3/auth/role/grant"];
+const ERROR_BYTES_MAX: usize = 200;
 
 /// Converts the input for each method. An accepted body must become whole gRPC messages.
 pub fn run(data: &[u8]) {
     for path in PATHS {
-        let Ok(mut frames) = Route::of(path).expect("a route").requests_of(data) else { continue };
+        let mut frames = Route::of(path).expect("a route").requests_of(data).unwrap_or_else(|error| {
+            assert!(error.len() <= ERROR_BYTES_MAX, "{error}");
+            Bytes::new()
+        });
         while let Some(prefix) = frames.first_chunk::<5>() {
             let [is_compressed, length @ ..] = *prefix;
             assert_eq!(is_compressed, 0);

@@ -1,4 +1,4 @@
-//! Converts between JSON and protobuf, by the descriptors of `proto/etcd`. `prost-reflect` does the mapping.
+//! Converts between JSON and protobuf, by the descriptors of `proto/etcd`. `prost-reflect` maps answers.
 //!
 //! A decoded message takes hundreds of bytes, however short it is. So a request has a limit of values, and a
 //! long answer is converted one nested message at a time.
@@ -8,20 +8,18 @@ use std::sync::LazyLock;
 
 use bytes::{Bytes, BytesMut};
 use distribkv_client::wire::DESCRIPTORS;
-use prost::Message as _;
 use prost::encoding::{self, DecodeContext};
 use prost_reflect::{
-    DescriptorPool, DeserializeOptions, DynamicMessage, Kind, MessageDescriptor, MethodDescriptor,
-    SerializeOptions,
+    DescriptorPool, DynamicMessage, Kind, MessageDescriptor, MethodDescriptor, SerializeOptions,
 };
+use serde::de::{Deserializer as _, IgnoredAny};
 
 use super::paths;
+use super::request_encoder::Object;
 use crate::grpc::frame;
 
 /// The most objects and further values of a request. The largest Txn has fewer.
 const VALUES_MAX: usize = 128 << 10;
-/// The memory of one of them while a request is converted.
-const VALUE_BYTES: usize = 256;
 /// A longer answer is converted in parts.
 const WHOLE_BYTES_MAX: usize = 16 << 10;
 
@@ -58,34 +56,28 @@ impl Route {
     /// # Errors
     /// The reason why the body is no request of this method.
     pub fn requests_of(&self, body: &[u8]) -> Result<Bytes, String> {
-        self.convert(body).or_else(|reason| match str::from_utf8(body) {
-            // Many encoders break Base64 into lines, which etcd accepts.
-            Ok(text) if reason.contains("base64") => {
-                self.convert(text.replace("\\n", "").replace("\\r", "").as_bytes())
-            }
-            _ => Err(reason),
-        })
-    }
-
-    fn convert(&self, body: &[u8]) -> Result<Bytes, String> {
         if values_of(body) > VALUES_MAX {
             return Err(format!("invalid request: the body has more than {VALUES_MAX} values"));
         }
-        let (input, options) = (self.method.input(), DeserializeOptions::new().deny_unknown_fields(false));
+        let input = self.method.input();
         let invalid = |error| format!("invalid JSON for {}: {error}", input.name());
         let body = match body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body).trim_ascii() {
             b"" | b"null" => b"{}",
             body => body,
         };
-        let (mut json, mut frames) = (serde_json::Deserializer::from_slice(body), BytesMut::new());
+        let (mut rest, mut frames) = (body, BytesMut::new());
         loop {
-            let message = DynamicMessage::deserialize_with_options(input.clone(), &mut json, &options);
-            let message = message.map_err(invalid)?;
-            frame::encode_into(&message, message.encoded_len(), &mut frames);
-            match json.end() {
-                Ok(()) => return Ok(frames.freeze()),
-                Err(_) if self.method.is_client_streaming() => {}
-                Err(error) => return Err(invalid(error)),
+            // Each message has its own parser: `Deserializer::end` would count the lines from the start.
+            let mut json = serde_json::Deserializer::from_slice(rest);
+            let mut message = Vec::new();
+            json.deserialize_any(Object { message: &input, out: &mut message }).map_err(invalid)?;
+            frame::append_encoded(&message, &mut frames);
+            rest = rest[json.into_iter::<IgnoredAny>().byte_offset()..].trim_ascii_start();
+            if rest.is_empty() {
+                return Ok(frames.freeze());
+            }
+            if !self.method.is_client_streaming() {
+                return Err(format!("invalid JSON for {}: trailing characters", input.name()));
             }
         }
     }
@@ -104,11 +96,11 @@ impl Route {
 
 /// The memory that [`Route::requests_of`] needs beside the body.
 pub(super) fn memory_for(body: &[u8]) -> usize {
-    3 * body.len() + values_of(body).min(VALUES_MAX) * VALUE_BYTES
+    4 * body.len()
 }
 
 /// At least the number of objects, and of values that follow another one. Base64 has neither character.
-fn values_of(body: &[u8]) -> usize {
+pub(super) fn values_of(body: &[u8]) -> usize {
     body.iter().filter(|byte| matches!(byte, b'{' | b',')).count()
 }
 
@@ -158,6 +150,7 @@ fn write_whole(descriptor: &MessageDescriptor, bytes: &[u8], out: &mut Vec<u8>) 
 mod tests {
     use distribkv_client::wire::{etcdserverpb as pb, mvccpb};
     use proptest::prelude::*;
+    use prost::Message as _;
     use serde_json::Value;
 
     use super::*;
@@ -188,6 +181,39 @@ mod tests {
         {
             let error = route("/v3/kv/range").requests_of(body.as_bytes()).expect_err(cause);
             assert!(error.contains(cause), "{error}");
+        }
+    }
+
+    #[test]
+    fn requests_are_encoded_as_the_library_maps_them() {
+        let put =
+            format!(r#"{{"requestPut":{{"key":"_-8","value":"{}","lease":-1e3}}}}"#, "A".repeat(40_000));
+        let nested =
+            format!(r#"{{"success":[{{"request_txn":{{"failure":[{put},{{}}]}}}}],"failure":null}}"#);
+        let options = prost_reflect::DeserializeOptions::new().deny_unknown_fields(false);
+        for (path, body) in [
+            ("/v3/kv/txn", nested.as_str()),
+            ("/v3/kv/txn", r#"{"compare":[{"target":"MOD","result":2,"mod_revision":0,"value":null}]}"#),
+            ("/v3/kv/txn", r#"{"compare":[{"version":1,"lease":2}]}"#),
+            ("/v3/kv/txn", r#"{"compare":[null]}"#),
+            ("/v3/kv/txn", r#"{"compare":{}}"#),
+            ("/v3/kv/range", r#"{"limit":1,"limit":"2","sort_order":"other","keys_only":true}"#),
+            ("/v3/kv/range", r#"{"limit":1.5}"#),
+            ("/v3/kv/range", r#"{"keys_only":"true"}"#),
+            ("/v3/watch", r#"{"create_request":{"filters":["NOPUT",1]}}"#),
+            ("/v3/cluster/member/update", r#"{"ID":"18446744073709551615","peerURLs":["a\n",""]}"#),
+            ("/v3/cluster/member/update", r#"{"ID":-1}"#),
+        ] {
+            let (input, json) = (route(path).method.input(), &mut serde_json::Deserializer::from_str(body));
+            let expected = DynamicMessage::deserialize_with_options(input.clone(), json, &options);
+            let decode =
+                |frames: Bytes| DynamicMessage::decode(input, &frames[frame::PREFIX_BYTES..]).expect(body);
+            let found = route(path).requests_of(body.as_bytes()).map(decode);
+            assert_eq!(
+                found.ok().map(|it| it.encode_to_vec()),
+                expected.ok().map(|it| it.encode_to_vec()),
+                "{body}"
+            );
         }
     }
 

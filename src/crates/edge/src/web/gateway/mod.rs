@@ -35,11 +35,14 @@ use crate::{ClientInfo, ConnectionSlot, Edge};
 
 mod json;
 mod paths;
+mod request_encoder;
 
 pub use json::Route;
 
 /// Longer messages are converted on another thread, and longer answers need memory that is free.
 const SHORT_BYTES_MAX: usize = 32 << 10;
+/// So are requests with more values.
+const SHORT_VALUES_MAX: usize = 1024;
 /// The memory of an answer and its JSON form, as a multiple of its length.
 const MEMORY_PER_BYTE: usize = 4;
 /// The longest answer to a write or a watcher that may exceed the bytes in flight.
@@ -152,7 +155,7 @@ impl<E: Env, S: Store> Gateway<E, S> {
     /// Converts a body to gRPC messages.
     async fn convert(&self, route: &'static Route, body: BodyBuffer) -> Result<(Bytes, Reservation), Status> {
         let BodyBuffer { bytes, mut reserved, .. } = body;
-        let frames = if bytes.len() <= SHORT_BYTES_MAX {
+        let frames = if bytes.len() <= SHORT_BYTES_MAX && json::values_of(&bytes) <= SHORT_VALUES_MAX {
             route.requests_of(&bytes)
         } else {
             let _memory =
