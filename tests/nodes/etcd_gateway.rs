@@ -94,3 +94,22 @@ async fn an_error_does_not_quote_the_body() {
         assert!(code == 400 && error["message"].to_string().len() < 200, "{code} {error}");
     }
 }
+
+#[tokio::test]
+async fn the_login_is_checked_before_the_body() {
+    let cluster = Cluster::quick(1).await;
+    let (mut client, root) = (Client::of(&cluster).await, r#"{"name":"root","password":"secret"}"#);
+    for (path, body) in
+        [("user/add", root), ("user/grant", r#"{"user":"root","role":"root"}"#), ("enable", "")]
+    {
+        assert_eq!(client.post(&format!("/v3/auth/{path}"), "", body).await.0, 200, "{path}");
+    }
+    let token = client.post("/v3/auth/authenticate", "", root).await.1["token"].take();
+    let login = format!("Authorization: {}\r\n", token.as_str().expect("a token"));
+    for (headers, cause) in
+        [("", "user name is empty"), ("Authorization: x\r\n", "auth token"), (&login, "JSON")]
+    {
+        let error = client.post("/v3/kv/txn", headers, &"?".repeat(1_000_000)).await.1;
+        assert!(error["message"].to_string().contains(cause), "{cause}: {error}");
+    }
+}

@@ -118,6 +118,11 @@ impl Messages {
         Self { body, deframer, single: None, discarded: 0 }
     }
 
+    /// Sets the whole body of a request that was admitted without one.
+    pub(crate) fn set_body(&mut self, frames: Bytes) {
+        self.body = Inlet::Whole(Some(frames));
+    }
+
     /// Counts the bytes that were received behind a message as in flight, for a stream that may pause for any
     /// time.
     pub(crate) fn count_backlog(&mut self) {

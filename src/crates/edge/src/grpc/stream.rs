@@ -213,7 +213,7 @@ fn denial(method: Method, error: AccessError) -> Status {
 }
 
 /// Checks a stream that has to wait for the access policy. `None`: the stream has ended.
-async fn admit_late<E: Env, S: Store>(
+pub(crate) async fn admit_late<E: Env, S: Store>(
     edge: &Edge<E, S>,
     budget: &Budget,
     mut stream: Unchecked,

@@ -30,6 +30,8 @@ pub(super) struct Wire<IO> {
 pub(super) struct BodyBuffer {
     pub(super) bytes: Vec<u8>,
     pub(super) bytes_max: usize,
+    /// The length so far, if the bytes are not kept.
+    pub(super) discarded: Option<usize>,
     /// Grows with the received bytes.
     pub(super) reserved: Reservation,
 }
@@ -149,10 +151,14 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> Wire<IO> {
                 return Err(ReadError::Gone);
             }
             let taken = length.min(self.input.len());
-            if !body.reserved.try_grow(taken) {
+            let bytes = self.input.drain(..taken);
+            if let Some(discarded) = &mut body.discarded {
+                *discarded += taken;
+            } else if body.reserved.try_grow(taken) {
+                body.bytes.extend(bytes);
+            } else {
                 return Err(ReadError::Status(Status::too_many_bytes_in_flight()));
             }
-            body.bytes.extend(self.input.drain(..taken));
             length -= taken;
         }
         Ok(())
@@ -162,7 +168,7 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> Wire<IO> {
 impl BodyBuffer {
     /// Refuses further bytes that would exceed the limit.
     fn check(&self, more: usize) -> Result<(), ReadError> {
-        if more <= self.bytes_max - self.bytes.len() {
+        if more <= self.bytes_max - self.discarded.unwrap_or(self.bytes.len()) {
             return Ok(());
         }
         let text = format!("request is too large: the body exceeds {} bytes", self.bytes_max);

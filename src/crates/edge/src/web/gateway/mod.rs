@@ -2,11 +2,12 @@
 //! services, access control, limits and metrics.
 //!
 //! ```text
-//! POST body ─► json ─► messages ─► grpc::stream, in a task of its own ─► Pipe ─► json ─► response
+//! login ─► body ─► json ─► messages ─► grpc::stream, in a task of its own ─► Pipe ─► json ─► response
 //! ```
 //!
 //! Invariants:
 //! - A request of a browser is refused. Any page can make a browser send a POST, with its user's certificate.
+//! - The body of a caller who may not use the method is neither kept nor parsed.
 //! - Each message of a stream is one line, and one chunk of the response.
 //! - The call is cancelled when the client closes the connection.
 
@@ -28,7 +29,7 @@ use crate::etcd::error;
 use crate::grpc::ends::{Inlet, Pipe};
 use crate::grpc::frame::{PREFIX_BYTES, ReadError};
 use crate::grpc::status::{Code, Status};
-use crate::grpc::stream::{self, Incoming, MethodCache};
+use crate::grpc::stream::{self, Accepted, Incoming, MethodCache, Opened};
 use crate::http2::RequestFields;
 use crate::store::Store;
 use crate::{ClientInfo, ConnectionSlot, Edge};
@@ -94,16 +95,12 @@ impl<E: Env, S: Store> Gateway<E, S> {
         wire: &mut Wire<impl AsyncRead + AsyncWrite + Unpin>,
         request: &Request,
     ) -> bool {
-        let (route, body) = match self.receive(wire, request).await {
-            Ok(received) => received,
+        let mut answers = match self.start(wire, request).await {
+            Ok(answers) => answers,
             Err(ReadError::Gone) => return false,
             Err(ReadError::Status(status)) => return self.fail(wire, &status, false).await,
         };
         let keep_alive = request.is_persistent && self.slot.edge.inner.drain.deadline().is_none();
-        let mut answers = match self.convert(route, body).await {
-            Ok((frames, reserved)) => self.start(route, request, frames, reserved),
-            Err(status) => return self.fail(wire, &status, keep_alive).await,
-        };
         let first = match self.next(&mut answers, wire).await {
             Ok(first) => first,
             Err(ReadError::Gone) => return false,
@@ -113,7 +110,7 @@ impl<E: Env, S: Store> Gateway<E, S> {
         let Some((json, _memory)) = first else {
             return self.send(wire, &[head.head(keep_alive).as_bytes()]).await && keep_alive;
         };
-        if !route.streams_answers() {
+        if !answers.route.streams_answers() {
             let head = head.head_with(&format!("Content-Length: {}\r\n", json.len()), keep_alive);
             return self.send(wire, &[head.as_bytes(), &json]).await && keep_alive;
         }
@@ -124,32 +121,41 @@ impl<E: Env, S: Store> Gateway<E, S> {
             && keep_alive
     }
 
-    /// Checks the head of a request, and reads its body.
-    async fn receive(
-        &self,
+    /// Reads a request, and starts its call. After an error, the connection may have unread bytes of it.
+    async fn start(
+        &mut self,
         wire: &mut Wire<impl AsyncRead + AsyncWrite + Unpin>,
         request: &Request,
-    ) -> Result<(&'static Route, BodyBuffer), ReadError> {
-        let edge = &self.slot.edge;
-        let refuse = |code, text: &str| Err(ReadError::Status(Status::new(code, Reason::Unspecified, text)));
-        let Some(route) = Route::of(&request.path) else { return refuse(Code::NotFound, "Not Found") };
-        if request.method != "POST" {
-            return refuse(Code::Unimplemented, "Method Not Allowed: use POST");
-        }
-        if request.has_origin {
-            return refuse(
-                Code::PermissionDenied,
-                "requests of web pages are refused: this one has an Origin",
-            );
-        }
-        // Base64 takes a third more, and the names of the fields need some room.
-        let bytes_max = edge.inner.options.etcd.message_bytes_max() * 3 / 2;
-        let mut body = BodyBuffer { bytes: Vec::new(), bytes_max, reserved: self.budget.force_reserve(0) };
+    ) -> Result<Answers, ReadError> {
+        let route = route_of(request).map_err(ReadError::Status)?;
+        let closed = async {
+            wire.closed().await;
+            Err(ReadError::Gone)
+        };
+        let (answers, accepted) = or(async { Ok(self.admit(route, request).await) }, closed).await?;
+        let (edge, budget) = (self.slot.edge.clone(), self.budget.clone());
+        let mut body = BodyBuffer {
+            bytes: Vec::new(),
+            // Base64 takes a third more, and the names of the fields need some room.
+            bytes_max: edge.inner.options.etcd.message_bytes_max() * 3 / 2,
+            discarded: accepted.is_none().then_some(0),
+            reserved: budget.force_reserve(0),
+        };
         let timeout = edge.limits().stall_timeout;
-        match within(edge.env(), timeout, wire.read_body(request, &mut body)).await {
-            Some(read) => read.map(|()| (route, body)),
-            None => refuse(Code::DeadlineExceeded, &format!("the request is incomplete after {timeout:?}")),
+        within(edge.env(), timeout, wire.read_body(request, &mut body)).await.unwrap_or_else(|| {
+            let text = format!("the request is incomplete after {timeout:?}");
+            Err(ReadError::Status(Status::new(Code::DeadlineExceeded, Reason::Unspecified, text)))
+        })?;
+        let Some(mut accepted) = accepted else { return Ok(answers) };
+        match self.convert(route, body).await {
+            Ok((frames, reserved)) => self.slot.edge.env().spawn(async move {
+                accepted.messages.set_body(frames);
+                stream::serve(&edge, &budget, Opened::Admitted(accepted)).await;
+                drop(reserved);
+            }),
+            Err(status) => accepted.reply.fail(&edge, &status),
         }
+        Ok(answers)
     }
 
     /// Converts a body to gRPC messages.
@@ -167,31 +173,26 @@ impl<E: Env, S: Store> Gateway<E, S> {
         Ok((frames.map_err(Status::invalid)?, reserved))
     }
 
-    /// Starts the call.
-    fn start(
-        &mut self,
-        route: &'static Route,
-        request: &Request,
-        frames: Bytes,
-        reserved: Reservation,
-    ) -> Answers {
+    /// Checks the caller. `None`: the call is refused, and its answers have the reason.
+    async fn admit(&mut self, route: &'static Route, request: &Request) -> (Answers, Option<Accepted>) {
         let token = request.authorization.as_deref().map(|text| text.strip_prefix("Bearer ").unwrap_or(text));
         let caller = self.callers.of(token.filter(|token| !token.is_empty()).map(Rc::from).as_ref());
         let mut headers = RequestFields::default();
         (headers.is_post, headers.is_grpc) = (Some(true), Some(true));
         (headers.path, headers.requires_leader) =
             (Some(route.grpc_path.as_str().into()), request.requires_leader);
-        let (edge, budget, (pipe, sender)) = (self.slot.edge.clone(), self.budget.clone(), Pipe::open());
+        let (edge, (pipe, sender)) = (&self.slot.edge, Pipe::open());
         let incoming =
-            Incoming { headers: &headers, caller: caller.clone(), body: Inlet::Whole(Some(frames)), sender };
-        match stream::accept(&edge, &budget, &mut self.methods, incoming) {
-            Ok(opened) => self.slot.edge.env().spawn(async move {
-                stream::serve(&edge, &budget, opened).await;
-                drop(reserved);
-            }),
-            Err(rejection) => rejection.answer(&edge),
-        }
-        Answers { route, caller, pipe, unread: BytesMut::new() }
+            Incoming { headers: &headers, caller: caller.clone(), body: Inlet::Whole(None), sender };
+        let accepted = match stream::accept(edge, &self.budget, &mut self.methods, incoming) {
+            Ok(Opened::Admitted(accepted)) => Some(accepted),
+            Ok(Opened::Waiting(unchecked)) => stream::admit_late(edge, &self.budget, *unchecked).await,
+            Err(rejection) => {
+                rejection.answer(edge);
+                None
+            }
+        };
+        (Answers { route, caller, pipe, unread: BytesMut::new() }, accepted)
     }
 
     /// Sends the lines of a stream. Returns whether the response is complete.
@@ -313,6 +314,19 @@ impl Answers {
         }
         Ok(true)
     }
+}
+
+/// Checks the head of a request.
+fn route_of(request: &Request) -> Result<&'static Route, Status> {
+    let (code, text) = match Route::of(&request.path) {
+        None => (Code::NotFound, "Not Found"),
+        Some(_) if request.method != "POST" => (Code::Unimplemented, "Method Not Allowed: use POST"),
+        Some(_) if request.has_origin => {
+            (Code::PermissionDenied, "requests of web pages are refused: this one has an Origin")
+        }
+        Some(route) => return Ok(route),
+    };
+    Err(Status::new(code, Reason::Unspecified, text))
 }
 
 /// The last line of a failed stream. It has the fields of etcd 3.5 and those of later versions.
