@@ -141,17 +141,18 @@ async fn no_shard_is_led_by(cluster: &Cluster, id: u32) {
     }
 }
 
-/// Asserts that a linearizable read through node 1 either fails or returns the latest value.
+/// Asserts that the first answered linearizable read of each key through node 1 has the latest value.
 async fn reads_are_linearizable(cluster: &Cluster, keys: &[String]) {
-    let mut answered = 0;
+    let started = Instant::now();
     for key in keys {
-        if let Ok(read) = cluster.node(1).kv().get(within(CALL_MAX, get(key))).await {
-            let value = read.into_inner().kv.map(|kv| kv.value);
-            assert_eq!(value, Some("after".into()), "node 1 returned an old value of {key}");
-            answered += 1;
-        }
+        let read = loop {
+            match cluster.node(1).kv().get(within(CALL_MAX, get(key))).await {
+                Ok(read) => break read.into_inner(),
+                Err(status) => assert!(started.elapsed() < WAIT_MAX, "node 1 answers no read: {status}"),
+            }
+        };
+        assert_eq!(read.kv.map(|kv| kv.value), Some("after".into()), "node 1 has an old value of {key}");
     }
-    println!("{answered} of {} reads through the node whose disk hangs were answered", keys.len());
 }
 
 /// Asserts that the reported outcome of a write matches the state of the cluster.

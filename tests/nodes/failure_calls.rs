@@ -130,10 +130,14 @@ async fn a_write_without_a_responding_quorum_has_an_unknown_outcome() {
         cluster.node(other).process().signal("STOP");
     }
     let again = tokio::spawn({
-        let (clerk, key) = (clerk.clone(), keys[0].clone());
+        let (clerk, key) = (clerk.with_timeout(WAIT_MAX), keys[0].clone());
         async move { clerk.append(key, "+").await }
     });
     let limit = Duration::from_secs(1);
+    // Without a deadline of the client, the status is that of the node.
+    let (mut kv, unary_key) = (cluster.node(1).kv(), key_of(shard, "unary/"));
+    let write = put(&unary_key, "x");
+    let unary = tokio::spawn(async move { kv.put(write).await });
     let requests: Vec<v1::PipelineRequest> = (1u64..)
         .zip(&keys[1..])
         .map(|(tag, key)| v1::PipelineRequest { tag, operation: Some(operation(key)) })
@@ -145,13 +149,14 @@ async fn a_write_without_a_responding_quorum_has_an_unknown_outcome() {
     while let Ok(Some(answer)) = answers.message().await {
         outcomes.insert(answer.tag, answer.outcome.expect("every response has an outcome"));
     }
-    println!("outcome without responding followers: {:?}", outcomes.values().next());
+    assert_eq!(outcomes.len(), keys.len() - 1, "every operation has an outcome");
     for (tag, outcome) in &outcomes {
         let Outcome::Error(error) = outcome else { panic!("operation {tag} without a quorum: {outcome:?}") };
         assert!(is_allowed_without_quorum(error), "operation {tag}: {error:?}");
     }
-    let unary = cluster.node(1).kv().put(within(limit, put(&keys[0], "x"))).await;
-    println!("unary call: {:?}", unary.expect_err("there is no quorum").code());
+    let unary = tokio::time::timeout(WAIT_MAX, unary).await.expect("the node has a default deadline");
+    let unary = error_of(&unary.expect("the task does not panic").expect_err("there is no quorum"));
+    assert!(is_allowed_without_quorum(&unary), "{unary:?}");
     for other in [2, 3] {
         cluster.node(other).process().signal("CONT");
     }
@@ -159,6 +164,8 @@ async fn a_write_without_a_responding_quorum_has_an_unknown_outcome() {
         again.await.expect("the task does not panic").expect("the Clerk retries until the outcome is known");
     assert!(done.succeeded);
     cluster.wait_until_converged().await;
+    let found = cluster.node(2).kv().get(get(&unary_key)).await.expect("the call succeeds").into_inner().kv;
+    assert!(found.is_none() || unary.reason() == Reason::OutcomeUnknown, "executed despite {unary:?}");
     for (tag, key) in (1u64..).zip(&keys[1..]) {
         let is_there =
             cluster.node(2).kv().get(get(key)).await.expect("the call succeeds").into_inner().kv.is_some();
