@@ -67,7 +67,11 @@ impl Contacts {
     pub(super) async fn refresh(self, env: RingEnv, runner: Runner<RingEnv>) {
         while !self.0.is_empty() {
             match self.ask(&env).await {
-                Ok(invitation) => runner.offer_members(invitation.catalog.into()),
+                // The operator has named these nodes. But only its own cluster may end this one.
+                Ok(Invitation { catalog, .. }) => match catalog.member(runner.node()) {
+                    Some(own) if own.binding.is_none() => runner.offer_members(catalog.into()),
+                    _ => runner.offer_unverified_members(catalog.into()),
+                },
                 Err(error) => tracing::debug!(error = error.reasons, "cannot ask for the members, retrying"),
             }
             env.sleep(RETRY_INTERVAL).await;

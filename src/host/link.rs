@@ -277,7 +277,7 @@ async fn open<E: Env, IO: AsyncRead + AsyncWrite + Unpin>(
         Opening::Link(hello, Greeting::new(to, links.runner.members())).send(&mut stream).await?;
         let by = match handshake::receive_verdict(&mut stream).await? {
             (_, Some(catalog)) => {
-                links.runner.offer_members(catalog);
+                links.runner.offer_unverified_members(catalog);
                 return Err(LinkEnd::Io(io::Error::other("the nodes have different lists of members")));
             }
             (Verdict::Welcome(by), _) if by.node == to => by,

@@ -255,6 +255,7 @@ pub async fn open_core<E: Env>(
     let config = runner_config(node, identity, place, layout, members);
     let runner = Runner::new(env.clone(), config, lanes, starts);
     let runner = runner.map_err(|source| Exit::Unreadable { dir, source })?;
+    runner.set_recorded(node.starts.clone());
     for peer in identity.peers.keys() {
         runner.note_peer_version(*peer, identity.upgraded.contains(peer));
     }

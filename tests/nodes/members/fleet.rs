@@ -93,6 +93,14 @@ impl Fleet {
         self.cluster.node(id).process().wait_for_line("kvserver ready:").await;
     }
 
+    /// Starts some nodes, and waits until all of them are ready.
+    pub async fn start_ready(&mut self, ids: &[u32]) {
+        ids.iter().for_each(|id| self.start(*id, ""));
+        for id in ids {
+            self.ready(*id).await;
+        }
+    }
+
     /// Waits until a node exits by itself.
     pub async fn exit(&mut self, id: u32) -> Exit {
         self.cluster.nodes[id as usize - 1].process.take().expect("the node runs").wait_for_exit().await

@@ -5,3 +5,4 @@ mod etcd_api;
 mod fleet;
 mod journey;
 mod keyspace_load;
+mod strays;

@@ -304,6 +304,12 @@ planted_bugs! {
         StaleMemberList,
         /// The replica id and the configuration are not written to the log.
         MembershipNotWritten,
+        /// A node adopts the catalog of another cluster that was founded with the same settings.
+        StrayCatalogAdopted,
+        /// The refusals of nodes of other clusters end a node that may vote.
+        StrayRefusalCounted,
+        /// The recovered directory of such a node replaces the recorded one of a peer.
+        StrayRecoveryRecorded,
     }
     /// Bugs of the storage engine.
     STORAGE {

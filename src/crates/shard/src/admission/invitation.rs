@@ -13,6 +13,7 @@ use distribkv_log::metadata::starts::{PeerStart, Starts};
 use serde::{Deserialize, Serialize};
 
 use super::hello::Hello;
+use super::strays::KnownDirectories;
 use crate::config::Cluster;
 use crate::members::{Binding, Catalog};
 
@@ -29,9 +30,12 @@ pub struct Invitation {
     starts: BTreeMap<u32, (Binding, u64)>,
 }
 
-/// The starts that admission has recorded, for invitations on any core. Cloning is cheap: it is a handle.
+/// The starts and directories that admission has recorded, for any core. Cloning is cheap: it is a handle.
 #[derive(Clone, Debug, Default)]
-pub struct RecordedStarts(Arc<Mutex<BTreeMap<u32, (Binding, u64)>>>);
+pub struct RecordedStarts {
+    starts: Arc<Mutex<BTreeMap<u32, (Binding, u64)>>>,
+    pub(crate) directories: KnownDirectories,
+}
 
 impl RecordedStarts {
     pub(super) fn set(&self, own: &Hello, starts: &Starts) {
@@ -39,7 +43,7 @@ impl RecordedStarts {
         let joined = starts.joined.iter().map(|(node, start)| (node.0, *start));
         let own = (own.node.0, PeerStart { of: own.peer_directory(), start: own.incarnation });
         let all = founders.chain(joined).chain([own]).map(|(node, it)| (node, (it.of.into(), it.start)));
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = all.collect();
+        *self.starts.lock().unwrap_or_else(PoisonError::into_inner) = all.collect();
     }
 }
 
@@ -47,7 +51,7 @@ impl Invitation {
     #[must_use]
     pub fn new(identity: &Identity, settings: &Cluster, catalog: &Catalog, starts: &RecordedStarts) -> Self {
         let Cluster { election_timeout_ms, heartbeat_ms, lease_reads, .. } = *settings;
-        let starts = starts.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let starts = starts.starts.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let (catalog, origin) = (catalog.clone(), identity.origin.0);
         Self { catalog, origin, election_timeout_ms, heartbeat_ms, lease_reads, starts }
     }

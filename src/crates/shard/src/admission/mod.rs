@@ -58,6 +58,7 @@ mod held;
 mod invitation;
 pub mod refusals;
 mod settings;
+mod strays;
 
 use std::cell::RefCell;
 use std::collections::{BTreeSet, VecDeque};
@@ -152,6 +153,8 @@ struct Inner {
     has_lanes: bool,
     queue: VecDeque<Work>,
     recorded_by: BTreeSet<NodeId>,
+    /// The nodes whose recorded directory has sent a hello since the link to them came up or went down.
+    greeted_by: BTreeSet<NodeId>,
     /// The stored catalog; `None` before the activation.
     members: Option<Arc<Catalog>>,
     starts: RecordedStarts,
@@ -181,6 +184,7 @@ impl<E: Env> Admission<E> {
         let own = Hello::of(store.identity());
         let is_entitled = store.identity().entitled;
         starts.set(&own, store.starts().get());
+        starts.directories.set(store.identity());
         let admission = Self {
             config,
             inner: Rc::new(RefCell::new(Inner {
@@ -191,6 +195,7 @@ impl<E: Env> Admission<E> {
                 has_lanes: false,
                 queue: VecDeque::new(),
                 recorded_by: BTreeSet::new(),
+                greeted_by: BTreeSet::new(),
                 members: store.members().and_then(Catalog::decode).map(Arc::new),
                 starts,
                 refusals: Refusals::default(),
@@ -242,10 +247,11 @@ impl<E: Env> Admission<E> {
     }
 
     /// Decides on the hello of another node, received on the link at `place`. The receiver gets no answer if
-    /// admission has ended or its queue is full.
+    /// admission has ended, its queue is full, or the sender has to welcome this node first.
     #[must_use]
     pub fn admit(&self, hello: Hello, place: LinkPlace) -> AnswerReceiver<Decision> {
         let (sender, receiver) = answer();
+        self.inner.borrow_mut().note_hello(&hello);
         match self.disagreement(&hello) {
             Some(verdict) => sender.send(Decision { verdict, closes: Vec::new() }),
             None => self.enqueue(Work::Admit(hello, place, sender)),
@@ -306,7 +312,9 @@ impl<E: Env> Admission<E> {
         let votes = members.is_none_or(|members| members.voters().any(|voter| voter == by));
         // A voter's address may have passed to another node.
         let is_misdirected = members.is_some() && matches!(refusal.rejection, Rejection::Node { .. });
-        if !votes || is_misdirected || matches!(refusal.rejection, Rejection::Members { .. }) {
+        let is_stray = inner.may_be_stray(by, refusal.rejection)
+            && !self.config.planted.is(PlantedBug::StrayRefusalCounted);
+        if !votes || is_misdirected || is_stray || matches!(refusal.rejection, Rejection::Members { .. }) {
             return inner.refusals.remove(by);
         }
         let nodes = members.map_or(inner.own.nodes, |members| members.voters().count() as u32);
@@ -319,7 +327,9 @@ impl<E: Env> Admission<E> {
 
     /// Forgets the refusal of a node that cannot be reached: it may no longer refuse this one.
     pub fn unreachable(&self, node: NodeId) {
-        self.inner.borrow_mut().refusals.remove(node);
+        let mut inner = self.inner.borrow_mut();
+        inner.refusals.remove(node);
+        inner.greeted_by.remove(&node);
     }
 
     /// Processes the queue until the process has to end: when the identity cannot be written for another
@@ -348,6 +358,12 @@ impl<E: Env> Admission<E> {
             }
             let work = self.inner.borrow_mut().queue.pop_front();
             let done = match work {
+                Some(Work::Admit(hello, ..))
+                    if strays::is_unproven_recovery(store.identity(), &hello)
+                        && !self.config.planted.is(PlantedBug::StrayRecoveryRecorded) =>
+                {
+                    Ok(())
+                }
                 Some(Work::Admit(hello, place, sender)) => {
                     self.decide(store, hello, place).await.map(|decision| sender.send(decision))
                 }
@@ -358,6 +374,7 @@ impl<E: Env> Admission<E> {
                 None if self.is_due() => self.entitle(store).await,
                 None => self.idle(store, &mut scrub_at).await,
             };
+            self.inner.borrow().starts.directories.set(store.identity());
             match done {
                 Ok(()) => {}
                 // Safe to continue: no welcome was sent, the peer retries its hello, and entitlement stays
@@ -425,6 +442,7 @@ impl<E: Env> Admission<E> {
         }
         let mut inner = self.inner.borrow_mut();
         inner.refusals = Refusals::default();
+        inner.greeted_by.clear();
         inner.recorded_by.retain(|node| catalog.is_founder(*node) || catalog.node(*node).is_some());
         sender.send(inner.links.retain(|node| catalog.node(node).is_some()));
         inner.members = Some(catalog);
@@ -484,6 +502,7 @@ impl<E: Env> Admission<E> {
         if let Verdict::Welcome(_) = verdict {
             let mut inner = self.inner.borrow_mut();
             inner.recorded_by.insert(by.node);
+            inner.greeted_by.remove(&by.node);
             inner.refusals.remove(by.node);
         }
         Ok(verdict)
@@ -508,6 +527,29 @@ impl Inner {
     /// The hello of this node, with its current standing.
     fn own(&self) -> Hello {
         Hello { standing: self.standing(), ..self.own }
+    }
+
+    fn note_hello(&mut self, hello: &Hello) {
+        let exists =
+            self.members.as_ref().map_or(hello.node.0 <= self.own.nodes, |it| it.node(hello.node).is_some());
+        if exists && self.starts.directories.contains(hello.directory) {
+            self.greeted_by.insert(hello.node);
+        } else {
+            self.greeted_by.remove(&hello.node);
+        }
+    }
+
+    /// Whether this node knows its cluster, and a refusal may come from another one.
+    fn may_be_stray(&self, by: NodeId, rejection: Rejection) -> bool {
+        let is_unproven = self.is_entitled && !self.greeted_by.contains(&by);
+        match rejection {
+            Rejection::Cluster { .. } | Rejection::Instance { .. } | Rejection::Node { .. } => {
+                self.is_entitled || self.members.is_some()
+            }
+            Rejection::Format { .. } => is_unproven,
+            // After the activation, the peer has compared the instances first.
+            _ => is_unproven && self.members.is_none(),
+        }
     }
 
     /// The nodes that have recorded this directory, and the number that it needs.

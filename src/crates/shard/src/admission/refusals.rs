@@ -12,7 +12,8 @@
 //! | new | a node of another cluster, or with another format | continues: the other may be misplaced |
 //! | any | fewer | logs the refusal and retries: the other nodes may be the ones to correct |
 //!
-//! The refusal of an old copy is not counted here: see [`descent`](super::descent).
+//! The refusal of an old copy is not counted here: see [`descent`](super::descent). Neither are those
+//! of other clusters, once this node knows its own: see `strays`.
 //!
 //! A process of another cluster has no authority here, even if it may vote there. A node that was started as
 //! a cluster of its own may vote from the start, and would otherwise make every new node exit that contacts

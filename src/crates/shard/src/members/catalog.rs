@@ -35,6 +35,10 @@ pub struct Catalog {
     pub(super) next_id: u32,
     /// Includes those that are [`State::Removed`].
     pub members: Vec<Member>,
+    /// The first bound directory of each founder, also of removed ones. A founder that has missed all changes
+    /// recognizes its cluster by them. Version 0.1 drops this field.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) founder_directories: Vec<u64>,
 }
 
 /// The settings that are fixed when a cluster is created.
@@ -188,6 +192,7 @@ impl Catalog {
             target_revision: 0,
             next_id: members.last().map_or(1, |last| last.id.0 + 1),
             members,
+            founder_directories: Vec::new(),
         }
     }
 
@@ -212,6 +217,12 @@ impl Catalog {
     #[must_use]
     pub fn directories(&self) -> BTreeMap<NodeId, Option<PeerDirectory>> {
         self.members.iter().map(|member| (member.id, member.binding.map(PeerDirectory::from))).collect()
+    }
+
+    /// The data directories that have been part of this cluster, as far as it remembers them.
+    pub(crate) fn named_directories(&self) -> impl Iterator<Item = DirectoryId> {
+        let bound = self.members.iter().filter_map(|member| Some(member.binding?.directory));
+        bound.chain(self.founder_directories.iter().copied()).map(DirectoryId)
     }
 
     /// The members that users see.

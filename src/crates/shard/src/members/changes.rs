@@ -127,7 +127,14 @@ impl Catalog {
             binding: Some(start.directory.into()),
             ..own.clone()
         };
-        (wanted != *own).then(|| self.edited(|next| next.edit(id, |own| *own = wanted)))
+        (wanted != *own).then(|| {
+            self.edited(|next| {
+                if own.binding.is_none() && self.is_founder(id) {
+                    next.founder_directories.push(start.directory.directory.0);
+                }
+                next.edit(id, |own| *own = wanted);
+            })
+        })
     }
 
     fn add(&self, add: &Add, reports: &[GroupReport]) -> Result<Self, ChangeError> {

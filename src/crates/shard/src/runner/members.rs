@@ -4,13 +4,13 @@
 use std::sync::Arc;
 
 use distribkv_base::ids::NodeId;
-use distribkv_base::planted::Planted;
+use distribkv_base::planted::{Planted, PlantedBug};
 use distribkv_env::Env;
 use distribkv_env::signal::Signal;
 
 use super::{LOG_TARGET, Runner};
-use crate::admission::{Greeting, Hello, Rejection};
-use crate::members::Catalog;
+use crate::admission::{Greeting, Hello, RecordedStarts, Rejection};
+use crate::members::{Catalog, Member};
 use crate::route::call::{Failure, FailureKind};
 use crate::route::parcel::{Parcel, Reply};
 
@@ -21,6 +21,8 @@ pub(super) struct Offers {
     arrived: Signal,
     /// On any core: whether a catalog that was not accepted has been logged.
     has_warned: bool,
+    /// On any core: identifies the catalogs of this cluster.
+    recorded: RecordedStarts,
 }
 
 impl Offers {
@@ -60,6 +62,44 @@ impl<E: Env> Runner<E> {
         }
     }
 
+    /// Shares the records of admission with this core.
+    pub fn set_recorded(&self, recorded: RecordedStarts) {
+        self.inner.borrow_mut().offers.recorded = recorded;
+    }
+
+    /// Like [`Self::offer_members`], for a catalog that may be from another cluster with the same id.
+    pub fn offer_unverified_members(&self, catalog: Arc<Catalog>) {
+        let is_recognized = self.inner.borrow().offers.recorded.directories.recognizes(&catalog);
+        if is_recognized
+            || self.members().is_activated()
+            || self.planted().is(PlantedBug::StrayCatalogAdopted)
+        {
+            self.offer_members(catalog);
+        } else if catalog.named_directories().next().is_some() {
+            self.report_stray(&catalog);
+        }
+    }
+
+    fn report_stray(&self, catalog: &Catalog) {
+        if !self.members().is_replaced_by(catalog)
+            || std::mem::replace(&mut self.inner.borrow_mut().offers.has_warned, true)
+        {
+            return;
+        }
+        let members: Vec<_> = catalog.listed().map(Member::address).collect();
+        let advice = match catalog.has_removed(self.node()) {
+            true => "run `kvctl member add`, and start it with --join",
+            false => "and start it with --join and --recover",
+        };
+        tracing::error!(
+            target: LOG_TARGET, ?members,
+            "another node has members that were founded with the settings of this one, but this one serves a \
+             cluster of its own. If the other node is a leftover, stop it. If this node has missed changes \
+             of members, restart it with --join. If it has lost its data directory, stop it, move the new \
+             one away, {advice}"
+        );
+    }
+
     /// Offers the catalog of a greeting. Returns the reason to refuse its hello without asking admission.
     #[must_use]
     pub fn greet(&self, hello: &Hello, greeting: Option<Greeting>) -> Option<Rejection> {
@@ -69,17 +109,13 @@ impl<E: Env> Runner<E> {
         };
         // A single node needs no TLS for peers, so it believes only its own system group.
         let own = self.members();
-        if own.is_activated() || own.members.len() > 1 {
+        let is_of_peer = self.inner.borrow().offers.recorded.directories.contains(hello.directory);
+        if !own.is_activated() && own.members.len() == 1 {
+            self.report_stray(&catalog);
+        } else if is_of_peer {
             self.offer_members(catalog);
-        } else if own.is_replaced_by(&catalog)
-            && !std::mem::replace(&mut self.inner.borrow_mut().offers.has_warned, true)
-        {
-            tracing::error!(
-                target: LOG_TARGET, node = %hello.node,
-                "another node lists this one as a member, but this one serves a cluster of its own. If its \
-                 data directory was lost, stop it, move the new directory away, and start it with --join and \
-                 --recover"
-            );
+        } else {
+            self.offer_unverified_members(catalog);
         }
         rejection
     }

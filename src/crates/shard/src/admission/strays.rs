@@ -1,0 +1,64 @@
+//! Tells the nodes of this cluster from *strays*: nodes of another cluster that use the same addresses.
+//!
+//! Invariant: no message of a stray ends a node that may vote, or changes its members.
+//!
+//! The cluster id is a hash of settings, so a cluster that was founded again has the id of the earlier one.
+//! After the activation, the instance of the catalog tells the two apart. Before it, only the random ids of
+//! the data directories do:
+//!
+//! | message | counts if |
+//! |---|---|
+//! | a catalog in a handshake | it names or comes from a recorded directory, or names the own one |
+//! | a refusal | the recorded directory of that node has sent a hello since the link went down |
+//! | the hello of a recovered directory that may vote | it has welcomed this node, so it knows no other one |
+//!
+//! A node that may not vote yet believes all of them: its directory may be a wiped one.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use distribkv_base::ids::DirectoryId;
+use distribkv_log::Identity;
+
+use super::hello::{Hello, Standing};
+use crate::members::Catalog;
+
+/// The directories in the identity of a node, for all its cores. Cloning is cheap: it is a handle.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct KnownDirectories(Arc<Mutex<Known>>);
+
+/// The default recognizes nothing, for a core that serves before admission runs.
+#[derive(Debug, Default)]
+struct Known {
+    directories: Vec<DirectoryId>,
+    is_new: bool,
+}
+
+impl KnownDirectories {
+    pub(super) fn set(&self, identity: &Identity) {
+        let peers = identity.peers.values().map(|peer| peer.directory);
+        *self.lock() =
+            Known { directories: peers.chain([identity.directory]).collect(), is_new: !identity.entitled };
+    }
+
+    pub(crate) fn contains(&self, directory: DirectoryId) -> bool {
+        self.lock().directories.contains(&directory)
+    }
+
+    /// Whether a node that is not activated may take a catalog for that of its own cluster.
+    pub(crate) fn recognizes(&self, catalog: &Catalog) -> bool {
+        let known = self.lock();
+        known.is_new || catalog.named_directories().any(|named| known.directories.contains(&named))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Known> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Whether a hello would replace a recorded directory by one that may have been recovered in another cluster.
+pub(super) fn is_unproven_recovery(identity: &Identity, hello: &Hello) -> bool {
+    let recorded = identity.peers.get(&hello.node);
+    !identity.has_members()
+        && hello.standing == Standing::Entitled
+        && recorded.is_some_and(|it| it.directory != hello.directory && it.recovered_at < hello.recovered_at)
+}

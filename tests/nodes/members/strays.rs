@@ -1,0 +1,41 @@
+//! Nodes of other clusters, and copies of directories, end no node whose own directory is intact.
+
+use std::time::Duration;
+
+use super::fleet::Fleet;
+
+#[tokio::test]
+async fn a_member_of_an_earlier_cluster_with_the_same_settings_ends_no_node() {
+    let mut fleet = Fleet::plain(3).await;
+    let stray = fleet.add("").await;
+    fleet.members("--wait").await;
+    fleet.cluster.kill(stray);
+    (1..=3).for_each(|id| fleet.cluster.wipe(id));
+    fleet.start_ready(&[1, 2, 3]).await;
+    fleet.start(stray, "");
+    for id in 1..=3 {
+        fleet.cluster.node(id).process().wait_for_line("If the other node is a leftover").await;
+        fleet.kvctl_at(id, "put key value").await.assert_prints(&[]);
+    }
+    fleet.cluster.kill(stray);
+    assert_eq!(fleet.members("").await, ["1 voter", "2 voter", "3 voter"]);
+}
+
+#[tokio::test]
+async fn a_node_outlasts_other_clusters_at_the_addresses_of_its_peers() {
+    let mut fleet = Fleet::plain(3).await;
+    let flags = fleet.flags.clone();
+    for id in [2, 3] {
+        fleet.cluster.kill(id);
+        fleet.flags.insert(id, format!("--id 1 --peers {} --data-dir other-{id}", fleet.address(id)));
+    }
+    fleet.start_ready(&[2, 3]).await;
+    for id in [2, 3] {
+        fleet.cluster.node(1).process().wait_for_line(&format!("refused by node {id}")).await;
+    }
+    tokio::time::sleep(Duration::from_millis(200)).await;
+    fleet.flags = flags;
+    fleet.cluster.kill(2);
+    fleet.start_ready(&[2]).await;
+    fleet.kvctl_at(1, "put key value").await.assert_prints(&[]);
+}
