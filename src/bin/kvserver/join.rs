@@ -214,8 +214,8 @@ impl Joiner {
     }
 
     /// Whether a member has a data directory that this node does not replace.
-    fn is_taken(&self, Invitation { catalog, .. }: &Invitation, id: NodeId) -> bool {
-        self.recovery.is_none() && catalog.member(id).is_some_and(|member| catalog.has_started(member))
+    fn is_taken(&self, invitation: &Invitation, id: NodeId) -> bool {
+        self.recovery.is_none() && invitation.has_started(id)
     }
 
     fn check(&self, invitation: &Invitation, id: NodeId) -> Result<(), Exit> {

@@ -10,6 +10,8 @@ use serde_json::Value;
 
 use crate::processes::{Cluster, Exit, Node, Process, die_with_parent_flag, free_port};
 
+const QUICK: &str = "--election-timeout-ms 300 --heartbeat-ms 30";
+
 pub struct Fleet {
     /// Has every node that was ever prepared, in the order of the ids.
     pub cluster: Cluster,
@@ -24,7 +26,12 @@ pub struct Fleet {
 impl Fleet {
     /// Running founders with a short election timeout.
     pub async fn plain(founders: u32) -> Self {
-        Self::found(founders, "--election-timeout-ms 300 --heartbeat-ms 30", None).await
+        Self::found(founders, QUICK, None).await
+    }
+
+    /// The same founders before their first start.
+    pub fn unstarted(founders: u32) -> Self {
+        Self::new(founders, QUICK, None)
     }
 
     /// A running founder with TLS, access control and the default election timeout.
@@ -36,15 +43,17 @@ impl Fleet {
     }
 
     async fn found(founders: u32, common: &str, ca: Option<Authority>) -> Self {
+        let mut fleet = Self::new(founders, common, ca);
+        fleet.start_ready(&Vec::from_iter(1..=founders)).await;
+        fleet
+    }
+
+    fn new(founders: u32, common: &str, ca: Option<Authority>) -> Self {
         let common = format!("--profile dev --cores 1 {common}");
         let mut fleet = Self { cluster: Cluster::new(0, &[]), flags: BTreeMap::new(), common, ca };
         let ids: Vec<u32> = (0..founders).map(|_| fleet.prepare()).collect();
         for id in &ids {
             fleet.flags.insert(*id, format!("--id {id} --peers {}", fleet.cluster.addresses().join(",")));
-            fleet.start(*id, "");
-        }
-        for id in ids {
-            fleet.ready(id).await;
         }
         fleet
     }

@@ -2,6 +2,7 @@
 
 mod commands;
 mod etcd_api;
+mod first_starts;
 mod fleet;
 mod journey;
 mod keyspace_load;

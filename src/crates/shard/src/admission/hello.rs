@@ -238,7 +238,11 @@ impl Hello {
         let Some(member) = members.node(other.node) else {
             return Some(Rejection::Members { ours: members.revision });
         };
-        member.other_directory(other.peer_directory()).map(|known| other.other_directory(known))
+        let known = member.other_directory(other.peer_directory())?;
+        Some(match members.has_removed(other.node) {
+            true => Rejection::Members { ours: members.revision },
+            false => other.other_directory(known),
+        })
     }
 
     /// The reason to refuse the sender, which is known with another directory.

@@ -56,6 +56,14 @@ impl Invitation {
         Self { catalog, origin, election_timeout_ms, heartbeat_ms, lease_reads, starts }
     }
 
+    /// Whether a member is known to have a data directory. Each founder of a restored cluster has one.
+    #[must_use]
+    pub fn has_started(&self, id: NodeId) -> bool {
+        let is_restored = self.catalog.cluster().0 != self.origin;
+        self.catalog.member(id).is_some_and(|member| member.binding.is_some())
+            || (self.catalog.is_founder(id) && (is_restored || self.starts.contains_key(&id.0)))
+    }
+
     /// The starts of the members other than `own`.
     #[must_use]
     pub fn starts(&self, own: NodeId) -> Vec<(NodeId, PeerStart)> {

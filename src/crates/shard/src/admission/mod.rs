@@ -19,6 +19,8 @@
 //! acknowledgements, and act accordingly (see `raft::recovering`); here it is treated like any new node. The
 //! directories that it had recorded are lost too, so it refuses to record a new directory of a node that it
 //! does not know. Otherwise a series of recoveries could leave no node that remembers the old directory.
+//! If one recovered node abstains in this way and all other founders welcome a directory, that is enough: no
+//! existing directory knows an older one. So a founder may be wiped before the last one has ever started.
 //!
 //! If the lost directory comes back, every node that has recorded the new one refuses it, so its process
 //! exits. Ordering a recovery is a promise by the operator that the lost directory is not in use: a node that
@@ -155,6 +157,8 @@ struct Inner {
     recorded_by: BTreeSet<NodeId>,
     /// The nodes whose recorded directory has sent a hello since the link to them came up or went down.
     greeted_by: BTreeSet<NodeId>,
+    /// The last recovered node that could not vouch for this directory.
+    abstained: Option<NodeId>,
     /// The stored catalog; `None` before the activation.
     members: Option<Arc<Catalog>>,
     starts: RecordedStarts,
@@ -196,6 +200,7 @@ impl<E: Env> Admission<E> {
                 queue: VecDeque::new(),
                 recorded_by: BTreeSet::new(),
                 greeted_by: BTreeSet::new(),
+                abstained: None,
                 members: store.members().and_then(Catalog::decode).map(Arc::new),
                 starts,
                 refusals: Refusals::default(),
@@ -308,13 +313,24 @@ impl<E: Env> Admission<E> {
             }
             return;
         }
+        if let Rejection::NoWitness { .. } = refusal.rejection {
+            inner.abstained = Some(by);
+            self.wake.raise();
+        }
         let members = inner.members.as_deref();
         let votes = members.is_none_or(|members| members.voters().any(|voter| voter == by));
         // A voter's address may have passed to another node.
         let is_misdirected = members.is_some() && matches!(refusal.rejection, Rejection::Node { .. });
         let is_stray = inner.may_be_stray(by, refusal.rejection)
             && !self.config.planted.is(PlantedBug::StrayRefusalCounted);
-        if !votes || is_misdirected || is_stray || matches!(refusal.rejection, Rejection::Members { .. }) {
+        // It stops by itself, and must not be told to recover.
+        let is_removed = members.is_some_and(|members| members.has_removed(inner.own.node));
+        if !votes
+            || is_misdirected
+            || is_stray
+            || is_removed
+            || matches!(refusal.rejection, Rejection::Members { .. })
+        {
             return inner.refusals.remove(by);
         }
         let nodes = members.map_or(inner.own.nodes, |members| members.voters().count() as u32);
@@ -429,7 +445,8 @@ impl<E: Env> Admission<E> {
             return Ok(());
         }
         // The directory stays as it is, so that it can be recovered.
-        if let Some(known) = catalog.node(own.node).and_then(|it| it.other_directory(own.peer_directory())) {
+        if let Some(known) = catalog.member(own.node).and_then(|it| it.other_directory(own.peer_directory()))
+        {
             let by = catalog.voters().filter(|voter| *voter != own.node).collect();
             let refused = Refused { by, rejection: own.other_directory(known), settings: None };
             self.inner.borrow_mut().refused = Some(refused);
@@ -558,7 +575,13 @@ impl Inner {
         if self.members.is_some() && (node.0 > nodes || recovered_at != RecoveredAt::NEVER) {
             return (self.recorded_by.len(), 1);
         }
-        (self.recorded_by.range(..=NodeId(nodes)).count(), others_needed(nodes))
+        let witnesses = self.recorded_by.range(..=NodeId(nodes)).count();
+        let one_abstains =
+            self.members.is_none() && self.abstained.is_some_and(|it| !self.recorded_by.contains(&it));
+        if one_abstains && nodes > 2 {
+            return (witnesses, others_needed(nodes).min(nodes as usize - 2));
+        }
+        (witnesses, others_needed(nodes))
     }
 
     /// The refusal of a founder's first directory, if too many of the founders that it waits for were
