@@ -1,6 +1,6 @@
-//! Creates and locks a data directory, and recognizes one of etcd.
+//! Creates, locks and empties a data directory, and recognizes one of etcd.
 
-use std::fs::{DirBuilder, File, TryLockError};
+use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
@@ -8,6 +8,9 @@ use std::path::Path;
 use distribkv::host::cluster_file::has_identity;
 use distribkv::host::exit::Exit;
 use distribkv_log::metadata::etcd_guard;
+use distribkv_log::metadata::identity::{self, Identity};
+use distribkv_log::metadata::mirrored_file::{self, MirroredKind};
+use distribkv_log::{CLUSTER_FILE, LANE_DIR_PREFIX};
 
 /// The lock file of a data directory.
 pub const LOCK_FILE: &str = "LOCK";
@@ -42,8 +45,8 @@ fn refuse_two_stores(dir: &Path) -> Result<(), Exit> {
     let Some(found) = etcd_guard::etcd_store(dir) else { return Ok(()) };
     let folder = found.split('/').next().unwrap_or(found);
     let text = format!(
-        "{} has two stores: that of this node, and one of etcd ({found}). To keep the data of this node, move \
-         {} out of the directory. To continue with the data of etcd, stop all nodes, move their data \
+        "{} has two stores: that of this node, and one of etcd ({found}). To keep the data of this node, \
+         move {} out of the directory. To continue with the data of etcd, stop all nodes, move their data \
          directories away, and run `kvserver restore --from SNAPSHOT` with the flags of each node. Nothing \
          was changed",
         dir.display(),
@@ -69,4 +72,40 @@ pub fn refuse_etcd(dir: &Path) -> Result<(), Exit> {
         }),
         _ => Ok(()),
     }
+}
+
+/// Whether a directory has a node that holds no data: it never could vote or acknowledge, and was not
+/// restored.
+pub fn is_unused(dir: &Path) -> bool {
+    let is_unused =
+        |it: Identity| !it.entitled && (it.cluster == it.origin || it.is_recovered() || it.node.0 > it.nodes);
+    identities(dir).into_iter().all(|copy| copy.is_some_and(is_unused))
+}
+
+/// Both copies of the identity.
+pub fn identities(dir: &Path) -> [Option<Identity>; 2] {
+    MirroredKind::Identity.names().map(|name| {
+        let path = dir.join(name);
+        let bytes = fs::read(&path).ok()?;
+        identity::decode(mirrored_file::decode(&bytes, MirroredKind::Identity)?.payload, &path).ok()?
+    })
+}
+
+/// Removes the files of an unused directory. Lanes without an identity are damage, and so is an identity
+/// without its members, which gives the order.
+pub fn discard(dir: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        if entry.file_name().to_string_lossy().starts_with(LANE_DIR_PREFIX) {
+            fs::remove_dir_all(entry.path())?;
+        }
+    }
+    let kinds = [MirroredKind::Starts, MirroredKind::Identity, MirroredKind::Members];
+    for name in kinds.into_iter().flat_map(MirroredKind::names).chain([CLUSTER_FILE]) {
+        File::open(dir)?.sync_all()?;
+        if dir.join(name).exists() {
+            fs::remove_file(dir.join(name))?;
+        }
+    }
+    Ok(())
 }

@@ -1,7 +1,6 @@
 //! Finds the cluster of a node that its settings do not describe: in its data directory once the members have
 //! changed, or from a member if the directory is empty.
 
-use std::sync::mpsc;
 use std::time::Duration;
 
 use distribkv::host::cluster_file::{self, has_identity};
@@ -14,14 +13,16 @@ use distribkv_base::input::address::are_same;
 use distribkv_client::tls::NodeTls;
 use distribkv_edge::members::Member;
 use distribkv_env::Env;
-use distribkv_env::executor::{CorePlacement, ExecutorOptions, start_executor};
 use distribkv_env::ring::RingEnv;
 use distribkv_log::{CLUSTER_FILE, LostDirectory};
 use distribkv_shard::admission::Invitation;
 use distribkv_shard::config::Settings;
 use distribkv_shard::members::Founding;
 
+use crate::data_dir::is_unused;
 use crate::etcd_settings::{Origin, PEER_ADDRESS_DEFAULT, Topology};
+use crate::executor;
+use crate::owner::Owner;
 
 /// The pause between two questions to the members.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -30,8 +31,7 @@ const REPEAT_AFTER: u32 = 120;
 /// The questions before a node believes that its member has started. A contact may not know the successor
 /// yet.
 const QUESTIONS_ABOUT_STARTED: u32 = 4;
-/// The exit codes for the directory of another node, for other settings, and for a lost directory.
-const OTHER_NODE: i32 = 15;
+/// The exit codes for other settings, and for a lost directory.
 const OTHER_SETTINGS: i32 = 19;
 const OTHER_DIRECTORY: i32 = 20;
 
@@ -57,11 +57,38 @@ pub fn check_flags(settings: &Settings, topology: &Topology, recovers: bool) -> 
     Ok(())
 }
 
-/// Takes the cluster and the id from a data directory that has them. Returns whether the node has to join.
-pub fn follow_directory(settings: &mut Settings, topology: &mut Topology) -> Result<bool, Exit> {
+/// Takes the address of a node from its list of members if the settings imply it. Ends a removed node.
+pub fn find_own_address(settings: &Settings, topology: &mut Topology) -> Result<(), Exit> {
     let dir = settings.data_dir();
+    let Some((catalog, id)) = cluster_file::stored_members(&dir)? else { return Ok(()) };
+    let Some(own) = catalog.member(id) else {
+        return if topology.origin.joins() && is_unused(&dir) { Ok(()) } else { Err(Exit::removed(id)) };
+    };
+    let address = &mut topology.own.address;
+    if !own.is_at(address) && own.addresses().any(|known| are_same(&known, settings.listen())) {
+        *address = settings.listen().to_owned();
+    } else if !own.is_at(address) && address == PEER_ADDRESS_DEFAULT {
+        *address = own.started_address();
+    }
+    Ok(())
+}
+
+/// Takes the cluster and the id from a locked data directory that has them. Returns whether the node has to
+/// join.
+pub fn follow_directory(
+    settings: &mut Settings,
+    topology: &mut Topology,
+    tls: &NodeTls,
+    announce: Announce,
+) -> Result<bool, Exit> {
+    let dir = settings.data_dir();
+    if let Some(owner) = Owner::of(&dir)?
+        && !owner.discard_if_refused(topology, tls)?
+    {
+        owner.check(topology, tls, announce)?;
+    }
     let Some((catalog, id)) = cluster_file::stored_members(&dir)? else {
-        let joins = matches!(topology.origin, Origin::Existing | Origin::Join) && !has_identity(&dir);
+        let joins = topology.origin.joins() && !has_identity(&dir);
         if topology.origin == Origin::Join
             && let Some((cluster, id)) = cluster_file::founded(&dir)
         {
@@ -72,28 +99,6 @@ pub fn follow_directory(settings: &mut Settings, topology: &mut Topology) -> Res
         }
         return Ok(joins);
     };
-    let own = catalog.member(id).ok_or_else(|| Exit::removed(id))?;
-    let address = &mut topology.own.address;
-    if !own.is_at(address) && own.addresses().any(|known| are_same(&known, settings.listen())) {
-        *address = settings.listen().to_owned();
-    } else if !own.is_at(address) && address == PEER_ADDRESS_DEFAULT {
-        *address = own.started_address();
-    }
-    if !own.is_at(address) {
-        if let Some(other) = catalog.member_at(address).filter(|other| catalog.has_started(other)) {
-            let (other, dir) = (other.id, dir.display());
-            let text = format!(
-                "the settings are those of node {other} at {address}, but data directory {dir} belongs to \
-                 node {id}"
-            );
-            return Err(Exit::Message { code: OTHER_NODE, text });
-        }
-        tracing::warn!(
-            "this node's list of members has it at {}, but its settings have {address}: `kvctl member \
-             update` moves a node",
-            own.address()
-        );
-    }
     let peers = &settings.cluster.peers;
     let is_current = peers.iter().all(|peer| catalog.member_at(peer).is_some());
     if topology.origin == Origin::Peers && *peers != catalog.founding.peers && !is_current {
@@ -139,19 +144,9 @@ pub struct Joiner {
 impl Joiner {
     /// Waits until the cluster lists this node, and creates its data directory. Blocks.
     pub fn join(mut self, tls: NodeTls, announce: Announce) -> Result<Self, Exit> {
-        let (sender, outcome) = mpsc::channel();
-        let options = ExecutorOptions::new("kv-join", CorePlacement::Anywhere);
-        let thread = start_executor(options, move || async move {
-            let joined = match RingEnv::new() {
-                Ok(env) => self.ask_and_create(&env, &tls, announce).await,
-                Err(source) => Err(Exit::Io { what: "starting an executor".into(), source }),
-            };
-            // `Exit` is not `Send`. The caller waits for the result.
-            _ = sender.send(joined.map(|()| self).map_err(|exit| (exit.code(), exit.to_string())));
-        });
-        let _thread = thread.map_err(Exit::Executor)?;
-        let gone = |_| Exit::Message { code: 1, text: "the executor ended without a result".into() };
-        outcome.recv().map_err(gone)?.map_err(|(code, text)| Exit::Message { code, text })
+        executor::run("kv-join", async move |env| {
+            self.ask_and_create(env, &tls, announce).await.map(|()| self)
+        })
     }
 
     async fn ask_and_create(&mut self, env: &RingEnv, tls: &NodeTls, announce: Announce) -> Result<(), Exit> {

@@ -5,7 +5,6 @@ use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io;
 use std::path::Path;
-use std::sync::mpsc;
 
 use distribkv::host::cluster_file;
 use distribkv::host::exit::Exit;
@@ -15,7 +14,6 @@ use distribkv::host::restore::report::DirectoryReport;
 use distribkv::host::restore::{BackupFile, RestoreError, restore, restored_text};
 use distribkv_base::ids::NodeId;
 use distribkv_edge::etcd_snapshot::{Contents, HashCheck, MAGIC_END, SnapshotError, Step, is_snapshot};
-use distribkv_env::executor::{CorePlacement, ExecutorOptions, start_executor};
 use distribkv_env::os::process;
 use distribkv_env::ring::RingEnv;
 use distribkv_log::metadata::etcd_guard;
@@ -32,7 +30,7 @@ use crate::restore_input::{Input, SPOOL_FILE};
 use crate::restore_progress::Progress;
 use crate::serve::follow_parent;
 use crate::settings::NodeSettings;
-use crate::{inspect, logging, output};
+use crate::{executor, inspect, logging, output};
 use distribkv_shard::config::CLUSTER_NODES_MAX;
 
 /// Entries that file systems create in the root of a volume: ext4, JFS, quota files, NILFS, and the snapshots
@@ -254,23 +252,11 @@ fn restore_on_executor<T: Send + 'static>(
     restore: impl AsyncFnOnce(&RingEnv, &Settings, u32) -> Result<T, RestoreError> + Send + 'static,
 ) -> Result<T, Exit> {
     let cores = cores_of(&settings)?;
-    let (sender, outcome) = mpsc::channel();
-    let options = ExecutorOptions::new("kv-restore", CorePlacement::Anywhere);
-    let thread = start_executor(options, move || async move {
+    executor::run("kv-restore", async move |env| {
         let dir = settings.data_dir();
-        let restored = match RingEnv::new() {
-            Ok(env) => restore(&env, &settings, cores)
-                .await
-                .inspect(|_| cluster_file::write_or_warn(&dir, &settings.cluster))
-                .map_err(|source| Exit::Restore { from, dir, source }),
-            Err(source) => Err(Exit::Io { what: "starting an executor".into(), source }),
-        };
-        // `Exit` contains values that are not `Send`, so only its code and text are sent.
-        let restored = restored.map_err(|exit| (exit.code(), exit.to_string()));
-        // Cannot fail: the caller waits for the result.
-        let _ = sender.send(restored);
-    });
-    let _thread = thread.map_err(Exit::Executor)?;
-    let gone = |_| Exit::Message { code: 1, text: "the executor ended without a result".into() };
-    outcome.recv().map_err(gone)?.map_err(|(code, text)| Exit::Message { code, text })
+        restore(env, &settings, cores)
+            .await
+            .inspect(|_| cluster_file::write_or_warn(&dir, &settings.cluster))
+            .map_err(|source| Exit::Restore { from, dir, source })
+    })
 }

@@ -63,11 +63,12 @@ pub fn run(
     let not_raised = |source| Exit::Io { what: "raising the limit on open files".into(), source };
     let open_files_max = process::raise_open_files().map_err(not_raised)?;
     output::start();
-    let joins = join::follow_directory(&mut settings, &mut topology)?;
+    join::find_own_address(&settings, &mut topology)?;
     let tls = tls::start(&settings, &topology.own.address)?;
-    let placements = placements(&settings)?;
     let dir = settings.data_dir();
+    let placements = placements(&settings)?;
     let _lock = data_dir::lock(&dir)?;
+    let joins = join::follow_directory(&mut settings, &mut topology, &tls, announce)?;
     let cores = u32::try_from(placements.len()).expect("validated to be few");
     let listeners =
         topology.listeners.iter().map(|(place, port)| Ok((*port, listen(place, placements.len())?)));

@@ -45,3 +45,16 @@ async fn a_removed_founder_is_not_told_to_recover() {
     exit.assert_prints(&["removed from its cluster"]);
     assert!(!exit.output.contains("--recover"), "{exit:?}");
 }
+
+#[tokio::test]
+async fn a_wiped_member_joins_again_after_a_refused_start() {
+    let mut fleet = Fleet::plain(3).await;
+    fleet.cluster.wipe(3);
+    fleet.start(3, "");
+    fleet.exit(3).await.assert_error(20, &["--recover"]);
+    fleet.kvctl("member remove 3").await.assert_prints(&[]);
+    fleet.kvctl(&format!("member add again --peer-urls {}", fleet.address(3))).await.assert_prints(&[]);
+    fleet.start(3, &format!("--join {}", fleet.address(1)));
+    fleet.ready(3).await;
+    assert_eq!(fleet.members("--wait").await, ["1 voter", "2 voter", "4 voter"]);
+}

@@ -39,3 +39,25 @@ async fn a_node_outlasts_other_clusters_at_the_addresses_of_its_peers() {
     fleet.start_ready(&[2]).await;
     fleet.kvctl_at(1, "put key value").await.assert_prints(&[]);
 }
+
+#[tokio::test]
+async fn a_new_member_does_not_start_on_a_copy_of_another_directory() {
+    let mut fleet = Fleet::plain(3).await;
+    let new = fleet.prepare();
+    // The first copy does not know the new member.
+    for is_added in [false, true] {
+        fleet.cluster.kill(2);
+        let mut copy = std::process::Command::new("cp");
+        copy.args(["-r", "node-2", &format!("copy-{is_added}")]).current_dir(fleet.cluster.dir());
+        assert!(copy.status().expect("cp is installed").success());
+        if !is_added {
+            fleet
+                .kvctl(&format!("member add n4 --peer-urls {}", fleet.address(new)))
+                .await
+                .assert_prints(&[]);
+        }
+        fleet.start(new, &format!("--data-dir copy-{is_added}"));
+        fleet.exit(new).await.assert_error(15, &["those of node 4", "belongs to node 2"]);
+        fleet.start_ready(&[2]).await;
+    }
+}

@@ -19,6 +19,7 @@ use distribkv_shard::members::{address_of, is_unspecified};
 
 use super::EtcdSettings;
 use super::url::{Place, Url};
+use crate::data_dir::is_unused;
 
 pub(super) const NAME_DEFAULT: &str = "default";
 const TOKEN_DEFAULT: &str = "etcd-cluster";
@@ -60,6 +61,13 @@ pub enum Origin {
     Existing,
     /// It joins through `--join`.
     Join,
+}
+
+impl Origin {
+    /// Whether a node with an empty directory joins a cluster.
+    pub fn joins(self) -> bool {
+        matches!(self, Self::Existing | Self::Join)
+    }
 }
 
 impl EtcdSettings {
@@ -193,8 +201,10 @@ impl EtcdSettings {
             return Ok(());
         }
         if let Some((cluster, id)) = cluster_file::founded(&dir) {
+            // A node that joins discards the files of a refused start.
+            let is_binding = !(self.is_existing()? && is_unused(&dir));
             // Directories that were restored for one member each would serve as separate clusters.
-            if founders.len() > cluster.peers.len() {
+            if is_binding && founders.len() > cluster.peers.len() {
                 return Err(format!(
                     "--initial-cluster has {} members, but {} belongs to a cluster of {}: restore it with \
                      all members in --initial-cluster. If members were added while it was stopped, name one \
@@ -204,15 +214,14 @@ impl EtcdSettings {
                     cluster.peers.len()
                 ));
             }
-            let is_other = |(other, address): &(u32, &String)| {
-                let has = |urls: &Vec<Url>| has_address(urls, address);
-                *other != id.0
-                    && founders.get(name).is_some_and(|urls| {
-                        has(urls) && !has_address(urls, &cluster.peers[id.0 as usize - 1])
-                    })
+            let owner = &cluster.peers[id.0 as usize - 1];
+            let is_of_other = |urls: &&Vec<Url>| {
+                let is_owner_listed = founders.values().any(|urls| has_address(urls, owner));
+                !has_address(urls, owner)
+                    && (is_owner_listed || cluster.peers.iter().any(|it| has_address(urls, it)))
             };
-            if let Some((_, address)) = (1..).zip(&cluster.peers).find(is_other) {
-                let (dir, owner) = (dir.display(), &cluster.peers[id.0 as usize - 1]);
+            if is_binding && let Some(urls) = founders.get(name).filter(is_of_other) {
+                let (dir, address) = (dir.display(), first_address(urls).unwrap_or_default());
                 return Err(format!(
                     "--name {name} is the member at {address}, but {dir} belongs to that at {owner}"
                 ));

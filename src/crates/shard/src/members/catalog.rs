@@ -242,6 +242,17 @@ impl Catalog {
         self.listed().filter(|member| member.is_at(address)).last()
     }
 
+    /// The member that the name and the address in a node's settings describe, if that is not `own`.
+    #[must_use]
+    pub fn other_member(&self, own: NodeId, name: Option<&str>, address: &str) -> Option<&Member> {
+        let own = self.member(own);
+        if own.is_some_and(|own| own.addresses().any(|it| address::are_same(&it, address))) {
+            return None;
+        }
+        let other_name = name.filter(|name| own.is_none_or(|own| own.name != *name));
+        self.member_at(address).or_else(|| self.listed().find(|it| Some(&*it.name) == other_name))
+    }
+
     /// Whether a node was a member, and no longer is.
     #[must_use]
     pub fn has_removed(&self, id: NodeId) -> bool {
