@@ -11,6 +11,7 @@ use distribkv_env::Env;
 use distribkv_env::ring::RingEnv;
 use distribkv_env::signal::Signal;
 use distribkv_shard::members::Member;
+use distribkv_shard::route::place::system_group;
 use futures_lite::future::or;
 
 use crate::host::connector::Connector;
@@ -50,6 +51,10 @@ impl OutgoingLinks {
                 open.entry(to).or_insert_with(|| self.start(to));
             }
             while runner.members().revision == catalog.revision {
+                if self.node.core == CoreId(0) {
+                    let system = runner.known(system_group(self.node.identity.shards));
+                    self.tls.set_addresses_outdated(!system.is_serving && catalog.members.len() > 1);
+                }
                 seen = runner.directory_changed(seen).await;
             }
         }

@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use crate::processes::{Cluster, Exit, Node, Process, die_with_parent_flag, free_port};
 
-const QUICK: &str = "--election-timeout-ms 300 --heartbeat-ms 30";
+pub const QUICK: &str = "--election-timeout-ms 300 --heartbeat-ms 30";
 
 pub struct Fleet {
     /// Has every node that was ever prepared, in the order of the ids.
@@ -36,7 +36,12 @@ impl Fleet {
 
     /// A running founder with TLS, access control and the default election timeout.
     pub async fn secure() -> Self {
-        let fleet = Self::found(1, "", Some(Authority::new("ca").expect("a CA"))).await;
+        Self::secure_with(1, "").await
+    }
+
+    /// Running founders with TLS, access control and these flags.
+    pub async fn secure_with(founders: u32, common: &str) -> Self {
+        let fleet = Self::found(founders, common, Some(Authority::new("ca").expect("a CA"))).await;
         fleet.kvctl("user add root:secret").await.assert_prints(&[]);
         fleet.kvctl("auth enable").await.assert_prints(&[]);
         fleet

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::fleet::Fleet;
+use super::fleet::{Fleet, QUICK};
 
 #[tokio::test]
 async fn a_member_of_an_earlier_cluster_with_the_same_settings_ends_no_node() {
@@ -60,4 +60,21 @@ async fn a_new_member_does_not_start_on_a_copy_of_another_directory() {
         fleet.exit(new).await.assert_error(15, &["those of node 4", "belongs to node 2"]);
         fleet.start_ready(&[2]).await;
     }
+}
+
+#[tokio::test]
+async fn an_allowed_name_tells_a_missed_member_from_a_stranger() {
+    let mut fleet = Fleet::secure_with(3, QUICK).await;
+    fleet.cluster.kill(3);
+    let new = fleet.add("").await;
+    fleet.members("--wait").await;
+    fleet.kvctl("member remove 1").await.assert_prints(&[]);
+    (1..=2).for_each(|id| fleet.cluster.kill(id));
+    fleet.start(3, "");
+    fleet.cluster.node(3).process().wait_for_line("restart this node with --join").await;
+    fleet.cluster.node(new).process().wait_for_line("restart it with --join").await;
+    fleet.cluster.kill(3);
+    fleet.start(3, "--peer-cert-allowed-cn node");
+    fleet.ready(3).await;
+    fleet.kvctl_at(3, "put key value").await.assert_prints(&[]);
 }

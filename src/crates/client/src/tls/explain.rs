@@ -74,7 +74,10 @@ impl Explainer {
                 format!("does not allow {required} in its extendedKeyUsage{reissue}")
             }
             CertificateError::ApplicationVerificationFailure => {
-                "is not that of a node: it is not a server certificate for any host in --peers".into()
+                "is not that of a node: it is not a server certificate for any host in --peers or of a \
+                 member. If it was added while this node was stopped, restart this node with --join and its \
+                 address"
+                    .into()
             }
             CertificateError::Other(other) if let Some(fault) = other.0.downcast_ref::<Fault>() => {
                 fault.describe(holder)
@@ -94,7 +97,10 @@ impl Explainer {
             AlertDescription::UnknownCA | AlertDescription::DecryptError => "it does not trust its CA",
             AlertDescription::CertificateExpired => "it has expired, or is not valid yet",
             AlertDescription::UnsupportedCertificate => "its extendedKeyUsage does not allow this use",
-            AlertDescription::AccessDenied => "it is not a server certificate for any host in --peers",
+            AlertDescription::AccessDenied => {
+                "it is not a server certificate for any host in --peers or of a member. If that node has \
+                 missed a change of members, restart it with --join and the address of this one"
+            }
             AlertDescription::BadCertificate => "it is not trusted, or not valid for this host name",
             AlertDescription::CertificateUnknown => match &self.own_fault {
                 Some(fault) => &format!("it {}", fault.describe(Holder::Client)),

@@ -30,7 +30,7 @@ use super::files::{Contents, Files, Reloadable};
 use super::handshake::{Handshake, Turn, server_name};
 use super::stream::Session;
 use super::trust::{Presented, Trust};
-use super::verifier::{NodeHosts, PeerNames, Verifier};
+use super::verifier::{Hosts, NodeHosts, PeerNames, Verifier};
 use super::workers::Workers;
 
 pub(super) const PEER_PROTOCOL: &[u8] = b"distribkv-peer";
@@ -163,7 +163,13 @@ impl NodeTls {
     #[doc(hidden)]
     pub fn set_addresses(&self, addresses: impl Iterator<Item = String>) {
         let hosts = addresses.filter_map(|address| server_name(&address).ok()).collect();
-        *self.hosts.write().unwrap_or_else(PoisonError::into_inner) = hosts;
+        self.hosts.write().unwrap_or_else(PoisonError::into_inner).names = hosts;
+    }
+
+    /// Sets whether the addresses may lack new members. Allowed names, if there are any, then decide alone.
+    #[doc(hidden)]
+    pub fn set_addresses_outdated(&self, may_be_outdated: bool) {
+        self.hosts.write().unwrap_or_else(PoisonError::into_inner).may_be_outdated = may_be_outdated;
     }
 
     /// Whether clients must use TLS.
@@ -304,7 +310,7 @@ fn peer_names(options: &NodeOptions, policy: &PeerPolicy) -> Result<PeerNames, T
     });
     let hosts = options.addresses.iter().map(|address| server_name(address)).collect::<Result<_, _>>()?;
     Ok(PeerNames {
-        hosts: Arc::new(RwLock::new(hosts)),
+        hosts: Arc::new(RwLock::new(Hosts { names: hosts, may_be_outdated: false })),
         allowed_common_names: policy.allowed_common_names.clone(),
         allowed_hosts: allowed.collect::<Result<_, _>>()?,
     })

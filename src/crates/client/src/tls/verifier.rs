@@ -3,6 +3,9 @@
 //! A link bypasses access control, and many clusters have one CA for nodes and clients. The CA's signature is
 //! therefore not enough for a peer: its certificate must also be a valid server certificate for the host of a
 //! node, and have one of the allowed names. Both ends of a link check the names.
+//!
+//! A node that reaches no leader may have missed new members. If it has a list of allowed names, that alone
+//! decides meanwhile.
 
 use std::sync::{Arc, PoisonError, RwLock};
 
@@ -18,7 +21,13 @@ use super::fault::{Fault, Fix, SUPPORTED_KEYS};
 use super::trust::{Presented, Purpose, Trust};
 
 /// The hosts of the members. They change with the members.
-pub(super) type NodeHosts = Arc<RwLock<Vec<ServerName<'static>>>>;
+#[derive(Debug, Default)]
+pub(super) struct Hosts {
+    pub(super) names: Vec<ServerName<'static>>,
+    pub(super) may_be_outdated: bool,
+}
+
+pub(super) type NodeHosts = Arc<RwLock<Hosts>>;
 
 /// The names that identify a node. An empty list of allowed names allows all.
 #[derive(Clone, Debug)]
@@ -29,6 +38,12 @@ pub(super) struct PeerNames {
 }
 
 impl PeerNames {
+    fn may_be_member(&self, leaf: &CertificateDer<'_>) -> bool {
+        let hosts = self.hosts.read().unwrap_or_else(PoisonError::into_inner);
+        let has_list = !self.allowed_common_names.is_empty() || !self.allowed_hosts.is_empty();
+        (has_list && hosts.may_be_outdated) || hosts.names.iter().any(|host| has_host(leaf, host))
+    }
+
     fn check_allowed(&self, leaf: &CertificateDer<'_>) -> Result<(), Fault> {
         let name = Certificate::parse(leaf).ok().and_then(|leaf| leaf.common_name).unwrap_or_default();
         if !self.allowed_common_names.is_empty() && !self.allowed_common_names.contains(&name) {
@@ -82,8 +97,7 @@ impl Verifier {
     fn check_client(&self, presented: Presented<'_>) -> Result<(), CertificateError> {
         self.trust.verify(presented, Purpose::Client, self.algorithms.all)?;
         let Some(peers) = &self.peers else { return Ok(()) };
-        let hosts = peers.hosts.read().unwrap_or_else(PoisonError::into_inner).clone();
-        let is_node = hosts.iter().any(|host| has_host(presented.leaf, host))
+        let is_node = peers.may_be_member(presented.leaf)
             && self.trust.verify(presented, Purpose::Server, self.algorithms.all).is_ok();
         if !is_node {
             return Err(CertificateError::ApplicationVerificationFailure);
