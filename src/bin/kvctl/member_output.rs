@@ -55,7 +55,9 @@ fn state_of(member: &MemberInfo) -> String {
 /// What a member does or waits for, if anything.
 fn detail_of(member: &MemberInfo, rates: &Rates) -> String {
     let mib = |bytes: u64| format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20));
-    let activity = if !member.started {
+    let activity = if !member.started && !member.link_error.is_empty() {
+        format!("waits for the start of its node; no link: {}", escape(member.link_error.as_bytes()))
+    } else if !member.started {
         "waits for the start of its node".to_owned()
     } else if !member.link_error.is_empty() {
         format!("unreachable: {}", escape(member.link_error.as_bytes()))
@@ -109,6 +111,34 @@ pub fn start_command(new: &MemberInfo, urls: &str, all: &[MemberInfo]) -> String
     let voters = all.iter().filter(|it| it.state() == State::Voter);
     let contacts =
         voters.filter_map(|it| it.peer_urls.first()?.rsplit("://").next()).collect::<Vec<_>>().join(",");
+    let listeners = listener_flags(urls, all).unwrap_or_default();
     let [name, contacts, urls] = [&new.name, &contacts, urls].map(shell_word);
-    format!("kvserver --name={name} --join={contacts} --initial-advertise-peer-urls={urls}")
+    format!("kvserver --name={name} --join={contacts} --initial-advertise-peer-urls={urls}{listeners}")
+}
+
+/// The listeners of a new member, if the others serve clients and peers on separate ports.
+fn listener_flags(urls: &str, all: &[MemberInfo]) -> Option<String> {
+    let (peer_scheme, host, port) = parts_of(urls.split(',').next()?)?;
+    let mut ports = all.iter().filter_map(|other| {
+        let (scheme, _, for_clients) = other.client_urls.iter().find_map(|url| parts_of(url))?;
+        let (.., for_peers) = parts_of(other.peer_urls.first()?)?;
+        Some((scheme, i32::from(for_clients) - i32::from(for_peers)))
+    });
+    // The same distance between the two ports also suits several nodes on one host.
+    let (scheme, distance) = ports.find(|(_, distance)| *distance != 0)?;
+    let client_port = u16::try_from(i32::from(port) + distance).ok()?;
+    let (peers, clients) =
+        (format!("{peer_scheme}://{host}:{port}"), format!("{scheme}://{host}:{client_port}"));
+    let (peers, clients) = (shell_word(&peers), shell_word(&clients));
+    Some(format!(
+        " --listen-peer-urls={peers} --listen-client-urls={clients} --advertise-client-urls={clients}"
+    ))
+}
+
+/// The scheme, the host and the port of a URL or an address.
+fn parts_of(url: &str) -> Option<(&str, &str, u16)> {
+    let (scheme, address) = url.split_once("://").unwrap_or(("http", url));
+    let (host, port) =
+        address.trim_end_matches('/').rsplit_once(':').filter(|_| scheme.starts_with("http"))?;
+    Some((scheme, host, port.parse().ok()?))
 }

@@ -111,8 +111,9 @@ impl Run {
         let (member, all) = self.change(Change::Add(add)).await?;
         self.report("added", &member, Some(member_output::start_command(&member, &given_urls, &all)))?;
         if new.wait {
-            let is_pending =
-                |it: &MemberInfo| it.node_id == replaces || (it.node_id == member.node_id && is_changing(it));
+            let is_pending = |it: &MemberInfo| {
+                it.node_id == member.replaces || (it.node_id == member.node_id && is_changing(it))
+            };
             self.follow(is_pending).await?;
             self.report("joined", &self.find(&format!("id={}", member.node_id)).await?, None)?;
         }

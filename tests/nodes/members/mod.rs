@@ -6,4 +6,5 @@ mod first_starts;
 mod fleet;
 mod journey;
 mod keyspace_load;
+mod mistakes;
 mod strays;

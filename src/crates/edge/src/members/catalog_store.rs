@@ -16,6 +16,7 @@ use distribkv_state::kv;
 use futures_lite::future::or;
 
 use super::described;
+use crate::access::confirmation_key;
 use crate::store::Store;
 
 /// The pause before a change is tried again.
@@ -192,6 +193,11 @@ impl<'a, E: Env, S: Store> CatalogStore<'a, E, S> {
         old: &Stored,
         new: Catalog,
     ) -> Result<Option<Arc<Catalog>>, MemberError> {
+        for purged in old.catalog.members.iter().filter(|member| new.node(member.id).is_none()) {
+            let (key, return_previous) = (confirmation_key(purged.id), kv::Previous::Omit);
+            let write = kv::Write::Delete { key, if_mod_revision: None, return_previous };
+            self.call(Request::Command(kv::Command::Write { id: None, write })).await?;
+        }
         let (key, value, if_mod_revision) = (self.key(), new.encode().into(), Some(old.written_at));
         let write = kv::Write::Put { key, value, if_mod_revision, return_previous: kv::Previous::Omit };
         let answer = self.call(Request::Command(kv::Command::Write { id: None, write })).await?;
@@ -217,7 +223,7 @@ impl<'a, E: Env, S: Store> CatalogStore<'a, E, S> {
         Ok(reports)
     }
 
-    pub(super) async fn call(&self, request: Request) -> Result<Body, MemberError> {
+    async fn call(&self, request: Request) -> Result<Body, MemberError> {
         Ok(self.store.call(self.store.identity().system_group(), request, self.deadline).await?.body)
     }
 

@@ -6,13 +6,11 @@
 use std::time::Duration;
 
 use distribkv_env::{Env, Instant};
-use distribkv_shard::members::{Catalog, Start, State};
-use distribkv_shard::route::call::{Consistency, Request};
-use distribkv_state::kv;
+use distribkv_shard::members::{Catalog, Start};
+use distribkv_shard::route::call::Consistency;
 use futures_lite::future::or;
 
 use super::catalog_store::{CatalogStore, MemberError};
-use crate::access::confirmation_key;
 use crate::store::Store;
 
 const LOG_TARGET: &str = "distribkv::edge::members";
@@ -75,11 +73,6 @@ impl<E: Env, S: Store> Controller<E, S> {
         let catalog = &stored.catalog;
         let mut next = catalog.started(identity.node, &self.start);
         if next.is_none() && leads && is_drained && catalog.revision == adopted.revision {
-            for gone in catalog.members.iter().filter(|member| member.state == State::Removed) {
-                let (key, return_previous) = (confirmation_key(gone.id), kv::Previous::Omit);
-                let write = kv::Write::Delete { key, if_mod_revision: None, return_previous };
-                catalogs.call(Request::Command(kv::Command::Write { id: None, write })).await?;
-            }
             next = catalog.purged();
         }
         if next.is_none() && leads && catalog.is_changing() {

@@ -4,6 +4,7 @@
 //! them: a leader never changes voters without a quorum that is ready.
 
 use distribkv_base::ids::NodeId;
+use distribkv_base::input::address::are_same;
 use distribkv_log::PeerDirectory;
 
 use super::catalog::{Catalog, Member, State, address_of, is_unspecified};
@@ -13,6 +14,8 @@ use super::controller::GroupReport;
 const VOTERS_MAX: usize = crate::config::CLUSTER_NODES_MAX;
 /// The most voters and learners.
 const MEMBERS_MAX: usize = 16;
+/// The same with the removed members that keep their links.
+const NODES_MAX: usize = 2 * MEMBERS_MAX;
 /// The limits of a member's texts. With them, the largest catalog fits its format.
 const NAME_BYTES_MAX: usize = 255;
 const URL_LIST_BYTES_MAX: usize = 1024;
@@ -96,7 +99,7 @@ impl Catalog {
     pub fn needs_reports(&self, change: &Change) -> bool {
         let may_vote = |id: &NodeId| self.member(*id).is_some_and(|member| member.state.is_wanted_voter());
         match change {
-            Change::Add(add) => add.replaces.as_ref().is_some_and(may_vote),
+            Change::Add(add) => self.inherited(add).or(add.replaces).as_ref().is_some_and(may_vote),
             Change::Remove(id) => may_vote(id),
             Change::Promote(_) => true,
             Change::Update(..) => false,
@@ -137,7 +140,18 @@ impl Catalog {
         })
     }
 
+    /// If a member is replaced before it has replaced another one, returns that one.
+    fn inherited(&self, add: &Add) -> Option<NodeId> {
+        let pending = self.member(add.replaces?).filter(|old| !old.state.may_vote())?;
+        self.member(NodeId(pending.replaces?)).map(|member| member.id)
+    }
+
     fn add(&self, add: &Add, reports: &[GroupReport]) -> Result<Self, ChangeError> {
+        if let (Some(pending), replaces @ Some(_)) = (add.replaces, self.inherited(add)) {
+            let mut base = self.remove(pending, reports)?;
+            (base.revision, base.target_revision) = (self.revision, self.target_revision);
+            return base.add(&Add { replaces, ..add.clone() }, reports);
+        }
         let old = add.replaces.map(|id| self.member(id).ok_or(ChangeError::NotFound)).transpose()?;
         let replaces = add.replaces.map(|id| id.0);
         if let Some(other) = self.listed().find(|it| replaces.is_some() && it.replaces == replaces) {
@@ -145,9 +159,16 @@ impl Catalog {
         }
         self.check_name(&add.name, add.replaces)?;
         let addresses = self.check_urls(&add.peer_urls, add.replaces)?;
+        // An updated member runs at its previous address until it restarts.
+        let used_by =
+            |member: &Member| addresses.iter().find(|it| member.addresses().any(|own| are_same(&own, it)));
+        let mut others = self.listed().filter(|other| Some(other.id) != add.replaces);
+        if let Some((address, by)) = others.find_map(|other| Some((used_by(other)?.clone(), other.id))) {
+            return Err(ChangeError::UrlInUse { address, by });
+        }
         let is_learner = add.is_learner || old.is_some_and(|old| old.state == State::Learner);
         // Two nodes cannot share an address, and a learner needs no successor before it goes.
-        let leaves_now = |old: &&Member| !old.state.may_vote() || addresses.iter().any(|it| old.is_at(it));
+        let leaves_now = |old: &&Member| !old.state.may_vote() || used_by(old).is_some();
         let mut base = match old.filter(leaves_now) {
             Some(old) => self.remove(old.id, reports)?,
             None => self.clone(),
@@ -168,8 +189,18 @@ impl Catalog {
         let next = base.edited(|next| {
             next.members.push(member);
             next.next_id = next_id;
+            next.make_room();
         });
         next.check_size()
+    }
+
+    /// Purges a removed member early if there are too many: one that never started, or else the oldest.
+    fn make_room(&mut self) {
+        let removed = self.members.iter().filter(|member| member.state == State::Removed);
+        let first = removed.min_by_key(|member| self.has_started(member)).map(|member| member.id);
+        if self.members.len() > NODES_MAX {
+            self.members.retain(|member| Some(member.id) != first);
+        }
     }
 
     fn promote(&self, id: NodeId, reports: &[GroupReport]) -> Result<Self, ChangeError> {
@@ -240,7 +271,7 @@ impl Catalog {
         let will_vote = |it: &&Member| it.state.is_wanted_voter() || it.state == State::Joining;
         let voters = self.listed().filter(will_vote).filter(|it| !is_replaced(it)).count();
         let fits = voters <= VOTERS_MAX && self.listed().count() <= MEMBERS_MAX;
-        let is_stored = Self::decode(&self.encode()).is_some() && self.members.len() <= 2 * MEMBERS_MAX;
+        let is_stored = Self::decode(&self.encode()).is_some() && self.members.len() <= NODES_MAX;
         if fits && is_stored { Ok(self) } else { Err(ChangeError::TooMany) }
     }
 

@@ -1,0 +1,61 @@
+//! Mistyped and hasty changes, and the texts that help an operator on.
+
+use super::fleet::Fleet;
+use crate::processes::free_port;
+
+#[tokio::test]
+async fn a_corrected_replacement_still_replaces_the_old_member() {
+    let mut fleet = Fleet::plain(3).await;
+    fleet.cluster.wipe(3);
+    fleet.kvctl("member replace node-3 n4 --peer-urls 127.0.0.9:1").await.assert_prints(&[]);
+    let new = fleet.prepare();
+    fleet.start(new, "");
+    fleet
+        .kvctl(&format!("member replace n4 n4 --peer-urls {} --wait", fleet.address(new)))
+        .await
+        .assert_prints(&[]);
+    assert_eq!(fleet.members("").await, ["1 voter", "2 voter", "5 voter"]);
+}
+
+#[tokio::test]
+async fn replacements_may_follow_each_other_quickly() {
+    let fleet = Fleet::plain(1).await;
+    fleet.kvctl("member add new --peer-urls 127.0.0.9:1").await.assert_prints(&[]);
+    for _ in 0..34 {
+        fleet.kvctl("member replace new new --peer-urls 127.0.0.9:1").await.assert_prints(&[]);
+    }
+    assert_eq!(fleet.members("").await, ["1 voter", "36 unstarted"]);
+}
+
+#[tokio::test]
+async fn an_unreachable_joiner_is_listed_with_its_link_error() {
+    let fleet = Fleet::plain(1).await;
+    fleet.kvctl("member add new --peer-urls 127.0.0.9:1").await.assert_prints(&[]);
+    fleet.kvctl("member list").await.assert_prints(&["no link: "]);
+}
+
+#[tokio::test]
+async fn the_address_of_a_member_stays_in_use_after_a_mistyped_update() {
+    let fleet = Fleet::plain(1).await;
+    fleet.kvctl("member update 1 --peer-urls 127.0.0.9:1").await.assert_prints(&[]);
+    let added = fleet.kvctl(&format!("member add new --peer-urls {}", fleet.address(1))).await;
+    assert!(added.code == Some(2) && added.output.contains("is the address of member 1"), "{added:?}");
+}
+
+#[tokio::test]
+async fn the_printed_command_starts_a_node_with_the_ports_of_the_others() {
+    let mut fleet = Fleet::unstarted(1);
+    let (clients, port) = (fleet.address(1).to_owned(), free_port());
+    let peers = format!(
+        "--listen-peer-urls http://127.0.0.1:{port} --initial-advertise-peer-urls http://127.0.0.1:{port}"
+    );
+    fleet.flags.insert(1, format!("--listen-client-urls http://{clients} {peers}"));
+    fleet.start_ready(&[1]).await;
+    let new = fleet.prepare();
+    let added = fleet.kvctl(&format!("member add n2 --peer-urls http://127.0.0.2:{port}")).await;
+    let flags = added.output.lines().find_map(|line| line.strip_prefix("  kvserver ")).expect("a command");
+    fleet.flags.insert(new, flags.into());
+    fleet.cluster.nodes[1].address = clients.replace("127.0.0.1", "127.0.0.2");
+    fleet.start_ready(&[new]).await;
+    fleet.kvctl_at(new, "put key value").await.assert_prints(&[]);
+}
