@@ -15,6 +15,7 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use distribkv_base::ids::CoreId;
@@ -91,8 +92,7 @@ impl<E: Env> NodeCore<E> {
         started.report_catch_up(Rc::clone(&report));
         started.grant_votes();
         if core == CoreId(0) {
-            let election = Duration::from_millis(config.settings.cluster.election_timeout_ms);
-            env.spawn(started.clone().adopt_members(election));
+            env.spawn(started.clone().adopt_members(Arc::clone(config)));
         }
         Ok((started, report))
     }
@@ -133,8 +133,9 @@ impl<E: Env> NodeCore<E> {
     }
 
     /// Core 0: adopts newer catalogs, and stops the node when it is removed. Sends the catalog to the peers
-    /// after each change and each `interval`, because parcels may be lost.
-    async fn adopt_members(self, interval: Duration) {
+    /// after each change and each election timeout, because parcels may be lost.
+    async fn adopt_members(self, config: Arc<NodeConfig>) {
+        let interval = Duration::from_millis(config.settings.cluster.election_timeout_ms);
         let Some(AdmissionService { admission, peers }) = &self.admission else { return };
         loop {
             let before = self.runner.members();
@@ -147,6 +148,7 @@ impl<E: Env> NodeCore<E> {
                 None
             };
             if let Some(catalog) = or(async { Some(self.runner.offered_members().await) }, due).await {
+                config.is_removed.fetch_or(catalog.has_removed(self.identity.node), Ordering::Relaxed);
                 let Some(closes) = admission.adopt(Arc::clone(&catalog)).await else { continue };
                 log_members(&before, &catalog);
                 self.mesh.set_members(&catalog, closes);

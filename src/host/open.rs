@@ -12,6 +12,7 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -65,6 +66,8 @@ pub struct NodeConfig {
     /// The stored catalog at the start. Core 0 sets it before the other cores get the identity.
     members: OnceLock<Catalog>,
     pub(super) starts: RecordedStarts,
+    /// Set as soon as the node learns of its removal, before it stores that.
+    pub(super) is_removed: AtomicBool,
 }
 
 impl NodeConfig {
@@ -75,8 +78,18 @@ impl NodeConfig {
         let config::Node { snapshots_at_once_max, fetches_at_once_max, .. } = settings.node;
         let permits = NodePermits { snapshots: of(snapshots_at_once_max), fetches: of(fetches_at_once_max) };
         let budget = MemoryBudget::of_node(memory_bytes(&settings), cores);
-        let (members, starts) = Default::default();
-        Self { settings, cores, recovery: None, planted: Planted::NONE, permits, budget, members, starts }
+        let (members, starts, is_removed) = Default::default();
+        Self {
+            settings,
+            cores,
+            recovery: None,
+            planted: Planted::NONE,
+            permits,
+            budget,
+            members,
+            starts,
+            is_removed,
+        }
     }
 
     /// What this node tells one that wants to join.

@@ -11,12 +11,13 @@
 
 use std::cell::Cell;
 use std::net::TcpListener;
+use std::path::Path;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use distribkv_base::ids::CoreId;
+use distribkv_base::ids::{CoreId, NodeId};
 use distribkv_client::tls::NodeTls;
 use distribkv_edge::access::NodeAccess;
 use distribkv_edge::connection::accept::Listeners;
@@ -30,6 +31,7 @@ use distribkv_env::executor::{CorePlacement, CoreThread, ExecutorOptions, start_
 use distribkv_env::os::signal::Notification;
 use distribkv_env::ring::{RingEnv, blocking};
 use distribkv_env::{Env, Instant};
+use distribkv_log::metadata::mirrored_file::MirroredKind;
 use distribkv_log::{Identity, IdentityStore, LostDirectory};
 use distribkv_shard::admission::{Hello, PeerSettings, Verdict};
 use distribkv_shard::members::Start;
@@ -181,15 +183,29 @@ pub fn run_on(
         results: sender,
     });
     let threads = start_cores(&shared, placements, listeners, stop_signal)?;
+    let dir = shared.node.settings.data_dir();
     // The first error ends the node.
     for _ in 0..threads.len() {
         match results.recv() {
             Ok(Ok(())) => {}
+            // `kubeadm reset` deletes the directory right after the removal, while the node drains.
+            Ok(Err(_)) if shared.node.is_removed.load(Ordering::Relaxed) => {
+                return Err(Exit::removed(NodeId(shared.node.settings.node.id)));
+            }
+            Ok(Err((code, _))) if !shared.options.starting.is_starting() && is_deleted(&dir) => {
+                let text =
+                    format!("data directory {} was deleted or moved while the node ran", dir.display());
+                return Err(Exit::Message { code, text });
+            }
             Ok(Err((code, text))) => return Err(Exit::Message { code, text }),
             Err(_) => return Err(Exit::Message { code: 1, text: "a core ended without a result".into() }),
         }
     }
     Ok(())
+}
+
+fn is_deleted(dir: &Path) -> bool {
+    MirroredKind::Identity.names().into_iter().all(|name| matches!(dir.join(name).try_exists(), Ok(false)))
 }
 
 fn start_cores(

@@ -59,3 +59,19 @@ async fn the_printed_command_starts_a_node_with_the_ports_of_the_others() {
     fleet.start_ready(&[new]).await;
     fleet.kvctl_at(new, "put key value").await.assert_prints(&[]);
 }
+
+#[tokio::test]
+async fn a_deleted_directory_is_not_reported_as_a_fault_of_the_disk() {
+    let mut fleet = Fleet::plain(3).await;
+    let delete = |fleet: &Fleet, id: u32| {
+        let dir = &fleet.cluster.node(id).data_dir;
+        std::fs::rename(dir, dir.with_extension("gone")).expect("it exists");
+    };
+    fleet.kvctl("member remove 3").await.assert_prints(&[]);
+    fleet.cluster.node(3).process().wait_for_line("was removed").await;
+    (2..=3).for_each(|id| delete(&fleet, id));
+    // Each node writes the next change of members to its directory.
+    let _change = fleet.start_kvctl("member add new --peer-urls 127.0.0.9:1");
+    fleet.exit(3).await.assert_prints(&[]);
+    fleet.exit(2).await.assert_error(18, &["was deleted or moved"]);
+}
