@@ -101,7 +101,8 @@ async fn check_metrics(cluster: &mut Cluster, metrics: &Node) {
 async fn a_node_with_an_ignored_setting_drains_on_a_signal() {
     let mut cluster = Cluster::new(1, &["--snapshot-count=10000"]);
     cluster.start_all().await;
-    // The kernel may give a signal to any thread that does not block it. `sigwait` unblocks it while it waits.
+    // The kernel may give a signal to any thread that does not block it. `sigwait` unblocks it while it
+    // waits.
     let threads = std::fs::read_dir(format!("/proc/{}/task", cluster.node(1).process().id()));
     for thread in threads.expect("the node runs").flatten() {
         let Ok(status) = std::fs::read_to_string(thread.path().join("status")) else { continue };
@@ -152,7 +153,8 @@ async fn a_leftover_flag_does_not_hide_the_data_of_a_file() {
 async fn a_leftover_flag_does_not_remove_a_protection_of_a_file() {
     let cluster = Cluster::new(0, &[]);
     let text = "listen-client-urls: https://URL\n\
-                client-transport-security: {cert-file: c, key-file: k, trusted-CA-file: ca, client-cert-auth: true}";
+                client-transport-security: {cert-file: c, key-file: k, trusted-CA-file: ca, \
+                client-cert-auth: true}";
     for (flag, cause) in [
         ("--listen-client-urls=http://URL", "without the TLS of --config-file"),
         ("--listen-client-http-urls=http://URL", "without the TLS of --config-file"),
@@ -161,4 +163,18 @@ async fn a_leftover_flag_does_not_remove_a_protection_of_a_file() {
     ] {
         assert_file_is_refused(&cluster, text, flag, cause).await;
     }
+}
+
+#[tokio::test]
+async fn no_more_proposals_are_applied_than_committed_after_a_restart() {
+    let mut cluster = Cluster::quick(1).await;
+    for _ in 0..10 {
+        kv(cluster.node(1)).put(put("k", "v")).await.expect("it is served");
+    }
+    cluster.kill(1);
+    cluster.start_all().await;
+    let page = wait_for(cluster.node(1), "/metrics", 200, |_| true).await;
+    let [applied, committed] =
+        ["applied", "committed"].map(|it| sum(&page, &format!("etcd_server_proposals_{it}_total")));
+    assert!(0.0 < applied && applied <= committed, "{applied} of {committed}");
 }

@@ -43,8 +43,9 @@ impl Advance {
 
 impl RaftCounters {
     pub(crate) fn new(raft: &Raft) -> Self {
-        let from = |start| Advance { start, furthest: Cell::new(0) };
-        let (committed, applied) = (from(raft.commit()), from(raft.applied_index()));
+        // Entries that a start replays count for both, so that no more are applied than committed.
+        let [committed, applied] =
+            [(); 2].map(|()| Advance { start: raft.applied_index(), furthest: Cell::new(0) });
         Self { leaders: Terms::default(), elections: Terms::default(), committed, applied }
     }
 
