@@ -7,8 +7,8 @@
 //!
 //! A node is ready when each of its replicas has applied the entries that its log knew to be committed at the
 //! start, and when every shard has a known leader. The additional groups need one too, unless a peer was last
-//! seen with a version that lacks them. The `ready` line is printed once. Unlike health checks, it does not
-//! wait for replicas that catch up with their peers.
+//! seen with a version that lacks them. A server also waits until it has no problem that fails `/readyz`. The
+//! `ready` line is printed once.
 //!
 //! Invariant: while the node is not ready, the reason is printed after `FIRST_REPORT_AFTER`, when it
 //! changes but at most once per `REPORT_INTERVAL_MIN`, and again after `REPEAT_AFTER` if it does not
@@ -102,14 +102,14 @@ pub async fn report_ready<E: Env>(
     settings: &Settings,
     announce: Announce,
 ) {
-    report_ready_with(env, (node, service), || false, settings, announce).await;
+    report_ready_with(env, (node, service), async || Vec::new(), settings, announce).await;
 }
 
-/// Like [`report_ready`], and also waits until the other nodes can learn the client URLs of this one.
+/// Like [`report_ready`], and then waits until there are no further reasons either.
 pub(super) async fn report_ready_with<E: Env>(
     env: &E,
     (node, service): (&NodeCore<E>, &AdmissionService<E>),
-    is_publishing: impl Fn() -> bool,
+    further_reasons: impl AsyncFn() -> Vec<String>,
     settings: &Settings,
     announce: Announce,
 ) {
@@ -117,12 +117,12 @@ pub(super) async fn report_ready_with<E: Env>(
     let mut limit = RateLimit::new(env.now());
     let mut seen = 0;
     loop {
-        if runner.is_draining() {
+        if runner.is_draining() || runner.members().has_removed(node.identity.node) {
             return;
         }
         let mut reasons = unready_reasons(node, service);
-        if reasons.is_empty() && is_publishing() {
-            reasons.push("its client URLs are not published yet".to_owned());
+        if reasons.is_empty() {
+            reasons = further_reasons().await;
         }
         if reasons.is_empty() {
             return announce(Announcement::Ready(&ready_line(settings, Some(&runner.members()))));

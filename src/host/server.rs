@@ -470,21 +470,20 @@ impl ServingCore {
     fn report_ready(&self) {
         let Some(service) = self.node.admission.clone() else { return };
         let (env, node, shared) = (self.env.clone(), self.node.clone(), Arc::clone(&self.shared));
-        let start = self.start();
+        let (start, monitor) = (self.start(), self.monitor.clone());
         self.env.spawn(async move {
             let Shared { members, options, .. } = &*shared;
             let is_publishing = || match node.runner.members() {
                 catalog if catalog.is_activated() => catalog.started(node.identity.node, &start).is_some(),
                 _ => members.is_publishing(node.identity.node),
             };
-            report_ready_with(
-                &env,
-                (&node, &service),
-                is_publishing,
-                &shared.node.settings,
-                options.announce,
-            )
-            .await;
+            let reasons = async || {
+                let mut reasons = monitor.unready_reasons().await;
+                reasons.extend(is_publishing().then(|| "its client URLs are not published yet".to_owned()));
+                reasons
+            };
+            report_ready_with(&env, (&node, &service), reasons, &shared.node.settings, options.announce)
+                .await;
         });
     }
 }

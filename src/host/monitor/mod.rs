@@ -19,7 +19,7 @@ use bytes::Bytes;
 use distribkv_base::ids::{CoreId, NodeId};
 use distribkv_edge::web::source::{Gathering, NodeView, Source};
 use distribkv_env::metrics::summary::{NodeSummary, ReplicaSummary, SHARDS_LISTED};
-use distribkv_env::metrics::{Metric, Readings};
+use distribkv_env::metrics::{Metric, Problem, Readings};
 use distribkv_env::os::time::unix_time_ms;
 use distribkv_env::{Env, Instant};
 use distribkv_shard::Questions;
@@ -70,6 +70,8 @@ struct Inner<E: Env> {
 /// The link of this core to another node.
 struct Link {
     error: Option<String>,
+    /// Whether the error is that of a handshake.
+    is_refused: bool,
     disconnects: u64,
     traffic: Rc<Traffic>,
 }
@@ -108,7 +110,12 @@ impl<E: Env> Monitor<E> {
     pub(super) fn follow(&self, catalog: &Catalog) {
         let mut links = self.0.links.borrow_mut();
         links.retain(|peer, _| catalog.member(*peer).is_some());
-        let link = || Link { error: Some("connecting".to_owned()), disconnects: 0, traffic: Rc::default() };
+        let link = || Link {
+            error: Some("connecting".to_owned()),
+            is_refused: false,
+            disconnects: 0,
+            traffic: Rc::default(),
+        };
         for peer in catalog.listed().filter(|member| member.id != self.0.node.identity.node) {
             links.entry(peer.id).or_insert_with(link);
         }
@@ -166,6 +173,21 @@ impl<E: Env> Monitor<E> {
             link.disconnects += u64::from(link.error.is_none() && error.is_some());
             error.iter().for_each(|_| link.traffic.fail());
             link.error = error;
+            link.is_refused = !matches!(status, LinkStatus::Up | LinkStatus::Down(_));
+        }
+    }
+
+    /// The problems that delay the `ready` line. It does not wait for those that need an operator, who may
+    /// wait for that line: for a full disk, and for the upgrade of the other nodes.
+    pub(super) async fn unready_reasons(&self) -> Vec<String> {
+        let node = &self.0.node;
+        let is_upgrading = node.runner.required_groups().count() == node.identity.shards as usize;
+        match self.readings().await {
+            Ok(readings) if is_upgrading || readings.problem_count(Problem::DiskFull) > 0 => Vec::new(),
+            Ok(readings) => {
+                readings.problems().filter(|(it, _)| it.prevents_readiness()).map(|(_, text)| text).collect()
+            }
+            Err(reason) => vec![reason],
         }
     }
 
@@ -200,6 +222,13 @@ impl<E: Env> Inner<E> {
         }
         let is_learner = catalog.member(identity.node).is_some_and(|own| own.is_learner);
         readings.add(Metric::EtcdIsLearner, &[], is_learner.into());
+        // Each core has a link to each member. Any process may have the address of an unstarted one.
+        if self.node.core == CoreId(0) {
+            let (links, started) =
+                (self.links.borrow(), catalog.listed().filter(|it| catalog.has_started(it)));
+            let refused = started.filter(|member| links.get(&member.id).is_some_and(|link| link.is_refused));
+            readings.add_problem(Problem::RefusedLink, "links", refused.count() as u64);
+        }
         for (peer, link) in self.links.borrow().iter() {
             link.traffic.measure(*peer, &mut readings);
             let peer = peer.to_string();

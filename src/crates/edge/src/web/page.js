@@ -11,6 +11,20 @@ const CHANGES = {
   promoting: "is becoming a voter",
   leaving: "is leaving the cluster",
 };
+// For each problem that a node reports: its tone, its badge, and its text for a count.
+const PROBLEMS = {
+  no_leader: ["bad", "no leader", n => `reaches no leader of ${plural(n, "Raft group")}`],
+  disk_full: ["bad", "disk full", () => "refuses writes: its disk is full"],
+  alarm: ["bad", "alarm", () => "refuses writes of the etcd API: there is a NOSPACE alarm"],
+  damaged: ["warn", "repairing", n => `is repairing ${plural(n, "damaged replica")}`],
+  recovering: ["warn", "recovering", n => `is recovering ${plural(n, "replica")}`],
+  no_vote: ["warn", "no vote", n => `has no vote in ${plural(n, "Raft group")}`],
+  fetching: ["warn", "fetching", n => `is fetching the data of ${plural(n, "replica")}`],
+  lagging: ["warn", "lagging", n => `has ${plural(n, "lagging replica")}`],
+  refused_link: ["warn", "link refused", n => `has ${plural(n, "refused link")}: see its log`],
+};
+// A change of members implies these.
+const PART_OF_CHANGE = ["no_vote", "fetching", "lagging"];
 const LAG_ENTRIES_MIN = 5000;
 const CERTIFICATE_DAYS_MIN = 30;
 // The overall latency covers these calls. Others, such as Lock, may wait on purpose.
@@ -116,17 +130,16 @@ function problemsOf(node) {
       ? [{ tone: "warn", state: "no report", text: silent }]
       : [{ tone: "bad", state: "down", text: `is unreachable: ${node.link_error}` }];
   }
-  const leaderless = metric(node, "server_groups_without_leader");
-  const damaged = metric(node, "replicas_damaged"), recovering = metric(node, "replicas_recovering");
+  const reported = node.problems.map(({ name, count }) => {
+    const [tone, state, text] = PROBLEMS[name];
+    return [!(node.state in CHANGES && PART_OF_CHANGE.includes(name)), tone, state, text(count)];
+  });
   const pending = metric(node, "disk_wal_oldest_pending_seconds");
   const days = (metric(node, "tls_certificate_expiry_timestamp_seconds") / 1e3 - Date.now()) / 864e5;
   const expiry = days < 0 ? "has expired" : `expires within ${plural(Math.ceil(days), "day")}`;
   return [
-    [leaderless, "bad", "no leader", `reaches no leader of ${plural(leaderless, "Raft group")}`],
-    [metric(node, "disk_full"), "bad", "disk full", "refuses writes: its disk is full"],
+    ...reported,
     [pending > 1e6, "warn", "slow disk", `has waited ${micros(pending)} for a write of its log`],
-    [damaged, "warn", "repairing", `is repairing ${plural(damaged, "damaged replica")}`],
-    [recovering, "warn", "recovering", `is recovering ${plural(recovering, "replica")}`],
     [days < CERTIFICATE_DAYS_MIN, "warn", "certificate", `has a certificate that ${expiry}`],
     [node.state in CHANGES, "accent", node.state, CHANGES[node.state]],
   ].filter(([applies]) => applies).map(([, tone, state, text]) => ({ tone, state, text }));

@@ -7,6 +7,7 @@ use std::sync::LazyLock;
 
 use aws_lc_rs::digest::{SHA256, digest};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use distribkv_env::metrics::Problem;
 use serde_json::json;
 
 use super::response::{Code, Response};
@@ -37,5 +38,13 @@ pub(super) fn document() -> Response {
 pub(super) fn data(identity: Identity, nodes: &[NodeView]) -> Response {
     let Identity { cluster, node, shards } = identity;
     let cluster = format!("{:016x}", cluster.0);
+    let with_problems = |node: &NodeView| {
+        let count = |problem: Problem| node.summary.as_ref().map_or(0, |it| problem.count_in(&it.totals));
+        let mut object = json!(node);
+        let problems = Problem::ALL.into_iter().filter(|problem| count(*problem) > 0);
+        object["problems"] = problems.map(|it| json!({ "name": it.name(), "count": count(it) })).collect();
+        object
+    };
+    let nodes: Vec<_> = nodes.iter().map(with_problems).collect();
     Response::json(Code::Ok, &json!({ "cluster": cluster, "node": node.0, "shards": shards, "nodes": nodes }))
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use distribkv_base::ids::ShardId;
 use distribkv_env::Env;
-use distribkv_env::metrics::{Metric, Readings};
+use distribkv_env::metrics::{Problem, Readings};
 use distribkv_shard::route::call::{self, Consistency, FailureKind};
 use distribkv_state::kv::Query;
 use distribkv_state::mvcc::{self, Answer};
@@ -69,14 +69,14 @@ impl Check {
         let readings = node.as_ref()?;
         match self {
             Self::Alive => read_shards(edge, Consistency::Stale).await,
-            Self::DataCorruption => expect_none(readings, Metric::ReplicasDamaged, "damaged"),
-            Self::NonLearner => expect_none(readings, Metric::ReplicasRecovering, "recovering"),
+            Self::DataCorruption => expect_none(readings, Problem::Damaged, "damaged"),
+            Self::NonLearner => expect_complete(readings),
             Self::SerializableRead => read(edge, Consistency::Stale).await.map(drop),
             Self::LinearizableRead if is_serving(edge) => {
                 read(edge, Consistency::Linearizable).await.map(drop)
             }
             Self::LinearizableRead => {
-                expect_none(readings, Metric::GroupsLeaderless, "leaderless")?;
+                expect_none(readings, Problem::NoLeader, "leaderless")?;
                 expect_no_lag(edge)?;
                 Err("the node is starting or shutting down".to_owned())
             }
@@ -84,11 +84,21 @@ impl Check {
     }
 }
 
-fn expect_none(readings: &Readings, metric: Metric, problem: &str) -> Result<(), String> {
-    match readings.total(metric) {
-        None | Some(0) => Ok(()),
-        Some(count) => Err(format!("{problem} replicas: {count}")),
+fn expect_none(readings: &Readings, problem: Problem, adjective: &str) -> Result<(), String> {
+    match readings.problem_count(problem) {
+        0 => Ok(()),
+        count => Err(format!("{adjective} replicas: {count}")),
     }
+}
+
+/// Fails for the problems that prevent readiness and have no check of their own.
+fn expect_complete(readings: &Readings) -> Result<(), String> {
+    let is_other = |problem: Problem| {
+        problem.prevents_readiness() && !matches!(problem, Problem::NoLeader | Problem::Damaged)
+    };
+    let texts: Vec<_> =
+        readings.problems().filter(|(problem, _)| is_other(*problem)).map(|(_, text)| text).collect();
+    if texts.is_empty() { Ok(()) } else { Err(texts.join(", ")) }
 }
 
 fn expect_no_lag<E: Env, S: Store>(edge: &Edge<E, S>) -> Result<(), String> {
@@ -132,16 +142,18 @@ pub(super) async fn health<E: Env, S: Store>(edge: &Edge<E, S>, request: &Reques
 async fn check_health<E: Env, S: Store>(edge: &Edge<E, S>, request: &Request) -> Result<(), String> {
     let read_error = |reason| format!("RANGE ERROR:{reason}");
     let readings = node_state(edge).await.map_err(read_error)?;
-    for (alarm, metric) in [("NOSPACE", Metric::DiskFull), ("CORRUPT", Metric::ReplicasDamaged)] {
-        if readings.total(metric) > Some(0) && !is_excluded(request, alarm) {
+    for (alarm, problem) in [("NOSPACE", Problem::DiskFull), ("CORRUPT", Problem::Damaged)] {
+        if readings.problem_count(problem) > 0 && !is_excluded(request, alarm) {
             return Err(format!("ALARM {alarm}"));
         }
     }
     let consistency = match request.parameter("serializable").next() {
         Some("true") => Consistency::Stale,
-        _ if is_serving(edge) => Consistency::Linearizable,
+        _ if is_serving(edge) => {
+            expect_complete(&readings).map(|()| Consistency::Linearizable).map_err(read_error)?
+        }
         _ => {
-            if readings.total(Metric::GroupsLeaderless) == Some(0) {
+            if readings.problem_count(Problem::NoLeader) == 0 {
                 expect_no_lag(edge).map_err(read_error)?;
             }
             return Err("RAFT NO LEADER".to_owned());

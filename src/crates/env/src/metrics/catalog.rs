@@ -317,6 +317,10 @@ catalog! {
     EtcdPeerFailures: Counter etcd_network_peer_sent_failures_total(To);
     /// Round-trip time of the links to this node, as TCP measures it, sampled every second.
     EtcdPeerRoundTripSeconds: STAGES etcd_network_peer_round_trip_time_seconds(To);
+
+    // Health
+    /// Replicas, lanes or links with a problem. A healthy node has none.
+    Problems: Gauge distribkv_server_problems(problem, scope);
 }
 
 #[cfg(test)]

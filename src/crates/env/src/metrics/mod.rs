@@ -12,11 +12,13 @@
 
 mod catalog;
 mod etcd;
+mod health;
 mod histogram;
 mod readings;
 pub mod summary;
 pub mod text;
 
 pub use catalog::{Kind, Metric};
+pub use health::Problem;
 pub use histogram::Histogram;
 pub use readings::{Readings, Totals};

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::catalog::Metric;
+use super::health::Problem;
 use super::histogram::Histogram;
 use super::readings::Readings;
 
@@ -26,7 +27,8 @@ pub struct NodeSummary {
     pub version: String,
     /// The age of the process when the values were read.
     pub uptime_ms: u64,
-    /// Every counter and gauge by its name, combined over its labels. Times are in microseconds.
+    /// Every counter and gauge by its name, combined over its labels. Times are in microseconds. Each
+    /// [`Problem`] has an entry too.
     pub totals: BTreeMap<String, u64>,
     /// The methods that were called, as `service/method`, and the operations of Pipelines.
     pub calls: BTreeMap<String, CallSummary>,
@@ -76,11 +78,12 @@ impl NodeSummary {
     #[must_use]
     pub fn of(readings: &Readings, replicas: Vec<ReplicaSummary>, uptime_ms: u64) -> Self {
         let total = |metric: &Metric| Some((metric.name().to_owned(), readings.total(*metric)?));
+        let problems = Problem::ALL.map(|problem| (problem.series(), readings.problem_count(problem)));
         let fsync = readings.histograms(Metric::FsyncSeconds).next();
         Self {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             uptime_ms,
-            totals: Metric::ALL.iter().filter_map(total).collect(),
+            totals: Metric::ALL.iter().filter_map(total).chain(problems).collect(),
             calls: calls_of(readings),
             fsync: fsync.map(|(_, histogram)| histogram.clone()).unwrap_or_default(),
             replicas,

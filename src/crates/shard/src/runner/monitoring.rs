@@ -5,10 +5,11 @@ use std::collections::BTreeMap;
 use distribkv_base::ids::{NodeId, ShardId};
 use distribkv_env::Env;
 use distribkv_env::metrics::summary::{ReplicaSummary, SHARDS_LISTED};
-use distribkv_env::metrics::{Metric, Readings, Totals};
+use distribkv_env::metrics::{Metric, Problem, Readings, Totals};
 use distribkv_env::stages::Stage;
 
 use super::{Inner, Runner};
+use crate::members::State;
 use crate::route::parcel::{Parcel, Report};
 use crate::route::place::GroupKind;
 use crate::status::{CoreStatus, ReplicaStatus, Role};
@@ -31,6 +32,7 @@ impl<E: Env> Runner<E> {
         let (status, inner) = (self.report(), self.inner.borrow());
         measure_lanes(&status, readings);
         measure_stages(&status, readings);
+        measure_problems(&inner, &status, readings);
         readings.add(Metric::DiskWatermarkBytes, &[], inner.gauge.space().watermark);
         let (debt, waited) = inner.tables.pace().totals();
         readings.add(Metric::MergeDebtBytes, &[], debt);
@@ -38,6 +40,39 @@ impl<E: Env> Runner<E> {
         // The replicas of a core share one cache.
         inner.shards.iter().next().inspect(|replica| replica.machine().cache().borrow().measure(readings));
         measure_replicas(&inner, &status, readings)
+    }
+}
+
+fn measure_problems<E: Env>(inner: &Inner<E>, core: &CoreStatus, readings: &mut Readings) {
+    let (directory, catalog) = (inner.routes.directory(), inner.config.members.get());
+    let should_vote =
+        catalog.member(inner.config.node()).is_some_and(|own| !own.is_learner && own.state != State::Leaving);
+    for (status, replica) in core.replicas.iter().zip(inner.shards.iter()) {
+        // A rolling upgrade continues only if its first node is healthy without the additional groups.
+        let is_required = replica.group == GroupKind::Hashed || !directory.peers().is_upgrading();
+        let is_fetching = status.fetch.is_some() || replica.awaits_table();
+        let is_explained = is_fetching || status.is_state_damaged || !status.is_whole;
+        let is_behind = directory.is_lagging(status.shard) || replica.is_filling();
+        for (problem, applies) in [
+            (Problem::NoLeader, is_required && !directory.known(status.shard).is_serving),
+            (Problem::Damaged, status.is_state_damaged),
+            (Problem::Recovering, !status.is_whole),
+            (Problem::NoVote, should_vote && status.is_learner && status.is_whole),
+            (Problem::Fetching, is_fetching),
+            (Problem::Lagging, is_required && is_behind && !is_explained),
+        ] {
+            readings.add_problem(problem, replica.group.name(), applies.into());
+        }
+        if replica.group == GroupKind::Etcd {
+            readings.add_problem(
+                Problem::Alarm,
+                replica.group.name(),
+                replica.machine().mvcc().has_alarm().into(),
+            );
+        }
+    }
+    for lane in &core.lanes {
+        readings.add_problem(Problem::DiskFull, "lanes", lane.is_disk_full.into());
     }
 }
 

@@ -411,6 +411,13 @@ impl State {
         self.store.ledger.compacted()
     }
 
+    /// Whether a NOSPACE alarm refuses writes.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_alarm(&self) -> bool {
+        !self.store.ledger.alarms.is_empty()
+    }
+
     /// The index of the last applied entry, or 0.
     #[must_use]
     pub fn applied(&self) -> Index {

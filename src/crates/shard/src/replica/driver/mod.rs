@@ -683,11 +683,21 @@ impl<E: Env> Replica<E> {
         }
     }
 
+    /// Whether it has no vote, and has not caught up since the start.
+    pub(crate) fn is_filling(&self) -> bool {
+        self.reporter.lag.is_filling(&self.raft)
+    }
+
+    /// Whether a peer has offered it a table that it needs.
+    pub(crate) fn awaits_table(&self) -> bool {
+        self.raft.awaits_table()
+    }
+
     /// Adds the counters of this replica to a scrape. Returns its followers, if it leads.
     pub(crate) fn measure(&self, totals: &mut Totals) -> Vec<raft::Peer> {
         self.counters.measure(&self.raft, totals);
         totals.add(Metric::ProposalsFailed, self.serving.failed_proposals());
-        totals.add(Metric::ReplicasFilling, self.reporter.lag.is_filling(&self.raft));
+        totals.add(Metric::ReplicasFilling, self.is_filling());
         totals.add(Metric::WritesThrottled, self.serving.throttle.delayed);
         self.raft.peers()
     }
