@@ -26,6 +26,7 @@ use crate::groups::Groups;
 use crate::import::{Import, connect_source};
 use crate::output::{self, json_of_optional, note, print, print_json, revision_of};
 use crate::prefix::{Deleted, delete_prefix};
+use crate::problems::Problems;
 use crate::{access, backup, keyspace, members, stages, txn_file, watch};
 
 /// The maximum size of a value or transaction that is read from a file or standard input: the size limit of
@@ -326,11 +327,12 @@ impl Run {
     async fn status(&self, detail: Detail) -> Result<(), Failure> {
         let nodes = self.nodes().await?;
         let groups = Groups::read(&self.clerk, &nodes).await;
+        let problems = Problems::read(&self.clerk, &nodes).await;
         match self.format {
-            Format::Json => {
-                nodes.iter().try_for_each(|node| print_json(&output::json_of_status(node, &groups)))?
-            }
-            Format::Text => print(&output::table_of_nodes(&nodes, &groups))?,
+            Format::Json => nodes
+                .iter()
+                .try_for_each(|node| print_json(&output::json_of_status(node, &groups, &problems)))?,
+            Format::Text => print(&output::table_of_nodes(&nodes, &groups, &problems))?,
         }
         if nodes.iter().all(|node| node.status.is_err()) {
             return Err(Failure::Unreachable);

@@ -42,6 +42,9 @@ impl Groups {
             if replica.role() == v1::replica_status::Role::Recovering {
                 return Some(format!("{name} group recovering"));
             }
+            if replica.role() == v1::replica_status::Role::Learner {
+                return Some(format!("{name} group without a vote"));
+            }
             (replica.leader == 0 && replica.term > 0).then(|| format!("{name} group without a leader"))
         });
         problems.collect()

@@ -18,6 +18,7 @@ mod member_args;
 mod member_output;
 mod output;
 mod prefix;
+mod problems;
 mod stages;
 mod tables;
 mod txn_file;

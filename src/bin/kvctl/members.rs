@@ -110,6 +110,12 @@ impl Run {
         let given_urls = add.peer_urls.join(",");
         let (member, all) = self.change(Change::Add(add)).await?;
         self.report("added", &member, Some(member_output::start_command(&member, &given_urls, &all)))?;
+        if self.members.are_unprotected().await.unwrap_or(false) {
+            note(
+                "warning: the nodes have no TLS for peers, so any host that reaches them can join as this \
+                 member and read all data; set --peer-cert-file, --peer-key-file and --peer-trusted-ca-file",
+            );
+        }
         if new.wait {
             let is_pending = |it: &MemberInfo| {
                 it.node_id == member.replaces || (it.node_id == member.node_id && is_changing(it))

@@ -12,6 +12,7 @@ use serde_json::{Map, Value, json};
 
 use crate::failure::Failure;
 use crate::groups::Groups;
+use crate::problems::Problems;
 use crate::tables::Table;
 
 pub fn print(text: &str) -> Result<(), Failure> {
@@ -163,14 +164,14 @@ pub fn json_of_shards(response: &v1::ShardsResponse) -> Value {
     json!({"shards": shards.collect::<Vec<_>>(), "nodes": nodes.collect::<Vec<_>>()})
 }
 
-pub fn table_of_nodes(nodes: &[NodeStatus], groups: &Groups) -> String {
+pub fn table_of_nodes(nodes: &[NodeStatus], groups: &Groups, problems: &Problems) -> String {
     let titles = ["NODE", "ADDRESS", "VERSION", "UPTIME", "LEADS", "REPLICAS", "LANES", "KEYS", "STATE"];
     let mut table = Table::new(&titles);
     for node in nodes {
         let id = node.node.map_or_else(|| "?".to_owned(), |id| id.to_string());
         let mut cells = vec![id, node.address.clone()];
         match &node.status {
-            Ok(status) => cells.extend(cells_of_status(status, groups)),
+            Ok(status) => cells.extend(cells_of_status(status, &problems.of(status, groups))),
             Err(error) => {
                 cells.extend(std::iter::repeat_n("-".to_owned(), 6));
                 cells.push(format!("unreachable: {}", reason_of(error)));
@@ -182,7 +183,7 @@ pub fn table_of_nodes(nodes: &[NodeStatus], groups: &Groups) -> String {
 }
 
 /// The cells after node and address.
-fn cells_of_status(status: &v1::StatusResponse, groups: &Groups) -> [String; 7] {
+fn cells_of_status(status: &v1::StatusResponse, problems: &[String]) -> [String; 7] {
     let leads = status.replicas.iter().filter(|r| r.role() == v1::replica_status::Role::Leader);
     let keys: u64 = status.replicas.iter().map(|replica| replica.keys).fold(0, u64::saturating_add);
     [
@@ -192,34 +193,8 @@ fn cells_of_status(status: &v1::StatusResponse, groups: &Groups) -> [String; 7] 
         status.replicas.len().to_string(),
         status.lanes.len().to_string(),
         keys.to_string(),
-        state_of(status, groups),
+        if problems.is_empty() { "ok".to_owned() } else { problems.join(", ") },
     ]
-}
-
-/// The problems of a node, or "ok".
-fn state_of(status: &v1::StatusResponse, groups: &Groups) -> String {
-    let count = |what: &str, n: usize| (n > 0).then(|| format!("{n} {what}"));
-    let recovering = |r: &&v1::ReplicaStatus| r.role() == v1::replica_status::Role::Recovering;
-    let learning = |r: &&v1::ReplicaStatus| r.role() == v1::replica_status::Role::Learner;
-    let problems = [
-        count("lanes poisoned", status.lanes.iter().filter(|lane| lane.poisoned).count()),
-        count("lanes with a full disk", status.lanes.iter().filter(|lane| lane.disk_full).count()),
-        count("replicas recovering", status.replicas.iter().filter(recovering).count()),
-        count("replicas without a vote", status.replicas.iter().filter(learning).count()),
-        count("replicas without a leader", status.replicas.iter().filter(|r| r.leader == 0).count()),
-        text_of_fetches(status),
-    ];
-    let problems: Vec<String> =
-        problems.into_iter().flatten().chain(groups.problems(status.node_id)).collect();
-    if problems.is_empty() { "ok".to_owned() } else { problems.join(", ") }
-}
-
-/// The progress of the tables that a node is fetching from other nodes.
-fn text_of_fetches(status: &v1::StatusResponse) -> Option<String> {
-    let fetches = || status.replicas.iter().filter(|r| r.fetch_bytes_total > 0);
-    let sum = |bytes: fn(&v1::ReplicaStatus) -> u64| fetches().map(|r| u128::from(bytes(r))).sum::<u128>();
-    let (done, total) = (sum(|r| r.fetch_bytes_done), sum(|r| r.fetch_bytes_total));
-    (total > 0).then(|| format!("{} tables fetched to {} %", fetches().count(), done * 100 / total))
 }
 
 /// The replicas of all nodes that answered.
@@ -284,7 +259,7 @@ pub fn table_of_lanes(nodes: &[NodeStatus]) -> String {
 }
 
 /// The complete status of a node as a JSON object, without its stages.
-pub fn json_of_status(node: &NodeStatus, groups: &Groups) -> Value {
+pub fn json_of_status(node: &NodeStatus, groups: &Groups, problems: &Problems) -> Value {
     let id = node.node.map(|id| id.0);
     let status = match &node.status {
         Ok(status) => status,
@@ -296,7 +271,7 @@ pub fn json_of_status(node: &NodeStatus, groups: &Groups) -> Value {
     json!({
         "node": id, "address": node.address, "reachable": true, "version": status.version,
         "profile": status.profile, "cluster_id": format!("{:016x}", status.cluster_id),
-        "uptime_ms": status.uptime_ms,
+        "uptime_ms": status.uptime_ms, "problems": problems.of(status, groups),
         "replicas": status.replicas.iter().map(json_of_replica).collect::<Vec<_>>(),
         "groups": groups.of(status.node_id).map(|(name, r)| (name, json_of_replica(r))).collect::<Value>(),
         "lanes": status.lanes.iter().map(json_of_lane).collect::<Vec<_>>(),
@@ -365,10 +340,14 @@ mod tests {
         let output = |replicas| {
             let status = v1::StatusResponse { replicas, ..v1::StatusResponse::default() };
             let node = NodeStatus { node: None, address: "a:1".into(), status: Ok(status) };
-            let groups = Groups::default();
-            let json = json_of_status(&node, &groups)["replicas"][0].clone();
+            let (groups, problems) = (Groups::default(), Problems::default());
+            let json = json_of_status(&node, &groups, &problems)["replicas"][0].clone();
             let facts = [&json["fetch_bytes_done"], &json["fetch_bytes_total"]].map(Value::as_u64);
-            (table_of_nodes(std::slice::from_ref(&node), &groups), table_of_replicas(&[node], &groups), facts)
+            (
+                table_of_nodes(std::slice::from_ref(&node), &groups, &problems),
+                table_of_replicas(&[node], &groups),
+                facts,
+            )
         };
         let (nodes, replicas, facts) = output(vec![fetching]);
         assert!(nodes.contains("1 tables fetched to 75 %"), "{nodes}");

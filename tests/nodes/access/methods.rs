@@ -10,8 +10,9 @@ use super::support::{Stream, add_users, as_root, code_of, token_of};
 use crate::processes::{Cluster, Node, get, put};
 
 /// The methods that any user may call. An empty Alarm request lists the alarms.
-const FOR_USERS: [&str; 7] = [
+const FOR_USERS: [&str; 8] = [
     "Cluster/Members",
+    "Cluster/Problems",
     "Cluster/Status",
     "Cluster/Shards",
     "Cluster/Groups",

@@ -84,9 +84,10 @@ async fn a_learner_serves_is_promoted_and_moves() {
     let id = fleet.add("--learner").await;
     assert_eq!(fleet.members("--wait").await, ["1 voter", "2 learner"]);
     fleet.kvctl_at(id, "get --stale key").await.assert_prints(&["value"]);
-    fleet.kvctl("status").await.assert_prints(&["8 replicas without a vote"]);
+    wait_until("both are healthy", async || fleet.kvctl("status").await.output.matches(" ok").count() == 2)
+        .await;
     let page = web::wait_for(fleet.cluster.node(1), "/status.json", 200, |_| true).await;
-    assert!(page.contains(r#""name":"n2","state":"learner""#), "{page}");
+    assert!(page.contains(r#""name":"n2","problems":[],"state":"learner""#), "{page}");
     fleet.kvctl("member promote n2").await.assert_prints(&["two voters", "promoted member 2"]);
 
     // With two voters, a mistyped address must not cut the link.

@@ -75,3 +75,13 @@ async fn a_deleted_directory_is_not_reported_as_a_fault_of_the_disk() {
     fleet.exit(3).await.assert_prints(&[]);
     fleet.exit(2).await.assert_error(18, &["was deleted or moved"]);
 }
+
+#[tokio::test]
+async fn adding_to_a_protected_cluster_without_tls_for_peers_gives_a_warning() {
+    let fleet = Fleet::plain(1).await;
+    assert!(!fleet.kvctl("member add a --peer-urls 127.0.0.9:1").await.output.contains("no TLS for peers"));
+    fleet.kvctl("user add root:secret").await.assert_prints(&[]);
+    fleet.kvctl("auth enable").await.assert_prints(&[]);
+    let added = fleet.kvctl("--user root:secret member add b --peer-urls 127.0.0.8:1").await;
+    added.assert_prints(&["no TLS for peers"]);
+}

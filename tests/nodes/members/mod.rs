@@ -4,6 +4,7 @@ mod commands;
 mod etcd_api;
 mod first_starts;
 mod fleet;
+mod health;
 mod journey;
 mod keyspace_load;
 mod mistakes;

@@ -103,6 +103,23 @@ impl Clerk {
         in_time(address, timeout, asked).await
     }
 
+    /// Reads the problems of a node, without retries. `None`: its version does not report them.
+    ///
+    /// # Errors
+    /// The node could not be reached, or refused.
+    pub async fn problems(&self, address: &str) -> Result<Option<Vec<v1::Problem>>, Error> {
+        let channel = self.channels.to(address).map_err(|fault| invalid_endpoint(address, &fault))?;
+        let timeout = self.direct_timeout();
+        let asked = async {
+            let request = rpc::with_deadline(v1::ProblemsRequest {}, timeout);
+            match ClusterClient::new(channel).problems(request).await {
+                Err(status) if status.code() == tonic::Code::Unimplemented => Ok(None),
+                answer => answer.map(|response| Some(response.into_inner().problems)),
+            }
+        };
+        in_time(address, timeout, asked).await
+    }
+
     /// Reads the health of a service from every endpoint, without retries. `""` is the node as a whole.
     pub async fn health(&self, service: &str) -> Vec<NodeHealth> {
         let timeout = self.direct_timeout();

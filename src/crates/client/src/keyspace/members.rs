@@ -32,6 +32,15 @@ impl Members {
         Ok(members)
     }
 
+    /// Whether any host can join the cluster, although its clients need TLS or a login.
+    ///
+    /// # Errors
+    /// No node answered in time, or its version does not report this.
+    pub async fn are_unprotected(&self) -> Result<bool, Error> {
+        let send = |channel, request| async move { ClusterClient::new(channel).problems(request).await };
+        Ok(self.0.call(Access::Read, v1::ProblemsRequest {}, send).await?.peers_unprotected)
+    }
+
     /// Begins a change, which the cluster then completes by itself. Needs the role root.
     ///
     /// # Errors

@@ -60,7 +60,7 @@ impl Freshness {
         match method {
             Method::Unary(Unary::HealthCheck | Unary::HealthList)
             | Method::Unary(Unary::ClusterStatus | Unary::ClusterShards | Unary::ClusterGroups)
-            | Method::Unary(Unary::ClusterMembers)
+            | Method::Unary(Unary::ClusterMembers | Unary::ClusterProblems)
             | Method::Unary(Unary::Shard(ShardCall::Get | ShardCall::Txn))
             | Method::HealthWatch
             | Method::Reflection

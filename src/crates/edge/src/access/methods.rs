@@ -33,7 +33,7 @@ impl Requirement {
             | Method::HealthWatch
             | Method::Reflection => Self::Nothing,
             Method::Unary(Unary::ClusterStatus | Unary::ClusterShards | Unary::ClusterGroups)
-            | Method::Unary(Unary::ClusterMembers) => Self::Status,
+            | Method::Unary(Unary::ClusterMembers | Unary::ClusterProblems) => Self::Status,
             Method::Unary(Unary::Shard(Get | Put | Append | Delete | Txn))
             | Method::Scan
             | Method::Pipeline => Self::User,

@@ -81,6 +81,8 @@ pub(crate) enum Unary {
     ClusterGroups,
     /// `distribkv.v1.Cluster/Members`.
     ClusterMembers,
+    /// `distribkv.v1.Cluster/Problems`.
+    ClusterProblems,
     /// `distribkv.v1.Maintenance/ChangeMembers`.
     ChangeMembers,
     /// `distribkv.v1.Maintenance/Snapshot`.
@@ -164,6 +166,7 @@ impl Method {
         match name {
             "Status" => Some(Self::Unary(Unary::ClusterStatus)),
             "Groups" => Some(Self::Unary(Unary::ClusterGroups)),
+            "Problems" => Some(Self::Unary(Unary::ClusterProblems)),
             "Members" => Some(Self::Unary(Unary::ClusterMembers)),
             "Shards" => Some(Self::Unary(Unary::ClusterShards)),
             _ => None,

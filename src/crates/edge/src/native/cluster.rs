@@ -7,7 +7,7 @@ use distribkv_shard::route::place::GROUP_NAMES;
 
 use super::{Edge, encode};
 use crate::grpc::message::RawMessage;
-use crate::grpc::status::Status;
+use crate::grpc::status::{Code, Status};
 use crate::native::convert::answer;
 use crate::store::Store;
 
@@ -46,6 +46,21 @@ pub(crate) async fn groups<E: Env, S: Store>(
         replica: Some(answer::replica_status(replica)),
     });
     encode(edge, &v1::GroupsResponse { groups: groups.collect() })
+}
+
+pub(crate) async fn problems<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    message: RawMessage,
+) -> Result<Bytes, Status> {
+    let (v1::ProblemsRequest {}, _reserved) = message.decode()?;
+    let source = edge.inner.web.source().map_err(Status::unimplemented)?;
+    let readings = source.readings().await;
+    let readings = readings.map_err(|text| Status::new(Code::Unavailable, v1::Reason::Unspecified, text))?;
+    let problems =
+        readings.problems().map(|(it, text)| v1::Problem { name: it.name().into(), text }).collect();
+    let tls = edge.inner.tls.borrow();
+    let peers_unprotected = (tls.is_for_clients() || !edge.access().is_off()) && !tls.is_for_peers();
+    encode(edge, &v1::ProblemsResponse { problems, peers_unprotected })
 }
 
 pub(crate) fn shards<E: Env, S: Store>(edge: &Edge<E, S>, message: RawMessage) -> Result<Bytes, Status> {

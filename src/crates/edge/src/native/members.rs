@@ -4,7 +4,7 @@ use bytes::Bytes;
 use distribkv_base::ids::NodeId;
 use distribkv_client::wire::v1::change_members_request::Change as Requested;
 use distribkv_client::wire::v1::{self, Reason, member_info};
-use distribkv_env::metrics::Metric;
+use distribkv_env::metrics::{Metric, Problem};
 use distribkv_env::{Env, Instant};
 use distribkv_shard::members::{Add, Catalog, Change, ChangeError, Member, State};
 
@@ -67,13 +67,19 @@ fn members_of(catalog: &Catalog, caller: &Caller, nodes: &[NodeView]) -> Vec<v1:
     let bytes_total = voters.filter_map(|voter| total(voter.id, Metric::TableBytes)).max().unwrap_or(0);
     let info = |member: &Member| {
         let (peer_urls, client_urls) = urls_of(member, caller.client().is_tls);
-        let bytes_total = if member.state.may_vote() { 0 } else { bytes_total };
+        let count = |problem: Problem| Some(problem.count_in(&view(member.id)?.summary.as_ref()?.totals));
+        let lost_votes: u64 = [Problem::NoVote, Problem::Recovering].into_iter().filter_map(count).sum();
+        let is_recovering = member.state == State::Voter && lost_votes > 0;
+        let has_data = member.state.may_vote() && !is_recovering;
+        let bytes_total = if has_data { 0 } else { bytes_total };
         let held = [Metric::TableBytes, Metric::FetchedBytes].map(|metric| total(member.id, metric));
-        let behind = total(member.id, Metric::ReplicasFilling).unwrap_or(1).try_into().unwrap_or(u32::MAX);
+        let behind =
+            if is_recovering { lost_votes } else { total(member.id, Metric::ReplicasFilling).unwrap_or(1) };
         let state = match member.state {
             State::Learner => member_info::State::Learner,
             State::Joining => member_info::State::Joining,
             State::Promoting => member_info::State::Promoting,
+            State::Voter if is_recovering => member_info::State::Promoting,
             State::Voter => member_info::State::Voter,
             State::Leaving | State::Removed => member_info::State::Leaving,
         };
@@ -89,7 +95,11 @@ fn members_of(catalog: &Catalog, caller: &Caller, nodes: &[NodeView]) -> Vec<v1:
             link_error: view(member.id).and_then(|node| node.link_error.clone()).unwrap_or_default(),
             bytes_done: held.into_iter().flatten().sum::<u64>().min(bytes_total),
             bytes_total,
-            replicas_behind: if member.state.may_vote() || nodes.is_empty() { 0 } else { behind },
+            replicas_behind: if has_data || nodes.is_empty() {
+                0
+            } else {
+                behind.try_into().unwrap_or(u32::MAX)
+            },
         }
     };
     catalog.listed().map(info).collect()

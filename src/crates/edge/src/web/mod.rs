@@ -70,7 +70,7 @@ impl Web {
         self.source().ok()?.readings().await.ok()?.total(metric)
     }
 
-    fn source(&self) -> Result<&dyn Source, String> {
+    pub(super) fn source(&self) -> Result<&dyn Source, String> {
         self.source.get().map(AsRef::as_ref).ok_or_else(|| "this server is not a node".to_owned())
     }
 }

@@ -1,0 +1,61 @@
+//! The problems of each node, for `kvctl status`. The node decides what they are.
+
+use std::collections::BTreeMap;
+
+use distribkv_client::wire::v1::replica_status::Role;
+use distribkv_client::wire::v1::{self, ReplicaStatus};
+use distribkv_client::{Clerk, NodeStatus};
+
+use crate::groups::Groups;
+
+/// The reported problems, by node id.
+#[derive(Default)]
+pub struct Problems(BTreeMap<u32, Vec<String>>);
+
+impl Problems {
+    /// Asks the nodes that have reported their status.
+    pub async fn read(clerk: &Clerk, nodes: &[NodeStatus]) -> Self {
+        let mut all = BTreeMap::new();
+        for node in nodes {
+            let Ok(status) = &node.status else { continue };
+            let texts = match clerk.problems(&node.address).await {
+                Ok(Some(problems)) => problems.into_iter().map(|problem| problem.text).collect(),
+                Ok(None) => continue,
+                Err(_) => vec!["health unknown".to_owned()],
+            };
+            all.insert(status.node_id, texts);
+        }
+        Self(all)
+    }
+
+    /// The problems of a node, with the progress of its fetches.
+    pub fn of(&self, status: &v1::StatusResponse, groups: &Groups) -> Vec<String> {
+        let mut texts =
+            self.0.get(&status.node_id).cloned().unwrap_or_else(|| of_earlier_version(status, groups));
+        let replicas = status.replicas.iter().chain(groups.of(status.node_id).map(|(_, replica)| replica));
+        let fetches: Vec<_> = replicas.filter(|replica| replica.fetch_bytes_total > 0).collect();
+        let sum =
+            |bytes: fn(&ReplicaStatus) -> u64| fetches.iter().map(|it| u128::from(bytes(it))).sum::<u128>();
+        if let Some(percent) =
+            (sum(|it| it.fetch_bytes_done) * 100).checked_div(sum(|it| it.fetch_bytes_total))
+        {
+            texts.push(format!("{} tables fetched to {percent} %", fetches.len()));
+        }
+        texts
+    }
+}
+
+/// Version 0.1 reports no problems, so they follow from its replicas and lanes.
+fn of_earlier_version(status: &v1::StatusResponse, groups: &Groups) -> Vec<String> {
+    let with_role = |role| status.replicas.iter().filter(|replica| replica.role() == role).count();
+    let counts = [
+        ("lanes poisoned", status.lanes.iter().filter(|lane| lane.poisoned).count()),
+        ("lanes with a full disk", status.lanes.iter().filter(|lane| lane.disk_full).count()),
+        ("replicas recovering", with_role(Role::Recovering)),
+        ("replicas without a vote", with_role(Role::Learner)),
+        ("replicas without a leader", status.replicas.iter().filter(|replica| replica.leader == 0).count()),
+    ];
+    let found =
+        counts.into_iter().filter(|(_, count)| *count > 0).map(|(what, count)| format!("{count} {what}"));
+    found.chain(groups.problems(status.node_id)).collect()
+}

@@ -1,0 +1,68 @@
+//! kvctl, the probes, the status page and the `ready` line agree on the health of a node.
+
+use distribkv::wire::etcdserverpb as pb;
+
+use super::fleet::Fleet;
+use crate::processes::etcd::{self, wait_until};
+use crate::processes::stored::noise;
+use crate::processes::web;
+
+/// Stores keys that a node with the flags of [`SLOW`] takes half a minute to fetch.
+async fn fill(fleet: &mut Fleet) {
+    std::fs::write(fleet.cluster.dir().join("slow.toml"), "[node]\njoin_bytes_per_s = 262144")
+        .expect("writable");
+    for number in 0..8 {
+        let put = etcd::put(&format!("k{number}"), noise(number, 1 << 20));
+        wait_until("a put", async || etcd::kv(fleet.cluster.node(1)).put(put.clone()).await.is_ok()).await;
+    }
+    fleet.kvctl("snapshot").await.assert_prints(&[]);
+    // A restart drops the entries in memory.
+    let ids = Vec::from_iter(1..=fleet.endpoints().len() as u32);
+    ids.iter().for_each(|id| fleet.cluster.kill(*id));
+    fleet.start_ready(&ids).await;
+}
+
+const SLOW: &str = "--config slow.toml";
+
+async fn wait_for_status(fleet: &Fleet, text: &str) {
+    wait_until(text, async || fleet.kvctl_at(1, "status").await.output.contains(text)).await;
+}
+
+/// Three voters after a change of members, of which the last one has no vote in the etcd keyspace.
+async fn with_recovering_node() -> Fleet {
+    let mut fleet = Fleet::plain(3).await;
+    fleet.kvctl("member add other --peer-urls 127.0.0.9:1").await.assert_prints(&[]);
+    fleet.kvctl("member remove other").await.assert_prints(&[]);
+    fill(&mut fleet).await;
+    fleet.cluster.wipe(3);
+    fleet.start(3, &format!("{SLOW} --recover --join {}", fleet.address(1)));
+    fleet.cluster.node(3).process().wait_for_line("joining the cluster").await;
+    let is_last = |page: &str| web::sum(page, "distribkv_replicas_learning") == 1.0;
+    web::wait_for(fleet.cluster.node(3), "/metrics", 200, is_last).await;
+    fleet
+}
+
+#[tokio::test]
+async fn a_node_is_not_healthy_before_it_votes_in_every_group() {
+    let fleet = with_recovering_node().await;
+    wait_for_status(&fleet, "etcd group without a vote, etcd group fetching data").await;
+    wait_until("no voter", async || fleet.members("").await == ["1 voter", "2 voter", "3 promoting"]).await;
+    let node = fleet.cluster.node(3);
+    web::wait_for(node, "/readyz/non_learner", 503, |body| body.contains("without a vote")).await;
+    web::wait_for(fleet.cluster.node(1), "/status.json", 200, |body| body.contains(r#""name":"no_vote""#))
+        .await;
+    node.process().wait_for_line("etcd group without a vote").await;
+    assert!(!node.process().output_lines().concat().contains("kvserver ready"));
+}
+
+#[tokio::test]
+async fn an_alarm_and_a_refused_link_are_problems_of_a_ready_node() {
+    let mut fleet = Fleet::plain(3).await;
+    let alarm = pb::AlarmRequest { action: 1, member_id: 1, alarm: 1 };
+    etcd::maintenance(fleet.cluster.node(1)).alarm(alarm).await.expect("it is raised");
+    fleet.cluster.wipe(3);
+    fleet.flags.insert(3, format!("--id 1 --peers {}", fleet.address(3)));
+    fleet.start_ready(&[3]).await;
+    wait_for_status(&fleet, "etcd group with a NOSPACE alarm, 1 links refused").await;
+    web::wait_for(fleet.cluster.node(1), "/readyz", 200, |_| true).await;
+}
