@@ -66,3 +66,12 @@ async fn an_alarm_and_a_refused_link_are_problems_of_a_ready_node() {
     wait_for_status(&fleet, "etcd group with a NOSPACE alarm, 1 links refused").await;
     web::wait_for(fleet.cluster.node(1), "/readyz", 200, |_| true).await;
 }
+
+#[tokio::test]
+async fn a_group_that_has_lost_its_majority_says_so() {
+    let mut fleet = with_recovering_node().await;
+    fleet.cluster.wipe(2);
+    fleet.start(2, &format!("--recover --join {}", fleet.address(1)));
+    let line = fleet.cluster.node(1).process().wait_for_line("no leader can be elected").await;
+    assert!(line.contains("group=etcd") && line.contains("restore"), "{line}");
+}

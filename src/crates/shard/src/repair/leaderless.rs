@@ -43,10 +43,15 @@ pub(crate) struct Leaderless {
 }
 
 impl Leaderless {
-    /// Records the requests of peers that have no leader.
+    /// Records the requests of peers that have no leader, and the voters that a new replica has replaced.
     pub(crate) fn observe(&mut self, message: &Message, raft: &Raft) {
         let is_request = matches!(message.body, Body::EntriesAsk { .. } | Body::TermAsk { .. });
-        if is_request && raft.configuration().voters().any(|voter| voter.node == message.from) {
+        let Some(voter) = raft.configuration().voters().find(|voter| voter.node == message.from) else {
+            return;
+        };
+        if voter.replica != message.envelope.from {
+            self.peers.insert(message.from, (QuorumStatus::Forgetful, self.timeouts));
+        } else if is_request {
             self.peers.insert(message.from, (message.voice, self.timeouts));
         }
     }
@@ -80,11 +85,13 @@ impl Leaderless {
     /// Logs why no leader can be elected, if waiting for other nodes will not help. Returns whether it did.
     fn report(&self, shard: ShardId, group: GroupKind, raft: &Raft) -> bool {
         let (voters, quorum) = (raft.configuration().voters().count(), raft.configuration().quorum());
-        let own = matches!(raft.standing(), Standing::Forgetful { .. }).then(|| raft.id());
+        let is_listed = raft.configuration().voters().any(|voter| voter.node == raft.id());
+        let is_lost = matches!(raft.standing(), Standing::Forgetful { .. }) || !raft.is_voter();
+        let own = (is_listed && is_lost).then(|| raft.id());
         let peers = self.peers.iter().filter(|(_, (status, _))| !status.counts()).map(|(node, _)| *node);
         let nodes: Vec<u32> = own.into_iter().chain(peers).map(|node| node.0).collect();
-        // One of two voters recovers from the other.
-        if nodes.len() > (voters - quorum).max(1) {
+        // One of two voters recovers from the other, until the members change.
+        if nodes.len() > (voters - quorum).max((raft.configuration().stamp.version == 0).into()) {
             tracing::error!(
                 target: LOG_TARGET,
                 %shard, %group, ?nodes,
