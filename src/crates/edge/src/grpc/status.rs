@@ -194,7 +194,7 @@ impl Status {
                 (Code::Unavailable, Reason::ShuttingDown, "the node is shutting down")
             }
             FailureKind::Damaged => {
-                (Code::Unavailable, Reason::Damaged, "this replica has damaged data and waits for its repair")
+                (Code::Unavailable, Reason::Damaged, "this replica is getting its data from the other nodes")
             }
             FailureKind::DeadlineExceeded => (
                 Code::DeadlineExceeded,

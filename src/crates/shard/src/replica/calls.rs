@@ -132,7 +132,9 @@ impl<E: Env> ReplicaCalls<'_, E> {
             ordered::Request::Leader(_) => is_damaged.then_some(FailureKind::NotProposed),
             ordered::Request::Read { after: After::Applied(index), .. } => {
                 self.lag.note_committed(*index);
-                is_damaged.then_some(FailureKind::Damaged)
+                // A fetch of all data outlasts the deadline, and clients retry a read on another node.
+                let lacks_data = self.raft.awaits_table() && self.is_incomplete();
+                (is_damaged || lacks_data).then_some(FailureKind::Damaged)
             }
             ordered::Request::Read { .. } => self.stale_refusal(turn.config),
         };
@@ -167,11 +169,14 @@ impl<E: Env> ReplicaCalls<'_, E> {
         }
     }
 
+    /// Whether the applied state may be empty or very old, because the replica is new or has lost its log.
+    fn is_incomplete(&self) -> bool {
+        matches!(self.raft.standing(), Standing::Forgetful { .. }) || self.lag.is_filling(self.raft)
+    }
+
     /// Returns the reason if the state of this replica must not be read now, even by a stale read.
     fn stale_refusal(&self, config: &Config) -> Option<FailureKind> {
-        // Without its log, the applied state is empty or very old.
-        let is_forgetful = matches!(self.raft.standing(), Standing::Forgetful { .. });
-        if self.repair.is_state_damaged() || is_forgetful || self.lag.is_filling(self.raft) {
+        if self.repair.is_state_damaged() || self.is_incomplete() {
             return Some(FailureKind::Damaged);
         }
         // The read is retried until the replay ends, unless the replay waits for disk space. An outdated
