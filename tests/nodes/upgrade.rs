@@ -119,7 +119,9 @@ async fn snapshots_pass_between_versions_in_both_directions() {
         transfer(&mut cluster, &load, (1, current), ([2, 3], earlier)).await;
         upgrade(&mut cluster, 2, &load).await;
         transfer(&mut cluster, &load, (3, earlier), ([1, 2], current)).await;
-        assert_eq!(metric(&cluster, 1, "distribkv_table_value_files").await, 0);
+        let of_earlier = web::wait_for(cluster.node(3), "/metrics", 200, |_| true).await;
+        let all_know_value_files = of_earlier.contains("distribkv_table_value_files");
+        assert_eq!(metric(&cluster, 1, "distribkv_table_value_files").await > 0, all_know_value_files);
         upgrade(&mut cluster, 3, &load).await;
         transfer(&mut cluster, &load, (2, current), ([1, 3], current)).await;
         assert!(metric(&cluster, 2, "distribkv_table_value_files").await > 0);
@@ -162,7 +164,7 @@ async fn metric(cluster: &Cluster, id: u32, name: &str) -> u64 {
     web::sum(&web::wait_for(cluster.node(id), "/metrics", 200, |_| true).await, name) as u64
 }
 
-fn earlier_kvserver() -> PathBuf {
+pub fn earlier_kvserver() -> PathBuf {
     std::env::var_os("EARLIER_KVSERVER").expect("EARLIER_KVSERVER is set").into()
 }
 

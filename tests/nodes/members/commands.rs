@@ -267,3 +267,31 @@ async fn loadgen_follows_a_replacement_of_its_only_endpoint() {
     let exit = load.wait_for_exit().await;
     assert!(exit.output.contains("passed") && !exit.output.contains("could not be read"), "{}", exit.output);
 }
+
+#[tokio::test]
+#[ignore = "needs a kvserver that changes members in EARLIER_KVSERVER"]
+async fn members_change_between_versions() {
+    let mut fleet = Fleet::unstarted(3);
+    let (current, earlier) = (fleet.kvserver.clone(), crate::upgrade::earlier_kvserver());
+    fleet.kvserver = earlier.clone();
+    fleet.start_ready(&[1, 2, 3]).await;
+    fleet.kvctl("put key value").await.assert_prints(&[]);
+    // Node 3 misses the first change, and returns with the other version.
+    fleet.cluster.kill(3);
+    fleet.kvserver = current.clone();
+    fleet.add("").await;
+    fleet.start_ready(&[3]).await;
+    fleet.kvserver = earlier;
+    fleet.add("").await;
+    assert_eq!(fleet.members("--wait").await.len(), 5);
+    fleet.kvserver = current;
+    for id in [1, 2, 5] {
+        wait_until("all are healthy", async || {
+            fleet.kvctl("status").await.output.matches(" ok").count() == 5
+        })
+        .await;
+        fleet.cluster.terminate(id).await.assert_prints(&[]);
+        fleet.start_ready(&[id]).await;
+        fleet.kvctl_at(id, "get key").await.assert_prints(&["value"]);
+    }
+}

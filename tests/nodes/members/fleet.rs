@@ -2,6 +2,7 @@
 //! for that address only.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::process::Command;
 
 use distribkv::client::{Clerk, Credentials, Options, Security};
@@ -19,6 +20,8 @@ pub struct Fleet {
     pub flags: BTreeMap<u32, String>,
     /// The flags of all nodes.
     pub common: String,
+    /// The program for the next starts.
+    pub kvserver: PathBuf,
     /// With TLS, which also turns access control on.
     ca: Option<Authority>,
 }
@@ -55,7 +58,8 @@ impl Fleet {
 
     fn new(founders: u32, common: &str, ca: Option<Authority>) -> Self {
         let common = format!("--profile dev --cores 1 {common}");
-        let mut fleet = Self { cluster: Cluster::new(0, &[]), flags: BTreeMap::new(), common, ca };
+        let kvserver = env!("CARGO_BIN_EXE_kvserver").into();
+        let mut fleet = Self { cluster: Cluster::new(0, &[]), flags: BTreeMap::new(), common, kvserver, ca };
         let ids: Vec<u32> = (0..founders).map(|_| fleet.prepare()).collect();
         for id in &ids {
             fleet.flags.insert(*id, format!("--id {id} --peers {}", fleet.cluster.addresses().join(",")));
@@ -97,7 +101,7 @@ impl Fleet {
         let tls = ["--", "--peer-"].map(|it| format!("{it}cert-file n{id}.crt {it}key-file n{id}.key"));
         let tls = self.ca.as_ref().map(|_| format!("{} --peer-trusted-ca-file ca.crt", tls.join(" ")));
         let line = format!("{} {} {} {more}", self.common, self.flags[&id], tls.unwrap_or_default());
-        let mut command = Command::new(env!("CARGO_BIN_EXE_kvserver"));
+        let mut command = Command::new(&self.kvserver);
         command.arg(die_with_parent_flag()).arg("--data-dir").arg(&self.cluster.node(id).data_dir);
         command.args(line.split_whitespace()).current_dir(self.cluster.dir());
         self.cluster.nodes[id as usize - 1].process = Some(Process::start(command));
