@@ -39,14 +39,14 @@ pub(crate) struct RawMessage {
 impl RawMessage {
     /// Decodes the message. Also returns the reservation, which has to last until the answer.
     pub(crate) fn decode<M: Message + Default + 'static>(self) -> Result<(M, Reservation), Status> {
-        // A message has no more fields than bytes. If it is malformed, the decoder returns the error.
+        let invalid = |error| Status::invalid(format!("cannot decode the message: {error}"));
+        // A message has no more fields than bytes. The decoder would keep all fields before a malformed one.
         if self.bytes.len() > FIELDS_MAX
-            && count_fields(&self.bytes, Shape::of::<M>(), 0).is_ok_and(|count| count > FIELDS_MAX)
+            && count_fields(&self.bytes, Shape::of::<M>(), 0).map_err(invalid)? > FIELDS_MAX
         {
             return Err(Status::limit("a message", "more fields", FIELDS_MAX));
         }
-        let message = M::decode(self.bytes)
-            .map_err(|error| Status::invalid(format!("cannot decode the message: {error}")))?;
+        let message = M::decode(self.bytes).map_err(invalid)?;
         Ok((message, self.reserved))
     }
 }
@@ -59,6 +59,9 @@ enum Shape {
     Txn,
     EtcdOperation,
     EtcdTxn,
+    MemberChange,
+    /// Its own fields may be many.
+    Flat,
     Other,
 }
 
@@ -68,6 +71,7 @@ impl Shape {
             id if id == TypeId::of::<v1::PipelineRequest>() => Self::Pipeline,
             id if id == TypeId::of::<v1::TxnRequest>() => Self::Txn,
             id if id == TypeId::of::<etcdserverpb::TxnRequest>() => Self::EtcdTxn,
+            id if id == TypeId::of::<v1::ChangeMembersRequest>() => Self::MemberChange,
             _ => Self::Other,
         }
     }
@@ -76,6 +80,7 @@ impl Shape {
     fn within(self, tag: u32) -> Self {
         match (self, tag) {
             (Self::Pipeline, 2) | (Self::Txn, THEN | OTHERWISE) => Self::Operation,
+            (Self::MemberChange, 1..=4) => Self::Flat,
             (Self::Operation, 5) => Self::Txn,
             (Self::EtcdTxn, SUCCESS | FAILURE) => Self::EtcdOperation,
             (Self::EtcdOperation, 4) => Self::EtcdTxn,
@@ -84,10 +89,11 @@ impl Shape {
     }
 }
 
-/// Counts the fields of a message, including those of nested messages of the types in [`Shape`].
+/// Counts the fields of a message, including those of nested messages of the types in [`Shape`]. Stops
+/// above the limit.
 fn count_fields(mut bytes: &[u8], shape: Shape, depth: u32) -> Result<usize, DecodeError> {
     let mut count = 0;
-    while !bytes.is_empty() {
+    while !bytes.is_empty() && count <= FIELDS_MAX {
         let (tag, wire_type) = encoding::decode_key(&mut bytes)?;
         count += 1;
         let within = shape.within(tag);
@@ -124,6 +130,9 @@ mod tests {
         let alone = |operations| received(&|| txn(operations).encode_to_vec()).decode::<v1::TxnRequest>();
         assert!(alone(FIELDS_MAX).is_ok());
         let status = alone(FIELDS_MAX + 1).expect_err("the message has too many fields");
+        assert_eq!(status.into_error().reason(), Reason::Limit);
+        let malformed = received(&|| [txn(2 * FIELDS_MAX).encode_to_vec(), vec![0]].concat());
+        let status = malformed.decode::<v1::TxnRequest>().expect_err("the last byte is no field");
         assert_eq!(status.into_error().reason(), Reason::Limit);
         let operation = |txn| v1::Operation { operation: Some(v1::operation::Operation::Txn(txn)) };
         let within = |operations| {
