@@ -9,6 +9,7 @@ use distribkv_env::Env;
 use distribkv_env::ring::RingEnv;
 use distribkv_shard::Runner;
 use distribkv_shard::admission::Invitation;
+use distribkv_shard::members::Catalog;
 use futures_lite::future::or;
 
 use crate::host::connector::Connector;
@@ -41,6 +42,12 @@ impl Contacts {
     /// # Errors
     /// None of them answers.
     pub async fn ask(&self, env: &RingEnv) -> Result<Invitation, Unanswered> {
+        self.ask_within(env, None).await
+    }
+
+    /// Like [`Self::ask`], without the nodes of other clusters than `own`.
+    #[doc(hidden)]
+    pub async fn ask_within(&self, env: &RingEnv, own: Option<&Catalog>) -> Result<Invitation, Unanswered> {
         let (mut answers, mut errors, mut may_be_earlier_version) = (Vec::new(), Vec::new(), false);
         for (address, connector) in &self.0 {
             let asked = async { ask_invitation(&mut connector.connect(address).await?).await };
@@ -49,6 +56,9 @@ impl Contacts {
                 Err(io::ErrorKind::TimedOut.into())
             };
             match or(asked, late).await {
+                Ok(invitation) if own.is_some_and(|own| !own.is_same_cluster(&invitation.catalog)) => {
+                    errors.push(format!("{address} belongs to another cluster"));
+                }
                 Ok(invitation) => answers.push(invitation),
                 Err(error) if is_closed(&error) => {
                     may_be_earlier_version = true;
@@ -66,12 +76,8 @@ impl Contacts {
     /// Offers the answers to a running node. The first one may be outdated too.
     pub(super) async fn refresh(self, env: RingEnv, runner: Runner<RingEnv>) {
         while !self.0.is_empty() {
-            match self.ask(&env).await {
-                // The operator has named these nodes. But only its own cluster may end this one.
-                Ok(Invitation { catalog, .. }) => match catalog.member(runner.node()) {
-                    Some(own) if own.binding.is_none() => runner.offer_members(catalog.into()),
-                    _ => runner.offer_unverified_members(catalog.into()),
-                },
+            match self.ask_within(&env, Some(&runner.members())).await {
+                Ok(invitation) => runner.offer_members(invitation.catalog.into()),
                 Err(error) => tracing::debug!(error = error.reasons, "cannot ask for the members, retrying"),
             }
             env.sleep(RETRY_INTERVAL).await;

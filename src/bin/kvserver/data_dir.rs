@@ -79,7 +79,12 @@ pub fn refuse_etcd(dir: &Path) -> Result<(), Exit> {
 pub fn is_unused(dir: &Path) -> bool {
     let is_unused =
         |it: Identity| !it.entitled && (it.cluster == it.origin || it.is_recovered() || it.node.0 > it.nodes);
-    identities(dir).into_iter().all(|copy| copy.is_some_and(is_unused))
+    match identities(dir).map(|copy| copy.map(is_unused)) {
+        [Some(one), Some(other)] => one && other,
+        // An interrupted `discard` leaves the second copy.
+        [None, Some(other)] => other && !dir.join(format!("{LANE_DIR_PREFIX}0")).exists(),
+        [_, None] => false,
+    }
 }
 
 /// Both copies of the identity.

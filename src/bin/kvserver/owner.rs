@@ -52,12 +52,14 @@ impl<'a> Owner<'a> {
         let own = self.identity.node;
         let is_outdated = |current: Catalog| {
             let listed = current.member_at(&topology.own.address).map(|member| member.id);
-            match self.is_own_cluster(&current) {
+            match self.catalog.is_same_cluster(&current) {
                 true => current.has_removed(own) || listed.is_some_and(|id| id != own),
                 false => listed.is_some(),
             }
         };
-        if !self.catalog.has_removed(own) && !ask(topology.contacts.clone(), tls)?.is_some_and(is_outdated) {
+        if !self.catalog.has_removed(own)
+            && !ask(topology.contacts.clone(), None, tls)?.is_some_and(is_outdated)
+        {
             return Ok(false);
         }
         tracing::info!(node = %own, "discarding the files of a start that was never admitted");
@@ -83,7 +85,7 @@ impl<'a> Owner<'a> {
         }
         let mut is_announced = false;
         loop {
-            let answer = ask(others.clone(), tls)?.filter(|answer| self.is_own_cluster(answer));
+            let answer = ask(others.clone(), Some(&self.catalog), tls)?;
             let newest =
                 answer.as_ref().filter(|it| it.revision > self.catalog.revision).unwrap_or(&self.catalog);
             if let Some(other) = newest.other_member(id, name, address) {
@@ -93,11 +95,14 @@ impl<'a> Owner<'a> {
             if let Some(name) = name.filter(|name| newest.is_activated() && own.name != *name) {
                 return Err(self.refusal(&format!("those of {name:?} at {address}")));
             }
-            if ask(vec![own.started_address()], tls)?.is_some_and(|answer| self.is_own_cluster(&answer)) {
+            if ask(vec![own.started_address()], Some(newest), tls)?.is_some() {
                 return Err(self.refusal(&format!(
                     "for {address}, and a member still runs at {}",
                     own.started_address()
                 )));
+            }
+            if topology.origin != Origin::Join && topology.contacts.iter().any(|contact| own.is_at(contact)) {
+                return Err(self.refusal(&format!("for {address}, with another node at {}", own.address())));
             }
             let moves = format!(
                 "node {id} is listed at {}, but its settings have {address}: `kvctl member update` moves a \
@@ -118,12 +123,6 @@ impl<'a> Owner<'a> {
         }
     }
 
-    fn is_own_cluster(&self, other: &Catalog) -> bool {
-        let are_activated = self.catalog.is_activated() && other.is_activated();
-        other.cluster() == self.catalog.cluster()
-            && (!are_activated || other.instance == self.catalog.instance)
-    }
-
     fn refusal(&self, settings: &str) -> Exit {
         let (dir, id) = (self.dir.display(), self.identity.node);
         let text = format!(
@@ -134,10 +133,14 @@ impl<'a> Owner<'a> {
     }
 }
 
-/// The newest catalog of the nodes at these addresses.
-fn ask(addresses: Vec<String>, tls: &NodeTls) -> Result<Option<Catalog>, Exit> {
-    let tls = tls.clone();
+/// The newest catalog of the nodes at these addresses: of any cluster, or of that of `own`.
+fn ask(addresses: Vec<String>, own: Option<&Catalog>, tls: &NodeTls) -> Result<Option<Catalog>, Exit> {
+    let (own, tls) = (own.cloned(), tls.clone());
     executor::run("kv-join", async move |env| {
-        Ok(Contacts::new(&addresses, &tls).ask(env).await.ok().map(|invitation| invitation.catalog))
+        Ok(Contacts::new(&addresses, &tls)
+            .ask_within(env, own.as_ref())
+            .await
+            .ok()
+            .map(|invitation| invitation.catalog))
     })
 }

@@ -60,6 +60,12 @@ async fn a_new_member_does_not_start_on_a_copy_of_another_directory() {
         fleet.exit(new).await.assert_error(15, &["those of node 4", "belongs to node 2"]);
         fleet.start_ready(&[2]).await;
     }
+    // No list of members has this address, and the original does not answer.
+    fleet.cluster.kill(2);
+    let unlisted = fleet.prepare();
+    fleet.flags.insert(unlisted, format!("--id {unlisted} --peers {}", fleet.cluster.addresses().join(",")));
+    fleet.start(unlisted, "--data-dir copy-true");
+    fleet.exit(unlisted).await.assert_error(15, &["belongs to node 2"]);
 }
 
 #[tokio::test]

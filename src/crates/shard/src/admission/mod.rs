@@ -159,6 +159,8 @@ struct Inner {
     greeted_by: BTreeSet<NodeId>,
     /// The last recovered node that could not vouch for this directory.
     abstained: Option<NodeId>,
+    /// Whether a node that may vote has welcomed this one.
+    has_met_voter: bool,
     /// The stored catalog; `None` before the activation.
     members: Option<Arc<Catalog>>,
     starts: RecordedStarts,
@@ -188,7 +190,7 @@ impl<E: Env> Admission<E> {
         let own = Hello::of(store.identity());
         let is_entitled = store.identity().entitled;
         starts.set(&own, store.starts().get());
-        starts.directories.set(store.identity());
+        starts.directories.set(store.identity(), false);
         let admission = Self {
             config,
             inner: Rc::new(RefCell::new(Inner {
@@ -201,6 +203,7 @@ impl<E: Env> Admission<E> {
                 recorded_by: BTreeSet::new(),
                 greeted_by: BTreeSet::new(),
                 abstained: None,
+                has_met_voter: false,
                 members: store.members().and_then(Catalog::decode).map(Arc::new),
                 starts,
                 refusals: Refusals::default(),
@@ -390,7 +393,7 @@ impl<E: Env> Admission<E> {
                 None if self.is_due() => self.entitle(store).await,
                 None => self.idle(store, &mut scrub_at).await,
             };
-            self.inner.borrow().starts.directories.set(store.identity());
+            self.inner.borrow().starts.directories.set(store.identity(), self.inner.borrow().has_met_voter);
             match done {
                 Ok(()) => {}
                 // Safe to continue: no welcome was sent, the peer retries its hello, and entitlement stays
@@ -441,7 +444,9 @@ impl<E: Env> Admission<E> {
         sender: AnswerSender<Vec<LinkPlace>>,
     ) -> Result<(), LogFailure> {
         let (own, stored) = (self.inner.borrow().own, self.inner.borrow().members.clone());
-        if stored.is_some_and(|stored| !stored.is_replaced_by(&catalog)) {
+        let is_harmful = self.inner.borrow().starts.directories.is_harmful(&catalog, own.node)
+            && !self.config.planted.is(PlantedBug::StrayCatalogAdopted);
+        if stored.map_or(is_harmful, |stored| !stored.is_replaced_by(&catalog)) {
             return Ok(());
         }
         // The directory stays as it is, so that it can be recovered.
@@ -520,6 +525,7 @@ impl<E: Env> Admission<E> {
             let mut inner = self.inner.borrow_mut();
             inner.recorded_by.insert(by.node);
             inner.greeted_by.remove(&by.node);
+            inner.has_met_voter |= by.standing == Standing::Entitled;
             inner.refusals.remove(by.node);
         }
         Ok(verdict)

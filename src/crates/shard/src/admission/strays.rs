@@ -10,16 +10,17 @@
 //! |---|---|
 //! | a catalog in a handshake | it names or comes from a recorded directory, or names the own one |
 //! | a refusal | the recorded directory of that node has sent a hello since the link went down |
-//! | the hello of a recovered directory that may vote | it has welcomed this node, so it knows no other one |
+//! | the hello of a recovered directory | it has welcomed this node at the address of that peer |
 //!
-//! A node that may not vote yet believes all of them: its directory may be a wiped one.
+//! A node that may not vote yet believes all of them, because its directory may be a wiped one. For
+//! catalogs that ends when a voter welcomes it.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use distribkv_base::ids::DirectoryId;
+use distribkv_base::ids::{DirectoryId, NodeId};
 use distribkv_log::Identity;
 
-use super::hello::{Hello, Standing};
+use super::hello::Hello;
 use crate::members::Catalog;
 
 /// The directories in the identity of a node, for all its cores. Cloning is cheap: it is a handle.
@@ -34,10 +35,12 @@ struct Known {
 }
 
 impl KnownDirectories {
-    pub(super) fn set(&self, identity: &Identity) {
+    pub(super) fn set(&self, identity: &Identity, has_met_voter: bool) {
         let peers = identity.peers.values().map(|peer| peer.directory);
-        *self.lock() =
-            Known { directories: peers.chain([identity.directory]).collect(), is_new: !identity.entitled };
+        *self.lock() = Known {
+            directories: peers.chain([identity.directory]).collect(),
+            is_new: !identity.entitled && !has_met_voter,
+        };
     }
 
     pub(crate) fn contains(&self, directory: DirectoryId) -> bool {
@@ -50,6 +53,13 @@ impl KnownDirectories {
         known.is_new || catalog.named_directories().any(|named| known.directories.contains(&named))
     }
 
+    /// Whether a catalog that names only unknown directories would end the node `own`. A peer or a contact
+    /// may pass one on.
+    pub(super) fn is_harmful(&self, catalog: &Catalog, own: NodeId) -> bool {
+        let is_foreign = catalog.named_directories().next().is_some() && !self.recognizes(catalog);
+        is_foreign && catalog.member(own).is_none_or(|member| member.binding.is_some())
+    }
+
     fn lock(&self) -> MutexGuard<'_, Known> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -59,6 +69,6 @@ impl KnownDirectories {
 pub(super) fn is_unproven_recovery(identity: &Identity, hello: &Hello) -> bool {
     let recorded = identity.peers.get(&hello.node);
     !identity.has_members()
-        && hello.standing == Standing::Entitled
+        && identity.entitled
         && recorded.is_some_and(|it| it.directory != hello.directory && it.recovered_at < hello.recovered_at)
 }

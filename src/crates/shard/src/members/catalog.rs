@@ -301,8 +301,14 @@ impl Catalog {
     /// Whether `other` is a later catalog of the same cluster.
     #[must_use]
     pub fn is_replaced_by(&self, other: &Self) -> bool {
-        let is_same_instance = !self.is_activated() || self.instance == other.instance;
-        self.cluster == other.cluster && is_same_instance && self.revision < other.revision
+        self.is_same_cluster(other) && self.revision < other.revision
+    }
+
+    /// Whether nothing tells the clusters of two catalogs apart.
+    #[must_use]
+    pub fn is_same_cluster(&self, other: &Self) -> bool {
+        let are_activated = self.is_activated() && other.is_activated();
+        self.cluster == other.cluster && (!are_activated || self.instance == other.instance)
     }
 
     /// The next revision, with a change of the members.
