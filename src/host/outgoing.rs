@@ -21,6 +21,9 @@ use crate::host::monitor::Monitor;
 use crate::host::node::NodeCore;
 use crate::host::traffic::Metered;
 
+/// Election timeouts without a leader after which the members may be outdated. A start takes fewer.
+const OUTDATED_AFTER: u32 = 5;
+
 /// What the links of a core need.
 #[derive(Clone)]
 pub(super) struct OutgoingLinks {
@@ -35,6 +38,9 @@ impl OutgoingLinks {
     /// and the `contacts`.
     pub(super) async fn run(self, contacts: Vec<String>) {
         let runner = &self.node.runner;
+        if self.node.core == CoreId(0) && self.tls.is_for_peers() {
+            self.links.env.spawn(self.clone().watch_leader());
+        }
         // The signal that closes each link.
         let mut open = BTreeMap::<NodeId, Signal>::new();
         loop {
@@ -51,12 +57,19 @@ impl OutgoingLinks {
                 open.entry(to).or_insert_with(|| self.start(to));
             }
             while runner.members().revision == catalog.revision {
-                if self.node.core == CoreId(0) {
-                    let system = runner.known(system_group(self.node.identity.shards));
-                    self.tls.set_addresses_outdated(!system.is_serving && catalog.members.len() > 1);
-                }
                 seen = runner.directory_changed(seen).await;
             }
+        }
+    }
+
+    /// Tells TLS when this node has been without a leader for so long that it may have missed new members.
+    async fn watch_leader(self) {
+        let (runner, mut timeouts) = (&self.node.runner, 0_u32);
+        loop {
+            self.links.env.sleep(self.links.election).await;
+            let has_leader = runner.known(system_group(self.node.identity.shards)).is_serving;
+            timeouts = if has_leader { 0 } else { timeouts.saturating_add(1) };
+            self.tls.set_addresses_outdated(timeouts >= OUTDATED_AFTER);
         }
     }
 
