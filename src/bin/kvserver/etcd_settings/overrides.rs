@@ -39,7 +39,9 @@ impl EtcdSettings {
     fn other_store(&self, used: &Path) -> Option<String> {
         let name = self.of_file("name").map_or(NAME_DEFAULT.into(), |given| given.value.to_string_lossy());
         let dir = self.of_file("data-dir").map_or_else(|| format!("{name}.etcd").into(), path_of);
-        if (has_identity(&dir) || etcd_guard::etcd_store(&dir).is_some()) && !is_same_file(&dir, used) {
+        // After a move to another directory, that of etcd is kept for the way back.
+        let is_unmoved = etcd_guard::etcd_store(&dir).is_some() && !has_identity(used);
+        if (has_identity(&dir) || is_unmoved) && !is_same_file(&dir, used) {
             let (dir, used) = (dir.display(), used.display());
             return Some(format!(
                 "the data of --config-file is in {dir}, but --data-dir or --name selects {used}"
