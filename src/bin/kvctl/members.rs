@@ -17,6 +17,8 @@ use crate::output::{note, print, print_json};
 /// The pause between two lists while a change is followed, and between two lines about its progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+/// The time in which a node starts and gets its links.
+const LINK_TIME: Duration = Duration::from_secs(3);
 
 struct Run {
     members: Members,
@@ -46,7 +48,10 @@ async fn run_command(run: &Run, clerk: &Clerk, command: MemberCommand) -> Result
             if wait {
                 // An error at this point is not that of a change.
                 run.members.list(MembersRequest::default()).await?;
-                run.follow(is_changing).await?;
+                // A voter that has just started may lack its votes, which shows only over a link.
+                let linked_by = Instant::now() + LINK_TIME.min(run.timeout / 2);
+                run.follow(|it| is_changing(it) || (!it.link_error.is_empty() && Instant::now() < linked_by))
+                    .await?;
             }
             run.list(clerk).await
         }

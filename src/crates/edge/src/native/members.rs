@@ -4,7 +4,7 @@ use bytes::Bytes;
 use distribkv_base::ids::NodeId;
 use distribkv_client::wire::v1::change_members_request::Change as Requested;
 use distribkv_client::wire::v1::{self, Reason, member_info};
-use distribkv_env::metrics::{Metric, Problem};
+use distribkv_env::metrics::Metric;
 use distribkv_env::{Env, Instant};
 use distribkv_shard::members::{Add, Catalog, Change, ChangeError, Member, State};
 
@@ -67,8 +67,9 @@ fn members_of(catalog: &Catalog, caller: &Caller, nodes: &[NodeView]) -> Vec<v1:
     let bytes_total = voters.filter_map(|voter| total(voter.id, Metric::TableBytes)).max().unwrap_or(0);
     let info = |member: &Member| {
         let (peer_urls, client_urls) = urls_of(member, caller.client().is_tls);
-        let count = |problem: Problem| Some(problem.count_in(&view(member.id)?.summary.as_ref()?.totals));
-        let lost_votes: u64 = [Problem::NoVote, Problem::Recovering].into_iter().filter_map(count).sum();
+        // Version 0.1 reports these too, unlike its problems.
+        let counts = [Metric::ReplicasLearning, Metric::ReplicasRecovering].map(|it| total(member.id, it));
+        let lost_votes = counts.into_iter().flatten().max().unwrap_or(0);
         let is_recovering = member.state == State::Voter && lost_votes > 0;
         let has_data = member.state.may_vote() && !is_recovering;
         let bytes_total = if has_data { 0 } else { bytes_total };
