@@ -87,6 +87,7 @@ pub use settings::PeerSettings;
 use crate::members::Catalog;
 use held::HeldLinks;
 use refusals::Refusals;
+use strays::Hellos;
 
 const LOG_TARGET: &str = "distribkv::admission";
 
@@ -155,8 +156,7 @@ struct Inner {
     has_lanes: bool,
     queue: VecDeque<Work>,
     recorded_by: BTreeSet<NodeId>,
-    /// The nodes whose recorded directory has sent a hello since the link to them came up or went down.
-    greeted_by: BTreeSet<NodeId>,
+    hellos: Hellos,
     /// The last recovered node that could not vouch for this directory.
     abstained: Option<NodeId>,
     /// Whether a node that may vote has welcomed this one.
@@ -201,7 +201,7 @@ impl<E: Env> Admission<E> {
                 has_lanes: false,
                 queue: VecDeque::new(),
                 recorded_by: BTreeSet::new(),
-                greeted_by: BTreeSet::new(),
+                hellos: Hellos::default(),
                 abstained: None,
                 has_met_voter: false,
                 members: store.members().and_then(Catalog::decode).map(Arc::new),
@@ -348,7 +348,7 @@ impl<E: Env> Admission<E> {
     pub fn unreachable(&self, node: NodeId) {
         let mut inner = self.inner.borrow_mut();
         inner.refusals.remove(node);
-        inner.greeted_by.remove(&node);
+        inner.hellos.remove(node);
     }
 
     /// Processes the queue until the process has to end: when the identity cannot be written for another
@@ -464,7 +464,7 @@ impl<E: Env> Admission<E> {
         }
         let mut inner = self.inner.borrow_mut();
         inner.refusals = Refusals::default();
-        inner.greeted_by.clear();
+        inner.hellos = Hellos::default();
         inner.recorded_by.retain(|node| catalog.is_founder(*node) || catalog.node(*node).is_some());
         sender.send(inner.links.retain(|node| catalog.node(node).is_some()));
         inner.members = Some(catalog);
@@ -524,7 +524,7 @@ impl<E: Env> Admission<E> {
         if let Verdict::Welcome(_) = verdict {
             let mut inner = self.inner.borrow_mut();
             inner.recorded_by.insert(by.node);
-            inner.greeted_by.remove(&by.node);
+            inner.hellos.remove(by.node);
             inner.has_met_voter |= by.standing == Standing::Entitled;
             inner.refusals.remove(by.node);
         }
@@ -556,15 +556,15 @@ impl Inner {
         let exists =
             self.members.as_ref().map_or(hello.node.0 <= self.own.nodes, |it| it.node(hello.node).is_some());
         if exists && self.starts.directories.contains(hello.directory) {
-            self.greeted_by.insert(hello.node);
+            self.hellos.add(*hello);
         } else {
-            self.greeted_by.remove(&hello.node);
+            self.hellos.remove(hello.node);
         }
     }
 
     /// Whether this node knows its cluster, and a refusal may come from another one.
     fn may_be_stray(&self, by: NodeId, rejection: Rejection) -> bool {
-        let is_unproven = self.is_entitled && !self.greeted_by.contains(&by);
+        let is_unproven = self.is_entitled && !self.hellos.is_repeated(by);
         match rejection {
             Rejection::Cluster { .. } | Rejection::Instance { .. } | Rejection::Node { .. } => {
                 self.is_entitled || self.members.is_some()

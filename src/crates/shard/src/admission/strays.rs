@@ -9,15 +9,17 @@
 //! | message | counts if |
 //! |---|---|
 //! | a catalog in a handshake | it names or comes from a recorded directory, or names the own one |
-//! | a refusal | the recorded directory of that node has sent a hello since the link went down |
+//! | a refusal | the recorded directory of that node keeps repeating its hello, as a refusing peer does |
 //! | the hello of a recovered directory | it has welcomed this node at the address of that peer |
 //!
 //! A node that may not vote yet believes all of them, because its directory may be a wiped one. For
-//! catalogs that ends when a voter welcomes it.
+//! catalogs that ends when a voter welcomes it. A stray also passes for a founder that this node has never
+//! met.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use distribkv_base::ids::{DirectoryId, NodeId};
+use distribkv_base::ids::{CoreId, DirectoryId, NodeId};
 use distribkv_log::Identity;
 
 use super::hello::Hello;
@@ -62,6 +64,28 @@ impl KnownDirectories {
 
     fn lock(&self) -> MutexGuard<'_, Known> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The last hello of each recorded peer since the link to it came up or went down, and whether it came twice.
+/// A peer that accepts this node sends only one, even if its name leads to a stray.
+#[derive(Debug, Default)]
+pub(super) struct Hellos(BTreeMap<NodeId, (Hello, bool)>);
+
+impl Hellos {
+    pub(super) fn add(&mut self, hello: Hello) {
+        if hello.core == CoreId(0) {
+            let repeats = |(last, was_repeated): &(Hello, bool)| *was_repeated || *last == hello;
+            self.0.insert(hello.node, (hello, self.0.get(&hello.node).is_some_and(repeats)));
+        }
+    }
+
+    pub(super) fn remove(&mut self, node: NodeId) {
+        self.0.remove(&node);
+    }
+
+    pub(super) fn is_repeated(&self, node: NodeId) -> bool {
+        self.0.get(&node).is_some_and(|(_, is_repeated)| *is_repeated)
     }
 }
 
