@@ -13,6 +13,7 @@
 mod earlier_version;
 mod links;
 mod members;
+mod site;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -44,8 +45,10 @@ use crate::env::{Machine, SimEnv};
 use crate::executor::{World, WorldHandle};
 use crate::network::{Network, NetworkConfig};
 use crate::observer::{InvariantViolation, Observer};
-use links::{CoreLinks, OpenLinks, Packet};
+use links::{CoreLinks, OpenLinks};
 pub use members::Presence;
+use site::Site;
+pub use site::first_address;
 
 /// The settings of a cluster.
 #[derive(Clone, Debug)]
@@ -115,6 +118,7 @@ pub enum Ending {
 
 struct Node {
     machine: Machine,
+    address: RefCell<String>,
     cores: RefCell<Vec<NodeCore<SimEnv>>>,
     ending: RefCell<Ending>,
     /// How many disks the node has had, and the number of the current one.
@@ -150,7 +154,8 @@ pub struct Cluster {
 struct Inner {
     world: WorldHandle,
     config: ClusterConfig,
-    network: Network<Packet>,
+    site: Site,
+    expects_mistakes: Cell<bool>,
     nodes: BTreeMap<NodeId, Node>,
     observer: RefCell<Observer>,
     is_dropped: RefCell<Option<links::ParcelFilter>>,
@@ -166,12 +171,17 @@ impl Cluster {
     /// Like [`Self::new`], with machines for the nodes that join later. Only then do nodes change members.
     #[must_use]
     pub fn with_spares(world: &World, config: ClusterConfig, spares: u32) -> Self {
-        let handle = world.handle();
+        Self::at_site(world, Site::new(Network::new(world, config.network)), config, spares)
+    }
+
+    fn at_site(world: &WorldHandle, site: Site, config: ClusterConfig, spares: u32) -> Self {
         let nodes = (1..=config.nodes + spares).map(NodeId).map(|id| {
-            let machine = Machine::new(&handle, id, config.disk.clone());
+            site.listen(first_address(id), id);
+            let machine = Machine::new(world, site.host(id), config.disk.clone());
             machine.disk().prepare_dir(&data_root());
             let node = Node {
                 machine,
+                address: RefCell::new(first_address(id)),
                 cores: RefCell::default(),
                 ending: RefCell::new(Ending::None),
                 disks: Cell::new(1),
@@ -189,13 +199,13 @@ impl Cluster {
             (id, node)
         });
         let nodes = nodes.collect();
-        let network = Network::new(&handle, config.network);
         let observer = RefCell::new(Observer::new(spares > 0));
         Self {
             inner: Rc::new(Inner {
-                world: handle,
+                world: world.clone(),
                 config,
-                network,
+                site,
+                expects_mistakes: Cell::new(false),
                 nodes,
                 observer,
                 is_dropped: RefCell::default(),
@@ -298,12 +308,16 @@ impl Cluster {
         self.boot(node);
     }
 
-    /// Starts a stopped node, unless its machine is destroyed.
+    /// Starts a stopped node, unless its machine is destroyed or a node of another cluster has its address.
     pub fn boot(&self, node: NodeId) {
         if matches!(self.presence(node), Presence::Dead | Presence::Gone) {
             return;
         }
         assert!(!self.is_running(node), "node {node} is already running");
+        if self.is_in_use(&self.address(node)) {
+            return;
+        }
+        self.inner.site.listen(self.address(node), node);
         let entry = self.node(node);
         *entry.ending.borrow_mut() = Ending::None;
         entry.links.take();
@@ -318,7 +332,7 @@ impl Cluster {
         let mut observer = self.inner.observer.borrow_mut();
         observer.record_durable(&reports);
         observer.process_ended(node);
-        self.inner.network.detach(node);
+        self.inner.site.network.detach(self.inner.site.host(node));
         self.close_links_to(node);
         self.node(node).cores.borrow_mut().clear();
         self.node(node).machine.crash(crash);
@@ -342,7 +356,7 @@ impl Cluster {
     /// Whether a node's process runs.
     #[must_use]
     pub fn is_running(&self, node: NodeId) -> bool {
-        self.inner.world.process_of(node).is_some()
+        self.process_of(node).is_some()
     }
 
     /// Whether a node runs and enough other nodes have admitted it.
@@ -379,17 +393,17 @@ impl Cluster {
 
     /// Cuts every link between two sets of nodes, in both directions.
     pub fn partition(&self, one: &[NodeId], other: &[NodeId]) {
-        self.inner.network.partition(one, other);
+        self.inner.site.network.partition(one, other);
     }
 
     /// Sets the state of the link from one node to another.
     pub fn set_link(&self, from: NodeId, to: NodeId, state: crate::network::LinkState) {
-        self.inner.network.set_state(from, to, state);
+        self.inner.site.network.set_state(from, to, state);
     }
 
     /// Opens every link.
     pub fn heal_network(&self) {
-        self.inner.network.heal();
+        self.inner.site.network.heal();
     }
 
     /// The leader of each shard as a node knows it.
@@ -503,7 +517,7 @@ impl Cluster {
         let cores = self.node(node).cores.borrow();
         let at = core % cores.len().max(1);
         let runner = cores.get(at)?.runner.clone();
-        let process = self.inner.world.process_of(node)?;
+        let process = self.process_of(node)?;
         let core = CoreId(u32::try_from(at).expect("the core count fits 32 bits"));
         Some((runner, self.node(node).machine.env(core), process))
     }
@@ -523,7 +537,8 @@ impl Cluster {
         let election_ms = u64::try_from(config.election.as_millis()).expect("a short time");
         Settings {
             cluster: ClusterSettings {
-                peers: (1..=config.nodes).map(|id| format!("node-{id}:1")).collect(),
+                name: self.inner.site.cluster_name.clone(),
+                peers: (1..=config.nodes).map(NodeId).map(first_address).collect(),
                 shards: config.shards,
                 election_timeout_ms: election_ms,
                 heartbeat_ms: self.node(node).heartbeat_ms.get().unwrap_or(election_ms / 10),
@@ -555,14 +570,14 @@ impl Cluster {
     /// code 0.
     pub fn stop(&self, node: NodeId) {
         let core = self.node(node).cores.borrow().first().cloned().expect("the node is up");
-        let process = self.inner.world.process_of(node).expect("the node is running");
+        let process = self.process_of(node).expect("the node is running");
         self.inner.world.spawn(process, async move { core.stop().await });
     }
 
     /// Runs a node's process from its start to its exit.
     async fn run_node(self, node: NodeId, env: SimEnv) {
         match self.start_node(node, env).await {
-            Err(exit) => self.exit(node, exit.code(), &exit),
+            Err(exit) => self.fail(node, &exit),
             Ok(Err(untrusted)) => self.exit(node, EXIT_UNTRUSTED_DISK, &untrusted),
             Ok(Ok(())) => {}
         }
@@ -578,10 +593,11 @@ impl Cluster {
         config.planted = self.inner.config.planted;
         let config = Arc::new(config);
         self.node(node).config.replace(Some(Arc::clone(&config)));
+        self.check_owner(node)?;
         self.join(&env, &config).await?;
         let (store, identity) = open_identity(&env, &config).await?;
         let cluster = self.clone();
-        let mut first = Some((store, move |exit: Exit| cluster.exit(node, exit.code(), &exit)));
+        let mut first = Some((store, move |exit: Exit| cluster.fail(node, &exit)));
         let (mut cores, mut is_torn) = (Vec::new(), false);
         for ends in mesh(config.cores) {
             let env = self.machine(node).env(ends.core());
@@ -607,6 +623,15 @@ impl Cluster {
         }
     }
 
+    fn report(&self, violation: InvariantViolation) {
+        self.inner.observer.borrow_mut().report(violation);
+    }
+
+    fn fail(&self, node: NodeId, exit: &Exit) {
+        self.check_exit(node, exit);
+        self.exit(node, exit.code(), exit);
+    }
+
     fn exit(&self, node: NodeId, code: i32, message: &impl ToString) {
         *self.node(node).ending.borrow_mut() = Ending::Exit { code, text: message.to_string() };
         self.inner.world.record("exit", &[u64::from(node.0), u64::from(code.unsigned_abs())]);
@@ -618,7 +643,7 @@ impl Cluster {
         let (cluster, running) = (self.clone(), core.clone());
         env.spawn(async move {
             match running.run().await {
-                Err(exit) => cluster.exit(node, exit.code(), &exit),
+                Err(exit) => cluster.fail(node, &exit),
                 Ok(()) => cluster.core_stopped(node, running.core),
             }
         });

@@ -22,6 +22,7 @@
 //! | [`access`] | changes of the access policy, and calls through the product's edge that must obey them |
 //! | [`nemesis`], [`corruption`], [`old_copy`] | fault injection |
 //! | [`operator`] | changes of the members, and the checks of their answers |
+//! | [`mistakes`], [`strays`] | changed addresses, copied directories, and nodes of other clusters |
 //! | [`observer`], [`member_checks`] | invariants across nodes, checked during the run |
 //! | [`scenario`] | small clusters for tests that script each step |
 //! | [`storage`] | seeds with tiny runs and value files, checked against a model |
@@ -44,6 +45,7 @@ pub mod inspect;
 pub mod keyspace;
 pub mod linear;
 pub mod member_checks;
+pub mod mistakes;
 pub mod nemesis;
 pub mod operator;
 pub mod outage;
@@ -55,6 +57,7 @@ pub mod random;
 pub mod run;
 pub mod scenario;
 pub mod storage;
+pub mod strays;
 pub mod trace;
 pub mod workload;
 

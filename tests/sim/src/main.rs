@@ -35,8 +35,11 @@ struct Args {
     #[arg(long)]
     access: bool,
     /// Add, promote, replace and remove members.
-    #[arg(long, conflicts_with = "access")]
+    #[arg(long)]
     members: bool,
+    /// Start stray nodes; with --members, also change addresses and copy directories [default: as --members].
+    #[arg(long, num_args = 0..=1, default_missing_value = "true", conflicts_with = "storage")]
+    mistakes: Option<bool>,
     /// Run one client against tiny runs and value files, instead of the other workloads.
     #[arg(long, conflicts_with_all = ["full_disks", "crowd", "keyspace", "access", "members"])]
     storage: bool,
@@ -62,6 +65,7 @@ fn main() -> ExitCode {
         uses_keyspace: args.keyspace,
         changes_policy: args.access,
         changes_members: args.members,
+        has_mistakes: args.mistakes.unwrap_or(args.members),
         ..Options::default()
     };
     if let Some(name) = &args.planted_bug
@@ -99,7 +103,8 @@ fn main() -> ExitCode {
                 let access = if args.access { " --access" } else { "" };
                 let storage = if args.storage { " --storage" } else { "" };
                 let members = if args.members { " --members" } else { "" };
-                let flags = format!("{bug}{disks}{crowd}{keyspace}{access}{members}{storage}");
+                let mistakes = args.mistakes.map_or_else(String::new, |is_on| format!(" --mistakes={is_on}"));
+                let flags = format!("{bug}{disks}{crowd}{keyspace}{access}{members}{mistakes}{storage}");
                 println!("reproduce with: cargo run --profile sim -p sim -- --seed {seed}{flags}");
             }
         }

@@ -65,6 +65,10 @@ pub enum InvariantViolation {
         /// What is wrong with the peer.
         reason: &'static str,
     },
+    /// A member with an intact, entitled directory was ended by a refusal, or could not start.
+    IntactNodeRefused { node: NodeId, text: String },
+    /// A member was allowed to start on a copy of the directory of another.
+    CopyAccepted { node: NodeId, owner: NodeId },
     /// A rule for changes of members is broken.
     Configuration { shard: ShardId, fault: &'static str },
     /// Two replicas have applied the same index and have different states.

@@ -64,10 +64,15 @@ impl OldCopy {
 
     /// Kills the node, and replaces its directory by the copy.
     pub fn put_back(&self, cluster: &Cluster) {
-        cluster.crash(self.node, Crash::Process);
-        cluster.replace_data_dir(self.node);
-        let disk = cluster.machine(self.node).disk();
-        for (dir, files) in cluster.data_dirs(self.node).iter().zip(&self.dirs) {
+        self.put_on(cluster, self.node);
+    }
+
+    /// Like [`Self::put_back`], for any node.
+    pub fn put_on(&self, cluster: &Cluster, node: NodeId) {
+        cluster.crash(node, Crash::Process);
+        cluster.replace_data_dir(node);
+        let disk = cluster.machine(node).disk();
+        for (dir, files) in cluster.data_dirs(node).iter().zip(&self.dirs) {
             disk.prepare_dir(dir);
             files.iter().for_each(|(name, bytes)| disk.prepare_file(&dir.join(name), bytes));
         }

@@ -15,8 +15,9 @@ use distribkv_env::signal::AnswerReceiver;
 use distribkv_shard::members::{Add, Catalog, Change, ChangeError, Member, State};
 use futures_lite::FutureExt as _;
 
-use crate::cluster::{Cluster, EdgeCore, Presence};
+use crate::cluster::{Cluster, EdgeCore, Presence, first_address};
 use crate::executor::{WorldHandle, WorldTime};
+use crate::mistakes::Mistakes;
 use crate::nemesis::{Loss, Nemesis};
 use crate::random::Random;
 
@@ -52,6 +53,9 @@ pub struct Operator {
     is_finishing: bool,
     /// Whether the cluster has not recovered from an outage yet.
     awaits_recovery: bool,
+    mistakes: Option<Mistakes>,
+    /// The earliest time of its first request.
+    begins_at: WorldTime,
 }
 
 impl Operator {
@@ -67,8 +71,16 @@ impl Operator {
             left: random.between(4, 14),
             is_finishing: false,
             awaits_recovery: false,
+            mistakes: None,
+            begins_at: world.time(),
             random,
         }
+    }
+
+    /// Adds mistakes to its work, which begins after `delay`.
+    pub fn make_mistakes(&mut self, delay: Duration) {
+        self.mistakes = Some(Mistakes::new(&self.world, &self.cluster));
+        self.begins_at = self.world.time() + delay;
     }
 
     /// Whether it has requests left.
@@ -113,6 +125,7 @@ impl Operator {
         let seen = self.catalog.take().into_iter().chain(self.cluster.catalog());
         self.catalog = seen.max_by_key(|catalog| catalog.revision);
         let Some(catalog) = self.catalog.clone() else { return Ok(()) };
+        self.mistakes.iter_mut().for_each(Mistakes::remove_copy);
         self.follow(&catalog)?;
         self.awaits_recovery = nemesis.has_outage() || (self.awaits_recovery && !nemesis.is_intact());
         match self.request.take() {
@@ -123,6 +136,14 @@ impl Operator {
                 self.request = change.map(|change| self.request_of(Some(change)));
             }
             None => {}
+        }
+        if let Some(mistakes) = &mut self.mistakes
+            && !self.is_finishing
+        {
+            mistakes.start_on_copy(&catalog);
+            if self.request.is_none() && !self.awaits_recovery {
+                mistakes.move_member(&catalog);
+            }
         }
         nemesis.allowed = self.loss_allowed(&catalog);
         Ok(())
@@ -204,8 +225,11 @@ impl Operator {
     }
 
     fn choose(&mut self, catalog: &Catalog, nemesis: &Nemesis) -> Option<Change> {
-        if self.is_finishing || self.left == 0 {
+        if self.is_finishing || self.left == 0 || self.world.time() < self.begins_at {
             return None;
+        }
+        if let Some(update) = self.mistakes.as_mut().and_then(|mistakes| mistakes.update(catalog)) {
+            return Some(update);
         }
         let members: Vec<&Member> = catalog.listed().collect();
         let member = members[self.random.index(members.len())];
@@ -230,7 +254,7 @@ impl Operator {
     fn add(&self, catalog: &Catalog, is_learner: bool, replaces: Option<NodeId>) -> Option<Change> {
         let is_unused = |id: &NodeId| catalog.member(*id).is_none() && !catalog.has_removed(*id);
         let id = self.cluster.machines().into_iter().find(is_unused)?;
-        let add = Add { name: String::new(), peer_urls: vec![format!("node-{id}:1")], is_learner, replaces };
+        let add = Add { name: String::new(), peer_urls: vec![first_address(id)], is_learner, replaces };
         (catalog.listed().count() < MEMBERS_MAX).then_some(Change::Add(add))
     }
 

@@ -26,6 +26,7 @@ use crate::network::{LinkConfig, NetworkConfig};
 use crate::observer::InvariantViolation;
 use crate::operator::{Operator, SPARES};
 use crate::random::{Chance, Random};
+use crate::strays::{Past, Strays};
 use crate::trace::Text;
 use crate::workload::{STREAM_BURST, Workload, WorkloadConfig, is_stream_key};
 
@@ -44,6 +45,8 @@ pub struct Options {
     pub changes_policy: bool,
     /// Whether an operator changes the members.
     pub changes_members: bool,
+    /// Whether stray nodes appear, and the operator also changes addresses and copies directories.
+    pub has_mistakes: bool,
     /// Whether the text of the trace is kept or printed.
     pub text: Text,
 }
@@ -74,6 +77,8 @@ pub enum Failure {
     Access(String),
     /// A change of members had a wrong answer.
     Members(String),
+    /// A cluster was affected by the nodes of another.
+    Strays(String),
     /// The cluster did not converge after all faults were healed.
     Stuck(String),
     /// The linearizability checker reached its state limit.
@@ -89,6 +94,7 @@ impl fmt::Display for Failure {
             Self::History(explanation) => write!(f, "the client history is not linearizable:\n{explanation}"),
             Self::Access(what) => write!(f, "the access policy is violated: {what}"),
             Self::Members(what) => write!(f, "a change of members is wrong: {what}"),
+            Self::Strays(what) => write!(f, "two clusters were mixed up: {what}"),
             Self::Stuck(what) => write!(f, "the cluster did not converge after healing: {what}"),
             Self::Undecided(what) => write!(f, "the linearizability check is undecided: {what}"),
             Self::Damaged(what) => {
@@ -124,13 +130,19 @@ pub fn run(seed: u64, options: &Options) -> Result<Report, Failure> {
         cluster,
         keyspace: None,
         access: None,
+        strays: None,
+        is_healed: false,
     };
+    if options.has_mistakes {
+        run.prepare_mistakes();
+    }
     run.boot(&mut random);
     let workload = Workload::start(&run.world, &run.cluster, &workload_config);
     run.keyspace = options.uses_keyspace.then(|| KeyspaceWorkload::start(&run.world, &run.cluster));
     run.access = options.changes_policy.then(|| AccessWorkload::start(&run.world, &run.cluster));
     run.inject_faults(&workload)?;
     run.nemesis.heal();
+    run.is_healed = true;
     run.keyspace.iter().for_each(KeyspaceWorkload::stop_writing);
     run.access.iter().for_each(AccessWorkload::stop);
     run.operator.iter_mut().for_each(Operator::finish);
@@ -219,9 +231,25 @@ struct Run {
     keyspace: Option<KeyspaceWorkload>,
     access: Option<AccessWorkload>,
     operator: Option<Operator>,
+    strays: Option<Strays>,
+    is_healed: bool,
 }
 
 impl Run {
+    fn prepare_mistakes(&mut self) {
+        let mut random = self.world.random(0x7061_7374);
+        let past = Past {
+            has_other_name: random.index(4) == 0,
+            has_recovered: random.index(2) == 0,
+            is_activated: random.index(2) == 0,
+        };
+        self.strays = Some(Strays::found(&self.world, &self.cluster, past));
+        if let Some(operator) = &mut self.operator {
+            // Strays are hardest to recognize before the first change of members.
+            operator.make_mistakes(Duration::from_secs([0, 4][random.index(2)]));
+        }
+    }
+
     /// Starts each node after a random delay of up to 300 ms.
     fn boot(&self, random: &mut Random) {
         for node in self.cluster.nodes() {
@@ -277,6 +305,10 @@ impl Run {
             assert!(stop != Stop::Livelock, "livelock at {:?}: no time passes", self.world.time());
             self.cluster.check_invariants().map_err(Failure::Invariant)?;
             self.access.iter().try_for_each(AccessWorkload::check).map_err(Failure::Access)?;
+            if let Some(strays) = &mut self.strays {
+                strays.check().map_err(Failure::Strays)?;
+                strays.step(!self.is_healed && !self.nemesis.has_outage());
+            }
             let nemesis = &mut self.nemesis;
             self.operator
                 .iter_mut()

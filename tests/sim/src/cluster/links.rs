@@ -4,6 +4,7 @@
 //! - A process sends parcels to a peer only after each has accepted the other, and until the peer's process
 //!   ends. Without a link, parcels are dropped and calls fail with NOT_PROPOSED.
 //! - A process receives parcels only from the latest process of a peer that it has welcomed.
+//! - A hello goes to each address of a member in turn, and reaches the process that runs there.
 //!
 //! Unlike real links, one handshake serves all cores, and parcels are lost, duplicated and reordered.
 
@@ -46,11 +47,19 @@ pub(super) struct Packet {
 #[derive(Clone, Debug)]
 enum Body {
     Parcel(Bytes),
-    Hello(Hello, Option<Greeting>),
-    /// The refusal of a hello for the reason "members", or the end of a departed node's link.
+    Hello(Attempt, Hello, Option<Greeting>),
+    /// The end of a departed node's link.
     Members(Arc<Catalog>),
-    /// The answer to a hello of this process.
-    Verdict(Process, Verdict),
+    /// The answer to a hello. A refusal for the reason "members" has a catalog.
+    Verdict(Attempt, Verdict, Option<Arc<Catalog>>),
+}
+
+/// An attempt to open a link.
+#[derive(Clone, Debug)]
+struct Attempt {
+    by: Process,
+    to: NodeId,
+    address: String,
 }
 
 /// The open links of one process, each with the process at its other end.
@@ -65,6 +74,7 @@ pub(super) struct CoreLinks {
     cluster: Cluster,
     core: NodeCore<SimEnv>,
     env: SimEnv,
+    node: NodeId,
     endpoint: Endpoint,
     process: Process,
 }
@@ -89,12 +99,14 @@ impl OpenLinks {
 impl CoreLinks {
     /// Spawns the senders of parcels and the receiver of packets, and on core 0 the sender of hellos.
     pub(super) fn spawn(cluster: &Cluster, core: &NodeCore<SimEnv>, env: &SimEnv) {
-        let endpoint = Endpoint { node: core.identity.node, core: core.core };
-        let process = cluster.inner.world.process_of(endpoint.node).expect("the node is running");
+        let node = core.identity.node;
+        let process = cluster.process_of(node).expect("the node is running");
+        let endpoint = Endpoint { node: process.node, core: core.core };
         let links = Rc::new(Self {
             cluster: cluster.clone(),
             core: core.clone(),
             env: env.clone(),
+            node,
             endpoint,
             process,
         });
@@ -106,18 +118,18 @@ impl CoreLinks {
         if core.core == CoreId(0) {
             env.spawn(Rc::clone(&links).connect());
         }
-        let inbox = cluster.inner.network.attach(endpoint);
+        let inbox = cluster.inner.site.network.attach(endpoint);
         env.spawn(async move {
             loop {
                 let packet = inbox.receive().await;
-                links.receive(packet.from.node, packet.payload);
+                links.receive(packet.payload);
             }
         });
     }
 
     fn peers(&self) -> impl Iterator<Item = NodeId> {
         let members: Vec<_> = self.core.runner.members().members.iter().map(|member| member.id).collect();
-        members.into_iter().filter(|node| *node != self.endpoint.node)
+        members.into_iter().filter(|node| *node != self.node)
     }
 
     async fn follow_members(self: Rc<Self>) {
@@ -131,42 +143,67 @@ impl CoreLinks {
     }
 
     fn open(&self) -> &RefCell<OpenLinks> {
-        &self.cluster.node(self.endpoint.node).links
+        &self.cluster.node(self.node).links
     }
 
     fn ignores_admission(&self) -> bool {
         self.cluster.config().planted.is(PlantedBug::WipedNodeVotes)
     }
 
-    fn send(&self, to: NodeId, body: Body) {
-        let body = match body {
-            Body::Hello(hello, greeting) => Body::Hello(self.cluster.hello_of_version(hello), greeting),
-            Body::Verdict(_, Verdict::Rejected(Refusal { rejection: Rejection::Members { .. }, .. })) => {
-                Body::Members(self.core.runner.members())
-            }
-            Body::Verdict(asker, Verdict::Welcome(by)) => {
-                Body::Verdict(asker, Verdict::Welcome(self.cluster.hello_of_version(by)))
-            }
-            other => other,
-        };
-        let to = Endpoint { node: to, ..self.endpoint };
-        self.cluster.inner.network.send(self.endpoint, to, Packet { sender: self.process, body });
+    fn is_stray(&self, host: NodeId) -> bool {
+        self.cluster.inner.site.node_on(host).is_none()
     }
 
-    fn send_hello(&self, to: NodeId, hello: Hello) {
-        self.send(
-            to,
-            Body::Hello(Hello::decode(&hello.encode()), Greeting::new(to, self.core.runner.members())),
-        );
+    /// A node that cannot recognize strays is kept apart from them.
+    fn may_meet(&self, host: NodeId) -> bool {
+        !self.is_stray(host) || self.cluster.knows_its_cluster(self.node)
+    }
+
+    fn send(&self, host: NodeId, body: Body) {
+        if self.may_meet(host) {
+            let to = Endpoint { node: host, ..self.endpoint };
+            self.cluster.inner.site.network.send(self.endpoint, to, Packet { sender: self.process, body });
+        }
+    }
+
+    fn send_hello(&self, attempt: Attempt, hello: Hello) {
+        if !self.cluster.is_in_use(&attempt.address) {
+            self.report_failure(attempt.to, "connection refused");
+        }
+        if let Some(host) = self.cluster.inner.site.listener(&attempt.address) {
+            let hello = self.cluster.hello_of_version(Hello::decode(&hello.encode()));
+            let greeting = Greeting::new(attempt.to, self.core.runner.members());
+            self.send(host, Body::Hello(attempt, hello, greeting));
+        }
+    }
+
+    fn send_verdict(&self, attempt: Attempt, verdict: Verdict) {
+        let (verdict, catalog) = match verdict {
+            Verdict::Welcome(by) => (Verdict::Welcome(self.cluster.hello_of_version(by)), None),
+            Verdict::Rejected(Refusal { rejection: Rejection::Members { .. }, .. }) => {
+                (verdict, Some(self.core.runner.members()))
+            }
+            Verdict::Rejected(_) => (verdict, None),
+        };
+        self.send(attempt.by.node, Body::Verdict(attempt, verdict, catalog));
+    }
+
+    /// Reports a failed attempt. Without mistakes, the report at the end of the peer's process is enough.
+    fn report_failure(&self, to: NodeId, reason: &str) {
+        if self.cluster.inner.expects_mistakes.get() && !self.open().borrow().outgoing.contains_key(&to) {
+            self.core.mesh.report_link(to, LinkStatus::Down(reason.into()));
+        }
     }
 
     async fn connect(self: Rc<Self>) {
-        loop {
-            for to in self.peers() {
+        for round in 0usize.. {
+            for member in self.core.runner.members().members.iter().filter(|it| it.id != self.node) {
                 // A crash at a crash point of the disk is not reported to the peers.
-                self.open().borrow_mut().close_ended(to, &self.cluster.inner.world);
-                if !self.open().borrow().outgoing.contains_key(&to) {
-                    self.send_hello(to, self.core.hello());
+                self.open().borrow_mut().close_ended(member.id, &self.cluster.inner.world);
+                if !self.open().borrow().outgoing.contains_key(&member.id) {
+                    let mut addresses: Vec<String> = member.addresses().collect();
+                    let address = addresses.swap_remove(round % addresses.len());
+                    self.send_hello(Attempt { by: self.process, to: member.id, address }, self.core.hello());
                 }
             }
             self.env.sleep(RECONNECT_AFTER).await;
@@ -178,7 +215,7 @@ impl CoreLinks {
         loop {
             pending.wait().await;
             let is_open = self.open().borrow().outgoing.contains_key(&to) || self.ignores_admission();
-            let lacks_groups = [self.endpoint.node, to].iter().any(|it| self.cluster.is_earlier_version(*it));
+            let lacks_groups = [self.node, to].iter().any(|it| self.cluster.is_earlier_version(*it));
             for parcel in self.core.runner.take_link(to) {
                 if lacks_groups && self.core.runner.is_for_additional_group(&parcel) {
                     continue;
@@ -193,7 +230,7 @@ impl CoreLinks {
                 if is_open {
                     let mut bytes = Vec::new();
                     parcel.encode(&mut bytes);
-                    self.send(to, Body::Parcel(bytes.into()));
+                    self.send(self.cluster.inner.site.host(to), Body::Parcel(bytes.into()));
                 } else if let Parcel::Call(call) = parcel {
                     let outcome = Err(Failure::of(FailureKind::NotProposed));
                     self.core.runner.deliver(Parcel::Reply(Reply { id: call.id, outcome }));
@@ -202,65 +239,91 @@ impl CoreLinks {
         }
     }
 
-    fn receive(self: &Rc<Self>, from: NodeId, packet: Packet) {
+    fn receive(self: &Rc<Self>, packet: Packet) {
         let Packet { sender, body } = packet;
         match body {
-            Body::Members(catalog) => self.core.runner.offer_members(catalog),
-            Body::Parcel(_) if self.core.runner.members().node(from).is_none() => {
-                self.send(from, Body::Members(self.core.runner.members()));
-            }
-            Body::Parcel(bytes) => {
-                if self.open().borrow().incoming.get(&from) == Some(&sender) || self.ignores_admission() {
-                    let parcel = Parcel::decode(bytes).expect("the network does not change payloads");
-                    self.core.runner.deliver(parcel);
-                }
-            }
-            Body::Hello(hello, greeting) => match self.core.runner.greet(&hello, greeting) {
-                None => self.env.spawn(Rc::clone(self).judge(hello, sender)),
+            _ if !self.may_meet(sender.node) => {}
+            Body::Members(catalog) => self.core.runner.offer_unverified_members(catalog),
+            Body::Parcel(bytes) => self.receive_parcel(bytes, sender),
+            Body::Hello(attempt, ..) if !self.is_connected(&attempt) => {}
+            Body::Hello(attempt, hello, greeting) => match self.core.runner.greet(&hello, greeting) {
+                None => self.env.spawn(Rc::clone(self).judge(hello, attempt)),
                 Some(rejection) => {
                     let refusal = Refusal { rejection, standing: Standing::Entitled, settings: None };
-                    self.send(from, Body::Verdict(sender, Verdict::Rejected(refusal)));
+                    self.send_verdict(attempt, Verdict::Rejected(refusal));
                 }
             },
-            Body::Verdict(asker, _) if asker != self.process => {}
-            Body::Verdict(_, Verdict::Welcome(by)) => self.env.spawn(Rc::clone(self).welcomed(by, sender)),
-            Body::Verdict(_, Verdict::Rejected(_)) if self.ignores_admission() => {}
-            Body::Verdict(_, Verdict::Rejected(refusal)) => {
+            Body::Verdict(attempt, _, Some(catalog)) => {
+                self.core.runner.offer_unverified_members(catalog);
+                self.report_failure(attempt.to, "different lists of members");
+            }
+            Body::Verdict(attempt, verdict, None) => self.receive_verdict(attempt, verdict, sender),
+        }
+    }
+
+    /// Whether a delayed hello still arrives: neither end has lost its address meanwhile.
+    fn is_connected(&self, attempt: &Attempt) -> bool {
+        let site = &self.cluster.inner.site;
+        site.listener(&attempt.address) == Some(self.process.node) && site.has_address(attempt.by.node)
+    }
+
+    fn receive_parcel(&self, bytes: Bytes, sender: Process) {
+        let from = self.cluster.inner.site.node_on(sender.node).expect("parcels stay in their cluster");
+        if self.core.runner.members().node(from).is_none() {
+            self.send(sender.node, Body::Members(self.core.runner.members()));
+        } else if self.open().borrow().incoming.get(&from) == Some(&sender) || self.ignores_admission() {
+            self.core.runner.deliver(Parcel::decode(bytes).expect("the network does not change payloads"));
+        }
+    }
+
+    fn receive_verdict(self: &Rc<Self>, attempt: Attempt, verdict: Verdict, sender: Process) {
+        // A real link makes one attempt at a time, so no answer from another host follows a later one.
+        let is_outdated = self.cluster.inner.site.listener(&attempt.address) != Some(sender.node)
+            || self.open().borrow().outgoing.get(&attempt.to).is_some_and(|open| open.node != sender.node);
+        match verdict {
+            _ if attempt.by != self.process || is_outdated => {}
+            Verdict::Welcome(by) if by.node != attempt.to => self.report_failure(attempt.to, "wrong node"),
+            Verdict::Welcome(by) => self.env.spawn(Rc::clone(self).welcomed(by, sender)),
+            Verdict::Rejected(_) if self.ignores_admission() => {}
+            Verdict::Rejected(refusal) => {
                 match second_hello(self.core.hello(), refusal.rejection, &self.core.identity.ancestors) {
-                    Some(hello) => self.send_hello(from, hello),
-                    None => self.core.mesh.report_link(from, LinkStatus::Refused(refusal)),
+                    Some(hello) => self.send_hello(attempt, hello),
+                    None => self.core.mesh.report_link(attempt.to, LinkStatus::Refused(refusal)),
                 }
             }
         }
     }
 
-    async fn judge(self: Rc<Self>, hello: Hello, sender: Process) {
+    async fn judge(self: Rc<Self>, hello: Hello, attempt: Attempt) {
+        let sender = attempt.by;
         // The simulated network has no connections, so the link number has no meaning.
         let place = LinkPlace { core: self.endpoint.core, number: 0 };
         let Some(verdict) = self.core.mesh.ask(Question::Admit(hello, place)).await else { return };
         if matches!(verdict, Verdict::Welcome(_)) && self.cluster.inner.world.is_alive(sender) {
-            self.check_welcome(&hello);
+            self.check_welcome(&hello, sender);
             self.open().borrow_mut().incoming.insert(hello.node, sender);
         }
-        self.send(hello.node, Body::Verdict(sender, verdict));
+        self.send_verdict(attempt, verdict);
     }
 
     async fn welcomed(self: Rc<Self>, by: Hello, sender: Process) {
         let verdict = self.core.mesh.ask(Question::Welcomed(by)).await;
         if matches!(verdict, Some(Verdict::Welcome(_))) && self.cluster.inner.world.is_alive(sender) {
             self.open().borrow_mut().outgoing.insert(by.node, sender);
-            for core in self.cluster.node(self.endpoint.node).cores.borrow().iter() {
+            for core in self.cluster.node(self.node).cores.borrow().iter() {
                 core.runner.note_link(by.node, true);
             }
         }
     }
 
-    /// Reports a welcome of an old copy, or of a start that an intact disk does not hold yet.
-    fn check_welcome(&self, hello: &Hello) {
-        let (cluster, node, peer) = (&self.cluster, self.endpoint.node, hello.node);
+    /// Reports a welcome of a stray, of an old copy, or of a start that an intact disk does not hold yet.
+    fn check_welcome(&self, hello: &Hello, sender: Process) {
+        let (cluster, node, peer) = (&self.cluster, self.node, hello.node);
         let stored = stored_starts(cluster, node).filter(|_| !cluster.node(node).expects_damage.get());
         // A removed node may have missed the starts that expose a copy.
-        let reason = if cluster.has_old_copy(peer) && cluster.presence(node) == Presence::Member {
+        let reason = if self.is_stray(sender.node) {
+            "it belongs to another cluster"
+        } else if cluster.has_old_copy(peer) && cluster.presence(node) == Presence::Member {
             "it runs on an old copy of its directory"
         } else if stored.is_some_and(|starts| starts.peer(peer).map(|it| it.start) != Some(hello.incarnation))
         {
@@ -268,6 +331,6 @@ impl CoreLinks {
         } else {
             return;
         };
-        cluster.inner.observer.borrow_mut().report(InvariantViolation::WrongWelcome { node, peer, reason });
+        cluster.report(InvariantViolation::WrongWelcome { node, peer, reason });
     }
 }

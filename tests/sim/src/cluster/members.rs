@@ -1,5 +1,6 @@
 //! The part of a simulated node in changes of members: its machine, its join and its controller.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,13 +11,15 @@ use distribkv_base::ids::{CoreId, NodeId};
 use distribkv_edge::members::{CatalogStore, Controller, MemberError};
 use distribkv_env::Env;
 use distribkv_env::signal::{AnswerReceiver, answer};
-use distribkv_log::metadata::mirrored_file::MirroredKind;
+use distribkv_log::metadata::identity;
+use distribkv_log::metadata::mirrored_file::{self, MirroredKind};
 use distribkv_shard::admission::Invitation;
 use distribkv_shard::members::{Catalog, Change, Start};
 
 use super::{Cluster, EdgeCore};
 use crate::disk::Crash;
 use crate::env::SimEnv;
+use crate::observer::InvariantViolation;
 
 /// The pause before a joiner asks the members again.
 const ASK_AFTER: Duration = Duration::from_millis(100);
@@ -52,8 +55,17 @@ impl Cluster {
     /// The newest catalog that a running node has adopted.
     #[must_use]
     pub fn catalog(&self) -> Option<Arc<Catalog>> {
-        let of = |node: &super::Node| Some(node.cores.borrow().first()?.runner.members());
-        self.inner.nodes.values().filter_map(of).max_by_key(|catalog| catalog.revision)
+        self.inner
+            .nodes
+            .keys()
+            .filter_map(|node| self.catalog_of(*node))
+            .max_by_key(|catalog| catalog.revision)
+    }
+
+    /// The catalog of a node that is up.
+    #[must_use]
+    pub fn catalog_of(&self, node: NodeId) -> Option<Arc<Catalog>> {
+        Some(self.node(node).cores.borrow().first()?.runner.members())
     }
 
     /// Whether each group has a replica that was last seen with a configuration in which a node has no vote.
@@ -74,8 +86,7 @@ impl Cluster {
         timeout: Duration,
     ) -> AnswerReceiver<Result<Arc<Catalog>, MemberError>> {
         let (sender, receiver) = answer();
-        let (Some((env, store)), Some(process)) = (self.store(at), self.inner.world.process_of(at.node))
-        else {
+        let (Some((env, store)), Some(process)) = (self.store(at), self.process_of(at.node)) else {
             return receiver;
         };
         self.inner.world.spawn(process, async move {
@@ -97,10 +108,41 @@ impl Cluster {
         if let Some((env, store)) =
             self.store(node.into()).filter(|_| self.has_spares() && core.core == CoreId(0))
         {
-            let (address, directory) = (format!("node-{node}:1"), core.hello().peer_directory());
+            let (address, directory) = (self.address(node), core.hello().peer_directory());
             let start = Start { name: None, address, client_urls: None, directory };
             env.spawn(Controller { env: env.clone(), store, start }.run());
         }
+    }
+
+    /// Refuses a directory of another member than the settings name, as `kvserver` does, and reports a wrong
+    /// decision. `kvserver` would run an accepted copy as the original.
+    pub(super) fn check_owner(&self, node: NodeId) -> Result<(), Exit> {
+        let owner_in = |bytes: &[u8]| Some(identity::decode(bytes, Path::new("")).ok()??.node);
+        let owners = self.stored(node, MirroredKind::Identity, owner_in);
+        let stored = self.stored(node, MirroredKind::Members, Catalog::decode).into_iter().map(Arc::new);
+        let newest = stored.chain(self.catalog()).max_by_key(|catalog| catalog.revision);
+        let (Some(&owner), Some(catalog)) = (owners.first(), newest) else { return Ok(()) };
+        let Some(other) = catalog.other_member(owner, Some(&format!("node-{node}")), &self.address(node))
+        else {
+            if owner != node && catalog.member(node).is_some() && !catalog.has_removed(owner) {
+                self.report(InvariantViolation::CopyAccepted { node, owner });
+            }
+            return Ok(());
+        };
+        let text = format!("the settings are those of member {}, the directory is of {owner}", other.id);
+        if owner == node && !catalog.has_removed(node) {
+            self.report(InvariantViolation::IntactNodeRefused { node, text: text.clone() });
+        }
+        Err(Exit::Message { code: 15, text })
+    }
+
+    /// The readable copies of a file in the directory of a node.
+    fn stored<T>(&self, node: NodeId, kind: MirroredKind, decode: fn(&[u8]) -> Option<T>) -> Vec<T> {
+        let read = |name| {
+            let bytes = self.machine(node).disk().contents(&self.data_dir(node).join(name))?;
+            decode(mirrored_file::decode(&bytes, kind)?.payload)
+        };
+        kind.names().into_iter().filter_map(read).collect()
     }
 
     /// Creates an empty directory from an invitation, as `--join` does. A founder also starts with `--peers`,
@@ -123,7 +165,7 @@ impl Cluster {
                 continue;
             };
             match invitation.catalog.member(node) {
-                Some(own) if config.recovery.is_none() && invitation.catalog.has_started(own) => {
+                Some(_) if config.recovery.is_none() && invitation.has_started(node) => {
                     return Err(Exit::Message { code: 20, text: "the member has another directory".into() });
                 }
                 Some(_) => return create_joined(env, config, &invitation).await,
