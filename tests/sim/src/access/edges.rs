@@ -63,7 +63,7 @@ impl Edges {
     pub(super) fn start_missing(&self) {
         let mut nodes = self.nodes.borrow_mut();
         nodes.retain(|_, running| self.world.is_alive(running.process));
-        for node in self.cluster.nodes() {
+        for node in self.cluster.machines() {
             if !nodes.contains_key(&node) {
                 nodes.extend(self.start(node).map(|running| (node, running)));
             }

@@ -45,7 +45,7 @@ pub struct AccessWorkload(Rc<Context>);
 struct Context {
     world: WorldHandle,
     process: Process,
-    cores: Vec<EdgeCore>,
+    cluster: Cluster,
     edges: Edges,
     random: RefCell<Random>,
     /// The number of changes that have begun.
@@ -62,11 +62,10 @@ impl AccessWorkload {
     /// Starts the clients.
     #[must_use]
     pub fn start(world: &WorldHandle, cluster: &Cluster) -> Self {
-        let cores_of = |node| (0..cluster.config().cores as usize).map(move |core| EdgeCore { node, core });
         let context = Rc::new(Context {
             world: world.clone(),
             process: world.start(CLIENTS),
-            cores: cluster.nodes().into_iter().flat_map(cores_of).collect(),
+            cluster: cluster.clone(),
             edges: Edges::new(world, cluster),
             random: RefCell::new(world.random(0x6163_6365_7373_0000)),
             changes: Cell::new(0),
@@ -136,8 +135,8 @@ impl Context {
             policy = next;
             self.pause(400).await;
         }
-        for at in &self.cores {
-            while !self.probe(*at).await {
+        for at in self.cores() {
+            while self.cluster.nodes().contains(&at.node) && !self.probe(at).await {
                 self.pause(100).await;
             }
         }
@@ -156,7 +155,7 @@ impl Context {
         self.changes.set(self.changes.get() + 1);
         self.settled.set(None);
         while self.settled.get().is_none() {
-            self.cores.iter().for_each(|at| self.spawn_probe(*at));
+            self.cores().into_iter().for_each(|at| self.spawn_probe(at));
             if new.is_enabled && !old.is_enabled {
                 self.spawn_unrelated_change();
             }
@@ -204,7 +203,7 @@ impl Context {
     fn settle(self: &Rc<Self>, policy: Policy) {
         if self.settled.replace(Some(policy)).is_none() {
             self.world.record("policy", &[policy.is_enabled.into(), policy.has_role.into()]);
-            self.cores.iter().for_each(|at| self.spawn_probe(*at));
+            self.cores().into_iter().for_each(|at| self.spawn_probe(at));
         }
     }
 
@@ -296,8 +295,18 @@ impl Context {
         self.edges.call(at, request).await.unwrap_or(Err(UNKNOWN))
     }
 
+    /// The cores of the members, and of removed nodes that still run.
+    fn cores(&self) -> Vec<EdgeCore> {
+        let (members, mut nodes) = (self.cluster.nodes(), self.cluster.machines());
+        nodes.retain(|node| members.contains(node) || self.cluster.is_up(*node));
+        let cores_of =
+            |node| (0..self.cluster.config().cores as usize).map(move |core| EdgeCore { node, core });
+        nodes.into_iter().flat_map(cores_of).collect()
+    }
+
     fn any_core(&self) -> EdgeCore {
-        self.cores[self.draw(self.cores.len())]
+        let cores = self.cores();
+        cores[self.draw(cores.len())]
     }
 
     fn draw(&self, count: usize) -> usize {
