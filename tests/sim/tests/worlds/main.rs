@@ -12,6 +12,8 @@ mod links;
 #[cfg(debug_assertions)]
 mod members;
 #[cfg(debug_assertions)]
+mod mistakes;
+#[cfg(debug_assertions)]
 mod old_copies;
 #[cfg(debug_assertions)]
 mod planted;

@@ -15,10 +15,10 @@ use sim::cluster::{ClusterConfig, Presence};
 use sim::disk::{Crash, Stall};
 use sim::scenario::{LONG, SHARD, Scenario, append, replica, zero_last_batch_and_seal};
 
-const A: NodeId = NodeId(1);
-const B: NodeId = NodeId(2);
-const C: NodeId = NodeId(3);
-const D: NodeId = NodeId(4);
+pub(crate) const A: NodeId = NodeId(1);
+pub(crate) const B: NodeId = NodeId(2);
+pub(crate) const C: NodeId = NodeId(3);
+pub(crate) const D: NodeId = NodeId(4);
 const SECOND: Duration = Duration::from_secs(1);
 
 /// Runs a story that returns whether it ended well. Node A leads the founders, and the next node is a
@@ -42,11 +42,11 @@ fn detects_with(planted: &str, founders: u32, set: fn(&mut ClusterConfig), ends_
     }
 }
 
-fn add(node: NodeId) -> Change {
+pub(crate) fn add(node: NodeId) -> Change {
     Change::Add(Add { peer_urls: vec![format!("node-{node}:1")], is_learner: true, ..Add::default() })
 }
 
-fn change(story: &Scenario, change: Change) -> Result<(), MemberError> {
+pub(crate) fn change(story: &Scenario, change: Change) -> Result<(), MemberError> {
     let answer = story.cluster.change_members(A.into(), Some(change), 2 * SECOND);
     let answered = story.world.run(story.world.start(NodeId(2000)), LONG, answer);
     story.world.crash(NodeId(2000));
@@ -91,7 +91,7 @@ fn crash(story: &Scenario, nodes: &[NodeId]) {
     nodes.iter().for_each(|node| story.cluster.crash(*node, Crash::Power));
 }
 
-fn serves(story: &Scenario, node: NodeId) -> bool {
+pub(crate) fn serves(story: &Scenario, node: NodeId) -> bool {
     matches!(story.append(node, "x"), Some(Ok(_)))
 }
 

@@ -78,6 +78,10 @@ const OF_MEMBERS: [(&str, u64); 12] = [
     ("TransferBeforeStamp", 2),
 ];
 
+/// The faults that stray nodes detect.
+const OF_STRAYS: [(&str, u64); 3] =
+    [("StrayCatalogAdopted", 1), ("StrayRefusalCounted", 2), ("StrayRecoveryRecorded", 16)];
+
 /// The first seed that detects a fault, and the violation: a failed check, or an assertion of the product.
 fn find(name: &str, first: u64, mut options: Options) -> Option<(u64, String)> {
     sim::plant(&mut options, name).expect("the fault is known");
@@ -117,6 +121,11 @@ fn deliberate_faults_of_the_keyspace_are_detected() {
 #[test]
 fn deliberate_faults_of_access_control_are_detected() {
     find_all(OF_ACCESS.iter(), &Options { changes_policy: true, ..Options::default() });
+}
+
+#[test]
+fn deliberate_faults_with_strays_are_detected() {
+    find_all(OF_STRAYS.iter(), &Options { changes_members: true, has_mistakes: true, ..Options::default() });
 }
 
 #[test]

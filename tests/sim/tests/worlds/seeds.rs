@@ -13,8 +13,9 @@ const KEYSPACE_SEEDS: u64 = 50;
 /// The number of runs with changes of the access policy.
 const ACCESS_SEEDS: u64 = 20;
 
-/// The number of runs with changes of members.
+/// The number of runs with changes of members, and of those among them with mistakes.
 const MEMBER_SEEDS: u64 = 60;
+const MISTAKE_SEEDS: u64 = 15;
 
 /// The number of runs with many clients. Each takes as long as about twenty others.
 const CROWDED_SEEDS: u64 = 24;
@@ -72,9 +73,27 @@ fn runs_with_access_control_are_correct() {
 #[test]
 fn runs_with_changes_of_members_are_correct() {
     let options = Options { changes_members: true, ..Options::default() };
-    run_all_with(&options, " --members", (0..MEMBER_SEEDS).chain(MEMBER_REGRESSIONS));
+    run_all_with(
+        &options,
+        " --members --mistakes=false",
+        (MISTAKE_SEEDS..MEMBER_SEEDS).chain(MEMBER_REGRESSIONS),
+    );
+    let options = Options { has_mistakes: true, ..options };
+    run_all_with(&options, " --members", 0..MISTAKE_SEEDS);
     let options = Options { uses_keyspace: true, disks_fill: true, ..options };
     run_all_with(&options, " --members --keyspace --full-disks", 0..MEMBER_SEEDS / 6);
+}
+
+#[test]
+fn runs_with_strays_are_correct() {
+    run_all_with(&Options { has_mistakes: true, ..Options::default() }, " --mistakes", 0..6);
+}
+
+#[test]
+fn runs_with_members_and_access_control_are_correct() {
+    let options =
+        Options { changes_members: true, changes_policy: true, has_mistakes: true, ..Options::default() };
+    run_all_with(&options, " --members --access", 0..3);
 }
 
 #[test]
@@ -89,6 +108,7 @@ fn a_seed_determines_the_trace() {
             uses_keyspace: (6..9).contains(&seed),
             changes_policy: seed >= 9,
             changes_members: seed == 2,
+            has_mistakes: seed == 2,
             ..Options::default()
         };
         let hash =
