@@ -134,3 +134,17 @@ fn a_founder_is_recovered_although_another_has_never_started() {
         story.wait(|story| [A, B, C].into_iter().all(|node| story.cluster.is_whole(node)));
     }
 }
+
+/// The names of B and C lead to strays, while the real nodes run and reach A.
+#[test]
+fn strays_behind_stale_names_do_not_end_a_node() {
+    let story = Scenario::prepared(3, None);
+    let mut strays = Strays::found(&story.world, &story.cluster, Past::default());
+    begin(&story);
+    at_two_addresses(&mut strays);
+    for ms in 0..40 {
+        story.pass(Duration::from_millis(200 + ms));
+        [B, C].into_iter().for_each(|node| story.cluster.restart_at(node, format!("hidden-{node}:1")));
+    }
+    assert_eq!(story.cluster.check_invariants(), Ok(()));
+}
