@@ -1,11 +1,13 @@
-"""Three members of etcd or of distribKV, with the same flags."""
+"""Members of etcd or of distribKV, with the same flags."""
 
+import os
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Self
 
+from gateway import Gateway
 from processes import free_port
-from support import INSTALLED, Server, run
+from support import INSTALLED, Server, run, wait_for
 
 
 @dataclass
@@ -17,7 +19,16 @@ class Store:
     small_flags: list[str] = field(default_factory=list)
 
 
-ETCD = Store(INSTALLED / "bin" / "etcd", ["etcdutl", "snapshot", "restore"])
+def etcd_in(directory: Path) -> Store:
+    """etcd 3.4 has no etcdutl."""
+    tool = "etcdutl" if (directory / "etcdutl").exists() else "etcdctl"
+    return Store(directory / "etcd", [str(directory / tool), "snapshot", "restore"])
+
+
+ETCD = etcd_in(INSTALLED / "bin")
+OLD_ETCD = etcd_in(INSTALLED / "etcd-3.4" / "bin")
+ETCDS = {"3.4": OLD_ETCD, "3.7": ETCD}
+ETCDS |= {path: etcd_in(Path(path)) for path in os.environ.get("OTHER_ETCDS", "").split(":") if path}
 
 
 def distribkv(kvserver: Path, directory: Path) -> Store:
@@ -36,6 +47,49 @@ class Member(Server):
         self.client_port = free_port()
         self.client_url = f"{scheme}://127.0.0.1:{self.client_port}"
         self.peer_url = f"{scheme}://127.0.0.1:{free_port()}"
+
+    def listener_flags(self, listen_client_url: str | None = None) -> list[str]:
+        flags = ["--listen-peer-urls", self.peer_url, "--listen-metrics-urls", f"http://{self.address}"]
+        flags += ["--listen-client-urls", listen_client_url or self.client_url]
+        return [*flags, "--advertise-client-urls", self.client_url]
+
+
+class Single(Member):
+    """A cluster of one member. `store` may change between two starts."""
+
+    def __init__(self, name: str, store: Store, directory: Path) -> None:
+        super().__init__(name, directory, "http")
+        self.store = store
+        self.data = directory / name
+        self.gateway = Gateway(self.client_port)
+        # etcd 3.4 has no /readyz.
+        self.ready_path = "/health"
+
+    def identity_flags(self, data: Path) -> list[str]:
+        flags = [f"--name={self.name}", f"--data-dir={data}"]
+        flags += [f"--initial-cluster={self.name}={self.peer_url}"]
+        return [*flags, f"--initial-advertise-peer-urls={self.peer_url}"]
+
+    def launch(self, *flags: str) -> None:
+        self.command = [str(self.store.program), *self.identity_flags(self.data), *self.listener_flags()]
+        self.command += ["--bcrypt-cost=4", *self.store.small_flags, *flags]
+        super().launch()
+
+    def refusal(self, *flags: str) -> str:
+        """Returns the log of a start that has to fail."""
+        self.launch(*flags)
+        wait_for("the end of the start", lambda: self.is_ready() or not self.is_running())
+        assert not self.is_running(), f"{self.store.program} serves from {self.data}"
+        assert self.process and self.process.returncode > 0
+        return self.log.read_text()
+
+    def save(self, *flags: str) -> Path:
+        snapshot = self.data.with_suffix(".db")
+        run("etcdctl", f"--endpoints={self.client_url}", *flags, "snapshot", "save", snapshot)
+        return snapshot
+
+    def restore(self, snapshot: Path, *flags: str) -> None:
+        run(*self.store.restore, snapshot, *self.identity_flags(self.data), *flags)
 
 
 class Cluster:
@@ -56,9 +110,7 @@ class Cluster:
     def start(self, *flags: str, listen_client_urls: list[str] | None = None) -> None:
         for member, listen in zip(self.members, listen_client_urls or self.client_urls, strict=True):
             member.command = [str(self.store.program), *self.identity_flags(member), *flags]
-            member.command += ["--listen-peer-urls", member.peer_url, "--listen-client-urls", listen]
-            member.command += ["--advertise-client-urls", member.client_url]
-            member.command += ["--listen-metrics-urls", f"http://{member.address}", *self.store.small_flags]
+            member.command += [*member.listener_flags(listen), *self.store.small_flags]
             member.launch()
         for member in self.members:
             member.wait_until_ready()

@@ -40,6 +40,14 @@ def store(request: pytest.FixtureRequest, directory: Path) -> Store:
 
 
 @pytest.fixture
+def kvserver(store: Store) -> Store:
+    """The store under test, for cases that have no control."""
+    if store is ETCD:
+        pytest.skip("the case does not apply to etcd")
+    return store
+
+
+@pytest.fixture
 def cluster(store: Store, directory: Path) -> Iterator[Cluster]:
     """Three members that are not started yet."""
     with Cluster(store, directory) as cluster:
