@@ -1,0 +1,109 @@
+"""Neither store serves the wrong data from a directory that the other has used."""
+
+import hashlib
+import os
+import shutil
+
+import pytest
+
+from cluster import ETCD, ETCDS, Single
+from support import Server, run
+
+ETCD_STARTS = [[], [], ["--initial-cluster-state=existing"], ["--force-new-cluster"]]
+DAMAGE_SCRIPTS = {"intact": None, "removed": "rm -rf member", "emptied": "truncate -c -s 0 member/snap/db"}
+# Each runs in the parent of the node's directory `node` and of etcdutl's directory `restored`.
+RESTORE_SCRIPTS = {
+    "replaced": "rm -rf node/member && mv restored/member node/",
+    "nested": "mv restored/member node/member",
+    "merged": "cp -r restored/member node/",
+    "database": "mkdir -p node/member/snap && cp restored/member/snap/db node/member/snap/",
+}
+
+
+def contents(data):
+    return {path: path.is_file() and hashlib.sha256(path.read_bytes()).digest() for path in data.rglob("*")}
+
+
+def check_that_etcd_refuses(data):
+    before = contents(data)
+    for store in ETCDS.values():
+        with Single("etcd", store, data.parent) as etcd:
+            etcd.data = data
+            for flags in ETCD_STARTS:
+                assert "invalid database" in etcd.refusal(*flags)
+    assert contents(data) == before
+
+
+def fill(node):
+    node.start()
+    node.gateway.call("kv/put", key=b"key", value=b"value")
+    return node.gateway.pairs()
+
+
+@pytest.mark.parametrize("script", DAMAGE_SCRIPTS.values(), ids=DAMAGE_SCRIPTS)
+def test_etcd_refuses_an_opened_directory(kvserver, directory, script):
+    """A start repairs `member`. etcd would take an empty file for a new database."""
+    with Single("node", kvserver, directory) as node:
+        pairs = fill(node)
+        node.stop()
+        if script:
+            run("env", "--chdir", node.data, "sh", "-c", script)
+            node.start()
+            node.stop()
+        check_that_etcd_refuses(node.data)
+        node.start()
+        assert node.gateway.pairs() == pairs
+
+
+def test_etcd_refuses_a_restored_directory(kvserver, directory):
+    with Single("source", ETCD, directory) as source, Single("node", kvserver, directory) as node:
+        pairs = fill(source)
+        node.restore(source.save())
+        check_that_etcd_refuses(node.data)
+        node.start()
+        assert node.gateway.pairs() == pairs
+
+
+def test_etcd_refuses_a_directory_with_native_settings(kvserver, directory):
+    """`EARLIER_KVSERVER` creates the directory, if that is set."""
+    current = str(kvserver.program.resolve())
+    with Server("node", directory) as node:
+        etcdctl = ["etcdctl", f"--endpoints={node.address}"]
+        node.command = [os.environ.get("EARLIER_KVSERVER", current), *kvserver.small_flags]
+        node.command += ["--id=1", f"--peers={node.address}", f"--data-dir={directory / 'node'}"]
+        node.start()
+        run(*etcdctl, "put", "key", "value")
+        node.stop()
+        node.command[0] = current
+        node.start()
+        node.stop()
+        check_that_etcd_refuses(directory / "node")
+        node.start()
+        assert run(*etcdctl, "get", "key").split() == ["key", "value"]
+
+
+@pytest.mark.parametrize("script", RESTORE_SCRIPTS)
+def test_two_stores_are_refused(kvserver, directory, script):
+    with Single("node", kvserver, directory) as node:
+        saved = fill(node)
+        snapshot = node.save()
+        node.gateway.call("kv/put", key=b"key", value=b"later")
+        latest = node.gateway.pairs()
+        node.stop()
+        run(*ETCD.restore, snapshot, *node.identity_flags(directory / "restored"))
+        run("env", "--chdir", directory, "sh", "-c", RESTORE_SCRIPTS[script])
+
+        before = contents(node.data / "member")
+        for _ in range(2):
+            assert "two stores" in node.refusal()
+        assert contents(node.data / "member") == before
+
+        # The operator can continue with either store.
+        shutil.move(node.data / "member", directory / "aside")
+        node.start()
+        assert node.gateway.pairs() == latest
+        node.stop()
+        node.data = directory / "new"
+        node.restore(snapshot)
+        node.start()
+        assert node.gateway.pairs() == saved
