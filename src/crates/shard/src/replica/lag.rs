@@ -41,6 +41,8 @@ pub(crate) struct Lag {
     catch_up: Option<CatchUp>,
     /// Whether the state has been current since the start.
     was_current: bool,
+    /// Whether the replica has been without a vote since the start. A promotion needs only a complete log.
+    was_learner: bool,
 }
 
 impl Lag {
@@ -60,14 +62,15 @@ impl Lag {
 
     /// Notes whether the replica has applied all entries that it knows of, and one of its leader's term.
     pub(crate) fn note_applied(&mut self, applied: Index, raft: &Raft) {
+        self.was_learner |= !raft.is_voter();
         let is_of_leader = || raft.leader().is_some() && raft.term_at(applied) == Some(raft.term());
         self.was_current =
             self.was_current || (applied >= self.committed.max(self.offered) && is_of_leader());
     }
 
-    /// Whether the replica is a learner that may still lack most of the data.
+    /// Whether the replica began as a learner, and its state may still lack most of the data.
     pub(crate) fn is_filling(&self, raft: &Raft) -> bool {
-        !self.was_current && !raft.is_voter()
+        !self.was_current && (self.was_learner || !raft.is_voter())
     }
 
     /// Whether the replica needs a table or applies entries late. After a late entry, this holds until one is

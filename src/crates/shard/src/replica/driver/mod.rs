@@ -683,7 +683,7 @@ impl<E: Env> Replica<E> {
         }
     }
 
-    /// Whether it has no vote, and has not caught up since the start.
+    /// Whether it began without a vote, and has not caught up since the start.
     pub(crate) fn is_filling(&self) -> bool {
         self.reporter.lag.is_filling(&self.raft)
     }
