@@ -17,6 +17,9 @@ const ACCESS_SEEDS: u64 = 20;
 const MEMBER_SEEDS: u64 = 60;
 const MISTAKE_SEEDS: u64 = 15;
 
+/// 2051: the hello of a recovered stray was queued behind the first catalog.
+const MISTAKE_REGRESSIONS: [u64; 1] = [2051];
+
 /// The number of runs with many clients. Each takes as long as about twenty others.
 const CROWDED_SEEDS: u64 = 24;
 
@@ -79,7 +82,7 @@ fn runs_with_changes_of_members_are_correct() {
         (MISTAKE_SEEDS..MEMBER_SEEDS).chain(MEMBER_REGRESSIONS),
     );
     let options = Options { has_mistakes: true, ..options };
-    run_all_with(&options, " --members", 0..MISTAKE_SEEDS);
+    run_all_with(&options, " --members", (0..MISTAKE_SEEDS).chain(MISTAKE_REGRESSIONS));
     let options = Options { uses_keyspace: true, disks_fill: true, ..options };
     run_all_with(&options, " --members --keyspace --full-disks", 0..MEMBER_SEEDS / 6);
 }

@@ -90,9 +90,9 @@ impl Hellos {
 }
 
 /// Whether a hello would replace a recorded directory by one that may have been recovered in another cluster.
+/// Stored members do not rule that out: the greeting may have been checked before they arrived.
 pub(super) fn is_unproven_recovery(identity: &Identity, hello: &Hello) -> bool {
     let recorded = identity.peers.get(&hello.node);
-    !identity.has_members()
-        && identity.entitled
+    identity.entitled
         && recorded.is_some_and(|it| it.directory != hello.directory && it.recovered_at < hello.recovered_at)
 }
