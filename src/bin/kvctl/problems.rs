@@ -23,7 +23,8 @@ impl Problems {
                 Ok(None) => continue,
                 Err(_) => vec!["health unknown".to_owned()],
             };
-            all.insert(status.node_id, texts);
+            // A leftover of an earlier cluster may have the same id.
+            all.entry(status.node_id).or_insert(texts);
         }
         Self(all)
     }

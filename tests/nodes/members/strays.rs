@@ -34,6 +34,7 @@ async fn a_node_outlasts_other_clusters_at_the_addresses_of_its_peers() {
         fleet.cluster.node(1).process().wait_for_line(&format!("refused by node {id}")).await;
     }
     tokio::time::sleep(Duration::from_millis(200)).await;
+    fleet.kvctl_at(1, "status").await.assert_prints(&["links refused", "a node of another cluster"]);
     fleet.flags = flags;
     fleet.cluster.kill(2);
     fleet.start_ready(&[2]).await;

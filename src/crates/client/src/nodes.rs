@@ -81,7 +81,14 @@ impl Clerk {
             }
         }
         further.sort_by_key(|(_, id)| *id);
-        nodes.extend(self.status_of(further).await);
+        let cluster = nodes.iter().find_map(|node| Some(node.status.as_ref().ok()?.cluster_id));
+        for (mut node, (_, id)) in self.status_of(further.clone()).await.into_iter().zip(further) {
+            if node.status.as_ref().is_ok_and(|status| Some(status.cluster_id) != cluster) {
+                let detail = "a node of another cluster has this address";
+                (node.node, node.status) = (id, Err(error_of(&node.address, Cause::Unreached, detail)));
+            }
+            nodes.push(node);
+        }
         nodes
     }
 
