@@ -73,7 +73,14 @@ impl Peers {
             LinkStatus::PeerRefused(Rejection::Incarnation { .. }) => None,
             LinkStatus::Refused(refusal) => {
                 let why = refused_text(refusal.rejection, refusal.settings, &name, &self.cluster);
-                Some(format!("refused by {name}: {why}"))
+                let caution = match refusal.rejection {
+                    Rejection::Directory { .. } => {
+                        ". If this node serves with the others, keep its directory: the refusing node is a \
+                         leftover of an earlier cluster"
+                    }
+                    _ => "",
+                };
+                Some(format!("refused by {name}: {why}{caution}"))
             }
             LinkStatus::PeerRefused(rejection) => {
                 let why = refusal_text(*rejection, "this node", &name, &self.cluster);

@@ -208,7 +208,7 @@ impl EtcdSettings {
                 return Err(format!(
                     "--initial-cluster has {} members, but {} belongs to a cluster of {}: restore it with \
                      all members in --initial-cluster. If members were added while it was stopped, name one \
-                     with --join",
+                     with --join. A new member needs an empty directory",
                     founders.len(),
                     dir.display(),
                     cluster.peers.len()

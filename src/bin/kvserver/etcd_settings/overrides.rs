@@ -44,7 +44,8 @@ impl EtcdSettings {
         if (has_identity(&dir) || is_unmoved) && !is_same_file(&dir, used) {
             let (dir, used) = (dir.display(), used.display());
             return Some(format!(
-                "the data of --config-file is in {dir}, but --data-dir or --name selects {used}"
+                "the data of --config-file is in {dir}, but a flag or variable for data-dir or name selects \
+                 {used}"
             ));
         }
         let mut pairs = FOUNDING.into_iter().filter_map(|name| self.of_file(name).zip(self.get(name)));
