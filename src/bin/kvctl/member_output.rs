@@ -118,7 +118,12 @@ pub fn start_command(new: &MemberInfo, urls: &str, all: &[MemberInfo]) -> String
 
 /// The listeners of a new member, if the others serve clients and peers on separate ports.
 fn listener_flags(urls: &str, all: &[MemberInfo]) -> Option<String> {
-    let (peer_scheme, host, port) = parts_of(urls.split(',').next()?)?;
+    let own = urls.split(',').next()?;
+    let (_, host, port) = parts_of(own)?;
+    let (peer_scheme, _) = own
+        .split_once("://")
+        .or_else(|| all.first()?.peer_urls.first()?.split_once("://"))
+        .unwrap_or(("http", ""));
     let mut ports = all.iter().filter_map(|other| {
         let (scheme, _, for_clients) = other.client_urls.iter().find_map(|url| parts_of(url))?;
         let (.., for_peers) = parts_of(other.peer_urls.first()?)?;
