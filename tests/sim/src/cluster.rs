@@ -543,7 +543,6 @@ impl Cluster {
                 election_timeout_ms: election_ms,
                 heartbeat_ms: self.node(node).heartbeat_ms.get().unwrap_or(election_ms / 10),
                 lease_reads: config.lease_reads,
-                ..ClusterSettings::default()
             },
             node: NodeSettings {
                 id: node.0,
