@@ -237,6 +237,31 @@ fn a_link_to_a_node_with_another_directory_is_refused_and_reported() {
 }
 
 #[test]
+fn a_refusal_counts_for_a_peer_that_retries_but_not_for_one_that_reconnects() {
+    for (pause, survives) in [(LONG, true), (ELECTION, false)] {
+        let scene = Scene::of(1);
+        let peers = [2, 3].map(|node| scene.hello_of(node, 0, 1));
+        for peer in peers {
+            scene.run(scene.admission.welcomed(peer)).expect("admission answers");
+        }
+        let Verdict::Rejected(refusal) =
+            scene.admit(Hello { directory: DirectoryId(9), ..peers[0] }, 0, 1).verdict
+        else {
+            panic!("another directory is recorded");
+        };
+        for number in 2..4 {
+            scene.world.run_for(pause);
+            for peer in peers {
+                scene.admit(peer, peer.node.0, number);
+            }
+        }
+        peers.iter().for_each(|peer| scene.admission.refused(peer.node, refusal));
+        let answer = scene.world.run(scene.group, LONG, scene.admission.welcomed(peers[0]));
+        assert_eq!(answer.into_iter().flatten().count(), usize::from(survives), "{pause:?}");
+    }
+}
+
+#[test]
 fn a_hello_without_a_verdict_times_out() {
     let scene = Scene::of(1);
     let (stream, ended) = scene.serve(never, Signal::default());

@@ -126,6 +126,7 @@ pub struct Decision {
 
 /// Records the directories of other nodes, and counts the nodes that have recorded this one's.
 pub struct Admission<E: Env> {
+    env: E,
     config: AdmissionConfig,
     inner: Rc<RefCell<Inner>>,
     wake: Signal,
@@ -137,6 +138,7 @@ pub struct Admission<E: Env> {
 impl<E: Env> Clone for Admission<E> {
     fn clone(&self) -> Self {
         Self {
+            env: self.env.clone(),
             config: self.config,
             inner: Rc::clone(&self.inner),
             wake: self.wake.clone(),
@@ -192,6 +194,7 @@ impl<E: Env> Admission<E> {
         starts.set(&own, store.starts().get());
         starts.directories.set(store.identity(), false);
         let admission = Self {
+            env: store.env().clone(),
             config,
             inner: Rc::new(RefCell::new(Inner {
                 own,
@@ -259,7 +262,7 @@ impl<E: Env> Admission<E> {
     #[must_use]
     pub fn admit(&self, hello: Hello, place: LinkPlace) -> AnswerReceiver<Decision> {
         let (sender, receiver) = answer();
-        self.inner.borrow_mut().note_hello(&hello);
+        self.inner.borrow_mut().note_hello(&hello, self.env.now());
         match self.disagreement(&hello) {
             Some(verdict) => sender.send(Decision { verdict, closes: Vec::new() }),
             None => self.enqueue(Work::Admit(hello, place, sender)),
@@ -324,7 +327,7 @@ impl<E: Env> Admission<E> {
         let votes = members.is_none_or(|members| members.voters().any(|voter| voter == by));
         // A voter's address may have passed to another node.
         let is_misdirected = members.is_some() && matches!(refusal.rejection, Rejection::Node { .. });
-        let is_stray = inner.may_be_stray(by, refusal.rejection)
+        let is_stray = inner.may_be_stray(by, refusal.rejection, self.env.now())
             && !self.config.planted.is(PlantedBug::StrayRefusalCounted);
         // It stops by itself, and must not be told to recover.
         let is_removed = members.is_some_and(|members| members.has_removed(inner.own.node));
@@ -552,19 +555,19 @@ impl Inner {
         Hello { standing: self.standing(), ..self.own }
     }
 
-    fn note_hello(&mut self, hello: &Hello) {
+    fn note_hello(&mut self, hello: &Hello, now: Instant) {
         let exists =
             self.members.as_ref().map_or(hello.node.0 <= self.own.nodes, |it| it.node(hello.node).is_some());
         if exists && self.starts.directories.contains(hello.directory) {
-            self.hellos.add(*hello);
+            self.hellos.add(*hello, now);
         } else {
             self.hellos.remove(hello.node);
         }
     }
 
     /// Whether this node knows its cluster, and a refusal may come from another one.
-    fn may_be_stray(&self, by: NodeId, rejection: Rejection) -> bool {
-        let is_unproven = self.is_entitled && !self.hellos.is_repeated(by);
+    fn may_be_stray(&self, by: NodeId, rejection: Rejection, now: Instant) -> bool {
+        let is_unproven = self.is_entitled && !self.hellos.is_repeated(by, now);
         match rejection {
             Rejection::Cluster { .. } | Rejection::Instance { .. } | Rejection::Node { .. } => {
                 self.is_entitled || self.members.is_some()

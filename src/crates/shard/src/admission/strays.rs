@@ -18,12 +18,17 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use distribkv_base::ids::{CoreId, DirectoryId, NodeId};
+use distribkv_env::Instant;
 use distribkv_log::Identity;
 
 use super::hello::Hello;
 use crate::members::Catalog;
+
+/// A refusing peer sends its hello at least twice within this time. One that only reconnects does not.
+const REPEAT_TIME: Duration = Duration::from_secs(5);
 
 /// The directories in the identity of a node, for all its cores. Cloning is cheap: it is a handle.
 #[derive(Clone, Debug, Default)]
@@ -67,16 +72,24 @@ impl KnownDirectories {
     }
 }
 
-/// The last hello of each recorded peer since the link to it came up or went down, and whether it came twice.
-/// A peer that accepts this node sends only one, even if its name leads to a stray.
+/// The last hello of each recorded peer since the link to it came up or went down. A peer that accepts this
+/// node sends only one, even if its name leads to a stray.
 #[derive(Debug, Default)]
-pub(super) struct Hellos(BTreeMap<NodeId, (Hello, bool)>);
+pub(super) struct Hellos(BTreeMap<NodeId, LastHello>);
+
+#[derive(Debug)]
+struct LastHello {
+    hello: Hello,
+    at: Instant,
+    /// When the same hello came before.
+    previous_at: Option<Instant>,
+}
 
 impl Hellos {
-    pub(super) fn add(&mut self, hello: Hello) {
+    pub(super) fn add(&mut self, hello: Hello, at: Instant) {
         if hello.core == CoreId(0) {
-            let repeats = |(last, was_repeated): &(Hello, bool)| *was_repeated || *last == hello;
-            self.0.insert(hello.node, (hello, self.0.get(&hello.node).is_some_and(repeats)));
+            let previous_at = self.0.get(&hello.node).filter(|last| last.hello == hello).map(|last| last.at);
+            self.0.insert(hello.node, LastHello { hello, at, previous_at });
         }
     }
 
@@ -84,8 +97,8 @@ impl Hellos {
         self.0.remove(&node);
     }
 
-    pub(super) fn is_repeated(&self, node: NodeId) -> bool {
-        self.0.get(&node).is_some_and(|(_, is_repeated)| *is_repeated)
+    pub(super) fn is_repeated(&self, node: NodeId, now: Instant) -> bool {
+        self.0.get(&node).and_then(|last| last.previous_at).is_some_and(|at| now.since(at) <= REPEAT_TIME)
     }
 }
 
