@@ -85,3 +85,17 @@ async fn adding_to_a_protected_cluster_without_tls_for_peers_gives_a_warning() {
     let added = fleet.kvctl("--user root:secret member add b --peer-urls 127.0.0.8:1").await;
     added.assert_prints(&["no TLS for peers"]);
 }
+
+#[tokio::test]
+async fn access_control_stays_off_while_a_removed_node_may_forward_calls() {
+    let mut fleet = Fleet::plain(1).await;
+    fleet.kvctl("user add root:secret").await.assert_prints(&[]);
+    let new = fleet.prepare();
+    let add = format!("member add n2 --learner --peer-urls {}", fleet.address(new));
+    fleet.kvctl(&add).await.assert_prints(&[]);
+    fleet.start_ready(&[new]).await;
+    fleet.cluster.kill(new);
+    fleet.kvctl_at(1, "member remove n2").await.assert_prints(&[]);
+    let output = fleet.kvctl_at(1, "auth enable").await.output;
+    assert!(output.contains("stays off: no confirmation from node 2"), "{output}");
+}

@@ -96,7 +96,8 @@ fn runs_with_strays_are_correct() {
 fn runs_with_members_and_access_control_are_correct() {
     let options =
         Options { changes_members: true, changes_policy: true, has_mistakes: true, ..Options::default() };
-    run_all_with(&options, " --members --access", 0..3);
+    // In the last one, a removed node served calls after `auth enable`.
+    run_all_with(&options, " --members --access", (0..3).chain([200_405]));
 }
 
 #[test]

@@ -12,6 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use distribkv_base::ids::{NodeId, Revision};
 use distribkv_env::{Env, Instant};
+use distribkv_shard::members::{Member, State};
 use distribkv_shard::route::call::{Body, Consistency, Failure, FailureKind, Request};
 use distribkv_shard::route::ordered::MINOR_EXTENDED;
 use distribkv_state::auth::{Change, PasswordHash, Policy, ROOT};
@@ -124,6 +125,16 @@ impl<'a, E: Env, S: Store> PolicyStore<'a, E, S> {
     /// Waits until all nodes enforce a revision of the policy, or a later one. Returns those that did not
     /// confirm it in time. The deadline does not shorten this wait.
     pub(crate) async fn wait_for_nodes(&self, revision: u64) -> Vec<NodeId> {
+        self.wait_for(revision, |member| member.state != State::Removed).await
+    }
+
+    /// Like [`Self::wait_for_nodes`], and includes removed members that still have their links. While such a
+    /// node takes access control for off, it forwards any call.
+    pub(crate) async fn wait_for_linked_nodes(&self, revision: u64) -> Vec<NodeId> {
+        self.wait_for(revision, |_| true).await
+    }
+
+    async fn wait_for(&self, revision: u64, is_needed: fn(&Member) -> bool) -> Vec<NodeId> {
         let reader = Self { deadline: self.env.now() + CONFIRMATION_WAIT_MAX, ..*self };
         // A node that starts later reads the policy after it is listed as started.
         let (mut catalog, mut is_current) = (self.store.catalog(), false);
@@ -133,7 +144,7 @@ impl<'a, E: Env, S: Store> PolicyStore<'a, E, S> {
                 Err(_) => self.env.sleep(CONFIRMATION_POLL_INTERVAL).await,
             }
         }
-        let started = catalog.listed().filter(|member| catalog.has_started(member));
+        let started = catalog.members.iter().filter(|it| is_needed(it) && catalog.has_started(it));
         let mut missing: Vec<_> = started.map(|member| member.id).collect();
         while !missing.is_empty() && self.env.now() < reader.deadline {
             self.env.sleep(CONFIRMATION_POLL_INTERVAL).await;

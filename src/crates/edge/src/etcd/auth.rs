@@ -214,11 +214,12 @@ impl<E: Env, S: Store> Service<'_, E, S> {
 
     /// Takes the first step of enabling back unless every node confirms it.
     async fn require_all_nodes(&self, revision: u64) -> Result<(), Status> {
-        let Some(nodes) = names_of(&self.store().wait_for_nodes(revision).await) else { return Ok(()) };
+        let missing = self.store().wait_for_linked_nodes(revision).await;
+        let Some(nodes) = names_of(&missing) else { return Ok(()) };
         self.change(&Change::AbortEnable).await?;
         let text = format!(
             "access control stays off: no confirmation from {nodes}; every node must be running, and must \
-             have a version with access control"
+             have a version with access control; after the removal of a member, try again in 15 s"
         );
         Err(error::etcd(Code::FailedPrecondition, &text))
     }
