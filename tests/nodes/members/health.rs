@@ -72,6 +72,9 @@ async fn an_alarm_and_a_refused_link_are_problems_of_a_ready_node() {
 async fn a_group_that_has_lost_its_majority_says_so() {
     let mut fleet = with_recovering_node().await;
     fleet.cluster.wipe(2);
+    // A leader that has not stepped down yet would repair the node.
+    web::wait_for(fleet.cluster.node(1), "/metrics", 200, |page| page.contains("\netcd_server_has_leader 0"))
+        .await;
     fleet.start(2, &format!("--recover --join {}", fleet.address(1)));
     let line = fleet.cluster.node(1).process().wait_for_line("no leader can be elected").await;
     assert!(line.contains("group=etcd") && line.contains("restore"), "{line}");
