@@ -32,6 +32,7 @@ use std::pin::pin;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
+use crate::backend::Backend;
 use crate::os::cpu;
 use crate::signal::Signal;
 
@@ -142,6 +143,9 @@ async fn poll_for(limit: Duration) -> Found {
 
 /// Submits all requests and takes all completions.
 async fn reactor_turn() {
+    if Backend::of_thread() == Backend::Epoll {
+        return tokio::task::yield_now().await;
+    }
     // The timer is polled once, and ends by expiring: it needs no removal, see `timers`.
     let mut is_set = false;
     let mut timer = pin!(glommio::timer::sleep(NEXT_TURN));
@@ -176,8 +180,17 @@ mod tests {
     use crate::executor::spawn;
 
     /// Runs a task that is not counted, as [`run`] is not.
-    fn run_uncounted(test: impl Future<Output = ()>) {
-        glommio::LocalExecutor::default().run(test);
+    fn run_uncounted(test: impl AsyncFn() + Copy + 'static) {
+        for backend in crate::backend::available() {
+            backend.set_for_thread();
+            match backend {
+                Backend::IoUring => glommio::LocalExecutor::default().run(test()),
+                Backend::Epoll => {
+                    let (executor, _) = crate::epoll::Executor::new().expect("every kernel has epoll");
+                    executor.run(async move { test().await }).expect("the test does not panic");
+                }
+            }
+        }
     }
 
     #[test]
@@ -194,7 +207,7 @@ mod tests {
 
     #[test]
     fn it_polls_until_another_task_runs() {
-        run_uncounted(async {
+        run_uncounted(async || {
             let (sender, mut receiver) = tokio::sync::mpsc::channel(1);
             spawn(async move { while receiver.recv().await.is_some() {} });
             std::thread::spawn(move || {
@@ -211,7 +224,7 @@ mod tests {
 
     #[test]
     fn it_polls_no_longer_than_the_limit() {
-        run_uncounted(async {
+        run_uncounted(async || {
             let (limit, began) = (Duration::from_millis(5), Instant::now());
             let found = poll_for(limit).await;
             assert!(
@@ -223,7 +236,7 @@ mod tests {
 
     #[test]
     fn all_ready_tasks_run_first() {
-        run_uncounted(async {
+        run_uncounted(async || {
             let count = std::rc::Rc::new(Cell::new(0));
             for _ in 0..10 {
                 let count = std::rc::Rc::clone(&count);

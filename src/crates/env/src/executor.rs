@@ -1,6 +1,7 @@
 //! Starts an executor on a thread of its own, and reports why one could not start.
 //!
-//! Executors are glommio's. Each has three io_uring instances and a small arena of registered buffers.
+//! Executors are glommio's. Each has three io_uring instances and a small arena of registered buffers. If the
+//! host denies these, an executor falls back to epoll: see [`crate::backend`].
 //!
 //! Invariants:
 //! - [`start_executor`] returns once the executor exists: an error is known before any part of the node acts.
@@ -12,16 +13,19 @@
 
 use std::cell::Cell;
 use std::future::Future;
+use std::pin::Pin;
 use std::sync::mpsc;
 use std::time::Duration;
 use std::{io, thread};
 
 use glommio::{GlommioError, LocalExecutor, LocalExecutorBuilder, Placement, TaskQueueHandle};
 
-use crate::busy_poll;
+use crate::backend::{self, Backend};
 use crate::os::ring_memory::on_small_pages;
 use crate::os::{cpu, process, uring};
 use crate::sleeps::Sleeps;
+use crate::timers::Timers;
+use crate::{busy_poll, epoll};
 
 /// The memory that an executor locks: its rings, 24 to 28 KiB each on Linux 6.18, and its registered buffers,
 /// which the kernel counts once for each ring. A process with `CAP_IPC_LOCK` has no limit.
@@ -36,6 +40,9 @@ const IO_MEMORY_BYTES: usize = 64 << 10;
 
 /// Requests that each ring holds; further ones are submitted in a second call.
 const RING_DEPTH: usize = 128;
+
+/// The oldest kernel whose io_uring workers can open `/proc/self/fd/N`.
+const RING_KERNEL_MIN: [u32; 2] = [5, 12];
 
 /// Where an executor's thread runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,7 +71,8 @@ impl ExecutorOptions {
         Self { name: name.to_owned(), placement, spin: Duration::ZERO }
     }
 
-    fn build(&self) -> Result<LocalExecutor, ExecutorError> {
+    /// Without a backend, it tries io_uring first.
+    fn build(&self, backend: Option<Backend>) -> Result<Executor, ExecutorError> {
         // Pinned here and not by glommio, whose errors do not tell a refused CPU from other failures.
         if let CorePlacement::Pinned(cpu) = self.placement {
             cpu::pin(cpu).map_err(|error| match error.kind() {
@@ -73,6 +81,25 @@ impl ExecutorOptions {
                 }
                 _ => ExecutorError::Io(error),
             })?;
+        }
+        if backend != Some(Backend::Epoll) {
+            match self.build_on_rings() {
+                Err(error) if backend.is_none() => backend::fall_back(error.to_string()),
+                built => return built.map(|built| Executor::Uring(Box::new(built))),
+            }
+        }
+        // Tables are locked in memory as far as the limit allows.
+        let _ = process::raise_locked_limit();
+        Backend::Epoll.set_for_thread();
+        let (executor, timer) = epoll::Executor::new().map_err(ExecutorError::Io)?;
+        Ok(Executor::Epoll(executor, timer))
+    }
+
+    fn build_on_rings(&self) -> Result<LocalExecutor, ExecutorError> {
+        let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
+        let version: Vec<u32> = release.split(['.', '-']).map_while(|part| part.parse().ok()).collect();
+        if version.first_chunk().is_some_and(|version| *version < RING_KERNEL_MIN) {
+            return Err(ExecutorError::IoUringDenied(format!("Linux {} is older than 5.12", release.trim())));
         }
         if let Some(limit) = lockable_bytes().ok().filter(|limit| *limit < LOCKED_LIMIT_MIN) {
             return Err(ExecutorError::LockableMemory { limit });
@@ -84,6 +111,34 @@ impl ExecutorOptions {
             .io_memory(IO_MEMORY_BYTES)
             .ring_depth(RING_DEPTH);
         on_small_pages(|| builder.make()).map_err(|error| ExecutorError::of_io(cause(error)))
+    }
+}
+
+enum Executor {
+    Uring(Box<LocalExecutor>),
+    Epoll(epoll::Executor, epoll::Timer),
+}
+
+impl Executor {
+    /// Runs a task to its end, and the timers meanwhile. `None`: a task has panicked.
+    fn run<T: 'static>(self, task: Pin<Box<dyn Future<Output = T>>>) -> Option<T> {
+        let sleeps = Sleeps::of_thread();
+        match self {
+            Self::Uring(executor) => {
+                let (_running, mut timers) = (Running::begin(), Timers::default());
+                Some(executor.run(async move {
+                    schedule(sleeps.run_timer(move |due, now, context| timers.wake_by(due, now, context)));
+                    task.await
+                }))
+            }
+            Self::Epoll(executor, mut timer) => {
+                let _running = Running::begin();
+                executor.run(async move {
+                    schedule(sleeps.run_timer(move |due, now, context| timer.wake_by(due, now, context)));
+                    task.await
+                })
+            }
+        }
     }
 }
 
@@ -142,6 +197,9 @@ impl Drop for Running {
 }
 
 fn schedule(task: impl Future<Output = ()> + 'static) {
+    if Backend::of_thread() == Backend::Epoll {
+        return epoll::schedule(Box::pin(task));
+    }
     let spawned = glommio::spawn_local_into(task, TaskQueueHandle::default());
     spawned.expect("an executor always has its default queue").detach();
 }
@@ -205,15 +263,22 @@ where
     F: Future<Output = T> + 'static,
     T: Send + 'static,
 {
+    start_on(Backend::decided(), options, make_task)
+}
+
+/// Like [`start_executor`], whatever backend the process uses. `None`: io_uring if the host allows it.
+pub fn start_on<T: Send + 'static, F: Future<Output = T> + 'static>(
+    backend: Option<Backend>,
+    options: ExecutorOptions,
+    make_task: impl FnOnce() -> F + Send + 'static,
+) -> Result<CoreThread<T>, ExecutorError> {
     let (started, standing) = mpsc::sync_channel(1);
     let thread = thread::Builder::new()
         .name(options.name.clone())
-        .spawn(move || match options.build() {
+        .spawn(move || match options.build(backend) {
             Ok(executor) => {
                 started.send(Ok(())).ok();
-                let _running = Running::begin();
-                Some(executor.run(async move {
-                    schedule(Sleeps::of_thread().run_timer());
+                executor.run(Box::pin(async move {
                     if !options.spin.is_zero() {
                         schedule(busy_poll::run(options.spin));
                     }
@@ -237,11 +302,18 @@ where
 mod tests {
     use super::*;
 
-    fn run<T: Send + 'static, F: Future<Output = T> + 'static>(
-        make_task: impl FnOnce() -> F + Send + 'static,
+    /// Runs a task on each backend, and returns the result that all have.
+    fn run<T: Send + PartialEq + 'static, F: Future<Output = T> + 'static>(
+        make_task: impl FnOnce() -> F + Send + Copy + 'static,
     ) -> Option<T> {
-        let options = ExecutorOptions::new("executor-test", CorePlacement::Anywhere);
-        start_executor(options, make_task).expect("the tests need io_uring").join()
+        let on = |backend| {
+            let options = ExecutorOptions::new("executor-test", CorePlacement::Anywhere);
+            start_on(Some(backend), options, make_task).expect("it is available").join()
+        };
+        let mut results: Vec<_> = backend::available().into_iter().map(on).collect();
+        results.dedup();
+        assert_eq!(results.len(), 1, "the backends differ");
+        results.remove(0)
     }
 
     #[test]
@@ -282,28 +354,28 @@ mod tests {
 
     #[test]
     fn many_threads_can_wake_a_task_at_any_time() {
-        let (sender, mut receiver) = tokio::sync::mpsc::channel(4);
-        let senders = (0..3).map(|_| {
-            let sender = sender.clone();
-            thread::spawn(move || {
-                for number in 0..5000_u32 {
-                    if number.is_multiple_of(512) {
-                        thread::sleep(Duration::from_millis(1));
+        let received = run(async || {
+            let (sender, mut receiver) = tokio::sync::mpsc::channel(4);
+            let senders = (0..3).map(|_| {
+                let sender = sender.clone();
+                thread::spawn(move || {
+                    for number in 0..5000_u32 {
+                        if number.is_multiple_of(512) {
+                            thread::sleep(Duration::from_millis(1));
+                        }
+                        sender.blocking_send(number).expect("the executor receives");
                     }
-                    sender.blocking_send(number).expect("the executor receives");
-                }
-            })
-        });
-        let senders: Vec<_> = senders.collect();
-        drop(sender);
-        let received = run(async move || {
+                })
+            });
+            let senders: Vec<_> = senders.collect();
+            drop(sender);
             let mut count = 0;
             while receiver.recv().await.is_some() {
                 count += 1;
             }
+            senders.into_iter().for_each(|sender| sender.join().expect("it has sent all"));
             count
         });
         assert_eq!(received, Some(15_000));
-        senders.into_iter().for_each(|sender| sender.join().expect("it has sent all"));
     }
 }

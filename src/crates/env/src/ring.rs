@@ -1,53 +1,29 @@
-//! The production [`Env`]: files, tasks and clock of one glommio executor, and threads for blocking calls.
+//! The production [`Env`]: files, tasks and clock of one executor, on either [backend](crate::backend).
 //!
-//! Files are opened with `O_DIRECT`, and with `O_DSYNC` if the mode is durable, so that a durable write is
-//! one request. Calls that glommio does not have, or runs one at a time (list, create, rename, remove, the
-//! sync of a directory), run on threads of their own, see [`blocking`].
+//! Calls that glommio does not have, or runs one at a time (list, create, rename, remove, the sync of a
+//! directory), run on threads of their own, see [`blocking`].
 //!
 //! Each core has one; it belongs to the executor's thread. Cores share only the origin of the clock.
-//!
-//! Invariants:
-//! - `write_at` submits the whole buffer as one request; a short write is [`io::ErrorKind::WriteZero`].
-//! - An error carries the kernel's number (`raw_os_error`), so that a full disk can be told from a broken
-//!   one. Only the error of a file system that cannot hold a log is replaced by an explanation.
-//! - A request runs to its end, even if its future was dropped. It keeps its memory and its file until then.
-//!
-//! Nothing here retries, times out or falls back to buffered writes. If a file system refuses `O_DIRECT`,
-//! the error explains it. The one exception is tmpfs, whose files are opened without the flag.
 
 use std::cell::Cell;
 use std::fs;
 use std::future::Future;
 use std::io::{self, Read as _};
-use std::os::fd::{AsFd as _, AsRawFd as _};
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
-use std::sync::atomic::Ordering;
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use bytes::Bytes;
-use glommio::io::{DmaBuffer, DmaFile, OpenOptions};
-use tokio::runtime::{Builder, Runtime};
+use glommio::io::DmaBuffer;
 
-use crate::executor::{cause, spawn};
-use crate::os::map::Mapping;
-use crate::os::{cpu, disk};
+use crate::backend::Backend;
+use crate::executor::spawn;
+pub use crate::file::RingFile;
+use crate::os::disk;
+pub use crate::pool::blocking;
 use crate::requests::uncancelled;
 use crate::sleeps::{self, Sleeps};
-use crate::{BLOCK_BYTES, Env, File, Instant, MapOptions, OpenMode, busy_poll, removal};
-
-/// The largest single read request; larger reads are split.
-const READ_BYTES_MAX: usize = 1 << 20;
-
-/// The most blocking calls that run at a time. Further ones wait. A core has only a few, such as the name
-/// resolution of each peer.
-const BLOCKING_THREADS_MAX: usize = 512;
-
-/// How long an idle thread for blocking calls is kept: a century. A node under load might not be allowed to
-/// start new threads. A call then waits for an existing one, but tokio panics if there is none.
-const BLOCKING_THREAD_IDLE_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
+use crate::{BLOCK_BYTES, Env, Instant, OpenMode, removal};
 
 /// The environment of one executor. It is created and used on the executor's own thread.
 #[derive(Clone)]
@@ -61,7 +37,6 @@ impl RingEnv {
     ///
     /// # Errors
     /// The kernel's random numbers cannot be read.
-    /// Where the kernel's random numbers cannot be read.
     pub fn new() -> io::Result<Self> {
         let mut seed = [0; 8];
         fs::File::open("/dev/urandom")?.read_exact(&mut seed)?;
@@ -102,11 +77,14 @@ impl Env for RingEnv {
 
     fn dirty_buf(&self, len: usize) -> DmaBuffer {
         assert!(len > 0 && len.is_multiple_of(BLOCK_BYTES), "a buffer of {len} bytes is not whole blocks");
-        glommio::allocate_dma_buffer(len)
+        match Backend::of_thread() {
+            Backend::IoUring => glommio::allocate_dma_buffer(len),
+            Backend::Epoll => glommio::allocate_dma_buffer_global(len),
+        }
     }
 
     async fn open(&self, path: &Path, mode: OpenMode) -> io::Result<RingFile> {
-        uncancelled(open(path.to_path_buf(), mode)).await
+        uncancelled(RingFile::open(path.to_path_buf(), mode)).await
     }
 
     async fn offload<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
@@ -144,142 +122,6 @@ impl Env for RingEnv {
     }
 }
 
-/// An open file of a [`RingEnv`].
-pub struct RingFile {
-    file: Rc<DmaFile>,
-}
-
-impl RingFile {
-    /// Makes a request for this file.
-    async fn request<T: 'static>(
-        &self,
-        request: impl AsyncFnOnce(&DmaFile) -> glommio::Result<T, ()> + 'static,
-    ) -> io::Result<T> {
-        let file = Rc::clone(&self.file);
-        uncancelled(async move { request(&file).await }).await.map_err(cause)
-    }
-}
-
-impl File for RingFile {
-    type Buf = DmaBuffer;
-
-    async fn write_at(&self, buf: Rc<DmaBuffer>, pos: u64) -> io::Result<()> {
-        let len = buf.len();
-        assert!(pos.is_multiple_of(BLOCK_BYTES as u64), "a write at {pos} does not start on a block");
-        busy_poll::note_request();
-        let written = self.request(async move |file| file.write_rc_at(buf, pos).await).await;
-        let written = written.map_err(disk::explain_block_io)?;
-        if written == len {
-            return Ok(());
-        }
-        let text = format!("a write of {len} bytes at {pos} wrote {written}");
-        Err(io::Error::new(io::ErrorKind::WriteZero, text))
-    }
-
-    /// Reads the whole blocks around the range, and continues after a short read: glommio's own unaligned
-    /// read returns a wrong length at the end of a file.
-    async fn read_at(&self, pos: u64, len: usize) -> io::Result<Vec<u8>> {
-        let mut bytes = Vec::with_capacity(len);
-        while bytes.len() < len {
-            let wanted_pos = pos + bytes.len() as u64;
-            let skipped = (wanted_pos % BLOCK_BYTES as u64) as usize;
-            let wanted = (len - bytes.len()).min(READ_BYTES_MAX - BLOCK_BYTES);
-            let span = (skipped + wanted).next_multiple_of(BLOCK_BYTES);
-            busy_poll::note_request();
-            let start = wanted_pos - skipped as u64;
-            let read = self.request(async move |file| file.read_at_aligned(start, span).await).await;
-            let read = read.map_err(disk::explain_block_io)?;
-            let part = read.get(skipped..).unwrap_or_default();
-            let part = &part[..part.len().min(wanted)];
-            if part.is_empty() {
-                break;
-            }
-            bytes.extend_from_slice(part);
-        }
-        Ok(bytes)
-    }
-
-    async fn map(&self, options: MapOptions) -> io::Result<Bytes> {
-        let file = fs::File::from(self.file.as_fd().try_clone_to_owned()?);
-        blocking(move || map(&file, options)).await
-    }
-
-    async fn sync(&self) -> io::Result<()> {
-        busy_poll::note_request();
-        self.request(async |file| file.fdatasync().await).await
-    }
-
-    async fn allocate(&self, len: u64) -> io::Result<()> {
-        let allocated = self.request(async move |file| file.pre_allocate(len, false).await).await;
-        allocated.map_err(disk::explain_allocation)
-    }
-
-    async fn free_from(&self, pos: u64) -> io::Result<()> {
-        let len = self.len().await?.saturating_sub(pos);
-        if len == 0 {
-            return Ok(());
-        }
-        self.request(async move |file| file.deallocate(pos, len).await).await
-    }
-
-    async fn len(&self) -> io::Result<u64> {
-        self.request(async |file| file.file_size().await).await
-    }
-
-    async fn close(self) -> io::Result<()> {
-        // If dropped requests still run, the last of them closes the file.
-        let Some(file) = Rc::into_inner(self.file) else { return Ok(()) };
-        uncancelled(file.close()).await.map_err(cause)
-    }
-}
-
-/// Opens a file for direct IO.
-async fn open(path: PathBuf, mode: OpenMode) -> io::Result<RingFile> {
-    // glommio looks the path up once more after it has opened the file, and panics if the file was removed
-    // meanwhile. The name of an open descriptor stays.
-    let first = {
-        let path = path.clone();
-        blocking(move || open_first(&path, mode)).await?
-    };
-    let mut options = OpenOptions::new();
-    options.read(true).write(mode != OpenMode::Read);
-    if mode.is_durable() {
-        options.custom_flags(libc::O_DSYNC);
-    }
-    let opened = options.dma_open(format!("/proc/self/fd/{}", first.as_raw_fd())).await;
-    Ok(RingFile { file: Rc::new(opened.map_err(|error| name_direct_io(cause(error), &path))?) })
-}
-
-/// Opens or creates a file, and finds out whether glommio can read the properties of its disk: it panics if
-/// there are some that it may not read.
-fn open_first(path: &Path, mode: OpenMode) -> io::Result<fs::File> {
-    let is_new = matches!(mode, OpenMode::Create | OpenMode::CreateDurable);
-    let mut options = fs::OpenOptions::new();
-    let file = options.read(true).write(mode != OpenMode::Read).create_new(is_new).mode(0o640).open(path)?;
-    let device = file.metadata()?.dev();
-    let disk = format!("/sys/dev/block/{}:{}", libc::major(device), libc::minor(device));
-    match fs::canonicalize(&disk) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            Err(io::Error::new(error.kind(), format!("{disk} of {}: {error}", path.display())))
-        }
-        _ => Ok(file),
-    }
-}
-
-/// Maps a part of a file, or copies it if the limit on locked memory does not allow to lock it.
-///
-/// The pages have to be locked. Access to an evicted page would block the core until the disk has answered,
-/// and the new contents of the page would be used without verification.
-fn map(file: &fs::File, options: MapOptions) -> io::Result<Bytes> {
-    let lost = Arc::clone(&options.lost);
-    let mapping = Mapping::open(file, options)?;
-    if mapping.is_locked() {
-        return Ok(Bytes::from_owner(UnmappedElsewhere(Some(mapping))));
-    }
-    let copy = Bytes::copy_from_slice(mapping.as_ref());
-    if lost.load(Ordering::SeqCst) { Err(io::Error::from_raw_os_error(libc::EIO)) } else { Ok(copy) }
-}
-
 /// The names in a directory, sorted. A name that is not UTF-8 is an error, because none of our files has
 /// one.
 fn list_names(dir: &PathBuf) -> io::Result<Vec<String>> {
@@ -294,74 +136,59 @@ fn list_names(dir: &PathBuf) -> io::Result<Vec<String>> {
     Ok(names)
 }
 
-/// Runs a blocking call on a separate thread, which may use every CPU of the process.
-///
-/// The threads are tokio's, because its pool grows with the calls, so that a slow name server or disk does
-/// not delay other calls. (glommio's pool has a fixed number of threads for each executor.)
-pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    match blocking_threads().spawn_blocking(work).await {
-        Ok(result) => result,
-        Err(error) => std::panic::resume_unwind(error.into_panic()),
-    }
-}
-
-fn blocking_threads() -> &'static Runtime {
-    static THREADS: OnceLock<Runtime> = OnceLock::new();
-    THREADS.get_or_init(|| {
-        Builder::new_current_thread()
-            .thread_name("blocking")
-            .max_blocking_threads(BLOCKING_THREADS_MAX)
-            .thread_keep_alive(BLOCKING_THREAD_IDLE_MAX)
-            .on_thread_start(cpu::unpin)
-            .build()
-            .expect("a runtime without drivers asks the kernel for nothing")
-    })
-}
-
-/// A mapping that another thread unmaps: that takes the kernel milliseconds if the mapping is large.
-struct UnmappedElsewhere(Option<Mapping>);
-
-impl AsRef<[u8]> for UnmappedElsewhere {
-    fn as_ref(&self) -> &[u8] {
-        self.0.as_ref().map_or(&[], Mapping::as_ref)
-    }
-}
-
-impl Drop for UnmappedElsewhere {
-    fn drop(&mut self) {
-        let mapping = self.0.take();
-        drop(blocking_threads().spawn_blocking(move || drop(mapping)));
-    }
-}
-
-/// Explains a refused `O_DIRECT` to the operator.
-fn name_direct_io(error: io::Error, path: &Path) -> io::Error {
-    if error.raw_os_error() != Some(libc::EINVAL) {
-        return error;
-    }
-    let text = format!(
-        "{}: this file system refuses direct IO (O_DIRECT); put the data directory on ext4 or xfs",
-        path.display()
-    );
-    io::Error::new(io::ErrorKind::Unsupported, text)
-}
-
 #[cfg(test)]
 mod tests {
     use std::cell::RefCell;
     use std::pin::pin;
+    use std::sync::Arc;
+
+    use tokio::sync::RwLock;
 
     use super::*;
-    use crate::executor::{CorePlacement, ExecutorError, ExecutorOptions, start_executor};
+    use crate::executor::{CorePlacement, ExecutorError, ExecutorOptions, start_executor, start_on};
+    use crate::file::READ_BYTES_MAX;
+    use crate::pool::{Pool, READ_THREADS_MAX};
+    use crate::{File, MapOptions};
 
-    fn run<T: Send + 'static, F: Future<Output = io::Result<T>> + 'static>(
-        test: impl FnOnce(RingEnv, tempfile::TempDir) -> F + Send + 'static,
-        dir: tempfile::TempDir,
-    ) -> T {
-        let options = ExecutorOptions::new("env-test", CorePlacement::Anywhere);
-        let core = start_executor(options, move || async move { test(RingEnv::new()?, dir).await })
-            .expect("io_uring works where the tests run");
-        core.join().expect("the test did not panic").expect("the test's IO worked")
+    /// Runs a test on each backend, with a new directory in `parent`.
+    fn run<F: Future<Output = io::Result<()>> + 'static>(
+        test: impl FnOnce(RingEnv, tempfile::TempDir) -> F + Send + Copy + 'static,
+        parent: impl AsRef<Path>,
+    ) {
+        for backend in crate::backend::available() {
+            let dir = tempfile::tempdir_in(&parent).expect("a temporary directory");
+            let options = ExecutorOptions::new("env-test", CorePlacement::Anywhere);
+            let core = start_on(Some(backend), options, async move || test(RingEnv::new()?, dir).await);
+            core.expect("it is available").join().expect("the test did not panic").expect("its IO worked");
+        }
+    }
+
+    #[test]
+    fn a_durable_write_has_its_flags_and_does_not_wait_for_reads() {
+        let test = |env: RingEnv, dir: tempfile::TempDir| async move {
+            let path = dir.path().canonicalize()?.join("log");
+            let file = env.open(&path, OpenMode::CreateDurable).await?;
+            let mut open = fs::read_dir("/proc/self/fd")?.flatten();
+            let own = open.find(|fd| fd.path().read_link().is_ok_and(|it| it == path)).expect("it is open");
+            let info = fs::read_to_string(Path::new("/proc/self/fdinfo").join(own.file_name()))?;
+            let flags =
+                info.lines().find_map(|line| i32::from_str_radix(line.strip_prefix("flags:\t")?, 8).ok());
+            let is_tmpfs = i128::from(rustix::fs::statfs(&path)?.f_type) == i128::from(libc::TMPFS_MAGIC);
+            let wanted = libc::O_DSYNC | if is_tmpfs { 0 } else { libc::O_DIRECT };
+            assert_eq!(flags.map(|flags| flags & wanted), Some(wanted), "{info}");
+
+            let gate = Arc::new(RwLock::new(()));
+            let _closed = gate.write().await;
+            for gate in vec![Arc::clone(&gate); 2 * READ_THREADS_MAX] {
+                Pool::Reads.detach(move || drop(gate.blocking_read()));
+            }
+            let late = async {
+                env.sleep(Duration::from_secs(30)).await;
+                Err(io::ErrorKind::TimedOut.into())
+            };
+            futures_lite::future::or(file.write_at(Rc::new(env.buf(BLOCK_BYTES)), 0), late).await
+        };
+        run(test, std::env::temp_dir());
     }
 
     async fn write_read_rename(env: RingEnv, dir: tempfile::TempDir) -> io::Result<()> {
@@ -408,12 +235,12 @@ mod tests {
 
     #[test]
     fn files_on_a_disk() {
-        run(write_read_rename, tempfile::tempdir().expect("a temporary directory"));
+        run(write_read_rename, std::env::temp_dir());
     }
 
     #[test]
     fn files_on_tmpfs() {
-        run(write_read_rename, tempfile::tempdir_in("/dev/shm").expect("a directory on tmpfs"));
+        run(write_read_rename, "/dev/shm");
     }
 
     #[test]
@@ -428,12 +255,12 @@ mod tests {
             file.sync().await?;
             let bytes = file.read_at(1, 3 * READ_BYTES_MAX).await?;
             file.close().await?;
-            Ok(bytes)
+            assert_eq!(bytes.len(), 3 * READ_BYTES_MAX - 1);
+            let expected = |index: usize| ((index + 1) % 251) as u8;
+            assert!(bytes.iter().enumerate().all(|(index, byte)| *byte == expected(index)));
+            Ok(())
         };
-        let bytes = run(read, tempfile::tempdir().expect("a temporary directory"));
-        assert_eq!(bytes.len(), 3 * READ_BYTES_MAX - 1);
-        let expected = |index: usize| ((index + 1) % 251) as u8;
-        assert!(bytes.iter().enumerate().all(|(index, byte)| *byte == expected(index)));
+        run(read, std::env::temp_dir());
     }
 
     #[test]
@@ -445,7 +272,7 @@ mod tests {
             assert_ne!(env.random(), env.random());
             Ok(())
         };
-        run(test, tempfile::tempdir().expect("a temporary directory"));
+        run(test, std::env::temp_dir());
     }
 
     #[test]
@@ -471,7 +298,7 @@ mod tests {
             assert!(env.sleeps.len() == 0, "ended or dropped, nothing is left");
             Ok(())
         };
-        run(test, tempfile::tempdir().expect("a temporary directory"));
+        run(test, std::env::temp_dir());
     }
 
     #[test]

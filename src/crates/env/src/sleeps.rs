@@ -1,7 +1,7 @@
 //! The sleeps of one executor: which task waits for which point in time.
 //!
-//! All sleeps share a few timers of glommio, which wake one task for the earliest of them. [`crate::timers`]
-//! explains why a sleep has no timer of its own.
+//! All sleeps share the timers of the backend, which wake one task for the earliest of them.
+//! [`crate::timers`] explains why a sleep has no timer of its own.
 //!
 //! Invariant: a pending sleep has one entry, however often it is polled; a dropped sleep has none.
 
@@ -18,7 +18,6 @@ use rustix::time::{ClockId, clock_gettime};
 
 use crate::Instant;
 use crate::signal::Signal;
-use crate::timers::Timers;
 
 /// The origin of the clock of all cores of this process, in microseconds since the boot.
 static ORIGIN: OnceLock<u64> = OnceLock::new();
@@ -64,15 +63,18 @@ impl Sleeps {
     }
 
     /// Wakes each sleep when it is due. Runs as a task of the executor for as long as that exists.
-    pub(super) async fn run_timer(self: Rc<Self>) {
-        let mut timers = Timers::default();
+    /// `wake_by` gets the earliest end of a sleep, and the current time.
+    pub(super) async fn run_timer(
+        self: Rc<Self>,
+        mut wake_by: impl FnMut(Instant, Instant, &mut Context<'_>),
+    ) {
         poll_fn(|context| {
             // Clears the signal, and waits for the next one.
             while pin!(self.earliest_changed.wait()).poll(context).is_ready() {}
             let now = now();
             self.wake_due(now);
             let earliest = self.pending.borrow().first_key_value().map_or(Instant::MAX, |((due, _), _)| *due);
-            timers.wake_by(earliest, now, context);
+            wake_by(earliest, now, context);
             Poll::Pending
         })
         .await

@@ -77,6 +77,9 @@ mod tests {
 
     #[test]
     fn ever_earlier_times_need_few_timers_and_none_is_late() {
+        if let Err(error) = crate::os::uring::probe() {
+            return eprintln!("SKIPPED, no io_uring: {error}");
+        }
         glommio::LocalExecutor::default().run(async {
             let (mut timers, mut context) = (Timers::default(), Context::from_waker(Waker::noop()));
             for due in (1..300_000).rev().map(Instant) {

@@ -75,6 +75,13 @@ pub fn is_open_here_alone(file: &File) -> io::Result<bool> {
     Ok(held? == libc::F_WRLCK)
 }
 
+/// Closes a file, and returns the error that dropping it would ignore.
+pub(crate) fn close(file: File) -> io::Result<()> {
+    // SAFETY: `file` alone owned the descriptor, and gives it up here.
+    let result = unsafe { libc::close(std::os::fd::IntoRawFd::into_raw_fd(file)) };
+    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+}
+
 /// Makes one of the lease calls.
 fn lease(file: &File, call: libc::c_int, argument: libc::c_int) -> io::Result<libc::c_int> {
     // SAFETY: the descriptor is open for as long as the file is borrowed, and the calls take no pointers.

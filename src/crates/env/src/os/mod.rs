@@ -5,6 +5,7 @@
 //! - [`disk`] reads the free space of a file system and whether a file is open elsewhere, and classifies
 //!   read errors.
 //! - [`heap`] keeps and prefaults the memory of `kvserver`'s allocator.
+//! - `lend` lets another thread read a buffer of an executor.
 //! - [`map`] maps parts of files, and survives read errors in a mapping.
 //! - [`net`] creates listening sockets that are bound exclusively first, and shared afterwards.
 //! - [`process`] handles parent and child processes, and the limits of this process.
@@ -21,6 +22,7 @@ pub mod cgroup;
 pub mod cpu;
 pub mod disk;
 pub mod heap;
+pub(crate) mod lend;
 pub mod map;
 pub mod net;
 pub mod process;

@@ -3,10 +3,11 @@
 
 use std::io;
 use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::os::fd::{BorrowedFd, FromRawFd as _, IntoRawFd as _, RawFd};
+use std::os::fd::{BorrowedFd, FromRawFd as _, IntoRawFd as _, OwnedFd, RawFd};
 use std::time::Duration;
 
 use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
+use tokio::io::unix::AsyncFd;
 
 /// Whether other sockets of this process may listen on the same address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,8 +38,8 @@ impl BoundSocket {
         let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
         socket.set_reuse_address(true)?;
         // Restricts the socket to IPv6, except for the unspecified address, which also accepts IPv4.
-        if address.is_ipv6() && !address.ip().is_unspecified() {
-            socket.set_only_v6(true)?;
+        if address.is_ipv6() {
+            socket.set_only_v6(!address.ip().is_unspecified())?;
         }
         match sharing {
             Sharing::Shared => {
@@ -79,6 +80,22 @@ pub fn send(socket: RawFd, bytes: &[u8]) -> io::Result<usize> {
     // error.
     let sent = unsafe { libc::send(socket, bytes.as_ptr().cast(), bytes.len(), flags) };
     usize::try_from(sent).map_err(|_| io::Error::last_os_error())
+}
+
+/// Registers a descriptor with the runtime of this thread. A failure returns it with the error.
+pub(crate) fn register(file: OwnedFd) -> Result<AsyncFd<OwnedFd>, (OwnedFd, io::Error)> {
+    // SAFETY: the value owns its descriptor, and no caller replaces it while it is registered.
+    unsafe { AsyncFd::register(file) }.map_err(|error| error.into_parts())
+}
+
+/// Appends the bytes that have arrived, as far as they fit, and returns their number.
+pub(crate) fn receive(socket: &Socket, buf: &mut tokio::io::ReadBuf<'_>) -> io::Result<usize> {
+    // SAFETY: the kernel writes only initialized bytes.
+    let received = socket.recv_with_flags(unsafe { buf.unfilled_mut() }, libc::MSG_DONTWAIT)?;
+    // SAFETY: it has written this number of them.
+    unsafe { buf.assume_init(received) };
+    buf.advance(received);
+    Ok(received)
 }
 
 /// Whether a connection has unread data, or was closed by its peer.

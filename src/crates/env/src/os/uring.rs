@@ -25,13 +25,3 @@ pub fn probe() -> io::Result<()> {
     drop(unsafe { OwnedFd::from_raw_fd(fd) });
     Ok(())
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn io_uring_works_where_executors_do() {
-        probe().expect("the tests need it");
-    }
-}

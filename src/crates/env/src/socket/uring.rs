@@ -1,4 +1,4 @@
-//! The TCP connections and listeners of an executor.
+//! A connection on io_uring.
 //!
 //! A socket asks io_uring only when it will be ready, and then calls the kernel itself. No such request is
 //! ever cancelled; `crate::requests` has the reason. The lines are those of glommio-ng 0.12.0.
@@ -9,7 +9,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::io;
-use std::net::{self, Shutdown, SocketAddr};
+use std::net::{Shutdown, SocketAddr};
 use std::os::fd::{AsRawFd, RawFd};
 use std::pin::Pin;
 use std::rc::Rc;
@@ -20,17 +20,16 @@ use futures_lite::future::poll_fn;
 use futures_lite::io::AsyncRead as _;
 use glommio::io::PollableFd;
 use glommio::net::TcpStream;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, ReadBuf};
 
 use crate::executor::{cause, spawn, spawn_if_running};
-use crate::os;
 use crate::requests::uncancelled;
 
 /// The most bytes that one call reads into uninitialized memory, which has to be zeroed first.
 const ZEROED_BYTES_MAX: usize = 16 << 10;
 
 /// A TCP connection of the executor on this thread. It has no buffer.
-pub struct Socket {
+pub(super) struct UringSocket {
     shared: Rc<Shared>,
 }
 
@@ -42,15 +41,15 @@ struct Shared {
     writer: Cell<Option<Waker>>,
 }
 
-impl Socket {
+impl UringSocket {
     /// Connects to an address, or fails after `timeout`.
-    pub async fn connect(address: SocketAddr, timeout: Duration) -> io::Result<Self> {
+    pub(super) async fn connect(address: SocketAddr, timeout: Duration) -> io::Result<Self> {
         let connect = async move { TcpStream::connect_timeout(address, timeout).await.map(Self::from) };
         uncancelled(connect).await.map_err(cause)
     }
 
     /// Turns Nagle's algorithm off.
-    pub fn set_nodelay(&self) -> io::Result<()> {
+    pub(super) fn set_nodelay(&self) -> io::Result<()> {
         self.shared.stream.borrow().set_nodelay(true).map_err(cause)
     }
 
@@ -58,7 +57,7 @@ impl Socket {
     ///
     /// glommio's own write drops its request if a later attempt finds room first (`net/stream.rs:564`). The
     /// request has a task to itself, because it keeps a waker for every poll (`sys/source.rs:325`).
-    fn wake_when_writable(&self, writer: &Waker) {
+    pub(super) fn wake_when_writable(&self, writer: &Waker) {
         if self.shared.writer.replace(Some(writer.clone())).is_some() {
             return;
         }
@@ -72,7 +71,7 @@ impl Socket {
         });
     }
 
-    fn shut_down(&self, how: Shutdown) -> Poll<io::Result<()>> {
+    pub(super) fn shut_down(&self, how: Shutdown) -> Poll<io::Result<()>> {
         let mut context = Context::from_waker(Waker::noop());
         self.shared.stream.borrow().poll_shutdown(&mut context, how).map_err(io::Error::from)
     }
@@ -84,25 +83,19 @@ impl Shared {
     }
 }
 
-impl From<TcpStream> for Socket {
+impl From<TcpStream> for UringSocket {
     fn from(stream: TcpStream) -> Self {
         Self { shared: Rc::new(Shared { stream: RefCell::new(stream), writer: Cell::new(None) }) }
     }
 }
 
-impl From<net::TcpStream> for Socket {
-    fn from(stream: net::TcpStream) -> Self {
-        os::net::adopt(stream).into()
-    }
-}
-
-impl AsRawFd for Socket {
+impl AsRawFd for UringSocket {
     fn as_raw_fd(&self) -> RawFd {
         self.shared.stream.borrow().as_raw_fd()
     }
 }
 
-impl Drop for Socket {
+impl Drop for UringSocket {
     fn drop(&mut self) {
         // An error means that the connection has ended already, and its requests with it.
         let _ = self.shut_down(Shutdown::Both);
@@ -115,7 +108,7 @@ impl Drop for Socket {
     }
 }
 
-impl AsyncRead for Socket {
+impl AsyncRead for UringSocket {
     fn poll_read(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -129,58 +122,6 @@ impl AsyncRead for Socket {
     }
 }
 
-impl AsyncWrite for Socket {
-    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        match os::net::send(self.as_raw_fd(), buf) {
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                self.wake_when_writable(context.waker());
-                Poll::Pending
-            }
-            sent => Poll::Ready(sent),
-        }
-    }
-
-    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.shut_down(Shutdown::Write)
-    }
-}
-
-/// A listener of the executor on this thread. Dropping it also ends the listening of its clones.
-pub struct Listener {
-    socket: Rc<PollableFd<net::TcpListener>>,
-}
-
-impl Listener {
-    /// Takes a listener that does not block. It may have the descriptor of a Unix socket.
-    pub fn new(listener: net::TcpListener) -> Self {
-        Self { socket: Rc::new(pollable(listener)) }
-    }
-
-    /// Waits until a connection can be accepted.
-    pub async fn readable(&self) -> io::Result<()> {
-        let socket = Rc::clone(&self.socket);
-        uncancelled(async move { socket.readable().await }).await.map_err(cause)
-    }
-
-    /// Accepts a connection, or fails with [`io::ErrorKind::WouldBlock`]. One of a Unix socket has no
-    /// address.
-    pub fn accept(&self) -> io::Result<(Socket, Option<SocketAddr>)> {
-        let (stream, from) = socket2::SockRef::from(self.socket.get_ref()).accept()?;
-        Ok((net::TcpStream::from(stream).into(), from.as_socket()))
-    }
-}
-
-impl Drop for Listener {
-    fn drop(&mut self) {
-        // It fails only if the socket does not listen, and then no request waits.
-        let _ = rustix::net::shutdown(self.socket.get_ref(), rustix::net::Shutdown::Both);
-    }
-}
-
-fn pollable<T: AsRawFd>(socket: T) -> PollableFd<T> {
+pub(super) fn pollable<T: AsRawFd>(socket: T) -> PollableFd<T> {
     PollableFd::new(socket).expect("a glommio executor runs this task")
 }
