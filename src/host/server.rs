@@ -183,6 +183,10 @@ pub fn run_on(
         results: sender,
     });
     let threads = start_cores(&shared, placements, listeners, stop_signal)?;
+    match distribkv_env::backend::fallback_reason() {
+        Some(reason) => tracing::warn!(reason, "using epoll, which is slower and has the same guarantees"),
+        None => tracing::info!("using {}", distribkv_env::backend::Backend::of_process().name()),
+    }
     let dir = shared.node.settings.data_dir();
     // The first error ends the node.
     for _ in 0..threads.len() {

@@ -3,6 +3,8 @@
 use distribkv_shard::config::{Cores, Settings};
 
 use super::disk::Disk;
+use distribkv_shard::config::Io;
+
 use super::facts::{Device, FileSystemKind, Host, IoUring};
 use super::finding::{Finding, Measured, State};
 use super::memory::{cores_with_lanes, memory_bytes_max};
@@ -38,9 +40,9 @@ const SWAPPINESS_MAX: u64 = 10;
 #[must_use]
 pub fn findings(host: &Host, settings: &Settings, measured: &Measured) -> Vec<Finding> {
     let mut found = vec![
-        kernel(host),
-        io_uring(host),
-        locked_memory(host),
+        with_fallback(kernel(host), settings),
+        with_fallback(io_uring(host, settings), settings),
+        with_fallback(locked_memory(host), settings),
         open_files(host, settings),
         cpus(host, settings),
         memory(host, settings),
@@ -63,6 +65,15 @@ pub fn matters_at_start(host: &Host, settings: &Settings) -> impl Iterator<Item 
     findings(host, settings, &Measured::default()).into_iter().filter(|finding| finding.at_start)
 }
 
+/// A node can do without the requirements of io_uring, unless its settings ask for that.
+fn with_fallback(finding: Finding, settings: &Settings) -> Finding {
+    if finding.state != State::Needed || settings.node.io == Io::IoUring {
+        return finding;
+    }
+    let found = format!("{}; nodes use epoll", finding.found);
+    Finding { state: State::Better, found, at_start: false, ..finding }
+}
+
 fn kernel(host: &Host) -> Finding {
     let version = version_of(&host.kernel);
     let state = match version {
@@ -72,7 +83,7 @@ fn kernel(host: &Host) -> Finding {
         Some(_) => State::Ok,
     };
     Finding::of("kernel", state, format!("Linux {}", host.kernel), "5.14 or newer").or_change(
-        "install a newer kernel: nodes run from 5.12 on, and find unreadable tables earlier from 5.14 on",
+        "install a newer kernel: nodes use io_uring from 5.12 on, and find unreadable tables earlier from 5.14 on",
     )
 }
 
@@ -81,8 +92,9 @@ fn version_of(release: &str) -> Option<(u64, u64)> {
     Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
 }
 
-fn io_uring(host: &Host) -> Finding {
+fn io_uring(host: &Host, settings: &Settings) -> Finding {
     let (state, found, change) = match &host.io_uring {
+        _ if settings.node.io == Io::Epoll => (State::Needed, "turned off".to_owned(), "--io auto"),
         IoUring::Works => (State::Ok, "works".to_owned(), ""),
         IoUring::Refused { error, disabled: Some(disabled), .. } if *disabled > 0 => (
             State::Needed,

@@ -334,6 +334,10 @@ impl Run {
                 .try_for_each(|node| print_json(&output::json_of_status(node, &groups, &problems)))?,
             Format::Text => print(&output::table_of_nodes(&nodes, &groups, &problems))?,
         }
+        // Scripts count the rows of the table.
+        if let Some(text) = problems.epoll_note().filter(|_| self.format == Format::Text) {
+            note(text);
+        }
         if nodes.iter().all(|node| node.status.is_err()) {
             return Err(Failure::Unreachable);
         }

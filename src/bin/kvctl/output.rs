@@ -272,6 +272,7 @@ pub fn json_of_status(node: &NodeStatus, groups: &Groups, problems: &Problems) -
         "node": id, "address": node.address, "reachable": true, "version": status.version,
         "profile": status.profile, "cluster_id": format!("{:016x}", status.cluster_id),
         "uptime_ms": status.uptime_ms, "problems": problems.of(status, groups),
+        "io": problems.io_of(status.node_id),
         "replicas": status.replicas.iter().map(json_of_replica).collect::<Vec<_>>(),
         "groups": groups.of(status.node_id).map(|(name, r)| (name, json_of_replica(r))).collect::<Value>(),
         "lanes": status.lanes.iter().map(json_of_lane).collect::<Vec<_>>(),

@@ -8,31 +8,49 @@ use distribkv_client::{Clerk, NodeStatus};
 
 use crate::groups::Groups;
 
-/// The reported problems, by node id.
+/// The reported problems and kernel interfaces, by node id.
 #[derive(Default)]
-pub struct Problems(BTreeMap<u32, Vec<String>>);
+pub struct Problems {
+    texts: BTreeMap<u32, Vec<String>>,
+    io: BTreeMap<u32, String>,
+}
 
 impl Problems {
     /// Asks the nodes that have reported their status.
     pub async fn read(clerk: &Clerk, nodes: &[NodeStatus]) -> Self {
-        let mut all = BTreeMap::new();
+        let mut all = Self::default();
         for node in nodes {
             let Ok(status) = &node.status else { continue };
             let texts = match clerk.problems(&node.address).await {
-                Ok(Some(problems)) => problems.into_iter().map(|problem| problem.text).collect(),
+                Ok(Some(v1::ProblemsResponse { problems, io, .. })) => {
+                    all.io.entry(status.node_id).or_insert(io);
+                    problems.into_iter().map(|problem| problem.text).collect()
+                }
                 Ok(None) => continue,
                 Err(_) => vec!["health unknown".to_owned()],
             };
             // A leftover of an earlier cluster may have the same id.
-            all.entry(status.node_id).or_insert(texts);
+            all.texts.entry(status.node_id).or_insert(texts);
         }
-        Self(all)
+        all
+    }
+
+    /// The kernel interface of a node, if it has reported one.
+    pub fn io_of(&self, node: u32) -> Option<&str> {
+        self.io.get(&node).map(String::as_str).filter(|io| !io.is_empty())
+    }
+
+    /// Names the nodes without io_uring, if there are any.
+    pub fn epoll_note(&self) -> Option<String> {
+        let nodes: Vec<_> =
+            self.io.iter().filter(|(_, io)| *io == "epoll").map(|(id, _)| id.to_string()).collect();
+        (!nodes.is_empty()).then(|| format!("nodes that use epoll instead of io_uring: {}", nodes.join(", ")))
     }
 
     /// The problems of a node, with the progress of its fetches.
     pub fn of(&self, status: &v1::StatusResponse, groups: &Groups) -> Vec<String> {
         let mut texts =
-            self.0.get(&status.node_id).cloned().unwrap_or_else(|| of_earlier_version(status, groups));
+            self.texts.get(&status.node_id).cloned().unwrap_or_else(|| of_earlier_version(status, groups));
         let replicas = status.replicas.iter().chain(groups.of(status.node_id).map(|(_, replica)| replica));
         let fetches: Vec<_> = replicas.filter(|replica| replica.fetch_bytes_total > 0).collect();
         let sum =

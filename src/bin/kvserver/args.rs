@@ -14,7 +14,7 @@ use distribkv_base::input::duration::{self, Unit};
 use distribkv_base::input::{path, text};
 use distribkv_base::planted::Planted;
 use distribkv_log::{LostDirectory, RecoveredAt};
-use distribkv_shard::config::{LogFormat, PROFILE_NAMES, built_in_profile};
+use distribkv_shard::config::{Io, LogFormat, PROFILE_NAMES, built_in_profile};
 
 use crate::etcd_settings::Given;
 use crate::tls::TlsFlags;
@@ -47,8 +47,8 @@ const AFTER_HELP: &str = "Exit codes:
   2   invalid flags, settings or certificates
   10  data directory in use
   11  address in use
-  12  io_uring not permitted
-  13  limit on locked memory too low
+  12  --io io_uring: io_uring not permitted
+  13  --io io_uring: limit on locked memory too low
   14  cannot pin an executor to its CPU
   15  the data directory belongs to another node, cluster or etcd, or is not lost despite --recover
   16  unsupported format
@@ -257,6 +257,9 @@ pub struct LocalArgs {
     /// With every profile except dev, each node uses an equal share of the CPUs, and none is pinned.
     #[arg(long, value_name = "NAME|FILE", default_value = "dev")]
     pub profile: String,
+    /// Kernel interface of the nodes [default: auto].
+    #[arg(long)]
+    pub io: Option<Io>,
     /// Use mutual TLS for clients and between the nodes, with a throwaway CA in DATA_DIR/tls.
     #[arg(long)]
     pub tls: bool,
@@ -305,6 +308,13 @@ pub struct NodeArgs {
     /// Do not pin executor threads to CPUs.
     #[arg(long)]
     pub no_pin: bool,
+    /// Kernel interface for files and sockets [default: auto].
+    #[arg(long)]
+    pub io: Option<Io>,
+    /// Memory of this node in bytes, from which its caches and limits follow [default: that of the host, or
+    /// the limit of the container].
+    #[arg(long, value_name = "BYTES")]
+    pub memory_bytes: Option<u64>,
     /// Size of a log segment in bytes [default: 67108864].
     #[arg(long, value_name = "BYTES")]
     pub segment_bytes: Option<u64>,
@@ -467,6 +477,8 @@ impl NodeArgs {
         put(&mut node, "id", self.id.map(|value| value.to_string()));
         put(&mut node, "listen", self.listen.as_deref().map(text));
         put(&mut node, "cores", self.cores.as_deref().map(text));
+        put(&mut node, "io", self.io.map(Io::name).map(text));
+        put(&mut node, "memory_bytes", self.memory_bytes.map(|value| value.to_string()));
         put(&mut node, "pin", self.no_pin.then(|| "false".to_owned()));
         put(&mut node, "auto_compaction_mode", self.auto_compaction_mode.as_deref().map(text));
         put(&mut node, "auto_compaction_retention", self.auto_compaction_retention.as_deref().map(text));

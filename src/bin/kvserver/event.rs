@@ -42,6 +42,9 @@ pub fn is_json() -> bool {
 pub fn settings_of(args: &NodeArgs) -> Result<NodeSettings, Exit> {
     let settings = args.resolve().map_err(Exit::Usage);
     set_format(settings.as_ref().map_or_else(|_| format_of(args), |it| it.settings.node.log_format));
+    if let Some(backend) = settings.as_ref().ok().and_then(|it| it.settings.node.io.backend()) {
+        backend.require();
+    }
     settings
 }
 

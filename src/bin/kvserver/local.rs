@@ -134,6 +134,9 @@ fn start(args: &LocalArgs, node: u16, peers: &str, events: &mpsc::Sender<Event>)
     if args.log_format.is_some() {
         command.args(["--log-format", if event::is_json() { "json" } else { "text" }]);
     }
+    if let Some(io) = args.io {
+        command.args(["--io", io.name()]);
+    }
     if let Some(shards) = args.shards {
         command.args(["--shards", &shards.to_string()]);
     }

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use distribkv::host::exit::Exit;
 use distribkv::tune::advice::disk_words;
-use distribkv::tune::facts::{Host, IoUring};
+use distribkv::tune::facts::Host;
 use distribkv::tune::page::{self, COLUMNS, Style};
 use distribkv::tune::{Choice, Disk, Finding, Measured, State, advise, findings, matters_at_start};
 use distribkv_env::os::signal;
@@ -88,10 +88,6 @@ pub fn warn_at_start(settings: &Settings) {
 /// Benchmarks the disk, the disk with all CPUs busy, and a CPU. A benchmark that fails is reported and
 /// skipped.
 fn measure(args: &TuneArgs, host: &Host) -> Result<Measured, Exit> {
-    if host.io_uring != IoUring::Works {
-        note("kvserver tune: benchmarks skipped: io_uring is not permitted");
-        return Ok(Measured::default());
-    }
     let measured = measure_disk(args, host)?;
     if io::stderr().is_terminal() {
         note(format_args!("Measuring interruptions of a CPU for {} s ...", args.seconds));
@@ -176,7 +172,8 @@ fn check_text(found: &[Finding], style: Style) -> String {
 
 fn disk_text(host: &Host, disk: &Disk, settings: &Settings, style: Style) -> String {
     let words = disk_words(host, settings, disk).join(" ");
-    let head = title("Disk: durable writes like those of the log (O_DIRECT, O_DSYNC, io_uring)", style);
+    let io = distribkv_env::backend::Backend::of_process().name();
+    let head = title(&format!("Disk: durable writes like those of the log (O_DIRECT, O_DSYNC, {io})"), style);
     format!("\n{head}{}\n{}", page::disk_table(disk, style), page::paragraph(&words))
 }
 

@@ -18,6 +18,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use distribkv_base::ids::{CoreId, NodeId};
 use distribkv_edge::web::source::{Gathering, NodeView, Source};
+use distribkv_env::backend::Backend;
 use distribkv_env::metrics::summary::{NodeSummary, ReplicaSummary, SHARDS_LISTED};
 use distribkv_env::metrics::{Metric, Problem, Readings};
 use distribkv_env::os::time::unix_time_ms;
@@ -214,6 +215,9 @@ impl<E: Env> Inner<E> {
         let (cluster, node) = (format!("{:016x}", identity.cluster.0), identity.node.to_string());
         readings.add(Metric::Info, &[&cluster, &node, env!("CARGO_PKG_VERSION")], 1);
         readings.add(Metric::Cores, &[], 1);
+        for backend in [Backend::IoUring, Backend::Epoll] {
+            readings.add(Metric::Executors, &[backend.name()], (backend == Backend::of_thread()).into());
+        }
         readings.add_time(Metric::StartTime, &[], self.started_unix);
         let catalog = self.node.runner.members();
         for state in ["voter", "learner", "unstarted", "joining", "promoting", "leaving"] {

@@ -26,7 +26,7 @@ pub fn host(settings: &Settings) -> Result<Host, Exit> {
     let groups = Cgroups::of_this_process();
     Ok(Host {
         kernel: line("/proc/sys/kernel/osrelease").unwrap_or_else(|| "unknown".into()),
-        io_uring: io_uring(),
+        io_uring: io_uring(settings),
         lockable_bytes: lockable_bytes().map_err(failed("reading RLIMIT_MEMLOCK"))?,
         open_files_max: process::open_files_max().map_err(failed("reading RLIMIT_NOFILE"))?,
         cpus: cpus(settings, &groups).map_err(failed("reading the CPU affinity of this process"))?,
@@ -62,7 +62,11 @@ fn load_milli(line: &str) -> Option<u64> {
     Some(whole.parse::<u64>().ok()?.checked_mul(1000)? + hundredths.parse::<u64>().ok()?.checked_mul(10)?)
 }
 
-fn io_uring() -> IoUring {
+fn io_uring(settings: &Settings) -> IoUring {
+    // A filter may end the process for the attempt.
+    if settings.node.io == distribkv_shard::config::Io::Epoll {
+        return IoUring::Refused { error: "not tried".into(), disabled: None, is_filtered: false };
+    }
     match uring::probe() {
         Ok(_) => IoUring::Works,
         Err(error) => IoUring::Refused {
@@ -216,7 +220,7 @@ mod tests {
         let host = host(&settings).expect("the facts are available");
         assert_eq!(host.dir.path, dir.path().display().to_string());
         assert!(host.memory.total > 0 && host.cpus.allowed > 0 && host.lockable_bytes > 0);
-        assert_eq!(host.io_uring, IoUring::Works, "the tests need io_uring");
+        assert_eq!(host.io_uring == IoUring::Works, uring::probe().is_ok());
         assert_eq!(fs::read_dir(dir.path()).expect("the directory exists").count(), 0);
     }
 }

@@ -114,14 +114,14 @@ impl Clerk {
     ///
     /// # Errors
     /// The node could not be reached, or refused.
-    pub async fn problems(&self, address: &str) -> Result<Option<Vec<v1::Problem>>, Error> {
+    pub async fn problems(&self, address: &str) -> Result<Option<v1::ProblemsResponse>, Error> {
         let channel = self.channels.to(address).map_err(|fault| invalid_endpoint(address, &fault))?;
         let timeout = self.direct_timeout();
         let asked = async {
             let request = rpc::with_deadline(v1::ProblemsRequest {}, timeout);
             match ClusterClient::new(channel).problems(request).await {
                 Err(status) if status.code() == tonic::Code::Unimplemented => Ok(None),
-                answer => answer.map(|response| Some(response.into_inner().problems)),
+                answer => answer.map(|response| Some(response.into_inner())),
             }
         };
         in_time(address, timeout, asked).await

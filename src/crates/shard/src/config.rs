@@ -13,11 +13,13 @@ use distribkv_base::input::address;
 use serde::Deserialize;
 
 mod compaction;
+mod io;
 mod place;
 mod read;
 mod tls;
 
 pub use compaction::{CompactionMode, Retention};
+pub use io::Io;
 
 /// The settings that must be the same on every node.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
@@ -111,6 +113,8 @@ pub struct Node {
     pub cores: String,
     /// Whether each executor is pinned to its CPU. Default true.
     pub pin: bool,
+    /// The kernel interface: `auto`, `io_uring` or `epoll`. Default `auto`.
+    pub io: Io,
     /// The size of a log segment in bytes: a multiple of 4096, and at least twice `batch_bytes_max`. The
     /// files have at least 12 MiB, so that the largest entry fits. Default 64 MiB.
     pub segment_bytes: u64,
@@ -265,6 +269,7 @@ impl Default for Node {
             auth_token_ttl_s: 3600,
             cores: "auto".into(),
             pin: true,
+            io: Io::Auto,
             segment_bytes: 64 << 20,
             batch_bytes_max: 8 << 20,
             batch_delay_us: 0,

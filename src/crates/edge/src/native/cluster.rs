@@ -60,7 +60,8 @@ pub(crate) async fn problems<E: Env, S: Store>(
         readings.problems().map(|(it, text)| v1::Problem { name: it.name().into(), text }).collect();
     let tls = edge.inner.tls.borrow();
     let peers_unprotected = (tls.is_for_clients() || !edge.access().is_off()) && !tls.is_for_peers();
-    encode(edge, &v1::ProblemsResponse { problems, peers_unprotected })
+    let io = distribkv_env::backend::Backend::of_process().name().into();
+    encode(edge, &v1::ProblemsResponse { problems, peers_unprotected, io })
 }
 
 pub(crate) fn shards<E: Env, S: Store>(edge: &Edge<E, S>, message: RawMessage) -> Result<Bytes, Status> {

@@ -321,6 +321,10 @@ catalog! {
     // Health
     /// Replicas, lanes or links with a problem. A healthy node has none.
     Problems: Gauge distribkv_server_problems(problem, scope);
+
+    // The kernel interface
+    /// Executors that use `io_uring`, and those that use `epoll`.
+    Executors: Gauge distribkv_server_executors(io);
 }
 
 #[cfg(test)]

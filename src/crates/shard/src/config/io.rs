@@ -1,0 +1,35 @@
+//! The setting `io`.
+
+use distribkv_env::backend::Backend;
+use serde::Deserialize;
+
+/// The kernel interface for files, sockets and timers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, clap::ValueEnum)]
+#[serde(rename_all = "snake_case")]
+#[value(rename_all = "snake_case")]
+pub enum Io {
+    /// io_uring, or epoll if the host denies it or allows too little locked memory.
+    Auto,
+    /// io_uring, or no start.
+    #[value(alias = "io-uring")]
+    IoUring,
+    /// epoll, and threads for files.
+    Epoll,
+}
+
+impl Io {
+    /// The backend that it requires.
+    #[must_use]
+    pub fn backend(self) -> Option<Backend> {
+        match self {
+            Self::Auto => None,
+            Self::IoUring => Some(Backend::IoUring),
+            Self::Epoll => Some(Backend::Epoll),
+        }
+    }
+
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        self.backend().map_or("auto", Backend::name)
+    }
+}
