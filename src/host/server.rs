@@ -414,7 +414,7 @@ impl ServingCore {
             store: store.clone(),
             runner: self.node.runner.clone(),
             access: Arc::clone(&self.shared.access),
-            has_peer_authentication: self.shared.options.tls.is_for_peers(),
+            has_peer_authentication: self.shared.options.tls.authenticates_peers(),
         };
         poller.start(self.shared.options.new_root_password.clone());
     }

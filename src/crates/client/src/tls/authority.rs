@@ -75,15 +75,28 @@ impl Authority {
 }
 
 impl Issued {
+    /// A certificate that is signed with its own new key.
+    #[doc(hidden)]
+    pub fn self_signed(subject: Subject<'_>) -> io::Result<Self> {
+        let key = KeyPair::generate().map_err(io::Error::other)?;
+        let cert = params_of(subject)?.self_signed(&key).map_err(io::Error::other)?;
+        Ok(Self { cert: cert.pem(), key: key.serialize_pem() })
+    }
+
     /// Writes `NAME.crt` and `NAME.key` into a directory. Only the owner can read the key.
     ///
     /// # Errors
     /// A file cannot be written.
     pub fn write(&self, dir: &Path, name: &str) -> io::Result<()> {
-        fs::write(dir.join(format!("{name}.crt")), &self.cert)?;
-        let key = dir.join(format!("{name}.key"));
+        self.write_to(&dir.join(format!("{name}.crt")), &dir.join(format!("{name}.key")))
+    }
+
+    /// Like [`Self::write`], with the paths of both files.
+    #[doc(hidden)]
+    pub fn write_to(&self, cert: &Path, key: &Path) -> io::Result<()> {
+        fs::write(cert, &self.cert)?;
         // An existing file would keep its mode. If it cannot be removed, creating it fails.
-        let _ = fs::remove_file(&key);
+        let _ = fs::remove_file(key);
         OpenOptions::new().write(true).create_new(true).mode(0o600).open(key)?.write_all(self.key.as_bytes())
     }
 }

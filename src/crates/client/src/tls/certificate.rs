@@ -18,7 +18,7 @@ const MALFORMED: &str = "the certificate is malformed";
 pub(super) struct Certificate {
     /// The last common name of the subject, as in etcd.
     pub(super) common_name: Option<String>,
-    /// The hosts in `subjectAltName`, as openssl writes them. Only for messages.
+    /// The hosts in `subjectAltName`, as openssl writes them.
     pub(super) alt_names: Vec<String>,
     /// The subject, the issuer and the public key in DER.
     pub(super) subject: Vec<u8>,

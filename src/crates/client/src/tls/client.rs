@@ -13,8 +13,9 @@ use super::credentials::{KeyPair, client_config};
 use super::error::TlsError;
 use super::explain::Explainer;
 use super::fault::Holder;
-use super::files::{Contents, Files, Reloadable};
+use super::files::{Contents, Files, NodeFiles, Reloadable};
 use super::handshake::Handshake;
+use super::protocols::Protocols;
 use super::stream::Stream;
 use super::trust::Trust;
 use super::verifier::Verifier;
@@ -60,7 +61,7 @@ impl ClientTls {
         files.ca = files.ca.or_else(system_cas);
         let for_build = files.clone();
         let build = move |contents: &Contents| build(contents, &for_build);
-        Ok(Self { loaded: Arc::new(Reloadable::load(&files, Box::new(build))?) })
+        Ok(Self { loaded: Arc::new(Reloadable::load(&files, &NodeFiles::default(), Box::new(build))?) })
     }
 
     /// Performs the handshake on a connection to `address` (`host:port`). The caller limits the time.
@@ -101,7 +102,7 @@ fn build(contents: &Contents, files: &Files) -> Result<Loaded, TlsError> {
     let own = KeyPair::of(contents, Holder::Client)?;
     let own_fault = own.as_ref().and_then(KeyPair::unverifiable);
     Ok(Loaded {
-        config: client_config(Verifier::new(trust, None), own.as_ref(), b"h2"),
+        config: client_config(Verifier::new(trust).into(), own.as_ref(), b"h2", &Protocols::default()),
         explainer: Arc::new(Explainer { own_fault, ..Explainer::new("server", files.clone()) }),
     })
 }

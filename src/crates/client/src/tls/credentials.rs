@@ -14,6 +14,7 @@ use super::error::TlsError;
 use super::fault::{Fault, Fix, Holder, SUPPORTED_KEYS};
 use super::files::{Contents, File};
 use super::pem;
+use super::protocols::Protocols;
 use super::verifier::Verifier;
 
 pub(super) fn provider() -> Arc<CryptoProvider> {
@@ -38,7 +39,7 @@ impl KeyPair {
         }
     }
 
-    fn parse(cert: &File, key: &File, holder: Holder) -> Result<Self, TlsError> {
+    pub(super) fn parse(cert: &File, key: &File, holder: Holder) -> Result<Self, TlsError> {
         let in_cert = |reason| cert.error(reason);
         let chain = pem::certificates(&cert.bytes).map_err(in_cert)?;
         let leaf = Certificate::parse(&chain[0]).map_err(in_cert)?;
@@ -71,10 +72,11 @@ impl KeyPair {
         &self,
         verifier: Arc<dyn ClientCertVerifier>,
         protocols: &[&[u8]],
+        allowed: &Protocols,
     ) -> Arc<ServerConfig> {
-        let mut config = ServerConfig::builder_with_provider(provider())
-            .with_safe_default_protocol_versions()
-            .expect("the provider supports the default versions")
+        let mut config = ServerConfig::builder_with_provider(allowed.provider())
+            .with_protocol_versions(&allowed.versions())
+            .expect("each version has a suite")
             .with_client_cert_verifier(verifier)
             .with_cert_resolver(self.resolver());
         config.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();
@@ -89,10 +91,11 @@ pub(super) fn client_config(
     verifier: Arc<Verifier>,
     own: Option<&KeyPair>,
     protocol: &[u8],
+    allowed: &Protocols,
 ) -> Arc<ClientConfig> {
-    let builder = ClientConfig::builder_with_provider(provider())
-        .with_safe_default_protocol_versions()
-        .expect("the provider supports the default versions")
+    let builder = ClientConfig::builder_with_provider(allowed.provider())
+        .with_protocol_versions(&allowed.versions())
+        .expect("each version has a suite")
         .dangerous()
         .with_custom_certificate_verifier(verifier);
     let mut config = match own {

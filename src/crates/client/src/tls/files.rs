@@ -54,12 +54,23 @@ impl File {
     }
 }
 
-/// The contents of [`Files`].
+/// The files that only a node has.
+#[derive(Default)]
+pub(super) struct NodeFiles {
+    pub(super) crl: Option<PathBuf>,
+    /// The certificate and the key for outgoing links.
+    pub(super) client: Files,
+}
+
+/// The contents of [`Files`] and [`NodeFiles`].
 #[derive(PartialEq, Eq)]
 pub(super) struct Contents {
     pub(super) cert: Option<File>,
     pub(super) key: Option<File>,
     pub(super) ca: Option<File>,
+    pub(super) crl: Option<File>,
+    pub(super) client_cert: Option<File>,
+    pub(super) client_key: Option<File>,
 }
 
 type Build<T> = Box<dyn Fn(&Contents) -> Result<T, TlsError> + Send + Sync>;
@@ -74,9 +85,16 @@ pub(super) struct Reloadable<T> {
 }
 
 impl<T> Reloadable<T> {
-    pub(super) fn load(files: &Files, build: Build<T>) -> Result<Self, TlsError> {
+    pub(super) fn load(files: &Files, more: &NodeFiles, build: Build<T>) -> Result<Self, TlsError> {
         let read = |path: &Option<PathBuf>| path.as_deref().map(File::read).transpose();
-        let contents = Contents { cert: read(&files.cert)?, key: read(&files.key)?, ca: read(&files.ca)? };
+        let contents = Contents {
+            cert: read(&files.cert)?,
+            key: read(&files.key)?,
+            ca: read(&files.ca)?,
+            crl: read(&more.crl)?,
+            client_cert: read(&more.client.cert)?,
+            client_key: read(&more.client.key)?,
+        };
         let current = Mutex::new(Arc::new(build(&contents)?));
         Ok(Self { build, contents: Mutex::new(contents), current })
     }
@@ -89,7 +107,14 @@ impl<T> Reloadable<T> {
     pub(super) fn reload(&self) -> Result<bool, TlsError> {
         let mut old = self.contents.lock().unwrap_or_else(PoisonError::into_inner);
         let read = |file: &Option<File>| file.as_ref().map(File::read_again).transpose();
-        let new = Contents { cert: read(&old.cert)?, key: read(&old.key)?, ca: read(&old.ca)? };
+        let new = Contents {
+            cert: read(&old.cert)?,
+            key: read(&old.key)?,
+            ca: read(&old.ca)?,
+            crl: read(&old.crl)?,
+            client_cert: read(&old.client_cert)?,
+            client_key: read(&old.client_key)?,
+        };
         if new == *old {
             return Ok(false);
         }

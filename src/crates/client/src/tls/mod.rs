@@ -17,7 +17,7 @@
 //! `verifier` and `trust` decide which certificates are accepted, and webpki verifies them. It cannot verify
 //! X.509 version 1 and critical `certificatePolicies`; `fault` has the messages for such forms.
 //!
-//! Not supported: revocation lists, encrypted keys, and a choice of cipher suites.
+//! Not supported: encrypted keys.
 
 #[cfg(feature = "clap")]
 mod args;
@@ -33,7 +33,9 @@ mod files;
 mod handshake;
 mod node;
 mod pem;
+mod protocols;
 mod reload;
+mod revocation;
 mod stream;
 mod trust;
 mod verifier;
@@ -51,6 +53,8 @@ pub use handshake::Turn;
 pub use node::{Expiry, NodeOptions, NodeTls, PeerPolicy, Remote};
 pub use reload::start_reloading;
 pub use stream::{Session, Stream};
+#[doc(hidden)]
+pub use {node::Restrictions, protocols::Protocols};
 
 /// The first bytes of a client's handshake: the type of the record, and the major version.
 pub const HANDSHAKE_PREFIX: &[u8] = &[0x16, 3];

@@ -26,11 +26,13 @@ use super::credentials::{KeyPair, client_config};
 use super::error::TlsError;
 use super::explain::Explainer;
 use super::fault::Holder;
-use super::files::{Contents, Files, Reloadable};
+use super::files::{Contents, Files, NodeFiles, Reloadable};
 use super::handshake::{Handshake, Turn, server_name};
+use super::protocols::Protocols;
+use super::revocation::Revoked;
 use super::stream::Session;
-use super::trust::{Presented, Trust};
-use super::verifier::{Hosts, NodeHosts, PeerNames, Verifier};
+use super::trust::{Presented, Purpose, Trust};
+use super::verifier::{AllowedNames, Hosts, NodeHosts, Verifier};
 use super::workers::Workers;
 
 pub(super) const PEER_PROTOCOL: &[u8] = b"distribkv-peer";
@@ -72,6 +74,22 @@ pub struct PeerPolicy {
     pub is_tls_optional: bool,
 }
 
+/// The further TLS settings of a node. The default restricts nothing.
+#[derive(Clone, Debug, Default)]
+#[doc(hidden)]
+pub struct Restrictions {
+    pub protocols: Protocols,
+    pub client_crl: Option<PathBuf>,
+    pub peer_crl: Option<PathBuf>,
+    /// Like the lists of [`PeerPolicy`].
+    pub client_common_names: Vec<String>,
+    pub client_hosts: Vec<String>,
+    /// The certificate and the key for outgoing links, if they are separate.
+    pub peer_client: Files,
+    /// Whether every certificate of a peer is accepted.
+    pub are_peers_unverified: bool,
+}
+
 /// When a file that is in use expires.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Expiry {
@@ -105,6 +123,7 @@ pub struct NodeTls {
     client_cert_auth: bool,
     peer_policy: Arc<PeerPolicy>,
     hosts: NodeHosts,
+    are_peers_unverified: bool,
 }
 
 /// The TLS for clients, or that for peers. Each has its own threads, so that a burst of clients does not keep
@@ -139,20 +158,41 @@ impl NodeTls {
     /// # Errors
     /// As [`Self::load`], or an allowed host name is invalid.
     pub fn load_with(options: NodeOptions, policy: PeerPolicy) -> Result<Self, TlsError> {
+        Self::load_restricted(options, policy, Restrictions::default())
+    }
+
+    /// Like [`Self::load_with`], with all settings.
+    #[doc(hidden)]
+    pub fn load_restricted(
+        options: NodeOptions,
+        policy: PeerPolicy,
+        rules: Restrictions,
+    ) -> Result<Self, TlsError> {
         let (client_cert_auth, peer_policy) = (options.client_cert_auth, Arc::new(policy));
-        let mut tls = Self { client_cert_auth, peer_policy, ..Self::default() };
+        let are_peers_unverified = rules.are_peers_unverified;
+        let mut tls = Self { client_cert_auth, peer_policy, are_peers_unverified, ..Self::default() };
         if options.clients != Files::default() {
             let explainer = Arc::new(Explainer::new("client", options.clients.clone()));
-            let configs = Reloadable::load(&explainer.files, Box::new(client_configs))?;
+            let (more, rules) =
+                (NodeFiles { crl: rules.client_crl.clone(), ..NodeFiles::default() }, rules.clone());
+            let build = move |contents: &Contents| client_configs(contents, &rules);
+            let configs = Reloadable::load(&explainer.files, &more, Box::new(build))?;
             tls.clients = Some(Arc::new(Side { configs, explainer, workers: Workers::start("tls-clients") }));
         }
         if options.peers != Files::default() {
             let explainer = Arc::new(Explainer::new("peer", options.peers.clone()));
-            let (for_build, names) = (Arc::clone(&explainer), peer_names(&options, &tls.peer_policy)?);
-            tls.hosts = Arc::clone(&names.hosts);
-            let build =
-                move |contents: &Contents| peer_configs(contents, &options.own_address, &names, &for_build);
-            let configs = Reloadable::load(&explainer.files, Box::new(build))?;
+            let names = options.addresses.iter().map(|it| server_name(it)).collect::<Result<_, _>>()?;
+            tls.hosts = Arc::new(RwLock::new(Hosts { names, may_be_outdated: false }));
+            let PeerPolicy { allowed_common_names, allowed_hosts, .. } = &*tls.peer_policy;
+            let more = NodeFiles { crl: rules.peer_crl.clone(), client: rules.peer_client.clone() };
+            let peers = PeerRules {
+                own_host: server_name(&options.own_address)?,
+                members: Arc::clone(&tls.hosts),
+                allowed: allowed_names("peer", allowed_common_names, allowed_hosts)?,
+                explainer: Arc::clone(&explainer),
+                rules,
+            };
+            let configs = Reloadable::load(&explainer.files, &more, Box::new(move |it| peers.configs(it)))?;
             tls.peers = Some(Arc::new(Side { configs, explainer, workers: Workers::start("tls-peers") }));
         }
         Ok(tls)
@@ -182,6 +222,13 @@ impl NodeTls {
     #[must_use]
     pub fn is_for_peers(&self) -> bool {
         self.peers.is_some() && !self.peer_policy.is_tls_optional
+    }
+
+    /// Whether only holders of a trusted certificate can open links.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn authenticates_peers(&self) -> bool {
+        self.is_for_peers() && !self.are_peers_unverified
     }
 
     /// Whether a link should be opened in plain text after [`Self::connect_to_peer`] has failed like this.
@@ -268,7 +315,7 @@ impl NodeTls {
         address: &str,
     ) -> io::Result<Option<Session>> {
         let Some(side) = &self.peers else { return Ok(None) };
-        let config = side.configs.current().outgoing.clone().expect("`peer_configs` sets it");
+        let config = side.configs.current().outgoing.clone().expect("peers have one");
         Handshake::new(io, side.workers.clone(), &side.explainer, drop)
             .connect(config, address)
             .await
@@ -276,7 +323,7 @@ impl NodeTls {
     }
 }
 
-fn client_configs(contents: &Contents) -> Result<Configs, TlsError> {
+fn client_configs(contents: &Contents, rules: &Restrictions) -> Result<Configs, TlsError> {
     let (Some(own), Some(cert)) = (KeyPair::of(contents, Holder::Node)?, &contents.cert) else {
         return Err(TlsError::new("a server needs a certificate and a key"));
     };
@@ -290,11 +337,15 @@ fn client_configs(contents: &Contents) -> Result<Configs, TlsError> {
             path: ca.path.clone(),
             not_after: trust.not_after,
         });
-        verifier = Some(Verifier::new(trust, None));
+        verifier = Some(Arc::new(Verifier {
+            allowed: allowed_names("client", &rules.client_common_names, &rules.client_hosts)?,
+            revoked: Revoked::parse(contents.crl.as_ref())?,
+            ..Verifier::new(trust)
+        }));
     }
     let incoming = match verifier.clone() {
-        Some(verifier) => own.server_config(verifier, CLIENT_PROTOCOLS),
-        None => own.server_config(WebPkiClientVerifier::no_client_auth(), CLIENT_PROTOCOLS),
+        Some(verifier) => own.server_config(verifier, CLIENT_PROTOCOLS, &rules.protocols),
+        None => own.server_config(WebPkiClientVerifier::no_client_auth(), CLIENT_PROTOCOLS, &rules.protocols),
     };
     let warning = own.unverifiable().map(|fault| {
         let (file, fault) = (cert.path.display(), fault.describe(Holder::Node));
@@ -303,43 +354,75 @@ fn client_configs(contents: &Contents) -> Result<Configs, TlsError> {
     Ok(Configs { incoming, outgoing: None, verifier, warning, expiries })
 }
 
-fn peer_names(options: &NodeOptions, policy: &PeerPolicy) -> Result<PeerNames, TlsError> {
-    let allowed = policy.allowed_hosts.iter().map(|host| {
-        let invalid = |_| format!("--peer-cert-allowed-hostname: {host:?} is no host name or IP address");
+fn allowed_names(
+    side: &'static str,
+    common_names: &[String],
+    hosts: &[String],
+) -> Result<AllowedNames, TlsError> {
+    let hosts = hosts.iter().map(|host| {
+        let invalid = |_| format!("--{side}-cert-allowed-hostname: {host:?} is no host name or IP address");
         ServerName::try_from(host.trim_end_matches('.').to_owned()).map_err(invalid).map_err(TlsError::new)
     });
-    let hosts = options.addresses.iter().map(|address| server_name(address)).collect::<Result<_, _>>()?;
-    Ok(PeerNames {
-        hosts: Arc::new(RwLock::new(Hosts { names: hosts, may_be_outdated: false })),
-        allowed_common_names: policy.allowed_common_names.clone(),
-        allowed_hosts: allowed.collect::<Result<_, _>>()?,
-    })
+    let allowed_hosts = hosts.collect::<Result<_, _>>()?;
+    Ok(AllowedNames { side, allowed_common_names: common_names.to_vec(), allowed_hosts })
 }
 
-fn peer_configs(
-    contents: &Contents,
-    own_address: &str,
-    names: &PeerNames,
-    explainer: &Explainer,
-) -> Result<Configs, TlsError> {
-    let own = KeyPair::of(contents, Holder::Node)?;
-    let (Some(own), Some(cert), Some(ca)) = (own, &contents.cert, &contents.ca) else {
-        return Err(TlsError::new("links need a certificate, a key and a CA"));
-    };
-    let verifier = Verifier::new(Trust::parse(ca)?, Some(names.clone()));
+/// The settings for links that are not in files.
+struct PeerRules {
+    own_host: ServerName<'static>,
+    members: NodeHosts,
+    allowed: AllowedNames,
+    explainer: Arc<Explainer>,
+    rules: Restrictions,
+}
+
+impl PeerRules {
+    fn configs(&self, contents: &Contents) -> Result<Configs, TlsError> {
+        let own = KeyPair::of(contents, Holder::Node)?;
+        let (Some(own), Some(cert), Some(ca)) = (own, &contents.cert, &contents.ca) else {
+            return Err(TlsError::new("links need a certificate, a key and a CA"));
+        };
+        let separate = contents.client_cert.as_ref().zip(contents.client_key.as_ref());
+        let separate = separate.map(|(cert, key)| KeyPair::parse(cert, key, Holder::Node)).transpose()?;
+        let (client, client_cert) =
+            (separate.as_ref().unwrap_or(&own), contents.client_cert.as_ref().unwrap_or(cert));
+        let subject_of = |pair: &KeyPair| Some(Certificate::parse(presented(pair).leaf).ok()?.subject);
+        let verifier = Arc::new(Verifier {
+            members: Some(Arc::clone(&self.members)),
+            allowed: self.allowed.clone(),
+            revoked: Revoked::parse(contents.crl.as_ref())?,
+            client_subject: separate.as_ref().and_then(subject_of),
+            accepts_all: self.rules.are_peers_unverified,
+            ..Verifier::new(Trust::parse(ca)?)
+        });
+        // As the other nodes will check them. Their lists of names and revocations are unknown here.
+        if !verifier.accepts_all {
+            let reason = |fault| format!("the peer certificate {}", self.explainer.fault(&fault));
+            verifier.check_server(presented(&own), &self.own_host).map_err(|it| cert.error(reason(it)))?;
+            verifier
+                .check_chain(presented(client), Purpose::Client)
+                .map_err(|it| client_cert.error(reason(it)))?;
+        }
+        let expiry = |setting, path: &PathBuf, not_after| Expiry { setting, path: path.clone(), not_after };
+        let mut expiries = vec![
+            expiry("peer_cert_file", &cert.path, own.not_after),
+            expiry("peer_trusted_ca_file", &ca.path, verifier.trust.not_after),
+        ];
+        expiries.extend(
+            separate.as_ref().map(|it| expiry("peer_client_cert_file", &client_cert.path, it.not_after)),
+        );
+        let protocols = &self.rules.protocols;
+        Ok(Configs {
+            incoming: own.server_config(Arc::<Verifier>::clone(&verifier), &[PEER_PROTOCOL], protocols),
+            outgoing: Some(client_config(Arc::clone(&verifier), Some(client), PEER_PROTOCOL, protocols)),
+            verifier: Some(verifier),
+            warning: None,
+            expiries,
+        })
+    }
+}
+
+fn presented(own: &KeyPair) -> Presented<'_> {
     let (chain, now) = (&own.certified.cert, UnixTime::since_unix_epoch(Duration::from_secs(now())));
-    let presented = Presented { leaf: &chain[0], intermediates: &chain[1..], now };
-    let checked = verifier.check_own(presented, &server_name(own_address)?);
-    checked.map_err(|fault| cert.error(format!("the peer certificate {}", explainer.fault(&fault))))?;
-    let not_after = verifier.trust.not_after;
-    Ok(Configs {
-        incoming: own.server_config(Arc::<Verifier>::clone(&verifier), &[PEER_PROTOCOL]),
-        outgoing: Some(client_config(Arc::clone(&verifier), Some(&own), PEER_PROTOCOL)),
-        verifier: Some(verifier),
-        warning: None,
-        expiries: vec![
-            Expiry { setting: "peer_cert_file", path: cert.path.clone(), not_after: own.not_after },
-            Expiry { setting: "peer_trusted_ca_file", path: ca.path.clone(), not_after },
-        ],
-    })
+    Presented { leaf: &chain[0], intermediates: &chain[1..], now }
 }

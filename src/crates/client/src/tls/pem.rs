@@ -2,18 +2,30 @@
 //! the sections.
 
 use distribkv_base::input::text::without_mark;
-use rustls::pki_types::pem::{Error, PemObject as _};
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::pki_types::pem::{Error, PemObject};
+use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
 
 /// The first bytes of binary certificates and keys: an ASN.1 sequence.
 const DER_PREFIX: &[u8] = &[0x30];
 
 /// All certificates of a file; at least one.
 pub(super) fn certificates(bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
+    sections(bytes, "certificate")
+}
+
+fn sections<T: PemObject>(bytes: &[u8], kind: &str) -> Result<Vec<T>, String> {
     let text = normalized(bytes)?;
-    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
+    let found: Result<Vec<_>, _> = T::pem_slice_iter(text.as_bytes()).collect();
     let found = found.and_then(|found| if found.is_empty() { Err(Error::NoItemsFound) } else { Ok(found) });
-    found.map_err(|error| describe(&error, "certificate", &text))
+    found.map_err(|error| describe(&error, kind, &text))
+}
+
+/// The revocation lists of a file; at least one. etcd has them in binary form.
+pub(super) fn revocation_lists(bytes: &[u8]) -> Result<Vec<CertificateRevocationListDer<'static>>, String> {
+    if bytes.starts_with(DER_PREFIX) {
+        return Ok(vec![bytes.to_vec().into()]);
+    }
+    sections(bytes, "revocation list")
 }
 
 /// The first private key of a file: PKCS#1, PKCS#8 or SEC1.

@@ -4,6 +4,9 @@
 //! therefore not enough for a peer: its certificate must also be a valid server certificate for the host of a
 //! node, and have one of the allowed names. Both ends of a link check the names.
 //!
+//! If the nodes have separate client certificates, these need not be valid for servers. One without a host
+//! needs an allowed name, or the subject of this node's own.
+//!
 //! A node that reaches no leader may have missed new members. If it has a list of allowed names, that alone
 //! decides meanwhile.
 
@@ -18,6 +21,7 @@ use webpki::EndEntityCert;
 
 use super::certificate::Certificate;
 use super::fault::{Fault, Fix, SUPPORTED_KEYS};
+use super::revocation::Revoked;
 use super::trust::{Presented, Purpose, Trust};
 
 /// The hosts of the members. They change with the members.
@@ -29,31 +33,31 @@ pub(super) struct Hosts {
 
 pub(super) type NodeHosts = Arc<RwLock<Hosts>>;
 
-/// The names that identify a node. An empty list of allowed names allows all.
-#[derive(Clone, Debug)]
-pub(super) struct PeerNames {
-    pub(super) hosts: NodeHosts,
+/// The names that a certificate may have. An empty list allows all.
+#[derive(Clone, Debug, Default)]
+pub(super) struct AllowedNames {
+    /// `peer` or `client`, as in the flags.
+    pub(super) side: &'static str,
     pub(super) allowed_common_names: Vec<String>,
     pub(super) allowed_hosts: Vec<ServerName<'static>>,
 }
 
-impl PeerNames {
-    fn may_be_member(&self, leaf: &CertificateDer<'_>) -> bool {
-        let hosts = self.hosts.read().unwrap_or_else(PoisonError::into_inner);
-        let has_list = !self.allowed_common_names.is_empty() || !self.allowed_hosts.is_empty();
-        (has_list && hosts.may_be_outdated) || hosts.names.iter().any(|host| has_host(leaf, host))
+impl AllowedNames {
+    fn has_list(&self) -> bool {
+        !self.allowed_common_names.is_empty() || !self.allowed_hosts.is_empty()
     }
 
-    fn check_allowed(&self, leaf: &CertificateDer<'_>) -> Result<(), Fault> {
+    fn check(&self, leaf: &CertificateDer<'_>) -> Result<(), Fault> {
+        let side = self.side;
         let name = Certificate::parse(leaf).ok().and_then(|leaf| leaf.common_name).unwrap_or_default();
         if !self.allowed_common_names.is_empty() && !self.allowed_common_names.contains(&name) {
-            let cause = format!("has the common name {name:?}, which is not in --peer-cert-allowed-cn");
+            let cause = format!("has the common name {name:?}, which is not in --{side}-cert-allowed-cn");
             return Err(Fault::new(cause, Fix::Unknown));
         }
         if !self.allowed_hosts.is_empty() && !self.allowed_hosts.iter().any(|host| has_host(leaf, host)) {
             let names = alt_names(leaf).join(", ");
             let cause =
-                format!("has no name in --peer-cert-allowed-hostname: its subjectAltName has [{names}]");
+                format!("has no name in --{side}-cert-allowed-hostname: its subjectAltName has [{names}]");
             return Err(Fault::new(cause, Fix::Unknown));
         }
         Ok(())
@@ -64,29 +68,39 @@ impl PeerNames {
 #[derive(Debug)]
 pub(super) struct Verifier {
     pub(super) trust: Trust,
-    peers: Option<PeerNames>,
-    algorithms: WebPkiSupportedAlgorithms,
+    /// Only for peers.
+    pub(super) members: Option<NodeHosts>,
+    pub(super) allowed: AllowedNames,
+    pub(super) revoked: Revoked,
+    /// The subject of this node's separate certificate for outgoing links.
+    pub(super) client_subject: Option<Vec<u8>>,
+    /// Whether links are only encrypted, because each node has signed its own certificate.
+    pub(super) accepts_all: bool,
+    pub(super) algorithms: WebPkiSupportedAlgorithms,
 }
 
 impl Verifier {
-    pub(super) fn new(trust: Trust, peers: Option<PeerNames>) -> Arc<Self> {
+    /// Accepts the certificates of these CAs.
+    pub(super) fn new(trust: Trust) -> Self {
         let algorithms = rustls::crypto::aws_lc_rs::default_provider().signature_verification_algorithms;
-        Arc::new(Self { trust, peers, algorithms })
+        let (members, allowed, revoked, client_subject) = Default::default();
+        Self { trust, members, allowed, revoked, client_subject, accepts_all: false, algorithms }
     }
 
-    /// Checks the chain of this node, which runs on `host`, as the other nodes will. Their lists of allowed
-    /// names are unknown here.
-    pub(super) fn check_own(
+    pub(super) fn check_chain(
         &self,
-        own: Presented<'_>,
+        presented: Presented<'_>,
+        purpose: Purpose,
+    ) -> Result<(), CertificateError> {
+        self.trust.verify(presented, purpose, self.algorithms.all)
+    }
+
+    pub(super) fn check_server(
+        &self,
+        presented: Presented<'_>,
         host: &ServerName<'_>,
     ) -> Result<(), CertificateError> {
-        self.check_server(own, host)?;
-        self.trust.verify(own, Purpose::Client, self.algorithms.all)
-    }
-
-    fn check_server(&self, presented: Presented<'_>, host: &ServerName<'_>) -> Result<(), CertificateError> {
-        self.trust.verify(presented, Purpose::Server, self.algorithms.all)?;
+        self.check_chain(presented, Purpose::Server)?;
         if has_host(presented.leaf, host) {
             return Ok(());
         }
@@ -95,19 +109,46 @@ impl Verifier {
     }
 
     fn check_client(&self, presented: Presented<'_>) -> Result<(), CertificateError> {
-        self.trust.verify(presented, Purpose::Client, self.algorithms.all)?;
-        let Some(peers) = &self.peers else { return Ok(()) };
-        let is_node = peers.may_be_member(presented.leaf)
-            && self.trust.verify(presented, Purpose::Server, self.algorithms.all).is_ok();
-        if !is_node {
+        self.check_chain(presented, Purpose::Client)?;
+        if self.members.as_ref().is_some_and(|members| !self.is_node(presented, members)) {
             return Err(CertificateError::ApplicationVerificationFailure);
         }
-        Ok(peers.check_allowed(presented.leaf)?)
+        self.check_lists(presented)
+    }
+
+    fn is_node(&self, presented: Presented<'_>, members: &NodeHosts) -> bool {
+        let hosts = members.read().unwrap_or_else(PoisonError::into_inner);
+        let (leaf, has_list) = (presented.leaf, self.allowed.has_list());
+        let is_member =
+            (has_list && hosts.may_be_outdated) || hosts.names.iter().any(|it| has_host(leaf, it));
+        drop(hosts);
+        match &self.client_subject {
+            Some(own) => {
+                is_member
+                    || has_list
+                    || Certificate::parse(leaf).is_ok_and(|it| it.common_name.is_some() && it.subject == *own)
+            }
+            None => is_member && self.check_chain(presented, Purpose::Server).is_ok(),
+        }
+    }
+
+    fn check_lists(&self, presented: Presented<'_>) -> Result<(), CertificateError> {
+        self.revoked.check(presented)?;
+        Ok(self.allowed.check(presented.leaf)?)
     }
 }
 
 fn has_host(leaf: &CertificateDer<'_>, host: &ServerName<'_>) -> bool {
     EndEntityCert::try_from(leaf).is_ok_and(|leaf| leaf.verify_is_valid_for_subject_name(host).is_ok())
+        || has_short_wildcard(leaf, host)
+}
+
+/// webpki skips a wildcard before a single label, such as `*.etcd`. Go accepts it.
+fn has_short_wildcard(leaf: &CertificateDer<'_>, host: &ServerName<'_>) -> bool {
+    let ServerName::DnsName(name) = host else { return false };
+    let domain = name.as_ref().split_once('.').map(|(_, domain)| domain);
+    let Some(domain) = domain.filter(|it| !it.is_empty() && !it.contains('.')) else { return false };
+    alt_names(leaf).iter().any(|name| name.eq_ignore_ascii_case(&format!("DNS:*.{domain}")))
 }
 
 fn alt_names(leaf: &CertificateDer<'_>) -> Vec<String> {
@@ -130,9 +171,10 @@ impl ServerCertVerifier for Verifier {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        self.check_server(Presented { leaf, intermediates, now }, host)?;
-        if let Some(peers) = &self.peers {
-            peers.check_allowed(leaf).map_err(CertificateError::from)?;
+        let presented = Presented { leaf, intermediates, now };
+        if !self.accepts_all {
+            self.check_server(presented, host)?;
+            self.check_lists(presented)?;
         }
         Ok(ServerCertVerified::assertion())
     }
@@ -173,7 +215,9 @@ impl ClientCertVerifier for Verifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        self.check_client(Presented { leaf, intermediates, now })?;
+        if !self.accepts_all {
+            self.check_client(Presented { leaf, intermediates, now })?;
+        }
         Ok(ClientCertVerified::assertion())
     }
 

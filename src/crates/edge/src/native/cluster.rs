@@ -59,7 +59,7 @@ pub(crate) async fn problems<E: Env, S: Store>(
     let problems =
         readings.problems().map(|(it, text)| v1::Problem { name: it.name().into(), text }).collect();
     let tls = edge.inner.tls.borrow();
-    let peers_unprotected = (tls.is_for_clients() || !edge.access().is_off()) && !tls.is_for_peers();
+    let peers_unprotected = (tls.is_for_clients() || !edge.access().is_off()) && !tls.authenticates_peers();
     let io = distribkv_env::backend::Backend::of_process().name().into();
     encode(edge, &v1::ProblemsResponse { problems, peers_unprotected, io })
 }
