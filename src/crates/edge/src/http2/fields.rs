@@ -35,6 +35,11 @@ pub struct RequestFields {
 }
 
 impl RequestFields {
+    /// Sets the value of `grpc-timeout`.
+    pub(crate) fn set_timeout(&mut self, text: &str) {
+        self.timeout = Some(parse_timeout(text.as_bytes()).ok_or_else(|| text.into()));
+    }
+
     /// Whether these are valid headers of a request.
     pub(super) fn is_request(&self) -> bool {
         !self.is_malformed && self.has_scheme && self.is_post.is_some() && self.path.is_some()

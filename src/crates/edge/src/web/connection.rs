@@ -72,7 +72,10 @@ impl<IO: AsyncRead + AsyncWrite + Unpin, E: Env, S: Store> Connection<'_, IO, E,
             Ok(Some(request)) => request,
             Err(BadRequest { code, reason }) => return self.refuse(code, reason).await,
         };
-        if self.role != Role::Metrics && gateway::has_path(&request.path) {
+        if self.role != Role::Metrics
+            && !edge.inner.web.is_gateway_off.get()
+            && gateway::has_path(&request.path)
+        {
             return self.use_gateway(&request).await;
         }
         let response = routes::respond(edge, &self.client, self.role, &request).await;

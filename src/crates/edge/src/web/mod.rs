@@ -46,6 +46,7 @@ pub(super) struct Web {
     /// One reference for each connection, plus this one.
     slots: Rc<()>,
     source: OnceCell<Box<dyn Source>>,
+    is_gateway_off: std::cell::Cell<bool>,
 }
 
 impl Web {
@@ -82,6 +83,12 @@ impl<E: Env, S: Store> Edge<E, S> {
     /// The edge has a source already.
     pub fn set_source(&self, source: impl Source + 'static) {
         assert!(self.inner.web.source.set(Box::new(source)).is_ok(), "an edge has one source");
+    }
+
+    /// Sets whether HTTP connections may use the JSON gateway. By default they may.
+    #[doc(hidden)]
+    pub fn set_gateway(&self, is_on: bool) {
+        self.inner.web.is_gateway_off.set(!is_on);
     }
 
     /// Adds the metrics of this edge to a scrape.

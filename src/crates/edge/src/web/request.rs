@@ -30,6 +30,9 @@ pub struct Request {
     pub(super) has_origin: bool,
     /// Whether it has etcd's metadata `hasleader`.
     pub(super) requires_leader: bool,
+    /// The fields `Grpc-Metadata-Token` and `Grpc-Timeout`.
+    pub(super) token: Option<String>,
+    pub(super) timeout: Option<String>,
 }
 
 /// How the end of a request's body is found.
@@ -113,6 +116,8 @@ impl Request {
             expects_continue: head.version == Some(1) && has_value("expect", "100-continue"),
             has_origin: values("origin").next().is_some(),
             requires_leader: has_value("grpc-metadata-hasleader", "true"),
+            token: values("grpc-metadata-token").find(|token| !token.is_empty()).map(Into::into),
+            timeout: values("grpc-timeout").find(|timeout| !timeout.is_empty()).map(Into::into),
         }
     }
 

@@ -176,8 +176,12 @@ impl<E: Env, S: Store> Gateway<E, S> {
     /// Checks the caller. `None`: the call is refused, and its answers have the reason.
     async fn admit(&mut self, route: &'static Route, request: &Request) -> (Answers, Option<Accepted>) {
         let token = request.authorization.as_deref().map(|text| text.strip_prefix("Bearer ").unwrap_or(text));
+        let token = request.token.as_deref().or(token);
         let caller = self.callers.of(token.filter(|token| !token.is_empty()).map(Rc::from).as_ref());
         let mut headers = RequestFields::default();
+        if let Some(timeout) = &request.timeout {
+            headers.set_timeout(timeout);
+        }
         (headers.is_post, headers.is_grpc) = (Some(true), Some(true));
         (headers.path, headers.requires_leader) =
             (Some(route.grpc_path.as_str().into()), request.requires_leader);
@@ -208,6 +212,8 @@ impl<E: Env, S: Store> Gateway<E, S> {
             let (line, memory) = match next {
                 Ok(Some((line, memory))) => (line, Some(memory)),
                 Ok(None) => break,
+                // The last watcher has ended, and its own line has the reason.
+                Err(ReadError::Status(status)) if status.code() == Code::Cancelled => break,
                 Err(ReadError::Gone) => return false,
                 Err(ReadError::Status(status)) => (error_line(&status).into_bytes(), None),
             };
