@@ -325,6 +325,22 @@ catalog! {
     // The kernel interface
     /// Executors that use `io_uring`, and those that use `epoll`.
     Executors: Gauge distribkv_server_executors(io);
+
+    // Further names of etcd
+    /// 1, with the version of etcd that the API follows.
+    EtcdVersion: Max etcd_server_version(server_version);
+    /// 1, with its first two numbers.
+    EtcdClusterVersion: Max etcd_cluster_version(cluster_version);
+    /// 1, with the hexadecimal id of this member.
+    EtcdId: Max etcd_server_id(server_id);
+    /// Puts that this replica of the etcd keyspace has applied, also within a Txn.
+    EtcdPuts: Counter etcd_mvcc_put_total();
+    /// Deletes that it has applied, also within a Txn.
+    EtcdDeletes: Counter etcd_mvcc_delete_total();
+    /// Txns that it has applied.
+    EtcdTxns: Counter etcd_mvcc_txn_total();
+    /// Range calls to this node, and ranges within the applied Txns.
+    EtcdRanges: Counter etcd_mvcc_range_total();
 }
 
 #[cfg(test)]

@@ -25,6 +25,8 @@ impl Readings {
         for (metric, source) in OF_KEYSPACE {
             self.add(metric, &[], self.get(source, &[KEYSPACE]).unwrap_or(0));
         }
+        let ranges = self.get(Metric::CallsStarted, &["Range", "etcdserverpb.KV", "unary"]);
+        self.add(Metric::EtcdRanges, &[], ranges.unwrap_or(0));
         self.add(Metric::EtcdClientSentBytes, &[], self.total(Metric::SentBytes).unwrap_or(0));
         let fsync = self.histograms(Metric::FsyncSeconds).next().map(|(_, fsync)| fsync.clone());
         for metric in [Metric::EtcdFsyncSeconds, Metric::EtcdBackendCommitSeconds] {

@@ -110,6 +110,11 @@ fn measure_replicas<E: Env>(
             totals.add(Metric::CompactedRevision, state.compacted().0);
             totals.add(Metric::EtcdSizeBytes, state.stored_bytes().max(state.bytes()).max(1));
             totals.add(Metric::Leases, state.leases().len() as u64);
+            let operations = state.operations();
+            totals.add(Metric::EtcdPuts, operations.puts);
+            totals.add(Metric::EtcdDeletes, operations.deletes);
+            totals.add(Metric::EtcdTxns, operations.txns);
+            totals.add(Metric::EtcdRanges, operations.ranges);
         }
         for follower in replica.measure(totals) {
             let lag = status.commit_index.0.saturating_sub(follower.matched.0);

@@ -46,6 +46,7 @@ mod loading;
 mod limits;
 mod merge;
 mod meter;
+mod operations;
 mod page_counts;
 mod plan;
 mod query;

@@ -12,6 +12,7 @@ use super::apply::{Application, prefetch};
 use super::layers::retire;
 use super::ledger::Ledger;
 use super::merge::Snapshot;
+use super::operations::Operations;
 use super::query::QueryRun;
 use super::reader::{Reader, STEP_COST, Stop};
 use super::request::{Command, LeaseId, Query};
@@ -69,6 +70,7 @@ pub struct State {
     step_cost: usize,
     /// The cost of the entries since the last pause between two of them.
     batch_cost: usize,
+    operations: Operations,
 }
 
 impl State {
@@ -156,6 +158,7 @@ impl State {
             has_caller: true,
             step_cost: STEP_COST,
             batch_cost: 0,
+            operations: Operations::default(),
         }
     }
 
@@ -181,7 +184,16 @@ impl State {
             self.batch_cost += applying.cost;
             (self.applied, self.applying) = (index, None);
         }
+        if let Progress::Done(Ok(Answer::Op(result))) = &progress {
+            self.operations.count(result);
+        }
         progress
+    }
+
+    #[doc(hidden)]
+    #[must_use]
+    pub fn operations(&self) -> Operations {
+        self.operations
     }
 
     /// Sets whether anyone gets the answers of the next entries. If not, they lack their separate values.
