@@ -324,8 +324,8 @@ pub fn refused_text(
             )
         }
         Rejection::Settings { .. } => format!(
-            "{refuser} has other cluster settings: {}. --election-timeout-ms, --heartbeat-ms and lease_reads \
-             must be the same on all nodes. This node has {}",
+            "{refuser} has other cluster settings: {}. lease_reads must be the same on all nodes, and so \
+             must the timeouts with lease_reads, --recover or version 0.1. This node has {}",
             settings.other_differences(cluster, refuser).join(", "),
             cluster.agreement()
         ),

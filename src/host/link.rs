@@ -55,6 +55,9 @@ pub const HANDSHAKES_MAX: usize = 256;
 const HANDSHAKE_MIN: Duration = Duration::from_secs(1);
 const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
 
+/// The shortest election timeout that the settings allow.
+const ELECTION_MIN: Duration = Duration::from_millis(50);
+
 /// The capacity of the send buffer that is kept after a large frame.
 const OUT_BYTES_KEPT: usize = 1 << 20;
 
@@ -199,6 +202,8 @@ struct OpenLink<IO> {
     stream: IO,
     /// The hello of the receiving node, with its minor version.
     peer: Hello,
+    /// The time after which an empty frame is sent. The peer waits for three of its own election timeouts.
+    idle_max: Duration,
 }
 
 /// Keeps an outgoing link open forever: connects, sends the current hello, sends parcels, and reconnects
@@ -286,11 +291,20 @@ async fn open<E: Env, IO: AsyncRead + AsyncWrite + Unpin>(
         };
         match welcomed(by).await.ok_or_else(busy)? {
             Verdict::Welcome(_) => Ok(by),
+            // Only a node without read leases accepts other settings. If most do, this node is the wrong one.
+            Verdict::Rejected(Refusal { rejection: Rejection::Settings { ours, theirs }, .. }) => {
+                Err(LinkEnd::Refused(Refusal {
+                    rejection: Rejection::Settings { ours: theirs, theirs: ours },
+                    standing: by.standing,
+                    settings: links.settings.map(PeerSettings::without_lease_reads),
+                }))
+            }
             Verdict::Rejected(refusal) => Err(LinkEnd::PeerRefused(refusal.rejection)),
         }
     })
     .await?;
-    Ok(OpenLink { stream, peer })
+    let idle_max = if peer.settings == hello.settings { links.election } else { ELECTION_MIN };
+    Ok(OpenLink { stream, peer, idle_max })
 }
 
 /// Once the members have changed, a node refuses a hello that is meant for another.
@@ -310,7 +324,7 @@ async fn send_parcels<E: Env, IO: AsyncRead + AsyncWrite + Unpin>(
     link: OpenLink<IO>,
     waiting: &Signal,
 ) -> io::Error {
-    let OpenLink { stream, peer } = link;
+    let OpenLink { stream, peer, idle_max } = link;
     let (mut reader, mut writer) = tokio::io::split(stream);
     let watch = async {
         let mut byte = [0];
@@ -344,7 +358,7 @@ async fn send_parcels<E: Env, IO: AsyncRead + AsyncWrite + Unpin>(
                     break;
                 }
             }
-            or(waiting.wait(), links.env.sleep(links.election)).await;
+            or(waiting.wait(), links.env.sleep(idle_max)).await;
         }
     };
     or(watch, send).await

@@ -237,6 +237,9 @@ fn run_admission<E: Env>(
     let scrub_interval = (node.scrub_bytes_per_s > 0).then(|| Duration::from_secs(node.scrub_interval_s));
     let settings = AdmissionConfig { scrub_interval, planted: config.planted };
     let admission = Admission::with_starts(store, settings, config.starts.clone());
+    if !config.settings.cluster.lease_reads {
+        admission.allow_other_timeouts();
+    }
     let peers = Rc::new(RefCell::new(Peers::new(config.settings.cluster.clone())));
     let (running, config) = (admission.clone(), Arc::clone(config));
     env.spawn(async move {

@@ -58,10 +58,10 @@ const AFTER_HELP: &str = "Exit codes:
   20  refused by other nodes: different data directory, or an older copy of it
   21  `kvserver tune`: this host does not meet a requirement
 
-These settings must be the same on all nodes: --peers, --shards, --cluster-name, --election-timeout-ms,
---heartbeat-ms, lease_reads. Shards and name are fixed when the cluster is created, and `kvctl member`
-changes its nodes. To change one of the others, stop all nodes, then start all of them with the new value: a
-rolling change fails, because a node that the majority refuses exits with code 19.";
+These settings must be the same on all nodes: --peers, --shards, --cluster-name, lease_reads. Shards and
+name are fixed when the cluster is created, and `kvctl member` changes its nodes. Timeouts change by a rolling
+restart. To change lease_reads, or a timeout while it is on, stop all nodes first: a node that the majority
+refuses exits with code 19.";
 
 #[derive(Debug, Subcommand)]
 pub enum Command {
@@ -353,11 +353,10 @@ pub struct NodeArgs {
     /// info].
     #[arg(long, value_name = "LEVEL")]
     pub log_level: Option<String>,
-    /// Election timeout in milliseconds, or a duration such as 1s; the same on all nodes [default: 1000].
+    /// Election timeout in milliseconds, or a duration such as 1s [default: 1000].
     #[arg(long, value_name = "MS", value_parser = millis)]
     pub election_timeout_ms: Option<u64>,
-    /// Time between two heartbeats of a leader in milliseconds, or a duration such as 100ms; the same on all
-    /// nodes [default: 100].
+    /// Time between two heartbeats of a leader in milliseconds, or a duration such as 100ms [default: 100].
     #[arg(long, value_name = "MS", value_parser = millis)]
     pub heartbeat_ms: Option<u64>,
     /// Seconds after which an unused token expires, or a duration such as 10m [default: 3600].

@@ -216,9 +216,10 @@ impl Joiner {
     fn check(&self, invitation: &Invitation, id: NodeId) -> Result<(), Exit> {
         let Invitation { election_timeout_ms, heartbeat_ms, lease_reads, .. } = invitation;
         let own = &self.settings.cluster;
-        if (own.election_timeout_ms, own.heartbeat_ms, own.lease_reads)
-            != (*election_timeout_ms, *heartbeat_ms, *lease_reads)
-        {
+        let has_timeouts =
+            (own.election_timeout_ms, own.heartbeat_ms) == (*election_timeout_ms, *heartbeat_ms);
+        let needs_timeouts = own.lease_reads || self.recovery.is_some();
+        if own.lease_reads != *lease_reads || (needs_timeouts && !has_timeouts) {
             let text = format!(
                 "the cluster has other settings: use the profile of its nodes, or --election-timeout-ms \
                  {election_timeout_ms} --heartbeat-ms {heartbeat_ms} and lease_reads = {lease_reads}"

@@ -1,7 +1,7 @@
 //! Settings: their meaning, defaults, limits and sources.
 //!
 //! [`Cluster`] has the settings that must be the same on every node. Their hash is part of every hello, and a
-//! node with other values is refused. [`Node`] has the settings of one node. An invalid value is an error; it
+//! node with other values is refused, except for other timeouts without `lease_reads`. [`Node`] has the settings of one node. An invalid value is an error; it
 //! is never adjusted.
 //!
 //! The first source that has a setting wins: flags, the file of `--config`, the profile of `--profile`, the

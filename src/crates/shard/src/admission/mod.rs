@@ -154,6 +154,7 @@ struct Inner {
     /// Set when a refusal shows that the directory is an old copy.
     superseded: Option<Superseded>,
     is_entitled: bool,
+    allows_other_timeouts: bool,
     /// Whether every lane of the node exists durably.
     has_lanes: bool,
     queue: VecDeque<Work>,
@@ -201,6 +202,7 @@ impl<E: Env> Admission<E> {
                 ancestors: store.identity().ancestors.clone(),
                 superseded: None,
                 is_entitled,
+                allows_other_timeouts: false,
                 has_lanes: false,
                 queue: VecDeque::new(),
                 recorded_by: BTreeSet::new(),
@@ -222,6 +224,13 @@ impl<E: Env> Admission<E> {
         }
         admission.wake.raise();
         admission
+    }
+
+    /// Accepts nodes with other timeouts. Only read leases depend on them for safety. A node with leases
+    /// must not call this, and since a link needs both ends, all its peers then have its settings.
+    #[doc(hidden)]
+    pub fn allow_other_timeouts(&self) {
+        self.inner.borrow_mut().allows_other_timeouts = true;
     }
 
     /// Raised once this node may vote.
@@ -297,6 +306,11 @@ impl<E: Env> Admission<E> {
     /// The refusal of a hello that disagrees with this node's own; does not read the identity.
     fn disagreement(&self, hello: &Hello) -> Option<Verdict> {
         let inner = self.inner.borrow();
+        // The cluster id covers the shards, unless `--recover` has supplied it. Then only this hash does.
+        let is_recovering = |it: &Hello| it.standing == Standing::New && it.recovered_at.0 != 0;
+        let may_differ = inner.allows_other_timeouts && !is_recovering(hello) && !is_recovering(&inner.own());
+        let hello =
+            &Hello { settings: if may_differ { inner.own.settings } else { hello.settings }, ..*hello };
         inner.own.compare(hello, inner.members.as_deref()).map(|rejection| inner.rejected(rejection))
     }
 

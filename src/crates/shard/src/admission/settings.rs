@@ -49,6 +49,13 @@ impl PeerSettings {
         }
     }
 
+    /// The same settings without read leases.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn without_lease_reads(self) -> Self {
+        Self { lease_reads: false, ..self }
+    }
+
     /// Appends the encoded settings to `out`.
     pub fn encode(&self, out: &mut impl BufMut) {
         out.put_u32_le(self.shards);
