@@ -33,6 +33,11 @@ impl Connector {
         Self { timeout, tls, pending: RefCell::default() }
     }
 
+    /// Whether the next call continues an earlier attempt, whatever its address.
+    pub(super) fn is_pending(&self) -> bool {
+        self.pending.borrow().is_some()
+    }
+
     /// Opens a connection, including its TLS handshake. If TLS is optional and the other node answers that it
     /// has none, a second connection uses plain text. The caller limits the time.
     pub(super) async fn connect(&self, address: &str) -> io::Result<TcpIo> {

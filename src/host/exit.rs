@@ -103,7 +103,8 @@ impl Exit {
     pub fn removed(node: NodeId) -> Self {
         let text = format!(
             "node {node} was removed from its cluster, and its data directory may be deleted. To return, it \
-             needs `kvctl member add` and an empty directory"
+             needs `kvctl member add` and an empty directory (in etcd's words: the member has been \
+             permanently removed from the cluster)"
         );
         Self::Message { code: 0, text }
     }

@@ -6,7 +6,9 @@
 //!                                                                    ◄── verdict 68 B [ catalog ]
 //! invitation           "DKVJOIN1"                                    ──►
 //!                                                                    ◄── invitation
+//! move                 "DKVMOVE1" | hello 64 B | address              ──►
 //! catalog, invitation  length u32 | JSON
+//! address              length u32 | host:port
 //! ```
 //!
 //! A catalog follows the verdict only for the reason "members". Earlier versions know only the first form.
@@ -19,13 +21,14 @@ use distribkv_client::tls::{PLAIN_TEXT_ALERT, TlsError};
 use distribkv_shard::admission::{
     Greeting, HELLO_BYTES, Hello, Invitation, Refusal, Rejection, VERDICT_BYTES, Verdict,
 };
-use distribkv_shard::members::{CATALOG_BYTES_MAX, Catalog};
+use distribkv_shard::members::{CATALOG_BYTES_MAX, Catalog, address_of};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use crate::host::frame::MAGIC;
 
 const MAGIC_WITH_GREETING: [u8; 8] = *b"DKVLINK2";
 const MAGIC_OF_JOINER: [u8; 8] = *b"DKVJOIN1";
+const MAGIC_OF_MOVE: [u8; 8] = *b"DKVMOVE1";
 
 /// The size of the largest JSON text.
 const TEXT_BYTES_MAX: usize = 2 * CATALOG_BYTES_MAX;
@@ -34,6 +37,8 @@ const TEXT_BYTES_MAX: usize = 2 * CATALOG_BYTES_MAX;
 pub(super) enum Opening {
     Link(Hello, Option<Greeting>),
     Invitation,
+    /// The sender runs at this address.
+    Move(Hello, String),
 }
 
 impl Opening {
@@ -45,6 +50,9 @@ impl Opening {
                 [&MAGIC_WITH_GREETING[..], &hello.encode(), &to, &catalog].concat()
             }
             Self::Invitation => MAGIC_OF_JOINER.to_vec(),
+            Self::Move(hello, address) => {
+                [&MAGIC_OF_MOVE[..], &hello.encode(), &with_length(address.as_bytes())].concat()
+            }
         };
         send(stream, &bytes).await
     }
@@ -52,13 +60,20 @@ impl Opening {
     pub(super) async fn receive(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Self> {
         let magic = receive(stream).await?;
         match magic {
-            MAGIC | MAGIC_WITH_GREETING => {}
+            MAGIC | MAGIC_WITH_GREETING | MAGIC_OF_MOVE => {}
             MAGIC_OF_JOINER => return Ok(Self::Invitation),
             _ => return Err(invalid("the connection starts neither as HTTP/2 nor as a link")),
         }
         let hello = Hello::decode(&receive::<HELLO_BYTES>(stream).await?);
         if magic == MAGIC {
             return Ok(Self::Link(hello, None));
+        }
+        if magic == MAGIC_OF_MOVE {
+            let address = str::from_utf8(&receive_text(stream).await?).ok().and_then(address_of);
+            return Ok(Self::Move(
+                hello,
+                address.ok_or_else(|| invalid("the peer sent an invalid address"))?,
+            ));
         }
         let to = NodeId(u32::from_le_bytes(receive(stream).await?));
         Ok(Self::Link(hello, Some(Greeting { to, catalog: receive_catalog(stream).await? })))

@@ -125,6 +125,8 @@ pub struct Links<E: Env> {
     pub on_report: Rc<dyn Fn(Report)>,
     /// Describes the cluster to a node that wants to join.
     pub(super) invite: Option<Rc<dyn Fn() -> Invitation>>,
+    /// Receives the address of a node that has moved.
+    pub(super) on_move: Rc<dyn Fn(Hello, String)>,
     /// The number of incoming connections in the handshake.
     handshakes: Rc<Cell<usize>>,
 }
@@ -140,6 +142,7 @@ impl<E: Env> Links<E> {
             settings: None,
             on_report: Rc::new(drop),
             invite: None,
+            on_move: Rc::new(|_, _| ()),
             handshakes: Rc::default(),
         }
     }
@@ -180,6 +183,7 @@ impl<E: Env> Clone for Links<E> {
             settings: self.settings,
             on_report: Rc::clone(&self.on_report),
             invite: self.invite.clone(),
+            on_move: Rc::clone(&self.on_move),
             handshakes: Rc::clone(&self.handshakes),
         }
     }
@@ -392,17 +396,24 @@ pub async fn serve_incoming<E: Env, IO: AsyncRead + AsyncWrite + Unpin>(
     ended
 }
 
-/// Reads the hello and answers it with the verdict of admission. `None`: the peer only wanted an invitation.
+/// Reads the hello and answers it with the verdict of admission. `None`: the peer wanted no link.
 async fn receive_hello<E: Env>(
     links: &Links<E>,
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     judge: impl AsyncFn(Hello) -> Option<Verdict>,
 ) -> Result<Option<(Hello, Verdict)>, LinkEnd> {
-    let Opening::Link(hello, greeting) = Opening::receive(stream).await? else {
-        if let Some(invite) = &links.invite {
-            handshake::send_invitation(stream, &invite()).await?;
+    let (hello, greeting) = match Opening::receive(stream).await? {
+        Opening::Link(hello, greeting) => (hello, greeting),
+        Opening::Invitation => {
+            if let Some(invite) = &links.invite {
+                handshake::send_invitation(stream, &invite()).await?;
+            }
+            return Ok(None);
         }
-        return Ok(None);
+        Opening::Move(hello, address) => {
+            (links.on_move)(hello, address);
+            return Ok(None);
+        }
     };
     let verdict = match links.runner.greet(&hello, greeting) {
         Some(rejection) => {

@@ -40,6 +40,7 @@ pub mod mesh;
 pub mod monitor;
 pub mod node;
 pub mod open;
+mod moves;
 mod outgoing;
 pub mod peers;
 pub mod readiness;

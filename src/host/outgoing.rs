@@ -7,10 +7,11 @@ use std::rc::Rc;
 
 use distribkv_base::ids::{CoreId, NodeId};
 use distribkv_client::tls::NodeTls;
+use distribkv_edge::members::Members;
 use distribkv_env::Env;
 use distribkv_env::ring::RingEnv;
 use distribkv_env::signal::Signal;
-use distribkv_shard::members::Member;
+use distribkv_shard::members::{Member, address_of};
 use distribkv_shard::route::place::system_group;
 use futures_lite::future::or;
 
@@ -18,6 +19,7 @@ use crate::host::connector::Connector;
 use crate::host::link::{self, LinkStatus, Links, Outgoing};
 use crate::host::mesh::Question;
 use crate::host::monitor::Monitor;
+use crate::host::moves::Moves;
 use crate::host::node::NodeCore;
 use crate::host::traffic::Metered;
 
@@ -31,6 +33,8 @@ pub(super) struct OutgoingLinks {
     pub(super) links: Links<RingEnv>,
     pub(super) monitor: Monitor<RingEnv>,
     pub(super) tls: NodeTls,
+    pub(super) founders: Members,
+    pub(super) moves: Moves,
 }
 
 impl OutgoingLinks {
@@ -85,22 +89,40 @@ impl OutgoingLinks {
         closed
     }
 
+    /// The addresses at which a node may be. Until the members change, the catalog has only the first one.
+    fn addresses(&self, of: NodeId) -> Vec<String> {
+        let catalog = self.node.runner.members();
+        let mut all: Vec<_> = catalog.node(of).into_iter().flat_map(Member::addresses).collect();
+        let founder = self.founders.get(of, self.node.identity.node).filter(|_| !catalog.is_activated());
+        let further = founder.into_iter().flat_map(|it| it.peer_urls).filter_map(|url| address_of(&url));
+        for address in further.chain(self.moves.address_of(of)) {
+            if !all.contains(&address) {
+                all.push(address);
+            }
+        }
+        all
+    }
+
     async fn keep(&self, to: NodeId) {
-        let Self { node, links, monitor, tls } = self;
+        let Self { node, links, monitor, tls, .. } = self;
         let (ancestors, waiting) = (node.identity.ancestors.clone(), node.mesh.link_signal(to));
         let outgoing = Outgoing { to, hello: || node.hello(), ancestors, waiting };
         // After each failure, the next of the member's addresses is tried.
         let failures = Cell::new(0usize);
+        let connector = Connector::new(links.election * 3, tls.clone());
         let on_news = |news| {
-            failures.set(failures.get().wrapping_add(usize::from(news != LinkStatus::Up)));
+            let has_failed = news != LinkStatus::Up && !connector.is_pending();
+            failures.set(failures.get().wrapping_add(has_failed.into()));
+            if news == LinkStatus::Up && node.core == CoreId(0) {
+                // Start scripts of etcd wait for these words.
+                tracing::info!(peer = %to, "established TCP streaming connection with remote peer");
+            }
             monitor.link_changed(to, &news);
             node.mesh.report_link(to, news);
         };
-        let connector = Connector::new(links.election * 3, tls.clone());
         let traffic = Rc::new(OnceCell::from(monitor.traffic(to)));
         let connect = async || {
-            let all: Vec<_> =
-                node.runner.members().node(to).into_iter().flat_map(Member::addresses).collect();
+            let all = self.addresses(to);
             let address = all.get(failures.get() % all.len().max(1)).ok_or(io::ErrorKind::NotFound)?;
             Ok(Metered::new(links.env.clone(), connector.connect(address).await?, Rc::clone(&traffic)))
         };

@@ -44,6 +44,7 @@ use crate::host::join::Contacts;
 use crate::host::link::{self, Links};
 use crate::host::mesh::{MeshEnds, Question, mesh};
 use crate::host::monitor::Monitor;
+use crate::host::moves::{self, Moves};
 use crate::host::node::NodeCore;
 use crate::host::open::memory_bytes;
 use crate::host::open::{self, NodeConfig};
@@ -126,6 +127,7 @@ struct Shared {
     members: Members,
     own: Advertised,
     contacts: Vec<String>,
+    moves: Moves,
     results: mpsc::Sender<CoreResult>,
 }
 
@@ -180,6 +182,7 @@ pub fn run_on(
         members,
         own,
         contacts,
+        moves: Moves::default(),
         results: sender,
     });
     let threads = start_cores(&shared, placements, listeners, stop_signal)?;
@@ -427,7 +430,10 @@ impl ServingCore {
         let monitor = self.monitor.clone();
         links.on_report = Rc::new(move |report| monitor.receive(report));
         let (config, node) = (Arc::clone(&self.shared.node), self.node.clone());
-        links.invite = Some(Rc::new(move || config.invitation(&node.identity, &node.runner.members())));
+        let invite = Rc::new(move || config.invitation(&node.identity, &node.runner.members()));
+        links.invite = Some(invite.clone());
+        let (moves, own) = (self.shared.moves.clone(), self.node.identity.node);
+        links.on_move = Rc::new(move |hello, address| moves.record(&hello, address, own, &invite()));
         links
     }
 
@@ -436,12 +442,16 @@ impl ServingCore {
         let (tls, contacts) = (self.shared.options.tls.clone(), &self.shared.contacts);
         if self.node.core == CoreId(0) {
             self.env.spawn(Contacts::new(contacts, &tls).refresh(self.env.clone(), self.node.runner.clone()));
+            let address = self.shared.own.address.clone();
+            self.env.spawn(moves::announce(self.env.clone(), self.node.clone(), tls.clone(), address));
         }
         let links = OutgoingLinks {
             node: self.node.clone(),
             links: self.links(),
             monitor: self.monitor.clone(),
             tls,
+            founders: self.shared.members.clone(),
+            moves: self.shared.moves.clone(),
         };
         self.env.spawn(links.run(contacts.clone()));
     }

@@ -1,6 +1,7 @@
 //! Finds the cluster of a node that its settings do not describe: in its data directory once the members have
 //! changed, or from a member if the directory is empty.
 
+use std::net::ToSocketAddrs as _;
 use std::time::Duration;
 
 use distribkv::host::cluster_file::{self, has_identity};
@@ -69,8 +70,21 @@ pub fn find_own_address(settings: &Settings, topology: &mut Topology) -> Result<
         *address = settings.listen().to_owned();
     } else if !own.is_at(address) && address == PEER_ADDRESS_DEFAULT {
         *address = own.started_address();
+    } else if let Some(listed) = other_spelling(address, own.addresses().collect()) {
+        *address = listed;
     }
     Ok(())
+}
+
+/// The only listed address that resolves like `own`, if that is not listed itself. Blocks.
+fn other_spelling(own: &str, mut listed: Vec<String>) -> Option<String> {
+    if listed.iter().any(|address| are_same(address, own)) {
+        return None;
+    }
+    let resolve = |address: &str| address.to_socket_addrs().into_iter().flatten();
+    let own: Vec<_> = resolve(own).collect();
+    listed.retain(|address| resolve(address).any(|resolved| own.contains(&resolved)));
+    listed.pop().filter(|_| listed.is_empty())
 }
 
 /// Takes the cluster and the id from a locked data directory that has them. Returns whether the node has to
@@ -150,19 +164,28 @@ impl Joiner {
     }
 
     async fn ask_and_create(&mut self, env: &RingEnv, tls: &NodeTls, announce: Announce) -> Result<(), Exit> {
-        let (contacts, address) =
-            (Contacts::new(&self.topology.contacts, tls), self.topology.own.address.clone());
+        let contacts = Contacts::new(&self.topology.contacts, tls);
         let (mut printed, mut repeats, mut questions_left) = (String::new(), 0, QUESTIONS_ABOUT_STARTED);
         loop {
             let answer = contacts.ask(env).await;
-            // Until the members change, these settings describe the cluster, also to nodes of earlier
-            // versions.
+            if let Ok(Invitation { catalog, .. }) = &answer {
+                let unstarted = catalog
+                    .listed()
+                    .filter(|it| !catalog.has_started(it) || it.is_at(&self.topology.own.address));
+                let (own, listed) =
+                    (self.topology.own.address.clone(), unstarted.flat_map(|it| it.addresses()).collect());
+                self.topology.own.address =
+                    env.offload(move || other_spelling(&own, listed).unwrap_or(own)).await;
+            }
+            let address = self.topology.own.address.clone();
+            // Until the members change, these settings describe a cluster that was not restored, also to nodes
+            // of earlier versions.
+            let is_as_founded =
+                |it: &Invitation| !it.catalog.is_activated() && it.catalog.cluster().0 == it.origin;
             if self.topology.origin == Origin::Existing
                 && self.recovery.is_some()
                 && self.settings.cluster.peers.len() > 1
-                && answer
-                    .as_ref()
-                    .map_or_else(|it| it.may_be_earlier_version, |it| !it.catalog.is_activated())
+                && answer.as_ref().map_or_else(|it| it.may_be_earlier_version, is_as_founded)
             {
                 return Ok(());
             }

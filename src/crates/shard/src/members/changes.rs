@@ -157,6 +157,10 @@ impl Catalog {
         if let Some(other) = self.listed().find(|it| replaces.is_some() && it.replaces == replaces) {
             return Err(ChangeError::BeingReplaced { by: other.id });
         }
+        // Commands accept an id in place of a name. A node with etcd's settings may still name itself so.
+        if !add.name.is_empty() && add.name.bytes().all(|byte| byte.is_ascii_digit()) {
+            return Err(ChangeError::InvalidName);
+        }
         self.check_name(&add.name, add.replaces)?;
         let addresses = self.check_urls(&add.peer_urls, add.replaces)?;
         // An updated member runs at its previous address until it restarts.
@@ -277,9 +281,7 @@ impl Catalog {
 
     /// `except` may have the name already.
     fn check_name(&self, name: &str, except: Option<NodeId>) -> Result<(), ChangeError> {
-        // Commands accept an id in place of a name.
-        let is_number = !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_digit());
-        if name.len() > NAME_BYTES_MAX || name.contains(char::is_control) || is_number {
+        if name.len() > NAME_BYTES_MAX || name.contains(char::is_control) {
             return Err(ChangeError::InvalidName);
         }
         let others = self.listed().filter(|it| Some(it.id) != except && it.state != State::Leaving);
