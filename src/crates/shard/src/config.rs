@@ -152,9 +152,9 @@ pub struct Node {
     /// catch up or to repair damage. A higher value restores replicas sooner, but takes more capacity from
     /// this node, its peers and the network. 1 to 256. Default 1.
     pub fetches_at_once_max: u64,
-    /// The rate at which a new member fetches its first snapshot of a group, in bytes per second. Later
-    /// fetches have no limit, so that it catches up under any load. 0 (no limit), or 1 MiB to 1 TiB. Default
-    /// 32 MiB.
+    /// The highest rate at which a new member fetches its first snapshot of a group, in bytes per second. It
+    /// slows down to 32 MiB while the source answers late. Later fetches have no limit, so that it catches up
+    /// under any load. 0 (no limit, and no slowing), or 1 MiB to 1 TiB. Default 1 GiB.
     pub join_bytes_per_s: u64,
     /// The number of entries that the log keeps although the shard's table includes them, so that a follower
     /// need not fetch the table after a short outage. 0 to 1,000,000. Default 4096.
@@ -279,7 +279,7 @@ impl Default for Node {
             snapshot_interval_s: 30,
             snapshots_at_once_max: 4,
             fetches_at_once_max: 1,
-            join_bytes_per_s: 32 << 20,
+            join_bytes_per_s: 1 << 30,
             snapshot_keep_entries: 4096,
             auto_compaction_mode: CompactionMode::Periodic,
             auto_compaction_retention: "0".into(),

@@ -168,8 +168,9 @@ impl<'a, E: Env> CoreTables<'a, E> {
         let is_new = members.member(self.config.node()).is_some_and(|own| !own.state.may_vote())
             && replica.machine().table_end() == Index(0);
         let rate = Some(self.config.snapshots.join_bytes_per_s).filter(|rate| is_new && *rate > 0);
+        let part_time = rate.map(|rate| Duration::from_nanos(PART_BYTES_MAX as u64 * 1_000_000_000 / rate));
         Some(Fetch {
-            part_time: rate.map(|rate| Duration::from_nanos(PART_BYTES_MAX as u64 * 1_000_000_000 / rate)),
+            pace: part_time.map(crate::tables::join_pace::JoinPace::new).into(),
             shard,
             from: offer.from,
             index_min,

@@ -113,7 +113,7 @@ impl<E: Env> Runner<E> {
                 return receiver.finish().await.map(|()| receiver);
             }
             next = PartRequest { generation: named.generation, offset, ..next };
-            self.env.sleep(fetch.part_time.unwrap_or(fetch.settings.part_rest)).await;
+            self.env.sleep(fetch.pace.get().map_or(fetch.settings.part_rest, |pace| pace.part_time())).await;
         }
     }
 
@@ -185,14 +185,18 @@ impl<E: Env> Runner<E> {
             };
             // With a limited rate, the parts are spread evenly: a burst would delay the calls of clients.
             let rest = fetch.settings.part_rest;
-            let parts = fetch
-                .part_time
+            let (part_time, began) = (fetch.pace.get().map(|pace| pace.part_time()), self.env.now());
+            let parts = part_time
                 .map_or(PARTS_MAX, |time| (rest.div_duration_f32(time) as usize).clamp(1, PARTS_MAX));
-            let due = fetch.part_time.map(|time| self.env.now() + time * parts as u32);
+            let due = part_time.map(|time| began + time * parts as u32);
             let requests: Vec<_> =
                 (first..named.bytes).step_by(PART_BYTES_MAX).take(parts).map(request).collect();
-            for request in requests {
-                match request.await {
+            for (number, request) in requests.into_iter().enumerate() {
+                let answer = request.await;
+                if number == 0 {
+                    fetch.pace.set(fetch.pace.get().map(|pace| pace.after(self.env.now().since(began))));
+                }
+                match answer {
                     Some(part) if part.named.generation == 0 => return Err(FetchError::NoTable(fetch.from)),
                     Some(part) => receiver.accept(named, &part).await?,
                     None => break,

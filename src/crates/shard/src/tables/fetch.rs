@@ -35,7 +35,6 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 use std::rc::Rc;
-use std::time::Duration;
 
 use distribkv_base::ids::{Index, NodeId, ShardId};
 use distribkv_env::{BLOCK_BYTES, Env, File, OpenMode};
@@ -66,8 +65,8 @@ pub(crate) struct Fetch<E: Env> {
     pub(crate) index_min: Index,
     pub(crate) lane: Lane<E>,
     pub(crate) settings: Snapshots,
-    /// If the rate is limited: the time for each part.
-    pub(crate) part_time: Option<Duration>,
+    /// Only for the first snapshot of a new member.
+    pub(crate) pace: std::cell::Cell<Option<super::join_pace::JoinPace>>,
     /// The configuration of the shard's state machine.
     pub(crate) kv: kv::Config,
     pub(crate) group: GroupKind,
@@ -317,7 +316,12 @@ impl<'a, E: Env> Receiver<'a, E> {
         file.check_header(&index, &file.part(0, PAGE_BYTES).await?)?;
         let table = SharedTable { file: Rc::new(file), index: Rc::new(index) };
         // A read has two parts, and costs the peer nothing.
-        let pause = self.fetch.part_time.map_or(self.fetch.settings.rest, |time| time / 2);
+        let pause = self
+            .fetch
+            .pace
+            .get()
+            .map(|pace| pace.part_time())
+            .map_or(self.fetch.settings.rest, |time| time / 2);
         check_blocks(&table, async || self.env.sleep(pause).await).await
     }
 

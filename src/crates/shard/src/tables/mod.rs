@@ -23,6 +23,7 @@ mod config;
 pub(crate) mod fetch;
 pub(crate) mod file;
 mod group_files;
+pub(crate) mod join_pace;
 pub mod listing;
 pub mod load;
 mod memory;
