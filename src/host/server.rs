@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use distribkv_base::ids::{CoreId, NodeId};
+use distribkv_base::ids::{CoreId, LaneId, NodeId};
 use distribkv_client::tls::NodeTls;
 use distribkv_edge::access::NodeAccess;
 use distribkv_edge::connection::accept::Listeners;
@@ -498,6 +498,14 @@ impl ServingCore {
             };
             report_ready_with(&env, (&node, &service), reasons, &shared.node.settings, options.announce)
                 .await;
+            let dir = shared.node.settings.data_dir();
+            let lanes = (0..node.identity.lanes).map(|lane| dir.join(open::lane_dir(LaneId(lane)))).collect();
+            // Only the tools for etcd copy a running node.
+            if shared.own.name.is_some()
+                && let Err(error) = blocking(|| distribkv_env::copies::watch(lanes)).await
+            {
+                tracing::info!(%error, "cannot use inotify: a copy of the running node may miss files");
+            }
         });
     }
 }

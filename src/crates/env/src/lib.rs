@@ -32,6 +32,7 @@ pub mod signal;
 pub mod stages;
 pub mod ring;
 pub mod backend;
+pub mod copies;
 mod epoll;
 mod file;
 mod pool;
@@ -142,6 +143,10 @@ pub trait Env: Clone + 'static {
     async fn sync_dir(&self, dir: &Path) -> io::Result<()>;
     /// The free bytes on the file system of a directory, at this moment.
     async fn free_bytes(&self, dir: &Path) -> io::Result<u64>;
+    /// Whether another process seems to copy the data directory, so that files should keep their names.
+    fn is_being_copied(&self) -> bool {
+        false
+    }
 }
 
 /// An open file. Positions and lengths of writes are multiples of [`BLOCK_BYTES`]; reads have no such

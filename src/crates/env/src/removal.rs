@@ -92,6 +92,7 @@ impl Waiting {
 ///
 /// The errors of `std::fs::remove_file`.
 pub(super) fn remove(path: &Path) -> io::Result<()> {
+    crate::copies::note_own(path);
     let file = OpenOptions::new().write(true).open(path);
     std::fs::remove_file(path)?;
     if let Ok(file) = file

@@ -120,6 +120,10 @@ impl Env for RingEnv {
         let dir = dir.to_path_buf();
         blocking(move || disk::free_bytes(&dir)).await
     }
+
+    fn is_being_copied(&self) -> bool {
+        crate::copies::is_running()
+    }
 }
 
 /// The names in a directory, sorted. A name that is not UTF-8 is an error, because none of our files has

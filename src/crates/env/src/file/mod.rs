@@ -148,6 +148,7 @@ impl Span {
 
 /// Opens or creates a file, still without `O_DIRECT`. Blocks.
 fn open_buffered(path: &Path, mode: OpenMode) -> io::Result<fs::File> {
+    crate::copies::note_own(path);
     let is_new = matches!(mode, OpenMode::Create | OpenMode::CreateDurable);
     let mut options = fs::OpenOptions::new();
     options.read(true).write(mode != OpenMode::Read).create_new(is_new).mode(0o640);

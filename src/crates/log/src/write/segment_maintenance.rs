@@ -20,6 +20,7 @@
 //! - A damaged segment is kept until every shard has repaired its loss.
 //! - A file is created only if no released one is kept for reuse, so there are never more files than segments
 //!   were needed at once.
+//! - The exception is a copy of the directory: while it runs, unused files keep their names.
 //! - A manifest change that failed on a full disk is retried before anything but the removal of tables.
 //! - Preallocation uses a tenth of the disk's time, and more only if the current segment fills up faster.
 //!   Other tasks run between its pieces.
@@ -58,6 +59,9 @@ const PAUSE_MAX: Duration = Duration::from_millis(100);
 
 /// The most replaced tables that are removed between two other tasks.
 const REMOVALS_MAX: usize = 8;
+
+/// The pause between two checks whether a copy of the directory has ended.
+const COPY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 enum Task {
     Wait,
@@ -178,6 +182,11 @@ impl<E: Env> Maintenance<E> {
         self.shared.has_failed() || self.shared.phase.get() >= Phase::Written
     }
 
+    /// Whether unused files are neither removed nor recycled, because `cp -r` would fail.
+    fn keeps_files(&self) -> bool {
+        self.shared.env.is_being_copied() && self.shared.position.borrow().space() != Space::Short
+    }
+
     fn next_task(&self) -> Task {
         if self.is_over() {
             return Task::End;
@@ -187,7 +196,8 @@ impl<E: Env> Maintenance<E> {
         if !self.shared.tables.borrow().is_empty() {
             return Task::EnterTables;
         }
-        if self.shared.segments.borrow().has_surplus() {
+        let keeps_files = self.keeps_files();
+        if !keeps_files && self.shared.segments.borrow().has_surplus() {
             return Task::Discard;
         }
         let is_short = self.shared.position.borrow().space() == Space::Short;
@@ -201,9 +211,10 @@ impl<E: Env> Maintenance<E> {
         let idle = match self.next_spare_task() {
             Task::Pause(time) if wants_spare => Task::Pause(time),
             chore if wants_spare => return chore,
+            _ if keeps_files => Task::Pause(COPY_CHECK_INTERVAL),
             _ => Task::Wait,
         };
-        let idle = if self.replaced.is_empty() { idle } else { Task::RemoveTables };
+        let idle = if self.replaced.is_empty() || keeps_files { idle } else { Task::RemoveTables };
         let Some((id, end)) = unneeded.filter(|_| !is_closing) else { return idle };
         let lost = self.shared.index.borrow().states_in(id);
         let lost = if self.shared.config.planted.is(PlantedBug::HardStateLostWithSegment) {
@@ -264,8 +275,8 @@ impl<E: Env> Maintenance<E> {
     /// Recycles a released file as the next spare, or begins to preallocate a new one.
     async fn begin_spare(&mut self) -> Result<(), LogFailure> {
         let shared = Rc::clone(&self.shared);
+        let free = if self.keeps_files() { None } else { shared.segments.borrow_mut().take_recyclable() };
         let manifest = &mut self.file.manifest;
-        let free = shared.segments.borrow_mut().take_recyclable();
         let id = manifest.take_segment_id();
         let salt = shared.config.salt(shared.env.random());
         let place = Place { lane: manifest.lane, segment: id, salt };
@@ -378,6 +389,7 @@ impl<E: Env> Maintenance<E> {
         self.replaced.extend(replaced.map(|name| self.shared.dir.join(name)));
         match self.released.take() {
             Some(id) => self.dispose_released(id).await,
+            None if self.keeps_files() => Ok(()),
             None => self.remove_tables().await,
         }
     }
@@ -406,6 +418,10 @@ impl<E: Env> Maintenance<E> {
         self.shared.batch_cache.borrow_mut().evict_segment(id);
         self.rewritten_for = None;
         let is_kept = self.shared.segments.borrow_mut().release(id);
+        if !is_kept && self.keeps_files() {
+            self.replaced.push_back(self.shared.path(id));
+            return Ok(());
+        }
         if is_kept { Ok(()) } else { self.remove(&self.shared.path(id)).await }
     }
 
