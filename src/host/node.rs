@@ -238,7 +238,9 @@ fn run_admission<E: Env>(
     let settings = AdmissionConfig { scrub_interval, planted: config.planted };
     let admission = Admission::with_starts(store, settings, config.starts.clone());
     if !config.settings.cluster.lease_reads {
-        admission.allow_other_timeouts();
+        let mut with_leases = config.settings.cluster.clone();
+        with_leases.lease_reads = true;
+        admission.allow_other_timeouts(crate::host::open::stable_hash(&with_leases.agreement()));
     }
     let peers = Rc::new(RefCell::new(Peers::new(config.settings.cluster.clone())));
     let (running, config) = (admission.clone(), Arc::clone(config));

@@ -154,7 +154,8 @@ struct Inner {
     /// Set when a refusal shows that the directory is an old copy.
     superseded: Option<Superseded>,
     is_entitled: bool,
-    allows_other_timeouts: bool,
+    /// Set if peers may have other timeouts: the hash that the own settings would have with read leases.
+    hash_with_leases: Option<u64>,
     /// Whether every lane of the node exists durably.
     has_lanes: bool,
     queue: VecDeque<Work>,
@@ -202,7 +203,7 @@ impl<E: Env> Admission<E> {
                 ancestors: store.identity().ancestors.clone(),
                 superseded: None,
                 is_entitled,
-                allows_other_timeouts: false,
+                hash_with_leases: None,
                 has_lanes: false,
                 queue: VecDeque::new(),
                 recorded_by: BTreeSet::new(),
@@ -229,8 +230,8 @@ impl<E: Env> Admission<E> {
     /// Accepts nodes with other timeouts. Only read leases depend on them for safety. A node with leases
     /// must not call this, and since a link needs both ends, all its peers then have its settings.
     #[doc(hidden)]
-    pub fn allow_other_timeouts(&self) {
-        self.inner.borrow_mut().allows_other_timeouts = true;
+    pub fn allow_other_timeouts(&self, hash_with_leases: u64) {
+        self.inner.borrow_mut().hash_with_leases = Some(hash_with_leases);
     }
 
     /// Raised once this node may vote.
@@ -308,7 +309,9 @@ impl<E: Env> Admission<E> {
         let inner = self.inner.borrow();
         // The cluster id covers the shards, unless `--recover` has supplied it. Then only this hash does.
         let is_recovering = |it: &Hello| it.standing == Standing::New && it.recovered_at.0 != 0;
-        let may_differ = inner.allows_other_timeouts && !is_recovering(hello) && !is_recovering(&inner.own());
+        let may_differ = inner.hash_with_leases.is_some_and(|hash| hash != hello.settings)
+            && !is_recovering(hello)
+            && !is_recovering(&inner.own());
         let hello =
             &Hello { settings: if may_differ { inner.own.settings } else { hello.settings }, ..*hello };
         inner.own.compare(hello, inner.members.as_deref()).map(|rejection| inner.rejected(rejection))
