@@ -73,7 +73,15 @@ async fn auth(clerk: &Clerk, command: AuthCommand) -> Result<Outcome, Failure> {
                 Ok(_) | Err(Failure::Client(Error::ChangeRequest { .. })) => {}
                 Err(failure) => return Err(failure),
             }
-            clerk.change_auth(async |auth| auth.auth_enable(pb::AuthEnableRequest {}).await).await?;
+            let guarded = || {
+                let mut request = tonic::Request::new(pb::AuthEnableRequest {});
+                request.metadata_mut().insert(
+                    "distribkv-require-root-login",
+                    tonic::metadata::MetadataValue::from_static("true"),
+                );
+                request
+            };
+            clerk.change_auth(async |auth| auth.auth_enable(guarded()).await).await?;
         }
         AuthCommand::Disable => {
             clerk.change_auth(async |auth| auth.auth_disable(pb::AuthDisableRequest {}).await).await?;
@@ -93,6 +101,9 @@ async fn user(clerk: &Clerk, command: UserCommand) -> Result<Outcome, Failure> {
     match command {
         UserCommand::Add { name, no_password } => {
             let (name, password) = if no_password { (name, String::new()) } else { with_new_password(name)? };
+            if !no_password {
+                distribkv_state::auth::check_password(&password).map_err(Failure::Password)?;
+            }
             let options = Some(authpb::UserAddOptions { no_password });
             let request = pb::AuthUserAddRequest { name, password, options, ..Default::default() };
             clerk.change_auth(async |auth| auth.user_add(request.clone()).await).await?;

@@ -53,7 +53,8 @@ pub(super) async fn answer<E: Env, S: Store>(
         }
         AuthCall::UserAdd => {
             let (pb::AuthUserAddRequest { name, password, options, .. }, held) = message.decode()?;
-            let has_password = !options.is_some_and(|options| options.no_password);
+            // In etcd, an empty password allows no login either.
+            let has_password = !password.is_empty() && !options.is_some_and(|options| options.no_password);
             let password = if has_password { Some(service.hash(password).await?) } else { None };
             (Change::AddUser { user: name, password }, held)
         }
@@ -177,7 +178,9 @@ impl<E: Env, S: Store> Service<'_, E, S> {
 
     /// The first step shows that every node is running and can enforce the policy. Older versions cannot.
     async fn enable(&self, _: pb::AuthEnableRequest) -> Result<Response, Status> {
-        let has_root_certificate = self.call.caller.client().common_name.as_deref() == Some(ROOT);
+        // Tools for etcd enable access control first, and give root a certificate afterwards.
+        let has_root_certificate =
+            !self.call.requires_root_login || self.call.caller.client().common_name.as_deref() == Some(ROOT);
         let prepare = Change::PrepareEnable { has_root_certificate };
         let prepared =
             self.store().change(&prepare, |policy| self.require_root(policy)).await.map_err(of_access)?;

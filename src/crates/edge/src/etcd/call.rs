@@ -43,6 +43,7 @@ pub(crate) struct Call<'a, E: Env, S: Store> {
     pub(crate) deadline: Option<Instant>,
     /// Whether the client sent `hasleader`.
     pub(crate) requires_leader: bool,
+    pub(crate) requires_root_login: bool,
     pub(crate) caller: Caller,
 }
 

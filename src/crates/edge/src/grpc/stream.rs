@@ -65,18 +65,28 @@ pub(crate) struct Unchecked {
     reply: Reply,
     deadline: Option<Instant>,
     requires_leader: bool,
+    requires_root_login: bool,
     caller: Caller,
 }
 
 impl Unchecked {
     fn admitted<E: Env, S: Store>(self, edge: &Edge<E, S>, budget: &Budget) -> Accepted {
-        let Self { method, body, encoding, reply, deadline, requires_leader, caller } = self;
+        let Self { method, body, encoding, reply, deadline, requires_leader, requires_root_login, caller } =
+            self;
         let mut deframer = Deframer::new(budget.clone(), edge.limits().message_bytes_max, encoding);
         if let Method::Etcd(_) = method {
             budget.widen();
             deframer.set_limit(edge.inner.options.etcd.message_bytes_max(), etcd::error::message_too_large);
         }
-        Accepted { method, messages: Messages::new(body, deframer), reply, deadline, requires_leader, caller }
+        Accepted {
+            method,
+            messages: Messages::new(body, deframer),
+            reply,
+            deadline,
+            requires_leader,
+            requires_root_login,
+            caller,
+        }
     }
 }
 
@@ -89,6 +99,7 @@ pub(crate) struct Accepted {
     pub(crate) deadline: Option<Instant>,
     /// Whether the client sent `hasleader`.
     requires_leader: bool,
+    requires_root_login: bool,
     pub(crate) caller: Caller,
 }
 
@@ -163,8 +174,17 @@ pub(crate) fn accept<E: Env, S: Store>(
     let reply = Reply::new(sender, timer);
     match check(edge, found.map(|(method, _)| method), headers) {
         Ok((method, deadline, encoding)) => {
-            let requires_leader = headers.requires_leader;
-            let stream = Unchecked { method, body, encoding, reply, deadline, requires_leader, caller };
+            let RequestFields { requires_leader, requires_root_login, .. } = *headers;
+            let stream = Unchecked {
+                method,
+                body,
+                encoding,
+                reply,
+                deadline,
+                requires_leader,
+                requires_root_login,
+                caller,
+            };
             Ok(match edge.access().admits_at_once(&stream.caller, method) {
                 true => Opened::Admitted(stream.admitted(edge, budget)),
                 false => Opened::Waiting(Box::new(stream)),
@@ -238,7 +258,15 @@ pub(crate) async fn serve<E: Env, S: Store>(edge: &Edge<E, S>, budget: &Budget, 
         Opened::Admitted(accepted) => Some(accepted),
         Opened::Waiting(stream) => Box::pin(admit_late(edge, budget, *stream)).await,
     };
-    let Some(Accepted { method, mut messages, mut reply, deadline, requires_leader, caller }) = accepted
+    let Some(Accepted {
+        method,
+        mut messages,
+        mut reply,
+        deadline,
+        requires_leader,
+        requires_root_login,
+        caller,
+    }) = accepted
     else {
         return;
     };
@@ -256,7 +284,7 @@ pub(crate) async fn serve<E: Env, S: Store>(edge: &Edge<E, S>, budget: &Budget, 
     match method {
         Method::Unary(unary) => serve_unary(edge, budget, &caller, unary, messages, reply, deadline).await,
         Method::Etcd(method) => {
-            let call = Call { edge, budget, method, deadline, requires_leader, caller };
+            let call = Call { edge, budget, method, deadline, requires_leader, requires_root_login, caller };
             Box::pin(etcd::serve(call, method, messages, reply)).await;
         }
         Method::Scan => {

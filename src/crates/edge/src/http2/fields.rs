@@ -22,6 +22,8 @@ pub struct RequestFields {
     pub content_length: Option<u64>,
     /// Whether `hasleader` is true: an etcd client wants an error instead of waiting for a leader.
     pub requires_leader: bool,
+    /// Whether `distribkv-require-root-login` is true: AuthEnable has to fail if root could not log in.
+    pub(crate) requires_root_login: bool,
     /// `token`, or else `authorization`, without the prefix `Bearer `.
     pub token: Option<Rc<str>>,
     /// The size of the header list, as defined by HTTP/2.
@@ -70,6 +72,7 @@ impl HeaderFields for RequestFields {
             b"token" => Name::Token,
             b"authorization" => Name::Authorization,
             b"hasleader" => Name::HasLeader,
+            b"distribkv-require-root-login" => Name::RootLogin,
             b"te" => Name::Te,
             b"connection" | b"keep-alive" | b"proxy-connection" | b"transfer-encoding" | b"upgrade" | b"" => {
                 Name::Forbidden
@@ -113,7 +116,8 @@ impl HeaderFields for RequestFields {
             Name::HasLeader if value == b"true" => ParsedField::RequiresLeader,
             Name::Te if value == b"trailers" => ParsedField::Ignored,
             Name::Te | Name::Forbidden => ParsedField::Malformed,
-            Name::HasLeader | Name::Other => ParsedField::Ignored,
+            Name::RootLogin if value == b"true" => ParsedField::RequiresRootLogin,
+            Name::HasLeader | Name::RootLogin | Name::Other => ParsedField::Ignored,
         }
     }
 
@@ -139,6 +143,7 @@ impl HeaderFields for RequestFields {
             ParsedField::Token(token) => self.token = Some(Rc::clone(token)),
             ParsedField::Authorization(token) => _ = self.token.get_or_insert_with(|| Rc::clone(token)),
             ParsedField::RequiresLeader => self.requires_leader = true,
+            ParsedField::RequiresRootLogin => self.requires_root_login = true,
             ParsedField::Malformed => self.is_malformed = true,
             ParsedField::Ignored => {}
         }
@@ -157,6 +162,7 @@ pub enum Name {
     Encoding,
     Timeout,
     HasLeader,
+    RootLogin,
     Token,
     Authorization,
     Te,
@@ -177,6 +183,7 @@ pub enum ParsedField {
     Encoding(Rc<str>),
     Timeout(Result<Duration, Rc<str>>),
     RequiresLeader,
+    RequiresRootLogin,
     Token(Rc<str>),
     Authorization(Rc<str>),
     Malformed,
