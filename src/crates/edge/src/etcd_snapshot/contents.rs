@@ -28,6 +28,8 @@ pub enum HashCheck {
     Required,
     /// It is accepted. A file that has one is still verified.
     Optional,
+    /// The entries are hashed in place of the file, whose pages differ after each run of etcdutl.
+    OfEntries,
 }
 
 /// The progress of [`Contents::read`].
@@ -63,7 +65,9 @@ impl Contents {
         mut on_step: impl FnMut(Step),
     ) -> Result<Self, SnapshotError> {
         let mut tree = TreeReader::open(read, length)?;
-        let hash = verify(read, length, check, &mut on_step)?;
+        let mut entries = (check == HashCheck::OfEntries).then(|| Context::new(&SHA256));
+        let hash =
+            if entries.is_some() { [0; HASH_BYTES] } else { verify(read, length, check, &mut on_step)? };
         let (leases, policy, keys) = Default::default();
         let mut contents = Self { hash, revision: Revision(1), leases, policy, keys };
         let buckets = tree.buckets()?;
@@ -81,8 +85,18 @@ impl Contents {
                 _ => continue,
             };
             tree.visit(bucket, |entry| {
+                if let Some(hash) = entries.as_mut().filter(|_| bucket.key != schema::META) {
+                    for part in [&entry.key, &entry.value] {
+                        hash.update(&(part.len() as u64).to_le_bytes());
+                        hash.update(part);
+                    }
+                }
                 add(&mut contents, &entry).map(|()| on_step(Step::Read(contents.revision)))
             })?;
+        }
+        if let Some(mut hash) = entries {
+            hash.update(&contents.revision.0.to_le_bytes());
+            contents.hash = finish(hash);
         }
         contents.check_limits()?;
         contents.complete_policy()?;

@@ -6,6 +6,7 @@
 //! | `tree_reader`, `tree_writer` | visits the entries of a file; writes a file in one direction |
 //! | `schema` | etcd's buckets and their values |
 //! | `contents`, `writer` | the keys, leases, users and roles of a file, in both directions |
+//! | `restored_log` | the log beside a database that etcdutl has restored |
 //! | `roles` | the grants that mean something else in etcd |
 //!
 //! The only crate for bbolt maps the file and trusts its pages, and cannot write to a stream. Here every
@@ -13,6 +14,7 @@
 
 mod contents;
 mod page;
+mod restored_log;
 mod roles;
 mod schema;
 mod tree_reader;
@@ -21,6 +23,7 @@ mod writer;
 
 pub use contents::{Contents, HashCheck, Step};
 pub use page::{MAGIC_END, is_snapshot};
+pub use restored_log::{LOG_START_BYTES, RestoredLog};
 pub use tree_reader::{ReadAt, SnapshotError};
 pub(crate) use writer::{Plan, SnapshotWriter};
 
