@@ -14,7 +14,11 @@ pub(super) fn validate(node: &Node) -> Result<(), Invalid> {
     let peer_auth = ("--peer-client-cert-auth", node.peer_client_cert_auth);
     let common_names = ("--peer-cert-allowed-cn", &node.peer_cert_allowed_cn);
     let hosts = ("--peer-cert-allowed-hostname", &node.peer_cert_allowed_hostname);
-    for (setting, names) in [common_names, hosts] {
+    let client_names = ("--client-cert-allowed-cn", &node.client_cert_allowed_cn);
+    let client_hosts = ("--client-cert-allowed-hostname", &node.client_cert_allowed_hostname);
+    let outgoing_cert = ("--peer-client-cert-file", node.peer_client_cert_file.is_some());
+    let outgoing_key = ("--peer-client-key-file", node.peer_client_key_file.is_some());
+    for (setting, names) in [common_names, hosts, client_names, client_hosts] {
         if names.iter().any(String::is_empty) {
             return Err(invalid(setting, "has an empty name"));
         }
@@ -24,6 +28,13 @@ pub(super) fn validate(node: &Node) -> Result<(), Invalid> {
         (key, cert),
         (ca, cert),
         (auth, ca),
+        (("--client-crl-file", node.client_crl_file.is_some()), ca),
+        ((client_names.0, !client_names.1.is_empty()), ca),
+        ((client_hosts.0, !client_hosts.1.is_empty()), ca),
+        (("--peer-crl-file", node.peer_crl_file.is_some()), peer_ca),
+        (outgoing_cert, outgoing_key),
+        (outgoing_key, outgoing_cert),
+        (outgoing_cert, peer_cert),
         (peer_cert, peer_key),
         (peer_cert, peer_ca),
         (peer_key, peer_cert),
