@@ -60,6 +60,9 @@ pub struct NodeConfig {
     pub recovery: Option<LostDirectory>,
     /// The planted bug.
     pub planted: Planted,
+    /// The password with which access control is turned on, if there is no user root yet.
+    #[doc(hidden)]
+    pub first_root_password: Option<String>,
     /// Permits for work that only a limited number of cores may do at the same time.
     permits: NodePermits,
     budget: MemoryBudget,
@@ -84,6 +87,7 @@ impl NodeConfig {
             cores,
             recovery: None,
             planted: Planted::NONE,
+            first_root_password: None,
             permits,
             budget,
             members,

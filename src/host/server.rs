@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use distribkv_base::ids::{CoreId, LaneId, NodeId};
 use distribkv_client::tls::NodeTls;
-use distribkv_edge::access::NodeAccess;
+use distribkv_edge::access::{NodeAccess, create_root};
 use distribkv_edge::connection::accept::Listeners;
 use distribkv_edge::connection::port::Port;
 use distribkv_edge::connection::transport::TcpIo;
@@ -172,7 +172,9 @@ pub fn run_on(
     let (sender, results) = mpsc::channel();
     options.starting.0.store(placements.len(), Ordering::SeqCst);
     let access = NodeAccess::new(Duration::from_secs(node.settings.node.auth_token_ttl_s));
-
+    if node.first_root_password.is_some() {
+        access.expect_root();
+    }
     let memory = ClientMemory::of_node(memory_bytes(&node.settings), placements.len());
     let shared = Arc::new(Shared {
         node: Arc::new(node),
@@ -338,6 +340,7 @@ impl ServingCore {
     async fn serve(self, stop_signal: Option<Notification>, listeners: CoreListeners) -> Result<(), Exit> {
         let edge = self.new_edge();
         edge.set_tls(self.shared.options.tls.clone());
+        edge.set_gateway(self.shared.node.settings.node.enable_grpc_gateway);
         edge.set_source(self.monitor.clone());
         let measured = edge.clone();
         let pools = stop_signal.is_some().then(|| self.shared.memory.clone());
@@ -419,6 +422,16 @@ impl ServingCore {
             access: Arc::clone(&self.shared.access),
             has_peer_authentication: self.shared.options.tls.authenticates_peers(),
         };
+        if let Some(password) =
+            self.shared.node.first_root_password.clone().filter(|_| self.node.core == CoreId(0))
+        {
+            self.env.spawn(create_root(
+                self.env.clone(),
+                store.clone(),
+                Arc::clone(&self.shared.access),
+                password,
+            ));
+        }
         poller.start(self.shared.options.new_root_password.clone());
     }
 
@@ -493,6 +506,9 @@ impl ServingCore {
             };
             let reasons = async || {
                 let mut reasons = monitor.unready_reasons().await;
+                if shared.access.awaits_root() {
+                    reasons.push("ETCD_ROOT_PASSWORD turns on access control once all nodes run".into());
+                }
                 reasons.extend(is_publishing().then(|| "its client URLs are not published yet".to_owned()));
                 reasons
             };

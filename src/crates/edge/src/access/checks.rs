@@ -15,6 +15,7 @@ use super::error::AccessError;
 use super::freshness::{Freshness, Waiters};
 use super::methods::Requirement;
 use super::node::{NodeAccess, NodePolicy, Stored};
+use crate::etcd::method::EtcdMethod;
 use crate::grpc::method::Method;
 
 /// Access control of one core.
@@ -144,7 +145,11 @@ impl Access {
     fn admit_by(&self, caller: &Caller, method: Method) -> Result<(), AccessError> {
         let (node_policy, requirement) = (self.node_policy(), Requirement::of(method));
         match (&*node_policy, requirement) {
-            (_, Requirement::Nothing) | (NodePolicy::Known(_), Requirement::Policy) => Ok(()),
+            (_, Requirement::Nothing) => Ok(()),
+            _ if self.node.awaits_root() => Err(AccessError::UnknownPolicy),
+            (NodePolicy::Known(_), Requirement::Policy) => Ok(()),
+            // The scripts that set the password list the members without it.
+            _ if matches!(method, Method::Etcd(EtcdMethod::MemberList)) && self.node.expects_root() => Ok(()),
             // Every policy permits this.
             (NodePolicy::Missing, Requirement::Status)
                 if caller.client().common_name.as_deref() == Some(ROOT) =>

@@ -25,6 +25,7 @@
 mod caller;
 mod checks;
 mod error;
+mod first_root;
 mod freshness;
 mod methods;
 mod node;
@@ -36,6 +37,7 @@ mod tokens;
 pub(super) use caller::{Caller, Callers};
 pub(super) use checks::Access;
 pub use error::AccessError;
+pub use first_root::create_root;
 pub(super) use freshness::{Freshness, admit_late, wait_for_policy};
 pub use node::{NodeAccess, NodePolicy, Stored};
 pub(super) use passwords::Login;

@@ -38,6 +38,9 @@ pub enum NodePolicy {
 pub struct NodeAccess {
     /// Whether access control is off, and cannot be enabled without a confirmation from this process.
     is_off: AtomicBool,
+    /// Whether the node was started with a password for root, and whether it still waits for its effect.
+    expects_root: AtomicBool,
+    awaits_root: AtomicBool,
     node_policy: watch::Sender<NodePolicy>,
     passwords: Passwords,
     changing: Mutex<()>,
@@ -64,6 +67,8 @@ impl NodeAccess {
         let node_policy = watch::Sender::new(NodePolicy::Loading);
         Arc::new(Self {
             is_off: AtomicBool::new(false),
+            expects_root: AtomicBool::new(false),
+            awaits_root: AtomicBool::new(false),
             node_policy,
             passwords: Passwords::new(),
             changing: Mutex::default(),
@@ -103,7 +108,7 @@ impl NodeAccess {
             let is_proven =
                 consistency == Consistency::Linearizable || newest.written_at == Revision(0) || self.is_off();
             let is_off = match newest.policy.mode {
-                Mode::Off => is_proven,
+                Mode::Off => is_proven && !self.awaits_root(),
                 Mode::Enabling => self.planted.is(PlantedBug::EnablingTakenForOff),
                 Mode::On => false,
             };
@@ -118,6 +123,26 @@ impl NodeAccess {
     /// The policy that the node enforces, if it knows one.
     pub fn policy(&self) -> Option<Stored> {
         if let NodePolicy::Known(stored) = self.node_policy() { Some(stored) } else { None }
+    }
+
+    /// Admits no call until [`create_root`](super::create_root) has ended. Only before the node starts.
+    #[doc(hidden)]
+    pub fn expect_root(&self) {
+        self.expects_root.store(true, Ordering::SeqCst);
+        self.awaits_root.store(true, Ordering::SeqCst);
+    }
+
+    pub(super) fn expects_root(&self) -> bool {
+        self.expects_root.load(Ordering::SeqCst)
+    }
+
+    #[doc(hidden)]
+    pub fn awaits_root(&self) -> bool {
+        self.awaits_root.load(Ordering::SeqCst)
+    }
+
+    pub(super) fn end_wait_for_root(&self) {
+        self.awaits_root.store(false, Ordering::SeqCst);
     }
 
     /// A new key for signing tokens.
