@@ -35,7 +35,7 @@ use crate::host::open::stable_hash;
 /// Writes the settings that the cluster id is made of, and the guard against etcd, if the directory does not
 /// have them yet. A running node needs neither, so a failure is only logged.
 pub fn write_or_warn(dir: &Path, cluster: &Cluster) {
-    if let Err(error) = etcd_guard::write(dir) {
+    if let Err(error) = etcd_guard::write(etcd_guard::data_dir_of(dir)) {
         tracing::warn!(
             dir = %dir.display(),
             %error,

@@ -83,7 +83,8 @@ fn kernel(host: &Host) -> Finding {
         Some(_) => State::Ok,
     };
     Finding::of("kernel", state, format!("Linux {}", host.kernel), "5.14 or newer").or_change(
-        "install a newer kernel: nodes use io_uring from 5.12 on, and find unreadable tables earlier from 5.14 on",
+        "install a newer kernel: nodes use io_uring from 5.12 on, and find unreadable tables earlier from \
+         5.14 on",
     )
 }
 

@@ -41,7 +41,22 @@ pub struct Cli {
 
 pub const PROFILE_DEFAULT: &str = "balanced";
 
-const AFTER_HELP: &str = "Exit codes:
+const AFTER_HELP: &str = "Main flags of etcd, in place of --peers and --id (also as ETCD_* variables):
+  --name NAME                         name of this member [default: default]
+  --listen-client-urls URLS           listeners for clients [default: http://localhost:2379]
+  --advertise-client-urls URLS        client URLs in the member list
+  --listen-peer-urls URLS             listeners for other members [default: http://localhost:2380]
+  --initial-advertise-peer-urls URLS  URLs at which other members reach this one
+  --listen-metrics-urls URLS          listeners for metrics and probes
+  --initial-cluster NAME=URL,...      all members, for an empty data directory
+  --initial-cluster-state STATE       new founds a cluster, existing joins one [default: new]
+  --initial-cluster-token TOKEN       as --cluster-name
+  --election-timeout MS               as --election-timeout-ms
+  --heartbeat-interval MS             as --heartbeat-ms
+  --force-new-cluster                 continue alone with the data of this member
+  --config-file FILE                  settings of etcd in YAML
+
+Exit codes:
   0   stopped on request, or removed from the cluster
   1   I/O error on a file or socket
   2   invalid flags, settings or certificates
@@ -362,6 +377,9 @@ pub struct NodeArgs {
     /// Seconds after which an unused token expires, or a duration such as 10m [default: 3600].
     #[arg(long, value_name = "S", value_parser = |text: &str| duration::parse_whole(text, Unit::Seconds))]
     pub auth_token_ttl: Option<u64>,
+    /// Serve the etcd API as JSON under /v3 [default: true].
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub enable_grpc_gateway: Option<bool>,
     /// Set the lost password of the user root to the first line of this file. Needed for one start only.
     #[arg(long, value_name = "FILE", value_parser = path::parser())]
     pub reset_root_password: Option<PathBuf>,
@@ -492,7 +510,12 @@ impl NodeArgs {
             LogFormat::Text => text("text"),
             LogFormat::Json => text("json"),
         });
-        put(&mut node, "auth_token_ttl_s", self.auth_token_ttl.map(|value| value.to_string()));
+        put(
+            &mut node,
+            "auth_token_ttl_s",
+            self.auth_token_ttl.filter(|ttl| *ttl > 0).map(|ttl| ttl.to_string()),
+        );
+        put(&mut node, "enable_grpc_gateway", self.enable_grpc_gateway.map(|value| value.to_string()));
         put(&mut node, "log_format", format);
         put(&mut node, "log_level", self.log_level.as_deref().map(text));
         cluster + &node

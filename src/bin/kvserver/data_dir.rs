@@ -1,9 +1,12 @@
 //! Creates, locks and empties a data directory, and recognizes one of etcd.
+//!
+//! With etcd's settings, the *store* of a new node is the folder `member` of its data directory. The setting
+//! `data_dir` of a running node, and `dir` in this module, are the store.
 
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use distribkv::host::cluster_file::has_identity;
 use distribkv::host::exit::Exit;
@@ -21,6 +24,23 @@ const FOREIGN: i32 = 15;
 /// Any of these marks a data directory of etcd, or its subdirectory `member`.
 const ETCD_PATHS: [&str; 3] = ["member/snap", "member/wal", "snap/db"];
 
+/// The store of a data directory. An existing one stays where it is, also if it is damaged.
+pub fn store_in(data_dir: &Path, prefers_member: bool) -> PathBuf {
+    let has_store = |dir: &Path| {
+        let mut entries = fs::read_dir(dir).into_iter().flatten().flatten();
+        entries.any(|entry| is_state(&entry.file_name().to_string_lossy()))
+            || crate::replacement::is_interrupted(dir)
+    };
+    let member = data_dir.join(etcd_guard::MEMBER_DIR);
+    if !has_store(data_dir) && (prefers_member || has_store(&member)) { member } else { data_dir.into() }
+}
+
+/// Whether an entry of a store holds state of its node.
+pub fn is_state(name: &str) -> bool {
+    let kinds = [MirroredKind::Starts, MirroredKind::Identity, MirroredKind::Members];
+    name.starts_with(LANE_DIR_PREFIX) || kinds.into_iter().any(|kind| kind.names().contains(&name))
+}
+
 /// Creates a directory and its missing parents for the owner only. An existing directory keeps its mode.
 pub fn create(dir: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(dir)
@@ -30,6 +50,11 @@ pub fn create(dir: &Path) -> io::Result<()> {
 pub fn lock(dir: &Path) -> Result<File, Exit> {
     refuse_etcd(dir)?;
     refuse_two_stores(dir)?;
+    lock_unchecked(dir)
+}
+
+/// Like [`lock`], whatever the directory contains.
+pub fn lock_unchecked(dir: &Path) -> Result<File, Exit> {
     let failed = |source| Exit::Io { what: format!("data directory {}", dir.display()), source };
     create(dir).map_err(failed)?;
     let file = File::create(dir.join(LOCK_FILE)).map_err(failed)?;
@@ -42,8 +67,19 @@ pub fn lock(dir: &Path) -> Result<File, Exit> {
 
 /// Refuses the directory of a node if it also has a store of etcd: either may be the one that is meant.
 fn refuse_two_stores(dir: &Path) -> Result<(), Exit> {
+    // `mv` nests a folder if its target exists.
+    let inner = dir.join(etcd_guard::MEMBER_DIR);
+    if has_identity(&inner) {
+        let text = format!(
+            "{} has another store in {}: move one away. Nothing was changed",
+            dir.display(),
+            inner.display()
+        );
+        return Err(Exit::Message { code: FOREIGN, text });
+    }
+    let (is_nested, dir) = (etcd_guard::data_dir_of(dir) != dir, etcd_guard::data_dir_of(dir));
     let Some(found) = etcd_guard::etcd_store(dir) else { return Ok(()) };
-    let folder = found.split('/').next().unwrap_or(found);
+    let folder = Path::new(found).iter().take(if is_nested { 2 } else { 1 }).collect::<PathBuf>();
     let text = format!(
         "{} has two stores: that of this node, and one of etcd ({found}). To keep the data of this node, \
          move {} out of the directory. To continue with the data of etcd, stop all nodes, move their data \
@@ -57,16 +93,17 @@ fn refuse_two_stores(dir: &Path) -> Result<(), Exit> {
 
 /// Refuses a directory that has the files of etcd, and no node.
 pub fn refuse_etcd(dir: &Path) -> Result<(), Exit> {
+    let (is_node, dir) = (has_identity(dir), etcd_guard::data_dir_of(dir));
     let has = |path: &&str| dir.join(path).exists();
     match ETCD_PATHS.into_iter().find(has) {
-        Some(found) if !has_identity(dir) && !etcd_guard::is_written(dir) => Err(Exit::Message {
+        Some(found) if !is_node && !etcd_guard::is_written(dir) => Err(Exit::Message {
             code: FOREIGN,
             text: format!(
-                "{} is a data directory of etcd (it contains {found}), which distribKV cannot read. To \
+                "{} is a data directory of etcd (it contains {found}), whose log distribKV cannot read. To \
                  migrate, run `etcdctl snapshot save FILE`, move this directory away, and run `kvserver \
-                 restore --from FILE` with the flags of this node and all members in --initial-cluster; or \
-                 copy the keys into a running cluster with `kvctl import-etcd ETCD_HOST:PORT`. Nothing was \
-                 changed",
+                 restore --from FILE` with the flags of this node and all members in --initial-cluster, or \
+                 `etcdutl snapshot restore FILE` if the node has etcd's settings; or copy the keys into a \
+                 running cluster with `kvctl import-etcd ETCD_HOST:PORT`. Nothing was changed",
                 dir.display()
             ),
         }),

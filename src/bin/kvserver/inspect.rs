@@ -15,12 +15,12 @@ use distribkv_base::ids::ShardId;
 use distribkv_log::format::batch::SegmentId;
 
 use crate::args::{DumpArgs, VerifyArgs};
-use crate::data_dir::{LOCK_FILE, refuse_etcd};
+use crate::data_dir::{LOCK_FILE, refuse_etcd, store_in};
 
 /// Checks a data directory, prints the findings, and returns the exit code.
 pub fn verify(args: &VerifyArgs) -> Result<i32, Exit> {
     let _lock = lock(&args.data_dir)?;
-    let files = DirFiles::new(&args.data_dir);
+    let files = DirFiles::new(&store_in(&args.data_dir, false));
     let report = inspect::verify(&files).map_err(|source| io_exit(&args.data_dir, source))?;
     let mut out = BufWriter::new(io::stdout().lock());
     let mut lines = report.findings.iter().map(ToString::to_string).chain(report.legend(&files));
@@ -37,7 +37,7 @@ pub fn dump(args: &DumpArgs) -> Result<(), Exit> {
         segment: args.segment.map(SegmentId),
         values: args.values,
     };
-    let files = DirFiles::new(&args.data_dir);
+    let files = DirFiles::new(&store_in(&args.data_dir, false));
     let mut out = BufWriter::new(io::stdout().lock());
     let mut is_unwritten = false;
     // Fails only if the directory cannot be listed or the output cannot be written.
@@ -54,6 +54,7 @@ pub fn dump(args: &DumpArgs) -> Result<(), Exit> {
 /// Locks the directory, so that no node starts in it, until the returned file is closed. A directory in which
 /// no node has run has no lock file.
 pub fn lock(dir: &Path) -> Result<Option<File>, Exit> {
+    let dir = &store_in(dir, false);
     refuse_etcd(dir)?;
     let file = match File::open(dir.join(LOCK_FILE)) {
         Ok(file) => file,

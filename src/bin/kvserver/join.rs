@@ -18,7 +18,7 @@ use distribkv_env::ring::RingEnv;
 use distribkv_log::{CLUSTER_FILE, LostDirectory};
 use distribkv_shard::admission::Invitation;
 use distribkv_shard::config::Settings;
-use distribkv_shard::members::Founding;
+use distribkv_shard::members::{Founding, address_of};
 
 use crate::data_dir::is_unused;
 use crate::etcd_settings::{Origin, PEER_ADDRESS_DEFAULT, Topology};
@@ -109,6 +109,7 @@ pub fn follow_directory(
             let founding = Founding { name: cluster.name, peers: cluster.peers, shards: cluster.shards };
             place(settings, topology, founding, id);
         } else if topology.origin != Origin::Join && !joins {
+            note_ignored_members(topology, &settings.cluster.peers);
             topology.contacts.clear();
         }
         return Ok(joins);
@@ -121,12 +122,25 @@ pub fn follow_directory(
         );
     }
     if topology.origin != Origin::Join {
+        note_ignored_members(topology, &catalog.listed().flat_map(|it| it.addresses()).collect::<Vec<_>>());
         topology
             .contacts
             .retain(|it| catalog.member_at(it).is_none() && !catalog.founding.peers.contains(it));
     }
     place(settings, topology, catalog.founding, id);
     Ok(false)
+}
+
+fn note_ignored_members(topology: &Topology, members: &[String]) {
+    let urls = topology.members.iter().flatten().flat_map(|member| &member.peer_urls);
+    let known: Vec<_> = urls.filter_map(|url| address_of(url)).chain(members.to_vec()).collect();
+    let is_unknown = |listed: &String| !known.iter().any(|member| are_same(member, listed));
+    if topology.origin != Origin::Peers && topology.contacts.iter().any(is_unknown) {
+        let members = members.join(", ");
+        tracing::warn!(
+            "ignoring --initial-cluster: the data directory belongs to a cluster of only {members}"
+        );
+    }
 }
 
 /// Sets the cluster and the id, and keeps what the earlier values implied.
@@ -178,8 +192,8 @@ impl Joiner {
                     env.offload(move || other_spelling(&own, listed).unwrap_or(own)).await;
             }
             let address = self.topology.own.address.clone();
-            // Until the members change, these settings describe a cluster that was not restored, also to nodes
-            // of earlier versions.
+            // Until the members change, these settings describe a cluster that was not restored, also to
+            // nodes of earlier versions.
             let is_as_founded =
                 |it: &Invitation| !it.catalog.is_activated() && it.catalog.cluster().0 == it.origin;
             if self.topology.origin == Origin::Existing

@@ -5,7 +5,11 @@
 #![deny(clippy::print_stderr, clippy::print_stdout)]
 
 mod args;
+mod auto_tls;
 mod data_dir;
+mod in_place;
+mod listeners;
+mod replacement;
 mod etcd_settings;
 mod event;
 mod executor;
@@ -108,20 +112,29 @@ fn exit_with_usage(args: &[OsString], error: &clap::Error) -> ! {
 }
 
 fn run_node(args: &NodeArgs) -> Result<(), Exit> {
-    let NodeSettings { settings, topology, etcd, notices } = event::settings_of(args)?;
-    etcd.check_protections(&settings.node, &topology).map_err(Exit::Usage)?;
-    join::check_flags(&settings, &topology, args.recover.is_some()).map_err(Exit::Usage)?;
-    heap::keep(&settings);
+    let resolved = event::settings_of(args)?;
+    let NodeSettings { settings, topology, etcd, notices } = &resolved;
+    etcd.check_protections(&settings.node, topology).map_err(Exit::Usage)?;
+    let first_root_password = etcd.root_password().map_err(Exit::Usage)?;
+    heap::keep(settings);
     let planted = args.planted().map_err(Exit::Usage)?;
     let recovery = args.recovery();
     let new_root_password = args.new_root_password().map_err(Exit::Usage)?;
     serve::follow_parent(args.die_with_parent)?;
     // The first log line starts a thread, which has to inherit the signal mask.
     let signals = serve::watch_signals()?;
-    logging::start(&settings)?;
+    logging::start(settings)?;
     notices.iter().for_each(|notice| tracing::warn!("{notice}"));
+    let NodeSettings { settings, topology, .. } =
+        if in_place::run(&resolved)? { event::settings_of(args)? } else { resolved };
+    join::check_flags(&settings, &topology, args.recover.is_some()).map_err(Exit::Usage)?;
     let profile = args.profile_name();
-    serve::run(settings, topology, serve::Options { profile, recovery, new_root_password, planted }, signals)
+    serve::run(
+        settings,
+        topology,
+        serve::Options { profile, recovery, new_root_password, first_root_password, planted },
+        signals,
+    )
 }
 
 /// Makes a panic on any thread abort the process: a node must not continue without one of its executors.

@@ -21,7 +21,7 @@ use distribkv_shard::config::Settings;
 use distribkv_shard::route::place::GroupKind;
 
 use crate::args::RestoreArgs;
-use crate::data_dir::{LOCK_FILE, lock, refuse_etcd};
+use crate::data_dir::{LOCK_FILE, lock, refuse_etcd, store_in};
 use crate::etcd_settings::Origin;
 use crate::event::{self, Event};
 use crate::placement::cores_of;
@@ -50,7 +50,8 @@ const FILE_SYSTEM_ENTRIES: [&str; 9] = [
 pub fn run(args: &RestoreArgs) -> Result<(), Exit> {
     let NodeSettings { settings, topology, .. } = event::settings_of(&args.node)?;
     // The nodes would serve as separate clusters.
-    if topology.origin == Origin::Join || topology.contacts.len() >= CLUSTER_NODES_MAX {
+    let has_too_many = settings.cluster.peers.len() == 1 && topology.contacts.len() >= CLUSTER_NODES_MAX;
+    if topology.origin == Origin::Join || has_too_many {
         return Err(Exit::Usage(format!(
             "a restore founds a cluster: name its nodes, at most {CLUSTER_NODES_MAX}, with --peers or \
              --initial-cluster, and leave out --join"
@@ -64,7 +65,7 @@ pub fn run(args: &RestoreArgs) -> Result<(), Exit> {
     match (&args.from, &args.from_data_dir) {
         (Some(file), _) => from_file(settings, file, args),
         (None, Some(path)) => {
-            let source = SourceDirectory { path: path.clone(), skip_damaged: args.skip_damaged };
+            let source = SourceDirectory { path: store_in(path, false), skip_damaged: args.skip_damaged };
             from_directory(settings, source, args.attempt)
         }
         (None, None) => Err(Exit::Usage("--from or --from-data-dir is required".into())),
@@ -74,7 +75,7 @@ pub fn run(args: &RestoreArgs) -> Result<(), Exit> {
 fn from_file(settings: Settings, file: &Path, args: &RestoreArgs) -> Result<(), Exit> {
     let (input, dir) = (Input::open(file)?, settings.data_dir());
     check_empty(&dir)?;
-    let is_new = !dir.exists();
+    let created: Vec<_> = dir.ancestors().take(2).take_while(|path| !path.exists()).collect();
     let _lock = lock(&dir)?;
     let name = input.name().display().to_string();
     let restored = input.into_file(&dir).and_then(|file| {
@@ -83,16 +84,27 @@ fn from_file(settings: Settings, file: &Path, args: &RestoreArgs) -> Result<(), 
         }
         from_backup(settings, file, format!("backup {name}"), args.attempt)
     });
-    if restored.is_err() && is_new && check_empty(&dir).is_ok() {
+    if restored.is_err() && !created.is_empty() && check_empty(&dir).is_ok() {
         // The error of the restore is the one to report.
-        let _ = fs::remove_file(dir.join(LOCK_FILE)).and_then(|()| fs::remove_dir(&dir));
+        let _ =
+            fs::remove_file(dir.join(LOCK_FILE)).and_then(|()| created.iter().try_for_each(fs::remove_dir));
     }
     restored
 }
 
 fn from_etcd(settings: Settings, file: File, from: String, args: &RestoreArgs) -> Result<(), Exit> {
-    let length = file.metadata().map_err(|source| Exit::Io { what: from.clone(), source })?.len();
     let check = if args.skip_hash_check { HashCheck::Optional } else { HashCheck::Required };
+    let contents = read_etcd(&file, &from, check)?;
+    let history = History::of_etcd_snapshot(&file, &contents);
+    let attempt = args.attempt.map_or_else(|| history.default_attempt(&settings), Ok)?;
+    store_etcd(&settings, file, from, contents, attempt)?;
+    history.finish(&settings, attempt, args.attempt.is_some(), output::stderr());
+    Ok(())
+}
+
+/// Verifies a database of etcd, and prints the progress. `from` names it in messages.
+pub fn read_etcd(file: &File, from: &str, check: HashCheck) -> Result<Contents, Exit> {
+    let length = file.metadata().map_err(|source| Exit::Io { what: from.into(), source })?.len();
     let progress = Progress::start();
     let on_step = |step| {
         progress.report(|| match step {
@@ -101,12 +113,21 @@ fn from_etcd(settings: Settings, file: File, from: String, args: &RestoreArgs) -
         });
     };
     let contents = Contents::read(&|offset, length| file.read_at(offset, length), length, check, on_step);
-    let contents = contents.map_err(|error| Exit::Message {
+    contents.map_err(|error| Exit::Message {
         code: if matches!(error, SnapshotError::Read(_)) { 1 } else { 17 },
         text: format!("{from}: {error}. Nothing was restored"),
-    })?;
-    let history = History::of_etcd_snapshot(&file, &contents);
-    let attempt = args.attempt.map_or_else(|| history.default_attempt(&settings), Ok)?;
+    })
+}
+
+/// Creates a node from a verified database, and prints the progress and the result.
+pub fn store_etcd(
+    settings: &Settings,
+    file: File,
+    from: String,
+    contents: Contents,
+    attempt: u64,
+) -> Result<(), Exit> {
+    let progress = Progress::start();
     let (keys, policy) = (contents.key_count(), &contents.policy);
     let summary = format!(
         "{keys} keys and {} leases of revision {}, {} users, {} roles, access control {}",
@@ -122,7 +143,6 @@ fn from_etcd(settings: Settings, file: File, from: String, args: &RestoreArgs) -
         restore_etcd(env, settings, cores, &EtcdSnapshot { contents: &contents, read, on_progress }, attempt)
             .await
     })?;
-    history.finish(&settings, attempt, args.attempt.is_some(), output::stderr());
     let (node, nodes) = (settings.node.id, settings.cluster.peers.len());
     let text = format!("kvserver restore: node {node} of {nodes} restored: cluster {cluster}, {summary}");
     output::stdout().last_line(Event::info("restored", &text));
@@ -155,18 +175,28 @@ fn from_directory(settings: Settings, source: SourceDirectory, given: Option<u64
     })?;
     check_empty(&settings.data_dir())?;
     let _lock = lock(&settings.data_dir())?;
-    let (node, nodes) = (NodeId(settings.node.id), settings.cluster.peers.len());
     let history = History::of_survivor(&source.path);
     let attempt = given.map_or_else(|| history.default_attempt(&settings), Ok)?;
-    let report = restore_on_executor(settings.clone(), from, async move |env, settings, cores| {
-        restore_directory(env, settings, cores, &source, attempt).await
-    })?;
+    let report = store_survivor(&settings, source, attempt)?;
     history.finish(&settings, attempt, given.is_some(), output::stdout());
-    print_report(&report, node, nodes);
+    print_report(&report, &settings);
     Ok(())
 }
 
-fn print_report(report: &DirectoryReport, node: NodeId, nodes: usize) {
+/// Creates a node from the locked store of a survivor.
+pub fn store_survivor(
+    settings: &Settings,
+    source: SourceDirectory,
+    attempt: u64,
+) -> Result<DirectoryReport, Exit> {
+    let from = format!("--from-data-dir {}", source.path.display());
+    restore_on_executor(settings.clone(), from, async move |env, settings, cores| {
+        restore_directory(env, settings, cores, &source, attempt).await
+    })
+}
+
+pub fn print_report(report: &DirectoryReport, settings: &Settings) {
+    let (node, nodes) = (settings.node.id, settings.cluster.peers.len());
     let DirectoryReport { cluster, old_cluster, survivor, damages, shards, groups } = report;
     let out = output::stdout();
     for damage in damages {
@@ -227,7 +257,8 @@ fn check_empty(dir: &Path) -> Result<(), Exit> {
     };
     for entry in entries {
         let name = entry.map_err(failed)?.file_name();
-        let is_guard = name == etcd_guard::MEMBER_DIR && etcd_guard::is_written(dir);
+        let is_guard = [etcd_guard::MEMBER_DIR, "snap", "wal"].iter().any(|guard| name == *guard)
+            && etcd_guard::is_written(etcd_guard::data_dir_of(dir));
         if !is_ignored(&name) && !is_guard {
             return Err(Exit::Usage(format!(
                 "--data-dir {} is not empty, it contains {}: a node is restored into an empty directory. Use \

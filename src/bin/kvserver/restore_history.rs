@@ -26,6 +26,7 @@ use distribkv::host::exit::Exit;
 use distribkv::host::open::stable_hash;
 use distribkv::host::restore::{AHEAD, ATTEMPTS_MAX, BackupFile};
 use distribkv_edge::etcd_snapshot::Contents;
+use distribkv_log::metadata::etcd_guard::data_dir_of;
 use distribkv_log::metadata::mirrored_file::MirroredKind;
 use distribkv_shard::config::Settings;
 use distribkv_state::engine::backup::BackupReader;
@@ -100,7 +101,46 @@ impl History {
 
     /// The history of a survivor's data directory.
     pub fn of_survivor(dir: &Path) -> Self {
-        Self { file: record_beside(dir), source: identity_hash(dir).unwrap_or(0), ..Self::default() }
+        Self {
+            file: record_beside(data_dir_of(dir)),
+            source: identity_hash(dir).unwrap_or(0),
+            ..Self::default()
+        }
+    }
+
+    /// The history of a member that etcdutl has restored. Nothing tells when its snapshot was made.
+    pub fn of_member(data_dir: &Path, name: &str, contents: &Contents) -> Self {
+        let (source, level) = (stable_hash(name), contents.revision.0 / AHEAD);
+        Self { file: record_beside(data_dir), source, made_ms: None, level }
+    }
+
+    /// The attempt for a start, which has no `--attempt`. Logs whether revisions may go back.
+    pub fn attempt_of_conversion(&self, settings: &Settings, contents: &Contents) -> u64 {
+        let (_, highest) = self.earlier();
+        let attempt =
+            if settings.cluster.peers.len() == 1 { highest.saturating_add(1).min(ATTEMPTS_MAX) } else { 1 };
+        let revision = contents.revision.0.saturating_add(attempt * AHEAD);
+        let bump = highest.max(attempt).saturating_mul(AHEAD);
+        let remedy = format!("restore every member with --bump-revision {bump} --mark-compacted");
+        if attempt <= highest {
+            tracing::error!(revision, "this member was restored before, so revisions may go back: {remedy}");
+        } else {
+            tracing::warn!(
+                revision,
+                "revisions continue ahead of the snapshot. If clients have used another restore since it was \
+                 saved, theirs may go back: then {remedy}"
+            );
+        }
+        attempt
+    }
+
+    /// Records the restore of a start.
+    pub fn record(&self, settings: &Settings, attempt: u64) {
+        if let Some(path) = &self.file
+            && let Err(error) = self.add(path, settings, attempt)
+        {
+            tracing::warn!(%error, "cannot record this restore in {}", path.display());
+        }
     }
 
     /// The recorded restores that may have had clients, and the highest of their attempts.

@@ -4,6 +4,8 @@
 //! A signal during the start ends the process at once, with exit code 0. Later it drains the node.
 
 use std::net::SocketAddr;
+use std::os::linux::net::SocketAddrExt as _;
+use std::os::unix::net::{self as unix, UnixDatagram};
 use std::time::Duration;
 
 use distribkv::host::exit::Exit;
@@ -13,7 +15,6 @@ use distribkv::host::server::{self, Network, ServerOptions, Starting};
 use distribkv_base::input::address::host_and_port;
 use distribkv_base::planted::Planted;
 use distribkv_edge::EdgeLimits;
-use distribkv_edge::connection::accept::{BindError, Listeners, bind, bind_unix};
 use distribkv_edge::connection::port::{Port, Role};
 use distribkv_edge::members::Members;
 use distribkv_env::os::process;
@@ -23,12 +24,12 @@ use distribkv_shard::config::Settings;
 use distribkv_shard::route::place::{additional_groups, legend};
 use sd_notify::NotifyState;
 
-use crate::etcd_settings::{Place, Topology};
+use crate::etcd_settings::Topology;
 use crate::event::Event;
 use crate::join::{self, Joiner};
 use crate::placement::placements;
 use crate::tune::{self, gather};
-use crate::{data_dir, heap, output, recover, tls};
+use crate::{auto_tls, data_dir, heap, listeners, output, recover, tls};
 
 /// File descriptors that are reserved for logs, tables and links: a quarter of all, within these bounds.
 const RESERVED_FILES: std::ops::RangeInclusive<u64> = 512..=32_768;
@@ -40,6 +41,8 @@ pub struct Options {
     /// Set if its data directory was declared lost.
     pub recovery: Option<LostDirectory>,
     pub new_root_password: Option<String>,
+    /// The password with which access control is turned on, if there is no user root yet.
+    pub first_root_password: Option<String>,
     pub planted: Planted,
 }
 
@@ -56,7 +59,7 @@ pub fn run(
     options: Options,
     signals: Signals,
 ) -> Result<(), Exit> {
-    let Options { profile, mut recovery, new_root_password, planted } = options;
+    let Options { profile, mut recovery, new_root_password, first_root_password, planted } = options;
     let Signals { starting, stop_signal } = signals;
     let not_ignored = |source| Exit::Io { what: "ignoring SIGXFSZ".into(), source };
     process::ignore_file_size_signal().map_err(not_ignored)?;
@@ -64,15 +67,14 @@ pub fn run(
     let open_files_max = process::raise_open_files().map_err(not_raised)?;
     output::start();
     join::find_own_address(&settings, &mut topology)?;
+    auto_tls::create(&settings.node, &topology)?;
     let tls = tls::start(&settings, &topology.own.address)?;
     let dir = settings.data_dir();
     let placements = placements(&settings)?;
     let _lock = data_dir::lock(&dir)?;
     let joins = join::follow_directory(&mut settings, &mut topology, &tls, announce)?;
     let cores = u32::try_from(placements.len()).expect("validated to be few");
-    let listeners =
-        topology.listeners.iter().map(|(place, port)| Ok((*port, listen(place, placements.len())?)));
-    let listeners = listeners.collect::<Result<Vec<_>, Exit>>()?;
+    let listeners = listeners::bind_all(&mut settings, &mut topology, placements.len())?;
     if joins {
         let joiner = Joiner { settings, topology, recovery, cores };
         Joiner { settings, topology, recovery, .. } = joiner.join(tls.clone(), announce)?;
@@ -105,6 +107,7 @@ pub fn run(
     let mut node = NodeConfig::new(settings, cores);
     node.recovery = recovery;
     node.planted = planted;
+    node.first_root_password = first_root_password;
     let Topology { members, own, contacts, .. } = topology;
     let network = Network { listeners, members: Members::new(members), own, contacts };
     server::run_on(node, options, placements, network, stop_signal)?;
@@ -138,13 +141,25 @@ fn announce(announcement: Announcement<'_>) {
     let (event, states) = match announcement {
         Announcement::Waiting(text) => (Event::info("waiting", text), vec![NotifyState::Status(text)]),
         Announcement::Ready(text) => {
+            // Test harnesses for etcd wait for these words.
+            tracing::info!("ready to serve client requests");
             (Event::info("ready", text), vec![NotifyState::Status(text), NotifyState::Ready])
         }
     };
     output::stdout().line(event);
-    if let Err(error) = sd_notify::notify(&states) {
+    if let Err(error) = notify(&states) {
         tracing::warn!(%error, "cannot send the state of this node to NOTIFY_SOCKET");
     }
+}
+
+/// The library takes the name of an abstract socket for a path.
+fn notify(states: &[NotifyState<'_>]) -> std::io::Result<()> {
+    let socket = std::env::var("NOTIFY_SOCKET").unwrap_or_default();
+    let Some(name) = socket.strip_prefix('@') else { return sd_notify::notify(states) };
+    let lines: String = states.iter().map(|state| format!("{state}\n")).collect();
+    UnixDatagram::unbound()?
+        .send_to_addr(lines.as_bytes(), &unix::SocketAddr::from_abstract_name(name)?)
+        .map(drop)
 }
 
 /// The limit on connections of one core, so that file descriptors remain for logs, tables and links.
@@ -172,25 +187,6 @@ pub fn watch_signals() -> Result<Signals, Exit> {
     })
     .map_err(failed)?;
     Ok(signals)
-}
-
-fn listen(place: &Place, cores: usize) -> Result<Listeners, Exit> {
-    let address = match place {
-        Place::Tcp(address) => address,
-        Place::Unix(path) => {
-            return bind_unix(path, cores).map_err(|source| match source.kind() {
-                std::io::ErrorKind::AddrInUse => Exit::AddressInUse(path.display().to_string()),
-                _ => Exit::Io { what: format!("listening on {}", path.display()), source },
-            });
-        }
-    };
-    let (host, port) = host_and_port(address).expect("validated to be host:port");
-    bind(host, port, cores).map_err(|error| match error {
-        BindError::InUse(address) => Exit::AddressInUse(address.to_string()),
-        BindError::Resolve { source, .. } | BindError::Io { source, .. } => {
-            Exit::Io { what: format!("listening on {address}"), source }
-        }
-    })
 }
 
 /// Whether the node has peers on other hosts, but listens only on loopback addresses.

@@ -16,6 +16,7 @@ use distribkv_shard::config::{FLAGS, Invalid, Settings, built_in_profile};
 use crate::args::{NodeArgs, PROFILE_DEFAULT};
 use crate::etcd_settings::{EtcdSettings, Given, Origin, Topology};
 use crate::tls::TlsFlags;
+use crate::{auto_tls, data_dir};
 
 /// The address of a node without any settings.
 const ADDRESS_DEFAULT: &str = "localhost:10001";
@@ -67,12 +68,14 @@ impl NodeArgs {
         if !is_member {
             etcd.set_has_peers()?;
         }
+        let token_notice = etcd.translate_token()?;
         let translated =
             etcd.applying().filter_map(|given| Some(translate(given)?.map(|args| (given, args))));
         let translated = translated.collect::<Result<Vec<_>, _>>()?;
         let lower: Vec<&NodeArgs> = translated.iter().map(|(_, args)| args).collect();
         let mut settings = files.merge(&lower, &[self])?;
         let mut notices = etcd.notices();
+        notices.extend(token_notice);
         for (given, args) in &translated {
             if files.merge(&lower, &[self, args])? != settings {
                 notices.push(format!("ignoring the {}: a flag or a file sets another value", given.source));
@@ -81,13 +84,24 @@ impl NodeArgs {
         if let Some(nodes) = self.nodes_on_host.filter(|_| settings.node.memory_bytes == 0) {
             settings.node.memory_bytes = (cgroup::memory_bytes() / nodes).max(64 << 20);
         }
-        let topology =
-            if is_joiner { EtcdSettings::topology_of_joiner } else { EtcdSettings::topology_of_member };
-        let of_member = is_member.then(|| topology(&etcd, &mut settings)).transpose()?;
-        if settings.cluster.peers.is_empty() && self.config.is_none() {
+        if is_member {
+            notices.extend(etcd.adjust(&mut settings.node));
+            settings.node.data_dir =
+                Some(settings.node.data_dir.map_or_else(|| etcd.default_dir(is_joiner), Ok)?);
+        } else if settings.cluster.peers.is_empty() && self.config.is_none() {
             settings.cluster.peers = vec![ADDRESS_DEFAULT.into()];
             settings.node.id = settings.node.id.max(1);
         }
+        let dir = settings.data_dir();
+        auto_tls::set_paths(&mut settings.node, &dir)?;
+        let store =
+            data_dir::store_in(&dir, is_member && (!is_joiner || etcd.get("listen-peer-urls").is_some()));
+        if store != dir {
+            settings.node.data_dir = Some(store);
+        }
+        let topology =
+            if is_joiner { EtcdSettings::topology_of_joiner } else { EtcdSettings::topology_of_member };
+        let of_member = is_member.then(|| topology(&etcd, &mut settings)).transpose()?;
         settings.validate().map_err(|invalid| self.explain(invalid, &files, &etcd, is_member))?;
         let mut topology = of_member.map_or_else(|| etcd.topology_with_peers(&settings), Ok)?;
         if let Some(contacts) = contacts {

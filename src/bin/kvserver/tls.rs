@@ -6,7 +6,9 @@ use std::path::PathBuf;
 use distribkv::host::cluster_file;
 use distribkv::host::exit::Exit;
 use distribkv_base::input::path;
-use distribkv_client::tls::{Files, NodeOptions, NodeTls, PeerPolicy, start_reloading};
+use distribkv_client::tls::{
+    Files, NodeOptions, NodeTls, PeerPolicy, Protocols, Restrictions, start_reloading,
+};
 use distribkv_edge::connection::port::{Port, Role};
 use distribkv_shard::config::{Node, Settings};
 
@@ -52,6 +54,41 @@ pub struct TlsFlags {
     #[arg(long, value_name = "BOOL", help_heading = "TLS")]
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     peer_tls_optional: Option<bool>,
+    /// Without --cert-file: serve clients with a self-signed certificate in DATA_DIR/fixtures/client.
+    #[arg(long, value_name = "BOOL", help_heading = "TLS")]
+    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    auto_tls: Option<bool>,
+    /// Without --peer-cert-file: encrypt links with a self-signed certificate. Peers are not verified.
+    #[arg(long, value_name = "BOOL", help_heading = "TLS")]
+    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    peer_auto_tls: Option<bool>,
+    /// Refuse the client certificates in this revocation list (DER or PEM).
+    #[arg(long, value_name = "FILE", value_parser = path::parser(), help_heading = "TLS")]
+    client_crl_file: Option<PathBuf>,
+    /// Refuse the peer certificates in this revocation list (DER or PEM).
+    #[arg(long, value_name = "FILE", value_parser = path::parser(), help_heading = "TLS")]
+    peer_crl_file: Option<PathBuf>,
+    /// Certificate for outgoing links, in place of --peer-cert-file. All nodes need one.
+    #[arg(long, value_name = "FILE", value_parser = path::parser(), help_heading = "TLS")]
+    peer_client_cert_file: Option<PathBuf>,
+    /// Private key of --peer-client-cert-file.
+    #[arg(long, value_name = "FILE", value_parser = path::parser(), help_heading = "TLS")]
+    peer_client_key_file: Option<PathBuf>,
+    /// Accept only clients whose certificate has one of these common names.
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',', help_heading = "TLS")]
+    client_cert_allowed_cn: Option<Vec<String>>,
+    /// Accept only clients whose certificate is valid for one of these hosts.
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',', help_heading = "TLS")]
+    client_cert_allowed_hostname: Option<Vec<String>>,
+    /// Allow only these cipher suites of TLS 1.2, as far as they are supported.
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',', help_heading = "TLS")]
+    cipher_suites: Option<Vec<String>>,
+    /// Lowest version for clients and peers: TLS1.2, the default, or TLS1.3.
+    #[arg(long, value_name = "VERSION", help_heading = "TLS")]
+    tls_min_version: Option<String>,
+    /// Highest version for clients and peers: TLS1.2, or TLS1.3, the default.
+    #[arg(long, value_name = "VERSION", help_heading = "TLS")]
+    tls_max_version: Option<String>,
 }
 
 impl TlsFlags {
@@ -70,6 +107,17 @@ impl TlsFlags {
             peer_cert_allowed_cn: names(&node.peer_cert_allowed_cn),
             peer_cert_allowed_hostname: names(&node.peer_cert_allowed_hostname),
             peer_tls_optional: node.peer_tls_optional.then_some(true),
+            auto_tls: node.auto_tls.then_some(true),
+            peer_auto_tls: node.peer_auto_tls.then_some(true),
+            client_crl_file: node.client_crl_file.clone(),
+            peer_crl_file: node.peer_crl_file.clone(),
+            peer_client_cert_file: node.peer_client_cert_file.clone(),
+            peer_client_key_file: node.peer_client_key_file.clone(),
+            client_cert_allowed_cn: names(&node.client_cert_allowed_cn),
+            client_cert_allowed_hostname: names(&node.client_cert_allowed_hostname),
+            cipher_suites: names(&node.cipher_suites),
+            tls_min_version: node.tls_min_version.clone(),
+            tls_max_version: node.tls_max_version.clone(),
         }
     }
 
@@ -82,15 +130,26 @@ impl TlsFlags {
             (&self.peer_cert_file, &mut node.peer_cert_file),
             (&self.peer_key_file, &mut node.peer_key_file),
             (&self.peer_trusted_ca_file, &mut node.peer_trusted_ca_file),
+            (&self.client_crl_file, &mut node.client_crl_file),
+            (&self.peer_crl_file, &mut node.peer_crl_file),
+            (&self.peer_client_cert_file, &mut node.peer_client_cert_file),
+            (&self.peer_client_key_file, &mut node.peer_client_key_file),
         ] {
             *setting = flag.clone().or(setting.take());
         }
         node.client_cert_auth = self.client_cert_auth.unwrap_or(node.client_cert_auth);
         node.peer_client_cert_auth = self.peer_client_cert_auth.unwrap_or(node.peer_client_cert_auth);
         node.peer_tls_optional = self.peer_tls_optional.unwrap_or(node.peer_tls_optional);
+        node.auto_tls = self.auto_tls.unwrap_or(node.auto_tls);
+        node.peer_auto_tls = self.peer_auto_tls.unwrap_or(node.peer_auto_tls);
+        node.tls_min_version = self.tls_min_version.clone().or(node.tls_min_version.take());
+        node.tls_max_version = self.tls_max_version.clone().or(node.tls_max_version.take());
         for (flag, setting) in [
             (&self.peer_cert_allowed_cn, &mut node.peer_cert_allowed_cn),
             (&self.peer_cert_allowed_hostname, &mut node.peer_cert_allowed_hostname),
+            (&self.client_cert_allowed_cn, &mut node.client_cert_allowed_cn),
+            (&self.client_cert_allowed_hostname, &mut node.client_cert_allowed_hostname),
+            (&self.cipher_suites, &mut node.cipher_suites),
         ] {
             *setting = flag.clone().unwrap_or(std::mem::take(setting));
         }
@@ -100,6 +159,23 @@ impl TlsFlags {
 /// Loads the certificates of a node, and keeps them up to date.
 pub fn start(settings: &Settings, own_address: &str) -> Result<NodeTls, Exit> {
     let node = settings.node.clone();
+    let suites = node.cipher_suites.iter().map(|name| name.trim().to_owned());
+    let mut suites: Vec<_> = suites.filter(|name| !name.is_empty()).collect();
+    let (min, max) = (node.tls_min_version.unwrap_or_default(), node.tls_max_version.unwrap_or_default());
+    let protocols = Protocols::new(&min, &max, &suites).map_err(|error| Exit::Usage(error.to_string()))?;
+    suites.retain(|name| !protocols.has_suite(name));
+    if !suites.is_empty() {
+        tracing::warn!("not using these of --cipher-suites: {}", suites.join(", "));
+    }
+    let restrictions = Restrictions {
+        protocols,
+        client_crl: node.client_crl_file,
+        peer_crl: node.peer_crl_file,
+        client_common_names: node.client_cert_allowed_cn,
+        client_hosts: node.client_cert_allowed_hostname,
+        peer_client: Files { cert: node.peer_client_cert_file, key: node.peer_client_key_file, ca: None },
+        are_peers_unverified: node.peer_auto_tls,
+    };
     let policy = PeerPolicy {
         allowed_common_names: node.peer_cert_allowed_cn,
         allowed_hosts: node.peer_cert_allowed_hostname,
@@ -112,7 +188,8 @@ pub fn start(settings: &Settings, own_address: &str) -> Result<NodeTls, Exit> {
         addresses: settings.cluster.peers.clone(),
         own_address: own_address.to_owned(),
     };
-    let tls = NodeTls::load_with(options, policy).map_err(|error| Exit::Usage(error.to_string()))?;
+    let tls = NodeTls::load_restricted(options, policy, restrictions)
+        .map_err(|error| Exit::Usage(error.to_string()))?;
     start_reloading(&tls).map_err(|source| Exit::Io { what: "watching the TLS files".into(), source })?;
     Ok(tls)
 }
@@ -124,6 +201,12 @@ pub fn plain_text_warnings(settings: &Settings, addresses: &[(SocketAddr, Port)]
         warnings.push(
             "accepting peers in plain text: any host that reaches this port can pose as a node and bypass \
              access control; once all nodes have --peer-cert-file, restart them without --peer-tls-optional"
+                .into(),
+        );
+    }
+    if settings.node.peer_auto_tls {
+        warnings.push(
+            "--peer-auto-tls only encrypts: any host that reaches the port for peers can pose as a node"
                 .into(),
         );
     }

@@ -50,18 +50,16 @@ async fn a_node_does_not_start_without_a_protection_that_a_variable_asks_for() {
         ("ETCD_CLIENT_CERT_AUTH=yes", "neither true nor false"),
         ("ETCD_PEER_CERT_ALLOWED_HOSTNAME=kv1", "needs --peer-cert-file"),
         ("ETCD_AUTH_TOKEN_TTL=soon", "soon"),
-        ("ETCD_AUTO_TLS=true", "creates no certificates"),
-        ("ETCD_CLIENT_CRL_FILE=crl.pem", "no revocation lists"),
-        ("ETCD_TLS_MIN_VERSION=TLS1.3", "TLS 1.2"),
+        ("ETCD_CLIENT_CRL_FILE=crl.pem", "needs --trusted-ca-file"),
+        ("ETCD_HOST_WHITELIST=kv1", "Host header"),
         ("ETCD_CONFIG_FILE=etcd.yaml", "--config"),
-        ("ETCD_ROOT_PASSWORD=secret", "auth enable"),
+        ("ETCD_ROOT_PASSWORD_FILE=missing", "No such file"),
         ("ETCD_ADVERTISE_CLIENT_URLS=https://127.0.0.1:1", "set --cert-file"),
         ("ETCD_INITIAL_CLUSTER=a=https://127.0.0.1:1", "set --peer-cert-file"),
     ] {
         let flags = format!("{} --id 1 --peers 127.0.0.1:{}", die_with_parent_flag(), free_port());
         let exit = pki.spawn(with_variables(Command::new(KVSERVER), variable), &flags).wait_for_exit().await;
         exit.assert_error(2, &[variable.split('=').next().expect("a name"), reason]);
-        assert!(!exit.output.contains("secret"), "{exit:?}");
     }
     assert!(!pki.dir.path().join("data").exists());
 }

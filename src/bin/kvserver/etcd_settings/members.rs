@@ -71,6 +71,12 @@ impl Origin {
 }
 
 impl EtcdSettings {
+    /// The data directory of a member whose settings name none. A node with `--join` needs a name for it.
+    pub fn default_dir(&self, is_joiner: bool) -> Result<std::path::PathBuf, String> {
+        let name = self.text("name").or_else(|| (!is_joiner).then(|| NAME_DEFAULT.into()));
+        Ok(format!("{}.etcd", name.ok_or("--join needs --name or --data-dir")?).into())
+    }
+
     /// The topology of a node with `--peers`. Flags with URLs add listeners to its port.
     pub fn topology_with_peers(&self, settings: &Settings) -> Result<Topology, String> {
         if let Some(given) = FOUNDING.into_iter().find_map(|name| self.get(name)) {
@@ -105,9 +111,6 @@ impl EtcdSettings {
         let address = given.as_ref().map(first).transpose()?.or(listen);
         let address =
             address.ok_or("--join needs --initial-advertise-peer-urls: the address that was added")?;
-        let default_dir = name.as_ref().map(|name| format!("{name}.etcd").into());
-        let dir = settings.node.data_dir.take().or(default_dir);
-        settings.node.data_dir = Some(dir.ok_or("--join needs --name or --data-dir")?);
         (settings.cluster.peers, settings.node.id) = (vec![address.clone()], 1);
         let mut client_urls = self.urls("advertise-client-urls")?;
         let listeners = if self.get("listen-peer-urls").is_some() {
@@ -129,15 +132,26 @@ impl EtcdSettings {
         }
         let first_address =
             |(place, _): &(Place, Port)| if let Place::Tcp(it) = place { Some(it.clone()) } else { None };
-        settings.node.listen = listeners.iter().find_map(first_address);
+        settings.node.listen = listeners.iter().find_map(first_address).filter(|it| !it.ends_with(":0"));
         Ok(listeners)
     }
 
     /// Sets the cluster, the id and the address of a node with etcd's settings.
     pub fn topology_of_member(&self, settings: &mut Settings) -> Result<Topology, String> {
         let name = self.text("name").unwrap_or(NAME_DEFAULT.into());
-        settings.node.data_dir.get_or_insert_with(|| format!("{name}.etcd").into());
-        let founders = self.founders(&name)?;
+        let mut founders = self.founders(&name)?;
+        if cluster_file::founded(&settings.data_dir()).is_some() {
+            // `--initial-cluster` may be outdated, and the default URL is not a new address.
+            if let Some(urls) = self.urls("initial-advertise-peer-urls")? {
+                let is_spelling =
+                    |listed: &Vec<Url>| urls.iter().filter_map(Url::address).all(|it| is_listed(listed, it));
+                if !founders.get(&name).is_some_and(is_spelling) {
+                    founders.insert(name.clone(), urls);
+                }
+            } else if self.get("initial-cluster").is_none() {
+                founders.clear();
+            }
+        }
         self.set_cluster(&name, &founders, settings)?;
         let listeners = self.separate_listeners(settings)?;
         let member = |(id, address): (u32, &String)| {
@@ -162,7 +176,8 @@ impl EtcdSettings {
         let own =
             Advertised { name: Some(own.name.clone()), address, client_urls: Some(own.client_urls.clone()) };
         let others = founders.iter().filter(|(name, _)| Some(*name) != own.name.as_ref());
-        let contacts = others.filter_map(|(_, urls)| first_address(urls)).collect();
+        let contacts =
+            others.flat_map(|(_, urls)| urls).filter_map(Url::address).map(str::to_owned).collect();
         let origin = if self.is_existing()? { Origin::Existing } else { Origin::InitialCluster };
         Ok(Topology { listeners, members: members.into_iter().map(Some).collect(), own, contacts, origin })
     }
@@ -193,7 +208,9 @@ impl EtcdSettings {
     ) -> Result<(), String> {
         let dir = settings.data_dir();
         let has_catalog = !matches!(cluster_file::stored_members(&dir), Ok(None));
-        if has_catalog || (self.is_existing()? && founders.len() > CLUSTER_NODES_MAX) {
+        // The settings are read again after a replacement.
+        let is_replaced = crate::replacement::is_due(&dir, self.forces_new_cluster()?);
+        if has_catalog || is_replaced || (self.is_existing()? && founders.len() > CLUSTER_NODES_MAX) {
             let advertised = self.urls_or("initial-advertise-peer-urls", PEER_URL_DEFAULT)?;
             let listed = founders.get(name).filter(|_| self.get("initial-advertise-peer-urls").is_none());
             let address = first_address(listed.unwrap_or(&advertised)).ok_or(NEEDS_TCP)?;
@@ -203,17 +220,6 @@ impl EtcdSettings {
         if let Some((cluster, id)) = cluster_file::founded(&dir) {
             // A node that joins discards the files of a refused start.
             let is_binding = !(self.is_existing()? && is_unused(&dir));
-            // Directories that were restored for one member each would serve as separate clusters.
-            if is_binding && founders.len() > cluster.peers.len() {
-                return Err(format!(
-                    "--initial-cluster has {} members, but {} belongs to a cluster of {}: restore it with \
-                     all members in --initial-cluster. If members were added while it was stopped, name one \
-                     with --join. A new member needs an empty directory",
-                    founders.len(),
-                    dir.display(),
-                    cluster.peers.len()
-                ));
-            }
             let owner = &cluster.peers[id.0 as usize - 1];
             let is_of_other = |urls: &&Vec<Url>| {
                 let is_owner_listed = founders.values().any(|urls| has_address(urls, owner));
@@ -290,8 +296,11 @@ fn add_listener(listeners: &mut Vec<(Place, Port)>, url: Url, role: Role) {
     }
 }
 
+/// No node can connect to port 0, so it suits only a single member. That needs some address.
 fn first_address(urls: &[Url]) -> Option<String> {
-    urls.iter().find_map(Url::address).map(str::to_owned)
+    urls.iter()
+        .find_map(Url::address)
+        .map(|it| if it.ends_with(":0") { PEER_ADDRESS_DEFAULT } else { it }.into())
 }
 
 fn has_address(urls: &[Url], address: &str) -> bool {

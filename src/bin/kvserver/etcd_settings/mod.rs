@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `table` | every setting and its meaning |
 //! | `sources` | reads the command line, the environment and the file |
+//! | `yaml`, `values` | the forms of values that only etcd accepts |
 //! | `members`, `url` | nodes and listeners from names and URLs |
 //! | `overrides` | refuses the flags that would hide the file's data or remove its protections |
 //!
@@ -23,6 +24,8 @@ mod overrides;
 mod sources;
 mod table;
 mod url;
+mod values;
+mod yaml;
 
 pub use members::{Origin, PEER_ADDRESS_DEFAULT, Topology};
 pub use sources::{Given, split_flags, variables};
@@ -40,21 +43,24 @@ pub struct EtcdSettings {
     all: Vec<Given>,
     /// Whether the node has its cluster from `--peers`.
     has_peers: bool,
+    /// The flags without a value, which count as unset.
+    empty: Vec<Given>,
 }
 
 impl EtcdSettings {
     /// Combines variables and flags with the file that they name.
     pub fn read(variables: Vec<Given>, flags: Vec<Given>) -> Result<Self, String> {
         let (variable_count, mut all) = (variables.len(), [variables, flags].concat());
-        // Templates write the listeners that are not in use with an empty value.
-        let optional = ["--listen-metrics-urls", "--listen-client-http-urls"];
-        all.retain(|given| !(given.value.is_empty() && optional.contains(&given.source.name())));
-        if let Some(empty) =
-            all.iter().find(|given| given.value.is_empty() && given.meaning() == Meaning::Member)
+        // Templates write the settings that are not in use with an empty value. An empty list of members
+        // stays, so that it founds no cluster.
+        let is_unset = |it: &mut Given| it.value.is_empty() && it.source.name() != "--initial-cluster";
+        let empty: Vec<_> = all.extract_if(.., is_unset).collect();
+        if let Some(given) =
+            empty.iter().find(|it| ["--name", "--initial-cluster-state"].contains(&it.source.name()))
         {
-            return Err(format!("{} needs a value", empty.source));
+            return Err(format!("{} needs a value", given.source));
         }
-        let mut settings = Self { all, has_peers: false };
+        let mut settings = Self { all, has_peers: false, empty };
         if let Some(Given { value, source, .. }) = settings.get("config-file") {
             let read = path::expand(value.into()).and_then(|file| sources::file(&text::read(&file)?));
             let named = if source.name() == "--config-file" { String::new() } else { format!(" ({source})") };
@@ -83,6 +89,12 @@ impl EtcdSettings {
     /// Drops the effect of the variables that are only for a node without `--peers`.
     pub fn set_has_peers(&mut self) -> Result<(), String> {
         self.has_peers = true;
+        // Only etcd's URLs show whether an empty `--cert-file` is meant, or an unset variable of a script.
+        if let Some(given) =
+            self.empty.iter().find(|it| matches!(it.meaning(), Meaning::Own | Meaning::ConfigFile))
+        {
+            return Err(format!("{} is empty: it needs a value", given.source));
+        }
         match self.get("config-file").filter(|given| given.is_variable()) {
             // The file may be that of an etcd beside this node, or it may turn on TLS.
             Some(Given { source, .. }) => Err(format!(
@@ -138,6 +150,9 @@ impl EtcdSettings {
                     if self.applies(given) && !value.is_empty() && !harmless.contains(&&*value) =>
                 {
                     advice
+                }
+                _ if asks_for_tls(&["listen-metrics-urls"]) && node.cert_file.is_none() => {
+                    "client TLS key/cert (--cert-file, --key-file) must be provided for metrics secure url"
                 }
                 _ if asks_for_tls(&CLIENT_URLS) && node.cert_file.is_none() => {
                     "set --cert-file and --key-file"

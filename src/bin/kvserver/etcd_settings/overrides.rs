@@ -41,7 +41,8 @@ impl EtcdSettings {
         let dir = self.of_file("data-dir").map_or_else(|| format!("{name}.etcd").into(), path_of);
         // After a move to another directory, that of etcd is kept for the way back.
         let is_unmoved = etcd_guard::etcd_store(&dir).is_some() && !has_identity(used);
-        if (has_identity(&dir) || is_unmoved) && !is_same_file(&dir, used) {
+        let store = crate::data_dir::store_in(&dir, true);
+        if (has_identity(&store) || is_unmoved) && !is_same_file(&store, used) {
             let (dir, used) = (dir.display(), used.display());
             return Some(format!(
                 "the data of --config-file is in {dir}, but a flag or variable for data-dir or name selects \
@@ -81,6 +82,12 @@ impl EtcdSettings {
                 Some("client-cert-auth") => TRUE.contains(&&*value) && !node.client_cert_auth,
                 Some("peer-cert-allowed-cn") => allows_more(&node.peer_cert_allowed_cn),
                 Some("peer-cert-allowed-hostname") => allows_more(&node.peer_cert_allowed_hostname),
+                Some("client-cert-allowed-cn") => allows_more(&node.client_cert_allowed_cn),
+                Some("client-cert-allowed-hostname") => allows_more(&node.client_cert_allowed_hostname),
+                Some("cipher-suites") => allows_more(&node.cipher_suites),
+                Some("client-crl-file") => is_other(&node.client_crl_file),
+                Some("peer-crl-file") => is_other(&node.peer_crl_file),
+                Some("tls-min-version") => node.tls_min_version.as_deref() < Some(&value),
                 _ => false,
             }
         };

@@ -4,9 +4,10 @@ use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt as _;
 use std::{fmt, slice};
 
-use yaml_rust2::{Yaml, YamlLoader};
+use yaml_rust2::Yaml;
 
 use super::table::{FALSE, Meaning, Row, TRUE};
+use super::yaml;
 
 /// The subcommands that have no flags of a node.
 const OTHER_COMMANDS: [&str; 4] = ["local", "verify", "dump", "help"];
@@ -96,6 +97,12 @@ pub fn split_flags(args: Vec<OsString>) -> (Vec<OsString>, Vec<Given>) {
             continue;
         };
         let (row, source) = (Row::named(name), Source::Flag(format!("--{name}")));
+        if row.is_some_and(Row::may_be_empty)
+            && value.map_or_else(|| args.next_if(|next| next.is_empty()).is_some(), OsStr::is_empty)
+        {
+            flags.push(Given { row, value: OsString::new(), source });
+            continue;
+        }
         match (row.and_then(Row::own_name), value) {
             (Some(own_name), None) => own.push(format!("--{own_name}").into()),
             // The parser reports an invalid value.
@@ -112,8 +119,11 @@ pub fn split_flags(args: Vec<OsString>) -> (Vec<OsString>, Vec<Given>) {
             // none.
             (None, value) => {
                 let value = value.map(Into::into).or_else(|| args.next_if(|next| flag_of(next).is_none()));
-                let is_switch =
-                    !matches!(row.map(|row| row.meaning), Some(Meaning::Member | Meaning::ConfigFile));
+                let needs_value = |row: Row| {
+                    matches!(row.meaning, Meaning::Member | Meaning::ConfigFile | Meaning::Special)
+                        && !row.is_switch()
+                };
+                let is_switch = !row.is_some_and(needs_value);
                 flags.push(Given {
                     row,
                     value: value.unwrap_or(if is_switch { "true" } else { "" }.into()),
@@ -147,7 +157,7 @@ pub fn variables(all: impl Iterator<Item = (OsString, OsString)>) -> Vec<Given> 
 
 /// The settings of a YAML file that are not empty. As in etcd, the letter case of a key does not matter.
 pub fn file(text: &str) -> Result<Vec<Given>, String> {
-    let mut documents = YamlLoader::load_from_str(text).map_err(|error| error.to_string())?;
+    let mut documents = yaml::load(text)?;
     documents.retain(|document| !document.is_null() && !document.is_badvalue());
     if documents.len() > 1 {
         return Err("it has several documents, of which etcd reads only the first: remove `---`".into());
@@ -211,7 +221,8 @@ fn flag_of_path(path: &str) -> String {
 
 fn of_entry(flag: &str, name: String, value: &Yaml) -> Result<Option<Given>, String> {
     let (row, source) = (Row::named(flag), Source::File(name));
-    let text = match value {
+    let number = yaml::whole_number(value).filter(|_| row.is_some_and(Row::is_number));
+    let text = match number.as_ref().unwrap_or(value) {
         // The file has durations in nanoseconds.
         Yaml::Integer(nanos) if flag.ends_with("watch-progress-notify-interval") => {
             Some(if *nanos == 0 { String::new() } else { format!("{}ms", nanos / 1_000_000) })

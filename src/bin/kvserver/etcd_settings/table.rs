@@ -19,6 +19,8 @@ pub enum Meaning {
     Member,
     /// It names the file with further settings.
     ConfigFile,
+    /// It asks for an action at the start, or has a syntax of its own: see `values`.
+    Special,
     /// It has no meaning here, or the node does at least what it asks for.
     Ignored,
     /// It concerns security or durability, and the node cannot do what it asks for. It has the values that
@@ -33,20 +35,23 @@ pub enum Scope {
     EtcdMembers,
 }
 
-use Meaning::{ConfigFile, Ignored, Member, Own, OwnSwitch, Renamed, Unsupported};
+use Meaning::{ConfigFile, Ignored, Member, Own, OwnSwitch, Renamed, Special, Unsupported};
 use Scope::{AllNodes, EtcdMembers};
 
 const TABLE: &[(&str, Scope, Meaning)] = &[
     (
         "cert-file key-file trusted-ca-file peer-cert-file peer-key-file peer-trusted-ca-file \
-         peer-cert-allowed-cn peer-cert-allowed-hostname auth-token-ttl",
+         peer-cert-allowed-cn peer-cert-allowed-hostname auth-token-ttl client-crl-file peer-crl-file \
+         client-cert-allowed-hostname cipher-suites tls-min-version",
         AllNodes,
         Own,
     ),
-    ("client-cert-auth peer-client-cert-auth", AllNodes, OwnSwitch),
+    ("client-cert-auth peer-client-cert-auth auto-tls peer-auto-tls", AllNodes, OwnSwitch),
+    ("enable-grpc-gateway", EtcdMembers, OwnSwitch),
     (
         "data-dir auto-compaction-mode auto-compaction-retention max-request-bytes max-txn-ops \
-         quota-backend-bytes watch-progress-notify-interval log-level log-format",
+         quota-backend-bytes watch-progress-notify-interval log-level log-format client-cert-allowed-cn \
+         tls-max-version peer-client-cert-file peer-client-key-file",
         EtcdMembers,
         Own,
     ),
@@ -60,44 +65,12 @@ const TABLE: &[(&str, Scope, Meaning)] = &[
         Member,
     ),
     ("config-file", AllNodes, ConfigFile),
-    (
-        "auto-tls",
-        AllNodes,
-        Unsupported(FALSE, "a node creates no certificates; use --cert-file and --key-file"),
-    ),
-    ("peer-auto-tls", AllNodes, Unsupported(FALSE, "a node creates no certificates; use --peer-cert-file")),
+    ("root-password root-password-file", AllNodes, Special),
+    ("auth-token force-new-cluster", EtcdMembers, Special),
     ("ca-file", AllNodes, Unsupported(&[], "use --trusted-ca-file")),
     ("peer-ca-file", AllNodes, Unsupported(&[], "use --peer-trusted-ca-file")),
-    ("client-crl-file", AllNodes, Unsupported(&[], "there are no revocation lists; replace the CA instead")),
-    (
-        "peer-crl-file",
-        AllNodes,
-        Unsupported(&[], "there are no revocation lists; use --peer-cert-allowed-cn"),
-    ),
-    (
-        "client-cert-allowed-hostname",
-        AllNodes,
-        Unsupported(&[], "restrict clients with a CA of their own, or with users"),
-    ),
-    ("client-cert-allowed-cn", EtcdMembers, Unsupported(&[], "restrict clients with users")),
-    ("cipher-suites", AllNodes, Unsupported(&[], "the ciphers are fixed: ECDHE with AES-GCM or ChaCha20")),
-    ("tls-min-version", AllNodes, Unsupported(&["TLS1.2"], "a node always accepts TLS 1.2 and 1.3")),
-    ("tls-max-version", EtcdMembers, Unsupported(&["TLS1.3"], "a node always accepts TLS 1.2 and 1.3")),
     ("host-whitelist", AllNodes, Unsupported(&["*"], "a node does not check the Host header; use TLS")),
-    (
-        "root-password root-password-file",
-        AllNodes,
-        Unsupported(&[], "use `kvctl user add root` and `kvctl auth enable`"),
-    ),
-    ("auth-token", EtcdMembers, Unsupported(&["simple"], "the cluster signs tokens with a key of its own")),
     ("bcrypt-cost", EtcdMembers, Unsupported(&["4", "5", "6", "7", "8", "9", "10"], "the cost is always 10")),
-    (
-        "peer-client-cert-file peer-client-key-file",
-        EtcdMembers,
-        Unsupported(&[], "a node uses --peer-cert-file for both ends of a link"),
-    ),
-    ("enable-grpc-gateway", EtcdMembers, Unsupported(TRUE, "every client port serves the JSON gateway")),
-    ("force-new-cluster", EtcdMembers, Unsupported(FALSE, "use `kvserver restore --from-data-dir`")),
     (
         "discovery discovery-srv discovery-endpoints discovery-token",
         EtcdMembers,
@@ -140,7 +113,21 @@ pub struct Row {
 impl Row {
     /// Whether its value is a boolean that matters.
     pub fn is_switch(self) -> bool {
-        matches!(self.meaning, OwnSwitch | Unsupported(TRUE | FALSE, _))
+        self.meaning == OwnSwitch || self.name == "force-new-cluster"
+    }
+
+    /// Whether its value is a number.
+    pub fn is_number(self) -> bool {
+        ["-bytes", "-ops", "-timeout", "-interval", "-ttl", "-cost"]
+            .iter()
+            .any(|end| self.name.ends_with(end))
+    }
+
+    /// Whether the flag of `kvserver` refuses an empty value, which etcd takes for none.
+    pub fn may_be_empty(self) -> bool {
+        self.meaning == Own
+            && !self.is_number()
+            && !["log-level", "auto-compaction-retention"].contains(&self.name)
     }
 
     pub fn named(name: &str) -> Option<Self> {
@@ -159,7 +146,7 @@ impl Row {
         match self.meaning {
             Own | OwnSwitch => Some(self.name),
             Renamed(name) => Some(name),
-            Member | ConfigFile | Ignored | Unsupported(..) => None,
+            Member | ConfigFile | Special | Ignored | Unsupported(..) => None,
         }
     }
 }

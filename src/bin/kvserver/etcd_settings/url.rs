@@ -25,9 +25,7 @@ impl Url {
         let text = text.trim();
         let (scheme, rest) = text.split_once("://").unwrap_or_default();
         let place = match scheme {
-            "http" | "https" => {
-                Place::Tcp(address::parse(rest).map_err(|fault| format!("{text}: {}", fault.reason))?)
-            }
+            "http" | "https" => Place::Tcp(address_of(rest).map_err(|reason| format!("{text}: {reason}"))?),
             "unix" | "unixs" if !rest.is_empty() => Place::Unix(rest.into()),
             _ => {
                 return Err(format!(
@@ -35,7 +33,13 @@ impl Url {
                 ));
             }
         };
-        Ok(Self { text: text.to_owned(), place, is_tls: scheme.ends_with('s') })
+        let text = match &place {
+            Place::Tcp(address) if rest.starts_with('[') && !address.starts_with('[') => {
+                format!("{scheme}://{address}")
+            }
+            _ => text.to_owned(),
+        };
+        Ok(Self { text, place, is_tls: scheme.ends_with('s') })
     }
 
     /// Parses URLs with commas between them.
@@ -46,4 +50,15 @@ impl Url {
     pub fn address(&self) -> Option<&str> {
         if let Place::Tcp(address) = &self.place { Some(address) } else { None }
     }
+}
+
+/// Also accepts port 0, and an IPv4 address in brackets, as templates for both versions of IP write it.
+fn address_of(text: &str) -> Result<String, String> {
+    let bare = text.trim_end_matches('/').replace(['[', ']'], "");
+    let text = if bare.parse::<std::net::SocketAddrV4>().is_ok() { &bare } else { text };
+    let parsed = match text.trim_end_matches('/').strip_suffix(":0") {
+        Some(host) => address::parse(&format!("{host}:1")).map(|it| format!("{}0", &it[..it.len() - 1])),
+        None => address::parse(text),
+    };
+    parsed.map_err(|fault| fault.reason)
 }

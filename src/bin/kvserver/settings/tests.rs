@@ -33,7 +33,7 @@ fn founders_are_sorted_by_name_and_each_url_gets_a_listener() {
         (settings.cluster.election_timeout_ms, settings.node.watch_progress_notify_interval_ms),
         (500, 5000)
     );
-    assert_eq!(settings.data_dir(), PathBuf::from("b.etcd"));
+    assert_eq!(settings.data_dir(), PathBuf::from("b.etcd/member"));
     let listeners: Vec<_> = topology.listeners.into_iter().map(|(place, port)| (place, port.role)).collect();
     let (tcp, unix) = (|address: &str| Place::Tcp(address.into()), Place::Unix("/run/kv".into()));
     assert_eq!(
@@ -64,7 +64,7 @@ fn a_flag_overrides_the_file_and_the_file_a_variable() {
         (node.max_txn_ops, cluster.heartbeat_ms, node.watch_progress_notify_interval_ms),
         (200, 30, 5000)
     );
-    assert_eq!((node.data_dir, node.cert_file), (Some("dir".into()), Some("c".into())));
+    assert_eq!((node.data_dir, node.cert_file), (Some("dir/member".into()), Some("c".into())));
     assert_eq!(topology.members[0].as_ref().expect("a member").name, "file");
 }
 
@@ -117,7 +117,10 @@ fn a_wrong_setting_is_named_with_its_cause() {
         ("", "--name --max-txn-ops 5", "--name needs a value"),
         ("", "--name a --cert-file c --key-file k", "no listener uses it"),
         ("", "--name a --peers h:1 --id 1", "use one kind"),
-        ("", "--name a --force-new-cluster", "--from-data-dir"),
+        ("", "--name a --force-new-cluster=maybe", "neither true nor false"),
+        ("", "--name a --initial-cluster=", "a is not in --initial-cluster"),
+        ("", "--id 1 --peers h:1 --cert-file=", "--cert-file is empty"),
+        ("", "--name a --peer-auto-tls --peer-trusted-ca-file ca", "verifies no peer"),
         ("", "--name a --initial-cluster-state old", "neither new nor existing"),
         ("", "--name a --bcrypt-cost 14", "the cost is always 10"),
         ("", "--nmae a", "--nmae"),
@@ -149,5 +152,23 @@ fn settings_beside_a_file_apply_if_they_lose_nothing() {
                 discovery-config: {token: '', client: {}}\n\
                 client-transport-security: {cert-file: c, key-file: k, trusted-ca-file: ca}";
     let flags = "--data-dir other --listen-client-urls https://h:2 --trusted-ca-file ca --client-cert-auth";
-    assert_eq!(resolve_file(text, "", flags).expect("valid").settings.data_dir(), PathBuf::from("other"));
+    assert_eq!(
+        resolve_file(text, "", flags).expect("valid").settings.data_dir(),
+        PathBuf::from("other/member")
+    );
+}
+
+#[test]
+fn values_are_read_as_etcd_reads_them() {
+    let text = "name: a\nmax-txn-ops: 5\nname: 2\nmax-txn-ops: 1_000\nquota-backend-bytes: 8.589934592e+09\n\
+                max-request-bytes: 33554432\nauth-token: jwt,priv-key=k,ttl=10m\n";
+    let flags = "--cert-file= --auth-token-ttl=0 --listen-client-urls http://[127.0.0.1]:0";
+    let NodeSettings { settings: Settings { node, .. }, topology, notices, .. } =
+        resolve_file(text, "", flags).expect("valid");
+    assert_eq!(
+        (node.max_txn_ops, node.quota_backend_bytes, node.max_request_bytes),
+        (1000, 8 << 30, 10 << 20)
+    );
+    assert_eq!((node.auth_token_ttl_s, node.cert_file, topology.own.name), (600, None, Some("2".into())));
+    assert_eq!((&topology.listeners[0].0, notices.len()), (&Place::Tcp("127.0.0.1:0".into()), 2));
 }

@@ -5,6 +5,8 @@
 //! member/snap/db   a short text; etcd 3.4 to 3.7 open it first, and fail with "invalid database"
 //! ```
 //!
+//! The *store* of a node, its identity and its lanes, is in the data directory itself or in that folder.
+//!
 //! Invariants:
 //! - `db` is never empty, because etcd would initialize it.
 //! - A file that may be etcd's is never replaced.
@@ -23,6 +25,13 @@ const WAL: &str = "member/wal";
 const TEXT: &str = "This is a data directory of distribKV. This file keeps etcd from starting in it.\n";
 /// A database of etcd has several pages.
 const DATABASE_BYTES_MIN: u64 = 1024;
+
+/// The data directory that has this store.
+#[must_use]
+pub fn data_dir_of(store: &Path) -> &Path {
+    let parent = store.parent().filter(|parent| !parent.as_os_str().is_empty());
+    parent.filter(|_| store.ends_with(MEMBER_DIR)).unwrap_or(store)
+}
 
 /// The path of a store of etcd in a directory. `mv` nests its folder if the target exists.
 #[must_use]

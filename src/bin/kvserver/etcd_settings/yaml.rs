@@ -1,0 +1,70 @@
+//! Loads YAML in which a map may repeat a key. As in etcd, the last value counts.
+//!
+//! The library refuses such a map. So each key gets a unique suffix while it is loaded.
+
+use yaml_rust2::parser::{Event, MarkedEventReceiver, Parser};
+use yaml_rust2::scanner::{Marker, TScalarStyle};
+use yaml_rust2::{Yaml, YamlLoader};
+
+#[derive(Default)]
+struct UniqueKeys {
+    loader: YamlLoader,
+    /// For each open collection: `None` for a list, or whether the next node of a map is a key.
+    open: Vec<Option<bool>>,
+    /// The line of a key that is no text.
+    invalid_line: Option<usize>,
+}
+
+impl MarkedEventReceiver for UniqueKeys {
+    fn on_event(&mut self, mut event: Event, mark: Marker) {
+        if matches!(event, Event::MappingEnd | Event::SequenceEnd) {
+            self.open.pop();
+        } else if let Some(Some(is_key)) = self.open.last_mut()
+            && std::mem::replace(is_key, !*is_key)
+        {
+            match &event {
+                Event::Scalar(key, ..) => {
+                    event =
+                        Event::Scalar(format!("{key} {}", mark.index()), TScalarStyle::DoubleQuoted, 0, None);
+                }
+                _ => self.invalid_line = Some(mark.line()),
+            }
+        }
+        match event {
+            Event::MappingStart(..) => self.open.push(Some(true)),
+            Event::SequenceStart(..) => self.open.push(None),
+            _ => {}
+        }
+        self.loader.on_event(event, mark);
+    }
+}
+
+/// The documents of a text.
+pub fn load(text: &str) -> Result<Vec<Yaml>, String> {
+    let mut receiver = UniqueKeys::default();
+    Parser::new_from_str(text).load(&mut receiver, true).map_err(|error| error.to_string())?;
+    match receiver.invalid_line {
+        Some(line) => Err(format!("line {line} must have the form `name: value`")),
+        None => Ok(receiver.loader.documents().iter().map(without_suffixes).collect()),
+    }
+}
+
+fn without_suffixes(value: &Yaml) -> Yaml {
+    let key_of = |key: &Yaml| {
+        Yaml::String(key.as_str().and_then(|it| it.rsplit_once(' ')).unwrap_or_default().0.into())
+    };
+    match value {
+        Yaml::Hash(map) => {
+            Yaml::Hash(map.iter().map(|(key, it)| (key_of(key), without_suffixes(it))).collect())
+        }
+        Yaml::Array(items) => Yaml::Array(items.iter().map(without_suffixes).collect()),
+        other => other.clone(),
+    }
+}
+
+/// A whole number in a form such as `8.589934592e+09` or `8_000_000_000`.
+pub fn whole_number(value: &Yaml) -> Option<Yaml> {
+    let (Yaml::Real(text) | Yaml::String(text)) = value else { return None };
+    let number: f64 = text.replace('_', "").parse().ok()?;
+    (number.fract() == 0.0 && number.abs() < 1e18).then_some(Yaml::Integer(number as i64))
+}

@@ -1,0 +1,132 @@
+//! Replaces the content of a store by a restored one, and keeps the old content in `original/member`.
+//!
+//! The name of the folder with the new content is the phase:
+//!
+//! ```text
+//! restore-writing   incomplete; the old content is untouched, and the next start begins again
+//! restore-complete  durable; the old content moves to original/member
+//! restore-moving    the old content is gone; the new one moves up
+//! ```
+//!
+//! Why a crash is safe: each phase is durable before the next begins, and can be repeated. A start completes
+//! the last two before it reads anything else. Everything stays inside the store, so that may be a mount
+//! point, and removing it leaves nothing behind.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use distribkv::host::cluster_file::has_identity;
+use distribkv_log::CLUSTER_FILE;
+use distribkv_log::metadata::etcd_guard::{self, MEMBER_DIR};
+
+use crate::data_dir::{create, is_state};
+
+const WRITING: &str = "restore-writing";
+const COMPLETE: &str = "restore-complete";
+const MOVING: &str = "restore-moving";
+/// A data directory with the content before the last replacement.
+pub const ORIGINAL: &str = "original";
+/// An empty file that exists while the last start had `--force-new-cluster`.
+pub const FORCED: &str = "forced";
+
+/// Whether the start of a node has to replace its store first, or is refused.
+pub fn is_due(store: &Path, is_forced: bool) -> bool {
+    is_interrupted(store)
+        || match has_identity(store) {
+            true => is_forced && !store.join(FORCED).exists(),
+            false => etcd_guard::etcd_store(store) == Some("snap/db"),
+        }
+}
+
+pub fn is_interrupted(store: &Path) -> bool {
+    [COMPLETE, MOVING].iter().any(|phase| store.join(phase).exists())
+}
+
+/// Returns an empty folder for the new content.
+pub fn begin(store: &Path) -> io::Result<PathBuf> {
+    abandon(store)?;
+    create(&store.join(WRITING)).map(|()| store.join(WRITING))
+}
+
+/// Removes an incomplete new content.
+pub fn abandon(store: &Path) -> io::Result<()> {
+    remove(&store.join(WRITING))
+}
+
+/// Installs the new content, which must be durable.
+pub fn commit(store: &Path) -> io::Result<()> {
+    remove(&store.join(WRITING).join(MEMBER_DIR))?;
+    sync(&store.join(WRITING))?;
+    remove(&store.join(ORIGINAL))?;
+    sync(store)?;
+    fs::rename(store.join(WRITING), store.join(COMPLETE))?;
+    finish(store)
+}
+
+/// Runs the phases that remain after [`commit`] was interrupted.
+pub fn finish(store: &Path) -> io::Result<()> {
+    if store.join(COMPLETE).exists() {
+        let original = store.join(ORIGINAL).join(MEMBER_DIR);
+        create(&original)?;
+        sync(&store.join(ORIGINAL))?;
+        sync(store)?;
+        move_entries(store, &original, |name| {
+            is_state(name) || [CLUSTER_FILE, "snap", "wal"].contains(&name)
+        })?;
+        fs::rename(store.join(COMPLETE), store.join(MOVING))?;
+    }
+    sync(store)?;
+    move_entries(&store.join(MOVING), store, |_| true)?;
+    etcd_guard::write(etcd_guard::data_dir_of(store))?;
+    fs::remove_dir(store.join(MOVING))?;
+    sync(store)
+}
+
+fn move_entries(from: &Path, to: &Path, is_moved: impl Fn(&str) -> bool) -> io::Result<()> {
+    for entry in fs::read_dir(from)?.collect::<io::Result<Vec<_>>>()? {
+        if is_moved(&entry.file_name().to_string_lossy()) {
+            fs::rename(entry.path(), to.join(entry.file_name()))?;
+        }
+    }
+    sync(to).and_then(|()| sync(from))
+}
+
+fn remove(dir: &Path) -> io::Result<()> {
+    if dir.exists() { fs::remove_dir_all(dir) } else { Ok(()) }
+}
+
+pub fn sync(dir: &Path) -> io::Result<()> {
+    File::open(dir)?.sync_all()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_replacement_is_completed_from_every_phase() {
+        let kept = "original/member";
+        for (old, new) in [
+            (["", ""], [COMPLETE, COMPLETE]),
+            ([kept, ""], [COMPLETE, COMPLETE]),
+            ([kept, kept], [MOVING, MOVING]),
+            ([kept, kept], ["", MOVING]),
+        ] {
+            let dir = tempfile::tempdir().expect("a temporary directory");
+            let (store, names) = (dir.path().join(MEMBER_DIR), ["identity-a", "lane-0"]);
+            for (folders, text) in [(old, "old"), (new, "new")] {
+                for (folder, name) in folders.into_iter().zip(names) {
+                    create(&store.join(folder)).expect("writable");
+                    fs::write(store.join(folder).join(name), text).expect("writable");
+                }
+            }
+            assert!(is_due(&store, false));
+            finish(&store).expect("writable");
+            let read =
+                |folder| names.map(|name| fs::read_to_string(store.join(folder).join(name)).expect(name));
+            assert_eq!([read(""), read(kept)], [["new"; 2], ["old"; 2]]);
+            assert!(!is_due(&store, false) && etcd_guard::is_written(dir.path()));
+        }
+    }
+}
