@@ -30,6 +30,9 @@ const DROPPED: usize = 800;
 const PAUSE: Duration = Duration::from_millis(20);
 
 fn run(test: impl AsyncFnOnce(RingEnv) + Send + 'static) {
+    if let Err(error) = distribkv::env::os::uring::probe() {
+        return eprintln!("SKIPPED, no io_uring: {error}");
+    }
     process::raise_open_files().expect("the limit can be read");
     let options = ExecutorOptions::new("runtime-test", CorePlacement::Anywhere);
     let core = start_executor(options, move || test(RingEnv::new().expect("the kernel has random numbers")));

@@ -155,6 +155,12 @@ async fn fill_until_reported(cluster: &Cluster, kv: &mut Kv) -> (usize, Status) 
 
 #[tokio::test]
 async fn a_full_disk_refuses_growing_writes_and_deletes_free_space() {
+    for io in crate::processes::BACKENDS {
+        fill_and_delete(io).await;
+    }
+}
+
+async fn fill_and_delete(io: &str) {
     let disks: Vec<SmallDisk> = (0..3).map_while(|_| SmallDisk::or_skip(160 * MIB)).collect();
     if disks.len() < 3 {
         return;
@@ -163,6 +169,7 @@ async fn a_full_disk_refuses_growing_writes_and_deletes_free_space() {
     for (node, disk) in cluster.nodes.iter_mut().zip(&disks) {
         node.data_dir = disk.path().join("data");
     }
+    cluster.set_io(io);
     cluster.start_all().await;
     let mut kv = cluster.node(1).kv();
     let (end, status) = fill_until_reported(&cluster, &mut kv).await;
@@ -199,9 +206,16 @@ async fn a_full_disk_refuses_growing_writes_and_deletes_free_space() {
 
 #[tokio::test]
 async fn a_node_survives_a_disk_filled_by_other_files_and_serves_again() {
+    for io in crate::processes::BACKENDS {
+        fill_with_other_files(io).await;
+    }
+}
+
+async fn fill_with_other_files(io: &str) {
     let Some(disk) = SmallDisk::or_skip(200 * MIB) else { return };
     let mut cluster = Cluster::with_small_files(1, SETTINGS, &[]);
     cluster.nodes[0].data_dir = disk.path().join("data");
+    cluster.set_io(io);
     cluster.start_all().await;
     let mut kv = cluster.node(1).kv();
     for number in 0..200 {
@@ -283,6 +297,12 @@ fn limit_files(id: u32, bytes: &str) {
 /// A batch write that exceeds the file size limit of the process, in part or in full, is a failed write.
 #[tokio::test]
 async fn a_log_write_over_the_file_size_limit_stops_the_node_and_loses_no_write() {
+    for io in crate::processes::BACKENDS {
+        exceed_the_file_size(io).await;
+    }
+}
+
+async fn exceed_the_file_size(io: &str) {
     if !works_or_skip("prlimit --version") {
         return;
     }
@@ -301,6 +321,7 @@ async fn a_log_write_over_the_file_size_limit_stops_the_node_and_loses_no_write(
                     .await
                     .assert_error(18, &["a log write failed", "lane-", "seg-", " at byte "]);
                 load.wait_for_writes(200).await;
+                cluster.set_io(io);
                 cluster.start(id);
                 cluster.wait_until_ready(id).await;
             }

@@ -53,3 +53,4 @@ mod tune_cli;
 mod two_runs;
 mod upgrade;
 mod wiped;
+mod without_io_uring;

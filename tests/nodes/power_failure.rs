@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use crate::processes::load::Load;
 use crate::processes::small_disk::{PowerCut, SmallDisk};
-use crate::processes::{Cluster, Exit, Process, WAIT_MAX};
+use crate::processes::{BACKENDS, Cluster, Exit, Process, WAIT_MAX};
 
 /// The number of power cuts in each of the two tests: every kind, with and without waiting for the exit.
 const ROUNDS: usize = 2 * CUTS.len();
@@ -41,6 +41,8 @@ async fn rounds(nodes: u32) {
             node.process.take();
         }
         disk.power_on();
+        // Each backend gets every kind of cut, and recovers the files of the other one.
+        cluster.set_io(BACKENDS[(round + 1) / CUTS.len() % BACKENDS.len()]);
         cluster.start_all().await;
     }
     load.wait_for_writes(100).await;

@@ -1,7 +1,7 @@
 //! Failures at startup: the process prints one clear line and exits with a distinct code, and a refused start
 //! changes nothing on disk.
 //!
-//! Not covered: a kernel that denies io_uring, which needs another kernel setting.
+//! `without_io_uring` has the kernel that denies io_uring.
 
 use std::fs;
 use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
@@ -101,8 +101,12 @@ fn with_lockable_kib_or_skip(kib: u32, command: &Command) -> Option<Command> {
 #[tokio::test]
 async fn a_start_without_enough_lockable_memory_names_the_limit() {
     let cluster = Cluster::new(1, &[]);
-    let Some(limited) = with_lockable_kib_or_skip(0, &cluster.command(1)) else { return };
-    run(limited).await.assert_error(13, &["ulimit -l"]);
+    let limited = |io| with_lockable_kib_or_skip(0, cluster.command(1).args(["--io", io]));
+    let (Some(strict), Some(auto)) = (limited("io_uring"), limited("auto")) else { return };
+    run(strict).await.assert_error(13, &["ulimit -l"]);
+    let process = Process::start(auto);
+    assert!(process.wait_for_line("using epoll").await.contains("ulimit -l"));
+    process.wait_for_line("kvserver ready").await;
 }
 
 /// The heap of a node consists of huge pages, in which the kernel refuses to register io_uring buffers. The
@@ -114,7 +118,11 @@ async fn eight_cores_start_with_the_default_limit_on_locked_memory() {
     let process = Process::start(command);
     process.wait_for_line("kvserver ready").await;
     let text = process.output_lines();
-    assert!(!text.iter().any(|line| line.contains("glommio")), "{}", text.join("\n"));
+    assert!(
+        !text.iter().any(|line| line.contains("glommio") || line.contains("lockable")),
+        "{}",
+        text.join("\n")
+    );
 }
 
 /// Restricts a command to one CPU.

@@ -62,6 +62,9 @@ batch_bytes_max = 5242880
 heap_ready_bytes = 0
 ";
 
+/// The values of `--io` that cover every backend which the host allows.
+pub const BACKENDS: [&str; 2] = ["auto", "epoll"];
+
 /// Settings that keep the log short, unless the test sets them.
 const SMALL_LOG: [(&str, u32); 2] = [("log_segments_max", 2), ("snapshot_keep_entries", 0)];
 
@@ -369,6 +372,11 @@ impl Cluster {
         let mut cluster = Self::new_quick(nodes);
         cluster.start_all().await;
         cluster
+    }
+
+    /// Sets `--io` for later starts.
+    pub fn set_io(&mut self, io: &str) {
+        self.flags.push(format!("--io={io}"));
     }
 
     /// The directory of the cluster.
