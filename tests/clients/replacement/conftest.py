@@ -7,11 +7,14 @@ from pathlib import Path
 
 import pytest
 
+from certificates import Authority
 from cluster import ETCD, Cluster, Store, distribkv
+from fleet import Fleet
 from support import INSTALLED
 
 LOG_LINES_MAX = 15
 LINE_CHARS_MAX = 400
+FLEET_SECONDS_MAX = 120
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -52,3 +55,19 @@ def cluster(store: Store, directory: Path) -> Iterator[Cluster]:
     """Three members that are not started yet."""
     with Cluster(store, directory) as cluster:
         yield cluster
+
+
+@pytest.fixture
+def fleet(store: Store, directory: Path) -> Iterator[Fleet]:
+    """Creates nodes, and limits the time of the case."""
+    signal.signal(signal.SIGALRM, lambda *_: pytest.fail(f"the case took more than {FLEET_SECONDS_MAX} s"))
+    signal.alarm(FLEET_SECONDS_MAX)
+    fleet = Fleet(store, directory)
+    yield fleet
+    signal.alarm(0)
+    fleet.close()
+
+
+@pytest.fixture
+def ca(directory: Path) -> Authority:
+    return Authority(directory / "ca")

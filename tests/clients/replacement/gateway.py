@@ -5,7 +5,7 @@ import http.client
 import json
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from support import REQUEST_SECONDS
@@ -17,6 +17,7 @@ class Gateway:
 
     port: int
     token: str | None = None
+    headers: dict[str, str] = field(default_factory=dict)
 
     @contextmanager
     def post(self, path: str, fields: dict[str, Any]) -> Iterator[http.client.HTTPResponse]:
@@ -24,7 +25,7 @@ class Gateway:
         headers = {"Authorization": self.token} if self.token else {}
         connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=REQUEST_SECONDS)
         with closing(connection):
-            connection.request("POST", f"/v3/{path}", body, headers)
+            connection.request("POST", f"/v3/{path}", body, headers | self.headers)
             yield connection.getresponse()
 
     def attempt(self, path: str, **fields: Any) -> Any:
