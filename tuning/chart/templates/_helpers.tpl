@@ -1,0 +1,65 @@
+{{/* A StatefulSet with a name beyond 52 characters cannot label its pods. */}}
+{{- define "distribkv.name" -}}
+{{- $suffix := ternary "" "-distribkv" (contains "distribkv" .Release.Name) -}}
+{{- .Values.fullnameOverride | default (print .Release.Name $suffix) | trunc 52 | trimSuffix "-" -}}
+{{- end -}}
+
+{{/* A member's host is POD.DOMAIN. */}}
+{{- define "distribkv.domain" -}}
+{{ include "distribkv.name" . }}-members.{{ .Release.Namespace }}.svc
+{{- end -}}
+
+{{- define "distribkv.scheme" -}}
+{{ if .Values.tls.secretName }}https{{ else }}http{{ end }}
+{{- end -}}
+
+{{- define "distribkv.clusterState" -}}
+{{ .Values.initialClusterState | default (ternary "new" "existing" .Release.IsInstall) }}
+{{- end -}}
+
+{{- define "distribkv.selector" -}}
+app.kubernetes.io/name: {{ .Chart.Name }}
+app.kubernetes.io/instance: {{ .Release.Name | quote }}
+{{- end -}}
+
+{{- define "distribkv.labels" -}}
+{{ include "distribkv.selector" . }}
+app.kubernetes.io/managed-by: {{ .Release.Service }}
+helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version | replace "+" "_" }}
+{{- end -}}
+
+{{- define "distribkv.metadata" -}}
+name: {{ include "distribkv.name" . }}
+namespace: {{ .Release.Namespace | quote }}
+labels:
+  {{- include "distribkv.labels" . | nindent 2 }}
+{{- end -}}
+
+{{- define "distribkv.antiAffinityTerm" -}}
+topologyKey: {{ .Values.antiAffinity.topologyKey }}
+labelSelector:
+  matchLabels:
+    {{- include "distribkv.selector" . | nindent 4 }}
+{{- end -}}
+
+{{/* The checks whose messages values.schema.json cannot express. */}}
+{{- define "distribkv.checkValues" -}}
+{{- /* Three founders all need each other. Four of five do not, and could found a cluster beside the fifth. */ -}}
+{{- if and (eq (include "distribkv.clusterState" .) "new") (gt (int .Values.replicas) 3) -}}
+{{- fail "a new cluster has at most 3 replicas. Install 3, then scale up with initialClusterState=existing" -}}
+{{- end -}}
+{{- $tls := .Values.tls -}}
+{{- if and (or $tls.peerSecretName $tls.certManager.issuerRef) (not $tls.secretName) -}}
+{{- fail "tls.peerSecretName and tls.certManager.issuerRef need tls.secretName" -}}
+{{- end -}}
+{{- range .Values.extraArgs -}}
+{{- if regexMatch "^--?(name|data-dir|initial-cluster.*|force-new-cluster|recover)(=|$)" . -}}
+{{- fail (printf "extraArgs: %s would change the identity of every member. See the chart's README.md" .) -}}
+{{- end -}}
+{{- end -}}
+{{- range .Values.extraEnv -}}
+{{- if regexMatch "^ETCD_(INITIAL_CLUSTER.*|FORCE_NEW_CLUSTER)$" .name -}}
+{{- fail (printf "extraEnv: %s would change the identity of every member. See the chart's README.md" .name) -}}
+{{- end -}}
+{{- end -}}
+{{- end -}}

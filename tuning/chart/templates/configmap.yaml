@@ -1,0 +1,15 @@
+{{- $members := list }}
+{{- range until (int .Values.replicas) }}
+{{- $pod := printf "%s-%d" (include "distribkv.name" $) . }}
+{{- $url := printf "%s://%s.%s:2380" (include "distribkv.scheme" $) $pod (include "distribkv.domain" $) }}
+{{- $members = append $members (print $pod "=" $url) }}
+{{- end -}}
+# The settings for an empty volume. They are outside of the pod template, so that scaling restarts no member.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  {{- include "distribkv.metadata" . | nindent 2 }}
+data:
+  # The list has every pod, so that empty pods cannot found a cluster without those that have data.
+  INITIAL_CLUSTER: {{ join "," $members | quote }}
+  INITIAL_CLUSTER_STATE: {{ include "distribkv.clusterState" . }}

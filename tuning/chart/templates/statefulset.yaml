@@ -1,0 +1,150 @@
+{{- include "distribkv.checkValues" . }}
+{{- $name := include "distribkv.name" . }}
+{{- $domain := include "distribkv.domain" . }}
+{{- $scheme := include "distribkv.scheme" . }}
+{{- $repository := required "set image.repository to an image of tuning/host/Containerfile" .Values.image.repository }}
+{{- $tls := .Values.tls }}
+{{- $seccomp := dict "type" "RuntimeDefault" }}
+{{- with .Values.seccomp.localhostProfile }}
+{{- $seccomp = dict "type" "Localhost" "localhostProfile" . }}
+{{- end -}}
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  {{- include "distribkv.metadata" . | nindent 2 }}
+spec:
+  serviceName: {{ $name }}-members
+  replicas: {{ .Values.replicas }}
+  # The first start needs all members, and readiness needs a quorum.
+  podManagementPolicy: Parallel
+  selector:
+    matchLabels:
+      {{- include "distribkv.selector" . | nindent 6 }}
+  template:
+    metadata:
+      labels:
+        {{- merge (include "distribkv.selector" . | fromYaml) .Values.podLabels | toYaml | nindent 8 }}
+      {{- with .Values.podAnnotations }}
+      annotations: {{ toJson . }}
+      {{- end }}
+    spec:
+      automountServiceAccountToken: false
+      # A service named etcd in this namespace would set ETCD_* variables, which a node reads as settings.
+      enableServiceLinks: false
+      {{- range $key := list "imagePullSecrets" "nodeSelector" "tolerations" "topologySpreadConstraints" "priorityClassName" }}
+      {{- with get $.Values $key }}
+      {{ $key }}: {{ toJson . }}
+      {{- end }}
+      {{- end }}
+      affinity:
+        podAntiAffinity:
+          {{- if .Values.antiAffinity.required }}
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - {{ include "distribkv.antiAffinityTerm" . | indent 14 | trim }}
+          {{- else }}
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm:
+                {{- include "distribkv.antiAffinityTerm" . | nindent 16 }}
+          {{- end }}
+      securityContext:
+        {{- merge (dict) .Values.podSecurityContext (dict "seccompProfile" $seccomp) | toYaml | nindent 8 }}
+      containers:
+        - name: kvserver
+          image: "{{ $repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
+          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          command: [kvserver]
+          args:
+            - --name=$(POD_NAME)
+            - --data-dir=/var/lib/distribkv/data
+            - --profile={{ .Values.profile }}
+            {{- if ne .Values.io "auto" }}
+            - --io={{ .Values.io }}
+            {{- end }}
+            - --listen-client-urls={{ $scheme }}://0.0.0.0:2379
+            - --listen-peer-urls={{ $scheme }}://0.0.0.0:2380
+            # Plain text, because the kubelet has no client certificate for its probes.
+            - --listen-metrics-urls=http://0.0.0.0:2381
+            - --advertise-client-urls={{ $scheme }}://$(POD_NAME).{{ $domain }}:2379
+            - --initial-advertise-peer-urls={{ $scheme }}://$(POD_NAME).{{ $domain }}:2380
+            - --initial-cluster=$(INITIAL_CLUSTER)
+            - --initial-cluster-state=$(INITIAL_CLUSTER_STATE)
+            - --initial-cluster-token={{ $name }}
+            {{- if $tls.secretName }}
+            - --cert-file=/etc/distribkv/tls/tls.crt
+            - --key-file=/etc/distribkv/tls/tls.key
+            {{- if $tls.clientCertAuth }}
+            - --trusted-ca-file=/etc/distribkv/tls/ca.crt
+            - --client-cert-auth
+            {{- end }}
+            - --peer-cert-file=/etc/distribkv/peer-tls/tls.crt
+            - --peer-key-file=/etc/distribkv/peer-tls/tls.key
+            - --peer-trusted-ca-file=/etc/distribkv/peer-tls/ca.crt
+            # All members share one certificate, so it is valid for the first pod. Those of clients are not.
+            - --peer-cert-allowed-hostname={{ $name }}-0.{{ $domain }}
+            {{- end }}
+            {{- range .Values.extraArgs }}
+            - {{ quote . }}
+            {{- end }}
+          envFrom:
+            - configMapRef: {name: {{ $name }}}
+          env:
+            - name: POD_NAME
+              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            # For `kubectl exec POD -- kvctl`.
+            - {name: KVCTL_ENDPOINTS, value: "{{ $scheme }}://$(POD_NAME).{{ $domain }}:2379"}
+            {{- if $tls.secretName }}
+            - {name: KVCTL_CACERT, value: /etc/distribkv/tls/ca.crt}
+            {{- if $tls.clientCertAuth }}
+            - {name: KVCTL_CERT, value: /etc/distribkv/tls/tls.crt}
+            - {name: KVCTL_KEY, value: /etc/distribkv/tls/tls.key}
+            {{- end }}
+            {{- end }}
+            {{- range .Values.extraEnv }}
+            - {{ toJson . }}
+            {{- end }}
+          ports:
+            - {name: client, containerPort: 2379}
+            - {name: peer, containerPort: 2380}
+            - {name: metrics, containerPort: 2381}
+          # /readyz needs a quorum, so it must not cause a restart.
+          startupProbe:
+            httpGet: {port: metrics, path: /livez}
+            {{- toYaml .Values.startupProbe | nindent 12 }}
+          livenessProbe:
+            httpGet: {port: metrics, path: /livez}
+            {{- toYaml .Values.livenessProbe | nindent 12 }}
+          readinessProbe:
+            httpGet: {port: metrics, path: /readyz}
+            {{- toYaml .Values.readinessProbe | nindent 12 }}
+          # The last line of a failed node has the cause and the remedy.
+          terminationMessagePolicy: FallbackToLogsOnError
+          resources: {{ toJson .Values.resources }}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/distribkv}
+            {{- if $tls.secretName }}
+            - {name: tls, mountPath: /etc/distribkv/tls, readOnly: true}
+            - {name: peer-tls, mountPath: /etc/distribkv/peer-tls, readOnly: true}
+            {{- end }}
+      {{- if $tls.secretName }}
+      # 288 is the mode 0440.
+      volumes:
+        - name: tls
+          secret: {secretName: {{ quote $tls.secretName }}, defaultMode: 288}
+        - name: peer-tls
+          secret: {secretName: {{ $tls.peerSecretName | default $tls.secretName | quote }}, defaultMode: 288}
+      {{- end }}
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with .Values.persistence.storageClassName }}
+        storageClassName: {{ quote . }}
+        {{- end }}
+        resources:
+          requests: {storage: {{ .Values.persistence.size }}}

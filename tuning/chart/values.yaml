@@ -1,0 +1,84 @@
+image:
+  # Required. Build the image with tuning/host/Containerfile.
+  repository: ""
+  # The default is the chart's appVersion.
+  tag: ""
+  pullPolicy: IfNotPresent
+imagePullSecrets: []
+
+# The name of the objects, fixed at installation. The default is RELEASE-distribkv, or RELEASE if it contains distribkv.
+fullnameOverride: ""
+
+# The number of pods: at most 3 at installation, and 7 later. A change also needs `kvctl member`: see README.md.
+replicas: 3
+# A pod with an empty volume founds a cluster (new) or joins one (existing).
+# The default is new in `helm install` and `helm template`, and existing in `helm upgrade`.
+initialClusterState: ""
+
+# balanced, low-latency, throughput or dev
+profile: balanced
+# auto uses epoll if the seccomp profile denies io_uring. With io_uring, the node exits instead.
+io: auto
+# More flags of kvserver, such as --auto-compaction-retention=1h.
+extraArgs: []
+extraEnv: []
+
+# A node derives its cores and its memory budget from the limits. Give whole CPUs.
+resources:
+  limits: {cpu: 2, memory: 4Gi}
+
+# Fixed at installation.
+persistence:
+  size: 20Gi
+  # Empty selects the default class.
+  storageClassName: ""
+
+tls:
+  # A Secret with tls.crt, tls.key and ca.crt. Turns TLS on for clients and peers.
+  secretName: ""
+  # A separate Secret with the same keys for peers.
+  peerSecretName: ""
+  # Clients need a certificate of ca.crt. Its common name is their user name.
+  clientCertAuth: true
+  certManager:
+    # Lets cert-manager create the Secret secretName, for example {name: my-ca, kind: ClusterIssuer}.
+    issuerRef: {}
+    clusterDomain: cluster.local
+    extraDnsNames: []
+
+seccomp:
+  # The path of tuning/host/seccomp.json below the kubelet's seccomp directory. Empty selects RuntimeDefault.
+  localhostProfile: ""
+
+# Set the three ids to null if the platform assigns them.
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 10001
+  runAsGroup: 10001
+  fsGroup: 10001
+  fsGroupChangePolicy: OnRootMismatch
+
+# A node answers after it has read its log, for which the startup probe allows 10 minutes.
+startupProbe: {periodSeconds: 5, timeoutSeconds: 5, failureThreshold: 120}
+livenessProbe: {periodSeconds: 10, timeoutSeconds: 5, failureThreshold: 6}
+readinessProbe: {periodSeconds: 5, timeoutSeconds: 5, failureThreshold: 3}
+
+podDisruptionBudget:
+  enabled: true
+
+antiAffinity:
+  # With false, pods share a host if there are too few hosts.
+  required: true
+  topologyKey: kubernetes.io/hostname
+nodeSelector: {}
+tolerations: []
+topologySpreadConstraints: []
+priorityClassName: ""
+podAnnotations: {}
+podLabels: {}
+
+# Needs the Prometheus Operator.
+serviceMonitor:
+  enabled: false
+  interval: 15s
+  labels: {}
