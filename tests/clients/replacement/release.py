@@ -1,0 +1,75 @@
+"""A release of the Helm chart, operated with the commands of its README."""
+
+import json
+import shlex
+from pathlib import Path
+
+from containers import Pod
+from kubelet import Kubelet
+from support import INSTALLED, run, wait_for
+
+CHART = Path(__file__).parents[3] / "tuning" / "chart"
+HELM = INSTALLED / "helm" / "bin" / "helm"
+NAMESPACE = "store"
+
+
+def readme_commands(heading: str) -> list[str]:
+    section = (CHART / "README.md").read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
+    commands = [line[2:] for line in section.replace("\\\n", "").splitlines() if line.startswith("$ ")]
+    assert commands, f"the section {heading} has no commands"
+    return commands
+
+
+class Release:
+    def __init__(self, kubelet: Kubelet) -> None:
+        self.kubelet = kubelet
+        self.scheme = "http"
+
+    def run(self, line: str) -> str:
+        """Runs helm or kubectl in the directory of the case."""
+        api = self.kubelet.api
+        words = shlex.split(line.replace("http://", f"{self.scheme}://"))
+        prefix = ["env", f"--chdir={api.directory}", f"HOME={api.directory}"]
+        match [str(CHART) if word == "tuning/chart" else word for word in words]:
+            case ["kubectl", "-n", _, "exec", pod, "--", *command]:
+                return self.kubelet.pods[pod].execute(*command)
+            case ["kubectl", *arguments]:
+                return run(*prefix, *api.kubectl_command(*arguments))
+            case ["helm", *arguments]:
+                return run(*prefix, HELM, f"--kubeconfig={api.kubeconfig}", *arguments)
+        raise ValueError(f"neither helm nor kubectl: {line}")
+
+    def follow(self, heading: str) -> None:
+        for line in readme_commands(heading):
+            self.run(line)
+
+    def install(self, values: str) -> None:
+        """Runs only the first command of the installation, so the state stays `new`."""
+        small = "profile=dev,resources.limits.cpu=1"
+        self.run(f"{readme_commands('Install')[0]} --set {small},{values}")
+
+    def upgrade(self, values: str) -> None:
+        self.run(f"helm -n {NAMESPACE} upgrade distribkv tuning/chart --reuse-values --set {values}")
+
+    def pod(self, index: int) -> Pod:
+        return wait_for(f"pod {index}", lambda: self.kubelet.pods.get(f"distribkv-{index}"))
+
+    def ready_pod(self, index: int) -> Pod:
+        wait_for(f"the readiness of pod {index}", lambda: self.pod(index).passes("readinessProbe"))
+        return self.pod(index)
+
+    def delete_pods(self, *indexes: int) -> None:
+        """Returns when the successors exist."""
+        old = [self.pod(index) for index in indexes]
+        self.run(f"kubectl -n {NAMESPACE} delete pod {' '.join(pod.name for pod in old)}")
+        wait_for("new pods", lambda: all(self.pod(index) not in old for index in indexes))
+
+    def lose_volumes(self, *indexes: int) -> None:
+        for index in indexes:
+            self.run(f"kubectl -n {NAMESPACE} delete pvc data-distribkv-{index}")
+        self.delete_pods(*indexes)
+
+    def members(self) -> dict[str, str]:
+        """The state of each member."""
+        lines = self.pod(0).execute("kvctl", "member", "list", "--output=json").splitlines()
+        return {member["name"]: member["state"] for member in map(json.loads, lines)}

@@ -1,0 +1,290 @@
+"""The Helm chart, in a namespace that enforces the Pod Security level `restricted`."""
+
+import json
+import socket
+import ssl
+
+import pytest
+import yaml
+
+from cluster import ETCD, Single
+from kubelet import Kubelet
+from kubernetes import ApiServer, ControllerManager
+from release import CHART, HELM, NAMESPACE, Release, readme_commands
+from support import attempt, get, run, wait_for, with_mounts
+
+IMAGE = "--set=image.repository=registry.example/distribkv"
+TEMPLATE = [HELM, "template", "distribkv", CHART, f"--namespace={NAMESPACE}", IMAGE]
+TLS = "tls.secretName=distribkv-tls"
+OPERATORS = f"{TLS},tls.certManager.issuerRef.name=ca,serviceMonitor.enabled=true"
+MEMBER_NAMES = ["*.distribkv-members.store.svc", "distribkv.store.svc"]
+VARIANTS = [
+    "replicas=3",
+    TLS,
+    f"{TLS},tls.peerSecretName=peers,tls.clientCertAuth=false",
+    "seccomp.localhostProfile=distribkv.json,io=io_uring",
+    "replicas=1,antiAffinity.required=false,podDisruptionBudget.enabled=false",
+    "podSecurityContext.runAsUser=null,podSecurityContext.runAsGroup=null,podSecurityContext.fsGroup=null",
+    "replicas=7,initialClusterState=existing",
+    f"fullnameOverride={'n' * 52},persistence.storageClassName=local",
+    "nodeSelector.disk=ssd,tolerations[0].operator=Exists,podLabels.a=b,podAnnotations.c=d",
+    "imagePullSecrets[0].name=pull,extraArgs={--shards=4},extraEnv[0].name=A,extraEnv[0].value=b",
+]
+
+
+@pytest.fixture
+def api(directory):
+    with Single("etcd", ETCD, directory) as etcd, ApiServer(directory, [etcd.client_url]) as api:
+        etcd.start()
+        api.start()
+        api.kubectl("create", "namespace", NAMESPACE)
+        api.kubectl("create", "serviceaccount", "default", f"--namespace={NAMESPACE}")
+        for mode in ["enforce", "warn"]:
+            api.kubectl("label", "namespace", NAMESPACE, f"pod-security.kubernetes.io/{mode}=restricted")
+        yield api
+
+
+@pytest.fixture
+def release(kvserver, api, directory):
+    kubelet = Kubelet(api, NAMESPACE, kvserver.program.resolve())
+    with ControllerManager(directory, api) as controllers, kubelet:
+        controllers.launch()
+        yield Release(kubelet)
+
+
+def render(values):
+    return list(yaml.safe_load_all(run(*TEMPLATE, f"--set={values}")))
+
+
+def of_kind(kind, objects):
+    return [item for item in objects if item["kind"] == kind]
+
+
+def dry_run(api, objects):
+    path = api.directory / "objects.yaml"
+    path.write_text(yaml.safe_dump_all(objects))
+    checks = ["--dry-run=server", "--validate=strict", "--warnings-as-errors"]
+    return attempt(*api.kubectl_command("apply", f"--namespace={NAMESPACE}", f"--filename={path}", *checks))
+
+
+def pod_of(objects):
+    template = of_kind("StatefulSet", objects)[0]["spec"]["template"]
+    claim = {"name": "data", "persistentVolumeClaim": {"claimName": "data"}}
+    spec = {**template["spec"], "volumes": [claim, *template["spec"].get("volumes", [])]}
+    metadata = {**template["metadata"], "name": "member"}
+    return {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec}
+
+
+def issue(directory, name, hosts):
+    """Writes NAME.crt and NAME.key, and at the first call the CA."""
+    new = ["env", f"--chdir={directory}", "openssl", "req", "-x509", "-noenc", "-days", "90"]
+    new += ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256"]
+    if not (directory / "ca.crt").exists():
+        run(*new, "-subj", "/CN=ca", "-addext", "keyUsage=keyCertSign", "-keyout", "ca.key", "-out", "ca.crt")
+    new += ["-CA", "ca.crt", "-CAkey", "ca.key", "-addext", "basicConstraints=CA:FALSE"]
+    new += ["-addext", "extendedKeyUsage=serverAuth,clientAuth"]
+    new += ["-addext", "subjectAltName=" + ",".join(f"DNS:{host}" for host in hosts)]
+    run(*new, "-subj", f"/CN={name}", "-keyout", f"{name}.key", "-out", f"{name}.crt")
+
+
+def create_secret(release, directory):
+    issue(directory, "tls", MEMBER_NAMES)
+    release.follow("TLS")
+    release.scheme = "https"
+
+
+def write_key(release):
+    release.pod(0).execute("kvctl", "--keyspace=etcd", "put", "key", "value")
+
+
+def assert_one_cluster(release, size):
+    """All pods vote, have the key of `write_key`, and see each other's writes."""
+    pods = [release.ready_pod(index) for index in range(size)]
+    assert release.members() == {pod.name: "voter" for pod in pods}
+    for pod in pods:
+        assert pod.execute("kvctl", "--keyspace=etcd", "get", "key") == "value"
+        pod.execute("kvctl", "put", "writer", pod.uid)
+        assert pods[0].execute("kvctl", "get", "writer") == pod.uid
+
+
+def wait_for_line(pod, text):
+    wait_for(f"{text!r} from {pod.name}", lambda: text in pod.log.read_text())
+
+
+def assert_refused(pod, code):
+    assert wait_for(f"the exit of {pod.name}", lambda: pod.exit_codes)[0] == code
+    assert "kvserver ready" not in pod.log.read_text()
+
+
+def has_ring(pod):
+    return "io_uring" in pod.execute("sh", "-c", "readlink /proc/1/fd/* || true")
+
+
+def test_lint():
+    for values in [*VARIANTS, OPERATORS]:
+        run(HELM, "lint", "--strict", CHART, IMAGE, f"--set={values}")
+
+
+@pytest.mark.parametrize(
+    ("values", "reason"),
+    [
+        ("image.repository=", "image.repository"),
+        ("replicas=8,initialClusterState=existing", "replicas"),
+        ("replicas=5", "at most 3 replicas"),
+        ("tls.secret=name", "secret"),
+        ("tls.certManager.issuerRef.name=ca", "need tls.secretName"),
+        ("extraArgs={--force-new-cluster}", "every member"),
+        ("extraEnv[0].name=ETCD_FORCE_NEW_CLUSTER", "every member"),
+    ],
+)
+def test_refused_values(values, reason):
+    done = attempt(*TEMPLATE, f"--set={values}")
+    assert done.returncode != 0 and reason in done.stderr, done.stderr
+
+
+def test_objects_for_operators():
+    objects = render(OPERATORS)
+    (certificate,) = of_kind("Certificate", objects)
+    assert set(MEMBER_NAMES) <= set(certificate["spec"]["dnsNames"])
+    (monitor,) = of_kind("ServiceMonitor", objects)
+    selector = monitor["spec"]["selector"]["matchLabels"].items()
+    (service,) = [it for it in of_kind("Service", objects) if selector <= it["metadata"]["labels"].items()]
+    assert monitor["spec"]["endpoints"][0]["port"] in [port["name"] for port in service["spec"]["ports"]]
+
+
+def test_dry_run(api):
+    for values in VARIANTS:
+        objects = render(values)
+        done = dry_run(api, [*objects, pod_of(objects)])
+        assert done.returncode == 0, f"{values}: {done.stderr}"
+    as_root = dry_run(api, [pod_of(render("podSecurityContext.runAsUser=0"))])
+    assert "forbidden: violates PodSecurity" in as_root.stderr
+
+
+def test_defaults_then_io_uring(release, api):
+    release.follow("Install")
+    write_key(release)
+    first = release.pod(0)
+    status = first.execute("cat", "/proc/1/status")
+    for line in ["Uid:\t10001", "CapBnd:\t0000000000000000", "NoNewPrivs:\t1", "Seccomp:\t2"]:
+        assert line in status
+    assert "ro" in first.execute("findmnt", "--noheadings", "--output=OPTIONS", "/").split(",")
+    assert not has_ring(first)
+    assert "etcd_server_has_leader 1" in get(2381, "/metrics", first.ip)
+    budget = ["poddisruptionbudget", "distribkv", f"--namespace={NAMESPACE}"]
+    wait_for("one allowed disruption", lambda: api.read(*budget)["status"]["disruptionsAllowed"] == 1)
+
+    release.follow("io_uring")
+    assert first.exit_codes == [0]
+    assert_one_cluster(release, 3)
+    assert all(has_ring(release.pod(index)) for index in range(3))
+
+
+@pytest.mark.parametrize(
+    "values",
+    ["io=auto", *(f"io={io},seccomp.localhostProfile=distribkv.json" for io in ["io_uring", "epoll"])],
+    ids=["runtime_default", "localhost_io_uring", "localhost_epoll"],
+)
+def test_scale_and_replace(release, directory, values):
+    create_secret(release, directory)
+    release.install(f"{TLS},{values}")
+    write_key(release)
+    first = release.pod(0)
+    first.execute("kvctl", "snapshot")
+    release.follow("Scale up")
+    assert_one_cluster(release, 4)
+    release.follow("Scale down")
+    assert_one_cluster(release, 3)
+    release.follow("Replace a lost volume")
+    assert_one_cluster(release, 3)
+    release.follow("Scale up")
+    assert_one_cluster(release, 4)
+    assert release.pod(0) is first and not first.exit_codes
+    first.execute("kvctl", "backup", "/var/lib/distribkv/backup")
+
+    release.delete_pods(0, 1, 2, 3)
+    assert_one_cluster(release, 4)
+    for log in directory.glob("distribkv-*.log"):
+        denied = [line for line in log.read_text().splitlines() if "os error 38" in line]
+        assert all("io_uring" in line for line in denied), denied
+
+
+def test_tls_for_a_running_cluster(release, directory):
+    release.install("replicas=3")
+    write_key(release)
+    create_secret(release, directory)
+    release.upgrade(TLS)
+    wait_for("the first pod with TLS", lambda: "--client-cert-auth" in release.pod(2).container["args"])
+    release.delete_pods(0, 1, 2)
+    assert_one_cluster(release, 3)
+
+    pod = release.pod(0)
+    issue(directory, "client", ["client.store.svc"])
+    etcdctl = with_mounts({"/etc/hosts": release.kubelet.hosts}, "etcdctl", "--write-out=json")
+    etcdctl += [f"--endpoints=https://{pod.host}:2379", f"--cacert={directory}/ca.crt"]
+    assert attempt(*etcdctl, "get", "key").returncode != 0
+    etcdctl += [f"--cert={directory}/client.crt", f"--key={directory}/client.key"]
+    health = json.loads(run(*etcdctl, "endpoint", "health", "--cluster"))
+    assert [member["health"] for member in health] == [True] * 3
+
+    context = ssl.create_default_context(cafile=directory / "ca.crt")
+    context.load_cert_chain(directory / "client.crt", directory / "client.key")
+
+    def served_names():
+        with context.wrap_socket(socket.socket(), server_hostname="distribkv.store.svc") as connection:
+            connection.connect((pod.ip, 2379))
+            return connection.getpeercert()["subjectAltName"]
+
+    issue(directory, "tls", [*MEMBER_NAMES, "renewed.example"])
+    secret = release.run(f"{readme_commands('TLS')[0]} --dry-run=client --output=yaml")
+    (directory / "secret.yaml").write_text(secret)
+    release.run("kubectl replace --filename=secret.yaml")
+    wait_for("the renewed certificate", lambda: ("DNS", "renewed.example") in served_names())
+    assert not pod.exit_codes
+
+
+def test_lost_volume_in_the_state_new(release):
+    release.install("initialClusterState=new")
+    write_key(release)
+    release.lose_volumes(1)
+    assert_refused(release.pod(1), 20)
+    release.follow("Replace a lost volume")
+    assert_one_cluster(release, 3)
+
+    release.run(f"kubectl -n {NAMESPACE} scale statefulset distribkv --replicas=4")
+    assert_refused(release.pod(3), 2)
+
+
+def test_scaling_in_the_state_new(release):
+    """The two new pods are a majority of the three that they list as founders."""
+    release.install("replicas=1")
+    write_key(release)
+    release.upgrade("initialClusterState=new,replicas=3")
+    for index in [1, 2]:
+        wait_for_line(release.pod(index), "known to 1 of the 2 other nodes")
+        assert not release.pod(index).passes("readinessProbe")
+    assert_one_cluster(release, 1)
+
+
+def test_empty_volumes_found_no_cluster(release):
+    """The only founder of a cluster needs no other node to found it again."""
+    release.install("replicas=1")
+    write_key(release)
+    release.upgrade("replicas=3")
+    for index in [1, 2]:
+        pod = release.pod(index)
+        wait_for_line(pod, "kvctl member add")
+        release.pod(0).execute("kvctl", "member", "add", pod.name, f"--peer-urls={pod.host}:2380", "--wait")
+    assert_one_cluster(release, 3)
+
+    release.run(f"helm -n {NAMESPACE} uninstall distribkv")
+    wait_for("the end of all pods", lambda: not release.kubelet.pods)
+    release.install("initialClusterState=existing")
+    assert_one_cluster(release, 3)
+
+    release.lose_volumes(0)
+    assert_refused(release.pod(0), 20)
+    release.lose_volumes(0, 1, 2)
+    for index in range(3):
+        wait_for_line(release.pod(index), "kvserver waiting: joining")
+        assert not release.pod(index).passes("readinessProbe")
