@@ -10,7 +10,7 @@ from cluster import ETCD, ETCDS, Single
 from support import Server, run
 
 ETCD_STARTS = [[], [], ["--initial-cluster-state=existing"], ["--force-new-cluster"]]
-DAMAGE_SCRIPTS = {"intact": None, "removed": "rm -rf member", "emptied": "truncate -c -s 0 member/snap/db"}
+DAMAGE_SCRIPTS = {"intact": None, "removed": "rm member/snap/db", "emptied": "truncate -c -s 0 member/snap/db"}
 # Each runs in the parent of the node's directory `node` and of etcdutl's directory `restored`.
 RESTORE_SCRIPTS = {
     "replaced": "rm -rf node/member && mv restored/member node/",
@@ -18,6 +18,16 @@ RESTORE_SCRIPTS = {
     "merged": "cp -r restored/member node/",
     "database": "mkdir -p node/member/snap && cp restored/member/snap/db node/member/snap/",
 }
+
+
+class Native(Single):
+    """A node with `--peers`, which keeps its state beside `member`."""
+
+    def identity_flags(self, data):
+        return ["--id=1", f"--peers={self.address}", f"--data-dir={data}"]
+
+    def listener_flags(self):
+        return [f"--listen-client-urls={self.client_url}"]
 
 
 def contents(data):
@@ -42,7 +52,7 @@ def fill(node):
 
 @pytest.mark.parametrize("script", DAMAGE_SCRIPTS.values(), ids=DAMAGE_SCRIPTS)
 def test_etcd_refuses_an_opened_directory(kvserver, directory, script):
-    """A start repairs `member`. etcd would take an empty file for a new database."""
+    """A start repairs `db`. etcd would take an empty file for a new database."""
     with Single("node", kvserver, directory) as node:
         pairs = fill(node)
         node.stop()
@@ -74,6 +84,7 @@ def test_etcd_refuses_a_directory_with_native_settings(kvserver, directory):
         node.start()
         run(*etcdctl, "put", "key", "value")
         node.stop()
+        shutil.rmtree(directory / "node" / "member", ignore_errors=True)
         node.command[0] = current
         node.start()
         node.stop()
@@ -82,21 +93,39 @@ def test_etcd_refuses_a_directory_with_native_settings(kvserver, directory):
         assert run(*etcdctl, "get", "key").split() == ["key", "value"]
 
 
+def check_that_second_store_is_refused(node, snapshot, script):
+    run(*ETCD.restore, snapshot, *Single.identity_flags(node, node.data.parent / "restored"))
+    run("env", "--chdir", node.data.parent, "sh", "-c", RESTORE_SCRIPTS[script])
+    # Every start may write its process id to the lock file.
+    lock = {node.data / "member" / "LOCK": None}
+    before = contents(node.data / "member") | lock
+    for _ in range(2):
+        assert "two stores" in node.refusal()
+    assert contents(node.data / "member") | lock == before
+
+
+@pytest.mark.parametrize("script", ["nested", "merged", "database"])
+def test_two_stores_in_member_are_refused(kvserver, directory, script):
+    with Single("node", kvserver, directory) as node:
+        fill(node)
+        snapshot = node.save()
+        latest = node.gateway.call("kv/put", key=b"key", value=b"later")["header"]["revision"]
+        node.stop()
+        check_that_second_store_is_refused(node, snapshot, script)
+        run("env", "--chdir", node.data, "sh", "-c", "rm -rf member/member member/snap/* member/wal/*.wal")
+        node.start()
+        assert node.gateway.revision() == int(latest)
+
+
 @pytest.mark.parametrize("script", RESTORE_SCRIPTS)
 def test_two_stores_are_refused(kvserver, directory, script):
-    with Single("node", kvserver, directory) as node:
+    with Native("node", kvserver, directory) as node:
         saved = fill(node)
         snapshot = node.save()
         node.gateway.call("kv/put", key=b"key", value=b"later")
         latest = node.gateway.pairs()
         node.stop()
-        run(*ETCD.restore, snapshot, *node.identity_flags(directory / "restored"))
-        run("env", "--chdir", directory, "sh", "-c", RESTORE_SCRIPTS[script])
-
-        before = contents(node.data / "member")
-        for _ in range(2):
-            assert "two stores" in node.refusal()
-        assert contents(node.data / "member") == before
+        check_that_second_store_is_refused(node, snapshot, script)
 
         # The operator can continue with either store.
         shutil.move(node.data / "member", directory / "aside")
