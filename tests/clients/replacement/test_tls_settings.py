@@ -193,7 +193,7 @@ def test_peer_revocation(fleet, ca, index):
     revoked = nodes.pop(index)
     revoked.unset("peer-crl-file")
     start_all(nodes)
-    # etcd checks only incoming connections, and still exchanges messages over its outgoing ones.
+    # etcd checks only incoming connections, and may still exchange messages over its outgoing ones.
     if fleet.store is not ETCD:
         check_excluded(revoked, nodes)
     ca.revoke()
