@@ -10,7 +10,11 @@ from cluster import ETCD, ETCDS, Single
 from support import Server, run
 
 ETCD_STARTS = [[], [], ["--initial-cluster-state=existing"], ["--force-new-cluster"]]
-DAMAGE_SCRIPTS = {"intact": None, "removed": "rm member/snap/db", "emptied": "truncate -c -s 0 member/snap/db"}
+DAMAGE_SCRIPTS = {
+    "intact": None,
+    "removed": "rm member/snap/db",
+    "emptied": "truncate -c -s 0 member/snap/db",
+}
 # Each runs in the parent of the node's directory `node` and of etcdutl's directory `restored`.
 RESTORE_SCRIPTS = {
     "replaced": "rm -rf node/member && mv restored/member node/",
