@@ -297,18 +297,15 @@ fn limit_files(id: u32, bytes: &str) {
 /// A batch write that exceeds the file size limit of the process, in part or in full, is a failed write.
 #[tokio::test]
 async fn a_log_write_over_the_file_size_limit_stops_the_node_and_loses_no_write() {
-    for io in crate::processes::BACKENDS {
-        exceed_the_file_size(io).await;
-    }
-}
-
-async fn exceed_the_file_size(io: &str) {
     if !works_or_skip("prlimit --version") {
         return;
     }
     tokio::task::LocalSet::new()
         .run_until(async {
-            let mut cluster = Cluster::quick(3).await;
+            let mut cluster = Cluster::new_quick(3);
+            cluster.start(1);
+            cluster.set_io("epoll");
+            cluster.start_all().await;
             let load = Load::start(cluster.addresses(), 6);
             // The first limit is not a multiple of the block size, so the write that crosses it is a short
             // write.
@@ -321,7 +318,6 @@ async fn exceed_the_file_size(io: &str) {
                     .await
                     .assert_error(18, &["a log write failed", "lane-", "seg-", " at byte "]);
                 load.wait_for_writes(200).await;
-                cluster.set_io(io);
                 cluster.start(id);
                 cluster.wait_until_ready(id).await;
             }

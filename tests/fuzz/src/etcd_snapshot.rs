@@ -14,6 +14,8 @@ pub fn run(data: &[u8]) {
         changed[offset] = change[2];
     }
     read(data);
+    let log = distribkv_edge::etcd_snapshot::RestoredLog::parse(data);
+    assert!(log.is_none_or(|log| log.own < log.members.len()));
     read(&changed);
 }
 
