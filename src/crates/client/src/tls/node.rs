@@ -386,7 +386,12 @@ impl PeerRules {
         let separate = separate.map(|(cert, key)| KeyPair::parse(cert, key, Holder::Node)).transpose()?;
         let (client, client_cert) =
             (separate.as_ref().unwrap_or(&own), contents.client_cert.as_ref().unwrap_or(cert));
-        let subject_of = |pair: &KeyPair| Some(Certificate::parse(presented(pair).leaf).ok()?.subject);
+        let subject_of = |pair: &KeyPair| {
+            Certificate::parse(presented(pair).leaf)
+                .ok()
+                .filter(|it| !it.allows_server || it.alt_names.is_empty())
+                .map(|it| it.subject)
+        };
         let verifier = Arc::new(Verifier {
             members: Some(Arc::clone(&self.members)),
             allowed: self.allowed.clone(),

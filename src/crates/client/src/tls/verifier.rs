@@ -4,8 +4,8 @@
 //! therefore not enough for a peer: its certificate must also be a valid server certificate for the host of a
 //! node, and have one of the allowed names. Both ends of a link check the names.
 //!
-//! If the nodes have separate client certificates, these need not be valid for servers. One without a host
-//! needs an allowed name, or the subject of this node's own.
+//! If this node opens its links with a certificate that is only for clients, so may its peers. One without a
+//! member's host needs an allowed name, or the subject of this node's own.
 //!
 //! A node that reaches no leader may have missed new members. If it has a list of allowed names, that alone
 //! decides meanwhile.
@@ -72,7 +72,7 @@ pub(super) struct Verifier {
     pub(super) members: Option<NodeHosts>,
     pub(super) allowed: AllowedNames,
     pub(super) revoked: Revoked,
-    /// The subject of this node's separate certificate for outgoing links.
+    /// The subject of this node's separate certificate for outgoing links, if no server could use that.
     pub(super) client_subject: Option<Vec<u8>>,
     /// Whether links are only encrypted, because each node has signed its own certificate.
     pub(super) accepts_all: bool,
