@@ -143,7 +143,8 @@ pub fn verify(files: &impl Files) -> io::Result<Report> {
         }
     }
     unknown_files(&names, "", &mut report, |name| {
-        ["LOCK", CLUSTER_FILE, MEMBER_DIR, "snap", "wal", "fixtures", "original", "forced"].contains(&name)
+        ["LOCK", CLUSTER_FILE, MEMBER_DIR, "snap", "wal", "fixtures", "restore-original", "forced"]
+            .contains(&name)
             || lane_of(name).is_some()
             || MirroredKind::Identity.names().contains(&name)
             || MirroredKind::Starts.names().contains(&name)

@@ -134,6 +134,11 @@ fn convert(store: &Path, settings: &Settings, log: &RestoredLog) -> Result<(), E
 }
 
 fn force(store: &Path, settings: &Settings) -> Result<(), Exit> {
+    if data_dir::is_unused(store) {
+        let text =
+            format!("--force-new-cluster: {} never joined its cluster, and has no data", store.display());
+        return Err(Exit::Usage(text));
+    }
     tracing::warn!("--force-new-cluster: this node leaves its cluster, and continues alone");
     let history = History::of_survivor(store);
     let attempt = history.default_attempt(settings)?;

@@ -1,10 +1,10 @@
-//! Replaces the content of a store by a restored one, and keeps the old content in `original/member`.
+//! Replaces the content of a store by a restored one, and keeps the old content in [`ORIGINAL`].
 //!
 //! The name of the folder with the new content is the phase:
 //!
 //! ```text
 //! restore-writing   incomplete; the old content is untouched, and the next start begins again
-//! restore-complete  durable; the old content moves to original/member
+//! restore-complete  durable; the old content moves to restore-original/member
 //! restore-moving    the old content is gone; the new one moves up
 //! ```
 //!
@@ -26,7 +26,7 @@ const WRITING: &str = "restore-writing";
 const COMPLETE: &str = "restore-complete";
 const MOVING: &str = "restore-moving";
 /// A data directory with the content before the last replacement.
-pub const ORIGINAL: &str = "original";
+pub const ORIGINAL: &str = "restore-original";
 /// An empty file that exists while the last start had `--force-new-cluster`.
 pub const FORCED: &str = "forced";
 
@@ -106,7 +106,7 @@ mod tests {
 
     #[test]
     fn a_replacement_is_completed_from_every_phase() {
-        let kept = "original/member";
+        let kept = "restore-original/member";
         for (old, new) in [
             (["", ""], [COMPLETE, COMPLETE]),
             ([kept, ""], [COMPLETE, COMPLETE]),

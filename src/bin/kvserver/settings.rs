@@ -68,6 +68,9 @@ impl NodeArgs {
         if !is_member {
             etcd.set_has_peers()?;
         }
+        if etcd.forces_new_cluster()? && (self.recover.is_some() || self.join.is_some()) {
+            return Err("--force-new-cluster leaves the cluster: remove it, or --recover and --join".into());
+        }
         let token_notice = etcd.translate_token()?;
         let translated =
             etcd.applying().filter_map(|given| Some(translate(given)?.map(|args| (given, args))));
@@ -92,13 +95,7 @@ impl NodeArgs {
             settings.cluster.peers = vec![ADDRESS_DEFAULT.into()];
             settings.node.id = settings.node.id.max(1);
         }
-        let dir = settings.data_dir();
-        auto_tls::set_paths(&mut settings.node, &dir)?;
-        let store =
-            data_dir::store_in(&dir, is_member && (!is_joiner || etcd.get("listen-peer-urls").is_some()));
-        if store != dir {
-            settings.node.data_dir = Some(store);
-        }
+        place_files(&mut settings, is_member && (!is_joiner || etcd.get("listen-peer-urls").is_some()))?;
         let topology =
             if is_joiner { EtcdSettings::topology_of_joiner } else { EtcdSettings::topology_of_member };
         let of_member = is_member.then(|| topology(&etcd, &mut settings)).transpose()?;
@@ -152,6 +149,16 @@ impl NodeArgs {
         let source = etcd.applying().rfind(is_source).map(|given| format!(" ({})", given.source));
         format!("{setting}{}: {reason}", source.unwrap_or_default())
     }
+}
+
+/// Sets the paths within the data directory, and replaces that by its store.
+fn place_files(settings: &mut Settings, prefers_member: bool) -> Result<(), String> {
+    let dir = settings.data_dir();
+    let store = data_dir::store_in(&dir, prefers_member);
+    if store != dir {
+        settings.node.data_dir = Some(store);
+    }
+    auto_tls::set_paths(&mut settings.node, &dir)
 }
 
 /// `None`: `kvserver` has no flag for the setting.
