@@ -507,7 +507,7 @@ impl ServingCore {
             let reasons = async || {
                 let mut reasons = monitor.unready_reasons().await;
                 if shared.access.awaits_root() {
-                    reasons.push("ETCD_ROOT_PASSWORD turns on access control once all nodes run".into());
+                    reasons.push("ETCD_ROOT_PASSWORD needs all members: start them, or unset it".into());
                 }
                 reasons.extend(is_publishing().then(|| "its client URLs are not published yet".to_owned()));
                 reasons

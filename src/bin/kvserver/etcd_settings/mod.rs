@@ -129,7 +129,9 @@ impl EtcdSettings {
             let names: Vec<_> = ignored.map(|given| given.source.name()).collect();
             (!names.is_empty()).then(|| format!("ignoring these {kind} of etcd: {}", names.join(", ")))
         };
-        [("variables", true), ("settings", false)].into_iter().filter_map(notice).collect()
+        let empty: Vec<_> = self.empty.iter().map(|given| given.source.name()).collect();
+        let empty = (!empty.is_empty()).then(|| format!("ignoring these empty flags: {}", empty.join(", ")));
+        [("variables", true), ("settings", false)].into_iter().filter_map(notice).chain(empty).collect()
     }
 
     /// Checks that a node with these settings gives every protection that was asked for.

@@ -170,5 +170,5 @@ fn values_are_read_as_etcd_reads_them() {
         (1000, 8 << 30, 10 << 20)
     );
     assert_eq!((node.auth_token_ttl_s, node.cert_file, topology.own.name), (600, None, Some("2".into())));
-    assert_eq!((&topology.listeners[0].0, notices.len()), (&Place::Tcp("127.0.0.1:0".into()), 2));
+    assert_eq!((&topology.listeners[0].0, notices.len()), (&Place::Tcp("127.0.0.1:0".into()), 3));
 }
