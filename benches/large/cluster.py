@@ -37,6 +37,7 @@ class Cluster:
     data: Path
     log: BinaryIO
     cgroup: Path | None
+    more_flags: list[str]
     processes: dict[int, "subprocess.Popen[bytes]"] = field(default_factory=dict)
     # The nodes that are no founders.
     joined: set[int] = field(default_factory=set)
@@ -85,6 +86,7 @@ class Cluster:
 
     def start(self, node: int, *extra: str) -> None:
         command = [self.program, f"--data-dir={self.data / str(node)}", *self.flags(node), *extra]
+        command += self.more_flags
         if self.cgroup:
             # The process joins the cgroup before the server reads its memory limit.
             command = ["sh", "-c", 'echo $$ > "$0" && exec "$@"', str(self.cgroup / "cgroup.procs"), *command]

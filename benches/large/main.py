@@ -299,7 +299,8 @@ def measure(name: str, side: str, program: str, options: argparse.Namespace) -> 
             open(f"{stem}.log", "wb") as log,
         ):
             ports = [options.base_port + node for node in range(scenario.nodes)]
-            with Cluster(program, side == "etcd", ports, Path(data), log, cgroup).started() as cluster:
+            flags = [f"--io={options.io}"] if options.io and side == "ours" else []
+            with Cluster(program, side == "etcd", ports, Path(data), log, cgroup, flags).started() as cluster:
                 scenario.measure(Run(options, cluster, result))
     except (BenchmarkError, OSError, KeyError) as error:
         result["failures"].append(f"not completed: {error!r}")
@@ -330,6 +331,7 @@ def parse_options() -> argparse.Namespace:
     add("--etcdctl", default="etcdctl", help="the client of deletes and join (default: from PATH)")
     add("--baseline", help="an older kvserver, which small-benchmarks compares with")
     add("--only", choices=["ours", "etcd", "baseline"], help="measure only this side")
+    add("--io", choices=["io_uring", "epoll"], help="the backend of kvserver (default: its own choice)")
     add("--scale", type=positive, default=1.0, help="factor for the number of keys and the memory limit")
     add("--duration", type=positive, default=90.0, help="seconds of updates (default: 90)")
     add("--soak-duration", type=positive, default=3600.0, help="seconds of soak (default: 3600)")
