@@ -1,11 +1,13 @@
 # Three members with etcd's flags. Clients connect to distribkv-N.distribkv.NAMESPACE.svc:2379.
 #
 #   1. Build the image with Containerfile, push it to your registry, and enter its name below.
-#   2. Copy seccomp.json to /var/lib/kubelet/seccomp/ on each Kubernetes node. The default profile forbids io_uring.
+#   2. Copy seccomp.json to /var/lib/kubelet/seccomp/ on each Kubernetes node. It allows io_uring.
+#      Or set seccompProfile below to {type: RuntimeDefault}: the nodes then use epoll.
 #   3. kubectl apply -f statefulset.yaml
 #
 # This file creates the cluster. Another `replicas` or namespace does not change its members: see tuning/members.md.
 # Connections are plain text. Add the flags of tuning/tls.md before clients use the cluster.
+# The Helm chart in tuning/chart has TLS, and steps for scaling.
 
 apiVersion: v1
 kind: Service
@@ -37,7 +39,7 @@ metadata:
 spec:
   serviceName: distribkv
   replicas: 3
-  # The first start needs all members.
+  # The first start needs all three members.
   podManagementPolicy: Parallel
   selector:
     matchLabels: {app.kubernetes.io/name: distribkv}
