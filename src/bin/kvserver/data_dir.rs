@@ -79,7 +79,13 @@ fn refuse_two_stores(dir: &Path) -> Result<(), Exit> {
     }
     let (is_nested, dir) = (etcd_guard::data_dir_of(dir) != dir, etcd_guard::data_dir_of(dir));
     let Some(found) = etcd_guard::etcd_store(dir) else { return Ok(()) };
-    let folder = Path::new(found).iter().take(if is_nested { 2 } else { 1 }).collect::<PathBuf>();
+    let folder = if is_nested && !found.starts_with("member/member") {
+        "member/{snap,wal}"
+    } else if is_nested {
+        "member/member"
+    } else {
+        found.split('/').next().unwrap_or(found)
+    };
     let text = format!(
         "{} has two stores: that of this node, and one of etcd ({found}). To keep the data of this node, \
          move {} out of the directory. To continue with the data of etcd, stop all nodes, move their data \

@@ -49,9 +49,12 @@ pub fn run(node: &NodeSettings) -> Result<bool, Exit> {
 fn replace(node: &NodeSettings, is_forced: bool) -> Result<(), Exit> {
     let store = &node.settings.data_dir();
     let failed = |source| Exit::Io { what: format!("data directory {}", store.display()), source };
-    let log = restored_log(node).filter(|_| !has_identity(store) && node.topology.origin != Origin::Peers);
+    let may_convert = !has_identity(store) && node.topology.origin != Origin::Peers;
+    let log = restored_log(node).filter(|_| may_convert);
+    let is_snapshot = may_convert && is_forced && is_bare_snapshot(node);
     // The checks refuse any other directory of etcd.
-    let _lock = if log.is_some() { data_dir::lock_unchecked(store) } else { data_dir::lock(store) }?;
+    let _lock =
+        if log.is_some() || is_snapshot { data_dir::lock_unchecked(store) } else { data_dir::lock(store) }?;
     if !replacement::is_due(store, is_forced) {
         return Ok(());
     }
@@ -59,9 +62,11 @@ fn replace(node: &NodeSettings, is_forced: bool) -> Result<(), Exit> {
     let dir = replacement::begin(store).map_err(failed)?;
     settings.node.data_dir = Some(dir.clone());
     process::raise_open_files().map_err(failed)?;
+    let name = node.topology.own.name.as_deref().unwrap_or_default();
     let restored = match log {
-        Some(log) => convert(store, &settings, &log),
-        None => force(store, &settings),
+        Some(_) => convert(store, &settings, name, HashCheck::OfEntries),
+        None if is_snapshot => convert(store, &settings, name, HashCheck::Required),
+        None => force(store, &settings, name),
     };
     // The error of the restore is the one to report.
     restored.inspect_err(|_| drop(replacement::abandon(store)))?;
@@ -74,9 +79,20 @@ fn replace(node: &NodeSettings, is_forced: bool) -> Result<(), Exit> {
     Ok(())
 }
 
+/// Whether a saved snapshot, which ends with its SHA-256, was copied into a directory without a log.
+fn is_bare_snapshot(node: &NodeSettings) -> bool {
+    let has_hash =
+        fs::metadata(node.settings.data_dir().join("snap/db")).is_ok_and(|db| db.len() % 512 == 32);
+    has_hash && matches!(wal_dir(node).try_exists(), Ok(false))
+}
+
+fn wal_dir(node: &NodeSettings) -> std::path::PathBuf {
+    node.etcd.wal_dir().unwrap_or_else(|| node.settings.data_dir().join("wal"))
+}
+
 /// `None`: the log may hold more than the database.
 fn restored_log(node: &NodeSettings) -> Option<RestoredLog> {
-    let dir = node.etcd.wal_dir().unwrap_or_else(|| node.settings.data_dir().join("wal"));
+    let dir = wal_dir(node);
     let mut files =
         fs::read_dir(dir).ok()?.map(|entry| Some(entry.ok()?.path())).collect::<Option<Vec<_>>>()?;
     files.retain(|file| file.extension().is_some_and(|it| it == "wal"));
@@ -120,20 +136,20 @@ fn stored_address(store: &Path) -> Option<String> {
     }
 }
 
-fn convert(store: &Path, settings: &Settings, log: &RestoredLog) -> Result<(), Exit> {
+fn convert(store: &Path, settings: &Settings, name: &str, check: HashCheck) -> Result<(), Exit> {
     let path = store.join("snap/db");
     let from = format!("etcd database {}", path.display());
     tracing::info!(members = settings.cluster.peers.join(","), "converting the restored {from}");
     let file = File::open(&path).map_err(|source| Exit::Io { what: from.clone(), source })?;
-    let contents = restore::read_etcd(&file, &from, HashCheck::OfEntries)?;
-    let history = History::of_member(data_dir_of(store), &log.members[log.own].name, &contents);
+    let contents = restore::read_etcd(&file, &from, check)?;
+    let history = History::of_member(data_dir_of(store), name, contents.revision.0);
     let attempt = history.attempt_of_conversion(settings, &contents);
     restore::store_etcd(settings, file, from, contents, attempt)?;
     history.record(settings, attempt);
     Ok(())
 }
 
-fn force(store: &Path, settings: &Settings) -> Result<(), Exit> {
+fn force(store: &Path, settings: &Settings, name: &str) -> Result<(), Exit> {
     if data_dir::is_unused(store) {
         let text =
             format!("--force-new-cluster: {} never joined its cluster, and has no data", store.display());
@@ -145,6 +161,9 @@ fn force(store: &Path, settings: &Settings) -> Result<(), Exit> {
     let source = SourceDirectory { path: store.into(), skip_damaged: false };
     let report = restore::store_survivor(settings, source, attempt)?;
     history.record(settings, attempt);
+    // A later conversion has to start above these revisions too.
+    let revision = report.groups.iter().map(|group| group.revision.0).max().unwrap_or(0);
+    History::of_member(data_dir_of(store), name, revision).record(settings, attempt);
     restore::print_report(&report, settings);
     Ok(())
 }

@@ -108,9 +108,9 @@ impl History {
         }
     }
 
-    /// The history of a member that etcdutl has restored. Nothing tells when its snapshot was made.
-    pub fn of_member(data_dir: &Path, name: &str, contents: &Contents) -> Self {
-        let (source, level) = (stable_hash(name), contents.revision.0 / AHEAD);
+    /// The history of a member's restores in place. Nothing tells when the source of this revision was made.
+    pub fn of_member(data_dir: &Path, name: &str, revision: u64) -> Self {
+        let (source, level) = (stable_hash(name), revision / AHEAD);
         Self { file: record_beside(data_dir), source, made_ms: None, level }
     }
 
@@ -121,7 +121,8 @@ impl History {
             if settings.cluster.peers.len() == 1 { highest.saturating_add(1).min(ATTEMPTS_MAX) } else { 1 };
         let revision = contents.revision.0.saturating_add(attempt * AHEAD);
         let bump = highest.max(attempt).saturating_mul(AHEAD);
-        let remedy = format!("restore every member with --bump-revision {bump} --mark-compacted");
+        let remedy =
+            format!("restore every member with --mark-compacted, and raise --bump-revision by {bump}");
         if attempt <= highest {
             tracing::error!(revision, "this member was restored before, so revisions may go back: {remedy}");
         } else {
