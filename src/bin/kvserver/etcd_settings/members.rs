@@ -236,7 +236,8 @@ impl EtcdSettings {
                 (cluster.name, cluster.peers, id.0);
             return Ok(());
         }
-        let known = || founders.keys().cloned().collect::<Vec<_>>().join(", ");
+        let known =
+            || founders.keys().cloned().reduce(|all, name| all + ", " + &name).unwrap_or("no member".into());
         let id = (1..).zip(founders.keys()).find(|(_, founder)| *founder == name).map(|(id, _)| id);
         settings.node.id =
             id.ok_or_else(|| format!("--name {name} is not in --initial-cluster, which has {}", known()))?;

@@ -125,9 +125,7 @@ impl Row {
 
     /// Whether the flag of `kvserver` refuses an empty value, which etcd takes for none.
     pub fn may_be_empty(self) -> bool {
-        self.meaning == Own
-            && !self.is_number()
-            && !["log-level", "auto-compaction-retention"].contains(&self.name)
+        self.meaning == Own && !self.is_number() && self.name != "log-level"
     }
 
     pub fn named(name: &str) -> Option<Self> {
