@@ -96,6 +96,9 @@ pub enum Exit {
     },
 }
 
+/// Start scripts of etcd wait for these words.
+pub(super) const REMOVED_IN_ETCD: &str = "the member has been permanently removed from the cluster";
+
 impl Exit {
     /// The end of a start of a node that is no member any more.
     #[doc(hidden)]
@@ -103,8 +106,7 @@ impl Exit {
     pub fn removed(node: NodeId) -> Self {
         let text = format!(
             "node {node} was removed from its cluster, and its data directory may be deleted. To return, it \
-             needs `kvctl member add` and an empty directory (in etcd's words: the member has been \
-             permanently removed from the cluster)"
+             needs `kvctl member add` and an empty directory ({REMOVED_IN_ETCD})"
         );
         Self::Message { code: 0, text }
     }

@@ -26,7 +26,7 @@ use distribkv_shard::members::Catalog;
 use distribkv_shard::{ReplicaStatus, Runner};
 use futures_lite::future::or;
 
-use crate::host::exit::Exit;
+use crate::host::exit::{Exit, REMOVED_IN_ETCD};
 use crate::host::mesh::{AdmissionService, Mesh, MeshEnds};
 use crate::host::open::{NodeConfig, open_core};
 use crate::host::peers::Peers;
@@ -153,7 +153,7 @@ impl<E: Env> NodeCore<E> {
                 log_members(&before, &catalog);
                 self.mesh.set_members(&catalog, closes);
                 if catalog.has_removed(self.identity.node) && !before.has_removed(self.identity.node) {
-                    tracing::warn!("this node was removed from its cluster, and stops");
+                    tracing::warn!("this node was removed from its cluster, and stops ({REMOVED_IN_ETCD})");
                     let node = self.clone();
                     self.env.spawn(async move {
                         node.env.sleep(SERVE_AFTER_REMOVAL).await;

@@ -113,8 +113,9 @@ impl OutgoingLinks {
         let on_news = |news| {
             let has_failed = news != LinkStatus::Up && !connector.is_pending();
             failures.set(failures.get().wrapping_add(has_failed.into()));
-            if news == LinkStatus::Up && node.core == CoreId(0) {
-                // Start scripts of etcd wait for these words.
+            let is_member = !node.runner.members().has_removed(node.identity.node);
+            if news == LinkStatus::Up && node.core == CoreId(0) && is_member {
+                // Start scripts of etcd take these words as proof that the node is still a member.
                 tracing::info!(peer = %to, "established TCP streaming connection with remote peer");
             }
             monitor.link_changed(to, &news);
