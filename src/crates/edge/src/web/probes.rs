@@ -172,7 +172,7 @@ fn is_excluded(request: &Request, name: &str) -> bool {
 }
 
 fn is_serving<E: Env, S: Store>(edge: &Edge<E, S>) -> bool {
-    edge.store().health("") == Some(Serving::Yes)
+    edge.store().health("") == Some(Serving::Yes) && !edge.access().node().awaits_root()
 }
 
 /// Reads from every kind of group. Returns whether the keyspace has a NOSPACE alarm.
