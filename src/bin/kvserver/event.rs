@@ -13,7 +13,8 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use distribkv::host::exit::Exit;
-use distribkv_shard::config::LogFormat;
+use distribkv_env::backend::Backend;
+use distribkv_shard::config::{Io, LogFormat};
 use serde::de::IgnoredAny;
 use serde_json::Value;
 use tracing_subscriber::fmt::format::Writer;
@@ -42,8 +43,10 @@ pub fn is_json() -> bool {
 pub fn settings_of(args: &NodeArgs) -> Result<NodeSettings, Exit> {
     let settings = args.resolve().map_err(Exit::Usage);
     set_format(settings.as_ref().map_or_else(|_| format_of(args), |it| it.settings.node.log_format));
-    if let Some(backend) = settings.as_ref().ok().and_then(|it| it.settings.node.io.backend()) {
-        backend.require();
+    match settings.as_ref().map(|it| it.settings.node.io) {
+        Ok(Io::IoUring) => Backend::IoUring.require(),
+        Ok(Io::Epoll) => Backend::Epoll.require(),
+        Ok(Io::Auto) | Err(_) => {}
     }
     settings
 }

@@ -1,6 +1,5 @@
 //! The setting `io`.
 
-use distribkv_env::backend::Backend;
 use serde::Deserialize;
 
 /// The kernel interface for files, sockets and timers.
@@ -18,18 +17,12 @@ pub enum Io {
 }
 
 impl Io {
-    /// The backend that it requires.
-    #[must_use]
-    pub fn backend(self) -> Option<Backend> {
-        match self {
-            Self::Auto => None,
-            Self::IoUring => Some(Backend::IoUring),
-            Self::Epoll => Some(Backend::Epoll),
-        }
-    }
-
     #[must_use]
     pub fn name(self) -> &'static str {
-        self.backend().map_or("auto", Backend::name)
+        match self {
+            Self::Auto => "auto",
+            Self::IoUring => "io_uring",
+            Self::Epoll => "epoll",
+        }
     }
 }
