@@ -132,7 +132,7 @@ async fn automatic_compactions_wait_for_a_slow_snapshot() {
 }
 
 #[tokio::test]
-async fn a_directory_of_one_member_does_not_start_as_one_of_several() {
+async fn a_directory_of_one_member_warns_of_a_longer_initial_cluster() {
     let (mut cluster, url) = (Cluster::new(1, &[]), "http://127.0.0.1:1");
     let file = cluster.backup_file();
     fs::copy(fixture("etcd-snapshot"), &file).expect("the test directory is writable");
@@ -140,7 +140,11 @@ async fn a_directory_of_one_member_does_not_start_as_one_of_several() {
     let mut command = Command::new(env!("CARGO_BIN_EXE_kvserver"));
     command.arg(format!("--initial-cluster=default=http://{},b={url}", cluster.node(1).address));
     command.arg("--data-dir").arg(&cluster.node(1).data_dir);
-    Process::start(command).wait_for_exit().await.assert_error(2, &["has 2 members", "a cluster of 1"]);
+    command.args(["--listen-client-urls=http://127.0.0.1:0", "--listen-peer-urls=http://127.0.0.1:0"]);
+    command.arg("--profile=dev").arg(crate::processes::die_with_parent_flag());
+    let process = Process::start(command);
+    assert!(process.wait_for_line("ignoring --initial-cluster").await.ends_with(&cluster.node(1).address));
+    process.wait_for_line("kvserver ready: node 1 of 1").await;
 }
 
 #[tokio::test]

@@ -78,7 +78,8 @@ impl Pki {
             KeyPair { certified: Arc::new(certified), not_after: 0 }
         });
         let trust = Trust::of_pem(self.ca.pem().as_bytes()).expect("a CA");
-        let config = client_config(Verifier::new(trust, None), own.as_ref(), protocol);
+        let config =
+            client_config(Verifier::new(trust).into(), own.as_ref(), protocol, &super::Protocols::default());
         let files = if own.is_some() { self.files("own") } else { Files::default() };
         let (near, far) = duplex(1 << 16);
         let client = async {
@@ -221,7 +222,7 @@ fn a_shared_ca_without_allowed_names_is_reported() {
 async fn a_client_that_gives_up_does_not_wait_for_the_workers() {
     let pki = Pki::new();
     let trust = Trust::of_pem(pki.ca.pem().as_bytes()).expect("a CA");
-    let config = client_config(Verifier::new(trust, None), None, b"h2");
+    let config = client_config(Verifier::new(trust).into(), None, b"h2", &super::Protocols::default());
     let mut client = rustls::ClientConnection::new(config, "kv1".try_into().expect("a name")).expect("TLS");
     let mut hello = Vec::new();
     client.write_tls(&mut hello).expect("a hello");
