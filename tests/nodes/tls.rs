@@ -342,7 +342,7 @@ async fn a_node_with_wrong_files_does_not_start() {
         ("--client-cert-auth=true", "needs --trusted-ca-file"),
         ("--peer-cert-file node.crt --peer-key-file node.key", "needs --peer-trusted-ca-file"),
         ("--peer-cert-allowed-cn node", "--peer-cert-allowed-cn: needs --peer-cert-file"),
-        ("--peer-cert-allowed-cn=", "--peer-cert-allowed-cn: has an empty name"),
+        ("--peer-cert-allowed-cn=", "--peer-cert-allowed-cn is empty"),
         ("--peer-tls-optional", "--peer-tls-optional: needs --peer-cert-file"),
         (&format!("{FOR_PEERS} --peer-cert-allowed-hostname a:1"), "is no host name"),
         ("--config node.toml", "client.key: the key does not match the first certificate in node.crt"),
