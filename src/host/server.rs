@@ -189,7 +189,7 @@ pub fn run_on(
     });
     let threads = start_cores(&shared, placements, listeners, stop_signal)?;
     match distribkv_env::backend::fallback_reason() {
-        Some(reason) => tracing::warn!(reason, "using epoll, which is slower and has the same guarantees"),
+        Some(reason) => tracing::warn!(reason, "using epoll in place of io_uring, with the same guarantees"),
         None => tracing::info!("using {}", distribkv_env::backend::Backend::of_process().name()),
     }
     let dir = shared.node.settings.data_dir();
