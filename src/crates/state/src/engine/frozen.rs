@@ -195,27 +195,26 @@ impl Frozen {
 #[derive(Default)]
 pub struct Retired {
     memtables: Vec<RetiredMemtable>,
-    /// Drops one key of other data in each step.
-    others: Option<Box<dyn Iterator<Item = ()>>>,
+    /// Each drops one key of other data in each step.
+    others: Vec<Box<dyn Iterator<Item = ()>>>,
 }
 
 impl Retired {
-    /// Takes over the memtables that have no other references. A merge and all clones of its [`Frozen`] must
-    /// be dropped before. Otherwise the last of them drops the whole memtable at once.
-    pub(crate) fn of(memtables: impl Iterator<Item = Rc<Memtable>>) -> Self {
-        let owned = memtables.filter_map(|memtable| Rc::try_unwrap(memtable).ok());
-        Self { memtables: owned.map(Memtable::into_retired).collect(), others: None }
+    pub(crate) fn add(&mut self, memtable: Memtable) {
+        if memtable.len() > 0 {
+            self.memtables.push(memtable.into_retired());
+        }
     }
 
     /// Adds other data, as an iterator that drops one key in each step.
-    pub(crate) fn with(self, others: impl Iterator<Item = ()> + 'static) -> Self {
-        Self { others: Some(Box::new(others)), ..self }
+    pub(crate) fn add_other(&mut self, other: impl Iterator<Item = ()> + 'static) {
+        self.others.push(Box::new(other));
     }
 
     /// Drops up to `keys` keys. Returns whether any are left.
     pub fn drop_some(&mut self, keys: usize) -> bool {
-        self.others.take_if(|others| others.take(keys).count() < keys);
-        if self.others.is_some() {
+        self.others.pop_if(|other| other.take(keys).count() < keys);
+        if !self.others.is_empty() {
             return true;
         }
         let Some(retired) = self.memtables.last_mut() else { return false };

@@ -9,6 +9,7 @@
 //!
 //! | module | content |
 //! |---|---|
+//! | `layers` | the memtables and runs of a state |
 //! | `memtable` | the sorted changes since the last flush |
 //! | [`table`], `run`, `counts`, [`values`] | the format of all files; runs; value files |
 //! | `block_source`, `held`, `cursor` | the cached blocks that a driver provides; reading several runs |
@@ -29,6 +30,7 @@ pub(crate) mod cursor;
 pub(crate) mod digest;
 mod frozen;
 pub(crate) mod held;
+pub(crate) mod layers;
 pub(crate) mod memtable;
 mod merge;
 pub(crate) mod run;

@@ -43,8 +43,6 @@ const SCAN_VISITED_MAX: usize = 16_384;
 pub struct State {
     config: Config,
     store: Store,
-    /// The frozen state, until the table with its content is installed.
-    frozen: Option<Frozen>,
     sessions: Sessions,
     revision: Revision,
     applied: Index,
@@ -59,7 +57,6 @@ impl State {
         Self {
             config,
             store: Store::new(config),
-            frozen: None,
             sessions: Sessions::new(config),
             revision: Revision(1),
             applied: Index(0),
@@ -96,9 +93,8 @@ impl State {
         if run.is_full() {
             run.check("the digest of the entries", run.state_sums().digest, sums.digest)?;
         }
-        let runs = [Rc::new(run)].into_iter().chain(self.runs().iter().cloned()).collect();
-        let state =
-            Self { store: Store::of_runs(config, runs), sessions, revision, applied, ..Self::new(config) };
+        let store = Store::of_runs(config, run, self.runs());
+        let state = Self { store, sessions, revision, applied, ..Self::new(config) };
         state.runs()[0].check("the digest", state.digest(), digest).map(|()| state)
     }
 
@@ -189,7 +185,6 @@ impl State {
 
     /// Like [`Self::freeze`], but the merge takes only this number of the newest runs.
     pub(crate) fn freeze_with(&mut self, inputs: usize, applied_term: Term, membership: Bytes) -> Frozen {
-        assert!(self.frozen.is_none(), "freeze at {}: the last frozen state is not installed", self.applied);
         let has_sessions = !self.config.planted.is(PlantedBug::SessionsMissingFromTable);
         let is_apart = self.config.planted.is(PlantedBug::AppliedIndexApartFromState);
         let sums = self.store.sums();
@@ -203,11 +198,8 @@ impl State {
             membership,
         };
         let sessions = StoredSessions::Frozen(if has_sessions { self.sessions.frozen() } else { Vec::new() });
-        let snapshot = Snapshot { memtable: self.store.freeze(), sessions, is_salvage: false };
-        let frozen =
-            Frozen::new(self.config.shard, self.config.planted, meta, Rc::new(snapshot), self.runs(), inputs);
-        self.frozen = Some(frozen.clone());
-        frozen
+        let content = |memtable| Snapshot { memtable, sessions, is_salvage: false };
+        self.store.layers.freeze(&self.config, meta, inputs, content)
     }
 
     /// The input of a merge that skips damaged blocks of the table. `sums` are the totals of the others.
@@ -264,21 +256,18 @@ impl State {
     /// The frozen state that no table contains yet. A merge that was cancelled restarts from it.
     #[must_use]
     pub fn frozen(&self) -> Option<&Frozen> {
-        self.frozen.as_ref()
+        self.store.layers.flush()
     }
 
     /// Replaces the frozen state and the runs that were merged with it by the resulting table. Returns the
     /// retired memtable. The merge must be dropped before.
     pub fn install_table(&mut self, table: TableIndex) -> Retired {
-        let Some(frozen) = self.frozen.take() else { panic!("a table is installed, nothing is frozen") };
-        self.install_merged(&frozen, table);
-        drop(frozen);
-        Retired::of(self.store.take_frozen().into_iter())
+        self.store.layers.install_flush(table).retire()
     }
 
     /// Replaces the inputs of a merge by its output.
     pub(crate) fn install_merged(&mut self, frozen: &Frozen, table: TableIndex) {
-        self.store.install(frozen, table);
+        self.store.layers.install_merged(frozen, table);
     }
 
     /// The runs, newest first.
@@ -299,8 +288,7 @@ impl State {
 
     /// Consumes a state that another one replaces. Returns its retired memtables.
     pub fn retire(self) -> Retired {
-        drop(self.frozen);
-        Retired::of(self.store.into_memtables())
+        self.store.layers.retire()
     }
 
     /// The approximate memory use of the changes since the last freeze.
@@ -312,7 +300,7 @@ impl State {
     /// The approximate memory use of the frozen changes.
     #[must_use]
     pub fn frozen_bytes(&self) -> usize {
-        self.frozen.as_ref().map_or(0, Frozen::memory_bytes)
+        self.frozen().map_or(0, Frozen::memory_bytes)
     }
 
     /// The digest of live keys, sessions and revision. It is equal on all replicas at the same index.

@@ -1,10 +1,6 @@
 //! The live keys of a shard across all layers, with their totals and digest.
 //!
-//! ```text
-//!  memtable      changes since the last freeze                        written here
-//!  frozen        earlier changes, being flushed to the next run       immutable, dropped after the merge
-//!  runs          everything older, on disk                            resolved by the driver: a `Base`
-//! ```
+//! The driver resolves the entries of the runs: a `Base`.
 //!
 //! Every key and value is copied on insertion. The bytes of a decoded command are slices of a network message
 //! or a log batch of unknown size. If the memtable kept such a slice, a value of ten bytes could pin
@@ -29,18 +25,22 @@ use super::base::Base;
 use super::command::Previous;
 use super::layers::Walk;
 use crate::config::Config;
+use crate::engine::layers::{Layers, MemoryLayer};
 use crate::engine::memtable::{Below, Entry, EntryView, Memtable, Record};
 use crate::engine::sums::{Summand, Sums};
 use crate::engine::table::TableIndex;
-use crate::engine::{Frozen, Run};
+use crate::engine::{Retired, Run};
+
+impl MemoryLayer for Memtable {
+    fn retire(self, retired: &mut Retired) {
+        retired.add(self);
+    }
+}
 
 /// All keys of a shard.
 pub(super) struct Store {
     config: Config,
-    memtable: Memtable,
-    frozen: Option<Rc<Memtable>>,
-    /// Newest first.
-    runs: Vec<Rc<Run>>,
+    pub(super) layers: Layers<Memtable>,
     sums: Sums,
 }
 
@@ -69,16 +69,12 @@ pub(super) struct KeysMut<'a> {
 impl Store {
     /// An empty store.
     pub(super) fn new(config: Config) -> Self {
-        Self { config, memtable: Memtable::default(), frozen: None, runs: Vec::new(), sums: Sums::default() }
+        Self { config, layers: Layers::default(), sums: Sums::default() }
     }
 
     /// A store with the keys of these runs and an empty memtable.
-    pub(super) fn of_runs(config: Config, runs: Vec<Rc<Run>>) -> Self {
-        Self {
-            sums: runs.first().map_or_else(Sums::default, |newest| newest.state_sums()),
-            runs,
-            ..Self::new(config)
-        }
+    pub(super) fn of_runs(config: Config, newest: Run, older: &[Rc<Run>]) -> Self {
+        Self { config, sums: newest.state_sums(), layers: Layers::of_runs(newest, older) }
     }
 
     pub(super) fn reading<'a>(&'a self, base: &'a Base) -> Keys<'a> {
@@ -96,46 +92,23 @@ impl Store {
 
     /// The newest run.
     pub(super) fn table(&self) -> Option<&Rc<TableIndex>> {
-        self.runs.first().map(|run| &run.index)
+        self.layers.runs.first().map(|run| &run.index)
     }
 
     pub(super) fn runs(&self) -> &[Rc<Run>] {
-        &self.runs
-    }
-
-    /// Replaces the inputs of a merge by its output.
-    pub(super) fn install(&mut self, frozen: &Frozen, table: TableIndex) {
-        frozen.install(&mut self.runs, table);
+        &self.layers.runs
     }
 
     /// The approximate memory use of the active memtable.
     pub(super) fn memtable_bytes(&self) -> usize {
-        self.memtable.memory_bytes()
-    }
-
-    /// Freezes the active memtable and starts a new one above it.
-    pub(super) fn freeze(&mut self) -> Rc<Memtable> {
-        assert!(self.frozen.is_none(), "freeze while another memtable is frozen");
-        let frozen = Rc::new(std::mem::take(&mut self.memtable));
-        self.frozen = Some(Rc::clone(&frozen));
-        frozen
-    }
-
-    /// Removes the frozen memtable, which a run contains now.
-    pub(super) fn take_frozen(&mut self) -> Option<Rc<Memtable>> {
-        self.frozen.take()
-    }
-
-    /// The memtables, for dropping them in steps.
-    pub(super) fn into_memtables(self) -> impl Iterator<Item = Rc<Memtable>> {
-        self.frozen.into_iter().chain([Rc::new(self.memtable)])
+        self.layers.active.memory_bytes()
     }
 
     /// Sets the value of a key that is live in the active memtable; no other layer matters then. Returns the
     /// key's new version, or `None` without any change if the memtable has no value for the key.
     pub(super) fn overwrite(&mut self, key: &[u8], value: &[u8], at: Revision) -> Option<u64> {
         let replace = |entry: &mut Entry| changed(entry, |entry| entry.replace(key, value, at));
-        let (before, after, version) = self.memtable.change(key, replace)?;
+        let (before, after, version) = self.layers.active.change(key, replace)?;
         self.sums.replace(before, after);
         Some(version)
     }
@@ -143,29 +116,29 @@ impl Store {
     /// Flips a bit of a value without updating its digest.
     #[cfg(debug_assertions)]
     pub(super) fn corrupt_value(&mut self, key: &[u8]) {
-        assert!(self.memtable.change(key, Entry::corrupt).is_some(), "the memtable has no key {key:?}");
+        assert!(self.layers.active.change(key, Entry::corrupt).is_some(), "the memtable has no key {key:?}");
     }
 
     /// Prefetches the memtable data of keys that will be read or changed soon.
     pub(super) fn warm<'a>(&self, keys: impl Iterator<Item = &'a [u8]> + Clone) {
-        if let Some(frozen) = &self.frozen {
+        if let Some(frozen) = &self.layers.frozen {
             frozen.warm(keys.clone());
         }
-        self.memtable.warm(keys);
+        self.layers.active.warm(keys);
     }
 
     /// Whether a memtable contains a key or its tombstone, which hides the table's entry.
     pub(super) fn hides(&self, key: &[u8]) -> bool {
-        let frozen = self.frozen.as_ref();
-        self.memtable.get(key).is_some() || frozen.is_some_and(|frozen| frozen.get(key).is_some())
+        let frozen = self.layers.frozen.as_ref();
+        self.layers.active.get(key).is_some() || frozen.is_some_and(|frozen| frozen.get(key).is_some())
     }
 
     /// Whether a layer below the active memtable may contain a key, so that a delete needs a tombstone.
     fn may_exist_below(&self, key: &[u8]) -> bool {
-        let in_frozen = self.frozen.as_ref().and_then(|frozen| frozen.get(key));
+        let in_frozen = self.layers.frozen.as_ref().and_then(|frozen| frozen.get(key));
         match in_frozen {
             Some(record) => record.view().is_some(),
-            None => self.runs.iter().any(|run| run.index.may_contain(key)),
+            None => self.layers.runs.iter().any(|run| run.index.may_contain(key)),
         }
     }
 }
@@ -173,7 +146,7 @@ impl Store {
 impl<'a> Keys<'a> {
     /// The current entry of a key.
     pub(super) fn find(self, key: &[u8]) -> Option<EntryView<'a>> {
-        let Store { memtable, frozen, runs, .. } = self.store;
+        let Layers { active: memtable, frozen, runs, .. } = &self.store.layers;
         memtable
             .get(key)
             .map_or_else(|| below_memtable(frozen.as_deref(), runs, self.base, key), Record::view)
@@ -203,10 +176,10 @@ impl<'a> Keys<'a> {
     /// table are limited to those that were resolved.
     pub(super) fn walk(self, start: Bound<&'a [u8]>, end: Bound<&'a [u8]>) -> Walk<'a> {
         let mut walk = Walk::new();
-        for memtable in [Some(&self.store.memtable), self.store.frozen.as_deref()].into_iter().flatten() {
+        for memtable in self.store.layers.memories() {
             walk.push_layer(memtable.range(start, end).map(|(key, record)| (key, record.view())));
         }
-        if !self.store.runs.is_empty() {
+        if !self.store.layers.runs.is_empty() {
             walk.push_layer(self.base.run_entries(start, end));
         }
         walk
@@ -244,7 +217,7 @@ impl KeysMut<'_> {
         change: impl FnOnce(&mut Entry),
         make: impl FnOnce(Option<EntryView<'_>>) -> Entry,
     ) -> (Summand, u64) {
-        let Store { memtable, frozen, runs, sums, .. } = &mut *self.store;
+        let Store { layers: Layers { active: memtable, frozen, runs, .. }, sums, .. } = &mut *self.store;
         let (before, after, version) = memtable.change_or_make(
             key,
             |entry| {
@@ -274,9 +247,9 @@ impl KeysMut<'_> {
         let (before, removed) = (view.summand(), (wanted == Previous::Return).then(|| view.key_value(key)));
         let store = &mut *self.store;
         if store.may_exist_below(key) && !store.config.planted.is(PlantedBug::TombstoneDroppedEarly) {
-            store.memtable.set(key, Record::Tombstone);
+            store.layers.active.set(key, Record::Tombstone);
         } else {
-            store.memtable.forget(key);
+            store.layers.active.forget(key);
         }
         let keeps_digest = store.config.planted.is(PlantedBug::DigestKeepsDeleted);
         store.sums.remove(key, if keeps_digest { Summand { digest: 0, ..before } } else { before });

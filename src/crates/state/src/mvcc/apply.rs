@@ -73,7 +73,7 @@ impl Application {
         if let Some(writing) = self.writing.take() {
             return self.write(store, writing, budget);
         }
-        let reader = &mut Reader::new(&store.layers, source, &mut self.held, budget);
+        let reader = &mut Reader::new(store.readable(), source, &mut self.held, budget);
         reader.has_caller = has_caller;
         let admitted =
             if self.is_admitted { Ok(()) } else { admit(reader, &store.ledger, command, &mut self.checking) };

@@ -27,7 +27,7 @@ pub(super) struct History<'a, 'k> {
 impl<'a, 'k> History<'a, 'k> {
     /// Starts at a client's key. `end` is an internal key.
     pub(super) fn new(reader: &mut Reader<'a>, start: &[u8], end: &'k [u8], revision: Revision) -> Self {
-        let is_older = revision < reader.layers.newest;
+        let is_older = revision < reader.of.newest.revision;
         let cursor = is_older.then(|| reader.cursor(&history_key(start, Revision(0)), end, revision));
         Self { cursor, ahead: None, end, revision }
     }

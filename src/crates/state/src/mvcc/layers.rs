@@ -1,44 +1,12 @@
-//! The layers that hold the internal entries. The topmost layer with a key or its tombstone decides.
-//!
-//! ```text
-//!  active memory   changes since the last freeze
-//!  frozen memory   earlier changes, while they are flushed
-//!  runs            everything older, newest first
-//! ```
-
-use std::rc::Rc;
-
-use distribkv_base::ids::Revision;
+//! The [layers](crate::engine::layers) that hold the internal entries.
 
 use super::entries::{KINDS, Version};
 use super::tally::Tally;
+use crate::engine::layers::MemoryLayer;
 use crate::engine::memtable::{Entry, Memtable, Record};
-use crate::engine::{Retired, Run, Sums};
+use crate::engine::{Retired, Sums};
 
-/// All layers.
-#[derive(Default)]
-pub(super) struct Layers {
-    pub(super) active: Memory,
-    pub(super) frozen: Option<Rc<Memory>>,
-    /// Newest first.
-    pub(super) runs: Vec<Rc<Run>>,
-    /// The revision of the newest change. It is ahead of the state's while an entry is written in steps.
-    pub(super) newest: Revision,
-    /// The sub-revision in the key of that change.
-    pub(super) newest_sub: u32,
-}
-
-impl Layers {
-    /// The layers in memory, topmost first.
-    pub(super) fn memories(&self) -> impl Iterator<Item = &Memory> {
-        std::iter::once(&self.active).chain(self.frozen.as_deref())
-    }
-
-    /// Whether a page of a mapped index is lost, so that earlier reads may be wrong.
-    pub(super) fn is_lost(&self) -> bool {
-        self.runs.iter().any(|run| run.index.is_lost())
-    }
-}
+pub(super) type Layers = crate::engine::layers::Layers<Memory>;
 
 /// A layer in memory. Each kind of entry has its own memtable, so that the history does not slow down the
 /// lookups of current entries.
@@ -70,10 +38,11 @@ impl Memory {
     }
 }
 
-/// Converts layers so that they can be dropped in steps.
-pub(super) fn retire(memories: impl IntoIterator<Item = Memory>) -> Retired {
-    let (memtables, tallies): (Vec<_>, Vec<_>) =
-        memories.into_iter().map(|memory| (memory.memtables, memory.tally)).unzip();
-    Retired::of(memtables.into_iter().flatten().map(Rc::new))
-        .with(tallies.into_iter().flat_map(Tally::into_drops))
+impl MemoryLayer for Memory {
+    fn retire(self, retired: &mut Retired) {
+        for memtable in self.memtables {
+            retired.add(memtable);
+        }
+        retired.add_other(self.tally.into_drops());
+    }
 }

@@ -12,6 +12,7 @@ use distribkv_base::ids::Revision;
 use super::answer::Refusal;
 use super::entries::{Change, Checkpoint, LAST_SUB, Version, change_key, current_key, history_key};
 use super::layers::{Layers, Memory};
+use super::request::Position;
 use crate::engine::cursor::RunCursor;
 use crate::engine::held::Held;
 use crate::engine::memtable::Record;
@@ -80,9 +81,18 @@ impl Found<'_> {
     }
 }
 
+/// The data that a reader sees.
+#[derive(Clone, Copy)]
+pub(super) struct Readable<'a> {
+    pub(super) layers: &'a Layers,
+    /// The position in the key of the newest change. It is ahead of the state's revision while an entry is
+    /// written in steps.
+    pub(super) newest: Position,
+}
+
 /// Read access for one call.
 pub(super) struct Reader<'a> {
-    pub(super) layers: &'a Layers,
+    pub(super) of: Readable<'a>,
     source: &'a mut dyn BlockSource,
     held: &'a mut Held,
     budget: usize,
@@ -92,13 +102,13 @@ pub(super) struct Reader<'a> {
 
 impl<'a> Reader<'a> {
     pub(super) fn new(
-        layers: &'a Layers,
+        of: Readable<'a>,
         source: &'a mut dyn BlockSource,
         held: &'a mut Held,
         budget: usize,
     ) -> Self {
-        held.receive(source, layers.runs.len());
-        Self { layers, source, held, budget, has_caller: true }
+        held.receive(source, of.layers.runs.len());
+        Self { of, source, held, budget, has_caller: true }
     }
 
     /// The unused part of the budget.
@@ -119,7 +129,7 @@ impl<'a> Reader<'a> {
 
     /// Looks up an internal key. A deleted one is absent.
     pub(super) fn get(&mut self, key: &[u8]) -> Result<Option<Found<'a>>, Stop> {
-        let layers = self.layers;
+        let layers = self.of.layers;
         self.spend(SEEK_COST);
         if let Some((key, record)) = layers.memories().find_map(|memory| memory.of(key).get_key_value(key)) {
             return Ok(matches!(record, Record::Live(_)).then_some(Found::Memory(key, record)));
@@ -166,7 +176,7 @@ impl<'a> Reader<'a> {
         key: &[u8],
         revision: Revision,
     ) -> Result<Option<Found<'a>>, Stop> {
-        if revision >= self.layers.newest {
+        if revision >= self.of.newest.revision {
             return Ok(None);
         }
         let (start, end) = (history_key(key, revision.next()), history_key(key, Revision(u64::MAX)));
@@ -192,7 +202,7 @@ impl<'a> Reader<'a> {
     /// Iterates over entries and tombstones of one kind from `start` to before `end`. It omits the runs that
     /// have nothing from later than revision `after`.
     pub(super) fn cursor<'k>(&mut self, start: &[u8], end: &'k [u8], after: Revision) -> Cursor<'a, 'k> {
-        let layers = self.layers;
+        let layers = self.of.layers;
         self.spend(SEEK_COST + start.len());
         let records =
             |memory: &'a Memory| (Box::new(memory.of(start).iter_from(start)) as Records<'a>).peekable();
@@ -208,7 +218,7 @@ impl<'a> Reader<'a> {
 
     /// The number of live keys whose current entries are below an internal key.
     pub(super) fn keys_below(&mut self, bound: &[u8]) -> Result<i64, Stop> {
-        let layers = self.layers;
+        let layers = self.of.layers;
         self.spend(SEEK_COST);
         let mut keys: i64 = layers.memories().map(|memory| memory.tally.below(bound)).sum();
         // All runs are asked, so that their missing blocks are loaded together.

@@ -209,8 +209,8 @@ impl Count {
             (reader.keys_below(&current_key(&range.key)), reader.keys_below(&current_end(range)));
         let keys = end?.wrapping_sub(start?).max(0);
         let mut changes = change_key(revision.next(), 0).to_vec()..Vec::new();
-        set_after(&mut changes.end, &change_key(reader.layers.newest, reader.layers.newest_sub));
-        let later = reader.layers.newest.0.saturating_sub(revision.0);
+        set_after(&mut changes.end, &change_key(reader.of.newest.revision, reader.of.newest.sub));
+        let later = reader.of.newest.revision.0.saturating_sub(revision.0);
         Ok((later <= keys.cast_unsigned()).then_some(Self { keys, revision, changes }))
     }
 

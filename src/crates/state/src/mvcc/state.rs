@@ -9,7 +9,7 @@ use distribkv_base::planted::PlantedBug;
 use super::answer::{Answer, KeyValue, Refusal};
 use super::apply::{Application, prefetch};
 
-use super::layers::retire;
+use super::layers::Layers;
 use super::ledger::Ledger;
 use super::merge::Snapshot;
 use super::operations::Operations;
@@ -60,8 +60,6 @@ pub struct State {
     applied: Index,
     /// The unfinished next entry.
     applying: Option<Application>,
-    /// The frozen state, until the table with its content is installed.
-    frozen: Option<Frozen>,
     /// The salt of the newest run that it was opened from. Ids of values differ between origins.
     origin: u64,
     /// Whether anyone gets the answer of the next entry.
@@ -143,7 +141,7 @@ impl State {
         let (run, ledger) = table::open(self.config.shard, table, trailer)?;
         let mut state = Self::of_ledger(self.config, ledger, run.index.meta().applied);
         state.origin = run.index.salt();
-        state.store.layers.runs = [Rc::new(run)].into_iter().chain(self.store.layers.runs).collect();
+        state.store.layers = Layers::of_runs(run, self.runs());
         Ok(state)
     }
 
@@ -153,7 +151,6 @@ impl State {
             store: Store::new(ledger),
             applied,
             applying: None,
-            frozen: None,
             origin: 0,
             has_caller: true,
             step_cost: STEP_COST,
@@ -218,7 +215,7 @@ impl State {
     /// Blocks that a later command is likely to need and that `source` lacks.
     pub fn prefetch(&self, command: &Command, source: &mut impl BlockSource) -> Vec<BlockHandle> {
         let mut held = Held::default();
-        let reader = &mut Reader::new(&self.store.layers, source, &mut held, self.step_cost);
+        let reader = &mut Reader::new(self.store.readable(), source, &mut held, self.step_cost);
         reader.has_caller = self.has_caller;
         prefetch(reader, command);
         if self.store.layers.is_lost() { Vec::new() } else { held.request() }
@@ -237,7 +234,7 @@ impl State {
         }
         let ignores_compaction = self.config.planted.is(PlantedBug::CompactedHistoryServed);
         let oldest = if ignores_compaction { Revision(0) } else { self.compacted() };
-        let reader = &mut Reader::new(&self.store.layers, source, &mut run.held, self.step_cost);
+        let reader = &mut Reader::new(self.store.readable(), source, &mut run.held, self.step_cost);
         let result = run.work.run(reader, &self.store, query, oldest);
         if self.store.layers.is_lost() {
             *run = QueryRun::default();
@@ -262,23 +259,11 @@ impl State {
     /// Like [`Self::freeze`], but the merge takes only this number of the newest runs.
     pub(crate) fn freeze_with(&mut self, inputs: usize, applied_term: Term, membership: Bytes) -> Frozen {
         let applied = self.applied;
-        assert!(self.frozen.is_none(), "freeze at {applied}: the last frozen state is not installed");
         assert!(!self.is_applying(), "freeze at {applied}: the next entry is partly written");
-        let memory = Rc::new(std::mem::take(&mut self.store.layers.active));
-        self.store.layers.frozen = Some(Rc::clone(&memory));
         let (revision, sums, digest) = (self.revision(), self.store.ledger.sums(), self.digest());
         let meta = TableMeta { applied, applied_term, revision, sums, digest, membership };
-        let snapshot = Rc::new(Snapshot::new(self.store.ledger.clone(), memory));
-        self.frozen
-            .insert(Frozen::new(
-                self.config.shard,
-                self.config.planted,
-                meta,
-                snapshot,
-                &self.store.layers.runs,
-                inputs,
-            ))
-            .clone()
+        let ledger = self.store.ledger.clone();
+        self.store.layers.freeze(&self.config, meta, inputs, |memory| Snapshot::new(ledger, memory))
     }
 
     /// The input of a merge that skips damaged blocks. Its table has the remaining keys without history.
@@ -320,27 +305,24 @@ impl State {
     /// The frozen state that no table contains yet. A merge that was cancelled restarts from it.
     #[must_use]
     pub fn frozen(&self) -> Option<&Frozen> {
-        self.frozen.as_ref()
+        self.store.layers.flush()
     }
 
     /// Whether there is a frozen state that becomes a run above others.
     #[must_use]
     pub fn is_frozen_recent(&self) -> bool {
-        self.frozen.as_ref().is_some_and(|frozen| !frozen.is_full())
+        self.frozen().is_some_and(|frozen| !frozen.is_full())
     }
 
     /// Installs the table that the last merge of the frozen state wrote. Returns the retired memtables. The
     /// merge must be dropped before.
     pub fn install_table(&mut self, table: TableIndex) -> Retired {
-        let Some(frozen) = self.frozen.take() else { panic!("a table is installed, nothing is frozen") };
-        self.install_merged(&frozen, table);
-        drop(frozen);
-        retire(self.store.layers.frozen.take().and_then(Rc::into_inner))
+        self.store.layers.install_flush(table).retire()
     }
 
     /// Replaces the inputs of a merge by its output.
     pub(crate) fn install_merged(&mut self, frozen: &Frozen, table: TableIndex) {
-        frozen.install(&mut self.store.layers.runs, table);
+        self.store.layers.install_merged(frozen, table);
     }
 
     /// The runs, newest first.
@@ -385,9 +367,7 @@ impl State {
 
     /// Consumes a state that another one replaces. Returns its retired memtables.
     pub fn retire(self) -> Retired {
-        drop(self.frozen);
-        let layers = self.store.layers;
-        retire(layers.frozen.and_then(Rc::into_inner).into_iter().chain([layers.active]))
+        self.store.layers.retire()
     }
 
     /// The approximate memory use of the changes since the last freeze.

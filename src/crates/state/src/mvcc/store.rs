@@ -15,6 +15,7 @@ use super::ledger::{Ledger, chain};
 use super::limits::delete_cost;
 use super::page_counts::PageCounts;
 use super::plan::Write;
+use super::reader::Readable;
 use super::request::{LeaseId, Position};
 use super::window::{WINDOW_BYTES_MIN, Window};
 use crate::engine::Sums;
@@ -27,15 +28,26 @@ pub(super) struct Store {
     pub(super) ledger: Ledger,
     pub(super) window: Window,
     pub(super) page_counts: PageCounts,
+    /// See [`Readable::newest`].
+    newest: Position,
     /// The totals of the change entries of the unfinished revision.
     changes: Sums,
 }
 
 impl Store {
     pub(super) fn new(ledger: Ledger) -> Self {
-        let layers = Layers { newest: ledger.revision, newest_sub: LAST_SUB, ..Layers::default() };
-        let window = Window::after(ledger.revision, WINDOW_BYTES_MIN);
-        Self { layers, ledger, window, page_counts: PageCounts::default(), changes: Sums::default() }
+        Self {
+            layers: Layers::default(),
+            window: Window::after(ledger.revision, WINDOW_BYTES_MIN),
+            page_counts: PageCounts::default(),
+            newest: Position { revision: ledger.revision, sub: LAST_SUB },
+            changes: Sums::default(),
+            ledger,
+        }
+    }
+
+    pub(super) fn readable(&self) -> Readable<'_> {
+        Readable { layers: &self.layers, newest: self.newest }
     }
 
     /// Whether a revision is partly written.
@@ -53,7 +65,7 @@ impl Store {
     pub(super) fn advance(&mut self, revision: Revision) {
         if revision > self.ledger.revision {
             self.ledger.restart_at(revision);
-            (self.layers.newest, self.layers.newest_sub) = (revision, LAST_SUB);
+            self.newest = Position { revision, sub: LAST_SUB };
             self.window.restart_after(revision);
         }
     }
@@ -78,7 +90,7 @@ impl Store {
             None => (EventKind::Delete, KeyValue { key, mod_revision: at.revision, ..KeyValue::default() }),
         };
         self.window.push(Event { kind, sub, kv, previous: None }, previous);
-        (self.layers.newest, self.layers.newest_sub) = (at.revision, if is_last { LAST_SUB } else { sub });
+        self.newest = Position { sub: if is_last { LAST_SUB } else { sub }, ..at };
         if is_last {
             self.ledger.written = self.ledger.written.plus(std::mem::take(&mut self.changes));
             self.ledger.revision = at.revision;

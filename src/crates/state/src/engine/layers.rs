@@ -1,0 +1,93 @@
+//! The layers of a state. The topmost one with a key or its tombstone decides.
+//!
+//! ```text
+//!  active memory   changes since the last freeze
+//!  frozen memory   earlier changes, while they are flushed
+//!  runs            everything older, newest first
+//! ```
+
+use std::rc::Rc;
+
+use super::frozen::{Frozen, FrozenContent, Retired};
+use super::run::Run;
+use super::table::{TableIndex, TableMeta};
+use crate::Config;
+
+/// The memtables of one layer.
+pub(crate) trait MemoryLayer: Default {
+    /// Hands its content over, to be dropped in steps.
+    fn retire(self, retired: &mut Retired);
+}
+
+/// The memtables and the runs of a state.
+#[derive(Default)]
+pub(crate) struct Layers<M> {
+    pub(crate) active: M,
+    pub(crate) frozen: Option<Rc<M>>,
+    /// Newest first.
+    pub(crate) runs: Vec<Rc<Run>>,
+    /// The input of the flush, until its run is installed.
+    flush: Option<Frozen>,
+}
+
+impl<M: MemoryLayer> Layers<M> {
+    /// The layers of a state that is opened: a run above older ones.
+    pub(crate) fn of_runs(newest: Run, older: &[Rc<Run>]) -> Self {
+        Self { runs: [Rc::new(newest)].into_iter().chain(older.iter().cloned()).collect(), ..Self::default() }
+    }
+
+    /// The layers in memory, topmost first.
+    pub(crate) fn memories(&self) -> impl DoubleEndedIterator<Item = &M> {
+        std::iter::once(&self.active).chain(self.frozen.as_deref())
+    }
+
+    /// Whether a page of a mapped index is lost, so that earlier reads may be wrong.
+    pub(crate) fn is_lost(&self) -> bool {
+        self.runs.iter().any(|run| run.index.is_lost())
+    }
+
+    /// Freezes the active memory for a merge with this number of the newest runs. `content` adds the rest of
+    /// the state to it.
+    pub(crate) fn freeze<C: FrozenContent + 'static>(
+        &mut self,
+        config: &Config,
+        meta: TableMeta,
+        inputs: usize,
+        content: impl FnOnce(Rc<M>) -> C,
+    ) -> Frozen {
+        assert!(self.flush.is_none(), "freeze at {}: the last frozen state is not installed", meta.applied);
+        let memory = self.frozen.insert(Rc::new(std::mem::take(&mut self.active)));
+        let content = Rc::new(content(Rc::clone(memory)));
+        let flush = Frozen::new(config.shard, config.planted, meta, content, &self.runs, inputs);
+        self.flush.insert(flush).clone()
+    }
+
+    /// The frozen state that no run contains yet.
+    pub(crate) fn flush(&self) -> Option<&Frozen> {
+        self.flush.as_ref()
+    }
+
+    /// Installs the run of the flush. Returns the layers that had the frozen state before.
+    pub(crate) fn install_flush(&mut self, table: TableIndex) -> Self {
+        let Some(flush) = self.flush.take() else { panic!("a table is installed, nothing is frozen") };
+        let before = Self { frozen: self.frozen.take(), runs: self.runs.clone(), ..Self::default() };
+        self.install_merged(&flush, table);
+        before
+    }
+
+    /// Replaces the inputs of a merge by its output.
+    pub(crate) fn install_merged(&mut self, merged: &Frozen, table: TableIndex) {
+        merged.install(&mut self.runs, table);
+    }
+
+    /// Returns the memtables, to be dropped in steps. A merge and all clones of its [`Frozen`] must be
+    /// dropped before. Otherwise the last of them drops the frozen memtables at once.
+    pub(crate) fn retire(self) -> Retired {
+        drop(self.flush);
+        let mut retired = Retired::default();
+        for memory in self.frozen.and_then(Rc::into_inner).into_iter().chain([self.active]) {
+            memory.retire(&mut retired);
+        }
+        retired
+    }
+}
