@@ -17,10 +17,15 @@ pub enum End {
 impl End {
     pub(crate) fn of(keys: &KeyRange) -> Self {
         match &keys.end[..] {
-            [] => Self::Before([&keys.key[..], &[0]].concat().into()),
+            [] => Self::after(&keys.key),
             [0] => Self::Unbounded,
             _ => Self::Before(keys.end.clone()),
         }
+    }
+
+    /// The end of a range whose last key is this one.
+    pub(super) fn after(key: &[u8]) -> Self {
+        Self::Before([key, &[0]].concat().into())
     }
 
     pub(crate) fn is_above(&self, key: &[u8]) -> bool {
@@ -71,6 +76,16 @@ impl KeySet {
         self.spans.insert(start, end);
     }
 
+    /// Removes one key. Returns whether it was in the set.
+    pub(super) fn remove(&mut self, key: &[u8]) -> bool {
+        let Some((start, end)) = self.span_of(key) else { return false };
+        let (start, end) = (start.clone(), end.clone());
+        self.spans.remove(&start);
+        self.insert_span(start, End::Before(Bytes::copy_from_slice(key)));
+        self.insert_span([key, &[0]].concat().into(), end);
+        true
+    }
+
     /// Whether a key is in the set.
     #[must_use]
     pub fn contains(&self, key: &[u8]) -> bool {
@@ -79,7 +94,12 @@ impl KeySet {
 
     /// The end of the span that contains a key.
     pub(crate) fn span_end(&self, key: &[u8]) -> Option<&End> {
-        self.last_from(key).map(|(_, end)| end).filter(|end| end.is_above(key))
+        self.span_of(key).map(|(_, end)| end)
+    }
+
+    /// The span that contains a key.
+    pub(super) fn span_of(&self, key: &[u8]) -> Option<(&Bytes, &End)> {
+        self.last_from(key).filter(|(_, end)| end.is_above(key))
     }
 
     /// The start and the end of each span, in order.

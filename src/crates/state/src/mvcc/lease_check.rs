@@ -3,13 +3,12 @@
 //! The attachments of a lease are sorted by key. From one that is in the set, the check seeks to the end of
 //! its span. So it takes at most one seek for each span, however many keys the lease has.
 
-use distribkv_base::ids::Revision;
-
 use super::answer::Refusal;
 use super::entries::{attached_key, attachment_key, attachments_end, set_after};
 use super::key_set::{End, KeySet};
 use super::ledger::Ledger;
 use super::limits::delete_cost;
+use super::live_cursor::LiveCursor;
 use super::meter::SEEK_WORK;
 use super::reader::{Reader, Stop};
 use super::request::LeaseId;
@@ -85,7 +84,7 @@ impl LeaseCheck {
             None => attachment_key(lease, &self.next),
         };
         let end = attachments_end(lease);
-        let mut cursor = reader.cursor(&start, &end, Revision(0));
+        let mut cursor = LiveCursor::new(reader, &start, &end);
         while let Some(found) = cursor.next(reader)? {
             let entry = found.row();
             let key = attached_key(entry.key);

@@ -16,6 +16,7 @@
 //! | `window`, `events` | recent and older events |
 //! | `store`, `ledger` | writing keys; revisions, totals and leases |
 //! | `layers`, `reader`, `scan`, `history`, `loading` | reading keys and values through memtables and runs |
+//! | `gaps`, `live_cursor` | skipping tombstones |
 //! | `tally`, `page_counts` | counting keys |
 //! | `entries`, `table`, `merge` | the formats on disk; the keyspace's part in a merge |
 //!
@@ -35,7 +36,9 @@ mod check;
 mod codec;
 mod entries;
 mod events;
+mod gaps;
 mod history;
+mod live_cursor;
 mod execution;
 mod key_set;
 mod layers;

@@ -11,6 +11,7 @@ use distribkv_base::ids::Revision;
 
 use super::answer::Refusal;
 use super::entries::{Change, Checkpoint, LAST_SUB, Version, change_key, current_key, history_key};
+use super::gaps::Gaps;
 use super::layers::{Layers, Memory};
 use super::request::Position;
 use crate::engine::cursor::RunCursor;
@@ -64,10 +65,21 @@ impl Found<'_> {
         }
     }
 
+    /// The mod revision; 0 for a tombstone.
+    pub(super) fn modified(&self) -> Revision {
+        match self {
+            Self::Memory(key, record) => record.row(key).mod_revision,
+            Self::Table(block, at) => block.mod_revision(*at),
+        }
+    }
+
+    pub(super) fn is_tombstone(&self) -> bool {
+        self.modified() == Revision(0)
+    }
+
     /// Whether it is a version that was written at or before a revision.
     pub(super) fn exists_at(&self, revision: Revision) -> bool {
-        let row = self.row();
-        !row.is_tombstone() && row.mod_revision <= revision
+        (Revision(1)..=revision).contains(&self.modified())
     }
 
     pub(super) fn version(&self) -> Version {
@@ -88,6 +100,8 @@ pub(super) struct Readable<'a> {
     /// The position in the key of the newest change. It is ahead of the state's revision while an entry is
     /// written in steps.
     pub(super) newest: Position,
+    /// `None` unless these are the newest layers.
+    pub(super) gaps: Option<&'a Gaps>,
 }
 
 /// Read access for one call.

@@ -12,8 +12,9 @@ use super::entries::{
 };
 use super::history::History;
 use super::key_set::End;
+use super::live_cursor::LiveCursor;
 use super::meter::Meter;
-use super::reader::{Cursor, Found, Reader, Stop};
+use super::reader::{Found, Reader, Stop};
 use super::request::{KeyRange, LeaseId};
 use crate::engine::table::{Data, Row, RowValue};
 
@@ -69,7 +70,7 @@ fn history_end(keys: &KeyRange) -> Vec<u8> {
 }
 
 /// Requests the values of the next entries together with a missing one.
-fn request_values<'a>(reader: &mut Reader<'a>, cursor: &mut Cursor<'a, '_>) {
+fn request_values<'a>(reader: &mut Reader<'a>, cursor: &mut LiveCursor<'a, '_>) {
     for _ in 0..VALUES_AHEAD {
         let Ok(Some(found)) = cursor.next(reader) else { return };
         drop(found.row().value.reference().map(|reference| reader.value(&reference)));
@@ -114,7 +115,7 @@ impl Scan {
         mut visit: impl FnMut(&Visit<'_>, &mut Meter) -> Visited,
     ) -> Result<Option<bool>, Stop> {
         let (start, end) = (current_key(&self.next), current_end(keys));
-        let mut cursor = reader.cursor(&start, &end, Revision(0));
+        let mut cursor = LiveCursor::new(reader, &start, &end);
         let mut current = cursor.next(reader)?;
         // A key that was deleted after the revision is only in the history.
         let history_end = history_end(keys);
@@ -174,7 +175,7 @@ impl Scan {
         mut visit: impl FnMut(&mut Reader<'_>, &[u8]) -> Result<(), Stop>,
     ) -> Result<(), Stop> {
         let (start, end) = (attachment_key(lease, &self.next), attachments_end(lease));
-        let mut cursor = reader.cursor(&start, &end, Revision(0));
+        let mut cursor = LiveCursor::new(reader, &start, &end);
         while let Some(found) = cursor.next(reader)? {
             let entry = found.row();
             let key = attached_key(entry.key);

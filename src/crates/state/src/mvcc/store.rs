@@ -10,6 +10,7 @@ use super::answer::{Event, EventKind, KeyValue};
 use super::entries::{
     Change, Checkpoint, Effect, LAST_SUB, Version, attachment_key, current_key, data_of, history_key,
 };
+use super::gaps::Gaps;
 use super::layers::Layers;
 use super::ledger::{Ledger, chain};
 use super::limits::delete_cost;
@@ -28,6 +29,7 @@ pub(super) struct Store {
     pub(super) ledger: Ledger,
     pub(super) window: Window,
     pub(super) page_counts: PageCounts,
+    gaps: Gaps,
     /// See [`Readable::newest`].
     newest: Position,
     /// The totals of the change entries of the unfinished revision.
@@ -41,13 +43,14 @@ impl Store {
             window: Window::after(ledger.revision, WINDOW_BYTES_MIN),
             page_counts: PageCounts::default(),
             newest: Position { revision: ledger.revision, sub: LAST_SUB },
+            gaps: Gaps::default(),
             changes: Sums::default(),
             ledger,
         }
     }
 
     pub(super) fn readable(&self) -> Readable<'_> {
-        Readable { layers: &self.layers, newest: self.newest }
+        Readable { layers: &self.layers, newest: self.newest, gaps: Some(&self.gaps) }
     }
 
     /// Whether a revision is partly written.
@@ -119,6 +122,8 @@ impl Store {
             let hash = old.hash();
             ledger.live = ledger.live.minus(old.row(&key, hash).sums());
             ledger.written = ledger.written.plus(memory.set(&history_key(&write.key, revision), old, hash));
+        } else {
+            self.gaps.remove(&key);
         }
         let delta = if effect == Effect::Replaced { 0 } else { memory.tally.add(&key, effect.delta()) };
         match &write.new {
@@ -151,7 +156,9 @@ impl Store {
             ledger.live = ledger.live.minus(attachment.row(&key, hash).sums());
         }
         if let Some(lease) = new {
-            ledger.live = ledger.live.plus(memory.set(&attachment_key(lease, &write.key), &attachment, hash));
+            let key = attachment_key(lease, &write.key);
+            self.gaps.remove(&key);
+            ledger.live = ledger.live.plus(memory.set(&key, &attachment, hash));
         }
     }
 

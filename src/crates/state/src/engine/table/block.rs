@@ -225,6 +225,11 @@ impl Block {
         (0..self.len()).map(|at| self.row(at))
     }
 
+    /// The mod revision of the entry with this number.
+    pub(crate) fn mod_revision(&self, at: usize) -> Revision {
+        Revision(u64_at(&self.0.bytes, self.0.starts[at] as usize + 16))
+    }
+
     /// The key of the entry with this number.
     pub(crate) fn key(&self, at: usize) -> &[u8] {
         let entry = &self.0.bytes[self.0.starts[at] as usize..];
