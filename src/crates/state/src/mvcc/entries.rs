@@ -81,6 +81,11 @@ pub(super) fn historic_key(internal: &[u8]) -> Vec<u8> {
     escaped.windows(2).filter(|pair| pair[0] != 0).map(|pair| pair[1]).collect()
 }
 
+/// The part that the keys of all history entries of a client's key share.
+pub(super) fn without_revision(internal: &[u8]) -> &[u8] {
+    &internal[..internal.len().saturating_sub(size_of::<Revision>())]
+}
+
 /// The revision in the key of a history entry.
 pub(super) fn ended_at(internal: &[u8]) -> Revision {
     Revision(internal.last_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes)))

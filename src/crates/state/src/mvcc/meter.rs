@@ -49,6 +49,10 @@ impl Meter {
         Self { left: Some(WORK_MAX + whole), ..Self::default() }
     }
 
+    pub(super) fn has_limit(&self) -> bool {
+        self.left.is_some()
+    }
+
     /// Counts work. The caller must not count it again when it continues after a stop.
     pub(super) fn take(&mut self, work: u64) -> Result<(), Refusal> {
         if let Some(left) = &mut self.left {

@@ -16,7 +16,7 @@
 //! | `window`, `events` | recent and older events |
 //! | `store`, `ledger` | writing keys; revisions, totals and leases |
 //! | `layers`, `reader`, `scan`, `history`, `loading` | reading keys and values through memtables and runs |
-//! | `gaps`, `live_cursor` | skipping tombstones |
+//! | `gaps`, `live_cursor`, `deletes` | skipping tombstones, and the history of other times |
 //! | `tally`, `page_counts` | counting keys |
 //! | `entries`, `table`, `merge` | the formats on disk; the keyspace's part in a merge |
 //!
@@ -34,6 +34,7 @@ mod answer;
 mod apply;
 mod check;
 mod codec;
+mod deletes;
 mod entries;
 mod events;
 mod gaps;

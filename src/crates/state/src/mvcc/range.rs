@@ -107,6 +107,8 @@ impl RangeRun {
                     Phase::Finish
                 }
                 Phase::CountByScan => {
+                    // The work for a key depends on the length of its value.
+                    self.scan.ignores_versions = !meter.has_limit();
                     self.scan.keys(reader, keys, revision, meter, |visit, meter| {
                         view.visit(visit.key, visit.row().value.length(), meter)?;
                         self.count += 1;

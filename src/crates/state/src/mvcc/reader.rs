@@ -10,7 +10,10 @@ use bytes::Bytes;
 use distribkv_base::ids::Revision;
 
 use super::answer::Refusal;
-use super::entries::{Change, Checkpoint, LAST_SUB, Version, change_key, current_key, history_key};
+use super::deletes::Deletes;
+use super::entries::{
+    Change, Checkpoint, LAST_SUB, Version, change_key, current_key, history_key, without_revision,
+};
 use super::gaps::Gaps;
 use super::layers::{Layers, Memory};
 use super::request::Position;
@@ -102,6 +105,7 @@ pub(super) struct Readable<'a> {
     pub(super) newest: Position,
     /// `None` unless these are the newest layers.
     pub(super) gaps: Option<&'a Gaps>,
+    pub(super) deletes: &'a Deletes,
 }
 
 /// Read access for one call.
@@ -193,24 +197,38 @@ impl<'a> Reader<'a> {
         if revision >= self.of.newest.revision {
             return Ok(None);
         }
-        let (start, end) = (history_key(key, revision.next()), history_key(key, Revision(u64::MAX)));
-        Ok(self.first(&start, &end, revision)?.filter(|found| found.exists_at(revision)))
+        self.spend(SEEK_COST);
+        let (layers, start) = (self.of.layers, history_key(key, revision.next()));
+        // The oldest layer with a later end of the key has the earliest one.
+        for run in layers.runs.iter().rev().filter(|run| run.index.meta().revision > revision) {
+            if let Some(found) = self.next_ended_in(run, &start)? {
+                return Ok(found.exists_at(revision).then_some(found));
+            }
+        }
+        let mut next = layers.memories().rev().filter_map(|it| it.of(&start).iter_from(&start).next());
+        let found = next.find(|(key, _)| key.starts_with(without_revision(&start)));
+        Ok(found.map(|(key, record)| Found::Memory(key, record)).filter(|it| it.exists_at(revision)))
+    }
+
+    /// The first history entry of a run from `start` on, if it has the same client's key.
+    fn next_ended_in(&mut self, run: &Run, start: &[u8]) -> Result<Option<Found<'a>>, Stop> {
+        let (index, prefix) = (&run.index, without_revision(start));
+        let Some(number) = index.block_for(start) else { return Ok(None) };
+        let mut block = self.block(index.handle(number))?;
+        let mut at = block.lower_bound(start);
+        if at == block.len() {
+            if number + 1 == index.blocks() || !index.first_key(number + 1).starts_with(prefix) {
+                return Ok(None);
+            }
+            (block, at) = (self.block(index.handle(number + 1))?, 0);
+        }
+        Ok(block.key(at).starts_with(prefix).then_some(Found::Table(block, at)))
     }
 
     /// The totals at the end of a revision. The first revision has none.
     pub(super) fn checkpoint(&mut self, revision: Revision) -> Result<Option<Checkpoint>, Stop> {
         let found = self.get(&change_key(revision, LAST_SUB))?;
         Ok(found.and_then(|found| Change::decode(&found.row())?.checkpoint))
-    }
-
-    /// The first entry of a [cursor](Self::cursor), without reading ahead.
-    pub(super) fn first(
-        &mut self,
-        start: &[u8],
-        end: &[u8],
-        after: Revision,
-    ) -> Result<Option<Found<'a>>, Stop> {
-        Cursor { reads_ahead: false, ..self.cursor(start, end, after) }.next(self)
     }
 
     /// Iterates over entries and tombstones of one kind from `start` to before `end`. It omits the runs that
@@ -226,7 +244,6 @@ impl<'a> Reader<'a> {
             runs: RunCursor::new(runs, start),
             start: start.to_vec(),
             end,
-            reads_ahead: true,
         }
     }
 
@@ -266,14 +283,12 @@ pub(super) struct Cursor<'a, 'k> {
     runs: RunCursor,
     start: Vec<u8>,
     end: &'k [u8],
-    reads_ahead: bool,
 }
 
 impl<'a> Cursor<'a, '_> {
     /// The next entry or tombstone.
     pub(super) fn next(&mut self, reader: &mut Reader<'a>) -> Result<Option<Found<'a>>, Stop> {
-        let ahead = self.reads_ahead.then_some(self.end);
-        let fetch = |index: &_, number| reader.held.fetch(index, number, ahead, reader.source);
+        let fetch = |index: &_, number| reader.held.fetch(index, number, Some(self.end), reader.source);
         if !self.runs.fill(&self.start, Some(self.end), fetch) {
             return Err(Stop::Missing);
         }

@@ -21,8 +21,8 @@ use crate::engine::table::{Data, Row, RowValue};
 /// The number of consecutive absent keys that the [`Meter`] records together. They cost about a seek.
 const ABSENT_RUN: usize = if cfg!(test) { 2 } else { 8 };
 
-/// The entries after a missing value whose values are requested with it.
-const VALUES_AHEAD: usize = 64;
+/// The entries after a missing value or older version for which these are requested with it.
+const ENTRIES_AHEAD: usize = 64;
 
 /// A visitor's decision: continue after this extra cost, or end the scan.
 pub(super) type Visited = Result<ControlFlow<(), usize>, Stop>;
@@ -57,6 +57,8 @@ pub(super) struct Scan {
     absent_from: Vec<u8>,
     /// Whether the visitor gets the versions with their values loaded.
     pub(super) loads_values: bool,
+    /// Whether the visitor uses only the keys, so that it may get a later version.
+    pub(super) ignores_versions: bool,
 }
 
 /// The end of the current entries of a range with several keys.
@@ -71,9 +73,24 @@ fn history_end(keys: &KeyRange) -> Vec<u8> {
 
 /// Requests the values of the next entries together with a missing one.
 fn request_values<'a>(reader: &mut Reader<'a>, cursor: &mut LiveCursor<'a, '_>) {
-    for _ in 0..VALUES_AHEAD {
+    for _ in 0..ENTRIES_AHEAD {
         let Ok(Some(found)) = cursor.next(reader) else { return };
         drop(found.row().value.reference().map(|reference| reader.value(&reference)));
+    }
+}
+
+/// Whether the key of a current entry had an earlier version at a revision.
+fn is_replaced_after(current: &Found<'_>, revision: Revision) -> bool {
+    current.modified() > revision && current.row().create_revision <= revision
+}
+
+/// Requests the older versions of the next entries together with a missing one.
+fn request_versions<'a>(reader: &mut Reader<'a>, cursor: &mut LiveCursor<'a, '_>, revision: Revision) {
+    for _ in 0..ENTRIES_AHEAD {
+        let Ok(Some(found)) = cursor.next(reader) else { return };
+        if is_replaced_after(&found, revision) {
+            drop(reader.ended_version_at(&found.key()[1..], revision));
+        }
     }
 }
 
@@ -119,7 +136,7 @@ impl Scan {
         let mut current = cursor.next(reader)?;
         // A key that was deleted after the revision is only in the history.
         let history_end = history_end(keys);
-        let mut history = History::new(reader, &self.next, &history_end, revision);
+        let mut history = History::new(reader, keys, &self.next, &history_end, revision);
         let mut historic = history.next(reader)?;
         loop {
             let of_current = current.as_ref().and_then(|found| found.key().get(1..));
@@ -128,10 +145,17 @@ impl Scan {
                 return Ok(Some(true));
             };
             let (is_current, is_historic) = (of_current == Some(key), of_history == Some(key));
+            let ended;
             let found = match (&current, &historic) {
                 (Some(found), _) if is_current && found.exists_at(revision) => Some(found),
                 (_, Some((_, version))) if is_historic => version.as_ref(),
-                _ => None,
+                (Some(found), _) if !is_replaced_after(found, revision) => None,
+                (Some(found), _) if self.ignores_versions => Some(found),
+                _ => {
+                    let version = reader.ended_version_at(key, revision);
+                    ended = version.inspect_err(|_| request_versions(reader, &mut cursor, revision))?;
+                    ended.as_ref()
+                }
             };
             let loaded = found.map_or(Ok(None), |found| self.load(reader, found));
             let loaded = loaded.inspect_err(|_| request_values(reader, &mut cursor))?;

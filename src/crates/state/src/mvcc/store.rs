@@ -7,6 +7,7 @@ use bytes::Bytes;
 use distribkv_base::ids::Revision;
 
 use super::answer::{Event, EventKind, KeyValue};
+use super::deletes::Deletes;
 use super::entries::{
     Change, Checkpoint, Effect, LAST_SUB, Version, attachment_key, current_key, data_of, history_key,
 };
@@ -30,6 +31,7 @@ pub(super) struct Store {
     pub(super) window: Window,
     pub(super) page_counts: PageCounts,
     gaps: Gaps,
+    deletes: Deletes,
     /// See [`Readable::newest`].
     newest: Position,
     /// The totals of the change entries of the unfinished revision.
@@ -44,13 +46,14 @@ impl Store {
             page_counts: PageCounts::default(),
             newest: Position { revision: ledger.revision, sub: LAST_SUB },
             gaps: Gaps::default(),
+            deletes: Deletes::new(ledger.revision),
             changes: Sums::default(),
             ledger,
         }
     }
 
     pub(super) fn readable(&self) -> Readable<'_> {
-        Readable { layers: &self.layers, newest: self.newest, gaps: Some(&self.gaps) }
+        Readable { layers: &self.layers, newest: self.newest, gaps: Some(&self.gaps), deletes: &self.deletes }
     }
 
     /// Whether a revision is partly written.
@@ -87,6 +90,9 @@ impl Store {
         let checkpoint =
             is_last.then_some(Checkpoint { obsolete: self.ledger.written, hash: self.ledger.hash });
         let key = self.write_change(&Change { at, effect, checkpoint, key: &write.key });
+        if effect == Effect::Deleted {
+            self.deletes.push(at.revision, &key);
+        }
         let previous = write.old.map(|old| old.into_item(key.clone()));
         let (kind, kv) = match write.new {
             Some(new) => (EventKind::Put, new.into_item(key).kv),
