@@ -26,6 +26,8 @@ use super::clock_map::ClockMap;
 
 /// Values keep this fraction of the cache, even if blocks have to be evicted for it.
 const VALUES_SHARE_MIN: usize = 8;
+/// Blocks of the history are prefetched while all blocks take less than this fraction.
+const HISTORY_SHARE_MAX: usize = 16;
 /// The most bytes by which one call lowers the limit, so that the core is not blocked.
 const SHRINK_BYTES_MAX: usize = 16 << 20;
 
@@ -91,6 +93,12 @@ impl BlockCache {
             self.values.bytes().min(self.bytes_max / VALUES_SHARE_MIN)
         };
         self.blocks.bytes() + values + ClockMap::<BlockHandle>::cost(block) <= self.bytes_max
+    }
+
+    /// Whether a block that may never be read fits without evicting anything, now or soon.
+    pub(crate) fn has_room_for_history(&self, handle: &BlockHandle) -> bool {
+        self.blocks.bytes() < self.bytes_max / HISTORY_SHARE_MAX
+            && self.bytes() + 2 * handle.length as usize <= self.bytes_max
     }
 
     /// Returns a cached block without marking it as used.

@@ -13,7 +13,8 @@
 //!
 //! A new block replaces the cached blocks that contained its keys. If any of them is cached, the new block
 //! is inserted, and evicts others if necessary. All other blocks are inserted only while the cache has free
-//! space. The history of the etcd keyspace is rarely read, and is not inserted.
+//! space. The history of the etcd keyspace is read less often, and is inserted only while blocks take
+//! a small part of the cache.
 //!
 //! Invariants:
 //! - No request reads blocks of a table that is not installed yet.
@@ -61,7 +62,10 @@ impl CacheFill {
 
     /// Caches selected blocks of a chunk.
     pub(crate) fn take(&self, chunk: &Chunk<'_>) {
-        for handle in chunk.blocks.iter().take_while(|_| !self.is_past_live_keys.get()) {
+        for handle in chunk.blocks {
+            if self.is_past_live_keys.get() && !self.cache.borrow().has_room_for_history(handle) {
+                return;
+            }
             let bytes = Bytes::copy_from_slice(chunk.block_bytes(handle));
             // A block that fails verification is skipped. The next read of the file reports the damage.
             let Ok(block) = Block::decode(*handle, bytes) else { continue };
