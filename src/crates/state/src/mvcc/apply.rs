@@ -160,13 +160,7 @@ fn decide(
     command: &Command,
     execution: &mut Option<Box<Execution>>,
 ) -> Result<Decision, Stop> {
-    let start = || {
-        let meter = match command {
-            Command::Limited(limited) => Meter::of_entry(limited.work_max),
-            _ => Meter::default(),
-        };
-        Box::new(Execution::new(ledger.revision, ledger.compacted(), command.answer_bytes_max(), meter))
-    };
+    let start = || Box::new(Execution::of_entry(command, ledger));
     let (answer, revoked) = match command.inner() {
         Command::Limited(_) => unreachable!("limits are not nested"),
         Command::Put(put) => {

@@ -17,7 +17,7 @@ use super::page_counts::PageCounts;
 use super::plan::{Plan, Write};
 use super::range::{RangeRun, View};
 use super::reader::{Reader, Stop};
-use super::request::{Compare, DeleteRange, LeaseId, Op, Operand, Put, Range, Relation, Txn};
+use super::request::{Command, Compare, DeleteRange, LeaseId, Op, Operand, Put, Range, Relation, Txn};
 use super::scan::Scan;
 use super::selection::AnswerWeight;
 use crate::engine::table::Row;
@@ -31,6 +31,8 @@ pub(super) struct Execution {
     plan: Plan,
     weight: AnswerWeight,
     meter: Meter,
+    /// See [`View::visits_all`].
+    visits_all: bool,
     /// The unfinished transactions, outermost first.
     frames: Vec<Frame>,
     step: Step,
@@ -60,7 +62,29 @@ struct Step {
 impl Execution {
     pub(super) fn new(revision: Revision, oldest: Revision, answer_bytes_max: usize, meter: Meter) -> Self {
         let (plan, weight) = (Plan::default(), AnswerWeight::new(answer_bytes_max));
-        Self { revision, oldest, plan, weight, meter, frames: Vec::new(), step: Step::default() }
+        Self {
+            revision,
+            oldest,
+            plan,
+            weight,
+            meter,
+            visits_all: false,
+            frames: Vec::new(),
+            step: Step::default(),
+        }
+    }
+
+    /// Starts a command, with the limits and rules that it names.
+    pub(super) fn of_entry(command: &Command, ledger: &Ledger) -> Self {
+        let (meter, cost_max) = match command {
+            Command::Limited(limited) => (Meter::of_entry(limited.work_max), limited.cost_max),
+            _ => (Meter::default(), None),
+        };
+        Self {
+            plan: Plan::new(cost_max.map(u64::from)),
+            visits_all: cost_max.is_none(),
+            ..Self::new(ledger.revision, ledger.compacted(), command.answer_bytes_max(), meter)
+        }
     }
 
     pub(super) fn revision(&self) -> Revision {
@@ -165,7 +189,12 @@ impl Execution {
         if is_older && !range.keys.end.is_empty() {
             self.meter.scan_older(revision)?;
         }
-        let view = View { revision, key_work: if is_older { SLOW_KEY_WORK } else { 0 }, plan };
+        let view = View {
+            revision,
+            key_work: if is_older { SLOW_KEY_WORK } else { 0 },
+            plan,
+            visits_all: self.visits_all,
+        };
         let ranged = self.step.range.run(reader, range, view, &mut self.weight, &mut self.meter)?;
         self.weight.add(ITEM_BYTES)?;
         Ok(OpResult::Range(Ranged { revision: self.newest(), ..ranged }))

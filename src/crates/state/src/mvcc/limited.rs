@@ -10,7 +10,13 @@ impl Command {
     #[must_use]
     pub fn limited(self, work_max: u64, writable: Option<KeySet>) -> Self {
         let command = self.into_inner();
-        Self::Limited(Box::new(Limited { command, work_max, writable, answer_bytes_max: None }))
+        Self::Limited(Box::new(Limited {
+            command,
+            work_max,
+            writable,
+            answer_bytes_max: None,
+            cost_max: None,
+        }))
     }
 
     /// Like [`Self::limited`], with another limit of the answer. Only [`TXN_PARTS_MAX`](super::TXN_PARTS_MAX)
@@ -19,7 +25,34 @@ impl Command {
     #[must_use]
     pub fn extended(self, work_max: u64, writable: Option<KeySet>, answer_bytes_max: u32) -> Self {
         let (command, answer_bytes_max) = (self.into_inner(), Some(answer_bytes_max));
-        Self::Limited(Box::new(Limited { command, work_max, writable, answer_bytes_max }))
+        Self::Limited(Box::new(Limited { command, work_max, writable, answer_bytes_max, cost_max: None }))
+    }
+
+    /// Gives an [extended](Self::extended) command the rules of minor version 7 of the link protocol: a Range
+    /// in the order of the keys always ends at its limit, and `cost_max` replaces
+    /// [`DELETE_COST_MAX`](super::DELETE_COST_MAX), towards which large values no longer count.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn revised(mut self, cost_max: u32) -> Self {
+        if let Self::Limited(limited) = &mut self {
+            limited.cost_max = limited.answer_bytes_max.and(Some(cost_max));
+        }
+        self
+    }
+
+    /// Whether it reads or deletes a range of keys, so that the [revised](Self::revised) rules matter.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_ranges(&self) -> bool {
+        match self.inner() {
+            Self::DeleteRange(delete) => !delete.keys.end.is_empty(),
+            Self::Txn(txn) => txn.has_op(|op| match op {
+                Op::Range(range) => !range.keys.end.is_empty(),
+                Op::DeleteRange(delete) => !delete.keys.end.is_empty(),
+                Op::Put(_) | Op::Txn(_) => false,
+            }),
+            _ => false,
+        }
     }
 
     /// The limit of its answer.

@@ -17,6 +17,9 @@ pub const ITEM_BYTES: usize = 64;
 /// A key costs its value, four times its own length, and 520 bytes: the limit is about 1.2 million keys with
 /// values of 256 bytes. The keys of a lease have the same limit, so that a revoke always fits.
 pub const DELETE_COST_MAX: u64 = 1 << 30;
+/// The part of a replaced value that a [revised](super::Command::revised) command counts. The history shares
+/// a longer one with its memtable or value file.
+pub(super) const INLINE_VALUE_BYTES_MAX: usize = 512;
 /// The most work of a Txn. Each key that a condition or a Range examines counts 1, and 1 more for each KiB
 /// of its key and value. It counts 3 more if it is sorted, and 3 more if it is read at an older revision.
 /// Each older revision that ranges are read at takes a sixteenth of the limit. Deleted keys have their own

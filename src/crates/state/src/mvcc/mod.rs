@@ -12,7 +12,7 @@
 //! | `limits`, `check` | validation that does not depend on the state |
 //! | `limited`, `meter`, `lease_check`, `key_set` | limits at apply time: work, and the keys of leases |
 //! | `state`, `apply`, `query` | [`State`]; the steps of a command and of a query |
-//! | `execution`, `plan`, `range`, `selection` | transactions and their operations |
+//! | `execution`, `plan`, `range`, `last_keys`, `selection` | transactions and their operations |
 //! | `window`, `events` | recent and older events |
 //! | `store`, `ledger` | writing keys; revisions, totals and leases |
 //! | `layers`, `reader`, `scan`, `history`, `loading` | reading keys and values through memtables and runs |
@@ -42,6 +42,7 @@ mod history;
 mod live_cursor;
 mod execution;
 mod key_set;
+mod last_keys;
 mod layers;
 mod lease_check;
 mod ledger;

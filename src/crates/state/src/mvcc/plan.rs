@@ -10,10 +10,10 @@ use super::answer::{OpResult, Refusal};
 use super::entries::{Version, current_key, data_of, value_of};
 use super::key_set::KeySet;
 use super::ledger::Ledger;
-use super::limits::ITEM_BYTES;
-use super::limits::{DELETE_COST_MAX, delete_cost};
+use super::limits::{DELETE_COST_MAX, INLINE_VALUE_BYTES_MAX, ITEM_BYTES, delete_cost};
 use super::loading::Item;
-use super::reader::{Reader, Stop};
+use super::meter::Meter;
+use super::reader::{Reader, Stop, VISIT_COST};
 use super::request::{KeyRange, LeaseId, Put};
 use crate::engine::table::Data;
 
@@ -65,9 +65,10 @@ impl Write {
         Ok((OpResult::Put { revision: ledger.revision.next(), previous }, weight))
     }
 
-    /// The cost of the write for the limit of a command.
-    pub(super) fn cost(&self) -> u64 {
-        self.old.iter().chain(&self.new).map(|version| delete_cost(&self.key, version.length())).sum()
+    /// The cost of the write for the limit of a command. The replaced value counts up to `old_bytes_max`.
+    fn cost(&self, old_bytes_max: usize) -> u64 {
+        let old = self.old.iter().map(|old| old.length().min(old_bytes_max));
+        old.chain(self.new.iter().map(Version::length)).map(|length| delete_cost(&self.key, length)).sum()
     }
 
     /// The lease of the new version, if it has one.
@@ -94,6 +95,8 @@ impl Write {
 pub(super) struct Plan {
     writes: VecDeque<Write>,
     cost: u64,
+    /// The limit of a [revised](super::Command::revised) command.
+    cost_max: Option<u64>,
     /// The number of the write of each key that is put.
     puts: BTreeMap<Bytes, usize>,
     /// The ranges in which earlier operations deleted keys.
@@ -103,6 +106,28 @@ pub(super) struct Plan {
 }
 
 impl Plan {
+    pub(super) fn new(cost_max: Option<u64>) -> Self {
+        Self { cost_max, ..Self::default() }
+    }
+
+    pub(super) fn has_deletes(&self) -> bool {
+        self.writes.len() > self.puts.len()
+    }
+
+    /// The number of keys that the writes add to a range.
+    pub(super) fn delta_in(
+        &self,
+        keys: &KeyRange,
+        reader: &mut Reader<'_>,
+        meter: &mut Meter,
+    ) -> Result<i64, Refusal> {
+        let visits = self.writes.len() / 8;
+        meter.take(visits as u64)?;
+        reader.spend(visits * VISIT_COST);
+        let within = self.writes.iter().filter(|write| keys.contains(&write.key));
+        Ok(within.map(|write| i64::from(write.new.is_some()) - i64::from(write.old.is_some())).sum())
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.writes.is_empty()
     }
@@ -119,12 +144,16 @@ impl Plan {
 
     /// Adds a write without any check.
     pub(super) fn push(&mut self, write: Write) {
-        self.cost += write.cost();
+        self.cost += write.cost(self.cost_max.map_or(usize::MAX, |_| INLINE_VALUE_BYTES_MAX));
         self.writes.push_back(write);
     }
 
     pub(super) fn check_size(&self) -> Result<(), Refusal> {
-        if self.cost > DELETE_COST_MAX { Err(Refusal::ChangeTooLarge) } else { Ok(()) }
+        if self.cost > self.cost_max.unwrap_or(DELETE_COST_MAX) {
+            Err(Refusal::ChangeTooLarge)
+        } else {
+            Ok(())
+        }
     }
 
     /// Records that the deletes of all keys of a range were added.

@@ -1,7 +1,7 @@
 //! Runs a Range in steps.
 //!
-//! A Range in key order ends its scan at the limit, and gets its count from [`Count`]. Any other order, and a
-//! Range after writes of its transaction, visits all keys.
+//! A Range in the order of the keys, up or down, ends its scan at the limit, and gets its count from
+//! [`Count`]. Any other order visits all keys.
 
 use std::ops::ControlFlow;
 
@@ -9,11 +9,12 @@ use bytes::Bytes;
 use distribkv_base::ids::Revision;
 
 use super::answer::{Ranged, Refusal};
+use super::last_keys::LastKeys;
 use super::loading::Item;
 use super::meter::{Meter, SLOW_KEY_WORK};
 use super::plan::Plan;
 use super::reader::{Reader, Stop, VISIT_COST};
-use super::request::{Range, Returned, Sort, SortTarget};
+use super::request::{KeyRange, Range, Returned, RevisionBounds, Sort, SortTarget};
 use super::scan::{Count, Scan};
 use super::selection::{AnswerWeight, Selection, passes, trimmed};
 
@@ -25,6 +26,9 @@ pub(super) struct View<'a> {
     pub(super) key_work: u64,
     /// Writes on top of that revision.
     pub(super) plan: Option<&'a Plan>,
+    /// Whether a Range that descends or follows writes visits all keys. The work of an entry decides its
+    /// outcome, so entries that are not [revised](super::Command::revised) have to keep that.
+    pub(super) visits_all: bool,
 }
 
 impl View<'_> {
@@ -42,6 +46,10 @@ pub(super) struct RangeRun {
     scan: Scan,
     selection: Selection,
     count: u64,
+    /// The stored keys that have passed the filters.
+    selected: u64,
+    /// The last part of the range, if the result is within it.
+    last_keys: Option<KeyRange>,
     /// The number of keys in the range, if an earlier page has left it.
     pub(super) known_count: Option<u64>,
 }
@@ -50,6 +58,7 @@ pub(super) struct RangeRun {
 enum Phase {
     #[default]
     Start,
+    FindLast(Box<LastKeys>),
     Select,
     /// The keys of the result are complete, but not their count.
     ChooseCount,
@@ -94,6 +103,12 @@ impl RangeRun {
         loop {
             self.phase = match &mut self.phase {
                 Phase::Start => self.start(reader, range, view, weight, meter)?,
+                Phase::FindLast(last) => {
+                    // One more key shows whether the limit cuts the result.
+                    self.last_keys =
+                        Some(last.find(reader, keys, revision, range.limit.saturating_add(1))?);
+                    Phase::Select
+                }
                 Phase::Select => self.select(reader, range, view, weight, meter)?,
                 Phase::ChooseCount if let Some(count) = self.known_count => {
                     self.count = count;
@@ -104,6 +119,9 @@ impl RangeRun {
                 }
                 Phase::CountByTotals(count) => {
                     self.count = count.finish(reader, keys, meter)?;
+                    if let Some(plan) = view.plan {
+                        self.count = self.count.saturating_add_signed(plan.delta_in(keys, reader, meter)?);
+                    }
                     Phase::Finish
                 }
                 Phase::CountByScan => {
@@ -141,9 +159,23 @@ impl RangeRun {
                 self.selection.insert(item, range, weight)?;
             }
         }
-        let only_counts =
-            range.returned == Returned::Count && view.plan.is_none() && !range.keys.end.is_empty();
-        Ok(if only_counts { Phase::ChooseCount } else { Phase::Select })
+        if range.keys.end.is_empty() || (view.visits_all && view.plan.is_some()) {
+            return Ok(Phase::Select);
+        }
+        if range.returned == Returned::Count {
+            return Ok(Phase::ChooseCount);
+        }
+        let wants_last = range.limit > 0
+            && range.sort == Sort { target: SortTarget::Key, is_descending: true }
+            && [range.created, range.modified] == [RevisionBounds::default(); 2];
+        // The meter cannot count the search, which at an older revision may pass over many deleted keys.
+        let can_search = !view.visits_all
+            && !view.plan.is_some_and(Plan::has_deletes)
+            && (view.key_work == 0 || !meter.has_limit());
+        if wants_last && can_search {
+            return Ok(Phase::FindLast(Box::new(LastKeys::new(reader, &range.keys))));
+        }
+        Ok(Phase::Select)
     }
 
     fn select(
@@ -156,7 +188,9 @@ impl RangeRun {
     ) -> Result<Phase, Stop> {
         let is_in_order = range.sort == Sort::default() && view.plan.is_none();
         let needs_values = range.returned == Returned::Values || self.scan.loads_values;
-        let is_complete = self.scan.keys(reader, &range.keys, view.revision, meter, |visit, meter| {
+        let ends_at_limit = range.sort == Sort::default() && range.limit > 0 && !view.visits_all;
+        let keys = self.last_keys.as_ref().unwrap_or(&range.keys);
+        let is_complete = self.scan.keys(reader, keys, view.revision, meter, |visit, meter| {
             let (key, entry) = (visit.key, visit.row());
             view.visit(key, entry.value.length(), meter)?;
             let is_hidden = view.plan.is_some_and(|plan| plan.hides(key));
@@ -171,12 +205,20 @@ impl RangeRun {
             if !is_in_order {
                 meter.take(SLOW_KEY_WORK)?;
                 self.selection.insert(kv, range, weight)?;
+                self.selected += 1;
+                if ends_at_limit && self.selected > range.limit {
+                    return Ok(ControlFlow::Break(()));
+                }
                 return Ok(ControlFlow::Continue(VISIT_COST + copied));
             }
             self.selection.append(kv, range, weight)?;
             let is_full = self.selection.has_more();
             Ok(if is_full { ControlFlow::Break(()) } else { ControlFlow::Continue(copied) })
         })?;
+        if keys.key != range.keys.key {
+            (self.scan, self.count) = (Scan::default(), 0);
+            return Ok(Phase::ChooseCount);
+        }
         Ok(if is_complete { Phase::Finish } else { Phase::ChooseCount })
     }
 }

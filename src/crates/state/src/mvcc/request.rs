@@ -103,6 +103,8 @@ pub struct Limited {
     pub(super) writable: Option<KeySet>,
     /// The limit of the answer of an [extended](Command::extended) command.
     pub(super) answer_bytes_max: Option<u32>,
+    /// The limit of the writes of a [revised](Command::revised) command.
+    pub(super) cost_max: Option<u32>,
 }
 
 /// A NOSPACE alarm that an operator raised. It blocks the commands that add data.

@@ -62,12 +62,12 @@ pub(super) struct Scan {
 }
 
 /// The end of the current entries of a range with several keys.
-fn current_end(keys: &KeyRange) -> Vec<u8> {
+pub(super) fn current_end(keys: &KeyRange) -> Vec<u8> {
     if keys.end[..] == [0] { vec![CURRENT + 1] } else { current_key(&keys.end) }
 }
 
 /// The same for its history.
-fn history_end(keys: &KeyRange) -> Vec<u8> {
+pub(super) fn history_end(keys: &KeyRange) -> Vec<u8> {
     if keys.end[..] == [0] { vec![HISTORY + 1] } else { history_key(&keys.end, Revision(0)) }
 }
 

@@ -78,7 +78,7 @@ impl Store {
 
     /// Makes the next write of the next revision.
     pub(super) fn write(&mut self, write: Write, is_last: bool) {
-        let sub = u32::try_from(self.changes.keys).expect("`DELETE_COST_MAX` limits the writes");
+        let sub = u32::try_from(self.changes.keys).expect("the cost of the writes is limited");
         let at = Position { revision: self.ledger.revision.next(), sub };
         let effect = match (&write.old, &write.new) {
             (None, _) => Effect::Created,

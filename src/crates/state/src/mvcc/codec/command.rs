@@ -4,7 +4,7 @@
 //! command  1 put   2 delete   3 txn   4 grant: lease: i64 │ ttl: u64   5 revoke: lease: i64
 //!          6 compact: revision: u64   7 alarm: member: u64 │ raised: flag   8 advance: revision: u64
 //!          9 limited: work: u64 │ writable: option of list of span │ any other command
-//!          10 extended: answer: u32 │ the fields of limited
+//!          10 extended: answer: u32 │ the fields of limited   11 revised: cost: u32 │ the fields of extended
 //! span     start: blob │ end: option of blob; ascending, not empty, and with keys between them
 //! op       0 range   1 put   2 delete   3 txn
 //! put      key: blob │ value: option of blob │ lease: option of i64 │ previous: flag
@@ -55,13 +55,18 @@ impl Command {
                 let (work_max, writable) = (reader.u64()?, reader.option(take_key_set)?);
                 Ok(Self::take_plain(reader.u8()?, reader)?.limited(work_max, writable))
             }
-            10 => {
-                let (answer, work_max, writable) =
-                    (reader.u32()?, reader.u64()?, reader.option(take_key_set)?);
-                Ok(Self::take_plain(reader.u8()?, reader)?.extended(work_max, writable, answer))
+            10 => Self::take_extended(reader),
+            11 => {
+                let cost_max = reader.u32()?;
+                Ok(Self::take_extended(reader)?.revised(cost_max))
             }
             tag => Self::take_plain(tag, reader),
         })
+    }
+
+    fn take_extended(reader: &mut Reader) -> Result<Self, DecodeError> {
+        let (answer, work_max, writable) = (reader.u32()?, reader.u64()?, reader.option(take_key_set)?);
+        Ok(Self::take_plain(reader.u8()?, reader)?.extended(work_max, writable, answer))
     }
 
     /// Takes a command without limits.
@@ -88,8 +93,11 @@ fn put_command(sink: &mut impl Sink, command: &Command) {
 fn put_body(sink: &mut impl Sink, command: &Command) {
     match command {
         Command::Limited(limited) => {
-            sink.u8(limited.answer_bytes_max.map_or(9, |_| 10));
-            limited.answer_bytes_max.into_iter().for_each(|bytes| sink.u32(bytes));
+            let limits = limited.cost_max.into_iter().chain(limited.answer_bytes_max);
+            sink.u8(9 + limits.clone().count() as u8);
+            for limit in limits {
+                sink.u32(limit);
+            }
             sink.u64(limited.work_max);
             sink.option(limited.writable.as_ref(), put_key_set);
             put_body(sink, &limited.command);
