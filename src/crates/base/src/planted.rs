@@ -321,6 +321,8 @@ planted_bugs! {
         MarksAppliedToNewerFile,
         /// The values that only the event window refers to are not marked.
         WindowValueCollected,
+        /// A pinned reader stays on the newest layers after a flush has dropped its history.
+        PinnedHistoryDropped,
         /// The files of a snapshot are not kept while a peer fetches them.
         ServedFileNotPinned,
         /// The manifest names a file before it is durable.

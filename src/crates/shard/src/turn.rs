@@ -47,6 +47,8 @@ pub(crate) struct BlockLoad {
     pub(crate) shard: ShardId,
     pub(crate) waiter: BlocksFor,
     pub(crate) handles: Vec<BlockHandle>,
+    /// The view whose files have them. `None`: the current files.
+    pub(crate) view: Option<distribkv_base::ids::Revision>,
 }
 
 /// The context that a turn passes to its replicas.

@@ -189,6 +189,8 @@ catalog! {
     ValueFiles: Gauge distribkv_table_value_files(group);
     /// Keys and values in files that are replaced, deleted or compacted, before compression.
     DeadBytes: Gauge distribkv_table_dead_bytes(group);
+    /// Removed files that still take space, because readers need their compacted history.
+    PinnedBytes: Gauge distribkv_table_pinned_bytes(group);
     /// Work that writes owe to the running flushes, merges and collections.
     MergeDebtBytes: Gauge distribkv_merge_debt_bytes();
     /// Time in which applying waited for flushes, merges and collections.

@@ -19,7 +19,7 @@ use std::time::Duration;
 use distribkv_base::ids::{Index, Revision, ShardId};
 use distribkv_env::{Env, Instant};
 use distribkv_state::engine::table::Block;
-use distribkv_state::mvcc::{Progress, Query, QueryRun};
+use distribkv_state::mvcc::{PinnedRead, Progress, Query, QueryRun};
 
 use crate::event::BlocksFor;
 use crate::replica::caller::{Caller, Signature};
@@ -122,7 +122,8 @@ fn queue_of(query: &Query) -> usize {
         Query::Range { range, .. } if range.keys.end.is_empty() => SHORT,
         Query::Events(_) | Query::Summary => SHORT,
         Query::CheckLeases { .. } => LEASE_CHECKS,
-        Query::LeasesWithin(_) | Query::Grants => SCANS,
+        Query::Pinned(_, read) if matches!(**read, PinnedRead::Events { .. } | PinnedRead::Follow) => SHORT,
+        Query::LeasesWithin(_) | Query::Grants | Query::Pinned(..) => SCANS,
         Query::Range { .. } | Query::Txn { .. } | Query::LeaseKeys(_) | Query::Leases | Query::Hash(_) => {
             SCANS
         }
@@ -297,7 +298,12 @@ impl LocalReads {
                 let Some(started) = placed else { return RANGE_WORK };
                 self.last_number += 1;
                 let waiter = BlocksFor::Read(self.last_number);
-                turn.out.loads.push(BlockLoad { shard: self.shard, waiter, handles });
+                turn.out.loads.push(BlockLoad {
+                    shard: self.shard,
+                    waiter,
+                    handles,
+                    view: started.run.view(),
+                });
                 queue.loading.insert(self.last_number, Started { pinned: Pinned::default(), ..started });
             }
             Ok(Progress::Again) => {

@@ -157,7 +157,12 @@ impl Applying {
             Ok(Outcome::Missing(handles)) => {
                 let handles = self.look_ahead(next, handles, machine, &pinned, raft);
                 self.blocked = Some(Blocked { entry, command: None, pinned, is_loading: true });
-                turn.out.loads.push(BlockLoad { shard: self.shard, waiter: BlocksFor::Apply, handles });
+                turn.out.loads.push(BlockLoad {
+                    shard: self.shard,
+                    waiter: BlocksFor::Apply,
+                    handles,
+                    view: None,
+                });
                 Step::Waits
             }
             Err(IndexLost) => Step::Waits,
@@ -191,7 +196,12 @@ impl Applying {
                     pinned: Pinned::default(),
                     is_loading: true,
                 });
-                turn.out.loads.push(BlockLoad { shard: self.shard, waiter: BlocksFor::Apply, handles });
+                turn.out.loads.push(BlockLoad {
+                    shard: self.shard,
+                    waiter: BlocksFor::Apply,
+                    handles,
+                    view: None,
+                });
             }
             Ok(Progress::Again) => {
                 self.blocked = Some(Blocked { entry, command: Some(command), pinned, is_loading: false });

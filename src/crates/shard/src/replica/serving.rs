@@ -268,7 +268,7 @@ impl Serving {
             Ok(Outcome::Missing(handles)) => match self.reads.load(reading) {
                 Ok(number) => {
                     let waiter = BlocksFor::Read(number);
-                    turn.out.loads.push(BlockLoad { shard: self.shard, waiter, handles });
+                    turn.out.loads.push(BlockLoad { shard: self.shard, waiter, handles, view: None });
                 }
                 Err(caller) => self.fail(caller, FailureKind::Overloaded, raft, turn),
             },

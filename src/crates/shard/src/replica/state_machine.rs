@@ -6,11 +6,12 @@
 //!
 //! Invariant: no result is returned that depends on a lost page of the table's mapped index.
 
+use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use bytes::Bytes;
 use distribkv_base::ids::{Index, Revision, ShardId, Term};
-use distribkv_env::Env;
+use distribkv_env::{Env, Instant};
 use distribkv_state::engine::table::{Block, BlockHandle};
 use distribkv_state::engine::{Frozen, Retired};
 use distribkv_state::kv::{self, Applied, Command, Query, QueryAnswer, Refusal, Resolved, ScanRun};
@@ -19,6 +20,7 @@ use distribkv_state::mvcc::{self, Progress, QueryRun};
 
 use crate::snapshot::space::table_bytes_of;
 use crate::tables::cache::{CachedBlocks, Pinned, SharedCache};
+use crate::tables::view_files::ViewFiles;
 use crate::tables::{GroupFiles, OpenSnapshot, SharedTable, Snapshots, TableReadError, ValueFile};
 
 /// The state of a shard on this node.
@@ -26,6 +28,7 @@ pub(crate) struct StateMachine<E: Env> {
     shard: ShardId,
     state: State,
     files: GroupFiles<E>,
+    views: ViewFiles<E>,
     cache: SharedCache,
 }
 
@@ -45,7 +48,7 @@ pub(crate) enum Outcome<T> {
 
 impl<E: Env> StateMachine<E> {
     pub(crate) fn new(shard: ShardId, state: State, files: GroupFiles<E>, cache: SharedCache) -> Self {
-        Self { shard, state, files, cache }
+        Self { shard, state, files, views: ViewFiles::default(), cache }
     }
 
     pub(crate) fn state(&self) -> &State {
@@ -140,7 +143,8 @@ impl<E: Env> StateMachine<E> {
     pub(crate) fn memory_bytes(&self) -> usize {
         let runs = self.state.runs().iter().map(|run| run.memory_bytes());
         let values = self.files.values().iter().map(|values| values.table.index().memory_bytes());
-        self.unmerged_bytes() as usize + self.window_bytes() + runs.chain(values).sum::<usize>()
+        let views = if let State::Mvcc(state) = &self.state { state.view_bytes() } else { 0 };
+        self.unmerged_bytes() as usize + views + self.window_bytes() + runs.chain(values).sum::<usize>()
     }
 
     /// Sets the limit of the event window, if there is one.
@@ -153,6 +157,26 @@ impl<E: Env> StateMachine<E> {
 
     pub(crate) fn files(&self) -> &GroupFiles<E> {
         &self.files
+    }
+
+    pub(crate) fn views(&self) -> &ViewFiles<E> {
+        &self.views
+    }
+
+    /// The length of the files that only views keep.
+    pub(crate) fn pinned_bytes(&self) -> u64 {
+        let files = self.views.iter().flat_map(GroupFiles::iter);
+        let mut lengths: BTreeMap<_, _> = files.map(|file| (file.salt(), file.named().bytes)).collect();
+        for current in self.files.iter() {
+            lengths.remove(&current.salt());
+        }
+        lengths.values().sum()
+    }
+
+    /// See [`ViewFiles::release`].
+    pub(crate) fn release_views(&mut self, all: bool, now: Instant) -> Vec<(Retired, bool)> {
+        let State::Mvcc(state) = &mut self.state else { return Vec::new() };
+        self.views.release(state, all, now)
     }
 
     /// The runs, newest first. The last one is full.
@@ -299,14 +323,16 @@ impl<E: Env> StateMachine<E> {
         }
     }
 
-    /// Caches loaded blocks, unless they are of a replaced run. Values that a scan has loaded only fill free
+    /// Caches loaded blocks, unless no reader uses their run. Values that a scan has loaded only fill free
     /// space.
     pub(crate) fn cache_blocks(&self, blocks: &[Block], is_scan: bool) {
         let mut cache = self.cache.borrow_mut();
         for block in blocks {
             let is_wanted = match block.handle().value_id() {
                 Some(_) => !is_scan || cache.has_room(block),
-                None => self.files.run(block.handle().table).is_some(),
+                None => {
+                    self.views.iter().chain([&self.files]).any(|it| it.run(block.handle().table).is_some())
+                }
             };
             if is_wanted {
                 cache.insert(self.shard, block.clone());
@@ -332,9 +358,16 @@ impl<E: Env> StateMachine<E> {
         mut output: OpenSnapshot<E>,
     ) -> Retired {
         let (file, index) = output.runs.pop().map(|run| (run.file, run.index)).unzip();
+        let before = self.files.clone();
         self.files.edit(inputs, file, output.values);
         match (index, merged) {
-            (Some(index), None) => return self.state.install_table(index),
+            (Some(index), None) => {
+                let retired = self.state.install_table(index);
+                if let State::Mvcc(state) = &self.state {
+                    self.views.flushed(state, before);
+                }
+                return retired;
+            }
             (Some(index), Some(merged)) => self.state.install_merged(merged, index),
             (None, _) => {}
         }
@@ -344,7 +377,7 @@ impl<E: Env> StateMachine<E> {
     /// Replaces the state by that of another node's snapshot. The old state is returned, to be freed in
     /// steps.
     pub(crate) fn replace(&mut self, files: GroupFiles<E>, state: State) -> Retired {
-        self.files = files;
+        (self.files, self.views) = (files, ViewFiles::default());
         std::mem::replace(&mut self.state, state).retire()
     }
 

@@ -32,6 +32,7 @@ use crate::snapshot::table_requests::{SnapshotAnswer, SnapshotAsk, Wanted, Write
 use crate::tables::fetch::{Fetch, PartRequest};
 use crate::tables::write::WriteJob;
 use crate::tables::{GroupFiles, Permit, SharedTable, TableReadError};
+use crate::turn::BlockLoad;
 
 /// The parts of a core that a table operation borrows.
 pub(super) struct CoreTables<'a, E: Env> {
@@ -64,6 +65,12 @@ impl<'a, E: Env> CoreTables<'a, E> {
     /// The current files of a shard.
     pub(super) fn files(&self, shard: ShardId) -> GroupFiles<E> {
         self.shards.get(shard).map(|replica| replica.machine().files().clone()).unwrap_or_default()
+    }
+
+    /// The files that have the blocks of a load from this turn.
+    pub(super) fn files_for(&self, load: &BlockLoad) -> GroupFiles<E> {
+        let machine = self.shards.get(load.shard).expect("a replica stays where it was started").machine();
+        load.view.and_then(|view| machine.views().get(view)).unwrap_or(machine.files()).clone()
     }
 
     /// The run or value file of a shard with this salt, if it is current.

@@ -3,9 +3,10 @@
 use distribkv_base::ids::CoreId;
 use distribkv_env::{Env, Instant};
 
+use super::jobs::Garbage;
 use super::{Inner, LOG_TARGET, Runner};
 use crate::event::MeshItem;
-use crate::snapshot::space::DiskCheck;
+use crate::snapshot::space::{DiskCheck, Level};
 
 impl<E: Env> Runner<E> {
     /// Checks the disk in a separate task if a check is due.
@@ -25,7 +26,27 @@ impl<E: Env> Runner<E> {
             });
             runner.inner.borrow_mut().disk_checked(free.ok(), runner.env.now());
             runner.outgoing.raise();
+            runner.release_views();
         });
+    }
+
+    /// Releases the history that readers no longer pin, or pin beyond the limits of time and space.
+    fn release_views(&self) {
+        let mut inner = self.inner.borrow_mut();
+        let is_disk_short = inner.gauge.space().level != Level::Enough;
+        for (shard, replica) in inner.shards.iter_mut() {
+            for (retired, is_pinned) in replica.tables().machine.release_views(is_disk_short, self.env.now())
+            {
+                if is_pinned {
+                    let reason = if is_disk_short { "the disk is short of space" } else { "time limit" };
+                    tracing::warn!(
+                        target: LOG_TARGET, reason, "dropping compacted history that a slow reader needs"
+                    );
+                }
+                let (runner, garbage) = (self.clone(), Garbage { retired, runs: Vec::new(), marks: None });
+                self.env.spawn(async move { runner.free(shard, garbage).await });
+            }
+        }
     }
 }
 

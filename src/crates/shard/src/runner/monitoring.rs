@@ -103,6 +103,7 @@ fn measure_replicas<E: Env>(
         totals.add(Metric::Runs, replica.machine().state().runs().len() as u64);
         totals.add(Metric::ValueFiles, replica.machine().files().values().len() as u64);
         totals.add(Metric::DeadBytes, sizes.obsolete() + sizes.dead);
+        totals.add(Metric::PinnedBytes, replica.machine().pinned_bytes());
         totals.add(Metric::MemtableBytes, replica.machine().unmerged_bytes());
         if replica.group == GroupKind::Etcd {
             let state = replica.machine().mvcc();

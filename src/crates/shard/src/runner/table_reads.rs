@@ -11,7 +11,7 @@ use crate::turn::BlockLoad;
 
 /// Reads blocks for a replica. It gets none of a replaced table, and requests those of the new one instead.
 pub(super) async fn read_blocks<E: Env>(env: &E, files: &GroupFiles<E>, load: BlockLoad) -> Event {
-    let BlockLoad { shard, waiter, handles } = load;
+    let BlockLoad { shard, waiter, handles, .. } = load;
     let result = load::read_all(env, files, &handles).await;
     Event::BlocksRead { shard, waiter, result }
 }

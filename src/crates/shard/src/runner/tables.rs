@@ -21,7 +21,7 @@ const LOG_TARGET: &str = "distribkv::shard::runner::tables";
 impl<E: Env> Runner<E> {
     /// Reads blocks in a separate task, which reports them with an event.
     pub(super) fn read_blocks(&self, load: BlockLoad) {
-        let files = self.with_tables(|tables| tables.files(load.shard));
+        let files = self.with_tables(|tables| tables.files_for(&load));
         let runner = self.clone();
         self.env.spawn(async move {
             runner.enter(table_reads::read_blocks(&runner.env, &files, load).await);

@@ -33,6 +33,7 @@ mod progress;
 mod read_ahead;
 pub(crate) mod server;
 pub mod sink;
+pub(crate) mod view_files;
 pub(crate) mod write;
 
 pub use config::Snapshots;

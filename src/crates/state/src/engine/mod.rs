@@ -9,7 +9,7 @@
 //!
 //! | module | content |
 //! |---|---|
-//! | `layers` | the memtables and runs of a state |
+//! | `layers`, `pins` | the memtables and runs of a state; earlier ones that readers still need |
 //! | `memtable` | the sorted changes since the last flush |
 //! | [`table`], `run`, `counts`, [`values`] | the format of all files; runs; value files |
 //! | `block_source`, `held`, `cursor` | the cached blocks that a driver provides; reading several runs |
@@ -33,6 +33,7 @@ pub(crate) mod held;
 pub(crate) mod layers;
 pub(crate) mod memtable;
 mod merge;
+pub(crate) mod pins;
 pub(crate) mod run;
 pub(crate) mod run_merge;
 mod step;
@@ -50,6 +51,7 @@ pub use block_source::{BlockSource, NoBlocks};
 pub(crate) use frozen::FrozenContent;
 pub use frozen::{Frozen, RestoredAt, Retired};
 pub use merge::{FileChunk, Merge};
+pub use pins::Pin;
 pub use run::{RUNS_MAX, Run};
 pub use step::{MergeError, MergeStep};
 pub use sums::Sums;

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use distribkv_base::ids::Revision;
 
 use super::request::{Alarm, LeaseId, Position};
+use crate::engine::table::ValueRef;
 
 /// One version of a key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -37,6 +38,12 @@ pub enum Answer {
     Leases(Vec<LeaseId>),
     /// All leases, with their times to live in seconds.
     Grants(Vec<(LeaseId, u64)>),
+    /// Keys, each with its value or with a reference to it. Empty after the last key.
+    #[doc(hidden)]
+    Stored(Vec<(KeyValue, Option<ValueRef>)>),
+    /// The values of such references.
+    #[doc(hidden)]
+    Values(Vec<Bytes>),
     /// The hash of the history.
     Hash {
         /// The hash. It is equal on all replicas.

@@ -52,7 +52,7 @@ impl Query {
             Self::Range { range, .. } => check_range(&range.keys),
             Self::Txn { txn, .. } => check_txn(txn, ops_max),
             Self::Events(_) | Self::LeaseKeys(_) | Self::Leases | Self::Hash(_) | Self::Summary => Ok(()),
-            Self::Grants | Self::LeasesWithin(_) | Self::CheckLeases { .. } => Ok(()),
+            Self::Grants | Self::Pinned(..) | Self::LeasesWithin(_) | Self::CheckLeases { .. } => Ok(()),
         }
     }
 }

@@ -176,6 +176,12 @@ impl Version {
     }
 }
 
+/// The length of the client's part of a separate value.
+#[must_use]
+pub fn value_length(reference: &ValueRef) -> usize {
+    (reference.length as usize).saturating_sub(LEASE_BYTES)
+}
+
 /// Like [`value_of`] for an owned value.
 pub(super) fn client_value(mut data: Bytes) -> Bytes {
     data.advance(LEASE_BYTES.min(data.len()));

@@ -91,6 +91,10 @@ impl Execution {
         self.revision
     }
 
+    pub(super) fn oldest(&self) -> Revision {
+        self.oldest
+    }
+
     /// Takes note of compactions since the last call.
     pub(super) fn set_oldest(&mut self, oldest: Revision) {
         self.oldest = oldest;
@@ -167,17 +171,22 @@ impl Execution {
         reader: &mut Reader<'_>,
         range: &Range,
         counts: &PageCounts,
+        may_be_cut: bool,
     ) -> Result<OpResult, Stop> {
+        self.step.range.may_be_cut = may_be_cut;
         let (revision, known) = (self.revision_of(range)?, &mut self.step.range.known_count);
         *known = known.or_else(|| counts.get(&range.keys, revision));
         let result = self.range(reader, range).map_err(|stop| match stop {
-            Stop::Refused(Refusal::AnswerTooLarge { bytes }) => {
+            Stop::Refused(Refusal::AnswerTooLarge { bytes }) if !may_be_cut => {
                 Refusal::AnswerTooLarge { bytes: self.step.range.estimate(range, bytes) }.into()
             }
             stop => stop,
         })?;
-        if let OpResult::Range(page) = &result {
-            counts.note(range, revision, page);
+        let RangeRun { is_cut, known_count, .. } = self.step.range;
+        if let OpResult::Range(page) = &result
+            && let Some(count) = if is_cut { known_count } else { Some(page.count) }
+        {
+            counts.note(range, revision, page, count);
         }
         Ok(result)
     }

@@ -92,6 +92,12 @@ impl KeySet {
         self.span_end(key).is_some()
     }
 
+    /// Whether all keys of a range are in the set.
+    #[must_use]
+    pub fn covers(&self, keys: &KeyRange) -> bool {
+        self.span_end(&keys.key).is_some_and(|end| *end >= End::of(keys))
+    }
+
     /// The end of the span that contains a key.
     pub(crate) fn span_end(&self, key: &[u8]) -> Option<&End> {
         self.span_of(key).map(|(_, end)| end)

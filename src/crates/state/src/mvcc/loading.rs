@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 
 use super::answer::KeyValue;
-use super::entries::{LEASE_BYTES, Version, client_value, lease_of};
+use super::entries::{Version, client_value, lease_of, value_length};
 use super::reader::{Reader, Stop};
 use crate::engine::table::{Row, ValueRef};
 
@@ -37,8 +37,7 @@ impl Item {
 
     /// The length of the client's value.
     pub(super) fn value_bytes(&self) -> usize {
-        self.pending
-            .map_or(self.kv.value.len(), |pending| (pending.length as usize).saturating_sub(LEASE_BYTES))
+        self.pending.as_ref().map_or(self.kv.value.len(), value_length)
     }
 
     /// The weight that it has with its value.

@@ -11,9 +11,9 @@
 //! | `request`, `answer`, `weight`, `codec` | requests and answers as plain data; their sizes and encoding |
 //! | `limits`, `check` | validation that does not depend on the state |
 //! | `limited`, `meter`, `lease_check`, `key_set` | limits at apply time: work, and the keys of leases |
-//! | `state`, `apply`, `query` | [`State`]; the steps of a command and of a query |
+//! | `state`, `apply`, `query`, `query_work` | [`State`]; the steps of a command and of a query |
 //! | `execution`, `plan`, `range`, `last_keys`, `selection` | transactions and their operations |
-//! | `window`, `events` | recent and older events |
+//! | `window`, `events`, `changed_revisions` | recent and older events |
 //! | `store`, `ledger` | writing keys; revisions, totals and leases |
 //! | `layers`, `reader`, `scan`, `history`, `loading` | reading keys and values through memtables and runs |
 //! | `gaps`, `live_cursor`, `deletes` | skipping tombstones, and the history of other times |
@@ -32,6 +32,7 @@
 
 mod answer;
 mod apply;
+mod changed_revisions;
 mod check;
 mod codec;
 mod deletes;
@@ -55,6 +56,7 @@ mod operations;
 mod page_counts;
 mod plan;
 mod query;
+mod query_work;
 mod range;
 mod reader;
 mod request;
@@ -72,7 +74,7 @@ mod tests;
 
 pub use answer::{Answer, Event, EventKind, Events, KeyValue, OpResult, Ranged, Refusal, TxnResult};
 pub use codec::{decode_outcome, encode_outcome};
-pub use entries::{Described, describe, describe_row, live_key};
+pub use entries::{Described, describe, describe_row, live_key, value_length};
 pub(crate) use key_set::End;
 #[doc(hidden)]
 pub use key_set::KeySet;
@@ -81,11 +83,11 @@ pub use limits::{
     TXN_OPS_MAX, TXN_PARTS_MAX, WORK_MAX,
 };
 pub use query::QueryRun;
-#[doc(hidden)]
-pub use request::Limited;
 pub use request::{
     Alarm, Command, Compare, DeleteRange, EventsQuery, KeyRange, LeaseId, Op, Operand, Position, Put, Query,
     Range, Relation, Returned, RevisionBounds, Sort, SortTarget, Txn,
 };
+#[doc(hidden)]
+pub use request::{Limited, PinnedRead};
 pub use state::{Progress, State};
 pub use window::WINDOW_BYTES_MIN;

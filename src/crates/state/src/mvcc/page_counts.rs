@@ -25,8 +25,8 @@ impl PageCounts {
         self.0.borrow().iter().find(|(of, at, _)| *at == revision && of == keys).map(|(_, _, count)| *count)
     }
 
-    /// Remembers the count of the range that begins directly after a page.
-    pub(super) fn note(&self, range: &Range, revision: Revision, page: &Ranged) {
+    /// Remembers the count of the range that begins directly after a page. `count` includes the page.
+    pub(super) fn note(&self, range: &Range, revision: Revision, page: &Ranged, count: u64) {
         let has_all_keys = [range.created, range.modified] == [RevisionBounds::default(); 2];
         let is_page = page.has_more && has_all_keys && range.sort == Sort::default();
         let Some(last) = page.kvs.last().filter(|_| is_page) else { return };
@@ -36,6 +36,6 @@ impl PageCounts {
         let mut counts = self.0.borrow_mut();
         counts.retain(|(of, at, _)| *at != revision || *of != range.keys);
         counts.truncate(LISTS_MAX - 1);
-        counts.push_front((keys, revision, page.count.saturating_sub(page.kvs.len() as u64)));
+        counts.push_front((keys, revision, count.saturating_sub(page.kvs.len() as u64)));
     }
 }

@@ -1,30 +1,34 @@
-//! Runs queries in steps. A Range or Txn reads the revision that was the newest at its first step, and starts
-//! again if a compaction overtakes that revision.
+//! Chooses the layers for each step of a query, and [pins](crate::engine::pins) what later steps need.
+//!
+//! A Range or Txn reads the revision that was the newest at its first step. Only if it loses its pin does a
+//! compaction make it start again, or refuse the revision that it names.
 
-use bytes::Bytes;
+use std::ops::RangeInclusive;
+
 use distribkv_base::ids::Revision;
 
-use super::answer::{Answer, Events, OpResult, Refusal};
-
-use super::events::EventsRun;
-use super::execution::Execution;
-use super::lease_check::LeaseCheck;
-use super::meter::Meter;
-use super::range::read_single;
+use super::answer::{Answer, OpResult};
+use super::query_work::{History, Work};
 use super::reader::{Reader, Stop};
-use super::request::{EventsQuery, LeaseId, Query};
-use super::scan::Scan;
-use super::selection::AnswerWeight;
+use super::request::{Op, PinnedRead, Query, Txn};
 use super::store::Store;
 use crate::engine::held::Held;
+use crate::engine::{BlockSource, Pin};
+
+/// A short step has this fraction of the budget.
+const SHORT_STEP_SHARE: usize = 8;
 
 /// The progress of a query. The driver creates it with `default` and keeps it next to the query.
 #[derive(Default)]
 pub struct QueryRun {
     pub(super) held: Held,
-    pub(super) work: Work,
+    work: Work,
     /// Identifies the state that the references to values belong to.
-    pub(super) origin: u64,
+    origin: u64,
+    /// The pin of a Range or Txn that takes several steps.
+    pin: Option<Pin>,
+    view: Option<Revision>,
+    takes_short_steps: bool,
 }
 
 impl std::fmt::Debug for QueryRun {
@@ -33,133 +37,110 @@ impl std::fmt::Debug for QueryRun {
     }
 }
 
-/// The partial result of a query. Each kind of query uses at most one field.
-#[derive(Default)]
-pub(super) struct Work {
-    execution: Option<Box<Execution>>,
-    events: Option<Box<EventsRun>>,
-    lease_keys: Option<Box<(Scan, Vec<Bytes>)>>,
-    lease_check: Option<Box<LeaseCheck>>,
-}
+impl QueryRun {
+    /// The [view](super::State::views) whose files have the missing blocks of the last step.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn view(&self) -> Option<Revision> {
+        self.view
+    }
 
-impl Work {
-    /// Continues the query. `oldest` is the oldest revision that may be read.
-    pub(super) fn run(
+    /// Sets whether the next steps are short, because other calls may wait for them.
+    #[doc(hidden)]
+    pub fn take_short_steps(&mut self, are_short: bool) {
+        self.takes_short_steps = are_short;
+    }
+
+    /// Starts again if the state was replaced since the last step.
+    pub(super) fn continue_on(&mut self, origin: u64) {
+        if self.origin != origin {
+            *self = Self { origin, takes_short_steps: self.takes_short_steps, ..Self::default() };
+        }
+    }
+
+    /// Takes one step. Without a pin, `compacted` is the oldest revision that may be read.
+    pub(super) fn step(
         &mut self,
-        reader: &mut Reader<'_>,
         store: &Store,
         query: &Query,
-        oldest: Revision,
+        source: &mut dyn BlockSource,
+        budget: usize,
+        compacted: Revision,
     ) -> Result<(Revision, Answer), Stop> {
-        let ledger = &store.ledger;
-        let answer = match query {
-            Query::Range { range, bytes_max } if range.keys.end.is_empty() && range.revision.is_none() => {
-                let result = OpResult::Range(read_single(reader, range, ledger.revision)?);
-                AnswerWeight::new(*bytes_max).add(result.weight())?;
-                Answer::Op(result)
-            }
-            Query::Range { range, bytes_max } => {
-                let execution = self.execution(ledger.revision, oldest, *bytes_max, Meter::default());
-                return Ok((
-                    execution.revision(),
-                    Answer::Op(execution.page(reader, range, &store.page_counts)?),
-                ));
-            }
-            Query::Txn { txn, bytes_max } => {
-                let execution = self.execution(ledger.revision, oldest, *bytes_max, Meter::of_query(ledger));
-                let result = execution.txn(reader, ledger, txn)?;
-                assert!(execution.take_plan().is_empty(), "a transaction with writes is run as a query");
-                return Ok((execution.revision(), Answer::Op(result)));
-            }
-            Query::Events(query) => Answer::Events(self.events(reader, store, query, oldest)?),
-            Query::LeaseKeys(lease) => Answer::LeaseKeys(self.lease_keys(reader, store, *lease)?),
-            Query::Leases => Answer::Leases(ledger.leases.iter().map(|(id, _)| id).collect()),
-            Query::Grants => Answer::Grants(ledger.leases.iter().collect()),
-            Query::LeasesWithin(permitted) => {
-                Answer::Leases(self.lease_check.get_or_insert_default().all(reader, ledger, permitted)?)
-            }
-            Query::CheckLeases { leases, permitted } => {
-                self.lease_check.get_or_insert_default().these(reader, ledger, leases, permitted)?;
-                Answer::Done
-            }
-            Query::Hash(revision) => hash(reader, store, *revision)?,
-            Query::Summary => summary(store),
-        };
-        Ok((ledger.revision, answer))
-    }
-
-    fn execution(
-        &mut self,
-        newest: Revision,
-        oldest: Revision,
-        bytes_max: usize,
-        meter: Meter,
-    ) -> &mut Execution {
-        self.execution.take_if(|execution| !(oldest..=newest).contains(&execution.revision()));
-        let execution =
-            self.execution.get_or_insert_with(|| Box::new(Execution::new(newest, oldest, bytes_max, meter)));
-        execution.set_oldest(oldest);
-        execution
-    }
-
-    fn events(
-        &mut self,
-        reader: &mut Reader<'_>,
-        store: &Store,
-        query: &EventsQuery,
-        oldest: Revision,
-    ) -> Result<Events, Stop> {
-        let events = self.events.get_or_insert_default();
-        let is_recent = store.window.covers(events.next(query));
-        if query.from.revision < oldest && !(query.is_live && is_recent) {
-            return Err(Refusal::Compacted { compacted: oldest }.into());
-        }
-        if is_recent {
-            return events.run_recent(reader, query, &store.window, &store.ledger);
-        }
-        events.run(reader, query, &store.ledger)
-    }
-
-    /// Attachments have no history. A list that takes several steps has each key as it was at one of them.
-    fn lease_keys(
-        &mut self,
-        reader: &mut Reader<'_>,
-        store: &Store,
-        lease: LeaseId,
-    ) -> Result<Vec<Bytes>, Stop> {
-        store.ledger.leases.get(lease)?;
-        if store.is_writing() {
+        let pinned = self.pinned(store, query);
+        let mut intact = store.pins.views().iter().filter(|view| !view.layers.is_lost());
+        let view = pinned.and_then(|revision| intact.find(|view| view.revisions.contains(&revision)));
+        let pinned = pinned.filter(|revision| view.is_some() || *revision >= store.pins.floor());
+        let history = History { oldest: pinned.map_or(compacted, |it| it.min(compacted)), pinned };
+        // The values that the window refers to are in the newest files.
+        let view = view.filter(|_| !self.work.reads_window(store, query));
+        self.view = view.map(|view| view.revisions.start);
+        let readable = view.map_or(store.readable(), |view| store.readable_view(view));
+        let budget = if self.takes_short_steps { budget / SHORT_STEP_SHARE } else { budget };
+        let reader = &mut Reader::new(readable, source, &mut self.held, budget);
+        let result = self.work.run(reader, store, query, history);
+        if readable.layers.is_lost() {
+            *self = Self::default();
             return Err(Stop::Budget);
         }
-        let (scan, keys) = &mut **self.lease_keys.get_or_insert_default();
-        scan.attached(reader, lease, |_, key| {
-            keys.push(Bytes::copy_from_slice(key));
-            Ok(())
-        })?;
-        Ok(std::mem::take(keys))
+        if let Some(revisions) = self.needed_later(query, &result) {
+            let pin = if let Query::Pinned(pin, _) = query { pin } else { self.pin.get_or_insert_default() };
+            store.pins.hold(pin, revisions);
+        }
+        result
+    }
+
+    /// The oldest revision that the query needs, if it is pinned.
+    fn pinned(&self, store: &Store, query: &Query) -> Option<Revision> {
+        let Query::Pinned(pin, read) = query else {
+            return Some(*store.pins.revisions(self.pin.as_ref()?)?.start());
+        };
+        match &**read {
+            PinnedRead::Events { query, .. } if query.is_live => {
+                // The previous versions of the first events are those of the revision before.
+                let before = Revision(query.from.revision.0.saturating_sub(1));
+                store.pins.hold(pin, before..=Revision(u64::MAX));
+                Some(before)
+            }
+            PinnedRead::Page { range, .. } if let Some(revision) = range.revision => {
+                store.pins.revisions(pin)?.contains(&revision).then_some(revision)
+            }
+            _ => Some(*store.pins.revisions(pin)?.start()),
+        }
+    }
+
+    /// The revisions to pin after a step with this result.
+    fn needed_later(
+        &self,
+        query: &Query,
+        result: &Result<(Revision, Answer), Stop>,
+    ) -> Option<RangeInclusive<Revision>> {
+        let is_unfinished = matches!(result, Err(Stop::Missing | Stop::Budget));
+        let has_more = matches!(result, Ok((_, Answer::Op(OpResult::Range(page)))) if page.has_more);
+        let named = match query {
+            Query::Range { range, .. } if is_unfinished => range.revision,
+            Query::Txn { txn, .. } if is_unfinished => oldest_named(txn),
+            Query::Pinned(_, read) => match (&**read, result) {
+                (PinnedRead::Follow, Ok((newest, _))) => return Some(*newest..=Revision(u64::MAX)),
+                (PinnedRead::Grants, Ok((newest, _))) => return Some(*newest..=*newest),
+                (PinnedRead::Page { range, .. }, _) if is_unfinished || has_more => range.revision,
+                _ => return None,
+            },
+            _ => return None,
+        };
+        // A view of the oldest revision has the others too: it is frozen after a later compaction.
+        let (oldest, newest) = self.work.readable()?.into_inner();
+        let revision = named.map_or(newest, |named| named.clamp(oldest, newest));
+        Some(revision..=revision)
     }
 }
 
-fn hash(reader: &mut Reader<'_>, store: &Store, revision: Option<Revision>) -> Result<Answer, Stop> {
-    let (ledger, compacted) = (&store.ledger, store.ledger.compacted());
-    let hash = match revision {
-        Some(revision) if revision < compacted => return Err(Refusal::Compacted { compacted }.into()),
-        Some(revision) if revision > ledger.revision => return Err(Refusal::FutureRevision.into()),
-        Some(revision) => reader.checkpoint(revision)?.map_or(0, |checkpoint| checkpoint.hash),
-        None if store.is_writing() => return Err(Stop::Budget),
-        None => ledger.hash,
+/// The oldest revision that a Range of any branch names.
+fn oldest_named(txn: &Txn) -> Option<Revision> {
+    let of_op = |op: &Op| match op {
+        Op::Range(range) => range.revision,
+        Op::Txn(nested) => oldest_named(nested),
+        Op::Put(_) | Op::DeleteRange(_) => None,
     };
-    // Inverted, because clients take 0, the hash of an empty history, for a missing field.
-    Ok(Answer::Hash { hash: !(hash >> 32) as u32, compacted })
-}
-
-fn summary(store: &Store) -> Answer {
-    let ledger = &store.ledger;
-    Answer::Summary {
-        compacted: ledger.compacted(),
-        bytes: ledger.sums().bytes,
-        stored_bytes: store.stored_bytes(),
-        leases: ledger.leases.iter().len() as u64,
-        alarms: ledger.alarms.iter().copied().collect(),
-    }
+    txn.then.iter().chain(&txn.otherwise).filter_map(of_op).min()
 }

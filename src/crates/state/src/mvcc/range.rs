@@ -10,6 +10,7 @@ use distribkv_base::ids::Revision;
 
 use super::answer::{Ranged, Refusal};
 use super::last_keys::LastKeys;
+use super::limits::ITEM_BYTES;
 use super::loading::Item;
 use super::meter::{Meter, SLOW_KEY_WORK};
 use super::plan::Plan;
@@ -52,6 +53,11 @@ pub(super) struct RangeRun {
     last_keys: Option<KeyRange>,
     /// The number of keys in the range, if an earlier page has left it.
     pub(super) known_count: Option<u64>,
+    /// Whether it ends before its answer gets too large: see [`PinnedRead::Page`](super::PinnedRead::Page).
+    pub(super) may_be_cut: bool,
+    pub(super) is_cut: bool,
+    /// The count up to the last key of the result.
+    count_to_last: u64,
 }
 
 #[derive(Default)]
@@ -110,6 +116,12 @@ impl RangeRun {
                     Phase::Select
                 }
                 Phase::Select => self.select(reader, range, view, weight, meter)?,
+                Phase::ChooseCount if self.is_cut => {
+                    self.count = self.count_to_last;
+                    Phase::Finish
+                }
+                // The reader has moved to a view, which lacks the newest changes.
+                Phase::CountByTotals(count) if count.is_ahead_of(reader) => Phase::ChooseCount,
                 Phase::ChooseCount if let Some(count) = self.known_count => {
                     self.count = count;
                     Phase::Finish
@@ -138,7 +150,7 @@ impl RangeRun {
             };
         }
         let kvs = self.selection.finish(reader, range)?;
-        Ok(Ranged { revision, kvs, has_more: self.selection.has_more(), count: self.count })
+        Ok(Ranged { revision, kvs, has_more: self.is_cut || self.selection.has_more(), count: self.count })
     }
 
     fn start(
@@ -211,6 +223,12 @@ impl RangeRun {
                 }
                 return Ok(ControlFlow::Continue(VISIT_COST + copied));
             }
+            let fits = weight.has_room(kv.weight() + ITEM_BYTES);
+            if !fits && self.may_be_cut && self.selection.is_partly_filled(range) {
+                self.is_cut = true;
+                return Ok(ControlFlow::Break(()));
+            }
+            self.count_to_last = self.count;
             self.selection.append(kv, range, weight)?;
             let is_full = self.selection.has_more();
             Ok(if is_full { ControlFlow::Break(()) } else { ControlFlow::Continue(copied) })

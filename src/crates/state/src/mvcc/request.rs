@@ -1,9 +1,13 @@
 //! Commands, which go through the log, and queries, which do not. They are plain data.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use distribkv_base::ids::Revision;
 
 use super::key_set::KeySet;
+use crate::engine::Pin;
+use crate::engine::table::ValueRef;
 
 /// The id of a lease. Clients may choose any number except 0, which means "no lease".
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -291,6 +295,36 @@ pub enum Query {
     Hash(Option<Revision>),
     /// Reads the compacted revision, the sizes and the alarms.
     Summary,
+    /// One of several reads that compactions do not interrupt.
+    #[doc(hidden)]
+    Pinned(Pin, Box<PinnedRead>),
+}
+
+/// A read that sets or uses the revisions of a [`Pin`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PinnedRead {
+    /// Pins the newest revision and all later ones.
+    Follow,
+    /// Pins the newest revision, and lists the leases with their times to live.
+    Grants,
+    /// Reads the first keys of a Range in key order that fit into `bytes_max`, and pins its revision. If
+    /// that size cuts the result, its count ends with its last key. Only a first key that does not fit is
+    /// refused.
+    Page { range: Range, bytes_max: usize },
+    /// Reads the next keys at the pinned revision, about `bytes_max` of them, without their separate values.
+    Stored { start: Bytes, bytes_max: usize },
+    /// Loads values that [`Self::Stored`] has left out.
+    Values(Vec<ValueRef>),
+    /// Reads the events of `keys`, which replace those of the query. A live reader pins its position and all
+    /// later revisions.
+    Events { query: EventsQuery, keys: Arc<KeySet> },
+}
+
+impl PinnedRead {
+    #[must_use]
+    pub fn with(self, pin: &Pin) -> Query {
+        Query::Pinned(pin.clone(), Box::new(self))
+    }
 }
 
 /// The place of an event in the history.

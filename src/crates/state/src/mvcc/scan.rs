@@ -218,6 +218,8 @@ impl Scan {
 pub(super) struct Count {
     keys: i64,
     revision: Revision,
+    /// The revision of the running totals.
+    newest: Revision,
     /// The internal keys of the changes that remain to be taken back.
     changes: std::ops::Range<Vec<u8>>,
 }
@@ -234,9 +236,15 @@ impl Count {
             (reader.keys_below(&current_key(&range.key)), reader.keys_below(&current_end(range)));
         let keys = end?.wrapping_sub(start?).max(0);
         let mut changes = change_key(revision.next(), 0).to_vec()..Vec::new();
-        set_after(&mut changes.end, &change_key(reader.of.newest.revision, reader.of.newest.sub));
-        let later = reader.of.newest.revision.0.saturating_sub(revision.0);
-        Ok((later <= keys.cast_unsigned()).then_some(Self { keys, revision, changes }))
+        let newest = reader.of.newest.revision;
+        set_after(&mut changes.end, &change_key(newest, reader.of.newest.sub));
+        let later = newest.0.saturating_sub(revision.0);
+        Ok((later <= keys.cast_unsigned()).then_some(Self { keys, revision, newest, changes }))
+    }
+
+    /// Whether a reader lacks changes that the count has to take back.
+    pub(super) fn is_ahead_of(&self, reader: &Reader<'_>) -> bool {
+        self.newest > reader.of.newest.revision
     }
 
     pub(super) fn finish(

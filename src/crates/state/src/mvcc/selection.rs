@@ -23,6 +23,10 @@ impl AnswerWeight {
         Self { used: 0, max }
     }
 
+    pub(super) fn has_room(&self, weight: usize) -> bool {
+        self.used + weight <= self.max
+    }
+
     pub(super) fn add(&mut self, weight: usize) -> Result<(), Refusal> {
         self.used += weight;
         if self.used > self.max { Err(Refusal::AnswerTooLarge { bytes: self.used as u64 }) } else { Ok(()) }
@@ -54,6 +58,11 @@ impl Selection {
     /// Whether the limit has excluded a key.
     pub(super) fn has_more(&self) -> bool {
         self.has_more
+    }
+
+    /// Whether keys were appended, but fewer than the limit.
+    pub(super) fn is_partly_filled(&self, range: &Range) -> bool {
+        self.kvs.len() > 0 && self.kvs.len() as u64 != range.limit
     }
 
     /// Adds a key that follows all earlier ones in the result.

@@ -9,7 +9,7 @@ use distribkv_base::planted::PlantedBug;
 use super::answer::{Answer, KeyValue, Refusal};
 use super::apply::{Application, prefetch};
 
-use super::layers::Layers;
+use super::layers::{Layers, Memory};
 use super::ledger::Ledger;
 use super::merge::Snapshot;
 use super::operations::Operations;
@@ -60,6 +60,8 @@ pub struct State {
     applied: Index,
     /// The unfinished next entry.
     applying: Option<Application>,
+    /// The compacted revision of the frozen state.
+    frozen_compacted: Revision,
     /// The salt of the newest run that it was opened from. Ids of values differ between origins.
     origin: u64,
     /// Whether anyone gets the answer of the next entry.
@@ -151,6 +153,7 @@ impl State {
             store: Store::new(ledger),
             applied,
             applying: None,
+            frozen_compacted: Revision(0),
             origin: 0,
             has_caller: true,
             step_cost: STEP_COST,
@@ -229,17 +232,10 @@ impl State {
         run: &mut QueryRun,
         source: &mut impl BlockSource,
     ) -> Progress<Result<(Revision, Answer), Refusal>> {
-        if run.origin != self.origin {
-            *run = QueryRun { origin: self.origin, ..QueryRun::default() };
-        }
+        run.continue_on(self.origin);
         let ignores_compaction = self.config.planted.is(PlantedBug::CompactedHistoryServed);
         let oldest = if ignores_compaction { Revision(0) } else { self.compacted() };
-        let reader = &mut Reader::new(self.store.readable(), source, &mut run.held, self.step_cost);
-        let result = run.work.run(reader, &self.store, query, oldest);
-        if self.store.layers.is_lost() {
-            *run = QueryRun::default();
-            return Progress::Again;
-        }
+        let result = run.step(&self.store, query, source, self.step_cost, oldest);
         progress(result, &run.held)
     }
 
@@ -263,6 +259,9 @@ impl State {
         let (revision, sums, digest) = (self.revision(), self.store.ledger.sums(), self.digest());
         let meta = TableMeta { applied, applied_term, revision, sums, digest, membership };
         let ledger = self.store.ledger.clone();
+        if !self.config.planted.is(PlantedBug::PinnedHistoryDropped) {
+            self.frozen_compacted = ledger.compacted();
+        }
         self.store.layers.freeze(&self.config, meta, inputs, |memory| Snapshot::new(ledger, memory))
     }
 
@@ -317,7 +316,30 @@ impl State {
     /// Installs the table that the last merge of the frozen state wrote. Returns the retired memtables. The
     /// merge must be dropped before.
     pub fn install_table(&mut self, table: TableIndex) -> Retired {
-        self.store.layers.install_flush(table).retire()
+        let newest = table.meta().revision;
+        let before = self.store.layers.install_flush(table);
+        self.store.pins.flushed(self.frozen_compacted, newest, before).map(Layers::retire).unwrap_or_default()
+    }
+
+    /// The earlier layers that stay for readers: the oldest revision of each, and whether it is still pinned.
+    /// [`Self::install_table`] may add one, which needs all files from before that call.
+    #[doc(hidden)]
+    pub fn views(&self) -> impl Iterator<Item = (Revision, bool)> {
+        let pins = &self.store.pins;
+        pins.views().iter().map(|view| (view.revisions.start, pins.are_held(&view.revisions)))
+    }
+
+    /// The approximate memory use of the views' memtables.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn view_bytes(&self) -> usize {
+        self.store.pins.views().iter().flat_map(|view| view.layers.memories()).map(Memory::memory_bytes).sum()
+    }
+
+    /// Removes a view, even if it is pinned.
+    #[doc(hidden)]
+    pub fn release_view(&mut self, view: Revision) -> Retired {
+        self.store.pins.release(view).map(Layers::retire).unwrap_or_default()
     }
 
     /// Replaces the inputs of a merge by its output.

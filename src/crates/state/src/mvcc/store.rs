@@ -12,7 +12,7 @@ use super::entries::{
     Change, Checkpoint, Effect, LAST_SUB, Version, attachment_key, current_key, data_of, history_key,
 };
 use super::gaps::Gaps;
-use super::layers::Layers;
+use super::layers::{Layers, Memory};
 use super::ledger::{Ledger, chain};
 use super::limits::delete_cost;
 use super::page_counts::PageCounts;
@@ -22,11 +22,13 @@ use super::request::{LeaseId, Position};
 use super::window::{WINDOW_BYTES_MIN, Window};
 use crate::engine::Sums;
 use crate::engine::memtable::Record;
+use crate::engine::pins::{Pins, View};
 use crate::engine::table::{Data, Row};
 
 /// Entries, totals and recent events.
 pub(super) struct Store {
     pub(super) layers: Layers,
+    pub(super) pins: Pins<Memory>,
     pub(super) ledger: Ledger,
     pub(super) window: Window,
     pub(super) page_counts: PageCounts,
@@ -42,6 +44,7 @@ impl Store {
     pub(super) fn new(ledger: Ledger) -> Self {
         Self {
             layers: Layers::default(),
+            pins: Pins::new(ledger.compacted()),
             window: Window::after(ledger.revision, WINDOW_BYTES_MIN),
             page_counts: PageCounts::default(),
             newest: Position { revision: ledger.revision, sub: LAST_SUB },
@@ -54,6 +57,11 @@ impl Store {
 
     pub(super) fn readable(&self) -> Readable<'_> {
         Readable { layers: &self.layers, newest: self.newest, gaps: Some(&self.gaps), deletes: &self.deletes }
+    }
+
+    pub(super) fn readable_view<'a>(&'a self, view: &'a View<Memory>) -> Readable<'a> {
+        let newest = Position { revision: view.newest, sub: LAST_SUB };
+        Readable { layers: &view.layers, newest, gaps: None, deletes: &self.deletes }
     }
 
     /// Whether a revision is partly written.
@@ -73,6 +81,7 @@ impl Store {
             self.ledger.restart_at(revision);
             self.newest = Position { revision, sub: LAST_SUB };
             self.window.restart_after(revision);
+            self.pins.restart_at(revision);
         }
     }
 

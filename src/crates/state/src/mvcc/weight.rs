@@ -10,7 +10,8 @@ impl Answer {
         let content = match self {
             Self::Op(result) => return result.weight(),
             Self::Events(page) => page.events.iter().map(Event::weight).sum(),
-            Self::LeaseKeys(keys) => keys.iter().map(|key| ITEM_BYTES + key.len()).sum(),
+            Self::Stored(keys) => keys.iter().map(|(kv, _)| kv.weight()).sum(),
+            Self::LeaseKeys(keys) | Self::Values(keys) => keys.iter().map(|key| ITEM_BYTES + key.len()).sum(),
             Self::Leases(leases) => size_of_val(&leases[..]),
             Self::Grants(leases) => size_of_val(&leases[..]),
             Self::Summary { alarms, .. } => size_of_val(&alarms[..]),

@@ -459,8 +459,14 @@ impl<E: Env> Replica<E> {
             Err(source) if self.is_table(&source) => {
                 return self.mark_damaged(StateDamage::Table(source), turn);
             }
-            // The table was replaced meanwhile: the waiter loads blocks of the new one.
-            Err(_) => Vec::new(),
+            // The table was replaced meanwhile: the waiter loads blocks of the new one. A view would request
+            // the same blocks again.
+            Err(source) => {
+                if !self.machine.release_views(true, turn.now).is_empty() {
+                    tracing::warn!(target: LOG_TARGET, %source, "cannot read pinned history, releasing it");
+                }
+                Vec::new()
+            }
         };
         let is_scan =
             |number| self.ordered.as_ref().map_or(self.serving.is_scan(number), |it| it.is_scan(number));

@@ -104,5 +104,5 @@ pub use index::{LOST_FILTER_BYTE, Place, TableIndex};
 pub use layout::{ENTRY_BYTES_MAX, PAGE_BYTES, checksum};
 pub(super) use layout::{u32_at, u64_at};
 pub(crate) use row::{Data, VALUE_ID_LIMIT};
-pub use row::{Row, RowValue, ValueRef};
+pub use row::{REFERENCE_BYTES, Row, RowValue, ValueRef};
 pub use writer::{CHUNK_BYTES, Chunk, TableId, TableWriter};

@@ -10,7 +10,7 @@ use crate::engine::digest;
 use crate::engine::sums::Sums;
 
 /// The length of an encoded [`ValueRef`].
-pub(crate) const REFERENCE_BYTES: usize = 28;
+pub const REFERENCE_BYTES: usize = 28;
 /// Set in the offset of a [`BlockHandle`] that names a value.
 const VALUE_BIT: u64 = 1 << 63;
 /// All ids of values are below this.
@@ -37,12 +37,13 @@ impl ValueRef {
     }
 
     /// Decodes [`REFERENCE_BYTES`] bytes.
-    pub(super) fn decode(bytes: &[u8]) -> Self {
+    #[must_use]
+    pub fn decode(bytes: &[u8]) -> Self {
         let prefix = u64_at(bytes, 20).to_le_bytes();
         Self { id: u64_at(bytes, 0), length: u32_at(bytes, 8), hash: u64_at(bytes, 12), prefix }
     }
 
-    pub(super) fn put(&self, out: &mut Vec<u8>) {
+    pub fn put(&self, out: &mut Vec<u8>) {
         out.u64(self.id);
         out.u32(self.length);
         out.u64(self.hash);

@@ -42,6 +42,8 @@ pub fn encode_outcome(outcome: &Result<Answer, Refusal>, out: &mut Vec<u8>) {
             | Answer::LeaseKeys(_)
             | Answer::Leases(_)
             | Answer::Grants(_)
+            | Answer::Stored(_)
+            | Answer::Values(_)
             | Answer::Hash { .. }
             | Answer::Summary { .. },
         ) => panic!("the answer to a query is sent to another node"),
