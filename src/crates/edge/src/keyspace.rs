@@ -170,8 +170,27 @@ impl<E: Env, S: Store> Keyspace<E, S> {
     /// Executes a query. A stale one waits briefly for the changes that this core has answered, so that a
     /// client reads its own writes.
     pub async fn read(&self, query: Query, consistency: Consistency, deadline: Instant) -> Outcome<Answer> {
+        self.read_long(query, consistency, deadline, deadline).await
+    }
+
+    /// Like [`Self::read`], but waits for the cluster only until `wait_until`.
+    pub(crate) async fn read_long(
+        &self,
+        query: Query,
+        consistency: Consistency,
+        wait_until: Instant,
+        deadline: Instant,
+    ) -> Outcome<Answer> {
+        let leads = || self.leader().leader == Some(self.0.store.identity().node);
+        if consistency == Consistency::Linearizable && leads() {
+            let request = Request::Read { query: query.clone(), after: After::ConfirmedBy(wait_until) };
+            match self.call(request, deadline).await {
+                Err(Failure { kind: FailureKind::NoLeader, .. }) => {}
+                outcome => return served(outcome)?.try_map(read_answer),
+            }
+        }
         let after = match consistency {
-            Consistency::Linearizable => After::Applied(self.read_index(deadline).await?),
+            Consistency::Linearizable => After::AppliedBy(self.read_index(wait_until).await?, wait_until),
             Consistency::Stale => After::AppliedOrTimeout(self.0.changed.get()),
         };
         let answering = self.call(Request::Read { query, after }, deadline);

@@ -6,20 +6,21 @@
 //! ```
 //!
 //! A turn does a bounded amount of work, so reads do not delay changes. Short reads and scans have separate
-//! queues, so scans do not delay short reads. In each, new and started reads have their own share of a turn.
-//! A read that turns out to be long needs one of a few places. If none is free, it is postponed and starts
-//! again later, so that long reads do not block new ones.
+//! [queues](super::read_queue), so scans do not delay short reads. In each, new, loaded and long reads have
+//! their own share of a turn.
 //! Checks of leases have a third queue, so that no other read delays a renewal.
 //!
 //! A read ends without an answer at its deadline, or when its caller cancels it.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use distribkv_base::ids::{Index, Revision, ShardId};
 use distribkv_env::{Env, Instant};
 use distribkv_state::engine::table::Block;
-use distribkv_state::mvcc::{PinnedRead, Progress, Query, QueryRun};
+use distribkv_state::mvcc::{PinnedRead, Progress, Query};
+
+use super::read_queue::{Queue, Read, Started};
 
 use crate::event::BlocksFor;
 use crate::replica::caller::{Caller, Signature};
@@ -27,17 +28,19 @@ use crate::replica::state_machine::{IndexLost, StateMachine};
 use crate::route::call::FailureKind;
 use crate::route::ordered::{After, Body};
 use crate::route::parcel::CallId;
-use crate::tables::cache::Pinned;
 use crate::turn::{BlockLoad, Turn};
 
 /// The longest wait of a read that is answered even if its condition does not hold.
 const WAIT_MAX: Duration = Duration::from_millis(500);
 /// The interval between two checks for overdue waits.
 const CHECK_EVERY: Duration = Duration::from_millis(100);
-/// The most started and unanswered reads of a queue. Each holds blocks and a part of its answer.
-const STARTED_MAX: usize = 256;
-/// The most of them that are long: they have used up a whole step, or wait for blocks again and again.
-const LONG_MAX: usize = STARTED_MAX / 2;
+/// Scans take short steps for this time after a change or a short read, because the next one would wait for
+/// a step at each of its turns.
+const SHORT_STEPS_FOR: Duration = Duration::from_millis(100);
+/// A turn with this number of changes and short reads is long anyway. Short steps would starve the scans.
+const BUSY_TURN_CALLS: u64 = 4;
+/// A page that arrives this long after the first one belongs to a long read.
+const LONG_AFTER: Duration = Duration::from_millis(5);
 /// The most waits for blocks of a read that is not long.
 const SHORT_LOADS_MAX: usize = 8;
 /// One share of a turn's work, in reads of a single key. A full step of a long read uses all of it.
@@ -58,62 +61,17 @@ pub(super) struct LocalReads {
     pending_max: usize,
     last_number: u64,
     check_at: Instant,
-    by_index: BTreeMap<Index, Vec<Read>>,
-    by_revision: BTreeMap<Revision, Vec<Read>>,
+    /// The applied index at the last turn.
+    applied: Index,
+    short_steps_until: Instant,
+    are_steps_short: bool,
+    by_index: BTreeMap<Index, Vec<Waiting>>,
+    by_revision: BTreeMap<Revision, Vec<Waiting>>,
     /// The number of reads in both maps.
     waiting: usize,
     queues: [Queue; QUEUES],
     /// The reads that were cancelled in this turn.
     cancelled: BTreeSet<CallId>,
-}
-
-/// Reads that wait for no entry.
-#[derive(Default)]
-struct Queue {
-    fresh: VecDeque<Read>,
-    started: VecDeque<Started>,
-    loading: BTreeMap<u64, Started>,
-    /// Long reads that wait for a place.
-    postponed: VecDeque<Read>,
-}
-
-impl Queue {
-    fn has_room(&self) -> bool {
-        self.started.len() + self.loading.len() < STARTED_MAX
-    }
-
-    fn can_start(&self) -> bool {
-        !self.fresh.is_empty() && self.has_room()
-    }
-
-    fn has_place_for_long(&self) -> bool {
-        self.started.iter().chain(self.loading.values()).filter(|started| started.is_long).count() < LONG_MAX
-    }
-
-    fn can_resume(&self) -> bool {
-        !self.postponed.is_empty() && self.has_room() && self.has_place_for_long()
-    }
-
-    /// Gives a read one of the places of long reads. `None`: it is postponed.
-    fn place_long(&mut self, started: Started) -> Option<Started> {
-        if started.is_long || (self.postponed.is_empty() && self.has_place_for_long()) {
-            return Some(Started { is_long: true, ..started });
-        }
-        self.postponed.push_back(started.read);
-        None
-    }
-
-    fn retain(&mut self, is_kept: impl Fn(&Read) -> bool) {
-        self.fresh.retain(&is_kept);
-        self.postponed.retain(&is_kept);
-        self.started.retain(|started| is_kept(&started.read));
-        self.loading.retain(|_, started| is_kept(&started.read));
-    }
-
-    fn into_reads(self) -> impl Iterator<Item = Read> {
-        let started = self.started.into_iter().chain(self.loading.into_values());
-        self.fresh.into_iter().chain(self.postponed).chain(started.map(|started| started.read))
-    }
 }
 
 /// The queue of a query. The work of a short one does not depend on the size of the keyspace.
@@ -130,27 +88,13 @@ fn queue_of(query: &Query) -> usize {
     }
 }
 
-struct Read {
-    caller: Caller,
-    query: Query,
-    /// The end of its wait. If this is the caller's deadline, the read is dropped then.
-    wait_until: Instant,
-}
-
-struct Started {
+/// A read that waits for an index or a revision.
+struct Waiting {
     read: Read,
-    run: QueryRun,
-    pinned: Pinned,
-    /// Whether it has one of the places of long reads.
+    until: Instant,
+    /// Whether it fails at that time. Otherwise it is answered.
+    is_required: bool,
     is_long: bool,
-    /// The number of its waits for blocks.
-    loads: usize,
-}
-
-impl Started {
-    fn new(read: Read, is_long: bool) -> Self {
-        Self { read, run: QueryRun::default(), pinned: Pinned::default(), is_long, loads: 0 }
-    }
 }
 
 impl LocalReads {
@@ -160,6 +104,9 @@ impl LocalReads {
             pending_max,
             last_number: 0,
             check_at: Instant(0),
+            applied: Index(0),
+            short_steps_until: Instant(0),
+            are_steps_short: false,
             by_index: BTreeMap::new(),
             by_revision: BTreeMap::new(),
             waiting: 0,
@@ -177,19 +124,31 @@ impl LocalReads {
         signature: Signature,
         turn: &mut Turn<'_>,
     ) {
-        let queued: usize = self.queues.iter().map(|queue| queue.fresh.len() + queue.postponed.len()).sum();
+        let queued: usize = self.queues.iter().map(Queue::unstarted).sum();
         // Other reads cannot take the room of the checks of leases.
         let shares = if queue_of(&query) == LEASE_CHECKS { 2 } else { 1 };
         if self.waiting + queued >= shares * self.pending_max {
             return signature.refuse(&caller, FailureKind::Overloaded, turn);
         }
         let timeout = turn.now + WAIT_MAX.min(caller.deadline.since(turn.now) / 2);
-        let (queue, wait_until) = match after {
-            After::Applied(index) => (self.by_index.entry(index).or_default(), caller.deadline),
-            After::AppliedOrTimeout(index) => (self.by_index.entry(index).or_default(), timeout),
-            After::RevisionOrTimeout(revision) => (self.by_revision.entry(revision).or_default(), timeout),
+        let (queue, deadline) = match after {
+            After::Applied(index) => (self.by_index.entry(index).or_default(), Some(caller.deadline)),
+            After::AppliedBy(index, until) => (self.by_index.entry(index).or_default(), Some(until)),
+            After::AppliedOrTimeout(index) => (self.by_index.entry(index).or_default(), None),
+            After::RevisionOrTimeout(revision) => (self.by_revision.entry(revision).or_default(), None),
+            After::ConfirmedBy(_) => unreachable!("the read has no index yet"),
         };
-        queue.push(Read { caller, query, wait_until });
+        let began = match &query {
+            Query::Pinned(pin, _) if queue_of(&query) == SCANS => Instant(pin.began()),
+            _ => turn.now,
+        };
+        queue.push(Waiting {
+            read: Read { caller, query, began },
+            until: deadline.unwrap_or(timeout),
+            is_required: deadline.is_some(),
+            // Only a first page waits for a read index.
+            is_long: deadline.is_none() && turn.now.since(began) > LONG_AFTER,
+        });
         self.waiting += 1;
     }
 
@@ -203,23 +162,26 @@ impl LocalReads {
         let is_kept = |read: &Read| !cancelled.contains(&read.caller.id);
         self.waiting = 0;
         for reads in self.by_index.values_mut().chain(self.by_revision.values_mut()) {
-            reads.retain(is_kept);
+            reads.retain(|waiting| is_kept(&waiting.read));
             self.waiting += reads.len();
         }
         self.queues.iter_mut().for_each(|queue| queue.retain(is_kept));
     }
 
     /// Ends the waits that are overdue.
-    pub(super) fn end_waits(&mut self, now: Instant) {
+    fn end_waits(&mut self, signature: Signature, turn: &mut Turn<'_>) {
+        let now = turn.now;
         if now < self.check_at {
             return;
         }
         self.check_at = now + CHECK_EVERY;
-        let mut keep = |reads: &mut Vec<Read>| {
-            for read in reads.extract_if(.., |read| read.wait_until <= now) {
+        let mut keep = |reads: &mut Vec<Waiting>| {
+            for Waiting { read, is_required, is_long, .. } in reads.extract_if(.., |it| it.until <= now) {
                 self.waiting -= 1;
-                if now < read.caller.deadline {
-                    self.queues[queue_of(&read.query)].fresh.push_back(read);
+                if is_required {
+                    signature.refuse(&read.caller, FailureKind::DeadlineExceeded, turn);
+                } else {
+                    self.queues[queue_of(&read.query)].push(read, is_long);
                 }
             }
             !reads.is_empty()
@@ -230,12 +192,12 @@ impl LocalReads {
 
     /// Whether [`Self::run`] can continue without waiting.
     pub(super) fn has_work(&self) -> bool {
-        self.queues.iter().any(|queue| !queue.started.is_empty() || queue.can_start() || queue.can_resume())
+        self.queues.iter().any(Queue::has_work)
     }
 
     /// Whether the read that waits for a load is a scan.
     pub(super) fn is_scan(&self, number: u64) -> bool {
-        self.queues[SCANS].loading.contains_key(&number)
+        self.queues[SCANS].is_loading(number)
     }
 
     /// Does the work of one turn.
@@ -250,26 +212,27 @@ impl LocalReads {
         }
         self.waiting -= release(&mut self.by_index, machine.applied(), &mut self.queues);
         self.waiting -= release(&mut self.by_revision, machine.state().revision(), &mut self.queues);
+        self.end_waits(signature, turn);
+        self.choose_step_length(machine.applied(), turn.now);
         for queue in [LEASE_CHECKS, SHORT, SCANS] {
-            if self.queues[queue].can_resume()
-                && let Some(read) = self.queues[queue].postponed.pop_front()
-            {
-                self.queues[queue].started.push_back(Started::new(read, true));
-            }
-            let mut work = 0;
-            while work < WORK_MAX
-                && let Some(started) = self.queues[queue].started.pop_front()
-            {
-                work += self.step(started, machine, signature, turn);
-            }
-            work = 0;
-            while work < WORK_MAX
-                && self.queues[queue].can_start()
-                && let Some(read) = self.queues[queue].fresh.pop_front()
-            {
-                work += self.step(Started::new(read, false), machine, signature, turn);
+            for next in [Queue::next_long, Queue::next_loaded, Queue::next_fresh] {
+                let mut work = 0;
+                while work < WORK_MAX
+                    && let Some(started) = next(&mut self.queues[queue])
+                {
+                    work += self.step(started, machine, signature, turn);
+                }
             }
         }
+    }
+
+    fn choose_step_length(&mut self, applied: Index, now: Instant) {
+        let changes = applied.0.saturating_sub(std::mem::replace(&mut self.applied, applied).0);
+        let calls = changes + self.queues[SHORT].unstarted() as u64;
+        if calls > 0 {
+            self.short_steps_until = now + SHORT_STEPS_FOR;
+        }
+        self.are_steps_short = now < self.short_steps_until && calls < BUSY_TURN_CALLS;
     }
 
     /// Takes one step of a read, and returns its work.
@@ -286,10 +249,15 @@ impl LocalReads {
         }
         let is_single = matches!(query, Query::Range { range, .. } if range.keys.end.is_empty());
         let queue = &mut self.queues[queue_of(query)];
+        run.take_short_steps(self.are_steps_short && queue_of(query) == SCANS);
         match machine.query_ordered(query, run, pinned) {
             Ok(Progress::Done(result)) => {
                 let revision = result.as_ref().map_or(machine.state().revision(), |(revision, _)| *revision);
                 signature.reply(caller, revision, Body::Read(result.map(|(_, answer)| answer)), turn);
+                // A whole page may fit into one step.
+                if started.is_long() {
+                    return WORK_MAX;
+                }
             }
             Ok(Progress::Missing(handles)) => {
                 started.loads += 1;
@@ -304,11 +272,12 @@ impl LocalReads {
                     handles,
                     view: started.run.view(),
                 });
-                queue.loading.insert(self.last_number, Started { pinned: Pinned::default(), ..started });
+                queue.begin_load(self.last_number, started);
             }
             Ok(Progress::Again) => {
-                let placed = queue.place_long(started);
-                queue.started.extend(placed);
+                if let Some(placed) = queue.place_long(started) {
+                    queue.resume(placed);
+                }
                 return WORK_MAX;
             }
             Err(IndexLost) => signature.refuse(caller, FailureKind::Damaged, turn),
@@ -319,9 +288,9 @@ impl LocalReads {
     /// Continues a read with its loaded blocks.
     pub(super) fn blocks_loaded(&mut self, number: u64, blocks: &[Block]) {
         for queue in &mut self.queues {
-            if let Some(mut started) = queue.loading.remove(&number) {
+            if let Some(mut started) = queue.end_load(number) {
                 started.pinned.add(blocks);
-                queue.started.push_back(started);
+                queue.resume(started);
             }
         }
     }
@@ -330,7 +299,7 @@ impl LocalReads {
     pub(super) fn refuse_all(&mut self, signature: Signature, turn: &mut Turn<'_>) {
         let empty = Self { last_number: self.last_number, ..Self::new(self.shard, self.pending_max) };
         let Self { by_index, by_revision, queues, .. } = std::mem::replace(self, empty);
-        let waiting = by_index.into_values().chain(by_revision.into_values()).flatten();
+        let waiting = by_index.into_values().chain(by_revision.into_values()).flatten().map(|it| it.read);
         for read in waiting.chain(queues.into_iter().flat_map(Queue::into_reads)) {
             signature.refuse(&read.caller, FailureKind::Damaged, turn);
         }
@@ -338,11 +307,15 @@ impl LocalReads {
 }
 
 /// Moves the reads that wait for at most `reached` to their queues, and returns their number.
-fn release<K: Ord>(waiting: &mut BTreeMap<K, Vec<Read>>, reached: K, queues: &mut [Queue; QUEUES]) -> usize {
+fn release<K: Ord>(
+    waiting: &mut BTreeMap<K, Vec<Waiting>>,
+    reached: K,
+    queues: &mut [Queue; QUEUES],
+) -> usize {
     let mut released = 0;
     while let Some(first) = waiting.first_entry().filter(|first| *first.key() <= reached) {
-        for read in first.remove() {
-            queues[queue_of(&read.query)].fresh.push_back(read);
+        for Waiting { read, is_long, .. } in first.remove() {
+            queues[queue_of(&read.query)].push(read, is_long);
             released += 1;
         }
     }

@@ -3,6 +3,8 @@
 //! | module | content |
 //! |---|---|
 //! | `local_reads` | reads of this node's replica, and their waits |
+//! | `read_queue` | the order in which reads take their steps |
+//! | `leader_reads` | reads for which the replica gets the read index itself |
 //! | `questions` | read indexes and lease times, which the leader answers |
 //! | `lease_clock` | the deadlines of leases |
 //! | `lease_transfer` | their remaining times at a transfer of leadership |
@@ -13,6 +15,8 @@
 mod compactor;
 mod lease_clock;
 mod lease_transfer;
+mod leader_reads;
+mod read_queue;
 mod local_reads;
 mod questions;
 
@@ -27,11 +31,13 @@ use distribkv_state::mvcc::{self, Command, Query};
 
 use crate::replica::caller::{Caller, Signature};
 use crate::replica::state_machine::StateMachine;
+use crate::route::call::FailureKind;
 use crate::route::ordered::{After, Question};
 use crate::route::parcel::{CallId, LeaseTimes};
 use crate::runner_config::Config;
 use crate::turn::Turn;
 use compactor::Compactor;
+use leader_reads::{LeaderRead, LeaderReads};
 use lease_clock::LeaseClock;
 use lease_transfer::LeaseTransfer;
 use local_reads::LocalReads;
@@ -41,6 +47,7 @@ use questions::Questions;
 pub(crate) struct Ordered {
     shard: ShardId,
     reads: LocalReads,
+    leader_reads: LeaderReads,
     questions: Questions,
     leases: LeaseClock,
     transfer: LeaseTransfer,
@@ -52,6 +59,7 @@ impl Ordered {
         Self {
             shard,
             reads: LocalReads::new(shard, config.limits.reads_pending_max),
+            leader_reads: LeaderReads::default(),
             questions: Questions::new(config.limits.reads_pending_max),
             leases: LeaseClock::new(now, config.planted),
             transfer: LeaseTransfer::default(),
@@ -68,6 +76,9 @@ impl Ordered {
         raft: &Raft,
         turn: &mut Turn<'_>,
     ) {
+        if let After::ConfirmedBy(wait_until) = after {
+            return self.leader_reads.accept(LeaderRead { caller, query, wait_until });
+        }
         self.reads.accept(caller, query, after, Signature::of(self.shard, raft), turn);
     }
 
@@ -90,7 +101,16 @@ impl Ordered {
 
     /// Handles the read indexes that a quorum has confirmed, and those that it will not confirm.
     pub(crate) fn confirmed(&mut self, reads: &[ReadState], lost: &[u64], raft: &Raft, turn: &mut Turn<'_>) {
-        self.questions.confirmed(reads, lost, &self.leases, Signature::of(self.shard, raft), turn);
+        let signature = Signature::of(self.shard, raft);
+        self.questions.confirmed(reads, lost, &self.leases, signature, turn);
+        for &ReadState { token, index } in reads {
+            for LeaderRead { caller, query, wait_until } in self.leader_reads.take(token) {
+                self.reads.accept(caller, query, After::AppliedBy(index, wait_until), signature, turn);
+            }
+        }
+        for token in lost {
+            refuse_unconfirmed(self.leader_reads.take(*token), signature, turn);
+        }
     }
 
     /// Records that a client's command is the last entry of the log.
@@ -116,6 +136,7 @@ impl Ordered {
         self.follow_leadership(state, raft, turn.now);
         turn.out.parcels.extend(self.transfer.take_outgoing());
         let signature = Signature::of(self.shard, raft);
+        refuse_unconfirmed(self.leader_reads.request(raft), signature, turn);
         self.questions.retry_early(signature, raft, turn);
         self.questions.answer(state, &mut self.leases, signature, turn);
     }
@@ -140,9 +161,8 @@ impl Ordered {
         self.reads.blocks_loaded(number, blocks);
     }
 
-    /// Ends overdue waits. A leader that `may_propose` also revokes expired leases and compacts.
+    /// A leader that `may_propose` revokes expired leases and compacts.
     pub(crate) fn tick(&mut self, state: &mvcc::State, raft: &mut Raft, may_propose: bool, now: Instant) {
-        self.reads.end_waits(now);
         self.follow_leadership(state, raft, now);
         let compaction = self.compactor.due(state.revision(), now);
         if !may_propose || !self.leases.is_running() {
@@ -162,6 +182,7 @@ impl Ordered {
     pub(crate) fn refuse_all(&mut self, raft: &Raft, turn: &mut Turn<'_>) {
         let signature = Signature::of(self.shard, raft);
         self.reads.refuse_all(signature, turn);
+        refuse_unconfirmed(self.leader_reads.take_all(), signature, turn);
         self.questions.refuse_all(signature, turn);
     }
 
@@ -180,6 +201,13 @@ impl Ordered {
             self.leases.start(state.leases(), now);
         }
         self.transfer.take_over(&mut self.leases, raft, now);
+    }
+}
+
+/// Their callers then ask the leader for a read index.
+fn refuse_unconfirmed(reads: Vec<LeaderRead>, signature: Signature, turn: &mut Turn<'_>) {
+    for read in reads {
+        signature.refuse(&read.caller, FailureKind::NoLeader, turn);
     }
 }
 

@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use distribkv_base::ids::{Index, Revision};
+use distribkv_env::Instant;
 use distribkv_state::mvcc::{Answer, Command, LeaseId, Query, Refusal};
 
 /// The minor version of the links from which nodes know extended commands, large entries,
@@ -56,6 +57,13 @@ pub enum After {
     AppliedOrTimeout(Index),
     /// This revision exists, or half a second has passed.
     RevisionOrTimeout(Revision),
+    /// This entry is applied by this time. The work of the read may take longer.
+    #[doc(hidden)]
+    AppliedBy(Index, Instant),
+    /// The same with a read index that the replica gets itself. If it cannot, because it does not lead, the
+    /// read fails with `NoLeader`.
+    #[doc(hidden)]
+    ConfirmedBy(Instant),
 }
 
 /// The result of a [`Request`].
