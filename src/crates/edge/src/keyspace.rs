@@ -17,17 +17,20 @@ use distribkv_shard::ShardLeader;
 use distribkv_shard::route::call::{self, Consistency, Failure, FailureKind};
 pub use distribkv_shard::route::ordered::LeaseTime;
 use distribkv_shard::route::ordered::{
-    self, After, Body, HISTORY_KEPT_FOR, MINOR_EXTENDED, Question, Request,
+    self, After, Body, HISTORY_KEPT_FOR, MINOR_EXTENDED, MINOR_REVISED, Question, Request,
 };
 use distribkv_state::mvcc::{
-    Answer, Command, EXTENDED_ANSWER_BYTES_MAX, Events, EventsQuery, KeySet, LeaseId, Query, Refusal,
-    WORK_MAX,
+    Answer, Command, DELETE_COST_MAX, EXTENDED_ANSWER_BYTES_MAX, Events, EventsQuery, KeySet, LeaseId, Query,
+    Refusal, WORK_MAX,
 };
 
 use crate::store::Store;
 
 /// The pause before an overloaded leader gets a change again.
 const OVERLOAD_PAUSE: Duration = Duration::from_millis(50);
+
+/// The additional time for a delete of millions of keys.
+const LARGE_DELETE_TIME: Duration = Duration::from_secs(120);
 
 /// A result with the state of the replica that produced it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -71,6 +74,8 @@ struct Inner<E, S> {
     store: S,
     group: ShardId,
     planted: Planted,
+    /// The limit of the writes of a revised command.
+    cost_max: Cell<u32>,
     /// The last change that this core has answered.
     changed: Cell<Index>,
     /// The reads that wait for the next request of a read index. Each belongs to an open call.
@@ -97,9 +102,15 @@ impl<E: Env, S: Store> Keyspace<E, S> {
             store,
             group,
             planted,
+            cost_max: Cell::new(DELETE_COST_MAX as u32),
             changed: Cell::default(),
             readers: RefCell::default(),
         }))
+    }
+
+    /// Raises the limit of the memory that one command may take on each replica.
+    pub(crate) fn set_delete_memory(&self, bytes: u32) {
+        self.0.cost_max.set(bytes.max(DELETE_COST_MAX as u32));
     }
 
     /// The leader, as this node knows it. [`Store::health_changed`] signals changes.
@@ -152,6 +163,19 @@ impl<E: Env, S: Store> Keyspace<E, S> {
         } else if has_limits {
             command = command.limited(WORK_MAX, writable);
         }
+        // A command is revised only if it needs that, because the previous version cannot replay it.
+        let can_revise = || self.0.store.all_know_minor(MINOR_REVISED);
+        if command.has_short_range() && can_revise() {
+            return self.propose(&command.revised(self.0.cost_max.get()), deadline).await;
+        }
+        match self.propose(&command, deadline).await {
+            Err(KeyspaceError::Refused(Refusal::ChangeTooLarge)) if can_revise() => {}
+            outcome => return outcome,
+        }
+        self.propose(&command.revised(self.0.cost_max.get()), deadline + LARGE_DELETE_TIME).await
+    }
+
+    async fn propose(&self, command: &Command, deadline: Instant) -> Outcome<Answer> {
         let outcome = loop {
             match self.call(Request::Change(command.clone()), deadline).await {
                 Err(Failure { kind: FailureKind::Overloaded, .. })

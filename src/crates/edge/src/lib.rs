@@ -162,6 +162,7 @@ impl<E: Env, S: Store> Edge<E, S> {
         assert!(options.limits.is_consistent(), "contradictory limits: {:?}", options.limits);
         assert!(options.kv_limits.is_consistent(), "contradictory limits: {:?}", options.kv_limits);
         let keyspace = Keyspace::new(env.clone(), store.clone());
+        keyspace.set_delete_memory(options.etcd.delete_bytes_max());
         let inner = EdgeInner {
             watches: Hub::new(env.clone(), keyspace.clone(), options.etcd.watches, Planted::NONE),
             recent_grants: RecentGrants::default(),

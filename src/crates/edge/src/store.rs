@@ -80,7 +80,7 @@ pub trait Store: Clone + 'static {
         false
     }
     /// Whether every member is known to have a minor version, so that its commands and requests may be used.
-    /// Once true, it stays true. [`Store::health_changed`] signals the change.
+    /// Up to version 6 it then stays true. [`Store::health_changed`] signals the change.
     #[doc(hidden)]
     fn all_know_minor(&self, _minor: u16) -> bool {
         false

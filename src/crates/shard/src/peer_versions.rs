@@ -2,7 +2,7 @@
 //! link protocol they know.
 //!
 //! Every core has its own copy. A peer counts as upgraded after admission has durably recorded that, and
-//! never returns to an earlier version.
+//! never returns to an earlier version, except to [`RECORDED_MINOR_MAX`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,6 +12,9 @@ use crate::members::{Catalog, MINOR_WITH_MEMBERS};
 
 /// The minor version from which a node reads snapshots with several runs and with value files.
 pub(crate) const MINOR_WITH_RUNS: u16 = 4;
+
+/// A node may return to this minor version. The next one only adds commands that few clusters ever use.
+pub(crate) const RECORDED_MINOR_MAX: u16 = 6;
 
 /// The versions of the other nodes.
 #[derive(Clone, Debug, Default)]
@@ -37,7 +40,8 @@ impl PeerVersions {
     /// Records the minor version of an admitted peer. Returns whether this changes anything.
     pub(crate) fn note_minor(&mut self, node: NodeId, minor: u16) -> bool {
         let known = self.minors.entry(node).or_default();
-        std::mem::replace(known, minor.max(*known)) < minor
+        let minor = minor.max(RECORDED_MINOR_MAX.min(*known));
+        std::mem::replace(known, minor) != minor
     }
 
     pub(crate) fn knows(&self, peer: NodeId, minor: u16) -> bool {

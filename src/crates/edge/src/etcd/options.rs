@@ -55,6 +55,11 @@ impl EtcdOptions {
         message_bytes + ENVELOPE_BYTES <= self.request_bytes_max
     }
 
+    /// The memory that one delete may take: a quarter of the node's.
+    pub(crate) fn delete_bytes_max(&self) -> u32 {
+        self.answer_bytes_max.saturating_mul(4).try_into().unwrap_or(u32::MAX)
+    }
+
     /// The time that a request waits for the cluster. It outlasts an election.
     pub(super) fn request_timeout(&self) -> Duration {
         Duration::from_secs(5) + 2 * self.election_timeout

@@ -22,7 +22,7 @@
 //! 3 adds commands and parcels that are used only when their receivers are known to have it. Minor
 //! version 4 adds snapshots of several files, and reports of the apply lag. Minor version 5 adds
 //! extended commands, entries above 4 MiB, the order of leases, and bcrypt hashes in the access policy.
-//! Minor version 6 adds changes of members.
+//! Minor version 6 adds changes of members, and 7 the revised commands of the etcd keyspace.
 //!
 //! Pure: encodes and decodes. The consequences of a verdict are decided elsewhere.
 
@@ -37,7 +37,7 @@ use crate::members::{Catalog, MINOR_WITH_MEMBERS};
 pub const LINK_FORMAT: u32 = 1;
 
 /// The minor version of the protocol. A node sends a peer only messages that the peer's minor version knows.
-pub const LINK_MINOR: u16 = 6;
+pub const LINK_MINOR: u16 = 7;
 
 /// The size of an encoded hello.
 pub const HELLO_BYTES: usize = 64;

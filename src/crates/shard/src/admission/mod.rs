@@ -654,7 +654,9 @@ async fn record_directory<E: Env>(
         Ok(()) => {
             log_replacement(before, hello);
             if hello.minor >= 3 {
-                store.record_minor(hello.node, hello.minor.min(LINK_MINOR)).await?;
+                store
+                    .record_minor(hello.node, hello.minor.min(crate::peer_versions::RECORDED_MINOR_MAX))
+                    .await?;
             } else if hello.has_additional_groups() {
                 store.record_upgraded(hello.node).await?;
             }

@@ -12,6 +12,8 @@ use distribkv_state::mvcc::{Answer, Command, LeaseId, Query, Refusal};
 /// The minor version of the links from which nodes know extended commands, large entries,
 /// [`Question::Leases`] and [`Question::KeepHistory`].
 pub const MINOR_EXTENDED: u16 = 5;
+/// The minor version from which nodes know revised commands.
+pub const MINOR_REVISED: u16 = 7;
 /// The largest command for nodes of earlier versions.
 pub const PLAIN_ENTRY_BYTES_MAX: usize = 4 << 20;
 

@@ -1,8 +1,8 @@
 //! Commands with limits that every replica enforces when it applies them.
 
 use super::key_set::KeySet;
-use super::limits::ANSWER_BYTES_MAX;
-use super::request::{Command, LeaseId, Limited, Op, Txn};
+use super::limits::{ANSWER_BYTES_MAX, EXTENDED_ANSWER_BYTES_MAX, WORK_MAX};
+use super::request::{Command, LeaseId, Limited, Op, Returned, SortTarget, Txn};
 
 impl Command {
     /// Replaces the limits of a command. It is refused if its [work](super::WORK_MAX) exceeds `work_max`, or
@@ -28,31 +28,28 @@ impl Command {
         Self::Limited(Box::new(Limited { command, work_max, writable, answer_bytes_max, cost_max: None }))
     }
 
-    /// Gives an [extended](Self::extended) command the rules of minor version 7 of the link protocol: a Range
+    /// [Extends](Self::extended) a command, with the rules of minor version 7 of the link protocol: a Range
     /// in the order of the keys always ends at its limit, and `cost_max` replaces
     /// [`DELETE_COST_MAX`](super::DELETE_COST_MAX), towards which large values no longer count.
     #[doc(hidden)]
     #[must_use]
-    pub fn revised(mut self, cost_max: u32) -> Self {
-        if let Self::Limited(limited) = &mut self {
-            limited.cost_max = limited.answer_bytes_max.and(Some(cost_max));
-        }
-        self
+    pub fn revised(self, cost_max: u32) -> Self {
+        let Self::Limited(mut limited) = self else { return self.limited(WORK_MAX, None).revised(cost_max) };
+        limited.answer_bytes_max.get_or_insert(EXTENDED_ANSWER_BYTES_MAX);
+        limited.cost_max = Some(cost_max);
+        Self::Limited(limited)
     }
 
-    /// Whether it reads or deletes a range of keys, so that the [revised](Self::revised) rules matter.
+    /// Whether it is a Txn with a Range that the [revised](Self::revised) rules may end early.
     #[doc(hidden)]
     #[must_use]
-    pub fn has_ranges(&self) -> bool {
-        match self.inner() {
-            Self::DeleteRange(delete) => !delete.keys.end.is_empty(),
-            Self::Txn(txn) => txn.has_op(|op| match op {
-                Op::Range(range) => !range.keys.end.is_empty(),
-                Op::DeleteRange(delete) => !delete.keys.end.is_empty(),
-                Op::Put(_) | Op::Txn(_) => false,
-            }),
-            _ => false,
-        }
+    pub fn has_short_range(&self) -> bool {
+        let Self::Txn(txn) = self.inner() else { return false };
+        txn.has_op(|op| {
+            let Op::Range(range) = op else { return false };
+            let ends_at_limit = range.limit > 0 && range.sort.target == SortTarget::Key;
+            !range.keys.end.is_empty() && (ends_at_limit || range.returned == Returned::Count)
+        })
     }
 
     /// The limit of its answer.
