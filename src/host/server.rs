@@ -380,6 +380,7 @@ impl ServingCore {
         };
         let store = NodeStore::new(self.env.clone(), self.node.runner.clone(), facts);
         let store = store.with_members(self.shared.members.clone());
+        let store = store.with_scratch_dir(&self.shared.node.settings.data_dir());
         if self.node.core == CoreId(0) {
             self.env.spawn(self.shared.members.clone().maintain(self.env.clone(), store.clone()));
             self.env

@@ -1,5 +1,6 @@
 //! Connects the edge of a core to its runner: an implementation of [`Store`].
 
+use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -44,12 +45,19 @@ pub struct NodeStore<E: Env> {
     runner: Runner<E>,
     facts: Rc<NodeFacts>,
     members: Members,
+    scratch_dir: Option<Rc<Path>>,
 }
 
 impl<E: Env> Clone for NodeStore<E> {
     fn clone(&self) -> Self {
         let (facts, members) = (Rc::clone(&self.facts), self.members.clone());
-        Self { env: self.env.clone(), runner: self.runner.clone(), facts, members }
+        Self {
+            env: self.env.clone(),
+            runner: self.runner.clone(),
+            facts,
+            members,
+            scratch_dir: self.scratch_dir.clone(),
+        }
     }
 }
 
@@ -57,11 +65,15 @@ impl<E: Env> NodeStore<E> {
     /// The store of the core with this runner.
     #[must_use]
     pub fn new(env: E, runner: Runner<E>, facts: NodeFacts) -> Self {
-        Self { env, runner, facts: Rc::new(facts), members: Members::default() }
+        Self { env, runner, facts: Rc::new(facts), members: Members::default(), scratch_dir: None }
     }
 
     pub(super) fn with_members(self, members: Members) -> Self {
         Self { members, ..self }
+    }
+
+    pub(super) fn with_scratch_dir(self, dir: &Path) -> Self {
+        Self { scratch_dir: Some(dir.into()), ..self }
     }
 
     fn has_leader(&self, group: ShardId) -> bool {
@@ -161,6 +173,14 @@ impl<E: Env> Store for NodeStore<E> {
 
     fn linked_without_minor(&self, minor: u16) -> Option<NodeId> {
         self.runner.linked_without_minor(minor)
+    }
+
+    fn scratch_dir(&self) -> Option<&Path> {
+        self.scratch_dir.as_deref()
+    }
+
+    fn disk_watermark(&self) -> u64 {
+        self.runner.disk_watermark()
     }
 
     fn planted(&self) -> Planted {

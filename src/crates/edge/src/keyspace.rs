@@ -16,9 +16,7 @@ use distribkv_env::{Env, Instant};
 use distribkv_shard::ShardLeader;
 use distribkv_shard::route::call::{self, Consistency, Failure, FailureKind};
 pub use distribkv_shard::route::ordered::LeaseTime;
-use distribkv_shard::route::ordered::{
-    self, After, Body, HISTORY_KEPT_FOR, MINOR_EXTENDED, MINOR_REVISED, Question, Request,
-};
+use distribkv_shard::route::ordered::{self, After, Body, MINOR_EXTENDED, MINOR_REVISED, Question, Request};
 use distribkv_state::mvcc::{
     Answer, Command, DELETE_COST_MAX, EXTENDED_ANSWER_BYTES_MAX, Events, EventsQuery, KeySet, LeaseId, Query,
     Refusal, WORK_MAX,
@@ -215,6 +213,8 @@ impl<E: Env, S: Store> Keyspace<E, S> {
         }
         let after = match consistency {
             Consistency::Linearizable => After::AppliedBy(self.read_index(wait_until).await?, wait_until),
+            // A replica that lags behind this core's changes would delay every page.
+            Consistency::Stale if continues_pin(&query) => After::AppliedOrTimeout(Index(0)),
             Consistency::Stale => After::AppliedOrTimeout(self.0.changed.get()),
         };
         let answering = self.call(Request::Read { query, after }, deadline);
@@ -251,16 +251,10 @@ impl<E: Env, S: Store> Keyspace<E, S> {
         })
     }
 
-    /// Keeps automatic compactions from passing a revision, until the future is dropped.
-    pub(crate) async fn keep_history<T>(&self, revision: Revision) -> T {
-        loop {
-            let next = self.0.env.now() + HISTORY_KEPT_FOR / 5;
-            if self.is_extended() {
-                // The next round repeats a failed question.
-                drop(self.call(Request::Leader(Question::KeepHistory(revision)), next).await);
-            }
-            self.0.env.sleep(next.since(self.0.env.now())).await;
-        }
+    /// Waits until the local replica has applied the changes that this core has answered.
+    pub(crate) async fn catch_up(&self, deadline: Instant) -> Outcome<Answer> {
+        let request = Request::Read { query: Query::Summary, after: After::Applied(self.0.changed.get()) };
+        served(self.call(request, deadline).await)?.try_map(read_answer)
     }
 
     /// Makes a node the leader.
@@ -306,6 +300,11 @@ impl<E: Env, S: Store> Keyspace<E, S> {
             }
         }
     }
+}
+
+/// Whether a query reads a revision that an earlier one has found in the local replica.
+fn continues_pin(query: &Query) -> bool {
+    matches!(query, Query::Pinned(pin, _) if pin.is_used())
 }
 
 fn served(outcome: Result<call::Answered, Failure>) -> Outcome<Body> {

@@ -10,6 +10,7 @@
 //!   [`Overloaded`](distribkv_shard::route::call::FailureKind::Overloaded).
 
 use std::future::Future;
+use std::path::Path;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -64,6 +65,18 @@ pub trait Store: Clone + 'static {
     fn linked_without_minor(&self, _minor: u16) -> Option<NodeId> {
         None
     }
+    /// A directory for temporary files, on the disk of the data.
+    #[doc(hidden)]
+    fn scratch_dir(&self) -> Option<&Path> {
+        None
+    }
+
+    /// The free space below which the node refuses writes.
+    #[doc(hidden)]
+    fn disk_watermark(&self) -> u64 {
+        0
+    }
+
     /// The deliberate bug.
     #[doc(hidden)]
     fn planted(&self) -> Planted {

@@ -9,6 +9,7 @@ use distribkv_env::{Env, Instant};
 use distribkv_shard::route::call::{Consistency, FailureKind};
 use distribkv_shard::route::ordered::PLAIN_ENTRY_BYTES_MAX;
 use distribkv_state::auth::{Denied, Rights};
+use distribkv_state::engine::Pin;
 use distribkv_state::mvcc::{Answer, Command, Query};
 use futures_lite::future::or;
 use prost::Message;
@@ -58,6 +59,21 @@ pub(super) struct Response {
 impl Response {
     pub(super) fn of(message: &impl Message) -> Result<Self, Status> {
         Ok(Self { frame: encode(message)?, reserved: None })
+    }
+}
+
+/// The result of a unary call.
+pub(super) trait Finish {
+    /// Sends it, and ends the call.
+    async fn finish<E: Env, S: Store>(self, call: &Call<'_, E, S>, reply: Reply);
+}
+
+impl Finish for Response {
+    async fn finish<E: Env, S: Store>(self, call: &Call<'_, E, S>, reply: Reply) {
+        if let Some(blocked) = reply.finish(&self.frame) {
+            let _reserved = self.reserved.unwrap_or_else(|| call.budget.force_reserve(self.frame.len()));
+            Box::pin(blocked.send(call.edge, call.due_late(), self.frame)).await;
+        }
     }
 }
 
@@ -186,6 +202,14 @@ impl<E: Env, S: Store> Call<'_, E, S> {
 
     /// Runs a command that has passed its `check`, if the caller has the permissions.
     pub(super) async fn change(&self, command: Command) -> Result<Served<Answer>, Status> {
+        self.try_change(command).await?.map_err(|error| self.status_of(&error))
+    }
+
+    /// Like [`Self::change`], with the error of the keyspace as it is.
+    pub(super) async fn try_change(
+        &self,
+        command: Command,
+    ) -> Result<Result<Served<Answer>, KeyspaceError>, Status> {
         if !self.is_always_confirmed() {
             self.confirm().await?;
         }
@@ -198,8 +222,23 @@ impl<E: Env, S: Store> Call<'_, E, S> {
             Box::pin(admitted).await.map_err(|error| self.status_of(&error))?;
         }
         let _memory = auth_leases::reserve(self, writable.as_ref())?;
-        let outcome = self.edge.keyspace().change_within(command, writable, self.due()).await;
-        outcome.map_err(|error| self.status_of(&error))
+        Ok(self.edge.keyspace().change_within(command, writable, self.due()).await)
+    }
+
+    /// A new pin for the reads of this call.
+    pub(super) fn pin(&self) -> Pin {
+        Pin::new(self.edge.env().now().0)
+    }
+
+    /// Runs an authorized query. The timeout of requests limits its wait for the cluster, but not its work.
+    pub(super) fn read_long(
+        &self,
+        query: Query,
+        consistency: Consistency,
+    ) -> impl Future<Output = Result<Served<Answer>, KeyspaceError>> {
+        let due = self.due();
+        let is_short = matches!(&query, Query::Range { range, .. } if range.keys.end.is_empty());
+        self.edge.keyspace().read_long(query, consistency, due, if is_short { due } else { self.due_late() })
     }
 
     /// Runs a query that has passed its `check`.
@@ -268,7 +307,7 @@ impl<E: Env, S: Store> Call<'_, E, S> {
     }
 
     /// Serves a unary call. `handler` enforces its own deadline, and is dropped if the client cancels.
-    pub(super) async fn unary<F: Future<Output = Result<Response, Status>>>(
+    pub(super) async fn unary<R: Finish, F: Future<Output = Result<R, Status>>>(
         &self,
         mut messages: Messages,
         mut reply: Reply,
@@ -287,12 +326,7 @@ impl<E: Env, S: Store> Call<'_, E, S> {
             handler(message).await
         });
         match guard(edge.env(), None, |context| reply.poll_gone(context), answering).await {
-            Guarded::Done(Ok(Response { frame, reserved })) => {
-                if let Some(blocked) = reply.finish(&frame) {
-                    let _reserved = reserved.unwrap_or_else(|| self.budget.force_reserve(frame.len()));
-                    Box::pin(blocked.send(edge, self.due_late(), frame)).await;
-                }
-            }
+            Guarded::Done(Ok(response)) => response.finish(self, reply).await,
             Guarded::Done(Err(status)) => reply.fail(edge, &status),
             Guarded::TimedOut | Guarded::Gone => {}
         }

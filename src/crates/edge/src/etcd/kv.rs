@@ -4,9 +4,10 @@ use bytes::Bytes;
 use distribkv_client::wire::etcdserverpb::{ResponseHeader, response_op};
 use distribkv_env::Env;
 use distribkv_env::stages::Stage;
-use distribkv_state::mvcc::{Answer, Refusal};
+use distribkv_state::mvcc::{Answer, Command, Query, Refusal, Sort};
 
 use super::call::{Call, Response, encode};
+use super::lists::{self, KvResponse};
 use super::method::KvCall;
 use super::request::{self, KvRequest};
 use super::{convert, error, large_reads};
@@ -22,19 +23,31 @@ pub(super) async fn answer<E: Env, S: Store>(
     call: &Call<'_, E, S>,
     method: KvCall,
     message: RawMessage,
-) -> Result<Response, Status> {
+) -> Result<KvResponse, Status> {
     let (env, stages) = (call.edge.env(), call.edge.store().stages());
     let (request, _reserved) =
         stages.sample(Stage::Decode, || env.now(), || request::decode(method, message, call.options()))?;
     let (served, reserved) = match request {
         KvRequest::Change(command) => {
-            let served = call.change(command).await?;
+            let deleted = if let Command::DeleteRange(it) = &command { Some(it.keys.clone()) } else { None };
+            let served = match (call.try_change(command).await?, deleted) {
+                (Err(KeyspaceError::Refused(Refusal::AnswerTooLarge { .. })), Some(keys)) => {
+                    return Box::pin(lists::delete(call, keys)).await;
+                }
+                (outcome, _) => outcome.map_err(|error| call.status_of(&error))?,
+            };
             let reserved = large_reads::reserve_for_change(call, served.value.weight())?;
             (served, reserved)
         }
         KvRequest::Read(query, consistency) => {
             call.authorize_query(&query, consistency).await?;
-            match call.edge.keyspace().read(query.clone(), consistency, call.due()).await {
+            if let Query::Range { range, .. } = &query
+                && !range.keys.end.is_empty()
+                && range.sort == Sort::default()
+            {
+                return Box::pin(lists::range(call, range.clone(), consistency)).await;
+            }
+            match call.read_long(query.clone(), consistency).await {
                 Ok(served) => (served, None),
                 Err(KeyspaceError::Refused(Refusal::AnswerTooLarge { bytes })) => {
                     let (served, reserved) =
@@ -55,7 +68,7 @@ pub(super) async fn answer<E: Env, S: Store>(
         reserved => (stages.sample(Stage::Encode, || env.now(), encoding)?, reserved),
     };
     reserved.iter_mut().for_each(|reserved| reserved.shrink_to(frame.len()));
-    Ok(Response { frame, reserved })
+    Ok(KvResponse::Whole(Response { frame, reserved }))
 }
 
 fn encode_answer(answer: Answer, header: Option<ResponseHeader>) -> Result<Bytes, Status> {

@@ -1,6 +1,7 @@
 //! Answers that need a reservation of memory.
 //!
-//! The size of an answer is unknown before the read. So the first attempt has a small limit. If the answer
+//! The size of an answer is unknown before the read, and only a [list](super::lists) can be read in pages.
+//! So the first attempt of any other has a small limit. If the answer
 //! exceeds it, memory is reserved and the read is repeated with a higher limit.
 //!
 //! The memory comes from the spare half of the connection's bytes in flight, or else from a
@@ -43,7 +44,6 @@ pub(super) async fn repeat<E: Env, S: Store>(
 ) -> Result<(Served<Answer>, Reservation), Status> {
     let limit_max = call.options().answer_bytes_max;
     let mut limit = SHORT_ANSWER_BYTES;
-    let due = call.due_late();
     while limit < limit_max {
         let expected = usize::try_from(estimate.saturating_add(estimate / 4)).unwrap_or(usize::MAX);
         let wanted = expected.max(limit * GROWTH).min(limit_max);
@@ -61,7 +61,7 @@ pub(super) async fn repeat<E: Env, S: Store>(
         if let Query::Range { bytes_max, .. } | Query::Txn { bytes_max, .. } = &mut query {
             *bytes_max = limit;
         }
-        match call.edge.keyspace().read(query.clone(), consistency, due).await {
+        match call.read_long(query.clone(), consistency).await {
             Ok(served) => {
                 reserved.shrink_to(served.value.weight() * MEMORY_PER_WEIGHT);
                 return Ok((served, reserved));

@@ -31,6 +31,7 @@ pub(super) mod call;
 mod large_reads;
 mod kv;
 mod pages;
+mod lists;
 mod range_stream;
 pub(super) mod quota;
 mod lease;
@@ -93,7 +94,7 @@ pub(super) async fn serve<E: Env, S: Store>(
         EtcdMethod::Downgrade => {
             let advice = "distribKV has no downgrade: run `kvserver restore` of the older version on a \
                           backup that this older version made";
-            let refuse = |_| std::future::ready(Err(Status::unimplemented(advice)));
+            let refuse = |_| std::future::ready(Err::<call::Response, _>(Status::unimplemented(advice)));
             Box::pin(call.unary(messages, reply, refuse)).await;
         }
     }

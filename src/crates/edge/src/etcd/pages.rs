@@ -1,12 +1,9 @@
-//! Reads a range of keys at one revision, in pages of bounded size.
-//!
-//! A page has a limit of keys, which follows the sizes in the previous page. If it still exceeds its memory,
-//! it is read again with fewer keys.
+//! Reads a range of keys at one pinned revision, in pages of bounded size.
 
-use distribkv_base::ids::Revision;
 use distribkv_env::Env;
 use distribkv_shard::route::call::Consistency;
-use distribkv_state::mvcc::{Answer, KeyValue, OpResult, Query, Range, Ranged, Refusal};
+use distribkv_state::engine::Pin;
+use distribkv_state::mvcc::{Answer, ITEM_BYTES, OpResult, PinnedRead, Range, Ranged, Refusal};
 
 use super::call::Call;
 use super::{error, large_reads};
@@ -17,23 +14,29 @@ use crate::memory::MEMORY_PER_WEIGHT;
 use crate::store::Store;
 
 /// The largest page with several keys.
-const PAGE_BYTES_MAX: usize = 2 << 20;
-const FIRST_PAGE_KEYS: u64 = 64;
-/// The most that the limit of keys changes from one attempt to the next.
-const LIMIT_FACTOR: u64 = 8;
+pub(super) const PAGE_BYTES_MAX: usize = 1 << 20;
 
-/// A Range in key order that is in progress.
+/// A Range in key order that is in progress. A clone reads the same pages again.
+#[derive(Clone)]
 pub(super) struct Pages {
     /// The keys that are not read yet.
     rest: Range,
+    pin: Pin,
     consistency: Consistency,
-    page_keys: u64,
+    /// The keys of the range before `rest`.
+    count: u64,
     is_complete: bool,
 }
 
+/// Waits for the memory of one page. A call holds it for all its pages, so that it never waits while it has
+/// a part of its answer.
+pub(super) async fn reserve<E: Env, S: Store>(call: &Call<'_, E, S>) -> Result<Reservation, Status> {
+    large_reads::reserve(call, PAGE_BYTES_MAX * MEMORY_PER_WEIGHT).await
+}
+
 impl Pages {
-    pub(super) fn new(range: Range, consistency: Consistency) -> Self {
-        Self { rest: range, consistency, page_keys: FIRST_PAGE_KEYS, is_complete: false }
+    pub(super) fn new(range: Range, consistency: Consistency, pin: Pin) -> Self {
+        Self { rest: range, pin, consistency, count: 0, is_complete: false }
     }
 
     /// Whether the last page was returned.
@@ -41,56 +44,46 @@ impl Pages {
         self.is_complete
     }
 
-    /// Reads the next page. Its count includes the later ones.
+    /// Reads the next page. The count of the last one is that of the whole range. A single larger key comes
+    /// with memory of its own.
     pub(super) async fn next<E: Env, S: Store>(
         &mut self,
         call: &Call<'_, E, S>,
-    ) -> Result<(Served<Ranged>, Reservation), Status> {
-        let limit = if self.rest.limit == 0 { self.page_keys } else { self.page_keys.min(self.rest.limit) };
-        let query =
-            |limit, bytes_max| Query::Range { range: Range { limit, ..self.rest.clone() }, bytes_max };
-        let (Served { revision, term, value }, reserved) =
-            read_some(call, limit, query, self.consistency).await?;
-        let weight = value.weight() as u64;
+    ) -> Result<(Served<Ranged>, Option<Reservation>), Status> {
+        let (mut bytes_max, mut memory) = (PAGE_BYTES_MAX, None);
+        loop {
+            match self.next_within(call, bytes_max).await? {
+                Ok(page) => return Ok((page, memory)),
+                Err(needed) => (bytes_max, memory) = (needed, Some(call.budget.force_reserve(needed))),
+            }
+        }
+    }
+
+    /// Reads a page of at most this size, or returns the size that its first key needs.
+    pub(super) async fn next_within<E: Env, S: Store>(
+        &mut self,
+        call: &Call<'_, E, S>,
+        bytes_max: usize,
+    ) -> Result<Result<Served<Ranged>, usize>, Status> {
+        let query = PinnedRead::Page { range: self.rest.clone(), bytes_max }.with(&self.pin);
+        let Served { revision, term, value } = match call.read_long(query, self.consistency).await {
+            Ok(served) => served,
+            Err(KeyspaceError::Refused(Refusal::AnswerTooLarge { bytes })) => {
+                return Ok(Err(bytes as usize + ITEM_BYTES));
+            }
+            Err(error) => return Err(call.status_of(&error)),
+        };
         let Answer::Op(OpResult::Range(page)) = value else { return Err(error::mismatch()) };
         let keys = page.kvs.len() as u64;
         self.is_complete = !page.has_more || keys == self.rest.limit;
-        self.page_keys = (keys * (PAGE_BYTES_MAX / 2) as u64 / weight).min(keys * LIMIT_FACTOR).max(1);
-        page.kvs.last().inspect(|last| self.continue_after(last, keys, revision));
-        Ok((Served { revision, term, value: page }, reserved))
-    }
-
-    fn continue_after(&mut self, last: &KeyValue, keys: u64, newest: Revision) {
-        self.rest.keys.key = [&last.key[..], &[0]].concat().into();
-        self.rest.limit = self.rest.limit.saturating_sub(keys);
-        self.rest.revision.get_or_insert(newest);
-        // The local replica has that revision.
-        self.consistency = Consistency::Stale;
-    }
-}
-
-/// Runs a query for at most `keys` keys, and for fewer if the answer exceeds the size of a page. `query_of`
-/// gets the number of keys and the limit of bytes.
-pub(super) async fn read_some<E: Env, S: Store>(
-    call: &Call<'_, E, S>,
-    mut keys: u64,
-    query_of: impl Fn(u64, usize) -> Query,
-    consistency: Consistency,
-) -> Result<(Served<Answer>, Reservation), Status> {
-    let mut reserved = large_reads::reserve(call, PAGE_BYTES_MAX * MEMORY_PER_WEIGHT).await?;
-    loop {
-        let due = if consistency == Consistency::Stale { call.due_late() } else { call.due() };
-        match call.edge.keyspace().read(query_of(keys, PAGE_BYTES_MAX), consistency, due).await {
-            Ok(served) => {
-                reserved.shrink_to(served.value.weight() * MEMORY_PER_WEIGHT);
-                return Ok((served, reserved));
-            }
-            Err(KeyspaceError::Refused(Refusal::AnswerTooLarge { bytes })) if keys == 1 => {
-                drop(reserved);
-                return large_reads::repeat(call, query_of(1, 0), consistency, bytes).await;
-            }
-            Err(KeyspaceError::Refused(Refusal::AnswerTooLarge { .. })) => keys = keys.div_ceil(LIMIT_FACTOR),
-            Err(error) => return Err(call.status_of(&error)),
+        self.count += page.count;
+        if let Some(last) = page.kvs.last().filter(|_| !self.is_complete) {
+            self.rest.keys.key = [&last.key[..], &[0]].concat().into();
+            self.rest.limit = self.rest.limit.saturating_sub(keys);
+            self.rest.revision.get_or_insert(revision);
+            // The local replica has that revision.
+            self.consistency = Consistency::Stale;
         }
+        Ok(Ok(Served { revision, term, value: Ranged { count: self.count, ..page } }))
     }
 }

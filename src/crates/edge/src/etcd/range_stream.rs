@@ -6,7 +6,7 @@ use distribkv_state::mvcc::{Query, Range, RevisionBounds, Sort};
 
 use super::call::{Call, encode};
 use super::convert::{key_value, signed};
-use super::pages::Pages;
+use super::pages::{self, Pages};
 use super::request;
 use crate::grpc::message::RawMessage;
 use crate::grpc::reply::{Answers, SendError};
@@ -24,11 +24,12 @@ pub(super) async fn send<E: Env, S: Store>(
     check_supported(&range)?;
     let query = Query::Range { range: range.clone(), bytes_max: 0 };
     answers.unless_gone(call.authorize_query(&query, consistency)).await?;
-    let (mut pages, mut totals) = (Pages::new(range, consistency), None);
+    let (mut pages, mut first_header) = (Pages::new(range, consistency, call.pin()), None);
+    let _page_memory = answers.unless_gone(pages::reserve(call)).await?;
     while !pages.is_complete() {
         call.authorize(|rights| rights.query(&query))?;
         let (served, _memory) = answers.unless_gone(pages.next(call)).await?;
-        let (header, count) = *totals.get_or_insert((call.header(&served), signed(served.value.count)));
+        let (header, count) = (*first_header.get_or_insert(call.header(&served)), signed(served.value.count));
         let kvs = served.value.kvs.into_iter().map(key_value).collect();
         let part = match pages.is_complete() {
             true => pb::RangeResponse { header, kvs, more: served.value.has_more, count },

@@ -1,14 +1,11 @@
 //! `Maintenance/Snapshot`: the keyspace at one revision as a [snapshot of etcd](crate::etcd_snapshot).
 //!
-//! etcd orders its keys by revision, and the file begins with its length. So a scan first notes the revision
-//! and the size of each key, which gives the layout. Then the values are read in that order, and sent. If the
-//! notes exceed their memory, they cover a window of revisions, and each window needs scans of its own.
-//!
-//! Nothing is written to disk. Automatic compactions stop at the revision; a client's compaction beyond it
-//! ends the call.
+//! etcd orders its keys by revision, and the file begins with its length. So one scan passes all
+//! keys to a [`Sorter`], without their large values. A first pass over the sorted keys gives the layout. A
+//! second one loads the values and sends the file. The revision is pinned meanwhile.
 
-use std::collections::BTreeSet;
-use std::rc::Rc;
+use std::io;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use distribkv_base::ids::Revision;
@@ -16,19 +13,21 @@ use distribkv_client::wire::etcdserverpb as pb;
 use distribkv_env::Env;
 use distribkv_shard::route::call::Consistency;
 use distribkv_state::auth::Policy;
+use distribkv_state::engine::Pin;
 use distribkv_state::mvcc::{
-    Answer, EventKind, EventsQuery, KeyRange, LeaseId, Op, OpResult, Position, Query, Range, Txn,
+    Answer, EventKind, EventsQuery, KeyRange, LeaseId, PinnedRead, Position, value_length,
 };
-use futures_lite::future::{or, yield_now};
+use futures_lite::future::yield_now;
 use prost::Message as _;
 
 use super::auth_error::of_access;
 use super::call::{Call, encode};
-use super::convert::key_value;
 use super::options::CLUSTER_VERSION;
-use super::pages::{Pages, read_some};
+use super::pages::PAGE_BYTES_MAX;
 use super::{error, large_reads};
 use crate::access::{AccessError, Freshness, PolicyStore};
+use crate::etcd_snapshot::record::Record;
+use crate::etcd_snapshot::sorter::{Place, Sorter};
 use crate::etcd_snapshot::{Plan, SnapshotWriter};
 use crate::grpc::message::RawMessage;
 use crate::grpc::reply::{Answers, SendError};
@@ -39,28 +38,20 @@ const LOG_TARGET: &str = "distribkv::edge::etcd::snapshot";
 
 /// The most bytes of the file in one message.
 const BLOB_BYTES: usize = 256 << 10;
-/// The most keys or leases between two turns of the executor, and the most bytes of such keys.
-const BATCH_KEYS_MAX: usize = 128;
-const BATCH_BYTES_MAX: usize = 1 << 20;
-/// The memory of a [`Note`] without its key.
-const NOTE_BYTES: usize = 96;
-
-/// A key with its revision, and the length of its message. `None`: the newest revision has deleted it.
-type Note = (Revision, Box<[u8]>, Option<usize>);
-
-/// The first keys after a position, in the order of their revisions.
-#[derive(Default)]
-struct Window {
-    notes: BTreeSet<Note>,
-    bytes: usize,
-    /// The first key that did not fit.
-    end: Option<Note>,
-}
+/// The most keys or leases between two turns of the executor.
+const BATCH_KEYS_MAX: usize = 512;
+/// The most memory of the sorter, unless a quarter of the largest answer is less.
+const SORTED_BYTES_MAX: usize = 64 << 20;
+/// The scratch file leaves this multiple of the sorter's memory free beside the node's reserve.
+const FREE_FACTOR: u64 = 4;
+/// The pause between two batches of the layout. Unlike a yield, it lets the executor poll for IO.
+const PAUSE: std::time::Duration = std::time::Duration::from_micros(20);
 
 struct Export<'a, E: Env, S: Store> {
     call: &'a Call<'a, E, S>,
     answers: &'a mut Answers<E>,
     header: Option<pb::ResponseHeader>,
+    pin: Pin,
     revision: Revision,
     /// The bytes of the file that are not sent yet. `None` until they are known.
     remaining: Option<u64>,
@@ -78,14 +69,14 @@ pub(super) async fn send<E: Env, S: Store>(
     let _memory = answers.unless_gone(large_reads::reserve_for_list(call)).await?;
     // Without a quorum, the local replica is all that can be saved.
     let consistency = if call.has_leader() { Consistency::Linearizable } else { Consistency::Stale };
-    let served = call.edge.keyspace().read(Query::Grants, consistency, call.due()).await;
+    let pin = call.pin();
+    let served = call.edge.keyspace().read(PinnedRead::Grants.with(&pin), consistency, call.due()).await;
     let served = served.map_err(|error| call.status_of(&error))?;
     let (header, revision) = (call.header(&served), served.revision);
     let Answer::Grants(mut leases) = served.value else { return Err(error::mismatch().into()) };
     let negative = leases.partition_point(|(lease, _)| lease.0 < 0);
     leases.rotate_left(negative);
-    let mut export = Export { call, answers, header, revision, remaining: None };
-    or(call.edge.keyspace().keep_history(revision), export.run(&leases)).await
+    Export { call, answers, header, pin, revision, remaining: None }.run(&leases).await
 }
 
 /// The newest policy, or the node's own one without a quorum.
@@ -110,48 +101,105 @@ async fn current_policy<E: Env, S: Store>(call: &Call<'_, E, S>) -> Result<Polic
 impl<E: Env, S: Store> Export<'_, E, S> {
     async fn run(&mut self, leases: &[(LeaseId, u64)]) -> Result<(), SendError> {
         let policy = current_policy(self.call).await?;
-        let first = Rc::new(self.scan(None).await?);
+        let mut first = self.scan(Place::default()).await?;
         let plan = self.write(None, &first, leases, &policy).await?;
         self.remaining = Some(plan.file_bytes());
         let written = self.write(Some(plan), &first, leases, &policy).await?;
-        self.release(first).await;
+        first.truncate(0).await;
         if written == plan { Ok(()) } else { Err(error::mismatch().into()) }
     }
 
-    /// Notes the keys from `start` on, as far as they fit into a quarter of the largest answer.
-    async fn scan(&mut self, start: Option<&Note>) -> Result<Window, SendError> {
-        let range = Range { keys: KeyRange::all(), revision: Some(self.revision), ..Range::default() };
-        let (mut pages, mut window) = (Pages::new(range, Consistency::Stale), Window::default());
-        let mut add = |note: Note| {
-            if start.is_none_or(|start| *start <= note) {
-                window.add(note, self.call.options().answer_bytes_max / 4);
+    async fn read(&mut self, read: PinnedRead) -> Result<Answer, SendError> {
+        let (call, query) = (self.call, read.with(&self.pin));
+        let reading =
+            async { call.read_long(query, Consistency::Stale).await.map_err(|it| call.status_of(&it)) };
+        Ok(self.answers.unless_gone(reading).await?.value)
+    }
+
+    /// Sorts the keys from a place on. These are all of them, unless the disk is full.
+    async fn scan(&mut self, first: Place) -> Result<Sorter<E>, SendError> {
+        let mut sorter = Sorter::new(self.call.edge.env().clone(), first);
+        let (mut start, mut number) = (KeyRange::all().key, 0);
+        loop {
+            let answer = self.read(PinnedRead::Stored { start, bytes_max: PAGE_BYTES_MAX }).await?;
+            let Answer::Stored(keys) = answer else { return Err(error::mismatch().into()) };
+            let Some((last, _)) = keys.last() else { break };
+            start = [&last.key[..], &[0]].concat().into();
+            for (kv, reference) in keys {
+                number += 1;
+                sorter.add((kv.mod_revision, number), || Record::encode_key(kv, reference));
             }
-        };
-        while !pages.is_complete() {
-            let (page, _memory) = self.answers.unless_gone(pages.next(self.call)).await?;
-            for kv in page.value.kvs {
-                add((kv.mod_revision, kv.key[..].into(), Some(key_value(kv).encoded_len())));
-            }
+            self.make_room(&mut sorter).await;
         }
-        self.answers.unless_gone(note_deletes(self.call, self.revision, add)).await?;
-        Ok(window)
+        self.scan_deletes(&mut sorter, number).await?;
+        sorter.sort().await;
+        Ok(sorter)
+    }
+
+    /// Adds the keys that the revision has deleted, with the numbers after `number`.
+    async fn scan_deletes(&mut self, sorter: &mut Sorter<E>, mut number: u64) -> Result<(), SendError> {
+        let mut from = Position { revision: self.revision, sub: 0 };
+        while from.revision == self.revision {
+            let (keys, bytes_max) = (KeyRange::all(), PAGE_BYTES_MAX);
+            let query = EventsQuery { from, keys, wants_previous: false, is_live: false, bytes_max };
+            let keys = Arc::new([&query.keys].into_iter().collect());
+            let page = match self.read(PinnedRead::Events { query, keys }).await? {
+                Answer::Events(page) if page.next > from => page,
+                _ => return Err(error::mismatch().into()),
+            };
+            for event in page.events {
+                if event.kind == EventKind::Delete && event.kv.mod_revision == self.revision {
+                    number += 1;
+                    sorter.add((self.revision, number), || Record::encode_deleted(&event.kv.key));
+                }
+            }
+            self.make_room(sorter).await;
+            from = page.next;
+        }
+        Ok(())
+    }
+
+    /// Keeps the sorter within its memory.
+    async fn make_room(&self, sorter: &mut Sorter<E>) {
+        if sorter.memory_bytes() <= SORTED_BYTES_MAX.min(self.call.options().answer_bytes_max / 4) {
+            return;
+        }
+        sorter.sort().await;
+        if let Err(source) = self.spill(sorter).await {
+            if sorter.end().is_none() {
+                tracing::warn!(
+                    target: LOG_TARGET, %source, "cannot sort a snapshot on disk, it needs another scan"
+                );
+            }
+            sorter.halve().await;
+        }
+    }
+
+    async fn spill(&self, sorter: &mut Sorter<E>) -> io::Result<()> {
+        let (env, store) = (self.call.edge.env(), self.call.edge.store());
+        let dir = store.scratch_dir().ok_or(io::ErrorKind::Unsupported)?;
+        let needed = store.disk_watermark().saturating_add(FREE_FACTOR * sorter.memory_bytes() as u64);
+        if env.free_bytes(dir).await? < needed {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        sorter.spill(dir).await
     }
 
     /// Sends the file with this plan, or only makes the plan.
     async fn write(
         &mut self,
         plan: Option<Plan>,
-        first: &Rc<Window>,
+        first: &Sorter<E>,
         leases: &[(LeaseId, u64)],
         policy: &Policy,
     ) -> Result<Plan, SendError> {
-        let (mut writer, mut window) = (SnapshotWriter::new(plan), Rc::clone(first));
-        loop {
-            self.write_keys(&mut writer, &window).await?;
-            let end = window.end.clone();
-            self.release(window).await;
-            let Some(end) = end else { break };
-            window = Rc::new(self.scan(Some(&end)).await?);
+        let (mut writer, mut next) = (SnapshotWriter::new(plan), first.end());
+        self.write_keys(&mut writer, first).await?;
+        while let Some(start) = next {
+            let mut sorter = self.scan(start).await?;
+            self.write_keys(&mut writer, &sorter).await?;
+            next = sorter.end();
+            sorter.truncate(0).await;
         }
         writer.end_keys(self.revision);
         for batch in leases.chunks(BATCH_KEYS_MAX) {
@@ -162,31 +210,49 @@ impl<E: Env, S: Store> Export<'_, E, S> {
         self.send(Some(rest)).await.map(|()| plan)
     }
 
-    async fn write_keys(&mut self, writer: &mut SnapshotWriter, window: &Window) -> Result<(), SendError> {
-        let (mut notes, mut batch, mut bytes) = (window.notes.iter(), Vec::new(), 0);
+    async fn write_keys(&mut self, writer: &mut SnapshotWriter, sorter: &Sorter<E>) -> Result<(), SendError> {
+        let unreadable = |source| Status::internal(format!("cannot read the sorted keys: {source}"));
+        let mut merged = sorter.merge().await.map_err(unreadable)?;
         loop {
+            let (mut batch, mut bytes) = (Vec::new(), 0);
             while batch.len() < BATCH_KEYS_MAX
-                && bytes < BATCH_BYTES_MAX
-                && let Some(note) = notes.next()
+                && bytes < PAGE_BYTES_MAX
+                && let Some((modified, record)) = merged.next().await.map_err(unreadable)?
             {
-                bytes += note.2.unwrap_or(note.1.len());
-                batch.push(note);
+                bytes += record.len();
+                let record = Record::decode(record);
+                bytes += record.reference().as_ref().map_or(0, value_length);
+                batch.push((modified, record));
             }
             if batch.is_empty() {
                 return Ok(());
             }
-            let messages = match self.remaining {
-                Some(_) => self.answers.unless_gone(messages_of(self.call, self.revision, &batch)).await?,
-                None => batch.iter().map(|(.., length)| length.map(|it| vec![0; it].into())).collect(),
-            };
-            for ((modified, key, length), message) in batch.drain(..messages.len()).zip(messages) {
-                bytes -= length.unwrap_or(key.len());
-                match length {
-                    Some(_) => writer.push_key(*modified, message.ok_or_else(error::mismatch)?),
-                    None => writer.push_delete(*modified, key),
+            let mut values = self.values_of(&batch).await?.into_iter();
+            for (modified, record) in batch {
+                match record {
+                    Record::Whole(message) => writer.push_key(modified, message),
+                    Record::Separate(_, mut message) => {
+                        message.value = values.next().ok_or_else(error::mismatch)?;
+                        writer.push_key(modified, message.encode_to_vec().into());
+                    }
+                    Record::Deleted(key) => writer.push_delete(modified, &key),
                 }
             }
             self.send(writer.take_output(BLOB_BYTES)).await?;
+        }
+    }
+
+    /// The separate values of a batch. The layout needs only their lengths.
+    async fn values_of(&mut self, batch: &[(Revision, Record)]) -> Result<Vec<Bytes>, SendError> {
+        let references: Vec<_> = batch.iter().filter_map(|(_, record)| record.reference()).collect();
+        if self.remaining.is_none() || references.is_empty() {
+            self.call.edge.env().sleep(PAUSE).await;
+            let zeros = Bytes::from(vec![0; references.iter().map(value_length).max().unwrap_or(0)]);
+            return Ok(references.iter().map(|reference| zeros.slice(..value_length(reference))).collect());
+        }
+        match self.read(PinnedRead::Values(references)).await? {
+            Answer::Values(values) => Ok(values),
+            _ => Err(error::mismatch().into()),
         }
     }
 
@@ -204,96 +270,5 @@ impl<E: Env, S: Store> Export<'_, E, S> {
         }
         yield_now().await;
         Ok(())
-    }
-
-    /// Frees the notes of a window on another thread, because there may be millions.
-    async fn release(&self, window: Rc<Window>) {
-        if let Some(window) = Rc::into_inner(window) {
-            self.call.edge.env().offload(move || drop(window)).await;
-        }
-    }
-}
-
-impl Window {
-    fn add(&mut self, note: Note, bytes_max: usize) {
-        if self.end.as_ref().is_some_and(|end| *end <= note) {
-            return;
-        }
-        self.bytes += NOTE_BYTES + note.1.len();
-        self.notes.insert(note);
-        while self.bytes > bytes_max && self.notes.len() > 1 {
-            self.end = self.notes.pop_last().inspect(|last| self.bytes -= NOTE_BYTES + last.1.len());
-        }
-    }
-}
-
-/// Notes the keys that a revision has deleted.
-async fn note_deletes<E: Env, S: Store>(
-    call: &Call<'_, E, S>,
-    revision: Revision,
-    mut add: impl FnMut(Note),
-) -> Result<(), Status> {
-    let mut from = Position { revision, sub: 0 };
-    while from.revision == revision {
-        let query_of = |_, bytes_max| {
-            let keys = KeyRange::all();
-            Query::Events(EventsQuery { from, keys, wants_previous: false, is_live: false, bytes_max })
-        };
-        let (served, _memory) = read_some(call, 1, query_of, Consistency::Stale).await?;
-        let Answer::Events(page) = served.value else { return Err(error::mismatch()) };
-        if page.next <= from {
-            return Err(error::mismatch());
-        }
-        for event in page.events {
-            if event.kind == EventKind::Delete && event.kv.mod_revision == revision {
-                add((revision, event.kv.key[..].into(), None));
-            }
-        }
-        from = page.next;
-    }
-    Ok(())
-}
-
-/// Reads the messages of the first keys of a batch, at least one. `None`: the key does not exist.
-async fn messages_of<E: Env, S: Store>(
-    call: &Call<'_, E, S>,
-    revision: Revision,
-    batch: &[&Note],
-) -> Result<Vec<Option<Bytes>>, Status> {
-    let read = |(_, key, _): &&Note| {
-        let keys = KeyRange::single(Bytes::copy_from_slice(key));
-        Op::Range(Range { keys, revision: Some(revision), ..Range::default() })
-    };
-    let query_of = |keys, bytes_max| {
-        let then = batch.iter().take(keys as usize).map(read).collect();
-        Query::Txn { txn: Txn { then, ..Txn::default() }, bytes_max }
-    };
-    let (served, _memory) = read_some(call, batch.len() as u64, query_of, Consistency::Stale).await?;
-    let Answer::Op(OpResult::Txn(txn)) = served.value else { return Err(error::mismatch()) };
-    let message = |result| match result {
-        OpResult::Range(mut found) => Some(found.kvs.pop().map(|kv| key_value(kv).encode_to_vec().into())),
-        _ => None,
-    };
-    txn.results.into_iter().map(message).collect::<Option<_>>().ok_or_else(error::mismatch)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn consecutive_windows_have_every_key_once_and_in_order() {
-        let notes: Vec<Note> =
-            (0..50_u8).map(|key| (Revision(u64::from(key) * 7 % 11), [key].into(), Some(0))).collect();
-        let (mut start, mut found) = (None, Vec::new());
-        while found.is_empty() || start.is_some() {
-            let mut window = Window::default();
-            let later = notes.iter().filter(|note| start.as_ref() <= Some(*note));
-            later.for_each(|note| window.add(note.clone(), 8 * NOTE_BYTES));
-            assert!(window.notes.len() <= 7);
-            found.extend(window.notes);
-            start = window.end;
-        }
-        assert_eq!(found, Vec::from_iter(BTreeSet::from_iter(notes)));
     }
 }

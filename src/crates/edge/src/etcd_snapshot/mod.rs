@@ -20,6 +20,8 @@ mod schema;
 mod tree_reader;
 mod tree_writer;
 mod writer;
+pub(crate) mod record;
+pub(crate) mod sorter;
 
 pub use contents::{Contents, HashCheck, Step};
 pub use page::{MAGIC_END, is_snapshot};

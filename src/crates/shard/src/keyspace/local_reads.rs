@@ -139,15 +139,14 @@ impl LocalReads {
             After::ConfirmedBy(_) => unreachable!("the read has no index yet"),
         };
         let began = match &query {
-            Query::Pinned(pin, _) if queue_of(&query) == SCANS => Instant(pin.began()),
+            Query::Pinned(pin, _) if pin.is_used() && queue_of(&query) == SCANS => Instant(pin.began()),
             _ => turn.now,
         };
         queue.push(Waiting {
-            read: Read { caller, query, began },
             until: deadline.unwrap_or(timeout),
             is_required: deadline.is_some(),
-            // Only a first page waits for a read index.
-            is_long: deadline.is_none() && turn.now.since(began) > LONG_AFTER,
+            is_long: turn.now.since(began) > LONG_AFTER,
+            read: Read { caller, query, began },
         });
         self.waiting += 1;
     }

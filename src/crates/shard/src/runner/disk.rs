@@ -9,6 +9,13 @@ use crate::event::MeshItem;
 use crate::snapshot::space::{DiskCheck, Level};
 
 impl<E: Env> Runner<E> {
+    /// The free space below which the node refuses writes.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn disk_watermark(&self) -> u64 {
+        self.inner.borrow().watermark()
+    }
+
     /// Checks the disk in a separate task if a check is due.
     pub(super) fn check_disk(&self, now: Instant) {
         let mut inner = self.inner.borrow_mut();
@@ -51,6 +58,11 @@ impl<E: Env> Runner<E> {
 }
 
 impl<E: Env> Inner<E> {
+    fn watermark(&self) -> u64 {
+        // A core without lanes has no reserve, and never reports one.
+        self.gauge.watermark(self.config.layout.cores_with_lanes(), self.config.disk_reserve_bytes)
+    }
+
     fn disk_checked(&mut self, free: Option<u64>, now: Instant) {
         let (own, cores) = (self.shards.reserve().bytes(), self.config.layout.cores);
         if self.gauge.set_own(own) {
@@ -59,10 +71,7 @@ impl<E: Env> Inner<E> {
                 self.routes.push_mesh(core, MeshItem::Reserve { from, bytes: own });
             }
         }
-        // A core without lanes has no reserve, and never reports one.
-        let keeping = self.config.layout.cores_with_lanes();
-        let watermark = self.gauge.watermark(keeping, self.config.disk_reserve_bytes);
-        let lanes = self.shards.level_of_lanes();
+        let (watermark, lanes) = (self.watermark(), self.shards.level_of_lanes());
         let before = self.gauge.note(DiskCheck { free, watermark, lanes }, now);
         let space = self.gauge.space();
         self.shards.note_space(space);

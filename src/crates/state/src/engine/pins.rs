@@ -36,6 +36,12 @@ impl Pin {
         Self(Arc::new(began))
     }
 
+    /// Whether an earlier query has given it revisions.
+    #[must_use]
+    pub fn is_used(&self) -> bool {
+        Arc::weak_count(&self.0) > 0
+    }
+
     #[must_use]
     pub fn began(&self) -> u64 {
         *self.0
