@@ -223,8 +223,17 @@ impl<E: Env, S: Store> Keyspace<E, S> {
 
     /// Reads a page of events as soon as its first revision exists, or an empty one after half a second.
     pub async fn follow(&self, query: EventsQuery, deadline: Instant) -> Outcome<Events> {
-        let after = After::RevisionOrTimeout(query.from.revision);
-        let answering = self.call(Request::Read { query: Query::Events(query), after }, deadline);
+        self.events_from(query.from.revision, Query::Events(query), deadline).await
+    }
+
+    /// Like [`Self::follow`], for any query of events.
+    pub(crate) async fn events_from(
+        &self,
+        first: Revision,
+        query: Query,
+        deadline: Instant,
+    ) -> Outcome<Events> {
+        let answering = self.call(Request::Read { query, after: After::RevisionOrTimeout(first) }, deadline);
         served(answering.await)?.try_map(|body| match read_answer(body)? {
             Answer::Events(events) => Ok(events),
             _ => Err(unexpected()),

@@ -19,7 +19,7 @@ pub struct WatchLimits {
     pub fragment_bytes_max: usize,
     /// All encoded events, including those of unsent responses. Above it, stalled streams end. 256 MiB.
     pub event_bytes_max: usize,
-    /// The shortest time between two reads of the newest events, which batches them under load. 2 ms.
+    /// The time between two reads of the newest events under load, which batches them. 2 ms.
     pub feed_interval: Duration,
     /// The time between two progress notifications of a watcher without events. 10 min.
     pub progress_notify_interval: Duration,

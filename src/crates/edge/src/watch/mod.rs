@@ -13,7 +13,7 @@
 //! | `messages`, `limits`, `source` | requests and responses; all limits; the interface to the replica |
 //! | `stream`, `requests` | the watchers and responses of one client; its queued requests |
 //! | `watchers`, `index`, `span` | the state of every watcher; the interval index of idle ones; key ranges |
-//! | `page`, `pages` | events that are encoded once; the window and the cache |
+//! | `page`, `coverage`, `pages` | events that are encoded once; their keys; the window and the cache |
 //! | `batch`, `memory` | the events of one response; the count of all encoded bytes |
 //! | `readers`, `shared` | the two tasks that read pages; the state that they share with the streams |
 //! | `throttle` | the share of the core that the fan-out may use |
@@ -33,6 +33,7 @@ use distribkv_env::Env;
 use crate::pool::Allocation;
 
 mod batch;
+mod coverage;
 mod index;
 mod limits;
 mod memory;

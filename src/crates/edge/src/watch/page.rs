@@ -16,6 +16,7 @@ use distribkv_state::mvcc::{Event, EventKind};
 use prost::Message;
 
 use super::batch::Batch;
+use super::coverage::{Coverage, Scope};
 use super::memory::Memory;
 use super::span::Span;
 use crate::etcd::convert::key_value;
@@ -29,13 +30,6 @@ const PREVIOUS_OVERHEAD_BYTES_MAX: usize = 10;
 /// The copies of each event that are sent regardless of the throttle, so that a few watchers, such as the API
 /// servers of Kubernetes, keep up with any load.
 const FREE_COPIES: usize = 4;
-
-/// The events that a page holds, or that a watcher needs.
-#[derive(Clone, Debug)]
-pub(super) struct Scope {
-    pub(super) span: Span,
-    pub(super) has_previous: bool,
-}
 
 /// The events that a watcher gets next.
 pub(super) struct Cursor {
@@ -61,7 +55,7 @@ struct Slot {
 /// All events of some revisions within a scope.
 pub(super) struct Page {
     revisions: Range<Revision>,
-    scope: Scope,
+    coverage: Coverage,
     buffer: Bytes,
     slots: Vec<Slot>,
     /// The slots with the smallest and the largest key.
@@ -73,7 +67,12 @@ pub(super) struct Page {
 }
 
 impl Page {
-    pub(super) fn new(revisions: Range<Revision>, scope: Scope, events: Vec<Event>, memory: &Memory) -> Self {
+    pub(super) fn new(
+        revisions: Range<Revision>,
+        coverage: Coverage,
+        events: Vec<Event>,
+        memory: &Memory,
+    ) -> Self {
         let has_previous = events.iter().any(|event| event.previous.is_some());
         let key_of = |index: &usize| &events[*index].kv.key;
         let extremes = (0..events.len()).min_by_key(key_of).zip((0..events.len()).max_by_key(key_of));
@@ -107,16 +106,21 @@ impl Page {
             buffer.extend_from_slice(&kv.key);
         }
         let (buffer, extremes) = (memory.share(buffer), extremes.map(<[usize; 2]>::from));
-        Self { revisions, scope, buffer, slots, extremes, by_key: OnceCell::new(), sent: Cell::new(0) }
+        Self { revisions, coverage, buffer, slots, extremes, by_key: OnceCell::new(), sent: Cell::new(0) }
     }
 
     pub(super) fn revisions(&self) -> Range<Revision> {
         self.revisions.clone()
     }
 
+    pub(super) fn coverage(&self) -> &Coverage {
+        &self.coverage
+    }
+
     /// The memory that the page uses.
     pub(super) fn weight(&self) -> usize {
-        size_of::<Self>() + self.buffer.len() + self.slots.len() * (size_of::<Slot>() + size_of::<usize>())
+        let slots = self.slots.len() * (size_of::<Slot>() + size_of::<usize>());
+        size_of::<Self>() + self.coverage.weight() + self.buffer.len() + slots
     }
 
     /// The revision and the key of each event.
@@ -131,9 +135,7 @@ impl Page {
 
     /// Whether the page has everything that the cursor needs next.
     pub(super) fn serves(&self, cursor: &Cursor) -> bool {
-        self.revisions.contains(&cursor.next)
-            && self.scope.span.covers(&cursor.scope.span)
-            && (self.scope.has_previous || !cursor.scope.has_previous)
+        self.revisions.contains(&cursor.next) && self.coverage.covers(&cursor.scope)
     }
 
     /// Whether any event has a key in the span.

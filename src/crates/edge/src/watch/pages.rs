@@ -1,6 +1,7 @@
 //! The pages in memory: a window of the newest revisions, and a cache for watchers behind it.
 //!
-//! Invariant: the pages of the window hold all keys, have no gaps, and reach up to [`Pages::end`].
+//! Invariant: the pages of the window have no gaps, and reach up to [`Pages::end`]. They hold all keys,
+//! except that one with a large revision holds those that were watched then.
 
 use std::collections::VecDeque;
 

@@ -4,19 +4,21 @@
 //! A replica that is under repair or shuts down ends the streams. Other failures are retried.
 
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use distribkv_base::ids::Revision;
 use distribkv_base::planted::PlantedBug;
 use distribkv_env::Env;
 use distribkv_shard::route::call::{Consistency, Failure, FailureKind};
+use distribkv_state::engine::Pin;
 use distribkv_state::mvcc::{Answer, Event, EventsQuery, Position, Query, Refusal};
 
-use super::page::{Page, Scope};
+use super::coverage::Coverage;
+use super::page::Page;
 use super::pages::Pages;
 use super::shared::Shared;
 use super::source::Source;
-use super::span::Span;
 use super::throttle::{Account, Cost};
 use super::watchers::Wanted;
 use crate::keyspace::{KeyspaceError, Served};
@@ -31,6 +33,11 @@ const INLINE_ENCODE_BYTES_MAX: usize = 2 << 20;
 /// While the feed is behind, each of its pages is twice as large as the last, up to this factor. One read
 /// takes a turn of the replica, which may apply many pages of changes.
 const FEED_GROWTH_MAX: usize = 16;
+
+/// The feed pauses to batch its reads only after a page with this number of revisions.
+const BUSY_REVISIONS_MIN: u64 = 8;
+/// After this number of pages of one revision, the feed reads only the keys that are watched.
+const LARGE_REVISION_PAGES: usize = 4;
 
 /// The readable revisions of the replica.
 #[derive(Clone, Copy)]
@@ -86,12 +93,13 @@ async fn feed<E: Env, K: Source>(shared: Rc<Shared<E, K>>) {
     // One page must not evict the whole window.
     let growth_max =
         (shared.limits.window_bytes_max / 2 / shared.limits.page_bytes_max).clamp(1, FEED_GROWTH_MAX);
+    let (pin, all) = (Pin::default(), Coverage::all());
     while shared.watchers.borrow().len() > 0 {
         let from = shared.pages.borrow().end();
         let has_previous = shared.watchers.borrow().any_wants_previous();
-        let wanted = Wanted { from, scope: Scope { span: Span::all(), has_previous } };
+        let mut wanted = Wanted { from, coverage: Coverage { has_previous, ..all.clone() } };
         let next_read = shared.env.now() + shared.limits.feed_interval;
-        match read_revisions(&shared, &wanted, Some(growth)).await {
+        match read_revisions(&shared, &mut wanted, &pin, Some(growth)).await {
             Ok(read) if read.end <= from => {}
             // A watcher that was created during the read needs more than it returned.
             Ok(_) if !has_previous && shared.watchers.borrow().any_wants_previous() => continue,
@@ -102,13 +110,15 @@ async fn feed<E: Env, K: Source>(shared: Rc<Shared<E, K>>) {
                 }
                 publish(&shared, encode(&shared, wanted, end, events).await);
                 growth = if has_more { (2 * growth).min(growth_max) } else { (growth / 2).max(1) };
-                if has_more {
+                if has_more || end.0 - from.0 < BUSY_REVISIONS_MIN {
+                    // The streams send this page first.
+                    futures_lite::future::yield_now().await;
                     continue;
                 }
             }
-            // The replica has skipped entries by installing a table, or the feed was too slow.
+            // The replica has skipped entries by installing a table, or has released the pin.
             Err(KeyspaceError::Refused(Refusal::Compacted { compacted })) => {
-                shared.watchers.borrow_mut().wake_idle(from);
+                shared.watchers.borrow_mut().wake_idle(from, |_| true);
                 shared.pages.replace(Pages::starting_at(compacted.max(from)));
             }
             Err(error) => {
@@ -140,8 +150,8 @@ async fn read_history<E: Env, K: Source>(shared: Rc<Shared<E, K>>) {
         // Streams run first: they use the last page, and their watchers join the next read.
         futures_lite::future::yield_now().await;
         shared.throttle.admit(&shared.env, &mut account).await;
-        let Some(wanted) = shared.watchers.borrow().wanted(round) else { break };
-        match read_revisions(&shared, &wanted, None).await {
+        let Some(mut wanted) = shared.watchers.borrow().wanted(round) else { break };
+        match read_revisions(&shared, &mut wanted, &Pin::default(), None).await {
             Ok(read) if read.end <= wanted.from => shared.env.sleep(RETRY_DELAY).await,
             Ok(Revisions { events, end, .. }) => {
                 let page = encode(&shared, wanted, end, events).await;
@@ -165,20 +175,22 @@ async fn read_history<E: Env, K: Source>(shared: Rc<Shared<E, K>>) {
 /// size of a revision. `feed_growth` is `None` for a read of the history.
 async fn read_revisions<E: Env, K: Source>(
     shared: &Shared<E, K>,
-    wanted: &Wanted,
+    wanted: &mut Wanted,
+    pin: &Pin,
     feed_growth: Option<usize>,
 ) -> Result<Revisions, KeyspaceError> {
-    let mut events = Vec::new();
+    let (mut events, mut pages) = (Vec::new(), 0);
     let mut from = Position { revision: wanted.from, sub: 0 };
     loop {
         let query = EventsQuery {
             from,
-            keys: wanted.scope.span.to_range(),
-            wants_previous: wanted.scope.has_previous,
+            keys: wanted.coverage.span.to_range(),
+            wants_previous: wanted.coverage.has_previous,
             is_live: feed_growth.is_some(),
             bytes_max: shared.limits.page_bytes_max * feed_growth.unwrap_or(1),
         };
-        let served = shared.source.follow(query, shared.env.now() + READ_TIMEOUT).await?;
+        let keys = Arc::clone(&wanted.coverage.keys);
+        let served = shared.source.follow_keys(query, keys, pin, shared.env.now() + READ_TIMEOUT).await?;
         shared.term.set(served.term);
         let next = served.value.next;
         events.extend(served.value.events);
@@ -186,7 +198,14 @@ async fn read_revisions<E: Env, K: Source>(
             events.truncate(events.partition_point(|event| event.kv.mod_revision < next.revision));
             return Ok(Revisions { events, end: next.revision, has_more: next.revision <= served.revision });
         }
-        from = next;
+        (from, pages) = (next, pages + 1);
+        if pages == LARGE_REVISION_PAGES
+            && feed_growth.is_some()
+            && let Some(watched) = shared.watchers.borrow().coverage()
+        {
+            events.retain(|event| watched.keys.contains(&event.kv.key));
+            wanted.coverage = Coverage { has_previous: wanted.coverage.has_previous, ..watched };
+        }
     }
 }
 
@@ -194,7 +213,7 @@ async fn encode<E: Env, K>(shared: &Shared<E, K>, wanted: Wanted, end: Revision,
     let versions = events.iter().flat_map(|event| event.previous.iter().chain([&event.kv]));
     let bytes: usize = versions.map(|kv| size_of_val(kv) + kv.key.len() + kv.value.len()).sum();
     let memory = shared.memory.clone();
-    let encoding = move || Page::new(wanted.from..end, wanted.scope, events, &memory);
+    let encoding = move || Page::new(wanted.from..end, wanted.coverage, events, &memory);
     if bytes <= INLINE_ENCODE_BYTES_MAX { encoding() } else { shared.env.offload(encoding).await }
 }
 

@@ -1,8 +1,11 @@
 //! The interface between the watches and the local replica of the etcd keyspace.
 
+use std::sync::Arc;
+
 use distribkv_env::{Env, Instant};
 use distribkv_shard::route::call::Consistency;
-use distribkv_state::mvcc::{Answer, Events, EventsQuery, Query};
+use distribkv_state::engine::Pin;
+use distribkv_state::mvcc::{Answer, Events, EventsQuery, KeySet, PinnedRead, Query};
 
 use crate::keyspace::{Keyspace, KeyspaceError, Served};
 use crate::store::Store;
@@ -20,6 +23,20 @@ pub trait Source: 'static {
 
     /// See [`Keyspace::follow`].
     async fn follow(&self, query: EventsQuery, deadline: Instant) -> Result<Served<Events>, KeyspaceError>;
+
+    /// Like [`Self::follow`], but only the events of `keys` are needed. A live reader pins its position.
+    #[doc(hidden)]
+    async fn follow_keys(
+        &self,
+        query: EventsQuery,
+        keys: Arc<KeySet>,
+        _pin: &Pin,
+        deadline: Instant,
+    ) -> Result<Served<Events>, KeyspaceError> {
+        let mut served = self.follow(query, deadline).await?;
+        served.value.events.retain(|event| keys.contains(&event.kv.key));
+        Ok(served)
+    }
 }
 
 impl<E: Env, S: Store> Source for Keyspace<E, S> {
@@ -34,5 +51,15 @@ impl<E: Env, S: Store> Source for Keyspace<E, S> {
 
     async fn follow(&self, query: EventsQuery, deadline: Instant) -> Result<Served<Events>, KeyspaceError> {
         Keyspace::follow(self, query, deadline).await
+    }
+
+    async fn follow_keys(
+        &self,
+        query: EventsQuery,
+        keys: Arc<KeySet>,
+        pin: &Pin,
+        deadline: Instant,
+    ) -> Result<Served<Events>, KeyspaceError> {
+        self.events_from(query.from.revision, PinnedRead::Events { query, keys }.with(pin), deadline).await
     }
 }

@@ -20,8 +20,9 @@ use distribkv_state::mvcc::{KEY_BYTES_MAX, KeyRange};
 use futures_lite::future::or;
 
 use super::batch::Batch;
+use super::coverage::Scope;
 use super::messages::{Body, Create, Response, WatchId};
-use super::page::{Cursor, Scope};
+use super::page::Cursor;
 use super::readers::{self, Bounds};
 use super::requests::{Due, Request, Requests};
 use super::shared::Shared;

@@ -21,9 +21,10 @@ use distribkv_env::signal::Signal;
 use distribkv_shard::route::call::Failure;
 use slab::Slab;
 
+use super::coverage::{Coverage, Scope};
 use super::index::IntervalIndex;
 use super::messages::WatchId;
-use super::page::{Cursor, Page, Scope};
+use super::page::{Cursor, Page};
 use super::span::Span;
 
 /// The memory of a watcher without its keys, including its entries in the index and in its stream.
@@ -85,10 +86,10 @@ struct Entry {
     since: u64,
 }
 
-/// The next read of the history.
+/// The next read of events.
 pub(super) struct Wanted {
     pub(super) from: Revision,
-    pub(super) scope: Scope,
+    pub(super) coverage: Coverage,
 }
 
 /// All watchers of a core, by their slots.
@@ -161,6 +162,10 @@ impl Watchers {
 
     /// Wakes the idle watchers of the keys in a new page of the window.
     pub(super) fn wake_matching(&mut self, page: &Page) {
+        if !page.coverage().has_all_keys() {
+            // These watchers are newer than the read.
+            self.wake_idle(page.revisions().start, |scope| !page.coverage().covers(scope));
+        }
         let mut slots = Vec::new();
         for (revision, key) in page.changes() {
             self.idle.take(key, &mut slots);
@@ -172,9 +177,11 @@ impl Watchers {
         }
     }
 
-    /// Wakes all idle watchers, because the window cannot continue at `end`.
-    pub(super) fn wake_idle(&mut self, end: Revision) {
-        let idle = self.entries.iter().filter(|(_, entry)| entry.state == State::Idle);
+    /// Wakes the idle watchers for which the window cannot continue at `end`.
+    pub(super) fn wake_idle(&mut self, end: Revision, lacks_events: impl Fn(&Scope) -> bool) {
+        let is_woken =
+            |entry: &Entry| entry.state == State::Idle && lacks_events(&entry.watcher.cursor.scope);
+        let idle = self.entries.iter().filter(|(_, entry)| is_woken(entry));
         for slot in idle.map(|(slot, _)| slot).collect::<Vec<_>>() {
             self.skip_to(slot, end);
             self.set_state(slot, State::Ready);
@@ -192,16 +199,18 @@ impl Watchers {
     /// Chooses the next read of the history. Even rounds serve the watcher that is furthest behind, so that
     /// it joins the others and shares their reads. Odd rounds serve the longest wait, so that none starves.
     pub(super) fn wanted(&self, round: u64) -> Option<Wanted> {
-        let (from, first) = match round % 2 {
+        let (from, _) = match round % 2 {
             0 => *self.behind.first()?,
             _ => *self.behind.iter().min_by_key(|(_, slot)| self.entries[*slot].since)?,
         };
-        let mut scope = self[first].cursor.scope.clone();
-        for slot in self.behind_at(from..Revision(from.0 + SHARED_REVISIONS_MAX)) {
-            scope.span.widen(&self[slot].cursor.scope.span);
-            scope.has_previous |= self[slot].cursor.scope.has_previous;
-        }
-        Some(Wanted { from, scope })
+        let slots = self.behind_at(from..Revision(from.0 + SHARED_REVISIONS_MAX));
+        let scopes: Vec<_> = slots.into_iter().map(|slot| &self[slot].cursor.scope).collect();
+        Some(Wanted { from, coverage: Coverage::of(&scopes)? })
+    }
+
+    /// The events that the present watchers need.
+    pub(super) fn coverage(&self) -> Option<Coverage> {
+        Coverage::of(&self.entries.iter().map(|(_, entry)| &entry.watcher.cursor.scope).collect::<Vec<_>>())
     }
 
     /// Wakes the watchers that have events in a page of the history, and moves the others past it. Returns
