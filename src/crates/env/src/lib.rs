@@ -116,6 +116,11 @@ pub trait Env: Clone + 'static {
 
     /// The monotonic clock, which includes the time in which the host was suspended.
     fn now(&self) -> Instant;
+    /// The CPU time that this core has used, if it is measured.
+    fn cpu_time(&self) -> Option<Duration> {
+        None
+    }
+
     /// A random number; in the simulator, derived from the seed.
     fn random(&self) -> u64;
     /// Waits.

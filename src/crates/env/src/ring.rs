@@ -52,6 +52,10 @@ impl Env for RingEnv {
         sleeps::now()
     }
 
+    fn cpu_time(&self) -> Option<Duration> {
+        rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime).try_into().ok()
+    }
+
     /// SplitMix64 over a seed from the kernel: distinct on every core and in every process.
     fn random(&self) -> u64 {
         let state = self.random.get().wrapping_add(0x9E37_79B9_7F4A_7C15);

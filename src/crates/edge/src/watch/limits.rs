@@ -25,7 +25,7 @@ pub struct WatchLimits {
     pub progress_notify_interval: Duration,
     /// The share of the core for the fan-out while there are no writes, in percent. 50.
     pub idle_percent_max: u32,
-    /// The share at `busy_revisions_per_second` and above. 4.
+    /// The share at `busy_revisions_per_second` and above, on a core without idle time. 4.
     pub busy_percent_max: u32,
     /// The write rate at which the share reaches its minimum. 10,000.
     pub busy_revisions_per_second: u32,

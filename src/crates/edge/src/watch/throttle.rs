@@ -1,6 +1,7 @@
 //! Limits the share of the core that the fan-out uses, and divides it fairly between the streams.
 //!
-//! A token bucket holds CPU time. Its rate falls as the write rate rises. Costs are estimated, not measured,
+//! A token bucket holds CPU time. Its rate falls as the write rate rises, but only as far as the core is
+//! measured to be busy. It is large enough for one event to thousands of watchers. Costs are estimated,
 //! because most of them arise elsewhere: in the connection's task, the kernel and the replica. A throttled
 //! watcher loses nothing. Its next response holds more revisions, which is cheaper.
 //!
@@ -17,7 +18,7 @@ use super::limits::WatchLimits;
 use super::page::Page;
 
 /// The capacity of the bucket, in nanoseconds.
-const BURST_MAX: i64 = 2_000_000;
+const BURST_MAX: i64 = 32_000_000;
 /// The time between two checks of an empty bucket.
 const PAUSE: Duration = Duration::from_millis(1);
 /// The period over which the write rate is measured.
@@ -38,9 +39,9 @@ impl Cost {
         Self(100 * count as u64)
     }
 
-    /// Reading a page from the history. The replica also visits the revisions without a matching key.
+    /// Reading a page from the history. The replica skips most revisions without a matching key.
     pub(super) fn of_read(page: &Page) -> Self {
-        let revisions = page.revisions().end.0 - page.revisions().start.0;
+        let revisions = (page.revisions().end.0 - page.revisions().start.0).min(256);
         Self(500 * revisions.max(page.changes().len() as u64) + page.weight() as u64)
     }
 
@@ -72,6 +73,9 @@ struct State {
     period_start: Instant,
     period_revisions: u64,
     revisions_per_second: u64,
+    /// The CPU time of the core at the start of the period, and its idle share of the last one.
+    cpu_time: Duration,
+    idle_percent: u64,
     virtual_time: u64,
     tickets: u64,
     queue: BTreeMap<Ticket, Signal>,
@@ -82,15 +86,22 @@ impl State {
         self.balance = self.balance.saturating_add_unsigned(nanos).min(BURST_MAX);
     }
 
-    fn refill(&mut self, now: Instant, limits: &WatchLimits) {
+    fn refill(&mut self, env: &impl Env, limits: &WatchLimits) {
+        let now = env.now();
         let period = now.since(self.period_start);
         if period >= PERIOD {
             self.revisions_per_second = self.period_revisions * 1000 / period.as_millis() as u64;
             (self.period_start, self.period_revisions) = (now, 0);
+            if let Some(cpu_time) = env.cpu_time() {
+                let busy = cpu_time.saturating_sub(std::mem::replace(&mut self.cpu_time, cpu_time));
+                self.idle_percent =
+                    (period.saturating_sub(busy).as_micros() * 100 / period.as_micros()) as u64;
+            }
         }
         let busy = u64::from(limits.busy_revisions_per_second);
         let spare = u64::from(limits.idle_percent_max - limits.busy_percent_max);
-        let percent = u64::from(limits.idle_percent_max) - spare * self.revisions_per_second.min(busy) / busy;
+        let by_writes = spare - spare * self.revisions_per_second.min(busy) / busy;
+        let percent = u64::from(limits.busy_percent_max) + by_writes.max(spare * self.idle_percent / 100);
         self.deposit((now.since(self.refilled).as_nanos() / 100) as u64 * percent);
         self.refilled = now;
     }
@@ -140,7 +151,7 @@ impl Throttle {
 
     fn has_balance(&self, env: &impl Env) -> bool {
         let mut state = self.state.borrow_mut();
-        state.refill(env.now(), &self.limits);
+        state.refill(env, &self.limits);
         state.balance > 0
     }
 
