@@ -10,6 +10,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use distribkv_base::ids::Revision;
 use distribkv_client::wire::etcdserverpb as pb;
+use distribkv_client::wire::v1::Reason;
 use distribkv_env::Env;
 use distribkv_shard::route::call::Consistency;
 use distribkv_state::auth::Policy;
@@ -31,7 +32,7 @@ use crate::etcd_snapshot::sorter::{Place, Sorter};
 use crate::etcd_snapshot::{Plan, SnapshotWriter};
 use crate::grpc::message::RawMessage;
 use crate::grpc::reply::{Answers, SendError};
-use crate::grpc::status::Status;
+use crate::grpc::status::{Code, Status};
 use crate::store::Store;
 
 const LOG_TARGET: &str = "distribkv::edge::etcd::snapshot";
@@ -211,7 +212,10 @@ impl<E: Env, S: Store> Export<'_, E, S> {
     }
 
     async fn write_keys(&mut self, writer: &mut SnapshotWriter, sorter: &Sorter<E>) -> Result<(), SendError> {
-        let unreadable = |source| Status::internal(format!("cannot read the sorted keys: {source}"));
+        let unreadable = |source| {
+            let text = format!("cannot read the temporary file of the snapshot: {source}");
+            Status::new(Code::Internal, Reason::Unspecified, text)
+        };
         let mut merged = sorter.merge().await.map_err(unreadable)?;
         loop {
             let (mut batch, mut bytes) = (Vec::new(), 0);

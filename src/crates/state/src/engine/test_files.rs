@@ -40,8 +40,13 @@ pub(crate) struct TestFiles {
 impl TestFiles {
     /// A block or a value.
     pub(crate) fn load(&self, handle: BlockHandle) -> Block {
+        self.load_from(&self.values, handle)
+    }
+
+    /// The same with these value files.
+    pub(crate) fn load_from(&self, values: &[Rc<ValueTable>], handle: BlockHandle) -> Block {
         let Some(id) = handle.value_id() else { return self.blocks[&handle].clone() };
-        let file = self.values.iter().find(|file| file.ids().contains(&id)).expect("a file has the value");
+        let file = values.iter().find(|file| file.ids().contains(&id)).expect("a file has the value");
         let block = &self.blocks[&file.block_of(id).expect("the file has values")];
         file.value(block, handle).expect("a file has the value")
     }

@@ -89,8 +89,10 @@ impl Generator {
 
     fn range(&mut self) -> Range {
         use SortTarget::{Create, Key, Mod, Value, Version};
-        let sort =
-            Sort { target: self.pick(&[Key, Version, Create, Mod, Value]), is_descending: self.one_in(2) };
+        let sort = Sort {
+            target: self.pick(&[Key, Key, Key, Version, Create, Mod, Value]),
+            is_descending: self.one_in(2),
+        };
         Range {
             keys: self.keys(),
             revision: self.one_in(3).then(|| self.revision()),
@@ -130,7 +132,8 @@ impl Generator {
             return command;
         }
         let work_max = if self.one_in(2) { self.below(60) } else { WORK_MAX };
-        command.limited(work_max, self.one_in(3).then(|| self.key_set()))
+        let command = command.limited(work_max, self.one_in(3).then(|| self.key_set()));
+        if self.one_in(2) { command.revised(u32::MAX) } else { command }
     }
 
     fn plain_command(&mut self) -> Command {

@@ -2,7 +2,9 @@
 
 mod cases;
 mod codec;
+mod costs;
 mod generate;
+mod pins;
 mod model;
 mod random;
 mod replica;

@@ -32,6 +32,7 @@ struct Read {
     began: (Revision, Option<Revision>),
     /// Whether a revision was partly written at one of its steps.
     met_writes: bool,
+    is_slow: bool,
 }
 
 impl World {
@@ -103,9 +104,10 @@ impl World {
                 drop(self.replica.freeze(self.random.one_in(3)))
             }
             1 => self.replica.install(),
+            9 if self.random.one_in(8) => self.replica.release_views(true),
             _ => {}
         }
-        if self.reads.len() < 4 {
+        if self.reads.len() < 7 {
             let (query, began) = (self.random.query(), (self.model.revision, self.model.compaction));
             self.reads.push(Read {
                 query,
@@ -113,12 +115,18 @@ impl World {
                 loaded: Loaded::default(),
                 began,
                 met_writes: false,
+                is_slow: false,
             });
         }
         for mut read in std::mem::take(&mut self.reads) {
+            // Some reads are so slow that compactions and merges overtake them.
+            if read.is_slow && !self.random.one_in(100) {
+                self.reads.push(read);
+                continue;
+            }
+            read.is_slow = self.reads.len() < 3 && self.random.one_in(4);
             read.met_writes |= self.replica.state.is_applying();
-            let progress = self.replica.state.query(&read.query, &mut read.run, &mut read.loaded);
-            match self.replica.handle(progress, &mut read.loaded) {
+            match self.replica.step_query(&read.query, &mut read.run, &mut read.loaded) {
                 Some(outcome) => check(&mut self.model, &read, outcome),
                 None => self.reads.push(read),
             }
@@ -171,13 +179,17 @@ fn check(model: &mut Model, read: &Read, outcome: Result<(Revision, Answer), Ref
             let leases: Vec<_> = model.leases.keys().copied().collect();
             return assert_eq!(outcome.map(drop), model.check_leases(&leases, permitted));
         }
-        Query::LeaseKeys(_) | Query::Hash(_) | Query::Summary => return,
+        Query::LeaseKeys(_) | Query::Hash(_) | Query::Summary | Query::Pinned(..) => return,
         Query::CheckLeases { .. } | Query::LeasesWithin(_) => return,
     };
     // A Txn may have read an old revision before a compaction.
     let now = model.compaction;
     let mut allowed = Vec::new();
     for compacted in read.began.1.unwrap_or_default().0..=now.unwrap_or_default().0 {
+        if allowed.contains(&outcome) {
+            break;
+        }
+        allowed.clear();
         model.compaction = Some(Revision(compacted));
         allowed.extend(revisions.clone().map(|revision| model.draft(Revision(revision)).run(&op)));
     }

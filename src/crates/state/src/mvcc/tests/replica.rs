@@ -1,13 +1,17 @@
 //! A driver for tests. Its tables are in memory, and it caches nothing.
 
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
 use bytes::Bytes;
-use distribkv_base::ids::{ShardId, Term};
+use distribkv_base::ids::{Revision, ShardId, Term};
 use distribkv_base::planted::Planted;
 
 use crate::Config;
 use crate::engine::table::{BlockHandle, TableIndex};
 pub(super) use crate::engine::test_files::Loaded;
 use crate::engine::test_files::TestFiles;
+use crate::engine::values::ValueTable;
 use crate::engine::{Frozen, RUNS_MAX};
 use crate::limits::Limits;
 use crate::mvcc::*;
@@ -16,6 +20,8 @@ pub(super) struct Replica {
     pub(super) state: State,
     pub(super) config: Config,
     pub(super) files: TestFiles,
+    /// The value files of each view.
+    views: BTreeMap<Revision, Vec<Rc<ValueTable>>>,
     /// The number of loaded values.
     pub(super) value_loads: usize,
     /// The number of loaded blocks.
@@ -31,6 +37,7 @@ impl Replica {
             state: State::new(config),
             config,
             files: TestFiles::default(),
+            views: BTreeMap::new(),
             value_loads: 0,
             loads: 0,
             pauses: 0,
@@ -38,7 +45,7 @@ impl Replica {
     }
 
     /// Returns the result of an operation, or prepares its next call.
-    pub(super) fn handle<T>(&mut self, progress: Progress<T>, loaded: &mut Loaded) -> Option<T> {
+    fn handle<T>(&mut self, progress: Progress<T>, view: Option<Revision>, loaded: &mut Loaded) -> Option<T> {
         loaded.0.clear();
         match progress {
             Progress::Done(done) => return Some(done),
@@ -47,7 +54,8 @@ impl Replica {
                 assert!(!handles.is_empty());
                 self.loads += handles.len();
                 self.value_loads += handles.iter().filter_map(BlockHandle::value_id).count();
-                loaded.0.extend(handles.iter().map(|handle| self.files.load(*handle)));
+                let values = view.map_or(&self.files.values, |view| &self.views[&view]);
+                loaded.0.extend(handles.iter().map(|handle| self.files.load_from(values, *handle)));
             }
         }
         None
@@ -55,7 +63,27 @@ impl Replica {
 
     pub(super) fn step(&mut self, command: &Command, loaded: &mut Loaded) -> Option<Result<Answer, Refusal>> {
         let progress = self.state.apply(self.state.applied().next(), command, loaded);
-        self.handle(progress, loaded)
+        self.handle(progress, None, loaded)
+    }
+
+    pub(super) fn step_query(
+        &mut self,
+        query: &Query,
+        run: &mut QueryRun,
+        loaded: &mut Loaded,
+    ) -> Option<Result<(Revision, Answer), Refusal>> {
+        let progress = self.state.query(query, run, loaded);
+        self.handle(progress, run.view(), loaded)
+    }
+
+    /// Releases the views without a reader, or else `all`.
+    pub(super) fn release_views(&mut self, all: bool) {
+        for (view, is_pinned) in self.state.views().collect::<Vec<_>>() {
+            if all || !is_pinned {
+                drop(self.state.release_view(view));
+                self.views.remove(&view);
+            }
+        }
     }
 
     pub(super) fn apply(&mut self, command: &Command) -> Result<Answer, Refusal> {
@@ -65,7 +93,7 @@ impl Replica {
 
     pub(super) fn query(&mut self, query: &Query) -> Result<Answer, Refusal> {
         let (run, loaded) = (&mut QueryRun::default(), &mut Loaded::default());
-        let outcome = (0..100_000).find_map(|_| self.handle(self.state.query(query, run, loaded), loaded));
+        let outcome = (0..100_000).find_map(|_| self.step_query(query, run, loaded));
         outcome.expect("the query advances").map(|(_, answer)| answer)
     }
 
@@ -101,9 +129,14 @@ impl Replica {
     /// Merges and installs the frozen state, if there is one.
     pub(super) fn install(&mut self) {
         let Some(frozen) = self.state.frozen().cloned() else { return };
+        self.release_views(false);
+        let before = self.files.values.clone();
         let salt = self.write(frozen, None);
         let mut retired = self.state.install_table(self.open(salt).0);
         while retired.drop_some(7) {}
+        if let Some((view, _)) = self.state.views().last() {
+            self.views.entry(view).or_insert(before);
+        }
         self.collect();
     }
 
