@@ -47,6 +47,7 @@
 //! | repair | replacing damaged data of a replica by a peer's |
 //! | standing | what a replica may do after a loss: whole, damaged or forgetful (see `raft`) |
 //! | recovering replica | a replica whose standing is not whole yet |
+//! | pin, view | a reader's hold on a revision; the earlier memtables and files that stay for it |
 //! | memtable | changes in memory that no table holds yet |
 //! | table | an immutable, sorted, checksummed file: a run or a value file |
 //! | run | a table with the changes of a shard between two indexes; the runs of a shard form a stack |
