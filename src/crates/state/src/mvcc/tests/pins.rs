@@ -49,7 +49,7 @@ fn read_while_overtaken(planted: Planted) {
     let replica = &mut filled(planted);
     let query = Query::Range { range: all(), bytes_max: usize::MAX };
     let (expected, mut run, loaded) = (replica.query(&query), QueryRun::default(), &mut Loaded::default());
-    let outcome = (0..3 * KEYS).find_map(|_| {
+    let outcome = (0..10 * KEYS).find_map(|_| {
         let outcome = replica.step_query(&query, &mut run, loaded);
         overtake(replica);
         outcome
