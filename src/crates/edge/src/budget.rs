@@ -10,6 +10,8 @@
 //! Answers to writes may exceed the limit, because the write has already happened. New requests are then
 //! refused until the count is below it again. Only far beyond the limit are long ones dropped.
 //!
+//! Large etcd requests wait for an [`UploadPermit`] instead, which keeps them well below the limits.
+//!
 //! A few bytes are guaranteed to each connection, so that other clients cannot block its small calls.
 //!
 //! Invariants:
@@ -21,13 +23,29 @@ use std::collections::BTreeMap;
 use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::pool::Allocation;
 
 /// The core's limit divided by this number is guaranteed to each connection. With the most connections, the
 /// guarantees together equal that limit.
 const GUARANTEES_PER_CORE: usize = 4096;
+
+/// The announced lengths of admitted uploads may add up to a quarter of a limit. The rest is for tasks,
+/// answers and the first bytes of waiting uploads.
+fn upload_bytes_max(bytes_max: usize) -> usize {
+    (bytes_max / 4).min(u32::MAX as usize)
+}
+
+/// The right to receive and execute a large request, from its connection and its core.
+#[derive(Debug)]
+pub(super) struct UploadPermit {
+    _connection: OwnedSemaphorePermit,
+    _core: OwnedSemaphorePermit,
+}
 
 /// A byte counter with a limit.
 #[derive(Debug)]
@@ -37,12 +55,15 @@ struct Counter {
     /// Tasks that wait for free bytes, in order of their tickets.
     waiting: RefCell<BTreeMap<u64, Waker>>,
     last_ticket: Cell<u64>,
+    /// One permit for each byte of [`upload_bytes_max`].
+    uploads: Arc<Semaphore>,
 }
 
 impl Counter {
     fn new(bytes_max: usize) -> Rc<Self> {
         let (reserved, waiting, last_ticket) = (Cell::new(0), RefCell::default(), Cell::new(0));
-        Rc::new(Self { reserved, bytes_max: Cell::new(bytes_max), waiting, last_ticket })
+        let uploads = Arc::new(Semaphore::new(upload_bytes_max(bytes_max)));
+        Rc::new(Self { reserved, bytes_max: Cell::new(bytes_max), waiting, last_ticket, uploads })
     }
 
     fn has_room(&self, bytes: usize) -> bool {
@@ -93,8 +114,40 @@ impl Budget {
     /// Raises the connection's limit to a quarter of the core's. An etcd client sends all calls of a program
     /// on one connection, and does not retry refused ones.
     pub(super) fn widen(&self) {
-        let limit = &self.connection.bytes_max;
-        limit.set(limit.get().max(self.core.bytes_max.get() / 4));
+        let (before, wide) = (self.connection.bytes_max.get(), self.core.bytes_max.get() / 4);
+        if before < wide {
+            self.connection.bytes_max.set(wide);
+            self.connection.uploads.add_permits(upload_bytes_max(wide) - upload_bytes_max(before));
+        }
+    }
+
+    /// Admits a request of this length if it fits and no other one waits.
+    pub(super) fn try_admit_upload(&self, length: usize) -> Option<UploadPermit> {
+        let permits = self.upload_permits(length);
+        let acquire = |counter: &Counter| Arc::clone(&counter.uploads).try_acquire_many_owned(permits).ok();
+        Some(UploadPermit { _connection: acquire(&self.connection)?, _core: acquire(&self.core)? })
+    }
+
+    /// Waits until a request of this length fits. It queues at its connection first, so that the backlog of
+    /// one connection does not delay the others.
+    pub(super) async fn admit_upload(&self, length: usize) -> UploadPermit {
+        let permits = self.upload_permits(length);
+        let acquire = async |counter: &Counter| {
+            Arc::clone(&counter.uploads).acquire_many_owned(permits).await.expect("it is never closed")
+        };
+        UploadPermit { _connection: acquire(&self.connection).await, _core: acquire(&self.core).await }
+    }
+
+    /// A request above the limit takes all permits of its connection.
+    fn upload_permits(&self, length: usize) -> u32 {
+        length.min(upload_bytes_max(self.connection.bytes_max.get())) as u32
+    }
+
+    /// Whether the connection and the core each have at most an eighth of their limit in flight.
+    pub(super) fn is_lightly_used(&self) -> bool {
+        [&self.connection, &self.core]
+            .iter()
+            .all(|counter| counter.reserved.get() <= counter.bytes_max.get() / 8)
     }
 
     /// A number that no other connection of the node has while this budget exists.
@@ -143,12 +196,12 @@ impl Budget {
         for counter in [&self.connection, &self.core] {
             counter.reserved.set(counter.reserved.get() + bytes);
         }
-        Reservation { budget: self.clone(), bytes, pooled: None }
+        Reservation { budget: self.clone(), bytes, pooled: None, upload: None }
     }
 
     /// A reservation whose bytes count in a pool of the node, and not as in flight.
     pub(super) fn of_pool(&self, memory: Allocation) -> Reservation {
-        Reservation { budget: self.clone(), bytes: 0, pooled: Some(Box::new(memory)) }
+        Reservation { budget: self.clone(), bytes: 0, pooled: Some(Box::new(memory)), upload: None }
     }
 }
 
@@ -202,6 +255,7 @@ pub(super) struct Reservation {
     budget: Budget,
     bytes: usize,
     pooled: Option<Box<Allocation>>,
+    upload: Option<Box<UploadPermit>>,
 }
 
 impl Reservation {
@@ -213,12 +267,18 @@ impl Reservation {
         self.bytes
     }
 
+    /// Keeps the permit of a request for as long as its bytes.
+    pub(super) fn keep_permit(&mut self, permit: Option<UploadPermit>) {
+        self.upload = permit.map(Box::new);
+    }
+
     /// Moves all bytes to a new [`Reservation`].
     pub(super) fn split_off(&mut self) -> Self {
         Self {
             budget: self.budget.clone(),
             bytes: std::mem::take(&mut self.bytes),
             pooled: self.pooled.take(),
+            upload: self.upload.take(),
         }
     }
 
@@ -227,8 +287,12 @@ impl Reservation {
         if let Some(pooled) = &mut self.pooled {
             pooled.shrink_to(bytes);
         }
-        let released =
-            Self { budget: self.budget.clone(), bytes: self.bytes.saturating_sub(bytes), pooled: None };
+        let released = Self {
+            budget: self.budget.clone(),
+            bytes: self.bytes.saturating_sub(bytes),
+            pooled: None,
+            upload: None,
+        };
         self.bytes -= released.bytes;
     }
 

@@ -1,7 +1,7 @@
 //! The limits of a core's gRPC server: connections, streams, bytes and timeouts.
 //!
 //! Invariants:
-//! - The limits that are announced to clients are enforced.
+//! - The limits that are announced to clients are enforced, except for reduced initial windows.
 //! - Everything that a client can make the server store is limited here, in [`distribkv_state::kv::Limits`],
 //!   or by the memory of the node (see `memory`).
 //!
@@ -33,7 +33,8 @@ pub struct EdgeLimits {
     /// One message in either direction, in bytes. The length prefix is checked before the message is
     /// buffered. 4 MiB.
     pub message_bytes_max: usize,
-    /// The flow control window of a stream, in bytes. 1 MiB.
+    /// The flow control window of a stream, in bytes. Streams start with less if their core has many
+    /// connections, or if requests wait for memory. 1 MiB.
     pub stream_window_bytes: u32,
     /// The flow control window of a connection, in bytes. 4 MiB.
     pub connection_window_bytes: u32,

@@ -215,6 +215,13 @@ where
         let now = edge.env().now();
         let drain: &Drain = &edge.inner.drain;
         let budget = edge.inner.budget.connection(limits.connection_bytes_max);
+        let mut session = Session::new(limits, budget.clone());
+        // With full initial windows, a few calls fill the connection's window before the server can throttle
+        // them. Such connections may together send a quarter of the core's bytes in flight.
+        let others = edge.connections().saturating_sub(1);
+        if others * limits.connection_window_bytes as usize >= limits.core_bytes_max / 4 {
+            session.reduce_initial_window();
+        }
         let input_bytes = READ_BYTES_MIN.max(HEAD_BYTES + limits.frame_bytes_max as usize);
         Self {
             transport: Transport {
@@ -225,7 +232,7 @@ where
                 is_full: false,
                 was_active: false,
             },
-            channel: Channel::new(Session::new(limits, budget.clone())),
+            channel: Channel::new(session),
             new_streams: Vec::new(),
             calls: Calls::default(),
             budget,

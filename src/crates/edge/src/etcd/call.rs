@@ -28,6 +28,7 @@ use crate::grpc::message::RawMessage;
 use crate::grpc::method::Method;
 use crate::grpc::reply::{Answers, Reply, SendError};
 use crate::grpc::status::Status;
+use crate::grpc::uploads;
 use crate::keyspace::{KeyspaceError, Served};
 use crate::store::Store;
 
@@ -275,13 +276,9 @@ impl<E: Env, S: Store> Call<'_, E, S> {
     }
 
     /// Waits for the only request of a call.
-    async fn request(&self, messages: &mut Messages, reply: &mut Reply) -> Result<RawMessage, ReadError> {
-        let due = Some(self.edge.deadline(self.deadline));
-        match guard(self.edge.env(), due, |context| reply.poll_gone(context), messages.single()).await {
-            Guarded::Done(received) => received,
-            Guarded::TimedOut => Err(ReadError::Status(error::deadline_exceeded())),
-            Guarded::Gone => Err(ReadError::Gone),
-        }
+    async fn request(&self, messages: &mut Messages) -> Result<RawMessage, ReadError> {
+        let received = uploads::receive(self.edge, self.budget, messages, self.deadline).await;
+        received.unwrap_or_else(|| Err(ReadError::Status(error::deadline_exceeded())))
     }
 
     /// Serves a call with one request and many answers. `handler` sends them, and is dropped if the node
@@ -289,10 +286,10 @@ impl<E: Env, S: Store> Call<'_, E, S> {
     pub(super) async fn server_stream(
         &self,
         mut messages: Messages,
-        mut reply: Reply,
+        reply: Reply,
         handler: impl AsyncFnOnce(RawMessage, &mut Answers<E>) -> Result<(), SendError>,
     ) {
-        let message = match self.request(&mut messages, &mut reply).await {
+        let message = match self.request(&mut messages).await {
             Ok(message) => message,
             Err(ReadError::Status(status)) => return reply.fail(self.edge, &status),
             Err(ReadError::Gone) => return,
@@ -314,7 +311,7 @@ impl<E: Env, S: Store> Call<'_, E, S> {
         handler: impl FnOnce(RawMessage) -> F,
     ) {
         let edge = self.edge;
-        let message = match self.request(&mut messages, &mut reply).await {
+        let message = match self.request(&mut messages).await {
             Ok(message) => message,
             Err(ReadError::Status(status)) => return reply.fail(edge, &status),
             Err(ReadError::Gone) => return,

@@ -88,6 +88,8 @@ pub(crate) struct Messages {
     single: Option<Result<RawMessage, Status>>,
     /// Discarded bytes after that message.
     discarded: usize,
+    /// The message has no permit yet, so the stream's window is not enlarged for it.
+    is_waiting: bool,
 }
 
 /// Reassembles the messages of a stream from chunks of any size.
@@ -115,7 +117,29 @@ struct Partial {
 
 impl Messages {
     pub(crate) fn new(body: Inlet, deframer: Deframer) -> Self {
-        Self { body, deframer, single: None, discarded: 0 }
+        Self { body, deframer, single: None, discarded: 0, is_waiting: false }
+    }
+
+    /// While a message waits, its stream keeps the initial window.
+    pub(super) fn set_waiting(&mut self, is_waiting: bool) {
+        self.is_waiting = is_waiting;
+    }
+
+    /// Shrinks or restores the initial window of all streams of the connection.
+    pub(super) fn set_throttled(&mut self, is_throttled: bool) {
+        if let Inlet::Http2(body) = &mut self.body {
+            body.set_throttled(is_throttled);
+        }
+    }
+
+    /// The length of a partly received message, or else 0.
+    pub(super) fn announced_bytes(&self) -> usize {
+        self.deframer.partial.as_ref().map_or(0, |partial| partial.length)
+    }
+
+    /// The bytes that a partly received message lacks, or else 0.
+    pub(super) fn missing_bytes(&self) -> usize {
+        self.deframer.partial.as_ref().map_or(0, |partial| partial.length - partial.bytes.len())
     }
 
     /// Sets the whole body of a request that was admitted without one.
@@ -207,7 +231,11 @@ impl Messages {
                 return Poll::Pending;
             }
             self.deframer.update_backlog();
-            match ready!(self.body.poll_data(context)) {
+            let polled = match &mut self.body {
+                Inlet::Http2(body) if self.is_waiting => body.poll_initial_data(context),
+                body => body.poll_data(context),
+            };
+            match ready!(polled) {
                 Some(Ok(chunk)) => self.deframer.push(chunk),
                 Some(Err(_)) => return Poll::Ready(Err(ReadError::Gone)),
                 None if self.deframer.is_between_messages() => return Poll::Ready(Ok(None)),

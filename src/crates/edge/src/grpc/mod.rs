@@ -5,6 +5,7 @@
 //! | `stream`, `metadata`, `method` | checks the headers of a new stream and finds its method |
 //! | `calls` | unary calls to a shard, served by the connection's task; other streams have their own |
 //! | `long_calls`, `refusals` | streams and waiting calls; clients that are refused because of a limit |
+//! | `uploads` | large etcd requests wait for memory, by flow control |
 //! | `ends` | the transport of a call: HTTP/2, or a pipe to the JSON gateway |
 //! | `guard` | ends a wait at the deadline of a call, or when its client cancels it |
 //! | `frame`, `gzip`, `message`, `reply` | received messages; answers |
@@ -25,3 +26,4 @@ pub(crate) mod reply;
 pub(crate) mod requests;
 pub mod status;
 pub(crate) mod stream;
+pub(crate) mod uploads;

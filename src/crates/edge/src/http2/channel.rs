@@ -87,7 +87,26 @@ impl Body {
     /// Returns the received bytes, or `None` at the end. The bytes are then released from the flow control
     /// windows.
     pub fn poll_data(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Bytes, Gone>>> {
+        self.channel.with(|session| {
+            let polled = session.poll_body(self.id, context);
+            if polled.is_pending() {
+                session.grant_full_window(self.id);
+            }
+            polled
+        })
+    }
+
+    /// Like [`Self::poll_data`], but does not enlarge a reduced initial window.
+    pub(crate) fn poll_initial_data(
+        &mut self,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Bytes, Gone>>> {
         self.channel.with(|session| session.poll_body(self.id, context))
+    }
+
+    /// Shrinks or restores the initial window of all streams of the connection.
+    pub(crate) fn set_throttled(&mut self, is_throttled: bool) {
+        self.channel.with(|session| session.set_throttled(is_throttled));
     }
 }
 

@@ -17,12 +17,24 @@ pub(super) struct RequestBody {
     window: u32,
     /// Bytes that were read, but not returned to the window yet.
     consumed: u32,
+    /// All received bytes. It saturates.
+    received: u32,
+    /// Bytes that were added to the window to make up for a reduced initial one.
+    granted: u32,
 }
 
 impl RequestBody {
     /// Creates the body of a new request. It `is_complete` if the headers ended the request.
     pub(super) fn new(window: u32, content_length: Option<u64>, is_complete: bool) -> Self {
-        Self { unread: Vec::new(), left: content_length, is_complete, window, consumed: 0 }
+        Self {
+            unread: Vec::new(),
+            left: content_length,
+            is_complete,
+            window,
+            consumed: 0,
+            received: 0,
+            granted: 0,
+        }
     }
 
     /// Whether the client has ended the request.
@@ -41,6 +53,7 @@ impl RequestBody {
             return Err(Code::StreamClosed);
         }
         self.window = self.window.checked_sub(data.flow_bytes).ok_or(Code::FlowControl)?;
+        self.received = self.received.saturating_add(data.flow_bytes);
         if let Some(left) = &mut self.left {
             *left = left.checked_sub(data.bytes.len() as u64).ok_or(Code::Protocol)?;
         }
@@ -67,6 +80,23 @@ impl RequestBody {
         }
         self.is_complete = true;
         Ok(())
+    }
+
+    /// Whether the request is unfinished, and has used half of this initial window.
+    pub(super) fn outgrows(&self, initial: u32) -> bool {
+        !self.is_complete && self.received >= initial / 2
+    }
+
+    /// Returns the increment that makes up for a reduced initial window, if the request needs it.
+    pub(super) fn grant(&mut self, initial: u32, full: u32) -> Option<u32> {
+        // The grant remains if the initial window is restored, and their sum must be a valid window.
+        let more = (full - initial).min(i32::MAX as u32 - full).saturating_sub(self.granted);
+        if more == 0 || !self.outgrows(initial) {
+            return None;
+        }
+        self.granted += more;
+        self.window += more;
+        Some(more)
     }
 
     /// Takes the unread bytes.

@@ -8,6 +8,8 @@
 //! Invariants:
 //! - The client's windows are those in `limits`, minus the unread bytes. The window of the connection is
 //!   extended while paused streams use most of it ([`receive_window`](super::receive_window)).
+//! - A stream gets its full window once its task waits for more than a reduced initial one. Reductions are
+//!   not enforced: the connection's window and the bytes in flight limit a client that ignores them.
 //! - Every header block is decoded, even for a rejected stream, because it may change the HPACK table.
 //! - Frames of a stream that the server has reset are ignored for a while. After a normal end of a stream,
 //!   further frames are an error.
@@ -38,6 +40,8 @@ const BLOCKS_PER_LIST_MAX: usize = 4;
 /// SETTINGS frames per turn that change the windows of all streams, because each one iterates over all
 /// streams.
 const WINDOW_CHANGES_PER_TURN_MAX: usize = 64;
+/// The initial window of streams while requests wait for memory.
+const THROTTLED_WINDOW_BYTES: u32 = 2 << 10;
 /// The stream id in a GOAWAY that excludes no stream.
 const STREAM_ID_MAX: u32 = 0x7fff_ffff;
 const KEEPALIVE_PING: [u8; 8] = *b"are you?";
@@ -93,6 +97,10 @@ pub struct Session {
     output: Output,
     /// The initial send window of a new stream.
     stream_send_window: i64,
+    /// The announced initial window for requests.
+    initial_window: u32,
+    /// Its size while the connection is not throttled.
+    regular_initial_window: u32,
     receive_window: ReceiveWindow,
     resets: Resets,
     /// The client has acknowledged the server's settings.
@@ -144,6 +152,8 @@ impl Session {
             output,
             stream_send_window: i64::from(WINDOW_BYTES_FIRST),
             receive_window: ReceiveWindow::new(receive_window, limits.connection_unread_bytes_max, budget),
+            initial_window: limits.stream_window_bytes,
+            regular_initial_window: limits.stream_window_bytes,
             resets: Resets::new(&limits),
             is_acknowledged: false,
             window_changes: 0,
@@ -187,6 +197,33 @@ impl Session {
             && let Some(limit) = self.stream_limit.follow(self.streams.long_lived())
         {
             frame::write_settings(&[(frame::SETTING_STREAMS_MAX, limit)], self.output.frames());
+        }
+    }
+
+    /// Lowers the regular initial window of streams to the protocol's default.
+    pub(crate) fn reduce_initial_window(&mut self) {
+        self.regular_initial_window = self.regular_initial_window.min(WINDOW_BYTES_FIRST);
+        self.set_throttled(false);
+    }
+
+    /// Announces a tiny initial window for streams, or the regular one. It applies to open streams too.
+    pub(super) fn set_throttled(&mut self, is_throttled: bool) {
+        let regular = self.regular_initial_window;
+        let window = if is_throttled { regular.min(THROTTLED_WINDOW_BYTES) } else { regular };
+        if window == self.initial_window || self.phase == Phase::Closed {
+            return;
+        }
+        self.initial_window = window;
+        frame::write_settings(&[(frame::SETTING_WINDOW, window)], self.output.frames());
+        self.stream_limit.expect_acknowledgement();
+        self.streams.wake_readers(window);
+    }
+
+    /// Enlarges the window of a stream that needs more than a reduced initial one.
+    pub(super) fn grant_full_window(&mut self, id: u32) {
+        let Some(stream) = self.streams.open_mut(id) else { return };
+        if let Some(more) = stream.body.grant(self.initial_window, self.limits.stream_window_bytes) {
+            frame::write_window_update(id, more, self.output.frames());
         }
     }
 

@@ -45,6 +45,11 @@ impl StreamLimit {
         Some(u32::try_from(self.regular + self.extension).unwrap_or(u32::MAX))
     }
 
+    /// Counts a SETTINGS frame with another setting.
+    pub(super) fn expect_acknowledgement(&mut self) {
+        self.unacknowledged += 1;
+    }
+
     pub(super) fn acknowledge(&mut self) {
         self.unacknowledged = self.unacknowledged.saturating_sub(1);
         if self.unacknowledged == 0 {

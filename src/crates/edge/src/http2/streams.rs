@@ -158,6 +158,15 @@ impl Streams {
         ids.into_iter().for_each(|id| self.mark_gone(id));
     }
 
+    /// Wakes the streams that a new initial window may block, so that their next read enlarges it.
+    pub(super) fn wake_readers(&mut self, initial_window: u32) {
+        for stream in self.by_id.values_mut() {
+            if stream.body.outgrows(initial_window) {
+                stream.wake();
+            }
+        }
+    }
+
     /// Changes the send window of every stream. Fails if one exceeds the limit of the protocol.
     pub(super) fn add_to_send_windows(&mut self, more: i64) -> Result<(), Code> {
         for stream in self.by_id.values_mut() {
