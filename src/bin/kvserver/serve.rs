@@ -34,6 +34,9 @@ use crate::{auto_tls, data_dir, heap, listeners, output, recover, tls};
 /// File descriptors that are reserved for logs, tables and links: a quarter of all, within these bounds.
 const RESERVED_FILES: std::ops::RangeInclusive<u64> = 512..=32_768;
 
+/// A node accepts one connection for this much of its memory. An idle one takes about a quarter with TLS.
+const MEMORY_BYTES_PER_CONNECTION: u64 = 64 << 10;
+
 /// The flags of a node that are no settings.
 pub struct Options {
     /// The name of its profile.
@@ -96,7 +99,7 @@ pub fn run(
     heap::trim_near_limit(&settings);
     let options = ServerOptions {
         profile,
-        connections_max: connections_max(open_files_max, cores),
+        connections_max: connections_max(open_files_max, heap::memory_bytes(&settings), cores),
         tls,
         spin: busy_poll_limit(&settings, gather::cpu_quota_milli()),
         new_root_password,
@@ -162,12 +165,14 @@ fn notify(states: &[NotifyState<'_>]) -> std::io::Result<()> {
         .map(drop)
 }
 
-/// The limit on connections of one core, so that file descriptors remain for logs, tables and links.
-fn connections_max(open_files_max: u64, cores: u32) -> usize {
+/// The limit on connections of one core, so that memory and file descriptors remain for the node itself.
+fn connections_max(open_files_max: u64, memory_bytes: u64, cores: u32) -> usize {
     let reserved = (open_files_max / 4).clamp(*RESERVED_FILES.start(), *RESERVED_FILES.end());
     let for_clients = open_files_max.saturating_sub(reserved).max(open_files_max / 4);
-    let share = usize::try_from(for_clients / u64::from(cores)).unwrap_or(usize::MAX);
-    share.clamp(1, EdgeLimits::DEFAULT.connections_max)
+    let share = |of_node: u64| usize::try_from(of_node / u64::from(cores)).unwrap_or(usize::MAX);
+    let by_memory =
+        share(memory_bytes / MEMORY_BYTES_PER_CONNECTION).max(EdgeLimits::DEFAULT.connections_max);
+    share(for_clients).clamp(1, by_memory)
 }
 
 /// Handles the signals that stop the process: exits immediately while cores are starting, and notifies core 0
@@ -232,11 +237,13 @@ mod tests {
     }
 
     #[test]
-    fn file_descriptors_are_reserved_for_the_node() {
-        assert_eq!(connections_max(1_048_576, 4), EdgeLimits::DEFAULT.connections_max);
-        assert_eq!(connections_max(1024, 2), 256);
-        assert_eq!(connections_max(256, 1), 64);
-        assert_eq!(connections_max(2, 8), 1);
+    fn memory_and_file_descriptors_limit_the_connections() {
+        assert_eq!(connections_max(1_048_576, 256 << 20, 4), EdgeLimits::DEFAULT.connections_max);
+        assert_eq!(connections_max(1_048_576, 4 << 30, 4), 16_384);
+        assert_eq!(connections_max(20_000, 4 << 30, 2), 7500);
+        assert_eq!(connections_max(1024, 4 << 30, 2), 256);
+        assert_eq!(connections_max(256, 4 << 30, 1), 64);
+        assert_eq!(connections_max(2, 4 << 30, 8), 1);
     }
 
     #[test]

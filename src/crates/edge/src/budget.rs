@@ -30,9 +30,12 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::pool::Allocation;
 
-/// The core's limit divided by this number is guaranteed to each connection. With the most connections, the
-/// guarantees together equal that limit.
+/// The core's limit divided by this number is guaranteed to each connection.
 const GUARANTEES_PER_CORE: usize = 4096;
+/// A core may have far more connections. So above this multiple of its limit, the guarantee is reduced.
+const FULL_GUARANTEE_MULTIPLE_MAX: usize = 3;
+/// The reduced guarantee: the task and the message of one small call.
+const REDUCED_GUARANTEE_BYTES: usize = 8 << 10;
 
 /// The announced lengths of admitted uploads may add up to a quarter of a limit. The rest is for tasks,
 /// answers and the first bytes of waiting uploads.
@@ -163,7 +166,11 @@ impl Budget {
     }
 
     fn guarantees(&self, bytes: usize) -> bool {
-        self.connection.reserved.get() + bytes <= self.core.bytes_max.get() / GUARANTEES_PER_CORE
+        let mut guaranteed = self.core.bytes_max.get() / GUARANTEES_PER_CORE;
+        if self.core.reserved.get() / FULL_GUARANTEE_MULTIPLE_MAX > self.core.bytes_max.get() {
+            guaranteed = guaranteed.min(REDUCED_GUARANTEE_BYTES);
+        }
+        self.connection.reserved.get() + bytes <= guaranteed
     }
 
     /// Whether unread answers exceed the limits so far that long answers to writes have to be dropped.
@@ -359,6 +366,15 @@ mod tests {
         assert!(small.is_some() && other.try_reserve(1).is_none() && !one.is_overdrawn());
         let _beyond = one.force_reserve(2 << 20);
         assert!(one.is_overdrawn() && !other.is_overdrawn());
+    }
+
+    #[test]
+    fn the_guarantee_shrinks_far_above_the_limit() {
+        let core = CoreBudget::new(256 << 20);
+        let reserve = |bytes| core.connection(16 << 20).try_reserve(bytes);
+        let reserved: Vec<_> = (0..20_000).map_while(|_| reserve(64 << 10)).collect();
+        assert_eq!(reserved.len(), 3 * 4096 + 1);
+        assert!(reserve(8 << 10).is_some());
     }
 
     #[test]

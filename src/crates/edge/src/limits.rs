@@ -15,11 +15,12 @@ use distribkv_base::http2::frame::HEAD_BYTES;
 /// each field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EdgeLimits {
-    /// Connections of one core. Further clients get a GOAWAY with the reason. 4096.
+    /// Connections of one core. Further clients get a GOAWAY with the reason. 4096; a node derives it from
+    /// its memory and its limit on open files.
     pub connections_max: usize,
     /// Connections of one listener that have not sent enough bytes yet to tell a client from a peer. A
     /// further connection waits in the kernel's backlog, or replaces the oldest one if that was silent for
-    /// a second. TLS handshakes may also use the places that `connections_max` has left. 1024.
+    /// a second. TLS handshakes may also use 4096 of the places that `connections_max` has left. 1024.
     pub handshakes_max: usize,
     /// Open streams of one connection, as announced in SETTINGS. Further streams are refused. Long-lived
     /// calls, such as Watch and Lock, raise the announced limit. 1024.

@@ -41,6 +41,9 @@ use crate::{ClientInfo, Edge};
 /// `net.core.somaxconn`.
 const BACKLOG: i32 = 4096;
 
+/// The most free connections that the handshakes of a listener may use. It bounds the queue of signatures.
+const TLS_HANDSHAKES_MAX: usize = 4096;
+
 /// Connections accepted before the executor's other tasks run.
 const ACCEPTS_PER_TURN_MAX: usize = 64;
 
@@ -220,7 +223,7 @@ impl<E: Env, S: Store> Edge<E, S> {
     async fn make_room(&self, handshakes: &Handshakes) {
         loop {
             let free = self.limits().connections_max.saturating_sub(self.connections());
-            match handshakes.make_room(free, self.env().now()) {
+            match handshakes.make_room(free.min(TLS_HANDSHAKES_MAX), self.env().now()) {
                 Fit::Yes => return,
                 Fit::No { retry_after } => handshakes.changed.wait_until(self.env().sleep(retry_after)).await,
             }
