@@ -69,7 +69,7 @@ pub(super) async fn serve<E: Env, S: Store>(call: &Call<'_, E, S>, messages: Mes
     }
 }
 
-/// Returns the status for the end of the stream, or `None` if the client is gone.
+/// Returns the status for the end of the stream, or `None` if the client is gone or gets a reset.
 async fn relay<E: Env, S: Store>(
     call: &Call<'_, E, S>,
     messages: Messages,
@@ -84,6 +84,9 @@ async fn relay<E: Env, S: Store>(
     let mut is_half_closed = false;
     loop {
         if is_half_closed && watches.is_exhausted() {
+            if answers.is_for_c_client() {
+                break;
+            }
             // After OK, jetcd would report the end of the watcher a second time.
             return Some(error::etcd(Code::Cancelled, "watch canceled"));
         }
@@ -127,6 +130,31 @@ async fn relay<E: Env, S: Store>(
                 }
             }
         }
+    }
+    drop(watches);
+    Box::pin(wait_for_reset(call, answers, requests.next())).await
+}
+
+/// Keeps an exhausted stream of gRPC's C library open until it is reset. Returns like [`relay`].
+///
+/// That library counts an ended stream towards the limit of concurrent streams until the program has read
+/// all responses. After trailers, abandoned streams would therefore block the connection. A reset frees the
+/// stream, but discards the unread responses, so the program gets time to read them.
+async fn wait_for_reset<E: Env, S: Store>(
+    call: &Call<'_, E, S>,
+    answers: &mut Answers<E>,
+    evicted: impl Future,
+) -> Option<Status> {
+    let env = call.edge.env();
+    let due = env.now() + call.edge.limits().stall_timeout;
+    let evicted = async {
+        evicted.await;
+        None
+    };
+    let ended = or(evicted, async { Some(call.interrupted().await) });
+    match guard(env, Some(due), |context| answers.poll_gone(context), ended).await {
+        Guarded::Done(status) => status,
+        Guarded::TimedOut | Guarded::Gone => None,
     }
 }
 

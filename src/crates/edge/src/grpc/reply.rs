@@ -146,6 +146,11 @@ impl<E: Env> Answers<E> {
         Self { stream, timer, env: edge.env().clone(), deadline, stall_timeout: edge.limits().stall_timeout }
     }
 
+    /// Whether the client uses gRPC's C library.
+    pub(crate) fn is_for_c_client(&mut self) -> bool {
+        self.stream.http2().is_some_and(|sender| sender.is_c_client())
+    }
+
     /// Lets the client stall for any time. The caller has to limit the memory of its unsent messages.
     pub(crate) fn disable_stall_timeout(&mut self) {
         self.stall_timeout = Duration::from_secs(u32::MAX.into());

@@ -127,6 +127,11 @@ impl Sender {
         self.channel.with(|session| session.mark_long_lived(self.id));
     }
 
+    /// Whether the client uses gRPC's C library.
+    pub(crate) fn is_c_client(&self) -> bool {
+        self.channel.inner.session.borrow().is_c_client()
+    }
+
     /// Whether the client has cancelled the stream.
     pub(crate) fn is_gone(&self) -> bool {
         self.channel.inner.session.borrow_mut().is_gone(self.id)

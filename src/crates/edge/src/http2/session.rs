@@ -44,6 +44,8 @@ const WINDOW_CHANGES_PER_TURN_MAX: usize = 64;
 const THROTTLED_WINDOW_BYTES: u32 = 2 << 10;
 /// The stream id in a GOAWAY that excludes no stream.
 const STREAM_ID_MAX: u32 = 0x7fff_ffff;
+/// A private setting that gRPC's C library sends, which grpcio and the C++ client use.
+const SETTING_TRUE_BINARY_METADATA: u16 = 0xfe03;
 const KEEPALIVE_PING: [u8; 8] = *b"are you?";
 /// The payload of the ping that follows the first GOAWAY. Its answer confirms that the client has received
 /// the GOAWAY.
@@ -86,6 +88,7 @@ pub struct Session {
     shutdown: Shutdown,
     /// The client has sent GOAWAY, so it only waits for the answers of its open streams.
     client_sent_go_away: bool,
+    is_c_client: bool,
     reader: FrameReader,
     decoder: Decoder<RequestFields>,
     streams: Streams,
@@ -143,6 +146,7 @@ impl Session {
             phase: Phase::Preface,
             shutdown: Shutdown::No,
             client_sent_go_away: false,
+            is_c_client: false,
             reader: FrameReader::new(limits.frame_bytes_max as usize, block_bytes_max),
             decoder: Decoder::new(limits.header_table_bytes_max as usize),
             streams: Streams::default(),
@@ -164,6 +168,11 @@ impl Session {
     /// Whether the client's preface and SETTINGS have arrived.
     pub(crate) fn has_client_settings(&self) -> bool {
         self.phase == Phase::Closed || self.reader.has_settings()
+    }
+
+    /// Whether the client uses gRPC's C library.
+    pub(super) fn is_c_client(&self) -> bool {
+        self.is_c_client
     }
 
     /// Whether more input is accepted now. The output buffer needs room for the answers. Tasks of reset
@@ -457,6 +466,7 @@ impl Session {
                 frame::SETTING_TABLE_BYTES => self.output.limit_table(value as usize),
                 // If it is repeated, the last value counts.
                 frame::SETTING_WINDOW => window = i64::from(value),
+                SETTING_TRUE_BINARY_METADATA => self.is_c_client = true,
                 // A larger frame size is not used, because larger frames would delay other streams.
                 _ => {}
             }
