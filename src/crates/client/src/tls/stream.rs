@@ -1,7 +1,8 @@
 //! The data path after the handshake.
 //!
 //! rustls reads 4 KiB at a time. The buffers here keep the number of system calls the same as without TLS:
-//! one read for all records that have arrived, and one write for up to 64 KiB.
+//! one read for all records that have arrived, and one write for up to 64 KiB. A connection holds a
+//! buffer only while it has bytes in it. Otherwise the connections of a thread share one of each kind.
 //!
 //! Invariants:
 //! - A write may leave bytes in the buffer. The caller must flush.
@@ -9,6 +10,7 @@
 //! - The end of the socket is the end of the stream, even without `close_notify`. HTTP and the links detect
 //!   truncated messages by their own framing.
 
+use std::cell::Cell;
 use std::io::{self, BufRead as _, Write as _};
 use std::ops::Range;
 use std::pin::Pin;
@@ -20,12 +22,18 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::explain::Explainer;
 
-/// The bounds of the input buffer. It doubles when a read fills it.
-const INPUT_BYTES_MIN: usize = 4 << 10;
+/// The size of the input buffer.
 const INPUT_BYTES_MAX: usize = 64 << 10;
 
 /// Reads without application data before other tasks run.
 const READS_PER_POLL_MAX: usize = 4;
+
+thread_local! {
+    /// It keeps its length and its old records, so that it is not zeroed again.
+    static SPARE_INPUT: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
+    /// It is empty, and keeps its capacity.
+    static SPARE_OUTPUT: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
+}
 
 /// The result of a handshake: the keys and buffers of a connection.
 pub struct Session {
@@ -43,7 +51,7 @@ impl Session {
     /// `input` has the bytes that arrived after the handshake.
     pub(super) fn new(connection: Box<Connection>, mut input: Vec<u8>, explainer: Arc<Explainer>) -> Self {
         let unread = 0..input.len();
-        input.resize(input.len().max(INPUT_BYTES_MIN), 0);
+        input.shrink_to_fit();
         Self { connection, explainer, input, unread, output: Vec::new(), written: 0 }
     }
 
@@ -85,6 +93,7 @@ impl Session {
 
     fn process_input(&mut self) -> io::Result<()> {
         self.unread.start += self.connection.read_tls(&mut &self.input[self.unread.clone()])?;
+        self.release_input();
         self.connection.process_new_packets().map_err(|error| self.explainer.explain(&error))?;
         Ok(())
     }
@@ -96,13 +105,25 @@ impl Session {
         context: &mut Context<'_>,
     ) -> Poll<io::Result<usize>> {
         assert!(self.unread.is_empty(), "the bytes {:?} would be overwritten", self.unread);
-        if self.unread.end == self.input.len() && self.input.len() < INPUT_BYTES_MAX {
-            self.input.resize(self.input.len() * 2, 0);
-        }
+        self.input = SPARE_INPUT.take();
+        self.input.resize(INPUT_BYTES_MAX, 0);
         let mut buf = ReadBuf::new(&mut self.input);
-        ready!(Pin::new(io).poll_read(context, &mut buf))?;
+        let polled = Pin::new(io).poll_read(context, &mut buf);
         self.unread = 0..buf.filled().len();
-        Poll::Ready(Ok(self.unread.end))
+        self.release_input();
+        if polled.is_pending() {
+            // rustls shrinks its own buffer after a large record only at its next read.
+            let _ = self.connection.read_tls(&mut NoInput);
+        }
+        polled.map_ok(|()| self.unread.end)
+    }
+
+    /// Releases the input buffer if rustls has taken all its bytes.
+    fn release_input(&mut self) {
+        if self.unread.is_empty() {
+            self.unread = 0..0;
+            SPARE_INPUT.set(std::mem::take(&mut self.input));
+        }
     }
 
     /// Waits for the first bytes after the handshake, and fails if they are an alert. Data stays readable.
@@ -139,6 +160,9 @@ impl Session {
         io: &mut (impl AsyncWrite + Unpin),
         context: &mut Context<'_>,
     ) -> Poll<io::Result<()>> {
+        if self.output.is_empty() {
+            self.output = SPARE_OUTPUT.take();
+        }
         while self.connection.wants_write() {
             self.connection.write_tls(&mut self.output)?;
         }
@@ -149,8 +173,18 @@ impl Session {
             }
         }
         self.output.clear();
+        SPARE_OUTPUT.set(std::mem::take(&mut self.output));
         self.written = 0;
         Poll::Ready(Ok(()))
+    }
+}
+
+/// A reader without bytes. An empty slice would signal the end of the stream.
+struct NoInput;
+
+impl io::Read for NoInput {
+    fn read(&mut self, _: &mut [u8]) -> io::Result<usize> {
+        Err(io::ErrorKind::WouldBlock.into())
     }
 }
 

@@ -26,6 +26,7 @@ pub(crate) mod activity;
 pub(crate) mod client_info;
 pub(crate) mod graceful_close;
 pub(crate) mod handshakes;
+pub(crate) mod input_buffers;
 pub mod port;
 pub mod transport;
 pub(crate) mod negotiation;
@@ -39,7 +40,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use distribkv_base::http2::frame::{Code, HEAD_BYTES};
+use distribkv_base::http2::frame::Code;
 use distribkv_env::stages::Stage;
 use distribkv_env::{Env, Instant};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -56,8 +57,10 @@ use crate::{ClientInfo, Edge};
 use activity::{ActiveStream, Activity};
 use graceful_close::close_gracefully;
 
-/// The smallest size of the input buffer.
-const READ_BYTES_MIN: usize = 64 << 10;
+/// The buffer for discarded input during a graceful close.
+const DISCARD_BYTES: usize = 8 << 10;
+/// With more connections on a core, those without streams release a large output buffer at once.
+const WARM_CONNECTIONS_MAX: usize = 256;
 /// Reads before the executor's other tasks run.
 const READS_PER_TURN_MAX: usize = 4;
 
@@ -71,9 +74,9 @@ where
     let mut driver = Driver::new(edge.clone(), io, client);
     let end = poll_fn(|context| driver.poll(context)).await;
     // The remaining streams and their reservations are dropped here.
-    let Transport { io, input, .. } = driver.into_transport();
+    let io = driver.into_io();
     match end {
-        End::Complete => close_gracefully(edge, io, input).await,
+        End::Complete => close_gracefully(edge, io, vec![0; DISCARD_BYTES].into()).await,
         End::Lost => {}
     }
 }
@@ -104,7 +107,8 @@ enum ReadOutcome {
 /// The socket with its input buffer.
 struct Transport<IO> {
     io: IO,
-    /// The input buffer. The first `received` bytes are the beginning of a frame.
+    /// The input buffer. The first `received` bytes are the beginning of a frame. Without any, the buffer is
+    /// released between turns.
     input: Box<[u8]>,
     received: usize,
     /// The bytes of the session's output that are already written to the socket.
@@ -222,11 +226,10 @@ where
         if others * limits.connection_window_bytes as usize >= limits.core_bytes_max / 4 {
             session.reduce_initial_window();
         }
-        let input_bytes = READ_BYTES_MIN.max(HEAD_BYTES + limits.frame_bytes_max as usize);
         Self {
             transport: Transport {
                 io,
-                input: vec![0; input_bytes].into(),
+                input: Box::default(),
                 received: 0,
                 written: 0,
                 is_full: false,
@@ -249,8 +252,8 @@ where
         }
     }
 
-    fn into_transport(self) -> Transport<IO> {
-        self.transport
+    fn into_io(self) -> IO {
+        self.transport.io
     }
 
     /// Runs one turn. Ready when the connection has ended.
@@ -258,6 +261,9 @@ where
         self.channel.set_awake();
         self.channel.session().begin_turn();
         self.poll_drain(context);
+        if self.transport.input.is_empty() {
+            self.transport.input = self.edge.inner.input_buffers.take(self.edge.limits());
+        }
         let polled = match self.poll_io(context) {
             Poll::Ready(end) => Poll::Ready(end),
             Poll::Pending => self.poll_timers(context),
@@ -266,7 +272,17 @@ where
             Poll::Ready(_) => self.channel.session().disconnect(),
             Poll::Pending => self.channel.set_asleep(context.waker()),
         }
+        self.release_buffers();
         polled
+    }
+
+    fn release_buffers(&mut self) {
+        if self.transport.received == 0 {
+            self.edge.inner.input_buffers.release(std::mem::take(&mut self.transport.input));
+        }
+        if self.edge.connections() > WARM_CONNECTIONS_MAX && self.activity.idle_since().is_some() {
+            self.channel.session().release_memory();
+        }
     }
 
     /// Reads requests, starts their streams, and writes answers. Ready when the connection is finished or
