@@ -102,6 +102,25 @@ async fn unread_answers_to_writes_stay_within_the_memory_of_the_node() {
     wait_for_metric(node, REFUSALS, |refusals| refusals > 0.0).await;
 }
 
+#[tokio::test]
+async fn large_requests_wait_for_memory() {
+    let cluster = node_with_small_limits().await;
+    let (channel, request) = (cluster.node(1).channel(), put("k", vec![7; 200_000]));
+    let send = |_| {
+        let (mut kv, request) = (KvClient::new(channel.clone()), request.clone());
+        async move { kv.put(request).await }
+    };
+    // A stream needs no permit, but its messages exceed the initial window of a throttled connection.
+    let requests = stream::repeat(create(vec![7; 60_000])).take(40);
+    let watch = async {
+        let opened = WatchClient::new(channel.clone()).watch(requests).await;
+        opened.expect("the stream opens").into_inner().take(40).filter(Result::is_ok).count().await
+    };
+    let (puts, watchers) =
+        futures_lite::future::zip(all((0..300).map(send)), in_time("a Watch", watch)).await;
+    assert_eq!((puts.len(), watchers), (300, 40));
+}
+
 /// Turns access control on, and returns the tokens of two users.
 async fn two_users(node: &Node) -> Vec<String> {
     let (mut auth, names) = (AuthClient::new(node.channel()), ["root", "other"]);
