@@ -26,6 +26,7 @@ mod etcd_settings;
 mod etcd_snapshots;
 mod etcd_watches;
 mod failure_calls;
+mod footprint;
 mod health_tools;
 mod json_lines;
 mod keyspace_storage;

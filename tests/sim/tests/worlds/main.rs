@@ -6,6 +6,7 @@ mod failover;
 mod groups;
 mod health;
 mod identity;
+mod idle_log;
 #[cfg(debug_assertions)]
 mod leases;
 mod links;

@@ -55,6 +55,22 @@ fn a_tree_of_three_levels_is_read_back() {
 }
 
 #[test]
+fn a_restore_reads_the_file_a_few_times_and_in_pieces() {
+    for count in [2000, 20_000] {
+        let file = file_of(&keys_of(&vec![300; count]));
+        let read_bytes = std::cell::Cell::new(0);
+        let read_at = |offset: u64, length: usize| {
+            assert!(length <= 1 << 20, "{length} bytes are read at once");
+            read_bytes.set(read_bytes.get() + length);
+            Ok(file[offset as usize..][..length].to_vec())
+        };
+        let contents = Contents::read(&read_at, file.len() as u64, HashCheck::Required, drop);
+        assert_eq!(contents.expect("a valid file").keys(&read_at).flatten().count(), count);
+        assert!(read_bytes.get() <= 4 * file.len(), "{read_bytes:?} of {} bytes", file.len());
+    }
+}
+
+#[test]
 fn values_of_a_page_waste_little_space() {
     let bytes = file_of(&keys_of(&[4096; 1000])).len();
     assert!(bytes < 4096 * 1000 * 5 / 4, "{bytes}");

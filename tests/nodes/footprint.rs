@@ -1,0 +1,56 @@
+//! The memory and the disk space of a node with the default profile.
+
+use std::fs;
+use std::time::{Duration, Instant};
+
+use crate::processes::stored::noise;
+use crate::processes::{Cluster, WAIT_MAX, put};
+
+const MIB: u64 = 1 << 20;
+
+/// Starts a node, and waits until each lane has its spare segment. Returns the size of the log too.
+async fn empty_node(cores: &str) -> (Cluster, u64) {
+    let mut cluster = Cluster::new(1, &["--profile", "balanced", "--no-pin", "--cores", cores]);
+    cluster.start_all().await;
+    let started = Instant::now();
+    loop {
+        let status = cluster.node(1).cluster().status(distribkv::wire::v1::StatusRequest {}).await;
+        let lanes = status.expect("the node answers").into_inner().lanes;
+        if lanes.iter().all(|lane| lane.segments == 2) {
+            return (cluster, lanes.iter().map(|lane| lane.log_bytes).sum());
+        }
+        assert!(started.elapsed() < WAIT_MAX, "{lanes:?}");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
+/// A number in the kernel's status of a process.
+fn status_of(process: u32, field: &str) -> u64 {
+    let status = fs::read_to_string(format!("/proc/{process}/status")).expect("the process runs");
+    let value = status.lines().find_map(|line| line.strip_prefix(field)?.split_whitespace().next());
+    value.and_then(|value| value.parse().ok()).expect("Linux reports it")
+}
+
+#[tokio::test]
+async fn an_empty_node_with_eight_cores_is_small() {
+    let (cluster, log_bytes) = empty_node("8").await;
+    assert!(log_bytes <= 48 * MIB, "the log has {log_bytes} bytes");
+    // The pages of the program do not count, because their number depends on the build.
+    let memory_bytes = status_of(cluster.node(1).process().id(), "RssAnon:") << 10;
+    assert!(memory_bytes <= 36 * MIB, "{memory_bytes} bytes are resident");
+}
+
+#[tokio::test]
+async fn a_growing_heap_gets_huge_pages() {
+    let (cluster, _) = empty_node("1").await;
+    let (mut kv, process) = (cluster.node(1).kv(), cluster.node(1).process().id());
+    assert_eq!(status_of(process, "THP_enabled:"), 0);
+    for number in 0..32 {
+        kv.put(put(&format!("k{number}"), noise(number, 1_000_000))).await.expect("the call succeeds");
+    }
+    let started = Instant::now();
+    while status_of(process, "THP_enabled:") != status_of(std::process::id(), "THP_enabled:") {
+        assert!(started.elapsed() < WAIT_MAX, "huge pages stay disabled");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
