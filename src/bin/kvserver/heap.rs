@@ -19,6 +19,13 @@ const AVAILABLE_DIVISOR_MIN: u64 = 4;
 /// The interval between two checks of the resident memory.
 const TRIM_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
+/// A heap gets huge pages above this size, which is well above that of an empty node.
+const SMALL_HEAP_BYTES: u64 = 16 << 20;
+const SMALL_HEAP_BYTES_PER_CORE: u64 = 4 << 20;
+
+/// The interval between two checks of a small heap.
+const GROWTH_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
 /// The memory that the node may use.
 pub fn memory_bytes(settings: &Settings) -> u64 {
     Some(settings.node.memory_bytes).filter(|bytes| *bytes > 0).unwrap_or_else(cgroup::memory_bytes)
@@ -55,6 +62,22 @@ pub fn trim_near_limit(settings: &Settings) {
     };
     // If no thread can be started, the node fails to start as well, and reports the reason.
     drop(thread::Builder::new().name("heap-trim".into()).spawn(check));
+}
+
+/// Resumes huge pages when the heap has grown, or at once if it is prefaulted.
+pub fn use_huge_pages(settings: &Settings, cores: u32) {
+    if settings.node.heap_ready_bytes > 0 {
+        return heap::resume_huge_pages();
+    }
+    let small_bytes = SMALL_HEAP_BYTES + u64::from(cores) * SMALL_HEAP_BYTES_PER_CORE;
+    let wait = move || {
+        while heap::anonymous_bytes().is_some_and(|bytes| bytes <= small_bytes) {
+            thread::sleep(GROWTH_CHECK_INTERVAL);
+        }
+        heap::resume_huge_pages();
+    };
+    // If no thread can be started, the node fails to start as well, and reports the reason.
+    drop(thread::Builder::new().name("heap-growth".into()).spawn(wait));
 }
 
 /// Prefaults the heap in the background, if there is memory to spare.

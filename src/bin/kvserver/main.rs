@@ -40,6 +40,7 @@ use clap::{CommandFactory as _, Parser as _};
 use distribkv::flags;
 use distribkv::host::exit::Exit;
 use distribkv_edge::ETCD_VERSION;
+use distribkv_env::os::heap::{defer_huge_pages, resume_huge_pages};
 use distribkv_env::os::ring_memory::RingMemory;
 use distribkv_shard::config::LogFormat;
 use mimalloc::MiMalloc;
@@ -52,8 +53,13 @@ use settings::NodeSettings;
 static ALLOCATOR: RingMemory<MiMalloc> = RingMemory(MiMalloc);
 
 fn main() {
+    defer_huge_pages();
     abort_on_panic();
     let cli = parse_command_line();
+    // A node resumes them when its heap has grown.
+    if cli.command.is_some() {
+        resume_huge_pages();
+    }
     let code = match cli.command {
         Some(Command::Local(args)) => local::run(&args),
         Some(Command::Restore(args)) => report_result(restore::run(&args)),

@@ -95,6 +95,7 @@ pub fn run(
     tracing::info!("{}", groups.join(", "));
     warn_about_risks(&settings, &bound, &addresses);
     tune::warn_at_start(&settings);
+    heap::use_huge_pages(&settings, cores);
     heap::make_ready(&settings);
     heap::trim_near_limit(&settings);
     let options = ServerOptions {

@@ -198,8 +198,7 @@ pub struct Node {
     pub block_cache_bytes: u64,
     /// Bytes of heap memory that are prepared at startup, so that later requests do not wait for page faults.
     /// If the settings may need more than 70 % of the memory available to the process, none is prepared, and
-    /// preparation stops when less than a quarter of that memory is free. 0 (off) to 512 MiB. Default 128
-    /// MiB.
+    /// preparation stops when less than a quarter of that memory is free. 0 (off) to 512 MiB. Default 0.
     pub heap_ready_bytes: u64,
     /// The memory of the node. The budget for its data and the limits for clients follow from it. At least 64
     /// MiB. Default 0: the memory of the host, or the limit of the cgroup.
@@ -324,7 +323,7 @@ impl Default for Node {
             auto_compaction_mode: CompactionMode::Periodic,
             auto_compaction_retention: "0".into(),
             block_cache_bytes: 0,
-            heap_ready_bytes: 128 << 20,
+            heap_ready_bytes: 0,
             memory_bytes: 0,
             disk_reserve_bytes: 0,
             scrub_bytes_per_s: 4 << 20,

@@ -1,4 +1,4 @@
-//! Heap memory of `kvserver`: freed memory stays with the process, and some is prefaulted at the start.
+//! Heap memory of `kvserver`: freed memory stays with the process, and some may be prefaulted at the start.
 //!
 //! The kernel clears a page at its first access, with huge pages 2 MiB at once, and in a virtual machine
 //! the host may have to allocate it first. Meanwhile the executor stands still with all its shards. This
@@ -14,8 +14,9 @@
 //!
 //! Only a program that has mimalloc as its allocator calls this module.
 
-use std::ffi::c_long;
+use std::ffi::{c_long, c_ulong};
 use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use libmimalloc_sys::{mi_collect, mi_option_set_default, mi_option_t};
 
@@ -34,6 +35,38 @@ const LOOK_BYTES: usize = 32 << 20;
 
 /// The nice value of the prefaulting thread.
 const NICE: i32 = 19;
+
+/// Whether [`defer_huge_pages`] has disabled huge pages.
+static ARE_HUGE_PAGES_DEFERRED: AtomicBool = AtomicBool::new(false);
+
+/// Disables transparent huge pages until [`resume_huge_pages`]. Each thread touches a few bytes in many parts
+/// of the heap, so huge pages multiply the size of a small process. Child processes inherit the setting.
+pub fn defer_huge_pages() {
+    if huge_page_flag(libc::PR_GET_THP_DISABLE, 0) == 0 {
+        ARE_HUGE_PAGES_DEFERRED.store(huge_page_flag(libc::PR_SET_THP_DISABLE, 1) == 0, Ordering::Relaxed);
+    }
+}
+
+/// Restores the setting that the process started with. The kernel joins small pages in the background.
+pub fn resume_huge_pages() {
+    if ARE_HUGE_PAGES_DEFERRED.swap(false, Ordering::Relaxed) {
+        huge_page_flag(libc::PR_SET_THP_DISABLE, 0);
+    }
+}
+
+fn huge_page_flag(operation: i32, value: c_ulong) -> i32 {
+    const UNUSED: c_ulong = 0;
+    // SAFETY: both operations on this flag take only numbers, and change no contents of memory.
+    unsafe { libc::prctl(operation, value, UNUSED, UNUSED, UNUSED) }
+}
+
+/// The resident bytes that no file backs, if the kernel reports them. Blocks.
+#[must_use]
+pub fn anonymous_bytes() -> Option<u64> {
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let value = status.lines().find_map(|line| line.strip_prefix("RssAnon:"))?;
+    value.strip_suffix("kB")?.trim().parse::<u64>().ok()?.checked_mul(1024)
+}
 
 /// Keeps freed memory in the process for later allocations, unless the environment sets
 /// `MIMALLOC_PURGE_DELAY`. Call it before the process has a second thread.
