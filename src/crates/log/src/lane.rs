@@ -110,9 +110,23 @@ impl<E: Env> Lane<E> {
     /// Opens the lane in `dir`, or creates it in a new directory. When this returns, recovery is complete
     /// and all recovered state is durable.
     pub async fn open(env: E, dir: &Path, config: LaneConfig) -> Result<(Self, Recovery), OpenError> {
+        Self::open_growing(env, dir, config, u64::MAX).await
+    }
+
+    /// Like [`Self::open`], but the segments double in size from `first_bytes` to `segment_bytes`. The first
+    /// size is in whole blocks, and must hold the header and a summary of all shards.
+    #[doc(hidden)]
+    pub async fn open_growing(
+        env: E,
+        dir: &Path,
+        config: LaneConfig,
+        first_bytes: u64,
+    ) -> Result<(Self, Recovery), OpenError> {
         config.check().map_err(OpenError::Settings)?;
-        let (log, recovery) = recover(&env, dir, &config, &[]).await?;
-        Ok((Self { shared: Rc::new(Shared::new(env, dir, config, log)) }, recovery))
+        let first_bytes = first_bytes.min(config.segment_bytes);
+        let at_start = LaneConfig { segment_bytes: first_bytes, ..config.clone() };
+        let (log, recovery) = recover(&env, dir, &at_start, &[]).await?;
+        Ok((Self { shared: Rc::new(Shared::new(env, dir, config, first_bytes, log)) }, recovery))
     }
 
     /// Recovers the lane in `dir`, durably adds empty and whole shards to it, and leaves it closed. The
@@ -247,7 +261,8 @@ impl<E: Env> Lane<E> {
     /// is reserved for appends in progress and for votes. The caller must not start anything else.
     #[must_use]
     pub fn is_exhausted(&self) -> bool {
-        self.left_bytes().is_some_and(|left| left < self.shared.config.batch_bytes_max as u64)
+        let reserved = || (self.shared.config.batch_bytes_max as u64).min(self.shared.current_bytes() / 2);
+        self.left_bytes().is_some_and(|left| left < reserved())
     }
 
     /// Whether there is space for votes, which leader elections need.
@@ -266,7 +281,14 @@ impl<E: Env> Lane<E> {
     #[must_use]
     pub fn wanted_bytes(&self) -> u64 {
         let has_space = self.shared.position.borrow().has_next_space();
-        if has_space { 0 } else { self.shared.config.segment_bytes }
+        if has_space { 0 } else { self.shared.spare_bytes() }
+    }
+
+    /// The bytes by which the current segment and the spare are below their full size.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn growth_bytes(&self) -> u64 {
+        2 * self.segment_bytes() - self.shared.current_bytes() - self.shared.spare_bytes()
     }
 
     /// Reports whether the disk has space to keep released files for reuse.
@@ -276,7 +298,7 @@ impl<E: Env> Lane<E> {
         }
     }
 
-    /// Size of a new segment file in bytes.
+    /// Full size of a segment file in bytes.
     #[must_use]
     pub fn segment_bytes(&self) -> u64 {
         self.shared.config.segment_bytes

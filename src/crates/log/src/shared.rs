@@ -46,6 +46,8 @@ pub(super) struct Shared<E: Env> {
     pub env: E,
     pub dir: PathBuf,
     pub config: LaneConfig,
+    /// The size from which segments grow.
+    first_bytes: u64,
     /// Wakes the writer.
     pub wake: Signal,
     /// Wakes segment maintenance.
@@ -71,7 +73,7 @@ pub(super) struct Shared<E: Env> {
 
 impl<E: Env> Shared<E> {
     /// Continues a recovered log.
-    pub fn new(env: E, dir: &Path, config: LaneConfig, log: RecoveredLog<E>) -> Self {
+    pub fn new(env: E, dir: &Path, config: LaneConfig, first_bytes: u64, log: RecoveredLog<E>) -> Self {
         let RecoveredLog { manifest, reach, index, last, is_sealed, ends, damaged, current, offset } = log;
         let tails = Tails::of_index(&index);
         let segments = Segments::recovered(&manifest.manifest.segments, &ends, damaged, tails.is_repairing());
@@ -80,6 +82,7 @@ impl<E: Env> Shared<E> {
             env,
             dir: dir.to_path_buf(),
             config,
+            first_bytes,
             wake: Signal::default(),
             maintenance_wake: Signal::default(),
             phase: Cell::new(Phase::Opened),
@@ -110,6 +113,16 @@ impl<E: Env> Shared<E> {
     /// Whether the lane has failed.
     pub fn has_failed(&self) -> bool {
         self.completions.borrow().failure().is_some()
+    }
+
+    /// The size that segments have grown to. The file that a start creates may differ from it.
+    pub fn current_bytes(&self) -> u64 {
+        self.position.borrow().segment().bytes().clamp(self.first_bytes, self.config.segment_bytes)
+    }
+
+    /// The size of the segment after the current one.
+    pub fn spare_bytes(&self) -> u64 {
+        (2 * self.current_bytes()).min(self.config.segment_bytes)
     }
 
     /// Queues an append.

@@ -22,6 +22,10 @@ use crate::log_model::{self, Model, Op, Run, apply, next_op, read_back};
 
 const NODE: NodeId = NodeId(1);
 const DIR: &str = "/data/lane-0";
+/// Segments of this size begin small after each start.
+const GROWING_SEGMENT_BYTES: u64 = 40 * 4096;
+/// Soaks from this seed on have such segments, and batches that exceed the first two.
+const GROWING_SEEDS_FROM: u64 = 1000;
 
 fn config(planted: Option<PlantedBug>) -> LaneConfig {
     LaneConfig {
@@ -40,7 +44,9 @@ fn config(planted: Option<PlantedBug>) -> LaneConfig {
 /// Opens the lane, compares its contents with the model and starts its task. Returns `None` if that fails; an
 /// error is recorded in `run`.
 async fn start(env: &SimEnv, config: LaneConfig, run: &Rc<RefCell<Run>>) -> Option<Lane<SimEnv>> {
-    let opened = Lane::open(env.clone(), Path::new(DIR), config).await;
+    // The first segment is smaller than the largest batch.
+    let first_bytes = if config.segment_bytes == GROWING_SEGMENT_BYTES { 2 * 4096 } else { u64::MAX };
+    let opened = Lane::open_growing(env.clone(), Path::new(DIR), config, first_bytes).await;
     let (lane, recovery) = match opened {
         Ok(opened) => opened,
         Err(OpenError::Failed(_)) => return None,
@@ -140,7 +146,9 @@ fn soak(seed: u64, planted: Option<PlantedBug>) -> Result<Seen, String> {
     // With small segments, crashes often hit a change of the segment; with large ones, mostly the write of a
     // batch.
     let segment_bytes = 4096 * [6, 48][random.index(2)];
-    let config = move |planted| LaneConfig { segment_bytes, ..config(planted) };
+    let (segment_bytes, batch_bytes_max) =
+        if seed < GROWING_SEEDS_FROM { (segment_bytes, 2 * 4096) } else { (GROWING_SEGMENT_BYTES, 5 * 4096) };
+    let config = move |planted| LaneConfig { segment_bytes, batch_bytes_max, ..config(planted) };
     for _ in 0..8 {
         let group = machine.boot();
         let crash = crash_of(&mut random);
@@ -189,6 +197,13 @@ fn long_runs_with_random_crashes_lose_no_completed_append() {
     }
     assert!(all.recoveries > 1500, "only {} recoveries", all.recoveries);
     assert!(all.cuts > 50, "only {} torn tails", all.cuts);
+}
+
+#[test]
+fn crashes_while_segments_grow_lose_no_completed_append() {
+    for seed in GROWING_SEEDS_FROM..GROWING_SEEDS_FROM + 150 {
+        soak(seed, None).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+    }
 }
 
 /// Whether a soak detects a deliberate fault, by lost data or by an assertion of the log.

@@ -217,3 +217,43 @@ fn files_of_released_segments_are_recycled() {
         lane.close();
     });
 }
+
+async fn run_growing(env: &SimEnv) -> Lane<SimEnv> {
+    let opened = Lane::open_growing(env.clone(), Path::new(DIR), config(2 << 20), 64 << 10).await;
+    let (lane, _) = opened.expect("the log is intact");
+    env.spawn(lane.clone().run());
+    env.sleep(Duration::from_secs(1)).await;
+    lane
+}
+
+#[test]
+fn segments_grow_until_a_large_entry_fits() {
+    run(|env, _| async move {
+        let lane = run_growing(&env).await;
+        assert_eq!((lane.status().log_bytes >> 10, lane.growth_bytes() >> 10), (64 + 128, 4096 - 64 - 128));
+        write(&lane, entry(1, 1_500_000)).await;
+        assert_eq!(lane.growth_bytes(), 0);
+        lane.close();
+        env.sleep(Duration::from_secs(1)).await;
+        let lane = run_growing(&env).await;
+        let entries = lane.read(SHARD, Index(1), Index(1), 1).await.expect("the entry is durable");
+        assert_eq!(entries[0].data.len(), 1_500_000);
+        lane.close();
+    });
+}
+
+#[test]
+fn a_small_segment_takes_appends_on_a_full_disk() {
+    run(|env, disk| async move {
+        let lane = run_growing(&env).await;
+        let (used, _) = disk.bytes_used_and_cached();
+        disk.configure(|disk| disk.capacity_bytes = used);
+        let mut last = 0;
+        while !lane.is_exhausted() {
+            last += 1;
+            write(&lane, entry(last, 100)).await;
+        }
+        assert!(last >= 30 && lane.takes_votes(), "{last} appends");
+        lane.close();
+    });
+}

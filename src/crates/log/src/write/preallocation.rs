@@ -120,7 +120,8 @@ pub(crate) async fn make_segment<E: Env>(
 ) -> Result<ActiveSegment<E>, LogFailure> {
     let mut preallocation = Preallocation::begin(env, dir, place, bytes).await?;
     while !preallocation.is_complete() {
-        preallocation.write_piece(PIECE_BYTES_MAX).await?;
+        // The heap keeps the buffer of a piece, so a small segment gets small pieces.
+        preallocation.write_piece(bytes / 16).await?;
     }
     preallocation.finish(dir).await
 }

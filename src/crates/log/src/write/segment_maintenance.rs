@@ -254,7 +254,8 @@ impl<E: Env> Maintenance<E> {
         // The spare should be complete when the current segment is half full. It is urgent if the writer
         // waits for it, and after a shortage of space, because changes are refused until there is a spare.
         let position = self.shared.position.borrow();
-        let due = if position.is_spare_urgent() { u64::MAX } else { position.offset().saturating_mul(2) };
+        let pace = 2 * self.shared.spare_bytes().div_ceil(self.shared.current_bytes());
+        let due = if position.is_spare_urgent() { u64::MAX } else { position.offset().saturating_mul(pace) };
         match due.saturating_sub(preallocation.position()) {
             0 if !rest.is_zero() => Task::Pause(rest),
             missing => Task::Preallocate(missing),
@@ -282,7 +283,7 @@ impl<E: Env> Maintenance<E> {
         let place = Place { lane: manifest.lane, segment: id, salt };
         if let Some((old, bytes)) = free {
             if bytes < shared.config.segment_bytes {
-                // A start on a full disk created it, and it may be too small for a batch.
+                // It dates from the growth or from a start on a full disk, and may be too small for a batch.
                 return self.remove(&shared.path(old)).await;
             }
             let made = self.recycle(old, place, bytes).await?;
@@ -290,7 +291,7 @@ impl<E: Env> Maintenance<E> {
             return Ok(());
         }
         let preallocation =
-            Preallocation::begin(&shared.env, &shared.dir, place, shared.config.segment_bytes).await?;
+            Preallocation::begin(&shared.env, &shared.dir, place, shared.spare_bytes()).await?;
         shared.position.borrow_mut().note_spare_file(true);
         self.preallocation = Some((preallocation, shared.env.now()));
         Ok(())

@@ -99,11 +99,11 @@ impl<E: Env> Writer<E> {
     }
 
     /// Encodes the next batch for the current segment, or for the spare if the current one is full. Returns
-    /// `None` if there is no spare yet.
+    /// `None` if there is no spare yet, or if it is too short.
     fn form(&mut self, appends: Plan) -> Option<BatchWrite<E>> {
         let (now, index) = (self.shared.env.now(), self.shared.index.borrow());
         let mut plan = self.summaries.plan(appends, &index, now);
-        // A segment must not end without a batch. One that was made on a full disk may be short.
+        // A segment must not end without a batch. A growing one, or one made on a full disk, may be short.
         if self.shared.position.borrow().is_too_short(plan.bytes()) {
             plan = self.summaries.plan(Plan::EMPTY, &index, now);
         }
@@ -121,6 +121,11 @@ impl<E: Env> Writer<E> {
             self.shared.maintenance_wake.raise();
             let ended = position.switch_to_spare()?;
             self.shared.segments.borrow_mut().end(ended, commit.last());
+            if !position.fits(len) {
+                // The next attempt seals this segment, and the one after it is larger.
+                self.shared.wake.raise();
+                return None;
+            }
         }
         let segment = Rc::clone(position.segment());
         let mut buf = self.shared.env.dirty_buf(len);

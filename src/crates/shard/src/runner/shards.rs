@@ -284,6 +284,7 @@ impl<E: Env> Shards<E> {
             table: largest.saturating_sub(written),
             changes: replicas.map(|replica| replica.machine().unmerged_bytes()).sum::<u64>().max(changes_min),
             segments: self.lanes.values().map(Lane::segment_bytes).sum(),
+            growth: self.lanes.values().map(Lane::growth_bytes).sum(),
             lanes: self.lanes.len() as u64,
         }
     }

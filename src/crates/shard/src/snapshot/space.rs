@@ -24,6 +24,7 @@
 //! | the runs of a core's largest shard, and a value file | a merge needs room beside its inputs |
 //! | the changes of a core that no table contains | they are written to tables before the log releases them |
 //! | two segments a lane | writes in progress at the time of the check; elections, sessions, deletes |
+//! | up to two more while segments are small | the current segment and the spare grow to their full size |
 //! | 1 MiB a lane | manifests, directories |
 //!
 //! Changes count with their size, but at least with twice `changes_bytes_max`, which a single shard may
@@ -137,6 +138,8 @@ pub(crate) struct Reserve {
     pub(crate) changes: u64,
     /// The sum of its lanes' segment sizes.
     pub(crate) segments: u64,
+    /// The space that its current and spare segments lack to their full size.
+    pub(crate) growth: u64,
     /// The number of its lanes.
     pub(crate) lanes: u64,
 }
@@ -144,7 +147,7 @@ pub(crate) struct Reserve {
 impl Reserve {
     pub(crate) fn bytes(&self) -> u64 {
         let lanes = self.segments.saturating_mul(2).saturating_add(self.lanes * SMALL_FILES_BYTES);
-        self.table.saturating_add(self.changes).saturating_add(lanes)
+        self.table.saturating_add(self.changes).saturating_add(lanes).saturating_add(self.growth)
     }
 }
 

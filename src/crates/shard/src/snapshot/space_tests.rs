@@ -68,7 +68,7 @@ fn only_one_check_runs_at_a_time() {
 
 #[test]
 fn the_watermark_counts_every_core() {
-    let reserve = Reserve { table: 5 * MIB, changes: 7 * MIB, segments: 20 * MIB, lanes: 2 };
+    let reserve = Reserve { table: 5 * MIB, changes: 7 * MIB, segments: 20 * MIB, growth: 0, lanes: 2 };
     assert_eq!(reserve.bytes(), (5 + 7 + 40 + 2) * MIB);
     let mut gauge = Gauge::new();
     assert!(gauge.set_own(10) && !gauge.set_own(10), "changes are returned");
