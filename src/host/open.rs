@@ -257,7 +257,8 @@ pub async fn open_core<E: Env>(
             ..lane_config(settings, &layout, lane, identity.entitled, node.planted)
         };
         let path = dir.join(lane_dir(lane));
-        let open = async || Lane::open(env.clone(), &path, lane_config.clone()).await;
+        let first_bytes = settings.node.segment_bytes_min;
+        let open = async || Lane::open_growing(env.clone(), &path, lane_config.clone(), first_bytes).await;
         let opened = retry_while_disk_full(env, open).await;
         let (opened, recovery) = opened.map_err(|source| Exit::Open { dir: dir.clone(), source })?;
         let recovered = env.now();

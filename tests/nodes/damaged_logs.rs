@@ -222,7 +222,8 @@ async fn a_majority_that_lost_its_votes_waits_and_names_the_restore() {
 #[tokio::test]
 async fn a_node_that_starts_without_one_free_block_serves_reads() {
     let Some(disk) = SmallDisk::or_skip(100 << 20) else { return };
-    let mut cluster = Cluster::with_small_files(3, "snapshot_bytes_max = 1048576\n", &[]);
+    let settings = "snapshot_bytes_max = 1048576\nsegment_bytes_min = 2097152\n";
+    let mut cluster = Cluster::with_small_files(3, settings, &[]);
     cluster.nodes[B as usize - 1].data_dir = disk.path().join("data");
     cluster.start_all().await;
     // The second entry takes the commit index of the first to the disk.

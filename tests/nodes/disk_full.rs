@@ -30,6 +30,7 @@ const RESUME_MAX: Duration = Duration::from_secs(10);
 const SETTINGS: &str = "snapshot_bytes_max = 1048576
 snapshot_bytes_min = 131072
 snapshot_interval_s = 5
+segment_bytes_min = 2097152
 block_cache_bytes = 8388608
 ";
 

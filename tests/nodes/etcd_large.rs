@@ -55,7 +55,8 @@ async fn a_delete_through_any_node_returns_140_values_of_100_kb() {
 
 #[tokio::test]
 async fn values_of_10_mib_are_replicated_and_recovered_with_the_smallest_segments() {
-    let mut cluster = Cluster::with_small_files(3, "", &["--max-request-bytes", "10485760"]);
+    let settings = "segment_bytes_min = 2097152\n";
+    let mut cluster = Cluster::with_small_files(3, settings, &["--max-request-bytes", "10485760"]);
     cluster.start_all().await;
     let value = |id: u32| noise(id as usize, (10 << 20) - 100);
     for node in &cluster.nodes {

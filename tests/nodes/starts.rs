@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 use crate::local::in_container_or_skip;
 use crate::processes::{Cluster, Process, WAIT_MAX, die_with_parent_flag, obeying_signals, put, send_signal};
 
-/// The segment size of the `dev` profile.
-const SEGMENT_BYTES: u64 = 16 << 20;
+/// The size of the first segment after a start.
+const SEGMENT_BYTES: u64 = 2 << 20;
 
 /// Waits for a condition that no process reports in its output.
 async fn wait_until(error: &str, holds: impl Fn() -> bool) {
@@ -86,7 +86,7 @@ async fn repeated_starts_do_not_use_up_disk_space() {
     }
     let lane = cluster.node(1).data_dir.join("lane-0");
     let entries = fs::read_dir(&lane).expect("the node has a lane").flatten();
-    let files = entries.filter_map(|entry| entry.metadata().ok().filter(|file| file.len() == SEGMENT_BYTES));
+    let files = entries.filter_map(|entry| entry.metadata().ok().filter(|file| file.len() >= SEGMENT_BYTES));
     let mut taken: Vec<u64> = files.map(|file| file.blocks() * 512).collect();
     taken.sort_unstable();
     assert!(taken.len() >= 5, "{taken:?}");

@@ -82,7 +82,7 @@ pub(super) async fn create_lane<E: Env>(
 ) -> Result<(), RestoreError> {
     let dir = settings.data_dir().join(lane_dir(id));
     let config = lane_config(settings, layout, id, false, Planted::NONE);
-    let (lane, _) = Lane::open(env.clone(), &dir, config).await?;
+    let (lane, _) = Lane::open_growing(env.clone(), &dir, config, settings.node.segment_bytes_min).await?;
     let ended = Signal::default();
     let (running, raised) = (lane.clone(), ended.clone());
     env.spawn(async move {

@@ -23,6 +23,7 @@ pin = false
 spin_us = 0
 heap_ready_bytes = 0
 segment_bytes = {16 * MIB}
+segment_bytes_min = {16 * MIB}
 snapshot_bytes_min = {MIB}
 snapshot_bytes_max = {4 * MIB}
 join_bytes_per_s = {MIB}

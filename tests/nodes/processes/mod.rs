@@ -65,8 +65,9 @@ heap_ready_bytes = 0
 /// The values of `--io` that cover every backend which the host allows.
 pub const BACKENDS: [&str; 2] = ["auto", "epoll"];
 
-/// Settings that keep the log short, unless the test sets them.
-const SMALL_LOG: [(&str, u32); 2] = [("log_segments_max", 2), ("snapshot_keep_entries", 0)];
+/// Settings that keep the log short and its segments equal, unless the test sets them.
+const SMALL_LOG: [(&str, u32); 3] =
+    [("segment_bytes_min", 12 << 20), ("log_segments_max", 2), ("snapshot_keep_entries", 0)];
 
 /// Whether a cluster of this test program is running.
 static RUNNING: (Mutex<bool>, Condvar) = (Mutex::new(false), Condvar::new());

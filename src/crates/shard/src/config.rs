@@ -144,8 +144,11 @@ pub struct Node {
     /// The kernel interface: `auto`, `io_uring` or `epoll`. Default `auto`.
     pub io: Io,
     /// The size of a log segment in bytes: a multiple of 4096, and at least twice `batch_bytes_max`. The
-    /// files have at least 12 MiB, so that the largest entry fits. Default 64 MiB.
+    /// files grow to at least 12 MiB, so that the largest entry fits. Default 64 MiB.
     pub segment_bytes: u64,
+    /// The size of a lane's first segment after a start. Each further one is twice as large, up to
+    /// `segment_bytes`, which also limits the first. A multiple of 4096, 2 MiB to 4 GiB. Default 2 MiB.
+    pub segment_bytes_min: u64,
     /// The largest batch write in bytes: a multiple of 4096, and at least 5 MiB. A larger entry is written
     /// alone. Default 8 MiB.
     pub batch_bytes_max: u64,
@@ -310,6 +313,7 @@ impl Default for Node {
             pin: true,
             io: Io::Auto,
             segment_bytes: 64 << 20,
+            segment_bytes_min: 2 << 20,
             batch_bytes_max: 8 << 20,
             batch_delay_us: 0,
             log_segments_max: 8,
@@ -373,7 +377,7 @@ const CLUSTER_SHARDS_MAX: u32 = 1024;
 const CONCURRENT_CORES_MAX: u64 = Cores::MAX as u64;
 /// The lower limit of `batch_bytes_max`. An entry of 4 MiB fits.
 const BATCH_BYTES_MIN: u64 = 5 << 20;
-/// The smallest segment file. The largest entry of any other node fits.
+/// The smallest full size of a segment file. The largest entry of any other node fits.
 const SEGMENT_FILE_BYTES_MIN: u64 = 12 << 20;
 
 /// An invalid setting.
@@ -550,6 +554,9 @@ impl Node {
         check_range("--segment-bytes", self.segment_bytes, 2 * self.batch_bytes_max, 4 << 30)?;
         check_multiple("batch_bytes_max", self.batch_bytes_max)?;
         check_multiple("--segment-bytes", self.segment_bytes)?;
+        // A segment must hold the summary of a lane, about 1 MiB with the most shards and members.
+        check_range("segment_bytes_min", self.segment_bytes_min, 2 << 20, 4 << 30)?;
+        check_multiple("segment_bytes_min", self.segment_bytes_min)?;
         check_range("batch_delay_us", self.batch_delay_us, 0, 10_000)?;
         check_range("log_segments_max", self.log_segments_max, 2, 65_000)?;
         check_range("snapshot_bytes_max", self.snapshot_bytes_max, 64 << 10, 1 << 30)?;

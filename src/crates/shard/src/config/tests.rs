@@ -31,7 +31,7 @@ fn limits_are_checked() {
     assert_eq!(three().validate(), Ok(()));
     assert_eq!(three().listen(), "b:2");
     type Break = fn(&mut Settings);
-    let break_it: [(&str, Break); 11] = [
+    let break_it: [(&str, Break); 12] = [
         ("--id", |s| s.node.id = 4),
         ("--peers", |s| s.cluster.peers[1] = "nowhere".into()),
         ("--peers", |s| s.cluster.peers[1] = "a:1".into()),
@@ -40,6 +40,7 @@ fn limits_are_checked() {
         ("--segment-bytes", |s| s.node.segment_bytes = 4096),
         ("snapshots_at_once_max", |s| s.node.snapshots_at_once_max = 0),
         ("fetches_at_once_max", |s| s.node.fetches_at_once_max = 257),
+        ("segment_bytes_min", |s| s.node.segment_bytes_min = 4096),
         ("join_bytes_per_s", |s| s.node.join_bytes_per_s = 32),
         ("--cores", |s| s.node.cores = "many".into()),
         ("--listen", |s| s.node.listen = Some("x".into())),
