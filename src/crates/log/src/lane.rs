@@ -247,6 +247,26 @@ impl<E: Env> Lane<E> {
         overdue.map(|segment| self.shared.index.borrow().entries_in(segment)).unwrap_or_default()
     }
 
+    /// When the lane began its current segment.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn segment_began(&self) -> Instant {
+        self.shared.segment_began.get()
+    }
+
+    /// The index up to which each shard must release its entries so that all ended segments can go. Empty
+    /// unless these have `bytes_min` together.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn pinning_ended(&self, bytes_min: u64) -> Vec<(ShardId, Index)> {
+        let bytes: u64 = self.shared.segments.borrow().ended().map(|(meta, _)| meta.bytes).sum();
+        if bytes < bytes_min {
+            return Vec::new();
+        }
+        let current = self.shared.position.borrow().segment().place().segment;
+        self.shared.index.borrow().last_entries_before(current)
+    }
+
     /// Reports damage that was found in a segment while the lane runs. From then on [`Self::pinning`]
     /// returns the shards that need the segment.
     pub fn note_damage(&self, damage: &Damage) -> DamageNews {

@@ -6,8 +6,8 @@ use std::cell::{Cell, RefCell};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
-use distribkv_env::Env;
 use distribkv_env::signal::Signal;
+use distribkv_env::{Env, Instant};
 
 use crate::config::LaneConfig;
 use crate::error::LogFailure;
@@ -53,6 +53,8 @@ pub(super) struct Shared<E: Env> {
     /// Wakes segment maintenance.
     pub maintenance_wake: Signal,
     pub phase: Cell<Phase>,
+    /// When the writer began the current segment.
+    pub segment_began: Cell<Instant>,
     /// Whether segment maintenance has to verify the copies of the manifest.
     pub is_manifest_scrub_due: Cell<bool>,
     pub completions: RefCell<Completions>,
@@ -79,6 +81,7 @@ impl<E: Env> Shared<E> {
         let segments = Segments::recovered(&manifest.manifest.segments, &ends, damaged, tails.is_repairing());
         Self {
             commit: RefCell::new(GroupCommit::new(last, is_sealed, env.now())),
+            segment_began: Cell::new(env.now()),
             env,
             dir: dir.to_path_buf(),
             config,

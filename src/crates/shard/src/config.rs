@@ -188,7 +188,8 @@ pub struct Node {
     /// under any load. 0 (no limit, and no slowing), or 1 MiB to 1 TiB. Default 1 GiB.
     pub join_bytes_per_s: u64,
     /// The number of entries that the log keeps although the shard's table includes them, so that a follower
-    /// need not fetch the table after a short outage. 0 to 1,000,000. Default 4096.
+    /// need not fetch the table after a short outage. A lane with few writes releases old segments despite
+    /// this, unless a follower is known to need them. 0 to 1,000,000. Default 4096.
     pub snapshot_keep_entries: u64,
     /// The unit of `auto_compaction_retention`: `periodic` or `revision`. Default `periodic`.
     pub auto_compaction_mode: CompactionMode,

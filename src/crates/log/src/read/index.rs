@@ -422,6 +422,16 @@ impl LaneIndex {
         self.shards().filter(|(_, index)| index.needs_entries_of(segment)).map(|(shard, _)| shard).collect()
     }
 
+    /// The last entry in use before this segment, for each shard that has one.
+    pub(crate) fn last_entries_before(&self, segment: SegmentId) -> Vec<(ShardId, Index)> {
+        let last = |(shard, index): (ShardId, &ShardIndex)| {
+            let spans = index.log.spans();
+            let at = spans.partition_point(|span| span.at.segment < segment).checked_sub(1)?;
+            Some((shard, spans[at].last))
+        };
+        self.shards().filter_map(last).collect()
+    }
+
     /// The shards whose hard state, released mark or standing has no copy after this segment.
     #[must_use]
     pub fn states_in(&self, segment: SegmentId) -> Vec<ShardId> {

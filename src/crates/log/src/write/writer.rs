@@ -121,6 +121,7 @@ impl<E: Env> Writer<E> {
             self.shared.maintenance_wake.raise();
             let ended = position.switch_to_spare()?;
             self.shared.segments.borrow_mut().end(ended, commit.last());
+            self.shared.segment_began.set(now);
             if !position.fits(len) {
                 // The next attempt seals this segment, and the one after it is larger.
                 self.shared.wake.raise();

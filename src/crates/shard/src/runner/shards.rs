@@ -23,6 +23,13 @@ use crate::turn::Turn;
 /// it.
 const SENDING_FACTOR: usize = 4;
 
+/// The size from which the ended segments of a quiet lane are worth a flush of each of its shards.
+const QUIET_RELEASE_BYTES_MIN: u64 = 2 << 20;
+
+/// The factor by which a follower keeps these segments longer than a leader. It does not know whether another
+/// follower lacks their entries, and may become the leader.
+const FOLLOWER_FACTOR: u32 = 16;
+
 /// The replicas and lanes of a core.
 pub(super) struct Shards<E: Env> {
     config: Rc<Config>,
@@ -192,6 +199,7 @@ impl<E: Env> Shards<E> {
             return None;
         }
         self.unpin(level);
+        self.release_quiet_lanes(now);
         let Self { config, replicas, .. } = self;
         let due = replicas
             .iter_mut()
@@ -249,6 +257,25 @@ impl<E: Env> Shards<E> {
             let Some(mut tables) = self.replicas.get_mut(&shard).map(Replica::tables) else { continue };
             if is_far || !tables.is_sending_table() {
                 tables.unpin();
+            }
+        }
+    }
+
+    /// Releases the ended segments of the lanes that have not filled a segment for the flush interval. That
+    /// costs a shard at most one flush for each segment, and nothing under load.
+    fn release_quiet_lanes(&mut self, now: Instant) {
+        let every = self.config.snapshots.every;
+        for lane in self.lanes.values() {
+            let age = now.since(lane.segment_began());
+            if age < every {
+                continue;
+            }
+            for (shard, last) in lane.pinning_ended(QUIET_RELEASE_BYTES_MIN) {
+                let Some(replica) = self.replicas.get_mut(&shard) else { continue };
+                let is_due = replica.leader() == Some(self.config.node()) || age >= every * FOLLOWER_FACTOR;
+                if is_due && !replica.is_state_damaged() {
+                    replica.tables().release_replicated(last);
+                }
             }
         }
     }

@@ -275,6 +275,18 @@ impl<E: Env> ReplicaTables<'_, E> {
         }
     }
 
+    /// Releases the log up to an entry, or requests a table with it, unless a follower is known to lack it.
+    pub(crate) fn release_replicated(&mut self, last: Index) {
+        if self.raft.peers().iter().any(|peer| peer.matched < last || peer.snapshot.is_some()) {
+            return;
+        }
+        if last <= self.machine.table_end() {
+            self.log.release(last.max(self.raft.log_start()), self.raft);
+        } else if last <= self.machine.applied() {
+            self.snapshots.request();
+        }
+    }
+
     /// The source of the answer to a peer's request, if a snapshot covers the required index. A peer that
     /// does not `read_listings` gets only a full run with inline values.
     pub(crate) fn serve(
