@@ -318,6 +318,15 @@ impl<E: Env> Lane<E> {
         }
     }
 
+    /// Removes the files that are kept for reuse if nothing was written for this time. Call it periodically.
+    #[doc(hidden)]
+    pub fn trim_if_idle(&self, time: Duration) {
+        let is_idle = self.shared.env.now().since(self.shared.commit.borrow().written_at()) >= time;
+        if self.shared.segments.borrow_mut().note_idle(is_idle) {
+            self.shared.maintenance_wake.raise();
+        }
+    }
+
     /// Full size of a segment file in bytes.
     #[must_use]
     pub fn segment_bytes(&self) -> u64 {

@@ -117,6 +117,11 @@ impl GroupCommit {
         self.in_flight_since.or_else(|| self.queue.oldest())
     }
 
+    /// When the last batch became durable.
+    pub(crate) fn written_at(&self) -> Instant {
+        self.written_at
+    }
+
     /// Measurements of batch writes.
     pub(crate) fn stats(&self) -> &WriteStats {
         &self.stats

@@ -6,7 +6,7 @@
 //!   them. Damaged files are not reused: their bad blocks would remain and look like new damage, even where
 //!   the new segment holds no data yet.
 //! - The number of released files kept for reuse is at most half the number of segments, and one if disk
-//!   space is short.
+//!   space is short. Otherwise an idle lane keeps none.
 //!
 //! Pure: segment maintenance creates, renames and removes the files.
 
@@ -25,6 +25,8 @@ pub(crate) struct Segments {
     recyclable: Vec<(SegmentId, u64)>,
     /// Whether the disk has space to keep more than one of them.
     has_free_space: bool,
+    /// Whether the lane has not written for a while.
+    is_idle: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -56,6 +58,7 @@ impl Segments {
             damaged: DamagedSegments::new(damaged, has_loss),
             recyclable: Vec::new(),
             has_free_space: true,
+            is_idle: false,
         }
     }
 
@@ -178,11 +181,21 @@ impl Segments {
         std::mem::replace(&mut self.has_free_space, is_enough) != is_enough
     }
 
+    /// Records whether the lane is idle. Returns whether that leaves a file to remove.
+    pub(crate) fn note_idle(&mut self, is_idle: bool) -> bool {
+        self.is_idle = is_idle;
+        is_idle && self.has_surplus()
+    }
+
     /// Number of released files to keep for reuse. The tables of a lane's shards are written at about the
     /// same time and then release several segments at once. Without reuse, most of those files would soon
     /// be preallocated again.
     fn recyclable_max(&self) -> usize {
-        if self.has_free_space { self.known.len().div_ceil(2) } else { 1 }
+        match (self.has_free_space, self.is_idle) {
+            (false, _) => 1,
+            (true, true) => 0,
+            (true, false) => self.known.len().div_ceil(2),
+        }
     }
 }
 

@@ -329,7 +329,10 @@ impl<E: Env> Shards<E> {
     /// Informs replicas and lanes of the disk space.
     pub(super) fn note_space(&mut self, space: CheckedSpace) {
         self.replicas.values_mut().for_each(|replica| replica.note_space(space));
-        self.lanes.values().for_each(|lane| lane.note_room(space.level == Level::Enough));
+        for lane in self.lanes.values() {
+            lane.note_room(space.level == Level::Enough);
+            lane.trim_if_idle(self.config.snapshots.every);
+        }
     }
 
     /// Informs a lane of damage in its log, and returns whether it is new.
