@@ -403,11 +403,25 @@ fn a_first_start_survives_crashes_and_a_late_node() {
 /// A heartbeat interval that differs from the 20 ms of the other nodes.
 const OTHER_HEARTBEAT_MS: Option<u64> = Some(40);
 
+/// Nodes that are not started yet. Only with read leases must their timeouts be equal.
+fn with_lease_reads(nodes: u32) -> Scenario {
+    Scenario::prepared_with(nodes, None, |config| config.lease_reads = true)
+}
+
+fn running_with_lease_reads() -> Scenario {
+    let story = with_lease_reads(3);
+    for node in story.cluster.nodes() {
+        story.cluster.boot(node);
+    }
+    story.wait(|story| story.leader().is_some());
+    story
+}
+
 /// At a first start, no node may vote yet. The node with other settings exits when a majority refuses it, not
 /// at the first refusal, and no correct node exits.
 #[test]
 fn the_one_of_three_new_nodes_with_other_settings_exits() {
-    let story = Scenario::prepared(3, None);
+    let story = with_lease_reads(3);
     story.cluster.set_heartbeat_ms(NodeId(3), OTHER_HEARTBEAT_MS);
     story.boot(3);
     story.boot(1);
@@ -427,7 +441,7 @@ fn the_one_of_three_new_nodes_with_other_settings_exits() {
 /// Two nodes have no majority, so both report the difference and wait for a correction.
 #[test]
 fn two_new_nodes_with_different_settings_both_wait() {
-    let story = Scenario::prepared(2, None);
+    let story = with_lease_reads(2);
     story.cluster.set_heartbeat_ms(NodeId(2), OTHER_HEARTBEAT_MS);
     story.boot(1);
     story.boot(2);
@@ -443,7 +457,7 @@ fn two_new_nodes_with_different_settings_both_wait() {
 /// continue to serve.
 #[test]
 fn a_node_restarted_with_other_settings_exits() {
-    let story = Scenario::begin(None);
+    let story = running_with_lease_reads();
     story.cluster.crash(NodeId(3), Crash::Process);
     story.cluster.set_heartbeat_ms(NodeId(3), OTHER_HEARTBEAT_MS);
     story.cluster.partition(&[NodeId(3)], &[NodeId(2)]);
@@ -462,7 +476,7 @@ fn a_node_restarted_with_other_settings_exits() {
 /// A new node exits at the first refusal by a node that may vote.
 #[test]
 fn a_new_node_with_other_settings_exits_at_the_first_refusal() {
-    let story = Scenario::begin(None);
+    let story = running_with_lease_reads();
     story.cluster.crash(NodeId(3), Crash::Process);
     story.cluster.replace_data_dir(NodeId(3));
     story.cluster.set_heartbeat_ms(NodeId(3), OTHER_HEARTBEAT_MS);
