@@ -23,9 +23,9 @@ mod questions;
 #[cfg(test)]
 mod tests;
 
-use distribkv_base::ids::{Index, ShardId};
+use distribkv_base::ids::{Index, ShardId, Term};
 use distribkv_env::{Env, Instant};
-use distribkv_raft::{Raft, ReadState, Role};
+use distribkv_raft::{Body, Message, Raft, ReadState, Role};
 use distribkv_state::engine::table::Block;
 use distribkv_state::mvcc::{self, Command, Query};
 
@@ -52,6 +52,8 @@ pub(crate) struct Ordered {
     leases: LeaseClock,
     transfer: LeaseTransfer,
     compactor: Compactor,
+    /// The last round of heartbeats that this replica has answered.
+    answered_round: Option<(Term, u64)>,
 }
 
 impl Ordered {
@@ -64,7 +66,15 @@ impl Ordered {
             leases: LeaseClock::new(now, config.planted),
             transfer: LeaseTransfer::default(),
             compactor: Compactor::new(config.auto_compaction, now),
+            answered_round: None,
         }
+    }
+
+    /// Whether a message answers a round of heartbeats again. A leader announces each commit index with a
+    /// heartbeat of the current round, and the reply would only wake it. Raft tolerates its loss.
+    pub(crate) fn is_repeated_reply(&mut self, message: &Message) -> bool {
+        let Body::HeartbeatReply { round, .. } = message.body else { return false };
+        self.answered_round.replace((message.term, round)) == Some((message.term, round))
     }
 
     /// Accepts a read of this replica.

@@ -253,7 +253,10 @@ impl<E: Env> Replica<E> {
         self.reporter.lag(self.shard, is_readable.then(|| self.machine.applied()), &self.raft, turn);
     }
 
-    fn handle(&mut self, ready: raft::Ready, turn: &mut Turn<'_>) {
+    fn handle(&mut self, mut ready: raft::Ready, turn: &mut Turn<'_>) {
+        if let Some(ordered) = &mut self.ordered {
+            ready.messages.retain(|message| !ordered.is_repeated_reply(message));
+        }
         self.send(ready.messages, turn);
         if let Some(persist) = ready.persist {
             if let Some(standing) = persist.standing {
