@@ -1,0 +1,71 @@
+// Workloads compares the cost of ordinary workloads on distribKV and on etcd, with etcd's Go client.
+//
+//	go run . --kvserver PATH --etcd PATH                  # all rows except limit-*, at both sizes
+//	go run . --etcd PATH --json etcd.json                 # save etcd's half
+//	go run . --kvserver PATH --rows 'queue-*' etcd.json   # compare some rows with it
+//	go run . --chart ratios.svg etcd.json ours.json       # report without a run
+//
+// A scenario starts fresh servers, loads data, and runs its rows on them. Each row checks its answers. The
+// table goes to standard output, and the progress to standard error.
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log"
+	"os"
+	"os/signal"
+	"runtime/debug"
+	"syscall"
+)
+
+func main() {
+	log.SetFlags(log.Ltime)
+	// The client shares the CPUs with the server, so it trades memory for fewer collections.
+	debug.SetGCPercent(400)
+	if err := run(); err != nil {
+		fmt.Fprintln(os.Stderr, "workloads:", err)
+		os.Exit(1)
+	}
+}
+
+func run() error {
+	opts, err := parseOptions()
+	if err != nil {
+		return err
+	}
+	scenarios, err := selectScenarios(opts)
+	if err != nil {
+		return err
+	}
+	if opts.list {
+		printList(scenarios)
+		return nil
+	}
+	if len(opts.servers) == 0 && len(opts.savedFiles) == 0 {
+		return errors.New("give --kvserver, --etcd or a file with saved results; see --help")
+	}
+	all, err := readResults(opts.savedFiles)
+	if err != nil {
+		return err
+	}
+	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
+	defer stop()
+	for _, s := range scenarios {
+		for _, size := range s.sizes(opts.size) {
+			for _, srv := range opts.servers {
+				all.merge(runScenario(ctx, s, &trial{opts: opts, server: srv, size: size}))
+			}
+		}
+	}
+	lines := compare(scenarios, all, opts.size)
+	printTables(lines)
+	if opts.jsonFile != "" {
+		err = all.write(opts.jsonFile)
+	}
+	if opts.chartFile != "" {
+		err = errors.Join(err, writeChart(opts.chartFile, lines))
+	}
+	return errors.Join(err, context.Cause(ctx))
+}

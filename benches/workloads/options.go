@@ -1,0 +1,91 @@
+// The command line.
+
+package main
+
+import (
+	"errors"
+	"flag"
+	"fmt"
+	"os/exec"
+	"slices"
+	"strings"
+	"time"
+)
+
+type options struct {
+	servers    []server
+	savedFiles []string
+
+	rows      string
+	size      string
+	list      bool
+	jsonFile  string
+	chartFile string
+	during    string
+
+	duration time.Duration
+	idle     time.Duration
+	timeout  time.Duration
+
+	snapshotKeys       int
+	snapshotValueBytes int
+	snapshotMemoryMiB  int
+}
+
+const usage = `Usage: workloads [FLAGS] [SAVED.json ...]
+
+Runs the rows on the given servers, with data in $TMPDIR, and prints a Markdown table. Saved results are
+merged in: a later file overrides an earlier one, and this run overrides all files.
+
+`
+
+func parseOptions() (*options, error) {
+	o := &options{}
+	kvserver := flag.String("kvserver", "", "`path` of kvserver")
+	kvserverArgs := flag.String("kvserver-args", "", "more `flags` for kvserver, separated by spaces")
+	etcd := flag.String("etcd", "", "`path` of etcd")
+	flag.StringVar(&o.rows, "rows", "", "`globs` of row names, separated by commas (default all but limit-*)")
+	flag.StringVar(&o.size, "size", "both", "small, large or both; both runs limit-* only at the large size")
+	flag.BoolVar(&o.list, "list", false, "list the rows")
+	flag.StringVar(&o.jsonFile, "json", "", "save the merged results in this `file`")
+	flag.StringVar(&o.chartFile, "chart", "", "draw the ratios in this SVG `file`")
+	flag.StringVar(&o.during, "during", "",
+		"shell `command` that runs during each row and then gets SIGINT; it has $PID, $SERVER, $ROW, $SIZE")
+	flag.DurationVar(&o.duration, "duration", time.Second, "how long a row repeats its call")
+	flag.DurationVar(&o.idle, "idle", 5*time.Second, "idle time before disk-left measures")
+	flag.DurationVar(&o.timeout, "timeout", 2*time.Minute, "time limit of a row; loading may take 5 times it")
+	flag.IntVar(&o.snapshotKeys, "snapshot-keys", 5_000_000, "keys in limit-save and limit-restore")
+	flag.IntVar(&o.snapshotValueBytes, "snapshot-value-bytes", smallBytes, "value size in those rows")
+	flag.IntVar(&o.snapshotMemoryMiB, "snapshot-memory-mib", 2048, "memory of kvserver in those rows")
+	flag.Usage = func() {
+		fmt.Fprint(flag.CommandLine.Output(), usage)
+		flag.PrintDefaults()
+	}
+	flag.Parse()
+	// The flag package stops at the first file name, but flags may follow it.
+	for flag.NArg() > 0 {
+		o.savedFiles = append(o.savedFiles, flag.Arg(0))
+		if err := flag.CommandLine.Parse(flag.Args()[1:]); err != nil {
+			return nil, err
+		}
+	}
+	if !slices.Contains([]string{"small", "large", "both"}, o.size) {
+		return nil, fmt.Errorf("--size is %q, expected small, large or both", o.size)
+	}
+	if o.snapshotKeys < 10 || o.snapshotValueBytes < 1 || o.snapshotMemoryMiB < 1 || o.duration <= 0 {
+		return nil, errors.New("--duration and --snapshot-* must be positive, with at least 10 keys")
+	}
+	for _, s := range []server{
+		{name: oursName, path: *kvserver, args: strings.Fields(*kvserverArgs)},
+		{name: etcdName, path: *etcd, args: []string{"--quota-backend-bytes", fmt.Sprint(64 << 30)}},
+	} {
+		if s.path == "" {
+			continue
+		}
+		if _, err := exec.LookPath(s.path); err != nil {
+			return nil, err
+		}
+		o.servers = append(o.servers, s)
+	}
+	return o, nil
+}
