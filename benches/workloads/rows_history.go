@@ -57,13 +57,10 @@ func loadLease(t *trial) error {
 	if err != nil {
 		return err
 	}
-	if err := t.fill(items, t.size, smallBytes, clientv3.WithLease(lease.ID)); err != nil {
+	if err := t.fill(items, t.size, tinyBytes, clientv3.WithLease(lease.ID)); err != nil {
 		return err
 	}
-	if err := t.deleteFirst(t.size - leasedKeys); err != nil {
-		return err
-	}
-	return t.compact()
+	return t.deleteFirst(t.size - leasedKeys)
 }
 
 func leaseKeys(t *trial) (sample, error) {
@@ -87,14 +84,12 @@ func leaseKeys(t *trial) (sample, error) {
 	})
 }
 
+// loadSparse does not compact: in an almost empty store, kvserver would drop the tombstones at once.
 func loadSparse(t *trial) (err error) {
-	if err := t.fill(items, t.size, smallBytes); err != nil {
+	if err := t.fill(items, t.size, tinyBytes); err != nil {
 		return err
 	}
 	if err := t.keepEvery(t.size / listedKeys); err != nil {
-		return err
-	}
-	if err := t.compact(); err != nil {
 		return err
 	}
 	if t.revision, err = t.advance(); err != nil {
@@ -104,7 +99,7 @@ func loadSparse(t *trial) (err error) {
 }
 
 func listBack(t *trial) (sample, error) {
-	want := filled(0, t.size/listedKeys, listedKeys, smallBytes)
+	want := filled(0, t.size/listedKeys, listedKeys, tinyBytes)
 	return t.repeat(func(int) error { return t.list(items, want, clientv3.WithRev(t.revision)) })
 }
 

@@ -65,9 +65,9 @@ func resume(t *trial) (sample, error) {
 	})
 }
 
-// startWrites starts up to 2,000 puts a second of unwatched keys. Both servers sustain this rate.
+// startWrites starts up to 12,000 puts a second of unwatched keys. A slower server gets fewer of them.
 func startWrites(t *trial) (stop func() error) {
-	const writers = 8
+	const writers = 48
 	const interval = 4 * time.Millisecond
 	var stops []func() error
 	for writer := range writers {
