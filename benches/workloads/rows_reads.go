@@ -14,7 +14,7 @@ var readScenarios = []scenario{
 	{size: 200_000, load: loadItems(smallBytes), rows: []row{
 		{name: "get-other-core", title: "get on the worst connection, # keys",
 			cost: costCPU, run: func(t *trial) (sample, error) { return worstGet(t, costCPU) }},
-		{name: "get-other-core-busy", title: "get on the worst connection, # keys, busy host",
+		{name: "get-other-core-busy", title: "get on a busy host, # keys",
 			cost: costMedian, run: worstGetOnBusyHost},
 		{name: "range-descending", title: "limit 1 of # keys, descending", cost: costCPU, run: lastKey},
 		{name: "range-in-txn", title: "limit 1 of # keys, after a put in a Txn",

@@ -69,15 +69,24 @@ func resume(t *trial) (sample, error) {
 func startWrites(t *trial) (stop func() error) {
 	const writers = 48
 	const interval = 4 * time.Millisecond
+	// The writers have their own connection, so that no event waits behind their calls.
+	client, err := connect(t.ctx, t.cluster.nodes[0].url)
+	if err != nil {
+		return func() error { return err }
+	}
 	var stops []func() error
 	for writer := range writers {
 		stops = append(stops, background(interval, func(i int) error {
-			return t.put(key(items, (i*writers+writer)%busyKeys), value(i, smallBytes))
+			_, err := client.Put(t.ctx, key(items, (i*writers+writer)%busyKeys), value(i, smallBytes))
+			return err
 		}))
 		sleep(t.ctx, interval/writers)
 	}
 	sleep(t.ctx, 200*time.Millisecond)
-	return func() error { return allAtOnce(writers, func(i int) error { return stops[i]() }) }
+	return func() error {
+		defer client.Close()
+		return allAtOnce(writers, func(i int) error { return stops[i]() })
+	}
 }
 
 func resumeAmidWrites(t *trial) (sample, error) {
