@@ -4,24 +4,30 @@
 //! calls and faults ─► heal ─► read all from each node ─► delete all ─► value files shrink ─► verify
 //! ```
 //!
-//! One client makes one call at a time, so a model predicts every answer.
+//! One client makes one call at a time, so a model predicts every answer. With an even seed, slow readers
+//! keep pins between these calls.
 
 mod driver;
 mod etcd;
 mod faults;
 mod files;
 mod native;
+mod pinned_reader;
+mod slow_readers;
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use distribkv_base::ids::ShardId;
+use distribkv_env::metrics::Metric;
 
 pub use self::driver::Driver;
 pub use self::etcd::EtcdClient;
 use self::faults::Faults;
 pub use self::files::{Coverage, FileKind, TableFile, table_files};
 pub use self::native::NativeClient;
+pub use self::pinned_reader::{PinnedReader, ReaderKind, ReaderStep};
+use self::slow_readers::SlowReaders;
 use crate::cluster::{Cluster, ClusterConfig};
 use crate::disk::DiskConfig;
 use crate::executor::{World, WorldConfig};
@@ -49,6 +55,7 @@ pub fn run(seed: u64, options: &Options) -> Checked<(Report, Coverage)> {
     let mut random = world.random(0x7374_6f72);
     let cluster = Cluster::new(&world, draw_cluster(&mut random, options));
     let faults = Faults::new(&world);
+    let mut readers = SlowReaders::new(&world);
     let mut driver = Driver::start(Scenario { world, cluster })?;
     let (mut native, mut etcd) = (NativeClient::default(), EtcdClient::default());
     driver.faults = Some(faults);
@@ -60,13 +67,20 @@ pub fn run(seed: u64, options: &Options) -> Checked<(Report, Coverage)> {
         } else {
             etcd.step(&mut driver, &mut random, keys)?;
         }
+        if seed.is_multiple_of(2) {
+            readers.step(&etcd, &mut driver)?;
+        }
         driver.pass(Duration::from_micros(random.below(pause_us_max)))?;
     }
     driver.heal();
     check_all(&mut driver, &native, &etcd)?;
+    let compacted_reads = readers.finish(&etcd, &mut driver)?;
     native.delete_all(&mut driver)?;
     etcd.delete_all(&mut driver)?;
     driver.wait("the removal of dead values", SHRINK_TIME_MAX, has_few_values)?;
+    driver.wait("the release of all views", SHRINK_TIME_MAX, |driver| {
+        driver.cluster().nodes().into_iter().all(|node| driver.metric(node, Metric::PinnedBytes) == 0)
+    })?;
     check_all(&mut driver, &native, &etcd)?;
     let world = &driver.scenario.world;
     let report = Report {
@@ -77,7 +91,7 @@ pub fn run(seed: u64, options: &Options) -> Checked<(Report, Coverage)> {
         lines: world.trace().lines(),
     };
     driver.verify_data_dirs()?;
-    Ok((report, driver.coverage()))
+    Ok((report, Coverage { compacted_reads, ..driver.coverage() }))
 }
 
 fn draw_cluster(random: &mut Random, options: &Options) -> ClusterConfig {

@@ -151,7 +151,7 @@ impl Driver {
     }
 
     /// Makes one attempt of a call.
-    pub(super) fn call(&mut self, node: NodeId, group: ShardId, request: Request) -> Checked<Outcome> {
+    pub fn call(&mut self, node: NodeId, group: ShardId, request: Request) -> Checked<Outcome> {
         self.calls += 1;
         let mut answer = self.cluster().call(node.into(), group, request, CALL_TIMEOUT);
         let mut outcome = Poll::Pending;

@@ -58,6 +58,22 @@ impl EtcdClient {
             && self.read_events(driver, node, self.revision, true)?)
     }
 
+    pub(super) fn revision(&self) -> Revision {
+        self.revision
+    }
+
+    pub(super) fn compacted(&self) -> Revision {
+        self.compacted
+    }
+
+    pub(super) fn keys(&self) -> impl Iterator<Item = &KeyValue> {
+        self.keys.values()
+    }
+
+    pub(super) fn events(&self) -> &[Event] {
+        &self.events
+    }
+
     /// Makes one random call.
     pub(super) fn step(&mut self, driver: &mut Driver, random: &mut Random, keys: u64) -> Checked {
         let (number, node, wants_previous) =
@@ -91,7 +107,7 @@ impl EtcdClient {
     }
 
     /// Deletes all keys and their history. Only the event window keeps the previous value of the last event.
-    pub(super) fn delete_all(&mut self, driver: &mut Driver) -> Checked {
+    pub fn delete_all(&mut self, driver: &mut Driver) -> Checked {
         let last = self.keys.values().max_by_key(|kv| kv.value.len()).map(|kv| kv.key.clone());
         let before = last.iter().map(|last| KeyRange { end: last.clone(), ..KeyRange::all() });
         let after =
@@ -286,7 +302,8 @@ impl EtcdClient {
         compare(&(node, query), &got, &wanted).map(|()| true)
     }
 
-    fn read(&self, driver: &mut Driver, node: NodeId, query: Query) -> Checked<Option<Outcome>> {
+    /// Reads a node's replica at the revision of the model. `None`: the node does not answer.
+    pub(super) fn read(&self, driver: &mut Driver, node: NodeId, query: Query) -> Checked<Option<Outcome>> {
         // A replica that is far behind would only let the call time out.
         if driver.replica(node, ETCD).is_none_or(|replica| replica.applied_index.0 + 3 < self.index.0) {
             return Ok(None);

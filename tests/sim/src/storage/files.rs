@@ -28,6 +28,8 @@ pub struct Coverage {
     /// A value file is always fetched together with other files.
     pub fetched_value_files: u64,
     pub interrupted_transfers: u64,
+    /// Answers to pinned readers from below the compacted revision.
+    pub compacted_reads: u64,
 }
 
 impl AddAssign for Coverage {
@@ -40,6 +42,7 @@ impl AddAssign for Coverage {
         self.fetched_runs += other.fetched_runs;
         self.fetched_value_files += other.fetched_value_files;
         self.interrupted_transfers += other.interrupted_transfers;
+        self.compacted_reads += other.compacted_reads;
     }
 }
 

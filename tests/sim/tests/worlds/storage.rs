@@ -32,6 +32,7 @@ fn seeds_pass_and_run_every_kind_of_job_and_transfer() {
     let jobs = [total.flushes, total.partial_merges, total.full_merges, total.collections];
     let transfers = [total.fetched_runs, total.fetched_value_files, total.interrupted_transfers];
     assert!(jobs.iter().all(|count| *count >= 20) && transfers.iter().all(|count| *count >= 5), "{total:?}");
+    assert!(total.compacted_reads >= 50, "{total:?}");
 }
 
 #[test]
@@ -52,7 +53,7 @@ fn a_seed_repeats_its_trace() {
 #[cfg(debug_assertions)]
 fn seeds_detect_the_planted_bugs() {
     const TRIES: u64 = 150;
-    const PLANTED: [(&str, u64); 8] = [
+    const PLANTED: [(&str, u64); 9] = [
         ("NeededTombstoneDropped", 1),
         ("UnflushedCompactionUsed", 1),
         ("MarksAppliedToNewerFile", 1),
@@ -61,6 +62,7 @@ fn seeds_detect_the_planted_bugs() {
         ("RunsInWrongOrder", 2),
         ("CachedValueKeptAfterInstall", 5),
         ("FilesOfTwoNodesMixed", 1),
+        ("PinnedHistoryDropped", 2),
     ];
     for (name, first) in PLANTED {
         let mut options = Options::default();
