@@ -509,7 +509,9 @@ impl Cluster {
         Some((env.clone(), NodeStore::new(env, runner, facts)))
     }
 
-    pub(crate) fn runner_at(
+    /// The runner of a core, unless its node is down.
+    #[must_use]
+    pub fn runner_at(
         &self,
         node: NodeId,
         core: usize,

@@ -10,6 +10,7 @@ mod idle_log;
 #[cfg(debug_assertions)]
 mod leases;
 mod links;
+mod long_reads;
 #[cfg(debug_assertions)]
 mod members;
 #[cfg(debug_assertions)]
