@@ -123,6 +123,35 @@ fn resuming_watchers_share_their_reads() {
 }
 
 #[test]
+fn a_watcher_that_is_created_during_the_read_of_a_large_revision_loses_nothing() {
+    // The feed takes 100 reads, and narrows its keys after the first few.
+    for reads_before in (0..10).chain([50]).chain(95..100) {
+        simulate(reads_before as u64, WatchLimits::TINY, Planted::NONE, async move |bench| {
+            let early = [bench.watch(of_key(0)).await, bench.watch(of_key(199)).await];
+            let reads = || bench.replica.state.borrow().reads;
+            let due = reads() + reads_before;
+            let large = bench.replica.write((0..200).map(key), 100);
+            let small = bench.replica.write([key(1)], 1);
+            while reads() < due {
+                bench.env.sleep(Duration::from_micros(10)).await;
+            }
+            let between = Create::of(KeyRange { key: key(1), end: key(199) });
+            let mut late = bench.watch(Create { start: Some(large), ..between }).await;
+            for wanted in [(large, 198), (small, 1)] {
+                let response = next(&mut late).await;
+                assert_eq!((response.revision, count(&response)), wanted, "after {reads_before} reads");
+            }
+            if reads_before >= 50 {
+                assert!(bench.replica.state.borrow().history_reads > 0, "the feed has read unwatched keys");
+            }
+            for mut stream in early {
+                assert_eq!(count(&next(&mut stream).await), 1);
+            }
+        });
+    }
+}
+
+#[test]
 fn fan_out_is_throttled_under_load_and_a_light_watcher_overtakes_it() {
     simulate(3, WatchLimits::DEFAULT, Planted::NONE, async |bench| {
         let sent = std::rc::Rc::new(std::cell::Cell::new(0));
