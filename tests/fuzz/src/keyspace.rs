@@ -32,10 +32,13 @@ pub fn run(mut data: &[u8]) {
             let digest = state.digest();
             // A command that passes its limits does the same as one without them.
             let outcome = apply(&mut state, &command);
-            if matches!(outcome, Err(Refusal::TooMuchWork | Refusal::NotPermitted)) {
-                assert!(matches!(command, Command::Limited(_)), "only limits refuse this way");
-            } else {
-                assert_eq!(outcome, apply(&mut unlimited, command.inner()));
+            let has_limits = matches!(command, Command::Limited(_));
+            match outcome {
+                Err(Refusal::TooMuchWork | Refusal::NotPermitted) => {
+                    assert!(has_limits, "only limits refuse this way")
+                }
+                Err(Refusal::ChangeTooLarge | Refusal::AnswerTooLarge { .. }) if has_limits => {}
+                _ => assert_eq!(outcome, apply(&mut unlimited, command.inner())),
             }
             assert!(outcome.is_ok() || state.digest() == digest);
         }

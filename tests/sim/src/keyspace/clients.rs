@@ -10,7 +10,7 @@ use distribkv_edge::keyspace::{KeyspaceError, Served};
 use distribkv_shard::route::call::{Consistency, Failure, FailureKind};
 use distribkv_state::mvcc::{
     Answer, Command, Compare, DeleteRange, EventsQuery, KeyRange, KeySet, LeaseId, Op, Operand, Position,
-    Put, Query, Range, Relation, Txn,
+    Put, Query, Range, Relation, Sort, Txn,
 };
 
 use super::context::{Client, Edge};
@@ -43,6 +43,8 @@ fn draw_op(random: &mut Random, token: &str, observed: Revision) -> Op {
     let delete = Op::DeleteRange(DeleteRange { keys: draw_keys(random), wants_previous: true });
     let range = Range { keys: draw_keys(random), limit: random.below(3), ..Range::default() };
     let older = observed.0.saturating_sub(random.below(12)).max(1);
+    // In a Txn, a limit in either direction makes the command a revised one.
+    let range = Range { sort: Sort { is_descending: older.is_multiple_of(2), ..Sort::default() }, ..range };
     match random.below(10) {
         0..3 => put(random.below(KEYS)),
         3 => delete,

@@ -86,6 +86,9 @@ impl<'a> Execution<'a> {
     fn range(&self, range: &Range) -> Ranged {
         let keys = range.revision.map_or(&self.keys, |revision| &self.history[revision.0 as usize]);
         let mut kvs: Vec<_> = within(keys, &range.keys).cloned().collect();
+        if range.sort.is_descending {
+            kvs.reverse();
+        }
         let count = kvs.len() as u64;
         let has_more = range.limit > 0 && count > range.limit;
         if has_more {

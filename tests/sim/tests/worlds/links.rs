@@ -168,6 +168,10 @@ fn a_start_must_name_the_recorded_one_unless_an_earlier_version_runs() {
         (3, 80, 70, true),
         (2, 90, 80, false),
         (3, 100, 80, true),
+        // The only exception is the way from 7 to 6.
+        (7, 110, 100, true),
+        (5, 120, 110, false),
+        (6, 130, 110, true),
     ];
     for (minor, start, predecessor, is_accepted) in steps {
         let hello = Hello { minor, predecessor, ..scene.hello_of(2, 0, start) };
