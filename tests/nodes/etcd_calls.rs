@@ -10,7 +10,7 @@ use tonic::{Code, Request};
 
 use crate::processes::Cluster;
 use crate::processes::etcd::{self, assert_fails, get, prefix, put, wait_until};
-use crate::processes::small_disk::SmallDisk;
+use crate::processes::small_disk::{SmallDisk, exceeds_largest_reserve};
 
 #[tokio::test]
 async fn requests_have_a_size_limit_and_answers_may_be_much_larger() {
@@ -132,9 +132,7 @@ async fn the_leader_moves_and_its_loss_is_reported() {
 async fn a_disk_that_is_short_of_space_raises_an_alarm() {
     let mut small_disk = None;
     let mut cluster = Cluster::with_small_files(1, "disk_reserve_bytes = 1099511627776\n", &[]);
-    let df = std::process::Command::new("df").args(["--output=avail", "-BT"]).arg(cluster.dir()).output();
-    if String::from_utf8_lossy(&df.expect("df is installed").stdout).split_whitespace().last() != Some("1T") {
-        // This disk has more free space than the largest reserve.
+    if exceeds_largest_reserve(cluster.dir()) {
         let Some(disk) = SmallDisk::or_skip(200 << 20) else { return };
         cluster.nodes[0].data_dir = small_disk.insert(disk).path().join("data");
     }

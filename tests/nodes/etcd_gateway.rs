@@ -64,6 +64,8 @@ async fn calls_and_watches_have_the_json_of_etcd() {
     assert_eq!(watch.chunk().await["events"], json!([{ "kv": stored }]));
     kv(cluster.node(1)).put(put("a", vec![0; 1_200_000])).await.expect("it is served");
     assert_eq!(watch.chunk().await["events"][0]["kv"]["value"], "A".repeat(1_600_000));
+    let list = client.post("/v3/kv/range", "", r#"{"key":"YQ==","range_end":"Yg=="}"#).await.1;
+    assert!(list["count"] == "1" && list["kvs"][0]["value"] == "A".repeat(1_600_000), "a list in parts");
     assert_eq!(client.post("/v3/maintenance/status", "", "").await.1["version"], "3.7.4");
 }
 

@@ -3,7 +3,9 @@
 use distribkv::wire::etcdserverpb as pb;
 use tonic::Code;
 
-use crate::processes::etcd::{assert_fails, get, kv, maintenance, prefix, put, put_op, status, wait_until};
+use crate::processes::etcd::{
+    assert_fails, delete_prefix, get, kv, leader, maintenance, prefix, put, put_op, status, wait_until,
+};
 use crate::processes::stored::noise;
 use crate::processes::{Cluster, Node};
 
@@ -51,6 +53,29 @@ async fn a_delete_through_any_node_returns_140_values_of_100_kb() {
         let values = deleted.expect("it is served").into_inner().prev_kvs.into_iter().map(|kv| kv.value);
         assert!(values.eq((0..140).map(|number| noise(number, 100_000))));
     }
+}
+
+#[tokio::test]
+async fn a_delete_through_a_follower_returns_20_values_of_1_mb_unless_it_is_in_a_txn() {
+    let cluster = started(2, &[]).await;
+    let mut kv = kv(cluster.node(3 - leader(&cluster).await));
+    for number in 0..20 {
+        kv.put(put(&format!("k/{number:02}"), vec![number; 1_000_000])).await.expect("it is served");
+    }
+    let delete = pb::DeleteRangeRequest { prev_kv: true, ..delete_prefix("k/") };
+    let op = pb::RequestOp { request: Some(pb::request_op::Request::RequestDeleteRange(delete.clone())) };
+    let refused = kv.txn(pb::TxnRequest { success: vec![op], ..Default::default() }).await;
+    let refused = refused.map(drop).expect_err("the answer of a Txn has a limit");
+    assert!(
+        refused.code() == Code::ResourceExhausted && refused.message().contains("too large"),
+        "{refused}"
+    );
+    let answer = kv.delete_range(delete).await.expect("it is served").into_inner();
+    assert_eq!((answer.deleted, answer.header.expect("a header").revision), (20, 22));
+    assert!(
+        answer.prev_kvs.into_iter().map(|kv| kv.value).eq((0..20_u8).map(|number| vec![number; 1_000_000]))
+    );
+    assert_eq!(kv.range(prefix("k/")).await.expect("it is served").into_inner().count, 0);
 }
 
 #[tokio::test]

@@ -114,7 +114,7 @@ async fn a_survivor_saves_more_than_a_memtable_of_keys() {
 }
 
 #[tokio::test]
-async fn automatic_compactions_wait_for_a_slow_snapshot() {
+async fn a_slow_snapshot_outlasts_automatic_compactions() {
     let mut cluster = Cluster::new(1, &["--auto-compaction-retention", "1s"]);
     cluster.start_all().await;
     let mut kv = kv(cluster.node(1));
@@ -127,7 +127,7 @@ async fn automatic_compactions_wait_for_a_slow_snapshot() {
         kv.put(put("k/29", "later")).await.expect("it is served");
         tokio::time::sleep(std::time::Duration::from_millis(30)).await;
     }
-    let past = kv.range(pb::RangeRequest { revision: 30, ..get("k/0") }).await;
+    let past = kv.range(pb::RangeRequest { revision: 31, ..get("k/0") }).await;
     assert_fails(past, Code::OutOfRange, "mvcc: required revision has been compacted");
 }
 

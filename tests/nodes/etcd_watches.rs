@@ -210,3 +210,25 @@ async fn watchers_continue_and_resume_when_the_leader_is_killed() {
     assert_fails(demanding.try_next().await, Code::Unavailable, "no leader");
     assert_eq!(staying.ask(PROGRESS).await.header.map(|header| header.revision), Some(30));
 }
+
+#[tokio::test]
+async fn a_quiet_watcher_outlasts_a_large_delete_and_its_compaction() {
+    // The delete exceeds the event window, and causes a flush.
+    let mut cluster = Cluster::with_small_files(1, "snapshot_bytes_max = 1048576\n", &[]);
+    cluster.start_all().await;
+    let (node, mut kv) = (cluster.node(1), etcd::kv(cluster.node(1)));
+    for first in (0..5000).step_by(250) {
+        let puts = (first..first + 250).map(|number| etcd::put_op(put(&format!("k/{number}"), [7; 4096])));
+        kv.txn(etcd::txn_of(puts.collect(), 50)).await.expect("it is served");
+    }
+    write(node, "quiet", 3).await;
+    let create = pb::WatchCreateRequest { prev_kv: true, ..from(0, "quiet") };
+    let mut watch = Watch::of(node.channel(), create).await;
+    kv.delete_range(etcd::delete_prefix("k/")).await.expect("it is served");
+    let revision = write(node, "other", 1).await;
+    kv.compact(pb::CompactionRequest { revision, physical: false }).await.expect("it is served");
+    let last = write(node, "quiet", 1).await;
+    let response = watch.next().await;
+    assert_eq!(revisions(&response), [last], "{response:?}");
+    assert_eq!(response.events[0].prev_kv.as_ref().map(|kv| kv.value.len()), Some(3));
+}

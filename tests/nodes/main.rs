@@ -22,6 +22,7 @@ mod etcd_gateway;
 mod etcd_large;
 mod etcd_leases;
 mod etcd_locks;
+mod etcd_long_reads;
 mod etcd_settings;
 mod etcd_snapshots;
 mod etcd_watches;

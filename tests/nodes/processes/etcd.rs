@@ -71,6 +71,12 @@ pub fn prefix(prefix: &str) -> pb::RangeRequest {
     pb::RangeRequest { range_end: end.into(), ..get(prefix) }
 }
 
+/// A delete of the keys with a prefix.
+pub fn delete_prefix(keys: &str) -> pb::DeleteRangeRequest {
+    let pb::RangeRequest { key, range_end, .. } = prefix(keys);
+    pb::DeleteRangeRequest { key, range_end, prev_kv: false }
+}
+
 /// Asserts that a call fails with this code, and with this text after `etcdserver: `.
 #[track_caller]
 pub fn assert_fails<T: std::fmt::Debug>(outcome: Result<T, Status>, code: Code, text: &str) {

@@ -150,3 +150,9 @@ impl Drop for SmallDisk {
         }
     }
 }
+
+/// Whether the disk of a directory has more free space than the largest `disk_reserve_bytes`.
+pub fn exceeds_largest_reserve(dir: &Path) -> bool {
+    let df = Command::new("df").args(["--output=avail", "-BT"]).arg(dir).output();
+    String::from_utf8_lossy(&df.expect("df is installed").stdout).split_whitespace().last() != Some("1T")
+}
