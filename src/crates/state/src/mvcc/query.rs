@@ -105,6 +105,8 @@ impl QueryRun {
             PinnedRead::Page { range, .. } if let Some(revision) = range.revision => {
                 store.pins.revisions(pin)?.contains(&revision).then_some(revision)
             }
+            // A first page that is repeated reads the newest revision again.
+            PinnedRead::Page { .. } if self.work.readable().is_none() => None,
             _ => Some(*store.pins.revisions(pin)?.start()),
         }
     }

@@ -158,3 +158,15 @@ fn a_feed_does_not_cross_a_gap_in_the_revisions() {
     assert!(replica.apply(&Command::Advance { revision: Revision(999) }).is_ok());
     assert_eq!(follow(replica, &pin, &mut from), Err(Refusal::Compacted { compacted: Revision(999) }));
 }
+
+#[test]
+fn a_repeated_first_page_reads_the_newest_revision() {
+    let (replica, pin) = (&mut filled(Planted::NONE), Pin::default());
+    let page = |bytes_max| PinnedRead::Page { range: all(), bytes_max }.with(&pin);
+    assert!(matches!(replica.query(&page(100)), Err(Refusal::AnswerTooLarge { .. })));
+    overtake(replica);
+    replica.state.shrink(usize::MAX, 0);
+    let mut run = QueryRun::default();
+    assert_eq!(replica.step_query(&page(usize::MAX), &mut run, &mut Loaded::default()), None);
+    assert_eq!((replica.state.views().count(), run.view()), (1, None));
+}
