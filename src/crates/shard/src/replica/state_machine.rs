@@ -143,7 +143,7 @@ impl<E: Env> StateMachine<E> {
     pub(crate) fn memory_bytes(&self) -> usize {
         let runs = self.state.runs().iter().map(|run| run.memory_bytes());
         let values = self.files.values().iter().map(|values| values.table.index().memory_bytes());
-        let views = if let State::Mvcc(state) = &self.state { state.view_bytes() } else { 0 };
+        let views = self.view_bytes();
         self.unmerged_bytes() as usize + views + self.window_bytes() + runs.chain(values).sum::<usize>()
     }
 
@@ -161,6 +161,11 @@ impl<E: Env> StateMachine<E> {
 
     pub(crate) fn views(&self) -> &ViewFiles<E> {
         &self.views
+    }
+
+    /// The memory that only views keep.
+    pub(crate) fn view_bytes(&self) -> usize {
+        if let State::Mvcc(state) = &self.state { state.view_bytes() } else { 0 }
     }
 
     /// The length of the files that only views keep.

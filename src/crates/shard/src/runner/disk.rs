@@ -41,11 +41,17 @@ impl<E: Env> Runner<E> {
     fn release_views(&self) {
         let mut inner = self.inner.borrow_mut();
         let is_disk_short = inner.gauge.space().level != Level::Enough;
+        let bytes_max = inner.memory.view_bytes_max();
         for (shard, replica) in inner.shards.iter_mut() {
-            for (retired, is_pinned) in replica.tables().machine.release_views(is_disk_short, self.env.now())
-            {
+            let machine = replica.tables().machine;
+            let mut released = machine.release_views(is_disk_short, self.env.now());
+            let mut reason = if is_disk_short { "the disk is short of space" } else { "time limit" };
+            if machine.view_bytes() > bytes_max {
+                released.extend(machine.release_views(true, self.env.now()));
+                reason = "memory limit";
+            }
+            for (retired, is_pinned) in released {
                 if is_pinned {
-                    let reason = if is_disk_short { "the disk is short of space" } else { "time limit" };
                     tracing::warn!(
                         target: LOG_TARGET, reason, "dropping compacted history that a slow reader needs"
                     );

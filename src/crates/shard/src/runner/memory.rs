@@ -17,6 +17,8 @@ const WINDOW_TIME: Duration = Duration::from_secs(1);
 const WINDOW_SHARE_MAX: usize = 8;
 /// The window on a disk that is short of space, because its events keep their previous values on disk.
 const WINDOW_BYTES_IF_SHORT: usize = 1 << 20;
+/// Views may take this much even on a small node.
+const VIEW_BYTES_MIN: usize = 128 << 20;
 /// The cache has at least this size, even if memtables and indexes take the whole budget.
 const CACHE_BYTES_MIN: usize = 8 << 20;
 
@@ -40,6 +42,11 @@ impl CoreMemory {
 
     pub(super) fn set_budget(&mut self, budget: MemoryBudget, cache_bytes: Option<usize>) {
         (self.budget, self.cache_bytes) = (Some(budget), cache_bytes);
+    }
+
+    /// The most memory of the views of pinned readers.
+    pub(super) fn view_bytes_max(&self) -> usize {
+        self.budget.as_ref().map_or(usize::MAX, |budget| (budget.bytes() / 2).max(VIEW_BYTES_MIN))
     }
 
     /// Adjusts the limits to the present use.

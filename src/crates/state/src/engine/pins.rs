@@ -21,7 +21,7 @@ use distribkv_base::ids::Revision;
 
 use super::layers::{Layers, MemoryLayer};
 
-/// The most views. Each holds frozen memtables. Older ones have priority, because their readers have done
+/// The most views with a reader. Each holds frozen memtables. Older ones have priority, because their readers have done
 /// more work.
 const VIEWS_MAX: usize = 4;
 
@@ -108,7 +108,8 @@ impl<M: MemoryLayer> Pins<M> {
     ) -> Option<Layers<M>> {
         let revisions = self.floor..floor;
         self.floor = self.floor.max(floor);
-        if revisions.is_empty() || self.views.len() >= VIEWS_MAX || !self.are_held(&revisions) {
+        let held = self.views.iter().filter(|view| self.are_held(&view.revisions)).count();
+        if revisions.is_empty() || held >= VIEWS_MAX || !self.are_held(&revisions) {
             return Some(before);
         }
         self.views.push(View { revisions, newest, layers: before });
