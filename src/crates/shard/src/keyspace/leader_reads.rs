@@ -10,6 +10,7 @@ use distribkv_raft::Raft;
 use distribkv_state::mvcc::Query;
 
 use crate::replica::caller::Caller;
+use crate::route::parcel::CallId;
 
 /// Distinguishes the tokens from those of the replica's questions.
 const TOKEN_BIT: u64 = 1 << 63;
@@ -32,6 +33,13 @@ pub(super) struct LeaderReads {
 impl LeaderReads {
     pub(super) fn accept(&mut self, read: LeaderRead) {
         self.arrived.push(read);
+    }
+
+    /// Drops a read whose caller is gone.
+    pub(super) fn cancel(&mut self, id: CallId) {
+        for reads in self.unconfirmed.values_mut().chain([&mut self.arrived]) {
+            reads.retain(|read| read.caller.id != id);
+        }
     }
 
     /// Requests one confirmation for the new reads. Returns them if Raft refuses that.

@@ -142,11 +142,12 @@ impl LocalReads {
             Query::Pinned(pin, _) if pin.is_used() && queue_of(&query) == SCANS => Instant(pin.began()),
             _ => turn.now,
         };
+        self.last_number += 1;
         queue.push(Waiting {
             until: deadline.unwrap_or(timeout),
             is_required: deadline.is_some(),
             is_long: turn.now.since(began) > LONG_AFTER,
-            read: Read { caller, query, began },
+            read: Read { caller, query, began, number: self.last_number },
         });
         self.waiting += 1;
     }

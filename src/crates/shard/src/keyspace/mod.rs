@@ -95,6 +95,7 @@ impl Ordered {
     /// Drops a read whose caller is gone.
     pub(crate) fn cancel_read(&mut self, id: CallId) {
         self.reads.cancel(id);
+        self.leader_reads.cancel(id);
     }
 
     /// Accepts a question to the leader.

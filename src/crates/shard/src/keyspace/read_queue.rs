@@ -27,6 +27,8 @@ pub(super) struct Read {
     pub(super) query: Query,
     /// Its arrival, or that of its first page.
     pub(super) began: Instant,
+    /// Orders the reads that began in the same turn.
+    pub(super) number: u64,
 }
 
 pub(super) struct Started {
@@ -96,7 +98,8 @@ impl Queue {
         {
             self.long.push_back(Started { is_long: true, ..Started::new(read) });
         }
-        let oldest = (0..self.long.len()).min_by_key(|at| self.long[*at].read.began)?;
+        let oldest =
+            (0..self.long.len()).min_by_key(|at| (self.long[*at].read.began, self.long[*at].read.number))?;
         self.long_steps += 1;
         self.long.remove(if self.long_steps.is_multiple_of(FAIR_STEP_EVERY) { 0 } else { oldest })
     }
