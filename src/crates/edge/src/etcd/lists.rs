@@ -10,6 +10,7 @@ use distribkv_base::ids::Revision;
 use distribkv_client::wire::{etcdserverpb as pb, mvccpb};
 use distribkv_env::Env;
 use distribkv_shard::route::call::{Consistency, Failure, FailureKind};
+use distribkv_state::auth::Action;
 use distribkv_state::mvcc::{
     Answer, Command, DeleteRange, KeyRange, KeyValue, OpResult, PinnedRead, Range, Refusal,
 };
@@ -93,6 +94,8 @@ pub(super) async fn delete<E: Env, S: Store>(
     let (header, prev_kvs) = (call.header(&served), Vec::new());
     let head = pb::DeleteRangeResponse { header, deleted: signed(deleted), prev_kvs }.encode_to_vec();
     let mut list = List { field: PREVIOUS_FIELD, head, page_memory, ..List::default() };
+    // The command needed only the permission to write.
+    call.authorize(|rights| rights.range(Action::Read, &keys)).map_err(|_| outcome_unknown())?;
     if deleted > 0 {
         let before = Range { keys, revision: Some(Revision(revision.0 - 1)), ..Range::default() };
         call.edge.keyspace().catch_up(call.due_late()).await.map_err(|_| outcome_unknown())?;
