@@ -64,7 +64,7 @@ impl Txn {
         !self.has_op(|op| matches!(op, Op::Put(_) | Op::DeleteRange(_)))
     }
 
-    pub(super) fn has_op(&self, is_match: fn(&Op) -> bool) -> bool {
+    fn has_op(&self, is_match: fn(&Op) -> bool) -> bool {
         self.then.iter().chain(&self.otherwise).any(|op| match op {
             Op::Txn(nested) => nested.has_op(is_match),
             Op::Range(_) | Op::Put(_) | Op::DeleteRange(_) => is_match(op),

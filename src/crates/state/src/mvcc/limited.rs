@@ -45,11 +45,7 @@ impl Command {
     #[must_use]
     pub fn has_short_range(&self) -> bool {
         let Self::Txn(txn) = self.inner() else { return false };
-        txn.has_op(|op| {
-            let Op::Range(range) = op else { return false };
-            let ends_at_limit = range.limit > 0 && range.sort.target == SortTarget::Key;
-            !range.keys.end.is_empty() && (ends_at_limit || range.returned == Returned::Count)
-        })
+        ends_range_early(txn, false)
     }
 
     /// The limit of its answer.
@@ -86,6 +82,26 @@ impl Command {
         leases.dedup();
         leases
     }
+}
+
+fn ends_range_early(txn: &Txn, follows_write: bool) -> bool {
+    [&txn.then, &txn.otherwise].into_iter().any(|branch| {
+        let mut follows_write = follows_write;
+        for op in branch {
+            match op {
+                Op::Range(range) => {
+                    let ends_at_limit = range.limit > 0 && range.sort.target == SortTarget::Key;
+                    let is_short = ends_at_limit || range.returned == Returned::Count;
+                    if is_short && !range.keys.end.is_empty() && (follows_write || range.sort.is_descending) {
+                        return true;
+                    }
+                }
+                Op::Txn(nested) if ends_range_early(nested, follows_write) => return true,
+                Op::Txn(_) | Op::Put(_) | Op::DeleteRange(_) => follows_write = true,
+            }
+        }
+        false
+    })
 }
 
 fn collect_leases(txn: &Txn, leases: &mut Vec<LeaseId>) {
