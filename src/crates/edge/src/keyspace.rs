@@ -266,6 +266,13 @@ impl<E: Env, S: Store> Keyspace<E, S> {
         served(self.call(request, deadline).await)?.try_map(read_answer)
     }
 
+    /// Keeps automatic compactions from passing a revision for some time, if the leader is reached.
+    pub(crate) async fn keep_history(&self, revision: Revision, deadline: Instant) {
+        if self.is_extended() {
+            drop(self.call(Request::Leader(Question::KeepHistory(revision)), deadline).await);
+        }
+    }
+
     /// Makes a node the leader.
     pub async fn transfer(&self, to: NodeId, deadline: Instant) -> Outcome<()> {
         let answering = self.0.store.call(self.0.group, call::Request::Transfer { to: Some(to) }, deadline);

@@ -13,12 +13,13 @@ use distribkv_client::wire::etcdserverpb as pb;
 use distribkv_client::wire::v1::Reason;
 use distribkv_env::Env;
 use distribkv_shard::route::call::Consistency;
+use distribkv_shard::route::ordered::HISTORY_KEPT_FOR;
 use distribkv_state::auth::Policy;
 use distribkv_state::engine::Pin;
 use distribkv_state::mvcc::{
     Answer, EventKind, EventsQuery, KeyRange, LeaseId, PinnedRead, Position, value_length,
 };
-use futures_lite::future::yield_now;
+use futures_lite::future::{or, yield_now};
 use prost::Message as _;
 
 use super::auth_error::of_access;
@@ -77,7 +78,20 @@ pub(super) async fn send<E: Env, S: Store>(
     let Answer::Grants(mut leases) = served.value else { return Err(error::mismatch().into()) };
     let negative = leases.partition_point(|(lease, _)| lease.0 < 0);
     leases.rotate_left(negative);
-    Export { call, answers, header, pin, revision, remaining: None }.run(&leases).await
+    let mut export = Export { call, answers, header, pin, revision, remaining: None };
+    or(delay_compactions_on_full_disk(call, revision), export.run(&leases)).await
+}
+
+/// A node that is short of disk space releases its pins, but a backup must still be possible. Never returns.
+async fn delay_compactions_on_full_disk<E: Env, S: Store, T>(call: &Call<'_, E, S>, revision: Revision) -> T {
+    let edge = call.edge;
+    loop {
+        let next = edge.env().now() + HISTORY_KEPT_FOR / 5;
+        if edge.store().status().await.lanes.iter().any(|lane| lane.is_disk_full) {
+            edge.keyspace().keep_history(revision, next).await;
+        }
+        edge.env().sleep(next.since(edge.env().now())).await;
+    }
 }
 
 /// The newest policy, or the node's own one without a quorum.

@@ -47,7 +47,6 @@ pub enum Question {
     /// Lists all leases in the order of their expiry.
     Leases,
     /// Like `ReadIndex`, and keeps automatic compactions from passing a revision for [`HISTORY_KEPT_FOR`].
-    /// Only nodes without pins ask it.
     KeepHistory(Revision),
 }
 
