@@ -57,9 +57,11 @@ impl Coverage {
     }
 
     pub(super) fn covers(&self, scope: &Scope) -> bool {
-        (self.has_previous || !scope.has_previous)
-            && self.span.covers(&scope.span)
-            && (self.keys.spans().len() == 1 || self.keys.covers(&scope.span.to_range()))
+        (self.has_previous || !scope.has_previous) && self.has_keys(&scope.span)
+    }
+
+    pub(super) fn has_keys(&self, span: &Span) -> bool {
+        self.span.covers(span) && (self.keys.spans().len() == 1 || self.keys.covers(&span.to_range()))
     }
 
     /// The memory of its keys, which may outlive their watchers.

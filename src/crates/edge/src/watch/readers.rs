@@ -39,6 +39,10 @@ const BUSY_REVISIONS_MIN: u64 = 8;
 /// After this number of pages of one revision, the feed reads only the keys that are watched.
 const LARGE_REVISION_PAGES: usize = 4;
 
+/// The previous values of one revision may take this multiple of the memory for events. The state machine does
+/// not limit them.
+const PREVIOUS_FACTOR_MAX: usize = 4;
+
 /// The readable revisions of the replica.
 #[derive(Clone, Copy)]
 pub(super) struct Bounds {
@@ -179,7 +183,7 @@ async fn read_revisions<E: Env, K: Source>(
     pin: &Pin,
     feed_growth: Option<usize>,
 ) -> Result<Revisions, KeyspaceError> {
-    let (mut events, mut pages) = (Vec::new(), 0);
+    let (mut events, mut pages, mut previous_bytes) = (Vec::new(), 0, 0);
     let mut from = Position { revision: wanted.from, sub: 0 };
     loop {
         let query = EventsQuery {
@@ -193,12 +197,29 @@ async fn read_revisions<E: Env, K: Source>(
         let served = shared.source.follow_keys(query, keys, pin, shared.env.now() + READ_TIMEOUT).await?;
         shared.term.set(served.term);
         let next = served.value.next;
+        let previous = served.value.events.iter().filter_map(|event| event.previous.as_ref());
+        previous_bytes += previous.map(|kv| kv.value.len()).sum::<usize>();
         events.extend(served.value.events);
         if next.revision > wanted.from || next <= from {
             events.truncate(events.partition_point(|event| event.kv.mod_revision < next.revision));
             return Ok(Revisions { events, end: next.revision, has_more: next.revision <= served.revision });
         }
         (from, pages) = (next, pages + 1);
+        if shared.watchers.borrow().len() == 0 {
+            return Ok(Revisions { events: Vec::new(), end: wanted.from, has_more: true });
+        }
+        if wanted.coverage.has_previous
+            && previous_bytes > PREVIOUS_FACTOR_MAX * shared.limits.event_bytes_max
+        {
+            wanted.coverage.has_previous = false;
+            for event in &mut events {
+                event.previous = None;
+            }
+            // The feed leaves such watchers to the history reader, which tries again with only their keys.
+            if feed_growth.is_none() {
+                shared.watchers.borrow_mut().overtake_previous(wanted.from);
+            }
+        }
         if pages == LARGE_REVISION_PAGES
             && feed_growth.is_some()
             && let Some(watched) = shared.watchers.borrow().coverage()

@@ -164,7 +164,7 @@ impl Watchers {
     pub(super) fn wake_matching(&mut self, page: &Page) {
         if !page.coverage().has_all_keys() {
             // These watchers are newer than the read.
-            self.wake_idle(page.revisions().start, |scope| !page.coverage().covers(scope));
+            self.wake_idle(page.revisions().start, |scope| !page.coverage().has_keys(&scope.span));
         }
         let mut slots = Vec::new();
         for (revision, key) in page.changes() {
@@ -236,6 +236,16 @@ impl Watchers {
         for slot in self.behind_at(Revision(0)..compacted) {
             self[slot].overtaken_by = Some(compacted);
             self.set_state(slot, State::Ready);
+        }
+    }
+
+    /// The same for the watchers that wait for the previous values of a revision.
+    pub(super) fn overtake_previous(&mut self, revision: Revision) {
+        for slot in self.behind_at(revision..revision.next()) {
+            if self[slot].cursor.scope.has_previous {
+                self[slot].overtaken_by = Some(revision.next());
+                self.set_state(slot, State::Ready);
+            }
         }
     }
 
