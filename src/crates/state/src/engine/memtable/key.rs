@@ -77,7 +77,8 @@ impl Ord for Key {
 
 /// The bytes as numbers in the same order.
 fn words(bytes: &[u8; INLINE_BYTES_MAX]) -> [u64; 3] {
-    let word = |at: usize| u64::from_be_bytes(std::array::from_fn(|i| bytes[at + i]));
+    let word =
+        |at: usize| u64::from_be_bytes(*bytes[at..].first_chunk().expect("the word is within the key"));
     // The last word overlaps the second one. The shared bytes are equal whenever the last word is compared.
     [word(0), word(8), word(INLINE_BYTES_MAX - 8)]
 }
