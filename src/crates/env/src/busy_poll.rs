@@ -88,7 +88,8 @@ pub(super) async fn run(limit: Duration) {
         while history.predicts_short_wait() {
             match poll_for(limit).await {
                 Found::Work => others_done().await,
-                Found::BusyCpu => break,
+                // Each yield to a thread that never waits costs a whole time slice.
+                Found::BusyCpu => history.note(false),
                 // Give up after a fruitless poll. Work that always arrives a little later would otherwise
                 // keep this polling forever.
                 Found::Nothing => history.note(false),
