@@ -229,3 +229,19 @@ fn a_repair_ends_the_streams() {
         assert_eq!(bench.replica.write([key(0)], 1), next(&mut stream).await.revision);
     });
 }
+
+#[test]
+fn too_many_previous_values_cancel_only_the_watchers_that_need_them() {
+    let limits = WatchLimits { event_bytes_max: 3000, ..WatchLimits::TINY };
+    simulate(1, limits, Planted::NONE, async |bench| {
+        bench.replica.write((0..200).map(key), 100);
+        let mut plain = bench.watch(Create::of(KeyRange::all())).await;
+        let mut large = bench.watch(Create { wants_previous: true, ..Create::of(KeyRange::all()) }).await;
+        let mut quiet = bench.watch(Create { wants_previous: true, ..of_key(200) }).await;
+        let revision = bench.replica.write((0..200).map(key), 100);
+        bench.replica.write([key(200)], 1);
+        assert_eq!(count(&next(&mut plain).await), 200);
+        assert!(matches!(next(&mut large).await.body, Body::Compacted(at) if at == revision.next()));
+        assert_eq!(count(&next(&mut quiet).await), 1);
+    });
+}
