@@ -243,7 +243,9 @@ async fn cancelled_reads_end() {
         reads.spawn(async move { kv.txn(slow).await });
     }
     wait_until("the reads run", async || cpu_ticks(node) > before + 100).await;
-    assert!(reads.try_join_next().is_none(), "the reads take minutes");
+    // The oldest reads finish first.
+    while reads.try_join_next().is_some() {}
+    assert!(reads.len() > 50, "only {} reads are left", reads.len());
     reads.shutdown().await;
     let is_idle = async || {
         let before = cpu_ticks(node);

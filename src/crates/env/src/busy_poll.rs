@@ -36,8 +36,8 @@ use crate::backend::Backend;
 use crate::os::cpu;
 use crate::signal::Signal;
 
-/// Short waits in a row after which the next one is expected to be short. A single call has fewer, so a node with
-/// pauses between its calls does not poll.
+/// Short waits in a row after which the next one is expected to be short. A single call has fewer, so a node
+/// with pauses between its calls does not poll.
 const SHORT_WAITS_MIN: u32 = 32;
 
 /// If `sched_yield` takes at least this long, another thread did real work: more than receiving a message,

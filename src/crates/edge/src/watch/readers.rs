@@ -39,8 +39,8 @@ const BUSY_REVISIONS_MIN: u64 = 8;
 /// After this number of pages of one revision, the feed reads only the keys that are watched.
 const LARGE_REVISION_PAGES: usize = 4;
 
-/// The previous values of one revision may take this multiple of the memory for events. The state machine does
-/// not limit them.
+/// The previous values of one revision may take this multiple of the memory for events. The state machine
+/// does not limit them.
 const PREVIOUS_FACTOR_MAX: usize = 4;
 
 /// The readable revisions of the replica.

@@ -21,8 +21,8 @@ use distribkv_base::ids::Revision;
 
 use super::layers::{Layers, MemoryLayer};
 
-/// The most views with a reader. Each holds frozen memtables. Older ones have priority, because their readers have done
-/// more work.
+/// The most views with a reader. Each holds frozen memtables. Older ones have priority, because their readers
+/// have done more work.
 const VIEWS_MAX: usize = 4;
 
 /// Identifies a reader over several queries. Its revisions are released with the last clone, on any core.
