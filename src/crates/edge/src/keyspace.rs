@@ -203,16 +203,17 @@ impl<E: Env, S: Store> Keyspace<E, S> {
         wait_until: Instant,
         deadline: Instant,
     ) -> Outcome<Answer> {
+        let wait = || wait_until.since(self.0.env.now());
         let leads = || self.leader().leader == Some(self.0.store.identity().node);
         if consistency == Consistency::Linearizable && leads() {
-            let request = Request::Read { query: query.clone(), after: After::ConfirmedBy(wait_until) };
+            let request = Request::Read { query: query.clone(), after: After::ConfirmedWithin(wait()) };
             match self.call(request, deadline).await {
                 Err(Failure { kind: FailureKind::NoLeader, .. }) => {}
                 outcome => return served(outcome)?.try_map(read_answer),
             }
         }
         let after = match consistency {
-            Consistency::Linearizable => After::AppliedBy(self.read_index(wait_until).await?, wait_until),
+            Consistency::Linearizable => After::AppliedWithin(self.read_index(wait_until).await?, wait()),
             // A replica that lags behind this core's changes would delay every page.
             Consistency::Stale if continues_pin(&query) => After::AppliedOrTimeout(Index(0)),
             Consistency::Stale => After::AppliedOrTimeout(self.0.changed.get()),

@@ -2,7 +2,7 @@
 //! link protocol they know.
 //!
 //! Every core has its own copy. A peer counts as upgraded after admission has durably recorded that, and
-//! never returns to an earlier version, except to [`RECORDED_MINOR_MAX`].
+//! never returns to an earlier version, except to [`MINOR_WITH_MEMBERS`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,9 +12,6 @@ use crate::members::{Catalog, MINOR_WITH_MEMBERS};
 
 /// The minor version from which a node reads snapshots with several runs and with value files.
 pub(crate) const MINOR_WITH_RUNS: u16 = 4;
-
-/// A node may return to this minor version. The next one only adds commands that few clusters ever use.
-pub(crate) const RECORDED_MINOR_MAX: u16 = 6;
 
 /// The versions of the other nodes.
 #[derive(Clone, Debug, Default)]
@@ -40,7 +37,7 @@ impl PeerVersions {
     /// Records the minor version of an admitted peer. Returns whether this changes anything.
     pub(crate) fn note_minor(&mut self, node: NodeId, minor: u16) -> bool {
         let known = self.minors.entry(node).or_default();
-        let minor = minor.max(RECORDED_MINOR_MAX.min(*known));
+        let minor = minor.max(MINOR_WITH_MEMBERS.min(*known));
         std::mem::replace(known, minor) != minor
     }
 

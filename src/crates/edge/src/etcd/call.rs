@@ -9,8 +9,7 @@ use distribkv_env::{Env, Instant};
 use distribkv_shard::route::call::{Consistency, FailureKind};
 use distribkv_shard::route::ordered::PLAIN_ENTRY_BYTES_MAX;
 use distribkv_state::auth::{Denied, Rights};
-use distribkv_state::engine::Pin;
-use distribkv_state::mvcc::{Answer, Command, Query};
+use distribkv_state::mvcc::{Answer, Command, Pin, Query};
 use futures_lite::future::or;
 use prost::Message;
 

@@ -2,8 +2,7 @@
 
 use distribkv_env::Env;
 use distribkv_shard::route::call::Consistency;
-use distribkv_state::engine::Pin;
-use distribkv_state::mvcc::{Answer, ITEM_BYTES, OpResult, PinnedRead, Range, Ranged, Refusal};
+use distribkv_state::mvcc::{Answer, ITEM_BYTES, OpResult, Pin, PinnedRead, Range, Ranged, Refusal};
 
 use super::call::Call;
 use super::{error, large_reads};

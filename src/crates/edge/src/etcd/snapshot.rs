@@ -15,9 +15,8 @@ use distribkv_env::Env;
 use distribkv_shard::route::call::Consistency;
 use distribkv_shard::route::ordered::HISTORY_KEPT_FOR;
 use distribkv_state::auth::Policy;
-use distribkv_state::engine::Pin;
 use distribkv_state::mvcc::{
-    Answer, EventKind, EventsQuery, KeyRange, LeaseId, PinnedRead, Position, value_length,
+    Answer, EventKind, EventsQuery, KeyRange, LeaseId, Pin, PinnedRead, Position, value_length,
 };
 use futures_lite::future::{or, yield_now};
 use prost::Message as _;

@@ -6,8 +6,7 @@
 
 use bytes::{Buf as _, Bytes};
 use distribkv_client::wire::mvccpb;
-use distribkv_state::engine::table::{REFERENCE_BYTES, ValueRef};
-use distribkv_state::mvcc::KeyValue;
+use distribkv_state::mvcc::{KeyValue, REFERENCE_BYTES, ValueRef};
 use prost::Message as _;
 
 use crate::etcd::convert::key_value;

@@ -17,7 +17,7 @@ use std::rc::Rc;
 use bytes::{Buf as _, BufMut as _, Bytes};
 use distribkv_base::ids::Revision;
 use distribkv_env::{BLOCK_BYTES, Env, File as _, OpenMode};
-use distribkv_state::engine::table::{Part, checksum};
+use xxhash_rust::xxh3::xxh3_64;
 
 /// The memory of a record without its bytes.
 const RECORD_BYTES: usize = 96;
@@ -102,7 +102,7 @@ impl<E: Env> Sorter<E> {
                 let mut buffer = self.env.buf(padded);
                 buffer.as_mut()[..piece.len()].copy_from_slice(&piece);
                 file.write_at(Rc::new(buffer), offset).await?;
-                let checksum = checksum(0, Part::Block, offset, &piece);
+                let checksum = xxh3_64(&piece);
                 run.push_back(Piece { offset, length: piece.len(), checksum });
                 offset += padded as u64;
                 piece.clear();
@@ -168,7 +168,7 @@ impl<E: Env> Merged<'_, E> {
         if rest.is_empty() {
             let Some(piece) = pieces.pop_front() else { return Ok(()) };
             *rest = file.read_at(piece.offset, piece.length).await?.into();
-            if checksum(0, Part::Block, piece.offset, rest) != piece.checksum {
+            if xxh3_64(rest) != piece.checksum {
                 return Err(io::Error::new(io::ErrorKind::InvalidData, "checksum mismatch"));
             }
         }

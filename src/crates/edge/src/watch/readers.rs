@@ -11,8 +11,7 @@ use distribkv_base::ids::Revision;
 use distribkv_base::planted::PlantedBug;
 use distribkv_env::Env;
 use distribkv_shard::route::call::{Consistency, Failure, FailureKind};
-use distribkv_state::engine::Pin;
-use distribkv_state::mvcc::{Answer, Event, EventsQuery, Position, Query, Refusal};
+use distribkv_state::mvcc::{Answer, Event, EventsQuery, Pin, Position, Query, Refusal};
 
 use super::coverage::Coverage;
 use super::page::Page;

@@ -4,8 +4,7 @@ use std::sync::Arc;
 
 use distribkv_env::{Env, Instant};
 use distribkv_shard::route::call::Consistency;
-use distribkv_state::engine::Pin;
-use distribkv_state::mvcc::{Answer, Events, EventsQuery, KeySet, PinnedRead, Query};
+use distribkv_state::mvcc::{Answer, Events, EventsQuery, KeySet, Pin, PinnedRead, Query};
 
 use crate::keyspace::{Keyspace, KeyspaceError, Served};
 use crate::store::Store;

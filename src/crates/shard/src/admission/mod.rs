@@ -653,10 +653,9 @@ async fn record_directory<E: Env>(
     match store.record_peer(hello.node, hello.peer_directory()).await {
         Ok(()) => {
             log_replacement(before, hello);
+            // A node may return to minor version 6. The next one only adds commands that few clusters use.
             if hello.minor >= 3 {
-                store
-                    .record_minor(hello.node, hello.minor.min(crate::peer_versions::RECORDED_MINOR_MAX))
-                    .await?;
+                store.record_minor(hello.node, hello.minor.min(crate::members::MINOR_WITH_MEMBERS)).await?;
             } else if hello.has_additional_groups() {
                 store.record_upgraded(hello.node).await?;
             }

@@ -133,10 +133,12 @@ impl LocalReads {
         let timeout = turn.now + WAIT_MAX.min(caller.deadline.since(turn.now) / 2);
         let (queue, deadline) = match after {
             After::Applied(index) => (self.by_index.entry(index).or_default(), Some(caller.deadline)),
-            After::AppliedBy(index, until) => (self.by_index.entry(index).or_default(), Some(until)),
+            After::AppliedWithin(index, wait) => {
+                (self.by_index.entry(index).or_default(), Some(turn.now + wait))
+            }
             After::AppliedOrTimeout(index) => (self.by_index.entry(index).or_default(), None),
             After::RevisionOrTimeout(revision) => (self.by_revision.entry(revision).or_default(), None),
-            After::ConfirmedBy(_) => unreachable!("the read has no index yet"),
+            After::ConfirmedWithin(_) => unreachable!("the read has no index yet"),
         };
         let began = match &query {
             Query::Pinned(pin, _) if pin.is_used() && queue_of(&query) == SCANS => Instant(pin.began()),

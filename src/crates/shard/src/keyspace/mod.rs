@@ -86,7 +86,8 @@ impl Ordered {
         raft: &Raft,
         turn: &mut Turn<'_>,
     ) {
-        if let After::ConfirmedBy(wait_until) = after {
+        if let After::ConfirmedWithin(wait) = after {
+            let wait_until = turn.now + wait;
             return self.leader_reads.accept(LeaderRead { caller, query, wait_until });
         }
         self.reads.accept(caller, query, after, Signature::of(self.shard, raft), turn);
@@ -116,7 +117,8 @@ impl Ordered {
         self.questions.confirmed(reads, lost, &self.leases, signature, turn);
         for &ReadState { token, index } in reads {
             for LeaderRead { caller, query, wait_until } in self.leader_reads.take(token) {
-                self.reads.accept(caller, query, After::AppliedBy(index, wait_until), signature, turn);
+                let after = After::AppliedWithin(index, wait_until.since(turn.now));
+                self.reads.accept(caller, query, after, signature, turn);
             }
         }
         for token in lost {

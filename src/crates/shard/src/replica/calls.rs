@@ -130,10 +130,12 @@ impl<E: Env> ReplicaCalls<'_, E> {
                 self.refusal(needs_space, term, turn.config)
             }
             ordered::Request::Leader(_) => is_damaged.then_some(FailureKind::NotProposed),
-            ordered::Request::Read { after: After::ConfirmedBy(_), .. } => {
+            ordered::Request::Read { after: After::ConfirmedWithin(_), .. } => {
                 is_damaged.then_some(FailureKind::NoLeader)
             }
-            ordered::Request::Read { after: After::Applied(index) | After::AppliedBy(index, _), .. } => {
+            ordered::Request::Read {
+                after: After::Applied(index) | After::AppliedWithin(index, _), ..
+            } => {
                 self.lag.note_committed(*index);
                 // A fetch of all data outlasts the deadline, and clients retry a read on another node.
                 let lacks_data = self.raft.awaits_table() && self.is_incomplete();

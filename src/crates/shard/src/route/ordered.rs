@@ -6,7 +6,6 @@
 use std::time::Duration;
 
 use distribkv_base::ids::{Index, Revision};
-use distribkv_env::Instant;
 use distribkv_state::mvcc::{Answer, Command, LeaseId, Query, Refusal};
 
 /// The minor version of the links from which nodes know extended commands, large entries,
@@ -59,13 +58,13 @@ pub enum After {
     AppliedOrTimeout(Index),
     /// This revision exists, or half a second has passed.
     RevisionOrTimeout(Revision),
-    /// This entry is applied by this time. The work of the read may take longer.
+    /// This entry is applied within this time. The work of the read may take longer.
     #[doc(hidden)]
-    AppliedBy(Index, Instant),
+    AppliedWithin(Index, Duration),
     /// The same with a read index that the replica gets itself. If it cannot, because it does not lead, the
     /// read fails with `NoLeader`.
     #[doc(hidden)]
-    ConfirmedBy(Instant),
+    ConfirmedWithin(Duration),
 }
 
 /// The result of a [`Request`].

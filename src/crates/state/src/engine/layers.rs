@@ -8,10 +8,12 @@
 
 use std::rc::Rc;
 
+use distribkv_base::ids::ShardId;
+use distribkv_base::planted::Planted;
+
 use super::frozen::{Frozen, FrozenContent, Retired};
 use super::run::Run;
 use super::table::{TableIndex, TableMeta};
-use crate::Config;
 
 /// The memtables of one layer.
 pub(crate) trait MemoryLayer: Default {
@@ -50,7 +52,8 @@ impl<M: MemoryLayer> Layers<M> {
     /// the state to it.
     pub(crate) fn freeze<C: FrozenContent + 'static>(
         &mut self,
-        config: &Config,
+        shard: ShardId,
+        planted: Planted,
         meta: TableMeta,
         inputs: usize,
         content: impl FnOnce(Rc<M>) -> C,
@@ -58,7 +61,7 @@ impl<M: MemoryLayer> Layers<M> {
         assert!(self.flush.is_none(), "freeze at {}: the last frozen state is not installed", meta.applied);
         let memory = self.frozen.insert(Rc::new(std::mem::take(&mut self.active)));
         let content = Rc::new(content(Rc::clone(memory)));
-        let flush = Frozen::new(config.shard, config.planted, meta, content, &self.runs, inputs);
+        let flush = Frozen::new(shard, planted, meta, content, &self.runs, inputs);
         self.flush.insert(flush).clone()
     }
 

@@ -199,7 +199,7 @@ impl State {
         };
         let sessions = StoredSessions::Frozen(if has_sessions { self.sessions.frozen() } else { Vec::new() });
         let content = |memtable| Snapshot { memtable, sessions, is_salvage: false };
-        self.store.layers.freeze(&self.config, meta, inputs, content)
+        self.store.layers.freeze(self.config.shard, self.config.planted, meta, inputs, content)
     }
 
     /// The input of a merge that skips damaged blocks of the table. `sums` are the totals of the others.

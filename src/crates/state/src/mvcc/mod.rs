@@ -91,3 +91,9 @@ pub use request::{
 pub use request::{Limited, PinnedRead};
 pub use state::{Progress, State};
 pub use window::WINDOW_BYTES_MIN;
+
+// The parts of the engine that a pinned read names.
+#[doc(hidden)]
+pub use crate::engine::Pin;
+#[doc(hidden)]
+pub use crate::engine::table::{REFERENCE_BYTES, ValueRef};

@@ -262,7 +262,9 @@ impl State {
         if !self.config.planted.is(PlantedBug::PinnedHistoryDropped) {
             self.frozen_compacted = ledger.compacted();
         }
-        self.store.layers.freeze(&self.config, meta, inputs, |memory| Snapshot::new(ledger, memory))
+        self.store.layers.freeze(self.config.shard, self.config.planted, meta, inputs, |memory| {
+            Snapshot::new(ledger, memory)
+        })
     }
 
     /// The input of a merge that skips damaged blocks. Its table has the remaining keys without history.

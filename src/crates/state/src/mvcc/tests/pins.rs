@@ -7,7 +7,6 @@ use distribkv_base::ids::Revision;
 use distribkv_base::planted::Planted;
 
 use super::replica::{Loaded, Replica};
-use crate::engine::Pin;
 use crate::mvcc::*;
 
 const KEYS: u8 = 20;
