@@ -28,7 +28,7 @@ fn detects(planted: &str, founders: u32, ends_well: fn(&Scenario) -> bool) {
 }
 
 fn detects_with(planted: &str, founders: u32, set: fn(&mut ClusterConfig), ends_well: fn(&Scenario) -> bool) {
-    for planted in [None, Some(planted)] {
+    let run = |planted, delay_ms| {
         let story = Scenario::with_spares(founders, 2, planted, set);
         story.cluster.nodes().into_iter().for_each(|node| story.cluster.boot(node));
         story.wait(|story| story.leader() == Some(A));
@@ -36,10 +36,16 @@ fn detects_with(planted: &str, founders: u32, set: fn(&mut ClusterConfig), ends_
         assert_eq!(change(&story, add(learner)), Ok(()));
         story.cluster.set_presence(learner, Presence::Member);
         story.boot(learner.0);
+        story.pass(Duration::from_millis(delay_ms));
         assert_eq!(story.leader(), Some(A));
-        let outcome = (ends_well(&story), story.cluster.check_invariants());
-        assert_eq!(outcome == (true, Ok(())), planted.is_none(), "{planted:?}: {outcome:?}");
-    }
+        (ends_well(&story), story.cluster.check_invariants())
+    };
+    // Some stories depend on the order of two timers.
+    let is_detected = (0..200).step_by(13).any(|delay_ms| {
+        assert_eq!(run(None, delay_ms), (true, Ok(())), "after {delay_ms} ms");
+        run(Some(planted), delay_ms) != (true, Ok(()))
+    });
+    assert!(is_detected, "{planted} has no effect");
 }
 
 pub(crate) fn add(node: NodeId) -> Change {

@@ -617,6 +617,8 @@ fn a_replica_with_a_deviating_digest_stays_out_of_service_after_a_restart() {
     story.pass(Duration::from_secs(3));
     assert!(is_state_damaged(&story), "no peer was available for a repair");
     story.cluster.heal_network();
+    // The other groups of the node may not have compared their digests before the partition.
+    story.pass(Duration::from_secs(10));
     wait_until_intact(&story, &wanted);
 }
 
