@@ -164,7 +164,7 @@ impl<E: Env> StateMachine<E> {
     }
 
     /// The memory that only views keep.
-    pub(crate) fn view_bytes(&self) -> usize {
+    fn view_bytes(&self) -> usize {
         if let State::Mvcc(state) = &self.state { state.view_bytes() } else { 0 }
     }
 
@@ -179,9 +179,9 @@ impl<E: Env> StateMachine<E> {
     }
 
     /// See [`ViewFiles::release`].
-    pub(crate) fn release_views(&mut self, all: bool, now: Instant) -> Vec<(Retired, bool)> {
+    pub(crate) fn release_views(&mut self, bytes_max: usize, now: Instant) -> Vec<(Retired, bool)> {
         let State::Mvcc(state) = &mut self.state else { return Vec::new() };
-        self.views.release(state, all, now)
+        self.views.release(state, bytes_max, now)
     }
 
     /// The runs, newest first. The last one is full.

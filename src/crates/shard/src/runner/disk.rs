@@ -40,17 +40,12 @@ impl<E: Env> Runner<E> {
     /// Releases the history that readers no longer pin, or pin beyond the limits of time and space.
     fn release_views(&self) {
         let mut inner = self.inner.borrow_mut();
-        let is_disk_short = inner.gauge.space().level != Level::Enough;
-        let bytes_max = inner.memory.view_bytes_max();
+        let (bytes_max, reason) = match inner.gauge.space().level {
+            Level::Enough => (inner.memory.view_bytes_max(), "the limit of time or memory is reached"),
+            _ => (0, "the disk is short of space"),
+        };
         for (shard, replica) in inner.shards.iter_mut() {
-            let machine = replica.tables().machine;
-            let mut released = machine.release_views(is_disk_short, self.env.now());
-            let mut reason = if is_disk_short { "the disk is short of space" } else { "time limit" };
-            if machine.view_bytes() > bytes_max {
-                released.extend(machine.release_views(true, self.env.now()));
-                reason = "memory limit";
-            }
-            for (retired, is_pinned) in released {
+            for (retired, is_pinned) in replica.tables().machine.release_views(bytes_max, self.env.now()) {
                 if is_pinned {
                     tracing::warn!(
                         target: LOG_TARGET, reason, "dropping compacted history that a slow reader needs"

@@ -46,14 +46,20 @@ impl<E: Env> ViewFiles<E> {
         self.0.values().map(|view| &view.files)
     }
 
-    /// Releases the views that are too old or have no reader, or else `all`. Returns the memory of each, and
-    /// whether a reader still needed it.
-    pub(crate) fn release(&mut self, state: &mut State, all: bool, now: Instant) -> Vec<(Retired, bool)> {
-        let mut released = Vec::new();
-        for (id, is_pinned) in state.views().collect::<Vec<_>>() {
+    /// Releases the views that are too old or have no reader, and then the newest ones until their memory is
+    /// below `bytes_max`. Returns the memory of each, and whether a reader still needed it.
+    pub(crate) fn release(
+        &mut self,
+        state: &mut State,
+        bytes_max: usize,
+        now: Instant,
+    ) -> Vec<(Retired, bool)> {
+        let (mut released, mut views) = (Vec::new(), state.views().collect::<Vec<_>>());
+        views.sort_by_key(|(id, is_pinned)| (*is_pinned, std::cmp::Reverse(*id)));
+        for (id, is_pinned) in views {
             let view = self.0.get_mut(&id).expect("each view has its files");
             view.expires_at = view.expires_at.min(now + AGE_MAX);
-            if all || !is_pinned || view.expires_at <= now {
+            if state.view_bytes() >= bytes_max || !is_pinned || view.expires_at <= now {
                 self.0.remove(&id);
                 released.push((state.release_view(id), is_pinned));
             }

@@ -465,7 +465,7 @@ impl<E: Env> Replica<E> {
             // The table was replaced meanwhile: the waiter loads blocks of the new one. A view would request
             // the same blocks again.
             Err(source) => {
-                if !self.machine.release_views(true, turn.now).is_empty() {
+                if !self.machine.release_views(0, turn.now).is_empty() {
                     tracing::warn!(target: LOG_TARGET, %source, "cannot read pinned history, releasing it");
                 }
                 Vec::new()
