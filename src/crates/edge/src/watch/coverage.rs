@@ -7,7 +7,7 @@ use distribkv_state::mvcc::KeySet;
 use super::span::Span;
 
 /// With more watchers, a read covers one span around all of them.
-const WATCHERS_MAX: usize = 2048;
+pub(super) const WATCHERS_MAX: usize = 2048;
 
 /// The events that a watcher needs.
 #[derive(Clone, Debug)]

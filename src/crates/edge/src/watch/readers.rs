@@ -216,7 +216,8 @@ async fn read_revisions<E: Env, K: Source>(
             }
             // The feed leaves such watchers to the history reader, which tries again with only their keys.
             if feed_growth.is_none() {
-                shared.watchers.borrow_mut().overtake_previous(wanted.from);
+                let keys = events.iter().map(|event| &event.kv.key[..]).collect();
+                shared.watchers.borrow_mut().overtake_previous(wanted.from, keys);
             }
         }
         if pages == LARGE_REVISION_PAGES

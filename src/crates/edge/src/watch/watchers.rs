@@ -21,7 +21,7 @@ use distribkv_env::signal::Signal;
 use distribkv_shard::route::call::Failure;
 use slab::Slab;
 
-use super::coverage::{Coverage, Scope};
+use super::coverage::{Coverage, Scope, WATCHERS_MAX};
 use super::index::IntervalIndex;
 use super::messages::WatchId;
 use super::page::{Cursor, Page};
@@ -101,6 +101,8 @@ pub(super) struct Watchers {
     /// The next revision and the slot of each watcher that is behind.
     behind: BTreeSet<(Revision, usize)>,
     transitions: u64,
+    /// The last revision with too many previous values. It is not read for the keys of later watchers.
+    oversized: Revision,
     bytes: usize,
     with_previous: usize,
 }
@@ -203,7 +205,8 @@ impl Watchers {
             0 => *self.behind.first()?,
             _ => *self.behind.iter().min_by_key(|(_, slot)| self.entries[*slot].since)?,
         };
-        let slots = self.behind_at(from..Revision(from.0 + SHARED_REVISIONS_MAX));
+        let shared = if self.oversized == from { 1 } else { SHARED_REVISIONS_MAX };
+        let slots = self.behind_at(from..Revision(from.0 + shared));
         let scopes: Vec<_> = slots.into_iter().map(|slot| &self[slot].cursor.scope).collect();
         Some(Wanted { from, coverage: Coverage::of(&scopes)? })
     }
@@ -239,10 +242,16 @@ impl Watchers {
         }
     }
 
-    /// The same for the watchers that wait for the previous values of a revision.
-    pub(super) fn overtake_previous(&mut self, revision: Revision) {
+    /// The same for the watchers that wait for the previous values of these keys in a revision.
+    pub(super) fn overtake_previous(&mut self, revision: Revision, mut keys: Vec<&[u8]>) {
+        keys.sort_unstable();
+        self.oversized = revision;
+        // With so many watchers, the next read would cover these keys again.
+        let are_many = self.behind.len() > WATCHERS_MAX;
         for slot in self.behind_at(revision..revision.next()) {
-            if self[slot].cursor.scope.has_previous {
+            let Scope { span, has_previous } = &self[slot].cursor.scope;
+            let first = keys.get(keys.partition_point(|key| span.start > **key));
+            if *has_previous && (are_many || first.is_some_and(|key| span.contains(key))) {
                 self[slot].overtaken_by = Some(revision.next());
                 self.set_state(slot, State::Ready);
             }

@@ -243,5 +243,14 @@ fn too_many_previous_values_cancel_only_the_watchers_that_need_them() {
         assert_eq!(count(&next(&mut plain).await), 200);
         assert!(matches!(next(&mut large).await.body, Body::Compacted(at) if at == revision.next()));
         assert_eq!(count(&next(&mut quiet).await), 1);
+        let mut resumed = bench.hub.open();
+        for create in [Create::of(KeyRange::all()), of_key(200)] {
+            resumed.create(Create { wants_previous: true, start: Some(revision), ..create });
+        }
+        let mut events = 0;
+        for _ in 0..4 {
+            events += count(&next(&mut resumed).await);
+        }
+        assert_eq!(events, 1);
     });
 }
