@@ -11,7 +11,7 @@ use distribkv_env::{Env, Instant};
 
 use crate::config::LaneConfig;
 use crate::error::LogFailure;
-use crate::format::batch::{Place, SegmentId};
+use crate::format::batch::{BATCH_BYTES_LIMIT, Place, SegmentId};
 use crate::format::segment::segment_name;
 use crate::metadata::manifest::ManifestFile;
 use crate::metadata::reach::ReachFiles;
@@ -22,7 +22,7 @@ use crate::read::open_files::OpenFiles;
 use crate::recovery::RecoveredLog;
 use crate::write::completions::Completions;
 use crate::write::group_commit::GroupCommit;
-use crate::write::position::WritePosition;
+use crate::write::position::{Space, WritePosition};
 use crate::write::queue::Pending;
 use crate::write::segments::Segments;
 use crate::write::tails::Tails;
@@ -125,7 +125,10 @@ impl<E: Env> Shared<E> {
 
     /// The size of the segment after the current one.
     pub fn spare_bytes(&self) -> u64 {
-        (2 * self.current_bytes()).min(self.config.segment_bytes)
+        let (current, full) = (self.current_bytes(), self.config.segment_bytes);
+        // On a full disk the growth pauses, so that the spare fits into the space of a released segment.
+        let pauses = current < full && self.position.borrow().space() == Space::Short;
+        (2 * current).min(if pauses { full.min(BATCH_BYTES_LIMIT as u64) } else { full })
     }
 
     /// Queues an append.

@@ -257,3 +257,22 @@ fn a_small_segment_takes_appends_on_a_full_disk() {
         lane.close();
     });
 }
+
+#[test]
+fn a_growing_log_reuses_released_space_on_a_full_disk() {
+    run(|env, disk| async move {
+        let opened = Lane::open_growing(env.clone(), Path::new(DIR), config(64 << 20), 16 << 20).await;
+        let (lane, _) = opened.expect("the log is intact");
+        env.spawn(lane.clone().run());
+        env.sleep(Duration::from_secs(60)).await;
+        let (used, _) = disk.bytes_used_and_cached();
+        disk.configure(|disk| disk.capacity_bytes = used + (1 << 20));
+        for index in 1..=20 {
+            write(&lane, entry(index, 1 << 20)).await;
+        }
+        lane.release(SHARD, Index(20), Term(1)).expect("the queue has space");
+        env.sleep(Duration::from_secs(60)).await;
+        assert_eq!(lane.space(), distribkv_log::Space::Enough);
+        lane.close();
+    });
+}
