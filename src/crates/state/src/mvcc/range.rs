@@ -130,7 +130,11 @@ impl RangeRun {
                     Count::start(reader, keys, revision)?.map_or(Phase::CountByScan, Phase::CountByTotals)
                 }
                 Phase::CountByTotals(count) => {
-                    self.count = count.finish(reader, keys, meter)?;
+                    let Some(count) = count.finish(reader, keys, meter)? else {
+                        self.phase = Phase::CountByScan;
+                        continue;
+                    };
+                    self.count = count;
                     if let Some(plan) = view.plan {
                         self.count = self.count.saturating_add_signed(plan.delta_in(keys, reader, meter)?);
                     }

@@ -220,6 +220,8 @@ pub(super) struct Count {
     revision: Revision,
     /// The revision of the running totals.
     newest: Revision,
+    /// The number of changes after which a scan is likely to be faster.
+    visits_left: i64,
     /// The internal keys of the changes that remain to be taken back.
     changes: std::ops::Range<Vec<u8>>,
 }
@@ -239,7 +241,13 @@ impl Count {
         let newest = reader.of.newest.revision;
         set_after(&mut changes.end, &change_key(newest, reader.of.newest.sub));
         let later = newest.0.saturating_sub(revision.0);
-        Ok((later <= keys.cast_unsigned()).then_some(Self { keys, revision, newest, changes }))
+        Ok((later <= keys.cast_unsigned()).then_some(Self {
+            keys,
+            revision,
+            newest,
+            visits_left: keys / 2 + 16,
+            changes,
+        }))
     }
 
     /// Whether a reader lacks changes that the count has to take back.
@@ -247,21 +255,27 @@ impl Count {
         self.newest > reader.of.newest.revision
     }
 
+    /// Continues the count. `None`: the later revisions are too large. A count with a limit of work never gives
+    /// up, because earlier versions do not.
     pub(super) fn finish(
         &mut self,
         reader: &mut Reader<'_>,
         range: &KeyRange,
         meter: &mut Meter,
-    ) -> Result<u64, Stop> {
+    ) -> Result<Option<u64>, Stop> {
         let mut cursor = reader.cursor(&self.changes.start, &self.changes.end, self.revision);
         while let Some(found) = cursor.next(reader)? {
             let entry = found.row();
+            self.visits_left -= 1;
+            if self.visits_left < 0 && !meter.has_limit() {
+                return Ok(None);
+            }
             meter.visit(&[], entry.value.length())?;
             let change = Change::decode(&entry).filter(|change| range.contains(change.key));
             self.keys -= change.map_or(0, |change| i64::from(change.effect.delta()));
             set_after(&mut self.changes.start, entry.key);
             reader.advanced(0)?;
         }
-        Ok(self.keys.max(0).cast_unsigned())
+        Ok(Some(self.keys.max(0).cast_unsigned()))
     }
 }

@@ -106,3 +106,11 @@ fn a_revised_delete_has_its_own_limit_and_does_not_count_large_values() {
     assert_eq!(replica.apply(&delete(0..10).revised(10_000)), Err(Refusal::ChangeTooLarge));
     assert!(replica.apply(&delete(0..10).revised(11_000)).is_ok());
 }
+
+#[test]
+fn a_count_does_not_take_back_a_large_revision_of_other_keys() {
+    let replica = &mut filled(0..KEYS, 1);
+    let (keys, revision) = (KeyRange { key: key(0), end: key(10) }, Some(replica.state.revision()));
+    assert!(replica.apply(&delete(10..KEYS)).is_ok());
+    assert_work(replica, &read(Range { keys, revision, returned: Returned::Count, ..all() }), 50);
+}
