@@ -65,6 +65,10 @@ pub(super) struct LocalReads {
     applied: Index,
     short_steps_until: Instant,
     are_steps_short: bool,
+    /// Whether this turn has proposed a change.
+    has_proposal: bool,
+    /// Whether long scans skip this turn, so that its messages and writes leave at once.
+    skips_scans: bool,
     by_index: BTreeMap<Index, Vec<Waiting>>,
     by_revision: BTreeMap<Revision, Vec<Waiting>>,
     /// The number of reads in both maps.
@@ -107,6 +111,8 @@ impl LocalReads {
             applied: Index(0),
             short_steps_until: Instant(0),
             are_steps_short: false,
+            has_proposal: false,
+            skips_scans: false,
             by_index: BTreeMap::new(),
             by_revision: BTreeMap::new(),
             waiting: 0,
@@ -217,7 +223,8 @@ impl LocalReads {
         self.end_waits(signature, turn);
         self.choose_step_length(machine.applied(), turn.now);
         for queue in [LEASE_CHECKS, SHORT, SCANS] {
-            for next in [Queue::next_long, Queue::next_loaded, Queue::next_fresh] {
+            let kinds = [Queue::next_long, Queue::next_loaded, Queue::next_fresh];
+            for next in &kinds[usize::from(queue == SCANS && self.skips_scans)..] {
                 let mut work = 0;
                 while work < WORK_MAX
                     && let Some(started) = next(&mut self.queues[queue])
@@ -235,6 +242,13 @@ impl LocalReads {
             self.short_steps_until = now + SHORT_STEPS_FOR;
         }
         self.are_steps_short = now < self.short_steps_until && calls < BUSY_TURN_CALLS;
+        let has_call = std::mem::take(&mut self.has_proposal) || calls > 0;
+        self.skips_scans = self.are_steps_short && has_call && !self.skips_scans;
+    }
+
+    /// Records that this turn has proposed a change.
+    pub(super) fn proposed(&mut self) {
+        self.has_proposal = true;
     }
 
     /// Takes one step of a read, and returns its work.

@@ -128,6 +128,7 @@ impl Ordered {
 
     /// Records that a client's command is the last entry of the log.
     pub(crate) fn proposed(&mut self, command: &Command, raft: &Raft) {
+        self.reads.proposed();
         if let Command::Revoke { lease } = command.inner() {
             self.leases.set_term(Some(raft.term()));
             self.leases.revoke_proposed(*lease, raft.last_index());
