@@ -124,8 +124,7 @@ impl<E: Env> Lane<E> {
     ) -> Result<(Self, Recovery), OpenError> {
         config.check().map_err(OpenError::Settings)?;
         let first_bytes = first_bytes.min(config.segment_bytes);
-        let at_start = LaneConfig { segment_bytes: first_bytes, ..config.clone() };
-        let (log, recovery) = recover(&env, dir, &at_start, &[]).await?;
+        let (log, recovery) = recover(&env, dir, &config, first_bytes, &[]).await?;
         Ok((Self { shared: Rc::new(Shared::new(env, dir, config, first_bytes, log)) }, recovery))
     }
 
@@ -138,7 +137,7 @@ impl<E: Env> Lane<E> {
         shards: &[ShardId],
     ) -> Result<Recovery, OpenError> {
         config.check().map_err(OpenError::Settings)?;
-        Ok(recover(env, dir, config, shards).await?.1)
+        Ok(recover(env, dir, config, config.segment_bytes, shards).await?.1)
     }
 
     /// Writes batches until the lane is closed and everything is written and sealed, or until the first

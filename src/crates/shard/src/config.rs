@@ -146,7 +146,7 @@ pub struct Node {
     /// The size of a log segment in bytes: a multiple of 4096, and at least twice `batch_bytes_max`. The
     /// files grow to at least 12 MiB, so that the largest entry fits. Default 64 MiB.
     pub segment_bytes: u64,
-    /// The size of a lane's first segment after a start. Each further one is twice as large, up to
+    /// The size of a new lane's first segment. Each further one is twice as large, up to
     /// `segment_bytes`, which also limits the first. A multiple of 4096, 2 MiB to 4 GiB. Default 2 MiB.
     pub segment_bytes_min: u64,
     /// The largest batch write in bytes: a multiple of 4096, and at least 5 MiB. A larger entry is written

@@ -236,6 +236,7 @@ fn segments_grow_until_a_large_entry_fits() {
         lane.close();
         env.sleep(Duration::from_secs(1)).await;
         let lane = run_growing(&env).await;
+        assert_eq!(lane.growth_bytes(), 0, "a start keeps the size");
         let entries = lane.read(SHARD, Index(1), Index(1), 1).await.expect("the entry is durable");
         assert_eq!(entries[0].data.len(), 1_500_000);
         lane.close();

@@ -183,6 +183,7 @@ pub(super) async fn recover<E: Env>(
     env: &E,
     dir: &Path,
     config: &LaneConfig,
+    first_bytes: u64,
     added: &[ShardId],
 ) -> Result<(RecoveredLog<E>, Recovery), OpenError> {
     let names = prepared_dir(env, dir).await?;
@@ -213,7 +214,9 @@ pub(super) async fn recover<E: Env>(
         free_unused_space(env, dir, &scan, |meta| meta.end.is_some(), &file.manifest.segments).await;
     }
     let carried = scan.uncovered.as_ref().filter(|last| !last.notes.is_seal()).map(|last| last.mark.sequence);
-    let segment = create_segment(env, dir, config, place, &scan, added.len()).await?;
+    let segment_bytes = grown_bytes(&file.manifest, config).max(first_bytes);
+    let at_start = LaneConfig { segment_bytes, ..config.clone() };
+    let segment = create_segment(env, dir, &at_start, place, &scan, added.len()).await?;
     let mut current = begin_segment(env, dir, config, segment, &mut scan).await?;
     let mut survivors = survivors(env, dir, config, &mut scan, &file.manifest.tables)?;
     add_empty(&mut survivors, added, &scan.index);
@@ -412,6 +415,17 @@ fn survivors<E: Env>(
         scan.index.drop_fragments();
     }
     Ok(survivors)
+}
+
+/// The size that the segments had grown to. A start keeps it, because the allocated space is what takes
+/// deletes when another program has filled the disk.
+fn grown_bytes(manifest: &Manifest, config: &LaneConfig) -> u64 {
+    let largest = manifest.segments.iter().map(|meta| meta.bytes).max().unwrap_or(0);
+    if largest >= config.segment_bytes {
+        return config.segment_bytes;
+    }
+    // The largest is the spare, at twice the current size. Restarts alone must not make the log grow.
+    (largest / 2).next_multiple_of(BLOCK_BYTES as u64)
 }
 
 /// Gives new shards their first state. It follows every hole, so later starts know that they lost nothing.
