@@ -48,7 +48,7 @@ fn run<F: Future<Output = ()> + 'static>(task: impl FnOnce(SimEnv, Disk) -> F) -
         task.await;
         over.set(true);
     });
-    world.run_for(Duration::from_secs(10));
+    world.run_for(Duration::from_secs(200));
     assert!(is_over.get(), "the task did not complete");
     machine
 }

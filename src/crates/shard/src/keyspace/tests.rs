@@ -146,7 +146,13 @@ fn long_scans_block_no_short_one_and_end_when_they_are_cancelled() {
     }
     (0..300).for_each(|_| leader.read(KeyRange::all()));
     leader.read(KeyRange { key: vec![250].into(), end: vec![251].into() });
-    assert_eq!((0..310).map(|_| leader.drive().len()).sum::<usize>(), 1);
+    let counts = (0..310).flat_map(|_| leader.drive()).map(|body| match body {
+        Body::Read(Ok(mvcc::Answer::Op(mvcc::OpResult::Range(ranged)))) => ranged.count,
+        other => panic!("{other:?}"),
+    });
+    let (short, long): (Vec<_>, Vec<_>) = counts.partition(|count| *count == 0);
+    assert_eq!(short.len(), 1);
+    assert!((1..30).contains(&long.len()), "only the oldest scans have ended: {long:?}");
     leader.ordered.cancel_read(leader.caller().id);
     assert!(leader.drive().is_empty() && !leader.ordered.has_work());
 }

@@ -53,7 +53,7 @@ fn read_while_overtaken(planted: Planted) {
         overtake(replica);
         outcome
     });
-    assert_eq!(outcome.expect("it never starts again").map(|(_, answer)| answer), expected, "wrong read");
+    assert_eq!(outcome.map(|it| it.map(|(_, answer)| answer)), Some(expected), "wrong read");
     assert_eq!(replica.state.views().count(), 1);
     drop(run);
     replica.release_views(false);
