@@ -214,9 +214,8 @@ pub(super) async fn recover<E: Env>(
         free_unused_space(env, dir, &scan, |meta| meta.end.is_some(), &file.manifest.segments).await;
     }
     let carried = scan.uncovered.as_ref().filter(|last| !last.notes.is_seal()).map(|last| last.mark.sequence);
-    let segment_bytes = grown_bytes(&file.manifest, config).max(first_bytes);
-    let at_start = LaneConfig { segment_bytes, ..config.clone() };
-    let segment = create_segment(env, dir, &at_start, place, &scan, added.len()).await?;
+    let bytes = grown_bytes(&file.manifest, config).max(first_bytes);
+    let segment = create_segment(env, dir, config, place, bytes, &scan, added.len()).await?;
     let mut current = begin_segment(env, dir, config, segment, &mut scan).await?;
     let mut survivors = survivors(env, dir, config, &mut scan, &file.manifest.tables)?;
     add_empty(&mut survivors, added, &scan.index);
@@ -229,12 +228,7 @@ pub(super) async fn recover<E: Env>(
     let ended_before = file.manifest.segments.iter().filter(|meta| meta.end.is_some());
     let ended_before: BTreeSet<SegmentId> = ended_before.map(|meta| meta.id).collect();
     record_ends(&mut file, &scan, config);
-    file.manifest.enter(SegmentMeta {
-        id: place.segment,
-        salt: place.salt,
-        bytes: current.segment.bytes(),
-        end: None,
-    });
+    file.manifest.enter(SegmentMeta { id: place.segment, salt, bytes: current.segment.bytes(), end: None });
     file.write().await?;
     free_unused_space(env, dir, &scan, |meta| !ended_before.contains(&meta.id), &file.manifest.segments)
         .await;
@@ -317,12 +311,13 @@ async fn create_segment<E: Env>(
     dir: &Path,
     config: &LaneConfig,
     place: Place,
+    wanted_bytes: u64,
     scan: &ScannedLog,
     added: usize,
 ) -> Result<ActiveSegment<E>, LogFailure> {
     let carried = scan.uncovered.as_ref().map(|uncovered| u64::from(uncovered.at.bytes));
     let needed = SEGMENT_DATA_AT + carried.unwrap_or(0) + survivors_bytes_max(config, scan, added);
-    let mut bytes = config.segment_bytes.max(needed);
+    let mut bytes = wanted_bytes.max(needed);
     // A segment must not end without a batch, so an empty one needs room for the largest.
     let bytes_min = needed + carried.map_or(config.batch_bytes_max as u64, |_| 0);
     match make_segment(env, dir, place, bytes).await {

@@ -255,8 +255,8 @@ impl Count {
         self.newest > reader.of.newest.revision
     }
 
-    /// Continues the count. `None`: the later revisions are too large. A count with a limit of work never gives
-    /// up, because earlier versions do not.
+    /// Continues the count. `None`: the later revisions are too large. A count with a limit of work never
+    /// gives up, because earlier versions do not.
     pub(super) fn finish(
         &mut self,
         reader: &mut Reader<'_>,
