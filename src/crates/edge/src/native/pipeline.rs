@@ -45,8 +45,8 @@ use crate::grpc::message::RawMessage;
 use crate::grpc::reply::{Answers, Reply, SendError};
 use crate::grpc::status::Status;
 use crate::http2::Gone;
+use crate::native::convert::answer;
 use crate::native::convert::request::{self, Bounds, ShardRequest};
-use crate::native::convert::{answer, plain_put};
 use crate::store::{PipelineOrder, Store};
 use v1::pipeline_response::Outcome;
 
@@ -181,14 +181,7 @@ impl<O: PipelineOrder> PipelineState<O> {
             self.bytes.set(self.bytes.get() - operation.bytes);
             self.room.raise();
             let outcome = match outcome {
-                Ok(answered) => {
-                    if let Some(response) = plain_put::response(operation.tag, self.cluster, &answered) {
-                        frame::append_encoded(response.as_ref(), &mut self.out.borrow_mut());
-                        self.counters.succeed(operation.begun);
-                        continue;
-                    }
-                    answer::operation(self.cluster, answered)
-                }
+                Ok(answered) => answer::operation(self.cluster, answered),
                 Err(failure) => Err(Status::of_failure(&failure)),
             };
             self.answer(operation.tag, operation.begun, outcome);

@@ -4,5 +4,4 @@
 //! converts the shard's answer.
 
 pub(crate) mod answer;
-pub(crate) mod plain_put;
 pub(crate) mod request;
