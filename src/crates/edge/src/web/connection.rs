@@ -23,6 +23,7 @@ use crate::{ClientInfo, Edge};
 
 impl<E: Env, S: Store> Edge<E, S> {
     /// Serves an HTTP/1 connection until it ends. If the core has too many, the client gets a 503.
+    #[deprecated(note = "`accept_on` serves HTTP/1 too")]
     pub async fn serve_http<IO: AsyncRead + AsyncWrite + Unpin>(&self, io: IO, client: ClientInfo) {
         self.serve_http_as(io, client, Role::All).await;
     }

@@ -391,6 +391,7 @@ impl<E: Env> Runner<E> {
 
     /// The number of calls without an answer.
     #[must_use]
+    #[deprecated(note = "the metrics count the calls in flight")]
     pub fn calls_in_flight(&self) -> usize {
         self.inner.borrow().routes.calls().len()
     }

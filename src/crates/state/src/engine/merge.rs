@@ -130,6 +130,7 @@ impl Merge {
     }
 
     /// The next blocks of its newest run that the merge will request, at most `count`.
+    #[deprecated(note = "read ahead by the index of each input")]
     pub fn next_blocks(&self, count: usize) -> impl Iterator<Item = BlockHandle> + '_ {
         (0..count).map_while(|ahead| match &self.work {
             Work::Runs(merge) => merge.next_block(ahead),

@@ -311,6 +311,7 @@ impl State {
 
     /// Whether there is a frozen state that becomes a run above others.
     #[must_use]
+    #[deprecated(note = "use `frozen` and `Frozen::is_full`")]
     pub fn is_frozen_recent(&self) -> bool {
         self.frozen().is_some_and(|frozen| !frozen.is_full())
     }
