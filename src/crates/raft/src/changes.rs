@@ -5,10 +5,13 @@
 //!  a replica is gone ─► its successor is a learner in its place ─► catch up ─► promote
 //! ```
 //!
-//! This is the logless reconfiguration of MongoDB (arXiv 2102.11960). There is no joint consensus.
+//! This is the logless reconfiguration of MongoDB (arXiv 2102.11960). There is no joint consensus. So a
+//! replacement among three voters passes through four, and the loss of a zone with two of them stops the
+//! group.
 //!
 //! # Safety
-//! 1. Consecutive configurations differ by at most one voter, so their quorums intersect.
+//! 1. Consecutive configurations differ by at most one voter, so their quorums intersect. For the same
+//!    reason, the lease of a leader needs no pause at a change.
 //! 2. A leader issues the next one only when the current one is *settled*: in this term, a quorum of its
 //!    voters has acknowledged its stamp, and a quorum stores the commit index. Both are of this term.
 //! 3. A voter refuses a candidate with an older stamp. So the quorum of 2 stops every configuration that is

@@ -1,4 +1,9 @@
 //! `etcdserverpb.Cluster`. The id of a member is that of its node.
+//!
+//! - URLs are returned verbatim, because kubeadm compares them as strings.
+//! - MemberList is linearizable on request, because kubeadm lists the members only once, on any node.
+//! - MemberRemove answers only when no group needs the member. Tools stop it right after the answer, so an
+//!   early one would be fatal in a change from two voters to one.
 
 use distribkv_base::ids::{NodeId, Revision};
 use distribkv_client::wire::etcdserverpb as pb;

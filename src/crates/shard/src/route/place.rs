@@ -9,7 +9,8 @@
 //!   never move to another lane.
 //! - The core of a lane depends on the current number of cores, which may change with every start.
 //! - The shards that prefer the same leader are spread over all of its lanes: `shard % nodes` selects the
-//!   node, and `shard / nodes` the lane.
+//!   node, and `shard / nodes` the lane. `nodes` is the number of founders, so that shards keep their lanes
+//!   when the members change.
 
 use std::fmt;
 
