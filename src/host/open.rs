@@ -80,7 +80,7 @@ impl NodeConfig {
         let of = |max| Permits::new(u32::try_from(max).expect("validated to be few"), cores);
         let config::Node { snapshots_at_once_max, fetches_at_once_max, .. } = settings.node;
         let permits = NodePermits { snapshots: of(snapshots_at_once_max), fetches: of(fetches_at_once_max) };
-        let budget = MemoryBudget::of_node(memory_bytes(&settings), cores);
+        let budget = MemoryBudget::of_node(settings.memory_bytes(cgroup::memory_bytes), cores);
         let (members, starts, is_removed) = Default::default();
         Self {
             settings,
@@ -102,11 +102,6 @@ impl NodeConfig {
     pub fn invitation(&self, identity: &Identity, catalog: &Catalog) -> Invitation {
         Invitation::new(identity, &self.settings.cluster, catalog, &self.starts)
     }
-}
-
-/// The memory that a node may use.
-pub(super) fn memory_bytes(settings: &Settings) -> u64 {
-    Some(settings.node.memory_bytes).filter(|bytes| *bytes > 0).unwrap_or_else(cgroup::memory_bytes)
 }
 
 /// Opens the identity of a node's data directory, or creates it. Fails if it is known to be an old copy.

@@ -28,6 +28,7 @@ use distribkv_edge::watch::WatchLimits;
 use distribkv_edge::{ClientMemory, Edge, EdgeLimits, EdgeOptions, EtcdOptions, Services};
 use distribkv_env::executor::{CorePlacement, CoreThread, ExecutorOptions, start_executor};
 
+use distribkv_env::os::cgroup;
 use distribkv_env::os::signal::Notification;
 use distribkv_env::ring::{RingEnv, blocking};
 use distribkv_env::{Env, Instant};
@@ -46,7 +47,6 @@ use crate::host::mesh::{MeshEnds, Question, mesh};
 use crate::host::monitor::Monitor;
 use crate::host::moves::{self, Moves};
 use crate::host::node::NodeCore;
-use crate::host::open::memory_bytes;
 use crate::host::open::{self, NodeConfig};
 use crate::host::outgoing::OutgoingLinks;
 use crate::host::readiness::{Announce, report_reading_log, report_ready_with};
@@ -175,7 +175,7 @@ pub fn run_on(
     if node.first_root_password.is_some() {
         access.expect_root();
     }
-    let memory = ClientMemory::of_node(memory_bytes(&node.settings), placements.len());
+    let memory = ClientMemory::of_node(node.settings.memory_bytes(cgroup::memory_bytes), placements.len());
     let shared = Arc::new(Shared {
         node: Arc::new(node),
         options,

@@ -134,8 +134,7 @@ fn log(host: &Host, settings: &Settings, lanes: u64, disk: Option<&Disk>) -> Vec
 
 /// The memory of the host, or the part of it that the settings give to the node.
 fn node_memory(host: &Host, settings: &Settings) -> u64 {
-    let own = Some(settings.node.memory_bytes).filter(|bytes| *bytes > 0);
-    host.memory.limit().min(own.unwrap_or(u64::MAX))
+    settings.memory_bytes(|| host.memory.limit()).min(host.memory.limit())
 }
 
 /// The memory for the changes of the shards and for the block caches.

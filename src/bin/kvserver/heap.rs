@@ -26,11 +26,6 @@ const SMALL_HEAP_BYTES_PER_CORE: u64 = 4 << 20;
 /// The interval between two checks of a small heap.
 const GROWTH_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The memory that the node may use.
-pub fn memory_bytes(settings: &Settings) -> u64 {
-    Some(settings.node.memory_bytes).filter(|bytes| *bytes > 0).unwrap_or_else(cgroup::memory_bytes)
-}
-
 /// Whether the node's memory limits add up to at most 70 % of the usable memory, the rule of `kvserver tune
 /// --write`. Kept and prefaulted memory adds about 10 % to the use of a node: if memory is short, that could
 /// make the kernel kill the process.
@@ -51,7 +46,7 @@ pub fn keep(settings: &Settings) {
 /// fills up with values first and with blocks later, and the allocator cannot use the memory of one for the
 /// other.
 pub fn trim_near_limit(settings: &Settings) {
-    let resident_max = memory_bytes(settings) / 4 * 3;
+    let resident_max = settings.memory_bytes(cgroup::memory_bytes) / 4 * 3;
     let check = move || {
         loop {
             thread::sleep(TRIM_CHECK_INTERVAL);

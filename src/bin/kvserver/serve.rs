@@ -17,6 +17,7 @@ use distribkv_base::planted::Planted;
 use distribkv_edge::EdgeLimits;
 use distribkv_edge::connection::port::{Port, Role};
 use distribkv_edge::members::Members;
+use distribkv_env::os::cgroup;
 use distribkv_env::os::process;
 use distribkv_env::os::signal::{self, Notification};
 use distribkv_log::LostDirectory;
@@ -100,7 +101,7 @@ pub fn run(
     heap::trim_near_limit(&settings);
     let options = ServerOptions {
         profile,
-        connections_max: connections_max(open_files_max, heap::memory_bytes(&settings), cores),
+        connections_max: connections_max(open_files_max, settings.memory_bytes(cgroup::memory_bytes), cores),
         tls,
         spin: busy_poll_limit(&settings, gather::cpu_quota_milli()),
         new_root_password,

@@ -413,6 +413,12 @@ fn invalid(setting: &str, reason: impl Into<String>) -> Invalid {
 }
 
 impl Settings {
+    /// The memory that the node may use: the setting, or else what its host or container allows.
+    #[doc(hidden)]
+    pub fn memory_bytes(&self, of_host: impl FnOnce() -> u64) -> u64 {
+        if self.node.memory_bytes == 0 { of_host() } else { self.node.memory_bytes }
+    }
+
     /// Reads settings from layers of TOML, each with its name for error messages. Later layers override
     /// earlier ones.
     pub fn of_layers(layers: &[(String, String)]) -> Result<Self, Invalid> {
