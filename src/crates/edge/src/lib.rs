@@ -37,7 +37,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use distribkv_base::http2::frame::Code;
-use distribkv_base::planted::Planted;
 use distribkv_client::tls::NodeTls;
 use distribkv_env::signal::Signal;
 use distribkv_env::{Env, Instant};
@@ -77,7 +76,7 @@ pub use memory::ClientMemory;
 use access::{Access, NodeAccess};
 use budget::CoreBudget;
 use drain::Drain;
-use etcd::lock_waiter::RecentGrants;
+use etcd::served_keyspace::ServedKeyspace;
 use grpc::long_calls::HalfClosed;
 use grpc::refusals::Refusals;
 use keyspace::Keyspace;
@@ -111,10 +110,7 @@ impl<E: Env, S: Store> Clone for Edge<E, S> {
 struct EdgeInner<E: Env, S: Store> {
     env: E,
     store: S,
-    keyspace: Keyspace<E, S>,
-    watches: Hub<E, Keyspace<E, S>>,
-    recent_grants: RecentGrants,
-    usage: etcd::quota::Usage,
+    keyspace: ServedKeyspace<E, S>,
     options: EdgeOptions,
     access: Access,
     budget: CoreBudget,
@@ -163,12 +159,8 @@ impl<E: Env, S: Store> Edge<E, S> {
         assert!(options.limits.is_consistent(), "contradictory limits: {:?}", options.limits);
         assert!(options.kv_limits.is_consistent(), "contradictory limits: {:?}", options.kv_limits);
         let keyspace = Keyspace::new(env.clone(), store.clone());
-        keyspace.set_delete_memory(options.etcd.delete_bytes_max());
         let inner = EdgeInner {
-            watches: Hub::new(env.clone(), keyspace.clone(), options.etcd.watches, Planted::NONE),
-            recent_grants: RecentGrants::default(),
-            usage: etcd::quota::Usage::default(),
-            keyspace,
+            keyspace: ServedKeyspace::new(&env, keyspace, &options.etcd),
             counters: counters::CallCounters::of_env(env.clone()),
             web: web::Web::default(),
             access: Access::new(access),
@@ -228,13 +220,13 @@ impl<E: Env, S: Store> Edge<E, S> {
     /// The etcd keyspace.
     #[must_use]
     pub fn keyspace(&self) -> &Keyspace<E, S> {
-        &self.inner.keyspace
+        &self.inner.keyspace.handle
     }
 
     /// The watches of this core.
     #[must_use]
     pub fn watches(&self) -> &Hub<E, Keyspace<E, S>> {
-        &self.inner.watches
+        &self.inner.keyspace.watches
     }
 
     fn take_slot(&self) -> Option<ConnectionSlot<E, S>> {

@@ -218,7 +218,7 @@ impl<E: Env, S: Store> Call<'_, E, S> {
             check_for_earlier_versions(&command)?;
         }
         if let Some(quota) = self.options().quota_bytes.filter(|_| command.grows()) {
-            let admitted = self.edge.inner.usage.admit(self.edge, quota, &command, self.due());
+            let admitted = self.edge.inner.keyspace.usage.admit(self.edge, quota, &command, self.due());
             Box::pin(admitted).await.map_err(|error| self.status_of(&error))?;
         }
         let _memory = auth_leases::reserve(self, writable.as_ref())?;

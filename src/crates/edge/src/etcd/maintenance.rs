@@ -136,7 +136,7 @@ async fn status<E: Env, S: Store>(call: &Call<'_, E, S>) -> Result<pb::StatusRes
     let db_size = stored_bytes.max(bytes).max(1);
     let quota = match call.options().quota_bytes {
         Some(quota) => quota,
-        None => call.edge.inner.usage.disk_quota(call.edge).await,
+        None => call.edge.inner.keyspace.usage.disk_quota(call.edge).await,
     };
     Ok(pb::StatusResponse {
         header,
