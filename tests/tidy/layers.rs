@@ -5,7 +5,7 @@ use crate::source::{Found, Source};
 use crate::{check, lines_found};
 
 /// Each layer, with the others that it may use. A module belongs to the layer with the longest matching path.
-/// Every layer may use `base`, and programs may use everything.
+/// Every layer may use `base` and `shard::feature`, and programs may use everything.
 const LAYERS: &[(&str, &str)] = &[
     ("base", ""),
     ("base::input", ""),
@@ -22,6 +22,7 @@ const LAYERS: &[(&str, &str)] = &[
     ("client::wire", ""),
     ("client::tls", "base::input"),
     ("client", "base::input client::wire client::tls"),
+    ("shard::feature", ""),
     ("shard::config", "base::input"),
     ("shard::members", "base::input raft log shard::config"),
     ("shard::admission", "log env shard::config shard::members"),
@@ -71,7 +72,8 @@ fn layer_violations(source: &Source, found: &mut Found) {
         found.push((1, format!("{} is missing in LAYERS", module.join("::"))));
         return;
     };
-    let may_use = |used: &str| allowed.split(' ').chain([*layer, "base"]).any(|name| name == used);
+    let may_use =
+        |used: &str| allowed.split(' ').chain([*layer, "base", "shard::feature"]).any(|name| name == used);
     for (number, path) in named(source) {
         // Only a whole path says which layer it names: `use other::{kv, mvcc}` is checked in its expanded
         // form.

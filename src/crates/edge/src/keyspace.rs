@@ -14,15 +14,17 @@ use distribkv_base::planted::{Planted, PlantedBug};
 use distribkv_env::signal::{AnswerSender, answer};
 use distribkv_env::{Env, Instant};
 use distribkv_shard::ShardLeader;
+use distribkv_shard::feature::Feature;
 use distribkv_shard::route::call::{self, Consistency, Failure, FailureKind};
-pub use distribkv_shard::route::ordered::LeaseTime;
-use distribkv_shard::route::ordered::{self, After, Body, MINOR_EXTENDED, MINOR_REVISED, Question, Request};
+use distribkv_shard::route::ordered::{self, After, Body, Question, Request};
 use distribkv_state::mvcc::{
     Answer, Command, DELETE_COST_MAX, EXTENDED_ANSWER_BYTES_MAX, Events, EventsQuery, KeySet, LeaseId, Query,
     Refusal, WORK_MAX,
 };
 
 use crate::store::Store;
+
+pub use distribkv_shard::route::ordered::LeaseTime;
 
 /// The pause before an overloaded leader gets a change again.
 const OVERLOAD_PAUSE: Duration = Duration::from_millis(50);
@@ -119,7 +121,7 @@ impl<E: Env, S: Store> Keyspace<E, S> {
 
     /// Whether all members know extended commands and large entries.
     pub(crate) fn is_extended(&self) -> bool {
-        self.0.store.all_know_minor(MINOR_EXTENDED)
+        self.0.store.all_know(Feature::ExtendedCommands)
     }
 
     /// Executes a command at most once.
@@ -147,7 +149,7 @@ impl<E: Env, S: Store> Keyspace<E, S> {
             other => matches!(other, Command::Txn(_)),
         };
         let has_limits = (writable.is_some() || may_answer_much)
-            && self.0.store.all_know_minor(3)
+            && self.0.store.all_know(Feature::LimitedCommands)
             && !self.0.planted.is(PlantedBug::LeaseCheckedOnlyBeforeProposal);
         // A Revoke in the log delays the renewals of its lease, even if it is refused later.
         if let Some(writable) = &writable
@@ -162,7 +164,7 @@ impl<E: Env, S: Store> Keyspace<E, S> {
             command = command.limited(WORK_MAX, writable);
         }
         // A command is revised only if it needs that, because the previous version cannot replay it.
-        let can_revise = || self.0.store.all_know_minor(MINOR_REVISED);
+        let can_revise = || self.0.store.all_know(Feature::RevisedCommands);
         if command.has_short_range() && can_revise() {
             return self.propose(&command.revised(self.0.cost_max.get()), deadline).await;
         }

@@ -21,6 +21,7 @@ use distribkv_base::planted::Planted;
 use distribkv_env::Instant;
 use distribkv_env::stages::{Stages, Tallies};
 use distribkv_shard::config::Cluster;
+use distribkv_shard::feature::Feature;
 use distribkv_shard::members::Catalog;
 use distribkv_shard::route::call::{Answered, Failure, Request};
 use distribkv_shard::route::place::{etcd_group, system_group};
@@ -89,6 +90,7 @@ pub trait Store: Clone + 'static {
 
     /// Whether a node is known to have minor version 3 of the link protocol. Once true, it stays true.
     #[doc(hidden)]
+    #[deprecated(note = "use `all_know`")]
     fn knows_minor_3(&self, _node: NodeId) -> bool {
         false
     }
@@ -99,6 +101,11 @@ pub trait Store: Clone + 'static {
         false
     }
 
+    /// [`Self::all_know_minor`] for the version of a feature.
+    #[doc(hidden)]
+    fn all_know(&self, feature: Feature) -> bool {
+        self.all_know_minor(feature.minor())
+    }
     /// The state of this node.
     async fn status(&self) -> Status;
     /// The counters of request processing times.

@@ -52,6 +52,7 @@
 
 pub mod admission;
 pub mod config;
+pub mod feature;
 pub mod members;
 pub mod route;
 pub mod tables;

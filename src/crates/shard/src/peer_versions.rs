@@ -2,16 +2,14 @@
 //! link protocol they know.
 //!
 //! Every core has its own copy. A peer counts as upgraded after admission has durably recorded that, and
-//! never returns to an earlier version, except to [`MINOR_WITH_MEMBERS`].
+//! never returns to an earlier version, except to that of [`Feature::Members`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use distribkv_base::ids::NodeId;
 
-use crate::members::{Catalog, MINOR_WITH_MEMBERS};
-
-/// The minor version from which a node reads snapshots with several runs and with value files.
-pub(crate) const MINOR_WITH_RUNS: u16 = 4;
+use crate::feature::Feature;
+use crate::members::Catalog;
 
 /// The versions of the other nodes.
 #[derive(Clone, Debug, Default)]
@@ -37,17 +35,18 @@ impl PeerVersions {
     /// Records the minor version of an admitted peer. Returns whether this changes anything.
     pub(crate) fn note_minor(&mut self, node: NodeId, minor: u16) -> bool {
         let known = self.minors.entry(node).or_default();
-        let minor = minor.max(MINOR_WITH_MEMBERS.min(*known));
+        let minor = minor.max(Feature::Members.minor().min(*known));
         std::mem::replace(known, minor) != minor
     }
 
-    pub(crate) fn knows(&self, peer: NodeId, minor: u16) -> bool {
+    pub(crate) fn knows(&self, peer: NodeId, feature: Feature) -> bool {
+        let minor = feature.minor();
         minor <= self.minor_min || self.minors.get(&peer) >= Some(&minor)
     }
 
     /// Follows the catalog of an activated cluster.
     pub(crate) fn note_members(&mut self, members: &Catalog) {
-        self.minor_min = MINOR_WITH_MEMBERS;
+        self.minor_min = Feature::Members.minor();
         self.admitted.retain(|node, _| members.node(*node).is_some());
         self.linked.retain(|node| members.node(*node).is_some());
         self.minors.retain(|node, _| members.node(*node).is_some());
@@ -55,7 +54,10 @@ impl PeerVersions {
 
     /// A peer with an open link that does not know a minor version.
     pub(crate) fn linked_without(&self, minor: u16) -> Option<NodeId> {
-        self.linked.iter().copied().find(|peer| !self.knows(*peer, minor))
+        self.linked
+            .iter()
+            .copied()
+            .find(|peer| minor > self.minor_min && self.minors.get(peer) < Some(&minor))
     }
 
     /// Whether every member of a cluster of `nodes` nodes knows a minor version. A peer that was never

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use distribkv_base::ids::Revision;
 use distribkv_edge::Store;
 use distribkv_edge::keyspace::{KeyspaceError, Served};
+use distribkv_shard::feature::Feature;
 use distribkv_shard::route::call::{Consistency, Failure, FailureKind};
 use distribkv_state::mvcc::{
     Answer, Command, Compare, DeleteRange, EventsQuery, KeyRange, KeySet, LeaseId, Op, Operand, Position,
@@ -68,7 +69,7 @@ async fn change_as(
     writable: Option<KeySet>,
     command: Command,
 ) -> Result<Served<Answer>, KeyspaceError> {
-    if writable.is_some() && !edge.store.all_know_minor(3) {
+    if writable.is_some() && !edge.store.all_know(Feature::LimitedCommands) {
         return Err(KeyspaceError::Failed(Failure::of(FailureKind::NotProposed)));
     }
     edge.keyspace.change_within(command, writable, edge.deadline()).await

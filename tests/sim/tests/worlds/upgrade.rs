@@ -6,6 +6,7 @@ use std::time::Duration;
 use distribkv_base::ids::NodeId;
 use distribkv_edge::Store;
 use distribkv_shard::ReplicaStatus;
+use distribkv_shard::feature::Feature;
 use sim::disk::Crash;
 use sim::old_copy::OldCopy;
 use sim::outage::lanes;
@@ -89,14 +90,18 @@ fn a_node_remembers_that_all_members_are_upgraded_while_they_are_down() {
     let story = earlier_cluster();
     let store = |story: &Scenario| story.cluster.store(A.into()).map(|(_, store)| store);
     [A, B].into_iter().for_each(|node| upgrade(&story, node));
-    story.wait(|story| store(story).is_some_and(|store| store.knows_minor_3(B)));
-    assert!(store(&story).is_some_and(|store| !store.knows_minor_3(C) && !store.all_know_minor(3)));
+    #[expect(deprecated, reason = "the method is released")]
+    let knows = |story: &Scenario, node| store(story).is_some_and(|store| store.knows_minor_3(node));
+    story.wait(|story| knows(story, B));
+    assert!(
+        store(&story).is_some_and(|store| !knows(&story, C) && !store.all_know(Feature::LimitedCommands))
+    );
     upgrade(&story, C);
-    story.wait(|story| store(story).is_some_and(|store| store.all_know_minor(3)));
+    story.wait(|story| store(story).is_some_and(|store| store.all_know(Feature::LimitedCommands)));
     [A, B, C].into_iter().for_each(|node| story.cluster.crash(node, Crash::Power));
     story.cluster.boot(A);
     story.wait(|story| store(story).is_some());
-    assert!(store(&story).is_some_and(|store| store.all_know_minor(3)));
+    assert!(store(&story).is_some_and(|store| store.all_know(Feature::LimitedCommands)));
 }
 
 #[test]

@@ -12,9 +12,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use distribkv_base::ids::{NodeId, Revision};
 use distribkv_env::{Env, Instant};
+use distribkv_shard::feature::Feature;
 use distribkv_shard::members::{Member, State};
 use distribkv_shard::route::call::{Body, Consistency, Failure, FailureKind, Request};
-use distribkv_shard::route::ordered::MINOR_EXTENDED;
 use distribkv_state::auth::{Change, PasswordHash, Policy, ROOT};
 use distribkv_state::kv::{self, KeyValue, ReadTxn};
 
@@ -105,7 +105,7 @@ impl<'a, E: Env, S: Store> PolicyStore<'a, E, S> {
 
     /// Hashes a new password in a form that all members can verify.
     pub(crate) async fn hash(&self, password: String) -> Result<PasswordHash, AccessError> {
-        self.node.hash(self.env, password, self.store.all_know_minor(MINOR_EXTENDED)).await
+        self.node.hash(self.env, password, self.store.all_know(Feature::ExtendedCommands)).await
     }
 
     /// Sets the password of root without a login, on behalf of the operator of this node.

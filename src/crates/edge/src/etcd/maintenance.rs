@@ -8,8 +8,11 @@ use std::task::Poll;
 use distribkv_base::ids::Revision;
 use distribkv_client::wire::etcdserverpb as pb;
 use distribkv_env::Env;
+use distribkv_shard::feature::Feature;
 use distribkv_shard::route::call::Consistency;
 use distribkv_state::mvcc::{Alarm, Answer, Command, Query, Refusal};
+use pb::AlarmType;
+use pb::alarm_request::AlarmAction;
 
 use super::call::{Call, Response};
 use super::convert::signed;
@@ -21,8 +24,6 @@ use crate::grpc::message::RawMessage;
 use crate::grpc::status::{Code, Status};
 use crate::native::maintenance::status_of;
 use crate::store::{self, Store};
-use pb::AlarmType;
-use pb::alarm_request::AlarmAction;
 
 pub(super) async fn answer<E: Env, S: Store>(
     call: &Call<'_, E, S>,
@@ -68,7 +69,7 @@ async fn advance<E: Env, S: Store>(
     call: &Call<'_, E, S>,
     request: pb::AdvanceRevisionRequest,
 ) -> Result<pb::AdvanceRevisionResponse, Status> {
-    if !call.edge.store().all_know_minor(3) {
+    if !call.edge.store().all_know(Feature::LimitedCommands) {
         let text = "the revision cannot advance until this node has seen every member with a current version";
         return Err(error::etcd(Code::Unavailable, text));
     }

@@ -10,7 +10,8 @@ use bytes::Bytes;
 use distribkv_base::ids::{NodeId, Revision, ShardId};
 use distribkv_base::planted::PlantedBug;
 use distribkv_env::{Env, Instant};
-use distribkv_shard::members::{Catalog, Change, ChangeError, GroupReport, MINOR_WITH_MEMBERS, State};
+use distribkv_shard::feature::Feature;
+use distribkv_shard::members::{Catalog, Change, ChangeError, GroupReport, State};
 use distribkv_shard::route::call::{Body, Consistency, Failure, FailureKind, Request};
 use distribkv_state::kv;
 use futures_lite::future::or;
@@ -142,7 +143,7 @@ impl<'a, E: Env, S: Store> CatalogStore<'a, E, S> {
         }
         let mut catalog = stored.catalog.clone();
         if !catalog.is_activated() {
-            if let Some(node) = self.store.linked_without_minor(MINOR_WITH_MEMBERS) {
+            if let Some(node) = self.store.linked_without_minor(Feature::Members.minor()) {
                 return Err(MemberError::EarlierVersion(node));
             }
             let published = self.store.members();

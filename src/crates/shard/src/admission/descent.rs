@@ -24,6 +24,7 @@
 use distribkv_log::metadata::starts::{Ancestors, PeerStart};
 
 use super::hello::{Hello, Rejection};
+use crate::feature::Feature;
 
 /// The reason to refuse a hello, given the last accepted start of its node.
 pub(super) fn check(recorded: Option<PeerStart>, hello: &Hello) -> Option<Rejection> {
@@ -31,7 +32,7 @@ pub(super) fn check(recorded: Option<PeerStart>, hello: &Hello) -> Option<Reject
     let applies =
         |it: &PeerStart| it.of.directory == hello.directory && it.of.recovered_at >= hello.recovered_at;
     let (newest, theirs) = (recorded.filter(applies)?.start, hello.incarnation);
-    let is_descendant = theirs > newest && (hello.predecessor == newest || hello.minor == 0);
+    let is_descendant = theirs > newest && (hello.predecessor == newest || !hello.knows(Feature::Copying));
     (theirs != newest && !is_descendant).then_some(Rejection::Incarnation { newest, theirs })
 }
 

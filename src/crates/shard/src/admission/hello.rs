@@ -18,11 +18,7 @@
 //! Nodes of different minor versions serve together. Minor version 0 sends zeros for `minor` and
 //! `predecessor`. It reads `minor` as part of `core`, which it uses only to tell the links of a node apart.
 //! It reads any bit of the last word as "may vote", so a node that may not vote names a predecessor only
-//! when a peer asks for it. Minor version 2 adds the etcd keyspace and the system group. Minor version
-//! 3 adds commands and parcels that are used only when their receivers are known to have it. Minor
-//! version 4 adds snapshots of several files, and reports of the apply lag. Minor version 5 adds
-//! extended commands, entries above 4 MiB, the order of leases, and bcrypt hashes in the access policy.
-//! Minor version 6 adds changes of members, and 7 the revised commands of the etcd keyspace.
+//! when a peer asks for it. [`Feature`] lists the later versions.
 //!
 //! Pure: encodes and decodes. The consequences of a verdict are decided elsewhere.
 
@@ -31,13 +27,14 @@ use distribkv_base::ids::{ClusterId, CoreId, DirectoryId, NodeId};
 use distribkv_log::{Identity, PeerDirectory, RecoveredAt};
 
 use super::settings::PeerSettings;
-use crate::members::{Catalog, MINOR_WITH_MEMBERS};
+use crate::feature::Feature;
+use crate::members::Catalog;
 
 /// The version of the protocol between nodes.
 pub const LINK_FORMAT: u32 = 1;
 
 /// The minor version of the protocol. A node sends a peer only messages that the peer's minor version knows.
-pub const LINK_MINOR: u16 = 7;
+pub const LINK_MINOR: u16 = Feature::RevisedCommands.minor();
 
 /// The size of an encoded hello.
 pub const HELLO_BYTES: usize = 64;
@@ -185,7 +182,13 @@ impl Hello {
     /// Whether the sender has replicas of the additional groups.
     #[must_use]
     pub fn has_additional_groups(&self) -> bool {
-        self.minor >= 2
+        self.knows(Feature::AdditionalGroups)
+    }
+
+    /// Whether the sender knows a feature.
+    #[doc(hidden)]
+    pub fn knows(&self, feature: Feature) -> bool {
+        self.minor >= feature.minor()
     }
 
     /// The hello of the node with this identity, from core 0.
@@ -232,7 +235,7 @@ impl Hello {
     }
 
     fn compare_member(&self, other: &Self, members: &Catalog) -> Option<Rejection> {
-        if other.minor < MINOR_WITH_MEMBERS {
+        if !other.knows(Feature::Members) {
             return Some(Rejection::Format { ours: self.minor.into(), theirs: other.minor.into() });
         }
         let Some(member) = members.node(other.node) else {

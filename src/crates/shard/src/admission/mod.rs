@@ -75,6 +75,12 @@ use distribkv_env::{Env, Instant};
 use distribkv_log::metadata::starts::{Ancestors, PeerStart, Superseded};
 use distribkv_log::{IdentityStore, LogFailure, PeerDirectory, RecordPeerError, RecoveredAt};
 
+use crate::feature::Feature;
+use crate::members::Catalog;
+use held::HeldLinks;
+use refusals::Refusals;
+use strays::Hellos;
+
 pub use greeting::Greeting;
 pub use held::LinkPlace;
 pub use hello::{
@@ -83,11 +89,6 @@ pub use hello::{
 pub use invitation::{Invitation, RecordedStarts};
 pub use refusals::Refused;
 pub use settings::PeerSettings;
-
-use crate::members::Catalog;
-use held::HeldLinks;
-use refusals::Refusals;
-use strays::Hellos;
 
 const LOG_TARGET: &str = "distribkv::admission";
 
@@ -654,8 +655,8 @@ async fn record_directory<E: Env>(
         Ok(()) => {
             log_replacement(before, hello);
             // A node may return to minor version 6. The next one only adds commands that few clusters use.
-            if hello.minor >= 3 {
-                store.record_minor(hello.node, hello.minor.min(crate::members::MINOR_WITH_MEMBERS)).await?;
+            if hello.knows(Feature::LimitedCommands) {
+                store.record_minor(hello.node, hello.minor.min(Feature::Members.minor())).await?;
             } else if hello.has_additional_groups() {
                 store.record_upgraded(hello.node).await?;
             }

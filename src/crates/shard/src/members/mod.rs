@@ -41,8 +41,8 @@ pub use catalog::{Binding, CATALOG_BYTES_MAX, Catalog, Founding, Member, State, 
 pub use changes::{Add, Change, ChangeError, Start};
 pub use controller::GroupReport;
 
-/// The minor version of the link protocol from which a node can change members.
-pub const MINOR_WITH_MEMBERS: u16 = 6;
+#[deprecated(note = "use `Feature::Members`")]
+pub const MINOR_WITH_MEMBERS: u16 = crate::feature::Feature::Members.minor();
 
 /// The adopted catalog, as one core knows it. Cloning is cheap: it is a handle.
 #[derive(Clone, Debug)]

@@ -8,11 +8,10 @@ use std::time::Duration;
 use distribkv_base::ids::{Index, Revision};
 use distribkv_state::mvcc::{Answer, Command, LeaseId, Query, Refusal};
 
-/// The minor version of the links from which nodes know extended commands, large entries,
-/// [`Question::Leases`] and [`Question::KeepHistory`].
-pub const MINOR_EXTENDED: u16 = 5;
-/// The minor version from which nodes know revised commands.
-pub const MINOR_REVISED: u16 = 7;
+use crate::feature::Feature;
+
+#[deprecated(note = "use `Feature::ExtendedCommands`")]
+pub const MINOR_EXTENDED: u16 = Feature::ExtendedCommands.minor();
 /// The largest command for nodes of earlier versions.
 pub const PLAIN_ENTRY_BYTES_MAX: usize = 4 << 20;
 

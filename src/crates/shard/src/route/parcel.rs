@@ -12,7 +12,8 @@ use distribkv_base::ids::{CoreId, Index, NodeId, ShardId, Term};
 use distribkv_raft::{Body, Entry, Envelope, Message};
 use distribkv_state::mvcc::LeaseId;
 
-use crate::members::{Catalog, MINOR_WITH_MEMBERS};
+use crate::feature::Feature;
+use crate::members::Catalog;
 use crate::route::call::{self, Answered, Failure, FailureKind, Request};
 
 /// A message between cores or nodes.
@@ -243,17 +244,19 @@ impl Parcel {
     /// The first minor version of the link protocol that knows this parcel.
     #[must_use]
     pub fn minor_version(&self) -> u16 {
-        match self {
-            Self::Members(_) | Self::Call(Call { request: Request::Members, .. }) => MINOR_WITH_MEMBERS,
-            Self::Raft { message, .. } if message.envelope != Envelope::default() => MINOR_WITH_MEMBERS,
-            Self::ApplyLag(_) => 4,
-            Self::LeaseTimes(_) => 3,
-            Self::Report(_) => 2,
-            Self::Raft { message, .. } => {
-                u16::from(matches!(message.body, Body::EntriesAsk { .. } | Body::EntriesReply(_)))
-            }
-            _ => 0,
-        }
+        let feature = match self {
+            Self::Members(_) | Self::Call(Call { request: Request::Members, .. }) => Feature::Members,
+            Self::Raft { message, .. } if message.envelope != Envelope::default() => Feature::Members,
+            Self::ApplyLag(_) => Feature::Runs,
+            Self::LeaseTimes(_) => Feature::LimitedCommands,
+            Self::Report(_) => Feature::AdditionalGroups,
+            Self::Raft {
+                message: Message { body: Body::EntriesAsk { .. } | Body::EntriesReply(_), .. },
+                ..
+            } => Feature::Copying,
+            _ => return 0,
+        };
+        feature.minor()
     }
 
     /// The approximate size in bytes, for queue limits.

@@ -15,7 +15,7 @@ use super::routes::Routes;
 use super::shards::Shards;
 use crate::counters::TableCounters;
 use crate::event::MeshItem;
-use crate::peer_versions::MINOR_WITH_RUNS;
+use crate::feature::Feature;
 use crate::route::parcel::{Parcel, TableAsk, TableName, TablePart};
 use crate::runner_config::Config;
 use crate::snapshot::merges::JobKind;
@@ -77,7 +77,8 @@ impl<E: Env> TableWork<E> {
 
     /// What this core contributes to a job with a random salt.
     pub(super) fn context(&self, routes: &Routes, salt: u64) -> JobContext<'_> {
-        let is_upgraded = routes.directory().peers().all_know(MINOR_WITH_RUNS, self.config.layout.nodes);
+        let is_upgraded =
+            routes.directory().peers().all_know(Feature::Runs.minor(), self.config.layout.nodes);
         JobContext { config: &self.config, pace: &self.pace, salt: salt.max(1), is_upgraded }
     }
 
@@ -150,7 +151,7 @@ impl<E: Env> TableWork<E> {
             return;
         }
         let Some(replica) = shards.get_mut(ask.shard) else { return };
-        let reads_listings = routes.directory().peers().knows(ask.node, MINOR_WITH_RUNS);
+        let reads_listings = routes.directory().peers().knows(ask.node, Feature::Runs);
         match replica.tables().serve(&ask, reads_listings, &self.config, now) {
             Some(source) => self.part_requests.push((ask, source)),
             None => refuse_part(&ask, routes),

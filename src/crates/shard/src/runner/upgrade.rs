@@ -4,6 +4,7 @@ use distribkv_base::ids::{NodeId, ShardId};
 use distribkv_env::Env;
 
 use super::Runner;
+use crate::feature::Feature;
 use crate::route::parcel::Parcel;
 use crate::route::place::GroupKind;
 
@@ -36,7 +37,8 @@ impl<E: Env> Runner<E> {
     #[must_use]
     pub fn knows_minor_3(&self, node: NodeId) -> bool {
         let inner = self.inner.borrow();
-        node == inner.config.place.node || inner.routes.directory().peers().knows(node, 3)
+        node == inner.config.place.node
+            || inner.routes.directory().peers().knows(node, Feature::LimitedCommands)
     }
 
     /// Whether every member knows a minor version, so that its commands may enter a log. Once true, it stays

@@ -1,0 +1,28 @@
+//! What each minor version of the link protocol adds.
+
+/// A node uses a feature only with the peers that know it. A feature of the log needs all members.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Feature {
+    /// Copying entries without a leader, and the predecessor in a hello.
+    Copying = 1,
+    /// The etcd keyspace, the system group, and reports for the status page.
+    AdditionalGroups = 2,
+    /// Commands with limits, alarms, and the times of leases at a transfer of leadership.
+    LimitedCommands = 3,
+    /// Snapshots of several files, and reports of the apply lag.
+    Runs = 4,
+    /// Extended commands, entries above 4 MiB, the order of leases, and bcrypt hashes in the access policy.
+    ExtendedCommands = 5,
+    /// Changes of members.
+    Members = 6,
+    /// Revised commands of the etcd keyspace.
+    RevisedCommands = 7,
+}
+
+impl Feature {
+    /// The first minor version that has it.
+    #[must_use]
+    pub const fn minor(self) -> u16 {
+        self as u16
+    }
+}
