@@ -374,7 +374,7 @@ pub mod route {
         pub use distribkv_shard::route::codec::DecodeError;
     }
     pub mod ordered {
-        pub use distribkv_shard::route::ordered::{After, Body, LeaseTime, Question, Request};
+        pub use distribkv_shard::route::etcd::{After, Body, LeaseTime, Question, Request};
     }
     pub mod outbox {
         pub use distribkv_shard::route::outbox::Outbox;

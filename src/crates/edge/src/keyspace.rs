@@ -1,7 +1,7 @@
 //! The etcd keyspace, as the services of one core use it. It does not depend on gRPC, so the simulator
 //! runs it unchanged.
 //!
-//! Changes and lease times go to the leader. Reads go to this node's replica; see [`ordered`].
+//! Changes and lease times go to the leader. Reads go to this node's replica; see [`etcd`].
 //!
 //! Invariant: linearizable reads share a read index only if all of them began before it was requested.
 
@@ -16,7 +16,7 @@ use distribkv_env::{Env, Instant};
 use distribkv_shard::ShardLeader;
 use distribkv_shard::feature::Feature;
 use distribkv_shard::route::call::{self, Consistency, Failure, FailureKind};
-use distribkv_shard::route::ordered::{self, After, Body, Question, Request};
+use distribkv_shard::route::etcd::{self, After, Body, Question, Request};
 use distribkv_state::mvcc::{
     Answer, Command, DELETE_COST_MAX, EXTENDED_ANSWER_BYTES_MAX, Events, EventsQuery, KeySet, LeaseId, Query,
     Refusal, WORK_MAX,
@@ -24,7 +24,7 @@ use distribkv_state::mvcc::{
 
 use crate::store::Store;
 
-pub use distribkv_shard::route::ordered::LeaseTime;
+pub use distribkv_shard::route::etcd::LeaseTime;
 
 /// The pause before an overloaded leader gets a change again.
 const OVERLOAD_PAUSE: Duration = Duration::from_millis(50);
@@ -286,7 +286,7 @@ impl<E: Env, S: Store> Keyspace<E, S> {
         Ok(Served { revision: answered.revision, term: answered.term, value: () })
     }
 
-    fn call(&self, request: ordered::Request, deadline: Instant) -> S::Answering {
+    fn call(&self, request: etcd::Request, deadline: Instant) -> S::Answering {
         self.0.store.call(self.0.group, call::Request::Ordered(Box::new(request)), deadline)
     }
 

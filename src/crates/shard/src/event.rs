@@ -7,12 +7,12 @@ use distribkv_log as log;
 use distribkv_raft::{CopyRead, Entry};
 use distribkv_state::engine::table::Block;
 
+use crate::calls::directory::LeaderUpdate;
 use crate::calls::term_end::TermEnd;
-use crate::directory::LeaderUpdate;
 use crate::route::parcel::Parcel;
-use crate::snapshot::table_requests::{SnapshotAnswer, SnapshotAsk};
 use crate::status::CoreStatus;
-use crate::tables::TableReadError;
+use crate::storage::files::TableReadError;
+use crate::storage::snapshot_requests::{SnapshotAnswer, SnapshotAsk};
 
 /// An input of a runner, other than ticks and completed log writes.
 #[derive(Debug)]

@@ -8,8 +8,8 @@ use distribkv_env::stages::Tallies;
 use distribkv_log::{Lane, Space};
 use distribkv_raft as raft;
 
-use crate::snapshot::space::{CheckedSpace, Level};
-use crate::tables::FetchProgress;
+use crate::storage::space::{CheckedSpace, Level};
+use crate::storage::transfer::progress::FetchProgress;
 
 /// The status of a core.
 #[derive(Clone, Debug, Default)]

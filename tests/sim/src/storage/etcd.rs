@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use distribkv_base::ids::{Index, NodeId, Revision};
 use distribkv_shard::route::call::{self, Answered};
-use distribkv_shard::route::ordered::{After, Body, Request};
+use distribkv_shard::route::etcd::{After, Body, Request};
 use distribkv_state::mvcc::{
     Answer, Command, Compare, DeleteRange, Event, EventKind, EventsQuery, KeyRange, KeyValue, LeaseId, Op,
     OpResult, Operand, Position, Put, Query, Range, Ranged, Refusal, Relation, Txn, TxnResult,

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use distribkv_base::ids::{NodeId, ShardId};
 use distribkv_shard::route::call::{FailureKind, Request};
-use distribkv_shard::route::ordered::Question;
+use distribkv_shard::route::etcd::Question;
 use distribkv_state::mvcc::LeaseId;
 use sim::disk::Crash;
 use sim::network::LinkState;

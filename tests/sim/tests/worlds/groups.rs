@@ -6,7 +6,7 @@ use distribkv_base::ids::{NodeId, ShardId};
 use distribkv_env::signal::AnswerReceiver;
 use distribkv_shard::ReplicaStatus;
 use distribkv_shard::route::call::{Answered, Body, Failure, Request};
-use distribkv_shard::route::ordered;
+use distribkv_shard::route::etcd;
 use distribkv_state::mvcc::{Command, LeaseId, Put};
 use sim::cluster::EdgeCore;
 use sim::scenario::{LONG, Outcome, Scenario};
@@ -63,11 +63,11 @@ pub fn succeed(story: &Scenario, node: NodeId, group: ShardId, request: Request)
 }
 
 pub fn change(command: Command) -> Request {
-    Request::Ordered(Box::new(ordered::Request::Change(command)))
+    Request::Ordered(Box::new(etcd::Request::Change(command)))
 }
 
-pub fn ask(question: ordered::Question) -> Request {
-    Request::Ordered(Box::new(ordered::Request::Leader(question)))
+pub fn ask(question: etcd::Question) -> Request {
+    Request::Ordered(Box::new(etcd::Request::Leader(question)))
 }
 
 /// A Put to the etcd keyspace.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use distribkv_base::ids::NodeId;
 use distribkv_edge::store::{Serving, Store};
 use distribkv_shard::route::call::{Body, Request};
-use distribkv_shard::route::ordered::{self, After, Question};
+use distribkv_shard::route::etcd::{self, After, Question};
 use distribkv_state::mvcc::Query;
 use sim::cluster::EdgeCore;
 use sim::disk::{Crash, Stall};
@@ -59,8 +59,8 @@ fn a_node_is_unhealthy_while_its_reads_wait_for_entries_that_it_does_not_apply()
     let Body::Ordered(body) = succeed(&story, stuck, ORDERED, ask(Question::ReadIndex)) else {
         panic!("a native answer")
     };
-    let ordered::Body::ReadIndex(index) = *body else { panic!("no read index: {body:?}") };
-    let read = ordered::Request::Read { query: Query::Summary, after: After::Applied(index) };
+    let etcd::Body::ReadIndex(index) = *body else { panic!("no read index: {body:?}") };
+    let read = etcd::Request::Read { query: Query::Summary, after: After::Applied(index) };
     let _read = start(&story, stuck, ORDERED, Request::Ordered(Box::new(read)));
     story.pass(Duration::from_secs(1));
     assert_eq!(health(&story, stuck, 0), [true; 3], "a short delay is normal under load");

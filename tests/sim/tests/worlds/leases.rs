@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use distribkv_base::ids::NodeId;
 use distribkv_shard::route::call::{Answered, Body, Request};
-use distribkv_shard::route::ordered::{self, Question};
+use distribkv_shard::route::etcd::{self, Question};
 use distribkv_state::mvcc::{Command, LeaseId};
 use sim::network::LinkState;
 use sim::scenario::Scenario;
@@ -26,7 +26,7 @@ fn with_lease(planted: Option<&str>) -> Scenario {
 fn remaining(story: &Scenario, node: NodeId) -> u64 {
     let body = succeed(story, node, ORDERED, ask(Question::TimeToLive(LEASE)));
     let Body::Ordered(body) = body else { panic!("a native answer: {body:?}") };
-    let ordered::Body::Lease(Some(time)) = *body else { panic!("the lease has no time: {body:?}") };
+    let etcd::Body::Lease(Some(time)) = *body else { panic!("the lease has no time: {body:?}") };
     time.remaining
 }
 
@@ -110,7 +110,7 @@ fn deposed_leader_renews(planted: Option<&str>) -> bool {
     let Some(Ok(Answered { body: Body::Ordered(body), .. })) = within(&story, SECOND, renewal) else {
         return false;
     };
-    matches!(*body, ordered::Body::Lease(Some(_)))
+    matches!(*body, etcd::Body::Lease(Some(_)))
 }
 
 #[test]

@@ -8,7 +8,7 @@ use distribkv_base::ids::{Index, NodeId};
 use distribkv_env::Env;
 use distribkv_env::metrics::Metric;
 use distribkv_shard::route::call::{self, Failure, FailureKind};
-use distribkv_shard::route::ordered::{After, Body, Request};
+use distribkv_shard::route::etcd::{After, Body, Request};
 use distribkv_state::mvcc::{Command, KeyRange, LeaseId, Op, Put, Query, Range, Sort, SortTarget, Txn};
 use sim::executor::WorldHandle;
 use sim::random::Random;

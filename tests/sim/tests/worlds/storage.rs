@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use distribkv_base::ids::NodeId;
 use distribkv_env::metrics::Metric;
-use distribkv_shard::route::{call, ordered};
+use distribkv_shard::route::{call, etcd};
 use distribkv_state::engine::table::{Footer, PAGE_BYTES};
 use distribkv_state::mvcc::{Command, LeaseId, Put};
 use sim::cluster::ClusterConfig;
@@ -160,7 +160,7 @@ impl Story {
             for number in 0..8 {
                 let (value, lease) = (Some(value(&mut self.random, 100)), Some(LeaseId::NONE));
                 let put = Command::Put(Put { key: key(number), value, lease, wants_previous: false });
-                let request = call::Request::Ordered(Box::new(ordered::Request::Change(put)));
+                let request = call::Request::Ordered(Box::new(etcd::Request::Change(put)));
                 drop(self.driver.cluster().call(self.leader.into(), ETCD, request, LONG));
             }
             self.driver.pass(Duration::from_millis(200))?;

@@ -9,7 +9,7 @@ use distribkv::inspect::Severity;
 use distribkv_base::ids::{Index, NodeId, Revision, ShardId};
 use distribkv_shard::ReplicaStatus;
 use distribkv_shard::route::call;
-use distribkv_shard::route::ordered::{After, Body, Request};
+use distribkv_shard::route::etcd::{After, Body, Request};
 use distribkv_state::engine::table::{Footer, PAGE_BYTES};
 use distribkv_state::mvcc::{Answer, Command, DeleteRange, KeyRange, LeaseId, OpResult, Put, Query, Range};
 use sim::disk::Crash;

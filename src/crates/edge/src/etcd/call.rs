@@ -7,7 +7,7 @@ use distribkv_base::ids::{Revision, Term};
 use distribkv_client::wire::etcdserverpb::ResponseHeader;
 use distribkv_env::{Env, Instant};
 use distribkv_shard::route::call::{Consistency, FailureKind};
-use distribkv_shard::route::ordered::PLAIN_ENTRY_BYTES_MAX;
+use distribkv_shard::route::etcd::PLAIN_ENTRY_BYTES_MAX;
 use distribkv_state::auth::{Denied, Rights};
 use distribkv_state::mvcc::{Answer, Command, Pin, Query};
 use futures_lite::future::or;

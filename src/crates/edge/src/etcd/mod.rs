@@ -7,7 +7,7 @@
 //! | `request`, `convert`, `error` | messages to commands and queries; results to messages; statuses |
 //! | `kv`, `large_reads` | Range, Put, DeleteRange, Txn; the memory of large answers |
 //! | `range_stream`, `pages` | RangeStream; reading a range in bounded memory |
-//! | `served_keyspace`, `quota` | a core's state for one keyspace; the optional limit of the keyspace's size |
+//! | `served_keyspace`, `quota` | a core's state for one keyspace; the optional limit of its size |
 //! | `lease`, `keep_alive` | leases |
 //! | `watch` | watches |
 //! | `lock`, `election`, `lock_queue`, `lock_waiter` | locks; elections; their keys; a call that waits |

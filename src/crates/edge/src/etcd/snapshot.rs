@@ -13,7 +13,7 @@ use distribkv_client::wire::etcdserverpb as pb;
 use distribkv_client::wire::v1::Reason;
 use distribkv_env::Env;
 use distribkv_shard::route::call::Consistency;
-use distribkv_shard::route::ordered::HISTORY_KEPT_FOR;
+use distribkv_shard::route::etcd::HISTORY_KEPT_FOR;
 use distribkv_state::auth::Policy;
 use distribkv_state::mvcc::{
     Answer, EventKind, EventsQuery, KeyRange, LeaseId, Pin, PinnedRead, Position, value_length,

@@ -20,7 +20,8 @@
 //! - At most `calls_max` calls are held, so there is always room for the answer to an accepted call.
 
 pub(crate) mod outgoing_streams;
-pub(crate) mod pipeline;
+pub(crate) mod directory;
+pub(crate) mod peer_versions;
 pub(crate) mod term_end;
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
@@ -39,9 +40,9 @@ use distribkv_state::kv::Command;
 
 use self::outgoing_streams::{Member, OutgoingStreams};
 use self::term_end::TermEnd;
-use crate::directory::Directory;
+use crate::calls::directory::Directory;
 use crate::route::call::{Answered, Consistency, Failure, FailureKind, Request};
-use crate::route::ordered;
+use crate::route::etcd;
 use crate::route::parcel::{Call, CallId, Order, Reply};
 use crate::runner_config::Config;
 
@@ -79,7 +80,7 @@ pub(crate) fn is_cancellation(call: &Call) -> bool {
 }
 
 fn is_local_read(request: &Request) -> bool {
-    matches!(request, Request::Ordered(request) if matches!(**request, ordered::Request::Read { .. }))
+    matches!(request, Request::Ordered(request) if matches!(**request, etcd::Request::Read { .. }))
 }
 
 /// A call to send, and its destination.
@@ -599,7 +600,7 @@ impl Pending {
         match &self.request {
             Request::Query { .. } | Request::Members => true,
             // A read of the local replica cannot be lost, and may take long.
-            Request::Ordered(request) => matches!(**request, ordered::Request::Leader(_)),
+            Request::Ordered(request) => matches!(**request, etcd::Request::Leader(_)),
             Request::Command(Command::Write { id, .. }) => {
                 id.is_some() || config.planted.is(PlantedBug::ResentWithoutAnswer)
             }

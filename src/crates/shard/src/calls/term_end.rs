@@ -21,7 +21,7 @@ use distribkv_env::Instant;
 use distribkv_raft::{Body, Campaign, Message, Raft};
 
 use crate::route::call::Request;
-use crate::route::ordered;
+use crate::route::etcd;
 
 /// The number of remembered arrivals. A call that is older than all of them has an unknown outcome.
 const ARRIVALS_MAX: usize = 64;
@@ -47,8 +47,8 @@ impl TermEnd {
         match request {
             Request::Command(command) => command.encode(&mut data),
             Request::Ordered(request) => match &**request {
-                ordered::Request::Change(command) => command.encode(&mut data),
-                ordered::Request::Leader(_) | ordered::Request::Read { .. } => return false,
+                etcd::Request::Change(command) => command.encode(&mut data),
+                etcd::Request::Leader(_) | etcd::Request::Read { .. } => return false,
             },
             Request::Query { .. } | Request::Transfer { .. } | Request::Members => return false,
         }

@@ -11,7 +11,7 @@ use distribkv_env::signal::answer;
 use distribkv_state::kv::{Answer, Query, Refusal, RequestId, Write};
 
 use super::*;
-use crate::directory::{LeaderUpdate, ShardLeader};
+use crate::calls::directory::{LeaderUpdate, ShardLeader};
 use crate::route::call::Body;
 use crate::runner_config::Limits;
 
@@ -349,8 +349,8 @@ fn unsent_calls_of_streams_take_at_most_half_of_the_limit() {
 fn a_local_read_that_a_replaying_replica_refuses_is_retried_without_a_leader() {
     let mut bench = Bench::new(Planted::NONE);
     bench.leader(None, 2);
-    let after = ordered::After::RevisionOrTimeout(Revision(1));
-    let read = ordered::Request::Read { query: distribkv_state::mvcc::Query::Summary, after };
+    let after = etcd::After::RevisionOrTimeout(Revision(1));
+    let read = etcd::Request::Read { query: distribkv_state::mvcc::Query::Summary, after };
     let _answer = bench.start(Request::Ordered(Box::new(read)), None);
     let first = bench.sent();
     bench.reply(&first, failed(FailureKind::NotProposed));

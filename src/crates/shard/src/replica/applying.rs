@@ -19,7 +19,7 @@ use distribkv_state::mvcc::{self, Answer, LeaseId, Progress};
 
 use crate::event::{BlocksFor, ReadPurpose};
 use crate::replica::state_machine::{IndexLost, Outcome, StateMachine};
-use crate::tables::cache::Pinned;
+use crate::storage::files::cache::Pinned;
 use crate::turn::{BlockLoad, LogRead, Turn};
 
 /// The most entries after a blocked one whose missing blocks are loaded with it.

@@ -6,24 +6,24 @@ use distribkv_env::Env;
 use distribkv_raft::{Raft, Role, Standing};
 
 use crate::calls::is_cancellation;
-use crate::keyspace::Ordered;
-use crate::repair::Repair;
 use crate::replica::applying::Applying;
-use crate::replica::caller::Caller;
 use crate::replica::lag::Lag;
 use crate::replica::leadership_balance::LeaderConditions;
 use crate::replica::log_writer::LogWriter;
 use crate::replica::reads::Read;
+use crate::replica::repair::Repair;
 use crate::replica::serving::Serving;
 use crate::replica::state_machine::StateMachine;
 use crate::replica::throttle::Admission;
 use crate::route::call::{Consistency, FailureKind, Request};
-use crate::route::ordered::{self, After};
+use crate::route::etcd::{self, After};
 use crate::route::parcel::Call;
 use crate::route::place::GroupKind;
 use crate::runner_config::Config;
-use crate::snapshot::SnapshotSchedule;
-use crate::snapshot::space::{DiskSpace, Pressure, grows};
+use crate::service::caller::Caller;
+use crate::service::etcd::Ordered;
+use crate::storage::flush_schedule::SnapshotSchedule;
+use crate::storage::space::{DiskSpace, Pressure, grows};
 use crate::turn::Turn;
 
 /// The parts of a replica that a call borrows.
@@ -117,46 +117,44 @@ impl<E: Env> ReplicaCalls<'_, E> {
 
     fn serve_ordered(
         &mut self,
-        request: ordered::Request,
+        request: etcd::Request,
         caller: Caller,
         term: Option<Term>,
         turn: &mut Turn<'_>,
     ) {
         let is_damaged = self.repair.is_state_damaged();
         let refusal = match &request {
-            ordered::Request::Change(command) => {
+            etcd::Request::Change(command) => {
                 // The end of a full log is reserved for entries of the usual size.
-                let needs_space = command.grows() || command.encoded_len() > ordered::PLAIN_ENTRY_BYTES_MAX;
+                let needs_space = command.grows() || command.encoded_len() > etcd::PLAIN_ENTRY_BYTES_MAX;
                 self.refusal(needs_space, term, turn.config)
             }
-            ordered::Request::Leader(_) => is_damaged.then_some(FailureKind::NotProposed),
-            ordered::Request::Read { after: After::ConfirmedWithin(_), .. } => {
+            etcd::Request::Leader(_) => is_damaged.then_some(FailureKind::NotProposed),
+            etcd::Request::Read { after: After::ConfirmedWithin(_), .. } => {
                 is_damaged.then_some(FailureKind::NoLeader)
             }
-            ordered::Request::Read {
-                after: After::Applied(index) | After::AppliedWithin(index, _), ..
-            } => {
+            etcd::Request::Read { after: After::Applied(index) | After::AppliedWithin(index, _), .. } => {
                 self.lag.note_committed(*index);
                 // A fetch of all data outlasts the deadline, and clients retry a read on another node.
                 let lacks_data = self.raft.awaits_table() && self.is_incomplete();
                 (is_damaged || lacks_data).then_some(FailureKind::Damaged)
             }
-            ordered::Request::Read { .. } => self.stale_refusal(turn.config),
+            etcd::Request::Read { .. } => self.stale_refusal(turn.config),
         };
         let (Some(ordered), None) = (&mut self.ordered, refusal) else {
             return self.serving.fail(caller, refusal.unwrap_or(FailureKind::NotProposed), self.raft, turn);
         };
         match request {
             // The sender recognizes its entry by these bytes: see `term_end`.
-            ordered::Request::Change(command) => {
+            etcd::Request::Change(command) => {
                 let mut data = Vec::with_capacity(command.encoded_len());
                 command.encode(&mut data);
                 if self.serving.propose_encoded(data.into(), caller, self.raft, turn) {
                     ordered.proposed(&command, self.raft);
                 }
             }
-            ordered::Request::Leader(question) => ordered.ask(caller, question, self.raft, turn),
-            ordered::Request::Read { query, after } => ordered.read(caller, query, after, self.raft, turn),
+            etcd::Request::Leader(question) => ordered.ask(caller, question, self.raft, turn),
+            etcd::Request::Read { query, after } => ordered.read(caller, query, after, self.raft, turn),
         }
     }
 

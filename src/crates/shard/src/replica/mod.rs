@@ -12,10 +12,8 @@
 
 pub(crate) mod applying;
 pub(crate) mod by_index;
-pub(crate) mod caller;
 pub(crate) mod calls;
 mod driver;
-pub(crate) mod expiry;
 pub(crate) mod lag;
 pub(crate) mod leadership_balance;
 pub(crate) mod log_writer;
@@ -26,7 +24,7 @@ pub(crate) mod reporter;
 pub(crate) mod serving;
 pub(crate) mod start;
 pub(crate) mod state_machine;
-pub(crate) mod streams;
+pub(crate) mod repair;
 mod throttle;
 
 pub(crate) use driver::Replica;

@@ -10,8 +10,8 @@ use distribkv_raft::{ProposeError, Raft};
 use distribkv_state::kv::Command;
 
 use crate::replica::by_index::ByIndex;
-use crate::replica::caller::Caller;
 use crate::route::call::FailureKind;
+use crate::service::caller::Caller;
 
 /// Bytes of the buffer that proposals are encoded into.
 const BUFFER_BYTES: usize = 16 << 10;

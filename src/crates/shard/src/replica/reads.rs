@@ -12,9 +12,9 @@ use distribkv_base::ids::{IdHasher, Index};
 use distribkv_raft::{Raft, ReadError, ReadState};
 use distribkv_state::kv::{Query, ScanRun};
 
-use crate::replica::caller::Caller;
 use crate::route::call::FailureKind;
-use crate::tables::cache::Pinned;
+use crate::service::caller::Caller;
+use crate::storage::files::cache::Pinned;
 
 /// The reads in progress.
 pub(crate) struct Reads {

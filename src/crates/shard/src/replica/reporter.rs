@@ -7,8 +7,8 @@ use distribkv_base::ids::{Index, ShardId};
 use distribkv_env::Instant;
 use distribkv_raft::{Message, Raft, Role, Standing};
 
+use crate::calls::directory::{LeaderUpdate, ShardLeader};
 use crate::calls::term_end::Arrivals;
-use crate::directory::{LeaderUpdate, ShardLeader};
 use crate::event::Notice;
 use crate::replica::lag::Lag;
 use crate::replica::throttle::{INTERVAL, LAG_MAX};

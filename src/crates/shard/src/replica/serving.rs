@@ -13,16 +13,16 @@ use distribkv_state::mvcc;
 
 use crate::event::BlocksFor;
 use crate::members::GroupReport;
-use crate::replica::caller::{Caller, Signature};
 use crate::replica::proposals::Proposals;
 use crate::replica::reads::{Read, Reading, Reads};
 use crate::replica::state_machine::{IndexLost, Outcome, StateMachine};
-use crate::replica::streams::{StreamKey, Streams};
 use crate::replica::throttle::Throttle;
 use crate::route::call::{Answered, Body, Failure, FailureKind};
-use crate::route::ordered;
+use crate::route::etcd;
 use crate::route::parcel::{Call, Parcel, Reply};
 use crate::runner_config::Limits;
+use crate::service::caller::{Caller, Signature};
+use crate::service::streams::{StreamKey, Streams};
 use crate::turn::{BlockLoad, Turn};
 
 /// The calls in progress.
@@ -139,7 +139,7 @@ impl Serving {
         let index = state.applied();
         match self.proposals.applied(index, term) {
             Some((caller, true)) => {
-                let body = ordered::Body::Changed { index, outcome };
+                let body = etcd::Body::Changed { index, outcome };
                 Signature::of(self.shard, raft).reply(&caller, state.revision(), body, turn);
             }
             Some((caller, false)) => self.fail(caller, FailureKind::NotProposed, raft, turn),

@@ -11,7 +11,10 @@ use distribkv_state::kv;
 use distribkv_state::machine::{Kind, State};
 
 use crate::runner_config::Config;
-use crate::tables::{GroupFiles, OpenSnapshot, OpenTable, TableReadError};
+use crate::storage::files::GroupFiles;
+use crate::storage::files::OpenSnapshot;
+use crate::storage::files::OpenTable;
+use crate::storage::files::TableReadError;
 
 /// The input for starting a replica.
 pub struct ReplicaStart<E: Env> {

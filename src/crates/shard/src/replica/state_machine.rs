@@ -18,10 +18,15 @@ use distribkv_state::kv::{self, Applied, Command, Query, QueryAnswer, Refusal, R
 use distribkv_state::machine::State;
 use distribkv_state::mvcc::{self, Progress, QueryRun};
 
-use crate::snapshot::space::table_bytes_of;
-use crate::tables::cache::{CachedBlocks, Pinned, SharedCache};
-use crate::tables::view_files::ViewFiles;
-use crate::tables::{GroupFiles, OpenSnapshot, SharedTable, Snapshots, TableReadError, ValueFile};
+use crate::runner_config::Snapshots;
+use crate::storage::files::GroupFiles;
+use crate::storage::files::OpenSnapshot;
+use crate::storage::files::SharedTable;
+use crate::storage::files::TableReadError;
+use crate::storage::files::ValueFile;
+use crate::storage::files::cache::{CachedBlocks, Pinned, SharedCache};
+use crate::storage::files::view_files::ViewFiles;
+use crate::storage::space::table_bytes_of;
 
 /// The state of a shard on this node.
 pub(crate) struct StateMachine<E: Env> {

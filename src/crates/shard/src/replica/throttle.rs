@@ -11,7 +11,7 @@ use distribkv_env::Instant;
 use distribkv_state::kv::Command;
 
 use crate::route::call::Request;
-use crate::route::ordered;
+use crate::route::etcd;
 use crate::route::parcel::Call;
 
 /// The apply lag from which a follower reports.
@@ -129,7 +129,7 @@ fn cost_of(call: &Call) -> u64 {
     match &call.request {
         Request::Command(Command::KeepAlive { .. }) => 0,
         Request::Command(command) => CHANGE_COST + command.encoded_len() as u64,
-        Request::Ordered(request) if matches!(**request, ordered::Request::Change(_)) => {
+        Request::Ordered(request) if matches!(**request, etcd::Request::Change(_)) => {
             CHANGE_COST + request.weight() as u64
         }
         Request::Ordered(_) | Request::Query { .. } | Request::Transfer { .. } | Request::Members => 0,
@@ -162,7 +162,7 @@ mod tests {
         admitted(throttle, 0..3000, true);
         let id = CallId { node: NodeId(1), incarnation: 1, core: CoreId(0), number: 1 };
         let compact = mvcc::Command::Compact { revision: Revision(1) };
-        let request = Request::Ordered(Box::new(ordered::Request::Change(compact)));
+        let request = Request::Ordered(Box::new(etcd::Request::Change(compact)));
         let call = |remaining| Call {
             id,
             shard: ShardId(0),

@@ -7,7 +7,7 @@ use distribkv_base::ids::{NodeId, Revision, ShardId, Term};
 use distribkv_state::kv::{Answer, Command, Query, QueryAnswer, Refusal};
 
 use crate::members::GroupReport;
-use crate::route::ordered;
+use crate::route::etcd;
 
 /// A request to one shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,7 +26,7 @@ pub enum Request {
         to: Option<NodeId>,
     },
     /// A request to the etcd keyspace.
-    Ordered(Box<ordered::Request>),
+    Ordered(Box<etcd::Request>),
     /// Asks the leader for the state of its members.
     #[doc(hidden)]
     Members,
@@ -70,7 +70,7 @@ pub enum Body {
         leader: NodeId,
     },
     /// The result of a [`Request::Ordered`].
-    Ordered(Box<ordered::Body>),
+    Ordered(Box<etcd::Body>),
     /// The result of a [`Request::Members`].
     #[doc(hidden)]
     Members(GroupReport),
@@ -144,7 +144,7 @@ impl Request {
         match self {
             Self::Query { .. } | Self::Members => false,
             Self::Command(_) | Self::Transfer { .. } => true,
-            Self::Ordered(request) => matches!(**request, ordered::Request::Change(_)),
+            Self::Ordered(request) => matches!(**request, etcd::Request::Change(_)),
         }
     }
 }

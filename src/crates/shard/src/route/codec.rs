@@ -46,7 +46,7 @@ use distribkv_state::mvcc::{self, LeaseId};
 
 use crate::members::{Catalog, GroupReport};
 use crate::route::call::{Answered, Body, Consistency, Failure, FailureKind, Request};
-use crate::route::ordered::{self, LeaseTime, Question};
+use crate::route::etcd::{self, LeaseTime, Question};
 use crate::route::parcel::{
     ApplyLag, Call, CallId, DIGESTS_MAX, Digest, DigestReport, LEASE_TIMES_MAX, LeaseTimes, Order,
     PART_BLOCK_BYTES, PART_BYTES_MAX, Parcel, Rebuild, Reply, Report, SUMMARY_BYTES_MAX, TableAsk, TableName,
@@ -479,24 +479,24 @@ fn put_fields(kind: u8, fields: &[u64], out: &mut Vec<u8>) {
     fields.iter().for_each(|field| out.extend_from_slice(&field.to_le_bytes()));
 }
 
-fn encode_ordered_request(request: &ordered::Request, out: &mut Vec<u8>) {
+fn encode_ordered_request(request: &etcd::Request, out: &mut Vec<u8>) {
     match request {
-        ordered::Request::Change(command) => {
+        etcd::Request::Change(command) => {
             out.push(4);
             command.encode(out);
         }
-        ordered::Request::Leader(Question::ReadIndex) => out.push(5),
-        ordered::Request::Leader(Question::KeepAlive(id)) => put_fields(6, &[id.0.cast_unsigned()], out),
-        ordered::Request::Leader(Question::TimeToLive(id)) => put_fields(7, &[id.0.cast_unsigned()], out),
-        ordered::Request::Leader(Question::Leases) => out.push(8),
-        ordered::Request::Leader(Question::KeepHistory(revision)) => put_fields(9, &[revision.0], out),
-        ordered::Request::Read { .. } => unreachable!("a read of the etcd keyspace stays on its node"),
+        etcd::Request::Leader(Question::ReadIndex) => out.push(5),
+        etcd::Request::Leader(Question::KeepAlive(id)) => put_fields(6, &[id.0.cast_unsigned()], out),
+        etcd::Request::Leader(Question::TimeToLive(id)) => put_fields(7, &[id.0.cast_unsigned()], out),
+        etcd::Request::Leader(Question::Leases) => out.push(8),
+        etcd::Request::Leader(Question::KeepHistory(revision)) => put_fields(9, &[revision.0], out),
+        etcd::Request::Read { .. } => unreachable!("a read of the etcd keyspace stays on its node"),
     }
 }
 
-fn decode_ordered_request(kind: u8, mut reader: Reader) -> Result<ordered::Request, DecodeError> {
+fn decode_ordered_request(kind: u8, mut reader: Reader) -> Result<etcd::Request, DecodeError> {
     let question = match kind {
-        4 => return Ok(ordered::Request::Change(mvcc::Command::decode(reader.into_rest())?)),
+        4 => return Ok(etcd::Request::Change(mvcc::Command::decode(reader.into_rest())?)),
         5 => Question::ReadIndex,
         6 => Question::KeepAlive(LeaseId(reader.u64()?.cast_signed())),
         7 => Question::TimeToLive(LeaseId(reader.u64()?.cast_signed())),
@@ -505,41 +505,41 @@ fn decode_ordered_request(kind: u8, mut reader: Reader) -> Result<ordered::Reque
         other => return Err(unknown("request", other)),
     };
     reader.end()?;
-    Ok(ordered::Request::Leader(question))
+    Ok(etcd::Request::Leader(question))
 }
 
-fn encode_ordered_body(body: &ordered::Body, out: &mut Vec<u8>) {
+fn encode_ordered_body(body: &etcd::Body, out: &mut Vec<u8>) {
     match body {
-        ordered::Body::Changed { index, outcome } => {
+        etcd::Body::Changed { index, outcome } => {
             put_fields(4, &[index.0], out);
             mvcc::encode_outcome(outcome, out);
         }
-        ordered::Body::ReadIndex(index) => put_fields(5, &[index.0], out),
-        ordered::Body::Lease(None) => out.push(6),
-        ordered::Body::Lease(Some(time)) => put_fields(7, &[time.granted, time.remaining], out),
-        ordered::Body::Leases(leases) => {
+        etcd::Body::ReadIndex(index) => put_fields(5, &[index.0], out),
+        etcd::Body::Lease(None) => out.push(6),
+        etcd::Body::Lease(Some(time)) => put_fields(7, &[time.granted, time.remaining], out),
+        etcd::Body::Leases(leases) => {
             put_fields(8, &[leases.len() as u64], out);
             out.extend(leases.iter().flat_map(|lease| lease.0.to_le_bytes()));
         }
-        ordered::Body::Read(_) => unreachable!("a read of the etcd keyspace stays on its node"),
+        etcd::Body::Read(_) => unreachable!("a read of the etcd keyspace stays on its node"),
     }
 }
 
-fn decode_ordered_body(kind: u8, mut reader: Reader) -> Result<ordered::Body, DecodeError> {
+fn decode_ordered_body(kind: u8, mut reader: Reader) -> Result<etcd::Body, DecodeError> {
     let body = match kind {
         4 => {
             let index = Index(reader.u64()?);
-            return Ok(ordered::Body::Changed { index, outcome: mvcc::decode_outcome(reader.into_rest())? });
+            return Ok(etcd::Body::Changed { index, outcome: mvcc::decode_outcome(reader.into_rest())? });
         }
-        5 => ordered::Body::ReadIndex(Index(reader.u64()?)),
-        6 => ordered::Body::Lease(None),
+        5 => etcd::Body::ReadIndex(Index(reader.u64()?)),
+        6 => etcd::Body::Lease(None),
         7 => {
             let (granted, remaining) = (reader.u64()?, reader.u64()?);
-            ordered::Body::Lease(Some(LeaseTime { granted, remaining }))
+            etcd::Body::Lease(Some(LeaseTime { granted, remaining }))
         }
         8 => {
             let leases = (0..reader.u64()?).map(|_| reader.u64().map(|id| LeaseId(id.cast_signed())));
-            ordered::Body::Leases(leases.collect::<Result<_, _>>()?)
+            etcd::Body::Leases(leases.collect::<Result<_, _>>()?)
         }
         other => return Err(unknown("body", other)),
     };

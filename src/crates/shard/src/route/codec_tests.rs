@@ -68,7 +68,7 @@ fn kinds() -> [FailureKind; 11] {
 fn ordered_parcels() -> impl Iterator<Item = Parcel> {
     use distribkv_state::mvcc::{Answer, Command, LeaseId, Refusal};
 
-    use crate::route::ordered::{self, LeaseTime, Question};
+    use crate::route::etcd::{self, LeaseTime, Question};
     let lease = LeaseId(-7);
     let questions = [
         Question::ReadIndex,
@@ -77,15 +77,15 @@ fn ordered_parcels() -> impl Iterator<Item = Parcel> {
         Question::Leases,
         Question::KeepHistory(Revision(3)),
     ];
-    let change = ordered::Request::Change(Command::Grant { lease, ttl: 5 });
-    let requests = questions.into_iter().map(ordered::Request::Leader).chain([change]);
+    let change = etcd::Request::Change(Command::Grant { lease, ttl: 5 });
+    let requests = questions.into_iter().map(etcd::Request::Leader).chain([change]);
     let bodies = [
-        ordered::Body::Changed { index: Index(4), outcome: Ok(Answer::Done) },
-        ordered::Body::Changed { index: Index(4), outcome: Err(Refusal::LeaseExists) },
-        ordered::Body::ReadIndex(Index(9)),
-        ordered::Body::Lease(None),
-        ordered::Body::Leases(vec![lease]),
-        ordered::Body::Lease(Some(LeaseTime { granted: 5, remaining: 3 })),
+        etcd::Body::Changed { index: Index(4), outcome: Ok(Answer::Done) },
+        etcd::Body::Changed { index: Index(4), outcome: Err(Refusal::LeaseExists) },
+        etcd::Body::ReadIndex(Index(9)),
+        etcd::Body::Lease(None),
+        etcd::Body::Leases(vec![lease]),
+        etcd::Body::Lease(Some(LeaseTime { granted: 5, remaining: 3 })),
     ];
     let calls = requests.map(|request| Parcel::Call(call(Request::Ordered(Box::new(request)))));
     calls.chain(bodies.map(|body| answered(Body::Ordered(Box::new(body)))))

@@ -2,7 +2,7 @@
 //!
 //! - [`place`] maps shards to the lanes and cores of a node.
 //! - [`call`] defines the requests that an edge sends to a shard, and their answers.
-//!   [`ordered`] defines those of the etcd keyspace.
+//!   [`etcd`] defines those of the etcd keyspace.
 //! - [`parcel`] wraps them, and Raft messages, for the way between cores and nodes. [`codec`] is the wire
 //!   format.
 //! - [`outbox`] holds a limited number of outgoing parcels per destination.
@@ -13,7 +13,9 @@
 
 pub mod place;
 pub mod call;
-pub mod ordered;
+pub mod etcd;
+#[doc(hidden)]
+pub use etcd as ordered;
 pub mod parcel;
 pub mod codec;
 pub mod outbox;

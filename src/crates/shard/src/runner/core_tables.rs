@@ -26,12 +26,15 @@ use crate::replica::Replica;
 use crate::replica::start::kv_config;
 use crate::route::parcel::{PART_BYTES_MAX, Parcel, TableAsk, TablePart};
 use crate::runner_config::Config;
-use crate::snapshot::merges::JobKind;
-use crate::snapshot::replica_tables::JobOutput;
-use crate::snapshot::table_requests::{SnapshotAnswer, SnapshotAsk, Wanted, WriteFault};
-use crate::tables::fetch::{Fetch, PartRequest};
-use crate::tables::write::WriteJob;
-use crate::tables::{GroupFiles, Permit, SharedTable, TableReadError};
+use crate::runner_config::Permit;
+use crate::storage::files::GroupFiles;
+use crate::storage::files::SharedTable;
+use crate::storage::files::TableReadError;
+use crate::storage::files::write::WriteJob;
+use crate::storage::group_work::JobOutput;
+use crate::storage::merges::JobKind;
+use crate::storage::snapshot_requests::{SnapshotAnswer, SnapshotAsk, Wanted, WriteFault};
+use crate::storage::transfer::receiver::{Fetch, PartRequest};
 use crate::turn::BlockLoad;
 
 /// The parts of a core that a table operation borrows.
@@ -177,7 +180,7 @@ impl<'a, E: Env> CoreTables<'a, E> {
         let rate = Some(self.config.snapshots.join_bytes_per_s).filter(|rate| is_new && *rate > 0);
         let part_time = rate.map(|rate| Duration::from_nanos(PART_BYTES_MAX as u64 * 1_000_000_000 / rate));
         Some(Fetch {
-            pace: part_time.map(crate::tables::join_pace::JoinPace::new).into(),
+            pace: part_time.map(crate::storage::transfer::join_pace::JoinPace::new).into(),
             shard,
             from: offer.from,
             index_min,

@@ -1,12 +1,13 @@
-//! The periodic check of a core's disk space; see [`space`](crate::snapshot::space).
+//! The periodic check of a core's disk space; see [`space`](crate::storage::space).
 
 use distribkv_base::ids::CoreId;
 use distribkv_env::{Env, Instant};
 
+use super::Inner;
 use super::jobs::Garbage;
-use super::{Inner, LOG_TARGET, Runner};
+use super::{LOG_TARGET, Runner};
 use crate::event::MeshItem;
-use crate::snapshot::space::{DiskCheck, Level};
+use crate::storage::space::{DiskCheck, Level};
 
 impl<E: Env> Runner<E> {
     /// The free space below which the node refuses writes.

@@ -1,7 +1,7 @@
 //! The snapshot that a core fetches from another node, and the permit that it needs.
 //!
-//! A core fetches one snapshot at a time, and a node no more than it has [permits](crate::tables::Permits)
-//! for.
+//! A core fetches one snapshot at a time, and a node no more than it has
+//! [permits](crate::runner_config::Permits) for.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -15,7 +15,9 @@ use distribkv_raft::SnapshotOffer;
 use super::shards::Shards;
 use crate::route::parcel::TablePart;
 use crate::runner_config::Config;
-use crate::tables::{FetchProgress, Permit, SharedProgress};
+use crate::runner_config::Permit;
+use crate::storage::transfer::progress::FetchProgress;
+use crate::storage::transfer::progress::SharedProgress;
 
 /// The pause of a shard after a failed fetch, in which other shards can fetch.
 const REST: Duration = Duration::from_secs(1);

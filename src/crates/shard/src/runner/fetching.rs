@@ -1,7 +1,7 @@
 //! The task of a core that fetches a snapshot from another node, for a leader's offer or for a repair.
 //!
 //! The requests limit the rate: a few parts are in flight at a time, with a pause after them. A core fetches
-//! one snapshot at a time, and the [permits](crate::tables::Permits) limit them across the node.
+//! one snapshot at a time, and the [permits](crate::runner_config::Permits) limit them across the node.
 //!
 //! Invariant: a request for a part ends with the part or with a timeout.
 
@@ -19,8 +19,9 @@ use super::Runner;
 use super::fetches::FetchRequest;
 use super::jobs::Garbage;
 use crate::route::parcel::{PART_BYTES_MAX, TablePart};
-use crate::tables::fetch::{Fetch, FetchError, PartRequest, Receiver, remove_parts};
-use crate::tables::{Permit, listing};
+use crate::runner_config::Permit;
+use crate::storage::transfer::listing;
+use crate::storage::transfer::receiver::{Fetch, FetchError, PartRequest, Receiver, remove_parts};
 
 const LOG_TARGET: &str = "distribkv::shard::runner::tables";
 

@@ -16,13 +16,15 @@ use distribkv_state::engine::values::Marks;
 use distribkv_state::engine::{Merge, Retired};
 
 use super::Runner;
-use crate::repair::StateDamage;
-use crate::snapshot::merges::JobKind;
-use crate::snapshot::replica_tables::JobOutput;
-use crate::snapshot::table_requests::WriteFault;
-use crate::tables::fetch::remove_parts;
-use crate::tables::write::{WriteError, WriteJob, write_files};
-use crate::tables::{OpenSnapshot, Permit, is_disk_full};
+use crate::replica::repair::StateDamage;
+use crate::runner_config::Permit;
+use crate::storage::files::OpenSnapshot;
+use crate::storage::files::is_disk_full;
+use crate::storage::files::write::{WriteError, WriteJob, write_files};
+use crate::storage::group_work::JobOutput;
+use crate::storage::merges::JobKind;
+use crate::storage::snapshot_requests::WriteFault;
+use crate::storage::transfer::receiver::remove_parts;
 
 const LOG_TARGET: &str = "distribkv::shard::runner::tables";
 

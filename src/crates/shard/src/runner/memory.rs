@@ -8,8 +8,8 @@ use distribkv_state::mvcc::WINDOW_BYTES_MIN;
 use super::shards::Shards;
 use crate::route::place::GroupKind;
 use crate::runner_config::Config;
-use crate::tables::MemoryBudget;
-use crate::tables::cache::SharedCache;
+use crate::storage::files::cache::SharedCache;
+use crate::storage::memory::MemoryBudget;
 
 /// The time whose events the window should cover.
 const WINDOW_TIME: Duration = Duration::from_secs(1);

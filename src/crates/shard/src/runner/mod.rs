@@ -4,6 +4,8 @@
 //! a tick is due. Then it takes one turn for all events that have arrived, so that one wake-up serves many
 //! requests.
 
+pub(crate) mod backup;
+pub(crate) mod pipeline;
 mod clock;
 mod core_tables;
 mod disk;
@@ -37,9 +39,8 @@ use distribkv_env::{Env, Instant};
 use distribkv_log::{Damage, Lane, SegmentScrub};
 use distribkv_raft::CopyRead;
 
+use crate::calls::directory::ShardLeader;
 use crate::calls::{Answering, Calls, NewCall};
-use crate::directory::ShardLeader;
-use crate::end::RunEnd;
 use crate::event::{Event, MeshItem, ReadPurpose};
 use crate::replica::Replica;
 use crate::replica::start::{ReplicaStart, Unreadable};
@@ -47,11 +48,13 @@ use crate::route::call::{Failure, FailureKind, Request};
 use crate::route::parcel::{Call, Parcel};
 use crate::route::window::Windows;
 use crate::runner_config::Config;
-use crate::snapshot::space::{Gauge, Level};
+use crate::runner_config::Permit;
 use crate::status::{CoreStages, CoreStatus};
-use crate::tables::cache::{BlockCache, SharedCache};
-use crate::tables::pace::Pace;
-use crate::tables::{MemoryBudget, Permit};
+use crate::storage::files::cache::{BlockCache, SharedCache};
+use crate::storage::files::pace::Pace;
+use crate::storage::memory::MemoryBudget;
+use crate::storage::space::{Gauge, Level};
+use crate::turn::end::RunEnd;
 use crate::turn::{LogRead, Output, Turn, Watch};
 use clock::Clock;
 use core_tables::CoreTables;

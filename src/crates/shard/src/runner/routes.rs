@@ -12,8 +12,8 @@ use std::rc::Rc;
 use distribkv_base::ids::{CoreId, NodeId};
 use distribkv_env::Instant;
 
+use crate::calls::directory::{Directory, LeaderUpdate};
 use crate::calls::{Calls, Moment, Sending};
-use crate::directory::{Directory, LeaderUpdate};
 use crate::event::{Event, MeshItem, Notice};
 use crate::members::Catalog;
 use crate::route::call::{Failure, FailureKind};

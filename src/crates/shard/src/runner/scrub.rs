@@ -29,8 +29,10 @@ use distribkv_state::engine::table::TableIndex;
 
 use super::Runner;
 use crate::runner_config::Scrub;
-use crate::tables::file::{RETRY_AFTER, check_frame, read_twice};
-use crate::tables::{SharedTable, TableFile, TableReadError};
+use crate::storage::files::SharedTable;
+use crate::storage::files::TableFile;
+use crate::storage::files::TableReadError;
+use crate::storage::files::file::{RETRY_AFTER, check_frame, read_twice};
 
 const LOG_TARGET: &str = "distribkv::shard::runner::scrub";
 

@@ -12,11 +12,12 @@ use crate::replica::Replica;
 use crate::route::parcel::LeaseTimes;
 use crate::route::place::GroupKind;
 use crate::runner_config::Config;
-use crate::snapshot::merges::{Due, JobKind};
-use crate::snapshot::space::{CheckedSpace, Level, Reserve, SEGMENTS_MIN};
-use crate::snapshot::table_requests::SnapshotReply;
+use crate::runner_config::Snapshots;
 use crate::status::{Damages, LaneStatus, ReplicaStatus};
-use crate::tables::{FetchProgress, Snapshots};
+use crate::storage::merges::{Due, JobKind};
+use crate::storage::snapshot_requests::SnapshotReply;
+use crate::storage::space::{CheckedSpace, Level, Reserve, SEGMENTS_MIN};
+use crate::storage::transfer::progress::FetchProgress;
 use crate::turn::Turn;
 
 /// The factor by which a lane may exceed its number of segments while a peer fetches a table of a shard in

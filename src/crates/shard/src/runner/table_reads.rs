@@ -5,8 +5,10 @@ use distribkv_env::Env;
 
 use crate::event::Event;
 use crate::route::parcel::{PART_BLOCK_BYTES, PART_BYTES_MAX, TableAsk, TablePart};
-use crate::snapshot::served::Source;
-use crate::tables::{GroupFiles, TableReadError, load};
+use crate::storage::files::GroupFiles;
+use crate::storage::files::TableReadError;
+use crate::storage::files::load;
+use crate::storage::transfer::served::Source;
 use crate::turn::BlockLoad;
 
 /// Reads blocks for a replica. It gets none of a replaced table, and requests those of the new one instead.

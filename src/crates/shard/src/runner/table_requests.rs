@@ -8,7 +8,7 @@ use distribkv_env::signal::AnswerReceiver;
 
 use super::Runner;
 use crate::route::place::Layout;
-use crate::snapshot::table_requests::{SnapshotAnswer, SnapshotAsk, Wanted};
+use crate::storage::snapshot_requests::{SnapshotAnswer, SnapshotAsk, Wanted};
 
 impl<E: Env> Runner<E> {
     /// The environment, the id and the layout of this node, for a backup.

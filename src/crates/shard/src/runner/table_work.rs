@@ -18,12 +18,12 @@ use crate::event::MeshItem;
 use crate::feature::Feature;
 use crate::route::parcel::{Parcel, TableAsk, TableName, TablePart};
 use crate::runner_config::Config;
-use crate::snapshot::merges::JobKind;
-use crate::snapshot::replica_tables::JobContext;
-use crate::snapshot::served::Source;
-use crate::snapshot::space::Level;
-use crate::snapshot::table_requests::{SnapshotAnswer, SnapshotAsk, SnapshotReply};
-use crate::tables::pace::Pace;
+use crate::storage::files::pace::Pace;
+use crate::storage::group_work::JobContext;
+use crate::storage::merges::JobKind;
+use crate::storage::snapshot_requests::{SnapshotAnswer, SnapshotAsk, SnapshotReply};
+use crate::storage::space::Level;
+use crate::storage::transfer::served::Source;
 
 /// The interval between two checks whether a table is due, and the one after the node had no permit left.
 const SNAPSHOT_CHECK_EVERY: Duration = Duration::from_millis(100);

@@ -3,17 +3,17 @@
 //! Each read runs in a task of its own. A turn only starts the task. Its result returns as an event, or
 //! between two turns through [`CoreTables`](super::core_tables::CoreTables).
 //!
-//! Invariant: served parts are verified, see [`server`](crate::tables::server). Damage found by this is
-//! repaired like any other.
+//! Invariant: served parts are verified, see [`server`](crate::storage::transfer::server). Damage found by
+//! this is repaired like any other.
 
 use distribkv_base::ids::ShardId;
 use distribkv_env::Env;
 
 use super::{Runner, table_reads};
-use crate::repair::StateDamage;
+use crate::replica::repair::StateDamage;
 use crate::route::parcel::TableAsk;
-use crate::snapshot::served::Source;
-use crate::tables::TableReadError;
+use crate::storage::files::TableReadError;
+use crate::storage::transfer::served::Source;
 use crate::turn::BlockLoad;
 
 const LOG_TARGET: &str = "distribkv::shard::runner::tables";

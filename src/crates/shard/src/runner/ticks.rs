@@ -5,7 +5,7 @@ use distribkv_log::Space;
 use distribkv_raft::ReadMode;
 
 use super::Inner;
-use crate::snapshot::space::Level;
+use crate::storage::space::Level;
 use crate::turn::Turn;
 
 impl<E: Env> Inner<E> {

@@ -6,10 +6,10 @@ use distribkv_raft::{Role, SnapshotOffer};
 
 use super::{LOG_TARGET, Replica};
 use crate::members::Catalog;
-use crate::repair::StateDamage;
-use crate::repair::digests::Mismatch;
+use crate::replica::repair::StateDamage;
+use crate::replica::repair::digests::Mismatch;
 use crate::route::parcel::{DigestReport, Parcel, Rebuild};
-use crate::tables::TableReadError;
+use crate::storage::files::TableReadError;
 use crate::turn::Turn;
 
 impl<E: Env> Replica<E> {

@@ -1,0 +1,128 @@
+//! The known leader of each shard, and the local replicas that lag, for routing and health checks.
+//!
+//! Every core of a node has its own copy. The core that holds a shard's replica sends changes to the other
+//! cores.
+
+use std::collections::BTreeSet;
+
+use distribkv_base::ids::{NodeId, ShardId, Term};
+use distribkv_env::signal::{AnswerReceiver, AnswerSender, answer};
+
+use crate::calls::peer_versions::PeerVersions;
+
+/// The leader of a shard, as seen by one replica.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ShardLeader {
+    /// The leader, if one is known.
+    pub leader: Option<NodeId>,
+    /// The term of the replica.
+    pub term: Term,
+    /// On a follower: whether the leader sent a message within the last election timeout. On the leader:
+    /// whether a quorum answers it.
+    pub is_serving: bool,
+}
+
+/// A change of a shard's known leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LeaderUpdate {
+    pub shard: ShardId,
+    /// The new value.
+    pub known: ShardLeader,
+}
+
+/// The known leaders of all shards, and the versions of the other nodes.
+pub struct Directory {
+    shards: Vec<ShardLeader>,
+    lagging: BTreeSet<ShardId>,
+    peers: PeerVersions,
+    version: u64,
+    watchers: Vec<AnswerSender<u64>>,
+}
+
+impl Directory {
+    /// A directory of `shards` shards without known leaders.
+    #[must_use]
+    pub fn new(shards: u32) -> Self {
+        let shards = vec![ShardLeader::default(); shards as usize];
+        Self {
+            shards,
+            lagging: BTreeSet::new(),
+            peers: PeerVersions::default(),
+            version: 1,
+            watchers: Vec::new(),
+        }
+    }
+
+    pub(crate) fn peers(&self) -> &PeerVersions {
+        &self.peers
+    }
+
+    pub(crate) fn peers_mut(&mut self) -> &mut PeerVersions {
+        &mut self.peers
+    }
+
+    /// Applies an update. Returns whether it changed anything.
+    pub fn learn(&mut self, update: LeaderUpdate) -> bool {
+        let Some(known) = self.shards.get_mut(update.shard.0 as usize) else { return false };
+        if *known == update.known {
+            return false;
+        }
+        *known = update.known;
+        self.touch();
+        true
+    }
+
+    /// Records whether the local replica of a shard is too far behind to serve clients.
+    pub(crate) fn note_lag(&mut self, shard: ShardId, is_lagging: bool) {
+        let has_changed = if is_lagging { self.lagging.insert(shard) } else { self.lagging.remove(&shard) };
+        if has_changed {
+            self.touch();
+        }
+    }
+
+    pub(crate) fn is_lagging(&self, shard: ShardId) -> bool {
+        self.lagging.contains(&shard)
+    }
+
+    /// The known leader of a shard.
+    #[must_use]
+    pub fn known(&self, shard: ShardId) -> ShardLeader {
+        self.shards.get(shard.0 as usize).copied().unwrap_or_default()
+    }
+
+    /// All shards, in order.
+    pub fn iter(&self) -> impl Iterator<Item = (ShardId, ShardLeader)> + '_ {
+        (0u32..).map(ShardId).zip(self.shards.iter().copied())
+    }
+
+    /// The version of the directory, which increases with every change.
+    #[must_use]
+    pub fn version(&self) -> u64 {
+        self.version
+    }
+
+    /// Increases the version and wakes the watchers.
+    pub fn touch(&mut self) {
+        self.version += 1;
+        for watcher in std::mem::take(&mut self.watchers) {
+            watcher.send(self.version);
+        }
+    }
+
+    /// Resolves to the first version after `seen`, immediately if that exists. The number of watchers is
+    /// bounded by the number of streams.
+    pub fn changed(&mut self, seen: u64) -> AnswerReceiver<u64> {
+        let (sender, receiver) = answer();
+        if self.version > seen {
+            sender.send(self.version);
+        } else {
+            // Only before the list grows, because there may be very many health watchers.
+            if self.watchers.len() == self.watchers.capacity() {
+                self.watchers.retain(AnswerSender::is_awaited);
+                self.watchers.reserve(self.watchers.len());
+            }
+            self.watchers.push(sender);
+        }
+        receiver
+    }
+}

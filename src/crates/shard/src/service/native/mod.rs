@@ -1,0 +1,3 @@
+//! The service of the native API.
+
+pub(crate) mod expiry;

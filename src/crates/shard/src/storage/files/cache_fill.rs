@@ -1,0 +1,173 @@
+//! Fills the block cache while a table is written, so that the cache is warm when the table is installed.
+//!
+//! ```text
+//!   merge ─► chunk of finished blocks ─► written to the file
+//!                  └─► selected blocks: copied, verified, cached under the new table's salt
+//!   installed ─► the old table's blocks are evicted, some at a time
+//! ```
+//!
+//! A change to a key reads its block if only the table contains the key: the version continues from there,
+//! and the old bytes and digest are subtracted from the totals. Without any cached block, all changes would
+//! wait for the disk right after the installation, because the memtable that contained the keys has just
+//! been released.
+//!
+//! A new block replaces the cached blocks that contained its keys. If any of them is cached, the new block
+//! is inserted, and evicts others if necessary. All other blocks are inserted only while the cache has free
+//! space. The history of the etcd keyspace is read less often, and is inserted only while blocks take
+//! a small part of the cache.
+//!
+//! Invariants:
+//! - No request reads blocks of a table that is not installed yet.
+//! - The cache's size limit also holds while a table is written: new blocks count from their insertion.
+//! - Every block is verified before it is cached, like a block that was read from disk.
+//!
+//! All of this runs on the core of the shard, without file I/O.
+
+use std::cell::Cell;
+use std::rc::Rc;
+
+use bytes::Bytes;
+use distribkv_state::engine::table::{Block, BlockHandle, Chunk, TableIndex};
+use distribkv_state::mvcc;
+
+use crate::storage::files::cache::SharedCache;
+
+/// The most old blocks that are looked up for a new one. A block of a small run may span a whole larger one.
+const REPLACED_BLOCKS_MAX: usize = 64;
+
+/// Inserts the blocks of a new table into the cache.
+pub(crate) struct CacheFill {
+    cache: SharedCache,
+    below: Vec<Rc<TableIndex>>,
+    /// The table is of the etcd keyspace, whose live keys precede all other entries.
+    has_history: bool,
+    is_past_live_keys: Cell<bool>,
+}
+
+impl CacheFill {
+    /// Creates the filler for a table. `below` are the tables that have its keys now.
+    pub(crate) fn new(cache: SharedCache, below: impl IntoIterator<Item = Rc<TableIndex>>) -> Self {
+        Self {
+            cache,
+            below: below.into_iter().collect(),
+            has_history: false,
+            is_past_live_keys: Cell::new(false),
+        }
+    }
+
+    /// Sets whether the table is of the etcd keyspace.
+    pub(crate) fn with_history(self, has_history: bool) -> Self {
+        Self { has_history, ..self }
+    }
+
+    /// Caches selected blocks of a chunk.
+    pub(crate) fn take(&self, chunk: &Chunk<'_>) {
+        for handle in chunk.blocks {
+            if self.is_past_live_keys.get() && !self.cache.borrow().has_room_for_history(handle) {
+                return;
+            }
+            let bytes = Bytes::copy_from_slice(chunk.block_bytes(handle));
+            // A block that fails verification is skipped. The next read of the file reports the damage.
+            let Ok(block) = Block::decode(*handle, bytes) else { continue };
+            let last = block.entry(block.len() - 1).key;
+            self.is_past_live_keys.set(self.has_history && mvcc::live_key(last).is_none());
+            let mut cache = self.cache.borrow_mut();
+            if cache.has_room(&block) || self.replaces_cached(&block, |old| cache.peek(old).is_some()) {
+                cache.insert_prefetched(block);
+            }
+        }
+    }
+
+    /// Whether a cached block contains keys of this block's range.
+    fn replaces_cached(&self, block: &Block, is_kept: impl Fn(&BlockHandle) -> bool) -> bool {
+        let (first, last) = (block.entry(0).key, block.entry(block.len() - 1).key);
+        self.below.iter().any(|below| match (below.block_for(first), below.block_for(last)) {
+            (Some(first), Some(last)) => {
+                (first..=last).take(REPLACED_BLOCKS_MAX).any(|at| is_kept(&below.handle(at)))
+            }
+            (None, _) | (_, None) => false,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use distribkv_base::ids::{Index, ShardId, Term};
+    use distribkv_state::engine::table::Section;
+    use distribkv_state::engine::{Merge, MergeStep, NoBlocks};
+    use distribkv_state::kv::{Command, Config, Limits, Previous, Resolved, State, Write};
+
+    use super::*;
+    use crate::storage::files::cache::BlockCache;
+
+    const KEYS: u64 = 16;
+
+    /// A state with some keys, each of which fills a block.
+    fn state() -> State {
+        let mut state = State::new(Config::new(ShardId(0), Limits::DEFAULT));
+        for at in 1..=KEYS {
+            let (key, value) = (Bytes::from(format!("{at:04}")), Bytes::from(vec![0; 16_000]));
+            let write = Write::Put { key, value, if_mod_revision: None, return_previous: Previous::Omit };
+            let command = Command::Write { id: None, write };
+            let Resolved::Done(base) = state.resolve(&command, &mut NoBlocks) else { panic!("no table yet") };
+            assert!(state.apply(Index(at), &command, &base).is_ok());
+        }
+        state
+    }
+
+    /// Writes the state as a table. Returns its index and blocks.
+    fn table(state: &mut State, salt: u64, cache_fill: &CacheFill) -> (Rc<TableIndex>, Vec<Block>) {
+        let mut merge = Merge::new(state.freeze(Term(1), Bytes::new()), None, salt);
+        let (mut file, mut blocks) = (Vec::new(), Vec::new());
+        loop {
+            match merge.step(1 << 20).expect("memory alone is merged") {
+                MergeStep::Done => break,
+                MergeStep::Again | MergeStep::Block(_) => {}
+                MergeStep::Output => {
+                    while let Some(chunk) = merge.take_output() {
+                        cache_fill.take(&chunk);
+                        let block = |handle: &BlockHandle| {
+                            Block::decode(*handle, Bytes::copy_from_slice(chunk.block_bytes(handle)))
+                        };
+                        blocks.extend(chunk.blocks.iter().map(|handle| block(handle).expect("just made")));
+                        file.extend_from_slice(chunk.bytes);
+                    }
+                }
+            }
+        }
+        let footer = merge.footer().expect("it is done").clone();
+        let section = |section: &Section| {
+            Bytes::copy_from_slice(&file[section.offset as usize..][..section.padded_length() as usize])
+        };
+        let (index, filter) = (section(&footer.index), section(&footer.filter));
+        (Rc::new(TableIndex::open(footer, &index, &filter).expect("just made")), blocks)
+    }
+
+    fn kept(cache: &SharedCache, blocks: &[Block]) -> Vec<usize> {
+        let cache = cache.borrow();
+        (0..blocks.len()).filter(|at| cache.peek(&blocks[*at].handle()).is_some()).collect()
+    }
+
+    #[test]
+    fn all_blocks_are_cached_while_there_is_room() {
+        let cache = BlockCache::new(1 << 30);
+        let (_, blocks) = table(&mut state(), 1, &CacheFill::new(Rc::clone(&cache), None));
+        assert_eq!(kept(&cache, &blocks).len() as u64, KEYS);
+    }
+
+    #[test]
+    fn in_a_full_cache_blocks_replace_cached_ones() {
+        let nowhere = CacheFill::new(BlockCache::new(0), None);
+        let (below, old) = table(&mut state(), 1, &nowhere);
+        let bytes = old[0].memory_bytes();
+        let cache = BlockCache::new(4 * bytes + bytes / 2);
+        for at in [3, 5, 6, 11] {
+            cache.borrow_mut().insert(ShardId(0), old[at].clone());
+        }
+        let cache_fill = CacheFill::new(Rc::clone(&cache), Some(below));
+        let (_, new) = table(&mut state(), 2, &cache_fill);
+        let now = kept(&cache, &new);
+        assert!(now.iter().all(|at| [3, 5, 6, 11].contains(at)), "{now:?} are kept");
+        assert!(now.len() >= 2, "{now:?} are kept");
+    }
+}

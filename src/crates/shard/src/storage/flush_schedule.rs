@@ -1,0 +1,320 @@
+//! Decides when the changes of a shard are flushed to a run; [`Snapshots`] has the thresholds.
+//!
+//! ```text
+//!   due ─► freeze (no copy) ─► written (see `tables::write`) ─► manifest ─► installed ─► log released
+//!                                └─ failed: retried after a pause, with the same frozen changes
+//! ```
+//!
+//! A core runs one flush at a time, and a node at most as many as it has
+//! [permits](crate::runner_config::Permits) for. [`merges`] decides about the runs and value files that
+//! flushes leave.
+//!
+//! Invariants:
+//! - A state is frozen only at an index that is durable on the local disk.
+//! - Frozen changes stay readable until a table contains them. After a failure, the next attempt starts
+//!   with them.
+
+use std::time::Duration;
+
+use distribkv_base::ids::{Index, ShardId};
+use distribkv_env::{Env, Instant};
+use distribkv_state::engine::RUNS_MAX;
+
+use crate::replica::state_machine::StateMachine;
+use crate::runner_config::Config;
+use crate::runner_config::Snapshots;
+use crate::storage::space::DiskSpace;
+
+/// The pause after a table that could not be written.
+const RETRY_AFTER: Duration = Duration::from_secs(1);
+
+/// The urgency of a due table that continues with frozen changes, and of a requested one. Any other table is
+/// as urgent as its changes are large.
+const CONTINUED: usize = usize::MAX;
+const REQUESTED: usize = usize::MAX - 1;
+
+/// The changes since the last freeze, and the state of the current snapshot.
+pub(crate) struct SnapshotSchedule {
+    /// Bytes of the entries applied since the last freeze.
+    bytes: usize,
+    since: Instant,
+    /// The fraction of the thresholds at which this table is due.
+    share: Share,
+    stage: Stage,
+    rests_until: Instant,
+    /// A table was requested, regardless of the changes.
+    is_requested: bool,
+    /// A peer or a backup waits for a full run that includes this index.
+    wanted_full: Index,
+    /// The table that is being written was requested.
+    is_awaited: bool,
+    /// A table is due, but the applied index is not durable on the local disk yet.
+    waits_for_disk: bool,
+
+    /// The last snapshot failed because the disk was full.
+    found_disk_full: bool,
+}
+
+/// What a new table depends on.
+pub(crate) struct Conditions<'a> {
+    pub(crate) space: &'a DiskSpace,
+    /// The table fits on the disk.
+    pub(crate) fits_disk: bool,
+    /// The applied index is durable on the local disk.
+    pub(crate) is_durable: bool,
+}
+
+/// What happens to the table of a shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    Idle,
+    /// A table is being written.
+    Writing,
+    /// A table of another node is being installed.
+    Installing,
+}
+
+impl SnapshotSchedule {
+    /// Creates the value for a starting replica.
+    pub(crate) fn at_start(config: &Config, shard: ShardId, now: Instant) -> Self {
+        Self { share: Share::of(config, shard), ..Self::new(now) }
+    }
+
+    fn new(now: Instant) -> Self {
+        Self {
+            bytes: 0,
+            since: now,
+            share: Share::WHOLE,
+            stage: Stage::Idle,
+            rests_until: now,
+            is_requested: false,
+            wanted_full: Index(0),
+            is_awaited: false,
+            waits_for_disk: false,
+
+            found_disk_full: false,
+        }
+    }
+
+    /// Records an applied entry of this length.
+    pub(crate) fn add(&mut self, bytes: usize) {
+        self.bytes += bytes;
+    }
+
+    /// The bytes of the entries that were applied since the last freeze.
+    pub(crate) fn changed_bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Whether a table is being written or installed.
+    pub(crate) fn is_busy(&self) -> bool {
+        self.stage != Stage::Idle
+    }
+
+    /// The time since the last freeze.
+    pub(crate) fn age(&self, now: Instant) -> Duration {
+        now.since(self.since)
+    }
+
+    /// Whether the last table could not be written because the disk was full.
+    pub(crate) fn found_disk_full(&self) -> bool {
+        self.found_disk_full
+    }
+
+    /// Whether a due table waits until the applied index is durable on the local disk.
+    pub(crate) fn waits_for_disk(&self) -> bool {
+        self.waits_for_disk
+    }
+
+    /// Requests a table, regardless of the changes.
+    pub(crate) fn request(&mut self) {
+        self.is_requested = true;
+    }
+
+    /// Requests a full run that includes an index, which is applied.
+    pub(crate) fn request_full(&mut self, index: Index) {
+        self.wanted_full = self.wanted_full.max(index);
+    }
+
+    /// Whether a requested full run is still missing, and the runs have all its changes.
+    pub(crate) fn wants_full_merge<E: Env>(&self, machine: &StateMachine<E>) -> bool {
+        let full_end = machine.state().tables().last().map_or(Index(0), |full| full.meta().applied);
+        full_end < self.wanted_full && self.wanted_full <= machine.table_end()
+    }
+
+    /// Returns the urgency of the next table if it is due.
+    pub(crate) fn due<E: Env>(
+        &mut self,
+        machine: &StateMachine<E>,
+        conditions: &Conditions<'_>,
+        settings: &Snapshots,
+        now: Instant,
+    ) -> Option<usize> {
+        let Conditions { space, fits_disk, is_durable } = *conditions;
+        if self.is_busy() || now < self.rests_until {
+            return None;
+        }
+        if !fits_disk {
+            self.waits_for_disk = false;
+            return None;
+        }
+        let state = machine.state();
+        if state.frozen().is_some() {
+            return Some(CONTINUED);
+        }
+        // Deleted data takes disk space until a flush lets a merge see the deletes, although these are short.
+        let stored = state.runs().first().map_or(0, |newest| newest.state_sums().bytes);
+        let deleted = stored.saturating_sub(state.bytes());
+        let bytes =
+            self.bytes.max(state.memtable_bytes()).max(usize::try_from(deleted).unwrap_or(usize::MAX));
+        let table = usize::try_from(machine.table_bytes()).unwrap_or(usize::MAX);
+        let (age, is_requested) =
+            (self.age(now), self.is_requested || self.wanted_full > machine.table_end());
+        let is_due = machine.applied() > machine.table_end()
+            && state.runs().len() < RUNS_MAX
+            && (settings.is_due(bytes, age, table, self.share)
+                || is_requested
+                || space.frees_enough(stored, deleted, age, settings.every));
+        // If the local disk lags, the table waits until the applied index is durable.
+        self.waits_for_disk = is_due && !is_durable;
+        (is_due && is_durable).then_some(if is_requested { REQUESTED } else { bytes })
+    }
+
+    /// Whether the core should finish its current table soon, because this shard waits for one.
+    pub(crate) fn is_urgent(&self, memtable_bytes: usize, settings: &Snapshots) -> bool {
+        let bytes = self.bytes.max(memtable_bytes);
+        self.is_requested || self.is_awaited || bytes >= settings.changes_bytes_max / 4 * 3
+    }
+
+    /// Starts to count the changes of the next table, because the state is frozen now.
+    pub(crate) fn frozen(&mut self, now: Instant) {
+        *self = Self { is_awaited: self.is_requested, wanted_full: self.wanted_full, ..Self::new(now) };
+    }
+
+    /// Begins a flush.
+    pub(crate) fn begin(&mut self) {
+        assert!(!self.is_busy(), "{:?} and a new table at once", self.stage);
+        self.stage = Stage::Writing;
+    }
+
+    /// Handles the installation of the written table.
+    pub(crate) fn succeeded(&mut self) {
+        (self.stage, self.found_disk_full, self.is_awaited) = (Stage::Idle, false, false);
+    }
+
+    /// Handles a failed snapshot.
+    pub(crate) fn failed(&mut self, is_disk_full: bool, now: Instant) {
+        (self.stage, self.found_disk_full) = (Stage::Idle, is_disk_full);
+
+        self.rests_until = now + RETRY_AFTER;
+    }
+
+    /// Whether another node's snapshot is being installed.
+    pub(crate) fn is_installing(&self) -> bool {
+        self.stage == Stage::Installing
+    }
+
+    /// Begins to install another node's table: no own table is written meanwhile.
+    pub(crate) fn begin_install(&mut self) {
+        self.stage = Stage::Installing;
+    }
+
+    /// Ends an installation that failed.
+    pub(crate) fn install_failed(&mut self) {
+        self.stage = Stage::Idle;
+    }
+
+    /// Handles the installation of another node's table.
+    pub(crate) fn installed(&mut self, now: Instant) {
+        *self = Self::new(now);
+    }
+}
+
+/// The fraction of the size and age thresholds at which the first table after a start is due, in units of
+/// 1/65536.
+///
+/// Shards with the same write load would otherwise have their tables due at the same moment, on every node
+/// and in every round, and all their calls would wait. So the first tables are due one after another, in
+/// the second half of the interval, and later tables keep that distance. Multiples of the golden ratio are
+/// evenly distributed for any number of shards (Knuth, The Art of Computer Programming, volume 3, 6.4,
+/// theorem S).
+#[derive(Clone, Copy, Debug)]
+struct Share(u32);
+
+impl Share {
+    const WHOLE: Self = Self(1 << 16);
+
+    /// The fraction for a shard on this node.
+    fn of(config: &Config, shard: ShardId) -> Self {
+        let (nodes, node) = (config.layout.nodes, config.node());
+        Self::of_place(shard.0.wrapping_mul(nodes).wrapping_add(node.0))
+    }
+
+    fn of_place(place: u32) -> Self {
+        const GOLDEN: u32 = 0x9E37_79B9;
+        Self(Self::WHOLE.0 - (place.wrapping_mul(GOLDEN) >> 17))
+    }
+
+    fn of_bytes(self, bytes: usize) -> usize {
+        usize::try_from((bytes as u128 * u128::from(self.0)) >> 16)
+            .expect("a share is no more than the whole")
+    }
+
+    fn of_time(self, time: Duration) -> Duration {
+        time * self.0 / Self::WHOLE.0
+    }
+}
+
+impl Snapshots {
+    /// Whether changes of this size and age are due to be merged with a table of `table_bytes`.
+    fn is_due(&self, changes: usize, age: Duration, table_bytes: usize, share: Share) -> bool {
+        let enough = (table_bytes / 2).clamp(self.changes_bytes_min, self.changes_bytes_max);
+        let is_large = changes >= share.of_bytes(enough);
+        let is_old = age >= share.of_time(self.every) && changes >= table_bytes / 8;
+        is_large || is_old || age >= self.every * 16
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn due_depends_on_changes_table_and_age() {
+        let settings = Snapshots::default();
+        let (new, old) = (Duration::ZERO, settings.every);
+        let mib = 1 << 20;
+        for (changes, age, table, is_due) in [
+            (mib, new, 0, false),
+            (4 * mib, new, 0, true),
+            (4 * mib, new, 40 * mib, false),
+            (20 * mib, new, 40 * mib, true),
+            (32 * mib, new, 4096 * mib, true),
+            (mib, old, 4 * mib, true),
+            (mib, old, 40 * mib, false),
+            (1, old * 16, 40 * mib, true),
+        ] {
+            let found = settings.is_due(changes, age, table, Share::WHOLE);
+            assert_eq!(found, is_due, "{changes} bytes after {age:?} over {table}");
+        }
+        let half = Share(1 << 15);
+        assert!(settings.is_due(2 * mib, new, 0, half) && !settings.is_due(2 * mib - 1, new, 0, half));
+        assert!(settings.is_due(mib, old / 2, 4 * mib, half));
+    }
+
+    #[test]
+    fn the_first_tables_of_shards_and_nodes_are_due_one_after_another() {
+        for count in [3, 8, 24, 64 * 3, 512 * 5] {
+            let mut shares: Vec<u32> = (0..count).map(|place| Share::of_place(place).0).collect();
+            shares.sort_unstable();
+            assert!(
+                shares[0] > Share::WHOLE.0 / 2 && shares[shares.len() - 1] == Share::WHOLE.0,
+                "{shares:?}"
+            );
+            let even = Share::WHOLE.0 / 2 / count;
+            let gaps = shares.windows(2).map(|pair| pair[1] - pair[0]);
+            let (least, most) = gaps.fold((u32::MAX, 0), |(l, m), gap| (l.min(gap), m.max(gap)));
+            assert!(least >= even / 3 && most <= even * 3, "{count}: {least} to {most}, {even} were even");
+        }
+    }
+}

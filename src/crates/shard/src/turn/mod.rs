@@ -1,0 +1,71 @@
+//! A turn of the runner, as its replicas see it: the context that they get, and the work that they leave.
+
+pub(crate) mod end;
+
+use distribkv_base::ids::{Index, NodeId, ShardId};
+use distribkv_env::Instant;
+use distribkv_env::stages::Stages;
+use distribkv_raft as raft;
+use distribkv_state::engine::table::BlockHandle;
+
+use crate::calls::directory::LeaderUpdate;
+use crate::event::{BlocksFor, Notice, ReadPurpose};
+use crate::route::parcel::Parcel;
+use crate::runner_config::Config;
+use crate::turn::end::RunEnd;
+
+/// The work that a replica leaves to its runner.
+#[derive(Default)]
+pub(crate) struct Output {
+    /// Parcels with their destinations.
+    pub(crate) parcels: Vec<(NodeId, Parcel)>,
+    /// Entries to read from the log.
+    pub(crate) reads: Vec<LogRead>,
+    /// Blocks to read from tables.
+    pub(crate) loads: Vec<BlockLoad>,
+    /// Changes of leadership.
+    pub(crate) news: Vec<LeaderUpdate>,
+    /// Other reports to all cores. They are delivered after the changes of leadership.
+    pub(crate) notices: Vec<Notice>,
+    /// Tables that leaders offer.
+    pub(crate) offers: Vec<(ShardId, raft::SnapshotOffer)>,
+    /// Whether a replica delays entries or calls, and has to be driven again soon.
+    pub(crate) is_held_back: bool,
+    /// The reason to end the process.
+    pub(crate) end: Option<RunEnd>,
+}
+
+/// Entries to read from the log.
+pub(crate) struct LogRead {
+    pub(crate) shard: ShardId,
+    pub(crate) purpose: ReadPurpose,
+    pub(crate) first: Index,
+    pub(crate) last: Index,
+    pub(crate) bytes_max: usize,
+}
+
+/// Blocks to read from a shard's table.
+pub(crate) struct BlockLoad {
+    pub(crate) shard: ShardId,
+    pub(crate) waiter: BlocksFor,
+    pub(crate) handles: Vec<BlockHandle>,
+    /// The view whose files have them. `None`: the current files.
+    pub(crate) view: Option<distribkv_base::ids::Revision>,
+}
+
+/// The context that a turn passes to its replicas.
+pub(crate) struct Turn<'a> {
+    pub(crate) config: &'a Config,
+    pub(crate) now: Instant,
+    pub(crate) random: u64,
+    pub(crate) out: &'a mut Output,
+    /// Measures stages; `None`: nothing is measured.
+    pub(crate) watch: Option<Watch<'a>>,
+}
+
+/// The stages of a core, with the clock that measures them. Decisions never depend on this clock.
+#[derive(Clone, Copy)]
+pub(crate) struct Watch<'a> {
+    pub(crate) stages: &'a Stages,
+    pub(crate) clock: &'a dyn Fn() -> Instant,
+}
