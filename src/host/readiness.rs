@@ -152,7 +152,7 @@ fn unready_reasons<E: Env>(node: &NodeCore<E>, service: &AdmissionService<E>) ->
         ));
     }
     let leaderless = runner.required_groups().filter(|id| !runner.known(*id).is_serving);
-    let leaderless: Vec<_> = leaderless.map(|id| GroupKind::of(id, shards)).collect();
+    let leaderless: Vec<_> = leaderless.flat_map(|id| GroupKind::find(id, shards)).collect();
     let without_leader = leaderless.iter().filter(|group| **group == GroupKind::Hashed).count();
     if without_leader > 0 {
         reasons.push(format!("no leader of {without_leader} of {shards} shards"));

@@ -19,7 +19,7 @@ use distribkv_env::stages::Stages;
 use distribkv_env::{Env, Instant};
 use distribkv_shard::members::{Catalog, Member};
 use distribkv_shard::route::call::{Answered, Failure, Request};
-use distribkv_shard::route::place::{GroupKind, etcd_group};
+use distribkv_shard::route::place::etcd_group;
 use distribkv_shard::{
     self as shard, Answering, BackupFacts, LaneStatus, ReplicaStatus, Runner, SnapshotAnswer, TableFailure,
     Wanted,
@@ -209,7 +209,7 @@ impl<E: Env> Store for NodeStore<E> {
         stages.sort_by_key(|(core, _)| *core);
         replicas.sort_by_key(|replica| replica.shard);
         lanes.sort_by_key(|lane| lane.lane);
-        let is_hashed = |it: &ReplicaStatus| GroupKind::of(it.shard, self.facts.shards) == GroupKind::Hashed;
+        let is_hashed = |it: &ReplicaStatus| it.shard.0 < self.facts.shards;
         let groups = replicas.split_off(replicas.partition_point(is_hashed));
         Status {
             version: env!("CARGO_PKG_VERSION").to_owned(),

@@ -17,8 +17,7 @@
 
 mod keyspace;
 
-use std::fmt;
-use std::io;
+use std::{fmt, io};
 
 use bytes::Bytes;
 use distribkv_base::ids::{LaneId, ShardId};
@@ -31,7 +30,7 @@ use distribkv_log::metadata::manifest::{Manifest, SegmentMeta, TableRef, table_n
 use distribkv_log::metadata::mirrored_file::MirroredKind;
 use distribkv_log::recovery::scan::NoBatch;
 use distribkv_raft::{Membership, Standing};
-use distribkv_shard::route::place::GroupKind;
+use distribkv_shard::route::place::{GroupKind, UnknownGroup};
 use distribkv_state::engine::table::{EntryRef, Footer, Row, RowValue, TableIndex};
 use distribkv_state::engine::values::handle_of;
 use distribkv_state::kv::{Command, Write};
@@ -195,7 +194,7 @@ impl<F: Files> Dump<'_, F> {
     /// Passes a fact to the sink. A fact about an additional group ends with the name of the group.
     fn emit(&mut self, fact: Fact) -> io::Result<()> {
         let group = fact.fields.iter().find_map(|field| match field {
-            ("shard", Field::Number(id)) => Some(self.kind_of(ShardId(u32::try_from(*id).ok()?))),
+            ("shard", Field::Number(id)) => self.kind_of(ShardId(u32::try_from(*id).ok()?)).ok(),
             _ => None,
         });
         (self.sink)(match group {
@@ -212,15 +211,15 @@ impl<F: Files> Dump<'_, F> {
         self.selection.shard.is_none_or(|wanted| wanted == shard)
     }
 
-    fn kind_of(&self, shard: ShardId) -> GroupKind {
-        self.shards.map_or(GroupKind::Hashed, |shards| GroupKind::of(shard, shards))
+    fn kind_of(&self, shard: ShardId) -> Result<GroupKind, UnknownGroup> {
+        self.shards.map_or(Ok(GroupKind::Hashed), |shards| GroupKind::find(shard, shards))
     }
 
     fn style(&self, shard: ShardId) -> Style {
         let group = self.kind_of(shard);
         Style {
-            is_etcd: group == GroupKind::Etcd,
-            values: self.selection.values && group != GroupKind::System,
+            is_etcd: group == Ok(GroupKind::Etcd),
+            values: self.selection.values && matches!(group, Ok(GroupKind::Hashed | GroupKind::Etcd)),
         }
     }
 

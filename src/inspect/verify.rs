@@ -212,11 +212,7 @@ fn shards_of(identity: Option<&Identity>, lane: LaneId) -> Vec<ShardId> {
     let Some(identity) = identity else { return Vec::new() };
     let &Identity { nodes, shards, lanes, .. } = identity;
     let groups = Layout::new(nodes, shards, lanes, 1).groups_in(lane);
-    groups
-        .filter(|group| {
-            GroupKind::of(*group, shards) == GroupKind::Hashed || identity.has_additional_groups()
-        })
-        .collect()
+    groups.filter(|group| group.0 < shards || identity.has_additional_groups()).collect()
 }
 
 fn missing_lane(dir: &str, identity: Option<&Identity>, report: &mut Report) {
@@ -273,7 +269,9 @@ fn check_tables(
 ) {
     for (shard, named) in &manifest.tables {
         let file = join(dir, &table_name(*shard, named.generation));
-        let kind = identity.map(|identity| GroupKind::of(*shard, identity.shards).machine());
+        let kind = identity
+            .and_then(|identity| GroupKind::find(*shard, identity.shards).ok())
+            .map(GroupKind::machine);
         report.counts.keys +=
             check_snapshot(files, dir, (*shard, kind), &manifest.snapshot(*shard), &mut report.findings);
         if manifest.doubted.contains(shard) {

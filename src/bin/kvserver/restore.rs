@@ -211,7 +211,8 @@ pub fn print_report(report: &DirectoryReport, settings: &Settings) {
         }
     }
     for group in groups {
-        let (id, name) = (u64::from(group.shard.0), GroupKind::of(group.shard, shards.len() as u32));
+        let id = u64::from(group.shard.0);
+        let name = GroupKind::find(group.shard, shards.len() as u32).map_or("unknown", GroupKind::name);
         let text = format!("kvserver restore: {name} group: {group}");
         out.last_line(Event::info("group_restored", &text).with("shard", id));
         for loss in &group.losses {

@@ -57,8 +57,8 @@ impl<'a, F: BackupFile> OpenPart<'a, F> {
         let damaged = |source| RestoreError::Table { shard, source };
         let open_values = |(index, trailer)| ValueTable::open(index, &trailer).map(Rc::new).map_err(damaged);
         let values = tables.drain(named.runs.len()..).map(open_values).collect::<Result<_, _>>()?;
-        let mut state =
-            State::new(GroupKind::of(shard, shards).machine(), kv::Config::new(shard, kv::Limits::DEFAULT));
+        let kind = GroupKind::find(shard, shards).expect("the reader checks the order of the parts");
+        let mut state = State::new(kind.machine(), kv::Config::new(shard, kv::Limits::DEFAULT));
         for (index, trailer) in tables.into_iter().rev() {
             state = state.with_run(index, &trailer).map_err(damaged)?;
         }

@@ -126,7 +126,13 @@ impl Survivor {
         self.damages.extend(lane.damages.iter().map(ToString::to_string));
         for (shard, log) in logs {
             let mut source = ShardSource { lane: Some(Rc::clone(&lane)), log, ..ShardSource::default() };
-            let kind = GroupKind::of(shard, self.identity.shards).machine();
+            let kind = match GroupKind::find(shard, self.identity.shards) {
+                Ok(kind) => kind.machine(),
+                Err(unknown) => {
+                    self.damages.push(format!("a log has entries, but {unknown}"));
+                    continue;
+                }
+            };
             if let Some(named) = lane.manifest.tables.get(&shard)
                 && let Err(damage) = source.check_tables(env, &lane, kind, shard).await
             {

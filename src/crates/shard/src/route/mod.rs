@@ -1,6 +1,6 @@
 //! Request routing: the mapping from shards to cores, and the messages between cores and nodes.
 //!
-//! - [`place`] maps shards to the lanes and cores of a node.
+//! - [`place`] maps shards to the lanes and cores of a node. [`groups`] lists all Raft groups.
 //! - [`call`] defines the requests that an edge sends to a shard, and their answers.
 //!   [`etcd`] defines those of the etcd keyspace.
 //! - [`parcel`] wraps them, and Raft messages, for the way between cores and nodes. [`codec`] is the wire
@@ -12,6 +12,7 @@
 //! meaning of outcomes are up to the runner.
 
 pub mod place;
+pub mod groups;
 pub mod call;
 pub mod etcd;
 #[doc(hidden)]

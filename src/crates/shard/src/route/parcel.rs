@@ -241,6 +241,21 @@ impl Reply {
 }
 
 impl Parcel {
+    /// The group that it is about.
+    pub(crate) fn group(&self) -> Option<ShardId> {
+        match self {
+            Self::Raft { shard, .. }
+            | Self::Call(Call { shard, .. })
+            | Self::TableAsk(TableAsk { shard, .. })
+            | Self::TablePart(TablePart { shard, .. })
+            | Self::Digests(DigestReport { shard, .. })
+            | Self::Rebuild(Rebuild { shard, .. })
+            | Self::LeaseTimes(LeaseTimes { shard, .. })
+            | Self::ApplyLag(ApplyLag { shard, .. }) => Some(*shard),
+            Self::Reply(_) | Self::Report(_) | Self::Members(_) => None,
+        }
+    }
+
     /// The first minor version of the link protocol that knows this parcel.
     #[must_use]
     pub fn minor_version(&self) -> u16 {

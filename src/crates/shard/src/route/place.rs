@@ -1,9 +1,5 @@
 //! The placement of shards: their lane, their core, and their preferred leader.
 //!
-//! A cluster has its hashed shards and two *additional groups*, whose ids follow theirs: the etcd keyspace
-//! and the system group. They own no slots. Below the edge they are shards like any other, except that
-//! each replica knows its [`GroupKind`].
-//!
 //! Invariants:
 //! - The lane of a shard is fixed when the data directory is created, and stored in its identity. Shards
 //!   never move to another lane.
@@ -36,16 +32,25 @@ pub enum GroupKind {
     System,
 }
 
+/// An id that no group of the cluster has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the cluster has no shard {0}")]
+pub struct UnknownGroup(pub ShardId);
+
 impl GroupKind {
-    /// The kind of a group in a cluster with this number of hashed shards. Code that has a replica asks the
-    /// replica instead.
-    #[must_use]
-    pub fn of(group: ShardId, shards: u32) -> Self {
+    /// The kind of a group that every cluster with this number of hashed shards has.
+    pub fn find(group: ShardId, shards: u32) -> Result<Self, UnknownGroup> {
         match group.0.checked_sub(shards) {
-            None => Self::Hashed,
-            Some(0) => Self::Etcd,
-            Some(_) => Self::System,
+            None => Ok(Self::Hashed),
+            Some(0) => Ok(Self::Etcd),
+            Some(1) => Ok(Self::System),
+            Some(_) => Err(UnknownGroup(group)),
         }
+    }
+
+    #[deprecated(note = "use `find`, which refuses an unknown id")]
+    pub fn of(group: ShardId, shards: u32) -> Self {
+        Self::find(group, shards).unwrap_or(Self::System)
     }
 
     /// The state machine that the group runs.
@@ -95,7 +100,7 @@ pub fn additional_groups(shards: u32) -> [ShardId; 2] {
 /// Explains the id of an additional group to operators, for a message that has only this id.
 #[must_use]
 pub fn legend(group: ShardId, shards: u32) -> Option<String> {
-    match GroupKind::of(group, shards) {
+    match GroupKind::find(group, shards).ok()? {
         GroupKind::Hashed => None,
         GroupKind::Etcd => Some(format!("shard {group} is the etcd keyspace")),
         GroupKind::System => Some(format!("shard {group} is the system group")),
@@ -133,10 +138,10 @@ impl Layout {
         system_group(self.shards).0 + 1
     }
 
-    /// The kind of a group.
+    /// The kind of one of its [groups](Self::groups). Panics for any other id, as [`Self::lane_of`] does.
     #[must_use]
     pub fn kind_of(&self, group: ShardId) -> GroupKind {
-        GroupKind::of(group, self.shards)
+        GroupKind::find(group, self.shards).unwrap_or_else(|error| panic!("{error}"))
     }
 
     /// The groups whose log is in a lane, in order.

@@ -29,10 +29,9 @@
 //! are never modified. It is independent of the consumer of its output.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::fmt;
-use std::io;
 use std::rc::Rc;
 use std::time::Duration;
+use std::{fmt, io};
 
 use bytes::Bytes;
 use distribkv_base::ids::{ClusterId, Index, Revision, ShardId};
@@ -45,13 +44,10 @@ use distribkv_state::mvcc;
 
 use crate::route::call::{Answered, Body, Consistency, Failure, Request};
 use crate::route::etcd::{self, After, Question};
-use crate::route::place::{GroupKind, etcd_group, system_group};
+use crate::route::place::{etcd_group, system_group};
 use crate::runner::Runner;
+use crate::storage::files::{OpenSnapshot, OpenTable, TableReadError};
 use crate::storage::snapshot_requests::{SnapshotAnswer, TablePlace, Wanted, WriteFault};
-
-use crate::storage::files::OpenSnapshot;
-use crate::storage::files::OpenTable;
-use crate::storage::files::TableReadError;
 use crate::storage::transfer::listing;
 use crate::storage::transfer::server::TableServer;
 
@@ -201,7 +197,7 @@ impl<E: Env> Backup<E> {
             }
             Stage::Shard(writer, shard) if shard.0 == self.header.parts() => Ok(Some(writer.finish().into())),
             Stage::Shard(writer, shard) => {
-                let kind = GroupKind::of(shard, self.header.shards).machine();
+                let kind = self.runner.config().layout.kind_of(shard).machine();
                 let wanted = match kind {
                     Kind::Kv => Wanted::Revision(self.revision_of(shard).await?),
                     Kind::Mvcc => Wanted::Index(self.read_index(shard).await?),

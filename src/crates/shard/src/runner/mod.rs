@@ -45,10 +45,10 @@ use crate::event::{Event, MeshItem, ReadPurpose};
 use crate::replica::Replica;
 use crate::replica::start::{ReplicaStart, Unreadable};
 use crate::route::call::{Failure, FailureKind, Request};
+use crate::route::groups::Groups;
 use crate::route::parcel::{Call, Parcel};
 use crate::route::window::Windows;
-use crate::runner_config::Config;
-use crate::runner_config::Permit;
+use crate::runner_config::{Config, Permit};
 use crate::status::{CoreStages, CoreStatus};
 use crate::storage::files::cache::{BlockCache, SharedCache};
 use crate::storage::files::pace::Pace;
@@ -162,7 +162,7 @@ impl<E: Env> Runner<E> {
         let stages = Stages::default();
         let mut inner = Inner {
             shards: Shards::new(Rc::clone(&config), lanes, replicas),
-            routes: Routes::new(Rc::clone(&config)),
+            routes: Routes::new(Rc::clone(&config), Groups::of(&config.layout)),
             windows: Windows::default(),
             offers: members::Offers::default(),
             clock: Clock::new(now, &config.times),

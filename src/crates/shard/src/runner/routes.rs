@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 
-use distribkv_base::ids::{CoreId, NodeId};
+use distribkv_base::ids::{CoreId, NodeId, ShardId};
 use distribkv_env::Instant;
 
 use crate::calls::directory::{Directory, LeaderUpdate};
@@ -17,6 +17,7 @@ use crate::calls::{Calls, Moment, Sending};
 use crate::event::{Event, MeshItem, Notice};
 use crate::members::Catalog;
 use crate::route::call::{Failure, FailureKind};
+use crate::route::groups::Groups;
 use crate::route::outbox::Outbox;
 use crate::route::parcel::{Call, Parcel, Reply};
 use crate::runner_config::Config;
@@ -31,6 +32,7 @@ const MESH_ITEMS_MAX: usize = 64 << 10;
 /// The queues of a core, and the calls that its edge has in flight.
 pub(super) struct Routes {
     config: Rc<Config>,
+    groups: Groups,
     calls: Calls,
     directory: Directory,
     inbox: VecDeque<Event>,
@@ -46,10 +48,11 @@ pub(super) struct Routes {
 }
 
 impl Routes {
-    pub(super) fn new(config: Rc<Config>) -> Self {
+    pub(super) fn new(config: Rc<Config>, groups: Groups) -> Self {
         Self {
             calls: Calls::new(Rc::clone(&config)),
-            directory: Directory::new(config.layout.groups()),
+            directory: Directory::new(groups.ids().last().map_or(0, |last| last.0 + 1)),
+            groups,
             inbox: VecDeque::new(),
             inbox_since: None,
             links: Outbox::new(config.limits.outbox_bytes_max),
@@ -59,6 +62,11 @@ impl Routes {
             parcels: Vec::new(),
             config,
         }
+    }
+
+    /// The core of a group's replica. Parcels for an unknown group stay on this core, which drops them.
+    pub(super) fn core_of(&self, id: ShardId) -> CoreId {
+        self.groups.get(id).map_or(self.config.core(), |group| self.config.layout.core_of_lane(group.lane))
     }
 
     pub(super) fn calls(&self) -> &Calls {
@@ -258,7 +266,7 @@ impl Routes {
     /// Routes calls: into the inbox if the replica is on this core, otherwise to its core or node.
     fn route_calls(&mut self, sendings: &mut Vec<Sending>) {
         for (node, call) in sendings.drain(..) {
-            let core = self.config.layout.core_of(call.shard);
+            let core = self.core_of(call.shard);
             if node != self.config.node() {
                 if let Err(Parcel::Call(call)) = self.links.push(node, Parcel::Call(call)) {
                     self.refuse_overload(&call);
@@ -298,30 +306,14 @@ impl Routes {
 
     /// The core of this node that handles a parcel.
     fn core_for(&self, parcel: &Parcel) -> CoreId {
-        let layout = &self.config.layout;
         let own = self.config.core();
-        match parcel {
-            Parcel::Raft { shard, .. } if shard.0 < layout.groups() => layout.core_of(*shard),
-            Parcel::Call(call) if call.shard.0 < layout.groups() => layout.core_of(call.shard),
-            Parcel::Reply(reply) if reply.id.core.0 < layout.cores => reply.id.core,
-            Parcel::TableAsk(ask) if ask.shard.0 < layout.groups() => layout.core_of(ask.shard),
-            Parcel::TablePart(part) if part.core.0 < layout.cores => part.core,
-            Parcel::Digests(message) if message.shard.0 < layout.groups() => layout.core_of(message.shard),
-            Parcel::Rebuild(message) if message.shard.0 < layout.groups() => layout.core_of(message.shard),
-            Parcel::ApplyLag(lag) if lag.shard.0 < layout.groups() => layout.core_of(lag.shard),
-            Parcel::LeaseTimes(times) if times.shard.0 < layout.groups() => layout.core_of(times.shard),
+        let core = match parcel {
+            Parcel::Reply(reply) => reply.id.core,
+            Parcel::TablePart(part) => part.core,
             Parcel::Members(_) => CoreId(0),
-            Parcel::Raft { .. }
-            | Parcel::LeaseTimes(_)
-            | Parcel::ApplyLag(_)
-            | Parcel::Call(_)
-            | Parcel::Reply(_)
-            | Parcel::TableAsk(_)
-            | Parcel::TablePart(_)
-            | Parcel::Digests(_)
-            | Parcel::Report(_)
-            | Parcel::Rebuild(_) => own,
-        }
+            other => other.group().map_or(own, |group| self.core_of(group)),
+        };
+        if core.0 < self.config.layout.cores { core } else { own }
     }
 
     pub(super) fn push_mesh(&mut self, core: CoreId, item: MeshItem) {

@@ -6,7 +6,6 @@ use distribkv_env::Env;
 use super::Runner;
 use crate::feature::Feature;
 use crate::route::parcel::Parcel;
-use crate::route::place::GroupKind;
 
 impl<E: Env> Runner<E> {
     /// Records whether an admitted peer has the additional groups. Returns whether this changes anything.
@@ -81,17 +80,6 @@ impl<E: Env> Runner<E> {
     /// Whether a parcel is for an additional group. A node without these groups may not be able to decode it.
     #[must_use]
     pub fn is_for_additional_group(&self, parcel: &Parcel) -> bool {
-        let shard = match parcel {
-            Parcel::Raft { shard, .. } => *shard,
-            Parcel::Call(call) => call.shard,
-            Parcel::TableAsk(ask) => ask.shard,
-            Parcel::TablePart(part) => part.shard,
-            Parcel::Digests(report) => report.shard,
-            Parcel::Rebuild(request) => request.shard,
-            Parcel::LeaseTimes(times) => times.shard,
-            Parcel::ApplyLag(lag) => lag.shard,
-            Parcel::Reply(_) | Parcel::Report(_) | Parcel::Members(_) => return false,
-        };
-        self.inner.borrow().config.layout.kind_of(shard) != GroupKind::Hashed
+        parcel.group().is_some_and(|group| group.0 >= self.inner.borrow().config.layout.shards)
     }
 }
