@@ -1,9 +1,10 @@
 //! The state machine of any Raft group: [`kv`] for hashed shards and the system group, [`mvcc`] for the
 //! etcd keyspace.
 //!
-//! [`State`] has the operations that tables, repair and digests need, so that code is the same for both. It
-//! is an enum and not a type parameter, because one core drives replicas of both kinds in one collection.
+//! [`Machine`] has the operations that storage, repair and digests need, so that their code is the same for
+//! both. [`State`] owns a state of either kind, for code that opens files.
 
+use std::ops::Range;
 use std::rc::Rc;
 
 use bytes::Bytes;
@@ -51,7 +52,164 @@ macro_rules! either {
     };
 }
 
+/// Passes the methods that both states have to another macro.
+macro_rules! shared_methods {
+    ($expand:ident) => {
+        $expand! {
+            /// Applies an entry without a command.
+            fn apply_noop(self: &mut Self, index: Index);
+            /// Freezes the changes for a full run.
+            fn freeze(self: &mut Self, applied_term: Term, membership: Bytes) -> Frozen;
+            /// Replaces the runs of [`Self::freeze_runs`] by the table that was merged from them.
+            fn install_merged(self: &mut Self, frozen: &Frozen, table: TableIndex);
+            /// The values that were replaced since the last call, and are unlikely to be read again.
+            fn take_released(self: &mut Self) -> std::vec::Drain<'_, BlockHandle>;
+            /// The runs, newest first. The last one is full.
+            fn runs(self: &Self) -> &[Rc<Run>];
+            /// The frozen state that no table contains yet.
+            fn frozen(self: &Self) -> Option<&Frozen>;
+            /// Replaces the frozen state by the table that contains it.
+            fn install_table(self: &mut Self, table: TableIndex) -> Retired;
+            /// The newest run.
+            fn table(self: &Self) -> Option<&Rc<TableIndex>>;
+            /// The approximate memory use of the changes since the last freeze.
+            fn memtable_bytes(self: &Self) -> usize;
+            /// The approximate memory use of the frozen changes.
+            fn frozen_bytes(self: &Self) -> usize;
+            /// The hash that replicas compare.
+            fn digest(self: &Self) -> u64;
+            /// The counter of changes.
+            fn revision(self: &Self) -> Revision;
+            /// The last applied entry, or 0.
+            fn applied(self: &Self) -> Index;
+            /// The number of live keys.
+            fn keys(self: &Self) -> u64;
+            /// The size of the data that a full merge would keep.
+            fn bytes(self: &Self) -> u64;
+            /// Corrupts the state, like a memory fault. For tests.
+            #[cfg(debug_assertions)]
+            fn corrupt(self: &mut Self);
+        }
+    };
+}
+
+/// Declares methods of [`Machine`].
+macro_rules! declare {
+    ($($method:tt)*) => { $($method)* };
+}
+
+/// Implements methods of [`Machine`] by the state's own.
+macro_rules! forward {
+    ($($(#[$meta:meta])* fn $name:ident(self: $this:ty $(, $arg:ident: $of:ty)*) $(-> $out:ty)?;)*) => {
+        $($(#[$meta])* #[inline] fn $name(self: $this $(, $arg: $of)*) $(-> $out)? {
+            Self::$name(self $(, $arg)*)
+        })*
+    };
+}
+
+/// Defines methods of [`State`].
+macro_rules! dispatch {
+    ($($(#[$meta:meta])* fn $name:ident(self: $this:ty $(, $arg:ident: $of:ty)*) $(-> $out:ty)?;)*) => {
+        $($(#[$meta])* pub fn $name(self: $this $(, $arg: $of)*) $(-> $out)? {
+            either!(self, state => state.$name($($arg),*))
+        })*
+    };
+}
+
+/// The state of a group, without its commands and queries. The defaults describe a state without history.
+pub trait Machine {
+    shared_methods!(declare);
+
+    /// See [`State::freeze_flush`].
+    fn freeze_flush(&mut self, applied_term: Term, membership: Bytes) -> Frozen;
+
+    /// See [`State::freeze_runs`].
+    fn freeze_runs(&self, inputs: Range<usize>, trailer: &Bytes) -> Result<Frozen, TableError>;
+
+    /// Whether a page of a run's mapped index is lost. No result that was found meanwhile may be used.
+    fn is_index_lost(&self) -> bool {
+        self.runs().iter().any(|run| run.index().is_lost())
+    }
+
+    /// See [`State::is_applying`].
+    fn is_applying(&self) -> bool {
+        false
+    }
+
+    /// The number of entries that a full merge would keep.
+    fn entries(&self) -> u64 {
+        self.keys()
+    }
+
+    /// See [`State::complete_marks`].
+    fn complete_marks(&self, _marks: &mut Marks) {}
+
+    /// The size of the event window, and that of all events since the start.
+    fn window_bytes(&self) -> (usize, u64) {
+        (0, 0)
+    }
+
+    fn resize_window(&mut self, _bytes_max: usize) {}
+
+    /// The ids of the views, oldest first, and whether a reader pins each.
+    fn views(&self) -> Vec<(Revision, bool)> {
+        Vec::new()
+    }
+
+    /// The memory that only views keep.
+    fn view_bytes(&self) -> usize {
+        0
+    }
+
+    fn release_view(&mut self, _view: Revision) -> Retired {
+        Retired::default()
+    }
+}
+
+impl Machine for kv::State {
+    shared_methods!(forward);
+
+    fn freeze_flush(&mut self, applied_term: Term, membership: Bytes) -> Frozen {
+        self.freeze_with(0, applied_term, membership)
+    }
+
+    fn freeze_runs(&self, inputs: Range<usize>, trailer: &Bytes) -> Result<Frozen, TableError> {
+        self.freeze_runs(&self.runs()[inputs.start..], inputs.len(), trailer)
+    }
+}
+
+impl Machine for mvcc::State {
+    shared_methods!(forward);
+
+    fn freeze_flush(&mut self, applied_term: Term, membership: Bytes) -> Frozen {
+        self.freeze_with(0, applied_term, membership)
+    }
+
+    fn freeze_runs(&self, inputs: Range<usize>, trailer: &Bytes) -> Result<Frozen, TableError> {
+        self.freeze_runs(&self.runs()[inputs.start..], inputs.len(), trailer)
+    }
+
+    fn complete_marks(&self, marks: &mut Marks) {
+        self.mark_window(marks);
+    }
+
+    fn views(&self) -> Vec<(Revision, bool)> {
+        self.views().collect()
+    }
+
+    forward! {
+        fn is_applying(self: &Self) -> bool;
+        fn entries(self: &Self) -> u64;
+        fn window_bytes(self: &Self) -> (usize, u64);
+        fn resize_window(self: &mut Self, bytes_max: usize);
+        fn view_bytes(self: &Self) -> usize;
+        fn release_view(self: &mut Self, view: Revision) -> Retired;
+    }
+}
+
 impl State {
+    shared_methods!(dispatch);
+
     /// The empty state of a new group.
     #[must_use]
     pub fn new(kind: Kind, config: kv::Config) -> Self {
@@ -104,24 +262,14 @@ impl State {
         matches!(self, Self::Mvcc(state) if state.is_applying())
     }
 
-    /// Applies an entry without a command.
-    pub fn apply_noop(&mut self, index: Index) {
-        either!(self, state => state.apply_noop(index));
-    }
-
-    /// Freezes the changes for a full run.
-    pub fn freeze(&mut self, applied_term: Term, membership: Bytes) -> Frozen {
-        either!(self, state => state.freeze(applied_term, membership))
-    }
-
     /// Freezes the changes for a run above the present ones.
     pub fn freeze_flush(&mut self, applied_term: Term, membership: Bytes) -> Frozen {
-        either!(self, state => state.freeze_with(0, applied_term, membership))
+        either!(self, state => state.freeze_flush( applied_term, membership))
     }
 
     /// The input of a merge of some runs, by their positions in [`Self::runs`]. `trailer` has the pages of
     /// the newest one's trailer.
-    pub fn freeze_runs(&self, inputs: std::ops::Range<usize>, trailer: &Bytes) -> Result<Frozen, TableError> {
+    pub fn freeze_runs(&self, inputs: Range<usize>, trailer: &Bytes) -> Result<Frozen, TableError> {
         either!(self, state => state.freeze_runs(&state.runs()[inputs.start..], inputs.len(), trailer))
     }
 
@@ -134,44 +282,11 @@ impl State {
         }
     }
 
-    /// Replaces the runs of [`Self::freeze_runs`] by the table that was merged from them.
-    pub fn install_merged(&mut self, frozen: &Frozen, table: TableIndex) {
-        either!(self, state => state.install_merged(frozen, table));
-    }
-
     /// Adds the values that only memory refers to, after a full merge has marked those of its run.
     pub fn complete_marks(&self, marks: &mut Marks) {
         if let Self::Mvcc(state) = self {
             state.mark_window(marks);
         }
-    }
-
-    /// The values that were replaced since the last call, and are unlikely to be read again.
-    pub fn take_released(&mut self) -> std::vec::Drain<'_, BlockHandle> {
-        either!(self, state => state.take_released())
-    }
-
-    /// The runs, newest first. The last one is full.
-    #[must_use]
-    pub fn runs(&self) -> &[Rc<Run>] {
-        either!(self, state => state.runs())
-    }
-
-    /// The frozen state that no table contains yet.
-    #[must_use]
-    pub fn frozen(&self) -> Option<&Frozen> {
-        either!(self, state => state.frozen())
-    }
-
-    /// Replaces the frozen state by the table that contains it.
-    pub fn install_table(&mut self, table: TableIndex) -> Retired {
-        either!(self, state => state.install_table(table))
-    }
-
-    /// The newest run.
-    #[must_use]
-    pub fn table(&self) -> Option<&Rc<TableIndex>> {
-        either!(self, state => state.table())
     }
 
     /// The full run, if there are newer ones.
@@ -188,53 +303,5 @@ impl State {
     /// Consumes a state that another one replaces.
     pub fn retire(self) -> Retired {
         either!(self, state => state.retire())
-    }
-
-    /// The approximate memory use of the changes since the last freeze.
-    #[must_use]
-    pub fn memtable_bytes(&self) -> usize {
-        either!(self, state => state.memtable_bytes())
-    }
-
-    /// The approximate memory use of the frozen changes.
-    #[must_use]
-    pub fn frozen_bytes(&self) -> usize {
-        either!(self, state => state.frozen_bytes())
-    }
-
-    /// The hash that replicas compare.
-    #[must_use]
-    pub fn digest(&self) -> u64 {
-        either!(self, state => state.digest())
-    }
-
-    /// The counter of changes.
-    #[must_use]
-    pub fn revision(&self) -> Revision {
-        either!(self, state => state.revision())
-    }
-
-    /// The last applied entry, or 0.
-    #[must_use]
-    pub fn applied(&self) -> Index {
-        either!(self, state => state.applied())
-    }
-
-    /// The number of live keys.
-    #[must_use]
-    pub fn keys(&self) -> u64 {
-        either!(self, state => state.keys())
-    }
-
-    /// The size of the data that a full merge would keep.
-    #[must_use]
-    pub fn bytes(&self) -> u64 {
-        either!(self, state => state.bytes())
-    }
-
-    /// Corrupts the state, like a memory fault. For tests.
-    #[cfg(debug_assertions)]
-    pub fn corrupt(&mut self) {
-        either!(self, state => state.corrupt());
     }
 }
