@@ -13,6 +13,7 @@ use distribkv_base::ids::{Index, Revision, ShardId, Term};
 use crate::engine::table::{BlockHandle, TableError, TableIndex};
 use crate::engine::values::Marks;
 use crate::engine::{Frozen, Retired, Run};
+pub use crate::kv::Config;
 use crate::{kv, mvcc};
 
 /// The state machine that a group runs.

@@ -89,6 +89,24 @@ pub enum Command {
 }
 
 impl Command {
+    /// Whether it makes the data grow.
+    #[must_use]
+    pub fn grows(&self) -> bool {
+        let is_growth =
+            |operation: &Operation| matches!(operation, Operation::Put { .. } | Operation::Append { .. });
+        match self {
+            Self::Write { write: Write::Put { .. } | Write::Append { .. }, .. } => true,
+            Self::Write { write: Write::Txn(txn), .. } => {
+                txn.then.iter().chain(&txn.otherwise).any(is_growth)
+            }
+            Self::Write { write: Write::Delete { .. }, .. }
+            | Self::OpenSession { .. }
+            | Self::KeepAlive { .. }
+            | Self::CloseSession { .. }
+            | Self::Expire { .. } => false,
+        }
+    }
+
     /// The session that the command names, if any.
     #[must_use]
     pub fn session(&self) -> Option<SessionId> {
@@ -231,4 +249,41 @@ pub enum Target {
     ModRevision(Revision),
     /// The value, compared byte by byte.
     Value(Bytes),
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_puts_and_appends_grow_the_data() {
+        let key = || Bytes::from_static(b"k");
+        let (value, return_previous) = (key(), Previous::Omit);
+        let put = Operation::Put { key: key(), value: value.clone(), return_previous };
+        let append = Operation::Append { key: key(), value: value.clone() };
+        let delete = Operation::Delete { key: key(), return_previous };
+        let get = Operation::Get { key: key() };
+        let txn = |then: &[Operation], otherwise: &[Operation]| {
+            Write::Txn(Txn { then: then.to_vec(), otherwise: otherwise.to_vec(), ..Txn::default() })
+        };
+        let writes = [
+            (Write::Put { key: key(), value: value.clone(), if_mod_revision: None, return_previous }, true),
+            (Write::Append { key: key(), value, if_mod_revision: None }, true),
+            (Write::Delete { key: key(), if_mod_revision: None, return_previous }, false),
+            (txn(&[get.clone(), put], &[]), true),
+            (txn(std::slice::from_ref(&delete), &[append]), true),
+            (txn(&[delete.clone(), get], &[delete]), false),
+        ];
+        for (write, is_growth) in writes {
+            assert_eq!(Command::Write { id: None, write: write.clone() }.grows(), is_growth, "{write:?}");
+        }
+        let session = SessionId(1);
+        for command in [
+            Command::OpenSession { ttl_ms: 0 },
+            Command::CloseSession { session },
+            Command::Expire { session, last_active_index: Index(1) },
+        ] {
+            assert!(!command.grows(), "{command:?}");
+        }
+    }
 }
