@@ -29,26 +29,27 @@
 //!   refused.
 //! - A turn never awaits. Slow work (reading the log, reading and writing tables) runs in separate tasks
 //!   and reports back with an event.
-//! - Data that no request reads is verified as well, slowly: see `runner::scrub`.
+//! - Data that no request reads is verified as well, slowly: see `storage::scrub`.
 //! - A log entry is released only when a durable table of this node contains it.
 //!
 //! This crate does not speak gRPC, open sockets or interpret keys.
 //!
+//! Each module uses only those below it:
+//!
 //! | module | content |
 //! |---|---|
-//! | `runner`, `event`, `turn`, `runner_config`, `end` | the event loop of a core |
-//! | `replica` | one Raft group on this node: Raft, its log, its state machine and its callers |
-//! | `calls`, `directory` | the calls of this core's edge on their way to a leader; the known leaders |
-//! | `snapshot` | when tables are written and served; backups; disk space |
-//! | `repair` | digests, and the repair of a damaged replica |
-//! | `keyspace` | local reads, leases and automatic compaction of the etcd keyspace |
-//! | `status`, `counters`, `peer_versions` | reports of a core; the progress of a rolling upgrade |
-//! | [`route`] | placement, and the messages between cores and nodes (pure) |
-//! | [`members`] | the catalog of members, and the decisions about its changes (pure) |
-//! | [`tables`] | the files of tables, without knowing replicas |
-//! | [`admission`], [`config`] | which nodes may join and vote; the settings of a node |
+//! | `runner`, `status` | the event loop of a core; its reports |
+//! | `replica` | one Raft group on this node: Raft, its log, its proposals and its repair |
+//! | `service` | the state, reads and timers of a group: native or etcd |
+//! | `turn` | what a turn gives its replicas, and the work that they leave |
+//! | `storage` | flushes, merges, transfers, the scrub, the cache, memory and disk space |
+//! | `calls` | the calls of this core's edge on their way to a leader; the known leaders and versions |
+//! | `runner_config`, `counters` | the configuration of a runner; counters for the metrics |
+//! | [`route`] | the table of groups, placement, and the messages between cores and nodes (pure) |
+//! | [`admission`], [`members`] | which nodes may join and vote; the catalog and its changes |
+//! | [`config`], [`feature`] | the settings of a node; the versions of the links |
 //!
-//! All types stay on the core that created them.
+//! All types stay on the core that created them. Cores share only permits and the budget of memory.
 
 pub mod admission;
 pub mod config;
@@ -57,7 +58,6 @@ pub mod members;
 pub mod route;
 pub mod tables;
 
-mod event;
 mod runner_config;
 mod turn;
 mod runner;
@@ -70,14 +70,14 @@ mod counters;
 
 pub use calls::Answering;
 pub use calls::directory::{Directory, LeaderUpdate, ShardLeader};
-pub use event::MeshItem;
-pub use replica::repair::StateDamage;
 pub use replica::start::{ReplicaStart, StartError, StartTable, Unreadable};
 pub use runner::Runner;
 pub use runner::backup::{Backup, BackupFacts, TableFailure};
+pub use runner::event::MeshItem;
 pub use runner::pipeline::Pipeline;
 pub use runner::questions::Questions;
 pub use runner_config::{AutoCompaction, Config, Limits, Scrub, Times};
 pub use status::{CoreStatus, Damages, LaneStatus, ReplicaStatus, Role};
+pub use storage::shared::StateDamage;
 pub use storage::snapshot_requests::{SnapshotAnswer, SnapshotAsk, TablePlace, Wanted, WriteFault};
 pub use turn::end::RunEnd;

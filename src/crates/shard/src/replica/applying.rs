@@ -9,18 +9,16 @@
 
 use std::collections::VecDeque;
 
-use distribkv_base::codec::DecodeError;
 use distribkv_base::ids::{Index, ShardId, Term};
-use distribkv_env::Env;
 use distribkv_raft::{Entry, Raft};
 use distribkv_state::engine::table::{Block, BlockHandle};
-use distribkv_state::kv::{Applied, Command, Peek, Refusal};
-use distribkv_state::mvcc::{self, Answer, LeaseId, Progress};
 
-use crate::event::{BlocksFor, ReadPurpose};
-use crate::replica::state_machine::{IndexLost, Outcome, StateMachine};
+use crate::service::caller::{CallResult, Context};
+use crate::service::{ApplyStep, Service};
 use crate::storage::files::cache::Pinned;
-use crate::turn::{BlockLoad, LogRead, Turn};
+use crate::storage::shared::BlocksFor;
+use crate::turn::end::RunEnd;
+use crate::turn::{LogRead, ReadPurpose, Turn};
 
 /// The most entries after a blocked one whose missing blocks are loaded with it.
 const LOOK_AHEAD_ENTRIES_MAX: u64 = 256;
@@ -51,24 +49,22 @@ pub(crate) struct Applying {
 /// An entry that waits for blocks of the table, or for its next step.
 struct Blocked {
     entry: Entry,
-    /// Its command, if it is one of the etcd keyspace. Decoding a large one costs more than a step.
-    command: Option<mvcc::Command>,
+
     pinned: Pinned,
     is_loading: bool,
 }
 
-/// The result of an attempt to apply the next entry.
-pub(crate) enum Step {
-    /// A command was applied.
-    Applied { term: Term, bytes: usize, outcome: Result<Applied, Refusal> },
-    /// A command of the etcd keyspace was applied. `lease` is that of a Grant or a Revoke.
-    Ordered { term: Term, bytes: usize, outcome: Result<Answer, mvcc::Refusal>, lease: Option<LeaseId> },
-    /// An entry without a command was applied.
-    Noop { term: Term },
-    /// The entry waits: for the log, for blocks, for its next step, or for the repair of a lost index.
-    Waits,
-    /// The entry is not a command that this version knows. It cannot be skipped: the replicas would diverge.
-    Unknown(DecodeError),
+/// An entry that was applied.
+pub(crate) enum AppliedEntry {
+    /// The result may be missing if no caller waits for it.
+    Command {
+        term: Term,
+        bytes: usize,
+        result: Option<CallResult>,
+    },
+    Noop {
+        term: Term,
+    },
 }
 
 impl Applying {
@@ -112,116 +108,58 @@ impl Applying {
         self.is_fetching
     }
 
-    /// Applies the next entry.
-    pub(crate) fn apply_next<E: Env>(
+    /// Applies the next entry. `None`: it waits for the log, for blocks, for its next step or for a repair.
+    pub(crate) fn apply_next(
         &mut self,
-        machine: &mut StateMachine<E>,
-        raft: &Raft,
-        turn: &mut Turn<'_>,
-    ) -> Step {
-        let next = machine.applied().next();
-        if self.blocked.is_none() && !machine.is_ordered() {
-            self.prefetch_keys(next, machine, raft);
-            if let Some(step) = self.overwrite(next, machine, raft) {
-                return step;
-            }
-        }
-        let (entry, decoded, pinned) = match self.blocked.take() {
-            Some(Blocked { entry, command, pinned, .. }) => (entry, command, pinned),
-            None => match self.take_entry(next, raft) {
-                Some(entry) => (entry, None, Pinned::default()),
-                None => {
-                    self.fetch(next, raft, turn);
-                    return Step::Waits;
+        service: &mut Service,
+        has_caller: bool,
+        cx: &mut Context<'_, '_>,
+    ) -> Option<AppliedEntry> {
+        let next = service.state().applied().next();
+        let done = |entry: &Entry, result| {
+            Some(AppliedEntry::Command { term: entry.term, bytes: entry.cost_bytes(), result })
+        };
+        let (entry, mut pinned) = if let Some(Blocked { entry, pinned, .. }) = self.blocked.take() {
+            (entry, pinned)
+        } else {
+            self.prefetch_keys(next, service, cx.raft);
+            if let Some(entry) = self.entry_in_memory(cx.raft, next)
+                && let Some(result) = service.apply_in_place(entry)
+            {
+                let applied = done(entry, Some(result));
+                if self.fetched.front().is_some_and(|entry| entry.index <= next) {
+                    self.fetched.pop_front();
                 }
-            },
+                return applied;
+            }
+            let Some(entry) = self.take_entry(next, cx.raft) else {
+                self.fetch(next, cx.raft, cx.turn);
+                return None;
+            };
+            (entry, Pinned::default())
         };
         assert_eq!(entry.index, next, "shard {}: entries apply in order", self.shard);
-        let (term, bytes) = (entry.term, entry.cost_bytes());
         if entry.data.is_empty() {
-            machine.apply_noop(next);
-            return Step::Noop { term };
+            service.state_mut().apply_noop(next);
+            return Some(AppliedEntry::Noop { term: entry.term });
         }
-        if machine.is_ordered() {
-            return match decoded.map_or_else(|| mvcc::Command::decode(entry.data.clone()), Ok) {
-                Ok(command) => self.apply_ordered(entry, command, pinned, machine, raft, turn),
-                Err(source) => Step::Unknown(source),
-            };
-        }
-        let command = match Command::decode(entry.data.clone()) {
-            Ok(command) => command,
-            Err(source) => return Step::Unknown(source),
-        };
-        match machine.apply(next, &command, &pinned) {
-            Ok(Outcome::Done(outcome)) => Step::Applied { term, bytes, outcome },
-            Ok(Outcome::Missing(handles)) => {
-                let handles = self.look_ahead(next, handles, machine, &pinned, raft);
-                self.blocked = Some(Blocked { entry, command: None, pinned, is_loading: true });
-                turn.out.loads.push(BlockLoad {
-                    shard: self.shard,
-                    waiter: BlocksFor::Apply,
-                    handles,
-                    view: None,
-                });
-                Step::Waits
+        match service.apply(&entry, has_caller, &pinned, cx) {
+            Ok(ApplyStep::Done(result)) => return done(&entry, result),
+            Ok(ApplyStep::Missing { handles, needs_earlier }) => {
+                let handles =
+                    self.look_ahead(next, handles, cx.raft, |it| service.missing_blocks(it, &pinned, cx));
+                if !needs_earlier {
+                    pinned = Pinned::default();
+                }
+                self.blocked = Some(Blocked { entry, pinned, is_loading: true });
+                cx.load(BlocksFor::Apply, handles, None);
             }
-            Err(IndexLost) => Step::Waits,
+            Ok(ApplyStep::Again) => self.blocked = Some(Blocked { entry, pinned, is_loading: false }),
+            Ok(ApplyStep::IndexLost) => {}
+            // It cannot be skipped: the replicas would diverge.
+            Err(source) => cx.turn.out.end = Some(RunEnd::Command { shard: self.shard, index: next, source }),
         }
-    }
-
-    /// Takes one step of an entry of the etcd keyspace. Its state keeps the progress and the blocks that
-    /// it still needs.
-    fn apply_ordered<E: Env>(
-        &mut self,
-        entry: Entry,
-        command: mvcc::Command,
-        pinned: Pinned,
-        machine: &mut StateMachine<E>,
-        raft: &Raft,
-        turn: &mut Turn<'_>,
-    ) -> Step {
-        match machine.apply_ordered(entry.index, &command, &pinned) {
-            Ok(Progress::Done(outcome)) => {
-                let lease = match *command.inner() {
-                    mvcc::Command::Grant { lease, .. } | mvcc::Command::Revoke { lease } => Some(lease),
-                    _ => None,
-                };
-                return Step::Ordered { term: entry.term, bytes: entry.cost_bytes(), outcome, lease };
-            }
-            Ok(Progress::Missing(handles)) => {
-                let handles = self.look_ahead(entry.index, handles, machine, &pinned, raft);
-                self.blocked = Some(Blocked {
-                    entry,
-                    command: Some(command),
-                    pinned: Pinned::default(),
-                    is_loading: true,
-                });
-                turn.out.loads.push(BlockLoad {
-                    shard: self.shard,
-                    waiter: BlocksFor::Apply,
-                    handles,
-                    view: None,
-                });
-            }
-            Ok(Progress::Again) => {
-                self.blocked = Some(Blocked { entry, command: Some(command), pinned, is_loading: false });
-            }
-            Err(IndexLost) => {}
-        }
-        Step::Waits
-    }
-
-    /// Fast path for a plain Put of a key that is in the memtable, the most common command: it needs no
-    /// table, and the entry is not copied. Returns `None`, without effect, for any other command.
-    fn overwrite<E: Env>(&mut self, next: Index, machine: &mut StateMachine<E>, raft: &Raft) -> Option<Step> {
-        let entry = self.entry_in_memory(raft, next)?;
-        let Peek { key, put } = Peek::of(&entry.data)?;
-        let applied = machine.overwrite(next, key, put?)?;
-        let (term, bytes) = (entry.term, entry.cost_bytes());
-        if self.fetched.front().is_some_and(|entry| entry.index <= next) {
-            self.fetched.pop_front();
-        }
-        Some(Step::Applied { term, bytes, outcome: Ok(applied) })
+        None
     }
 
     /// An entry that was read from the log or is in raft's cache.
@@ -258,27 +196,26 @@ impl Applying {
     }
 
     /// Prefetches the keys of the next entries into the CPU cache, for the entries that are in memory.
-    fn prefetch_keys<E: Env>(&mut self, next: Index, machine: &StateMachine<E>, raft: &Raft) {
+    fn prefetch_keys(&mut self, next: Index, service: &Service, raft: &Raft) {
         if next <= self.prefetched {
             return;
         }
         let last = self.committed.0.min(next.0 + PREFETCH_ENTRIES_MAX - 1);
         if last > next.0 {
             let entries = (next.0..=last).map_while(|index| self.entry_in_memory(raft, Index(index)));
-            machine.prefetch(entries.filter_map(|entry| Some(Peek::of(&entry.data)?.key)));
+            service.prefetch(entries);
         }
         self.prefetched = Index(last);
     }
 
     /// Adds the blocks that later entries need, if these are in memory and were not examined yet, so that
     /// many entries share one wait.
-    fn look_ahead<E: Env>(
+    fn look_ahead(
         &mut self,
         index: Index,
         mut handles: Vec<BlockHandle>,
-        machine: &StateMachine<E>,
-        pinned: &Pinned,
         raft: &Raft,
+        missing_blocks: impl Fn(&Entry) -> Option<Vec<BlockHandle>>,
     ) -> Vec<BlockHandle> {
         let first = index.max(self.looked_ahead).0 + 1;
         for later in first..=self.committed.0.min(index.0 + LOOK_AHEAD_ENTRIES_MAX) {
@@ -287,7 +224,7 @@ impl Applying {
             if handles.len() >= LOOK_AHEAD_BLOCKS_MAX {
                 break;
             }
-            let Some(more) = machine.missing_blocks(entry.data.clone(), pinned) else { break };
+            let Some(more) = missing_blocks(entry) else { break };
             self.looked_ahead = Index(later);
             handles.extend(more);
         }

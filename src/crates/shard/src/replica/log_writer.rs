@@ -1,9 +1,8 @@
-//! Passes the records of one replica to its lane, and releases the log that a table covers.
+//! Passes the records of one replica to its lane.
 //!
 //! Invariants:
 //! - Records are passed to the lane in Raft's order, and complete in that order.
 //! - The messages that depend on a write are returned after the lane reports that the write is durable.
-//! - Only durable entries are released.
 
 use std::collections::VecDeque;
 
@@ -80,22 +79,9 @@ impl<E: Env> LogWriter<E> {
         done
     }
 
-    /// Releases the log up to and including `index`, if that entry is durable.
-    pub(crate) fn release(&self, index: Index, raft: &mut Raft) {
-        // The log start itself is released again: after a start the lane may still hold entries before it.
-        if index == Index(0) || index < raft.log_start() || index > raft.persisted_index() {
-            return;
-        }
-        // If raft has restarted the log, the record of the new start is still queued and has to be written
-        // first.
-        if index == raft.log_start() && !self.queued.is_empty() {
-            return;
-        }
-        let Some(term) = raft.term_at(index) else { return };
-        // If the lane's queue is full, the log is released after the next table instead.
-        if self.lane.release(self.shard, index, term).is_ok() {
-            raft.compact(index);
-        }
+    /// Whether records wait for room in the lane.
+    pub(crate) fn has_queued(&self) -> bool {
+        !self.queued.is_empty()
     }
 }
 

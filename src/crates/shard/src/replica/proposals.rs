@@ -3,15 +3,18 @@
 //! Invariant: a caller is answered from the entry at the index of its proposal, and only if the terms are
 //! equal as well. Any other entry there means that the change was not proposed in that place.
 
-use bytes::{Bytes, BytesMut};
-use distribkv_base::ids::{Index, Term};
+use bytes::BytesMut;
+use distribkv_base::ids::{Index, Revision, Term};
+use distribkv_base::planted::PlantedBug;
 use distribkv_env::Instant;
-use distribkv_raft::{ProposeError, Raft};
-use distribkv_state::kv::Command;
+use distribkv_raft::ProposeError;
 
 use crate::replica::by_index::ByIndex;
-use crate::route::call::FailureKind;
-use crate::service::caller::Caller;
+use crate::route::call::{FailureKind, Request};
+use crate::service::caller::{CallResult, Caller, Context};
+use crate::service::demand::entry_of;
+use crate::service::invent_answers;
+use crate::service::streams::Streams;
 
 /// Bytes of the buffer that proposals are encoded into.
 const BUFFER_BYTES: usize = 16 << 10;
@@ -35,71 +38,79 @@ impl Proposals {
         Self { waiters: ByIndex::default(), buffer: BytesMut::with_capacity(BUFFER_BYTES), failed: 0 }
     }
 
-    /// Encodes a command next to the previous ones.
-    pub(crate) fn encode(&mut self, command: &Command) -> Bytes {
-        command.encode_in(&mut self.buffer)
+    /// Proposes a change, or fails its caller. Returns whether it is in the log.
+    pub(crate) fn propose(&mut self, request: &Request, caller: Caller, cx: &mut Context<'_, '_>) -> bool {
+        let data = entry_of(request, &mut self.buffer).expect("only a change demands an entry");
+        let refusal = match cx.raft.propose(data) {
+            Ok((index, term)) => {
+                let commit = cx.raft.commit();
+                assert!(index > commit, "entry {index} is proposed, {commit} is committed");
+                if let Some(earlier) = self.waiters.insert(index, Waiter { term, caller }) {
+                    assert!(earlier.term < term, "two proposals of term {term} at index {index}");
+                    self.fail(&earlier.caller, FailureKind::OutcomeUnknown, cx);
+                }
+                return true;
+            }
+            Err(ProposeError::NotLeader { .. } | ProposeError::Transferring) => FailureKind::NotProposed,
+            Err(ProposeError::Full) => FailureKind::Overloaded,
+        };
+        self.fail(&caller, refusal, cx);
+        false
     }
 
-    /// Proposes an encoded command. Returns the caller of an earlier term that waited for the same index,
-    /// whose outcome is unknown.
-    ///
-    /// # Errors
-    /// The command was not proposed, for this reason.
-    pub(crate) fn propose(
+    /// Answers the caller that waits for an index with the result of the entry there, if that is its own.
+    pub(crate) fn applied(
         &mut self,
-        data: Bytes,
-        caller: Caller,
-        raft: &mut Raft,
-    ) -> Result<Option<Caller>, (Caller, FailureKind)> {
-        match raft.propose(data) {
-            Ok((index, term)) => {
-                let commit = raft.commit();
-                assert!(index > commit, "entry {index} is proposed, {commit} is committed");
-                let earlier = self.waiters.insert(index, Waiter { term, caller });
-                if let Some(earlier) = &earlier {
-                    self.failed += 1;
-                    assert!(earlier.term < term, "two proposals of term {term} at index {index}");
-                }
-                Ok(earlier.map(|earlier| earlier.caller))
+        index: Index,
+        term: Term,
+        result: Option<CallResult>,
+        cx: &mut Context<'_, '_>,
+    ) {
+        match self.waiters.take(index) {
+            Some(own) if own.term == term => {
+                cx.reply(&own.caller, result.expect("a caller's entry has a result"))
             }
-            Err(ProposeError::NotLeader { .. } | ProposeError::Transferring) => {
-                self.failed += 1;
-                Err((caller, FailureKind::NotProposed))
-            }
-            Err(ProposeError::Full) => {
-                self.failed += 1;
-                Err((caller, FailureKind::Overloaded))
-            }
+            Some(other) => self.fail(&other.caller, FailureKind::NotProposed, cx),
+            None => {}
         }
     }
 
-    /// The caller that waits for the entry at this index, and whether that entry is the proposed one.
-    pub(crate) fn applied(&mut self, index: Index, term: Term) -> Option<(Caller, bool)> {
-        let waiter = self.waiters.take(index)?;
-        self.failed += u64::from(waiter.term != term);
-        Some((waiter.caller, waiter.term == term))
+    /// Fails the proposals from before the term of an applied entry. They are never applied, because the
+    /// terms in a log do not fall.
+    pub(crate) fn refuse_older(&mut self, term: Term, cx: &mut Context<'_, '_>) {
+        for waiter in self.waiters.take_where(|waiter| waiter.term < term) {
+            self.fail(&waiter.caller, FailureKind::NotProposed, cx);
+        }
     }
 
-    /// The callers of all entries up to and including `last`.
-    pub(crate) fn take_until(&mut self, last: Index) -> Vec<Caller> {
-        let taken = self.waiters.take_until(last);
-        self.failed += taken.len() as u64;
-        taken.into_iter().map(|(_, waiter)| waiter.caller).collect()
+    /// Handles the installation of a snapshot: the outcomes of the entries that it includes are unknown.
+    pub(crate) fn snapshot_installed(&mut self, last: Index, cx: &mut Context<'_, '_>) {
+        for (_, waiter) in self.waiters.take_until(last) {
+            self.fail(&waiter.caller, FailureKind::OutcomeUnknown, cx);
+        }
+        self.refuse_older(cx.raft.term_at(last).unwrap_or_default(), cx);
     }
 
-    /// The callers of proposals from before a term. Once an entry of that term is applied, theirs never are:
-    /// the terms in a log do not fall.
-    pub(crate) fn take_older(&mut self, term: Term) -> Vec<Caller> {
-        let taken = self.waiters.take_where(|waiter| waiter.term < term);
-        self.failed += taken.len() as u64;
-        taken.into_iter().map(|waiter| waiter.caller).collect()
+    /// Handles the loss of leadership. The next leader may still commit the pending changes. Callers that
+    /// may resend, and those in a stream, are informed at once that the outcome is unknown. Any other
+    /// caller waits until its change or an entry of a later term is applied.
+    pub(crate) fn deposed(&mut self, revision: Revision, cx: &mut Context<'_, '_>) {
+        if cx.turn.config.planted.is(PlantedBug::ReplyFromDeposedLeader) {
+            invent_answers(self.take_where(|_| true), revision, cx);
+        }
+        for caller in self.take_where(|caller| caller.may_resend || caller.stream.is_some()) {
+            cx.fail(&caller, FailureKind::OutcomeUnknown);
+        }
+        cx.refuse_queued(Streams::close_all);
     }
 
-    /// The callers that match, in the order of their entries.
-    pub(crate) fn take_where(&mut self, is_wanted: impl Fn(&Caller) -> bool) -> Vec<Caller> {
-        let taken = self.waiters.take_where(|waiter| is_wanted(&waiter.caller));
-        self.failed += taken.len() as u64;
-        taken.into_iter().map(|waiter| waiter.caller).collect()
+    /// Drops the callers whose deadline has passed.
+    pub(crate) fn drop_expired(&mut self, streams: &mut Streams, now: Instant) {
+        for caller in self.take_where(|caller| caller.deadline <= now) {
+            if let Some((key, order)) = caller.stream {
+                streams.ended(key, order, true);
+            }
+        }
     }
 
     /// The number of proposals that were refused, replaced or abandoned.
@@ -111,8 +122,15 @@ impl Proposals {
         self.waiters.contains(index)
     }
 
-    /// The callers whose deadline has passed.
-    pub(crate) fn take_expired(&mut self, now: Instant) -> Vec<Caller> {
-        self.take_where(|caller| caller.deadline <= now)
+    /// The callers that match, in the order of their entries.
+    fn take_where(&mut self, is_wanted: impl Fn(&Caller) -> bool) -> Vec<Caller> {
+        let taken = self.waiters.take_where(|waiter| is_wanted(&waiter.caller));
+        self.failed += taken.len() as u64;
+        taken.into_iter().map(|waiter| waiter.caller).collect()
+    }
+
+    fn fail(&mut self, caller: &Caller, kind: FailureKind, cx: &mut Context<'_, '_>) {
+        self.failed += 1;
+        cx.fail(caller, kind);
     }
 }

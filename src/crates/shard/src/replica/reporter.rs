@@ -9,12 +9,11 @@ use distribkv_raft::{Message, Raft, Role, Standing};
 
 use crate::calls::directory::{LeaderUpdate, ShardLeader};
 use crate::calls::term_end::Arrivals;
-use crate::event::Notice;
 use crate::replica::lag::Lag;
 use crate::replica::throttle::{INTERVAL, LAG_MAX};
 use crate::route::parcel::{ApplyLag, Parcel};
 use crate::route::place::GroupKind;
-use crate::turn::Turn;
+use crate::turn::{Notice, Turn};
 
 /// The last reports of a replica, and the input for the next ones.
 #[derive(Default)]

@@ -7,14 +7,10 @@ use distribkv_env::Env;
 use distribkv_log as log;
 use distribkv_raft::{self as raft, Raft};
 use distribkv_state::engine::table::TableError;
-use distribkv_state::kv;
 use distribkv_state::machine::{Kind, State};
 
 use crate::runner_config::Config;
-use crate::storage::files::GroupFiles;
-use crate::storage::files::OpenSnapshot;
-use crate::storage::files::OpenTable;
-use crate::storage::files::TableReadError;
+use crate::storage::files::{GroupFiles, OpenSnapshot, OpenTable, TableReadError};
 
 /// The input for starting a replica.
 pub struct ReplicaStart<E: Env> {
@@ -105,9 +101,9 @@ fn recover<E: Env>(
 ) -> Result<Recovered<E>, StartError> {
     let ReplicaStart { shard, mut recovered, table } = start;
     let has_peers = config.has_peers();
-    let kv_config = kv_config(config, shard);
+    let machine = config.machine(shard);
     let missing = |at: (Index, Term), source| {
-        (at, State::missing(kind, kv_config, at.0), GroupFiles::default(), Some(source))
+        (at, State::missing(kind, machine, at.0), GroupFiles::default(), Some(source))
     };
     let open = |snapshot: OpenSnapshot<E>| {
         let at = snapshot
@@ -116,7 +112,7 @@ fn recover<E: Env>(
             .map(|newest| newest.file.named())
             .map(|named| (named.index, named.term))
             .unwrap_or_default();
-        match snapshot.into_state(kind, kv_config) {
+        match snapshot.into_state(kind, machine) {
             Ok((state, files)) => Ok((at, state, files, None)),
             Err(TableReadError::Damaged { source, .. }) if !has_peers => Err(StartError::Table(source)),
             Err(source) => Ok(missing(at, source)),
@@ -142,10 +138,6 @@ fn recover<E: Env>(
         raft.set_target(members.target());
     }
     Ok(Recovered { raft, state, files, lost })
-}
-
-pub(crate) fn kv_config(config: &Config, shard: ShardId) -> kv::Config {
-    kv::Config { shard, limits: config.kv, planted: config.planted }
 }
 
 fn raft_config(config: &Config) -> raft::Config {

@@ -8,11 +8,9 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use distribkv_env::Instant;
-use distribkv_state::kv::Command;
 
-use crate::route::call::Request;
-use crate::route::etcd;
 use crate::route::parcel::Call;
+use crate::service::demand::throttled_bytes;
 
 /// The apply lag from which a follower reports.
 pub(crate) const LAG_MAX: Duration = Duration::from_millis(200);
@@ -124,16 +122,9 @@ impl Throttle {
     }
 }
 
-/// The cost of a change; 0 for any other call, and for the renewal of a session, which must not expire.
+/// The cost of a call; 0 if it is never delayed.
 fn cost_of(call: &Call) -> u64 {
-    match &call.request {
-        Request::Command(Command::KeepAlive { .. }) => 0,
-        Request::Command(command) => CHANGE_COST + command.encoded_len() as u64,
-        Request::Ordered(request) if matches!(**request, etcd::Request::Change(_)) => {
-            CHANGE_COST + request.weight() as u64
-        }
-        Request::Ordered(_) | Request::Query { .. } | Request::Transfer { .. } | Request::Members => 0,
-    }
+    throttled_bytes(&call.request).map_or(0, |bytes| CHANGE_COST + bytes as u64)
 }
 
 #[cfg(test)]
@@ -142,6 +133,7 @@ mod tests {
     use distribkv_state::mvcc;
 
     use super::*;
+    use crate::route::call::Request;
     use crate::route::parcel::CallId;
 
     /// Offers 100 changes of 1 KiB in each millisecond. Returns how many were admitted in the last interval.

@@ -46,6 +46,7 @@ use crate::route::call::{Answered, Body, Consistency, Failure, Request};
 use crate::route::etcd::{self, After, Question};
 use crate::route::place::{etcd_group, system_group};
 use crate::runner::Runner;
+use crate::runner::event::MeshItem;
 use crate::storage::files::{OpenSnapshot, OpenTable, TableReadError};
 use crate::storage::snapshot_requests::{SnapshotAnswer, TablePlace, Wanted, WriteFault};
 use crate::storage::transfer::listing;
@@ -163,11 +164,9 @@ struct Reading<E: Env> {
     listing: Bytes,
 }
 
-impl<E: Env> Runner<E> {
-    /// Starts a backup of all shards.
-    #[must_use]
-    pub fn backup(&self, facts: BackupFacts) -> Backup<E> {
-        let (env, node, layout) = self.backup_context();
+impl<E: Env> Backup<E> {
+    pub(super) fn new(runner: Runner<E>, facts: BackupFacts) -> Self {
+        let (node, layout) = (runner.node(), runner.config().layout);
         let header = BackupHeader {
             cluster: facts.cluster,
             shards: layout.shards,
@@ -176,11 +175,9 @@ impl<E: Env> Runner<E> {
             node,
             made_ms: facts.made_ms,
         };
-        Backup { env, runner: self.clone(), header, stage: Stage::Begin, opened: BTreeMap::new() }
+        Self { env: runner.env.clone(), runner, header, stage: Stage::Begin, opened: BTreeMap::new() }
     }
-}
 
-impl<E: Env> Backup<E> {
     /// The next bytes of the file, `None` after the last. An empty piece only keeps the connection alive
     /// while a table is written.
     ///
@@ -262,7 +259,7 @@ impl<E: Env> Backup<E> {
 
     /// Reports a damaged table to its replica, which repairs it. The backup ends.
     fn unreadable(&self, shard: ShardId, source: TableReadError) -> TableFailure {
-        self.runner.report_table_damaged(shard, source.clone());
+        self.runner.send_to_group(shard, MeshItem::TableDamaged { shard, source: source.clone() });
         TableFailure::Unreadable { shard, source }
     }
 

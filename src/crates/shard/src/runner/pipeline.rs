@@ -18,15 +18,12 @@ pub struct Pipeline<E: Env> {
     answers: Answers<Outcome>,
 }
 
-impl<E: Env> Runner<E> {
-    /// Opens a stream of ordered calls.
-    #[must_use]
-    pub fn pipeline(&self) -> Pipeline<E> {
-        Pipeline { runner: self.clone(), stream: self.open_stream(), answers: Answers::default() }
-    }
-}
-
 impl<E: Env> Pipeline<E> {
+    pub(super) fn new(runner: Runner<E>) -> Self {
+        let stream = runner.core.borrow_mut().routes.calls_mut().open_stream();
+        Self { runner, stream, answers: Answers::default() }
+    }
+
     /// Sends a call. Its answer has this number.
     pub fn submit(&self, number: u64, shard: ShardId, request: Request, deadline: Instant) {
         let sender = self.answers.sender(number);
@@ -41,6 +38,6 @@ impl<E: Env> Pipeline<E> {
 
 impl<E: Env> Drop for Pipeline<E> {
     fn drop(&mut self) {
-        self.runner.end_stream(self.stream);
+        self.runner.core.borrow_mut().routes.calls_mut().end_stream(self.stream);
     }
 }

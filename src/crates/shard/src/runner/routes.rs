@@ -14,14 +14,14 @@ use distribkv_env::Instant;
 
 use crate::calls::directory::{Directory, LeaderUpdate};
 use crate::calls::{Calls, Moment, Sending};
-use crate::event::{Event, MeshItem, Notice};
 use crate::members::Catalog;
 use crate::route::call::{Failure, FailureKind};
 use crate::route::groups::Groups;
 use crate::route::outbox::Outbox;
 use crate::route::parcel::{Call, Parcel, Reply};
+use crate::runner::event::{Event, MeshItem};
 use crate::runner_config::Config;
-use crate::turn::Output;
+use crate::turn::{Notice, Output};
 
 /// Capacity that the event and parcel queues keep between turns.
 pub(super) const QUEUE_CAPACITY_KEPT: usize = 4096;
@@ -191,7 +191,7 @@ impl Routes {
     }
 
     /// Queues a message for every other core of this node.
-    fn broadcast(&mut self, item: &MeshItem) {
+    pub(super) fn broadcast(&mut self, item: &MeshItem) {
         let own = self.config.core();
         for core in (0..self.config.layout.cores).map(CoreId).filter(|core| *core != own) {
             self.push_mesh(core, item.clone());

@@ -5,7 +5,7 @@ mod storage;
 
 use std::time::Duration;
 
-use distribkv_base::ids::{CoreId, NodeId};
+use distribkv_base::ids::{CoreId, NodeId, ShardId};
 use distribkv_base::planted::Planted;
 use distribkv_raft as raft;
 use distribkv_state::kv;
@@ -186,6 +186,11 @@ impl Config {
     /// Whether another node may have the data of this one. Otherwise damage ends the process.
     pub(crate) fn has_peers(&self) -> bool {
         self.members.get().has_other_voter(self.node())
+    }
+
+    /// The configuration of a group's state machine.
+    pub(crate) fn machine(&self, shard: ShardId) -> kv::Config {
+        kv::Config { shard, limits: self.kv, planted: self.planted }
     }
 
     /// The core of this runner.

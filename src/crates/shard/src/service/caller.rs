@@ -1,14 +1,18 @@
-//! The caller of a replica, and what the replica's answers name.
+//! The caller of a replica, and the context in which its call is served.
 
-use distribkv_base::ids::{NodeId, Revision, ShardId, Term};
+use distribkv_base::ids::{Revision, ShardId};
 use distribkv_env::Instant;
 use distribkv_raft::Raft;
+use distribkv_state::engine::table::BlockHandle;
 use distribkv_state::kv::Command;
 
 use crate::route::call::{Answered, Body, Failure, FailureKind, Request};
 use crate::route::etcd;
 use crate::route::parcel::{Call, CallId, Order, Parcel, Reply};
-use crate::service::streams::StreamKey;
+use crate::service::streams::{StreamKey, Streams};
+use crate::storage::files::cache::{CachedBlocks, Pinned};
+use crate::storage::group::Blocks;
+use crate::storage::shared::{BlockLoad, BlocksFor};
 use crate::turn::Turn;
 
 /// The destination of an answer.
@@ -32,38 +36,60 @@ impl Caller {
     }
 }
 
-/// What the answers of a replica name: itself, its term and the leader that it knows.
-#[derive(Clone, Copy)]
-pub(crate) struct Signature {
-    node: NodeId,
-    shard: ShardId,
-    term: Term,
-    leader: Option<NodeId>,
+/// The revision and the result of a call.
+pub(crate) type CallResult = Result<(Revision, Body), FailureKind>;
+
+/// What a replica lends to the code that serves its calls.
+pub(crate) struct Context<'a, 't> {
+    pub(crate) shard: ShardId,
+    pub(crate) raft: &'a mut Raft,
+    pub(crate) streams: &'a mut Streams,
+    pub(crate) storage: &'a dyn Blocks,
+    pub(crate) turn: &'a mut Turn<'t>,
 }
 
-impl Signature {
-    pub(crate) fn of(shard: ShardId, raft: &Raft) -> Self {
-        Self { node: raft.id(), shard, term: raft.term(), leader: raft.leader() }
+impl Context<'_, '_> {
+    /// Ends a call.
+    pub(crate) fn reply(&mut self, caller: &Caller, result: CallResult) {
+        if let Some((key, order)) = caller.stream {
+            self.streams.ended(key, order, !matches!(result, Ok(_) | Err(FailureKind::Refused(_))));
+        }
+        self.send(caller.id, result);
     }
 
-    /// A successful answer.
-    pub(crate) fn answer(&self, revision: Revision, body: Body) -> Answered {
-        Answered { node: self.node, shard: self.shard, term: self.term, revision, body }
+    pub(crate) fn fail(&mut self, caller: &Caller, kind: FailureKind) {
+        self.reply(caller, Err(kind));
     }
 
-    /// Answers a call to the etcd keyspace. Such calls are in no stream.
-    pub(crate) fn reply(&self, caller: &Caller, revision: Revision, body: etcd::Body, turn: &mut Turn<'_>) {
-        let outcome = Ok(self.answer(revision, Body::Ordered(Box::new(body))));
-        turn.out.parcels.push((caller.id.node, Parcel::Reply(Reply { id: caller.id, outcome })));
+    pub(super) fn reply_etcd(&mut self, caller: &Caller, revision: Revision, body: etcd::Body) {
+        self.reply(caller, Ok((revision, Body::Ordered(Box::new(body)))));
     }
 
-    /// Fails a call that is in no stream.
-    pub(crate) fn refuse(&self, caller: &Caller, kind: FailureKind, turn: &mut Turn<'_>) {
-        let outcome = Err(self.failure(kind));
-        turn.out.parcels.push((caller.id.node, Parcel::Reply(Reply { id: caller.id, outcome })));
+    /// Refuses the calls that an operation on the streams returns. None of them was served.
+    pub(crate) fn refuse_queued(&mut self, take: impl FnOnce(&mut Streams) -> Vec<Call>) {
+        for call in take(self.streams) {
+            self.send(call.id, Err(FailureKind::NotProposed));
+        }
     }
 
-    pub(crate) fn failure(&self, kind: FailureKind) -> Failure {
-        Failure { kind, leader: self.leader, retry_after: None }
+    fn send(&mut self, id: CallId, result: CallResult) {
+        let Self { shard, ref raft, .. } = *self;
+        let outcome = match result {
+            Ok((revision, body)) => {
+                Ok(Answered { node: raft.id(), shard, term: raft.term(), revision, body })
+            }
+            Err(kind) => Err(Failure { kind, leader: raft.leader(), retry_after: None }),
+        };
+        self.turn.out.parcels.push((id.node, Parcel::Reply(Reply { id, outcome })));
+    }
+
+    /// The blocks in the cache, and these.
+    pub(super) fn blocks<'a>(&'a self, pinned: &'a Pinned) -> CachedBlocks<'a> {
+        CachedBlocks { shard: self.shard, cache: self.storage.cache(), pinned }
+    }
+
+    /// Has blocks read from the files of a view, or from the current ones.
+    pub(crate) fn load(&mut self, waiter: BlocksFor, handles: Vec<BlockHandle>, view: Option<Revision>) {
+        self.turn.out.storage.loads.push(BlockLoad { shard: self.shard, waiter, handles, view });
     }
 }

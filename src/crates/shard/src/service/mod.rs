@@ -1,6 +1,261 @@
-//! The parts of a replica that know its API.
+//! The part of a replica that knows its API. Each service owns its state, its reads and its timers.
+//!
+//! A service reads no file. If it needs blocks that are not in memory, it has them loaded and continues then.
+//!
+//! Invariant: no result is returned that depends on a lost page of a table's mapped index.
 
 pub(crate) mod caller;
-pub(crate) mod etcd;
-pub(crate) mod native;
+pub(crate) mod demand;
+mod etcd;
+mod native;
+mod read_indexes;
 pub(crate) mod streams;
+
+use distribkv_base::codec::DecodeError;
+use distribkv_base::ids::{Revision, ShardId};
+use distribkv_env::Instant;
+use distribkv_env::metrics::Totals;
+use distribkv_raft::{Entry, Message, Raft, ReadState};
+use distribkv_state::engine::Retired;
+use distribkv_state::engine::table::{Block, BlockHandle};
+use distribkv_state::kv::{self, Peek};
+use distribkv_state::machine::{Machine, State};
+
+use crate::route::call::{Body, FailureKind, Request};
+use crate::route::parcel::{CallId, LeaseTimes};
+use crate::route::place::{GroupKind, system_group};
+use crate::runner_config::Config;
+use crate::service::caller::{CallResult, Caller, Context};
+use crate::service::etcd::Etcd;
+use crate::service::native::Native;
+use crate::storage::files::cache::Pinned;
+
+pub(crate) enum Service {
+    Native(Box<Native>),
+    Etcd(Box<Etcd>),
+}
+
+/// The result of an attempt to apply an entry.
+pub(crate) enum ApplyStep {
+    /// The result may be missing if no caller waits for it.
+    Done(Option<CallResult>),
+    /// These blocks have to be loaded. The next attempt may need the earlier ones too.
+    Missing { handles: Vec<BlockHandle>, needs_earlier: bool },
+    /// The entry needs another turn.
+    Again,
+    /// The state needs a repair.
+    IndexLost,
+}
+
+/// Evaluates the same expression for either service.
+macro_rules! either {
+    ($value:expr, $service:ident => $result:expr) => {
+        match $value {
+            Service::Native($service) => $result,
+            Service::Etcd($service) => $result,
+        }
+    };
+}
+
+impl Service {
+    pub(crate) fn new(state: State, shard: ShardId, config: &Config, now: Instant) -> Self {
+        let is_system = shard == system_group(config.layout.shards);
+        match state {
+            State::Kv(state) => {
+                Self::Native(Native::new(state, is_system, config.limits.reads_pending_max).into())
+            }
+            State::Mvcc(state) => Self::Etcd(Etcd::new(*state, shard, config, now).into()),
+        }
+    }
+
+    #[inline]
+    pub(crate) fn kind(&self) -> GroupKind {
+        match self {
+            Self::Native(native) if native.is_system => GroupKind::System,
+            Self::Native(_) => GroupKind::Hashed,
+            Self::Etcd(_) => GroupKind::Etcd,
+        }
+    }
+
+    #[inline]
+    pub(crate) fn state(&self) -> &dyn Machine {
+        either!(self, it => &it.state)
+    }
+
+    #[inline]
+    pub(crate) fn state_mut(&mut self) -> &mut dyn Machine {
+        either!(self, it => &mut it.state)
+    }
+
+    /// Continues with a peer's state, and keeps the waiting reads. Returns the old one, to be freed in steps.
+    pub(crate) fn replace(&mut self, state: State, cx: &Context<'_, '_>) -> Retired {
+        self.leadership_changed();
+        match (self, state) {
+            (Self::Native(native), State::Kv(state)) => std::mem::replace(&mut native.state, state).retire(),
+            (Self::Etcd(etcd), State::Mvcc(state)) => etcd.replace(*state),
+            // As at a start, the state decides the service.
+            (other, state) => {
+                *other = Self::new(state, cx.shard, cx.turn.config, cx.turn.now);
+                Retired::default()
+            }
+        }
+    }
+
+    /// Prefetches the keys of entries into the CPU cache.
+    pub(crate) fn prefetch<'a>(&self, entries: impl Iterator<Item = &'a Entry> + Clone) {
+        if let Self::Native(native) = self {
+            native.state.warm(entries.filter_map(|entry| Some(Peek::of(&entry.data)?.key)));
+        }
+    }
+
+    /// Applies an entry if that needs neither a table nor a copy of it.
+    pub(crate) fn apply_in_place(&mut self, entry: &Entry) -> Option<CallResult> {
+        if let Self::Native(native) = self { native.overwrite(entry) } else { None }
+    }
+
+    /// Takes one step of an entry. Fails if it is not a command that this version knows.
+    pub(crate) fn apply(
+        &mut self,
+        entry: &Entry,
+        has_caller: bool,
+        pinned: &Pinned,
+        cx: &Context<'_, '_>,
+    ) -> Result<ApplyStep, DecodeError> {
+        let step = match self {
+            Self::Native(native) => native.apply(entry, &mut cx.blocks(pinned)),
+            Self::Etcd(etcd) => etcd.apply(entry, has_caller, &mut cx.blocks(pinned), cx.turn.now),
+        };
+        for replaced in self.state_mut().take_released() {
+            cx.storage.cache().borrow_mut().release(cx.shard, &replaced);
+        }
+        step
+    }
+
+    /// The uncached blocks that an entry is likely to need. `None`: it is not a command.
+    pub(crate) fn missing_blocks(
+        &self,
+        entry: &Entry,
+        pinned: &Pinned,
+        cx: &Context<'_, '_>,
+    ) -> Option<Vec<BlockHandle>> {
+        let handles = either!(self, it => it.missing_blocks(entry.data.clone(), &mut cx.blocks(pinned)));
+        if self.state().is_index_lost() { None } else { handles }
+    }
+
+    /// Records that all entries of the log at the start of the process are applied.
+    pub(crate) fn restarted(&mut self) {
+        if let Self::Native(native) = self {
+            native.state.restarted();
+        }
+    }
+
+    /// Records that a client's change is the last entry of the log.
+    pub(crate) fn proposed(&mut self, request: &Request, raft: &Raft) {
+        if let (Self::Etcd(etcd), Some(command)) = (self, demand::etcd_command(request)) {
+            etcd.proposed(command, raft);
+        }
+    }
+
+    /// Accepts a request that needs no entry.
+    pub(crate) fn read(&mut self, caller: Caller, request: Request, cx: &mut Context<'_, '_>) {
+        match (self, request) {
+            (Self::Native(it), Request::Query { query, consistency }) => {
+                it.read(caller, query, consistency, cx)
+            }
+            (Self::Etcd(it), Request::Ordered(request)) => it.read(caller, *request, cx),
+            _ => cx.fail(&caller, FailureKind::NotProposed),
+        }
+    }
+
+    /// Drops a read whose caller is gone.
+    pub(crate) fn cancel_read(&mut self, id: CallId) {
+        if let Self::Etcd(etcd) = self {
+            etcd.cancel_read(id);
+        }
+    }
+
+    /// Drops the messages of Raft that the peers do not need.
+    pub(crate) fn drop_repeated(&mut self, messages: &mut Vec<Message>) {
+        if let Self::Etcd(etcd) = self {
+            messages.retain(|message| !etcd.is_repeated_reply(message));
+        }
+    }
+
+    /// Handles the read indexes that a quorum has confirmed, and those that it will not confirm.
+    pub(crate) fn confirmed(&mut self, reads: &[ReadState], lost: &[u64], cx: &mut Context<'_, '_>) {
+        either!(self, it => it.confirmed(reads, lost, cx));
+    }
+
+    /// Continues the calls that no longer wait. This may leave work for Raft.
+    pub(crate) fn advance(&mut self, cx: &mut Context<'_, '_>) {
+        either!(self, it => it.advance(cx));
+    }
+
+    /// Does one turn's work on the reads that take many steps.
+    pub(crate) fn run_reads(&mut self, cx: &mut Context<'_, '_>) {
+        if let Self::Etcd(etcd) = self {
+            etcd.run_reads(cx);
+        }
+    }
+
+    /// Whether such reads can continue in the next turn.
+    pub(crate) fn has_work(&self) -> bool {
+        matches!(self, Self::Etcd(etcd) if etcd.has_work())
+    }
+
+    /// Whether the read that waits for a load is a scan.
+    pub(crate) fn is_scan(&self, load: u64) -> bool {
+        either!(self, it => it.is_scan(load))
+    }
+
+    /// Continues a read with its loaded blocks.
+    pub(crate) fn blocks_loaded(&mut self, load: u64, blocks: &[Block], cx: &mut Context<'_, '_>) {
+        match self {
+            Self::Native(native) => native.blocks_loaded(load, blocks, cx),
+            Self::Etcd(etcd) => etcd.blocks_loaded(load, blocks),
+        }
+    }
+
+    /// Refuses the pending reads, because the state is damaged.
+    pub(crate) fn refuse_all(&mut self, cx: &mut Context<'_, '_>) {
+        either!(self, it => it.refuse_all(cx));
+    }
+
+    /// Advances the timers. A leader that `may_propose` ends sessions and leases, and compacts.
+    pub(crate) fn tick(&mut self, raft: &mut Raft, may_propose: bool, now: Instant) {
+        either!(self, it => it.tick(raft, may_propose, now));
+    }
+
+    /// Handles gained or lost leadership.
+    pub(crate) fn leadership_changed(&mut self) {
+        if let Self::Native(native) = self {
+            native.sessions.restart();
+        }
+    }
+
+    /// Accepts the times of leases from a leader that has handed over to this replica.
+    pub(crate) fn inherit_leases(&mut self, times: LeaseTimes) {
+        if let Self::Etcd(etcd) = self {
+            etcd.inherit_leases(times);
+        }
+    }
+
+    /// Whether an alarm is raised. `None`: its API has no alarms.
+    pub(crate) fn has_alarm(&self) -> Option<bool> {
+        if let Self::Etcd(etcd) = self { Some(etcd.state.has_alarm()) } else { None }
+    }
+
+    pub(crate) fn measure(&self, totals: &mut Totals) {
+        if let Self::Etcd(etcd) = self {
+            etcd.measure(totals);
+        }
+    }
+}
+
+/// For a planted bug: answers changes that may never be applied.
+pub(crate) fn invent_answers(callers: Vec<Caller>, revision: Revision, cx: &mut Context<'_, '_>) {
+    for caller in callers {
+        let answer = kv::Answer::Append { succeeded: true, length: 0, version: 1 };
+        cx.reply(&caller, Ok((revision, Body::Command(answer))));
+    }
+}

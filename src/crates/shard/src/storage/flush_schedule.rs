@@ -1,12 +1,12 @@
 //! Decides when the changes of a shard are flushed to a run; [`Snapshots`] has the thresholds.
 //!
 //! ```text
-//!   due ─► freeze (no copy) ─► written (see `tables::write`) ─► manifest ─► installed ─► log released
+//!   due ─► freeze (no copy) ─► written (see `files::write`) ─► manifest ─► installed ─► log released
 //!                                └─ failed: retried after a pause, with the same frozen changes
 //! ```
 //!
 //! A core runs one flush at a time, and a node at most as many as it has
-//! [permits](crate::runner_config::Permits) for. [`merges`] decides about the runs and value files that
+//! [permits](crate::runner_config::Permits) for. `merges` decides about the runs and value files that
 //! flushes leave.
 //!
 //! Invariants:
@@ -20,21 +20,25 @@ use distribkv_base::ids::{Index, ShardId};
 use distribkv_env::{Env, Instant};
 use distribkv_state::engine::RUNS_MAX;
 
-use crate::replica::state_machine::StateMachine;
-use crate::runner_config::Config;
-use crate::runner_config::Snapshots;
+use crate::runner_config::{Config, Snapshots};
 use crate::storage::space::DiskSpace;
+use crate::storage::stored::Stored;
 
 /// The pause after a table that could not be written.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// The urgency of a due table that continues with frozen changes, and of a requested one. Any other table is
-/// as urgent as its changes are large.
-const CONTINUED: usize = usize::MAX;
-const REQUESTED: usize = usize::MAX - 1;
+/// Why a flush is due. The most urgent reason is the greatest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Urgency {
+    /// The changes have this size.
+    Changes(usize),
+    Requested,
+    /// An earlier attempt has frozen the changes.
+    Continued,
+}
 
-/// The changes since the last freeze, and the state of the current snapshot.
-pub(crate) struct SnapshotSchedule {
+/// The changes since the last freeze, and the state of the current flush.
+pub(crate) struct FlushSchedule {
     /// Bytes of the entries applied since the last freeze.
     bytes: usize,
     since: Instant,
@@ -45,13 +49,13 @@ pub(crate) struct SnapshotSchedule {
     /// A table was requested, regardless of the changes.
     is_requested: bool,
     /// A peer or a backup waits for a full run that includes this index.
-    wanted_full: Index,
+    wanted_full: Option<Index>,
     /// The table that is being written was requested.
     is_awaited: bool,
     /// A table is due, but the applied index is not durable on the local disk yet.
     waits_for_disk: bool,
 
-    /// The last snapshot failed because the disk was full.
+    /// The last flush failed because the disk was full.
     found_disk_full: bool,
 }
 
@@ -70,11 +74,11 @@ enum Stage {
     Idle,
     /// A table is being written.
     Writing,
-    /// A table of another node is being installed.
-    Installing,
+    /// Another node's snapshot, which ends at this index, is being installed.
+    Installing(Index),
 }
 
-impl SnapshotSchedule {
+impl FlushSchedule {
     /// Creates the value for a starting replica.
     pub(crate) fn at_start(config: &Config, shard: ShardId, now: Instant) -> Self {
         Self { share: Share::of(config, shard), ..Self::new(now) }
@@ -88,7 +92,7 @@ impl SnapshotSchedule {
             stage: Stage::Idle,
             rests_until: now,
             is_requested: false,
-            wanted_full: Index(0),
+            wanted_full: None,
             is_awaited: false,
             waits_for_disk: false,
 
@@ -133,23 +137,23 @@ impl SnapshotSchedule {
 
     /// Requests a full run that includes an index, which is applied.
     pub(crate) fn request_full(&mut self, index: Index) {
-        self.wanted_full = self.wanted_full.max(index);
+        self.wanted_full = self.wanted_full.max(Some(index));
     }
 
     /// Whether a requested full run is still missing, and the runs have all its changes.
-    pub(crate) fn wants_full_merge<E: Env>(&self, machine: &StateMachine<E>) -> bool {
-        let full_end = machine.state().tables().last().map_or(Index(0), |full| full.meta().applied);
-        full_end < self.wanted_full && self.wanted_full <= machine.table_end()
+    pub(crate) fn wants_full_merge<E: Env>(&self, stored: &Stored<'_, E>) -> bool {
+        let full_end = stored.tables().last().map_or(Index(0), |full| full.meta().applied);
+        self.wanted_full.is_some_and(|wanted| full_end < wanted && wanted <= stored.table_end())
     }
 
     /// Returns the urgency of the next table if it is due.
-    pub(crate) fn due<E: Env>(
+    pub(super) fn due<E: Env>(
         &mut self,
-        machine: &StateMachine<E>,
+        stored: &Stored<'_, E>,
         conditions: &Conditions<'_>,
         settings: &Snapshots,
         now: Instant,
-    ) -> Option<usize> {
+    ) -> Option<Urgency> {
         let Conditions { space, fits_disk, is_durable } = *conditions;
         if self.is_busy() || now < self.rests_until {
             return None;
@@ -158,26 +162,30 @@ impl SnapshotSchedule {
             self.waits_for_disk = false;
             return None;
         }
-        let state = machine.state();
+        let state = stored.state;
         if state.frozen().is_some() {
-            return Some(CONTINUED);
+            return Some(Urgency::Continued);
         }
         // Deleted data takes disk space until a flush lets a merge see the deletes, although these are short.
-        let stored = state.runs().first().map_or(0, |newest| newest.state_sums().bytes);
-        let deleted = stored.saturating_sub(state.bytes());
+        let flushed = state.runs().first().map_or(0, |newest| newest.state_sums().bytes);
+        let deleted = flushed.saturating_sub(state.bytes());
         let bytes =
             self.bytes.max(state.memtable_bytes()).max(usize::try_from(deleted).unwrap_or(usize::MAX));
-        let table = usize::try_from(machine.table_bytes()).unwrap_or(usize::MAX);
+        let table = usize::try_from(stored.table_bytes()).unwrap_or(usize::MAX);
         let (age, is_requested) =
-            (self.age(now), self.is_requested || self.wanted_full > machine.table_end());
-        let is_due = machine.applied() > machine.table_end()
+            (self.age(now), self.is_requested || self.wanted_full > Some(stored.table_end()));
+        let is_due = stored.state.applied() > stored.table_end()
             && state.runs().len() < RUNS_MAX
             && (settings.is_due(bytes, age, table, self.share)
                 || is_requested
-                || space.frees_enough(stored, deleted, age, settings.every));
+                || space.frees_enough(flushed, deleted, age, settings.every));
         // If the local disk lags, the table waits until the applied index is durable.
         self.waits_for_disk = is_due && !is_durable;
-        (is_due && is_durable).then_some(if is_requested { REQUESTED } else { bytes })
+        (is_due && is_durable).then_some(if is_requested {
+            Urgency::Requested
+        } else {
+            Urgency::Changes(bytes)
+        })
     }
 
     /// Whether the core should finish its current table soon, because this shard waits for one.
@@ -202,26 +210,28 @@ impl SnapshotSchedule {
         (self.stage, self.found_disk_full, self.is_awaited) = (Stage::Idle, false, false);
     }
 
-    /// Handles a failed snapshot.
+    /// Handles a failed flush.
     pub(crate) fn failed(&mut self, is_disk_full: bool, now: Instant) {
         (self.stage, self.found_disk_full) = (Stage::Idle, is_disk_full);
 
         self.rests_until = now + RETRY_AFTER;
     }
 
-    /// Whether another node's snapshot is being installed.
-    pub(crate) fn is_installing(&self) -> bool {
-        self.stage == Stage::Installing
+    /// The end of the snapshot that is being installed.
+    pub(crate) fn installing(&self) -> Option<Index> {
+        if let Stage::Installing(index) = self.stage { Some(index) } else { None }
     }
 
     /// Begins to install another node's table: no own table is written meanwhile.
-    pub(crate) fn begin_install(&mut self) {
-        self.stage = Stage::Installing;
+    pub(crate) fn begin_install(&mut self, index: Index) {
+        self.stage = Stage::Installing(index);
     }
 
     /// Ends an installation that failed.
     pub(crate) fn install_failed(&mut self) {
-        self.stage = Stage::Idle;
+        if self.installing().is_some() {
+            self.stage = Stage::Idle;
+        }
     }
 
     /// Handles the installation of another node's table.

@@ -1,12 +1,12 @@
-//! The tables of a replica: when it writes its own, serves it to a follower, or replaces its state by a
-//! peer's; and which log entries a table makes obsolete.
+//! The steps of storage work on one group: it flushes, merges, serves its snapshot or installs a peer's, and
+//! releases the log that a snapshot covers. Nothing here waits or does I/O.
 //!
-//! The tasks that write and fetch tables belong to the runner, which passes their results to these methods.
+//! Invariant: only durable entries are released.
 
 use std::rc::Rc;
 
 use bytes::Bytes;
-use distribkv_base::ids::{Index, ShardId};
+use distribkv_base::ids::Index;
 use distribkv_base::planted::PlantedBug;
 use distribkv_env::{Env, Instant};
 use distribkv_log::TableRef;
@@ -14,61 +14,27 @@ use distribkv_raft::{Installed, Raft};
 use distribkv_state::engine::table::{TableError, TableId};
 use distribkv_state::engine::values::Marks;
 use distribkv_state::engine::{Frozen, Merge, Retired};
+use distribkv_state::machine::{Machine, State};
 
-use crate::replica::applying::Applying;
-use crate::replica::log_writer::LogWriter;
-use crate::replica::repair::Repair;
-use crate::replica::state_machine::StateMachine;
 use crate::route::parcel::TableAsk;
 use crate::route::place::GroupKind;
 use crate::runner_config::Config;
-use crate::storage::files::OpenSnapshot;
-use crate::storage::files::ValueFile;
 use crate::storage::files::cache_fill::CacheFill;
-use crate::storage::files::membership_of;
 use crate::storage::files::pace::Pace;
+use crate::storage::files::view_files::ViewFiles;
 use crate::storage::files::write::WriteJob;
-use crate::storage::flush_schedule::{Conditions, SnapshotSchedule};
+use crate::storage::files::{OpenSnapshot, ValueFile, membership_of};
+use crate::storage::flush_schedule::{Conditions, Urgency};
+use crate::storage::group::GroupStorage;
 use crate::storage::merges::{self, Due, JobKind, Merges};
-use crate::storage::snapshot_requests::{
-    SnapshotAsk, SnapshotReply, TableConditions, TableRequests, WriteFault,
-};
-use crate::storage::space::DiskSpace;
-use crate::storage::transfer::receiver::FetchedSnapshot;
-use crate::storage::transfer::served::{Served, Source};
+use crate::storage::snapshot_requests::{SnapshotAsk, SnapshotConditions, SnapshotReply, WriteFault};
+use crate::storage::space::CheckedSpace;
+use crate::storage::stored::Stored;
+use crate::storage::transfer::receiver::{FetchedSnapshot, Requested};
+use crate::storage::transfer::served::Source;
 
 /// A longer table is sent with a listing, because several parts of a listed file are in flight at a time.
 const UNLISTED_BYTES_MAX: u64 = 8 << 20;
-
-/// The table operations of a replica that are in progress.
-pub(crate) struct PendingTables<E: Env> {
-    requests: TableRequests,
-    served: Served<E>,
-    pub(crate) merges: Merges,
-    /// The last entry of a fetched table that is being installed.
-    installing: Option<Index>,
-}
-
-impl<E: Env> PendingTables<E> {
-    pub(crate) fn new() -> Self {
-        Self {
-            requests: TableRequests::default(),
-            served: Served::default(),
-            merges: Merges::default(),
-            installing: None,
-        }
-    }
-
-    /// Whether this entry must wait, because a table that is being installed ends at or before it.
-    pub(crate) fn holds_back(&self, entry: Index) -> bool {
-        self.installing.is_some_and(|index| entry >= index)
-    }
-
-    /// Closes the served snapshots that no peer fetches any more.
-    pub(crate) fn close_idle(&mut self, is_disk_short: bool, now: Instant) {
-        self.served.close_idle(is_disk_short, now);
-    }
-}
 
 /// What a core contributes to a job.
 pub(crate) struct JobContext<'a> {
@@ -92,72 +58,125 @@ pub(crate) struct JobOutput<E: Env> {
     pub(crate) marks: Option<Marks>,
 }
 
-/// The parts of a replica that a table operation borrows.
-pub(crate) struct ReplicaTables<'a, E: Env> {
-    pub(crate) shard: ShardId,
-    pub(crate) group: GroupKind,
-    pub(crate) pending: &'a mut PendingTables<E>,
-    pub(crate) snapshots: &'a mut SnapshotSchedule,
+/// The parts of a replica that storage work borrows.
+pub(crate) struct GroupWork<'a, E: Env> {
+    pub(crate) kind: GroupKind,
+    pub(crate) storage: &'a mut GroupStorage<E>,
+    pub(crate) state: &'a mut dyn Machine,
     pub(crate) raft: &'a mut Raft,
-    pub(crate) log: &'a mut LogWriter<E>,
-    pub(crate) machine: &'a mut StateMachine<E>,
-    pub(crate) applying: &'a mut Applying,
-    pub(crate) repair: &'a Repair,
-    pub(crate) disk: &'a DiskSpace,
+    /// If the state is damaged: the least index of a snapshot that repairs it.
+    pub(crate) repair_from: Option<Index>,
+    /// It still applies the entries that were committed at its start.
+    pub(crate) is_replaying: bool,
+    /// It is not known to be within reach of a leader's log.
+    pub(crate) may_need_snapshot: bool,
+    /// Records wait for room in its lane.
+    pub(crate) has_queued_writes: bool,
 }
 
-impl<E: Env> ReplicaTables<'_, E> {
-    /// Requests a table, regardless of the changes.
-    pub(crate) fn request_snapshot(&mut self) {
-        self.snapshots.request();
+impl<E: Env> GroupWork<'_, E> {
+    pub(super) fn stored(&self) -> Stored<'_, E> {
+        self.storage.with(self.state)
+    }
+
+    pub(super) fn is_damaged(&self) -> bool {
+        self.repair_from.is_some()
+    }
+
+    /// Whether the replay of the log is in progress, and needs neither a flush nor a peer's state to
+    /// continue.
+    pub(super) fn is_starting(&self, config: &Config) -> bool {
+        self.is_replaying
+            && !self.is_damaged()
+            && !config.snapshots.is_memory_full(self.state.memtable_bytes())
+    }
+
+    /// See [`ViewFiles::release`].
+    pub(crate) fn release_views(&mut self, bytes_max: usize, now: Instant) -> Vec<(Retired, bool)> {
+        self.storage.views.release(self.state, bytes_max, now)
+    }
+
+    /// Updates the disk space that the node has.
+    pub(super) fn note_space(&mut self, space: CheckedSpace) {
+        let voters: Vec<_> = self.raft.peers().into_iter().filter(|peer| peer.is_voter).collect();
+        self.storage.disk.note(space, &voters, self.raft.configuration().quorum());
+    }
+
+    /// Releases the log up to and including `index`, if that entry is durable.
+    fn release(&mut self, index: Index) {
+        let raft = &mut *self.raft;
+        // The log start itself is released again: after a start the lane may still hold entries before it.
+        if index == Index(0) || index < raft.log_start() || index > raft.persisted_index() {
+            return;
+        }
+        // If raft has restarted the log, the record of the new start is still queued and has to be written
+        // first.
+        if index == raft.log_start() && self.has_queued_writes {
+            return;
+        }
+        let Some(term) = raft.term_at(index) else { return };
+        // If the lane's queue is full, the log is released after the next table instead.
+        if self.storage.lane.release(self.storage.shard, index, term).is_ok() {
+            raft.compact(index);
+        }
     }
 
     /// Returns the urgency of the next table if it is due.
-    pub(crate) fn snapshot_due(&mut self, config: &Config, now: Instant) -> Option<usize> {
-        if !self.may_write(config) || self.machine.state().is_applying() {
+    pub(super) fn flush_due(&mut self, config: &Config, now: Instant) -> Option<Urgency> {
+        if !self.may_write(config) || self.state.is_applying() {
             return None;
         }
-        let is_durable = self.machine.applied() <= self.raft.persisted_index();
-        let fits_disk = self.disk.fits(self.flush_bytes(config));
-        let conditions = Conditions { space: self.disk, fits_disk, is_durable };
-        self.snapshots.due(self.machine, &conditions, &config.snapshots, now)
+        let is_durable = self.state.applied() <= self.raft.persisted_index();
+        let fits_disk = self.storage.disk.fits(self.storage.flush_bytes(self.state, &config.snapshots));
+        let conditions = Conditions { space: &self.storage.disk, fits_disk, is_durable };
+        let stored = Stored { state: self.state, files: &self.storage.files };
+        self.storage.flushes.due(&stored, &conditions, &config.snapshots, now)
     }
 
     /// Whether jobs may start. The replay of the log comes first, unless it fills the memory.
     fn may_write(&self, config: &Config) -> bool {
-        let is_memory_full = config.snapshots.is_memory_full(self.machine.state().memtable_bytes());
-        let is_starting = self.applying.is_replaying(self.machine.applied()) && !is_memory_full;
-        !self.repair.is_state_damaged() && !is_starting && !self.snapshots.is_installing()
+        !self.is_damaged() && !self.is_starting(config) && self.storage.flushes.installing().is_none()
     }
 
     /// The merge or collection that is due, beside those that are `running` on the core.
     pub(crate) fn job_due(&self, config: &Config, running: &[JobKind], now: Instant) -> Option<Due> {
-        let (wants_full, idle) = (self.snapshots.wants_full_merge(self.machine), self.snapshots.age(now));
-        let (has_place, log_bytes) =
-            (&|kind: JobKind| kind.has_place(running, self.disk.is_short()), self.log.lane().wanted_bytes());
-        let conditions =
-            merges::Conditions { config, disk: self.disk, log_bytes, has_place, wants_full, idle, now };
-        self.may_write(config).then(|| self.pending.merges.due(self.machine, &conditions))?
+        let (wants_full, idle) =
+            (self.storage.flushes.wants_full_merge(&self.stored()), self.storage.flushes.age(now));
+        let (has_place, log_bytes) = (
+            &|kind: JobKind| kind.has_place(running, self.storage.disk.is_short()),
+            self.storage.lane.wanted_bytes(),
+        );
+        let conditions = merges::Conditions {
+            config,
+            disk: &self.storage.disk,
+            log_bytes,
+            has_place,
+            wants_full,
+            idle,
+            now,
+        };
+        self.may_write(config).then(|| self.storage.merges.due(&self.stored(), &conditions))?
     }
 
     /// Freezes the state for a flush, or continues with changes that are already frozen.
     pub(crate) fn begin_flush(&mut self, context: &JobContext<'_>, now: Instant) -> (WriteJob<E>, Merge) {
-        let (shard, applied, config) = (self.shard, self.machine.applied(), context.config);
-        let frozen = match self.machine.state().frozen() {
+        let (shard, applied, config) = (self.storage.shard, self.state.applied(), context.config);
+        let frozen = match self.state.frozen() {
             Some(frozen) => frozen.clone(),
             None => {
                 let durable = self.raft.persisted_index();
                 assert!(applied <= durable, "shard {shard}: frozen at {applied}, {durable} is durable");
                 let term = self.raft.term_at(applied).expect("the log knows the term of what was applied");
-                let is_full = self.pending.merges.is_flush_full(self.machine, config);
-                self.snapshots.frozen(now);
-                self.machine.freeze(term, membership_of(&config.layout.voters()), is_full)
+                let is_full = self.storage.merges.is_flush_full(&self.stored(), config);
+                self.storage.flushes.frozen(now);
+                let voters = membership_of(&config.layout.voters());
+                if is_full { self.state.freeze(term, voters) } else { self.state.freeze_flush(term, voters) }
             }
         };
         if config.planted.is(PlantedBug::LogReleasedBeforeTable) {
-            self.log.release(applied, self.raft);
+            self.release(applied);
         }
-        self.snapshots.begin();
+        self.storage.flushes.begin();
         let inputs = frozen.inputs().iter().map(|run| run.index().salt()).collect();
         let job = self.begin_job(Due { kind: JobKind::Flush, inputs, urgency: 0 }, context);
         (job, self.merge_of(frozen, context))
@@ -165,27 +184,25 @@ impl<E: Env> ReplicaTables<'_, E> {
 
     /// Begins a job that is due.
     pub(crate) fn begin_job(&mut self, due: Due, context: &JobContext<'_>) -> WriteJob<E> {
-        let table = |salt: &u64| self.machine.table(*salt).expect("a job's inputs are current");
+        let table = |salt: &u64| self.stored().table(*salt).expect("a job's inputs are current");
         let inputs = due.inputs.iter().map(table).collect();
-        let cache = Rc::clone(self.machine.cache());
+        let cache = Rc::clone(&self.storage.cache);
         let writes_run = !matches!(due.kind, JobKind::Collection | JobKind::Removal);
         // A block of a flush replaces cached blocks of any run, and one of a merge those of its inputs.
-        let below = self
-            .machine
-            .state()
-            .tables()
-            .filter(|run| due.kind == JobKind::Flush || due.inputs.contains(&run.salt()));
+        let stored = Stored { state: self.state, files: &self.storage.files };
+        let below =
+            stored.tables().filter(|run| due.kind == JobKind::Flush || due.inputs.contains(&run.salt()));
         let cache_fill =
-            CacheFill::new(Rc::clone(&cache), below.cloned()).with_history(self.group == GroupKind::Etcd);
+            CacheFill::new(Rc::clone(&cache), below.cloned()).with_history(self.kind == GroupKind::Etcd);
         WriteJob {
-            shard: self.shard,
+            shard: self.storage.shard,
             salt: context.salt,
             inputs,
             cache_fill: writes_run.then_some(cache_fill),
-            lane: self.log.lane().clone(),
+            lane: self.storage.lane.clone(),
             cache,
             pace: Rc::clone(context.pace),
-            progress: self.pending.merges.begin(context.salt, due, self.machine),
+            progress: self.storage.merges.begin(context.salt, due, &stored),
             planted: context.config.planted,
         }
     }
@@ -197,10 +214,9 @@ impl<E: Env> ReplicaTables<'_, E> {
         trailer: &Bytes,
         context: &JobContext<'_>,
     ) -> Result<(Frozen, Merge), TableError> {
-        let state = self.machine.state();
-        let first = state.tables().position(|run| run.salt() == job.inputs[0].file.salt());
+        let first = self.stored().tables().position(|run| run.salt() == job.inputs[0].file.salt());
         let first = first.expect("a job's inputs stay until it ends");
-        let frozen = state.freeze_runs(first..first + job.inputs.len(), trailer)?;
+        let frozen = self.state.freeze_runs(first..first + job.inputs.len(), trailer)?;
         let merge = if frozen.is_full() {
             self.merge_of(frozen.clone(), context)
         } else {
@@ -214,40 +230,55 @@ impl<E: Env> ReplicaTables<'_, E> {
         let is_input =
             |values: &&ValueFile<E>| job.inputs.iter().any(|input| Rc::ptr_eq(&input.file, &values.file));
         let inputs =
-            self.machine.files().values().iter().filter(is_input).map(|values| Rc::clone(&values.table));
+            self.storage.files.values().iter().filter(is_input).map(|values| Rc::clone(&values.table));
         Merge::of_values(
             inputs.collect(),
-            self.pending.merges.marks().cloned(),
-            TableId { shard: self.shard, salt: job.salt },
+            self.storage.merges.marks().cloned(),
+            TableId { shard: self.storage.shard, salt: job.salt },
         )
     }
 
     /// A flush or a full merge. Only these separate values.
     fn merge_of(&mut self, frozen: Frozen, context: &JobContext<'_>) -> Merge {
+        let stored = Stored { state: self.state, files: &self.storage.files };
         let (separation, marks) =
-            self.pending.merges.plan_values(context.salt, &frozen, self.machine, context.config);
+            self.storage.merges.plan_values(context.salt, &frozen, &stored, context.config);
         let mut merge = Merge::new(frozen, None, context.salt);
-        separation
-            .into_iter()
-            .filter(|_| context.is_upgraded)
-            .for_each(|separation| merge.separate(separation));
-        marks.into_iter().for_each(|marks| merge.mark(marks));
+        if context.is_upgraded
+            && let Some(separation) = separation
+        {
+            merge.separate(separation);
+        }
+        if let Some(marks) = marks {
+            merge.mark(marks);
+        }
         merge
     }
 
     /// Installs the files of a job. The memtable of a flush is returned, to be freed in steps. The log keeps
     /// the last `keep_entries` that the flush covers, which followers may still need.
     pub(crate) fn install(&mut self, output: JobOutput<E>, keep_entries: u64) -> Retired {
-        let JobOutput { kind, salt, inputs, frozen, files, mut marks } = output;
-        let retired = self.machine.install(&inputs, frozen.as_ref(), files);
-        marks.iter_mut().for_each(|marks| self.machine.state().complete_marks(marks));
-        self.pending.merges.succeeded(salt, marks);
-        self.applying.table_changed();
+        let JobOutput { kind, salt, inputs, frozen, mut files, mut marks } = output;
+        let (file, index) = files.runs.pop().map(|run| (run.file, run.index)).unzip();
+        let before = self.storage.files.clone();
+        self.storage.files.edit(&inputs, file, files.values);
+        let mut retired = Retired::default();
+        match (index, frozen) {
+            (Some(index), None) => {
+                retired = self.state.install_table(index);
+                self.storage.views.flushed(self.state, before);
+            }
+            (Some(index), Some(merged)) => self.state.install_merged(&merged, index),
+            (None, _) => {}
+        }
+        marks.iter_mut().for_each(|marks| self.state.complete_marks(marks));
+        self.storage.merges.succeeded(salt, marks);
+
         if kind == JobKind::Flush {
-            self.snapshots.succeeded();
-            if !self.is_sending_table() {
-                let last = Index(self.machine.table_end().0.saturating_sub(keep_entries));
-                self.log.release(last, self.raft);
+            self.storage.flushes.succeeded();
+            if !self.is_sending_snapshot() {
+                let last = Index(self.stored().table_end().0.saturating_sub(keep_entries));
+                self.release(last);
             }
         }
         retired
@@ -255,25 +286,25 @@ impl<E: Env> ReplicaTables<'_, E> {
 
     /// Handles a job that produced no files.
     pub(crate) fn job_failed(&mut self, kind: JobKind, salt: u64, is_disk_full: bool, now: Instant) {
-        self.pending.merges.failed(salt, now);
+        self.storage.merges.failed(salt, now);
         if kind == JobKind::Flush {
-            self.snapshots.failed(is_disk_full, now);
+            self.storage.flushes.failed(is_disk_full, now);
         }
     }
 
     /// Whether an active peer is fetching a table or needs one.
-    pub(crate) fn is_sending_table(&self) -> bool {
+    pub(crate) fn is_sending_snapshot(&self) -> bool {
         self.raft.peers().iter().any(|peer| peer.is_active && peer.snapshot.is_some())
     }
 
     /// Frees the lane's oldest segment: releases the log that the table covers, or requests a new table.
     pub(crate) fn unpin(&mut self) {
-        let table_end = self.machine.table_end();
+        let table_end = self.stored().table_end();
         // Without new changes no table would be written.
-        if self.raft.log_start() < table_end || self.machine.applied() == table_end {
-            self.log.release(table_end, self.raft);
+        if self.raft.log_start() < table_end || self.state.applied() == table_end {
+            self.release(table_end);
         } else {
-            self.snapshots.request();
+            self.storage.flushes.request();
         }
     }
 
@@ -282,10 +313,10 @@ impl<E: Env> ReplicaTables<'_, E> {
         if self.raft.peers().iter().any(|peer| peer.matched < last || peer.snapshot.is_some()) {
             return;
         }
-        if last <= self.machine.table_end() {
-            self.log.release(last.max(self.raft.log_start()), self.raft);
-        } else if last <= self.machine.applied() {
-            self.snapshots.request();
+        if last <= self.stored().table_end() {
+            self.release(last.max(self.raft.log_start()));
+        } else if last <= self.state.applied() {
+            self.storage.flushes.request();
         }
     }
 
@@ -298,142 +329,125 @@ impl<E: Env> ReplicaTables<'_, E> {
         config: &Config,
         now: Instant,
     ) -> Option<Source<E>> {
-        let served = &mut self.pending.served;
-        if self.repair.is_state_damaged() {
+        if self.is_damaged() {
             return None;
         }
-        if reads_listings && ask.index_min == Index(0) {
-            let is_dropped = config.planted.is(PlantedBug::ServedFileNotPinned)
-                && self.machine.table(ask.generation).is_none();
-            return served.file(ask.node, ask.generation, now).filter(|_| !is_dropped);
+        let stored = Stored { state: self.state, files: &self.storage.files };
+        let served = &mut self.storage.served;
+        if reads_listings && let Requested::File { salt } = Requested::of(ask) {
+            let is_dropped =
+                config.planted.is(PlantedBug::ServedFileNotPinned) && stored.table(salt).is_none();
+            return served.file(ask.node, salt, now).filter(|_| !is_dropped);
         }
         if served.continues(ask) {
             return served.start(ask.node, now);
         }
-        let mut runs: Vec<_> = self.machine.runs().collect();
-        let values: Vec<_> = self.machine.files().values().iter().map(ValueFile::shared).collect();
+        let mut runs: Vec<_> = stored.runs().collect();
+        let values: Vec<_> = self.storage.files.values().iter().map(ValueFile::shared).collect();
         runs.drain(..if reads_listings { 0 } else { runs.len().saturating_sub(1) });
         let Some(newest) =
             runs.first().map(|run| run.file.named()).filter(|named| named.index >= ask.index_min)
         else {
             // The state covers the required index, but no file does yet: write one.
-            if self.machine.applied() >= ask.index_min {
+            if self.state.applied() >= ask.index_min {
                 self.request(ask.index_min, !reads_listings);
             }
             return None;
         };
         let is_listed =
             runs.len() + values.len() > 1 || (reads_listings && newest.bytes > UNLISTED_BYTES_MAX);
-        (reads_listings || !is_listed).then(|| served.pin(ask.node, runs, values, is_listed))?;
+        (reads_listings || !is_listed).then(|| served.pin(ask.node, runs, values, is_listed, now))?;
         served.start(ask.node, now)
-    }
-
-    /// Stops serving a file because it is damaged.
-    pub(crate) fn stop_serving(&mut self, salt: u64) {
-        self.pending.served.close(salt);
     }
 
     /// Whether a fetched table may replace the state; if so, reserves its installation. `None` until the
     /// replica's own jobs have ended, which this cancels.
     pub(crate) fn reserve_install(&mut self, named: &TableRef) -> Option<bool> {
         let TableRef { index, term, .. } = *named;
-        let is_wanted = if self.repair.is_state_damaged() {
-            self.repair.accepts(index, term, self.raft)
+        let is_wanted = if let Some(index_min) = self.repair_from {
+            index >= index_min && self.raft.accepts_table(index, term)
         } else {
-            self.raft.wants_table(index, term) && index > self.machine.table_end()
+            self.raft.wants_table(index, term) && index > self.stored().table_end()
         };
         if is_wanted {
-            self.pending.merges.cancel().then_some(())?;
-            self.snapshots.begin_install();
-            self.pending.installing = Some(index);
+            self.storage.merges.cancel().then_some(())?;
+            self.storage.flushes.begin_install(index);
         }
         Some(is_wanted)
     }
 
-    /// Replaces the state by that of a fetched table, which is durable and in the manifest. Returns the old
-    /// state, to be freed in steps.
-    pub(crate) fn replace_state(&mut self, snapshot: FetchedSnapshot<E>, now: Instant) -> Retired {
+    /// Takes the files of a fetched snapshot, which is in the manifest. Returns the state to continue with.
+    pub(crate) fn replace_files(&mut self, snapshot: FetchedSnapshot<E>, now: Instant) -> State {
         let FetchedSnapshot { named: TableRef { index: at, term, .. }, files, state } = snapshot;
-        let (shard, applied, reserved) = (self.shard, self.machine.applied(), self.pending.installing.take());
+        let (shard, applied, reserved) =
+            (self.storage.shard, self.state.applied(), self.storage.flushes.installing());
         assert!(reserved == Some(at), "shard {shard}: installed a table to {at}, reserved was {reserved:?}");
-        let is_repair = self.repair.is_state_damaged();
+        let is_repair = self.is_damaged();
         let is_later = applied < at || (is_repair && applied == at);
         assert!(is_later, "shard {shard}: the table ends at {at}, before applied index {applied}");
-        self.snapshots.installed(now);
+        self.storage.flushes.installed(now);
         let became = self.raft.installed(at, term);
         let is_taken = became != Installed::Stale || (is_repair && at == self.raft.log_start());
         assert!(is_taken, "shard {shard}: raft refused the table to {at}");
-        let retired = self.machine.replace(files, state);
-        self.pending.merges = Merges::default();
-        self.applying.table_installed(at);
-        retired
+        (self.storage.files, self.storage.views) = (files, ViewFiles::default());
+        self.storage.merges = Merges::default();
+        state
     }
 
     /// Handles a failed fetch: ends the reservation, and lets raft request the table again.
     pub(crate) fn fetch_failed(&mut self) {
-        if self.pending.installing.take().is_some() {
-            self.snapshots.install_failed();
-        }
+        self.storage.flushes.install_failed();
         self.raft.install_failed();
     }
 
     /// Queues a request for a table, or returns the answer if too many wait.
-    pub(crate) fn request_table(&mut self, ask: SnapshotAsk, now: Instant) -> Option<SnapshotReply> {
-        self.pending.requests.add(ask, self.machine.applied(), now)
+    pub(crate) fn add_request(&mut self, ask: SnapshotAsk, now: Instant) -> Option<SnapshotReply> {
+        self.storage.requests.add(ask, self.state.applied(), now)
     }
 
     /// Returns the replies that are ready, and schedules a snapshot for the remaining requests.
     /// `is_core_merging`: this core writes a table. Unless the cluster `is_upgraded`, a snapshot is one full
     /// run.
-    pub(crate) fn settle_table_waiters(
+    pub(crate) fn settle_requests(
         &mut self,
         config: &Config,
         now: Instant,
         is_core_merging: bool,
         is_upgraded: bool,
     ) -> Vec<SnapshotReply> {
-        if self.pending.requests.is_empty() {
+        if self.storage.requests.is_empty() {
             return Vec::new();
         }
         // The operator's request is also etcd's Defragment, which has to drop the compacted history.
         let needs_full =
-            !is_upgraded || (self.group == GroupKind::Etcd && self.pending.requests.has_operator());
+            !is_upgraded || (self.kind == GroupKind::Etcd && self.storage.requests.has_operator());
         let of_full =
-            if needs_full { self.machine.full_run_bytes() + self.log.lane().wanted_bytes() } else { 0 };
-        let needed = self.flush_bytes(config).max(of_full);
-        let conditions = TableConditions {
-            is_damaged: self.repair.is_state_damaged(),
-            is_log_full: self.log.lane().is_exhausted(),
-            fits_disk: self.disk.fits(needed),
+            if needs_full { self.stored().full_run_bytes() + self.storage.lane.wanted_bytes() } else { 0 };
+        let needed = self.storage.flush_bytes(self.state, &config.snapshots).max(of_full);
+        let conditions = SnapshotConditions {
+            is_damaged: self.is_damaged(),
+            is_log_full: self.storage.lane.is_exhausted(),
+            fits_disk: self.storage.disk.fits(needed),
             is_core_merging,
             needs_full,
-            free_bytes: self.disk.free_bytes(),
+            free_bytes: self.storage.disk.free_bytes(),
             needed_bytes: needed,
         };
-        let (replies, wanted) = self.pending.requests.settle(self.machine, &conditions, now);
+        let stored = Stored { state: self.state, files: &self.storage.files };
+        let (replies, wanted) = self.storage.requests.settle(&stored, &conditions, now);
         wanted.into_iter().for_each(|index| self.request(index, needs_full));
         replies
     }
 
     /// Fails all requests that wait for a job of this kind, because its files could not be written.
-    pub(crate) fn fail_table_waiters(&mut self, kind: JobKind, fault: &WriteFault) -> Vec<SnapshotReply> {
+    pub(crate) fn fail_requests(&mut self, kind: JobKind, fault: &WriteFault) -> Vec<SnapshotReply> {
         let is_awaited = kind == JobKind::Flush
-            || (kind == JobKind::FullMerge && self.snapshots.wants_full_merge(self.machine));
-        if is_awaited { self.pending.requests.fail(fault) } else { Vec::new() }
+            || (kind == JobKind::FullMerge && self.storage.flushes.wants_full_merge(&self.stored()));
+        if is_awaited { self.storage.requests.fail(fault) } else { Vec::new() }
     }
 
     /// Requests a snapshot that includes an applied index.
     fn request(&mut self, index: Index, is_full: bool) {
-        if is_full { self.snapshots.request_full(index) } else { self.snapshots.request() }
-    }
-
-    /// The approximate space for the next flush, with the segments that the log needs meanwhile.
-    fn flush_bytes(&self, config: &Config) -> u64 {
-        self.machine.flush_bytes(&config.snapshots).saturating_add(self.log.lane().wanted_bytes())
-    }
-
-    /// Refuses an offered table for now. Its leader will offer it again.
-    pub(crate) fn refuse_offer(&mut self) {
-        self.raft.install_failed();
+        if is_full { self.storage.flushes.request_full(index) } else { self.storage.flushes.request() }
     }
 }

@@ -17,7 +17,6 @@ use distribkv_log::metadata::manifest::TABLES_MAX;
 use distribkv_state::engine::values::{Marks, Separation};
 use distribkv_state::engine::{Frozen, RUNS_MAX, Sums};
 
-use crate::replica::state_machine::StateMachine;
 use crate::runner_config::Config;
 use crate::storage::files::ValueFile;
 use crate::storage::files::write::JobProgress;
@@ -25,6 +24,7 @@ use crate::storage::merge_policy::{
     Candidate, CollectionLimits, FileSizes, fitting_collection, runs_to_merge,
 };
 use crate::storage::space::DiskSpace;
+use crate::storage::stored::Stored;
 
 /// The pause after a merge or a collection that failed.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
@@ -129,15 +129,15 @@ impl Merges {
     }
 
     /// Whether a flush should take all runs, which are small and which no merge uses.
-    pub(crate) fn is_flush_full<E: Env>(&self, machine: &StateMachine<E>, config: &Config) -> bool {
-        let runs = machine.state().runs();
+    pub(crate) fn is_flush_full<E: Env>(&self, stored: &Stored<'_, E>, config: &Config) -> bool {
+        let runs = stored.state.runs();
         runs.iter().map(|run| run.stored_bytes()).sum::<u64>() <= config.snapshots.small_runs_bytes_max()
-            && self.free_runs(machine).len() == runs.len()
+            && self.free_runs(stored).len() == runs.len()
     }
 
     /// The content of the files.
-    pub(crate) fn sizes<E: Env>(&self, machine: &StateMachine<E>) -> FileSizes {
-        let runs = machine.state().runs();
+    pub(crate) fn sizes<E: Env>(&self, stored: &Stored<'_, E>) -> FileSizes {
+        let runs = stored.state.runs();
         let retained = runs.first().map_or_else(Sums::default, |newest| newest.state_sums());
         let mut sizes = FileSizes { retained, ..FileSizes::default() };
         for run in runs {
@@ -145,7 +145,7 @@ impl Merges {
             sizes.entries += run.index().meta().sums.keys;
             sizes.runs += run.stored_bytes();
         }
-        for file in machine.files().values().iter().map(|file| self.candidate(file)) {
+        for file in stored.files.values().iter().map(|file| self.candidate(file)) {
             sizes.held += file.live.bytes;
             sizes.dead += file.content.bytes.saturating_sub(file.live.bytes);
         }
@@ -153,23 +153,23 @@ impl Merges {
     }
 
     /// The most urgent merge or collection that is due.
-    pub(crate) fn due<E: Env>(&self, machine: &StateMachine<E>, conditions: &Conditions<'_>) -> Option<Due> {
+    pub(crate) fn due<E: Env>(&self, stored: &Stored<'_, E>, conditions: &Conditions<'_>) -> Option<Due> {
         if conditions.now < self.rests_until {
             return None;
         }
         let due =
-            self.merge_due(machine, conditions).into_iter().chain(self.collection_due(machine, conditions));
+            self.merge_due(stored, conditions).into_iter().chain(self.collection_due(stored, conditions));
         due.filter(|due| (conditions.has_place)(due.kind)).max_by_key(|due| due.kind)
     }
 
-    fn merge_due<E: Env>(&self, machine: &StateMachine<E>, conditions: &Conditions<'_>) -> Option<Due> {
-        let (runs, free) = (machine.state().runs(), self.free_runs(machine));
-        let sizes = self.sizes(machine);
+    fn merge_due<E: Env>(&self, stored: &Stored<'_, E>, conditions: &Conditions<'_>) -> Option<Due> {
+        let (runs, free) = (stored.state.runs(), self.free_runs(stored));
+        let sizes = self.sizes(stored);
         let fits = |count: &usize| conditions.fits(free[..*count].iter().sum::<u64>() / 4 * 5);
         let can_be_full =
-            (conditions.has_place)(JobKind::FullMerge) && conditions.fits(machine.full_run_bytes());
+            (conditions.has_place)(JobKind::FullMerge) && conditions.fits(stored.full_run_bytes());
         let is_full_due =
-            !runs.is_empty() && can_be_full && self.is_full_merge_due(machine, sizes, conditions);
+            !runs.is_empty() && can_be_full && self.is_full_merge_due(stored, sizes, conditions);
         let is_all_free = free.len() == runs.len();
         let count = match is_full_due {
             true if is_all_free => runs.len(),
@@ -190,26 +190,26 @@ impl Merges {
 
     fn is_full_merge_due<E: Env>(
         &self,
-        machine: &StateMachine<E>,
+        stored: &Stored<'_, E>,
         sizes: FileSizes,
         conditions: &Conditions<'_>,
     ) -> bool {
         let Conditions { config, disk, idle, .. } = conditions;
-        let is_stack = machine.state().runs().len() > 1;
+        let is_stack = stored.state.runs().len() > 1;
         // Without a new run, another merge would only find the values that have left the event window.
-        let kept = if is_stack || self.marks.is_none() { 0 } else { machine.window_bytes() as u64 };
+        let kept = if is_stack || self.marks.is_none() { 0 } else { stored.state.window_bytes().0 as u64 };
         let sizes = FileSizes { held: sizes.held.saturating_sub(kept), ..sizes };
         (conditions.wants_full && is_stack)
             || sizes.is_full_merge_due(*idle, &config.snapshots)
             || disk.frees_enough(sizes.held, sizes.obsolete(), *idle, config.snapshots.every)
     }
 
-    fn collection_due<E: Env>(&self, machine: &StateMachine<E>, conditions: &Conditions<'_>) -> Option<Due> {
+    fn collection_due<E: Env>(&self, stored: &Stored<'_, E>, conditions: &Conditions<'_>) -> Option<Due> {
         if self.kinds().any(|kind| matches!(kind, JobKind::Collection | JobKind::Removal)) {
             return None;
         }
         let Conditions { config, disk, .. } = conditions;
-        let files = machine.files().values();
+        let files = stored.files.values();
         let files = &files[..files.partition_point(|file| file.table.ids().end <= self.first_pending_id())];
         let candidates: Vec<Candidate> = files.iter().map(|file| self.candidate(file)).collect();
         let empty = files.iter().zip(&candidates).filter(|(_, candidate)| candidate.live.values == 0);
@@ -236,13 +236,13 @@ impl Merges {
     }
 
     /// The sizes of the newest runs, up to the first that a job or a frozen state uses.
-    fn free_runs<E: Env>(&self, machine: &StateMachine<E>) -> Vec<u64> {
-        let frozen = machine.state().frozen().map_or(&[][..], Frozen::inputs);
+    fn free_runs<E: Env>(&self, stored: &Stored<'_, E>) -> Vec<u64> {
+        let frozen = stored.state.frozen().map_or(&[][..], Frozen::inputs);
         let is_used = |salt: u64| {
             self.jobs.iter().any(|job| job.inputs.contains(&salt))
                 || frozen.iter().any(|run| run.index().salt() == salt)
         };
-        let free = machine.state().runs().iter().take_while(|run| !is_used(run.index().salt()));
+        let free = stored.state.runs().iter().take_while(|run| !is_used(run.index().salt()));
         free.map(|run| run.stored_bytes()).collect()
     }
 
@@ -251,15 +251,9 @@ impl Merges {
     }
 
     /// Begins a job. Returns its progress.
-    pub(crate) fn begin<E: Env>(
-        &mut self,
-        salt: u64,
-        due: Due,
-        machine: &StateMachine<E>,
-    ) -> Rc<JobProgress> {
+    pub(crate) fn begin<E: Env>(&mut self, salt: u64, due: Due, stored: &Stored<'_, E>) -> Rc<JobProgress> {
         let (Due { kind, inputs, .. }, progress) = (due, Rc::<JobProgress>::default());
-        self.next_id =
-            self.next_id.max(machine.files().values().last().map_or(0, |last| last.table.ids().end));
+        self.next_id = self.next_id.max(stored.files.values().last().map_or(0, |last| last.table.ids().end));
         let first_id = matches!(kind, JobKind::Flush | JobKind::FullMerge).then_some(self.next_id);
         let mark_limit = self.first_pending_id().min(self.next_id);
         self.jobs.push(Job { salt, kind, inputs, first_id, mark_limit, progress: Rc::clone(&progress) });
@@ -272,10 +266,10 @@ impl Merges {
         &mut self,
         salt: u64,
         frozen: &Frozen,
-        machine: &StateMachine<E>,
+        stored: &Stored<'_, E>,
         config: &Config,
     ) -> (Option<Separation>, Option<Marks>) {
-        let files = machine.files().values();
+        let files = stored.files.values();
         let ids: Range<u64> = self.next_id..self.next_id + frozen.entries();
         self.next_id = ids.end;
         let job = self.jobs.iter().find(|job| job.salt == salt).expect("the job has begun");

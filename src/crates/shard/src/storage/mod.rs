@@ -1,11 +1,305 @@
-//! The storage work of a core.
+//! The storage work of a core: flushes, merges, transfers, reads of blocks, the scrub, memory and disk space.
+//!
+//! [`Storage`] owns all of it. The runner calls it after each turn. It starts a task for each slow piece of
+//! work, which borrows its group between two turns. It sees a state only as a
+//! [`Machine`](distribkv_state::machine::Machine).
+//!
+//! | module | content |
+//! |---|---|
+//! | `scheduler`, `jobs`, `fetcher`, `scrub`, `shared` | the choice of the next job; the tasks |
+//! | `group`, `group_work`, `stored` | one group: its files, the steps of the tasks, its sizes |
+//! | `flush_schedule`, `merges`, `merge_policy`, `snapshot_requests` | when the jobs of a group are due |
+//! | `memory`, `space` | the budgets of memory and disk space |
+//! | [`files`], [`transfer`] | tables on disk, and on their way to a peer |
 
 pub mod files;
 pub mod transfer;
+mod fetcher;
 pub(crate) mod flush_schedule;
+pub(crate) mod group;
 pub(crate) mod group_work;
+mod jobs;
 pub(crate) mod memory;
 mod merge_policy;
-pub(crate) mod merges;
+mod merges;
+mod scheduler;
+mod scrub;
+pub(crate) mod shared;
 pub(crate) mod snapshot_requests;
 pub(crate) mod space;
+mod stored;
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::rc::Rc;
+use std::time::Duration;
+
+use distribkv_base::ids::{CoreId, LaneId, NodeId, ShardId};
+use distribkv_env::metrics::{Metric, Readings};
+use distribkv_env::{Env, Instant};
+use distribkv_log::{Lane, Space};
+use distribkv_raft::SnapshotOffer;
+
+use self::files::load;
+use self::space::Level;
+use crate::feature::Feature;
+use crate::route::parcel::{Parcel, TableAsk, TablePart};
+use crate::runner_config::Config;
+use crate::storage::fetcher::Fetcher;
+use crate::storage::files::cache::SharedCache;
+use crate::storage::files::pace::Pace;
+use crate::storage::group_work::GroupWork;
+use crate::storage::jobs::Job;
+use crate::storage::memory::{CoreMemory, MemoryBudget};
+use crate::storage::scheduler::Scheduler;
+use crate::storage::shared::LOG_TARGET;
+use crate::storage::shared::{BlockLoad, DeadValues, Replicas, Shared, StateDamage};
+use crate::storage::snapshot_requests::SnapshotAsk;
+use crate::storage::space::{CheckedSpace, DiskCheck, Gauge, Reserve};
+use crate::storage::transfer::progress::FetchProgress;
+use crate::storage::transfer::served::{Source, no_part, read_part};
+
+/// The interval between two checks whether a job is due.
+const CHECK_EVERY: Duration = Duration::from_millis(100);
+/// The most requests for parts of tables that a turn answers. The requesters retry the others.
+const PART_REQUESTS_MAX: usize = 32;
+
+/// The work that a turn leaves to the storage.
+#[derive(Default)]
+pub(crate) struct StorageWork {
+    pub(crate) loads: Vec<BlockLoad>,
+    /// The snapshots that leaders offer.
+    pub(crate) offers: Vec<(ShardId, SnapshotOffer)>,
+    /// The requests of peers for parts of tables, and their answers to this core's.
+    pub(crate) asks: Vec<TableAsk>,
+    pub(crate) parts: Vec<TablePart>,
+    /// The peers whose links went down.
+    pub(crate) lost_links: Vec<NodeId>,
+}
+
+/// The owner of a core's storage work.
+pub(crate) struct Storage<E: Env> {
+    shared: Rc<Shared<E>>,
+    fetcher: Rc<Fetcher<E>>,
+    memory: RefCell<CoreMemory>,
+    gauge: RefCell<Gauge>,
+}
+
+impl<E: Env> Storage<E> {
+    pub(crate) fn new(
+        env: E,
+        config: Rc<Config>,
+        replicas: Rc<RefCell<dyn Replicas<E>>>,
+        lanes: BTreeMap<LaneId, Lane<E>>,
+        (cache, pace): (SharedCache, Rc<Pace>),
+    ) -> Rc<Self> {
+        let (counters, check_at, fetching, memory) = Default::default();
+        let shared =
+            Rc::new(Shared { env, config, replicas, lanes, cache, pace, counters, check_at, fetching });
+        Rc::new(Self {
+            fetcher: Fetcher::new(Rc::clone(&shared)),
+            shared,
+            memory,
+            gauge: Gauge::new().into(),
+        })
+    }
+
+    pub(crate) fn start_scrub(&self) {
+        self.shared.env.spawn(scrub::run(Rc::clone(&self.shared)));
+    }
+
+    /// Starts the work of a turn, and any other that is due.
+    pub(crate) fn turn(self: &Rc<Self>, work: StorageWork, now: Instant, random: u64) {
+        work.parts.into_iter().for_each(|part| self.fetcher.part_received(part));
+        work.lost_links.into_iter().for_each(|node| self.fetcher.link_down(node));
+        work.loads.into_iter().for_each(|load| self.read_blocks(load));
+        work.asks.into_iter().take(PART_REQUESTS_MAX).for_each(|ask| self.serve(ask, now));
+        let job = self.due_job(now, random);
+        self.fetcher.turn(now);
+        work.offers.into_iter().for_each(|(shard, offer)| self.fetcher.offered(shard, offer, now));
+        if let Some(job) = job {
+            self.shared.env.spawn(jobs::run(Rc::clone(&self.shared), job));
+        }
+        if let Some(lane) = self.shared.lanes.values().next()
+            && self.gauge.borrow_mut().begin_check(now)
+        {
+            self.shared.env.spawn(Rc::clone(self).check_disk(lane.dir().to_path_buf()));
+        }
+    }
+
+    /// Accepts a request for a snapshot of a group of this core.
+    pub(crate) fn request_snapshot(&self, ask: SnapshotAsk) {
+        let refusal = self.shared.with(ask.shard, |group| group.add_request(ask, self.shared.env.now()));
+        self.shared.replicas.borrow_mut().answer(Vec::from_iter(refusal));
+        self.shared.check_at.set(None);
+    }
+
+    pub(crate) fn set_memory_budget(&self, budget: MemoryBudget, cache_bytes: Option<usize>) {
+        self.memory.borrow_mut().set_budget(budget, cache_bytes);
+    }
+
+    /// Records the disk space that another core reserves.
+    pub(crate) fn set_reserve(&self, core: CoreId, bytes: u64) {
+        self.gauge.borrow_mut().set_other(core, bytes);
+    }
+
+    pub(crate) fn space(&self) -> CheckedSpace {
+        self.gauge.borrow().space()
+    }
+
+    /// The free space below which the node refuses writes. A core without lanes reserves none.
+    pub(crate) fn watermark(&self) -> u64 {
+        let config = &self.shared.config;
+        self.gauge.borrow().watermark(config.layout.cores_with_lanes(), config.disk_reserve_bytes)
+    }
+
+    pub(crate) fn fetch_progress(&self, shard: ShardId) -> Option<FetchProgress> {
+        self.fetcher.progress_of(shard)
+    }
+
+    pub(crate) fn measure(&self, readings: &mut Readings) {
+        self.shared.counters.borrow().measure(readings);
+        readings.add(Metric::DiskWatermarkBytes, &[], self.space().watermark);
+        let (debt, waited) = self.shared.pace.totals();
+        readings.add(Metric::MergeDebtBytes, &[], debt);
+        readings.add_time(Metric::MergeWaitSeconds, &[], waited);
+        if !self.shared.replicas.borrow_mut().groups().is_empty() {
+            self.shared.cache.borrow().measure(readings);
+        }
+    }
+
+    fn due_job(&self, now: Instant, random: u64) -> Option<Job<E>> {
+        let shared = &*self.shared;
+        if Some(now) < shared.check_at.get() {
+            return None;
+        }
+        shared.check_at.set(Some(now + CHECK_EVERY));
+        shared.settle_requests(now);
+        let (context, level) = (shared.job_context(random), self.space().level);
+        let mut replicas = shared.replicas.borrow_mut();
+        if replicas.has_stopped() {
+            shared.config.permits.snapshots.withdraw(shared.config.core());
+            return None;
+        }
+        let mut groups = replicas.groups();
+        self.memory.borrow_mut().adjust(&mut groups, shared, level != Level::Enough, now);
+        Scheduler { shared, groups, level, now }.next_job(&context)
+    }
+
+    /// Reads blocks for a replica. It gets none of a replaced table, and requests those of the new one
+    /// instead.
+    fn read_blocks(&self, load: BlockLoad) {
+        let shared = Rc::clone(&self.shared);
+        let files = shared.with(load.shard, |GroupWork { storage, .. }| {
+            load.view.and_then(|view| storage.views.get(view)).unwrap_or(&storage.files).clone()
+        });
+        self.shared.env.spawn(async move {
+            let result = load::read_all(&shared.env, &files, &load.handles).await;
+            shared.replicas.borrow_mut().blocks_read(load, result);
+        });
+    }
+
+    /// Answers a peer's request for a part of a table. A damaged table is refused, and repaired.
+    fn serve(&self, ask: TableAsk, now: Instant) {
+        let (shared, shard, to) = (Rc::clone(&self.shared), ask.shard, ask.node);
+        let mut replicas = self.shared.replicas.borrow_mut();
+        let reads_listings = replicas.peers().knows(to, Feature::Runs);
+        let Some(mut group) = replicas.group(shard) else { return };
+        let Some(from) = group.serve(&ask, reads_listings, &shared.config, now) else {
+            return replicas.send(to, Parcel::TablePart(no_part(&ask)));
+        };
+        drop(replicas);
+        self.shared.env.spawn(async move {
+            let part = read_part(&shared.env, &from, &ask).await.unwrap_or_else(|source| {
+                tracing::error!(
+                    target: LOG_TARGET, %shard, group = %shared.name(shard), %to, %source,
+                    "a table that a peer is fetching is damaged"
+                );
+                if let Source::Table(server) = &from {
+                    shared.with(shard, |group| group.storage.served.close(server.file().salt()));
+                }
+                shared.replicas.borrow_mut().state_damaged(shard, StateDamage::Table(source));
+                no_part(&ask)
+            });
+            shared.replicas.borrow_mut().send(to, Parcel::TablePart(part));
+        });
+    }
+
+    async fn check_disk(self: Rc<Self>, dir: PathBuf) {
+        let Shared { env, config, lanes, replicas, .. } = &*self.shared;
+        let free = env.free_bytes(&dir).await.inspect_err(|source| {
+            tracing::debug!(target: LOG_TARGET, ?dir, %source, "cannot read the free disk space");
+        });
+        let own = self.reserve().bytes();
+        if self.gauge.borrow_mut().set_own(own) {
+            replicas.borrow_mut().publish_reserve(own);
+        }
+        let check = DiskCheck { free: free.ok(), watermark: self.watermark(), lanes: self.level_of_lanes() };
+        let before = self.gauge.borrow_mut().note(check, env.now());
+        let space = self.space();
+        for mut group in replicas.borrow_mut().groups() {
+            group.note_space(space);
+        }
+        for lane in lanes.values() {
+            lane.note_room(space.level == Level::Enough);
+            lane.trim_if_idle(config.snapshots.every);
+        }
+        if before.is_some() {
+            space.log(config.core(), &dir);
+        }
+        self.release_views();
+    }
+
+    /// Releases the history that readers no longer pin, or pin beyond the limits of time and space.
+    fn release_views(&self) {
+        let (bytes_max, reason) = match self.space().level {
+            Level::Enough => {
+                (self.memory.borrow().view_bytes_max(), "the limit of time or memory is reached")
+            }
+            _ => (0, "the disk is short of space"),
+        };
+        for mut group in self.shared.replicas.borrow_mut().groups() {
+            for (retired, is_pinned) in group.release_views(bytes_max, self.shared.env.now()) {
+                if is_pinned {
+                    tracing::warn!(
+                        target: LOG_TARGET, reason, "dropping compacted history that a slow reader needs"
+                    );
+                }
+                let (shared, shard) = (Rc::clone(&self.shared), group.storage.shard);
+                self.shared
+                    .env
+                    .spawn(async move { shared.free(shard, retired, &[], DeadValues::None).await });
+            }
+        }
+    }
+
+    /// The space that this core reserves.
+    fn reserve(&self) -> Reserve {
+        let Shared { config, lanes, replicas, .. } = &*self.shared;
+        let (mut largest, mut written, mut changes) = (0, 0, 0);
+        for group in replicas.borrow_mut().groups() {
+            largest = group.stored().reserve_bytes(&config.snapshots).max(largest);
+            // The written part of a new table already uses the reserve.
+            written += group.storage.merges.written_bytes();
+            changes += group.stored().unmerged_bytes();
+        }
+        Reserve {
+            table: largest.saturating_sub(written),
+            changes: changes.max(config.snapshots.changes_bytes_max.saturating_mul(2) as u64),
+            segments: lanes.values().map(Lane::segment_bytes).sum(),
+            growth: lanes.values().map(Lane::growth_bytes).sum(),
+            lanes: lanes.len() as u64,
+        }
+    }
+
+    /// The level of the fullest lane.
+    fn level_of_lanes(&self) -> Level {
+        let level = |lane: &Lane<E>| match lane.status().space {
+            Space::Enough => Level::Enough,
+            Space::Short if lane.is_exhausted() => Level::Exhausted,
+            Space::Short => Level::Reserved,
+        };
+        self.shared.lanes.values().map(level).max().unwrap_or_default()
+    }
+}

@@ -1,4 +1,5 @@
-//! Tables on request, for an operator or for a backup: the waiters of each shard, and when they are answered.
+//! Snapshots on request, for an operator or for a backup: the waiters of each shard, and when they are
+//! answered.
 //!
 //! ```text
 //!   ask ─► wanted state applied? ── no ──► check again, until the deadline: Behind
@@ -29,9 +30,9 @@ use distribkv_base::ids::{CoreId, Index, Revision, ShardId};
 use distribkv_env::{Env, Instant};
 use distribkv_log::{TableRef, TableSet};
 use distribkv_state::engine::table::TableMeta;
-use distribkv_state::machine::State;
+use distribkv_state::machine::Machine;
 
-use crate::replica::state_machine::StateMachine;
+use crate::storage::stored::Stored;
 
 /// The most requests that wait for a table of one shard.
 const WAITING_MAX: usize = 64;
@@ -100,7 +101,7 @@ pub struct TablePlace {
 }
 
 /// A request that waits for its table.
-struct TableWaiter {
+struct Waiter {
     ask: SnapshotAsk,
     target: Target,
     /// The index that was requested for it. A later one would cause a second full merge.
@@ -124,12 +125,12 @@ pub(crate) struct SnapshotReply {
 
 /// The requests that wait for a table of one shard.
 #[derive(Default)]
-pub(crate) struct TableRequests {
-    waiters: Vec<TableWaiter>,
+pub(crate) struct SnapshotRequests {
+    waiters: Vec<Waiter>,
 }
 
 /// The inputs of a reply, other than the state.
-pub(crate) struct TableConditions {
+pub(crate) struct SnapshotConditions {
     /// The state is damaged, and must not get into a backup: another node has an intact one.
     pub(crate) is_damaged: bool,
     /// The lane has no room for the entries that a replica has yet to apply.
@@ -146,7 +147,7 @@ pub(crate) struct TableConditions {
     pub(crate) needed_bytes: u64,
 }
 
-impl TableConditions {
+impl SnapshotConditions {
     /// The fault if the disk has no room for the next table. A full log also keeps a replica from applying
     /// the state that the table has to contain.
     fn disk_full(&self, has_applied: bool) -> Option<WriteFault> {
@@ -157,7 +158,7 @@ impl TableConditions {
     }
 }
 
-impl TableRequests {
+impl SnapshotRequests {
     /// Queues a request, or returns the answer if too many wait. `applied` is the last applied entry.
     pub(crate) fn add(&mut self, ask: SnapshotAsk, applied: Index, now: Instant) -> Option<SnapshotReply> {
         if self.waiters.len() >= WAITING_MAX {
@@ -168,13 +169,7 @@ impl TableRequests {
             Wanted::Index(index) => Target::Index(index),
             Wanted::Revision(revision) => Target::Revision(revision),
         };
-        self.waiters.push(TableWaiter {
-            ask,
-            target,
-            requested: None,
-            since: now,
-            until: now + ask.patience,
-        });
+        self.waiters.push(Waiter { ask, target, requested: None, since: now, until: now + ask.patience });
         None
     }
 
@@ -191,18 +186,18 @@ impl TableRequests {
     /// Returns the answers that are known now, and the index that a snapshot for the other requests needs.
     pub(crate) fn settle<E: Env>(
         &mut self,
-        machine: &StateMachine<E>,
-        conditions: &TableConditions,
+        stored: &Stored<'_, E>,
+        conditions: &SnapshotConditions,
         now: Instant,
     ) -> (Vec<SnapshotReply>, Option<Index>) {
         let (mut replies, mut wanted) = (Vec::new(), None);
         for mut waiter in std::mem::take(&mut self.waiters) {
-            let has_applied = waiter.target.is_applied(machine.state());
-            match waiter.answer(machine, has_applied, conditions, now) {
+            let has_applied = waiter.target.is_applied(stored.state);
+            match waiter.answer(stored, has_applied, conditions, now) {
                 Some(answer) => replies.push(SnapshotReply { ask: waiter.ask, answer }),
                 None => {
-                    let is_flushed = waiter.target.is_in(machine.state().table().map(|newest| newest.meta()));
-                    let index = if is_flushed { machine.table_end() } else { machine.applied() };
+                    let is_flushed = waiter.target.is_in(stored.state.table().map(|newest| newest.meta()));
+                    let index = if is_flushed { stored.table_end() } else { stored.state.applied() };
                     waiter.requested = waiter.requested.or(has_applied.then_some(index));
                     wanted = wanted.max(waiter.requested);
                     self.waiters.push(waiter);
@@ -220,21 +215,21 @@ impl TableRequests {
     }
 }
 
-impl TableWaiter {
+impl Waiter {
     /// The answer, if it is known now.
     fn answer<E: Env>(
         &self,
-        machine: &StateMachine<E>,
+        stored: &Stored<'_, E>,
         has_applied: bool,
-        conditions: &TableConditions,
+        conditions: &SnapshotConditions,
         now: Instant,
     ) -> Option<SnapshotAnswer> {
         if conditions.is_damaged {
             return Some(SnapshotAnswer::Behind);
         }
-        let skipped = if conditions.needs_full { machine.state().runs().len().saturating_sub(1) } else { 0 };
-        if self.target.is_in(machine.state().tables().nth(skipped).map(|run| run.meta())) {
-            return Some(SnapshotAnswer::Durable(place_of(machine, skipped)));
+        let skipped = if conditions.needs_full { stored.state.runs().len().saturating_sub(1) } else { 0 };
+        if self.target.is_in(stored.tables().nth(skipped).map(|run| run.meta())) {
+            return Some(SnapshotAnswer::Durable(place_of(stored, skipped)));
         }
         if now >= self.until.min(self.since + ROOM_WAIT)
             && let Some(fault) = conditions.disk_full(has_applied)
@@ -247,7 +242,7 @@ impl TableWaiter {
 }
 
 impl Target {
-    fn is_applied(self, state: &State) -> bool {
+    fn is_applied(self, state: &dyn Machine) -> bool {
         match self {
             Self::Index(index) => state.applied() >= index,
             Self::Revision(revision) => state.revision() >= revision,
@@ -263,10 +258,10 @@ impl Target {
 }
 
 /// The snapshot without its `skipped` newest runs.
-fn place_of<E: Env>(machine: &StateMachine<E>, skipped: usize) -> Option<TablePlace> {
-    let newest = machine.runs().nth(skipped)?.file;
-    let runs = machine.runs().skip(skipped).map(|run| run.file.named()).collect();
-    let values = machine.files().values().iter().map(|values| values.file.named()).collect();
+fn place_of<E: Env>(stored: &Stored<'_, E>, skipped: usize) -> Option<TablePlace> {
+    let newest = stored.runs().nth(skipped)?.file;
+    let runs = stored.runs().skip(skipped).map(|run| run.file.named()).collect();
+    let values = stored.files.values().iter().map(|values| values.file.named()).collect();
     Some(TablePlace {
         named: newest.named(),
         path: newest.path().to_path_buf(),

@@ -69,7 +69,6 @@ use std::time::Duration;
 use distribkv_base::ids::CoreId;
 use distribkv_env::Instant;
 use distribkv_raft::{Peer, Willingness};
-use distribkv_state::kv::{Command, Operation, Write};
 
 use crate::route::call::FailureKind;
 use crate::runner_config::Snapshots;
@@ -249,21 +248,6 @@ impl CheckedSpace {
                 "disk full: the log cannot be written until space is freed"
             ),
         }
-    }
-}
-
-/// Whether a command makes the data grow.
-pub(crate) fn grows(command: &Command) -> bool {
-    let is_growth =
-        |operation: &Operation| matches!(operation, Operation::Put { .. } | Operation::Append { .. });
-    match command {
-        Command::Write { write: Write::Put { .. } | Write::Append { .. }, .. } => true,
-        Command::Write { write: Write::Txn(txn), .. } => txn.then.iter().chain(&txn.otherwise).any(is_growth),
-        Command::Write { write: Write::Delete { .. }, .. }
-        | Command::OpenSession { .. }
-        | Command::KeepAlive { .. }
-        | Command::CloseSession { .. }
-        | Command::Expire { .. } => false,
     }
 }
 

@@ -1,9 +1,5 @@
 //! When the disk counts as full, and which requests are refused then.
 
-use bytes::Bytes;
-use distribkv_base::ids::{Index, SessionId};
-use distribkv_state::kv::{Previous, Txn};
-
 use super::*;
 
 const MIB: u64 = 1 << 20;
@@ -81,45 +77,11 @@ fn the_watermark_counts_every_core() {
 }
 
 #[test]
-fn only_puts_and_appends_grow_the_data() {
-    let key = || Bytes::from_static(b"k");
-    let (value, return_previous) = (key(), Previous::Omit);
-    let put = Operation::Put { key: key(), value: value.clone(), return_previous };
-    let append = Operation::Append { key: key(), value: value.clone() };
-    let delete = Operation::Delete { key: key(), return_previous };
-    let get = Operation::Get { key: key() };
-    let txn = |then: &[Operation], otherwise: &[Operation]| {
-        Write::Txn(Txn { then: then.to_vec(), otherwise: otherwise.to_vec(), ..Txn::default() })
-    };
-    let writes = [
-        (Write::Put { key: key(), value: value.clone(), if_mod_revision: None, return_previous }, true),
-        (Write::Append { key: key(), value, if_mod_revision: None }, true),
-        (Write::Delete { key: key(), if_mod_revision: None, return_previous }, false),
-        (txn(&[get.clone(), put], &[]), true),
-        (txn(std::slice::from_ref(&delete), &[append]), true),
-        (txn(&[delete.clone(), get], &[delete]), false),
-    ];
-    for (write, is_growth) in writes {
-        assert_eq!(grows(&Command::Write { id: None, write: write.clone() }), is_growth, "{write:?}");
-    }
-    let session = SessionId(1);
-    for command in [
-        Command::OpenSession { ttl_ms: 0 },
-        Command::CloseSession { session },
-        Command::Expire { session, last_active_index: Index(1) },
-    ] {
-        assert!(!grows(&command), "{command:?}");
-    }
-}
-
-#[test]
 fn a_refusal_names_the_free_space_that_ends_it() {
     let mut disk = DiskSpace::default();
     disk.note(CheckedSpace { level: Level::Reserved, free: 85, watermark: 80 }, &[], 1);
-    let (key, value, if_mod_revision) = (Bytes::from_static(b"k"), Bytes::new(), None);
-    let growing = Command::Write { id: None, write: Write::Append { key, value, if_mod_revision } };
-    let other = Command::OpenSession { ttl_ms: 0 };
-    let refusal = |command, is_log_full, memtable_bytes| {
+
+    let refusal = |grows, is_log_full, memtable_bytes| {
         let pressure = Pressure {
             is_log_full,
             segment_bytes: 86,
@@ -127,11 +89,11 @@ fn a_refusal_names_the_free_space_that_ends_it() {
             found_disk_full: false,
             memtable_bytes,
         };
-        disk.refusal(grows(command), &pressure, &Snapshots::default())
+        disk.refusal(grows, &pressure, &Snapshots::default())
     };
     let needs = |needed| Some(FailureKind::DiskFull { free: 85, needed });
-    assert_eq!(refusal(&growing, false, 0), needs(90), "9/8 of the watermark");
-    assert_eq!(refusal(&other, false, 0), None);
-    assert_eq!(refusal(&other, true, 0), needs(86), "the next segment");
-    assert_eq!(refusal(&other, false, usize::MAX), needs(87), "the next table");
+    assert_eq!(refusal(true, false, 0), needs(90), "9/8 of the watermark");
+    assert_eq!(refusal(false, false, 0), None);
+    assert_eq!(refusal(false, true, 0), needs(86), "the next segment");
+    assert_eq!(refusal(false, false, usize::MAX), needs(87), "the next table");
 }

@@ -2,16 +2,18 @@
 
 pub(crate) mod end;
 
+use std::sync::Arc;
+
 use distribkv_base::ids::{Index, NodeId, ShardId};
 use distribkv_env::Instant;
 use distribkv_env::stages::Stages;
-use distribkv_raft as raft;
-use distribkv_state::engine::table::BlockHandle;
+use distribkv_raft::CopyRead;
 
 use crate::calls::directory::LeaderUpdate;
-use crate::event::{BlocksFor, Notice, ReadPurpose};
+use crate::calls::term_end::TermEnd;
 use crate::route::parcel::Parcel;
 use crate::runner_config::Config;
+use crate::storage::StorageWork;
 use crate::turn::end::RunEnd;
 
 /// The work that a replica leaves to its runner.
@@ -21,14 +23,12 @@ pub(crate) struct Output {
     pub(crate) parcels: Vec<(NodeId, Parcel)>,
     /// Entries to read from the log.
     pub(crate) reads: Vec<LogRead>,
-    /// Blocks to read from tables.
-    pub(crate) loads: Vec<BlockLoad>,
+    pub(crate) storage: StorageWork,
     /// Changes of leadership.
     pub(crate) news: Vec<LeaderUpdate>,
     /// Other reports to all cores. They are delivered after the changes of leadership.
     pub(crate) notices: Vec<Notice>,
-    /// Tables that leaders offer.
-    pub(crate) offers: Vec<(ShardId, raft::SnapshotOffer)>,
+
     /// Whether a replica delays entries or calls, and has to be driven again soon.
     pub(crate) is_held_back: bool,
     /// The reason to end the process.
@@ -42,15 +42,6 @@ pub(crate) struct LogRead {
     pub(crate) first: Index,
     pub(crate) last: Index,
     pub(crate) bytes_max: usize,
-}
-
-/// Blocks to read from a shard's table.
-pub(crate) struct BlockLoad {
-    pub(crate) shard: ShardId,
-    pub(crate) waiter: BlocksFor,
-    pub(crate) handles: Vec<BlockHandle>,
-    /// The view whose files have them. `None`: the current files.
-    pub(crate) view: Option<distribkv_base::ids::Revision>,
 }
 
 /// The context that a turn passes to its replicas.
@@ -68,4 +59,28 @@ pub(crate) struct Turn<'a> {
 pub(crate) struct Watch<'a> {
     pub(crate) stages: &'a Stages,
     pub(crate) clock: &'a dyn Fn() -> Instant,
+}
+
+/// The purpose of a read of log entries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ReadPurpose {
+    /// Applying them.
+    Apply,
+    /// Sending them to a follower that is far behind.
+    Follower(NodeId),
+    /// Copying them to a replica that has no leader.
+    Copy(CopyRead),
+}
+
+/// A report of a replica to all cores of its node, other than a change of its leader.
+#[derive(Clone, Debug)]
+pub enum Notice {
+    /// The entries of earlier terms are final.
+    TermEnd(Arc<TermEnd>),
+    /// The replica has fallen too far behind to serve clients, or has caught up.
+    Lag {
+        shard: ShardId,
+        /// Whether it is behind.
+        is_lagging: bool,
+    },
 }

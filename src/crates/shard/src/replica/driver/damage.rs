@@ -6,18 +6,13 @@ use distribkv_raft::{Role, SnapshotOffer};
 
 use super::{LOG_TARGET, Replica};
 use crate::members::Catalog;
-use crate::replica::repair::StateDamage;
 use crate::replica::repair::digests::Mismatch;
 use crate::route::parcel::{DigestReport, Parcel, Rebuild};
-use crate::storage::files::TableReadError;
+use crate::service::Service;
+use crate::storage::shared::StateDamage;
 use crate::turn::Turn;
 
 impl<E: Env> Replica<E> {
-    /// Whether the state is damaged.
-    pub(crate) fn is_state_damaged(&self) -> bool {
-        self.repair.is_state_damaged()
-    }
-
     /// Marks the state as damaged. Without another voter this ends the process.
     pub(crate) fn mark_damaged(&mut self, why: StateDamage, turn: &mut Turn<'_>) {
         let shard = self.shard;
@@ -31,39 +26,29 @@ impl<E: Env> Replica<E> {
         }
         // Unreadable entries can only be replaced by a table that includes them.
         let index_min = match &why {
-            StateDamage::Log(_) => self.applying.committed().max(self.machine.applied()),
-            StateDamage::Table(_) | StateDamage::Merge(_) | StateDamage::Digest { .. } => {
-                self.machine.applied()
-            }
+            StateDamage::Log(_) => self.applying.committed().max(self.applied()),
+            StateDamage::Table(_) | StateDamage::Merge(_) | StateDamage::Digest { .. } => self.applied(),
         };
         tracing::error!(
-            target: LOG_TARGET, %shard, group = %self.group, %index_min, %why,
+            target: LOG_TARGET, %shard, group = %self.name, %index_min, %why,
             "state is damaged, fetching it from a peer"
         );
         self.repair.mark_damaged(index_min, turn.now, || !why.is_counted_by(lane));
         self.applying.reset();
-        self.merges().cancel();
-        self.serving.refuse_reads(&self.raft, turn);
-        if let Some(ordered) = &mut self.ordered {
-            ordered.refuse_all(&self.raft, turn);
-        }
+        self.storage.merges().cancel();
+        self.serve(turn, Service::refuse_all);
         self.step_aside();
     }
 
     /// Marks the state as damaged, unless it is already, or the damaged table was replaced meanwhile.
     pub(crate) fn mark_damaged_once(&mut self, why: StateDamage, turn: &mut Turn<'_>) {
         let is_current = match &why {
-            StateDamage::Table(source) => self.is_table(source),
+            StateDamage::Table(source) => self.storage.is_current(source),
             StateDamage::Log(_) | StateDamage::Merge(_) | StateDamage::Digest { .. } => true,
         };
         if is_current && !self.repair.is_state_damaged() {
             self.mark_damaged(why, turn);
         }
-    }
-
-    /// Whether an error is one of a current table.
-    pub(super) fn is_table(&self, error: &TableReadError) -> bool {
-        self.machine.files().iter().any(|file| file.path() == error.path())
     }
 
     /// Transfers the leadership of a replica that cannot serve, or steps down if no peer can take over.
@@ -77,7 +62,9 @@ impl<E: Env> Replica<E> {
 
     /// Marks the state as damaged if a page of the table's mapped index is lost.
     pub(super) fn check_index(&mut self, turn: &mut Turn<'_>) {
-        if let Some(error) = self.machine.lost_index().filter(|_| !self.repair.is_state_damaged()) {
+        if !self.repair.is_state_damaged()
+            && let Some(error) = self.storage.with(self.service.state()).lost_index()
+        {
             self.mark_damaged(StateDamage::Table(error), turn);
         }
     }
@@ -91,7 +78,7 @@ impl<E: Env> Replica<E> {
         }
         if self.repair.update_standing(self.raft.standing()) {
             let (shard, index) = (self.shard, self.raft.persisted_index());
-            tracing::info!(target: LOG_TARGET, %shard, group = %self.group, %index, "log is whole again");
+            tracing::info!(target: LOG_TARGET, %shard, group = %self.name, %index, "log is whole again");
         }
     }
 
@@ -101,20 +88,20 @@ impl<E: Env> Replica<E> {
     }
 
     /// Returns the next peer to ask for a table, and the least index of that table.
-    pub(crate) fn next_repair(&mut self, catalog: &Catalog, now: Instant) -> Option<(SnapshotOffer, Index)> {
+    pub(crate) fn next_repair(&mut self, catalog: &Catalog, now: Instant) -> Option<SnapshotOffer> {
         self.repair.next_request(&self.raft, catalog, now)
     }
 
     /// Sends the digests to the leader, if they are due.
     pub(super) fn send_digests(&mut self, turn: &mut Turn<'_>) {
-        let has_state = !self.repair.is_state_damaged() && self.machine.applied() > Index(0);
+        let has_state = !self.repair.is_state_damaged() && self.applied() > Index(0);
         if !has_state || !self.digests.begin_sending(turn.now) {
             return;
         }
         let (shard, node) = (self.shard, turn.config.node());
         if let Some(leader) = self.raft.leader().filter(|leader| *leader != node) {
             self.digests.forget_others();
-            let digests = self.digests.own(self.machine.state());
+            let digests = self.digests.own(self.service.state());
             turn.out.parcels.push((leader, Parcel::Digests(DigestReport { shard, node, digests })));
         }
     }
@@ -126,7 +113,7 @@ impl<E: Env> Replica<E> {
         if self.raft.role() != Role::Leader || !is_member || self.repair.is_state_damaged() {
             return;
         }
-        let own = self.digests.own(self.machine.state());
+        let own = self.digests.own(self.service.state());
         for mismatch in self.digests.receive(received, &own, self.raft.configuration(), turn.config) {
             match mismatch {
                 Mismatch::Own { index, own, majority } => {
@@ -144,7 +131,7 @@ impl<E: Env> Replica<E> {
         if self.raft.leader() != Some(request.from) || self.repair.is_state_damaged() {
             return;
         }
-        if let Some(own) = self.digests.differing(&request, self.machine.state()) {
+        if let Some(own) = self.digests.differing(&request, self.service.state()) {
             self.mark_damaged(
                 StateDamage::Digest { index: request.index, own, majority: request.digest },
                 turn,

@@ -5,9 +5,8 @@
 //! leader's own write is in progress. Then the records to persist join the lane's next batch, with the
 //! messages that may be sent only after them. Then committed entries are applied, and their callers answered.
 //!
-//! A replica consists of parts that do not know each other: [`Raft`], the writer of its log, the state
-//! machine, the entries to apply, the calls in progress, and the schedule of its tables. The replica connects
-//! them.
+//! A replica consists of parts that do not know each other: [`Raft`], the writer of its log, its service,
+//! the entries to apply, the proposals, and its storage. The replica connects them.
 //!
 //! Invariants:
 //! - A message that depends on a write is sent after the lane reports that the write is durable.
@@ -21,6 +20,7 @@
 mod damage;
 
 use std::rc::Rc;
+use std::sync::Arc;
 
 use distribkv_base::ids::{Index, LaneId, NodeId, ShardId, Term};
 use distribkv_base::planted::PlantedBug;
@@ -31,62 +31,64 @@ use distribkv_log::{self as log, Lane};
 use distribkv_raft::{self as raft, Message, Raft, Role, Standing, Willingness};
 use distribkv_state::engine::Retired;
 use distribkv_state::engine::table::Block;
-use distribkv_state::machine::State;
 
-use super::applying::{Applying, Step};
+use super::applying::Applying;
 use super::calls::ReplicaCalls;
 use super::leadership_balance::{self, LeaderConditions, LeadershipBalance};
 use super::log_writer::{LogWriter, own_entries};
 use super::replication_timer::ReplicationTimer;
 use super::reporter::Reporter;
-use super::serving::Serving;
 use super::start::{Recovered, ReplicaStart, Unreadable, low_word};
-use super::state_machine::StateMachine;
+use super::throttle::Throttle;
 use crate::counters::RaftCounters;
-use crate::event::{BlocksFor, ReadPurpose};
+use crate::replica::applying::AppliedEntry;
+use crate::replica::proposals::Proposals;
+use crate::replica::repair::Repair;
 use crate::replica::repair::digests::Digests;
 use crate::replica::repair::leaderless::Leaderless;
-use crate::replica::repair::{Repair, StateDamage};
-use crate::route::parcel::{LeaseTimes, Parcel};
-use crate::route::place::GroupKind;
+use crate::replica::transfers::Transfers;
+use crate::route::groups::Group;
+use crate::route::parcel::Parcel;
 use crate::runner_config::Config;
-use crate::service::etcd::Ordered;
-use crate::service::native::expiry::SessionClock;
+use crate::service::Service;
+use crate::service::caller::Context;
+use crate::service::streams::Streams;
 use crate::status::{self, Damages, ReplicaStatus};
 use crate::storage::files::TableReadError;
 use crate::storage::files::cache::SharedCache;
 use crate::storage::files::pace::Pace;
-use crate::storage::flush_schedule::SnapshotSchedule;
-use crate::storage::group_work::{PendingTables, ReplicaTables};
-use crate::storage::merges::Merges;
-use crate::storage::space::{CheckedSpace, DiskSpace};
+use crate::storage::flush_schedule::FlushSchedule;
+use crate::storage::group::GroupStorage;
+use crate::storage::group_work::GroupWork;
+use crate::storage::shared::{BlocksFor, StateDamage};
 use crate::storage::transfer::progress::FetchProgress;
 use crate::storage::transfer::receiver::FetchedSnapshot;
-use crate::turn::end::RunEnd;
-use crate::turn::{LogRead, Output, Turn};
+use crate::turn::{LogRead, Output, ReadPurpose, Turn};
 
 const LOG_TARGET: &str = "distribkv::shard::replica";
 
 /// One replica of one shard.
 pub(crate) struct Replica<E: Env> {
     shard: ShardId,
-    pub(crate) group: GroupKind,
+    /// The name of the group, for the log.
+    name: Arc<str>,
+    pub(crate) lane: LaneId,
     raft: Raft,
     log: LogWriter<E>,
-    machine: StateMachine<E>,
+    pub(crate) service: Service,
+    storage: GroupStorage<E>,
     applying: Applying,
-    serving: Serving,
-    /// Present in the replica of the etcd keyspace.
-    ordered: Option<Box<Ordered>>,
-    snapshots: SnapshotSchedule,
-    pending_tables: PendingTables<E>,
+    streams: Streams,
+    proposals: Proposals,
+    transfers: Transfers,
+    throttle: Throttle,
     pace: Rc<Pace>,
     repair: Repair,
     leaderless: Leaderless,
     digests: Digests,
-    sessions: SessionClock,
+
     balance: LeadershipBalance,
-    disk: DiskSpace,
+
     replication: ReplicationTimer,
     counters: RaftCounters,
     reporter: Reporter,
@@ -103,33 +105,36 @@ impl<E: Env> Replica<E> {
     pub(crate) fn new(
         config: &Config,
         start: ReplicaStart<E>,
-        lane: Lane<E>,
+        (group, lane): (&Group, Lane<E>),
         (cache, pace): (SharedCache, Rc<Pace>),
         now: Instant,
         random: u64,
     ) -> Result<Self, Unreadable> {
-        let (shard, group) = (start.shard, config.layout.kind_of(start.shard));
-        let Recovered { raft, state, files, lost } = start.recover(config, group.machine(), random)?;
+        let shard = start.shard;
+        let Recovered { raft, state, files, lost } = start.recover(config, group.kind.machine(), random)?;
+        let flushes = FlushSchedule::at_start(config, shard, now);
         let mut replica = Self {
             shard,
-            group,
-            log: LogWriter::new(shard, lane),
+            name: Arc::clone(&group.name),
+            lane: group.lane,
+            log: LogWriter::new(shard, lane.clone()),
             applying: Applying::new(shard, state.applied(), raft.commit()),
-            ordered: (group == GroupKind::Etcd).then(|| Box::new(Ordered::new(shard, config, now))),
-            machine: StateMachine::new(shard, state, files, cache),
-            serving: Serving::new(shard, &config.limits),
-            snapshots: SnapshotSchedule::at_start(config, shard, now),
-            pending_tables: PendingTables::new(),
+            service: Service::new(state, shard, config, now),
+            storage: GroupStorage::new((shard, Arc::clone(&group.name)), lane, cache, files, flushes),
+            streams: Streams::new(config.limits.streams_max),
+            proposals: Proposals::new(),
+            transfers: Transfers::default(),
+            throttle: Throttle::default(),
             pace,
             repair: Repair::new(raft.standing()),
             leaderless: Leaderless::default(),
-            digests: Digests::default(),
-            sessions: SessionClock::default(),
+            digests: Digests::new(&group.name),
+
             balance: LeadershipBalance::new(now),
-            disk: DiskSpace::default(),
+
             replication: ReplicationTimer::default(),
             counters: RaftCounters::new(&raft),
-            reporter: Reporter::new(group),
+            reporter: Reporter::new(group.kind),
             is_paced: false,
             led_term: None,
             recovered_last: raft.last_index(),
@@ -164,13 +169,6 @@ impl<E: Env> Replica<E> {
         self.raft.set_target(target);
     }
 
-    /// Accepts the times of leases from a leader that has handed over to this replica.
-    pub(crate) fn inherit_leases(&mut self, times: LeaseTimes) {
-        if let Some(ordered) = &mut self.ordered {
-            ordered.inherit_leases(times);
-        }
-    }
-
     /// Advances Raft's clock.
     pub(crate) fn tick(&mut self, ticks: u32, turn: &mut Turn<'_>) {
         if self.log.lane().waits_for_room() {
@@ -180,22 +178,19 @@ impl<E: Env> Replica<E> {
         for _ in 0..ticks {
             self.raft.tick(low_word(turn.random));
         }
-        let is_ask_due = self.leaderless.tick(ticks, self.shard, self.group, &self.raft);
+        let is_ask_due = self.leaderless.tick(ticks, self.shard, &self.name, &self.raft);
         if is_ask_due && !turn.config.planted.is(PlantedBug::EntriesNeverCopied) {
             self.raft.ask_for_entries();
         }
         self.tick_repair(turn);
         self.send_digests(turn);
-        self.serving.settle_transfers(self.machine.state().revision(), &self.raft, turn);
-        let has_room = !self.log.lane().is_exhausted();
-        if let Some(ordered) = self.ordered.as_mut().filter(|_| !self.repair.is_state_damaged()) {
-            ordered.tick(self.machine.mvcc(), &mut self.raft, has_room, turn.now);
+        let ReplicaCalls { mut cx, service, transfers, lane, is_damaged, .. } = self.calls(turn);
+        transfers.settle(service.state().revision(), &mut cx);
+        if !is_damaged {
+            service.tick(cx.raft, !lane.is_exhausted(), cx.turn.now);
         }
         if self.raft.role() == Role::Leader {
-            if has_room && let State::Kv(state) = self.machine.state() {
-                self.sessions.expire(state, &mut self.raft, turn.now);
-            }
-            let (shard, lane, is_disk_short) = (self.shard, self.log.lane(), self.disk.is_short());
+            let (shard, lane, is_disk_short) = (self.shard, self.log.lane(), self.storage.disk.is_short());
             let conditions = LeaderConditions { shard, lane, is_disk_short };
             self.balance.transfer_if_due(&conditions, &mut self.raft, turn.config, turn.now);
         }
@@ -209,7 +204,7 @@ impl<E: Env> Replica<E> {
     /// Ticks until the next one that can have an effect if no event arrives before; see
     /// [`Raft::ticks_until_due`].
     pub(crate) fn ticks_until_due(&self) -> u32 {
-        let is_busy = self.repair.is_state_damaged() || self.serving.is_transferring();
+        let is_busy = self.repair.is_state_damaged() || !self.transfers.is_empty();
         if is_busy { 1 } else { self.raft.ticks_until_due() }
     }
 
@@ -223,45 +218,33 @@ impl<E: Env> Replica<E> {
     /// Does all work that is possible without waiting.
     pub(crate) fn drive(&mut self, turn: &mut Turn<'_>) {
         self.log.write();
-        self.calls().serve_throttled(turn);
+        self.calls(turn).serve_throttled();
         loop {
             while self.raft.has_ready() {
                 let ready = self.raft.ready();
                 self.handle(ready, turn);
-                // Followers serve the reads and watches of the etcd keyspace.
-                if self.ordered.is_some() {
-                    self.raft.announce_commit();
-                }
             }
             self.apply(turn);
-            self.serving.retry_early_reads(&mut self.raft, turn);
-            self.calls().serve_streams(turn);
             self.check_index(turn);
-            if let Some(ordered) = &mut self.ordered {
-                ordered.answer_questions(self.machine.mvcc(), &mut self.raft, turn);
-                // A follower's late acknowledgement causes no other output.
-                self.raft.announce_commit();
-            }
+            self.serve(turn, Service::advance);
+            self.calls(turn).serve_streams();
+            self.check_index(turn);
             if !self.raft.has_ready() {
                 break;
             }
         }
-        if let Some(ordered) = &mut self.ordered {
-            ordered.run_reads(&self.machine, &self.raft, turn);
-        }
+        self.serve(turn, Service::run_reads);
         self.report_leadership(turn);
         let is_readable = !self.repair.is_state_damaged() && !self.is_replaying();
-        self.reporter.lag(self.shard, is_readable.then(|| self.machine.applied()), &self.raft, turn);
+        self.reporter.lag(self.shard, is_readable.then(|| self.applied()), &self.raft, turn);
     }
 
     fn handle(&mut self, mut ready: raft::Ready, turn: &mut Turn<'_>) {
-        if let Some(ordered) = &mut self.ordered {
-            ready.messages.retain(|message| !ordered.is_repeated_reply(message));
-        }
+        self.service.drop_repeated(&mut ready.messages);
         self.send(ready.messages, turn);
         if let Some(persist) = ready.persist {
             if let Some(standing) = persist.standing {
-                let (shard, group, term) = (self.shard, self.group, self.raft.term());
+                let (shard, group, term) = (self.shard, &self.name, self.raft.term());
                 tracing::info!(
                     target: LOG_TARGET, %shard, %group, %term, %standing, "standing of the replica changed"
                 );
@@ -272,22 +255,16 @@ impl<E: Env> Replica<E> {
         let entries = self.applying.commit(ready.commit);
         let stages = turn.watch.map(|watch| watch.stages);
         self.replication.committed(ready.commit, entries, &self.raft, turn.now, stages);
-        let (applied, commit) = (self.machine.applied(), ready.commit);
+        let (applied, commit) = (self.applied(), ready.commit);
         assert!(applied <= commit, "shard {}: applied {applied} of {commit} committed", self.shard);
-        if let Some(ordered) = &mut self.ordered {
-            ordered.confirmed(&ready.reads, &ready.reads_lost, &self.raft, turn);
-        }
-        self.serving.reads_confirmed(&ready.reads, &self.machine, &self.raft, turn);
-        for token in ready.reads_lost {
-            self.serving.read_lost(token, &self.raft, turn);
-        }
+        self.serve(turn, |service, cx| service.confirmed(&ready.reads, &ready.reads_lost, cx));
         if let Some(offer) = ready.offer {
             self.leaderless.progressed();
-            turn.out.offers.push((self.shard, offer));
+            turn.out.storage.offers.push((self.shard, offer));
         }
         for raft::SnapshotNeed { to, index } in ready.snapshots {
             tracing::info!(
-                target: LOG_TARGET, shard = %self.shard, group = %self.group, %to, %index,
+                target: LOG_TARGET, shard = %self.shard, group = %self.name, %to, %index,
                 "follower is too far behind the log, sending it the table"
             );
         }
@@ -310,13 +287,14 @@ impl<E: Env> Replica<E> {
         let led_term = leads.then(|| self.raft.term());
         if led_term != self.led_term {
             if self.led_term.is_some() {
-                self.serving.deposed(self.machine.state().revision(), &self.raft, turn);
+                let ReplicaCalls { mut cx, service, proposals, .. } = self.calls(turn);
+                proposals.deposed(service.state().revision(), &mut cx);
             }
             // The first leader of a shard is arbitrary, so its election does not delay balancing.
             if self.raft.last_index() > Index(1) {
                 self.balance.moved(turn.now);
             }
-            self.sessions.restart();
+            self.service.leadership_changed();
             self.led_term = led_term;
         }
         if self.reporter.leadership(self.shard, &self.raft, turn) {
@@ -324,9 +302,8 @@ impl<E: Env> Replica<E> {
         }
     }
 
-    /// The leader, if it is known.
-    pub(crate) fn leader(&self) -> Option<NodeId> {
-        self.raft.leader()
+    fn applied(&self) -> Index {
+        self.service.state().applied()
     }
 
     /// Prepares the shutdown of the node: this replica transfers its leadership and accepts none.
@@ -346,7 +323,7 @@ impl<E: Env> Replica<E> {
     fn update_willingness(&mut self) {
         let is_able = !self.is_replaying() && !self.repair.is_state_damaged();
         let is_willing = !self.balance.is_draining() && !self.raft.disk_stalled() && is_able;
-        self.raft.set_willing(match self.disk.willingness(self.log.lane().is_exhausted()) {
+        self.raft.set_willing(match self.storage.disk.willingness(self.log.lane().is_exhausted()) {
             willing if is_willing => willing,
             willing if willing.has_room() => Willingness::Draining,
             _ => Willingness::Full,
@@ -357,14 +334,14 @@ impl<E: Env> Replica<E> {
 
     /// Applies the committed entries that are in memory, up to the limit of one turn.
     fn apply(&mut self, turn: &mut Turn<'_>) {
-        let before = self.machine.applied();
-        let logged = self.snapshots.changed_bytes();
+        let before = self.applied();
+        let logged = self.storage.flushes.changed_bytes();
         let watch = turn.watch.filter(|_| before < self.applying.committed());
         let began = watch.map(|watch| (watch.clock)());
-        let memtable_bytes = self.machine.state().memtable_bytes();
+        let memtable_bytes = self.service.state().memtable_bytes();
         // No flush can start within an entry, so waiting there would only prolong a large delete.
         self.is_paced = self.can_apply(turn.config)
-            && !self.machine.state().is_applying()
+            && !self.service.state().is_applying()
             && self.pace.holds_back(turn.config.snapshots.is_flush_late(memtable_bytes), turn.now);
         turn.out.is_held_back |= self.is_paced;
         for _ in 0..if self.is_paced { 0 } else { turn.config.limits.apply_entries_max } {
@@ -372,48 +349,36 @@ impl<E: Env> Replica<E> {
                 break;
             }
         }
-        let applied = self.machine.applied();
+        let applied = self.applied();
         if let Some((watch, began)) = watch.zip(began).filter(|_| applied > before) {
             watch.stages.add(Stage::Apply, (watch.clock)().since(began), applied.0 - before.0);
         }
         self.pace.owe(
-            (self.snapshots.changed_bytes() - logged)
-                .max(self.machine.state().memtable_bytes().saturating_sub(memtable_bytes)),
+            (self.storage.flushes.changed_bytes() - logged)
+                .max(self.service.state().memtable_bytes().saturating_sub(memtable_bytes)),
         );
         self.raft.applied(applied);
-        self.serving.answer_applied_reads(&self.machine, &self.raft, turn);
     }
 
     /// Applies the next entry. Returns false if it has to wait.
     fn apply_next(&mut self, turn: &mut Turn<'_>) -> bool {
-        if self.ordered.is_some() {
-            self.machine.set_has_caller(self.serving.has_caller(self.machine.applied().next()));
+        let index = self.applied().next();
+        let ReplicaCalls { mut cx, service, proposals, applying, .. } = self.calls(turn);
+        match applying.apply_next(service, proposals.has_caller(index), &mut cx) {
+            Some(AppliedEntry::Command { term, bytes, result }) => {
+                proposals.applied(index, term, result, &mut cx);
+                self.storage.flushes.add(bytes);
+            }
+            // It begins a term.
+            Some(AppliedEntry::Noop { term }) => {
+                proposals.applied(index, term, None, &mut cx);
+                proposals.refuse_older(term, &mut cx);
+            }
+            None => return false,
         }
-        match self.applying.apply_next(&mut self.machine, &self.raft, turn) {
-            Step::Applied { term, bytes, outcome } => {
-                self.snapshots.add(bytes);
-                self.serving.entry_applied(self.machine.applied(), term, outcome, &self.raft, turn);
-            }
-            Step::Ordered { term, bytes, outcome, lease } => {
-                self.snapshots.add(bytes);
-                self.serving.ordered_applied(self.machine.mvcc(), term, outcome, &self.raft, turn);
-                if let Some((ordered, lease)) = self.ordered.as_mut().zip(lease) {
-                    ordered.lease_changed(lease, self.machine.mvcc(), turn.now);
-                }
-            }
-            Step::Noop { term } => {
-                self.serving.noop_applied(self.machine.applied(), term, &self.raft, turn);
-            }
-            Step::Waits => return false,
-            Step::Unknown(source) => {
-                let (shard, index) = (self.shard, self.machine.applied().next());
-                turn.out.end = Some(RunEnd::Command { shard, index, source });
-                return false;
-            }
-        }
-        self.digests.record(self.machine.state());
-        if self.machine.applied() == self.recovered_last {
-            self.machine.restarted();
+        self.digests.record(self.service.state());
+        if self.applied() == self.recovered_last {
+            self.service.restarted();
         }
         true
     }
@@ -426,29 +391,23 @@ impl<E: Env> Replica<E> {
     ///
     /// An entry that is applied in part does not wait for a table, because the table waits for it.
     fn can_apply(&self, config: &Config) -> bool {
-        let next = self.machine.applied().next();
-        let is_covered = self.pending_tables.holds_back(next);
-        let waits_for_disk = self.snapshots.waits_for_disk() && next > self.raft.persisted_index();
-        let waits_for_table =
-            (waits_for_disk || self.is_memory_full(config)) && !self.machine.state().is_applying();
+        let next = self.applied().next();
+        let is_covered = self.storage.flushes.installing().is_some_and(|last| next >= last);
+        let waits_for_disk = self.storage.flushes.waits_for_disk() && next > self.raft.persisted_index();
+        let is_memory_full = config.snapshots.is_memory_full(self.service.state().memtable_bytes());
+        let waits_for_table = (waits_for_disk || is_memory_full) && !self.service.state().is_applying();
         let is_held_back = self.repair.is_state_damaged() || is_covered || waits_for_table;
         self.applying.can_apply(next) && !is_held_back
     }
 
     /// Whether the next turn can apply entries or continue reads without waiting.
     pub(crate) fn has_more_work(&self, config: &Config) -> bool {
-        (!self.applying.is_fetching() && !self.is_paced && self.can_apply(config))
-            || self.ordered.as_ref().is_some_and(|ordered| ordered.has_work())
+        (!self.applying.is_fetching() && !self.is_paced && self.can_apply(config)) || self.service.has_work()
     }
 
     /// Whether the replica is still applying the entries that were committed at its start.
     pub(crate) fn is_replaying(&self) -> bool {
-        self.applying.is_replaying(self.machine.applied())
-    }
-
-    /// Whether the memtable has no room for more entries until a table contains part of it.
-    pub(crate) fn is_memory_full(&self, config: &Config) -> bool {
-        config.snapshots.is_memory_full(self.machine.state().memtable_bytes())
+        self.applying.is_replaying(self.applied())
     }
 
     /// Handles the result of a block read: resumes the entry or the read that waits for the blocks.
@@ -460,30 +419,26 @@ impl<E: Env> Replica<E> {
     ) {
         let blocks = match result {
             Ok(blocks) => blocks,
-            Err(source) if self.is_table(&source) => {
+            Err(source) if self.storage.is_current(&source) => {
                 return self.mark_damaged(StateDamage::Table(source), turn);
             }
             // The table was replaced meanwhile: the waiter loads blocks of the new one. A view would request
             // the same blocks again.
             Err(source) => {
-                if !self.machine.release_views(0, turn.now).is_empty() {
+                if !self.storage_work().release_views(0, turn.now).is_empty() {
                     tracing::warn!(target: LOG_TARGET, %source, "cannot read pinned history, releasing it");
                 }
                 Vec::new()
             }
         };
-        let is_scan =
-            |number| self.ordered.as_ref().map_or(self.serving.is_scan(number), |it| it.is_scan(number));
-        self.machine.cache_blocks(&blocks, matches!(waiter, BlocksFor::Read(number) if is_scan(number)));
+        let is_scan = matches!(waiter, BlocksFor::Read(load) if self.service.is_scan(load));
+        self.storage.cache_blocks(&blocks, is_scan);
         match waiter {
             BlocksFor::Apply => {
                 self.applying.blocks_loaded(&blocks);
                 self.apply(turn);
             }
-            BlocksFor::Read(number) => match &mut self.ordered {
-                Some(ordered) => ordered.blocks_loaded(number, &blocks),
-                None => self.serving.blocks_loaded(number, &blocks, &self.machine, &self.raft, turn),
-            },
+            BlocksFor::Read(load) => self.serve(turn, |service, cx| service.blocks_loaded(load, &blocks, cx)),
         }
     }
 
@@ -511,7 +466,7 @@ impl<E: Env> Replica<E> {
                 self.applying.read_failed();
                 match source {
                     // A table replaced the state, and covers the entries that were read.
-                    log::ReadError::Released { first } if first <= self.machine.applied().next() => {
+                    log::ReadError::Released { first } if first <= self.applied().next() => {
                         self.apply(turn);
                     }
                     source => self.mark_damaged(StateDamage::Log(source), turn),
@@ -536,7 +491,7 @@ impl<E: Env> Replica<E> {
             // succeed.
             Err(source @ log::ReadError::Failed(_)) => {
                 tracing::warn!(
-                    target: LOG_TARGET, %shard, group = %self.group, %to, %source,
+                    target: LOG_TARGET, %shard, group = %self.name, %to, %source,
                     "cannot read log entries for a follower, will retry"
                 );
                 Vec::new()
@@ -546,11 +501,11 @@ impl<E: Env> Replica<E> {
                     let source = log::ReadError::Damaged(damage);
                     tracing::error!(
                         target: LOG_TARGET,
-                        %shard, group = %self.group, %to, %source,
+                        %shard, group = %self.name, %to, %source,
                         "damaged log entries: sending the follower a table"
                     );
                 }
-                self.tables().unpin();
+                self.storage_work().unpin();
                 Vec::new()
             }
         }
@@ -558,103 +513,77 @@ impl<E: Env> Replica<E> {
 
     // ---- calls ----
 
-    /// The operations that accept calls.
-    pub(crate) fn calls(&mut self) -> ReplicaCalls<'_, E> {
-        let Self { serving, ordered, raft, log, machine, applying, snapshots, repair, disk, .. } = self;
-        let ordered = ordered.as_deref_mut();
-        ReplicaCalls {
-            shard: self.shard,
-            group: self.group,
-            serving,
-            ordered,
-            raft,
-            log,
-            machine,
-            applying,
-            snapshots,
-            repair,
-            disk,
-            lag: &mut self.reporter.lag,
-        }
+    /// The parts that serve calls.
+    pub(crate) fn calls<'a, 't>(&'a mut self, turn: &'a mut Turn<'t>) -> ReplicaCalls<'a, 't, E> {
+        let Self { raft, streams, service, proposals, transfers, throttle, applying, storage, .. } = self;
+        let cx = Context { shard: self.shard, raft, streams, storage, turn };
+        let (lag, lane, is_damaged) =
+            (&mut self.reporter.lag, self.log.lane(), self.repair.is_state_damaged());
+        ReplicaCalls { cx, service, proposals, transfers, throttle, applying, lag, storage, lane, is_damaged }
+    }
+
+    /// Runs a step of the service.
+    fn serve(&mut self, turn: &mut Turn<'_>, step: impl FnOnce(&mut Service, &mut Context<'_, '_>)) {
+        let mut calls = self.calls(turn);
+        step(calls.service, &mut calls.cx);
+    }
+
+    /// Records that a follower cannot keep up.
+    pub(crate) fn follower_lags(&mut self, now: Instant) {
+        self.throttle.reported(now);
     }
 
     /// Drops what no caller or peer needs any more.
     pub(crate) fn sweep(&mut self, now: Instant) {
-        self.serving.sweep(self.raft.role() == Role::Leader, now);
-        self.pending_tables.close_idle(self.disk.is_short(), now);
+        if self.raft.role() != Role::Leader {
+            self.proposals.drop_expired(&mut self.streams, now);
+        }
+        self.streams.forget_idle(now);
+        self.storage.close_idle(now);
     }
 
     // ---- tables ----
 
-    /// The operations on the tables of this replica.
-    pub(crate) fn tables(&mut self) -> ReplicaTables<'_, E> {
-        let Self { snapshots, raft, log, machine, applying, repair, disk, .. } = self;
-        let (shard, group, pending) = (self.shard, self.group, &mut self.pending_tables);
-        ReplicaTables { shard, group, pending, snapshots, raft, log, machine, applying, repair, disk }
+    /// The parts that storage work borrows.
+    pub(crate) fn storage_work(&mut self) -> GroupWork<'_, E> {
+        GroupWork {
+            kind: self.service.kind(),
+            repair_from: self.repair.index_min(),
+            is_replaying: self.is_replaying(),
+            may_need_snapshot: self.raft.leader().is_none()
+                || self.reporter.lag.delay(self.applied()).is_none(),
+            has_queued_writes: self.log.has_queued(),
+            storage: &mut self.storage,
+            state: self.service.state_mut(),
+            raft: &mut self.raft,
+        }
     }
 
-    /// Installs a fetched table; see [`ReplicaTables::replace_state`].
+    /// Handles files that a job has replaced.
+    pub(crate) fn files_changed(&mut self) {
+        self.applying.table_changed();
+    }
+
+    /// Installs a fetched snapshot. Returns the old state, to be freed in steps.
     pub(crate) fn install_fetched(&mut self, table: FetchedSnapshot<E>, turn: &mut Turn<'_>) -> Retired {
         let (shard, at) = (self.shard, table.named.index);
-        let retired = self.tables().replace_state(table, turn.now);
-        self.sessions.restart();
-        if let Some(ordered) = &mut self.ordered {
-            ordered.state_replaced();
-        }
-        self.serving.table_installed(at, &self.raft, turn);
+        let state = self.storage_work().replace_files(table, turn.now);
+        self.applying.table_installed(at);
+        let ReplicaCalls { mut cx, service, proposals, .. } = self.calls(turn);
+        let retired = service.replace(state, &cx);
+        proposals.snapshot_installed(at, &mut cx);
         self.raft.applied(at);
-        self.digests = Digests::default();
+        self.digests = Digests::new(&self.name);
         if let Some(took) = self.repair.finish(turn.now) {
             tracing::info!(
-                target: LOG_TARGET, %shard, group = %self.group, index = %at, ms = took.as_millis(),
+                target: LOG_TARGET, %shard, group = %self.name, index = %at, ms = took.as_millis(),
                 "state is repaired"
             );
         }
         retired
     }
 
-    /// The state with its table.
-    pub(crate) fn machine(&self) -> &StateMachine<E> {
-        &self.machine
-    }
-
-    /// Whether a table is being written or installed.
-    pub(crate) fn is_snapshotting(&self) -> bool {
-        self.snapshots.is_busy()
-    }
-
-    /// Whether it is not known to be within reach of a leader's log.
-    pub(crate) fn may_need_snapshot(&self) -> bool {
-        self.raft.leader().is_none() || self.reporter.lag.delay(self.machine.applied()).is_none()
-    }
-
-    /// Whether a due table waits until the applied index is durable on the local disk.
-    pub(crate) fn waits_for_disk(&self) -> bool {
-        self.snapshots.waits_for_disk() && !self.snapshots.is_busy() && !self.repair.is_state_damaged()
-    }
-
-    /// Whether the core should finish its current table soon, because this shard waits for one.
-    pub(crate) fn needs_table_soon(&self, config: &Config) -> bool {
-        self.snapshots.is_urgent(self.machine.state().memtable_bytes(), &config.snapshots)
-    }
-
-    /// The jobs that write files.
-    pub(crate) fn merges(&self) -> &Merges {
-        &self.pending_tables.merges
-    }
-
-    /// The lane that holds the log.
-    pub(crate) fn lane(&self) -> &Lane<E> {
-        self.log.lane()
-    }
-
     // ---- status ----
-
-    /// Updates the disk space that the node has.
-    pub(crate) fn note_space(&mut self, space: CheckedSpace) {
-        let voters: Vec<_> = self.raft.peers().into_iter().filter(|peer| peer.is_voter).collect();
-        self.disk.note(space, &voters, self.raft.configuration().quorum());
-    }
 
     /// The damage since the start.
     pub(crate) fn damages(&self) -> Damages {
@@ -662,8 +591,8 @@ impl<E: Env> Replica<E> {
     }
 
     /// The status of the replica. `fetch` is the progress of a table that is being fetched for it.
-    pub(crate) fn report(&self, lane: LaneId, fetch: Option<FetchProgress>) -> ReplicaStatus {
-        let (raft, state) = (&self.raft, self.machine.state());
+    pub(crate) fn report(&self, fetch: Option<FetchProgress>) -> ReplicaStatus {
+        let (raft, state) = (&self.raft, self.service.state());
         let (is_whole, is_state_damaged) =
             (raft.standing() == Standing::Whole, self.repair.is_state_damaged());
         let commit_index = self.applying.committed();
@@ -676,18 +605,18 @@ impl<E: Env> Replica<E> {
             commit_index,
             commit_term: raft.term_at(commit_index),
             durable_index: raft.persisted_index(),
-            snapshot_index: self.machine.table_end(),
+            snapshot_index: self.storage.with(state).table_end(),
             applied_index: state.applied(),
             revision: state.revision(),
             keys: state.keys(),
             bytes: state.bytes(),
             state_digest: state.digest(),
-            lane,
+            lane: self.lane,
             is_whole,
             is_learner: !raft.is_voter(),
             configuration: raft.configuration().clone(),
             is_state_damaged,
-            snapshot_bytes_written: self.merges().flushed_bytes(),
+            snapshot_bytes_written: self.storage.merges().flushed_bytes(),
             fetch,
             damages: self.repair.damages(),
         }
@@ -706,15 +635,11 @@ impl<E: Env> Replica<E> {
     /// Adds the counters of this replica to a scrape. Returns its followers, if it leads.
     pub(crate) fn measure(&self, totals: &mut Totals) -> Vec<raft::Peer> {
         self.counters.measure(&self.raft, totals);
-        totals.add(Metric::ProposalsFailed, self.serving.failed_proposals());
+        self.storage.measure(self.service.state(), totals);
+        self.service.measure(totals);
+        totals.add(Metric::ProposalsFailed, self.proposals.failed());
         totals.add(Metric::ReplicasFilling, self.is_filling());
-        totals.add(Metric::WritesThrottled, self.serving.throttle.delayed);
+        totals.add(Metric::WritesThrottled, self.throttle.delayed);
         self.raft.peers()
-    }
-
-    /// Corrupts the state in memory, as a hardware fault would. For tests.
-    #[cfg(debug_assertions)]
-    pub(crate) fn corrupt(&mut self) {
-        self.machine.corrupt();
     }
 }

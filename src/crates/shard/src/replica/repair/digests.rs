@@ -17,13 +17,14 @@
 //! The digests belong to the replica. Recording one costs a comparison per entry.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
 use distribkv_base::ids::{Index, NodeId, ShardId};
 use distribkv_base::planted::PlantedBug;
 use distribkv_env::Instant;
 use distribkv_raft::Configuration;
-use distribkv_state::machine::State;
+use distribkv_state::machine::Machine;
 
 use crate::route::parcel::{DIGESTS_MAX, Digest, DigestReport, Rebuild};
 use crate::runner_config::Config;
@@ -42,6 +43,8 @@ const SEND_EVERY: Duration = Duration::from_secs(2);
 /// The digests of a replica and, on a leader, those of its followers.
 #[derive(Debug, Default)]
 pub(crate) struct Digests {
+    /// The name of the group, for the log.
+    group: Arc<str>,
     recorded: VecDeque<Digest>,
     sent_at: Option<Instant>,
     others: BTreeMap<NodeId, Vec<Digest>>,
@@ -66,8 +69,12 @@ pub(crate) enum Mismatch {
 }
 
 impl Digests {
+    pub(crate) fn new(group: &Arc<str>) -> Self {
+        Self { group: Arc::clone(group), ..Self::default() }
+    }
+
     /// Records the digest after an applied entry, if its index is a multiple of [`STRIDE`].
-    pub(crate) fn record(&mut self, state: &State) {
+    pub(crate) fn record(&mut self, state: &dyn Machine) {
         let index = state.applied();
         if index.0.is_multiple_of(STRIDE) {
             if self.recorded.len() >= RECORDED_MAX {
@@ -78,7 +85,7 @@ impl Digests {
     }
 
     /// The recorded digests and the current one.
-    pub(crate) fn own(&self, state: &State) -> Vec<Digest> {
+    pub(crate) fn own(&self, state: &dyn Machine) -> Vec<Digest> {
         let current = Digest { index: state.applied(), digest: state.digest() };
         let recorded = self.recorded.iter().copied();
         recorded.filter(|digest| digest.index != current.index).chain([current]).collect()
@@ -145,7 +152,7 @@ impl Digests {
             if is_split && index > self.disputed {
                 self.disputed = index;
                 tracing::error!(
-                    target: LOG_TARGET, %shard, group = %config.layout.kind_of(shard), %index, ?votes,
+                    target: LOG_TARGET, %shard, group = %self.group, %index, ?votes,
                     "replicas differ, cannot repair without a majority"
                 );
             }
@@ -161,7 +168,7 @@ impl Digests {
     }
 
     /// The own digest at the index of a leader's report, if it differs from the majority's.
-    pub(crate) fn differing(&self, request: &Rebuild, state: &State) -> Option<u64> {
+    pub(crate) fn differing(&self, request: &Rebuild, state: &dyn Machine) -> Option<u64> {
         let own = self.own(state).into_iter().find(|digest| digest.index == request.index)?;
         (own.digest != request.digest).then_some(own.digest)
     }

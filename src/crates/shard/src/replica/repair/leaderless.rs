@@ -8,8 +8,6 @@ use std::collections::BTreeMap;
 use distribkv_base::ids::{Index, NodeId, ShardId};
 use distribkv_raft::{Body, Message, QuorumStatus, Raft, Standing};
 
-use crate::route::place::GroupKind;
-
 const LOG_TARGET: &str = "distribkv::shard::leaderless";
 
 /// Election timeouts without a leader before the first request for entries. An ordinary election takes less.
@@ -62,7 +60,7 @@ impl Leaderless {
     }
 
     /// Advances time. Returns whether a request for entries is due.
-    pub(crate) fn tick(&mut self, ticks: u32, shard: ShardId, group: GroupKind, raft: &Raft) -> bool {
+    pub(crate) fn tick(&mut self, ticks: u32, shard: ShardId, group: &str, raft: &Raft) -> bool {
         if raft.leader().is_some() {
             *self = Self::default();
             return false;
@@ -83,7 +81,7 @@ impl Leaderless {
     }
 
     /// Logs why no leader can be elected, if waiting for other nodes will not help. Returns whether it did.
-    fn report(&self, shard: ShardId, group: GroupKind, raft: &Raft) -> bool {
+    fn report(&self, shard: ShardId, group: &str, raft: &Raft) -> bool {
         let (voters, quorum) = (raft.configuration().voters().count(), raft.configuration().quorum());
         let is_listed = raft.configuration().voters().any(|voter| voter.node == raft.id());
         let is_lost = matches!(raft.standing(), Standing::Forgetful { .. }) || !raft.is_voter();

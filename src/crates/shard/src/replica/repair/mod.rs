@@ -37,35 +37,18 @@ pub(crate) mod leaderless;
 
 use std::time::Duration;
 
-use distribkv_base::ids::{Index, NodeId, ShardId, Term};
+use distribkv_base::ids::{Index, NodeId, ShardId};
 use distribkv_env::{Env, Instant};
 use distribkv_log as log;
 use distribkv_raft::{Raft, SnapshotOffer, Standing};
-use distribkv_state::engine::MergeError;
 
 use crate::members::Catalog;
 use crate::status::Damages;
-use crate::storage::files::TableReadError;
+use crate::storage::shared::StateDamage;
 use crate::turn::end::RunEnd;
 
 /// The pause between two requests to peers for a table.
 const ASK_AGAIN_AFTER: Duration = Duration::from_millis(500);
-
-/// Why a replica's state is damaged.
-#[derive(Debug, thiserror::Error)]
-pub enum StateDamage {
-    /// Its table cannot be read.
-    #[error("{0}")]
-    Table(TableReadError),
-    /// Committed entries cannot be read from the log.
-    #[error("{0}")]
-    Log(log::ReadError),
-    /// The sums of table and memtable differ from the recorded ones.
-    #[error("{0}")]
-    Merge(MergeError),
-    #[error("the digest at {index} is {own:016x}, that of the majority {majority:016x}")]
-    Digest { index: Index, own: u64, majority: u64 },
-}
 
 impl StateDamage {
     /// Whether the lane counts this damage, because it is one of a segment of the log.
@@ -172,7 +155,7 @@ impl Repair {
         raft: &Raft,
         catalog: &Catalog,
         now: Instant,
-    ) -> Option<(SnapshotOffer, Index)> {
+    ) -> Option<SnapshotOffer> {
         let own = raft.id();
         let pending = self.pending.as_mut().filter(|pending| now >= pending.asks_at)?;
         // The only voter has no other source than its learners.
@@ -188,13 +171,12 @@ impl Repair {
         pending.asks_at = now + ASK_AGAIN_AFTER;
         let index = pending.index_min;
         let term = raft.term_at(index).unwrap_or_default();
-        Some((SnapshotOffer { from, index, term }, index))
+        Some(SnapshotOffer { from, index, term })
     }
 
-    /// Whether a peer's table may replace the damaged state.
-    pub(crate) fn accepts(&self, index: Index, term: Term, raft: &Raft) -> bool {
-        let index_min = self.pending.as_ref().map(|pending| pending.index_min);
-        index_min.is_some_and(|min| index >= min) && raft.accepts_table(index, term)
+    /// The least index of a snapshot that may replace the state, if that is damaged.
+    pub(crate) fn index_min(&self) -> Option<Index> {
+        Some(self.pending.as_ref()?.index_min)
     }
 
     /// Records that a peer's table has replaced the damaged state. Returns how long the repair took.

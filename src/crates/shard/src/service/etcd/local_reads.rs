@@ -15,20 +15,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use distribkv_base::ids::{Index, Revision, ShardId};
-use distribkv_env::{Env, Instant};
+use distribkv_base::ids::{Index, Revision};
+use distribkv_env::Instant;
 use distribkv_state::engine::table::Block;
-use distribkv_state::mvcc::{PinnedRead, Progress, Query};
+use distribkv_state::machine::Machine;
+use distribkv_state::mvcc::{self, PinnedRead, Progress, Query};
 
 use super::read_queue::{Queue, Read, Started};
-
-use crate::event::BlocksFor;
-use crate::replica::state_machine::{IndexLost, StateMachine};
 use crate::route::call::FailureKind;
 use crate::route::etcd::{After, Body};
 use crate::route::parcel::CallId;
-use crate::service::caller::{Caller, Signature};
-use crate::turn::{BlockLoad, Turn};
+use crate::service::caller::{Caller, Context};
+use crate::storage::shared::BlocksFor;
 
 /// The longest wait of a read that is answered even if its condition does not hold.
 const WAIT_MAX: Duration = Duration::from_millis(500);
@@ -57,7 +55,6 @@ const QUEUES: usize = 3;
 
 /// The reads in progress, by what they wait for.
 pub(super) struct LocalReads {
-    shard: ShardId,
     pending_max: usize,
     last_number: u64,
     check_at: Instant,
@@ -102,9 +99,8 @@ struct Waiting {
 }
 
 impl LocalReads {
-    pub(super) fn new(shard: ShardId, pending_max: usize) -> Self {
+    pub(super) fn new(pending_max: usize) -> Self {
         Self {
-            shard,
             pending_max,
             last_number: 0,
             check_at: Instant(0),
@@ -122,25 +118,18 @@ impl LocalReads {
     }
 
     /// Queues a read, or refuses it if too many wait.
-    pub(super) fn accept(
-        &mut self,
-        caller: Caller,
-        query: Query,
-        after: After,
-        signature: Signature,
-        turn: &mut Turn<'_>,
-    ) {
+    pub(super) fn accept(&mut self, caller: Caller, query: Query, after: After, cx: &mut Context<'_, '_>) {
         let queued: usize = self.queues.iter().map(Queue::unstarted).sum();
         // Other reads cannot take the room of the checks of leases.
         let shares = if queue_of(&query) == LEASE_CHECKS { 2 } else { 1 };
         if self.waiting + queued >= shares * self.pending_max {
-            return signature.refuse(&caller, FailureKind::Overloaded, turn);
+            return cx.fail(&caller, FailureKind::Overloaded);
         }
-        let timeout = turn.now + WAIT_MAX.min(caller.deadline.since(turn.now) / 2);
+        let timeout = cx.turn.now + WAIT_MAX.min(caller.deadline.since(cx.turn.now) / 2);
         let (queue, deadline) = match after {
             After::Applied(index) => (self.by_index.entry(index).or_default(), Some(caller.deadline)),
             After::AppliedWithin(index, wait) => {
-                (self.by_index.entry(index).or_default(), Some(turn.now + wait))
+                (self.by_index.entry(index).or_default(), Some(cx.turn.now + wait))
             }
             After::AppliedOrTimeout(index) => (self.by_index.entry(index).or_default(), None),
             After::RevisionOrTimeout(revision) => (self.by_revision.entry(revision).or_default(), None),
@@ -148,13 +137,13 @@ impl LocalReads {
         };
         let began = match &query {
             Query::Pinned(pin, _) if pin.is_used() && queue_of(&query) == SCANS => Instant(pin.began()),
-            _ => turn.now,
+            _ => cx.turn.now,
         };
         self.last_number += 1;
         queue.push(Waiting {
             until: deadline.unwrap_or(timeout),
             is_required: deadline.is_some(),
-            is_long: turn.now.since(began) > LONG_AFTER,
+            is_long: cx.turn.now.since(began) > LONG_AFTER,
             read: Read { caller, query, began, number: self.last_number },
         });
         self.waiting += 1;
@@ -177,8 +166,8 @@ impl LocalReads {
     }
 
     /// Ends the waits that are overdue.
-    fn end_waits(&mut self, signature: Signature, turn: &mut Turn<'_>) {
-        let now = turn.now;
+    fn end_waits(&mut self, cx: &mut Context<'_, '_>) {
+        let now = cx.turn.now;
         if now < self.check_at {
             return;
         }
@@ -187,7 +176,7 @@ impl LocalReads {
             for Waiting { read, is_required, is_long, .. } in reads.extract_if(.., |it| it.until <= now) {
                 self.waiting -= 1;
                 if is_required {
-                    signature.refuse(&read.caller, FailureKind::DeadlineExceeded, turn);
+                    cx.fail(&read.caller, FailureKind::DeadlineExceeded);
                 } else {
                     self.queues[queue_of(&read.query)].push(read, is_long);
                 }
@@ -209,19 +198,14 @@ impl LocalReads {
     }
 
     /// Does the work of one turn.
-    pub(super) fn run<E: Env>(
-        &mut self,
-        machine: &StateMachine<E>,
-        signature: Signature,
-        turn: &mut Turn<'_>,
-    ) {
+    pub(super) fn run(&mut self, state: &mvcc::State, cx: &mut Context<'_, '_>) {
         if !self.cancelled.is_empty() {
             self.drop_cancelled();
         }
-        self.waiting -= release(&mut self.by_index, machine.applied(), &mut self.queues);
-        self.waiting -= release(&mut self.by_revision, machine.state().revision(), &mut self.queues);
-        self.end_waits(signature, turn);
-        self.choose_step_length(machine.applied(), turn.now);
+        self.waiting -= release(&mut self.by_index, state.applied(), &mut self.queues);
+        self.waiting -= release(&mut self.by_revision, state.revision(), &mut self.queues);
+        self.end_waits(cx);
+        self.choose_step_length(state.applied(), cx.turn.now);
         for queue in [LEASE_CHECKS, SHORT, SCANS] {
             let kinds = [Queue::next_long, Queue::next_loaded, Queue::next_fresh];
             for next in &kinds[usize::from(queue == SCANS && self.skips_scans)..] {
@@ -229,7 +213,7 @@ impl LocalReads {
                 while work < WORK_MAX
                     && let Some(started) = next(&mut self.queues[queue])
                 {
-                    work += self.step(started, machine, signature, turn);
+                    work += self.step(started, state, cx);
                 }
             }
         }
@@ -252,51 +236,43 @@ impl LocalReads {
     }
 
     /// Takes one step of a read, and returns its work.
-    fn step<E: Env>(
-        &mut self,
-        mut started: Started,
-        machine: &StateMachine<E>,
-        signature: Signature,
-        turn: &mut Turn<'_>,
-    ) -> usize {
+    fn step(&mut self, mut started: Started, state: &mvcc::State, cx: &mut Context<'_, '_>) -> usize {
         let Started { read: Read { caller, query, .. }, run, pinned, .. } = &mut started;
-        if caller.deadline <= turn.now {
+        if caller.deadline <= cx.turn.now {
             return 1;
         }
         let is_single = matches!(query, Query::Range { range, .. } if range.keys.end.is_empty());
         let queue = &mut self.queues[queue_of(query)];
         run.take_short_steps(self.are_steps_short && queue_of(query) == SCANS);
-        match machine.query_ordered(query, run, pinned) {
-            Ok(Progress::Done(result)) => {
-                let revision = result.as_ref().map_or(machine.state().revision(), |(revision, _)| *revision);
-                signature.reply(caller, revision, Body::Read(result.map(|(_, answer)| answer)), turn);
+        match state.query(query, run, &mut cx.blocks(pinned)) {
+            _ if state.is_index_lost() => cx.fail(caller, FailureKind::Damaged),
+            Progress::Done(mut result) => {
+                if let Ok((_, mvcc::Answer::Summary { stored_bytes, .. })) = &mut result {
+                    *stored_bytes += cx.storage.value_file_bytes();
+                }
+                let revision = result.as_ref().map_or(state.revision(), |(revision, _)| *revision);
+                cx.reply_etcd(caller, revision, Body::Read(result.map(|(_, answer)| answer)));
                 // A whole page may fit into one step.
                 if started.is_long() {
                     return WORK_MAX;
                 }
             }
-            Ok(Progress::Missing(handles)) => {
+            Progress::Missing(handles) => {
                 started.loads += 1;
                 let placed =
                     if started.loads > SHORT_LOADS_MAX { queue.place_long(started) } else { Some(started) };
                 let Some(started) = placed else { return RANGE_WORK };
                 self.last_number += 1;
                 let waiter = BlocksFor::Read(self.last_number);
-                turn.out.loads.push(BlockLoad {
-                    shard: self.shard,
-                    waiter,
-                    handles,
-                    view: started.run.view(),
-                });
+                cx.load(waiter, handles, started.run.view());
                 queue.begin_load(self.last_number, started);
             }
-            Ok(Progress::Again) => {
+            Progress::Again => {
                 if let Some(placed) = queue.place_long(started) {
                     queue.resume(placed);
                 }
                 return WORK_MAX;
             }
-            Err(IndexLost) => signature.refuse(caller, FailureKind::Damaged, turn),
         }
         if is_single { 1 } else { RANGE_WORK }
     }
@@ -312,12 +288,12 @@ impl LocalReads {
     }
 
     /// Refuses all reads, because the state is damaged.
-    pub(super) fn refuse_all(&mut self, signature: Signature, turn: &mut Turn<'_>) {
-        let empty = Self { last_number: self.last_number, ..Self::new(self.shard, self.pending_max) };
+    pub(super) fn refuse_all(&mut self, cx: &mut Context<'_, '_>) {
+        let empty = Self { last_number: self.last_number, ..Self::new(self.pending_max) };
         let Self { by_index, by_revision, queues, .. } = std::mem::replace(self, empty);
         let waiting = by_index.into_values().chain(by_revision.into_values()).flatten().map(|it| it.read);
         for read in waiting.chain(queues.into_iter().flat_map(Queue::into_reads)) {
-            signature.refuse(&read.caller, FailureKind::Damaged, turn);
+            cx.fail(&read.caller, FailureKind::Damaged);
         }
     }
 }

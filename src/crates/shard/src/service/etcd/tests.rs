@@ -4,15 +4,17 @@ use std::time::Duration;
 
 use distribkv_env::ring::RingEnv;
 use distribkv_state::machine::Kind;
-use distribkv_state::mvcc::{KeyRange, LeaseId, Progress, Put, Range};
+use distribkv_state::mvcc::{KeyRange, LeaseId, Put, Query, Range};
 
 use super::*;
 use crate::replica::start::{Recovered, ReplicaStart, StartTable};
 use crate::route::call;
 use crate::route::etcd::{Body, LeaseTime};
 use crate::route::parcel::{CallId, Parcel};
-use crate::storage::files::cache::{BlockCache, Pinned};
-use crate::turn::Output;
+use crate::service::streams::Streams;
+use crate::storage::files::cache::{BlockCache, Pinned, SharedCache};
+use crate::storage::group::Blocks;
+use crate::turn::{Output, Turn};
 
 const SHARD: ShardId = ShardId(1);
 const LEASE: LeaseId = LeaseId(7);
@@ -22,48 +24,59 @@ const NOW: Instant = Instant(0);
 struct Leader {
     config: Config,
     raft: Raft,
-    machine: StateMachine<RingEnv>,
-    ordered: Ordered,
+    streams: Streams,
+    cache: SharedCache,
+    etcd: Etcd,
     out: Output,
 }
 
-fn turn<'a>(config: &'a Config, out: &'a mut Output) -> Turn<'a> {
-    Turn { config, now: NOW, random: 0, out, watch: None }
+impl Blocks for SharedCache {
+    fn cache(&self) -> &SharedCache {
+        self
+    }
+
+    fn value_file_bytes(&self) -> u64 {
+        0
+    }
 }
 
 impl Leader {
+    fn serve(&mut self, step: impl FnOnce(&mut Etcd, &mut Context<'_, '_>)) {
+        let Self { config, raft, streams, cache, etcd, out } = self;
+        let turn = &mut Turn { config, now: NOW, random: 0, out, watch: None };
+        step(etcd, &mut Context { shard: SHARD, raft, streams, storage: cache, turn });
+    }
+
     fn with_lease() -> Self {
         let config = Config::for_tests(1);
         let start =
             ReplicaStart::<RingEnv> { shard: SHARD, recovered: <_>::default(), table: StartTable::None };
-        let Recovered { raft, state, .. } =
-            start.recover(&config, Kind::Mvcc, 0).expect("an empty log is valid");
-        let machine = StateMachine::new(ShardId(0), state, <_>::default(), BlockCache::new(1 << 20));
-        let ordered = Ordered::new(SHARD, &config, NOW);
-        let mut leader = Self { config, raft, machine, ordered, out: Output::default() };
+        let Recovered { raft, .. } = start.recover(&config, Kind::Mvcc, 0).expect("an empty log is valid");
+        let etcd = Etcd::new(mvcc::State::new(config.machine(SHARD)), SHARD, &config, NOW);
+        let (streams, cache) = (Streams::new(1), BlockCache::new(1 << 20));
+        let mut leader = Self { config, raft, streams, cache, etcd, out: Output::default() };
         for _ in 0..200 {
             leader.raft.tick(0);
             leader.drive();
         }
-        leader.machine.apply_noop(Index(1));
+        leader.etcd.state.apply_noop(Index(1));
         let grant = Command::Grant { lease: LEASE, ttl: 9 };
         leader.commit(&grant);
-        leader.apply(&grant);
+        leader.apply();
         leader
     }
 
     /// Runs a turn, and returns its answers.
     fn drive(&mut self) -> Vec<Body> {
-        let turn = &mut turn(&self.config, &mut self.out);
         while self.raft.has_ready() {
             let ready = self.raft.ready();
-            self.ordered.confirmed(&ready.reads, &ready.reads_lost, &self.raft, turn);
+            self.serve(|etcd, cx| etcd.confirmed(&ready.reads, &ready.reads_lost, cx));
             if let Some(persist) = ready.persist {
                 self.raft.persisted(persist.completion());
             }
         }
-        self.ordered.answer_questions(self.machine.mvcc(), &mut self.raft, turn);
-        self.ordered.run_reads(&self.machine, &self.raft, turn);
+        self.serve(Etcd::advance);
+        self.serve(Etcd::run_reads);
         let body = |(_, parcel)| {
             let Parcel::Reply(reply) = parcel else { panic!("not a reply") };
             let call::Body::Ordered(body) = reply.outcome.expect("no call fails").body else {
@@ -76,16 +89,18 @@ impl Leader {
 
     fn commit(&mut self, command: &Command) {
         propose(command, &mut self.raft).expect("the replica leads");
-        self.ordered.proposed(command, &self.raft);
+        self.etcd.proposed(command, &self.raft);
         self.drive();
     }
 
-    fn apply(&mut self, command: &Command) {
-        let index = self.machine.applied().next();
-        while matches!(self.machine.apply_ordered(index, command, &Pinned::default()), Ok(Progress::Again)) {}
-        if let Command::Grant { lease, .. } | Command::Revoke { lease } = command {
-            self.ordered.lease_changed(*lease, self.machine.mvcc(), NOW);
-        }
+    /// Applies the next entry.
+    fn apply(&mut self) {
+        self.serve(|etcd, cx| {
+            let entry = cx.raft.cached(etcd.state.applied().next()).expect("the entry is recent");
+            while let Ok(ApplyStep::Again) = etcd.apply(entry, false, &mut cx.blocks(&Pinned::default()), NOW)
+            {
+            }
+        });
     }
 
     fn caller(&self) -> Caller {
@@ -93,16 +108,20 @@ impl Leader {
         Caller { id, stream: None, may_resend: false, deadline: NOW + Duration::from_secs(5) }
     }
 
+    fn request(&mut self, request: Request) {
+        let caller = self.caller();
+        self.serve(|etcd, cx| etcd.read(caller, request, cx));
+    }
+
     fn keep_alive(&mut self) -> Vec<Body> {
-        let (caller, turn) = (self.caller(), &mut turn(&self.config, &mut self.out));
-        self.ordered.ask(caller, Question::KeepAlive(LEASE), &mut self.raft, turn);
+        self.request(Request::Leader(Question::KeepAlive(LEASE)));
         self.drive()
     }
 
     fn read(&mut self, keys: KeyRange) {
         let query = Query::Range { range: Range { keys, ..Range::default() }, bytes_max: usize::MAX };
-        let (caller, turn) = (self.caller(), &mut turn(&self.config, &mut self.out));
-        self.ordered.read(caller, query, After::Applied(Index(0)), &self.raft, turn);
+
+        self.request(Request::Read { query, after: After::Applied(Index(0)) });
     }
 }
 
@@ -129,11 +148,11 @@ fn a_keep_alive_waits_for_a_revoke_with_limits() {
 fn a_keep_alive_waits_for_a_revoke_even_after_a_repair() {
     let (mut leader, revoke) = (Leader::with_lease(), Command::Revoke { lease: LEASE });
     leader.commit(&revoke);
-    leader.ordered.state_replaced();
+    leader.etcd.leases.stop();
     leader.drive();
-    assert_eq!(leader.ordered.leases.pending_revoke(LEASE), Some(Index(3)));
+    assert_eq!(leader.etcd.leases.pending_revoke(LEASE), Some(Index(3)));
     assert!(leader.keep_alive().is_empty());
-    leader.apply(&revoke);
+    leader.apply();
     assert_eq!(leader.drive(), [Body::Lease(None)]);
 }
 
@@ -142,7 +161,7 @@ fn long_scans_block_no_short_one_and_end_when_they_are_cancelled() {
     let mut leader = Leader::with_lease();
     for command in (1..=16).map(large_put) {
         leader.commit(&command);
-        leader.apply(&command);
+        leader.apply();
     }
     (0..300).for_each(|_| leader.read(KeyRange::all()));
     leader.read(KeyRange { key: vec![250].into(), end: vec![251].into() });
@@ -153,8 +172,8 @@ fn long_scans_block_no_short_one_and_end_when_they_are_cancelled() {
     let (short, long): (Vec<_>, Vec<_>) = counts.partition(|count| *count == 0);
     assert_eq!(short.len(), 1);
     assert!((1..30).contains(&long.len()), "only the oldest scans have ended: {long:?}");
-    leader.ordered.cancel_read(leader.caller().id);
-    assert!(leader.drive().is_empty() && !leader.ordered.has_work());
+    leader.etcd.cancel_read(leader.caller().id);
+    assert!(leader.drive().is_empty() && !leader.etcd.has_work());
 }
 
 #[test]
@@ -162,12 +181,12 @@ fn a_check_of_a_lease_overtakes_a_full_queue_of_scans() {
     let mut leader = Leader::with_lease();
     for command in [1, 2].map(large_put) {
         leader.commit(&command);
-        leader.apply(&command);
+        leader.apply();
     }
     (0..leader.config.limits.reads_pending_max).for_each(|_| leader.read(KeyRange::all()));
     let query = Query::CheckLeases { leases: vec![LEASE], permitted: mvcc::KeySet::default() };
-    let (caller, turn) = (leader.caller(), &mut turn(&leader.config, &mut leader.out));
-    leader.ordered.read(caller, query, After::Applied(Index(0)), &leader.raft, turn);
+
+    leader.request(Request::Read { query, after: After::Applied(Index(0)) });
     assert_eq!(leader.drive(), [Body::Read(Ok(mvcc::Answer::Done))]);
 }
 
@@ -176,11 +195,11 @@ fn a_short_read_overtakes_long_ones() {
     let mut leader = Leader::with_lease();
     for command in [1, 2].map(large_put) {
         leader.commit(&command);
-        leader.apply(&command);
+        leader.apply();
     }
     (0..300).for_each(|_| leader.read(KeyRange::all()));
     leader.read(KeyRange::single("missing".into()));
     assert_eq!(leader.drive().len(), 1);
     assert_eq!((0..1000).map(|_| leader.drive().len()).sum::<usize>(), 300);
-    assert!(!leader.ordered.has_work());
+    assert!(!leader.etcd.has_work());
 }

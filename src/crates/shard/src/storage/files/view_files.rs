@@ -8,7 +8,7 @@ use std::time::Duration;
 use distribkv_base::ids::Revision;
 use distribkv_env::{Env, Instant};
 use distribkv_state::engine::Retired;
-use distribkv_state::mvcc::State;
+use distribkv_state::machine::Machine;
 
 use crate::storage::files::GroupFiles;
 
@@ -21,7 +21,7 @@ pub(crate) struct ViewFiles<E: Env>(BTreeMap<Revision, View<E>>);
 struct View<E: Env> {
     files: GroupFiles<E>,
     /// Set by its first check.
-    expires_at: Instant,
+    expires_at: Option<Instant>,
 }
 
 impl<E: Env> Default for ViewFiles<E> {
@@ -32,9 +32,9 @@ impl<E: Env> Default for ViewFiles<E> {
 
 impl<E: Env> ViewFiles<E> {
     /// Keeps the files from before a flush, if its installation has added a view.
-    pub(crate) fn flushed(&mut self, state: &State, before: GroupFiles<E>) {
-        if let Some((view, _)) = state.views().last() {
-            self.0.entry(view).or_insert(View { files: before, expires_at: Instant::MAX });
+    pub(crate) fn flushed(&mut self, state: &dyn Machine, before: GroupFiles<E>) {
+        if let Some((view, _)) = state.views().pop() {
+            self.0.entry(view).or_insert(View { files: before, expires_at: None });
         }
     }
 
@@ -50,16 +50,16 @@ impl<E: Env> ViewFiles<E> {
     /// below `bytes_max`. Returns the memory of each, and whether a reader still needed it.
     pub(crate) fn release(
         &mut self,
-        state: &mut State,
+        state: &mut dyn Machine,
         bytes_max: usize,
         now: Instant,
     ) -> Vec<(Retired, bool)> {
-        let (mut released, mut views) = (Vec::new(), state.views().collect::<Vec<_>>());
+        let (mut released, mut views) = (Vec::new(), state.views());
         views.sort_by_key(|(id, is_pinned)| (*is_pinned, std::cmp::Reverse(*id)));
         for (id, is_pinned) in views {
             let view = self.0.get_mut(&id).expect("each view has its files");
-            view.expires_at = view.expires_at.min(now + AGE_MAX);
-            if state.view_bytes() >= bytes_max || !is_pinned || view.expires_at <= now {
+            let expires_at = *view.expires_at.get_or_insert(now + AGE_MAX);
+            if state.view_bytes() >= bytes_max || !is_pinned || expires_at <= now {
                 self.0.remove(&id);
                 released.push((state.release_view(id), is_pinned));
             }

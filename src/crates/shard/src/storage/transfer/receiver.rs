@@ -31,24 +31,26 @@
 //!
 //! A fetch runs on the core of its shard.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 use std::rc::Rc;
+use std::sync::Arc;
 
 use distribkv_base::ids::{Index, NodeId, ShardId};
 use distribkv_env::{BLOCK_BYTES, Env, File, OpenMode};
 use distribkv_log::{Lane, TableRef, TableSet, table_name};
 use distribkv_state::engine::table::PAGE_BYTES;
-use distribkv_state::kv;
-use distribkv_state::machine::State;
 
-use crate::route::parcel::{PART_BYTES_MAX, TableName, TablePart};
-use crate::route::place::GroupKind;
+use distribkv_state::machine::{self, Kind, State};
+
+use crate::route::parcel::{PART_BYTES_MAX, TableAsk, TableName, TablePart};
 use crate::runner_config::Snapshots;
 use crate::storage::files::file::{OpenTable, SharedTable, TableReadError, is_disk_full, open_table_at};
 use crate::storage::files::group_files::{GroupFiles, OpenSnapshot};
 use crate::storage::files::read_ahead::check_blocks;
+use crate::storage::transfer::join_pace::JoinPace;
 use crate::storage::transfer::progress::{FetchProgress, Milestones, SharedProgress};
 
 const LOG_TARGET: &str = "distribkv::tables::fetch";
@@ -66,10 +68,11 @@ pub(crate) struct Fetch<E: Env> {
     pub(crate) lane: Lane<E>,
     pub(crate) settings: Snapshots,
     /// Only for the first snapshot of a new member.
-    pub(crate) pace: std::cell::Cell<Option<crate::storage::transfer::join_pace::JoinPace>>,
+    pub(crate) pace: Cell<Option<JoinPace>>,
     /// The configuration of the shard's state machine.
-    pub(crate) kv: kv::Config,
-    pub(crate) group: GroupKind,
+    pub(crate) kv: machine::Config,
+    pub(crate) kind: Kind,
+    pub(crate) group: Arc<str>,
     /// The progress, shared with the status report.
     pub(crate) progress: SharedProgress,
 }
@@ -120,13 +123,31 @@ impl FetchError {
     }
 }
 
-/// The next part to request: of the table with this generation if the peer still has it, from this offset on.
+/// The file of which a part is requested.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct PartRequest {
-    /// Zero requests any table.
-    pub(crate) generation: u64,
-    pub(crate) index_min: Index,
-    pub(crate) offset: u64,
+pub(crate) enum Requested {
+    /// The listing or the only table of a snapshot that includes an index: the one with this salt, if the
+    /// peer still has it.
+    Snapshot { index_min: Index, salt: Option<u64> },
+    /// A file of the snapshot that the peer has listed last.
+    File { salt: u64 },
+}
+
+impl Requested {
+    pub(crate) fn of(&TableAsk { generation: salt, index_min, .. }: &TableAsk) -> Self {
+        match index_min {
+            Index(0) => Self::File { salt },
+            _ => Self::Snapshot { index_min, salt: (salt != 0).then_some(salt) },
+        }
+    }
+
+    /// The salt and the least index in a [`TableAsk`].
+    pub(crate) fn encode(self) -> (u64, Index) {
+        match self {
+            Self::Snapshot { index_min, salt } => (salt.unwrap_or(0), index_min.max(Index(1))),
+            Self::File { salt } => (salt, Index(0)),
+        }
+    }
 }
 
 /// Writes the received parts of a snapshot to part files.
@@ -192,11 +213,9 @@ impl<'a, E: Env> Receiver<'a, E> {
         })
     }
 
-    /// The request for a snapshot. It names a part file, in case the snapshot is that one table.
-    pub(crate) fn offer_request(&self) -> PartRequest {
-        let (generation, offset) =
-            self.parts.first_key_value().map_or((0, 0), |(salt, length)| (*salt, *length));
-        PartRequest { generation, index_min: self.fetch.index_min.max(Index(1)), offset }
+    /// The salt and the length of a part file, to continue with if the snapshot is that one table.
+    pub(crate) fn first_part(&self) -> (Option<u64>, u64) {
+        self.parts.first_key_value().map_or((None, 0), |(salt, length)| (Some(*salt), *length))
     }
 
     /// The snapshot that is being received.
@@ -236,7 +255,7 @@ impl<'a, E: Env> Receiver<'a, E> {
         if free < needed {
             return Err(FetchError::DiskFull { needed, free });
         }
-        let (shard, group, index) = (fetch.shard, fetch.group, files.runs[0].index);
+        let (shard, group, index) = (fetch.shard, &fetch.group, files.runs[0].index);
         tracing::info!(target: LOG_TARGET, %shard, %group, %index, bytes, from, "fetching a table");
         self.progress = FetchProgress { bytes_done: from, bytes_total: bytes };
         fetch.progress.set(Some(self.progress));
@@ -361,9 +380,7 @@ impl<'a, E: Env> Receiver<'a, E> {
         }
         env.sync_dir(dir).await.map_err(failed(dir))?;
         let opened = OpenSnapshot::open(*env, dir, fetch.shard, files).await;
-        opened
-            .and_then(|opened| opened.into_state(fetch.group.machine(), fetch.kv))
-            .map_err(FetchError::Damaged)
+        opened.and_then(|opened| opened.into_state(fetch.kind, fetch.kv)).map_err(FetchError::Damaged)
     }
 
     fn part_path(&self, salt: u64) -> PathBuf {

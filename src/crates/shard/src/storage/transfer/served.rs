@@ -6,13 +6,14 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use distribkv_base::ids::NodeId;
+use distribkv_base::ids::{Index, NodeId, Term};
 use distribkv_env::{Env, Instant};
 use distribkv_log::{TableRef, TableSet};
 use distribkv_state::engine::table::{Part, checksum};
 
-use crate::route::parcel::TableAsk;
+use crate::route::parcel::{PART_BLOCK_BYTES, PART_BYTES_MAX, TableAsk, TableName, TablePart};
 use crate::storage::files::SharedTable;
+use crate::storage::files::file::TableReadError;
 use crate::storage::transfer::listing;
 use crate::storage::transfer::server::TableServer;
 
@@ -61,6 +62,7 @@ impl<E: Env> Served<E> {
         runs: Vec<SharedTable<E>>,
         values: Vec<SharedTable<E>>,
         is_listed: bool,
+        asked_at: Instant,
     ) {
         let [of_runs, of_values] =
             [&runs, &values].map(|files| files.iter().map(|it| it.file.named_by_salt()).collect());
@@ -76,7 +78,7 @@ impl<E: Env> Served<E> {
             (file.salt(), open.unwrap_or_else(|| Rc::new(TableServer::new(file, index))))
         };
         let files = runs.into_iter().chain(values).map(server).collect();
-        self.peers.insert(peer, Pinned { named, listing, files, asked_at: Instant::MAX });
+        self.peers.insert(peer, Pinned { named, listing, files, asked_at });
     }
 
     /// The listing or the only table of a peer's snapshot.
@@ -106,4 +108,32 @@ impl<E: Env> Served<E> {
         let idle_max = if is_disk_short { IDLE_MAX_IF_SHORT } else { IDLE_MAX };
         self.peers.retain(|_, pinned| now.since(pinned.asked_at) < idle_max);
     }
+}
+
+/// Reads and verifies the part that a peer requested, or the first one if it requested another table.
+pub(crate) async fn read_part<E: Env>(
+    env: &E,
+    source: &Source<E>,
+    ask: &TableAsk,
+) -> Result<TablePart, TableReadError> {
+    let named = match source {
+        Source::Table(server) => server.file().named_by_salt(),
+        Source::Listing(named, _) => *named,
+    };
+    let offset = if named.generation == ask.generation { ask.offset.min(named.bytes) } else { 0 };
+    let offset = offset - offset % PART_BLOCK_BYTES as u64;
+    let data = match source {
+        Source::Table(server) => server.part(env, offset, PART_BYTES_MAX).await?,
+        Source::Listing(_, bytes) => {
+            bytes.slice(offset as usize..bytes.len().min(offset as usize + PART_BYTES_MAX))
+        }
+    };
+    let TableAsk { shard, core, number, .. } = *ask;
+    Ok(TablePart { shard, core, number, named: named.into(), offset, data })
+}
+
+/// The answer to a request if there is no such table yet, or it is damaged. It names an empty table.
+pub(crate) fn no_part(&TableAsk { shard, core, number, .. }: &TableAsk) -> TablePart {
+    let named = TableName { generation: 0, index: Index(0), term: Term(0), bytes: 0, footer_checksum: 0 };
+    TablePart { shard, core, number, named, offset: 0, data: Bytes::new() }
 }

@@ -24,15 +24,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use distribkv_base::ids::{LaneId, ShardId};
 use distribkv_env::{Env, Instant};
-use distribkv_log::{ScrubStep, SegmentScrub};
+use distribkv_log::{Lane, ScrubStep, SegmentScrub};
 use distribkv_state::engine::table::TableIndex;
 
-use super::Runner;
 use crate::runner_config::Scrub;
-use crate::storage::files::SharedTable;
-use crate::storage::files::TableFile;
-use crate::storage::files::TableReadError;
 use crate::storage::files::file::{RETRY_AFTER, check_frame, read_twice};
+use crate::storage::files::{SharedTable, TableFile, TableReadError};
+use crate::storage::shared::{Shared, StateDamage};
 
 const LOG_TARGET: &str = "distribkv::shard::runner::scrub";
 
@@ -56,7 +54,7 @@ struct Round {
 /// The scrub of one core.
 struct Scrubber<E: Env> {
     env: E,
-    runner: Runner<E>,
+    shared: Rc<Shared<E>>,
     settings: Scrub,
     round: Round,
 }
@@ -82,29 +80,26 @@ impl From<TableReadError> for Left {
     }
 }
 
-impl<E: Env> Runner<E> {
-    /// Verifies the files of this core, in rounds, until the runner stops.
-    pub(super) async fn scrub(self) {
-        let (core, settings) = (self.config().core(), self.config().scrub);
-        if settings.bytes_per_s == 0 {
+/// Verifies the files of this core, in rounds, until the runner stops.
+pub(super) async fn run<E: Env>(shared: Rc<Shared<E>>) {
+    let (core, settings) = (shared.config.core(), shared.config.scrub);
+    if settings.bytes_per_s == 0 {
+        return;
+    }
+    let mut due = shared.env.now() + settings.round_min / FIRST_ROUND;
+    let mut scrubber = Scrubber { env: shared.env.clone(), shared, settings, round: Round::default() };
+    while let Ok(began) = scrubber.sleep_until(due).await {
+        due = began + settings.round_min;
+        scrubber.round = Round::default();
+        if scrubber.go_round().await.is_err() {
             return;
         }
-        let mut due = self.env.now() + settings.round_min / FIRST_ROUND;
-        let mut scrubber =
-            Scrubber { env: self.env.clone(), runner: self, settings, round: Round::default() };
-        while let Ok(began) = scrubber.sleep_until(due).await {
-            due = began + settings.round_min;
-            scrubber.round = Round::default();
-            if scrubber.go_round().await.is_err() {
-                return;
-            }
-            let Round { tables, segments, bytes, read_again, damaged } = scrubber.round;
-            if bytes > 0 {
-                let took = scrubber.env.now().since(began);
-                tracing::info!(
-                    target: LOG_TARGET, %core, tables, segments, bytes, read_again, damaged, ?took, "scrubbed"
-                );
-            }
+        let Round { tables, segments, bytes, read_again, damaged } = scrubber.round;
+        if bytes > 0 {
+            let took = scrubber.env.now().since(began);
+            tracing::info!(
+                target: LOG_TARGET, %core, tables, segments, bytes, read_again, damaged, ?took, "scrubbed"
+            );
         }
     }
 }
@@ -112,11 +107,13 @@ impl<E: Env> Runner<E> {
 impl<E: Env> Scrubber<E> {
     /// Verifies all files once.
     async fn go_round(&mut self) -> Result<(), Stopped> {
-        let shards = self.runner.with_tables(|tables| tables.shard_ids());
+        let shards: Vec<_> =
+            self.shared.replicas.borrow_mut().groups().iter().map(|it| it.storage.shard).collect();
         for shard in shards {
             self.tables(shard).await?;
         }
-        let segments = self.runner.begin_log_scrub();
+        self.shared.lanes.values().for_each(Lane::scrub_manifest);
+        let segments: Vec<_> = self.shared.lanes.iter().map(|(id, lane)| (*id, lane.scrubs())).collect();
         for (lane, scrubs) in segments {
             for scrub in scrubs {
                 self.segment(lane, scrub).await?;
@@ -128,10 +125,9 @@ impl<E: Env> Scrubber<E> {
     /// Verifies the tables of a shard, and reports their damage.
     async fn tables(&mut self, shard: ShardId) -> Result<(), Stopped> {
         let salts: Vec<u64> =
-            self.runner.with_tables(|tables| tables.files(shard)).iter().map(|file| file.salt()).collect();
+            self.shared.with(shard, |it| it.storage.files.iter().map(|file| file.salt()).collect());
         for salt in salts {
-            let Some(SharedTable { file, index }) =
-                self.runner.with_tables(|tables| tables.table(shard, salt))
+            let Some(SharedTable { file, index }) = self.shared.with(shard, |it| it.stored().table(salt))
             else {
                 continue;
             };
@@ -141,9 +137,9 @@ impl<E: Env> Scrubber<E> {
                 Err(Left::Stopped) => return Err(Stopped),
                 Err(Left::Unreadable(error)) => error,
             };
-            if self.runner.with_tables(|tables| tables.table(shard, salt)).is_some() {
+            if self.shared.with(shard, |it| it.stored().table(salt)).is_some() {
                 self.round.damaged += 1;
-                self.runner.table_damaged(shard, error);
+                self.shared.replicas.borrow_mut().state_damaged(shard, StateDamage::Table(error));
             }
         }
         Ok(())
@@ -202,7 +198,7 @@ impl<E: Env> Scrubber<E> {
                 }
                 ScrubStep::Damaged(damage) | ScrubStep::Unread(damage) => {
                     self.round.damaged += 1;
-                    self.runner.log_damaged(lane, damage);
+                    self.shared.replicas.borrow_mut().log_damaged(lane, damage);
                     return Ok(());
                 }
                 ScrubStep::Failed(failure) if has_failed => {
@@ -237,7 +233,7 @@ impl<E: Env> Scrubber<E> {
     async fn sleep_until(&self, until: Instant) -> Result<Instant, Stopped> {
         loop {
             let now = self.env.now();
-            if self.runner.has_stopped() {
+            if self.shared.replicas.borrow().has_stopped() {
                 return Err(Stopped);
             }
             if now >= until {

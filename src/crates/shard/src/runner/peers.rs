@@ -1,15 +1,17 @@
-//! The runner's part in changes of members: it passes the adopted catalog to its replicas, and collects the
-//! newer ones that arrive.
+//! The runner's view of the other nodes: it passes the adopted catalog to its replicas, collects the newer
+//! ones that arrive, and follows the versions of the peers in a rolling upgrade.
 
 use std::sync::Arc;
 
-use distribkv_base::ids::NodeId;
+use distribkv_base::ids::{NodeId, ShardId};
 use distribkv_base::planted::{Planted, PlantedBug};
 use distribkv_env::Env;
 use distribkv_env::signal::Signal;
 
-use super::{LOG_TARGET, Runner};
+use super::Runner;
+use super::core::LOG_TARGET;
 use crate::admission::{Greeting, Hello, RecordedStarts, Rejection};
+use crate::feature::Feature;
 use crate::members::{Catalog, Member};
 use crate::route::call::{Failure, FailureKind};
 use crate::route::parcel::{Parcel, Reply};
@@ -40,19 +42,19 @@ impl<E: Env> Runner<E> {
     /// The adopted catalog. A change increases [`Self::directory_version`].
     #[must_use]
     pub fn members(&self) -> Arc<Catalog> {
-        self.inner.borrow().config.members.get()
+        self.core.borrow().config.members.get()
     }
 
     /// The deliberate bug.
     #[must_use]
     pub fn planted(&self) -> Planted {
-        self.inner.borrow().config.planted
+        self.core.borrow().config.planted
     }
 
     /// The node of this runner.
     #[must_use]
     pub fn node(&self) -> NodeId {
-        self.inner.borrow().config.node()
+        self.core.borrow().config.node()
     }
 
     /// Asks the node to adopt a committed catalog, if it is newer. The offer is lost if a queue is full.
@@ -64,12 +66,12 @@ impl<E: Env> Runner<E> {
 
     /// Shares the records of admission with this core.
     pub fn set_recorded(&self, recorded: RecordedStarts) {
-        self.inner.borrow_mut().offers.recorded = recorded;
+        self.core.borrow_mut().offers.recorded = recorded;
     }
 
     /// Like [`Self::offer_members`], for a catalog that may be from another cluster with the same id.
     pub fn offer_unverified_members(&self, catalog: Arc<Catalog>) {
-        let is_recognized = self.inner.borrow().offers.recorded.directories.recognizes(&catalog);
+        let is_recognized = self.core.borrow().offers.recorded.directories.recognizes(&catalog);
         if is_recognized
             || self.members().is_activated()
             || self.planted().is(PlantedBug::StrayCatalogAdopted)
@@ -82,7 +84,7 @@ impl<E: Env> Runner<E> {
 
     fn report_stray(&self, catalog: &Catalog) {
         if !self.members().is_replaced_by(catalog)
-            || std::mem::replace(&mut self.inner.borrow_mut().offers.has_warned, true)
+            || std::mem::replace(&mut self.core.borrow_mut().offers.has_warned, true)
         {
             return;
         }
@@ -109,7 +111,7 @@ impl<E: Env> Runner<E> {
         };
         // A single node needs no TLS for peers, so it believes only its own system group.
         let own = self.members();
-        let is_of_peer = self.inner.borrow().offers.recorded.directories.contains(hello.directory);
+        let is_of_peer = self.core.borrow().offers.recorded.directories.contains(hello.directory);
         if !own.is_activated() && own.members.len() == 1 {
             self.report_stray(&catalog);
         } else if is_of_peer {
@@ -122,9 +124,9 @@ impl<E: Env> Runner<E> {
 
     /// Core 0: waits for a catalog that is newer than the adopted one. Only one task may wait.
     pub async fn offered_members(&self) -> Arc<Catalog> {
-        let arrived = self.inner.borrow().offers.arrived.clone();
+        let arrived = self.core.borrow().offers.arrived.clone();
         loop {
-            if let Some(catalog) = self.inner.borrow_mut().offers.newest.take() {
+            if let Some(catalog) = self.core.borrow_mut().offers.newest.take() {
                 return catalog;
             }
             arrived.wait().await;
@@ -133,23 +135,23 @@ impl<E: Env> Runner<E> {
 
     /// Puts a catalog into effect that the node has stored.
     pub fn set_members(&self, catalog: &Catalog) {
-        let mut inner = self.inner.borrow_mut();
-        inner.routes.note_members(catalog);
-        inner.windows.retain(|node| catalog.node(node).is_some());
-        inner.shards.iter_mut().for_each(|(_, replica)| replica.set_target(catalog.target()));
-        inner.shards.change_all();
+        let mut core = self.core.borrow_mut();
+        core.routes.note_members(catalog);
+        core.windows.retain(|node| catalog.node(node).is_some());
+        core.shards.iter_mut().for_each(|(_, replica)| replica.set_target(catalog.target()));
+        core.shards.change_all();
         // A copy of its own keeps the count of references off the other cores.
-        inner.config.members.set(Arc::new(catalog.clone()));
-        drop(inner);
+        core.config.members.set(Arc::new(catalog.clone()));
+        drop(core);
         self.wake.raise();
     }
 
     /// Sends the adopted catalog to all other nodes in it.
     pub fn send_members(&self) {
-        let (catalog, mut inner) = (self.members(), self.inner.borrow_mut());
-        let own = inner.config.node();
+        let (catalog, mut core) = (self.members(), self.core.borrow_mut());
+        let own = core.config.node();
         for member in catalog.members.iter().filter(|member| member.id != own) {
-            inner.routes.try_link(member.id, Parcel::Members(Arc::clone(&catalog)));
+            core.routes.try_link(member.id, Parcel::Members(Arc::clone(&catalog)));
         }
         self.outgoing.raise();
     }
@@ -163,5 +165,82 @@ impl<E: Env> Runner<E> {
                 self.deliver(Parcel::Reply(Reply { id: call.id, outcome }));
             }
         }
+    }
+}
+
+impl<E: Env> Runner<E> {
+    /// Records whether an admitted peer has the additional groups. Returns whether this changes anything.
+    pub fn note_peer_version(&self, node: NodeId, is_upgraded: bool) -> bool {
+        let mut core = self.core.borrow_mut();
+        let directory = core.routes.directory_mut();
+        let has_changed = directory.peers_mut().note_version(node, is_upgraded);
+        if has_changed {
+            directory.touch();
+        }
+        has_changed
+    }
+
+    /// Records the minor version of an admitted peer. Returns whether this changes anything.
+    pub fn note_minor(&self, node: NodeId, minor: u16) -> bool {
+        let mut core = self.core.borrow_mut();
+        let directory = core.routes.directory_mut();
+        let has_changed = directory.peers_mut().note_minor(node, minor);
+        if has_changed {
+            directory.touch();
+        }
+        has_changed
+    }
+
+    /// Whether a node, which may be this one, knows minor version 3 of the link protocol. Once true, it stays
+    /// true, also after a restart.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn knows_minor_3(&self, node: NodeId) -> bool {
+        let core = self.core.borrow();
+        node == core.config.place.node
+            || core.routes.directory().peers().knows(node, Feature::LimitedCommands)
+    }
+
+    /// Whether every member knows a minor version, so that its commands may enter a log. Once true, it stays
+    /// true, also after a restart.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn all_know_minor(&self, minor: u16) -> bool {
+        let core = self.core.borrow();
+        core.routes.directory().peers().all_know(minor, core.config.members.get().members.len() as u32)
+    }
+
+    /// A peer with an open link that does not know a minor version.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn linked_without_minor(&self, minor: u16) -> Option<NodeId> {
+        self.core.borrow().routes.directory().peers().linked_without(minor)
+    }
+
+    /// Records whether the link to a peer is open.
+    pub fn note_link(&self, node: NodeId, is_up: bool) {
+        self.core.borrow_mut().routes.directory_mut().peers_mut().note_link(node, is_up);
+    }
+
+    /// The groups that need a leader for this node to be ready and healthy. The additional groups do not
+    /// count during a rolling upgrade, which would otherwise stop at its first node.
+    pub fn required_groups(&self) -> impl Iterator<Item = ShardId> + use<E> {
+        let core = self.core.borrow();
+        let (layout, is_upgrading) = (core.config.layout, core.routes.directory().peers().is_upgrading());
+        (0..if is_upgrading { layout.shards } else { layout.groups() }).map(ShardId)
+    }
+
+    /// Whether an additional group is certainly empty, because too few nodes are upgraded for a quorum.
+    pub async fn awaits_upgrade(&self, group: ShardId) -> bool {
+        let mut replicas = self.status().await.into_iter().flat_map(|core| core.replicas);
+        let is_unused_here = replicas.any(|own| own.shard == group && own.is_whole && own.last_index.0 == 0);
+        let core = self.core.borrow();
+        core.routes.directory().peers().rules_out_quorum(core.config.layout.nodes, is_unused_here)
+    }
+
+    /// Whether a parcel is for an additional group. A node without these groups may not be able to decode it.
+    #[must_use]
+    pub fn is_for_additional_group(&self, parcel: &Parcel) -> bool {
+        parcel.group().is_some_and(|group| group.0 >= self.core.borrow().config.layout.shards)
     }
 }

@@ -1,18 +1,17 @@
 //! The events that a runner handles, and the messages between the cores of a node.
 
-use std::sync::Arc;
-
 use distribkv_base::ids::{CoreId, NodeId, ShardId};
 use distribkv_log as log;
-use distribkv_raft::{CopyRead, Entry};
+use distribkv_raft::Entry;
 use distribkv_state::engine::table::Block;
 
 use crate::calls::directory::LeaderUpdate;
-use crate::calls::term_end::TermEnd;
 use crate::route::parcel::Parcel;
 use crate::status::CoreStatus;
 use crate::storage::files::TableReadError;
+use crate::storage::shared::BlocksFor;
 use crate::storage::snapshot_requests::{SnapshotAnswer, SnapshotAsk};
+use crate::turn::{Notice, ReadPurpose};
 
 /// An input of a runner, other than ticks and completed log writes.
 #[derive(Debug)]
@@ -36,39 +35,6 @@ pub(crate) enum Event {
         purpose: ReadPurpose,
         /// The entries.
         result: Result<Vec<Entry>, log::ReadError>,
-    },
-}
-
-/// The purpose of a read of table blocks.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum BlocksFor {
-    /// Applying the next entry.
-    Apply,
-    /// Serving the read with this number.
-    Read(u64),
-}
-
-/// The purpose of a read of log entries.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ReadPurpose {
-    /// Applying them.
-    Apply,
-    /// Sending them to a follower that is far behind.
-    Follower(NodeId),
-    /// Copying them to a replica that has no leader.
-    Copy(CopyRead),
-}
-
-/// A report of a replica to all cores of its node, other than a change of its leader.
-#[derive(Clone, Debug)]
-pub enum Notice {
-    /// The entries of earlier terms are final.
-    TermEnd(Arc<TermEnd>),
-    /// The replica has fallen too far behind to serve clients, or has caught up.
-    Lag {
-        shard: ShardId,
-        /// Whether it is behind.
-        is_lagging: bool,
     },
 }
 

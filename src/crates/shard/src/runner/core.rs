@@ -1,0 +1,370 @@
+//! The state of a core, and its turn. Nothing here waits or does I/O.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use distribkv_base::ids::{LaneId, NodeId, ShardId};
+use distribkv_base::planted::PlantedBug;
+use distribkv_env::signal::Signal;
+use distribkv_env::{Env, Instant};
+use distribkv_log::{Damage, Space};
+use distribkv_raft::{ReadMode, SnapshotOffer};
+use distribkv_state::engine::Retired;
+use distribkv_state::engine::table::Block;
+
+use super::routes::Routes;
+use crate::calls::Calls;
+use crate::calls::peer_versions::PeerVersions;
+use crate::replica::Replica;
+use crate::route::groups::Groups;
+use crate::route::parcel::{Call, Parcel};
+use crate::route::window::Windows;
+use crate::runner::clock::Clock;
+use crate::runner::event::{Event, MeshItem};
+use crate::runner::peers::Offers;
+use crate::runner::questions::Questions;
+use crate::runner::shards::Shards;
+use crate::runner_config::Config;
+use crate::status::CoreStatus;
+use crate::storage::files::file::TableReadError;
+use crate::storage::group_work::GroupWork;
+use crate::storage::shared::{BlockLoad, Replicas, StateDamage};
+use crate::storage::snapshot_requests::{SnapshotAnswer, SnapshotAsk, SnapshotReply};
+use crate::storage::space::Level;
+use crate::storage::transfer::receiver::FetchedSnapshot;
+use crate::turn::end::RunEnd;
+use crate::turn::{Output, Turn, Watch};
+
+pub(super) const LOG_TARGET: &str = "distribkv::shard::runner";
+
+/// The interval at which expired waiters and idle streams are dropped.
+const SWEEP_EVERY: Duration = Duration::from_secs(1);
+
+pub(super) struct Core<E: Env> {
+    env: E,
+    pub(super) config: Rc<Config>,
+    pub(super) shards: Shards<E>,
+    pub(super) routes: Routes,
+    /// The calls of other nodes and cores that were accepted, to ignore duplicates.
+    pub(super) windows: Windows,
+    pub(super) offers: Offers,
+    pub(super) clock: Clock,
+    swept_at: Instant,
+    /// Raised when there is work for a turn.
+    pub(super) wake: Signal,
+    /// Raised when there are parcels to send.
+    pub(super) outgoing: Signal,
+    pub(super) status_questions: Questions<CoreStatus>,
+    pub(super) snapshot_questions: Questions<SnapshotAnswer>,
+    /// The reason to end the process, if it was found between turns.
+    pub(super) end: Option<RunEnd>,
+    /// Whether this node may vote and acknowledge. Until then, Raft gets no messages and no ticks.
+    is_entitled: bool,
+    /// Whether a task will drive the replicas that are held back.
+    pub(super) is_resuming: bool,
+    pub(super) is_draining: bool,
+    pub(super) is_shutting_down: bool,
+    pub(super) has_stopped: bool,
+}
+
+impl<E: Env> Core<E> {
+    pub(super) fn new(env: E, config: Rc<Config>, shards: Shards<E>, groups: Groups) -> Self {
+        let mut routes = Routes::new(Rc::clone(&config), groups);
+        let members = config.members.get();
+        if members.is_activated() {
+            routes.note_members(&members);
+        }
+        Self {
+            shards,
+            routes,
+            windows: Windows::default(),
+            offers: Offers::default(),
+            clock: Clock::new(env.now(), &config.times),
+            swept_at: env.now(),
+            wake: Signal::default(),
+            outgoing: Signal::default(),
+            status_questions: Questions::default(),
+            snapshot_questions: Questions::default(),
+            end: None,
+            is_entitled: config.planted.is(PlantedBug::WipedNodeVotes),
+            is_resuming: false,
+            is_draining: false,
+            is_shutting_down: false,
+            has_stopped: false,
+            env,
+            config,
+        }
+    }
+
+    /// Takes one turn: queued events, then ticks, then every changed replica.
+    pub(super) fn turn(&mut self, now: Instant, random: u64, watch: Watch<'_>) -> Output {
+        let mut out = Output { parcels: self.routes.take_parcels(), ..Output::default() };
+        let config = Rc::clone(&self.config);
+        let mut turn = Turn { config: &config, now, random, out: &mut out, watch: Some(watch) };
+        self.shards.take_completions(&mut turn);
+        let idle_ticks = self.count_idle_ticks(&mut turn);
+        self.take_inbox(&mut turn);
+        if self.count_ticks(now, idle_ticks, &mut turn) > 0 {
+            self.routes.with_calls(now, Calls::tick);
+            self.sweep(now);
+        }
+        self.shards.drive(&mut turn);
+        self.routes.route(&mut out, now);
+        out
+    }
+
+    fn take_inbox(&mut self, turn: &mut Turn<'_>) {
+        let mut events = self.routes.take_events();
+        for event in events.drain(..) {
+            match event {
+                Event::Parcel(parcel) => self.take_parcel(parcel, turn),
+                Event::LinkDown(node) => {
+                    turn.out.storage.lost_links.push(node);
+                    self.routes.with_calls(turn.now, |calls, moment, out| calls.link_down(node, moment, out));
+                }
+                Event::BlocksRead { shard, waiter, result } => {
+                    if let Some(replica) = self.shards.change(shard) {
+                        replica.blocks_read(waiter, result, turn);
+                    }
+                }
+                Event::LogRead { shard, purpose, result } => {
+                    if let Some(replica) = self.shards.change(shard) {
+                        replica.log_read(purpose, result, turn);
+                    }
+                }
+            }
+        }
+        self.routes.return_events(events);
+    }
+
+    fn take_parcel(&mut self, parcel: Parcel, turn: &mut Turn<'_>) {
+        match parcel {
+            Parcel::Raft { shard, message } => {
+                if self.is_entitled
+                    && let Some(replica) = self.shards.change(shard)
+                {
+                    replica.step(message);
+                }
+            }
+            Parcel::Call(call) => self.take_call(call, turn),
+            Parcel::TableAsk(ask) => turn.out.storage.asks.push(ask),
+            Parcel::Digests(digests) => {
+                if let Some(replica) = self.shards.change(digests.shard) {
+                    replica.receive_digests(digests, turn);
+                }
+            }
+            Parcel::Rebuild(request) => {
+                if let Some(replica) = self.shards.change(request.shard) {
+                    replica.rebuild(request, turn);
+                }
+            }
+            Parcel::LeaseTimes(times) => {
+                if let Some(replica) = self.shards.change(times.shard) {
+                    replica.service.inherit_leases(times);
+                }
+            }
+            Parcel::ApplyLag(lag) => {
+                if let Some(replica) = self.shards.get_mut(lag.shard) {
+                    replica.follower_lags(turn.now);
+                }
+            }
+            Parcel::Members(catalog) => self.offers.add(catalog, &self.config.members.get()),
+            Parcel::TablePart(part) => turn.out.storage.parts.push(part),
+            // The link passes it to the monitor, if there is one.
+            Parcel::Report(_) => {}
+            Parcel::Reply(reply) => {
+                self.routes.with_calls(turn.now, |calls, moment, out| calls.reply(reply, moment, out));
+            }
+        }
+    }
+
+    fn take_call(&mut self, call: Call, turn: &mut Turn<'_>) {
+        let is_own = call.id.node == self.config.node() && call.id.core == self.config.core();
+        let is_first = is_own || crate::calls::is_cancellation(&call) || self.windows.admit(&call.id);
+        if !is_first && !self.config.planted.is(PlantedBug::RepeatsAdmitted) {
+            return;
+        }
+        if let Some(replica) = self.shards.change(call.shard) {
+            replica.calls(turn).accept(call);
+        }
+    }
+
+    /// Drops expired waiters and idle streams.
+    fn sweep(&mut self, now: Instant) {
+        if now.since(self.swept_at) >= SWEEP_EVERY {
+            self.swept_at = now;
+            self.shards.iter_mut().for_each(|(_, replica)| replica.sweep(now));
+        }
+    }
+
+    /// Allows this node to vote and acknowledge, and starts the ticks of its replicas.
+    pub(super) fn entitle(&mut self) {
+        if !std::mem::replace(&mut self.is_entitled, true) {
+            self.shards.align(self.clock.ticks());
+        }
+    }
+
+    /// Counts the ticks without effect, and returns their number; see [`super::clock`]. Leases are measured
+    /// in ticks, too. With leases, all passed ticks are counted before a read relies on one.
+    fn count_idle_ticks(&mut self, turn: &mut Turn<'_>) -> u32 {
+        let until = match self.config.read_mode {
+            ReadMode::ReadIndex => self.clock.idle_until().min(turn.now),
+            ReadMode::Lease => turn.now,
+        };
+        self.count_ticks(until, 0, turn)
+    }
+
+    /// Counts the ticks up to `until`. `before` is the number of ticks already counted in this turn.
+    /// Returns the sum.
+    fn count_ticks(&mut self, until: Instant, before: u32, turn: &mut Turn<'_>) -> u32 {
+        let ticks = self.clock.advance(until);
+        let left = self.shards.ticks_at_once_max().saturating_sub(before);
+        let counted = u32::try_from(ticks).unwrap_or(u32::MAX).min(left);
+        if self.is_entitled && ticks > u64::from(counted) {
+            self.shards.align(ticks - u64::from(counted));
+        }
+        if self.is_entitled && counted > 0 {
+            self.shards.tick(counted, turn);
+        }
+        before + counted
+    }
+
+    /// The ticks until the next one that can have an effect.
+    pub(super) fn ticks_until_due(&self, level: Level) -> u32 {
+        let is_short =
+            level != Level::Enough || self.shards.lanes().any(|lane| lane.space() != Space::Enough);
+        let waits = self.routes.calls().len() > 0 || self.config.permits.snapshots.are_awaited();
+        if waits || self.is_draining || is_short {
+            return 1;
+        }
+        // Never more ticks than may be counted at once.
+        let max = self.clock.sleep_ticks_max().min(self.shards.ticks_at_once_max()).max(1);
+        if self.is_entitled { self.shards.ticks_until_due(max) } else { max }
+    }
+
+    /// Runs an action on a replica that may leave work for the next turn, and routes its output.
+    fn change<T>(
+        &mut self,
+        shard: ShardId,
+        act: impl FnOnce(&mut Replica<E>, &mut Turn<'_>) -> T,
+    ) -> Option<T> {
+        let (now, random) = (self.env.now(), self.env.random());
+
+        let config = Rc::clone(&self.config);
+        let mut out = Output::default();
+        let mut turn = Turn { config: &config, now, random, out: &mut out, watch: None };
+        let result = self.shards.change(shard).map(|replica| act(replica, &mut turn));
+        self.routes.route(&mut out, now);
+        if let Some(end) = out.end {
+            self.end.get_or_insert(end);
+        }
+
+        self.wake.raise();
+        self.outgoing.raise();
+        result
+    }
+
+    /// Queues an event for the next turn.
+    pub(super) fn enter(&mut self, event: Event) {
+        self.routes.enter(event);
+        self.routes.note_waiting(|| self.env.now());
+
+        self.wake.raise();
+    }
+
+    /// Runs an action that may leave work for a turn or parcels to send.
+    pub(super) fn act<T>(&mut self, act: impl FnOnce(&mut Routes, Instant) -> T) -> T {
+        let routes = &mut self.routes;
+        // Events that already wait arrived in this round of the event loop, or in the previous one.
+        let now = routes.waiting_since().unwrap_or_else(|| self.env.now());
+        let result = act(routes, now);
+        routes.note_waiting(|| now);
+
+        self.wake.raise();
+        self.outgoing.raise();
+        result
+    }
+}
+
+impl<E: Env> Replicas<E> for Core<E> {
+    fn group(&mut self, shard: ShardId) -> Option<GroupWork<'_, E>> {
+        self.shards.get_mut(shard).map(Replica::storage_work)
+    }
+
+    fn groups(&mut self) -> Vec<GroupWork<'_, E>> {
+        self.shards.iter_mut().map(|(_, replica)| replica.storage_work()).collect()
+    }
+
+    fn peers(&self) -> &PeerVersions {
+        self.routes.directory().peers()
+    }
+
+    fn send(&mut self, to: NodeId, parcel: Parcel) {
+        self.routes.try_link(to, parcel);
+        self.outgoing.raise();
+    }
+
+    fn answer(&mut self, replies: Vec<SnapshotReply>) {
+        for SnapshotReply { ask: SnapshotAsk { from, number, .. }, answer } in replies {
+            if from == self.config.core() {
+                self.snapshot_questions.answer(number, answer);
+            } else {
+                self.routes.push_mesh(from, MeshItem::SnapshotReply { number, answer });
+                self.outgoing.raise();
+            }
+        }
+    }
+
+    fn publish_reserve(&mut self, bytes: u64) {
+        self.routes.broadcast(&MeshItem::Reserve { from: self.config.core(), bytes });
+        self.outgoing.raise();
+    }
+
+    fn blocks_read(&mut self, load: BlockLoad, result: Result<Vec<Block>, TableReadError>) {
+        self.enter(Event::BlocksRead { shard: load.shard, waiter: load.waiter, result });
+    }
+
+    fn files_changed(&mut self, shard: ShardId) {
+        if let Some(replica) = self.shards.change(shard) {
+            replica.files_changed();
+        }
+        self.wake.raise();
+    }
+
+    fn install(&mut self, shard: ShardId, snapshot: FetchedSnapshot<E>) -> Retired {
+        let retired = self.change(shard, |replica, turn| replica.install_fetched(snapshot, turn));
+        retired.expect("a replica stays where it was started")
+    }
+
+    fn state_damaged(&mut self, shard: ShardId, why: StateDamage) {
+        self.change(shard, |replica, turn| replica.mark_damaged_once(why, turn));
+    }
+
+    /// Handles damage in the log of a lane. Without another voter, the process ends. Otherwise the
+    /// shards that need the damaged segment write tables of their state, so that the log can be released up
+    /// to there.
+    fn log_damaged(&mut self, lane: LaneId, source: Damage) {
+        if !self.config.has_peers() {
+            self.end.get_or_insert(RunEnd::LogDamaged { lane, source });
+        } else if self.shards.log_damaged(lane, &source) {
+            tracing::error!(
+                target: LOG_TARGET, %lane, %source,
+                "log is damaged, writing tables to replace the damaged segment"
+            );
+        }
+
+        self.wake.raise();
+    }
+
+    fn repair_due(&self, now: Instant) -> Option<ShardId> {
+        if self.is_entitled && !self.has_stopped { self.shards.repair_due(now) } else { None }
+    }
+
+    fn begin_repair(&mut self, shard: ShardId, now: Instant) -> Option<SnapshotOffer> {
+        self.shards.get_mut(shard)?.next_repair(&self.config.members.get(), now)
+    }
+
+    fn has_stopped(&self) -> bool {
+        self.has_stopped
+    }
+}

@@ -1,0 +1,148 @@
+//! The storage of one group: its files, and the state of the work on them. Its replica keeps it, and lends it
+//! to the core's storage as a [`GroupWork`](super::group_work::GroupWork).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use distribkv_base::ids::ShardId;
+use distribkv_env::metrics::{Metric, Totals};
+use distribkv_env::{Env, Instant};
+use distribkv_log::Lane;
+use distribkv_state::engine::table::Block;
+use distribkv_state::machine::Machine;
+
+use crate::route::call::FailureKind;
+use crate::runner_config::Snapshots;
+use crate::storage::files::cache::SharedCache;
+use crate::storage::files::file::TableReadError;
+use crate::storage::files::group_files::GroupFiles;
+use crate::storage::files::view_files::ViewFiles;
+use crate::storage::flush_schedule::FlushSchedule;
+use crate::storage::merges::Merges;
+use crate::storage::snapshot_requests::SnapshotRequests;
+use crate::storage::space::{DiskSpace, Pressure};
+use crate::storage::stored::Stored;
+use crate::storage::transfer::served::Served;
+
+pub(crate) struct GroupStorage<E: Env> {
+    pub(super) shard: ShardId,
+    /// The name of the group, for the log.
+    pub(super) name: Arc<str>,
+    pub(super) lane: Lane<E>,
+    pub(super) cache: SharedCache,
+    pub(super) files: GroupFiles<E>,
+    pub(super) views: ViewFiles<E>,
+    pub(super) merges: Merges,
+    pub(super) requests: SnapshotRequests,
+    pub(super) served: Served<E>,
+    pub(crate) flushes: FlushSchedule,
+    pub(crate) disk: DiskSpace,
+}
+
+impl<E: Env> GroupStorage<E> {
+    pub(crate) fn new(
+        (shard, name): (ShardId, Arc<str>),
+        lane: Lane<E>,
+        cache: SharedCache,
+        files: GroupFiles<E>,
+        flushes: FlushSchedule,
+    ) -> Self {
+        let (views, merges, requests, served, disk) = Default::default();
+        Self { shard, name, lane, cache, files, views, merges, requests, served, flushes, disk }
+    }
+
+    pub(crate) fn with<'a>(&'a self, state: &'a dyn Machine) -> Stored<'a, E> {
+        Stored { state, files: &self.files }
+    }
+
+    pub(crate) fn merges(&self) -> &Merges {
+        &self.merges
+    }
+
+    /// Whether an error is one of a current table.
+    pub(crate) fn is_current(&self, error: &TableReadError) -> bool {
+        self.files.iter().any(|file| file.path() == error.path())
+    }
+
+    /// Closes the served snapshots that no peer fetches any more.
+    pub(crate) fn close_idle(&mut self, now: Instant) {
+        self.served.close_idle(self.disk.is_short(), now);
+    }
+
+    /// Returns the reason if disk or memory have no room for a command. It `grows` if it adds data.
+    pub(crate) fn refusal(
+        &self,
+        grows: bool,
+        state: &dyn Machine,
+        settings: &Snapshots,
+    ) -> Option<FailureKind> {
+        let pressure = Pressure {
+            is_log_full: self.lane.is_exhausted(),
+            segment_bytes: self.lane.segment_bytes(),
+            table_bytes: &|| self.flush_bytes(state, settings),
+            found_disk_full: self.flushes.found_disk_full(),
+            memtable_bytes: state.memtable_bytes(),
+        };
+        self.disk.refusal(grows, &pressure, settings)
+    }
+
+    /// The approximate space for the next flush, with the segments that the log needs meanwhile.
+    pub(super) fn flush_bytes(&self, state: &dyn Machine, settings: &Snapshots) -> u64 {
+        self.with(state).flush_bytes(settings).saturating_add(self.lane.wanted_bytes())
+    }
+
+    /// Caches loaded blocks, unless no reader uses their run. Values that a scan has loaded only fill free
+    /// space.
+    pub(crate) fn cache_blocks(&self, blocks: &[Block], is_scan: bool) {
+        let mut cache = self.cache.borrow_mut();
+        for block in blocks {
+            let is_wanted = match block.handle().value_id() {
+                Some(_) => !is_scan || cache.has_room(block),
+                None => {
+                    self.views.iter().chain([&self.files]).any(|it| it.run(block.handle().table).is_some())
+                }
+            };
+            if is_wanted {
+                cache.insert(self.shard, block.clone());
+            }
+        }
+    }
+
+    pub(crate) fn measure(&self, state: &dyn Machine, totals: &mut Totals) {
+        let stored = self.with(state);
+        let sizes = self.merges.sizes(&stored);
+        totals.add(Metric::TableBytes, stored.table_bytes());
+        totals.add(Metric::Runs, state.runs().len() as u64);
+        totals.add(Metric::ValueFiles, self.files.values().len() as u64);
+        totals.add(Metric::DeadBytes, sizes.obsolete() + sizes.dead);
+        totals.add(Metric::PinnedBytes, self.pinned_bytes());
+        totals.add(Metric::MemtableBytes, stored.unmerged_bytes());
+    }
+
+    /// The length of the files that only views keep.
+    fn pinned_bytes(&self) -> u64 {
+        let files = self.views.iter().flat_map(GroupFiles::iter);
+        let mut lengths: BTreeMap<_, _> = files.map(|file| (file.salt(), file.named().bytes)).collect();
+        for current in self.files.iter() {
+            lengths.remove(&current.salt());
+        }
+        lengths.values().sum()
+    }
+}
+
+/// What a service needs of its storage.
+pub(crate) trait Blocks {
+    fn cache(&self) -> &SharedCache;
+    /// The length of the value files. A state knows only its runs.
+    fn value_file_bytes(&self) -> u64;
+}
+
+impl<E: Env> Blocks for GroupStorage<E> {
+    fn cache(&self) -> &SharedCache {
+        &self.cache
+    }
+
+    fn value_file_bytes(&self) -> u64 {
+        self.files.values().iter().map(|values| values.file.named().bytes).sum()
+    }
+}

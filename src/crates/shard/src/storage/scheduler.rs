@@ -1,0 +1,164 @@
+//! Decides which job a core starts next and how fast jobs run, and which groups have to release their log.
+
+use std::time::Duration;
+
+use distribkv_base::ids::ShardId;
+use distribkv_env::{Env, Instant};
+use distribkv_log::Lane;
+
+use super::space::Level;
+use crate::runner_config::Config;
+use crate::runner_config::Snapshots;
+use crate::storage::group_work::{GroupWork, JobContext};
+use crate::storage::jobs::{Job, JobInput};
+use crate::storage::merges::JobKind;
+use crate::storage::shared::Shared;
+use crate::storage::space::SEGMENTS_MIN;
+
+/// The factor by which a lane may exceed its number of segments while a peer fetches a table of a shard in
+/// it.
+const SENDING_FACTOR: usize = 4;
+/// The size from which the ended segments of a quiet lane are worth a flush of each of its shards.
+const QUIET_RELEASE_BYTES_MIN: u64 = 2 << 20;
+/// The factor by which a follower keeps these segments longer than a leader. It does not know whether another
+/// follower lacks their entries, and may become the leader.
+const FOLLOWER_FACTOR: u32 = 16;
+/// The time until the next check if the node had no permit left.
+const PERMIT_RETRY_AFTER: Duration = Duration::from_millis(10);
+
+/// One check of a core's groups.
+pub(super) struct Scheduler<'a, E: Env> {
+    pub(super) shared: &'a Shared<E>,
+    /// In the order of their ids.
+    pub(super) groups: Vec<GroupWork<'a, E>>,
+    pub(super) level: Level,
+    pub(super) now: Instant,
+}
+
+impl<'a, E: Env> Scheduler<'a, E> {
+    /// Begins the flush, or else the merge or collection, that is most urgent.
+    pub(super) fn next_job(mut self, context: &JobContext<'_>) -> Option<Job<E>> {
+        self.set_pace();
+        let job = self.begin_flush(context).or_else(|| self.begin_merge(context))?;
+        // Another one may be due as well.
+        self.shared.check_at.set(None);
+        Some(job)
+    }
+
+    /// Jobs are slow unless a group, a core without a permit, or a disk that is short of space waits for
+    /// them.
+    fn set_pace(&self) {
+        let Config { permits, snapshots: settings, .. } = &*self.shared.config;
+        let waits = |it: &GroupWork<'_, E>| it.storage.flushes.is_urgent(it.state.memtable_bytes(), settings);
+        let is_awaited = permits.snapshots.are_awaited() || self.level != Level::Enough;
+        self.shared.pace.set_urgent(is_awaited || self.groups.iter().any(waits));
+    }
+
+    /// Freezes the group whose flush is most overdue, if the node has a permit left.
+    fn begin_flush(&mut self, context: &JobContext<'_>) -> Option<Job<E>> {
+        let (permits, core) = (&context.config.permits.snapshots, context.config.core());
+        let Some(at) = self.most_due(context.config) else {
+            if !self.waits_for_disk() {
+                permits.withdraw(core);
+            }
+            return None;
+        };
+        let Some(permit) = permits.take(core) else {
+            self.shared.check_at.set(Some(self.now + PERMIT_RETRY_AFTER));
+            return None;
+        };
+        let (write, merge) = self.groups[at].begin_flush(context, self.now);
+        Some(Job { kind: JobKind::Flush, write, input: JobInput::Merge(merge), permit: Some(permit) })
+    }
+
+    /// The position of the group whose flush is most overdue, unless the core is flushing already.
+    fn most_due(&mut self, config: &Config) -> Option<usize> {
+        // The replay after a start comes first, because this core serves no requests before.
+        if self.groups.iter().any(|it| it.storage.flushes.is_busy() || it.is_starting(config)) {
+            return None;
+        }
+        self.unpin();
+        self.release_quiet_lanes();
+        let groups = self.groups.iter_mut().enumerate();
+        groups
+            .filter_map(|(at, group)| Some((group.flush_due(config, self.now)?, at)))
+            .max()
+            .map(|(_, at)| at)
+    }
+
+    /// A group that fetches a snapshot keeps its files as they are.
+    fn begin_merge(&mut self, context: &JobContext<'_>) -> Option<Job<E>> {
+        let running: Vec<JobKind> = self.groups.iter().flat_map(|it| it.storage.merges.kinds()).collect();
+        let groups = self.groups.iter_mut().filter(|it| self.shared.fetching.get() != Some(it.storage.shard));
+        let due = groups.filter_map(|it| Some((it.job_due(context.config, &running, self.now)?, it)));
+        let (due, group) = due.max_by_key(|(due, _)| (due.kind, due.urgency))?;
+        let kind = due.kind;
+        let write = group.begin_job(due, context);
+        let input = match kind {
+            JobKind::Collection => JobInput::Merge(group.merge_values(&write)),
+            JobKind::Removal => JobInput::Nothing,
+            _ => JobInput::Runs,
+        };
+        Some(Job { kind, write, input, permit: None })
+    }
+
+    fn find(&mut self, shard: ShardId) -> Option<&mut GroupWork<'a, E>> {
+        let at = self.groups.binary_search_by_key(&shard, |it| it.storage.shard).ok()?;
+        Some(&mut self.groups[at])
+    }
+
+    /// Whether a table is due as soon as the local disk has caught up. If that is soon, the core keeps its
+    /// place in the queue for a permit.
+    fn waits_for_disk(&self) -> bool {
+        let election = self.shared.config.times.election();
+        let is_slow = |lane: &Lane<E>| {
+            lane.is_exhausted()
+                || lane.oldest_pending().is_some_and(|since| self.now.since(since) >= election)
+        };
+        let waits = |it: &GroupWork<'_, E>| {
+            it.storage.flushes.waits_for_disk() && !it.storage.flushes.is_busy() && !it.is_damaged()
+        };
+        self.groups.iter().any(waits) && !self.shared.lanes.values().any(is_slow)
+    }
+
+    /// Lets the shards that hold the oldest segments of an overfull lane release them, if their tables
+    /// allow it, or else requests tables of them. While a peer fetches a table of a shard, the lane keeps
+    /// more segments. Otherwise the peer would lack the entries after the table, and have to fetch another
+    /// one.
+    fn unpin(&mut self) {
+        let Snapshots { log_segments_max, .. } = self.shared.config.snapshots;
+        let (segments_max, while_sending) = match self.level {
+            Level::Enough => (log_segments_max, SENDING_FACTOR),
+            Level::Reserved | Level::Exhausted => (SEGMENTS_MIN, 1),
+        };
+        let pinning = self.shared.lanes.values().flat_map(|lane| {
+            let far = lane.pinning(segments_max * while_sending);
+            lane.pinning(segments_max).into_iter().map(move |shard| (shard, far.contains(&shard)))
+        });
+        for (shard, is_far) in pinning {
+            let Some(group) = self.find(shard) else { continue };
+            if is_far || !group.is_sending_snapshot() {
+                group.unpin();
+            }
+        }
+    }
+
+    /// Releases the ended segments of the lanes that have not filled a segment for the flush interval. That
+    /// costs a shard at most one flush for each segment, and nothing under load.
+    fn release_quiet_lanes(&mut self) {
+        let every = self.shared.config.snapshots.every;
+        for lane in self.shared.lanes.values() {
+            let age = self.now.since(lane.segment_began());
+            if age < every {
+                continue;
+            }
+            for (shard, last) in lane.pinning_ended(QUIET_RELEASE_BYTES_MIN) {
+                let Some(group) = self.find(shard) else { continue };
+                let is_due = group.raft.leader() == Some(group.raft.id()) || age >= every * FOLLOWER_FACTOR;
+                if is_due && !group.is_damaged() {
+                    group.release_replicated(last);
+                }
+            }
+        }
+    }
+}
