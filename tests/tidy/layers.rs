@@ -27,11 +27,43 @@ const LAYERS: &[(&str, &str)] = &[
     ("shard::members", "base::input raft log shard::config"),
     ("shard::admission", "log env shard::config shard::members"),
     ("shard::route", "raft state::kv state::mvcc state::machine shard::members"),
-    ("shard::tables", "log env env::metrics state::engine state::kv state::mvcc state::machine shard::route"),
+    ("shard::runner_config", "raft state::kv shard::members shard::route"),
+    ("shard::counters", "raft env::metrics"),
+    ("shard::calls", "raft env state::kv shard::members shard::route shard::runner_config"),
+    (
+        "shard::storage::files",
+        "log env env::metrics state::engine state::kv state::mvcc state::machine shard::runner_config",
+    ),
+    (
+        "shard::storage",
+        "raft log env env::metrics state::engine state::machine shard::route shard::runner_config \
+         shard::counters shard::calls shard::storage::files",
+    ),
+    ("shard::tables", "shard::runner_config shard::storage shard::storage::files"),
+    ("shard::status", "raft log env shard::storage"),
+    (
+        "shard::turn",
+        "raft log env state::engine shard::route shard::runner_config shard::calls shard::storage \
+         shard::storage::files",
+    ),
+    (
+        "shard::service",
+        "raft env env::metrics state::engine state::kv state::mvcc state::machine shard::route \
+         shard::runner_config shard::storage shard::storage::files shard::turn",
+    ),
+    // It names neither `kv` nor `mvcc`.
+    (
+        "shard::replica",
+        "raft log env env::metrics state::engine state::machine shard::members shard::route \
+         shard::runner_config shard::counters shard::calls shard::storage shard::storage::files \
+         shard::status shard::turn shard::service",
+    ),
+    // The runner, and the exports of the crate.
     (
         "shard",
-        "raft log env env::metrics state::engine state::kv state::mvcc state::machine shard::route \
-         shard::tables shard::members shard::admission",
+        "raft log env env::metrics state::engine state::kv state::mvcc state::machine shard::members \
+         shard::admission shard::route shard::runner_config shard::calls shard::storage \
+         shard::storage::files shard::status shard::turn shard::replica",
     ),
     (
         "edge",
