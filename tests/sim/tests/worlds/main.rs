@@ -29,3 +29,4 @@ mod storage;
 mod two_runs;
 mod upgrade;
 mod watch_hub;
+mod two_keyspaces;
