@@ -17,7 +17,8 @@
 //! | shard | one Raft group: a range of slots, and its replicas |
 //! | etcd keyspace | the Raft group of the etcd API: keys with their history, and leases |
 //! | system group | the Raft group of users and roles; like the etcd keyspace, it owns no slots |
-//! | replica | a shard's copy on one node; the driver that connects Raft, log and state machine |
+//! | replica | a shard's copy on one node; the driver that connects Raft, log, service and storage |
+//! | service | the part of a replica that knows its API: the state machine, its reads and its timers |
 //! | voter | a replica whose vote and acknowledgement count towards a quorum |
 //! | learner | a replica that gets all entries, and is no voter |
 //! | member, founder | a node in the catalog; one that the cluster was created with |
@@ -54,6 +55,7 @@
 //! | full run | the oldest run: the whole state at its index, without tombstones |
 //! | value file | a table of large values, which runs refer to by id |
 //! | snapshot | the tables of a shard that the manifest names: its state at one index |
+//! | salt, generation | the id of a table's content; the number in the name of its file |
 //! | listing | the list of a snapshot's files, in a transfer or a backup |
 //! | flush | writing the memtable to a new run, and its large values to value files |
 //! | merge | rewriting the newest runs as one |
@@ -99,7 +101,7 @@
 //! ```text
 //! distribkv  bin: the programs · host: a node with its cores and links · inspect · tune
 //! edge       connections, HTTP/2, gRPC, both APIs, watches, access checks, HTTP/1.1
-//! shard      replicas and their runner · route · tables · admission · config
+//! shard      runner · replica · service · storage · calls · route · members · admission · config
 //! log        lanes: group commit, recovery, manifest; the identity of a data directory
 //! env        clock, random numbers, tasks, files, sockets · metrics
 //! state      pure: engine (memtables, runs, value files) · kv · mvcc · auth · machine
