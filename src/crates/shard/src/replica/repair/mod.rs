@@ -158,6 +158,8 @@ impl Repair {
     ) -> Option<SnapshotOffer> {
         let own = raft.id();
         let pending = self.pending.as_mut().filter(|pending| now >= pending.asks_at)?;
+        // Also without a peer to ask, so that the repairs of other groups get their turn.
+        pending.asks_at = now + ASK_AGAIN_AFTER;
         // The only voter has no other source than its learners.
         let members = raft.configuration().members.iter().filter(|it| it.node != own);
         let has_other_voter = members.clone().any(|it| it.is_voter);
@@ -168,7 +170,7 @@ impl Repair {
         let leader = raft.leader().filter(|leader| *leader != own && pending.asked.is_multiple_of(2));
         let from = leader.or_else(|| others.get(pending.asked / 2 % others.len().max(1)).copied())?;
         pending.asked += 1;
-        pending.asks_at = now + ASK_AGAIN_AFTER;
+
         let index = pending.index_min;
         let term = raft.term_at(index).unwrap_or_default();
         Some(SnapshotOffer { from, index, term })
