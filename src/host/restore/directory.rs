@@ -59,7 +59,7 @@ pub async fn restore_directory<E: Env>(
     for lane in (0..fresh.lanes).map(LaneId) {
         let table_of = async |shard: ShardId, dir: &Path| {
             let Some(source) = survivor.shards.get(&shard) else { return Ok(None) };
-            let group = layout.kind_of(shard);
+            let Ok(group) = GroupKind::find(shard, layout.shards) else { return Ok(None) };
             let mut replay = Replay::new(env, settings, dir, shard, group.machine());
             let report = replay.run(source).await?;
             // As in a backup, an unused additional group is left out.

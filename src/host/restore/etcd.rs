@@ -67,17 +67,17 @@ pub async fn restore_etcd<E: Env>(
     old.check(ShardId(fresh.shards))?;
     let at = old.ahead(attempt, &layout);
     for lane in (0..fresh.lanes).map(LaneId) {
-        let table_of = async |shard: ShardId, dir: &Path| match layout.kind_of(shard) {
-            GroupKind::Etcd => {
+        let table_of = async |shard: ShardId, dir: &Path| match GroupKind::find(shard, layout.shards) {
+            Ok(GroupKind::Etcd) => {
                 let import = Import::new(env, dir, shard, snapshots(&settings.node), contents)?;
                 import.run(from, at.clone()).await.map(Some)
             }
-            GroupKind::System if contents.policy != Policy::default() => {
+            Ok(GroupKind::System) if contents.policy != Policy::default() => {
                 let mut replay = Replay::new(env, settings, dir, shard, Kind::Kv);
                 replay.apply(policy_entry(&contents.policy)).await?;
                 replay.finish(at.clone()).await.map(Some)
             }
-            GroupKind::System | GroupKind::Hashed => Ok(None),
+            _ => Ok(None),
         };
         create_lane(env, settings, &layout, lane, table_of).await?;
     }

@@ -97,9 +97,7 @@ impl Survivor {
         }
         for id in (0..layout.lanes).map(LaneId) {
             let has_groups = survivor.identity.has_additional_groups();
-            let shards = layout
-                .groups_in(id)
-                .filter(|shard| has_groups || layout.kind_of(*shard) == GroupKind::Hashed);
+            let shards = layout.groups_in(id).filter(|shard| has_groups || shard.0 < layout.shards);
             let shards: Vec<ShardId> = shards.collect();
             let config = lane_config(settings, &layout, id, true, Planted::NONE);
             match ReadOnlyLane::open(env, dir.join(lane_dir(id)), config, &shards).await {

@@ -14,6 +14,7 @@ use crate::engine::table::{BlockHandle, TableError, TableIndex};
 use crate::engine::values::Marks;
 use crate::engine::{Frozen, Retired, Run};
 pub use crate::kv::Config;
+pub use crate::mvcc::WINDOW_BYTES_MIN;
 use crate::{kv, mvcc};
 
 /// The state machine that a group runs.
@@ -27,7 +28,7 @@ pub enum Kind {
 
 impl Kind {
     /// The kind of a group in a cluster with this number of hashed shards. The etcd keyspace follows them.
-    /// For users of the library: the server asks the `GroupKind` of a replica.
+    /// That is also the order of the parts of a backup.
     #[must_use]
     pub fn of(group: ShardId, shards: u32) -> Self {
         if group == ShardId(shards) { Self::Mvcc } else { Self::Kv }
@@ -265,7 +266,7 @@ impl State {
 
     /// Freezes the changes for a run above the present ones.
     pub fn freeze_flush(&mut self, applied_term: Term, membership: Bytes) -> Frozen {
-        either!(self, state => state.freeze_flush( applied_term, membership))
+        either!(self, state => state.freeze_flush(applied_term, membership))
     }
 
     /// The input of a merge of some runs, by their positions in [`Self::runs`]. `trailer` has the pages of

@@ -265,8 +265,8 @@ impl Applying {
         self.fetched.clear();
     }
 
-    /// Handles the installation of a table: the entries up to `last` are committed.
-    pub(crate) fn table_installed(&mut self, last: Index) {
+    /// Handles the installation of a snapshot: the entries up to `last` are committed.
+    pub(crate) fn snapshot_installed(&mut self, last: Index) {
         self.reset();
         self.committed = self.committed.max(last);
     }

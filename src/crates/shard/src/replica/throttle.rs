@@ -134,6 +134,7 @@ mod tests {
 
     use super::*;
     use crate::route::call::Request;
+    use crate::route::etcd;
     use crate::route::parcel::CallId;
 
     /// Offers 100 changes of 1 KiB in each millisecond. Returns how many were admitted in the last interval.

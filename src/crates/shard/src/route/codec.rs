@@ -356,7 +356,7 @@ fn encode_call(call: &Call, out: &mut Vec<u8>) {
             out.push(3);
             out.extend_from_slice(&node_or_zero(*to).to_le_bytes());
         }
-        Request::Ordered(request) => encode_ordered_request(request, out),
+        Request::Ordered(request) => encode_etcd_request(request, out),
         Request::Members => out.push(10),
     }
 }
@@ -387,7 +387,7 @@ fn decode_call(mut reader: Reader) -> Result<Call, DecodeError> {
             Request::Transfer { to }
         }
         10 => reader.end().map(|()| Request::Members)?,
-        kind => Request::Ordered(Box::new(decode_ordered_request(kind, reader)?)),
+        kind => Request::Ordered(Box::new(decode_etcd_request(kind, reader)?)),
     };
     Ok(Call { id, shard, term, remaining, order, request })
 }
@@ -432,7 +432,7 @@ fn encode_body(body: &Body, out: &mut Vec<u8>) {
             out.push(3);
             out.extend_from_slice(&leader.0.to_le_bytes());
         }
-        Body::Ordered(body) => encode_ordered_body(body, out),
+        Body::Ordered(body) => encode_etcd_body(body, out),
         Body::Members(GroupReport { settled, ready }) => {
             put_fields(9, &[*settled, ready.len() as u64], out);
             out.extend(ready.iter().flat_map(|node| node.0.to_le_bytes()));
@@ -470,7 +470,7 @@ fn decode_body(mut reader: Reader) -> Result<Body, DecodeError> {
             let ready = (0..reader.u64()?).map(|_| reader.u32().map(NodeId)).collect::<Result<_, _>>()?;
             reader.end().map(|()| Body::Members(GroupReport { settled, ready }))
         }
-        kind => Ok(Body::Ordered(Box::new(decode_ordered_body(kind, reader)?))),
+        kind => Ok(Body::Ordered(Box::new(decode_etcd_body(kind, reader)?))),
     }
 }
 
@@ -479,7 +479,7 @@ fn put_fields(kind: u8, fields: &[u64], out: &mut Vec<u8>) {
     fields.iter().for_each(|field| out.extend_from_slice(&field.to_le_bytes()));
 }
 
-fn encode_ordered_request(request: &etcd::Request, out: &mut Vec<u8>) {
+fn encode_etcd_request(request: &etcd::Request, out: &mut Vec<u8>) {
     match request {
         etcd::Request::Change(command) => {
             out.push(4);
@@ -494,7 +494,7 @@ fn encode_ordered_request(request: &etcd::Request, out: &mut Vec<u8>) {
     }
 }
 
-fn decode_ordered_request(kind: u8, mut reader: Reader) -> Result<etcd::Request, DecodeError> {
+fn decode_etcd_request(kind: u8, mut reader: Reader) -> Result<etcd::Request, DecodeError> {
     let question = match kind {
         4 => return Ok(etcd::Request::Change(mvcc::Command::decode(reader.into_rest())?)),
         5 => Question::ReadIndex,
@@ -508,7 +508,7 @@ fn decode_ordered_request(kind: u8, mut reader: Reader) -> Result<etcd::Request,
     Ok(etcd::Request::Leader(question))
 }
 
-fn encode_ordered_body(body: &etcd::Body, out: &mut Vec<u8>) {
+fn encode_etcd_body(body: &etcd::Body, out: &mut Vec<u8>) {
     match body {
         etcd::Body::Changed { index, outcome } => {
             put_fields(4, &[index.0], out);
@@ -525,7 +525,7 @@ fn encode_ordered_body(body: &etcd::Body, out: &mut Vec<u8>) {
     }
 }
 
-fn decode_ordered_body(kind: u8, mut reader: Reader) -> Result<etcd::Body, DecodeError> {
+fn decode_etcd_body(kind: u8, mut reader: Reader) -> Result<etcd::Body, DecodeError> {
     let body = match kind {
         4 => {
             let index = Index(reader.u64()?);

@@ -65,7 +65,7 @@ fn kinds() -> [FailureKind; 11] {
 }
 
 /// The calls and replies of the etcd keyspace that cross a link.
-fn ordered_parcels() -> impl Iterator<Item = Parcel> {
+fn etcd_parcels() -> impl Iterator<Item = Parcel> {
     use distribkv_state::mvcc::{Answer, Command, LeaseId, Refusal};
 
     use crate::route::etcd::{self, LeaseTime, Question};
@@ -159,7 +159,7 @@ fn parcels() -> Vec<Parcel> {
         }),
     ];
     parcels.extend(kinds().map(failed));
-    parcels.extend(ordered_parcels());
+    parcels.extend(etcd_parcels());
     parcels
 }
 

@@ -15,7 +15,7 @@ pub mod place;
 pub mod groups;
 pub mod call;
 pub mod etcd;
-#[doc(hidden)]
+/// The released path of [`etcd`].
 pub use etcd as ordered;
 pub mod parcel;
 pub mod codec;

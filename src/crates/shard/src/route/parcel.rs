@@ -177,6 +177,13 @@ pub struct TableName {
     pub footer_checksum: u64,
 }
 
+impl TableName {
+    /// The salt of the table. `None`: the peer has none.
+    pub(crate) fn salt(&self) -> Option<u64> {
+        (self.generation != 0).then_some(self.generation)
+    }
+}
+
 /// The id of a call. It is never used twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CallId {

@@ -138,10 +138,9 @@ impl Layout {
         system_group(self.shards).0 + 1
     }
 
-    /// The kind of one of its [groups](Self::groups). Panics for any other id, as [`Self::lane_of`] does.
-    #[must_use]
+    #[deprecated(note = "use `Groups::get`, which refuses an unknown id")]
     pub fn kind_of(&self, group: ShardId) -> GroupKind {
-        GroupKind::find(group, self.shards).unwrap_or_else(|error| panic!("{error}"))
+        GroupKind::find(group, self.shards).unwrap_or(GroupKind::System)
     }
 
     /// The groups whose log is in a lane, in order.
@@ -206,13 +205,14 @@ mod tests {
 
     #[test]
     fn the_additional_groups_follow_the_hashed_shards() {
-        let kinds = [0, 7, 8, 9].map(|id| GroupKind::of(ShardId(id), 8));
+        let kind = |group| GroupKind::find(group, 8).expect("a group of every cluster");
+        let kinds = [0, 7, 8, 9].map(|id| kind(ShardId(id)));
         assert_eq!(kinds, [GroupKind::Hashed, GroupKind::Hashed, GroupKind::Etcd, GroupKind::System]);
-        assert_eq!(additional_groups(8).map(|group| GroupKind::of(group, 8).name()), GROUP_NAMES);
+        assert_eq!(additional_groups(8).map(|group| kind(group).name()), GROUP_NAMES);
         assert_eq!(legend(ShardId(7), 8), None);
         assert_eq!(legend(ShardId(8), 8).as_deref(), Some("shard 8 is the etcd keyspace"));
         for group in (0..10).map(ShardId) {
-            assert_eq!(GroupKind::of(group, 8).machine(), Kind::of(group, 8), "group {group}");
+            assert_eq!(kind(group).machine(), Kind::of(group, 8), "group {group}");
         }
     }
 

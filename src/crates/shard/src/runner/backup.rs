@@ -194,7 +194,7 @@ impl<E: Env> Backup<E> {
             }
             Stage::Shard(writer, shard) if shard.0 == self.header.parts() => Ok(Some(writer.finish().into())),
             Stage::Shard(writer, shard) => {
-                let kind = self.runner.config().layout.kind_of(shard).machine();
+                let kind = Kind::of(shard, self.header.shards);
                 let wanted = match kind {
                     Kind::Kv => Wanted::Revision(self.revision_of(shard).await?),
                     Kind::Mvcc => Wanted::Index(self.read_index(shard).await?),

@@ -46,6 +46,7 @@ use crate::storage::Storage;
 use crate::storage::files::cache::BlockCache;
 use crate::storage::files::file::TableReadError;
 use crate::storage::files::pace::Pace;
+use crate::storage::group::Resources;
 use crate::storage::memory::MemoryBudget;
 use crate::storage::shared::{Replicas, StateDamage};
 use crate::storage::snapshot_requests::{SnapshotAnswer, SnapshotAsk, Wanted};
@@ -116,25 +117,26 @@ impl<E: Env> Runner<E> {
         let cache = BlockCache::new(config.snapshots.cache_bytes_max);
         cache.borrow_mut().planted = config.planted;
         let pace = Rc::new(Pace::new(config.snapshots));
+        let resources = Resources { lanes, cache, pace };
         let mut replicas = BTreeMap::new();
         for start in starts {
             let shard = start.shard;
             let group = groups.get(shard).expect("only known groups are started");
-            let lane = lanes.get(&group.lane).expect("a core owns its shards' lanes");
+
             assert!(!replicas.contains_key(&shard), "shard {shard} is started twice");
-            let shared = (Rc::clone(&cache), Rc::clone(&pace));
-            let replica = Replica::new(&config, start, (group, lane.clone()), shared, now, env.random())?;
+
+            let replica = Replica::new(&config, start, group, &resources, now, env.random())?;
             replicas.insert(shard, replica);
         }
-        let shards = Shards::new(Rc::clone(&config), lanes.clone(), replicas);
+        let shards = Shards::new(Rc::clone(&config), resources.lanes.clone(), replicas);
         let core = Core::new(env.clone(), Rc::clone(&config), shards, groups);
         let (wake, outgoing) = (core.wake.clone(), core.outgoing.clone());
-        for lane in lanes.values() {
+        for lane in resources.lanes.values() {
             lane.set_signal(wake.clone());
         }
         let core = Rc::new(RefCell::new(core));
         let replicas: Rc<RefCell<dyn Replicas<E>>> = Rc::<RefCell<Core<E>>>::clone(&core);
-        let storage = Storage::new(env.clone(), config, replicas, lanes, (cache, pace));
+        let storage = Storage::new(env.clone(), config, replicas, resources);
         Ok(Self { env, core, storage, wake, outgoing, stages: Stages::default() })
     }
 

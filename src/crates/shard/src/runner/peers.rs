@@ -227,7 +227,8 @@ impl<E: Env> Runner<E> {
     pub fn required_groups(&self) -> impl Iterator<Item = ShardId> + use<E> {
         let core = self.core.borrow();
         let (layout, is_upgrading) = (core.config.layout, core.routes.directory().peers().is_upgrading());
-        (0..if is_upgrading { layout.shards } else { layout.groups() }).map(ShardId)
+        let ids = core.routes.groups().ids().take_while(|id| !is_upgrading || id.0 < layout.shards);
+        ids.collect::<Vec<_>>().into_iter()
     }
 
     /// Whether an additional group is certainly empty, because too few nodes are upgraded for a quorum.

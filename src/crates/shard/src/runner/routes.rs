@@ -69,6 +69,10 @@ impl Routes {
         self.groups.get(id).map_or(self.config.core(), |group| self.config.layout.core_of_lane(group.lane))
     }
 
+    pub(super) fn groups(&self) -> &Groups {
+        &self.groups
+    }
+
     pub(super) fn calls(&self) -> &Calls {
         &self.calls
     }

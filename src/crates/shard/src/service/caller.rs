@@ -52,7 +52,8 @@ impl Context<'_, '_> {
     /// Ends a call.
     pub(crate) fn reply(&mut self, caller: &Caller, result: CallResult) {
         if let Some((key, order)) = caller.stream {
-            self.streams.ended(key, order, !matches!(result, Ok(_) | Err(FailureKind::Refused(_))));
+            let is_refusal = result.as_ref().is_err_and(|kind| !Failure::of(*kind).is_decision());
+            self.streams.ended(key, order, is_refusal);
         }
         self.send(caller.id, result);
     }

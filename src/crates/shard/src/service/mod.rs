@@ -88,16 +88,12 @@ impl Service {
     }
 
     /// Continues with a peer's state, and keeps the waiting reads. Returns the old one, to be freed in steps.
-    pub(crate) fn replace(&mut self, state: State, cx: &Context<'_, '_>) -> Retired {
+    pub(crate) fn replace(&mut self, state: State) -> Retired {
         self.leadership_changed();
         match (self, state) {
             (Self::Native(native), State::Kv(state)) => std::mem::replace(&mut native.state, state).retire(),
             (Self::Etcd(etcd), State::Mvcc(state)) => etcd.replace(*state),
-            // As at a start, the state decides the service.
-            (other, state) => {
-                *other = Self::new(state, cx.shard, cx.turn.config, cx.turn.now);
-                Retired::default()
-            }
+            _ => unreachable!("a fetch opens its snapshot as the kind of the service"),
         }
     }
 

@@ -67,6 +67,11 @@ impl<T> ReadIndexes<T> {
         self.unapplied.insert((index, self.last_token), call);
     }
 
+    /// Queues a confirmed call that needs no entry.
+    pub(super) fn skip_wait(&mut self, call: T) {
+        self.wait_for(Index(0), call);
+    }
+
     /// The calls whose index is applied.
     pub(super) fn applied(&self, applied: Index) -> impl Iterator<Item = &T> + Clone {
         self.unapplied.range(..=(applied, u64::MAX)).map(|(_, call)| call)

@@ -23,8 +23,8 @@ use crate::route::parcel::{PART_BYTES_MAX, Parcel, TableAsk, TablePart};
 use crate::route::place::Place;
 use crate::runner_config::Permit;
 use crate::storage::files::group_files::GroupFiles;
-use crate::storage::shared::LOG_TARGET;
-use crate::storage::shared::{DeadValues, Shared};
+use crate::storage::group_work::Reservation;
+use crate::storage::shared::{DeadValues, LOG_TARGET, Shared};
 use crate::storage::transfer::join_pace::JoinPace;
 use crate::storage::transfer::listing;
 use crate::storage::transfer::progress::{FetchProgress, SharedProgress};
@@ -215,7 +215,7 @@ impl<E: Env> Fetcher<E> {
             if offset == named.bytes {
                 return receiver.finish().await.map(|()| receiver);
             }
-            salt = Some(named.generation);
+            salt = part.named.salt();
             self.env.sleep(fetch.pace.get().map_or(fetch.settings.part_rest, |pace| pace.part_time())).await;
         }
     }
@@ -230,7 +230,7 @@ impl<E: Env> Fetcher<E> {
         let (mut timeouts, mut no_table) = (0, 0);
         loop {
             match self.request_part(fetch, file, offset).await {
-                Some(part) if part.named.generation != 0 && part.named.index >= fetch.index_min => {
+                Some(part) if part.named.salt().is_some() && part.named.index >= fetch.index_min => {
                     return Ok(part);
                 }
                 Some(_) => (timeouts, no_table) = (0, no_table + 1),
@@ -256,7 +256,7 @@ impl<E: Env> Fetcher<E> {
     async fn receive_listing(&self, fetch: &Fetch<E>, first: TablePart) -> Result<TableSet, FetchError> {
         let (named, mut bytes) = (first.named, first.data.to_vec());
         while (bytes.len() as u64) < named.bytes.min(listing::LISTING_BYTES_MAX) {
-            let file = Requested::Snapshot { index_min: named.index, salt: Some(named.generation) };
+            let file = Requested::Snapshot { index_min: named.index, salt: named.salt() };
             let offset = bytes.len() as u64;
             let part = self.offered_part(fetch, file, offset).await?;
             if (part.named, part.offset) != (named, offset) || part.data.is_empty() {
@@ -294,7 +294,7 @@ impl<E: Env> Fetcher<E> {
                     fetch.pace.set(fetch.pace.get().map(|pace| pace.after(self.env.now().since(began))));
                 }
                 match answer {
-                    Some(part) if part.named.generation == 0 => return Err(FetchError::NoTable(fetch.from)),
+                    Some(part) if part.named.salt().is_none() => return Err(FetchError::NoTable(fetch.from)),
                     Some(part) => receiver.accept(named, &part).await?,
                     None => break,
                 }
@@ -317,9 +317,9 @@ impl<E: Env> Fetcher<E> {
         let (shard, files) = (fetch.shard, receiver.files().clone());
         loop {
             match self.shared.with(shard, |group| group.reserve_install(&files.runs[0])) {
-                Some(true) => break,
-                Some(false) => return Err(FetchError::Unwanted),
-                None => self.env.sleep(OWN_TABLE_WAIT).await,
+                Reservation::Made => break,
+                Reservation::Unwanted => return Err(FetchError::Unwanted),
+                Reservation::AfterJobs => self.env.sleep(OWN_TABLE_WAIT).await,
             }
         }
         let own = self.own_files(shard, &files);

@@ -2,9 +2,10 @@
 //! to the core's storage as a [`GroupWork`](super::group_work::GroupWork).
 
 use std::collections::BTreeMap;
+use std::rc::Rc;
 use std::sync::Arc;
 
-use distribkv_base::ids::ShardId;
+use distribkv_base::ids::{LaneId, ShardId};
 use distribkv_env::metrics::{Metric, Totals};
 use distribkv_env::{Env, Instant};
 use distribkv_log::Lane;
@@ -12,10 +13,12 @@ use distribkv_state::engine::table::Block;
 use distribkv_state::machine::Machine;
 
 use crate::route::call::FailureKind;
+use crate::route::groups::Group;
 use crate::runner_config::Snapshots;
 use crate::storage::files::cache::SharedCache;
 use crate::storage::files::file::TableReadError;
 use crate::storage::files::group_files::GroupFiles;
+use crate::storage::files::pace::Pace;
 use crate::storage::files::view_files::ViewFiles;
 use crate::storage::flush_schedule::FlushSchedule;
 use crate::storage::merges::Merges;
@@ -23,6 +26,13 @@ use crate::storage::snapshot_requests::SnapshotRequests;
 use crate::storage::space::{DiskSpace, Pressure};
 use crate::storage::stored::Stored;
 use crate::storage::transfer::served::Served;
+
+/// What the groups of a core share.
+pub(crate) struct Resources<E: Env> {
+    pub(crate) lanes: BTreeMap<LaneId, Lane<E>>,
+    pub(crate) cache: SharedCache,
+    pub(crate) pace: Rc<Pace>,
+}
 
 pub(crate) struct GroupStorage<E: Env> {
     pub(super) shard: ShardId,
@@ -41,12 +51,15 @@ pub(crate) struct GroupStorage<E: Env> {
 
 impl<E: Env> GroupStorage<E> {
     pub(crate) fn new(
-        (shard, name): (ShardId, Arc<str>),
-        lane: Lane<E>,
-        cache: SharedCache,
+        shard: ShardId,
+        group: &Group,
+        resources: &Resources<E>,
         files: GroupFiles<E>,
         flushes: FlushSchedule,
     ) -> Self {
+        let name = Arc::clone(&group.name);
+        let lane = resources.lanes[&group.lane].clone();
+        let cache = Rc::clone(&resources.cache);
         let (views, merges, requests, served, disk) = Default::default();
         Self { shard, name, lane, cache, files, views, merges, requests, served, flushes, disk }
     }

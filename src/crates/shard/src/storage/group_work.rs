@@ -58,6 +58,14 @@ pub(crate) struct JobOutput<E: Env> {
     pub(crate) marks: Option<Marks>,
 }
 
+/// Whether a fetched snapshot may be installed.
+pub(crate) enum Reservation {
+    Made,
+    Unwanted,
+    /// The group's own jobs are cancelled, and have to end first.
+    AfterJobs,
+}
+
 /// The parts of a replica that storage work borrows.
 pub(crate) struct GroupWork<'a, E: Env> {
     pub(crate) kind: GroupKind,
@@ -360,20 +368,22 @@ impl<E: Env> GroupWork<'_, E> {
         served.start(ask.node, now)
     }
 
-    /// Whether a fetched table may replace the state; if so, reserves its installation. `None` until the
-    /// replica's own jobs have ended, which this cancels.
-    pub(crate) fn reserve_install(&mut self, named: &TableRef) -> Option<bool> {
+    /// Reserves the installation of a fetched snapshot, if it may replace the state.
+    pub(crate) fn reserve_install(&mut self, named: &TableRef) -> Reservation {
         let TableRef { index, term, .. } = *named;
         let is_wanted = if let Some(index_min) = self.repair_from {
             index >= index_min && self.raft.accepts_table(index, term)
         } else {
             self.raft.wants_table(index, term) && index > self.stored().table_end()
         };
-        if is_wanted {
-            self.storage.merges.cancel().then_some(())?;
-            self.storage.flushes.begin_install(index);
+        if !is_wanted {
+            return Reservation::Unwanted;
         }
-        Some(is_wanted)
+        if !self.storage.merges.cancel() {
+            return Reservation::AfterJobs;
+        }
+        self.storage.flushes.begin_install(index);
+        Reservation::Made
     }
 
     /// Takes the files of a fetched snapshot, which is in the manifest. Returns the state to continue with.

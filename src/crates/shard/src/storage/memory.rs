@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use distribkv_base::ids::{CoreId, ShardId};
 use distribkv_env::{Env, Instant};
-use distribkv_state::mvcc::WINDOW_BYTES_MIN;
+use distribkv_state::machine::WINDOW_BYTES_MIN;
 
 use crate::route::place::GroupKind;
 use crate::storage::group_work::GroupWork;

@@ -30,12 +30,11 @@ pub(crate) mod space;
 mod stored;
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 
-use distribkv_base::ids::{CoreId, LaneId, NodeId, ShardId};
+use distribkv_base::ids::{CoreId, NodeId, ShardId};
 use distribkv_env::metrics::{Metric, Readings};
 use distribkv_env::{Env, Instant};
 use distribkv_log::{Lane, Space};
@@ -47,14 +46,12 @@ use crate::feature::Feature;
 use crate::route::parcel::{Parcel, TableAsk, TablePart};
 use crate::runner_config::Config;
 use crate::storage::fetcher::Fetcher;
-use crate::storage::files::cache::SharedCache;
-use crate::storage::files::pace::Pace;
+use crate::storage::group::Resources;
 use crate::storage::group_work::GroupWork;
 use crate::storage::jobs::Job;
 use crate::storage::memory::{CoreMemory, MemoryBudget};
 use crate::storage::scheduler::Scheduler;
-use crate::storage::shared::LOG_TARGET;
-use crate::storage::shared::{BlockLoad, DeadValues, Replicas, Shared, StateDamage};
+use crate::storage::shared::{BlockLoad, DeadValues, LOG_TARGET, Replicas, Shared, StateDamage};
 use crate::storage::snapshot_requests::SnapshotAsk;
 use crate::storage::space::{CheckedSpace, DiskCheck, Gauge, Reserve};
 use crate::storage::transfer::progress::FetchProgress;
@@ -91,8 +88,7 @@ impl<E: Env> Storage<E> {
         env: E,
         config: Rc<Config>,
         replicas: Rc<RefCell<dyn Replicas<E>>>,
-        lanes: BTreeMap<LaneId, Lane<E>>,
-        (cache, pace): (SharedCache, Rc<Pace>),
+        Resources { lanes, cache, pace }: Resources<E>,
     ) -> Rc<Self> {
         let (counters, check_at, fetching, memory) = Default::default();
         let shared =
@@ -111,13 +107,23 @@ impl<E: Env> Storage<E> {
 
     /// Starts the work of a turn, and any other that is due.
     pub(crate) fn turn(self: &Rc<Self>, work: StorageWork, now: Instant, random: u64) {
-        work.parts.into_iter().for_each(|part| self.fetcher.part_received(part));
-        work.lost_links.into_iter().for_each(|node| self.fetcher.link_down(node));
-        work.loads.into_iter().for_each(|load| self.read_blocks(load));
-        work.asks.into_iter().take(PART_REQUESTS_MAX).for_each(|ask| self.serve(ask, now));
+        for part in work.parts {
+            self.fetcher.part_received(part);
+        }
+        for node in work.lost_links {
+            self.fetcher.link_down(node);
+        }
+        for load in work.loads {
+            self.read_blocks(load);
+        }
+        for ask in work.asks.into_iter().take(PART_REQUESTS_MAX) {
+            self.serve(ask, now);
+        }
         let job = self.due_job(now, random);
         self.fetcher.turn(now);
-        work.offers.into_iter().for_each(|(shard, offer)| self.fetcher.offered(shard, offer, now));
+        for (shard, offer) in work.offers {
+            self.fetcher.offered(shard, offer, now);
+        }
         if let Some(job) = job {
             self.shared.env.spawn(jobs::run(Rc::clone(&self.shared), job));
         }

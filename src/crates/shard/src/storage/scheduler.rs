@@ -73,7 +73,8 @@ impl<'a, E: Env> Scheduler<'a, E> {
 
     /// The position of the group whose flush is most overdue, unless the core is flushing already.
     fn most_due(&mut self, config: &Config) -> Option<usize> {
-        // The replay after a start comes first, because this core serves no requests before.
+        // The replay after a start comes first, because this core serves no requests before. A damaged group
+        // does not count, because its peer may wait for a flush of this core.
         if self.groups.iter().any(|it| it.storage.flushes.is_busy() || it.is_starting(config)) {
             return None;
         }

@@ -27,7 +27,7 @@ use distribkv_base::planted::PlantedBug;
 use distribkv_env::metrics::{Metric, Totals};
 use distribkv_env::stages::Stage;
 use distribkv_env::{Env, Instant};
-use distribkv_log::{self as log, Lane};
+use distribkv_log as log;
 use distribkv_raft::{self as raft, Message, Raft, Role, Standing, Willingness};
 use distribkv_state::engine::Retired;
 use distribkv_state::engine::table::Block;
@@ -55,10 +55,9 @@ use crate::service::caller::Context;
 use crate::service::streams::Streams;
 use crate::status::{self, Damages, ReplicaStatus};
 use crate::storage::files::TableReadError;
-use crate::storage::files::cache::SharedCache;
 use crate::storage::files::pace::Pace;
 use crate::storage::flush_schedule::FlushSchedule;
-use crate::storage::group::GroupStorage;
+use crate::storage::group::{GroupStorage, Resources};
 use crate::storage::group_work::GroupWork;
 use crate::storage::shared::{BlocksFor, StateDamage};
 use crate::storage::transfer::progress::FetchProgress;
@@ -105,12 +104,13 @@ impl<E: Env> Replica<E> {
     pub(crate) fn new(
         config: &Config,
         start: ReplicaStart<E>,
-        (group, lane): (&Group, Lane<E>),
-        (cache, pace): (SharedCache, Rc<Pace>),
+        group: &Group,
+        resources: &Resources<E>,
         now: Instant,
         random: u64,
     ) -> Result<Self, Unreadable> {
         let shard = start.shard;
+        let lane = &resources.lanes[&group.lane];
         let Recovered { raft, state, files, lost } = start.recover(config, group.kind.machine(), random)?;
         let flushes = FlushSchedule::at_start(config, shard, now);
         let mut replica = Self {
@@ -120,12 +120,12 @@ impl<E: Env> Replica<E> {
             log: LogWriter::new(shard, lane.clone()),
             applying: Applying::new(shard, state.applied(), raft.commit()),
             service: Service::new(state, shard, config, now),
-            storage: GroupStorage::new((shard, Arc::clone(&group.name)), lane, cache, files, flushes),
+            storage: GroupStorage::new(shard, group, resources, files, flushes),
             streams: Streams::new(config.limits.streams_max),
             proposals: Proposals::new(),
             transfers: Transfers::default(),
             throttle: Throttle::default(),
-            pace,
+            pace: Rc::clone(&resources.pace),
             repair: Repair::new(raft.standing()),
             leaderless: Leaderless::default(),
             digests: Digests::new(&group.name),
@@ -225,6 +225,7 @@ impl<E: Env> Replica<E> {
                 self.handle(ready, turn);
             }
             self.apply(turn);
+            // Both an entry and a read may find the index lost. No call may use the state afterwards.
             self.check_index(turn);
             self.serve(turn, Service::advance);
             self.calls(turn).serve_streams();
@@ -565,12 +566,12 @@ impl<E: Env> Replica<E> {
     }
 
     /// Installs a fetched snapshot. Returns the old state, to be freed in steps.
-    pub(crate) fn install_fetched(&mut self, table: FetchedSnapshot<E>, turn: &mut Turn<'_>) -> Retired {
-        let (shard, at) = (self.shard, table.named.index);
-        let state = self.storage_work().replace_files(table, turn.now);
-        self.applying.table_installed(at);
+    pub(crate) fn install_fetched(&mut self, snapshot: FetchedSnapshot<E>, turn: &mut Turn<'_>) -> Retired {
+        let (shard, at) = (self.shard, snapshot.named.index);
+        let state = self.storage_work().replace_files(snapshot, turn.now);
+        self.applying.snapshot_installed(at);
         let ReplicaCalls { mut cx, service, proposals, .. } = self.calls(turn);
-        let retired = service.replace(state, &cx);
+        let retired = service.replace(state);
         proposals.snapshot_installed(at, &mut cx);
         self.raft.applied(at);
         self.digests = Digests::new(&self.name);

@@ -44,7 +44,7 @@ use lease_transfer::LeaseTransfer;
 use local_reads::LocalReads;
 use questions::Questions;
 
-/// The reads, leases and automatic compaction of the etcd keyspace.
+/// The state, reads, leases and automatic compaction of an etcd keyspace.
 pub(crate) struct Etcd {
     pub(super) state: mvcc::State,
     /// The command of an entry that is applied in part. Decoding a large one costs more than a step.

@@ -9,7 +9,7 @@
 //!   Only a Revoke ends a lease, and the running clock knows every unapplied one.
 //! - Reads share a confirmation only if all of them arrived before it was requested.
 
-use distribkv_base::ids::{Index, Revision};
+use distribkv_base::ids::Revision;
 use distribkv_base::planted::PlantedBug;
 use distribkv_env::Instant;
 use distribkv_raft::{ReadState, Role};
@@ -40,7 +40,11 @@ impl Asked {
         match self {
             Self::Question(caller, _) => cx.fail(&caller, kind),
             // Their callers then ask the leader for a read index.
-            Self::Reads(reads) => reads.iter().for_each(|read| cx.fail(&read.caller, FailureKind::NoLeader)),
+            Self::Reads(reads) => {
+                for read in reads {
+                    cx.fail(&read.caller, FailureKind::NoLeader);
+                }
+            }
         }
     }
 }
@@ -65,7 +69,7 @@ impl Questions {
                 asked.refuse(FailureKind::Overloaded, cx)
             }
             Question::KeepAlive(_) if config.planted.is(PlantedBug::LeaseKeptByDeposedLeader) => {
-                self.waiting.wait_for(Index(0), asked)
+                self.waiting.skip_wait(asked)
             }
             _ => self.begin(asked, cx),
         }
@@ -120,7 +124,7 @@ impl Questions {
                 cx.reply_etcd(&caller, Revision(0), Body::ReadIndex(read.index))
             }
             Some(asked @ Asked::Question(_, Question::KeepAlive(lease))) if leases.contains(lease) => {
-                self.waiting.wait_for(Index(0), asked)
+                self.waiting.skip_wait(asked)
             }
             Some(asked) => self.waiting.wait_for(read.index, asked),
             None => {}
@@ -154,7 +158,9 @@ impl Questions {
                     Body::Lease(leases.time(lease, cx.turn.now))
                 }
                 Question::Leases => Body::Leases(leases.by_expiry()),
-                Question::ReadIndex | Question::KeepHistory(_) => Body::ReadIndex(state.applied()),
+                Question::ReadIndex | Question::KeepHistory(_) => {
+                    unreachable!("answered at the confirmation")
+                }
             };
             cx.reply_etcd(caller, state.revision(), body);
         }

@@ -14,37 +14,37 @@ const ENTRY_BYTES: usize = 64;
 const PASSED_MAX: usize = 64;
 
 /// Blocks by key, with their total size.
-pub(crate) struct ClockMap<K> {
+pub(super) struct ClockMap<K> {
     /// Each block, and whether it was used.
     blocks: BTreeMap<K, (Block, bool)>,
     /// The last key that the hand has passed.
     hand: Option<K>,
     bytes: usize,
-    pub(crate) hits: u64,
-    pub(crate) misses: u64,
+    pub(super) hits: u64,
+    pub(super) misses: u64,
 }
 
 impl<K: Ord + Copy> ClockMap<K> {
-    pub(crate) fn new() -> Self {
+    pub(super) fn new() -> Self {
         Self { blocks: BTreeMap::new(), hand: None, bytes: 0, hits: 0, misses: 0 }
     }
 
     /// The memory that a block takes in the map.
-    pub(crate) fn cost(block: &Block) -> usize {
+    pub(super) fn cost(block: &Block) -> usize {
         ENTRY_BYTES + block.memory_bytes()
     }
 
-    pub(crate) fn bytes(&self) -> usize {
+    pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    pub(crate) fn insert(&mut self, key: K, block: Block, was_used: bool) {
+    pub(super) fn insert(&mut self, key: K, block: Block, was_used: bool) {
         self.bytes += Self::cost(&block);
         self.bytes -= self.blocks.insert(key, (block, was_used)).map_or(0, |(old, _)| Self::cost(&old));
     }
 
     /// Returns a block that `is_wanted`, and marks it as used.
-    pub(crate) fn get(&mut self, key: &K, is_wanted: impl FnOnce(&Block) -> bool) -> Option<Block> {
+    pub(super) fn get(&mut self, key: &K, is_wanted: impl FnOnce(&Block) -> bool) -> Option<Block> {
         let Some((block, was_used)) = self.blocks.get_mut(key).filter(|(block, _)| is_wanted(block)) else {
             self.misses += 1;
             return None;
@@ -54,17 +54,17 @@ impl<K: Ord + Copy> ClockMap<K> {
     }
 
     /// Returns a block without marking it as used.
-    pub(crate) fn peek(&self, key: &K) -> Option<&Block> {
+    pub(super) fn peek(&self, key: &K) -> Option<&Block> {
         self.blocks.get(key).map(|(block, _)| block)
     }
 
-    pub(crate) fn remove(&mut self, key: &K) {
+    pub(super) fn remove(&mut self, key: &K) {
         self.bytes -= self.blocks.remove(key).map_or(0, |(block, _)| Self::cost(&block));
     }
 
     /// Visits up to `count` keys of a range, and removes those that are not kept. Returns the last visited
     /// key if more may follow.
-    pub(crate) fn sweep(
+    pub(super) fn sweep(
         &mut self,
         keys: impl RangeBounds<K>,
         count: usize,
@@ -76,7 +76,7 @@ impl<K: Ord + Copy> ClockMap<K> {
     }
 
     /// Evicts one block. Returns false if there is none.
-    pub(crate) fn evict(&mut self) -> bool {
+    pub(super) fn evict(&mut self) -> bool {
         let mut passed = 0;
         while !self.blocks.is_empty() {
             let after = (self.hand.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
