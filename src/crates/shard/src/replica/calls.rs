@@ -70,7 +70,6 @@ impl<E: Env> ReplicaCalls<'_, '_, E> {
         while let Some(admission) = self.throttle.next(self.cx.turn.now) {
             self.follow(admission);
         }
-        self.cx.turn.out.is_held_back |= self.throttle.has_queued();
     }
 
     /// Serves the calls of streams that no longer wait for earlier ones, and refuses those after a refused

@@ -239,7 +239,7 @@ impl<E: Env> Core<E> {
         }
         // Never more ticks than may be counted at once.
         let max = self.clock.sleep_ticks_max().min(self.shards.ticks_at_once_max()).max(1);
-        if self.is_entitled { self.shards.ticks_until_due(max) } else { max }
+        if self.is_entitled { self.shards.ticks_until_due().min(max) } else { max }
     }
 
     /// Runs an action on a replica that may leave work for the next turn, and routes its output.

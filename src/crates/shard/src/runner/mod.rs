@@ -481,7 +481,7 @@ impl<E: Env> Runner<E> {
         core.routes.note_waiting(|| ended);
         let has_more = core.routes.has_events() || core.shards.have_changed();
 
-        let resumes = out.is_held_back && !std::mem::replace(&mut core.is_resuming, true);
+        let resumes = core.shards.are_held_back() && !std::mem::replace(&mut core.is_resuming, true);
 
         let end = core.end.take().or(out.end);
         drop(core);
@@ -500,12 +500,12 @@ impl<E: Env> Runner<E> {
         end
     }
 
-    /// Drives all replicas after a pause.
+    /// Drives the replicas that are held back, after a pause.
     async fn resume(self) {
         self.env.sleep(HELD_BACK_PAUSE).await;
         let mut core = self.core.borrow_mut();
         core.is_resuming = false;
-        core.shards.change_all();
+        core.shards.resume();
         self.wake.raise();
     }
 

@@ -1,6 +1,8 @@
 //! The replicas of a core, with the lanes that hold their logs.
+//!
+//! A core may have a thousand of them. So a turn without a tick visits only those that have changed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use distribkv_base::ids::{LaneId, ShardId};
@@ -23,6 +25,12 @@ pub(super) struct Shards<E: Env> {
     replicas: BTreeMap<ShardId, Replica<E>>,
     /// The replicas to drive in the next turn.
     changed: Vec<ShardId>,
+    /// The replicas that delay entries or calls.
+    held_back: BTreeSet<ShardId>,
+    /// The replicas whose state was damaged when they were last driven.
+    damaged: BTreeSet<ShardId>,
+    /// The least that any replica has reported since the last tick.
+    ticks_until_due: u32,
 }
 
 impl<E: Env> Shards<E> {
@@ -33,7 +41,8 @@ impl<E: Env> Shards<E> {
     ) -> Self {
         let changed = replicas.keys().copied().collect();
 
-        Self { config, lanes, replicas, changed }
+        let (held_back, damaged) = Default::default();
+        Self { config, lanes, replicas, changed, held_back, damaged, ticks_until_due: 1 }
     }
 
     /// The replica of a shard, to change it. The next turn drives it.
@@ -50,7 +59,7 @@ impl<E: Env> Shards<E> {
 
     /// A replica whose repair is due.
     pub(super) fn repair_due(&self, now: Instant) -> Option<ShardId> {
-        self.replicas.iter().find(|(_, replica)| replica.is_repair_due(now)).map(|(shard, _)| *shard)
+        self.damaged.iter().copied().find(|shard| self.replicas[shard].is_repair_due(now))
     }
 
     /// All replicas.
@@ -90,6 +99,7 @@ impl<E: Env> Shards<E> {
             turn.random = turn.random.rotate_left(7).wrapping_mul(0x9E37_79B9_7F4A_7C15);
             replica.tick(ticks, turn);
         }
+        self.ticks_until_due = u32::MAX;
         self.changed.extend(self.replicas.keys());
     }
 
@@ -99,6 +109,7 @@ impl<E: Env> Shards<E> {
         let ticks = ticks % u64::from(self.config.times.heartbeat_ticks);
         let ticks = u32::try_from(ticks).expect("a remainder of a u32");
         self.replicas.values_mut().for_each(|replica| replica.align(ticks));
+        self.ticks_until_due = 1;
     }
 
     /// Drives the changed replicas.
@@ -109,6 +120,15 @@ impl<E: Env> Shards<E> {
         for shard in changed {
             let Some(replica) = self.replicas.get_mut(&shard) else { continue };
             replica.drive(turn);
+            self.ticks_until_due = self.ticks_until_due.min(replica.ticks_until_due());
+            if replica.is_held_back() {
+                self.held_back.insert(shard);
+            }
+            if replica.is_state_damaged() {
+                self.damaged.insert(shard);
+            } else {
+                self.damaged.remove(&shard);
+            }
             if replica.has_more_work(turn.config) {
                 self.changed.push(shard);
             }
@@ -125,21 +145,24 @@ impl<E: Env> Shards<E> {
         !self.changed.is_empty()
     }
 
+    /// Whether a replica delays entries or calls, and has to be driven again soon.
+    pub(super) fn are_held_back(&self) -> bool {
+        !self.held_back.is_empty()
+    }
+
+    /// Drives those replicas in the next turn.
+    pub(super) fn resume(&mut self) {
+        self.changed.extend(std::mem::take(&mut self.held_back));
+    }
+
     /// Drives all replicas in the next turn.
     pub(super) fn change_all(&mut self) {
         self.changed.extend(self.replicas.keys());
     }
 
-    /// The ticks until the next one that can have an effect on a replica, at most `max`.
-    pub(super) fn ticks_until_due(&self, max: u32) -> u32 {
-        let mut due = max;
-        for replica in self.replicas.values() {
-            due = due.min(replica.ticks_until_due());
-            if due == 1 {
-                break;
-            }
-        }
-        due
+    /// The ticks until the next one that can have an effect on a replica, or fewer.
+    pub(super) fn ticks_until_due(&self) -> u32 {
+        self.ticks_until_due
     }
 
     /// The most ticks that are counted at once. After a suspension, the messages of the peers still wait in

@@ -68,7 +68,7 @@ pub(super) async fn run<E: Env>(shared: Rc<Shared<E>>, job: Job<E>) {
     };
     shared.check_at.set(None);
     shared.replicas.borrow_mut().files_changed(shard);
-    shared.settle_requests(shared.env.now());
+
     let lane = job.lane.clone();
     drop((job, permit));
     // Leftover part files of a fetched snapshot are older than this flush, unless they are in use.

@@ -29,8 +29,6 @@ pub(crate) struct Output {
     /// Other reports to all cores. They are delivered after the changes of leadership.
     pub(crate) notices: Vec<Notice>,
 
-    /// Whether a replica delays entries or calls, and has to be driven again soon.
-    pub(crate) is_held_back: bool,
     /// The reason to end the process.
     pub(crate) end: Option<RunEnd>,
 }

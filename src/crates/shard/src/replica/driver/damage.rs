@@ -13,6 +13,10 @@ use crate::storage::shared::StateDamage;
 use crate::turn::Turn;
 
 impl<E: Env> Replica<E> {
+    pub(crate) fn is_state_damaged(&self) -> bool {
+        self.repair.is_state_damaged()
+    }
+
     /// Marks the state as damaged. Without another voter this ends the process.
     pub(crate) fn mark_damaged(&mut self, why: StateDamage, turn: &mut Turn<'_>) {
         let shard = self.shard;

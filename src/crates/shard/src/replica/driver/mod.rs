@@ -344,7 +344,7 @@ impl<E: Env> Replica<E> {
         self.is_paced = self.can_apply(turn.config)
             && !self.service.state().is_applying()
             && self.pace.holds_back(turn.config.snapshots.is_flush_late(memtable_bytes), turn.now);
-        turn.out.is_held_back |= self.is_paced;
+
         for _ in 0..if self.is_paced { 0 } else { turn.config.limits.apply_entries_max } {
             if !self.can_apply(turn.config) || !self.apply_next(turn) {
                 break;
@@ -399,6 +399,11 @@ impl<E: Env> Replica<E> {
         let waits_for_table = (waits_for_disk || is_memory_full) && !self.service.state().is_applying();
         let is_held_back = self.repair.is_state_damaged() || is_covered || waits_for_table;
         self.applying.can_apply(next) && !is_held_back
+    }
+
+    /// Whether it delays entries or calls for a short time.
+    pub(crate) fn is_held_back(&self) -> bool {
+        self.is_paced || self.throttle.has_queued()
     }
 
     /// Whether the next turn can apply entries or continue reads without waiting.
