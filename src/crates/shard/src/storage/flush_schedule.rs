@@ -5,7 +5,7 @@
 //!                                └─ failed: retried after a pause, with the same frozen changes
 //! ```
 //!
-//! A core runs one flush at a time, and a node at most as many as it has
+//! A core runs one round of flushes at a time (see `flush_round`), and a node at most as many as it has
 //! [permits](crate::runner_config::Permits) for. `merges` decides about the runs and value files that
 //! flushes leave.
 //!
@@ -32,6 +32,8 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 pub(super) enum Urgency {
     /// The changes have this size.
     Changes(usize),
+    /// The lane waits for it to release a segment.
+    Segment,
     Requested,
     /// An earlier attempt has frozen the changes.
     Continued,
@@ -48,6 +50,8 @@ pub(crate) struct FlushSchedule {
     rests_until: Instant,
     /// A table was requested, regardless of the changes.
     is_requested: bool,
+    /// The lane waits for a flush to release a segment.
+    pins_segment: bool,
     /// A peer or a backup waits for a full run that includes this index.
     wanted_full: Option<Index>,
     /// The table that is being written was requested.
@@ -92,6 +96,7 @@ impl FlushSchedule {
             stage: Stage::Idle,
             rests_until: now,
             is_requested: false,
+            pins_segment: false,
             wanted_full: None,
             is_awaited: false,
             waits_for_disk: false,
@@ -133,6 +138,15 @@ impl FlushSchedule {
     /// Requests a table, regardless of the changes.
     pub(crate) fn request(&mut self) {
         self.is_requested = true;
+    }
+
+    /// Requests a flush for the lane.
+    pub(crate) fn request_for_segment(&mut self) {
+        self.pins_segment = true;
+    }
+
+    pub(super) fn pins_segment(&self) -> bool {
+        self.pins_segment
     }
 
     /// Requests a full run that includes an index, which is applied.
@@ -178,11 +192,14 @@ impl FlushSchedule {
             && state.runs().len() < RUNS_MAX
             && (settings.is_due(bytes, age, table, self.share)
                 || is_requested
+                || self.pins_segment
                 || space.frees_enough(flushed, deleted, age, settings.every));
         // If the local disk lags, the table waits until the applied index is durable.
         self.waits_for_disk = is_due && !is_durable;
         (is_due && is_durable).then_some(if is_requested {
             Urgency::Requested
+        } else if self.pins_segment {
+            Urgency::Segment
         } else {
             Urgency::Changes(bytes)
         })
@@ -191,12 +208,19 @@ impl FlushSchedule {
     /// Whether the core should finish its current table soon, because this shard waits for one.
     pub(crate) fn is_urgent(&self, memtable_bytes: usize, settings: &Snapshots) -> bool {
         let bytes = self.bytes.max(memtable_bytes);
-        self.is_requested || self.is_awaited || bytes >= settings.changes_bytes_max / 4 * 3
+        self.is_requested
+            || self.pins_segment
+            || self.is_awaited
+            || bytes >= settings.changes_bytes_max / 4 * 3
     }
 
     /// Starts to count the changes of the next table, because the state is frozen now.
     pub(crate) fn frozen(&mut self, now: Instant) {
-        *self = Self { is_awaited: self.is_requested, wanted_full: self.wanted_full, ..Self::new(now) };
+        *self = Self {
+            is_awaited: self.is_requested || self.pins_segment,
+            wanted_full: self.wanted_full,
+            ..Self::new(now)
+        };
     }
 
     /// Begins a flush.

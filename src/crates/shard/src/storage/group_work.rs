@@ -36,6 +36,9 @@ use crate::storage::transfer::served::Source;
 /// A longer table is sent with a listing, because several parts of a listed file are in flight at a time.
 const UNLISTED_BYTES_MAX: u64 = 8 << 20;
 
+/// Rewriting this much costs less than a further file.
+const EARLY_REWRITE_BYTES: u64 = 64 << 10;
+
 /// What a core contributes to a job.
 pub(crate) struct JobContext<'a> {
     pub(crate) config: &'a Config,
@@ -93,7 +96,7 @@ impl<E: Env> GroupWork<'_, E> {
 
     /// Whether the replay of the log is in progress, and needs neither a flush nor a peer's state to
     /// continue.
-    pub(super) fn is_starting(&self, config: &Config) -> bool {
+    fn is_starting(&self, config: &Config) -> bool {
         self.is_replaying
             && !self.is_damaged()
             && !config.snapshots.is_memory_full(self.state.memtable_bytes())
@@ -166,8 +169,14 @@ impl<E: Env> GroupWork<'_, E> {
         self.may_write(config).then(|| self.storage.merges.due(&self.stored(), &conditions))?
     }
 
-    /// Freezes the state for a flush, or continues with changes that are already frozen.
-    pub(crate) fn begin_flush(&mut self, context: &JobContext<'_>, now: Instant) -> (WriteJob<E>, Merge) {
+    /// Freezes the state for a flush, or continues with changes that are already frozen. A flush that
+    /// `is_early` serves other groups. It rewrites no runs that are much larger than its changes.
+    pub(crate) fn begin_flush(
+        &mut self,
+        is_early: bool,
+        context: &JobContext<'_>,
+        now: Instant,
+    ) -> (WriteJob<E>, Merge) {
         let (shard, applied, config) = (self.storage.shard, self.state.applied(), context.config);
         let frozen = match self.state.frozen() {
             Some(frozen) => frozen.clone(),
@@ -175,7 +184,11 @@ impl<E: Env> GroupWork<'_, E> {
                 let durable = self.raft.persisted_index();
                 assert!(applied <= durable, "shard {shard}: frozen at {applied}, {durable} is durable");
                 let term = self.raft.term_at(applied).expect("the log knows the term of what was applied");
-                let is_full = self.storage.merges.is_flush_full(&self.stored(), config);
+                let mut runs_max = config.snapshots.small_runs_bytes_max();
+                if is_early {
+                    runs_max = runs_max.min(EARLY_REWRITE_BYTES + self.state.memtable_bytes() as u64);
+                }
+                let is_full = self.storage.merges.is_flush_full(&self.stored(), runs_max);
                 self.storage.flushes.frozen(now);
                 let voters = membership_of(&config.layout.voters());
                 if is_full { self.state.freeze(term, voters) } else { self.state.freeze_flush(term, voters) }
@@ -312,7 +325,7 @@ impl<E: Env> GroupWork<'_, E> {
         if self.raft.log_start() < table_end || self.state.applied() == table_end {
             self.release(table_end);
         } else {
-            self.storage.flushes.request();
+            self.storage.flushes.request_for_segment();
         }
     }
 
@@ -324,7 +337,7 @@ impl<E: Env> GroupWork<'_, E> {
         if last <= self.stored().table_end() {
             self.release(last.max(self.raft.log_start()));
         } else if last <= self.state.applied() {
-            self.storage.flushes.request();
+            self.storage.flushes.request_for_segment();
         }
     }
 

@@ -25,8 +25,8 @@ pub(super) struct Job<E: Env> {
     pub(super) kind: JobKind,
     pub(super) write: WriteJob<E>,
     pub(super) input: JobInput,
-    /// The permit of a flush.
-    pub(super) permit: Option<Permit>,
+    /// The permit of a round of flushes.
+    pub(super) permit: Option<Rc<Permit>>,
 }
 
 /// What a job merges.

@@ -129,9 +129,9 @@ impl Merges {
     }
 
     /// Whether a flush should take all runs, which are small and which no merge uses.
-    pub(crate) fn is_flush_full<E: Env>(&self, stored: &Stored<'_, E>, config: &Config) -> bool {
+    pub(crate) fn is_flush_full<E: Env>(&self, stored: &Stored<'_, E>, bytes_max: u64) -> bool {
         let runs = stored.state.runs();
-        runs.iter().map(|run| run.stored_bytes()).sum::<u64>() <= config.snapshots.small_runs_bytes_max()
+        runs.iter().map(|run| run.stored_bytes()).sum::<u64>() <= bytes_max
             && self.free_runs(stored).len() == runs.len()
     }
 

@@ -6,7 +6,8 @@
 //!
 //! | module | content |
 //! |---|---|
-//! | `scheduler`, `jobs`, `fetcher`, `scrub`, `shared` | the choice of the next job; the tasks |
+//! | `scheduler`, `flush_round` | the choice of the next jobs |
+//! | `jobs`, `fetcher`, `scrub`, `shared` | the tasks |
 //! | `group`, `group_work`, `stored` | one group: its files, the steps of the tasks, its sizes |
 //! | `flush_schedule`, `merges`, `merge_policy`, `snapshot_requests` | when the jobs of a group are due |
 //! | `memory`, `space` | the budgets of memory and disk space |
@@ -15,6 +16,7 @@
 pub mod files;
 pub mod transfer;
 mod fetcher;
+mod flush_round;
 pub(crate) mod flush_schedule;
 pub(crate) mod group;
 pub(crate) mod group_work;
@@ -90,9 +92,19 @@ impl<E: Env> Storage<E> {
         replicas: Rc<RefCell<dyn Replicas<E>>>,
         Resources { lanes, cache, pace }: Resources<E>,
     ) -> Rc<Self> {
-        let (counters, check_at, fetching, memory) = Default::default();
-        let shared =
-            Rc::new(Shared { env, config, replicas, lanes, cache, pace, counters, check_at, fetching });
+        let (counters, check_at, has_flushed_full, fetching, memory) = Default::default();
+        let shared = Rc::new(Shared {
+            env,
+            config,
+            replicas,
+            lanes,
+            cache,
+            pace,
+            counters,
+            check_at,
+            has_flushed_full,
+            fetching,
+        });
         Rc::new(Self {
             fetcher: Fetcher::new(Rc::clone(&shared)),
             shared,
@@ -119,12 +131,12 @@ impl<E: Env> Storage<E> {
         for ask in work.asks.into_iter().take(PART_REQUESTS_MAX) {
             self.serve(ask, now);
         }
-        let job = self.due_job(now, random);
+        let due = self.due_jobs(now, random);
         self.fetcher.turn(now);
         for (shard, offer) in work.offers {
             self.fetcher.offered(shard, offer, now);
         }
-        if let Some(job) = job {
+        for job in due {
             self.shared.env.spawn(jobs::run(Rc::clone(&self.shared), job));
         }
         if let Some(lane) = self.shared.lanes.values().next()
@@ -175,10 +187,10 @@ impl<E: Env> Storage<E> {
         }
     }
 
-    fn due_job(&self, now: Instant, random: u64) -> Option<Job<E>> {
+    fn due_jobs(&self, now: Instant, random: u64) -> Vec<Job<E>> {
         let shared = &*self.shared;
         if Some(now) < shared.check_at.get() {
-            return None;
+            return Vec::new();
         }
         shared.check_at.set(Some(now + CHECK_EVERY));
         shared.settle_requests(now);
@@ -186,11 +198,11 @@ impl<E: Env> Storage<E> {
         let mut replicas = shared.replicas.borrow_mut();
         if replicas.has_stopped() {
             shared.config.permits.snapshots.withdraw(shared.config.core());
-            return None;
+            return Vec::new();
         }
         let mut groups = replicas.groups();
         self.memory.borrow_mut().adjust(&mut groups, shared, level != Level::Enough, now);
-        Scheduler { shared, groups, level, now }.next_job(&context)
+        Scheduler { shared, groups, level, now }.next_jobs(&context)
     }
 
     /// Reads blocks for a replica. It gets none of a replaced table, and requests those of the new one

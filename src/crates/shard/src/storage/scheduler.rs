@@ -1,5 +1,6 @@
 //! Decides which job a core starts next and how fast jobs run, and which groups have to release their log.
 
+use std::rc::Rc;
 use std::time::Duration;
 
 use distribkv_base::ids::ShardId;
@@ -7,8 +8,9 @@ use distribkv_env::{Env, Instant};
 use distribkv_log::Lane;
 
 use super::space::Level;
-use crate::runner_config::Config;
-use crate::runner_config::Snapshots;
+use crate::runner_config::{Config, Snapshots};
+use crate::storage::flush_round::{DueFlush, next_round};
+use crate::storage::flush_schedule::Urgency;
 use crate::storage::group_work::{GroupWork, JobContext};
 use crate::storage::jobs::{Job, JobInput};
 use crate::storage::merges::JobKind;
@@ -36,13 +38,18 @@ pub(super) struct Scheduler<'a, E: Env> {
 }
 
 impl<'a, E: Env> Scheduler<'a, E> {
-    /// Begins the flush, or else the merge or collection, that is most urgent.
-    pub(super) fn next_job(mut self, context: &JobContext<'_>) -> Option<Job<E>> {
+    /// Begins a round of flushes, or else the most urgent merge or collection.
+    pub(super) fn next_jobs(mut self, context: &JobContext<'_>) -> Vec<Job<E>> {
         self.set_pace();
-        let job = self.begin_flush(context).or_else(|| self.begin_merge(context))?;
+        let mut jobs = self.begin_flushes(context);
+        if jobs.is_empty() {
+            jobs.extend(self.begin_merge(context));
+        }
         // Another one may be due as well.
-        self.shared.check_at.set(None);
-        Some(job)
+        if !jobs.is_empty() {
+            self.shared.check_at.set(None);
+        }
+        jobs
     }
 
     /// Jobs are slow unless a group, a core without a permit, or a disk that is short of space waits for
@@ -54,37 +61,59 @@ impl<'a, E: Env> Scheduler<'a, E> {
         self.shared.pace.set_urgent(is_awaited || self.groups.iter().any(waits));
     }
 
-    /// Freezes the group whose flush is most overdue, if the node has a permit left.
-    fn begin_flush(&mut self, context: &JobContext<'_>) -> Option<Job<E>> {
+    /// Freezes the groups of the next round, if the node has a permit left.
+    fn begin_flushes(&mut self, context: &JobContext<'_>) -> Vec<Job<E>> {
         let (permits, core) = (&context.config.permits.snapshots, context.config.core());
-        let Some(at) = self.most_due(context.config) else {
+        let due = self.due_flushes(context.config);
+        if due.is_empty() {
             if !self.waits_for_disk() {
                 permits.withdraw(core);
             }
-            return None;
-        };
-        let Some(permit) = permits.take(core) else {
+            return Vec::new();
+        }
+        let Some(permit) = permits.take(core).map(Rc::new) else {
             self.shared.check_at.set(Some(self.now + PERMIT_RETRY_AFTER));
-            return None;
+            return Vec::new();
         };
-        let (write, merge) = self.groups[at].begin_flush(context, self.now);
-        Some(Job { kind: JobKind::Flush, write, input: JobInput::Merge(merge), permit: Some(permit) })
+        let mut round =
+            next_round(due, self.shared.has_flushed_full.get(), context.config.snapshots.changes_bytes_max);
+        // Each flush was only checked to fit on the disk alone.
+        if self.level != Level::Enough {
+            round.truncate(1);
+        }
+        self.shared.has_flushed_full.set(round[0].is_full);
+        let mut jobs = Vec::new();
+        for flush in round {
+            let salt = if jobs.is_empty() { context.salt } else { self.shared.env.random().max(1) };
+            let is_early = flush.is_early && self.level == Level::Enough;
+            let (write, merge) =
+                self.groups[flush.group].begin_flush(is_early, &JobContext { salt, ..*context }, self.now);
+            jobs.push(Job {
+                kind: JobKind::Flush,
+                write,
+                input: JobInput::Merge(merge),
+                permit: Some(Rc::clone(&permit)),
+            });
+        }
+        jobs
     }
 
-    /// The position of the group whose flush is most overdue, unless the core is flushing already.
-    fn most_due(&mut self, config: &Config) -> Option<usize> {
-        // The replay after a start comes first, because this core serves no requests before. A damaged group
-        // does not count, because its peer may wait for a flush of this core.
-        if self.groups.iter().any(|it| it.storage.flushes.is_busy() || it.is_starting(config)) {
-            return None;
+    /// The flushes that are due, unless the core is flushing already.
+    fn due_flushes(&mut self, config: &Config) -> Vec<DueFlush> {
+        let mut due = Vec::new();
+        if self.groups.iter().any(|it| it.storage.flushes.is_busy()) {
+            return due;
         }
         self.unpin();
         self.release_quiet_lanes();
-        let groups = self.groups.iter_mut().enumerate();
-        groups
-            .filter_map(|(at, group)| Some((group.flush_due(config, self.now)?, at)))
-            .max()
-            .map(|(_, at)| at)
+        for (at, group) in self.groups.iter_mut().enumerate() {
+            let bytes = group.state.memtable_bytes();
+            let Some(urgency) = group.flush_due(config, self.now) else { continue };
+            let is_full = bytes >= config.snapshots.changes_bytes_max;
+            let is_early = group.storage.flushes.pins_segment() && urgency < Urgency::Requested;
+            due.push(DueFlush { group: at, urgency, bytes, is_full, is_early });
+        }
+        due
     }
 
     /// A group that fetches a snapshot keeps its files as they are.

@@ -112,6 +112,8 @@ pub(super) struct Shared<E: Env> {
     pub(super) counters: RefCell<TableCounters>,
     /// The next check whether a job is due. `None`: in the next turn.
     pub(super) check_at: Cell<Option<Instant>>,
+    /// Whether the last round of flushes was for a full memtable.
+    pub(super) has_flushed_full: Cell<bool>,
     /// The group whose snapshot is being fetched.
     pub(super) fetching: Cell<Option<ShardId>>,
 }

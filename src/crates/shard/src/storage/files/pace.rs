@@ -20,6 +20,8 @@ const WAIT_MAX: Duration = Duration::from_millis(20);
 /// The steps of a job with a debt are longer by this factor, and those of an urgent one by the second.
 const DEBT_STEPS: u32 = 20;
 const URGENT_STEPS: u32 = 8;
+/// More jobs take shorter steps, because a call may wait for a step of each.
+const LONG_STEP_JOBS_MAX: usize = 6;
 /// The pause of a job with a debt. Unlike a yield, it lets the executor poll for IO.
 const DEBT_PAUSE: Duration = Duration::from_micros(20);
 
@@ -99,7 +101,7 @@ impl<'a, E: Env> TimeSlice<'a, E> {
     /// Records processed bytes. Pauses if the slice has used up its time, or its bytes, as a clock may stand
     /// still.
     pub(crate) async fn worked(&mut self, bytes: usize) {
-        let Pace { settings, debt, is_urgent, .. } = &**self.pace;
+        let Pace { settings, jobs, debt, is_urgent, .. } = &**self.pace;
         debt.set(debt.get().saturating_sub(bytes as u64));
         self.bytes += bytes;
         let (steps, rest) = match (debt.get(), is_urgent.get()) {
@@ -107,6 +109,7 @@ impl<'a, E: Env> TimeSlice<'a, E> {
             (0, true) => (URGENT_STEPS, settings.rest),
             (0, false) => (1, settings.rest_calm),
         };
+        let steps = steps.div_ceil(jobs.get().div_ceil(LONG_STEP_JOBS_MAX) as u32);
         let is_over = self.bytes >= settings.step_bytes * steps as usize
             || self.env.now().since(self.began) >= settings.step_time * steps;
         if is_over {
