@@ -468,6 +468,12 @@ impl Raft {
         self.log.evict(self.config.cache_bytes_max);
     }
 
+    /// Changes [`Config::cache_bytes_max`].
+    pub fn resize_cache(&mut self, bytes_max: usize) {
+        Arc::make_mut(&mut self.config).cache_bytes_max = bytes_max;
+        self.log.evict(bytes_max);
+    }
+
     /// Delivers the entries that a [`Fetch`] requested, or none if they could not be read.
     pub fn fetched(&mut self, to: NodeId, entries: Vec<Entry>) {
         self.send_fetched(to, entries);

@@ -56,14 +56,16 @@ pub struct Cluster {
 /// as two further shards:
 /// - Changes that no table holds yet: twice `snapshot_bytes_max` for each shard, or four times for a follower
 ///   that writes tables more slowly than its leader. The same again for each shard whose table is being
-///   written: at most `snapshots_at_once_max` shards, and one for each core.
+///   written: at most `snapshots_at_once_max` shards, and one for each core. The sum of a core has the same
+///   limits, with an eighth of its part of `memory_bytes` in place of `snapshot_bytes_max`, if that is more.
 /// - The cache: what these changes, the event window and the indexes leave of half of `memory_bytes`, or
 ///   `block_cache_bytes` for each core.
 /// - Filters and indexes of tables: 10 bits for each key, and for each block of 16 KiB its first key and 24
 ///   bytes. With keys of 16 bytes and values of 256 bytes this is 2 bytes for each key, less than 1 % of the
 ///   data. It triples during a full merge.
-/// - Data in transit: 8 MiB of recent entries for each shard, 16 MiB of read batches for each lane, and the
-///   requests that `calls_max` and the queue of the log admit.
+/// - Data in transit: 8 MiB of recent entries for each shard (together about an eighth of `memory_bytes` at
+///   most), 16 MiB of read batches for each lane, and the requests that `calls_max` and the queue of the log
+///   admit.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Node {

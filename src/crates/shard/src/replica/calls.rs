@@ -143,7 +143,7 @@ impl<E: Env> ReplicaCalls<'_, '_, E> {
         // access policy is not served even then.
         let is_stuck = self.service.kind() != GroupKind::System
             && self.storage.disk.is_short()
-            && config.snapshots.is_memory_full(self.service.state().memtable_bytes());
+            && self.storage.is_memory_full(self.service.state(), &config.snapshots);
         (self.applying.is_replaying(self.service.state().applied()) && !is_stuck)
             .then_some(FailureKind::NotProposed)
     }

@@ -117,7 +117,7 @@ impl<E: Env> Runner<E> {
         let cache = BlockCache::new(config.snapshots.cache_bytes_max);
         cache.borrow_mut().planted = config.planted;
         let pace = Rc::new(Pace::new(config.snapshots));
-        let resources = Resources { lanes, cache, pace };
+        let resources = Resources { lanes, cache, pace, memtables: Rc::default() };
         let mut replicas = BTreeMap::new();
         for start in starts {
             let shard = start.shard;

@@ -70,6 +70,8 @@ pub(crate) struct Conditions<'a> {
     pub(crate) fits_disk: bool,
     /// The applied index is durable on the local disk.
     pub(crate) is_durable: bool,
+    /// The core needs the memory of the changes.
+    pub(crate) lacks_memory: bool,
 }
 
 /// What happens to the table of a shard.
@@ -168,7 +170,7 @@ impl FlushSchedule {
         settings: &Snapshots,
         now: Instant,
     ) -> Option<Urgency> {
-        let Conditions { space, fits_disk, is_durable } = *conditions;
+        let Conditions { space, fits_disk, is_durable, lacks_memory } = *conditions;
         if self.is_busy() || now < self.rests_until {
             return None;
         }
@@ -192,6 +194,7 @@ impl FlushSchedule {
             && state.runs().len() < RUNS_MAX
             && (settings.is_due(bytes, age, table, self.share)
                 || is_requested
+                || lacks_memory
                 || self.pins_segment
                 || space.frees_enough(flushed, deleted, age, settings.every));
         // If the local disk lags, the table waits until the applied index is durable.

@@ -1,6 +1,7 @@
 //! The storage of one group: its files, and the state of the work on them. Its replica keeps it, and lends it
 //! to the core's storage as a [`GroupWork`](super::group_work::GroupWork).
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -22,6 +23,7 @@ use crate::storage::files::pace::Pace;
 use crate::storage::files::view_files::ViewFiles;
 use crate::storage::flush_schedule::FlushSchedule;
 use crate::storage::merges::Merges;
+use crate::storage::shares::{Memtables, Rate};
 use crate::storage::snapshot_requests::SnapshotRequests;
 use crate::storage::space::{DiskSpace, Pressure};
 use crate::storage::stored::Stored;
@@ -32,6 +34,7 @@ pub(crate) struct Resources<E: Env> {
     pub(crate) lanes: BTreeMap<LaneId, Lane<E>>,
     pub(crate) cache: SharedCache,
     pub(crate) pace: Rc<Pace>,
+    pub(crate) memtables: Rc<Cell<Memtables>>,
 }
 
 pub(crate) struct GroupStorage<E: Env> {
@@ -47,6 +50,20 @@ pub(crate) struct GroupStorage<E: Env> {
     pub(super) served: Served<E>,
     pub(crate) flushes: FlushSchedule,
     pub(crate) disk: DiskSpace,
+    pub(super) writes: Writes,
+    pace: Rc<Pace>,
+    memtables: Rc<Cell<Memtables>>,
+}
+
+/// How much a group writes.
+#[derive(Default)]
+pub(super) struct Writes {
+    /// The bytes of its entries since the start.
+    pub(super) bytes: u64,
+    pub(super) entries: Rate,
+    pub(super) events: Rate,
+    /// It writes far less than another group of its core.
+    pub(super) is_light: bool,
 }
 
 impl<E: Env> GroupStorage<E> {
@@ -60,8 +77,23 @@ impl<E: Env> GroupStorage<E> {
         let name = Arc::clone(&group.name);
         let lane = resources.lanes[&group.lane].clone();
         let cache = Rc::clone(&resources.cache);
-        let (views, merges, requests, served, disk) = Default::default();
-        Self { shard, name, lane, cache, files, views, merges, requests, served, flushes, disk }
+        let (views, merges, requests, served, disk, writes) = Default::default();
+        Self {
+            shard,
+            name,
+            lane,
+            cache,
+            files,
+            views,
+            merges,
+            requests,
+            served,
+            flushes,
+            disk,
+            writes,
+            pace: Rc::clone(&resources.pace),
+            memtables: Rc::clone(&resources.memtables),
+        }
     }
 
     pub(crate) fn with<'a>(&'a self, state: &'a dyn Machine) -> Stored<'a, E> {
@@ -70,6 +102,34 @@ impl<E: Env> GroupStorage<E> {
 
     pub(crate) fn merges(&self) -> &Merges {
         &self.merges
+    }
+
+    /// The size of the memtable for its limits, which includes the pressure of the core's other groups.
+    fn counted_bytes(&self, state: &dyn Machine, settings: &Snapshots) -> usize {
+        self.memtables.get().counted_bytes(
+            state.memtable_bytes(),
+            self.writes.is_light,
+            settings.changes_bytes_max,
+        )
+    }
+
+    /// Whether no entry may be applied before a flush.
+    pub(crate) fn is_memory_full(&self, state: &dyn Machine, settings: &Snapshots) -> bool {
+        settings.is_memory_full(self.counted_bytes(state, settings))
+    }
+
+    /// Whether applying waits for the jobs of the core in this turn. The debt of its neighbours delays no
+    /// group that writes little.
+    pub(crate) fn is_paced(&self, state: &dyn Machine, settings: &Snapshots, now: Instant) -> bool {
+        let is_flush_late = settings.is_flush_late(self.counted_bytes(state, settings));
+        (is_flush_late || !self.writes.is_light) && self.pace.holds_back(is_flush_late, now)
+    }
+
+    /// Records the size of applied entries, and by how much the memtable has grown.
+    pub(crate) fn applied(&mut self, entry_bytes: usize, growth: usize) {
+        self.writes.bytes += entry_bytes.max(growth) as u64;
+        self.pace.owe(entry_bytes.max(growth));
+        self.memtables.update(|sum| Memtables { bytes: sum.bytes + growth, ..sum });
     }
 
     /// Whether an error is one of a current table.
@@ -94,7 +154,7 @@ impl<E: Env> GroupStorage<E> {
             segment_bytes: self.lane.segment_bytes(),
             table_bytes: &|| self.flush_bytes(state, settings),
             found_disk_full: self.flushes.found_disk_full(),
-            memtable_bytes: state.memtable_bytes(),
+            memtable_bytes: self.counted_bytes(state, settings),
         };
         self.disk.refusal(grows, &pressure, settings)
     }

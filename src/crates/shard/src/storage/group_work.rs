@@ -97,9 +97,7 @@ impl<E: Env> GroupWork<'_, E> {
     /// Whether the replay of the log is in progress, and needs neither a flush nor a peer's state to
     /// continue.
     fn is_starting(&self, config: &Config) -> bool {
-        self.is_replaying
-            && !self.is_damaged()
-            && !config.snapshots.is_memory_full(self.state.memtable_bytes())
+        self.is_replaying && !self.is_damaged() && !self.storage.is_memory_full(self.state, &config.snapshots)
     }
 
     /// See [`ViewFiles::release`].
@@ -133,13 +131,13 @@ impl<E: Env> GroupWork<'_, E> {
     }
 
     /// Returns the urgency of the next table if it is due.
-    pub(super) fn flush_due(&mut self, config: &Config, now: Instant) -> Option<Urgency> {
+    pub(super) fn flush_due(&mut self, lacks_memory: bool, config: &Config, now: Instant) -> Option<Urgency> {
         if !self.may_write(config) || self.state.is_applying() {
             return None;
         }
         let is_durable = self.state.applied() <= self.raft.persisted_index();
         let fits_disk = self.storage.disk.fits(self.storage.flush_bytes(self.state, &config.snapshots));
-        let conditions = Conditions { space: &self.storage.disk, fits_disk, is_durable };
+        let conditions = Conditions { space: &self.storage.disk, fits_disk, is_durable, lacks_memory };
         let stored = Stored { state: self.state, files: &self.storage.files };
         self.storage.flushes.due(&stored, &conditions, &config.snapshots, now)
     }

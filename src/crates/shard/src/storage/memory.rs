@@ -4,22 +4,23 @@
 //! only guaranteed an equal part. Its cache gets what remains after its other uses. The cores publish their
 //! use several times a second, so the limit can be exceeded by the growth in that time.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
 
-use distribkv_base::ids::{CoreId, ShardId};
+use distribkv_base::ids::CoreId;
 use distribkv_env::{Env, Instant};
 use distribkv_state::machine::WINDOW_BYTES_MIN;
 
 use crate::route::place::GroupKind;
+use crate::runner_config::Config;
 use crate::storage::group_work::GroupWork;
 use crate::storage::shared::Shared;
+use crate::storage::shares::{LIGHT_FACTOR, MemtableBudget, Memtables, divide_by_rate};
 
-/// The time whose events the window should cover.
-const WINDOW_TIME: Duration = Duration::from_secs(1);
-/// The window takes at most this fraction of the budget.
+/// The memtables of a core are flushed at this fraction of its equal part. Its recent entries get the second.
+const MEMTABLE_SHARE: usize = 4;
+const ENTRY_SHARE: usize = 8;
+/// The windows of a core take at most this fraction of the budget.
 const WINDOW_SHARE_MAX: usize = 8;
 /// The window on a disk that is short of space, because its events keep their previous values on disk.
 const WINDOW_BYTES_IF_SHORT: usize = 1 << 20;
@@ -64,15 +65,6 @@ pub(super) struct CoreMemory {
     budget: Option<MemoryBudget>,
     /// The size of the cache if the settings fix it.
     cache_bytes: Option<usize>,
-    rates: BTreeMap<ShardId, EventRate>,
-}
-
-/// The write rate of a group with an event window.
-struct EventRate {
-    /// When the write rate was last sampled, and the size of all events up to then.
-    sample: (Instant, u64),
-    /// The size of the events in the last [`WINDOW_TIME`].
-    recent_bytes: usize,
 }
 
 impl CoreMemory {
@@ -89,40 +81,62 @@ impl CoreMemory {
     pub(super) fn adjust<E: Env>(
         &mut self,
         groups: &mut [GroupWork<'_, E>],
-        Shared { config, cache, .. }: &Shared<E>,
+        Shared { config, cache, memtables, .. }: &Shared<E>,
         is_disk_short: bool,
         now: Instant,
     ) {
         let Some(budget) = &self.budget else { return };
-        let mut used = 0;
-        for group in groups {
-            used += group.stored().memory_bytes()
-                + group.storage.merges.marks().map_or(0, |marks| marks.memory_bytes());
-            if group.kind != GroupKind::Etcd {
-                continue;
-            }
-            let (_, total) = group.state.window_bytes();
-            let rate = self
-                .rates
-                .entry(group.storage.shard)
-                .or_insert(EventRate { sample: (now, 0), recent_bytes: 0 });
-            let since_sample = total.saturating_sub(rate.sample.1) as usize;
-            if now.since(rate.sample.0) >= WINDOW_TIME {
-                (rate.sample, rate.recent_bytes) = ((now, total), since_sample);
-            }
-            // Small settings keep the window small, so that values are collected with little data.
-            let least = WINDOW_BYTES_MIN.min(config.snapshots.changes_bytes_max);
-            let wanted =
-                rate.recent_bytes.max(since_sample).min(budget.bytes() / WINDOW_SHARE_MAX).max(least);
-            let bytes_max = if is_disk_short { least.min(WINDOW_BYTES_IF_SHORT) } else { wanted };
-            group.state.resize_window(bytes_max);
-            for handle in group.state.take_released() {
-                cache.borrow_mut().release(group.storage.shard, &handle);
-            }
+        let of_core = budget.bytes() / config.layout.cores_with_lanes() as usize;
+        let bytes = (of_core / MEMTABLE_SHARE).max(config.snapshots.changes_bytes_max);
+        memtables.set(Memtables {
+            // No flush frees the memtable of a damaged group, so the others must not wait for that.
+            bytes: groups.iter().filter(|it| !it.is_damaged()).map(|it| it.state.memtable_bytes()).sum(),
+            budget: Some(MemtableBudget { bytes, equal_part: bytes / groups.len().max(1) }),
+        });
+        share_entries(groups, of_core / ENTRY_SHARE, config, now);
+        // Small settings keep the windows small, so that values are collected with little data.
+        let least = WINDOW_BYTES_MIN.min(config.snapshots.changes_bytes_max);
+        if is_disk_short {
+            share_windows(groups, least.min(WINDOW_BYTES_IF_SHORT), 0, now);
+        } else {
+            share_windows(groups, least, budget.bytes() / WINDOW_SHARE_MAX, now);
         }
         let mut cache = cache.borrow_mut();
+        let mut used = 0;
+        for group in groups {
+            for handle in group.state.take_released() {
+                cache.release(group.storage.shard, &handle);
+            }
+            used += group.stored().memory_bytes()
+                + group.storage.merges.marks().map_or(0, |it| it.memory_bytes());
+        }
         let left = budget.claim(config.core(), used + cache.bytes()).saturating_sub(used);
         cache.resize(self.cache_bytes.unwrap_or(left.max(CACHE_BYTES_MIN)));
+    }
+}
+
+/// Divides the memory for Raft's recent entries, and finds the groups that write little.
+fn share_entries<E: Env>(groups: &mut [GroupWork<'_, E>], bytes: usize, config: &Config, now: Instant) {
+    let writes = groups.iter_mut().map(|it| &mut it.storage.writes);
+    let rates: Vec<_> = writes.map(|it| it.entries.update(it.bytes, now)).collect();
+    let highest = rates.iter().copied().max().unwrap_or(0);
+    let bytes = bytes.max(config.limits.cache_bytes_max);
+    for ((group, rate), part) in groups.iter_mut().zip(&rates).zip(divide_by_rate(bytes, bytes, &rates)) {
+        group.storage.writes.is_light = *rate < highest / LIGHT_FACTOR;
+        group.raft.resize_cache(part.min(config.limits.cache_bytes_max));
+    }
+}
+
+/// Lets the event windows cover the last second, within these limits of their sum.
+fn share_windows<E: Env>(groups: &mut [GroupWork<'_, E>], least: usize, most: usize, now: Instant) {
+    let mut keyspaces: Vec<_> = groups.iter_mut().filter(|it| it.kind == GroupKind::Etcd).collect();
+    let rates: Vec<_> = keyspaces
+        .iter_mut()
+        .map(|it| it.storage.writes.events.update(it.state.window_bytes().1, now))
+        .collect();
+    let bytes = rates.iter().sum::<usize>().min(most).max(least);
+    for (group, part) in keyspaces.into_iter().zip(divide_by_rate(bytes, least, &rates)) {
+        group.state.resize_window(part);
     }
 }
 

@@ -10,7 +10,7 @@
 //! | `jobs`, `fetcher`, `scrub`, `shared` | the tasks |
 //! | `group`, `group_work`, `stored` | one group: its files, the steps of the tasks, its sizes |
 //! | `flush_schedule`, `merges`, `merge_policy`, `snapshot_requests` | when the jobs of a group are due |
-//! | `memory`, `space` | the budgets of memory and disk space |
+//! | `memory`, `shares`, `space` | the budgets of memory and disk space |
 //! | [`files`], [`transfer`] | tables on disk, and on their way to a peer |
 
 pub mod files;
@@ -29,6 +29,7 @@ mod scrub;
 pub(crate) mod shared;
 pub(crate) mod snapshot_requests;
 pub(crate) mod space;
+pub(crate) mod shares;
 mod stored;
 
 use std::cell::RefCell;
@@ -90,7 +91,7 @@ impl<E: Env> Storage<E> {
         env: E,
         config: Rc<Config>,
         replicas: Rc<RefCell<dyn Replicas<E>>>,
-        Resources { lanes, cache, pace }: Resources<E>,
+        Resources { lanes, cache, pace, memtables }: Resources<E>,
     ) -> Rc<Self> {
         let (counters, check_at, has_flushed_full, fetching, memory) = Default::default();
         let shared = Rc::new(Shared {
@@ -100,6 +101,7 @@ impl<E: Env> Storage<E> {
             lanes,
             cache,
             pace,
+            memtables,
             counters,
             check_at,
             has_flushed_full,

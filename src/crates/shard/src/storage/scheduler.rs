@@ -58,7 +58,8 @@ impl<'a, E: Env> Scheduler<'a, E> {
         let Config { permits, snapshots: settings, .. } = &*self.shared.config;
         let waits = |it: &GroupWork<'_, E>| it.storage.flushes.is_urgent(it.state.memtable_bytes(), settings);
         let is_awaited = permits.snapshots.are_awaited() || self.level != Level::Enough;
-        self.shared.pace.set_urgent(is_awaited || self.groups.iter().any(waits));
+        let lacks_memory = self.shared.memtables.get().flush_from(0).is_some();
+        self.shared.pace.set_urgent(is_awaited || lacks_memory || self.groups.iter().any(waits));
     }
 
     /// Freezes the groups of the next round, if the node has a permit left.
@@ -106,11 +107,16 @@ impl<'a, E: Env> Scheduler<'a, E> {
         }
         self.unpin();
         self.release_quiet_lanes();
+        let sizes = self.groups.iter().filter(|it| !it.is_damaged()).map(|it| it.state.memtable_bytes());
+        let largest = sizes.max().unwrap_or(0);
+        let flush_from = self.shared.memtables.get().flush_from(largest);
         for (at, group) in self.groups.iter_mut().enumerate() {
             let bytes = group.state.memtable_bytes();
-            let Some(urgency) = group.flush_due(config, self.now) else { continue };
-            let is_full = bytes >= config.snapshots.changes_bytes_max;
-            let is_early = group.storage.flushes.pins_segment() && urgency < Urgency::Requested;
+            let lacks_memory = flush_from.is_some_and(|least| bytes >= least);
+            let Some(urgency) = group.flush_due(lacks_memory, config, self.now) else { continue };
+            let is_full = bytes >= config.snapshots.changes_bytes_max || (lacks_memory && bytes == largest);
+            let is_early =
+                (group.storage.flushes.pins_segment() || lacks_memory) && urgency < Urgency::Requested;
             due.push(DueFlush { group: at, urgency, bytes, is_full, is_early });
         }
         due

@@ -19,7 +19,6 @@
 
 mod damage;
 
-use std::rc::Rc;
 use std::sync::Arc;
 
 use distribkv_base::ids::{Index, LaneId, NodeId, ShardId, Term};
@@ -55,7 +54,6 @@ use crate::service::caller::Context;
 use crate::service::streams::Streams;
 use crate::status::{self, Damages, ReplicaStatus};
 use crate::storage::files::TableReadError;
-use crate::storage::files::pace::Pace;
 use crate::storage::flush_schedule::FlushSchedule;
 use crate::storage::group::{GroupStorage, Resources};
 use crate::storage::group_work::GroupWork;
@@ -81,7 +79,7 @@ pub(crate) struct Replica<E: Env> {
     proposals: Proposals,
     transfers: Transfers,
     throttle: Throttle,
-    pace: Rc<Pace>,
+
     repair: Repair,
     leaderless: Leaderless,
     digests: Digests,
@@ -125,7 +123,7 @@ impl<E: Env> Replica<E> {
             proposals: Proposals::new(),
             transfers: Transfers::default(),
             throttle: Throttle::default(),
-            pace: Rc::clone(&resources.pace),
+
             repair: Repair::new(raft.standing()),
             leaderless: Leaderless::default(),
             digests: Digests::new(&group.name),
@@ -343,7 +341,7 @@ impl<E: Env> Replica<E> {
         // No flush can start within an entry, so waiting there would only prolong a large delete.
         self.is_paced = self.can_apply(turn.config)
             && !self.service.state().is_applying()
-            && self.pace.holds_back(turn.config.snapshots.is_flush_late(memtable_bytes), turn.now);
+            && self.storage.is_paced(self.service.state(), &turn.config.snapshots, turn.now);
 
         for _ in 0..if self.is_paced { 0 } else { turn.config.limits.apply_entries_max } {
             if !self.can_apply(turn.config) || !self.apply_next(turn) {
@@ -354,10 +352,8 @@ impl<E: Env> Replica<E> {
         if let Some((watch, began)) = watch.zip(began).filter(|_| applied > before) {
             watch.stages.add(Stage::Apply, (watch.clock)().since(began), applied.0 - before.0);
         }
-        self.pace.owe(
-            (self.storage.flushes.changed_bytes() - logged)
-                .max(self.service.state().memtable_bytes().saturating_sub(memtable_bytes)),
-        );
+        let growth = self.service.state().memtable_bytes().saturating_sub(memtable_bytes);
+        self.storage.applied(self.storage.flushes.changed_bytes() - logged, growth);
         self.raft.applied(applied);
     }
 
@@ -395,7 +391,7 @@ impl<E: Env> Replica<E> {
         let next = self.applied().next();
         let is_covered = self.storage.flushes.installing().is_some_and(|last| next >= last);
         let waits_for_disk = self.storage.flushes.waits_for_disk() && next > self.raft.persisted_index();
-        let is_memory_full = config.snapshots.is_memory_full(self.service.state().memtable_bytes());
+        let is_memory_full = self.storage.is_memory_full(self.service.state(), &config.snapshots);
         let waits_for_table = (waits_for_disk || is_memory_full) && !self.service.state().is_applying();
         let is_held_back = self.repair.is_state_damaged() || is_covered || waits_for_table;
         self.applying.can_apply(next) && !is_held_back
