@@ -76,6 +76,8 @@ pub struct ClusterConfig {
     pub snapshot_keep_entries: u64,
     /// Size of a core's block cache, in bytes.
     pub block_cache_bytes: u64,
+    /// The memory of a node. 0: that of the host, which the simulated data never reach.
+    pub memory_bytes: u64,
     /// Cores of a node that may write tables at the same time.
     pub snapshots_at_once_max: u64,
     /// Cores of a node that may fetch tables at the same time.
@@ -557,6 +559,7 @@ impl Cluster {
                 snapshot_interval_s: 1,
                 snapshot_keep_entries: config.snapshot_keep_entries,
                 log_segments_max: 3,
+                memory_bytes: config.memory_bytes,
                 block_cache_bytes: config.block_cache_bytes,
                 snapshots_at_once_max: config.snapshots_at_once_max,
                 fetches_at_once_max: config.fetches_at_once_max,

@@ -28,6 +28,9 @@ struct Args {
     /// Run many concurrent writers, so that the log's batches wait for more records.
     #[arg(long)]
     crowd: bool,
+    /// Use more shards and little memory, so that they have to flush for each other.
+    #[arg(long)]
+    many_shards: bool,
     /// Run the clients of the etcd keyspace, with watches and leases.
     #[arg(long)]
     keyspace: bool,
@@ -62,6 +65,7 @@ fn main() -> ExitCode {
         text,
         disks_fill: args.full_disks,
         is_crowded: args.crowd,
+        has_many_shards: args.many_shards,
         uses_keyspace: args.keyspace,
         changes_policy: args.access,
         changes_members: args.members,
@@ -104,7 +108,9 @@ fn main() -> ExitCode {
                 let storage = if args.storage { " --storage" } else { "" };
                 let members = if args.members { " --members" } else { "" };
                 let mistakes = args.mistakes.map_or_else(String::new, |is_on| format!(" --mistakes={is_on}"));
-                let flags = format!("{bug}{disks}{crowd}{keyspace}{access}{members}{mistakes}{storage}");
+                let shards = if args.many_shards { " --many-shards" } else { "" };
+                let flags =
+                    format!("{bug}{disks}{shards}{crowd}{keyspace}{access}{members}{mistakes}{storage}");
                 println!("reproduce with: cargo run --profile sim -p sim -- --seed {seed}{flags}");
             }
         }

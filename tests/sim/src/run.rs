@@ -39,6 +39,8 @@ pub struct Options {
     pub disks_fill: bool,
     /// Whether many streams write concurrently, so that log batches wait for more records.
     pub is_crowded: bool,
+    /// Whether the shards are so many, and the memory so small, that they have to flush for each other.
+    pub has_many_shards: bool,
     /// Whether most clients use the etcd keyspace, with watches and leases.
     pub uses_keyspace: bool,
     /// Whether an administrator changes the access policy while a user calls every node.
@@ -181,7 +183,8 @@ fn draw_cluster(random: &mut Random, options: &Options) -> ClusterConfig {
     ClusterConfig {
         nodes,
         cores: 1 + u32::from(random.index(2) == 1),
-        shards: [1, 2, 4][random.index(3)],
+        shards: [1, 2, 4][random.index(3)] * if options.has_many_shards { 3 } else { 1 },
+        memory_bytes: if options.has_many_shards { 8000 } else { 0 },
         disk: DiskConfig::default(),
         network,
         election: Duration::from_millis(200),

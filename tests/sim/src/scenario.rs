@@ -78,6 +78,7 @@ impl Scenario {
             snapshot_bytes_max: 1 << 20,
             snapshot_keep_entries: 1000,
             block_cache_bytes: 64 << 10,
+            memory_bytes: 0,
             snapshots_at_once_max: 4,
             fetches_at_once_max: 1,
             scrub_bytes_per_s: 4 << 20,

@@ -108,6 +108,7 @@ fn draw_cluster(random: &mut Random, options: &Options) -> ClusterConfig {
         snapshot_bytes_max: [2000, 4000][random.index(2)],
         snapshot_keep_entries: [0, 5][random.index(2)],
         block_cache_bytes: [1, 64 << 10][random.index(2)],
+        memory_bytes: 0,
         snapshots_at_once_max: 4,
         fetches_at_once_max: 1,
         scrub_bytes_per_s: 4 << 20,

@@ -40,6 +40,7 @@ fn node_with_table(block_cache_bytes: u64) -> (World, Cluster, Vec<(PathBuf, u64
         snapshot_bytes_max: 64 << 10,
         snapshot_keep_entries: 10,
         block_cache_bytes,
+        memory_bytes: 0,
         snapshots_at_once_max: 4,
         fetches_at_once_max: 1,
         scrub_bytes_per_s: 4 << 20,

@@ -11,6 +11,7 @@ mod idle_log;
 mod leases;
 mod links;
 mod long_reads;
+mod many_groups;
 #[cfg(debug_assertions)]
 mod members;
 #[cfg(debug_assertions)]

@@ -61,6 +61,11 @@ fn runs_with_many_clients_are_correct() {
 }
 
 #[test]
+fn runs_with_many_shards_are_correct() {
+    run_all_with(&Options { has_many_shards: true, ..Options::default() }, " --many-shards", 0..10);
+}
+
+#[test]
 fn runs_of_the_keyspace_are_correct() {
     let options = Options { uses_keyspace: true, ..Options::default() };
     run_all_with(&options, " --keyspace", 0..KEYSPACE_SEEDS);
