@@ -170,7 +170,7 @@ impl Identity {
         etcd_group(self.shards)
     }
 
-    /// The Raft group of users and roles.
+    /// The Raft group of users, roles and members.
     pub(crate) fn system_group(&self) -> ShardId {
         system_group(self.shards)
     }

@@ -28,7 +28,7 @@ pub enum GroupKind {
     Hashed,
     /// The etcd keyspace.
     Etcd,
-    /// Users and roles.
+    /// Users, roles and members.
     System,
 }
 
@@ -82,7 +82,7 @@ pub fn etcd_group(shards: u32) -> ShardId {
     ShardId(shards)
 }
 
-/// The Raft group of users and roles in a cluster with this number of hashed shards.
+/// The Raft group of users, roles and members in a cluster with this number of hashed shards.
 #[must_use]
 pub fn system_group(shards: u32) -> ShardId {
     ShardId(shards + 1)
