@@ -209,8 +209,8 @@ pub struct Node {
     /// The memory of the node. The budget for its data and the limits for clients follow from it. At least 64
     /// MiB. Default 0: the memory of the host, or the limit of the cgroup.
     pub memory_bytes: u64,
-    /// Bytes of disk space to keep free, in addition to the node's own reserve (the runs of its largest group,
-    /// a value file, the unflushed changes, and two segments for each lane). Below this limit,
+    /// Bytes of disk space to keep free, in addition to the node's own reserve (the runs of its largest
+    /// group, a value file, the unflushed changes, and two segments for each lane). Below this limit,
     /// requests that grow the data are refused. 0 to 1 TiB. Default 0.
     pub disk_reserve_bytes: u64,
     /// The read rate of the scrubber in bytes per second for each core. The scrubber verifies files even if

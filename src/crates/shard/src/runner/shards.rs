@@ -114,6 +114,8 @@ impl<E: Env> Shards<E> {
 
     /// Drives the changed replicas.
     pub(super) fn drive(&mut self, turn: &mut Turn<'_>) {
+        // Any turn may end their common wait.
+        self.resume();
         let mut changed = std::mem::take(&mut self.changed);
         changed.sort_unstable();
         changed.dedup();

@@ -132,6 +132,7 @@ impl<E: Env> Fetcher<E> {
         let part_time = rate.map(|rate| Duration::from_nanos(PART_BYTES_MAX as u64 * 1_000_000_000 / rate));
         self.shared.fetching.set(Some(shard));
         self.progress.set(None);
+        self.shared.with(shard, |group| group.storage.may_have_parts = true);
         let fetch = self.shared.with(shard, |group| Fetch {
             pace: part_time.map(JoinPace::new).into(),
             shard,

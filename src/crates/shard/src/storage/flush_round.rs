@@ -2,7 +2,7 @@
 //!
 //! One busy group can make a thousand others flush a few keys each, because they share its log and its
 //! memory. Such *early* flushes mostly wait for the disk. So many of them run in one round, and share the
-//! syncs of the directory and the writes of the manifest.
+//! writes of the manifest.
 //!
 //! Invariant: rounds for full memtables alternate with those that a lane or a caller waits for. So writes
 //! wait for at most one of the latter, and the log is released under any load.
@@ -35,6 +35,10 @@ pub(super) fn next_round(mut due: Vec<DueFlush>, follows_full: bool, full_bytes:
     due.sort_by_key(|it| {
         Reverse((it.urgency == Urgency::Continued, it.is_full && !follows_full, it.urgency, it.group))
     });
+    // A round for memory frees as much as it can.
+    if let [DueFlush { is_full: true, .. }, others @ ..] = &mut due[..] {
+        others.sort_by_key(|it| Reverse(it.bytes));
+    }
     let mut due = due.into_iter();
     let mut round = Vec::from_iter(due.next());
     let mut room = full_bytes / ROUND_DIVISOR;

@@ -15,6 +15,7 @@ use distribkv_state::machine::Machine;
 
 use crate::route::call::FailureKind;
 use crate::route::groups::Group;
+use crate::route::place::GroupKind;
 use crate::runner_config::Snapshots;
 use crate::storage::files::cache::SharedCache;
 use crate::storage::files::file::TableReadError;
@@ -48,6 +49,8 @@ pub(crate) struct GroupStorage<E: Env> {
     pub(super) merges: Merges,
     pub(super) requests: SnapshotRequests,
     pub(super) served: Served<E>,
+    /// Whether a fetch may have left part files.
+    pub(super) may_have_parts: bool,
     pub(crate) flushes: FlushSchedule,
     pub(crate) disk: DiskSpace,
     pub(super) writes: Writes,
@@ -88,11 +91,18 @@ impl<E: Env> GroupStorage<E> {
             merges,
             requests,
             served,
+            may_have_parts: true,
             flushes,
             disk,
             writes,
             pace: Rc::clone(&resources.pace),
-            memtables: Rc::clone(&resources.memtables),
+
+            // No load may delay the revocation of a permission.
+            memtables: if group.kind == GroupKind::System {
+                Rc::default()
+            } else {
+                Rc::clone(&resources.memtables)
+            },
         }
     }
 
@@ -111,6 +121,13 @@ impl<E: Env> GroupStorage<E> {
             self.writes.is_light,
             settings.changes_bytes_max,
         )
+    }
+
+    /// Whether the memtables of other groups slow this one down. Its own flush ends that, even if theirs
+    /// cannot run.
+    pub(super) fn is_crowded(&self, state: &dyn Machine, settings: &Snapshots) -> bool {
+        let counted = self.counted_bytes(state, settings);
+        counted > state.memtable_bytes() && settings.is_flush_late(counted)
     }
 
     /// Whether no entry may be applied before a flush.

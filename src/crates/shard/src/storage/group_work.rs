@@ -97,7 +97,10 @@ impl<E: Env> GroupWork<'_, E> {
     /// Whether the replay of the log is in progress, and needs neither a flush nor a peer's state to
     /// continue.
     fn is_starting(&self, config: &Config) -> bool {
-        self.is_replaying && !self.is_damaged() && !self.storage.is_memory_full(self.state, &config.snapshots)
+        self.is_replaying
+            && !self.is_damaged()
+            && !self.storage.is_memory_full(self.state, &config.snapshots)
+            && !self.storage.is_crowded(self.state, &config.snapshots)
     }
 
     /// See [`ViewFiles::release`].

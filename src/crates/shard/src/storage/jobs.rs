@@ -74,7 +74,7 @@ pub(super) async fn run<E: Env>(shared: Rc<Shared<E>>, job: Job<E>) {
     // Leftover part files of a fetched snapshot are older than this flush, unless they are in use.
     if kind == JobKind::Flush
         && shared.fetching.get() != Some(shard)
-        && !shared.with(shard, |group| group.may_need_snapshot)
+        && shared.with(shard, |it| !it.may_need_snapshot && std::mem::take(&mut it.storage.may_have_parts))
         && let Err(source) = remove_parts(&shared.env, &lane, shard).await
     {
         tracing::warn!(target: LOG_TARGET, %shard, %group, %source, "cannot remove a leftover part file");

@@ -118,7 +118,12 @@ impl CoreMemory {
 /// Divides the memory for Raft's recent entries, and finds the groups that write little.
 fn share_entries<E: Env>(groups: &mut [GroupWork<'_, E>], bytes: usize, config: &Config, now: Instant) {
     let writes = groups.iter_mut().map(|it| &mut it.storage.writes);
-    let rates: Vec<_> = writes.map(|it| it.entries.update(it.bytes, now)).collect();
+    let rates: Vec<_> = writes
+        .map(|it| {
+            it.entries.update(it.bytes, now);
+            it.entries.peak()
+        })
+        .collect();
     let highest = rates.iter().copied().max().unwrap_or(0);
     let bytes = bytes.max(config.limits.cache_bytes_max);
     for ((group, rate), part) in groups.iter_mut().zip(&rates).zip(divide_by_rate(bytes, bytes, &rates)) {
@@ -127,7 +132,7 @@ fn share_entries<E: Env>(groups: &mut [GroupWork<'_, E>], bytes: usize, config: 
     }
 }
 
-/// Lets the event windows cover the last second, within these limits of their sum.
+/// Lets the event windows cover the last second, with up to `most` bytes, and an equal part of `least`.
 fn share_windows<E: Env>(groups: &mut [GroupWork<'_, E>], least: usize, most: usize, now: Instant) {
     let mut keyspaces: Vec<_> = groups.iter_mut().filter(|it| it.kind == GroupKind::Etcd).collect();
     let rates: Vec<_> = keyspaces

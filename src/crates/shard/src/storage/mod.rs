@@ -194,7 +194,8 @@ impl<E: Env> Storage<E> {
         if Some(now) < shared.check_at.get() {
             return Vec::new();
         }
-        shared.check_at.set(Some(now + CHECK_EVERY));
+        let is_filling = shared.memtables.get().is_half_full();
+        shared.check_at.set(Some(now + if is_filling { CHECK_EVERY / 4 } else { CHECK_EVERY }));
         shared.settle_requests(now);
         let (context, level) = (shared.job_context(random), self.space().level);
         let mut replicas = shared.replicas.borrow_mut();

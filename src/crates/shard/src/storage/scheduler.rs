@@ -112,7 +112,8 @@ impl<'a, E: Env> Scheduler<'a, E> {
         let flush_from = self.shared.memtables.get().flush_from(largest);
         for (at, group) in self.groups.iter_mut().enumerate() {
             let bytes = group.state.memtable_bytes();
-            let lacks_memory = flush_from.is_some_and(|least| bytes >= least);
+            let lacks_memory = flush_from.is_some_and(|least| bytes >= least)
+                || group.storage.is_crowded(group.state, &config.snapshots);
             let Some(urgency) = group.flush_due(lacks_memory, config, self.now) else { continue };
             let is_full = bytes >= config.snapshots.changes_bytes_max || (lacks_memory && bytes == largest);
             let is_early =

@@ -2,8 +2,8 @@
 //!
 //! The limits of one memtable also hold for the sum of a core's memtables, scaled to the core's budget: from
 //! the budget on the largest are flushed, from 1.5 times applying slows down, from twice writes are refused,
-//! and from four times no entry is applied. A group that writes little meets the last three half as late
-//! again, so it goes on while a busy neighbour waits. None of them stops a group below its equal part.
+//! and from four times no entry is applied. A group that writes little meets the last three at 1.5 times
+//! these sizes, so it goes on while a busy neighbour waits. None of them stops a group below its equal part.
 
 use std::time::Duration;
 
@@ -40,6 +40,10 @@ impl Memtables {
         own.max(if is_light { scaled / 3 * 2 } else { scaled })
     }
 
+    pub(super) fn is_half_full(self) -> bool {
+        self.budget.is_some_and(|it| self.bytes >= it.bytes / 2)
+    }
+
     /// The size from which memtables have to be flushed for the budget, if it is used up. The smaller ones
     /// wait if the largest frees half of it.
     pub(super) fn flush_from(self, largest: usize) -> Option<usize> {
@@ -58,6 +62,7 @@ pub(super) struct Rate {
     sampled_at: Instant,
     sampled: u64,
     previous: usize,
+    peak: usize,
 }
 
 impl Rate {
@@ -65,9 +70,20 @@ impl Rate {
     pub(super) fn update(&mut self, total: u64, now: Instant) -> usize {
         let current = total.saturating_sub(self.sampled) as usize;
         if now.since(self.sampled_at) >= RATE_TIME {
-            *self = Self { sampled_at: now, sampled: total, previous: current };
+            *self = Self {
+                sampled_at: now,
+                sampled: total,
+                previous: current,
+                peak: self.peak - self.peak.div_ceil(4),
+            };
         }
+        self.peak = self.peak.max(current);
         self.previous.max(current)
+    }
+
+    /// The highest recent growth. It fades over some seconds, so it outlasts an election or a stall.
+    pub(super) fn peak(&self) -> usize {
+        self.peak
     }
 }
 
