@@ -468,6 +468,12 @@ impl Raft {
         self.log.evict(self.config.cache_bytes_max);
     }
 
+    /// Evicts committed entries beyond the limit of the cache although they are not applied. The caller reads
+    /// them from its log again, as after a start.
+    pub fn evict_unapplied(&mut self) {
+        self.log.evict_up_to(self.commit, self.config.cache_bytes_max);
+    }
+
     /// Changes [`Config::cache_bytes_max`].
     pub fn resize_cache(&mut self, bytes_max: usize) {
         Arc::make_mut(&mut self.config).cache_bytes_max = bytes_max;

@@ -268,7 +268,12 @@ impl Log {
 
     /// Evicts the oldest entries while the cache exceeds its limit.
     pub(super) fn evict(&mut self, cache_bytes_max: usize) {
-        let idle = self.persisted.min(self.applied);
+        self.evict_up_to(self.applied, cache_bytes_max);
+    }
+
+    /// The same for the durable entries up to an index.
+    pub(super) fn evict_up_to(&mut self, last: Index, cache_bytes_max: usize) {
+        let idle = self.persisted.min(last);
         while self.cache_bytes > cache_bytes_max
             && self.cache.front().is_some_and(|entry| entry.index <= idle)
         {

@@ -129,6 +129,9 @@ fn share_entries<E: Env>(groups: &mut [GroupWork<'_, E>], bytes: usize, config: 
     for ((group, rate), part) in groups.iter_mut().zip(&rates).zip(divide_by_rate(bytes, bytes, &rates)) {
         group.storage.writes.is_light = *rate < highest / LIGHT_FACTOR;
         group.raft.resize_cache(part.min(config.limits.cache_bytes_max));
+        if group.storage.is_memory_full(group.state, &config.snapshots) {
+            group.raft.evict_unapplied();
+        }
     }
 }
 
