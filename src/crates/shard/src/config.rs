@@ -55,17 +55,17 @@ pub struct Cluster {
 /// They limit the memory of a node, whatever the amount of data. The etcd keyspace and the system group count
 /// as two further shards:
 /// - Changes that no table holds yet: twice `snapshot_bytes_max` for each shard, or four times for a follower
-///   that writes tables more slowly than its leader. The same again for each shard whose table is being
-///   written: at most `snapshots_at_once_max` shards, and one for each core. The sum of a core has the same
-///   limits, with an eighth of its part of `memory_bytes` in place of `snapshot_bytes_max`, if that is more.
+///   that writes tables more slowly than its leader. About the same again for each core that flushes. The
+///   sum of a core is flushed at an eighth of its part of `memory_bytes`, but not below `snapshot_bytes_max`.
+///   Busy shards refuse writes at twice that sum, and it stays below seven times.
 /// - The cache: what these changes, the event window and the indexes leave of half of `memory_bytes`, or
 ///   `block_cache_bytes` for each core.
 /// - Filters and indexes of tables: 10 bits for each key, and for each block of 16 KiB its first key and 24
 ///   bytes. With keys of 16 bytes and values of 256 bytes this is 2 bytes for each key, less than 1 % of the
 ///   data. It triples during a full merge.
-/// - Data in transit: 8 MiB of recent entries for each shard (together about an eighth of `memory_bytes` at
-///   most), 16 MiB of read batches for each lane, and the requests that `calls_max` and the queue of the log
-///   admit.
+/// - Data in transit: 8 MiB of recent entries for each shard (for a core, at most an eighth of its part of
+///   `memory_bytes` or 16 MiB), 16 MiB of read batches for each lane, and the requests that `calls_max` and
+///   the queue of the log admit.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Node {
@@ -165,8 +165,8 @@ pub struct Node {
     /// The bytes of changes to one shard after which it flushes them to a table. Half the size of its tables
     /// is also enough, but not less than `snapshot_bytes_min`. Until then the changes are in memory, and a
     /// restart replays them from the log. At twice this value the shard refuses all writes but deletes, at
-    /// four times deletes as well. A node needs about three times this value in memory for each shard. 64 KiB
-    /// to 1 GiB. Default 32 MiB.
+    /// four times deletes as well. A node needs about three times this value in memory for each busy shard,
+    /// and flushes earlier if `memory_bytes` is too small for that. 64 KiB to 1 GiB. Default 32 MiB.
     pub snapshot_bytes_max: u64,
     /// With fewer bytes of changes than this, a shard writes a table only after some time, see
     /// `snapshot_interval_s`, or if the lane has more than `log_segments_max` segments. So if the same keys
@@ -177,7 +177,7 @@ pub struct Node {
     /// one. 1 to 86,400. Default 30.
     #[serde(deserialize_with = "read::seconds")]
     pub snapshot_interval_s: u64,
-    /// The number of cores that may flush at the same time, one shard each. Merges do not count. A higher
+    /// The number of cores that may flush at the same time. Merges do not count. A higher
     /// value does not help if the cores share a disk, and each writer needs memory for the changes and disk
     /// space for the new table. A value of 1 is too low if many cores receive writes. 1 to 256. Default 4.
     pub snapshots_at_once_max: u64,
