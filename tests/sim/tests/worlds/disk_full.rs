@@ -247,8 +247,8 @@ fn assert_full(outcome: Outcome) {
 
 #[test]
 fn growing_writes_are_refused_below_the_watermark_and_deletes_free_space() {
-    for nodes in [1, 3] {
-        let mut story = Story::begin(nodes, 6 * MIB);
+    for (seed, nodes) in (seed()..).zip([1, 3, 1, 3, 1, 1]) {
+        let mut story = Story::begin_in(seed, nodes, 6 * MIB);
         let end = story.fill(0);
         assert!(end > 300, "only {end} keys filled the disk");
         let refused = story.write(put(end, 0));

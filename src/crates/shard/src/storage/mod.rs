@@ -32,7 +32,7 @@ pub(crate) mod space;
 pub(crate) mod shares;
 mod stored;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
@@ -84,6 +84,8 @@ pub(crate) struct Storage<E: Env> {
     fetcher: Rc<Fetcher<E>>,
     memory: RefCell<CoreMemory>,
     gauge: RefCell<Gauge>,
+    /// When a lane last began a segment, as of the last turn.
+    segment_began: Cell<Option<Instant>>,
 }
 
 impl<E: Env> Storage<E> {
@@ -93,7 +95,7 @@ impl<E: Env> Storage<E> {
         replicas: Rc<RefCell<dyn Replicas<E>>>,
         Resources { lanes, cache, pace, memtables }: Resources<E>,
     ) -> Rc<Self> {
-        let (counters, check_at, has_flushed_full, fetching, memory) = Default::default();
+        let (counters, check_at, has_flushed_full, fetching, memory, segment_began) = Default::default();
         let shared = Rc::new(Shared {
             env,
             config,
@@ -112,6 +114,7 @@ impl<E: Env> Storage<E> {
             shared,
             memory,
             gauge: Gauge::new().into(),
+            segment_began,
         })
     }
 
@@ -132,6 +135,12 @@ impl<E: Env> Storage<E> {
         }
         for ask in work.asks.into_iter().take(PART_REQUESTS_MAX) {
             self.serve(ask, now);
+        }
+        // The reserve has only two segments, and a lane may fill more between two timed checks.
+        let began = self.shared.lanes.values().map(Lane::segment_began).max();
+        if self.segment_began.replace(began) != began {
+            self.shared.check_at.set(None);
+            self.gauge.borrow_mut().check_soon();
         }
         let due = self.due_jobs(now, random);
         self.fetcher.turn(now);

@@ -60,7 +60,7 @@
 //! - A check of the disk decides only which requests are refused. Whether a write succeeds depends on
 //!   whether it fits.
 //!
-//! This module does no I/O. The runner checks the free space several times a second.
+//! This module does no I/O. The storage checks the free space several times a second, and with each segment.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -175,6 +175,11 @@ impl Gauge {
 
     pub(crate) fn space(&self) -> CheckedSpace {
         self.space
+    }
+
+    /// Makes the next check due.
+    pub(crate) fn check_soon(&mut self) {
+        self.checked_at = None;
     }
 
     /// Starts a check if one is due and none is running.
