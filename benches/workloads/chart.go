@@ -16,7 +16,7 @@ import (
 const (
 	chartWidth = 860
 	labelRight = 400
-	plotLeft   = 460
+	plotLeft   = 475
 	plotRight  = 815
 	plotTop    = 60
 	barPitch   = 22
