@@ -22,14 +22,13 @@ pub struct Choice {
 }
 
 /// The limits of recommended values, in bytes.
-const CHANGES_LEAST: u64 = 1 << 20;
-const CACHE_LEAST: u64 = 8 << 20;
-
-/// A cache that does not count. With 0 it would take its size from the memory budget.
+const CHANGES_BYTES_MIN: u64 = 1 << 20;
+const CACHE_BYTES_MIN: u64 = 8 << 20;
+const READY_BYTES_MAX: u64 = 512 << 20;
+const SEGMENT_BYTES_MIN: u64 = 16 << 20;
+const SEGMENT_BYTES_MAX: u64 = 256 << 20;
+/// A negligible cache size. With 0 the cache would take its size from the memory budget.
 const NO_CACHE: u64 = 1;
-const READY_MOST: u64 = 512 << 20;
-const SEGMENT_LEAST: u64 = 16 << 20;
-const SEGMENT_MOST: u64 = 256 << 20;
 /// The least time in which a single lane may fill a segment.
 const SEGMENT_MILLIS: u64 = 500;
 /// On a disk with at least this throughput, several tables can be written at once without slowing down the
@@ -77,19 +76,18 @@ fn cores(host: &Host) -> (u64, Vec<Choice>) {
                 choice(
                     "cores",
                     format!("\"{count}\""),
-                    "As many executors as the cgroup has whole CPUs of time.",
+                    "One executor for each whole CPU of the cgroup's quota.",
                 ),
                 choice(
                     "pin",
                     "false",
-                    "A quota is no CPU of its own: the kernel moves executors to where there is time.",
+                    "A quota reserves no CPUs, so the kernel must be free to move executors.",
                 ),
             ],
         );
     }
-    let reason =
-        format!("All {} CPUs that this process may use; name fewer where others need them.", cpus.allowed);
-    let pin = choice("pin", "true", "Each executor has a CPU of its own, and its caches.");
+    let reason = format!("Uses all {} allowed CPUs. Set fewer if other programs need some.", cpus.allowed);
+    let pin = choice("pin", "true", "Pinning each executor to a CPU keeps its caches warm.");
     (cpus.allowed, vec![choice("cores", "\"auto\"", reason), pin])
 }
 
@@ -97,36 +95,36 @@ fn log(host: &Host, settings: &Settings, lanes: u64, disk: Option<&Disk>) -> Vec
     let defaults = Node::default();
     let rate = disk.map_or(0, Disk::bytes_per_s_max);
     let by_rate = (rate / 1000 * SEGMENT_MILLIS).next_power_of_two();
-    let wanted = if rate == 0 { defaults.segment_bytes } else { by_rate.clamp(64 << 20, SEGMENT_MOST) };
+    let wanted = if rate == 0 { defaults.segment_bytes } else { by_rate.clamp(64 << 20, SEGMENT_BYTES_MAX) };
     // All segments of all lanes may use a tenth of the free space.
     let segments = settings.node.log_segments_max.saturating_add(2).saturating_mul(lanes).max(1);
     let room = host.dir.free_bytes / 10 / segments;
     let fitting = if room.is_power_of_two() { room } else { room.next_power_of_two() / 2 };
-    let segment = wanted.min(fitting.max(SEGMENT_LEAST));
+    let segment = wanted.min(fitting.max(SEGMENT_BYTES_MIN));
     let reason = if segment < wanted {
         format!(
-            "{} are free: the log of {lanes} lanes takes about a tenth of it.",
+            "With {} free, the logs of {lanes} lanes should use about a tenth of the space.",
             bytes_text(host.dir.free_bytes)
         )
     } else if rate == 0 {
-        "The default: beginning a segment is rare, and writing one ahead is quick.".into()
+        "The default: segment switches are rare, and preallocation is fast.".into()
     } else {
-        format!("The disk takes {} MB/s: even at full speed a segment lasts a while.", rate / 1_000_000)
+        format!("The disk writes {} MB/s. This size keeps segment switches rare.", rate / 1_000_000)
     };
     let delay = match disk.and_then(Disk::alone) {
         Some(cell) => format!(
-            "A durable write takes {}: what comes meanwhile makes the next batch. A wait for more saves CPU \
-             where many write, and adds to their answers.",
+            "A durable write takes {}. Requests that arrive meanwhile form the next batch. A delay \
+             saves CPU time with many writers, but adds latency.",
             micros_text(cell.p50_us)
         ),
-        None => "What comes while a batch is written makes the next: a wait for more adds to answers.".into(),
+        None => "Requests that arrive during a write form the next batch. A delay adds latency.".into(),
     };
     vec![
         choice("segment_bytes", grouped(segment), reason),
         choice(
             "batch_bytes_max",
             grouped(defaults.batch_bytes_max),
-            "The default; a segment holds two of them.",
+            "The default. A segment must hold two batches.",
         ),
         choice("batch_delay_us", 0, delay),
     ]
@@ -150,23 +148,23 @@ fn memory(host: &Host, settings: &Settings, cores: u64, lanes: u64, disk: Option
         memory_bytes_max(&settings, cores)
     };
     let mut changes = Node::default().snapshot_bytes_max;
-    while changes > CHANGES_LEAST && with(changes, NO_CACHE) > budget / 2 {
+    while changes > CHANGES_BYTES_MIN && with(changes, NO_CACHE) > budget / 2 {
         changes /= 2;
     }
     let left = budget.saturating_sub(with(changes, NO_CACHE)) / lanes;
     let (cache, cache_reason) = if with(changes, 0) <= budget {
-        (0, "The cores share half of the memory by need, because one of them has the whole etcd keyspace.")
+        (0, "The cores share half of the memory on demand, because one core has the etcd keyspace.")
     } else {
         // The rest is left to the kernel's page cache and to other processes.
-        let share = left.min(limit / 4 / lanes).max(CACHE_LEAST);
-        (share >> 20 << 20, "The memory is small, so each core gets a fixed cache of the part that is left.")
+        let share = left.min(limit / 4 / lanes).max(CACHE_BYTES_MIN);
+        (share >> 20 << 20, "Memory is scarce, so each core gets a fixed share of the remainder.")
     };
     let (shards, groups) = (settings.cluster.shards, replicas(settings));
     let fits = if with(changes, cache) <= budget {
-        format!("with it the node needs {} of {}", bytes_text(with(changes, cache)), bytes_text(limit))
+        format!("The node then needs {} of {}", bytes_text(with(changes, cache)), bytes_text(limit))
     } else {
         format!(
-            "the least; still a node of {shards} shards may need {} of {}: give it more memory",
+            "Even with this minimum, a node with {shards} shards may need {} of {}: add memory",
             bytes_text(with(changes, cache)),
             bytes_text(limit)
         )
@@ -176,8 +174,8 @@ fn memory(host: &Host, settings: &Settings, cores: u64, lanes: u64, disk: Option
             "snapshot_bytes_max",
             grouped(changes),
             format!(
-                "Changes of {groups} groups are kept in memory up to twice this each, and as much again of \
-                 those that tables are made of: {fits}."
+                "The memtables of each of the {groups} groups use up to twice this size, or four times \
+             during a flush. {fits}."
             ),
         ),
         choice("block_cache_bytes", grouped(cache), cache_reason),
@@ -194,13 +192,13 @@ fn tables_at_once(lanes: u64, disk: Option<&Disk>) -> Choice {
     let reason = match disk.map(Disk::bytes_per_s_max) {
         Some(rate) if rate < FAST_BYTES_PER_S => {
             format!(
-                "The disk takes {} MB/s: tables one after the other leave the log its share.",
+                "The disk writes {} MB/s. One table at a time leaves bandwidth for the log.",
                 rate / 1_000_000
             )
         }
         _ => format!(
-            "{count} of {lanes} cores with shards make tables at once: more would not be done sooner on one \
-             disk."
+            "Cores that write tables at the same time: {count} of {lanes}. More would only \
+             compete for the disk."
         ),
     };
     choice("snapshots_at_once_max", count, reason)
@@ -208,19 +206,19 @@ fn tables_at_once(lanes: u64, disk: Option<&Disk>) -> Choice {
 
 /// The memory that is prefaulted at the start.
 fn heap_ready(host: &Host, settings: &Settings) -> Choice {
-    let bytes = (node_memory(host, settings) / 16).min(READY_MOST) >> 22 << 22;
-    let reason = "Made ready at the start, so that no answer waits while the kernel clears a page: a \
-                  sixteenth of memory, 512 MiB at most.";
+    let bytes = (node_memory(host, settings) / 16).min(READY_BYTES_MAX) >> 22 << 22;
+    let reason = "Memory that is prefaulted at startup, so that requests do not wait for page faults: 1/16 \
+             of the memory, at most 512 MiB.";
     choice("heap_ready_bytes", grouped(bytes), reason)
 }
 
 /// How long an executor polls before it sleeps.
 fn spin(host: &Host) -> Choice {
     if host.cpus.quota_milli.is_some() {
-        return choice("spin_us", 0, "A core that looks for work uses up the quota, and then stands still.");
+        return choice("spin_us", 0, "Polling uses up the CPU quota, and the node is then throttled.");
     }
-    let reason = "A busy core looks for more before it sleeps: longer than a message and a durable write of \
-                  a fast disk take.";
+    let reason = "A busy core polls this long before it sleeps. This covers a message and a durable write \
+             on a fast disk.";
     choice("spin_us", Node::default().spin_us, reason)
 }
 
@@ -232,24 +230,24 @@ pub fn disk_words(host: &Host, settings: &Settings, disk: &Disk) -> Vec<String> 
     };
     let mut words = Vec::new();
     if host.load_milli.is_some_and(|load| load > host.cpus.allowed.saturating_mul(1000)) {
-        words.push("The host was busy while it was measured: do it again when it is not.".into());
+        words.push("The host was busy during the benchmark: repeat it when the host is idle.".into());
     }
     words.push(format!(
-        "A put waits for a write of 4 KiB on a quorum: half of them take {} or less, 99 of 100 {}.",
+        "A put waits for a 4 KiB write on a quorum. Such a write takes {} (p50) to {} (p99).",
         micros_text(alone.p50_us),
         micros_text(alone.p99_us)
     ));
     if let Some(depth) = disk.depth_enough() {
         words.push(match depth {
-            1 => "More lanes write no more small batches a second: here only larger ones bring more.".into(),
-            depth => format!("{depth} lanes (cores) that write at once get nearly all of the disk."),
+            1 => "More lanes do not raise the write rate. Only larger batches raise throughput.".into(),
+            depth => format!("{depth} concurrent lanes (cores) nearly saturate the disk."),
         });
     }
     let timeout_us = settings.cluster.election_timeout_ms.saturating_mul(1000);
     if alone.p99_us.saturating_mul(10) > timeout_us {
         words.push(format!(
-            "An election timeout of {} ms is short for this disk: ten of its slowest hundredth should \
-             fit. Set election_timeout_ms to {} or more on all nodes.",
+            "The election timeout of {} ms is less than ten times the p99 of this disk. Set \
+             election_timeout_ms to {} or more on all nodes.",
             settings.cluster.election_timeout_ms,
             (alone.p99_us / 100).next_multiple_of(100)
         ));

@@ -1,19 +1,18 @@
 //! The checks, one function for each fact: the desired value, the assessment, and how to change it.
 
-use distribkv_shard::config::{Cores, Settings};
+use distribkv_shard::config::{Cores, Io, Settings};
 
 use super::disk::Disk;
-use distribkv_shard::config::Io;
-
 use super::facts::{Device, FileSystemKind, Host, IoUring};
 use super::finding::{Finding, Measured, State};
 use super::memory::{cores_with_lanes, memory_bytes_max};
+use super::open_files::limit_for;
 use super::pace::{Pace, SLOT_US};
 use super::units::bytes_text;
 
 /// The oldest kernel that nodes run on. They open files as `/proc/self/fd/N` through io_uring, whose workers
 /// are threads of the process only from this version on.
-const KERNEL_LEAST: (u64, u64) = (5, 12);
+const KERNEL_MIN: (u64, u64) = (5, 12);
 /// The oldest kernel that reports a read error while it populates a mapping, see [`distribkv_env::os::map`].
 const KERNEL_WANTED: (u64, u64) = (5, 14);
 /// The memory that each executor locks, as in [`distribkv_env::executor`].
@@ -26,7 +25,7 @@ const CONNECTIONS_WANTED: u64 = 10_000;
 const CONNECTIONS_AT_START: u64 = 1000;
 /// Shorter stalls of a CPU do not matter.
 const SLOW_US: u64 = 2 * SLOT_US;
-/// Nor does a smaller fraction of slow time, in thousandths.
+/// A smaller fraction of slow time, in thousandths, does not matter.
 const SLOW_MILLI: u64 = 50;
 /// With fewer writes in a good slot, a slow slot may be coincidence.
 const WRITES_MIN: u64 = 16;
@@ -65,7 +64,7 @@ pub fn matters_at_start(host: &Host, settings: &Settings) -> impl Iterator<Item 
     findings(host, settings, &Measured::default()).into_iter().filter(|finding| finding.at_start)
 }
 
-/// A node can do without the requirements of io_uring, unless its settings ask for that.
+/// A requirement of io_uring is only a recommendation if the settings allow the fallback to epoll.
 fn with_fallback(finding: Finding, settings: &Settings) -> Finding {
     if finding.state != State::Needed || settings.node.io == Io::IoUring {
         return finding;
@@ -78,14 +77,12 @@ fn kernel(host: &Host) -> Finding {
     let version = version_of(&host.kernel);
     let state = match version {
         None => State::Unknown,
-        Some(version) if version < KERNEL_LEAST => State::Needed,
+        Some(version) if version < KERNEL_MIN => State::Needed,
         Some(version) if version < KERNEL_WANTED => State::Better,
         Some(_) => State::Ok,
     };
-    Finding::of("kernel", state, format!("Linux {}", host.kernel), "5.14 or newer").or_change(
-        "install a newer kernel: nodes use io_uring from 5.12 on, and find unreadable tables earlier from \
-         5.14 on",
-    )
+    Finding::of("kernel", state, format!("Linux {}", host.kernel), "5.14 or newer")
+        .or_change("install a newer kernel: io_uring needs 5.12, and 5.14 detects unreadable tables earlier")
 }
 
 fn version_of(release: &str) -> Option<(u64, u64)> {
@@ -100,7 +97,7 @@ fn io_uring(host: &Host, settings: &Settings) -> Finding {
         IoUring::Refused { error, disabled: Some(disabled), .. } if *disabled > 0 => (
             State::Needed,
             format!("refused: {error} (kernel.io_uring_disabled is {disabled})"),
-            "sysctl -w kernel.io_uring_disabled=0, and for good: tuning/host/99-distribkv.conf",
+            "sysctl -w kernel.io_uring_disabled=0, and permanently with tuning/host/99-distribkv.conf",
         ),
         IoUring::Refused { error, is_filtered: true, .. } => (
             State::Needed,
@@ -110,7 +107,7 @@ fn io_uring(host: &Host, settings: &Settings) -> Finding {
         IoUring::Refused { error, .. } => (
             State::Needed,
             format!("refused: {error}"),
-            "a kernel with CONFIG_IO_URING, and a security policy that permits it",
+            "use a kernel with CONFIG_IO_URING, and allow io_uring in the security policy",
         ),
     };
     Finding::of("io_uring", state, found, "works").or_change(change)
@@ -122,9 +119,9 @@ fn locked_memory(host: &Host) -> Finding {
     let state = if host.lockable_bytes < needed { State::Needed } else { State::Ok };
     let found =
         if host.lockable_bytes == u64::MAX { "no limit".to_owned() } else { bytes_text(host.lockable_bytes) };
-    let wanted = format!("{} ({} a core)", bytes_text(needed), bytes_text(LOCKED_BYTES_PER_CORE));
+    let wanted = format!("{} ({} per core)", bytes_text(needed), bytes_text(LOCKED_BYTES_PER_CORE));
     Finding::of("locked memory", state, found, &wanted)
-        .or_change("ulimit -l, LimitMEMLOCK=infinity, or limits.d (files of tuning/host)")
+        .or_change("ulimit -l, LimitMEMLOCK=infinity, or limits.d (see tuning/host)")
         .logged_at_start()
 }
 
@@ -133,28 +130,31 @@ fn open_files(host: &Host, settings: &Settings) -> Finding {
     let lanes = cores_with_lanes(settings, cores);
     let of_lanes = settings.node.log_segments_max.saturating_mul(lanes);
     let own = 64 + of_lanes + 32 * cores + 4 * u64::from(settings.cluster.shards);
+    // With many shards or cores, the node's own files exceed its reserve.
+    let files_for = |connections| limit_for(connections, cores).max(own + connections);
+    let wanted = files_for(CONNECTIONS_WANTED);
     let state = match host.open_files_max {
         files if files < own => State::Needed,
-        files if files < own + CONNECTIONS_WANTED => State::Better,
+        files if files < wanted => State::Better,
         _ => State::Ok,
     };
     let found = host.open_files_max.to_string();
-    let wanted = format!("{} (its own: {own})", own + CONNECTIONS_WANTED);
+    let wanted = format!("{wanted} for {CONNECTIONS_WANTED} connections ({own} without clients)");
     let mut finding = Finding::of("open files", state, found, &wanted)
-        .or_change("ulimit -n, LimitNOFILE=1048576, or limits.d (files of tuning/host)");
-    finding.at_start = host.open_files_max < own + CONNECTIONS_AT_START;
+        .or_change("ulimit -n, LimitNOFILE=1048576, or limits.d (see tuning/host)");
+    finding.at_start = host.open_files_max < files_for(CONNECTIONS_AT_START);
     finding
 }
 
 fn cpus(host: &Host, settings: &Settings) -> Finding {
     let cpus = &host.cpus;
-    let quota = cpus.quota_milli.map(|milli| format!(", with the time of {}", milli_text(milli)));
+    let quota = cpus.quota_milli.map(|milli| format!(", with a quota of {}", milli_text(milli)));
     let found = format!("{} of {}{}", cpus.allowed, cpus.online, quota.clone().unwrap_or_default());
     let executors = match &cpus.executors {
         Ok(executors) => *executors,
         Err(why) => {
-            return Finding::of("CPUs", State::Needed, format!("{found}: {why}"), "those that --cores names")
-                .or_change("name other --cores, or give the process more CPUs");
+            return Finding::of("CPUs", State::Needed, format!("{found}: {why}"), "the CPUs of --cores")
+                .or_change("change --cores, or give the process more CPUs");
         }
     };
     let is_shared = cpus.quota_milli.is_some_and(|milli| milli < cpus.allowed.saturating_mul(1000));
@@ -166,8 +166,8 @@ fn cpus(host: &Host, settings: &Settings) -> Finding {
     let fewer = (time / 1000).max(1);
     let change = match cpus.quota_milli {
         Some(_) => format!(
-            "--cores {fewer}: executors beyond the quota are stopped amid their turns; or a quota of \
-             whole CPUs (docker --cpus, CPUQuota=)"
+            "--cores {fewer}, or raise the quota to whole CPUs (docker --cpus, CPUQuota=): the kernel \
+             throttles executors that exceed it"
         ),
         None => format!("--cores {fewer}: two executors on one CPU wait for each other"),
     };
@@ -176,16 +176,16 @@ fn cpus(host: &Host, settings: &Settings) -> Finding {
 
 fn pace(pace: &Pace) -> Finding {
     evenness("CPU pace", pace).or_change(
-        "a CPU that other processes, a quota (docker --cpus, CPUQuota=) or other guests of the machine do \
-         not take away: for as long as they do, answers take as much longer",
+        "use dedicated CPUs: requests stall while other processes, other virtual machines or a \
+             quota (docker --cpus, CPUQuota=) interrupt the node",
     )
 }
 
 /// Returns `None` for a disk that is so slow that a slot without a write means nothing.
 fn disk_pace(pace: &Pace) -> Option<Finding> {
     let finding = evenness("disk pace", pace).or_change(
-        "a disk that goes on while all CPUs work: where the quota of a virtual machine's CPUs pays for its \
-         disk as well, a larger quota",
+        "the disk stalls while all CPUs are busy: if disk I/O counts against the CPU quota of \
+             this virtual machine, raise the quota",
     );
     (pace.good() >= WRITES_MIN).then_some(finding)
 }
@@ -197,7 +197,7 @@ fn evenness(what: &'static str, pace: &Pace) -> Finding {
         return Finding::of(what, State::Ok, "even".into(), WANTED);
     }
     let share = format!("{}.{} %", slow_milli / 10, slow_milli % 10);
-    let found = format!("below half for {} ms in a row, {share} of the time", slow_us / 1000);
+    let found = format!("below half speed for up to {} ms, {share} of the time", slow_us / 1000);
     Finding::of(what, State::Better, found, WANTED)
 }
 
@@ -220,44 +220,43 @@ fn memory(host: &Host, settings: &Settings) -> Finding {
     let wanted = format!("{} for these settings", bytes_text(most));
     Finding::of("memory", state, found, &wanted)
         .or_change(
-            "less snapshot_bytes_max and block_cache_bytes, as `kvserver tune --write FILE` has them, or \
-             more memory",
+            "add memory, or lower snapshot_bytes_max and block_cache_bytes: `kvserver tune --write \
+             FILE` chooses values",
         )
         .logged_at_start()
 }
 
 fn swap(host: &Host) -> Finding {
     let Some(swappiness) = host.memory.swappiness else {
-        return Finding::of("swap", State::Unknown, "not known".into(), "none");
+        return Finding::of("swap", State::Unknown, "unknown".into(), "none");
     };
     if host.memory.swap == 0 {
-        return Finding::of("swap", State::Ok, "none".into(), "none, or swappiness to 10");
+        return Finding::of("swap", State::Ok, "none".into(), "none, or swappiness <= 10");
     }
     let state = if swappiness > SWAPPINESS_MAX { State::Better } else { State::Ok };
     let found = format!("{}, swappiness {swappiness}", bytes_text(host.memory.swap));
-    Finding::of("swap", state, found, "none, or swappiness to 10")
-        .or_change("sysctl -w vm.swappiness=1: a page that was swapped out stops a whole core")
+    Finding::of("swap", state, found, "none, or swappiness <= 10")
+        .or_change("sysctl -w vm.swappiness=1: reading a swapped-out page stalls a whole core")
 }
 
 fn file_system(host: &Host) -> Finding {
     let dir = &host.dir;
     let (state, change) = match dir.file_system.kind {
-        FileSystemKind::InPlace if dir.discards => (
-            State::Better,
-            "mount it without `discard`, and enable fstrim.timer: many disks stand still for it",
-        ),
+        FileSystemKind::InPlace if dir.discards => {
+            (State::Better, "mount it without `discard`, and enable fstrim.timer: discards stall many disks")
+        }
         FileSystemKind::InPlace => (State::Ok, ""),
         FileSystemKind::Copying => {
-            (State::Better, "ext4 or xfs: this one writes each block anew, and what points to it")
+            (State::Better, "use ext4 or xfs: copy-on-write adds metadata writes to each log write")
         }
         FileSystemKind::Layered => {
-            (State::Better, "mount a volume there: this is the image's layer, and goes with the container")
+            (State::Better, "mount a volume there: this layer is deleted with the container")
         }
         FileSystemKind::Remote => {
-            (State::Needed, "a local disk: what another machine calls durable this one cannot know")
+            (State::Needed, "use a local disk: a network file system may lose acknowledged writes")
         }
-        FileSystemKind::Memory => (State::Needed, "a disk: nothing here outlives the machine"),
-        FileSystemKind::Unknown => (State::Better, "ext4 or xfs: of this one nothing is known"),
+        FileSystemKind::Memory => (State::Needed, "use a disk: a reboot erases this file system"),
+        FileSystemKind::Unknown => (State::Better, "use ext4 or xfs: this file system is untested"),
     };
     let how = if dir.discards { " with discard" } else { "" };
     let found = format!("{}{how} at {}", dir.file_system.name, dir.path);
@@ -275,7 +274,7 @@ fn direct_io(host: &Host) -> Finding {
     let in_memory = host.dir.file_system.kind == FileSystemKind::Memory;
     let (state, found) = match &host.dir.direct_io {
         Ok(()) => (State::Ok, "works".to_owned()),
-        Err(_) if in_memory => (State::Ok, "not there, and not needed in memory".to_owned()),
+        Err(_) if in_memory => (State::Ok, "unsupported, but unnecessary in memory".to_owned()),
         Err(why) => (State::Needed, format!("refused: {why}")),
     };
     Finding::of("O_DIRECT", state, found, "works").or_change("put the data directory on ext4 or xfs")
@@ -295,7 +294,7 @@ fn free_space(host: &Host, settings: &Settings) -> Finding {
     };
     let wanted = format!("{}, and twice the data", bytes_text(wanted));
     Finding::of("free space", state, bytes_text(host.dir.free_bytes), &wanted)
-        .or_change("a larger disk, or less segment_bytes and log_segments_max")
+        .or_change("use a larger disk, or lower segment_bytes and log_segments_max")
 }
 
 fn device(device: &Device, disk: Option<&Disk>) -> Vec<Finding> {
@@ -306,32 +305,32 @@ fn rotation(device: &Device, disk: Option<&Disk>) -> Finding {
     let name = &device.name;
     let measured = disk.and_then(Disk::alone).map(|cell| cell.p50_us);
     let (state, found) = match (device.is_rotational, measured) {
-        (None, _) => (State::Unknown, format!("{name}: not known")),
+        (None, _) => (State::Unknown, format!("{name}: unknown")),
         (Some(false), _) => (State::Ok, format!("{name}: solid state")),
         (Some(true), Some(us)) if us < ROTATION_US => {
-            (State::Ok, format!("{name}: said to rotate, too fast for that"))
+            (State::Ok, format!("{name}: reported as rotational, but fast"))
         }
-        (Some(true), _) => (State::Better, format!("{name}: said to rotate")),
+        (Some(true), _) => (State::Better, format!("{name}: reported as rotational")),
     };
     Finding::of("disk", state, found, "solid state")
-        .or_change("a solid state disk: a durable write waits for a turn (virtual disks often only say so)")
+        .or_change("use an SSD: each durable write waits for a rotation (virtual disks often misreport this)")
 }
 
 fn write_cache(device: &Device) -> Finding {
     let (state, found) = match device.write_cache.as_deref() {
-        None => (State::Unknown, "not known"),
+        None => (State::Unknown, "unknown"),
         Some("write through") => (State::Ok, "write through"),
         Some(other) => (State::Better, other),
     };
     Finding::of("write cache", state, found.into(), "write through").or_change(
-        "a disk whose cache outlives a power cut: each durable write flushes this one. Do not just \
-         declare it write through: then nothing is durable",
+        "use a disk with power-loss protection: each durable write flushes this cache. Do not set \
+             it to write through in sysfs: that disables the flushes, and a power cut loses data",
     )
 }
 
 fn scheduler(device: &Device) -> Finding {
     let (state, found) = match device.scheduler.as_deref() {
-        None => (State::Unknown, "not known"),
+        None => (State::Unknown, "unknown"),
         Some(name @ ("none" | "mq-deadline" | "noop" | "deadline")) => (State::Ok, name),
         Some(name) => (State::Better, name),
     };
@@ -341,35 +340,35 @@ fn scheduler(device: &Device) -> Finding {
 
 fn huge_pages(host: &Host) -> Finding {
     let (state, found) = match host.huge_pages.as_deref() {
-        None => (State::Unknown, "not known"),
+        None => (State::Unknown, "unknown"),
         Some("madvise") => (State::Ok, "madvise"),
         Some(other) => (State::Better, other),
     };
     Finding::of("huge pages", state, found.into(), "madvise").or_change(
-        "echo madvise > enabled, in /sys/kernel/mm/transparent_hugepage: the heap asks for them, and other \
-         memory is better without",
+        "echo madvise > enabled, in /sys/kernel/mm/transparent_hugepage: only the heap benefits \
+             from huge pages, and it requests them",
     )
 }
 
 fn governor(host: &Host) -> Finding {
     let (state, found) = match host.governor.as_deref() {
-        None => (State::Unknown, "not known (virtual?)"),
+        None => (State::Unknown, "unknown (virtual?)"),
         Some("performance") => (State::Ok, "performance"),
         Some(other) => (State::Better, other),
     };
     Finding::of("governor", state, found.into(), "performance")
-        .or_change("cpupower frequency-set -g performance: a core that sleeps often is clocked down")
+        .or_change("cpupower frequency-set -g performance: other governors slow down an idle core")
 }
 
 fn clock_source(host: &Host) -> Finding {
     const FAST: [&str; 4] = ["tsc", "kvm-clock", "hyperv_clocksource_tsc_page", "arch_sys_counter"];
     let (state, found) = match host.clock_source.as_deref() {
-        None => (State::Unknown, "not known"),
+        None => (State::Unknown, "unknown"),
         Some(name) if FAST.contains(&name) => (State::Ok, name),
         Some(name) => (State::Better, name),
     };
     Finding::of("clock", state, found.into(), "tsc or kvm-clock")
-        .or_change("find out why the kernel left tsc (dmesg): every look at this one is a system call")
+        .or_change("check dmesg for why tsc is not used: each read of this clock is a system call")
 }
 
 /// Formats thousandths, for example `1.5` or `2`.
@@ -392,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn quotas_are_written_as_people_do() {
+    fn quotas_have_no_trailing_zeros() {
         assert_eq!((milli_text(1500), milli_text(2000)), ("1.5".to_owned(), "2".to_owned()));
         assert_eq!(milli_text(250), "0.25");
     }

@@ -7,7 +7,7 @@ const PROCESS_BYTES: u64 = 32 << 20;
 /// The recent entries that each shard caches.
 const RECENT_BYTES: u64 = 8 << 20;
 /// Read batches and appends in flight, per core.
-const UNDER_WAY_BYTES: u64 = 32 << 20;
+const IN_FLIGHT_BYTES: u64 = 32 << 20;
 
 /// The number of a node's replicas: its hashed shards, the etcd keyspace and the system group.
 pub(super) fn replicas(settings: &Settings) -> u64 {
@@ -39,7 +39,7 @@ pub fn memory_bytes_max(settings: &Settings, cores: u64) -> u64 {
     let of_cores = node
         .nominal_cache_bytes()
         .saturating_mul(lanes)
-        .saturating_add(UNDER_WAY_BYTES.saturating_mul(cores));
+        .saturating_add(IN_FLIGHT_BYTES.saturating_mul(cores));
     PROCESS_BYTES.saturating_add(of_shards).saturating_add(of_cores)
 }
 

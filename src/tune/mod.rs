@@ -9,7 +9,7 @@
 //! - The same facts give the same text. This module is pure; the binary `kvserver` gathers the facts and
 //!   measures.
 //! - A finding is *needed* if a node does not start without it, or cannot keep its guarantees. Any other
-//!   improvement is *better*. Facts that the host does not report are not held against it.
+//!   improvement is *better*. Facts that the host does not report do not count as failures.
 //! - Every setting of a profile comes with its reason.
 //!
 //! Nothing is changed on the host. Each finding explains how an operator can change it.
@@ -20,6 +20,7 @@ pub mod pace;
 pub mod finding;
 mod checks;
 mod memory;
+mod open_files;
 mod units;
 pub mod advice;
 pub mod page;
@@ -30,4 +31,5 @@ pub use disk::{Cell, Disk};
 pub use facts::Host;
 pub use finding::{Finding, Measured, State};
 pub use memory::memory_bytes_max;
+pub use open_files::connections_per_core;
 pub use pace::Pace;

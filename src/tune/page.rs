@@ -171,18 +171,17 @@ fn rate_text(rate: u64) -> String {
 pub fn summary(findings: &[Finding], style: Style) -> String {
     let count = |state| findings.iter().filter(|finding| finding.state == state).count();
     let (needed, better) = (count(State::Needed), count(State::Better));
-    let things = |count: usize| if count == 1 { "thing" } else { "things" };
+    let unmet = |count: usize, noun: &str| match count {
+        1 => format!("1 {noun} is not met"),
+        _ => format!("{count} {noun}s are not met"),
+    };
+    let requirements = unmet(needed, "requirement");
+    let recommendations = unmet(better, "recommendation");
     match (needed, better) {
-        (0, 0) => style.of_state(State::Ok, "This host is as a node wants it."),
-        (0, better) => {
-            let text = format!("A node runs here; {better} {} could be better.", things(better));
-            style.of_state(State::Better, &text)
-        }
-        (needed, better) => {
-            let text = format!("{needed} {} missing that a node needs", things(needed));
-            let also = if better > 0 { format!("; {better} could be better.") } else { ".".into() };
-            style.of_state(State::Needed, &(text + &also))
-        }
+        (0, 0) => style.of_state(State::Ok, "This host meets all recommendations."),
+        (0, _) => style.of_state(State::Better, &format!("This host can run a node; {recommendations}.")),
+        (_, 0) => style.of_state(State::Needed, &format!("{requirements}.")),
+        _ => style.of_state(State::Needed, &format!("{requirements}; {recommendations}.")),
     }
 }
 
@@ -211,9 +210,8 @@ pub fn advice_text(choices: &[Choice], style: Style) -> String {
 /// The recommended settings as a file for `--profile`.
 #[must_use]
 pub fn profile_text(choices: &[Choice], made_for: &str) -> String {
-    let mut out = format!("# A profile for {made_for}, as `kvserver tune` found it.\n");
-    out +=
-        "# What is not here has its default. Settings of the cluster are not: they agree on all nodes.\n\n";
+    let mut out = format!("# A profile for {made_for}, written by `kvserver tune`.\n");
+    out += "# Other settings keep their defaults. Cluster settings are omitted: all nodes share them.\n\n";
     out += "[node]\n";
     for choice in choices {
         for line in wrap(&choice.reason, 110) {

@@ -8,7 +8,9 @@ use std::path::PathBuf;
 use distribkv::tune::disk::{DEPTHS, SIZES};
 use distribkv::tune::facts::{Cpus, Device, Dir, FileSystem, Host, IoUring, Memory};
 use distribkv::tune::page::{self, COLUMNS, Style};
-use distribkv::tune::{Cell, Disk, Measured, Pace, State, advise, findings, matters_at_start};
+use distribkv::tune::{
+    Cell, Disk, Measured, Pace, State, advise, connections_per_core, findings, matters_at_start,
+};
 use distribkv_shard::config::Settings;
 
 /// A suitable host with a fast disk.
@@ -88,7 +90,7 @@ fn report(host: &Host, settings: &Settings, measured: &Measured) -> String {
         text += &format!("  {}: {}, wanted {}\n", finding.what, finding.found, finding.wanted);
     }
     text += "\nas a profile:\n";
-    text + &page::profile_text(&choices, "a host that is made up")
+    text + &page::profile_text(&choices, "a fictitious host")
 }
 
 /// Compares the report with the golden file of that name. Also checks its width, and that the profile can be
@@ -218,6 +220,24 @@ fn the_advice_follows_the_memory_of_the_settings() {
     settings.node.memory_bytes = 1 << 30;
     let limited = Host { memory: Memory { cgroup_max: Some(1 << 30), ..good_host().memory }, ..good_host() };
     assert_eq!(advise(&good_host(), &settings, None), advise(&limited, &Settings::default(), None));
+}
+
+#[test]
+fn the_advised_limit_on_open_files_admits_10000_connections() {
+    for cores in [1, 2, 7, 64] {
+        let finding = |open_files_max| {
+            let cpus = Cpus { executors: Ok(cores), ..good_host().cpus };
+            let host = Host { open_files_max, cpus, ..good_host() };
+            let found = findings(&host, &Settings::default(), &Measured::default());
+            found.into_iter().find(|finding| finding.what == "open files").expect("the limit is checked")
+        };
+        let wanted = finding(0).wanted;
+        let limit = wanted.split(' ').next().and_then(|word| word.parse().ok()).expect("a number");
+        assert!((10_500..10_700).contains(&(connections_per_core(limit, cores) * cores)), "{wanted}");
+        assert_eq!((finding(limit - 1).state, finding(limit).state), (State::Better, State::Ok));
+        assert!(finding(1400).at_start, "the node accepts only 888 connections");
+        assert!(!finding(4096).at_start);
+    }
 }
 
 #[test]

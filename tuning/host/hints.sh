@@ -6,8 +6,8 @@
 set -eu
 spare=${1:-0}
 
-echo "# CPUs: $(cat /sys/devices/system/cpu/online 2>/dev/null || echo 'not known'); left to interrupts: $spare"
-echo "# start the node with --cores LIST of the others"
+echo "# CPUs: $(cat /sys/devices/system/cpu/online 2>/dev/null || echo unknown); reserved for interrupts: $spare"
+echo "# start the node with the other CPUs in --cores"
 
 echo
 echo "# -- clocks"
@@ -16,16 +16,16 @@ for file in /sys/devices/system/cpu/cpu[0-9]*/cpufreq/scaling_governor; do
     [ -r "$file" ] || continue
     found=yes
     governor=$(cat "$file")
-    [ "$governor" = performance ] || echo "echo performance > $file   # is $governor"
+    [ "$governor" = performance ] || echo "echo performance > $file   # currently $governor"
 done
-[ "$found" = yes ] || echo "# no governors here: a virtual machine, most likely"
+[ "$found" = yes ] || echo "# no frequency governors: this is probably a virtual machine"
 halt=/sys/module/haltpoll/parameters/guest_halt_poll_ns
 if [ "$(cat /sys/devices/system/cpu/cpuidle/current_driver 2>/dev/null)" = haltpoll ] && [ -r $halt ]; then
-    [ "$(cat $halt)" != 0 ] || echo "echo 200000 > $halt   # is 0: an idle virtual CPU halts at once"
+    [ "$(cat $halt)" != 0 ] || echo "echo 200000 > $halt   # currently 0: an idle virtual CPU halts at once"
 fi
 source=/sys/devices/system/clocksource/clocksource0
 if [ -r $source/current_clocksource ]; then
-    echo "# clock: $(cat $source/current_clocksource), of $(cat $source/available_clocksource)"
+    echo "# clock: $(cat $source/current_clocksource); available: $(cat $source/available_clocksource)"
 fi
 
 echo
@@ -38,19 +38,19 @@ awk -v of="$of_devices" '$NF ~ of { sub(":", "", $1); print $1, $NF }' /proc/int
 while read -r irq name; do
     list=/proc/irq/$irq/smp_affinity_list
     [ -r "$list" ] || continue
-    is=$(cat "$list")
-    [ "$is" = "$spare" ] || echo "echo $spare > $list   # $name, is $is"
+    current=$(cat "$list")
+    [ "$current" = "$spare" ] || echo "echo $spare > $list   # $name, currently $current"
 done
 
 echo
-echo "# -- queues of disks"
+echo "# -- disk queues"
 for queue in /sys/block/*/queue; do
     disk=$(basename "$(dirname "$queue")")
     case $disk in loop* | ram* | zram* | sr*) continue ;; esac
     [ -r "$queue/scheduler" ] || continue
     case $(cat "$queue/scheduler") in
         *'[none]'* | none | *'[mq-deadline]'*) ;;
-        *) echo "echo none > $queue/scheduler   # is $(cat "$queue/scheduler")" ;;
+        *) echo "echo none > $queue/scheduler   # currently $(cat "$queue/scheduler")" ;;
     esac
     if [ -r "$queue/write_cache" ]; then echo "# $disk: $(cat "$queue/write_cache")"; fi
 done

@@ -105,7 +105,7 @@ spec:
             httpGet: {port: metrics, path: /readyz}
             periodSeconds: 5
             timeoutSeconds: 5
-          # Give whole CPUs. Any other quota stops executors in the middle of their turns.
+          # Give whole CPUs. With a fractional quota, the kernel throttles the executors.
           resources:
             limits: {cpu: "2", memory: 4Gi}
           securityContext:

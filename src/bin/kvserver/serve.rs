@@ -12,6 +12,7 @@ use distribkv::host::exit::Exit;
 use distribkv::host::open::NodeConfig;
 use distribkv::host::readiness::Announcement;
 use distribkv::host::server::{self, Network, ServerOptions, Starting};
+use distribkv::tune::connections_per_core;
 use distribkv_base::input::address::host_and_port;
 use distribkv_base::planted::Planted;
 use distribkv_edge::EdgeLimits;
@@ -30,9 +31,6 @@ use crate::join::{self, Joiner};
 use crate::placement::placements;
 use crate::tune::{self, gather};
 use crate::{auto_tls, data_dir, heap, listeners, output, recover, tls};
-
-/// File descriptors that are reserved for logs, tables and links: a quarter of all, within these bounds.
-const RESERVED_FILES: std::ops::RangeInclusive<u64> = 512..=32_768;
 
 /// A node accepts one connection for this much of its memory. An idle one takes about a quarter with TLS.
 const MEMORY_BYTES_PER_CONNECTION: u64 = 64 << 10;
@@ -168,12 +166,10 @@ fn notify(states: &[NotifyState<'_>]) -> std::io::Result<()> {
 
 /// The limit on connections of one core, so that memory and file descriptors remain for the node itself.
 fn connections_max(open_files_max: u64, memory_bytes: u64, cores: u32) -> usize {
-    let reserved = (open_files_max / 4).clamp(*RESERVED_FILES.start(), *RESERVED_FILES.end());
-    let for_clients = open_files_max.saturating_sub(reserved).max(open_files_max / 4);
-    let share = |of_node: u64| usize::try_from(of_node / u64::from(cores)).unwrap_or(usize::MAX);
-    let by_memory =
-        share(memory_bytes / MEMORY_BYTES_PER_CONNECTION).max(EdgeLimits::DEFAULT.connections_max);
-    share(for_clients).clamp(1, by_memory)
+    let by_files = connections_per_core(open_files_max, cores.into());
+    let by_memory = memory_bytes / MEMORY_BYTES_PER_CONNECTION / u64::from(cores);
+    let limit = by_files.clamp(1, by_memory.max(EdgeLimits::DEFAULT.connections_max as u64));
+    usize::try_from(limit).unwrap_or(usize::MAX)
 }
 
 /// Handles the signals that stop the process: exits immediately while cores are starting, and notifies core 0
