@@ -125,8 +125,7 @@ fn measure_disk(args: &TuneArgs, host: &Host) -> Result<Measured, Exit> {
         .ok();
     // Under a lower CPU quota, the second benchmark would only measure how the quota throttles this process.
     let has_full_cpus = host.cpus.quota_milli.is_none_or(|quota| quota >= host.cpus.allowed * 1000);
-    let disk_pace =
-        disk.as_ref().filter(|_| has_full_cpus).map(|_| measure::disk_pace(&scratch, time)).transpose();
+    let disk_pace = (disk.is_some() && has_full_cpus).then(|| measure::disk_pace(&scratch, time)).transpose();
     let disk_pace = disk_pace
         .inspect_err(|error| {
             note(format_args!("kvserver tune: disk benchmark with busy CPUs failed: {error}"))
@@ -152,7 +151,7 @@ fn style() -> Style {
 }
 
 fn title(text: &str, style: Style) -> String {
-    let line = "─".repeat(COLUMNS - text.chars().count() - 4);
+    let line = "─".repeat(COLUMNS.saturating_sub(text.chars().count() + 4));
     style.bold(&format!("── {text} {line}")) + "\n"
 }
 
@@ -218,4 +217,15 @@ fn write_profile(file: &Path, choices: &[Choice], host: &Host, force: bool) -> R
 /// The number of executors of a node with these settings on this host.
 pub fn executors(settings: &Settings) -> Result<u64, String> {
     cores_of(settings).map(u64::from).map_err(|exit| exit.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_title_may_name_a_path_that_is_wider_than_the_table() {
+        let path = "/directory".repeat(20);
+        assert_eq!(title(&path, Style::Plain).trim_end(), format!("── {path}"));
+    }
 }
