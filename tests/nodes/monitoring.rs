@@ -17,6 +17,17 @@ use crate::processes::skip::works_or_skip;
 use crate::processes::web::{samples, sum, wait_for};
 use crate::processes::{Cluster, Node, SHARDS, get, key_of, put};
 
+/// The source of the status page, with the full names of the metrics that it reads.
+fn page_script() -> String {
+    let files = fs::read_dir("src/crates/edge/src/web/page").expect("the folder exists").flatten();
+    let mut script: String = files.map(|file| fs::read_to_string(file.path()).expect("a text")).collect();
+    script = script.replace("\"distribkv_\"", "");
+    for call in ["metric(node, \"", "metric(own, \"", "sumOf(holders, \"", "total(\""] {
+        script = script.replace(call, "distribkv_");
+    }
+    script
+}
+
 /// Uses both APIs, each call on a new connection. Returns an open watch.
 async fn use_everything(node: &Node) -> tonic::Streaming<etcd::WatchResponse> {
     for shard in 0..SHARDS {
@@ -223,9 +234,8 @@ async fn the_dashboard_the_rules_and_the_page_use_the_metrics_of_a_real_scrape()
     for name in Metric::ALL.iter().map(|metric| metric.name()) {
         assert!(known.contains(name) || known.contains(&*format!("{name}_bucket")), "{name} has no series");
     }
-    let (dashboard, script) =
-        (include_str!("../../tuning/grafana.json"), include_str!("../../src/crates/edge/src/web/page.js"));
-    let script = script.replace("\"distribkv_\"", "").replace("metric(node, \"", "distribkv_");
+    let dashboard = include_str!("../../tuning/grafana.json");
+    let script = page_script();
     for text in [dashboard, include_str!("../../tuning/alerts.yml"), &script] {
         let is_name =
             |word: &&str| ["distribkv_", "grpc_", "process_"].iter().any(|start| word.starts_with(start));

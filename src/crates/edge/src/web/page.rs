@@ -14,9 +14,22 @@ use super::response::{Code, Response};
 use super::source::NodeView;
 use crate::store::Identity;
 
-const HTML: &str = include_str!("page.html");
-const STYLE: &str = include_str!("page.css");
-const SCRIPT: &str = include_str!("page.js");
+const HTML: &str = include_str!("page/page.html");
+const STYLE: &str = include_str!("page/page.css");
+/// The files share one scope. Each uses only those before it.
+const SCRIPT: &str = concat!(
+    "'use strict';\n",
+    include_str!("page/numbers.js"),
+    include_str!("page/rates.js"),
+    include_str!("page/elements.js"),
+    include_str!("page/health.js"),
+    include_str!("page/keyspaces.js"),
+    include_str!("page/tiles.js"),
+    include_str!("page/nodes.js"),
+    include_str!("page/calls.js"),
+    include_str!("page/groups.js"),
+    include_str!("page/poll.js"),
+);
 
 static POLICY: LazyLock<String> = LazyLock::new(|| {
     let hash = |text: &str| BASE64_STANDARD.encode(digest(&SHA256, text.as_bytes()));

@@ -1,0 +1,90 @@
+// One card for each keyspace in use. `etcdKeyspaces` reads the summaries; `keyspaceCard` draws any keyspace.
+
+const QUOTA_WARN_SHARE = 0.8;
+const QUOTA_BAD_SHARE = 0.95;
+
+const replicaOf = (node, group) => node.summary?.replicas.find(replica => replica.shard === group);
+const revisionOf = node => metric(node, "mvcc_current_revision");
+
+// A node without a quota reports the size that its disk allows: see `Readings::add_etcd_names`.
+function sizeLimitOf(node) {
+  const { totals } = node.summary;
+  const room = Math.max(0, metric(node, "disk_free_bytes") - metric(node, "disk_watermark_bytes"));
+  const size = totals.etcd_server_quota_backend_bytes ?? Infinity;
+  return { size, isQuota: size !== totals.etcd_mvcc_db_total_size_in_bytes + room };
+}
+
+// The state of each etcd keyspace, according to its newest replica.
+function etcdKeyspaces(status, reporting) {
+  const group = status.shards;
+  const holders = reporting.filter(node => replicaOf(node, group));
+  if (holders.length === 0) return [];
+  const node = maxBy(holders, node => replicaOf(node, group).applied);
+  const replica = replicaOf(node, group);
+  // A node that catches up skips many revisions, so the rate is that of the node that was ahead before.
+  const measured = holders.filter(node => node.seconds > 0);
+  const ahead = maxBy(measured.length > 0 ? measured : holders, node => revisionOf(node.earlier));
+  const serving = holders.map(node => replicaOf(node, group)).filter(it => it.is_serving);
+  return [{
+    name: "etcd keyspace",
+    leader: serving.map(it => it.leader).find(id => !isDown(status.nodes, id)),
+    keys: replica.keys,
+    size: replica.bytes,
+    limit: maxBy(holders.map(sizeLimitOf), limit => -limit.size),
+    hasAlarm: node.problems.some(problem => problem.name === "alarm"),
+    revision: revisionOf(node),
+    revisionRate: rateOf(ahead, "mvcc_current_revision"),
+    compacted: metric(node, "mvcc_compact_revision"),
+    leases: metric(node, "mvcc_leases"),
+    watchers: sumOf(holders, "mvcc_watchers"),
+    slowWatchers: sumOf(holders, "mvcc_slow_watchers"),
+  }];
+}
+
+function sizeGauge({ size, limit, hasAlarm }) {
+  const used = element("b", bytes(size));
+  if (limit.size === Infinity) return [element("p", used, " in use")];
+  const share = size / limit.size;
+  const tone = hasAlarm || share >= QUOTA_BAD_SHARE ? "bad" : share >= QUOTA_WARN_SHARE ? "warn" : "accent";
+  const text = limit.isQuota
+    ? ` of the ${bytes(limit.size)} quota in use (${percent(share)})`
+    : ` in use. No quota: the disk allows ${bytes(limit.size)}`;
+  return [bar(tone, share), element("p", used, text)];
+}
+
+function keyspaceCard(keyspace) {
+  const { name, leader, revision, revisionRate, compacted, slowWatchers } = keyspace;
+  const alarm = keyspace.hasAlarm ? badge("bad", "NOSPACE") : [];
+  const led = leader ? element("small", `led by node ${leader}`) : badge("bad", "no leader");
+  const history = `${plural(revision - Math.max(compacted, 1), "revision")} kept`;
+  const facts = factList([
+    ["Keys", exact(keyspace.keys)],
+    ["Revision", exact(revision), Number.isNaN(revisionRate) ? "measuring…" : `+${count(revisionRate)}/s`],
+    ["Compacted", compacted > 0 ? exact(compacted) : "never", history],
+    ["Watchers", exact(keyspace.watchers), slowWatchers > 0 && `${exact(slowWatchers)} slow`],
+    ["Leases", exact(keyspace.leases)],
+  ]);
+  return element("article", element("header", element("h2", name), alarm, led), facts, sizeGauge(keyspace));
+}
+
+// A summary may omit hashed shards, but no other group. So this subtracts the others from the totals.
+function nativeUsage(status, node) {
+  const others = node.summary.replicas.filter(replica => replica.shard >= status.shards);
+  return {
+    keys: metric(node, "store_keys") - sum(others, replica => replica.keys),
+    size: metric(node, "store_size_bytes") - sum(others, replica => replica.bytes),
+  };
+}
+
+function nativeCard({ keys, size }, shards) {
+  const facts = factList([["Keys", exact(keys)], ["Size", bytes(size)], ["Shards", exact(shards)]]);
+  return element("article", element("header", element("h2", "Native API")), facts);
+}
+
+function showKeyspaces(status, reporting) {
+  const native = maxBy(reporting.map(node => nativeUsage(status, node)), usage => usage.keys);
+  const all = etcdKeyspaces(status, reporting);
+  const cards = all.filter(it => it.revision > 1 || it.watchers > 0 || it.leases > 0).map(keyspaceCard);
+  if (native.keys > 0) cards.push(nativeCard(native, status.shards));
+  show("keyspaces", ...(cards.length > 0 ? cards : all.map(keyspaceCard)));
+}
