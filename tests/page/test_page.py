@@ -1,0 +1,145 @@
+"""The status page of real nodes in Chromium. States that are hard to hold are edited into status.json."""
+
+import pytest
+from playwright.sync_api import Locator, Page, expect
+
+from cluster import Cluster, Member
+
+MARKUP = "<img/src=x><i>text</i>"
+
+
+def visit(page: Page, member: Member) -> None:
+    page.goto(f"http://{member.address}/")
+    expect(page.locator("main")).to_be_visible()
+
+
+def edit_nodes(page: Page, member: Member) -> list[dict]:
+    """Freezes the member's status.json. The page receives any later change to the returned nodes."""
+    status = page.request.get(f"http://{member.address}/status.json").json()
+    page.route("**/status.json", lambda route: route.fulfill(json=status))
+    return status["nodes"]
+
+
+def fact(page: Page, name: str) -> Locator:
+    return page.locator(f"#keyspaces dt:text-is('{name}') + dd")
+
+
+def tile(page: Page, name: str) -> Locator:
+    return page.locator("#tiles article", has_text=name).locator("b")
+
+
+def test_the_page_leads_with_the_etcd_keyspace(cluster: Cluster, page: Page) -> None:
+    first = cluster.start(3, "--quota-backend-bytes", str(1 << 20))
+    for number in range(9):
+        first.etcd("kv/put", key=b"%d" % number, value=bytes(100_000))
+    first.etcd("kv/compaction", revision=4)
+    first.etcd("lease/grant", TTL=600)
+    watches = [member.etcd("watch", create_request={"key": b"0"}) for member in cluster.members]
+    visit(page, first)
+    expect(page.locator("#verdict strong")).to_have_text("Healthy")
+    expected = {"Keys": 9, "Revision": 10, "Compacted": 4, "Watchers": len(watches), "Leases": 1}
+    for name, value in expected.items():
+        expect(fact(page, name)).to_have_text(str(value))
+    expect(page.locator("main > :first-child")).to_contain_text("of the 1 MiB quota in use (85.")
+    expect(page.locator("#keyspaces .bar .warn")).to_be_visible()
+    expect(page.locator("#groups td:first-child")).to_have_text(["etcd"])
+
+    with pytest.raises(OSError, match="429"):
+        first.etcd("kv/put", key=b"large", value=bytes(200_000))
+    expect(page.locator("#keyspaces .badge")).to_have_text("NOSPACE")
+
+
+def test_unused_parts_are_folded_until_they_are_used(cluster: Cluster, page: Page) -> None:
+    first = cluster.start(1)
+    first.etcd("kv/range", key=b"key")
+    visit(page, first)
+    expect(fact(page, "Compacted")).to_have_text("never")
+    expect(page.locator("#keyspaces")).to_contain_text("No quota: the disk allows")
+    expect(page.locator("summary")).to_have_text(["1 idle call", "6 empty groups"])
+    expect(page.locator("table:visible")).to_have_count(0)
+
+    page.get_by_text("6 empty groups").click()
+    first.kvctl("put", "key", "value")
+    expect(page.locator("#calls")).to_contain_text("Put")
+    expect(page.locator("#keyspaces h2")).to_have_text(["Native API"])
+    expect(page.locator("#groups-folded tbody tr:visible")).to_have_count(5)
+    first.etcd("kv/put", key=b"a")
+    first.etcd("kv/put", key=b"b")
+    expect(fact(page, "Keys")).to_have_text(["2", "1"])
+
+
+def test_a_join_is_no_repair(cluster: Cluster, page: Page) -> None:
+    first = cluster.start(1)
+    first.kvctl("put", "key", "value")
+    first.kvctl("snapshot")
+    # After a restart the log begins at the snapshot, so the new member needs tables.
+    first.stop()
+    first.start()
+    cluster.join("second")
+    visit(page, first)
+    expect(page.locator("#verdict")).to_contain_text("2 nodes up")
+    joined = edit_nodes(page, first)[1]
+    assert joined["summary"]["totals"]["distribkv_table_fetches_total"] > 0
+    expect(page.get_by_text("Repairs")).to_be_hidden()
+
+    joined.update(state="joining", problems=[{"name": "fetching", "count": 1}])
+    joined["summary"]["replicas"][0]["fetched_percent"] = 40
+    expect(page.locator("#verdict strong")).to_have_text("Changing members")
+    expect(page.locator("#verdict.warn, .badge.warn")).to_have_count(0)
+
+    joined["summary"]["totals"]["distribkv_damages_found_total"] = 1
+    expect(page.locator("#repairs td:visible")).to_have_text(["2", "1", "0", "0"])
+
+
+def test_failures_are_not_folded(cluster: Cluster, page: Page) -> None:
+    first = cluster.start(3)
+    visit(page, first)
+    cluster.members[2].stop()
+    expect(page.locator("#verdict strong")).to_have_text("Degraded")
+    expect(page.get_by_text("6 empty groups")).to_be_visible()
+    cluster.members[1].stop()
+    expect(page.locator("#groups tbody tr")).to_have_count(6)
+    expect(page.locator("#keyspaces .badge")).to_have_text("no leader")
+    first.stop()
+    expect(page.locator("#verdict strong")).to_have_text("Node 1 is unreachable")
+
+
+def test_rates_cover_the_recent_summaries(cluster: Cluster, page: Page) -> None:
+    first = cluster.start(1)
+    summary = edit_nodes(page, first)[0]["summary"]
+    summary["totals"]["distribkv_block_cache_misses_total"] = 1000
+    visit(page, first)
+    summary["uptime_ms"] += 2000
+    for name, increase in [
+        ("block_cache_hits_total", 50),
+        ("block_cache_misses_total", 15),
+        ("value_cache_hits_total", 25),
+        ("value_cache_misses_total", 10),
+        ("merge_debt_bytes", 3 << 20),
+        ("mvcc_current_revision", 80),
+    ]:
+        summary["totals"][f"distribkv_{name}"] += increase
+    expect(tile(page, "Cache hits")).to_have_text("75 %")
+    expect(tile(page, "Merge debt")).to_have_text("3 MiB")
+    expect(page.locator("#keyspaces")).to_contain_text("+40/s")
+
+
+def test_names_stay_text_and_fit_any_window(cluster: Cluster, page: Page) -> None:
+    first = cluster.start(1)
+    first.etcd("kv/put", key=b"key")
+    nodes = edit_nodes(page, first)
+    nodes[0]["name"] = MARKUP * 5
+    nodes[0]["summary"]["totals"]["distribkv_mvcc_current_revision"] = 10**12
+    nodes.append({**nodes[0], "id": 2, "summary": None, "link_error": MARKUP})
+    visit(page, first)
+    expect(page.locator("#nodes")).to_contain_text(MARKUP * 5)
+    expect(page.locator("#verdict")).to_contain_text(MARKUP)
+    expect(page.locator("img, i")).to_have_count(0)
+    page.get_by_text("empty groups").click()
+    backgrounds = set()
+    for scheme, width in [("light", 320), ("dark", 320), ("light", 830), ("dark", 1400)]:
+        page.emulate_media(color_scheme=scheme)
+        page.set_viewport_size({"width": width, "height": 800})
+        assert page.evaluate("document.documentElement.scrollWidth") <= width
+        backgrounds.add(page.evaluate("getComputedStyle(document.body).backgroundColor"))
+    assert len(backgrounds) == 2
