@@ -158,7 +158,8 @@ fn check(from: &impl BackupFile) -> Result<BackupSummary, RestoreError> {
 #[must_use]
 pub fn restored_text(restored: &Restored, node: NodeId, nodes: u32) -> String {
     let Restored { backup, cluster } = restored;
-    let keys: u64 = backup.shards().map(|part| part.keys).sum();
+    // The first group is the etcd keyspace. The entries of the system group are no keys of a client.
+    let keys: u64 = backup.shards().chain(backup.groups().take(1)).map(|part| part.keys).sum();
     let groups = GROUP_NAMES.into_iter().zip(backup.groups());
     let groups: String = groups.map(|(name, part)| format!("; {name} group: {} keys", part.keys)).collect();
     format!(

@@ -113,13 +113,13 @@ async fn a_backup_includes_the_keyspace_once_it_is_used() {
 /// Both fixtures are of a cluster with one shard and the key `native`. The second also has the sample.
 #[tokio::test]
 async fn backups_of_both_formats_are_restored() {
-    for format in [1, 2] {
+    for (format, summary) in [(1, "1 shards, 1 keys"), (2, "1 shards, 3 keys")] {
         let mut cluster = Cluster::with_small_files(1, "", &["--shards", "1"]);
         // A restore is recorded next to its source.
         let file = cluster.backup_file();
         std::fs::copy(fixture(&format!("backup-{format}")), &file).expect("the fixture exists");
         assert_eq!(backup_format(&file), format);
-        cluster.restore_node(1, &file, &[]).await.assert_prints(&["1 shards, 1 keys"]);
+        cluster.restore_node(1, &file, &[]).await.assert_prints(&[summary]);
         cluster.start_all().await;
         let node = cluster.node(1);
         let found = node.kv().get(get("native")).await.expect("the node serves").into_inner().kv;

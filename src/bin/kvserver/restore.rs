@@ -18,7 +18,7 @@ use distribkv_env::os::process;
 use distribkv_env::ring::RingEnv;
 use distribkv_log::metadata::etcd_guard;
 use distribkv_shard::config::Settings;
-use distribkv_shard::route::place::GroupKind;
+use distribkv_shard::route::place::{GroupKind, etcd_group};
 
 use crate::args::RestoreArgs;
 use crate::data_dir::{LOCK_FILE, lock, refuse_etcd, store_in};
@@ -224,7 +224,8 @@ pub fn print_report(report: &DirectoryReport, settings: &Settings) {
          received them. Do not start the nodes of the old cluster again"
     );
     out.last_line(Event::warn("writes_may_be_missing", &text));
-    let keys: u64 = shards.iter().map(|shard| shard.keys).sum();
+    let etcd = groups.iter().find(|group| group.shard == etcd_group(shards.len() as u32));
+    let keys: u64 = shards.iter().chain(etcd).map(|shard| shard.keys).sum();
     let text = format!(
         "kvserver restore: node {node} of {nodes} restored: cluster {cluster}, {} shards, {keys} keys, from \
          node {survivor} of cluster {old_cluster}",
