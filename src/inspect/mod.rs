@@ -25,6 +25,7 @@
 
 pub mod files;
 pub mod finding;
+mod groups;
 mod lane;
 mod members;
 mod mirrored_file;
@@ -38,4 +39,5 @@ pub mod dump;
 pub use dump::{Fact, Selection, dump};
 pub use files::{DirFiles, Files};
 pub use finding::{BatchFault, Finding, Problem, Proof, Severity, What};
+pub use groups::group_named;
 pub use verify::{Counts, Report, verify};

@@ -7,14 +7,15 @@ use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use clap::{Args, Parser, Subcommand};
+use clap::{Arg, Args, Parser, Subcommand};
 use distribkv::host::restore::ATTEMPTS_MAX;
-use distribkv_base::ids::ClusterId;
+use distribkv_base::ids::{ClusterId, ShardId};
 use distribkv_base::input::duration::{self, Unit};
 use distribkv_base::input::{path, text};
 use distribkv_base::planted::Planted;
 use distribkv_log::{LostDirectory, RecoveredAt};
 use distribkv_shard::config::{Io, LogFormat, PROFILE_NAMES, built_in_profile};
+use distribkv_shard::route::place::GROUP_NAMES;
 
 use crate::etcd_settings::Given;
 use crate::tls::TlsFlags;
@@ -40,6 +41,9 @@ pub struct Cli {
 }
 
 pub const PROFILE_DEFAULT: &str = "balanced";
+
+/// Separates the flags of a node from a subcommand's own flags, which the help lists first.
+const NODE_HEADING: &str = "Node options";
 
 const AFTER_HELP: &str = "Main flags of etcd, in place of --peers and --id (also as ETCD_* variables):
   --name NAME                         name of this member [default: default]
@@ -108,8 +112,14 @@ pub enum Command {
     Tune(Box<TuneArgs>),
 }
 
+/// Omits flags of a node from the help of a subcommand that refuses or ignores them.
+fn hide(ids: &'static [&'static str]) -> impl Fn(Arg) -> Arg {
+    move |flag| if ids.contains(&flag.get_id().as_str()) { flag.hide(true) } else { flag }
+}
+
 /// The flags of `kvserver restore`.
 #[derive(Debug, Args)]
+#[command(mut_args = hide(&["join", "recover", "reset_root_password"]))]
 pub struct RestoreArgs {
     /// The backup, as `kvctl backup` or `etcdctl snapshot save` wrote it; - reads it from standard input.
     ///
@@ -149,7 +159,7 @@ pub struct RestoreArgs {
     #[arg(value_parser = clap::value_parser!(u64).range(1..=ATTEMPTS_MAX))]
     pub attempt: Option<u64>,
     /// The node to restore. Its data directory must be empty or missing.
-    #[command(flatten)]
+    #[command(flatten, next_help_heading = NODE_HEADING)]
     pub node: NodeArgs,
 }
 
@@ -185,15 +195,30 @@ pub struct DumpArgs {
     /// Print each record as a JSON object.
     #[arg(long)]
     pub json: bool,
-    /// Print only the records and tables of this shard.
-    #[arg(long, value_name = "N")]
-    pub shard: Option<u32>,
+    /// Print only the records and tables of this shard: its number, etcd, or system (users and roles).
+    #[arg(long, value_name = "SHARD", value_parser = shard_name)]
+    pub shard: Option<ShardName>,
     /// Print only the batches of this segment, and no tables. The id is hexadecimal, as in the file name.
     #[arg(long, value_name = "ID", value_parser = segment_id)]
     pub segment: Option<u64>,
     /// Print values in addition to their lengths. Long values are truncated.
     #[arg(long)]
     pub values: bool,
+}
+
+/// A Raft group on the command line.
+#[derive(Clone, Debug)]
+pub enum ShardName {
+    Number(ShardId),
+    Group(String),
+}
+
+fn shard_name(text: &str) -> Result<ShardName, String> {
+    match text.parse() {
+        Ok(number) => Ok(ShardName::Number(ShardId(number))),
+        Err(_) if GROUP_NAMES.contains(&text) => Ok(ShardName::Group(text.to_owned())),
+        Err(_) => Err(format!("expected the number of a shard, {}", GROUP_NAMES.join(" or "))),
+    }
 }
 
 const TUNE_HELP: &str = "States:
@@ -213,6 +238,7 @@ Output to a terminal is coloured; NO_COLOR=1 turns colours off.";
 
 /// The flags of `kvserver tune`.
 #[derive(Debug, Args)]
+#[command(mut_args = hide(&["recover", "reset_root_password"]))]
 pub struct TuneArgs {
     /// Run only the checks, without benchmarks, and print only the findings that need attention.
     #[arg(long)]
@@ -231,7 +257,7 @@ pub struct TuneArgs {
     #[arg(long)]
     pub json: bool,
     /// The node that will run on this host.
-    #[command(flatten)]
+    #[command(flatten, next_help_heading = NODE_HEADING)]
     pub node: NodeArgs,
 }
 

@@ -14,7 +14,7 @@ use distribkv::inspect::{self, DirFiles, Selection};
 use distribkv_base::ids::ShardId;
 use distribkv_log::format::batch::SegmentId;
 
-use crate::args::{DumpArgs, VerifyArgs};
+use crate::args::{DumpArgs, ShardName, VerifyArgs};
 use crate::data_dir::{LOCK_FILE, refuse_etcd, store_in};
 
 /// Checks a data directory, prints the findings, and returns the exit code.
@@ -32,12 +32,9 @@ pub fn verify(args: &VerifyArgs) -> Result<i32, Exit> {
 /// Prints the contents of a data directory.
 pub fn dump(args: &DumpArgs) -> Result<(), Exit> {
     let _lock = lock(&args.data_dir)?;
-    let selection = Selection {
-        shard: args.shard.map(ShardId),
-        segment: args.segment.map(SegmentId),
-        values: args.values,
-    };
     let files = DirFiles::new(&store_in(&args.data_dir, false));
+    let shard = args.shard.as_ref().map(|shard| id_of(shard, &files, &args.data_dir)).transpose()?;
+    let selection = Selection { shard, segment: args.segment.map(SegmentId), values: args.values };
     let mut out = BufWriter::new(io::stdout().lock());
     let mut is_unwritten = false;
     // Fails only if the directory cannot be listed or the output cannot be written.
@@ -49,6 +46,17 @@ pub fn dump(args: &DumpArgs) -> Result<(), Exit> {
         Err(source) if !is_unwritten => Err(io_exit(&args.data_dir, source)),
         dumped => dumped.and_then(|()| out.flush()).or_else(ignore_closed),
     }
+}
+
+fn id_of(shard: &ShardName, files: &DirFiles, dir: &Path) -> Result<ShardId, Exit> {
+    let name = match shard {
+        ShardName::Number(id) => return Ok(*id),
+        ShardName::Group(name) => name,
+    };
+    inspect::group_named(files, name).map_err(|source| io_exit(dir, source))?.ok_or_else(|| {
+        let dir = dir.display();
+        Exit::Usage(format!("--shard {name}: {dir} has no readable identity; give the number of the group"))
+    })
 }
 
 /// Locks the directory, so that no node starts in it, until the returned file is closed. A directory in which

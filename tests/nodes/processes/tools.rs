@@ -67,7 +67,7 @@ impl Cluster {
     }
 
     /// Dumps one group of a stopped node, with values.
-    pub async fn dump_group(&self, id: u32, group: u32) -> Exit {
+    pub async fn dump_group(&self, id: u32, group: impl ToString) -> Exit {
         let mut command = Command::new(env!("CARGO_BIN_EXE_kvserver"));
         command.args(["dump", "--values", "--shard", &group.to_string(), "--data-dir"]);
         command.arg(&self.node(id).data_dir);
