@@ -92,6 +92,14 @@ impl Clerk {
         nodes
     }
 
+    /// Reads the status of one node, without retries.
+    ///
+    /// # Errors
+    /// The node could not be reached, or refused.
+    pub async fn status_at(&self, address: &str) -> Result<v1::StatusResponse, Error> {
+        ask_status(address, self.channels.to(address), self.direct_timeout()).await
+    }
+
     /// Reads a node's replicas of the etcd keyspace and of the system group, without retries. A node of a
     /// version without these groups has none.
     ///

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
 use tonic::metadata::MetadataValue;
-use tonic::{Code, Request, Response, Status};
+use tonic::{Code, Request, Response, Status, Streaming};
 
 use crate::clerk::Clerk;
 use crate::error::{Cause, Error, FailedAttempt, Reaction, Reason};
@@ -51,6 +51,10 @@ impl Caller {
 
     pub(super) fn with_timeout(&self, timeout: Duration) -> Self {
         Self { clerk: self.clerk.with_timeout(timeout) }
+    }
+
+    pub(super) fn timeout(&self) -> Duration {
+        self.clerk.options.timeout
     }
 
     fn nodes(&self) -> MutexGuard<'_, KeyspaceNodes> {
@@ -114,6 +118,18 @@ impl Caller {
         let access = if request.serializable { Access::StaleRead } else { Access::Read };
         self.call(access, request, |channel, request| async move { kv_client(channel).range(request).await })
             .await
+    }
+
+    /// Waits for a message that the stream of a read still owes. If its node fails, later calls avoid it.
+    pub(super) async fn receive<T>(&self, stream: &mut Answered<Streaming<T>>) -> Result<T, Error> {
+        let (cause, detail) = match timeout(self.clerk.options.timeout, stream.response.message()).await {
+            Ok(Ok(Some(message))) => return Ok(message),
+            Ok(Ok(None)) => (Cause::Unanswered, "the stream ended early".to_owned()),
+            Ok(Err(status)) => (cause_of(&status), status.message().to_owned()),
+            Err(_) => (Cause::Unanswered, "no answer in time".to_owned()),
+        };
+        self.avoid(&stream.address);
+        Err(error_of(FailedAttempt { address: Arc::clone(&stream.address), cause, detail }, Access::Read))
     }
 
     /// Calls `send` for each attempt, until the Clerk's timeout.

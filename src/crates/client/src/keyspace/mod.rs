@@ -31,10 +31,11 @@ mod caller;
 mod lease;
 mod members;
 mod pages;
+mod parts;
 mod watcher;
 
 use bytes::Bytes;
-use tonic::{Code, Response};
+use tonic::{Code, Response, Status};
 
 use crate::clerk::{Clerk, range_of_prefix};
 use crate::error::Error;
@@ -47,6 +48,7 @@ use pb::maintenance_client::MaintenanceClient;
 pub use lease::{KeepAlive, LeaseLost};
 pub use members::Members;
 pub use pages::Pages;
+pub use parts::Parts;
 pub use watcher::{WatchError, Watcher};
 
 /// A client of the etcd keyspace. It is cheap to clone, and shares the connections of its [`Clerk`].
@@ -79,6 +81,13 @@ impl Keyspace {
     #[must_use]
     pub fn scan(&self, request: pb::RangeRequest) -> Pages {
         Pages::new(self.caller.clone(), request)
+    }
+
+    /// Reads a range in parts, all at the current revision. Unlike [`Self::scan`], it survives a compaction,
+    /// but not the failure of its node. With a server that lacks RangeStream, it is a scan.
+    pub async fn stream(&self, keys: KeyRange) -> Result<Parts, Error> {
+        let KeyRange { key, range_end } = keys;
+        Parts::start(self.caller.clone(), pb::RangeRequest { key, range_end, ..Default::default() }).await
     }
 
     /// Writes a key.
@@ -181,6 +190,32 @@ impl Keyspace {
     /// Renews a lease now, and then after every third of its TTL until the result is dropped.
     pub async fn keep_alive(&self, id: i64) -> Result<KeepAlive, LeaseLost> {
         KeepAlive::start(self.caller.clone(), id).await
+    }
+}
+
+/// Calls for maintenance.
+impl Keyspace {
+    /// The status of one node's replica, with its size.
+    pub async fn status(&self) -> Result<pb::StatusResponse, Error> {
+        let send = |channel, request| async move { MaintenanceClient::new(channel).status(request).await };
+        self.caller.call(Access::StaleRead, pb::StatusRequest {}, send).await
+    }
+
+    /// Transfers the leadership to the member with this id. The current leader need not be an endpoint.
+    pub async fn move_leader(&self, target_id: u64) -> Result<(), Error> {
+        let send = |channel, request| async move {
+            match MaintenanceClient::new(channel).move_leader(request).await {
+                // Only the leader accepts the call. This status makes the caller try the next node.
+                Err(status) if status.message() == "etcdserver: not leader" => {
+                    Err(Status::unavailable("etcdserver: no leader"))
+                }
+                answer => answer,
+            }
+        };
+        // Both calls together take about one timeout.
+        self.caller.with_timeout(self.caller.timeout() / 3).discover_members().await;
+        let caller = self.caller.with_timeout(self.caller.timeout() * 2 / 3);
+        caller.call(Access::Write, pb::MoveLeaderRequest { target_id }, send).await.map(drop)
     }
 }
 
