@@ -4,13 +4,21 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::{Parser, Subcommand, ValueEnum};
-use distribkv_base::input::{address, duration, path};
+use clap::{CommandFactory as _, Parser, Subcommand, ValueEnum};
+use distribkv_base::input::{address, path};
 use distribkv_client::tls::TlsArgs;
 
 use crate::access_args::AccessCommand;
 use crate::failure::Failure;
 use crate::member_args::MemberCommand;
+use crate::usage_args::UsageArgs;
+use crate::values::{ShardName, duration};
+
+/// Separates the flags of all commands from a command's own flags, which the help lists first.
+const GLOBAL_HEADING: &str = "Global options";
+
+/// The commands that work in more than one keyspace.
+const COMMANDS_WITH_KEYSPACE: [&str; 5] = ["put", "get", "delete", "scan", "usage"];
 
 // Each paragraph is one line, which clap wraps to the width of the terminal.
 const AFTER_HELP: &str = "\
@@ -44,6 +52,7 @@ Examples:
   kvctl delete --prefix user/
   kvctl --keyspace etcd put config/mode fast
   kvctl watch --prefix config/
+  kvctl usage /registry/ --depth 1
   kvctl backup monday.kvbackup
   kvctl --endpoints 10.0.0.1:10001,10.0.0.2:10001 status";
 
@@ -90,12 +99,14 @@ pub struct Args {
     /// localhost:10001,localhost:10002,localhost:10003]
     // Not read by clap, which would show the variable's value in the help and the flag in every usage line.
     #[arg(long, value_name = "HOST:PORT,...", global = true)]
+    #[arg(help_heading = GLOBAL_HEADING)]
     pub endpoints: Option<Vec<String>>,
     #[command(flatten)]
     pub tls: TlsArgs,
     /// Logs in as this user. Without a password, kvctl takes it from KVCTL_PASSWORD or asks for it [env:
     /// KVCTL_USER]
     #[arg(long, value_name = "NAME[:PASSWORD]", global = true)]
+    #[arg(help_heading = GLOBAL_HEADING)]
     pub user: Option<String>,
     /// Output format: text, or json with one object per line
     #[arg(
@@ -106,25 +117,48 @@ pub struct Args {
         hide_possible_values = true,
         global = true
     )]
+    #[arg(help_heading = GLOBAL_HEADING)]
     pub output: Format,
     /// Timeout of the command: 500ms, 5s, 1m30s, or a number of seconds. For scan, delete --prefix,
-    /// import-etcd, backup and member, the maximum time without progress; for watch, without a node [default:
-    /// 10s]
+    /// usage, import-etcd, backup and member, the maximum time without progress; for watch, without a node
+    /// [default: 10s]
     // An option, because backup has another default.
     #[arg(long, value_parser = duration, value_name = "TIME", global = true)]
+    #[arg(help_heading = GLOBAL_HEADING)]
     pub timeout: Option<Duration>,
-    /// The keys of get, put, delete and scan: native, which are spread over all shards, or etcd, which etcd
-    /// clients see [default: native; for watch and import-etcd: etcd]
+    /// The keys of get, put, delete, scan and usage: native, which are spread over all shards, or etcd, which
+    /// etcd clients see [env: KVCTL_KEYSPACE] [default: native; for usage: etcd]
     #[arg(long, value_enum, value_name = "NAME", hide_possible_values = true, global = true)]
+    #[arg(help_heading = GLOBAL_HEADING)]
     pub keyspace: Option<KeyspaceName>,
     #[command(subcommand)]
     pub command: Command,
+}
+
+/// The parser of [`Args`]. Every command parses `--keyspace`, but only those with a choice list it.
+pub fn parser() -> clap::Command {
+    let parser = Args::command();
+    let keyspace = parser.get_arguments().find(|arg| arg.get_id() == "keyspace");
+    let hidden = keyspace.expect("it is a field of Args").clone().hide(true);
+    parser.mut_subcommands(|command| {
+        // A command's own argument replaces the global one with the same id.
+        if COMMANDS_WITH_KEYSPACE.contains(&command.get_name()) { command } else { command.arg(&hidden) }
+    })
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum KeyspaceName {
     Native,
     Etcd,
+}
+
+impl KeyspaceName {
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Native => "native",
+            Self::Etcd => "etcd",
+        }
+    }
 }
 
 /// The output format.
@@ -239,6 +273,15 @@ pub enum Command {
     /// in `kvctl scan`. If a node fails, the watch continues on another one without losing or repeating an
     /// event. The exit status is 1 if the next events are compacted, and 3 after --timeout without a node.
     Watch(WatchArgs),
+    /// Prints the prefixes and keys that take the most space, or get the most writes
+    ///
+    /// A size is the length of the current keys and values, without their history. As in du, a prefix
+    /// includes those below it. Names are escaped as in `kvctl scan`. The command reads every value under
+    /// PREFIX, and needs the permission for that.
+    ///
+    /// The default is the etcd keyspace, which is read at one revision, even if that is compacted meanwhile.
+    /// The native keyspace is not read at one revision, and has no --watch.
+    Usage(UsageArgs),
     /// Copies the keys and leases of a running etcd into the etcd keyspace
     ///
     /// It reads all keys at one revision, and does not follow later changes: stop the writers first. Leases
@@ -275,7 +318,7 @@ pub enum Command {
     Shards,
     /// Checks the health of the nodes in --endpoints
     Health {
-        /// The service to check, for example shard/0 or distribkv.v1.KV [default: the whole node]
+        /// The service to check, for example shard/0, etcd or distribkv.v1.KV [default: the whole node]
         #[arg(default_value = "", hide_default_value = true)]
         service: String,
         /// Keeps running and prints every change
@@ -284,9 +327,10 @@ pub enum Command {
     },
     /// Transfers the leadership of a shard to another node
     Transfer {
-        /// The shard
-        shard: u32,
-        /// The new leader [default: chosen by the current one]
+        /// The number of the shard, or etcd
+        #[arg(value_parser = ShardName::parse)]
+        shard: ShardName,
+        /// The new leader [default: the most up-to-date follower]
         #[arg(value_parser = clap::value_parser!(u32).range(1..))]
         node: Option<u32>,
     },
@@ -295,9 +339,13 @@ pub enum Command {
     /// A table replaces the older part of the log, so a node with a recent one starts faster. Nodes write
     /// tables by themselves; this command requests them immediately. It asks every node in --endpoints, and
     /// prints one line for each. The exit status is 1 if one of them failed.
+    ///
+    /// To save the data in a file, use `kvctl backup`.
     Snapshot {
-        /// The shards [default: all, with the etcd keyspace and the system group]
-        shards: Vec<u32>,
+        /// Numbers of shards, or etcd, whose tables a node writes only together with all others [default: all
+        /// shards, the etcd keyspace and the system group]
+        #[arg(value_parser = ShardName::parse_for_snapshot)]
+        shards: Vec<ShardName>,
     },
     /// Writes a backup of the whole cluster to a file
     ///
@@ -390,21 +438,13 @@ pub fn endpoints(
     address::parse_endpoints(&texts).map_err(|fault| Failure::Address(setting, fault))
 }
 
-/// A duration from 1ms to a day.
-fn duration(text: &str) -> Result<Duration, String> {
-    let duration = duration::parse(text)?;
-    let is_usable = (Duration::from_millis(1)..=Duration::from_secs(86_400)).contains(&duration);
-    if is_usable { Ok(duration) } else { Err("it must be from 1ms to a day".to_owned()) }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use clap::CommandFactory as _;
 
     #[test]
     fn the_command_line_is_well_formed() {
-        Args::command().debug_assert();
+        parser().debug_assert();
     }
 
     #[test]
@@ -422,17 +462,5 @@ mod tests {
         let refused = |flag, variable| read(flag, variable).expect_err("an invalid address").to_string();
         assert!(refused(Some("a"), None).starts_with("--endpoints \"a\": the port is missing"));
         assert!(refused(None, Some("a:1,b:0")).starts_with("KVCTL_ENDPOINTS \"b:0\": the port"));
-    }
-
-    #[test]
-    fn durations_have_units() {
-        assert_eq!(duration("500ms"), Ok(Duration::from_millis(500)));
-        assert_eq!(duration("5s"), Ok(Duration::from_secs(5)));
-        assert_eq!(duration("7"), Ok(Duration::from_secs(7)));
-        assert_eq!(duration("2m"), Ok(Duration::from_secs(120)));
-        assert_eq!(duration("1.5s"), Ok(Duration::from_millis(1500)));
-        for bad in ["", "s", "25h", "-1s", "0", "0ms", "99999999999999999999s", "18446744073709551615m"] {
-            assert!(duration(bad).is_err(), "{bad}");
-        }
     }
 }

@@ -27,7 +27,11 @@ use crate::import::{Import, connect_source};
 use crate::output::{self, json_of_optional, note, print, print_json, revision_of};
 use crate::prefix::{Deleted, delete_prefix};
 use crate::problems::Problems;
-use crate::{access, backup, keyspace, members, stages, txn_file, watch};
+use crate::selection::{KEYSPACE_VARIABLE, select};
+use crate::usage::Usage;
+use crate::usage_args::UsageArgs;
+use crate::values::{ShardName, health_service};
+use crate::{access, backup, hint, keyspace, members, stages, txn_file, watch};
 
 /// The maximum size of a value or transaction that is read from a file or standard input: the size limit of
 /// gRPC messages.
@@ -48,7 +52,8 @@ pub async fn run(args: Args) -> Result<(), Failure> {
     let security = Security::default().with_tls(tls).with_credentials(access::credentials(args.user)?);
     let clerk = Clerk::connect_secure(endpoints.addresses, options, security).map_err(Failure::Endpoint)?;
     let data_timeout = args.timeout.unwrap_or(backup::DATA_TIMEOUT_DEFAULT);
-    let keyspace = is_ordered(&args.command, args.keyspace)?.then(|| clerk.keyspace());
+    let selected = select(&args.command, args.keyspace, std::env::var_os(KEYSPACE_VARIABLE))?;
+    let keyspace = (selected == Some(KeyspaceName::Etcd)).then(|| clerk.keyspace());
     let run = Run { clerk: clerk.clone(), keyspace, format: args.output, timeout, data_timeout };
     let result = run.run(args.command).await;
     // The result is known: closing the sessions may only take the rest of the timeout.
@@ -57,24 +62,10 @@ pub async fn run(args: Args) -> Result<(), Failure> {
     result
 }
 
-/// Whether `--keyspace` selects the etcd keyspace. Fails if the command does not exist in the selected
-/// one.
-fn is_ordered(command: &Command, name: Option<KeyspaceName>) -> Result<bool, Failure> {
-    match (command, name) {
-        (Command::Append { .. } | Command::Txn { .. }, Some(KeyspaceName::Etcd)) => {
-            Err(Failure::OnlyInKeyspace("native"))
-        }
-        (Command::Watch(_) | Command::ImportEtcd(_), Some(KeyspaceName::Native)) => {
-            Err(Failure::OnlyInKeyspace("etcd"))
-        }
-        _ => Ok(name == Some(KeyspaceName::Etcd)),
-    }
-}
-
 /// The client and the options of one run of kvctl.
 struct Run {
     clerk: Clerk,
-    /// With `--keyspace etcd`.
+    /// The etcd keyspace, if the command uses it.
     keyspace: Option<Keyspace>,
     format: Format,
     /// The value of `--timeout`, or its default.
@@ -128,6 +119,7 @@ impl Run {
                 self.scan(v1::ScanRequest { start, end, limit, keys_only, consistency }).await
             }
             Command::Watch(args) => self.watch_keys(args).await,
+            Command::Usage(args) => self.usage(&args).await,
             Command::ImportEtcd(args) => self.import(args).await,
             Command::Txn { file } => self.txn(file).await,
             Command::Status { all: true } => self.status(Detail::Everything).await,
@@ -136,11 +128,14 @@ impl Run {
             Command::Access(command) => access::run(&self.clerk, self.format, command).await,
             Command::Member(command) => members::run(&self.clerk, self.format, self.timeout, command).await,
             Command::Shards => self.shards().await,
-            Command::Health { service, watch: true } => self.watch(&service).await,
-            Command::Health { service, watch: false } => self.health(&service).await,
+            Command::Health { service, watch: true } => self.watch(health_service(&service)).await,
+            Command::Health { service, watch: false } => self.health(health_service(&service)).await,
             Command::Snapshot { shards } => self.snapshot(shards).await,
             Command::Backup { file } => self.backup(&file).await,
-            Command::Transfer { shard, node } => self.transfer(ShardId(shard), node.map(NodeId)).await,
+            Command::Transfer { shard, node } => match shard {
+                ShardName::Native(shard) => self.transfer(shard, node.map(NodeId)).await,
+                ShardName::Etcd => self.transfer_etcd(node.map(NodeId)).await,
+            },
         }
     }
 
@@ -149,7 +144,7 @@ impl Run {
     async fn put(&self, request: v1::PutRequest) -> Result<(), Failure> {
         let (key, wants_previous) = (request.key.clone(), request.return_previous);
         let response = match &self.keyspace {
-            Some(ordered) => keyspace::put(ordered, request).await?,
+            Some(etcd) => keyspace::put(etcd, request).await?,
             None => self.clerk.put_with(request).await?,
         };
         let previous = response.previous.as_ref();
@@ -177,10 +172,27 @@ impl Run {
     }
 
     async fn get(&self, key: Bytes, consistency: v1::Consistency) -> Result<(), Failure> {
-        let request = v1::GetRequest { key: key.clone(), consistency: consistency.into() };
-        if let Some(ordered) = &self.keyspace {
-            return keyspace::get(ordered, request, self.format).await;
+        let request = v1::GetRequest { key, consistency: consistency.into() };
+        let result = match &self.keyspace {
+            Some(etcd) => keyspace::get(etcd, request, self.format).await,
+            None => self.get_native(request).await,
+        };
+        if let Err(Failure::NotFound(key)) = &result
+            && let Some(hint) = self.hint().await
+        {
+            return Err(Failure::NotFoundWithHint(key.clone(), hint));
         }
+        result
+    }
+
+    /// The hint for a read that found nothing.
+    async fn hint(&self) -> Option<String> {
+        let used = if self.keyspace.is_some() { KeyspaceName::Etcd } else { KeyspaceName::Native };
+        hint::other_keyspace(&self.clerk, used, self.timeout).await
+    }
+
+    async fn get_native(&self, request: v1::GetRequest) -> Result<(), Failure> {
+        let key = request.key.clone();
         let response = self.clerk.get_with(request).await?;
         match (&response.kv, self.format) {
             (Some(kv), Format::Text) => output::print_value(&kv.value),
@@ -210,7 +222,7 @@ impl Run {
     async fn delete(&self, request: v1::DeleteRequest) -> Result<(), Failure> {
         let (key, wants_previous) = (request.key.clone(), request.return_previous);
         let response = match &self.keyspace {
-            Some(ordered) => keyspace::delete(ordered, request).await?,
+            Some(etcd) => keyspace::delete(etcd, request).await?,
             None => self.clerk.delete_with(request).await?,
         };
         let previous = response.previous.as_ref();
@@ -241,7 +253,7 @@ impl Run {
             return Err(Failure::EmptyPrefix);
         }
         let Deleted { keys, failure } = match &self.keyspace {
-            Some(ordered) => Deleted { keys: keyspace::delete_prefix(ordered, prefix).await?, failure: None },
+            Some(etcd) => Deleted { keys: keyspace::delete_prefix(etcd, prefix).await?, failure: None },
             None => delete_prefix(&self.clerk, prefix).await,
         };
         let is_done = failure.is_none();
@@ -252,11 +264,21 @@ impl Run {
         )
     }
 
-    /// Prints the keys page by page, as they arrive.
     async fn scan(&self, request: v1::ScanRequest) -> Result<(), Failure> {
-        if let Some(ordered) = &self.keyspace {
-            return keyspace::scan(ordered, request, self.format).await;
+        let keys = match &self.keyspace {
+            Some(etcd) => keyspace::scan(etcd, request, self.format).await?,
+            None => self.scan_native(request).await?,
+        };
+        if keys == 0
+            && let Some(hint) = self.hint().await
+        {
+            note(hint);
         }
+        Ok(())
+    }
+
+    /// Prints the keys page by page, as they arrive. Returns their number.
+    async fn scan_native(&self, request: v1::ScanRequest) -> Result<usize, Failure> {
         let keys_only = request.keys_only;
         let mut scan = self.clerk.scan(request);
         let mut printed = 0;
@@ -269,6 +291,22 @@ impl Run {
                 (Format::Json, false) => format!("{}\n", output::json_of_kv(kv)),
             });
             print(&lines.collect::<String>())?;
+        }
+        Ok(printed)
+    }
+
+    async fn usage(&self, args: &UsageArgs) -> Result<(), Failure> {
+        let prefix = bytes_of(args.prefix.clone().unwrap_or_default(), args.escaped)?;
+        let usage = Usage { prefix: &prefix, args, format: self.format };
+        let keys = match &self.keyspace {
+            Some(etcd) if args.watch => return usage.watch(etcd).await,
+            Some(etcd) => usage.of_etcd(etcd).await?,
+            None => usage.of_native(&self.clerk).await?,
+        };
+        if keys == 0
+            && let Some(hint) = self.hint().await
+        {
+            note(hint);
         }
         Ok(())
     }
@@ -428,11 +466,29 @@ impl Run {
         )
     }
 
+    /// Transfers the leadership of the etcd keyspace. etcd's call needs a target, so kvctl may choose one.
+    async fn transfer_etcd(&self, node: Option<NodeId>) -> Result<(), Failure> {
+        let leader = match node {
+            Some(node) => node,
+            None => {
+                let groups = Groups::read(&self.clerk, &self.nodes().await?).await;
+                groups.best_etcd_follower().ok_or(Failure::NoFollower)?
+            }
+        };
+        self.clerk.keyspace().move_leader(leader.0.into()).await?;
+        self.report(
+            Ok(()),
+            || format!("ok shard=etcd leader={leader}\n"),
+            || json!({"shard": "etcd", "leader": leader.0}),
+        )
+    }
+
     /// Makes every endpoint write tables, and prints the results. If one of them failed, the result is
     /// negative.
-    async fn snapshot(&self, shards: Vec<u32>) -> Result<(), Failure> {
-        let shards: Vec<ShardId> = shards.into_iter().map(ShardId).collect();
-        let nodes = self.clerk.snapshot(&shards).await;
+    async fn snapshot(&self, shards: Vec<ShardName>) -> Result<(), Failure> {
+        // A request cannot name the etcd keyspace, but one without shards includes it.
+        let ids: Option<Vec<ShardId>> = shards.into_iter().map(ShardName::native_id).collect();
+        let nodes = self.clerk.snapshot(&ids.unwrap_or_default()).await;
         let refused = nodes.iter().find_map(|node| match &node.outcome {
             Err(error @ Error::ChangeRequest { .. }) => Some(error.clone()),
             Ok(()) | Err(_) => None,

@@ -29,6 +29,8 @@ pub const UNKNOWN: u8 = 4;
 pub enum Failure {
     #[error("no such key: {}", escape(.0))]
     NotFound(Vec<u8>),
+    #[error("no such key: {}\nkvctl: {}", escape(.0), .1)]
+    NotFoundWithHint(Vec<u8>, String),
     /// The key does not have the expected mod revision. Its current one, if it is known; 0: no such key.
     #[error("comparison failed, nothing was changed: {}", comparison(.0, *.1))]
     ComparisonFailed(Vec<u8>, Option<u64>),
@@ -89,6 +91,12 @@ pub enum Failure {
     PartlyDeleted(u64, Error),
     #[error("this command works only with --keyspace {0}")]
     OnlyInKeyspace(&'static str),
+    #[error("KVCTL_KEYSPACE {0:?}: expected native or etcd")]
+    NoKeyspace(String),
+    #[error("cannot count the keys: {}{}", last_attempt(.0), advice_for_count(.0))]
+    Count(Error),
+    #[error("no follower of the etcd keyspace answers, nothing was changed; see `kvctl status --all`")]
+    NoFollower,
     #[error("cannot watch from revision {0}: {1}")]
     Watch(i64, WatchError),
     #[error("the target has {0} keys; --overwrite imports anyway")]
@@ -146,8 +154,13 @@ fn last_attempt(error: &Error) -> String {
 }
 
 /// Whether a read failed because its revision is compacted. The text is part of the etcd API.
-fn is_compacted(error: &Error) -> bool {
+pub fn is_compacted(error: &Error) -> bool {
     error.last().is_some_and(|last| last.detail.ends_with("required revision has been compacted"))
+}
+
+fn advice_for_count(error: &Error) -> &'static str {
+    let is_denied = error.last().is_some_and(|last| last.detail.contains("permission denied"));
+    if is_denied { "; name a PREFIX that the user may read" } else { "" }
 }
 
 fn comparison(key: &[u8], mod_revision: Option<u64>) -> String {
@@ -178,14 +191,16 @@ impl Failure {
     /// The exit status.
     pub fn code(&self) -> u8 {
         match self {
-            Self::NotFound(_) | Self::ComparisonFailed(..) | Self::Negative => NEGATIVE,
+            Self::NotFound(_) | Self::NotFoundWithHint(..) | Self::ComparisonFailed(..) | Self::Negative => {
+                NEGATIVE
+            }
             Self::Endpoint(_) | Self::Address(..) | Self::Txn(..) | Self::Read(..) | Self::TooLong(..) => {
                 USAGE
             }
             Self::Tls(_) | Self::Create(..) | Self::Escaped(..) | Self::EmptyPrefix => USAGE,
-            Self::Password(_) | Self::EmptyWatchKey | Self::Unprotected => USAGE,
+            Self::Password(_) | Self::NoKeyspace(_) | Self::EmptyWatchKey | Self::Unprotected => USAGE,
             // The request was valid, and can be repeated.
-            Self::Scan(_, error) if is_compacted(error) => UNAVAILABLE,
+            Self::Scan(_, error) | Self::Count(error) if is_compacted(error) => UNAVAILABLE,
             Self::PartlyDeleted(1.., _) | Self::PartlyImported(..) => UNKNOWN,
             Self::OnlyInKeyspace(_)
             | Self::NotEmpty(_)
@@ -204,10 +219,11 @@ impl Failure {
             }
             // Not UNAVAILABLE: a script would repeat the change.
             Self::ChangedButNotPrinted(_) => UNKNOWN,
-            Self::Write(_) | Self::Unreachable => UNAVAILABLE,
+            Self::Write(_) | Self::Unreachable | Self::NoFollower => UNAVAILABLE,
             Self::Client(error)
             | Self::BackupCall(error)
             | Self::Source(error)
+            | Self::Count(error)
             | Self::Scan(_, error)
             | Self::NotAdvanced(error)
             | Self::Watch(_, WatchError::Failed(error))

@@ -1,9 +1,31 @@
-//! The state of the etcd keyspace and the system group, for `kvctl status` and `kvctl backup`.
+//! The state of the etcd keyspace and the system group, as the nodes report it.
 
 use std::collections::BTreeMap;
 
+use distribkv_base::ids::NodeId;
 use distribkv_client::wire::v1;
 use distribkv_client::{Clerk, NodeStatus};
+
+/// The name of the etcd keyspace's group.
+const ETCD: &str = "etcd";
+
+/// The keys of a node in each keyspace. Users and roles are not counted.
+#[derive(Clone, Copy)]
+pub struct KeyCounts {
+    pub native: u64,
+    pub etcd: u64,
+}
+
+impl KeyCounts {
+    pub fn of(status: &v1::StatusResponse, groups: &[v1::GroupStatus]) -> Self {
+        let native = status.replicas.iter().map(|replica| replica.keys).fold(0, u64::saturating_add);
+        Self { native, etcd: etcd_replica(groups).map_or(0, |replica| replica.keys) }
+    }
+}
+
+fn etcd_replica(groups: &[v1::GroupStatus]) -> Option<&v1::ReplicaStatus> {
+    groups.iter().find(|group| group.name == ETCD)?.replica.as_ref()
+}
 
 /// The replicas of the additional groups, by node id. `None`: the node did not report them.
 #[derive(Default)]
@@ -25,6 +47,21 @@ impl Groups {
     pub fn of(&self, node: u32) -> impl Iterator<Item = (&str, &v1::ReplicaStatus)> {
         let groups = self.0.get(&node).into_iter().flatten().flatten();
         groups.filter_map(|group| Some((group.name.as_str(), group.replica.as_ref()?)))
+    }
+
+    /// The number of a node's keys in all keyspaces.
+    pub fn all_keys(&self, status: &v1::StatusResponse) -> u64 {
+        let groups = self.0.get(&status.node_id).and_then(Option::as_deref).unwrap_or_default();
+        let KeyCounts { native, etcd } = KeyCounts::of(status, groups);
+        native.saturating_add(etcd)
+    }
+
+    /// The follower of the etcd keyspace with the highest commit index.
+    pub fn best_etcd_follower(&self) -> Option<NodeId> {
+        let replicas =
+            self.0.iter().filter_map(|(node, groups)| Some((node, etcd_replica(groups.as_ref()?)?)));
+        let followers = replicas.filter(|(_, replica)| replica.role() == v1::replica_status::Role::Follower);
+        followers.max_by_key(|(_, replica)| replica.commit_index).map(|(node, _)| NodeId(*node))
     }
 
     /// Whether any replica has ever had a key.

@@ -28,8 +28,8 @@ pub async fn get(keyspace: &Keyspace, request: v1::GetRequest, format: Format) -
     }
 }
 
-/// Prints the keys of one revision page by page, as they arrive.
-pub async fn scan(keyspace: &Keyspace, request: v1::ScanRequest, format: Format) -> Result<(), Failure> {
+/// Prints the keys of one revision page by page, as they arrive. Returns their number.
+pub async fn scan(keyspace: &Keyspace, request: v1::ScanRequest, format: Format) -> Result<usize, Failure> {
     let (serializable, keys_only) = (request.consistency() == v1::Consistency::Stale, request.keys_only);
     let KeyRange { key, range_end } = KeyRange::between(request.start, request.end);
     let limit = i64::try_from(request.limit).unwrap_or(i64::MAX);
@@ -46,7 +46,7 @@ pub async fn scan(keyspace: &Keyspace, request: v1::ScanRequest, format: Format)
         });
         print(&lines.collect::<String>())?;
     }
-    Ok(())
+    Ok(printed)
 }
 
 pub async fn put(keyspace: &Keyspace, request: v1::PutRequest) -> Result<v1::PutResponse, Error> {

@@ -13,26 +13,31 @@ mod failure;
 mod import;
 mod keyspace;
 mod groups;
+mod hint;
 mod members;
 mod member_args;
 mod member_output;
 mod output;
 mod prefix;
 mod problems;
+mod selection;
 mod stages;
 mod tables;
 mod txn_file;
+mod usage;
+mod usage_args;
+mod values;
 mod watch;
 
 use std::process::ExitCode;
 
-use clap::Parser as _;
+use clap::FromArgMatches as _;
 
 use crate::args::Args;
 use crate::output::note;
 
 fn main() -> ExitCode {
-    let args = Args::parse();
+    let args = Args::from_arg_matches(&args::parser().get_matches()).unwrap_or_else(|error| error.exit());
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {

@@ -171,7 +171,7 @@ pub fn table_of_nodes(nodes: &[NodeStatus], groups: &Groups, problems: &Problems
         let id = node.node.map_or_else(|| "?".to_owned(), |id| id.to_string());
         let mut cells = vec![id, node.address.clone()];
         match &node.status {
-            Ok(status) => cells.extend(cells_of_status(status, &problems.of(status, groups))),
+            Ok(status) => cells.extend(cells_of_status(status, groups, &problems.of(status, groups))),
             Err(error) => {
                 cells.extend(std::iter::repeat_n("-".to_owned(), 6));
                 cells.push(format!("unreachable: {}", reason_of(error)));
@@ -183,16 +183,15 @@ pub fn table_of_nodes(nodes: &[NodeStatus], groups: &Groups, problems: &Problems
 }
 
 /// The cells after node and address.
-fn cells_of_status(status: &v1::StatusResponse, problems: &[String]) -> [String; 7] {
+fn cells_of_status(status: &v1::StatusResponse, groups: &Groups, problems: &[String]) -> [String; 7] {
     let leads = status.replicas.iter().filter(|r| r.role() == v1::replica_status::Role::Leader);
-    let keys: u64 = status.replicas.iter().map(|replica| replica.keys).fold(0, u64::saturating_add);
     [
         status.version.clone(),
         text_of_uptime(status.uptime_ms),
         leads.count().to_string(),
         status.replicas.len().to_string(),
         status.lanes.len().to_string(),
-        keys.to_string(),
+        groups.all_keys(status).to_string(),
         if problems.is_empty() { "ok".to_owned() } else { problems.join(", ") },
     ]
 }
@@ -272,7 +271,7 @@ pub fn json_of_status(node: &NodeStatus, groups: &Groups, problems: &Problems) -
         "node": id, "address": node.address, "reachable": true, "version": status.version,
         "profile": status.profile, "cluster_id": format!("{:016x}", status.cluster_id),
         "uptime_ms": status.uptime_ms, "problems": problems.of(status, groups),
-        "io": problems.io_of(status.node_id),
+        "io": problems.io_of(status.node_id), "keys": groups.all_keys(status),
         "replicas": status.replicas.iter().map(json_of_replica).collect::<Vec<_>>(),
         "groups": groups.of(status.node_id).map(|(name, r)| (name, json_of_replica(r))).collect::<Value>(),
         "lanes": status.lanes.iter().map(json_of_lane).collect::<Vec<_>>(),

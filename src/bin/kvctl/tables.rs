@@ -19,7 +19,8 @@ impl Table {
     pub fn render(&self) -> String {
         let width =
             |column: usize| self.rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
-        let widths: Vec<usize> = (0..self.rows[0].len()).map(width).collect();
+        // The last column needs no padding, and may hold keys that exceed the largest width of a format.
+        let widths: Vec<usize> = (0..self.rows[0].len() - 1).map(width).chain([0]).collect();
         let mut text = String::new();
         for row in &self.rows {
             let cells = row.iter().zip(&widths).map(|(cell, &width)| format!("{cell:width$}"));

@@ -1,0 +1,69 @@
+//! Parses the values of arguments: durations and shards.
+
+use std::time::Duration;
+
+use distribkv_base::ids::ShardId;
+use distribkv_base::input::duration;
+
+/// A duration from 1ms to a day.
+pub fn duration(text: &str) -> Result<Duration, String> {
+    let duration = duration::parse(text)?;
+    let is_usable = (Duration::from_millis(1)..=Duration::from_secs(86_400)).contains(&duration);
+    if is_usable { Ok(duration) } else { Err("it must be from 1ms to a day".to_owned()) }
+}
+
+/// A shard on the command line: its number, or `etcd`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ShardName {
+    Native(ShardId),
+    Etcd,
+}
+
+impl ShardName {
+    pub fn parse(text: &str) -> Result<Self, &'static str> {
+        match text.parse() {
+            Ok(number) => Ok(Self::Native(ShardId(number))),
+            Err(_) if text == "etcd" => Ok(Self::Etcd),
+            Err(_) => Err("expected the number of a shard, or etcd"),
+        }
+    }
+
+    /// Like [`Self::parse`], but names the replacements for the subcommands of `etcdctl snapshot`.
+    pub fn parse_for_snapshot(text: &str) -> Result<Self, &'static str> {
+        match text {
+            "save" => Err("use `kvctl backup FILE`, or `etcdctl snapshot save FILE` for etcd's format"),
+            "restore" => Err("use `kvserver restore --from FILE`"),
+            _ => Self::parse(text),
+        }
+    }
+
+    /// The id that the native API accepts.
+    pub fn native_id(self) -> Option<ShardId> {
+        match self {
+            Self::Native(id) => Some(id),
+            Self::Etcd => None,
+        }
+    }
+}
+
+/// The name under which the nodes report the health of a service or a shard.
+pub fn health_service(name: &str) -> &str {
+    if matches!(name, "etcd" | "shard/etcd") { "etcdserverpb.KV" } else { name }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn durations_have_units() {
+        assert_eq!(duration("500ms"), Ok(Duration::from_millis(500)));
+        assert_eq!(duration("5s"), Ok(Duration::from_secs(5)));
+        assert_eq!(duration("7"), Ok(Duration::from_secs(7)));
+        assert_eq!(duration("2m"), Ok(Duration::from_secs(120)));
+        assert_eq!(duration("1.5s"), Ok(Duration::from_millis(1500)));
+        for bad in ["", "s", "25h", "-1s", "0", "0ms", "99999999999999999999s", "18446744073709551615m"] {
+            assert!(duration(bad).is_err(), "{bad}");
+        }
+    }
+}
