@@ -104,6 +104,10 @@ fn an_invalid_command_line_is_refused_without_connecting() {
     assert_fails(&kvctl(&["transfer", "x"]), 2, "invalid value");
     assert_fails(&kvctl(&["transfer", "0", "0"]), 2, "0");
     assert_fails(&kvctl(&["snapshot", "x"]), 2, "invalid value");
+    assert_fails(&kvctl(&["snapshot", "save", "file"]), 2, "`kvctl backup FILE`");
+    assert_fails(&kvctl(&["snapshot", "restore", "file"]), 2, "`kvserver restore --from FILE`");
+    assert_fails(&kvctl(&["usage", "--interval", "1s"]), 2, "--watch");
+    assert_fails(&kvctl(&["usage", "--separator", "::"]), 2, "one byte");
     assert_fails(&kvctl(&["backup"]), 2, "FILE");
     assert_fails(&kvctl(&["backup", "/no/such/dir/file"]), 2, "cannot create");
     assert_fails(&kvctl(&["--timeout", "0", "shards"]), 2, "1ms to a day");

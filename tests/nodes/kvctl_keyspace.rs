@@ -12,31 +12,31 @@ use distribkv::wire::etcdserverpb::{
 use serde_json::{Value, json};
 
 use crate::keyspace_clerk::{all_keys, connect};
-use crate::processes::etcd::wait_until;
-use crate::processes::{Cluster, Process, WAIT_MAX, die_with_parent_flag, free_port};
+use crate::processes::etcd::{leader, wait_until};
+use crate::processes::{Cluster, Process, SHARDS, WAIT_MAX, die_with_parent_flag, free_port};
 
 /// Runs kvctl with these endpoints.
-struct Kvctl(String);
+pub struct Kvctl(pub String);
 
 impl Kvctl {
-    fn command(&self, line: &str) -> Command {
+    pub fn command(&self, line: &str) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_kvctl"));
         command.args(["--endpoints", &self.0]).args(line.split(' '));
         command
     }
 
     /// The standard output of a successful command.
-    fn text(&self, line: &str) -> String {
+    pub fn text(&self, line: &str) -> String {
         let output = self.command(line).output().expect("kvctl was built");
         assert!(output.status.success(), "{line}: {output:?}");
         String::from_utf8(output.stdout).expect("text")
     }
 
-    fn json(&self, line: &str) -> Value {
+    pub fn json(&self, line: &str) -> Value {
         serde_json::from_str(&self.text(&format!("--output json {line}"))).expect("one object")
     }
 
-    fn assert_fails(&self, line: &str, code: i32, message: &str) {
+    pub fn assert_fails(&self, line: &str, code: i32, message: &str) {
         let output = self.command(line).output().expect("kvctl was built");
         assert_eq!(output.status.code(), Some(code), "{line}: {output:?}");
         assert!(String::from_utf8_lossy(&output.stderr).contains(message), "{line}: {output:?}");
@@ -68,6 +68,61 @@ async fn both_keyspaces_have_the_same_output_and_exit_status() {
     // The kernel closes the sockets of an io_uring some time after its process has ended.
     wait_until("the port is closed", async || std::net::TcpStream::connect(&kvctl.0).is_err()).await;
     kvctl.assert_fails("--keyspace etcd --timeout 1s put a b", 3, "not executed");
+}
+
+#[tokio::test]
+async fn an_empty_read_names_the_only_keyspace_with_keys() {
+    let cluster = Cluster::quick(1).await;
+    let kvctl = Kvctl(cluster.node(1).address.clone());
+    let run = |keyspace: &str, line: &str, code| {
+        let output = kvctl.command(line).env("KVCTL_KEYSPACE", keyspace).output().expect("kvctl was built");
+        assert_eq!(output.status.code(), Some(code), "{line}: {output:?}");
+        String::from_utf8(output.stderr).expect("text")
+    };
+    assert_eq!(run("native", "scan", 0), "");
+    for (used, empty) in [("etcd", "native"), ("native", "etcd")] {
+        run(used, "put k v", 0);
+        for (line, code) in [("get none", 1), ("scan --prefix none", 0), ("usage none", 0)] {
+            assert!(run(empty, line, code).contains(&format!("use --keyspace {used}")), "{line}");
+            assert!(!run(used, line, code).contains("hint"), "{line}");
+        }
+        run(used, "delete k", 0);
+    }
+    run("etcd", "put k v", 0);
+    assert!(run("etcd", "append k v", 0).contains("this command uses the native keyspace"));
+    assert_eq!(run("native", "get none", 1), "kvctl: no such key: none\n");
+}
+
+#[tokio::test]
+async fn the_etcd_keyspace_is_counted_and_named_like_a_shard() {
+    let mut cluster = Cluster::quick(3).await;
+    let kvctl = Kvctl(cluster.node(1).address.clone());
+    for line in ["put a 1", "--keyspace etcd put b 2", "--keyspace etcd put c 3", "role add r"] {
+        kvctl.text(line);
+    }
+    // For at least one of these transfers, the leader is not the endpoint.
+    for node in [2, 3] {
+        assert_eq!(kvctl.text(&format!("transfer etcd {node}")), format!("ok shard=etcd leader={node}\n"));
+        wait_until("the target leads", async || leader(&cluster).await == node).await;
+    }
+    assert_ne!(kvctl.json("transfer etcd")["leader"], 3);
+    kvctl.assert_fails("transfer etcd 9", 2, "bad leader transferee");
+    cluster.wait_until_converged().await;
+    assert!(kvctl.text("health shard/etcd").ends_with(" SERVING\n"));
+    let table = kvctl.text("status");
+    let keys = table.lines().filter_map(|line| line.split_whitespace().nth(7));
+    assert_eq!(Vec::from_iter(keys), ["KEYS", "3", "3", "3"]);
+    kvctl.text("snapshot 0 etcd");
+    let nodes = kvctl.text("--output json status");
+    let first: Value = serde_json::from_str(nodes.lines().next().expect("a node")).expect("an object");
+    assert!(first["keys"] == 3 && first["groups"]["etcd"]["snapshot_index"].as_u64() > Some(0), "{first}");
+
+    cluster.kill(1);
+    for (name, id) in [("etcd", SHARDS), ("system", SHARDS + 1)] {
+        assert_eq!(cluster.dump_group(1, name).await.output, cluster.dump_group(1, id).await.output);
+    }
+    let survivor = cluster.node(1).data_dir.clone();
+    cluster.restore_node(1, &survivor, &[]).await.assert_prints(&["8 shards, 3 keys"]);
 }
 
 #[tokio::test]
@@ -246,7 +301,7 @@ async fn a_negative_lease_is_printed_as_etcdctl_accepts_it() {
         assert_eq!(kvctl.json("--keyspace etcd get k")["lease"], text);
     }
     cluster.kill(1);
-    cluster.dump_group(1, crate::processes::SHARDS).await.assert_prints(&["grant lease=-00000000000004d "]);
+    cluster.dump_group(1, SHARDS).await.assert_prints(&["grant lease=-00000000000004d "]);
 }
 
 #[tokio::test]
