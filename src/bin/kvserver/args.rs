@@ -357,7 +357,7 @@ pub struct NodeArgs {
     /// balanced].
     #[arg(long, value_name = "NAME|FILE")]
     pub profile: Option<String>,
-    /// Path to the configuration file (TOML, with any setting; see tuning/three-nodes.toml). Flags override
+    /// Path to the configuration file (TOML, with any setting; see tuning/settings.md). Flags override
     /// it.
     #[arg(long, value_name = "FILE", value_parser = path::parser())]
     pub config: Option<PathBuf>,
