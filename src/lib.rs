@@ -12,11 +12,11 @@
 //! | term | meaning |
 //! |---|---|
 //! | node | one server process, with an id and an address |
-//! | core | one CPU core of a node, with its own executor over io_uring |
+//! | core | one CPU core of a node, with its own executor over io_uring or epoll |
 //! | slot | one of the 16384 hash buckets of the key space |
 //! | shard | one Raft group: a range of slots, and its replicas |
 //! | etcd keyspace | the Raft group of the etcd API: keys with their history, and leases |
-//! | system group | the Raft group of users and roles; like the etcd keyspace, it owns no slots |
+//! | system group | the Raft group of users, roles and members; like the etcd keyspace, it owns no slots |
 //! | replica | a shard's copy on one node; the driver that connects Raft, log and state machine |
 //! | voter | a replica whose vote and acknowledgement count towards a quorum |
 //! | learner | a replica that gets all entries, and is no voter |
