@@ -21,5 +21,6 @@ mod http2_connections;
 mod inspect;
 mod kv_scripts;
 mod log_scripts;
+mod manual;
 mod released_paths;
 mod tune_tables;

@@ -1,0 +1,146 @@
+//! The manual: its links work after the installation, and its reference pages agree with the code.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use distribkv_env::metrics::{Kind, Metric};
+use distribkv_shard::config::Settings;
+
+const METRICS: &str = include_str!("../../tuning/metrics.md");
+const SETTINGS: &str = include_str!("../../tuning/settings.md");
+const UNIT: &str = include_str!("../../tuning/host/distribkv@.service");
+
+#[test]
+fn no_link_breaks_in_the_installed_manual() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let installer = concat!(env!("CARGO_MANIFEST_DIR"), "/tuning/host/install-manual.sh");
+    let status = Command::new(installer).arg("the manual").current_dir(&dir).status();
+    assert!(status.expect("the installer starts").success());
+
+    let manual = dir.path().join("the manual");
+    let pages = pages_below(&manual);
+    let index =
+        UNIT.lines().find_map(|line| line.strip_prefix("Documentation=file:/usr/share/doc/distribkv/"));
+    assert!(pages.contains(&manual.join(index.expect("the unit names the manual"))));
+    for page in pages {
+        assert_eq!(broken_links(&page), [""; 0], "in {}", page.display());
+    }
+}
+
+#[test]
+fn missing_files_and_headings_are_found() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let page = dir.path().join("a.md");
+    let text = "# With `--id`\n```\n# code\n```\n[1](a.md#with---id) [2](#code) ![3](b.png) [4](https://c)";
+    fs::write(&page, text).expect("the page is written");
+    assert_eq!(broken_links(&page), ["#code", "b.png"]);
+}
+
+#[test]
+fn every_metric_is_listed_with_its_labels_and_type() {
+    let mut listed = BTreeSet::new();
+    for (name, meaning) in entries(METRICS) {
+        listed.insert((name.to_owned(), meaning.starts_with("histogram")));
+    }
+    for metric in Metric::ALL {
+        let name = match metric.labels() {
+            [] => metric.name().to_owned(),
+            labels => format!("{}{{{}}}", metric.name(), labels.join(",")),
+        };
+        let entry = (name, matches!(metric.kind(), Kind::Histogram { .. }));
+        assert!(listed.remove(&entry), "metrics.md lacks (name, is a histogram): {entry:?}");
+    }
+    assert!(listed.is_empty(), "metrics.md has unknown metrics: {listed:?}");
+}
+
+#[test]
+fn every_setting_is_listed_with_its_default() {
+    let (cluster, node) = SETTINGS.split_once("## Settings of a node").expect("a section for each table");
+    for (table, section) in [("cluster", cluster), ("node", node)] {
+        // The error for an unknown key quotes that key, and then all known ones.
+        let error = toml::from_str::<Settings>(&format!("{table}.unknown = 0")).expect_err("an unknown key");
+        let mut missing: BTreeSet<_> = quoted(error.message()).skip(1).collect();
+        for (name, default) in entries(section) {
+            assert!(missing.remove(name), "settings.md has an unknown or repeated setting: {table}.{name}");
+            if let Some(value) = toml_value(default) {
+                let line = format!("{table}.{name} = {value}");
+                assert!(toml::from_str(&line) == Ok(Settings::default()), "not the default: {line}");
+            }
+        }
+        assert!(missing.is_empty(), "settings.md lacks these keys of [{table}]: {missing:?}");
+    }
+}
+
+/// A default in TOML, or `None` if the cell describes it in words.
+fn toml_value(cell: &str) -> Option<String> {
+    for (unit, shift) in [(" KiB", 10), (" MiB", 20), (" GiB", 30)] {
+        if let Some(number) = cell.strip_suffix(unit) {
+            return Some((number.parse::<u64>().expect("a whole number") << shift).to_string());
+        }
+    }
+    Some(cell.strip_prefix('`')?.strip_suffix('`')?.to_owned())
+}
+
+/// Each name in the first column of a page's tables, with the second cell of its row.
+fn entries(page: &str) -> Vec<(&str, &str)> {
+    let mut entries = Vec::new();
+    for row in page.lines().filter(|line| line.starts_with("| `")) {
+        let cells: Vec<_> = row.split('|').map(str::trim).collect();
+        entries.extend(quoted(cells[1]).map(|name| (name, cells[2])));
+    }
+    entries
+}
+
+/// The parts between backquotes.
+fn quoted(text: &str) -> impl Iterator<Item = &str> {
+    text.split('`').skip(1).step_by(2)
+}
+
+fn pages_below(dir: &Path) -> Vec<PathBuf> {
+    let mut pages = Vec::new();
+    for entry in fs::read_dir(dir).expect("a readable directory") {
+        let path = entry.expect("a readable entry").path();
+        if path.is_dir() {
+            pages.extend(pages_below(&path));
+        } else if path.extension().is_some_and(|extension| extension == "md") {
+            pages.push(path);
+        }
+    }
+    pages
+}
+
+/// The relative links of a page whose file or heading does not exist.
+fn broken_links(page: &Path) -> Vec<String> {
+    let mut broken = Vec::new();
+    for rest in prose(page).split("](").skip(1) {
+        let (link, _) = rest.split_once(')').expect("a link ends with a parenthesis");
+        if link.contains("://") {
+            continue;
+        }
+        let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
+        let target = if file.is_empty() { page.to_owned() } else { page.with_file_name(file) };
+        let works = target.exists() && (anchor.is_empty() || anchors(&target).contains(anchor));
+        if !works {
+            broken.push(link.to_owned());
+        }
+    }
+    broken
+}
+
+/// The anchors that GitHub gives to the headings of a page.
+fn anchors(page: &Path) -> BTreeSet<String> {
+    let mut anchors = BTreeSet::new();
+    for heading in prose(page).lines().filter(|line| line.starts_with('#')) {
+        let mut anchor = heading.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
+        anchor.retain(|c| c.is_alphanumeric() || c == '-' || c == '_');
+        anchors.insert(anchor);
+    }
+    anchors
+}
+
+/// A page without its code blocks.
+fn prose(page: &Path) -> String {
+    fs::read_to_string(page).expect("a readable page").split("```").step_by(2).collect()
+}
