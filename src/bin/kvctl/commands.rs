@@ -475,7 +475,7 @@ impl Run {
                 groups.best_etcd_follower().ok_or(Failure::NoFollower)?
             }
         };
-        self.clerk.keyspace().move_leader(leader.0.into()).await?;
+        self.clerk.keyspace().move_leader(leader.0.into()).await.map_err(Failure::Transfer)?;
         self.report(
             Ok(()),
             || format!("ok shard=etcd leader={leader}\n"),

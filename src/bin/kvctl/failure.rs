@@ -97,6 +97,8 @@ pub enum Failure {
     Count(Error),
     #[error("no follower of the etcd keyspace answers, nothing was changed; see `kvctl status --all`")]
     NoFollower,
+    #[error("the transfer was not confirmed: {}; the target must be a running voter", last_attempt(.0))]
+    Transfer(Error),
     #[error("cannot watch from revision {0}: {1}")]
     Watch(i64, WatchError),
     #[error("the target has {0} keys; --overwrite imports anyway")]
@@ -159,8 +161,11 @@ pub fn is_compacted(error: &Error) -> bool {
 }
 
 fn advice_for_count(error: &Error) -> &'static str {
-    let is_denied = error.last().is_some_and(|last| last.detail.contains("permission denied"));
-    if is_denied { "; name a PREFIX that the user may read" } else { "" }
+    match error.last() {
+        Some(last) if last.detail.contains("permission denied") => "; name a PREFIX that the user may read",
+        Some(last) if last.detail.contains("user name is empty") => "; log in with --user",
+        _ => "",
+    }
 }
 
 fn comparison(key: &[u8], mod_revision: Option<u64>) -> String {
@@ -223,6 +228,7 @@ impl Failure {
             Self::Client(error)
             | Self::BackupCall(error)
             | Self::Source(error)
+            | Self::Transfer(error)
             | Self::Count(error)
             | Self::Scan(_, error)
             | Self::NotAdvanced(error)

@@ -99,7 +99,7 @@ impl Usage<'_> {
 
     /// Prints the writes of each interval, until `--count` is reached or the watch cannot continue.
     pub async fn watch(&self, keyspace: &Keyspace) -> Result<(), Failure> {
-        let watcher = keyspace.watch_prefix(self.prefix).await?;
+        let watcher = keyspace.watch_prefix(self.prefix).await.map_err(Failure::Count)?;
         let UsageArgs { interval, count, .. } = *self.args;
         note(format_args!("counting writes from revision {}, every {interval:?}", watcher.next_revision()));
         // The stream keeps a pending call across reports. A new call would restart the timeout.

@@ -33,13 +33,13 @@ impl SizeReport {
         }
         let share = |size: Size| format!("{:.1}%", size.bytes as f64 * 100.0 / total.bytes as f64);
         let rows = prefixes.rows().map(|(prefix, size)| {
-            vec![bytes_text(size.bytes), share(size), size.keys.to_string(), escape(prefix)]
+            vec![bytes_text(size.bytes), share(size), size.keys.to_string(), cell(prefix)]
         });
         text += &section(&["SIZE", "SHARE", "KEYS", "PREFIX"], rows);
         if prefixes.omitted() > 0 {
             text += &format!("({} more; raise --limit to see them)\n", prefixes.omitted());
         }
-        let rows = keys.rows().map(|(key, size)| vec![bytes_text(size.bytes), escape(key)]);
+        let rows = keys.rows().map(|(key, size)| vec![bytes_text(size.bytes), cell(key)]);
         text + &section(&["SIZE", "LARGEST KEYS"], rows)
     }
 
@@ -60,6 +60,11 @@ impl SizeReport {
     }
 }
 
+/// A key in the last column, where a final space would be invisible.
+fn cell(key: &[u8]) -> String {
+    key.strip_suffix(b" ").map_or_else(|| escape(key), |rest| escape(rest) + r"\x20")
+}
+
 pub struct WriteReport {
     pub writes: Writes,
     pub elapsed: Duration,
@@ -78,7 +83,7 @@ impl WriteReport {
             let rows = rows.iter().map(|(name, traffic)| {
                 let rate = format!("{:.1}", traffic.writes() as f64 / seconds);
                 let Traffic { puts, deletes, bytes } = *traffic;
-                vec![rate, puts.to_string(), deletes.to_string(), bytes_text(bytes), escape(name)]
+                vec![rate, puts.to_string(), deletes.to_string(), bytes_text(bytes), cell(name)]
             });
             text += &section(&["WRITES/S", "PUTS", "DELETES", "SIZE", title], rows);
         }
