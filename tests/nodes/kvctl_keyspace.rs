@@ -89,7 +89,8 @@ async fn an_empty_read_names_the_only_keyspace_with_keys() {
         run(used, "delete k", 0);
     }
     run("etcd", "put k v", 0);
-    assert!(run("etcd", "append k v", 0).contains("this command uses the native keyspace"));
+    assert!(run("etcd", "append k v", 2).contains("works only with --keyspace native"));
+    run("etcd", "append k v --keyspace native", 0);
     assert_eq!(run("native", "get none", 1), "kvctl: no such key: none\n");
 }
 

@@ -30,7 +30,7 @@ fn scope_of(command: &Command) -> Scope {
 }
 
 /// The keyspace of a command, if it uses one. A command without a choice refuses a flag that names another
-/// keyspace. It only warns about the variable, which is set for a whole shell.
+/// keyspace. The variable is set for a whole shell, so it stops only writes that the next `get` would miss.
 pub fn select(
     command: &Command,
     flag: Option<KeyspaceName>,
@@ -44,6 +44,9 @@ pub fn select(
         (Scope::Only(only), None) => {
             if matches!(parse(variable), Ok(Some(other)) if other != only) {
                 let name = only.name();
+                if only == KeyspaceName::Native {
+                    return Err(Failure::OnlyInKeyspace(name));
+                }
                 note(format_args!("ignoring {KEYSPACE_VARIABLE}: this command uses the {name} keyspace"));
             }
             Ok(Some(only))
@@ -68,7 +71,7 @@ mod tests {
     use KeyspaceName::{Etcd, Native};
 
     #[test]
-    fn the_flag_overrides_the_variable_which_breaks_no_command_without_a_choice() {
+    fn the_flag_overrides_the_variable_and_no_write_goes_to_the_other_keyspace() {
         for (line, variable, expected) in [
             ("get k", "", Ok(Some(Native))),
             ("get k", "etcd", Ok(Some(Etcd))),
@@ -79,8 +82,8 @@ mod tests {
             ("usage", "native", Ok(Some(Native))),
             ("usage --watch", "native", Ok(Some(Etcd))),
             ("usage --watch --keyspace native", "", Err(2)),
-            ("append k v", "etcd", Ok(Some(Native))),
-            ("append k v --keyspace native", "", Ok(Some(Native))),
+            ("append k v", "etcd", Err(2)),
+            ("append k v --keyspace native", "etcd", Ok(Some(Native))),
             ("append k v --keyspace etcd", "", Err(2)),
             ("--keyspace etcd txn -", "", Err(2)),
             ("watch", "ectd", Ok(Some(Etcd))),
