@@ -243,13 +243,15 @@ fn print_next_steps(args: &LocalArgs, peers: &[String]) {
     let endpoints_flag = if is_default { String::new() } else { format!("--endpoints {endpoints} ") };
     let tls = tls_of(args).map(|tls| tls.client_flags()).unwrap_or_default();
     let [kvctl, loadgen] = client_commands();
-    for command in ["put greeting hello", "get greeting", "status"] {
+    for command in ["--keyspace etcd put greeting hello", "--keyspace etcd get greeting", "status"] {
         print_line(&format!("  {kvctl} {endpoints_flag}{tls}{command}"));
     }
     print_line(&format!("  {loadgen} --endpoints {endpoints} {tls}--workload put --duration 10s"));
     if args.tls {
         print_line(&format!("  etcdctl --endpoints https://{} {tls}put greeting hello", peers[0]));
         print_line(&format!("  curl {tls}https://{}/health", peers[0]));
+    } else {
+        print_line(&format!("Status page: http://{}/", peers[0]));
     }
     print_line("Ctrl-C stops them.");
     print_line("");
