@@ -37,7 +37,7 @@ async fn a_local_cluster_serves_and_stops_on_an_interrupt() {
     let served = local.wait_for_line("3 nodes serve on").await;
     assert!(served.contains(&endpoints), "{served}");
     // The command must name the endpoints, because they are not kvctl's default ones.
-    local.wait_for_line(&format!("kvctl -- --endpoints {endpoints} put")).await;
+    local.wait_for_line(&format!("kvctl -- --endpoints {endpoints} --keyspace etcd put")).await;
     for node in 1..=3 {
         local.wait_for_line(&format!("[node {node}] kvserver ready: node {node} of 3")).await;
     }
