@@ -11,7 +11,7 @@ use sim::cluster::EdgeCore;
 use sim::disk::{Crash, Stall};
 use sim::scenario::Scenario;
 
-use crate::groups::{ORDERED, ask, put, replica_of, roles, settled, start, succeed};
+use crate::groups::{ORDERED, ask, put, replica_of, roles, start, succeed};
 
 /// Which of the node, its etcd API and its native API are healthy on a core.
 fn health(story: &Scenario, node: NodeId, core: usize) -> [bool; 3] {
@@ -49,7 +49,11 @@ fn a_node_is_unhealthy_while_it_fetches_the_table_of_the_keyspace() {
 
 #[test]
 fn a_node_is_unhealthy_while_its_reads_wait_for_entries_that_it_does_not_apply() {
-    let story = settled(None);
+    // The leader keeps its log. A follower that is offered a snapshot is unhealthy at once.
+    let story =
+        Scenario::prepared_with(3, None, |config| (config.cores, config.segment_bytes) = (3, 2 << 20));
+    story.cluster.nodes().into_iter().for_each(|node| story.cluster.boot(node));
+    story.pass(Duration::from_secs(3));
     let [leader, stuck, other] = roles(&story, ORDERED);
     let disk = story.cluster.machine(stuck).disk();
     disk.stall(Stall::Writes);

@@ -105,15 +105,12 @@ fn a_damaged_batch_in_the_log_is_repaired_from_the_peers() {
         let (story, wanted) = with_tables_and_log();
         let leader = story.leader().expect("the shard has a leader");
         let damaged = if role == "leader" { leader } else { story.others(leader)[0] };
+        // The damaged batch is followed by others, so it is no torn tail.
+        let index = replica(&story, damaged).expect("the node is up").last_index.next();
+        let wanted = wanted + &append(&story, 3);
+        story.wait(|story| replica(story, damaged).is_some_and(|it| it.durable_index > index));
         story.cluster.crash(damaged, Crash::Process);
-        // The last segment with entries, and a batch before its last one.
-        let segments = files(&story, damaged, ".log");
-        let (path, _) = segments
-            .iter()
-            .rfind(|(_, bytes)| bytes[4096..].iter().any(|b| *b != 0))
-            .expect("a segment has entries");
-        story.cluster.expect_damage(damaged);
-        story.cluster.machine(damaged).disk().flip_bit(path, 4096 + 30, 3);
+        story.flip_entry(damaged, index);
         story.cluster.boot(damaged);
         wait_until_intact(&story, &wanted);
         story.wait(|story| lane_damages(story, damaged) == REPAIRED);
