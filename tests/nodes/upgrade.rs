@@ -110,7 +110,9 @@ async fn a_cluster_with_a_keyspace_is_upgraded_under_load() {
 async fn snapshots_pass_between_versions_in_both_directions() {
     let rolling_upgrade = async {
         let (earlier, current) = (&earlier_kvserver(), Path::new(env!("CARGO_BIN_EXE_kvserver")));
-        let mut cluster = Cluster::with_small_files(3, "snapshot_bytes_max = 262144\n", &[]);
+        // A setting that is named here gets no default.
+        let settings = "snapshot_bytes_max = 262144\n# Earlier versions refuse segment_bytes_min.\n";
+        let mut cluster = Cluster::with_small_files(3, settings, &[]);
         (1..=3).for_each(|id| cluster.start_program(id, earlier, &[]));
         for id in 1..=3 {
             cluster.wait_until_ready(id).await;
