@@ -7,6 +7,7 @@
 //! | [`codec`] | the byte reader and writer of the binary formats |
 //! | [`http2`] | frames and HPACK |
 //! | [`input`] | parsers of addresses, durations and paths |
+//! | [`keyspace`] | the names of keyspaces, and the preamble that selects one |
 //! | [`planted`] | bugs that tests plant on purpose |
 //!
 //! This crate is internal to distribKV, and may change in any release.
@@ -15,5 +16,6 @@ pub mod codec;
 pub mod http2;
 pub mod ids;
 pub mod input;
+pub mod keyspace;
 pub mod planted;
 pub mod slot;

@@ -69,7 +69,7 @@ macro_rules! planted_bugs {
         impl PlantedBug {
             $($(#[$group_doc])* pub const $group: &'static [Self] = &[$(Self::$bug,)*];)*
             /// All bugs, by module.
-            pub const GROUPS: [&'static [Self]; 10] = [$(Self::$group,)*];
+            pub const GROUPS: [&'static [Self]; 11] = [$(Self::$group,)*];
         }
     };
 }
@@ -310,6 +310,29 @@ planted_bugs! {
         StrayRefusalCounted,
         /// The recovered directory of such a node replaces the recorded one of a peer.
         StrayRecoveryRecorded,
+    }
+    /// Bugs of created keyspaces.
+    TENANTS {
+        /// A founder of a keyspace starts as a whole replica in any data directory.
+        WipedNodeFoundsAgain,
+        /// The replicas of keyspaces in a lost or damaged lane start as if they had lost nothing.
+        LostLaneFoundsAgain,
+        /// A node adopts an older catalog, and deletes the keyspaces that it lacks.
+        OutdatedCatalogDeletes,
+        /// The files of a deleted keyspace stay in the manifest.
+        DeletedFilesKept,
+        /// An unknown name selects the keyspace `etcd`.
+        SelectionFallsBack,
+        /// All keyspaces of a core use the watches of `etcd`.
+        HubShared,
+        /// Tokens are checked against the users of any keyspace.
+        ForeignTokenAccepted,
+        /// The snapshot of a keyspace has the users of `etcd`.
+        SnapshotHasForeignUsers,
+        /// A restored group takes the name of a keyspace whose old group still serves.
+        SwitchedBeforeClosing,
+        /// A restored keyspace continues above the file, but not above its previous group.
+        RestoreRepeatsRevisions,
     }
     /// Bugs of the storage engine.
     STORAGE {
