@@ -42,6 +42,11 @@ pub(super) fn command_fact(fact: Fact, data: &[u8], values: bool) -> Fact {
         Ok(Command::Grant { lease, ttl }) => with_lease(named("grant"), lease).number("ttl_s", ttl),
         Ok(Command::Revoke { lease }) => with_lease(named("revoke"), lease),
         Ok(Command::Compact { revision }) => named("compact").number("revision", revision.0),
+        Ok(Command::Import(import)) => named("import")
+            .number("revision", import.revision.0)
+            .number("keys", import.keys.len() as u64)
+            .number("leases", import.leases.len() as u64),
+        Ok(Command::Close) => named("close"),
         Ok(Command::Advance { revision }) => named("advance").number("revision", revision.0),
         Ok(Command::Alarm { alarm, is_raised }) => {
             named("alarm").hex("member", alarm.member).text("raised", is_raised)

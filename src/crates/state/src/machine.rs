@@ -31,7 +31,7 @@ impl Kind {
     /// That is also the order of the parts of a backup.
     #[must_use]
     pub fn of(group: ShardId, shards: u32) -> Self {
-        if group == ShardId(shards) { Self::Mvcc } else { Self::Kv }
+        if group.0 == shards || group.0 > shards + 1 { Self::Mvcc } else { Self::Kv }
     }
 }
 

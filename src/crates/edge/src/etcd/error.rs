@@ -70,6 +70,7 @@ pub(crate) fn of_refusal(refusal: Refusal) -> Status {
         Refusal::LeaseFull => limit("lease has too many keys or bytes: use several leases"),
         Refusal::TooMany => limit("too many leases or alarms"),
         Refusal::TooMuchWork => limit("txn request examines too many keys: use fewer or smaller ranges"),
+        Refusal::Closed => stopped(),
         Refusal::NotPermitted => etcd(Code::PermissionDenied, "permission denied"),
     }
 }

@@ -1,7 +1,7 @@
 //! All reads from the replica. The feed follows the newest revision while there are watchers. The history
 //! reader runs while watchers are behind the window. Each has one read in flight, for any number of watchers.
 //!
-//! A replica that is under repair or shuts down ends the streams. Other failures are retried.
+//! A replica that is under repair, is closed or shuts down ends the streams. Other failures are retried.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -70,6 +70,9 @@ pub(super) async fn read_bounds<E: Env, K: Source>(
             }
             Ok(served) => unreachable!("the local replica answered a Summary with {:?}", served.value),
             Err(KeyspaceError::Failed(failure)) if ends_streams(&failure) => return Err(failure),
+            Err(KeyspaceError::Refused(Refusal::Closed)) => {
+                return Err(Failure::of(FailureKind::ShuttingDown));
+            }
             Err(_) => shared.env.sleep(RETRY_DELAY).await,
         }
     }
@@ -239,10 +242,12 @@ async fn encode<E: Env, K>(shared: &Shared<E, K>, wanted: Wanted, end: Revision,
 }
 
 async fn back_off<E: Env, K: Source>(shared: &Shared<E, K>, error: KeyspaceError) {
-    if let KeyspaceError::Failed(failure) = error
-        && ends_streams(&failure)
-    {
-        shared.watchers.borrow().fail(&failure);
+    match error {
+        KeyspaceError::Failed(failure) if ends_streams(&failure) => shared.watchers.borrow().fail(&failure),
+        KeyspaceError::Refused(Refusal::Closed) => {
+            shared.watchers.borrow().fail(&Failure::of(FailureKind::ShuttingDown))
+        }
+        _ => {}
     }
     shared.env.sleep(RETRY_DELAY).await;
 }

@@ -212,7 +212,7 @@ impl<'a> Rights<'a> {
             mvcc::Command::Compact { .. } | mvcc::Command::Advance { .. } => {
                 self.range(Action::Write, &KeyRange::all())
             }
-            mvcc::Command::Alarm { .. } => self.root(),
+            mvcc::Command::Alarm { .. } | mvcc::Command::Import(_) | mvcc::Command::Close => self.root(),
             mvcc::Command::Limited(_) => self.command(command.inner()),
         }
     }

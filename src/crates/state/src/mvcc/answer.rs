@@ -186,4 +186,7 @@ pub enum Refusal {
     TooMuchWork,
     /// A lease has a key that the caller may not use.
     NotPermitted,
+    /// The keyspace is being replaced or deleted, or takes no more imports.
+    #[doc(hidden)]
+    Closed,
 }

@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use distribkv_base::ids::Revision;
 
 use super::answer::{Answer, Refusal};
+use super::import::Import;
 
 use super::entries::{Checkpoint, current_key};
 use super::execution::Execution;
@@ -33,6 +34,8 @@ pub(super) struct Application {
     checking: Option<Box<(Vec<LeaseId>, LeaseCheck)>>,
     execution: Option<Box<Execution>>,
     writing: Option<Writing>,
+    /// For each key of an import that was looked up: whether it is new.
+    are_new: Vec<bool>,
 }
 
 /// A decided command with several writes.
@@ -46,11 +49,13 @@ struct Writing {
 }
 
 /// What a command does.
-enum Decision {
+enum Decision<'a> {
     Put(Write, Answer),
     Writes(Writing),
     Compact(Revision, Option<Checkpoint>),
     Advance(Revision),
+    Import(&'a Import),
+    Close,
     Grant { lease: LeaseId, ttl: u64 },
     Alarm { alarm: Alarm, is_raised: bool },
 }
@@ -78,7 +83,8 @@ impl Application {
         let admitted =
             if self.is_admitted { Ok(()) } else { admit(reader, &store.ledger, command, &mut self.checking) };
         self.is_admitted = admitted.is_ok();
-        let decision = admitted.and_then(|()| decide(reader, &store.ledger, command, &mut self.execution));
+        let decision = admitted
+            .and_then(|()| decide(reader, &store.ledger, command, &mut self.execution, &mut self.are_new));
         if matches!((&decision, command.inner()), (Err(Stop::Missing), Command::Txn(_))) {
             prefetch(reader, command);
         }
@@ -102,6 +108,15 @@ impl Application {
             }
             Decision::Advance(revision) => {
                 store.advance(revision);
+                Ok(Answer::Done)
+            }
+            Decision::Import(import) => {
+                self.cost += import.keys.len() * WRITE_COST;
+                import.write(store, &self.are_new);
+                Ok(Answer::Done)
+            }
+            Decision::Close => {
+                ledger.is_closed = true;
                 Ok(Answer::Done)
             }
             Decision::Grant { lease, ttl } => Ok(ledger.leases.grant(lease, ttl).map(|()| Answer::Done)?),
@@ -138,6 +153,9 @@ fn admit(
     command: &Command,
     checking: &mut Option<Box<(Vec<LeaseId>, LeaseCheck)>>,
 ) -> Result<(), Stop> {
+    if ledger.is_closed {
+        return Err(Refusal::Closed.into());
+    }
     if let Command::Limited(limited) = command
         && let Limited { writable: Some(writable), work_max, .. } = &**limited
     {
@@ -154,12 +172,13 @@ fn admit(
     if !ledger.alarms.is_empty() && command.grows() { Err(Refusal::NoSpace.into()) } else { Ok(()) }
 }
 
-fn decide(
+fn decide<'a>(
     reader: &mut Reader<'_>,
     ledger: &Ledger,
-    command: &Command,
+    command: &'a Command,
     execution: &mut Option<Box<Execution>>,
-) -> Result<Decision, Stop> {
+    are_new: &mut Vec<bool>,
+) -> Result<Decision<'a>, Stop> {
     let start = || Box::new(Execution::of_entry(command, ledger));
     let (answer, revoked) = match command.inner() {
         Command::Limited(_) => unreachable!("limits are not nested"),
@@ -189,6 +208,10 @@ fn decide(
             };
         }
         &Command::Advance { revision } => return Ok(Decision::Advance(revision)),
+        Command::Import(import) => {
+            return import.decide(reader, ledger, are_new).map(|()| Decision::Import(import));
+        }
+        Command::Close => return Ok(Decision::Close),
         &Command::Grant { lease, ttl } => return Ok(Decision::Grant { lease, ttl }),
         &Command::Alarm { alarm, is_raised } => return Ok(Decision::Alarm { alarm, is_raised }),
     };
@@ -222,7 +245,7 @@ pub(super) fn prefetch(reader: &mut Reader<'_>, command: &Command) {
                 .for_each(|(key, put)| prefetch_key(reader, key, put));
         }
         Command::Grant { .. } | Command::Revoke { .. } | Command::Compact { .. } | Command::Alarm { .. } => {}
-        Command::Advance { .. } => {}
+        Command::Advance { .. } | Command::Import(_) | Command::Close => {}
     }
 }
 

@@ -18,7 +18,8 @@ impl Command {
             Self::DeleteRange(delete) => check_range(&delete.keys),
             Self::Txn(txn) => check_txn(txn, ops_max),
             Self::Advance { revision } if revision.0 > ADVANCE_REVISION_MAX => Err(Refusal::FutureRevision),
-            Self::Advance { .. } => Ok(()),
+            Self::Advance { .. } | Self::Close => Ok(()),
+            Self::Import(import) => import.check(),
             Self::Limited(limited) => {
                 limited.command.check_within(limited.answer_bytes_max.map_or(ops_max, |_| TXN_PARTS_MAX))
             }
@@ -30,11 +31,11 @@ impl Command {
     #[must_use]
     pub fn grows(&self) -> bool {
         match self {
-            Self::Put(_) | Self::Grant { .. } => true,
+            Self::Put(_) | Self::Grant { .. } | Self::Import(_) => true,
             Self::Limited(limited) => limited.command.grows(),
             Self::Txn(txn) => txn.has_op(|op| matches!(op, Op::Put(_))),
             Self::DeleteRange(_) | Self::Revoke { .. } | Self::Compact { .. } | Self::Alarm { .. } => false,
-            Self::Advance { .. } => false,
+            Self::Advance { .. } | Self::Close => false,
         }
     }
 }
@@ -72,7 +73,7 @@ impl Txn {
     }
 }
 
-fn check_key(key: &[u8]) -> Result<(), Refusal> {
+pub(super) fn check_key(key: &[u8]) -> Result<(), Refusal> {
     match key.len() {
         0 => Err(Refusal::EmptyKey),
         1..=KEY_BYTES_MAX => Ok(()),

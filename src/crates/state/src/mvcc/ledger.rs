@@ -38,6 +38,8 @@ pub(super) struct Ledger {
     pub(super) dropped: Sums,
     pub(super) alarms: BTreeSet<Alarm>,
     pub(super) leases: Leases,
+    /// The format of a trailer stores this.
+    pub(super) is_closed: bool,
 }
 
 /// All leases.
@@ -72,12 +74,16 @@ impl Ledger {
 
     pub(super) fn digest(&self) -> u64 {
         let parts = [self.revision.0, self.compacted().0, self.keys, self.sums().digest, self.leases.digest];
-        parts.into_iter().chain(self.alarms.iter().map(|alarm| alarm.member)).fold(self.hash, chain)
+        parts
+            .into_iter()
+            .chain(self.alarms.iter().map(|alarm| alarm.member))
+            .fold(self.hash ^ u64::from(self.is_closed), chain)
     }
 
-    /// Continues at a revision without any history.
+    /// Continues at a revision without any history. This is how a restore opens a closed keyspace.
     pub(super) fn restart_at(&mut self, revision: Revision) {
         (self.revision, self.compaction, self.dropped) = (revision, Some(revision), self.written);
+        self.is_closed = false;
     }
 
     /// Raises or clears an alarm. Returns it, unless there was none to clear.
@@ -119,6 +125,7 @@ impl Ledger {
             dropped: take_sums(reader)?,
             alarms: reader.list(Reader::u64)?.into_iter().map(|member| Alarm { member }).collect(),
             leases: Leases::decode(reader)?,
+            is_closed: false,
         })
     }
 }

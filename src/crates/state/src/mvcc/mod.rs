@@ -42,6 +42,7 @@ mod gaps;
 mod history;
 mod live_cursor;
 mod execution;
+mod import;
 mod key_set;
 mod last_keys;
 mod layers;
@@ -75,8 +76,9 @@ mod tests;
 pub use answer::{Answer, Event, EventKind, Events, KeyValue, OpResult, Ranged, Refusal, TxnResult};
 pub use codec::{decode_outcome, encode_outcome};
 pub use entries::{Described, describe, describe_row, live_key, value_length};
-pub(crate) use key_set::End;
 #[doc(hidden)]
+pub use import::Import;
+pub(crate) use key_set::End;
 pub use key_set::KeySet;
 pub use limits::{
     ANSWER_BYTES_MAX, DELETE_COST_MAX, EXTENDED_ANSWER_BYTES_MAX, ITEM_BYTES, KEY_BYTES_MAX, LEASES_MAX,

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use distribkv_base::ids::Revision;
 
+use super::import::Import;
 use super::key_set::KeySet;
 use crate::engine::Pin;
 use crate::engine::table::ValueRef;
@@ -94,6 +95,12 @@ pub enum Command {
     },
     /// Runs another command within limits: see [`Command::limited`].
     Limited(Box<Limited>),
+    /// Stores a part of a snapshot. Only for a created keyspace, before it serves.
+    #[doc(hidden)]
+    Import(Box<Import>),
+    /// Makes a created keyspace refuse all later commands and queries, before it is replaced or deleted.
+    #[doc(hidden)]
+    Close,
 }
 
 /// A command with its limits. Only nodes with minor version 3 of the link protocol can decode it.

@@ -232,6 +232,9 @@ impl State {
         run: &mut QueryRun,
         source: &mut impl BlockSource,
     ) -> Progress<Result<(Revision, Answer), Refusal>> {
+        if self.is_closed() {
+            return Progress::Done(Err(Refusal::Closed));
+        }
         run.continue_on(self.origin);
         let ignores_compaction = self.config.planted.is(PlantedBug::CompactedHistoryServed);
         let oldest = if ignores_compaction { Revision(0) } else { self.compacted() };
@@ -426,6 +429,13 @@ impl State {
     #[must_use]
     pub fn compacted(&self) -> Revision {
         self.store.ledger.compacted()
+    }
+
+    /// Whether a [`Command::Close`] was applied.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_closed(&self) -> bool {
+        self.store.ledger.is_closed
     }
 
     /// Whether a NOSPACE alarm refuses writes.

@@ -2,7 +2,7 @@
 //! [internal entries](super::entries), of which the current ones are [counted](crate::engine::counts).
 //!
 //! ```text
-//! trailer  format: u8, 129 │ base: option of u64 │ ledger │ counts
+//! trailer  format: u8, 129 or if closed 132 │ base: option of u64 │ ledger │ counts
 //! ```
 //!
 //! `base` is set only by earlier versions. It is the salt of the full run below their only other one.
@@ -19,9 +19,10 @@ use crate::engine::table::{TableError, TableIndex};
 
 /// The format of the trailer. It differs from that of sessions, so neither is taken for the other.
 const FORMAT: u8 = 129;
+const FORMAT_IF_CLOSED: u8 = 132;
 
 pub(super) fn encode_trailer(ledger: &Ledger, counts: &Counts) -> Bytes {
-    let mut out = vec![FORMAT];
+    let mut out = vec![if ledger.is_closed { FORMAT_IF_CLOSED } else { FORMAT }];
     out.option(None, |out, salt| out.u64(*salt));
     ledger.encode(&mut out);
     counts.encode(&mut out);
@@ -31,10 +32,13 @@ pub(super) fn encode_trailer(ledger: &Ledger, counts: &Counts) -> Bytes {
 /// Decodes the start of a trailer: its base and its ledger.
 fn decode_ledger(reader: &mut Reader) -> Result<(Option<u64>, Ledger), DecodeError> {
     let tag = reader.u8()?;
-    if tag != FORMAT {
+    if tag != FORMAT && tag != FORMAT_IF_CLOSED {
         return Err(DecodeError::Unknown { what: "format of a keyspace table", tag });
     }
-    Ok((reader.option(Reader::u64)?, Ledger::decode(reader)?))
+    Ok((
+        reader.option(Reader::u64)?,
+        Ledger { is_closed: tag == FORMAT_IF_CLOSED, ..Ledger::decode(reader)? },
+    ))
 }
 
 /// Verifies the pages of a trailer, and returns its ledger.

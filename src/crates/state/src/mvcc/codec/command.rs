@@ -5,6 +5,7 @@
 //!          6 compact: revision: u64   7 alarm: member: u64 │ raised: flag   8 advance: revision: u64
 //!          9 limited: work: u64 │ writable: option of list of span │ any other command
 //!          10 extended: answer: u32 │ the fields of limited   11 revised: cost: u32 │ the fields of extended
+//!          12 import: revision: u64 │ list of (lease: i64 │ ttl: u64) │ list of version   13 close
 //! span     start: blob │ end: option of blob; ascending, not empty, and with keys between them
 //! op       0 range   1 put   2 delete   3 txn
 //! put      key: blob │ value: option of blob │ lease: option of i64 │ previous: flag
@@ -20,7 +21,9 @@ use bytes::Bytes;
 use distribkv_base::codec::{DecodeError, Length, Reader, Sink};
 use distribkv_base::ids::Revision;
 
+use super::outcome::{put_version, take_version};
 use super::parts::{FORMAT, decode, deeper, take_lease, take_signed, unknown};
+use crate::mvcc::import::Import;
 use crate::mvcc::key_set::{End, KeySet};
 use crate::mvcc::request::{
     Alarm, Command, Compare, DeleteRange, KeyRange, Op, Operand, Put, Range, Relation, Returned,
@@ -80,6 +83,12 @@ impl Command {
             6 => Ok(Self::Compact { revision: Revision(reader.u64()?) }),
             7 => Ok(Self::Alarm { alarm: Alarm { member: reader.u64()? }, is_raised: reader.flag()? }),
             8 => Ok(Self::Advance { revision: Revision(reader.u64()?) }),
+            12 => Ok(Self::Import(Box::new(Import {
+                revision: Revision(reader.u64()?),
+                leases: reader.list(|reader| Ok((take_lease(reader)?, reader.u64()?)))?,
+                keys: reader.list(take_version)?,
+            }))),
+            13 => Ok(Self::Close),
             tag => unknown("command", tag),
         }
     }
@@ -115,6 +124,15 @@ fn put_body(sink: &mut impl Sink, command: &Command) {
             sink.u64(revision.0);
         }
         Command::Advance { revision } => put_tagged(sink, 8, revision.0.cast_signed()),
+        Command::Import(import) => {
+            put_tagged(sink, 12, import.revision.0.cast_signed());
+            sink.list(&import.leases, |sink, (lease, ttl)| {
+                sink.u64(lease.0.cast_unsigned());
+                sink.u64(*ttl);
+            });
+            sink.list(&import.keys, put_version);
+        }
+        Command::Close => sink.u8(13),
         Command::Alarm { alarm, is_raised } => {
             sink.u8(7);
             sink.u64(alarm.member);

@@ -111,7 +111,7 @@ fn take_result(reader: &mut Reader, depth: u8) -> Result<OpResult, DecodeError> 
     })
 }
 
-fn put_version(out: &mut Vec<u8>, kv: &KeyValue) {
+pub(super) fn put_version(out: &mut impl Sink, kv: &KeyValue) {
     out.blob(&kv.key);
     out.blob(&kv.value);
     for number in [kv.create_revision.0, kv.mod_revision.0, kv.version, kv.lease.0.cast_unsigned()] {
@@ -119,7 +119,7 @@ fn put_version(out: &mut Vec<u8>, kv: &KeyValue) {
     }
 }
 
-fn take_version(reader: &mut Reader) -> Result<KeyValue, DecodeError> {
+pub(super) fn take_version(reader: &mut Reader) -> Result<KeyValue, DecodeError> {
     Ok(KeyValue {
         key: reader.blob()?,
         value: reader.blob()?,
@@ -148,6 +148,7 @@ fn put_refusal(out: &mut Vec<u8>, refusal: Refusal) {
         Refusal::TooMany => (13, 0),
         Refusal::TooMuchWork => (14, 0),
         Refusal::NotPermitted => (15, 0),
+        Refusal::Closed => (16, 0),
     };
     out.u8(tag);
     out.u64(number);
@@ -171,6 +172,7 @@ fn take_refusal(reader: &mut Reader) -> Result<Refusal, DecodeError> {
         (13, 0) => Refusal::TooMany,
         (14, 0) => Refusal::TooMuchWork,
         (15, 0) => Refusal::NotPermitted,
+        (16, 0) => Refusal::Closed,
         (tag, _) => return unknown("refusal", tag),
     })
 }
