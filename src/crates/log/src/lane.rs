@@ -122,9 +122,21 @@ impl<E: Env> Lane<E> {
         config: LaneConfig,
         first_bytes: u64,
     ) -> Result<(Self, Recovery), OpenError> {
+        Self::open_without(env, dir, config, first_bytes, &|_| false).await
+    }
+
+    /// Like [`Self::open_growing`], and drops the records and tables of the shards that are deleted.
+    #[doc(hidden)]
+    pub async fn open_without(
+        env: E,
+        dir: &Path,
+        config: LaneConfig,
+        first_bytes: u64,
+        is_deleted: &dyn Fn(ShardId) -> bool,
+    ) -> Result<(Self, Recovery), OpenError> {
         config.check().map_err(OpenError::Settings)?;
         let first_bytes = first_bytes.min(config.segment_bytes);
-        let (log, recovery) = recover(&env, dir, &config, first_bytes, &[]).await?;
+        let (log, recovery) = recover(&env, dir, &config, first_bytes, &[], is_deleted).await?;
         Ok((Self { shared: Rc::new(Shared::new(env, dir, config, first_bytes, log)) }, recovery))
     }
 
@@ -137,7 +149,7 @@ impl<E: Env> Lane<E> {
         shards: &[ShardId],
     ) -> Result<Recovery, OpenError> {
         config.check().map_err(OpenError::Settings)?;
-        Ok(recover(env, dir, config, config.segment_bytes, shards).await?.1)
+        Ok(recover(env, dir, config, config.segment_bytes, shards, &|_| false).await?.1)
     }
 
     /// Writes batches until the lane is closed and everything is written and sealed, or until the first
@@ -218,6 +230,17 @@ impl<E: Env> Lane<E> {
     /// stays.
     pub fn switch_recent_table(&self, shard: ShardId, table: TableRef) -> AnswerReceiver<()> {
         self.switch(shard, Change::Recent(table))
+    }
+
+    /// Releases the records and tables of a shard whose id is never used again. The log keeps no mark of
+    /// this, which could fall into a hole: the caller must pass the shard to every later
+    /// [`Self::open_without`].
+    #[doc(hidden)]
+    pub fn delete_shard(&self, shard: ShardId) -> AnswerReceiver<()> {
+        self.shared.tails.borrow_mut().remove(shard);
+        self.shared.index.borrow_mut().remove_shards(|other| other == shard);
+        self.shared.deleted.borrow_mut().push(shard);
+        self.switch(shard, Change::Remove)
     }
 
     fn switch(&self, shard: ShardId, change: Change) -> AnswerReceiver<()> {

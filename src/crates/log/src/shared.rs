@@ -6,6 +6,7 @@ use std::cell::{Cell, RefCell};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
+use distribkv_base::ids::ShardId;
 use distribkv_env::signal::Signal;
 use distribkv_env::{Env, Instant};
 
@@ -59,6 +60,8 @@ pub(super) struct Shared<E: Env> {
     pub is_manifest_scrub_due: Cell<bool>,
     pub completions: RefCell<Completions>,
     pub tails: RefCell<Tails>,
+    /// The deleted shards that may have records in the queue or in the batch in flight.
+    pub deleted: RefCell<Vec<ShardId>>,
     pub commit: RefCell<GroupCommit>,
     /// The durable batches.
     pub index: RefCell<LaneIndex>,
@@ -92,6 +95,7 @@ impl<E: Env> Shared<E> {
             is_manifest_scrub_due: Cell::new(false),
             completions: RefCell::default(),
             tails: RefCell::new(tails),
+            deleted: RefCell::default(),
             index: RefCell::new(index),
             segments: RefCell::new(segments),
             position: RefCell::new(WritePosition::new(current, offset)),

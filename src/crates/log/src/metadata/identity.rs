@@ -3,7 +3,8 @@
 //! version of the data directory: version 1 has only the hashed shards, version 2 also the additional groups.
 //! Version 3 records the minor versions of peers, and version 4 may have several runs and value files for
 //! each group. A directory gets version 5 when its cluster first changes its members. It then has the file
-//! `members`, its logs have memberships, and node ids may exceed `nodes`, the number of founders.
+//! `members`, its logs have memberships, and node ids may exceed `nodes`, the number of founders. It gets
+//! version 6 before its first replica of a created keyspace, which earlier versions would overlook.
 //!
 //! ```text
 //! payload:  0        4      8       12       16      20         24
@@ -58,6 +59,8 @@ const FORMAT_WITH_MINORS: u32 = 3;
 
 /// The version of a directory whose cluster has changed its members.
 pub const FORMAT_WITH_MEMBERS: u32 = 5;
+/// The version of a directory whose cluster has created keyspaces.
+pub const FORMAT_WITH_KEYSPACES: u32 = 6;
 
 /// The name of the file beside the identity with the settings that the cluster id is made of, in readable
 /// form. A directory of an earlier version has none.
@@ -307,7 +310,7 @@ impl<E: Env> IdentityStore<E> {
         self.starts.retain(|node| nodes.contains_key(&node));
         let before = self.identity.clone();
         let Identity { peers, upgraded, minors, format, .. } = &mut self.identity;
-        *format = FORMAT_WITH_MEMBERS;
+        *format = FORMAT_WITH_MEMBERS.max(*format);
         peers.retain(|node, _| nodes.contains_key(node));
         upgraded.retain(|node| nodes.contains_key(node));
         minors.retain(|node, _| nodes.contains_key(node));
@@ -405,6 +408,17 @@ impl<E: Env> IdentityStore<E> {
     pub async fn upgrade(&mut self) -> Result<(), LogFailure> {
         let before = self.identity.format;
         self.identity.format = before.max(DIRECTORY_FORMAT);
+        self.write().await.inspect_err(|_| self.identity.format = before)
+    }
+
+    /// Durably raises a directory with the file `members` to version 6. Idempotent.
+    #[doc(hidden)]
+    pub async fn allow_keyspaces(&mut self) -> Result<(), LogFailure> {
+        assert!(self.members.is_some(), "the members are not stored");
+        let before = std::mem::replace(&mut self.identity.format, FORMAT_WITH_KEYSPACES);
+        if before == FORMAT_WITH_KEYSPACES {
+            return Ok(());
+        }
         self.write().await.inspect_err(|_| self.identity.format = before)
     }
 
@@ -555,8 +569,8 @@ fn encode(identity: &Identity) -> Vec<u8> {
 pub fn decode(payload: &[u8], path: &Path) -> Result<Option<Identity>, OpenError> {
     let mut fields = SliceReader::new(payload);
     let format = fields.u32().unwrap_or(0);
-    if format > FORMAT_WITH_MEMBERS {
-        let [found, known] = [format, FORMAT_WITH_MEMBERS].map(|it| u16::try_from(it).unwrap_or(u16::MAX));
+    if format > FORMAT_WITH_KEYSPACES {
+        let [found, known] = [format, FORMAT_WITH_KEYSPACES].map(|it| u16::try_from(it).unwrap_or(u16::MAX));
         return Err(OpenError::Format { file: path.to_path_buf(), found, known });
     }
     Ok(decode_fields(format, &mut fields))

@@ -293,6 +293,16 @@ impl Manifest {
         before.iter().filter(|file| !kept.contains(&file.generation)).copied().collect()
     }
 
+    /// Drops all files of a shard, and returns them.
+    pub(crate) fn remove_shard(&mut self, shard: ShardId) -> Vec<TableRef> {
+        let files = self.snapshot(shard);
+        self.tables.remove(&shard);
+        self.bases.remove(&shard);
+        self.others.remove(&shard);
+        self.doubted.remove(&shard);
+        files.iter().copied().collect()
+    }
+
     /// Marks a shard's table as not trusted, if there is one.
     pub fn doubt_table(&mut self, shard: ShardId) {
         if self.tables.contains_key(&shard) {

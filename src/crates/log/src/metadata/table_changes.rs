@@ -26,6 +26,8 @@ pub(crate) enum Change {
     Recent(TableRef),
     /// See [`Manifest::edit_snapshot`].
     Edit { removed: Vec<u64>, added: TableSet },
+    /// See [`Manifest::remove_shard`].
+    Remove,
 }
 
 /// A table in the manifest that is not written yet.
@@ -61,6 +63,7 @@ impl TableChanges {
         let entered = self.switches.drain(..).map(|Switch { shard, change, sender }| {
             let dropped = match change {
                 Change::Replace(files) => manifest.switch_snapshot(shard, files),
+                Change::Remove => manifest.remove_shard(shard),
                 Change::Recent(table) => manifest.switch_recent_table(shard, table),
                 Change::Edit { removed, added } => manifest.edit_snapshot(shard, &removed, added),
             };

@@ -387,6 +387,11 @@ impl LaneIndex {
         }
     }
 
+    /// Forgets the shards that are deleted.
+    pub fn remove_shards(&mut self, is_deleted: impl Fn(ShardId) -> bool) {
+        self.shards.retain(|shard, _| !is_deleted(*shard));
+    }
+
     /// The records that restate hard state, membership, standing and last entry of every shard.
     pub fn summary(&self) -> impl Iterator<Item = Record<'_>> {
         self.shards().flat_map(|(shard, known)| {

@@ -185,6 +185,7 @@ pub(super) async fn recover<E: Env>(
     config: &LaneConfig,
     first_bytes: u64,
     added: &[ShardId],
+    is_deleted: &dyn Fn(ShardId) -> bool,
 ) -> Result<(RecoveredLog<E>, Recovery), OpenError> {
     let names = prepared_dir(env, dir).await?;
     let found: Vec<SegmentId> = names.iter().filter_map(|name| segment_of_name(name)).collect();
@@ -217,6 +218,7 @@ pub(super) async fn recover<E: Env>(
     let bytes = grown_bytes(&file.manifest, config).max(first_bytes);
     let segment = create_segment(env, dir, config, place, bytes, &scan, added.len()).await?;
     let mut current = begin_segment(env, dir, config, segment, &mut scan).await?;
+    drop_deleted(&mut scan.index, &mut file.manifest, is_deleted);
     let mut survivors = survivors(env, dir, config, &mut scan, &file.manifest.tables)?;
     add_empty(&mut survivors, added, &scan.index);
     write_survivors(env, &mut current, &mut scan, &survivors).await?;
@@ -244,6 +246,15 @@ pub(super) async fn recover<E: Env>(
         RecoveredLog { manifest: file, reach, index, last, is_sealed, ends, damaged, current, offset },
         recovery,
     ))
+}
+
+/// Forgets the deleted shards. Released segments have left gaps in their records.
+fn drop_deleted(index: &mut LaneIndex, manifest: &mut Manifest, is_deleted: &dyn Fn(ShardId) -> bool) {
+    index.remove_shards(is_deleted);
+    let deleted: Vec<_> = manifest.tables.keys().copied().filter(|shard| is_deleted(*shard)).collect();
+    for shard in deleted {
+        manifest.remove_shard(shard);
+    }
 }
 
 /// The new segment, and the offset of the next batch in it.

@@ -13,6 +13,7 @@
 
 use std::time::Duration;
 
+use distribkv_base::ids::ShardId;
 use distribkv_base::planted::PlantedBug;
 use distribkv_env::Instant;
 use distribkv_env::stages::Tally;
@@ -105,6 +106,11 @@ impl GroupCommit {
     /// Adds an append to the next batch.
     pub(crate) fn enqueue(&mut self, pending: Pending) {
         self.queue.push(pending);
+    }
+
+    /// Whether an append of this shard waits for a batch.
+    pub(crate) fn has_queued(&self, shard: ShardId) -> bool {
+        self.queue.has_shard(shard)
     }
 
     /// Bytes queued and in flight.

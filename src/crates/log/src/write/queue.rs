@@ -225,6 +225,11 @@ impl Queue {
         self.cost == 0 || self.cost + bytes + APPEND_COST_BYTES <= cost_max
     }
 
+    /// Whether an append of this shard is queued.
+    pub(crate) fn has_shard(&self, shard: ShardId) -> bool {
+        self.waiting.iter().any(|queued| queued.pending.shard == shard)
+    }
+
     /// Adds an append at the end.
     pub fn push(&mut self, pending: Pending) {
         let bytes = pending.bytes();

@@ -61,6 +61,11 @@ impl Tails {
         Self { shards: tails.collect(), memberships: memberships.collect() }
     }
 
+    pub(crate) fn remove(&mut self, shard: ShardId) {
+        self.shards.remove(&shard);
+        self.memberships.remove(&shard);
+    }
+
     /// The last index that the shard released.
     pub(crate) fn released(&self, shard: ShardId) -> Option<Index> {
         self.shards.get(&shard)?.released.map(|(index, _)| index)

@@ -167,6 +167,11 @@ impl<E: Env> Writer<E> {
         }
         let mut commit = self.shared.commit.borrow_mut();
         self.shared.index.borrow_mut().apply(at, commit.notes());
+        let mut deleted = self.shared.deleted.borrow_mut();
+        if !deleted.is_empty() {
+            self.shared.index.borrow_mut().remove_shards(|shard| deleted.contains(&shard));
+            deleted.retain(|shard| commit.has_queued(*shard));
+        }
         commit.finish(&write.batch, began, now, &mut self.shared.completions.borrow_mut());
         if !write.batch.is_seal && !self.shared.config.planted.is(PlantedBug::NeverSealed) {
             self.reach
