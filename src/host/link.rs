@@ -35,7 +35,6 @@ use distribkv_shard::admission::descent::second_hello;
 use distribkv_shard::admission::{
     Greeting, Hello, Invitation, PeerSettings, Refusal, Rejection, Standing, Verdict,
 };
-use distribkv_shard::feature::Feature;
 use distribkv_shard::route::parcel::{Parcel, Report};
 use futures_lite::future::or;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
@@ -447,8 +446,9 @@ async fn receive_parcels<E: Env>(
 
 /// Ends a link that was opened before the members changed, if its peer cannot follow them.
 fn check_version<E: Env>(links: &Links<E>, peer: &Hello) -> io::Result<()> {
-    if !peer.knows(Feature::Members) && links.runner.members().is_activated() {
-        return Err(invalid("the members have changed, and the peer runs an earlier version"));
+    let catalog = links.runner.members();
+    if catalog.is_activated() && !peer.knows(catalog.required_feature()) {
+        return Err(invalid("members or keyspaces have changed, and the peer runs an earlier version"));
     }
     Ok(())
 }

@@ -412,7 +412,13 @@ impl ServingCore {
     /// The entry of this node in the catalog.
     fn start(&self) -> Start {
         let Advertised { name, address, client_urls } = self.shared.own.clone();
-        Start { name, address, client_urls, directory: self.node.hello().peer_directory() }
+        Start {
+            name,
+            address,
+            client_urls,
+            directory: self.node.hello().peer_directory(),
+            port_offset: self.shared.node.settings.node.keyspace_port_offset,
+        }
     }
 
     fn start_access_control(&self, store: &NodeStore<RingEnv>) {

@@ -406,6 +406,9 @@ pub struct NodeArgs {
     /// Serve the etcd API as JSON under /v3 [default: true].
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub enable_grpc_gateway: Option<bool>,
+    /// Add this number to the port of each keyspace, if several nodes share a host [default: 0].
+    #[arg(long, value_name = "N")]
+    pub keyspace_port_offset: Option<u16>,
     /// Set the lost password of the user root to the first line of this file. Needed for one start only.
     #[arg(long, value_name = "FILE", value_parser = path::parser())]
     pub reset_root_password: Option<PathBuf>,
@@ -542,6 +545,7 @@ impl NodeArgs {
             self.auth_token_ttl.filter(|ttl| *ttl > 0).map(|ttl| ttl.to_string()),
         );
         put(&mut node, "enable_grpc_gateway", self.enable_grpc_gateway.map(|value| value.to_string()));
+        put(&mut node, "keyspace_port_offset", self.keyspace_port_offset.map(|offset| offset.to_string()));
         put(&mut node, "log_format", format);
         put(&mut node, "log_level", self.log_level.as_deref().map(text));
         cluster + &node

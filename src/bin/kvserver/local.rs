@@ -120,6 +120,9 @@ async fn hung_up(signals: &mut Option<tokio::signal::unix::Signal>) {
     *signals = None;
 }
 
+/// The distance between the ports of a keyspace on two nodes.
+const KEYSPACE_PORT_STEP: u16 = 1000;
+
 fn start(args: &LocalArgs, node: u16, peers: &str, events: &mpsc::Sender<Event>) -> io::Result<Child> {
     let mut command = Command::new(std::env::current_exe()?);
     command.args(["--profile", &args.profile, "--id", &node.to_string(), "--peers", peers]);
@@ -129,6 +132,7 @@ fn start(args: &LocalArgs, node: u16, peers: &str, events: &mpsc::Sender<Event>)
     command
         .arg(format!("--die-with-parent={}", std::process::id()))
         .args(["--nodes-on-host", &args.nodes.to_string()])
+        .args(["--keyspace-port-offset", &((node - 1) * KEYSPACE_PORT_STEP).to_string()])
         .args(["--log-level", &args.log_level, "--data-dir"])
         .arg(args.data_dir.join(format!("node-{node}")));
     if args.log_format.is_some() {

@@ -6,6 +6,13 @@ use crate::progress::{Mode, Progress};
 use crate::{Config, Entry, Peer, Raft, Role, RoleState, Standing};
 
 impl Raft {
+    /// The size of the entries that this leader has proposed and not committed yet.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn uncommitted_bytes(&self) -> usize {
+        if let RoleState::Leader(own) = &self.role { own.uncommitted_bytes } else { 0 }
+    }
+
     /// The id of this node.
     #[must_use]
     pub fn id(&self) -> NodeId {

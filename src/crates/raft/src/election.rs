@@ -121,6 +121,14 @@ impl Raft {
         }
     }
 
+    /// Asks for pre-votes without waiting for the timer, if this replica has never entered a term.
+    #[doc(hidden)]
+    pub fn campaign_first(&mut self) {
+        if self.term == Term(0) && self.may_campaign() {
+            self.start_pre_vote();
+        }
+    }
+
     fn reset_timer(&mut self) {
         self.timer.reset(&self.config, self.members.is_only_voter(self.config.id));
     }

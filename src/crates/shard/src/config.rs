@@ -134,6 +134,8 @@ pub struct Node {
     pub tls_max_version: Option<String>,
     /// Whether client ports serve the etcd API as JSON. Default true.
     pub enable_grpc_gateway: bool,
+    /// The number that this node adds to the port of each keyspace, so that several nodes can share a host.
+    pub keyspace_port_offset: u16,
     /// Seconds for which a token stays valid after its login or use at this node. 1 to 31,536,000.
     /// Default 3600.
     #[serde(deserialize_with = "read::seconds")]
@@ -311,6 +313,7 @@ impl Default for Node {
             tls_min_version: None,
             tls_max_version: None,
             enable_grpc_gateway: true,
+            keyspace_port_offset: 0,
             auth_token_ttl_s: 3600,
             cores: "auto".into(),
             pin: true,

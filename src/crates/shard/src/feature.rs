@@ -17,6 +17,8 @@ pub enum Feature {
     Members = 6,
     /// Revised commands of the etcd keyspace.
     RevisedCommands = 7,
+    /// Created keyspaces: catalog and policy of format 2, imports, and closing.
+    Keyspaces = 8,
 }
 
 impl Feature {

@@ -109,7 +109,7 @@ impl Cluster {
             self.store(node.into()).filter(|_| self.has_spares() && core.core == CoreId(0))
         {
             let (address, directory) = (self.address(node), core.hello().peer_directory());
-            let start = Start { name: None, address, client_urls: None, directory };
+            let start = Start { name: None, address, client_urls: None, directory, port_offset: 0 };
             env.spawn(Controller { env: env.clone(), store, start }.run());
         }
     }

@@ -11,7 +11,6 @@ use std::sync::Arc;
 use distribkv_base::ids::NodeId;
 
 use super::hello::{Hello, Rejection};
-use crate::feature::Feature;
 use crate::members::Catalog;
 
 /// The receiver that a node wants to reach, and the catalog of that node.
@@ -37,7 +36,7 @@ impl Greeting {
     ) -> Option<Rejection> {
         let outdated = Rejection::Members { ours: members.revision };
         // Admission has the better reasons for these.
-        if hello.cluster != members.cluster() || !hello.knows(Feature::Members) {
+        if hello.cluster != members.cluster() || !hello.knows(members.required_feature()) {
             return None;
         }
         let Some(Self { to, catalog }) = greeting else { return members.is_activated().then_some(outdated) };

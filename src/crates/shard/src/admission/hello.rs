@@ -34,7 +34,7 @@ use crate::members::Catalog;
 pub const LINK_FORMAT: u32 = 1;
 
 /// The minor version of the protocol. A node sends a peer only messages that the peer's minor version knows.
-pub const LINK_MINOR: u16 = Feature::RevisedCommands.minor();
+pub const LINK_MINOR: u16 = Feature::Keyspaces.minor();
 
 /// The size of an encoded hello.
 pub const HELLO_BYTES: usize = 64;
@@ -235,7 +235,7 @@ impl Hello {
     }
 
     fn compare_member(&self, other: &Self, members: &Catalog) -> Option<Rejection> {
-        if !other.knows(Feature::Members) {
+        if !other.knows(members.required_feature()) {
             return Some(Rejection::Format { ours: self.minor.into(), theirs: other.minor.into() });
         }
         let Some(member) = members.node(other.node) else {

@@ -467,7 +467,9 @@ impl<E: Env> Admission<E> {
         let (own, stored) = (self.inner.borrow().own, self.inner.borrow().members.clone());
         let is_harmful = self.inner.borrow().starts.directories.is_harmful(&catalog, own.node)
             && !self.config.planted.is(PlantedBug::StrayCatalogAdopted);
-        if stored.map_or(is_harmful, |stored| !stored.is_replaced_by(&catalog)) {
+        if stored.map_or(is_harmful, |stored| !stored.is_replaced_by(&catalog))
+            && !self.config.planted.is(PlantedBug::OutdatedCatalogDeletes)
+        {
             return Ok(());
         }
         // The directory stays as it is, so that it can be recovered.
@@ -478,7 +480,11 @@ impl<E: Env> Admission<E> {
             self.inner.borrow_mut().refused = Some(refused);
             return Ok(());
         }
-        match store.set_members(catalog.encode(), &catalog.directories()).await {
+        let mut stored = store.set_members(catalog.encode(), &catalog.directories()).await;
+        if stored.is_ok() && catalog.keyspaces().are_enabled() {
+            stored = store.allow_keyspaces().await;
+        }
+        match stored {
             // The peers repeat their offers.
             Err(failure) if failure.is_retried() && !failure.is_full() => return Ok(()),
             stored => stored?,
@@ -654,7 +660,7 @@ async fn record_directory<E: Env>(
     match store.record_peer(hello.node, hello.peer_directory()).await {
         Ok(()) => {
             log_replacement(before, hello);
-            // A node may return to minor version 6. The next one only adds commands that few clusters use.
+            // A node may return to minor version 6. Later ones only add what a cluster uses on request.
             if hello.knows(Feature::LimitedCommands) {
                 store.record_minor(hello.node, hello.minor.min(Feature::Members.minor())).await?;
             } else if hello.has_additional_groups() {

@@ -46,7 +46,7 @@ impl PeerVersions {
 
     /// Follows the catalog of an activated cluster.
     pub(crate) fn note_members(&mut self, members: &Catalog) {
-        self.minor_min = Feature::Members.minor();
+        self.minor_min = members.required_feature().minor();
         self.admitted.retain(|node, _| members.node(*node).is_some());
         self.linked.retain(|node| members.node(*node).is_some());
         self.minors.retain(|node, _| members.node(*node).is_some());

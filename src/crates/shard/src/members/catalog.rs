@@ -1,24 +1,28 @@
-//! The list of members. It is JSON in the system group, in the file `members` and on links.
+//! The list of members and keyspaces. It is JSON in the system group, in the file `members` and on links.
 //!
 //! Invariants of a decoded catalog:
 //! - Ids ascend and are below `next_id`. An id below `next_id` that is not listed was removed.
 //! - The target has a voter, and every member has an address.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-use distribkv_base::ids::{ClusterId, DirectoryId, NodeId};
+use distribkv_base::ids::{ClusterId, DirectoryId, NodeId, ShardId};
 use distribkv_base::input::address;
 use distribkv_log::{PeerDirectory, RecoveredAt};
 use distribkv_raft::{self as raft, Target};
 use serde::{Deserialize, Serialize};
 
+use super::keyspaces::{Keyspaces, first_group};
 use crate::config::Cluster;
+use crate::feature::Feature;
 
-/// The version of the encoding.
+/// The versions of the encoding. A reader of the first one would ignore the keyspaces.
 const FORMAT: u32 = 1;
+const FORMAT_WITH_KEYSPACES: u32 = 2;
 
-/// The size of the largest encoded catalog.
-pub const CATALOG_BYTES_MAX: usize = 256 << 10;
+/// The size of the largest encoded catalog. It fits into one value.
+pub const CATALOG_BYTES_MAX: usize = 1_000_000;
 
 /// The members of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,6 +43,8 @@ pub struct Catalog {
     /// recognizes its cluster by them. Version 0.1 drops this field.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) founder_directories: Vec<u64>,
+    #[serde(default, skip_serializing_if = "is_default", with = "shared")]
+    keyspaces: Arc<Keyspaces>,
 }
 
 /// The settings that are fixed when a cluster is created.
@@ -69,6 +75,9 @@ pub struct Member {
     pub replaces: Option<u32>,
     /// Its data directory, once it has started in the activated cluster.
     pub binding: Option<Binding>,
+    /// The number that it adds to the ports of keyspaces, once these are enabled.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub port_offset: u16,
 }
 
 /// The data directory of a member.
@@ -152,6 +161,21 @@ impl Member {
         self.previous_urls.iter().find_map(|url| address_of(url)).unwrap_or_else(|| self.address())
     }
 
+    /// The addresses at which it serves clients.
+    pub(super) fn client_addresses(&self) -> Vec<String> {
+        match &self.client_urls {
+            Some(urls) => urls.iter().filter_map(|url| address_of(url)).collect(),
+            None => vec![self.started_address()],
+        }
+    }
+
+    /// The hosts of these addresses, in lowercase.
+    pub fn client_hosts(&self) -> impl Iterator<Item = String> + use<> {
+        self.client_addresses()
+            .into_iter()
+            .filter_map(|it| Some(address::host_and_port(&it)?.0.to_ascii_lowercase()))
+    }
+
     /// Whether one of its current URLs has this address.
     #[must_use]
     pub fn is_at(&self, wanted: &str) -> bool {
@@ -180,6 +204,7 @@ impl Catalog {
             is_learner: false,
             replaces: None,
             binding: None,
+            port_offset: 0,
         };
         let Cluster { name, peers, shards, .. } = settings.clone();
         let members: Vec<Member> = (1..).zip(&peers).map(founder).collect();
@@ -193,6 +218,7 @@ impl Catalog {
             next_id: members.last().map_or(1, |last| last.id.0 + 1),
             members,
             founder_directories: Vec::new(),
+            keyspaces: Arc::default(),
         }
     }
 
@@ -201,7 +227,29 @@ impl Catalog {
         ClusterId(self.cluster)
     }
 
-    /// Whether the members have ever changed.
+    #[must_use]
+    pub fn keyspaces(&self) -> &Keyspaces {
+        &self.keyspaces
+    }
+
+    pub(super) fn set_keyspaces(&mut self, keyspaces: Arc<Keyspaces>) {
+        (self.format, self.keyspaces) = (FORMAT_WITH_KEYSPACES, keyspaces);
+    }
+
+    /// Returns a test whether a group has existed, and no longer does. A group of a later catalog fails it.
+    pub fn deleted_groups(&self) -> impl Fn(ShardId) -> bool + use<> {
+        let created = first_group(self.founding.shards)..self.keyspaces.next_group;
+        let listed: BTreeSet<_> = self.keyspaces.groups().map(|(_, group)| group.id()).collect();
+        move |group| created.contains(&group.0) && !listed.contains(&group)
+    }
+
+    /// What a node has to know to follow this catalog.
+    #[must_use]
+    pub fn required_feature(&self) -> Feature {
+        if self.keyspaces.are_enabled() { Feature::Keyspaces } else { Feature::Members }
+    }
+
+    /// Whether members or keyspaces have ever changed.
     #[must_use]
     pub fn is_activated(&self) -> bool {
         self.revision > 0
@@ -344,13 +392,14 @@ impl Catalog {
     pub(crate) fn is_valid(&self) -> bool {
         let Founding { name, peers, shards } = self.founding.clone();
         let is_member = |it: &Member| (1..self.next_id).contains(&it.id.0) && it.addresses().next().is_some();
-        self.format == FORMAT
+        self.format == (if self.keyspaces.are_enabled() { FORMAT_WITH_KEYSPACES } else { FORMAT })
             && Cluster { name, peers, shards, ..Cluster::default() }.validate().is_ok()
             && (self.target_revision..1 << 62).contains(&self.revision)
             && self.members.len() <= raft::MEMBERS_MAX
             && self.members.iter().all(is_member)
             && self.members.is_sorted_by(|a, b| a.id < b.id)
             && (1..=raft::VOTERS_MAX).contains(&self.voters().count())
+            && self.keyspaces.is_valid(shards)
     }
 }
 
@@ -365,6 +414,22 @@ pub fn address_of(url: &str) -> Option<String> {
 #[must_use]
 pub fn is_unspecified(address: &str) -> bool {
     address.parse::<std::net::SocketAddr>().is_ok_and(|address| address.ip().is_unspecified())
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
+mod shared {
+    use super::{Arc, Deserialize, Keyspaces, Serialize};
+
+    pub(super) fn serialize<S: serde::Serializer>(all: &Keyspaces, to: S) -> Result<S::Ok, S::Error> {
+        all.serialize(to)
+    }
+
+    pub(super) fn deserialize<'a, D: serde::Deserializer<'a>>(from: D) -> Result<Arc<Keyspaces>, D::Error> {
+        Keyspaces::deserialize(from).map(Arc::new)
+    }
 }
 
 mod node_id {

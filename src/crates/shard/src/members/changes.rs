@@ -51,6 +51,7 @@ pub struct Start {
     pub address: String,
     pub client_urls: Option<Vec<String>>,
     pub directory: PeerDirectory,
+    pub port_offset: u16,
 }
 
 /// Why a change is refused. Nothing was changed.
@@ -128,6 +129,8 @@ impl Catalog {
             previous_urls: if own.is_at(&start.address) { Vec::new() } else { own.previous_urls.clone() },
             client_urls: start.client_urls.clone().map(|urls| within_limit(&urls).to_vec()),
             binding: Some(start.directory.into()),
+            // Earlier versions would drop it with each of their changes.
+            port_offset: if self.keyspaces().are_enabled() { start.port_offset } else { 0 },
             ..own.clone()
         };
         (wanted != *own).then(|| {
@@ -188,6 +191,7 @@ impl Catalog {
             is_learner,
             replaces,
             binding: None,
+            port_offset: 0,
         };
         let next_id = self.next_id.checked_add(1).ok_or(ChangeError::TooMany)?;
         let next = base.edited(|next| {

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `catalog` | the list of members, and its format |
 //! | `changes` | the requests of an operator: add, promote, remove, update |
+//! | `keyspaces`, `keyspace_changes` | the created keyspaces in the catalog; their changes |
 //! | `controller` | the steps that follow from the reports of the Raft groups |
 //!
 //! The **catalog** is one key of the system group, changed by compare-and-swap. It gives every group its
@@ -30,6 +31,8 @@
 mod catalog;
 mod changes;
 mod controller;
+mod keyspace_changes;
+mod keyspaces;
 #[cfg(test)]
 pub(crate) mod tests;
 
@@ -40,6 +43,11 @@ use std::sync::Arc;
 pub use catalog::{Binding, CATALOG_BYTES_MAX, Catalog, Founding, Member, State, address_of, is_unspecified};
 pub use changes::{Add, Change, ChangeError, Start};
 pub use controller::GroupReport;
+pub use keyspace_changes::{KeyspaceChange, KeyspaceRefusal, NewGroup, REVISIONS_AHEAD, SettingsChange};
+pub use keyspaces::{
+    Closing, KEYSPACES_MAX, KeptHistory, Keyspace, KeyspaceGroup, KeyspaceSettings, Keyspaces,
+    keyspace_number,
+};
 
 #[deprecated(note = "use `Feature::Members`")]
 pub const MINOR_WITH_MEMBERS: u16 = crate::feature::Feature::Members.minor();

@@ -23,7 +23,7 @@ fn add(port: u32, is_learner: bool, replaces: Option<u32>) -> Change {
 fn start(port: u32, directory: u64, recovered_at: u64) -> Start {
     let directory =
         PeerDirectory { directory: DirectoryId(directory), recovered_at: RecoveredAt(recovered_at) };
-    Start { name: None, address: format!("host:{port}"), client_urls: None, directory }
+    Start { name: None, address: format!("host:{port}"), client_urls: None, directory, port_offset: 0 }
 }
 
 fn report(settled: u64, ready: &[u32]) -> GroupReport {

@@ -267,7 +267,8 @@ impl Parcel {
     #[must_use]
     pub fn minor_version(&self) -> u16 {
         let feature = match self {
-            Self::Members(_) | Self::Call(Call { request: Request::Members, .. }) => Feature::Members,
+            Self::Members(catalog) => catalog.required_feature(),
+            Self::Call(Call { request: Request::Members, .. }) => Feature::Members,
             Self::Raft { message, .. } if message.envelope != Envelope::default() => Feature::Members,
             Self::ApplyLag(_) => Feature::Runs,
             Self::LeaseTimes(_) => Feature::LimitedCommands,
@@ -317,7 +318,9 @@ impl Parcel {
                 },
                 Self::TableAsk(_) | Self::Digests(_) | Self::Rebuild(_) | Self::ApplyLag(_) => 0,
                 Self::LeaseTimes(times) => size_of_val(&times.remaining[..]),
-                Self::Members(catalog) => FIXED * catalog.members.len(),
+                Self::Members(catalog) => {
+                    FIXED * (catalog.members.len() + 2 * catalog.keyspaces().all().len())
+                }
                 Self::TablePart(part) => part.data.len(),
                 Self::Report(report) => report.summary.as_ref().map_or(0, Bytes::len),
             }
