@@ -41,6 +41,9 @@ const SERVE_AFTER_REMOVAL: Duration = Duration::from_secs(2);
 /// How often a start checks whether replicas have caught up, and a drain whether they are drained.
 const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
+/// The catalog is resent one election timeout later for each multiple of this number of keyspaces.
+const KEYSPACES_PER_INTERVAL: u32 = 20;
+
 /// One core of a running node. Cloning is cheap.
 pub struct NodeCore<E: Env> {
     env: E,
@@ -142,7 +145,14 @@ impl<E: Env> NodeCore<E> {
             peers.borrow_mut().follow(&before);
             let due = async {
                 match before.is_activated() {
-                    true => self.env.sleep(interval).await,
+                    true => {
+                        self.env
+                            .sleep(
+                                interval
+                                    * (1 + before.keyspaces().all().len() as u32 / KEYSPACES_PER_INTERVAL),
+                            )
+                            .await
+                    }
                     false => std::future::pending().await,
                 }
                 None
@@ -160,8 +170,12 @@ impl<E: Env> NodeCore<E> {
                         node.stop().await;
                     });
                 }
+                // The writer has sent it, and it may be large.
+                if catalog.keyspaces().are_enabled() && catalog.members == before.members {
+                    continue;
+                }
             }
-            self.runner.send_members();
+            self.runner.send_members(&self.runner.members());
         }
     }
 
@@ -207,7 +221,9 @@ impl<E: Env> NodeCore<E> {
 
 /// Logs the members that have changed.
 fn log_members(before: &Catalog, after: &Catalog) {
-    if !before.is_activated() {
+    if after.keyspaces().are_enabled() && !before.keyspaces().are_enabled() {
+        tracing::info!("keyspaces are enabled: earlier versions of kvserver cannot open this data directory");
+    } else if !before.is_activated() {
         tracing::info!(
             "the members have changed: earlier versions of kvserver cannot open this data directory"
         );

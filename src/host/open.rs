@@ -17,7 +17,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use distribkv_base::ids::{ClusterId, CoreId, LaneId, NodeId, ShardId};
-use distribkv_base::planted::Planted;
+use distribkv_base::planted::{Planted, PlantedBug};
 use distribkv_env::Env;
 use distribkv_env::os::cgroup;
 use distribkv_log::metadata::identity::DIRECTORY_FORMAT;
@@ -31,10 +31,11 @@ use distribkv_raft as raft;
 use distribkv_shard::admission::{Invitation, RecordedStarts};
 use distribkv_shard::config::{self, Settings};
 use distribkv_shard::members::{Catalog, Roster};
+use distribkv_shard::route::groups::{Group, Groups};
 use distribkv_shard::route::place::{Layout, Place, additional_groups};
 use distribkv_shard::tables::{MemoryBudget, NodePermits, OpenSnapshot, Permits, Snapshots, TableReadError};
 use distribkv_shard::{
-    AutoCompaction, Config, Limits, ReplicaStart, RunEnd, Runner, Scrub, StartTable, Times,
+    AutoCompaction, Config, Limits, ReplicaStart, RunEnd, Runner, Scrub, StartTable, Times, initial_standing,
 };
 use distribkv_state::kv;
 
@@ -140,8 +141,12 @@ pub async fn open_identity<E: Env>(env: &E, node: &NodeConfig) -> Result<(Identi
         upgrade_directory(env, node, &mut store).await.map_err(failed)?;
     }
     // The last process may have ended between the writes of the members and of the identity.
-    if let Some(nodes) = store.members().and_then(Catalog::decode).map(|catalog| catalog.directories()) {
+    if let Some(catalog) = store.members().and_then(Catalog::decode) {
+        let nodes = catalog.directories();
         retry_while_disk_full(env, async || Ok(store.follow_members(&nodes).await?)).await.map_err(failed)?;
+        if catalog.keyspaces().are_enabled() {
+            retry_while_disk_full(env, async || Ok(store.allow_keyspaces().await?)).await.map_err(failed)?;
+        }
     }
     let identity = store.identity().clone();
     Ok((store, identity))
@@ -245,21 +250,28 @@ pub async fn open_core<E: Env>(
     let members = node.members.get().cloned();
     let members = members.unwrap_or_else(|| Catalog::founding(identity.cluster, &settings.cluster));
     let has_peers = members.has_other_voter(identity.node);
+    let (groups, is_deleted) = (Groups::of_catalog(&layout, &members), members.deleted_groups());
+    let may_lose = |(_, group): &(_, &Group)| {
+        group.created.is_none() || !node.planted.is(PlantedBug::LostLaneFoundsAgain)
+    };
     for lane in layout.lanes_of(core) {
         let began = env.now();
         let lane_config = LaneConfig {
-            damage: on_damage(has_peers, &layout, lane),
+            damage: on_damage(has_peers, groups.in_lane(lane).filter(may_lose).map(|(shard, _)| shard)),
             ..lane_config(settings, &layout, lane, identity.entitled, node.planted)
         };
         let path = dir.join(lane_dir(lane));
         let first_bytes = settings.node.segment_bytes_min;
-        let open = async || Lane::open_growing(env.clone(), &path, lane_config.clone(), first_bytes).await;
+        let open = async || {
+            Lane::open_without(env.clone(), &path, lane_config.clone(), first_bytes, &is_deleted).await
+        };
         let opened = retry_while_disk_full(env, open).await;
         let (opened, recovery) = opened.map_err(|source| Exit::Open { dir: dir.clone(), source })?;
         let recovered = env.now();
         report.add_lane(lane, &recovery, recovered.since(began));
+        let standing = |group: &Group| initial_standing(group, identity, node.planted, || env.random());
         let lane_starts =
-            replica_starts(env, (identity, has_peers), layout.groups_in(lane), &opened, recovery).await?;
+            replica_starts(env, has_peers, groups.in_lane(lane), standing, &opened, recovery).await?;
         report.add_shards(&lane_starts, env.now().since(recovered));
         starts.extend(lane_starts);
         lanes.insert(lane, opened);
@@ -268,6 +280,7 @@ pub async fn open_core<E: Env>(
     let config = runner_config(node, identity, place, layout, members);
     let runner = Runner::new(env.clone(), config, lanes, starts);
     let runner = runner.map_err(|source| Exit::Unreadable { dir, source })?;
+    runner.set_identity(identity.clone());
     runner.set_recorded(node.starts.clone());
     for peer in identity.peers.keys() {
         runner.note_peer_version(*peer, identity.upgraded.contains(peer));
@@ -283,17 +296,18 @@ pub async fn open_core<E: Env>(
 /// The initial state of each replica of a lane, from its log and its table.
 async fn replica_starts<E: Env>(
     env: &E,
-    (identity, has_peers): (&Identity, bool),
-    shards: impl Iterator<Item = ShardId>,
+    has_peers: bool,
+    groups: impl Iterator<Item = (ShardId, &Group)>,
+    initial_standing: impl Fn(&Group) -> raft::Standing,
     opened: &Lane<E>,
     mut recovery: log::Recovery,
 ) -> Result<Vec<ReplicaStart<E>>, Exit> {
     let mut starts = Vec::new();
-    for shard in shards {
+    for (shard, group) in groups {
         let held = recovery.shards.remove(&shard).unwrap_or_default();
         let recovered = raft::Recovered {
             hard_state: held.hard_state,
-            standing: held.standing.unwrap_or_else(|| initial_standing(env, identity)),
+            standing: held.standing.unwrap_or_else(|| initial_standing(group)),
             terms: held.terms,
             last_index: held.last_index,
             fragments: held.fragments,
@@ -319,17 +333,6 @@ async fn replica_starts<E: Env>(
         starts.push(ReplicaStart { shard, recovered, table });
     }
     Ok(starts)
-}
-
-/// The standing of a replica whose log contains none, because it never had to store one. In a recovered
-/// directory the replica is forgetful: it may have voted and acknowledged from the lost directory. So is
-/// that of a node that has joined, which makes it draw an id.
-fn initial_standing<E: Env>(env: &E, identity: &Identity) -> raft::Standing {
-    if identity.is_recovered() || identity.node.0 > identity.nodes {
-        raft::Standing::Forgetful { episode: env.random().max(1), told: None }
-    } else {
-        raft::Standing::Whole
-    }
 }
 
 fn runner_config(
@@ -402,15 +405,15 @@ pub(super) fn lane_config(
         batch_delay: Duration::from_micros(settings.node.batch_delay_us),
         queue_bytes_max: LANE_QUEUE_BYTES_MAX,
         seal_after: SEAL_AFTER,
-        damage: on_damage(settings.cluster.peers.len() > 1, layout, lane),
+        damage: on_damage(settings.cluster.peers.len() > 1, layout.groups_in(lane)),
         was_there,
         planted,
     }
 }
 
 /// Peers can replace a lost part of the log. A single node has none, so it stops.
-fn on_damage(has_peers: bool, layout: &Layout, lane: LaneId) -> OnDamage {
-    if has_peers { OnDamage::Lose(layout.groups_in(lane).collect()) } else { OnDamage::Stop }
+fn on_damage(has_peers: bool, groups: impl Iterator<Item = ShardId>) -> OnDamage {
+    if has_peers { OnDamage::Lose(groups.collect()) } else { OnDamage::Stop }
 }
 
 fn nodes_of(settings: &Settings) -> u32 {

@@ -70,7 +70,7 @@ mod counters;
 
 pub use calls::Answering;
 pub use calls::directory::{Directory, LeaderUpdate, ShardLeader};
-pub use replica::start::{ReplicaStart, StartError, StartTable, Unreadable};
+pub use replica::start::{ReplicaStart, StartError, StartTable, Unreadable, initial_standing};
 pub use runner::Runner;
 pub use runner::backup::{Backup, BackupFacts, TableFailure};
 pub use runner::event::MeshItem;

@@ -10,7 +10,7 @@ use distribkv_env::Env;
 use distribkv_log::{Lane, LaneConfig, OnDamage};
 use distribkv_raft::ReadMode;
 use distribkv_shard::config::Cluster;
-use distribkv_shard::members::{Catalog, Roster};
+use distribkv_shard::members::{Catalog, KeyspaceChange, NewGroup, Roster};
 use distribkv_shard::route::call::{Body, Consistency, FailureKind, Request};
 use distribkv_shard::route::etcd::{self, After, Question};
 use distribkv_shard::route::groups::Groups;
@@ -51,12 +51,16 @@ impl Node {
             planted: Planted::NONE,
         };
         let (lane, _) = Lane::open(env.clone(), Path::new("/data/lane-0"), lane).await.expect("a new lane");
-        let alone = Cluster { peers: vec!["localhost:1".into()], ..Cluster::default() };
+        let alone = Cluster { peers: vec!["localhost:1".into()], shards: 1, ..Cluster::default() };
+        let create = KeyspaceChange::Create(NewGroup { request: 1, id: 1, settings: <_>::default() });
+        let catalog =
+            Catalog::founding(ClusterId(1), &alone).changed_keyspace("second", &create).expect("a free name");
+        let groups = Groups::of_catalog(&LAYOUT, &catalog);
         let config = Config {
             place: Place { node: NodeId(1), core: CoreId(0) },
             incarnation: 1,
             layout: LAYOUT,
-            members: Roster::new(Catalog::founding(ClusterId(1), &alone).into()),
+            members: Roster::new(catalog.into()),
             times: Times::of(Duration::from_millis(200), Duration::from_millis(20)),
             limits: Limits::default(),
             read_mode: ReadMode::ReadIndex,
@@ -72,12 +76,10 @@ impl Node {
             scrub: Scrub::default(),
             planted: Planted::NONE,
         };
-        let mut groups = Groups::of(&LAYOUT);
-        groups.add_keyspace(SECOND, "second", LaneId(0));
         let start = |shard| ReplicaStart { shard, recovered: <_>::default(), table: StartTable::None };
         let starts = groups.ids().map(start).collect();
         let lanes = BTreeMap::from([(LaneId(0), lane)]);
-        let runner = Runner::with_groups(groups, env.clone(), config, lanes, starts).expect("new replicas");
+        let runner = Runner::new(env.clone(), config, lanes, starts).expect("new replicas");
         runner.entitle();
         let running = runner.clone().run();
         env.spawn(async move { running.await.expect("the disk works") });
@@ -159,7 +161,8 @@ fn a_request_for_another_api_or_an_unknown_group_is_not_executed() {
         for (group, request) in [(SECOND, native), (ShardId(0), put("a", 1)), (ShardId(4), put("a", 1))] {
             let failure =
                 node.runner.call(group, request, node.env.now() + TIMEOUT).await.expect_err("no answer");
-            assert_eq!(failure.kind, FailureKind::NoLeader, "group {group}");
+            let expected = if group > SECOND { FailureKind::ShuttingDown } else { FailureKind::NoLeader };
+            assert_eq!(failure.kind, expected, "group {group}");
         }
         assert!(node.runner.report().replicas.iter().all(|replica| replica.last_index == Index(1)));
     });

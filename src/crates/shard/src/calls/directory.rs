@@ -3,7 +3,7 @@
 //! Every core of a node has its own copy. The core that holds a shard's replica sends changes to the other
 //! cores.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use distribkv_base::ids::{NodeId, ShardId, Term};
 use distribkv_env::signal::{AnswerReceiver, AnswerSender, answer};
@@ -33,6 +33,8 @@ pub struct LeaderUpdate {
 /// The known leaders of all shards, and the versions of the other nodes.
 pub struct Directory {
     shards: Vec<ShardLeader>,
+    /// The groups of created keyspaces. An update may arrive before the catalog that lists its group.
+    created: BTreeMap<ShardId, ShardLeader>,
     lagging: BTreeSet<ShardId>,
     peers: PeerVersions,
     version: u64,
@@ -46,6 +48,7 @@ impl Directory {
         let shards = vec![ShardLeader::default(); shards as usize];
         Self {
             shards,
+            created: BTreeMap::new(),
             lagging: BTreeSet::new(),
             peers: PeerVersions::default(),
             version: 1,
@@ -63,7 +66,10 @@ impl Directory {
 
     /// Applies an update. Returns whether it changed anything.
     pub fn learn(&mut self, update: LeaderUpdate) -> bool {
-        let Some(known) = self.shards.get_mut(update.shard.0 as usize) else { return false };
+        let known = self
+            .shards
+            .get_mut(update.shard.0 as usize)
+            .unwrap_or_else(|| self.created.entry(update.shard).or_default());
         if *known == update.known {
             return false;
         }
@@ -87,10 +93,15 @@ impl Directory {
     /// The known leader of a shard.
     #[must_use]
     pub fn known(&self, shard: ShardId) -> ShardLeader {
-        self.shards.get(shard.0 as usize).copied().unwrap_or_default()
+        self.shards.get(shard.0 as usize).or_else(|| self.created.get(&shard)).copied().unwrap_or_default()
     }
 
-    /// All shards, in order.
+    pub(crate) fn forget(&mut self, is_deleted: impl Fn(ShardId) -> bool) {
+        self.created.retain(|group, _| !is_deleted(*group));
+        self.lagging.retain(|group| !is_deleted(*group));
+    }
+
+    /// All shards in order, without the groups of created keyspaces.
     pub fn iter(&self) -> impl Iterator<Item = (ShardId, ShardLeader)> + '_ {
         (0u32..).map(ShardId).zip(self.shards.iter().copied())
     }

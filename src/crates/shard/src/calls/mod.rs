@@ -18,6 +18,7 @@
 //!   executed".
 //! - A read of the local replica may take long. If its caller is gone, it is cancelled at the next tick.
 //! - At most `calls_max` calls are held, so there is always room for the answer to an accepted call.
+//!   A created keyspace gets three quarters of what the other groups leave.
 
 pub(crate) mod outgoing_streams;
 pub(crate) mod directory;
@@ -129,6 +130,8 @@ pub(crate) struct Calls {
     config: Rc<Config>,
     last_number: u64,
     count: usize,
+    /// The part of `count` that each group of a created keyspace has. Calls to any other such group fail.
+    created: BTreeMap<ShardId, usize>,
     sent: HashMap<u64, Held, BuildHasherDefault<IdHasher>>,
     /// No sent call needs a resend or expires before this time.
     attention_at: Instant,
@@ -148,6 +151,7 @@ impl Calls {
         Self {
             config,
             last_number: 0,
+            created: BTreeMap::new(),
             count: 0,
             sent: HashMap::default(),
             attention_at: Instant::MAX,
@@ -187,6 +191,9 @@ impl Calls {
         if is_refused || self.count >= self.config.limits.calls_max {
             return sender.send(Err(Failure::of(FailureKind::Overloaded)));
         }
+        if let Err(kind) = self.count_for_keyspace(shard) {
+            return sender.send(Err(Failure::of(kind)));
+        }
         self.count += 1;
         let member = stream.map(|stream| self.streams.join(stream, shard));
         assert!(
@@ -220,6 +227,36 @@ impl Calls {
                 self.send_or_park(pending, moment, out);
             }
             None => self.finish(pending, Err(Failure::of(FailureKind::Overloaded))),
+        }
+    }
+
+    /// Counts a new call if it is for a created keyspace, or refuses it.
+    fn count_for_keyspace(&mut self, shard: ShardId) -> Result<(), FailureKind> {
+        if shard.0 < self.config.layout.groups() {
+            return Ok(());
+        }
+        let own = self.created.get_mut(&shard).ok_or(FailureKind::ShuttingDown)?;
+        if *own >= 3 * (self.config.limits.calls_max - self.count) {
+            return Err(FailureKind::Overloaded);
+        }
+        *own += 1;
+        Ok(())
+    }
+
+    /// Sets the groups of created keyspaces, and fails the calls to those that are gone.
+    pub(crate) fn set_created(&mut self, groups: impl Iterator<Item = ShardId>) {
+        let mut gone = std::mem::take(&mut self.created);
+        self.created = groups.map(|group| (group, gone.remove(&group).unwrap_or(0))).collect();
+        let mut ended: Vec<Held> =
+            gone.keys().filter_map(|group| self.parked.remove(group)).flatten().collect();
+        self.parked_count -= ended.len();
+        for number in self.sent_where(|pending| gone.contains_key(&pending.shard)) {
+            let Some(mut pending) = self.sent.remove(&number) else { continue };
+            pending.was_lost = true;
+            ended.push(pending);
+        }
+        for pending in ended {
+            self.finish(pending, Err(Failure::of(FailureKind::ShuttingDown)));
         }
     }
 
@@ -576,6 +613,9 @@ impl Calls {
     fn finish(&mut self, pending: Held, outcome: Outcome) {
         assert!(self.count > 0, "finished a call that was not counted");
         self.count -= 1;
+        if let Some(own) = self.created.get_mut(&pending.shard) {
+            *own -= 1;
+        }
         let is_doubtful = pending.was_lost
             && pending.request.is_change()
             && !self.config.planted.is(PlantedBug::NotExecutedAfterLostSending);

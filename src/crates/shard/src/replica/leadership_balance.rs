@@ -14,7 +14,7 @@ use distribkv_env::{Env, Instant};
 use distribkv_log::Lane;
 use distribkv_raft::{Peer, QuorumStatus, Raft, Role, Willingness};
 
-use crate::members::Catalog;
+use crate::members::{Catalog, keyspace_number};
 use crate::runner_config::Config;
 
 const LOG_TARGET: &str = "distribkv::shard::leadership_balance";
@@ -32,11 +32,29 @@ pub(crate) struct LeadershipBalance {
     /// The term and the time of the last transfer that this replica began for balance or for disk space.
     tried: Option<(Term, Instant)>,
     is_draining: bool,
+    /// The remaining ticks at which the preferred leader of a new keyspace campaigns.
+    first_ticks: u32,
 }
 
 impl LeadershipBalance {
-    pub(crate) fn new(now: Instant) -> Self {
-        Self { checked_at: now, moved_at: None, tried: None, is_draining: false }
+    pub(crate) fn new(shard: ShardId, config: &Config, now: Instant) -> Self {
+        let is_first = shard.0 >= config.layout.groups()
+            && preferred_leader(shard, &config.members.get()) == config.node();
+        let first_ticks = if is_first { config.times.election_ticks } else { 0 };
+        Self { checked_at: now, moved_at: None, tried: None, is_draining: false, first_ticks }
+    }
+
+    /// Spares a new keyspace the election timeout. It takes several attempts if other replicas start later.
+    pub(crate) fn campaign_if_new(&mut self, ticks: u32, raft: &mut Raft) {
+        if self.is_campaigning() {
+            raft.campaign_first();
+            self.first_ticks =
+                if raft.term() == Term(0) { self.first_ticks.saturating_sub(ticks) } else { 0 };
+        }
+    }
+
+    pub(crate) fn is_campaigning(&self) -> bool {
+        self.first_ticks > 0
     }
 
     /// Records a change of leadership, or an attempt.
@@ -91,17 +109,18 @@ impl LeadershipBalance {
             }
             return;
         }
-        let (own, preferred) = (config.node(), preferred_leader(shard, &config.members.get()));
+
         let is_due = if is_disk_short {
             // An attempt holds proposals back for up to T. After a failed one, deletes get their turn.
             let has_rested = |at| now.since(at) >= 2 * config.times.election();
             self.tried.is_none_or(|(term, at)| term != raft.term() || has_rested(at))
         } else {
-            preferred != own && self.is_time(now, config.times.spread_rest)
+            self.is_time(now, config.times.spread_rest)
         };
         if !is_due {
             return;
         }
+        let preferred = preferred_leader(shard, &config.members.get());
         let wanted = successors(raft).filter(|id| is_disk_short || *id == preferred);
         let Some(to) = wanted.max_by_key(|id| *id == preferred) else { return };
         // A failed transfer counts as well, because proposals wait for it.
@@ -125,7 +144,16 @@ impl LeadershipBalance {
 
 /// Spreads the leaders evenly over the voters.
 fn preferred_leader(shard: ShardId, members: &Catalog) -> NodeId {
-    members.voters().nth(shard.0 as usize % members.voters().count()).expect("a catalog has a voter")
+    let voters = members.voters().count() as u32;
+    // The remainder of a keyspace's number selects its lane. The sum of its digits is independent of that.
+    let digit_sum = |number| {
+        std::iter::successors(Some(number), |rest| Some(rest / voters.max(2)))
+            .take_while(|rest| *rest > 0)
+            .map(|rest| rest % voters)
+            .sum()
+    };
+    let position = keyspace_number(shard, members.founding.shards).map_or(shard.0, digit_sum);
+    members.voters().nth((position % voters) as usize).expect("a catalog has a voter")
 }
 
 /// The followers that vote.

@@ -11,12 +11,13 @@ use distribkv_raft::ProposeError;
 
 use crate::replica::by_index::ByIndex;
 use crate::route::call::{FailureKind, Request};
+use crate::route::place::GroupKind;
 use crate::service::caller::{CallResult, Caller, Context};
 use crate::service::demand::entry_of;
 use crate::service::invent_answers;
 use crate::service::streams::Streams;
 
-/// Bytes of the buffer that proposals are encoded into.
+/// Bytes of the buffer that native proposals are encoded into.
 const BUFFER_BYTES: usize = 16 << 10;
 
 /// The callers of proposed entries.
@@ -34,8 +35,12 @@ struct Waiter {
 }
 
 impl Proposals {
-    pub(crate) fn new() -> Self {
-        Self { waiters: ByIndex::default(), buffer: BytesMut::with_capacity(BUFFER_BYTES), failed: 0 }
+    pub(crate) fn new(kind: GroupKind) -> Self {
+        Self {
+            waiters: ByIndex::default(),
+            buffer: BytesMut::with_capacity(if kind == GroupKind::Etcd { 0 } else { BUFFER_BYTES }),
+            failed: 0,
+        }
     }
 
     /// Proposes a change, or fails its caller. Returns whether it is in the log.

@@ -3,12 +3,14 @@
 use std::fmt;
 
 use distribkv_base::ids::{Index, ShardId, Term};
+use distribkv_base::planted::{Planted, PlantedBug};
 use distribkv_env::Env;
 use distribkv_log as log;
 use distribkv_raft::{self as raft, Raft};
 use distribkv_state::engine::table::TableError;
-use distribkv_state::machine::{Kind, State};
+use distribkv_state::machine::State;
 
+use crate::route::groups::Group;
 use crate::runner_config::Config;
 use crate::storage::files::{GroupFiles, OpenSnapshot, OpenTable, TableReadError};
 
@@ -85,22 +87,23 @@ impl<E: Env> ReplicaStart<E> {
     pub(crate) fn recover(
         self,
         config: &Config,
-        kind: Kind,
+        group: &Group,
         random: u64,
     ) -> Result<Recovered<E>, Unreadable> {
         let shard = self.shard;
-        recover(config, self, kind, random).map_err(|source| Unreadable { shard, source })
+        recover(config, self, group, random).map_err(|source| Unreadable { shard, source })
     }
 }
 
 fn recover<E: Env>(
     config: &Config,
     start: ReplicaStart<E>,
-    kind: Kind,
+    group: &Group,
     random: u64,
 ) -> Result<Recovered<E>, StartError> {
     let ReplicaStart { shard, mut recovered, table } = start;
     let has_peers = config.has_peers();
+    let kind = group.kind.machine();
     let machine = config.machine(shard);
     let missing = |at: (Index, Term), source| {
         (at, State::missing(kind, machine, at.0), GroupFiles::default(), Some(source))
@@ -132,7 +135,8 @@ fn recover<E: Env>(
     if members.is_activated() && matches!(recovered.standing, raft::Standing::Forgetful { .. }) {
         recovered.membership.get_or_insert_default();
     }
-    let mut raft = Raft::new(raft_config(config), recovered, low_word(random)).map_err(StartError::Log)?;
+    let mut raft =
+        Raft::new(raft_config(config, group), recovered, low_word(random)).map_err(StartError::Log)?;
     raft.applied(at.0);
     if members.is_activated() {
         raft.set_target(members.target());
@@ -140,10 +144,33 @@ fn recover<E: Env>(
     Ok(Recovered { raft, state, files, lost })
 }
 
-fn raft_config(config: &Config) -> raft::Config {
+/// The standing of a replica whose log contains none, because it never had to store one. Only a founder is
+/// whole. A replica in a later directory of its node may have voted and acknowledged from the lost one, so it
+/// is forgetful. So is that of a node that has joined, which makes it draw an id.
+pub fn initial_standing(
+    group: &Group,
+    identity: &log::Identity,
+    planted: Planted,
+    random: impl FnOnce() -> u64,
+) -> raft::Standing {
+    let is_founder = match &group.created {
+        Some(created) if planted.is(PlantedBug::WipedNodeFoundsAgain) => {
+            created.entry.founders().contains(&identity.node)
+        }
+        Some(created) => created.entry.is_founded_in(identity),
+        None => !identity.is_recovered() && identity.node.0 <= identity.nodes,
+    };
+    if is_founder {
+        raft::Standing::Whole
+    } else {
+        raft::Standing::Forgetful { episode: random().max(1), told: None }
+    }
+}
+
+fn raft_config(config: &Config, group: &Group) -> raft::Config {
     raft::Config {
         id: config.node(),
-        voters: config.layout.voters(),
+        voters: group.created.as_ref().map_or_else(|| config.layout.voters(), |it| it.entry.founders()),
         election_ticks: config.times.election_ticks,
         heartbeat_ticks: config.times.heartbeat_ticks,
         append_bytes_max: config.limits.append_bytes_max,

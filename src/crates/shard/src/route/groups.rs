@@ -1,13 +1,14 @@
 //! The table of a cluster's Raft groups.
 //!
 //! The ids of the hashed shards come first. Two *additional groups* follow, which own no slots: the etcd
-//! keyspace and the system group. A higher id belongs to a further keyspace, or is unknown.
+//! keyspace and the system group. A higher id belongs to a created keyspace, or is unknown.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use distribkv_base::ids::{LaneId, ShardId};
 
+use crate::members::{Catalog, KeptHistory, KeyspaceGroup};
 use crate::route::place::{GroupKind, Layout, UnknownGroup};
 
 /// A Raft group, and its place on this node.
@@ -17,6 +18,17 @@ pub struct Group {
     /// The name for operators. All hashed shards have the same one.
     pub name: Arc<str>,
     pub lane: LaneId,
+    /// `None`: every cluster has this group.
+    pub created: Option<Created>,
+}
+
+/// What the catalog says about a group of a created keyspace.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Created {
+    pub entry: KeyspaceGroup,
+    /// Whether a restore still fills it.
+    pub is_staged: bool,
+    pub retention: Option<KeptHistory>,
 }
 
 /// The groups by id.
@@ -28,14 +40,29 @@ impl Groups {
     #[must_use]
     pub fn of(layout: &Layout) -> Self {
         let kinds = (0..).map(ShardId).map_while(|id| Some((id, GroupKind::find(id, layout.shards).ok()?)));
-        let group = |(id, kind)| (id, Group { kind, name: kind.name().into(), lane: layout.lane_of(id) });
+        let group = |(id, kind)| {
+            (id, Group { kind, name: kind.name().into(), lane: layout.lane_of(id), created: None })
+        };
         Self(kinds.map(group).collect())
     }
 
-    /// Adds an etcd keyspace. Panics if its id is in use.
-    pub fn add_keyspace(&mut self, id: ShardId, name: &str, lane: LaneId) {
-        let before = self.0.insert(id, Group { kind: GroupKind::Etcd, name: name.into(), lane });
-        assert!(before.is_none(), "keyspace {name} has the id {id} of {before:?}");
+    /// These groups, and those of the keyspaces in a catalog.
+    #[must_use]
+    pub fn of_catalog(layout: &Layout, catalog: &Catalog) -> Self {
+        let mut groups = Self::of(layout);
+        for (keyspace, entry) in catalog.keyspaces().groups() {
+            let is_staged = keyspace.group.as_ref() != Some(entry);
+            let created =
+                Some(Created { entry: entry.clone(), is_staged, retention: keyspace.settings.retention });
+            let (name, lane) = (keyspace.name.as_str().into(), layout.lane_of(entry.id()));
+            groups.0.insert(entry.id(), Group { kind: GroupKind::Etcd, name, lane, created });
+        }
+        groups
+    }
+
+    /// The groups whose log is in a lane, in order.
+    pub fn in_lane(&self, lane: LaneId) -> impl Iterator<Item = (ShardId, &Group)> {
+        self.0.iter().filter(move |(_, group)| group.lane == lane).map(|(id, group)| (*id, group))
     }
 
     pub fn get(&self, id: ShardId) -> Result<&Group, UnknownGroup> {

@@ -13,6 +13,8 @@ use std::fmt;
 use distribkv_base::ids::{CoreId, LaneId, NodeId, ShardId};
 use distribkv_state::machine::Kind;
 
+use crate::members::keyspace_number;
+
 /// A core of a node: the source or destination of parcels.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Place {
@@ -143,16 +145,18 @@ impl Layout {
         GroupKind::find(group, self.shards).unwrap_or(GroupKind::System)
     }
 
-    /// The groups whose log is in a lane, in order.
+    /// The groups whose log is in a lane, in order, without those of created keyspaces.
     pub fn groups_in(&self, lane: LaneId) -> impl Iterator<Item = ShardId> + use<> {
         let layout = *self;
         (0..self.groups()).map(ShardId).filter(move |shard| layout.lane_of(*shard) == lane)
     }
 
-    /// The lane whose log contains a shard.
+    /// The lane whose log contains a shard. The nth created keyspace is n lanes after `etcd`.
     #[must_use]
     pub fn lane_of(&self, shard: ShardId) -> LaneId {
-        assert!(shard.0 < self.groups(), "group {shard} does not exist, there are {}", self.groups());
+        if let Some(number) = keyspace_number(shard, self.shards) {
+            return LaneId((self.lane_of(etcd_group(self.shards)).0 + 1 + number) % self.lanes);
+        }
         LaneId((shard.0 / self.nodes) % self.lanes)
     }
 

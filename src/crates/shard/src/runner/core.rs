@@ -7,7 +7,7 @@ use distribkv_base::ids::{LaneId, NodeId, ShardId};
 use distribkv_base::planted::PlantedBug;
 use distribkv_env::signal::Signal;
 use distribkv_env::{Env, Instant};
-use distribkv_log::{Damage, Space};
+use distribkv_log::{Damage, Identity, Space};
 use distribkv_raft::{ReadMode, SnapshotOffer};
 use distribkv_state::engine::Retired;
 use distribkv_state::engine::table::Block;
@@ -16,8 +16,8 @@ use super::routes::Routes;
 use crate::calls::Calls;
 use crate::calls::peer_versions::PeerVersions;
 use crate::replica::Replica;
-use crate::route::groups::Groups;
-use crate::route::parcel::{Call, Parcel};
+use crate::route::call::{Failure, FailureKind};
+use crate::route::parcel::{Call, Parcel, Reply};
 use crate::route::window::Windows;
 use crate::runner::clock::Clock;
 use crate::runner::event::{Event, MeshItem};
@@ -48,6 +48,8 @@ pub(super) struct Core<E: Env> {
     /// The calls of other nodes and cores that were accepted, to ignore duplicates.
     pub(super) windows: Windows,
     pub(super) offers: Offers,
+    /// The data directory, which decides whether a new replica is a founder.
+    pub(super) identity: Option<Identity>,
     pub(super) clock: Clock,
     swept_at: Instant,
     /// Raised when there is work for a turn.
@@ -59,7 +61,7 @@ pub(super) struct Core<E: Env> {
     /// The reason to end the process, if it was found between turns.
     pub(super) end: Option<RunEnd>,
     /// Whether this node may vote and acknowledge. Until then, Raft gets no messages and no ticks.
-    is_entitled: bool,
+    pub(super) is_entitled: bool,
     /// Whether a task will drive the replicas that are held back.
     pub(super) is_resuming: bool,
     pub(super) is_draining: bool,
@@ -68,8 +70,8 @@ pub(super) struct Core<E: Env> {
 }
 
 impl<E: Env> Core<E> {
-    pub(super) fn new(env: E, config: Rc<Config>, shards: Shards<E>, groups: Groups) -> Self {
-        let mut routes = Routes::new(Rc::clone(&config), groups);
+    pub(super) fn new(env: E, config: Rc<Config>, shards: Shards<E>) -> Self {
+        let mut routes = Routes::new(Rc::clone(&config));
         let members = config.members.get();
         if members.is_activated() {
             routes.note_members(&members);
@@ -79,6 +81,7 @@ impl<E: Env> Core<E> {
             routes,
             windows: Windows::default(),
             offers: Offers::default(),
+            identity: None,
             clock: Clock::new(env.now(), &config.times),
             swept_at: env.now(),
             wake: Signal::default(),
@@ -168,7 +171,7 @@ impl<E: Env> Core<E> {
                     replica.follower_lags(turn.now);
                 }
             }
-            Parcel::Members(catalog) => self.offers.add(catalog, &self.config.members.get()),
+            Parcel::Members(catalog) => self.offers.add(catalog, &self.config),
             Parcel::TablePart(part) => turn.out.storage.parts.push(part),
             // The link passes it to the monitor, if there is one.
             Parcel::Report(_) => {}
@@ -186,6 +189,10 @@ impl<E: Env> Core<E> {
         }
         if let Some(replica) = self.shards.change(call.shard) {
             replica.calls(turn).accept(call);
+        } else {
+            // One of the two catalogs is behind.
+            let outcome = Err(Failure::of(FailureKind::NotProposed));
+            turn.out.parcels.push((call.id.node, Parcel::Reply(Reply { id: call.id, outcome })));
         }
     }
 
@@ -288,7 +295,11 @@ impl<E: Env> Core<E> {
 
 impl<E: Env> Replicas<E> for Core<E> {
     fn group(&mut self, shard: ShardId) -> Option<GroupWork<'_, E>> {
-        self.shards.get_mut(shard).map(Replica::storage_work)
+        self.shards.stored(shard).map(Replica::storage_work)
+    }
+
+    fn drop_deleted(&mut self, shard: ShardId) -> Retired {
+        self.shards.take_deleted(shard).map(|replica| replica.service.retire()).unwrap_or_default()
     }
 
     fn groups(&mut self) -> Vec<GroupWork<'_, E>> {
@@ -333,7 +344,7 @@ impl<E: Env> Replicas<E> for Core<E> {
 
     fn install(&mut self, shard: ShardId, snapshot: FetchedSnapshot<E>) -> Retired {
         let retired = self.change(shard, |replica, turn| replica.install_fetched(snapshot, turn));
-        retired.expect("a replica stays where it was started")
+        retired.unwrap_or_default()
     }
 
     fn state_damaged(&mut self, shard: ShardId, why: StateDamage) {

@@ -61,6 +61,9 @@ pub enum MeshItem {
         /// The number of the request.
         number: u64,
     },
+    /// The same for one replica and its lane.
+    #[doc(hidden)]
+    GroupStatusAsk { from: CoreId, number: u64, group: ShardId },
     /// The answer to [`Self::StatusAsk`].
     StatusReply {
         /// The number of the request.

@@ -8,6 +8,7 @@ pub(crate) mod backup;
 mod clock;
 mod core;
 pub(crate) mod event;
+mod keyspaces;
 mod monitoring;
 mod peers;
 pub(crate) mod pipeline;
@@ -93,18 +94,7 @@ impl<E: Env> Runner<E> {
         lanes: BTreeMap<LaneId, Lane<E>>,
         starts: Vec<ReplicaStart<E>>,
     ) -> Result<Self, Unreadable> {
-        Self::with_groups(Groups::of(&config.layout), env, config, lanes, starts)
-    }
-
-    /// Like [`Self::new`], in a cluster that may have further groups.
-    #[doc(hidden)]
-    pub fn with_groups(
-        groups: Groups,
-        env: E,
-        config: Config,
-        lanes: BTreeMap<LaneId, Lane<E>>,
-        starts: Vec<ReplicaStart<E>>,
-    ) -> Result<Self, Unreadable> {
+        let groups = Groups::of_catalog(&config.layout, &config.members.get());
         let now = env.now();
         let config = Rc::new(config);
         assert!(
@@ -129,7 +119,7 @@ impl<E: Env> Runner<E> {
             replicas.insert(shard, replica);
         }
         let shards = Shards::new(Rc::clone(&config), resources.lanes.clone(), replicas);
-        let core = Core::new(env.clone(), Rc::clone(&config), shards, groups);
+        let core = Core::new(env.clone(), Rc::clone(&config), shards);
         let (wake, outgoing) = (core.wake.clone(), core.outgoing.clone());
         for lane in resources.lanes.values() {
             lane.set_signal(wake.clone());
@@ -160,7 +150,7 @@ impl<E: Env> Runner<E> {
             });
         }
         self.env.spawn(self.clone().keep_time());
-        self.storage.start_scrub();
+        self.storage.start();
         loop {
             self.wake.wait().await;
             let end = self.turn();
@@ -203,6 +193,15 @@ impl<E: Env> Runner<E> {
             }
             MeshItem::StatusAsk { from, number } => {
                 self.send_mesh(from, MeshItem::StatusReply { number, status: self.report() });
+            }
+            MeshItem::GroupStatusAsk { from, number, group } => {
+                let status = monitoring::group_status(&self.core.borrow(), &self.storage, group);
+                let reply = MeshItem::StatusReply { number, status };
+                if from == self.config().core() {
+                    self.deliver_mesh(reply)
+                } else {
+                    self.send_mesh(from, reply)
+                }
             }
             MeshItem::Reserve { from, bytes } => self.storage.set_reserve(from, bytes),
             MeshItem::StatusReply { number, status } => {
@@ -328,6 +327,21 @@ impl<E: Env> Runner<E> {
             statuses.extend(answer.await);
         }
         statuses
+    }
+
+    /// The status of one group's replica and lane.
+    #[doc(hidden)]
+    pub async fn group_status(&self, group: ShardId) -> CoreStatus {
+        let (number, answer) = self.core.borrow_mut().status_questions.ask();
+        self.send_to_group(group, MeshItem::GroupStatusAsk { from: self.config().core(), number, group });
+        answer.await.unwrap_or_default()
+    }
+
+    /// Whether the replica of a group belongs on this core.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_core_of(&self, group: ShardId) -> bool {
+        self.core.borrow().routes.core_of(group) == self.config().core()
     }
 
     /// The status of this core.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use distribkv_base::ids::ShardId;
 use distribkv_env::Env;
 use distribkv_env::metrics::summary::{ReplicaSummary, SHARDS_LISTED};
 use distribkv_env::metrics::{Metric, Problem, Readings, Totals};
@@ -11,7 +12,7 @@ use distribkv_log::Lane;
 use crate::members::State;
 use crate::route::place::GroupKind;
 use crate::runner::core::Core;
-use crate::status::{CoreStages, CoreStatus, ReplicaStatus, Role};
+use crate::status::{CoreStages, CoreStatus, LaneStatus, ReplicaStatus, Role};
 use crate::storage::Storage;
 
 pub(super) fn status<E: Env>(core: &Core<E>, storage: &Storage<E>, stages: &Stages) -> CoreStatus {
@@ -24,6 +25,23 @@ pub(super) fn status<E: Env>(core: &Core<E>, storage: &Storage<E>, stages: &Stag
         replicas: core.shards.replica_reports(|shard| storage.fetch_progress(shard)),
         lanes: core.shards.lane_reports(storage.space()),
         stages: CoreStages { core: core.config.core(), tallies },
+    }
+}
+
+/// It is empty if this core has no replica of the group.
+pub(super) fn group_status<E: Env>(core: &Core<E>, storage: &Storage<E>, group: ShardId) -> CoreStatus {
+    let Some(replica) = core.shards.get(group) else { return CoreStatus::default() };
+    let lane = LaneStatus::of(
+        core.shards.lane_of(group),
+        replica.lane,
+        core.config.core(),
+        storage.space(),
+        replica.damages(),
+    );
+    CoreStatus {
+        replicas: vec![replica.report(storage.fetch_progress(group))],
+        lanes: vec![lane],
+        ..CoreStatus::default()
     }
 }
 

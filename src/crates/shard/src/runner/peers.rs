@@ -15,6 +15,7 @@ use crate::feature::Feature;
 use crate::members::{Catalog, Member};
 use crate::route::call::{Failure, FailureKind};
 use crate::route::parcel::{Parcel, Reply};
+use crate::runner_config::Config;
 
 /// On core 0: the newest catalog that waits for its adoption.
 #[derive(Default)]
@@ -28,9 +29,11 @@ pub(super) struct Offers {
 }
 
 impl Offers {
-    pub(super) fn add(&mut self, offered: Arc<Catalog>, adopted: &Catalog) {
+    pub(super) fn add(&mut self, offered: Arc<Catalog>, config: &Config) {
+        let adopted = config.members.get();
+        let is_believed = config.planted.is(PlantedBug::OutdatedCatalogDeletes) && *adopted != *offered;
         let is_newest = self.newest.as_ref().is_none_or(|newest| newest.is_replaced_by(&offered));
-        if adopted.is_replaced_by(&offered) && is_newest {
+        if (adopted.is_replaced_by(&offered) || is_believed) && is_newest {
             self.newest = Some(offered);
             self.arrived.raise();
         }
@@ -114,6 +117,8 @@ impl<E: Env> Runner<E> {
         let is_of_peer = self.core.borrow().offers.recorded.directories.contains(hello.directory);
         if !own.is_activated() && own.members.len() == 1 {
             self.report_stray(&catalog);
+        } else if own.keyspaces().are_enabled() && own.members.len() == 1 {
+            return rejection;
         } else if is_of_peer {
             self.offer_members(catalog);
         } else {
@@ -138,20 +143,23 @@ impl<E: Env> Runner<E> {
         let mut core = self.core.borrow_mut();
         core.routes.note_members(catalog);
         core.windows.retain(|node| catalog.node(node).is_some());
-        core.shards.iter_mut().for_each(|(_, replica)| replica.set_target(catalog.target()));
-        core.shards.change_all();
+        if catalog.target() != core.config.members.get().target() {
+            core.shards.iter_mut().for_each(|(_, replica)| replica.set_target(catalog.target()));
+            core.shards.change_all();
+        }
         // A copy of its own keeps the count of references off the other cores.
         core.config.members.set(Arc::new(catalog.clone()));
         drop(core);
+        self.follow_keyspaces();
         self.wake.raise();
     }
 
-    /// Sends the adopted catalog to all other nodes in it.
-    pub fn send_members(&self) {
-        let (catalog, mut core) = (self.members(), self.core.borrow_mut());
+    /// Sends a committed catalog to all other nodes in it.
+    pub fn send_members(&self, catalog: &Arc<Catalog>) {
+        let mut core = self.core.borrow_mut();
         let own = core.config.node();
         for member in catalog.members.iter().filter(|member| member.id != own) {
-            core.routes.try_link(member.id, Parcel::Members(Arc::clone(&catalog)));
+            core.routes.try_link(member.id, Parcel::Members(Arc::clone(catalog)));
         }
         self.outgoing.raise();
     }
@@ -223,12 +231,12 @@ impl<E: Env> Runner<E> {
     }
 
     /// The groups that need a leader for this node to be ready and healthy. The additional groups do not
-    /// count during a rolling upgrade, which would otherwise stop at its first node.
+    /// count during a rolling upgrade, which would otherwise stop at its first node. Created keyspaces never
+    /// do.
     pub fn required_groups(&self) -> impl Iterator<Item = ShardId> + use<E> {
         let core = self.core.borrow();
         let (layout, is_upgrading) = (core.config.layout, core.routes.directory().peers().is_upgrading());
-        let ids = core.routes.groups().ids().take_while(|id| !is_upgrading || id.0 < layout.shards);
-        ids.collect::<Vec<_>>().into_iter()
+        (0..if is_upgrading { layout.shards } else { layout.groups() }).map(ShardId)
     }
 
     /// Whether an additional group is certainly empty, because too few nodes are upgraded for a quorum.

@@ -16,7 +16,6 @@ use crate::calls::directory::{Directory, LeaderUpdate};
 use crate::calls::{Calls, Moment, Sending};
 use crate::members::Catalog;
 use crate::route::call::{Failure, FailureKind};
-use crate::route::groups::Groups;
 use crate::route::outbox::Outbox;
 use crate::route::parcel::{Call, Parcel, Reply};
 use crate::runner::event::{Event, MeshItem};
@@ -32,7 +31,6 @@ const MESH_ITEMS_MAX: usize = 64 << 10;
 /// The queues of a core, and the calls that its edge has in flight.
 pub(super) struct Routes {
     config: Rc<Config>,
-    groups: Groups,
     calls: Calls,
     directory: Directory,
     inbox: VecDeque<Event>,
@@ -48,11 +46,10 @@ pub(super) struct Routes {
 }
 
 impl Routes {
-    pub(super) fn new(config: Rc<Config>, groups: Groups) -> Self {
+    pub(super) fn new(config: Rc<Config>) -> Self {
         Self {
             calls: Calls::new(Rc::clone(&config)),
-            directory: Directory::new(groups.ids().last().map_or(0, |last| last.0 + 1)),
-            groups,
+            directory: Directory::new(config.layout.groups()),
             inbox: VecDeque::new(),
             inbox_since: None,
             links: Outbox::new(config.limits.outbox_bytes_max),
@@ -64,13 +61,9 @@ impl Routes {
         }
     }
 
-    /// The core of a group's replica. Parcels for an unknown group stay on this core, which drops them.
+    /// The core of a group's replica, whether or not the group exists.
     pub(super) fn core_of(&self, id: ShardId) -> CoreId {
-        self.groups.get(id).map_or(self.config.core(), |group| self.config.layout.core_of_lane(group.lane))
-    }
-
-    pub(super) fn groups(&self) -> &Groups {
-        &self.groups
+        self.config.layout.core_of(id)
     }
 
     pub(super) fn calls(&self) -> &Calls {
@@ -151,6 +144,8 @@ impl Routes {
     pub(super) fn note_members(&mut self, members: &Catalog) {
         self.links.retain(|node| members.node(node).is_some());
         self.directory.peers_mut().note_members(members);
+        self.directory.forget(members.deleted_groups());
+        self.calls.set_created(members.keyspaces().groups().map(|(_, group)| group.id()));
         self.directory.touch();
     }
 
@@ -326,7 +321,9 @@ impl Routes {
         let always_fits = match &item {
             MeshItem::Parcel(parcel) => matches!(parcel, Parcel::Reply(_)),
             MeshItem::Leader(_) | MeshItem::Notice(_) | MeshItem::Reserve { .. } => true,
-            MeshItem::StatusAsk { .. } | MeshItem::StatusReply { .. } => true,
+            MeshItem::StatusAsk { .. } | MeshItem::GroupStatusAsk { .. } | MeshItem::StatusReply { .. } => {
+                true
+            }
             MeshItem::SnapshotAsk(_) | MeshItem::SnapshotReply { .. } | MeshItem::TableDamaged { .. } => true,
         };
         if always_fits || queue.len() < MESH_ITEMS_MAX {

@@ -23,6 +23,8 @@ pub(super) struct Shards<E: Env> {
     config: Rc<Config>,
     lanes: BTreeMap<LaneId, Lane<E>>,
     replicas: BTreeMap<ShardId, Replica<E>>,
+    /// The replicas of deleted groups, until their storage work has ended. They are not driven.
+    deleted: BTreeMap<ShardId, Replica<E>>,
     /// The replicas to drive in the next turn.
     changed: Vec<ShardId>,
     /// The replicas that delay entries or calls.
@@ -41,8 +43,8 @@ impl<E: Env> Shards<E> {
     ) -> Self {
         let changed = replicas.keys().copied().collect();
 
-        let (held_back, damaged) = Default::default();
-        Self { config, lanes, replicas, changed, held_back, damaged, ticks_until_due: 1 }
+        let (held_back, damaged, deleted) = Default::default();
+        Self { config, lanes, replicas, deleted, changed, held_back, damaged, ticks_until_due: 1 }
     }
 
     /// The replica of a shard, to change it. The next turn drives it.
@@ -55,6 +57,36 @@ impl<E: Env> Shards<E> {
     /// The replica of a shard, to change it without effects on Raft.
     pub(super) fn get_mut(&mut self, shard: ShardId) -> Option<&mut Replica<E>> {
         self.replicas.get_mut(&shard)
+    }
+
+    /// The replica of a shard, for storage work. It may be deleted.
+    pub(super) fn stored(&mut self, shard: ShardId) -> Option<&mut Replica<E>> {
+        self.replicas.get_mut(&shard).or_else(|| self.deleted.get_mut(&shard))
+    }
+
+    pub(super) fn get(&self, shard: ShardId) -> Option<&Replica<E>> {
+        self.replicas.get(&shard)
+    }
+
+    pub(super) fn add(&mut self, shard: ShardId, replica: Replica<E>) {
+        assert!(self.replicas.insert(shard, replica).is_none(), "shard {shard} is started twice");
+        self.changed.push(shard);
+    }
+
+    /// Stops the replicas of deleted groups, and returns their ids.
+    pub(super) fn delete(&mut self, is_deleted: impl Fn(ShardId) -> bool) -> Vec<ShardId> {
+        let stopped: Vec<_> = self.replicas.keys().copied().filter(|shard| is_deleted(*shard)).collect();
+        for shard in &stopped {
+            self.deleted.extend(self.replicas.remove_entry(shard));
+            self.changed.retain(|changed| changed != shard);
+            self.held_back.remove(shard);
+            self.damaged.remove(shard);
+        }
+        stopped
+    }
+
+    pub(super) fn take_deleted(&mut self, shard: ShardId) -> Option<Replica<E>> {
+        self.deleted.remove(&shard)
     }
 
     /// A replica whose repair is due.

@@ -10,7 +10,7 @@ use distribkv_base::planted::Planted;
 use distribkv_raft as raft;
 use distribkv_state::kv;
 
-use crate::members::Roster;
+use crate::members::{KeptHistory, Roster};
 use crate::route::place::{Layout, Place};
 
 pub(crate) use permits::Permit;
@@ -59,6 +59,16 @@ pub enum AutoCompaction {
     Periodic(Duration),
     /// This number of revisions.
     Revisions(u64),
+}
+
+impl From<KeptHistory> for AutoCompaction {
+    fn from(kept: KeptHistory) -> Self {
+        match kept {
+            KeptHistory::All => Self::Off,
+            KeptHistory::Millis(period) => Self::Periodic(Duration::from_millis(period)),
+            KeptHistory::Revisions(count) => Self::Revisions(count),
+        }
+    }
 }
 
 /// The ticks and timeouts of a runner.

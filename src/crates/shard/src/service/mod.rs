@@ -22,6 +22,7 @@ use distribkv_state::kv::{self, Peek};
 use distribkv_state::machine::{Machine, State};
 
 use crate::route::call::{Body, FailureKind, Request};
+use crate::route::groups::Group;
 use crate::route::parcel::{CallId, LeaseTimes};
 use crate::route::place::{GroupKind, system_group};
 use crate::runner_config::Config;
@@ -94,6 +95,18 @@ impl Service {
             (Self::Native(native), State::Kv(state)) => std::mem::replace(&mut native.state, state).retire(),
             (Self::Etcd(etcd), State::Mvcc(state)) => etcd.replace(*state),
             _ => unreachable!("a fetch opens its snapshot as the kind of the service"),
+        }
+    }
+
+    /// Ends the service of a deleted group. Returns its state, to be freed in steps.
+    pub(crate) fn retire(self) -> Retired {
+        either!(self, it => it.state.retire())
+    }
+
+    /// Takes the settings of its group from the catalog.
+    pub(crate) fn follow(&mut self, group: &Group, config: &Config, now: Instant) {
+        if let (Self::Etcd(etcd), Some(created)) = (self, &group.created) {
+            etcd.follow(created, config, now);
         }
     }
 

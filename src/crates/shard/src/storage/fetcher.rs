@@ -337,6 +337,9 @@ impl<E: Env> Fetcher<E> {
     /// Requests a part from another node. The answer is `None` if there was none in time.
     fn request_part(&self, fetch: &Fetch<E>, file: Requested, offset: u64) -> AnswerReceiver<TablePart> {
         let (sender, receiver) = answer();
+        if self.shared.with(fetch.shard, |group| group.storage.is_deleted) {
+            return receiver;
+        }
         let number = self.last_number.get() + 1;
         self.last_number.set(number);
         self.parts

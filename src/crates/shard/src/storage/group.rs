@@ -51,6 +51,7 @@ pub(crate) struct GroupStorage<E: Env> {
     pub(super) served: Served<E>,
     /// Whether a fetch may have left part files.
     pub(super) may_have_parts: bool,
+    pub(super) is_deleted: bool,
     pub(crate) flushes: FlushSchedule,
     pub(crate) disk: DiskSpace,
     pub(super) writes: Writes,
@@ -92,6 +93,7 @@ impl<E: Env> GroupStorage<E> {
             requests,
             served,
             may_have_parts: true,
+            is_deleted: false,
             flushes,
             disk,
             writes,

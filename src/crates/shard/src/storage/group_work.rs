@@ -390,7 +390,7 @@ impl<E: Env> GroupWork<'_, E> {
         } else {
             self.raft.wants_table(index, term) && index > self.stored().table_end()
         };
-        if !is_wanted {
+        if !is_wanted || self.storage.is_deleted {
             return Reservation::Unwanted;
         }
         if !self.storage.merges.cancel() {

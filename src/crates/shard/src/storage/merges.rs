@@ -305,5 +305,6 @@ impl Merges {
 
 /// The number of value files that a group aims at. A manifest has room for half as many again in each group.
 fn value_files_max(config: &Config) -> usize {
-    VALUE_FILES_MAX.min(TABLES_MAX / 2 / config.layout.groups() as usize)
+    let created = config.members.get().keyspaces().all().len().div_ceil(config.layout.lanes as usize);
+    VALUE_FILES_MAX.min(TABLES_MAX / 2 / (config.layout.groups() as usize + created))
 }

@@ -7,7 +7,7 @@
 //! | module | content |
 //! |---|---|
 //! | `scheduler`, `flush_round` | the choice of the next jobs |
-//! | `jobs`, `fetcher`, `scrub`, `shared` | the tasks |
+//! | `jobs`, `fetcher`, `scrub`, `deletion`, `shared` | the tasks |
 //! | `group`, `group_work`, `stored` | one group: its files, the steps of the tasks, its sizes |
 //! | `flush_schedule`, `merges`, `merge_policy`, `snapshot_requests` | when the jobs of a group are due |
 //! | `memory`, `shares`, `space` | the budgets of memory and disk space |
@@ -15,6 +15,7 @@
 
 pub mod files;
 pub mod transfer;
+mod deletion;
 mod fetcher;
 mod flush_round;
 pub(crate) mod flush_schedule;
@@ -55,7 +56,7 @@ use crate::storage::jobs::Job;
 use crate::storage::memory::{CoreMemory, MemoryBudget};
 use crate::storage::scheduler::Scheduler;
 use crate::storage::shared::{BlockLoad, DeadValues, LOG_TARGET, Replicas, Shared, StateDamage};
-use crate::storage::snapshot_requests::SnapshotAsk;
+use crate::storage::snapshot_requests::{SnapshotAnswer, SnapshotAsk, SnapshotReply};
 use crate::storage::space::{CheckedSpace, DiskCheck, Gauge, Reserve};
 use crate::storage::transfer::progress::FetchProgress;
 use crate::storage::transfer::served::{Source, no_part, read_part};
@@ -118,8 +119,30 @@ impl<E: Env> Storage<E> {
         })
     }
 
-    pub(crate) fn start_scrub(&self) {
+    /// Starts the scrub, and completes the deletions of an earlier process.
+    pub(crate) fn start(&self) {
         self.shared.env.spawn(scrub::run(Rc::clone(&self.shared)));
+        let catalog = self.shared.config.members.get();
+        if catalog.keyspaces().are_enabled() {
+            self.shared.env.spawn(deletion::remove_parts(Rc::clone(&self.shared), catalog.deleted_groups()));
+        }
+    }
+
+    /// What a new group shares with the others.
+    pub(crate) fn resources(&self) -> Resources<E> {
+        let Shared { lanes, cache, pace, memtables, .. } = &*self.shared;
+        Resources {
+            lanes: lanes.clone(),
+            cache: Rc::clone(cache),
+            pace: Rc::clone(pace),
+            memtables: Rc::clone(memtables),
+        }
+    }
+
+    /// Releases everything of a group whose replica has stopped for good.
+    pub(crate) fn delete(&self, shard: ShardId) {
+        self.shared.with(shard, |group| group.storage.is_deleted = true);
+        self.shared.env.spawn(deletion::run(Rc::clone(&self.shared), shard));
     }
 
     /// Starts the work of a turn, and any other that is due.
@@ -159,7 +182,8 @@ impl<E: Env> Storage<E> {
 
     /// Accepts a request for a snapshot of a group of this core.
     pub(crate) fn request_snapshot(&self, ask: SnapshotAsk) {
-        let refusal = self.shared.with(ask.shard, |group| group.add_request(ask, self.shared.env.now()));
+        let refusal = self.shared.try_with(ask.shard, |group| group.add_request(ask, self.shared.env.now()));
+        let refusal = refusal.unwrap_or(Some(SnapshotReply { ask, answer: SnapshotAnswer::Behind }));
         self.shared.replicas.borrow_mut().answer(Vec::from_iter(refusal));
         self.shared.check_at.set(None);
     }
@@ -247,7 +271,7 @@ impl<E: Env> Storage<E> {
                     "a table that a peer is fetching is damaged"
                 );
                 if let Source::Table(server) = &from {
-                    shared.with(shard, |group| group.storage.served.close(server.file().salt()));
+                    shared.try_with(shard, |group| group.storage.served.close(server.file().salt()));
                 }
                 shared.replicas.borrow_mut().state_damaged(shard, StateDamage::Table(source));
                 no_part(&ask)

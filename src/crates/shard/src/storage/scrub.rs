@@ -124,10 +124,13 @@ impl<E: Env> Scrubber<E> {
 
     /// Verifies the tables of a shard, and reports their damage.
     async fn tables(&mut self, shard: ShardId) -> Result<(), Stopped> {
-        let salts: Vec<u64> =
-            self.shared.with(shard, |it| it.storage.files.iter().map(|file| file.salt()).collect());
+        let salts: Vec<u64> = self
+            .shared
+            .try_with(shard, |it| it.storage.files.iter().map(|file| file.salt()).collect())
+            .unwrap_or_default();
         for salt in salts {
-            let Some(SharedTable { file, index }) = self.shared.with(shard, |it| it.stored().table(salt))
+            let Some(SharedTable { file, index }) =
+                self.shared.try_with(shard, |it| it.stored().table(salt)).flatten()
             else {
                 continue;
             };
@@ -137,7 +140,7 @@ impl<E: Env> Scrubber<E> {
                 Err(Left::Stopped) => return Err(Stopped),
                 Err(Left::Unreadable(error)) => error,
             };
-            if self.shared.with(shard, |it| it.stored().table(salt)).is_some() {
+            if self.shared.try_with(shard, |it| it.stored().table(salt)).flatten().is_some() {
                 self.round.damaged += 1;
                 self.shared.replicas.borrow_mut().state_damaged(shard, StateDamage::Table(error));
             }

@@ -38,8 +38,11 @@ const SWEPT_VALUES: usize = 2048;
 
 /// The replicas of a core, as its storage sees them. A method that leaves work wakes the runner.
 pub(crate) trait Replicas<E: Env> {
+    /// A deleted group stays until its jobs and its fetch have ended.
     fn group(&mut self, shard: ShardId) -> Option<GroupWork<'_, E>>;
-    /// All groups, in the order of their ids.
+    /// Drops a deleted group. Returns its state, to be freed in steps.
+    fn drop_deleted(&mut self, shard: ShardId) -> Retired;
+    /// All groups that are not deleted, in the order of their ids.
     fn groups(&mut self) -> Vec<GroupWork<'_, E>>;
     fn peers(&self) -> &PeerVersions;
     /// Queues a parcel for another node, or drops it if the queue is full.
@@ -121,13 +124,22 @@ pub(super) struct Shared<E: Env> {
 }
 
 impl<E: Env> Shared<E> {
-    /// Takes one step of the work on a group.
+    /// Takes one step of a turn, a job or a fetch.
     pub(super) fn with<T>(&self, shard: ShardId, step: impl FnOnce(&mut GroupWork<'_, E>) -> T) -> T {
-        step(&mut self.replicas.borrow_mut().group(shard).expect("a replica stays where it was started"))
+        self.try_with(shard, step).expect("a deletion waits for this work")
+    }
+
+    /// Takes one step of work that may outlast its group.
+    pub(super) fn try_with<T>(
+        &self,
+        shard: ShardId,
+        step: impl FnOnce(&mut GroupWork<'_, E>) -> T,
+    ) -> Option<T> {
+        self.replicas.borrow_mut().group(shard).as_mut().map(step)
     }
 
     pub(super) fn name(&self, shard: ShardId) -> Arc<str> {
-        self.with(shard, |group| Arc::clone(&group.storage.name))
+        self.try_with(shard, |group| Arc::clone(&group.storage.name)).unwrap_or_default()
     }
 
     fn is_upgraded(&self) -> bool {

@@ -109,7 +109,7 @@ impl<E: Env> Replica<E> {
     ) -> Result<Self, Unreadable> {
         let shard = start.shard;
         let lane = &resources.lanes[&group.lane];
-        let Recovered { raft, state, files, lost } = start.recover(config, group.kind.machine(), random)?;
+        let Recovered { raft, state, files, lost } = start.recover(config, group, random)?;
         let flushes = FlushSchedule::at_start(config, shard, now);
         let mut replica = Self {
             shard,
@@ -120,7 +120,7 @@ impl<E: Env> Replica<E> {
             service: Service::new(state, shard, config, now),
             storage: GroupStorage::new(shard, group, resources, files, flushes),
             streams: Streams::new(config.limits.streams_max),
-            proposals: Proposals::new(),
+            proposals: Proposals::new(group.kind),
             transfers: Transfers::default(),
             throttle: Throttle::default(),
 
@@ -128,7 +128,7 @@ impl<E: Env> Replica<E> {
             leaderless: Leaderless::default(),
             digests: Digests::new(&group.name),
 
-            balance: LeadershipBalance::new(now),
+            balance: LeadershipBalance::new(shard, config, now),
 
             replication: ReplicationTimer::default(),
             counters: RaftCounters::new(&raft),
@@ -138,6 +138,7 @@ impl<E: Env> Replica<E> {
             recovered_last: raft.last_index(),
             raft,
         };
+        replica.service.follow(group, config, now);
         if let Some(source) = lost {
             let mut out = Output::default();
             replica.mark_damaged(
@@ -176,6 +177,7 @@ impl<E: Env> Replica<E> {
         for _ in 0..ticks {
             self.raft.tick(low_word(turn.random));
         }
+        self.balance.campaign_if_new(ticks, &mut self.raft);
         let is_ask_due = self.leaderless.tick(ticks, self.shard, &self.name, &self.raft);
         if is_ask_due && !turn.config.planted.is(PlantedBug::EntriesNeverCopied) {
             self.raft.ask_for_entries();
@@ -202,7 +204,8 @@ impl<E: Env> Replica<E> {
     /// Ticks until the next one that can have an effect if no event arrives before; see
     /// [`Raft::ticks_until_due`].
     pub(crate) fn ticks_until_due(&self) -> u32 {
-        let is_busy = self.repair.is_state_damaged() || !self.transfers.is_empty();
+        let is_busy =
+            self.repair.is_state_damaged() || !self.transfers.is_empty() || self.balance.is_campaigning();
         if is_busy { 1 } else { self.raft.ticks_until_due() }
     }
 

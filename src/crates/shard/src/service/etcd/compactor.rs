@@ -36,6 +36,13 @@ impl Compactor {
         Self { mode, check_at: now, samples: VecDeque::new(), kept: BTreeMap::new() }
     }
 
+    pub(super) fn set_mode(&mut self, mode: AutoCompaction, now: Instant) {
+        if std::mem::replace(&mut self.mode, mode) != mode {
+            self.check_at = now;
+            self.samples.clear();
+        }
+    }
+
     /// Keeps a revision readable for [`HISTORY_KEPT_FOR`].
     pub(super) fn keep(&mut self, revision: Revision, now: Instant) {
         self.kept.retain(|_, until| *until > now);

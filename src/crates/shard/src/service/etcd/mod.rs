@@ -32,6 +32,7 @@ use distribkv_state::mvcc::{self, Command, Progress};
 
 use crate::route::call::{self, FailureKind};
 use crate::route::etcd::{self, After, Question, Request};
+use crate::route::groups::Created;
 use crate::route::parcel::{CallId, LeaseTimes};
 use crate::runner_config::Config;
 use crate::service::ApplyStep;
@@ -55,6 +56,8 @@ pub(crate) struct Etcd {
     leases: LeaseClock,
     transfer: LeaseTransfer,
     compactor: Compactor,
+    /// Whether a restore still fills it. The time of its leases begins afterwards.
+    is_staged: bool,
     /// The last round of heartbeats that this replica has answered.
     answered_round: Option<(Term, u64)>,
 }
@@ -70,8 +73,14 @@ impl Etcd {
             leases: LeaseClock::new(now, config.planted),
             transfer: LeaseTransfer::default(),
             compactor: Compactor::new(config.auto_compaction, now),
+            is_staged: false,
             answered_round: None,
         }
+    }
+
+    pub(super) fn follow(&mut self, created: &Created, config: &Config, now: Instant) {
+        self.is_staged = created.is_staged;
+        self.compactor.set_mode(created.retention.map_or(config.auto_compaction, Into::into), now);
     }
 
     /// Whether a message answers a round of heartbeats again. A leader announces each commit index with a
@@ -125,6 +134,9 @@ impl Etcd {
             Progress::Done(outcome) => {
                 if let Command::Grant { lease, .. } | Command::Revoke { lease } = *command.inner() {
                     self.leases.applied(lease, self.state.lease_ttl(lease), entry.index, now);
+                }
+                if self.state.is_closed() {
+                    self.leases.stop();
                 }
                 let body =
                     || call::Body::Ordered(Box::new(etcd::Body::Changed { index: entry.index, outcome }));
@@ -254,7 +266,7 @@ impl Etcd {
         self.leases.set_term((raft.role() == Role::Leader).then(|| raft.term()));
         let is_current =
             raft.role() == Role::Leader && raft.term_at(self.state.applied()) == Some(raft.term());
-        if is_current && !self.leases.is_running() {
+        if is_current && !self.leases.is_running() && !self.is_staged && !self.state.is_closed() {
             self.leases.forget_revokes(self.state.applied());
             self.leases.start(self.state.leases(), now);
         }

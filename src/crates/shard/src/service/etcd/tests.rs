@@ -3,14 +3,15 @@
 use std::time::Duration;
 
 use distribkv_env::ring::RingEnv;
-use distribkv_state::machine::Kind;
 use distribkv_state::mvcc::{KeyRange, LeaseId, Put, Query, Range};
 
 use super::*;
 use crate::replica::start::{Recovered, ReplicaStart, StartTable};
 use crate::route::call;
 use crate::route::etcd::{Body, LeaseTime};
+use crate::route::groups::Group;
 use crate::route::parcel::{CallId, Parcel};
+use crate::route::place::GroupKind;
 use crate::service::streams::Streams;
 use crate::storage::files::cache::{BlockCache, Pinned, SharedCache};
 use crate::storage::group::Blocks;
@@ -51,7 +52,8 @@ impl Leader {
         let config = Config::for_tests(1);
         let start =
             ReplicaStart::<RingEnv> { shard: SHARD, recovered: <_>::default(), table: StartTable::None };
-        let Recovered { raft, .. } = start.recover(&config, Kind::Mvcc, 0).expect("an empty log is valid");
+        let group = Group { kind: GroupKind::Etcd, name: "etcd".into(), lane: <_>::default(), created: None };
+        let Recovered { raft, .. } = start.recover(&config, &group, 0).expect("an empty log is valid");
         let etcd = Etcd::new(mvcc::State::new(config.machine(SHARD)), SHARD, &config, NOW);
         let (streams, cache) = (Streams::new(1), BlockCache::new(1 << 20));
         let mut leader = Self { config, raft, streams, cache, etcd, out: Output::default() };

@@ -400,8 +400,18 @@ fn part_of_name(name: &str, shard: ShardId) -> Option<u64> {
 
 /// Removes the part files of a shard.
 pub(crate) async fn remove_parts<E: Env>(env: &E, lane: &Lane<E>, shard: ShardId) -> io::Result<()> {
+    remove_parts_where(env, lane, |other| other == shard).await
+}
+
+/// Removes the part files of some shards.
+pub(crate) async fn remove_parts_where<E: Env>(
+    env: &E,
+    lane: &Lane<E>,
+    is_wanted: impl Fn(ShardId) -> bool,
+) -> io::Result<()> {
     for name in env.list(lane.dir()).await? {
-        if part_of_name(&name, shard).is_some() {
+        let table = name.strip_suffix(PART_SUFFIX).and_then(distribkv_log::table_of_name);
+        if table.is_some_and(|(shard, _)| is_wanted(shard)) {
             env.remove(&lane.dir().join(name)).await?;
         }
     }
