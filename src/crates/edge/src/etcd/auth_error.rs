@@ -64,6 +64,10 @@ fn of_refusal(refusal: Refusal) -> Status {
             FailedPrecondition,
             "root could not log in: set its password, or use a client certificate with the common name root",
         ),
+        Refusal::NameOfOperator => (
+            FailedPrecondition,
+            "this name belongs to an operator of the cluster: give the role root to a user of another name",
+        ),
         Refusal::EnableAborted => (FailedPrecondition, "another call has disabled access control meanwhile"),
         Refusal::Limit { unit, max } => return etcd(InvalidArgument, &format!("more than {max} {unit}")),
     };

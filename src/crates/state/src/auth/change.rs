@@ -84,6 +84,9 @@ pub enum Refusal {
         /// The limit.
         max: usize,
     },
+    /// The name of a user in a created keyspace is `root`, or that of another operator.
+    #[doc(hidden)]
+    NameOfOperator,
 }
 
 impl Change {
@@ -101,7 +104,7 @@ impl Change {
         Ok(next)
     }
 
-    fn edit(self, policy: &mut Policy, generation: u64) -> Result<(), Refusal> {
+    pub(super) fn edit(self, policy: &mut Policy, generation: u64) -> Result<(), Refusal> {
         match self {
             Self::PrepareEnable { .. } | Self::AbortEnable | Self::Enable { .. } if policy.is_enabled() => {}
             Self::PrepareEnable { has_root_certificate } => {
@@ -186,10 +189,10 @@ fn check_name(name: &str, if_empty: Refusal) -> Result<(), Refusal> {
     within(name.len(), NAME_BYTES_MAX, "bytes in a name")
 }
 
-fn within(value: usize, max: usize, unit: &'static str) -> Result<(), Refusal> {
+pub(super) fn within(value: usize, max: usize, unit: &'static str) -> Result<(), Refusal> {
     require(value <= max, Refusal::Limit { unit, max })
 }
 
-fn require(condition: bool, otherwise: Refusal) -> Result<(), Refusal> {
+pub(super) fn require(condition: bool, otherwise: Refusal) -> Result<(), Refusal> {
     if condition { Ok(()) } else { Err(otherwise) }
 }

@@ -1,7 +1,10 @@
 //! The stored form of the policy. Numbers are little-endian. Log and tables provide the checksums.
 //!
 //! ```text
-//! policy    format u8 = 1 | revision u64 | mode u8 | secret 32 | count u32 | user … | count u32 | role …
+//! policy    format u8 = 1 | revision u64 | mode u8 | secret 32 | accounts
+//!           or the same with format 2, and then: count u32, not 0 | tenant …
+//! tenant    id of the keyspace u64 | revision u64 | accounts
+//! accounts  count u32 | user … | count u32 | role …
 //! user      name | generation u64 | password | count u32 | name of a role …
 //! password  0 u8, or 1 u8 (Argon2id with the costs in `password`) | salt 16 | hash 32,
 //!           or 2 u8 (bcrypt) | cost u8 | salt 16 | hash 32
@@ -18,6 +21,7 @@ use super::role::{Permission, Role};
 use crate::mvcc::KeyRange;
 
 const FORMAT: u8 = 1;
+const FORMAT_WITH_TENANTS: u8 = 2;
 /// The position of a value in these lists is its stored byte.
 const MODES: [Mode; 3] = [Mode::Off, Mode::Enabling, Mode::On];
 const PERMISSIONS: [Permission; 3] = [Permission::Read, Permission::Write, Permission::ReadWrite];
@@ -39,10 +43,23 @@ impl Policy {
     /// The stored form.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let mut out = vec![FORMAT];
+        let mut out = vec![if self.tenants.is_empty() { FORMAT } else { FORMAT_WITH_TENANTS }];
         out.u64(self.revision);
         put_choice(&mut out, &MODES, &self.mode);
         out.put(&self.secret.0);
+        self.put_accounts(&mut out);
+        if !self.tenants.is_empty() {
+            out.count(self.tenants.len());
+        }
+        for (id, tenant) in &self.tenants {
+            out.u64(*id);
+            out.u64(tenant.revision);
+            tenant.put_accounts(&mut out);
+        }
+        out
+    }
+
+    fn put_accounts(&self, out: &mut Vec<u8>) {
         out.count(self.users.len());
         for (name, user) in &self.users {
             out.blob(name.as_bytes());
@@ -63,21 +80,33 @@ impl Policy {
             for (keys, permission) in role.granted() {
                 out.blob(&keys.key);
                 out.blob(&keys.end);
-                put_choice(&mut out, &PERMISSIONS, permission);
+                put_choice(out, &PERMISSIONS, permission);
             }
         }
-        out
     }
 
     /// Reads the stored form.
     pub fn decode(bytes: &[u8]) -> Result<Self, UnreadablePolicy> {
-        let reader = &mut Reader::new(bytes.strip_prefix(&[FORMAT]).ok_or(UnreadablePolicy)?);
+        let reader = &mut Reader::new(bytes);
+        let format = reader.u8()?;
         let (revision, mode, secret) = (reader.u64()?, choice(reader, &MODES)?, Secret(array(reader)?));
-        let users = reader.list(|reader| Ok((name(reader)?, user(reader)?)))?.into_iter().collect();
-        let roles = reader.list(|reader| Ok((name(reader)?, role(reader)?)))?.into_iter().collect();
-        reader.end()?;
-        Ok(Self { revision, mode, secret, users, roles })
+        let mut policy = Self { revision, mode, secret, ..accounts(reader)? };
+        if format != FORMAT {
+            let tenants = reader
+                .list(|reader| Ok((reader.u64()?, Self { revision: reader.u64()?, ..accounts(reader)? })))?;
+            if format != FORMAT_WITH_TENANTS || tenants.is_empty() {
+                return Err(UnreadablePolicy);
+            }
+            policy.tenants = tenants.into_iter().collect();
+        }
+        reader.end().map(|()| policy)
     }
+}
+
+fn accounts(reader: &mut Reader<'_>) -> Result<Policy, UnreadablePolicy> {
+    let users = reader.list(|reader| Ok((name(reader)?, user(reader)?)))?.into_iter().collect();
+    let roles = reader.list(|reader| Ok((name(reader)?, role(reader)?)))?.into_iter().collect();
+    Ok(Policy { users, roles, ..Policy::default() })
 }
 
 fn put_choice<T: PartialEq>(out: &mut Vec<u8>, choices: &[T], value: &T) {

@@ -3,6 +3,7 @@
 //! | module | content |
 //! |---|---|
 //! | `policy`, `change`, `codec` | all users and roles as one value; its changes and limits; its format |
+//! | `tenants` | the users and roles of created keyspaces |
 //! | `role` | the permissions of a role |
 //! | `rights` | the permissions that each request of both APIs needs |
 //! | `password`, `token` | bcrypt and Argon2id hashes; signed tokens |
@@ -25,6 +26,7 @@ mod renewals;
 mod rights;
 mod role;
 mod session;
+mod tenants;
 mod throttle;
 mod token;
 

@@ -54,12 +54,15 @@ pub struct Policy {
     pub users: BTreeMap<String, User>,
     /// The roles by name. The role `root` can be granted without an entry here.
     pub roles: BTreeMap<String, Role>,
+    /// By the id of each created keyspace: its users and roles, and the revision of these.
+    #[doc(hidden)]
+    pub tenants: BTreeMap<u64, Policy>,
 }
 
 impl Default for Policy {
     fn default() -> Self {
-        let (users, roles) = Default::default();
-        Self { revision: 1, mode: Mode::Off, secret: Secret::default(), users, roles }
+        let (users, roles, tenants) = Default::default();
+        Self { revision: 1, mode: Mode::Off, secret: Secret::default(), users, roles, tenants }
     }
 }
 

@@ -64,6 +64,13 @@ pub(super) fn session_tag(secret: &Secret, user: &str) -> hmac::Tag {
     hmac::sign(&key_of(secret), &[&[u8::MAX][..], user.as_bytes()].concat())
 }
 
+/// The key for the tokens of a created keyspace.
+pub(super) fn keyspace_secret(secret: &Secret, keyspace: u64) -> Secret {
+    // The first byte differs from that of a token, a password and a session.
+    let tag = hmac::sign(&key_of(secret), &[&[u8::MAX - 1][..], &keyspace.to_le_bytes()].concat());
+    Secret(*tag.as_ref().first_chunk().expect("a tag has 32 bytes"))
+}
+
 fn key_of(secret: &Secret) -> hmac::Key {
     hmac::Key::new(hmac::HMAC_SHA256, &secret.0)
 }
