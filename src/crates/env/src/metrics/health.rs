@@ -29,10 +29,12 @@ pub enum Problem {
     Lagging,
     /// A handshake with another member fails, although its address answers.
     RefusedLink,
+    /// A created keyspace has no leader, or this node cannot listen on its port.
+    Unavailable,
 }
 
 impl Problem {
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 10] = [
         Self::NoLeader,
         Self::DiskFull,
         Self::Alarm,
@@ -42,6 +44,7 @@ impl Problem {
         Self::Fetching,
         Self::Lagging,
         Self::RefusedLink,
+        Self::Unavailable,
     ];
 
     /// The value of the label `problem`.
@@ -62,6 +65,7 @@ impl Problem {
             Self::Fetching => ("fetching", "fetching data"),
             Self::Lagging => ("lagging", "lagging"),
             Self::RefusedLink => ("refused_link", "refused"),
+            Self::Unavailable => ("keyspace_unavailable", "without a leader or a port"),
         }
     }
 
@@ -69,7 +73,7 @@ impl Problem {
     /// delete keys, so a load balancer has to keep the node.
     #[must_use]
     pub const fn prevents_readiness(self) -> bool {
-        !matches!(self, Self::DiskFull | Self::Alarm | Self::RefusedLink)
+        !matches!(self, Self::DiskFull | Self::Alarm | Self::RefusedLink | Self::Unavailable)
     }
 
     /// The number of affected objects in the totals of a summary. Version 0.1 has only some other metrics.
@@ -81,7 +85,7 @@ impl Problem {
             Self::Damaged => Some(Metric::ReplicasDamaged),
             Self::Recovering => Some(Metric::ReplicasRecovering),
             Self::Lagging => Some(Metric::ReplicasLagging),
-            Self::Alarm | Self::NoVote | Self::Fetching | Self::RefusedLink => None,
+            Self::Alarm | Self::NoVote | Self::Fetching | Self::RefusedLink | Self::Unavailable => None,
         };
         totals.get(&self.series()).or_else(|| totals.get(earlier?.name())).copied().unwrap_or(0)
     }
@@ -94,7 +98,7 @@ impl Problem {
 
 #[doc(hidden)]
 impl Readings {
-    /// Counts objects with a problem. `scope` is the kind of a group, `lanes` or `links`.
+    /// Counts objects with a problem. `scope` is the kind of a group, `keyspaces`, `lanes` or `links`.
     pub fn add_problem(&mut self, problem: Problem, scope: &str, count: u64) {
         self.add(Metric::Problems, &[problem.name(), scope], count);
     }
@@ -111,7 +115,7 @@ impl Readings {
             self.scopes(problem).map(move |(scope, count)| {
                 let objects = match scope {
                     "hashed" => format!("{count} replicas"),
-                    "lanes" | "links" => format!("{count} {scope}"),
+                    "lanes" | "links" | "keyspaces" => format!("{count} {scope}"),
                     group => format!("{group} group"),
                 };
                 (problem, format!("{objects} {}", problem.words().1))

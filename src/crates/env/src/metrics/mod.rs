@@ -14,6 +14,7 @@ mod catalog;
 mod etcd;
 mod health;
 mod histogram;
+pub mod keyspaces;
 mod readings;
 pub mod summary;
 pub mod text;

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::catalog::Metric;
 use super::histogram::{Histogram, micros_of};
+use super::keyspaces::KeyspaceReadings;
 
 /// The series of each metric, by the values of their labels.
 type Series<T> = BTreeMap<Metric, BTreeMap<Vec<String>, T>>;
@@ -15,6 +16,9 @@ type Series<T> = BTreeMap<Metric, BTreeMap<Vec<String>, T>>;
 pub struct Readings {
     numbers: Series<u64>,
     histograms: Series<Histogram>,
+    /// The created keyspaces by name.
+    #[doc(hidden)]
+    pub keyspaces: BTreeMap<String, KeyspaceReadings>,
 }
 
 impl Readings {
@@ -45,6 +49,9 @@ impl Readings {
 
     /// Adds the values of another core.
     pub fn merge(&mut self, other: Self) {
+        for (name, keyspace) in other.keyspaces {
+            self.keyspaces.entry(name).or_default().merge(keyspace);
+        }
         for (metric, series) in other.numbers {
             series.into_iter().for_each(|(labels, value)| self.add_owned(metric, labels, value));
         }

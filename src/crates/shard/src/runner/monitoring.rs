@@ -15,6 +15,9 @@ use crate::runner::core::Core;
 use crate::status::{CoreStages, CoreStatus, LaneStatus, ReplicaStatus, Role};
 use crate::storage::Storage;
 
+/// The label of the sums over all created keyspaces.
+const KEYSPACES: &str = "keyspaces";
+
 pub(super) fn status<E: Env>(core: &Core<E>, storage: &Storage<E>, stages: &Stages) -> CoreStatus {
     let mut tallies = Box::new(stages.tallies());
     for (batch, write) in core.shards.lanes().map(Lane::tallies) {
@@ -53,7 +56,23 @@ pub(super) fn measure<E: Env>(
     measure_lanes(status, readings);
     measure_stages(status, readings);
     measure_problems(core, status, readings);
+    measure_keyspaces(core, readings);
     measure_replicas(core, status, readings)
+}
+
+fn measure_keyspaces<E: Env>(core: &Core<E>, readings: &mut Readings) {
+    for keyspace in core.config.members.get().keyspaces().all() {
+        let Some(group) = keyspace.groups().next() else { continue };
+        let Some(replica) = core.shards.get(group.id()) else { continue };
+        let known = core.routes.directory().known(group.id());
+        let leader = known.leader.filter(|_| known.is_serving);
+        let own = readings.keyspaces.entry(keyspace.name.clone()).or_default();
+        (own.core, own.leader) = (core.config.core().0, leader.map(|node| node.0));
+        own.is_leader = leader == Some(core.config.node());
+        replica.service.measure_keyspace(own);
+        let is_unavailable = leader.is_none() || own.port_error.is_some();
+        readings.add_problem(Problem::Unavailable, KEYSPACES, is_unavailable.into());
+    }
 }
 
 fn measure_problems<E: Env>(core: &Core<E>, report: &CoreStatus, readings: &mut Readings) {
@@ -62,11 +81,16 @@ fn measure_problems<E: Env>(core: &Core<E>, report: &CoreStatus, readings: &mut 
         catalog.member(core.config.node()).is_some_and(|own| !own.is_learner && own.state != State::Leaving);
     for (status, replica) in report.replicas.iter().zip(core.shards.iter()) {
         let kind = replica.service.kind();
+        // A created keyspace that is leaderless, overloaded or full does not take the node from the others.
+        let is_created = status.shard.0 >= core.config.layout.groups();
+        if is_created && !directory.known(status.shard).is_serving {
+            continue;
+        }
         // A rolling upgrade continues only if its first node is healthy without the additional groups.
         let is_required = kind == GroupKind::Hashed || !directory.peers().is_upgrading();
         let is_fetching = status.fetch.is_some() || replica.awaits_table();
         let is_explained = is_fetching || status.is_state_damaged || !status.is_whole;
-        let is_behind = directory.is_lagging(status.shard) || replica.is_filling();
+        let is_behind = (directory.is_lagging(status.shard) && !is_created) || replica.is_filling();
         for (problem, applies) in [
             (Problem::NoLeader, is_required && !directory.known(status.shard).is_serving),
             (Problem::Damaged, status.is_state_damaged),
@@ -75,9 +99,15 @@ fn measure_problems<E: Env>(core: &Core<E>, report: &CoreStatus, readings: &mut 
             (Problem::Fetching, is_fetching),
             (Problem::Lagging, is_required && is_behind && !is_explained),
         ] {
-            readings.add_problem(problem, kind.name(), applies.into());
+            if !is_created {
+                readings.add_problem(problem, kind.name(), applies.into());
+            } else if applies {
+                readings.add_problem(problem, KEYSPACES, 1);
+            }
         }
-        if let Some(has_alarm) = replica.service.has_alarm() {
+        if let Some(has_alarm) = replica.service.has_alarm()
+            && !is_created
+        {
             readings.add_problem(Problem::Alarm, kind.name(), has_alarm.into());
         }
     }
@@ -95,8 +125,10 @@ fn measure_replicas<E: Env>(
     let mut listed = Vec::new();
     for (status, replica) in report.replicas.iter().zip(core.shards.iter()) {
         let kind = replica.service.kind();
+        let is_created = status.shard.0 >= core.config.layout.groups();
         // Existing queries select the etcd keyspace by this value. The encoder adds its name.
         let group = if kind == GroupKind::Etcd { "ordered" } else { kind.name() };
+        let group = if is_created { KEYSPACES } else { group };
         let totals = groups.entry(group).or_default();
         let is_serving = core.routes.directory().known(status.shard).is_serving;
         totals.add(Metric::Groups, 1u64);
@@ -114,6 +146,10 @@ fn measure_replicas<E: Env>(
             let lag = status.commit_index.0.saturating_sub(follower.matched.0);
             peers.entry(follower.id).or_default().add(Metric::FollowerLag, lag);
         }
+        if is_created {
+            continue;
+        }
+        replica.service.measure(totals);
         let is_always_listed = (status.shard.0 as usize) < SHARDS_LISTED || kind != GroupKind::Hashed;
         let has_problem = !is_serving || status.role == Role::Recovering || status.fetch.is_some();
         if is_always_listed || (has_problem && listed.len() < 2 * SHARDS_LISTED) {

@@ -15,6 +15,7 @@ use distribkv_base::codec::DecodeError;
 use distribkv_base::ids::{Revision, ShardId};
 use distribkv_env::Instant;
 use distribkv_env::metrics::Totals;
+use distribkv_env::metrics::keyspaces::KeyspaceReadings;
 use distribkv_raft::{Entry, Message, Raft, ReadState};
 use distribkv_state::engine::Retired;
 use distribkv_state::engine::table::{Block, BlockHandle};
@@ -254,6 +255,13 @@ impl Service {
         if let Self::Etcd(etcd) = self { Some(etcd.state.has_alarm()) } else { None }
     }
 
+    pub(crate) fn measure_keyspace(&self, readings: &mut KeyspaceReadings) {
+        if let Self::Etcd(etcd) = self {
+            etcd.measure_keyspace(readings);
+        }
+    }
+
+    /// Adds the metrics that describe only the keyspace `etcd`.
     pub(crate) fn measure(&self, totals: &mut Totals) {
         if let Self::Etcd(etcd) = self {
             etcd.measure(totals);

@@ -641,7 +641,6 @@ impl<E: Env> Replica<E> {
     pub(crate) fn measure(&self, totals: &mut Totals) -> Vec<raft::Peer> {
         self.counters.measure(&self.raft, totals);
         self.storage.measure(self.service.state(), totals);
-        self.service.measure(totals);
         totals.add(Metric::ProposalsFailed, self.proposals.failed());
         totals.add(Metric::ReplicasFilling, self.is_filling());
         totals.add(Metric::WritesThrottled, self.throttle.delayed);

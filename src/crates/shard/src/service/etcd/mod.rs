@@ -23,6 +23,7 @@ use bytes::Bytes;
 use distribkv_base::codec::DecodeError;
 use distribkv_base::ids::{Index, ShardId, Term};
 use distribkv_env::Instant;
+use distribkv_env::metrics::keyspaces::KeyspaceReadings;
 use distribkv_env::metrics::{Metric, Totals};
 use distribkv_raft::{Body, Entry, Message, Raft, ReadState, Role};
 use distribkv_state::engine::Retired;
@@ -160,6 +161,13 @@ impl Etcd {
         self.leases.stop();
         self.applying = None;
         std::mem::replace(&mut self.state, state).retire()
+    }
+
+    pub(super) fn measure_keyspace(&self, readings: &mut KeyspaceReadings) {
+        let state = &self.state;
+        (readings.revision, readings.keys, readings.bytes) =
+            (state.revision().0, state.keys(), state.bytes());
+        (readings.leases, readings.has_alarm) = (state.leases().len() as u64, state.has_alarm());
     }
 
     pub(super) fn measure(&self, totals: &mut Totals) {
