@@ -14,7 +14,7 @@ use crate::replica::applying::Applying;
 use crate::replica::lag::Lag;
 use crate::replica::leadership_balance::LeaderConditions;
 use crate::replica::proposals::Proposals;
-use crate::replica::throttle::{Admission, Throttle};
+use crate::replica::throttle::{Admission, SHARED_BYTES_MAX, Throttle};
 use crate::replica::transfers::Transfers;
 use crate::route::call::{Body, FailureKind};
 use crate::route::parcel::Call;
@@ -46,8 +46,15 @@ impl<E: Env> ReplicaCalls<'_, '_, E> {
         if is_cancellation(&call) {
             return self.service.cancel_read(call.id);
         }
-        let admission = self.throttle.admit(call, self.cx.turn.now);
+        let now = self.cx.turn.now;
+        let admission = self.throttle().admit(call, now);
         self.follow(admission);
+    }
+
+    fn throttle(&mut self) -> &mut Throttle {
+        self.throttle.is_window_full =
+            self.storage.has_light_neighbour() && self.cx.raft.uncommitted_bytes() >= SHARED_BYTES_MAX;
+        self.throttle
     }
 
     fn follow(&mut self, admission: Admission) {
@@ -67,7 +74,8 @@ impl<E: Env> ReplicaCalls<'_, '_, E> {
 
     /// Serves the calls that the throttle no longer delays.
     pub(super) fn serve_throttled(&mut self) {
-        while let Some(admission) = self.throttle.next(self.cx.turn.now) {
+        let now = self.cx.turn.now;
+        while let Some(admission) = self.throttle().next(now) {
             self.follow(admission);
         }
     }

@@ -3,6 +3,9 @@
 //! A follower reports its apply lag while that is above [`LAG_MAX`]. The leader then admits a falling share
 //! of the rate that it had before, at least a quarter. The share rises again when the reports end, so a
 //! silent follower does not count. Calls above the rate wait in a bounded queue.
+//!
+//! So do the changes of a busy keyspace that has [`SHARED_BYTES_MAX`] in flight beside a light one, because
+//! lanes and links serve in order of arrival.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -16,6 +19,8 @@ use crate::service::demand::throttled_bytes;
 pub(crate) const LAG_MAX: Duration = Duration::from_millis(200);
 /// The interval of reports, and of changes of the rate.
 pub(crate) const INTERVAL: Duration = Duration::from_millis(100);
+/// The uncommitted bytes of a keyspace beside a light one.
+pub(crate) const SHARED_BYTES_MAX: usize = 128 << 10;
 /// The admitted share in percent: its minimum, and its steps down and up.
 const SHARE_MIN: u64 = 25;
 const STEP_DOWN: u64 = 10;
@@ -38,7 +43,9 @@ pub(crate) struct Throttle {
     reported_at: Option<Instant>,
     queue: VecDeque<(Call, Instant)>,
     queued_cost: u64,
-    /// The calls that have waited.
+    /// Whether changes wait for earlier ones to commit.
+    pub(crate) is_window_full: bool,
+    /// The calls that have waited for a follower.
     pub(crate) delayed: u64,
 }
 
@@ -53,7 +60,17 @@ pub(crate) enum Admission {
 impl Default for Throttle {
     fn default() -> Self {
         let (rate, since, admitted, reported_at, queue, queued_cost, delayed) = Default::default();
-        Self { share: 100, rate, since, admitted, reported_at, queue, queued_cost, delayed }
+        Self {
+            share: 100,
+            rate,
+            since,
+            admitted,
+            reported_at,
+            queue,
+            queued_cost,
+            is_window_full: false,
+            delayed,
+        }
     }
 }
 
@@ -80,7 +97,8 @@ impl Throttle {
             // Its stream keeps it behind the queued calls, or refuses it.
             return Admission::Now(call);
         }
-        (self.queued_cost, self.delayed) = (self.queued_cost + cost.max(CHANGE_COST), self.delayed + 1);
+        self.queued_cost += cost.max(CHANGE_COST);
+        self.delayed += u64::from(self.share < 100);
         self.queue.push_back((call, now));
         Admission::Queued
     }
@@ -104,7 +122,7 @@ impl Throttle {
         }
         let elapsed = now.since(self.since).as_micros() as u64;
         let allowed = self.rate.max(RATE_MIN) * self.share / 100 * elapsed / INTERVAL.as_micros() as u64;
-        let has_room = self.share >= 100 || self.admitted <= allowed;
+        let has_room = (self.share >= 100 || self.admitted <= allowed) && !self.is_window_full;
         self.admitted += if has_room { cost } else { 0 };
         has_room
     }

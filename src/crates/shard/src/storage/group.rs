@@ -68,6 +68,8 @@ pub(super) struct Writes {
     pub(super) events: Rate,
     /// It writes far less than another group of its core.
     pub(super) is_light: bool,
+    /// It is a busy keyspace, and another one on its core writes a little.
+    pub(super) has_light_neighbour: bool,
 }
 
 impl<E: Env> GroupStorage<E> {
@@ -149,6 +151,12 @@ impl<E: Env> GroupStorage<E> {
         self.writes.bytes += entry_bytes.max(growth) as u64;
         self.pace.owe(entry_bytes.max(growth));
         self.memtables.update(|sum| Memtables { bytes: sum.bytes + growth, ..sum });
+    }
+
+    /// Whether the leader has to keep few entries in flight, because those of another keyspace queue behind
+    /// them.
+    pub(crate) fn has_light_neighbour(&self) -> bool {
+        self.writes.has_light_neighbour
     }
 
     /// Whether an error is one of a current table.

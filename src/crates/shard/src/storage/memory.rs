@@ -126,8 +126,13 @@ fn share_entries<E: Env>(groups: &mut [GroupWork<'_, E>], bytes: usize, config: 
         .collect();
     let highest = rates.iter().copied().max().unwrap_or(0);
     let bytes = bytes.max(config.limits.cache_bytes_max);
+    let light = 1..highest / LIGHT_FACTOR;
+    let has_light_keyspace =
+        groups.iter().zip(&rates).any(|(it, rate)| it.kind == GroupKind::Etcd && light.contains(rate));
     for ((group, rate), part) in groups.iter_mut().zip(&rates).zip(divide_by_rate(bytes, bytes, &rates)) {
-        group.storage.writes.is_light = *rate < highest / LIGHT_FACTOR;
+        group.storage.writes.is_light = *rate < light.end;
+        group.storage.writes.has_light_neighbour =
+            has_light_keyspace && group.kind == GroupKind::Etcd && *rate >= light.end;
         group.raft.resize_cache(part.min(config.limits.cache_bytes_max));
         if group.storage.is_memory_full(group.state, &config.snapshots) {
             group.raft.evict_unapplied();
