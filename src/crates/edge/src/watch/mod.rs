@@ -59,7 +59,7 @@ pub(super) use stream::TOO_MANY;
 
 use shared::Shared;
 
-/// The watches of one core. Cloning is cheap: it is a handle.
+/// The watches of one keyspace on one core. Cloning is cheap: it is a handle.
 pub struct Hub<E: Env, K: Source> {
     shared: Rc<Shared<E, K>>,
 }
@@ -79,6 +79,13 @@ impl<E: Env, K: Source> Hub<E, K> {
     pub fn new(env: E, source: K, limits: WatchLimits, planted: Planted) -> Self {
         assert!(limits.is_consistent(), "contradictory limits: {limits:?}");
         Self { shared: Rc::new(Shared::new(env, source, limits, planted)) }
+    }
+
+    /// Creates the hub of another keyspace on this core. The limits of memory hold for all together.
+    pub(crate) fn sibling(&self, source: K) -> Self {
+        let Shared { env, limits, planted, memory, core, .. } = &*self.shared;
+        let own = Shared::new(env.clone(), source, *limits, *planted);
+        Self { shared: Rc::new(Shared { memory: memory.sibling(), core: Rc::clone(core), ..own }) }
     }
 
     /// Opens a stream without watchers.
@@ -120,6 +127,8 @@ impl<E: Env, K: Source> Hub<E, K> {
     /// together with their streams.
     #[must_use]
     pub fn is_short_of_memory(&self) -> bool {
-        self.event_bytes() > self.shared.limits.event_bytes_max
+        let Shared { limits, memory, core, .. } = &*self.shared;
+        memory.used_by_core() > limits.event_bytes_max
+            && memory.used() > limits.event_bytes_max / core.feeds.get().max(1)
     }
 }

@@ -21,18 +21,27 @@ const SEARCHED_PAGES_MAX: usize = 1024;
 struct Queue {
     pages: VecDeque<Page>,
     bytes: usize,
+    /// The pages that have arrived since the old ones were dropped.
+    recent: usize,
 }
 
 impl Queue {
-    /// Evicts the oldest pages until the new one fits or is alone.
-    fn push(&mut self, page: Page, bytes_max: usize, pages_max: usize) {
-        self.bytes += page.weight();
-        while (self.bytes > bytes_max || self.pages.len() >= pages_max)
+    /// Evicts the oldest pages while a condition holds, but not the last one.
+    fn evict_while(&mut self, is_full: impl Fn(&Self) -> bool) {
+        while self.pages.len() > 1
+            && is_full(self)
             && let Some(oldest) = self.pages.pop_front()
         {
             self.bytes -= oldest.weight();
         }
+    }
+
+    /// Evicts the oldest pages until the new one fits or is alone.
+    fn push(&mut self, page: Page, bytes_max: usize, pages_max: usize) {
+        self.bytes += page.weight();
+        self.recent += 1;
         self.pages.push_back(page);
+        self.evict_while(|queue| queue.bytes > bytes_max || queue.pages.len() > pages_max);
     }
 }
 
@@ -76,6 +85,27 @@ impl Pages {
 
     pub(super) fn cache(&mut self, page: Page, limits: &WatchLimits) {
         self.cache.push(page, limits.cache_bytes_max, CACHED_PAGES_MAX);
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.window.bytes + self.cache.bytes
+    }
+
+    /// Evicts pages down to this size, first those of the cache.
+    pub(super) fn shrink(&mut self, bytes_max: usize) {
+        self.cache.evict_while(|cache| cache.bytes + self.window.bytes > bytes_max);
+        self.window.evict_while(|window| window.bytes + self.cache.bytes > bytes_max);
+    }
+
+    /// Evicts the pages that arrived before the previous call.
+    pub(super) fn drop_old(&mut self) {
+        for queue in [&mut self.window, &mut self.cache] {
+            if queue.recent == 0 {
+                *queue = Queue::default();
+            }
+            queue.evict_while(|queue| queue.pages.len() > queue.recent);
+            queue.recent = 0;
+        }
     }
 
     /// Adds the next events of a cursor to the batch, as far as they are in memory.

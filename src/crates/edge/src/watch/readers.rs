@@ -100,7 +100,9 @@ async fn feed<E: Env, K: Source>(shared: Rc<Shared<E, K>>) {
     let growth_max =
         (shared.limits.window_bytes_max / 2 / shared.limits.page_bytes_max).clamp(1, FEED_GROWTH_MAX);
     let (pin, all) = (Pin::default(), Coverage::all());
+    shared.core.feeds.update(|feeds| feeds + 1);
     while shared.watchers.borrow().len() > 0 {
+        shared.share_pages();
         let from = shared.pages.borrow().end();
         let has_previous = shared.watchers.borrow().any_wants_previous();
         let mut wanted = Wanted { from, coverage: Coverage { has_previous, ..all.clone() } };
@@ -140,6 +142,8 @@ async fn feed<E: Env, K: Source>(shared: Rc<Shared<E, K>>) {
     shared.pages.take();
     shared.watchers.take();
     shared.is_feeding.set(false);
+    shared.core.feeds.update(|feeds| feeds - 1);
+    shared.share_pages();
 }
 
 /// Adds a page to the window, and wakes the streams that wait for it.
@@ -164,6 +168,7 @@ async fn read_history<E: Env, K: Source>(shared: Rc<Shared<E, K>>) {
                 let checked = shared.watchers.borrow_mut().offer(&page, shared.pages.borrow().start());
                 shared.throttle.charge(&mut account, Cost::of_read(&page).plus(Cost::of_searches(checked)));
                 shared.pages.borrow_mut().cache(page, &shared.limits);
+                shared.share_pages();
             }
             Err(KeyspaceError::Refused(Refusal::Compacted { compacted })) => {
                 shared.watchers.borrow_mut().overtake(compacted);
@@ -174,6 +179,7 @@ async fn read_history<E: Env, K: Source>(shared: Rc<Shared<E, K>>) {
     if !shared.is_feeding.get() {
         shared.pages.take();
     }
+    shared.share_pages();
     shared.is_reading_history.set(false);
 }
 

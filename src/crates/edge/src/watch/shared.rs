@@ -2,10 +2,13 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
 
 use distribkv_base::ids::Term;
 use distribkv_base::planted::Planted;
 use distribkv_env::signal::Signal;
+use distribkv_env::{Env, Instant};
 
 use super::limits::WatchLimits;
 use super::memory::Memory;
@@ -13,12 +16,28 @@ use super::pages::Pages;
 use super::throttle::Throttle;
 use super::watchers::Watchers;
 
+/// Beside other hubs, pages stay for once to twice this time. So the memory is divided by the rates.
+const PAGES_KEPT_FOR: Duration = Duration::from_secs(2);
+
+/// What the hubs of a core have together.
+#[derive(Default)]
+pub(super) struct CoreTotals {
+    /// The hubs with watchers.
+    pub(super) feeds: Cell<usize>,
+    page_bytes: Cell<usize>,
+}
+
 pub(super) struct Shared<E, K> {
     pub(super) env: E,
     pub(super) source: K,
     pub(super) limits: WatchLimits,
     pub(super) planted: Planted,
     pub(super) memory: Memory,
+    pub(super) core: Rc<CoreTotals>,
+    /// The part of the core's pages that is counted for this hub.
+    pub(super) page_bytes: Cell<usize>,
+    /// When its old pages are dropped next.
+    pub(super) aged_at: Cell<Instant>,
     pub(super) throttle: Throttle,
     pub(super) pages: RefCell<Pages>,
     pub(super) watchers: RefCell<Watchers>,
@@ -40,6 +59,9 @@ impl<E, K> Shared<E, K> {
             limits,
             planted,
             memory: Memory::default(),
+            core: Rc::default(),
+            page_bytes: Cell::new(0),
+            aged_at: Cell::default(),
             throttle: Throttle::new(limits),
             pages: RefCell::default(),
             watchers: RefCell::default(),
@@ -50,5 +72,24 @@ impl<E, K> Shared<E, K> {
             is_feeding: Cell::new(false),
             is_reading_history: Cell::new(false),
         }
+    }
+}
+
+impl<E: Env, K> Shared<E, K> {
+    /// Evicts pages until this hub has at most what the others leave, or else an equal part.
+    pub(super) fn share_pages(&self) {
+        let (mut pages, feeds) = (self.pages.borrow_mut(), self.core.feeds.get());
+        let others = self.core.page_bytes.get() - self.page_bytes.get();
+        if feeds > 1 {
+            let (bytes_max, now) =
+                (self.limits.window_bytes_max + self.limits.cache_bytes_max, self.env.now());
+            pages.shrink(bytes_max.saturating_sub(others).max(bytes_max / feeds));
+            if self.aged_at.get() <= now {
+                self.aged_at.set(now + PAGES_KEPT_FOR);
+                pages.drop_old();
+            }
+        }
+        self.page_bytes.set(pages.bytes());
+        self.core.page_bytes.set(others + pages.bytes());
     }
 }
