@@ -13,6 +13,7 @@
 //! Large etcd requests wait for an [`UploadPermit`] instead, which keeps them well below the limits.
 //!
 //! A few bytes are guaranteed to each connection, so that other clients cannot block its small calls.
+//! A created keyspace gets three quarters of what the others leave.
 //!
 //! Invariants:
 //! - Reserved bytes are released exactly once, when the `Reservation` is dropped.
@@ -60,13 +61,15 @@ struct Counter {
     last_ticket: Cell<u64>,
     /// One permit for each byte of [`upload_bytes_max`].
     uploads: Arc<Semaphore>,
+    /// For a connection to a created keyspace: the bytes of that keyspace on this core.
+    keyspace: Option<Rc<Cell<usize>>>,
 }
 
 impl Counter {
-    fn new(bytes_max: usize) -> Rc<Self> {
+    fn new(bytes_max: usize, keyspace: Option<Rc<Cell<usize>>>) -> Rc<Self> {
         let (reserved, waiting, last_ticket) = (Cell::new(0), RefCell::default(), Cell::new(0));
         let uploads = Arc::new(Semaphore::new(upload_bytes_max(bytes_max)));
-        Rc::new(Self { reserved, bytes_max: Cell::new(bytes_max), waiting, last_ticket, uploads })
+        Rc::new(Self { reserved, bytes_max: Cell::new(bytes_max), waiting, last_ticket, uploads, keyspace })
     }
 
     fn has_room(&self, bytes: usize) -> bool {
@@ -92,13 +95,19 @@ pub struct Budget {
 #[derive(Clone, Debug)]
 pub struct CoreBudget {
     core: Rc<Counter>,
+    keyspace: Option<Rc<Cell<usize>>>,
 }
 
 impl CoreBudget {
     /// Creates the budget of a core.
     #[must_use]
     pub fn new(bytes_max: usize) -> Self {
-        Self { core: Counter::new(bytes_max) }
+        Self { core: Counter::new(bytes_max, None), keyspace: None }
+    }
+
+    /// Creates the part of a created keyspace.
+    pub(super) fn of_keyspace(&self) -> Self {
+        Self { core: Rc::clone(&self.core), keyspace: Some(Rc::default()) }
     }
 
     /// The bytes in flight on all connections.
@@ -109,7 +118,7 @@ impl CoreBudget {
     /// Creates the budget of a new connection.
     #[must_use]
     pub fn connection(&self, bytes_max: usize) -> Budget {
-        Budget { connection: Counter::new(bytes_max), core: Rc::clone(&self.core) }
+        Budget { connection: Counter::new(bytes_max, self.keyspace.clone()), core: Rc::clone(&self.core) }
     }
 }
 
@@ -160,8 +169,9 @@ impl Budget {
 
     /// Reserves bytes if both limits permit it.
     pub(super) fn try_reserve(&self, bytes: usize) -> Option<Reservation> {
-        let has_room =
-            self.connection.has_room(bytes) && (self.core.has_room(bytes) || self.guarantees(bytes));
+        let left_free = self.connection.keyspace.as_ref().map_or(0, |own| (own.get() + bytes) / 3);
+        let has_room = self.connection.has_room(bytes)
+            && (self.core.has_room(bytes + left_free) || self.guarantees(bytes));
         has_room.then(|| self.force_reserve(bytes))
     }
 
@@ -202,6 +212,9 @@ impl Budget {
     pub(super) fn force_reserve(&self, bytes: usize) -> Reservation {
         for counter in [&self.connection, &self.core] {
             counter.reserved.set(counter.reserved.get() + bytes);
+        }
+        if let Some(own) = &self.connection.keyspace {
+            own.set(own.get() + bytes);
         }
         Reservation { budget: self.clone(), bytes, pooled: None, upload: None }
     }
@@ -313,6 +326,9 @@ impl Reservation {
 
 impl Drop for Reservation {
     fn drop(&mut self) {
+        if let Some(own) = &self.budget.connection.keyspace {
+            own.set(own.get() - self.bytes);
+        }
         for counter in [&self.budget.connection, &self.budget.core] {
             let reserved = counter.reserved.get();
             assert!(

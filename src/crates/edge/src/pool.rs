@@ -6,6 +6,7 @@
 //! |---|---|---|
 //! | a connection | 3 | 3/4 |
 //! | a user, or without access control a host | 7 | 7/8 |
+//! | in their place, a created keyspace | 3 | 3/4 |
 //!
 //! So a single client can use most of a pool, and each further one still gets most of the rest.
 //!
@@ -28,6 +29,7 @@ pub(super) enum Holder {
     Connection(usize),
     User(Arc<str>),
     Host(Option<IpAddr>),
+    Keyspace(u64),
 }
 
 /// A connection, and its user or host.
@@ -57,6 +59,7 @@ impl State {
     fn admits(&self, holders: &Holders, bytes: usize, multiples: [usize; 2]) -> bool {
         let Some(free) = self.free.checked_sub(bytes) else { return false };
         let held = |holder| self.held.get(holder).unwrap_or(&0) + bytes;
+        let multiples = if let Holder::Keyspace(_) = holders[1] { [multiples[0]; 2] } else { multiples };
         holders.iter().zip(multiples).all(|(holder, multiple)| held(holder) <= free.saturating_mul(multiple))
     }
 
