@@ -80,10 +80,6 @@ impl<E: Env> NodeStore<E> {
         !self.runner.is_draining() && self.runner.known(group).is_serving
     }
 
-    fn serves(&self, group: ShardId) -> bool {
-        self.has_leader(group) && !self.runner.is_lagging(group)
-    }
-
     fn serves_all(&self) -> bool {
         self.runner.required_groups().all(|group| self.serves(group))
     }
@@ -169,6 +165,23 @@ impl<E: Env> Store for NodeStore<E> {
 
     fn offer_catalog(&self, catalog: Arc<Catalog>) {
         self.runner.offer_members(catalog);
+    }
+
+    fn send_catalog(&self, catalog: &Arc<Catalog>) {
+        self.runner.send_members(catalog);
+    }
+
+    fn is_core_of(&self, group: ShardId) -> bool {
+        self.runner.is_core_of(group)
+    }
+
+    fn serves(&self, group: ShardId) -> bool {
+        self.has_leader(group) && !self.runner.is_lagging(group)
+    }
+
+    async fn group_status(&self, group: ShardId) -> Status {
+        let shard::CoreStatus { replicas, lanes, .. } = self.runner.group_status(group).await;
+        Status { groups: replicas, lanes, ..Status::default() }
     }
 
     fn linked_without_minor(&self, minor: u16) -> Option<NodeId> {

@@ -97,6 +97,12 @@ impl<E: Env, S: Store> Keyspace<E, S> {
     #[doc(hidden)]
     pub fn with_planted(env: E, store: S, planted: Planted) -> Self {
         let group = store.identity().etcd_group();
+        Self::of_group(env, store, group, planted)
+    }
+
+    /// The keyspace in a group of a store.
+    #[doc(hidden)]
+    pub fn of_group(env: E, store: S, group: ShardId, planted: Planted) -> Self {
         Self(Rc::new(Inner {
             env,
             store,
@@ -106,6 +112,13 @@ impl<E: Env, S: Store> Keyspace<E, S> {
             changed: Cell::default(),
             readers: RefCell::default(),
         }))
+    }
+
+    /// Its Raft group.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn group(&self) -> ShardId {
+        self.0.group
     }
 
     /// Raises the limit of the memory that one command may take on each replica.

@@ -61,6 +61,22 @@ pub trait Store: Clone + 'static {
     /// Asks the node to adopt a committed catalog, if it is newer.
     #[doc(hidden)]
     fn offer_catalog(&self, _catalog: Arc<Catalog>) {}
+    /// Sends a catalog that this node has committed to the other nodes.
+    #[doc(hidden)]
+    fn send_catalog(&self, _catalog: &Arc<Catalog>) {}
+
+    /// Whether the replica of a group belongs on this core.
+    #[doc(hidden)]
+    fn is_core_of(&self, _group: ShardId) -> bool {
+        true
+    }
+
+    /// Whether a group has a leader, and its local replica keeps up.
+    #[doc(hidden)]
+    fn serves(&self, group: ShardId) -> bool {
+        self.leader(group).is_serving
+    }
+
     /// A peer with an open link that does not know a minor version.
     #[doc(hidden)]
     fn linked_without_minor(&self, _minor: u16) -> Option<NodeId> {
@@ -108,6 +124,12 @@ pub trait Store: Clone + 'static {
     }
     /// The state of this node.
     async fn status(&self) -> Status;
+    /// Like [`Self::status`], but it needs only the replica and the lane of one keyspace.
+    #[doc(hidden)]
+    async fn group_status(&self, _group: ShardId) -> Status {
+        self.status().await
+    }
+
     /// The counters of request processing times.
     fn stages(&self) -> &Stages;
 
@@ -215,7 +237,7 @@ pub struct Status {
     pub uptime: Duration,
     /// The replicas of the hashed shards, in order.
     pub replicas: Vec<ReplicaStatus>,
-    /// The replicas of the etcd keyspace and of the system group, in this order.
+    /// The replicas of the etcd keyspace and of the system group, and then those of created keyspaces.
     pub groups: Vec<ReplicaStatus>,
     /// The lanes, in order.
     pub lanes: Vec<LaneStatus>,

@@ -17,6 +17,7 @@ use distribkv_state::kv;
 use futures_lite::future::or;
 
 use super::described;
+use super::published::Stored;
 use crate::access::confirmation_key;
 use crate::store::Store;
 
@@ -41,12 +42,6 @@ pub enum MemberError {
     /// A call to a group failed.
     #[error("{:?}", .0.kind)]
     Failed(Failure),
-}
-
-/// A catalog, and the revision of its key.
-pub(super) struct Stored {
-    pub(super) catalog: Arc<Catalog>,
-    written_at: Revision,
 }
 
 /// Reads and changes the catalog, until a deadline.
@@ -141,20 +136,16 @@ impl<'a, E: Env, S: Store> CatalogStore<'a, E, S> {
         if let Some(id) = attempted.filter(|id| has_change(&stored.catalog, change, *id)) {
             return Ok(Some((id, stored.catalog)));
         }
-        let mut catalog = stored.catalog.clone();
-        if !catalog.is_activated() {
-            if let Some(node) = self.store.linked_without_minor(Feature::Members.minor()) {
-                return Err(MemberError::EarlierVersion(node));
-            }
-            let published = self.store.members();
-            published.refresh(self.store, Consistency::Linearizable, self.deadline).await?;
-            catalog = described(self.store, catalog);
-            Arc::make_mut(&mut catalog).instance = self.env.random();
+        if !stored.catalog.is_activated()
+            && let Some(node) = self.store.linked_without_minor(Feature::Members.minor())
+        {
+            return Err(MemberError::EarlierVersion(node));
         }
+        let catalog = self.activated(&stored).await?;
         // A request that is refused in any case does not wait for all groups.
         let mut next = catalog.changed(change, &[]).map_err(MemberError::Refused)?;
         if catalog.needs_reports(change) {
-            next = catalog.changed(change, &self.reports().await?).map_err(MemberError::Refused)?;
+            next = catalog.changed(change, &self.reports(&catalog).await?).map_err(MemberError::Refused)?;
         }
         let id = match *change {
             Change::Add(_) => next.members.last().expect("a member was added").id,
@@ -172,20 +163,44 @@ impl<'a, E: Env, S: Store> CatalogStore<'a, E, S> {
         Ok(written?.map(|catalog| (id, catalog)))
     }
 
+    /// The catalog that a change is applied to. Before the first one, it gets what the founders have
+    /// published.
+    pub(super) async fn activated(&self, stored: &Stored) -> Result<Arc<Catalog>, MemberError> {
+        let mut catalog = Arc::clone(&stored.catalog);
+        if !catalog.is_activated() {
+            self.store.members().refresh(self.store, Consistency::Linearizable, self.deadline).await?;
+            catalog = described(self.store, catalog);
+            Arc::make_mut(&mut catalog).instance = self.env.random();
+        }
+        Ok(catalog)
+    }
+
+    /// Reads the catalog. It is transferred and decoded only if the node has not read this one before.
     pub(super) async fn read(&self, consistency: Consistency) -> Result<Stored, MemberError> {
-        let query = kv::Query::Get { key: self.key() };
-        let Body::Query(kv::QueryAnswer::Get(found)) =
+        let known = self.store.members().last_read().clone();
+        let target = kv::Target::ModRevision(known.as_ref().map_or(Revision(0), |known| known.written_at));
+        let conditions = vec![kv::Condition { key: self.key(), comparison: kv::Comparison::Greater, target }];
+        let query = kv::Query::Txn(kv::ReadTxn { conditions, then: vec![self.key()], otherwise: Vec::new() });
+        let Body::Query(kv::QueryAnswer::Txn { mut results, .. }) =
             self.call(Request::Query { query, consistency }).await?
         else {
             return Err(MemberError::Unreadable);
         };
-        let Some(found) = found else {
+        let stored = match (results.pop().flatten(), known) {
+            (Some(found), _) => {
+                let catalog = Arc::new(Catalog::decode(&found.value).ok_or(MemberError::Unreadable)?);
+                self.store
+                    .members()
+                    .last_read()
+                    .insert(Stored { catalog, written_at: found.mod_revision })
+                    .clone()
+            }
+            (None, Some(known)) => known,
             // If the node has adopted a catalog since the read, a write that is based on this one fails.
-            return Ok(Stored { catalog: self.store.catalog(), written_at: Revision(0) });
+            (None, None) => return Ok(Stored { catalog: self.store.catalog(), written_at: Revision(0) }),
         };
-        let catalog = Arc::new(Catalog::decode(&found.value).ok_or(MemberError::Unreadable)?);
-        self.store.offer_catalog(Arc::clone(&catalog));
-        Ok(Stored { catalog, written_at: found.mod_revision })
+        self.store.offer_catalog(Arc::clone(&stored.catalog));
+        Ok(stored)
     }
 
     /// Replaces a catalog. `None`: it was replaced meanwhile.
@@ -203,13 +218,22 @@ impl<'a, E: Env, S: Store> CatalogStore<'a, E, S> {
         let write = kv::Write::Put { key, value, if_mod_revision, return_previous: kv::Previous::Omit };
         let answer = self.call(Request::Command(kv::Command::Write { id: None, write })).await?;
         let is_written = matches!(answer, Body::Command(kv::Answer::Put { succeeded: true, .. }));
-        let written = is_written.then(|| Arc::new(new));
-        Ok(written.inspect(|catalog| self.store.offer_catalog(Arc::clone(catalog))))
+        if !is_written {
+            return Ok(None);
+        }
+        let written = Arc::new(new);
+        self.store.offer_catalog(Arc::clone(&written));
+        if written.keyspaces().are_enabled() {
+            self.store.send_catalog(&written);
+        }
+        Ok(Some(written))
     }
 
     /// The reports of the leaders of all groups.
-    pub(super) async fn reports(&self) -> Result<Vec<GroupReport>, MemberError> {
-        let groups = (0..=self.store.identity().system_group().0).map(ShardId).collect::<Vec<_>>();
+    pub(super) async fn reports(&self, catalog: &Catalog) -> Result<Vec<GroupReport>, MemberError> {
+        let created = catalog.keyspaces().groups().map(|(_, group)| group.id());
+        let groups =
+            (0..=self.store.identity().system_group().0).map(ShardId).chain(created).collect::<Vec<_>>();
         let mut reports = Vec::new();
         // Fewer than the lowest limit of calls in flight.
         for some in groups.chunks(12) {

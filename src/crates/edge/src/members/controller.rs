@@ -11,6 +11,7 @@ use distribkv_shard::route::call::Consistency;
 use futures_lite::future::or;
 
 use super::catalog_store::{CatalogStore, MemberError};
+use super::keyspace_admin::KeyspaceAdmin;
 use crate::store::Store;
 
 const LOG_TARGET: &str = "distribkv::edge::members";
@@ -35,13 +36,17 @@ pub struct Controller<E, S> {
 impl<E: Env, S: Store> Controller<E, S> {
     /// Runs as long as the node.
     pub async fn run(self) {
-        // The adopted revision, and when this task first saw it.
-        let mut adopted = (0, self.env.now());
+        or(self.change_members(), KeyspaceAdmin::close_groups(&self.env, &self.store)).await;
+    }
+
+    async fn change_members(&self) {
+        // The adopted members, and when this task first saw them.
+        let mut adopted = (Vec::new(), self.env.now());
         let mut poll_at = self.env.now();
         loop {
             let (seen, catalog) = (self.store.health_version(), self.store.catalog());
-            if adopted.0 != catalog.revision {
-                adopted = (catalog.revision, self.env.now());
+            if adopted.0 != catalog.members {
+                adopted = (catalog.members.clone(), self.env.now());
             }
             let is_busy = self.step(&catalog, adopted.1).await.unwrap_or_else(|error| {
                 tracing::debug!(target: LOG_TARGET, %error, "cannot update the members, retrying");
@@ -72,11 +77,11 @@ impl<E: Env, S: Store> Controller<E, S> {
         let stored = catalogs.read(Consistency::Linearizable).await?;
         let catalog = &stored.catalog;
         let mut next = catalog.started(identity.node, &self.start);
-        if next.is_none() && leads && is_drained && catalog.revision == adopted.revision {
+        if next.is_none() && leads && is_drained && catalog.members == adopted.members {
             next = catalog.purged();
         }
         if next.is_none() && leads && catalog.is_changing() {
-            next = catalog.advanced(&catalogs.reports().await?, self.store.planted());
+            next = catalog.advanced(&catalogs.reports(catalog).await?, self.store.planted());
         }
         if let Some(next) = next {
             catalogs.write(&stored, next).await?;

@@ -4,10 +4,12 @@
 //! |---|---|
 //! | `catalog_store` | reads and changes the catalog in the system group |
 //! | `controller` | the task of each node that completes the changes |
+//! | `keyspace_admin` | creates, restores and deletes keyspaces |
 //! | `published` | the names and URLs of the founders, before there is a catalog |
 
 mod catalog_store;
 mod controller;
+mod keyspace_admin;
 mod published;
 
 use std::sync::Arc;
@@ -16,6 +18,7 @@ use distribkv_shard::members::{self, Catalog};
 
 pub use catalog_store::{CatalogStore, MemberError};
 pub use controller::Controller;
+pub use keyspace_admin::{AdminError, KeyspaceAdmin};
 pub use published::{Member, Members};
 
 use crate::store::Store;

@@ -14,8 +14,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use distribkv_base::ids::NodeId;
+use distribkv_base::ids::{NodeId, Revision};
 use distribkv_env::{Env, Instant};
+use distribkv_shard::members::Catalog;
 use distribkv_shard::route::call::{Body, Consistency, Failure, Request};
 use distribkv_state::kv::{self, ReadTxn};
 use serde::{Deserialize, Serialize};
@@ -46,6 +47,14 @@ struct Inner {
     configured: Vec<Option<Member>>,
     published: Mutex<Vec<Option<Member>>>,
     is_settled: AtomicBool,
+    last_read: Mutex<Option<Stored>>,
+}
+
+/// A catalog, and the revision of its key.
+#[derive(Clone)]
+pub(super) struct Stored {
+    pub(super) catalog: Arc<Catalog>,
+    pub(super) written_at: Revision,
 }
 
 impl Members {
@@ -117,6 +126,11 @@ impl Members {
                 results.into_iter().map(|found| serde_json::from_slice(&found?.value).ok()).collect();
         }
         Ok(())
+    }
+
+    /// The catalog that the node has last read from the system group.
+    pub(super) fn last_read(&self) -> MutexGuard<'_, Option<Stored>> {
+        self.0.last_read.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn published(&self) -> MutexGuard<'_, Vec<Option<Member>>> {
