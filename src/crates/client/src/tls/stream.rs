@@ -55,6 +55,14 @@ impl Session {
         Self { connection, explainer, input, unread, output: Vec::new(), written: 0 }
     }
 
+    /// The server name that the client of an accepted connection has sent, in lowercase.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn server_name(&self) -> Option<String> {
+        let Connection::Server(connection) = &*self.connection else { return None };
+        connection.server_name().map(str::to_ascii_lowercase)
+    }
+
     fn poll_read(
         &mut self,
         io: &mut (impl AsyncRead + Unpin),
