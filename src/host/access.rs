@@ -86,6 +86,7 @@ impl<E: Env> PolicyPoller<E> {
         if let Err(error) = self.load().await {
             return error;
         }
+        let mut purged = None;
         loop {
             let read = self.refresh().await;
             // Requests update the node's policy too.
@@ -95,6 +96,16 @@ impl<E: Env> PolicyPoller<E> {
             }
             if current.written_at > confirmed.written_at && self.confirm(&confirmed, &current).await {
                 confirmed = current.clone();
+            }
+            let revisions = Some((current.written_at, self.runner.members().revision));
+            let leads = self.runner.known(system_group(self.store.identity().shards)).leader
+                == Some(self.runner.node());
+            if leads
+                && !current.policy.tenants.is_empty()
+                && purged != revisions
+                && self.policies().purge().await.is_ok()
+            {
+                purged = revisions;
             }
             let pause = match read {
                 Err(error @ AccessError::Unreadable) => return error,

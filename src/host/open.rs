@@ -64,6 +64,9 @@ pub struct NodeConfig {
     /// The password with which access control is turned on, if there is no user root yet.
     #[doc(hidden)]
     pub first_root_password: Option<String>,
+    /// The most created keyspaces that the limit on open files allows.
+    #[doc(hidden)]
+    pub keyspaces_max: Option<usize>,
     /// Permits for work that only a limited number of cores may do at the same time.
     permits: NodePermits,
     budget: MemoryBudget,
@@ -89,6 +92,7 @@ impl NodeConfig {
             recovery: None,
             planted: Planted::NONE,
             first_root_password: None,
+            keyspaces_max: None,
             permits,
             budget,
             members,

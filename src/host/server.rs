@@ -25,7 +25,7 @@ use distribkv_edge::connection::port::Port;
 use distribkv_edge::connection::transport::TcpIo;
 use distribkv_edge::members::{Controller, Members};
 use distribkv_edge::watch::WatchLimits;
-use distribkv_edge::{ClientMemory, Edge, EdgeLimits, EdgeOptions, EtcdOptions, Services};
+use distribkv_edge::{ClientMemory, Edge, EdgeLimits, EdgeOptions, EtcdOptions, KeyspacePorts, Services};
 use distribkv_env::executor::{CorePlacement, CoreThread, ExecutorOptions, start_executor};
 
 use distribkv_env::os::cgroup;
@@ -348,6 +348,15 @@ impl ServingCore {
             measured.measure(readings);
             pools.iter().for_each(|pools| pools.measure(readings));
         }));
+        let addresses =
+            listeners.iter().filter_map(|(port, it)| Some((it.local_addr().ok()?, *port))).collect();
+        let NodeConfig { settings, keyspaces_max, .. } = &*self.shared.node;
+        let ports = KeyspacePorts {
+            addresses,
+            offset: settings.node.keyspace_port_offset,
+            keyspaces_max: *keyspaces_max,
+        };
+        self.env.spawn(edge.clone().serve_keyspaces(ports));
         let serve_peer = self.peer_handler();
         for (port, listener) in listeners {
             let (edge, serve_peer) = (edge.clone(), serve_peer.clone());

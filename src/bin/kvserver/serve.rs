@@ -23,6 +23,7 @@ use distribkv_env::os::process;
 use distribkv_env::os::signal::{self, Notification};
 use distribkv_log::LostDirectory;
 use distribkv_shard::config::Settings;
+use distribkv_shard::members::KEYSPACES_MAX;
 use distribkv_shard::route::place::{additional_groups, legend};
 use sd_notify::NotifyState;
 
@@ -110,6 +111,7 @@ pub fn run(
     let mut node = NodeConfig::new(settings, cores);
     node.recovery = recovery;
     node.planted = planted;
+    node.keyspaces_max = keyspaces_max(open_files_max);
     node.first_root_password = first_root_password;
     let Topology { members, own, contacts, .. } = topology;
     let network = Network { listeners, members: Members::new(members), own, contacts };
@@ -163,6 +165,16 @@ fn notify(states: &[NotifyState<'_>]) -> std::io::Result<()> {
     UnixDatagram::unbound()?
         .send_to_addr(lines.as_bytes(), &unix::SocketAddr::from_abstract_name(name)?)
         .map(drop)
+}
+
+/// The created keyspaces that fit into the file descriptors which connections cannot take. `None`: all.
+fn keyspaces_max(open_files_max: u64) -> Option<usize> {
+    /// The descriptors of a node without keyspaces, and those of a small keyspace with a port.
+    const OF_NODE: u64 = 256;
+    const OF_KEYSPACE: u64 = 4;
+    let reserved = open_files_max - connections_per_core(open_files_max, 1);
+    let fitting = reserved.saturating_sub(OF_NODE) / OF_KEYSPACE;
+    (fitting < u64::from(KEYSPACES_MAX)).then_some(fitting as usize)
 }
 
 /// The limit on connections of one core, so that memory and file descriptors remain for the node itself.

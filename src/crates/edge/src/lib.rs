@@ -12,7 +12,8 @@
 //! | [`http2`] | the HTTP/2 protocol of a connection, without IO |
 //! | [`grpc`] | a call: its method, metadata, messages, deadline and status |
 //! | `native`, `etcd` | the methods of the two APIs, and the conversion of their messages |
-//! | [`watch`] | the watchers of the etcd keyspace |
+//! | `tenants` | the created keyspaces: their selection and their ports |
+//! | [`watch`] | the watchers of an etcd keyspace |
 //! | [`access`] | logins and permissions |
 //! | [`web`], `counters` | HTTP/1.1: metrics, probes, status page, JSON gateway; statistics of calls |
 //! | [`members`], [`etcd_snapshot`] | the names and URLs of the nodes; etcd's snapshot files |
@@ -61,6 +62,7 @@ pub mod connection;
 pub mod grpc;
 mod native;
 mod etcd;
+mod tenants;
 
 pub use connection::client_info::ClientInfo;
 pub use etcd::options::{ETCD_VERSION, EtcdOptions};
@@ -70,17 +72,18 @@ pub use grpc::method::{SERVICES, Services, is_etcd_service};
 pub use grpc::requests::{RequestBounds, UNARY_METHODS, answer_of, etcd_request_of, requests_of};
 pub use limits::EdgeLimits;
 pub use store::Store;
+pub use tenants::KeyspacePorts;
 
 pub use memory::ClientMemory;
 
 use access::{Access, NodeAccess};
-use budget::CoreBudget;
-use drain::Drain;
 use etcd::served_keyspace::ServedKeyspace;
 use grpc::long_calls::HalfClosed;
 use grpc::refusals::Refusals;
 use keyspace::Keyspace;
 use native::reflection::Reflection;
+use tenants::Tenants;
+use tenants::selection::SelectedBy;
 use watch::Hub;
 
 /// The configuration of an [`Edge`].
@@ -99,24 +102,26 @@ pub struct EdgeOptions {
 /// The gRPC server of one core. Cloning is cheap: it is a handle.
 pub struct Edge<E: Env, S: Store> {
     inner: Rc<EdgeInner<E, S>>,
+    /// The keyspace of the connections that this handle serves.
+    served: Rc<ServedKeyspace<E, S>>,
+    selected_by: SelectedBy,
 }
 
 impl<E: Env, S: Store> Clone for Edge<E, S> {
     fn clone(&self) -> Self {
-        Self { inner: Rc::clone(&self.inner) }
+        Self { inner: Rc::clone(&self.inner), served: Rc::clone(&self.served), selected_by: self.selected_by }
     }
 }
 
 struct EdgeInner<E: Env, S: Store> {
     env: E,
     store: S,
-    keyspace: ServedKeyspace<E, S>,
+    /// The keyspace `etcd`, whose connections also carry the native API.
+    default: Rc<ServedKeyspace<E, S>>,
+    tenants: Tenants<E, S>,
     options: EdgeOptions,
-    access: Access,
-    budget: CoreBudget,
     memory: ClientMemory,
     half_closed: HalfClosed,
-    drain: Drain,
     tls: RefCell<NodeTls>,
     connections: Cell<usize>,
     connection_ended: Signal,
@@ -158,19 +163,17 @@ impl<E: Env, S: Store> Edge<E, S> {
     ) -> Self {
         assert!(options.limits.is_consistent(), "contradictory limits: {:?}", options.limits);
         assert!(options.kv_limits.is_consistent(), "contradictory limits: {:?}", options.kv_limits);
-        let keyspace = Keyspace::new(env.clone(), store.clone());
+        let served = Rc::new(ServedKeyspace::new(&env, &store, &options, access));
         let inner = EdgeInner {
-            keyspace: ServedKeyspace::new(&env, keyspace, &options.etcd),
+            default: Rc::clone(&served),
+            tenants: Tenants::new(options.limits.handshakes_max),
             counters: counters::CallCounters::of_env(env.clone()),
             web: web::Web::default(),
-            access: Access::new(access),
             env,
             store,
             options,
-            budget: CoreBudget::new(options.limits.core_bytes_max),
             memory,
             half_closed: HalfClosed::default(),
-            drain: Drain::default(),
             tls: RefCell::default(),
             connections: Cell::new(0),
             connection_ended: Signal::default(),
@@ -179,7 +182,7 @@ impl<E: Env, S: Store> Edge<E, S> {
             backups: Rc::new(()),
             reflection: Reflection::new(options.services),
         };
-        Self { inner: Rc::new(inner) }
+        Self { inner: Rc::new(inner), served, selected_by: SelectedBy::Name }
     }
 
     /// Like [`Self::serve_client`], for a client without an address or a certificate.
@@ -190,7 +193,7 @@ impl<E: Env, S: Store> Edge<E, S> {
     /// Serves one connection until it ends. If the core has too many connections or is shutting down, the
     /// client gets a GOAWAY with the reason.
     pub async fn serve_client<IO: AsyncRead + AsyncWrite + Unpin + 'static>(&self, io: IO, info: ClientInfo) {
-        if self.inner.drain.deadline().is_some() {
+        if self.served.drain.deadline().is_some() {
             return self.refuse_connection(io, Code::NoError, "the node is shutting down").await;
         }
         let Some(slot) = self.take_slot() else {
@@ -205,7 +208,9 @@ impl<E: Env, S: Store> Edge<E, S> {
     /// Shuts down: refuses new connections, sends GOAWAY to the clients, and lets the open streams finish.
     /// Closes the remaining connections after `timeout`. Returns when no connection is left.
     pub async fn drain(&self, timeout: Duration) {
-        self.inner.drain.begin(self.inner.env.now() + timeout);
+        let deadline = self.inner.env.now() + timeout;
+        self.inner.default.drain.begin(deadline);
+        self.inner.tenants.drain(deadline);
         while self.inner.connections.get() > 0 {
             self.inner.connection_ended.wait().await;
         }
@@ -220,32 +225,38 @@ impl<E: Env, S: Store> Edge<E, S> {
     /// The etcd keyspace.
     #[must_use]
     pub fn keyspace(&self) -> &Keyspace<E, S> {
-        &self.inner.keyspace.handle
+        &self.served.handle
     }
 
     /// The watches of this core.
     #[must_use]
     pub fn watches(&self) -> &Hub<E, Keyspace<E, S>> {
-        &self.inner.keyspace.watches
+        &self.served.watches
     }
 
     fn take_slot(&self) -> Option<ConnectionSlot<E, S>> {
         let connections = self.inner.connections.get();
-        if connections >= self.limits().connections_max {
+        // A created keyspace gets three quarters of what the others leave.
+        let left_free = if self.tenant().is_some() { self.served.connections.get() / 3 } else { 0 };
+        if connections + left_free >= self.limits().connections_max {
             return None;
         }
+        self.served.connections.update(|own| own + 1);
         self.inner.connections.set(connections + 1);
         Some(ConnectionSlot { edge: self.clone() })
     }
 
     /// Reserves one of the `backups_max` concurrent backups. `None`: all are in use.
-    fn take_backup_slot(&self) -> Option<Rc<()>> {
-        let backups = Rc::strong_count(&self.inner.backups) - 1;
-        (backups < self.limits().backups_max).then(|| Rc::clone(&self.inner.backups))
+    fn take_backup_slot(&self) -> Option<[Rc<()>; 2]> {
+        let slots = [&self.inner.backups, &self.served.backups];
+        let [all, own] = slots.map(|slot| Rc::strong_count(slot) - 1);
+        // A created keyspace leaves as many as it has.
+        let left_free = if self.tenant().is_some() { own } else { 0 };
+        (all + left_free < self.limits().backups_max).then(|| slots.map(Rc::clone))
     }
 
     fn access(&self) -> &Access {
-        &self.inner.access
+        &self.served.access
     }
 
     fn env(&self) -> &E {
@@ -280,6 +291,7 @@ impl<E: Env, S: Store> Drop for ConnectionSlot<E, S> {
         let connections = self.edge.inner.connections.get();
         assert!(connections > 0, "a connection ended, but none is counted");
         self.edge.inner.connections.set(connections - 1);
+        self.edge.served.connections.update(|own| own - 1);
         self.edge.inner.connection_ended.raise();
     }
 }

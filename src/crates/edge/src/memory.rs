@@ -94,6 +94,8 @@ impl<E: Env, S: Store> Edge<E, S> {
         // With access control on, all callers without a login share one part, however many hosts they have.
         if checked.is_err() {
             client = Holder::Host(None);
+        } else if let Some(tenant) = self.tenant() {
+            client = Holder::Keyspace(tenant.id);
         }
         pool.open(budget.connection_id(), client)
     }

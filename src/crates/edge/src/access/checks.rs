@@ -4,8 +4,9 @@ use std::cell::{Ref, RefCell};
 use std::sync::Arc;
 
 use distribkv_base::ids::SessionId;
+use distribkv_base::planted::PlantedBug;
 use distribkv_shard::route::call::{Consistency, Request};
-use distribkv_state::auth::{Denied, ROOT, Rights};
+use distribkv_state::auth::{Denied, Policy, ROOT, Rights};
 use distribkv_state::kv::{Command, RequestId};
 use futures_lite::future::or;
 use tokio::sync::watch;
@@ -18,8 +19,10 @@ use super::node::{NodeAccess, NodePolicy, Stored};
 use crate::etcd::method::EtcdMethod;
 use crate::grpc::method::Method;
 
-/// Access control of one core.
+/// Access control of one keyspace on one core.
 pub(crate) struct Access {
+    /// The id of the created keyspace. `None`: it is `etcd`.
+    keyspace: Option<u64>,
     node: Arc<NodeAccess>,
     updates: RefCell<watch::Receiver<NodePolicy>>,
     cached: RefCell<NodePolicy>,
@@ -27,14 +30,33 @@ pub(crate) struct Access {
 }
 
 impl Access {
-    pub(crate) fn new(node: Arc<NodeAccess>) -> Self {
+    pub(crate) fn new(node: Arc<NodeAccess>, keyspace: Option<u64>) -> Self {
         let mut updates = node.subscribe();
-        let cached = updates.borrow_and_update().clone();
+        updates.mark_changed();
         Self {
+            keyspace,
             node,
             updates: RefCell::new(updates),
-            cached: RefCell::new(cached),
+            cached: RefCell::new(NodePolicy::Loading),
             waiters: Waiters::default(),
+        }
+    }
+
+    /// The checks of a created keyspace.
+    pub(crate) fn sibling(&self, keyspace: u64) -> Self {
+        Self::new(Arc::clone(&self.node), Some(keyspace))
+    }
+
+    pub(crate) fn keyspace(&self) -> Option<u64> {
+        self.keyspace
+    }
+
+    /// The part of the cluster's policy that the calls to this keyspace are checked against.
+    pub(crate) fn enforced(&self, policy: &Arc<Policy>) -> Arc<Policy> {
+        match self.keyspace {
+            Some(_) if self.node.planted().is(PlantedBug::ForeignTokenAccepted) => Arc::clone(policy),
+            Some(keyspace) => Arc::new(policy.enforced_in(keyspace)),
+            None => Arc::clone(policy),
         }
     }
 
@@ -80,7 +102,11 @@ impl Access {
     fn node_policy(&self) -> Ref<'_, NodePolicy> {
         let mut updates = self.updates.borrow_mut();
         if matches!(updates.has_changed(), Ok(true)) {
-            self.cached.replace(updates.borrow_and_update().clone());
+            let mut newest = updates.borrow_and_update().clone();
+            if let NodePolicy::Known(stored) = &mut newest {
+                stored.policy = self.enforced(&stored.policy);
+            }
+            self.cached.replace(newest);
         }
         self.cached.borrow()
     }
@@ -149,7 +175,12 @@ impl Access {
             _ if self.node.awaits_root() => Err(AccessError::UnknownPolicy),
             (NodePolicy::Known(_), Requirement::Policy) => Ok(()),
             // The scripts that set the password list the members without it.
-            _ if matches!(method, Method::Etcd(EtcdMethod::MemberList)) && self.node.expects_root() => Ok(()),
+            _ if matches!(method, Method::Etcd(EtcdMethod::MemberList))
+                && self.node.expects_root()
+                && self.keyspace.is_none() =>
+            {
+                Ok(())
+            }
             // Every policy permits this.
             (NodePolicy::Missing, Requirement::Status)
                 if caller.client().common_name.as_deref() == Some(ROOT) =>

@@ -60,7 +60,7 @@ impl Freshness {
         match method {
             Method::Unary(Unary::HealthCheck | Unary::HealthList)
             | Method::Unary(Unary::ClusterStatus | Unary::ClusterShards | Unary::ClusterGroups)
-            | Method::Unary(Unary::ClusterMembers | Unary::ClusterProblems)
+            | Method::Unary(Unary::ClusterMembers | Unary::ClusterProblems | Unary::ListKeyspaces)
             | Method::Unary(Unary::Shard(ShardCall::Get | ShardCall::Txn))
             | Method::HealthWatch
             | Method::Reflection
@@ -106,7 +106,8 @@ pub(crate) async fn wait_for_policy<E: Env, S: Store>(
     if access.is_off() || (is_local && access.is_known()) {
         return Ok(());
     }
-    let (now, waiters) = (edge.env().now(), access.waiters());
+    // All keyspaces of the core share one read.
+    let (now, waiters) = (edge.env().now(), edge.inner.default.access.waiters());
     let wait = deadline.since(now);
     let settles_at = match freshness {
         Freshness::Local => now,
@@ -160,7 +161,7 @@ pub(crate) async fn admit_late<E: Env, S: Store>(
 
 /// Reads the policy until no request waits.
 async fn read_for_waiters<E: Env, S: Store>(edge: Edge<E, S>) {
-    let (env, node, waiters) = (edge.env(), edge.access().node(), edge.access().waiters());
+    let (env, node, waiters) = (edge.env(), edge.access().node(), edge.inner.default.access.waiters());
     let mut covered = Vec::new();
     loop {
         // The other requests of this round of the event loop share the read.

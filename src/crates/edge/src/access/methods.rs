@@ -39,6 +39,7 @@ impl Requirement {
             | Method::Pipeline => Self::User,
             Method::Unary(Unary::Shard(SessionOpen | SessionKeepAlive | SessionClose)) => Self::Writer,
             Method::Unary(Unary::Shard(TransferLeadership) | Unary::Snapshot | Unary::ChangeMembers)
+            | Method::Unary(Unary::ListKeyspaces | Unary::ChangeKeyspace | Unary::ImportKeys)
             | Method::Backup => Self::Root,
             Method::Etcd(method) => Self::of_etcd(method),
         }
@@ -83,6 +84,24 @@ impl Requirement {
             Self::Nothing | Self::Policy | Self::Status | Self::User => Ok(()),
             Self::Writer => rights.any_key(Action::Write),
             Self::Root => rights.root(),
+        }
+    }
+}
+
+impl Method {
+    /// Whether the connections to a created keyspace may call it. The others concern the whole cluster.
+    pub(crate) fn is_for_any_keyspace(self) -> bool {
+        use EtcdMethod::*;
+        match self {
+            Self::Unary(unary) => matches!(unary, Unary::HealthCheck | Unary::HealthList),
+            Self::Scan
+            | Self::Pipeline
+            | Self::Backup
+            | Self::Etcd(Member(_) | Downgrade | Auth(AuthCall::AuthEnable | AuthCall::AuthDisable)) => false,
+            Self::HealthWatch
+            | Self::Reflection
+            | Self::Etcd(Kv(_) | RangeStream | Compact | Watch | Lease(_) | LeaseKeepAlive)
+            | Self::Etcd(MemberList | Maintenance(_) | Snapshot | Auth(_) | Lock(_) | Election(_)) => true,
         }
     }
 }

@@ -186,7 +186,7 @@ impl NodeAccess {
     }
 
     /// Verifies a password, and returns a token. This needs no quorum.
-    pub(crate) async fn log_in(&self, env: &impl Env, login: Login) -> Result<String, AccessError> {
+    pub(crate) async fn log_in(&self, env: &impl Env, mut login: Login) -> Result<String, AccessError> {
         let NodePolicy::Known(Stored { policy, .. }) = self.node_policy() else {
             return Err(AccessError::UnknownPolicy);
         };
@@ -194,8 +194,16 @@ impl NodeAccess {
             return Err(AccessError::NotEnabled);
         }
         let user = login.user.clone();
-        let generation = self.passwords.verify(env, &policy, login).await?;
+        let of_keyspace = login.keyspace.map(|keyspace| policy.enforced_in(keyspace));
+        let enforced = of_keyspace.as_ref().unwrap_or(&policy);
+        // An operator has one limit of guesses, however many keyspaces there are.
+        let is_operator = policy.is_operator(&user);
+        if is_operator {
+            login.keyspace = None;
+        }
+        let generation =
+            self.passwords.verify(env, if is_operator { &policy } else { enforced }, login).await?;
         let expires_ms = self.tokens.first_expiry_ms();
-        Ok(Claims { user, generation, expires_ms }.sign(&policy.secret))
+        Ok(Claims { user, generation, expires_ms }.sign(&enforced.secret))
     }
 }

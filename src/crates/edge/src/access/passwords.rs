@@ -38,8 +38,10 @@ const QUEUE_MAX: usize = 16_384;
 const VERIFIED_MAX: usize = 16_384;
 
 type Source = Option<IpAddr>;
+/// The keyspace and the name of a user.
+type UserId = (Option<u64>, String);
 /// An address and the user that it names.
-type Pair = (Source, String);
+type Pair = (Source, UserId);
 /// A pair and the tag of the password that it sends.
 type Attempt = (Pair, Vec<u8>);
 type Queue = tokio::sync::Mutex<()>;
@@ -47,6 +49,8 @@ type Queue = tokio::sync::Mutex<()>;
 /// An attempt to log in.
 pub(crate) struct Login {
     pub(crate) address: Option<IpAddr>,
+    /// The id of the created keyspace. `None`: it is `etcd`.
+    pub(crate) keyspace: Option<u64>,
     pub(crate) user: String,
     pub(crate) password: String,
 }
@@ -66,7 +70,7 @@ struct State {
     /// Failures with each password.
     repeats: Throttle<Attempt>,
     /// The tag of each user's latest verified password.
-    verified: BTreeMap<String, Vec<u8>>,
+    verified: BTreeMap<UserId, Vec<u8>>,
 }
 
 impl Passwords {
@@ -94,7 +98,7 @@ impl Passwords {
         policy: &Policy,
         login: Login,
     ) -> Result<u64, AccessError> {
-        let Login { address, user, password } = login;
+        let Login { address, keyspace, user, password } = login;
         if user.len() > NAME_BYTES_MAX || auth::check_password(&password).is_err() {
             return Err(AccessError::WrongPassword);
         }
@@ -104,7 +108,8 @@ impl Passwords {
             let other = policy.users.values().find_map(|user| user.password.as_ref());
             (0, other.map(PasswordHash::decoy).unwrap_or_default())
         });
-        let attempt = ((source, user.clone()), auth::password_tag(&policy.secret, generation, &password));
+        let attempt =
+            ((source, (keyspace, user.clone())), auth::password_tag(&policy.secret, generation, &password));
         let turn = self.take_turn(source).await?;
         let now = Duration::from_micros(env.now().0);
         if let Some(outcome) = self.state().recognize(&attempt, now) {
@@ -115,7 +120,7 @@ impl Passwords {
             // Another address may have sent the same password while this one waited for a thread.
             let is_verified = passwords.state().is_verified(&attempt);
             if is_verified || hash.matches(&password) {
-                passwords.state().remember(user, attempt.1);
+                passwords.state().remember((keyspace, user), attempt.1);
                 return Ok(generation);
             }
             // An unknown name is not logged: it may be a password in the wrong field.
@@ -192,7 +197,7 @@ impl State {
         self.verified.get(user).is_some_and(|verified| auth::is_same_secret(verified, tag))
     }
 
-    fn remember(&mut self, user: String, tag: Vec<u8>) {
+    fn remember(&mut self, user: UserId, tag: Vec<u8>) {
         if self.verified.len() >= VERIFIED_MAX {
             self.verified.clear();
         }

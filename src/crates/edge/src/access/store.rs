@@ -6,6 +6,7 @@
 //! auth/confirmed/<node>   u64: the revision of the policy that this node enforces
 //! ```
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ use distribkv_env::{Env, Instant};
 use distribkv_shard::feature::Feature;
 use distribkv_shard::members::{Member, State};
 use distribkv_shard::route::call::{Body, Consistency, Failure, FailureKind, Request};
-use distribkv_state::auth::{Change, PasswordHash, Policy, ROOT};
+use distribkv_state::auth::{Change, PasswordHash, Policy, ROOT, Refusal};
 use distribkv_state::kv::{self, KeyValue, ReadTxn};
 
 use super::error::AccessError;
@@ -29,6 +30,10 @@ pub const POLICY_KEY: Bytes = Bytes::from_static(b"auth/policy");
 const CONFIRMATION_WAIT_MAX: Duration = Duration::from_secs(3);
 /// The pause between two reads of the confirmations.
 const CONFIRMATION_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Computes the next policy, on another thread.
+type Edit = Arc<dyn Fn(&Policy) -> Result<Policy, Refusal> + Send + Sync>;
+type Authorize<'a> = &'a dyn Fn(&Arc<Policy>) -> Result<(), AccessError>;
 
 /// A completed change.
 pub(crate) struct Changed {
@@ -87,14 +92,35 @@ impl<'a, E: Env, S: Store> PolicyStore<'a, E, S> {
     pub(crate) async fn change(
         &self,
         change: &Change,
-        authorize: impl Fn(&Policy) -> Result<(), AccessError>,
+        authorize: impl Fn(&Arc<Policy>) -> Result<(), AccessError>,
     ) -> Result<Changed, AccessError> {
+        let change = change.clone();
+        self.edit(Arc::new(move |policy| change.apply(policy)), &authorize).await
+    }
+
+    /// Removes the users and roles of deleted keyspaces.
+    #[doc(hidden)]
+    pub async fn purge(&self) -> Result<(), AccessError> {
+        // A keyspace exists before its users do. So one that a later catalog lacks is deleted.
+        let policy = self.node.policy().ok_or(AccessError::UnknownPolicy)?.policy;
+        let catalog = CatalogStore::new(self.env, self.store, self.deadline).current().await;
+        let catalog = catalog.map_err(|_| AccessError::Failed(Failure::of(FailureKind::NoLeader)))?;
+        let listed: BTreeSet<_> = catalog.keyspaces().all().iter().map(|keyspace| keyspace.id).collect();
+        let deleted: Vec<_> = policy.tenants.keys().copied().filter(|id| !listed.contains(id)).collect();
+        if !deleted.is_empty() {
+            self.edit(Arc::new(move |policy| Ok(policy.without_tenants(&deleted))), &|_| Ok(())).await?;
+        }
+        Ok(())
+    }
+
+    /// Like [`Self::change`], with any function of the policy.
+    pub(crate) async fn edit(&self, change: Edit, authorize: Authorize<'_>) -> Result<Changed, AccessError> {
         let _turn = self.node.turn_to_change().await;
         while self.env.now() < self.deadline {
             let Stored { policy, written_at } = self.read().await?;
             authorize(&policy)?;
             let (was_enabled, before, change) = (policy.is_enabled(), policy.revision, change.clone());
-            let apply = move || change.apply(&policy).map(|next| (next.revision, next.encode()));
+            let apply = move || change(&policy).map(|next| (next.revision, next.encode()));
             let (revision, encoded) = self.env.offload(apply).await.map_err(AccessError::Refused)?;
             if revision == before || self.put(POLICY_KEY, encoded, Some(written_at)).await? {
                 return Ok(Changed { was_enabled, revision });

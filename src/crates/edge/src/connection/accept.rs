@@ -4,6 +4,7 @@
 //! ```text
 //! first bytes   "PRI * HTTP/2.0"       client ─► Edge
 //!               "GET ", "HEAD ", …     client ─► `web`
+//!               "DKVKEYS1"             client ─► Edge of the keyspace that it names
 //!               TLS handshake          client or peer, see `negotiation`
 //!               anything else          peer or unknown ─► the links check the bytes
 //!               none before timeout    closed
@@ -31,7 +32,7 @@ use distribkv_env::socket::{Listener, Socket};
 use futures_lite::future::or;
 
 use super::handshakes::{Fit, Handshake, Handshakes};
-use super::port::Port;
+use super::port::{Entrance, Port};
 use super::protocol::Protocol;
 use super::transport::TcpIo;
 use crate::store::Store;
@@ -39,7 +40,7 @@ use crate::{ClientInfo, Edge};
 
 /// The backlog of each listener: room for the clients that reconnect after a restart. The kernel lowers it to
 /// `net.core.somaxconn`.
-const BACKLOG: i32 = 4096;
+pub(crate) const BACKLOG: i32 = 4096;
 
 /// The most free connections that the handshakes of a listener may use. It bounds the queue of signatures.
 const TLS_HANDSHAKES_MAX: usize = 4096;
@@ -191,21 +192,31 @@ impl<E: Env, S: Store> Edge<E, S> {
     ) {
         let listener = Listener::new(listener);
         let drained = async {
-            self.inner.drain.begun().await;
+            self.served.drain.begun().await;
         };
-        or(drained, self.accept_all(&listener, port, on_peer)).await;
+        let handshakes = Rc::new(Handshakes::new(self.limits().handshakes_max));
+        or(
+            drained,
+            self.accept_all(&listener, Entrance { port, keyspace: None }, &handshakes, Rc::new(on_peer)),
+        )
+        .await;
     }
 
-    async fn accept_all(&self, listener: &Listener, port: Port, on_peer: impl Fn(TcpIo) + Clone + 'static) {
-        let handshakes = Rc::new(Handshakes::new(self.limits().handshakes_max));
+    pub(crate) async fn accept_all(
+        &self,
+        listener: &Listener,
+        entrance: Entrance,
+        handshakes: &Rc<Handshakes>,
+        on_peer: Rc<dyn Fn(TcpIo)>,
+    ) {
         loop {
             if listener.readable().await.is_err() {
                 self.env().sleep(ACCEPT_PAUSE).await;
             }
             for _ in 0..ACCEPTS_PER_TURN_MAX {
-                self.make_room(&handshakes).await;
+                self.make_room(handshakes).await;
                 match listener.accept() {
-                    Ok(accepted) => self.start_handshake(accepted, port, &handshakes, on_peer.clone()),
+                    Ok(accepted) => self.start_handshake(accepted, entrance, handshakes, on_peer.clone()),
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
                     // The client has closed the connection already.
                     Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
@@ -234,9 +245,9 @@ impl<E: Env, S: Store> Edge<E, S> {
     fn start_handshake(
         &self,
         (stream, from): (Socket, Option<SocketAddr>),
-        port: Port,
+        entrance: Entrance,
         handshakes: &Rc<Handshakes>,
-        on_peer: impl Fn(TcpIo) + 'static,
+        on_peer: Rc<dyn Fn(TcpIo)>,
     ) {
         let (edge, handshake) = (self.clone(), handshakes.begin(self.env().now()));
         self.env().spawn(async move {
@@ -245,18 +256,18 @@ impl<E: Env, S: Store> Edge<E, S> {
             let from = from.map_or(Ipv4Addr::LOCALHOST.into(), |from| from.ip().to_canonical());
             let mut io = TcpIo::new(stream);
             let identified = match nodelay {
-                Ok(()) => edge.identify(&mut io, from, port, &handshake).await,
+                Ok(()) => edge.identify(&mut io, from, entrance, &handshake).await,
                 Err(_) => None,
             };
             drop(handshake);
-            let Some((protocol, info)) = identified else { return };
+            let Some((protocol, info, edge)) = identified else { return };
             match protocol {
                 Protocol::Http1 => {
                     // HTTP/1 has no pings that would end the watch of a lost client. Unix sockets need none.
                     let _ = set_keepalive(io.as_raw_fd(), edge.limits().keepalive_interval);
-                    Box::pin(edge.serve_http_as(io, info, port.role)).await;
+                    Box::pin(edge.serve_http_as(io, info, entrance.port.role)).await;
                 }
-                Protocol::Http2 => edge.serve_client(io, info).await,
+                Protocol::Http2 | Protocol::Preamble => edge.serve_client(io, info).await,
                 Protocol::Other => on_peer(io),
                 Protocol::Tls => unreachable!("a negotiation returns the protocol inside TLS"),
             }
@@ -268,9 +279,9 @@ impl<E: Env, S: Store> Edge<E, S> {
         &self,
         io: &mut TcpIo,
         from: IpAddr,
-        port: Port,
+        entrance: Entrance,
         handshake: &Handshake,
-    ) -> Option<(Protocol, ClientInfo)> {
+    ) -> Option<(Protocol, ClientInfo, Self)> {
         let socket = io.as_raw_fd();
         let remaining =
             || self.limits().handshake_timeout.saturating_sub(handshake.silence(self.env().now()));
@@ -288,9 +299,9 @@ impl<E: Env, S: Store> Edge<E, S> {
             None
         };
         let drained = async {
-            self.inner.drain.begun().await;
+            self.served.drain.begun().await;
             None
         };
-        or(self.negotiate(io, from, port, handshake), or(expired, drained)).await
+        or(self.negotiate(io, from, entrance, handshake), or(expired, drained)).await
     }
 }

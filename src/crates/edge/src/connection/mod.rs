@@ -31,7 +31,7 @@ pub mod port;
 pub mod transport;
 pub(crate) mod negotiation;
 pub(crate) mod protocol;
-pub(crate) mod tls_required;
+pub(crate) mod refusal;
 
 use std::future::{Future, poll_fn};
 use std::io;
@@ -217,8 +217,8 @@ where
     fn new(edge: Edge<E, S>, io: IO, client: ClientInfo) -> Self {
         let limits = *edge.limits();
         let now = edge.env().now();
-        let drain: &Drain = &edge.inner.drain;
-        let budget = edge.inner.budget.connection(limits.connection_bytes_max);
+        let drain: &Drain = &edge.served.drain;
+        let budget = edge.served.budget.connection(limits.connection_bytes_max);
         let mut session = Session::new(limits, budget.clone());
         // With full initial windows, a few calls fill the connection's window before the server can throttle
         // them. Such connections may together send a quarter of the core's bytes in flight.

@@ -11,16 +11,18 @@
 use std::net::IpAddr;
 use std::rc::Rc;
 
+use distribkv_base::keyspace::{PREAMBLE_MAGIC, with_length};
 use distribkv_client::tls::{Expiry, NodeTls, PLAIN_TEXT_ALERT, Remote, TlsError, Turn};
 use distribkv_env::Env;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::handshakes::{Handshake, Stage};
-use super::port::Port;
+use super::port::{Entrance, Role};
 use super::protocol::{Protocol, classify};
-use super::tls_required;
+use super::refusal::Refusal;
 use super::transport::TcpIo;
 use crate::store::Store;
+use crate::tenants::selection::Selection;
 use crate::{ClientInfo, Edge};
 
 /// The most bytes that are read from a refused connection.
@@ -50,14 +52,14 @@ impl<E: Env, S: Store> Edge<E, S> {
         self.inner.tls.borrow().expiries()
     }
 
-    /// The protocol and the client of a connection. `None`: it has ended, or was refused.
+    /// The protocol, the client and the keyspace of a connection. `None`: it has ended, or was refused.
     pub(crate) async fn negotiate(
         &self,
         io: &mut TcpIo,
         from: IpAddr,
-        port: Port,
+        Entrance { port, keyspace }: Entrance,
         handshake: &Handshake,
-    ) -> Option<(Protocol, ClientInfo)> {
+    ) -> Option<(Protocol, ClientInfo, Self)> {
         let is_served = |protocol| {
             if !port.role.serves(protocol) {
                 self.log_refused_connection(from, port.role.refusal().into());
@@ -65,10 +67,15 @@ impl<E: Env, S: Store> Edge<E, S> {
             port.role.serves(protocol)
         };
         let protocol = read_protocol(io).await.filter(|protocol| is_served(*protocol))?;
+        let mut selection = Selection { of_port: keyspace, ..Selection::default() };
         if protocol == Protocol::Tls {
-            return Box::pin(self.negotiate_tls(io, from, handshake))
+            let (protocol, info, server_name) = Box::pin(self.negotiate_tls(io, from, handshake))
                 .await
-                .filter(|(inner, _)| is_served(*inner));
+                .filter(|(inner, ..)| is_served(*inner))?;
+            if protocol != Protocol::Other && port.role != Role::Metrics {
+                selection.server_name = server_name;
+            }
+            return Some((protocol, info, self.negotiate_keyspace(io, from, protocol, selection).await?));
         }
         let needs_tls = match protocol {
             Protocol::Other => self.has_peer_tls(),
@@ -78,15 +85,41 @@ impl<E: Env, S: Store> Edge<E, S> {
             Box::pin(self.refuse_plain_text(io, from, protocol)).await;
             return None;
         }
-        Some((protocol, ClientInfo { address: Some(from), ..ClientInfo::default() }))
+        let edge = self.negotiate_keyspace(io, from, protocol, selection).await?;
+        Some((protocol, ClientInfo { address: Some(from), ..ClientInfo::default() }, edge))
     }
 
+    async fn negotiate_keyspace(
+        &self,
+        io: &mut TcpIo,
+        from: IpAddr,
+        protocol: Protocol,
+        mut selection: Selection,
+    ) -> Option<Self> {
+        if protocol == Protocol::Preamble {
+            selection.preamble = Some(read_preamble(io).await.ok()?);
+        }
+        match self.selected(&selection).await {
+            Ok(edge) if protocol == Protocol::Preamble => {
+                io.write_all(&with_length("")).await.ok().map(|()| edge)
+            }
+            Ok(edge) => Some(edge),
+            Err(reason) => {
+                self.log_refused_connection(from, reason.clone());
+                Box::pin(Refusal::Selection(&reason).send(io, protocol)).await.ok()?;
+                Box::pin(close(io)).await;
+                None
+            }
+        }
+    }
+
+    /// Returns the server name too.
     async fn negotiate_tls(
         &self,
         io: &mut TcpIo,
         from: IpAddr,
         handshake: &Handshake,
-    ) -> Option<(Protocol, ClientInfo)> {
+    ) -> Option<(Protocol, ClientInfo, Option<String>)> {
         let tls = self.inner.tls.borrow().clone();
         let on_turn = |turn| {
             let stage = if turn == Turn::Local { Stage::Signing } else { Stage::Tls };
@@ -101,13 +134,17 @@ impl<E: Env, S: Store> Edge<E, S> {
                 return None;
             }
         };
+        let server_name = session.server_name();
         io.encrypt(session);
         let info = ClientInfo { address: Some(from), common_name: None, is_tls: true };
-        let Remote::Client { common_name, is_http2 } = remote else { return Some((Protocol::Other, info)) };
+        let Remote::Client { common_name, is_http2 } = remote else {
+            return Some((Protocol::Other, info, None));
+        };
         // An HTTP/2 client may wait for the server's SETTINGS, as the sign that it was accepted.
         let protocol = if is_http2 { Protocol::Http2 } else { read_protocol(io).await? };
         let is_for_clients = !matches!(protocol, Protocol::Tls | Protocol::Other);
-        is_for_clients.then(|| (protocol, ClientInfo { common_name: common_name.map(Rc::from), ..info }))
+        is_for_clients
+            .then(|| (protocol, ClientInfo { common_name: common_name.map(Rc::from), ..info }, server_name))
     }
 
     async fn refuse_plain_text(&self, io: &mut TcpIo, from: IpAddr, protocol: Protocol) {
@@ -118,13 +155,21 @@ impl<E: Env, S: Store> Edge<E, S> {
         self.log_refused_connection(from, reason.into());
         let answered = match protocol {
             Protocol::Other => io.write_all(PLAIN_TEXT_ALERT).await,
-            Protocol::Http2 => tls_required::answer_calls(io).await,
-            _ => io.write_all(tls_required::http1_answer().as_bytes()).await,
+            _ => Refusal::PlainText.send(io, protocol).await,
         };
         if answered.is_ok() {
             close(io).await;
         }
     }
+}
+
+/// Returns the name in a preamble.
+async fn read_preamble(io: &mut TcpIo) -> std::io::Result<String> {
+    let mut head = [0; PREAMBLE_MAGIC.len() + 1];
+    io.read_exact(&mut head).await?;
+    let mut name = vec![0; head[PREAMBLE_MAGIC.len()].into()];
+    io.read_exact(&mut name).await?;
+    Ok(String::from_utf8_lossy(&name).into_owned())
 }
 
 /// Reads until the protocol is known. `None`: the connection ended first.

@@ -21,7 +21,7 @@ pub enum Role {
 impl Role {
     pub(crate) fn serves(self, protocol: Protocol) -> bool {
         match protocol {
-            Protocol::Http2 => matches!(self, Self::All | Self::Clients),
+            Protocol::Http2 | Protocol::Preamble => matches!(self, Self::All | Self::Clients),
             Protocol::Http1 => self != Self::Peers,
             Protocol::Other => matches!(self, Self::All | Self::Peers),
             Protocol::Tls => true,
@@ -45,4 +45,12 @@ pub struct Port {
     pub role: Role,
     /// Whether clients may use plain text although the node has a certificate for them.
     pub allows_plain_text: bool,
+}
+
+/// The listener that a connection has used.
+#[derive(Clone, Copy)]
+pub(crate) struct Entrance {
+    pub(crate) port: Port,
+    /// The id of the created keyspace that it selects.
+    pub(crate) keyspace: Option<u64>,
 }

@@ -1,6 +1,7 @@
 //! Recognizes the protocol of a connection by its first bytes. With TLS, it is applied a second time, to the
 //! decrypted bytes.
 
+use distribkv_base::keyspace::PREAMBLE_MAGIC;
 use distribkv_client::tls::HANDSHAKE_PREFIX;
 
 /// The protocol of a connection.
@@ -8,6 +9,8 @@ use distribkv_client::tls::HANDSHAKE_PREFIX;
 pub(crate) enum Protocol {
     /// gRPC.
     Http2,
+    /// The name of a keyspace, and then gRPC.
+    Preamble,
     /// A TLS handshake, of a client or a peer.
     Tls,
     /// Metrics, probes and the status page.
@@ -19,6 +22,7 @@ pub(crate) enum Protocol {
 /// The first bytes of each protocol. None is a prefix of another.
 const PREFIXES: &[(&[u8], Protocol)] = &[
     (b"PRI * HTTP/2.0", Protocol::Http2),
+    (PREAMBLE_MAGIC, Protocol::Preamble),
     (HANDSHAKE_PREFIX, Protocol::Tls),
     (b"GET ", Protocol::Http1),
     (b"HEAD ", Protocol::Http1),

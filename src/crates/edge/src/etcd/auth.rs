@@ -123,13 +123,15 @@ impl<E: Env, S: Store> Service<'_, E, S> {
     async fn authenticate(&self, message: RawMessage) -> Result<Response, Status> {
         let (pb::AuthenticateRequest { name, password }, _reserved) = message.decode()?;
         let (edge, address) = (self.call.edge, self.call.caller.client().address);
-        let token = edge.access().node().log_in(edge.env(), Login { address, user: name, password }).await;
+        let login = Login { address, keyspace: edge.access().keyspace(), user: name, password };
+        let token = edge.access().node().log_in(edge.env(), login).await;
         let token = token.map_err(of_access)?;
         Response::of(&pb::AuthenticateResponse { header: self.header().await, token })
     }
 
     async fn status(&self, _: pb::AuthStatusRequest) -> Result<Response, Status> {
         let policy = self.store().read().await.map_err(of_access)?.policy;
+        let policy = self.call.edge.access().enforced(&policy);
         let (enabled, auth_revision) = (policy.is_enabled(), policy.revision);
         Response::of(&pb::AuthStatusResponse { header: self.header().await, enabled, auth_revision })
     }
@@ -193,7 +195,7 @@ impl<E: Env, S: Store> Service<'_, E, S> {
             }
             // After a concurrent change, a node may have confirmed a policy in which access control is off.
             let newer = Cell::new(None);
-            let authorize = |policy: &Policy| {
+            let authorize = |policy: &Arc<Policy>| {
                 if policy.mode == Mode::Enabling && policy.revision != revision {
                     newer.set(Some(policy.revision));
                     return Err(AccessError::Refused(Refusal::EnableAborted));
@@ -229,17 +231,23 @@ impl<E: Env, S: Store> Service<'_, E, S> {
 
     /// Applies a change. If it affects calls, waits for the nodes and names those that did not confirm it.
     async fn change(&self, change: &Change) -> Result<Option<String>, Status> {
+        let (id, edited) = (self.call.edge.access().keyspace(), change.clone());
+        let edit = Arc::new(move |policy: &Policy| edited.apply_in(id, policy));
+        let keyspace = self.call.edge.tenant().map(|tenant| &tenant.name);
         let changed =
-            self.store().change(change, |policy| self.require_root(policy)).await.map_err(of_access)?;
-        tracing::info!(target: LOG_TARGET, ?change, revision = changed.revision, "access control changed");
+            self.store().edit(edit, &|policy| self.require_root(policy)).await.map_err(of_access)?;
+        tracing::info!(
+            target: LOG_TARGET, keyspace, ?change, revision = changed.revision,
+            "access control changed"
+        );
         if !changed.was_enabled {
             return Ok(None);
         }
         Ok(names_of(&self.store().wait_for_nodes(changed.revision).await))
     }
 
-    fn require_root(&self, policy: &Policy) -> Result<(), AccessError> {
-        self.call.caller.check(policy, |rights| rights.root())
+    fn require_root(&self, policy: &Arc<Policy>) -> Result<(), AccessError> {
+        self.call.caller.check(&self.call.edge.access().enforced(policy), |rights| rights.root())
     }
 
     async fn read(
@@ -247,8 +255,9 @@ impl<E: Env, S: Store> Service<'_, E, S> {
         requirement: impl FnOnce(Rights<'_>) -> Result<(), Denied>,
     ) -> Result<Arc<Policy>, Status> {
         let policy = self.store().read().await.map_err(of_access)?.policy;
-        self.call.caller.check(&policy, requirement).map_err(of_access)?;
-        Ok(policy)
+        let access = self.call.edge.access();
+        self.call.caller.check(&access.enforced(&policy), requirement).map_err(of_access)?;
+        Ok(if access.keyspace().is_some() { Arc::new(policy.accounts_of(access.keyspace())) } else { policy })
     }
 
     async fn hash(&self, password: String) -> Result<PasswordHash, Status> {

@@ -113,7 +113,7 @@ impl<E: Env, S: Store> Call<'_, E, S> {
     pub(super) fn header_at(&self, revision: Revision, term: Term) -> Option<ResponseHeader> {
         let identity = self.edge.store().identity();
         Some(ResponseHeader {
-            cluster_id: identity.cluster.0,
+            cluster_id: self.edge.served.cluster_id(identity.cluster),
             member_id: identity.node.0.into(),
             revision: signed(revision.0),
             raft_term: term.0,
@@ -217,8 +217,8 @@ impl<E: Env, S: Store> Call<'_, E, S> {
         if !self.edge.keyspace().is_extended() {
             check_for_earlier_versions(&command)?;
         }
-        if let Some(quota) = self.options().quota_bytes.filter(|_| command.grows()) {
-            let admitted = self.edge.inner.keyspace.usage.admit(self.edge, quota, &command, self.due());
+        if let Some(quota) = self.edge.quota_bytes().filter(|_| command.grows()) {
+            let admitted = self.edge.served.usage.admit(self.edge, quota, &command, self.due());
             Box::pin(admitted).await.map_err(|error| self.status_of(&error))?;
         }
         let _memory = auth_leases::reserve(self, writable.as_ref())?;
@@ -257,7 +257,7 @@ impl<E: Env, S: Store> Call<'_, E, S> {
     /// Waits until a long-lived call has to end: the core shuts down, or a required leader is lost.
     pub(super) async fn interrupted(&self) -> Status {
         let stopped = async {
-            self.edge.inner.drain.begun().await;
+            self.edge.served.drain.begun().await;
             error::stopped()
         };
         if !self.requires_leader {

@@ -105,6 +105,8 @@ fn header<E: Env, S: Store>(call: &Call<'_, E, S>) -> Option<pb::ResponseHeader>
 fn members_of<E: Env, S: Store>(call: &Call<'_, E, S>, catalog: &Catalog) -> Vec<pb::Member> {
     let member = |member: &Member| {
         let (peer_ur_ls, client_ur_ls) = urls_of(member, call.caller.client().is_tls);
+        let client_ur_ls = call.edge.selecting_urls(catalog, member, client_ur_ls);
+        let peer_ur_ls = if call.edge.tenant().is_some() { Vec::new() } else { peer_ur_ls };
         // As in etcd, a member has neither name nor client URLs until it has caught up, so that clients do
         // not use it. They skip a learner anyway, and kubeadm waits for its name.
         let is_published = catalog.has_started(member) && member.state != State::Joining;

@@ -17,7 +17,7 @@ use crate::keyspace::{KeyspaceError, Served};
 use crate::store::Store;
 
 /// The longest TTL in seconds.
-const TTL_MAX: i64 = 9_000_000_000;
+pub(crate) const TTL_MAX: i64 = 9_000_000_000;
 /// Longer lists of leases or keys are encoded on another thread.
 const INLINE_ENCODE_BYTES_MAX: usize = 256 << 10;
 

@@ -99,12 +99,13 @@ pub(super) async fn compact<E: Env, S: Store>(
 async fn merge<E: Env, S: Store>(call: &Call<'_, E, S>) -> Result<(), Status> {
     let store = call.edge.store();
     let identity = store.identity();
-    let merged = store.snapshot(vec![identity.etcd_group()], call.due_late()).await;
+    let merged = store.snapshot(vec![call.edge.keyspace().group()], call.due_late()).await;
     merged.map_err(|failure| status_of(&failure, identity.shards))
 }
 
 async fn node_status<E: Env, S: Store>(call: &Call<'_, E, S>) -> Result<store::Status, Status> {
-    match guard(call.edge.env(), Some(call.due()), |_| Poll::Pending, call.edge.store().status()).await {
+    let status = call.edge.store().group_status(call.edge.keyspace().group());
+    match guard(call.edge.env(), Some(call.due()), |_| Poll::Pending, status).await {
         Guarded::Done(status) => Ok(status),
         Guarded::TimedOut | Guarded::Gone => Err(error::deadline_exceeded()),
     }
@@ -126,7 +127,7 @@ async fn status<E: Env, S: Store>(call: &Call<'_, E, S>) -> Result<pb::StatusRes
         return Err(error::mismatch());
     };
     let (node, identity) = (node_status(call).await?, call.edge.store().identity());
-    let replica = node.groups.iter().find(|replica| replica.shard == identity.etcd_group());
+    let replica = node.groups.iter().find(|replica| replica.shard == call.edge.keyspace().group());
     let replica = replica.ok_or_else(error::too_many_requests)?;
     let leaderless = replica.leader.is_none().then(|| error::no_leader().into_error().message);
     let alarms = with_disk_alarm(alarms, identity, &node).into_iter().map(|alarm| match alarm.member {
@@ -135,9 +136,11 @@ async fn status<E: Env, S: Store>(call: &Call<'_, E, S>) -> Result<pb::StatusRes
     });
     // Never 0, because monitors divide by it.
     let db_size = stored_bytes.max(bytes).max(1);
-    let quota = match call.options().quota_bytes {
+    let quota = match call.edge.quota_bytes() {
         Some(quota) => quota,
-        None => call.edge.inner.keyspace.usage.disk_quota(call.edge).await,
+        // The room on the disk is no business of a tenant.
+        None if call.edge.tenant().is_some() => 0,
+        None => call.edge.served.usage.disk_quota(call.edge).await,
     };
     Ok(pb::StatusResponse {
         header,

@@ -35,7 +35,7 @@ mod lists;
 mod range_stream;
 mod quota;
 pub(super) mod served_keyspace;
-mod lease;
+pub(super) mod lease;
 mod keep_alive;
 mod watch;
 mod lock_queue;

@@ -50,6 +50,11 @@ impl EtcdOptions {
         self.request_bytes_max + MESSAGE_MARGIN_BYTES
     }
 
+    /// The limit of a message with imported keys. Their entry fits into the log like that of any change.
+    pub(crate) fn import_bytes_max(&self) -> usize {
+        (self.request_bytes_max + (1 << 10)).max(3 << 20)
+    }
+
     /// Whether a message of this size may change keys.
     pub(super) fn admits_change(&self, message_bytes: usize) -> bool {
         message_bytes + ENVELOPE_BYTES <= self.request_bytes_max

@@ -1,27 +1,96 @@
 //! The state that the edge of one core keeps for one etcd keyspace.
 
-use distribkv_base::planted::Planted;
+use std::cell::Cell;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use distribkv_base::ids::{ClusterId, ShardId};
+use distribkv_base::planted::{Planted, PlantedBug};
 use distribkv_env::Env;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::lock_waiter::RecentGrants;
-use super::options::EtcdOptions;
 use super::quota::Usage;
+use crate::EdgeOptions;
+use crate::access::{Access, NodeAccess};
+use crate::budget::CoreBudget;
+use crate::drain::Drain;
 use crate::keyspace::Keyspace;
 use crate::store::Store;
 use crate::watch::Hub;
 
-/// Nothing in it is shared with another keyspace.
+/// It shares only limits with other keyspaces. A restore replaces it.
 pub(crate) struct ServedKeyspace<E: Env, S: Store> {
+    /// `None`: it is the keyspace `etcd`.
+    pub(crate) tenant: Option<Tenant>,
     pub(crate) handle: Keyspace<E, S>,
     pub(crate) watches: Hub<E, Keyspace<E, S>>,
+    pub(crate) access: Access,
+    pub(crate) budget: CoreBudget,
+    /// Begins when the core shuts down, or the keyspace is deleted or replaced.
+    pub(crate) drain: Drain,
+    /// The quota that the catalog sets.
+    pub(crate) quota_bytes: Cell<Option<u64>>,
+    pub(crate) connections: Cell<usize>,
+    pub(crate) calls: Cell<u64>,
+    /// One reference for each running backup, plus this one.
+    pub(crate) backups: Rc<()>,
     pub(super) usage: Usage,
     pub(super) recent_grants: RecentGrants,
 }
 
+/// A created keyspace.
+pub(crate) struct Tenant {
+    pub(crate) id: u64,
+    pub(crate) name: String,
+}
+
 impl<E: Env, S: Store> ServedKeyspace<E, S> {
-    pub(crate) fn new(env: &E, handle: Keyspace<E, S>, options: &EtcdOptions) -> Self {
-        handle.set_delete_memory(options.delete_bytes_max());
-        let watches = Hub::new(env.clone(), handle.clone(), options.watches, Planted::NONE);
-        Self { handle, watches, usage: Usage::default(), recent_grants: RecentGrants::default() }
+    /// The keyspace `etcd`.
+    pub(crate) fn new(env: &E, store: &S, options: &EdgeOptions, access: Arc<NodeAccess>) -> Self {
+        let handle = Keyspace::new(env.clone(), store.clone());
+        handle.set_delete_memory(options.etcd.delete_bytes_max());
+        let watches = Hub::new(env.clone(), handle.clone(), options.etcd.watches, Planted::NONE);
+        Self::of(handle, watches, Access::new(access, None), CoreBudget::new(options.limits.core_bytes_max))
+    }
+
+    /// A created keyspace on the same core.
+    pub(crate) fn sibling(&self, tenant: Tenant, handle: Keyspace<E, S>, planted: Planted) -> Self {
+        let watches = if planted.is(PlantedBug::HubShared) {
+            self.watches.clone()
+        } else {
+            self.watches.sibling(handle.clone())
+        };
+        let access = self.access.sibling(tenant.id);
+        Self { tenant: Some(tenant), ..Self::of(handle, watches, access, self.budget.of_keyspace()) }
+    }
+
+    fn of(
+        handle: Keyspace<E, S>,
+        watches: Hub<E, Keyspace<E, S>>,
+        access: Access,
+        budget: CoreBudget,
+    ) -> Self {
+        let (drain, quota_bytes, connections, calls, backups, usage, recent_grants) = Default::default();
+        Self {
+            tenant: None,
+            handle,
+            watches,
+            access,
+            budget,
+            drain,
+            quota_bytes,
+            connections,
+            calls,
+            backups,
+            usage,
+            recent_grants,
+        }
+    }
+
+    /// The cluster id that its clients see. Every restore changes it.
+    pub(crate) fn cluster_id(&self, cluster: ClusterId) -> u64 {
+        let ShardId(group) = self.handle.group();
+        if self.tenant.is_some() { xxh3_64_with_seed(&group.to_le_bytes(), cluster.0) } else { cluster.0 }
     }
 }

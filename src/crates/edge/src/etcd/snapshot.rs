@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use distribkv_base::ids::Revision;
+use distribkv_base::planted::PlantedBug;
 use distribkv_client::wire::etcdserverpb as pb;
 use distribkv_client::wire::v1::Reason;
 use distribkv_env::Env;
@@ -86,7 +87,8 @@ async fn delay_compactions_on_full_disk<E: Env, S: Store, T>(call: &Call<'_, E, 
     let edge = call.edge;
     loop {
         let next = edge.env().now() + HISTORY_KEPT_FOR / 5;
-        if edge.store().status().await.lanes.iter().any(|lane| lane.is_disk_full) {
+        if edge.store().group_status(edge.keyspace().group()).await.lanes.iter().any(|lane| lane.is_disk_full)
+        {
             edge.keyspace().keep_history(revision, next).await;
         }
         edge.env().sleep(next.since(edge.env().now())).await;
@@ -100,6 +102,8 @@ async fn current_policy<E: Env, S: Store>(call: &Call<'_, E, S>) -> Result<Polic
     let newest = PolicyStore::new(edge.env(), edge.store(), node, due).read().await.ok();
     let policy =
         newest.or_else(|| node.policy()).ok_or_else(|| of_access(AccessError::UnknownPolicy))?.policy;
+    let is_foreign = edge.store().planted().is(PlantedBug::SnapshotHasForeignUsers);
+    let policy = policy.accounts_of(if is_foreign { None } else { edge.access().keyspace() });
     let users =
         policy.users.iter().filter(|(_, user)| user.password.as_ref().is_some_and(|it| !it.is_portable()));
     let users: Vec<_> = users.map(|(name, _)| name).collect();
@@ -109,7 +113,7 @@ async fn current_policy<E: Env, S: Store>(call: &Call<'_, E, S>) -> Result<Polic
             "etcd cannot verify the passwords of these users: set them again before a move to etcd"
         );
     }
-    Ok(Policy::clone(&policy))
+    Ok(policy)
 }
 
 impl<E: Env, S: Store> Export<'_, E, S> {

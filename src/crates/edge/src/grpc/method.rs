@@ -85,6 +85,12 @@ pub(crate) enum Unary {
     ClusterProblems,
     /// `distribkv.v1.Maintenance/ChangeMembers`.
     ChangeMembers,
+    /// `distribkv.v1.Maintenance/ListKeyspaces`.
+    ListKeyspaces,
+    /// `distribkv.v1.Maintenance/ChangeKeyspace`.
+    ChangeKeyspace,
+    /// `distribkv.v1.Maintenance/ImportKeys`.
+    ImportKeys,
     /// `distribkv.v1.Maintenance/Snapshot`.
     Snapshot,
     /// `grpc.health.v1.Health/Check`.
@@ -178,6 +184,9 @@ impl Method {
             "TransferLeadership" => Some(Self::to_shard(ShardCall::TransferLeadership)),
             "Snapshot" => Some(Self::Unary(Unary::Snapshot)),
             "ChangeMembers" => Some(Self::Unary(Unary::ChangeMembers)),
+            "ListKeyspaces" => Some(Self::Unary(Unary::ListKeyspaces)),
+            "ChangeKeyspace" => Some(Self::Unary(Unary::ChangeKeyspace)),
+            "ImportKeys" => Some(Self::Unary(Unary::ImportKeys)),
             "Backup" => Some(Self::Backup),
             _ => None,
         }

@@ -27,7 +27,7 @@ use super::long_calls;
 use super::metadata::{self as grpc_metadata, HeaderError};
 use super::method::{Method, Services, Unary};
 use super::reply::{BlockedReply, Reply};
-use super::status::Status;
+use super::status::{Code, Status};
 use crate::access::{self, AccessError, Caller};
 use crate::budget::{Budget, Reservation};
 use crate::counters::Row;
@@ -77,6 +77,9 @@ impl Unchecked {
         if let Method::Etcd(_) = method {
             budget.widen();
             deframer.set_limit(edge.inner.options.etcd.message_bytes_max(), etcd::error::message_too_large);
+        } else if method == Method::Unary(Unary::ImportKeys) {
+            budget.widen();
+            deframer.set_limit(edge.inner.options.etcd.import_bytes_max(), etcd::error::message_too_large);
         }
         Accepted {
             method,
@@ -205,6 +208,16 @@ fn check<E: Env, S: Store>(
     let Some(method) = method else {
         return Err(HeaderError::Grpc(unknown_method(fields.path.as_deref().unwrap_or_default())));
     };
+    if let Some(tenant) = edge.tenant() {
+        edge.served.calls.update(|calls| calls + 1);
+        if !method.is_for_any_keyspace() {
+            let text = format!(
+                "this call concerns the whole cluster, but this connection only the keyspace {}",
+                tenant.name
+            );
+            return Err(HeaderError::Grpc(etcd::error::etcd(Code::PermissionDenied, &text)));
+        }
+    }
     if timeout.is_some_and(|timeout| timeout.is_zero()) {
         return Err(HeaderError::Grpc(Status::deadline_exceeded()));
     }
@@ -320,7 +333,8 @@ async fn serve_unary<E: Env, S: Store>(
     };
     // The store enforces the deadline of its calls, so they need no timer here.
     let limit = match method {
-        Unary::Shard(_) | Unary::ChangeMembers => None,
+        Unary::Shard(_) | Unary::ChangeMembers | Unary::ChangeKeyspace | Unary::ImportKeys => None,
+        Unary::ListKeyspaces => Some(deadline),
         Unary::ClusterStatus | Unary::ClusterShards | Unary::ClusterGroups | Unary::Snapshot => {
             Some(deadline)
         }

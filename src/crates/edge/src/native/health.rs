@@ -18,6 +18,7 @@ use super::{Edge, encode};
 use crate::grpc::frame::{Messages, ReadError};
 use crate::grpc::guard::{Guarded, guard};
 use crate::grpc::message::RawMessage;
+use crate::grpc::method::is_etcd_service;
 use crate::grpc::reply::{Answers, Reply, SendError};
 use crate::grpc::status::{Code, Status, quoted};
 use crate::store::{Serving, Store};
@@ -115,7 +116,7 @@ async fn follow<E: Env, S: Store>(
 /// Waits until the health of the store changes (true) or the core shuts down (false).
 async fn changed_or_draining<E: Env, S: Store>(edge: &Edge<E, S>, seen: u64) -> bool {
     let mut changed = pin!(edge.store().health_changed(seen));
-    let mut begun = pin!(edge.inner.drain.begun());
+    let mut begun = pin!(edge.served.drain.begun());
     poll_fn(|context| {
         // If both happen, the change is sent before the stream ends.
         if changed.as_mut().poll(context).is_ready() {
@@ -128,7 +129,18 @@ async fn changed_or_draining<E: Env, S: Store>(edge: &Edge<E, S>, seen: u64) -> 
 
 /// The health of a service, or `None` if it is unknown.
 fn serving<E: Env, S: Store>(edge: &Edge<E, S>, service: &str) -> Option<Serving> {
-    if service == LIVENESS { Some(Serving::Yes) } else { edge.store().health(service) }
+    if service == LIVENESS {
+        Some(Serving::Yes)
+    } else if edge.tenant().is_some() {
+        let serves = edge.store().serves(edge.keyspace().group());
+        (service.is_empty() || is_etcd_service(service)).then_some(if serves {
+            Serving::Yes
+        } else {
+            Serving::No
+        })
+    } else {
+        edge.store().health(service)
+    }
 }
 
 fn status_of(serving: Serving) -> ServingStatus {

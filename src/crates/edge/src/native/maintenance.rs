@@ -39,7 +39,9 @@ pub(crate) async fn snapshot<E: Env, S: Store>(
         return Err(Status::invalid(format!("there is no shard {unknown}: the last one is {}", count - 1)));
     }
     let requested = if requested.is_empty() {
-        (0..count).map(ShardId).chain(additional_groups(count)).collect()
+        let catalog = edge.store().catalog();
+        let created = catalog.keyspaces().all().iter().filter_map(|keyspace| keyspace.served_group());
+        (0..count).map(ShardId).chain(additional_groups(count)).chain(created).collect()
     } else {
         requested.into_iter().map(ShardId).collect()
     };

@@ -30,6 +30,7 @@ pub(crate) mod convert;
 pub(super) mod cluster;
 pub(super) mod health;
 pub(super) mod maintenance;
+mod keyspaces;
 mod members;
 pub(super) mod pipeline;
 pub(super) mod reflection;
@@ -71,6 +72,9 @@ pub(super) async fn answer_unary<E: Env, S: Store>(
         Unary::ClusterProblems => Box::pin(cluster::problems(edge, message)).await,
         Unary::ClusterMembers => Box::pin(members::list(edge, caller, message, deadline)).await,
         Unary::ChangeMembers => Box::pin(members::change(edge, caller, message, deadline)).await,
+        Unary::ListKeyspaces => Box::pin(keyspaces::list(edge, caller, message, deadline)).await,
+        Unary::ChangeKeyspace => Box::pin(keyspaces::change(edge, caller, message, deadline)).await,
+        Unary::ImportKeys => Box::pin(keyspaces::import(edge, caller, message, deadline)).await,
         Unary::Snapshot => {
             // The request may arrive long after the check of its headers.
             edge.access().check(caller, |rights| rights.root())?;

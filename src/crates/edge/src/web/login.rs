@@ -10,30 +10,35 @@ use crate::grpc::method::{Method, Unary};
 use crate::store::Store;
 use crate::{ClientInfo, Edge};
 
-/// The response for a client that may not see the status page.
-pub(super) async fn refusal<E: Env, S: Store>(
+/// Checks that a client may call a method. Returns whether it is an operator, or else the response.
+pub(super) async fn admit<E: Env, S: Store>(
     edge: &Edge<E, S>,
     client: &ClientInfo,
     authorization: Option<&str>,
-) -> Option<Response> {
-    let error = check(edge, client, authorization).await.err()?;
+    method: Unary,
+) -> Result<bool, Response> {
+    let error = match check(edge, client, authorization, Method::Unary(method)).await {
+        Ok(caller) => return Ok(edge.access().check(&caller, |rights| rights.root()).is_ok()),
+        Err(error) => error,
+    };
     let code = match error {
         AccessError::TooManyLogins => Code::TooManyRequests,
         AccessError::UnknownPolicy | AccessError::Failed(_) => Code::Unavailable,
         _ => Code::Unauthorized,
     };
-    Some(Response::text(code, error))
+    Err(Response::text(code, error))
 }
 
 async fn check<E: Env, S: Store>(
     edge: &Edge<E, S>,
     client: &ClientInfo,
     authorization: Option<&str>,
-) -> Result<(), AccessError> {
-    let (access, method) = (edge.access(), Method::Unary(Unary::ClusterStatus));
+    method: Method,
+) -> Result<Caller, AccessError> {
+    let access = edge.access();
     let by_certificate = Caller::new(client.clone(), None);
     let Err(error) = admit_late(edge, &by_certificate, method, edge.deadline(None)).await else {
-        return Ok(());
+        return Ok(by_certificate);
     };
     let token = match authorization.and_then(|header| header.split_once(' ')) {
         Some((scheme, token)) if scheme.eq_ignore_ascii_case("bearer") => token.to_owned(),
@@ -43,11 +48,12 @@ async fn check<E: Env, S: Store>(
         }
         _ => return Err(error),
     };
-    admit_late(edge, &Caller::new(client.clone(), Some(token.into())), method, edge.deadline(None)).await
+    let caller = Caller::new(client.clone(), Some(token.into()));
+    admit_late(edge, &caller, method, edge.deadline(None)).await.map(|()| caller)
 }
 
 fn login_of(client: &ClientInfo, encoded: &str) -> Option<Login> {
     let decoded = BASE64_STANDARD.decode(encoded.trim()).ok()?;
     let (user, password) = str::from_utf8(&decoded).ok()?.split_once(':')?;
-    Some(Login { address: client.address, user: user.into(), password: password.into() })
+    Some(Login { address: client.address, keyspace: None, user: user.into(), password: password.into() })
 }

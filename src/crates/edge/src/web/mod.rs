@@ -95,6 +95,7 @@ impl<E: Env, S: Store> Edge<E, S> {
     pub fn measure(&self, readings: &mut Readings) {
         let (inner, limits) = (&self.inner, self.limits());
         inner.counters.measure(readings);
+        self.measure_keyspaces(readings);
         readings.add(Metric::AccessControlOff, &[], self.access().is_off().into());
         readings.add(Metric::Connections, &["grpc"], self.connections() as u64);
         readings.add(Metric::Connections, &["http"], inner.web.connections() as u64);
@@ -102,7 +103,7 @@ impl<E: Env, S: Store> Edge<E, S> {
         readings.add(Metric::ConnectionsLimit, &["http"], limits.http_connections_max as u64);
         readings.add(Metric::Refusals, &[], inner.refusals.total());
         readings.add(Metric::FullConnections, &[], inner.refusals.full_connections());
-        readings.add(Metric::InFlightBytes, &[], inner.budget.reserved() as u64);
+        readings.add(Metric::InFlightBytes, &[], self.served.budget.reserved() as u64);
         readings.add(Metric::WatchStreams, &[], self.watches().streams() as u64);
         readings.add(Metric::Watchers, &[], self.watches().watchers() as u64);
         readings.add(Metric::SlowWatchers, &[], self.watches().slow_watchers() as u64);

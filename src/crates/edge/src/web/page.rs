@@ -7,8 +7,9 @@ use std::sync::LazyLock;
 
 use aws_lc_rs::digest::{SHA256, digest};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use distribkv_env::metrics::Problem;
-use serde_json::json;
+use distribkv_env::metrics::{Problem, Readings};
+use distribkv_shard::members::{Catalog, Keyspace};
+use serde_json::{Value, json};
 
 use super::response::{Code, Response};
 use super::source::NodeView;
@@ -47,8 +48,18 @@ pub(super) fn document() -> Response {
     Response { code: Code::Ok, content_type: "text/html; charset=utf-8", policy: &POLICY, body }
 }
 
+/// The created keyspaces, as this node sees them.
+pub(super) fn keyspaces(catalog: &Catalog, readings: &Readings) -> Vec<Value> {
+    let describe = |keyspace: &Keyspace| {
+        let mut object = json!(readings.keyspaces.get(&keyspace.name).cloned().unwrap_or_default());
+        (object["name"], object["state"]) = (json!(keyspace.name), json!(keyspace.state_name()));
+        object
+    };
+    catalog.keyspaces().all().iter().map(describe).collect()
+}
+
 /// The answer to `/status.json`.
-pub(super) fn data(identity: Identity, nodes: &[NodeView]) -> Response {
+pub(super) fn data(identity: Identity, nodes: &[NodeView], keyspaces: Vec<Value>) -> Response {
     let Identity { cluster, node, shards } = identity;
     let cluster = format!("{:016x}", cluster.0);
     let with_problems = |node: &NodeView| {
@@ -59,5 +70,7 @@ pub(super) fn data(identity: Identity, nodes: &[NodeView]) -> Response {
         object
     };
     let nodes: Vec<_> = nodes.iter().map(with_problems).collect();
-    Response::json(Code::Ok, &json!({ "cluster": cluster, "node": node.0, "shards": shards, "nodes": nodes }))
+    let mut data = json!({ "cluster": cluster, "node": node.0, "shards": shards, "nodes": nodes });
+    data["keyspaces"] = keyspaces.into();
+    Response::json(Code::Ok, &data)
 }

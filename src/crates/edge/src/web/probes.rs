@@ -2,6 +2,8 @@
 //!
 //! Invariant: liveness depends on neither a quorum, disk space, intact data nor a replica that keeps up. A
 //! restart mends none of them.
+//!
+//! The probes of a created keyspace look only at its replica. They see neither other groups nor other cores.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -102,7 +104,12 @@ fn expect_complete(readings: &Readings) -> Result<(), String> {
 }
 
 fn expect_no_lag<E: Env, S: Store>(edge: &Edge<E, S>) -> Result<(), String> {
-    match edge.store().lagging_replicas() {
+    let count = if edge.tenant().is_some() {
+        usize::from(!is_serving(edge))
+    } else {
+        edge.store().lagging_replicas()
+    };
+    match count {
         0 => Ok(()),
         count => Err(format!("lagging replicas: {count}")),
     }
@@ -164,7 +171,22 @@ async fn check_health<E: Env, S: Store>(edge: &Edge<E, S>, request: &Request) ->
 }
 
 async fn node_state<E: Env, S: Store>(edge: &Edge<E, S>) -> NodeState {
-    edge.inner.web.source()?.readings().await
+    if edge.tenant().is_none() {
+        return edge.inner.web.source()?.readings().await;
+    }
+    let status = edge.store().group_status(edge.keyspace().group()).await;
+    let (replica, mut readings) = (status.groups.first().ok_or("the keyspace is gone")?, Readings::default());
+    for (problem, applies) in [
+        (Problem::NoLeader, !edge.keyspace().leader().is_serving),
+        (Problem::DiskFull, status.lanes.iter().any(|lane| lane.is_disk_full)),
+        (Problem::Damaged, replica.is_state_damaged),
+        (Problem::Recovering, !replica.is_whole),
+        (Problem::NoVote, replica.is_learner),
+        (Problem::Fetching, replica.fetch.is_some()),
+    ] {
+        readings.add_problem(problem, "keyspaces", applies.into());
+    }
+    Ok(Arc::new(readings))
 }
 
 fn is_excluded(request: &Request, name: &str) -> bool {
@@ -172,7 +194,11 @@ fn is_excluded(request: &Request, name: &str) -> bool {
 }
 
 fn is_serving<E: Env, S: Store>(edge: &Edge<E, S>) -> bool {
-    edge.store().health("") == Some(Serving::Yes) && !edge.access().node().awaits_root()
+    let serves = match edge.tenant() {
+        Some(_) => edge.store().serves(edge.keyspace().group()),
+        None => edge.store().health("") == Some(Serving::Yes),
+    };
+    serves && !edge.access().node().awaits_root()
 }
 
 /// Reads from every kind of group. Returns whether the keyspace has a NOSPACE alarm.
@@ -202,6 +228,9 @@ async fn read_keyspace<E: Env, S: Store>(
 
 /// Reads a key from consecutive shards, beginning with a random one, and from the system group.
 async fn read_shards<E: Env, S: Store>(edge: &Edge<E, S>, consistency: Consistency) -> Result<(), String> {
+    if edge.tenant().is_some() {
+        return Ok(());
+    }
     let (shards, deadline) = (edge.store().identity().shards, edge.env().now() + READ_TIMEOUT);
     let first = edge.env().random() as u32 % shards;
     let hashed = (0..shards.min(SHARDS_READ_MAX)).map(|offset| ShardId((first + offset) % shards));

@@ -1,7 +1,7 @@
 //! Maps the path of a request to its response.
 
 use distribkv_env::Env;
-use distribkv_env::metrics::text;
+use distribkv_env::metrics::{keyspaces, text};
 
 use super::probes::{self, Check};
 use super::request::Request;
@@ -9,12 +9,14 @@ use super::response::{Code, Response};
 use super::{login, page};
 use crate::connection::port::Role;
 use crate::etcd::options::CLUSTER_VERSION;
+use crate::grpc::method::Unary;
 use crate::store::Store;
 use crate::{ClientInfo, ETCD_VERSION, Edge};
 
 enum Route {
     StatusPage,
     Metrics,
+    KeyspaceMetrics,
     Health,
     Checks(&'static [Check]),
     Version,
@@ -25,6 +27,7 @@ impl Route {
         match path {
             "/" | "/status.json" => Some(Self::StatusPage),
             "/metrics" => Some(Self::Metrics),
+            "/metrics/keyspaces" => Some(Self::KeyspaceMetrics),
             "/health" => Some(Self::Health),
             "/version" => Some(Self::Version),
             _ => Check::of_path(path).map(Self::Checks),
@@ -48,10 +51,22 @@ pub(super) async fn respond<E: Env, S: Store>(
     if !matches!(request.method.as_str(), "GET" | "HEAD") {
         return Response::text(Code::MethodNotAllowed, "only GET and HEAD are supported");
     }
+    let admit = |method| login::admit(edge, client, request.authorization.as_deref(), method);
     let response = match route {
-        Route::StatusPage => match login::refusal(edge, client, request.authorization.as_deref()).await {
-            Some(refusal) => Ok(refusal),
-            None => status_page(edge, request).await,
+        Route::StatusPage | Route::Metrics | Route::KeyspaceMetrics if edge.tenant().is_some() => {
+            Ok(Response::text(
+                Code::NotFound,
+                "a keyspace serves only /health, /livez, /readyz, /version and /v3",
+            ))
+        }
+        Route::StatusPage => match admit(Unary::ClusterStatus).await {
+            Ok(is_operator) => status_page(edge, request, is_operator).await,
+            Err(refusal) => Ok(refusal),
+        },
+        Route::KeyspaceMetrics if role == Role::Metrics => keyspace_metrics(edge).await,
+        Route::KeyspaceMetrics => match admit(Unary::ListKeyspaces).await {
+            Ok(_) => keyspace_metrics(edge).await,
+            Err(refusal) => Ok(refusal),
         },
         Route::Metrics => metrics(edge).await,
         Route::Health => Ok(probes::health(edge, request).await),
@@ -61,12 +76,28 @@ pub(super) async fn respond<E: Env, S: Store>(
     response.unwrap_or_else(|reason| Response::text(Code::Unavailable, reason))
 }
 
-async fn status_page<E: Env, S: Store>(edge: &Edge<E, S>, request: &Request) -> Result<Response, String> {
+async fn status_page<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    request: &Request,
+    is_operator: bool,
+) -> Result<Response, String> {
     if request.path == "/" {
         return Ok(page::document());
     }
     let (identity, nodes) = (edge.store().identity(), edge.inner.web.source()?.nodes().await?);
-    Ok(edge.env().offload(move || page::data(identity, &nodes)).await)
+    let catalog = edge.store().catalog();
+    let has_keyspaces = is_operator && !catalog.keyspaces().all().is_empty();
+    let readings = if has_keyspaces { Some(edge.inner.web.source()?.readings().await?) } else { None };
+    let data = move || {
+        page::data(identity, &nodes, readings.map(|it| page::keyspaces(&catalog, &it)).unwrap_or_default())
+    };
+    Ok(edge.env().offload(data).await)
+}
+
+async fn keyspace_metrics<E: Env, S: Store>(edge: &Edge<E, S>) -> Result<Response, String> {
+    let readings = edge.inner.web.source()?.readings().await?;
+    let body = edge.env().offload(move || keyspaces::encode(&readings.keyspaces)).await;
+    Ok(Response::new(Code::Ok, text::CONTENT_TYPE, body))
 }
 
 async fn metrics<E: Env, S: Store>(edge: &Edge<E, S>) -> Result<Response, String> {

@@ -79,7 +79,7 @@ type Converted = (Vec<u8>, Reservation);
 impl<E: Env, S: Store> Gateway<E, S> {
     /// `None`: the core has too many connections.
     pub(super) fn new(edge: &Edge<E, S>, client: ClientInfo) -> Option<Self> {
-        let budget = edge.inner.budget.connection(edge.limits().connection_bytes_max);
+        let budget = edge.served.budget.connection(edge.limits().connection_bytes_max);
         budget.widen();
         Some(Self {
             slot: edge.take_slot()?,
@@ -100,7 +100,7 @@ impl<E: Env, S: Store> Gateway<E, S> {
             Err(ReadError::Gone) => return false,
             Err(ReadError::Status(status)) => return self.fail(wire, &status, false).await,
         };
-        let keep_alive = request.is_persistent && self.slot.edge.inner.drain.deadline().is_none();
+        let keep_alive = request.is_persistent && self.slot.edge.served.drain.deadline().is_none();
         let first = match self.next(&mut answers, wire).await {
             Ok(first) => first,
             Err(ReadError::Gone) => return false,

@@ -1,4 +1,4 @@
-//! The answers to a client that uses plain text although the node requires TLS.
+//! The answers to a client that uses plain text although the node requires TLS, or selects no keyspace.
 //!
 //! gRPC libraries hide a closed connection or a GOAWAY behind their retries, until the call times out. They
 //! do show the status of a call. So each call gets one, without any look at its headers or its message.
@@ -7,26 +7,61 @@ use std::io;
 
 use distribkv_base::http2::frame::{self, Code, Head, Kind};
 use distribkv_base::http2::hpack::encoder::{Encoder, HeaderField};
+use distribkv_base::keyspace::with_length;
 use distribkv_client::tls::REQUIRED_HEADER;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
-const MESSAGE: &str = "this node requires TLS, but the client uses plain text; use https:// and --cacert";
+use super::protocol::Protocol;
+
+const TLS_REQUIRED: &str =
+    "this node requires TLS, but the client uses plain text; use https:// and --cacert";
 const FAILED_PRECONDITION: &str = "9";
 
 /// The frames that are read before the connection is closed.
 const FRAMES_MAX: usize = 256;
 
-pub(crate) fn http1_answer() -> String {
-    let length = MESSAGE.len() + 1;
-    format!("HTTP/1.1 400 Bad Request\r\nconnection: close\r\ncontent-length: {length}\r\n\r\n{MESSAGE}\n")
+/// Why the connection of a client is refused.
+#[derive(Clone, Copy)]
+pub(crate) enum Refusal<'a> {
+    PlainText,
+    /// The text is printable ASCII.
+    Selection(&'a str),
+}
+
+impl<'a> Refusal<'a> {
+    fn text(self) -> &'a str {
+        if let Self::Selection(text) = self { text } else { TLS_REQUIRED }
+    }
+
+    /// Sends the reason in the client's protocol.
+    pub(crate) async fn send(
+        self,
+        io: &mut (impl AsyncRead + AsyncWrite + Unpin),
+        protocol: Protocol,
+    ) -> io::Result<()> {
+        let (text, length) = (self.text(), self.text().len() + 1);
+        match protocol {
+            Protocol::Http2 => answer_calls(io, self).await,
+            Protocol::Preamble => io.write_all(&with_length(text)).await,
+            _ => {
+                let head = "HTTP/1.1 400 Bad Request\r\nconnection: close";
+                io.write_all(format!("{head}\r\ncontent-length: {length}\r\n\r\n{text}\n").as_bytes()).await
+            }
+        }
+    }
 }
 
 /// Fails the calls of an HTTP/2 connection.
-pub(crate) async fn answer_calls(io: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> io::Result<()> {
+async fn answer_calls(
+    io: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    refusal: Refusal<'_>,
+) -> io::Result<()> {
     let (mut out, mut discarded) = (Vec::new(), vec![0; frame::PAYLOAD_BYTES_MAX]);
     let mut last_stream = 0;
-    io.read_exact(&mut discarded[..frame::PREFACE.len()]).await?;
     frame::write_settings(&[], &mut out);
+    // With TLS, the client may wait for this before its preface.
+    io.write_all(&std::mem::take(&mut out)).await?;
+    io.read_exact(&mut discarded[..frame::PREFACE.len()]).await?;
     for _ in 0..FRAMES_MAX {
         io.write_all(&std::mem::take(&mut out)).await?;
         let mut head = [0; frame::HEAD_BYTES];
@@ -38,24 +73,25 @@ pub(crate) async fn answer_calls(io: &mut (impl AsyncRead + AsyncWrite + Unpin))
             Kind::Settings if !head.has(frame::ACK) => frame::write_settings_ack(&mut out),
             Kind::Headers if head.stream > last_stream => {
                 last_stream = head.stream;
-                write_status(head.stream, &mut out);
+                write_status(head.stream, refusal, &mut out);
             }
             _ => {}
         }
     }
-    frame::write_go_away(last_stream, Code::NoError, MESSAGE.as_bytes(), &mut out);
+    frame::write_go_away(last_stream, Code::NoError, refusal.text().as_bytes(), &mut out);
     io.write_all(&out).await
 }
 
-fn write_status(stream: u32, out: &mut Vec<u8>) {
+fn write_status(stream: u32, refusal: Refusal<'_>, out: &mut Vec<u8>) {
     let mut block = Vec::new();
-    for (name, value) in [
+    let fields = [
         (":status", "200"),
         ("content-type", "application/grpc"),
         ("grpc-status", FAILED_PRECONDITION),
-        ("grpc-message", MESSAGE),
-        (REQUIRED_HEADER, "1"),
-    ] {
+        ("grpc-message", refusal.text()),
+    ];
+    let marker = matches!(refusal, Refusal::PlainText).then_some((REQUIRED_HEADER, "1"));
+    for (name, value) in fields.into_iter().chain(marker) {
         Encoder::encode_literal(HeaderField { index: 0, name, value }, &mut block);
     }
     let flags = frame::END_HEADERS | frame::END_STREAM;
@@ -84,7 +120,7 @@ mod tests {
             input.extend(&noise);
             let mut output = Vec::new();
             let mut io = tokio::io::join(&input[..], &mut output);
-            let _ = futures_lite::future::block_on(answer_calls(&mut io));
+            let _ = futures_lite::future::block_on(answer_calls(&mut io, Refusal::PlainText));
             let statuses = String::from_utf8_lossy(&output).matches(REQUIRED_HEADER).count();
             prop_assert_eq!(statuses, calls.min(FRAMES_MAX));
         }

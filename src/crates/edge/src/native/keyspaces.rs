@@ -1,0 +1,228 @@
+//! `Maintenance/ListKeyspaces`, `ChangeKeyspace` and `ImportKeys`. Only operators may call them.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use distribkv_base::ids::{Revision, ShardId};
+use distribkv_client::wire::v1::change_keyspace_request::{Change, FinishRestore};
+use distribkv_client::wire::v1::keyspace_retention::Kept;
+use distribkv_client::wire::v1::{self, Reason};
+use distribkv_env::metrics::keyspaces::KeyspaceReadings;
+use distribkv_env::{Env, Instant};
+use distribkv_shard::members::{
+    KeptHistory, Keyspace, KeyspaceChange, KeyspaceRefusal, NewGroup, SettingsChange,
+};
+use distribkv_state::auth::Policy;
+use distribkv_state::mvcc::{Import, KeyValue, LeaseId};
+
+use super::{Edge, encode};
+use crate::access::{Caller, Freshness, PolicyStore, wait_for_policy};
+use crate::etcd::auth_error::of_access;
+use crate::etcd::lease::TTL_MAX;
+use crate::grpc::message::RawMessage;
+use crate::grpc::status::{Code, Status};
+use crate::members::{AdminError, CatalogStore, KeyspaceAdmin, MemberError};
+use crate::store::Store;
+
+const LOG_TARGET: &str = "distribkv::edge::keyspaces";
+/// The periods of a retention in milliseconds: from a second to a hundred years.
+const PERIODS: std::ops::RangeInclusive<u64> = 1000..=3_153_600_000_000;
+
+pub(super) async fn list<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    caller: &Caller,
+    message: RawMessage,
+    deadline: Instant,
+) -> Result<Bytes, Status> {
+    let (v1::ListKeyspacesRequest { name, linearizable, replicas }, _reserved) = message.decode()?;
+    let mut catalog = edge.store().catalog();
+    if linearizable {
+        wait_for_policy(edge, Freshness::Confirmed, deadline).await?;
+        let catalogs = CatalogStore::new(edge.env(), edge.store(), deadline);
+        catalog = catalogs.current().await.map_err(AdminError::from)?;
+        catalogs.wait_until_adopted(&catalog).await;
+    }
+    edge.access().check(caller, |rights| rights.root())?;
+    let readings = match edge.inner.web.source() {
+        Ok(source) if replicas => source.readings().await.unwrap_or_default(),
+        _ => Arc::default(),
+    };
+    let wanted = catalog.keyspaces().all().iter().filter(|it| name.is_empty() || it.name == name);
+    let response = v1::ListKeyspacesResponse {
+        keyspaces: wanted.map(|it| info_of(it, readings.keyspaces.get(&it.name))).collect(),
+        domain: catalog.keyspaces().domain.clone(),
+        node_id: edge.store().identity().node.0,
+        access_control: edge.access().node().policy().is_some_and(|stored| stored.policy.is_enabled()),
+    };
+    encode(edge, &response)
+}
+
+pub(super) async fn change<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    caller: &Caller,
+    message: RawMessage,
+    deadline: Instant,
+) -> Result<Bytes, Status> {
+    let (v1::ChangeKeyspaceRequest { name, settings, request_id, change }, _reserved) = message.decode()?;
+    require_operator(edge, caller, deadline).await?;
+    let change = change.ok_or_else(|| Status::invalid("the request names no change"))?;
+    let (settings, id) = (settings_of(settings.unwrap_or_default())?, edge.env().random().max(1));
+    let new = NewGroup { request: if request_id == 0 { id } else { request_id }, id, settings };
+    let (admin, catalog) = (KeyspaceAdmin::new(edge.env(), edge.store(), deadline), edge.store().catalog());
+    if let Change::Check(_) | Change::Create(_) | Change::Update(_) | Change::BeginRestore(_) = change {
+        let node = edge.store().identity().node;
+        let refused =
+            |text| Status::new(Code::FailedPrecondition, Reason::Unspecified, format!("node {node}: {text}"));
+        edge.inner.tenants.ports.check(&catalog, &name, settings.port.flatten()).map_err(refused)?;
+    }
+    let change = match change {
+        Change::Check(_) => return encode(edge, &v1::ChangeKeyspaceResponse::default()),
+        Change::Create(_) => KeyspaceChange::Create(new),
+        Change::Update(_) => KeyspaceChange::Update(settings),
+        Change::Delete(delete) => KeyspaceChange::Delete { id: delete.id, force: delete.force },
+        Change::SetDomain(_) => KeyspaceChange::SetDomain,
+        Change::BeginRestore(begin) => {
+            KeyspaceChange::Stage { new, revision: begin.revision, may_replace: begin.replace }
+        }
+        Change::CancelRestore(group) => KeyspaceChange::Unstage(ShardId(group)),
+        Change::FinishRestore(finish) => {
+            prepare_switch(edge, &name, &finish, deadline).await?;
+            KeyspaceChange::Switch { group: ShardId(finish.group), settings, force: finish.force }
+        }
+    };
+    let mut catalog = admin.change(&name, &change).await?;
+    tracing::info!(target: LOG_TARGET, name, ?change, "keyspace changed");
+    admin.settle(&name).await;
+    // The answer to the start of a restore names its own group, even if another one has followed.
+    if !matches!(change, KeyspaceChange::Stage { .. }) {
+        catalog = std::cmp::max_by_key(catalog, edge.store().catalog(), |catalog| catalog.revision);
+    }
+    let keyspace = catalog.keyspaces().named(&name).map(|keyspace| info_of(keyspace, None));
+    encode(edge, &v1::ChangeKeyspaceResponse { keyspace })
+}
+
+/// Verifies the staged group, and gives a new keyspace its users. A repeated request skips both.
+async fn prepare_switch<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    name: &str,
+    finish: &FinishRestore,
+    deadline: Instant,
+) -> Result<(), Status> {
+    let (env, store, group) = (edge.env(), edge.store(), ShardId(finish.group));
+    let catalog = CatalogStore::new(env, store, deadline).current().await.map_err(AdminError::from)?;
+    let is_staged =
+        |it: &&Keyspace| it.closing.is_none() && it.staged.as_ref().is_some_and(|it| it.id() == group);
+    let Some(keyspace) = catalog.keyspaces().named(name).filter(is_staged) else { return Ok(()) };
+    KeyspaceAdmin::new(env, store, deadline).verify(name, group, finish.keys).await?;
+    if keyspace.group.is_none() {
+        let accounts =
+            if finish.users.is_empty() { Ok(Policy::default()) } else { Policy::decode(&finish.users) };
+        let (id, accounts) = (keyspace.id, accounts.map_err(|_| Status::invalid("invalid users and roles"))?);
+        let edit = Arc::new(move |policy: &Policy| policy.with_accounts(id, accounts.clone()));
+        PolicyStore::new(env, store, edge.access().node(), deadline)
+            .edit(edit, &|_| Ok(()))
+            .await
+            .map_err(of_access)?;
+    }
+    Ok(())
+}
+
+pub(super) async fn import<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    caller: &Caller,
+    message: RawMessage,
+    deadline: Instant,
+) -> Result<Bytes, Status> {
+    let (v1::ImportKeysRequest { name, group, leases, keys }, _reserved) = message.decode()?;
+    require_operator(edge, caller, deadline).await?;
+    let version_of = |kv: v1::import_keys_request::Key| KeyValue {
+        key: kv.key,
+        value: kv.value,
+        create_revision: Revision(kv.create_revision),
+        mod_revision: Revision(kv.mod_revision),
+        version: kv.version,
+        lease: LeaseId(kv.lease),
+    };
+    let import = Import {
+        leases: leases.iter().map(|it| (LeaseId(it.id), it.ttl.clamp(1, TTL_MAX.cast_unsigned()))).collect(),
+        keys: keys.into_iter().map(version_of).collect(),
+        ..Import::default()
+    };
+    KeyspaceAdmin::new(edge.env(), edge.store(), deadline).import(&name, ShardId(group), import).await?;
+    encode(edge, &v1::ImportKeysResponse {})
+}
+
+/// The request may arrive long after the check of its headers.
+async fn require_operator<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    caller: &Caller,
+    deadline: Instant,
+) -> Result<(), Status> {
+    wait_for_policy(edge, Freshness::Confirmed, deadline).await?;
+    Ok(edge.access().check(caller, |rights| rights.root())?)
+}
+
+fn settings_of(
+    v1::KeyspaceSettings { port, quota_bytes, retention }: v1::KeyspaceSettings,
+) -> Result<SettingsChange, Status> {
+    let port = port.map(u16::try_from).transpose().map_err(|_| Status::invalid("a port is at most 65535"))?;
+    let kept_of = |kept| match kept {
+        Kept::PeriodMs(0) | Kept::Revisions(0) => Ok(KeptHistory::All),
+        Kept::PeriodMs(period) if PERIODS.contains(&period) => Ok(KeptHistory::Millis(period)),
+        Kept::PeriodMs(_) => Err(Status::invalid("a retention is between a second and a hundred years")),
+        Kept::Revisions(count) => Ok(KeptHistory::Revisions(count)),
+    };
+    Ok(SettingsChange {
+        port: port.map(|port| (port != 0).then_some(port)),
+        quota_bytes: quota_bytes.map(|bytes| (bytes != 0).then_some(bytes)),
+        retention: retention.map(|it| it.kept.map(kept_of).transpose()).transpose()?,
+    })
+}
+
+fn info_of(keyspace: &Keyspace, readings: Option<&KeyspaceReadings>) -> v1::KeyspaceInfo {
+    let settings = keyspace.settings;
+    let kept = settings.retention.map(|kept| match kept {
+        KeptHistory::All => Kept::PeriodMs(0),
+        KeptHistory::Millis(period) => Kept::PeriodMs(period),
+        KeptHistory::Revisions(count) => Kept::Revisions(count),
+    });
+    let replica = readings.map(|it| v1::KeyspaceReplica {
+        core: it.core,
+        leader: it.leader.unwrap_or(0),
+        revision: it.revision,
+        keys: it.keys,
+        bytes: it.bytes,
+        quota_bytes: it.quota_bytes,
+        alarm: it.has_alarm,
+        port: it.bound_port.unwrap_or(0).into(),
+        port_error: it.port_error.clone().unwrap_or_default(),
+    });
+    v1::KeyspaceInfo {
+        name: keyspace.name.clone(),
+        id: keyspace.id,
+        state: keyspace.state_name().into(),
+        settings: Some(v1::KeyspaceSettings {
+            port: settings.port.map(u32::from),
+            quota_bytes: settings.quota_bytes,
+            retention: kept.map(|kept| v1::KeyspaceRetention { kept: Some(kept) }),
+        }),
+        group: keyspace.group.as_ref().map_or(0, |group| group.id().0),
+        staged_group: keyspace.staged.as_ref().map_or(0, |group| group.id().0),
+        replica,
+    }
+}
+
+impl From<AdminError> for Status {
+    fn from(error: AdminError) -> Self {
+        use KeyspaceRefusal::{InvalidDomain, InvalidName, NotFound, Reserved};
+        let code = match &error {
+            AdminError::Catalog(MemberError::Failed(failure)) => return Self::of_failure(failure),
+            AdminError::Refused(InvalidName | Reserved(_) | InvalidDomain) | AdminError::InvalidImport(_) => {
+                Code::InvalidArgument
+            }
+            AdminError::Refused(NotFound(_)) => Code::NotFound,
+            _ => Code::FailedPrecondition,
+        };
+        Self::new(code, Reason::Unspecified, error.to_string())
+    }
+}
