@@ -52,6 +52,7 @@ mod start_failures;
 mod starts;
 mod survivor;
 mod suspend;
+mod tenants;
 mod tls;
 mod tune_cli;
 mod two_runs;

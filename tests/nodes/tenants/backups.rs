@@ -1,0 +1,1 @@
+//! Backups, restores and inspections of a cluster with keyspaces.

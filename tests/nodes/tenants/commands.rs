@@ -1,0 +1,1 @@
+//! `kvctl keyspace`, and the clients that select a keyspace by name.

@@ -1,0 +1,1 @@
+//! What the root of one keyspace can see and change.

@@ -1,0 +1,6 @@
+//! Created etcd keyspaces.
+
+mod backups;
+mod commands;
+mod isolation;
+mod selection;

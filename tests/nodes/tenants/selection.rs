@@ -1,0 +1,1 @@
+//! The selection of a keyspace by port, TLS server name and preamble.
