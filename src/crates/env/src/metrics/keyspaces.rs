@@ -5,6 +5,9 @@ use std::fmt::Write as _;
 
 use serde::Serialize;
 
+/// The value of the labels `group` and `scope` for the sums over all created keyspaces.
+pub const KEYSPACES: &str = "keyspaces";
+
 /// One keyspace. The core of its replica provides all but the sums at the end.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct KeyspaceReadings {

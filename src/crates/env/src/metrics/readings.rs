@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::catalog::Metric;
+use super::catalog::{Kind, Metric};
 use super::histogram::{Histogram, micros_of};
 use super::keyspaces::KeyspaceReadings;
 
@@ -106,6 +106,14 @@ impl Totals {
     pub fn add(&mut self, metric: Metric, value: impl Into<u64>) {
         let (own, value) = (&mut self.0[metric as usize], value.into());
         *own = Some(own.map_or(value, |own| metric.combine(own, value)));
+    }
+
+    /// Drops all values but those of counters.
+    #[doc(hidden)]
+    pub fn retain_counters(&mut self) {
+        for metric in Metric::ALL.iter().filter(|metric| metric.kind() != Kind::Counter) {
+            self.0[*metric as usize] = None;
+        }
     }
 }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use distribkv_base::ids::ShardId;
 use distribkv_env::Env;
+use distribkv_env::metrics::keyspaces::KEYSPACES;
 use distribkv_env::metrics::summary::{ReplicaSummary, SHARDS_LISTED};
 use distribkv_env::metrics::{Metric, Problem, Readings, Totals};
 use distribkv_env::stages::{Stage, Stages};
@@ -14,9 +15,6 @@ use crate::route::place::GroupKind;
 use crate::runner::core::Core;
 use crate::status::{CoreStages, CoreStatus, LaneStatus, ReplicaStatus, Role};
 use crate::storage::Storage;
-
-/// The label of the sums over all created keyspaces.
-const KEYSPACES: &str = "keyspaces";
 
 pub(super) fn status<E: Env>(core: &Core<E>, storage: &Storage<E>, stages: &Stages) -> CoreStatus {
     let mut tallies = Box::new(stages.tallies());
@@ -157,6 +155,7 @@ fn measure_replicas<E: Env>(
         }
     }
     groups.iter().for_each(|(group, totals)| readings.add_totals(group, totals));
+    readings.add_totals(KEYSPACES, core.shards.deleted_counters());
     peers.iter().for_each(|(peer, totals)| readings.add_totals(&peer.to_string(), totals));
     listed
 }

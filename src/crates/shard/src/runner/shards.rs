@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use distribkv_base::ids::{LaneId, ShardId};
+use distribkv_env::metrics::Totals;
 use distribkv_env::{Env, Instant};
 use distribkv_log::{Damage, DamageNews, Lane};
 use distribkv_raft::ReadMode;
@@ -25,6 +26,8 @@ pub(super) struct Shards<E: Env> {
     replicas: BTreeMap<ShardId, Replica<E>>,
     /// The replicas of deleted groups, until their storage work has ended. They are not driven.
     deleted: BTreeMap<ShardId, Replica<E>>,
+    /// The counters of all deleted replicas. Prometheus would take a sum that falls for a restart.
+    deleted_counters: Box<Totals>,
     /// The replicas to drive in the next turn.
     changed: Vec<ShardId>,
     /// The replicas that delay entries or calls.
@@ -43,8 +46,18 @@ impl<E: Env> Shards<E> {
     ) -> Self {
         let changed = replicas.keys().copied().collect();
 
-        let (held_back, damaged, deleted) = Default::default();
-        Self { config, lanes, replicas, deleted, changed, held_back, damaged, ticks_until_due: 1 }
+        let (held_back, damaged, deleted, deleted_counters) = Default::default();
+        Self {
+            config,
+            lanes,
+            replicas,
+            deleted,
+            deleted_counters,
+            changed,
+            held_back,
+            damaged,
+            ticks_until_due: 1,
+        }
     }
 
     /// The replica of a shard, to change it. The next turn drives it.
@@ -77,12 +90,18 @@ impl<E: Env> Shards<E> {
     pub(super) fn delete(&mut self, is_deleted: impl Fn(ShardId) -> bool) -> Vec<ShardId> {
         let stopped: Vec<_> = self.replicas.keys().copied().filter(|shard| is_deleted(*shard)).collect();
         for shard in &stopped {
+            self.replicas[shard].measure(&mut self.deleted_counters);
             self.deleted.extend(self.replicas.remove_entry(shard));
             self.changed.retain(|changed| changed != shard);
             self.held_back.remove(shard);
             self.damaged.remove(shard);
         }
+        self.deleted_counters.retain_counters();
         stopped
+    }
+
+    pub(super) fn deleted_counters(&self) -> &Totals {
+        &self.deleted_counters
     }
 
     pub(super) fn take_deleted(&mut self, shard: ShardId) -> Option<Replica<E>> {
