@@ -1,5 +1,8 @@
 """The status page of real nodes in Chromium. States that are hard to hold are edited into status.json."""
 
+import re
+import socket
+
 import pytest
 from playwright.sync_api import Locator, Page, expect
 
@@ -13,11 +16,15 @@ def visit(page: Page, member: Member) -> None:
     expect(page.locator("main")).to_be_visible()
 
 
-def edit_nodes(page: Page, member: Member) -> list[dict]:
-    """Freezes the member's status.json. The page receives any later change to the returned nodes."""
+def edit_status(page: Page, member: Member) -> dict:
+    """Freezes the member's status.json. The page receives any later change to the result."""
     status = page.request.get(f"http://{member.address}/status.json").json()
     page.route("**/status.json", lambda route: route.fulfill(json=status))
-    return status["nodes"]
+    return status
+
+
+def edit_nodes(page: Page, member: Member) -> list[dict]:
+    return edit_status(page, member)["nodes"]
 
 
 def fact(page: Page, name: str) -> Locator:
@@ -143,3 +150,64 @@ def test_names_stay_text_and_fit_any_window(cluster: Cluster, page: Page) -> Non
         assert page.evaluate("document.documentElement.scrollWidth") <= width
         backgrounds.add(page.evaluate("getComputedStyle(document.body).backgroundColor"))
     assert len(backgrounds) == 2
+
+
+def test_created_keyspaces_have_their_own_table(cluster: Cluster, page: Page) -> None:
+    first = cluster.start(1)
+    visit(page, first)
+    expect(page.locator("#created")).to_be_hidden()
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = free.getsockname()[1]
+    first.kvctl("keyspace", "create", "blue")
+    first.kvctl("keyspace", "create", "green", "--port", str(port), "--quota", str(1 << 20))
+    first.kvctl("--keyspace", "green", "put", "key", "value")
+    size, rate = re.compile(r"\d+ B of 1 MiB"), re.compile(r"\d")
+    cells = page.locator("#created tr:nth-child(2) td")
+    expect(cells).to_have_text(["green", "serving", "node 1", "1", size, rate, str(port)])
+    expect(page.locator("#verdict strong")).to_have_text("Healthy")
+    expect(page.get_by_label("Filter")).to_be_hidden()
+    expect(page.locator("#keyspaces article")).to_have_count(0)
+    first.kvctl("put", "key", "value")
+    expect(fact(page, "Keys")).to_have_text("1")
+
+    first.stop()
+    with socket.create_server(("127.0.0.1", port)):
+        first.start()
+        expect(page.locator("#created tbody tr").first).to_contain_text(f"127.0.0.1:{port} is in use")
+        expect(page.locator("#verdict")).to_contain_text("has 1 keyspace without a leader or a port")
+    expect(page.locator("#verdict strong")).to_have_text("Healthy")
+
+
+def test_a_thousand_keyspaces_begin_with_their_problems(cluster: Cluster, page: Page) -> None:
+    first = cluster.start(1)
+    first.kvctl("keyspace", "create", "model")
+    status = edit_status(page, first)
+    keyspaces = [{**status["keyspaces"][0], "name": f"t{number:03}", "leader": 1} for number in range(1000)]
+    status["keyspaces"] = keyspaces
+    keyspaces[500].update(state="replacing")
+    keyspaces[600].update(bytes=90, quota_bytes=100)
+    keyspaces[700].update(leader=None)
+    keyspaces[800].update(has_alarm=True)
+    keyspaces[900].update(port_error=MARKUP * 5, name="x" * 63)
+    page.set_viewport_size({"width": 320, "height": 800})
+    visit(page, first)
+    badges = ["no leader", "NOSPACE", "port failed", "near quota", "replacing"]
+    expect(page.locator("#created .badge")).to_have_text(badges)
+    expect(page.locator("#created-note")).to_contain_text("1,000 keyspaces besides etcd, 4 with a problem")
+    expect(page.locator("#verdict")).to_contain_text("alarm stops the writes of 1 keyspace")
+    expect(page.locator("#created")).to_contain_text("980 more")
+    expect(page.locator("#created")).to_contain_text(MARKUP)
+    assert page.evaluate("document.documentElement.scrollWidth") <= 320
+
+    names = page.locator("#created td:first-child")
+    expect(names).to_have_count(20)
+    for text, found in [(" T999", ["t999"]), ("nospace", ["t800"]), ("(", [])]:
+        page.get_by_label("Filter").fill(text)
+        expect(names).to_have_text(found)
+
+    page.get_by_label("Filter").fill("t04")
+    page.get_by_label("Order").select_option(label="Busiest first")
+    status["nodes"][0]["summary"]["uptime_ms"] += 2000
+    keyspaces[42]["revision"] += 80
+    keyspaces[49]["revision"] += 1 << 40
+    expect(page.locator("#created td:nth-child(6)")).to_have_text(["40", *["0"] * 8, "–"])

@@ -25,6 +25,7 @@ const SCRIPT: &str = concat!(
     include_str!("page/elements.js"),
     include_str!("page/health.js"),
     include_str!("page/keyspaces.js"),
+    include_str!("page/created.js"),
     include_str!("page/tiles.js"),
     include_str!("page/nodes.js"),
     include_str!("page/calls.js"),

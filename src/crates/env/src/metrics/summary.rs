@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::catalog::Metric;
 use super::health::Problem;
 use super::histogram::Histogram;
+use super::keyspaces::KEYSPACES;
 use super::readings::Readings;
 
 /// A summary lists this number of hashed shards from the first, and at most as many others with a problem.
@@ -28,7 +29,7 @@ pub struct NodeSummary {
     /// The age of the process when the values were read.
     pub uptime_ms: u64,
     /// Every counter and gauge by its name, combined over its labels. Times are in microseconds. Each
-    /// [`Problem`] has an entry too.
+    /// [`Problem`] has an entry too, as have the keys and the size of all created keyspaces.
     pub totals: BTreeMap<String, u64>,
     /// The methods that were called, as `service/method`, and the operations of Pipelines.
     pub calls: BTreeMap<String, CallSummary>,
@@ -79,11 +80,14 @@ impl NodeSummary {
     pub fn of(readings: &Readings, replicas: Vec<ReplicaSummary>, uptime_ms: u64) -> Self {
         let total = |metric: &Metric| Some((metric.name().to_owned(), readings.total(*metric)?));
         let problems = Problem::ALL.map(|problem| (problem.series(), readings.problem_count(problem)));
+        let created = [Metric::Keys, Metric::LiveBytes].into_iter().filter_map(|metric| {
+            Some((format!("{}{{group=\"{KEYSPACES}\"}}", metric.name()), readings.get(metric, &[KEYSPACES])?))
+        });
         let fsync = readings.histograms(Metric::FsyncSeconds).next();
         Self {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             uptime_ms,
-            totals: Metric::ALL.iter().filter_map(total).chain(problems).collect(),
+            totals: Metric::ALL.iter().filter_map(total).chain(problems).chain(created).collect(),
             calls: calls_of(readings),
             fsync: fsync.map(|(_, histogram)| histogram.clone()).unwrap_or_default(),
             replicas,

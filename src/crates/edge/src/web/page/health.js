@@ -16,6 +16,7 @@ const PROBLEMS = {
   fetching: ["warn", "fetching", n => `is fetching the data of ${plural(n, "replica")}`],
   lagging: ["warn", "lagging", n => `has ${plural(n, "lagging replica")}`],
   refused_link: ["warn", "link refused", n => `has ${plural(n, "refused link")}: see its log`],
+  keyspace_unavailable: ["warn", "keyspaces", n => `has ${plural(n, "keyspace")} without a leader or a port`],
 };
 // A change of members implies these.
 const PART_OF_CHANGE = ["no_vote", "fetching", "lagging"];
@@ -59,17 +60,21 @@ function showHealth(status, nodes) {
   const lines = nodes.flatMap(node => problemsOf(node).map(problem => `Node ${node.id} ${problem.text}.`));
   const own = nodes.find(node => node.id === status.node);
   const leaderless = metric(own, "server_groups_without_leader");
+  // A tenant that has filled its quota is no fault of the cluster.
+  const alarms = status.keyspaces.filter(keyspace => keyspace.has_alarm).length;
+  const notes = alarms > 0 ? [`A NOSPACE alarm stops the writes of ${plural(alarms, "keyspace")}.`] : [];
   if (leaderless > 0) {
     const isPartial = leaderless < metric(own, "server_groups");
     showVerdict("bad", isPartial ? "Partly unavailable" : "Unavailable", lines);
-  } else if (own.summary.replicas.some(replica => isDown(nodes, replica.leader))) {
+  } else if ([...own.summary.replicas, ...status.keyspaces].some(group => isDown(nodes, group.leader))) {
     // Followers keep their leader until the election timeout.
     showVerdict("bad", "Partly unavailable", [...lines, "Some Raft groups wait for a new leader."]);
   } else if (lines.length > 0) {
     const isChange = nodes.flatMap(problemsOf).every(problem => problem.tone === "accent");
     const [tone, title] = isChange ? ["accent", "Changing members"] : ["warn", "Degraded"];
-    showVerdict(tone, title, [...lines, "Every Raft group has a leader."]);
+    showVerdict(tone, title, [...lines, "Every Raft group has a leader.", ...notes]);
   } else {
-    showVerdict("good", "Healthy", [`${plural(nodes.length, "node")} up. Every Raft group has a leader.`]);
+    const line = `${plural(nodes.length, "node")} up. Every Raft group has a leader.`;
+    showVerdict("good", "Healthy", [line, ...notes]);
   }
 }

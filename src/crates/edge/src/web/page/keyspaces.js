@@ -1,4 +1,4 @@
-// One card for each keyspace in use. `etcdKeyspaces` reads the summaries; `keyspaceCard` draws any keyspace.
+// The cards of the keyspace `etcd` and of the native API, if they are in use.
 
 const QUOTA_WARN_SHARE = 0.8;
 const QUOTA_BAD_SHARE = 0.95;
@@ -41,15 +41,17 @@ function etcdKeyspaces(status, reporting) {
   }];
 }
 
+const quotaTone = (share, hasAlarm) =>
+  (hasAlarm || share >= QUOTA_BAD_SHARE ? "bad" : share >= QUOTA_WARN_SHARE ? "warn" : "accent");
+
 function sizeGauge({ size, limit, hasAlarm }) {
   const used = element("b", bytes(size));
   if (limit.size === Infinity) return [element("p", used, " in use")];
   const share = size / limit.size;
-  const tone = hasAlarm || share >= QUOTA_BAD_SHARE ? "bad" : share >= QUOTA_WARN_SHARE ? "warn" : "accent";
   const text = limit.isQuota
     ? ` of the ${bytes(limit.size)} quota in use (${percent(share)})`
     : ` in use. No quota: the disk allows ${bytes(limit.size)}`;
-  return [bar(tone, share), element("p", used, text)];
+  return [bar(quotaTone(share, hasAlarm), share), element("p", used, text)];
 }
 
 function keyspaceCard(keyspace) {
@@ -67,12 +69,13 @@ function keyspaceCard(keyspace) {
   return element("article", element("header", element("h2", name), alarm, led), facts, sizeGauge(keyspace));
 }
 
-// A summary may omit hashed shards, but no other group. So this subtracts the others from the totals.
+// A summary may omit hashed shards. So this subtracts all other groups from the totals.
 function nativeUsage(status, node) {
   const others = node.summary.replicas.filter(replica => replica.shard >= status.shards);
+  const total = name => metric(node, name) - (metric(node, `${name}{group="keyspaces"}`) ?? 0);
   return {
-    keys: metric(node, "store_keys") - sum(others, replica => replica.keys),
-    size: metric(node, "store_size_bytes") - sum(others, replica => replica.bytes),
+    keys: total("store_keys") - sum(others, replica => replica.keys),
+    size: total("store_size_bytes") - sum(others, replica => replica.bytes),
   };
 }
 
@@ -86,5 +89,5 @@ function showKeyspaces(status, reporting) {
   const all = etcdKeyspaces(status, reporting);
   const cards = all.filter(it => it.revision > 1 || it.watchers > 0 || it.leases > 0).map(keyspaceCard);
   if (native.keys > 0) cards.push(nativeCard(native, status.shards));
-  show("keyspaces", ...(cards.length > 0 ? cards : all.map(keyspaceCard)));
+  show("keyspaces", ...(cards.length + status.keyspaces.length > 0 ? cards : all.map(keyspaceCard)));
 }
