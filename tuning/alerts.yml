@@ -1,11 +1,12 @@
 # Alert rules for Prometheus; see monitoring.md. They expect one job for each cluster, with "distribkv" in
-# its name. The descriptions name other pages of this directory.
+# its name. That of /metrics/keyspaces begins with "distribkv-keyspaces".
+# The descriptions name other pages of this directory.
 groups:
   - name: distribkv
     rules:
       - alert: DistribKVNodeDown
         expr: |
-          up{job=~".*distribkv.*"} == 0
+          up{job=~".*distribkv.*",job!~"distribkv-keyspaces.*"} == 0
         for: 2m
         labels: {severity: warning}
         annotations:
@@ -14,7 +15,8 @@ groups:
 
       - alert: DistribKVNoQuorum
         expr: |
-          sum by (job) (up{job=~".*distribkv.*"}) <= count by (job) (up{job=~".*distribkv.*"}) / 2
+          sum by (job) (up{job=~".*distribkv.*",job!~"distribkv-keyspaces.*"})
+          <= count by (job) (up{job=~".*distribkv.*",job!~"distribkv-keyspaces.*"}) / 2
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -29,7 +31,8 @@ groups:
         annotations:
           summary: >-
             {{ $labels.instance }} reaches no leader of some
-            {{ reReplaceAll "ordered" "etcd" $labels.group }} group.
+            {{ if eq $labels.group "keyspaces" }}created keyspace{{ else -}}
+            {{ reReplaceAll "ordered" "etcd" $labels.group }} group{{ end }}.
           description: Requests to that group fail on this node. Check the other nodes and the network.
 
       - alert: DistribKVPeerUnreachable
@@ -41,9 +44,10 @@ groups:
           summary: "{{ $labels.instance }} has no link to node {{ $labels.peer }}."
           description: The status page and the log have the reason.
 
+      # Each creation of a keyspace counts as a change, so their sum is left out.
       - alert: DistribKVFrequentLeaderChanges
         expr: |
-          increase(distribkv_server_leader_changes_seen_total[15m]) / distribkv_server_groups > 5
+          increase(distribkv_server_leader_changes_seen_total{group!="keyspaces"}[15m]) / distribkv_server_groups > 5
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -218,3 +222,52 @@ groups:
         annotations:
           summary: "The {{ $labels.certificate }} of {{ $labels.instance }} is valid for less than 2 days."
           description: Replace the file. New connections fail once it has expired.
+
+  - name: distribkv-keyspaces
+    rules:
+      - alert: DistribKVKeyspacesNotScraped
+        expr: |
+          max by (job) (up{job=~"distribkv-keyspaces.*"}) == 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "No node answers {{ $labels.job }}, so the alerts for keyspaces cannot fire."
+          description: With access control, the job needs an operator's login or the listener for metrics.
+
+      # Above ten keyspaces only DistribKVNoLeader fires, once for each node.
+      - alert: DistribKVKeyspaceNoLeader
+        expr: |
+          max by (job, keyspace) (distribkv_keyspace_has_leader) == 0
+          unless on (job) count by (job) (max by (job, keyspace) (distribkv_keyspace_has_leader) == 0) > 10
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Keyspace {{ $labels.keyspace }} has no leader."
+          description: Its requests fail. Check kvctl status. If its data is lost, restore it as in keyspaces.md.
+
+      - alert: DistribKVKeyspaceNearQuota
+        expr: |
+          max by (job, keyspace) (distribkv_keyspace_used_bytes / (distribkv_keyspace_quota_bytes > 0)) > 0.8
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Keyspace {{ $labels.keyspace }} uses {{ $value | humanizePercentage }} of its quota."
+          description: Delete keys and compact the history, or run kvctl keyspace update with a higher --quota.
+
+      - alert: DistribKVKeyspaceAlarm
+        expr: |
+          max by (job, keyspace) (distribkv_keyspace_alarm) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Keyspace {{ $labels.keyspace }} has a NOSPACE alarm, and refuses writes."
+          description: Free space or raise its quota. Then run etcdctl alarm disarm on an endpoint of that keyspace.
+
+      - alert: DistribKVKeyspacePortFailed
+        expr: |
+          distribkv_keyspace_port_failed == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot listen on the port of keyspace {{ $labels.keyspace }}."
+          description: The log has the cause. Free the port, or change it with kvctl keyspace update.

@@ -64,3 +64,68 @@ tests:
         exp_samples:
           - {labels: '{alertname="DistribKVMemberChangeStuck",job="b"}', value: 1}
           - {labels: '{alertname="DistribKVTwoVoters",job="b"}', value: 1}
+
+  - name: a keyspace raises one alert for all nodes, except for its port
+    interval: 1m
+    input_series:
+      - {series: 'distribkv_keyspace_has_leader{instance="a",keyspace="fine"}', values: 1+0x20}
+      - {series: 'distribkv_keyspace_has_leader{instance="b",keyspace="fine"}', values: 0+0x20}
+      - {series: 'distribkv_keyspace_has_leader{instance="a",keyspace="lost"}', values: 0+0x20}
+      - {series: 'distribkv_keyspace_has_leader{instance="b",keyspace="lost"}', values: 0+0x20}
+      - {series: 'distribkv_keyspace_used_bytes{instance="a",keyspace="fine"}', values: 70+0x20}
+      - {series: 'distribkv_keyspace_quota_bytes{instance="a",keyspace="fine"}', values: 100+0x20}
+      - {series: 'distribkv_keyspace_used_bytes{instance="a",keyspace="unlimited"}', values: 90+0x20}
+      - {series: 'distribkv_keyspace_quota_bytes{instance="a",keyspace="unlimited"}', values: 0+0x20}
+      - {series: 'distribkv_keyspace_used_bytes{instance="a",keyspace="large"}', values: 90+0x20}
+      - {series: 'distribkv_keyspace_quota_bytes{instance="a",keyspace="large"}', values: 100+0x20}
+      - {series: 'distribkv_keyspace_alarm{instance="a",keyspace="fine"}', values: 0+0x20}
+      - {series: 'distribkv_keyspace_alarm{instance="a",keyspace="full"}', values: 1+0x20}
+      - {series: 'distribkv_keyspace_alarm{instance="b",keyspace="full"}', values: 1+0x20}
+      - {series: 'distribkv_keyspace_port_failed{instance="a",keyspace="blocked"}', values: 0+0x20}
+      - {series: 'distribkv_keyspace_port_failed{instance="b",keyspace="blocked"}', values: 1+0x20}
+    promql_expr_test:
+      - expr: count by (alertname, keyspace, instance) (ALERTS{alertstate="firing"})
+        eval_time: 19m
+        exp_samples:
+          - {labels: '{alertname="DistribKVKeyspaceNoLeader",keyspace="lost"}', value: 1}
+          - {labels: '{alertname="DistribKVKeyspaceNearQuota",keyspace="large"}', value: 1}
+          - {labels: '{alertname="DistribKVKeyspaceAlarm",keyspace="full"}', value: 1}
+          - {labels: '{alertname="DistribKVKeyspacePortFailed",keyspace="blocked",instance="b"}', value: 1}
+
+  - name: many keyspaces without a leader raise only the alert of the node
+    interval: 1m
+    input_series:
+      - {series: 'distribkv_server_has_leader{instance="b",group="keyspaces"}', values: 0+0x20}
+      - {series: 'distribkv_keyspace_has_leader{instance="b",keyspace="1"}', values: 0+0x20}
+      - {series: 'distribkv_keyspace_has_leader{instance="b",keyspace="2"}', values: 0+0x20}
+      - {series: 'distribkv_keyspace_has_leader{instance="b",keyspace="3"}', values: 0+0x20}
+      - {series: 'distribkv_keyspace_has_leader{instance="b",keyspace="4"}', values: 0+0x20}
+      - {series: 'distribkv_keyspace_has_leader{instance="b",keyspace="5"}', values: 0+0x20}
+      - {series: 'distribkv_keyspace_has_leader{instance="b",keyspace="6"}', values: 0+0x20}
+      - {series: 'distribkv_keyspace_has_leader{instance="b",keyspace="7"}', values: 0+0x20}
+      - {series: 'distribkv_keyspace_has_leader{instance="b",keyspace="8"}', values: 0+0x20}
+      - {series: 'distribkv_keyspace_has_leader{instance="b",keyspace="9"}', values: 0+0x20}
+      - {series: 'distribkv_keyspace_has_leader{instance="b",keyspace="10"}', values: 0+0x20}
+      - {series: 'distribkv_keyspace_has_leader{instance="b",keyspace="11"}', values: 0+0x20}
+    alert_rule_test:
+      - {alertname: DistribKVKeyspaceNoLeader, eval_time: 19m, exp_alerts: []}
+      - alertname: DistribKVNoLeader
+        eval_time: 19m
+        exp_alerts:
+          - exp_labels: {severity: critical, instance: b, group: keyspaces}
+            exp_annotations:
+              summary: b reaches no leader of some created keyspace.
+              description: Requests to that group fail on this node. Check the other nodes and the network.
+
+  - name: a refused scrape of keyspaces is no lost node, and their creation is no change of leaders
+    interval: 1m
+    input_series:
+      - {series: 'up{job="distribkv",instance="a"}', values: 1+0x20}
+      - {series: 'up{job="distribkv-keyspaces",instance="a"}', values: 0+0x20}
+      - {series: 'distribkv_server_groups{group="keyspaces"}', values: 1+0x20}
+      - {series: 'distribkv_server_leader_changes_seen_total{group="keyspaces"}', values: 0+1x20}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 19m
+        exp_samples:
+          - {labels: '{alertname="DistribKVKeyspacesNotScraped"}', value: 1}

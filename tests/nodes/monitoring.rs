@@ -9,6 +9,7 @@ use distribkv::log::table_name;
 use distribkv::metrics::Metric;
 use distribkv::wire::etcdserverpb as etcd;
 use distribkv::wire::v1;
+use distribkv_env::metrics::keyspaces::{self, KeyspaceReadings};
 use futures_lite::stream;
 use serde_json::{Value, json};
 
@@ -228,6 +229,7 @@ async fn the_dashboard_the_rules_and_the_page_use_the_metrics_of_a_real_scrape()
     cluster.start_all().await;
     let _watch = use_everything(cluster.node(1)).await;
     let scrape = wait_for(cluster.node(1), "/metrics", 200, |body| body.contains("\nprocess_open_fds")).await;
+    let scrape = scrape + &keyspaces::encode(&[("a".into(), KeyspaceReadings::default())].into());
     let mut known: BTreeSet<&str> = samples(&scrape).into_keys().flat_map(words).collect();
     // The tests of TLS check its series.
     known.insert(Metric::CertificateExpiry.name());
