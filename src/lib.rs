@@ -15,14 +15,18 @@
 //! | core | one CPU core of a node, with its own executor over io_uring or epoll |
 //! | slot | one of the 16384 hash buckets of the key space |
 //! | shard | one Raft group: a range of slots, and its replicas |
-//! | etcd keyspace | the Raft group of the etcd API: keys with their history, and leases |
+//! | etcd keyspace | a Raft group of the etcd API: keys with their history, and leases; the first is `etcd` |
+//! | created keyspace, tenant | any further one, with its own users; the catalog lists it |
+//! | operator | a user of `etcd` with the role `root`, who is valid in every keyspace |
+//! | preamble | the first bytes of a connection, if they select a keyspace by name |
+//! | staged group, closed group | the hidden group that a restore fills; one that its own log has ended |
 //! | system group | the Raft group of users, roles and members; like the etcd keyspace, it owns no slots |
 //! | replica | a shard's copy on one node; the driver that connects Raft, log, service and storage |
 //! | service | the part of a replica that knows its API: the state machine, its reads and its timers |
 //! | voter | a replica whose vote and acknowledgement count towards a quorum |
 //! | learner | a replica that gets all entries, and is no voter |
 //! | member, founder | a node in the catalog; one that the cluster was created with |
-//! | catalog, target | the members, in the system group; the voters and learners that it wants |
+//! | catalog, target | members and keyspaces, in the system group; the voters and learners that it wants |
 //! | configuration | the voters and learners of one group, in its hard state |
 //! | leader, follower, candidate, term | as in the Raft paper |
 //! | T | the election timeout |
@@ -31,7 +35,7 @@
 //! | committed, applied | stored by a quorum; executed by the state machine |
 //! | read index | the commit index that a linearizable read must wait for |
 //! | lease | of a leader: the time in which it answers reads alone; of keys: their time to live |
-//! | compaction | discarding the history of the etcd keyspace below a revision |
+//! | compaction | discarding the history of an etcd keyspace below a revision |
 //! | lane | one append-only log on disk, shared by several shards of a core |
 //! | segment | one preallocated file of a lane |
 //! | batch | one durable write: records of any shards of the lane (group commit) |

@@ -1,11 +1,11 @@
 //! The manual: its links work after the installation, and its reference pages agree with the code.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use distribkv_env::metrics::{Kind, Metric};
+use distribkv_env::metrics::{Kind, Metric, keyspaces};
 use distribkv_shard::config::Settings;
 
 const METRICS: &str = include_str!("../../tuning/metrics.md");
@@ -51,6 +51,10 @@ fn every_metric_is_listed_with_its_labels_and_type() {
         };
         let entry = (name, matches!(metric.kind(), Kind::Histogram { .. }));
         assert!(listed.remove(&entry), "metrics.md lacks (name, is a histogram): {entry:?}");
+    }
+    let of_keyspaces = keyspaces::encode(&BTreeMap::new());
+    for (name, _) in of_keyspaces.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' ')) {
+        assert!(listed.remove(&(format!("{name}{{keyspace}}"), false)), "metrics.md lacks {name}");
     }
     assert!(listed.is_empty(), "metrics.md has unknown metrics: {listed:?}");
 }
