@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `identity`, `noted` | the identity of the directory, and the recorded ones of other nodes |
 //! | `member` | a member in the catalog, once the members have changed |
+//! | `keyspace` | a group of a created keyspace in the catalog |
 //! | `copy` | one copy of an identity or a manifest |
 //! | `lane`, `segment`, `table` | the contents of a manifest |
 //! | `batch` | an intact batch of a segment, up to the segment's recorded end |
@@ -30,18 +31,19 @@ use distribkv_log::metadata::manifest::{Manifest, SegmentMeta, TableRef, table_n
 use distribkv_log::metadata::mirrored_file::MirroredKind;
 use distribkv_log::recovery::scan::NoBatch;
 use distribkv_raft::{Membership, Standing};
-use distribkv_shard::route::place::{GroupKind, UnknownGroup};
+use distribkv_shard::route::place::GroupKind;
 use distribkv_state::engine::table::{EntryRef, Footer, Row, RowValue, TableIndex};
 use distribkv_state::engine::values::handle_of;
 use distribkv_state::kv::{Command, Write};
 
 use super::files::Files;
-use super::members::check_members;
+use super::groups::StoredGroups;
+use super::members::{check_members, identity_of};
 use super::mirrored_file::{CopyFound, MirroredCopies, join};
 use super::segment::SegmentReader;
 use super::table::TableReader;
 use super::values::Values;
-use super::verify::{identity_of, lanes, manifest_of};
+use super::verify::{lanes, manifest_of};
 
 /// The most bytes of a key or value that are shown.
 const SHOWN_BYTES_MAX: usize = 64;
@@ -158,7 +160,7 @@ pub fn dump(
     sink: &mut dyn FnMut(Fact) -> io::Result<()>,
 ) -> io::Result<()> {
     let names = files.list("")?;
-    let mut dump = Dump { files, selection, shards: None, sink };
+    let mut dump = Dump { files, selection, groups: StoredGroups::read(files), sink };
     let mirrored = MirroredCopies::read(files, "", MirroredKind::Identity);
     dump.copies(&mirrored)?;
     let identity = identity_of(&mirrored);
@@ -168,7 +170,6 @@ pub fn dump(
         Err(what) => dump.problem(&mirrored.names[0], what)?,
     }
     let known = identity.ok().flatten();
-    dump.shards = known.as_ref().map(|identity| identity.shards);
     for (lane, _) in lanes(&names, known.as_ref()).into_iter().filter(|(_, is_there)| *is_there) {
         dump.lane(lane)?;
     }
@@ -185,20 +186,20 @@ struct Style {
 struct Dump<'a, F: Files> {
     files: &'a F,
     selection: Selection,
-    /// The number of hashed shards, if the identity is readable.
-    shards: Option<u32>,
+    /// `None`: the identity cannot be read.
+    groups: Option<StoredGroups>,
     sink: &'a mut dyn FnMut(Fact) -> io::Result<()>,
 }
 
 impl<F: Files> Dump<'_, F> {
-    /// Passes a fact to the sink. A fact about an additional group ends with the name of the group.
+    /// Passes a fact to the sink. A fact about a keyspace or the system group ends with its name.
     fn emit(&mut self, fact: Fact) -> io::Result<()> {
         let group = fact.fields.iter().find_map(|field| match field {
-            ("shard", Field::Number(id)) => self.kind_of(ShardId(u32::try_from(*id).ok()?)).ok(),
+            ("shard", Field::Number(id)) => self.groups.as_ref()?.name(ShardId(u32::try_from(*id).ok()?)),
             _ => None,
         });
         (self.sink)(match group {
-            None | Some(GroupKind::Hashed) => fact,
+            None => fact,
             Some(group) => fact.text("group", group),
         })
     }
@@ -211,15 +212,11 @@ impl<F: Files> Dump<'_, F> {
         self.selection.shard.is_none_or(|wanted| wanted == shard)
     }
 
-    fn kind_of(&self, shard: ShardId) -> Result<GroupKind, UnknownGroup> {
-        self.shards.map_or(Ok(GroupKind::Hashed), |shards| GroupKind::find(shard, shards))
-    }
-
     fn style(&self, shard: ShardId) -> Style {
-        let group = self.kind_of(shard);
+        let group = self.groups.as_ref().map_or(Some(GroupKind::Hashed), |groups| groups.kind(shard));
         Style {
-            is_etcd: group == Ok(GroupKind::Etcd),
-            values: self.selection.values && matches!(group, Ok(GroupKind::Hashed | GroupKind::Etcd)),
+            is_etcd: group == Some(GroupKind::Etcd),
+            values: self.selection.values && matches!(group, Some(GroupKind::Hashed | GroupKind::Etcd)),
         }
     }
 
@@ -264,6 +261,14 @@ impl<F: Files> Dump<'_, F> {
                 Fact::of("member").number("node", member.id.0).text("state", catalog.state_name(member));
             let (name, urls) = (member.name.as_bytes(), member.peer_urls.join(","));
             self.emit(fact.bytes("name", name).bytes("peer_urls", urls.as_bytes()))?;
+        }
+        for (keyspace, group) in catalog.keyspaces().groups() {
+            if self.wants(group.id()) {
+                let is_staged = keyspace.staged.as_ref() == Some(group);
+                let fact = Fact::of("keyspace").number("shard", group.id().0).hex("id", keyspace.id);
+                let fact = fact.text("state", keyspace.state_name()).text("staged", is_staged);
+                self.emit(fact.number("start", group.start))?;
+            }
         }
         Ok(())
     }

@@ -1,23 +1,87 @@
-//! Finds a Raft group of a data directory by its name.
+//! The Raft groups of a data directory, according to its identity and its catalog.
 
 use std::io;
 
-use distribkv_base::ids::ShardId;
+use distribkv_base::ids::{LaneId, ShardId};
+use distribkv_log::Identity;
+use distribkv_log::metadata::identity::FORMAT_WITH_KEYSPACES;
 use distribkv_log::metadata::mirrored_file::MirroredKind;
-use distribkv_shard::route::place::{GROUP_NAMES, additional_groups};
+use distribkv_shard::members::Catalog;
+use distribkv_shard::route::groups::Groups;
+use distribkv_shard::route::place::{GroupKind, Layout, legend};
 
 use super::files::Files;
+use super::members::{check_members, identity_of};
 use super::mirrored_file::MirroredCopies;
-use super::verify::identity_of;
 
-/// The id of the group `etcd` or `system`. `None` for another name, or without a readable identity.
+/// Stands for the name of a keyspace that was deleted or replaced. No keyspace can have it.
+const DELETED: &str = "(deleted)";
+
+pub(super) struct StoredGroups {
+    identity: Identity,
+    table: Groups,
+    is_deleted: Box<dyn Fn(ShardId) -> bool>,
+}
+
+impl StoredGroups {
+    pub(super) fn new(identity: &Identity, catalog: Option<&Catalog>) -> Self {
+        let layout = Layout::new(identity.nodes, identity.shards, identity.lanes, 1);
+        let deleted = catalog.map(Catalog::deleted_groups);
+        Self {
+            identity: identity.clone(),
+            table: catalog.map_or_else(|| Groups::of(&layout), |it| Groups::of_catalog(&layout, it)),
+            is_deleted: Box::new(move |group| deleted.as_ref().is_some_and(|test| test(group))),
+        }
+    }
+
+    /// `None`: the identity cannot be read.
+    pub(super) fn read(files: &impl Files) -> Option<Self> {
+        let identity = identity_of(&MirroredCopies::read(files, "", MirroredKind::Identity)).ok()??;
+        Some(Self::new(&identity, check_members(files, &identity, &mut Vec::new()).as_ref()))
+    }
+
+    /// The groups whose entries a start expects in a lane.
+    pub(super) fn in_lane(&self, lane: LaneId) -> Vec<ShardId> {
+        let ids = self.table.in_lane(lane).map(|(id, _)| id);
+        ids.filter(|id| id.0 < self.identity.shards || self.identity.has_additional_groups()).collect()
+    }
+
+    /// Whether a start ignores the records of a group, and removes its tables.
+    pub(super) fn is_deleted(&self, group: ShardId) -> bool {
+        (self.is_deleted)(group)
+    }
+
+    /// The kind of a group, even if it is deleted or the catalog is lost.
+    pub(super) fn kind(&self, group: ShardId) -> Option<GroupKind> {
+        let created = (self.identity.format >= FORMAT_WITH_KEYSPACES).then_some(GroupKind::Etcd);
+        GroupKind::find(group, self.identity.shards).ok().or(created)
+    }
+
+    /// The name of a group other than a hashed shard.
+    pub(super) fn name(&self, group: ShardId) -> Option<&str> {
+        match self.table.get(group) {
+            Ok(found) => (found.kind != GroupKind::Hashed).then_some(&*found.name),
+            Err(_) => self.is_deleted(group).then_some(DELETED),
+        }
+    }
+
+    /// Explains the id of a group other than a hashed shard.
+    pub(super) fn legend(&self, id: ShardId) -> Option<String> {
+        let group = self.table.get(id).ok()?;
+        let Some(created) = &group.created else { return legend(id, self.identity.shards) };
+        let role = if created.is_staged { "an unfinished restore of " } else { "" };
+        Some(format!("shard {id} is {role}keyspace {}", group.name))
+    }
+}
+
+/// The id of the group `etcd` or `system`, or of a created keyspace. `None` for another name, or without a
+/// readable identity.
 ///
 /// # Errors
 /// The directory cannot be listed.
 pub fn group_named(files: &impl Files, name: &str) -> io::Result<Option<ShardId>> {
     files.list("")?;
-    let mirrored = MirroredCopies::read(files, "", MirroredKind::Identity);
-    let Ok(Some(identity)) = identity_of(&mirrored) else { return Ok(None) };
-    let mut groups = GROUP_NAMES.into_iter().zip(additional_groups(identity.shards));
-    Ok(groups.find(|(known, _)| *known == name).map(|(_, id)| id))
+    let Some(groups) = StoredGroups::read(files) else { return Ok(None) };
+    // The serving group of a keyspace has a lower id than its staged one.
+    Ok(groups.table.ids().find(|id| groups.name(*id) == Some(name)))
 }

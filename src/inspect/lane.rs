@@ -32,6 +32,7 @@ use distribkv_log::recovery::scan::NoBatch;
 
 use super::files::Files;
 use super::finding::{BatchFault, Finding, Problem, Proof, Severity};
+use super::groups::StoredGroups;
 use super::mirrored_file::join;
 use super::segment::SegmentReader;
 
@@ -83,9 +84,10 @@ pub(super) fn read_log<F: Files>(
     files: &F,
     dir: &str,
     manifest: &Manifest,
-    shards: &[ShardId],
+    groups: Option<&StoredGroups>,
     findings: &mut Vec<Finding>,
 ) -> LaneLog {
+    let shards = &groups.map(|groups| groups.in_lane(manifest.lane)).unwrap_or_default();
     let mut scan = LogScan {
         files,
         shards,
@@ -100,6 +102,8 @@ pub(super) fn read_log<F: Files>(
         scan.segment(&join(dir, &segment_name(meta.id)), manifest, meta);
     }
     scan.check_reach(dir, manifest);
+    // Released segments leave gaps in the records of a deleted group.
+    scan.log.index.remove_shards(|shard| groups.is_some_and(|groups| groups.is_deleted(shard)));
     scan.end(dir)
 }
 

@@ -1,12 +1,25 @@
-//! Verifies the two copies of the file `members`.
+//! Decodes the identity, and verifies the two copies of the file `members`.
 
-use distribkv_log::Identity;
+use std::path::Path;
+
+use distribkv_log::OpenError;
+use distribkv_log::metadata::identity::{self, Identity};
 use distribkv_log::metadata::mirrored_file::MirroredKind;
 use distribkv_shard::members::Catalog;
 
 use super::files::Files;
 use super::finding::{Finding, Problem, Severity};
 use super::mirrored_file::MirroredCopies;
+
+/// The identity that a start would use.
+pub(super) fn identity_of(mirrored: &MirroredCopies) -> Result<Option<Identity>, Problem> {
+    let Some(payload) = mirrored.newest() else { return Ok(None) };
+    match identity::decode(payload, Path::new(&mirrored.names[0])) {
+        Ok(Some(identity)) => Ok(Some(identity)),
+        Err(OpenError::Format { found, known, .. }) => Err(Problem::Format { found, known }),
+        Ok(None) | Err(_) => Err(Problem::Content),
+    }
+}
 
 /// Adds the problems of the file, if the directory must have it. Returns its catalog.
 pub(super) fn check_members(

@@ -2,27 +2,27 @@
 //!
 //! The severity of a problem depends on who can repair it. The results of a crash are not damage, because
 //! the next start handles them: a torn tail, a copy that is one change behind, a file that no manifest
-//! contains. Wrong bytes that are never read are not damage either.
+//! contains. Wrong bytes that are never read are not damage either, nor are the remains of a deleted keyspace.
 
 use std::collections::BTreeSet;
 use std::fmt;
 use std::io;
-use std::path::Path;
 
 use distribkv_base::ids::{Index, LaneId, ShardId};
 use distribkv_log::format::segment::{segment_name, segment_of_name};
 use distribkv_log::metadata::etcd_guard::MEMBER_DIR;
-use distribkv_log::metadata::identity::{self, Identity};
+use distribkv_log::metadata::identity::Identity;
 use distribkv_log::metadata::manifest::{Manifest, table_name, table_of_name};
 use distribkv_log::metadata::mirrored_file::MirroredKind;
 use distribkv_log::metadata::reach::REACH_NAMES;
-use distribkv_log::{CLUSTER_FILE, LANE_DIR_PREFIX, OpenError, TableRef};
-use distribkv_shard::route::place::{GroupKind, Layout, additional_groups, legend};
+use distribkv_log::{CLUSTER_FILE, LANE_DIR_PREFIX, TableRef};
+use distribkv_shard::route::place::GroupKind;
 
 use super::files::Files;
 use super::finding::{Finding, Problem, Severity};
+use super::groups::StoredGroups;
 use super::lane::{LaneLog, read_log};
-use super::members::check_members;
+use super::members::{check_members, identity_of};
 use super::mirrored_file::{MirroredCopies, join};
 use super::starts::check_starts;
 use super::table::check_snapshot;
@@ -73,18 +73,13 @@ impl Report {
         }
     }
 
-    /// Lines that name the additional groups among the shards of the findings. `files` is the verified
-    /// directory.
+    /// Lines that name the keyspaces and the system group among the shards of the findings. `files` is the
+    /// verified directory.
     #[must_use]
     pub fn legend(&self, files: &impl Files) -> Vec<String> {
-        let mirrored = MirroredCopies::read(files, "", MirroredKind::Identity);
-        let Ok(Some(Identity { shards, .. })) = identity_of(&mirrored) else { return Vec::new() };
-        let is_affected = |id: &ShardId| self.findings.iter().any(|finding| finding.shards.contains(id));
-        additional_groups(shards)
-            .into_iter()
-            .filter(is_affected)
-            .filter_map(|id| legend(id, shards))
-            .collect()
+        let Some(groups) = StoredGroups::read(files) else { return Vec::new() };
+        let affected: BTreeSet<_> = self.findings.iter().flat_map(|finding| &finding.shards).collect();
+        affected.into_iter().filter_map(|id| groups.legend(*id)).collect()
     }
 
     /// A file that may not be read for lack of permission is an error, not damage.
@@ -133,11 +128,12 @@ pub fn verify(files: &impl Files) -> io::Result<Report> {
     let identity = read_identity(files, &names, &mut report);
     report.findings.extend(check_starts(files, identity.as_ref()));
     let members = identity.as_ref().and_then(|identity| check_members(files, identity, &mut report.findings));
+    let groups = identity.as_ref().map(|identity| StoredGroups::new(identity, members.as_ref()));
     let lanes = lanes(&names, identity.as_ref());
     for (lane, is_there) in lanes {
         let dir = format!("{LANE_DIR_PREFIX}{lane}");
         if is_there {
-            check_lane(files, &dir, lane, identity.as_ref(), &mut report);
+            check_lane(files, &dir, lane, groups.as_ref(), &mut report);
         } else {
             missing_lane(&dir, identity.as_ref(), &mut report);
         }
@@ -156,16 +152,6 @@ pub fn verify(files: &impl Files) -> io::Result<Report> {
         of_peers.for_each(|finding| finding.severity = Severity::Fatal);
     }
     report.or_permission_denied()
-}
-
-/// The identity that a start would use.
-pub(super) fn identity_of(mirrored: &MirroredCopies) -> Result<Option<Identity>, Problem> {
-    let Some(payload) = mirrored.newest() else { return Ok(None) };
-    match identity::decode(payload, Path::new(&mirrored.names[0])) {
-        Ok(Some(identity)) => Ok(Some(identity)),
-        Err(OpenError::Format { found, known, .. }) => Err(Problem::Format { found, known }),
-        Ok(None) | Err(_) => Err(Problem::Content),
-    }
 }
 
 /// The manifest of a lane that a start would use.
@@ -207,14 +193,6 @@ fn lane_of(name: &str) -> Option<LaneId> {
     (format!("{LANE_DIR_PREFIX}{number}") == name).then_some(LaneId(number))
 }
 
-/// The shards whose entries are in a lane, or none without an identity.
-fn shards_of(identity: Option<&Identity>, lane: LaneId) -> Vec<ShardId> {
-    let Some(identity) = identity else { return Vec::new() };
-    let &Identity { nodes, shards, lanes, .. } = identity;
-    let groups = Layout::new(nodes, shards, lanes, 1).groups_in(lane);
-    groups.filter(|group| group.0 < shards || identity.has_additional_groups()).collect()
-}
-
 fn missing_lane(dir: &str, identity: Option<&Identity>, report: &mut Report) {
     // A node votes only after its lanes were created.
     if identity.is_some_and(|identity| identity.entitled) {
@@ -224,7 +202,13 @@ fn missing_lane(dir: &str, identity: Option<&Identity>, report: &mut Report) {
     }
 }
 
-fn check_lane(files: &impl Files, dir: &str, lane: LaneId, identity: Option<&Identity>, report: &mut Report) {
+fn check_lane(
+    files: &impl Files,
+    dir: &str,
+    lane: LaneId,
+    groups: Option<&StoredGroups>,
+    report: &mut Report,
+) {
     let names = match files.list(dir) {
         Ok(names) => names,
         Err(error) => return report.add(Severity::Fatal, dir, Problem::Unreadable(error.into())),
@@ -248,8 +232,8 @@ fn check_lane(files: &impl Files, dir: &str, lane: LaneId, identity: Option<&Ide
         Ok(None) => return,
         Err(problem) => return report.add(Severity::Fatal, &first_copy, problem),
     };
-    let log = read_log(files, dir, &manifest, &shards_of(identity, lane), &mut report.findings);
-    check_tables(files, dir, identity, &manifest, &log, report);
+    let log = read_log(files, dir, &manifest, groups, &mut report.findings);
+    check_tables(files, dir, groups, &manifest, &log, report);
     unreferenced(&names, dir, &manifest, report);
     let counts = &mut report.counts;
     counts.lanes += 1;
@@ -262,16 +246,17 @@ fn check_lane(files: &impl Files, dir: &str, lane: LaneId, identity: Option<&Ide
 fn check_tables(
     files: &impl Files,
     dir: &str,
-    identity: Option<&Identity>,
+    groups: Option<&StoredGroups>,
     manifest: &Manifest,
     log: &LaneLog,
     report: &mut Report,
 ) {
     for (shard, named) in &manifest.tables {
+        if groups.is_some_and(|groups| groups.is_deleted(*shard)) {
+            continue;
+        }
         let file = join(dir, &table_name(*shard, named.generation));
-        let kind = identity
-            .and_then(|identity| GroupKind::find(*shard, identity.shards).ok())
-            .map(GroupKind::machine);
+        let kind = groups.and_then(|groups| groups.kind(*shard)).map(GroupKind::machine);
         report.counts.keys +=
             check_snapshot(files, dir, (*shard, kind), &manifest.snapshot(*shard), &mut report.findings);
         if manifest.doubted.contains(shard) {

@@ -12,6 +12,7 @@ use distribkv::host::restore::ATTEMPTS_MAX;
 use distribkv_base::ids::{ClusterId, ShardId};
 use distribkv_base::input::duration::{self, Unit};
 use distribkv_base::input::{path, text};
+use distribkv_base::keyspace::is_name;
 use distribkv_base::planted::Planted;
 use distribkv_log::{LostDirectory, RecoveredAt};
 use distribkv_shard::config::{Io, LogFormat, PROFILE_NAMES, built_in_profile};
@@ -195,7 +196,8 @@ pub struct DumpArgs {
     /// Print each record as a JSON object.
     #[arg(long)]
     pub json: bool,
-    /// Print only the records and tables of this shard: its number, etcd, or system (users and roles).
+    /// Print only the records and tables of this shard: its number, etcd, system (users and roles), or the
+    /// name of a keyspace.
     #[arg(long, value_name = "SHARD", value_parser = shard_name)]
     pub shard: Option<ShardName>,
     /// Print only the batches of this segment, and no tables. The id is hexadecimal, as in the file name.
@@ -216,8 +218,8 @@ pub enum ShardName {
 fn shard_name(text: &str) -> Result<ShardName, String> {
     match text.parse() {
         Ok(number) => Ok(ShardName::Number(ShardId(number))),
-        Err(_) if GROUP_NAMES.contains(&text) => Ok(ShardName::Group(text.to_owned())),
-        Err(_) => Err(format!("expected the number of a shard, {}", GROUP_NAMES.join(" or "))),
+        Err(_) if is_name(text) => Ok(ShardName::Group(text.to_owned())),
+        Err(_) => Err(format!("expected the number of a shard, {}, or a keyspace", GROUP_NAMES.join(" or "))),
     }
 }
 

@@ -55,7 +55,10 @@ fn id_of(shard: &ShardName, files: &DirFiles, dir: &Path) -> Result<ShardId, Exi
     };
     inspect::group_named(files, name).map_err(|source| io_exit(dir, source))?.ok_or_else(|| {
         let dir = dir.display();
-        Exit::Usage(format!("--shard {name}: {dir} has no readable identity; give the number of the group"))
+        Exit::Usage(format!(
+            "--shard {name}: {dir} has no such keyspace, or no readable identity; give the number of a \
+             shard, etcd or system"
+        ))
     })
 }
 
