@@ -146,12 +146,16 @@ impl<E: Env> Shards<E> {
 
     /// Advances the clocks of all replicas.
     pub(super) fn tick(&mut self, ticks: u32, turn: &mut Turn<'_>) {
-        for replica in self.replicas.values_mut() {
-            turn.random = turn.random.rotate_left(7).wrapping_mul(0x9E37_79B9_7F4A_7C15);
-            replica.tick(ticks, turn);
-        }
         self.ticks_until_due = u32::MAX;
-        self.changed.extend(self.replicas.keys());
+        for (shard, replica) in &mut self.replicas {
+            turn.random = turn.random.rotate_left(7).wrapping_mul(0x9E37_79B9_7F4A_7C15);
+            if let Some(left) = replica.tick_quietly(ticks, turn) {
+                self.ticks_until_due = self.ticks_until_due.min(left);
+            } else {
+                replica.tick(ticks, turn);
+                self.changed.push(*shard);
+            }
+        }
     }
 
     /// Aligns the heartbeats of this core with those of the others, after ticks that its replicas did not

@@ -20,6 +20,7 @@
 mod damage;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use distribkv_base::ids::{Index, LaneId, NodeId, ShardId, Term};
 use distribkv_base::planted::PlantedBug;
@@ -64,6 +65,9 @@ use crate::turn::{LogRead, Output, ReadPurpose, Turn};
 
 const LOG_TARGET: &str = "distribkv::shard::replica";
 
+/// The longest time for which only Raft counts the ticks of a replica.
+const QUIET_MAX: Duration = Duration::from_millis(100);
+
 /// One replica of one shard.
 pub(crate) struct Replica<E: Env> {
     shard: ShardId,
@@ -91,6 +95,8 @@ pub(crate) struct Replica<E: Env> {
     reporter: Reporter,
     /// Whether applying waits for the core's merges.
     is_paced: bool,
+    /// The ticks that only Raft has counted.
+    quiet_ticks: u32,
     /// The term that this replica leads.
     led_term: Option<Term>,
     /// The last entry of the log at the start of this replica.
@@ -134,6 +140,7 @@ impl<E: Env> Replica<E> {
             counters: RaftCounters::new(&raft),
             reporter: Reporter::new(group.kind),
             is_paced: false,
+            quiet_ticks: 0,
             led_term: None,
             recovered_last: raft.last_index(),
             raft,
@@ -168,6 +175,18 @@ impl<E: Env> Replica<E> {
         self.raft.set_target(target);
     }
 
+    /// Counts ticks that have no effect on a created keyspace, so that it need not be driven. Returns the
+    /// ticks until one is due, or `None` if [`Self::tick`] has to count them.
+    pub(crate) fn tick_quietly(&mut self, ticks: u32, turn: &Turn<'_>) -> Option<u32> {
+        let is_quiet = self.shard.0 >= turn.config.layout.groups()
+            && turn.config.times.tick * (self.quiet_ticks + ticks) < QUIET_MAX
+            && self.applied() == self.applying.committed();
+        let left = is_quiet.then(|| self.ticks_until_due().saturating_sub(ticks)).filter(|left| *left > 0)?;
+        (0..ticks).for_each(|_| self.raft.tick(low_word(turn.random)));
+        self.quiet_ticks += ticks;
+        Some(left)
+    }
+
     /// Advances Raft's clock.
     pub(crate) fn tick(&mut self, ticks: u32, turn: &mut Turn<'_>) {
         if self.log.lane().waits_for_room() {
@@ -177,6 +196,7 @@ impl<E: Env> Replica<E> {
         for _ in 0..ticks {
             self.raft.tick(low_word(turn.random));
         }
+        let ticks = ticks + std::mem::take(&mut self.quiet_ticks);
         self.balance.campaign_if_new(ticks, &mut self.raft);
         let is_ask_due = self.leaderless.tick(ticks, self.shard, &self.name, &self.raft);
         if is_ask_due && !turn.config.planted.is(PlantedBug::EntriesNeverCopied) {
