@@ -37,6 +37,7 @@ class Cluster:
     data: Path
     log: BinaryIO
     cgroup: Path | None
+    # `{node}` stands for the number of the node.
     more_flags: list[str]
     processes: dict[int, "subprocess.Popen[bytes]"] = field(default_factory=dict)
     # The nodes that are no founders.
@@ -86,7 +87,7 @@ class Cluster:
 
     def start(self, node: int, *extra: str) -> None:
         command = [self.program, f"--data-dir={self.data / str(node)}", *self.flags(node), *extra]
-        command += self.more_flags
+        command += [flag.replace("{node}", str(node)) for flag in self.more_flags]
         if self.cgroup:
             # The process joins the cgroup before the server reads its memory limit.
             command = ["sh", "-c", 'echo $$ > "$0" && exec "$@"', str(self.cgroup / "cgroup.procs"), *command]
