@@ -2,7 +2,8 @@
 //!
 //! The severity of a problem depends on who can repair it. The results of a crash are not damage, because
 //! the next start handles them: a torn tail, a copy that is one change behind, a file that no manifest
-//! contains. Wrong bytes that are never read are not damage either, nor are the remains of a deleted keyspace.
+//! contains. Wrong bytes that are never read are not damage either, nor are the remains of a deleted
+//! keyspace.
 
 use std::collections::BTreeSet;
 use std::fmt;

@@ -26,6 +26,13 @@ const SMALL_HEAP_BYTES_PER_CORE: u64 = 4 << 20;
 /// The interval between two checks of a small heap.
 const GROWTH_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
+/// Below this `memory_bytes`, kept memory and huge pages could take a node beyond it.
+const SMALL_NODE_BYTES: u64 = 512 << 20;
+
+fn is_small_node(settings: &Settings) -> bool {
+    settings.node.heap_ready_bytes == 0 && settings.memory_bytes(cgroup::memory_bytes) < SMALL_NODE_BYTES
+}
+
 /// Whether the node's memory limits add up to at most 70 % of the usable memory, the rule of `kvserver tune
 /// --write`. Kept and prefaulted memory adds about 10 % to the use of a node: if memory is short, that could
 /// make the kernel kill the process.
@@ -37,7 +44,9 @@ fn has_spare_memory(settings: &Settings) -> bool {
 /// Keeps freed memory in the process, if there is memory to spare. Call it before the process has a second
 /// thread.
 pub fn keep(settings: &Settings) {
-    if has_spare_memory(settings) {
+    if is_small_node(settings) {
+        heap::keep_nothing();
+    } else if has_spare_memory(settings) {
         heap::keep();
     }
 }
@@ -59,10 +68,13 @@ pub fn trim_near_limit(settings: &Settings) {
     drop(thread::Builder::new().name("heap-trim".into()).spawn(check));
 }
 
-/// Resumes huge pages when the heap has grown, or at once if it is prefaulted.
+/// Resumes huge pages when the heap has grown, or at once if it is prefaulted. A small node gets none.
 pub fn use_huge_pages(settings: &Settings, cores: u32) {
     if settings.node.heap_ready_bytes > 0 {
         return heap::resume_huge_pages();
+    }
+    if is_small_node(settings) {
+        return;
     }
     let small_bytes = SMALL_HEAP_BYTES + u64::from(cores) * SMALL_HEAP_BYTES_PER_CORE;
     let wait = move || {

@@ -78,6 +78,12 @@ pub fn keep() {
     unsafe { mi_option_set_default(PURGE_DELAY, KEPT_MILLISECONDS) };
 }
 
+/// The opposite of [`keep`]: freed memory returns to the kernel at once.
+pub fn keep_nothing() {
+    // SAFETY: as in `keep`.
+    unsafe { mi_option_set_default(PURGE_DELAY, 0) };
+}
+
 /// Returns the freed memory of all threads to the kernel. The calling thread must have allocated before.
 pub fn trim() {
     // SAFETY: any thread may call it. It collects the pages of this thread, and purges unused ones of all.
