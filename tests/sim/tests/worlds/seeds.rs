@@ -4,7 +4,6 @@
 use sim::run::{Options, run};
 
 /// The number of seeds in the fixed range. Two tests share them, so that two cores can run in parallel.
-/// `.ci/run` continues this range and the next one.
 const SEEDS: u64 = 200;
 
 /// The number of runs with clients of the etcd keyspace.
