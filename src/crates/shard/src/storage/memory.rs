@@ -93,7 +93,7 @@ impl CoreMemory {
             bytes: groups.iter().filter(|it| !it.is_damaged()).map(|it| it.state.memtable_bytes()).sum(),
             budget: Some(MemtableBudget { bytes, equal_part: bytes / groups.len().max(1) }),
         });
-        share_entries(groups, of_core / ENTRY_SHARE, config, now);
+        let mut used = share_entries(groups, of_core / ENTRY_SHARE, config, now);
         // Small settings keep the windows small, so that values are collected with little data.
         let least = WINDOW_BYTES_MIN.min(config.snapshots.changes_bytes_max);
         if is_disk_short {
@@ -102,7 +102,6 @@ impl CoreMemory {
             share_windows(groups, least, budget.bytes() / WINDOW_SHARE_MAX, now);
         }
         let mut cache = cache.borrow_mut();
-        let mut used = 0;
         for group in groups {
             for handle in group.state.take_released() {
                 cache.release(group.storage.shard, &handle);
@@ -115,8 +114,14 @@ impl CoreMemory {
     }
 }
 
-/// Divides the memory for Raft's recent entries, and finds the groups that write little.
-fn share_entries<E: Env>(groups: &mut [GroupWork<'_, E>], bytes: usize, config: &Config, now: Instant) {
+/// Divides the memory for Raft's recent entries, and finds the groups that write little. Returns the memory
+/// of those that write.
+fn share_entries<E: Env>(
+    groups: &mut [GroupWork<'_, E>],
+    bytes: usize,
+    config: &Config,
+    now: Instant,
+) -> usize {
     let writes = groups.iter_mut().map(|it| &mut it.storage.writes);
     let rates: Vec<_> = writes
         .map(|it| {
@@ -129,15 +134,19 @@ fn share_entries<E: Env>(groups: &mut [GroupWork<'_, E>], bytes: usize, config: 
     let light = 1..highest / LIGHT_FACTOR;
     let has_light_keyspace =
         groups.iter().zip(&rates).any(|(it, rate)| it.kind == GroupKind::Etcd && light.contains(rate));
+    let mut used = 0;
     for ((group, rate), part) in groups.iter_mut().zip(&rates).zip(divide_by_rate(bytes, bytes, &rates)) {
         group.storage.writes.is_light = *rate < light.end;
         group.storage.writes.has_light_neighbour =
             has_light_keyspace && group.kind == GroupKind::Etcd && *rate >= light.end;
-        group.raft.resize_cache(part.min(config.limits.cache_bytes_max));
+        let part = part.min(config.limits.cache_bytes_max);
+        group.raft.resize_cache(part);
+        used += part.min(*rate);
         if group.storage.is_memory_full(group.state, &config.snapshots) {
             group.raft.evict_unapplied();
         }
     }
+    used
 }
 
 /// Lets the event windows cover the last second, with up to `most` bytes, and an equal part of `least`.
