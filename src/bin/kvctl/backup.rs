@@ -20,6 +20,7 @@ use std::time::{Duration, Instant};
 
 use distribkv_client::Clerk;
 use distribkv_env::os::signal;
+use distribkv_shard::members::Keyspaces;
 use distribkv_shard::route::place::GROUP_NAMES;
 use distribkv_state::engine::backup::{BackupPart, BackupReader, BackupSummary};
 use serde_json::{Value, json};
@@ -44,8 +45,15 @@ pub struct Source<'a> {
     pub data_timeout: Duration,
 }
 
+/// The content of a verified backup.
+pub struct Saved {
+    summary: BackupSummary,
+    /// The names of its created keyspaces, in the order of their parts.
+    keyspaces: Vec<String>,
+}
+
 /// Writes a backup to a file, or to standard output for `-`.
-pub async fn backup(source: &Source<'_>, file: &Path) -> Result<BackupSummary, Failure> {
+pub async fn backup(source: &Source<'_>, file: &Path) -> Result<Saved, Failure> {
     if file == Path::new("-") {
         return to_stdout(source).await;
     }
@@ -153,7 +161,7 @@ fn partial_of(file: &Path) -> PathBuf {
 }
 
 /// Tries the endpoints in turn until one has sent a complete backup.
-async fn from_any(source: &Source<'_>, partial: &Partial) -> Result<BackupSummary, Failure> {
+async fn from_any(source: &Source<'_>, partial: &Partial) -> Result<Saved, Failure> {
     let mut last = None;
     for address in source.clerk.endpoints() {
         report_next(last.take(), address);
@@ -170,7 +178,7 @@ async fn from_any(source: &Source<'_>, partial: &Partial) -> Result<BackupSummar
 
 /// Tries the endpoints in turn until one has sent data. A failure after that is final, because standard
 /// output cannot be rewound.
-async fn to_stdout(source: &Source<'_>) -> Result<BackupSummary, Failure> {
+async fn to_stdout(source: &Source<'_>) -> Result<Saved, Failure> {
     let mut out = CountingWriter { inner: io::stdout().lock(), bytes: 0 };
     // A reader that closes the pipe early has no complete backup: this is a failure.
     let unwritten = |error| Failure::Save("standard output".into(), error);
@@ -204,7 +212,7 @@ async fn from_one(
     address: &str,
     out: &mut impl Write,
     unwritten: impl Fn(io::Error) -> Failure,
-) -> Result<BackupSummary, Failure> {
+) -> Result<Saved, Failure> {
     let damaged = |error| Failure::Backup(address.to_owned(), error);
     let mut stream = source.clerk.backup(address).await.map_err(Failure::BackupCall)?;
     if lacks_used_groups(source.clerk, address).await {
@@ -228,9 +236,13 @@ async fn from_one(
             out.write_all(&before).map_err(&unwritten)?;
         }
     }
-    let summary = reader.finish().map_err(damaged)?;
+    let (summary, list) = reader.finish_with_list(Keyspaces::decode).map_err(damaged)?;
     out.write_all(&held.unwrap_or_default()).map_err(&unwritten)?;
-    Ok(summary)
+    for omission in list.omissions() {
+        note(format_args!("warning: {omission}"));
+    }
+    let keyspaces = list.restored_groups().values().map(|keyspace| keyspace.name.clone()).collect();
+    Ok(Saved { summary, keyspaces })
 }
 
 struct CountingWriter<W> {
@@ -251,10 +263,10 @@ impl<W: Write> Write for CountingWriter<W> {
 }
 
 /// The summary of a backup as a table.
-pub fn text_of(summary: &BackupSummary) -> String {
+pub fn text_of(Saved { summary, keyspaces }: &Saved) -> String {
     let mut table = Table::new(&["SHARD", "REVISION", "INDEX", "TERM", "KEYS", "BYTES"]);
     let names = summary.shards().map(|part| part.shard.to_string()).chain(GROUP_NAMES.map(str::to_owned));
-    for (name, (part, _)) in names.zip(&summary.parts) {
+    for (name, (part, _)) in names.chain(keyspaces.iter().cloned()).zip(&summary.parts) {
         let numbers = [part.revision.0, part.index.0, part.term.0, part.keys, part.bytes];
         table.row([name].into_iter().chain(numbers.iter().map(u64::to_string)).collect());
     }
@@ -271,7 +283,7 @@ pub fn text_of(summary: &BackupSummary) -> String {
 
 /// The summary of a backup as a JSON object. The hash and the cluster id are strings, because JSON numbers
 /// have only 53 bits.
-pub fn json_of(summary: &BackupSummary, file: &Path) -> Value {
+pub fn json_of(Saved { summary, keyspaces }: &Saved, file: &Path) -> Value {
     let header = &summary.header;
     let json_of_part = |part: &BackupPart| {
         json!({
@@ -284,5 +296,6 @@ pub fn json_of(summary: &BackupSummary, file: &Path) -> Value {
         "cluster_id": format!("{:016x}", header.cluster.0), "node": header.node.0, "made_ms": header.made_ms,
         "shards": summary.shards().map(json_of_part).collect::<Vec<_>>(),
         "groups": Value::from_iter(GROUP_NAMES.into_iter().zip(summary.groups().map(json_of_part))),
+        "keyspaces": Value::from_iter(keyspaces.iter().zip(summary.keyspaces().map(json_of_part))),
     })
 }

@@ -69,6 +69,14 @@ pub(super) async fn send<E: Env, S: Store>(
     call.authorize(|rights| rights.root())?;
     let _slot = call.edge.take_backup_slot().ok_or_else(error::too_many_requests)?;
     let _memory = answers.unless_gone(large_reads::reserve_for_list(call)).await?;
+    let store = call.edge.store();
+    let others = store.catalog().keyspaces().all().len();
+    if others > 0 && call.edge.keyspace().group().0 == store.identity().shards {
+        tracing::warn!(
+            target: LOG_TARGET, others,
+            "this snapshot has only the keyspace etcd: `kvctl backup` saves all keyspaces"
+        );
+    }
     // Without a quorum, the local replica is all that can be saved.
     let consistency = if call.has_leader() { Consistency::Linearizable } else { Consistency::Stale };
     let pin = call.pin();

@@ -1,5 +1,5 @@
 //! The catalog in the system group, under the key `members/<cluster>/catalog`. A restored cluster has another
-//! id, so it starts without a catalog, on all its founders.
+//! id, so it starts without this key, on all its founders. With keyspaces, they have stored the same catalog.
 //!
 //! Invariant: every catalog that is read or written here is committed, and is offered to the node.
 
@@ -253,7 +253,7 @@ impl<'a, E: Env, S: Store> CatalogStore<'a, E, S> {
     }
 
     fn key(&self) -> Bytes {
-        format!("members/{}/catalog", self.store.identity().cluster).into()
+        Catalog::key(self.store.identity().cluster).into()
     }
 }
 

@@ -109,20 +109,20 @@ pub(crate) async fn backup<E: Env, S: Store>(
 /// Converts the failure of a table. The keys are unchanged in any case, so the client may try another node
 /// immediately.
 pub(crate) fn status_of(failure: &TableFailure, shards: u32) -> Status {
-    let (TableFailure::Read { shard, .. }
-    | TableFailure::Making { shard }
-    | TableFailure::Unwritten { shard, .. }
-    | TableFailure::Behind { shard }
-    | TableFailure::Busy { shard }
-    | TableFailure::Unreadable { shard, .. }) = failure;
-    let text = legend(*shard, shards).map_or_else(|| failure.to_string(), |it| format!("{failure} ({it})"));
+    let legend = failure.shard().and_then(|shard| legend(shard, shards));
+    let text = legend.map_or_else(|| failure.to_string(), |it| format!("{failure} ({it})"));
     match failure {
+        TableFailure::InKeyspace { name, failure } => {
+            let status = status_of(failure, shards);
+            let error = status.error();
+            Status::new(status.code(), error.reason(), format!("keyspace {name}: {}", error.message))
+        }
         TableFailure::Read { failure, .. } => Status::of_failure(failure),
         TableFailure::Making { .. } => Status::new(Code::DeadlineExceeded, Reason::OutcomeUnknown, text),
         TableFailure::Unwritten { fault: WriteFault { is_disk_full: true, .. }, .. } => {
             Status::new(Code::ResourceExhausted, Reason::DiskFull, text)
         }
-        TableFailure::Unwritten { .. } | TableFailure::Behind { .. } => {
+        TableFailure::Unwritten { .. } | TableFailure::Behind { .. } | TableFailure::Closed => {
             Status::new(Code::Unavailable, Reason::Unspecified, text)
         }
         TableFailure::Busy { .. } => Status::overloaded(text),

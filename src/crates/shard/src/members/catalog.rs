@@ -222,6 +222,12 @@ impl Catalog {
         }
     }
 
+    /// The key of a cluster's catalog in the system group.
+    #[must_use]
+    pub fn key(cluster: ClusterId) -> String {
+        format!("members/{cluster}/catalog")
+    }
+
     #[must_use]
     pub fn cluster(&self) -> ClusterId {
         ClusterId(self.cluster)

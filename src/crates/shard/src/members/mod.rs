@@ -5,6 +5,7 @@
 //! | `catalog` | the list of members, and its format |
 //! | `changes` | the requests of an operator: add, promote, remove, update |
 //! | `keyspaces`, `keyspace_changes` | the created keyspaces in the catalog; their changes |
+//! | `restored` | the keyspaces in a backup, and the catalog of a restored cluster |
 //! | `controller` | the steps that follow from the reports of the Raft groups |
 //!
 //! The **catalog** is one key of the system group, changed by compare-and-swap. It gives every group its
@@ -33,6 +34,7 @@ mod changes;
 mod controller;
 mod keyspace_changes;
 mod keyspaces;
+mod restored;
 #[cfg(test)]
 pub(crate) mod tests;
 

@@ -16,6 +16,10 @@
 //! system group are unused, the backup omits them and has format 1, which earlier versions read. Otherwise it
 //! has format 2, which they refuse.
 //!
+//! Once keyspaces are enabled it has format 3, with those of a linearizable read of the catalog. Their tables
+//! are all requested before the first is read, so that they share rounds of flushes. A keyspace that is
+//! closed before its table is written fails the backup, because the system group may lack its users.
+//!
 //! The part of a shard with several files has all of them, then their
 //! [listing](crate::storage::transfer::listing). Until all nodes are upgraded, each part is one full run.
 //!
@@ -30,6 +34,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
@@ -38,10 +43,11 @@ use distribkv_base::ids::{ClusterId, Index, Revision, ShardId};
 use distribkv_env::{Env, Instant};
 use distribkv_log::TableSet;
 use distribkv_state::engine::backup::{BackupHeader, BackupPart, BackupWriter};
-use distribkv_state::kv::{self, Query, ReadTxn};
-use distribkv_state::machine::Kind;
+use distribkv_state::kv::{self, Query, QueryAnswer, ReadTxn};
+use distribkv_state::machine::{Kind, State};
 use distribkv_state::mvcc;
 
+use crate::members::{Catalog, Keyspaces};
 use crate::route::call::{Answered, Body, Consistency, Failure, Request};
 use crate::route::etcd::{self, After, Question};
 use crate::route::place::{etcd_group, system_group};
@@ -61,6 +67,8 @@ const TABLE_WAIT: Duration = Duration::from_secs(2);
 /// The most waits in a row after which this node's replica may still be behind the revision. Waiting for a
 /// table that is being written has no limit, since a large one takes long.
 const BEHIND_MAX: u32 = 5;
+/// The pause before a keyspace is asked again. This node may not have started its replica yet.
+const KEYSPACE_RETRY_AFTER: Duration = Duration::from_millis(200);
 /// The most times in a row that a table may be replaced before it is opened.
 const REPLACED_MAX: u32 = 32;
 /// The pause between two pieces, in which the core does other work.
@@ -101,6 +109,27 @@ pub enum TableFailure {
         /// The cause.
         source: TableReadError,
     },
+    /// The keyspace was deleted or replaced.
+    Closed,
+    /// A failure in the group of a created keyspace.
+    InKeyspace { name: String, failure: Box<Self> },
+}
+
+impl TableFailure {
+    /// The shard that its message names.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn shard(&self) -> Option<ShardId> {
+        match self {
+            Self::Read { shard, .. }
+            | Self::Behind { shard }
+            | Self::Making { shard }
+            | Self::Busy { shard }
+            | Self::Unwritten { shard, .. }
+            | Self::Unreadable { shard, .. } => Some(*shard),
+            Self::Closed | Self::InKeyspace { .. } => None,
+        }
+    }
 }
 
 impl fmt::Display for TableFailure {
@@ -118,6 +147,8 @@ impl fmt::Display for TableFailure {
                 f.write_str(if *is_disk_full { advice } else { "" })
             }
             Self::Unreadable { shard, source } => write!(f, "the table of shard {shard}: {source}"),
+            Self::Closed => f.write_str("it was deleted or replaced during the backup; try again"),
+            Self::InKeyspace { name, failure } => write!(f, "keyspace {name}: {failure}"),
         }
     }
 }
@@ -130,6 +161,10 @@ pub struct Backup<E: Env> {
     runner: Runner<E>,
     header: BackupHeader,
     stage: Stage<E>,
+    /// The names of the created keyspaces, by group.
+    names: BTreeMap<ShardId, String>,
+    /// The read indexes of the groups among them whose tables are requested.
+    requested: BTreeMap<ShardId, Index>,
     /// The files of the next shard that are open while its snapshot changes, by generation.
     opened: BTreeMap<u64, OpenTable<E>>,
 }
@@ -137,7 +172,10 @@ pub struct Backup<E: Env> {
 /// The next step of a backup.
 enum Stage<E: Env> {
     Begin,
+    /// The first part from this id on.
     Shard(Box<BackupWriter>, ShardId),
+    /// The tables of the created keyspaces are requested. It has the time of the last progress.
+    Requesting(Box<BackupWriter>, Instant),
     Waiting(Box<BackupWriter>, Wait),
     Table(Box<BackupWriter>, Box<Reading<E>>),
     End,
@@ -175,7 +213,8 @@ impl<E: Env> Backup<E> {
             node,
             made_ms: facts.made_ms,
         };
-        Self { env: runner.env.clone(), runner, header, stage: Stage::Begin, opened: BTreeMap::new() }
+        let (names, requested, opened) = Default::default();
+        Self { env: runner.env.clone(), runner, header, stage: Stage::Begin, names, requested, opened }
     }
 
     /// The next bytes of the file, `None` after the last. An empty piece only keeps the connection alive
@@ -184,20 +223,34 @@ impl<E: Env> Backup<E> {
     /// # Errors
     /// This node cannot provide the backup at the moment. There are no further pieces.
     pub async fn next(&mut self) -> Result<Option<Bytes>, TableFailure> {
+        self.step().await.map_err(|failure| match failure.shard() {
+            Some(shard) => self.named(shard, failure),
+            None => failure,
+        })
+    }
+
+    async fn step(&mut self) -> Result<Option<Bytes>, TableFailure> {
         match std::mem::replace(&mut self.stage, Stage::End) {
-            Stage::Begin => {
-                self.header.has_groups =
-                    self.is_keyspace_used().await? || self.is_system_group_used().await?;
-                let (writer, bytes) = BackupWriter::new(&self.header);
-                self.stage = Stage::Shard(Box::new(writer), ShardId(0));
-                Ok(Some(bytes.into()))
+            Stage::Begin => self.begin().await.map(Some),
+            Stage::Requesting(writer, progress_at) => {
+                self.request_tables(writer, progress_at).await.map(Some)
             }
-            Stage::Shard(writer, shard) if shard.0 == self.header.parts() => Ok(Some(writer.finish().into())),
+            Stage::Shard(writer, first) if first.0 >= self.header.parts() => {
+                if self.requested.len() < self.names.len() {
+                    return self.request_tables(writer, self.env.now()).await.map(Some);
+                }
+                let Some((&shard, &index)) = self.requested.range(first..).next() else {
+                    return Ok(Some(writer.finish().into()));
+                };
+                let wait =
+                    Wait { shard, kind: Kind::Mvcc, wanted: Wanted::Index(index), behind: 0, replaced: 0 };
+                self.wait(writer, wait).await.map(Some)
+            }
             Stage::Shard(writer, shard) => {
                 let kind = Kind::of(shard, self.header.shards);
                 let wanted = match kind {
                     Kind::Kv => Wanted::Revision(self.revision_of(shard).await?),
-                    Kind::Mvcc => Wanted::Index(self.read_index(shard).await?),
+                    Kind::Mvcc => Wanted::Index(self.read_index(shard, self.read_deadline()).await?),
                 };
                 self.wait(writer, Wait { shard, kind, wanted, behind: 0, replaced: 0 }).await.map(Some)
             }
@@ -220,6 +273,57 @@ impl<E: Env> Backup<E> {
         }
     }
 
+    /// Decides on the format and the keyspaces, and returns the header.
+    async fn begin(&mut self) -> Result<Bytes, TableFailure> {
+        let (is_system_group_used, keyspaces) = self.read_system_group().await?;
+        self.header.has_groups =
+            is_system_group_used || keyspaces.are_enabled() || self.is_keyspace_used().await?;
+        self.names = keyspaces.restored_groups().into_iter().map(|(id, it)| (id, it.name.clone())).collect();
+        let (writer, bytes) =
+            BackupWriter::with_keyspaces(&self.header, self.names.len() as u32, keyspaces.encode());
+        self.stage = Stage::Shard(Box::new(writer), ShardId(0));
+        Ok(bytes.into())
+    }
+
+    /// Requests tables of created keyspaces until a keep-alive piece is due.
+    async fn request_tables(
+        &mut self,
+        writer: Box<BackupWriter>,
+        mut progress_at: Instant,
+    ) -> Result<Bytes, TableFailure> {
+        let until = self.env.now() + TABLE_WAIT;
+        for &shard in self.names.keys().skip(self.requested.len()) {
+            match self.read_index(shard, until).await {
+                Ok(index) => {
+                    drop(self.runner.ask_snapshot(shard, Wanted::Index(index), TABLE_WAIT));
+                    self.requested.insert(shard, index);
+                    progress_at = self.env.now();
+                }
+                Err(failure) if self.is_deleted(shard) || self.env.now() >= progress_at + READ_WAIT_MAX => {
+                    return Err(failure);
+                }
+                Err(_) => {
+                    self.env.sleep(KEYSPACE_RETRY_AFTER).await;
+                    self.stage = Stage::Requesting(writer, progress_at);
+                    return Ok(Bytes::new());
+                }
+            }
+        }
+        self.stage = Stage::Shard(writer, ShardId(self.header.parts()));
+        Ok(Bytes::new())
+    }
+
+    fn is_deleted(&self, shard: ShardId) -> bool {
+        self.runner.members().deleted_groups()(shard)
+    }
+
+    /// Adds the name of a created keyspace to the failure of its group.
+    fn named(&self, shard: ShardId, failure: TableFailure) -> TableFailure {
+        let Some(name) = self.names.get(&shard).cloned() else { return failure };
+        let failure = if self.is_deleted(shard) { TableFailure::Closed } else { failure };
+        TableFailure::InKeyspace { name, failure: Box::new(failure) }
+    }
+
     /// Waits for this node's table of a shard, and starts its part of the backup if the table is available.
     async fn wait(&mut self, mut writer: Box<BackupWriter>, mut wait: Wait) -> Result<Bytes, TableFailure> {
         let Wait { shard, kind, wanted, .. } = wait;
@@ -229,9 +333,8 @@ impl<E: Env> Backup<E> {
                 match OpenSnapshot::open_rest(&self.env, dir, shard, &files, &mut self.opened).await {
                     Ok(snapshot) => {
                         self.opened.clear();
-                        let opened = open_part(kind, shard, snapshot);
                         let (part, reading) =
-                            opened.map_err(|source| TableFailure::Unreadable { shard, source })?;
+                            open_part(kind, shard, snapshot).map_err(|failure| self.named(shard, failure))?;
                         let bytes = writer.begin_part(&part);
                         self.stage = Stage::Table(writer, Box::new(reading));
                         return Ok(bytes.into());
@@ -253,6 +356,9 @@ impl<E: Env> Backup<E> {
         if wait.behind >= BEHIND_MAX {
             return Err(TableFailure::Behind { shard });
         }
+        if wait.behind > 0 && self.names.contains_key(&shard) {
+            self.env.sleep(KEYSPACE_RETRY_AFTER).await;
+        }
         self.stage = Stage::Waiting(writer, wait);
         Ok(Bytes::new())
     }
@@ -267,13 +373,13 @@ impl<E: Env> Backup<E> {
     async fn revision_of(&self, shard: ShardId) -> Result<Revision, TableFailure> {
         let query = Query::Txn(ReadTxn::default());
         let request = Request::Query { query, consistency: Consistency::Linearizable };
-        Ok(self.call(shard, request).await?.revision)
+        Ok(self.call(shard, request, self.read_deadline()).await?.revision)
     }
 
-    /// An index of the etcd group that covers every acknowledged change.
-    async fn read_index(&self, shard: ShardId) -> Result<Index, TableFailure> {
+    /// An index of a keyspace's group that covers every acknowledged change.
+    async fn read_index(&self, shard: ShardId, deadline: Instant) -> Result<Index, TableFailure> {
         let request = Request::Ordered(Box::new(etcd::Request::Leader(Question::ReadIndex)));
-        if let Body::Ordered(body) = self.call(shard, request).await?.body
+        if let Body::Ordered(body) = self.call(shard, request, deadline).await?.body
             && let etcd::Body::ReadIndex(index) = *body
         {
             return Ok(index);
@@ -287,22 +393,44 @@ impl<E: Env> Backup<E> {
         if self.runner.awaits_upgrade(shard).await {
             return Ok(false);
         }
-        let after = After::Applied(self.read_index(shard).await?);
+        let after = After::Applied(self.read_index(shard, self.read_deadline()).await?);
         let read = etcd::Request::Read { query: mvcc::Query::Summary, after };
-        let Answered { revision, body, .. } = self.call(shard, Request::Ordered(Box::new(read))).await?;
+        let Answered { revision, body, .. } =
+            self.call(shard, Request::Ordered(Box::new(read)), self.read_deadline()).await?;
         let Body::Ordered(body) = body else { return Ok(true) };
         let has_no_leases = matches!(*body, etcd::Body::Read(Ok(mvcc::Answer::Summary { leases: 0, .. })));
         Ok(revision != Revision(1) || !has_no_leases)
     }
 
-    /// Whether the system group has ever had a key.
-    async fn is_system_group_used(&self) -> Result<bool, TableFailure> {
-        let shard = system_group(self.header.shards);
-        Ok(!self.runner.awaits_upgrade(shard).await && self.revision_of(shard).await? > Revision(1))
+    /// Returns whether the system group has ever had a key, and the keyspaces of the newest catalog.
+    async fn read_system_group(&self) -> Result<(bool, Keyspaces), TableFailure> {
+        let (shard, adopted) = (system_group(self.header.shards), self.runner.members());
+        if !adopted.keyspaces().are_enabled() && self.runner.awaits_upgrade(shard).await {
+            return Ok((false, Keyspaces::default()));
+        }
+        let query = Query::Get { key: Catalog::key(adopted.cluster()).into() };
+        let request = Request::Query { query, consistency: Consistency::Linearizable };
+        let Answered { revision, body, .. } = self.call(shard, request, self.read_deadline()).await?;
+        let catalog = match body {
+            Body::Query(QueryAnswer::Get(Some(found))) => Catalog::decode(&found.value).map(Arc::new),
+            // The catalog has not changed since the cluster was founded or restored.
+            Body::Query(QueryAnswer::Get(None)) => Some(adopted),
+            _ => None,
+        };
+        let catalog = catalog.ok_or(TableFailure::Behind { shard })?;
+        Ok((revision > Revision(1), catalog.keyspaces().clone()))
     }
 
-    async fn call(&self, shard: ShardId, request: Request) -> Result<Answered, TableFailure> {
-        let deadline: Instant = self.env.now() + READ_WAIT_MAX;
+    fn read_deadline(&self) -> Instant {
+        self.env.now() + READ_WAIT_MAX
+    }
+
+    async fn call(
+        &self,
+        shard: ShardId,
+        request: Request,
+        deadline: Instant,
+    ) -> Result<Answered, TableFailure> {
         let answered = self.runner.call(shard, request, deadline).await;
         answered.map_err(|failure| TableFailure::Read { shard, failure })
     }
@@ -317,8 +445,12 @@ fn open_part<E: Env>(
     kind: Kind,
     shard: ShardId,
     snapshot: OpenSnapshot<E>,
-) -> Result<(BackupPart, Reading<E>), TableReadError> {
-    let (state, files) = snapshot.into_state(kind, kv::Config::new(shard, kv::Limits::DEFAULT))?;
+) -> Result<(BackupPart, Reading<E>), TableFailure> {
+    let opened = snapshot.into_state(kind, kv::Config::new(shard, kv::Limits::DEFAULT));
+    let (state, files) = opened.map_err(|source| TableFailure::Unreadable { shard, source })?;
+    if matches!(&state, State::Mvcc(keyspace) if keyspace.is_closed()) {
+        return Err(TableFailure::Closed);
+    }
     let runs = state.tables().map(|index| (files.run(index.salt()).expect("each run has its file"), index));
     let values = files.values().iter().map(|values| (&values.file, values.table.index()));
     let server = |(file, index)| TableServer::new(Rc::clone(file), Rc::clone(index));

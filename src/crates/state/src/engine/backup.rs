@@ -4,7 +4,9 @@
 //! the table.
 //!
 //! Format 1 holds the hashed shards. In format 2 the etcd keyspace and the system group follow them as
-//! two further parts; `shards` counts the hashed shards in the header, and all parts in the trailer.
+//! two further parts; `shards` counts the hashed shards in the header, and all parts in the trailer. Format 3
+//! adds a part for each created keyspace, with ascending but sparse ids, and then the *list* of keyspaces
+//! from the catalog.
 //!
 //! This module does no IO: a [`BackupWriter`] creates the records between the
 //! tables, and a [`BackupReader`] verifies the bytes of a file and returns its content.
@@ -14,15 +16,17 @@
 //! Numbers are little-endian with fixed widths.
 //!
 //! ```text
-//! ┌────────┬──────────────────────────┬──────────────────────────┬─ … ─┬─────────┐
-//! │ header │ part │ table │ checksum  │ part │ table │ checksum  │     │ trailer │
-//! └────────┴──────────────────────────┴──────────────────────────┴─ … ─┴─────────┘
+//! ┌────────┬──────────────────────────┬──────────────────────────┬─ … ─┬──────┬─────────┐
+//! │ header │ part │ table │ checksum  │ part │ table │ checksum  │     │ list │ trailer │
+//! └────────┴──────────────────────────┴──────────────────────────┴─ … ─┴──────┴─────────┘
 //!            shard 0                    shard 1                    all shards, in order
 //!
 //! header, 64 bytes
 //!    0  checksum: u64           20  shards: u32       36  node: u32, which created it
 //!    8  magic: u64              24  cluster: u64      40  made: u64, milliseconds since 1970
-//!   16  format: u32, 1 or 2     32  nodes: u32        48  zeros
+//!   16  format: u32, 1 to 3     32  nodes: u32        48  keyspaces: u32, their parts; 0 before format 3
+//!                                                     52  list: u32, its length; 0 before format 3
+//!                                                     56  zeros
 //!
 //! part, 72 bytes
 //!    0  checksum: u64           20  zeros             40  term: u64, of that entry
@@ -49,9 +53,9 @@
 //!
 //! Invariants:
 //! - The reader accepts exactly the bytes that a writer creates for the same header and parts.
-//! - The reader buffers at most one record, regardless of the lengths in the file.
+//! - The reader buffers at most one record and the list, regardless of the lengths in the file.
 //!
-//! This module does not look into the tables. The caller checks that each table matches its part.
+//! This module does not look into the tables or the list. The caller checks that they match the parts.
 
 use std::fmt;
 
@@ -62,7 +66,7 @@ use xxhash_rust::xxh3::{Xxh3, xxh3_64_with_seed};
 use super::table::{u32_at, u64_at};
 
 /// The newest format version.
-pub const BACKUP_FORMAT: u32 = 2;
+pub const BACKUP_FORMAT: u32 = 3;
 /// The maximum number of shards in a backup, which is the number of slots.
 pub const BACKUP_SHARDS_MAX: u32 = 16_384;
 
@@ -77,6 +81,8 @@ const HEADER_BYTES: usize = 64;
 const PART_BYTES: usize = 72;
 const CHECKSUM_BYTES: usize = 8;
 const TRAILER_BYTES: usize = 48;
+/// The list is part of a catalog, which is smaller.
+const LIST_BYTES_MAX: u32 = 1 << 20;
 
 /// The origin of a backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -84,7 +90,7 @@ pub struct BackupHeader {
     pub cluster: ClusterId,
     /// The number of its shards: 1 to [`BACKUP_SHARDS_MAX`].
     pub shards: u32,
-    /// Whether the two additional groups follow the shards: format 2.
+    /// Whether the two additional groups follow the shards: from format 2 on.
     pub has_groups: bool,
     /// The number of its nodes.
     pub nodes: u32,
@@ -92,6 +98,13 @@ pub struct BackupHeader {
     pub node: NodeId,
     /// The start of the backup by that node's clock, in milliseconds since 1970.
     pub made_ms: u64,
+}
+
+/// The fields that format 3 adds to the header. They are 0 in earlier formats.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct KeyspaceCounts {
+    parts: u32,
+    list_bytes: u32,
 }
 
 /// The record of one shard, which precedes its table.
@@ -126,7 +139,7 @@ impl fmt::Display for BackupHash {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BackupSummary {
     pub header: BackupHeader,
-    /// The shards and then any additional groups, in order, each with the file offset of its table.
+    /// The shards, any additional groups and any created keyspaces, each with the file offset of its table.
     pub parts: Vec<(BackupPart, u64)>,
     pub hash: BackupHash,
     /// The length of the file in bytes.
@@ -141,7 +154,12 @@ impl BackupSummary {
 
     /// The parts of the additional groups; none in format 1.
     pub fn groups(&self) -> impl Iterator<Item = &BackupPart> {
-        self.parts.iter().skip(self.header.shards as usize).map(|(part, _)| part)
+        self.parts.iter().skip(self.header.shards as usize).take(2).map(|(part, _)| part)
+    }
+
+    /// The parts of the created keyspaces; none before format 3.
+    pub fn keyspaces(&self) -> impl Iterator<Item = &BackupPart> {
+        self.parts.iter().skip(self.header.parts() as usize).map(|(part, _)| part)
     }
 }
 
@@ -149,9 +167,41 @@ impl BackupSummary {
 pub struct BackupWriter {
     hash: Xxh3,
     position: u64,
-    shards: u32,
-    next: ShardId,
+    order: PartOrder,
     table: Option<OpenPart>,
+    list: Vec<u8>,
+}
+
+/// Counts the parts, and checks their ids.
+#[derive(Default)]
+struct PartOrder {
+    /// The number of parts with consecutive ids.
+    consecutive: u32,
+    total: u32,
+    seen: u32,
+    /// The lowest id that may follow.
+    next: u64,
+}
+
+impl PartOrder {
+    fn new(header: &BackupHeader, counts: KeyspaceCounts) -> Self {
+        Self { consecutive: header.parts(), total: header.parts() + counts.parts, seen: 0, next: 0 }
+    }
+
+    fn add(&mut self, shard: ShardId) -> Result<(), BackupErrorKind> {
+        let (wanted, found) = (self.next, u64::from(shard.0));
+        let is_in_order = if self.seen < self.consecutive { found == wanted } else { found >= wanted };
+        if !is_in_order || self.is_complete() {
+            return Err(BackupErrorKind::Shard { wanted, found });
+        }
+        self.seen += 1;
+        self.next = found + 1;
+        Ok(())
+    }
+
+    fn is_complete(&self) -> bool {
+        self.seen == self.total
+    }
 }
 
 /// The table that is currently written or read.
@@ -164,11 +214,18 @@ impl BackupWriter {
     /// Starts a backup. Returns the bytes of its header.
     #[must_use]
     pub fn new(header: &BackupHeader) -> (Self, Vec<u8>) {
-        let shards = header.shards;
-        assert!((1..=BACKUP_SHARDS_MAX).contains(&shards), "{shards} shards in a backup");
-        let mut writer =
-            Self { hash: Xxh3::new(), position: 0, shards: header.parts(), next: ShardId(0), table: None };
-        let bytes = header.encode();
+        Self::with_keyspaces(header, 0, Vec::new())
+    }
+
+    /// Like [`Self::new`], with this number of parts for created keyspaces. A list makes it format 3.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_keyspaces(header: &BackupHeader, parts: u32, list: Vec<u8>) -> (Self, Vec<u8>) {
+        let counts = KeyspaceCounts { parts, list_bytes: list.len().try_into().unwrap_or(u32::MAX) };
+        assert!(header.is_valid(counts), "{} shards in a backup, and {counts:?}", header.shards);
+        let order = PartOrder::new(header, counts);
+        let mut writer = Self { hash: Xxh3::new(), position: 0, order, table: None, list };
+        let bytes = header.encode(counts);
         writer.advance(&bytes);
         (writer, bytes)
     }
@@ -176,16 +233,11 @@ impl BackupWriter {
     /// Starts the next shard. Returns the bytes that precede its table.
     pub fn begin_part(&mut self, part: &BackupPart) -> Vec<u8> {
         assert!(self.table.is_none(), "shard {} starts before the last table is complete", part.shard);
-        assert!(
-            part.shard == self.next && part.shard.0 < self.shards,
-            "shard {} instead of {}",
-            part.shard,
-            self.next
-        );
+        let added = self.order.add(part.shard);
+        assert!(added.is_ok(), "shard {} instead of {}", part.shard, self.order.next);
         assert!(part.length > 0, "the table of shard {} is empty", part.shard);
         let bytes = part.encode(self.position);
         self.advance(&bytes);
-        self.next = self.next.next();
         self.table = Some(OpenPart { checksum: Xxh3::with_seed(self.position), left: part.length });
         bytes
     }
@@ -208,13 +260,15 @@ impl BackupWriter {
         Some(checksum)
     }
 
-    /// Completes the backup. Returns the bytes of its trailer.
+    /// Completes the backup. Returns the bytes of its list and its trailer.
     #[must_use]
-    pub fn finish(self) -> Vec<u8> {
-        let (shards, had) = (self.shards, self.next.0);
+    pub fn finish(mut self) -> Vec<u8> {
+        let (shards, had) = (self.order.total, self.order.seen);
         assert!(self.table.is_none() && had == shards, "a backup of {shards} shards ends after {had}");
+        let list = std::mem::take(&mut self.list);
+        self.advance(&list);
         let hash = BackupHash(self.hash.digest128());
-        encode_trailer(self.position, shards, hash)
+        [list, encode_trailer(self.position, shards, hash)].concat()
     }
 
     fn advance(&mut self, bytes: &[u8]) {
@@ -232,6 +286,9 @@ pub struct BackupReader {
     position: u64,
     header: Option<BackupHeader>,
     parts: Vec<(BackupPart, u64)>,
+    order: PartOrder,
+    list_bytes: usize,
+    list: Vec<u8>,
     hash_found: BackupHash,
 }
 
@@ -241,6 +298,7 @@ enum Stage {
     Part,
     Table(Box<OpenPart>),
     Checksum(u64),
+    List,
     Trailer,
     End,
 }
@@ -254,6 +312,9 @@ impl Default for BackupReader {
             position: 0,
             header: None,
             parts: Vec::new(),
+            order: PartOrder::default(),
+            list_bytes: 0,
+            list: Vec::new(),
             hash_found: BackupHash::default(),
         }
     }
@@ -280,7 +341,9 @@ impl BackupReader {
                     rest
                 }
                 Stage::End => return Err(self.wrong(BackupErrorKind::Long)),
-                Stage::Header | Stage::Part | Stage::Checksum(_) | Stage::Trailer => self.gather(bytes)?,
+                Stage::Header | Stage::Part | Stage::Checksum(_) | Stage::List | Stage::Trailer => {
+                    self.gather(bytes)?
+                }
             };
         }
         Ok(())
@@ -290,6 +353,21 @@ impl BackupReader {
     #[must_use]
     pub fn first_part(&self) -> Option<(BackupHeader, BackupPart)> {
         Some((self.header?, self.parts.first()?.0))
+    }
+
+    /// Like [`Self::finish`], and also returns the list of keyspaces. It is empty before format 3. `decode`
+    /// gets it with the number of hashed shards and the groups of created keyspaces.
+    #[doc(hidden)]
+    pub fn finish_with_list<T>(
+        mut self,
+        decode: impl FnOnce(&[u8], u32, &[ShardId]) -> Option<T>,
+    ) -> Result<(BackupSummary, T), BackupError> {
+        let list = std::mem::take(&mut self.list);
+        let summary = self.finish()?;
+        let groups: Vec<_> = summary.keyspaces().map(|part| part.shard).collect();
+        let offset = summary.length - (list.len() + TRAILER_BYTES) as u64;
+        let decoded = decode(&list, summary.header.shards, &groups);
+        Ok((summary, decoded.ok_or(BackupError { offset, kind: BackupErrorKind::Field })?))
     }
 
     /// Ends the file.
@@ -316,6 +394,7 @@ impl BackupReader {
             Stage::Header => HEADER_BYTES,
             Stage::Part => PART_BYTES,
             Stage::Checksum(_) => CHECKSUM_BYTES,
+            Stage::List => self.list_bytes,
             Stage::Trailer => TRAILER_BYTES,
             Stage::Table(_) | Stage::End => panic!("no record at {}", self.position),
         };
@@ -337,16 +416,16 @@ impl BackupReader {
         let wrong = |kind| BackupError { offset: at, kind };
         match &self.stage {
             Stage::Header => {
-                self.header = Some(BackupHeader::decode(record).map_err(wrong)?);
+                let (header, counts) = BackupHeader::decode(record).map_err(wrong)?;
+                self.header = Some(header);
+                self.order = PartOrder::new(&header, counts);
+                self.list_bytes = counts.list_bytes as usize;
                 self.hash.update(record);
                 Ok(Stage::Part)
             }
             Stage::Part => {
                 let part = BackupPart::decode(record, at).map_err(wrong)?;
-                let (wanted, found) = (self.parts.len() as u64, u64::from(part.shard.0));
-                if wanted != found {
-                    return Err(wrong(BackupErrorKind::Shard { wanted, found }));
-                }
+                self.order.add(part.shard).map_err(wrong)?;
                 self.hash.update(record);
                 let table_at = at + PART_BYTES as u64;
                 self.parts.push((part, table_at));
@@ -358,13 +437,17 @@ impl BackupReader {
                     return Err(wrong(BackupErrorKind::Checksum));
                 }
                 self.hash.update(record);
-                let shards = self.header.map_or(0, |header| header.parts() as usize);
-                Ok(if self.parts.len() < shards { Stage::Part } else { Stage::Trailer })
+                let after_parts = if self.list_bytes > 0 { Stage::List } else { Stage::Trailer };
+                Ok(if self.order.is_complete() { after_parts } else { Stage::Part })
+            }
+            Stage::List => {
+                self.hash.update(record);
+                self.list = record.to_vec();
+                Ok(Stage::Trailer)
             }
             Stage::Trailer => {
-                let shards = self.header.map_or(0, |header| header.parts());
                 let hash = BackupHash(self.hash.digest128());
-                if record != encode_trailer(at, shards, hash) {
+                if record != encode_trailer(at, self.order.total, hash) {
                     return Err(wrong(BackupErrorKind::Checksum));
                 }
                 self.hash_found = hash;
@@ -380,30 +463,39 @@ impl BackupReader {
 }
 
 impl BackupHeader {
-    /// The number of parts in the file.
+    /// The number of parts in the file, without those of created keyspaces.
     #[must_use]
     pub fn parts(&self) -> u32 {
         self.shards + if self.has_groups { 2 } else { 0 }
     }
 
-    fn encode(&self) -> Vec<u8> {
+    fn encode(&self, counts: KeyspaceCounts) -> Vec<u8> {
         let mut out = begin_record(HEADER_MAGIC);
-        out.u32(if self.has_groups { 2 } else { 1 });
+        out.u32(if counts.list_bytes > 0 { 3 } else { 1 + u32::from(self.has_groups) });
         out.u32(self.shards);
         out.u64(self.cluster.0);
         out.u32(self.nodes);
         out.u32(self.node.0);
         out.u64(self.made_ms);
+        out.u32(counts.parts);
+        out.u32(counts.list_bytes);
         finish_record(out, HEADER_BYTES, 0)
     }
 
-    fn decode(record: &[u8]) -> Result<Self, BackupErrorKind> {
+    fn is_valid(&self, counts: KeyspaceCounts) -> bool {
+        let has_list = self.has_groups && (1..=LIST_BYTES_MAX).contains(&counts.list_bytes);
+        (1..=BACKUP_SHARDS_MAX).contains(&self.shards)
+            && counts.parts <= BACKUP_SHARDS_MAX
+            && (has_list || counts == KeyspaceCounts::default())
+    }
+
+    fn decode(record: &[u8]) -> Result<(Self, KeyspaceCounts), BackupErrorKind> {
         if u64_at(record, 8) != HEADER_MAGIC {
             return Err(BackupErrorKind::NotABackup);
         }
         let format = u32_at(record, 16);
         let header = Self {
-            has_groups: format == 2,
+            has_groups: format >= 2,
             cluster: ClusterId(u64_at(record, 24)),
             shards: u32_at(record, 20),
             nodes: u32_at(record, 32),
@@ -416,9 +508,9 @@ impl BackupHeader {
         if !(1..=BACKUP_FORMAT).contains(&format) {
             return Err(BackupErrorKind::Format { found: format });
         }
-        let is_bounded = (1..=BACKUP_SHARDS_MAX).contains(&header.shards);
-        let is_whole = record == header.encode();
-        (is_bounded && is_whole).then_some(header).ok_or(BackupErrorKind::Field)
+        let counts = KeyspaceCounts { parts: u32_at(record, 48), list_bytes: u32_at(record, 52) };
+        let is_whole = record == header.encode(counts);
+        (header.is_valid(counts) && is_whole).then_some((header, counts)).ok_or(BackupErrorKind::Field)
     }
 }
 

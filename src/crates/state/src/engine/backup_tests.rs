@@ -58,7 +58,37 @@ fn small() -> Vec<u8> {
     written(&[vec![7; 40], vec![8], (0..33).collect()], 16)
 }
 
+/// A backup of format 3 with one hashed shard, and these groups of created keyspaces.
+fn with_keyspaces(groups: &[u32], list: &[u8]) -> Vec<u8> {
+    let header = BackupHeader { has_groups: true, ..header(1) };
+    let (mut writer, mut file) = BackupWriter::with_keyspaces(&header, groups.len() as u32, list.to_vec());
+    for shard in [0, 1, 2].iter().chain(groups) {
+        file.extend(writer.begin_part(&part(*shard, &[7])));
+        file.push(7);
+        file.extend(writer.pass_table(&[7]).expect("the table is complete"));
+    }
+    file.extend(writer.finish());
+    file
+}
+
 proptest! {
+    #[test]
+    fn keyspaces_and_their_list_round_trip(
+        groups in prop::collection::btree_set(3..=u32::MAX, 0..5),
+        list in prop::collection::vec(any::<u8>(), 1..300),
+        read_in in 1..400_usize,
+    ) {
+        let groups = Vec::from_iter(groups);
+        let mut reader = BackupReader::default();
+        for piece in with_keyspaces(&groups, &list).chunks(read_in) {
+            reader.feed(piece).expect("the backup is valid");
+        }
+        let finished = reader.finish_with_list(|list, _, groups| Some((list.to_vec(), groups.to_vec())));
+        let (summary, found) = finished.expect("the backup is complete");
+        prop_assert_eq!(found, (list, groups.into_iter().map(ShardId).collect::<Vec<_>>()));
+        prop_assert_eq!((summary.shards().count(), summary.groups().count()), (1, 2));
+    }
+
     #[test]
     fn backups_round_trip(
         tables in prop::collection::vec(prop::collection::vec(any::<u8>(), 1..300), 1..6),
@@ -91,13 +121,14 @@ proptest! {
 
 #[test]
 fn every_flipped_bit_is_detected() {
-    let file = small();
-    assert!(read(&file, 64).is_ok());
-    for at in 0..file.len() {
-        for bit in 0..8 {
-            let mut other = file.clone();
-            other[at] ^= 1 << bit;
-            assert!(read(&other, 64).is_err(), "bit {bit} of byte {at}");
+    for file in [small(), with_keyspaces(&[4, 1003], b"list")] {
+        assert!(read(&file, 64).is_ok());
+        for at in 0..file.len() {
+            for bit in 0..8 {
+                let mut other = file.clone();
+                other[at] ^= 1 << bit;
+                assert!(read(&other, 64).is_err(), "bit {bit} of byte {at}");
+            }
         }
     }
 }
@@ -159,4 +190,24 @@ fn format_2_has_two_groups_after_the_shards() {
     assert_eq!((summary.header, summary.shards().count()), (header, 1));
     assert_eq!(summary.groups().copied().collect::<Vec<_>>(), [part(1, &[2]), part(2, &[3])]);
     assert!((0..file.len()).all(|length| read(&file[..length], 8).is_err()));
+}
+
+#[test]
+fn format_3_has_keyspaces_and_their_list_after_the_groups() {
+    let file = with_keyspaces(&[4, 1003], b"list");
+    assert_eq!(&file[8..24], b"kvbackup\x03\0\0\0\x01\0\0\0");
+    assert_eq!(&file[48..56], &[2, 0, 0, 0, 4, 0, 0, 0]);
+    let list_at = 64 + 5 * (72 + 1 + 8);
+    assert_eq!(&file[list_at..file.len() - 48], b"list");
+    assert!((0..file.len()).all(|length| read(&file[..length], 8).is_err()));
+
+    let mut reader = BackupReader::default();
+    reader.feed(&file).expect("the backup is valid");
+    let refused = BackupError { offset: list_at as u64, kind: BackupErrorKind::Field };
+    assert_eq!(reader.finish_with_list(|_, _, _| None::<()>), Err(refused));
+
+    let last_at = list_at - (72 + 1 + 8);
+    let repeated = [&file[..last_at], &with_keyspaces(&[3, 4], b"list")[last_at..]].concat();
+    let error = read(&repeated, 8).expect_err("a group has two parts");
+    assert_eq!(error.kind, BackupErrorKind::Shard { wanted: 5, found: 4 });
 }
