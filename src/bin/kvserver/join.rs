@@ -152,10 +152,14 @@ fn place(settings: &mut Settings, topology: &mut Topology, founding: Founding, i
     settings.node.id = id.0;
     if topology.origin == Origin::Join || topology.members.len() != cluster.peers.len() {
         let own = &topology.own;
+        let peer_urls = match &topology.members[..] {
+            [Some(only)] => only.peer_urls.clone(),
+            _ => vec![own.address.clone()],
+        };
         let member = |node| {
             let name = own.name.clone().unwrap_or_else(|| format!("node-{id}"));
             let client_urls = own.client_urls.clone().filter(|_| node == id.0)?;
-            Some(Member { name, peer_urls: vec![own.address.clone()], client_urls })
+            Some(Member { name, peer_urls: peer_urls.clone(), client_urls })
         };
         topology.members = (1..).take(cluster.peers.len()).map(member).collect();
     }

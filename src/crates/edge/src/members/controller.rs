@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use distribkv_env::{Env, Instant};
-use distribkv_shard::members::{Catalog, Start};
+use distribkv_shard::members::{Catalog, Start, address_of};
 use distribkv_shard::route::call::Consistency;
 use futures_lite::future::or;
 
@@ -76,7 +76,7 @@ impl<E: Env, S: Store> Controller<E, S> {
         }
         let stored = catalogs.read(Consistency::Linearizable).await?;
         let catalog = &stored.catalog;
-        let mut next = catalog.started(identity.node, &self.start);
+        let mut next = self.started(catalog);
         if next.is_none() && leads && is_drained && catalog.members == adopted.members {
             next = catalog.purged();
         }
@@ -87,6 +87,22 @@ impl<E: Env, S: Store> Controller<E, S> {
             catalogs.write(&stored, next).await?;
         }
         Ok(true)
+    }
+
+    /// The catalog with this node's entry, unless it has that. A restore knows only the addresses of the
+    /// founders, so each adds its URLs at its first start.
+    fn started(&self, catalog: &Catalog) -> Option<Catalog> {
+        let node = self.store.identity().node;
+        let mut next = catalog.started(node, &self.start)?;
+        let own = next.members.iter_mut().find(|member| member.id == node)?;
+        if catalog.node(node)?.binding.is_none()
+            && own.peer_urls == [own.address()]
+            && let Some(configured) = self.store.members().get(node, node)
+            && configured.peer_urls.iter().find_map(|url| address_of(url)) == Some(own.address())
+        {
+            own.peer_urls = configured.peer_urls;
+        }
+        Some(next)
     }
 
     fn catalogs(&self) -> CatalogStore<'_, E, S> {
