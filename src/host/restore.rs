@@ -5,7 +5,7 @@
 //! ```text
 //!   backup ─► verify all checksums ─► check the settings ─► create empty lanes
 //!          ─► each shard: rewrite its files, without sessions, with higher numbers ─► manifest ─► log
-//!          ─► identity, last
+//!          ─► the catalog, if the backup lists keyspaces ─► identity, last
 //! ```
 //!
 //! # Why clients never see numbers go back
@@ -20,6 +20,7 @@
 //!
 //! The etcd keyspace keeps its keys and leases, and is compacted at its new revision: a watcher that
 //! resumes learns that it has to read again. A backup of format 1 leaves both additional groups empty.
+//! Created keyspaces are restored in the same way. They keep their ids, and so their users.
 //!
 //! # Why only nodes of the same restore form a cluster
 //!
@@ -50,7 +51,9 @@ mod replay;
 mod salvage;
 pub mod report;
 mod survivor;
+mod survivor_catalog;
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 
@@ -58,15 +61,16 @@ use distribkv_base::ids::{ClusterId, NodeId, ShardId};
 use distribkv_env::Env;
 use distribkv_log::IdentityStore;
 use distribkv_shard::config::Settings;
+use distribkv_shard::members::{Catalog, Keyspaces};
 use distribkv_shard::route::place::{GROUP_NAMES, Layout};
-use distribkv_state::engine::backup::{BackupReader, BackupSummary};
+use distribkv_state::engine::backup::{BackupPart, BackupReader, BackupSummary};
 
 use crate::host::open::{fresh_identity, stable_hash};
 
 use backup_part::OpenPart;
 pub use error::RestoreError;
-use new_lane::create_lane;
 pub use new_lane::{AHEAD, ATTEMPTS_MAX, TERMS_AHEAD};
+use new_lane::{OldPosition, create_lane};
 
 /// The bytes that one read of the backup requests.
 const READ_BYTES: usize = 1 << 20;
@@ -115,39 +119,57 @@ pub async fn restore<E: Env>(
     from: &impl BackupFile,
     attempt: u64,
 ) -> Result<Restored, RestoreError> {
-    let backup = check(from)?;
+    let (backup, keyspaces) = check(from)?;
     let fresh = fresh_identity(settings, cores);
     if backup.header.shards != fresh.shards {
         let (backup, settings) = (backup.header.shards, fresh.shards);
         return Err(RestoreError::Shards { backup, settings });
     }
-    for (part, at) in &backup.parts {
-        OpenPart::open(from, part, *at, fresh.shards)?.check()?;
-    }
     let layout = Layout::new(fresh.nodes, fresh.shards, fresh.lanes, cores);
+    let (created, mut parts) = (keyspaces.restored_groups(), BTreeMap::new());
+    for (part, at) in &backup.parts {
+        let BackupPart { shard, index, term, revision, .. } = *part;
+        let old = OldPosition { index, term, revision }.in_keyspace(created.get(&shard).copied());
+        let checked = OpenPart::open(from, part, *at, fresh.shards).and_then(|open| open.check());
+        checked.and(old.check(shard)).map_err(|error| error.named(shard, &keyspaces))?;
+        parts.insert(shard, (part, *at, old.ahead(attempt, &layout)));
+    }
     for lane in (0..fresh.lanes).map(distribkv_base::ids::LaneId) {
         let table_of = async |shard: ShardId, dir: &Path| {
-            // A verified backup has one part for each shard, in order.
-            let Some((part, at)) = backup.parts.get(shard.0 as usize) else { return Ok(None) };
-            OpenPart::open(from, part, *at, fresh.shards)?.restore(env, dir, attempt, &layout).await.map(Some)
+            let Some((part, at, ahead)) = parts.get(&shard) else { return Ok(None) };
+            OpenPart::open(from, part, *at, fresh.shards)?.restore(env, dir, ahead.clone()).await.map(Some)
         };
-        create_lane(env, settings, &layout, lane, table_of).await?;
+        create_lane(env, settings, &layout, lane, &keyspaces, table_of).await?;
+    }
+    for omission in keyspaces.omissions() {
+        tracing::warn!("{omission}");
     }
     let again = if attempt > 1 { format!(" attempt={attempt}") } else { String::new() };
     let text = format!("{} restored_from={}{again}", settings.cluster.origin(), backup.hash);
     let cluster = ClusterId(stable_hash(&text));
-    IdentityStore::create_restored(env.clone(), &settings.data_dir(), fresh, cluster).await?;
+    let starts = parts.into_iter().map(|(shard, (.., ahead))| (shard, ahead.revision)).collect();
+    let members = keyspaces
+        .are_enabled()
+        .then(|| Catalog::restored(cluster, &settings.cluster, &keyspaces, &starts).encode());
+    IdentityStore::create_restored_with(
+        env.clone(),
+        &settings.data_dir(),
+        fresh,
+        cluster,
+        members.as_deref(),
+    )
+    .await?;
     Ok(Restored { backup, cluster })
 }
 
 /// Verifies a backup, except the content of its tables.
-fn check(from: &impl BackupFile) -> Result<BackupSummary, RestoreError> {
+fn check(from: &impl BackupFile) -> Result<(BackupSummary, Keyspaces), RestoreError> {
     let mut reader = BackupReader::default();
     let mut offset = 0;
     loop {
         let piece = from.read_at(offset, READ_BYTES).map_err(RestoreError::Read)?;
         if piece.is_empty() {
-            return reader.finish().map_err(RestoreError::Backup);
+            return reader.finish_with_list(Keyspaces::decode).map_err(RestoreError::Backup);
         }
         reader.feed(&piece).map_err(RestoreError::Backup)?;
         offset += piece.len() as u64;
@@ -159,9 +181,15 @@ fn check(from: &impl BackupFile) -> Result<BackupSummary, RestoreError> {
 pub fn restored_text(restored: &Restored, node: NodeId, nodes: u32) -> String {
     let Restored { backup, cluster } = restored;
     // The first group is the etcd keyspace. The entries of the system group are no keys of a client.
-    let keys: u64 = backup.shards().chain(backup.groups().take(1)).map(|part| part.keys).sum();
+    let keys: u64 =
+        backup.shards().chain(backup.groups().take(1)).chain(backup.keyspaces()).map(|part| part.keys).sum();
     let groups = GROUP_NAMES.into_iter().zip(backup.groups());
-    let groups: String = groups.map(|(name, part)| format!("; {name} group: {} keys", part.keys)).collect();
+    let mut groups: String =
+        groups.map(|(name, part)| format!("; {name} group: {} keys", part.keys)).collect();
+    if let count @ 1.. = backup.keyspaces().count() {
+        let keys: u64 = backup.keyspaces().map(|part| part.keys).sum();
+        groups += &format!("; {count} further keyspaces: {keys} keys");
+    }
     format!(
         "node {node} of {nodes} restored: cluster {:016x}, {} shards, {keys} keys, of backup {} of cluster \
          {:016x}{groups}",

@@ -13,6 +13,7 @@ use distribkv_env::os::process;
 use distribkv_log::metadata::etcd_guard::data_dir_of;
 use distribkv_shard::config::Settings;
 use distribkv_shard::members::address_of;
+use distribkv_shard::route::place::additional_groups;
 
 use crate::etcd_settings::{Origin, PEER_ADDRESS_DEFAULT};
 use crate::replacement::{self, FORCED, ORIGINAL};
@@ -161,8 +162,10 @@ fn force(store: &Path, settings: &Settings, name: &str) -> Result<(), Exit> {
     let source = SourceDirectory { path: store.into(), skip_damaged: false };
     let report = restore::store_survivor(settings, source, attempt)?;
     history.record(settings, attempt);
-    // A later conversion has to start above these revisions too.
-    let revision = report.groups.iter().map(|group| group.revision.0).max().unwrap_or(0);
+    // A later conversion has to start above these revisions too. It has no created keyspaces.
+    let converted = additional_groups(settings.cluster.shards);
+    let groups = report.groups.iter().filter(|group| converted.contains(&group.shard));
+    let revision = groups.map(|group| group.revision.0).max().unwrap_or(0);
     History::of_member(data_dir_of(store), name, revision).record(settings, attempt);
     restore::print_report(&report, settings);
     Ok(())

@@ -18,7 +18,7 @@ use distribkv_env::os::process;
 use distribkv_env::ring::RingEnv;
 use distribkv_log::metadata::etcd_guard;
 use distribkv_shard::config::Settings;
-use distribkv_shard::route::place::{GroupKind, etcd_group};
+use distribkv_shard::route::place::{GroupKind, system_group};
 
 use crate::args::RestoreArgs;
 use crate::data_dir::{LOCK_FILE, lock, refuse_etcd, store_in};
@@ -210,13 +210,19 @@ pub fn print_report(report: &DirectoryReport, settings: &Settings) {
             out.last_line(Event::warn("data_missing", &text).with("shard", id));
         }
     }
+    let stored = cluster_file::stored_members(&settings.data_dir()).ok().flatten();
+    let created =
+        stored.as_ref().map(|(catalog, _)| catalog.keyspaces().restored_groups()).unwrap_or_default();
     for group in groups {
         let id = u64::from(group.shard.0);
-        let name = GroupKind::find(group.shard, shards.len() as u32).map_or("unknown", GroupKind::name);
-        let text = format!("kvserver restore: {name} group: {group}");
+        let name = match GroupKind::find(group.shard, shards.len() as u32) {
+            Ok(kind) => format!("{kind} group"),
+            Err(_) => format!("keyspace {}", created.get(&group.shard).map_or("unknown", |it| &it.name)),
+        };
+        let text = format!("kvserver restore: {name}: {group}");
         out.last_line(Event::info("group_restored", &text).with("shard", id));
         for loss in &group.losses {
-            let text = format!("kvserver restore: warning: {name} group: {loss}");
+            let text = format!("kvserver restore: warning: {name}: {loss}");
             out.last_line(Event::warn("data_missing", &text).with("shard", id));
         }
     }
@@ -225,8 +231,8 @@ pub fn print_report(report: &DirectoryReport, settings: &Settings) {
          received them. Do not start the nodes of the old cluster again"
     );
     out.last_line(Event::warn("writes_may_be_missing", &text));
-    let etcd = groups.iter().find(|group| group.shard == etcd_group(shards.len() as u32));
-    let keys: u64 = shards.iter().chain(etcd).map(|shard| shard.keys).sum();
+    let keyspaces = groups.iter().filter(|group| group.shard != system_group(shards.len() as u32));
+    let keys: u64 = shards.iter().chain(keyspaces).map(|shard| shard.keys).sum();
     let text = format!(
         "kvserver restore: node {node} of {nodes} restored: cluster {cluster}, {} shards, {keys} keys, from \
          node {survivor} of cluster {old_cluster}",

@@ -8,19 +8,19 @@ use std::rc::Rc;
 use bytes::Bytes;
 use distribkv_env::Env;
 use distribkv_log::{TableRef, TableSet};
-use distribkv_shard::route::place::{GroupKind, Layout};
 use distribkv_shard::tables::{footer_checksum, listing};
+use distribkv_state::engine::RestoredAt;
 use distribkv_state::engine::backup::BackupPart;
 use distribkv_state::engine::table::{
     Block, BlockHandle, Footer, Header, PAGE_BYTES, Section, TableError, TableIndex, TableMeta,
 };
 use distribkv_state::engine::values::ValueTable;
 use distribkv_state::kv;
-use distribkv_state::machine::State;
+use distribkv_state::machine::{Kind, State};
 
 use super::BackupFile;
 use super::error::RestoreError;
-use super::new_lane::{OldPosition, copy_values, write_run};
+use super::new_lane::{copy_values, write_run};
 
 const PAGE: u64 = PAGE_BYTES as u64;
 
@@ -57,8 +57,7 @@ impl<'a, F: BackupFile> OpenPart<'a, F> {
         let damaged = |source| RestoreError::Table { shard, source };
         let open_values = |(index, trailer)| ValueTable::open(index, &trailer).map(Rc::new).map_err(damaged);
         let values = tables.drain(named.runs.len()..).map(open_values).collect::<Result<_, _>>()?;
-        let kind = GroupKind::find(shard, shards).expect("the reader checks the order of the parts");
-        let mut state = State::new(kind.machine(), kv::Config::new(shard, kv::Limits::DEFAULT));
+        let mut state = State::new(Kind::of(shard, shards), kv::Config::new(shard, kv::Limits::DEFAULT));
         for (index, trailer) in tables.into_iter().rev() {
             state = state.with_run(index, &trailer).map_err(damaged)?;
         }
@@ -73,12 +72,12 @@ impl<'a, F: BackupFile> OpenPart<'a, F> {
         self.state.table().expect("a part has a run").meta()
     }
 
-    /// Verifies every block, and that the position leaves room for the new cluster.
+    /// Verifies every block.
     pub(super) fn check(&self) -> Result<(), RestoreError> {
         for index in self.state.tables().chain(self.values.iter().map(|values| values.index())) {
             (0..index.blocks()).try_for_each(|block| self.files.block(index.handle(block)).map(drop))?;
         }
-        OldPosition::of(self.meta()).check(self.files.part.shard)
+        Ok(())
     }
 
     /// Writes the shard's files for the new cluster to `dir`.
@@ -86,10 +85,8 @@ impl<'a, F: BackupFile> OpenPart<'a, F> {
         mut self,
         env: &E,
         dir: &Path,
-        attempt: u64,
-        layout: &Layout,
+        ahead: RestoredAt,
     ) -> Result<TableSet, RestoreError> {
-        let ahead = OldPosition::of(self.meta()).ahead(attempt, layout);
         let frozen = self.state.freeze(self.files.part.term, Bytes::new()).restored_at(ahead);
         let read_block = async |handle| self.files.block(handle).map(Some);
         let runs = vec![write_run(env, dir, frozen, &[], &read_block).await?];

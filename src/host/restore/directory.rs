@@ -8,26 +8,30 @@
 //! may have acknowledged any entry that the survivor stored. A shard stops before its first lost entry,
 //! because later entries may depend on it.
 //!
-//! The cluster id is a hash of the settings, the survivor's identity, the attempt, and the position and
-//! digest of every shard. So only nodes with the same survivor and the same state accept each other.
+//! The cluster id is a hash of the settings, the survivor's identity, the attempt, the list of keyspaces, and
+//! the position and digest of every shard. So only nodes with the same survivor and state accept each other.
 //!
 //! Invariants:
 //! - The survivor's directory is only read.
 //! - Nothing is written before its logs and tables are verified.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use distribkv_base::ids::{ClusterId, Index, LaneId, Revision, ShardId, Term};
 use distribkv_env::Env;
 use distribkv_log::{Identity, IdentityStore};
 use distribkv_shard::config::Settings;
-use distribkv_shard::route::place::{GroupKind, Layout};
+use distribkv_shard::members::{Catalog, Keyspace};
+use distribkv_shard::route::place::{Layout, additional_groups};
+use distribkv_state::machine::Kind;
 
 use super::error::RestoreError;
 use super::new_lane::{AHEAD, OldPosition, TERMS_AHEAD, create_lane};
 use super::replay::Replay;
 use super::report::{DirectoryReport, ShardReport};
 use super::survivor::Survivor;
+use super::survivor_catalog::read_survivor;
 use crate::host::open::{fresh_identity, stable_hash};
 
 /// The data directory of a stopped node, as the source of a restore.
@@ -51,19 +55,24 @@ pub async fn restore_directory<E: Env>(
     from: &SourceDirectory,
     attempt: u64,
 ) -> Result<DirectoryReport, RestoreError> {
-    let survivor = Survivor::read(env, settings, &from.path, from.skip_damaged).await?;
+    let survivor = read_survivor(env, settings, &from.path, from.skip_damaged).await?;
     let restores = earlier_restores(&survivor)?;
     let fresh = fresh_identity(settings, cores);
     let layout = Layout::new(fresh.nodes, fresh.shards, fresh.lanes, cores);
-    let mut shards = Vec::new();
+    let created = survivor.keyspaces.restored_groups();
+    let (mut shards, mut starts, mut warnings) = (Vec::new(), BTreeMap::new(), Vec::new());
     for lane in (0..fresh.lanes).map(LaneId) {
         let table_of = async |shard: ShardId, dir: &Path| {
             let Some(source) = survivor.shards.get(&shard) else { return Ok(None) };
-            let Ok(group) = GroupKind::find(shard, layout.shards) else { return Ok(None) };
-            let mut replay = Replay::new(env, settings, dir, shard, group.machine());
+            let keyspace = created.get(&shard).copied();
+            let mut replay = Replay::new(env, settings, dir, shard, Kind::of(shard, layout.shards));
             let report = replay.run(source).await?;
+            warnings.extend(keyspace.and_then(|it| warning(it, &report, replay.is_closed())));
             // As in a backup, an unused additional group is left out.
-            if group != GroupKind::Hashed && replay.is_unused() && report.losses.is_empty() {
+            if additional_groups(layout.shards).contains(&shard)
+                && replay.is_unused()
+                && report.losses.is_empty()
+            {
                 return Ok(None);
             }
             let old = OldPosition {
@@ -71,16 +80,30 @@ pub async fn restore_directory<E: Env>(
                 term: report.term.max(Term(restores * TERMS_AHEAD)),
                 revision: report.revision.max(Revision(restores * AHEAD)),
             };
+            let old = old.in_keyspace(keyspace);
             old.check(shard)?;
             shards.push(report);
-            replay.finish(old.ahead(attempt, &layout)).await.map(Some)
+            let ahead = old.ahead(attempt, &layout);
+            starts.insert(shard, ahead.revision);
+            replay.finish(ahead).await.map(Some)
         };
-        create_lane(env, settings, &layout, lane, table_of).await?;
+        create_lane(env, settings, &layout, lane, &survivor.keyspaces, table_of).await?;
     }
     shards.sort_by_key(|report| report.shard);
-    let Survivor { identity, damages, .. } = survivor;
-    let cluster = cluster_id(settings, &identity, &shards, attempt);
-    IdentityStore::create_restored(env.clone(), &settings.data_dir(), fresh, cluster).await?;
+    let cluster = cluster_id(settings, &survivor, &shards, attempt);
+    let Survivor { identity, keyspaces, mut damages, .. } = survivor;
+    damages.append(&mut warnings);
+    let members = keyspaces
+        .are_enabled()
+        .then(|| Catalog::restored(cluster, &settings.cluster, &keyspaces, &starts).encode());
+    IdentityStore::create_restored_with(
+        env.clone(),
+        &settings.data_dir(),
+        fresh,
+        cluster,
+        members.as_deref(),
+    )
+    .await?;
     let groups = shards.split_off(layout.shards as usize);
     Ok(DirectoryReport {
         cluster,
@@ -90,6 +113,19 @@ pub async fn restore_directory<E: Env>(
         shards,
         groups,
     })
+}
+
+/// The warning if the survivor's replica of a keyspace is ahead of its catalog, or behind it.
+fn warning(keyspace: &Keyspace, report: &ShardReport, is_closed: bool) -> Option<String> {
+    let start = keyspace.groups().find(|group| group.id() == report.shard)?.start;
+    let text = if is_closed {
+        "was about to be deleted or replaced, and has the keys from before that"
+    } else if report.index == Index(0) || report.revision.0 < start {
+        "may lack all its keys, because the survivor had not received them"
+    } else {
+        return None;
+    };
+    Some(format!("keyspace {} {text}", keyspace.name))
 }
 
 /// How many times earlier restores have moved the numbers of the old cluster ahead. A shard that lost all its
@@ -104,10 +140,11 @@ fn earlier_restores(survivor: &Survivor) -> Result<u64, RestoreError> {
     Ok(restores)
 }
 
-fn cluster_id(settings: &Settings, survivor: &Identity, shards: &[ShardReport], attempt: u64) -> ClusterId {
-    let Identity { cluster, node, directory, .. } = survivor;
+fn cluster_id(settings: &Settings, survivor: &Survivor, shards: &[ShardReport], attempt: u64) -> ClusterId {
+    let Identity { cluster, node, directory, .. } = survivor.identity;
     let origin = settings.cluster.origin();
     let mut text = format!("{origin} survivor={}/{}/{} attempt={attempt}", cluster.0, node.0, directory.0);
     text.extend(shards.iter().map(|shard| format!(" {}/{}/{}", shard.index.0, shard.term.0, shard.digest)));
+    text += &String::from_utf8_lossy(&survivor.keyspaces.encode());
     ClusterId(stable_hash(&text))
 }

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use distribkv_base::codec::DecodeError;
 use distribkv_base::ids::{Index, ShardId};
 use distribkv_log::{LogFailure, OpenError};
+use distribkv_shard::members::Keyspaces;
 use distribkv_shard::tables::TableReadError;
 use distribkv_state::engine::MergeError;
 use distribkv_state::engine::backup::{BackupError, BackupErrorKind};
@@ -65,9 +66,20 @@ pub enum RestoreError {
     /// The log could not be written.
     #[error("{0}")]
     Log(LogFailure),
+    /// An error in the group of a created keyspace.
+    #[error("keyspace {name}: {error}")]
+    InKeyspace { name: String, error: Box<RestoreError> },
 }
 
 impl RestoreError {
+    /// Adds the name of the keyspace, if the error is about the group of a created one.
+    pub(super) fn named(self, group: ShardId, keyspaces: &Keyspaces) -> Self {
+        match keyspaces.restored_groups().get(&group) {
+            Some(keyspace) => Self::InKeyspace { name: keyspace.name.clone(), error: Box::new(self) },
+            None => self,
+        }
+    }
+
     /// The exit code of the process: 1 (a file could not be used), 2 (the settings do not match), 16 (unknown
     /// format), 17 (damaged).
     #[must_use]
@@ -80,6 +92,7 @@ impl RestoreError {
                 OpenError::Damaged(_) | OpenError::Disagrees { .. } => 17,
                 OpenError::Failed(_) | OpenError::DiskFull(_) | OpenError::Settings(_) => 1,
             },
+            Self::InKeyspace { error, .. } => error.code(),
             Self::Command { .. } => 16,
             Self::Damaged(_) => 17,
             Self::Backup(BackupError { kind: BackupErrorKind::Format { .. }, .. }) => 16,
@@ -102,6 +115,7 @@ impl RestoreError {
             | Self::Source(_)
             | Self::Damaged(_)
             | Self::NumbersTooHigh { .. } => true,
+            Self::InKeyspace { error, .. } => error.is_source_error(),
             Self::Merge { .. }
             | Self::EtcdSnapshot(_)
             | Self::Write { .. }

@@ -18,6 +18,7 @@ use distribkv_env::Env;
 use distribkv_log::{IdentityStore, TableRef, TableSet, table_name};
 use distribkv_raft::Entry;
 use distribkv_shard::config::Settings;
+use distribkv_shard::members::Keyspaces;
 use distribkv_shard::route::place::{GroupKind, Layout};
 use distribkv_shard::tables::sink::FileSink;
 use distribkv_shard::tables::{GroupFiles, OpenTable, Snapshots, open_table};
@@ -79,7 +80,7 @@ pub async fn restore_etcd<E: Env>(
             }
             _ => Ok(None),
         };
-        create_lane(env, settings, &layout, lane, table_of).await?;
+        create_lane(env, settings, &layout, lane, &Keyspaces::default(), table_of).await?;
     }
     let hash: String = contents.hash.iter().map(|byte| format!("{byte:02x}")).collect();
     let text = format!("{} etcd_snapshot={hash} attempt={attempt}", settings.cluster.origin());

@@ -11,10 +11,11 @@ use distribkv_env::signal::Signal;
 use distribkv_log::{Append, Lane, TableRef, TableSet};
 use distribkv_raft::HardState;
 use distribkv_shard::config::Settings;
+use distribkv_shard::members::{Keyspace, Keyspaces};
 use distribkv_shard::route::place::Layout;
 use distribkv_shard::tables::membership_of;
 use distribkv_shard::tables::sink::{FileSink, SinkError};
-use distribkv_state::engine::table::{Block, BlockHandle, TableId, TableMeta};
+use distribkv_state::engine::table::{Block, BlockHandle, TableId};
 use distribkv_state::engine::values::ValueTable;
 use distribkv_state::engine::{Frozen, Merge, MergeStep, RestoredAt};
 
@@ -49,8 +50,9 @@ pub(super) struct OldPosition {
 }
 
 impl OldPosition {
-    pub(super) fn of(meta: &TableMeta) -> Self {
-        Self { index: meta.applied, term: meta.applied_term, revision: meta.revision }
+    /// Includes the revisions that the catalog has reserved for a created keyspace.
+    pub(super) fn in_keyspace(self, keyspace: Option<&Keyspace>) -> Self {
+        Self { revision: self.revision.max(keyspace.map_or(Revision(0), Keyspace::highest_start)), ..self }
     }
 
     /// Refuses a position that leaves no room for the numbers of the new cluster.
@@ -71,6 +73,12 @@ impl OldPosition {
     }
 }
 
+/// The groups of a lane that a restore keeps, in order.
+pub(super) fn groups_in(layout: &Layout, lane: LaneId, keyspaces: &Keyspaces) -> Vec<ShardId> {
+    let created = keyspaces.restored_groups().into_keys().filter(|group| layout.lane_of(*group) == lane);
+    layout.groups_in(lane).chain(created).collect()
+}
+
 /// Creates a lane. `table_of` writes the files of a shard into the given directory, or none for a group that
 /// starts empty. Everything is durable on return.
 pub(super) async fn create_lane<E: Env>(
@@ -78,6 +86,7 @@ pub(super) async fn create_lane<E: Env>(
     settings: &Settings,
     layout: &Layout,
     id: LaneId,
+    keyspaces: &Keyspaces,
     mut table_of: impl AsyncFnMut(ShardId, &Path) -> Result<Option<TableSet>, RestoreError>,
 ) -> Result<(), RestoreError> {
     let dir = settings.data_dir().join(lane_dir(id));
@@ -89,8 +98,9 @@ pub(super) async fn create_lane<E: Env>(
         running.run().await;
         raised.raise();
     });
-    for (number, shard) in (1..).zip(layout.groups_in(id)) {
-        let Some(files) = table_of(shard, &dir).await? else { continue };
+    for (number, shard) in (1..).zip(groups_in(layout, id, keyspaces)) {
+        let files = table_of(shard, &dir).await.map_err(|error| error.named(shard, keyspaces))?;
+        let Some(files) = files else { continue };
         let named = files.runs[0];
         if lane.switch_snapshot(shard, files).await.is_none() {
             break;

@@ -132,6 +132,28 @@ impl<'a, E: Env> Replay<'a, E> {
         }
     }
 
+    /// Whether it is a keyspace that was closed for a deletion or a switch.
+    pub(super) fn is_closed(&self) -> bool {
+        matches!(&self.state, State::Mvcc(state) if state.is_closed())
+    }
+
+    /// The value of a key of the system group.
+    pub(super) async fn get(&self, key: Bytes) -> Result<Option<Bytes>, RestoreError> {
+        let State::Kv(state) = &self.state else { panic!("shard {} is a keyspace", self.shard) };
+        let (query, mut pinned) = (kv::Query::Get { key }, Pinned::default());
+        let base = loop {
+            let blocks = &mut CachedBlocks { shard: self.shard, cache: &self.cache, pinned: &pinned };
+            match state.resolve_query(&query, &mut kv::ScanRun::default(), blocks) {
+                Resolved::Done(base) => break base,
+                Resolved::Missing(handles) => pinned.add(&read_all(self.env, &self.files, &handles).await?),
+            }
+        };
+        let Ok((_, kv::QueryAnswer::Get(found))) = state.query(&query, &base) else {
+            panic!("a Get has no other outcome")
+        };
+        Ok(found.map(|found| found.value))
+    }
+
     /// Writes the first files of the new cluster.
     pub(super) async fn finish(mut self, at: RestoredAt) -> Result<TableSet, RestoreError> {
         let frozen = self.state.freeze(self.term, Bytes::new()).restored_at(at);
@@ -296,10 +318,13 @@ impl<'a, E: Env> Replay<'a, E> {
             write_run(self.env, self.dir, frozen, lost_ids, async |handle| self.block(handle).await).await?;
         self.check_index()?;
         self.state.tables().for_each(|run| self.cache.borrow_mut().remove_table(run.salt()));
-        if let Some(path) = self.intermediate.take() {
-            self.env.remove(&path).await.map_err(|source| RestoreError::Write { path, source })?;
-        }
+        self.remove_intermediate().await?;
         Ok(TableSet::of_run(named))
+    }
+
+    pub(super) async fn remove_intermediate(&mut self) -> Result<(), RestoreError> {
+        let Some(path) = self.intermediate.take() else { return Ok(()) };
+        self.env.remove(&path).await.map_err(|source| RestoreError::Write { path, source })
     }
 
     /// A block of a run or a value file; `None` if it is damaged.

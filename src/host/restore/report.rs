@@ -13,11 +13,11 @@ pub struct DirectoryReport {
     pub old_cluster: ClusterId,
     /// The node that the directory belongs to.
     pub survivor: NodeId,
-    /// The damaged files, with position and kind of the damage.
+    /// The damaged files, with position and kind of the damage. Warnings about keyspaces follow.
     pub damages: Vec<String>,
     /// All hashed shards, in order.
     pub shards: Vec<ShardReport>,
-    /// The additional groups that were used or lost data, in order.
+    /// The additional groups that were used or lost data, and then those of created keyspaces, in order.
     pub groups: Vec<ShardReport>,
 }
 

@@ -19,15 +19,17 @@ use std::rc::Rc;
 use distribkv_base::ids::{Index, LaneId, ShardId};
 use distribkv_base::planted::Planted;
 use distribkv_env::Env;
-use distribkv_log::read::read_only::{ReadOnlyLane, ShardLog, is_old_copy, read_identity};
+use distribkv_log::read::read_only::{ReadOnlyLane, ShardLog, is_old_copy};
 use distribkv_log::{Identity, OpenError, TableRef, table_name};
 use distribkv_raft::Standing;
 use distribkv_shard::config::Settings;
-use distribkv_shard::route::place::{GroupKind, Layout};
+use distribkv_shard::members::Keyspaces;
+use distribkv_shard::route::place::Layout;
 use distribkv_shard::tables::TableReadError;
 use distribkv_state::machine::Kind;
 
 use super::error::RestoreError;
+use super::new_lane::groups_in;
 use super::report::Loss;
 use super::salvage::Salvage;
 use crate::host::open::{lane_config, lane_dir};
@@ -35,6 +37,7 @@ use crate::host::open::{lane_config, lane_dir};
 /// A verified data directory.
 pub(super) struct Survivor {
     pub(super) identity: Identity,
+    pub(super) keyspaces: Keyspaces,
     pub(super) shards: BTreeMap<ShardId, ShardSource>,
     pub(super) damages: Vec<String>,
 }
@@ -71,47 +74,46 @@ impl Base {
 }
 
 impl Survivor {
-    /// Scans all logs and verifies all tables.
+    pub(super) fn new(identity: Identity, keyspaces: Keyspaces) -> Self {
+        Self { identity, keyspaces, shards: BTreeMap::new(), damages: Vec::new() }
+    }
+
+    /// Scans all logs, and verifies the tables of all groups that are restored.
     pub(super) async fn read<E: Env>(
+        mut self,
         env: &E,
         settings: &Settings,
         dir: &Path,
         skip_damaged: bool,
     ) -> Result<Self, RestoreError> {
-        let identity = read_identity(env, dir).await.map_err(|error| RestoreError::Source(error.into()))?;
-        let identity = identity.ok_or(RestoreError::NoIdentity)?;
+        let identity = &self.identity;
         if identity.shards != settings.cluster.shards {
             return Err(RestoreError::Shards { backup: identity.shards, settings: settings.cluster.shards });
         }
         let layout = Layout::new(identity.nodes, identity.shards, identity.lanes, 1);
-        let mut survivor = Self { identity, shards: BTreeMap::new(), damages: Vec::new() };
-        if is_old_copy(env, dir, &survivor.identity).await {
-            survivor
-                .damages
-                .push(format!("{} was refused as an old copy: a newer one exists", dir.display()));
+        if is_old_copy(env, dir, &self.identity).await {
+            self.damages.push(format!("{} was refused as an old copy: a newer one exists", dir.display()));
         }
-        if !survivor.identity.entitled {
-            survivor
-                .damages
-                .push(format!("{} never joined its cluster, and received no writes", dir.display()));
+        if !self.identity.entitled {
+            self.damages.push(format!("{} never joined its cluster, and received no writes", dir.display()));
         }
         for id in (0..layout.lanes).map(LaneId) {
-            let has_groups = survivor.identity.has_additional_groups();
-            let shards = layout.groups_in(id).filter(|shard| has_groups || shard.0 < layout.shards);
-            let shards: Vec<ShardId> = shards.collect();
+            let has_groups = self.identity.has_additional_groups();
+            let mut shards = groups_in(&layout, id, &self.keyspaces);
+            shards.retain(|shard| has_groups || shard.0 < layout.shards);
             let config = lane_config(settings, &layout, id, true, Planted::NONE);
             match ReadOnlyLane::open(env, dir.join(lane_dir(id)), config, &shards).await {
-                Ok((lane, logs)) => survivor.add_lane(env, Rc::new(lane), logs, skip_damaged).await?,
+                Ok((lane, logs)) => self.add_lane(env, Rc::new(lane), logs, skip_damaged).await?,
                 Err(OpenError::Damaged(damage)) if skip_damaged || shards.is_empty() => {
-                    survivor.damages.push(damage.to_string());
+                    self.damages.push(damage.to_string());
                     let lost = || ShardSource { losses: vec![Loss::Lane], ..ShardSource::default() };
-                    survivor.shards.extend(shards.iter().map(|shard| (*shard, lost())));
+                    self.shards.extend(shards.iter().map(|shard| (*shard, lost())));
                 }
                 Err(OpenError::Damaged(damage)) => return Err(RestoreError::Damaged(damage.to_string())),
                 Err(error) => return Err(RestoreError::Source(error.into())),
             }
         }
-        Ok(survivor)
+        Ok(self)
     }
 
     async fn add_lane<E: Env>(
@@ -124,13 +126,7 @@ impl Survivor {
         self.damages.extend(lane.damages.iter().map(ToString::to_string));
         for (shard, log) in logs {
             let mut source = ShardSource { lane: Some(Rc::clone(&lane)), log, ..ShardSource::default() };
-            let kind = match GroupKind::find(shard, self.identity.shards) {
-                Ok(kind) => kind.machine(),
-                Err(unknown) => {
-                    self.damages.push(format!("a log has entries, but {unknown}"));
-                    continue;
-                }
-            };
+            let kind = Kind::of(shard, self.identity.shards);
             if let Some(named) = lane.manifest.tables.get(&shard)
                 && let Err(damage) = source.check_tables(env, &lane, kind, shard).await
             {
@@ -143,14 +139,17 @@ impl Survivor {
                 if log.term_at(Index(1)).is_some() && log.term_at(named.index) == Some(named.term) {
                     (source.base, source.losses) = (Base::Empty, Vec::new());
                 } else if !skip_damaged {
-                    return Err(RestoreError::Damaged(damage.to_string()));
+                    return Err(RestoreError::Damaged(damage.to_string()).named(shard, &self.keyspaces));
                 }
                 self.damages.push(damage.to_string());
             }
             // In a recovered directory, a replica without a standing has not reached its peers yet.
             let is_forgetful = |standing| matches!(standing, Standing::Forgetful { .. });
             let is_learner = source.log.is_learner_on(self.identity.node);
-            let began_empty = self.identity.is_recovered() || self.identity.node.0 > self.identity.nodes;
+            let began_empty = match self.keyspaces.groups().find(|(_, group)| group.id() == shard) {
+                Some((_, group)) => !group.is_founded_in(&self.identity),
+                None => self.identity.is_recovered() || self.identity.node.0 > self.identity.nodes,
+            };
             if is_learner || source.log.standing.map_or(began_empty, is_forgetful) {
                 source.losses.push(Loss::UnknownEnd);
             }

@@ -239,11 +239,27 @@ impl<E: Env> IdentityStore<E> {
         config: IdentityConfig,
         cluster: ClusterId,
     ) -> Result<Identity, OpenError> {
+        Self::create_restored_with(env, dir, config, cluster, None).await
+    }
+
+    /// Like [`Self::create_restored`]. The `members` of a cluster with keyspaces are stored first.
+    #[doc(hidden)]
+    pub async fn create_restored_with(
+        env: E,
+        dir: &Path,
+        config: IdentityConfig,
+        cluster: ClusterId,
+        members: Option<&[u8]>,
+    ) -> Result<Identity, OpenError> {
         let (mut file, payload, _) =
             MirroredFile::open(env.clone(), dir, MirroredKind::Identity, Copies::Both).await?;
         let path = dir.join(MirroredKind::Identity.names()[0]);
         assert!(payload.is_none(), "{} already exists", path.display());
-        let identity = Identity { cluster, ..config.new_identity(DirectoryId(env.random().max(1))) };
+        let mut identity = Identity { cluster, ..config.new_identity(DirectoryId(env.random().max(1))) };
+        if let Some(members) = members {
+            new_members_file(env, dir).await?.write(members, Copies::Both).await?;
+            identity.format = FORMAT_WITH_KEYSPACES;
+        }
         file.write(&encode(&identity), Copies::Both).await?;
         Ok(identity)
     }
@@ -502,7 +518,10 @@ impl IdentityConfig {
 }
 
 /// Opens the file `members` of a directory that must have one.
-async fn open_members<E: Env>(env: E, dir: &Path) -> Result<(MirroredFile<E>, Vec<u8>), OpenError> {
+pub(crate) async fn open_members<E: Env>(
+    env: E,
+    dir: &Path,
+) -> Result<(MirroredFile<E>, Vec<u8>), OpenError> {
     let (file, payload, _) = MirroredFile::open(env, dir, MirroredKind::Members, Copies::Both).await?;
     let path = dir.join(MirroredKind::Members.names()[0]);
     Ok((file, payload.ok_or(Damage { file: path, offset: 0, kind: DamageKind::CopiesMissing })?))

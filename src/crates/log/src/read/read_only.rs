@@ -40,6 +40,11 @@ pub async fn read_identity<E: Env>(env: &E, dir: &Path) -> Result<Option<Identit
     Ok(Some(identity.ok_or(Damage { file, offset: 0, kind: DamageKind::Content })?))
 }
 
+/// Reads the payload of the file `members`, which the directory must have.
+pub async fn read_members<E: Env>(env: &E, dir: &Path) -> Result<Vec<u8>, OpenError> {
+    Ok(identity::open_members(env.clone(), dir).await?.1)
+}
+
 /// Whether a peer has refused the directory as an old copy.
 pub async fn is_old_copy<E: Env>(env: &E, dir: &Path, identity: &Identity) -> bool {
     StartsStore::open(env.clone(), dir, identity).await.is_ok_and(|starts| starts.get().superseded.is_some())
@@ -101,7 +106,7 @@ pub struct ReadOnlyLane {
 }
 
 impl ReadOnlyLane {
-    /// Scans a lane, skipping damage. Returns it with the logs of `shards`, which are all its shards.
+    /// Scans a lane, skipping damage. Returns it with the logs of `shards`, and ignores any others.
     ///
     /// # Errors
     /// The manifest is lost, a format is unknown, or a file cannot be opened.
@@ -120,6 +125,7 @@ impl ReadOnlyLane {
         let reach = ReachFiles::read(env, &dir, &manifest).await?.newest();
         let mut scan = scan_segments(env, &dir, &config, &manifest, reach).await?;
         scan.accept_uncovered();
+        scan.index.remove_shards(|shard| !shards.contains(&shard));
         // Closing a hole may set the entries behind it aside.
         let ends: Vec<_> =
             shards.iter().map(|shard| scan.index.shard(*shard).map(ShardIndex::last)).collect();
