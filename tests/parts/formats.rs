@@ -12,7 +12,7 @@
 //! | `directory-5` | the same directory after a change of the members, of version 5 |
 //! | `link-1` | the first bytes of a link in both directions, and frames with a parcel of each kind |
 //!
-//! (`table-1`, a single table, is read by the tests of the state machine. `backup-1` and `backup-2` are
+//! (`table-1`, a single table, is read by the tests of the state machine. `backup-1` to `backup-3` are
 //! restored by the tests with processes.)
 
 use std::collections::BTreeMap;

@@ -3,7 +3,7 @@
 mod commands;
 mod etcd_api;
 mod first_starts;
-mod fleet;
+pub mod fleet;
 mod health;
 mod journey;
 mod keyspace_load;

@@ -1,1 +1,321 @@
-//! Backups, restores and inspections of a cluster with keyspaces.
+//! Backups, restores, recovery and inspection of a cluster with created keyspaces.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use distribkv::wire::{etcdserverpb as pb, v1};
+use pb::auth_client::AuthClient;
+use pb::kv_client::KvClient;
+use pb::lease_client::LeaseClient;
+use tonic::transport::Channel;
+use v1::change_keyspace_request::{BeginRestore, Change, Delete, FinishRestore, Plain};
+
+use crate::members::fleet::Fleet;
+use crate::processes::etcd::{prefix, put, wait_until};
+use crate::processes::stored::noise;
+use crate::processes::tools::{backup_format, fixture};
+use crate::processes::{Exit, Process, WAIT_MAX, free_port};
+
+const AHEAD: i64 = 1 << 40;
+const QUOTA: u64 = 50 << 20;
+const LEASE: i64 = 7;
+
+/// The keyspaces of a cluster, through one of its nodes.
+#[derive(Clone, Copy)]
+struct At<'a>(&'a Fleet, u32);
+
+impl At<'_> {
+    async fn change(self, name: &str, port: Option<u16>, change: Change) -> v1::KeyspaceInfo {
+        let settings = port.map(|port| v1::KeyspaceSettings {
+            port: Some(port.into()),
+            quota_bytes: Some(QUOTA),
+            retention: None,
+        });
+        let request_id = if matches!(change, Change::Create(_)) { 1 } else { 2 };
+        let request =
+            v1::ChangeKeyspaceRequest { name: name.into(), settings, request_id, change: Some(change) };
+        let changed = self.0.cluster.node(self.1).maintenance().change_keyspace(request).await;
+        changed.expect(name).into_inner().keyspace.unwrap_or_default()
+    }
+
+    async fn list(self) -> v1::ListKeyspacesResponse {
+        let request = v1::ListKeyspacesRequest { linearizable: true, ..Default::default() };
+        let listed = self.0.cluster.node(self.1).maintenance().list_keyspaces(request).await;
+        listed.expect("the node serves").into_inner()
+    }
+
+    async fn find(self, name: &str) -> Option<v1::KeyspaceInfo> {
+        self.list().await.keyspaces.into_iter().find(|keyspace| keyspace.name == name)
+    }
+
+    /// Connects to the port of a keyspace, and waits until it serves.
+    async fn connect(self, name: &str) -> Channel {
+        let port = self.find(name).await.and_then(|it| it.settings?.port).expect(name);
+        let endpoint = Channel::from_shared(format!("http://127.0.0.{}:{port}", self.1)).expect("a URL");
+        let channel = endpoint.timeout(WAIT_MAX).connect_lazy();
+        wait_until(name, async || KvClient::new(channel.clone()).range(prefix("/")).await.is_ok()).await;
+        channel
+    }
+
+    async fn create(self, name: &str, keys: &[&str]) {
+        self.change(name, Some(free_port()), Change::Create(Plain {})).await;
+        for key in keys {
+            self.put(name, put(key, name)).await;
+        }
+    }
+
+    async fn put(self, name: &str, request: pb::PutRequest) {
+        KvClient::new(self.connect(name).await).put(request).await.expect(name);
+    }
+
+    async fn delete(self, name: &str) {
+        let id = self.find(name).await.expect(name).id;
+        self.change(name, None, Change::Delete(Delete { id, force: false })).await;
+        wait_until("the deletion", async || self.find(name).await.is_none()).await;
+    }
+
+    /// Begins a restore with the key `/new`, and returns its group.
+    async fn stage(self, name: &str) -> u32 {
+        let begin = Change::BeginRestore(BeginRestore { revision: 5, replace: true });
+        let group = self.change(name, None, begin).await.staged_group;
+        let key = v1::import_keys_request::Key {
+            key: "/new".into(),
+            value: name.to_owned().into(),
+            create_revision: 2,
+            mod_revision: 2,
+            version: 1,
+            lease: 0,
+        };
+        let import = v1::ImportKeysRequest { name: name.into(), group, leases: Vec::new(), keys: vec![key] };
+        self.0.cluster.node(self.1).maintenance().import_keys(import).await.expect(name);
+        group
+    }
+
+    async fn switch(self, name: &str, group: u32) {
+        let finish = FinishRestore { group, keys: 1, ..Default::default() };
+        self.change(name, None, Change::FinishRestore(finish)).await;
+        wait_until("the switch", async || self.find(name).await.expect(name).group == group).await;
+    }
+
+    /// Asserts the keys of a keyspace, whose values are its name. Returns its revision.
+    async fn assert_keys(self, name: &str, keys: &[&str]) -> i64 {
+        let found =
+            KvClient::new(self.connect(name).await).range(prefix("/")).await.expect(name).into_inner();
+        assert_eq!(Vec::from_iter(found.kvs.iter().map(|kv| kv.key.clone())), keys, "{name}");
+        assert!(found.kvs.iter().all(|kv| kv.value == name), "{found:?}");
+        found.header.expect("a header").revision
+    }
+
+    /// Creates keyspaces with all kinds of history, partly in tables and partly in the log.
+    async fn fill(self) {
+        self.create("gone", &["/gone"]).await;
+        self.create("plain", &["/flushed"]).await;
+        self.create("replaced", &["/old"]).await;
+        self.0.kvctl("snapshot").await.assert_prints(&[]);
+        self.create("empty", &[]).await;
+        let plain = self.connect("plain").await;
+        let grant = pb::LeaseGrantRequest { ttl: 600, id: LEASE };
+        LeaseClient::new(plain.clone()).lease_grant(grant).await.expect("a new lease");
+        self.put("plain", pb::PutRequest { lease: LEASE, ..put("/leased", "plain") }).await;
+        let user =
+            pb::AuthUserAddRequest { name: "ann".into(), password: "secret".into(), ..Default::default() };
+        AuthClient::new(plain).user_add(user).await.expect("a new user");
+        self.switch("replaced", self.stage("replaced").await).await;
+        self.stage("unfinished").await;
+        self.delete("gone").await;
+        self.change("kv.example", None, Change::SetDomain(Plain {})).await;
+    }
+
+    /// Asserts the content that [`Self::fill`] has written, after this number of restores.
+    async fn assert_filled(self, restores: i64) {
+        assert_eq!(self.assert_keys("empty", &[]).await / AHEAD, restores);
+        assert_eq!(self.assert_keys("plain", &["/flushed", "/leased"]).await / AHEAD, restores);
+        assert_eq!(self.assert_keys("replaced", &["/new"]).await / AHEAD, restores + 1);
+        let plain = self.connect("plain").await;
+        let lease = pb::LeaseTimeToLiveRequest { id: LEASE, keys: true };
+        let lease = LeaseClient::new(plain.clone()).lease_time_to_live(lease).await.expect("it serves");
+        assert_eq!(lease.into_inner().keys, ["/leased"]);
+        let users = AuthClient::new(plain).user_list(pb::AuthUserListRequest {}).await.expect("it serves");
+        assert_eq!(users.into_inner().users, ["ann"]);
+    }
+}
+
+/// Kills a cluster, and prepares another one in its directory, with other ports.
+fn refound(fleet: &mut Fleet, nodes: u32) {
+    fleet.cluster.nodes.clear();
+    let ids: Vec<_> = (0..nodes).map(|_| fleet.prepare()).collect();
+    for id in ids {
+        fleet.flags.insert(id, format!("--id {id} --peers {}", fleet.cluster.addresses().join(",")));
+        let node = &mut fleet.cluster.nodes[id as usize - 1];
+        node.data_dir.set_file_name(&node.address);
+    }
+}
+
+async fn restore(fleet: &Fleet, id: u32, from: &Path, more: &str) -> Exit {
+    let mut command = Command::new(&fleet.kvserver);
+    let flags = format!("restore {} {} {more}", fleet.common, fleet.flags[&id]);
+    command.args(flags.split_whitespace()).arg("--data-dir").arg(&fleet.cluster.node(id).data_dir);
+    command.arg(if from.is_dir() { "--from-data-dir" } else { "--from" }).arg(from);
+    Process::start(command).wait_for_exit().await
+}
+
+async fn back_up(fleet: &Fleet, printed: &[&str]) -> PathBuf {
+    fleet.kvctl("backup all.backup").await.assert_prints(printed);
+    let file = fleet.cluster.dir().join("all.backup");
+    assert_eq!(backup_format(&file), 3);
+    file
+}
+
+#[tokio::test]
+async fn a_backup_restores_all_keyspaces_and_nodes_are_recovered_and_replaced_afterwards() {
+    let mut fleet = Fleet::plain(2).await;
+    At(&fleet, 1).fill().await;
+    let mut listed = At(&fleet, 1).list().await;
+    listed.keyspaces.retain(|keyspace| keyspace.name != "unfinished");
+    let file = back_up(&fleet, &["empty", "plain", "replaced", "keyspace unfinished is left out"]).await;
+
+    refound(&mut fleet, 3);
+    for id in 1..=3 {
+        restore(&fleet, id, &file, "").await.assert_prints(&["3 further keyspaces: 3 keys", "unfinished"]);
+    }
+    fleet.cluster.verify(1).assert_prints(&["clean"]);
+    fleet.start_ready(&[1, 2, 3]).await;
+    assert_eq!(At(&fleet, 1).list().await, listed);
+    At(&fleet, 2).assert_filled(1).await;
+    At(&fleet, 1).create("gone", &["/again"]).await;
+
+    fleet.cluster.wipe(3);
+    fleet.start(3, "");
+    let refusal = fleet.exit(3).await.output;
+    fleet.start(3, refusal.split_whitespace().find(|word| word.starts_with("--recover=")).expect(&refusal));
+    fleet.ready(3).await;
+    At(&fleet, 3).assert_filled(1).await;
+
+    let id = fleet.prepare();
+    let replace = format!("member replace 1 n{id} --peer-urls {}", fleet.address(id));
+    fleet.kvctl(&replace).await.assert_prints(&[]);
+    fleet.start_ready(&[id]).await;
+    fleet.exit(1).await;
+    // The recovered node and the new one are a quorum of every group.
+    fleet.cluster.terminate(2).await;
+    At(&fleet, id).assert_filled(1).await;
+    At(&fleet, id).assert_keys("gone", &["/again"]).await;
+}
+
+#[tokio::test]
+async fn a_survivor_is_inspected_and_restored_with_all_keyspaces() {
+    let mut fleet = Fleet::plain(2).await;
+    At(&fleet, 2).fill().await;
+    fleet.cluster.kill(2);
+    fleet.cluster.verify(2).assert_prints(&["clean"]);
+    let dump = fleet.cluster.dump_group(2, "plain").await;
+    dump.assert_prints(&["state=serving", "group=plain", "\"/flushed\"", "\"/leased\""]);
+    assert!(!dump.output.contains("/old"), "{}", dump.output);
+    fleet.cluster.dump_group(2, 10).await.assert_prints(&["\"/gone\"", "group=(deleted)"]);
+    fleet.cluster.dump_group(2, "gone").await.assert_error(2, &["no such keyspace"]);
+
+    let survivor = fleet.cluster.node(2).data_dir.clone();
+    refound(&mut fleet, 1);
+    // With another number of lanes.
+    fleet.common = fleet.common.replace("--cores 1", "--cores 2");
+    let restored = restore(&fleet, 1, &survivor, "").await;
+    restored.assert_prints(&["keyspace plain: ", "keyspace unfinished is left out", "8 shards, 3 keys"]);
+    fleet.start_ready(&[1]).await;
+    At(&fleet, 1).assert_filled(1).await;
+    fleet.cluster.kill(1);
+    fleet.start(1, "--force-new-cluster");
+    fleet.ready(1).await;
+    At(&fleet, 1).assert_filled(2).await;
+
+    fleet.cluster.kill(1);
+    let damaged = fleet.cluster.node(1).data_dir.clone();
+    let dump = fleet.cluster.dump_group(1, "plain").await.output;
+    let table = dump.split_once("table file=").and_then(|(_, rest)| rest.split(' ').next()).expect(&dump);
+    fs::remove_file(damaged.join(table)).expect("the table exists");
+    let verified = fleet.cluster.verify(1);
+    assert!(verified.code == Some(4) && verified.output.contains("is keyspace plain"), "{verified:?}");
+    refound(&mut fleet, 1);
+    restore(&fleet, 1, &damaged, "").await.assert_error(17, &["keyspace plain", "--skip-damaged"]);
+}
+
+#[tokio::test]
+async fn the_system_group_replaces_an_outdated_or_lost_catalog_of_a_survivor() {
+    let mut fleet = Fleet::plain(1).await;
+    let survivor = fleet.cluster.node(1).data_dir.clone();
+    let copies = ["members-a", "members-b"].map(|name| survivor.join(name));
+    At(&fleet, 1).create("gone", &["/gone"]).await;
+    At(&fleet, 1).create("replaced", &["/old"]).await;
+    let group = At(&fleet, 1).stage("replaced").await;
+    let outdated = fs::read(&copies[0]).expect("the catalog is stored");
+    At(&fleet, 1).switch("replaced", group).await;
+    At(&fleet, 1).delete("gone").await;
+    fleet.kvctl("snapshot").await.assert_prints(&[]);
+
+    for is_lost in [false, true] {
+        refound(&mut fleet, 1);
+        for copy in &copies {
+            fs::write(copy, if is_lost { &[][..] } else { &outdated }).expect("writable");
+        }
+        if is_lost {
+            restore(&fleet, 1, &survivor, "").await.assert_error(17, &["members-a", "--skip-damaged"]);
+        }
+        restore(&fleet, 1, &survivor, if is_lost { "--skip-damaged" } else { "" }).await.assert_prints(&[]);
+        fleet.start_ready(&[1]).await;
+        assert_eq!(At(&fleet, 1).find("gone").await, None);
+        At(&fleet, 1).assert_keys("replaced", &["/new"]).await;
+    }
+}
+
+#[tokio::test]
+async fn a_deletion_during_a_backup_fails_it_with_the_name_of_the_keyspace() {
+    let fleet = Fleet::plain(1).await;
+    At(&fleet, 1).create("late", &["/key"]).await;
+    // Flow control stops the backup in the hashed shards while it is not read.
+    let node = fleet.cluster.node(1);
+    for number in 0..8 {
+        let value = noise(number, 1_000_000);
+        node.kv().put(crate::processes::put(&number.to_string(), value)).await.expect("the node serves");
+    }
+    let mut stream = node.maintenance().backup(v1::BackupRequest {}).await.expect("it begins").into_inner();
+    stream.message().await.expect("the header");
+    At(&fleet, 1).delete("late").await;
+    let status = loop {
+        match stream.message().await {
+            Ok(chunk) => assert!(chunk.is_some(), "the backup is complete"),
+            Err(status) => break status,
+        }
+    };
+    assert!(status.message().starts_with("keyspace late: it was deleted or replaced"), "{status}");
+    back_up(&fleet, &[]).await;
+}
+
+/// The fixture is of a cluster with one shard. Its keyspace `kept` has the key `/key`, and no port.
+#[tokio::test]
+async fn members_with_the_settings_of_etcd_keep_their_names_and_urls_after_a_restore() {
+    let mut fleet = Fleet::unstarted(2);
+    let file = fleet.cluster.backup_file();
+    fs::copy(fixture("backup-3"), &file).expect("the fixture exists");
+    let urls = [1, 2].map(|id| format!("http://127.0.0.{id}:{}", free_port()));
+    for (id, url) in (1..).zip(&urls) {
+        let flags = format!(
+            "--shards 1 --name m{id} --initial-cluster m1={},m2={} --listen-peer-urls {url} \
+             --initial-advertise-peer-urls {url} --listen-client-urls http://{}",
+            urls[0],
+            urls[1],
+            fleet.address(id)
+        );
+        fleet.flags.insert(id, flags);
+        restore(&fleet, id, &file, "").await.assert_prints(&["1 further keyspaces: 1 keys"]);
+    }
+    fleet.start_ready(&[1, 2]).await;
+    At(&fleet, 1).change("kept", Some(free_port()), Change::Update(Plain {})).await;
+    At(&fleet, 2).assert_keys("kept", &["/key"]).await;
+    fleet.cluster.kill(1);
+    let members = [1, 2].map(|id| format!("name=\"m{id}\" peer_urls=\"{}\"", urls[id - 1]));
+    fleet.cluster.dump_group(1, "kept").await.assert_prints(&[&members[0], &members[1], "format=6"]);
+
+    fleet.start(1, "--force-new-cluster");
+    fleet.ready(1).await;
+    At(&fleet, 1).assert_keys("kept", &["/key"]).await;
+}
