@@ -60,6 +60,10 @@ impl Clerk {
         attempt: impl AsyncFn(&str, &mut AuthService, Duration) -> Result<Response<T>, Error>,
     ) -> Result<T, Error> {
         let deadline = Instant::now() + self.options.timeout;
+        if self.channels.security.keyspace().is_some() {
+            // An unknown name fails here, instead of at the deadline.
+            self.keyspace().reach().await?;
+        }
         let mut failure = Error::TryAgain { last: None };
         for address in self.endpoints.iter().cycle().take_while(|_| Instant::now() < deadline) {
             let channel = self.channels.to(address).map_err(|fault| invalid_endpoint(address, &fault))?;

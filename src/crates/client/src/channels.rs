@@ -40,7 +40,7 @@ pub enum EndpointFault {
 /// The channels of a client.
 pub(super) struct Channels {
     connect_timeout: Duration,
-    security: Security,
+    pub(super) security: Security,
     by_address: Mutex<BTreeMap<String, UserChannel>>,
 }
 
@@ -78,12 +78,14 @@ impl Security {
             .keep_alive_timeout(KEEP_ALIVE)
             // Without pings, a firewall may drop an idle connection, and the next call would time out.
             .keep_alive_while_idle(true);
-        let Some(tls) = self.tls.clone() else {
+        if !self.has_tls() && self.keyspace().is_none() {
             return Ok(endpoint.connect_timeout(connect_timeout).tcp_nodelay(true).connect_lazy());
-        };
+        }
+        let scheme = if self.has_tls() { "https" } else { "http" };
         // With `https` in the endpoint itself, tonic would add its own TLS if a program enables that feature.
-        let origin = format!("https://{address}").parse().expect("valid with the scheme http");
-        let connector = Connector { tls, address: address.to_owned(), timeout: connect_timeout };
+        let origin = format!("{scheme}://{address}").parse().expect("valid with the scheme http");
+        let connector =
+            Connector { security: self.clone(), address: address.to_owned(), timeout: connect_timeout };
         Ok(endpoint.origin(origin).connect_with_connector_lazy(connector))
     }
 }

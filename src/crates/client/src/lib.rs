@@ -53,6 +53,7 @@
 //! ```
 //!
 //! [`Clerk::keyspace`] leads to the etcd [`keyspace`], which has history, watches and leases.
+//! [`Security::with_keyspace`] selects a created one.
 //!
 //! Invariants:
 //! - An attempt without an answer may have been executed, or may be executed later. A write with such an
@@ -88,6 +89,7 @@ mod login;
 mod maintenance;
 mod nodes;
 mod operation;
+mod preamble;
 mod replay;
 mod rpc;
 mod security;

@@ -1,7 +1,13 @@
-//! How a client protects its connections and proves its identity.
+//! How a client protects its connections, proves its identity and selects its keyspace.
+
+use std::io;
+
+use distribkv_base::keyspace::DEFAULT_NAME;
+use tokio::net::TcpStream;
 
 use crate::login::Credentials;
-use crate::tls::{ClientTls, Files, TlsError};
+use crate::preamble;
+use crate::tls::{ClientTls, Files, Opening, Stream, TlsError};
 
 /// The security settings of a client. The default is plain text without credentials.
 ///
@@ -24,6 +30,7 @@ pub struct Security {
     /// An error: the CAs of the system cannot be read, which every connection reports.
     pub(super) tls: Option<Result<ClientTls, TlsError>>,
     pub(super) credentials: Option<Credentials>,
+    keyspace: Option<String>,
 }
 
 impl Security {
@@ -39,6 +46,44 @@ impl Security {
     pub fn with_credentials(mut self, credentials: impl Into<Option<Credentials>>) -> Self {
         self.credentials = credentials.into();
         self
+    }
+
+    /// Selects an etcd keyspace for all connections. They reach only its keys, leases and users, and refuse
+    /// the native API. If no node has the keyspace, calls fail with the reason.
+    ///
+    /// The name `etcd` is the default, and works with any server. It leaves the choice to the endpoints: the
+    /// port or the TLS server name of a created keyspace still selects that one.
+    #[must_use]
+    pub fn with_keyspace(mut self, name: impl Into<String>) -> Self {
+        self.keyspace = Some(name.into()).filter(|name| name != DEFAULT_NAME);
+        self
+    }
+
+    /// The created keyspace that connections select by name.
+    #[must_use]
+    pub fn keyspace(&self) -> Option<&str> {
+        self.keyspace.as_deref()
+    }
+
+    /// Whether connections use TLS.
+    #[must_use]
+    pub fn has_tls(&self) -> bool {
+        self.tls.is_some()
+    }
+
+    /// Prepares a connection to `address` for HTTP/2. The caller limits the time. An error of the kind
+    /// `NotFound` means that the server does not serve the keyspace.
+    #[doc(hidden)]
+    pub async fn negotiate(&self, tcp: TcpStream, address: &str) -> io::Result<Stream<TcpStream>> {
+        let mut stream = match self.tls.clone().transpose()? {
+            None => Stream::plain(tcp),
+            Some(tls) if self.keyspace.is_some() => tls.connect_as(Opening::Preamble, tcp, address).await?,
+            Some(tls) => tls.connect(tcp, address).await?,
+        };
+        if let Some(name) = &self.keyspace {
+            preamble::select(&mut stream, name).await?;
+        }
+        Ok(stream)
     }
 
     /// Turns TLS on with the CAs of the system, unless it is on.

@@ -1,4 +1,4 @@
-//! TLS for the channels of a client, and the detection of a client whose TLS settings no node accepts.
+//! Connections with TLS or a keyspace, and the detection of a client whose settings no node accepts.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -16,7 +16,9 @@ use tonic::transport::Uri;
 
 use crate::error::{Cause, FailedAttempt};
 use crate::message::Event;
-use crate::tls::{ClientTls, REQUIRED_HEADER, Stream, TlsError};
+use crate::preamble::SelectionError;
+use crate::security::Security;
+use crate::tls::{REQUIRED_HEADER, Stream, TlsError};
 
 /// The least time that a handshake may take, after the TCP connection is made.
 const HANDSHAKE_TIMEOUT_MIN: Duration = Duration::from_secs(3);
@@ -24,7 +26,7 @@ const HANDSHAKE_TIMEOUT_MIN: Duration = Duration::from_secs(3);
 /// Makes the connections of a channel.
 #[derive(Clone)]
 pub(super) struct Connector {
-    pub(super) tls: Result<ClientTls, TlsError>,
+    pub(super) security: Security,
     pub(super) address: String,
     pub(super) timeout: Duration,
 }
@@ -32,13 +34,18 @@ pub(super) struct Connector {
 impl Connector {
     // The time limits are here, because tonic does not mark its own timeout as a failure to connect.
     async fn connect(self, uri: Uri) -> Result<TokioIo<Stream<TcpStream>>, StdError> {
-        let tls = self.tls.map_err(io::Error::from)?;
+        let tls = self.security.tls.clone().transpose().map_err(io::Error::from)?;
         let mut tcp = HttpConnector::new();
         tcp.set_nodelay(true);
         tcp.set_connect_timeout(Some(self.timeout));
-        let handshake = tls.connect(tcp.call(uri).await?.into_inner(), &self.address);
+        let handshake = self.security.negotiate(tcp.call(uri).await?.into_inner(), &self.address);
         let stream = tokio::time::timeout(self.timeout.max(HANDSHAKE_TIMEOUT_MIN), handshake).await;
-        Ok(TokioIo::new(stream.map_err(|_| "the TLS handshake timed out")??))
+        let late = match (tls, self.security.keyspace()) {
+            (Some(_), None) => "the TLS handshake timed out",
+            (Some(_), Some(_)) => "the TLS handshake or the selection of the keyspace timed out",
+            (None, _) => "the selection of the keyspace timed out",
+        };
+        Ok(TokioIo::new(stream.map_err(|_| late)??))
     }
 }
 
@@ -61,10 +68,12 @@ pub(super) fn is_tls_required(status: &Status) -> bool {
     status.metadata().contains_key(REQUIRED_HEADER)
 }
 
-/// Whether the call failed because of the TLS settings of the client or the node.
+/// Whether the call failed because of the TLS settings of the client or the node, or of its keyspace.
 pub(super) fn is_mismatch(status: &Status) -> bool {
     let mut causes = std::iter::successors(status.source(), |error| (*error).source());
-    is_tls_required(status) || causes.any(|cause| cause.downcast_ref().and_then(TlsError::of_io).is_some())
+    is_tls_required(status)
+        || SelectionError::of_status(status).is_some()
+        || causes.any(|cause| cause.downcast_ref().and_then(TlsError::of_io).is_some())
 }
 
 /// The end of an attempt.

@@ -13,8 +13,12 @@ use crate::clerk::Clerk;
 use crate::error::{Cause, Error, FailedAttempt, Reaction, Reason};
 use crate::keyspace_nodes::KeyspaceNodes;
 use crate::login::UserChannel;
+use crate::nodes::invalid_endpoint;
+use crate::preamble::SelectionError;
 use crate::status::Verdict;
 use crate::wire::etcdserverpb as pb;
+use crate::wire::health::HealthCheckRequest;
+use crate::wire::health::health_client::HealthClient;
 use crate::{rpc, tls_connector as tls};
 use pb::cluster_client::ClusterClient;
 use pb::kv_client::KvClient;
@@ -31,6 +35,8 @@ pub(super) enum Access {
     Read,
     /// Repeated only if it was not executed.
     Write,
+    /// A change that is repeated after any failure of a node.
+    Idempotent,
 }
 
 #[derive(Clone)]
@@ -68,6 +74,13 @@ impl Caller {
             nodes.addresses.rotate_left(1);
             nodes.listed_at = None;
         }
+    }
+
+    /// Continues with this node, if it is known.
+    pub(super) fn prefer(&self, address: &str) {
+        let mut nodes = self.nodes();
+        let position = nodes.addresses.iter().position(|known| **known == *address);
+        nodes.addresses.rotate_left(position.unwrap_or(0));
     }
 
     /// Adds the members of the cluster to the nodes. After a failure the known nodes have to suffice.
@@ -122,14 +135,41 @@ impl Caller {
 
     /// Waits for a message that the stream of a read still owes. If its node fails, later calls avoid it.
     pub(super) async fn receive<T>(&self, stream: &mut Answered<Streaming<T>>) -> Result<T, Error> {
-        let (cause, detail) = match timeout(self.clerk.options.timeout, stream.response.message()).await {
-            Ok(Ok(Some(message))) => return Ok(message),
-            Ok(Ok(None)) => (Cause::Unanswered, "the stream ended early".to_owned()),
+        let Answered { address, response } = stream;
+        let message =
+            async { response.message().await?.ok_or_else(|| Status::unknown("the stream ended early")) };
+        self.wait_for(address, message).await
+    }
+
+    /// Waits for the answer to a read. If its node fails, later calls avoid it.
+    pub(super) async fn wait_for<T>(
+        &self,
+        address: &str,
+        answer: impl Future<Output = Result<T, Status>>,
+    ) -> Result<T, Error> {
+        let (cause, detail) = match timeout(self.timeout(), answer).await {
+            Ok(Ok(message)) => return Ok(message),
             Ok(Err(status)) => (cause_of(&status), status.message().to_owned()),
             Err(_) => (Cause::Unanswered, "no answer in time".to_owned()),
         };
-        self.avoid(&stream.address);
-        Err(error_of(FailedAttempt { address: Arc::clone(&stream.address), cause, detail }, Access::Read))
+        self.avoid(address);
+        Err(error_of(FailedAttempt { address: address.into(), cause, detail }, Access::Read))
+    }
+
+    /// Sends a read to one node, once.
+    pub(super) async fn call_at<T, F: Future<Output = Result<Response<T>, Status>>>(
+        &self,
+        address: &str,
+        send: impl FnOnce(UserChannel) -> F,
+    ) -> Result<T, Error> {
+        let channel = self.clerk.channels.to(address).map_err(|fault| invalid_endpoint(address, &fault))?;
+        Ok(self.wait_for(address, send(channel)).await?.into_inner())
+    }
+
+    /// The address of a node that answers. It needs no leader and no login.
+    pub(super) async fn reach(&self) -> Result<Arc<str>, Error> {
+        let send = |channel, request| async move { HealthClient::new(channel).check(request).await };
+        Ok(self.call_with_address(Access::StaleRead, HealthCheckRequest::default(), send).await?.address)
     }
 
     /// Calls `send` for each attempt, until the Clerk's timeout.
@@ -150,15 +190,18 @@ impl Caller {
     ) -> Result<Answered<T>, Error> {
         let (options, started) = (&self.clerk.options, Instant::now());
         let remaining = || options.timeout.saturating_sub(started.elapsed());
-        let mut read_timeout = options.policy.attempt_timeout.min(options.timeout / 3);
+        let mut read_timeout = match access {
+            Access::Idempotent => options.timeout / 2,
+            _ => options.policy.attempt_timeout.min(options.timeout / 3),
+        };
         let mut failures = 0;
-        let mut has_reached = false;
+        let (mut has_reached, mut may_be_executed) = (false, false);
         while !self.clerk.is_closed() {
             let address = Arc::clone(&self.nodes().addresses[0]);
             let limit = if access == Access::Write { remaining() } else { read_timeout.min(remaining()) };
             let attempt =
                 self.clerk.channels.to(&address).map(|to| send(to, request_of(message.clone(), access)));
-            let mut is_mismatch = false;
+            let (mut is_mismatch, mut selection) = (false, None);
             let (cause, detail) = match attempt {
                 Err(fault) => (Cause::Unreached, fault.to_string()),
                 Ok(attempt) => match timeout(limit, attempt).await {
@@ -168,6 +211,7 @@ impl Caller {
                     }
                     Ok(Err(status)) => {
                         is_mismatch = tls::is_mismatch(&status);
+                        selection = SelectionError::of_status(&status).cloned();
                         (cause_of(&status), status.message().to_owned())
                     }
                     Err(_) => {
@@ -186,14 +230,18 @@ impl Caller {
             }
             let round = failures / self.nodes().addresses.len() as u32;
             has_reached |= cause != Cause::Unreached;
-            // Each node is down or has other TLS settings.
+            may_be_executed |= access == Access::Idempotent && cause == Cause::Unanswered;
+            // Each node is down, has other TLS settings, or lacks the keyspace.
             if is_mismatch && round > 0 && !has_reached {
-                return Err(error);
+                let Some(SelectionError::Refused(detail)) = selection else { return Err(error) };
+                let cause = Cause::Refused(Reason::Invalid);
+                return Err(error_of(FailedAttempt { address, cause, detail }, access));
             }
             let delay = options.policy.backoff.delay(round, RandomState::new().hash_one(failures));
             // An attempt just before the deadline could only turn "not executed" into an unknown outcome.
             if !matches!(error, Error::TryAgain { .. } | Error::SlowDown { .. }) || delay * 2 >= remaining() {
-                return Err(error);
+                let last = error.last().cloned();
+                return Err(if may_be_executed { Error::CheckOutcome { last } } else { error });
             }
             failures += 1;
             sleep(delay).await;

@@ -24,15 +24,23 @@
 //! Every node serves the keyspace. Calls stay with one node until it fails, and then go to the next endpoint.
 //! A watch or a keep-alive also adds the other members of the cluster to the endpoints.
 //!
+//! [`Security::with_keyspace`](crate::Security::with_keyspace), or the port of a created keyspace as the
+//! endpoint, selects that keyspace instead of `etcd`. After its restore, watchers end with
+//! [`WatchError::Compacted`].
+//!
 //! The keyspace has no sessions, so a write is retried only if it certainly was not executed. Otherwise it
 //! ends with [`Error::CheckOutcome`], which no read does.
 
+mod admin;
 mod caller;
 mod lease;
 mod members;
 mod pages;
 mod parts;
+mod snapshot;
 mod watcher;
+
+use std::time::Duration;
 
 use bytes::Bytes;
 use tonic::{Code, Response, Status};
@@ -45,10 +53,12 @@ use pb::auth_client::AuthClient;
 use pb::lease_client::LeaseClient;
 use pb::maintenance_client::MaintenanceClient;
 
+pub use admin::Keyspaces;
 pub use lease::{KeepAlive, LeaseLost};
 pub use members::Members;
 pub use pages::Pages;
 pub use parts::Parts;
+pub use snapshot::Snapshot;
 pub use watcher::{WatchError, Watcher};
 
 /// A client of the etcd keyspace. It is cheap to clone, and shares the connections of its [`Clerk`].
@@ -199,6 +209,17 @@ impl Keyspace {
     pub async fn status(&self) -> Result<pb::StatusResponse, Error> {
         let send = |channel, request| async move { MaintenanceClient::new(channel).status(request).await };
         self.caller.call(Access::StaleRead, pb::StatusRequest {}, send).await
+    }
+
+    /// Starts a snapshot in etcd's format, which needs the role root. `idle_timeout` limits each wait for
+    /// data. A node sends none until it has read all keys.
+    pub async fn snapshot(&self, idle_timeout: Duration) -> Result<Snapshot, Error> {
+        Snapshot::start(&self.caller, idle_timeout).await
+    }
+
+    /// Waits until a node accepts a connection to the keyspace.
+    pub(crate) async fn reach(&self) -> Result<(), Error> {
+        self.caller.reach().await.map(drop)
     }
 
     /// Transfers the leadership to the member with this id. The current leader need not be an endpoint.

@@ -40,6 +40,14 @@ pub struct ClientTls {
     loaded: Arc<Reloadable<Loaded>>,
 }
 
+/// The first encrypted data of a client.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Opening {
+    Http2,
+    /// The name of a keyspace. The answer to it also shows whether the certificate was accepted.
+    Preamble,
+}
+
 struct Loaded {
     config: Arc<ClientConfig>,
     explainer: Arc<Explainer>,
@@ -70,6 +78,15 @@ impl ClientTls {
     /// The connection failed, or one side refused the other: see [`TlsError::of_io`].
     pub async fn connect<IO: AsyncRead + AsyncWrite + Unpin>(
         &self,
+        io: IO,
+        address: &str,
+    ) -> io::Result<Stream<IO>> {
+        self.connect_as(Opening::Http2, io, address).await
+    }
+
+    pub(crate) async fn connect_as<IO: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        opening: Opening,
         mut io: IO,
         address: &str,
     ) -> io::Result<Stream<IO>> {
@@ -78,10 +95,16 @@ impl ClientTls {
         let _ = tokio::task::spawn_blocking(move || loaded.reload()).await;
         let loaded = self.loaded.current();
         let handshake = Handshake::new(&mut io, Workers::Caller, &loaded.explainer, drop);
-        let mut session = handshake.connect(Arc::clone(&loaded.config), address).await?;
+        let mut config = Arc::clone(&loaded.config);
+        if opening == Opening::Preamble {
+            Arc::make_mut(&mut config).alpn_protocols.clear();
+        }
+        let mut session = handshake.connect(config, address).await?;
         // In TLS 1.3, the client finishes before the server has checked its certificate. Without this wait,
         // a refusal would look like a lost request, whose outcome is unknown.
-        if session.connection.protocol_version() == Some(ProtocolVersion::TLSv1_3) {
+        if opening == Opening::Http2
+            && session.connection.protocol_version() == Some(ProtocolVersion::TLSv1_3)
+        {
             let verdict = poll_fn(|context| session.poll_first_record(&mut io, context));
             tokio::time::timeout(VERDICT_WAIT_MAX, verdict).await.unwrap_or(Ok(()))?;
         }

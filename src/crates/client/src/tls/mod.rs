@@ -46,6 +46,7 @@ pub use args::TlsArgs;
 #[cfg(any(test, feature = "authority"))]
 pub use authority::{Authority, Issued, Subject};
 pub use client::ClientTls;
+pub(crate) use client::Opening;
 pub use error::TlsError;
 pub use files::Files;
 #[doc(hidden)]

@@ -1,0 +1,98 @@
+//! Lists, creates, restores and deletes the keyspaces of a cluster.
+
+use std::hash::{BuildHasher as _, RandomState};
+
+use super::caller::{Access, Caller};
+use crate::clerk::Clerk;
+use crate::error::Error;
+use crate::wire::v1;
+use crate::wire::v1::change_keyspace_request::{Change, Plain};
+use crate::wire::v1::cluster_client::ClusterClient;
+use crate::wire::v1::maintenance_client::MaintenanceClient;
+
+/// A client that manages keyspaces. It needs an operator, and connections that select no created keyspace.
+#[derive(Clone)]
+pub struct Keyspaces(Caller);
+
+impl Clerk {
+    /// A client that manages keyspaces, with this Clerk's connections and timeout.
+    #[must_use]
+    pub fn keyspaces(&self) -> Keyspaces {
+        Keyspaces(Caller::new(self.clone()))
+    }
+}
+
+/// Calls that are retried on any node, even after an attempt without an answer.
+impl Keyspaces {
+    /// Lists the created keyspaces.
+    ///
+    /// # Errors
+    /// No node answered in time. A linearizable list needs a quorum.
+    pub async fn list(&self, request: v1::ListKeyspacesRequest) -> Result<v1::ListKeyspacesResponse, Error> {
+        let send =
+            |channel, request| async move { MaintenanceClient::new(channel).list_keyspaces(request).await };
+        self.0.call(Access::Read, request, send).await
+    }
+
+    /// Records a change, and returns the keyspace if it exists afterwards. The client sets a missing id of
+    /// the request.
+    ///
+    /// # Errors
+    /// [`Error::ChangeRequest`] has the reason of a refusal. After [`Error::CheckOutcome`], list again.
+    pub async fn change(
+        &self,
+        mut request: v1::ChangeKeyspaceRequest,
+    ) -> Result<Option<v1::KeyspaceInfo>, Error> {
+        if request.request_id == 0 {
+            request.request_id = RandomState::new().hash_one(&request.name).max(1);
+        }
+        let send =
+            |channel, request| async move { MaintenanceClient::new(channel).change_keyspace(request).await };
+        Ok(self.0.call(Access::Idempotent, request, send).await?.keyspace)
+    }
+
+    /// Stores keys and leases in the hidden group of a restore.
+    ///
+    /// # Errors
+    /// The request was refused, or no node answered in time. It may be repeated.
+    pub async fn import(&self, request: v1::ImportKeysRequest) -> Result<(), Error> {
+        let send =
+            |channel, request| async move { MaintenanceClient::new(channel).import_keys(request).await };
+        self.0.call(Access::Idempotent, request, send).await.map(drop)
+    }
+}
+
+/// Calls on single nodes, without retries.
+#[doc(hidden)]
+impl Keyspaces {
+    /// The members as an endpoint knows them. If it answers, later calls try it first.
+    pub async fn members_at(&self, address: &str) -> Result<v1::MembersResponse, Error> {
+        let send =
+            |channel| async { ClusterClient::new(channel).members(v1::MembersRequest::default()).await };
+        let members = self.0.call_at(address, send).await?;
+        self.0.prefer(address);
+        Ok(members)
+    }
+
+    pub async fn list_at(
+        &self,
+        address: &str,
+        request: v1::ListKeyspacesRequest,
+    ) -> Result<v1::ListKeyspacesResponse, Error> {
+        let send = |channel| async { MaintenanceClient::new(channel).list_keyspaces(request).await };
+        self.0.call_at(address, send).await
+    }
+
+    /// Checks that a node has the port and the file descriptors for a keyspace.
+    pub async fn check_at(
+        &self,
+        address: &str,
+        name: String,
+        settings: v1::KeyspaceSettings,
+    ) -> Result<(), Error> {
+        let change = Some(Change::Check(Plain {}));
+        let request = v1::ChangeKeyspaceRequest { name, settings: Some(settings), request_id: 0, change };
+        let send = |channel| async { MaintenanceClient::new(channel).change_keyspace(request).await };
+        self.0.call_at(address, send).await.map(drop)
+    }
+}
