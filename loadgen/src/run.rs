@@ -186,7 +186,7 @@ pub struct Reached {
 
 /// Connects to the cluster and reads its routing table.
 pub async fn reach(settings: &Settings) -> Result<Reached, RunError> {
-    settings.login.log_in(&settings.endpoints, settings.tls.as_ref()).await.map_err(RunError::Login)?;
+    settings.login.log_in(&settings.endpoints, &settings.security).await.map_err(RunError::Login)?;
     let mut control = Control::new(settings);
     let routing = first_routing(settings, &mut control).await?;
     let server_info = control.server_info(settings.target).await;
@@ -326,7 +326,7 @@ async fn supervise_engines(
     tokio::select! {
         () = async { while engines.reports.recv().await.is_some() {} } => {}
         () = refreshing => {}
-        () = settings.login.renew(|| shared.addresses(&settings.endpoints), settings.tls.as_ref()) => {}
+        () = settings.login.renew(|| shared.addresses(&settings.endpoints), &settings.security) => {}
         () = monitor.run() => {}
         () = stop_at_signal(shared, is_live) => {}
     }

@@ -75,9 +75,12 @@ pub fn sides(args: &Args, against: &CompareTarget) -> Result<(Args, Args), clap:
         cert: args.compare_cert.clone(),
         key: args.compare_key.clone(),
     };
+    let target = against.target.unwrap_or(args.target);
+    let inherited = args.keyspace.clone().filter(|_| !target.has_routing());
     let other = Args {
         tls: tls.or(args.tls.clone()),
-        target: against.target.unwrap_or(args.target),
+        target,
+        keyspace: args.compare_keyspace.clone().or(inherited),
         endpoints: against.endpoints.clone(),
         html: None,
         watchers: if args.baseline { 0 } else { args.watchers },

@@ -72,7 +72,14 @@ pub struct Args {
 
     /// The service to measure
     #[arg(long, value_enum, default_value_t = Target::Kv, help_heading = "Connection")]
+    #[arg(default_value_if("keyspace", clap::builder::ArgPredicate::IsPresent, "etcd"))]
     pub target: Target,
+
+    /// The etcd keyspace of distribKV to use; implies --target etcd
+    ///
+    /// With the port of a keyspace in --endpoints, --target etcd is enough.
+    #[arg(long, value_name = "NAME", help_heading = "Connection")]
+    pub keyspace: Option<String>,
 
     /// Log in as this user
     ///
@@ -302,6 +309,10 @@ pub struct Args {
     #[arg(long, requires = "compare", value_name = "FILE", value_parser = path::parser())]
     #[arg(help_heading = "Comparison")]
     pub compare_key: Option<PathBuf>,
+
+    /// Replace --keyspace for the second side; etcd works with any server
+    #[arg(long, requires = "compare", value_name = "NAME", help_heading = "Comparison")]
+    pub compare_keyspace: Option<String>,
 
     /// Watchers on the prefix of all keys, up to 100000
     ///

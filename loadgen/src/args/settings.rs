@@ -8,7 +8,8 @@ use std::time::Duration;
 use clap::CommandFactory as _;
 use clap::error::ErrorKind;
 use distribkv_base::input::address;
-use distribkv_client::tls::ClientTls;
+use distribkv_base::keyspace::{DEFAULT_NAME, NAME_RULE, is_name};
+use distribkv_client::Security;
 
 use super::compare::{self, CompareSettings, PAUSE};
 use super::kubernetes::{self, KubernetesSettings};
@@ -51,8 +52,8 @@ const SCAN_LENGTH_MAX: u32 = 100_000;
 pub struct Settings {
     /// Addresses to connect to, `host:port`.
     pub endpoints: Vec<String>,
-    /// `None`: plain text.
-    pub tls: Option<ClientTls>,
+    /// TLS and the keyspace.
+    pub security: Security,
     /// The user and its token.
     pub login: Login,
     /// The service to measure.
@@ -153,7 +154,7 @@ impl Settings {
         }
         check_ranges(&args)?;
         let workload = workload_of(&args)?;
-        let (endpoints, tls) = endpoints_of(&args)?;
+        let (endpoints, security) = endpoints_of(&args)?;
         let in_flight = args.in_flight.unwrap_or(default_in_flight(&args));
         let find_max = args.find_max.clone().map(|limits| FindMax {
             limits,
@@ -171,7 +172,7 @@ impl Settings {
         check_audit(&args, workload, trace.as_ref().map(|replayed| &*replayed.trace))?;
         Ok(Self {
             endpoints,
-            tls,
+            security,
             login: Login::of(args.user.as_deref()).map_err(|text| usage_error(&text))?,
             target: args.target,
             workload,
@@ -339,11 +340,18 @@ fn trace_of(path: &Path, args: &Args) -> Result<Trace, clap::Error> {
     Ok(trace)
 }
 
-fn endpoints_of(args: &Args) -> Result<(Vec<String>, Option<ClientTls>), clap::Error> {
+fn endpoints_of(args: &Args) -> Result<(Vec<String>, Security), clap::Error> {
     let endpoints = address::parse_endpoints(&args.endpoints);
     let endpoints = endpoints.map_err(|fault| usage_error(&format!("--endpoints {fault}")))?;
     let tls = args.tls.load(endpoints.scheme).map_err(|error| usage_error(&error.to_string()))?;
-    Ok((endpoints.addresses, tls))
+    let keyspace = args.keyspace.as_deref().unwrap_or(DEFAULT_NAME);
+    if !is_name(keyspace) {
+        return Err(usage_error(&format!("keyspace {keyspace:?}: {NAME_RULE}")));
+    }
+    if args.keyspace.is_some() && args.target.has_routing() {
+        return Err(usage_error("a keyspace needs --target etcd"));
+    }
+    Ok((endpoints.addresses, Security::default().with_tls(tls).with_keyspace(keyspace)))
 }
 
 /// An error for invalid options, in clap's format.

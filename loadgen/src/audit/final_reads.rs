@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use distribkv_client::tls::ClientTls;
+use distribkv_client::Security;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
@@ -70,7 +70,7 @@ async fn read_all(settings: &Settings, shared: &Arc<Shared>, keys: &[Box<[u8]>])
             method,
             shared: Arc::clone(shared),
             addresses: shared.addresses(&settings.endpoints),
-            tls: settings.tls.clone(),
+            security: settings.security.clone(),
             login: settings.login.clone(),
             node,
             session: None,
@@ -96,7 +96,7 @@ struct Reader {
     method: Method,
     shared: Arc<Shared>,
     addresses: Vec<String>,
-    tls: Option<ClientTls>,
+    security: Security,
     login: Login,
     node: usize,
     session: Option<Session>,
@@ -138,8 +138,7 @@ impl Reader {
         let mut session = match self.session.take() {
             Some(session) => session,
             None => {
-                dial(&self.addresses[self.node % self.addresses.len()], self.tls.as_ref(), &self.login)
-                    .await?
+                dial(&self.addresses[self.node % self.addresses.len()], &self.security, &self.login).await?
             }
         };
         let mut message = Vec::new();

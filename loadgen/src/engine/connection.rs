@@ -23,7 +23,8 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use distribkv_base::http2::error::ProtocolError;
-use distribkv_client::tls::{ClientTls, TlsError};
+use distribkv_client::Security;
+use distribkv_client::tls::TlsError;
 use http::uri::Authority;
 
 use crate::engine::call::Route;
@@ -69,7 +70,7 @@ pub struct Sending<'a> {
 /// One connection, up or not.
 pub struct Link {
     address: Rc<str>,
-    tls: Option<ClientTls>,
+    security: Security,
     /// Index among the connections of the engine.
     number: u32,
     headers: Rc<RequestHeaders>,
@@ -116,7 +117,7 @@ impl Link {
     /// sent with every unary call.
     pub fn new(
         address: &str,
-        tls: Option<ClientTls>,
+        security: Security,
         tokens: Tokens,
         number: u32,
         stream_mode: StreamMode,
@@ -128,7 +129,7 @@ impl Link {
             .with_tokens(tokens);
         Ok(Self {
             address: address.into(),
-            tls,
+            security,
             number,
             headers: Rc::new(headers),
             stream_mode,
@@ -151,7 +152,7 @@ impl Link {
                 return LinkChange::Same;
             }
             let dialling =
-                Connection::dial(Rc::clone(&self.address), self.tls.clone(), Rc::clone(&self.headers));
+                Connection::dial(Rc::clone(&self.address), self.security.clone(), Rc::clone(&self.headers));
             self.state = State::Connecting(Box::pin(dialling));
         }
         let mut change = LinkChange::Same;

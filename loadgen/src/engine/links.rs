@@ -11,7 +11,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use distribkv_client::tls::ClientTls;
+use distribkv_client::Security;
 
 use crate::args::RouteTo;
 use crate::engine::call::Route;
@@ -53,8 +53,8 @@ pub struct ConnectionCount {
 /// Options for new connections.
 #[derive(Clone)]
 pub struct LinkOptions {
-    /// `None`: plain text.
-    pub tls: Option<ClientTls>,
+    /// TLS and the keyspace.
+    pub security: Security,
     /// The source of the token.
     pub login: Login,
     /// Connections to each node.
@@ -125,7 +125,7 @@ impl Links {
             let (stream_mode, timeout) = (self.options.stream_mode, self.options.timeout);
             match Link::new(
                 address,
-                self.options.tls.clone(),
+                self.options.security.clone(),
                 self.options.login.tokens(),
                 index as u32,
                 stream_mode,

@@ -150,9 +150,9 @@ impl Engine {
         };
         // Only unary calls carry a deadline that the server can enforce.
         let grace_ns = if stream_mode == StreamMode::Unary { GRACE_NS } else { 0 };
-        let (tls, timeout, woken) = (settings.tls.clone(), settings.timeout, Arc::clone(&ready));
+        let (security, timeout, woken) = (settings.security.clone(), settings.timeout, Arc::clone(&ready));
         let options = LinkOptions {
-            tls,
+            security,
             login: settings.login.clone(),
             per_node,
             stream_mode,

@@ -7,7 +7,7 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll};
 
-use distribkv_client::tls::ClientTls;
+use distribkv_client::Security;
 
 use crate::args::Settings;
 use crate::output;
@@ -36,7 +36,7 @@ pub enum Path {
 
 pub struct Link {
     address: Rc<str>,
-    tls: Option<ClientTls>,
+    security: Security,
     headers: Rc<RequestHeaders>,
     state: State,
     is_broken: bool,
@@ -54,7 +54,7 @@ impl Link {
         let headers = RequestHeaders::new(address, &grpc_timeout(settings.timeout), &PATHS);
         Self {
             address: address.into(),
-            tls: settings.tls.clone(),
+            security: settings.security.clone(),
             headers: Rc::new(headers.with_tokens(settings.login.tokens())),
             state: State::Down { until_ns: 0 },
             is_broken: false,
@@ -83,7 +83,7 @@ impl Link {
         let until_ns = now_ns + REDIAL_PAUSE_NS;
         if matches!(self.state, State::Down { until_ns: due_ns } if due_ns <= now_ns) {
             let dialling =
-                Connection::dial(Rc::clone(&self.address), self.tls.clone(), Rc::clone(&self.headers));
+                Connection::dial(Rc::clone(&self.address), self.security.clone(), Rc::clone(&self.headers));
             (self.state, self.is_broken) = (State::Connecting(Box::pin(dialling)), false);
         }
         if let State::Connecting(dialling) = &mut self.state {

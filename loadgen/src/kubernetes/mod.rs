@@ -76,7 +76,7 @@ pub async fn measure(settings: &Settings, options: &KubernetesSettings) -> Resul
     run::unless_interrupted(unconstrained(poll_fn(|context| driver.poll_connect(context)))).await?;
     let phases = tokio::select! {
         phases = run_phases(&mut driver, options) => phases?,
-        () = settings.login.renew(|| settings.endpoints.clone(), settings.tls.as_ref()) => Vec::new(),
+        () = settings.login.renew(|| settings.endpoints.clone(), &settings.security) => Vec::new(),
     };
     Ok(Report { phases, server_info, is_interrupted: interrupt::has_arrived() })
 }

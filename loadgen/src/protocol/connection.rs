@@ -8,7 +8,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use distribkv_base::http2::error::ProtocolError;
-use distribkv_client::tls::ClientTls;
+use distribkv_client::Security;
 use tokio::io::{AsyncRead as _, AsyncWrite as _, ReadBuf};
 
 use crate::protocol::http2::{Event, RequestHeaders, Session};
@@ -31,13 +31,9 @@ pub struct Connection {
 
 impl Connection {
     /// Connects and performs the HTTP/2 handshake.
-    pub async fn dial(
-        address: Rc<str>,
-        tls: Option<ClientTls>,
-        headers: Rc<RequestHeaders>,
-    ) -> io::Result<Self> {
+    pub async fn dial(address: Rc<str>, security: Security, headers: Rc<RequestHeaders>) -> io::Result<Self> {
         let dialling = async {
-            let stream = transport::connect(&address, tls.as_ref()).await?;
+            let stream = transport::connect(&address, &security).await?;
             let inbox = vec![0; IN_BYTES_MAX].into_boxed_slice();
             let mut connection =
                 Self { session: Session::new(headers), stream, inbox, filled: 0, written: 0 };

@@ -4,7 +4,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use distribkv_client::tls::{ClientTls, REQUIRED_HEADER};
+use distribkv_client::Security;
+use distribkv_client::tls::REQUIRED_HEADER;
 use distribkv_client::wire::etcdserverpb::{RangeRequest, RangeResponse};
 use distribkv_client::wire::v1::{ShardsResponse, StatusResponse};
 use h2::client::{ResponseFuture, SendRequest};
@@ -40,7 +41,7 @@ pub struct Control {
     addresses: Vec<String>,
     endpoints: usize,
     route: RouteTo,
-    tls: Option<ClientTls>,
+    security: Security,
     login: Login,
     turn: usize,
     session: Option<Session>,
@@ -90,13 +91,13 @@ pub enum ControlError {
 impl Control {
     /// A client of the endpoints. Unless calls go to [`RouteTo::Any`], it also uses the advertised nodes.
     pub fn new(settings: &Settings) -> Self {
-        let (endpoints, route, tls) = (&settings.endpoints, settings.route, settings.tls.clone());
+        let (endpoints, route, security) = (&settings.endpoints, settings.route, settings.security.clone());
         assert!(!endpoints.is_empty(), "the command line asks for an endpoint");
         Self {
             addresses: endpoints.to_vec(),
             endpoints: endpoints.len(),
             route,
-            tls,
+            security,
             login: settings.login.clone(),
             turn: 0,
             session: None,
@@ -124,9 +125,15 @@ impl Control {
         let mut attempt = 1;
         loop {
             let address = &self.addresses[attempt % self.endpoints];
-            let connecting = transport::connect(address, self.tls.as_ref());
+            let connecting = transport::connect(address, &self.security);
             match limited(async { connecting.await.map_err(ControlError::Unreachable) }).await {
                 Ok(_) => return self.check_plain_text(address).await,
+                // Each endpoint is down or lacks the keyspace.
+                Err(ControlError::Unreachable(error))
+                    if error.kind() == std::io::ErrorKind::NotFound && attempt >= self.endpoints =>
+                {
+                    return Err(ControlError::Unreachable(error));
+                }
                 Err(error) if attempt == ROUNDS_MAX * self.endpoints => return Err(error),
                 Err(_) => {}
             }
@@ -139,8 +146,9 @@ impl Control {
 
     /// Fails if the node requires TLS, which it reports only in the answer to a call.
     async fn check_plain_text(&self, address: &str) -> Result<(), ControlError> {
-        let probe = async { query(&mut dial(address, None, &self.login).await?, STATUS).await };
-        let is_refused = self.tls.is_none() && matches!(limited(probe).await, Err(ControlError::TlsRequired));
+        let probe = async { query(&mut dial(address, &self.security, &self.login).await?, STATUS).await };
+        let is_refused =
+            !self.security.has_tls() && matches!(limited(probe).await, Err(ControlError::TlsRequired));
         if is_refused { Err(ControlError::TlsRequired) } else { Ok(()) }
     }
 
@@ -148,7 +156,7 @@ impl Control {
     pub async fn server_info(&self, target: Target) -> Option<ServerInfo> {
         for address in &self.addresses[..self.endpoints] {
             let response = limited(async {
-                let mut session = dial(address, self.tls.as_ref(), &self.login).await?;
+                let mut session = dial(address, &self.security, &self.login).await?;
                 match target {
                     Target::Kv | Target::Pipeline | Target::Health => {
                         Ok(distribkv_info(&query(&mut session, STATUS).await?))
@@ -175,7 +183,7 @@ impl Control {
         let response = limited(async {
             let mut session = match session {
                 Some(session) => session,
-                None => dial(&address, self.tls.as_ref(), &self.login).await?,
+                None => dial(&address, &self.security, &self.login).await?,
             };
             let answer = query(&mut session, SHARDS).await?;
             let response = ShardsResponse::decode(&answer[..]);
@@ -213,12 +221,12 @@ pub async fn limited<T>(attempt: impl Future<Output = Result<T, ControlError>>) 
 }
 
 /// Connects and performs the HTTP/2 handshake. The `h2` crate is fast enough here, for one call a second.
-pub async fn dial(address: &str, tls: Option<&ClientTls>, login: &Login) -> Result<Session, ControlError> {
-    let stream = transport::connect(address, tls).await.map_err(ControlError::Unreachable)?;
+pub async fn dial(address: &str, security: &Security, login: &Login) -> Result<Session, ControlError> {
+    let stream = transport::connect(address, security).await.map_err(ControlError::Unreachable)?;
     let (sender, driver) = h2_settings().handshake(stream).await.map_err(ControlError::Http2)?;
     // The driver ends with the last handle to the session. Errors also reach the current call.
     tokio::spawn(async move { drop(driver.await) });
-    let scheme = if tls.is_some() { "https" } else { "http" };
+    let scheme = if security.has_tls() { "https" } else { "http" };
     Ok(Session { sender, tokens: login.tokens(), origin: format!("{scheme}://{address}") })
 }
 

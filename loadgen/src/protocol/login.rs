@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use distribkv_base::input::password;
-use distribkv_client::tls::ClientTls;
 use distribkv_client::{Credentials, Security};
 use tokio::sync::watch;
 
@@ -48,9 +47,8 @@ impl Login {
     }
 
     /// Gets a token from the first endpoint that accepts the login.
-    pub async fn log_in(&self, endpoints: &[String], tls: Option<&ClientTls>) -> Result<(), String> {
+    pub async fn log_in(&self, endpoints: &[String], security: &Security) -> Result<(), String> {
         let Some(credentials) = &self.credentials else { return Ok(()) };
-        let security = Security::default().with_tls(tls.cloned());
         let mut reasons = Vec::new();
         for address in endpoints {
             let channel = security.channel(address, ATTEMPT_TIME_MAX).map_err(|fault| fault.to_string())?;
@@ -67,10 +65,10 @@ impl Login {
     }
 
     /// Renews the token at the current addresses, until the future is dropped.
-    pub async fn renew(&self, addresses: impl Fn() -> Vec<String>, tls: Option<&ClientTls>) {
+    pub async fn renew(&self, addresses: impl Fn() -> Vec<String>, security: &Security) {
         loop {
             tokio::time::sleep(RENEW_EVERY).await;
-            self.log_in(&addresses(), tls).await.unwrap_or_else(output::log);
+            self.log_in(&addresses(), security).await.unwrap_or_else(output::log);
         }
     }
 }

@@ -42,12 +42,13 @@ pub fn rows(settings: &Settings, host: &Host) -> Vec<(&'static str, String)> {
         file.as_ref().map_or("none".to_owned(), |file| file.path.display().to_string())
     };
     let connections = format!("{} to each node, on {} thread(s)", settings.connections, settings.threads);
+    let keyspace = settings.security.keyspace().map(|name| format!(", keyspace {name}")).unwrap_or_default();
     vec![
         ("host", host.name.clone().unwrap_or_else(unknown)),
         ("kernel", host.kernel.clone().unwrap_or_else(unknown)),
         ("hardware", host.hardware()),
         ("endpoints", settings.endpoints.join(",")),
-        ("target", settings.target.to_string()),
+        ("target", format!("{}{keyspace}", settings.target)),
         ("workload", workload(settings)),
         ("pace", pace(settings)),
         ("time", time(settings)),

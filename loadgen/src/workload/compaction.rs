@@ -18,7 +18,7 @@ pub struct Compaction {
 impl Compaction {
     /// Connects, and notes the current revision.
     pub async fn prepare(settings: &Settings) -> Result<Self, ControlError> {
-        let dialling = control::dial(&settings.endpoints[0], settings.tls.as_ref(), &settings.login);
+        let dialling = control::dial(&settings.endpoints[0], &settings.security, &settings.login);
         let mut session = control::limited(dialling).await?;
         let revision = control::limited(control::etcd_revision(&mut session)).await?;
         Ok(Self { session, revision })

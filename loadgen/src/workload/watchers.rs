@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::{Buf as _, Bytes, BytesMut};
-use distribkv_client::tls::ClientTls;
+use distribkv_client::Security;
 use distribkv_client::wire::etcdserverpb::watch_request::RequestUnion;
 use distribkv_client::wire::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 use distribkv_client::wire::mvccpb::Event;
@@ -49,12 +49,12 @@ impl Watchers {
     /// Creates the watchers, on connections to the endpoints in turn.
     pub async fn create(settings: &Settings) -> Result<Self, WatchError> {
         let dial = async |address: &str| {
-            control::limited(control::dial(address, settings.tls.as_ref(), &settings.login)).await
+            control::limited(control::dial(address, &settings.security, &settings.login)).await
         };
         let (counts, mut tasks) = (Arc::new(Mutex::new(Counts::new(settings.watchers))), JoinSet::new());
         for address in &settings.endpoints {
-            let (tls, login) = (settings.tls.clone(), settings.login.clone());
-            tasks.spawn(sample(address.clone(), tls, login, Arc::clone(&counts)));
+            let (security, login) = (settings.security.clone(), settings.login.clone());
+            tasks.spawn(sample(address.clone(), security, login, Arc::clone(&counts)));
         }
         let firsts = (0..settings.watchers).step_by(STREAMS_PER_CONNECTION as usize);
         for (first, address) in firsts.zip(settings.endpoints.iter().cycle()) {
@@ -146,12 +146,12 @@ fn lock(counts: &Mutex<Counts>) -> MutexGuard<'_, Counts> {
 /// Samples one endpoint until the task is dropped. The other endpoints stand in while it fails.
 async fn sample(
     address: String,
-    tls: Option<ClientTls>,
+    security: Security,
     login: Login,
     counts: Arc<Mutex<Counts>>,
 ) -> Result<(), WatchError> {
     loop {
-        if let Ok(mut session) = control::limited(control::dial(&address, tls.as_ref(), &login)).await {
+        if let Ok(mut session) = control::limited(control::dial(&address, &security, &login)).await {
             while let Ok(revision) = control::etcd_revision(&mut session).await {
                 lock(&counts).add_sample(revision, Instant::now());
                 sleep(SAMPLE_INTERVAL).await;
