@@ -61,7 +61,7 @@ pub enum RoleCommand {
     Get(Named),
     /// Prints all roles
     List,
-    /// Permits reading or writing keys, in both keyspaces
+    /// Permits reading or writing keys. A role of the keyspace etcd also applies to native keys
     GrantPermission {
         /// The role
         role: String,

@@ -10,15 +10,17 @@ use distribkv_client::tls::TlsArgs;
 
 use crate::access_args::AccessCommand;
 use crate::failure::Failure;
+use crate::keyspaces::args::{ClusterCommand, KeyspaceCommand};
 use crate::member_args::MemberCommand;
 use crate::usage_args::UsageArgs;
-use crate::values::{ShardName, duration};
+use crate::values::{ShardName, created_name, duration};
 
 /// Separates the flags of all commands from a command's own flags, which the help lists first.
 const GLOBAL_HEADING: &str = "Global options";
 
 /// The commands that work in more than one keyspace.
-const COMMANDS_WITH_KEYSPACE: [&str; 5] = ["put", "get", "delete", "scan", "usage"];
+const COMMANDS_WITH_KEYSPACE: [&str; 10] =
+    ["put", "get", "delete", "scan", "watch", "usage", "import-etcd", "health", "user", "role"];
 
 // Each paragraph is one line, which clap wraps to the width of the terminal.
 const AFTER_HELP: &str = "\
@@ -51,6 +53,7 @@ Examples:
   kvctl scan --keys-only | while IFS= read -r key; do kvctl get --escaped -- \"$key\"; done
   kvctl delete --prefix user/
   kvctl --keyspace etcd put config/mode fast
+  kvctl keyspace create team-a --port 2381 --quota 2GiB
   kvctl watch --prefix config/
   kvctl usage /registry/ --depth 1
   kvctl backup monday.kvbackup
@@ -120,15 +123,15 @@ pub struct Args {
     #[arg(help_heading = GLOBAL_HEADING)]
     pub output: Format,
     /// Timeout of the command: 500ms, 5s, 1m30s, or a number of seconds. For scan, delete --prefix,
-    /// usage, import-etcd, backup and member, the maximum time without progress; for watch, without a node
-    /// [default: 10s]
+    /// usage, import-etcd, backup, member and keyspace, the maximum time without progress; for watch, without
+    /// a node [default: 10s]
     // An option, because backup has another default.
     #[arg(long, value_parser = duration, value_name = "TIME", global = true)]
     #[arg(help_heading = GLOBAL_HEADING)]
     pub timeout: Option<Duration>,
-    /// The keys of get, put, delete, scan and usage: native, which are spread over all shards, or etcd, which
-    /// etcd clients see [env: KVCTL_KEYSPACE] [default: native; for usage: etcd]
-    #[arg(long, value_enum, value_name = "NAME", hide_possible_values = true, global = true)]
+    /// The keyspace: native, whose keys are spread over all shards, etcd, which etcd clients see by default,
+    /// or a created one [env: KVCTL_KEYSPACE] [default: native for get, put, delete and scan, otherwise etcd]
+    #[arg(long, value_parser = KeyspaceName::parse, value_name = "NAME", global = true)]
     #[arg(help_heading = GLOBAL_HEADING)]
     pub keyspace: Option<KeyspaceName>,
     #[command(subcommand)]
@@ -146,17 +149,27 @@ pub fn parser() -> clap::Command {
     })
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum KeyspaceName {
     Native,
     Etcd,
+    Created(String),
 }
 
 impl KeyspaceName {
-    pub fn name(self) -> &'static str {
+    pub fn parse(text: &str) -> Result<Self, &'static str> {
+        match text {
+            "native" => Ok(Self::Native),
+            "etcd" => Ok(Self::Etcd),
+            _ => created_name(text).map(Self::Created),
+        }
+    }
+
+    pub fn name(&self) -> &str {
         match self {
             Self::Native => "native",
             Self::Etcd => "etcd",
+            Self::Created(name) => name,
         }
     }
 }
@@ -219,7 +232,7 @@ pub enum Command {
     /// the same time may remain. The exit status is 0 even if no key matches. If a request fails, the keys
     /// deleted so far stay deleted, and the exit status is 4: repeat the command.
     ///
-    /// With --keyspace etcd, all keys with the prefix are deleted atomically.
+    /// In an etcd keyspace, all keys with the prefix are deleted atomically.
     Delete {
         /// The key
         #[arg(required_unless_present = "prefix")]
@@ -241,7 +254,7 @@ pub enum Command {
     ///
     /// In both, a backslash is printed as \\, a tab as \t, a newline as \n, and bytes that are not printable
     /// UTF-8 as \xNN. The flag --escaped of get, put, append and delete accepts this form. The keys are read
-    /// in several requests, so the output is a consistent snapshot only with --keyspace etcd. If a
+    /// in several requests, so the output is a consistent snapshot only in an etcd keyspace. If a
     /// later request fails, the output is incomplete: the exit status is then not 0, and 3 after a
     /// compaction.
     Scan {
@@ -267,7 +280,7 @@ pub enum Command {
         #[arg(long)]
         escaped: bool,
     },
-    /// Prints the changes of keys in the etcd keyspace as they happen
+    /// Prints the changes of keys in an etcd keyspace as they happen
     ///
     /// Each line has the revision, `put` or `delete`, the key and the value, separated by tabs and escaped as
     /// in `kvctl scan`. If a node fails, the watch continues on another one without losing or repeating an
@@ -282,7 +295,7 @@ pub enum Command {
     /// The default is the etcd keyspace, which is read at one revision, even if that is compacted meanwhile.
     /// The native keyspace is not read at one revision, and has no --watch.
     Usage(UsageArgs),
-    /// Copies the keys and leases of a running etcd into the etcd keyspace
+    /// Copies the keys and leases of a running etcd into an etcd keyspace
     ///
     /// It reads all keys at one revision, and does not follow later changes: stop the writers first. Leases
     /// keep their ids and TTLs, and are renewed in the target until the import ends. History, users and roles
@@ -367,6 +380,12 @@ pub enum Command {
     /// Lists, adds, replaces, moves and removes the nodes of the cluster while it serves
     #[command(subcommand)]
     Member(MemberCommand),
+    /// Creates, lists, backs up, restores and deletes etcd keyspaces
+    #[command(subcommand)]
+    Keyspace(KeyspaceCommand),
+    /// Changes the settings of the whole cluster
+    #[command(subcommand)]
+    Cluster(ClusterCommand),
     #[command(flatten)]
     Access(AccessCommand),
 }

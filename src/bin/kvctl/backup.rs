@@ -69,9 +69,9 @@ pub async fn backup(source: &Source<'_>, file: &Path) -> Result<Saved, Failure> 
 
 /// The file of a backup that is not complete. It is removed when this is dropped and when a signal ends the
 /// process.
-struct Partial {
-    out: File,
-    path: PathBuf,
+pub struct Partial {
+    pub out: File,
+    pub path: PathBuf,
     /// The file to remove at a signal. Held while the file is created or renamed, so that a signal sees
     /// either the `.partial` file or the complete one.
     removal: Arc<Mutex<Option<PathBuf>>>,
@@ -79,7 +79,7 @@ struct Partial {
 
 impl Partial {
     /// Creates the file, or overwrites one that a killed process left.
-    fn create(path: PathBuf) -> Result<Self, Failure> {
+    pub fn create(path: PathBuf) -> Result<Self, Failure> {
         let failed = |error| Failure::Create(path.clone(), error);
         let removal = Arc::new(Mutex::new(None::<PathBuf>));
         let at_signal = Arc::clone(&removal);
@@ -99,7 +99,7 @@ impl Partial {
     }
 
     /// Makes the file durable and gives it its name.
-    fn rename_to(self, file: &Path) -> Result<(), Failure> {
+    pub fn rename_to(self, file: &Path) -> Result<(), Failure> {
         let failed = |error| Failure::Save(file.to_owned(), error);
         self.out.sync_all().map_err(failed)?;
         let mut created = self.removal.lock().unwrap_or_else(PoisonError::into_inner);
@@ -110,7 +110,7 @@ impl Partial {
         File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed)
     }
 
-    fn failure(&self, error: io::Error) -> Failure {
+    pub fn failure(&self, error: io::Error) -> Failure {
         Failure::Save(self.path.clone(), error)
     }
 }
@@ -154,7 +154,7 @@ fn create_alone(partial: &Path) -> io::Result<File> {
 }
 
 /// The name of the file while the backup is incomplete.
-fn partial_of(file: &Path) -> PathBuf {
+pub fn partial_of(file: &Path) -> PathBuf {
     let mut name: OsString = file.into();
     name.push(".partial");
     name.into()

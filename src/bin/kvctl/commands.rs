@@ -24,6 +24,8 @@ use crate::escape::{escape, unescape};
 use crate::failure::Failure;
 use crate::groups::Groups;
 use crate::import::{Import, connect_source};
+use crate::keyspaces::Admin;
+use crate::keyspaces::args::KeyspaceCommand;
 use crate::output::{self, json_of_optional, note, print, print_json, revision_of};
 use crate::prefix::{Deleted, delete_prefix};
 use crate::problems::Problems;
@@ -31,7 +33,7 @@ use crate::selection::{KEYSPACE_VARIABLE, select};
 use crate::usage::Usage;
 use crate::usage_args::UsageArgs;
 use crate::values::{ShardName, health_service};
-use crate::{access, backup, hint, keyspace, members, stages, txn_file, watch};
+use crate::{access, backup, hint, keyspace, keyspaces, members, stages, txn_file, watch};
 
 /// The maximum size of a value or transaction that is read from a file or standard input: the size limit of
 /// gRPC messages.
@@ -49,12 +51,20 @@ pub async fn run(args: Args) -> Result<(), Failure> {
     let tls = args.tls.or_variables("KVCTL");
     tls.plain_text_warning(endpoints.scheme).into_iter().for_each(note);
     let tls = tls.load(endpoints.scheme).map_err(Failure::Tls)?;
-    let security = Security::default().with_tls(tls).with_credentials(access::credentials(args.user)?);
+    let selected = select(&args.command, args.keyspace, std::env::var_os(KEYSPACE_VARIABLE))?
+        .unwrap_or(KeyspaceName::Native);
+    let has_tls = tls.is_some();
+    let mut security = Security::default().with_tls(tls).with_credentials(access::credentials(args.user)?);
+    if let (Command::Keyspace(KeyspaceCommand::Backup { name, .. }), _) | (_, KeyspaceName::Created(name)) =
+        (&args.command, &selected)
+    {
+        security = security.with_keyspace(name);
+    }
     let clerk = Clerk::connect_secure(endpoints.addresses, options, security).map_err(Failure::Endpoint)?;
     let data_timeout = args.timeout.unwrap_or(backup::DATA_TIMEOUT_DEFAULT);
-    let selected = select(&args.command, args.keyspace, std::env::var_os(KEYSPACE_VARIABLE))?;
-    let keyspace = (selected == Some(KeyspaceName::Etcd)).then(|| clerk.keyspace());
-    let run = Run { clerk: clerk.clone(), keyspace, format: args.output, timeout, data_timeout };
+    let keyspace = (selected != KeyspaceName::Native).then(|| clerk.keyspace());
+    let run =
+        Run { clerk: clerk.clone(), selected, keyspace, has_tls, format: args.output, timeout, data_timeout };
     let result = run.run(args.command).await;
     // The result is known: closing the sessions may only take the rest of the timeout.
     let remaining = timeout.saturating_sub(started_at.elapsed()).clamp(CLOSE_TIMEOUT_MIN, CLOSE_TIMEOUT);
@@ -65,8 +75,10 @@ pub async fn run(args: Args) -> Result<(), Failure> {
 /// The client and the options of one run of kvctl.
 struct Run {
     clerk: Clerk,
-    /// The etcd keyspace, if the command uses it.
+    selected: KeyspaceName,
+    /// The etcd keyspace, if the command uses one.
     keyspace: Option<Keyspace>,
+    has_tls: bool,
     format: Format,
     /// The value of `--timeout`, or its default.
     timeout: Duration,
@@ -127,6 +139,8 @@ impl Run {
             Command::Stages { interval } => self.stages(interval).await,
             Command::Access(command) => access::run(&self.clerk, self.format, command).await,
             Command::Member(command) => members::run(&self.clerk, self.format, self.timeout, command).await,
+            Command::Keyspace(command) => keyspaces::run(&self.admin(), self.data_timeout, command).await,
+            Command::Cluster(command) => keyspaces::set(&self.admin(), command).await,
             Command::Shards => self.shards().await,
             Command::Health { service, watch: true } => self.watch(health_service(&service)).await,
             Command::Health { service, watch: false } => self.health(health_service(&service)).await,
@@ -137,6 +151,10 @@ impl Run {
                 ShardName::Etcd => self.transfer_etcd(node.map(NodeId)).await,
             },
         }
+    }
+
+    fn admin(&self) -> Admin {
+        Admin { clerk: self.clerk.clone(), has_tls: self.has_tls, format: self.format, timeout: self.timeout }
     }
 
     /// Writes a key, and prints its new revision. If the comparison fails, the error contains the current
@@ -187,8 +205,7 @@ impl Run {
 
     /// The hint for a read that found nothing.
     async fn hint(&self) -> Option<String> {
-        let used = if self.keyspace.is_some() { KeyspaceName::Etcd } else { KeyspaceName::Native };
-        hint::other_keyspace(&self.clerk, used, self.timeout).await
+        hint::other_keyspace(&self.clerk, &self.selected, self.timeout).await
     }
 
     async fn get_native(&self, request: v1::GetRequest) -> Result<(), Failure> {
@@ -300,7 +317,7 @@ impl Run {
         let usage = Usage { prefix: &prefix, args, format: self.format };
         let keys = match &self.keyspace {
             Some(etcd) if args.watch => return usage.watch(etcd).await,
-            Some(etcd) => usage.of_etcd(etcd).await?,
+            Some(etcd) => usage.of_etcd(etcd, self.selected.clone()).await?,
             None => usage.of_native(&self.clerk).await?,
         };
         if keys == 0

@@ -13,6 +13,7 @@ use distribkv_state::engine::backup::BackupError;
 use distribkv_state::mvcc::LeaseId;
 
 use crate::escape::{EscapeFault, escape};
+use crate::keyspaces::fault::KeyspaceFault;
 use crate::txn_file::TxnFault;
 
 /// The exit status of a negative result.
@@ -91,8 +92,17 @@ pub enum Failure {
     PartlyDeleted(u64, Error),
     #[error("this command works only with --keyspace {0}")]
     OnlyInKeyspace(&'static str),
-    #[error("KVCTL_KEYSPACE {0:?}: expected native or etcd")]
-    NoKeyspace(String),
+    #[error("KVCTL_KEYSPACE {0:?}: {1}")]
+    NoKeyspace(String, &'static str),
+    #[error("--keyspace does not apply to this command: leave it out")]
+    NoChoice,
+    #[error(
+        "this command concerns the whole cluster, not only keyspace {0}: {1}. To run it anyway, leave out \
+         --keyspace and unset KVCTL_KEYSPACE"
+    )]
+    WholeCluster(String, &'static str),
+    #[error(transparent)]
+    Keyspace(#[from] KeyspaceFault),
     #[error("cannot count the keys: {}{}", last_attempt(.0), advice_for_count(.0))]
     Count(Error),
     #[error("no follower of the etcd keyspace answers, nothing was changed; see `kvctl status --all`")]
@@ -151,7 +161,7 @@ pub enum ImportFault {
 }
 
 /// The cause of an error, without the advice for a single request.
-fn last_attempt(error: &Error) -> String {
+pub fn last_attempt(error: &Error) -> String {
     error.last().map_or_else(|| error.to_string(), ToString::to_string)
 }
 
@@ -203,7 +213,7 @@ impl Failure {
                 USAGE
             }
             Self::Tls(_) | Self::Create(..) | Self::Escaped(..) | Self::EmptyPrefix => USAGE,
-            Self::Password(_) | Self::NoKeyspace(_) | Self::EmptyWatchKey | Self::Unprotected => USAGE,
+            Self::Password(_) | Self::NoKeyspace(..) | Self::EmptyWatchKey | Self::Unprotected => USAGE,
             // The request was valid, and can be repeated.
             Self::Scan(_, error) | Self::Count(error) if is_compacted(error) => UNAVAILABLE,
             Self::PartlyDeleted(1.., _) | Self::PartlyImported(..) => UNKNOWN,
@@ -213,6 +223,8 @@ impl Failure {
             | Self::NoMemberCalls
             | Self::TwoMembers(..)
             | Self::MemberRefused(_) => USAGE,
+            Self::NoChoice | Self::WholeCluster(..) => USAGE,
+            Self::Keyspace(fault) => fault.code(),
             Self::MemberStalled(..) => UNKNOWN,
             Self::Watch(_, WatchError::Compacted { .. }) => NEGATIVE,
             Self::Save(..) | Self::Backup(..) | Self::NoData(..) | Self::NotUpgraded(_) => UNAVAILABLE,

@@ -15,11 +15,14 @@ use crate::selection::KEYSPACE_VARIABLE;
 const WAIT_MAX: Duration = Duration::from_millis(500);
 
 /// The hint, if the keyspace is empty and the other one is not. Any failure results in no hint.
-pub async fn other_keyspace(clerk: &Clerk, used: KeyspaceName, timeout: Duration) -> Option<String> {
+pub async fn other_keyspace(clerk: &Clerk, used: &KeyspaceName, timeout: Duration) -> Option<String> {
+    if let KeyspaceName::Created(_) = used {
+        return None;
+    }
     let counts = tokio::time::timeout(timeout.min(WAIT_MAX), first_counts(clerk)).await.ok()??;
     let other = match (used, counts) {
-        (KeyspaceName::Native, KeyCounts { native: 0, etcd: 1.. }) => KeyspaceName::Etcd.name(),
-        (KeyspaceName::Etcd, KeyCounts { native: 1.., etcd: 0 }) => KeyspaceName::Native.name(),
+        (KeyspaceName::Native, KeyCounts { native: 0, etcd: 1.. }) => "etcd",
+        (KeyspaceName::Etcd, KeyCounts { native: 1.., etcd: 0 }) => "native",
         _ => return None,
     };
     Some(format!(

@@ -12,6 +12,7 @@ mod escape;
 mod failure;
 mod import;
 mod keyspace;
+mod keyspaces;
 mod groups;
 mod hint;
 mod members;

@@ -2,8 +2,8 @@
 
 use std::ffi::OsString;
 
-use clap::ValueEnum as _;
-
+use crate::access_args::{AccessCommand, AuthCommand};
+use crate::args::KeyspaceName::{Created, Etcd, Native};
 use crate::args::{Command, KeyspaceName};
 use crate::failure::Failure;
 use crate::output::note;
@@ -12,45 +12,68 @@ pub const KEYSPACE_VARIABLE: &str = "KVCTL_KEYSPACE";
 
 /// The keyspaces in which a command works.
 enum Scope {
-    Any { default: KeyspaceName },
-    Only(KeyspaceName),
+    Any {
+        default: KeyspaceName,
+    },
+    Native,
+    AnyEtcd,
+    /// The native keyspace shares the users of `etcd`.
+    Users,
+    /// The nodes as a whole, unless the flag names a created keyspace.
+    Health,
+    /// The command includes whichever keyspace is named.
+    All,
     Cluster,
+    /// It could be mistaken for a command on one keyspace, and exposes or affects all of them.
+    Guarded {
+        advice: &'static str,
+    },
 }
 
 fn scope_of(command: &Command) -> Scope {
     match command {
         Command::Put { .. } | Command::Get { .. } | Command::Delete { .. } | Command::Scan { .. } => {
-            Scope::Any { default: KeyspaceName::Native }
+            Scope::Any { default: Native }
         }
-        Command::Usage(args) if !args.watch => Scope::Any { default: KeyspaceName::Etcd },
-        Command::Append { .. } | Command::Txn { .. } => Scope::Only(KeyspaceName::Native),
-        Command::Watch(_) | Command::ImportEtcd(_) | Command::Usage(_) => Scope::Only(KeyspaceName::Etcd),
+        Command::Usage(args) if !args.watch => Scope::Any { default: Etcd },
+        Command::Append { .. } | Command::Txn { .. } => Scope::Native,
+        Command::Watch(_) | Command::ImportEtcd(_) | Command::Usage(_) => Scope::AnyEtcd,
+        Command::Access(AccessCommand::Auth(AuthCommand::Enable | AuthCommand::Disable)) => {
+            Scope::Guarded { advice: "access control is on or off for all keyspaces together" }
+        }
+        Command::Access(_) => Scope::Users,
+        Command::Backup { .. } => Scope::Guarded { advice: "`kvctl keyspace backup` saves one keyspace" },
+        Command::Health { .. } => Scope::Health,
+        Command::Snapshot { shards } if shards.is_empty() => Scope::All,
         _ => Scope::Cluster,
     }
 }
 
 /// The keyspace of a command, if it uses one. A command without a choice refuses a flag that names another
-/// keyspace. The variable is set for a whole shell, so it stops only writes that the next `get` would miss.
+/// keyspace. The variable is set for a whole shell, so it stops only commands whose effect would surprise.
 pub fn select(
     command: &Command,
     flag: Option<KeyspaceName>,
     variable: Option<OsString>,
 ) -> Result<Option<KeyspaceName>, Failure> {
-    match (scope_of(command), flag) {
-        (Scope::Cluster, _) => Ok(None),
-        (Scope::Only(only), Some(flag)) if flag != only => Err(Failure::OnlyInKeyspace(only.name())),
-        (_, Some(flag)) => Ok(Some(flag)),
-        (Scope::Any { default }, None) => Ok(parse(variable)?.or(Some(default))),
-        (Scope::Only(only), None) => {
-            if matches!(parse(variable), Ok(Some(other)) if other != only) {
-                let name = only.name();
-                if only == KeyspaceName::Native {
-                    return Err(Failure::OnlyInKeyspace(name));
-                }
-                note(format_args!("ignoring {KEYSPACE_VARIABLE}: this command uses the {name} keyspace"));
-            }
-            Ok(Some(only))
+    let is_flag = flag.is_some();
+    let named = if is_flag { Ok(flag) } else { parse(variable) };
+    match (scope_of(command), named) {
+        (Scope::Any { default }, named) => Ok(named?.or(Some(default))),
+        (Scope::Native, Ok(Some(Etcd | Created(_)))) => Err(Failure::OnlyInKeyspace("native")),
+        (Scope::Native, _) => Ok(Some(Native)),
+        (Scope::AnyEtcd, Ok(Some(Native))) if is_flag => {
+            Err(Failure::OnlyInKeyspace("etcd, or a created one"))
         }
+        (Scope::AnyEtcd, Ok(Some(Native))) => {
+            note(format_args!("ignoring {KEYSPACE_VARIABLE}: this command uses the etcd keyspace"));
+            Ok(Some(Etcd))
+        }
+        (Scope::AnyEtcd | Scope::Users, named) => Ok(named?.or(Some(Etcd))),
+        (Scope::Health, named) if is_flag => named,
+        (Scope::Cluster, Ok(Some(Created(_)))) if is_flag => Err(Failure::NoChoice),
+        (Scope::Guarded { advice }, Ok(Some(Created(name)))) => Err(Failure::WholeCluster(name, advice)),
+        (Scope::Health | Scope::All | Scope::Cluster | Scope::Guarded { .. }, _) => Ok(None),
     }
 }
 
@@ -58,7 +81,7 @@ pub fn select(
 fn parse(variable: Option<OsString>) -> Result<Option<KeyspaceName>, Failure> {
     match variable.unwrap_or_default().to_string_lossy().trim() {
         "" => Ok(None),
-        name => KeyspaceName::from_str(name, false).map(Some).map_err(|_| Failure::NoKeyspace(name.into())),
+        name => KeyspaceName::parse(name).map(Some).map_err(|rule| Failure::NoKeyspace(name.into(), rule)),
     }
 }
 
@@ -68,14 +91,22 @@ mod tests {
 
     use super::*;
     use crate::args::{Args, parser};
-    use KeyspaceName::{Etcd, Native};
 
     #[test]
     fn the_flag_overrides_the_variable_and_no_write_goes_to_the_other_keyspace() {
         for (line, variable, expected) in [
             ("get k", "", Ok(Some(Native))),
             ("get k", "etcd", Ok(Some(Etcd))),
-            ("get k", "ectd", Err(2)),
+            ("get k", "A", Err(2)),
+            ("get k", "a", Ok(Some(Created("a".into())))),
+            ("user list", "a", Ok(Some(Created("a".into())))),
+            ("user list", "A", Err(2)),
+            ("auth disable", "a", Err(2)),
+            ("backup f", "a", Err(2)),
+            ("backup f --keyspace etcd", "a", Ok(None)),
+            ("keyspace list", "a", Ok(None)),
+            ("health", "a", Ok(None)),
+            ("status --keyspace a", "", Err(2)),
             ("get k --keyspace native", "etcd", Ok(Some(Native))),
             ("--keyspace etcd get k", "ectd", Ok(Some(Etcd))),
             ("usage", " ", Ok(Some(Etcd))),
@@ -86,7 +117,7 @@ mod tests {
             ("append k v --keyspace native", "etcd", Ok(Some(Native))),
             ("append k v --keyspace etcd", "", Err(2)),
             ("--keyspace etcd txn -", "", Err(2)),
-            ("watch", "ectd", Ok(Some(Etcd))),
+            ("watch", "a", Ok(Some(Created("a".into())))),
             ("status", "ectd", Ok(None)),
             ("member list --keyspace etcd", "", Ok(None)),
         ] {

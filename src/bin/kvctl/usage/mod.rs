@@ -57,8 +57,8 @@ impl Usage<'_> {
         self.print(&SizeReport { keyspace: KeyspaceName::Native, sizes, revision: None, status: None })
     }
 
-    /// Prints the sizes in the etcd keyspace, and returns the number of keys.
-    pub async fn of_etcd(&self, keyspace: &Keyspace) -> Result<u64, Failure> {
+    /// Prints the sizes in an etcd keyspace, and returns the number of keys.
+    pub async fn of_etcd(&self, keyspace: &Keyspace, name: KeyspaceName) -> Result<u64, Failure> {
         let mut attempt = 1;
         let (sizes, revision) = loop {
             let mut parts =
@@ -74,7 +74,7 @@ impl Usage<'_> {
         };
         // The size of the history is known only for the whole keyspace. The report is useful without it.
         let status = if self.prefix.is_empty() { keyspace.status().await.ok() } else { None };
-        self.print(&SizeReport { keyspace: KeyspaceName::Etcd, sizes, revision, status })
+        self.print(&SizeReport { keyspace: name, sizes, revision, status })
     }
 
     async fn count(&self, parts: &mut Parts) -> Result<Sizes, Error> {

@@ -1,6 +1,6 @@
 //! Verifies a snapshot of etcd, and finds the newest version of each key. The values stay in the file.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use aws_lc_rs::digest::{Context, SHA256};
 use bytes::Bytes;
@@ -121,6 +121,22 @@ impl Contents {
                 ..kv
             })
         })
+    }
+
+    /// Keeps only the keys with a prefix and their leases, and no users.
+    ///
+    /// # Errors
+    /// The file cannot be read, or has changed.
+    #[doc(hidden)]
+    pub fn retain_prefix(&mut self, prefix: &[u8], read: ReadAt<'_>) -> Result<(), SnapshotError> {
+        self.keys.retain(|key, _| key.starts_with(prefix));
+        let mut used = BTreeSet::new();
+        for kv in self.keys(read) {
+            used.insert(kv?.lease);
+        }
+        self.leases.retain(|lease, _| used.contains(lease));
+        self.policy = Policy::default();
+        Ok(())
     }
 
     fn add_change(&mut self, entry: &Entry) -> Result<(), SnapshotError> {

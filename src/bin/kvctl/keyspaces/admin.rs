@@ -1,0 +1,81 @@
+//! The calls and the output that the commands on keyspaces share.
+
+use std::time::{Duration, Instant};
+
+use distribkv_client::wire::v1::change_keyspace_request::Change;
+use distribkv_client::wire::v1::{
+    ChangeKeyspaceRequest, KeyspaceInfo, KeyspaceSettings, ListKeyspacesRequest,
+};
+use distribkv_client::{Clerk, Error};
+use serde_json::Value;
+
+use super::fault::{KeyspaceFault, failure_of};
+use crate::args::Format;
+use crate::failure::{Failure, last_attempt};
+use crate::output::{note, print, print_json};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+pub struct Admin {
+    pub clerk: Clerk,
+    pub has_tls: bool,
+    pub format: Format,
+    /// The longest time without progress.
+    pub timeout: Duration,
+}
+
+impl Admin {
+    pub(super) async fn find(&self, name: &str) -> Result<Option<KeyspaceInfo>, Error> {
+        let request = ListKeyspacesRequest { name: name.into(), linearizable: true, replicas: false };
+        Ok(self.clerk.keyspaces().list(request).await?.keyspaces.pop())
+    }
+
+    pub(super) async fn existing(&self, name: &str) -> Result<KeyspaceInfo, Failure> {
+        self.find(name).await.map_err(failure_of)?.ok_or_else(|| KeyspaceFault::NotFound(name.into()).into())
+    }
+
+    pub(super) async fn change(
+        &self,
+        name: &str,
+        settings: Option<KeyspaceSettings>,
+        change: Change,
+    ) -> Result<Option<KeyspaceInfo>, Failure> {
+        let request =
+            ChangeKeyspaceRequest { name: name.into(), settings, request_id: 0, change: Some(change) };
+        self.clerk.keyspaces().change(request).await.map_err(failure_of)
+    }
+
+    /// Waits until a keyspace has left a state that needs its leader.
+    pub(super) async fn wait_while(
+        &self,
+        state: &str,
+        mut keyspace: Option<KeyspaceInfo>,
+    ) -> Result<Option<KeyspaceInfo>, Failure> {
+        let Some(name) = keyspace.as_ref().filter(|it| it.state == state).map(|it| it.name.clone()) else {
+            return Ok(keyspace);
+        };
+        note(format_args!("waiting for the leader of keyspace {name}"));
+        let until = Instant::now() + self.timeout;
+        while keyspace.as_ref().is_some_and(|it| it.state == state) {
+            if Instant::now() >= until {
+                return Err(KeyspaceFault::NoLeader(name, state.into()).into());
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+            keyspace =
+                self.find(&name).await.map_err(|error| KeyspaceFault::Unknown(last_attempt(&error)))?;
+        }
+        Ok(keyspace)
+    }
+
+    /// Prints the result of a change.
+    pub(super) fn report(&self, text: &str, json: &Value) -> Result<(), Failure> {
+        let printed = match self.format {
+            Format::Text => print(&format!("{text}\n")),
+            Format::Json => print_json(json),
+        };
+        printed.map_err(|failure| match failure {
+            Failure::Write(error) => Failure::ChangedButNotPrinted(error),
+            other => other,
+        })
+    }
+}

@@ -1,0 +1,174 @@
+//! The command line of `kvctl keyspace` and `kvctl cluster`. The doc comments are the help texts.
+
+use std::ffi::OsString;
+use std::num::NonZeroU16;
+use std::path::PathBuf;
+
+use clap::{ArgGroup, Args, Subcommand};
+use distribkv_base::input::path;
+use distribkv_base::keyspace::DEFAULT_NAME;
+use distribkv_client::wire::v1::keyspace_retention::Kept;
+use distribkv_client::wire::v1::{KeyspaceRetention, KeyspaceSettings};
+use distribkv_shard::config::{CompactionMode, Retention};
+
+use super::fault::KeyspaceFault;
+use crate::values::{created_name, size};
+
+const SETTINGS: [&str; 3] = ["port", "quota", "auto_compaction_retention"];
+
+#[derive(Debug, Subcommand)]
+pub enum KeyspaceCommand {
+    /// Creates an empty keyspace, and prints its URLs
+    ///
+    /// A keyspace is like a separate etcd, with its own revisions, leases, watches, quota and users. etcd
+    /// clients select it by its port or its TLS server name, and kvctl with --keyspace. After the first one,
+    /// the nodes cannot return to a version without keyspaces.
+    Create(Configured),
+    /// Changes the given settings of a keyspace, and keeps the others
+    #[command(group = ArgGroup::new("changed").args(SETTINGS).multiple(true).required(true))]
+    Update(Configured),
+    /// Prints all keyspaces with their sizes and problems, even without a quorum
+    List,
+    /// Deletes a keyspace with its keys, leases and users
+    Delete {
+        /// The name of the keyspace
+        #[arg(value_parser = created_name)]
+        name: String,
+        /// Does not ask for confirmation
+        #[arg(long)]
+        yes: bool,
+        /// Does not wait for the keyspace's leader. Nodes that are cut off may still serve its keys
+        #[arg(long)]
+        force: bool,
+    },
+    /// Writes the keys, leases and users of one keyspace to a snapshot file in etcd's format
+    ///
+    /// FILE is created or replaced when the snapshot is verified and durable, with permissions for the owner
+    /// only. A node may send no data for --timeout, by default for 5 minutes.
+    Backup {
+        /// The name of the keyspace, or etcd
+        #[arg(value_parser = etcd_or_created)]
+        name: String,
+        /// The file
+        #[arg(value_parser = path::parser())]
+        file: PathBuf,
+    },
+    /// Creates or replaces a keyspace from a snapshot of etcd, while the others serve
+    ///
+    /// Clients see the keys only when all are stored. An error or Ctrl-C before that changes nothing. Keys
+    /// keep their revisions and versions, and leases restart with their full TTL. The keyspace continues at a
+    /// far higher revision and without history, so watches end and their clients read again.
+    ///
+    /// A new keyspace takes the users and roles of the file. A replaced one keeps its own, and its settings.
+    Restore(RestoreArgs),
+}
+
+#[derive(Debug, Args)]
+pub struct RestoreArgs {
+    #[command(flatten)]
+    pub target: Configured,
+    /// A file of `kvctl keyspace backup` or `etcdctl snapshot save`
+    #[arg(value_parser = path::parser(), required_unless_present = "cancel")]
+    pub file: Option<PathBuf>,
+    /// Restores only the keys with this prefix, which they keep, with their leases and without users
+    #[arg(long, value_name = "KEY")]
+    pub prefix: Option<OsString>,
+    /// Replaces all keys and leases of the keyspace if it exists
+    #[arg(long)]
+    pub replace: bool,
+    /// Does not ask for confirmation
+    #[arg(long)]
+    pub yes: bool,
+    /// Does not wait for the leader of the replaced keys. Nodes that are cut off may still serve them
+    #[arg(long, requires = "replace")]
+    pub force: bool,
+    /// Accepts a file without a SHA-256, such as a copy of etcd's member/snap/db
+    #[arg(long)]
+    pub skip_hash_check: bool,
+    /// Drops the keys of an unfinished restore
+    #[arg(long, conflicts_with_all = ["file", "prefix", "replace", "force"], conflicts_with_all = SETTINGS)]
+    pub cancel: bool,
+}
+
+#[derive(Debug, Args)]
+pub struct Configured {
+    /// The name of the keyspace: lowercase letters, digits and hyphens
+    #[arg(value_parser = created_name)]
+    pub name: String,
+    /// The port for its etcd clients, or `none`. Each node adds its --keyspace-port-offset
+    #[arg(long, value_parser = port)]
+    port: Option<u32>,
+    /// The size at which it refuses writes: 2GiB, 500MB, a number of bytes, or `default` for the nodes' quota
+    #[arg(long, value_parser = quota, value_name = "SIZE")]
+    quota: Option<u64>,
+    /// The unit of the retention [default: periodic]
+    #[arg(long, value_parser = ["periodic", "revision"], value_name = "MODE")]
+    #[arg(requires = "auto_compaction_retention")]
+    auto_compaction_mode: Option<String>,
+    /// The history to keep: a time like 30m, a number of hours or revisions, 0 for all, or `default` for the
+    /// nodes' retention
+    #[arg(long, value_name = "RETENTION")]
+    auto_compaction_retention: Option<String>,
+}
+
+#[derive(Debug, Subcommand)]
+pub enum ClusterCommand {
+    /// Changes a setting
+    Set {
+        /// keyspace-domain=DOMAIN: the TLS server names NAME.DOMAIN and NAME.MEMBER.DOMAIN select the
+        /// keyspace NAME. An empty DOMAIN turns this off
+        #[arg(value_name = "SETTING=VALUE", value_parser = keyspace_domain)]
+        domain: String,
+    },
+}
+
+impl Configured {
+    pub fn settings(&self) -> Result<KeyspaceSettings, KeyspaceFault> {
+        let retention =
+            self.auto_compaction_retention.as_deref().map(|text| self.retention(text)).transpose()?;
+        Ok(KeyspaceSettings { port: self.port, quota_bytes: self.quota, retention })
+    }
+
+    fn retention(&self, text: &str) -> Result<KeyspaceRetention, KeyspaceFault> {
+        if text == "default" {
+            return Ok(KeyspaceRetention { kept: None });
+        }
+        let mode = match self.auto_compaction_mode.as_deref() {
+            Some("revision") => CompactionMode::Revision,
+            _ => CompactionMode::Periodic,
+        };
+        let kept = match mode.retention(text).map_err(KeyspaceFault::Retention)? {
+            None => Kept::PeriodMs(0),
+            Some(Retention::Period(period)) => {
+                Kept::PeriodMs(period.as_millis().try_into().unwrap_or(u64::MAX))
+            }
+            Some(Retention::Revisions(count)) => Kept::Revisions(count),
+        };
+        Ok(KeyspaceRetention { kept: Some(kept) })
+    }
+}
+
+fn etcd_or_created(text: &str) -> Result<String, &'static str> {
+    if text == DEFAULT_NAME { Ok(text.into()) } else { created_name(text) }
+}
+
+fn port(text: &str) -> Result<u32, &'static str> {
+    match text.parse::<NonZeroU16>() {
+        Ok(port) => Ok(port.get().into()),
+        Err(_) if text == "none" => Ok(0),
+        Err(_) => Err("expected a number from 1 to 65535, or none"),
+    }
+}
+
+fn quota(text: &str) -> Result<u64, &'static str> {
+    if text == "default" {
+        Ok(0)
+    } else {
+        size(text).ok_or("expected a size above 0 like 2GiB or 500MB, or default")
+    }
+}
+
+fn keyspace_domain(text: &str) -> Result<String, &'static str> {
+    let domain = text.strip_prefix("keyspace-domain=").ok_or("expected keyspace-domain=DOMAIN")?;
+    Ok(domain.trim_end_matches('.').to_ascii_lowercase())
+}

@@ -1,0 +1,74 @@
+//! `kvctl keyspace backup`. The file has the invariants of a [backup of the cluster](crate::backup).
+
+use std::io::{self, Seek as _, Write as _};
+use std::path::Path;
+use std::time::Duration;
+
+use distribkv_client::Error;
+use distribkv_client::keyspace::Keyspace;
+use distribkv_edge::etcd_snapshot::HashCheck;
+use serde_json::json;
+
+use super::admin::Admin;
+use super::dialog::Progress;
+use super::fault::KeyspaceFault;
+use super::snapshot_file::SnapshotFile;
+use crate::backup::{Partial, partial_of};
+use crate::failure::{Failure, last_attempt};
+use crate::output::note;
+
+/// The most snapshots that are started. Each comes from the next node.
+const ATTEMPTS_MAX: usize = 3;
+
+/// The connections of `admin` have selected the keyspace.
+pub async fn backup(admin: &Admin, name: &str, path: &Path, data_timeout: Duration) -> Result<(), Failure> {
+    if path == Path::new("-") || path.metadata().is_ok_and(|found| !found.is_file()) {
+        return Err(Failure::Create(path.into(), io::Error::other("it must be a regular file")));
+    }
+    let partial = Partial::create(partial_of(path))?;
+    let keyspace = admin.clerk.with_timeout(admin.timeout / 2).keyspace();
+    for attempt in 1..=ATTEMPTS_MAX {
+        // A linearizable read finds a node that has every acknowledged write.
+        let is_current = match keyspace.get("\0").await {
+            Err(refused @ Error::ChangeRequest { .. }) => return Err(Failure::BackupCall(refused)),
+            read => read.is_ok(),
+        };
+        match receive(&keyspace, &partial, data_timeout).await {
+            Err(Failure::BackupCall(error @ Error::TryAgain { .. }))
+                if is_current && attempt < ATTEMPTS_MAX =>
+            {
+                note(format_args!("{}; starting again", last_attempt(&error)));
+                continue;
+            }
+            received => received?,
+        }
+        if !is_current {
+            note("warning: no quorum answers, so the snapshot may lack the latest writes");
+        }
+        break;
+    }
+    let file = SnapshotFile::open(&partial.path)?;
+    let contents = file.verify(HashCheck::Required).map_err(KeyspaceFault::Received)?;
+    partial.rename_to(path)?;
+    let (revision, bytes) = (contents.revision.0, file.length);
+    let (keys, leases, users) = (contents.key_count(), contents.leases.len(), contents.policy.users.len());
+    admin.report(
+        &format!("ok revision={revision} keys={keys} leases={leases} users={users} bytes={bytes}"),
+        &json!({"name": name, "file": path.display().to_string(), "revision": revision, "keys": keys,
+                "leases": leases, "users": users, "bytes": bytes}),
+    )
+}
+
+async fn receive(keyspace: &Keyspace, partial: &Partial, data_timeout: Duration) -> Result<(), Failure> {
+    let mut out = &partial.out;
+    out.set_len(0).and_then(|()| out.rewind()).map_err(|error| partial.failure(error))?;
+    let (mut progress, mut bytes) = (Progress::start(), 0);
+    let mut snapshot = keyspace.snapshot(data_timeout).await.map_err(Failure::BackupCall)?;
+    while let Some(part) = snapshot.next().await.map_err(Failure::BackupCall)? {
+        out.write_all(&part.blob).map_err(|error| partial.failure(error))?;
+        bytes += part.blob.len() as u64;
+        let total = part.remaining_bytes.saturating_add(bytes);
+        progress.show(|| format!("received {} of {} MiB", bytes >> 20, total >> 20));
+    }
+    Ok(())
+}

@@ -1,0 +1,76 @@
+//! The reasons why `kvctl keyspace` did not succeed.
+
+use std::path::PathBuf;
+
+use distribkv_client::Error;
+use distribkv_edge::etcd_snapshot::SnapshotError;
+
+use crate::escape::escape;
+use crate::failure::{Failure, UNAVAILABLE, UNKNOWN, USAGE, last_attempt};
+
+#[derive(Debug, thiserror::Error)]
+pub enum KeyspaceFault {
+    #[error("--auto-compaction-retention {0}")]
+    Retention(String),
+    #[error("refused, nothing was changed: {0}")]
+    Refused(String),
+    #[error("{0} runs a version without keyspaces: upgrade it first. Nothing was changed")]
+    NotUpgraded(String),
+    #[error("there is no keyspace {0}; see `kvctl keyspace list`")]
+    NotFound(String),
+    #[error("keyspace {0} exists already; --replace replaces its keys")]
+    Exists(String),
+    #[error("keyspace {0} has an unfinished restore; --cancel drops it, and --replace takes its place")]
+    Unfinished(String),
+    #[error("keyspace {0} is {1}: it has no restore that can be cancelled")]
+    NoRestore(String, String),
+    #[error("{0}. There is no terminal to ask for confirmation: pass --yes. Nothing was changed")]
+    NoTerminal(String),
+    #[error("not confirmed, nothing was changed")]
+    NotConfirmed,
+    #[error("cannot restore {0}: {1}")]
+    File(PathBuf, SnapshotError),
+    #[error("cannot restore {0}: {1}")]
+    NoSnapshot(PathBuf, &'static str),
+    #[error("--prefix is empty: this would restore every key")]
+    EmptyPrefix,
+    #[error("no key of the snapshot has the prefix {}. Nothing was changed", escape(.0))]
+    NoMatch(Vec<u8>),
+    #[error("the received snapshot is invalid: {0}")]
+    Received(SnapshotError),
+    #[error("cannot store the keys: {}", last_attempt(.0))]
+    Import(Error),
+    #[error("interrupted")]
+    Interrupted,
+    #[error("the outcome is not known: {0}; see `kvctl keyspace list`")]
+    Unknown(String),
+    #[error(
+        "keyspace {0} is still {1}, which continues as soon as it has a leader. If most of its replicas are \
+         lost for good, repeat the command with --force"
+    )]
+    NoLeader(String, String),
+}
+
+impl KeyspaceFault {
+    /// The exit status.
+    pub fn code(&self) -> u8 {
+        match self {
+            Self::Unknown(_) | Self::NoLeader(..) => UNKNOWN,
+            Self::Import(Error::ChangeRequest { .. }) => USAGE,
+            Self::Received(_) | Self::Import(_) | Self::Interrupted => UNAVAILABLE,
+            _ => USAGE,
+        }
+    }
+}
+
+/// Explains the error of a call that manages keyspaces.
+pub fn failure_of(error: Error) -> Failure {
+    match error {
+        Error::TryAgain { last: Some(last) } if last.detail.contains("unknown method") => {
+            KeyspaceFault::NotUpgraded(last.address.to_string()).into()
+        }
+        Error::ChangeRequest { last } => KeyspaceFault::Refused(last.detail).into(),
+        Error::CheckOutcome { .. } => KeyspaceFault::Unknown(last_attempt(&error)).into(),
+        _ => error.into(),
+    }
+}

@@ -1,0 +1,172 @@
+//! `kvctl keyspace list`: combines the catalog with the state that each member reports.
+
+use std::time::Duration;
+
+use distribkv::tune::page::bytes_text;
+use distribkv_base::keyspace::DEFAULT_NAME;
+use distribkv_client::wire::v1::keyspace_retention::Kept;
+use distribkv_client::wire::v1::{
+    KeyspaceInfo, KeyspaceReplica, ListKeyspacesRequest, ListKeyspacesResponse,
+};
+use distribkv_client::{Clerk, Error};
+use serde::Serialize;
+use serde_json::json;
+
+use super::admin::Admin;
+use super::fault::failure_of;
+use super::nodes::{Node, Nodes};
+use crate::args::Format;
+use crate::failure::Failure;
+use crate::output::{note, print, print_json, reason_of};
+use crate::tables::Table;
+
+/// The longest wait for a quorum.
+const QUORUM_WAIT_MAX: Duration = Duration::from_secs(3);
+
+type Answers = [(Node, ListKeyspacesResponse)];
+
+/// The fields are those of the JSON output. `None`: there is none, or no node has reported it.
+#[derive(Default, Serialize)]
+struct Row {
+    name: String,
+    state: String,
+    port: Option<u32>,
+    urls: Vec<String>,
+    leader: Option<u32>,
+    revision: Option<u64>,
+    keys: Option<u64>,
+    bytes: Option<u64>,
+    quota_bytes: Option<u64>,
+    retention: Option<String>,
+    alarm: bool,
+    port_errors: Vec<String>,
+}
+
+pub async fn list(admin: &Admin) -> Result<(), Failure> {
+    let nodes = Nodes::discover(admin).await?;
+    let clerk = admin.clerk.with_timeout(QUORUM_WAIT_MAX.min(admin.timeout / 2));
+    let current =
+        clerk.keyspaces().list(ListKeyspacesRequest { linearizable: true, ..Default::default() }).await;
+    if let Err(denied @ Error::ChangeRequest { .. }) = current {
+        return Err(denied.into());
+    }
+    let mut answers = Vec::new();
+    for (node, listed) in nodes.list(&ListKeyspacesRequest { replicas: true, ..Default::default() }).await {
+        match listed {
+            Ok(listed) => answers.push((node, listed)),
+            Err(error) => note(format_args!("node {} did not report: {}", node.id, reason_of(&error))),
+        }
+    }
+    let catalog = match (current, answers.first()) {
+        (Err(_), Some((node, listed))) => {
+            note(format_args!(
+                "no quorum answers: this list is that of node {}, and may be outdated",
+                node.id
+            ));
+            listed.clone()
+        }
+        (current, _) => current.map_err(failure_of)?,
+    };
+    let mut default = Row { name: DEFAULT_NAME.into(), state: "serving".into(), ..Row::default() };
+    if let Some(replica) = default_replica(&clerk, &answers).await {
+        default.measure(&replica);
+    }
+    let mut rows = [default].into_iter().chain(catalog.keyspaces.into_iter().map(|it| Row::of(it, &answers)));
+    if admin.format == Format::Json {
+        return rows.try_for_each(|row| print_json(&json!(row)));
+    }
+    let mut table =
+        Table::new(&["NAME", "STATE", "PORT", "LEADER", "KEYS", "SIZE", "QUOTA", "RETENTION", "PROBLEMS"]);
+    for row in rows {
+        table.row(row.into_cells());
+    }
+    if !catalog.domain.is_empty() {
+        note(format_args!("keyspace-domain={}", catalog.domain));
+    }
+    print(&table.render())
+}
+
+/// The state of the keyspace `etcd`, which is not in the catalog.
+async fn default_replica(clerk: &Clerk, answers: &Answers) -> Option<KeyspaceReplica> {
+    let status = clerk.keyspace().status().await.ok()?;
+    let (node, _) = answers.iter().max_by_key(|(node, _)| u64::from(node.id) == status.leader)?;
+    let groups = clerk.groups(&node.address).await.ok()?;
+    let replica = groups.into_iter().find(|group| group.name == DEFAULT_NAME)?.replica?;
+    Some(KeyspaceReplica {
+        leader: replica.leader,
+        revision: replica.revision,
+        keys: replica.keys,
+        bytes: status.db_size_in_use.unsigned_abs(),
+        quota_bytes: status.db_size_quota.unsigned_abs(),
+        alarm: status.errors.iter().any(|error| error.contains("alarm:")),
+        ..Default::default()
+    })
+}
+
+impl Row {
+    fn of(keyspace: KeyspaceInfo, answers: &Answers) -> Self {
+        let settings = keyspace.settings.unwrap_or_default();
+        let mut row = Self {
+            name: keyspace.name,
+            state: keyspace.state,
+            port: settings.port,
+            quota_bytes: settings.quota_bytes,
+            retention: settings.retention.and_then(|it| it.kept).map(text_of_retention),
+            ..Self::default()
+        };
+        let mut replicas = Vec::new();
+        for (node, listed) in answers {
+            let own = listed.keyspaces.iter().find(|it| (it.id, it.group) == (keyspace.id, keyspace.group));
+            let Some(own @ KeyspaceInfo { replica: Some(replica), .. }) = own else { continue };
+            row.urls.extend(node.url_of(own, &listed.domain));
+            if !replica.port_error.is_empty() {
+                row.port_errors.push(format!("node {}: {}", node.id, replica.port_error));
+            }
+            replicas.push((node.id, replica));
+        }
+        if let Some((_, newest)) =
+            replicas.iter().max_by_key(|(id, it)| (it.revision, it.leader == *id, it.leader))
+        {
+            row.measure(newest);
+        }
+        row
+    }
+
+    fn measure(&mut self, replica: &KeyspaceReplica) {
+        self.leader = Some(replica.leader).filter(|id| *id != 0);
+        self.revision = Some(replica.revision);
+        self.keys = Some(replica.keys);
+        self.bytes = Some(replica.bytes);
+        self.quota_bytes = self.quota_bytes.or(Some(replica.quota_bytes).filter(|bytes| *bytes != 0));
+        self.alarm = replica.alarm;
+    }
+
+    fn into_cells(self) -> Vec<String> {
+        let own =
+            [(self.keys.is_some() && self.leader.is_none(), "no leader"), (self.alarm, "alarm NOSPACE")];
+        let own = own.into_iter().filter(|(holds, _)| *holds).map(|(_, text)| text.to_owned());
+        let problems = Vec::from_iter(own.chain(self.port_errors)).join("; ");
+        let cells = [
+            Some(self.name),
+            Some(self.state),
+            self.port.map(|port| port.to_string()),
+            self.leader.map(|id| id.to_string()),
+            self.keys.map(|keys| keys.to_string()),
+            self.bytes.map(bytes_text),
+            self.quota_bytes.map(bytes_text),
+            Some(self.retention.unwrap_or_else(|| "default".into())),
+            Some(problems).filter(|text| !text.is_empty()),
+        ];
+        cells.map(|cell| cell.unwrap_or_else(|| "-".into())).into()
+    }
+}
+
+fn text_of_retention(kept: Kept) -> String {
+    match kept {
+        Kept::PeriodMs(0) => "all".into(),
+        Kept::PeriodMs(millis) if millis % 3_600_000 == 0 => format!("{}h", millis / 3_600_000),
+        Kept::PeriodMs(millis) if millis % 60_000 == 0 => format!("{}m", millis / 60_000),
+        Kept::PeriodMs(millis) => format!("{:?}", Duration::from_millis(millis)),
+        Kept::Revisions(count) => format!("{count} revisions"),
+    }
+}

@@ -1,0 +1,74 @@
+//! `kvctl keyspace` and `kvctl cluster`. The short commands are here, and each of the others has a file.
+
+mod admin;
+pub mod args;
+mod backup;
+mod dialog;
+pub mod fault;
+mod list;
+mod nodes;
+mod report;
+mod restore;
+mod snapshot_file;
+mod upload;
+
+use std::time::Duration;
+
+use distribkv_client::wire::v1::change_keyspace_request::{Change, Delete, Plain};
+use serde_json::json;
+
+use crate::failure::Failure;
+use args::{ClusterCommand, Configured, KeyspaceCommand};
+use fault::KeyspaceFault;
+use nodes::Nodes;
+use report::Outcome;
+
+pub use admin::Admin;
+
+/// `data_timeout` limits the time for which a node sends no data of a backup.
+pub async fn run(admin: &Admin, data_timeout: Duration, command: KeyspaceCommand) -> Result<(), Failure> {
+    match command {
+        KeyspaceCommand::Create(target) => {
+            configure(admin, &target, Change::Create(Plain {}), Outcome::Created).await
+        }
+        KeyspaceCommand::Update(target) => {
+            configure(admin, &target, Change::Update(Plain {}), Outcome::Updated).await
+        }
+        KeyspaceCommand::List => list::list(admin).await,
+        KeyspaceCommand::Delete { name, yes, force } => delete(admin, &name, yes, force).await,
+        KeyspaceCommand::Backup { name, file } => backup::backup(admin, &name, &file, data_timeout).await,
+        KeyspaceCommand::Restore(args) => match &args.file {
+            Some(file) if !args.cancel => restore::restore(admin, &args, file).await,
+            _ => restore::cancel(admin, &args.target.name).await,
+        },
+    }
+}
+
+pub async fn set(admin: &Admin, ClusterCommand::Set { domain }: ClusterCommand) -> Result<(), Failure> {
+    admin.change(&domain, None, Change::SetDomain(Plain {})).await?;
+    admin.report(&format!("ok keyspace-domain={domain}"), &json!({"keyspace_domain": domain}))
+}
+
+async fn configure(
+    admin: &Admin,
+    target: &Configured,
+    change: Change,
+    outcome: Outcome,
+) -> Result<(), Failure> {
+    let (name, settings) = (&target.name, target.settings()?);
+    let mut nodes = Nodes::discover(admin).await?;
+    nodes.check(name, settings).await?;
+    let keyspace = admin.change(name, Some(settings), change).await?;
+    let keyspace = keyspace.ok_or_else(|| KeyspaceFault::NotFound(name.clone()))?;
+    report::report(admin, &nodes, &keyspace, outcome).await
+}
+
+async fn delete(admin: &Admin, name: &str, yes: bool, force: bool) -> Result<(), Failure> {
+    let id = admin.existing(name).await?.id;
+    if !yes {
+        dialog::confirm(name, format!("this deletes all keys, leases and users of keyspace {name}"))?;
+    }
+    let keyspace = admin.change(name, None, Change::Delete(Delete { id, force })).await?;
+    admin.wait_while("deleting", keyspace).await?;
+    admin.report(&format!("deleted keyspace {name}"), &json!({"result": "deleted", "name": name}))
+}

@@ -1,0 +1,133 @@
+//! Asks all members at once, because only a node itself knows its ports and its replicas.
+
+use std::time::Duration;
+
+use distribkv_base::input::address;
+use distribkv_base::keyspace::is_name;
+use distribkv_client::Error;
+use distribkv_client::keyspace::Keyspaces;
+use distribkv_client::wire::v1;
+use tokio::task::JoinSet;
+
+use super::admin::Admin;
+use super::fault::failure_of;
+use crate::failure::Failure;
+use crate::output::{note, reason_of};
+
+/// The longest delay by a member that does not answer.
+pub const ANSWER_WAIT_MAX: Duration = Duration::from_secs(1);
+
+#[derive(Clone)]
+pub struct Node {
+    pub id: u32,
+    /// The address that kvctl uses.
+    pub address: String,
+    name: String,
+    scheme: &'static str,
+    /// The `host:port` that it advertises to clients.
+    advertised: String,
+}
+
+impl Node {
+    fn of(member: v1::MemberInfo, scheme: &'static str, endpoint: Option<String>) -> Option<Self> {
+        let url = member.client_urls.iter().find_map(|url| url.strip_prefix(scheme));
+        let advertised = url.and_then(|url| address::parse(url).ok()).or(endpoint.clone())?;
+        let address = endpoint.unwrap_or_else(|| advertised.clone());
+        Some(Self { id: member.node_id, address, name: member.name, scheme, advertised })
+    }
+
+    /// The URL that selects a keyspace on this node: by the port that it listens on, or else by the domain.
+    pub fn url_of(&self, keyspace: &v1::KeyspaceInfo, domain: &str) -> Option<String> {
+        let (host, own_port) = self.advertised.rsplit_once(':')?;
+        if let Some(replica) = keyspace.replica.as_ref().filter(|replica| replica.port != 0) {
+            return Some(format!("{}{host}:{}", self.scheme, replica.port));
+        }
+        let label = if is_name(&self.name) { self.name.clone() } else { format!("node-{}", self.id) };
+        (self.scheme == "https://" && !domain.is_empty())
+            .then(|| format!("https://{}.{label}.{domain}:{own_port}", keyspace.name))
+    }
+}
+
+/// The members that have started, in the order of their ids.
+pub struct Nodes {
+    client: Keyspaces,
+    all: Vec<Node>,
+}
+
+impl Nodes {
+    /// Takes the members from the endpoint that answers first. This needs no quorum.
+    pub async fn discover(admin: &Admin) -> Result<Self, Failure> {
+        let client = admin.clerk.with_timeout(admin.timeout.min(ANSWER_WAIT_MAX)).keyspaces();
+        let (members, contacted) = match first_answer(&client, admin.clerk.endpoints()).await {
+            Some((address, response)) => (response.members, Some((response.node_id, address))),
+            // This call retries, and names the reason of a failure.
+            None => {
+                (admin.clerk.members().list(v1::MembersRequest::default()).await.map_err(failure_of)?, None)
+            }
+        };
+        let scheme = if admin.has_tls { "https://" } else { "http://" };
+        let all = members.into_iter().filter(|member| member.started).filter_map(|member| {
+            // Behind a port forward, only the endpoint is reachable.
+            let endpoint = contacted.clone().filter(|(id, _)| *id == member.node_id);
+            Node::of(member, scheme, endpoint.map(|(_, address)| address))
+        });
+        Ok(Self { client, all: all.collect() })
+    }
+
+    /// Fails if a member cannot serve such a keyspace. A member that does not answer is not asked again.
+    pub async fn check(&mut self, name: &str, settings: v1::KeyspaceSettings) -> Result<(), Failure> {
+        let check = |client: Keyspaces, address: String| {
+            let name = name.to_owned();
+            async move { client.check_at(&address, name, settings).await }
+        };
+        for (node, checked) in self.ask(check).await {
+            match checked.map_err(failure_of) {
+                Err(Failure::Client(error)) => {
+                    note(format_args!("warning: node {} was not checked: {}", node.id, reason_of(&error)));
+                    self.all.retain(|other| other.id != node.id);
+                }
+                checked => checked?,
+            }
+        }
+        Ok(())
+    }
+
+    /// The keyspaces as each member knows them.
+    pub async fn list(
+        &self,
+        request: &v1::ListKeyspacesRequest,
+    ) -> Vec<(Node, Result<v1::ListKeyspacesResponse, Error>)> {
+        let list = |client: Keyspaces, address: String| {
+            let request = request.clone();
+            async move { client.list_at(&address, request).await }
+        };
+        self.ask(list).await
+    }
+
+    async fn ask<T: Send + 'static, F: Future<Output = T> + Send + 'static>(
+        &self,
+        call: impl Fn(Keyspaces, String) -> F,
+    ) -> Vec<(Node, T)> {
+        let mut calls = JoinSet::new();
+        for node in self.all.clone() {
+            let answer = call(self.client.clone(), node.address.clone());
+            calls.spawn(async move { (node, answer.await) });
+        }
+        let mut answers = calls.join_all().await;
+        answers.sort_by_key(|(node, _)| node.id);
+        answers
+    }
+}
+
+async fn first_answer(client: &Keyspaces, endpoints: &[String]) -> Option<(String, v1::MembersResponse)> {
+    let mut calls = JoinSet::new();
+    for address in endpoints {
+        let (client, address) = (client.clone(), address.clone());
+        calls.spawn(async move { client.members_at(&address).await.map(|members| (address, members)) });
+    }
+    loop {
+        if let Ok(Ok(answer)) = calls.join_next().await? {
+            return Some(answer);
+        }
+    }
+}

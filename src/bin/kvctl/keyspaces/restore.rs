@@ -1,0 +1,161 @@
+//! `kvctl keyspace restore`: fills a hidden group from a snapshot, and then switches the name to it.
+//!
+//! Invariants:
+//! - Nothing changes before the file is verified and the members are checked.
+//! - A failure or a signal drops the hidden group, unless its switch is recorded. After a `kill -9` it stays
+//!   listed until `--cancel` or the next restore.
+
+use std::future::poll_fn;
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::Path;
+use std::task::Poll;
+
+use distribkv_client::wire::v1::KeyspaceInfo;
+use distribkv_client::wire::v1::change_keyspace_request::{BeginRestore, Change, FinishRestore};
+use distribkv_edge::etcd_snapshot::{Contents, HashCheck};
+use distribkv_env::os::signal::is_ignored;
+use distribkv_state::auth::{Policy, ROOT};
+use serde_json::json;
+use tokio::signal::unix::{Signal, signal};
+
+use super::admin::Admin;
+use super::args::RestoreArgs;
+use super::dialog::confirm;
+use super::fault::{KeyspaceFault, failure_of};
+use super::nodes::Nodes;
+use super::report::{Outcome, report};
+use super::snapshot_file::SnapshotFile;
+use super::upload::Upload;
+use crate::failure::Failure;
+use crate::output::note;
+
+const SWITCHING: &str = "switching";
+
+pub async fn restore(admin: &Admin, args: &RestoreArgs, path: &Path) -> Result<(), Failure> {
+    let (name, settings) = (&args.target.name, args.target.settings()?);
+    let file = SnapshotFile::open(path)?;
+    let contents = contents_of(&file, args)?;
+    let mut nodes = Nodes::discover(admin).await?;
+    nodes.check(name, settings).await?;
+    let old = admin.find(name).await.map_err(failure_of)?;
+    if let Some(old) = &old {
+        prepare_replacement(admin, args, old, &contents).await?;
+    }
+    let mut signals = Signals::catch();
+    let begin = Change::BeginRestore(BeginRestore { revision: contents.revision.0, replace: old.is_some() });
+    let staged = admin.change(name, Some(settings), begin).await?.unwrap_or_default();
+    let (group, keys) = (staged.staged_group, contents.key_count());
+    let accounts = if staged.group == 0 { contents.policy.accounts_of(None) } else { Policy::default() };
+    let filling = async {
+        Upload::new(admin.clerk.keyspaces(), name, group).run(&file, &contents).await?;
+        let finish = FinishRestore { group, keys, users: accounts.encode().into(), force: args.force };
+        admin.change(name, Some(settings), Change::FinishRestore(finish)).await
+    };
+    let filled = signals.unless_received(filling).await.unwrap_or(Err(KeyspaceFault::Interrupted.into()));
+    let ending = async {
+        let keyspace = match filled {
+            Ok(keyspace) => keyspace,
+            Err(failure) => Some(abandon(admin, name, group, failure).await?),
+        };
+        admin.wait_while(SWITCHING, keyspace).await
+    };
+    let unknown = |reason: &str| KeyspaceFault::Unknown(reason.into());
+    let keyspace = signals.unless_received(ending).await.ok_or_else(|| unknown("interrupted"))??;
+    let keyspace = keyspace.filter(|it| it.group == group);
+    let keyspace = keyspace.ok_or_else(|| unknown("another command has deleted or replaced the keyspace"))?;
+    if accounts.users.contains_key(ROOT) {
+        note(
+            "warning: the cluster's operator root takes the place of the snapshot's user root; give the role \
+             root to another user of the keyspace",
+        );
+    }
+    let outcome = Outcome::Restored { keys, leases: contents.leases.len(), users: accounts.users.len() };
+    report(admin, &nodes, &keyspace, outcome).await
+}
+
+/// Verifies the file, and returns the part to restore.
+fn contents_of(file: &SnapshotFile, args: &RestoreArgs) -> Result<Contents, KeyspaceFault> {
+    let prefix = args.prefix.as_deref().map(|prefix| prefix.as_bytes());
+    if prefix.is_some_and(<[u8]>::is_empty) {
+        return Err(KeyspaceFault::EmptyPrefix);
+    }
+    let check = if args.skip_hash_check { HashCheck::Optional } else { HashCheck::Required };
+    let mut contents = file.verify(check).map_err(|error| file.fault(error))?;
+    if let Some(prefix) = prefix {
+        contents.retain_prefix(prefix, &file.reader()).map_err(|error| file.fault(error))?;
+        if contents.key_count() == 0 {
+            return Err(KeyspaceFault::NoMatch(prefix.into()));
+        }
+    }
+    Ok(contents)
+}
+
+/// Gets the consent to replace a keyspace, and completes the switch of an earlier restore.
+async fn prepare_replacement(
+    admin: &Admin,
+    args: &RestoreArgs,
+    old: &KeyspaceInfo,
+    contents: &Contents,
+) -> Result<(), Failure> {
+    let name = &old.name;
+    if !args.replace {
+        let fault = if old.group == 0 { KeyspaceFault::Unfinished } else { KeyspaceFault::Exists };
+        return Err(fault(name.clone()).into());
+    }
+    if !args.yes {
+        let keys = contents.key_count();
+        confirm(name, format!("this replaces all keys of keyspace {name} with {keys} keys of the snapshot"))?;
+    }
+    if args.force && old.state == SWITCHING {
+        let finish = FinishRestore { group: old.staged_group, force: true, ..Default::default() };
+        return admin.change(name, None, Change::FinishRestore(finish)).await.map(drop);
+    }
+    admin.wait_while(SWITCHING, Some(old.clone())).await.map(drop)
+}
+
+/// Drops the hidden group after a failure. Returns the keyspace if its switch was recorded after all.
+async fn abandon(admin: &Admin, name: &str, group: u32, failure: Failure) -> Result<KeyspaceInfo, Failure> {
+    match admin.change(name, None, Change::CancelRestore(group)).await {
+        Ok(Some(keyspace)) if [keyspace.group, keyspace.staged_group].contains(&group) => Ok(keyspace),
+        Ok(_) => {
+            note("the restore is cancelled, and has changed nothing");
+            Err(failure)
+        }
+        Err(_) => {
+            note(failure);
+            let advice =
+                format!("if the restore is unfinished, run `kvctl keyspace restore {name} --cancel`");
+            Err(KeyspaceFault::Unknown(advice).into())
+        }
+    }
+}
+
+pub async fn cancel(admin: &Admin, name: &str) -> Result<(), Failure> {
+    let group = admin.existing(name).await?.staged_group;
+    let after = admin.change(name, None, Change::CancelRestore(group)).await?;
+    if let Some(kept) = after.filter(|it| group == 0 || [it.group, it.staged_group].contains(&group)) {
+        return Err(KeyspaceFault::NoRestore(kept.name, kept.state).into());
+    }
+    admin.report(
+        &format!("cancelled the restore of keyspace {name}"),
+        &json!({"result": "cancelled", "name": name}),
+    )
+}
+
+/// The signals that ask to stop. One that cannot be caught still ends the process.
+struct Signals(Vec<Signal>);
+
+impl Signals {
+    fn catch() -> Self {
+        let numbers = [libc::SIGINT, libc::SIGTERM, libc::SIGHUP].into_iter().filter(|it| !is_ignored(*it));
+        Self(numbers.filter_map(|number| signal(number.into()).ok()).collect())
+    }
+
+    async fn unless_received<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
+        let received = poll_fn(|context| {
+            let is_received = self.0.iter_mut().any(|signal| signal.poll_recv(context).is_ready());
+            if is_received { Poll::Ready(None) } else { Poll::Pending }
+        });
+        futures_lite::future::or(received, async { Some(work.await) }).await
+    }
+}
