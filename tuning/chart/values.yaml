@@ -23,6 +23,13 @@ io: auto
 extraArgs: []
 extraEnv: []
 
+# Further etcd keyspaces by name. A change also needs a command: see README.md. Each setting is optional.
+#   blue: {port: 2479, quota: 2Gi, retention: 1h}    # 0s keeps all history
+#   green: {port: 2480, revisions: 10000}            # keeps a number of revisions instead
+keyspaces: {}
+# With TLS, the server names NAME.DOMAIN and NAME.POD.DOMAIN select a keyspace. You provide their DNS records.
+keyspaceDomain: ""
+
 # A node derives its cores and its memory budget from the limits. Give whole CPUs.
 resources:
   limits: {cpu: 2, memory: 4Gi}
@@ -80,5 +87,7 @@ podLabels: {}
 # Needs the Prometheus Operator.
 serviceMonitor:
   enabled: false
+  # Scrapes /metrics/keyspaces even if these values declare no keyspace.
+  keyspaces: false
   interval: 15s
   labels: {}

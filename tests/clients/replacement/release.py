@@ -28,11 +28,14 @@ class Release:
     def run(self, line: str) -> str:
         """Runs helm or kubectl in the directory of the case."""
         api = self.kubelet.api
+        source, _, line = line.rpartition(" | ")
         words = shlex.split(line.replace("http://", f"{self.scheme}://"))
         prefix = ["env", f"--chdir={api.directory}", f"HOME={api.directory}"]
         match [str(CHART) if word == "tuning/chart" else word for word in words]:
             case ["kubectl", "-n", _, "exec", pod, "--", *command]:
                 return self.kubelet.pods[pod].execute(*command)
+            case ["kubectl", "-n", _, "exec", "-i", pod, "--", "sh"]:
+                return self.kubelet.pods[pod].execute("sh", "-c", 'printf %s "$0" | sh', self.run(source))
             case ["kubectl", *arguments]:
                 return run(*prefix, *api.kubectl_command(*arguments))
             case ["helm", *arguments]:

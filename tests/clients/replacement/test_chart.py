@@ -18,9 +18,11 @@ TEMPLATE = [HELM, "template", "distribkv", CHART, f"--namespace={NAMESPACE}", IM
 TLS = "tls.secretName=distribkv-tls"
 OPERATORS = f"{TLS},tls.certManager.issuerRef.name=ca,serviceMonitor.enabled=true"
 MEMBER_NAMES = ["*.distribkv-members.store.svc", "distribkv.store.svc"]
+KEYSPACES = "keyspaces.a.port=2479,keyspaces.b.retention=1h,keyspaceDomain=ks.example"
 VARIANTS = [
     "replicas=3",
     TLS,
+    f"{TLS},{KEYSPACES}",
     f"{TLS},tls.peerSecretName=peers,tls.clientCertAuth=false",
     "seccomp.localhostProfile=distribkv.json,io=io_uring",
     "replicas=1,antiAffinity.required=false,podDisruptionBudget.enabled=false",
@@ -135,6 +137,14 @@ def test_lint():
         ("tls.certManager.issuerRef.name=ca", "need tls.secretName"),
         ("extraArgs={--force-new-cluster}", "every member"),
         ("extraEnv[0].name=ETCD_FORCE_NEW_CLUSTER", "every member"),
+        ("keyspaces.Blue.port=2479", "keyspaces.Blue: a name has"),
+        ("keyspaces.etcd.port=2479", "reserved"),
+        ("keyspaces.a.port=2380", "port 2380 is in use for peers"),
+        ("keyspaces.a.port=2479,keyspaces.b.port=2479", "in use for the keyspace a"),
+        ("keyspaces.a.quota=much", "quota"),
+        ("keyspaces.a.retention=1h,keyspaces.a.revisions=5", "either retention or revisions"),
+        ("keyspaceDomain=ks.example", "needs tls.secretName"),
+        (f"{TLS},keyspaceDomain=store.svc", "would select a keyspace"),
     ],
 )
 def test_refused_values(values, reason):
@@ -150,6 +160,16 @@ def test_objects_for_operators():
     selector = monitor["spec"]["selector"]["matchLabels"].items()
     (service,) = [it for it in of_kind("Service", objects) if selector <= it["metadata"]["labels"].items()]
     assert monitor["spec"]["endpoints"][0]["port"] in [port["name"] for port in service["spec"]["ports"]]
+
+
+def test_objects_for_keyspaces():
+    objects = render(f"{OPERATORS},{KEYSPACES}")
+    assert of_kind("StatefulSet", objects) == of_kind("StatefulSet", render(OPERATORS))
+    assert [service["spec"]["ports"][-1]["port"] for service in of_kind("Service", objects)] == [2479] * 2
+    (certificate,) = of_kind("Certificate", objects)
+    assert {"*.ks.example", "*.distribkv-2.ks.example"} <= set(certificate["spec"]["dnsNames"])
+    (monitor,) = of_kind("ServiceMonitor", objects)
+    assert monitor["spec"]["endpoints"][1]["path"] == "/metrics/keyspaces"
 
 
 def test_dry_run(api):
@@ -253,6 +273,34 @@ def test_lost_volume_in_the_state_new(release):
 
     release.run(f"kubectl -n {NAMESPACE} scale statefulset distribkv --replicas=4")
     assert_refused(release.pod(3), 2)
+
+
+def test_declared_keyspaces(release):
+    """The first keyspace activates the catalog, here while the pods still have the state `new`."""
+
+    def settings():
+        rows = map(json.loads, first.execute("kvctl", "keyspace", "list", "--output=json").splitlines()[1:])
+        return {row["name"]: (row["port"], row["quota_bytes"], row["retention"]) for row in rows}
+
+    release.install("initialClusterState=new,keyspaces.green.revisions=2000000")
+    first = release.pod(0)
+    release.follow("Keyspaces")
+    green = (None, None, "2000000 revisions")
+    assert settings() == {"blue": (2479, 2 << 30, None), "green": green}
+    run("etcdctl", f"--endpoints={first.ip}:2479", "put", "key", "blue")
+    release.upgrade("keyspaces.green=null,keyspaces.blue.retention=1h")
+    release.follow("Keyspaces")
+    assert settings() == {"blue": (2479, 2 << 30, "1h"), "green": green}
+    assert 'distribkv_keyspace_live_keys{keyspace="blue"} 1' in get(2381, "/metrics/keyspaces", first.ip)
+    assert release.pod(0) is first and not first.exit_codes
+
+    write_key(release)
+    release.delete_pods(0, 1, 2)
+    assert_one_cluster(release, 3)
+    release.lose_volumes(1)
+    assert_refused(release.pod(1), 20)
+    release.follow("Replace a lost volume")
+    assert run("etcdctl", f"--endpoints={release.ready_pod(1).ip}:2479", "get", "key") == "key\nblue\n"
 
 
 def test_scaling_in_the_state_new(release):

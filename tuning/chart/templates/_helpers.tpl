@@ -42,6 +42,15 @@ labelSelector:
     {{- include "distribkv.selector" . | nindent 4 }}
 {{- end -}}
 
+{{/* The pods declare none of these ports, so that a new keyspace restarts no member. */}}
+{{- define "distribkv.keyspacePorts" -}}
+{{- range .Values.keyspaces }}
+{{- with .port }}
+    - {name: keyspace-{{ . }}, port: {{ . }}}
+{{- end }}
+{{- end }}
+{{- end -}}
+
 {{/* The checks whose messages values.schema.json cannot express. */}}
 {{- define "distribkv.checkValues" -}}
 {{- /* Three founders all need each other. Four of five do not, and could found a cluster beside the fifth. */ -}}
@@ -52,6 +61,7 @@ labelSelector:
 {{- if and (or $tls.peerSecretName $tls.certManager.issuerRef) (not $tls.secretName) -}}
 {{- fail "tls.peerSecretName and tls.certManager.issuerRef need tls.secretName" -}}
 {{- end -}}
+{{- include "distribkv.checkKeyspaces" . -}}
 {{- range .Values.extraArgs -}}
 {{- if regexMatch "^--?(name|data-dir|initial-cluster.*|force-new-cluster|recover)(=|$)" . -}}
 {{- fail (printf "extraArgs: %s would change the identity of every member. See the chart's README.md" .) -}}
@@ -60,6 +70,37 @@ labelSelector:
 {{- range .Values.extraEnv -}}
 {{- if regexMatch "^ETCD_(INITIAL_CLUSTER.*|FORCE_NEW_CLUSTER)$" .name -}}
 {{- fail (printf "extraEnv: %s would change the identity of every member. See the chart's README.md" .name) -}}
+{{- end -}}
+{{- end -}}
+{{- end -}}
+
+{{- define "distribkv.checkKeyspaces" -}}
+{{- $owners := dict "2379" "the keyspace etcd" "2380" "peers" "2381" "metrics" -}}
+{{- range $name, $it := .Values.keyspaces -}}
+{{- if not (regexMatch "^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$" $name) -}}
+{{- fail (printf "keyspaces.%s: a name has 1 to 63 lowercase letters, digits and inner hyphens" $name) -}}
+{{- end -}}
+{{- if has $name (list "etcd" "native" "system") -}}
+{{- fail (printf "keyspaces.%s: the names etcd, native and system are reserved" $name) -}}
+{{- end -}}
+{{- if and $it.retention $it.revisions -}}
+{{- fail (printf "keyspaces.%s: set either retention or revisions" $name) -}}
+{{- end -}}
+{{- with get $owners (toString $it.port) -}}
+{{- fail (printf "keyspaces.%s: port %v is in use for %s" $name $it.port .) -}}
+{{- end -}}
+{{- with $it.port -}}
+{{- $_ := set $owners (toString .) (print "the keyspace " $name) -}}
+{{- end -}}
+{{- end -}}
+{{- with .Values.keyspaceDomain -}}
+{{- if not $.Values.tls.secretName -}}
+{{- fail "keyspaceDomain needs tls.secretName, because only TLS has server names" -}}
+{{- end -}}
+{{- $host := print "." (include "distribkv.domain" $) -}}
+{{- $fullHost := print $host "." $.Values.tls.certManager.clusterDomain -}}
+{{- if or (hasSuffix (print "." .) $host) (hasSuffix (print "." .) $fullHost) -}}
+{{- fail (printf "keyspaceDomain: the hosts of the members are below %s, and would select a keyspace" .) -}}
 {{- end -}}
 {{- end -}}
 {{- end -}}

@@ -18,6 +18,12 @@ spec:
     - {{ $name }}.{{ .Release.Namespace }}
     - {{ $name }}.{{ .Release.Namespace }}.svc
     - {{ $name }}.{{ .Release.Namespace }}.svc.{{ $manager.clusterDomain }}
+    {{- with $domain := .Values.keyspaceDomain }}
+    - "*.{{ $domain }}"
+    {{- range until (int $.Values.replicas) }}
+    - "*.{{ $name }}-{{ . }}.{{ $domain }}"
+    {{- end }}
+    {{- end }}
     {{- range $manager.extraDnsNames }}
     - {{ quote . }}
     {{- end }}

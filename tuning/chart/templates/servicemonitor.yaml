@@ -19,4 +19,13 @@ spec:
         - action: replace
           targetLabel: job
           replacement: distribkv-etcd/{{ .Release.Namespace }}/{{ include "distribkv.name" . }}
+    {{- if or .Values.keyspaces .Values.serviceMonitor.keyspaces }}
+    - port: metrics
+      path: /metrics/keyspaces
+      interval: {{ .Values.serviceMonitor.interval }}
+      relabelings:
+        - action: replace
+          targetLabel: job
+          replacement: distribkv-keyspaces/{{ .Release.Namespace }}/{{ include "distribkv.name" . }}
+    {{- end }}
 {{- end }}

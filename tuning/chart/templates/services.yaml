@@ -8,6 +8,7 @@ spec:
     {{- include "distribkv.selector" . | nindent 4 }}
   ports:
     - {name: client, port: 2379, targetPort: client}
+    {{- include "distribkv.keyspacePorts" . }}
 ---
 # A host name for each member.
 apiVersion: v1
@@ -28,3 +29,4 @@ spec:
     - {name: client, port: 2379, targetPort: client}
     - {name: peer, port: 2380, targetPort: peer}
     - {name: metrics, port: 2381, targetPort: metrics}
+    {{- include "distribkv.keyspacePorts" . }}
