@@ -78,6 +78,8 @@ struct Inner<E, S> {
     cost_max: Cell<u32>,
     /// The last change that this core has answered.
     changed: Cell<Index>,
+    /// The first revision of a restored keyspace, until the local replica is known to have reached it.
+    start: Cell<Option<Revision>>,
     /// The reads that wait for the next request of a read index. Each belongs to an open call.
     readers: RefCell<Vec<Reader>>,
 }
@@ -110,6 +112,7 @@ impl<E: Env, S: Store> Keyspace<E, S> {
             planted,
             cost_max: Cell::new(DELETE_COST_MAX as u32),
             changed: Cell::default(),
+            start: Cell::default(),
             readers: RefCell::default(),
         }))
     }
@@ -124,6 +127,11 @@ impl<E: Env, S: Store> Keyspace<E, S> {
     /// Raises the limit of the memory that one command may take on each replica.
     pub(crate) fn set_delete_memory(&self, bytes: u32) {
         self.0.cost_max.set(bytes.max(DELETE_COST_MAX as u32));
+    }
+
+    /// Makes stale reads linearizable while the local replica has only a part of the restored keys.
+    pub(crate) fn set_start(&self, start: Revision) {
+        self.0.start.set((start > Revision(1)).then_some(start));
     }
 
     /// The leader, as this node knows it. [`Store::health_changed`] signals changes.
@@ -214,10 +222,18 @@ impl<E: Env, S: Store> Keyspace<E, S> {
     pub(crate) async fn read_long(
         &self,
         query: Query,
-        consistency: Consistency,
+        mut consistency: Consistency,
         wait_until: Instant,
         deadline: Instant,
     ) -> Outcome<Answer> {
+        if let (Consistency::Stale, Some(start)) = (consistency, self.0.start.get()) {
+            let request = Request::Read { query: Query::Summary, after: After::AppliedOrTimeout(Index(0)) };
+            if served(self.call(request, deadline).await)?.revision < start {
+                consistency = Consistency::Linearizable;
+            } else {
+                self.0.start.set(None);
+            }
+        }
         let wait = || wait_until.since(self.0.env.now());
         let leads = || self.leader().leader == Some(self.0.store.identity().node);
         if consistency == Consistency::Linearizable && leads() {

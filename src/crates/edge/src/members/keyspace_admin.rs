@@ -2,6 +2,9 @@
 //!
 //! A restore is a staged group, any number of [`import`](KeyspaceAdmin::import)s,
 //! [`verify`](KeyspaceAdmin::verify) and a switch. Each step may be repeated on any node.
+//!
+//! Imports stay one revision below the start of the group, which `verify` then reaches. So the revision of a
+//! replica shows whether it has all keys.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -148,6 +151,11 @@ impl<'a, E: Env, S: Store> KeyspaceAdmin<'a, E, S> {
 
     /// Stores keys and leases in a hidden group. The catalog supplies the revision.
     pub async fn import(&self, name: &str, group: ShardId, import: Import) -> Result<(), AdminError> {
+        let revision = Revision(self.start_of_staged(name, group).await?.0.saturating_sub(1));
+        self.propose(group, Import { revision, ..import }).await
+    }
+
+    async fn start_of_staged(&self, name: &str, group: ShardId) -> Result<Revision, AdminError> {
         let start_in = |catalog: &Catalog| {
             Some(catalog.keyspaces().named(name)?.staged.as_ref().filter(|it| it.id() == group)?.start)
         };
@@ -157,16 +165,19 @@ impl<'a, E: Env, S: Store> KeyspaceAdmin<'a, E, S> {
             self.catalogs().wait_until_adopted(&current).await;
             start = start_in(&current);
         }
-        let revision = Revision(start.ok_or_else(|| KeyspaceRefusal::NotStaged(name.into()))?);
-        let command = Command::Import(Box::new(Import { revision, ..import }));
+        Ok(Revision(start.ok_or_else(|| KeyspaceRefusal::NotStaged(name.into()))?))
+    }
+
+    async fn propose(&self, group: ShardId, import: Import) -> Result<(), AdminError> {
+        let command = Command::Import(Box::new(import));
         command.check().map_err(AdminError::InvalidImport)?;
         self.keyspace(group).change(command, self.deadline).await?;
         Ok(())
     }
 
-    /// Checks that a hidden group has its first revision, and this number of keys.
+    /// Checks that a hidden group has this number of keys, and ends its imports.
     pub async fn verify(&self, name: &str, group: ShardId, expected: u64) -> Result<(), AdminError> {
-        self.import(name, group, Import::default()).await?;
+        let revision = self.start_of_staged(name, group).await?;
         let range = Range { keys: KeyRange::all(), returned: Returned::Count, ..Range::default() };
         let count = Query::Range { range, bytes_max: 1 << 10 };
         let found =
@@ -174,7 +185,10 @@ impl<'a, E: Env, S: Store> KeyspaceAdmin<'a, E, S> {
                 Answer::Op(OpResult::Range(ranged)) => ranged.count,
                 _ => 0,
             };
-        if found == expected { Ok(()) } else { Err(AdminError::Incomplete { found, expected }) }
+        if found != expected {
+            return Err(AdminError::Incomplete { found, expected });
+        }
+        self.propose(group, Import { revision, ..Import::default() }).await
     }
 
     /// Waits a moment until a keyspace is gone, or is not closing and has its leaders.

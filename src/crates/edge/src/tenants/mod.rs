@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use distribkv_base::ids::ShardId;
+use distribkv_base::ids::{Revision, ShardId};
 use distribkv_base::keyspace::DEFAULT_NAME;
 use distribkv_base::planted::{Planted, PlantedBug};
 use distribkv_env::metrics::Readings;
@@ -85,9 +85,10 @@ impl<E: Env, S: Store> Edge<E, S> {
     fn created(&self, name: &str) -> Option<Rc<ServedKeyspace<E, S>>> {
         let (catalog, default) = (self.store().catalog(), &self.inner.default);
         let keyspace = catalog.keyspaces().named(name)?;
-        let group = keyspace.served_group()?;
+        let (group, start) = (keyspace.served_group()?, keyspace.group.as_ref()?.start);
         let open = || {
             let handle = Keyspace::of_group(self.env().clone(), self.store().clone(), group, Planted::NONE);
+            handle.set_start(Revision(start));
             handle.set_delete_memory(self.inner.options.etcd.delete_bytes_max());
             let served = default.sibling(
                 Tenant { id: keyspace.id, name: name.into() },
