@@ -11,6 +11,7 @@
 //! - Nodes exchange state only through packets.
 
 mod earlier_version;
+mod keyspaces;
 mod links;
 mod members;
 mod site;
@@ -45,6 +46,7 @@ use crate::env::{Machine, SimEnv};
 use crate::executor::{World, WorldHandle};
 use crate::network::{Network, NetworkConfig};
 use crate::observer::{InvariantViolation, Observer};
+pub use keyspaces::AdminStep;
 use links::{CoreLinks, OpenLinks};
 pub use members::Presence;
 use site::Site;
@@ -140,6 +142,8 @@ struct Node {
     /// Whether its disk may have lost data without a trace.
     silent_loss: Cell<SilentLoss>,
     presence: Cell<Presence>,
+    /// The messages of its last start.
+    notes: RefCell<Vec<String>>,
     /// The configuration of its last start.
     config: RefCell<Option<Arc<NodeConfig>>>,
 }
@@ -196,6 +200,7 @@ impl Cluster {
                 is_earlier_version: Cell::new(false),
                 silent_loss: Cell::default(),
                 presence: Cell::new(if id.0 <= config.nodes { Presence::Member } else { Presence::Spare }),
+                notes: RefCell::default(),
                 config: RefCell::default(),
             };
             (id, node)
@@ -323,6 +328,7 @@ impl Cluster {
         let entry = self.node(node);
         *entry.ending.borrow_mut() = Ending::None;
         entry.links.take();
+        entry.notes.take();
         let process = entry.machine.boot();
         let (cluster, env) = (self.clone(), entry.machine.env(CoreId(0)));
         self.inner.world.spawn(process, async move { cluster.run_node(node, env).await });
@@ -331,7 +337,7 @@ impl Cluster {
     /// Kills a node's process, or cuts its power.
     pub fn crash(&self, node: NodeId, crash: Crash) {
         let reports = self.reports();
-        let mut observer = self.inner.observer.borrow_mut();
+        let mut observer = self.observer();
         observer.record_durable(&reports);
         observer.process_ended(node);
         self.inner.site.network.detach(self.inner.site.host(node));
@@ -431,7 +437,7 @@ impl Cluster {
     /// The first invariant that does not hold.
     pub fn check_invariants(&self) -> Result<(), InvariantViolation> {
         let reports = self.reports();
-        self.inner.observer.borrow_mut().check(&reports)
+        self.observer().check(&reports)
     }
 
     /// Makes a backup of all shards through a node, as its edge does. Returns the bytes of the backup.
@@ -608,6 +614,7 @@ impl Cluster {
             let (core, report) = NodeCore::start(&env, &config, ends, identity.clone(), first.take()).await?;
             self.check_damage(node, &report.damages);
             is_torn |= report.torn_tails > 0;
+            self.node(node).notes.borrow_mut().extend(report.notes.iter().map(|note| format!("{note:?}")));
             cores.push((env, core));
         }
         match self.node(node).silent_loss.get() {

@@ -19,6 +19,8 @@
 //! | [`cluster`] | nodes of the product on simulated machines |
 //! | [`clerk`], [`workload`] | the product's Clerk, and the client workload |
 //! | [`keyspace`] | clients, watchers and checks of the etcd keyspace |
+//! | [`tenants`] | creation, restore and deletion of further keyspaces, each with those clients |
+//! | [`edges`] | the product's edge on every core, and gRPC calls to it |
 //! | [`access`] | changes of the access policy, and calls through the product's edge that must obey them |
 //! | [`nemesis`], [`corruption`], [`old_copy`] | fault injection |
 //! | [`operator`] | changes of the members, and the checks of their answers |
@@ -38,6 +40,7 @@ pub mod clerk;
 pub mod cluster;
 pub mod corruption;
 pub mod disk;
+pub mod edges;
 pub mod env;
 pub mod executor;
 pub mod history;
@@ -58,6 +61,7 @@ pub mod run;
 pub mod scenario;
 pub mod storage;
 pub mod strays;
+pub mod tenants;
 pub mod trace;
 pub mod workload;
 

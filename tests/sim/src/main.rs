@@ -34,6 +34,9 @@ struct Args {
     /// Run the clients of the etcd keyspace, with watches and leases.
     #[arg(long)]
     keyspace: bool,
+    /// Create, restore and delete further keyspaces, while clients use them.
+    #[arg(long)]
+    tenants: bool,
     /// Change the access policy, and check that every node obeys it.
     #[arg(long)]
     access: bool,
@@ -44,7 +47,7 @@ struct Args {
     #[arg(long, num_args = 0..=1, default_missing_value = "true", conflicts_with = "storage")]
     mistakes: Option<bool>,
     /// Run one client against tiny runs and value files, instead of the other workloads.
-    #[arg(long, conflicts_with_all = ["full_disks", "crowd", "keyspace", "access", "members"])]
+    #[arg(long, conflicts_with_all = ["full_disks", "crowd", "keyspace", "tenants", "access", "members"])]
     storage: bool,
     /// Print every event to standard error.
     #[arg(long)]
@@ -67,6 +70,7 @@ fn main() -> ExitCode {
         is_crowded: args.crowd,
         has_many_shards: args.many_shards,
         uses_keyspace: args.keyspace,
+        has_tenants: args.tenants,
         changes_policy: args.access,
         changes_members: args.members,
         has_mistakes: args.mistakes.unwrap_or(args.members),
@@ -104,13 +108,15 @@ fn main() -> ExitCode {
                 let disks = if args.full_disks { " --full-disks" } else { "" };
                 let crowd = if args.crowd { " --crowd" } else { "" };
                 let keyspace = if args.keyspace { " --keyspace" } else { "" };
+                let tenants = if args.tenants { " --tenants" } else { "" };
                 let access = if args.access { " --access" } else { "" };
                 let storage = if args.storage { " --storage" } else { "" };
                 let members = if args.members { " --members" } else { "" };
                 let mistakes = args.mistakes.map_or_else(String::new, |is_on| format!(" --mistakes={is_on}"));
                 let shards = if args.many_shards { " --many-shards" } else { "" };
-                let flags =
-                    format!("{bug}{disks}{shards}{crowd}{keyspace}{access}{members}{mistakes}{storage}");
+                let flags = format!(
+                    "{bug}{disks}{shards}{crowd}{keyspace}{tenants}{access}{members}{mistakes}{storage}"
+                );
                 println!("reproduce with: cargo run --profile sim -p sim -- --seed {seed}{flags}");
             }
         }

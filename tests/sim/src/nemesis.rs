@@ -6,7 +6,8 @@
 //! always keeps its durable data, and after healing all nodes must become whole. The exception is an
 //! [`Outage`], which may damage all nodes, but leaves a copy of every entry.
 //!
-//! While members change, data is lost only if three voters stay: two tolerate no loss.
+//! While members change, data is lost only if three voters stay: two tolerate no loss. With created
+//! keyspaces, a node is whole only if it has all their replicas, and would be a founder of the next one.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -289,7 +290,12 @@ impl Nemesis {
         let all_are_up = of_members.len() == nodes.len() * self.cluster.config().cores as usize;
         let all_are_whole = nodes.iter().all(|node| self.cluster.is_whole(*node));
         let has_corruption = nodes.iter().any(|node| self.is_corrupted(*node));
-        !has_corruption && self.outage.is_none() && all_are_up && all_are_whole && has_begun
+        !has_corruption
+            && self.outage.is_none()
+            && all_are_up
+            && all_are_whole
+            && has_begun
+            && self.cluster.follows_catalog()
     }
 
     /// Whether an outage has begun, and its damage is still to come.

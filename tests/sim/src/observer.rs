@@ -7,9 +7,11 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::Arc;
 
 use distribkv_base::ids::{Index, NodeId, Revision, ShardId, Term};
 use distribkv_raft::Message;
+use distribkv_shard::members::Catalog;
 use distribkv_shard::{CoreStatus, ReplicaStatus, Role};
 
 use crate::member_checks::MemberChecks;
@@ -92,6 +94,8 @@ impl fmt::Display for InvariantViolation {
 #[derive(Default)]
 pub struct Observer {
     changes_members: bool,
+    /// The newest catalog that a node has adopted.
+    catalog: Option<Arc<Catalog>>,
     /// The voters of each replica when it was last seen, and those that it had before.
     voters: BTreeMap<(ShardId, NodeId), [Vec<NodeId>; 2]>,
     members: BTreeMap<ShardId, MemberChecks>,
@@ -110,12 +114,22 @@ impl Observer {
         Self { changes_members, ..Self::default() }
     }
 
+    /// Records an adopted catalog.
+    pub fn follow(&mut self, catalog: Arc<Catalog>) {
+        self.catalog = self.catalog.take().filter(|it| it.revision >= catalog.revision).or(Some(catalog));
+    }
+
+    /// The last writes of a deleted replica are in no report, so the quorums of its group cannot be checked.
+    fn is_deleted(&self, shard: ShardId) -> bool {
+        self.catalog.as_ref().is_some_and(|catalog| catalog.deleted_groups()(shard))
+    }
+
     /// Whether each group has a replica that was last seen with a configuration in which a node has no vote.
     #[must_use]
-    pub fn was_demoted_everywhere(&self, node: NodeId) -> bool {
+    pub fn was_demoted_everywhere(&self, node: NodeId, catalog: &Catalog) -> bool {
         let lacks =
             |shard| self.voters.iter().any(|((of, _), voters)| *of == shard && !voters[0].contains(&node));
-        self.voters.keys().all(|(shard, _)| lacks(*shard))
+        self.voters.keys().all(|(shard, _)| lacks(*shard) || catalog.deleted_groups()(*shard))
     }
 
     /// Records that a node found damage on a disk without injected corruption. The next check fails.
@@ -173,8 +187,10 @@ impl Observer {
     /// Checks the current reports of all running nodes.
     pub fn check(&mut self, reports: &[(NodeId, CoreStatus)]) -> Result<(), InvariantViolation> {
         self.record_durable(reports);
-        if let Some(violation) = self.reported.take() {
-            return Err(violation);
+        match self.reported.take() {
+            Some(InvariantViolation::Configuration { shard, .. }) if self.is_deleted(shard) => {}
+            Some(violation) => return Err(violation),
+            None => {}
         }
         for (node, replica) in replicas(reports) {
             self.check_leader(node, replica)?;
@@ -226,7 +242,7 @@ impl Observer {
         // check.
         let is_witness = !self.changes_members
             || (replica.role == Role::Leader && replica.commit_term == Some(replica.term));
-        if is_witness && !self.voters[&(shard, node)].iter().any(has_quorum) {
+        if is_witness && !self.voters[&(shard, node)].iter().any(has_quorum) && !self.is_deleted(shard) {
             return Err(InvariantViolation::CommittedWithoutQuorum { node, shard, index, durable });
         }
         Ok(())

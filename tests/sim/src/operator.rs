@@ -159,7 +159,7 @@ impl Operator {
                     self.cluster.boot(node);
                 }
                 Presence::Member | Presence::Dead if catalog.has_removed(node) => {
-                    if !self.cluster.was_demoted_everywhere(node) {
+                    if !self.cluster.was_demoted_everywhere(node, catalog) {
                         return Err(format!("node {node} is removed, but a group still needs its vote"));
                     }
                     let is_kept = presence == Presence::Member && self.random.index(2) == 0;

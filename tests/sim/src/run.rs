@@ -5,17 +5,17 @@
 //! ```
 
 use std::fmt;
+use std::rc::Rc;
 use std::time::Duration;
 
 use distribkv::inspect::{Finding, Severity};
-use distribkv_base::ids::ShardId;
 use distribkv_base::planted::Planted;
 use distribkv_shard::CoreStatus;
-use distribkv_shard::route::place::system_group;
 
 use crate::access::AccessWorkload;
 use crate::cluster::{Cluster, ClusterConfig};
 use crate::disk::{Crash, DiskConfig};
+use crate::edges::{Edges, Follows};
 use crate::executor::{Stop, World, WorldConfig, WorldTime};
 use crate::history::{Answer, History, Outcome};
 use crate::inspect;
@@ -27,6 +27,7 @@ use crate::observer::InvariantViolation;
 use crate::operator::{Operator, SPARES};
 use crate::random::{Chance, Random};
 use crate::strays::{Past, Strays};
+use crate::tenants::TenantWorkload;
 use crate::trace::Text;
 use crate::workload::{STREAM_BURST, Workload, WorkloadConfig, is_stream_key};
 
@@ -43,6 +44,8 @@ pub struct Options {
     pub has_many_shards: bool,
     /// Whether most clients use the etcd keyspace, with watches and leases.
     pub uses_keyspace: bool,
+    /// Whether operators create, restore and delete keyspaces while clients use them.
+    pub has_tenants: bool,
     /// Whether an administrator changes the access policy while a user calls every node.
     pub changes_policy: bool,
     /// Whether an operator changes the members.
@@ -79,6 +82,8 @@ pub enum Failure {
     Access(String),
     /// A change of members had a wrong answer.
     Members(String),
+    /// A created keyspace had a wrong answer.
+    Tenants(String),
     /// A cluster was affected by the nodes of another.
     Strays(String),
     /// The cluster did not converge after all faults were healed.
@@ -96,6 +101,7 @@ impl fmt::Display for Failure {
             Self::History(explanation) => write!(f, "the client history is not linearizable:\n{explanation}"),
             Self::Access(what) => write!(f, "the access policy is violated: {what}"),
             Self::Members(what) => write!(f, "a change of members is wrong: {what}"),
+            Self::Tenants(what) => write!(f, "a created keyspace is wrong: {what}"),
             Self::Strays(what) => write!(f, "two clusters were mixed up: {what}"),
             Self::Stuck(what) => write!(f, "the cluster did not converge after healing: {what}"),
             Self::Undecided(what) => write!(f, "the linearizability check is undecided: {what}"),
@@ -122,7 +128,8 @@ pub fn run(seed: u64, options: &Options) -> Result<Report, Failure> {
     config.text = options.text;
     let world = World::new(config);
     let mut random = world.random(0x7275_6e00);
-    let spares = if options.changes_members { SPARES } else { 0 };
+    // Only a cluster with a spare has a controller.
+    let spares = if options.changes_members { SPARES } else { options.has_tenants.into() };
     let cluster = Cluster::with_spares(&world, draw_cluster(&mut random, options), spares);
     let workload_config = draw_workload(&mut random, options);
     let mut run = Run {
@@ -131,6 +138,7 @@ pub fn run(seed: u64, options: &Options) -> Result<Report, Failure> {
         world,
         cluster,
         keyspace: None,
+        tenants: None,
         access: None,
         strays: None,
         is_healed: false,
@@ -141,11 +149,15 @@ pub fn run(seed: u64, options: &Options) -> Result<Report, Failure> {
     run.boot(&mut random);
     let workload = Workload::start(&run.world, &run.cluster, &workload_config);
     run.keyspace = options.uses_keyspace.then(|| KeyspaceWorkload::start(&run.world, &run.cluster));
-    run.access = options.changes_policy.then(|| AccessWorkload::start(&run.world, &run.cluster));
+    let follows = Follows { policy: options.changes_policy, keyspaces: options.has_tenants };
+    let edges = Rc::new(Edges::new(&run.world, &run.cluster, follows));
+    run.tenants = options.has_tenants.then(|| TenantWorkload::start(&run.world, &run.cluster, &edges));
+    run.access = options.changes_policy.then(|| AccessWorkload::start(&run.world, &run.cluster, &edges));
     run.inject_faults(&workload)?;
     run.nemesis.heal();
     run.is_healed = true;
     run.keyspace.iter().for_each(KeyspaceWorkload::stop_writing);
+    run.tenants.iter().for_each(TenantWorkload::stop);
     run.access.iter().for_each(AccessWorkload::stop);
     run.operator.iter_mut().for_each(Operator::finish);
     run.converge(&workload)?;
@@ -153,10 +165,14 @@ pub fn run(seed: u64, options: &Options) -> Result<Report, Failure> {
     if let Some(keyspace) = &run.keyspace {
         keyspace.check(!run.nemesis.has_clock_jumped()).map_err(Failure::History)?;
     }
+    if let Some(tenants) = &run.tenants {
+        tenants.check(!run.nemesis.has_clock_jumped()).map_err(Failure::Tenants)?;
+    }
     let report = Report {
         trace_hash: run.world.trace().hash(),
         operations: workload.with_history(|history| history.operations().len())
             + run.keyspace.as_ref().map_or(0, KeyspaceWorkload::operations)
+            + run.tenants.as_ref().map_or(0, TenantWorkload::operations)
             + run.operator.as_ref().map_or(0, |operator| operator.revision() as usize)
             + run.access.as_ref().map_or(0, AccessWorkload::operations),
         elapsed: Duration::from_micros(run.world.time().0),
@@ -212,7 +228,7 @@ fn draw_workload(random: &mut Random, options: &Options) -> WorkloadConfig {
         pause_us_max: random.between(1000, 300_000),
         planted: options.planted,
     };
-    if options.changes_policy {
+    if options.changes_policy || options.has_tenants {
         return WorkloadConfig { clients: 1, streams: 0, pause_us_max: 200_000, ..drawn };
     }
     if options.changes_members && !options.uses_keyspace && !options.is_crowded {
@@ -232,6 +248,7 @@ struct Run {
     cluster: Cluster,
     nemesis: Nemesis,
     keyspace: Option<KeyspaceWorkload>,
+    tenants: Option<TenantWorkload>,
     access: Option<AccessWorkload>,
     operator: Option<Operator>,
     strays: Option<Strays>,
@@ -308,6 +325,7 @@ impl Run {
             assert!(stop != Stop::Livelock, "livelock at {:?}: no time passes", self.world.time());
             self.cluster.check_invariants().map_err(Failure::Invariant)?;
             self.access.iter().try_for_each(AccessWorkload::check).map_err(Failure::Access)?;
+            self.tenants.iter().try_for_each(TenantWorkload::step).map_err(Failure::Tenants)?;
             if let Some(strays) = &mut self.strays {
                 strays.check().map_err(Failure::Strays)?;
                 strays.step(!self.is_healed && !self.nemesis.has_outage());
@@ -325,7 +343,10 @@ impl Run {
     }
 
     fn unfinished_keyspace(&self) -> Option<String> {
-        self.keyspace.as_ref()?.unfinished()
+        self.keyspace
+            .as_ref()
+            .and_then(KeyspaceWorkload::unfinished)
+            .or_else(|| self.tenants.as_ref()?.unfinished())
     }
 
     fn replicas_agree(&self) -> bool {
@@ -338,7 +359,7 @@ impl Run {
         };
         reports.len() == cores
             && self.cluster.nodes().into_iter().all(|node| self.cluster.is_whole(node))
-            && (0..=system_group(self.cluster.config().shards).0).map(ShardId).all(|shard| {
+            && self.cluster.groups().into_iter().all(|shard| {
                 let states: Vec<_> =
                     replicas_of(shard).map(|replica| (replica.applied_index, replica.state_digest)).collect();
                 let has_leader = replicas_of(shard).all(|replica| replica.leader.is_some());

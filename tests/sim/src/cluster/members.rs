@@ -70,10 +70,10 @@ impl Cluster {
 
     /// Whether each group has a replica that was last seen with a configuration in which a node has no vote.
     #[must_use]
-    pub fn was_demoted_everywhere(&self, node: NodeId) -> bool {
+    pub fn was_demoted_everywhere(&self, node: NodeId, catalog: &Catalog) -> bool {
         let mut observer = self.inner.observer.borrow_mut();
         observer.record_durable(&self.reports());
-        observer.was_demoted_everywhere(node)
+        observer.was_demoted_everywhere(node, catalog)
     }
 
     /// Makes a change through a node, as etcd's API does. Without a change it reads the current catalog. The

@@ -5,13 +5,15 @@ use std::collections::BTreeMap;
 use distribkv_base::ids::Revision;
 use distribkv_state::mvcc::{Event, EventKind, LeaseId, Op, OpResult, Range, Refusal};
 
-use super::model::{Execution, Keys};
+use super::model::{Execution, History, Keys};
 use super::record::{Operation, Outcome, Record};
 
 /// Checks that the requests explain the archive, and the archive every answer.
 pub(super) fn operations(record: &Record) -> Result<(), String> {
-    let history = replay(record)?;
-    let wrong = record.operations.iter().find(|operation| !is_correct(operation, &history));
+    let history = History { first: record.first, keys: &replay(record)? };
+    let is_unchecked =
+        |it: &Operation| matches!(it.outcome, Outcome::Answered(at, _) if record.has_missed(at));
+    let wrong = record.operations.iter().find(|it| !is_unchecked(it) && !is_correct(it, history));
     wrong.map_or(Ok(()), |operation| Err(format!("wrong answer: {operation:?}")))
 }
 
@@ -56,50 +58,52 @@ fn replay(record: &Record) -> Result<Vec<Keys>, String> {
             _ => {}
         }
     }
-    let mut history = vec![Keys::new(); 2];
-    for revision in (2..=record.archived.0).map(Revision) {
+    let mut keys = vec![record.restored.clone()];
+    for revision in (record.first.0 + 1..=record.archived.0).map(Revision) {
+        let history = History { first: record.first, keys: &keys };
         let events =
             &record.archive.get(&revision).ok_or(format!("revision {revision} has no events"))?.events;
-        let mut execution = Execution::after(&history);
+        let mut execution = Execution::after(history);
         if let Some(operation) = answered.get(&revision) {
             execution.run(&operation.op);
         } else if let Some(lease) = expired_lease(events) {
             execution.delete(|kv| kv.lease == lease);
-        } else if let Some(operation) = take_cause(&mut unknown, &history, events) {
+        } else if let Some(operation) = take_cause(&mut unknown, history, events) {
             execution.run(&operation.op);
         }
         if execution.events != *events {
             return Err(format!("revision {revision} has {events:?}, the model has {:?}", execution.events));
         }
-        history.push(execution.keys);
+        keys.push(execution.keys);
     }
-    Ok(history)
+    Ok(keys)
 }
 
 /// Finds a change with an unknown outcome that has these events as the next revision.
 fn take_cause<'a>(
     unknown: &mut Vec<&'a Operation>,
-    history: &[Keys],
+    history: History<'_>,
     events: &[Event],
 ) -> Option<&'a Operation> {
     let at = unknown.iter().position(|operation| {
         let mut execution = Execution::after(history);
         execution.run(&operation.op);
-        operation.revision_min.0 < history.len() as u64 && execution.events == events
+        operation.revision_min < history.next_revision() && execution.events == events
     })?;
     // A value identifies its change, which must not apply twice. Several deletes may have the same events.
     let is_unique = events.iter().any(|event| event.kind == EventKind::Put);
     Some(if is_unique { unknown.remove(at) } else { unknown[at] })
 }
 
-fn is_correct(operation: &Operation, history: &[Keys]) -> bool {
+fn is_correct(operation: &Operation, history: History<'_>) -> bool {
     let Operation { op, revision_min, compacted_min, compacted_max, outcome } = operation;
     let read_at = if let Op::Range(Range { revision, .. }) = op { *revision } else { None };
     match outcome {
         Outcome::Answered(revision, result) => {
             let before = Revision(revision.0 - u64::from(has_changed(result)));
-            let Some(history) = history.get(..=before.0 as usize) else { return false };
-            let is_readable = read_at.is_none_or(|at| *compacted_min <= at && at <= before);
+            let Some(history) = history.until(before) else { return false };
+            let is_readable =
+                read_at.is_none_or(|at| history.first.max(*compacted_min) <= at && at <= before);
             before >= *revision_min && is_readable && Execution::after(history).run(op) == *result
         }
         Outcome::Refused(Refusal::Compacted { compacted }) => {

@@ -15,13 +15,13 @@ use distribkv_state::mvcc::{
 };
 
 use super::context::{Client, Edge};
-use super::record::{Archived, Operation, Outcome};
+use super::record::{Archived, Operation, Outcome, Stage};
 use crate::random::Random;
 
 const KEYS: u64 = 6;
 /// The time to live of every lease in seconds, and what remains of it if a clock drifts.
-const TTL: u64 = 1;
-const PROMISE: Duration = Duration::from_millis(980);
+pub(crate) const TTL: u64 = 1;
+pub(super) const PROMISE: Duration = Duration::from_millis(980);
 
 /// A random range of the shared keys.
 pub(super) fn draw_keys(random: &mut Random) -> KeyRange {
@@ -83,6 +83,7 @@ async fn execute(client: &mut Client, op: Op, writable: Option<KeySet>) -> bool 
         _ if is_stale => Default::default(),
         record => (record.observed, record.compaction_done),
     };
+    let must_fail = !is_stale && client.context.record().stage == Stage::Deleted { is_forced: false };
     let sent = op.clone();
     let result = client.call(async move |edge| {
         let command = match sent {
@@ -102,6 +103,9 @@ async fn execute(client: &mut Client, op: Op, writable: Option<KeySet>) -> bool 
             Outcome::Answered(revision, result)
         }
         Some(Ok(served)) => panic!("unexpected answer to {op:?}: {served:?}"),
+        Some(Err(KeyspaceError::Refused(refusal))) if client.context.record().is_closing(refusal) => {
+            Outcome::NotExecuted
+        }
         Some(Err(KeyspaceError::Refused(refusal))) => Outcome::Refused(refusal),
         Some(Err(KeyspaceError::Failed(failure)))
             if !matches!(failure.kind, FailureKind::OutcomeUnknown | FailureKind::DeadlineExceeded) =>
@@ -113,6 +117,9 @@ async fn execute(client: &mut Client, op: Op, writable: Option<KeySet>) -> bool 
     let mut record = client.context.record();
     let compacted_max = record.compaction_sent;
     let is_answered = matches!(outcome, Outcome::Answered(..));
+    if is_answered && must_fail {
+        record.violations.push(format!("{op:?} was answered after the name had moved on"));
+    }
     record.operations.push(Operation { op, revision_min, compacted_min, compacted_max, outcome });
     is_answered
 }
@@ -143,6 +150,16 @@ pub(super) async fn read_and_write(mut client: Client) {
         client.pause(pause_ms_max).await;
     }
     context.record().writers -= 1;
+}
+
+/// Reads all keys again and again.
+pub(super) async fn list(mut client: Client) {
+    let mut pause_ms_max = 10;
+    while !client.context.record().is_stopping {
+        execute(&mut client, Op::Range(Range { keys: KeyRange::all(), ..Range::default() }), None).await;
+        client.pause(pause_ms_max).await;
+        pause_ms_max += 30;
+    }
 }
 
 /// Attaches keys to a lease, keeps it alive for a while, and lets it expire.
@@ -225,8 +242,8 @@ pub(super) async fn race_for_leases(mut client: Client) {
 
 /// Copies every event to the archive, from any replica.
 pub(super) async fn archive(mut client: Client) {
-    let mut from = Position { revision: Revision(1), sub: 0 };
-    loop {
+    let mut from = Position { revision: client.context.record().archived.next(), sub: 0 };
+    while !client.context.record().is_deleted() {
         client.pause(60).await;
         let query = EventsQuery {
             from,
@@ -239,6 +256,7 @@ pub(super) async fn archive(mut client: Client) {
         let (mut record, at) = (client.context.record(), client.context.world.time());
         let page = match page {
             Some(Ok(page)) => page.value,
+            Some(Err(KeyspaceError::Refused(refusal))) if record.is_closing(refusal) => continue,
             Some(Err(KeyspaceError::Refused(refusal))) => {
                 return record.violations.push(format!("the events from {from:?} are refused: {refusal:?}"));
             }

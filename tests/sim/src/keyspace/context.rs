@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use distribkv::host::store::NodeStore;
-use distribkv_base::ids::{NodeId, Revision};
+use distribkv_base::ids::{NodeId, Revision, ShardId};
 use distribkv_edge::keyspace::Keyspace;
 use distribkv_edge::watch::{Hub, WatchLimits};
 use distribkv_env::signal::{AnswerReceiver, answer};
@@ -15,6 +15,7 @@ use distribkv_shard::route::place::etcd_group;
 
 use super::record::Record;
 use crate::cluster::{Cluster, EdgeCore};
+use crate::edges::Edges;
 use crate::env::SimEnv;
 use crate::executor::{Process, WorldHandle};
 use crate::random::Random;
@@ -25,10 +26,18 @@ const CALL_TIMEOUT: Duration = Duration::from_millis(700);
 
 pub(super) type SimKeyspace = Keyspace<SimEnv, NodeStore<SimEnv>>;
 
+/// A group of a created keyspace. Its clients select it by name, and keep their handles when it is replaced.
+pub(crate) struct Tenant {
+    pub(crate) edges: Rc<Edges>,
+    pub(crate) name: &'static str,
+    pub(crate) group: ShardId,
+}
+
 /// The state that all clients share.
 pub(super) struct Context {
     pub(super) world: WorldHandle,
     pub(super) cluster: Cluster,
+    tenant: Option<Tenant>,
     record: RefCell<Record>,
     edges: RefCell<BTreeMap<(NodeId, usize), Edge>>,
     clients: Cell<u32>,
@@ -52,9 +61,18 @@ impl Edge {
 }
 
 impl Context {
-    pub(super) fn new(world: &WorldHandle, cluster: &Cluster) -> Self {
-        let (record, edges, clients) = Default::default();
-        Self { world: world.clone(), cluster: cluster.clone(), record, edges, clients }
+    pub(super) fn new(world: &WorldHandle, cluster: &Cluster, tenant: Option<Tenant>) -> Self {
+        let record = RefCell::new(Record { first: Revision(1), ..Record::default() });
+        // The numbers of clients are part of their values, so no value occurs in two groups.
+        let clients = Cell::new(tenant.as_ref().map_or(0, |tenant| 10_000 + 10 * tenant.group.0));
+        Self {
+            world: world.clone(),
+            cluster: cluster.clone(),
+            tenant,
+            record,
+            edges: RefCell::default(),
+            clients,
+        }
     }
 
     pub(super) fn record(&self) -> RefMut<'_, Record> {
@@ -63,7 +81,7 @@ impl Context {
 
     /// The highest revision of any running replica.
     pub(super) fn newest_revision(&self) -> Revision {
-        let group = etcd_group(self.cluster.config().shards);
+        let group = self.tenant.as_ref().map_or(etcd_group(self.cluster.config().shards), |it| it.group);
         let replicas = self.cluster.reports().into_iter().flat_map(|(_, core)| core.replicas);
         replicas
             .filter(|replica| replica.shard == group)
@@ -91,9 +109,15 @@ impl Context {
             return Some(edge.clone());
         }
         let (env, store) = self.cluster.store(at)?;
-        let keyspace = Keyspace::with_planted(env.clone(), store.clone(), self.cluster.config().planted);
-        let limits = if at.node == NodeId(2) { WatchLimits::DEFAULT } else { WatchLimits::TINY };
-        let hub = Hub::new(env.clone(), keyspace.clone(), limits, self.cluster.config().planted);
+        let (keyspace, hub) = if let Some(Tenant { edges, name, group }) = &self.tenant {
+            let selected = edges.select(at, name).filter(|it| it.keyspace().group() == *group)?;
+            (selected.keyspace().clone(), selected.watches().clone())
+        } else {
+            let keyspace = Keyspace::with_planted(env.clone(), store.clone(), self.cluster.config().planted);
+            let limits = if at.node == NodeId(2) { WatchLimits::DEFAULT } else { WatchLimits::TINY };
+            let hub = Hub::new(env.clone(), keyspace.clone(), limits, self.cluster.config().planted);
+            (keyspace, hub)
+        };
         let edge = Edge { process: self.world.process_of(at.node)?, env, store, keyspace, hub };
         edges.insert((at.node, at.core), edge.clone());
         Some(edge)

@@ -5,6 +5,9 @@
 //! - `check` explains each revision of the archive by one request or one lease, using the naive `model`. It
 //!   then compares every answer with the model at its revision, and the revisions with real time.
 //! - `watchers` compares the events of each watcher, over all its reconnections, with the archive.
+//!
+//! Each group of a created keyspace has its own clients and archive. If it is deleted, the answers above its
+//! archive stay unchecked.
 
 mod check;
 mod clients;
@@ -14,10 +17,20 @@ mod record;
 mod watchers;
 
 use std::rc::Rc;
+use std::time::Duration;
+
+use distribkv_base::ids::Revision;
+use distribkv_state::mvcc::KeyValue;
 
 use crate::cluster::Cluster;
 use crate::executor::WorldHandle;
+pub(crate) use clients::TTL;
+pub(crate) use context::Tenant;
 use context::{Client, Context};
+use record::Stage;
+
+/// How long the clients of a deleted group still try to use it.
+const STRAGGLE_TIME: Duration = Duration::from_secs(1);
 
 /// The running clients of the keyspace.
 pub struct KeyspaceWorkload {
@@ -28,7 +41,7 @@ impl KeyspaceWorkload {
     /// Starts the clients.
     #[must_use]
     pub fn start(world: &WorldHandle, cluster: &Cluster) -> Self {
-        let context = Rc::new(Context::new(world, cluster));
+        let context = Rc::new(Context::new(world, cluster, None));
         for _ in 0..3 {
             Client::spawn(&context, clients::read_and_write);
             Client::spawn(&context, watchers::watch);
@@ -38,6 +51,57 @@ impl KeyspaceWorkload {
         Client::spawn(&context, clients::archive);
         Client::spawn(&context, clients::race_for_leases);
         Self { context }
+    }
+
+    /// Starts fewer clients, for a group that does not serve yet. It begins at `first` with these keys.
+    pub(crate) fn of_tenant(
+        world: &WorldHandle,
+        cluster: &Cluster,
+        tenant: Tenant,
+        first: Revision,
+        keys: &[KeyValue],
+    ) -> Self {
+        let context = Rc::new(Context::new(world, cluster, Some(tenant)));
+        if first > Revision(1) {
+            let record = &mut *context.record();
+            (record.first, record.archived, record.observed) = (first, first, first);
+            (record.compaction_sent, record.compaction_done) = (first, first);
+            record.restored = keys.iter().map(|kv| (kv.key.clone(), kv.clone())).collect();
+            record.promises = keys.iter().map(|kv| (kv.lease, world.time() + clients::PROMISE)).collect();
+        }
+        Client::spawn(&context, clients::read_and_write);
+        Client::spawn(&context, clients::read_and_write);
+        Client::spawn(&context, clients::list);
+        Client::spawn(&context, watchers::watch);
+        Client::spawn(&context, clients::hold_leases);
+        Client::spawn(&context, clients::archive);
+        Self { context }
+    }
+
+    /// Allows the group to be closed. With force, a node that lags behind may still serve it afterwards.
+    pub(crate) fn expect_closing(&self, is_forced: bool) {
+        let mut record = self.context.record();
+        if let Stage::Serving | Stage::Closing { is_forced: false } = record.stage {
+            record.stage = Stage::Closing { is_forced };
+        }
+    }
+
+    /// Records that a catalog has dropped the group.
+    pub(crate) fn note_deletion(&self) -> Result<(), String> {
+        let (mut record, context) = (self.context.record(), Rc::clone(&self.context));
+        match record.stage {
+            Stage::Serving => return Err("it was deleted without a request".into()),
+            Stage::Closing { is_forced } => record.stage = Stage::Deleted { is_forced },
+            Stage::Deleted { .. } => return Ok(()),
+        }
+        self.context.world.after(STRAGGLE_TIME, move || context.record().is_stopping = true);
+        Ok(())
+    }
+
+    /// The first revision, and the highest that a client has seen.
+    pub(crate) fn revisions(&self) -> (Revision, Revision) {
+        let record = self.context.record();
+        (record.first, record.observed)
     }
 
     /// Lets the writers finish.

@@ -12,17 +12,35 @@ use distribkv_state::mvcc::{
 /// The live keys at one revision.
 pub(super) type Keys = BTreeMap<Bytes, KeyValue>;
 
+/// The keys at each revision, from the first one on.
+#[derive(Clone, Copy)]
+pub(super) struct History<'a> {
+    pub(super) first: Revision,
+    pub(super) keys: &'a [Keys],
+}
+
+impl History<'_> {
+    pub(super) fn next_revision(self) -> Revision {
+        Revision(self.first.0 + self.keys.len() as u64)
+    }
+
+    /// The part that ends with a revision.
+    pub(super) fn until(self, last: Revision) -> Option<Self> {
+        Some(Self { keys: self.keys.get(..=last.0.checked_sub(self.first.0)? as usize)?, ..self })
+    }
+}
+
 /// The execution of one request.
 pub(super) struct Execution<'a> {
-    /// The keys at each revision, from 0 to the one before the request.
-    history: &'a [Keys],
+    /// It ends with the revision before the request.
+    history: History<'a>,
     pub(super) keys: Keys,
     pub(super) events: Vec<Event>,
 }
 
 impl<'a> Execution<'a> {
-    pub(super) fn after(history: &'a [Keys]) -> Self {
-        Self { history, keys: history.last().cloned().unwrap_or_default(), events: Vec::new() }
+    pub(super) fn after(history: History<'a>) -> Self {
+        Self { history, keys: history.keys.last().cloned().unwrap_or_default(), events: Vec::new() }
     }
 
     pub(super) fn run(&mut self, op: &Op) -> OpResult {
@@ -56,7 +74,7 @@ impl<'a> Execution<'a> {
     }
 
     fn next_revision(&self) -> Revision {
-        Revision(self.history.len() as u64)
+        self.history.next_revision()
     }
 
     fn revision(&self) -> Revision {
@@ -84,7 +102,9 @@ impl<'a> Execution<'a> {
     }
 
     fn range(&self, range: &Range) -> Ranged {
-        let keys = range.revision.map_or(&self.keys, |revision| &self.history[revision.0 as usize]);
+        let keys = range
+            .revision
+            .map_or(&self.keys, |at| &self.history.keys[(at.0 - self.history.first.0) as usize]);
         let mut kvs: Vec<_> = within(keys, &range.keys).cloned().collect();
         if range.sort.is_descending {
             kvs.reverse();

@@ -6,11 +6,27 @@ use distribkv_base::ids::Revision;
 use distribkv_client::wire::mvccpb;
 use distribkv_state::mvcc::{Event, KeyRange, LeaseId, Op, OpResult, Refusal};
 
+use super::model::Keys;
 use crate::executor::WorldTime;
 
-/// The observations of one run.
+/// The life of a keyspace's group.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Stage {
+    #[default]
+    Serving,
+    /// An operator has asked to replace or delete it.
+    Closing { is_forced: bool },
+    /// A node has adopted a catalog without it.
+    Deleted { is_forced: bool },
+}
+
+/// The observations of one group in one run.
 #[derive(Default)]
 pub(super) struct Record {
+    pub(super) stage: Stage,
+    /// The first revision, and its keys.
+    pub(super) first: Revision,
+    pub(super) restored: Keys,
     pub(super) operations: Vec<Operation>,
     /// All events, up to the revision `archived`.
     pub(super) archive: BTreeMap<Revision, Archived>,
@@ -80,10 +96,25 @@ impl Record {
         self.observed = self.observed.max(revision);
     }
 
+    pub(super) fn is_deleted(&self) -> bool {
+        matches!(self.stage, Stage::Deleted { .. })
+    }
+
+    /// Whether the group was deleted before the archive got this revision.
+    pub(super) fn has_missed(&self, revision: Revision) -> bool {
+        self.is_deleted() && revision > self.archived
+    }
+
+    /// Whether the group may refuse a request in this way at any time.
+    pub(super) fn is_closing(&self, refusal: Refusal) -> bool {
+        refusal == Refusal::Closed && self.stage != Stage::Serving
+    }
+
     /// See [`KeyspaceWorkload::unfinished`](super::KeyspaceWorkload::unfinished).
     pub(super) fn unfinished(&self, newest: Revision) -> Option<String> {
         let mut leased = BTreeSet::new();
-        for Event { kv, .. } in self.archive.values().flat_map(|archived| &archived.events) {
+        let events = self.archive.values().flat_map(|archived| &archived.events);
+        for kv in self.restored.values().chain(events.map(|event| &event.kv)) {
             if kv.lease == LeaseId::NONE {
                 leased.remove(&kv.key)
             } else {
@@ -93,7 +124,7 @@ impl Record {
         let next: Vec<_> = self.watchers.iter().map(|watcher| watcher.next).collect();
         let Self { writers, archived, .. } = *self;
         let has_caught_up = archived == newest && next.iter().all(|next| *next > Some(newest));
-        let is_done = writers == 0 && leased.is_empty() && has_caught_up;
+        let is_done = writers == 0 && (self.is_deleted() || (leased.is_empty() && has_caught_up));
         (!is_done && self.violations.is_empty()).then(|| {
             format!(
                 "{writers} writers, leased {leased:?}, archived {archived} of {newest}, watchers {next:?}"

@@ -23,7 +23,7 @@ pub(super) async fn watch(mut client: Client) {
     let keys = if client.random.below(2) == 0 { KeyRange::all() } else { draw_keys(&mut client.random) };
     let number = client.context.record().watchers.len();
     client.context.record().watchers.push(Watcher { keys, next: None, responses: Vec::new() });
-    loop {
+    while !client.context.record().is_deleted() {
         client.pause(600).await;
         let lifetime = Duration::from_millis(client.random.between(10, 4000));
         let session = Session {
@@ -102,7 +102,9 @@ impl Session {
 
 /// Compares the responses of a watcher with the archive.
 pub(super) fn check(watcher: &Watcher, record: &Record) -> Result<(), String> {
-    for Delivery { first, last, events, compacted_max } in &watcher.responses {
+    for Delivery { first, last, events, compacted_max } in
+        watcher.responses.iter().filter(|it| !record.has_missed(it.last))
+    {
         let archived = record.archive.range(*first..last.next()).flat_map(|(_, archived)| &archived.events);
         let wanted: Vec<_> = archived.filter(|event| watcher.keys.contains(&event.kv.key)).collect();
         let are_equal = wanted.iter().zip(events).all(|(wanted, got)| is_equal(wanted, got, *compacted_max));

@@ -7,8 +7,6 @@
 //! Check: a call that runs entirely under one settled policy is served only if that policy permits it, and
 //! denied only if it does not.
 
-mod edges;
-
 use std::cell::{Cell, RefCell};
 use std::future::pending;
 use std::rc::Rc;
@@ -21,16 +19,16 @@ use futures_lite::future::or;
 use prost::Message as _;
 
 use crate::cluster::{Cluster, EdgeCore};
+use crate::edges::{Edges, FAILED_PRECONDITION, Outcome, Request, UNKNOWN};
 use crate::executor::{Process, WorldHandle};
 use crate::random::Random;
-use edges::{Edges, Outcome, Request, UNKNOWN};
+use crate::tenants::NAMES;
 
 /// The node id of the clients' process.
 const CLIENTS: NodeId = NodeId(3000);
 const USER: &str = "app";
 const PIPELINE: &str = "/distribkv.v1.KV/Pipeline";
 const PERMISSION_DENIED: i32 = 7;
-const FAILED_PRECONDITION: i32 = 9;
 
 /// The part of the policy that changes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -46,7 +44,7 @@ struct Context {
     world: WorldHandle,
     process: Process,
     cluster: Cluster,
-    edges: Edges,
+    edges: Rc<Edges>,
     random: RefCell<Random>,
     /// The number of changes that have begun.
     changes: Cell<u64>,
@@ -61,12 +59,12 @@ struct Context {
 impl AccessWorkload {
     /// Starts the clients.
     #[must_use]
-    pub fn start(world: &WorldHandle, cluster: &Cluster) -> Self {
+    pub fn start(world: &WorldHandle, cluster: &Cluster, edges: &Rc<Edges>) -> Self {
         let context = Rc::new(Context {
             world: world.clone(),
             process: world.start(CLIENTS),
             cluster: cluster.clone(),
-            edges: Edges::new(world, cluster),
+            edges: Rc::clone(edges),
             random: RefCell::new(world.random(0x6163_6365_7373_0000)),
             changes: Cell::new(0),
             settled: Cell::new(Some(Policy::default())),
@@ -253,6 +251,11 @@ impl Context {
         let key = || bytes::Bytes::from_static(b"guarded");
         let put = v1::PutRequest { key: key(), ..Default::default() };
         let etcd_put = etcd::PutRequest { key: key(), ..Default::default() };
+        // With its role the user is an operator, who may use every keyspace.
+        if self.edges.follows.keyspaces && self.draw(3) == 0 {
+            let range = etcd::RangeRequest { key: key(), ..Default::default() };
+            return Request { keyspace: NAMES[0], ..Request::new(USER, "/etcdserverpb.KV/Range", &range) };
+        }
         match self.draw(8) {
             0 => Request::new(USER, "/distribkv.v1.KV/Put", &put),
             1 => Request::new(

@@ -1,0 +1,184 @@
+//! The product's edge and policy poller on every node, and gRPC calls to them over a pipe in memory.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{BufMut as _, Bytes};
+use distribkv::host::PolicyPoller;
+use distribkv::host::store::NodeStore;
+use distribkv_base::ids::NodeId;
+use distribkv_base::keyspace::DEFAULT_NAME;
+use distribkv_edge::access::NodeAccess;
+use distribkv_edge::watch::WatchLimits;
+use distribkv_edge::{ClientInfo, Edge, EdgeLimits, EdgeOptions, EtcdOptions, KeyspacePorts, Services};
+use distribkv_env::Env as _;
+use distribkv_env::signal::{AnswerReceiver, answer};
+use distribkv_state::kv;
+use futures_lite::future::or;
+
+use crate::cluster::{Cluster, EdgeCore};
+use crate::env::SimEnv;
+use crate::executor::{Process, WorldHandle};
+
+/// The code of a call that ended without a status.
+pub const UNKNOWN: i32 = 2;
+pub const FAILED_PRECONDITION: i32 = 9;
+/// The only call whose outcome has all its answers.
+pub const SNAPSHOT: &str = "/etcdserverpb.Maintenance/Snapshot";
+
+pub type SimEdge = Edge<SimEnv, NodeStore<SimEnv>>;
+
+/// A call with one request. Random runs name its user by a certificate: tokens depend on the wall clock.
+#[derive(Clone)]
+pub struct Request {
+    pub keyspace: &'static str,
+    pub token: Option<String>,
+    pub user: &'static str,
+    pub path: &'static str,
+    pub message: Vec<u8>,
+}
+
+impl Request {
+    pub fn new(user: &'static str, path: &'static str, message: &impl prost::Message) -> Self {
+        Self { keyspace: DEFAULT_NAME, token: None, user, path, message: message.encode_to_vec() }
+    }
+}
+
+/// The first answer of a call, or its gRPC status code.
+pub type Outcome = Result<Bytes, i32>;
+
+/// The edges of one process, by core.
+struct Running {
+    process: Process,
+    access: Arc<NodeAccess>,
+    cores: Vec<(SimEnv, SimEdge)>,
+}
+
+/// The tasks that run beside the edges.
+#[derive(Clone, Copy)]
+pub struct Follows {
+    pub policy: bool,
+    pub keyspaces: bool,
+}
+
+/// The edges of all nodes.
+pub struct Edges {
+    world: WorldHandle,
+    cluster: Cluster,
+    pub follows: Follows,
+    nodes: RefCell<BTreeMap<NodeId, Running>>,
+}
+
+impl Edges {
+    #[must_use]
+    pub fn new(world: &WorldHandle, cluster: &Cluster, follows: Follows) -> Self {
+        Self { world: world.clone(), cluster: cluster.clone(), follows, nodes: RefCell::default() }
+    }
+
+    /// Starts the edges of the nodes that have come up since the last call.
+    pub fn start_missing(&self) {
+        let mut nodes = self.nodes.borrow_mut();
+        nodes.retain(|_, running| self.world.is_alive(running.process));
+        for node in self.cluster.machines() {
+            if !nodes.contains_key(&node) {
+                nodes.extend(self.start(node).map(|running| (node, running)));
+            }
+        }
+    }
+
+    fn start(&self, node: NodeId) -> Option<Running> {
+        let process = self.world.process_of(node).filter(|_| self.cluster.is_up(node))?;
+        let config = self.cluster.config();
+        let access =
+            if self.follows.policy { NodeAccess::simulated(config.planted) } else { NodeAccess::off() };
+        let watches = if node == NodeId(2) { WatchLimits::DEFAULT } else { WatchLimits::TINY };
+        let options = EdgeOptions {
+            limits: EdgeLimits { deadline_default: Duration::from_secs(2), ..EdgeLimits::DEFAULT },
+            kv_limits: kv::Limits::DEFAULT,
+            etcd: EtcdOptions { election_timeout: config.election, watches, ..EtcdOptions::DEFAULT },
+            services: Services::All,
+        };
+        let mut cores = Vec::new();
+        for core in 0..config.cores as usize {
+            let (runner, ..) = self.cluster.runner_at(node, core)?;
+            let (env, store) = self.cluster.store(EdgeCore { node, core })?;
+            let edge = Edge::with_access(env.clone(), store.clone(), options, Arc::clone(&access));
+            if self.follows.keyspaces {
+                env.spawn(edge.clone().serve_keyspaces(KeyspacePorts::default()));
+            }
+            cores.push((env.clone(), edge));
+            if self.follows.policy {
+                let access = Arc::clone(&access);
+                PolicyPoller { env, store, runner, access, has_peer_authentication: true }.start(None);
+            }
+        }
+        Some(Running { process, access, cores })
+    }
+
+    /// The handle that a new connection to a keyspace gets. `None`: it is refused, or the node is down.
+    pub fn select(&self, at: EdgeCore, name: &str) -> Option<SimEdge> {
+        let nodes = self.nodes.borrow();
+        nodes.get(&at.node).filter(|running| self.world.is_alive(running.process))?.cores[at.core]
+            .1
+            .select(name)
+    }
+
+    /// The ids of the keyspaces that have users or roles in the policy of a node.
+    pub fn keyspaces_with_accounts(&self, node: NodeId) -> Vec<u64> {
+        let stored = self.nodes.borrow().get(&node).and_then(|running| running.access.policy());
+        stored.unwrap_or_default().policy.tenants.keys().copied().collect()
+    }
+
+    /// Makes a call, which waits while its node is paused. `None`: the node is down, or stops meanwhile.
+    pub fn call(&self, at: EdgeCore, request: Request) -> AnswerReceiver<Outcome> {
+        let (sender, receiver) = answer();
+        let nodes = self.nodes.borrow();
+        let Some(running) = nodes.get(&at.node).filter(|running| self.world.is_alive(running.process)) else {
+            return receiver;
+        };
+        let (env, edge) = running.cores[at.core].clone();
+        let Some(edge) = edge.select(request.keyspace) else { return receiver };
+        self.world.spawn(running.process, async move {
+            let (near, far) = tokio::io::duplex(16 << 10);
+            let client = ClientInfo { common_name: Some(request.user.into()), ..ClientInfo::default() };
+            env.spawn(async move { edge.serve_client(far, client).await });
+            sender.send(exchange(near, request).await.unwrap_or(Err(UNKNOWN)));
+        });
+        receiver
+    }
+}
+
+/// `None`: the connection failed.
+async fn exchange(pipe: tokio::io::DuplexStream, request: Request) -> Option<Outcome> {
+    let (mut sender, connection) = h2::client::handshake(pipe).await.ok()?;
+    let mut head = http::Request::post(format!("http://node{}", request.path))
+        .header("content-type", "application/grpc")
+        .header("te", "trailers");
+    if let Some(token) = &request.token {
+        head = head.header("token", token);
+    }
+    let (response, mut body) = sender.send_request(head.body(()).ok()?, false).ok()?;
+    let mut frame = vec![0];
+    frame.put_u32(u32::try_from(request.message.len()).ok()?);
+    frame.extend(request.message);
+    body.send_data(frame.into(), true).ok()?;
+    let read = async {
+        let (head, mut body) = response.await.ok()?.into_parts();
+        if let Some(data) = body.data().await {
+            let mut answers = data.ok()?[5..].to_vec();
+            while request.path == SNAPSHOT
+                && let Some(data) = body.data().await
+            {
+                answers.extend(data.ok()?);
+                let window = body.flow_control();
+                window.release_capacity(window.used_capacity()).ok()?;
+            }
+            return Some(Ok(answers.into()));
+        }
+        let trailers = body.trailers().await.ok()?.unwrap_or(head.headers);
+        Some(Err(trailers.get("grpc-status")?.to_str().ok()?.parse().ok()?))
+    };
+    or(read, async { connection.await.ok().and(None) }).await
+}
