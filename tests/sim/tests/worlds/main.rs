@@ -27,6 +27,8 @@ mod scenarios;
 mod seeds;
 mod snapshot_limits;
 mod storage;
+#[cfg(debug_assertions)]
+mod tenants;
 mod two_runs;
 mod upgrade;
 mod watch_hub;

@@ -82,6 +82,10 @@ const OF_MEMBERS: [(&str, u64); 12] = [
 const OF_STRAYS: [(&str, u64); 3] =
     [("StrayCatalogAdopted", 1), ("StrayRefusalCounted", 2), ("StrayRecoveryRecorded", 16)];
 
+/// The faults that created keyspaces detect. `tenants` has scenarios for the others.
+const OF_TENANTS: [(&str, u64); 4] =
+    [("DeletedFilesKept", 1), ("SelectionFallsBack", 1), ("HubShared", 1), ("RestoreRepeatsRevisions", 1)];
+
 /// The first seed that detects a fault, and the violation: a failed check, or an assertion of the product.
 fn find(name: &str, first: u64, mut options: Options) -> Option<(u64, String)> {
     sim::plant(&mut options, name).expect("the fault is known");
@@ -121,6 +125,11 @@ fn deliberate_faults_of_the_keyspace_are_detected() {
 #[test]
 fn deliberate_faults_of_access_control_are_detected() {
     find_all(OF_ACCESS.iter(), &Options { changes_policy: true, ..Options::default() });
+}
+
+#[test]
+fn deliberate_faults_with_tenants_are_detected() {
+    find_all(OF_TENANTS.iter(), &Options { has_tenants: true, ..Options::default() });
 }
 
 #[test]

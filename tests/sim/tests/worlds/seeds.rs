@@ -105,6 +105,17 @@ fn runs_with_members_and_access_control_are_correct() {
 }
 
 #[test]
+fn runs_with_tenants_are_correct() {
+    let options = Options { has_tenants: true, ..Options::default() };
+    run_all_with(&options, " --tenants", 0..12);
+    let options = Options { disks_fill: true, changes_policy: true, ..options };
+    run_all_with(&options, " --tenants --full-disks --access", 0..3);
+    let options =
+        Options { has_tenants: true, changes_members: true, has_mistakes: true, ..Options::default() };
+    run_all_with(&options, " --tenants --members", 0..4);
+}
+
+#[test]
 fn regression_seeds_are_correct() {
     run_all(REGRESSIONS.into_iter());
 }
@@ -114,6 +125,7 @@ fn a_seed_determines_the_trace() {
     for seed in 2..11 {
         let options = Options {
             uses_keyspace: (6..9).contains(&seed),
+            has_tenants: seed == 10,
             changes_policy: seed >= 9,
             changes_members: seed == 2,
             has_mistakes: seed == 2,
