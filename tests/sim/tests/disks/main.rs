@@ -7,6 +7,8 @@ mod log_model;
 #[cfg(debug_assertions)]
 mod log_crash;
 #[cfg(debug_assertions)]
+mod log_deletion;
+#[cfg(debug_assertions)]
 mod log_flip;
 mod log_loss;
 mod log_scrub;

@@ -17,11 +17,11 @@ use sim::executor::{Order, World, WorldConfig};
 use sim::random::{Choices, exhaust};
 
 const NODE: NodeId = NodeId(1);
-const DIR: &str = "/data/lane-0";
+pub const DIR: &str = "/data/lane-0";
 const SHARDS: [ShardId; 2] = [ShardId(3), ShardId(8)];
-const TABLE_BYTES: usize = 8192;
+pub const TABLE_BYTES: usize = 8192;
 
-fn config() -> LaneConfig {
+pub fn config() -> LaneConfig {
     LaneConfig {
         lane: LaneId(0),
         segment_bytes: 4 * 4096,
@@ -50,7 +50,7 @@ fn contents(generation: u64) -> u8 {
     u8::try_from(generation % 251).expect("below 251") + 1
 }
 
-async fn write_table(env: &SimEnv, shard: ShardId, generation: u64) -> std::io::Result<()> {
+pub async fn write_table(env: &SimEnv, shard: ShardId, generation: u64) -> std::io::Result<()> {
     let file = env.open(&Path::new(DIR).join(table_name(shard, generation)), OpenMode::Create).await?;
     let mut buf = env.buf(TABLE_BYTES);
     buf.as_mut().fill(contents(generation));
