@@ -3,6 +3,10 @@
 
 use std::path::Path;
 
+use distribkv_shard::members::Catalog;
+use distribkv_state::auth::Policy;
+use distribkv_state::mvcc::Command;
+
 use crate::targets;
 
 /// The maximum size of all inputs together, because they are stored in the repository.
@@ -78,6 +82,25 @@ fn http1_requests_are_replayed() {
 #[test]
 fn http2_connections_are_replayed() {
     replay("http2", targets::http2);
+}
+
+/// The fuzzers would hardly find these formats by themselves.
+#[test]
+fn the_inputs_for_created_keyspaces_hold_with_any_flipped_bit() {
+    let policy: &[u8] = include_bytes!("../fuzz/corpus/access/tenants");
+    let commands: &[u8] = include_bytes!("../fuzz/corpus/keyspace/import");
+    assert!(Policy::decode(policy).is_ok_and(|policy| !policy.tenants.is_empty()));
+    assert!(
+        Command::decode(commands[1..=commands[0].into()].into()).is_ok_and(|import| import.check().is_ok())
+    );
+    assert!(Catalog::decode(include_bytes!("../fuzz/corpus/manifest/keyspaces")).is_some());
+    for (input, run) in [(policy, targets::access::access as fn(&[u8])), (commands, targets::keyspace::run)] {
+        for bit in 0..8 * input.len() {
+            let mut flipped = input.to_vec();
+            flipped[bit / 8] ^= 1 << (bit % 8);
+            run(&flipped);
+        }
+    }
 }
 
 #[test]

@@ -19,6 +19,8 @@ mod formats;
 mod fuzz_corpus;
 mod http2_connections;
 mod inspect;
+mod keyspace_accounts;
+mod keyspace_catalog;
 mod kv_scripts;
 mod log_scripts;
 mod manual;

@@ -8,6 +8,10 @@ pub fn access(data: &[u8]) {
     assert_eq!(Claims::verify(&String::from_utf8_lossy(data), &Secret([0x5a; 32])), None);
     let Ok(policy) = Policy::decode(data) else { return };
     assert_eq!(Policy::decode(&policy.encode()).as_ref(), Ok(&policy));
+    for keyspace in policy.tenants.keys() {
+        let enforced = policy.enforced_in(*keyspace);
+        assert!(enforced.mode == policy.mode && enforced.secret != policy.secret);
+    }
     for rights in policy.users.keys().filter_map(|name| Rights::of(&policy, name)) {
         assert!(
             rights.range(Action::Read, &KeyRange::all()).is_err() || rights.key(Action::Read, data).is_ok()

@@ -4,6 +4,7 @@ mod cases;
 mod codec;
 mod costs;
 mod generate;
+mod imports;
 mod pins;
 mod model;
 mod random;

@@ -1,0 +1,99 @@
+//! The users and roles of created keyspaces in the policy: their format, their tokens and their limits.
+
+use distribkv_state::auth::{Change, Claims, Mode, Permission, Policy, ROOT, Refusal, Rights, Secret};
+use distribkv_state::mvcc::KeyRange;
+
+fn add_user(user: &str) -> Change {
+    Change::AddUser { user: user.into(), password: None }
+}
+
+fn with_root(policy: &Policy, keyspace: Option<u64>, user: &str) -> Policy {
+    let grant = Change::GrantRole { user: user.into(), role: ROOT.into() };
+    add_user(user)
+        .apply_in(keyspace, policy)
+        .and_then(|it| grant.apply_in(keyspace, &it))
+        .expect("a new user")
+}
+
+/// The operator `root` and the user `plain` in `etcd`, `ann` in keyspace 1, and `bob` in keyspace 2.
+fn policy() -> Policy {
+    let policy = add_user("plain").apply(&with_root(&Policy::default(), None, ROOT)).expect("a new user");
+    let policy = with_root(&with_root(&policy, Some(1), "ann"), Some(2), "bob");
+    Policy { mode: Mode::On, secret: Secret([7; 32]), ..policy }
+}
+
+fn users(policy: &Policy) -> Vec<&str> {
+    policy.users.keys().map(String::as_str).collect()
+}
+
+#[test]
+fn only_a_policy_with_tenants_has_format_2() {
+    for (policy, format) in [(policy(), 2), (policy().without_tenants(&[1, 2]), 1)] {
+        let mut bytes = policy.encode();
+        assert_eq!((bytes[0], Policy::decode(&bytes)), (format, Ok(policy)));
+        assert!((0..bytes.len()).all(|length| Policy::decode(&bytes[..length]).is_err()));
+        for other in [0, 3 - format, 3] {
+            bytes[0] = other;
+            assert!(Policy::decode(&bytes).is_err(), "format {format} is read as {other}");
+        }
+    }
+}
+
+#[test]
+fn a_keyspace_knows_its_own_users_and_the_operators() {
+    let policy = policy();
+    assert_eq!(users(&policy.enforced_in(1)), ["ann", ROOT]);
+    assert_eq!(users(&policy.without_tenants(&[1]).enforced_in(1)), [ROOT]);
+    assert!(policy.enforced_in(3).is_enabled() && Rights::of(&policy, "ann").is_none());
+    for (keyspace, own) in [(None, vec!["plain", ROOT]), (Some(2), vec!["bob"]), (Some(3), vec![])] {
+        let exported = policy.accounts_of(keyspace);
+        assert_eq!(users(&exported), own);
+        assert!(exported.tenants.is_empty() && exported.secret != policy.secret);
+    }
+}
+
+#[test]
+fn a_token_has_the_signature_of_one_keyspace() {
+    let secrets = [policy(), policy().enforced_in(1), policy().enforced_in(2)].map(|it| it.secret);
+    for signer in &secrets {
+        let token = Claims { user: ROOT.into(), generation: 2, expires_ms: 9 }.sign(signer);
+        assert_eq!(secrets.iter().filter(|secret| Claims::verify(&token, secret).is_some()).count(), 1);
+    }
+}
+
+#[test]
+fn a_tenant_changes_neither_the_operators_nor_the_mode() {
+    let (before, policy) = (policy(), with_root(&policy(), None, "ann"));
+    for name in [ROOT, "ann"] {
+        assert_eq!(add_user(name).apply_in(Some(2), &policy), Err(Refusal::NameOfOperator));
+    }
+    let generation = |policy: &Policy| policy.enforced_in(1).users["ann"].generation;
+    assert_ne!(generation(&before), generation(&policy), "the tenant's token is one of the operator");
+    let delete = Change::DeleteUser { user: ROOT.into() };
+    assert_eq!(delete.apply_in(Some(1), &policy), Err(Refusal::UserNotFound));
+    assert_eq!(Change::Disable.apply_in(Some(1), &policy).as_ref(), Ok(&policy));
+    let restored = policy.with_accounts(3, with_root(&Policy::default(), None, ROOT)).expect("it is small");
+    assert_eq!(restored.enforced_in(3).users[ROOT], policy.users[ROOT]);
+}
+
+#[test]
+fn large_tenants_leave_room_for_all_others() {
+    let accounts = |ranges: u8, key_bytes| {
+        let empty = Change::AddRole { role: "r".into() }.apply(&Policy::default()).expect("a new role");
+        (0..ranges).fold(empty, |policy, byte| {
+            let keys = KeyRange::single(vec![byte; key_bytes].into());
+            let grant = Change::GrantPermission { role: "r".into(), keys, permission: Permission::Read };
+            grant.apply(&policy).expect("a valid range")
+        })
+    };
+    let mut policy = policy();
+    assert!(matches!(policy.with_accounts(3, accounts(64, 1000)), Err(Refusal::Limit { max: 64_000, .. })));
+    for id in 3..9 {
+        policy = policy.with_accounts(id, accounts(63, 1000)).expect("it fits");
+    }
+    assert!(matches!(policy.with_accounts(9, accounts(63, 1000)), Err(Refusal::Limit { max: 400_000, .. })));
+    policy.tenants.extend((9..1000).map(|id| (id, accounts(1, 430))));
+    assert!(policy.with_accounts(1000, accounts(1, 430)).is_ok());
+    assert!(policy.with_accounts(3, accounts(62, 1000)).is_ok(), "a large one may shrink");
+    assert!(add_user("operator").apply(&policy).is_ok());
+}
