@@ -208,14 +208,12 @@ fn check<E: Env, S: Store>(
     let Some(method) = method else {
         return Err(HeaderError::Grpc(unknown_method(fields.path.as_deref().unwrap_or_default())));
     };
-    if let Some(tenant) = edge.tenant() {
+    if edge.tenant().is_some() {
         edge.served.calls.update(|calls| calls + 1);
         if !method.is_for_any_keyspace() {
-            let text = format!(
-                "this call concerns the whole cluster, but this connection only the keyspace {}",
-                tenant.name
-            );
-            return Err(HeaderError::Grpc(etcd::error::etcd(Code::PermissionDenied, &text)));
+            // The caller has not logged in yet, so the text omits the name of the keyspace.
+            let text = "this call concerns the whole cluster, but this connection only one keyspace";
+            return Err(HeaderError::Grpc(etcd::error::etcd(Code::PermissionDenied, text)));
         }
     }
     if timeout.is_some_and(|timeout| timeout.is_zero()) {
