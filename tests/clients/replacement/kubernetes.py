@@ -1,8 +1,11 @@
 """A control plane without nodes: kube-apiserver and kube-controller-manager."""
 
+import http.client
 import json
 import secrets
+import ssl
 import time
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +24,7 @@ class ApiServer(Server):
         run("openssl", "genrsa", "-out", key, "2048")
         tokens.write_text(f"{token},admin,admin,system:masters\n")
         self.write_kubeconfig(token)
+        self.headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
         self.command = [str(CONDA_BIN / "kube-apiserver"), f"--etcd-servers={','.join(etcd_urls)}"]
         self.command += ["--bind-address=127.0.0.1", f"--secure-port={self.port}", f"--cert-dir={directory}"]
         self.command += ["--advertise-address=127.0.0.1", "--endpoint-reconciler-type=none"]
@@ -50,6 +54,16 @@ class ApiServer(Server):
 
     def read(self, *arguments: str) -> Any:
         return json.loads(self.kubectl("get", *arguments, "--output=json"))
+
+    def call(self, verb: str, path: str, body: object = None) -> None:
+        """Makes one attempt, which has to succeed."""
+        tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        tls.load_verify_locations(self.directory / "apiserver.crt")
+        with closing(http.client.HTTPSConnection(self.address, timeout=60, context=tls)) as connection:
+            connection.request(verb, path, json.dumps(body) if body else None, self.headers)
+            answer = connection.getresponse()
+            text = answer.read().decode()
+            assert answer.status < 300, f"{verb} {path}: {text}"
 
     def is_ready(self) -> bool:
         time.sleep(0.5)
