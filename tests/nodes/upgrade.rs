@@ -170,7 +170,7 @@ pub fn earlier_kvserver() -> PathBuf {
     std::env::var_os("EARLIER_KVSERVER").expect("EARLIER_KVSERVER is set").into()
 }
 
-async fn earlier_cluster() -> Cluster {
+pub async fn earlier_cluster() -> Cluster {
     let mut cluster = Cluster::new(3, &["--cores", "2", "--no-pin"]);
     (1..=3).for_each(|id| cluster.start_program(id, earlier_kvserver(), &[]));
     for id in 1..=3 {
@@ -216,7 +216,7 @@ async fn upgrade_under_load() {
     exit_of(&mut cluster, 3).await.assert_error(16, &["link format"]);
 }
 
-async fn upgrade(cluster: &mut Cluster, id: u32, load: &Load) {
+pub async fn upgrade(cluster: &mut Cluster, id: u32, load: &Load) {
     cluster.terminate(id).await.assert_prints(&[]);
     cluster.start_all().await;
     let is_serving = async || {
@@ -227,6 +227,6 @@ async fn upgrade(cluster: &mut Cluster, id: u32, load: &Load) {
     load.wait_for_writes(100).await;
 }
 
-async fn exit_of(cluster: &mut Cluster, id: u32) -> Exit {
+pub async fn exit_of(cluster: &mut Cluster, id: u32) -> Exit {
     cluster.nodes[id as usize - 1].process.as_mut().expect("the node was started").wait_for_exit().await
 }

@@ -25,7 +25,7 @@ const FOR_WRITERS: [&str; 4] = ["Session/Open", "Session/KeepAlive", "Session/Cl
 /// A lease with a key that only root may use.
 const LEASE: i64 = 7;
 
-fn paths() -> Vec<String> {
+pub fn paths() -> Vec<String> {
     let set = prost_types::FileDescriptorSet::decode(DESCRIPTORS).expect("the build script encoded it");
     let mut paths = Vec::new();
     for file in &set.file {

@@ -3,7 +3,7 @@
 mod failures;
 mod leases;
 mod logins;
-mod methods;
+pub mod methods;
 mod sessions;
 mod streams;
-mod support;
+pub mod support;

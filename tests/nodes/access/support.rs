@@ -7,6 +7,7 @@ use distribkv::client::Credentials;
 use prost::Message;
 use tokio::sync::mpsc;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
+use tonic::transport::Channel;
 use tonic::{Code, Request, Status, Streaming};
 
 use crate::processes::{Cluster, Exit, Node, Process, WAIT_MAX};
@@ -44,12 +45,16 @@ pub async fn token_of(node: &Node, user: &str) -> String {
 /// An open call.
 pub struct Stream {
     requests: Option<mpsc::UnboundedSender<Vec<u8>>>,
-    answers: Streaming<Bytes>,
+    pub answers: Streaming<Bytes>,
 }
 
 impl Stream {
     /// Starts a call with its first message. An empty token is not sent.
     pub async fn open(node: &Node, token: &str, path: &str, first: Vec<u8>) -> Result<Self, Status> {
+        Self::open_on(node.channel(), token, path, first).await
+    }
+
+    pub async fn open_on(channel: Channel, token: &str, path: &str, first: Vec<u8>) -> Result<Self, Status> {
         let (requests, mut queue) = mpsc::unbounded_channel();
         requests.send(first).expect("the queue is open");
         let has_more = ["/Pipeline", ".Watch/Watch", "/LeaseKeepAlive"].iter().any(|end| path.ends_with(end));
@@ -60,7 +65,7 @@ impl Stream {
         if !token.is_empty() {
             request.metadata_mut().insert("token", token.parse().expect("a token is ASCII"));
         }
-        let mut grpc = tonic::client::Grpc::new(node.channel());
+        let mut grpc = tonic::client::Grpc::new(channel);
         grpc.ready().await.expect("a lazy channel is ready");
         let answers = grpc.streaming(request, path.parse().expect("a valid path"), Raw).await?.into_inner();
         Ok(Self { requests, answers })

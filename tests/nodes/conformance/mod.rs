@@ -8,6 +8,6 @@ mod call;
 mod differential;
 mod generator;
 mod normalize;
-mod schema;
+pub mod schema;
 mod servers;
 mod transcripts;

@@ -6,6 +6,6 @@ mod first_starts;
 pub mod fleet;
 mod health;
 mod journey;
-mod keyspace_load;
+pub mod keyspace_load;
 mod mistakes;
 mod strays;

@@ -3,4 +3,6 @@
 mod backups;
 mod commands;
 mod isolation;
+mod secure_cluster;
 mod selection;
+mod upgrade;

@@ -47,6 +47,12 @@ impl Route {
         ROUTES.get(paths::below_prefix(path)?)
     }
 
+    /// Each path below the prefix, with the path of its gRPC method.
+    #[doc(hidden)]
+    pub fn all() -> impl Iterator<Item = (&'static str, &'static str)> {
+        ROUTES.iter().map(|(path, route)| (*path, route.grpc_path.as_str()))
+    }
+
     pub(super) fn streams_answers(&self) -> bool {
         self.method.is_server_streaming()
     }
