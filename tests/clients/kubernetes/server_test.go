@@ -40,6 +40,9 @@ func prepare() (err error) {
 	if (*kvserver == "") == (*etcd == "") {
 		return errors.New("set either -kvserver PATH or -etcd PATH")
 	}
+	if *inKeyspace && *kvserver == "" {
+		return errors.New("-keyspace needs -kvserver")
+	}
 	if dataParent, err = targetDir(); err != nil {
 		return err
 	}
@@ -99,6 +102,9 @@ func startServer(t *testing.T) string {
 	starting, cancel := context.WithTimeout(running, startMax)
 	defer cancel()
 	eventually(starting, t, "status 200 from /readyz", func() bool { return isReady(starting, address) })
+	if *inKeyspace {
+		return besideBusyKeyspace(t, address)
+	}
 	return address
 }
 

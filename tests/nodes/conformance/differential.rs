@@ -21,6 +21,8 @@ use crate::processes::WAIT_MAX;
 /// A memtable that fills every few hundred operations, so that reads combine it with tables.
 const SMALL_MEMTABLE: &str = "snapshot_bytes_max = 262144\nblock_cache_bytes = 1048576\n";
 const WATCHERS_MAX: usize = 12;
+/// The least time between two calls to the busy keyspace.
+const BUSY_INTERVAL: Duration = Duration::from_millis(1);
 
 /// A watch stream, with the answers that have not been compared yet.
 struct WatchStream {
@@ -203,13 +205,48 @@ fn number_from_environment(name: &str) -> Option<u64> {
 #[tokio::test]
 #[ignore = "needs ETCD_BIN"]
 async fn random_operations_get_equal_answers() {
+    let (seed, operations, distribkv) = prepare().await;
+    compare(seed, operations, distribkv).await;
+}
+
+#[tokio::test]
+#[ignore = "needs ETCD_BIN"]
+async fn a_created_keyspace_gets_equal_answers_beside_a_busy_one() {
+    let (seed, operations, distribkv) = prepare().await;
+    let distribkv = distribkv.in_new_keyspace("busy").await;
+    let (busy, mut generator) = (distribkv.members[0].channel.clone(), Generator::new(!seed));
+    tokio::select! {
+        () = compare(seed, operations, distribkv.in_new_keyspace("tested").await) => {}
+        () = keep_busy(&busy, &mut generator) => {}
+    }
+    println!("the busy keyspace has revision {}", generator.revision);
+    assert!(generator.revision > 1, "the neighbour has written nothing");
+}
+
+/// Uses the keys and the lease ids of the comparison, and compacts. It never returns.
+async fn keep_busy(channel: &Channel, generator: &mut Generator) {
+    loop {
+        let Operation { method, request, .. } = match generator.percent(1) {
+            true => Operation::new("Compact", json!({"revision": generator.revision})),
+            false => generator.operation(),
+        };
+        let (answer, ()) = tokio::join!(ask(channel, method, request), tokio::time::sleep(BUSY_INTERVAL));
+        generator.revision = answer["header"]["revision"].as_i64().unwrap_or(0).max(generator.revision);
+    }
+}
+
+/// The seed, the number of operations, and a cluster of distribKV.
+async fn prepare() -> (u64, u64, Servers) {
     let seed = number_from_environment("SEED").unwrap_or_else(|| RandomState::new().hash_one(0));
     let operations = number_from_environment("OPERATIONS").unwrap_or(5000);
     let nodes = number_from_environment("NODES").unwrap_or(3);
     println!("SEED={seed} OPERATIONS={operations} NODES={nodes}");
-    let distribkv = Servers::distribkv(nodes as u32, SMALL_MEMTABLE).await;
+    (seed, operations, Servers::distribkv(nodes as u32, SMALL_MEMTABLE).await)
+}
+
+async fn compare(seed: u64, operations: u64, distribkv: Servers) {
     let etcd = Servers::etcd(1).await;
-    let watched = [&etcd.members[0], &distribkv.members[nodes as usize - 1]];
+    let watched = [&etcd.members[0], distribkv.members.last().expect("a member")];
     let mut run = Run {
         generator: Generator::new(seed),
         streams: watched.map(|member| WatchStream::open(&member.channel)),

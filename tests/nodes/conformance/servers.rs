@@ -3,11 +3,13 @@
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use distribkv::client::Security;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tonic::transport::{Channel, Endpoint};
 
 use super::call::ask;
+use crate::access::support::kvctl;
 use crate::processes::etcd::wait_until;
 use crate::processes::{Cluster, Process, WAIT_MAX, free_port, new_dir};
 
@@ -22,7 +24,7 @@ pub struct Member {
 /// The members of a cluster. The first one was the leader at the start.
 pub struct Servers {
     pub members: Vec<Member>,
-    _cluster: Option<Cluster>,
+    cluster: Option<Cluster>,
     _dir: TempDir,
 }
 
@@ -47,7 +49,7 @@ impl Servers {
             let channel = Endpoint::from_shared(url).expect("a URL").connect_lazy();
             Member { channel, id: Value::Null, process: Process::start(command) }
         });
-        Self { members: members.collect(), _cluster: None, _dir: dir }.wait_for_leader().await
+        Self { members: members.collect(), cluster: None, _dir: dir }.wait_for_leader().await
     }
 
     /// Starts `kvserver` with these profile lines, and with etcd's election timeout, on which the minimum TTL
@@ -77,7 +79,19 @@ impl Servers {
             id: Value::Null,
             process: node.process.take().expect("the node runs"),
         });
-        Self { members: members.collect(), _cluster: Some(cluster), _dir: dir }.wait_for_leader().await
+        Self { members: members.collect(), cluster: Some(cluster), _dir: dir }.wait_for_leader().await
+    }
+
+    /// Creates a keyspace of distribKV, and connects the members to it.
+    pub async fn in_new_keyspace(mut self, name: &str) -> Self {
+        let cluster = self.cluster.as_ref().expect("etcd has no keyspaces");
+        kvctl(cluster, &format!("keyspace create {name}")).await.assert_prints(&[]);
+        let security = Security::default().with_keyspace(name);
+        for member in &mut self.members {
+            let node = cluster.node(member.id.as_u64().expect("a node id") as u32);
+            member.channel = security.channel(&node.address, WAIT_MAX).expect("an address");
+        }
+        self.wait_for_leader().await
     }
 
     async fn wait_for_leader(mut self) -> Self {
