@@ -34,6 +34,7 @@ const SHARDS: &str = "/distribkv.v1.Cluster/Shards";
 const STATUS: &str = "/distribkv.v1.Cluster/Status";
 /// Returns the version of an etcd node.
 const ETCD_STATUS: &str = "/etcdserverpb.Maintenance/Status";
+const PERMISSION_DENIED: u16 = 7;
 
 /// Client of the control connection.
 pub struct Control {
@@ -164,6 +165,15 @@ impl Control {
                     // Through the etcd API, distribKV reports a version of etcd.
                     Target::Etcd => match query(&mut session, STATUS).await {
                         Ok(status) => Ok(distribkv_info(&status)),
+                        // The connection of a created keyspace refuses the native API.
+                        Err(ControlError::Refused(Failure {
+                            kind: ErrorKind::Status { code: PERMISSION_DENIED, .. },
+                            ..
+                        })) => Ok(Some(ServerInfo {
+                            name: "distribKV",
+                            version: "keyspace".into(),
+                            profile: None,
+                        })),
                         Err(_) => Ok(etcd_info(&query(&mut session, ETCD_STATUS).await?)),
                     },
                 }
