@@ -1,1 +1,44 @@
-//! `kvctl keyspace`, and the clients that select a keyspace by name.
+//! `kvctl keyspace`, and the selection by name in kvctl, the Clerk and loadgen.
+
+mod clients;
+mod life_cycle;
+mod snapshots;
+
+use distribkv::client::keyspace::Keyspace;
+use distribkv::client::{Clerk, Options, Security};
+use serde_json::Value;
+
+use crate::kvctl_keyspace::Kvctl;
+use crate::processes::{Cluster, WAIT_MAX, free_port};
+
+/// Starts all nodes, with the port offsets 0, 1 and so on. The only endpoint of the result is node 1.
+async fn start(cluster: &mut Cluster) -> Kvctl {
+    let ids = 1..=cluster.nodes.len() as u32;
+    for id in ids.clone() {
+        let offset = format!("--keyspace-port-offset={}", id - 1);
+        cluster.start_program(id, env!("CARGO_BIN_EXE_kvserver"), &[&offset]);
+    }
+    for id in ids {
+        cluster.wait_until_ready(id).await;
+    }
+    Kvctl(cluster.node(1).address.clone())
+}
+
+/// The first of three consecutive free ports.
+fn free_ports() -> u16 {
+    let mut triples = (0..1000).map(|_| [free_port(), free_port(), free_port()]);
+    triples.find(|[a, b, c]| [*b, *c] == [a + 1, a + 2]).expect("most ports are free")[0]
+}
+
+fn by_name(kvctl: &Kvctl, name: &str) -> Keyspace {
+    let options = Options { timeout: WAIT_MAX, ..Options::default() };
+    let clerk = Clerk::connect_secure([&kvctl.0], options, Security::default().with_keyspace(name));
+    clerk.expect("a valid endpoint").keyspace()
+}
+
+/// The line of a keyspace in the list, or null.
+fn listed(kvctl: &Kvctl, name: &str) -> Value {
+    let text = kvctl.text("--output json keyspace list");
+    let mut rows = text.lines().map(|line| serde_json::from_str::<Value>(line).expect("an object"));
+    rows.find(|row| row["name"] == name).unwrap_or_default()
+}

@@ -1,0 +1,78 @@
+//! The Clerk, kvctl and loadgen stay in the keyspace that they have selected.
+
+use std::process::Command;
+
+use distribkv::client::Error;
+use tokio::time::timeout;
+
+use super::{by_name, free_ports, listed, start};
+use crate::audit::LOADGEN;
+use crate::keyspace_clerk::connect;
+use crate::kvctl_keyspace::Kvctl;
+use crate::processes::{Cluster, Process, WAIT_MAX, free_port};
+
+#[tokio::test]
+async fn a_clerk_stays_in_its_keyspace_when_its_endpoint_fails() {
+    let mut cluster = Cluster::new_quick(3);
+    let (kvctl, port) = (start(&mut cluster).await, free_ports());
+    kvctl.text(&format!("keyspace create a --port {port}"));
+    kvctl.text("--keyspace a put k own");
+    let at_port = Kvctl(format!("127.0.0.1:{port}"));
+    at_port.assert_fails("--keyspace b get k", 2, "belongs to another keyspace");
+    at_port.assert_fails("put k native", 2, "only the keyspace a");
+    let unknown = by_name(&kvctl, "b").put("k", "v").await;
+    assert!(
+        matches!(&unknown, Err(Error::ChangeRequest { last }) if last.detail == "there is no keyspace b"),
+        "{unknown:?}"
+    );
+    for (line, part) in
+        [("get k", "own"), ("usage", "a keyspace"), ("status", "NODE"), ("keyspace list", "etcd")]
+    {
+        let mut command = kvctl.command(line);
+        command.env("KVCTL_KEYSPACE", "a");
+        Process::start(command).wait_for_exit().await.assert_prints(&[part]);
+    }
+
+    let mut clients = Vec::new();
+    for keyspace in [by_name(&kvctl, "a"), connect(&at_port.0)] {
+        clients.push((keyspace.watch_prefix(b"").await.expect("a watch"), keyspace));
+    }
+    cluster.kill(1);
+    for (mut watcher, keyspace) in clients {
+        assert_eq!(keyspace.get("k").await.expect("another node answers").kvs[0].value, "own");
+        keyspace.put("later", "v").await.expect("a put");
+        let events = timeout(WAIT_MAX, watcher.next()).await.expect("an answer").expect("events");
+        assert_eq!(events[0].kv.as_ref().map(|kv| kv.mod_revision), Some(3));
+    }
+    assert_eq!(Kvctl(cluster.node(2).address.clone()).text("--keyspace etcd scan"), "");
+}
+
+#[tokio::test]
+async fn loadgen_selects_by_name_and_by_port() {
+    let program = &*LOADGEN;
+    let mut cluster = Cluster::new_quick(1);
+    let (kvctl, port) = (start(&mut cluster).await, free_port());
+    kvctl.text("keyspace create a");
+    kvctl.text(&format!("keyspace create b --port {port}"));
+    let run = async |endpoint: &str, line: &str| {
+        let mut command = Command::new(program);
+        command.args(["--endpoints", endpoint]).args(line.split(' '));
+        Process::start(command).wait_for_exit().await
+    };
+    for line in [
+        "--keyspace a user add alice:pw",
+        "--keyspace a user grant-role alice root",
+        "user add root:pw",
+        "auth enable",
+    ] {
+        kvctl.text(line);
+    }
+    let load = "--keys 5 --preload --warmup 0s --duration 200ms --watchers 2 --audit";
+    run(&kvctl.0, &format!("--keyspace a --user alice:pw {load}")).await.assert_prints(&["keyspace a"]);
+    kvctl.assert_fails("--keyspace b --user alice:pw get k", 2, "authentication failed");
+    kvctl.text("--user root:pw auth disable");
+    run(&format!("127.0.0.1:{port}"), "--target etcd --load --keys 7").await.assert_prints(&["distribKV"]);
+    let unknown = run(&kvctl.0, "--keyspace c --load --keys 1").await;
+    assert!(unknown.code != Some(0) && unknown.output.contains("there is no keyspace c"), "{unknown:?}");
+    assert_eq!(["etcd", "a", "b"].map(|name| listed(&kvctl, name)["keys"].as_u64()), [0, 5, 7].map(Some));
+}
