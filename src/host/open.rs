@@ -271,6 +271,13 @@ pub async fn open_core<E: Env>(
         };
         let opened = retry_while_disk_full(env, open).await;
         let (opened, recovery) = opened.map_err(|source| Exit::Open { dir: dir.clone(), source })?;
+        // It would be founded again, without its votes and entries.
+        if let Some(id) =
+            recovery.shards.keys().chain(recovery.tables.keys()).find(|id| groups.get(**id).is_err())
+        {
+            let text = format!("{} has shard {id}, but the file members is older than it", path.display());
+            return Err(Exit::Message { code: 17, text });
+        }
         let recovered = env.now();
         report.add_lane(lane, &recovery, recovered.since(began));
         let standing = |group: &Group| initial_standing(group, identity, node.planted, || env.random());

@@ -224,6 +224,12 @@ impl<E: Env> IdentityStore<E> {
                 store.identity.recover(lost).map_err(disagrees)?;
             }
             store.identity.cluster_hash = config.cluster_hash;
+            // A crash may have left one copy without a group that this start will vote in.
+            if let Some((file, payload)) = &mut store.members
+                && store.identity.format >= FORMAT_WITH_KEYSPACES
+            {
+                file.scrub(payload, Copies::Both).await?;
+            }
             store.starts.begin(&mut store.identity).await?;
             store.write().await?;
         }
