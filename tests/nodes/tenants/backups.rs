@@ -131,7 +131,7 @@ impl At<'_> {
     async fn assert_filled(self, restores: i64) {
         assert_eq!(self.assert_keys("empty", &[]).await / AHEAD, restores);
         assert_eq!(self.assert_keys("plain", &["/flushed", "/leased"]).await / AHEAD, restores);
-        assert_eq!(self.assert_keys("replaced", &["/new"]).await / AHEAD, restores + 1);
+        assert_eq!(self.assert_keys("replaced", &["/new"]).await / (AHEAD / 64), restores * 64 + 1);
         let plain = self.connect("plain").await;
         let lease = pb::LeaseTimeToLiveRequest { id: LEASE, keys: true };
         let lease = LeaseClient::new(plain.clone()).lease_time_to_live(lease).await.expect("it serves");

@@ -52,7 +52,7 @@ async fn a_restore_keeps_revisions_versions_leases_and_users() {
     assert!(keys_of(&whole).await == expected);
     assert_eq!(whole.renew(expected[0].lease).await, Ok(600));
     assert!(kvctl.text("--keyspace whole user list").contains("alice"));
-    assert!(kvctl.json("--keyspace whole put k v")["revision"].as_u64() > Some(1 << 40));
+    assert!(kvctl.json("--keyspace whole put k v")["revision"].as_u64() > Some(1 << 34));
 
     kvctl.text(&format!("keyspace restore part {file} --prefix a/"));
     let part = by_name(&kvctl, "part");

@@ -73,6 +73,10 @@ async fn advance<E: Env, S: Store>(
         let text = "the revision cannot advance until this node has seen every member with a current version";
         return Err(error::etcd(Code::Unavailable, text));
     }
+    // A restore of the keyspace needs room above it.
+    if call.edge.tenant().is_some() && request.revision > 1 << 50 {
+        return Err(error::of_refusal(Refusal::FutureRevision));
+    }
     let command = Command::Advance { revision: Revision(request.revision.try_into().unwrap_or(0)) };
     command.check().map_err(error::of_refusal)?;
     Ok(pb::AdvanceRevisionResponse { header: call.header(&call.change(command).await?) })

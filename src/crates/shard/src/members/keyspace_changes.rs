@@ -26,8 +26,9 @@ use super::keyspaces::{
     keyspace_number,
 };
 
-/// The distance of a restored keyspace's revisions from all earlier ones: 12 days at a million a second.
-pub const REVISIONS_AHEAD: u64 = 1 << 40;
+/// The distance of a restored keyspace's revisions from all earlier ones: 20 days at 10,000 a second.
+/// It is a 64th of the step of a restored cluster, which has to pass the restores since its backup.
+pub const REVISIONS_AHEAD: u64 = 1 << 34;
 /// The highest first revision.
 const START_MAX: u64 = 1 << 51;
 /// The size up to which keyspaces may fill the catalog. The rest is for members.
