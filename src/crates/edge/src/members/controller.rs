@@ -106,6 +106,8 @@ impl<E: Env, S: Store> Controller<E, S> {
     }
 
     fn catalogs(&self) -> CatalogStore<'_, E, S> {
-        CatalogStore::new(&self.env, &self.store, self.env.now() + STEP_TIMEOUT)
+        // A step may ask the leader of every group.
+        let factor = 1 + self.store.catalog().keyspaces().all().len() as u32 / 100;
+        CatalogStore::new(&self.env, &self.store, self.env.now() + STEP_TIMEOUT * factor)
     }
 }
