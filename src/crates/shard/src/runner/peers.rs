@@ -75,8 +75,10 @@ impl<E: Env> Runner<E> {
     /// Like [`Self::offer_members`], for a catalog that may be from another cluster with the same id.
     pub fn offer_unverified_members(&self, catalog: Arc<Catalog>) {
         let is_recognized = self.core.borrow().offers.recorded.directories.recognizes(&catalog);
+        // Two restores of one backup have the same instance.
+        let own = self.members();
         if is_recognized
-            || self.members().is_activated()
+            || (own.is_activated() && own.instance != own.cluster().0)
             || self.planted().is(PlantedBug::StrayCatalogAdopted)
         {
             self.offer_members(catalog);
