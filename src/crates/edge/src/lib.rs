@@ -109,7 +109,11 @@ pub struct Edge<E: Env, S: Store> {
 
 impl<E: Env, S: Store> Clone for Edge<E, S> {
     fn clone(&self) -> Self {
-        Self { inner: Rc::clone(&self.inner), served: Rc::clone(&self.served), selected_by: self.selected_by }
+        Self {
+            inner: Rc::clone(&self.inner),
+            served: Rc::clone(&self.served),
+            selected_by: self.selected_by.clone(),
+        }
     }
 }
 

@@ -208,6 +208,10 @@ fn check<E: Env, S: Store>(
     let Some(method) = method else {
         return Err(HeaderError::Grpc(unknown_method(fields.path.as_deref().unwrap_or_default())));
     };
+    if edge.is_selection_outdated() {
+        let text = "the server name of this connection now selects a keyspace: connect again";
+        return Err(HeaderError::Grpc(etcd::error::etcd(Code::Unavailable, text)));
+    }
     if edge.tenant().is_some() {
         edge.served.calls.update(|calls| calls + 1);
         if !method.is_for_any_keyspace() {

@@ -3,6 +3,7 @@
 //! The port comes first, because the URLs of one Kubernetes API server may differ only in it. A preamble that
 //! contradicts one of the other two is refused.
 
+use std::rc::Rc;
 use std::time::Duration;
 
 use distribkv_base::keyspace::{DEFAULT_NAME, NAME_RULE, is_name};
@@ -17,12 +18,14 @@ use crate::store::Store;
 const CATALOG_WAIT_MAX: Duration = Duration::from_millis(300);
 
 /// How a client has reached its keyspace.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum SelectedBy {
     Port,
     ServerName,
     /// By a preamble, or by default.
     Name,
+    /// By default, because this TLS server name selected nothing.
+    OtherServerName(Rc<str>),
 }
 
 /// What a connection says about its keyspace.
@@ -34,16 +37,16 @@ pub(crate) struct Selection {
     pub(crate) preamble: Option<String>,
 }
 
+fn selected_by_host<'a>(catalog: &Catalog, host: &'a str) -> Option<&'a str> {
+    // A member that has joined since the domain was set may have its own name below it.
+    let is_of_member = || catalog.listed().flat_map(Member::client_hosts).any(|own| own == host);
+    catalog.keyspaces().selected_by(host).filter(|_| !is_of_member())
+}
+
 impl Selection {
     fn name<'a>(&'a self, catalog: &'a Catalog) -> Result<(&'a str, SelectedBy), String> {
         let all = catalog.keyspaces();
-        // A member that has joined since the domain was set may have its own name below it.
-        let is_of_member =
-            |host: &str| catalog.listed().flat_map(Member::client_hosts).any(|own| own == host);
-        let by_host = self
-            .server_name
-            .as_deref()
-            .and_then(|host| all.selected_by(host).filter(|_| !is_of_member(host)));
+        let by_host = self.server_name.as_deref().and_then(|host| selected_by_host(catalog, host));
         let preamble = self.preamble.as_deref();
         let (name, selected_by) = match (self.of_port, by_host) {
             (Some(id), _) => {
@@ -51,7 +54,10 @@ impl Selection {
                 (&*keyspace.ok_or("the keyspace of this port was deleted")?.name, SelectedBy::Port)
             }
             (None, Some(name)) => (name, SelectedBy::ServerName),
-            (None, None) => (preamble.unwrap_or(DEFAULT_NAME), SelectedBy::Name),
+            (None, None) => match (preamble, self.server_name.as_deref()) {
+                (None, Some(host)) => (DEFAULT_NAME, SelectedBy::OtherServerName(host.into())),
+                _ => (preamble.unwrap_or(DEFAULT_NAME), SelectedBy::Name),
+            },
         };
         if !is_name(name) {
             Err(format!("invalid name of a keyspace: {NAME_RULE}"))
@@ -88,6 +94,12 @@ impl<E: Env, S: Store> Edge<E, S> {
             )
             .await;
         }
+    }
+
+    /// Whether this connection got `etcd` only because the node did not know the domain yet.
+    pub(crate) fn is_selection_outdated(&self) -> bool {
+        matches!(&self.selected_by, SelectedBy::OtherServerName(host)
+            if selected_by_host(&self.store().catalog(), host).is_some_and(|name| name != DEFAULT_NAME))
     }
 
     /// Turns the client URLs of a member into those that select this keyspace as this client has.

@@ -35,6 +35,7 @@ const START_MAX: u64 = 1 << 51;
 const FILLED_BYTES_MAX: usize = 700_000;
 /// With two labels before it, a domain is still a host name.
 const DOMAIN_BYTES_MAX: usize = 125;
+const FORMER_DOMAINS_MAX: usize = 8;
 
 /// A change of the keyspace with some name.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -127,8 +128,10 @@ impl Catalog {
     pub fn changed_keyspace(&self, name: &str, change: &KeyspaceChange) -> Result<Self, KeyspaceRefusal> {
         let mut all = self.keyspaces().clone();
         if *change == KeyspaceChange::SetDomain {
-            name.clone_into(&mut all.domain);
-            self.check_domain(&all)?;
+            self.check_domain(&Keyspaces { domain: name.into(), ..Keyspaces::default() })?;
+            all.former_domains.insert(0, std::mem::replace(&mut all.domain, name.into()));
+            all.former_domains.retain(|former| !former.is_empty() && former != name);
+            all.former_domains.truncate(FORMER_DOMAINS_MAX);
         } else {
             let changed = self.changed_entry(name, change)?;
             all.list.retain(|other| other.name != name);

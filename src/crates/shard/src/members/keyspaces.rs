@@ -38,6 +38,9 @@ pub struct Keyspaces {
     pub(super) next_group: u32,
     /// The first label of a TLS server name below this domain selects a keyspace. Empty: none does.
     pub domain: String,
+    /// Earlier domains, the newest first. They still select, or their clients would reach `etcd`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) former_domains: Vec<String>,
     /// In the order of their names.
     pub(super) list: Vec<Keyspace>,
 }
@@ -190,8 +193,8 @@ impl Keyspaces {
     /// The name that a TLS server name in lowercase selects, whether or not a keyspace has it.
     #[must_use]
     pub fn selected_by<'a>(&self, host: &'a str) -> Option<&'a str> {
-        let labels = host.trim_end_matches('.').strip_suffix(&*self.domain)?.strip_suffix('.')?;
-        labels.split('.').next()
+        let below = |domain: &String| host.trim_end_matches('.').strip_suffix(domain)?.strip_suffix('.');
+        std::iter::once(&self.domain).chain(&self.former_domains).find_map(below)?.split('.').next()
     }
 
     pub(super) fn is_valid(&self, shards: u32) -> bool {
