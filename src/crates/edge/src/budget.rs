@@ -48,6 +48,7 @@ fn upload_bytes_max(bytes_max: usize) -> usize {
 #[derive(Debug)]
 pub(super) struct UploadPermit {
     _connection: OwnedSemaphorePermit,
+    _keyspace: Option<OwnedSemaphorePermit>,
     _core: OwnedSemaphorePermit,
 }
 
@@ -62,11 +63,11 @@ struct Counter {
     /// One permit for each byte of [`upload_bytes_max`].
     uploads: Arc<Semaphore>,
     /// For a connection to a created keyspace: the bytes of that keyspace on this core.
-    keyspace: Option<Rc<Cell<usize>>>,
+    keyspace: Option<Rc<Counter>>,
 }
 
 impl Counter {
-    fn new(bytes_max: usize, keyspace: Option<Rc<Cell<usize>>>) -> Rc<Self> {
+    fn new(bytes_max: usize, keyspace: Option<Rc<Counter>>) -> Rc<Self> {
         let (reserved, waiting, last_ticket) = (Cell::new(0), RefCell::default(), Cell::new(0));
         let uploads = Arc::new(Semaphore::new(upload_bytes_max(bytes_max)));
         Rc::new(Self { reserved, bytes_max: Cell::new(bytes_max), waiting, last_ticket, uploads, keyspace })
@@ -95,7 +96,7 @@ pub struct Budget {
 #[derive(Clone, Debug)]
 pub struct CoreBudget {
     core: Rc<Counter>,
-    keyspace: Option<Rc<Cell<usize>>>,
+    keyspace: Option<Rc<Counter>>,
 }
 
 impl CoreBudget {
@@ -105,9 +106,12 @@ impl CoreBudget {
         Self { core: Counter::new(bytes_max, None), keyspace: None }
     }
 
-    /// Creates the part of a created keyspace.
+    /// Creates the part of a created keyspace. Its uploads get half of the core's permits.
     pub(super) fn of_keyspace(&self) -> Self {
-        Self { core: Rc::clone(&self.core), keyspace: Some(Rc::default()) }
+        Self {
+            core: Rc::clone(&self.core),
+            keyspace: Some(Counter::new(self.core.bytes_max.get() / 2, None)),
+        }
     }
 
     /// The bytes in flight on all connections.
@@ -137,7 +141,11 @@ impl Budget {
     pub(super) fn try_admit_upload(&self, length: usize) -> Option<UploadPermit> {
         let permits = self.upload_permits(length);
         let acquire = |counter: &Counter| Arc::clone(&counter.uploads).try_acquire_many_owned(permits).ok();
-        Some(UploadPermit { _connection: acquire(&self.connection)?, _core: acquire(&self.core)? })
+        let _keyspace = match &self.connection.keyspace {
+            Some(own) => Some(acquire(own)?),
+            None => None,
+        };
+        Some(UploadPermit { _connection: acquire(&self.connection)?, _keyspace, _core: acquire(&self.core)? })
     }
 
     /// Waits until a request of this length fits. It queues at its connection first, so that the backlog of
@@ -147,12 +155,18 @@ impl Budget {
         let acquire = async |counter: &Counter| {
             Arc::clone(&counter.uploads).acquire_many_owned(permits).await.expect("it is never closed")
         };
-        UploadPermit { _connection: acquire(&self.connection).await, _core: acquire(&self.core).await }
+        let _connection = acquire(&self.connection).await;
+        let _keyspace = match &self.connection.keyspace {
+            Some(own) => Some(acquire(own).await),
+            None => None,
+        };
+        UploadPermit { _connection, _keyspace, _core: acquire(&self.core).await }
     }
 
     /// A request above the limit takes all permits of its connection.
     fn upload_permits(&self, length: usize) -> u32 {
-        length.min(upload_bytes_max(self.connection.bytes_max.get())) as u32
+        let of_keyspace = self.connection.keyspace.as_ref().map_or(usize::MAX, |own| own.bytes_max.get());
+        length.min(upload_bytes_max(self.connection.bytes_max.get().min(of_keyspace))) as u32
     }
 
     /// Whether the connection and the core each have at most an eighth of their limit in flight.
@@ -169,7 +183,7 @@ impl Budget {
 
     /// Reserves bytes if both limits permit it.
     pub(super) fn try_reserve(&self, bytes: usize) -> Option<Reservation> {
-        let left_free = self.connection.keyspace.as_ref().map_or(0, |own| (own.get() + bytes) / 3);
+        let left_free = self.connection.keyspace.as_ref().map_or(0, |own| (own.reserved.get() + bytes) / 3);
         let has_room = self.connection.has_room(bytes)
             && (self.core.has_room(bytes + left_free) || self.guarantees(bytes));
         has_room.then(|| self.force_reserve(bytes))
@@ -214,7 +228,7 @@ impl Budget {
             counter.reserved.set(counter.reserved.get() + bytes);
         }
         if let Some(own) = &self.connection.keyspace {
-            own.set(own.get() + bytes);
+            own.reserved.set(own.reserved.get() + bytes);
         }
         Reservation { budget: self.clone(), bytes, pooled: None, upload: None }
     }
@@ -327,7 +341,7 @@ impl Reservation {
 impl Drop for Reservation {
     fn drop(&mut self) {
         if let Some(own) = &self.budget.connection.keyspace {
-            own.set(own.get() - self.bytes);
+            own.reserved.set(own.reserved.get() - self.bytes);
         }
         for counter in [&self.budget.connection, &self.budget.core] {
             let reserved = counter.reserved.get();

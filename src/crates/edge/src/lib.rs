@@ -254,8 +254,8 @@ impl<E: Env, S: Store> Edge<E, S> {
     fn take_backup_slot(&self) -> Option<[Rc<()>; 2]> {
         let slots = [&self.inner.backups, &self.served.backups];
         let [all, own] = slots.map(|slot| Rc::strong_count(slot) - 1);
-        // A created keyspace leaves as many as it has.
-        let left_free = if self.tenant().is_some() { own } else { 0 };
+        // A created keyspace leaves more than it has.
+        let left_free = if self.tenant().is_some() { own + 1 } else { 0 };
         (all + left_free < self.limits().backups_max).then(|| slots.map(Rc::clone))
     }
 

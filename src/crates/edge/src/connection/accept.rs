@@ -236,7 +236,10 @@ impl<E: Env, S: Store> Edge<E, S> {
             let free = self.limits().connections_max.saturating_sub(self.connections());
             match handshakes.make_room(free.min(TLS_HANDSHAKES_MAX), self.env().now()) {
                 Fit::Yes => return,
-                Fit::No { retry_after } => handshakes.changed.wait_until(self.env().sleep(retry_after)).await,
+                // The ports of keyspaces share the signal, which wakes only one of them.
+                Fit::No { retry_after } => {
+                    handshakes.changed.wait_until(self.env().sleep(retry_after.min(ACCEPT_PAUSE))).await
+                }
             }
         }
     }

@@ -234,8 +234,10 @@ impl<E: Env, S: Store> Service<'_, E, S> {
         let (id, edited) = (self.call.edge.access().keyspace(), change.clone());
         let edit = Arc::new(move |policy: &Policy| edited.apply_in(id, policy));
         let keyspace = self.call.edge.tenant().map(|tenant| &tenant.name);
+        let turn = self.turn().await;
         let changed =
             self.store().edit(edit, &|policy| self.require_root(policy)).await.map_err(of_access)?;
+        drop(turn);
         tracing::info!(
             target: LOG_TARGET, keyspace, ?change, revision = changed.revision,
             "access control changed"
@@ -262,7 +264,13 @@ impl<E: Env, S: Store> Service<'_, E, S> {
 
     async fn hash(&self, password: String) -> Result<PasswordHash, Status> {
         auth::check_password(&password).map_err(|text| error::etcd(Code::InvalidArgument, &text))?;
+        let _turn = self.turn().await;
         self.store().hash(password).await.map_err(of_access)
+    }
+
+    async fn turn(&self) -> Option<tokio::sync::MutexGuard<'_, ()>> {
+        self.call.edge.tenant()?;
+        Some(self.call.edge.served.auth_turn.lock().await)
     }
 
     fn store(&self) -> PolicyStore<'_, E, S> {

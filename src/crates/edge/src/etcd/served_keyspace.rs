@@ -35,6 +35,10 @@ pub(crate) struct ServedKeyspace<E: Env, S: Store> {
     pub(crate) calls: Cell<u64>,
     /// One reference for each running backup, plus this one.
     pub(crate) backups: Rc<()>,
+    /// The same for its HTTP connections.
+    pub(crate) http_slots: Rc<()>,
+    /// A created keyspace has one place in the node's queues for hashes and changes of users.
+    pub(super) auth_turn: tokio::sync::Mutex<()>,
     pub(super) usage: Usage,
     pub(super) recent_grants: RecentGrants,
 }
@@ -74,6 +78,8 @@ impl<E: Env, S: Store> ServedKeyspace<E, S> {
         let (drain, quota_bytes, connections, calls, backups, usage, recent_grants) = Default::default();
         Self {
             tenant: None,
+            http_slots: Rc::default(),
+            auth_turn: tokio::sync::Mutex::default(),
             handle,
             watches,
             access,

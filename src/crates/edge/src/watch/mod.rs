@@ -81,11 +81,18 @@ impl<E: Env, K: Source> Hub<E, K> {
         Self { shared: Rc::new(Shared::new(env, source, limits, planted)) }
     }
 
-    /// Creates the hub of another keyspace on this core. The limits of memory hold for all together.
+    /// Creates the hub of another keyspace on this core. The limits of memory and time hold for all together.
     pub(crate) fn sibling(&self, source: K) -> Self {
-        let Shared { env, limits, planted, memory, core, .. } = &*self.shared;
+        let Shared { env, limits, planted, memory, core, throttle, .. } = &*self.shared;
         let own = Shared::new(env.clone(), source, *limits, *planted);
-        Self { shared: Rc::new(Shared { memory: memory.sibling(), core: Rc::clone(core), ..own }) }
+        Self {
+            shared: Rc::new(Shared {
+                memory: memory.sibling(),
+                core: Rc::clone(core),
+                throttle: Rc::clone(throttle),
+                ..own
+            }),
+        }
     }
 
     /// Opens a stream without watchers.

@@ -38,7 +38,7 @@ pub(super) struct Shared<E, K> {
     pub(super) page_bytes: Cell<usize>,
     /// When its old pages are dropped next.
     pub(super) aged_at: Cell<Instant>,
-    pub(super) throttle: Throttle,
+    pub(super) throttle: Rc<Throttle>,
     pub(super) pages: RefCell<Pages>,
     pub(super) watchers: RefCell<Watchers>,
     /// The streams, by number, whose progress responses wait for the next page of the window.
@@ -62,7 +62,7 @@ impl<E, K> Shared<E, K> {
             core: Rc::default(),
             page_bytes: Cell::new(0),
             aged_at: Cell::default(),
-            throttle: Throttle::new(limits),
+            throttle: Rc::new(Throttle::new(limits)),
             pages: RefCell::default(),
             watchers: RefCell::default(),
             awaiting_feed: RefCell::default(),

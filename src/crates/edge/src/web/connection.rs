@@ -34,7 +34,10 @@ impl<E: Env, S: Store> Edge<E, S> {
         IO: AsyncRead + AsyncWrite + Unpin,
     {
         let (connections, mut wire) = (self.inner.web.connections(), Wire::new(io));
-        if connections >= self.limits().http_connections_max {
+        let (max, own) = (self.limits().http_connections_max, Rc::strong_count(&self.served.http_slots) - 1);
+        // Created keyspaces leave places to each other, and to the node's probes.
+        let left_free = if self.tenant().is_some() { own / 3 + max / 8 } else { 0 };
+        if connections + left_free >= max {
             let reason = format!("{connections} HTTP connections on this core: no more are accepted");
             let response = Response::text(Code::Unavailable, &reason);
             self.log_refusal(reason);
@@ -43,7 +46,7 @@ impl<E: Env, S: Store> Edge<E, S> {
             let _ = poll_once(wire.io.read_exact(&mut vec![0; READ_BYTES])).await;
             return;
         }
-        let slot = Some(Rc::clone(&self.inner.web.slots));
+        let slot = Some([&self.inner.web.slots, &self.served.http_slots].map(Rc::clone));
         let mut connection = Connection { edge: self, wire, client, role, slot, gateway: None };
         while connection.exchange().await {
             // Pipelined requests must not occupy the core.
@@ -60,7 +63,7 @@ struct Connection<'a, IO, E: Env, S: Store> {
     client: ClientInfo,
     role: Role,
     /// Its place among the HTTP connections, until it uses the gateway.
-    slot: Option<Rc<()>>,
+    slot: Option<[Rc<()>; 2]>,
     gateway: Option<Gateway<E, S>>,
 }
 

@@ -184,7 +184,10 @@ impl Calls {
         {
             *consistency = Consistency::Stale;
         }
-        let has_parking = self.has_parking();
+        // A created keyspace leaves half of the places to the other groups.
+        let is_over_share = shard.0 >= self.config.layout.groups()
+            && self.parked.get(&shard).is_some_and(|own| own.len() > self.config.limits.calls_max / 4);
+        let has_parking = self.has_parking() && !is_over_share;
         let is_stale = || matches!(request, Request::Query { consistency: Consistency::Stale, .. });
         let waits = || !is_stale() && moment.directory.known(shard).leader.is_none();
         let is_refused = stream.is_some() && !has_parking && waits();
