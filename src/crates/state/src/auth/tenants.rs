@@ -16,6 +16,9 @@ const TENANT_BYTES_MAX: usize = 64_000;
 const GUARANTEED_BYTES: usize = 500;
 const SHARED_BYTES_MAX: usize = 400_000;
 
+/// The costliest hash of a snapshot's user. It takes one of the node's threads for logins for a second.
+const BCRYPT_COST_MAX: usize = 14;
+
 #[doc(hidden)]
 impl Policy {
     #[must_use]
@@ -53,6 +56,8 @@ impl Policy {
     pub fn with_accounts(&self, keyspace: u64, mut accounts: Self) -> Result<Self, Refusal> {
         for user in accounts.users.values_mut() {
             user.generation = self.revision + 1;
+            let cost = user.password.as_ref().and_then(|hash| hash.bcrypt_cost).unwrap_or(0);
+            within(cost.into(), BCRYPT_COST_MAX, "as the bcrypt cost of a password")?;
         }
         self.with_tenant(keyspace, accounts)
     }
@@ -88,6 +93,14 @@ impl Change {
     /// Like [`Self::apply`], for the users and roles of one keyspace. Only `etcd` changes the mode.
     #[doc(hidden)]
     pub fn apply_in(&self, keyspace: Option<u64>, current: &Policy) -> Result<Policy, Refusal> {
+        // The certificate of a tenant's user would become an operator's.
+        if let (None, Self::GrantRole { user, role }) = (keyspace, self)
+            && role == ROOT
+            && user != ROOT
+        {
+            let is_taken = current.tenants.values().any(|tenant| tenant.users.contains_key(user));
+            require(current.is_operator(user) || !is_taken, Refusal::NameOfOperator)?;
+        }
         let Some(keyspace) = keyspace else { return self.apply(current) };
         if let Self::AddUser { user, .. } | Self::SetPassword { user, .. } = self {
             require(user != ROOT && !current.is_operator(user), Refusal::NameOfOperator)?;
