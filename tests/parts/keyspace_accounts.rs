@@ -63,7 +63,12 @@ fn a_token_has_the_signature_of_one_keyspace() {
 
 #[test]
 fn a_tenant_changes_neither_the_operators_nor_the_mode() {
-    let (before, policy) = (policy(), with_root(&policy(), None, "ann"));
+    let before = policy();
+    let added = add_user("ann").apply_in(None, &before).expect("a new user");
+    let grant = Change::GrantRole { user: "ann".into(), role: ROOT.into() };
+    assert_eq!(grant.apply_in(None, &added), Err(Refusal::NameOfOperator));
+    // A restored snapshot can still bring such a name.
+    let policy = grant.apply(&added).expect("the user exists");
     for name in [ROOT, "ann"] {
         assert_eq!(add_user(name).apply_in(Some(2), &policy), Err(Refusal::NameOfOperator));
     }

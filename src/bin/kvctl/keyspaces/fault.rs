@@ -34,6 +34,11 @@ pub enum KeyspaceFault {
     NoSnapshot(PathBuf, &'static str),
     #[error("--prefix is empty: this would restore every key")]
     EmptyPrefix,
+    #[error(
+        "the snapshot's users and roles exceed 64 kB, or a bcrypt cost of 14. To restore only its keys, \
+         create the keyspace, and pass --replace"
+    )]
+    Accounts,
     #[error("no key of the snapshot has the prefix {}. Nothing was changed", escape(.0))]
     NoMatch(Vec<u8>),
     #[error("the received snapshot is invalid: {0}")]

@@ -40,6 +40,8 @@ pub async fn restore(admin: &Admin, args: &RestoreArgs, path: &Path) -> Result<(
     let old = admin.find(name).await.map_err(failure_of)?;
     if let Some(old) = &old {
         prepare_replacement(admin, args, old, &contents).await?;
+    } else if Policy::default().with_accounts(1, contents.policy.accounts_of(None)).is_err() {
+        return Err(KeyspaceFault::Accounts.into());
     }
     let mut signals = Signals::catch();
     let begin = Change::BeginRestore(BeginRestore { revision: contents.revision.0, replace: old.is_some() });

@@ -66,7 +66,7 @@ fn of_refusal(refusal: Refusal) -> Status {
         ),
         Refusal::NameOfOperator => (
             FailedPrecondition,
-            "this name belongs to an operator of the cluster: give the role root to a user of another name",
+            "an operator of the cluster and a user of a keyspace cannot share a name: choose another one",
         ),
         Refusal::EnableAborted => (FailedPrecondition, "another call has disabled access control meanwhile"),
         Refusal::Limit { unit, max } => return etcd(InvalidArgument, &format!("more than {max} {unit}")),
