@@ -96,7 +96,9 @@ class Bench:
         for keyspace in range(count):
             began, port = time.monotonic(), self.ports(keyspace)[0]
             flags = f"--endpoints=127.0.0.1:{self.port} keyspace create tenant-{keyspace} --port {port}"
-            subprocess.run([str(self.programs / "kvctl"), *flags.split()], check=True, stdout=subprocess.DEVNULL)
+            ran = subprocess.run([self.programs / "kvctl", *flags.split()], check=False, capture_output=True)
+            if ran.returncode != 0:
+                raise BenchmarkError(ran.stderr.decode())
             times.append(time.monotonic() - began + timed_put(port))
         return times
 

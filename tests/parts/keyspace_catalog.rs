@@ -182,3 +182,14 @@ fn invalid_catalogs_are_refused() {
         assert_eq!(edited(&two_keyspaces(), edit), None, "{path}/{field} is {value}");
     }
 }
+
+#[test]
+fn a_former_domain_still_selects() {
+    let mut catalog = two_keyspaces();
+    for domain in ["old.test", "new.test", ""] {
+        catalog = catalog.changed_keyspace(domain, &SetDomain).expect("a valid domain");
+        assert_eq!(catalog.keyspaces().selected_by("a.n1.old.test"), Some("a"));
+        assert_eq!(catalog.keyspaces().selected_by("a.test"), None);
+        assert_eq!(catalog.changed_keyspace(domain, &SetDomain).as_ref(), Ok(&catalog));
+    }
+}
