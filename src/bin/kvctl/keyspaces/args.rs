@@ -116,7 +116,7 @@ pub enum ClusterCommand {
     /// Changes a setting
     Set {
         /// keyspace-domain=DOMAIN: the TLS server names NAME.DOMAIN and NAME.MEMBER.DOMAIN select the
-        /// keyspace NAME. An empty DOMAIN turns this off
+        /// keyspace NAME. The last eight domains still select, also after an empty DOMAIN
         #[arg(value_name = "SETTING=VALUE", value_parser = keyspace_domain)]
         domain: String,
     },
