@@ -1,6 +1,7 @@
 //! Users for a cluster, and calls of any method with any token.
 
 use std::process::Command;
+use std::time::Duration;
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 use distribkv::client::Credentials;
@@ -51,17 +52,23 @@ pub struct Stream {
 impl Stream {
     /// Starts a call with its first message. An empty token is not sent.
     pub async fn open(node: &Node, token: &str, path: &str, first: Vec<u8>) -> Result<Self, Status> {
-        Self::open_on(node.channel(), token, path, first).await
+        Self::open_on(node.channel(), WAIT_MAX, token, path, first).await
     }
 
-    pub async fn open_on(channel: Channel, token: &str, path: &str, first: Vec<u8>) -> Result<Self, Status> {
+    pub async fn open_on(
+        channel: Channel,
+        timeout: Duration,
+        token: &str,
+        path: &str,
+        first: Vec<u8>,
+    ) -> Result<Self, Status> {
         let (requests, mut queue) = mpsc::unbounded_channel();
         requests.send(first).expect("the queue is open");
         let has_more = ["/Pipeline", ".Watch/Watch", "/LeaseKeepAlive"].iter().any(|end| path.ends_with(end));
         let requests = has_more.then_some(requests);
         let mut request =
             Request::new(futures_lite::stream::poll_fn(move |context| queue.poll_recv(context)));
-        request.set_timeout(WAIT_MAX);
+        request.set_timeout(timeout);
         if !token.is_empty() {
             request.metadata_mut().insert("token", token.parse().expect("a token is ASCII"));
         }

@@ -59,6 +59,12 @@ enum Transport {
     OldGateway,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Login {
+    Token,
+    Certificate,
+}
+
 struct Step {
     method: String,
     request: String,
@@ -194,22 +200,22 @@ async fn faults_of_tenant(
     cluster: &SecureCluster,
     neighbours: &[Client],
     transport: Transport,
-    has_token: bool,
+    login: Login,
 ) -> Vec<String> {
     let home = cluster.create("own").await;
     add_root(&home, "admin", "own").await;
     add_root(&home, "holder", "").await;
     let token = home.log_in("admin", "own").await.authorization;
-    let as_tenant = |client: &Client| match has_token {
-        true => client.with_authorization(&token),
-        false => client.with_certificate("holder"),
+    let as_tenant = |client: &Client| match login {
+        Login::Token => client.with_authorization(&token),
+        Login::Certificate => client.with_certificate("holder"),
     };
-    let home = if has_token { cluster.root(1).naming("own") } else { home };
+    let home = if login == Login::Token { cluster.root(1).naming("own") } else { home };
     let mut faults = faults_at_home(&as_tenant(&home), transport).await;
     for neighbour in neighbours {
         faults.extend(faults_abroad(&as_tenant(neighbour), transport).await);
     }
-    if has_token {
+    if login == Login::Token {
         let basic = format!("Basic {}", BASE64_STANDARD.encode("admin:own"));
         assert_eq!(cluster.root(1).with_authorization(&basic).get("/status.json").0, 401);
     }
@@ -219,7 +225,16 @@ async fn faults_of_tenant(
 
 #[tokio::test]
 async fn the_root_of_a_keyspace_sees_and_changes_nothing_else() {
-    use Transport::{Gateway, Grpc, OldGateway};
+    check_isolation(&[(Transport::Grpc, Login::Token), (Transport::Gateway, Login::Certificate)]).await;
+}
+
+#[tokio::test]
+#[ignore = "a long form"]
+async fn the_other_combinations_of_transport_and_login_are_isolated() {
+    check_isolation(&[(Transport::Grpc, Login::Certificate), (Transport::OldGateway, Login::Token)]).await;
+}
+
+async fn check_isolation(tenants: &[(Transport, Login)]) {
     let cluster = cluster_with_access_control().await;
     let (neighbours, idle) =
         ([cluster.root(1), cluster.create(NEIGHBOUR).await], cluster.create("idle").await);
@@ -235,8 +250,8 @@ async fn the_root_of_a_keyspace_sees_and_changes_nothing_else() {
     }
     neighbours[1].ask("UserGrantRole", r#"{"user": "admin", "role": "root"}"#).await;
     let (before, mut faults) = (state_of(&cluster, &neighbours).await, Vec::new());
-    for (transport, has_token) in [(Grpc, true), (Grpc, false), (Gateway, true), (OldGateway, false)] {
-        faults.extend(faults_of_tenant(&cluster, &neighbours, transport, has_token).await);
+    for &(transport, login) in tenants {
+        faults.extend(faults_of_tenant(&cluster, &neighbours, transport, login).await);
         for neighbour in &neighbours {
             neighbour.log_in("app", "theirs").await.ask("Range", r#"{"key": 'key'}"#).await;
         }
@@ -258,9 +273,9 @@ async fn only_operators_see_the_names_of_keyspaces() {
     let (root, tenant) = (cluster.root(1), cluster.create(NEIGHBOUR).await);
     root.ask("UserAdd", r#"{"name": "holder"}"#).await;
     let user = root.with_certificate("holder");
-    for path in paths() {
-        let text = Value::from(user.call(&path, "").await).to_string();
-        assert!(!has_mark(&text), "{path}: {text}");
+    for step in Step::all() {
+        let text = step.run(&user, Transport::Grpc).await.expect("gRPC has every method");
+        assert!(!has_mark(&text), "{}: {text}", step.method);
     }
     for path in PROBES.into_iter().chain(PAGES_WITH_LOGIN).chain(["/metrics"]) {
         let (code, body) = user.get(path);

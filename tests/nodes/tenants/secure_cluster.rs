@@ -5,6 +5,7 @@ use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpStream;
 use std::path::PathBuf;
 use std::process::Command;
+use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use distribkv::client::Security;
@@ -24,6 +25,8 @@ use crate::processes::{Cluster, Exit, Process, WAIT_MAX, free_port};
 pub const DOMAIN: &str = "keyspaces.test";
 const HOSTS: [&str; 5] =
     ["127.0.0.1", "otherkeyspaces.test", "*.keyspaces.test", "*.node-1.keyspaces.test", DOMAIN];
+/// A watch may be open during a whole test.
+const STREAM_TIMEOUT: Duration = Duration::from_secs(240);
 
 type Failure = Box<dyn Error>;
 
@@ -152,12 +155,12 @@ impl Client {
         }
         let channel = security.channel(&format!("127.0.0.1:{}", self.port), WAIT_MAX).expect("an address");
         if method.starts_with('/') {
-            return Stream::open_on(channel, &self.authorization, method, Vec::new()).await;
+            return Stream::open_on(channel, STREAM_TIMEOUT, &self.authorization, method, Vec::new()).await;
         }
         let method = Method::named(method);
         let request =
             method.encode_request(&serde_json::from_str(&request.replace('\'', "\"")).expect(request));
-        Stream::open_on(channel, &self.authorization, &method.path, request).await
+        Stream::open_on(channel, STREAM_TIMEOUT, &self.authorization, &method.path, request).await
     }
 
     /// All answers of a gRPC call, or the first one of an endless stream.

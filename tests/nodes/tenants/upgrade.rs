@@ -46,7 +46,7 @@ async fn a_cluster_is_upgraded_under_load_and_then_gets_keyspaces() {
             refused.code != Some(0) && refused.output.contains("version without keyspaces"),
             "{refused:?}"
         );
-        assert!(cluster.nodes.iter().all(|node| !node.data_dir.join("members").exists()));
+        assert!(cluster.nodes.iter().all(|node| !node.data_dir.join("members-a").exists()));
         // The refusal has left the way back open.
         cluster.terminate(1).await.assert_prints(&[]);
         cluster.start_program(1, earlier_kvserver(), &[]);
@@ -59,7 +59,7 @@ async fn a_cluster_is_upgraded_under_load_and_then_gets_keyspaces() {
         let list = kvctl(&cluster, "keyspace list").await.output;
         assert!(list.contains("blue") && !list.contains("early"), "{list}");
         wait_for_writes(&cluster, 3, "blue").await;
-        assert!(cluster.node(3).data_dir.join("members").exists());
+        assert!(cluster.node(3).data_dir.join("members-a").exists());
         cluster.kill(3);
         cluster.start_program(3, earlier_kvserver(), &[]);
         exit_of(&mut cluster, 3).await.assert_error(16, &["identity"]);
