@@ -121,7 +121,7 @@ fn warning(keyspace: &Keyspace, report: &ShardReport, is_closed: bool) -> Option
     let text = if is_closed {
         "was about to be deleted or replaced, and has the keys from before that"
     } else if report.index == Index(0) || report.revision.0 < start {
-        "may lack all its keys, because the survivor had not received them"
+        "may lack some or all of its keys, because the survivor had not received them"
     } else {
         return None;
     };
