@@ -26,7 +26,7 @@ pub(super) struct DueFlush {
     pub(super) bytes: usize,
     /// Writes will soon wait for it.
     pub(super) is_full: bool,
-    /// It is needed by other groups.
+    /// It is needed by other groups, or by a backup of many.
     pub(super) is_early: bool,
 }
 

@@ -185,7 +185,16 @@ impl<E: Env> Storage<E> {
         let refusal = self.shared.try_with(ask.shard, |group| group.add_request(ask, self.shared.env.now()));
         let refusal = refusal.unwrap_or(Some(SnapshotReply { ask, answer: SnapshotAnswer::Behind }));
         self.shared.replicas.borrow_mut().answer(Vec::from_iter(refusal));
-        self.shared.check_at.set(None);
+        let shared = &*self.shared;
+        if ask.shard.0 < shared.config.layout.groups() {
+            return shared.check_at.set(None);
+        }
+        // A check visits every group, so a backup of a thousand keyspaces must not cause one for each.
+        // Assuming a merge leaves the report of a full disk to the next check.
+        let (now, is_merging, is_upgraded) = (shared.env.now(), true, shared.is_upgraded());
+        let replies = shared
+            .try_with(ask.shard, |group| group.settle_requests(&shared.config, now, is_merging, is_upgraded));
+        shared.replicas.borrow_mut().answer(replies.unwrap_or_default());
     }
 
     pub(crate) fn set_memory_budget(&self, budget: MemoryBudget, cache_bytes: Option<usize>) {

@@ -118,6 +118,11 @@ impl<'a, E: Env> Scheduler<'a, E> {
             let is_full = bytes >= config.snapshots.changes_bytes_max || (lacks_memory && bytes == largest);
             let is_early =
                 (group.storage.flushes.pins_segment() || lacks_memory) && urgency < Urgency::Requested;
+            // A backup requests the tables of all created keyspaces at once.
+            let is_of_backup = urgency == Urgency::Requested
+                && group.storage.shard.0 >= config.layout.groups()
+                && !group.storage.requests.has_operator();
+            let is_early = is_early || is_of_backup;
             due.push(DueFlush { group: at, urgency, bytes, is_full, is_early });
         }
         due

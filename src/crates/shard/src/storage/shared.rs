@@ -142,7 +142,7 @@ impl<E: Env> Shared<E> {
         self.try_with(shard, |group| Arc::clone(&group.storage.name)).unwrap_or_default()
     }
 
-    fn is_upgraded(&self) -> bool {
+    pub(super) fn is_upgraded(&self) -> bool {
         self.replicas.borrow().peers().all_know(Feature::Runs.minor(), self.config.layout.nodes)
     }
 
