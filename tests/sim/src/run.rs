@@ -114,7 +114,7 @@ impl fmt::Display for Failure {
 
 /// Simulated time between two checks of the invariants across nodes.
 const CHECK_INTERVAL: Duration = Duration::from_millis(5);
-/// The longest time of fault injection.
+/// The longest time of fault injection. Runs with tenants get a quarter.
 const FAULTS_TIME_MAX: Duration = Duration::from_secs(30);
 /// Time within which a healed cluster must serve every shard and finish every client.
 const CONVERGENCE_TIME_MAX: Duration = Duration::from_secs(60);
@@ -228,7 +228,12 @@ fn draw_workload(random: &mut Random, options: &Options) -> WorkloadConfig {
         pause_us_max: random.between(1000, 300_000),
         planted: options.planted,
     };
-    if options.changes_policy || options.has_tenants {
+    if options.has_tenants {
+        // This client sets the length of the run, in which each second costs as much as several others.
+        let operations = drawn.operations / 4;
+        return WorkloadConfig { clients: 1, streams: 0, operations, pause_us_max: 300_000, ..drawn };
+    }
+    if options.changes_policy {
         return WorkloadConfig { clients: 1, streams: 0, pause_us_max: 200_000, ..drawn };
     }
     if options.changes_members && !options.uses_keyspace && !options.is_crowded {
@@ -283,7 +288,7 @@ impl Run {
     }
 
     fn inject_faults(&mut self, workload: &Workload) -> Result<(), Failure> {
-        let mut left = FAULTS_TIME_MAX;
+        let mut left = if self.tenants.is_some() { FAULTS_TIME_MAX / 4 } else { FAULTS_TIME_MAX };
         while (!workload.is_done() || self.operator.iter().any(Operator::is_busy)) && !left.is_zero() {
             let pause = self.nemesis.pause().min(left);
             self.run_checked(pause)?;

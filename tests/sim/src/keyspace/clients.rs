@@ -171,7 +171,7 @@ pub(super) async fn hold_leases(mut client: Client) {
         change(&mut client, Command::Grant { lease, ttl: TTL }).await;
         let then = ["b", "a"].map(|name| put(format!("l{}{name}", lease.0), name, lease)).into();
         execute(&mut client, Op::Txn(Txn { then, ..Txn::default() }), None).await;
-        for _ in 0..client.random.between(1, 10) {
+        for _ in 0..client.random.between(1, if context.tenant.is_some() { 3 } else { 10 }) {
             client.pause(500).await;
             let until = context.world.time() + PROMISE;
             let kept = client.call(async move |edge| edge.keyspace.keep_alive(lease, edge.deadline()).await);

@@ -37,7 +37,7 @@ pub(crate) struct Tenant {
 pub(super) struct Context {
     pub(super) world: WorldHandle,
     pub(super) cluster: Cluster,
-    tenant: Option<Tenant>,
+    pub(super) tenant: Option<Tenant>,
     record: RefCell<Record>,
     edges: RefCell<BTreeMap<(NodeId, usize), Edge>>,
     clients: Cell<u32>,

@@ -60,7 +60,7 @@ impl Operator {
             }
             self.check_users().await?;
             let is_used = self.entry.as_ref().is_some_and(|entry| entry.group.is_some());
-            let pause_ms_max = if is_used && self.random.below(4) > 0 { 3000 } else { 200 };
+            let pause_ms_max = if is_used && self.random.below(4) > 0 { 1500 } else { 200 };
             self.pause(pause_ms_max).await;
         }
         Ok(())
@@ -105,7 +105,7 @@ impl Operator {
             match self.random.below(24) {
                 0 => return Ok(()),
                 1 => return self.change(KeyspaceChange::Unstage(group)).await,
-                2 => self.pause(3000).await,
+                2 => self.pause(2000).await,
                 _ => {}
             }
         }

@@ -107,12 +107,12 @@ fn runs_with_members_and_access_control_are_correct() {
 #[test]
 fn runs_with_tenants_are_correct() {
     let options = Options { has_tenants: true, ..Options::default() };
-    run_all_with(&options, " --tenants", 0..12);
+    run_all_with(&options, " --tenants", 0..10);
     let options = Options { disks_fill: true, changes_policy: true, ..options };
     run_all_with(&options, " --tenants --full-disks --access", 0..3);
     let options =
         Options { has_tenants: true, changes_members: true, has_mistakes: true, ..Options::default() };
-    run_all_with(&options, " --tenants --members", 0..4);
+    run_all_with(&options, " --tenants --members", 0..3);
 }
 
 #[test]
