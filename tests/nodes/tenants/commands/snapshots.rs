@@ -99,23 +99,21 @@ async fn a_failed_or_cancelled_restore_leaves_no_keyspace() {
 
     let change = Some(Change::BeginRestore(BeginRestore::default()));
     let request = ChangeKeyspaceRequest { name: "a".into(), change, ..Default::default() };
-    Clerk::connect([&kvctl.0])
-        .expect("an endpoint")
-        .keyspaces()
-        .change(request)
-        .await
-        .expect("a hidden group");
+    let keyspaces = Clerk::connect([&kvctl.0]).expect("an endpoint").keyspaces();
+    keyspaces.change(request.clone()).await.expect("a hidden group");
     assert_eq!(listed(&kvctl, "a")["state"], "restoring");
     kvctl.assert_fails(&restore, 2, "unfinished restore");
     kvctl.text("keyspace restore a --cancel");
 
-    // Only the last step finds that this role is too large for a created keyspace.
     kvctl.text("role add large");
     for number in 0..20 {
         kvctl.text(&format!("role grant-permission large read {number:04000}"));
     }
     kvctl.text(&format!("keyspace backup etcd {file}.large"));
-    kvctl.assert_fails(&format!("{restore}.large"), 2, "the restore is cancelled");
+    kvctl.assert_fails(&format!("{restore}.large"), 2, "exceed 64 kB");
+    // In place of an unfinished restore, only the last step finds that the role is too large.
+    keyspaces.change(request).await.expect("a hidden group");
+    kvctl.assert_fails(&format!("{restore}.large --replace --yes"), 2, "the restore is cancelled");
 
     let bytes = fs::read(&file).expect("the file exists");
     let database = &bytes[..bytes.len() - 32];
