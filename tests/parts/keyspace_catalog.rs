@@ -129,10 +129,11 @@ fn a_thousand_of_the_largest_entries_fit() {
     let entry = |number: u32| {
         let founders: Vec<_> = (101..108).map(|node| (node, max)).collect();
         let id = 4_000_000_010 + number;
+        let retention = KeptHistory::Revisions(max);
         json!({
             "id": max - u64::from(number),
             "name": name(number),
-            "settings": {"port": 20_000 + number, "quota_bytes": max, "retention": KeptHistory::Revisions(max)},
+            "settings": {"port": 20_000 + number, "quota_bytes": max, "retention": retention},
             "group": {"id": id, "start": 1u64 << 51, "request": max, "founders": founders},
         })
     };

@@ -123,7 +123,8 @@ impl Story {
     /// Loses all messages of a group from and to a node.
     fn isolate(&self, group: ShardId, node: NodeId) {
         self.scenario.cluster.drop_parcels(move |to, it| {
-            matches!(it, Parcel::Raft { shard, message } if *shard == group && [to, message.from].contains(&node))
+            let Parcel::Raft { shard, message } = it else { return false };
+            *shard == group && [to, message.from].contains(&node)
         });
     }
 
