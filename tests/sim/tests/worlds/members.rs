@@ -136,6 +136,16 @@ fn a_candidate_that_missed_a_change_gets_no_vote() {
 }
 
 #[test]
+fn a_follower_that_missed_a_change_gets_no_leadership() {
+    detects("TransferBeforeStamp", 3, |story| {
+        drop_messages(story, |it| is_configuration(it) && it.to == C);
+        assert_eq!(change(story, Change::Promote(D)), Ok(()));
+        story.call(A, Request::Transfer { to: Some(C) }, SECOND);
+        status(story, C).role != Role::Leader
+    });
+}
+
+#[test]
 fn a_configuration_that_is_being_written_counts_in_votes() {
     detects("PendingStampIgnored", 3, |story| {
         drop_messages(story, |it| is_configuration(it) && it.to != D);

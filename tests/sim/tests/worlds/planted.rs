@@ -10,14 +10,14 @@ const TRIES: u64 = 150;
 
 /// The faults, each with the first seed to try.
 const PLANTED: [(&str, u64); 34] = [
-    ("HeaderDamageIgnored", 128),
+    ("HeaderDamageIgnored", 178),
     ("ReachIgnored", 167),
     ("SummariesOmitted", 8),
-    ("FragmentsDropped", 82),
-    ("EntriesNeverCopied", 82),
+    ("FragmentsDropped", 121),
+    ("EntriesNeverCopied", 87),
     ("ReplyFromDeposedLeader", 4),
     ("ResentWithoutAnswer", 8),
-    ("RepeatsAdmitted", 30),
+    ("RepeatsAdmitted", 41),
     ("ReadBeforeApplied", 38),
     ("ReadServedByAnyNode", 6),
     ("AcknowledgeBeforeWrite", 8),
@@ -33,14 +33,14 @@ const PLANTED: [(&str, u64); 34] = [
     ("LogReleasedBeforeTable", 14),
     ("HardStateLostWithSegment", 16),
     ("OldCopyWins", 1),
-    ("DirectoryNotSynced", 29),
+    ("DirectoryNotSynced", 34),
     ("HeaderKept", 1),
     ("StaleBatchAccepted", 1),
     ("AnswerNotStored", 3),
     ("AppendNotIdempotent", 3),
-    ("RecoveryActsOnUnsynced", 570),
+    ("RecoveryActsOnUnsynced", 618),
     ("CutNotRecorded", 1),
-    ("CompletedBeforeWrite", 31),
+    ("CompletedBeforeWrite", 58),
     ("BlockRewritten", 201),
     ("ClerkNotExecutedAfterLostSending", 3),
     ("ClerkResendWithNewSequence", 3),
@@ -60,22 +60,21 @@ const OF_KEYSPACE: [(&str, u64); 7] = [
 
 /// The faults that the changes of the access policy detect.
 const OF_ACCESS: [(&str, u64); 3] =
-    [("PolicyNotConfirmed", 1), ("PolicyReadJoinedLate", 32), ("EnablingTakenForOff", 1)];
+    [("PolicyNotConfirmed", 1), ("PolicyReadJoinedLate", 59), ("EnablingTakenForOff", 2)];
 
 /// The faults that changes of members detect. `members` has scenarios for the others.
-const OF_MEMBERS: [(&str, u64); 12] = [
-    ("RemovedBeforeSettled", 1),
-    ("EarlierSettlingAccepted", 1),
+const OF_MEMBERS: [(&str, u64); 11] = [
+    ("RemovedBeforeSettled", 2),
+    ("EarlierSettlingAccepted", 9),
     ("StaleMemberList", 2),
     ("MembershipNotWritten", 1),
     ("RestampOmitted", 1),
     ("StampAcknowledgedEarly", 1),
     ("ChangeBeforeStampQuorum", 2),
     ("ReplicaIdUnchecked", 1),
-    ("ForgetfulKeepsId", 22),
+    ("ForgetfulKeepsId", 30),
     ("LearnerCounted", 1),
     ("VoterDroppedAtOnce", 1),
-    ("TransferBeforeStamp", 2),
 ];
 
 /// The faults that stray nodes detect.
