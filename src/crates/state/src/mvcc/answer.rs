@@ -3,23 +3,9 @@
 use bytes::Bytes;
 use distribkv_base::ids::Revision;
 
+pub use super::request::KeyValue;
 use super::request::{Alarm, LeaseId, Position};
 use crate::engine::table::ValueRef;
-
-/// One version of a key.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct KeyValue {
-    pub key: Bytes,
-    pub value: Bytes,
-    /// The revision that created the key.
-    pub create_revision: Revision,
-    /// The revision of this version.
-    pub mod_revision: Revision,
-    /// The number of Puts since the key was created.
-    pub version: u64,
-    /// The lease, or [`LeaseId::NONE`].
-    pub lease: LeaseId,
-}
 
 /// The result of a command or a query.
 #[derive(Clone, Debug, PartialEq, Eq)]

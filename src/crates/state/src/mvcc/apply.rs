@@ -5,7 +5,6 @@ use std::collections::VecDeque;
 use distribkv_base::ids::Revision;
 
 use super::answer::{Answer, Refusal};
-use super::import::Import;
 
 use super::entries::{Checkpoint, current_key};
 use super::execution::Execution;
@@ -15,7 +14,7 @@ use super::limits::TXN_OPS_MAX;
 use super::meter::Meter;
 use super::plan::Write;
 use super::reader::{Reader, Stop};
-use super::request::{Alarm, Command, KeyRange, LeaseId, Limited, Op, Put};
+use super::request::{Alarm, Command, Import, KeyRange, LeaseId, Limited, Op, Put};
 use super::store::Store;
 use crate::engine::BlockSource;
 use crate::engine::held::Held;

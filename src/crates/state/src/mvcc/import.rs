@@ -11,19 +11,8 @@ use super::entries::current_key;
 use super::ledger::Ledger;
 use super::limits::{ADVANCE_REVISION_MAX, LEASES_MAX};
 use super::reader::{Reader, Stop};
-use super::request::LeaseId;
+use super::request::{Import, LeaseId};
 use super::store::Store;
-
-/// A part of a snapshot.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Import {
-    /// The revision at which the keyspace starts, without history.
-    pub revision: Revision,
-    /// Leases with their times to live in seconds.
-    pub leases: Vec<(LeaseId, u64)>,
-    /// In ascending order. Their leases are in this part or an earlier one.
-    pub keys: Vec<KeyValue>,
-}
 
 impl Import {
     /// The most keys and leases together. All are written in one step.

@@ -77,7 +77,6 @@ pub use answer::{Answer, Event, EventKind, Events, KeyValue, OpResult, Ranged, R
 pub use codec::{decode_outcome, encode_outcome};
 pub use entries::{Described, describe, describe_row, live_key, value_length};
 #[doc(hidden)]
-pub use import::Import;
 pub(crate) use key_set::End;
 pub use key_set::KeySet;
 pub use limits::{
@@ -86,8 +85,8 @@ pub use limits::{
 };
 pub use query::QueryRun;
 pub use request::{
-    Alarm, Command, Compare, DeleteRange, EventsQuery, KeyRange, LeaseId, Op, Operand, Position, Put, Query,
-    Range, Relation, Returned, RevisionBounds, Sort, SortTarget, Txn,
+    Alarm, Command, Compare, DeleteRange, EventsQuery, Import, KeyRange, LeaseId, Op, Operand, Position, Put,
+    Query, Range, Relation, Returned, RevisionBounds, Sort, SortTarget, Txn,
 };
 #[doc(hidden)]
 pub use request::{Limited, PinnedRead};

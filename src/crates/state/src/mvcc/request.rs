@@ -5,7 +5,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use distribkv_base::ids::Revision;
 
-use super::import::Import;
 use super::key_set::KeySet;
 use crate::engine::Pin;
 use crate::engine::table::ValueRef;
@@ -356,4 +355,30 @@ pub struct EventsQuery {
     pub is_live: bool,
     /// The size at which the page ends. The last event may exceed it.
     pub bytes_max: usize,
+}
+
+/// One version of a key.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct KeyValue {
+    pub key: Bytes,
+    pub value: Bytes,
+    /// The revision that created the key.
+    pub create_revision: Revision,
+    /// The revision of this version.
+    pub mod_revision: Revision,
+    /// The number of Puts since the key was created.
+    pub version: u64,
+    /// The lease, or [`LeaseId::NONE`].
+    pub lease: LeaseId,
+}
+
+/// A part of a snapshot.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Import {
+    /// The revision at which the keyspace starts, without history.
+    pub revision: Revision,
+    /// Leases with their times to live in seconds.
+    pub leases: Vec<(LeaseId, u64)>,
+    /// In ascending order. Their leases are in this part or an earlier one.
+    pub keys: Vec<KeyValue>,
 }

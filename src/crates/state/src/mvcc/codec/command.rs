@@ -23,10 +23,9 @@ use distribkv_base::ids::Revision;
 
 use super::outcome::{put_version, take_version};
 use super::parts::{FORMAT, decode, deeper, take_lease, take_signed, unknown};
-use crate::mvcc::import::Import;
 use crate::mvcc::key_set::{End, KeySet};
 use crate::mvcc::request::{
-    Alarm, Command, Compare, DeleteRange, KeyRange, Op, Operand, Put, Range, Relation, Returned,
+    Alarm, Command, Compare, DeleteRange, Import, KeyRange, Op, Operand, Put, Range, Relation, Returned,
     RevisionBounds, Sort, SortTarget, Txn,
 };
 
