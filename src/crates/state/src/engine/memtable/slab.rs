@@ -1,6 +1,7 @@
 //! A slab: it stores values under ids that stay valid until the value is removed.
 //!
-//! It grows by chunks of 512 cells, about 45 KiB, so that no cell is ever moved.
+//! It grows by chunks of 512 cells, about 45 KiB, so that no growth moves many cells. The first chunk starts
+//! small, because a node may have thousands of memtables with a few keys.
 
 /// The cells in a chunk.
 const CHUNK_CELLS: usize = 512;
@@ -31,7 +32,7 @@ impl<T> Slab<T> {
             return id;
         }
         if self.chunks.last().is_none_or(|last| last.len() == CHUNK_CELLS) {
-            self.chunks.push(Vec::with_capacity(CHUNK_CELLS));
+            self.chunks.push(Vec::with_capacity(if self.chunks.is_empty() { 0 } else { CHUNK_CELLS }));
         }
         let before = (self.chunks.len() - 1) * CHUNK_CELLS;
         let last = self.chunks.last_mut().expect("a chunk was added if there was none");
