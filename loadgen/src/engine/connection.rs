@@ -378,7 +378,7 @@ mod tests {
     fn link(address: &str) -> Result<Link, BadAddress> {
         Link::new(
             address,
-            None,
+            Security::default(),
             crate::protocol::login::Login::default().tokens(),
             0,
             StreamMode::Unary,
