@@ -19,6 +19,10 @@ const AVAILABLE_DIVISOR_MIN: u64 = 4;
 /// The interval between two checks of the resident memory.
 const TRIM_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
+/// A node is quiet if it has used less than this CPU time in this number of checks: 15 % of a core for 15 s.
+const QUIET_CPU_MAX: Duration = Duration::from_millis(2250);
+const QUIET_CHECKS: u64 = 30;
+
 /// A heap gets huge pages above this size, which is well above that of an empty node.
 const SMALL_HEAP_BYTES: u64 = 16 << 20;
 const SMALL_HEAP_BYTES_PER_CORE: u64 = 4 << 20;
@@ -53,13 +57,18 @@ pub fn keep(settings: &Settings) {
 
 /// Returns kept memory whenever the process has more than three quarters of the node's memory. The cache
 /// fills up with values first and with blocks later, and the allocator cannot use the memory of one for the
-/// other.
-pub fn trim_near_limit(settings: &Settings) {
+/// other. A quiet node returns it too, unless its heap is prefaulted.
+pub fn trim_when_due(settings: &Settings) {
     let resident_max = settings.memory_bytes(cgroup::memory_bytes) / 4 * 3;
+    let is_prefaulted = settings.node.heap_ready_bytes > 0;
     let check = move || {
-        loop {
+        let mut cpu_before = Duration::ZERO;
+        for checks in 1..u64::MAX {
             thread::sleep(TRIM_CHECK_INTERVAL);
-            if Usage::read().resident_bytes.is_some_and(|bytes| bytes > resident_max) {
+            let Usage { cpu, resident_bytes, .. } = Usage::read();
+            let is_quiet = checks.is_multiple_of(QUIET_CHECKS)
+                && cpu.is_some_and(|cpu| cpu < std::mem::replace(&mut cpu_before, cpu) + QUIET_CPU_MAX);
+            if (is_quiet && !is_prefaulted) || resident_bytes.is_some_and(|bytes| bytes > resident_max) {
                 heap::trim();
             }
         }

@@ -97,7 +97,7 @@ pub fn run(
     tune::warn_at_start(&settings);
     heap::use_huge_pages(&settings, cores);
     heap::make_ready(&settings);
-    heap::trim_near_limit(&settings);
+    heap::trim_when_due(&settings);
     let options = ServerOptions {
         profile,
         connections_max: connections_max(open_files_max, settings.memory_bytes(cgroup::memory_bytes), cores),
