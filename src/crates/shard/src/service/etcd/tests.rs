@@ -31,7 +31,10 @@ struct Leader {
     out: Output,
 }
 
-impl Blocks for SharedCache { fn yields_scans(&self) -> bool { false }
+impl Blocks for SharedCache {
+    fn yields_scans(&self) -> bool {
+        false
+    }
 
     fn cache(&self) -> &SharedCache {
         self
