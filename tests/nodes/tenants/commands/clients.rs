@@ -19,6 +19,7 @@ async fn a_clerk_stays_in_its_keyspace_when_its_endpoint_fails() {
     kvctl.text("--keyspace a put k own");
     let at_port = Kvctl(format!("127.0.0.1:{port}"));
     at_port.assert_fails("--keyspace b get k", 2, "belongs to another keyspace");
+    at_port.assert_fails("keyspace backup etcd missing/file", 2, "belongs to another keyspace");
     at_port.assert_fails("put k native", 2, "concerns the whole cluster");
     let unknown = by_name(&kvctl, "b").put("k", "v").await;
     assert!(
