@@ -129,6 +129,16 @@ impl Configured {
         Ok(KeyspaceSettings { port: self.port, quota_bytes: self.quota, retention })
     }
 
+    /// Refuses a number without a mode, which could turn a keyspace's revisions into hours.
+    pub fn require_unit(&self) -> Result<(), KeyspaceFault> {
+        match self.auto_compaction_retention.as_deref().map(str::parse::<u64>) {
+            Some(Ok(number @ 1..)) if self.auto_compaction_mode.is_none() => Err(KeyspaceFault::Retention(
+                format!("{number} needs a unit: write {number}h, or add --auto-compaction-mode"),
+            )),
+            _ => Ok(()),
+        }
+    }
+
     fn retention(&self, text: &str) -> Result<KeyspaceRetention, KeyspaceFault> {
         if text == "default" {
             return Ok(KeyspaceRetention { kept: None });

@@ -32,6 +32,7 @@ pub async fn run(admin: &Admin, data_timeout: Duration, command: KeyspaceCommand
             configure(admin, &target, Change::Create(Plain {}), Outcome::Created).await
         }
         KeyspaceCommand::Update(target) => {
+            target.require_unit()?;
             configure(admin, &target, Change::Update(Plain {}), Outcome::Updated).await
         }
         KeyspaceCommand::List => list::list(admin).await,

@@ -83,7 +83,8 @@ impl Nodes {
         for (node, checked) in self.ask(check).await {
             match checked.map_err(failure_of) {
                 Err(Failure::Client(error)) => {
-                    note(format_args!("warning: node {} was not checked: {}", node.id, reason_of(&error)));
+                    let (id, reason) = (node.id, reason_of(&error));
+                    note(format_args!("warning: node {id} was not checked, and is not listed: {reason}"));
                     self.all.retain(|other| other.id != node.id);
                 }
                 checked => checked?,

@@ -78,7 +78,7 @@ async fn settled(
         }
         if late.is_empty() || Instant::now() >= until {
             for id in late {
-                note(format_args!("warning: node {id} has not confirmed the change yet"));
+                note(format_args!("warning: node {id} has not confirmed the change yet, and is not listed"));
             }
             return answers;
         }
@@ -92,6 +92,9 @@ fn warn(name: &str, answers: &[(Node, ListKeyspacesResponse)]) {
         .filter_map(|(node, listed)| Some((node.id, listed.keyspaces.first()?.replica.as_ref()?)));
     for (id, replica) in replicas.clone().filter(|(_, it)| !it.port_error.is_empty()) {
         note(format_args!("warning: node {id} does not listen, and keeps trying: {}", replica.port_error));
+    }
+    if replicas.clone().any(|(_, it)| it.alarm) {
+        note("warning: the alarm NOSPACE refuses writes until `etcdctl alarm disarm` on this keyspace");
     }
     if let Some((_, full)) = replicas.find(|(_, it)| (1..it.bytes).contains(&it.quota_bytes)) {
         note(format_args!(

@@ -102,7 +102,8 @@ async fn each_keyspace_has_its_own_quota_and_retention() {
     large.put("k", value()).await.expect("it has no quota");
     wait_until("the alarm is listed", async || listed(&kvctl, "small")["alarm"] == true).await;
     assert!(listed(&kvctl, "large")["alarm"] == false && listed(&kvctl, "etcd")["alarm"] == false);
-    kvctl.text("keyspace update small --quota default");
+    kvctl.assert_fails("keyspace update small --quota default", 0, "alarm disarm");
+    kvctl.assert_fails("keyspace update small --auto-compaction-retention 500", 2, "needs a unit");
     let row = listed(&kvctl, "small");
     assert_eq!(json!([row["quota_bytes"], row["retention"]]), json!([null, "1s"]));
     kvctl.text("keyspace update small --auto-compaction-retention default");
