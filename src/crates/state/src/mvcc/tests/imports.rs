@@ -44,9 +44,12 @@ fn keys(replica: &mut Replica) -> Vec<KeyValue> {
 }
 
 #[test]
-fn the_order_of_parts_and_their_retries_have_no_effect() {
+fn retries_of_parts_and_flushes_have_no_effect() {
     let mut at_once = Replica::new(Planted::NONE);
-    assert_eq!(import(&mut at_once, part(0..90)), Ok(()));
+    // The digest covers the order of the writes, which the log fixes.
+    for numbers in [60..90, 0..60] {
+        assert_eq!(import(&mut at_once, part(numbers)), Ok(()));
+    }
     for flushes in 0..32 {
         let mut replica = Replica::new(Planted::NONE);
         for (step, numbers) in [60..90, 0..30, 0..30, 20..70, 60..90].into_iter().enumerate() {
