@@ -107,7 +107,8 @@ fn runs_with_members_and_access_control_are_correct() {
 #[test]
 fn runs_with_tenants_are_correct() {
     let options = Options { has_tenants: true, ..Options::default() };
-    run_all_with(&options, " --tenants", 0..10);
+    // In the last two, most logs are damaged before the first record of a new group.
+    run_all_with(&options, " --tenants", (0..8).chain([9_310_433, 9_311_427]));
     let options = Options { disks_fill: true, changes_policy: true, ..options };
     run_all_with(&options, " --tenants --full-disks --access", 0..3);
     let options =

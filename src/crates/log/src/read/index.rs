@@ -385,6 +385,9 @@ impl LaneIndex {
                 }
             }
         }
+        if let Some(Note::Last { .. }) = notes.notes.last() {
+            self.shards.retain(|_, known| !known.has_only_holes());
+        }
     }
 
     /// Forgets the shards that are deleted.

@@ -15,6 +15,8 @@
 //!   later ones.
 //! - The log is complete if the entries after the hole continue from a table, from a restart, or from an
 //!   entry before the hole. Then nothing is lost.
+//! - A seal with a summary names every shard that has had a record. So the hole held none of any other, such
+//!   as a group that was created later.
 //!
 //! Otherwise the entries before the hole are used. They may be older than their replacements, but they are
 //! a log that the replica once had, and Raft's check of index and term detects the difference. They count
@@ -129,6 +131,16 @@ impl LaneIndex {
 }
 
 impl ShardIndex {
+    /// Whether no record of it was found on either side of a hole.
+    pub(super) fn has_only_holes(&self) -> bool {
+        self.missing.as_ref().is_some_and(|it| it.standing.is_none() && it.earlier.is_empty())
+            && self.hard_state == HardState::default()
+            && self.standing.is_none()
+            && self.membership.is_none()
+            && self.released.is_none()
+            && self.log.end().is_none()
+    }
+
     fn begin_missing(&mut self) {
         let missing = self.set_log_aside();
         (missing.standing, missing.is_recorded) = (None, false);
@@ -275,6 +287,18 @@ mod tests {
         let (_, found) = after_hole(&[], 0);
         assert_eq!(found.standing, Standing::Forgetful { episode: EPISODE, told: None });
         assert_eq!((found.end, found.hard_state.term), ((Index(9), Term(1)), Term(1)));
+    }
+
+    #[test]
+    fn only_a_seal_proves_that_a_new_shard_had_no_record_in_the_hole() {
+        let (new, last) = (ShardId(2), Record::Last { shard: SHARD, index: Index(9), term: Term(1) });
+        for (appended, is_forgetful) in [(Vec::new(), false), (entries(10..=10, 2), true)] {
+            let mut index = LaneIndex::default();
+            index.begin_missing([SHARD, new]);
+            read(&mut index, 2, &[vec![state(2), last], appended].concat());
+            let found = index.survivors(&BTreeMap::new(), || EPISODE);
+            assert_eq!(found.iter().any(|it| it.shard == new && it.has_lost), is_forgetful);
+        }
     }
 
     #[test]
