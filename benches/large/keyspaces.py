@@ -19,7 +19,6 @@ from statistics import median
 from cluster import BenchmarkError, Cluster, Json, process_use
 
 NODES = 3
-TENANTS = 30
 MEMORY_BYTES = 1 << 30
 WRITES = "--workload put --keys 100000 --value-size 4096 --in-flight 96"
 BUSY = {
@@ -75,13 +74,16 @@ class Bench:
     directory: str
     port: int
     seconds: int
+    count: int
 
     @contextmanager
     def cluster(self, flags: str = "", number: int = 0, is_etcd: bool = False) -> Iterator[Cluster]:
         ports = [self.port + 20 * number + node for node in range(NODES)]
         program = self.etcd if is_etcd else str(self.programs / "kvserver")
         # etcd gets its default settings.
-        own = "--memory-mlock=false --quota-backend-bytes=0" if is_etcd else "--keyspace-port-offset={node}000"
+        own = (
+            "--memory-mlock=false --quota-backend-bytes=0" if is_etcd else "--keyspace-port-offset={node}000"
+        )
         with tempfile.TemporaryDirectory(dir=self.directory) as data, Path(data, "log").open("wb") as log:
             cluster = Cluster(program, is_etcd, ports, Path(data), log, None, f"{own} {flags}".split())
             with cluster.started():
@@ -105,7 +107,12 @@ class Bench:
     def start(self, ports: list[int], flags: str, seconds: int = 0) -> "subprocess.Popen[bytes]":
         endpoints = ",".join(f"127.0.0.1:{port}" for port in ports)
         flags += f" --warmup 0 --duration {seconds}s" if seconds else ""
-        command = [str(self.programs / "loadgen"), f"--endpoints={endpoints}", "--target=etcd", "--output=json"]
+        command = [
+            str(self.programs / "loadgen"),
+            f"--endpoints={endpoints}",
+            "--target=etcd",
+            "--output=json",
+        ]
         return subprocess.Popen([*command, *flags.split()], stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
 
     def many(self) -> Iterator[str]:
@@ -148,10 +155,10 @@ class Bench:
     def tenants(self) -> Iterator[str]:
         """Tenants with light writes and watchers, against an etcd cluster for each."""
         with self.cluster() as cluster:
-            self.create(TENANTS)
-            yield "distribKV: " + self.serve_tenants([cluster], [self.ports(it) for it in range(TENANTS)])
+            self.create(self.count)
+            yield "distribKV: " + self.serve_tenants([cluster], [self.ports(it) for it in range(self.count)])
         with ExitStack() as stack:
-            clusters = [stack.enter_context(self.cluster("", it, is_etcd=True)) for it in range(TENANTS)]
+            clusters = [stack.enter_context(self.cluster("", it, is_etcd=True)) for it in range(self.count)]
             yield "etcd: " + self.serve_tenants(clusters, [cluster.ports for cluster in clusters])
 
     def neighbour(self) -> Iterator[str]:
@@ -183,21 +190,26 @@ class Bench:
             for node, pid in enumerate(pids_of([cluster])):
                 tasks = sorted(Path(f"/proc/{pid}/task").iterdir())
                 times = [(task, int((task / "schedstat").read_text().split()[0]) / 1e9) for task in tasks]
-                busy = [f"{(task / 'comm').read_text().strip()} {cpu:.1f} s" for task, cpu in times if cpu > 0.5]
+                busy = [
+                    f"{(task / 'comm').read_text().strip()} {cpu:.1f} s" for task, cpu in times if cpu > 0.5
+                ]
                 yield f"node {node + 1}: {', '.join(busy)}"
 
 
 def main() -> None:
     cases = {case.__name__: case for case in (Bench.many, Bench.tenants, Bench.neighbour, Bench.cores)}
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--programs", type=Path, default="target/release", help="has kvserver, kvctl and loadgen")
+    parser.add_argument(
+        "--programs", type=Path, default="target/release", help="has kvserver, kvctl and loadgen"
+    )
     parser.add_argument("--etcd", default="etcd")
     parser.add_argument("--case", action="append", choices=cases, help="default: all")
     parser.add_argument("--dir", default=".", help="where the temporary data directories are created")
     parser.add_argument("--base-port", type=int, default=12000, help="the first of 4,000 ports")
     parser.add_argument("--seconds", type=int, default=60, help="the length of a case's load")
+    parser.add_argument("--tenants", type=int, default=30, help="their number in the case tenants")
     args = parser.parse_args()
-    bench = Bench(args.programs, args.etcd, args.dir, args.base_port, args.seconds)
+    bench = Bench(args.programs, args.etcd, args.dir, args.base_port, args.seconds, args.tenants)
     for name in args.case or cases:
         for line in cases[name](bench):
             print(f"{name}, {line}", flush=True)
