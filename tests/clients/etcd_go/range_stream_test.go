@@ -9,6 +9,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.uber.org/zap"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
@@ -121,9 +122,13 @@ func rangeStreamRevision(s scene) {
 	stream := must(s.client.GetStream(s.ctx, s.key, prefix))(s)
 	first := <-stream
 	s.equal(first.Err(), nil)
-	changed := s.put(s.streamKey(streamKeys-1), "changed")
-	s.put(s.streamKey(streamKeys), "added")
-	must(s.client.Delete(s.ctx, s.streamKey(streamKeys-2)))(s)
+	// In HAProxy 2.6, a stream that is not read blocks the other answers of its connection.
+	writer := s
+	writer.client = must(clientv3.New(clientv3.Config{Endpoints: s.client.Endpoints(), Logger: zap.NewNop()}))(s)
+	defer writer.client.Close()
+	changed := writer.put(s.streamKey(streamKeys-1), "changed")
+	writer.put(s.streamKey(streamKeys), "added")
+	must(writer.client.Delete(s.ctx, s.streamKey(streamKeys-2)))(s)
 	merged, _ := s.merge(stream)
 	merged.Kvs = append(first.Kvs, merged.Kvs...)
 	s.equalRanges(merged, before)
