@@ -21,8 +21,12 @@ const PROTOS: [&str; 12] = [
 ];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    println!("cargo:rerun-if-changed=proto");
     let descriptors = protox::compile(PROTOS, ["proto"])?;
+    // The folder has pages too, and the well-known types have no file.
+    let sources = descriptors.file.iter().map(|file| PathBuf::from("proto").join(file.name()));
+    for source in sources.filter(|source| source.exists()) {
+        println!("cargo:rerun-if-changed={}", source.display());
+    }
     let out = PathBuf::from(std::env::var_os("OUT_DIR").ok_or("cargo sets OUT_DIR")?);
     std::fs::write(out.join("descriptors.bin"), descriptors.encode_to_vec())?;
     tonic_prost_build::configure()
