@@ -92,6 +92,18 @@ impl Watcher {
         }
     }
 
+    /// Waits for a response of the current stream, and returns `None` when that ends. It is for callers that
+    /// check the history before they resume, and must not be mixed with [`Self::next`].
+    #[doc(hidden)]
+    pub async fn next_of_stream(&mut self) -> Option<pb::WatchResponse> {
+        while self.stream.is_some() {
+            if let Ok(Some(response)) = self.receive().await {
+                return Some(response);
+            }
+        }
+        None
+    }
+
     /// Takes one step: opens a stream, asks for progress, abandons a broken stream, or returns a response.
     async fn receive(&mut self) -> Result<Option<pb::WatchResponse>, Error> {
         let Some(Answered { address, response: stream }) = &mut self.stream else {
