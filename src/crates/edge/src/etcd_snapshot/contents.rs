@@ -139,6 +139,22 @@ impl Contents {
         Ok(())
     }
 
+    /// Adds a later version of a key, whose message was appended to the file. Returns whether the key existed.
+    ///
+    /// # Errors
+    /// No version can have these numbers.
+    #[doc(hidden)]
+    pub fn put(&mut self, kv: mvccpb::KeyValue, offset: u64, length: usize) -> Result<bool, SnapshotError> {
+        let kv = version_of(kv).ok_or_else(|| damaged("a key has invalid numbers"))?;
+        Ok(self.keys.insert(kv.key[..].into(), (offset, length)).is_some())
+    }
+
+    /// Returns whether the key existed.
+    #[doc(hidden)]
+    pub fn delete(&mut self, key: &[u8]) -> bool {
+        self.keys.remove(key).is_some()
+    }
+
     fn add_change(&mut self, entry: &Entry) -> Result<(), SnapshotError> {
         let (revision, is_delete) =
             schema::revision_of(&entry.key).ok_or_else(|| damaged("a revision is invalid"))?;
@@ -200,7 +216,10 @@ impl Contents {
         Ok(())
     }
 
-    fn check_limits(&self) -> Result<(), SnapshotError> {
+    /// # Errors
+    /// A key or a value is too large, or there are too many leases.
+    #[doc(hidden)]
+    pub fn check_limits(&self) -> Result<(), SnapshotError> {
         let mut sizes = self.keys.iter().map(|(key, (_, length))| (key, *length));
         let reason = match sizes.find(|(key, length)| key.len() > KEY_BYTES_MAX || *length > VALUE_BYTES_MAX)
         {
