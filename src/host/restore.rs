@@ -162,6 +162,20 @@ pub async fn restore<E: Env>(
     Ok(Restored { backup, cluster })
 }
 
+/// Verifies every checksum and table of a backup, as a restore does first.
+///
+/// # Errors
+/// It cannot be read, or is damaged.
+#[doc(hidden)]
+pub fn verify(from: &impl BackupFile) -> Result<BackupSummary, RestoreError> {
+    let (backup, keyspaces) = check(from)?;
+    for (part, at) in &backup.parts {
+        let checked = OpenPart::open(from, part, *at, backup.header.shards).and_then(|open| open.check());
+        checked.map_err(|error| error.named(part.shard, &keyspaces))?;
+    }
+    Ok(backup)
+}
+
 /// Verifies a backup, except the content of its tables.
 fn check(from: &impl BackupFile) -> Result<(BackupSummary, Keyspaces), RestoreError> {
     let mut reader = BackupReader::default();
