@@ -106,12 +106,7 @@ fn from_etcd(settings: Settings, file: File, from: String, args: &RestoreArgs) -
 pub fn read_etcd(file: &File, from: &str, check: HashCheck) -> Result<Contents, Exit> {
     let length = file.metadata().map_err(|source| Exit::Io { what: from.into(), source })?.len();
     let progress = Progress::start();
-    let on_step = |step| {
-        progress.report(|| match step {
-            Step::Hashed(bytes) => format!("verified {} of {} MiB", bytes >> 20, length >> 20),
-            Step::Read(revision) => format!("read the changes up to revision {revision}"),
-        });
-    };
+    let on_step = |step: Step| progress.report(|| step.describe(length));
     let contents = Contents::read(&|offset, length| file.read_at(offset, length), length, check, on_step);
     contents.map_err(|error| Exit::Message {
         code: if matches!(error, SnapshotError::Read(_)) { 1 } else { 17 },

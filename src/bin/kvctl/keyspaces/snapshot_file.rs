@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
 use distribkv::host::restore::BackupFile as _;
-use distribkv_edge::etcd_snapshot::{Contents, HashCheck, MAGIC_END, SnapshotError, Step, is_snapshot};
+use distribkv_edge::etcd_snapshot::{Contents, HashCheck, MAGIC_END, SnapshotError, is_snapshot};
 
 use super::dialog::Progress;
 use super::fault::KeyspaceFault;
@@ -45,10 +45,7 @@ impl SnapshotFile {
     pub fn verify(&self, check: HashCheck) -> Result<Contents, SnapshotError> {
         let mut progress = Progress::start();
         Contents::read(&self.reader(), self.length, check, |step| {
-            progress.show(|| match step {
-                Step::Hashed(bytes) => format!("verified {} of {} MiB", bytes >> 20, self.length >> 20),
-                Step::Read(revision) => format!("read the changes up to revision {revision}"),
-            });
+            progress.show(|| step.describe(self.length));
         })
     }
 

@@ -41,6 +41,17 @@ pub enum Step {
     Read(Revision),
 }
 
+impl Step {
+    /// A line of progress, for a file of this length.
+    #[must_use]
+    pub fn describe(self, length: u64) -> String {
+        match self {
+            Self::Hashed(bytes) => format!("verified {} of {} MiB", bytes >> 20, length >> 20),
+            Self::Read(revision) => format!("read the changes up to revision {revision}"),
+        }
+    }
+}
+
 /// The state in a snapshot, at its newest revision.
 pub struct Contents {
     /// The SHA-256 of the database.
