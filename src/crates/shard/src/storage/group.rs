@@ -70,8 +70,6 @@ pub(super) struct Writes {
     pub(super) is_light: bool,
     /// It is a busy keyspace, and another one on its core writes a little.
     pub(super) has_light_neighbour: bool,
-    /// Other keyspaces of its core write, but so little that they leave time for short steps of scans.
-    pub(super) yields_scans: bool,
 }
 
 impl<E: Env> GroupStorage<E> {
@@ -237,17 +235,11 @@ pub(crate) trait Blocks {
     fn cache(&self) -> &SharedCache;
     /// The length of the value files. A state knows only its runs.
     fn value_file_bytes(&self) -> u64;
-    /// Whether scans have to keep turns short for other keyspaces.
-    fn yields_scans(&self) -> bool;
 }
 
 impl<E: Env> Blocks for GroupStorage<E> {
     fn cache(&self) -> &SharedCache {
         &self.cache
-    }
-
-    fn yields_scans(&self) -> bool {
-        self.writes.yields_scans
     }
 
     fn value_file_bytes(&self) -> u64 {

@@ -29,9 +29,6 @@ const VIEW_BYTES_MIN: usize = 128 << 20;
 /// The cache has at least this size, even if memtables and indexes take the whole budget.
 const CACHE_BYTES_MIN: usize = 8 << 20;
 
-/// Above this rate of other keyspaces' entries, turns are long anyway.
-const YIELD_BYTES_PER_S_MAX: usize = 4 << 20;
-
 /// The budget of a node, shared by its cores.
 #[derive(Clone, Debug)]
 pub struct MemoryBudget {
@@ -137,12 +134,8 @@ fn share_entries<E: Env>(
     let light = 1..highest / LIGHT_FACTOR;
     let has_light_keyspace =
         groups.iter().zip(&rates).any(|(it, rate)| it.kind == GroupKind::Etcd && light.contains(rate));
-    let of_keyspaces: usize =
-        groups.iter().zip(&rates).filter(|(it, _)| it.kind == GroupKind::Etcd).map(|(_, rate)| rate).sum();
     let mut used = 0;
     for ((group, rate), part) in groups.iter_mut().zip(&rates).zip(divide_by_rate(bytes, bytes, &rates)) {
-        group.storage.writes.yields_scans =
-            (1..YIELD_BYTES_PER_S_MAX).contains(&of_keyspaces.saturating_sub(*rate));
         group.storage.writes.is_light = *rate < light.end;
         group.storage.writes.has_light_neighbour =
             has_light_keyspace && group.kind == GroupKind::Etcd && *rate >= light.end;

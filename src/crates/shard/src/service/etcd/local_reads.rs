@@ -45,8 +45,6 @@ const SHORT_LOADS_MAX: usize = 8;
 const WORK_MAX: usize = 1024;
 /// The work of a step that ends early, if it may have visited many keys.
 const RANGE_WORK: usize = 64;
-/// Beside other keyspaces, this many bytes of an answer count as one unit, because the core has to send them.
-const BYTES_PER_WORK: usize = 64;
 
 // The numbers of the queues.
 const SHORT: usize = 0;
@@ -207,9 +205,6 @@ impl LocalReads {
         self.waiting -= release(&mut self.by_index, state.applied(), &mut self.queues);
         self.waiting -= release(&mut self.by_revision, state.revision(), &mut self.queues);
         self.end_waits(cx);
-        if cx.storage.yields_scans() {
-            self.short_steps_until = cx.turn.now + SHORT_STEPS_FOR;
-        }
         self.choose_step_length(state.applied(), cx.turn.now);
         for queue in [LEASE_CHECKS, SHORT, SCANS] {
             let kinds = [Queue::next_long, Queue::next_loaded, Queue::next_fresh];
@@ -248,19 +243,12 @@ impl LocalReads {
         }
         let is_single = matches!(query, Query::Range { range, .. } if range.keys.end.is_empty());
         let queue = &mut self.queues[queue_of(query)];
-        let mut work = if is_single { 1 } else { RANGE_WORK };
         run.take_short_steps(self.are_steps_short && queue_of(query) == SCANS);
         match state.query(query, run, &mut cx.blocks(pinned)) {
             _ if state.is_index_lost() => cx.fail(caller, FailureKind::Damaged),
             Progress::Done(mut result) => {
                 if let Ok((_, mvcc::Answer::Summary { stored_bytes, .. })) = &mut result {
                     *stored_bytes += cx.storage.value_file_bytes();
-                }
-                if let Ok((_, answer)) = &result
-                    && !is_single
-                    && cx.storage.yields_scans()
-                {
-                    work += answer.weight() / BYTES_PER_WORK;
                 }
                 let revision = result.as_ref().map_or(state.revision(), |(revision, _)| *revision);
                 cx.reply_etcd(caller, revision, Body::Read(result.map(|(_, answer)| answer)));
@@ -286,7 +274,7 @@ impl LocalReads {
                 return WORK_MAX;
             }
         }
-        work
+        if is_single { 1 } else { RANGE_WORK }
     }
 
     /// Continues a read with its loaded blocks.

@@ -32,10 +32,6 @@ struct Leader {
 }
 
 impl Blocks for SharedCache {
-    fn yields_scans(&self) -> bool {
-        false
-    }
-
     fn cache(&self) -> &SharedCache {
         self
     }
