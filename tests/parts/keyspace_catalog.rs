@@ -6,7 +6,7 @@ use distribkv_base::ids::{ClusterId, ShardId};
 use distribkv_log::metadata::mirrored_file::{self, MirroredKind};
 use distribkv_shard::config::Cluster;
 use distribkv_shard::members::KeyspaceChange::{
-    Closed, Create, Delete, SetDomain, Stage, Switch, Unstage, Update,
+    Closed, Create, Delete, ForgetDomains, SetDomain, Stage, Switch, Unstage, Update,
 };
 use distribkv_shard::members::{
     CATALOG_BYTES_MAX, Catalog, KEYSPACES_MAX, KeptHistory, KeyspaceChange, KeyspaceRefusal as Refusal,
@@ -185,7 +185,7 @@ fn invalid_catalogs_are_refused() {
 }
 
 #[test]
-fn a_former_domain_still_selects() {
+fn a_former_domain_selects_until_it_is_forgotten() {
     let mut catalog = two_keyspaces();
     for domain in ["old.test", "new.test", ""] {
         catalog = catalog.changed_keyspace(domain, &SetDomain).expect("a valid domain");
@@ -193,4 +193,10 @@ fn a_former_domain_still_selects() {
         assert_eq!(catalog.keyspaces().selected_by("a.test"), None);
         assert_eq!(catalog.changed_keyspace(domain, &SetDomain).as_ref(), Ok(&catalog));
     }
+    catalog = catalog.changed_keyspace("new.test", &SetDomain).expect("a valid domain");
+    catalog = catalog.changed_keyspace("", &ForgetDomains).expect("it is never refused");
+    assert_eq!(
+        ["a.old.test", "a.new.test"].map(|host| catalog.keyspaces().selected_by(host)),
+        [None, Some("a")]
+    );
 }

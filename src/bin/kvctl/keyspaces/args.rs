@@ -119,6 +119,9 @@ pub enum ClusterCommand {
         /// keyspace NAME. The last eight domains still select, also after an empty DOMAIN
         #[arg(value_name = "SETTING=VALUE", value_parser = keyspace_domain)]
         domain: String,
+        /// Names below the former domains reach the keyspace etcd again. This undoes a mistaken domain
+        #[arg(long)]
+        forget_former: bool,
     },
 }
 

@@ -45,8 +45,12 @@ pub async fn run(admin: &Admin, data_timeout: Duration, command: KeyspaceCommand
     }
 }
 
-pub async fn set(admin: &Admin, ClusterCommand::Set { domain }: ClusterCommand) -> Result<(), Failure> {
+pub async fn set(admin: &Admin, command: ClusterCommand) -> Result<(), Failure> {
+    let ClusterCommand::Set { domain, forget_former } = command;
     admin.change(&domain, None, Change::SetDomain(Plain {})).await?;
+    if forget_former {
+        admin.change("", None, Change::ForgetDomains(Plain {})).await?;
+    }
     admin.report(&format!("ok keyspace-domain={domain}"), &json!({"keyspace_domain": domain}))
 }
 

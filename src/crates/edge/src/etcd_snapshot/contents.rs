@@ -150,7 +150,8 @@ impl Contents {
         Ok(())
     }
 
-    /// Adds a later version of a key, whose message was appended to the file. Returns whether the key existed.
+    /// Adds a later version of a key, whose message was appended to the file. Returns whether the key
+    /// existed.
     ///
     /// # Errors
     /// No version can have these numbers.

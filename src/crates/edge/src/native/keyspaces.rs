@@ -81,6 +81,7 @@ pub(super) async fn change<E: Env, S: Store>(
         Change::Update(_) => KeyspaceChange::Update(settings),
         Change::Delete(delete) => KeyspaceChange::Delete { id: delete.id, force: delete.force },
         Change::SetDomain(_) => KeyspaceChange::SetDomain,
+        Change::ForgetDomains(_) => KeyspaceChange::ForgetDomains,
         Change::BeginRestore(begin) => {
             KeyspaceChange::Stage { new, revision: begin.revision, may_replace: begin.replace }
         }

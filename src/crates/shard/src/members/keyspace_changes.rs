@@ -65,6 +65,8 @@ pub enum KeyspaceChange {
     Closed(ShardId),
     /// Makes the name the domain of all keyspaces.
     SetDomain,
+    /// Drops the former domains, whose names then reach `etcd`.
+    ForgetDomains,
 }
 
 /// The request for a group.
@@ -132,6 +134,8 @@ impl Catalog {
             all.former_domains.insert(0, std::mem::replace(&mut all.domain, name.into()));
             all.former_domains.retain(|former| !former.is_empty() && former != name);
             all.former_domains.truncate(FORMER_DOMAINS_MAX);
+        } else if *change == KeyspaceChange::ForgetDomains {
+            all.former_domains.clear();
         } else {
             let changed = self.changed_entry(name, change)?;
             all.list.retain(|other| other.name != name);
@@ -154,7 +158,9 @@ impl Catalog {
         name: &str,
         change: &KeyspaceChange,
     ) -> Result<Option<Keyspace>, KeyspaceRefusal> {
-        use KeyspaceChange::{Closed, Create, Delete, SetDomain, Stage, Switch, Unstage, Update};
+        use KeyspaceChange::{
+            Closed, Create, Delete, ForgetDomains, SetDomain, Stage, Switch, Unstage, Update,
+        };
         let Some(mut own) = self.keyspaces().named(name).cloned() else {
             return self.new_entry(name, change);
         };
@@ -185,7 +191,7 @@ impl Catalog {
                 is_closed |= force;
             }
             Closed(group) => is_closed |= current == Some(group),
-            Unstage(_) | Switch { .. } | Delete { .. } | SetDomain => {}
+            Unstage(_) | Switch { .. } | Delete { .. } | SetDomain | ForgetDomains => {}
         }
         if is_closed && own.closing.take().is_some() {
             own.group = own.staged.take();
