@@ -393,7 +393,14 @@ where
 
     fn poll_drain(&mut self, context: &mut Context<'_>) {
         let Some(begun) = &mut self.drain_begun else { return };
-        let Poll::Ready(deadline) = Pin::new(begun).poll(context) else { return };
+        let deadline = match Pin::new(begun).poll(context) {
+            Poll::Ready(deadline) => deadline,
+            // The client connects again, and then gets the keyspace of its server name.
+            Poll::Pending if self.edge.is_selection_outdated() => {
+                self.edge.env().now() + Duration::from_secs(1)
+            }
+            Poll::Pending => return,
+        };
         self.drain_begun = None;
         self.drain_deadline = Some(deadline);
         let mut session = self.channel.session();

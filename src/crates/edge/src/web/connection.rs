@@ -48,7 +48,7 @@ impl<E: Env, S: Store> Edge<E, S> {
         }
         let slot = Some([&self.inner.web.slots, &self.served.http_slots].map(Rc::clone));
         let mut connection = Connection { edge: self, wire, client, role, slot, gateway: None };
-        while connection.exchange().await {
+        while connection.exchange().await && !self.is_selection_outdated() {
             // Pipelined requests must not occupy the core.
             yield_now().await;
         }
