@@ -72,7 +72,9 @@ impl fmt::Display for Error {
         f.write_str(match self {
             Self::TryAgain { .. } => "not executed, no node could execute it in time; try again later",
             Self::SlowDown { .. } => "not executed, too much load; try again with less at a time",
-            Self::FreeSpace { .. } => "not executed, the disk is full; make room and try again",
+            Self::FreeSpace { .. } => {
+                "not executed, the disk is full or the quota is reached; make room and try again"
+            }
             Self::ChangeRequest { .. } => "not executed, the request was refused; change it",
             Self::CheckOutcome { .. } => "the outcome is not known; read the key to find out",
             Self::Reconnect => "not executed, the client was closed; connect a new one",
