@@ -39,6 +39,8 @@ pub enum MemberError {
     EarlierVersion(NodeId),
     #[error("the list of members has a format that this version cannot read")]
     Unreadable,
+    #[error("keyspace {0} has no leader: start its nodes, or restore or delete it with --force")]
+    Leaderless(String),
     /// A call to a group failed.
     #[error("{:?}", .0.kind)]
     Failed(Failure),
@@ -80,6 +82,7 @@ impl<'a, E: Env, S: Store> CatalogStore<'a, E, S> {
                 Err(MemberError::Failed(failure)) if attempted.is_some() || !failure.kind.is_disk_full() => {
                     failure.into()
                 }
+                Err(error @ MemberError::Leaderless(_)) => error,
                 Err(error) => return Err(error),
             };
             if self.env.now() + 2 * RETRY_INTERVAL >= self.deadline {
@@ -238,8 +241,15 @@ impl<'a, E: Env, S: Store> CatalogStore<'a, E, S> {
         // Fewer than the lowest limit of calls in flight.
         for some in groups.chunks(12) {
             let ask = |group: &ShardId| self.store.call(*group, Request::Members, self.deadline);
-            for answering in some.iter().map(ask).collect::<Vec<_>>() {
-                let Body::Members(report) = answering.await?.body else {
+            for (group, answering) in some.iter().zip(some.iter().map(ask).collect::<Vec<_>>()) {
+                let named =
+                    |failure: Failure| match catalog.keyspaces().groups().find(|it| it.1.id() == *group) {
+                        Some((keyspace, _)) if failure.kind == FailureKind::NoLeader => {
+                            MemberError::Leaderless(keyspace.name.clone())
+                        }
+                        _ => failure.into(),
+                    };
+                let Body::Members(report) = answering.await.map_err(named)?.body else {
                     return Err(MemberError::Unreadable);
                 };
                 reports.push(report);
