@@ -2,11 +2,12 @@
 
 use std::time::{Duration, Instant};
 
+use distribkv_base::keyspace::DEFAULT_NAME;
 use distribkv_client::wire::v1::change_keyspace_request::Change;
 use distribkv_client::wire::v1::{
     ChangeKeyspaceRequest, KeyspaceInfo, KeyspaceSettings, ListKeyspacesRequest,
 };
-use distribkv_client::{Clerk, Error};
+use distribkv_client::{Cause, Clerk, Error};
 use serde_json::Value;
 
 use super::fault::{KeyspaceFault, failure_of};
@@ -28,6 +29,19 @@ impl Admin {
     pub(super) async fn find(&self, name: &str) -> Result<Option<KeyspaceInfo>, Error> {
         let request = ListKeyspacesRequest { name: name.into(), linearizable: true, replicas: false };
         Ok(self.clerk.keyspaces().list(request).await?.keyspaces.pop())
+    }
+
+    /// No name is sent for `etcd`, so the endpoint of a created keyspace would serve that one in its place.
+    pub async fn refuse_port_of_tenant(&self) -> Result<(), Failure> {
+        let request = ListKeyspacesRequest { name: DEFAULT_NAME.into(), ..Default::default() };
+        let Err(error) = self.clerk.keyspaces().list(request).await else { return Ok(()) };
+        match error.last() {
+            Some(last) if last.detail.contains("concerns the whole cluster") => {
+                Err(KeyspaceFault::Refused("this endpoint belongs to another keyspace".into()).into())
+            }
+            Some(last) if matches!(last.cause, Cause::Refused(_)) => Ok(()),
+            _ => Err(error.into()),
+        }
     }
 
     pub(super) async fn existing(&self, name: &str) -> Result<KeyspaceInfo, Failure> {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use distribkv_base::keyspace::DEFAULT_NAME;
 use distribkv_client::Error;
 use distribkv_client::keyspace::Keyspace;
-use distribkv_client::wire::v1::ListKeyspacesRequest;
+
 use distribkv_edge::etcd_snapshot::HashCheck;
 use serde_json::json;
 
@@ -27,13 +27,8 @@ pub async fn backup(admin: &Admin, name: &str, path: &Path, data_timeout: Durati
     if path == Path::new("-") || path.metadata().is_ok_and(|found| !found.is_file()) {
         return Err(Failure::Create(path.into(), io::Error::other("it must be a regular file")));
     }
-    // No name is sent for `etcd`, so the endpoint of a created keyspace would serve that one.
-    let request = ListKeyspacesRequest { name: name.into(), ..Default::default() };
-    if name == DEFAULT_NAME
-        && let Err(error) = admin.clerk.keyspaces().list(request).await
-        && last_attempt(&error).contains("concerns the whole cluster")
-    {
-        return Err(KeyspaceFault::Refused("this endpoint belongs to another keyspace".into()).into());
+    if name == DEFAULT_NAME {
+        admin.refuse_port_of_tenant().await?;
     }
     let partial = Partial::create(partial_of(path))?;
     let keyspace = admin.clerk.with_timeout(admin.timeout / 2).keyspace();
