@@ -1,0 +1,40 @@
+//! The errors of archives. None contains a secret.
+
+use std::io;
+
+use distribkv_base::codec::DecodeError;
+use distribkv_edge::etcd_snapshot::SnapshotError;
+
+#[derive(Debug, thiserror::Error)]
+pub enum ArchiveError {
+    /// A URL or a variable is invalid, or the store refuses the credentials or lacks the bucket.
+    #[error("{0}")]
+    Settings(String),
+    /// Another attempt may succeed.
+    #[error("{0}")]
+    Store(String),
+    #[error("{0} does not exist")]
+    NotFound(String),
+    #[error("{object}: {damage}")]
+    Object { object: String, damage: Damage },
+    /// The archive lacks the wanted keyspace, timeline, time or revision.
+    #[error("{0}")]
+    NoPoint(String),
+    #[error("cannot use the temporary file, which needs space for a snapshot and its events: {0}")]
+    Spool(io::Error),
+}
+
+/// Why an object cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum Damage {
+    #[error("it has format {0}, which needs a later version")]
+    Format(u32),
+    #[error("it is damaged: {0}")]
+    Invalid(&'static str),
+    #[error("it is damaged: {0}")]
+    Field(#[from] DecodeError),
+    #[error("revision {0} does not fit the keys before it, so it belongs to another history")]
+    OtherHistory(u64),
+    #[error(transparent)]
+    Snapshot(#[from] SnapshotError),
+}

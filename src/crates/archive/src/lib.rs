@@ -1,0 +1,28 @@
+//! Archives: snapshots of etcd keyspaces and the watch events between them, in S3 or a directory.
+//! `kvctl archive run` writes them as a client, so serving nodes know nothing of them.
+//!
+//! | module | content |
+//! |---|---|
+//! | [`store`], `s3`, [`upload`] | reads and writes objects |
+//! | [`time`], [`name`], [`events`] | the formats |
+//! | [`timeline`] | what a listing can restore, and what has expired |
+//! | [`point`] | finds the revision and the snapshot for a target |
+//! | [`replay`] | applies events to a snapshot |
+//!
+//! Invariants:
+//! - A restore gives exactly the keys of one revision, or fails with the cause.
+//! - It never crosses a gap, a damaged object or two timelines.
+//! - Objects are immutable, and are the only state of a writer. Those of several writers may overlap.
+
+mod error;
+pub mod events;
+pub mod name;
+pub mod point;
+pub mod replay;
+mod s3;
+pub mod store;
+pub mod time;
+pub mod timeline;
+pub mod upload;
+
+pub use error::{ArchiveError, Damage};

@@ -1,0 +1,231 @@
+//! Finds the timeline, the revision and the snapshot that a restore asks for.
+//!
+//! Events have no time. A time selects the last mark up to it, so the result has nothing written later.
+
+use std::fmt;
+use std::time::Duration;
+
+use distribkv_base::keyspace::{NAME_RULE, is_name};
+
+use crate::error::ArchiveError;
+use crate::name::{Mark, TimelineId};
+use crate::store::Store;
+use crate::time::Time;
+use crate::timeline::{Span, Timeline, keyspaces_in, timelines_in};
+
+/// A running writer leaves less time between two marks with different revisions.
+const MARK_DISTANCE_MAX: Duration = Duration::from_secs(3);
+const NAMES_SHOWN_MAX: usize = 10;
+
+// The doc comments of the fields are help texts.
+#[derive(Clone, Debug, Default, PartialEq, Eq, clap::Args)]
+pub struct Target {
+    /// From an archive: the state at this time, such as 2026-03-01T14:30:00Z or "10m ago" [default: the
+    /// newest]
+    #[arg(long, value_name = "TIME", value_parser = Time::parse)]
+    pub to_time: Option<Time>,
+    /// From an archive: the state after this revision
+    #[arg(long, value_name = "REVISION", conflicts_with = "to_time")]
+    pub to_revision: Option<u64>,
+    /// The keyspace in the archive, if its name differs from that of the restored one
+    #[arg(long, value_name = "NAME", value_parser = keyspace_name)]
+    pub from_keyspace: Option<String>,
+    /// The timeline in the archive, if several have the point; see `kvctl archive list`
+    #[arg(long, value_name = "ID", value_parser = TimelineId::parse)]
+    pub timeline: Option<TimelineId>,
+}
+
+fn keyspace_name(text: &str) -> Result<String, &'static str> {
+    if is_name(text) { Ok(text.into()) } else { Err(NAME_RULE) }
+}
+
+/// A state that can be restored.
+pub struct Point {
+    pub timeline: Timeline,
+    pub snapshot: Mark,
+    pub revision: u64,
+    /// The state has all writes up to about this time. Unknown if a revision was asked for.
+    pub time: Option<Time>,
+    /// The highest revision of all timelines of the keyspace.
+    pub newest: u64,
+    pub warning: Option<String>,
+}
+
+impl fmt::Display for Point {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let time = self.time.map(|time| format!(" ({time})")).unwrap_or_default();
+        let Timeline { keyspace, id, .. } = &self.timeline;
+        write!(f, "revision {}{time} of keyspace {keyspace}, timeline {id}", self.revision)
+    }
+}
+
+impl Target {
+    /// # Errors
+    /// A flag was given, although the source is one file.
+    pub fn refuse_for_file(&self) -> Result<(), ArchiveError> {
+        const RULE: &str = "--to-time, --to-revision, --from-keyspace and --timeline need the URL of an archive, \
+                            not a single backup or snapshot";
+        if *self == Self::default() { Ok(()) } else { Err(ArchiveError::Settings(RULE.into())) }
+    }
+
+    /// Finds the point for the keyspace `name`. With `takes_only_one`, the archive's only keyspace may have
+    /// another name.
+    pub async fn find(&self, store: &Store, name: &str, takes_only_one: bool) -> Result<Point, ArchiveError> {
+        let keyspace = self.keyspace_in(store, name, takes_only_one).await?;
+        let mut timelines = Timeline::list_all(store, &keyspace).await?;
+        let newest = timelines.iter().map(|it| it.newest().revision).max().unwrap_or(0);
+        timelines.retain(|it| self.timeline.is_none_or(|id| id == it.id));
+        let refused = |reason| ArchiveError::NoPoint(format!("{}: {reason}", store.url_of(&keyspace)));
+        let (index, span) = self.span_in(&timelines).map_err(refused)?;
+        let timeline = timelines.swap_remove(index);
+        let (revision, time, warning) = match (self.to_revision, self.to_time) {
+            (Some(revision), _) => (revision, None, None),
+            (None, Some(time)) => {
+                let (mark, warning) = mark_at(store, &timeline, span, time).await?;
+                (mark.revision, Some(mark.time), warning)
+            }
+            (None, None) => (span.end.revision, Some(span.end.time), None),
+        };
+        let is_before =
+            |it: &&Mark| it.revision <= revision && self.to_time.is_none_or(|time| it.time <= time);
+        let snapshot = *timeline.snapshots.keys().rfind(is_before).unwrap_or(&span.start);
+        Ok(Point { timeline, snapshot, revision, time, newest, warning })
+    }
+
+    async fn keyspace_in(
+        &self,
+        store: &Store,
+        name: &str,
+        takes_only_one: bool,
+    ) -> Result<String, ArchiveError> {
+        let wanted = self.from_keyspace.as_deref().unwrap_or(name);
+        if !timelines_in(store, wanted).await?.is_empty() {
+            return Ok(wanted.into());
+        }
+        let url = store.url_of("");
+        Err(ArchiveError::NoPoint(match &keyspaces_in(store).await?[..] {
+            [only] if takes_only_one && self.from_keyspace.is_none() => return Ok(only.clone()),
+            [] => format!(
+                "{url} is no backup, and has no archive: name a file, or the URL of `kvctl archive run`"
+            ),
+            names => {
+                format!("{url} has no keyspace {wanted}: pass --from-keyspace with one of {}", some_of(names))
+            }
+        }))
+    }
+
+    /// The position of the timeline with the point, and the span. The newest timeline is the last.
+    fn span_in(&self, timelines: &[Timeline]) -> Result<(usize, Span), String> {
+        let latest = timelines.last().ok_or("it has no such timeline; see `kvctl archive list`")?;
+        if self.to_time.is_none() && self.to_revision.is_none() {
+            // Two clusters have written to the archive at the same time.
+            let started = latest.started();
+            require_one(timelines.iter().filter(|it| it.id == latest.id || it.newest().time > started))?;
+            let newest = latest.newest().revision;
+            if let Some(span) = latest.spans().pop().filter(|span| span.end.revision == newest) {
+                return Ok((timelines.len() - 1, span));
+            }
+        }
+        let mut found = Vec::new();
+        for (index, timeline) in timelines.iter().enumerate() {
+            let has_point = |span: &Span| self.compare(span.start).is_ge() && self.compare(span.end).is_le();
+            found.extend(timeline.spans().into_iter().rfind(has_point).map(|span| (index, span)));
+        }
+        require_one(found.iter().map(|(index, _)| &timelines[*index]))?;
+        found.pop().ok_or_else(|| self.refusal(timelines))
+    }
+
+    /// The order of the target and a mark.
+    fn compare(&self, mark: Mark) -> std::cmp::Ordering {
+        match (self.to_revision, self.to_time) {
+            (Some(revision), _) => revision.cmp(&mark.revision),
+            (None, time) => time.unwrap_or(Time(u64::MAX)).cmp(&mark.time),
+        }
+    }
+
+    /// Why no span has the point, with the nearest points.
+    fn refusal(&self, timelines: &[Timeline]) -> String {
+        let key = |mark: &Mark| if self.to_revision.is_some() { mark.revision } else { mark.time.0 };
+        let spans: Vec<_> = timelines.iter().flat_map(Timeline::spans).collect();
+        let before = spans.iter().map(|it| it.end).filter(|it| self.compare(*it).is_gt()).max_by_key(key);
+        let after = spans.iter().map(|it| it.start).filter(|it| self.compare(*it).is_lt()).min_by_key(key);
+        let (target, is_beyond) = match (self.to_revision, self.to_time) {
+            (None, None) => ("the newest revision".into(), false),
+            (revision, time) => (
+                revision.map_or_else(|| time.unwrap_or_default().to_string(), |it| format!("revision {it}")),
+                timelines.iter().all(|it| self.compare(it.newest()).is_gt()),
+            ),
+        };
+        match (before, after) {
+            (None, None) => "it has no snapshot, so nothing can be restored".into(),
+            (None, Some(oldest)) => format!("{target} is before the oldest point, which is {oldest}"),
+            (Some(newest), None) if is_beyond => {
+                format!("{target} is after the newest point, which is {newest}")
+            }
+            (Some(before), None) => format!(
+                "{target} is in a gap, because events or a snapshot are missing. The nearest point is {before}: \
+                 pass --to-revision {}",
+                before.revision
+            ),
+            (Some(before), Some(after)) => {
+                format!("{target} is in a gap. The nearest points are {before} and {after}")
+            }
+        }
+    }
+}
+
+fn require_one<'a>(timelines: impl Iterator<Item = &'a Timeline>) -> Result<(), String> {
+    match &timelines.map(|it| it.id.to_string()).collect::<Vec<_>>()[..] {
+        [] | [_] => Ok(()),
+        ids => Err(format!(
+            "its timelines overlap: pass --timeline with one of {}; see `kvctl archive list`",
+            some_of(ids)
+        )),
+    }
+}
+
+/// A list for a message.
+#[must_use]
+pub fn some_of(names: &[String]) -> String {
+    match names.split_at_checked(NAMES_SHOWN_MAX) {
+        Some((shown, rest @ [_, ..])) => format!("{} and {} more", shown.join(", "), rest.len()),
+        _ => names.join(", "),
+    }
+}
+
+/// The last mark up to a time within a span, and a warning if unknown writes lie between them.
+async fn mark_at(
+    store: &Store,
+    timeline: &Timeline,
+    span: Span,
+    time: Time,
+) -> Result<(Mark, Option<String>), ArchiveError> {
+    let revisions = span.start.revision..=span.end.revision;
+    let mut marks: Vec<_> = timeline.snapshots.keys().copied().collect();
+    let names = timeline.events.keys().filter(|it| revisions.contains(&it.last));
+    // Of the objects with one time, the first has the mark.
+    let before = names.clone().filter(|it| it.time <= time).min_by_key(|it| (time.since(it.time), it.last));
+    let after = names.filter(|it| it.time > time).min_by_key(|it| (it.time, it.last));
+    for name in before.into_iter().chain(after) {
+        match timeline.read(store, *name).await {
+            // The writer of an idle keyspace has replaced it.
+            Err(ArchiveError::NotFound(_)) if name.is_empty() => {
+                marks.push(Mark { revision: name.last, time: name.time });
+            }
+            events => marks.extend(events?.marks),
+        }
+    }
+    marks.retain(|it| revisions.contains(&it.revision));
+    let mark = marks.iter().copied().filter(|it| it.time <= time).max().unwrap_or(span.start);
+    Ok(match marks.into_iter().filter(|it| it.time > time && it.revision >= mark.revision).min() {
+        Some(next) if next.revision == mark.revision => (Mark { time, ..mark }, None),
+        Some(next) if time.since(mark.time) > MARK_DISTANCE_MAX => {
+            let warning = format!(
+                "the archiver recorded no times between {mark} and {next}, so the result lacks all writes after \
+                 the former. --to-revision selects any revision between them"
+            );
+            (mark, Some(warning))
+        }
+        _ => (mark, None),
+    })
+}
