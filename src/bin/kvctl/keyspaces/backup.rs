@@ -12,12 +12,12 @@ use distribkv_edge::etcd_snapshot::HashCheck;
 use serde_json::json;
 
 use super::admin::Admin;
-use super::dialog::Progress;
 use super::fault::KeyspaceFault;
 use super::snapshot_file::SnapshotFile;
 use crate::backup::{Partial, partial_of};
 use crate::failure::{Failure, last_attempt};
 use crate::output::note;
+use crate::progress::Progress;
 
 /// The most snapshots that are started. Each comes from the next node.
 const ATTEMPTS_MAX: usize = 3;

@@ -1,12 +1,9 @@
-//! Questions and progress on standard error.
+//! Questions on standard error.
 
 use std::io::{self, IsTerminal as _};
-use std::time::{Duration, Instant};
 
 use super::fault::KeyspaceFault;
-use crate::output::{note, print_to_stderr};
-
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+use crate::output::print_to_stderr;
 
 /// Describes the loss of data, and asks for the name of the keyspace.
 pub fn confirm(name: &str, loss: String) -> Result<(), KeyspaceFault> {
@@ -17,22 +14,4 @@ pub fn confirm(name: &str, loss: String) -> Result<(), KeyspaceFault> {
     let mut answer = String::new();
     let is_confirmed = io::stdin().read_line(&mut answer).is_ok() && answer.trim() == name;
     if is_confirmed { Ok(()) } else { Err(KeyspaceFault::NotConfirmed) }
-}
-
-/// Prints at most one line a second, so a short step prints none.
-pub struct Progress {
-    printed_at: Instant,
-}
-
-impl Progress {
-    pub fn start() -> Self {
-        Self { printed_at: Instant::now() }
-    }
-
-    pub fn show(&mut self, line: impl FnOnce() -> String) {
-        if self.printed_at.elapsed() >= PROGRESS_INTERVAL {
-            self.printed_at = Instant::now();
-            note(line());
-        }
-    }
 }

@@ -5,18 +5,14 @@
 //! - A failure or a signal drops the hidden group, unless its switch is recorded. After a `kill -9` it stays
 //!   listed until `--cancel` or the next restore.
 
-use std::future::poll_fn;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
-use std::task::Poll;
 
 use distribkv_client::wire::v1::KeyspaceInfo;
 use distribkv_client::wire::v1::change_keyspace_request::{BeginRestore, Change, FinishRestore};
 use distribkv_edge::etcd_snapshot::{Contents, HashCheck};
-use distribkv_env::os::signal::is_ignored;
 use distribkv_state::auth::{Policy, ROOT};
 use serde_json::json;
-use tokio::signal::unix::{Signal, signal};
 
 use super::admin::Admin;
 use super::args::RestoreArgs;
@@ -28,6 +24,7 @@ use super::snapshot_file::SnapshotFile;
 use super::upload::Upload;
 use crate::failure::Failure;
 use crate::output::note;
+use crate::signals::Signals;
 
 const SWITCHING: &str = "switching";
 
@@ -144,22 +141,4 @@ pub async fn cancel(admin: &Admin, name: &str) -> Result<(), Failure> {
         &format!("cancelled the restore of keyspace {name}"),
         &json!({"result": "cancelled", "name": name}),
     )
-}
-
-/// The signals that ask to stop. One that cannot be caught still ends the process.
-struct Signals(Vec<Signal>);
-
-impl Signals {
-    fn catch() -> Self {
-        let numbers = [libc::SIGINT, libc::SIGTERM, libc::SIGHUP].into_iter().filter(|it| !is_ignored(*it));
-        Self(numbers.filter_map(|number| signal(number.into()).ok()).collect())
-    }
-
-    async fn unless_received<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
-        let received = poll_fn(|context| {
-            let is_received = self.0.iter_mut().any(|signal| signal.poll_recv(context).is_ready());
-            if is_received { Poll::Ready(None) } else { Poll::Pending }
-        });
-        futures_lite::future::or(received, async { Some(work.await) }).await
-    }
 }

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use distribkv::host::restore::BackupFile as _;
 use distribkv_edge::etcd_snapshot::{Contents, HashCheck, MAGIC_END, SnapshotError, is_snapshot};
 
-use super::dialog::Progress;
 use super::fault::KeyspaceFault;
+use crate::progress::Progress;
 
 pub struct SnapshotFile {
     path: PathBuf,

@@ -10,9 +10,9 @@ use distribkv_edge::etcd_snapshot::Contents;
 use distribkv_state::mvcc::Import;
 use tokio::task::JoinSet;
 
-use super::dialog::Progress;
 use super::fault::KeyspaceFault;
 use super::snapshot_file::SnapshotFile;
+use crate::progress::Progress;
 
 /// Other keyspaces share the log, and wait behind these bytes. A larger key is sent alone.
 const BATCH_BYTES_MAX: usize = 256 << 10;
