@@ -9,6 +9,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use clap::{Arg, Args, Parser, Subcommand};
 use distribkv::host::restore::ATTEMPTS_MAX;
+use distribkv_archive::point::Target;
 use distribkv_base::ids::{ClusterId, ShardId};
 use distribkv_base::input::duration::{self, Unit};
 use distribkv_base::input::{path, text};
@@ -87,8 +88,8 @@ refuses exits with code 19.";
 pub enum Command {
     /// Run a whole cluster on this machine, one process per node, until Ctrl-C.
     Local(LocalArgs),
-    /// Create the data directory of one node of a new cluster from a backup, a snapshot of etcd or a
-    /// survivor, and exit.
+    /// Create the data directory of one node of a new cluster from a backup, an archive, a snapshot of etcd
+    /// or a survivor, and exit.
     ///
     /// Run it once for each node, with the same backup file and with the flags that the node is started with
     /// afterwards. The number of nodes may differ from the backup's, the number of shards may not. The hash
@@ -122,14 +123,17 @@ fn hide(ids: &'static [&'static str]) -> impl Fn(Arg) -> Arg {
 #[derive(Debug, Args)]
 #[command(mut_args = hide(&["join", "recover", "reset_root_password"]))]
 pub struct RestoreArgs {
-    /// The backup, as `kvctl backup` or `etcdctl snapshot save` wrote it; - reads it from standard input.
+    /// The file or s3:// URL of `kvctl backup` or `etcdctl snapshot save`, or the URL of `kvctl archive run`.
+    /// With -, a backup is read from standard input.
     ///
-    /// A backup from a pipe is first copied to a temporary file on the volume of the data directory, which
+    /// Any source but a file is first copied to a temporary file on the volume of the data directory, which
     /// needs space for the copy and the restored node. The file is removed when the command exits, even if
-    /// it is killed.
+    /// it is killed. `kvctl archive run --help` names the variables for S3.
     #[arg(long, value_name = "FILE", value_parser = path::parser())]
     #[arg(required_unless_present = "from_data_dir", conflicts_with = "from_data_dir")]
     pub from: Option<PathBuf>,
+    #[command(flatten)]
+    pub point: Target,
     /// The data directory of a stopped node, if a majority of its cluster is lost for good.
     ///
     /// The directory is not changed. Restore every node of the new cluster from it or from a copy of it:
@@ -138,6 +142,7 @@ pub struct RestoreArgs {
     /// were never acknowledged may be included. A shard with a damaged log is restored up to its first lost
     /// entry.
     #[arg(long, value_name = "DIR", value_parser = path::parser())]
+    #[arg(conflicts_with_all = ["to_time", "to_revision", "from_keyspace", "timeline"])]
     pub from_data_dir: Option<PathBuf>,
     /// With --from-data-dir: continue without the keys of damaged tables and of lanes without a manifest.
     ///

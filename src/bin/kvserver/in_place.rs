@@ -145,7 +145,7 @@ fn convert(store: &Path, settings: &Settings, name: &str, check: HashCheck) -> R
     let contents = restore::read_etcd(&file, &from, check)?;
     let history = History::of_member(data_dir_of(store), name, contents.revision.0);
     let attempt = history.attempt_of_conversion(settings, &contents);
-    restore::store_etcd(settings, file, from, contents, attempt)?;
+    restore::store_etcd(settings, file, from, contents.revision.0, contents, attempt)?;
     history.record(settings, attempt);
     Ok(())
 }

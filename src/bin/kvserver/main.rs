@@ -23,6 +23,7 @@ mod output;
 mod owner;
 mod placement;
 mod restore;
+mod restore_archive;
 mod restore_history;
 mod restore_input;
 mod restore_progress;

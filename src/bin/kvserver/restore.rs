@@ -1,5 +1,5 @@
-//! `kvserver restore`: creates the data directory of one node from a backup, a snapshot of etcd or a
-//! survivor, and exits.
+//! `kvserver restore`: creates the data directory of one node from a backup, an archive, a snapshot of etcd
+//! or a survivor, and exits.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -12,6 +12,7 @@ use distribkv::host::restore::directory::{SourceDirectory, restore_directory};
 use distribkv::host::restore::etcd::{EtcdSnapshot, restore_etcd};
 use distribkv::host::restore::report::DirectoryReport;
 use distribkv::host::restore::{BackupFile, RestoreError, restore, restored_text};
+use distribkv_archive::store::{Store, is_url};
 use distribkv_base::ids::NodeId;
 use distribkv_edge::etcd_snapshot::{Contents, HashCheck, MAGIC_END, SnapshotError, Step, is_snapshot};
 use distribkv_env::os::process;
@@ -25,6 +26,7 @@ use crate::data_dir::{LOCK_FILE, lock, refuse_etcd, store_in};
 use crate::etcd_settings::Origin;
 use crate::event::{self, Event};
 use crate::placement::cores_of;
+use crate::restore_archive::{download, exit_of};
 use crate::restore_history::History;
 use crate::restore_input::{Input, SPOOL_FILE};
 use crate::restore_progress::Progress;
@@ -63,6 +65,7 @@ pub fn run(args: &RestoreArgs) -> Result<(), Exit> {
     let not_raised = |source| Exit::Io { what: "raising the limit on open files".into(), source };
     process::raise_open_files().map_err(not_raised)?;
     match (&args.from, &args.from_data_dir) {
+        (Some(url), _) if is_url(url) || url.is_dir() => from_store(settings, url, args),
         (Some(file), _) => from_file(settings, file, args),
         (None, Some(path)) => {
             let source = SourceDirectory { path: store_in(path, false), skip_damaged: args.skip_damaged };
@@ -73,18 +76,42 @@ pub fn run(args: &RestoreArgs) -> Result<(), Exit> {
 }
 
 fn from_file(settings: Settings, file: &Path, args: &RestoreArgs) -> Result<(), Exit> {
-    let (input, dir) = (Input::open(file)?, settings.data_dir());
-    check_empty(&dir)?;
-    let created: Vec<_> = dir.ancestors().take(2).take_while(|path| !path.exists()).collect();
-    let _lock = lock(&dir)?;
+    let input = Input::open(file)?;
+    args.point.refuse_for_file().map_err(exit_of)?;
     let name = input.name().display().to_string();
-    let restored = input.into_file(&dir).and_then(|file| {
-        if BackupFile::read_at(&file, 0, MAGIC_END).is_ok_and(|start| is_snapshot(&start)) {
-            return from_etcd(settings, file, format!("etcd snapshot {name}"), args);
+    in_empty_directory(&settings.data_dir(), |dir| from_open(settings, input.into_file(dir)?, &name, args))
+}
+
+fn from_store(settings: Settings, url: &Path, args: &RestoreArgs) -> Result<(), Exit> {
+    let store = Store::open(url).map_err(exit_of)?;
+    let name = store.url_of("");
+    in_empty_directory(&settings.data_dir(), |dir| {
+        let (file, fetched) = download(&store, &args.point, dir)?;
+        let Some(fetched) = fetched else { return from_open(settings, file, &name, args) };
+        let notes = fetched.notes(&args.point, settings.cluster.peers.len(), args.attempt);
+        let (from, attempt) = (format!("archive {name}"), args.attempt.unwrap_or(1));
+        store_etcd(&settings, file, from, fetched.point.revision, fetched.contents, attempt)?;
+        for note in notes {
+            output::stderr().last_line(Event::warn("archive_note", &format!("kvserver restore: {note}")));
         }
-        from_backup(settings, file, format!("backup {name}"), args.attempt)
-    });
-    if restored.is_err() && !created.is_empty() && check_empty(&dir).is_ok() {
+        Ok(())
+    })
+}
+
+fn from_open(settings: Settings, file: File, name: &str, args: &RestoreArgs) -> Result<(), Exit> {
+    if BackupFile::read_at(&file, 0, MAGIC_END).is_ok_and(|start| is_snapshot(&start)) {
+        return from_etcd(settings, file, format!("etcd snapshot {name}"), args);
+    }
+    from_backup(settings, file, format!("backup {name}"), args.attempt)
+}
+
+/// Locks the data directory for a restore. If that fails before it writes, a new directory is removed again.
+fn in_empty_directory(dir: &Path, restore: impl FnOnce(&Path) -> Result<(), Exit>) -> Result<(), Exit> {
+    check_empty(dir)?;
+    let created: Vec<_> = dir.ancestors().take(2).take_while(|path| !path.exists()).collect();
+    let _lock = lock(dir)?;
+    let restored = restore(dir);
+    if restored.is_err() && !created.is_empty() && check_empty(dir).is_ok() {
         // The error of the restore is the one to report.
         let _ =
             fs::remove_file(dir.join(LOCK_FILE)).and_then(|()| created.iter().try_for_each(fs::remove_dir));
@@ -97,7 +124,7 @@ fn from_etcd(settings: Settings, file: File, from: String, args: &RestoreArgs) -
     let contents = read_etcd(&file, &from, check)?;
     let history = History::of_etcd_snapshot(&file, &contents);
     let attempt = args.attempt.map_or_else(|| history.default_attempt(&settings), Ok)?;
-    store_etcd(&settings, file, from, contents, attempt)?;
+    store_etcd(&settings, file, from, contents.revision.0, contents, attempt)?;
     history.finish(&settings, attempt, args.attempt.is_some(), output::stderr());
     Ok(())
 }
@@ -114,20 +141,20 @@ pub fn read_etcd(file: &File, from: &str, check: HashCheck) -> Result<Contents, 
     })
 }
 
-/// Creates a node from a verified database, and prints the progress and the result.
+/// Creates a node from a verified database with the keys of `revision`, and prints the progress and the result.
 pub fn store_etcd(
     settings: &Settings,
     file: File,
     from: String,
+    revision: u64,
     contents: Contents,
     attempt: u64,
 ) -> Result<(), Exit> {
     let progress = Progress::start();
     let (keys, policy) = (contents.key_count(), &contents.policy);
     let summary = format!(
-        "{keys} keys and {} leases of revision {}, {} users, {} roles, access control {}",
+        "{keys} keys and {} leases of revision {revision}, {} users, {} roles, access control {}",
         contents.leases.len(),
-        contents.revision,
         policy.users.len(),
         policy.roles.len(),
         if policy.is_enabled() { "on" } else { "off" }

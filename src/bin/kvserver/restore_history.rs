@@ -196,7 +196,7 @@ impl History {
         {
             Some((path, Ok(()))) => format!("This node knows only the restores in {path}"),
             Some((path, Err(error))) => format!("This node cannot record its restores in {path}: {error}"),
-            None => "Restores from a pipe are not recorded".to_owned(),
+            None => "Restores from S3 or from a pipe are not recorded".to_owned(),
         };
         let advice = match attempt {
             ATTEMPTS_MAX => "There is no higher one: if it was used before, restart all clients".to_owned(),

@@ -96,7 +96,7 @@ impl Input {
 }
 
 /// Creates a file without a name, which only its owner can read.
-fn create_unnamed(dir: &Path) -> io::Result<File> {
+pub fn create_unnamed(dir: &Path) -> io::Result<File> {
     let mut options = OpenOptions::new();
     options.read(true).write(true).mode(0o600);
     if let Ok(file) = options.clone().custom_flags(libc::O_TMPFILE).open(dir) {
