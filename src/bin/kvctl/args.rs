@@ -9,6 +9,7 @@ use distribkv_base::input::{address, path};
 use distribkv_client::tls::TlsArgs;
 
 use crate::access_args::AccessCommand;
+use crate::archive::args::{ArchiveCommand, URL_HELP};
 use crate::failure::Failure;
 use crate::keyspaces::args::{ClusterCommand, KeyspaceCommand};
 use crate::member_args::MemberCommand;
@@ -19,8 +20,8 @@ use crate::values::{ShardName, created_name, duration};
 const GLOBAL_HEADING: &str = "Global options";
 
 /// The commands that work in more than one keyspace.
-const COMMANDS_WITH_KEYSPACE: [&str; 10] =
-    ["put", "get", "delete", "scan", "watch", "usage", "import-etcd", "health", "user", "role"];
+const COMMANDS_WITH_KEYSPACE: [&str; 11] =
+    ["put", "get", "delete", "scan", "watch", "usage", "import-etcd", "health", "user", "role", "archive"];
 
 // Each paragraph is one line, which clap wraps to the width of the terminal.
 const AFTER_HELP: &str = "\
@@ -57,6 +58,7 @@ Examples:
   kvctl watch --prefix config/
   kvctl usage /registry/ --depth 1
   kvctl backup monday.kvbackup
+  kvctl archive run s3://backups/prod --all-keyspaces
   kvctl --endpoints 10.0.0.1:10001,10.0.0.2:10001 status";
 
 const TXN_HELP: &str = "\
@@ -360,7 +362,7 @@ pub enum Command {
         #[arg(value_parser = ShardName::parse_for_snapshot)]
         shards: Vec<ShardName>,
     },
-    /// Writes a backup of the whole cluster to a file
+    /// Writes a backup of the whole cluster to a file or to S3
     ///
     /// It contains each shard at one revision, with every change that was acknowledged before the command
     /// started. Writes continue meanwhile. `kvserver restore` creates a new cluster from it.
@@ -372,11 +374,16 @@ pub enum Command {
     /// --timeout does not limit the whole backup, whose duration depends on its size, but the time for which
     /// a node sends no data. A node sends none while it writes a large table. Without --timeout the limit is
     /// 5 minutes, and 10 seconds for a node that does not respond at all.
+    #[command(after_help = URL_HELP)]
     Backup {
-        /// The file; - writes the backup to standard output, and the summary to standard error
+        /// The file or s3://BUCKET/KEY. In a directory, or below a URL that ends with a slash or has objects,
+        /// the name has the time. - writes the backup to standard output, and the summary to standard error
         #[arg(value_parser = path::parser())]
         file: PathBuf,
     },
+    /// Saves etcd keyspaces continuously to S3 or a directory, and lists and verifies backups
+    #[command(subcommand)]
+    Archive(ArchiveCommand),
     /// Lists, adds, replaces, moves and removes the nodes of the cluster while it serves
     #[command(subcommand)]
     Member(MemberCommand),

@@ -1,4 +1,4 @@
-//! `kvctl backup`: writes a backup to a file and verifies it while it arrives.
+//! `kvctl backup`: writes a backup to a file or an object, and verifies it while it arrives.
 //!
 //! Invariants:
 //! - A file gets its name only when it is complete, verified and durable. Until then it is `NAME.partial`,
@@ -12,12 +12,15 @@
 
 use std::ffi::OsString;
 use std::fs::{self, File, Permissions, TryLockError};
-use std::io::{self, Seek as _, Write};
+use std::io::{self, IsTerminal as _, Seek as _, Write as _};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use distribkv_archive::store::{Store, is_url};
+use distribkv_archive::time::Time;
+use distribkv_archive::upload::Upload;
 use distribkv_client::Clerk;
 use distribkv_env::os::signal;
 use distribkv_shard::members::Keyspaces;
@@ -28,7 +31,12 @@ use serde_json::{Value, json};
 use crate::failure::Failure;
 use crate::groups::Groups;
 use crate::output::note;
+use crate::progress::Progress;
+use crate::signals::Signals;
 use crate::tables::Table;
+
+/// The end of the names that the command chooses.
+pub const EXTENSION: &str = ".kvbackup";
 
 /// The permissions of a backup, regardless of the umask.
 const MODE: u32 = 0o600;
@@ -52,17 +60,74 @@ pub struct Saved {
     keyspaces: Vec<String>,
 }
 
-/// Writes a backup to a file, or to standard output for `-`.
-pub async fn backup(source: &Source<'_>, file: &Path) -> Result<Saved, Failure> {
-    if file == Path::new("-") {
-        return to_stdout(source).await;
+/// Writes a backup to a file, an object, or standard output for `-`. Also returns where it is.
+pub async fn backup(source: &Source<'_>, target: &Path) -> Result<(Saved, PathBuf), Failure> {
+    if target == Path::new("-") {
+        return Ok((to_stdout(source).await?, target.into()));
     }
+    let file = file_in(target, "backup", EXTENSION).await?;
+    let saved = if is_url(&file) {
+        to_object(&file, async |store| {
+            from_any(source, async |address| {
+                let mut upload = Upload::new(store, "");
+                let saved = from_one(source, address, async |bytes| Ok(upload.write(bytes).await?)).await?;
+                upload.finish().await?;
+                Ok(saved)
+            })
+            .await
+        })
+        .await?
+    } else {
+        to_file(source, &file).await?
+    };
+    Ok((saved, file))
+}
+
+/// The target itself, or a new name within it if it is a directory, a bucket or a prefix.
+pub async fn file_in(target: &Path, stem: &str, extension: &str) -> Result<PathBuf, Failure> {
+    let text = target.to_string_lossy();
+    let is_folder = if is_url(target) {
+        let store = Store::open(target)?;
+        // The credentials may only allow writing.
+        let has_children = async || {
+            store.children("").await.is_ok_and(|(folders, objects)| folders.len() + objects.len() > 0)
+        };
+        text.ends_with('/') || text.matches('/').count() == 2 || has_children().await
+    } else {
+        target.is_dir()
+    };
+    if !is_folder {
+        return Ok(target.into());
+    }
+    let file = target.join(format!("{stem}-{}{extension}", Time::now().in_name()));
+    note(format_args!("writing {}", file.display()));
+    Ok(file)
+}
+
+/// Runs an upload. An error or a signal removes its parts.
+pub async fn to_object<T>(
+    url: &Path,
+    upload: impl AsyncFnOnce(&Store) -> Result<T, Failure>,
+) -> Result<T, Failure> {
+    let store = Store::open(url)?;
+    let result = Signals::catch().unless_received(upload(&store)).await;
+    store.close().await;
+    result.unwrap_or(Err(Failure::Interrupted))
+}
+
+async fn to_file(source: &Source<'_>, file: &Path) -> Result<Saved, Failure> {
     if fs::metadata(file).is_ok_and(|found| !found.is_file()) {
         let reason = "it exists and is no regular file; `-` writes to standard output";
         return Err(Failure::Create(file.to_owned(), io::Error::other(reason)));
     }
     let partial = Partial::create(partial_of(file))?;
-    let summary = from_any(source, &partial).await?;
+    let attempt = async |address: &str| {
+        let mut out = &partial.out;
+        out.set_len(0).and_then(|()| out.rewind()).map_err(|error| partial.failure(error))?;
+        from_one(source, address, async |bytes| out.write_all(bytes).map_err(|error| partial.failure(error)))
+            .await
+    };
+    let summary = from_any(source, attempt).await?;
     partial.rename_to(file)?;
     Ok(summary)
 }
@@ -161,14 +226,14 @@ pub fn partial_of(file: &Path) -> PathBuf {
 }
 
 /// Tries the endpoints in turn until one has sent a complete backup.
-async fn from_any(source: &Source<'_>, partial: &Partial) -> Result<Saved, Failure> {
+async fn from_any(
+    source: &Source<'_>,
+    attempt: impl AsyncFn(&str) -> Result<Saved, Failure>,
+) -> Result<Saved, Failure> {
     let mut last = None;
     for address in source.clerk.endpoints() {
         report_next(last.take(), address);
-        let emptied = partial.out.set_len(0).and_then(|()| (&partial.out).rewind());
-        emptied.map_err(|error| partial.failure(error))?;
-        let (mut out, path) = (&partial.out, &partial.path);
-        match from_one(source, address, &mut out, |error| Failure::Save(path.clone(), error)).await {
+        match attempt(address).await {
             Err(failure) if failure.is_of_node() => last = Some(failure),
             ended => return ended,
         }
@@ -179,14 +244,18 @@ async fn from_any(source: &Source<'_>, partial: &Partial) -> Result<Saved, Failu
 /// Tries the endpoints in turn until one has sent data. A failure after that is final, because standard
 /// output cannot be rewound.
 async fn to_stdout(source: &Source<'_>) -> Result<Saved, Failure> {
-    let mut out = CountingWriter { inner: io::stdout().lock(), bytes: 0 };
+    let (mut out, mut has_written) = (io::stdout().lock(), false);
     // A reader that closes the pipe early has no complete backup: this is a failure.
     let unwritten = |error| Failure::Save("standard output".into(), error);
     let mut last = None;
     for address in source.clerk.endpoints() {
         report_next(last.take(), address);
-        match from_one(source, address, &mut out, unwritten).await {
-            Err(failure) if failure.is_of_node() && out.bytes == 0 => last = Some(failure),
+        let write = async |bytes: &[u8]| {
+            has_written = true;
+            out.write_all(bytes).map_err(unwritten)
+        };
+        match from_one(source, address, write).await {
+            Err(failure) if failure.is_of_node() && !has_written => last = Some(failure),
             Ok(summary) => return out.flush().map_err(unwritten).map(|()| summary),
             Err(failure) => return Err(failure),
         }
@@ -210,16 +279,18 @@ async fn lacks_used_groups(clerk: &Clerk, address: &str) -> bool {
 async fn from_one(
     source: &Source<'_>,
     address: &str,
-    out: &mut impl Write,
-    unwritten: impl Fn(io::Error) -> Failure,
+    mut write: impl AsyncFnMut(&[u8]) -> Result<(), Failure>,
 ) -> Result<Saved, Failure> {
     let damaged = |error| Failure::Backup(address.to_owned(), error);
     let mut stream = source.clerk.backup(address).await.map_err(Failure::BackupCall)?;
     if lacks_used_groups(source.clerk, address).await {
         return Err(Failure::NotUpgraded(address.to_owned()));
     }
+    // Scripts read the summary of `backup -` from standard error, and cron mails all that is written there.
+    let shows_progress = io::stderr().is_terminal();
     let mut reader = BackupReader::default();
     let (mut held, mut data_at) = (None, Instant::now());
+    let (mut progress, mut received) = (Progress::start(), 0);
     while let Some(bytes) = stream.next().await.map_err(Failure::BackupCall)? {
         if bytes.is_empty() {
             // A keepalive: the node is writing a table, or waits for one.
@@ -230,36 +301,23 @@ async fn from_one(
         }
         data_at = Instant::now();
         reader.feed(&bytes).map_err(damaged)?;
+        received += bytes.len();
+        if shows_progress {
+            progress.show(|| format!("received {} MiB", received >> 20));
+        }
         // Each chunk is written when the next one arrives: a node that sends the header and then has no table
         // leaves standard output empty for the next node.
         if let Some(before) = held.replace(bytes) {
-            out.write_all(&before).map_err(&unwritten)?;
+            write(&before).await?;
         }
     }
     let (summary, list) = reader.finish_with_list(Keyspaces::decode).map_err(damaged)?;
-    out.write_all(&held.unwrap_or_default()).map_err(&unwritten)?;
+    write(&held.unwrap_or_default()).await?;
     for omission in list.omissions() {
         note(format_args!("warning: {omission}"));
     }
     let keyspaces = list.restored_groups().values().map(|keyspace| keyspace.name.clone()).collect();
     Ok(Saved { summary, keyspaces })
-}
-
-struct CountingWriter<W> {
-    inner: W,
-    bytes: u64,
-}
-
-impl<W: Write> Write for CountingWriter<W> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let written = self.inner.write(bytes)?;
-        self.bytes += written as u64;
-        Ok(written)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        self.inner.flush()
-    }
 }
 
 /// The summary of a backup as a table.

@@ -17,6 +17,7 @@ use distribkv_client::{
 };
 use serde_json::{Value, json};
 
+use crate::archive::args::ArchiveCommand;
 use crate::args::{
     Args, Command, ENDPOINTS_VARIABLE, Format, ImportArgs, KeyspaceName, WatchArgs, endpoints,
 };
@@ -33,7 +34,7 @@ use crate::selection::{KEYSPACE_VARIABLE, select};
 use crate::usage::Usage;
 use crate::usage_args::UsageArgs;
 use crate::values::{ShardName, health_service};
-use crate::{access, backup, hint, keyspace, keyspaces, members, stages, txn_file, watch};
+use crate::{access, archive, backup, hint, keyspace, keyspaces, members, stages, txn_file, watch};
 
 /// The maximum size of a value or transaction that is read from a file or standard input: the size limit of
 /// gRPC messages.
@@ -43,6 +44,16 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 const CLOSE_TIMEOUT_MIN: Duration = Duration::from_millis(100);
 
 pub async fn run(args: Args) -> Result<(), Failure> {
+    let selected = select(&args.command, args.keyspace, std::env::var_os(KEYSPACE_VARIABLE))?;
+    let only = selected.as_ref().map(KeyspaceName::name);
+    // These need no cluster, and so no password or certificate.
+    match &args.command {
+        Command::Archive(ArchiveCommand::List { url }) => return archive::list(url, only, args.output).await,
+        Command::Archive(ArchiveCommand::Verify { url }) => {
+            return archive::verify(url, only, args.output).await;
+        }
+        _ => {}
+    }
     let started_at = Instant::now();
     let defaults = Options::default();
     let timeout = args.timeout.unwrap_or(defaults.timeout);
@@ -51,8 +62,7 @@ pub async fn run(args: Args) -> Result<(), Failure> {
     let tls = args.tls.or_variables("KVCTL");
     tls.plain_text_warning(endpoints.scheme).into_iter().for_each(note);
     let tls = tls.load(endpoints.scheme).map_err(Failure::Tls)?;
-    let selected = select(&args.command, args.keyspace, std::env::var_os(KEYSPACE_VARIABLE))?
-        .unwrap_or(KeyspaceName::Native);
+    let selected = selected.unwrap_or(KeyspaceName::Native);
     let has_tls = tls.is_some();
     let mut security = Security::default().with_tls(tls).with_credentials(access::credentials(args.user)?);
     if let (Command::Keyspace(KeyspaceCommand::Backup { name, .. }), _) | (_, KeyspaceName::Created(name)) =
@@ -60,12 +70,18 @@ pub async fn run(args: Args) -> Result<(), Failure> {
     {
         security = security.with_keyspace(name);
     }
-    let clerk = Clerk::connect_secure(endpoints.addresses, options, security).map_err(Failure::Endpoint)?;
+    let clerk = Clerk::connect_secure(endpoints.addresses, options.clone(), security.clone())
+        .map_err(Failure::Endpoint)?;
     let data_timeout = args.timeout.unwrap_or(backup::DATA_TIMEOUT_DEFAULT);
     let keyspace = (selected != KeyspaceName::Native).then(|| clerk.keyspace());
     let run =
         Run { clerk: clerk.clone(), selected, keyspace, has_tls, format: args.output, timeout, data_timeout };
-    let result = run.run(args.command).await;
+    let result = match args.command {
+        Command::Archive(ArchiveCommand::Run(args)) => {
+            archive::run(archive::Cluster { admin: run.admin(), options, security, data_timeout }, args).await
+        }
+        command => run.run(command).await,
+    };
     // The result is known: closing the sessions may only take the rest of the timeout.
     let remaining = timeout.saturating_sub(started_at.elapsed()).clamp(CLOSE_TIMEOUT_MIN, CLOSE_TIMEOUT);
     let _ = tokio::time::timeout(remaining, clerk.close()).await;
@@ -141,6 +157,7 @@ impl Run {
             Command::Member(command) => members::run(&self.clerk, self.format, self.timeout, command).await,
             Command::Keyspace(command) => keyspaces::run(&self.admin(), self.data_timeout, command).await,
             Command::Cluster(command) => keyspaces::set(&self.admin(), command).await,
+            Command::Archive(_) => unreachable!("the caller runs it"),
             Command::Shards => self.shards().await,
             Command::Health { service, watch: true } => self.watch(health_service(&service)).await,
             Command::Health { service, watch: false } => self.health(health_service(&service)).await,
@@ -526,10 +543,10 @@ impl Run {
     /// Writes a backup, and prints its summary: on standard error if the backup is on standard output.
     async fn backup(&self, file: &Path) -> Result<(), Failure> {
         let source = backup::Source { clerk: &self.clerk, data_timeout: self.data_timeout };
-        let summary = backup::backup(&source, file).await?;
+        let (summary, file) = backup::backup(&source, file).await?;
         let text = match self.format {
             Format::Text => backup::text_of(&summary),
-            Format::Json => format!("{}\n", backup::json_of(&summary, file)),
+            Format::Json => format!("{}\n", backup::json_of(&summary, &file)),
         };
         if file != Path::new("-") {
             return print(&text);

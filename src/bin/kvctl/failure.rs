@@ -5,6 +5,7 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use distribkv_archive::ArchiveError;
 use distribkv_base::input::address::AddressFault;
 use distribkv_client::keyspace::{LeaseLost, WatchError};
 use distribkv_client::tls::TlsError;
@@ -142,6 +143,27 @@ pub enum Failure {
     /// An import failed after at least this number of keys.
     #[error("import stopped after {0} keys: {1}; repeat it with --overwrite")]
     PartlyImported(usize, ImportFault),
+    #[error(transparent)]
+    Archive(#[from] ArchiveError),
+    #[error("cannot read from the cluster: {}", last_attempt(.0))]
+    Cluster(Error),
+    #[error("the received snapshot {0}")]
+    BadSnapshot(&'static str),
+    #[error("the snapshots of this server do not name their revision: it must be a node of distribKV")]
+    NoSnapshotRevision,
+    #[error(
+        "keyspace {0} does not continue its archive: {1}. The cluster has lost its data, or is another one \
+         with the same settings. Restore it from the archive, or use another URL"
+    )]
+    OtherHistory(String, String),
+    #[error("stopped before the last events were stored; the next run reads them again")]
+    NotUploaded,
+    #[error("--listen-metrics {0}: {1}")]
+    Listen(String, io::Error),
+    #[error("the verification has failed; problems found: {0}")]
+    NotVerified(usize),
+    #[error("interrupted")]
+    Interrupted,
 }
 
 /// Why an import stopped.
@@ -225,6 +247,12 @@ impl Failure {
             | Self::MemberRefused(_) => USAGE,
             Self::NoChoice | Self::WholeCluster(..) => USAGE,
             Self::Keyspace(fault) => fault.code(),
+            Self::Archive(ArchiveError::Store(_) | ArchiveError::NotFound(_) | ArchiveError::Spool(_)) => {
+                UNAVAILABLE
+            }
+            Self::Archive(_) | Self::NoSnapshotRevision | Self::OtherHistory(..) | Self::Listen(..) => USAGE,
+            Self::BadSnapshot(_) | Self::NotUploaded | Self::Interrupted => UNAVAILABLE,
+            Self::NotVerified(_) => NEGATIVE,
             Self::MemberStalled(..) => UNKNOWN,
             Self::Watch(_, WatchError::Compacted { .. }) => NEGATIVE,
             Self::Save(..) | Self::Backup(..) | Self::NoData(..) | Self::NotUpgraded(_) => UNAVAILABLE,
@@ -239,6 +267,7 @@ impl Failure {
             Self::Write(_) | Self::Unreachable | Self::NoFollower => UNAVAILABLE,
             Self::Client(error)
             | Self::BackupCall(error)
+            | Self::Cluster(error)
             | Self::Source(error)
             | Self::Transfer(error)
             | Self::Count(error)

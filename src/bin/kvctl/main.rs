@@ -5,6 +5,7 @@
 
 mod access;
 mod access_args;
+mod archive;
 mod args;
 mod backup;
 mod commands;
@@ -24,6 +25,8 @@ mod problems;
 mod progress;
 mod selection;
 mod signals;
+mod snapshot_upload;
+mod spool;
 mod stages;
 mod tables;
 mod txn_file;

@@ -3,6 +3,7 @@
 use std::ffi::OsString;
 
 use crate::access_args::{AccessCommand, AuthCommand};
+use crate::archive::args::ArchiveCommand;
 use crate::args::KeyspaceName::{Created, Etcd, Native};
 use crate::args::{Command, KeyspaceName};
 use crate::failure::Failure;
@@ -19,8 +20,8 @@ enum Scope {
     AnyEtcd,
     /// The native keyspace shares the users of `etcd`.
     Users,
-    /// The nodes as a whole, unless the flag names a created keyspace.
-    Health,
+    /// The nodes or the archive as a whole, unless the flag names a keyspace.
+    Optional,
     /// The command includes whichever keyspace is named.
     All,
     Cluster,
@@ -43,7 +44,11 @@ fn scope_of(command: &Command) -> Scope {
         }
         Command::Access(_) => Scope::Users,
         Command::Backup { .. } => Scope::Guarded { advice: "`kvctl keyspace backup` saves one keyspace" },
-        Command::Health { .. } => Scope::Health,
+        Command::Archive(ArchiveCommand::Run(args)) if args.all_keyspaces => {
+            Scope::Guarded { advice: "--all-keyspaces saves every keyspace" }
+        }
+        Command::Archive(ArchiveCommand::Run(_)) => Scope::AnyEtcd,
+        Command::Health { .. } | Command::Archive(_) => Scope::Optional,
         Command::Snapshot { shards } if shards.is_empty() => Scope::All,
         _ => Scope::Cluster,
     }
@@ -70,10 +75,10 @@ pub fn select(
             Ok(Some(Etcd))
         }
         (Scope::AnyEtcd | Scope::Users, named) => Ok(named?.or(Some(Etcd))),
-        (Scope::Health, named) if is_flag => named,
+        (Scope::Optional, named) if is_flag => named,
         (Scope::Cluster, Ok(Some(Created(_)))) if is_flag => Err(Failure::NoChoice),
         (Scope::Guarded { advice }, Ok(Some(Created(name)))) => Err(Failure::WholeCluster(name, advice)),
-        (Scope::Health | Scope::All | Scope::Cluster | Scope::Guarded { .. }, _) => Ok(None),
+        (Scope::Optional | Scope::All | Scope::Cluster | Scope::Guarded { .. }, _) => Ok(None),
     }
 }
 

@@ -58,7 +58,9 @@ impl ShardName {
         match text {
             "save" => Err("use `kvctl backup FILE`, or `etcdctl snapshot save FILE` for etcd's format"),
             "restore" => Err("use `kvserver restore --from FILE`"),
-            "status" => Err("use `etcdutl snapshot status FILE` for etcd's format"),
+            "status" => {
+                Err("use `kvctl archive verify FILE`, or `etcdutl snapshot status FILE` for etcd's format")
+            }
             _ => Self::parse(text),
         }
     }

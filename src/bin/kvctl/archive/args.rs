@@ -1,0 +1,74 @@
+//! The command line of `kvctl archive`. The doc comments are the help texts.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use distribkv_base::input::duration::parse_with_unit;
+use distribkv_base::input::path;
+
+use crate::values::duration;
+
+pub const URL_HELP: &str = "\
+URL is a directory or s3://BUCKET/PREFIX. S3 takes AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, \
+AWS_SESSION_TOKEN and AWS_REGION, or the role of the pod or the instance. AWS_ENDPOINT_URL and AWS_CA_BUNDLE \
+select another server.";
+
+#[derive(Debug, Subcommand)]
+pub enum ArchiveCommand {
+    /// Saves snapshots and all changes between them, until it is stopped
+    ///
+    /// `kvserver restore` and `kvctl keyspace restore` then restore any time or revision. A restarted command
+    /// continues the archive, and several may write to it at once. It needs the role root. Native keys have
+    /// no history: save them with `kvctl backup`.
+    #[command(after_help = URL_HELP)]
+    Run(RunArgs),
+    /// Prints the spans that can be restored, the gaps between them, and the backups; needs no cluster
+    #[command(after_help = URL_HELP)]
+    List {
+        /// The archive
+        #[arg(value_parser = path::parser())]
+        url: PathBuf,
+    },
+    /// Reads and checks an archive, a backup or a snapshot; needs no cluster
+    ///
+    /// The exit status is 1 if an object is damaged or the archive has a gap. TMPDIR, or else /var/tmp, needs
+    /// space for one snapshot and the events after it.
+    #[command(after_help = URL_HELP)]
+    Verify {
+        /// The archive, or a single file or object
+        #[arg(value_parser = path::parser())]
+        url: PathBuf,
+    },
+}
+
+#[derive(Debug, Args)]
+pub struct RunArgs {
+    /// The archive. Each cluster needs its own
+    #[arg(value_parser = path::parser())]
+    pub url: PathBuf,
+    /// Saves etcd and every created keyspace, also those that are created later
+    #[arg(long)]
+    pub all_keyspaces: bool,
+    /// The longest time for which changes wait for their upload
+    #[arg(long, value_parser = duration, default_value = "10s", value_name = "TIME")]
+    pub interval: Duration,
+    /// How far back a restore must reach. Older objects are deleted, except the last snapshot
+    #[arg(long, value_parser = period, default_value = "7d", value_name = "TIME")]
+    pub retention: Duration,
+    /// The longest time between two snapshots. A busy keyspace gets more
+    #[arg(long, value_parser = period, default_value = "1d", value_name = "TIME")]
+    pub snapshot_interval: Duration,
+    /// Starts with a snapshot even if none is due. Only snapshots have the users and roles
+    #[arg(long)]
+    pub snapshot_now: bool,
+    /// Serves /metrics over HTTP on this address
+    #[arg(long, value_name = "HOST:PORT")]
+    pub listen_metrics: Option<String>,
+}
+
+/// A bare 7 would mean seconds, and delete the archive.
+fn period(text: &str) -> Result<Duration, &'static str> {
+    let period = parse_with_unit(text).ok().filter(|it| *it >= Duration::from_secs(1));
+    period.ok_or("expected a time of at least 1s with its unit, such as 12h or 30d")
+}

@@ -1,0 +1,103 @@
+//! `kvctl archive list`. It reads only the names of the objects.
+
+use std::path::Path;
+
+use distribkv::tune::page::bytes_text;
+use distribkv_archive::ArchiveError;
+use distribkv_archive::store::{Listed, Store};
+use distribkv_archive::time::Time;
+use distribkv_archive::timeline::{Timeline, keyspaces_in, timelines_in};
+use serde_json::json;
+
+use crate::args::Format;
+use crate::backup::EXTENSION;
+use crate::escape::escape;
+use crate::failure::Failure;
+use crate::output::{print, print_json};
+use crate::tables::Table;
+
+/// A span or a gap.
+struct Row {
+    kind: &'static str,
+    revisions: [u64; 2],
+    times: [Time; 2],
+}
+
+/// The keyspaces of an archive and the backups beside them, or only one keyspace.
+pub async fn contents_of(
+    store: &Store,
+    only: Option<&str>,
+) -> Result<(Vec<String>, Vec<Listed>), ArchiveError> {
+    let url = store.url_of("");
+    if let Some(name) = only {
+        if timelines_in(store, name).await?.is_empty() {
+            return Err(ArchiveError::NoPoint(format!("{url} has no keyspace {name}")));
+        }
+        return Ok((vec![name.into()], Vec::new()));
+    }
+    let keyspaces = keyspaces_in(store).await?;
+    let (_, mut backups) = store.children("").await?;
+    backups.retain(|it| [EXTENSION, ".backup", ".db"].iter().any(|end| it.name.ends_with(end)));
+    backups.sort_by_key(|it| it.written);
+    if keyspaces.is_empty() && backups.is_empty() {
+        return Err(ArchiveError::NoPoint(format!("{url} has no archive and no backup")));
+    }
+    Ok((keyspaces, backups))
+}
+
+pub async fn list(url: &Path, only: Option<&str>, format: Format) -> Result<(), Failure> {
+    let store = Store::open(url)?;
+    let (keyspaces, backups) = contents_of(&store, only).await?;
+    let mut objects = Vec::new();
+    let mut spans =
+        Table::new(&["KEYSPACE", "TIMELINE", "KIND", "FROM", "TO", "REVISIONS", "SNAPSHOTS", "SIZE"]);
+    for keyspace in &keyspaces {
+        for timeline in Timeline::list_all(&store, keyspace).await? {
+            for Row { kind, revisions: [first, last], times } in rows_of(&timeline) {
+                let is_within = |revision| (first..=last).contains(&revision);
+                let snapshots =
+                    timeline.snapshots.iter().filter(|it| is_within(it.0.revision)).map(|it| it.1);
+                let events = timeline.events.iter().filter(|it| is_within(it.0.last)).map(|it| it.1);
+                let (count, bytes) = (snapshots.clone().count(), snapshots.chain(events).sum::<u64>());
+                let (id, [from, to]) = (timeline.id.to_string(), times.map(|it| it.to_string()));
+                objects
+                    .push(json!({"kind": kind, "keyspace": keyspace, "timeline": id, "from": from, "to": to,
+                    "first_revision": first, "last_revision": last, "snapshots": count, "bytes": bytes}));
+                spans.row(vec![
+                    keyspace.clone(),
+                    id,
+                    kind.into(),
+                    from,
+                    to,
+                    format!("{first}-{last}"),
+                    count.to_string(),
+                    bytes_text(bytes),
+                ]);
+            }
+        }
+    }
+    let mut files = Table::new(&["BACKUP", "WRITTEN", "SIZE"]);
+    for Listed { name, bytes, written } in &backups {
+        let (url, written) = (store.url_of(name), written.to_string());
+        objects.push(json!({"kind": "backup", "url": url, "written": written, "bytes": bytes}));
+        files.row(vec![escape(url.as_bytes()), written, bytes_text(*bytes)]);
+    }
+    if format == Format::Json {
+        return objects.iter().try_for_each(print_json);
+    }
+    let tables = [(spans, keyspaces.len()), (files, backups.len())].into_iter().filter(|(_, rows)| *rows > 0);
+    print(&tables.map(|(table, _)| table.render()).collect::<Vec<_>>().join("\n"))
+}
+
+fn rows_of(timeline: &Timeline) -> Vec<Row> {
+    let mut rows = Vec::new();
+    for span in timeline.spans() {
+        let ends = [span.start, span.end];
+        rows.push(Row { kind: "span", revisions: ends.map(|it| it.revision), times: ends.map(|it| it.time) });
+    }
+    for gap in timeline.gaps() {
+        rows.push(Row { kind: "gap", revisions: [gap.first, gap.last], times: [gap.from, gap.to] });
+    }
+    rows.sort_by_key(|row| row.revisions);
+    rows
+}

@@ -1,0 +1,78 @@
+//! Serves the metrics of the archiver. They need no login, so they name no keyspace; the log does.
+
+use std::io;
+use std::rc::Rc;
+use std::time::Duration;
+
+use distribkv_archive::time::Time;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use super::archiver::Archiver;
+
+const CONNECTIONS_MAX: usize = 64;
+const REQUEST_BYTES_MAX: usize = 8192;
+const HEADERS_MAX: usize = 64;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+const ACCEPT_DELAY: Duration = Duration::from_millis(100);
+
+pub async fn serve(archiver: Rc<Archiver>, listener: TcpListener) {
+    let mut connections = JoinSet::new();
+    loop {
+        if connections.len() >= CONNECTIONS_MAX {
+            connections.join_next().await;
+        }
+        match listener.accept().await {
+            Ok((stream, _)) => {
+                connections.spawn_local(timeout(REQUEST_TIMEOUT, answer(Rc::clone(&archiver), stream)));
+            }
+            Err(_) => sleep(ACCEPT_DELAY).await,
+        }
+    }
+}
+
+async fn answer(archiver: Rc<Archiver>, mut stream: TcpStream) -> io::Result<()> {
+    let (mut input, mut length) = (vec![0; REQUEST_BYTES_MAX], 0);
+    let (status, body) = loop {
+        let read = stream.read(&mut input[length..]).await?;
+        length += read;
+        let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
+        let mut request = httparse::Request::new(&mut headers);
+        match request.parse(&input[..length]) {
+            Ok(httparse::Status::Partial) if read > 0 => {}
+            Ok(httparse::Status::Complete(_)) => match request.path.and_then(|it| it.split('?').next()) {
+                Some("/metrics") if request.method == Some("GET") => break ("200 OK", text_of(&archiver)),
+                _ => break ("404 Not Found", "only GET /metrics is served\n".into()),
+            },
+            _ => break ("400 Bad Request", String::new()),
+        }
+    };
+    let response = format!(
+        "HTTP/1.1 {status}\r\ncontent-type: text/plain; version=0.0.4\r\ncontent-length: {}\r\n\
+         connection: close\r\n\r\n{body}",
+        body.len()
+    );
+    stream.write_all(response.as_bytes()).await
+}
+
+fn text_of(archiver: &Archiver) -> String {
+    let (sources, counters) = (archiver.sources.borrow(), &archiver.counters);
+    let oldest = sources.values().map(|it| it.restorable.get()).chain(archiver.unlisted_since.get()).min();
+    let age = oldest.map_or(0.0, |time| Time::now().since(time).as_secs_f64());
+    let metrics = [
+        ("restorable_age_seconds", "Highest age of a keyspace's newest restorable point.", age),
+        ("keyspaces", "Keyspaces that are archived.", sources.len() as f64),
+        ("gaps_total", "Times that events were lost.", counters.gaps.get() as f64),
+        ("failures_total", "Failed attempts, which are repeated.", counters.failures.get() as f64),
+        ("snapshots_total", "Stored snapshots.", counters.snapshots.get() as f64),
+        ("uploaded_bytes_total", "Bytes of stored objects.", counters.uploaded_bytes.get() as f64),
+    ];
+    let lines = metrics.map(|(name, help, value)| {
+        let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
+        let name = format!("distribkv_archive_{name}");
+        format!("# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {value}\n")
+    });
+    lines.concat()
+}

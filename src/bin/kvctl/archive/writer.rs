@@ -1,0 +1,165 @@
+//! Archives one keyspace: starts a session where the archive ends, and another after a gap or a restore.
+//!
+//! Invariant: a session uploads the events that it has received before it ends.
+
+use std::time::Duration;
+
+use distribkv_archive::name::{Mark, TimelineId};
+use distribkv_archive::timeline::Timeline;
+use distribkv_archive::{ArchiveError, Damage};
+use futures_lite::future::{or, try_zip};
+use tokio::time::{sleep, timeout};
+
+use super::archiver::{Archiver, Source};
+use super::end::End;
+use super::follower::{Fingerprint, Overlap, follow};
+use super::session::{RETRY_DELAY_MAX, Session};
+use super::snapshots::{base_in, keep_taking};
+use super::uploader::upload_batches;
+use crate::failure::Failure;
+
+/// The longest wait for the last events at a stop.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
+const SESSION_DELAY: Duration = Duration::from_millis(200);
+
+/// Returns when the source is stopped, or no retry can help.
+pub async fn write(archiver: &Archiver, source: &Source) -> Result<(), Failure> {
+    let mut retries = archiver.retries(format!("keyspace {}: starting", source.name), RETRY_DELAY_MAX);
+    let mut gap = None;
+    loop {
+        let stopped = async {
+            source.stop.wait().await;
+            Err(End::Stopped)
+        };
+        let end = match or(stopped, start(archiver, source, gap)).await {
+            Ok((session, overlap)) => {
+                retries.succeeded();
+                let end = run(&session, overlap).await?;
+                gap = if let End::Gap(revision) = end { Some((session.timeline, revision)) } else { None };
+                end
+            }
+            Err(end) => end,
+        };
+        match end {
+            End::Stopped => return Ok(()),
+            End::Restored => source.log("it was restored or created again, so a new timeline begins"),
+            End::Gap(_) => {}
+            End::Failed(failure) => retries.after(failure).await?,
+        }
+        sleep(SESSION_DELAY).await;
+    }
+}
+
+/// Where the events of a timeline end in the archive.
+struct Tail {
+    end: Mark,
+    /// `None`: they cannot be continued.
+    overlap: Option<Overlap>,
+    base: Option<(Mark, u64)>,
+    event_bytes: u64,
+}
+
+/// `gap`: the cluster no longer has the events after this revision. Another writer may have stored them.
+async fn start<'a>(
+    archiver: &'a Archiver,
+    source: &'a Source,
+    gap: Option<(TimelineId, u64)>,
+) -> Result<(Session<'a>, Overlap), End> {
+    let (timeline, now) = source.mark().await?;
+    let find = async |listing: Timeline| tail_of(archiver, source, &listing).await;
+    let Some(tail) = archiver.with_listing(&source.name, timeline, find).await? else {
+        source
+            .log(format_args!("timeline {timeline} begins at revision {}; taking a snapshot", now.revision));
+        let session = Session::after(now, timeline, archiver, source);
+        session.batch.borrow_mut().mark(now);
+        return Ok((session, Overlap::Wanted));
+    };
+    let last = tail.end.revision;
+    let session = Session::after(tail.end, timeline, archiver, source);
+    let now = session.current().await?;
+    let is_compacted = gap.is_some_and(|(id, revision)| id == timeline && last <= revision);
+    let (session, overlap) = if let Some(overlap) = tail.overlap.filter(|_| !is_compacted) {
+        let remedy = if tail.base.is_some() { "" } else { "; taking a snapshot, because none leads there" };
+        source.log(format_args!("timeline {timeline} continues after revision {last}{remedy}"));
+        session.base.set(tail.base);
+        session.event_bytes.set(tail.event_bytes);
+        (session, overlap)
+    } else {
+        let cause = if is_compacted { "the cluster has compacted them" } else { "an object is damaged" };
+        source.log(format_args!(
+            "gap: cannot continue the events after revision {last}, because {cause}; taking a snapshot"
+        ));
+        archiver.counters.gaps.update(|it| it + 1);
+        let overlap = if now.revision == last + 1 { Overlap::Skipped } else { Overlap::Wanted };
+        (Session::after(now, timeline, archiver, source), overlap)
+    };
+    session.batch.borrow_mut().mark(now);
+    Ok((session, overlap))
+}
+
+async fn tail_of(
+    archiver: &Archiver,
+    source: &Source,
+    listing: &Timeline,
+) -> Result<Option<Tail>, ArchiveError> {
+    if let Some(span) = listing.spans().last() {
+        source.restorable.set(span.end.time);
+    }
+    let names = listing.events.keys().copied();
+    let end = names.clone().map(|it| Mark { revision: it.last, time: it.time }).max();
+    let Some(end) = end.or(listing.snapshots.keys().next_back().copied()) else { return Ok(None) };
+    let base = base_in(listing, end.revision);
+    let later = listing.events.iter().filter(|(name, _)| base.is_some_and(|(it, _)| name.last > it.revision));
+    let mut tail =
+        Tail { end, overlap: Some(Overlap::Wanted), base, event_bytes: later.map(|(_, bytes)| bytes).sum() };
+    let Some(name) = names.rev().find(|it| it.last == end.revision && !it.is_empty()) else {
+        return Ok(Some(tail));
+    };
+    tail.overlap = match listing.read(&archiver.store, name).await {
+        Ok(events) => {
+            let mut fingerprint = Fingerprint::default();
+            let visited = events.visit(|change| {
+                if change.revision() == end.revision {
+                    fingerprint = fingerprint.with(&change.kv);
+                }
+                Ok(())
+            });
+            visited.ok().map(|()| Overlap::Known(fingerprint))
+        }
+        Err(error @ ArchiveError::Object { damage: Damage::Invalid(_) | Damage::Field(_), .. }) => {
+            source.log(error);
+            None
+        }
+        Err(error) => return Err(error),
+    };
+    Ok(Some(tail))
+}
+
+async fn run(session: &Session<'_>, overlap: Overlap) -> Result<End, Failure> {
+    let until_stopped = async {
+        let stopped = async {
+            session.source.stop.wait().await;
+            Err(End::Stopped)
+        };
+        let snapshots = Box::pin(keep_taking(session, session.archiver.args.snapshot_now));
+        let Err(end) = or(stopped, or(session.keep_marking(), snapshots)).await;
+        if matches!(end, End::Stopped) {
+            let _ = timeout(CATCH_UP_TIMEOUT, catch_up(session)).await;
+        }
+        Err(end)
+    };
+    let receiving = async {
+        let Err(end) = or(until_stopped, follow(session, overlap)).await;
+        session.is_closing.set(true);
+        session.notify();
+        Ok(end)
+    };
+    Ok(try_zip(Box::pin(receiving), upload_batches(session)).await?.0)
+}
+
+/// Waits for the events of all acknowledged writes.
+async fn catch_up(session: &Session<'_>) {
+    if let Ok(revision) = session.mark().await {
+        session.wait_until(|| session.batch.borrow().last() >= revision).await;
+    }
+}

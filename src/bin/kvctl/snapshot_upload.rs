@@ -1,0 +1,67 @@
+//! Copies a snapshot from a node to an object, without a temporary file.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use distribkv_archive::store::Store;
+use distribkv_archive::upload::{TrailingHash, Upload};
+use distribkv_client::keyspace::{Keyspace, Snapshot};
+use tokio::time::{Instant, sleep_until};
+
+use crate::failure::Failure;
+
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
+
+/// A snapshot whose first part has arrived.
+pub struct SnapshotUpload {
+    pub cluster_id: u64,
+    pub revision: u64,
+    pub bytes: u64,
+    first: Bytes,
+    rest: Snapshot,
+}
+
+impl SnapshotUpload {
+    pub async fn start(keyspace: &Keyspace, data_timeout: Duration) -> Result<Self, Failure> {
+        let mut rest = keyspace.snapshot(data_timeout).await.map_err(Failure::BackupCall)?;
+        let first =
+            rest.next().await.map_err(Failure::BackupCall)?.ok_or(Failure::BadSnapshot("is empty"))?;
+        let header = first.header.filter(|it| it.revision > 0).ok_or(Failure::NoSnapshotRevision)?;
+        let bytes = first.remaining_bytes.saturating_add(first.blob.len() as u64);
+        Ok(Self {
+            cluster_id: header.cluster_id,
+            revision: header.revision.cast_unsigned(),
+            bytes,
+            first: first.blob,
+            rest,
+        })
+    }
+
+    /// Takes at least the time `spread`, and verifies the hash. The caller finishes the upload.
+    pub async fn copy_to(
+        mut self,
+        store: &Store,
+        path: &str,
+        spread: Duration,
+        on_progress: impl Fn(String),
+    ) -> Result<Upload, Failure> {
+        let mut upload = Upload::new(store, path);
+        let mut hash = TrailingHash::default();
+        let started = Instant::now();
+        let (mut next, mut copied, mut shown_at) = (Some(self.first), 0, started);
+        while let Some(blob) = next {
+            hash.feed(&blob);
+            upload.write(&blob).await?;
+            copied = self.bytes.min(copied + blob.len() as u64);
+            if shown_at.elapsed() >= PROGRESS_INTERVAL {
+                shown_at = Instant::now();
+                on_progress(format!("copied {} of {} MiB of the snapshot", copied >> 20, self.bytes >> 20));
+            }
+            if !spread.is_zero() {
+                sleep_until(started + spread.mul_f64(copied as f64 / self.bytes.max(1) as f64)).await;
+            }
+            next = self.rest.next().await.map_err(Failure::BackupCall)?.map(|part| part.blob);
+        }
+        if hash.matches() { Ok(upload) } else { Err(Failure::BadSnapshot("does not match its SHA-256")) }
+    }
+}
