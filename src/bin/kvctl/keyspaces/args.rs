@@ -5,6 +5,7 @@ use std::num::NonZeroU16;
 use std::path::PathBuf;
 
 use clap::{ArgGroup, Args, Subcommand};
+use distribkv_archive::point::Target;
 use distribkv_base::input::path;
 use distribkv_base::keyspace::DEFAULT_NAME;
 use distribkv_client::wire::v1::keyspace_retention::Kept;
@@ -49,27 +50,31 @@ pub enum KeyspaceCommand {
         /// The name of the keyspace, or etcd
         #[arg(value_parser = etcd_or_created)]
         name: String,
-        /// The file
+        /// The file or s3://BUCKET/KEY. In a directory or below a prefix, the name has the time
         #[arg(value_parser = path::parser())]
         file: PathBuf,
     },
-    /// Creates or replaces a keyspace from a snapshot of etcd, while the others serve
+    /// Creates or replaces a keyspace from a snapshot of etcd or an archive, while the others serve
     ///
     /// Clients see the keys only when all are stored. An error or Ctrl-C before that changes nothing. Keys
     /// keep their revisions and versions, and leases restart with their full TTL. The keyspace continues at a
     /// far higher revision and without history, so watches end and their clients read again.
     ///
     /// A new keyspace takes the users and roles of the file. A replaced one keeps its own, and its settings.
-    Restore(RestoreArgs),
+    ///
+    /// Downloads need space in TMPDIR, or else in /var/tmp.
+    Restore(Box<RestoreArgs>),
 }
 
 #[derive(Debug, Args)]
 pub struct RestoreArgs {
     #[command(flatten)]
     pub target: Configured,
-    /// A file of `kvctl keyspace backup` or `etcdctl snapshot save`
+    /// A file or an s3:// URL of `kvctl keyspace backup` or `etcdctl snapshot save`, or the URL of an archive
     #[arg(value_parser = path::parser(), required_unless_present = "cancel")]
     pub file: Option<PathBuf>,
+    #[command(flatten)]
+    pub point: Target,
     /// Restores only the keys with this prefix, which they keep, with their leases and without users
     #[arg(long, value_name = "KEY")]
     pub prefix: Option<OsString>,

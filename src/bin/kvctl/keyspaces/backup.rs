@@ -4,6 +4,7 @@ use std::io::{self, Seek as _, Write as _};
 use std::path::Path;
 use std::time::Duration;
 
+use distribkv_archive::store::is_url;
 use distribkv_base::keyspace::DEFAULT_NAME;
 use distribkv_client::Error;
 use distribkv_client::keyspace::Keyspace;
@@ -14,44 +15,29 @@ use serde_json::json;
 use super::admin::Admin;
 use super::fault::KeyspaceFault;
 use super::snapshot_file::SnapshotFile;
-use crate::backup::{Partial, partial_of};
+use crate::backup::{Partial, file_in, partial_of, to_object};
 use crate::failure::{Failure, last_attempt};
 use crate::output::note;
 use crate::progress::Progress;
+use crate::snapshot_upload::SnapshotUpload;
 
 /// The most snapshots that are started. Each comes from the next node.
 const ATTEMPTS_MAX: usize = 3;
 
 /// The connections of `admin` have selected the keyspace.
 pub async fn backup(admin: &Admin, name: &str, path: &Path, data_timeout: Duration) -> Result<(), Failure> {
+    let path = &file_in(path, name, ".db").await?;
     if path == Path::new("-") || path.metadata().is_ok_and(|found| !found.is_file()) {
         return Err(Failure::Create(path.into(), io::Error::other("it must be a regular file")));
     }
     if name == DEFAULT_NAME {
         admin.refuse_port_of_tenant().await?;
     }
-    let partial = Partial::create(partial_of(path))?;
-    let keyspace = admin.clerk.with_timeout(admin.timeout / 2).keyspace();
-    for attempt in 1..=ATTEMPTS_MAX {
-        // A linearizable read finds a node that has every acknowledged write.
-        let is_current = match keyspace.get("\0").await {
-            Err(refused @ Error::ChangeRequest { .. }) => return Err(Failure::BackupCall(refused)),
-            read => read.is_ok(),
-        };
-        match receive(&keyspace, &partial, data_timeout).await {
-            Err(Failure::BackupCall(error @ Error::TryAgain { .. }))
-                if is_current && attempt < ATTEMPTS_MAX =>
-            {
-                note(format_args!("{}; starting again", last_attempt(&error)));
-                continue;
-            }
-            received => received?,
-        }
-        if !is_current {
-            note("warning: no quorum answers, so the snapshot may lack the latest writes");
-        }
-        break;
+    if is_url(path) {
+        return upload(admin, name, path, data_timeout).await;
     }
+    let partial = Partial::create(partial_of(path))?;
+    from_any(admin, async |keyspace| receive(keyspace, &partial, data_timeout).await).await?;
     let file = SnapshotFile::open(&partial.path)?;
     let contents = file.verify(HashCheck::Required).map_err(KeyspaceFault::Received)?;
     partial.rename_to(path)?;
@@ -62,6 +48,53 @@ pub async fn backup(admin: &Admin, name: &str, path: &Path, data_timeout: Durati
         &json!({"name": name, "file": path.display().to_string(), "revision": revision, "keys": keys,
                 "leases": leases, "users": users, "bytes": bytes}),
     )
+}
+
+/// Only the hash is verified, because the snapshot is not stored on this host.
+async fn upload(admin: &Admin, name: &str, url: &Path, data_timeout: Duration) -> Result<(), Failure> {
+    let uploading = to_object(url, async |store| {
+        let attempt = async |keyspace: &Keyspace| {
+            let snapshot = SnapshotUpload::start(keyspace, data_timeout).await?;
+            let (revision, bytes) = (snapshot.revision, snapshot.bytes);
+            snapshot.copy_to(store, "", Duration::ZERO, note).await?.finish().await?;
+            Ok((revision, bytes))
+        };
+        from_any(admin, attempt).await
+    });
+    let (revision, bytes) = uploading.await?;
+    admin.report(
+        &format!("ok revision={revision} bytes={bytes}"),
+        &json!({"name": name, "file": url.display().to_string(), "revision": revision, "bytes": bytes}),
+    )
+}
+
+/// Repeats a snapshot whose node has failed.
+async fn from_any<T>(
+    admin: &Admin,
+    save: impl AsyncFn(&Keyspace) -> Result<T, Failure>,
+) -> Result<T, Failure> {
+    let keyspace = admin.clerk.with_timeout(admin.timeout / 2).keyspace();
+    let mut attempts = 0;
+    loop {
+        attempts += 1;
+        // A linearizable read finds a node that has every acknowledged write.
+        let is_current = match keyspace.get("\0").await {
+            Err(refused @ Error::ChangeRequest { .. }) => return Err(Failure::BackupCall(refused)),
+            read => read.is_ok(),
+        };
+        match save(&keyspace).await {
+            Err(Failure::BackupCall(error @ Error::TryAgain { .. }))
+                if is_current && attempts < ATTEMPTS_MAX =>
+            {
+                note(format_args!("{}; starting again", last_attempt(&error)));
+            }
+            Ok(saved) if !is_current => {
+                note("warning: no quorum answers, so the snapshot may lack the latest writes");
+                return Ok(saved);
+            }
+            result => return result,
+        }
+    }
 }
 
 async fn receive(keyspace: &Keyspace, partial: &Partial, data_timeout: Duration) -> Result<(), Failure> {

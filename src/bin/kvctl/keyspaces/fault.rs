@@ -45,8 +45,6 @@ pub enum KeyspaceFault {
     Received(SnapshotError),
     #[error("cannot store the keys: {}", last_attempt(.0))]
     Import(Error),
-    #[error("interrupted")]
-    Interrupted,
     #[error("the outcome is not known: {0}; see `kvctl keyspace list`")]
     Unknown(String),
     #[error(
@@ -62,7 +60,7 @@ impl KeyspaceFault {
         match self {
             Self::Unknown(_) | Self::NoLeader(..) => UNKNOWN,
             Self::Import(Error::ChangeRequest { .. }) => USAGE,
-            Self::Received(_) | Self::Import(_) | Self::Interrupted => UNAVAILABLE,
+            Self::Received(_) | Self::Import(_) => UNAVAILABLE,
             _ => USAGE,
         }
     }

@@ -10,6 +10,7 @@ mod nodes;
 mod report;
 mod restore;
 mod snapshot_file;
+mod source;
 mod upload;
 
 use std::time::Duration;

@@ -10,7 +10,7 @@ use std::path::Path;
 
 use distribkv_client::wire::v1::KeyspaceInfo;
 use distribkv_client::wire::v1::change_keyspace_request::{BeginRestore, Change, FinishRestore};
-use distribkv_edge::etcd_snapshot::{Contents, HashCheck};
+use distribkv_edge::etcd_snapshot::Contents;
 use distribkv_state::auth::{Policy, ROOT};
 use serde_json::json;
 
@@ -21,6 +21,7 @@ use super::fault::{KeyspaceFault, failure_of};
 use super::nodes::Nodes;
 use super::report::{Outcome, report};
 use super::snapshot_file::SnapshotFile;
+use super::source;
 use super::upload::Upload;
 use crate::failure::Failure;
 use crate::output::note;
@@ -30,8 +31,7 @@ const SWITCHING: &str = "switching";
 
 pub async fn restore(admin: &Admin, args: &RestoreArgs, path: &Path) -> Result<(), Failure> {
     let (name, settings) = (&args.target.name, args.target.settings()?);
-    let file = SnapshotFile::open(path)?;
-    let contents = contents_of(&file, args)?;
+    let (file, contents) = contents_of(path, args).await?;
     let mut nodes = Nodes::discover(admin).await?;
     nodes.check(name, settings).await?;
     let old = admin.find(name).await.map_err(failure_of)?;
@@ -52,7 +52,7 @@ pub async fn restore(admin: &Admin, args: &RestoreArgs, path: &Path) -> Result<(
         let finish = FinishRestore { group, keys, users: accounts.encode().into(), force: args.force };
         admin.change(name, Some(settings), Change::FinishRestore(finish)).await
     };
-    let filled = signals.unless_received(filling).await.unwrap_or(Err(KeyspaceFault::Interrupted.into()));
+    let filled = signals.unless_received(filling).await.unwrap_or(Err(Failure::Interrupted));
     let ending = async {
         let keyspace = match filled {
             Ok(keyspace) => keyspace,
@@ -75,20 +75,19 @@ pub async fn restore(admin: &Admin, args: &RestoreArgs, path: &Path) -> Result<(
 }
 
 /// Verifies the file, and returns the part to restore.
-fn contents_of(file: &SnapshotFile, args: &RestoreArgs) -> Result<Contents, KeyspaceFault> {
+async fn contents_of(path: &Path, args: &RestoreArgs) -> Result<(SnapshotFile, Contents), Failure> {
     let prefix = args.prefix.as_deref().map(|prefix| prefix.as_bytes());
     if prefix.is_some_and(<[u8]>::is_empty) {
-        return Err(KeyspaceFault::EmptyPrefix);
+        return Err(KeyspaceFault::EmptyPrefix.into());
     }
-    let check = if args.skip_hash_check { HashCheck::Optional } else { HashCheck::Required };
-    let mut contents = file.verify(check).map_err(|error| file.fault(error))?;
+    let (file, mut contents) = source::load(path, args).await?;
     if let Some(prefix) = prefix {
         contents.retain_prefix(prefix, &file.reader()).map_err(|error| file.fault(error))?;
         if contents.key_count() == 0 {
-            return Err(KeyspaceFault::NoMatch(prefix.into()));
+            return Err(KeyspaceFault::NoMatch(prefix.into()).into());
         }
     }
-    Ok(contents)
+    Ok((file, contents))
 }
 
 /// Gets the consent to replace a keyspace, and completes the switch of an earlier restore.

@@ -19,11 +19,19 @@ impl SnapshotFile {
     /// Checks only the kind of the file.
     pub fn open(path: &Path) -> Result<Self, KeyspaceFault> {
         let unread = |error| KeyspaceFault::File(path.into(), SnapshotError::Read(error));
-        let refused = |reason| Err(KeyspaceFault::NoSnapshot(path.into(), reason));
         if path == Path::new("-") || !fs::metadata(path).map_err(unread)?.is_file() {
-            return refused("it must be a regular file, because it is read twice");
+            return Err(KeyspaceFault::NoSnapshot(
+                path.into(),
+                "it must be a regular file, because it is read twice",
+            ));
         }
-        let file = File::open(path).map_err(unread)?;
+        Self::of(path, File::open(path).map_err(unread)?)
+    }
+
+    /// The same for an open file, which `path` names in messages.
+    pub fn of(path: &Path, file: File) -> Result<Self, KeyspaceFault> {
+        let unread = |error| KeyspaceFault::File(path.into(), SnapshotError::Read(error));
+        let refused = |reason| Err(KeyspaceFault::NoSnapshot(path.into(), reason));
         let start = file.read_at(0, MAGIC_END).map_err(unread)?;
         if start.get(8..16) == Some(b"kvbackup") {
             return refused(
