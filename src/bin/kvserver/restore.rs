@@ -141,7 +141,8 @@ pub fn read_etcd(file: &File, from: &str, check: HashCheck) -> Result<Contents, 
     })
 }
 
-/// Creates a node from a verified database with the keys of `revision`, and prints the progress and the result.
+/// Creates a node from a verified database with the keys of `revision`, and prints the progress and the
+/// result.
 pub fn store_etcd(
     settings: &Settings,
     file: File,

@@ -75,8 +75,8 @@ impl Fetched {
             ));
         }
         if attempt.is_none() {
-            let text = "note: if clients have used an earlier restore that the archive has no timeline of, their \
-                        revisions go back: then restore every node with --attempt 2 or higher";
+            let text = "note: if clients have used an earlier restore that the archive has no timeline of, \
+                        their revisions go back: then restore every node with --attempt 2 or higher";
             notes.push(text.into());
         }
         notes

@@ -63,8 +63,8 @@ impl Target {
     /// # Errors
     /// A flag was given, although the source is one file.
     pub fn refuse_for_file(&self) -> Result<(), ArchiveError> {
-        const RULE: &str = "--to-time, --to-revision, --from-keyspace and --timeline need the URL of an archive, \
-                            not a single backup or snapshot";
+        const RULE: &str = "--to-time, --to-revision, --from-keyspace and --timeline need the URL of an \
+                            archive, not a single backup or snapshot";
         if *self == Self::default() { Ok(()) } else { Err(ArchiveError::Settings(RULE.into())) }
     }
 
@@ -163,8 +163,8 @@ impl Target {
                 format!("{target} is after the newest point, which is {newest}")
             }
             (Some(before), None) => format!(
-                "{target} is in a gap, because events or a snapshot are missing. The nearest point is {before}: \
-                 pass --to-revision {}",
+                "{target} is in a gap, because events or a snapshot are missing. The nearest point is \
+                 {before}: pass --to-revision {}",
                 before.revision
             ),
             (Some(before), Some(after)) => {
@@ -221,8 +221,8 @@ async fn mark_at(
         Some(next) if next.revision == mark.revision => (Mark { time, ..mark }, None),
         Some(next) if time.since(mark.time) > MARK_DISTANCE_MAX => {
             let warning = format!(
-                "the archiver recorded no times between {mark} and {next}, so the result lacks all writes after \
-                 the former. --to-revision selects any revision between them"
+                "the archiver recorded no times between {mark} and {next}, so the result lacks all writes \
+                 after the former. --to-revision selects any revision between them"
             );
             (mark, Some(warning))
         }

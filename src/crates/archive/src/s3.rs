@@ -61,8 +61,8 @@ impl Variables {
         }
         if self.uses_instance_role() && self.0.contains_key("AWS_PROFILE") {
             return Err(format!(
-                "AWS_PROFILE is not read: {SET_KEYS}, as `aws configure export-credentials --format env` prints \
-                 them"
+                "AWS_PROFILE is not read: {SET_KEYS}, as `aws configure export-credentials --format env` \
+                 prints them"
             ));
         }
         let is_disabled =

@@ -61,13 +61,10 @@ impl Freshness {
             Method::Unary(Unary::HealthCheck | Unary::HealthList)
             | Method::Unary(Unary::ClusterStatus | Unary::ClusterShards | Unary::ClusterGroups)
             | Method::Unary(Unary::ClusterMembers | Unary::ClusterProblems | Unary::ListKeyspaces)
-            | Method::Unary(Unary::Shard(ShardCall::Get | ShardCall::Txn))
             | Method::HealthWatch
             | Method::Reflection
-            | Method::Scan
-            | Method::Pipeline
-            | Method::Etcd(EtcdMethod::Kv(KvCall::Range | KvCall::Txn) | EtcdMethod::RangeStream)
             | Method::Etcd(EtcdMethod::MemberList | EtcdMethod::Maintenance(Status)) => Self::Local,
+            _ if may_be_linearizable(method) => Self::Local,
             // These work without a quorum.
             Method::Unary(Unary::Snapshot)
             | Method::Etcd(EtcdMethod::Auth(AuthCall::Authenticate))
@@ -156,7 +153,24 @@ pub(crate) async fn admit_late<E: Env, S: Store>(
         // The token may be in use on other nodes.
         access.node().tokens().refresh(edge.env()).await;
     }
+    // A node that is cut off may have missed the user, and clients do not retry a denial on another node.
+    if may_be_linearizable(method)
+        && matches!(access.admit(caller, method), Err(AccessError::UnknownCommonName(_)))
+    {
+        wait_for_policy(edge, Freshness::Confirmed, deadline).await?;
+    }
     access.admit(caller, method)
+}
+
+/// Whether only the request shows that it needs a confirmed policy.
+fn may_be_linearizable(method: Method) -> bool {
+    matches!(
+        method,
+        Method::Unary(Unary::Shard(ShardCall::Get | ShardCall::Txn))
+            | Method::Scan
+            | Method::Pipeline
+            | Method::Etcd(EtcdMethod::Kv(KvCall::Range | KvCall::Txn) | EtcdMethod::RangeStream)
+    )
 }
 
 /// Reads the policy until no request waits.
