@@ -1,14 +1,16 @@
 """The files in tuning/host, checked without a running systemd, a container engine or a kubelet."""
 
 import json
+import re
 import shutil
 from contextlib import ExitStack
 from pathlib import Path
 
 import yaml
 
+from cluster import Single
 from kubernetes import ApiServer
-from support import Server, attempt, get, run, with_mounts
+from support import Server, attempt, get, run, wait_for, with_mounts
 
 HOST = Path(__file__).parents[3] / "tuning" / "host"
 MANIFEST = HOST / "statefulset.yaml"
@@ -26,6 +28,29 @@ def test_systemd_unit(store, directory):
     done = attempt(*with_mounts({"/usr/local/bin": programs}, "systemd-analyze", "verify", str(unit)))
     # An unknown setting or value is only a warning.
     assert done.returncode == 0 and "distribkv" not in done.stderr, done.stderr
+
+
+def test_archive_unit(kvserver, directory):
+    """A shell reads the settings and expands the command line, as systemd would."""
+    unit = HOST / "distribkv-archive.service"
+    kvctl = kvserver.program.resolve().with_name("kvctl")
+    mounts = {"/usr/local/bin": kvctl.parent, "/var/lib": directory}
+    done = attempt(*with_mounts(mounts, "systemd-analyze", "verify", str(unit)))
+    assert done.returncode == 0 and "distribkv" not in done.stderr, done.stderr
+
+    keys = dict(re.findall(r"^(\w+)=(.*)$", unit.read_text(), re.MULTILINE))
+    settings = (HOST / Path(keys["EnvironmentFile"]).name).read_text()
+    with Single("node", kvserver, directory) as node, Server("archiver", directory, "/metrics") as archiver:
+        node.start()
+        settings = settings.replace("0.0.0.0:2382", archiver.address)
+        script = f"{settings}\nKVCTL_ENDPOINTS={node.client_url}\nexec {keys['ExecStart']}"
+        archiver.command = with_mounts(mounts, "sh", "-a", "-c", script)
+        archiver.start()
+        wait_for("a snapshot", lambda: "snapshots_total 1" in (get(archiver.port, "/metrics") or ""))
+        names = re.compile(r"distribkv_archive_\w+")
+        served = set(names.findall(get(archiver.port, "/metrics")))
+        assert served == set(names.findall((HOST.parent / "metrics.md").read_text()))
+    assert run(kvctl, "archive", "verify", directory / keys["StateDirectory"]).startswith("ok ")
 
 
 def test_statefulset_dry_run(cluster, directory):
