@@ -91,3 +91,28 @@ serviceMonitor:
   keyspaces: false
   interval: 15s
   labels: {}
+
+# A pod that saves all etcd keyspaces continuously: see README.md. It shares the members' image, TLS Secret,
+# podSecurityContext, nodeSelector, tolerations and priorityClassName.
+archive:
+  # Turns it on: s3://BUCKET/PREFIX, or /archive/NAME with claimName. Each release needs its own.
+  url: ""
+  # An existing PersistentVolumeClaim, which is mounted at /archive.
+  claimName: ""
+  # The flags of `kvctl archive run`.
+  interval: 10s
+  retention: 7d
+  snapshotInterval: 1d
+  # A Secret whose keys become variables: AWS_*, KVCTL_USER and KVCTL_PASSWORD.
+  secretName: ""
+  # An existing ServiceAccount with a role for the bucket, in place of keys.
+  serviceAccountName: ""
+  # A Secret with ca.crt, for an S3 server with a private CA.
+  caSecretName: ""
+  extraEnv: []
+  # The limit leaves room for a restore in this pod.
+  resources:
+    requests: {cpu: 100m, memory: 256Mi}
+    limits: {memory: 2Gi}
+  podAnnotations: {}
+  podLabels: {}

@@ -25,7 +25,7 @@ CPU_PERIOD_US = 100_000
 
 @dataclass
 class Inputs:
-    """The variables from ConfigMaps, and the source of each mount by its path in the container."""
+    """The variables from ConfigMaps and Secrets, and the source of each mount by its path in the container."""
 
     variables: dict[str, str]
     mounts: dict[str, Path]
@@ -63,7 +63,8 @@ class Pod:
         self.uid: str = manifest["metadata"]["uid"]
         self.spec = manifest["spec"]
         (self.container,) = self.spec["containers"]
-        self.host = f"{self.name}.{self.spec['subdomain']}.{manifest['metadata']['namespace']}.svc"
+        subdomain, namespace = self.spec.get("subdomain"), manifest["metadata"]["namespace"]
+        self.host = f"{self.name}.{subdomain}.{namespace}.svc" if subdomain else self.name
         self.ip = ip
         self.bundle = directory / self.uid
         self.log = directory / f"{self.name}-{ip}.log"
@@ -136,12 +137,13 @@ class Pod:
 
     def linux_config(self) -> dict[str, Any]:
         limits = self.container["resources"]["limits"]
+        quota = int(limits["cpu"]) * CPU_PERIOD_US if "cpu" in limits else -1
         namespaces = [{"type": kind} for kind in ["pid", "ipc", "uts", "mount", "cgroup"]]
         return {
             "namespaces": [*namespaces, {"type": "network", "path": str(self.network)}],
             "seccomp": seccomp_filter(self.spec["securityContext"]["seccompProfile"]),
             "resources": {
-                "cpu": {"period": CPU_PERIOD_US, "quota": int(limits["cpu"]) * CPU_PERIOD_US},
+                "cpu": {"period": CPU_PERIOD_US, "quota": quota},
                 "memory": {"limit": int(limits["memory"].removesuffix("Gi")) << 30},
             },
         }

@@ -72,7 +72,7 @@ class Kubelet:
         inputs = self.inputs(pod)
         if inputs and not pod.is_running():
             pod.start(inputs)
-        ready = str(all(pod.passes(probe) for probe in PROBES))
+        ready = str(all(pod.passes(probe) for probe in PROBES if probe in pod.container))
         if pod.process and [it["status"] for it in manifest["status"].get("conditions", [])] != [ready]:
             status = {"phase": "Running", "conditions": [{"type": "Ready", "status": ready}]}
             # The patch fails if the pod was deleted or replaced meanwhile.
@@ -83,28 +83,32 @@ class Kubelet:
     def inputs(self, pod: Pod) -> Inputs | None:
         """Updates the volumes of a pod. Returns None while it lacks an object."""
         inputs = Inputs({}, {"/usr/local/bin": self.programs, "/etc/hosts": self.hosts})
-        for source in pod.container["envFrom"]:
-            if not (config_map := self.objects.get(("ConfigMap", source["configMapRef"]["name"]))):
+        for source in pod.container.get("envFrom", []):
+            kind, key = ("Secret", "secretRef") if "secretRef" in source else ("ConfigMap", "configMapRef")
+            if not (found := self.objects.get((kind, source[key]["name"]))):
                 return None
-            inputs.variables |= config_map["data"]
+            for name, value in found["data"].items():
+                inputs.variables[name] = base64.b64decode(value).decode() if kind == "Secret" else value
         volumes = {volume["name"]: volume for volume in pod.spec["volumes"]}
         for mount in pod.container["volumeMounts"]:
-            if not (path := self.provide(volumes[mount["name"]], pod.spec["securityContext"]["fsGroup"])):
+            if not (path := self.provide(volumes[mount["name"]], pod)):
                 return None
             inputs.mounts[mount["mountPath"]] = path
         return inputs
 
-    def provide(self, volume: Any, group: int) -> Path | None:
-        """Returns the directory of a claim or a Secret, which belongs to root and to the pod's fsGroup."""
+    def provide(self, volume: Any, pod: Pod) -> Path | None:
+        """Returns the directory of a volume, which belongs to root and to the pod's fsGroup."""
         if "secret" in volume:
             source = self.objects.get(("Secret", volume["secret"]["secretName"]))
+        elif "emptyDir" in volume:
+            source = {"metadata": {"uid": f"{pod.uid}-{volume['name']}"}}
         else:
             source = self.objects.get(("PersistentVolumeClaim", volume["persistentVolumeClaim"]["claimName"]))
         if not source or "deletionTimestamp" in source["metadata"]:
             return None
         path = self.directory / str(source["metadata"]["uid"])
         path.mkdir(exist_ok=True)
-        os.chown(path, 0, group)
+        os.chown(path, 0, pod.spec["securityContext"]["fsGroup"])
         path.chmod(0o2775)
         for name, content in source.get("data", {}).items():
             staged = path / ".staged"

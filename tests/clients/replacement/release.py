@@ -32,6 +32,8 @@ class Release:
         words = shlex.split(line.replace("http://", f"{self.scheme}://"))
         prefix = ["env", f"--chdir={api.directory}", f"HOME={api.directory}"]
         match [str(CHART) if word == "tuning/chart" else word for word in words]:
+            case ["kubectl", "-n", _, "exec", "deploy/distribkv-archive", "--", *command]:
+                return self.archiver().execute(*command)
             case ["kubectl", "-n", _, "exec", pod, "--", *command]:
                 return self.kubelet.pods[pod].execute(*command)
             case ["kubectl", "-n", _, "exec", "-i", pod, "--", "sh"]:
@@ -56,6 +58,10 @@ class Release:
 
     def pod(self, index: int) -> Pod:
         return wait_for(f"pod {index}", lambda: self.kubelet.pods.get(f"distribkv-{index}"))
+
+    def archiver(self) -> Pod:
+        (pod,) = [pod for pod in list(self.kubelet.pods.values()) if "-archive-" in pod.name]
+        return pod
 
     def ready_pod(self, index: int) -> Pod:
         wait_for(f"the readiness of pod {index}", lambda: self.pod(index).passes("readinessProbe"))

@@ -19,6 +19,7 @@ TLS = "tls.secretName=distribkv-tls"
 OPERATORS = f"{TLS},tls.certManager.issuerRef.name=ca,serviceMonitor.enabled=true"
 MEMBER_NAMES = ["*.distribkv-members.store.svc", "distribkv.store.svc"]
 KEYSPACES = "keyspaces.a.port=2479,keyspaces.b.retention=1h,keyspaceDomain=ks.example"
+ARCHIVE = "archive.url=/archive/store,archive.claimName=archive"
 VARIANTS = [
     "replicas=3",
     TLS,
@@ -31,6 +32,8 @@ VARIANTS = [
     f"fullnameOverride={'n' * 52},persistence.storageClassName=local",
     "nodeSelector.disk=ssd,tolerations[0].operator=Exists,podLabels.a=b,podAnnotations.c=d",
     "imagePullSecrets[0].name=pull,extraArgs={--shards=4},extraEnv[0].name=A,extraEnv[0].value=b",
+    f"{TLS},{ARCHIVE},archive.secretName=keys,archive.caSecretName=ca,archive.podAnnotations.a=b",
+    f"fullnameOverride={'n' * 52},archive.url=s3://backups,archive.serviceAccountName=role",
 ]
 
 
@@ -145,6 +148,10 @@ def test_lint():
         ("keyspaces.a.retention=1h,keyspaces.a.revisions=5", "either retention or revisions"),
         ("keyspaceDomain=ks.example", "needs tls.secretName"),
         (f"{TLS},keyspaceDomain=store.svc", "would select a keyspace"),
+        ("archive.url=/archive/store", "needs archive.claimName"),
+        (f"{ARCHIVE},archive.url=s3://backups", "S3 takes none"),
+        (f"{ARCHIVE},archive.url=/archive/../var/tmp", "/archive/url"),
+        (f"{ARCHIVE},archive.retention=7", "/archive/retention"),
     ],
 )
 def test_refused_values(values, reason):
@@ -170,6 +177,28 @@ def test_objects_for_keyspaces():
     assert {"*.ks.example", "*.distribkv-2.ks.example"} <= set(certificate["spec"]["dnsNames"])
     (monitor,) = of_kind("ServiceMonitor", objects)
     assert monitor["spec"]["endpoints"][1]["path"] == "/metrics/keyspaces"
+
+
+def test_objects_for_the_archive():
+    values = f"{OPERATORS},serviceMonitor.labels.release=prometheus"
+    before, after = render(f"{values},archive=null"), render(f"{values},{ARCHIVE}")
+    service, deployment, monitor = [it for it in after if it not in before]
+    labels = deployment["spec"]["template"]["metadata"]["labels"].items()
+    for item in after:
+        if selector := item.get("spec", {}).get("selector"):
+            assert (selector.get("matchLabels", selector).items() <= labels) == (item not in before), item
+    assert monitor["spec"]["selector"]["matchLabels"].items() <= service["metadata"]["labels"].items()
+    assert monitor["metadata"]["labels"]["release"] == "prometheus"
+    assert monitor["spec"]["endpoints"][0]["relabelings"][0]["replacement"].startswith("distribkv-archive")
+
+
+def test_values_of_the_archive_stay_text():
+    values = '--set-string=archive.url=s3://b/a: "b" #$(C),archive.secretName=1,archive.serviceAccountName=no'
+    (deployment,) = of_kind("Deployment", yaml.safe_load_all(run(*TEMPLATE, values)))
+    spec = deployment["spec"]["template"]["spec"]
+    assert spec["serviceAccountName"] == "no"
+    assert spec["containers"][0]["args"][0] == 's3://b/a: "b" #$$(C)'
+    assert spec["containers"][0]["envFrom"] == [{"secretRef": {"name": "1"}}]
 
 
 def test_dry_run(api):
@@ -301,6 +330,41 @@ def test_declared_keyspaces(release):
     assert_refused(release.pod(1), 20)
     release.follow("Replace a lost volume")
     assert run("etcdctl", f"--endpoints={release.ready_pod(1).ip}:2479", "get", "key") == "key\nblue\n"
+
+
+def test_archive(release, directory):
+    """The README's commands with TLS and access control, and a claim in place of the bucket."""
+    lines = [line.replace("s3://backups", "/archive") for line in readme_commands("Archive")]
+    assert not any("s3://" in line for line in lines)
+    create_keys, turn_on, verify, restore = lines
+    spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
+    claim = {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "archive"}}
+    (directory / "claim.json").write_text(json.dumps({**claim, "spec": spec}))
+    (directory / "s3.env").write_text("KVCTL_USER=root\nKVCTL_PASSWORD=secret\n")
+    create_secret(release, directory)
+    release.install(f"{TLS},replicas=1,archive.claimName=archive,archive.interval=1s")
+    first = release.pod(0)
+    first.execute("sh", "-c", "echo secret | kvctl user add root && kvctl auth enable")
+    release.run(f"kubectl -n {NAMESPACE} create --filename=claim.json")
+    release.run(create_keys)
+    release.run(turn_on)
+    pod = release.archiver()
+
+    def newest_revision():
+        rows = pod.execute("kvctl", "archive", "list", "/archive/store", "--output=json").splitlines()
+        return json.loads(rows[-1])["last_revision"]
+
+    wait_for("a snapshot", lambda: "snapshots_total 1" in (get(2382, "/metrics", pod.ip) or ""))
+    pod.execute("kvctl", "--keyspace=etcd", "put", "key", "value")
+    wait_for("the upload of the key", lambda: newest_revision() == 2)
+    assert release.run(verify).startswith("ok ")
+    release.run(restore)
+    assert pod.execute("kvctl", "--keyspace=past", "get", "key") == "value"
+    wait_for("a snapshot of past", lambda: "snapshots_total 2" in (get(2382, "/metrics", pod.ip) or ""))
+
+    release.upgrade("archive.url=")
+    wait_for_line(pod, " stopped\n")
+    assert release.pod(0) is first and not first.exit_codes
 
 
 def test_scaling_in_the_state_new(release):

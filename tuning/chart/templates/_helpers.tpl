@@ -42,6 +42,16 @@ labelSelector:
     {{- include "distribkv.selector" . | nindent 4 }}
 {{- end -}}
 
+{{- define "distribkv.kvctlTls" -}}
+{{- if .Values.tls.secretName }}
+            - {name: KVCTL_CACERT, value: /etc/distribkv/tls/ca.crt}
+{{- if .Values.tls.clientCertAuth }}
+            - {name: KVCTL_CERT, value: /etc/distribkv/tls/tls.crt}
+            - {name: KVCTL_KEY, value: /etc/distribkv/tls/tls.key}
+{{- end }}
+{{- end }}
+{{- end -}}
+
 {{/* The pods declare none of these ports, so that a new keyspace restarts no member. */}}
 {{- define "distribkv.keyspacePorts" -}}
 {{- range .Values.keyspaces }}

@@ -93,13 +93,7 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             # For `kubectl exec POD -- kvctl`.
             - {name: KVCTL_ENDPOINTS, value: "{{ $scheme }}://$(POD_NAME).{{ $domain }}:2379"}
-            {{- if $tls.secretName }}
-            - {name: KVCTL_CACERT, value: /etc/distribkv/tls/ca.crt}
-            {{- if $tls.clientCertAuth }}
-            - {name: KVCTL_CERT, value: /etc/distribkv/tls/tls.crt}
-            - {name: KVCTL_KEY, value: /etc/distribkv/tls/tls.key}
-            {{- end }}
-            {{- end }}
+            {{- include "distribkv.kvctlTls" . }}
             {{- range .Values.extraEnv }}
             - {{ toJson . }}
             {{- end }}
