@@ -1,12 +1,12 @@
 # Alert rules for Prometheus; see monitoring.md. They expect one job for each cluster, with "distribkv" in
-# its name. That of /metrics/keyspaces begins with "distribkv-keyspaces".
-# The descriptions name other pages of this directory.
+# its name. That of /metrics/keyspaces begins with "distribkv-keyspaces", and that of an archive with
+# "distribkv-archive". The descriptions name other pages of this directory.
 groups:
   - name: distribkv
     rules:
       - alert: DistribKVNodeDown
         expr: |
-          up{job=~".*distribkv.*",job!~"distribkv-keyspaces.*"} == 0
+          up{job=~".*distribkv.*",job!~"distribkv-(keyspaces|archive).*"} == 0
         for: 2m
         labels: {severity: warning}
         annotations:
@@ -15,8 +15,8 @@ groups:
 
       - alert: DistribKVNoQuorum
         expr: |
-          sum by (job) (up{job=~".*distribkv.*",job!~"distribkv-keyspaces.*"})
-          <= count by (job) (up{job=~".*distribkv.*",job!~"distribkv-keyspaces.*"}) / 2
+          sum by (job) (up{job=~".*distribkv.*",job!~"distribkv-(keyspaces|archive).*"})
+          <= count by (job) (up{job=~".*distribkv.*",job!~"distribkv-(keyspaces|archive).*"}) / 2
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -271,3 +271,38 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot listen on the port of keyspace {{ $labels.keyspace }}."
           description: The log has the cause. Free the port, or change it with kvctl keyspace update.
+
+  # The archivers of one job write the same archive, so one that works is enough.
+  - name: distribkv-archive
+    rules:
+      # A pod that cannot be scheduled is no target, so a job that has vanished counts for a day.
+      - alert: DistribKVArchiverDown
+        expr: |
+          max by (job) (last_over_time(up{job=~"distribkv-archive.*"}[1d]))
+          unless on (job) up{job=~"distribkv-archive.*"} == 1
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "No archiver of {{ $labels.job }} answers scrapes."
+          description: Check the process and its log. A compaction before its return leaves a gap.
+
+      # The threshold must be well above --interval. Kubernetes keeps 5 min of history.
+      - alert: DistribKVArchiveBehind
+        expr: |
+          min by (job) (distribkv_archive_restorable_age_seconds) > 120
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The newest restorable point of {{ $labels.job }} is {{ $value | humanizeDuration }} old."
+          description: The archiver's log has the keyspace and the cause.
+
+      # Most gaps are found at a start, before the first scrape: then the series is new, or the others are reset.
+      - alert: DistribKVArchiveGap
+        expr: |
+          increase(distribkv_archive_gaps_total[1h]) > 0
+          or (distribkv_archive_gaps_total > 0 unless last_over_time(distribkv_archive_gaps_total[1h] offset 1h))
+          or (distribkv_archive_gaps_total > 0 and resets(distribkv_archive_uploaded_bytes_total[1h]) > 0)
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} found a gap in its archive in the last hour."
+          description: It continues with a snapshot. kvctl archive list shows the times that cannot be restored.

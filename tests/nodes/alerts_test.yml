@@ -129,3 +129,38 @@ tests:
         eval_time: 19m
         exp_samples:
           - {labels: '{alertname="DistribKVKeyspacesNotScraped"}', value: 1}
+
+  - name: an archiver is no node, and one that works is enough for its job
+    interval: 1m
+    input_series:
+      - {series: 'up{job="distribkv-archive/pair",instance="a"}', values: 1+0x20}
+      - {series: 'up{job="distribkv-archive/pair",instance="b"}', values: 0+0x20}
+      - {series: 'up{job="distribkv-archive/down",instance="c"}', values: 0+0x20}
+      - {series: 'up{job="distribkv-archive/gone",instance="d"}', values: 1 1 stale}
+      - {series: 'distribkv_archive_restorable_age_seconds{job="pair",instance="a"}', values: 11+0x20}
+      - {series: 'distribkv_archive_restorable_age_seconds{job="pair",instance="b"}', values: 0+60x20}
+      - {series: 'distribkv_archive_restorable_age_seconds{job="stuck",instance="e"}', values: 0+60x20}
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 19m
+        exp_samples:
+          - {labels: '{alertname="DistribKVArchiverDown",job="distribkv-archive/down"}', value: 1}
+          - {labels: '{alertname="DistribKVArchiverDown",job="distribkv-archive/gone"}', value: 1}
+          - {labels: '{alertname="DistribKVArchiveBehind",job="stuck"}', value: 1}
+
+  - name: a gap counts for an hour, also if it was found before the first scrape of a process
+    interval: 5m
+    input_series:
+      - {series: 'distribkv_archive_gaps_total{instance="a"}', values: _x12 0+0x4}
+      - {series: 'distribkv_archive_gaps_total{instance="old"}', values: 1 1 1 stale 1+0x12}
+      - {series: 'distribkv_archive_gaps_total{instance="running"}', values: 0+0x11 1+0x4}
+      - {series: 'distribkv_archive_gaps_total{instance="new"}', values: _x12 1+0x4}
+      - {series: 'distribkv_archive_gaps_total{instance="restarted"}', values: 1+0x16}
+      - {series: 'distribkv_archive_uploaded_bytes_total{instance="restarted"}', values: 0+9x11 0+9x4}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="DistribKVArchiveGap",alertstate="firing"})
+        eval_time: 76m
+        exp_samples:
+          - {labels: '{instance="running"}', value: 1}
+          - {labels: '{instance="new"}', value: 1}
+          - {labels: '{instance="restarted"}', value: 1}

@@ -236,6 +236,9 @@ async fn the_dashboard_the_rules_and_the_page_use_the_metrics_of_a_real_scrape()
     for name in Metric::ALL.iter().map(|metric| metric.name()) {
         assert!(known.contains(name) || known.contains(&*format!("{name}_bucket")), "{name} has no series");
     }
+    // No node serves the archiver's metrics. The tests of the manual check its list of them.
+    let manual = include_str!("../../tuning/metrics.md");
+    known.extend(words(manual).filter(|word| word.starts_with("distribkv_archive_")));
     let dashboard = include_str!("../../tuning/grafana.json");
     let script = page_script();
     for text in [dashboard, include_str!("../../tuning/alerts.yml"), &script] {

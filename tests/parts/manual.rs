@@ -8,6 +8,7 @@ use std::process::Command;
 use distribkv_env::metrics::{Kind, Metric, keyspaces};
 use distribkv_shard::config::Settings;
 
+const ARCHIVER: &str = include_str!("../../src/bin/kvctl/archive/metrics.rs");
 const METRICS: &str = include_str!("../../tuning/metrics.md");
 const SETTINGS: &str = include_str!("../../tuning/settings.md");
 const UNIT: &str = include_str!("../../tuning/host/distribkv@.service");
@@ -55,6 +56,10 @@ fn every_metric_is_listed_with_its_labels_and_type() {
     let of_keyspaces = keyspaces::encode(&BTreeMap::new());
     for (name, _) in of_keyspaces.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' ')) {
         assert!(listed.remove(&(format!("{name}{{keyspace}}"), false)), "metrics.md lacks {name}");
+    }
+    // A program cannot be imported, so the names come from the rows of the table in its source.
+    for (name, _) in ARCHIVER.lines().filter_map(|line| line.trim().strip_prefix("(\"")?.split_once('"')) {
+        assert!(listed.remove(&(format!("distribkv_archive_{name}"), false)), "metrics.md lacks {name}");
     }
     assert!(listed.is_empty(), "metrics.md has unknown metrics: {listed:?}");
 }
