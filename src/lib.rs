@@ -78,6 +78,10 @@
 //! | runner, turn | the loop that drives the replicas of a core; one round of it |
 //! | admission | deciding which nodes may join and vote |
 //! | drain | stopping in order: leaderships move to other nodes, calls finish |
+//! | archive, archiver | etcd snapshots of keyspaces and the events between them; the kvctl that writes it |
+//! | timeline | the history of a keyspace in an archive, from one restore to the next |
+//! | span, gap | revisions of a timeline that can be restored; those that cannot |
+//! | mark of an archive | a revision, and a time at which the keyspace had reached it |
 //! | Clerk | the client library |
 //!
 //! # The path of a Put
@@ -104,6 +108,7 @@
 //!
 //! ```text
 //! distribkv  bin: the programs · host: a node with its cores and links · inspect · tune
+//! archive    snapshots and events in S3 or a directory: formats, store, replay
 //! edge       connections, HTTP/2, gRPC, both APIs, watches, access checks, HTTP/1.1
 //! shard      runner · replica · service · storage · calls · route · members · admission · config
 //! log        lanes: group commit, recovery, manifest; the identity of a data directory
