@@ -70,6 +70,7 @@ const LAYERS: &[(&str, &str)] = &[
         "env env::metrics state::kv state::mvcc state::auth client::wire client::tls shard shard::route \
          shard::config shard::members",
     ),
+    ("archive", "base::input state::mvcc client::wire edge"),
     ("distribkv::flags", ""),
     ("distribkv::tune", "shard::config"),
     (

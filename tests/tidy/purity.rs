@@ -44,7 +44,8 @@ const IMPURE_WORDS: [&str; 4] = ["HashMap", "HashSet", "async", "await"];
 const CLOCKS: [&str; 3] = ["Instant::now", "SystemTime", "std::time::Instant"];
 /// The only places that may read a clock: the implementation of `Env`, and code that never runs in the
 /// simulator.
-const CLOCK_PLACES: [&str; 4] = ["src/crates/env/", "src/crates/client/", "src/bin/", "loadgen/"];
+const CLOCK_PLACES: [&str; 5] =
+    ["src/crates/env/", "src/crates/archive/", "src/crates/client/", "src/bin/", "loadgen/"];
 
 #[test]
 fn clocks_are_read_only_by_env() {
