@@ -13,7 +13,7 @@
 //! | `link-1` | the first bytes of a link in both directions, and frames with a parcel of each kind |
 //!
 //! (`table-1`, a single table, is read by the tests of the state machine. `backup-1` to `backup-3` are
-//! restored by the tests with processes.)
+//! restored by the tests with processes. `events-1` is read by those of archives.)
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -30,6 +30,11 @@ fn policies_and_tokens_are_replayed() {
 }
 
 #[test]
+fn archives_are_replayed() {
+    replay("archive", targets::archive::run);
+}
+
+#[test]
 fn segments_are_replayed() {
     replay("segment", targets::segment);
 }

@@ -12,6 +12,7 @@ mod processes;
 #[path = "../fuzz/src/targets.rs"]
 mod targets;
 
+mod archive;
 #[cfg(debug_assertions)]
 mod client_policy;
 mod etcd_requests;

@@ -53,6 +53,7 @@ use distribkv_shard::tables::listing;
 use distribkv_state::engine::values::{self, ValueTable};
 
 pub mod access;
+pub mod archive;
 pub mod connection;
 pub mod etcd_request;
 pub mod etcd_snapshot;

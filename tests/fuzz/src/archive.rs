@@ -1,0 +1,19 @@
+//! An input is an object of events without its hash, the name of an object, or a time. Each must round-trip.
+
+use distribkv_archive::events::Events;
+use distribkv_archive::name::Name;
+use distribkv_archive::time::Time;
+
+pub fn run(data: &[u8]) {
+    if let Ok(events) = Events::decode_content(data) {
+        assert_eq!(Events::decode(&events.encode()).ok(), Some(events));
+    }
+    let Ok(text) = str::from_utf8(data) else { return };
+    if let Some(name) = Name::parse(text) {
+        assert_eq!(name.to_string(), text);
+    }
+    // A leap second at the end of the last possible year has no exact text.
+    if let Ok(printed) = Time::parse(text).map(|it| it.to_string()) {
+        assert_eq!(Time::parse(&printed).map(|it| it.to_string()), Ok(printed));
+    }
+}
