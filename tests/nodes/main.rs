@@ -6,6 +6,7 @@
 mod processes;
 
 mod access;
+mod archive;
 mod audit;
 mod backup;
 mod chaos;
