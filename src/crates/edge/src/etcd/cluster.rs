@@ -135,6 +135,7 @@ fn status_of<E: Env, S: Store>(call: &Call<'_, E, S>, error: MemberError) -> Sta
         MemberError::Refused(ChangeError::LastVoter) => {
             (Code::Unknown, "re-configuration failed due to not enough started members")
         }
+        MemberError::Leaderless(_) => return error::etcd(Code::Unavailable, &error.to_string()),
         other => return error::etcd(Code::FailedPrecondition, &other.to_string()),
     };
     error::etcd(code, text)

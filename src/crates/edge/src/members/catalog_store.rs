@@ -39,7 +39,7 @@ pub enum MemberError {
     EarlierVersion(NodeId),
     #[error("the list of members has a format that this version cannot read")]
     Unreadable,
-    #[error("keyspace {0} has no leader: start its nodes, or restore or delete it with --force")]
+    #[error("keyspace {0} has no leader; see `kvctl keyspace list`")]
     Leaderless(String),
     /// A call to a group failed.
     #[error("{:?}", .0.kind)]

@@ -113,6 +113,9 @@ fn status_of(error: MemberError) -> Status {
         MemberError::Refused(ChangeError::InvalidUrls(_) | ChangeError::InvalidName) => {
             return Status::invalid(error.to_string());
         }
+        MemberError::Leaderless(_) => {
+            return Status::new(Code::Unavailable, Reason::NoLeader, error.to_string());
+        }
         _ => Code::FailedPrecondition,
     };
     Status::new(code, Reason::Unspecified, error.to_string())
