@@ -145,7 +145,13 @@ impl Keyspace {
     /// Watches a key or a range from `start_revision`, or from now if that is 0. The client sets `watch_id`,
     /// `fragment` and `progress_notify`.
     pub async fn watch(&self, request: pb::WatchCreateRequest) -> Result<Watcher, Error> {
-        Watcher::start(self.caller.clone(), request).await
+        Watcher::start(self.caller.clone(), pb::WatchCreateRequest { fragment: false, ..request }).await
+    }
+
+    /// A watcher that is only for [`Watcher::next_of_stream`], because its responses may be fragments.
+    #[doc(hidden)]
+    pub async fn watch_fragments(&self, request: pb::WatchCreateRequest) -> Result<Watcher, Error> {
+        Watcher::start(self.caller.clone(), pb::WatchCreateRequest { fragment: true, ..request }).await
     }
 
     /// Watches the keys with a prefix from now.

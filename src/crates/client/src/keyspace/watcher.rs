@@ -104,6 +104,14 @@ impl Watcher {
         None
     }
 
+    /// Ends the watch, and sends later calls to another node.
+    #[doc(hidden)]
+    pub fn abandon(self) {
+        if let Some(stream) = &self.stream {
+            self.caller.avoid(&stream.address);
+        }
+    }
+
     /// Takes one step: opens a stream, asks for progress, abandons a broken stream, or returns a response.
     async fn receive(&mut self) -> Result<Option<pb::WatchResponse>, Error> {
         let Some(Answered { address, response: stream }) = &mut self.stream else {
