@@ -35,6 +35,8 @@ pub enum Damage {
     Field(#[from] DecodeError),
     #[error("revision {0} does not fit the keys before it, so it belongs to another history")]
     OtherHistory(u64),
+    #[error("{0}. An earlier snapshot leads to the same point: move this object away, and try again")]
+    Avoidable(Box<Damage>),
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
 }

@@ -80,10 +80,7 @@ impl Events {
             out.u64(*ttl);
         }
         out.u64(self.changes.len() as u64);
-        let start = out.len();
-        out.resize(start + lz4_flex::block::get_maximum_output_size(self.changes.len()), 0);
-        let length = lz4_flex::block::compress_into(&self.changes, &mut out[start..]);
-        out.truncate(start + length.expect("the output has the maximum size"));
+        out.put(&lz4_flex::block::compress(&self.changes));
         let hash = digest(&SHA256, &out);
         out.put(hash.as_ref());
         out

@@ -122,6 +122,14 @@ impl Target {
             let started = latest.started();
             require_one(timelines.iter().filter(|it| it.id == latest.id || it.newest().time > started))?;
             let newest = latest.newest().revision;
+            // A restore raises the revisions, so this one began empty, perhaps after the loss to be repaired.
+            if let Some(older) = timelines.iter().rfind(|it| it.newest().revision > newest) {
+                return Err(format!(
+                    "its newest timeline {} does not continue timeline {}, which has higher revisions: pass \
+                     --timeline with one of them; see `kvctl archive list`",
+                    latest.id, older.id
+                ));
+            }
             if let Some(span) = latest.spans().pop().filter(|span| span.end.revision == newest) {
                 return Ok((timelines.len() - 1, span));
             }
@@ -160,7 +168,7 @@ impl Target {
             (None, None) => "it has no snapshot, so nothing can be restored".into(),
             (None, Some(oldest)) => format!("{target} is before the oldest point, which is {oldest}"),
             (Some(newest), None) if is_beyond => {
-                format!("{target} is after the newest point, which is {newest}")
+                format!("{target} is after the newest point, which is {newest}, and is the default")
             }
             (Some(before), None) => format!(
                 "{target} is in a gap, because events or a snapshot are missing. The nearest point is \

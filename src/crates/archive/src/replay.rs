@@ -36,7 +36,13 @@ pub async fn fetch(
     on_progress: OnProgress<'_>,
 ) -> Result<Contents, ArchiveError> {
     assert!(floor >= point.revision, "floor {floor} is below revision {}", point.revision);
-    let mut replay = Replay::start(store, &point.timeline, point.snapshot, file, on_progress).await?;
+    let has_earlier = !point.timeline.spans().iter().any(|span| span.start == point.snapshot);
+    let mut replay = match Replay::start(store, &point.timeline, point.snapshot, file, on_progress).await {
+        Err(ArchiveError::Object { object, damage }) if has_earlier => {
+            return Err(ArchiveError::Object { object, damage: Damage::Avoidable(damage.into()) });
+        }
+        started => started?,
+    };
     replay.advance(point.revision, on_progress).await?;
     assert_eq!(replay.revision(), point.revision, "a span has the events of its points");
     let mut contents = replay.finish()?;

@@ -11,6 +11,9 @@ use crate::name::{EventsName, Mark, Name, TimelineId};
 use crate::store::{Reading, Store};
 use crate::time::Time;
 
+/// The most further listings that confirm a gap.
+const REPEATS_MAX: usize = 2;
+
 #[derive(Clone, Debug)]
 pub struct Timeline {
     pub keyspace: String,
@@ -76,7 +79,18 @@ impl Timeline {
     pub async fn list_all(store: &Store, keyspace: &str) -> Result<Vec<Self>, ArchiveError> {
         let mut timelines = Vec::new();
         for id in timelines_in(store, keyspace).await? {
-            timelines.push(Self::list(store, keyspace, id).await?);
+            let mut timeline = Self::list(store, keyspace, id).await?;
+            // A listing is not atomic, so beside a writer it may show a gap that never existed.
+            let mut gaps = Vec::new();
+            for _ in 0..REPEATS_MAX {
+                let found: Vec<_> = timeline.gaps().iter().map(|gap| gap.first).collect();
+                if found == gaps {
+                    break;
+                }
+                gaps = found;
+                timeline = Self::list(store, keyspace, id).await?;
+            }
+            timelines.push(timeline);
         }
         timelines.retain(|it| it.ends().next().is_some());
         timelines.sort_by_cached_key(|it| (it.newest().time, it.id));
