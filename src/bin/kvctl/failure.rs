@@ -158,6 +158,8 @@ pub enum Failure {
     OtherHistory(String, String),
     #[error("stopped before the last events were stored; the next run reads them again")]
     NotUploaded,
+    #[error("the node sends no events, although the keyspace has newer revisions")]
+    SilentWatch,
     #[error("--listen-metrics {0}: {1}")]
     Listen(String, io::Error),
     #[error("the verification has failed; problems found: {0}")]
@@ -251,7 +253,7 @@ impl Failure {
                 UNAVAILABLE
             }
             Self::Archive(_) | Self::NoSnapshotRevision | Self::OtherHistory(..) | Self::Listen(..) => USAGE,
-            Self::BadSnapshot(_) | Self::NotUploaded | Self::Interrupted => UNAVAILABLE,
+            Self::BadSnapshot(_) | Self::NotUploaded | Self::SilentWatch | Self::Interrupted => UNAVAILABLE,
             Self::NotVerified(_) => NEGATIVE,
             Self::MemberStalled(..) => UNKNOWN,
             Self::Watch(_, WatchError::Compacted { .. }) => NEGATIVE,

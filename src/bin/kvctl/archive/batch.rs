@@ -3,12 +3,12 @@
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::mem::take;
+use std::ops::RangeInclusive;
 use std::rc::Rc;
 
-use distribkv_archive::events::{Events, push_change};
+use distribkv_archive::events::Events;
 use distribkv_archive::name::{EventsName, Mark, TimelineId};
 use distribkv_archive::time::Time;
-use distribkv_client::wire::mvccpb::Event;
 
 const BYTES_MAX: usize = 16 << 20;
 /// If all keyspaces hold this much, a batch is full at [`BYTES_MIN`].
@@ -42,10 +42,6 @@ impl Drop for Memory {
     }
 }
 
-pub fn revision_of(event: &Event) -> u64 {
-    event.kv.as_ref().map_or(0, |kv| kv.mod_revision.cast_unsigned())
-}
-
 impl Batch {
     pub fn after(end: Mark, total: Rc<Cell<usize>>) -> Self {
         let (changes, leases, marks) = Default::default();
@@ -67,11 +63,15 @@ impl Batch {
     }
 
     /// Adds whole revisions from the next one on. An empty batch also takes the one before.
-    pub fn push(&mut self, events: &[Event], leases: BTreeMap<i64, u64>) {
-        for event in events {
-            self.last = revision_of(event);
-            self.first = self.first.min(self.last);
-            push_change(&mut self.changes, event);
+    pub fn push(&mut self, revisions: RangeInclusive<u64>, mut changes: Vec<u8>, leases: BTreeMap<i64, u64>) {
+        self.first = self.first.min(*revisions.start());
+        self.last = *revisions.end();
+        if changes.len() > BYTES_MAX {
+            // The delete of millions of keys is not held twice.
+            changes.splice(..0, take(&mut self.changes));
+            self.changes = changes;
+        } else {
+            self.changes.append(&mut changes);
         }
         self.leases.extend(leases);
         self.memory.total.update(|it| it + self.changes.len() - self.memory.bytes);
@@ -88,6 +88,11 @@ impl Batch {
             self.marks = self.marks.iter().copied().step_by(2).collect();
         }
         self.marks.push(mark);
+    }
+
+    /// Whether a mark waits for its events.
+    pub fn is_behind(&self) -> bool {
+        self.reached_marks().len() < self.marks.len()
     }
 
     pub fn has_events(&self) -> bool {
@@ -112,19 +117,10 @@ impl Batch {
 
 #[cfg(test)]
 mod tests {
-    use distribkv_client::wire::mvccpb::KeyValue;
-
     use super::*;
 
     fn mark(revision: u64, time: u64) -> Mark {
         Mark { revision, time: Time(time) }
-    }
-
-    fn put(mod_revision: i64, bytes: usize) -> Event {
-        Event {
-            kv: Some(KeyValue { mod_revision, value: vec![0; bytes].into(), ..Default::default() }),
-            ..Default::default()
-        }
     }
 
     #[test]
@@ -133,9 +129,9 @@ mod tests {
         for (revision, time) in [(5, 11), (5, 12), (5, 13), (7, 2)] {
             batch.mark(mark(revision, time));
         }
-        batch.push(&[put(6, 0)], BTreeMap::new());
+        batch.push(6..=6, vec![0], BTreeMap::new());
         assert_eq!(batch.take(TimelineId(1)).0.marks, [mark(5, 11), mark(5, 13)]);
-        batch.push(&[put(7, 0)], BTreeMap::new());
+        batch.push(7..=7, vec![0], BTreeMap::new());
         assert_eq!(batch.take(TimelineId(1)).0.name, EventsName { first: 7, last: 7, time: Time(13) });
     }
 
@@ -143,8 +139,8 @@ mod tests {
     fn the_keyspaces_share_one_limit() {
         let total = Rc::new(Cell::new(TOTAL_BYTES_MAX - 2 * BYTES_MIN));
         let [mut one, mut other] = [(); 2].map(|()| Batch::after(mark(1, 0), Rc::clone(&total)));
-        one.push(&[put(2, BYTES_MIN)], BTreeMap::new());
-        other.push(&[put(2, BYTES_MIN)], BTreeMap::new());
+        one.push(2..=2, vec![0; BYTES_MIN], BTreeMap::new());
+        other.push(2..=2, vec![0; BYTES_MIN], BTreeMap::new());
         let uploading = other.take(TimelineId(1));
         assert!(one.is_full() && !other.is_full());
         drop(uploading);

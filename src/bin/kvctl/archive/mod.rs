@@ -17,6 +17,7 @@ mod end;
 mod follower;
 mod list;
 mod metrics;
+mod received;
 mod retention;
 mod run;
 mod session;

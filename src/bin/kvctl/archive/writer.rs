@@ -12,7 +12,8 @@ use tokio::time::{sleep, timeout};
 
 use super::archiver::{Archiver, Source};
 use super::end::End;
-use super::follower::{Fingerprint, Overlap, follow};
+use super::follower::follow;
+use super::received::{Fingerprint, Overlap};
 use super::session::{RETRY_DELAY_MAX, Session};
 use super::snapshots::{base_in, keep_taking};
 use super::uploader::upload_batches;
