@@ -1,6 +1,6 @@
 //! Uploads the batches of a session in order.
 //!
-//! An idle keyspace gets an object without events now and then, which shows that nothing was missed. It
+//! An idle keyspace gets an object without events, which shows that nothing was missed. It
 //! replaces the previous one.
 
 use bytes::Bytes;
@@ -10,8 +10,8 @@ use tokio::time::{Instant, timeout_at};
 use super::session::{RETRY_DELAY_MAX, Session};
 use crate::failure::Failure;
 
-/// The intervals between two objects of an idle keyspace.
-const IDLE_INTERVALS: u32 = 30;
+/// Each request costs money. So idle keyspaces take turns if there are more than this.
+const IDLE_OBJECTS_PER_INTERVAL_MAX: u32 = 32;
 
 /// Returns when the session is closing and its last batch is stored.
 pub async fn upload_batches(session: &Session<'_>) -> Result<(), Failure> {
@@ -30,7 +30,8 @@ pub async fn upload_batches(session: &Session<'_>) -> Result<(), Failure> {
         let has_news = has_events || mark.is_some_and(|it| Some(it.revision) != marked_revision);
         if has_news || (mark.is_some() && (is_last || now >= idle_due)) {
             let path = upload(session).await?;
-            idle_due = now + interval * IDLE_INTERVALS;
+            let keyspaces = session.archiver.sources.borrow().len() as u32;
+            idle_due = now + interval * keyspaces.div_ceil(IDLE_OBJECTS_PER_INTERVAL_MAX);
             marked_revision = mark.map(|it| it.revision).or(marked_revision);
             if has_news {
                 replaceable = None;
