@@ -71,7 +71,7 @@ impl<'a> Session<'a> {
     /// Notes that the archive has all events up to a time.
     pub fn note_stored(&self, time: Time) {
         if self.base.get().is_some() {
-            self.source.restorable.update(|it| it.max(time));
+            self.source.restorable.update(|it| it.max(time).min(Time::now()));
         }
     }
 

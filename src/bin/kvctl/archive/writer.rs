@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use distribkv_archive::name::{Mark, TimelineId};
+use distribkv_archive::time::Time;
 use distribkv_archive::timeline::Timeline;
 use distribkv_archive::{ArchiveError, Damage};
 use futures_lite::future::{or, try_zip};
@@ -21,6 +22,7 @@ use crate::failure::Failure;
 
 /// The longest wait for the last events at a stop.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
+const CLOCK_ERROR_MAX: Duration = Duration::from_secs(5);
 const SESSION_DELAY: Duration = Duration::from_millis(200);
 
 /// Returns when the source is stopped, or no retry can help.
@@ -103,12 +105,15 @@ async fn tail_of(
     source: &Source,
     listing: &Timeline,
 ) -> Result<Option<Tail>, ArchiveError> {
-    if let Some(span) = listing.spans().last() {
-        source.restorable.set(span.end.time);
-    }
     let names = listing.events.keys().copied();
     let end = names.clone().map(|it| Mark { revision: it.last, time: it.time }).max();
     let Some(end) = end.or(listing.snapshots.keys().next_back().copied()) else { return Ok(None) };
+    let restorable = listing.spans().last().map_or_else(|| listing.started(), |span| span.end.time);
+    source.restorable.set(restorable.min(Time::now()));
+    if end.time.since(Time::now()) > CLOCK_ERROR_MAX {
+        source.log(format_args!("warning: the archive ends in the future, so a clock is or was wrong. Until \
+             {}, only --to-revision can select new writes", end.time));
+    }
     let base = base_in(listing, end.revision);
     let later = listing.events.iter().filter(|(name, _)| base.is_some_and(|(it, _)| name.last > it.revision));
     let mut tail =
