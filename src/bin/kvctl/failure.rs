@@ -156,7 +156,7 @@ pub enum Failure {
          with the same settings. Restore it from the archive, or use another URL"
     )]
     OtherHistory(String, String),
-    #[error("stopped before the last events were stored; the next run reads them again")]
+    #[error("stopped, but the archive may lack the latest writes; see `kvctl archive list`")]
     NotUploaded,
     #[error("the node sends no events, although the keyspace has newer revisions")]
     SilentWatch,

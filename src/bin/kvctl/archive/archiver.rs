@@ -60,9 +60,13 @@ pub struct Counters {
 pub struct Source {
     pub name: String,
     pub keyspace: Keyspace,
+    /// It has connections of its own, so that a snapshot neither delays the watch nor fails with it.
+    pub for_snapshots: Keyspace,
     /// The archive can restore all writes up to this time. Without a point, it is when the writer started.
     pub restorable: Cell<Time>,
     pub stop: SetOnce<()>,
+    /// Whether the stopped writer has left all acknowledged writes restorable.
+    pub is_complete: Cell<bool>,
 }
 
 pub fn log(text: impl Display) {

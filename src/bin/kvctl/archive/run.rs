@@ -128,10 +128,18 @@ impl Writers {
             }
             let Cluster { admin, options, security, .. } = &self.cluster;
             let security = security.clone().with_keyspace(name);
-            let clerk = Clerk::connect_secure(admin.clerk.endpoints(), options.clone(), security);
-            let keyspace = clerk.map_err(Failure::Endpoint)?.keyspace();
-            let (restorable, stop) = (Time::now().into(), Default::default());
-            let source = Rc::new(Source { name: name.clone(), keyspace, restorable, stop });
+            let connect = || {
+                let clerk = Clerk::connect_secure(admin.clerk.endpoints(), options.clone(), security.clone());
+                clerk.map(|it| it.keyspace()).map_err(Failure::Endpoint)
+            };
+            let source = Rc::new(Source {
+                name: name.clone(),
+                keyspace: connect()?,
+                for_snapshots: connect()?,
+                restorable: Time::now().into(),
+                stop: Default::default(),
+                is_complete: false.into(),
+            });
             sources.insert(name.clone(), Rc::clone(&source));
             let archiver = Rc::clone(&self.archiver);
             self.tasks.spawn_local(async move { writer::write(&archiver, &source).await });
@@ -169,6 +177,10 @@ impl Writers {
         for source in self.archiver.sources.borrow().values() {
             let _ = source.stop.set(());
         }
-        std::mem::take(&mut self.tasks).join_all().await.into_iter().collect()
+        for ended in std::mem::take(&mut self.tasks).join_all().await {
+            ended?;
+        }
+        let is_complete = self.archiver.sources.borrow().values().all(|it| it.is_complete.get());
+        if is_complete { Ok(()) } else { Err(Failure::NotUploaded) }
     }
 }

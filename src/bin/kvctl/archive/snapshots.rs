@@ -27,7 +27,7 @@ const EVENTS_TIMEOUT: Duration = Duration::from_secs(30);
 pub async fn keep_taking(session: &Session<'_>, mut is_requested: bool) -> Result<Infallible, End> {
     let mut retries = session.retries("the snapshot", RETRY_DELAY_MAX);
     let mut listed_at = Instant::now();
-    loop {
+    while !session.is_closing.get() {
         if listed_at.elapsed() >= session.archiver.list_interval() {
             listed_at = Instant::now();
             check_base(session).await;
@@ -45,6 +45,7 @@ pub async fn keep_taking(session: &Session<'_>, mut is_requested: bool) -> Resul
             Err(end) => return Err(end),
         }
     }
+    Err(End::Stopped)
 }
 
 /// The newest snapshot and its length, unless events are missing between it and `revision`.
@@ -77,7 +78,9 @@ async fn take(session: &Session<'_>) -> Result<(), End> {
     let permit = turn.acquire().await;
     let before = session.current().await?;
     let covered_bytes = session.event_bytes.get();
-    let snapshot = SnapshotUpload::start(&source.keyspace, archiver.data_timeout).await?;
+    // A linearizable read finds a node that has every acknowledged write.
+    source.for_snapshots.get("\0").await?;
+    let snapshot = SnapshotUpload::start(&source.for_snapshots, archiver.data_timeout).await?;
     session.check_timeline(snapshot.cluster_id)?;
     let (mark, bytes) = (Mark { revision: snapshot.revision, time: Time::now() }, snapshot.bytes);
     if mark.revision < before.revision {
@@ -89,12 +92,14 @@ async fn take(session: &Session<'_>) -> Result<(), End> {
     let upload = snapshot.copy_to(&archiver.store, &path, spread, |line| source.log(line)).await?;
     session.awaited.set(mark.revision);
     session.notify();
-    let _ = timeout(EVENTS_TIMEOUT, session.wait_until(|| session.stored.get() >= mark.revision)).await;
+    let is_reached = || session.stored.get() >= mark.revision || session.is_closing.get();
+    let _ = timeout(EVENTS_TIMEOUT, session.wait_until(is_reached)).await;
     upload.finish().await?;
     drop(permit);
     session.base.set(Some((mark, bytes)));
     session.event_bytes.update(|it| it - covered_bytes);
     session.note_stored(before.time);
+    session.notify();
     archiver.has_worked.set(true);
     archiver.counters.snapshots.update(|it| it + 1);
     archiver.counters.uploaded_bytes.update(|it| it + bytes);

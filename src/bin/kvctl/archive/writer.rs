@@ -30,11 +30,7 @@ pub async fn write(archiver: &Archiver, source: &Source) -> Result<(), Failure> 
     let mut retries = archiver.retries(format!("keyspace {}: starting", source.name), RETRY_DELAY_MAX);
     let mut gap = None;
     loop {
-        let stopped = async {
-            source.stop.wait().await;
-            Err(End::Stopped)
-        };
-        let end = match or(stopped, start(archiver, source, gap)).await {
+        let end = match or(stopped(source), start(archiver, source, gap)).await {
             Ok((session, overlap)) => {
                 retries.succeeded();
                 let end = run(&session, overlap).await?;
@@ -111,8 +107,11 @@ async fn tail_of(
     let restorable = listing.spans().last().map_or_else(|| listing.started(), |span| span.end.time);
     source.restorable.set(restorable.min(Time::now()));
     if end.time.since(Time::now()) > CLOCK_ERROR_MAX {
-        source.log(format_args!("warning: the archive ends in the future, so a clock is or was wrong. Until \
-             {}, only --to-revision can select new writes", end.time));
+        source.log(format_args!(
+            "warning: the archive ends in the future, so a clock is or was wrong. Until \
+             {}, only --to-revision can select new writes",
+            end.time
+        ));
     }
     let base = base_in(listing, end.revision);
     let later = listing.events.iter().filter(|(name, _)| base.is_some_and(|(it, _)| name.last > it.revision));
@@ -141,31 +140,39 @@ async fn tail_of(
     Ok(Some(tail))
 }
 
+async fn stopped<T>(source: &Source) -> Result<T, End> {
+    source.stop.wait().await;
+    Err(End::Stopped)
+}
+
 async fn run(session: &Session<'_>, overlap: Overlap) -> Result<End, Failure> {
-    let until_stopped = async {
-        let stopped = async {
-            session.source.stop.wait().await;
-            Err(End::Stopped)
-        };
-        let snapshots = Box::pin(keep_taking(session, session.archiver.args.snapshot_now));
-        let Err(end) = or(stopped, or(session.keep_marking(), snapshots)).await;
-        if matches!(end, End::Stopped) {
-            let _ = timeout(CATCH_UP_TIMEOUT, catch_up(session)).await;
-        }
-        Err(end)
-    };
     let receiving = async {
-        let Err(end) = or(until_stopped, follow(session, overlap)).await;
+        let mut snapshots = Box::pin(keep_taking(session, session.archiver.args.snapshot_now));
+        let marks = async {
+            let Err(end) = or(stopped(session.source), session.keep_marking()).await;
+            if matches!(end, End::Stopped) {
+                let _ = timeout(CATCH_UP_TIMEOUT, catch_up(session)).await;
+            }
+            Err(end)
+        };
+        let Err(end) = or(marks, or(&mut snapshots, follow(session, overlap))).await;
         session.is_closing.set(true);
         session.notify();
+        // If the store is too slow for the events, each gap would otherwise cancel the only snapshot.
+        if matches!(end, End::Gap(_)) && session.base.get().is_none() {
+            let _ = or(stopped(session.source), snapshots).await;
+        }
         Ok(end)
     };
     Ok(try_zip(Box::pin(receiving), upload_batches(session)).await?.0)
 }
 
-/// Waits for the events of all acknowledged writes.
+/// Waits for a snapshot and the events of all acknowledged writes.
 async fn catch_up(session: &Session<'_>) {
     if let Ok(revision) = session.mark().await {
-        session.wait_until(|| session.batch.borrow().last() >= revision).await;
+        session
+            .wait_until(|| session.batch.borrow().last() >= revision && session.base.get().is_some())
+            .await;
+        session.source.is_complete.set(true);
     }
 }
