@@ -54,8 +54,7 @@ struct WatchStream {
 
 impl Watcher {
     pub(super) async fn start(caller: Caller, request: pb::WatchCreateRequest) -> Result<Self, Error> {
-        let mut request =
-            pb::WatchCreateRequest { watch_id: 0, fragment: false, progress_notify: false, ..request };
+        let mut request = pb::WatchCreateRequest { watch_id: 0, progress_notify: false, ..request };
         if request.start_revision <= 0 {
             // A linearizable read defines "now", because the node's own revision may be behind.
             let key = request.key.clone().max("\0".into());
