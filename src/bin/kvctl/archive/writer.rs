@@ -23,6 +23,9 @@ use crate::failure::Failure;
 /// The longest wait for the last events at a stop.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 const CLOCK_ERROR_MAX: Duration = Duration::from_secs(5);
+/// An object that shows that a cluster with another history has had the id of its timeline. After a
+/// compaction nothing else does, and that cluster's snapshots would make those of the lost one expire.
+const CONFLICT: &str = "conflict";
 const SESSION_DELAY: Duration = Duration::from_millis(200);
 
 /// Returns when the source is stopped, or no retry can help.
@@ -34,6 +37,7 @@ pub async fn write(archiver: &Archiver, source: &Source) -> Result<(), Failure> 
             Ok((session, overlap)) => {
                 retries.succeeded();
                 let end = run(&session, overlap).await?;
+                record_conflict(&session, &end).await;
                 gap = if let End::Gap(revision) = end { Some((session.timeline, revision)) } else { None };
                 end
             }
@@ -75,7 +79,13 @@ async fn start<'a>(
     };
     let last = tail.end.revision;
     let session = Session::after(tail.end, timeline, archiver, source);
-    let now = session.current().await?;
+    let now = match session.current().await {
+        Ok(now) => now,
+        Err(end) => {
+            record_conflict(&session, &end).await;
+            return Err(end);
+        }
+    };
     let is_compacted = gap.is_some_and(|(id, revision)| id == timeline && last <= revision);
     let (session, overlap) = if let Some(overlap) = tail.overlap.filter(|_| !is_compacted) {
         let remedy = if tail.base.is_some() { "" } else { "; taking a snapshot, because none leads there" };
@@ -84,6 +94,7 @@ async fn start<'a>(
         session.event_bytes.set(tail.event_bytes);
         (session, overlap)
     } else {
+        refuse_conflict(&session).await?;
         let cause = if is_compacted { "the cluster has compacted them" } else { "an object is damaged" };
         source.log(format_args!(
             "gap: cannot continue the events after revision {last}, because {cause}; taking a snapshot"
@@ -94,6 +105,32 @@ async fn start<'a>(
     };
     session.batch.borrow_mut().mark(now);
     Ok((session, overlap))
+}
+
+fn conflict_path(session: &Session<'_>) -> String {
+    format!("{}/{}/{CONFLICT}", session.source.name, session.timeline)
+}
+
+async fn record_conflict(session: &Session<'_>, end: &End) {
+    if let End::Failed(failure @ Failure::OtherHistory(..)) = end
+        && let Err(error) =
+            session.archiver.store.put(&conflict_path(session), format!("{failure}\n").into()).await
+    {
+        session.source.log(error);
+    }
+}
+
+async fn refuse_conflict(session: &Session<'_>) -> Result<(), End> {
+    let (store, path) = (&session.archiver.store, conflict_path(session));
+    match store.read(&path, 0..1).finish().await {
+        Ok(_) => Err(session.other_history(format!(
+            "its history is compacted, and {} records an earlier mismatch (delete it if that was another \
+             cluster's)",
+            store.url_of(&path)
+        ))),
+        Err(ArchiveError::NotFound(_)) => Ok(()),
+        Err(error) => Err(error.into()),
+    }
 }
 
 async fn tail_of(

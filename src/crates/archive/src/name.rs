@@ -3,6 +3,7 @@
 //! ```text
 //! KEYSPACE/TIMELINE/snapshot-REVISION-TIME.db     a snapshot of etcd
 //! KEYSPACE/TIMELINE/events-FIRST-LAST-TIME        the events of these revisions
+//! KEYSPACE/TIMELINE/conflict                      text: a writer has met another history with this id
 //! ```
 //!
 //! Revisions have 19 digits, so that names sort by them.
