@@ -110,7 +110,8 @@ fn runs_with_tenants_are_correct() {
     // In the last two, most logs are damaged before the first record of a new group.
     run_all_with(&options, " --tenants", (0..8).chain([9_310_433, 9_311_427]));
     let options = Options { disks_fill: true, changes_policy: true, ..options };
-    run_all_with(&options, " --tenants --full-disks --access", 0..3);
+    // In the last two, a node that is cut off has missed a new operator.
+    run_all_with(&options, " --tenants --full-disks --access", [0, 9_420_162, 9_420_770].into_iter());
     let options =
         Options { has_tenants: true, changes_members: true, has_mistakes: true, ..Options::default() };
     run_all_with(&options, " --tenants --members", 0..3);
