@@ -233,8 +233,9 @@ def test_backup_of_a_keyspace(shell, url):
 def test_retention(s3, shell, node, copy, url, revisions):
     shell.kvctl("backup", f"{url}/")
     old = {*objects(s3, url, "snapshot"), events_with(s3, url, revisions[0])}
-    with shell.archiver(url, "--retention=2s", "--snapshot-now"):
+    with shell.archiver(url, "--retention=2s", "--snapshot-now") as archiver:
         fill(node.gateway)
+        archiver.checkpoint(node.gateway)
         (timeline,) = s3.children(f"{url}/etcd")
         wait_for("the deletion", lambda: old.isdisjoint(s3.children(timeline)))
     assert [row["kind"] for row in shell.rows(url)] == ["span", "backup"]

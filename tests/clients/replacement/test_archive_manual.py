@@ -103,8 +103,11 @@ def archiver(shell):
         yield archiver
 
 
-def follow(shell, heading, time=EXAMPLE_TIME):
-    return "".join(shell.run(*command) for command in commands(heading, time))
+def look_at_the_past(shell, archiver, time):
+    restore, *others = commands("Look at the past", time)
+    shell.run(*restore)
+    archiver.wait_for_line("keyspace past: stored a snapshot")
+    return "".join(shell.run(*command) for command in others)
 
 
 def create_shop(api):
@@ -161,7 +164,7 @@ def test_deleted_namespace_and_lost_nodes(hosts, shell, archiver, directory):
         assert api.read(SHOP, KINDS)["items"] == []
         archiver.checkpoint(gateway)
         archiver.checkpoint(BLUE, "blue")
-        assert before[0]["metadata"]["uid"] in follow(shell, "Look at the past", time)
+        assert before[0]["metadata"]["uid"] in look_at_the_past(shell, archiver, time)
         revision = gateway.revision()
         for host in hosts:
             host.destroy()
@@ -169,7 +172,8 @@ def test_deleted_namespace_and_lost_nodes(hosts, shell, archiver, directory):
         controllers.stop()
         api.process.kill()
         api.stop()
-        assert f"ok {archiver.url}/etcd/" in follow(shell, "List and verify")
+        listed, verified = (shell.run(*command) for command in commands("List and verify"))
+        assert "span" in listed and f"ok {archiver.url}/etcd/" in verified
         restore_cluster(shell, hosts, time)
         shell.run(*commands("Restore a keyspace", time)[0], "--yes")
         assert shell.kvctl("--keyspace=blue", "get", "greeting").strip() == "early"
