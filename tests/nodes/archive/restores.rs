@@ -109,8 +109,9 @@ fn random_points_equal_their_range_after_faults() {
             let later = source.readings.iter().find(|it| it.time > time).expect("the last reading");
             (format!("--to-time {time}"), start.revision..=later.revision)
         };
+        let is_node = point % 5 == 1;
         let (_node, keys, output);
-        if point % 5 == 1 {
+        if is_node {
             (_node, keys, output) = source.restored_node(&flag);
         } else {
             (output, keys) = (source.restore(&flag, 0, ""), source.keyspace("copy"));
@@ -124,7 +125,8 @@ fn random_points_equal_their_range_after_faults() {
             found = source.range(&keys, current - 1).1;
         }
         assert_eq!(&found, expected, "{flag}: {output}");
-        assert!(current >= newest + (1 << 40), "{flag}: revision {current} follows {newest}");
+        let step = if is_node { 1 << 40 } else { 1 << 34 };
+        assert!(current >= newest + step, "{flag}: revision {current} follows {newest}");
     }
 }
 

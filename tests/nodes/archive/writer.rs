@@ -2,10 +2,11 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
+use std::time::{Duration, Instant};
 
 use super::source::{CONTINUES, QUICK, SLOW, SNAPSHOT, Source, assert_exit};
 use crate::processes::web::{sum, wait_for};
-use crate::processes::{Node, free_port};
+use crate::processes::{Node, WAIT_MAX, free_port};
 
 #[test]
 fn sigterm_stores_all_writes_and_a_compaction_up_to_them_is_no_gap() {
@@ -98,10 +99,12 @@ fn retention_keeps_the_last_snapshot_and_all_after_it() {
     source.stop(writer);
     let writer = source.writer(&format!("{QUICK} --retention 1s --snapshot-now"), SNAPSHOT);
     let newest = source.write(5);
-    source.wait_for(&writer, "expired objects of timeline");
+    let started = Instant::now();
+    while source.archived().0.events.keys().any(|it| it.last <= expired) {
+        assert!(started.elapsed() < WAIT_MAX, "nothing expires: {:?}", writer.output_lines());
+        std::thread::sleep(Duration::from_millis(50));
+    }
     source.stop(writer);
-    let (timeline, _) = source.archived();
-    assert!(timeline.events.keys().all(|it| it.last > expired), "{timeline:?}");
     source.kvctl("archive verify archive", 0, "1 snapshots");
     source.restore(&format!("--to-revision {expired}"), 2, "before the oldest point");
     source.assert_restores(kept);
