@@ -116,3 +116,14 @@ archive:
     limits: {memory: 2Gi}
   podAnnotations: {}
   podLabels: {}
+
+# Makes a release that only fills its empty volumes, and does not serve: see README.md. Its pods use claimName,
+# secretName, serviceAccountName, caSecretName and extraEnv of `archive`.
+restore:
+  # Turns it on: the URL of an archive.
+  from: ""
+  # The flags of `kvserver restore`; "" and 0 leave them out. A time is absolute, such as 2026-03-01T14:30:00Z.
+  toTime: ""
+  toRevision: 0
+  timeline: ""
+  attempt: 0

@@ -149,6 +149,8 @@ class Pod:
         }
 
     def passes(self, probe: str) -> bool:
+        if check := self.container[probe].get("exec"):
+            return attempt(*self.runc, "exec", self.uid, *check["command"]).returncode == 0
         request = self.container[probe]["httpGet"]
         ports = {port["name"]: port["containerPort"] for port in self.container["ports"]}
         return get(ports[request["port"]], request["path"], self.ip) is not None

@@ -20,6 +20,8 @@ OPERATORS = f"{TLS},tls.certManager.issuerRef.name=ca,serviceMonitor.enabled=tru
 MEMBER_NAMES = ["*.distribkv-members.store.svc", "distribkv.store.svc"]
 KEYSPACES = "keyspaces.a.port=2479,keyspaces.b.retention=1h,keyspaceDomain=ks.example"
 ARCHIVE = "archive.url=/archive/store,archive.claimName=archive"
+RESTORE = f"{ARCHIVE},restore.from=/archive/store"
+S3_ACCESS = "archive.secretName=keys,archive.caSecretName=ca,archive.serviceAccountName=default"
 VARIANTS = [
     "replicas=3",
     TLS,
@@ -34,6 +36,8 @@ VARIANTS = [
     "imagePullSecrets[0].name=pull,extraArgs={--shards=4},extraEnv[0].name=A,extraEnv[0].value=b",
     f"{TLS},{ARCHIVE},archive.secretName=keys,archive.caSecretName=ca,archive.podAnnotations.a=b",
     f"fullnameOverride={'n' * 52},archive.url=s3://backups,archive.serviceAccountName=role",
+    f"{RESTORE},restore.toTime=2026-03-01T14:30:00Z",
+    f"{TLS},{S3_ACCESS},restore.from=s3://backups,restore.timeline=09d1c1d942a0e4ea,restore.attempt=2",
 ]
 
 
@@ -98,6 +102,29 @@ def create_secret(release, directory):
     release.scheme = "https"
 
 
+def create_claim(release, directory):
+    spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
+    claim = {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "archive"}}
+    (directory / "claim.json").write_text(json.dumps({**claim, "spec": spec}))
+    release.run(f"kubectl -n {NAMESPACE} create --filename=claim.json")
+
+
+def commands_with_claim(heading):
+    lines = [line.replace("s3://backups", "/archive") for line in readme_commands(heading)]
+    assert not any("s3://" in line for line in lines)
+    return lines
+
+
+def archived(pod):
+    """The keyspace and the last revision of each span."""
+    rows = pod.execute("kvctl", "archive", "list", "/archive/store", "--output=json").splitlines()
+    return sorted((row["keyspace"], row["last_revision"]) for row in map(json.loads, rows))
+
+
+def wait_for_snapshots(pod, count):
+    wait_for("snapshots", lambda: f"snapshots_total {count}" in (get(2382, "/metrics", pod.ip) or ""))
+
+
 def write_key(release):
     release.pod(0).execute("kvctl", "--keyspace=etcd", "put", "key", "value")
 
@@ -152,6 +179,11 @@ def test_lint():
         (f"{ARCHIVE},archive.url=s3://backups", "S3 takes none"),
         (f"{ARCHIVE},archive.url=/archive/../var/tmp", "/archive/url"),
         (f"{ARCHIVE},archive.retention=7", "/archive/retention"),
+        ("restore.toRevision=5", "need restore.from"),
+        ("restore.from=/archive/store", "needs archive.claimName"),
+        (f"{RESTORE},restore.toTime=10m ago", "/restore/toTime"),
+        (f"{RESTORE},restore.toTime=2026-03-01T14:30:00Z,restore.toRevision=5", "either restore.toTime"),
+        (f"{RESTORE},replicas=5,initialClusterState=existing", "at most 3 replicas"),
     ],
 )
 def test_refused_values(values, reason):
@@ -199,6 +231,20 @@ def test_values_of_the_archive_stay_text():
     assert spec["serviceAccountName"] == "no"
     assert spec["containers"][0]["args"][0] == 's3://b/a: "b" #$$(C)'
     assert spec["containers"][0]["envFrom"] == [{"secretRef": {"name": "1"}}]
+
+
+def test_objects_for_a_restore():
+    values = f"{S3_ACCESS},archive.url=s3://b,archive.extraEnv[0].name=A"
+    assert pod_of(render(values)) == pod_of(render("archive=null,restore=null"))
+    restore = {"from": "s3://b/$(C)", "toRevision": 1 << 40}
+    template = [*TEMPLATE, f"--set={values}", f"--set-json=restore={json.dumps(restore)}"]
+    spec = pod_of(yaml.safe_load_all(run(*template)))["spec"]
+    (container,) = spec["containers"]
+    assert container["command"][-2:] == ["--from=s3://b/$$(C)", f"--to-revision={1 << 40}"]
+    assert {"secretRef": {"name": "keys"}} in container["envFrom"]
+    assert {"A", "AWS_CA_BUNDLE"} <= {variable["name"] for variable in container["env"]}
+    assert spec["serviceAccountName"] == "default"
+    assert "only `helm install`" in attempt(*template, "--is-upgrade").stderr
 
 
 def test_dry_run(api):
@@ -334,37 +380,65 @@ def test_declared_keyspaces(release):
 
 def test_archive(release, directory):
     """The README's commands with TLS and access control, and a claim in place of the bucket."""
-    lines = [line.replace("s3://backups", "/archive") for line in readme_commands("Archive")]
-    assert not any("s3://" in line for line in lines)
-    create_keys, turn_on, verify, restore = lines
-    spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
-    claim = {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "archive"}}
-    (directory / "claim.json").write_text(json.dumps({**claim, "spec": spec}))
+    create_keys, turn_on, verify, restore = commands_with_claim("Archive")
     (directory / "s3.env").write_text("KVCTL_USER=root\nKVCTL_PASSWORD=secret\n")
     create_secret(release, directory)
     release.install(f"{TLS},replicas=1,archive.claimName=archive,archive.interval=1s")
     first = release.pod(0)
     first.execute("sh", "-c", "echo secret | kvctl user add root && kvctl auth enable")
-    release.run(f"kubectl -n {NAMESPACE} create --filename=claim.json")
+    create_claim(release, directory)
     release.run(create_keys)
     release.run(turn_on)
     pod = release.archiver()
-
-    def newest_revision():
-        rows = pod.execute("kvctl", "archive", "list", "/archive/store", "--output=json").splitlines()
-        return json.loads(rows[-1])["last_revision"]
-
-    wait_for("a snapshot", lambda: "snapshots_total 1" in (get(2382, "/metrics", pod.ip) or ""))
+    wait_for_snapshots(pod, 1)
     pod.execute("kvctl", "--keyspace=etcd", "put", "key", "value")
-    wait_for("the upload of the key", lambda: newest_revision() == 2)
+    wait_for("the upload of the key", lambda: archived(pod) == [("etcd", 2)])
     assert release.run(verify).startswith("ok ")
     release.run(restore)
     assert pod.execute("kvctl", "--keyspace=past", "get", "key") == "value"
-    wait_for("a snapshot of past", lambda: "snapshots_total 2" in (get(2382, "/metrics", pod.ip) or ""))
+    wait_for_snapshots(pod, 2)
 
     release.upgrade("archive.url=")
     wait_for_line(pod, " stopped\n")
     assert release.pod(0) is first and not first.exit_codes
+
+
+def test_restore(release, directory):
+    uninstall, delete_volumes, restore, end_restore, serve, restore_blue = commands_with_claim("Restore")
+    create_secret(release, directory)
+    create_claim(release, directory)
+    release.install(f"{TLS},{ARCHIVE},archive.interval=1s")
+    pod = release.archiver()
+    pod.execute("kvctl", "keyspace", "create", "blue")
+    wait_for_snapshots(pod, 2)
+    write_key(release)
+    pod.execute("kvctl", "--keyspace=etcd", "put", "key", "mistake")
+    pod.execute("kvctl", "--keyspace=blue", "put", "key", "blue")
+    wait_for("the upload of the keys", lambda: archived(pod) == [("blue", 2), ("etcd", 3)])
+    (directory / "store.yaml").write_text(release.run(f"helm -n {NAMESPACE} get values distribkv -o yaml"))
+    release.run(uninstall)
+    wait_for("the end of all pods", lambda: not release.kubelet.pods)
+
+    release.run(restore.replace(" --wait", ""))
+    assert_refused(release.pod(0), 2)
+    wait_for_line(release.pod(0), "is not empty")
+    release.run(uninstall)
+    release.run(delete_volumes)
+    release.run(f"{restore},restore.toRevision=2")
+    assert sorted(release.kubelet.pods) == [f"distribkv-{index}" for index in range(3)]
+    release.run(end_restore)
+    release.run(serve)
+    assert_one_cluster(release, 3)
+    pod = release.archiver()
+    wait_for_snapshots(pod, 1)
+    assert [revision > 1 << 40 for name, revision in archived(pod) if name == "etcd"] == [False, True]
+
+    release.lose_volumes(1)
+    assert_refused(release.pod(1), 20)
+    release.follow("Replace a lost volume")
+    assert_one_cluster(release, 3)
+    release.run(restore_blue)
+    assert pod.execute("kvctl", "--keyspace=blue", "get", "key") == "blue"
 
 
 def test_scaling_in_the_state_new(release):

@@ -14,7 +14,11 @@
 {{- end -}}
 
 {{- define "distribkv.clusterState" -}}
+{{- if (.Values.restore).from -}}
+new
+{{- else -}}
 {{ .Values.initialClusterState | default (ternary "new" "existing" .Release.IsInstall) }}
+{{- end -}}
 {{- end -}}
 
 {{- define "distribkv.selector" -}}
@@ -72,6 +76,7 @@ labelSelector:
 {{- fail "tls.peerSecretName and tls.certManager.issuerRef need tls.secretName" -}}
 {{- end -}}
 {{- include "distribkv.checkKeyspaces" . -}}
+{{- include "distribkv.checkRestore" . -}}
 {{- range .Values.extraArgs -}}
 {{- if regexMatch "^--?(name|data-dir|initial-cluster.*|force-new-cluster|recover)(=|$)" . -}}
 {{- fail (printf "extraArgs: %s would change the identity of every member. See the chart's README.md" .) -}}

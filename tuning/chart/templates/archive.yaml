@@ -1,6 +1,6 @@
 {{- /* After --reuse-values, a release of an earlier chart has none of the defaults below `archive`. */ -}}
 {{- $archive := .Values.archive | default dict }}
-{{- if $archive.url }}
+{{- if and $archive.url (not (.Values.restore).from) }}
 {{- if ne (hasPrefix "/" $archive.url) (not (empty $archive.claimName)) }}
 {{- fail "a directory in archive.url needs archive.claimName, and S3 takes none" }}
 {{- end }}

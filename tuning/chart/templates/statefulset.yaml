@@ -4,6 +4,9 @@
 {{- $scheme := include "distribkv.scheme" . }}
 {{- $repository := required "set image.repository to an image of tuning/host/Containerfile" .Values.image.repository }}
 {{- $tls := .Values.tls }}
+{{- $restoreFrom := (.Values.restore).from | default "" }}
+{{- /* Only pods that restore get access to the archive. */}}
+{{- $archive := and $restoreFrom .Values.archive | default dict }}
 {{- $seccomp := dict "type" "RuntimeDefault" }}
 {{- with .Values.seccomp.localhostProfile }}
 {{- $seccomp = dict "type" "Localhost" "localhostProfile" . }}
@@ -28,6 +31,9 @@ spec:
       annotations: {{ toJson . }}
       {{- end }}
     spec:
+      {{- with $archive.serviceAccountName }}
+      serviceAccountName: {{ quote . }}
+      {{- end }}
       automountServiceAccountToken: false
       # A service named etcd in this namespace would set ETCD_* variables, which a node reads as settings.
       enableServiceLinks: false
@@ -53,7 +59,12 @@ spec:
         - name: kvserver
           image: "{{ $repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
           imagePullPolicy: {{ .Values.image.pullPolicy }}
+          {{- if $restoreFrom }}
+          command:
+            {{- include "distribkv.restoreCommand" . | nindent 12 }}
+          {{- else }}
           command: [kvserver]
+          {{- end }}
           args:
             - --name=$(POD_NAME)
             - --data-dir=/var/lib/distribkv/data
@@ -88,19 +99,30 @@ spec:
             {{- end }}
           envFrom:
             - configMapRef: {name: {{ $name }}}
+            {{- with $archive.secretName }}
+            - secretRef: {name: {{ quote . }}}
+            {{- end }}
           env:
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             # For `kubectl exec POD -- kvctl`.
             - {name: KVCTL_ENDPOINTS, value: "{{ $scheme }}://$(POD_NAME).{{ $domain }}:2379"}
             {{- include "distribkv.kvctlTls" . }}
-            {{- range .Values.extraEnv }}
+            {{- if $archive.caSecretName }}
+            - {name: AWS_CA_BUNDLE, value: /etc/distribkv/s3/ca.crt}
+            {{- end }}
+            {{- range concat (.Values.extraEnv | default list) ($archive.extraEnv | default list) | uniq }}
             - {{ toJson . }}
             {{- end }}
           ports:
             - {name: client, containerPort: 2379}
             - {name: peer, containerPort: 2380}
             - {name: metrics, containerPort: 2381}
+          {{- if $restoreFrom }}
+          readinessProbe:
+            exec: {command: [test, -e, /run/restore/done]}
+            {{- toYaml .Values.readinessProbe | nindent 12 }}
+          {{- else }}
           # /readyz needs a quorum, so it must not cause a restart.
           startupProbe:
             httpGet: {port: metrics, path: /livez}
@@ -111,6 +133,7 @@ spec:
           readinessProbe:
             httpGet: {port: metrics, path: /readyz}
             {{- toYaml .Values.readinessProbe | nindent 12 }}
+          {{- end }}
           # The last line of a failed node has the cause and the remedy.
           terminationMessagePolicy: FallbackToLogsOnError
           resources: {{ toJson .Values.resources }}
@@ -124,13 +147,35 @@ spec:
             - {name: tls, mountPath: /etc/distribkv/tls, readOnly: true}
             - {name: peer-tls, mountPath: /etc/distribkv/peer-tls, readOnly: true}
             {{- end }}
-      {{- if $tls.secretName }}
-      # 288 is the mode 0440.
+            {{- if $restoreFrom }}
+            - {name: restore, mountPath: /run/restore}
+            {{- end }}
+            {{- if hasPrefix "/" $restoreFrom }}
+            - {name: archive, mountPath: /archive, readOnly: true}
+            {{- end }}
+            {{- if $archive.caSecretName }}
+            - {name: s3, mountPath: /etc/distribkv/s3, readOnly: true}
+            {{- end }}
+      {{- if or $tls.secretName $restoreFrom }}
       volumes:
+        {{- if $tls.secretName }}
+        # 288 is the mode 0440.
         - name: tls
           secret: {secretName: {{ quote $tls.secretName }}, defaultMode: 288}
         - name: peer-tls
           secret: {secretName: {{ $tls.peerSecretName | default $tls.secretName | quote }}, defaultMode: 288}
+        {{- end }}
+        {{- if $restoreFrom }}
+        - {name: restore, emptyDir: {}}
+        {{- end }}
+        {{- if hasPrefix "/" $restoreFrom }}
+        - name: archive
+          persistentVolumeClaim: {claimName: {{ quote $archive.claimName }}, readOnly: true}
+        {{- end }}
+        {{- with $archive.caSecretName }}
+        - name: s3
+          secret: {secretName: {{ quote . }}, items: [{key: ca.crt, path: ca.crt}]}
+        {{- end }}
       {{- end }}
   volumeClaimTemplates:
     - metadata:

@@ -1,0 +1,36 @@
+{{/*
+With restore.from, the pods fill their volumes and then idle. A release either restores or serves, so no member can
+return to the archive's point when it loses its volume. Jobs would not keep local volumes on separate hosts.
+*/}}
+{{- define "distribkv.restoreCommand" -}}
+- sh
+- -ec
+- |
+  kvserver restore "$@"
+  touch /run/restore/done
+  trap 'exit 0' TERM
+  sleep infinity & wait
+- sh
+{{- range $key, $value := .Values.restore }}
+{{- if $value }}
+{{- /* Helm reads the numbers in a file as floats. The kubelet would replace $(NAME) with a variable. */}}
+{{- $text := ternary $value (int64 $value) (kindIs "string" $value) | toString | replace "$" "$$" }}
+- {{ printf "--%s=%s" (kebabcase $key) $text | quote }}
+{{- end }}
+{{- end }}
+{{- end -}}
+
+{{- define "distribkv.checkRestore" -}}
+{{- $restore := .Values.restore | default dict -}}
+{{- if not $restore.from -}}
+{{- if compact (values $restore) -}}
+{{- fail "the values below restore need restore.from" -}}
+{{- end -}}
+{{- else if .Release.IsUpgrade -}}
+{{- fail "restore.from would stop the members, so only `helm install` takes it. See the chart's README.md" -}}
+{{- else if and $restore.toTime $restore.toRevision -}}
+{{- fail "set either restore.toTime or restore.toRevision" -}}
+{{- else if and (hasPrefix "/" $restore.from) (not (.Values.archive).claimName) -}}
+{{- fail "a directory in restore.from needs archive.claimName" -}}
+{{- end -}}
+{{- end -}}
