@@ -87,12 +87,17 @@ pub async fn backup(source: &Source<'_>, target: &Path) -> Result<(Saved, PathBu
 pub async fn file_in(target: &Path, stem: &str, extension: &str) -> Result<PathBuf, Failure> {
     let text = target.to_string_lossy();
     let is_folder = if is_url(target) {
-        let store = Store::open(target)?;
-        // The credentials may only allow writing.
-        let has_children = async || {
-            store.children("").await.is_ok_and(|(folders, objects)| folders.len() + objects.len() > 0)
+        let has_children = match Store::open(target)?.children("").await {
+            Ok((folders, objects)) => folders.len() + objects.len() > 0,
+            // The credentials may only allow writing.
+            Err(error)
+                if ["AccessDenied", "403 Forbidden"].iter().any(|it| error.to_string().contains(it)) =>
+            {
+                false
+            }
+            Err(error) => return Err(error.into()),
         };
-        text.ends_with('/') || text.matches('/').count() == 2 || has_children().await
+        has_children || text.ends_with('/') || text.matches('/').count() == 2
     } else {
         target.is_dir()
     };
