@@ -27,6 +27,8 @@ pub async fn upload_batches(session: &Session<'_>) -> Result<(), Failure> {
         let is_last = session.is_closing.get();
         let has_events = session.batch.borrow().has_events();
         let mark = session.batch.borrow().reached_marks().last().copied();
+        // Without a snapshot, marks alone would only leave a timeline that restores nothing.
+        let mark = mark.filter(|_| has_events || session.base.get().is_some());
         let has_news = has_events || mark.is_some_and(|it| Some(it.revision) != marked_revision);
         if has_news || (mark.is_some() && (is_last || now >= idle_due)) {
             let path = upload(session).await?;

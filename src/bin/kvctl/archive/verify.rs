@@ -48,11 +48,10 @@ impl Verifier {
             return self.file(&store.url_of(""), &spool::download(&store, "", length).await?);
         }
         let (keyspaces, backups) = contents_of(&store, only).await?;
+        let mut is_empty = backups.is_empty();
         for keyspace in keyspaces {
             let timelines = Timeline::list_all(&store, &keyspace).await?;
-            if timelines.is_empty() {
-                self.report("gap", &store.url_of(&keyspace), "it has no objects")?;
-            }
+            is_empty &= timelines.is_empty();
             for timeline in timelines {
                 self.timeline(&store, &timeline).await?;
             }
@@ -67,7 +66,7 @@ impl Verifier {
                 self.local_file(&url.join(backup.name))?;
             }
         }
-        Ok(())
+        if is_empty { self.report("gap", &store.url_of(""), "it has no objects") } else { Ok(()) }
     }
 
     async fn timeline(&mut self, store: &Store, timeline: &Timeline) -> Result<(), Failure> {
