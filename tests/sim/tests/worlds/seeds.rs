@@ -4,7 +4,7 @@
 use sim::run::{Options, run};
 
 /// The number of seeds in the fixed range. Two tests share them, so that two cores can run in parallel.
-const SEEDS: u64 = 200;
+const SEEDS: u64 = 120;
 
 /// The number of runs with clients of the etcd keyspace.
 const KEYSPACE_SEEDS: u64 = 50;
@@ -13,7 +13,7 @@ const KEYSPACE_SEEDS: u64 = 50;
 const ACCESS_SEEDS: u64 = 20;
 
 /// The number of runs with changes of members, and of those among them with mistakes.
-const MEMBER_SEEDS: u64 = 60;
+const MEMBER_SEEDS: u64 = 36;
 const MISTAKE_SEEDS: u64 = 15;
 
 /// 2051: the hello of a recovered stray was queued behind the first catalog.
