@@ -6,7 +6,7 @@
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write as _};
-use std::os::unix::ffi::OsStrExt as _;
+
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -31,12 +31,13 @@ const PIECES_MAX: usize = 4;
 const ABANDONED_AFTER: Duration = Duration::from_secs(3600);
 const ABORT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Whether an argument begins with a scheme, and so names no file.
+/// Whether an argument is meant as a URL. A mistyped one must not become a directory on this host.
 #[must_use]
 pub fn is_url(argument: &Path) -> bool {
-    let bytes = argument.as_os_str().as_bytes();
-    let scheme = bytes.iter().take_while(|it| it.is_ascii_alphanumeric()).count();
-    scheme > 0 && bytes[scheme..].starts_with(b"://")
+    let text = argument.to_string_lossy().trim_start().to_ascii_lowercase();
+    // The first part of its path ends with a colon.
+    text.split_once('/')
+        .is_some_and(|(scheme, rest)| scheme == "s3:" || (scheme.ends_with(':') && rest.starts_with('/')))
 }
 
 /// An object in a listing.
@@ -90,10 +91,6 @@ impl Store {
 
     /// Like [`Self::open`], but creates a missing directory.
     pub fn create(url: &Path) -> Result<Self, ArchiveError> {
-        // A slash is missing, and the archive would stay on this host.
-        if !is_url(url) && url.as_os_str().as_bytes().starts_with(b"s3:") {
-            return Err(ArchiveError::Settings(URL_RULE.into()));
-        }
         if !is_url(url) {
             create_private(url)?;
         }
@@ -289,10 +286,13 @@ const URL_RULE: &str = "a URL must be s3://BUCKET/PREFIX, or a path without a sc
                         AWS_ENDPOINT_URL, and credentials into AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY";
 
 fn parse_url(url: &str) -> Result<(&str, ObjectPath), &'static str> {
+    if url != url.trim() || url.contains('?') {
+        return Err("the URL begins or ends with a space, or contains a question mark");
+    }
     let rest = url.strip_prefix("s3://").ok_or(URL_RULE)?;
     let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
     let is_name = bucket.bytes().all(|it| it.is_ascii_alphanumeric() || b".-_".contains(&it));
-    if !is_name || !bucket.starts_with(char::is_alphanumeric) || prefix.contains('?') {
+    if !is_name || !bucket.starts_with(char::is_alphanumeric) {
         return Err(URL_RULE);
     }
     let prefix = ObjectPath::parse(prefix);
