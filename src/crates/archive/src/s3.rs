@@ -22,6 +22,8 @@ const CREDENTIAL_SOURCES: [&str; 5] = [
 const SET_KEYS: &str = "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRIES_MAX: usize = 6;
+/// Shorter parts of a secret could be ordinary words.
+const SECRET_PIECE_MIN: usize = 8;
 const CAUSE_CHARS_MAX: usize = 400;
 
 /// The variables that are not empty.
@@ -81,7 +83,11 @@ impl Variables {
         let mut options = ClientOptions::new().with_timeout(REQUEST_TIMEOUT);
         if let Some((name, endpoint)) = ENDPOINTS.iter().find_map(|name| self.0.get_key_value(*name)) {
             let is_plain = endpoint.starts_with("http://");
-            if !(is_plain || endpoint.starts_with("https://")) || endpoint.contains(['@', '?', '#', ' ']) {
+            let port = endpoint.split('/').nth(2).and_then(|host| host.rsplit(']').next()?.split_once(':'));
+            if !(is_plain || endpoint.starts_with("https://"))
+                || port.is_some_and(|(_, port)| port.parse::<u16>().is_err())
+                || endpoint.contains(['@', '?', '#', ' '])
+            {
                 return Err(format!(
                     "{name} must be a URL such as https://s3.example:9000, without credentials"
                 ));
@@ -115,12 +121,22 @@ impl Variables {
         };
         for name in SECRETS {
             if let Some(secret) = self.0.get(name) {
-                cause = cause.replace(secret, &format!("[{name}]"));
+                // The letters and digits between its other characters survive any escaping.
+                let pieces = secret
+                    .split(|it: char| !it.is_ascii_alphanumeric())
+                    .filter(|it| it.len() >= SECRET_PIECE_MIN);
+                for piece in [secret.as_str()].into_iter().chain(pieces) {
+                    cause = cause.replace(piece, &format!("[{name}]"));
+                }
             }
         }
         let mut cause: String = cause.chars().filter(|it| !it.is_control()).take(CAUSE_CHARS_MAX).collect();
         if self.uses_instance_role() && text.contains("/latest/") {
             cause += &format!("; this host has no role of an instance, so {SET_KEYS}");
+        } else if cause.contains("UnknownIssuer") {
+            cause += "; name the server's CA in AWS_CA_BUNDLE";
+        } else if cause.contains("InvalidContentType") {
+            cause += "; a server without TLS needs http:// in AWS_ENDPOINT_URL";
         }
         cause
     }
