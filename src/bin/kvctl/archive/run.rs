@@ -18,7 +18,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use super::archiver::{Archiver, Source, log};
 use super::args::RunArgs;
 use super::{metrics, retention, writer};
-use crate::failure::{Failure, last_attempt};
+use crate::failure::Failure;
 use crate::keyspaces::Admin;
 use crate::signals::Signals;
 
@@ -103,12 +103,7 @@ impl Cluster {
 
     async fn all_names(&self) -> Result<BTreeSet<String>, Failure> {
         let request = ListKeyspacesRequest { linearizable: true, ..Default::default() };
-        let created = match self.admin.clerk.keyspaces().list(request).await {
-            Ok(listed) => listed.keyspaces,
-            // Beside a node of an earlier version, there are none.
-            Err(error) if last_attempt(&error).contains("unknown method") => Vec::new(),
-            Err(error) => return Err(Failure::Cluster(error)),
-        };
+        let created = self.admin.list_if_known(request).await.map_err(Failure::Cluster)?;
         let served = created.into_iter().filter(|it| it.group != 0 && it.state != "deleting");
         Ok(served.map(|it| it.name).chain([DEFAULT_NAME.into()]).collect())
     }

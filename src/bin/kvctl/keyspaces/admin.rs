@@ -15,6 +15,7 @@ use crate::args::Format;
 use crate::failure::{Failure, last_attempt};
 use crate::output::{note, print, print_json};
 
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub struct Admin {
@@ -31,13 +32,26 @@ impl Admin {
         Ok(self.clerk.keyspaces().list(request).await?.keyspaces.pop())
     }
 
+    /// Does not spend the timeout on servers that lack the call. They have no created keyspaces.
+    pub async fn list_if_known(&self, request: ListKeyspacesRequest) -> Result<Vec<KeyspaceInfo>, Error> {
+        let listed = match self.clerk.with_timeout(PROBE_TIMEOUT).keyspaces().list(request.clone()).await {
+            Err(error) if !is_unknown_call(&error) => self.clerk.keyspaces().list(request).await,
+            listed => listed,
+        };
+        match listed {
+            Err(error) if is_unknown_call(&error) => Ok(Vec::new()),
+            listed => Ok(listed?.keyspaces),
+        }
+    }
+
     /// No name is sent for `etcd`, so the endpoint of a created keyspace would serve that one in its place.
     pub async fn refuse_port_of_tenant(&self) -> Result<(), Failure> {
         let request = ListKeyspacesRequest { name: DEFAULT_NAME.into(), ..Default::default() };
-        let Err(error) = self.clerk.keyspaces().list(request).await else { return Ok(()) };
+        let Err(error) = self.list_if_known(request).await else { return Ok(()) };
         match error.last() {
             Some(last) if last.detail.contains("concerns the whole cluster") => {
-                Err(KeyspaceFault::Refused("this endpoint belongs to another keyspace".into()).into())
+                Err(KeyspaceFault::Refused("this endpoint belongs to another keyspace: name that one".into())
+                    .into())
             }
             Some(last) if matches!(last.cause, Cause::Refused(_)) => Ok(()),
             _ => Err(error.into()),
@@ -92,4 +106,8 @@ impl Admin {
             other => other,
         })
     }
+}
+
+fn is_unknown_call(error: &Error) -> bool {
+    ["unknown method", "unknown service"].iter().any(|text| last_attempt(error).contains(text))
 }
