@@ -2,9 +2,13 @@
 
 use std::future::poll_fn;
 use std::task::Poll;
+use std::time::{Duration, Instant};
 
 use distribkv_env::os::signal::is_ignored;
 use tokio::signal::unix::{Signal, signal};
+
+/// `timeout` and shells send one signal twice: to the process, and to its group.
+const ECHO_TIME: Duration = Duration::from_millis(500);
 
 /// The signals that ask to stop. One that cannot be caught still ends the process.
 pub struct Signals(Vec<Signal>);
@@ -13,6 +17,18 @@ impl Signals {
     pub fn catch() -> Self {
         let numbers = [libc::SIGINT, libc::SIGTERM, libc::SIGHUP].into_iter().filter(|it| !is_ignored(*it));
         Self(numbers.filter_map(|number| signal(number.into()).ok()).collect())
+    }
+
+    /// Runs the cleanup after a signal, unless another one follows.
+    pub async fn unless_repeated<T>(&mut self, cleanup: impl Future<Output = T>) -> Option<T> {
+        let started = Instant::now();
+        let mut cleanup = std::pin::pin!(cleanup);
+        loop {
+            let result = self.unless_received(&mut cleanup).await;
+            if result.is_some() || started.elapsed() >= ECHO_TIME {
+                return result;
+            }
+        }
     }
 
     pub async fn unless_received<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {

@@ -63,7 +63,7 @@ pub async fn run(cluster: Cluster, args: RunArgs) -> Result<(), Failure> {
         }
         spawn_local(async move { retention::keep_deleting(&archiver).await });
         let ended = signals.unless_received(writers.supervise()).await.transpose();
-        let stopped = signals.unless_received(timeout(STOP_TIMEOUT, writers.stop())).await;
+        let stopped = signals.unless_repeated(timeout(STOP_TIMEOUT, writers.stop())).await;
         ended?;
         stopped.and_then(Result::ok).unwrap_or(Err(Failure::NotUploaded))?;
         log("stopped");
