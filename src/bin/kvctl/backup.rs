@@ -99,6 +99,9 @@ pub async fn file_in(target: &Path, stem: &str, extension: &str) -> Result<PathB
         };
         has_children || text.ends_with('/') || text.matches('/').count() == 2
     } else {
+        if text.ends_with('/') && !target.is_dir() {
+            return Err(Failure::Create(target.into(), io::Error::other("there is no such directory")));
+        }
         target.is_dir()
     };
     if !is_folder {

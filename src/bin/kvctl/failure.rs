@@ -143,9 +143,9 @@ pub enum Failure {
     /// An import failed after at least this number of keys.
     #[error("import stopped after {0} keys: {1}; repeat it with --overwrite")]
     PartlyImported(usize, ImportFault),
-    #[error(transparent)]
+    #[error("{}{}", .0, if matches!(.0, ArchiveError::Spool(_)) { "; set TMPDIR" } else { "" })]
     Archive(#[from] ArchiveError),
-    #[error("cannot read from the cluster: {}", last_attempt(.0))]
+    #[error("cannot read from the cluster: {}{}", last_attempt(.0), advice_for_root(.0))]
     Cluster(Error),
     #[error("the received snapshot {0}")]
     BadSnapshot(&'static str),
@@ -192,6 +192,12 @@ pub fn last_attempt(error: &Error) -> String {
 /// Whether a read failed because its revision is compacted. The text is part of the etcd API.
 pub fn is_compacted(error: &Error) -> bool {
     error.last().is_some_and(|last| last.detail.ends_with("required revision has been compacted"))
+}
+
+fn advice_for_root(error: &Error) -> &'static str {
+    let is_denied =
+        ["permission denied", "user name is empty"].iter().any(|it| last_attempt(error).contains(it));
+    if is_denied { "; pass --user with a user that has the role root" } else { "" }
 }
 
 fn advice_for_count(error: &Error) -> &'static str {

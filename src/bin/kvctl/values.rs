@@ -31,6 +31,11 @@ pub fn size(text: &str) -> Option<u64> {
 
 /// A name that a created keyspace can have.
 pub fn created_name(text: &str) -> Result<String, &'static str> {
+    if text == "etcd" {
+        return Err(
+            "the name etcd is reserved: that keyspace always exists, and only `kvserver restore` replaces it",
+        );
+    }
     if is_reserved(text) {
         return Err("the names etcd, native and system are reserved");
     }

@@ -40,7 +40,10 @@ pub async fn contents_of(
     backups.retain(|it| [EXTENSION, ".backup", ".db"].iter().any(|end| it.name.ends_with(end)));
     backups.sort_by_key(|it| it.written);
     if keyspaces.is_empty() && backups.is_empty() {
-        return Err(ArchiveError::NoPoint(format!("{url} has no archive and no backup")));
+        return Err(ArchiveError::NoPoint(format!(
+            "{url} has no archive and no backup: name the URL of `kvctl archive run`, not a folder above or \
+             in it"
+        )));
     }
     Ok((keyspaces, backups))
 }

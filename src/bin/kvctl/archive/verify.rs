@@ -176,7 +176,11 @@ impl Verifier {
                 format_args!("snapshot of revision {}, {} keys", it.revision, it.key_count()),
             ),
             Err(SnapshotError::Read(error)) => Err(unread(error)),
-            Err(SnapshotError::NoHash) => self.report("damaged", url, "it ends without a SHA-256"),
+            Err(SnapshotError::NoHash) => self.report(
+                "damaged",
+                url,
+                "it ends without a SHA-256: it is truncated, or etcd's member/snap/db",
+            ),
             Err(error) => self.report("damaged", url, error),
         }
     }

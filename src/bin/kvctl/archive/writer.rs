@@ -95,7 +95,11 @@ async fn start<'a>(
         (session, overlap)
     } else {
         refuse_conflict(&session).await?;
-        let cause = if is_compacted { "the cluster has compacted them" } else { "an object is damaged" };
+        let cause = if is_compacted {
+            "the cluster has compacted them, as an import also does"
+        } else {
+            "an object is damaged"
+        };
         source.log(format_args!(
             "gap: cannot continue the events after revision {last}, because {cause}; taking a snapshot"
         ));
