@@ -273,6 +273,7 @@ def parse_options() -> argparse.Namespace:
     add = parser.add_argument
     add("--programs", type=Path, required=True, help="the directory with kvserver, kvctl and loadgen")
     add("--dir", type=Path, required=True, help="parent of the data and the archive; keeps archive.log")
+    add("--archive-dir", type=Path, help="parent of the archive, on another disk (default: beside the data)")
     add("--case", choices=CASES, default="default")
     add("--weed", type=Path, help="archives to S3, with this program of SeaweedFS (default: to a directory)")
     add("--gigabytes", type=positive, help="size of the objects (default: 1, or 10 with --case large)")
@@ -302,7 +303,8 @@ def main() -> None:
         try:
             stack.enter_context(cluster.started())
             variables = stack.enter_context(seaweedfs(options.weed, cluster)) if options.weed else {}
-            url = "s3://bench/archive" if options.weed else str(data / "archive")
+            directory = stack.enter_context(tempfile.TemporaryDirectory(dir=options.archive_dir or data))
+            url = "s3://bench/archive" if options.weed else directory
             archiver = Archiver(str(options.programs / "kvctl"), cluster, url, variables)
             stack.callback(archiver.stop)
             Bench(options, cluster, archiver, round((options.gigabytes or gigabytes) * KEYS_PER_GB)).measure()
