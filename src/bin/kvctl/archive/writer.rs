@@ -88,6 +88,9 @@ async fn start<'a>(
     };
     let is_compacted = gap.is_some_and(|(id, revision)| id == timeline && last <= revision);
     let (session, overlap) = if let Some(overlap) = tail.overlap.filter(|_| !is_compacted) {
+        if tail.base.is_none() {
+            refuse_conflict(&session).await?;
+        }
         let remedy = if tail.base.is_some() { "" } else { "; taking a snapshot, because none leads there" };
         source.log(format_args!("timeline {timeline} continues after revision {last}{remedy}"));
         session.base.set(tail.base);
@@ -128,7 +131,7 @@ async fn refuse_conflict(session: &Session<'_>) -> Result<(), End> {
     let (store, path) = (&session.archiver.store, conflict_path(session));
     match store.read(&path, 0..1).finish().await {
         Ok(_) => Err(session.other_history(format!(
-            "its history is compacted, and {} records an earlier mismatch (delete it if that was another \
+            "it needs a new snapshot, and {} records an earlier mismatch (delete it if that was another \
              cluster's)",
             store.url_of(&path)
         ))),
