@@ -169,6 +169,12 @@ impl Writers {
     }
 
     async fn stop(&mut self) -> Result<(), Failure> {
+        let mut is_listed = !self.archiver.args.all_keyspaces;
+        // A keyspace may have been created or deleted since the last list.
+        if !is_listed && let Ok(Ok(names)) = timeout(LIST_INTERVAL, self.cluster.all_names()).await {
+            self.adjust(&names)?;
+            is_listed = true;
+        }
         for source in self.archiver.sources.borrow().values() {
             let _ = source.stop.set(());
         }
@@ -176,6 +182,6 @@ impl Writers {
             ended?;
         }
         let is_complete = self.archiver.sources.borrow().values().all(|it| it.is_complete.get());
-        if is_complete { Ok(()) } else { Err(Failure::NotUploaded) }
+        if is_complete && is_listed { Ok(()) } else { Err(Failure::NotUploaded) }
     }
 }

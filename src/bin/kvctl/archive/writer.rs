@@ -21,7 +21,7 @@ use super::uploader::upload_batches;
 use crate::failure::Failure;
 
 /// The longest wait for the last events at a stop.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(12);
 const CLOCK_ERROR_MAX: Duration = Duration::from_secs(5);
 /// An object that shows that a cluster with another history has had the id of its timeline. After a
 /// compaction nothing else does, and that cluster's snapshots would make those of the lost one expire.
@@ -33,7 +33,7 @@ pub async fn write(archiver: &Archiver, source: &Source) -> Result<(), Failure> 
     let mut retries = archiver.retries(format!("keyspace {}: starting", source.name), RETRY_DELAY_MAX);
     let mut gap = None;
     loop {
-        let end = match or(stopped(source), start(archiver, source, gap)).await {
+        let end = match start(archiver, source, gap).await {
             Ok((session, overlap)) => {
                 retries.succeeded();
                 let end = run(&session, overlap).await?;
@@ -47,6 +47,9 @@ pub async fn write(archiver: &Archiver, source: &Source) -> Result<(), Failure> 
             End::Stopped => return Ok(()),
             End::Restored => source.log("it was restored or created again, so a new timeline begins"),
             End::Gap(_) => {}
+            End::Failed(Failure::Cluster(_) | Failure::Archive(_)) if source.stop.initialized() => {
+                return Ok(());
+            }
             End::Failed(failure) => retries.after(failure).await?,
         }
         sleep(SESSION_DELAY).await;
@@ -213,6 +216,9 @@ async fn run(session: &Session<'_>, overlap: Overlap) -> Result<End, Failure> {
 
 /// Waits for a snapshot and the events of all acknowledged writes.
 async fn catch_up(session: &Session<'_>) {
+    // The received events do not wait for a cluster that is down.
+    session.awaited.update(|it| it.max(session.batch.borrow().last()));
+    session.notify();
     if let Ok(revision) = session.mark().await {
         session
             .wait_until(|| session.batch.borrow().last() >= revision && session.base.get().is_some())
