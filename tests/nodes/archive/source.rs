@@ -169,7 +169,13 @@ impl Source {
 
     pub fn compact(&mut self) {
         let revision = self.record().cast_signed();
-        self.runtime.block_on(self.keys.compact(revision)).expect("a compaction");
+        let compact = || self.runtime.block_on(self.keys.compact(revision));
+        // An election may leave the outcome unknown.
+        if compact().is_err()
+            && let Err(error) = compact()
+        {
+            assert!(error.to_string().contains("compacted"), "{error}");
+        }
     }
 
     fn spawn(&self, mut command: Command) -> Process {
