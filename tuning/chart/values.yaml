@@ -103,6 +103,7 @@ archive:
   interval: 10s
   retention: 7d
   snapshotInterval: 1d
+  snapshotNow: false
   # A Secret whose keys become variables: AWS_*, KVCTL_USER and KVCTL_PASSWORD.
   secretName: ""
   # An existing ServiceAccount with a role for the bucket, in place of keys.

@@ -62,6 +62,9 @@ spec:
             - {{ $archive.url | replace "$" "$$" | quote }}
             - --all-keyspaces
             - --listen-metrics=0.0.0.0:2382
+            {{- if $archive.snapshotNow }}
+            - --snapshot-now
+            {{- end }}
             {{- range $key := list "interval" "retention" "snapshotInterval" }}
             {{- with get $archive $key }}
             - {{ printf "--%s=%s" (kebabcase $key) . | quote }}
