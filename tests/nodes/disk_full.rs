@@ -282,7 +282,9 @@ async fn puts_resume_at_the_free_space_that_the_refusal_names() {
     disk.free_until(needed - MIB);
     // Longer than a node takes to notice enough free space.
     tokio::time::sleep(Duration::from_millis(1600)).await;
-    assert_eq!(needed_bytes(&kv.put(put("k", "v")).await.expect_err("too little is free")), needed);
+    let later = needed_bytes(&kv.put(put("k", "v")).await.expect_err("too little is free"));
+    // The reserve includes the tables, and a periodic flush may have written a small one meanwhile.
+    assert!(later.abs_diff(needed) < MIB / 4, "{later} after {needed}");
     disk.free_until(needed + MIB / 2);
     serves_again(&mut kv).await;
 }
