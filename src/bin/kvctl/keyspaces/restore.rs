@@ -35,12 +35,10 @@ pub async fn restore(admin: &Admin, args: &RestoreArgs, path: &Path) -> Result<(
     let mut nodes = Nodes::discover(admin).await?;
     nodes.check(name, settings).await?;
     let old = admin.find(name).await.map_err(failure_of)?;
-    let takes_users = old.as_ref().is_none_or(|it| it.group == 0);
-    if takes_users && Policy::default().with_accounts(1, contents.policy.accounts_of(None)).is_err() {
-        return Err(KeyspaceFault::Accounts.into());
-    }
     if let Some(old) = &old {
         prepare_replacement(admin, args, old, &contents).await?;
+    } else if Policy::default().with_accounts(1, contents.policy.accounts_of(None)).is_err() {
+        return Err(KeyspaceFault::Accounts.into());
     }
     let mut signals = Signals::catch();
     let begin = Change::BeginRestore(BeginRestore { revision: contents.revision.0, replace: old.is_some() });
