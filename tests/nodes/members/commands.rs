@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use distribkv::client::Clerk;
 
-use super::fleet::Fleet;
+use super::fleet::{Fleet, QUICK};
 use crate::audit::LOADGEN;
 use crate::processes::etcd::wait_until;
 use crate::processes::{Exit, Process, free_port, web};
@@ -95,7 +95,8 @@ async fn a_learner_serves_is_promoted_and_moves() {
     fleet.kvctl("member update n2 --peer-urls 127.0.0.9:1").await.assert_prints(&["updated"]);
     fleet.cluster.kill(1);
     fleet.start(1, "");
-    fleet.kvctl("member list").await.assert_prints(&[&format!("still at {}", fleet.address(id))]);
+    fleet.ready(1).await;
+    fleet.kvctl_at(1, "member list").await.assert_prints(&[&format!("still at {}", fleet.address(id))]);
     fleet.kvctl(&format!("member update n2 --peer-urls {moved}")).await.assert_prints(&["updated"]);
     fleet.cluster.terminate(id).await.assert_prints(&[]);
     fleet.start(id, &format!("--initial-advertise-peer-urls {moved}"));
@@ -294,4 +295,15 @@ async fn members_change_between_versions() {
         fleet.start_ready(&[id]).await;
         fleet.kvctl_at(id, "get key").await.assert_prints(&["value"]);
     }
+}
+
+#[tokio::test]
+async fn a_removal_waits_for_slow_elections() {
+    let mut fleet = Fleet::unstarted(3);
+    fleet.common = fleet.common.replace(QUICK, "--election-timeout-ms 1200");
+    fleet.start_ready(&[1, 2, 3]).await;
+    fleet.kvctl("member add other --peer-urls 127.0.0.9:1").await.assert_prints(&[]);
+    // Closed connections would start the elections early.
+    fleet.cluster.node(3).process().signal("STOP");
+    fleet.kvctl_at(1, "member remove 3").await.assert_prints(&[]);
 }

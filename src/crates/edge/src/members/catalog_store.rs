@@ -69,16 +69,16 @@ impl<'a, E: Env, S: Store> CatalogStore<'a, E, S> {
 
     /// Records a change. Returns its member, and the catalog that has the change.
     pub async fn begin(&self, change: &Change) -> Result<(NodeId, Arc<Catalog>), MemberError> {
-        let refuse_at = self.env.now() + PATIENCE;
+        // It counts from the first refusal, because the reports may have waited for an election.
+        let mut refuse_at = None;
+        let mut is_patient = || self.env.now() < *refuse_at.get_or_insert(self.env.now() + PATIENCE);
         // The member of a write whose outcome is unknown.
         let mut attempted = None;
         loop {
             let error = match self.attempt(change, &mut attempted).await {
                 Ok(Some(begun)) => return Ok(begun),
                 Ok(None) => MemberError::Failed(Failure::of(FailureKind::DeadlineExceeded)),
-                Err(MemberError::Refused(why)) if why.may_pass() && self.env.now() < refuse_at => {
-                    MemberError::Refused(why)
-                }
+                Err(MemberError::Refused(why)) if why.may_pass() && is_patient() => MemberError::Refused(why),
                 Err(MemberError::Failed(failure)) if attempted.is_some() || !failure.kind.is_disk_full() => {
                     failure.into()
                 }
