@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use distribkv::kv::backup::BackupReader;
 
+use crate::processes::etcd::wait_until;
 use crate::processes::small_disk::SmallDisk;
 use crate::processes::{Cluster, Exit, Process, WAIT_MAX, new_dir, obeying_signals, put};
 
@@ -96,6 +97,13 @@ async fn snapshot_and_backup_fail_with_the_reason_on_a_full_disk() {
     cluster.wait_until_converged().await;
     disk.fill();
     let (full, other) = (&cluster.node(1).address, &cluster.node(2).address);
+    // Until its next check of the disk, the node tries the write and reports that error instead.
+    let names_free_space = async || {
+        let output = run(full, &["snapshot"]).await.output;
+        assert!(output.contains("disk full"), "{output}");
+        output.contains("bytes are free")
+    };
+    wait_until("the node measures the full disk", names_free_space).await;
     let file = cluster.dir().join("a.backup");
     let name = file.to_string_lossy();
     for (args, code) in [(&["snapshot"][..], 1), (&["backup", &name], 3), (&["backup", "-"], 3)] {
@@ -120,6 +128,7 @@ async fn snapshot_and_backup_fail_with_the_reason_on_a_full_disk() {
     assert_eq!(reader.finish().expect("the backup is complete").header.node.0, 2);
     // After space is freed, the same node writes its snapshots.
     disk.free();
+    cluster.node(1).process().wait_for_line("the disk has room again").await;
     let again = run(full, &["--timeout", "20s", "snapshot"]).await;
     assert_eq!(again.code, Some(0), "{}", again.output);
 }
