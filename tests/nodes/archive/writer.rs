@@ -4,6 +4,8 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::time::{Duration, Instant};
 
+use distribkv_archive::name::Mark;
+
 use super::source::{CONTINUES, QUICK, SLOW, SNAPSHOT, Source, assert_exit};
 use crate::processes::web::{sum, wait_for};
 use crate::processes::{Node, WAIT_MAX, free_port};
@@ -26,7 +28,11 @@ fn sigterm_stores_all_writes_and_a_compaction_up_to_them_is_no_gap() {
         writer = source.writer(SLOW, &continues);
     }
     let revision = source.write(5);
-    source.stop(writer);
+    // Signals that arrive together count as one. The kernel would merge equal ones.
+    for signal in ["STOP", "TERM", "INT", "HUP", "CONT"] {
+        writer.signal(signal);
+    }
+    assert_exit(source.exit_of(writer), 0, "stopped");
     source.kvctl("archive verify archive", 0, "1 snapshots");
     source.assert_restores(revision);
     let folder = fs::metadata(source.path("archive/etcd")).expect("it exists");
@@ -39,7 +45,7 @@ fn a_wiped_node_stops_the_writer_at_any_revision() {
     let running = source.writer(QUICK, SNAPSHOT);
     source.write(5);
     source.put("only before the wipe", b"", 0).expect("a put");
-    let last = source.archived().1.revision;
+    let (timeline, Mark { revision: last, .. }) = source.archived();
     let expected = source.states[&last].clone();
     let paused = source.writer(QUICK, CONTINUES);
     paused.signal("STOP");
@@ -56,8 +62,17 @@ fn a_wiped_node_stops_the_writer_at_any_revision() {
     assert_exit(source.exit_of(paused), 2, &differs);
     source.kvctl("archive run archive", 2, &differs);
     source.kvctl("archive run archive --snapshot-now", 2, &differs);
+
+    // After a compaction, only this object shows the other history.
+    let conflict = format!("archive/etcd/{}/conflict", timeline.id);
+    source.compact();
+    for line in ["archive run archive", "archive run archive --snapshot-now"] {
+        source.kvctl(line, 2, &format!("{conflict} records an earlier mismatch"));
+    }
     source.restore("", 0, &format!("restoring revision {last} "));
     assert_eq!(source.range(&source.keyspace("copy"), 0).1, expected);
+    fs::remove_file(source.path(&conflict)).expect("it exists");
+    source.stop(source.writer(SLOW, SNAPSHOT));
 }
 
 #[test]

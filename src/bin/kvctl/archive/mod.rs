@@ -13,6 +13,7 @@
 mod archiver;
 pub mod args;
 mod batch;
+mod conflict;
 mod end;
 mod follower;
 mod list;

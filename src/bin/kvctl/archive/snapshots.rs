@@ -8,6 +8,7 @@ use distribkv_archive::time::Time;
 use distribkv_archive::timeline::Timeline;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::conflict::refuse_conflict;
 use super::end::End;
 use super::session::Session;
 use crate::failure::Failure;
@@ -94,6 +95,10 @@ async fn take(session: &Session<'_>) -> Result<(), End> {
     session.notify();
     let is_reached = || session.stored.get() >= mark.revision || session.is_closing.get();
     let _ = timeout(EVENTS_TIMEOUT, session.wait_until(is_reached)).await;
+    if session.stored.get() < mark.revision {
+        // No events have shown that this history is the archived one.
+        refuse_conflict(session).await?;
+    }
     upload.finish().await?;
     drop(permit);
     session.base.set(Some((mark, bytes)));

@@ -12,6 +12,7 @@ use futures_lite::future::{or, try_zip};
 use tokio::time::{sleep, timeout};
 
 use super::archiver::{Archiver, Source};
+use super::conflict::{record_conflict, refuse_conflict};
 use super::end::End;
 use super::follower::follow;
 use super::received::{Fingerprint, Overlap};
@@ -23,9 +24,6 @@ use crate::failure::Failure;
 /// The longest wait for the last events at a stop.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(12);
 const CLOCK_ERROR_MAX: Duration = Duration::from_secs(5);
-/// An object that shows that a cluster with another history has had the id of its timeline. After a
-/// compaction nothing else does, and that cluster's snapshots would make those of the lost one expire.
-const CONFLICT: &str = "conflict";
 const SESSION_DELAY: Duration = Duration::from_millis(200);
 
 /// Returns when the source is stopped, or no retry can help.
@@ -115,32 +113,6 @@ async fn start<'a>(
     };
     session.batch.borrow_mut().mark(now);
     Ok((session, overlap))
-}
-
-fn conflict_path(session: &Session<'_>) -> String {
-    format!("{}/{}/{CONFLICT}", session.source.name, session.timeline)
-}
-
-async fn record_conflict(session: &Session<'_>, end: &End) {
-    if let End::Failed(failure @ Failure::OtherHistory(..)) = end
-        && let Err(error) =
-            session.archiver.store.put(&conflict_path(session), format!("{failure}\n").into()).await
-    {
-        session.source.log(error);
-    }
-}
-
-async fn refuse_conflict(session: &Session<'_>) -> Result<(), End> {
-    let (store, path) = (&session.archiver.store, conflict_path(session));
-    match store.read(&path, 0..1).finish().await {
-        Ok(_) => Err(session.other_history(format!(
-            "it needs a new snapshot, and {} records an earlier mismatch (delete it if that was another \
-             cluster's)",
-            store.url_of(&path)
-        ))),
-        Err(ArchiveError::NotFound(_)) => Ok(()),
-        Err(error) => Err(error.into()),
-    }
 }
 
 async fn tail_of(

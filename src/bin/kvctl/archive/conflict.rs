@@ -1,0 +1,34 @@
+//! An object that shows that a cluster with another history has had the id of its timeline. After a
+//! compaction nothing else does, and that cluster's snapshots would make those of the lost one expire.
+
+use distribkv_archive::ArchiveError;
+
+use super::end::End;
+use super::session::Session;
+use crate::failure::Failure;
+
+fn conflict_path(session: &Session<'_>) -> String {
+    format!("{}/{}/conflict", session.source.name, session.timeline)
+}
+
+pub async fn record_conflict(session: &Session<'_>, end: &End) {
+    if let End::Failed(failure @ Failure::OtherHistory(..)) = end
+        && let Err(error) =
+            session.archiver.store.put(&conflict_path(session), format!("{failure}\n").into()).await
+    {
+        session.source.log(error);
+    }
+}
+
+pub async fn refuse_conflict(session: &Session<'_>) -> Result<(), End> {
+    let (store, path) = (&session.archiver.store, conflict_path(session));
+    match store.read(&path, 0..1).finish().await {
+        Ok(_) => Err(session.other_history(format!(
+            "it needs a new snapshot, and {} records an earlier mismatch (delete it if that was another \
+             cluster's)",
+            store.url_of(&path)
+        ))),
+        Err(ArchiveError::NotFound(_)) => Ok(()),
+        Err(error) => Err(error.into()),
+    }
+}
