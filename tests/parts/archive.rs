@@ -1,21 +1,25 @@
-//! The formats of archives, the conclusions from a listing, and long uploads.
+//! The formats of archives, the conclusions from a listing, long uploads, URLs and secrets.
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::net::TcpListener;
+use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
 use distribkv::wire::mvccpb::{Event, KeyValue};
 use distribkv_archive::Damage;
 use distribkv_archive::events::{Events, push_change};
 use distribkv_archive::name::{EventsName, Mark, Name, TimelineId};
-use distribkv_archive::store::Store;
+use distribkv_archive::store::{Store, is_url};
 use distribkv_archive::time::Time;
 use distribkv_archive::timeline::Timeline;
 use distribkv_archive::upload::{TrailingHash, Upload};
 use prost::Message as _;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::processes::{WAIT_MAX, new_dir};
+use crate::processes::{Process, WAIT_MAX, new_dir};
 
 /// It never changes, because stored objects must stay readable. Its block of LZ4 has only literals.
 const FORMAT_1: &[u8] = include_bytes!("../fixtures/events-1");
@@ -265,4 +269,43 @@ async fn a_long_upload_appears_whole_or_not_at_all() {
     for name in ["app/long", "copy"] {
         assert!(fs::read(dir.path().join(name)).expect(name) == bytes, "{name} differs");
     }
+}
+
+#[test]
+fn a_mistyped_url_is_no_directory() {
+    for text in ["s3:/bucket/a", "S3:/bucket", "S3://bucket", " s3://bucket", "s3+http://bucket", "://bucket"]
+    {
+        assert!(is_url(Path::new(text)), "{text:?}");
+        assert!(Store::create(Path::new(text)).is_err(), "{text:?}");
+    }
+    assert!(Store::create(Path::new("s3:bucket/a")).is_err());
+    for text in ["s3", "s3/bucket", "./s3:/bucket", "/mnt/a://b", "14:30/archive"] {
+        assert!(!is_url(Path::new(text)), "{text:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_refusal_shows_no_escaped_secret() {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
+    let address = listener.local_addr().expect("it is bound").to_string();
+    std::thread::spawn(move || {
+        let body = "<Code>InvalidToken</Code><Message>hiddenOne%2FhiddenTwo&#43;hiddenThree%3D</Message>";
+        let head = format!("HTTP/1.1 403 Forbidden\r\nConnection: close\r\nContent-Length: {}", body.len());
+        while let Ok((mut stream, _)) = listener.accept() {
+            if BufReader::new(&stream).lines().map_while(Result::ok).any(|line| line.is_empty()) {
+                let _ = stream.write_all(format!("{head}\r\n\r\n{body}").as_bytes());
+            }
+        }
+    });
+    let mut command = Command::new(env!("CARGO_BIN_EXE_kvctl"));
+    command.args(["--endpoints", &address, "archive", "list", "s3://bucket"]);
+    command.env_clear().env("AWS_ENDPOINT_URL", format!("http://{address}")).envs([
+        ("AWS_ACCESS_KEY_ID", "static-id"),
+        ("AWS_SECRET_ACCESS_KEY", "static-key"),
+        ("AWS_SESSION_TOKEN", "hiddenOne/hiddenTwo+hiddenThree="),
+        ("AWS_EC2_METADATA_DISABLED", "true"),
+    ]);
+    let exit = Process::start(command).wait_for_exit().await;
+    assert!(exit.output.contains("InvalidToken: [AWS_SESSION_TOKEN]"), "{exit:?}");
+    assert!(exit.code == Some(2) && !exit.output.contains("hidden"), "{exit:?}");
 }

@@ -40,6 +40,11 @@ pub fn is_url(argument: &Path) -> bool {
         .is_some_and(|(scheme, rest)| scheme == "s3:" || (scheme.ends_with(':') && rest.starts_with('/')))
 }
 
+/// rclone writes `s3:BUCKET`. Only the file of a backup may have such a name.
+fn is_directory(archive: &Path) -> bool {
+    !is_url(archive) && !archive.to_string_lossy().starts_with("s3:")
+}
+
 /// An object in a listing.
 pub struct Listed {
     /// The last part of its path.
@@ -74,7 +79,7 @@ impl Store {
     /// The URL or a variable is invalid, or the directory is missing.
     pub fn open(url: &Path) -> Result<Self, ArchiveError> {
         let name = url.to_string_lossy().trim_end_matches('/').to_owned();
-        let (objects, prefix, kind): (Box<dyn ObjectStore>, _, _) = if is_url(url) {
+        let (objects, prefix, kind): (Box<dyn ObjectStore>, _, _) = if !is_directory(url) {
             let (bucket, prefix) = parse_url(&name).map_err(|rule| ArchiveError::Settings(rule.into()))?;
             let variables = Variables::read();
             let client =
@@ -91,7 +96,7 @@ impl Store {
 
     /// Like [`Self::open`], but creates a missing directory.
     pub fn create(url: &Path) -> Result<Self, ArchiveError> {
-        if !is_url(url) {
+        if is_directory(url) {
             create_private(url)?;
         }
         Self::open(url)
