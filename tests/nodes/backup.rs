@@ -422,6 +422,7 @@ async fn a_node_writes_tables_on_request() {
             cluster.node(id).cluster().status(v1::StatusRequest {}).await.expect("the call succeeds");
         status.into_inner().replicas
     };
+    cluster.wait_until_converged().await;
     let before = replicas(2).await;
     assert!(
         before.iter().all(|replica| replica.snapshot_index == 0),

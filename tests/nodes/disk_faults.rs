@@ -8,6 +8,7 @@ use distribkv::wire::v1;
 use tonic::{Code, Response, Status};
 
 use crate::processes::disk::Disk;
+use crate::processes::etcd::wait_until;
 use crate::processes::load::Load;
 use crate::processes::{Cluster, QUICK_ELECTION, SHARDS, WAIT_MAX, get, key_of, put, within};
 
@@ -89,11 +90,11 @@ async fn hang_disk_under_load(disk: &Disk) {
     let mut cluster = cluster_on(disk).await;
     let load = Load::start(cluster.addresses(), 6);
     load.wait_for_writes(300).await;
-    let shard = cluster.shard_led_by(1).await;
     let keys: Vec<String> = (0..SHARDS).map(|shard| key_of(shard, "hangs/")).collect();
     for key in &keys {
-        cluster.node(1).kv().put(put(key, "before")).await.expect("the call succeeds");
+        wait_until("a put", async || cluster.node(1).kv().put(put(key, "before")).await.is_ok()).await;
     }
+    let shard = cluster.shard_led_by(1).await;
     let frozen = disk.freeze();
     let started = Instant::now();
     let at_once = key_of(shard, "at once/");

@@ -224,7 +224,7 @@ async fn fill_with_other_files(io: &str) {
     }
     disk.fill();
     let started = Instant::now();
-    while kv.put(put("last", "v")).await.is_ok() {
+    while retry(async || kv.put(put("last", "v")).await).await.is_ok() {
         assert!(started.elapsed() < RESUME_MAX, "puts succeed although no space is free");
     }
     assert_refused(kv.put(put("last", "v")).await, Code::ResourceExhausted, v1::Reason::DiskFull);
@@ -239,7 +239,7 @@ async fn fill_with_other_files(io: &str) {
         if disk.free_bytes() >= 4096 {
             disk.fill();
         }
-        match kv.delete(delete(&format!("no-key-{deletes}"))).await {
+        match retry(async || kv.delete(delete(&format!("no-key-{deletes}"))).await).await {
             Ok(_) => deletes += 1,
             Err(status) => break status,
         }
@@ -251,7 +251,7 @@ async fn fill_with_other_files(io: &str) {
     check(&mut kv, 200, &BTreeSet::new()).await;
     disk.free();
     serves_again(&mut kv).await;
-    kv.delete(delete("last")).await.expect("deletes are served too");
+    retry(async || kv.delete(delete("last")).await).await.expect("deletes are served too");
     check(&mut kv, 200, &BTreeSet::new()).await;
     let exit = cluster.terminate(1).await;
     assert_eq!(exit.code, Some(0), "{}", exit.output);

@@ -40,6 +40,10 @@ async fn a_removed_founder_is_not_told_to_recover() {
     fleet.start_ready(&[3]).await;
     fleet.cluster.wipe(3);
     fleet.kvctl("member remove 3").await.assert_prints(&[]);
+    // One node that has not stored the removal yet would refuse the directory.
+    for id in 1..=2 {
+        fleet.cluster.node(id).process().wait_for_line("state=\"removed\"").await;
+    }
     fleet.start(3, "");
     let exit = fleet.exit(3).await;
     exit.assert_prints(&["removed from its cluster"]);

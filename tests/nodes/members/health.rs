@@ -38,7 +38,12 @@ async fn with_recovering_node() -> Fleet {
         }
     }
     fleet.start_ready(&[1, 2]).await;
-    let is_last = |page: &str| web::sum(page, "distribkv_replicas_learning") == 1.0;
+    // The number of learners also passes 1 while it rises.
+    let is_last = |page: &str| {
+        ["recovering", "learning", "learning ordered"]
+            .map(|series| web::sum(page, &format!("distribkv_replicas_{series}")))
+            == [0.0, 1.0, 1.0]
+    };
     web::wait_for(fleet.cluster.node(3), "/metrics", 200, is_last).await;
     fleet
 }

@@ -10,6 +10,7 @@ use serde_json::json;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::secure_cluster::{Client, DOMAIN, SecureCluster, keyspace_port};
+use crate::processes::etcd::wait_until;
 use crate::processes::web;
 
 const NAME: &str = r#"{"key": 'name'}"#;
@@ -110,7 +111,7 @@ async fn ports_are_listed_moved_and_bound_again() {
     let mut cluster = SecureCluster::start(3).await;
     let (red, blue) = red_and_blue(&cluster).await;
     let urls_from = |port: u16| [0, 1, 2].map(|offset| ("127.0.0.1".to_owned(), port + offset));
-    assert_eq!(client_urls(&red), urls_from(red.port));
+    wait_until("all offsets are published", async || client_urls(&red) == urls_from(red.port)).await;
     let by_name = client_urls(&cluster.root(2).naming("blue"));
     assert_eq!(by_name, [1, 2, 3].map(|id| (format!("blue.node-{id}.{DOMAIN}"), cluster.root(id).port)));
     assert_eq!(reached(&cluster.root(1).with_server_name(&by_name[0].0)), "blue");
