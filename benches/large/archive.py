@@ -1,8 +1,9 @@
 #!/usr/bin/env python3
 """Measures `kvctl archive run` under the Kubernetes load, and restores from its archive.
 
-After the first snapshot, phases without and with the archiver alternate. It catches up between them. The last
-phase lasts for one routine snapshot. The case `large` has one node, and measures only the archiver.
+Each round has a phase without the archiver, and then follows a new archive up to its first routine snapshot.
+Phases are about as long as that snapshot, so that they meet as many merges. The case `large` has one node, and
+neither routine snapshots nor restores.
 """
 
 import argparse
@@ -133,11 +134,6 @@ class Archiver:
             raise BenchmarkError(f"the archive has a gap: {rows}")
         return datetime.fromisoformat(json.loads(rows[0])["to"]).timestamp()
 
-    def catch_up(self) -> None:
-        began = time.time()
-        self.start()
-        self.cluster.wait_until("it has caught up", lambda: self.listed_end() > began, 0.5)
-
 
 @dataclass
 class Bench:
@@ -154,8 +150,7 @@ class Bench:
 
     def loadgen(self, flags: str) -> list[str]:
         flags += f" --target etcd --workload kubernetes --keys {self.keys} --output json --report-interval 7d"
-        # The second compaction of a phase without the archiver would cause a gap.
-        flags += f" --compact-interval {max(COMPACT_SECONDS, round(self.options.seconds * 0.8))}s"
+        flags += f" --compact-interval {COMPACT_SECONDS}s"
         flags += f" --endpoints {','.join(self.cluster.addresses)}"
         return [str(self.options.programs / "loadgen"), *flags.split()]
 
@@ -205,14 +200,23 @@ class Bench:
         report(line + (f", highest age {max(self.ages[earlier_ages:]):.1f} s" if has_point else ""))
 
     def compare(self) -> None:
-        for _ in range(self.options.rounds):
+        parent = self.archiver.url
+        for number in range(self.options.rounds):
             self.archiver.stop()
+            if number > 0 and not self.options.weed:
+                shutil.rmtree(self.archiver.url)
+            self.archiver.url = f"{parent}/{number}"
             self.phase("without")
-            self.archiver.catch_up()
-            self.phase("with")
-        self.phase("routine snapshot", is_snapshot=True)
+            self.phase("first snapshot", is_snapshot=True)
+            self.phase("events only")
+            if self.options.case != "large":
+                # A snapshot is due about now, and its pace follows from the time since the last one.
+                self.phase("events only")
+                self.phase("routine snapshot", is_snapshot=True)
+        self.archiver.stop()
+        self.phase("without")
         medians = {name: [*map(median, zip(*runs, strict=True))] for name, runs in self.results.items()}
-        for name in ("first snapshot", "with", "routine snapshot"):
+        for name in sorted(medians.keys() - {"settling", "without"}):
             p99, cpu = (own / base for own, base in zip(medians[name], medians["without"], strict=True))
             report(f"{name} / without, medians: p99 {p99:.2f}, the nodes' CPU for a call {cpu:.2f}")
 
@@ -233,7 +237,7 @@ class Bench:
 
     def restores(self) -> None:
         """An update has the size of an object, so the volumes are equal at one event for each key."""
-        (first, _), (second, _), *_ = self.snapshots()
+        *_, (first, _), (second, _) = self.snapshots()
         events = min(self.keys, second - 1 - first)
         # Only the first round may have to read the archive from the disk.
         for _ in range(2):
@@ -247,16 +251,11 @@ class Bench:
         run(self.loadgen("--phases create"))
         report(f"created {self.keys} objects of 4 KiB; the archive is {self.archiver.url}")
         self.phase("settling")
-        self.phase("first snapshot", is_snapshot=True)
+        self.compare()
         report(f"the snapshot has {self.snapshots()[0][1] / 1e9:.2f} GB")
-        if self.options.case == "large":
-            self.phase("with")
-        else:
-            self.compare()
         excess = max(0, *(listed - metric for listed, metric in self.listed_ages))
         report(f"highest age: {max(self.ages):.1f} s; `archive list` was at most {excess:.1f} s behind it")
         report(f"the archiver's peak RSS: {self.archiver.peak_mib:.0f} MiB")
-        self.archiver.stop()
         for node in list(self.cluster.processes):
             self.cluster.stop(node, signal.SIGKILL)
             self.cluster.wipe(node)
@@ -278,8 +277,8 @@ def parse_options() -> argparse.Namespace:
     add("--weed", type=Path, help="archives to S3, with this program of SeaweedFS (default: to a directory)")
     add("--gigabytes", type=positive, help="size of the objects (default: 1, or 10 with --case large)")
     add("--rate", type=int, default=2000, help="updates a second (default: 2000)")
-    add("--seconds", type=positive, default=25.0, help="length of a phase (default: 25)")
-    add("--rounds", type=int, default=3, help="pairs of phases without and with the archiver (default: 3)")
+    add("--seconds", type=positive, default=55.0, help="length of a phase (default: 55)")
+    add("--rounds", type=int, default=3, help="number of archives (default: 3)")
     add("--base-port", type=int, default=21001, help="first of 12 ports (default: 21001)")
     options = parser.parse_args()
     if min(options.rate, options.rounds) < 1:
