@@ -24,6 +24,8 @@ pub struct Session<'a> {
     pub batch: RefCell<Batch>,
     /// The archive has the events up to this revision.
     pub stored: Cell<u64>,
+    /// It has them up to this time, which can be restored as soon as it has a snapshot.
+    stored_until: Cell<Time>,
     /// The events up to this revision are uploaded without waiting for the interval.
     pub awaited: Cell<u64>,
     /// The newest snapshot that the events continue, and its length.
@@ -38,13 +40,14 @@ pub struct Session<'a> {
 impl<'a> Session<'a> {
     pub fn after(end: Mark, timeline: TimelineId, archiver: &'a Archiver, source: &'a Source) -> Self {
         let batch = RefCell::new(Batch::after(end, archiver.buffered.clone()));
-        let (awaited, base, event_bytes, is_closing, changed) = Default::default();
+        let (stored_until, awaited, base, event_bytes, is_closing, changed) = Default::default();
         Self {
             archiver,
             source,
             timeline,
             batch,
             stored: end.revision.into(),
+            stored_until,
             awaited,
             base,
             event_bytes,
@@ -70,8 +73,9 @@ impl<'a> Session<'a> {
 
     /// Notes that the archive has all events up to a time.
     pub fn note_stored(&self, time: Time) {
+        self.stored_until.update(|it| it.max(time).min(Time::now()));
         if self.base.get().is_some() {
-            self.source.restorable.update(|it| it.max(time).min(Time::now()));
+            self.source.restorable.update(|it| it.max(self.stored_until.get()).min(Time::now()));
         }
     }
 
