@@ -9,6 +9,7 @@ neither routine snapshots nor restores.
 import argparse
 import http.client
 import json
+import os
 import re
 import secrets
 import shutil
@@ -45,6 +46,11 @@ def request(port: int, verb: str, path: str, body: bytes | None = None) -> str |
         answer = connection.getresponse()
         return answer.read().decode() if answer.status < 300 else None
     return None
+
+
+def stolen_s() -> float:
+    """The CPU time that the hypervisor has withheld. A p99 means little while it grows."""
+    return int(Path("/proc/stat").read_text().split()[8]) / os.sysconf("SC_CLK_TCK")
 
 
 def run(command: list[str], variables: dict[str, str] | None = None) -> str:
@@ -176,7 +182,7 @@ class Bench:
             if is_snapshot:
                 # After an earlier snapshot, this one has the pace of a routine one.
                 self.archiver.start("--snapshot-now")
-            first = self.archiver.sample()
+            first, stolen = self.archiver.sample(), stolen_s()
             if is_snapshot:
                 self.observe(lambda sample: bool(sample.get("snapshots_total")), has_point)
             else:
@@ -193,6 +199,7 @@ class Bench:
         self.results.setdefault(name, []).append((p99_ms, cpu_us))
         line = f"{name}: {seconds:.1f} s, {count / seconds:.0f}/s, {calls['errors']} failed"
         line += f", p99 {p99_ms:.1f} ms, all nodes {cpu_us:.0f} µs a call"
+        line += f", {(stolen_s() - stolen) / seconds:.0%} of a core stolen"
         if last:
             used = last["cpu_s"] - first["cpu_s"]
             line += f"; archiver {used * 1e6 / count:.0f} µs a call, {used / seconds:.1%} of a core"
