@@ -13,6 +13,7 @@ fn conflict_path(session: &Session<'_>) -> String {
 
 pub async fn record_conflict(session: &Session<'_>, end: &End) {
     if let End::Failed(failure @ Failure::OtherHistory(..)) = end
+        && !matches!(refuse_conflict(session).await, Err(End::Failed(Failure::OtherHistory(..))))
         && let Err(error) =
             session.archiver.store.put(&conflict_path(session), format!("{failure}\n").into()).await
     {

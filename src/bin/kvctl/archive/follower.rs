@@ -99,6 +99,9 @@ impl Follower<'_> {
 
     /// Moves whole revisions to the batch.
     async fn commit(&mut self, received: &mut Received) -> Result<(), Error> {
+        if received.has_passed_overlap() && !self.session.is_compared.replace(true) {
+            self.session.notify();
+        }
         let Some(revisions) = received.take() else { return Ok(()) };
         let leases = self.ttls_of(revisions.leases).await?;
         self.session.batch.borrow_mut().push(revisions.range, revisions.changes, leases);

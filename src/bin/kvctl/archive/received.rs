@@ -70,6 +70,10 @@ impl Received {
         self.changes.len()
     }
 
+    pub fn has_passed_overlap(&self) -> bool {
+        self.overlap.is_none()
+    }
+
     /// Adds the events of a response.
     pub fn add(&mut self, events: &[Event], is_fragment: bool) -> Result<(), Mismatch> {
         for event in events {

@@ -32,6 +32,8 @@ pub struct Session<'a> {
     pub base: Cell<Option<(Mark, u64)>>,
     /// The bytes of the events since then.
     pub event_bytes: Cell<u64>,
+    /// The watch has repeated the last known revision without a mismatch.
+    pub is_compared: Cell<bool>,
     /// Only the last upload is left.
     pub is_closing: Cell<bool>,
     changed: Notify,
@@ -40,7 +42,7 @@ pub struct Session<'a> {
 impl<'a> Session<'a> {
     pub fn after(end: Mark, timeline: TimelineId, archiver: &'a Archiver, source: &'a Source) -> Self {
         let batch = RefCell::new(Batch::after(end, archiver.buffered.clone()));
-        let (stored_until, awaited, base, event_bytes, is_closing, changed) = Default::default();
+        let (stored_until, awaited, base, event_bytes, is_compared, is_closing, changed) = Default::default();
         Self {
             archiver,
             source,
@@ -51,6 +53,7 @@ impl<'a> Session<'a> {
             awaited,
             base,
             event_bytes,
+            is_compared,
             is_closing,
             changed,
         }

@@ -95,9 +95,11 @@ async fn take(session: &Session<'_>) -> Result<(), End> {
     session.notify();
     let is_reached = || session.stored.get() >= mark.revision || session.is_closing.get();
     let _ = timeout(EVENTS_TIMEOUT, session.wait_until(is_reached)).await;
-    if session.stored.get() < mark.revision {
-        // No events have shown that this history is the archived one.
-        refuse_conflict(session).await?;
+    let is_compared = || session.is_compared.get();
+    if !is_compared()
+        && let Err(refusal) = refuse_conflict(session).await
+    {
+        timeout(EVENTS_TIMEOUT, session.wait_until(is_compared)).await.map_err(|_| refusal)?;
     }
     upload.finish().await?;
     drop(permit);
