@@ -6,7 +6,7 @@ import socket
 import subprocess
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 READY_SECONDS = 30
@@ -89,6 +89,11 @@ class Process:
         assert self.process, "the process has not been started"
         self.process.send_signal(signal.SIGSTOP)
         try:
+            # A thread stops when it is next scheduled, and the others answer until then.
+            deadline = time.monotonic() + STOP_SECONDS
+            while not is_stopped(self.process.pid):
+                assert time.monotonic() < deadline, "the process does not stop"
+                time.sleep(0.001)
             yield
         finally:
             self.process.send_signal(signal.SIGCONT)
@@ -158,3 +163,13 @@ def free_port() -> int:
                 return port
             except OSError:
                 continue
+
+
+def is_stopped(pid: int) -> bool:
+    """Whether every thread is stopped, apart from the kernel's io_uring workers."""
+    for thread in Path(f"/proc/{pid}/task").iterdir():
+        with suppress(FileNotFoundError, ProcessLookupError):
+            name, _, state = (thread / "stat").read_text().rpartition(") ")
+            if "(iou-" not in name and not state.startswith("T"):
+                return False
+    return True
