@@ -1,9 +1,10 @@
 //! Finds and damages bytes in the files of a stopped node with one lane.
 
 use std::fs::{self, File};
-use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
+
+use xxhash_rust::xxh3::xxh3_128;
 
 /// The bytes at the start of a file that are searched. Tests that damage files write less.
 const SEARCHED_BYTES: usize = 2 << 20;
@@ -19,9 +20,17 @@ pub fn lane_files(data_dir: &Path, prefix: &str) -> Vec<PathBuf> {
 
 /// Text that cannot be compressed, and differs for each number.
 pub fn noise(number: usize, bytes: usize) -> String {
-    let hasher = BuildHasherDefault::<DefaultHasher>::default();
-    let random = (0..).flat_map(|at: u32| hasher.hash_one((number, at)).to_le_bytes());
-    random.take(bytes).map(|byte| char::from(b'0' + byte % 64)).collect()
+    const EACH_BYTE: u128 = u128::MAX / 255;
+    // Tests take gigabytes of it, so it has to be fast without optimization: 16 characters in each step.
+    let mut state = xxh3_128(&number.to_le_bytes()) | 1;
+    let mut text = Vec::with_capacity(bytes.next_multiple_of(16));
+    while text.len() < bytes {
+        state = state.wrapping_mul(0xda94_2042_e4dd_58b5);
+        let random = (state ^ (state >> 64)) & (EACH_BYTE * 63);
+        text.extend_from_slice(&(random + EACH_BYTE * b'0' as u128).to_le_bytes());
+    }
+    text.truncate(bytes);
+    String::from_utf8(text).expect("it is ASCII")
 }
 
 /// A position in a file.
