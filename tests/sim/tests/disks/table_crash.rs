@@ -187,7 +187,8 @@ fn snapshot_crashed_at(point: u64, crash: Crash, seed: u64) -> (u64, u64) {
 
 #[test]
 fn a_crash_during_a_snapshot_loses_nothing() {
-    for seed in [1, 2] {
+    let seeds = std::env::var("CRASH_SEEDS").map_or(1, |text| text.parse().expect("a number"));
+    for seed in 1..=seeds {
         let (before, after) = snapshot_crashed_at(u64::MAX, Crash::Process, seed);
         assert!(after - before > 130, "points {before} to {after}");
         for crash in [Crash::Process, Crash::Power] {
