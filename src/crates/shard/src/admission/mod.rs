@@ -398,8 +398,10 @@ impl<E: Env> Admission<E> {
             }
             let work = self.inner.borrow_mut().queue.pop_front();
             let done = match work {
+                // A downgraded node can never prove its recovery, and its refusal records nothing.
                 Some(Work::Admit(hello, ..))
                     if strays::is_unproven_recovery(store.identity(), &hello)
+                        && !is_downgraded(store, &hello)
                         && !self.config.planted.is(PlantedBug::StrayRecoveryRecorded) =>
                 {
                     Ok(())
@@ -641,6 +643,13 @@ impl Inner {
     }
 }
 
+/// Whether a node has returned to a version that lacks what its peers rely on.
+fn is_downgraded<E: Env>(store: &IdentityStore<E>, hello: &Hello) -> bool {
+    let identity = store.identity();
+    (identity.upgraded.contains(&hello.node) && !hello.has_additional_groups())
+        || identity.minors.get(&hello.node) > Some(&hello.minor)
+}
+
 /// Durably records the directory of another node, or returns the reason to refuse it.
 async fn record_directory<E: Env>(
     store: &mut IdentityStore<E>,
@@ -651,10 +660,7 @@ async fn record_directory<E: Env>(
     if let Some(rejection) = no_witness(own, hello).filter(|_| before.is_none()) {
         return Ok(Some(rejection));
     }
-    let (upgraded, minors) = (&store.identity().upgraded, &store.identity().minors);
-    let is_downgraded = (upgraded.contains(&hello.node) && !hello.has_additional_groups())
-        || minors.get(&hello.node) > Some(&hello.minor);
-    if is_downgraded {
+    if is_downgraded(store, hello) {
         return Ok(Some(Rejection::Format { ours: own.minor.into(), theirs: hello.minor.into() }));
     }
     match store.record_peer(hello.node, hello.peer_directory()).await {
