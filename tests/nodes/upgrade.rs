@@ -209,8 +209,17 @@ async fn upgrade_under_load() {
 
     // There is no way back, with the directory or without it.
     cluster.kill(3);
-    cluster.start_program(3, earlier, &[]);
-    exit_of(&mut cluster, 3).await.assert_error(16, &["identity"]);
+    // In that version, the report of the second core may overtake the cause from the first one.
+    let names_cause = async || {
+        cluster.start_program(3, earlier, &[]);
+        let exit = exit_of(&mut cluster, 3).await;
+        let is_named = !exit.output.contains("ended while it started");
+        if is_named {
+            exit.assert_error(16, &["identity"]);
+        }
+        is_named
+    };
+    wait_until("the earlier version names the cause", names_cause).await;
     cluster.wipe(3);
     cluster.start_program(3, earlier, &["--recover"]);
     exit_of(&mut cluster, 3).await.assert_error(16, &["link format"]);
