@@ -46,7 +46,14 @@ class Release:
 
     def follow(self, heading: str) -> None:
         for line in readme_commands(heading):
+            names = line.partition(" delete pod ")[2].split()
+            deleted = [self.kubelet.pods[name] for name in names]
             self.run(line)
+            self.wait_for_successors(deleted)
+
+    def wait_for_successors(self, old: list[Pod]) -> None:
+        """Unlike with a real kubelet, `kubectl delete` returns while their containers still run."""
+        wait_for("new pods", lambda: all(self.kubelet.pods.get(pod.name, pod) is not pod for pod in old))
 
     def install(self, values: str) -> None:
         """Runs only the first command of the installation, so the state stays `new`."""
@@ -71,7 +78,7 @@ class Release:
         """Returns when the successors exist."""
         old = [self.pod(index) for index in indexes]
         self.run(f"kubectl -n {NAMESPACE} delete pod {' '.join(pod.name for pod in old)}")
-        wait_for("new pods", lambda: all(self.pod(index) not in old for index in indexes))
+        self.wait_for_successors(old)
 
     def lose_volumes(self, *indexes: int) -> None:
         for index in indexes:
