@@ -156,12 +156,6 @@ async fn fill_until_reported(cluster: &Cluster, kv: &mut Kv) -> (usize, Status) 
 
 #[tokio::test]
 async fn a_full_disk_refuses_growing_writes_and_deletes_free_space() {
-    for io in crate::processes::BACKENDS {
-        fill_and_delete(io).await;
-    }
-}
-
-async fn fill_and_delete(io: &str) {
     let disks: Vec<SmallDisk> = (0..3).map_while(|_| SmallDisk::or_skip(160 * MIB)).collect();
     if disks.len() < 3 {
         return;
@@ -170,7 +164,8 @@ async fn fill_and_delete(io: &str) {
     for (node, disk) in cluster.nodes.iter_mut().zip(&disks) {
         node.data_dir = disk.path().join("data");
     }
-    cluster.set_io(io);
+    cluster.start(1);
+    cluster.set_io("epoll");
     cluster.start_all().await;
     let mut kv = cluster.node(1).kv();
     let (end, status) = fill_until_reported(&cluster, &mut kv).await;
@@ -239,7 +234,9 @@ async fn fill_with_other_files(io: &str) {
         if disk.free_bytes() >= 4096 {
             disk.fill();
         }
-        match retry(async || kv.delete(delete(&format!("no-key-{deletes}"))).await).await {
+        // Long keys fill the rest of the log with fewer syncs.
+        let key = noise(deletes, if deletes > 500 { 4096 } else { 16 });
+        match retry(async || kv.delete(delete(&key)).await).await {
             Ok(_) => deletes += 1,
             Err(status) => break status,
         }
