@@ -25,7 +25,7 @@ pub async fn refuse_conflict(session: &Session<'_>) -> Result<(), End> {
     let (store, path) = (&session.archiver.store, conflict_path(session));
     match store.read(&path, 0..1).finish().await {
         Ok(_) => Err(session.other_history(format!(
-            "it needs a new snapshot, and {} records an earlier mismatch (delete it if that was another \
+            "nothing can be compared, and {} records an earlier mismatch (delete it if that was another \
              cluster's)",
             store.url_of(&path)
         ))),

@@ -89,7 +89,7 @@ async fn start<'a>(
     };
     let is_compacted = gap.is_some_and(|(id, revision)| id == timeline && last <= revision);
     let (session, overlap) = if let Some(overlap) = tail.overlap.filter(|_| !is_compacted) {
-        if tail.base.is_none() {
+        if tail.base.is_none() || overlap == Overlap::Wanted {
             refuse_conflict(&session).await?;
         }
         let remedy = if tail.base.is_some() { "" } else { "; taking a snapshot, because none leads there" };
