@@ -18,6 +18,7 @@ const LAYERS: &[(&str, &str)] = &[
     ("state::kv", "state state::engine"),
     ("state::mvcc", "state state::engine"),
     ("state::auth", "state::kv state::mvcc"),
+    ("state::etcd_snapshot", "state::auth state::mvcc"),
     ("state::machine", "state::engine state::kv state::mvcc"),
     ("client::wire", ""),
     ("client::tls", "base::input"),
@@ -68,9 +69,13 @@ const LAYERS: &[(&str, &str)] = &[
     (
         "edge",
         "env env::metrics state::kv state::mvcc state::auth client::wire client::tls shard shard::route \
-         shard::config shard::members",
+         shard::config shard::members state::etcd_snapshot",
     ),
-    ("archive", "base::input state::mvcc client::wire edge"),
+    (
+        "archive",
+        "base::input state::engine state::kv state::mvcc state::auth state::machine state::etcd_snapshot \
+         client client::wire shard::members shard::tables",
+    ),
     ("distribkv::flags", ""),
     ("distribkv::tune", "shard::config"),
     (
@@ -82,7 +87,7 @@ const LAYERS: &[(&str, &str)] = &[
         "distribkv::host",
         "base::input raft log env env::metrics state::engine state::kv state::mvcc state::auth \
          state::machine client::tls shard shard::config shard::admission shard::route shard::tables edge \
-         shard::members",
+         shard::members state::etcd_snapshot",
     ),
 ];
 

@@ -19,7 +19,7 @@ const PURE: &[&str] = &[
     "src/tune/",
 ];
 /// The crates that pure code may use.
-const PURE_CRATES: [&str; 14] = [
+const PURE_CRATES: [&str; 15] = [
     "std",
     "core",
     "alloc",
@@ -32,6 +32,7 @@ const PURE_CRATES: [&str; 14] = [
     "crc32fast",
     "foldhash",
     "hashbrown",
+    "prost",
     "thiserror",
     "xxhash_rust",
 ];

@@ -3,7 +3,7 @@
 use std::io;
 
 use distribkv_base::codec::DecodeError;
-use distribkv_edge::etcd_snapshot::SnapshotError;
+use distribkv_state::etcd_snapshot::SnapshotError;
 
 #[derive(Debug, thiserror::Error)]
 pub enum ArchiveError {

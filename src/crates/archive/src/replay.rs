@@ -10,7 +10,7 @@ use std::os::unix::fs::FileExt as _;
 
 use aws_lc_rs::digest::{Context, SHA256};
 use distribkv_base::ids::Revision;
-use distribkv_edge::etcd_snapshot::{Contents, HashCheck, SnapshotError, Step};
+use distribkv_state::etcd_snapshot::{Contents, HashCheck, SnapshotError, Step};
 use distribkv_state::mvcc::LeaseId;
 
 use crate::error::{ArchiveError, Damage};
@@ -147,7 +147,8 @@ impl<'a> Replay<'a> {
                     let ttl = events.leases.get(&kv.lease).copied().unwrap_or(0);
                     self.leased.insert(kv.key[..].into(), Leased { lease: LeaseId(kv.lease), ttl });
                 }
-                self.contents.put(kv, self.file_bytes + change.message.start as u64, change.message.len())?
+                let offset = self.file_bytes + change.message.start as u64;
+                self.contents.put(events.changes.slice(change.message), offset)?
             };
             if existed == must_exist { Ok(()) } else { Err(Damage::OtherHistory(revision)) }
         })?;

@@ -2,6 +2,7 @@
 //! files. The same entries produce the same state on every replica.
 //!
 //! ```text
+//!  etcd_snapshot (the keys and users of a keyspace, in etcd's format)
 //!  machine (either of the two)      auth (users and roles, stored in a kv group)
 //!  kv (hashed shards)      mvcc (the etcd keyspace)      these two never import each other
 //!  engine (memtables, tables, merges, digests, backups)
@@ -12,6 +13,7 @@
 pub mod auth;
 mod config;
 pub mod engine;
+pub mod etcd_snapshot;
 pub mod kv;
 mod limits;
 pub mod machine;

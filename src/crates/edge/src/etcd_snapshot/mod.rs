@@ -1,33 +1,16 @@
-//! etcd's snapshot files: a database of bbolt, followed by its SHA-256.
+//! What a node needs besides the [format of etcd's snapshots](distribkv_state::etcd_snapshot).
 //!
 //! | module | content |
 //! |---|---|
-//! | `page` | the format of bbolt's pages |
-//! | `tree_reader`, `tree_writer` | visits the entries of a file; writes a file in one direction |
-//! | `schema` | etcd's buckets and their values |
-//! | `contents`, `writer` | the keys, leases, users and roles of a file, in both directions |
+//! | `record`, `sorter` | the keys of an export, in the order of their revisions |
 //! | `restored_log` | the log beside a database that etcdutl has restored |
-//! | `roles` | the grants that mean something else in etcd |
-//!
-//! The only crate for bbolt maps the file and trusts its pages, and cannot write to a stream. Here every
-//! offset is checked, and no function does IO of its own.
 
-mod contents;
-mod page;
 mod restored_log;
-mod roles;
-mod schema;
-mod tree_reader;
-mod tree_writer;
-mod writer;
 pub(crate) mod record;
 pub(crate) mod sorter;
 
-pub use contents::{Contents, HashCheck, Step};
-pub use page::{MAGIC_END, is_snapshot};
+pub use distribkv_state::etcd_snapshot::{
+    Contents, HashCheck, MAGIC_END, ReadAt, SnapshotError, Step, is_snapshot,
+};
+pub(crate) use distribkv_state::etcd_snapshot::{Plan, SnapshotWriter};
 pub use restored_log::{LOG_START_BYTES, RestoredLog};
-pub use tree_reader::{ReadAt, SnapshotError};
-pub(crate) use writer::{Plan, SnapshotWriter};
-
-#[cfg(test)]
-mod tests;

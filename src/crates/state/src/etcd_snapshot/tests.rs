@@ -1,13 +1,12 @@
 //! Written files are read back, and damaged ones are refused.
 
 use distribkv_base::ids::Revision;
-use distribkv_state::auth::Policy;
-use distribkv_state::mvcc::{KeyValue, LeaseId};
 use proptest::prelude::*;
 use prost::Message as _;
 
 use super::*;
-use crate::etcd::convert::key_value;
+use crate::auth::Policy;
+use crate::mvcc::{KeyValue, LeaseId};
 
 fn keys_of(lengths: &[usize]) -> Vec<KeyValue> {
     let key = |(number, length): (u64, &usize)| KeyValue {
@@ -19,6 +18,17 @@ fn keys_of(lengths: &[usize]) -> Vec<KeyValue> {
         lease: LeaseId(if number % 2 == 0 { -5 } else { 0 }),
     };
     (0..).zip(lengths).map(key).collect()
+}
+
+fn key_value(kv: KeyValue) -> schema::Version {
+    schema::Version {
+        key: kv.key,
+        create_revision: kv.create_revision.0.cast_signed(),
+        mod_revision: kv.mod_revision.0.cast_signed(),
+        version: kv.version.cast_signed(),
+        value: kv.value,
+        lease: kv.lease.0,
+    }
 }
 
 fn file_of(keys: &[KeyValue]) -> Vec<u8> {

@@ -5,15 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use aws_lc_rs::digest::{Context, SHA256};
 use bytes::Bytes;
 use distribkv_base::ids::Revision;
-use distribkv_client::wire::mvccpb;
-use distribkv_state::auth::{Mode, PasswordHash, Policy, Refusal, Secret, User};
-use distribkv_state::mvcc::{KEY_BYTES_MAX, KeyValue, LEASES_MAX, LeaseId};
 use prost::Message;
 
 use super::roles::role_of;
 use super::schema::{self, HASH_BYTES};
 use super::tree_reader::{Entry, ReadAt, SnapshotError, TreeReader, damaged};
-use crate::grpc::status::quoted;
+use crate::auth::{Mode, PasswordHash, Policy, Refusal, Secret, User};
+use crate::mvcc::{KEY_BYTES_MAX, KeyValue, LEASES_MAX, LeaseId};
 
 /// The bytes that are hashed at a time.
 const PIECE_BYTES: usize = 1 << 20;
@@ -156,8 +154,9 @@ impl Contents {
     /// # Errors
     /// No version can have these numbers.
     #[doc(hidden)]
-    pub fn put(&mut self, kv: mvccpb::KeyValue, offset: u64, length: usize) -> Result<bool, SnapshotError> {
-        let kv = version_of(kv).ok_or_else(|| damaged("a key has invalid numbers"))?;
+    pub fn put(&mut self, message: Bytes, offset: u64) -> Result<bool, SnapshotError> {
+        let length = message.len();
+        let kv = version_of(decode(message, "a key")?).ok_or_else(|| damaged("a key has invalid numbers"))?;
         Ok(self.keys.insert(kv.key[..].into(), (offset, length)).is_some())
     }
 
@@ -170,7 +169,7 @@ impl Contents {
     fn add_change(&mut self, entry: &Entry) -> Result<(), SnapshotError> {
         let (revision, is_delete) =
             schema::revision_of(&entry.key).ok_or_else(|| damaged("a revision is invalid"))?;
-        let message: mvccpb::KeyValue = decode(entry.value.clone(), "a key")?;
+        let message: schema::Version = decode(entry.value.clone(), "a key")?;
         self.revision = self.revision.max(revision);
         // `etcdutl snapshot restore --bump-revision` leaves an entry without a key.
         if is_delete || entry.value.is_empty() {
@@ -214,7 +213,8 @@ impl Contents {
         let schema::User { name, password, roles, options } = decode_small(entry, "a user")?;
         let has_password = !password.is_empty() && !options.is_some_and(|options| options.no_password);
         let unknown = || {
-            SnapshotError::Unsupported(format!("the password hash of user {} is not bcrypt", quoted(&name)))
+            let name = &name[..name.floor_char_boundary(128)];
+            SnapshotError::Unsupported(format!("the password hash of user {name:?} is not bcrypt"))
         };
         let password =
             has_password.then(|| PasswordHash::of_text(&password).ok_or_else(unknown)).transpose()?;
@@ -304,7 +304,7 @@ fn decode_small<M: Message + Default>(entry: &Entry, what: &str) -> Result<M, Sn
 }
 
 /// `None` if no version of a key can have these fields.
-fn version_of(kv: mvccpb::KeyValue) -> Option<KeyValue> {
+fn version_of(kv: schema::Version) -> Option<KeyValue> {
     let is_valid =
         !kv.key.is_empty() && kv.version > 0 && (1..=kv.mod_revision).contains(&kv.create_revision);
     is_valid.then(|| KeyValue {

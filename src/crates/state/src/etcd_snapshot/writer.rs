@@ -5,29 +5,28 @@
 use aws_lc_rs::digest::{Context, SHA256};
 use bytes::Bytes;
 use distribkv_base::ids::Revision;
-use distribkv_client::wire::{authpb, mvccpb};
-use distribkv_state::auth::{PasswordHash, Policy};
-use distribkv_state::mvcc::LeaseId;
 use prost::Message as _;
 
 use super::page::Meta;
 use super::roles::grants_of;
 use super::schema::{self, HASH_BYTES, revision_key};
 use super::tree_writer::TreeWriter;
-use crate::etcd::convert::signed;
+use crate::auth::{PasswordHash, Policy};
+use crate::mvcc::LeaseId;
 
 /// The layout of a file. A writer without a plan makes one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Plan(Meta);
+pub struct Plan(Meta);
 
 impl Plan {
-    pub(crate) fn file_bytes(self) -> u64 {
+    #[must_use]
+    pub fn file_bytes(self) -> u64 {
         self.0.pages * u64::from(self.0.page_bytes) + HASH_BYTES as u64
     }
 }
 
 /// The caller adds the keys, then the leases, and then finishes the file.
-pub(crate) struct SnapshotWriter {
+pub struct SnapshotWriter {
     tree: TreeWriter,
     /// `None`: the output is discarded.
     hash: Option<Context>,
@@ -37,21 +36,22 @@ pub(crate) struct SnapshotWriter {
 
 impl SnapshotWriter {
     /// With a plan, the writer must get keys, leases and a policy of the same sizes as the one that made it.
-    pub(crate) fn new(plan: Option<Plan>) -> Self {
+    #[must_use]
+    pub fn new(plan: Option<Plan>) -> Self {
         let tree = TreeWriter::new(plan.map(|plan| plan.0).unwrap_or_default());
         Self { tree, hash: plan.map(|_| Context::new(&SHA256)), last: (Revision(0), 0) }
     }
 
     /// Adds an encoded `mvccpb.KeyValue`. The revisions must not fall.
-    pub(crate) fn push_key(&mut self, modified: Revision, message: Bytes) {
+    pub fn push_key(&mut self, modified: Revision, message: Bytes) {
         let key = self.next_key(modified);
         self.tree.push(key, message);
     }
 
     /// Adds the delete of a key, in the same order.
-    pub(crate) fn push_delete(&mut self, deleted: Revision, key: &[u8]) {
+    pub fn push_delete(&mut self, deleted: Revision, key: &[u8]) {
         let tombstone = [&self.next_key(deleted)[..], b"t"].concat();
-        let message = mvccpb::KeyValue { key: Bytes::copy_from_slice(key), ..Default::default() };
+        let message = schema::Version { key: Bytes::copy_from_slice(key), ..Default::default() };
         self.tree.push(tombstone.into(), message.encode_to_vec().into());
     }
 
@@ -63,7 +63,7 @@ impl SnapshotWriter {
 
     /// `etcdutl` takes the last entry for the revision of the file. The revision of a restore has no change,
     /// so it gets a delete of the empty key, which is in no watcher's range.
-    pub(crate) fn end_keys(&mut self, revision: Revision) {
+    pub fn end_keys(&mut self, revision: Revision) {
         if self.last.0.max(Revision(1)) < revision {
             self.push_delete(revision, b"");
         }
@@ -71,15 +71,16 @@ impl SnapshotWriter {
     }
 
     /// Adds a lease. The ids must ascend as unsigned numbers.
-    pub(crate) fn push_lease(&mut self, LeaseId(id): LeaseId, ttl: u64) {
+    pub fn push_lease(&mut self, LeaseId(id): LeaseId, ttl: u64) {
         self.tree.push(
             id.to_be_bytes().to_vec().into(),
-            schema::Lease { id, ttl: signed(ttl) }.encode_to_vec().into(),
+            schema::Lease { id, ttl: ttl.try_into().unwrap_or(i64::MAX) }.encode_to_vec().into(),
         );
     }
 
     /// Returns the layout, and the rest of the output.
-    pub(crate) fn finish(mut self, revision: Revision, policy: &Policy) -> (Plan, Vec<u8>) {
+    #[must_use]
+    pub fn finish(mut self, revision: Revision, policy: &Policy) -> (Plan, Vec<u8>) {
         self.tree.end_bucket(schema::LEASES);
         self.write_policy(policy);
         self.write_meta(revision);
@@ -91,7 +92,7 @@ impl SnapshotWriter {
     }
 
     /// Takes the finished bytes, if there are at least that many.
-    pub(crate) fn take_output(&mut self, bytes_min: usize) -> Option<Vec<u8>> {
+    pub fn take_output(&mut self, bytes_min: usize) -> Option<Vec<u8>> {
         let output = self.tree.output();
         let Some(hash) = &mut self.hash else {
             output.clear();
@@ -109,7 +110,7 @@ impl SnapshotWriter {
                 name: name.clone(),
                 password: user.password.as_ref().map(PasswordHash::to_text).unwrap_or_default(),
                 roles: user.roles.iter().cloned().collect(),
-                options: Some(authpb::UserAddOptions { no_password: user.password.is_none() }),
+                options: Some(schema::UserOptions { no_password: user.password.is_none() }),
             };
             self.tree.push(name.clone().into(), message.encode_to_vec().into());
         }

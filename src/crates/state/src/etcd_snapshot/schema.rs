@@ -2,7 +2,7 @@
 //!
 //! | bucket | key | value |
 //! |---|---|---|
-//! | `key` | revision u64, `_`, sub-revision u64, and `t` for a delete | `mvccpb.KeyValue` |
+//! | `key` | revision u64, `_`, sub-revision u64, and `t` for a delete | [`Version`] |
 //! | `meta` | `finishedCompactRev`, `scheduledCompactRev` | like the key of a revision |
 //! | `lease` | id i64 | [`Lease`] |
 //! | `auth` | `authEnabled`; `authRevision` | u8; u64 |
@@ -10,7 +10,6 @@
 
 use bytes::Bytes;
 use distribkv_base::ids::Revision;
-use distribkv_client::wire::authpb;
 
 pub(super) const KEYS: &str = "key";
 pub(super) const META: &str = "meta";
@@ -41,6 +40,23 @@ pub(super) fn revision_of(key: &[u8]) -> Option<(Revision, bool)> {
     matches!(mark, b"" | b"t").then(|| (Revision(u64::from_be_bytes(*revision)), mark == b"t"))
 }
 
+/// An `mvccpb.KeyValue`.
+#[derive(prost::Message)]
+pub(super) struct Version {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub(super) key: Bytes,
+    #[prost(int64, tag = "2")]
+    pub(super) create_revision: i64,
+    #[prost(int64, tag = "3")]
+    pub(super) mod_revision: i64,
+    #[prost(int64, tag = "4")]
+    pub(super) version: i64,
+    #[prost(bytes = "bytes", tag = "5")]
+    pub(super) value: Bytes,
+    #[prost(int64, tag = "6")]
+    pub(super) lease: i64,
+}
+
 #[derive(prost::Message)]
 pub(super) struct Lease {
     #[prost(int64, tag = "1")]
@@ -59,7 +75,7 @@ pub(super) struct User {
     #[prost(string, repeated, tag = "3")]
     pub(super) roles: Vec<String>,
     #[prost(message, optional, tag = "4")]
-    pub(super) options: Option<authpb::UserAddOptions>,
+    pub(super) options: Option<UserOptions>,
 }
 
 #[derive(prost::Message)]
@@ -67,5 +83,23 @@ pub(super) struct Role {
     #[prost(string, tag = "1")]
     pub(super) name: String,
     #[prost(message, repeated, tag = "2")]
-    pub(super) permissions: Vec<authpb::Permission>,
+    pub(super) permissions: Vec<Grant>,
+}
+
+#[derive(prost::Message)]
+pub(super) struct UserOptions {
+    #[prost(bool, tag = "1")]
+    pub(super) no_password: bool,
+}
+
+/// An `authpb.Permission`.
+#[derive(PartialEq, prost::Message)]
+pub(super) struct Grant {
+    /// 0: read, 1: write, 2: both.
+    #[prost(int32, tag = "1")]
+    pub(super) kind: i32,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub(super) key: Bytes,
+    #[prost(bytes = "bytes", tag = "3")]
+    pub(super) end: Bytes,
 }

@@ -9,20 +9,19 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use distribkv_client::wire::authpb;
-use distribkv_state::auth::{Permission, Role};
-use distribkv_state::mvcc::KeyRange;
 
-use crate::etcd::convert::{permission_message, permission_of};
+use super::schema::Grant;
+use crate::auth::{Permission, Role};
+use crate::mvcc::KeyRange;
 
 /// The smallest key. As the end of a range it means no end.
 const ZERO: Bytes = Bytes::from_static(&[0]);
 
-pub(super) fn role_of(grants: Vec<authpb::Permission>) -> Role {
+pub(super) fn role_of(grants: Vec<Grant>) -> Role {
     let mut granted = BTreeMap::new();
-    for authpb::Permission { perm_type, key, range_end: end } in grants {
+    for Grant { kind, key, end } in grants {
         let has_keys = !key.is_empty() && (end.is_empty() || end == ZERO || key < end);
-        let Some(permission) = permission_of(perm_type).filter(|_| has_keys) else { continue };
+        let Some(permission) = permission_of(kind).filter(|_| has_keys) else { continue };
         let combined = granted.entry(KeyRange { key, end }).or_insert(permission);
         if *combined != permission {
             *combined = Permission::ReadWrite;
@@ -31,12 +30,25 @@ pub(super) fn role_of(grants: Vec<authpb::Permission>) -> Role {
     Role::new(granted)
 }
 
-pub(super) fn grants_of(role: &Role) -> Vec<authpb::Permission> {
+pub(super) fn grants_of(role: &Role) -> Vec<Grant> {
     let grant = |(keys, permission): (&KeyRange, &Permission)| {
         let key = if keys.key.is_empty() && !keys.end.is_empty() { ZERO } else { keys.key.clone() };
-        authpb::Permission { key, ..permission_message(keys, *permission) }
+        Grant { key, ..grant_of(keys, *permission) }
     };
     role.granted().iter().map(grant).collect()
+}
+
+fn grant_of(keys: &KeyRange, permission: Permission) -> Grant {
+    let kind = match permission {
+        Permission::Read => 0,
+        Permission::Write => 1,
+        Permission::ReadWrite => 2,
+    };
+    Grant { kind, key: keys.key.clone(), end: keys.end.clone() }
+}
+
+fn permission_of(kind: i32) -> Option<Permission> {
+    [Permission::Read, Permission::Write, Permission::ReadWrite].get(usize::try_from(kind).ok()?).copied()
 }
 
 #[cfg(test)]
@@ -52,9 +64,9 @@ mod tests {
         let (read, write) = (Permission::Read, Permission::Write);
         let grants =
             [("", "m", read), ("", "\0", read), ("z", "b", read), ("a", "b", read), ("a", "b", write)];
-        let role = role_of(grants.map(|(key, end, it)| permission_message(&keys(key, end), it)).into());
+        let role = role_of(grants.map(|(key, end, it)| grant_of(&keys(key, end), it)).into());
         assert_eq!(*role.granted(), [(keys("a", "b"), Permission::ReadWrite)].into());
         let from_the_start = Role::new([(keys("", "m"), read)].into());
-        assert_eq!(grants_of(&from_the_start), [permission_message(&keys("\0", "m"), read)]);
+        assert_eq!(grants_of(&from_the_start), [grant_of(&keys("\0", "m"), read)]);
     }
 }
