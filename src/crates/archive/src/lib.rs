@@ -14,6 +14,7 @@
 //! - It never crosses a gap, a damaged object or two timelines.
 //! - Objects are immutable, and are the only state of a writer. Those of several writers may overlap.
 
+pub mod encryption;
 mod error;
 pub mod events;
 pub mod name;
