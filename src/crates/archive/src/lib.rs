@@ -3,7 +3,7 @@
 //!
 //! | module | content |
 //! |---|---|
-//! | [`store`], `s3`, [`upload`] | reads and writes objects |
+//! | [`store`], [`upload`], [`encryption`] | reads and writes objects, through `s3` or `directory` |
 //! | [`time`], [`name`], [`events`] | the formats |
 //! | [`timeline`] | what a listing can restore, and what has expired |
 //! | [`point`] | finds the revision and the snapshot for a target |
@@ -14,6 +14,8 @@
 //! - It never crosses a gap, a damaged object or two timelines.
 //! - Objects are immutable, and are the only state of a writer. Those of several writers may overlap.
 
+mod backend;
+mod directory;
 pub mod encryption;
 mod error;
 pub mod events;

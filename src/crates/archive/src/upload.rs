@@ -1,77 +1,213 @@
 //! Writes an object of any length in bounded memory, and checks a snapshot on its way there.
 
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
 use aws_lc_rs::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 use bytes::Bytes;
-use object_store::MultipartUpload;
-use tokio::sync::OwnedRwLockReadGuard;
+use object_store::multipart::PartId;
+use tokio::sync::{OnceCell, OwnedRwLockReadGuard};
 use tokio::task::JoinSet;
 
+use crate::directory::{Directory, Unfinished};
+use crate::encryption::Encryptor;
 use crate::error::ArchiveError;
-use crate::store::Store;
+use crate::s3::{Bucket, Multipart};
+use crate::store::{Backend, Store};
 
-/// Some servers need parts of equal length, and S3 accepts only 10,000. So the length stays for 39 GiB, and
-/// then doubles regularly, which allows 3 TiB.
-const PART_BYTES: usize = 8 << 20;
+const PART_BYTES_MIN: u64 = 8 << 20;
+const PART_BYTES_MAX: u64 = 4 << 30;
+/// Some providers accept only this many parts, and others only parts of equal length.
+const EXPECTED_PARTS_MAX: u64 = 1000;
+/// S3 accepts 10,000 parts. If an object is far longer than expected, their length doubles regularly, which
+/// allows at least 3 TiB.
 const EQUAL_PARTS: usize = 5000;
 const PARTS_PER_DOUBLING: usize = 600;
 const PARTS_IN_FLIGHT_MAX: usize = 2;
+/// A node ends a stream whose window has not opened for a minute, and a part may take longer. So an upload
+/// accepts bytes at this rate while the bucket accepts none, which fills its backlog in 17 minutes.
+const BYTES_PER_SECOND_MIN: u64 = 64 << 10;
+const BACKLOG_BYTES_MAX: usize = 64 << 20;
 
 /// An unfinished object. Dropping it removes its parts; see [`Store::close`].
 pub struct Upload {
-    store: Store,
-    path: String,
-    part: Vec<u8>,
-    parts: usize,
-    in_flight: JoinSet<object_store::Result<()>>,
-    /// `None` while one request can write the object.
-    multipart: Option<(Box<dyn MultipartUpload>, OwnedRwLockReadGuard<()>)>,
+    encryptor: Encryptor,
+    parts: Parts,
 }
 
 impl Upload {
+    /// For an object of unknown length. Up to 8,000 MiB, its parts suit every provider.
     #[must_use]
     pub fn new(store: &Store, path: &str) -> Self {
-        let (store, path) = (store.clone(), path.into());
-        Self { store, path, part: Vec::new(), parts: 0, in_flight: JoinSet::new(), multipart: None }
+        Self::with_length(store, path, 0)
     }
 
-    pub async fn write(&mut self, mut bytes: &[u8]) -> Result<(), ArchiveError> {
-        while !bytes.is_empty() {
-            let part_bytes =
-                PART_BYTES << self.parts.saturating_sub(EQUAL_PARTS).div_ceil(PARTS_PER_DOUBLING);
-            if self.part.len() == part_bytes {
-                self.send_part().await?;
-                self.part.reserve_exact(part_bytes);
-                continue;
-            }
-            let (now, later) = bytes.split_at(bytes.len().min(part_bytes - self.part.len()));
-            self.part.extend_from_slice(now);
-            bytes = later;
-        }
-        Ok(())
+    /// Writes up to `expected_bytes` in at most 1,000 equal parts, and holds three of them in memory. The
+    /// object may be shorter or longer.
+    #[must_use]
+    pub fn with_length(store: &Store, path: &str, expected_bytes: u64) -> Self {
+        let stored = if store.is_directory() { 0 } else { Encryptor::output_max(expected_bytes) };
+        let part_bytes = stored.div_ceil(EXPECTED_PARTS_MAX).next_multiple_of(1 << 20);
+        let parts = Parts {
+            store: store.clone(),
+            path: path.into(),
+            part_bytes: part_bytes.clamp(PART_BYTES_MIN, PART_BYTES_MAX) as usize,
+            part: Vec::new(),
+            target: None,
+        };
+        Self { encryptor: Encryptor::new(store.key()), parts }
+    }
+
+    pub async fn write(&mut self, bytes: &[u8]) -> Result<(), ArchiveError> {
+        self.parts.write(&self.encryptor.update(bytes)).await
     }
 
     /// Makes the object visible.
     pub async fn finish(mut self) -> Result<(), ArchiveError> {
-        if self.multipart.is_none() {
-            return self.store.put(&self.path, std::mem::take(&mut self.part).into()).await;
+        self.parts.write(&self.encryptor.finish()).await?;
+        self.parts.finish().await
+    }
+}
+
+/// Cuts the stored bytes into parts.
+struct Parts {
+    store: Store,
+    path: String,
+    part_bytes: usize,
+    part: Vec<u8>,
+    /// `None` while one request can write the object.
+    target: Option<Target>,
+}
+
+enum Target {
+    File(Directory, Unfinished),
+    Bucket(Box<BucketUpload>),
+}
+
+impl Parts {
+    async fn write(&mut self, mut bytes: &[u8]) -> Result<(), ArchiveError> {
+        while !bytes.is_empty() {
+            if self.part.len() == self.part_bytes {
+                self.send_part().await?;
+                self.part.reserve_exact(self.part_bytes);
+            }
+            let (now, later) = bytes.split_at(bytes.len().min(self.part_bytes - self.part.len()));
+            self.part.extend_from_slice(now);
+            bytes = later;
+            if let Some(Target::Bucket(upload)) = &mut self.target {
+                upload.throttle(now.len(), self.part.len()).await?;
+            }
         }
-        self.send_part().await?;
-        self.drain_to(0).await?;
-        if let Some((upload, _)) = &mut self.multipart {
-            upload.complete().await.map_err(|error| self.store.failed("write", &self.path, &error))?;
-        }
-        self.multipart = None;
         Ok(())
     }
 
+    async fn finish(mut self) -> Result<(), ArchiveError> {
+        if self.target.is_some() {
+            self.send_part().await?;
+        }
+        let failed = |fault| self.store.requests().failed("write", &self.path, &fault);
+        match self.target {
+            None => self.store.put_stored(&self.path, self.part.into()).await,
+            Some(Target::File(directory, file)) => directory.finish(file, &self.path).await.map_err(failed),
+            Some(Target::Bucket(upload)) => upload.finish().await,
+        }
+    }
+
     async fn send_part(&mut self) -> Result<(), ArchiveError> {
-        self.drain_to(PARTS_IN_FLIGHT_MAX - 1).await?;
-        let (upload, _) = match &mut self.multipart {
-            Some(begun) => begun,
-            none => none.insert(self.store.begin_upload(&self.path).await?),
+        let failed = |fault| self.store.requests().failed("write", &self.path, &fault);
+        let target = match (&mut self.target, self.store.backend()) {
+            (Some(begun), _) => begun,
+            (none, Backend::Directory(directory)) => none
+                .insert(Target::File(directory.clone(), directory.begin(&self.path).await.map_err(failed)?)),
+            (none, Backend::S3(bucket)) => {
+                none.insert(Target::Bucket(BucketUpload::begin(&self.store, bucket, &self.path).await.into()))
+            }
         };
-        self.in_flight.spawn(upload.put_part(Bytes::from(std::mem::take(&mut self.part)).into()));
-        self.parts += 1;
+        let part = Bytes::from(std::mem::take(&mut self.part));
+        match target {
+            Target::File(directory, file) => directory.append(file, part).await.map_err(failed),
+            Target::Bucket(upload) => {
+                let index = upload.push(part);
+                if index >= EQUAL_PARTS && (index - EQUAL_PARTS).is_multiple_of(PARTS_PER_DOUBLING) {
+                    self.part_bytes = (self.part_bytes * 2).min(PART_BYTES_MAX as usize);
+                }
+                Ok(())
+            }
+        }
+    }
+}
+
+/// Sends parts concurrently, and retries each alone.
+struct BucketUpload {
+    to: Arc<Destination>,
+    queued: VecDeque<Bytes>,
+    in_flight: JoinSet<Result<(usize, PartId), ArchiveError>>,
+    sent: BTreeMap<usize, PartId>,
+    /// `None` when the object is complete.
+    registration: Option<OwnedRwLockReadGuard<()>>,
+}
+
+struct Destination {
+    store: Store,
+    bucket: Arc<Bucket>,
+    path: String,
+    upload: OnceCell<Multipart>,
+}
+
+impl Destination {
+    /// The first part begins the upload.
+    async fn upload(&self) -> Result<&Multipart, ArchiveError> {
+        let begin = || self.store.requests().run("write", &self.path, || self.bucket.begin(&self.path));
+        self.upload.get_or_try_init(begin).await
+    }
+}
+
+impl BucketUpload {
+    async fn begin(store: &Store, bucket: &Arc<Bucket>, path: &str) -> Self {
+        let registration = Some(store.register_upload().await);
+        let (upload, queued, in_flight, sent) = Default::default();
+        let to = Destination { store: store.clone(), bucket: Arc::clone(bucket), path: path.into(), upload };
+        Self { to: to.into(), queued, in_flight, sent, registration }
+    }
+
+    /// Queues a part, and returns its index.
+    fn push(&mut self, part: Bytes) -> usize {
+        self.queued.push_back(part);
+        self.sent.len() + self.in_flight.len() + self.queued.len() - 1
+    }
+
+    /// Delays the writer of `new_bytes` while a part is queued. `unqueued_bytes` are those of the next part.
+    async fn throttle(&mut self, new_bytes: usize, unqueued_bytes: usize) -> Result<(), ArchiveError> {
+        if unqueued_bytes + self.queued.iter().skip(1).map(Bytes::len).sum::<usize>() > BACKLOG_BYTES_MAX {
+            return self.start_queued().await;
+        }
+        let delay_max = Duration::from_millis(new_bytes as u64 * 1000 / BYTES_PER_SECOND_MIN);
+        tokio::time::timeout(delay_max, self.start_queued()).await.unwrap_or(Ok(()))
+    }
+
+    /// Cancelling it loses no part.
+    async fn start_queued(&mut self) -> Result<(), ArchiveError> {
+        while let Some(part) = self.queued.front().cloned() {
+            self.drain_to(PARTS_IN_FLIGHT_MAX - 1).await?;
+            self.queued.pop_front();
+            let (to, index) = (Arc::clone(&self.to), self.sent.len() + self.in_flight.len());
+            self.in_flight.spawn(async move {
+                let upload = to.upload().await?;
+                let attempt = || to.bucket.put_part(upload, index, part.clone());
+                Ok((index, to.store.requests().run("write", &to.path, attempt).await?))
+            });
+        }
+        Ok(())
+    }
+
+    async fn finish(mut self) -> Result<(), ArchiveError> {
+        self.start_queued().await?;
+        self.drain_to(0).await?;
+        let upload = self.to.upload().await?;
+        let attempt = || self.to.bucket.complete(upload, self.sent.values().cloned().collect());
+        self.to.store.requests().run("write", &self.to.path, attempt).await?;
+        self.registration = None;
         Ok(())
     }
 
@@ -79,21 +215,23 @@ impl Upload {
         while self.in_flight.len() > parts
             && let Some(ended) = self.in_flight.join_next().await
         {
-            ended
-                .expect("a request does not panic")
-                .map_err(|it| self.store.failed("write", &self.path, &it))?;
+            let (index, id) = ended.expect("a request does not panic")?;
+            self.sent.insert(index, id);
         }
         Ok(())
     }
 }
 
-impl Drop for Upload {
+impl Drop for BucketUpload {
     fn drop(&mut self) {
-        if let Some((mut upload, guard)) = self.multipart.take() {
+        if let Some(registration) = self.registration.take() {
+            let to = Arc::clone(&self.to);
             tokio::spawn(async move {
-                // The failure of the upload is the one to report.
-                let _ = upload.abort().await;
-                drop(guard);
+                if let Some(upload) = to.upload.get() {
+                    // The failure of the upload is the one to report.
+                    let _ = to.store.requests().run("abort", &to.path, || to.bucket.abort(upload)).await;
+                }
+                drop(registration);
             });
         }
     }

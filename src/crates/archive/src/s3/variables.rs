@@ -1,10 +1,14 @@
 //! Configures a client of S3 from the `AWS_*` variables, and keeps their secrets out of errors.
 
 use std::collections::BTreeMap;
+use std::ffi::OsStr;
 use std::time::Duration;
 
-use object_store::aws::{AmazonS3, AmazonS3Builder};
+use distribkv_base::input::duration;
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::{Certificate, ClientOptions, RetryConfig};
+
+use super::listing::element;
 
 const KEY_ID: &str = "AWS_ACCESS_KEY_ID";
 const SECRETS: [&str; 5] =
@@ -20,8 +24,8 @@ const CREDENTIAL_SOURCES: [&str; 5] = [
     "AWS_SKIP_SIGNATURE",
 ];
 const SET_KEYS: &str = "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY";
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
-const RETRIES_MAX: usize = 6;
+const READ_TIMEOUT: &str = "AWS_READ_TIMEOUT";
+const SILENCE_DEFAULT: Duration = Duration::from_secs(60);
 /// Shorter parts of a secret could be ordinary words.
 const SECRET_PIECE_MIN: usize = 8;
 const CAUSE_CHARS_MAX: usize = 400;
@@ -30,10 +34,10 @@ const CAUSE_CHARS_MAX: usize = 400;
 pub(crate) struct Variables(BTreeMap<String, String>);
 
 impl Variables {
-    pub(crate) fn read() -> Self {
+    pub(crate) fn new(all: impl IntoIterator<Item = (impl AsRef<OsStr>, impl AsRef<OsStr>)>) -> Self {
         let mut variables = BTreeMap::new();
-        for (name, value) in std::env::vars_os() {
-            let (name, value) = (name.to_string_lossy(), value.to_string_lossy());
+        for (name, value) in all {
+            let (name, value) = (name.as_ref().to_string_lossy(), value.as_ref().to_string_lossy());
             // A secret from a file often ends with a newline.
             if name.starts_with("AWS_") && !value.trim().is_empty() {
                 variables.insert(name.into(), value.trim().into());
@@ -42,17 +46,40 @@ impl Variables {
         Self(variables)
     }
 
-    pub(crate) fn connect(&self, bucket: &str) -> Result<AmazonS3, String> {
+    /// Returns the settings of the bucket, and those of the connections to it.
+    pub(super) fn configure(&self, bucket: &str) -> Result<(AmazonS3Builder, ClientOptions), String> {
         self.check()?;
-        let retry =
-            RetryConfig { max_retries: RETRIES_MAX, retry_timeout: REQUEST_TIMEOUT, ..Default::default() };
-        let mut builder = AmazonS3Builder::new().with_client_options(self.options()?).with_retry(retry);
+        let (mut builder, mut options) = (AmazonS3Builder::new(), self.options()?);
         for (name, value) in &self.0 {
-            if let Ok(key) = name.to_ascii_lowercase().parse() {
-                builder = builder.with_config(key, value);
+            match name.to_ascii_lowercase().parse() {
+                // The library would count the time of an upload as silence.
+                _ if name == READ_TIMEOUT && duration::parse_with_unit(value).is_ok() => {}
+                Ok(AmazonS3ConfigKey::Client(key)) => options = options.with_config(key, value),
+                Ok(key) => builder = builder.with_config(key, value),
+                Err(_) => {}
             }
         }
-        builder.with_bucket_name(bucket).build().map_err(|error| self.cause_of(&error))
+        let builder = builder
+            .with_bucket_name(bucket)
+            .with_client_options(options.clone().with_read_timeout(self.silence_max()))
+            .with_retry(RetryConfig { max_retries: 0, ..Default::default() })
+            // Not every server has bulk deletes, and an object took a request of its own to write anyway.
+            .with_disable_bulk_delete(true);
+        Ok((builder, options))
+    }
+
+    pub(super) fn silence_max(&self) -> Duration {
+        self.0.get(READ_TIMEOUT).and_then(|it| duration::parse_with_unit(it).ok()).unwrap_or(SILENCE_DEFAULT)
+    }
+
+    /// Whether it is a directory bucket of Amazon, which supports neither MD5 nor `start-after`.
+    pub(super) fn is_express(&self) -> bool {
+        let value = self.0.get("AWS_S3_EXPRESS").map(|it| it.to_ascii_lowercase());
+        matches!(value.as_deref(), Some("1" | "true" | "on" | "yes" | "y"))
+    }
+
+    pub(super) fn sends_md5(&self) -> bool {
+        !self.is_express() && !self.0.contains_key("AWS_CHECKSUM_ALGORITHM")
     }
 
     fn check(&self) -> Result<(), String> {
@@ -80,7 +107,7 @@ impl Variables {
     }
 
     fn options(&self) -> Result<ClientOptions, String> {
-        let mut options = ClientOptions::new().with_timeout(REQUEST_TIMEOUT);
+        let mut options = ClientOptions::new().with_timeout_disabled();
         if let Some((name, endpoint)) = ENDPOINTS.iter().find_map(|name| self.0.get_key_value(*name)) {
             let is_plain = endpoint.starts_with("http://");
             let port = endpoint.split('/').nth(2).and_then(|host| host.rsplit(']').next()?.split_once(':'));
@@ -112,10 +139,8 @@ impl Variables {
     /// so only its code and its message are kept.
     pub(crate) fn cause_of(&self, error: &object_store::Error) -> String {
         let text = error.to_string();
-        let element = |name| text.split_once(&format!("<{name}>"))?.1.split('<').next();
-        let status = text.split_once("status code: ").and_then(|(_, rest)| rest.split(':').next());
-        let mut cause = match (element("Code"), status) {
-            (Some(code), _) => format!("{code}: {}", element("Message").unwrap_or_default()),
+        let mut cause = match (element(&text, "Code"), status_in(&text)) {
+            (Some(code), _) => format!("{code}: {}", element(&text, "Message").unwrap_or_default()),
             (None, Some(status)) => format!("the server answered {status}"),
             (None, None) => without_retries(&text, root_of(error)),
         };
@@ -133,6 +158,8 @@ impl Variables {
         let mut cause: String = cause.chars().filter(|it| !it.is_control()).take(CAUSE_CHARS_MAX).collect();
         if self.uses_instance_role() && text.contains("/latest/") {
             cause += &format!("; this host has no role of an instance, so {SET_KEYS}");
+        } else if cause.contains("RequestTimeTooSkewed") {
+            cause += "; check the clock of this host";
         } else if cause.contains("UnknownIssuer") {
             cause += "; name the server's CA in AWS_CA_BUNDLE";
         } else if cause.contains("InvalidContentType") {
@@ -143,7 +170,7 @@ impl Variables {
 }
 
 /// The innermost cause of an error.
-pub(crate) fn root_of(error: &object_store::Error) -> &(dyn std::error::Error + 'static) {
+fn root_of(error: &object_store::Error) -> &(dyn std::error::Error + 'static) {
     let mut root: &(dyn std::error::Error + 'static) = error;
     while let Some(source) = root.source() {
         root = source;
@@ -159,16 +186,7 @@ fn without_retries(text: &str, root: &dyn std::error::Error) -> String {
     }
 }
 
-/// Whether only other credentials or settings can help.
-pub(crate) fn is_refusal(error: &object_store::Error) -> bool {
-    let text = error.to_string();
-    [
-        "status code: 401",
-        "status code: 403",
-        "NoSuchBucket",
-        "AuthorizationHeaderMalformed",
-        "configured region",
-    ]
-    .iter()
-    .any(|sign| text.contains(sign))
+/// The status in the text of an error, such as `403 Forbidden`. The library exports no type that has it.
+pub(super) fn status_in(text: &str) -> Option<&str> {
+    text.split_once("status code: ")?.1.split(':').next()
 }

@@ -1,0 +1,41 @@
+//! Appends the pieces of a download to a file, and decrypts them if the first one shows an encrypted object.
+
+use std::fs::File;
+use std::io::{self, Read, Write as _};
+
+use bytes::{Buf as _, Bytes};
+use tokio::sync::mpsc::Receiver;
+
+use crate::encryption::{Key, decrypt, is_encrypted};
+use crate::error::ArchiveError;
+
+/// Blocks until the sender is dropped.
+pub(super) fn write_pieces(
+    name: &str,
+    key: Option<&Key>,
+    mut rest: Receiver<Bytes>,
+    mut file: File,
+) -> Result<(), ArchiveError> {
+    let current = rest.blocking_recv().unwrap_or_default();
+    if is_encrypted(&current) {
+        return decrypt(name, key, Pieces { current, rest }, file);
+    }
+    for piece in [current].into_iter().chain(std::iter::from_fn(|| rest.blocking_recv())) {
+        file.write_all(&piece).map_err(ArchiveError::Spool)?;
+    }
+    Ok(())
+}
+
+struct Pieces {
+    current: Bytes,
+    rest: Receiver<Bytes>,
+}
+
+impl Read for Pieces {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.current.is_empty() {
+            self.current = self.rest.blocking_recv().unwrap_or_default();
+        }
+        (&mut self.current).reader().read(buffer)
+    }
+}
