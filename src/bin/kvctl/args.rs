@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{CommandFactory as _, Parser, Subcommand, ValueEnum};
+use distribkv_archive::encryption::KeyArgs;
 use distribkv_base::input::{address, path};
 use distribkv_client::tls::TlsArgs;
 
@@ -380,6 +381,8 @@ pub enum Command {
         /// the name has the time. - writes the backup to standard output, and the summary to standard error
         #[arg(value_parser = path::parser())]
         file: PathBuf,
+        #[command(flatten)]
+        key: KeyArgs,
     },
     /// Saves etcd keyspaces continuously to S3 or a directory, and lists and verifies backups
     #[command(subcommand)]

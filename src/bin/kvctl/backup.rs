@@ -7,6 +7,7 @@
 //!   backup overwrites it.
 //! - A `.partial` file has one writer, which holds its lock.
 //! - Only the owner can read the file: it holds every key of the cluster.
+//! - With a key, no plain byte is written. The summary describes the decrypted backup.
 //! - If a node fails, the next endpoint starts from the beginning. This is impossible on standard output once
 //!   a byte is written: the backup fails.
 
@@ -18,21 +19,21 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use distribkv_archive::store::{Store, is_url};
-use distribkv_archive::time::Time;
+use distribkv_archive::encryption::{Encryptor, Key, KeyArgs};
 use distribkv_archive::upload::Upload;
 use distribkv_client::Clerk;
+use distribkv_client::wire::v1;
 use distribkv_env::os::signal;
 use distribkv_shard::members::Keyspaces;
 use distribkv_shard::route::place::GROUP_NAMES;
 use distribkv_state::engine::backup::{BackupPart, BackupReader, BackupSummary};
 use serde_json::{Value, json};
 
+use crate::backup_target::Target;
 use crate::failure::Failure;
 use crate::groups::Groups;
 use crate::output::note;
 use crate::progress::Progress;
-use crate::signals::Signals;
 use crate::tables::Table;
 
 /// The end of the names that the command chooses.
@@ -44,6 +45,10 @@ const MODE: u32 = 0o600;
 /// How long a node may go without sending data, if `--timeout` is not given. It sends none while it writes a
 /// table, which takes minutes if the table is large.
 pub const DATA_TIMEOUT_DEFAULT: Duration = Duration::from_secs(300);
+
+/// Upper estimates: the bytes of a table for each key beside its own, and the ratio of files to live data.
+const KEY_OVERHEAD_BYTES: u64 = 32;
+const SPACE_AMPLIFICATION: u64 = 3;
 
 /// The nodes that may send a backup, and their time limits.
 pub struct Source<'a> {
@@ -61,69 +66,42 @@ pub struct Saved {
 }
 
 /// Writes a backup to a file, an object, or standard output for `-`. Also returns where it is.
-pub async fn backup(source: &Source<'_>, target: &Path) -> Result<(Saved, PathBuf), Failure> {
-    if target == Path::new("-") {
-        return Ok((to_stdout(source).await?, target.into()));
-    }
-    let file = file_in(target, "backup", EXTENSION).await?;
-    let saved = if is_url(&file) {
-        to_object(&file, async |store| {
-            from_any(source, async |address| {
-                let mut upload = Upload::new(store, "");
-                let saved = from_one(source, address, async |bytes| Ok(upload.write(bytes).await?)).await?;
-                upload.finish().await?;
-                Ok(saved)
-            })
-            .await
-        })
-        .await?
-    } else {
-        to_file(source, &file).await?
-    };
-    Ok((saved, file))
-}
-
-/// The target itself, or a new name within it if it is a directory, a bucket or a prefix.
-pub async fn file_in(target: &Path, stem: &str, extension: &str) -> Result<PathBuf, Failure> {
-    let text = target.to_string_lossy();
-    let is_folder = if is_url(target) {
-        let has_children = match Store::open(target)?.children("").await {
-            Ok((folders, objects)) => folders.len() + objects.len() > 0,
-            // The credentials may only allow writing.
-            Err(error)
-                if ["AccessDenied", "403 Forbidden"].iter().any(|it| error.to_string().contains(it)) =>
-            {
-                false
-            }
-            Err(error) => return Err(error.into()),
+pub async fn backup(source: &Source<'_>, target: &Path, key: &KeyArgs) -> Result<(Saved, PathBuf), Failure> {
+    let Target { path, key, object } = Target::of(target, key, "backup", EXTENSION).await?;
+    let saved = if let Some(object) = object {
+        let attempt = async |address: &str| {
+            let length = estimate_length(source.clerk, address).await;
+            let mut upload = Upload::with_length(&object.store, &object.name, length);
+            // The store encrypts.
+            let saved = from_one(source, address, None, async |bytes| Ok(upload.write(bytes).await?)).await?;
+            upload.finish().await?;
+            Ok(saved)
         };
-        has_children || text.ends_with('/') || text.matches('/').count() == 2
+        object.upload(from_any(source, attempt)).await?
+    } else if path == Path::new("-") {
+        to_stdout(source, key.as_ref()).await?
     } else {
-        if text.ends_with('/') && !target.is_dir() {
-            return Err(Failure::Create(target.into(), io::Error::other("there is no such directory")));
-        }
-        target.is_dir()
+        to_file(source, &path, key.as_ref()).await?
     };
-    if !is_folder {
-        return Ok(target.into());
-    }
-    let file = target.join(format!("{stem}-{}{extension}", Time::now().in_name()));
-    note(format_args!("writing {}", file.display()));
-    Ok(file)
+    Ok((saved, path))
 }
 
-/// Runs an upload. An error or a signal removes its parts.
-pub async fn to_object<T>(
-    url: &Path,
-    upload: impl AsyncFnOnce(&Store) -> Result<T, Failure>,
-) -> Result<T, Failure> {
-    let store = Store::open(url)?;
-    let result = Signals::catch().unless_received(upload(&store)).await;
-    store.close().await;
-    result.unwrap_or(Err(Failure::Interrupted))
+/// A generous estimate of the length of a node's backup, which has the overwritten data of its tables too.
+/// A failed call counts as no data: an older node lacks it, and the backup reports any other cause.
+async fn estimate_length(clerk: &Clerk, address: &str) -> u64 {
+    let (admin, request) =
+        (clerk.keyspaces(), v1::ListKeyspacesRequest { replicas: true, ..Default::default() });
+    let (status, groups, list) =
+        tokio::join!(clerk.status_at(address), clerk.groups(address), admin.list_at(address, request));
+    let groups = groups.unwrap_or_default().into_iter().filter_map(|it| it.replica);
+    let replicas = status.unwrap_or_default().replicas.into_iter().chain(groups);
+    let keyspaces = list.unwrap_or_default().keyspaces.into_iter().filter_map(|it| it.replica);
+    let sizes = replicas.map(|it| (it.keys, it.bytes)).chain(keyspaces.map(|it| (it.keys, it.bytes)));
+    let live = sizes.map(|(keys, bytes)| keys.saturating_mul(KEY_OVERHEAD_BYTES).saturating_add(bytes));
+    live.fold(0, u64::saturating_add).saturating_mul(SPACE_AMPLIFICATION)
 }
 
-async fn to_file(source: &Source<'_>, file: &Path) -> Result<Saved, Failure> {
+async fn to_file(source: &Source<'_>, file: &Path, key: Option<&Key>) -> Result<Saved, Failure> {
     if fs::metadata(file).is_ok_and(|found| !found.is_file()) {
         let reason = "it exists and is no regular file; `-` writes to standard output";
         return Err(Failure::Create(file.to_owned(), io::Error::other(reason)));
@@ -132,8 +110,10 @@ async fn to_file(source: &Source<'_>, file: &Path) -> Result<Saved, Failure> {
     let attempt = async |address: &str| {
         let mut out = &partial.out;
         out.set_len(0).and_then(|()| out.rewind()).map_err(|error| partial.failure(error))?;
-        from_one(source, address, async |bytes| out.write_all(bytes).map_err(|error| partial.failure(error)))
-            .await
+        from_one(source, address, key, async |bytes| {
+            out.write_all(bytes).map_err(|error| partial.failure(error))
+        })
+        .await
     };
     let summary = from_any(source, attempt).await?;
     partial.rename_to(file)?;
@@ -251,7 +231,7 @@ async fn from_any(
 
 /// Tries the endpoints in turn until one has sent data. A failure after that is final, because standard
 /// output cannot be rewound.
-async fn to_stdout(source: &Source<'_>) -> Result<Saved, Failure> {
+async fn to_stdout(source: &Source<'_>, key: Option<&Key>) -> Result<Saved, Failure> {
     let (mut out, mut has_written) = (io::stdout().lock(), false);
     // A reader that closes the pipe early has no complete backup: this is a failure.
     let unwritten = |error| Failure::Save("standard output".into(), error);
@@ -262,7 +242,7 @@ async fn to_stdout(source: &Source<'_>) -> Result<Saved, Failure> {
             has_written = true;
             out.write_all(bytes).map_err(unwritten)
         };
-        match from_one(source, address, write).await {
+        match from_one(source, address, key, write).await {
             Err(failure) if failure.is_of_node() && !has_written => last = Some(failure),
             Ok(summary) => return out.flush().map_err(unwritten).map(|()| summary),
             Err(failure) => return Err(failure),
@@ -287,6 +267,7 @@ async fn lacks_used_groups(clerk: &Clerk, address: &str) -> bool {
 async fn from_one(
     source: &Source<'_>,
     address: &str,
+    key: Option<&Key>,
     mut write: impl AsyncFnMut(&[u8]) -> Result<(), Failure>,
 ) -> Result<Saved, Failure> {
     let damaged = |error| Failure::Backup(address.to_owned(), error);
@@ -297,6 +278,7 @@ async fn from_one(
     // Scripts read the summary of `backup -` from standard error, and cron mails all that is written there.
     let shows_progress = io::stderr().is_terminal();
     let mut reader = BackupReader::default();
+    let mut encryptor = Encryptor::new(key);
     let (mut held, mut data_at) = (None, Instant::now());
     let (mut progress, mut received) = (Progress::start(), 0);
     while let Some(bytes) = stream.next().await.map_err(Failure::BackupCall)? {
@@ -307,7 +289,6 @@ async fn from_one(
             }
             continue;
         }
-        data_at = Instant::now();
         reader.feed(&bytes).map_err(damaged)?;
         received += bytes.len();
         if shows_progress {
@@ -316,11 +297,14 @@ async fn from_one(
         // Each chunk is written when the next one arrives: a node that sends the header and then has no table
         // leaves standard output empty for the next node.
         if let Some(before) = held.replace(bytes) {
-            write(&before).await?;
+            write(&encryptor.update(&before)).await?;
         }
+        // The time of a slow write is not the node's.
+        data_at = Instant::now();
     }
     let (summary, list) = reader.finish_with_list(Keyspaces::decode).map_err(damaged)?;
-    write(&held.unwrap_or_default()).await?;
+    write(&encryptor.update(&held.unwrap_or_default())).await?;
+    write(&encryptor.finish()).await?;
     for omission in list.omissions() {
         note(format_args!("warning: {omission}"));
     }

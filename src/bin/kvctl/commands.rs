@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use distribkv_archive::encryption::KeyArgs;
 use distribkv_base::ids::{NodeId, ShardId};
 use distribkv_client::keyspace::{KeyRange, Keyspace};
 use distribkv_client::wire::health::health_check_response::ServingStatus;
@@ -162,7 +163,7 @@ impl Run {
             Command::Health { service, watch: true } => self.watch(health_service(&service)).await,
             Command::Health { service, watch: false } => self.health(health_service(&service)).await,
             Command::Snapshot { shards } => self.snapshot(shards).await,
-            Command::Backup { file } => self.backup(&file).await,
+            Command::Backup { file, key } => self.backup(&file, &key).await,
             Command::Transfer { shard, node } => match shard {
                 ShardName::Native(shard) => self.transfer(shard, node.map(NodeId)).await,
                 ShardName::Etcd => self.transfer_etcd(node.map(NodeId)).await,
@@ -541,9 +542,9 @@ impl Run {
     }
 
     /// Writes a backup, and prints its summary: on standard error if the backup is on standard output.
-    async fn backup(&self, file: &Path) -> Result<(), Failure> {
+    async fn backup(&self, file: &Path, key: &KeyArgs) -> Result<(), Failure> {
         let source = backup::Source { clerk: &self.clerk, data_timeout: self.data_timeout };
-        let (summary, file) = backup::backup(&source, file).await?;
+        let (summary, file) = backup::backup(&source, file, key).await?;
         let text = match self.format {
             Format::Text => backup::text_of(&summary),
             Format::Json => format!("{}\n", backup::json_of(&summary, &file)),

@@ -8,6 +8,7 @@ mod access_args;
 mod archive;
 mod args;
 mod backup;
+mod backup_target;
 mod commands;
 mod escape;
 mod failure;

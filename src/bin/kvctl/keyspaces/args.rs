@@ -5,6 +5,7 @@ use std::num::NonZeroU16;
 use std::path::PathBuf;
 
 use clap::{ArgGroup, Args, Subcommand};
+use distribkv_archive::encryption::KeyArgs;
 use distribkv_archive::point::Target;
 use distribkv_base::input::path;
 use distribkv_base::keyspace::DEFAULT_NAME;
@@ -53,6 +54,8 @@ pub enum KeyspaceCommand {
         /// The file or s3://BUCKET/KEY. In a directory or below a prefix, the name has the time
         #[arg(value_parser = path::parser())]
         file: PathBuf,
+        #[command(flatten)]
+        key: KeyArgs,
     },
     /// Creates or replaces a keyspace from a snapshot of etcd or an archive, while the others serve
     ///

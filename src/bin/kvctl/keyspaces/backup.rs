@@ -4,7 +4,8 @@ use std::io::{self, Seek as _, Write as _};
 use std::path::Path;
 use std::time::Duration;
 
-use distribkv_archive::store::is_url;
+use distribkv_archive::encryption::{Encryptor, Key, KeyArgs};
+use distribkv_archive::upload::TrailingHash;
 use distribkv_base::keyspace::DEFAULT_NAME;
 use distribkv_client::Error;
 use distribkv_client::keyspace::Keyspace;
@@ -15,7 +16,8 @@ use serde_json::json;
 use super::admin::Admin;
 use super::fault::KeyspaceFault;
 use super::snapshot_file::SnapshotFile;
-use crate::backup::{Partial, file_in, partial_of, to_object};
+use crate::backup::{Partial, partial_of};
+use crate::backup_target::Target;
 use crate::failure::{Failure, last_attempt};
 use crate::output::note;
 use crate::progress::Progress;
@@ -24,20 +26,42 @@ use crate::snapshot_upload::SnapshotUpload;
 /// The most snapshots that are started. Each comes from the next node.
 const ATTEMPTS_MAX: usize = 3;
 
+struct Received {
+    revision: u64,
+    bytes: u64,
+}
+
 /// The connections of `admin` have selected the keyspace.
-pub async fn backup(admin: &Admin, name: &str, path: &Path, data_timeout: Duration) -> Result<(), Failure> {
-    let path = &file_in(path, name, ".db").await?;
+pub async fn backup(
+    admin: &Admin,
+    name: &str,
+    path: &Path,
+    key: &KeyArgs,
+    data_timeout: Duration,
+) -> Result<(), Failure> {
+    let Target { path, key, object } = &Target::of(path, key, name, ".db").await?;
     if path == Path::new("-") || path.metadata().is_ok_and(|found| !found.is_file()) {
         return Err(Failure::Create(path.into(), io::Error::other("it must be a regular file")));
     }
     if name == DEFAULT_NAME {
         admin.refuse_port_of_tenant().await?;
     }
-    if is_url(path) {
-        return upload(admin, name, path, data_timeout).await;
+    if let Some(object) = object {
+        let attempt = async |keyspace: &Keyspace| {
+            let snapshot = SnapshotUpload::start(keyspace, data_timeout).await?;
+            let (revision, bytes) = (snapshot.revision, snapshot.bytes);
+            snapshot.copy_to(&object.store, &object.name, Duration::ZERO, note).await?.finish().await?;
+            Ok(Received { revision, bytes })
+        };
+        return report_unread(admin, name, path, object.upload(from_any(admin, attempt)).await?);
     }
     let partial = Partial::create(partial_of(path))?;
-    from_any(admin, async |keyspace| receive(keyspace, &partial, data_timeout).await).await?;
+    let received =
+        from_any(admin, async |it| receive(it, &partial, key.as_ref(), data_timeout).await).await?;
+    if key.is_some() {
+        partial.rename_to(path)?;
+        return report_unread(admin, name, path, received);
+    }
     let file = SnapshotFile::open(&partial.path)?;
     let contents = file.verify(HashCheck::Required).map_err(KeyspaceFault::Received)?;
     partial.rename_to(path)?;
@@ -50,21 +74,12 @@ pub async fn backup(admin: &Admin, name: &str, path: &Path, data_timeout: Durati
     )
 }
 
-/// Only the hash is verified, because the snapshot is not stored on this host.
-async fn upload(admin: &Admin, name: &str, url: &Path, data_timeout: Duration) -> Result<(), Failure> {
-    let uploading = to_object(url, async |store| {
-        let attempt = async |keyspace: &Keyspace| {
-            let snapshot = SnapshotUpload::start(keyspace, data_timeout).await?;
-            let (revision, bytes) = (snapshot.revision, snapshot.bytes);
-            snapshot.copy_to(store, "", Duration::ZERO, note).await?.finish().await?;
-            Ok((revision, bytes))
-        };
-        from_any(admin, attempt).await
-    });
-    let (revision, bytes) = uploading.await?;
+/// For a snapshot that this host cannot read again. Only its hash is verified.
+fn report_unread(admin: &Admin, name: &str, path: &Path, received: Received) -> Result<(), Failure> {
+    let Received { revision, bytes } = received;
     admin.report(
         &format!("ok revision={revision} bytes={bytes}"),
-        &json!({"name": name, "file": url.display().to_string(), "revision": revision, "bytes": bytes}),
+        &json!({"name": name, "file": path.display().to_string(), "revision": revision, "bytes": bytes}),
     )
 }
 
@@ -97,16 +112,29 @@ async fn from_any<T>(
     }
 }
 
-async fn receive(keyspace: &Keyspace, partial: &Partial, data_timeout: Duration) -> Result<(), Failure> {
+async fn receive(
+    keyspace: &Keyspace,
+    partial: &Partial,
+    key: Option<&Key>,
+    data_timeout: Duration,
+) -> Result<Received, Failure> {
     let mut out = &partial.out;
     out.set_len(0).and_then(|()| out.rewind()).map_err(|error| partial.failure(error))?;
     let (mut progress, mut bytes) = (Progress::start(), 0);
+    let (mut encryptor, mut hash, mut header) = (Encryptor::new(key), TrailingHash::default(), None);
     let mut snapshot = keyspace.snapshot(data_timeout).await.map_err(Failure::BackupCall)?;
     while let Some(part) = snapshot.next().await.map_err(Failure::BackupCall)? {
-        out.write_all(&part.blob).map_err(|error| partial.failure(error))?;
+        header = header.or(part.header);
+        hash.feed(&part.blob);
+        out.write_all(&encryptor.update(&part.blob)).map_err(|error| partial.failure(error))?;
         bytes += part.blob.len() as u64;
         let total = part.remaining_bytes.saturating_add(bytes);
         progress.show(|| format!("received {} of {} MiB", bytes >> 20, total >> 20));
     }
-    Ok(())
+    out.write_all(&encryptor.finish()).map_err(|error| partial.failure(error))?;
+    // A plain file is read again, which describes any damage more exactly.
+    if key.is_some() && !hash.matches() {
+        return Err(Failure::BadSnapshot("does not match its SHA-256"));
+    }
+    Ok(Received { revision: header.map_or(0, |it| it.revision.cast_unsigned()), bytes })
 }

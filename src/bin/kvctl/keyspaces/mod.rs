@@ -38,7 +38,9 @@ pub async fn run(admin: &Admin, data_timeout: Duration, command: KeyspaceCommand
         }
         KeyspaceCommand::List => list::list(admin).await,
         KeyspaceCommand::Delete { name, yes, force } => delete(admin, &name, yes, force).await,
-        KeyspaceCommand::Backup { name, file } => backup::backup(admin, &name, &file, data_timeout).await,
+        KeyspaceCommand::Backup { name, file, key } => {
+            backup::backup(admin, &name, &file, &key, data_timeout).await
+        }
         KeyspaceCommand::Restore(args) => match &args.file {
             Some(file) if !args.cancel => restore::restore(admin, &args, file).await,
             _ => restore::cancel(admin, &args.target.name).await,
