@@ -116,7 +116,8 @@
 //! state      pure: engine (memtables, runs, value files) · kv · mvcc · auth · machine
 //! raft       pure: the consensus of one replica
 //! client     the Clerk · wire: the gRPC messages · tls                loadgen needs only
-//! base       ids · slots · byte reader and writer · HTTP/2 frames · parsers      these two
+//! base       ids · slots · byte reader and writer · HTTP/2 frames · parsers      these three
+//! version    the commit in `--version`
 //! ```
 //!
 //! - Pure code takes time and random numbers as arguments, and does no IO.

@@ -64,3 +64,19 @@ fn kvserver_lists_own_flags_first_and_none_that_only_a_start_uses() {
         }
     }
 }
+
+#[test]
+fn the_version_is_the_second_word_and_only_the_long_flag_adds_the_commit() {
+    let is_checkout = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join(".git").exists();
+    let has_commit = is_checkout
+        && Command::new("git").args(["rev-parse", "HEAD"]).output().is_ok_and(|it| it.status.success());
+    for program in [env!("CARGO_BIN_EXE_kvctl"), env!("CARGO_BIN_EXE_kvserver")] {
+        let [short, long] = ["-V", "--version"].map(|flag| {
+            String::from_utf8(Command::new(program).arg(flag).output().expect("it was built").stdout)
+                .expect("text")
+        });
+        assert_eq!(Vec::from_iter(short.split_whitespace().skip(1)), [env!("CARGO_PKG_VERSION")]);
+        let commit = long.strip_prefix(short.trim_end()).expect(&long);
+        assert!(!has_commit || (commit.starts_with(" (") && commit.ends_with(")\n")), "{long}");
+    }
+}

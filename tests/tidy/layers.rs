@@ -9,6 +9,7 @@ use crate::{check, lines_found};
 const LAYERS: &[(&str, &str)] = &[
     ("base", ""),
     ("base::input", ""),
+    ("version", ""),
     ("raft", ""),
     ("env", ""),
     ("env::metrics", "env"),

@@ -60,6 +60,7 @@ complete round.";
 // `-h` shows only the first paragraph of each option.
 #[derive(Clone, Debug, Parser)]
 #[command(version, max_term_width = 110)]
+#[command(long_version = distribkv_version::with_commit!())]
 #[command(after_help = EXAMPLES, after_long_help = format!("{EXIT_STATUS}\n\n{EXAMPLES}"))]
 pub struct Args {
     /// Addresses of the nodes, separated by commas

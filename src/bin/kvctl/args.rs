@@ -99,6 +99,7 @@ Exit status 0: `then` was applied; 1: `otherwise` was.";
 /// The command-line client of distribKV
 #[derive(Debug, Parser)]
 #[command(name = "kvctl", version, after_help = AFTER_HELP, max_term_width = 110)]
+#[command(long_version = distribkv_version::with_commit!())]
 pub struct Args {
     /// Addresses of one or more nodes, as host:port, with IPv6 addresses in brackets. The client gets the
     /// other nodes from them [env: KVCTL_ENDPOINTS] [default:

@@ -32,6 +32,7 @@ use crate::tls::TlsFlags;
 /// proto/etcd/settings.md.
 #[derive(Debug, Parser)]
 #[command(version, args_conflicts_with_subcommands = true, args_override_self = true)]
+#[command(long_version = distribkv_version::with_commit!())]
 #[command(after_help = AFTER_HELP)]
 pub struct Cli {
     /// Without a subcommand, the process runs one node.

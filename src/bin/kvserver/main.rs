@@ -79,7 +79,7 @@ fn parse_command_line() -> Cli {
     let is_program_name = args.first().is_some_and(|program| Path::new(program).ends_with("etcd"));
     if is_program_name && args.get(1).is_some_and(|flag| flag == "--version") {
         // Scripts read the first line of etcd's answer.
-        let own = env!("CARGO_PKG_VERSION");
+        let own = distribkv_version::with_commit!();
         output::stdout().last_line(format!("etcd Version: {ETCD_VERSION}\nServed by: kvserver {own}"));
         output::exit(0);
     }
