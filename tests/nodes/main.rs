@@ -1,7 +1,7 @@
 //! Real processes on the loopback interface: clusters as users run them, and the failures that they must
 //! survive.
 //!
-//! One cluster runs at a time, see [`processes`]. Tests without a cluster run concurrently.
+//! The CPUs of the host limit the nodes that run at the same time, see [`processes`].
 
 mod processes;
 

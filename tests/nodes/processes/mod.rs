@@ -4,7 +4,7 @@
 //! Invariants:
 //! - A process is killed when its value is dropped, and when the thread that started it ends.
 //! - Ports lie below the ephemeral range, so that the port of a killed node is still free when it restarts.
-//! - Only one cluster of a test program runs at a time, because six nodes are too much load for two cores.
+//! - A cluster waits until the host has room for its nodes, see [`permit`].
 //! - Every wait has a timeout, and its error message contains the output of the process.
 
 use std::collections::BTreeSet;
@@ -15,7 +15,7 @@ use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::atomic::{AtomicU16, Ordering};
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -33,10 +33,13 @@ use v1::kv_client::KvClient;
 use v1::maintenance_client::MaintenanceClient;
 use v1::session_client::SessionClient;
 
+use self::permit::ClusterPermit;
+
 pub mod cgroup;
 pub mod disk;
 pub mod etcd;
 pub mod load;
+mod permit;
 pub mod sample;
 pub mod skip;
 pub mod small_disk;
@@ -68,30 +71,6 @@ pub const BACKENDS: [&str; 2] = ["auto", "epoll"];
 /// Settings that keep the log short and its segments equal, unless the test sets them.
 const SMALL_LOG: [(&str, u32); 3] =
     [("segment_bytes_min", 12 << 20), ("log_segments_max", 2), ("snapshot_keep_entries", 0)];
-
-/// Whether a cluster of this test program is running.
-static RUNNING: (Mutex<bool>, Condvar) = (Mutex::new(false), Condvar::new());
-
-/// The permit to run a cluster.
-struct ClusterPermit;
-
-impl ClusterPermit {
-    fn wait() -> Self {
-        let mut running = RUNNING.0.lock().unwrap_or_else(PoisonError::into_inner);
-        while *running {
-            running = RUNNING.1.wait(running).unwrap_or_else(PoisonError::into_inner);
-        }
-        *running = true;
-        Self
-    }
-}
-
-impl Drop for ClusterPermit {
-    fn drop(&mut self) {
-        *RUNNING.0.lock().unwrap_or_else(PoisonError::into_inner) = false;
-        RUNNING.1.notify_one();
-    }
-}
 
 /// A free port outside the ephemeral range, so that no outgoing connection takes it.
 pub fn free_port() -> u16 {
@@ -335,7 +314,7 @@ pub struct Cluster {
 impl Cluster {
     /// A stopped cluster with the `dev` profile and these flags.
     pub fn new(nodes: u32, flags: &[&str]) -> Self {
-        let permit = ClusterPermit::wait();
+        let permit = ClusterPermit::wait(nodes);
         let dir = new_dir();
         let node = |id| Node {
             id,
