@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::processes::{Cluster, Exit, Process};
+use crate::processes::{Cluster, Exit, Process, etcd};
 
 /// Few keys, so that every key is read soon after it is written; `--route any` reads from every node.
 const LOAD: &str = "--keys 8 --in-flight 32 --route any --warmup 0s --output json --audit";
@@ -73,7 +73,7 @@ async fn the_audit_passes_while_a_node_is_killed_and_restarted() {
         start_load(&cluster, "--workload mixed:50 --duration 4s --timeout 1s --errors-max-percent 100");
     load.wait_for_line("op/s").await;
     cluster.kill(2);
-    tokio::time::sleep(Duration::from_millis(500)).await;
+    etcd::wait_until("the others lead all shards", async || !cluster.leaders(1).await.contains(&2)).await;
     cluster.start(2);
     let exit = load.wait_for_exit().await;
     let audit = audit_of(&exit);
@@ -100,7 +100,7 @@ async fn the_audit_fails_on_stale_reads() {
 async fn the_watch_lag_shows_a_stopped_follower() {
     let cluster = Cluster::quick(3).await;
     let mut addresses = cluster.addresses();
-    let follower = crate::processes::etcd::leader(&cluster).await % 3 + 1;
+    let follower = etcd::leader(&cluster).await % 3 + 1;
     addresses.swap(0, follower as usize - 1);
     // The second pause outlasts the run.
     for (duration, pause) in [("4s", Duration::from_secs(2)), ("3s", Duration::from_secs(4))] {

@@ -7,7 +7,10 @@ use std::time::{Duration, Instant};
 
 use distribkv::env::BLOCK_BYTES;
 use distribkv::wire::v1;
+use distribkv_log::format::batch::Batch;
+use distribkv_log::metadata::reach::Reach;
 
+use crate::processes::etcd::wait_until;
 use crate::processes::small_disk::SmallDisk;
 use crate::processes::stored::{Stored, lane_files};
 use crate::processes::{Cluster, QUICK_ELECTION, SHARDS, WAIT_MAX, get, key_of, put, within};
@@ -16,8 +19,6 @@ const A: u32 = 1;
 const B: u32 = 2;
 const C: u32 = 3;
 
-/// Long enough for a lane to seal its last batch and to record its end.
-const IDLE: Duration = Duration::from_secs(1);
 const RETRY_AFTER: Duration = Duration::from_millis(20);
 
 const OLD: &str = "the old value";
@@ -83,6 +84,23 @@ async fn cluster_with_old_value() -> Cluster {
     cluster
 }
 
+/// Waits until a node has recorded that the batch with this text is durable.
+async fn wait_for_reach_mark(cluster: &Cluster, id: u32, text: &str) {
+    let dir = &cluster.node(id).data_dir;
+    let covers_text = |mark: Reach| {
+        let stored = Stored::try_find(dir, "seg-", text)?;
+        let segment = fs::read(&stored.file).ok()?;
+        let mut blocks = (0..stored.offset as usize).step_by(BLOCK_BYTES).rev();
+        let batch = blocks.find_map(|start| Batch::decode(&segment[start..], &mark.place).ok())?;
+        Some(batch.header.sequence <= mark.sequence)
+    };
+    wait_until(&format!("the reach mark of node {id} covers {text:?}"), async || {
+        let files = lane_files(dir, "reach-").into_iter().flat_map(fs::read);
+        files.filter_map(|block| Reach::decode(&block)).any(|mark| covers_text(mark) == Some(true))
+    })
+    .await;
+}
+
 /// Kills C, lets A and B acknowledge k=new as their last entry, and kills them too.
 async fn write_new_value_without_c(cluster: &mut Cluster) {
     cluster.kill(C);
@@ -90,7 +108,8 @@ async fn write_new_value_without_c(cluster: &mut Cluster) {
         write(cluster, &key_of(shard, "elected"), "").await;
     }
     write(cluster, "k", NEW).await;
-    tokio::time::sleep(IDLE).await;
+    wait_for_reach_mark(cluster, A, NEW).await;
+    wait_for_reach_mark(cluster, B, NEW).await;
     cluster.kill(A);
     cluster.kill(B);
 }
@@ -174,7 +193,7 @@ async fn two_damaged_nodes_heal(on_c: u32) {
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
     cluster.wait_until_converged().await;
-    tokio::time::sleep(IDLE / 4).await;
+    wait_for_reach_mark(&cluster, C, &entry_key(on_c)).await;
     cluster.kill(C);
     for number in on_c + 1..=30 {
         write(&cluster, &entry_key(number), NEW).await;

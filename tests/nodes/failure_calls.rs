@@ -16,6 +16,7 @@ use tonic::{Code, Status};
 use v1::operation::Operation as Op;
 use v1::pipeline_response::Outcome;
 
+use crate::processes::etcd::wait_until;
 use crate::processes::{
     Cluster, SHARDS, WAIT_MAX, assert_refused, error_of, get, key_of, new_dir, put, within,
 };
@@ -192,6 +193,11 @@ async fn a_write_in_flight_to_a_killed_leader_has_an_unknown_outcome() {
     let mut cluster = Cluster::quick(3).await;
     let shard = cluster.shard_led_by(1).await;
     let key = key_of(shard, "in-flight/");
+    let replica = async || {
+        let status = cluster.node(1).cluster().status(v1::StatusRequest {}).await.expect("the node answers");
+        status.into_inner().replicas.into_iter().find(|it| it.shard == shard).expect("it has every shard")
+    };
+    let before = replica().await.last_index;
     // The followers are stopped, so that the proposal cannot commit before the leader is killed.
     cluster.node(3).process().signal("STOP");
     cluster.node(2).process().signal("STOP");
@@ -199,7 +205,11 @@ async fn a_write_in_flight_to_a_killed_leader_has_an_unknown_outcome() {
         let (mut kv, write) = (cluster.node(1).kv(), put(&key, "direct"));
         async move { kv.put(write).await }
     });
-    tokio::time::sleep(Duration::from_millis(50)).await;
+    wait_until("the leader proposes the write, or steps down", async || {
+        let replica = replica().await;
+        replica.last_index > before || replica.leader != 1
+    })
+    .await;
     cluster.kill(1);
     let status: Status = direct.await.expect("the task does not panic").expect_err("the node was killed");
     assert_ne!(status.code(), Code::FailedPrecondition, "{status}");

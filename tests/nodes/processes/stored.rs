@@ -42,15 +42,20 @@ pub struct Stored {
 impl Stored {
     /// The first occurrence of a text in the lane's files with this prefix.
     pub fn find(data_dir: &Path, prefix: &str, text: &str) -> Self {
+        let found = Self::try_find(data_dir, prefix, text);
+        found.unwrap_or_else(|| panic!("{text:?} is in no {prefix} file of {}", data_dir.display()))
+    }
+
+    pub fn try_find(data_dir: &Path, prefix: &str, text: &str) -> Option<Self> {
         let mut bytes = vec![0; SEARCHED_BYTES];
         for file in lane_files(data_dir, prefix) {
             let read = File::open(&file).and_then(|file| file.read_at(&mut bytes, 0));
             let read = &bytes[..read.expect("the file can be read")];
             if let Some(offset) = read.windows(text.len()).position(|part| part == text.as_bytes()) {
-                return Self { file, offset: offset as u64 };
+                return Some(Self { file, offset: offset as u64 });
             }
         }
-        panic!("{text:?} is in no {prefix} file of {}", data_dir.display());
+        None
     }
 
     /// Flips the lowest bit of the byte at this position.
