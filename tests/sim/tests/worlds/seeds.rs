@@ -4,10 +4,10 @@
 use sim::run::{Options, run};
 
 /// The number of seeds in the fixed range. Two tests share them, so that two cores can run in parallel.
-const SEEDS: u64 = 120;
+const SEEDS: u64 = 1400;
 
 /// The number of runs with clients of the etcd keyspace.
-const KEYSPACE_SEEDS: u64 = 50;
+const KEYSPACE_SEEDS: u64 = 300;
 
 /// The number of runs with changes of the access policy.
 const ACCESS_SEEDS: u64 = 20;
