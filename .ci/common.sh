@@ -22,6 +22,25 @@ heading() {
   printf '\n==== %s (after %d:%02d)\n' "$*" $((SECONDS / 60)) $((SECONDS % 60))
 }
 
+# within TIME COMMAND: runs a program or a function, and ends all its processes after a time such as 10m.
+within() (
+  set -m
+  "${@:2}" </dev/null &
+  job=$!
+  {
+    sleep "$1"
+    echo "$0: not finished after $1: ${*:2}" >&2
+    kill -- "-$job"
+    sleep 30
+    kill -KILL -- "-$job"
+  } &
+  timer=$!
+  set +m
+  disown "$timer"
+  trap '{ kill -KILL -- "-$timer" || true; kill -- "-$job" || true; } 2>/dev/null' EXIT
+  wait "$job"
+)
+
 has() {
   command -v "$1" >/dev/null
 }
