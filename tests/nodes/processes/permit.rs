@@ -23,8 +23,8 @@ const EXCLUSIVE: [&str; 4] = [
     // They format, fill or freeze file systems.
     "damaged_logs:: disk_faults:: disk_full:: power_failure:: tune_cli::",
     // They need a stable leader, or act before a short timeout.
-    "access::failures access::logins conformance:: etcd_leases:: etcd_locks:: failure_calls:: monitoring:: \
-     suspend::",
+    "access::failures access::logins cluster_calls:: conformance:: etcd_leases:: etcd_locks:: \
+     failure_calls:: kvctl_keyspace:: monitoring:: survivor:: suspend:: tenants::commands",
     // They use the default ports.
     "etcd_settings::",
 ];
