@@ -3,6 +3,7 @@
 //! | fact | is |
 //! |---|---|
 //! | `identity`, `noted` | the identity of the directory, and the recorded ones of other nodes |
+//! | `instance` | the instance of the cluster, once the node has stored it |
 //! | `member` | a member in the catalog, once the members have changed |
 //! | `keyspace` | a group of a created keyspace in the catalog |
 //! | `copy` | one copy of an identity or a manifest |
@@ -27,6 +28,7 @@ use distribkv_log::format::batch::{Batch, SegmentId};
 use distribkv_log::format::record::{Record, RecordError};
 use distribkv_log::format::segment::{SEGMENT_DATA_AT, segment_name};
 use distribkv_log::metadata::identity::Identity;
+use distribkv_log::metadata::instance::InstanceState;
 use distribkv_log::metadata::manifest::{Manifest, SegmentMeta, TableRef, table_name};
 use distribkv_log::metadata::mirrored_file::MirroredKind;
 use distribkv_log::recovery::scan::NoBatch;
@@ -38,6 +40,7 @@ use distribkv_state::kv::{Command, Write};
 
 use super::files::Files;
 use super::groups::StoredGroups;
+use super::instance::check_instance;
 use super::members::{check_members, identity_of};
 use super::mirrored_file::{CopyFound, MirroredCopies, join};
 use super::segment::SegmentReader;
@@ -254,6 +257,10 @@ impl<F: Files> Dump<'_, F> {
         for (node, noted) in &identity.peers {
             let fact = Fact::of("noted").number("node", node.0).hex("directory", noted.directory.0);
             self.emit(fact.number("recovered_at", noted.recovered_at.0))?;
+        }
+        if let Some(InstanceState::Known(known)) = check_instance(self.files, Some(identity), &mut Vec::new())
+        {
+            self.emit(Fact::of("instance").hex("id", known.id).text("public", known.is_public))?;
         }
         let Some(catalog) = check_members(self.files, identity, &mut Vec::new()) else { return Ok(()) };
         for member in &catalog.members {

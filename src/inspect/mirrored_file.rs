@@ -61,6 +61,17 @@ impl MirroredCopies {
         whole.rev().max_by_key(|(generation, _)| *generation).map(|(_, payload)| &payload[..])
     }
 
+    /// Like [`Self::findings`], for a file that a start replaces even if both copies are lost.
+    pub(super) fn findings_of_replaceable(self, findings: &mut Vec<Finding>) {
+        let before = findings.len();
+        self.findings(findings);
+        for finding in &mut findings[before..] {
+            if !matches!(finding.what, Problem::Format { .. }) {
+                finding.severity = finding.severity.min(Severity::Copy);
+            }
+        }
+    }
+
     /// Adds the problems of the copies to the findings. At least one copy has to exist.
     pub(super) fn findings(self, findings: &mut Vec<Finding>) {
         let [name_a, name_b] = self.names;
@@ -114,7 +125,7 @@ impl CopyFound {
     }
 }
 
-fn finding(severity: Severity, file: &str, problem: Problem) -> Finding {
+pub(super) fn finding(severity: Severity, file: &str, problem: Problem) -> Finding {
     Finding { severity, file: file.to_owned(), offset: 0, shards: Vec::new(), what: problem }
 }
 

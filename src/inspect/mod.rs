@@ -26,6 +26,7 @@
 pub mod files;
 pub mod finding;
 mod groups;
+mod instance;
 mod lane;
 mod members;
 mod mirrored_file;

@@ -16,11 +16,7 @@ pub(super) fn check_starts(files: &impl Files, identity: Option<&Identity>) -> V
         return findings;
     }
     let (file, decoded) = (copies.names[0].clone(), copies.newest().map(Starts::decode));
-    copies.findings(&mut findings);
-    // A start replaces the file even if both copies are lost.
-    for finding in findings.iter_mut().filter(|finding| !matches!(finding.what, Problem::Format { .. })) {
-        finding.severity = finding.severity.min(Severity::Copy);
-    }
+    copies.findings_of_replaceable(&mut findings);
     let problem = match decoded {
         Some(None) => Some((Severity::Copy, Problem::Content)),
         Some(Some(starts)) if identity.is_some_and(|identity| starts.belongs_to(identity)) => {

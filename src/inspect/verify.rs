@@ -22,6 +22,7 @@ use distribkv_shard::route::place::GroupKind;
 use super::files::Files;
 use super::finding::{Finding, Problem, Severity};
 use super::groups::StoredGroups;
+use super::instance::check_instance;
 use super::lane::{LaneLog, read_log};
 use super::members::{check_members, identity_of};
 use super::mirrored_file::{MirroredCopies, join};
@@ -128,6 +129,7 @@ pub fn verify(files: &impl Files) -> io::Result<Report> {
     let mut report = Report::default();
     let identity = read_identity(files, &names, &mut report);
     report.findings.extend(check_starts(files, identity.as_ref()));
+    check_instance(files, identity.as_ref(), &mut report.findings);
     let members = identity.as_ref().and_then(|identity| check_members(files, identity, &mut report.findings));
     let groups = identity.as_ref().map(|identity| StoredGroups::new(identity, members.as_ref()));
     let lanes = lanes(&names, identity.as_ref());
@@ -145,6 +147,7 @@ pub fn verify(files: &impl Files) -> io::Result<Report> {
             || lane_of(name).is_some()
             || MirroredKind::Identity.names().contains(&name)
             || MirroredKind::Starts.names().contains(&name)
+            || MirroredKind::Instance.names().contains(&name)
             || MirroredKind::Members.names().contains(&name)
     });
     if identity.is_some_and(|own| members.map_or(own.nodes == 1, |all| !all.has_other_voter(own.node))) {

@@ -24,6 +24,10 @@ const FOREIGN: i32 = 15;
 /// Any of these marks a data directory of etcd, or its subdirectory `member`.
 const ETCD_PATHS: [&str; 3] = ["member/snap", "member/wal", "snap/db"];
 
+/// The files beside the lanes, in the order in which [`discard`] removes them.
+const STATE_FILES: [MirroredKind; 4] =
+    [MirroredKind::Instance, MirroredKind::Starts, MirroredKind::Identity, MirroredKind::Members];
+
 /// The store of a data directory. An existing one stays where it is, also if it is damaged.
 pub fn store_in(data_dir: &Path, prefers_member: bool) -> PathBuf {
     let has_store = |dir: &Path| {
@@ -37,8 +41,7 @@ pub fn store_in(data_dir: &Path, prefers_member: bool) -> PathBuf {
 
 /// Whether an entry of a store holds state of its node.
 pub fn is_state(name: &str) -> bool {
-    let kinds = [MirroredKind::Starts, MirroredKind::Identity, MirroredKind::Members];
-    name.starts_with(LANE_DIR_PREFIX) || kinds.into_iter().any(|kind| kind.names().contains(&name))
+    name.starts_with(LANE_DIR_PREFIX) || STATE_FILES.into_iter().any(|kind| kind.names().contains(&name))
 }
 
 /// Creates a directory and its missing parents for the owner only. An existing directory keeps its mode.
@@ -148,8 +151,7 @@ pub fn discard(dir: &Path) -> io::Result<()> {
             fs::remove_dir_all(entry.path())?;
         }
     }
-    let kinds = [MirroredKind::Starts, MirroredKind::Identity, MirroredKind::Members];
-    for name in kinds.into_iter().flat_map(MirroredKind::names).chain([CLUSTER_FILE]) {
+    for name in STATE_FILES.into_iter().flat_map(MirroredKind::names).chain([CLUSTER_FILE]) {
         File::open(dir)?.sync_all()?;
         if dir.join(name).exists() {
             fs::remove_file(dir.join(name))?;

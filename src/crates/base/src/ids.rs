@@ -89,6 +89,15 @@ id!(
     hexadecimal
 );
 
+/// The random identity of a cluster. It tells apart two clusters with the same [`ClusterId`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Instance {
+    /// Never 0.
+    pub id: u64,
+    /// Whether the ids in etcd's headers derive from it. An upgraded cluster keeps its ids instead.
+    pub is_public: bool,
+}
+
 /// Hashes an id with one multiplication. Use it only for ids that the cluster assigns: a client that chooses
 /// ids could force collisions.
 #[derive(Default)]

@@ -310,6 +310,18 @@ planted_bugs! {
         StrayRefusalCounted,
         /// The recovered directory of such a node replaces the recorded one of a peer.
         StrayRecoveryRecorded,
+        /// A node stores the instance that it proposes, before that is committed.
+        InstanceStoredBeforeCommit,
+        /// A leader that has not stored the instance overwrites the committed one.
+        InstanceDrawnAgain,
+        /// A restored cluster finds the instance of its backup.
+        InstanceKeptByRestore,
+        /// A node learns the instance from any hello.
+        InstanceTakenFromStray,
+        /// A node answers etcd's clients before it knows the instance.
+        HeaderBeforeInstance,
+        /// The instance of an upgraded cluster is public, which begins a new timeline in its archive.
+        UpgradeChangesTimeline,
     }
     /// Bugs of created keyspaces.
     TENANTS {

@@ -46,6 +46,7 @@ use distribkv_base::codec::SliceReader;
 use distribkv_base::ids::{ClusterId, DirectoryId, NodeId};
 use distribkv_env::Env;
 
+use super::instance::InstanceStore;
 use super::mirrored_file::{Copies, MirrorReport, MirroredFile, MirroredKind};
 use super::starts::{Ancestors, PeerStart, START_ID_LIMIT, StartsStore};
 use crate::error::{Damage, DamageKind, Disagreement, LogFailure, LogOperation, OpenError};
@@ -179,6 +180,7 @@ pub struct IdentityStore<E: Env> {
     path: PathBuf,
     identity: Identity,
     starts: StartsStore<E>,
+    instance: InstanceStore<E>,
     /// The file `members` and its payload, from version 5 on.
     members: Option<(MirroredFile<E>, Vec<u8>)>,
     report: MirrorReport,
@@ -200,7 +202,7 @@ impl<E: Env> IdentityStore<E> {
             MirroredFile::open(env.clone(), dir, MirroredKind::Identity, Copies::Both).await?;
         let path = dir.join(MirroredKind::Identity.names()[0]);
         let damage = |kind| OpenError::Damaged(Damage { file: path.clone(), offset: 0, kind });
-        let identity = match payload {
+        let mut identity = match payload {
             Some(payload) => decode(&payload, &path)?.ok_or_else(|| damage(DamageKind::Content))?,
             None if names.iter().any(|name| name.starts_with(LANE_DIR_PREFIX)) => {
                 return Err(damage(DamageKind::CopiesMissing));
@@ -215,14 +217,15 @@ impl<E: Env> IdentityStore<E> {
             true => Some(open_members(env.clone(), dir).await?),
             false => None,
         };
-        let starts = StartsStore::open(env, dir, &identity).await?;
+        let starts = StartsStore::open(env.clone(), dir, &identity).await?;
         let may_start =
             starts.get().superseded.is_none() || (config.recovery.is_some() && !identity.entitled);
-        let mut store = Self { file, path, identity, starts, members, report };
+        if may_start && let Some(lost) = config.recovery {
+            identity.recover(lost).map_err(disagrees)?;
+        }
+        let instance = InstanceStore::open(env, dir, &identity).await?;
+        let mut store = Self { file, path, identity, starts, instance, members, report };
         if may_start {
-            if let Some(lost) = config.recovery {
-                store.identity.recover(lost).map_err(disagrees)?;
-            }
             store.identity.cluster_hash = config.cluster_hash;
             // A crash may have left one copy without a group that this start will vote in.
             if let Some((file, payload)) = &mut store.members
@@ -350,6 +353,12 @@ impl<E: Env> IdentityStore<E> {
         &mut self.starts
     }
 
+    /// The instance of the cluster.
+    #[doc(hidden)]
+    pub fn instance(&mut self) -> &mut InstanceStore<E> {
+        &mut self.instance
+    }
+
     /// Verifies both copies of each file, and rewrites those of a file with a bad copy.
     pub async fn scrub(&mut self) -> Result<(), LogFailure> {
         let identity = self.file.scrub(&encode(&self.identity), Copies::Both).await;
@@ -357,7 +366,7 @@ impl<E: Env> IdentityStore<E> {
             Some((file, payload)) => file.scrub(payload, Copies::Both).await.map(drop),
             None => Ok(()),
         };
-        identity.and(members).and(self.starts.scrub().await)
+        identity.and(members).and(self.starts.scrub().await).and(self.instance.scrub().await)
     }
 
     /// The current identity.

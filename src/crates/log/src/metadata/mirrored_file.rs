@@ -1,5 +1,5 @@
-//! A small file with two copies: a lane's manifest, a node's identity, starts or members. This is format
-//! version 1; later versions read it.
+//! A small file with two copies: a lane's manifest, a node's identity, starts, members or instance. This is
+//! format version 1; later versions read it.
 //!
 //! ```text
 //!  0       4        6      8            16       20         24
@@ -74,6 +74,8 @@ pub enum MirroredKind {
     Starts,
     /// The members of a cluster that has changed them: `members-a`, `members-b`.
     Members,
+    /// The instance of the cluster: `instance-a`, `instance-b`.
+    Instance,
 }
 
 impl MirroredKind {
@@ -83,6 +85,7 @@ impl MirroredKind {
             Self::Identity => 2,
             Self::Starts => 3,
             Self::Members => 4,
+            Self::Instance => 5,
         }
     }
 
@@ -94,6 +97,7 @@ impl MirroredKind {
             Self::Identity => ["identity-a", "identity-b"],
             Self::Starts => ["starts-a", "starts-b"],
             Self::Members => ["members-a", "members-b"],
+            Self::Instance => ["instance-a", "instance-b"],
         }
     }
 }

@@ -1,8 +1,9 @@
 //! The small files beside the segments, each with two copies: a lane's manifest and reach mark, and a node's
-//! identity and starts. `etcd_guard` holds no data, and has one copy.
+//! identity, instance and starts. `etcd_guard` holds no data, and has one copy.
 
 pub mod etcd_guard;
 pub mod identity;
+pub mod instance;
 pub mod manifest;
 pub mod mirrored_file;
 pub mod reach;
