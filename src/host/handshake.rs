@@ -3,6 +3,8 @@
 //! ```text
 //! link                 "DKVLINK1" | hello 64 B                       ──►
 //! link, if activated   "DKVLINK2" | hello 64 B | to u32 | catalog    ──►
+//!   from minor version 9 on                                          ◄── "DKVI" | introduction 24 B
+//!                      introduction 24 B                             ──►
 //!                                                                    ◄── verdict 68 B [ catalog ]
 //! invitation           "DKVJOIN1"                                    ──►
 //!                                                                    ◄── invitation
@@ -11,7 +13,8 @@
 //! address              length u32 | host:port
 //! ```
 //!
-//! A catalog follows the verdict only for the reason "members". Earlier versions know only the first form.
+//! A catalog follows the verdict only for the reason "members". Nodes exchange introductions if the receiver
+//! knows them and the hello shows that the sender does. So no failure can make two such nodes omit them.
 
 use std::io;
 use std::sync::Arc;
@@ -19,8 +22,10 @@ use std::sync::Arc;
 use distribkv_base::ids::NodeId;
 use distribkv_client::tls::{PLAIN_TEXT_ALERT, TlsError};
 use distribkv_shard::admission::{
-    Greeting, HELLO_BYTES, Hello, Invitation, Refusal, Rejection, VERDICT_BYTES, Verdict,
+    Greeting, HELLO_BYTES, Hello, Introduction, Invitation, LINK_FORMAT, Refusal, Rejection, VERDICT_BYTES,
+    Verdict,
 };
+use distribkv_shard::feature::Feature;
 use distribkv_shard::members::{CATALOG_BYTES_MAX, Catalog, address_of};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
@@ -29,6 +34,8 @@ use crate::host::frame::MAGIC;
 const MAGIC_WITH_GREETING: [u8; 8] = *b"DKVLINK2";
 const MAGIC_OF_JOINER: [u8; 8] = *b"DKVJOIN1";
 const MAGIC_OF_MOVE: [u8; 8] = *b"DKVMOVE1";
+/// No verdict starts with it.
+const MAGIC_OF_INTRODUCTION: [u8; 4] = *b"DKVI";
 
 /// The size of the largest JSON text.
 const TEXT_BYTES_MAX: usize = 2 * CATALOG_BYTES_MAX;
@@ -89,12 +96,48 @@ pub(super) async fn send_verdict(
     send(stream, &[&verdict.encode()[..], &catalog].concat()).await
 }
 
-pub(super) async fn receive_verdict(
-    stream: &mut (impl AsyncRead + Unpin),
-) -> io::Result<(Verdict, Option<Arc<Catalog>>)> {
-    let verdict = Verdict::decode(&receive::<VERDICT_BYTES>(stream).await?);
+/// Exchanges introductions with the sender of a hello, if its version knows them.
+pub(super) async fn introduce(
+    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    hello: &Hello,
+    own: Introduction,
+) -> io::Result<Option<Introduction>> {
+    if hello.format != LINK_FORMAT || !hello.knows(Feature::Instance) {
+        return Ok(None);
+    }
+    send(stream, &[&MAGIC_OF_INTRODUCTION[..], &own.encode()].concat()).await?;
+    receive_introduction(stream).await.map(Some)
+}
+
+async fn receive_introduction(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Introduction> {
+    Introduction::decode(&receive::<{ Introduction::BYTES }>(stream).await?)
+        .ok_or_else(|| invalid("the peer sent an invalid introduction"))
+}
+
+/// The answer to the opening of a link.
+pub(super) struct Answer {
+    /// `None`: it runs an earlier version.
+    pub(super) sender: Option<Introduction>,
+    pub(super) verdict: Verdict,
+    pub(super) catalog: Option<Arc<Catalog>>,
+}
+
+/// Waits for the verdict, and answers an introduction before it with `own`.
+pub(super) async fn receive_answer(
+    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    own: Introduction,
+) -> io::Result<Answer> {
+    let mut start = receive(stream).await?;
+    let mut sender = None;
+    if start == MAGIC_OF_INTRODUCTION {
+        sender = Some(receive_introduction(stream).await?);
+        send(stream, &own.encode()).await?;
+        start = receive(stream).await?;
+    }
+    let verdict = Verdict::decode(&receive::<VERDICT_BYTES>(&mut start.chain(&mut *stream)).await?);
     let verdict = verdict.ok_or_else(|| invalid("the peer sent an invalid verdict"))?;
-    Ok((verdict, if has_catalog(&verdict) { Some(receive_catalog(stream).await?) } else { None }))
+    let catalog = if has_catalog(&verdict) { Some(receive_catalog(stream).await?) } else { None };
+    Ok(Answer { sender, verdict, catalog })
 }
 
 fn has_catalog(verdict: &Verdict) -> bool {

@@ -48,6 +48,14 @@ impl Contacts {
     /// Like [`Self::ask`], without the nodes of other clusters than `own`.
     #[doc(hidden)]
     pub async fn ask_within(&self, env: &RingEnv, own: Option<&Catalog>) -> Result<Invitation, Unanswered> {
+        self.ask_unless(env, |it| own.is_some_and(|own| !own.is_same_cluster(&it.catalog))).await
+    }
+
+    async fn ask_unless(
+        &self,
+        env: &RingEnv,
+        is_stray: impl Fn(&Invitation) -> bool,
+    ) -> Result<Invitation, Unanswered> {
         let (mut answers, mut errors, mut may_be_earlier_version) = (Vec::new(), Vec::new(), false);
         for (address, connector) in &self.0 {
             let asked = async { ask_invitation(&mut connector.connect(address).await?).await };
@@ -56,7 +64,7 @@ impl Contacts {
                 Err(io::ErrorKind::TimedOut.into())
             };
             match or(asked, late).await {
-                Ok(invitation) if own.is_some_and(|own| !own.is_same_cluster(&invitation.catalog)) => {
+                Ok(invitation) if is_stray(&invitation) => {
                     errors.push(format!("{address} belongs to another cluster"));
                 }
                 Ok(invitation) => answers.push(invitation),
@@ -75,8 +83,12 @@ impl Contacts {
 
     /// Offers the answers to a running node. The first one may be outdated too.
     pub(super) async fn refresh(self, env: RingEnv, runner: Runner<RingEnv>) {
+        let is_stray = |it: &Invitation| {
+            !runner.members().is_same_cluster(&it.catalog)
+                || runner.instance().is_some_and(|own| it.has_other_instance(own))
+        };
         while !self.0.is_empty() {
-            match self.ask_within(&env, Some(&runner.members())).await {
+            match self.ask_unless(&env, is_stray).await {
                 Ok(invitation) => runner.offer_members(invitation.catalog.into()),
                 Err(error) => tracing::debug!(error = error.reasons, "cannot ask for the members, retrying"),
             }

@@ -33,14 +33,15 @@ use distribkv_log::metadata::starts::Ancestors;
 use distribkv_shard::Runner;
 use distribkv_shard::admission::descent::second_hello;
 use distribkv_shard::admission::{
-    Greeting, Hello, Invitation, PeerSettings, Refusal, Rejection, Standing, Verdict,
+    Greeting, Hello, Introduction, Invitation, PeerSettings, Refusal, Rejection, Standing, Verdict,
 };
+use distribkv_shard::feature::Feature;
 use distribkv_shard::route::parcel::{Parcel, Report};
 use futures_lite::future::or;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 
 use crate::host::frame;
-use crate::host::handshake::{self, Opening, invalid};
+use crate::host::handshake::{self, Answer, Opening, invalid};
 
 /// The first and the longest delay before a reconnect.
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
@@ -71,6 +72,8 @@ pub enum LinkEnd {
     PeerRefused(Rejection),
     /// A node with another id answered.
     WrongNode(NodeId),
+    /// A node that may be of another cluster refused this one.
+    RefusedByStranger(Refusal),
 }
 
 /// The status of an outgoing link.
@@ -88,6 +91,8 @@ pub enum LinkStatus {
     PeerRefused(Rejection),
     /// This node answered at the other node's address.
     WrongNode(NodeId),
+    /// A node that may be of another cluster refused this one.
+    RefusedByStranger(Refusal),
 }
 
 impl From<LinkEnd> for LinkStatus {
@@ -98,6 +103,7 @@ impl From<LinkEnd> for LinkStatus {
                 None => Self::Down(error.to_string()),
             },
             LinkEnd::Refused(refusal) => Self::Refused(refusal),
+            LinkEnd::RefusedByStranger(refusal) => Self::RefusedByStranger(refusal),
             LinkEnd::PeerRefused(rejection) => Self::PeerRefused(rejection),
             LinkEnd::WrongNode(node) => Self::WrongNode(node),
         }
@@ -226,7 +232,7 @@ pub async fn keep_outgoing<E: Env, IO: AsyncRead + AsyncWrite + Unpin + 'static>
     loop {
         let opening = async {
             let opened = open(&links, to, hello(), &connect, &welcomed).await;
-            if let Err(LinkEnd::Refused(refusal)) = &opened
+            if let Err(LinkEnd::Refused(refusal) | LinkEnd::RefusedByStranger(refusal)) = &opened
                 && let Some(second) = second_hello(hello(), refusal.rejection, &ancestors)
             {
                 return open(&links, to, second, &connect, &welcomed).await;
@@ -283,24 +289,35 @@ async fn open<E: Env, IO: AsyncRead + AsyncWrite + Unpin>(
     let mut stream = within(links, "connecting", connect()).await?;
     let peer = in_time(links, links.handshake_timeout(), "the handshake", async {
         Opening::Link(hello, Greeting::new(to, links.runner.members())).send(&mut stream).await?;
-        let by = match handshake::receive_verdict(&mut stream).await? {
+        let instance = links.runner.node_instance();
+        let Answer { sender, verdict, catalog } =
+            handshake::receive_answer(&mut stream, instance.introduction()).await?;
+        let by = match (verdict, catalog) {
             (_, Some(catalog)) => {
-                links.runner.offer_unverified_members(catalog);
+                links.runner.offer_members_of(sender, catalog);
                 return Err(LinkEnd::Io(io::Error::other("the nodes have different lists of members")));
             }
             (Verdict::Welcome(by), _) if by.node == to => by,
             (Verdict::Welcome(by), _) => return Err(LinkEnd::WrongNode(by.node)),
-            (Verdict::Rejected(refusal), _) => return Err(end_of(refusal, to, &links.runner)),
+            (Verdict::Rejected(refusal), _) => return Err(end_of(refusal, to, sender, &links.runner)),
         };
+        // This node may have learned its instance during the handshake.
+        if let Some(conflict) = instance.conflict(sender) {
+            return Err(LinkEnd::PeerRefused(conflict));
+        }
         match welcomed(by).await.ok_or_else(busy)? {
-            Verdict::Welcome(_) => Ok(by),
+            Verdict::Welcome(_) => {
+                instance.linked(sender);
+                Ok(by)
+            }
             // Only a node without read leases accepts other settings. If most do, this node is the wrong one.
             Verdict::Rejected(Refusal { rejection: Rejection::Settings { ours, theirs }, .. }) => {
-                Err(LinkEnd::Refused(Refusal {
+                let refusal = Refusal {
                     rejection: Rejection::Settings { ours: theirs, theirs: ours },
                     standing: by.standing,
                     settings: links.settings.map(PeerSettings::without_lease_reads),
-                }))
+                };
+                Err(end_of(refusal, to, sender, &links.runner))
             }
             Verdict::Rejected(refusal) => Err(LinkEnd::PeerRefused(refusal.rejection)),
         }
@@ -311,12 +328,13 @@ async fn open<E: Env, IO: AsyncRead + AsyncWrite + Unpin>(
 }
 
 /// Once the members have changed, a node refuses a hello that is meant for another.
-fn end_of<E: Env>(refusal: Refusal, to: NodeId, runner: &Runner<E>) -> LinkEnd {
+fn end_of<E: Env>(refusal: Refusal, to: NodeId, sender: Option<Introduction>, runner: &Runner<E>) -> LinkEnd {
     match refusal.rejection {
         Rejection::Node { ours, .. } if ours != to && runner.members().is_activated() => {
             LinkEnd::WrongNode(ours)
         }
-        _ => LinkEnd::Refused(refusal),
+        _ if runner.is_peer(sender) => LinkEnd::Refused(refusal),
+        _ => LinkEnd::RefusedByStranger(refusal),
     }
 }
 
@@ -414,12 +432,17 @@ async fn receive_hello<E: Env>(
             return Ok(None);
         }
     };
-    let verdict = match links.runner.greet(&hello, greeting) {
+    let instance = links.runner.node_instance();
+    let sender = handshake::introduce(stream, &hello, instance.introduction()).await?;
+    let verdict = match links.runner.greet_introduced(&hello, greeting, sender) {
         Some(rejection) => {
             Verdict::Rejected(Refusal { rejection, standing: Standing::Entitled, settings: None })
         }
         None => judge(hello).await.ok_or_else(busy)?,
     };
+    if let Verdict::Welcome(_) = verdict {
+        instance.admitted(sender);
+    }
     handshake::send_verdict(stream, verdict.with_settings(links.settings), &links.runner.members()).await?;
     Ok(Some((hello, verdict)))
 }
@@ -444,11 +467,14 @@ async fn receive_parcels<E: Env>(
     }
 }
 
-/// Ends a link that was opened before the members changed, if its peer cannot follow them.
+/// Ends a link that was opened before the members or the instance changed, if its peer cannot follow.
 fn check_version<E: Env>(links: &Links<E>, peer: &Hello) -> io::Result<()> {
     let catalog = links.runner.members();
     if catalog.is_activated() && !peer.knows(catalog.required_feature()) {
         return Err(invalid("members or keyspaces have changed, and the peer runs an earlier version"));
+    }
+    if !peer.knows(Feature::Instance) && links.runner.instance().is_some_and(|it| it.is_public) {
+        return Err(invalid("the cluster was founded with a later version than the peer runs"));
     }
     Ok(())
 }

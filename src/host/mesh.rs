@@ -322,6 +322,7 @@ impl<E: Env> Mesh<E> {
         };
         match &status {
             LinkStatus::Refused(refusal) => admission.refused(of, *refusal),
+            LinkStatus::RefusedByStranger(refusal) => admission.refused_by_stranger(of, *refusal),
             LinkStatus::Down(_) | LinkStatus::Tls(_) | LinkStatus::WrongNode(_) => admission.unreachable(of),
             LinkStatus::Up | LinkStatus::PeerRefused(_) => {}
         }

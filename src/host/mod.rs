@@ -9,7 +9,7 @@
 //!
 //! - [`frame`] encodes parcels for a link; [`link`] drives either end of a link over any byte stream.
 //!   `handshake` has its first bytes, and `outgoing` keeps one to each member.
-//! - `join` asks other nodes for their members.
+//! - `join` asks other nodes for their members. `instance` creates or learns the instance of the cluster.
 //! - [`mesh`] connects the cores of a node.
 //! - [`peers`] tracks the links to the other nodes on core 0, and decides which changes are logged.
 //! - [`open`] opens the data directory: the identity and the lanes. [`node`] starts, drains and stops a core.
@@ -33,6 +33,7 @@ mod connector;
 pub mod exit;
 pub mod frame;
 mod handshake;
+mod instance;
 #[doc(hidden)]
 pub mod join;
 pub mod link;

@@ -23,10 +23,12 @@ use distribkv_env::Env;
 use distribkv_log::{Identity, IdentityStore};
 use distribkv_shard::admission::{Admission, AdmissionConfig, Hello, Standing};
 use distribkv_shard::members::Catalog;
+use distribkv_shard::route::place::system_group;
 use distribkv_shard::{ReplicaStatus, Runner};
 use futures_lite::future::or;
 
 use crate::host::exit::{Exit, REMOVED_IN_ETCD};
+use crate::host::instance::InstanceTask;
 use crate::host::mesh::{AdmissionService, Mesh, MeshEnds};
 use crate::host::open::{NodeConfig, open_core};
 use crate::host::peers::Peers;
@@ -96,6 +98,13 @@ impl<E: Env> NodeCore<E> {
         started.grant_votes();
         if core == CoreId(0) {
             env.spawn(started.clone().adopt_members(Arc::clone(config)));
+        }
+        if let Some(AdmissionService { admission, .. }) = started.admission.clone()
+            && config.asks_for_instance
+        {
+            let system_group = system_group(started.identity.shards);
+            let runner = started.runner.clone();
+            env.spawn(InstanceTask { env: env.clone(), runner, admission, system_group }.run());
         }
         Ok((started, report))
     }

@@ -67,6 +67,9 @@ pub struct NodeConfig {
     /// The most created keyspaces that the limit on open files allows.
     #[doc(hidden)]
     pub keyspaces_max: Option<usize>,
+    /// Whether the node reads or creates the instance. The simulator imitates earlier versions without it.
+    #[doc(hidden)]
+    pub asks_for_instance: bool,
     /// Permits for work that only a limited number of cores may do at the same time.
     permits: NodePermits,
     budget: MemoryBudget,
@@ -93,6 +96,7 @@ impl NodeConfig {
             planted: Planted::NONE,
             first_root_password: None,
             keyspaces_max: None,
+            asks_for_instance: true,
             permits,
             budget,
             members,
@@ -153,6 +157,7 @@ pub async fn open_identity<E: Env>(env: &E, node: &NodeConfig) -> Result<(Identi
         }
     }
     let identity = store.identity().clone();
+    node.starts.instance().open(identity.directory, store.instance().get());
     Ok((store, identity))
 }
 

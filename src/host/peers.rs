@@ -71,7 +71,7 @@ impl Peers {
             LinkStatus::Tls(error) => Some(format!("no link to {name}: {error}")),
             // This node may only have missed starts. The peer's own hello settles that.
             LinkStatus::PeerRefused(Rejection::Incarnation { .. }) => None,
-            LinkStatus::Refused(refusal) => {
+            LinkStatus::Refused(refusal) | LinkStatus::RefusedByStranger(refusal) => {
                 let why = refused_text(refusal.rejection, refusal.settings, &name, &self.cluster);
                 let caution = match refusal.rejection {
                     Rejection::Directory { .. } => {
@@ -107,7 +107,9 @@ impl Peers {
                 LinkStatus::Up => None,
                 LinkStatus::Down(why) => Some(format!("no link to {name}: {why}")),
                 LinkStatus::Tls(error) => Some(format!("no link to {name}: {error}")),
-                LinkStatus::Refused(_) => Some(format!("refused by {name}, see the log")),
+                LinkStatus::Refused(_) | LinkStatus::RefusedByStranger(_) => {
+                    Some(format!("refused by {name}, see the log"))
+                }
                 LinkStatus::PeerRefused(Rejection::Incarnation { .. }) => {
                     Some(format!("{name} has not shown yet that its data directory is the newest copy"))
                 }

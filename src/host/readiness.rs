@@ -21,7 +21,7 @@ use std::time::Duration;
 use distribkv_env::{Env, Instant};
 use distribkv_shard::config::Settings;
 use distribkv_shard::members::Catalog;
-use distribkv_shard::route::place::GroupKind;
+use distribkv_shard::route::place::{GroupKind, system_group};
 use futures_lite::future::or;
 
 use crate::host::mesh::AdmissionService;
@@ -160,6 +160,8 @@ fn unready_reasons<E: Env>(node: &NodeCore<E>, service: &AdmissionService<E>) ->
         reasons.push("no leader of the etcd keyspace".to_owned());
     } else if leaderless.contains(&GroupKind::System) {
         reasons.push("no leader of the system group".to_owned());
+    } else if runner.awaits_instance() && runner.known(system_group(shards)).is_serving {
+        reasons.push("it has not learned the instance of its cluster yet".to_owned());
     }
     reasons
 }

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
-use distribkv_base::ids::{ClusterId, NodeId, ShardId};
+use distribkv_base::ids::{ClusterId, Instance, NodeId, ShardId};
 use distribkv_base::input::address::parse_endpoints;
-use distribkv_base::planted::Planted;
+use distribkv_base::planted::{Planted, PlantedBug};
 use distribkv_edge::members::{Members, described};
 use distribkv_edge::store::{
     BackupSource, Identity, NodeAddress, PipelineOrder, Routing, Serving, ShardRoute, Status, Store,
@@ -169,6 +169,14 @@ impl<E: Env> Store for NodeStore<E> {
 
     fn send_catalog(&self, catalog: &Arc<Catalog>) {
         self.runner.send_members(catalog);
+    }
+
+    fn instance(&self) -> Option<Instance> {
+        self.runner.instance()
+    }
+
+    fn awaits_instance(&self) -> bool {
+        self.runner.awaits_instance() && !self.planted().is(PlantedBug::HeaderBeforeInstance)
     }
 
     fn is_core_of(&self, group: ShardId) -> bool {

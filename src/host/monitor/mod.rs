@@ -166,7 +166,9 @@ impl<E: Env> Monitor<E> {
             LinkStatus::Up => None,
             LinkStatus::Down(reason) => Some(reason.clone()),
             LinkStatus::Tls(error) => Some(format!("TLS: {error}")),
-            LinkStatus::Refused(_) => Some("it refuses this node, see the log".to_owned()),
+            LinkStatus::Refused(_) | LinkStatus::RefusedByStranger(_) => {
+                Some("it refuses this node, see the log".to_owned())
+            }
             LinkStatus::PeerRefused(_) => Some("this node refuses it, see the log".to_owned()),
             LinkStatus::WrongNode(node) => Some(format!("node {node} answers at its address")),
         };

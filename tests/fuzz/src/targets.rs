@@ -33,14 +33,14 @@ use distribkv_log::format::batch::{BATCH_HEADER_BYTES, Batch, FORMAT, Place, Seg
 use distribkv_log::format::record::{Record, RecordError};
 use distribkv_log::format::segment::{decode_segment_header, encode_segment_header, segment_name};
 use distribkv_log::metadata::identity;
+use distribkv_log::metadata::instance::InstanceRecord;
 use distribkv_log::metadata::manifest::{Manifest, SegmentMeta, TableRef, table_name};
 use distribkv_log::metadata::mirrored_file::{self, MirroredKind};
 use distribkv_log::metadata::reach::Reach;
 use distribkv_log::metadata::starts::Starts;
 use distribkv_log::{Lane, LaneConfig, OpenError};
 use distribkv_raft as raft;
-use distribkv_shard::admission::Invitation;
-use distribkv_shard::admission::{HELLO_BYTES, Hello, VERDICT_BYTES, Verdict};
+use distribkv_shard::admission::{HELLO_BYTES, Hello, Introduction, Invitation, VERDICT_BYTES, Verdict};
 use distribkv_shard::members::Catalog;
 use distribkv_shard::route::call::Request;
 use distribkv_shard::route::parcel::Parcel;
@@ -141,6 +141,14 @@ impl Directory {
     }
 }
 
+const MIRRORED_KINDS: [MirroredKind; 5] = [
+    MirroredKind::Manifest,
+    MirroredKind::Identity,
+    MirroredKind::Starts,
+    MirroredKind::Members,
+    MirroredKind::Instance,
+];
+
 /// A copy of a mirrored file with a valid checksum.
 fn twin_file(kind: MirroredKind, payload: &[u8]) -> Vec<u8> {
     let number: u16 = match kind {
@@ -148,6 +156,7 @@ fn twin_file(kind: MirroredKind, payload: &[u8]) -> Vec<u8> {
         MirroredKind::Identity => 2,
         MirroredKind::Starts => 3,
         MirroredKind::Members => 4,
+        MirroredKind::Instance => 5,
     };
     let mut bytes = b"dKVt".to_vec();
     bytes.extend_from_slice(&mirrored_file::FORMAT.to_le_bytes());
@@ -485,16 +494,14 @@ pub fn manifest(data: &[u8]) {
         reach.encode(&mut block);
         assert_eq!(Reach::decode(&block), Some(reach), "a decoded reach mark must encode to the same one");
     }
-    for kind in [MirroredKind::Manifest, MirroredKind::Identity, MirroredKind::Starts, MirroredKind::Members]
-    {
+    for kind in MIRRORED_KINDS {
         let payload = mirrored_file::decode(data, kind).map(|copy| copy.payload.to_vec());
         for payload in [payload.as_deref(), Some(data)].into_iter().flatten() {
             read_payload(kind, payload);
         }
     }
     let mut directory = Directory(BTreeMap::new());
-    for kind in [MirroredKind::Manifest, MirroredKind::Identity, MirroredKind::Starts, MirroredKind::Members]
-    {
+    for kind in MIRRORED_KINDS {
         let dir = if kind == MirroredKind::Manifest { "lane-0/" } else { "" };
         let [a, b] = kind.names().map(|name| format!("{dir}{name}"));
         directory.0.insert(a, twin_file(kind, data));
@@ -529,6 +536,10 @@ fn read_payload(kind: MirroredKind, payload: &[u8]) {
             if let Some(read) = Starts::decode(payload) {
                 assert_eq!(Starts::decode(&read.encode()), Some(read), "the starts must round-trip");
             }
+        }
+        MirroredKind::Instance => {
+            assert!(InstanceRecord::decode(payload).is_none_or(|read| read.encode() == payload));
+            assert!(Introduction::decode(payload).is_none_or(|read| read.encode() == payload));
         }
         MirroredKind::Identity => drop(identity::decode(payload, Path::new("identity-a"))),
     }

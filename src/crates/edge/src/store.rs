@@ -16,7 +16,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use distribkv_base::ids::{ClusterId, CoreId, NodeId, ShardId};
+use distribkv_base::ids::{ClusterId, CoreId, Instance, NodeId, ShardId};
 use distribkv_base::planted::Planted;
 use distribkv_env::Instant;
 use distribkv_env::stages::{Stages, Tallies};
@@ -64,6 +64,18 @@ pub trait Store: Clone + 'static {
     /// Sends a catalog that this node has committed to the other nodes.
     #[doc(hidden)]
     fn send_catalog(&self, _catalog: &Arc<Catalog>) {}
+
+    /// The instance of the cluster, if the node knows it.
+    #[doc(hidden)]
+    fn instance(&self) -> Option<Instance> {
+        None
+    }
+
+    /// Whether the ids in etcd's headers may depend on an instance that the node does not know yet.
+    #[doc(hidden)]
+    fn awaits_instance(&self) -> bool {
+        false
+    }
 
     /// Whether the replica of a group belongs on this core.
     #[doc(hidden)]

@@ -19,6 +19,8 @@ pub enum Feature {
     RevisedCommands = 7,
     /// Created keyspaces: catalog and policy of format 2, imports, and closing.
     Keyspaces = 8,
+    /// The introductions in a handshake, and public instances.
+    Instance = 9,
 }
 
 impl Feature {

@@ -34,7 +34,7 @@ use crate::members::Catalog;
 pub const LINK_FORMAT: u32 = 1;
 
 /// The minor version of the protocol. A node sends a peer only messages that the peer's minor version knows.
-pub const LINK_MINOR: u16 = Feature::Keyspaces.minor();
+pub const LINK_MINOR: u16 = Feature::Instance.minor();
 
 /// The size of an encoded hello.
 pub const HELLO_BYTES: usize = 64;
@@ -450,7 +450,9 @@ impl Rejection {
                 )
             }
             Self::Instance { .. } => format!(
-                "{refuser} and {refused} belong to two clusters that were founded with the same settings"
+                "{refuser} and {refused} belong to two clusters that were founded with the same settings, \
+                 or restored from the same file: stop the leftover one. `kvctl status --all` shows the \
+                 instance of each node"
             ),
         }
     }

@@ -7,12 +7,14 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use distribkv_base::ids::NodeId;
+use distribkv_base::ids::{Instance, NodeId};
 use distribkv_log::Identity;
 use distribkv_log::metadata::starts::{PeerStart, Starts};
 use serde::{Deserialize, Serialize};
 
-use super::hello::Hello;
+use super::descent;
+use super::hello::{Hello, Rejection};
+use super::instance::{Introduction, NodeInstance};
 use super::strays::KnownDirectories;
 use crate::config::Cluster;
 use crate::members::{Binding, Catalog};
@@ -28,16 +30,38 @@ pub struct Invitation {
     pub lease_reads: bool,
     /// The last accepted start of each node, so that the joiner detects old copies too.
     starts: BTreeMap<u32, (Binding, u64)>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    instance: Option<u64>,
 }
 
-/// The starts and directories that admission has recorded, for any core. Cloning is cheap: it is a handle.
+/// The starts, the directories and the instance that admission has recorded, for any core. Cloning is cheap.
 #[derive(Clone, Debug, Default)]
 pub struct RecordedStarts {
     starts: Arc<Mutex<BTreeMap<u32, (Binding, u64)>>>,
     pub(crate) directories: KnownDirectories,
+    instance: NodeInstance,
 }
 
 impl RecordedStarts {
+    #[must_use]
+    pub fn instance(&self) -> &NodeInstance {
+        &self.instance
+    }
+
+    /// Whether a node is known to be of this cluster, by its instance or else by its directory.
+    pub(crate) fn is_peer(&self, node: Introduction) -> bool {
+        match (self.instance.state().known(), node.state.known()) {
+            (Some(ours), Some(theirs)) => ours.id == theirs.id,
+            _ => self.directories.contains(node.directory),
+        }
+    }
+
+    /// The refusal of a hello that does not descend from the recorded start of its directory.
+    pub(crate) fn check_descent(&self, hello: &Hello) -> Option<Rejection> {
+        let (of, start) = *self.starts.lock().unwrap_or_else(PoisonError::into_inner).get(&hello.node.0)?;
+        descent::check(Some(PeerStart { of: of.into(), start }), hello)
+    }
+
     pub(super) fn set(&self, own: &Hello, starts: &Starts) {
         let founders = (1..).zip(&starts.peers).filter_map(|(node, start)| Some((node, (*start)?)));
         let joined = starts.joined.iter().map(|(node, start)| (node.0, *start));
@@ -51,9 +75,16 @@ impl Invitation {
     #[must_use]
     pub fn new(identity: &Identity, settings: &Cluster, catalog: &Catalog, starts: &RecordedStarts) -> Self {
         let Cluster { election_timeout_ms, heartbeat_ms, lease_reads, .. } = *settings;
+        let instance = starts.instance.state().known().map(|instance| instance.id);
         let starts = starts.starts.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let (catalog, origin) = (catalog.clone(), identity.origin.0);
-        Self { catalog, origin, election_timeout_ms, heartbeat_ms, lease_reads, starts }
+        Self { catalog, origin, election_timeout_ms, heartbeat_ms, lease_reads, starts, instance }
+    }
+
+    /// Whether the member is known to have another instance than this one.
+    #[must_use]
+    pub fn has_other_instance(&self, than: Instance) -> bool {
+        self.instance.is_some_and(|id| id != than.id)
     }
 
     /// Whether a member is known to have a data directory. Each founder of a restored cluster has one.

@@ -57,6 +57,7 @@ pub mod descent;
 mod greeting;
 mod hello;
 mod held;
+mod instance;
 mod invitation;
 pub mod refusals;
 mod settings;
@@ -79,13 +80,13 @@ use crate::feature::Feature;
 use crate::members::Catalog;
 use held::HeldLinks;
 use refusals::Refusals;
-use strays::Hellos;
 
 pub use greeting::Greeting;
 pub use held::LinkPlace;
 pub use hello::{
     HELLO_BYTES, Hello, LINK_FORMAT, LINK_MINOR, Refusal, Rejection, Standing, VERDICT_BYTES, Verdict,
 };
+pub use instance::{Introduction, NodeInstance};
 pub use invitation::{Invitation, RecordedStarts};
 pub use refusals::Refused;
 pub use settings::PeerSettings;
@@ -161,7 +162,6 @@ struct Inner {
     has_lanes: bool,
     queue: VecDeque<Work>,
     recorded_by: BTreeSet<NodeId>,
-    hellos: Hellos,
     /// The last recovered node that could not vouch for this directory.
     abstained: Option<NodeId>,
     /// Whether a node that may vote has welcomed this one.
@@ -196,6 +196,7 @@ impl<E: Env> Admission<E> {
         let is_entitled = store.identity().entitled;
         starts.set(&own, store.starts().get());
         starts.directories.set(store.identity(), false);
+        starts.instance().open(own.directory, store.instance().get());
         let admission = Self {
             env: store.env().clone(),
             config,
@@ -208,7 +209,6 @@ impl<E: Env> Admission<E> {
                 has_lanes: false,
                 queue: VecDeque::new(),
                 recorded_by: BTreeSet::new(),
-                hellos: Hellos::default(),
                 abstained: None,
                 has_met_voter: false,
                 members: store.members().and_then(Catalog::decode).map(Arc::new),
@@ -273,7 +273,6 @@ impl<E: Env> Admission<E> {
     #[must_use]
     pub fn admit(&self, hello: Hello, place: LinkPlace) -> AnswerReceiver<Decision> {
         let (sender, receiver) = answer();
-        self.inner.borrow_mut().note_hello(&hello, self.env.now());
         match self.disagreement(&hello) {
             Some(verdict) => sender.send(Decision { verdict, closes: Vec::new() }),
             None => self.enqueue(Work::Admit(hello, place, sender)),
@@ -315,7 +314,9 @@ impl<E: Env> Admission<E> {
             && !is_recovering(&inner.own());
         let hello =
             &Hello { settings: if may_differ { inner.own.settings } else { hello.settings }, ..*hello };
-        inner.own.compare(hello, inner.members.as_deref()).map(|rejection| inner.rejected(rejection))
+        let outdated = Rejection::Format { ours: inner.own.minor.into(), theirs: hello.minor.into() };
+        let outdated = inner.starts.instance().excludes(hello).then_some(outdated);
+        inner.own.compare(hello, inner.members.as_deref()).or(outdated).map(|it| inner.rejected(it))
     }
 
     /// Queues work. If the queue is full the work is dropped, and its sender with it: there is no answer.
@@ -327,7 +328,20 @@ impl<E: Env> Admission<E> {
         }
     }
 
-    /// Handles the refusal of this node by another.
+    /// Handles a refusal by a node that may be a stray. It ends a voter only as the proof of an old copy.
+    #[doc(hidden)]
+    pub fn refused_by_stranger(&self, by: NodeId, refusal: Refusal) {
+        if !self.is_entitled()
+            || matches!(refusal.rejection, Rejection::Incarnation { .. })
+            || self.config.planted.is(PlantedBug::StrayRefusalCounted)
+        {
+            self.refused(by, refusal);
+        } else {
+            self.unreachable(by);
+        }
+    }
+
+    /// Handles the refusal of this node by another of its cluster.
     pub fn refused(&self, by: NodeId, refusal: Refusal) {
         let mut inner = self.inner.borrow_mut();
         if let Rejection::Incarnation { newest, theirs } = refusal.rejection {
@@ -345,8 +359,8 @@ impl<E: Env> Admission<E> {
         let votes = members.is_none_or(|members| members.voters().any(|voter| voter == by));
         // A voter's address may have passed to another node.
         let is_misdirected = members.is_some() && matches!(refusal.rejection, Rejection::Node { .. });
-        let is_stray = inner.may_be_stray(by, refusal.rejection, self.env.now())
-            && !self.config.planted.is(PlantedBug::StrayRefusalCounted);
+        let is_stray =
+            inner.is_of_stray(refusal.rejection) && !self.config.planted.is(PlantedBug::StrayRefusalCounted);
         // It stops by itself, and must not be told to recover.
         let is_removed = members.is_some_and(|members| members.has_removed(inner.own.node));
         if !votes
@@ -367,9 +381,13 @@ impl<E: Env> Admission<E> {
 
     /// Forgets the refusal of a node that cannot be reached: it may no longer refuse this one.
     pub fn unreachable(&self, node: NodeId) {
-        let mut inner = self.inner.borrow_mut();
-        inner.refusals.remove(node);
-        inner.hellos.remove(node);
+        self.inner.borrow_mut().refusals.remove(node);
+    }
+
+    /// Stores and publishes the changes of the [`NodeInstance`].
+    #[doc(hidden)]
+    pub fn instance_changed(&self) {
+        self.wake.raise();
     }
 
     /// Processes the queue until the process has to end: when the identity cannot be written for another
@@ -395,6 +413,9 @@ impl<E: Env> Admission<E> {
             let refused = self.inner.borrow_mut().refused.take();
             if let Some(refused) = refused.or_else(|| self.inner.borrow().lack_of_witnesses()) {
                 return AdmissionEnd::Refused(refused);
+            }
+            if let Err(failure) = self.store_instance(store).await {
+                return AdmissionEnd::Failed(failure);
             }
             let work = self.inner.borrow_mut().queue.pop_front();
             let done = match work {
@@ -432,11 +453,23 @@ impl<E: Env> Admission<E> {
         }
     }
 
+    /// Writes a changed state, and then shows it to clients.
+    async fn store_instance(&self, store: &mut IdentityStore<E>) -> Result<(), LogFailure> {
+        let instance = self.inner.borrow().starts.instance().clone();
+        let state = instance.state();
+        if state != store.instance().get() {
+            store.instance().set(state);
+            store.instance().save().await?;
+            instance.publish(state);
+        }
+        Ok(())
+    }
+
     fn next_scrub(&self, env: &E) -> Option<Instant> {
         self.config.scrub_interval.map(|interval| env.now() + interval)
     }
 
-    /// Retries the write of the starts, scrubs if that is due, and waits for work.
+    /// Retries the writes of starts and instance, scrubs if that is due, and waits for work.
     async fn idle(
         &self,
         store: &mut IdentityStore<E>,
@@ -444,6 +477,7 @@ impl<E: Env> Admission<E> {
     ) -> Result<(), LogFailure> {
         let env = store.env().clone();
         store.starts().save().await?;
+        store.instance().save().await?;
         if scrub_at.is_some_and(|at| at <= env.now()) {
             if let Err(failure) = store.scrub().await {
                 tracing::warn!(
@@ -453,7 +487,8 @@ impl<E: Env> Admission<E> {
             }
             *scrub_at = self.next_scrub(&env);
         }
-        match if store.starts().is_saved() { *scrub_at } else { Some(env.now() + SPACE_RETRY_AFTER) } {
+        let is_saved = store.starts().is_saved() && store.instance().is_saved();
+        match if is_saved { *scrub_at } else { Some(env.now() + SPACE_RETRY_AFTER) } {
             Some(at) => self.wake.wait_until(env.sleep(at.since(env.now()))).await,
             None => self.wake.wait().await,
         }
@@ -493,7 +528,6 @@ impl<E: Env> Admission<E> {
         }
         let mut inner = self.inner.borrow_mut();
         inner.refusals = Refusals::default();
-        inner.hellos = Hellos::default();
         inner.recorded_by.retain(|node| catalog.is_founder(*node) || catalog.node(*node).is_some());
         sender.send(inner.links.retain(|node| catalog.node(node).is_some()));
         inner.members = Some(catalog);
@@ -553,7 +587,6 @@ impl<E: Env> Admission<E> {
         if let Verdict::Welcome(_) = verdict {
             let mut inner = self.inner.borrow_mut();
             inner.recorded_by.insert(by.node);
-            inner.hellos.remove(by.node);
             inner.has_met_voter |= by.standing == Standing::Entitled;
             inner.refusals.remove(by.node);
         }
@@ -568,6 +601,7 @@ impl<E: Env> Admission<E> {
     }
 
     async fn entitle(&self, store: &mut IdentityStore<E>) -> Result<(), LogFailure> {
+        store.instance().create().await?;
         store.entitle().await?;
         self.inner.borrow_mut().is_entitled = true;
         self.entitled.raise();
@@ -581,26 +615,12 @@ impl Inner {
         Hello { standing: self.standing(), ..self.own }
     }
 
-    fn note_hello(&mut self, hello: &Hello, now: Instant) {
-        let exists =
-            self.members.as_ref().map_or(hello.node.0 <= self.own.nodes, |it| it.node(hello.node).is_some());
-        if exists && self.starts.directories.contains(hello.directory) {
-            self.hellos.add(*hello, now);
-        } else {
-            self.hellos.remove(hello.node);
-        }
-    }
-
-    /// Whether this node knows its cluster, and a refusal may come from another one.
-    fn may_be_stray(&self, by: NodeId, rejection: Rejection, now: Instant) -> bool {
-        let is_unproven = self.is_entitled && !self.hellos.is_repeated(by, now);
+    /// Whether this node knows its cluster, and the reason of a refusal points to another one.
+    fn is_of_stray(&self, rejection: Rejection) -> bool {
         match rejection {
-            Rejection::Cluster { .. } | Rejection::Instance { .. } | Rejection::Node { .. } => {
-                self.is_entitled || self.members.is_some()
-            }
-            Rejection::Format { .. } => is_unproven,
-            // After the activation, the peer has compared the instances first.
-            _ => is_unproven && self.members.is_none(),
+            Rejection::Instance { .. } => true,
+            Rejection::Cluster { .. } | Rejection::Node { .. } => self.is_entitled || self.members.is_some(),
+            _ => false,
         }
     }
 

@@ -29,7 +29,7 @@ pub const CATALOG_BYTES_MAX: usize = 1_000_000;
 pub struct Catalog {
     format: u32,
     cluster: u64,
-    /// Drawn at the activation. It tells apart two clusters that were founded with the same settings.
+    /// Set at the activation, to the instance of the cluster if that is known. A restore sets the cluster id.
     pub instance: u64,
     pub founding: Founding,
     /// The number of changes.
@@ -226,6 +226,18 @@ impl Catalog {
     #[must_use]
     pub fn key(cluster: ClusterId) -> String {
         format!("members/{cluster}/catalog")
+    }
+
+    /// The key of a cluster's instance in the system group.
+    #[must_use]
+    pub fn instance_key(cluster: ClusterId) -> String {
+        format!("members/{cluster}/instance")
+    }
+
+    /// The instance, if it is a random one.
+    #[must_use]
+    pub fn random_instance(&self) -> Option<u64> {
+        (self.instance != 0 && self.instance != self.cluster).then_some(self.instance)
     }
 
     #[must_use]

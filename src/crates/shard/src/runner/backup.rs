@@ -402,23 +402,28 @@ impl<E: Env> Backup<E> {
         Ok(revision != Revision(1) || !has_no_leases)
     }
 
-    /// Returns whether the system group has ever had a key, and the keyspaces of the newest catalog.
+    /// Returns whether the system group has ever had another key than the instance, which no restore
+    /// keeps, and the keyspaces of the newest catalog.
     async fn read_system_group(&self) -> Result<(bool, Keyspaces), TableFailure> {
         let (shard, adopted) = (system_group(self.header.shards), self.runner.members());
         if !adopted.keyspaces().are_enabled() && self.runner.awaits_upgrade(shard).await {
             return Ok((false, Keyspaces::default()));
         }
-        let query = Query::Get { key: Catalog::key(adopted.cluster()).into() };
+        let then = [Catalog::key, Catalog::instance_key].map(|key| key(adopted.cluster()).into()).into();
+        let query = Query::Txn(ReadTxn { then, ..ReadTxn::default() });
         let request = Request::Query { query, consistency: Consistency::Linearizable };
         let Answered { revision, body, .. } = self.call(shard, request, self.read_deadline()).await?;
-        let catalog = match body {
-            Body::Query(QueryAnswer::Get(Some(found))) => Catalog::decode(&found.value).map(Arc::new),
+        let Body::Query(QueryAnswer::Txn { mut results, .. }) = body else {
+            return Err(TableFailure::Behind { shard });
+        };
+        let has_instance = results.pop().flatten().is_some();
+        let catalog = match results.pop().flatten() {
+            Some(found) => Catalog::decode(&found.value).map(Arc::new),
             // The catalog has not changed since the cluster was founded or restored.
-            Body::Query(QueryAnswer::Get(None)) => Some(adopted),
-            _ => None,
+            None => Some(adopted),
         };
         let catalog = catalog.ok_or(TableFailure::Behind { shard })?;
-        Ok((revision > Revision(1), catalog.keyspaces().clone()))
+        Ok((revision > Revision(1 + u64::from(has_instance)), catalog.keyspaces().clone()))
     }
 
     fn read_deadline(&self) -> Instant {

@@ -3,14 +3,14 @@
 
 use std::sync::Arc;
 
-use distribkv_base::ids::{NodeId, ShardId};
+use distribkv_base::ids::{Instance, NodeId, ShardId};
 use distribkv_base::planted::{Planted, PlantedBug};
 use distribkv_env::Env;
 use distribkv_env::signal::Signal;
 
 use super::Runner;
 use super::core::LOG_TARGET;
-use crate::admission::{Greeting, Hello, RecordedStarts, Rejection};
+use crate::admission::{Greeting, Hello, Introduction, NodeInstance, RecordedStarts, Rejection};
 use crate::feature::Feature;
 use crate::members::{Catalog, Member};
 use crate::route::call::{Failure, FailureKind};
@@ -72,15 +72,43 @@ impl<E: Env> Runner<E> {
         self.core.borrow_mut().offers.recorded = recorded;
     }
 
+    /// The instance of the cluster, if the node knows it.
+    #[must_use]
+    pub fn instance(&self) -> Option<Instance> {
+        self.core.borrow().offers.recorded.instance().published()
+    }
+
+    /// See [`NodeInstance::is_awaited`].
+    #[must_use]
+    pub fn awaits_instance(&self) -> bool {
+        self.core.borrow().offers.recorded.instance().is_awaited()
+    }
+
+    /// The node's knowledge of the instance, for handshakes.
+    #[must_use]
+    pub fn node_instance(&self) -> NodeInstance {
+        self.core.borrow().offers.recorded.instance().clone()
+    }
+
+    /// Whether the node with this introduction is known to be of this cluster.
+    #[must_use]
+    pub fn is_peer(&self, node: Option<Introduction>) -> bool {
+        node.is_some_and(|node| self.core.borrow().offers.recorded.is_peer(node))
+    }
+
+    /// Offers the catalog in the verdict of the node with this introduction.
+    pub fn offer_members_of(&self, node: Option<Introduction>, catalog: Arc<Catalog>) {
+        if self.is_peer(node) {
+            self.offer_members(catalog);
+        } else if self.node_instance().conflict(node).is_none() {
+            self.offer_unverified_members(catalog);
+        }
+    }
+
     /// Like [`Self::offer_members`], for a catalog that may be from another cluster with the same id.
     pub fn offer_unverified_members(&self, catalog: Arc<Catalog>) {
         let is_recognized = self.core.borrow().offers.recorded.directories.recognizes(&catalog);
-        // Two restores of one backup have the same instance.
-        let own = self.members();
-        if is_recognized
-            || (own.is_activated() && own.instance != own.cluster().0)
-            || self.planted().is(PlantedBug::StrayCatalogAdopted)
-        {
+        if is_recognized || self.planted().is(PlantedBug::StrayCatalogAdopted) {
             self.offer_members(catalog);
         } else if catalog.named_directories().next().is_some() {
             self.report_stray(&catalog);
@@ -110,6 +138,30 @@ impl<E: Env> Runner<E> {
     /// Offers the catalog of a greeting. Returns the reason to refuse its hello without asking admission.
     #[must_use]
     pub fn greet(&self, hello: &Hello, greeting: Option<Greeting>) -> Option<Rejection> {
+        self.greet_introduced(hello, greeting, None)
+    }
+
+    /// Like [`Self::greet`], with the introduction of the sender.
+    #[must_use]
+    pub fn greet_introduced(
+        &self,
+        hello: &Hello,
+        greeting: Option<Greeting>,
+        sender: Option<Introduction>,
+    ) -> Option<Rejection> {
+        if self.planted().is(PlantedBug::InstanceTakenFromStray) {
+            self.node_instance().linked(sender);
+        }
+        // Admission has the better reason for another cluster id.
+        if hello.cluster == self.members().cluster()
+            && let Some(conflict) = self.node_instance().conflict(sender)
+        {
+            if let Some(greeting) = greeting.filter(|it| it.to == self.node()) {
+                self.report_stray(&greeting.catalog);
+            }
+            // A majority of copies from before the instance may have drawn another one.
+            return self.core.borrow().offers.recorded.check_descent(hello).or(Some(conflict));
+        }
         let rejection = Greeting::check(greeting.as_ref(), hello, self.node(), &self.members());
         let Some(Greeting { catalog, .. }) = greeting.filter(|it| it.to == self.node()) else {
             return rejection;
@@ -124,7 +176,7 @@ impl<E: Env> Runner<E> {
         } else if is_of_peer {
             self.offer_members(catalog);
         } else {
-            self.offer_unverified_members(catalog);
+            self.offer_members_of(sender, catalog);
         }
         rejection
     }

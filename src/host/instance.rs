@@ -1,0 +1,130 @@
+//! The task of core 0 that learns the instance of the cluster, or creates it.
+//!
+//! The key `members/<cluster>/instance` of the system group has an encoded [`InstanceState::Known`]. It is
+//! written once, by compare-and-swap. A restored cluster has another id, so it starts without this key.
+//!
+//! Invariant: only an [`InstanceState::Unused`] leader creates a public instance. Its voters overlap with any
+//! majority that has served before, so clients have seen no other id.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use distribkv_base::ids::{ClusterId, Instance, Revision, ShardId};
+use distribkv_base::planted::PlantedBug;
+use distribkv_env::Env;
+use distribkv_log::metadata::instance::InstanceState;
+use distribkv_shard::Runner;
+use distribkv_shard::admission::Admission;
+use distribkv_shard::members::Catalog;
+use distribkv_shard::route::call::{Body, Consistency, Failure, Request};
+use distribkv_state::kv;
+use futures_lite::future::or;
+
+/// The pause between two attempts, and between two checks for changes by handshakes.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The pause after a failed call.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+const CALL_TIMEOUT: Duration = Duration::from_millis(500);
+
+pub(super) struct InstanceTask<E: Env> {
+    pub(super) env: E,
+    pub(super) runner: Runner<E>,
+    pub(super) admission: Admission<E>,
+    pub(super) system_group: ShardId,
+}
+
+impl<E: Env> InstanceTask<E> {
+    /// Runs until the node knows the instance.
+    pub(super) async fn run(self) {
+        let instance = or(self.learn_from_handshakes(), self.learn_from_system_group()).await;
+        self.runner.node_instance().learn(instance);
+        self.admission.instance_changed();
+        let Instance { id, is_public } = instance;
+        tracing::info!(instance = format!("{id:016x}"), public = is_public, "cluster identified");
+    }
+
+    /// Handshakes run on any core, so they cannot wake admission themselves.
+    async fn learn_from_handshakes(&self) -> Instance {
+        let mut seen = None;
+        loop {
+            let state = self.runner.node_instance().state();
+            if let Some(instance) = state.known() {
+                return instance;
+            }
+            if seen.replace(state) != Some(state) {
+                self.admission.instance_changed();
+            }
+            self.env.sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    async fn learn_from_system_group(&self) -> Instance {
+        loop {
+            match self.attempt().await {
+                Ok(Some(instance)) => return instance,
+                Ok(None) => self.env.sleep(POLL_INTERVAL).await,
+                Err(failure) => {
+                    tracing::debug!(?failure, "cannot read or create the instance, retrying");
+                    self.env.sleep(RETRY_INTERVAL).await;
+                }
+            }
+        }
+    }
+
+    async fn attempt(&self) -> Result<Option<Instance>, Failure> {
+        let group = self.runner.known(self.system_group);
+        let leads = group.leader == Some(self.runner.node());
+        if leads && self.runner.planted().is(PlantedBug::InstanceDrawnAgain) {
+            return self.propose(None).await;
+        }
+        if !group.is_serving {
+            return self.read(Consistency::Stale).await;
+        }
+        let found = self.read(Consistency::Linearizable).await?;
+        // A leader of an earlier version creates no instance, so a follower may create a private one.
+        if found.is_none() && (leads || !self.is_unused()) {
+            return self.propose(Some(Revision(0))).await;
+        }
+        Ok(found)
+    }
+
+    async fn read(&self, consistency: Consistency) -> Result<Option<Instance>, Failure> {
+        let query = kv::Query::Get { key: self.key() };
+        Ok(match self.call(Request::Query { query, consistency }).await? {
+            Body::Query(kv::QueryAnswer::Get(Some(found))) => {
+                InstanceState::decode(&found.value).and_then(InstanceState::known)
+            }
+            _ => None,
+        })
+    }
+
+    /// `None`: another proposal came first.
+    async fn propose(&self, if_mod_revision: Option<Revision>) -> Result<Option<Instance>, Failure> {
+        let planted = self.runner.planted();
+        let instance = Instance {
+            id: self.runner.members().random_instance().unwrap_or_else(|| self.env.random().max(1)),
+            is_public: self.is_unused() || planted.is(PlantedBug::UpgradeChangesTimeline),
+        };
+        if planted.is(PlantedBug::InstanceStoredBeforeCommit) {
+            self.runner.node_instance().learn(instance);
+        }
+        let value = InstanceState::Known(instance).encode().into();
+        let write =
+            kv::Write::Put { key: self.key(), value, if_mod_revision, return_previous: kv::Previous::Omit };
+        let answer = self.call(Request::Command(kv::Command::Write { id: None, write })).await?;
+        Ok(matches!(answer, Body::Command(kv::Answer::Put { succeeded: true, .. })).then_some(instance))
+    }
+
+    fn is_unused(&self) -> bool {
+        self.runner.node_instance().state() == InstanceState::Unused
+    }
+
+    fn key(&self) -> Bytes {
+        let is_kept = self.runner.planted().is(PlantedBug::InstanceKeptByRestore);
+        Catalog::instance_key(if is_kept { ClusterId(0) } else { self.runner.members().cluster() }).into()
+    }
+
+    async fn call(&self, request: Request) -> Result<Body, Failure> {
+        Ok(self.runner.call(self.system_group, request, self.env.now() + CALL_TIMEOUT).await?.body)
+    }
+}
