@@ -131,7 +131,7 @@ async fn no_method_is_served_without_its_permission() {
     for path in paths.iter().filter(|path| !path.ends_with("/Authenticate")) {
         let call =
             |token| first_result(node, token, path, request_of(path, "secret", LEASE).unwrap_or_default());
-        if path.starts_with("/grpc.") || path.ends_with("/AuthStatus") {
+        if path.starts_with("/grpc.") || path.ends_with("/AuthStatus") || path.ends_with("/Identify") {
             assert!(call("").await.is_ok(), "{path}");
             continue;
         }

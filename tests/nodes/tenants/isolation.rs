@@ -185,7 +185,7 @@ async fn faults_abroad(stranger: &Client, transport: Transport) -> Vec<String> {
         let Some(text) = step.run(stranger, transport).await else { continue };
         let is_expected = match step.method.as_str() {
             "Authenticate" => text.contains("authentication failed"),
-            open if open == "AuthStatus" || open.starts_with("/grpc.") => true,
+            open if open == "AuthStatus" || open.ends_with("/Identify") || open.starts_with("/grpc.") => true,
             _ => text.starts_with("[{code:7,") || text.starts_with("[{code:16,"),
         };
         if !is_expected || has_mark(&text) {

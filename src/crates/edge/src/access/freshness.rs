@@ -58,7 +58,7 @@ impl Freshness {
     pub(crate) fn of(method: Method) -> Self {
         use MaintenanceCall::{Defragment, Hash, HashKV, Status};
         match method {
-            Method::Unary(Unary::HealthCheck | Unary::HealthList)
+            Method::Unary(Unary::HealthCheck | Unary::HealthList | Unary::ClusterIdentify)
             | Method::Unary(Unary::ClusterStatus | Unary::ClusterShards | Unary::ClusterGroups)
             | Method::Unary(Unary::ClusterMembers | Unary::ClusterProblems | Unary::ListKeyspaces)
             | Method::HealthWatch

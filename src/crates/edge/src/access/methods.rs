@@ -29,7 +29,7 @@ impl Requirement {
     pub(super) fn of(method: Method) -> Self {
         use ShardCall::*;
         match method {
-            Method::Unary(Unary::HealthCheck | Unary::HealthList)
+            Method::Unary(Unary::HealthCheck | Unary::HealthList | Unary::ClusterIdentify)
             | Method::HealthWatch
             | Method::Reflection => Self::Nothing,
             Method::Unary(Unary::ClusterStatus | Unary::ClusterShards | Unary::ClusterGroups)
@@ -93,7 +93,9 @@ impl Method {
     pub(crate) fn is_for_any_keyspace(self) -> bool {
         use EtcdMethod::*;
         match self {
-            Self::Unary(unary) => matches!(unary, Unary::HealthCheck | Unary::HealthList),
+            Self::Unary(unary) => {
+                matches!(unary, Unary::HealthCheck | Unary::HealthList | Unary::ClusterIdentify)
+            }
             Self::Scan
             | Self::Pipeline
             | Self::Backup

@@ -29,6 +29,7 @@ use crate::grpc::reply::{Answers, Reply, SendError};
 use crate::grpc::status::Status;
 use crate::grpc::uploads;
 use crate::keyspace::{KeyspaceError, Served};
+use crate::members::{client_id, wait_for_client_ids};
 use crate::store::Store;
 
 /// Election timeouts without a leader after which a stream with `hasleader` ends. It survives an election.
@@ -106,6 +107,13 @@ impl<E: Env, S: Store> Call<'_, E, S> {
         self.deadline.unwrap_or_else(|| self.edge.env().now() + self.edge.limits().deadline_max)
     }
 
+    /// Waits until the node knows the cluster id of its headers.
+    pub(super) async fn wait_for_id(&self) -> Result<(), Status> {
+        let known = wait_for_client_ids(self.edge.env(), self.edge.store(), self.due());
+        or(async { known.await.map_err(|_| error::no_leader()) }, async { Err(self.interrupted().await) })
+            .await
+    }
+
     pub(super) fn header<T>(&self, served: &Served<T>) -> Option<ResponseHeader> {
         self.header_at(served.revision, served.term)
     }
@@ -113,7 +121,7 @@ impl<E: Env, S: Store> Call<'_, E, S> {
     pub(super) fn header_at(&self, revision: Revision, term: Term) -> Option<ResponseHeader> {
         let identity = self.edge.store().identity();
         Some(ResponseHeader {
-            cluster_id: self.edge.served.cluster_id(identity.cluster),
+            cluster_id: client_id(self.edge.store(), self.edge.keyspace().group())?,
             member_id: identity.node.0.into(),
             revision: signed(revision.0),
             raft_term: term.0,

@@ -60,6 +60,11 @@ pub(super) async fn serve<E: Env, S: Store>(
     reply: Reply,
 ) {
     let call = &call;
+    if call.edge.store().awaits_instance()
+        && let Err(status) = Box::pin(call.wait_for_id()).await
+    {
+        return reply.fail(call.edge, &status);
+    }
     match method {
         EtcdMethod::Kv(kv) => call.unary(messages, reply, |message| kv::answer(call, kv, message)).await,
         EtcdMethod::RangeStream => {

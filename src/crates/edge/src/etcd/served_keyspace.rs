@@ -4,10 +4,8 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use distribkv_base::ids::{ClusterId, ShardId};
 use distribkv_base::planted::{Planted, PlantedBug};
 use distribkv_env::Env;
-use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::lock_waiter::RecentGrants;
 use super::quota::Usage;
@@ -92,11 +90,5 @@ impl<E: Env, S: Store> ServedKeyspace<E, S> {
             usage,
             recent_grants,
         }
-    }
-
-    /// The cluster id that its clients see. Every restore changes it.
-    pub(crate) fn cluster_id(&self, cluster: ClusterId) -> u64 {
-        let ShardId(group) = self.handle.group();
-        if self.tenant.is_some() { xxh3_64_with_seed(&group.to_le_bytes(), cluster.0) } else { cluster.0 }
     }
 }

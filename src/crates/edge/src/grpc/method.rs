@@ -83,6 +83,8 @@ pub(crate) enum Unary {
     ClusterMembers,
     /// `distribkv.v1.Cluster/Problems`.
     ClusterProblems,
+    /// `distribkv.v1.Cluster/Identify`.
+    ClusterIdentify,
     /// `distribkv.v1.Maintenance/ChangeMembers`.
     ChangeMembers,
     /// `distribkv.v1.Maintenance/ListKeyspaces`.
@@ -173,6 +175,7 @@ impl Method {
             "Status" => Some(Self::Unary(Unary::ClusterStatus)),
             "Groups" => Some(Self::Unary(Unary::ClusterGroups)),
             "Problems" => Some(Self::Unary(Unary::ClusterProblems)),
+            "Identify" => Some(Self::Unary(Unary::ClusterIdentify)),
             "Members" => Some(Self::Unary(Unary::ClusterMembers)),
             "Shards" => Some(Self::Unary(Unary::ClusterShards)),
             _ => None,

@@ -340,9 +340,11 @@ async fn serve_unary<E: Env, S: Store>(
         Unary::ClusterStatus | Unary::ClusterShards | Unary::ClusterGroups | Unary::Snapshot => {
             Some(deadline)
         }
-        Unary::HealthCheck | Unary::HealthList | Unary::ClusterMembers | Unary::ClusterProblems => {
-            Some(deadline)
-        }
+        Unary::HealthCheck
+        | Unary::HealthList
+        | Unary::ClusterMembers
+        | Unary::ClusterProblems
+        | Unary::ClusterIdentify => Some(deadline),
     };
     let answering = pin!(service::answer_unary(edge, budget, caller, method, message, deadline));
     match guard(edge.env(), limit, |context| reply.poll_gone(context), answering).await {

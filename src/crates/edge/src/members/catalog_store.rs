@@ -173,7 +173,8 @@ impl<'a, E: Env, S: Store> CatalogStore<'a, E, S> {
         if !catalog.is_activated() {
             self.store.members().refresh(self.store, Consistency::Linearizable, self.deadline).await?;
             catalog = described(self.store, catalog);
-            Arc::make_mut(&mut catalog).instance = self.env.random();
+            Arc::make_mut(&mut catalog).instance =
+                self.store.instance().map_or_else(|| self.env.random(), |instance| instance.id);
         }
         Ok(catalog)
     }

@@ -3,11 +3,13 @@
 //! | module | content |
 //! |---|---|
 //! | `catalog_store` | reads and changes the catalog in the system group |
+//! | `client_ids` | the cluster ids in etcd's headers |
 //! | `controller` | the task of each node that completes the changes |
 //! | `keyspace_admin` | creates, restores and deletes keyspaces |
 //! | `published` | the names and URLs of the founders, before there is a catalog |
 
 mod catalog_store;
+mod client_ids;
 mod controller;
 mod keyspace_admin;
 mod published;
@@ -17,6 +19,7 @@ use std::sync::Arc;
 use distribkv_shard::members::{self, Catalog};
 
 pub use catalog_store::{CatalogStore, MemberError};
+pub(crate) use client_ids::{client_id, wait_for_client_ids};
 pub use controller::Controller;
 pub use keyspace_admin::{AdminError, KeyspaceAdmin};
 pub use published::{Member, Members};

@@ -75,3 +75,10 @@ pub(crate) fn shards<E: Env, S: Store>(edge: &Edge<E, S>, message: RawMessage) -
     };
     encode(edge, &response)
 }
+
+pub(crate) fn identify<E: Env, S: Store>(edge: &Edge<E, S>, message: RawMessage) -> Result<Bytes, Status> {
+    let (v1::IdentifyRequest {}, _reserved) = message.decode()?;
+    let identity = edge.store().identity();
+    let instance = edge.store().instance().map_or(0, |instance| instance.id);
+    encode(edge, &v1::IdentifyResponse { cluster_id: identity.cluster.0, instance, node_id: identity.node.0 })
+}

@@ -1,0 +1,41 @@
+//! The cluster ids that the clients of etcd's API see: one for each keyspace.
+//!
+//! Invariant: a keyspace has the same id on all nodes and after an upgrade. Every restore changes it.
+
+use std::time::Duration;
+
+use distribkv_base::ids::ShardId;
+use distribkv_env::{Env, Instant};
+use distribkv_shard::route::call::{Failure, FailureKind};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use crate::store::Store;
+
+/// The pause between two checks. Only the calls at a node's first start wait.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The id of the keyspace with this group. `None`: the node has to learn the instance first.
+pub(crate) fn client_id(store: &impl Store, group: ShardId) -> Option<u64> {
+    if store.awaits_instance() {
+        return None;
+    }
+    let identity = store.identity();
+    let public = store.instance().filter(|instance| instance.is_public);
+    let id = public.map_or(identity.cluster.0, |instance| instance.id);
+    Some(if group == identity.etcd_group() { id } else { xxh3_64_with_seed(&group.0.to_le_bytes(), id) })
+}
+
+/// Waits until [`client_id`] has a result, which it then keeps.
+pub(crate) async fn wait_for_client_ids(
+    env: &impl Env,
+    store: &impl Store,
+    deadline: Instant,
+) -> Result<(), Failure> {
+    while store.awaits_instance() {
+        if env.now() + POLL_INTERVAL >= deadline {
+            return Err(Failure::of(FailureKind::NoLeader));
+        }
+        env.sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
+}
