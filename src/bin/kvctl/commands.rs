@@ -417,6 +417,9 @@ impl Run {
         if detail == Detail::Everything && self.format == Format::Text {
             let replicas = output::table_of_replicas(&nodes, &groups);
             print(&format!("\n{replicas}\n{}", output::table_of_lanes(&nodes)))?;
+            for text in problems.instance_notes() {
+                note(text);
+            }
         }
         Ok(())
     }

@@ -270,6 +270,7 @@ pub fn json_of_status(node: &NodeStatus, groups: &Groups, problems: &Problems) -
     json!({
         "node": id, "address": node.address, "reachable": true, "version": status.version,
         "profile": status.profile, "cluster_id": format!("{:016x}", status.cluster_id),
+        "instance": problems.instance_of(status.node_id),
         "uptime_ms": status.uptime_ms, "problems": problems.of(status, groups),
         "io": problems.io_of(status.node_id), "keys": groups.all_keys(status),
         "replicas": status.replicas.iter().map(json_of_replica).collect::<Vec<_>>(),

@@ -8,11 +8,12 @@ use distribkv_client::{Clerk, NodeStatus};
 
 use crate::groups::Groups;
 
-/// The reported problems and kernel interfaces, by node id.
+/// The reported problems, kernel interfaces and instances, by node id.
 #[derive(Default)]
 pub struct Problems {
     texts: BTreeMap<u32, Vec<String>>,
     io: BTreeMap<u32, String>,
+    instances: BTreeMap<u32, u64>,
 }
 
 impl Problems {
@@ -21,6 +22,11 @@ impl Problems {
         let mut all = Self::default();
         for node in nodes {
             let Ok(status) = &node.status else { continue };
+            if let Ok(Some(ids)) = clerk.identify(&node.address).await
+                && ids.instance != 0
+            {
+                all.instances.entry(status.node_id).or_insert(ids.instance);
+            }
             let texts = match clerk.problems(&node.address).await {
                 Ok(Some(v1::ProblemsResponse { problems, io, .. })) => {
                     all.io.entry(status.node_id).or_insert(io);
@@ -38,6 +44,20 @@ impl Problems {
     /// The kernel interface of a node, if it has reported one.
     pub fn io_of(&self, node: u32) -> Option<&str> {
         self.io.get(&node).map(String::as_str).filter(|io| !io.is_empty())
+    }
+
+    /// The instance of a node, if it has reported one.
+    pub fn instance_of(&self, node: u32) -> Option<String> {
+        self.instances.get(&node).map(|instance| format!("{instance:016x}"))
+    }
+
+    /// One line for each instance, with its nodes.
+    pub fn instance_notes(&self) -> Vec<String> {
+        let mut nodes = BTreeMap::<u64, Vec<String>>::new();
+        for (node, instance) in &self.instances {
+            nodes.entry(*instance).or_default().push(node.to_string());
+        }
+        nodes.iter().map(|(id, nodes)| format!("nodes of instance {id:016x}: {}", nodes.join(", "))).collect()
     }
 
     /// Names the nodes without io_uring, if there are any.

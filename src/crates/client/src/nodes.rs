@@ -135,6 +135,23 @@ impl Clerk {
         in_time(address, timeout, asked).await
     }
 
+    /// Reads the ids of a node and its cluster, without retries. `None`: its version has no instance.
+    ///
+    /// # Errors
+    /// The node could not be reached, or refused.
+    pub async fn identify(&self, address: &str) -> Result<Option<v1::IdentifyResponse>, Error> {
+        let channel = self.channels.to(address).map_err(|fault| invalid_endpoint(address, &fault))?;
+        let timeout = self.direct_timeout();
+        let asked = async {
+            let request = rpc::with_deadline(v1::IdentifyRequest {}, timeout);
+            match ClusterClient::new(channel).identify(request).await {
+                Err(status) if status.code() == tonic::Code::Unimplemented => Ok(None),
+                answer => answer.map(|response| Some(response.into_inner())),
+            }
+        };
+        in_time(address, timeout, asked).await
+    }
+
     /// Reads the health of a service from every endpoint, without retries. `""` is the node as a whole.
     pub async fn health(&self, service: &str) -> Vec<NodeHealth> {
         let timeout = self.direct_timeout();
