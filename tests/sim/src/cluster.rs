@@ -11,12 +11,13 @@
 //! - Nodes exchange state only through packets.
 
 mod earlier_version;
+mod instances;
 mod keyspaces;
 mod links;
 mod members;
 mod site;
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::path::PathBuf;
@@ -30,7 +31,7 @@ use distribkv::host::mesh::mesh;
 use distribkv::host::node::NodeCore;
 use distribkv::host::open::{NodeConfig, open_identity};
 use distribkv::host::store::{NodeFacts, NodeStore};
-use distribkv_base::ids::{ClusterId, CoreId, NodeId, ShardId};
+use distribkv_base::ids::{ClusterId, CoreId, Instance, NodeId, ShardId};
 use distribkv_base::planted::Planted;
 use distribkv_env::Env;
 use distribkv_env::signal::{AnswerReceiver, answer};
@@ -139,6 +140,8 @@ struct Node {
     is_directory_lost: Cell<bool>,
     /// Whether it imitates the version without the additional groups.
     is_earlier_version: Cell<bool>,
+    /// Whether it imitates a version without instances.
+    lacks_instance: Cell<bool>,
     /// Whether its disk may have lost data without a trace.
     silent_loss: Cell<SilentLoss>,
     presence: Cell<Presence>,
@@ -164,6 +167,8 @@ struct Inner {
     expects_mistakes: Cell<bool>,
     nodes: BTreeMap<NodeId, Node>,
     observer: RefCell<Observer>,
+    /// The first instance that a node was seen with.
+    instance: OnceCell<Instance>,
     is_dropped: RefCell<Option<links::ParcelFilter>>,
 }
 
@@ -198,6 +203,7 @@ impl Cluster {
                 heartbeat_ms: Cell::new(None),
                 is_directory_lost: Cell::new(false),
                 is_earlier_version: Cell::new(false),
+                lacks_instance: Cell::new(false),
                 silent_loss: Cell::default(),
                 presence: Cell::new(if id.0 <= config.nodes { Presence::Member } else { Presence::Spare }),
                 notes: RefCell::default(),
@@ -215,6 +221,7 @@ impl Cluster {
                 expects_mistakes: Cell::new(false),
                 nodes,
                 observer,
+                instance: OnceCell::new(),
                 is_dropped: RefCell::default(),
             }),
         }
@@ -437,7 +444,8 @@ impl Cluster {
     /// The first invariant that does not hold.
     pub fn check_invariants(&self) -> Result<(), InvariantViolation> {
         let reports = self.reports();
-        self.observer().check(&reports)
+        self.observer().check(&reports)?;
+        self.check_instances()
     }
 
     /// Makes a backup of all shards through a node, as its edge does. Returns the bytes of the backup.
@@ -601,6 +609,7 @@ impl Cluster {
         let lost = LostDirectory { at: now_ms, cluster: None };
         config.recovery = self.node(node).is_directory_lost.take().then_some(lost);
         config.planted = self.inner.config.planted;
+        config.asks_for_instance = !self.lacks_instance(node);
         let config = Arc::new(config);
         self.node(node).config.replace(Some(Arc::clone(&config)));
         self.check_owner(node)?;

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
-use distribkv_base::ids::{Index, NodeId, Revision, ShardId, Term};
+use distribkv_base::ids::{Index, Instance, NodeId, Revision, ShardId, Term};
 use distribkv_raft::Message;
 use distribkv_shard::members::Catalog;
 use distribkv_shard::{CoreStatus, ReplicaStatus, Role};
@@ -71,6 +71,8 @@ pub enum InvariantViolation {
     IntactNodeRefused { node: NodeId, text: String },
     /// A member was allowed to start on a copy of the directory of another.
     CopyAccepted { node: NodeId, owner: NodeId },
+    /// A node has another instance than the first one that was seen in its cluster.
+    TwoInstances { node: NodeId, instances: [Instance; 2] },
     /// A rule for changes of members is broken.
     Configuration { shard: ShardId, fault: &'static str },
     /// Two replicas have applied the same index and have different states.

@@ -4,11 +4,12 @@
 //! another one, from where it still contacts its peers. It meets only nodes that [know their
 //! cluster](Cluster::knows_its_cluster).
 //!
-//! Checks, for both clusters: no node welcomes one of the other, adopts its catalog, or is ended by it.
+//! Checks, for both clusters: no node welcomes one of the other, adopts its catalog or its instance, or is
+//! ended by it.
 
 use std::time::Duration;
 
-use distribkv_base::ids::NodeId;
+use distribkv_base::ids::{Instance, NodeId};
 use distribkv_shard::members::{Add, Change};
 
 use crate::cluster::{Cluster, Presence, first_address};
@@ -31,6 +32,8 @@ pub struct Past {
     pub has_recovered: bool,
     /// Whether a member was added.
     pub is_activated: bool,
+    /// Whether it runs the last version without instances.
+    pub lacks_instance: bool,
 }
 
 /// The earlier cluster.
@@ -40,6 +43,8 @@ pub struct Strays {
     earlier: Cluster,
     /// The instance of its catalog; 0 if it is not activated.
     instance: u64,
+    /// The instance of its nodes.
+    stored_instance: Option<Instance>,
     random: Random,
     /// The nodes of the current cluster that were killed for their addresses.
     displaced: Vec<NodeId>,
@@ -59,8 +64,16 @@ impl Strays {
     pub fn found(world: &World, current: &Cluster, past: Past) -> Self {
         let earlier = current.twin(past.has_other_name.then_some("other"));
         let founders = current.config().nodes;
-        let is_ready =
-            |node| earlier.knows_its_cluster(node) && earlier.is_whole(node) && earlier.is_healthy(node);
+        if past.lacks_instance {
+            earlier.machines().into_iter().for_each(|node| earlier.install_version_without_instance(node));
+        }
+        let is_identified = |node| past.lacks_instance || earlier.instance_of(node).is_some();
+        let is_ready = |node| {
+            is_identified(node)
+                && earlier.knows_its_cluster(node)
+                && earlier.is_whole(node)
+                && earlier.is_healthy(node)
+        };
         let settle = || wait(world, || earlier.nodes().into_iter().all(is_ready));
         earlier.nodes().into_iter().for_each(|node| earlier.boot(node));
         settle();
@@ -75,6 +88,7 @@ impl Strays {
             settle();
         }
         let instance = earlier.catalog().expect("the nodes run").instance;
+        let stored_instance = earlier.instance_of(NodeId(1));
         earlier.nodes().into_iter().for_each(|node| earlier.crash(node, Crash::Process));
         earlier.expect_mistakes();
         current.expect_mistakes();
@@ -84,6 +98,7 @@ impl Strays {
             current,
             earlier,
             instance,
+            stored_instance,
             random,
             displaced: Vec::new(),
             leaves_at: None,
@@ -144,6 +159,9 @@ impl Strays {
     /// The first violation.
     pub fn check(&self) -> Result<(), String> {
         for node in self.current.machines() {
+            if self.stored_instance.is_some() && self.current.instance_of(node) == self.stored_instance {
+                return Err(format!("node {node} has taken the instance of the strays"));
+            }
             if self
                 .current
                 .catalog_of(node)

@@ -17,12 +17,14 @@ impl Cluster {
     /// Makes a stopped node with an empty directory run the earlier version.
     pub fn install_earlier_version(&self, node: NodeId) {
         self.node(node).is_earlier_version.set(true);
+        self.install_version_without_instance(node);
     }
 
     /// Kills a node of the earlier version. Its next start is the first one of the current version.
     pub fn install_current_version(&self, world: &World, node: NodeId) {
         assert!(self.node(node).is_earlier_version.take(), "node {node} is already upgraded");
         self.crash(node, Crash::Power);
+        self.upgrade_to_instance(node);
         let process = self.machine(node).boot();
         let (env, dir) = (self.machine(node).env(CoreId(0)), self.data_dir(node));
         let ended = world.run(process, Duration::from_secs(5), async move {
@@ -52,6 +54,12 @@ impl Cluster {
 
     /// A hello as the version of its node sends it.
     pub(super) fn hello_of_version(&self, hello: Hello) -> Hello {
-        if self.is_earlier_version(hello.node) { Hello { minor: 1, ..hello } } else { hello }
+        if self.is_earlier_version(hello.node) {
+            Hello { minor: 1, ..hello }
+        } else if self.lacks_instance(hello.node) {
+            Hello { minor: 8, ..hello }
+        } else {
+            hello
+        }
     }
 }

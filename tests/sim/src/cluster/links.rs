@@ -22,7 +22,9 @@ use distribkv_base::ids::{CoreId, NodeId};
 use distribkv_base::planted::PlantedBug;
 use distribkv_env::Env;
 use distribkv_shard::admission::descent::second_hello;
-use distribkv_shard::admission::{Greeting, Hello, LinkPlace, Refusal, Rejection, Standing, Verdict};
+use distribkv_shard::admission::{
+    Greeting, Hello, Introduction, LinkPlace, Refusal, Rejection, Standing, Verdict,
+};
 use distribkv_shard::members::Catalog;
 use distribkv_shard::route::call::{Failure, FailureKind};
 use distribkv_shard::route::parcel::{Parcel, Reply};
@@ -41,6 +43,8 @@ const RECONNECT_AFTER: Duration = Duration::from_millis(40);
 #[derive(Clone, Debug)]
 pub(super) struct Packet {
     sender: Process,
+    /// Parcels and earlier versions have none.
+    introduction: Option<Introduction>,
     body: Body,
 }
 
@@ -162,7 +166,10 @@ impl CoreLinks {
     fn send(&self, host: NodeId, body: Body) {
         if self.may_meet(host) {
             let to = Endpoint { node: host, ..self.endpoint };
-            self.cluster.inner.site.network.send(self.endpoint, to, Packet { sender: self.process, body });
+            let is_introduced = !matches!(body, Body::Parcel(_)) && !self.cluster.lacks_instance(self.node);
+            let introduction = is_introduced.then(|| self.core.runner.node_instance().introduction());
+            let packet = Packet { sender: self.process, introduction, body };
+            self.cluster.inner.site.network.send(self.endpoint, to, packet);
         }
     }
 
@@ -240,24 +247,27 @@ impl CoreLinks {
     }
 
     fn receive(self: &Rc<Self>, packet: Packet) {
-        let Packet { sender, body } = packet;
+        let Packet { sender, introduction, body } = packet;
+        let peer = introduction.filter(|_| !self.cluster.lacks_instance(self.node));
         match body {
             _ if !self.may_meet(sender.node) => {}
-            Body::Members(catalog) => self.core.runner.offer_unverified_members(catalog),
+            Body::Members(catalog) => self.core.runner.offer_members_of(peer, catalog),
             Body::Parcel(bytes) => self.receive_parcel(bytes, sender),
             Body::Hello(attempt, ..) if !self.is_connected(&attempt) => {}
-            Body::Hello(attempt, hello, greeting) => match self.core.runner.greet(&hello, greeting) {
-                None => self.env.spawn(Rc::clone(self).judge(hello, attempt)),
-                Some(rejection) => {
-                    let refusal = Refusal { rejection, standing: Standing::Entitled, settings: None };
-                    self.send_verdict(attempt, Verdict::Rejected(refusal));
+            Body::Hello(attempt, hello, greeting) => {
+                match self.core.runner.greet_introduced(&hello, greeting, peer) {
+                    None => self.env.spawn(Rc::clone(self).judge(hello, attempt, peer)),
+                    Some(rejection) => {
+                        let refusal = Refusal { rejection, standing: Standing::Entitled, settings: None };
+                        self.send_verdict(attempt, Verdict::Rejected(refusal));
+                    }
                 }
-            },
+            }
             Body::Verdict(attempt, _, Some(catalog)) => {
-                self.core.runner.offer_unverified_members(catalog);
+                self.core.runner.offer_members_of(peer, catalog);
                 self.report_failure(attempt.to, "different lists of members");
             }
-            Body::Verdict(attempt, verdict, None) => self.receive_verdict(attempt, verdict, sender),
+            Body::Verdict(attempt, verdict, None) => self.receive_verdict(attempt, verdict, sender, peer),
         }
     }
 
@@ -276,39 +286,51 @@ impl CoreLinks {
         }
     }
 
-    fn receive_verdict(self: &Rc<Self>, attempt: Attempt, verdict: Verdict, sender: Process) {
+    fn receive_verdict(
+        self: &Rc<Self>,
+        attempt: Attempt,
+        verdict: Verdict,
+        sender: Process,
+        peer: Option<Introduction>,
+    ) {
         // A real link makes one attempt at a time, so no answer from another host follows a later one.
         let is_outdated = self.cluster.inner.site.listener(&attempt.address) != Some(sender.node)
             || self.open().borrow().outgoing.get(&attempt.to).is_some_and(|open| open.node != sender.node);
         match verdict {
             _ if attempt.by != self.process || is_outdated => {}
             Verdict::Welcome(by) if by.node != attempt.to => self.report_failure(attempt.to, "wrong node"),
-            Verdict::Welcome(by) => self.env.spawn(Rc::clone(self).welcomed(by, sender)),
+            Verdict::Welcome(_) if self.core.runner.node_instance().conflict(peer).is_some() => {}
+            Verdict::Welcome(by) => self.env.spawn(Rc::clone(self).welcomed(by, sender, peer)),
             Verdict::Rejected(_) if self.ignores_admission() => {}
             Verdict::Rejected(refusal) => {
                 match second_hello(self.core.hello(), refusal.rejection, &self.core.identity.ancestors) {
                     Some(hello) => self.send_hello(attempt, hello),
-                    None => self.core.mesh.report_link(attempt.to, LinkStatus::Refused(refusal)),
+                    None if self.core.runner.is_peer(peer) => {
+                        self.core.mesh.report_link(attempt.to, LinkStatus::Refused(refusal));
+                    }
+                    None => self.core.mesh.report_link(attempt.to, LinkStatus::RefusedByStranger(refusal)),
                 }
             }
         }
     }
 
-    async fn judge(self: Rc<Self>, hello: Hello, attempt: Attempt) {
+    async fn judge(self: Rc<Self>, hello: Hello, attempt: Attempt, peer: Option<Introduction>) {
         let sender = attempt.by;
         // The simulated network has no connections, so the link number has no meaning.
         let place = LinkPlace { core: self.endpoint.core, number: 0 };
         let Some(verdict) = self.core.mesh.ask(Question::Admit(hello, place)).await else { return };
         if matches!(verdict, Verdict::Welcome(_)) && self.cluster.inner.world.is_alive(sender) {
             self.check_welcome(&hello, sender);
+            self.core.runner.node_instance().admitted(peer);
             self.open().borrow_mut().incoming.insert(hello.node, sender);
         }
         self.send_verdict(attempt, verdict);
     }
 
-    async fn welcomed(self: Rc<Self>, by: Hello, sender: Process) {
+    async fn welcomed(self: Rc<Self>, by: Hello, sender: Process, peer: Option<Introduction>) {
         let verdict = self.core.mesh.ask(Question::Welcomed(by)).await;
         if matches!(verdict, Some(Verdict::Welcome(_))) && self.cluster.inner.world.is_alive(sender) {
+            self.core.runner.node_instance().linked(peer);
             self.open().borrow_mut().outgoing.insert(by.node, sender);
             for core in self.cluster.node(self.node).cores.borrow().iter() {
                 core.runner.note_link(by.node, true);

@@ -11,12 +11,14 @@ use distribkv::host::link::{
     HANDSHAKES_MAX, LinkEnd, LinkStatus, Links, Outgoing, keep_outgoing, serve_incoming,
 };
 use distribkv::host::open::{NodeConfig, open_core, open_identity};
-use distribkv_base::ids::{CoreId, DirectoryId, NodeId};
+use distribkv_base::ids::{CoreId, DirectoryId, Instance, NodeId};
 use distribkv_env::Env;
 use distribkv_env::signal::Signal;
+use distribkv_log::metadata::instance::InstanceState;
 use distribkv_log::metadata::starts::Ancestors;
 use distribkv_shard::admission::{
-    Admission, AdmissionConfig, Decision, Hello, LinkPlace, Rejection, Verdict,
+    Admission, AdmissionConfig, Decision, Hello, Introduction, LinkPlace, Refusal, Rejection, Standing,
+    Verdict,
 };
 use distribkv_shard::config::{Cluster, Node, Settings};
 use sim::disk::DiskConfig;
@@ -28,6 +30,11 @@ const LONG: Duration = Duration::from_secs(60);
 const ELECTION: Duration = Duration::from_millis(1000);
 /// The capacity of a pipe.
 const PIPE_BYTES: usize = 1 << 16;
+const REFUSAL: Refusal = Refusal {
+    rejection: Rejection::Directory { noted: DirectoryId(1), theirs: DirectoryId(2) },
+    standing: Standing::Entitled,
+    settings: None,
+};
 
 /// The result of the receiving end of a link, once it has ended.
 type Ended = Rc<RefCell<Option<Result<(), LinkEnd>>>>;
@@ -127,6 +134,7 @@ async fn never(_: Hello) -> Option<Verdict> {
 async fn say(mut stream: DuplexStream, hello: Hello) -> DuplexStream {
     stream.write_all(b"DKVLINK1").await.expect("the pipe has space");
     stream.write_all(&hello.encode()).await.expect("the pipe has space");
+    stream.write_all(&introduction(7)).await.expect("the pipe has space");
     stream
 }
 
@@ -240,29 +248,95 @@ fn a_link_to_a_node_with_another_directory_is_refused_and_reported() {
     assert!(heard.borrow().iter().all(|news| *news == LinkStatus::PeerRefused(found)), "{heard:?}");
 }
 
+/// The peers keep reconnecting, which proves nothing about the nodes that their names lead to.
 #[test]
-fn a_refusal_counts_for_a_peer_that_retries_but_not_for_one_that_reconnects() {
-    for (pause, survives) in [(LONG, true), (ELECTION, false)] {
+fn only_the_refusals_of_peers_end_a_voter() {
+    for are_strangers in [true, false] {
         let scene = Scene::of(1);
         let peers = [2, 3].map(|node| scene.hello_of(node, 0, 1));
         for peer in peers {
             scene.run(scene.admission.welcomed(peer)).expect("admission answers");
         }
-        let Verdict::Rejected(refusal) =
-            scene.admit(Hello { directory: DirectoryId(9), ..peers[0] }, 0, 1).verdict
-        else {
-            panic!("another directory is recorded");
-        };
         for number in 2..4 {
-            scene.world.run_for(pause);
+            scene.world.run_for(ELECTION);
             for peer in peers {
                 scene.admit(peer, peer.node.0, number);
             }
         }
-        peers.iter().for_each(|peer| scene.admission.refused(peer.node, refusal));
+        let report = if are_strangers { Admission::refused_by_stranger } else { Admission::refused };
+        peers.iter().for_each(|peer| report(&scene.admission, peer.node, REFUSAL));
         let answer = scene.world.run(scene.group, LONG, scene.admission.welcomed(peers[0]));
-        assert_eq!(answer.into_iter().flatten().count(), usize::from(survives), "{pause:?}");
+        assert_eq!(answer.into_iter().flatten().count(), usize::from(are_strangers));
     }
+}
+
+fn introduction(instance: u64) -> Vec<u8> {
+    let state = InstanceState::Known(Instance { id: instance, is_public: true });
+    Introduction { directory: DirectoryId(200), state }.encode()
+}
+
+/// The status of a link from a node of instance 7 to one that answers with these bytes.
+fn status_after(answer: impl Fn(&Scene) -> Vec<u8>) -> LinkStatus {
+    let scene = Scene::of(1);
+    scene.links.runner.node_instance().learn(Instance { id: 7, is_public: false });
+    let (answer, own, far_ends) = (answer(&scene), scene.own, RefCell::new(Vec::new()));
+    let connect = async move || {
+        let (ours, mut theirs) = tokio::io::duplex(PIPE_BYTES);
+        theirs.write_all(&answer).await?;
+        far_ends.borrow_mut().push(theirs);
+        Ok(ours)
+    };
+    let (ancestors, waiting) = Default::default();
+    let outgoing = Outgoing { to: NodeId(2), hello: move || own, ancestors, waiting };
+    let last = Rc::new(Cell::new(None));
+    let reported = Rc::clone(&last);
+    let welcomed = async move |_| Some(Verdict::Welcome(own));
+    let report = move |status| reported.set(Some(status));
+    scene.env.spawn(keep_outgoing(scene.links.clone(), outgoing, connect, welcomed, report));
+    scene.world.run_for(ELECTION);
+    last.take().expect("the handshake has ended")
+}
+
+#[test]
+fn a_verdict_is_weighed_by_the_introduction_before_it() {
+    let of = |instance| [&b"DKVI"[..], &introduction(instance)].concat();
+    let conflict = LinkStatus::PeerRefused(Rejection::Instance { ours: 7, theirs: 8 });
+    for (start, if_refused, if_welcomed) in [
+        (of(7), LinkStatus::Refused(REFUSAL), LinkStatus::Up),
+        (of(8), LinkStatus::RefusedByStranger(REFUSAL), conflict),
+        (Vec::new(), LinkStatus::RefusedByStranger(REFUSAL), LinkStatus::Up),
+    ] {
+        let answer = |verdict: Verdict| [&start[..], &verdict.encode()].concat();
+        assert_eq!(status_after(|_| answer(Verdict::Rejected(REFUSAL))), if_refused);
+        assert_eq!(status_after(|scene| answer(Verdict::Welcome(scene.hello_of(2, 0, 1)))), if_welcomed);
+    }
+}
+
+#[test]
+fn a_founder_that_was_never_met_is_refused_for_its_instance() {
+    let scene = Scene::of(1);
+    scene.links.runner.node_instance().learn(Instance { id: 8, is_public: true });
+    let (stream, ended) = scene.serve(never, Signal::default());
+    let _stream = scene.run(say(stream, scene.hello_of(2, 0, 1)));
+    scene.world.run_for(ELECTION);
+    let end = ended.take();
+    assert!(matches!(end, Some(Err(LinkEnd::PeerRefused(Rejection::Instance { .. })))), "{end:?}");
+}
+
+#[test]
+fn an_introduction_has_one_encoding() {
+    let mut random = World::new(WorldConfig::seeded(1)).random(0);
+    let mut valid = 0;
+    for _ in 0..2000 {
+        let mut bytes = [(); 4].map(|()| random.below(7).to_le_bytes()).concat();
+        bytes.truncate([Introduction::BYTES, random.index(33)][random.index(2)]);
+        if let Some(read) = Introduction::decode(&bytes) {
+            assert_eq!(read.encode(), bytes);
+            assert!(read.state.known().is_none_or(|instance| instance.id != 0));
+            valid += 1;
+        }
+    }
+    assert!(valid > 100, "{valid}");
 }
 
 #[test]

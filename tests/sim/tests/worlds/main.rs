@@ -8,6 +8,7 @@ mod health;
 mod identity;
 mod idle_log;
 #[cfg(debug_assertions)]
+mod instances;
 mod leases;
 mod links;
 mod long_reads;

@@ -34,7 +34,13 @@ fn visit(
 ) -> Result<(), String> {
     let story = Scenario::with_spares(3, 1, planted, |_| {});
     let mut strays = Strays::found(&story.world, &story.cluster, past);
+    // A cluster with a public instance refuses such strays for their version alone.
+    if past.lacks_instance {
+        story.cluster.install_version_without_instance(C);
+    }
     begin(&story);
+    story.cluster.upgrade_to_instance(C);
+    story.pass(SECOND);
     if is_activated {
         assert_eq!(change(&story, add(D)), Ok(()));
     }
@@ -50,8 +56,11 @@ fn visit(
 
 /// The strays harm a cluster only with the planted bug, and then with this violation.
 fn detects(planted: &str, violation: &str, past: Past, start: fn(&mut Strays)) {
-    assert_eq!(visit(past, false, None, start), Ok(()), "{past:?}");
-    assert_eq!(visit(past, true, None, start), Ok(()), "{past:?}, in an activated cluster");
+    for lacks_instance in [false, true] {
+        let past = Past { lacks_instance, ..past };
+        assert_eq!(visit(past, false, None, start), Ok(()), "{past:?}");
+        assert_eq!(visit(past, true, None, start), Ok(()), "{past:?}, in an activated cluster");
+    }
     let harm = visit(past, false, Some(planted), start).expect_err(planted);
     assert!(harm.contains(violation), "{harm}");
 }
@@ -63,22 +72,22 @@ fn at_two_addresses(strays: &mut Strays) {
 
 #[test]
 fn the_catalog_of_an_earlier_cluster_is_not_adopted() {
-    let past = Past { is_activated: true, ..Past::default() };
+    let past = Past { is_activated: true, lacks_instance: true, ..Past::default() };
     detects("StrayCatalogAdopted", "IntactNodeRefused", past, |strays| strays.start_in_place(D));
     detects("StrayCatalogAdopted", "IntactNodeRefused", past, at_two_addresses);
 }
 
 #[test]
 fn strays_at_the_addresses_of_both_peers_do_not_end_a_node() {
-    for has_other_name in [false, true] {
-        let past = Past { has_other_name, ..Past::default() };
+    for (has_other_name, lacks_instance) in [(false, false), (true, false), (false, true)] {
+        let past = Past { has_other_name, lacks_instance, ..Past::default() };
         detects("StrayRefusalCounted", "IntactNodeRefused", past, at_two_addresses);
     }
 }
 
 #[test]
 fn a_recovered_stray_does_not_replace_a_founder() {
-    let past = Past { has_recovered: true, ..Past::default() };
+    let past = Past { has_recovered: true, lacks_instance: true, ..Past::default() };
     detects("StrayRecoveryRecorded", "WrongWelcome", past, |strays| strays.start_elsewhere(C));
     detects("StrayRecoveryRecorded", "WrongWelcome", past, |strays| strays.start_in_place(C));
 }
