@@ -31,6 +31,7 @@ mod failure_calls;
 mod footprint;
 mod health_tools;
 mod help;
+mod instances;
 mod json_lines;
 mod keyspace_storage;
 mod keyspace_clerk;

@@ -1,0 +1,132 @@
+//! The instance of a cluster, and the ids that its clients see. The simulator has the cases with faults.
+
+use std::collections::BTreeSet;
+
+use distribkv::client::Security;
+use distribkv::wire::etcdserverpb::kv_client::KvClient;
+use distribkv::wire::v1;
+
+use crate::access::support::kvctl;
+use crate::processes::etcd::{self, wait_until};
+use crate::processes::{Cluster, Node, WAIT_MAX};
+use crate::upgrade::{earlier_cluster, earlier_kvserver, exit_of};
+
+async fn identify(node: &Node) -> v1::IdentifyResponse {
+    node.cluster().identify(v1::IdentifyRequest {}).await.expect("the node answers").into_inner()
+}
+
+/// The cluster ids in the headers of the keyspaces `etcd` and `red`.
+async fn header_ids(node: &Node) -> Vec<u64> {
+    let mut ids = Vec::new();
+    for security in [Security::default(), Security::default().with_keyspace("red")] {
+        let mut client = KvClient::new(security.channel(&node.address, WAIT_MAX).expect("an address"));
+        wait_until("the keyspace answers", async || {
+            let Ok(answer) = client.range(etcd::get("key")).await else { return false };
+            ids.push(answer.into_inner().header.expect("a header").cluster_id);
+            true
+        })
+        .await;
+    }
+    ids
+}
+
+async fn create_red(cluster: &Cluster) {
+    kvctl(cluster, "keyspace create red").await.assert_prints(&[]);
+}
+
+#[tokio::test]
+async fn a_restart_keeps_the_ids_and_a_wipe_changes_them() {
+    let mut cluster = Cluster::quick(1).await;
+    assert_eq!(cluster.back_up(1).await, 1, "the instance alone needs no newer format");
+    create_red(&cluster).await;
+    let (native, ids) = (identify(cluster.node(1)).await, header_ids(cluster.node(1)).await);
+    let instance = format!("{:016x}", native.instance);
+    kvctl(&cluster, "status --json").await.assert_prints(&[&format!(r#""instance":"{instance}""#)]);
+    kvctl(&cluster, "status --all").await.assert_prints(&[&format!("nodes of instance {instance}: 1")]);
+    cluster.kill(1);
+    let verified = cluster.verify(1);
+    assert!(verified.code == Some(0) && !verified.output.contains("instance-"), "{verified:?}");
+    cluster.dump_group(1, 0).await.assert_prints(&[&format!("instance id={instance} public=true")]);
+    cluster.start_all().await;
+    assert_eq!(header_ids(cluster.node(1)).await, ids);
+
+    cluster.wipe(1);
+    cluster.start_all().await;
+    create_red(&cluster).await;
+    let successor = identify(cluster.node(1)).await;
+    assert!(successor.cluster_id == native.cluster_id && successor.instance != native.instance);
+    assert!(header_ids(cluster.node(1)).await.iter().all(|id| !ids.contains(id)));
+}
+
+#[tokio::test]
+async fn two_restores_of_one_file_differ_and_do_not_mix() {
+    let mut cluster = Cluster::quick(3).await;
+    create_red(&cluster).await;
+    let mut ids = BTreeSet::from_iter(header_ids(cluster.node(1)).await);
+    cluster.back_up(1).await;
+    let mut restores = Vec::new();
+    for _ in 0..2 {
+        for id in 1..=3 {
+            cluster.kill(id);
+            cluster.restore_node(id, &cluster.backup_file(), &["--attempt", "1"]).await.assert_prints(&[]);
+        }
+        cluster.start_all().await;
+        for node in &cluster.nodes {
+            ids.extend(header_ids(node).await);
+        }
+        restores.push((identify(cluster.node(3)).await, cluster.node(3).data_dir.clone()));
+    }
+    assert_eq!(ids.len(), 6, "two keyspaces in three clusters");
+    assert_eq!(restores[0].0.cluster_id, restores[1].0.cluster_id);
+
+    cluster.kill(3);
+    cluster.nodes[2].data_dir = restores[0].1.clone();
+    cluster.start(3);
+    for (refused, by) in [(3, 1), (3, 2), (1, 3)] {
+        let text = format!("({}) and this node belong to two clusters", cluster.node(by).address);
+        cluster.node(refused).process().wait_for_line(&text).await;
+    }
+    header_ids(cluster.node(1)).await;
+    assert_eq!(identify(cluster.node(3)).await, restores[0].0);
+}
+
+#[tokio::test]
+#[ignore = "needs the last kvserver without instances in EARLIER_KVSERVER"]
+async fn a_rolling_upgrade_keeps_the_ids() {
+    let mut cluster = earlier_cluster().await;
+    create_red(&cluster).await;
+    let ids = header_ids(cluster.node(1)).await;
+    let (current, earlier) = (&env!("CARGO_BIN_EXE_kvserver").into(), &earlier_kvserver());
+    for (id, program) in [(1, current), (2, current), (1, earlier), (3, current), (1, current)] {
+        cluster.terminate(id).await.assert_prints(&[]);
+        cluster.start_program(id, program, &[]);
+        cluster.wait_until_ready(id).await;
+        if program == current {
+            wait_until("it has an instance", async || identify(cluster.node(id)).await.instance != 0).await;
+        }
+        for node in &cluster.nodes {
+            assert_eq!(header_ids(node).await, ids, "after the restart of node {id}");
+        }
+    }
+    assert_eq!(identify(cluster.node(1)).await.instance, identify(cluster.node(3)).await.instance);
+}
+
+#[tokio::test]
+#[ignore = "needs the last kvserver without instances in EARLIER_KVSERVER"]
+async fn a_node_that_recovers_among_earlier_versions_keeps_the_id() {
+    let mut cluster = earlier_cluster().await;
+    let id = etcd::status(cluster.node(1)).await.header.expect("a header").cluster_id;
+    cluster.wipe(1);
+    cluster.start_program(1, env!("CARGO_BIN_EXE_kvserver"), &["--recover"]);
+    cluster.wait_until_ready(1).await;
+    assert_eq!(etcd::status(cluster.node(1)).await.header.expect("a header").cluster_id, id);
+}
+
+#[tokio::test]
+#[ignore = "needs the last kvserver without instances in EARLIER_KVSERVER"]
+async fn a_new_cluster_refuses_an_earlier_version() {
+    let mut cluster = Cluster::quick(3).await;
+    cluster.wipe(3);
+    cluster.start_program(3, earlier_kvserver(), &["--recover"]);
+    exit_of(&mut cluster, 3).await.assert_error(16, &["link format"]);
+}
