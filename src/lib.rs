@@ -47,6 +47,7 @@
 //! | hole | the part of a log that damage made unreadable |
 //! | fragment | intact entries of a shard between or after holes |
 //! | manifest | the file that names the segments and tables in use |
+//! | instance | the random id of one founded or restored cluster |
 //! | identity | the file that binds a data directory to a node and a cluster |
 //! | recovery | reading a lane at the start of a process |
 //! | repair | replacing damaged data of a replica by a peer's |
