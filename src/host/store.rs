@@ -119,6 +119,10 @@ impl<E: Env> BackupSource for NodeBackup<E> {
     async fn next(&mut self) -> Result<Option<Bytes>, TableFailure> {
         self.0.next().await
     }
+
+    fn omit_groups(&mut self) {
+        self.0.omit_groups();
+    }
 }
 
 impl<E: Env> Store for NodeStore<E> {
@@ -245,6 +249,10 @@ impl<E: Env> Store for NodeStore<E> {
 
     fn stages(&self) -> &Stages {
         self.runner.stages()
+    }
+
+    fn unix_time_ms(&self) -> u64 {
+        unix_time_ms()
     }
 
     fn backup(&self) -> NodeBackup<E> {

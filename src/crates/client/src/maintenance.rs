@@ -24,9 +24,9 @@ pub struct NodeSnapshot {
 
 /// A backup that is being received from a node.
 pub struct BackupStream {
-    address: String,
-    stream: tonic::Streaming<v1::BackupResponse>,
-    idle_timeout: Duration,
+    pub(crate) address: String,
+    pub(crate) stream: tonic::Streaming<v1::BackupResponse>,
+    pub(crate) idle_timeout: Duration,
 }
 
 impl Clerk {

@@ -145,6 +145,12 @@ pub trait Store: Clone + 'static {
     /// The counters of request processing times.
     fn stages(&self) -> &Stages;
 
+    /// The wall clock in milliseconds since 1970. 0: unknown.
+    #[doc(hidden)]
+    fn unix_time_ms(&self) -> u64 {
+        0
+    }
+
     /// Starts a backup of every shard.
     fn backup(&self) -> Self::Backup;
     /// Waits until durable tables of these shards include everything that this node had applied at the time
@@ -186,6 +192,10 @@ pub trait BackupSource: 'static {
     /// Returns the next bytes: a few hundred KiB or a single entry. An empty chunk means that the backup is
     /// still in progress. `None`: the file is complete.
     async fn next(&mut self) -> Result<Option<Bytes>, TableFailure>;
+
+    /// Limits the backup to the hashed shards, before its first chunk.
+    #[doc(hidden)]
+    fn omit_groups(&mut self) {}
 }
 
 /// The cluster, the answering node, and the number of shards.

@@ -2,9 +2,12 @@
 
 use std::hash::{BuildHasher as _, RandomState};
 
-use super::caller::{Access, Caller};
+use tonic::{Code, Response};
+
+use super::caller::{Access, Answered, Caller};
 use crate::clerk::Clerk;
 use crate::error::Error;
+use crate::maintenance::BackupStream;
 use crate::wire::v1;
 use crate::wire::v1::change_keyspace_request::{Change, Plain};
 use crate::wire::v1::cluster_client::ClusterClient;
@@ -49,6 +52,36 @@ impl Keyspaces {
         let send =
             |channel, request| async move { MaintenanceClient::new(channel).change_keyspace(request).await };
         Ok(self.0.call(Access::Idempotent, request, send).await?.keyspace)
+    }
+
+    /// The settings for an archive. `None`: the node lacks the call, and the next call asks another one.
+    #[doc(hidden)]
+    pub async fn export_settings(
+        &self,
+        request: v1::ExportSettingsRequest,
+    ) -> Result<Option<v1::ExportSettingsResponse>, Error> {
+        let send = |channel, request| async move {
+            match MaintenanceClient::new(channel).export_settings(request).await {
+                Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(None)),
+                answer => Ok(answer?.map(Some)),
+            }
+        };
+        let answered = self.0.call_with_address(Access::Read, request, send).await?;
+        if answered.response.is_none() {
+            self.0.avoid(&answered.address);
+        }
+        Ok(answered.response)
+    }
+
+    /// Starts a backup of the native keys. The next call asks another node, in case this one fails.
+    #[doc(hidden)]
+    pub async fn backup_shards(&self) -> Result<BackupStream, Error> {
+        let send =
+            |channel, request| async move { MaintenanceClient::new(channel).backup_shards(request).await };
+        let Answered { address, response: stream } =
+            self.0.call_with_address(Access::Read, v1::BackupRequest {}, send).await?;
+        self.0.avoid(&address);
+        Ok(BackupStream { address: address.to_string(), stream, idle_timeout: self.0.timeout() })
     }
 
     /// Stores keys and leases in the hidden group of a restore.

@@ -40,7 +40,9 @@ impl Requirement {
             Method::Unary(Unary::Shard(SessionOpen | SessionKeepAlive | SessionClose)) => Self::Writer,
             Method::Unary(Unary::Shard(TransferLeadership) | Unary::Snapshot | Unary::ChangeMembers)
             | Method::Unary(Unary::ListKeyspaces | Unary::ChangeKeyspace | Unary::ImportKeys)
-            | Method::Backup => Self::Root,
+            | Method::Unary(Unary::ExportSettings)
+            | Method::Backup
+            | Method::BackupShards => Self::Root,
             Method::Etcd(method) => Self::of_etcd(method),
         }
     }
@@ -94,11 +96,15 @@ impl Method {
         use EtcdMethod::*;
         match self {
             Self::Unary(unary) => {
-                matches!(unary, Unary::HealthCheck | Unary::HealthList | Unary::ClusterIdentify)
+                matches!(
+                    unary,
+                    Unary::HealthCheck | Unary::HealthList | Unary::ClusterIdentify | Unary::ExportSettings
+                )
             }
             Self::Scan
             | Self::Pipeline
             | Self::Backup
+            | Self::BackupShards
             | Self::Etcd(Member(_) | Downgrade | Auth(AuthCall::AuthEnable | AuthCall::AuthDisable)) => false,
             Self::HealthWatch
             | Self::Reflection

@@ -51,7 +51,7 @@ fn bytes_of(method: Method) -> Option<usize> {
             Some(STREAM_BYTES)
         }
         Method::Etcd(EtcdMethod::Lock(LockCall::Lock) | EtcdMethod::Election(Campaign)) => Some(WAITER_BYTES),
-        Method::Unary(_) | Method::Scan | Method::Backup | Method::Etcd(_) => None,
+        Method::Unary(_) | Method::Scan | Method::Backup | Method::BackupShards | Method::Etcd(_) => None,
     }
 }
 

@@ -59,6 +59,8 @@ pub(crate) enum Method {
     Pipeline,
     /// `distribkv.v1.Maintenance/Backup`.
     Backup,
+    /// `distribkv.v1.Maintenance/BackupShards`.
+    BackupShards,
     /// `grpc.health.v1.Health/Watch`.
     HealthWatch,
     /// `grpc.reflection.v1.ServerReflection/ServerReflectionInfo`, also for v1alpha, which has the same
@@ -93,6 +95,8 @@ pub(crate) enum Unary {
     ChangeKeyspace,
     /// `distribkv.v1.Maintenance/ImportKeys`.
     ImportKeys,
+    /// `distribkv.v1.Maintenance/ExportSettings`.
+    ExportSettings,
     /// `distribkv.v1.Maintenance/Snapshot`.
     Snapshot,
     /// `grpc.health.v1.Health/Check`.
@@ -191,6 +195,8 @@ impl Method {
             "ChangeKeyspace" => Some(Self::Unary(Unary::ChangeKeyspace)),
             "ImportKeys" => Some(Self::Unary(Unary::ImportKeys)),
             "Backup" => Some(Self::Backup),
+            "BackupShards" => Some(Self::BackupShards),
+            "ExportSettings" => Some(Self::Unary(Unary::ExportSettings)),
             _ => None,
         }
     }

@@ -104,6 +104,7 @@ pub fn answer_of(
             | Method::Scan
             | Method::Pipeline
             | Method::Backup
+            | Method::BackupShards
             | Method::HealthWatch
             | Method::Reflection
             | Method::Etcd(_),

@@ -310,8 +310,9 @@ pub(crate) async fn serve<E: Env, S: Store>(edge: &Edge<E, S>, budget: &Budget, 
         }
         Method::HealthWatch => Box::pin(service::health::watch(edge, messages, reply, deadline)).await,
         Method::Reflection => Box::pin(service::reflection::serve(edge, messages, reply, deadline)).await,
-        Method::Backup => {
-            Box::pin(service::maintenance::backup(edge, budget, &caller, messages, reply, deadline)).await
+        Method::Backup | Method::BackupShards => {
+            Box::pin(service::maintenance::backup(edge, budget, &caller, method, messages, reply, deadline))
+                .await
         }
     }
 }
@@ -336,7 +337,7 @@ async fn serve_unary<E: Env, S: Store>(
     // The store enforces the deadline of its calls, so they need no timer here.
     let limit = match method {
         Unary::Shard(_) | Unary::ChangeMembers | Unary::ChangeKeyspace | Unary::ImportKeys => None,
-        Unary::ListKeyspaces => Some(deadline),
+        Unary::ListKeyspaces | Unary::ExportSettings => Some(deadline),
         Unary::ClusterStatus | Unary::ClusterShards | Unary::ClusterGroups | Unary::Snapshot => {
             Some(deadline)
         }

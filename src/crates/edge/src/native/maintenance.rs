@@ -21,6 +21,7 @@ use crate::budget::Budget;
 use crate::grpc::frame::{Messages, ReadError};
 use crate::grpc::guard::{Guarded, guard};
 use crate::grpc::message::RawMessage;
+use crate::grpc::method::Method;
 use crate::grpc::reply::{Reply, SendError};
 use crate::grpc::status::{Code, Status};
 use crate::store::{BackupSource, Store};
@@ -53,6 +54,7 @@ pub(crate) async fn backup<E: Env, S: Store>(
     edge: &Edge<E, S>,
     budget: &Budget,
     caller: &Caller,
+    method: Method,
     mut messages: Messages,
     mut reply: Reply,
     deadline: Option<Instant>,
@@ -78,6 +80,9 @@ pub(crate) async fn backup<E: Env, S: Store>(
     };
     let Ok(mut answers) = reply.start(edge, deadline) else { return };
     let mut backup = edge.store().backup();
+    if method == Method::BackupShards {
+        backup.omit_groups();
+    }
     let outcome = loop {
         let next = backup.next();
         let chunk = match guard(edge.env(), deadline, |context| answers.poll_gone(context), next).await {

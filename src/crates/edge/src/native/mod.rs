@@ -35,6 +35,7 @@ mod members;
 pub(super) mod pipeline;
 pub(super) mod reflection;
 pub(super) mod scan;
+mod settings;
 
 /// Answers to reads up to this size are sent even if the limits of bytes in flight are reached.
 const ANSWER_BYTES_SHORT: usize = 16 << 10;
@@ -76,6 +77,7 @@ pub(super) async fn answer_unary<E: Env, S: Store>(
         Unary::ListKeyspaces => Box::pin(keyspaces::list(edge, caller, message, deadline)).await,
         Unary::ChangeKeyspace => Box::pin(keyspaces::change(edge, caller, message, deadline)).await,
         Unary::ImportKeys => Box::pin(keyspaces::import(edge, caller, message, deadline)).await,
+        Unary::ExportSettings => Box::pin(settings::export(edge, caller, message, deadline)).await,
         Unary::Snapshot => {
             // The request may arrive long after the check of its headers.
             edge.access().check(caller, |rights| rights.root())?;

@@ -63,9 +63,14 @@ impl Keyspaces {
     /// not its [restored ones](Self::restored_groups).
     #[must_use]
     pub fn decode(list: &[u8], shards: u32, groups: &[ShardId]) -> Option<Self> {
+        Self::decode_list(list, shards).filter(|all| all.restored_groups().keys().eq(groups))
+    }
+
+    /// Decodes the list of a cluster with this number of hashed shards.
+    #[must_use]
+    pub fn decode_list(list: &[u8], shards: u32) -> Option<Self> {
         let all = if list.is_empty() { Self::default() } else { serde_json::from_slice(list).ok()? };
-        let is_valid = all.is_valid(shards) && all.restored_groups().keys().eq(groups);
-        is_valid.then_some(all)
+        all.is_valid(shards).then_some(all)
     }
 }
 

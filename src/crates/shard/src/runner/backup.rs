@@ -172,6 +172,7 @@ pub struct Backup<E: Env> {
 /// The next step of a backup.
 enum Stage<E: Env> {
     Begin,
+    BeginShards,
     /// The first part from this id on.
     Shard(Box<BackupWriter>, ShardId),
     /// The tables of the created keyspaces are requested. It has the time of the last progress.
@@ -217,6 +218,12 @@ impl<E: Env> Backup<E> {
         Self { env: runner.env.clone(), runner, header, stage: Stage::Begin, names, requested, opened }
     }
 
+    /// Limits the backup to the hashed shards, before its first piece.
+    #[doc(hidden)]
+    pub fn omit_groups(&mut self) {
+        self.stage = Stage::BeginShards;
+    }
+
     /// The next bytes of the file, `None` after the last. An empty piece only keeps the connection alive
     /// while a table is written.
     ///
@@ -232,6 +239,7 @@ impl<E: Env> Backup<E> {
     async fn step(&mut self) -> Result<Option<Bytes>, TableFailure> {
         match std::mem::replace(&mut self.stage, Stage::End) {
             Stage::Begin => self.begin().await.map(Some),
+            Stage::BeginShards => Ok(Some(self.write_header(&Keyspaces::default()))),
             Stage::Requesting(writer, progress_at) => {
                 self.request_tables(writer, progress_at).await.map(Some)
             }
@@ -278,11 +286,15 @@ impl<E: Env> Backup<E> {
         let (is_system_group_used, keyspaces) = self.read_system_group().await?;
         self.header.has_groups =
             is_system_group_used || keyspaces.are_enabled() || self.is_keyspace_used().await?;
+        Ok(self.write_header(&keyspaces))
+    }
+
+    fn write_header(&mut self, keyspaces: &Keyspaces) -> Bytes {
         self.names = keyspaces.restored_groups().into_iter().map(|(id, it)| (id, it.name.clone())).collect();
         let (writer, bytes) =
             BackupWriter::with_keyspaces(&self.header, self.names.len() as u32, keyspaces.encode());
         self.stage = Stage::Shard(Box::new(writer), ShardId(0));
-        Ok(bytes.into())
+        bytes.into()
     }
 
     /// Requests tables of created keyspaces until a keep-alive piece is due.

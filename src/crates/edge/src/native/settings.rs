@@ -1,0 +1,58 @@
+//! `Maintenance/ExportSettings`: the keyspaces and the access policy, which an archiver reads every second.
+
+use aws_lc_rs::digest::{SHA256, digest};
+use bytes::Bytes;
+use distribkv_client::wire::v1::{self, exported_settings::Served};
+use distribkv_env::{Env, Instant};
+use distribkv_shard::members::{Catalog, Keyspace};
+use distribkv_state::auth::Policy;
+
+use super::{Edge, encode};
+use crate::access::{Caller, PolicyStore};
+use crate::grpc::message::RawMessage;
+use crate::grpc::status::Status;
+use crate::members::{AdminError, CatalogStore, client_id, wait_for_client_ids};
+use crate::store::Store;
+
+pub(super) async fn export<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    caller: &Caller,
+    message: RawMessage,
+    deadline: Instant,
+) -> Result<Bytes, Status> {
+    let (known, _reserved) = message.decode::<v1::ExportSettingsRequest>()?;
+    let (env, store) = (edge.env(), edge.store());
+    wait_for_client_ids(env, store, deadline).await.map_err(|failure| Status::of_failure(&failure))?;
+    // A restored keyspace gets its users before it serves, so the policy is read last.
+    let catalog = CatalogStore::new(env, store, deadline).current().await.map_err(AdminError::from)?;
+    let stored = PolicyStore::new(env, store, edge.access().node(), deadline).read().await?;
+    edge.access().check(caller, |rights| rights.root())?;
+    let cluster_id = client_id(store, edge.keyspace().group()).expect("the wait has ended");
+    let version = catalog.revision + stored.written_at.0;
+    let settings = match edge.access().keyspace() {
+        _ if (known.cluster_id, known.version) == (cluster_id, version) => None,
+        None => Some(of_cluster(store, &catalog, Policy::clone(&stored.policy))),
+        tenant => {
+            let policy = stored.policy.accounts_of(tenant).encode().into();
+            Some(v1::ExportedSettings { policy, ..Default::default() })
+        }
+    };
+    encode(edge, &v1::ExportSettingsResponse { cluster_id, version, time_ms: store.unix_time_ms(), settings })
+}
+
+fn of_cluster(store: &impl Store, catalog: &Catalog, mut policy: Policy) -> v1::ExportedSettings {
+    // The reader of an archive must not be able to sign tokens for this cluster.
+    if policy.secret != Default::default() {
+        let hash = digest(&SHA256, &policy.secret.0);
+        policy.secret.0.copy_from_slice(hash.as_ref());
+    }
+    let served = |it: &Keyspace| {
+        Some(Served { name: it.name.clone(), cluster_id: client_id(store, it.served_group()?)? })
+    };
+    v1::ExportedSettings {
+        shards: catalog.founding.shards,
+        keyspaces: catalog.keyspaces().encode().into(),
+        policy: policy.encode().into(),
+        served: catalog.keyspaces().all().iter().filter_map(served).collect(),
+    }
+}
