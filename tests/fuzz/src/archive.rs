@@ -1,15 +1,28 @@
-//! An input is an object of events without its hash, the name of an object, or a time. Each must round-trip.
+//! An input is events, a record or a marker without its hash, the name of an object, or a time.
+//! Each must round-trip.
 
+use distribkv_archive::cluster_objects::RecordName;
 use distribkv_archive::events::Events;
+use distribkv_archive::marker;
 use distribkv_archive::name::Name;
+use distribkv_archive::record::Record;
 use distribkv_archive::time::Time;
 
 pub fn run(data: &[u8]) {
     if let Ok(events) = Events::decode_content(data) {
         assert_eq!(Events::decode(&events.encode()).ok(), Some(events));
     }
+    if let Ok(record) = Record::decode_content(data) {
+        assert_eq!(Record::decode(&record.encode()).ok(), Some(record));
+    }
+    if let Ok(positions) = marker::decode_content(data) {
+        assert!(marker::encode(&positions).starts_with(data));
+    }
     let Ok(text) = str::from_utf8(data) else { return };
     if let Some(name) = Name::parse(text) {
+        assert_eq!(name.to_string(), text);
+    }
+    if let Some(name) = RecordName::parse(text) {
         assert_eq!(name.to_string(), text);
     }
     // A leap second at the end of the last possible year has no exact text.

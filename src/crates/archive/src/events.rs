@@ -13,7 +13,6 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use aws_lc_rs::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 use bytes::Bytes;
 use distribkv_base::codec::{Reader, Sink as _};
 use distribkv_client::wire::mvccpb::{self, event::EventType};
@@ -21,10 +20,10 @@ use prost::Message as _;
 
 use crate::error::Damage;
 use crate::name::{EventsName, Mark, TimelineId};
+use crate::sealed;
 use crate::time::Time;
 
 pub const MAGIC: &[u8] = b"kvevents";
-const FORMAT: u32 = 1;
 /// The limit of an object, and of its changes. One message of gRPC holds a whole revision.
 pub const BYTES_MAX: u64 = 4 << 30;
 /// LZ4 cannot compress by more.
@@ -65,8 +64,7 @@ pub fn push_change(changes: &mut Vec<u8>, event: &mvccpb::Event) {
 impl Events {
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let mut out = MAGIC.to_vec();
-        out.u32(FORMAT);
+        let mut out = sealed::begin(MAGIC);
         for number in [self.timeline.0, self.name.first, self.name.last, self.name.time.0] {
             out.u64(number);
         }
@@ -81,20 +79,13 @@ impl Events {
         }
         out.u64(self.changes.len() as u64);
         out.put(&lz4_flex::block::compress(&self.changes));
-        let hash = digest(&SHA256, &out);
-        out.put(hash.as_ref());
-        out
+        sealed::finish(out)
     }
 
     /// # Errors
     /// The object is damaged, or has a later format.
     pub fn decode(object: &[u8]) -> Result<Self, Damage> {
-        match object.split_last_chunk::<SHA256_OUTPUT_LEN>() {
-            Some((content, hash)) if digest(&SHA256, content).as_ref() == hash => {
-                Self::decode_content(content)
-            }
-            _ => Err(Damage::Invalid("its content does not match its SHA-256")),
-        }
+        Self::decode_content(sealed::content_of(object)?)
     }
 
     /// Decodes an object without its hash.
@@ -102,12 +93,7 @@ impl Events {
     /// # Errors
     /// As [`Self::decode`].
     pub fn decode_content(content: &[u8]) -> Result<Self, Damage> {
-        let fields = content.strip_prefix(MAGIC).ok_or(Damage::Invalid("it has no events"))?;
-        let mut reader: Reader<&[u8]> = Reader::new(fields);
-        match reader.u32()? {
-            FORMAT => {}
-            other => return Err(Damage::Format(other)),
-        }
+        let mut reader = sealed::fields_of(content, MAGIC)?;
         let timeline = TimelineId(reader.u64()?);
         let name = EventsName { first: reader.u64()?, last: reader.u64()?, time: Time(reader.u64()?) };
         let marks = reader.list(|it| Ok(Mark { revision: it.u64()?, time: Time(it.u64()?) }))?;

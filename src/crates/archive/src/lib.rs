@@ -17,11 +17,16 @@
 mod backend;
 mod directory;
 pub mod encryption;
+pub mod cluster_objects;
 mod error;
 pub mod events;
+pub mod marker;
 pub mod name;
 pub mod point;
+pub mod record;
 pub mod replay;
+pub mod retention;
+mod sealed;
 mod s3;
 pub mod store;
 pub mod time;

@@ -1,0 +1,172 @@
+//! The records and the native backups of one timeline: their names, those of a point, and the expired ones.
+//!
+//! ```text
+//! _cluster/KEYSPACE/TIMELINE/record-TIME-VERSION-PREVIOUS        written at each start, change and snapshot
+//! _cluster/KEYSPACE/TIMELINE/record-TIME-VERSION-PREVIOUS-all    the same, by a writer of all keyspaces
+//! _cluster/etcd/TIMELINE/native-TIME.kvbackup                    a backup of the native keys
+//! ```
+//!
+//! Each record names the previous one of its session, and a marker names the last. So a loss is noticed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use crate::error::{ArchiveError, Damage};
+use crate::marker::Markers;
+use crate::name::TimelineId;
+use crate::record::{BYTES_MAX, Record};
+use crate::store::Store;
+use crate::time::Time;
+use crate::timeline::timelines_in;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct RecordName {
+    /// A time after its last change.
+    pub time: Time,
+    pub version: u64,
+    /// The time of the previous one. 0: there is none.
+    pub previous: Time,
+    pub has_all_keyspaces: bool,
+}
+
+impl RecordName {
+    /// `None`: no writer uses this name.
+    #[must_use]
+    pub fn parse(text: &str) -> Option<Self> {
+        let mut parts = text.strip_prefix("record-")?.split('-');
+        let (time, version) = (Time::of_name(parts.next()?)?, parts.next()?.parse().ok()?);
+        let previous = Time(parts.next()?.parse().ok()?);
+        let name = Self { time, version, previous, has_all_keyspaces: parts.next().is_some() };
+        (name.to_string() == text).then_some(name)
+    }
+}
+
+impl fmt::Display for RecordName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let scope = if self.has_all_keyspaces { "-all" } else { "" };
+        write!(f, "record-{}-{}-{}{scope}", self.time.in_name(), self.version, self.previous.0)
+    }
+}
+
+/// A backup of format 1.
+#[derive(Clone, Debug)]
+pub struct NativeBackup {
+    pub path: String,
+    pub bytes: u64,
+    /// It has every write that was acknowledged before this time.
+    pub time: Time,
+}
+
+pub struct ClusterObjects {
+    pub folder: String,
+    timeline: TimelineId,
+    pub records: BTreeSet<RecordName>,
+    pub native: BTreeMap<Time, NativeBackup>,
+}
+
+pub(crate) fn folder_of(keyspace: &str, timeline: TimelineId) -> String {
+    format!("_cluster/{keyspace}/{timeline}")
+}
+
+pub(crate) fn native_path(folder: &str, time: Time) -> String {
+    format!("{folder}/native-{}.kvbackup", time.in_name())
+}
+
+/// # Errors
+/// A timeline of the keyspace has records, but has lost its own folder.
+pub async fn refuse_lost_timeline(store: &Store, keyspace: &str) -> Result<(), ArchiveError> {
+    let recorded = timelines_in(store, &format!("_cluster/{keyspace}")).await?;
+    let stored = timelines_in(store, keyspace).await?;
+    let Some(lost) = recorded.into_iter().find(|id| !stored.contains(id)) else { return Ok(()) };
+    Err(ArchiveError::NoPoint(format!(
+        "{}/{lost} is missing. To restore another timeline, pass --timeline or remove {}",
+        store.url_of(keyspace),
+        store.url_of(&folder_of(keyspace, lost))
+    )))
+}
+
+impl ClusterObjects {
+    pub async fn list(store: &Store, keyspace: &str, timeline: TimelineId) -> Result<Self, ArchiveError> {
+        let folder = folder_of(keyspace, timeline);
+        let (mut records, mut native) = (BTreeSet::new(), BTreeMap::new());
+        let listing = store.list(&folder, |object| {
+            records.extend(RecordName::parse(&object.name));
+            let time = object.name.strip_prefix("native-").and_then(|it| it.strip_suffix(".kvbackup"));
+            if let Some(time) = time.and_then(Time::of_name) {
+                let path = format!("{folder}/{}", object.name);
+                native.insert(time, NativeBackup { path, bytes: object.bytes, time });
+            }
+        });
+        listing.await?;
+        Ok(Self { folder, timeline, records, native })
+    }
+
+    #[must_use]
+    pub fn path_of(&self, name: RecordName) -> String {
+        format!("{}/{name}", self.folder)
+    }
+
+    /// The time of the last record up to a snapshot. No point from that snapshot on needs an earlier one.
+    fn first_needed(&self, snapshot: Time) -> Time {
+        self.records.iter().map(|it| it.time).rfind(|it| *it <= snapshot).unwrap_or_default()
+    }
+
+    /// The record of a point, given the times of its snapshot and of itself. The highest version counts,
+    /// because the clocks of two writers differ.
+    ///
+    /// # Errors
+    /// The record is lost.
+    pub(crate) fn record_at(
+        &self,
+        store: &Store,
+        markers: &Markers,
+        snapshot: Time,
+        time: Time,
+    ) -> Result<Option<RecordName>, ArchiveError> {
+        let times = self.first_needed(snapshot.min(time))..=time;
+        let found = self.records.iter().filter(|it| times.contains(&it.time));
+        let found = found.max_by_key(|it| (it.version, it.has_all_keyspaces)).copied();
+        let last = self.records.iter().map(|it| it.time).rfind(|it| *it <= time).unwrap_or_default();
+        match self.lost_after(markers, last).filter(|lost| *lost <= time) {
+            None => Ok(found),
+            Some(lost) => Err(ArchiveError::NoPoint(format!(
+                "{} has lost a record with the users and settings of {lost}: pass an earlier --to-time",
+                store.url_of(&self.folder)
+            ))),
+        }
+    }
+
+    /// The time of the first lost record after a time.
+    #[must_use]
+    pub fn lost_after(&self, markers: &Markers, time: Time) -> Option<Time> {
+        let listed = BTreeSet::from_iter(self.records.iter().map(|it| it.time));
+        let named =
+            self.records.iter().map(|it| it.previous).chain(markers.of(self.timeline).map(|it| it.record));
+        named.filter(|it| *it > time && !listed.contains(it)).min()
+    }
+
+    /// Reads and verifies a listed record.
+    pub async fn read(&self, store: &Store, name: RecordName) -> Result<Record, ArchiveError> {
+        let path = self.path_of(name);
+        let record = Record::decode(&store.get(&path, BYTES_MAX).await?);
+        let record = record.map_err(|damage| store.damaged(&path, damage))?;
+        if (record.timeline, record.version) != (self.timeline, name.version) {
+            return Err(store.damaged(&path, Damage::Invalid("it was written with another name or timeline")));
+        }
+        Ok(record)
+    }
+
+    /// The last backup up to a time, or else the first one.
+    pub(crate) fn native_at(&self, time: Time) -> Option<&NativeBackup> {
+        self.native.values().rfind(|it| it.time <= time).or(self.native.values().next())
+    }
+
+    /// The paths that no point needs from the time of a snapshot on.
+    pub(crate) fn expired(&self, snapshot: Time) -> Vec<String> {
+        let (record, native) = (self.first_needed(snapshot), self.native_at(snapshot).map(|it| it.time));
+        let records = self.records.iter().filter(|it| it.time < record).map(|it| self.path_of(*it));
+        records
+            .chain(self.native.values().filter(|it| Some(it.time) < native).map(|it| it.path.clone()))
+            .collect()
+    }
+}
