@@ -17,9 +17,11 @@
 mod backend;
 mod directory;
 pub mod encryption;
+pub mod cluster;
 pub mod cluster_objects;
 mod error;
 pub mod events;
+pub mod history;
 pub mod marker;
 pub mod name;
 pub mod point;

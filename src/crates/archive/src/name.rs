@@ -12,7 +12,7 @@ use std::fmt;
 
 use crate::time::Time;
 
-/// The cluster id that the clients of a keyspace see. Every restore changes it.
+/// The cluster id that the clients of a keyspace see. Every restore and every new founding changes it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TimelineId(pub u64);
 
@@ -64,7 +64,7 @@ impl EventsName {
     }
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Name {
     Snapshot(Mark),
     Events(EventsName),
@@ -88,6 +88,21 @@ impl Name {
             _ => return None,
         };
         (name.to_string() == text).then_some(name)
+    }
+
+    /// Its last revision and its time.
+    pub(crate) fn end(self) -> Mark {
+        match self {
+            Self::Snapshot(mark) => mark,
+            Self::Events(name) => Mark { revision: name.last, time: name.time },
+        }
+    }
+
+    pub(crate) fn with_time(self, time: Time) -> Self {
+        match self {
+            Self::Snapshot(mark) => Self::Snapshot(Mark { time, ..mark }),
+            Self::Events(name) => Self::Events(EventsName { time, ..name }),
+        }
     }
 
     /// The path of the object within its archive.

@@ -1,20 +1,20 @@
 //! Finds the timeline, the revision and the snapshot that a restore asks for.
-//!
-//! Events have no time. A time selects the last mark up to it, so the result has nothing written later.
 
 use std::fmt;
-use std::time::Duration;
 
 use distribkv_base::keyspace::{NAME_RULE, is_name};
 
+use crate::cluster_objects::refuse_lost_timeline;
 use crate::error::ArchiveError;
-use crate::name::{Mark, TimelineId};
+use crate::history::History;
+use crate::marker::Markers;
+use crate::name::{Mark, Name, TimelineId};
 use crate::store::Store;
 use crate::time::Time;
 use crate::timeline::{Span, Timeline, keyspaces_in, timelines_in};
 
-/// A running writer leaves less time between two marks with different revisions.
-const MARK_DISTANCE_MAX: Duration = Duration::from_secs(3);
+/// A restore raises the revisions by more than this.
+const RESTORE_STEP_MIN: u64 = 1 << 33;
 const NAMES_SHOWN_MAX: usize = 10;
 
 // The doc comments of the fields are help texts.
@@ -35,7 +35,7 @@ pub struct Target {
     pub timeline: Option<TimelineId>,
 }
 
-fn keyspace_name(text: &str) -> Result<String, &'static str> {
+pub(crate) fn keyspace_name(text: &str) -> Result<String, &'static str> {
     if is_name(text) { Ok(text.into()) } else { Err(NAME_RULE) }
 }
 
@@ -72,33 +72,49 @@ impl Target {
     /// another name.
     pub async fn find(&self, store: &Store, name: &str, takes_only_one: bool) -> Result<Point, ArchiveError> {
         let keyspace = self.keyspace_in(store, name, takes_only_one).await?;
-        let mut timelines = Timeline::list_all(store, &keyspace).await?;
-        let newest = timelines.iter().map(|it| it.newest().revision).max().unwrap_or(0);
-        timelines.retain(|it| self.timeline.is_none_or(|id| id == it.id));
-        let refused = |reason| ArchiveError::NoPoint(format!("{}: {reason}", store.url_of(&keyspace)));
-        let (index, span) = self.span_in(&timelines).map_err(refused)?;
-        let timeline = timelines.swap_remove(index);
+        let histories = History::list_all(store, &keyspace, &Markers::read(store).await?).await?;
+        Ok(self.find_in(store, &keyspace, &histories).await?.0)
+    }
+
+    /// Finds the point among all timelines of a keyspace.
+    pub(crate) async fn find_in<'a>(
+        &self,
+        store: &Store,
+        keyspace: &str,
+        histories: &'a [History],
+    ) -> Result<(Point, &'a History), ArchiveError> {
+        let newest = histories.iter().map(|it| it.dated.newest().revision).max().unwrap_or(0);
+        let wanted =
+            Vec::from_iter(histories.iter().filter(|it| self.timeline.is_none_or(|id| id == it.dated.id)));
+        let refused = |reason| ArchiveError::NoPoint(format!("{}: {reason}", store.url_of(keyspace)));
+        let (index, span) =
+            self.span_in(&Vec::from_iter(wanted.iter().map(|it| &it.dated))).map_err(refused)?;
+        let history = wanted[index];
         let (revision, time, warning) = match (self.to_revision, self.to_time) {
             (Some(revision), _) => (revision, None, None),
             (None, Some(time)) => {
-                let (mark, warning) = mark_at(store, &timeline, span, time).await?;
+                let (mark, warning) = history.mark_at(store, span, time).await?;
                 (mark.revision, Some(mark.time), warning)
             }
             (None, None) => (span.end.revision, Some(span.end.time), None),
         };
         let is_before =
             |it: &&Mark| it.revision <= revision && self.to_time.is_none_or(|time| it.time <= time);
-        let snapshot = *timeline.snapshots.keys().rfind(is_before).unwrap_or(&span.start);
-        Ok(Point { timeline, snapshot, revision, time, newest, warning })
+        let snapshot = *history.dated.snapshots.keys().rfind(is_before).unwrap_or(&span.start);
+        let snapshot = history.stored_name(Name::Snapshot(snapshot)).end();
+        Ok((Point { timeline: history.stored.clone(), snapshot, revision, time, newest, warning }, history))
     }
 
-    async fn keyspace_in(
+    pub(crate) async fn keyspace_in(
         &self,
         store: &Store,
         name: &str,
         takes_only_one: bool,
     ) -> Result<String, ArchiveError> {
         let wanted = self.from_keyspace.as_deref().unwrap_or(name);
+        if self.timeline.is_none() {
+            refuse_lost_timeline(store, wanted).await?;
+        }
         if !timelines_in(store, wanted).await?.is_empty() {
             return Ok(wanted.into());
         }
@@ -115,17 +131,20 @@ impl Target {
     }
 
     /// The position of the timeline with the point, and the span. The newest timeline is the last.
-    fn span_in(&self, timelines: &[Timeline]) -> Result<(usize, Span), String> {
+    fn span_in(&self, timelines: &[&Timeline]) -> Result<(usize, Span), String> {
         let latest = timelines.last().ok_or("it has no such timeline; see `kvctl archive list`")?;
         if self.to_time.is_none() && self.to_revision.is_none() {
             // Two clusters have written to the archive at the same time.
             let started = latest.started();
-            require_one(timelines.iter().filter(|it| it.id == latest.id || it.newest().time > started))?;
+            require_one(
+                timelines.iter().copied().filter(|it| it.id == latest.id || it.newest().time > started),
+            )?;
             let newest = latest.newest().revision;
             // A restore raises the revisions, so this one began empty, perhaps after the loss to be repaired.
-            if let Some(older) = timelines.iter().rfind(|it| it.newest().revision > newest) {
+            let mut earlier = timelines.iter().rev().skip(1);
+            if let Some(older) = earlier.find(|it| it.newest().revision + RESTORE_STEP_MIN > newest) {
                 return Err(format!(
-                    "its newest timeline {} does not continue timeline {}, which has higher revisions: pass \
+                    "its newest timeline {} does not continue timeline {}, as if it began empty: pass \
                      --timeline with one of them; see `kvctl archive list`",
                     latest.id, older.id
                 ));
@@ -139,7 +158,7 @@ impl Target {
             let has_point = |span: &Span| self.compare(span.start).is_ge() && self.compare(span.end).is_le();
             found.extend(timeline.spans().into_iter().rfind(has_point).map(|span| (index, span)));
         }
-        require_one(found.iter().map(|(index, _)| &timelines[*index]))?;
+        require_one(found.iter().map(|(index, _)| timelines[*index]))?;
         found.pop().ok_or_else(|| self.refusal(timelines))
     }
 
@@ -152,9 +171,9 @@ impl Target {
     }
 
     /// Why no span has the point, with the nearest points.
-    fn refusal(&self, timelines: &[Timeline]) -> String {
+    fn refusal(&self, timelines: &[&Timeline]) -> String {
         let key = |mark: &Mark| if self.to_revision.is_some() { mark.revision } else { mark.time.0 };
-        let spans: Vec<_> = timelines.iter().flat_map(Timeline::spans).collect();
+        let spans: Vec<_> = timelines.iter().flat_map(|it| it.spans()).collect();
         let before = spans.iter().map(|it| it.end).filter(|it| self.compare(*it).is_gt()).max_by_key(key);
         let after = spans.iter().map(|it| it.start).filter(|it| self.compare(*it).is_lt()).min_by_key(key);
         let (target, is_beyond) = match (self.to_revision, self.to_time) {
@@ -199,41 +218,4 @@ pub fn some_of(names: &[String]) -> String {
         Some((shown, rest @ [_, ..])) => format!("{} and {} more", shown.join(", "), rest.len()),
         _ => names.join(", "),
     }
-}
-
-/// The last mark up to a time within a span, and a warning if unknown writes lie between them.
-async fn mark_at(
-    store: &Store,
-    timeline: &Timeline,
-    span: Span,
-    time: Time,
-) -> Result<(Mark, Option<String>), ArchiveError> {
-    let revisions = span.start.revision..=span.end.revision;
-    let mut marks: Vec<_> = timeline.snapshots.keys().copied().collect();
-    let names = timeline.events.keys().filter(|it| revisions.contains(&it.last));
-    // Of the objects with one time, the first has the mark.
-    let before = names.clone().filter(|it| it.time <= time).min_by_key(|it| (time.since(it.time), it.last));
-    let after = names.filter(|it| it.time > time).min_by_key(|it| (it.time, it.last));
-    for name in before.into_iter().chain(after) {
-        match timeline.read(store, *name).await {
-            // The writer of an idle keyspace has replaced it.
-            Err(ArchiveError::NotFound(_)) if name.is_empty() => {
-                marks.push(Mark { revision: name.last, time: name.time });
-            }
-            events => marks.extend(events?.marks),
-        }
-    }
-    marks.retain(|it| revisions.contains(&it.revision));
-    let mark = marks.iter().copied().filter(|it| it.time <= time).max().unwrap_or(span.start);
-    Ok(match marks.into_iter().filter(|it| it.time > time && it.revision >= mark.revision).min() {
-        Some(next) if next.revision == mark.revision => (Mark { time, ..mark }, None),
-        Some(next) if time.since(mark.time) > MARK_DISTANCE_MAX => {
-            let warning = format!(
-                "the archiver recorded no times between {mark} and {next}, so the result lacks all writes \
-                 after the former. --to-revision selects any revision between them"
-            );
-            (mark, Some(warning))
-        }
-        _ => (mark, None),
-    })
 }

@@ -2,17 +2,23 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::time::Duration;
 
 use distribkv_base::keyspace::is_name;
 
 use crate::error::{ArchiveError, Damage};
 use crate::events::{BYTES_MAX, Events};
 use crate::name::{EventsName, Mark, Name, TimelineId};
-use crate::store::{Reading, Store};
+use crate::store::{Listed, Reading, Store};
 use crate::time::Time;
 
 /// The most further listings that confirm a gap.
 const REPEATS_MAX: usize = 2;
+/// The first listing of a tail covers this many revisions, whose objects fit into one page of S3.
+const TAIL_REVISIONS_MIN: u64 = 400;
+const TAIL_GROWTH: u64 = 64;
+/// A larger difference between two times of one moment shows a wrong clock.
+pub(crate) const CLOCK_ERROR_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Debug)]
 pub struct Timeline {
@@ -62,39 +68,108 @@ pub async fn timelines_in(store: &Store, keyspace: &str) -> Result<Vec<TimelineI
     Ok(store.children(keyspace).await?.0.iter().filter_map(|it| TimelineId::parse(it).ok()).collect())
 }
 
-impl Timeline {
-    pub async fn list(store: &Store, keyspace: &str, id: TimelineId) -> Result<Self, ArchiveError> {
-        let (mut snapshots, mut events) = (BTreeMap::new(), BTreeMap::new());
+/// A timeline as its store lists it.
+pub struct Listing {
+    pub timeline: Timeline,
+    /// The objects whose time is later than their upload, each with a time after that upload.
+    pub ahead: BTreeMap<Name, Time>,
+}
+
+impl Listing {
+    /// All snapshots, and the objects whose events begin at revision `first` or later.
+    pub async fn read(
+        store: &Store,
+        keyspace: &str,
+        id: TimelineId,
+        first: u64,
+    ) -> Result<Self, ArchiveError> {
+        let (snapshots, events) = Default::default();
+        let mut timeline = Timeline { keyspace: keyspace.into(), id, snapshots, events };
+        let mut ahead = BTreeMap::new();
+        let visit = |object: Listed| {
+            let Some(name) = Name::parse(&object.name) else { return };
+            timeline.insert(name, object.bytes);
+            if name.end().time.since(object.written) > CLOCK_ERROR_MAX {
+                // S3 rounds down to a second.
+                ahead.insert(name, Time(object.written.0 + 1000));
+            }
+        };
         let folder = format!("{keyspace}/{id}");
-        let listing = store.list(&folder, |object| match Name::parse(&object.name) {
-            Some(Name::Snapshot(mark)) => drop(snapshots.insert(mark, object.bytes)),
-            Some(Name::Events(name)) => drop(events.insert(name, object.bytes)),
-            None => {}
-        });
-        listing.await?;
-        Ok(Self { keyspace: keyspace.into(), id, snapshots, events })
+        match first {
+            0 => store.list(&folder, visit).await?,
+            _ => store.list_after(&folder, &format!("events-{first:019}"), visit).await?,
+        }
+        Ok(Self { timeline, ahead })
     }
 
-    /// The timelines of a keyspace that have objects. The one that was written last is last.
-    pub async fn list_all(store: &Store, keyspace: &str) -> Result<Vec<Self>, ArchiveError> {
-        let mut timelines = Vec::new();
+    /// All snapshots, and at least the events from a revision on. If the events end earlier, it has the last.
+    pub(crate) async fn tail(
+        store: &Store,
+        keyspace: &str,
+        id: TimelineId,
+        revision: u64,
+    ) -> Result<Self, ArchiveError> {
+        let mut distance = TAIL_REVISIONS_MIN;
+        loop {
+            let first = revision.saturating_sub(distance);
+            let listing = Self::read(store, keyspace, id, first).await?;
+            let Timeline { snapshots, events, .. } = &listing.timeline;
+            if first == 0 || events.keys().any(|it| it.first <= revision && !it.is_empty()) {
+                return Ok(listing);
+            }
+            // Few objects precede the first snapshot.
+            let has_earlier = snapshots.keys().any(|it| it.revision < first);
+            distance = if has_earlier { distance.saturating_mul(TAIL_GROWTH) } else { u64::MAX };
+        }
+    }
+
+    /// The timelines of a keyspace that have objects.
+    pub(crate) async fn all(store: &Store, keyspace: &str) -> Result<Vec<Self>, ArchiveError> {
+        let mut listings = Vec::new();
         for id in timelines_in(store, keyspace).await? {
-            let mut timeline = Self::list(store, keyspace, id).await?;
+            let mut listing = Self::read(store, keyspace, id, 0).await?;
             // A listing is not atomic, so beside a writer it may show a gap that never existed.
             let mut gaps = Vec::new();
             for _ in 0..REPEATS_MAX {
-                let found: Vec<_> = timeline.gaps().iter().map(|gap| gap.first).collect();
+                let found: Vec<_> = listing.timeline.gaps().iter().map(|gap| gap.first).collect();
                 if found == gaps {
                     break;
                 }
                 gaps = found;
-                timeline = Self::list(store, keyspace, id).await?;
+                listing = Self::read(store, keyspace, id, 0).await?;
             }
-            timelines.push(timeline);
+            listings.push(listing);
         }
-        timelines.retain(|it| it.ends().next().is_some());
+        listings.retain(|it| it.timeline.ends().next().is_some());
+        Ok(listings)
+    }
+}
+
+impl Timeline {
+    pub async fn list(store: &Store, keyspace: &str, id: TimelineId) -> Result<Self, ArchiveError> {
+        Ok(Listing::read(store, keyspace, id, 0).await?.timeline)
+    }
+
+    /// The timelines of a keyspace that have objects. The one that was written last is last.
+    pub async fn list_all(store: &Store, keyspace: &str) -> Result<Vec<Self>, ArchiveError> {
+        let mut timelines =
+            Vec::from_iter(Listing::all(store, keyspace).await?.into_iter().map(|it| it.timeline));
         timelines.sort_by_cached_key(|it| (it.newest().time, it.id));
         Ok(timelines)
+    }
+
+    pub(crate) fn insert(&mut self, name: Name, bytes: u64) {
+        match name {
+            Name::Snapshot(mark) => self.snapshots.insert(mark, bytes),
+            Name::Events(name) => self.events.insert(name, bytes),
+        };
+    }
+
+    pub(crate) fn remove(&mut self, name: Name) -> Option<u64> {
+        match name {
+            Name::Snapshot(mark) => self.snapshots.remove(&mark),
+            Name::Events(name) => self.events.remove(&name),
+        }
     }
 
     #[must_use]
@@ -186,7 +261,8 @@ impl Timeline {
     #[must_use]
     pub fn expired(&self, limit: Time) -> [Vec<Name>; 2] {
         let snapshots = self.snapshots.keys();
-        let kept = snapshots.clone().rfind(|it| it.time <= limit).or(snapshots.clone().next());
+        // A later snapshot with an old time has had a wrong clock, and proves no age of those before it.
+        let kept = snapshots.clone().take_while(|it| it.time <= limit).last().or(snapshots.clone().next());
         let is_unused = |name: &EventsName| {
             kept.is_none_or(|kept| {
                 name.last < kept.revision

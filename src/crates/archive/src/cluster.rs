@@ -1,0 +1,234 @@
+//! Finds all that a cluster had at one point: its settings, each keyspace, and a backup of the native keys.
+//!
+//! Invariant: a part that the archive should have is left out only if the command names it.
+
+use std::time::Duration;
+
+use distribkv_base::keyspace::DEFAULT_NAME;
+use distribkv_state::auth::Policy;
+
+pub use crate::cluster_objects::NativeBackup;
+use crate::cluster_objects::{ClusterObjects, RecordName};
+use crate::error::ArchiveError;
+use crate::history::{History, MARK_DISTANCE_MAX};
+use crate::marker::Markers;
+use crate::name::TimelineId;
+use crate::point::{Point, Target, keyspace_name, some_of};
+pub use crate::record::Record;
+use crate::store::Store;
+use crate::time::Time;
+use crate::timeline::Listing;
+
+/// The time that selects the newest state.
+const END: Time = Time(u64::MAX);
+/// With the default interval, the last uploads of two keyspaces are less far apart.
+const UPLOAD_DISTANCE_MAX: Duration = Duration::from_secs(20);
+
+// The doc comments of the fields are help texts.
+#[derive(Clone, Debug, Default, PartialEq, Eq, clap::Args)]
+pub struct Omissions {
+    /// From an archive: leaves out these created keyspaces
+    #[arg(long, value_name = "NAME", value_parser = keyspace_name, value_delimiter = ',')]
+    pub without_keyspace: Vec<String>,
+    /// From an archive: leaves out the keys of the native API
+    #[arg(long)]
+    pub without_native_keys: bool,
+}
+
+pub struct ClusterPoint {
+    pub etcd: Point,
+    /// `None`: version 0.2 has archived the point, or a created keyspace takes the place of `etcd`.
+    pub record: Option<Record>,
+    /// The created keyspaces that are not left out.
+    pub keyspaces: Vec<Point>,
+    pub native: Option<NativeBackup>,
+    pub time: Time,
+    /// The flags that select this point on another host.
+    pub flags: String,
+    pub warnings: Vec<String>,
+}
+
+struct Search<'a> {
+    store: &'a Store,
+    markers: Markers,
+    /// `None`: the newest state of each part.
+    time: Option<Time>,
+}
+
+impl ClusterPoint {
+    pub async fn find(store: &Store, target: &Target, omissions: &Omissions) -> Result<Self, ArchiveError> {
+        let markers = Markers::read(store).await?;
+        let keyspace = target.keyspace_in(store, DEFAULT_NAME, true).await?;
+        let histories = History::list_all(store, &keyspace, &markers).await?;
+        let (etcd, history) = target.find_in(store, &keyspace, &histories).await?;
+        let time = match target.to_revision {
+            Some(revision) => history.time_of(store, revision).await?,
+            None => target.to_time,
+        };
+        let mut point = Self {
+            record: None,
+            keyspaces: Vec::new(),
+            native: None,
+            time: time.unwrap_or(history.dated.newest().time),
+            flags: flags_of(target, omissions, &etcd, histories.len() > 1),
+            warnings: etcd.warning.iter().cloned().collect(),
+            etcd,
+        };
+        if keyspace == DEFAULT_NAME {
+            point.complete(&Search { store, markers, time }, omissions).await?;
+        }
+        Ok(point)
+    }
+
+    async fn complete(&mut self, search: &Search<'_>, omissions: &Omissions) -> Result<(), ArchiveError> {
+        let (store, time) = (search.store, search.time.unwrap_or(END));
+        let objects = ClusterObjects::list(store, DEFAULT_NAME, self.etcd.timeline.id).await?;
+        let Some(name) = objects.record_at(store, &search.markers, self.etcd.snapshot.time, time)? else {
+            self.warnings.push(format!(
+                "the archive has no settings for this point, as those of version 0.2. So the users are those \
+                 of {}, and the keyspace domain and the native keys are missing",
+                self.etcd.snapshot.time
+            ));
+            return Ok(());
+        };
+        let record = objects.read(store, name).await?;
+        self.warnings.extend(search.unrecorded_change(&objects, name, record.timeline));
+        if let Some(unknown) = omissions.without_keyspace.iter().find(|it| !record.served.contains_key(*it)) {
+            let text = format!("--without-keyspace {unknown}: the cluster had no such created keyspace then");
+            return Err(ArchiveError::NoPoint(text));
+        }
+        let (mut unarchived, mut refused, mut reason) = (Vec::new(), Vec::new(), None);
+        for keyspace in record.served.keys().filter(|it| !omissions.without_keyspace.contains(it)) {
+            match search.point_of(&record, keyspace, self.time).await {
+                Ok(Some(point)) => {
+                    self.warnings.extend(point.warning.iter().map(|it| format!("keyspace {keyspace}: {it}")));
+                    self.keyspaces.push(point);
+                }
+                Ok(None) if !name.has_all_keyspaces => unarchived.push(keyspace.clone()),
+                Ok(None) => {
+                    refused.push(keyspace.as_str());
+                    reason.get_or_insert(format!("{} has no objects of this time", store.url_of(keyspace)));
+                }
+                Err(ArchiveError::NoPoint(text)) => {
+                    refused.push(keyspace);
+                    // Its advice on flags applies to the restore of one keyspace.
+                    reason.get_or_insert(text.split(": pass --").next().unwrap_or_default().to_owned());
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        if let Some(reason) = reason {
+            return Err(ArchiveError::NoPoint(format!(
+                "{reason}. Choose another time, or pass --without-keyspace {} and use `kvctl keyspace restore` \
+                 afterwards",
+                refused.join(",")
+            )));
+        }
+        if !unarchived.is_empty() {
+            let names = some_of(&unarchived);
+            self.warnings
+                .push(format!("the archiver ran without --all-keyspaces, so these are missing: {names}"));
+        }
+        if !omissions.without_native_keys {
+            // A backup from the future may be older than all others.
+            self.native = objects.native_at(time.min(self.time.max(Time::now()))).cloned();
+            if self.native.is_none() {
+                return Err(ArchiveError::NoPoint(format!(
+                    "{} has no backup of the native keys: pass --without-native-keys",
+                    store.url_of(&objects.folder)
+                )));
+            }
+        }
+        self.record = Some(record);
+        Ok(())
+    }
+}
+
+impl Search<'_> {
+    /// `None`: the archive lacks the timeline.
+    async fn point_of(
+        &self,
+        record: &Record,
+        name: &str,
+        wanted: Time,
+    ) -> Result<Option<Point>, ArchiveError> {
+        let id = record.served[name];
+        let histories = History::list_all(self.store, name, &self.markers).await?;
+        let Some(History { dated, .. }) = histories.iter().find(|it| it.dated.id == id) else {
+            return Ok(None);
+        };
+        let end = dated.newest().time;
+        let mut to_time = self.time.map(|time| time.min(end));
+        // A keyspace that had no write before its first snapshot has had that state since its creation.
+        let start = record.keyspaces.named(name).and_then(|it| Some(it.group.as_ref()?.start));
+        if let Some(first) = dated.snapshots.keys().next().filter(|it| Some(it.revision) == start) {
+            to_time = to_time.map(|time| time.max(first.time));
+        }
+        let target = Target { to_time, timeline: Some(id), ..Target::default() };
+        let (mut point, _) = target.find_in(self.store, name, &histories).await?;
+        if wanted.since(end) > if self.time.is_some() { MARK_DISTANCE_MAX } else { UPLOAD_DISTANCE_MAX } {
+            point.warning = Some(format!("its archive ends at {end}, so it lacks any later writes"));
+        }
+        // The listings of a thousand keyspaces would take gigabytes.
+        point.timeline.events.retain(|it, _| it.last > point.snapshot.revision && it.first <= point.revision);
+        Ok(Some(point))
+    }
+
+    /// A warning if a writer stopped before the point, and the next record has other settings.
+    fn unrecorded_change(
+        &self,
+        objects: &ClusterObjects,
+        used: RecordName,
+        id: TimelineId,
+    ) -> Option<String> {
+        let time = self.time?;
+        let next = objects.records.iter().find(|it| it.time > time).filter(|it| it.version > used.version)?;
+        let previous = objects.records.iter().rfind(|it| it.time <= time)?;
+        let ends = self.markers.of(id).map(|it| it.mark.time);
+        let stopped = ends.filter(|it| (previous.time..next.time).contains(it)).max()?;
+        (time.since(stopped) > MARK_DISTANCE_MAX).then(|| {
+            format!(
+                "an archiver stopped at {stopped}, and the users or settings had changed by {}. The result has \
+                 the earlier ones",
+                next.time
+            )
+        })
+    }
+}
+
+fn flags_of(target: &Target, omissions: &Omissions, point: &Point, has_other_timelines: bool) -> String {
+    let mut flags = match target.to_time {
+        Some(time) => format!("--to-time {time}"),
+        None => format!("--to-revision {}", point.revision),
+    };
+    if has_other_timelines {
+        flags += &format!(" --timeline {}", point.timeline.id);
+    }
+    if let Some(name) = &target.from_keyspace {
+        flags += &format!(" --from-keyspace {name}");
+    }
+    if !omissions.without_keyspace.is_empty() {
+        flags += &format!(" --without-keyspace {}", omissions.without_keyspace.join(","));
+    }
+    if omissions.without_native_keys {
+        flags += " --without-native-keys";
+    }
+    flags
+}
+
+/// The users and roles of one keyspace at a point, as a policy for a separate cluster. `None`: only its
+/// snapshot has them.
+pub async fn accounts_at(store: &Store, point: &Point) -> Result<Option<Policy>, ArchiveError> {
+    let markers = Markers::read(store).await?;
+    let listing = Listing { timeline: point.timeline.clone(), ahead: Default::default() };
+    let history = History::new(listing, &markers, Time::now());
+    let time = match point.time {
+        Some(time) => Some(time).filter(|it| *it < history.dated.newest().time),
+        None => history.time_of(store, point.revision).await?,
+    };
+    let objects = ClusterObjects::list(store, &point.timeline.keyspace, point.timeline.id).await?;
+    match objects.record_at(store, &markers, point.snapshot.time, time.unwrap_or(END))? {
+        Some(name) => Ok(Some(objects.read(store, name).await?.policy.accounts_of(None))),
+        None => Ok(None),
+    }
+}
