@@ -1,9 +1,13 @@
-//! `kvctl archive list`. It reads only the names of the objects.
+//! `kvctl archive list`. It reads only the names of the objects, and the markers.
 
 use std::path::Path;
 
 use distribkv::tune::page::bytes_text;
 use distribkv_archive::ArchiveError;
+use distribkv_archive::cluster_objects::ClusterObjects;
+use distribkv_archive::history::History;
+use distribkv_archive::marker::Markers;
+use distribkv_archive::retention::{Retentions, text_of};
 use distribkv_archive::store::{Listed, Store};
 use distribkv_archive::time::Time;
 use distribkv_archive::timeline::{Timeline, keyspaces_in, timelines_in};
@@ -13,7 +17,7 @@ use crate::args::Format;
 use crate::backup::EXTENSION;
 use crate::escape::escape;
 use crate::failure::Failure;
-use crate::output::{print, print_json};
+use crate::output::{note, print, print_json};
 use crate::tables::Table;
 
 /// A span or a gap.
@@ -49,13 +53,26 @@ pub async fn contents_of(
 }
 
 pub async fn list(url: &Path, only: Option<&str>, format: Format) -> Result<(), Failure> {
-    let store = Store::open(url)?;
+    let store = Store::open(url)?.with_retries(note);
     let (keyspaces, backups) = contents_of(&store, only).await?;
+    let (markers, retentions) = (Markers::read(&store).await?, Retentions::read(&store).await?);
     let mut objects = Vec::new();
-    let mut spans =
-        Table::new(&["KEYSPACE", "TIMELINE", "KIND", "FROM", "TO", "REVISIONS", "SNAPSHOTS", "SIZE"]);
+    let mut spans = Table::new(&[
+        "KEYSPACE",
+        "TIMELINE",
+        "KIND",
+        "FROM",
+        "TO",
+        "REVISIONS",
+        "SNAPSHOTS",
+        "SIZE",
+        "RETENTION",
+        "NATIVE KEYS",
+    ]);
     for keyspace in &keyspaces {
-        for timeline in Timeline::list_all(&store, keyspace).await? {
+        let retention = retentions.of(keyspace);
+        for History { dated: timeline, .. } in History::list_all(&store, keyspace, &markers).await? {
+            let backups = ClusterObjects::list(&store, keyspace, timeline.id).await?.native;
             for Row { kind, revisions: [first, last], times } in rows_of(&timeline) {
                 let is_within = |revision| (first..=last).contains(&revision);
                 let snapshots =
@@ -63,9 +80,16 @@ pub async fn list(url: &Path, only: Option<&str>, format: Format) -> Result<(), 
                 let events = timeline.events.iter().filter(|it| is_within(it.0.last)).map(|it| it.1);
                 let (count, bytes) = (snapshots.clone().count(), snapshots.chain(events).sum::<u64>());
                 let (id, [from, to]) = (timeline.id.to_string(), times.map(|it| it.to_string()));
-                objects
-                    .push(json!({"kind": kind, "keyspace": keyspace, "timeline": id, "from": from, "to": to,
-                    "first_revision": first, "last_revision": last, "snapshots": count, "bytes": bytes}));
+                let native = backups
+                    .keys()
+                    .rfind(|it| **it <= times[1])
+                    .or(backups.keys().next())
+                    .map(Time::to_string);
+                objects.push(
+                    json!({"kind": kind, "keyspace": keyspace, "timeline": id, "from": from, "to": to,
+                    "first_revision": first, "last_revision": last, "snapshots": count, "bytes": bytes,
+                    "retention_seconds": retention.map(|it| it.as_secs()), "native_keys": native}),
+                );
                 spans.row(vec![
                     keyspace.clone(),
                     id,
@@ -75,6 +99,8 @@ pub async fn list(url: &Path, only: Option<&str>, format: Format) -> Result<(), 
                     format!("{first}-{last}"),
                     count.to_string(),
                     bytes_text(bytes),
+                    retention.map_or("unknown".into(), text_of),
+                    native.unwrap_or("-".into()),
                 ]);
             }
         }
