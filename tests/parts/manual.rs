@@ -8,7 +8,7 @@ use std::process::Command;
 use distribkv_env::metrics::{Kind, Metric, keyspaces};
 use distribkv_shard::config::Settings;
 
-const ARCHIVER: &str = include_str!("../../src/bin/kvctl/archive/metrics.rs");
+const ARCHIVER: &str = include_str!("../../src/crates/archive/src/archiver/metrics.rs");
 const METRICS: &str = include_str!("../../tuning/metrics.md");
 const SETTINGS: &str = include_str!("../../tuning/settings.md");
 const UNIT: &str = include_str!("../../tuning/host/distribkv@.service");

@@ -20,7 +20,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use distribkv_archive::encryption::{Encryptor, Key, KeyArgs};
-use distribkv_archive::upload::Upload;
+use distribkv_archive::upload::{Upload, expected_backup_bytes};
 use distribkv_client::Clerk;
 use distribkv_client::wire::v1;
 use distribkv_env::os::signal;
@@ -45,10 +45,6 @@ const MODE: u32 = 0o600;
 /// How long a node may go without sending data, if `--timeout` is not given. It sends none while it writes a
 /// table, which takes minutes if the table is large.
 pub const DATA_TIMEOUT_DEFAULT: Duration = Duration::from_secs(300);
-
-/// Upper estimates: the bytes of a table for each key beside its own, and the ratio of files to live data.
-const KEY_OVERHEAD_BYTES: u64 = 32;
-const SPACE_AMPLIFICATION: u64 = 3;
 
 /// The nodes that may send a backup, and their time limits.
 pub struct Source<'a> {
@@ -97,8 +93,7 @@ async fn estimate_length(clerk: &Clerk, address: &str) -> u64 {
     let replicas = status.unwrap_or_default().replicas.into_iter().chain(groups);
     let keyspaces = list.unwrap_or_default().keyspaces.into_iter().filter_map(|it| it.replica);
     let sizes = replicas.map(|it| (it.keys, it.bytes)).chain(keyspaces.map(|it| (it.keys, it.bytes)));
-    let live = sizes.map(|(keys, bytes)| keys.saturating_mul(KEY_OVERHEAD_BYTES).saturating_add(bytes));
-    live.fold(0, u64::saturating_add).saturating_mul(SPACE_AMPLIFICATION)
+    expected_backup_bytes(sizes)
 }
 
 async fn to_file(source: &Source<'_>, file: &Path, key: Option<&Key>) -> Result<Saved, Failure> {

@@ -5,7 +5,7 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use distribkv_archive::ArchiveError;
+use distribkv_archive::{ArchiveError, Fault};
 use distribkv_base::input::address::AddressFault;
 use distribkv_client::keyspace::{LeaseLost, WatchError};
 use distribkv_client::tls::TlsError;
@@ -147,25 +147,25 @@ pub enum Failure {
     Archive(#[from] ArchiveError),
     #[error("cannot read from the cluster: {}{}", last_attempt(.0), advice_for_root(.0))]
     Cluster(Error),
-    #[error("the received snapshot {0}")]
-    BadSnapshot(&'static str),
-    #[error("the snapshots of this server do not name their revision: it must be a node of distribKV")]
-    NoSnapshotRevision,
-    #[error(
-        "keyspace {0} does not continue its archive: {1}. The cluster has lost its data, or is another one \
-         with the same settings. Restore it from the archive, or use another URL"
-    )]
-    OtherHistory(String, String),
-    #[error("stopped, but the archive may lack the latest writes; see `kvctl archive list`")]
-    NotUploaded,
-    #[error("the node sends no events, although the keyspace has newer revisions")]
-    SilentWatch,
+    #[error(transparent)]
+    Copy(Fault),
     #[error("--listen-metrics {0}: {1}")]
     Listen(String, io::Error),
     #[error("the verification has failed; problems found: {0}")]
     NotVerified(usize),
     #[error("interrupted")]
     Interrupted,
+}
+
+impl From<Fault> for Failure {
+    fn from(fault: Fault) -> Self {
+        match fault {
+            Fault::Archive(error) => Self::Archive(error),
+            Fault::Cluster(error) => Self::Cluster(error),
+            Fault::BackupCall(error) => Self::BackupCall(error),
+            other => Self::Copy(other),
+        }
+    }
 }
 
 /// Why an import stopped.
@@ -258,8 +258,9 @@ impl Failure {
             Self::Archive(ArchiveError::Store(_) | ArchiveError::NotFound(_) | ArchiveError::Spool(_)) => {
                 UNAVAILABLE
             }
-            Self::Archive(_) | Self::NoSnapshotRevision | Self::OtherHistory(..) | Self::Listen(..) => USAGE,
-            Self::BadSnapshot(_) | Self::NotUploaded | Self::SilentWatch | Self::Interrupted => UNAVAILABLE,
+            Self::Copy(fault) if fault.is_final() => USAGE,
+            Self::Archive(_) | Self::Listen(..) => USAGE,
+            Self::Copy(_) | Self::Interrupted => UNAVAILABLE,
             Self::NotVerified(_) => NEGATIVE,
             Self::MemberStalled(..) => UNKNOWN,
             Self::Watch(_, WatchError::Compacted { .. }) => NEGATIVE,

@@ -26,7 +26,6 @@ mod problems;
 mod progress;
 mod selection;
 mod signals;
-mod snapshot_upload;
 mod spool;
 mod stages;
 mod tables;

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::Command;
+use std::time::{Duration, Instant};
 
 use distribkv::client::keyspace::Keyspace;
 use distribkv::client::{Clerk, Error, Options, Security};
@@ -37,6 +38,8 @@ pub struct Source {
     /// Times, each with a revision that was read after it.
     pub readings: Vec<Mark>,
     pub runtime: Runtime,
+    /// Further variables of the commands.
+    pub variables: Vec<(String, String)>,
     leases: Vec<i64>,
     random: u64,
 }
@@ -65,8 +68,8 @@ impl Source {
         let keys = connect(&runtime, cluster.addresses(), name);
         let random = std::env::var("SEED").map_or(Time::now().0, |it| it.parse().expect("a number"));
         println!("SEED={random}");
-        let (states, readings, leases) = Default::default();
-        let mut source = Self { cluster, name, keys, states, readings, runtime, leases, random };
+        let (states, readings, variables, leases) = Default::default();
+        let mut source = Self { cluster, name, keys, states, readings, runtime, variables, leases, random };
         source.start_nodes();
         if name != "etcd" {
             source.kvctl(&format!("keyspace create {name}"), 0, "");
@@ -180,11 +183,12 @@ impl Source {
 
     fn spawn(&self, mut command: Command) -> Process {
         command.current_dir(self.cluster.dir()).env("TMPDIR", self.cluster.dir());
+        command.envs(self.variables.iter().cloned());
         Process::start(command)
     }
 
-    fn spawn_kvctl(&self, line: &str) -> Process {
-        self.spawn(Kvctl(self.cluster.addresses().join(",")).command(line))
+    pub fn spawn_kvctl(&self, line: &str) -> Process {
+        self.spawn(Kvctl(self.cluster.addresses().join(",")).command(line.trim_end()))
     }
 
     pub fn exit_of(&self, mut process: Process) -> Exit {
@@ -193,6 +197,24 @@ impl Source {
 
     pub fn wait_for(&self, process: &Process, text: &str) -> String {
         self.runtime.block_on(process.wait_for_line(text))
+    }
+
+    #[track_caller]
+    pub fn wait_until(&self, what: &str, mut condition: impl FnMut() -> bool) {
+        let started = Instant::now();
+        while !condition() {
+            assert!(started.elapsed() < WAIT_MAX, "timed out waiting until {what}");
+            std::thread::sleep(Duration::from_millis(20));
+        }
+    }
+
+    /// The entries of a folder, in order.
+    pub fn files(&self, folder: &str) -> Vec<PathBuf> {
+        let entries = std::fs::read_dir(self.path(folder)).into_iter().flatten().flatten();
+        let mut files = Vec::from_iter(entries.map(|it| it.path()));
+        files.retain(|it| !it.to_string_lossy().contains('#'));
+        files.sort();
+        files
     }
 
     /// Returns the output of a command, which must exit with this code and print this text.
@@ -240,7 +262,7 @@ impl Source {
     pub fn restore(&self, flags: &str, code: i32, text: &str) -> String {
         let line =
             format!("keyspace restore copy archive --replace --yes --from-keyspace {} {flags}", self.name);
-        self.kvctl(line.trim_end(), code, text)
+        self.kvctl(&line, code, text)
     }
 
     #[track_caller]

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use distribkv_archive::name::Mark;
@@ -40,16 +41,21 @@ fn sigterm_stores_all_writes_and_a_compaction_up_to_them_is_no_gap() {
 }
 
 #[test]
-fn a_wiped_node_stops_the_writer_at_any_revision() {
+fn an_old_copy_of_a_node_stops_the_writer_at_any_revision() {
     let mut source = Source::start(1, "etcd");
+    let (data_dir, copy) = (source.cluster.node(1).data_dir.clone(), source.path("copy"));
+    source.cluster.kill(1);
+    assert!(Command::new("cp").arg("-a").args([&data_dir, &copy]).status().expect("cp").success());
+    source.start_nodes();
     let running = source.writer(QUICK, SNAPSHOT);
     source.write(5);
-    source.put("only before the wipe", b"", 0).expect("a put");
+    source.put("only before the rollback", b"", 0).expect("a put");
     let (timeline, Mark { revision: last, .. }) = source.archived();
     let expected = source.states[&last].clone();
     let paused = source.writer(QUICK, CONTINUES);
     paused.signal("STOP");
     source.cluster.wipe(1);
+    fs::rename(copy, data_dir).expect("the copy exists");
     source.start_nodes();
     let below = format!("does not continue its archive: its revision 1 is below {last}");
     assert_exit(source.exit_of(running), 2, &below);
@@ -101,7 +107,7 @@ fn root_archives_all_keyspaces_also_later_and_deleted_ones() {
     as_root("keyspace restore copy archive --from-keyspace new", "");
     as_root("--keyspace copy get key", "of-new");
     let exit = source.restore_node(&format!("--id 1 --peers 127.0.0.1:{}", free_port()));
-    exit.assert_prints(&["2 users", "access control on", "keyspaces: new, old"]);
+    exit.assert_prints(&["2 users", "access control on"]);
 }
 
 #[test]

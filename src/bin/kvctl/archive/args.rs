@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use distribkv_archive::encryption::KeyArgs;
 use distribkv_base::input::duration::parse_with_unit;
 use distribkv_base::input::path;
 
@@ -19,8 +20,8 @@ pub enum ArchiveCommand {
     /// Saves snapshots and all changes between them, until it is stopped
     ///
     /// `kvserver restore` and `kvctl keyspace restore` then restore any time or revision. A restarted command
-    /// continues the archive, and several may write to it at once. It needs the role root. Native keys have
-    /// no history: save them with `kvctl backup`.
+    /// continues the archive, and several may write to it at once. It needs the role root. Users, roles and
+    /// the settings of keyspaces are saved like keys. Native keys have no history, and get periodic backups.
     #[command(after_help = URL_HELP)]
     Run(RunArgs),
     /// Prints the spans that can be restored, the gaps between them, and the backups; needs no cluster
@@ -39,6 +40,8 @@ pub enum ArchiveCommand {
         /// The archive, or a single file or object
         #[arg(value_parser = path::parser())]
         url: PathBuf,
+        #[command(flatten)]
+        key: KeyArgs,
     },
 }
 
@@ -53,18 +56,21 @@ pub struct RunArgs {
     /// The longest time for which changes wait for their upload
     #[arg(long, value_parser = duration, default_value = "10s", value_name = "TIME")]
     pub interval: Duration,
-    /// How far back a restore must reach. Older objects are deleted, except the last snapshot
-    #[arg(long, value_parser = period, default_value = "7d", value_name = "TIME")]
-    pub retention: Duration,
-    /// The longest time between two snapshots. A busy keyspace gets more
+    /// How far back a restore must reach. Older objects are deleted, except the last snapshot. The archive
+    /// stores this time for all later runs [default: the stored one, or 7d for a new archive]
+    #[arg(long, value_parser = period, value_name = "TIME")]
+    pub retention: Option<Duration>,
+    /// The longest time between two snapshots, and two backups of the native keys. A busy keyspace gets more
     #[arg(long, value_parser = period, default_value = "1d", value_name = "TIME")]
     pub snapshot_interval: Duration,
-    /// Starts with a snapshot even if none is due. Only snapshots have the users and roles
+    /// Starts with snapshots and a backup of the native keys, even if none is due
     #[arg(long)]
     pub snapshot_now: bool,
     /// Serves /metrics over HTTP on this address
     #[arg(long, value_name = "HOST:PORT")]
     pub listen_metrics: Option<String>,
+    #[command(flatten)]
+    pub key: KeyArgs,
 }
 
 /// A bare 7 would mean seconds, and delete the archive.

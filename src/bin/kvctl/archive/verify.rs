@@ -7,10 +7,17 @@ use std::path::Path;
 
 use distribkv::host::restore::{self, BackupFile, RestoreError};
 use distribkv_archive::ArchiveError;
-use distribkv_archive::name::{EventsName, Mark};
+use distribkv_archive::cluster::{ClusterPoint, Omissions, accounts_at};
+use distribkv_archive::cluster_objects::{ClusterObjects, refuse_lost_timeline};
+use distribkv_archive::encryption::{Key, KeyArgs, decrypt, is_encrypted};
+use distribkv_archive::history::History;
+use distribkv_archive::marker::Markers;
+use distribkv_archive::name::{EventsName, Mark, Name};
+use distribkv_archive::point::Target;
 use distribkv_archive::replay::Replay;
 use distribkv_archive::store::{Store, is_url};
 use distribkv_archive::timeline::Timeline;
+use distribkv_base::keyspace::DEFAULT_NAME;
 use distribkv_edge::etcd_snapshot::{Contents, HashCheck, MAGIC_END, SnapshotError, is_snapshot};
 use serde_json::json;
 
@@ -21,15 +28,26 @@ use crate::output::{note, print, print_json};
 use crate::progress::Progress;
 use crate::spool;
 
+const UNFOUND: &str = "it was listed, but the store does not find it";
+
 struct Verifier {
     format: Format,
+    key: Option<Key>,
+    /// The URLs of the current timeline that were listed, but not found.
+    unfound: BTreeSet<String>,
     /// The reported problems.
     problems: BTreeSet<String>,
     progress: Progress,
 }
 
-pub async fn verify(url: &Path, only: Option<&str>, format: Format) -> Result<(), Failure> {
-    let mut verifier = Verifier { format, problems: BTreeSet::new(), progress: Progress::start() };
+pub async fn verify(url: &Path, key: &KeyArgs, only: Option<&str>, format: Format) -> Result<(), Failure> {
+    let mut verifier = Verifier {
+        format,
+        key: key.load()?,
+        unfound: BTreeSet::new(),
+        problems: BTreeSet::new(),
+        progress: Progress::start(),
+    };
     if is_url(url) || url.is_dir() {
         verifier.store(url, only).await?;
     } else {
@@ -43,25 +61,34 @@ pub async fn verify(url: &Path, only: Option<&str>, format: Format) -> Result<()
 
 impl Verifier {
     async fn store(&mut self, url: &Path, only: Option<&str>) -> Result<(), Failure> {
-        let store = Store::open(url)?;
+        let store = Store::open(url)?.with_key(self.key.clone()).with_retries(note);
         if let Some(length) = store.length_as_object().await? {
-            return self.file(&store.url_of(""), &spool::download(&store, "", length).await?);
+            return self.backup(&store, "", length).await;
         }
         let (keyspaces, backups) = contents_of(&store, only).await?;
         let mut is_empty = backups.is_empty();
+        let mut markers = Markers::read(&store).await?;
+        for error in std::mem::take(&mut markers.damaged) {
+            self.failed(error)?;
+        }
+        match refuse_lost_timeline(&store, only.unwrap_or(DEFAULT_NAME)).await {
+            Err(ArchiveError::NoPoint(reason)) => self.report("gap", &store.url_of(""), reason)?,
+            result => result?,
+        }
         for keyspace in keyspaces {
-            let timelines = Timeline::list_all(&store, &keyspace).await?;
-            is_empty &= timelines.is_empty();
-            for timeline in timelines {
-                self.timeline(&store, &timeline).await?;
+            let histories = History::list_all(&store, &keyspace, &markers).await?;
+            is_empty &= histories.is_empty();
+            let earlier_problems = self.problems.len();
+            for history in &histories {
+                self.timeline(&store, history).await?;
+            }
+            if let Some(newest) = histories.last().filter(|_| self.problems.len() == earlier_problems) {
+                self.newest_point(&store, &newest.stored, only.is_none()).await?;
             }
         }
         for backup in backups {
             if is_url(url) {
-                self.file(
-                    &store.url_of(&backup.name),
-                    &spool::download(&store, &backup.name, backup.bytes).await?,
-                )?;
+                self.backup(&store, &backup.name, backup.bytes).await?;
             } else {
                 self.local_file(&url.join(backup.name))?;
             }
@@ -69,10 +96,11 @@ impl Verifier {
         if is_empty { self.report("gap", &store.url_of(""), "it has no objects") } else { Ok(()) }
     }
 
-    async fn timeline(&mut self, store: &Store, timeline: &Timeline) -> Result<(), Failure> {
+    async fn timeline(&mut self, store: &Store, history: &History) -> Result<(), Failure> {
+        let timeline = &history.stored;
         let url = store.url_of(&format!("{}/{}", timeline.keyspace, timeline.id));
         let earlier_problems = self.problems.len();
-        let newest = timeline.newest();
+        let newest = history.dated.newest();
         let mut unread: BTreeSet<_> = timeline.events.keys().copied().collect();
         let ends = timeline.snapshots.keys().skip(1).chain([&newest]);
         for (snapshot, end) in timeline.snapshots.keys().zip(ends) {
@@ -87,12 +115,13 @@ impl Verifier {
         }
         for name in unread {
             self.progress.show(|| format!("{url}: reading the events of revision {}", name.last));
-            match timeline.read(store, name).await {
-                Ok(_) | Err(ArchiveError::NotFound(_)) => {}
-                Err(error) => self.failed(error)?,
+            if let Err(error) = timeline.read(store, name).await {
+                self.failed(error)?;
             }
         }
-        for gap in timeline.gaps() {
+        self.cluster_objects(store, timeline).await?;
+        self.explain_unfound(store, timeline).await?;
+        for gap in history.dated.gaps() {
             self.report("gap", &url, format_args!("it has {gap}"))?;
         }
         if self.problems.len() > earlier_problems {
@@ -104,6 +133,91 @@ impl Verifier {
             &url,
             format_args!("{snapshots} snapshots and {events} other objects, up to {newest}"),
         )
+    }
+
+    async fn cluster_objects(&mut self, store: &Store, timeline: &Timeline) -> Result<(), Failure> {
+        let objects = ClusterObjects::list(store, &timeline.keyspace, timeline.id).await?;
+        if let Some(lost) =
+            objects.records.first().and_then(|it| objects.lost_after(&Markers::default(), it.time))
+        {
+            self.report(
+                "gap",
+                &store.url_of(&objects.folder),
+                format_args!("it has lost a record of {lost}"),
+            )?;
+        }
+        for name in &objects.records {
+            if let Err(error) = objects.read(store, *name).await {
+                self.failed(error)?;
+            }
+        }
+        for backup in objects.native.values() {
+            match spool::download(store, &backup.path, backup.bytes).await {
+                Ok(file) => self.file(&store.url_of(&backup.path), &file)?,
+                Err(error) => self.failed(error)?,
+            }
+        }
+        Ok(())
+    }
+
+    /// An object has only expired if a second listing lacks it too, and no remaining point needs it.
+    async fn explain_unfound(&mut self, store: &Store, before: &Timeline) -> Result<(), Failure> {
+        let unfound = std::mem::take(&mut self.unfound);
+        if unfound.is_empty() {
+            return Ok(());
+        }
+        let after = Timeline::list(store, &before.keyspace, before.id).await?;
+        let objects = ClusterObjects::list(store, &before.keyspace, before.id).await?;
+        let oldest = after.snapshots.keys().next().copied().unwrap_or_default();
+        let snapshots = before.snapshots.keys().filter(|it| **it >= oldest).copied().map(Name::Snapshot);
+        let is_kept =
+            |it: &&EventsName| after.events.contains_key(it) || (!it.is_empty() && it.last > oldest.revision);
+        let events = before.events.keys().filter(is_kept).copied().map(Name::Events);
+        let paths = snapshots.chain(events).map(|name| before.path_of(name));
+        let paths = paths.chain(objects.records.iter().map(|name| objects.path_of(*name)));
+        for url in paths.chain(objects.native.values().map(|it| it.path.clone())).map(|it| store.url_of(&it))
+        {
+            if unfound.contains(&url) {
+                self.report("damaged", &url, UNFOUND)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that the newest point has its users, and that of `etcd` all keyspaces.
+    async fn newest_point(
+        &mut self,
+        store: &Store,
+        timeline: &Timeline,
+        is_whole: bool,
+    ) -> Result<(), Failure> {
+        let target = Target { timeline: Some(timeline.id), ..Target::default() };
+        let find = async || {
+            if is_whole && timeline.keyspace == DEFAULT_NAME {
+                return Ok(ClusterPoint::find(store, &target, &Omissions::default()).await?.warnings);
+            }
+            accounts_at(store, &target.find(store, &timeline.keyspace, false).await?)
+                .await
+                .map(|_| Vec::new())
+        };
+        match find().await {
+            Ok(warnings) => {
+                for warning in warnings {
+                    note(format_args!("warning: {warning}"));
+                }
+                Ok(())
+            }
+            Err(ArchiveError::NoPoint(reason)) => self.report("gap", &store.url_of(""), reason),
+            Err(error) => self.failed(error),
+        }
+    }
+
+    async fn backup(&mut self, store: &Store, path: &str, length: u64) -> Result<(), Failure> {
+        match spool::download(store, path, length).await {
+            Ok(file) => self.file(&store.url_of(path), &file),
+            Err(ArchiveError::NotFound(url)) => self.report("damaged", &url, UNFOUND),
+            Err(error) => self.failed(error),
+        }
     }
 
     /// Returns the applied objects.
@@ -129,7 +243,7 @@ impl Verifier {
         match error {
             ArchiveError::Object { object, damage } => self.report("damaged", &object, damage),
             ArchiveError::NotFound(object) => {
-                note(format_args!("warning: {object} has expired or was removed since it was listed"));
+                self.unfound.insert(object);
                 Ok(())
             }
             _ => Err(error.into()),
@@ -141,7 +255,15 @@ impl Verifier {
         if path == Path::new("-") || !path.metadata().map_err(unread)?.is_file() {
             return Err(unread(std::io::Error::other("it must be a regular file, because it is read twice")));
         }
-        self.file(&path.display().to_string(), &File::open(path).map_err(unread)?)
+        let (name, file) = (path.display().to_string(), File::open(path).map_err(unread)?);
+        if !is_encrypted(&file.read_at(0, MAGIC_END).map_err(unread)?) {
+            return self.file(&name, &file);
+        }
+        let plain = spool::create()?;
+        match decrypt(&name, self.key.as_ref(), &file, &plain) {
+            Ok(()) => self.file(&name, &plain),
+            Err(error) => self.failed(error),
+        }
     }
 
     /// Verifies a backup of a cluster, or a snapshot of etcd.

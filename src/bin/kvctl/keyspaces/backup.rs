@@ -4,7 +4,9 @@ use std::io::{self, Seek as _, Write as _};
 use std::path::Path;
 use std::time::Duration;
 
+use distribkv_archive::Fault;
 use distribkv_archive::encryption::{Encryptor, Key, KeyArgs};
+use distribkv_archive::snapshot_upload::SnapshotUpload;
 use distribkv_archive::upload::TrailingHash;
 use distribkv_base::keyspace::DEFAULT_NAME;
 use distribkv_client::Error;
@@ -21,7 +23,6 @@ use crate::backup_target::Target;
 use crate::failure::{Failure, last_attempt};
 use crate::output::note;
 use crate::progress::Progress;
-use crate::snapshot_upload::SnapshotUpload;
 
 /// The most snapshots that are started. Each comes from the next node.
 const ATTEMPTS_MAX: usize = 3;
@@ -134,7 +135,7 @@ async fn receive(
     out.write_all(&encryptor.finish()).map_err(|error| partial.failure(error))?;
     // A plain file is read again, which describes any damage more exactly.
     if key.is_some() && !hash.matches() {
-        return Err(Failure::BadSnapshot("does not match its SHA-256"));
+        return Err(Fault::BadSnapshot("does not match its SHA-256").into());
     }
     Ok(Received { revision: header.map_or(0, |it| it.revision.cast_unsigned()), bytes })
 }

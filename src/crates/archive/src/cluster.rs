@@ -119,8 +119,8 @@ impl ClusterPoint {
         }
         if let Some(reason) = reason {
             return Err(ArchiveError::NoPoint(format!(
-                "{reason}. Choose another time, or pass --without-keyspace {} and use `kvctl keyspace restore` \
-                 afterwards",
+                "{reason}. Choose another time, or pass --without-keyspace {} and use \
+                 `kvctl keyspace restore` afterwards",
                 refused.join(",")
             )));
         }
@@ -188,8 +188,8 @@ impl Search<'_> {
         let stopped = ends.filter(|it| (previous.time..next.time).contains(it)).max()?;
         (time.since(stopped) > MARK_DISTANCE_MAX).then(|| {
             format!(
-                "an archiver stopped at {stopped}, and the users or settings had changed by {}. The result has \
-                 the earlier ones",
+                "an archiver stopped at {stopped}, and the users or settings had changed by {}. The result \
+                 has the earlier ones",
                 next.time
             )
         })

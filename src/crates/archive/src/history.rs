@@ -115,8 +115,8 @@ impl History {
             names.find(|it| it.last < mark.revision && it.time.since(time) > CLOCK_ERROR_MAX)
         {
             let warning = format!(
-                "a clock of the archiver was wrong, because {mark} follows {}. Check the result, or select it \
-                 with --to-revision",
+                "a clock of the archiver was wrong, because {mark} follows {}. Check the result, or select \
+                 it with --to-revision",
                 Name::Events(*earlier).end()
             );
             return Ok((mark, Some(warning)));
@@ -125,8 +125,8 @@ impl History {
             Some(next) if next.revision == mark.revision => (Mark { time, ..mark }, None),
             Some(next) if time.since(mark.time) > MARK_DISTANCE_MAX => {
                 let warning = format!(
-                    "the archiver recorded no times between {mark} and {next}, so the result lacks all writes \
-                     after the former. --to-revision selects any revision between them"
+                    "the archiver recorded no times between {mark} and {next}, so the result lacks all \
+                     writes after the former. --to-revision selects any revision between them"
                 );
                 (mark, Some(warning))
             }

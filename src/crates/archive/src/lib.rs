@@ -17,10 +17,12 @@
 mod backend;
 mod directory;
 pub mod encryption;
+pub mod archiver;
 pub mod cluster;
 pub mod cluster_objects;
 mod error;
 pub mod events;
+mod fault;
 pub mod history;
 pub mod marker;
 pub mod name;
@@ -29,6 +31,7 @@ pub mod record;
 pub mod replay;
 pub mod retention;
 mod sealed;
+pub mod snapshot_upload;
 mod s3;
 pub mod store;
 pub mod time;
@@ -36,3 +39,4 @@ pub mod timeline;
 pub mod upload;
 
 pub use error::{ArchiveError, Damage};
+pub use fault::Fault;

@@ -29,6 +29,15 @@ const PARTS_IN_FLIGHT_MAX: usize = 2;
 /// accepts bytes at this rate while the bucket accepts none, which fills its backlog in 17 minutes.
 const BYTES_PER_SECOND_MIN: u64 = 64 << 10;
 const BACKLOG_BYTES_MAX: usize = 64 << 20;
+/// Upper estimates: the bytes of a table for each key beside its own, and the ratio of files to live data.
+const KEY_OVERHEAD_BYTES: u64 = 32;
+const SPACE_AMPLIFICATION: u64 = 3;
+
+/// A generous estimate of the length of a backup, from the keys and the bytes of each of its groups.
+pub fn expected_backup_bytes(sizes: impl Iterator<Item = (u64, u64)>) -> u64 {
+    let live = sizes.map(|(keys, bytes)| keys.saturating_mul(KEY_OVERHEAD_BYTES).saturating_add(bytes));
+    live.fold(0, u64::saturating_add).saturating_mul(SPACE_AMPLIFICATION)
+}
 
 /// An unfinished object. Dropping it removes its parts; see [`Store::close`].
 pub struct Upload {

@@ -4,30 +4,34 @@
 
 use std::time::Duration;
 
-use distribkv_archive::name::{Mark, TimelineId};
-use distribkv_archive::time::Time;
-use distribkv_archive::timeline::Timeline;
-use distribkv_archive::{ArchiveError, Damage};
 use futures_lite::future::{or, try_zip};
 use tokio::time::{sleep, timeout};
 
-use super::archiver::{Archiver, Source};
+use super::clock::TOLERANCE;
 use super::conflict::{record_conflict, refuse_conflict};
 use super::end::End;
 use super::follower::follow;
+use super::native;
 use super::received::{Fingerprint, Overlap};
 use super::session::{RETRY_DELAY_MAX, Session};
-use super::snapshots::{base_in, keep_taking};
+use super::shared::{Archiver, Followed};
+use super::snapshots::{find_base, keep_taking};
 use super::uploader::upload_batches;
-use crate::failure::Failure;
+use crate::fault::Fault;
+use crate::history::History;
+use crate::marker::Markers;
+use crate::name::{Mark, TimelineId};
+use crate::timeline::{Listing, Timeline};
+use crate::{ArchiveError, Damage};
 
 /// The longest wait for the last events at a stop.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(12);
-const CLOCK_ERROR_MAX: Duration = Duration::from_secs(5);
+/// Only a few larger objects are read at a time.
+const SMALL_OBJECT_BYTES_MAX: u64 = 1 << 20;
 const SESSION_DELAY: Duration = Duration::from_millis(200);
 
 /// Returns when the source is stopped, or no retry can help.
-pub async fn write(archiver: &Archiver, source: &Source) -> Result<(), Failure> {
+pub async fn write(archiver: &Archiver, source: &Followed) -> Result<(), Fault> {
     let mut retries = archiver.retries(format!("keyspace {}: starting", source.name), RETRY_DELAY_MAX);
     let mut gap = None;
     loop {
@@ -43,9 +47,9 @@ pub async fn write(archiver: &Archiver, source: &Source) -> Result<(), Failure> 
         };
         match end {
             End::Stopped => return Ok(()),
-            End::Restored => source.log("it was restored or created again, so a new timeline begins"),
-            End::Gap(_) => {}
-            End::Failed(Failure::Cluster(_) | Failure::Archive(_)) if source.stop.initialized() => {
+            End::Restored => source.log("it was restored, created again or wiped, so a new timeline begins"),
+            End::Gap(_) | End::Removed => {}
+            End::Failed(Fault::Cluster(_) | Fault::Archive(_)) if source.stop.initialized() => {
                 return Ok(());
             }
             End::Failed(failure) => retries.after(failure).await?,
@@ -59,23 +63,22 @@ struct Tail {
     end: Mark,
     /// `None`: they cannot be continued.
     overlap: Option<Overlap>,
+    /// The newest snapshot. Events may be missing after it.
     base: Option<(Mark, u64)>,
-    event_bytes: u64,
 }
 
 /// `gap`: the cluster no longer has the events after this revision. Another writer may have stored them.
 async fn start<'a>(
     archiver: &'a Archiver,
-    source: &'a Source,
+    source: &'a Followed,
     gap: Option<(TimelineId, u64)>,
 ) -> Result<(Session<'a>, Overlap), End> {
-    let (timeline, now) = source.mark().await?;
-    let find = async |listing: Timeline| tail_of(archiver, source, &listing).await;
-    let Some(tail) = archiver.with_listing(&source.name, timeline, find).await? else {
+    let (timeline, revision) = source.revision().await?;
+    let now = Mark { revision, time: archiver.now() };
+    let Some(tail) = tail_of(archiver, source, timeline, revision).await? else {
         source
             .log(format_args!("timeline {timeline} begins at revision {}; taking a snapshot", now.revision));
         let session = Session::after(now, timeline, archiver, source);
-        session.batch.borrow_mut().mark(now);
         return Ok((session, Overlap::Wanted));
     };
     let last = tail.end.revision;
@@ -95,7 +98,6 @@ async fn start<'a>(
         let remedy = if tail.base.is_some() { "" } else { "; taking a snapshot, because none leads there" };
         source.log(format_args!("timeline {timeline} continues after revision {last}{remedy}"));
         session.base.set(tail.base);
-        session.event_bytes.set(tail.event_bytes);
         (session, overlap)
     } else {
         refuse_conflict(&session).await?;
@@ -111,35 +113,46 @@ async fn start<'a>(
         let overlap = if now.revision == last + 1 { Overlap::Skipped } else { Overlap::Wanted };
         (Session::after(now, timeline, archiver, source), overlap)
     };
-    session.batch.borrow_mut().mark(now);
     Ok((session, overlap))
 }
 
 async fn tail_of(
     archiver: &Archiver,
-    source: &Source,
-    listing: &Timeline,
+    source: &Followed,
+    timeline: TimelineId,
+    revision: u64,
 ) -> Result<Option<Tail>, ArchiveError> {
-    let names = listing.events.keys().copied();
-    let end = names.clone().map(|it| Mark { revision: it.last, time: it.time }).max();
-    let Some(end) = end.or(listing.snapshots.keys().next_back().copied()) else { return Ok(None) };
-    let restorable = listing.spans().last().map_or_else(|| listing.started(), |span| span.end.time);
-    source.restorable.set(restorable.min(Time::now()));
-    if end.time.since(Time::now()) > CLOCK_ERROR_MAX {
+    let _permit = archiver.tails.acquire().await;
+    let listing = Listing::tail(&archiver.store, &source.name, timeline, revision).await?;
+    let now = archiver.now();
+    let History { stored, dated, .. } = History::new(listing, &Markers::default(), now);
+    let end = dated.events.keys().map(|it| Mark { revision: it.last, time: it.time }).max();
+    let Some(end) = end.or(dated.snapshots.keys().next_back().copied()) else { return Ok(None) };
+    let base = stored.snapshots.last_key_value().map(|(mark, bytes)| (*mark, *bytes));
+    source.restorable.update(|it| it.min(if base.is_some() { end.time } else { dated.started() }));
+    if end.time.since(now) > TOLERANCE {
         source.log(format_args!(
-            "warning: the archive ends in the future, so a clock is or was wrong. Until \
-             {}, only --to-revision can select new writes",
+            "warning: the archive ends in the future, at {}, so a clock is or was wrong. Until then, select \
+             new writes with --to-revision",
             end.time
         ));
     }
-    let base = base_in(listing, end.revision);
-    let later = listing.events.iter().filter(|(name, _)| base.is_some_and(|(it, _)| name.last > it.revision));
-    let mut tail =
-        Tail { end, overlap: Some(Overlap::Wanted), base, event_bytes: later.map(|(_, bytes)| bytes).sum() };
-    let Some(name) = names.rev().find(|it| it.last == end.revision && !it.is_empty()) else {
-        return Ok(Some(tail));
+    Ok(Some(Tail { end, overlap: overlap_of(archiver, source, &stored, end).await?, base }))
+}
+
+async fn overlap_of(
+    archiver: &Archiver,
+    source: &Followed,
+    listing: &Timeline,
+    end: Mark,
+) -> Result<Option<Overlap>, ArchiveError> {
+    let Some((name, bytes)) =
+        listing.events.iter().rfind(|(it, _)| it.last == end.revision && !it.is_empty())
+    else {
+        return Ok(Some(Overlap::Wanted));
     };
-    tail.overlap = match listing.read(&archiver.store, name).await {
+    let _permit = if *bytes > SMALL_OBJECT_BYTES_MAX { archiver.listings.acquire().await.ok() } else { None };
+    Ok(match listing.read(&archiver.store, *name).await {
         Ok(events) => {
             let mut fingerprint = Fingerprint::default();
             let visited = events.visit(|change| {
@@ -154,19 +167,26 @@ async fn tail_of(
             source.log(error);
             None
         }
+        // The last events of an idle keyspace never expire, so they may have a key that was replaced.
+        Err(ArchiveError::Settings(text)) if text.contains(" is encrypted") => {
+            source.log(format_args!("warning: {text}"));
+            Some(Overlap::Wanted)
+        }
         Err(error) => return Err(error),
-    };
-    Ok(Some(tail))
+    })
 }
 
-async fn stopped<T>(source: &Source) -> Result<T, End> {
+async fn stopped<T>(source: &Followed) -> Result<T, End> {
     source.stop.wait().await;
     Err(End::Stopped)
 }
 
-async fn run(session: &Session<'_>, overlap: Overlap) -> Result<End, Failure> {
+async fn run(session: &Session<'_>, overlap: Overlap) -> Result<End, Fault> {
+    session.is_trusted.set(!matches!(overlap, Overlap::Known(_)));
+    // The task for the marks reports a failure.
+    let _ = timeout(RETRY_DELAY_MAX, session.mark()).await;
     let receiving = async {
-        let mut snapshots = Box::pin(keep_taking(session, session.archiver.args.snapshot_now));
+        let mut snapshots = Box::pin(keep_taking(session, session.archiver.config.snapshot_now));
         let marks = async {
             let Err(end) = or(stopped(session.source), session.keep_marking()).await;
             if matches!(end, End::Stopped) {
@@ -174,7 +194,11 @@ async fn run(session: &Session<'_>, overlap: Overlap) -> Result<End, Failure> {
             }
             Err(end)
         };
-        let Err(end) = or(marks, or(&mut snapshots, follow(session, overlap))).await;
+        let Err(end) = or(
+            marks,
+            or(&mut snapshots, or(follow(session, overlap), Box::pin(native::keep_backing_up(session)))),
+        )
+        .await;
         session.is_closing.set(true);
         session.notify();
         // If the store is too slow for the events, each gap would otherwise cancel the only snapshot.
@@ -192,9 +216,13 @@ async fn catch_up(session: &Session<'_>) {
     session.awaited.update(|it| it.max(session.batch.borrow().last()));
     session.notify();
     if let Ok(revision) = session.mark().await {
+        find_base(session).await;
+        let has_base = || session.base.get().is_some() && session.is_base_checked.get();
         session
-            .wait_until(|| session.batch.borrow().last() >= revision && session.base.get().is_some())
+            .wait_until(|| {
+                session.batch.borrow().last() >= revision && has_base() && native::is_stored(session)
+            })
             .await;
-        session.source.is_complete.set(true);
+        session.source.completed_after.set(Some(session.removals));
     }
 }

@@ -1,21 +1,24 @@
 //! An object that shows that a cluster with another history has had the id of its timeline. After a
 //! compaction nothing else does, and that cluster's snapshots would make those of the lost one expire.
 
-use distribkv_archive::ArchiveError;
-
 use super::end::End;
 use super::session::Session;
-use crate::failure::Failure;
+use crate::ArchiveError;
+use crate::fault::Fault;
 
 fn conflict_path(session: &Session<'_>) -> String {
     format!("{}/{}/conflict", session.source.name, session.timeline)
 }
 
 pub async fn record_conflict(session: &Session<'_>, end: &End) {
-    if let End::Failed(failure @ Failure::OtherHistory(..)) = end
-        && !matches!(refuse_conflict(session).await, Err(End::Failed(Failure::OtherHistory(..))))
-        && let Err(error) =
-            session.archiver.store.put(&conflict_path(session), format!("{failure}\n").into()).await
+    if let End::Failed(failure @ Fault::OtherHistory(..)) = end
+        && !matches!(refuse_conflict(session).await, Err(End::Failed(Fault::OtherHistory(..))))
+        && let Err(error) = session
+            .archiver
+            .store
+            .with_key(None)
+            .put(&conflict_path(session), format!("{failure}\n").into())
+            .await
     {
         session.source.log(error);
     }
@@ -23,7 +26,7 @@ pub async fn record_conflict(session: &Session<'_>, end: &End) {
 
 pub async fn refuse_conflict(session: &Session<'_>) -> Result<(), End> {
     let (store, path) = (&session.archiver.store, conflict_path(session));
-    match store.read(&path, 0..1).finish().await {
+    match store.stat(&path).await {
         Ok(_) => Err(session.other_history(format!(
             "nothing can be compared, and {} records an earlier mismatch (delete it if that was another \
              cluster's)",

@@ -1,21 +1,22 @@
 //! Why a session of the archiver ends.
 
-use distribkv_archive::ArchiveError;
-
-use crate::failure::Failure;
+use crate::ArchiveError;
+use crate::fault::Fault;
 
 pub enum End {
     /// The archiver stops, or the keyspace is deleted.
     Stopped,
     /// The keyspace has a new timeline.
     Restored,
+    /// The whole archive was removed.
+    Removed,
     /// The events after this revision are no longer in the cluster.
     Gap(u64),
-    Failed(Failure),
+    Failed(Fault),
 }
 
-impl From<Failure> for End {
-    fn from(failure: Failure) -> Self {
+impl From<Fault> for End {
+    fn from(failure: Fault) -> Self {
         Self::Failed(failure)
     }
 }
@@ -28,6 +29,6 @@ impl From<ArchiveError> for End {
 
 impl From<distribkv_client::Error> for End {
     fn from(error: distribkv_client::Error) -> Self {
-        Self::Failed(Failure::Cluster(error))
+        Self::Failed(Fault::Cluster(error))
     }
 }

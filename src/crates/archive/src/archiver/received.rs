@@ -1,14 +1,15 @@
 //! Checks and encodes the events of one watch stream, until they are whole revisions.
 //!
-//! A cluster that lost its data keeps its id, and may pass the old revision unnoticed. So every stream starts
-//! with the last known revision, whose events must be the same again.
+//! A cluster on older copies of its disks keeps its id, and may pass the old revision unnoticed. So every
+//! stream starts with the last known revision, whose events must be the same again.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
-use distribkv_archive::events::push_change;
 use distribkv_client::wire::mvccpb::{Event, KeyValue};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use crate::events::push_change;
 
 /// A hash of the changes of one revision.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -11,11 +11,11 @@ use futures_lite::future::poll_once;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::archiver::Retries;
 use super::end::End;
 use super::received::{Mismatch, Overlap, Received};
 use super::session::{RETRY_DELAY_MAX, Session};
-use crate::failure::Failure;
+use super::shared::Retries;
+use crate::fault::Fault;
 
 const LEASE_CALLS_MAX: usize = 64;
 /// Waiting responses share one round of calls for their leases, up to this size.
@@ -80,7 +80,7 @@ impl Follower<'_> {
             } else if alive_at.elapsed() > self.patience {
                 watcher.abandon();
                 self.patience = PATIENCE_MAX.min(self.patience * 2);
-                return Err(Failure::SilentWatch.into());
+                return Err(Fault::SilentWatch.into());
             }
         }
     }

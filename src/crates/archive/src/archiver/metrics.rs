@@ -4,13 +4,12 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
-use distribkv_archive::time::Time;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use super::archiver::Archiver;
+use super::shared::Archiver;
 
 const CONNECTIONS_MAX: usize = 64;
 const REQUEST_BYTES_MAX: usize = 8192;
@@ -59,11 +58,13 @@ async fn answer(archiver: Rc<Archiver>, mut stream: TcpStream) -> io::Result<()>
 
 fn text_of(archiver: &Archiver) -> String {
     let (sources, counters) = (archiver.sources.borrow(), &archiver.counters);
-    let oldest = sources.values().map(|it| it.restorable.get()).chain(archiver.unlisted_since.get()).min();
-    let age = oldest.map_or(0.0, |time| Time::now().since(time).as_secs_f64());
+    let oldest = sources.values().map(|it| it.restorable.get()).chain(archiver.unlisted_since.get());
+    let age = archiver.now().since(oldest.fold(archiver.confirmed.get(), Ord::min)).as_secs_f64();
+    let retention = archiver.retention.get().unwrap_or_default().as_secs_f64();
     let metrics = [
         ("restorable_age_seconds", "Highest age of a keyspace's newest restorable point.", age),
         ("keyspaces", "Keyspaces that are archived.", sources.len() as f64),
+        ("retention_seconds", "The stored retention. 0: nothing expires.", retention),
         ("gaps_total", "Times that events were lost.", counters.gaps.get() as f64),
         ("failures_total", "Failed attempts, which are repeated.", counters.failures.get() as f64),
         ("snapshots_total", "Stored snapshots.", counters.snapshots.get() as f64),

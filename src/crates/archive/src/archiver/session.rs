@@ -4,24 +4,26 @@ use std::cell::{Cell, RefCell};
 use std::convert::Infallible;
 use std::time::Duration;
 
-use distribkv_archive::name::{Mark, TimelineId};
-use distribkv_archive::time::Time;
 use tokio::sync::Notify;
-use tokio::time::sleep;
 
-use super::archiver::{Archiver, Retries, Source};
 use super::batch::Batch;
 use super::end::End;
-use crate::failure::Failure;
+use super::records::Records;
+use super::shared::{Archiver, Followed, Retries};
+use crate::fault::Fault;
+use crate::marker::Position;
+use crate::name::{Mark, TimelineId};
+use crate::time::Time;
 
 const MARK_INTERVAL: Duration = Duration::from_secs(1);
 pub const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
 
 pub struct Session<'a> {
     pub archiver: &'a Archiver,
-    pub source: &'a Source,
+    pub source: &'a Followed,
     pub timeline: TimelineId,
     pub batch: RefCell<Batch>,
+    pub records: RefCell<Records>,
     /// The archive has the events up to this revision.
     pub stored: Cell<u64>,
     /// It has them up to this time, which can be restored as soon as it has a snapshot.
@@ -30,17 +32,25 @@ pub struct Session<'a> {
     pub awaited: Cell<u64>,
     /// The newest snapshot that the events continue, and its length.
     pub base: Cell<Option<(Mark, u64)>>,
+    /// Whether a listing or this session's own snapshot has confirmed `base`.
+    pub is_base_checked: Cell<bool>,
+    /// Whether the archive has a backup of the native keys.
+    pub has_native: Cell<bool>,
     /// The bytes of the events since then.
     pub event_bytes: Cell<u64>,
     /// The watch has repeated the last known revision without a mismatch.
     pub is_compared: Cell<bool>,
+    /// The archive has nothing to compare, and no conflict.
+    pub is_trusted: Cell<bool>,
+    /// The removals of the archive before this session.
+    pub removals: u64,
     /// Only the last upload is left.
     pub is_closing: Cell<bool>,
     changed: Notify,
 }
 
 impl<'a> Session<'a> {
-    pub fn after(end: Mark, timeline: TimelineId, archiver: &'a Archiver, source: &'a Source) -> Self {
+    pub fn after(end: Mark, timeline: TimelineId, archiver: &'a Archiver, source: &'a Followed) -> Self {
         let batch = RefCell::new(Batch::after(end, archiver.buffered.clone()));
         let (stored_until, awaited, base, event_bytes, is_compared, is_closing, changed) = Default::default();
         Self {
@@ -50,6 +60,11 @@ impl<'a> Session<'a> {
             batch,
             stored: end.revision.into(),
             stored_until,
+            records: RefCell::default(),
+            is_base_checked: Cell::default(),
+            has_native: Cell::default(),
+            is_trusted: Cell::default(),
+            removals: archiver.removals.get(),
             awaited,
             base,
             event_bytes,
@@ -76,10 +91,17 @@ impl<'a> Session<'a> {
 
     /// Notes that the archive has all events up to a time.
     pub fn note_stored(&self, time: Time) {
-        self.stored_until.update(|it| it.max(time).min(Time::now()));
+        self.stored_until.update(|it| it.max(time).min(self.archiver.now()));
         if self.base.get().is_some() {
-            self.source.restorable.update(|it| it.max(self.stored_until.get()).min(Time::now()));
+            self.source.restorable.update(|it| it.max(self.stored_until.get()).min(self.archiver.now()));
         }
+    }
+
+    /// Notes that the archive has all events and records up to a mark.
+    pub fn note_position(&self, mark: Mark) {
+        self.note_stored(mark.time);
+        let record = self.records.borrow().stored();
+        self.source.position.set(Some(Position { timeline: self.timeline, mark, record }));
     }
 
     pub fn check_timeline(&self, cluster_id: u64) -> Result<(), End> {
@@ -87,13 +109,14 @@ impl<'a> Session<'a> {
     }
 
     pub fn other_history(&self, evidence: String) -> End {
-        Failure::OtherHistory(self.source.name.clone(), evidence).into()
+        Fault::OtherHistory(self.source.name.clone(), evidence).into()
     }
 
     /// The current revision, which must continue the received ones.
     pub async fn current(&self) -> Result<Mark, End> {
         let known = self.batch.borrow().last();
-        let (timeline, mark) = self.source.mark().await?;
+        let (timeline, revision) = self.source.revision().await?;
+        let mark = Mark { revision, time: self.archiver.now() };
         self.check_timeline(timeline.0)?;
         if mark.revision < known {
             return Err(self.other_history(format!("its revision {} is below {known}", mark.revision)));
@@ -101,17 +124,45 @@ impl<'a> Session<'a> {
         Ok(mark)
     }
 
+    /// Queues a record if the settings have changed. Returns the time after their read, if it is certain.
+    pub async fn record_settings(&self) -> Result<Option<Time>, End> {
+        let settings = self.archiver.read_settings().await?;
+        let certain = self.archiver.certain_time();
+        if let Some(settings) = settings.filter(|it| !self.records.borrow().knows(it.version))
+            && let Some(record) = settings.part_for(&self.source.name, self.timeline)
+        {
+            let time = self.batch.borrow().time_at(certain.unwrap_or_else(|| self.archiver.now()));
+            self.records.borrow_mut().offer(record, time, self.archiver.config.all_keyspaces)?;
+            self.notify();
+        }
+        Ok(certain)
+    }
+
     /// Records the current revision, and returns it. Calls must not overlap.
+    ///
+    /// The settings are read after the revision, so no point has keys that are newer than its users.
     pub async fn mark(&self) -> Result<u64, End> {
-        let mark = self.current().await?;
+        let revision = self.current().await?.revision;
+        self.batch.borrow_mut().expect(revision);
+        let Some(time) = self.record_settings().await? else { return Ok(revision) };
+        let mark = Mark { revision, time };
         self.batch.borrow_mut().mark(mark);
-        Ok(mark.revision)
+        let is_idle = self.source.position.get().is_some_and(|it| {
+            (it.timeline, it.mark.revision) == (self.timeline, revision) && it.mark.time <= time
+        });
+        if is_idle && self.records.borrow().next().is_none() {
+            self.note_position(mark);
+        }
+        Ok(revision)
     }
 
     pub async fn keep_marking(&self) -> Result<Infallible, End> {
         let mut retries = self.retries("reading the revision", MARK_INTERVAL);
         loop {
-            sleep(MARK_INTERVAL.min(self.archiver.args.interval)).await;
+            self.archiver.tick(MARK_INTERVAL.min(self.archiver.config.interval)).await;
+            if self.removals != self.archiver.removals.get() {
+                return Err(End::Removed);
+            }
             match self.mark().await {
                 Ok(_) => retries.succeeded(),
                 Err(End::Failed(failure)) => retries.after(failure).await?,

@@ -5,10 +5,12 @@ use std::collections::BTreeMap;
 use std::mem::take;
 use std::ops::RangeInclusive;
 use std::rc::Rc;
+use std::time::Duration;
 
-use distribkv_archive::events::Events;
-use distribkv_archive::name::{EventsName, Mark, TimelineId};
-use distribkv_archive::time::Time;
+use super::clock::TOLERANCE;
+use crate::events::Events;
+use crate::name::{EventsName, Mark, TimelineId};
+use crate::time::Time;
 
 const BYTES_MAX: usize = 16 << 20;
 /// If all keyspaces hold this much, a batch is full at [`BYTES_MIN`].
@@ -16,11 +18,14 @@ const TOTAL_BYTES_MAX: usize = 48 << 20;
 const BYTES_MIN: usize = 16 << 10;
 /// While uploads fail for longer than this many seconds, every second mark is dropped.
 const MARKS_MAX: usize = 1024;
+/// If the last time is further ahead, it counts as wrong. A restore warns of the times that are repeated.
+const STANDSTILL_MAX: Duration = Duration::from_secs(86_400);
 
 pub struct Batch {
     /// One more than `last` if there are no events.
     first: u64,
     last: u64,
+    expected: u64,
     changes: Vec<u8>,
     leases: BTreeMap<i64, u64>,
     /// Of those with one revision, only the first and the last. Some may be ahead of the events.
@@ -46,7 +51,16 @@ impl Batch {
     pub fn after(end: Mark, total: Rc<Cell<usize>>) -> Self {
         let (changes, leases, marks) = Default::default();
         let memory = Memory { total, bytes: 0 };
-        Self { first: end.revision + 1, last: end.revision, changes, leases, marks, time: end.time, memory }
+        Self {
+            first: end.revision + 1,
+            last: end.revision,
+            expected: 0,
+            changes,
+            leases,
+            marks,
+            time: end.time,
+            memory,
+        }
     }
 
     /// The newest revision of this batch or an earlier one.
@@ -78,9 +92,23 @@ impl Batch {
         self.memory.bytes = self.changes.len();
     }
 
+    /// The time to record. After the clock is set back it stands still, and so selects no later write.
+    pub fn time_at(&self, now: Time) -> Time {
+        let last = self.marks.last().map_or(self.time, |it| it.time);
+        if last.since(now) > STANDSTILL_MAX { now } else { last.max(now) }
+    }
+
+    /// Notes a revision that the keyspace has reached, without a time.
+    pub fn expect(&mut self, revision: u64) {
+        self.expected = revision;
+    }
+
     pub fn mark(&mut self, mut mark: Mark) {
-        // The clock may be set back. A later time never puts a write before its true time.
-        mark.time = mark.time.max(self.marks.last().map_or(self.time, |it| it.time));
+        let time = self.time_at(mark.time);
+        if time.since(mark.time) > TOLERANCE {
+            return;
+        }
+        mark.time = time;
         if self.marks.iter().nth_back(1).is_some_and(|it| it.revision == mark.revision) {
             self.marks.pop();
         }
@@ -90,9 +118,9 @@ impl Batch {
         self.marks.push(mark);
     }
 
-    /// Whether a mark waits for its events.
+    /// Whether the keyspace has a revision whose events have not arrived.
     pub fn is_behind(&self) -> bool {
-        self.reached_marks().len() < self.marks.len()
+        self.last < self.expected
     }
 
     pub fn has_events(&self) -> bool {

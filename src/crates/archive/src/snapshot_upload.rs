@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use distribkv_archive::store::Store;
-use distribkv_archive::upload::{TrailingHash, Upload};
 use distribkv_client::keyspace::{Keyspace, Snapshot};
 use tokio::time::{Instant, sleep_until};
 
-use crate::failure::Failure;
+use crate::fault::Fault;
+use crate::store::Store;
+use crate::upload::{TrailingHash, Upload};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -22,11 +22,10 @@ pub struct SnapshotUpload {
 }
 
 impl SnapshotUpload {
-    pub async fn start(keyspace: &Keyspace, data_timeout: Duration) -> Result<Self, Failure> {
-        let mut rest = keyspace.snapshot(data_timeout).await.map_err(Failure::BackupCall)?;
-        let first =
-            rest.next().await.map_err(Failure::BackupCall)?.ok_or(Failure::BadSnapshot("is empty"))?;
-        let header = first.header.filter(|it| it.revision > 0).ok_or(Failure::NoSnapshotRevision)?;
+    pub async fn start(keyspace: &Keyspace, data_timeout: Duration) -> Result<Self, Fault> {
+        let mut rest = keyspace.snapshot(data_timeout).await.map_err(Fault::BackupCall)?;
+        let first = rest.next().await.map_err(Fault::BackupCall)?.ok_or(Fault::BadSnapshot("is empty"))?;
+        let header = first.header.filter(|it| it.revision > 0).ok_or(Fault::NoSnapshotRevision)?;
         let bytes = first.remaining_bytes.saturating_add(first.blob.len() as u64);
         Ok(Self {
             cluster_id: header.cluster_id,
@@ -44,8 +43,8 @@ impl SnapshotUpload {
         path: &str,
         spread: Duration,
         on_progress: impl Fn(String),
-    ) -> Result<Upload, Failure> {
-        let mut upload = Upload::new(store, path);
+    ) -> Result<Upload, Fault> {
+        let mut upload = Upload::with_length(store, path, self.bytes);
         let mut hash = TrailingHash::default();
         let started = Instant::now();
         let (mut next, mut copied, mut shown_at) = (Some(self.first), 0, started);
@@ -60,8 +59,8 @@ impl SnapshotUpload {
             if !spread.is_zero() {
                 sleep_until(started + spread.mul_f64(copied as f64 / self.bytes.max(1) as f64)).await;
             }
-            next = self.rest.next().await.map_err(Failure::BackupCall)?.map(|part| part.blob);
+            next = self.rest.next().await.map_err(Fault::BackupCall)?.map(|part| part.blob);
         }
-        if hash.matches() { Ok(upload) } else { Err(Failure::BadSnapshot("does not match its SHA-256")) }
+        if hash.matches() { Ok(upload) } else { Err(Fault::BadSnapshot("does not match its SHA-256")) }
     }
 }

@@ -1,0 +1,35 @@
+//! The archiver: a client that copies a cluster to an archive until it is stopped.
+//!
+//! ```text
+//! writers ─► for each keyspace, a writer ─► for each unbroken stretch of history, a session:
+//!  │                                          follower ─► batch ─► uploader ─► events
+//!  ├─► heartbeat ─► markers                   marks ──────┘           └──────► records
+//!  ├─► expiry                                 snapshots ─────────────────────► snapshots
+//!  └─► metrics                                native, only for etcd ─────────► backups
+//! ```
+//!
+//! All of it runs on one thread, in a `LocalSet`. The cluster's history is the only buffer beyond a batch, so
+//! a slow archive delays no write and no compaction.
+
+mod batch;
+pub mod clock;
+mod conflict;
+mod end;
+mod expiry;
+mod follower;
+mod header;
+mod heartbeat;
+mod metrics;
+mod native;
+mod received;
+mod records;
+mod session;
+mod settings;
+mod shared;
+mod snapshots;
+mod uploader;
+mod writer;
+mod writers;
+
+pub use shared::Config;
+pub use writers::Writers;

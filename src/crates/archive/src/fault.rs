@@ -1,0 +1,44 @@
+//! Why a copy from a cluster to a store has failed.
+
+use distribkv_client::Error;
+
+use crate::error::ArchiveError;
+
+#[derive(Debug, thiserror::Error)]
+pub enum Fault {
+    #[error(transparent)]
+    Archive(#[from] ArchiveError),
+    #[error("cannot read from the cluster: {}", last_attempt(.0))]
+    Cluster(#[from] Error),
+    #[error("backup failed: {}", last_attempt(.0))]
+    BackupCall(Error),
+    #[error("the received snapshot {0}")]
+    BadSnapshot(&'static str),
+    #[error("the answer of the node cannot be used: {0}")]
+    BadAnswer(String),
+    #[error("the snapshots of this server do not name their revision: it must be a node of distribKV")]
+    NoSnapshotRevision,
+    #[error(
+        "keyspace {0} does not continue its archive: {1}. The cluster has lost its data, or is another one \
+         with the same settings. Restore it from the archive, or use another URL"
+    )]
+    OtherHistory(String, String),
+    #[error("stopped, but the archive may lack the latest writes; see `kvctl archive list`")]
+    NotUploaded,
+    #[error("the node sends no events, although the keyspace has newer revisions")]
+    SilentWatch,
+    #[error("too many changes of users and settings wait for their upload")]
+    RecordsWaiting,
+}
+
+impl Fault {
+    /// Whether only an operator can end it.
+    #[must_use]
+    pub fn is_final(&self) -> bool {
+        matches!(self, Self::OtherHistory(..) | Self::NoSnapshotRevision)
+    }
+}
+
+fn last_attempt(error: &Error) -> String {
+    error.last().map_or_else(|| error.to_string(), ToString::to_string)
+}
