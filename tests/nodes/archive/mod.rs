@@ -1,5 +1,7 @@
 //! Archives in a directory: `kvctl archive`, and both restores. `tests/clients` has the tests with S3.
 
+mod clocks;
+mod losses;
 mod restores;
 mod source;
 mod writer;

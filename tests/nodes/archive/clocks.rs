@@ -1,0 +1,88 @@
+//! An archiver whose host has a wrong clock. `clock.c` shifts it.
+
+use std::fs::File;
+use std::os::unix::fs::FileExt as _;
+use std::process::Command;
+
+use distribkv_archive::time::Time;
+
+use super::source::{CONTINUES, QUICK, SNAPSHOT, Source, word_after};
+use crate::processes::Process;
+
+const HOUR: i64 = 3600;
+const DAY: i64 = 24 * HOUR;
+
+struct ShiftedClock(File);
+
+impl ShiftedClock {
+    fn new(source: &Source) -> Self {
+        let mut compiler = Command::new("cc");
+        compiler.args(["-shared", "-fPIC", "tests/nodes/archive/clock.c", "-o"]).arg(source.path("clock.so"));
+        assert!(compiler.status().expect("the build needs cc as well").success());
+        let clock = Self(File::create(source.path("shift")).expect("a file"));
+        clock.shift(0);
+        clock
+    }
+
+    fn shift(&self, seconds: i64) {
+        self.0.write_all_at(&seconds.to_ne_bytes(), 0).expect("the file is writable");
+    }
+
+    fn writer(&self, source: &mut Source, flags: &str, text: &str) -> Process {
+        let files = [("LD_PRELOAD", "clock.so"), ("SHIFT_FILE", "shift")];
+        source.variables =
+            files.map(|(name, file)| (name.into(), source.path(file).display().to_string())).into();
+        let writer = source.writer(&format!("{QUICK} {flags}"), text);
+        source.variables.clear();
+        writer
+    }
+}
+
+/// Returns a new revision, and a true time at which the archive had it as its last.
+fn archive_point(source: &mut Source) -> (u64, Time) {
+    let revision = source.write(3);
+    let (_, mark) = source.archived();
+    // A clock that is read over the network may be ahead by the duration of that call.
+    source.wait_until("the time of the last mark has come", || Time::now() > mark.time);
+    (revision, Time::now())
+}
+
+fn assert_selected(source: &Source, points: &[(u64, Time)]) {
+    for (revision, time) in points {
+        let output = source.restore(&format!("--to-time {time}"), 0, "");
+        assert_eq!(word_after(&output, "restoring revision "), revision.to_string(), "{output}");
+    }
+}
+
+#[test]
+fn steps_of_the_clock_change_no_time_and_stop_no_snapshots() {
+    let source = &mut Source::start(1, "etcd");
+    let clock = ShiftedClock::new(source);
+    let writer = clock.writer(source, "--snapshot-interval 1s", SNAPSHOT);
+    let mut points = Vec::new();
+    for shift in [0, 365 * DAY, 0, -HOUR, -HOUR, 0] {
+        clock.shift(shift);
+        points.push(archive_point(source));
+    }
+    let last = source.write(1);
+    source.wait_for(&writer, &format!("{SNAPSHOT} of revision {last},"));
+    assert!(source.stop(writer).contains("the clock of this host has jumped"));
+    assert_selected(source, &points);
+}
+
+#[test]
+fn a_start_with_a_wrong_clock_deletes_nothing_and_records_true_times() {
+    let source = &mut Source::start(1, "etcd");
+    let clock = ShiftedClock::new(source);
+    let mut points = Vec::new();
+    for shift in [0, 0, 8 * DAY, -HOUR] {
+        clock.shift(shift);
+        let writer = clock.writer(source, "--snapshot-now", SNAPSHOT);
+        points.push(archive_point(source));
+        source.wait_for(&writer, "the retention is 7d");
+        source.stop(writer);
+    }
+    source.stop(source.writer(QUICK, CONTINUES));
+    source.kvctl("archive verify archive", 0, "4 snapshots");
+    assert_selected(source, &points);
+}

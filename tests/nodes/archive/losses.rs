@@ -1,0 +1,150 @@
+//! An archive survives a wiped cluster and a careless run, and the loss of its own parts is noticed.
+
+use std::fs;
+
+use distribkv_archive::name::{Mark, Name, TimelineId};
+use distribkv_archive::time::Time;
+
+use super::source::{CONTINUES, QUICK, SLOW, SNAPSHOT, Source, assert_exit};
+use crate::processes::free_port;
+
+fn timeline_of(source: &Source) -> TimelineId {
+    let answer = source.runtime.block_on(source.keys.get("key")).expect("a read");
+    TimelineId(answer.header.expect("a header").cluster_id)
+}
+
+fn wipe(source: &mut Source) {
+    source.cluster.wipe(1);
+    source.start_nodes();
+    source.begin_history();
+}
+
+#[test]
+fn a_wiped_cluster_begins_a_timeline_and_the_lost_one_stays() {
+    let source = &mut Source::start(1, "etcd");
+    let writer = source.writer(&format!("{QUICK} --retention 1s --snapshot-interval 1s"), SNAPSHOT);
+    let last = source.write(3);
+    let (lost, expected) = (timeline_of(source), source.states[&last].clone());
+    source.wait_for(&writer, &format!("{SNAPSHOT} of revision {last},"));
+    writer.signal("STOP");
+    wipe(source);
+    source.write(last + 5);
+    source.compact();
+    writer.signal("CONT");
+    source.wait_for(&writer, "a new timeline begins");
+    let successor = timeline_of(source);
+    source.wait_for(&writer, &format!("expired objects of timeline {successor}"));
+    source.stop(writer);
+    source.restore("", 2, "pass --timeline");
+    assert_exit(
+        source.restore_node(&format!("--id 1 --peers 127.0.0.1:{}", free_port())),
+        2,
+        "pass --timeline",
+    );
+    source.restore(&format!("--timeline {lost}"), 0, "");
+    assert_eq!(source.range(&source.keyspace("copy"), 0).1, expected);
+}
+
+#[test]
+fn histories_with_the_same_last_write_are_not_joined() {
+    let source = &mut Source::start(1, "etcd");
+    let writer = source.writer(QUICK, SNAPSHOT);
+    let begin = |source: &Source, password: &[u8]| {
+        source.put("password", password, 0).and(source.put("ready", b"", 0)).expect("two puts");
+    };
+    begin(source, b"old");
+    source.stop(writer);
+    wipe(source);
+    begin(source, b"new");
+    let writer = source.writer(QUICK, "keyspace etcd: timeline");
+    source.put("order", b"", 0).expect("a put");
+    let revision = source.record();
+    source.stop(writer);
+    source.assert_restores(revision);
+}
+
+#[test]
+fn only_a_stored_retention_deletes() {
+    let source = &mut Source::start(1, "etcd");
+    let run = |source: &mut Source, flags: &str, text: &str| {
+        source.write(2);
+        let writer = source.writer(&format!("{QUICK} --snapshot-now {flags}"), SNAPSHOT);
+        source.wait_for(&writer, text);
+        source.stop(writer);
+    };
+    for _ in 0..3 {
+        run(source, "--retention 90d", "");
+    }
+    let (timeline, _) = source.archived();
+    for (mark, days) in timeline.snapshots.keys().zip([100, 95, 30]) {
+        let aged = Mark { time: Time(mark.time.0 - days * 86_400_000), ..*mark };
+        let [from, to] =
+            [*mark, aged].map(|it| source.path("archive").join(timeline.path_of(Name::Snapshot(it))));
+        fs::rename(from, to).expect("it is listed");
+    }
+    run(source, "", "expired objects");
+    source.kvctl("archive verify archive", 0, "3 snapshots");
+    source.kvctl("archive list archive", 0, " 90d ");
+
+    // Version 0.2 has none of these objects.
+    fs::remove_dir_all(source.path("archive/_archive")).expect("it exists");
+    run(source, "", "nothing expires");
+    source.kvctl("archive verify archive", 0, "4 snapshots");
+    run(source, "--retention 7d", "expired objects");
+    source.kvctl("archive verify archive", 0, "4 snapshots");
+}
+
+#[test]
+fn a_writer_notices_that_its_archive_is_moved_or_emptied() {
+    let source = &mut Source::start(1, "etcd");
+    let writer = source.writer(SLOW, SNAPSHOT);
+    let (archive, away) = (source.path("archive"), source.path("away"));
+    fs::rename(&archive, &away).expect("it exists");
+    source.write(2);
+    writer.signal("TERM");
+    assert_exit(source.exit_of(writer), 3, "may lack the latest writes");
+    assert!(!archive.exists());
+
+    fs::rename(&away, &archive).expect("it exists");
+    let writer = source.writer(QUICK, CONTINUES);
+    source.archived();
+    writer.signal("STOP");
+    for folder in source.files("archive") {
+        fs::remove_dir_all(folder).expect("it exists");
+    }
+    writer.signal("CONT");
+    source.wait_for(&writer, "gap: the archive was removed");
+    source.wait_for(&writer, "stored a backup of the native keys");
+    let revision = source.write(2);
+    source.stop(writer);
+    source.assert_restores(revision);
+}
+
+#[test]
+fn the_loss_of_the_newest_objects_or_of_a_keyspace_is_noticed() {
+    let source = &mut Source::start(1, "etcd");
+    source.kvctl("keyspace create blue", 0, "");
+    let writer = source.writer(&format!("{SLOW} --all-keyspaces"), "keyspace etcd: stored a snapshot");
+    source.write(3);
+    source.kvctl("role add late", 0, "");
+    source.stop(writer);
+    let (timeline, _) = source.archived();
+    let events =
+        timeline.path_of(Name::Events(*timeline.events.keys().rfind(|it| !it.is_empty()).expect("events")));
+    let files = source.files(&format!("archive/_cluster/etcd/{}", timeline.id));
+    let [native, _, record] = <[_; 3]>::try_from(files).expect("a backup and two records");
+    let node = format!("--id 1 --peers 127.0.0.1:{}", free_port());
+    for (path, cause) in [
+        (source.path("archive").join(events), "a gap"),
+        (native, "--without-native-keys"),
+        (source.path("archive/etcd"), "is missing"),
+        (record, "has lost a record"),
+        (source.path("archive/blue"), "--without-keyspace blue"),
+    ] {
+        fs::rename(&path, source.path("away")).expect("it exists");
+        source.kvctl("archive verify archive", 1, cause);
+        assert_exit(source.restore_node(&node), 2, cause);
+        fs::rename(source.path("away"), path).expect("it exists");
+    }
+    source.kvctl("archive verify archive", 0, "");
+}
