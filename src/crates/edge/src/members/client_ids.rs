@@ -19,10 +19,17 @@ pub(crate) fn client_id(store: &impl Store, group: ShardId) -> Option<u64> {
     if store.awaits_instance() {
         return None;
     }
-    let identity = store.identity();
     let public = store.instance().filter(|instance| instance.is_public);
-    let id = public.map_or(identity.cluster.0, |instance| instance.id);
-    Some(if group == identity.etcd_group() { id } else { xxh3_64_with_seed(&group.0.to_le_bytes(), id) })
+    Some(public.map_or_else(|| base_id(store, group), |instance| derive(store, group, instance.id)))
+}
+
+/// The id of the keyspace with this group, if the cluster has no public instance.
+pub(crate) fn base_id(store: &impl Store, group: ShardId) -> u64 {
+    derive(store, group, store.identity().cluster.0)
+}
+
+fn derive(store: &impl Store, group: ShardId, id: u64) -> u64 {
+    if group == store.identity().etcd_group() { id } else { xxh3_64_with_seed(&group.0.to_le_bytes(), id) }
 }
 
 /// Waits until [`client_id`] has a result, which it then keeps.

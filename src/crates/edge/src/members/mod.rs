@@ -19,7 +19,7 @@ use std::sync::Arc;
 use distribkv_shard::members::{self, Catalog};
 
 pub use catalog_store::{CatalogStore, MemberError};
-pub(crate) use client_ids::{client_id, wait_for_client_ids};
+pub(crate) use client_ids::{base_id, client_id, wait_for_client_ids};
 pub use controller::Controller;
 pub use keyspace_admin::{AdminError, KeyspaceAdmin};
 pub use published::{Member, Members};

@@ -8,6 +8,7 @@ use distribkv_shard::route::place::GROUP_NAMES;
 use super::{Edge, encode};
 use crate::grpc::message::RawMessage;
 use crate::grpc::status::{Code, Status};
+use crate::members::base_id;
 use crate::native::convert::answer;
 use crate::store::Store;
 
@@ -79,6 +80,14 @@ pub(crate) fn shards<E: Env, S: Store>(edge: &Edge<E, S>, message: RawMessage) -
 pub(crate) fn identify<E: Env, S: Store>(edge: &Edge<E, S>, message: RawMessage) -> Result<Bytes, Status> {
     let (v1::IdentifyRequest {}, _reserved) = message.decode()?;
     let identity = edge.store().identity();
-    let instance = edge.store().instance().map_or(0, |instance| instance.id);
-    encode(edge, &v1::IdentifyResponse { cluster_id: identity.cluster.0, instance, node_id: identity.node.0 })
+    let instance = edge.store().instance();
+    let response = v1::IdentifyResponse {
+        cluster_id: identity.cluster.0,
+        instance: instance.map_or(0, |instance| instance.id),
+        node_id: identity.node.0,
+        is_public: instance.is_some_and(|instance| instance.is_public),
+        keyspace_id: edge.served.tenant.as_ref().map_or(0, |tenant| tenant.id),
+        base_id: base_id(edge.store(), edge.served.handle.group()),
+    };
+    encode(edge, &response)
 }
