@@ -14,6 +14,7 @@ mod targets;
 
 mod archive;
 #[cfg(debug_assertions)]
+mod client_identity;
 mod client_policy;
 mod etcd_requests;
 mod formats;

@@ -388,5 +388,7 @@ planted_bugs! {
         ClerkResendWithNewSequence,
         /// Acknowledges every assigned sequence, whether it is answered or not.
         ClerkAcknowledgedTooFar,
+        /// Sends calls to a discovered address before the connection has reported its cluster.
+        ClerkChecksAfterSending,
     }
 }

@@ -1,15 +1,19 @@
 //! One gRPC channel for each address, created on first use.
 //!
 //! A channel connects when the first request is sent, and reconnects by itself, so it is kept until the
-//! client is dropped, or has more channels than addresses in use. Endpoints are `host:port` without a scheme.
+//! client is dropped, or has more channels than addresses in use. Its requests pass the client's [`Gate`].
+//! Endpoints are `host:port` without a scheme.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use tonic::transport::{Channel, Endpoint};
 
-use crate::login::UserChannel;
+use crate::gate::{Gate, Scope};
+use crate::identity::Origin;
+use crate::link::Link;
+use crate::login::{Login, UserChannel};
 use crate::routing::TARGETS_MAX;
 use crate::security::Security;
 use crate::tls_connector::Connector;
@@ -41,28 +45,82 @@ pub enum EndpointFault {
 pub(super) struct Channels {
     connect_timeout: Duration,
     pub(super) security: Security,
-    by_address: Mutex<BTreeMap<String, UserChannel>>,
+    gate: Arc<Gate>,
+    by_address: Mutex<BTreeMap<String, Entry>>,
+}
+
+struct Entry {
+    link: Arc<Link>,
+    login: Option<Arc<Login>>,
+    /// Whether it is no endpoint, and the client has used it as the address of a member.
+    is_advertised: bool,
+}
+
+impl Entry {
+    fn new(
+        address: &str,
+        origin: Origin,
+        security: &Security,
+        timeout: Duration,
+    ) -> Result<Self, EndpointFault> {
+        let link = Link::new(origin, security.endpoint(address)?, Connector::new(security, address, timeout));
+        Ok(Self {
+            link: Arc::new(link),
+            login: security.credentials.clone().map(Login::new),
+            is_advertised: false,
+        })
+    }
 }
 
 impl Channels {
-    /// Starts without channels.
-    pub(super) fn new(connect_timeout: Duration, security: Security) -> Self {
-        Self { connect_timeout, security, by_address: Mutex::default() }
+    /// Starts without connections.
+    pub(super) fn new(
+        endpoints: &[String],
+        connect_timeout: Duration,
+        security: Security,
+    ) -> Result<Self, EndpointFault> {
+        let mut entries = BTreeMap::new();
+        for address in endpoints {
+            entries.insert(
+                address.clone(),
+                Entry::new(address, Origin::Configured, &security, connect_timeout)?,
+            );
+        }
+        let links = entries.values().map(|entry| Arc::clone(&entry.link)).collect();
+        let gate = Arc::new(Gate::new(links, connect_timeout));
+        Ok(Self { connect_timeout, security, gate, by_address: Mutex::new(entries) })
     }
 
-    /// The channel to an address. This does not connect.
+    /// The channel to a member of the client's cluster. This does not connect.
     pub(super) fn to(&self, address: &str) -> Result<UserChannel, EndpointFault> {
-        let mut channels = self.by_address.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(channel) = channels.get(address) {
-            return Ok(channel.clone());
+        self.with_scope(address, Scope::Cluster)
+    }
+
+    /// The channel to a node that the caller has named. Its cluster matters only at an advertised address.
+    pub(super) fn to_named(&self, address: &str) -> Result<UserChannel, EndpointFault> {
+        self.with_scope(address, Scope::Any)
+    }
+
+    pub(super) fn with_scope(&self, address: &str, scope: Scope) -> Result<UserChannel, EndpointFault> {
+        let mut entries = self.by_address.lock().unwrap_or_else(PoisonError::into_inner);
+        if !entries.contains_key(address) {
+            if entries.len() >= 3 * TARGETS_MAX {
+                entries.retain(|_, entry| entry.link.origin == Origin::Configured);
+            }
+            let entry = Entry::new(address, Origin::Discovered, &self.security, self.connect_timeout)?;
+            entries.insert(address.to_owned(), entry);
         }
-        let channel = self.security.channel(address, self.connect_timeout)?;
-        let channel = UserChannel::new(channel, self.security.credentials.clone());
-        if channels.len() >= 2 * TARGETS_MAX {
-            channels.clear();
-        }
-        channels.insert(address.to_owned(), channel.clone());
-        Ok(channel)
+        let entry = entries.get_mut(address).expect("inserted above");
+        entry.is_advertised |= scope != Scope::Any && entry.link.origin == Origin::Discovered;
+        let scope = if scope == Scope::Any && entry.is_advertised { Scope::Cluster } else { scope };
+        let (gate, link) = (Arc::clone(&self.gate), Arc::clone(&entry.link));
+        let send = move |request| Arc::clone(&gate).send(Arc::clone(&link), scope, request);
+        Ok(UserChannel::over(send, entry.login.clone()))
+    }
+
+    /// How often the client has moved to another cluster.
+    pub(super) fn adoptions(&self) -> u64 {
+        self.gate.home().adoptions()
     }
 }
 
@@ -73,25 +131,35 @@ impl Security {
     /// # Errors
     /// The address is malformed.
     pub fn channel(&self, address: &str, connect_timeout: Duration) -> Result<Channel, EndpointFault> {
+        Ok(self.endpoint(address)?.connect_with_connector_lazy(Connector::new(
+            self,
+            address,
+            connect_timeout,
+        )))
+    }
+
+    /// Like [`Self::channel`], but it never reconnects, so all its requests reach the same server.
+    #[doc(hidden)]
+    pub fn connection(&self, address: &str, connect_timeout: Duration) -> Result<Channel, EndpointFault> {
+        let connector = Connector::new(self, address, connect_timeout).once();
+        Ok(self.endpoint(address)?.connect_with_connector_lazy(connector))
+    }
+
+    fn endpoint(&self, address: &str) -> Result<Endpoint, EndpointFault> {
         let endpoint = endpoint_of(address)?
             .http2_keep_alive_interval(KEEP_ALIVE)
             .keep_alive_timeout(KEEP_ALIVE)
             // Without pings, a firewall may drop an idle connection, and the next call would time out.
             .keep_alive_while_idle(true);
-        if !self.has_tls() && self.keyspace().is_none() {
-            return Ok(endpoint.connect_timeout(connect_timeout).tcp_nodelay(true).connect_lazy());
-        }
         let scheme = if self.has_tls() { "https" } else { "http" };
         // With `https` in the endpoint itself, tonic would add its own TLS if a program enables that feature.
         let origin = format!("{scheme}://{address}").parse().expect("valid with the scheme http");
-        let connector =
-            Connector { security: self.clone(), address: address.to_owned(), timeout: connect_timeout };
-        Ok(endpoint.origin(origin).connect_with_connector_lazy(connector))
+        Ok(endpoint.origin(origin))
     }
 }
 
 /// Checks the syntax of `host:port`. No name is resolved.
-pub(super) fn endpoint_of(address: &str) -> Result<Endpoint, EndpointFault> {
+fn endpoint_of(address: &str) -> Result<Endpoint, EndpointFault> {
     let malformed = || EndpointFault::Malformed { endpoint: address.to_owned() };
     let (host, port) = address.rsplit_once(':').ok_or_else(malformed)?;
     let forbidden = |c: char| c.is_whitespace() || c.is_control() || "/@?#".contains(c);

@@ -17,7 +17,7 @@ use distribkv_base::ids::{NodeId, ShardId};
 use distribkv_base::input::address;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::channels::{Channels, endpoint_of};
+use crate::channels::Channels;
 use crate::driver::{COMMANDS_MAX, Command, Driver};
 use crate::error::Error;
 use crate::keyspace_nodes::KeyspaceNodes;
@@ -126,11 +126,8 @@ impl Clerk {
         if endpoints.len() > TARGETS_MAX {
             return Err(EndpointFault::TooMany { count: endpoints.len() });
         }
-        for endpoint in &endpoints {
-            endpoint_of(endpoint)?;
-        }
+        let channels = Arc::new(Channels::new(&endpoints, options.connect_timeout, security)?);
         let policy = Policy::new(options.policy.clone(), &endpoints);
-        let channels = Arc::new(Channels::new(options.connect_timeout, security));
         let (commands, queue) = mpsc::channel(COMMANDS_MAX);
         tokio::spawn(Driver::new(policy, &endpoints, Arc::clone(&channels), queue).run());
         let keyspace_nodes = Arc::new(Mutex::new(KeyspaceNodes::new(&endpoints)));

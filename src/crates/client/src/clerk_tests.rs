@@ -71,7 +71,7 @@ async fn serve(socket: TcpStream, node: Shared) {
 async fn answer(request: http::Request<h2::RecvStream>, mut respond: SendResponse<Bytes>, node: Shared) {
     let method = request.uri().path().rsplit('/').next().unwrap_or_default().to_owned();
     let timed = request.headers().contains_key("grpc-timeout");
-    assert_eq!(timed, method != "Watch", "{method}: only a watch has no deadline");
+    assert_eq!(timed, method != "Watch" && method != "Identify", "the deadline of {method}");
     let mut body = request.into_body();
     let mut message = BytesMut::new();
     while let Some(Ok(chunk)) = body.data().await {
@@ -129,6 +129,7 @@ impl Node {
         let header = Some(v1::ResponseHeader { node_id: 1, ..Default::default() });
         vec![match method {
             "Shards" => frame(&self.shards()),
+            "Identify" => frame(&v1::IdentifyResponse { instance: 1, ..Default::default() }),
             "Open" => frame(&v1::OpenSessionResponse { session: 77, ttl_ms: 60_000, shard: 0 }),
             "Close" => frame(&v1::CloseSessionResponse {}),
             "Status" => frame(&v1::StatusResponse { node_id: 1, version: "9".into(), ..Default::default() }),

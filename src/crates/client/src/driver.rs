@@ -16,13 +16,15 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
 use std::time::Duration;
 
+use distribkv_base::ids::{SessionId, ShardId};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::channels::Channels;
 use crate::error::Error;
-use crate::message::{Action, AttemptId, CallId, Event, Request, Spec, Target};
+use crate::gate::Scope;
+use crate::message::{Action, Answer, AttemptId, CallId, Event, Request, Spec, Target};
 use crate::operation::{Operation, Reply};
 use crate::policy::Policy;
 use crate::rpc;
@@ -57,6 +59,8 @@ pub(super) struct Driver {
     closers: Vec<oneshot::Sender<()>>,
     attempts: JoinSet<Ended<Reply>>,
     first_contact: FirstContact,
+    /// The latest session of each shard, and the number of adoptions before it was opened.
+    sessions: BTreeMap<ShardId, (SessionId, u64)>,
     started_at: Instant,
     random_state: RandomState,
     random_count: u64,
@@ -86,6 +90,7 @@ impl Driver {
             closers: Vec::new(),
             attempts: JoinSet::new(),
             first_contact: FirstContact::new(endpoints),
+            sessions: BTreeMap::new(),
             started_at: Instant::now(),
             random_state: RandomState::new(),
             random_count: 0,
@@ -111,6 +116,10 @@ impl Driver {
                     self.policy.close(now, random);
                 }
                 Wakeup::AttemptEnded(ended) => {
+                    if let Event::Answered { answer: Answer::Opened { session, shard, .. }, .. } = ended.event
+                    {
+                        self.sessions.insert(shard, (session, self.channels.adoptions()));
+                    }
                     let mismatch = self.first_contact.record(&ended);
                     self.policy.event(now, random, ended.event);
                     if let Some(failed) = mismatch {
@@ -178,7 +187,7 @@ impl Driver {
     /// Starts the task of an attempt.
     fn send(&mut self, attempt: AttemptId, target: Target, request: Request<Operation>, timeout: Duration) {
         let address = self.policy.address(target);
-        match self.channels.to(&address) {
+        match self.channels.with_scope(&address, self.scope_of(&request)) {
             Ok(channel) => {
                 self.attempts.spawn(rpc::attempt(channel, address, attempt, request, timeout));
             }
@@ -187,6 +196,16 @@ impl Driver {
                 self.attempts.spawn(async move { Ended { address, event, is_mismatch: false } });
             }
         }
+    }
+
+    fn scope_of(&self, request: &Request<Operation>) -> Scope {
+        let session = match request {
+            Request::Call { stamp: Some(stamp), .. } => stamp.session,
+            Request::KeepAlive { session, .. } | Request::Close { session } => *session,
+            Request::Call { .. } | Request::Open { .. } | Request::Shards => return Scope::Cluster,
+        };
+        let opened = self.sessions.values().find(|(id, _)| *id == session);
+        Scope::Session(opened.map_or(0, |(_, adoptions)| *adoptions))
     }
 
     /// A random number: the hash of a counter, under the random key that the standard library gets from the

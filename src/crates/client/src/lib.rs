@@ -63,6 +63,8 @@
 //!   reported that the session does not exist, or that it is overloaded, and no attempt was lost.
 //! - `acknowledged` of a session only grows, and stays below every sequence whose caller is still waiting.
 //! - An unstamped write is retried only if a node, or the connector, reported that it was not executed.
+//! - An address that a node advertised gets no call and no login until that connection has reported the
+//!   cluster of the endpoints. The Clerk moves to another cluster only if no endpoint has the old one.
 //!
 //! Non-goals: the Clerk does not cache values, batch requests, or order concurrent calls (await one before
 //! the next). Dropping the future of a call does not cancel the call, which continues until its deadline.
@@ -72,6 +74,10 @@
 pub mod backoff;
 pub mod clerk;
 pub mod error;
+#[doc(hidden)]
+pub mod identify;
+#[doc(hidden)]
+pub mod identity;
 pub mod keyspace;
 mod keyspace_nodes;
 pub mod message;
@@ -85,6 +91,8 @@ pub mod wire;
 mod auth;
 mod channels;
 mod driver;
+mod gate;
+mod link;
 mod login;
 mod maintenance;
 mod nodes;

@@ -37,6 +37,10 @@ impl Credentials {
     /// # Errors
     /// The node could not be reached, or refused the login.
     pub async fn log_in(&self, channel: Channel) -> Result<Option<String>, Status> {
+        self.log_in_at(UserChannel::new(channel, None).transport).await
+    }
+
+    async fn log_in_at(&self, channel: Transport) -> Result<Option<String>, Status> {
         let request = AuthenticateRequest { name: self.user.clone(), password: self.password.clone() };
         match AuthClient::new(channel).authenticate(request).await {
             Ok(response) => Ok(Some(response.into_inner().token)),
@@ -60,11 +64,31 @@ type Token = Option<HeaderValue>;
 /// A channel for any gRPC client of tonic, which acts as a user. Cloning is cheap: it is a handle.
 #[derive(Clone)]
 pub struct UserChannel {
-    channel: Channel,
+    transport: Transport,
     login: Option<Arc<Login>>,
 }
 
-struct Login {
+type Responding = BoxFuture<Response<Body>, StdError>;
+
+/// Sends requests unchanged.
+#[derive(Clone)]
+struct Transport(Arc<dyn Fn(Request<Body>) -> Responding + Send + Sync>);
+
+impl Service<Request<Body>> for Transport {
+    type Response = Response<Body>;
+    type Error = StdError;
+    type Future = Responding;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), StdError>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request<Body>) -> Responding {
+        (self.0)(request)
+    }
+}
+
+pub(crate) struct Login {
     credentials: Credentials,
     /// `None` before the first login.
     latest: Mutex<Option<Token>>,
@@ -74,10 +98,22 @@ impl UserChannel {
     /// Without credentials, requests pass unchanged.
     #[must_use]
     pub fn new(channel: Channel, credentials: Option<Credentials>) -> Self {
-        Self {
-            channel,
-            login: credentials.map(|credentials| Arc::new(Login { credentials, latest: Mutex::default() })),
-        }
+        let send = move |request| {
+            let mut channel = channel.clone();
+            async move {
+                std::future::poll_fn(|context| channel.poll_ready(context)).await?;
+                Ok(channel.call(request).await?)
+            }
+        };
+        Self::over(send, credentials.map(Login::new))
+    }
+
+    /// A channel whose requests and logins all pass through `send`.
+    pub(crate) fn over<F: Future<Output = Result<Response<Body>, StdError>> + Send + 'static>(
+        send: impl Fn(Request<Body>) -> F + Send + Sync + 'static,
+        login: Option<Arc<Login>>,
+    ) -> Self {
+        Self { transport: Transport(Arc::new(move |request| Box::pin(send(request)))), login }
     }
 }
 
@@ -92,17 +128,21 @@ impl Service<Request<Body>> for UserChannel {
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let channel = self.channel.clone();
+        let channel = self.transport.clone();
         // Health and reflection need no user.
         match self.login.clone().filter(|_| !request.uri().path().starts_with("/grpc.")) {
             Some(login) => Box::pin(async move { login.call(channel, request).await }),
-            None => Box::pin(send(channel, request, None)),
+            None => send(channel, request, None),
         }
     }
 }
 
 impl Login {
-    async fn call(&self, channel: Channel, request: Request<Body>) -> Result<Response<Body>, StdError> {
+    pub(crate) fn new(credentials: Credentials) -> Arc<Self> {
+        Arc::new(Self { credentials, latest: Mutex::default() })
+    }
+
+    async fn call(&self, channel: Transport, request: Request<Body>) -> Result<Response<Body>, StdError> {
         let is_status = request.uri().path().starts_with("/distribkv.v1.Cluster/");
         let token = match self.token(&channel, None).await {
             // A node that has lost the users accepts no login, but reports its status.
@@ -124,12 +164,12 @@ impl Login {
     }
 
     /// The latest token. Logs in if there is none, or if it is the refused one.
-    async fn token(&self, channel: &Channel, refused: Option<&Token>) -> Result<Token, Status> {
+    async fn token(&self, channel: &Transport, refused: Option<&Token>) -> Result<Token, Status> {
         let mut latest = self.latest.lock().await;
         if let Some(token) = latest.as_ref().filter(|token| Some(*token) != refused) {
             return Ok(token.clone());
         }
-        let token = self.credentials.log_in(channel.clone()).await?.map(HeaderValue::try_from).transpose();
+        let token = self.credentials.log_in_at(channel.clone()).await?.map(HeaderValue::try_from).transpose();
         Ok(latest.insert(token.map_err(|_| Status::internal("the node sent a malformed token"))?).clone())
     }
 }
@@ -144,14 +184,9 @@ fn needs_login(response: &Response<Body>, token: &Token) -> bool {
     })
 }
 
-async fn send(
-    mut channel: Channel,
-    mut request: Request<Body>,
-    token: Token,
-) -> Result<Response<Body>, StdError> {
+fn send(mut channel: Transport, mut request: Request<Body>, token: Token) -> Responding {
     if let Some(token) = token {
         request.headers_mut().insert("token", token);
     }
-    std::future::poll_fn(|context| channel.poll_ready(context)).await?;
-    Ok(channel.call(request).await?)
+    channel.call(request)
 }

@@ -42,7 +42,8 @@ impl Clerk {
         let timeout = self.options.timeout;
         let request = v1::SnapshotRequest { shards: shards.iter().map(|shard| shard.0).collect() };
         let asked = self.endpoints.iter().map(|address| {
-            let (channel, request, address) = (self.channels.to(address), request.clone(), address.clone());
+            let (channel, request, address) =
+                (self.channels.to_named(address), request.clone(), address.clone());
             async move {
                 let outcome = match channel {
                     Ok(channel) => {
@@ -64,7 +65,9 @@ impl Clerk {
     /// # Errors
     /// The node could not be reached, or refused. Another node may succeed.
     pub async fn backup(&self, address: &str) -> Result<BackupStream, Error> {
-        let channel = self.channels.to(address).map_err(|fault| invalid_endpoint(address, &fault))?;
+        let is_endpoint = self.endpoints.iter().any(|endpoint| endpoint == address);
+        let channel = if is_endpoint { self.channels.to(address) } else { self.channels.to_named(address) };
+        let channel = channel.map_err(|fault| invalid_endpoint(address, &fault))?;
         let idle_timeout = self.options.timeout;
         let mut maintenance = MaintenanceClient::new(channel);
         let asked = maintenance.backup(v1::BackupRequest {});

@@ -81,14 +81,7 @@ impl Clerk {
             }
         }
         further.sort_by_key(|(_, id)| *id);
-        let cluster = nodes.iter().find_map(|node| Some(node.status.as_ref().ok()?.cluster_id));
-        for (mut node, (_, id)) in self.status_of(further.clone()).await.into_iter().zip(further) {
-            if node.status.as_ref().is_ok_and(|status| Some(status.cluster_id) != cluster) {
-                let detail = "a node of another cluster has this address";
-                (node.node, node.status) = (id, Err(error_of(&node.address, Cause::Unreached, detail)));
-            }
-            nodes.push(node);
-        }
+        nodes.extend(self.status_of(further).await);
         nodes
     }
 
@@ -97,7 +90,7 @@ impl Clerk {
     /// # Errors
     /// The node could not be reached, or refused.
     pub async fn status_at(&self, address: &str) -> Result<v1::StatusResponse, Error> {
-        ask_status(address, self.channels.to(address), self.direct_timeout()).await
+        ask_status(address, self.channels.to_named(address), self.direct_timeout()).await
     }
 
     /// Reads a node's replicas of the etcd keyspace and of the system group, without retries. A node of a
@@ -106,7 +99,7 @@ impl Clerk {
     /// # Errors
     /// The node could not be reached, or refused.
     pub async fn groups(&self, address: &str) -> Result<Vec<v1::GroupStatus>, Error> {
-        let channel = self.channels.to(address).map_err(|fault| invalid_endpoint(address, &fault))?;
+        let channel = self.channels.to_named(address).map_err(|fault| invalid_endpoint(address, &fault))?;
         let timeout = self.direct_timeout();
         let asked = async {
             let request = rpc::with_deadline(v1::GroupsRequest {}, timeout);
@@ -123,7 +116,7 @@ impl Clerk {
     /// # Errors
     /// The node could not be reached, or refused.
     pub async fn problems(&self, address: &str) -> Result<Option<v1::ProblemsResponse>, Error> {
-        let channel = self.channels.to(address).map_err(|fault| invalid_endpoint(address, &fault))?;
+        let channel = self.channels.to_named(address).map_err(|fault| invalid_endpoint(address, &fault))?;
         let timeout = self.direct_timeout();
         let asked = async {
             let request = rpc::with_deadline(v1::ProblemsRequest {}, timeout);
@@ -140,7 +133,7 @@ impl Clerk {
     /// # Errors
     /// The node could not be reached, or refused.
     pub async fn identify(&self, address: &str) -> Result<Option<v1::IdentifyResponse>, Error> {
-        let channel = self.channels.to(address).map_err(|fault| invalid_endpoint(address, &fault))?;
+        let channel = self.channels.to_named(address).map_err(|fault| invalid_endpoint(address, &fault))?;
         let timeout = self.direct_timeout();
         let asked = async {
             let request = rpc::with_deadline(v1::IdentifyRequest {}, timeout);
@@ -156,7 +149,7 @@ impl Clerk {
     pub async fn health(&self, service: &str) -> Vec<NodeHealth> {
         let timeout = self.direct_timeout();
         let asked = self.endpoints.iter().map(|address| {
-            let (channel, service) = (self.channels.to(address), service.to_owned());
+            let (channel, service) = (self.channels.to_named(address), service.to_owned());
             let address = address.clone();
             async move {
                 let health = check_health(&address, channel, service, timeout).await;
@@ -177,7 +170,7 @@ impl Clerk {
         for address in self.endpoints.iter() {
             let watcher =
                 Watcher { address: address.clone(), service: service.to_owned(), changes: changes.clone() };
-            tasks.spawn(watcher.run(self.channels.to(address)));
+            tasks.spawn(watcher.run(self.channels.to_named(address)));
         }
         Watch { changes: queue, _tasks: tasks }
     }
@@ -191,7 +184,8 @@ impl Clerk {
     async fn status_of(&self, asked: Vec<(String, Option<NodeId>)>) -> Vec<NodeStatus> {
         let timeout = self.direct_timeout();
         let asked = asked.into_iter().map(|(address, node)| {
-            let channel = self.channels.to(&address);
+            let channel =
+                if node.is_some() { self.channels.to(&address) } else { self.channels.to_named(&address) };
             async move {
                 let status = ask_status(&address, channel, timeout).await;
                 let node = status.as_ref().map_or(node, |status| Some(NodeId(status.node_id)));
@@ -206,7 +200,9 @@ impl Clerk {
         let first = nodes.iter().find(|node| node.status.is_ok())?;
         let channel = self.channels.to(&first.address).ok()?;
         let request = rpc::with_deadline(v1::ShardsRequest {}, self.direct_timeout());
-        ClusterClient::new(channel).shards(request).await.ok().map(tonic::Response::into_inner)
+        let mut cluster = ClusterClient::new(channel);
+        let table = in_time(&first.address, self.direct_timeout(), cluster.shards(request)).await;
+        table.ok().map(tonic::Response::into_inner)
     }
 }
 

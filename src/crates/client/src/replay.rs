@@ -1,4 +1,5 @@
-//! Records the body of a request while it is sent, so that it can be sent again with a new token.
+//! Records the body of a request while it is sent, so that it can be sent again with a new token,
+//! or on a new connection.
 
 use std::collections::VecDeque;
 use std::pin::Pin;

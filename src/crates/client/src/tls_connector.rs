@@ -1,9 +1,10 @@
-//! Connections with TLS or a keyspace, and the detection of a client whose settings no node accepts.
+//! Makes connections, with TLS or a keyspace if set, and detects a client whose settings no node accepts.
 
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -26,14 +27,37 @@ const HANDSHAKE_TIMEOUT_MIN: Duration = Duration::from_secs(3);
 /// Makes the connections of a channel.
 #[derive(Clone)]
 pub(super) struct Connector {
-    pub(super) security: Security,
-    pub(super) address: String,
-    pub(super) timeout: Duration,
+    security: Security,
+    address: String,
+    timeout: Duration,
+    /// Whether it has made its only connection. `None`: it makes any number.
+    is_spent: Option<Arc<AtomicBool>>,
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("the server closed the connection")]
+struct Spent;
+
+/// Whether a request was not sent because the only connection of its channel had ended.
+pub(super) fn is_spent(error: &(dyn Error + 'static)) -> bool {
+    std::iter::successors(Some(error), |error| (*error).source()).any(<dyn Error>::is::<Spent>)
 }
 
 impl Connector {
+    pub(super) fn new(security: &Security, address: &str, timeout: Duration) -> Self {
+        Self { security: security.clone(), address: address.to_owned(), timeout, is_spent: None }
+    }
+
+    /// A connector that succeeds at most once.
+    pub(super) fn once(&self) -> Self {
+        Self { is_spent: Some(Arc::default()), ..self.clone() }
+    }
+
     // The time limits are here, because tonic does not mark its own timeout as a failure to connect.
     async fn connect(self, uri: Uri) -> Result<TokioIo<Stream<TcpStream>>, StdError> {
+        if self.is_spent.as_ref().is_some_and(|is_spent| is_spent.load(Ordering::Acquire)) {
+            return Err(Spent.into());
+        }
         let tls = self.security.tls.clone().transpose().map_err(io::Error::from)?;
         let mut tcp = HttpConnector::new();
         tcp.set_nodelay(true);
@@ -45,7 +69,11 @@ impl Connector {
             (Some(_), Some(_)) => "the TLS handshake or the selection of the keyspace timed out",
             (None, _) => "the selection of the keyspace timed out",
         };
-        Ok(TokioIo::new(stream.map_err(|_| late)??))
+        let stream = stream.map_err(|_| late)??;
+        if let Some(is_spent) = &self.is_spent {
+            is_spent.store(true, Ordering::Release);
+        }
+        Ok(TokioIo::new(stream))
     }
 }
 

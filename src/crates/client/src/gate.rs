@@ -1,0 +1,192 @@
+//! Sends each request of a Clerk, after [`Home`] has admitted its connection. Logins pass here as well.
+//!
+//! A rejected connection looks like a failure to connect: the request was not sent, and may go elsewhere.
+
+use std::error::Error as _;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use prost::Message as _;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout};
+use tonic::body::Body;
+use tonic::codegen::http::{Request, Response};
+use tonic::codegen::{Service as _, StdError};
+use tonic::metadata::MetadataValue;
+use tonic::{ConnectError, Status};
+
+use crate::identity::{Home, Identity, Origin};
+use crate::link::{Connection, Link};
+use crate::replay::Recorder;
+use crate::status::TRAILER;
+use crate::tls_connector::{is_spent, is_tls_required};
+use crate::wire::v1;
+
+/// The time that a server has to report its identity, in addition to the time for connecting.
+const ANSWER_TIME_MAX: Duration = Duration::from_secs(1);
+/// Parts of the paths that a node answers even if its cluster is lost.
+const LOCAL_METHODS: [&str; 4] = [".Cluster/", "/grpc.", "/Authenticate", "/Status"];
+
+/// The servers that may get a request.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Scope {
+    /// Any server: the user has chosen the address.
+    Any,
+    /// The client's cluster.
+    Cluster,
+    /// The cluster that the client had after this number of adoptions, in which it opened a session. Another
+    /// cluster gives the same session id to another client.
+    Session(u64),
+}
+
+pub(crate) struct Gate {
+    home: Mutex<Home>,
+    endpoints: Vec<Arc<Link>>,
+    identify_timeout: Duration,
+    started_at: Instant,
+    /// The end of the latest survey. A running survey holds the lock.
+    surveyed_at: Arc<tokio::sync::Mutex<Option<Instant>>>,
+}
+
+impl Gate {
+    pub(crate) fn new(endpoints: Vec<Arc<Link>>, connect_timeout: Duration) -> Self {
+        Self {
+            home: Mutex::default(),
+            endpoints,
+            identify_timeout: connect_timeout.saturating_add(ANSWER_TIME_MAX),
+            started_at: Instant::now(),
+            surveyed_at: Arc::default(),
+        }
+    }
+
+    pub(crate) fn home(&self) -> MutexGuard<'_, Home> {
+        self.home.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Sends a request. The extensions of the response have the [`Identity`] of its server, if it is known.
+    pub(crate) async fn send(
+        self: Arc<Self>,
+        link: Arc<Link>,
+        scope: Scope,
+        request: Request<Body>,
+    ) -> Result<Response<Body>, StdError> {
+        let (head, body) = request.into_parts();
+        let (recorder, connection) = (Recorder::new(body), link.connection());
+        let first = Request::from_parts(head.clone(), Body::new(recorder.clone()));
+        let result = self.send_on(&link, &connection, scope, first).await;
+        // The connection had ended before the request was sent.
+        if result.as_ref().is_err_and(|error| is_spent(&**error))
+            && let Some(body) = recorder.rewind()
+        {
+            link.discard(&connection);
+            return self.send_on(&link, &link.connection(), scope, Request::from_parts(head, body)).await;
+        }
+        recorder.stop();
+        result
+    }
+
+    async fn send_on(
+        self: &Arc<Self>,
+        link: &Link,
+        connection: &Arc<Connection>,
+        scope: Scope,
+        request: Request<Body>,
+    ) -> Result<Response<Body>, StdError> {
+        let identity = if scope == Scope::Any { None } else { self.admit(link, connection).await? };
+        if matches!(scope, Scope::Session(adoptions) if adoptions != self.home().adoptions()) {
+            return Err(session_expired().into());
+        }
+        let is_local = LOCAL_METHODS.iter().any(|part| request.uri().path().contains(part));
+        let mut channel = connection.channel.clone();
+        std::future::poll_fn(|context| channel.poll_ready(context)).await?;
+        let mut response = channel.call(request).await?;
+        if let Some(identity) = identity {
+            response.extensions_mut().insert(identity);
+            // Only a failure has its status in the headers.
+            if !is_local && !response.headers().contains_key("grpc-status") {
+                self.home().served(identity);
+            }
+        }
+        Ok(response)
+    }
+
+    async fn admit(
+        self: &Arc<Self>,
+        link: &Link,
+        connection: &Arc<Connection>,
+    ) -> Result<Option<Identity>, StdError> {
+        let mut identity = self.identity_of(link, connection).await?;
+        if self.home().check(link.origin, identity).is_err() {
+            self.survey().await;
+            identity = self.identity_of(link, connection).await?;
+            if let Err(rejection) = self.home().check(link.origin, identity) {
+                // The address may lead to the right server next time.
+                link.discard(connection);
+                return Err(ConnectError(rejection.into()).into());
+            }
+        }
+        Ok(identity)
+    }
+
+    async fn identity_of(&self, link: &Link, connection: &Connection) -> Result<Option<Identity>, StdError> {
+        if link.origin == Origin::Configured {
+            return connection.identity().await.map_err(not_identified);
+        }
+        // Any program may have this address. Its failure must not leave the outcome of a write open.
+        match timeout(self.identify_timeout, connection.identity()).await {
+            Ok(answer) => answer.map_err(|status| ConnectError(Unidentified(status).into()).into()),
+            Err(_) => Err(ConnectError("no answer in time".into()).into()),
+        }
+    }
+
+    /// Asks the endpoints for their cluster, or waits for the survey that is running.
+    async fn survey(self: &Arc<Self>) {
+        let (gate, needed_at) = (Arc::clone(self), Instant::now());
+        let mut surveyed_at = Arc::clone(&self.surveyed_at).lock_owned().await;
+        if surveyed_at.is_some_and(|at| at > needed_at) {
+            return;
+        }
+        // A task completes the survey even if every call has a shorter timeout.
+        let survey = tokio::spawn(async move {
+            gate.ask_endpoints().await;
+            *surveyed_at = Some(Instant::now());
+        });
+        // An error means that the runtime is shutting down.
+        let _ = survey.await;
+    }
+
+    async fn ask_endpoints(&self) {
+        let (mut questions, limit) = (JoinSet::new(), self.identify_timeout);
+        for link in self.endpoints.iter().map(Arc::clone) {
+            questions.spawn(async move { timeout(limit, link.identify_again()).await });
+        }
+        let mut others = Vec::new();
+        while let Some(answer) = questions.join_next().await {
+            let identity = answer.ok().and_then(Result::ok).flatten();
+            if identity.is_some_and(|identity| self.home().confirm(identity)) {
+                return;
+            }
+            others.push(identity);
+        }
+        self.home().conclude(&others, self.started_at.elapsed());
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("{}", .0.message())]
+struct Unidentified(#[source] Status);
+
+/// Keeps the errors of the transport and of TLS, because callers explain those by their causes.
+fn not_identified(status: Status) -> StdError {
+    if status.source().is_some() || is_tls_required(&status) {
+        return status.into();
+    }
+    ConnectError(Unidentified(status).into()).into()
+}
+
+fn session_expired() -> Status {
+    let error = v1::Error { reason: v1::Reason::SessionExpired.into(), ..Default::default() };
+    let mut status = Status::unavailable("the session belongs to the previous cluster of the endpoints");
+    status.metadata_mut().insert_bin(TRAILER, MetadataValue::from_bytes(&error.encode_to_vec()));
+    status
+}
