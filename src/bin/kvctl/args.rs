@@ -288,7 +288,8 @@ pub enum Command {
     ///
     /// Each line has the revision, `put` or `delete`, the key and the value, separated by tabs and escaped as
     /// in `kvctl scan`. If a node fails, the watch continues on another one without losing or repeating an
-    /// event. The exit status is 1 if the next events are compacted, and 3 after --timeout without a node.
+    /// event. The exit status is 1 if the next events are compacted, 2 if the endpoints have another
+    /// cluster now, and 3 after --timeout without a node.
     Watch(WatchArgs),
     /// Prints the prefixes and keys that take the most space, or get the most writes
     ///

@@ -78,7 +78,7 @@ impl Keyspaces {
     pub async fn backup_shards(&self) -> Result<BackupStream, Error> {
         let send =
             |channel, request| async move { MaintenanceClient::new(channel).backup_shards(request).await };
-        let Answered { address, response: stream } =
+        let Answered { address, response: stream, .. } =
             self.0.call_with_address(Access::Read, v1::BackupRequest {}, send).await?;
         self.0.avoid(&address);
         Ok(BackupStream { address: address.to_string(), stream, idle_timeout: self.0.timeout() })

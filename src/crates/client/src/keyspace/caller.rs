@@ -11,6 +11,7 @@ use tonic::{Code, Request, Response, Status, Streaming};
 
 use crate::clerk::Clerk;
 use crate::error::{Cause, Error, FailedAttempt, Reaction, Reason};
+use crate::identity::Identity;
 use crate::keyspace_nodes::KeyspaceNodes;
 use crate::login::UserChannel;
 use crate::nodes::invalid_endpoint;
@@ -47,6 +48,7 @@ pub(super) struct Caller {
 /// A response with the node that sent it.
 pub(super) struct Answered<T> {
     pub(super) address: Arc<str>,
+    pub(super) identity: Option<Identity>,
     pub(super) response: T,
 }
 
@@ -127,15 +129,18 @@ impl Caller {
         nodes.set_members(urls);
     }
 
-    pub(super) async fn range(&self, request: pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
+    pub(super) async fn range(
+        &self,
+        request: pb::RangeRequest,
+    ) -> Result<Answered<pb::RangeResponse>, Error> {
         let access = if request.serializable { Access::StaleRead } else { Access::Read };
-        self.call(access, request, |channel, request| async move { kv_client(channel).range(request).await })
-            .await
+        let send = |channel, request| async move { kv_client(channel).range(request).await };
+        self.call_with_address(access, request, send).await
     }
 
     /// Waits for a message that the stream of a read still owes. If its node fails, later calls avoid it.
     pub(super) async fn receive<T>(&self, stream: &mut Answered<Streaming<T>>) -> Result<T, Error> {
-        let Answered { address, response } = stream;
+        let Answered { address, response, .. } = stream;
         let message =
             async { response.message().await?.ok_or_else(|| Status::unknown("the stream ended early")) };
         self.wait_for(address, message).await
@@ -207,7 +212,8 @@ impl Caller {
                 Ok(attempt) => match timeout(limit, attempt).await {
                     Ok(Ok(response)) => {
                         self.follow_members(&address);
-                        return Ok(Answered { address, response: response.into_inner() });
+                        let identity = response.extensions().get().copied();
+                        return Ok(Answered { address, identity, response: response.into_inner() });
                     }
                     Ok(Err(status)) => {
                         is_mismatch = tls::is_mismatch(&status);

@@ -28,11 +28,15 @@
 //! endpoint, selects that keyspace instead of `etcd`. After its restore, watchers end with
 //! [`WatchError::Compacted`].
 //!
+//! If the endpoints get another cluster, calls continue there. A watcher or a scan that began in the old one
+//! ends with [`Error::ChangeRequest`], unless its revision counts as compacted in the new one.
+//!
 //! The keyspace has no sessions, so a write is retried only if it certainly was not executed. Otherwise it
 //! ends with [`Error::CheckOutcome`], which no read does.
 
 mod admin;
 mod caller;
+mod history;
 mod lease;
 mod members;
 mod pages;
@@ -84,7 +88,7 @@ impl Keyspace {
 
     /// Reads a key or a range in one response.
     pub async fn range(&self, request: pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
-        self.caller.range(request).await
+        Ok(self.caller.range(request).await?.response)
     }
 
     /// Reads a range in pages, all at one revision. The order is by key, whatever the request asks for.

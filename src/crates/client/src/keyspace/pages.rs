@@ -1,7 +1,8 @@
 //! Reads a range in pages at one revision.
 
 use crate::error::Error;
-use crate::keyspace::caller::Caller;
+use crate::keyspace::caller::{Answered, Caller};
+use crate::keyspace::history::{History, other_history};
 use crate::wire::etcdserverpb::RangeRequest;
 use crate::wire::mvccpb::KeyValue;
 
@@ -18,13 +19,15 @@ pub struct Pages {
     request: RangeRequest,
     /// The number of keys that the caller still wants; 0 at the end.
     remaining: i64,
+    history: History,
 }
 
 impl Pages {
     pub(super) fn new(caller: Caller, request: RangeRequest) -> Self {
         let remaining = if request.limit > 0 { request.limit } else { i64::MAX };
         let limit = remaining.min(FIRST_PAGE_KEYS as i64);
-        Self { caller, request: RangeRequest { limit, sort_order: 0, sort_target: 0, ..request }, remaining }
+        let request = RangeRequest { limit, sort_order: 0, sort_target: 0, ..request };
+        Self { caller, request, remaining, history: History::default() }
     }
 
     /// The revision of the snapshot, known after the first call of [`Pages::next`]. A watch from the next
@@ -37,12 +40,16 @@ impl Pages {
     /// Returns the next keys in order, and `None` after the last. After an error, the call can be repeated.
     ///
     /// # Errors
-    /// [`Error::ChangeRequest`] if the revision has been compacted meanwhile: start a new scan.
+    /// [`Error::ChangeRequest`] if the revision has been compacted meanwhile, or the cluster was replaced:
+    /// start a new scan.
     pub async fn next(&mut self) -> Result<Option<Vec<KeyValue>>, Error> {
         if self.remaining <= 0 {
             return Ok(None);
         }
-        let page = self.caller.range(self.request.clone()).await?;
+        let Answered { address, identity, response: page } = self.caller.range(self.request.clone()).await?;
+        if !self.history.accepts(identity, page.header) {
+            return Err(other_history(&address));
+        }
         if self.request.revision <= 0 {
             self.request.revision = page.header.unwrap_or_default().revision;
         }

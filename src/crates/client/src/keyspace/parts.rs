@@ -36,12 +36,12 @@ impl Parts {
             // A refusal arrives in place of the first part.
             Ok(Response::new(Some((rest.message().await?, rest))))
         };
-        let Answered { address, response } =
+        let Answered { address, identity, response } =
             caller.call_with_address(Access::Read, request.clone(), send).await?;
         let Some((first, response)) = response else {
             return Ok(Self(Source::Pages(Box::new(Pages::new(caller, request)))));
         };
-        let rest = Answered { address, response };
+        let rest = Answered { address, identity, response };
         Ok(Self(Source::Stream(Box::new(Stream { caller, first, rest, revision: None }))))
     }
 

@@ -22,7 +22,7 @@ impl Snapshot {
         let caller = caller.with_timeout(idle_timeout);
         let send = |channel| async { MaintenanceClient::new(channel).snapshot(pb::SnapshotRequest {}).await };
         let response = caller.call_at(&address, send).await?;
-        Ok(Self { caller, stream: Answered { address, response } })
+        Ok(Self { caller, stream: Answered { address, identity: None, response } })
     }
 
     /// The next part of the file, and `None` after the last. The caller must verify the file.
