@@ -24,6 +24,7 @@ use std::time::Duration;
 
 use distribkv_base::http2::error::ProtocolError;
 use distribkv_client::Security;
+use distribkv_client::identity::Rejection;
 use distribkv_client::tls::TlsError;
 use http::uri::Authority;
 
@@ -32,7 +33,8 @@ use crate::engine::completions::{Completions, pipeline_failure};
 use crate::output;
 use crate::protocol::connection::{Connection, grpc_timeout};
 use crate::protocol::http2::{Event, EventKind, Request, RequestHeaders};
-use crate::protocol::login::Tokens;
+use crate::protocol::login::Login;
+use crate::protocol::members::Members;
 use crate::protocol::message::Message;
 use crate::protocol::method::Method;
 use crate::protocol::pipeline::Pipeline;
@@ -71,6 +73,7 @@ pub struct Sending<'a> {
 pub struct Link {
     address: Rc<str>,
     security: Security,
+    members: Members,
     /// Index among the connections of the engine.
     number: u32,
     headers: Rc<RequestHeaders>,
@@ -118,7 +121,7 @@ impl Link {
     pub fn new(
         address: &str,
         security: Security,
-        tokens: Tokens,
+        login: &Login,
         number: u32,
         stream_mode: StreamMode,
         timeout: Duration,
@@ -126,10 +129,11 @@ impl Link {
     ) -> Result<Self, BadAddress> {
         let authority: Authority = address.parse().map_err(|_| BadAddress)?;
         let headers = RequestHeaders::new(authority.as_str(), &grpc_timeout(timeout), &Method::PATHS)
-            .with_tokens(tokens);
+            .with_tokens(login.tokens());
         Ok(Self {
             address: address.into(),
             security,
+            members: login.members.clone(),
             number,
             headers: Rc::new(headers),
             stream_mode,
@@ -151,8 +155,12 @@ impl Link {
             if completions.now_ns < until_ns {
                 return LinkChange::Same;
             }
-            let dialling =
-                Connection::dial(Rc::clone(&self.address), self.security.clone(), Rc::clone(&self.headers));
+            let dialling = Connection::dial_member(
+                Rc::clone(&self.address),
+                self.security.clone(),
+                Rc::clone(&self.headers),
+                self.members.clone(),
+            );
             self.state = State::Connecting(Box::pin(dialling));
         }
         let mut change = LinkChange::Same;
@@ -160,7 +168,9 @@ impl Link {
             match dialling.as_mut().poll(&mut context) {
                 Poll::Pending => return LinkChange::Same,
                 Poll::Ready(Err(error)) => {
-                    if self.backoff_ns == BACKOFF_NS_MIN && TlsError::of_io(&error).is_some() {
+                    let is_rejected = error.get_ref().is_some_and(|cause| cause.is::<Rejection>());
+                    if self.backoff_ns == BACKOFF_NS_MIN && (is_rejected || TlsError::of_io(&error).is_some())
+                    {
                         output::log(format!("{}: {error}", self.address));
                     }
                     return self.disconnect(completions);
@@ -379,7 +389,7 @@ mod tests {
         Link::new(
             address,
             Security::default(),
-            crate::protocol::login::Login::default().tokens(),
+            &Login::default(),
             0,
             StreamMode::Unary,
             Duration::from_secs(1),

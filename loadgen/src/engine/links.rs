@@ -126,7 +126,7 @@ impl Links {
             match Link::new(
                 address,
                 self.options.security.clone(),
-                self.options.login.tokens(),
+                &self.options.login,
                 index as u32,
                 stream_mode,
                 timeout,

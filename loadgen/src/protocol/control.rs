@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use distribkv_client::Security;
+use distribkv_client::identify::{Ask, Status};
 use distribkv_client::tls::REQUIRED_HEADER;
 use distribkv_client::wire::etcdserverpb::{RangeRequest, RangeResponse};
 use distribkv_client::wire::v1::{ShardsResponse, StatusResponse};
@@ -54,6 +55,23 @@ pub struct Session {
     /// Scheme and address.
     origin: String,
     tokens: Tokens,
+}
+
+impl Ask for Session {
+    async fn ask<M: prost::Message + Default + 'static>(&mut self, path: &'static str) -> Result<M, Status> {
+        let mut anonymous = Self {
+            sender: self.sender.clone(),
+            origin: self.origin.clone(),
+            tokens: Login::default().tokens(),
+        };
+        match query(&mut anonymous, path).await {
+            Ok(answer) => M::decode(&answer[..]).map_err(|error| Status::internal(error.to_string())),
+            Err(ControlError::Refused(Failure { kind: ErrorKind::Status { code, .. }, .. })) => {
+                Err(Status::new(i32::from(code).into(), path))
+            }
+            Err(error) => Err(Status::from_error(error.into())),
+        }
+    }
 }
 
 /// What the server reports about itself.
@@ -107,6 +125,7 @@ impl Control {
 
     /// Requests the initial routing table; tries every endpoint several times.
     pub async fn first_routing(&mut self) -> Result<Routing, ControlError> {
+        self.login.members.forget();
         let mut attempt = 1;
         loop {
             match self.routing().await {
@@ -196,6 +215,10 @@ impl Control {
                 None => dial(&address, &self.security, &self.login).await?,
             };
             let answer = query(&mut session, SHARDS).await?;
+            let endpoints = &self.addresses[..self.endpoints];
+            if self.route != RouteTo::Any && endpoints.contains(&address) {
+                self.login.members.learn(endpoints, &mut session).await.map_err(ControlError::Unreachable)?;
+            }
             let response = ShardsResponse::decode(&answer[..]);
             Ok((session, response.map_err(|_| refused(ErrorKind::Malformed))?))
         })
@@ -237,7 +260,9 @@ pub async fn dial(address: &str, security: &Security, login: &Login) -> Result<S
     // The driver ends with the last handle to the session. Errors also reach the current call.
     tokio::spawn(async move { drop(driver.await) });
     let scheme = if security.has_tls() { "https" } else { "http" };
-    Ok(Session { sender, tokens: login.tokens(), origin: format!("{scheme}://{address}") })
+    let mut session = Session { sender, tokens: login.tokens(), origin: format!("{scheme}://{address}") };
+    login.members.check(address, &mut session).await.map_err(ControlError::Unreachable)?;
+    Ok(session)
 }
 
 /// The default window of 64 KiB for a whole connection would throttle watchers.

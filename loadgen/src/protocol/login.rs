@@ -5,10 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use distribkv_base::input::password;
+use distribkv_client::identify::Status;
 use distribkv_client::{Credentials, Security};
 use tokio::sync::watch;
 
 use crate::output;
+use crate::protocol::members::Members;
 
 /// Time limit for the login at one endpoint.
 const ATTEMPT_TIME_MAX: Duration = Duration::from_secs(5);
@@ -23,6 +25,8 @@ pub type Tokens = watch::Receiver<Option<Arc<str>>>;
 pub struct Login {
     credentials: Option<Credentials>,
     token: watch::Sender<Option<Arc<str>>>,
+    /// The nodes that may get the password, the token and the calls.
+    pub members: Members,
 }
 
 impl fmt::Debug for Login {
@@ -51,8 +55,14 @@ impl Login {
         let Some(credentials) = &self.credentials else { return Ok(()) };
         let mut reasons = Vec::new();
         for address in endpoints {
-            let channel = security.channel(address, ATTEMPT_TIME_MAX).map_err(|fault| fault.to_string())?;
-            match tokio::time::timeout(ATTEMPT_TIME_MAX, credentials.log_in(channel)).await {
+            let mut channel =
+                security.connection(address, ATTEMPT_TIME_MAX).map_err(|fault| fault.to_string())?;
+            let login = async {
+                let checked = self.members.check(address, &mut channel).await;
+                checked.map_err(|error| Status::unavailable(error.to_string()))?;
+                credentials.log_in(channel).await
+            };
+            match tokio::time::timeout(ATTEMPT_TIME_MAX, login).await {
                 Ok(Ok(token)) => {
                     self.token.send_replace(token.map(Arc::from));
                     return Ok(());

@@ -9,6 +9,7 @@ pub mod etcd;
 pub mod field_extractor;
 pub mod http2;
 pub mod login;
+pub mod members;
 pub mod message;
 pub mod method;
 pub mod pipeline;

@@ -192,6 +192,7 @@ fn answer(reply: Result<Bytes, (u16, v1::Reason)>, mut respond: SendResponse<Byt
 /// among them.
 fn is_supervisor_call(path: &str) -> bool {
     [
+        "/distribkv.v1.Cluster/Identify",
         "/distribkv.v1.Cluster/Shards",
         "/distribkv.v1.Cluster/Status",
         "/etcdserverpb.Maintenance/Status",
@@ -283,6 +284,9 @@ pub fn framed(message: Vec<u8>) -> Bytes {
 fn reply(path: &str, message: Bytes, state: &State) -> (Reply, Option<Instant>) {
     if path == "/distribkv.v1.Cluster/Shards" {
         return (Ok(shards(&state.address).encode_to_vec()), None);
+    }
+    if path == "/distribkv.v1.Cluster/Identify" {
+        return (Ok(v1::IdentifyResponse { instance: 1, ..Default::default() }.encode_to_vec()), None);
     }
     if path == "/distribkv.v1.Cluster/Status" {
         let status = v1::StatusResponse { version: "9.8".into(), ..Default::default() };

@@ -109,6 +109,16 @@ impl HeaderEncoder {
         self.hpack.limit_table(bytes_max);
     }
 
+    /// Appends the headers of a request without the token. They do not enter the server's table.
+    pub fn write_anonymous(&mut self, path: &str, out: &mut Vec<u8>) {
+        self.hpack.begin(out);
+        out.extend_from_slice(&[0x83, 0x86]);
+        Encoder::encode_literal(HeaderField { index: 4, name: ":path", value: path }, out);
+        for at in BEFORE_PATH.into_iter().chain(AFTER_PATH) {
+            Encoder::encode_literal(self.headers.fields[at].as_header(), out);
+        }
+    }
+
     /// Appends the headers of a request for `paths[path]` to `out`.
     pub fn write(&mut self, path: usize, kind: StreamKind, out: &mut Vec<u8>) {
         self.hpack.begin(out);

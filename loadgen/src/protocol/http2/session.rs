@@ -185,6 +185,15 @@ impl Session {
         }
     }
 
+    /// Sends a request without credentials. Its events have the token 0. Requires [`Session::has_room`].
+    pub fn send_anonymous(&mut self, path: &str, body: Vec<u8>) {
+        let send_window = self.stream_window;
+        let stream = self.streams.insert(Stream { token: 0, received: 0, send_window, is_sent: false });
+        frame::write_headers(stream, 0, &mut self.out, |out| self.headers.write_anonymous(path, out));
+        self.pending_bytes += body.len();
+        self.pending.push_back(PendingBody { stream, body, sent: 0, then: Then::End });
+    }
+
     /// Opens a stream to which [`Session::write`] can append data, and returns its id. Requires
     /// [`Session::has_room`].
     pub fn open_streaming(&mut self, request: Request) -> u32 {
