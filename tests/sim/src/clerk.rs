@@ -23,6 +23,7 @@ use futures_lite::future::or;
 use crate::cluster::{Cluster, EdgeCore};
 use crate::executor::{Process, WorldHandle};
 use crate::random::{Chance, Random};
+use crate::strangers::{Connections, ENDPOINT};
 
 /// The operation of a call.
 #[derive(Clone, Debug)]
@@ -42,6 +43,8 @@ pub struct SimClerk {
     random: Random,
     events: Rc<Events>,
     loss: Chance,
+    /// `None`: every node is an endpoint, and no stranger is reached.
+    connections: Option<Connections>,
 }
 
 #[derive(Default)]
@@ -76,6 +79,24 @@ impl SimClerk {
             random: world.random(0x636c_6572_6b00_0000 | u64::from(process.node.0)),
             events: Rc::default(),
             loss,
+            connections: None,
+        }
+    }
+
+    /// Creates a client that has only the [`ENDPOINT`], and discovers the other nodes.
+    #[must_use]
+    pub fn discovering(
+        world: &WorldHandle,
+        cluster: &Cluster,
+        process: Process,
+        config: Config,
+        connections: Connections,
+    ) -> Self {
+        let policy = Policy::new(config.clone(), &[address(ENDPOINT)]);
+        Self {
+            policy,
+            connections: Some(connections),
+            ..Self::new(world, cluster, process, config, Chance::NEVER)
         }
     }
 
@@ -128,9 +149,13 @@ impl SimClerk {
     }
 
     fn send(&mut self, attempt: AttemptId, node: NodeId, request: Request<Payload>, timeout: Duration) {
-        if !self.cluster.is_up(node) {
+        let server = match &mut self.connections {
+            Some(connections) => connections.admit(node),
+            None => Some(self.cluster.clone()),
+        };
+        let Some(server) = server.filter(|server| server.is_up(node)) else {
             return self.events.push(Event::Unreached { attempt, detail: "the node is down".into() });
-        }
+        };
         if let Request::Shards = request {
             let answer = Answer::Table(self.table(node));
             return self.events.push(Event::Answered { attempt, answer });
@@ -141,7 +166,7 @@ impl SimClerk {
         }
         let (shard, call) = self.to_call(request);
         let core = self.random.index(4);
-        let answer = self.cluster.call(EdgeCore { node, core }, shard, call, timeout);
+        let answer = server.call(EdgeCore { node, core }, shard, call, timeout);
         let events = Rc::clone(&self.events);
         self.world.spawn(self.process, async move {
             let event = match answer.await {

@@ -25,6 +25,7 @@
 //! | [`nemesis`], [`corruption`], [`old_copy`] | fault injection |
 //! | [`operator`] | changes of the members, and the checks of their answers |
 //! | [`mistakes`], [`strays`] | changed addresses, copied directories, and nodes of other clusters |
+//! | [`strangers`] | such nodes at the addresses that a client has discovered |
 //! | [`observer`], [`member_checks`] | invariants across nodes, checked during the run |
 //! | [`scenario`] | small clusters for tests that script each step |
 //! | [`storage`] | seeds with tiny runs and value files, checked against a model |
@@ -60,6 +61,7 @@ pub mod random;
 pub mod run;
 pub mod scenario;
 pub mod storage;
+pub mod strangers;
 pub mod strays;
 pub mod tenants;
 pub mod trace;

@@ -105,6 +105,11 @@ impl Strays {
         }
     }
 
+    #[must_use]
+    pub fn cluster(&self) -> &Cluster {
+        &self.earlier
+    }
+
     /// Starts a stray at its [other address](stray_address).
     pub fn start_elsewhere(&self, node: NodeId) {
         self.earlier.restart_at(node, stray_address(node));

@@ -29,6 +29,7 @@ mod seeds;
 mod snapshot_limits;
 mod storage;
 #[cfg(debug_assertions)]
+mod strangers;
 mod tenants;
 mod two_runs;
 mod upgrade;
