@@ -52,6 +52,7 @@ mod power_failure;
 mod restore_cli;
 mod start_failures;
 mod starts;
+mod strangers;
 mod survivor;
 mod suspend;
 mod tenants;
