@@ -36,11 +36,12 @@ mod tokens;
 
 pub(super) use caller::{Caller, Callers};
 pub(super) use checks::Access;
+pub use distribkv_state::auth::POLICY_KEY;
 pub use error::AccessError;
 pub use first_root::create_root;
 pub(super) use freshness::{Freshness, admit_late, wait_for_policy};
 pub use node::{NodeAccess, NodePolicy, Stored};
 pub(super) use passwords::Login;
+pub use store::PolicyStore;
 pub(crate) use store::confirmation_key;
-pub use store::{POLICY_KEY, PolicyStore};
 pub use token_exchange::share_renewals;

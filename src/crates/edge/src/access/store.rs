@@ -16,7 +16,7 @@ use distribkv_env::{Env, Instant};
 use distribkv_shard::feature::Feature;
 use distribkv_shard::members::{Member, State};
 use distribkv_shard::route::call::{Body, Consistency, Failure, FailureKind, Request};
-use distribkv_state::auth::{Change, PasswordHash, Policy, ROOT, Refusal};
+use distribkv_state::auth::{Change, POLICY_KEY, PasswordHash, Policy, ROOT, Refusal};
 use distribkv_state::kv::{self, KeyValue, ReadTxn};
 
 use super::error::AccessError;
@@ -24,8 +24,6 @@ use super::node::{NodeAccess, Stored};
 use crate::members::CatalogStore;
 use crate::store::Store;
 
-/// The key of the policy in the system group.
-pub const POLICY_KEY: Bytes = Bytes::from_static(b"auth/policy");
 /// How long a change waits for the confirmation of a node. It is below the default timeout of etcdctl.
 const CONFIRMATION_WAIT_MAX: Duration = Duration::from_secs(3);
 /// The pause between two reads of the confirmations.

@@ -177,6 +177,11 @@ impl Keyspaces {
     }
 
     #[must_use]
+    pub fn former_domains(&self) -> &[String] {
+        &self.former_domains
+    }
+
+    #[must_use]
     pub fn named(&self, name: &str) -> Option<&Keyspace> {
         self.position(name).ok().map(|at| &self.list[at])
     }

@@ -53,6 +53,22 @@ impl Keyspaces {
         })
     }
 
+    /// The restored keyspaces with some names, for a cluster with `shards` in place of `old_shards` hashed
+    /// shards. Each keeps its id and its number. `None`: the list is invalid.
+    #[must_use]
+    pub fn moved(&self, old_shards: u32, shards: u32, is_kept: impl Fn(&str) -> bool) -> Option<Self> {
+        let renumbered = |id: u32| id.checked_sub(old_shards)?.checked_add(shards);
+        let mut moved = self.clone();
+        moved.list.retain(|keyspace| keyspace.restored_group().is_some() && is_kept(&keyspace.name));
+        for group in moved.list.iter_mut().flat_map(|it| it.group.iter_mut().chain(&mut it.staged)) {
+            group.id = renumbered(group.id)?;
+        }
+        if moved.are_enabled() {
+            moved.next_group = renumbered(moved.next_group)?;
+        }
+        moved.is_valid(shards).then_some(moved)
+    }
+
     /// The list in a backup. It is empty unless keyspaces are enabled.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {

@@ -33,7 +33,7 @@ mod token;
 pub use change::{Change, NAME_BYTES_MAX, Refusal};
 pub use codec::UnreadablePolicy;
 pub use password::{PasswordHash, check_password, is_same_secret};
-pub use policy::{Mode, Policy, ROOT, Secret, User};
+pub use policy::{Mode, POLICY_KEY, Policy, ROOT, Secret, User};
 pub use renewals::{Renewals, TokenId};
 pub use rights::{Denied, Rights};
 pub use role::{Action, Permission, Role};

@@ -3,9 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use aws_lc_rs::digest::{SHA256, digest};
+use bytes::Bytes;
+
 use super::password::PasswordHash;
 use super::role::Role;
 
+/// The key of the policy in the system group.
+pub const POLICY_KEY: Bytes = Bytes::from_static(b"auth/policy");
 /// The name of the administrator, and of the role that permits everything.
 pub const ROOT: &str = "root";
 
@@ -67,6 +72,16 @@ impl Default for Policy {
 }
 
 impl Policy {
+    /// Replaces the key for tokens after a restore, alike on all nodes. It depends on the salts of the
+    /// passwords, so a published hash of the source does not reveal it.
+    #[doc(hidden)]
+    pub fn derive_secret(&mut self, source_hash: &[u8; 32]) {
+        if self.is_enabled() {
+            let secret = digest(&SHA256, &[&self.encode()[..], source_hash].concat());
+            self.secret.0.copy_from_slice(secret.as_ref());
+        }
+    }
+
     /// Whether access control is on.
     #[must_use]
     pub fn is_enabled(&self) -> bool {

@@ -10,7 +10,7 @@ use prost::Message;
 use super::roles::role_of;
 use super::schema::{self, HASH_BYTES};
 use super::tree_reader::{Entry, ReadAt, SnapshotError, TreeReader, damaged};
-use crate::auth::{Mode, PasswordHash, Policy, Refusal, Secret, User};
+use crate::auth::{Mode, PasswordHash, Policy, Refusal, User};
 use crate::mvcc::{KEY_BYTES_MAX, KeyValue, LEASES_MAX, LeaseId};
 
 /// The bytes that are hashed at a time.
@@ -63,6 +63,13 @@ pub struct Contents {
 }
 
 impl Contents {
+    /// A state without users, to which [`Self::put`] adds keys.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn without_keys(revision: Revision, leases: BTreeMap<LeaseId, u64>) -> Self {
+        Self { hash: [0; HASH_BYTES], revision, leases, policy: Policy::default(), keys: BTreeMap::new() }
+    }
+
     /// Reads a file of this length.
     ///
     /// # Errors
@@ -77,8 +84,7 @@ impl Contents {
         let mut entries = (check == HashCheck::OfEntries).then(|| Context::new(&SHA256));
         let hash =
             if entries.is_some() { [0; HASH_BYTES] } else { verify(read, length, check, &mut on_step)? };
-        let (leases, policy, keys) = Default::default();
-        let mut contents = Self { hash, revision: Revision(1), leases, policy, keys };
+        let mut contents = Self { hash, ..Self::without_keys(Revision(1), BTreeMap::new()) };
         let buckets = tree.buckets()?;
         if !buckets.iter().any(|bucket| bucket.key == schema::KEYS) {
             return Err(damaged("it is a database of bbolt, but has no keys of etcd"));
@@ -245,14 +251,8 @@ impl Contents {
         Err(SnapshotError::Unsupported(reason))
     }
 
-    /// All nodes need the same key for tokens. It depends on the salts of the passwords, so a published hash
-    /// of the file does not reveal it.
     fn complete_policy(&mut self) -> Result<(), SnapshotError> {
-        if self.policy.is_enabled() {
-            let mut secret = Context::new(&SHA256);
-            [&self.policy.encode()[..], &self.hash].into_iter().for_each(|part| secret.update(part));
-            self.policy.secret = Secret(finish(secret));
-        }
+        self.policy.derive_secret(&self.hash);
         self.policy.check().map_err(|refusal| {
             SnapshotError::Unsupported(match refusal {
                 Refusal::Limit { unit, max } => format!("it has more than {max} {unit}"),

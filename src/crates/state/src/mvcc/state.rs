@@ -438,6 +438,12 @@ impl State {
         self.store.ledger.is_closed
     }
 
+    /// Lets a closed state answer queries again. Only for a copy outside of its group.
+    #[doc(hidden)]
+    pub fn reopen(&mut self) {
+        self.store.ledger.is_closed = false;
+    }
+
     /// Whether a NOSPACE alarm refuses writes.
     #[doc(hidden)]
     #[must_use]
