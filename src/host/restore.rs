@@ -1,6 +1,6 @@
-//! Creates the data directory of a node from a backup. All nodes of the new cluster are created from the same
-//! file. [`directory`] does the same from the data directory of a surviving node, and [`etcd`] from
-//! a snapshot of etcd.
+//! Creates the data directory of a node from a backup, a snapshot of etcd or an archive. All nodes of the new
+//! cluster are created from the same source. [`directory`] does the same from the data directory of a
+//! surviving node.
 //!
 //! ```text
 //!   backup ─► verify all checksums ─► check the settings ─► create empty lanes
@@ -45,58 +45,27 @@ pub mod directory;
 pub mod error;
 #[doc(hidden)]
 pub mod etcd;
-mod backup_part;
+mod import;
 mod new_lane;
+mod plan;
 mod replay;
 mod salvage;
 pub mod report;
 mod survivor;
 mod survivor_catalog;
 
-use std::collections::BTreeMap;
-use std::io;
-use std::path::Path;
-
-use distribkv_base::ids::{ClusterId, NodeId, ShardId};
+use distribkv_archive::source::backup::Backup;
+use distribkv_base::ids::{ClusterId, NodeId};
 use distribkv_env::Env;
-use distribkv_log::IdentityStore;
 use distribkv_shard::config::Settings;
-use distribkv_shard::members::{Catalog, Keyspaces};
-use distribkv_shard::route::place::{GROUP_NAMES, Layout};
-use distribkv_state::engine::backup::{BackupPart, BackupReader, BackupSummary};
+use distribkv_shard::route::place::GROUP_NAMES;
+use distribkv_state::engine::backup::BackupSummary;
 
-use crate::host::open::{fresh_identity, stable_hash};
-
-use backup_part::OpenPart;
+pub use distribkv_archive::source::BackupFile;
 pub use error::RestoreError;
 pub use new_lane::{AHEAD, ATTEMPTS_MAX, TERMS_AHEAD};
-use new_lane::{OldPosition, create_lane};
-
-/// The bytes that one read of the backup requests.
-const READ_BYTES: usize = 1 << 20;
-
-/// A backup file. It is read twice: first to verify it, then to restore it.
-pub trait BackupFile {
-    /// Reads `length` bytes at `offset`, or fewer if the file ends before.
-    fn read_at(&self, offset: u64, length: usize) -> io::Result<Vec<u8>>;
-}
-
-impl BackupFile for std::fs::File {
-    fn read_at(&self, offset: u64, length: usize) -> io::Result<Vec<u8>> {
-        let mut bytes = vec![0; length];
-        let mut filled = 0;
-        while filled < length {
-            match std::os::unix::fs::FileExt::read_at(self, &mut bytes[filled..], offset + filled as u64) {
-                Ok(0) => break,
-                Ok(read) => filled += read,
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) => return Err(error),
-            }
-        }
-        bytes.truncate(filled);
-        Ok(bytes)
-    }
-}
+#[doc(hidden)]
+pub use plan::Plan;
 
 /// The result of a restore.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -119,47 +88,10 @@ pub async fn restore<E: Env>(
     from: &impl BackupFile,
     attempt: u64,
 ) -> Result<Restored, RestoreError> {
-    let (backup, keyspaces) = check(from)?;
-    let fresh = fresh_identity(settings, cores);
-    if backup.header.shards != fresh.shards {
-        let (backup, settings) = (backup.header.shards, fresh.shards);
-        return Err(RestoreError::Shards { backup, settings });
-    }
-    let layout = Layout::new(fresh.nodes, fresh.shards, fresh.lanes, cores);
-    let (created, mut parts) = (keyspaces.restored_groups(), BTreeMap::new());
-    for (part, at) in &backup.parts {
-        let BackupPart { shard, index, term, revision, .. } = *part;
-        let old = OldPosition { index, term, revision }.in_keyspace(created.get(&shard).copied());
-        let checked = OpenPart::open(from, part, *at, fresh.shards).and_then(|open| open.check());
-        checked.and(old.check(shard)).map_err(|error| error.named(shard, &keyspaces))?;
-        parts.insert(shard, (part, *at, old.ahead(attempt, &layout)));
-    }
-    for lane in (0..fresh.lanes).map(distribkv_base::ids::LaneId) {
-        let table_of = async |shard: ShardId, dir: &Path| {
-            let Some((part, at, ahead)) = parts.get(&shard) else { return Ok(None) };
-            OpenPart::open(from, part, *at, fresh.shards)?.restore(env, dir, ahead.clone()).await.map(Some)
-        };
-        create_lane(env, settings, &layout, lane, &keyspaces, table_of).await?;
-    }
-    for omission in keyspaces.omissions() {
-        tracing::warn!("{omission}");
-    }
-    let again = if attempt > 1 { format!(" attempt={attempt}") } else { String::new() };
-    let text = format!("{} restored_from={}{again}", settings.cluster.origin(), backup.hash);
-    let cluster = ClusterId(stable_hash(&text));
-    let starts = parts.into_iter().map(|(shard, (.., ahead))| (shard, ahead.revision)).collect();
-    let members = keyspaces
-        .are_enabled()
-        .then(|| Catalog::restored(cluster, &settings.cluster, &keyspaces, &starts).encode());
-    IdentityStore::create_restored_with(
-        env.clone(),
-        &settings.data_dir(),
-        fresh,
-        cluster,
-        members.as_deref(),
-    )
-    .await?;
-    Ok(Restored { backup, cluster })
+    let backup = Backup::verify(from, &mut |_| {})?;
+    let plan = Plan::of_backup(&backup, from, settings, attempt)?;
+    plan.write(env, cores, &drop).await?;
+    Ok(Restored { cluster: plan.cluster(), backup: backup.summary.clone() })
 }
 
 /// Verifies every checksum and table of a backup, as a restore does first.
@@ -168,26 +100,7 @@ pub async fn restore<E: Env>(
 /// It cannot be read, or is damaged.
 #[doc(hidden)]
 pub fn verify(from: &impl BackupFile) -> Result<BackupSummary, RestoreError> {
-    let (backup, keyspaces) = check(from)?;
-    for (part, at) in &backup.parts {
-        let checked = OpenPart::open(from, part, *at, backup.header.shards).and_then(|open| open.check());
-        checked.map_err(|error| error.named(part.shard, &keyspaces))?;
-    }
-    Ok(backup)
-}
-
-/// Verifies a backup, except the content of its tables.
-fn check(from: &impl BackupFile) -> Result<(BackupSummary, Keyspaces), RestoreError> {
-    let mut reader = BackupReader::default();
-    let mut offset = 0;
-    loop {
-        let piece = from.read_at(offset, READ_BYTES).map_err(RestoreError::Read)?;
-        if piece.is_empty() {
-            return reader.finish_with_list(Keyspaces::decode).map_err(RestoreError::Backup);
-        }
-        reader.feed(&piece).map_err(RestoreError::Backup)?;
-        offset += piece.len() as u64;
-    }
+    Ok(Backup::verify(from, &mut |_| {})?.summary)
 }
 
 /// Describes a restored node in one line.

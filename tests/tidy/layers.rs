@@ -75,7 +75,7 @@ const LAYERS: &[(&str, &str)] = &[
     (
         "archive",
         "base::input state::engine state::kv state::mvcc state::auth state::machine state::etcd_snapshot \
-         client client::wire shard::members shard::tables",
+         client client::wire log shard::members shard::tables",
     ),
     ("distribkv::flags", ""),
     ("distribkv::tune", "shard::config"),
@@ -88,7 +88,7 @@ const LAYERS: &[(&str, &str)] = &[
         "distribkv::host",
         "base::input raft log env env::metrics state::engine state::kv state::mvcc state::auth \
          state::machine client::tls shard shard::config shard::admission shard::route shard::tables edge \
-         shard::members state::etcd_snapshot",
+         shard::members state::etcd_snapshot archive",
     ),
 ];
 

@@ -9,6 +9,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use clap::{Arg, Args, Parser, Subcommand};
 use distribkv::host::restore::ATTEMPTS_MAX;
+use distribkv_archive::cluster::Omissions;
+use distribkv_archive::encryption::KeyArgs;
 use distribkv_archive::point::Target;
 use distribkv_base::ids::{ClusterId, ShardId};
 use distribkv_base::input::duration::{self, Unit};
@@ -127,14 +129,26 @@ pub struct RestoreArgs {
     /// The file or s3:// URL of `kvctl backup` or `etcdctl snapshot save`, or the URL of `kvctl archive run`.
     /// With -, a backup is read from standard input.
     ///
-    /// Any source but a file is first copied to a temporary file on the volume of the data directory, which
-    /// needs space for the copy and the restored node. The file is removed when the command exits, even if
+    /// An archive restores the whole cluster: its keyspaces with their settings, the domain, the users, and
+    /// the native keys of its last backup before the point.
+    ///
+    /// Any source but a plain file is first copied to temporary files on the volume of the data directory,
+    /// which needs space for the copy and the restored node. They are removed when the command exits, even if
     /// it is killed. `kvctl archive run --help` names the variables for S3.
     #[arg(long, value_name = "FILE", value_parser = path::parser())]
     #[arg(required_unless_present = "from_data_dir", conflicts_with = "from_data_dir")]
     pub from: Option<PathBuf>,
     #[command(flatten)]
     pub point: Target,
+    #[command(flatten)]
+    pub omissions: Omissions,
+    #[command(flatten)]
+    pub key: KeyArgs,
+    /// With --from: verify the source and print what would be restored, but change nothing.
+    ///
+    /// The temporary files are in TMPDIR, or else in /var/tmp.
+    #[arg(long, conflicts_with = "from_data_dir")]
+    pub dry_run: bool,
     /// The data directory of a stopped node, if a majority of its cluster is lost for good.
     ///
     /// The directory is not changed. Restore every node of the new cluster from it or from a copy of it:
@@ -144,6 +158,7 @@ pub struct RestoreArgs {
     /// entry.
     #[arg(long, value_name = "DIR", value_parser = path::parser())]
     #[arg(conflicts_with_all = ["to_time", "to_revision", "from_keyspace", "timeline"])]
+    #[arg(conflicts_with_all = ["without_keyspace", "without_native_keys"])]
     pub from_data_dir: Option<PathBuf>,
     /// With --from-data-dir: continue without the keys of damaged tables and of lanes without a manifest.
     ///

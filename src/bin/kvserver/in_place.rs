@@ -8,6 +8,7 @@ use distribkv::host::cluster_file::{self, has_identity};
 use distribkv::host::exit::Exit;
 use distribkv::host::restore::BackupFile as _;
 use distribkv::host::restore::directory::SourceDirectory;
+use distribkv_archive::source::Image;
 use distribkv_edge::etcd_snapshot::{HashCheck, LOG_START_BYTES, RestoredLog};
 use distribkv_env::os::process;
 use distribkv_log::metadata::etcd_guard::data_dir_of;
@@ -18,6 +19,7 @@ use distribkv_shard::route::place::additional_groups;
 use crate::etcd_settings::{Origin, PEER_ADDRESS_DEFAULT};
 use crate::replacement::{self, FORCED, ORIGINAL};
 use crate::restore_history::History;
+use crate::restore_source::read_etcd;
 use crate::settings::NodeSettings;
 use crate::{data_dir, restore};
 
@@ -141,11 +143,10 @@ fn convert(store: &Path, settings: &Settings, name: &str, check: HashCheck) -> R
     let path = store.join("snap/db");
     let from = format!("etcd database {}", path.display());
     tracing::info!(members = settings.cluster.peers.join(","), "converting the restored {from}");
-    let file = File::open(&path).map_err(|source| Exit::Io { what: from.clone(), source })?;
-    let contents = restore::read_etcd(&file, &from, check)?;
-    let history = History::of_member(data_dir_of(store), name, contents.revision.0);
-    let attempt = history.attempt_of_conversion(settings, &contents);
-    restore::store_etcd(settings, file, from, contents.revision.0, contents, attempt)?;
+    let snapshot = read_etcd(&path, check)?;
+    let history = History::of_member(data_dir_of(store), name, snapshot.contents.revision.0);
+    let attempt = history.attempt_of_conversion(settings, &snapshot.contents);
+    restore::store_image(settings, Image::Snapshot(snapshot.into()), from, None, attempt)?;
     history.record(settings, attempt);
     Ok(())
 }

@@ -2,19 +2,17 @@
 //! or a survivor, and exits.
 
 use std::ffi::OsStr;
-use std::fs::{self, File};
+use std::fs;
 use std::io;
 use std::path::Path;
 
 use distribkv::host::cluster_file;
 use distribkv::host::exit::Exit;
 use distribkv::host::restore::directory::{SourceDirectory, restore_directory};
-use distribkv::host::restore::etcd::{EtcdSnapshot, restore_etcd};
 use distribkv::host::restore::report::DirectoryReport;
-use distribkv::host::restore::{BackupFile, RestoreError, restore, restored_text};
-use distribkv_archive::store::{Store, is_url};
-use distribkv_base::ids::NodeId;
-use distribkv_edge::etcd_snapshot::{Contents, HashCheck, MAGIC_END, SnapshotError, Step, is_snapshot};
+use distribkv::host::restore::{Plan, RestoreError};
+use distribkv_archive::source::spool::SPOOL_FILE;
+use distribkv_archive::source::{Image, Source};
 use distribkv_env::os::process;
 use distribkv_env::ring::RingEnv;
 use distribkv_log::metadata::etcd_guard;
@@ -26,13 +24,11 @@ use crate::data_dir::{LOCK_FILE, lock, refuse_etcd, store_in};
 use crate::etcd_settings::Origin;
 use crate::event::{self, Event};
 use crate::placement::cores_of;
-use crate::restore_archive::{download, exit_of};
 use crate::restore_history::History;
-use crate::restore_input::{Input, SPOOL_FILE};
 use crate::restore_progress::Progress;
 use crate::serve::follow_parent;
 use crate::settings::NodeSettings;
-use crate::{executor, inspect, logging, output};
+use crate::{executor, inspect, logging, output, restore_source, restore_text};
 use distribkv_shard::config::CLUSTER_NODES_MAX;
 
 /// Entries that file systems create in the root of a volume: ext4, JFS, quota files, NILFS, and the snapshots
@@ -65,8 +61,11 @@ pub fn run(args: &RestoreArgs) -> Result<(), Exit> {
     let not_raised = |source| Exit::Io { what: "raising the limit on open files".into(), source };
     process::raise_open_files().map_err(not_raised)?;
     match (&args.from, &args.from_data_dir) {
-        (Some(url), _) if is_url(url) || url.is_dir() => from_store(settings, url, args),
-        (Some(file), _) => from_file(settings, file, args),
+        (Some(from), _) => {
+            let source = restore_source::open(from, &settings, args)?;
+            let restore = || from_source(&settings, &source, args);
+            if args.dry_run { restore() } else { in_empty_directory(&settings.data_dir(), restore) }
+        }
         (None, Some(path)) => {
             let source = SourceDirectory { path: store_in(path, false), skip_damaged: args.skip_damaged };
             from_directory(settings, source, args.attempt)
@@ -75,42 +74,54 @@ pub fn run(args: &RestoreArgs) -> Result<(), Exit> {
     }
 }
 
-fn from_file(settings: Settings, file: &Path, args: &RestoreArgs) -> Result<(), Exit> {
-    let input = Input::open(file)?;
-    args.point.refuse_for_file().map_err(exit_of)?;
-    let name = input.name().display().to_string();
-    in_empty_directory(&settings.data_dir(), |dir| from_open(settings, input.into_file(dir)?, &name, args))
-}
-
-fn from_store(settings: Settings, url: &Path, args: &RestoreArgs) -> Result<(), Exit> {
-    let store = Store::open(url).map_err(exit_of)?;
-    let name = store.url_of("");
-    in_empty_directory(&settings.data_dir(), |dir| {
-        let (file, fetched) = download(&store, &args.point, dir)?;
-        let Some(fetched) = fetched else { return from_open(settings, file, &name, args) };
-        let notes = fetched.notes(&args.point, settings.cluster.peers.len(), args.attempt);
-        let (from, attempt) = (format!("archive {name}"), args.attempt.unwrap_or(1));
-        store_etcd(&settings, file, from, fetched.point.revision, fetched.contents, attempt)?;
-        for note in notes {
-            output::stderr().last_line(Event::warn("archive_note", &format!("kvserver restore: {note}")));
+fn from_source(settings: &Settings, source: &Source, args: &RestoreArgs) -> Result<(), Exit> {
+    let (image, chosen) = restore_source::load(source, settings, args)?;
+    let (kind, history) = match (&image, &chosen) {
+        (Image::Backup(file, _), None) => ("backup", History::of_backup(file, source.file())),
+        (Image::Snapshot(it), None) => {
+            ("etcd snapshot", History::of_etcd_snapshot(&it.contents, source.file()))
         }
-        Ok(())
-    })
-}
-
-fn from_open(settings: Settings, file: File, name: &str, args: &RestoreArgs) -> Result<(), Exit> {
-    if BackupFile::read_at(&file, 0, MAGIC_END).is_ok_and(|start| is_snapshot(&start)) {
-        return from_etcd(settings, file, format!("etcd snapshot {name}"), args);
+        _ => ("archive", History::default()),
+    };
+    let (from, dir) = (format!("{kind} {}", source.name()), settings.data_dir());
+    let attempt = args.attempt.map_or_else(|| history.default_attempt(settings), Ok)?;
+    let revision = chosen.as_ref().map(|it| it.revision);
+    if args.dry_run || chosen.is_some() {
+        let details = restore_text::details(&image);
+        for line in details.map_err(|fault| restore_source::exit_of(fault.of(source.name())))? {
+            output::stdout().last_line(Event::info("content", &format!("kvserver restore: {line}")));
+        }
     }
-    from_backup(settings, file, format!("backup {name}"), args.attempt)
+    if args.dry_run {
+        cores_of(settings)?;
+        // Operators try a source before they remove the old node.
+        if let Err(exit) = check_empty(&dir) {
+            output::stderr()
+                .last_line(Event::warn("not_empty", &format!("kvserver restore: warning: {exit}")));
+        }
+        let plan =
+            Plan::of(&image, settings, attempt).map_err(|source| Exit::Restore { from, dir, source })?;
+        let result = restore_text::result(&image, revision, settings, plan.cluster());
+        let result = result.replacen("restored", "would be restored", 1);
+        let text = format!("kvserver restore: dry run of attempt {attempt}: {result}. Nothing was changed");
+        output::stdout().last_line(Event::info("dry_run", &text).with("attempt", attempt));
+    } else {
+        store_image(settings, image, from, revision, attempt)?;
+    }
+    match chosen {
+        Some(chosen) => restore_source::print_notes(&chosen, settings, args),
+        None if args.dry_run => {}
+        None => history.finish(settings, attempt, args.attempt.is_some(), output::stderr()),
+    }
+    Ok(())
 }
 
 /// Locks the data directory for a restore. If that fails before it writes, a new directory is removed again.
-fn in_empty_directory(dir: &Path, restore: impl FnOnce(&Path) -> Result<(), Exit>) -> Result<(), Exit> {
+fn in_empty_directory(dir: &Path, restore: impl FnOnce() -> Result<(), Exit>) -> Result<(), Exit> {
     check_empty(dir)?;
     let created: Vec<_> = dir.ancestors().take(2).take_while(|path| !path.exists()).collect();
     let _lock = lock(dir)?;
-    let restored = restore(dir);
+    let restored = restore();
     if restored.is_err() && !created.is_empty() && check_empty(dir).is_ok() {
         // The error of the restore is the one to report.
         let _ =
@@ -119,70 +130,23 @@ fn in_empty_directory(dir: &Path, restore: impl FnOnce(&Path) -> Result<(), Exit
     restored
 }
 
-fn from_etcd(settings: Settings, file: File, from: String, args: &RestoreArgs) -> Result<(), Exit> {
-    let check = if args.skip_hash_check { HashCheck::Optional } else { HashCheck::Required };
-    let contents = read_etcd(&file, &from, check)?;
-    let history = History::of_etcd_snapshot(&file, &contents);
-    let attempt = args.attempt.map_or_else(|| history.default_attempt(&settings), Ok)?;
-    store_etcd(&settings, file, from, contents.revision.0, contents, attempt)?;
-    history.finish(&settings, attempt, args.attempt.is_some(), output::stderr());
-    Ok(())
-}
-
-/// Verifies a database of etcd, and prints the progress. `from` names it in messages.
-pub fn read_etcd(file: &File, from: &str, check: HashCheck) -> Result<Contents, Exit> {
-    let length = file.metadata().map_err(|source| Exit::Io { what: from.into(), source })?.len();
-    let progress = Progress::start();
-    let on_step = |step: Step| progress.report(|| step.describe(length));
-    let contents = Contents::read(&|offset, length| file.read_at(offset, length), length, check, on_step);
-    contents.map_err(|error| Exit::Message {
-        code: if matches!(error, SnapshotError::Read(_)) { 1 } else { 17 },
-        text: format!("{from}: {error}. Nothing was restored"),
-    })
-}
-
-/// Creates a node from a verified database with the keys of `revision`, and prints the progress and the
-/// result.
-pub fn store_etcd(
+/// Creates a node, and prints the progress and the result. `revision` is that of the point, if the image is
+/// from an archive.
+pub fn store_image(
     settings: &Settings,
-    file: File,
+    image: Image,
     from: String,
-    revision: u64,
-    contents: Contents,
+    revision: Option<u64>,
     attempt: u64,
 ) -> Result<(), Exit> {
-    let progress = Progress::start();
-    let (keys, policy) = (contents.key_count(), &contents.policy);
-    let summary = format!(
-        "{keys} keys and {} leases of revision {revision}, {} users, {} roles, access control {}",
-        contents.leases.len(),
-        policy.users.len(),
-        policy.roles.len(),
-        if policy.is_enabled() { "on" } else { "off" }
-    );
-    let cluster = restore_on_executor(settings.clone(), from, async move |env, settings, cores| {
-        let read = &|offset, length| file.read_at(offset, length);
-        let on_progress = &|stored| progress.report(|| format!("stored {stored} of {keys} keys"));
-        restore_etcd(env, settings, cores, &EtcdSnapshot { contents: &contents, read, on_progress }, attempt)
-            .await
+    let result = restore_on_executor(settings.clone(), from, async move |env, settings, cores| {
+        let (progress, keys) = (Progress::start(), restore_text::key_count(&image));
+        let plan = Plan::of(&image, settings, attempt)?;
+        plan.write(env, cores, &|stored| progress.report(|| format!("stored {stored} of {keys} keys")))
+            .await?;
+        Ok(restore_text::result(&image, revision, settings, plan.cluster()))
     })?;
-    let (node, nodes) = (settings.node.id, settings.cluster.peers.len());
-    let text = format!("kvserver restore: node {node} of {nodes} restored: cluster {cluster}, {summary}");
-    output::stdout().last_line(Event::info("restored", &text));
-    Ok(())
-}
-
-fn from_backup(settings: Settings, backup: File, from: String, given: Option<u64>) -> Result<(), Exit> {
-    let (node, nodes) = (NodeId(settings.node.id), settings.cluster.peers.len());
-    let history = History::of_backup(&backup);
-    let attempt = given.map_or_else(|| history.default_attempt(&settings), Ok)?;
-    let restored = restore_on_executor(settings.clone(), from, async move |env, settings, cores| {
-        restore(env, settings, cores, &backup, attempt).await
-    })?;
-    history.finish(&settings, attempt, given.is_some(), output::stderr());
-    let nodes = u32::try_from(nodes).expect("validated to be few");
-    let text = format!("kvserver restore: {}", restored_text(&restored, node, nodes));
-    output::stdout().last_line(Event::info("restored", &text));
+    output::stdout().last_line(Event::info("restored", &format!("kvserver restore: {result}")));
     Ok(())
 }
 

@@ -80,23 +80,23 @@ pub struct History {
 }
 
 impl History {
-    /// The history of an open backup. The restore itself reports a backup that cannot be read.
-    pub fn of_backup(backup: &File) -> Self {
+    /// The history of a backup. `stored` is the file that the operator has named, which may be encrypted.
+    pub fn of_backup(backup: &File, stored: Option<&File>) -> Self {
         let start = BackupFile::read_at(backup, 0, START_BYTES).unwrap_or_default();
         let mut reader = BackupReader::default();
         let Some((header, part)) = reader.feed(&start).ok().and_then(|()| reader.first_part()) else {
             return Self::default();
         };
-        let file = record_beside_open(backup);
+        let file = stored.and_then(record_beside_open);
         Self { file, source: xxh3_64(&start), made_ms: Some(header.made_ms), level: part.index.0 / AHEAD }
     }
 
     /// The history of a snapshot of etcd. Only its file tells when it was made.
-    pub fn of_etcd_snapshot(snapshot: &File, contents: &Contents) -> Self {
-        let made = snapshot.metadata().and_then(|file| file.modified()).ok();
+    pub fn of_etcd_snapshot(contents: &Contents, stored: Option<&File>) -> Self {
+        let made = stored.and_then(|file| file.metadata().ok()?.modified().ok());
         let made_ms = made.and_then(|made| made.duration_since(UNIX_EPOCH).ok()?.as_millis().try_into().ok());
         let (source, level) = (xxh3_64(&contents.hash), contents.revision.0 / AHEAD);
-        Self { file: record_beside_open(snapshot), source, made_ms, level }
+        Self { file: stored.and_then(record_beside_open), source, made_ms, level }
     }
 
     /// The history of a survivor's data directory.
@@ -238,7 +238,7 @@ impl History {
     }
 }
 
-/// Also finds the file behind a link or a redirected standard input. The copy of a pipe has no name.
+/// Also finds the file behind a link or a redirected standard input.
 fn record_beside_open(source: &File) -> Option<PathBuf> {
     record_beside(Path::new(&format!("/proc/self/fd/{}", source.as_raw_fd())))
 }

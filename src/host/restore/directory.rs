@@ -20,14 +20,14 @@ use std::path::{Path, PathBuf};
 
 use distribkv_base::ids::{ClusterId, Index, LaneId, Revision, ShardId, Term};
 use distribkv_env::Env;
-use distribkv_log::{Identity, IdentityStore};
+use distribkv_log::Identity;
 use distribkv_shard::config::Settings;
-use distribkv_shard::members::{Catalog, Keyspace};
+use distribkv_shard::members::Keyspace;
 use distribkv_shard::route::place::{Layout, additional_groups};
 use distribkv_state::machine::Kind;
 
 use super::error::RestoreError;
-use super::new_lane::{AHEAD, OldPosition, TERMS_AHEAD, create_lane};
+use super::new_lane::{AHEAD, OldPosition, TERMS_AHEAD, create_identity, create_lane};
 use super::replay::Replay;
 use super::report::{DirectoryReport, ShardReport};
 use super::survivor::Survivor;
@@ -93,17 +93,7 @@ pub async fn restore_directory<E: Env>(
     let cluster = cluster_id(settings, &survivor, &shards, attempt);
     let Survivor { identity, keyspaces, mut damages, .. } = survivor;
     damages.append(&mut warnings);
-    let members = keyspaces
-        .are_enabled()
-        .then(|| Catalog::restored(cluster, &settings.cluster, &keyspaces, &starts).encode());
-    IdentityStore::create_restored_with(
-        env.clone(),
-        &settings.data_dir(),
-        fresh,
-        cluster,
-        members.as_deref(),
-    )
-    .await?;
+    create_identity(env, settings, cores, cluster, &keyspaces, &starts).await?;
     let groups = shards.split_off(layout.shards as usize);
     Ok(DirectoryReport {
         cluster,

@@ -3,6 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
+use distribkv_archive::source::BackupFault;
 use distribkv_base::codec::DecodeError;
 use distribkv_base::ids::{Index, ShardId};
 use distribkv_log::{LogFailure, OpenError};
@@ -123,6 +124,21 @@ impl RestoreError {
             | Self::Log(_)
             | Self::TableFile(_)
             | Self::Command { .. } => false,
+        }
+    }
+}
+
+impl From<BackupFault> for RestoreError {
+    fn from(fault: BackupFault) -> Self {
+        match fault {
+            BackupFault::Read(error) => Self::Read(error),
+            BackupFault::Format(error) => Self::Backup(error),
+            BackupFault::Table(shard, source) => Self::Table { shard, source },
+            BackupFault::WrongTable(shard) => Self::WrongTable { shard },
+            BackupFault::Policy => Self::Read(io::Error::other(fault.to_string())),
+            BackupFault::InKeyspace(name, fault) => {
+                Self::InKeyspace { name, error: Box::new((*fault).into()) }
+            }
         }
     }
 }

@@ -1,17 +1,18 @@
 //! Writes a lane of a restored node: one run for each shard, its value files, and a log that begins after it.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::Path;
 use std::rc::Rc;
 
-use distribkv_base::ids::{Index, LaneId, Revision, ShardId, Term};
+use distribkv_base::ids::{ClusterId, Index, LaneId, Revision, ShardId, Term};
 use distribkv_base::planted::Planted;
 use distribkv_env::Env;
 use distribkv_env::signal::Signal;
-use distribkv_log::{Append, Lane, TableRef, TableSet};
+use distribkv_log::{Append, IdentityStore, Lane, TableRef, TableSet};
 use distribkv_raft::HardState;
 use distribkv_shard::config::Settings;
-use distribkv_shard::members::{Keyspace, Keyspaces};
+use distribkv_shard::members::{Catalog, Keyspace, Keyspaces};
 use distribkv_shard::route::place::Layout;
 use distribkv_shard::tables::membership_of;
 use distribkv_shard::tables::sink::{FileSink, SinkError};
@@ -20,7 +21,7 @@ use distribkv_state::engine::values::ValueTable;
 use distribkv_state::engine::{Frozen, Merge, MergeStep, RestoredAt};
 
 use super::error::RestoreError;
-use crate::host::open::{lane_config, lane_dir};
+use crate::host::open::{fresh_identity, lane_config, lane_dir};
 
 /// The highest attempt: the restores since the backup was made, of this backup or another, including this
 /// one.
@@ -116,6 +117,23 @@ pub(super) async fn create_lane<E: Env>(
     lane.close();
     ended.wait().await;
     lane.failed().map_or(Ok(()), |failure| Err(RestoreError::Log(failure)))
+}
+
+/// Completes a node whose lanes are durable. `starts` has the new revision of each created keyspace.
+pub(super) async fn create_identity<E: Env>(
+    env: &E,
+    settings: &Settings,
+    cores: u32,
+    cluster: ClusterId,
+    keyspaces: &Keyspaces,
+    starts: &BTreeMap<ShardId, Revision>,
+) -> Result<(), RestoreError> {
+    let (dir, fresh) = (settings.data_dir(), fresh_identity(settings, cores));
+    let members = keyspaces
+        .are_enabled()
+        .then(|| Catalog::restored(cluster, &settings.cluster, keyspaces, starts).encode());
+    IdentityStore::create_restored_with(env.clone(), &dir, fresh, cluster, members.as_deref()).await?;
+    Ok(())
 }
 
 /// Merges a frozen state into a durable run in `dir`, without the entries whose values have the `lost` ids.

@@ -57,7 +57,7 @@ pub enum KeyspaceCommand {
         #[command(flatten)]
         key: KeyArgs,
     },
-    /// Creates or replaces a keyspace from a snapshot of etcd or an archive, while the others serve
+    /// Creates or replaces a keyspace from a snapshot of etcd, a backup or an archive, while the others serve
     ///
     /// Clients see the keys only when all are stored. An error or Ctrl-C before that changes nothing. Keys
     /// keep their revisions and versions, and leases restart with their full TTL. The keyspace continues at a
@@ -65,7 +65,7 @@ pub enum KeyspaceCommand {
     ///
     /// A new keyspace takes the users and roles of the file. A replaced one keeps its own, and its settings.
     ///
-    /// Downloads need space in TMPDIR, or else in /var/tmp.
+    /// Any source but a plain snapshot file needs space in TMPDIR, or else in /var/tmp.
     Restore(Box<RestoreArgs>),
 }
 
@@ -73,11 +73,17 @@ pub enum KeyspaceCommand {
 pub struct RestoreArgs {
     #[command(flatten)]
     pub target: Configured,
-    /// A file or an s3:// URL of `kvctl keyspace backup` or `etcdctl snapshot save`, or the URL of an archive
+    /// A file or an s3:// URL of `kvctl keyspace backup`, `kvctl backup` or `etcdctl snapshot save`, - for
+    /// standard input, or the URL of an archive
     #[arg(value_parser = path::parser(), required_unless_present = "cancel")]
     pub file: Option<PathBuf>,
     #[command(flatten)]
     pub point: Target,
+    #[command(flatten)]
+    pub key: KeyArgs,
+    /// Verifies the source and prints what would be restored, but changes nothing
+    #[arg(long, conflicts_with = "cancel")]
+    pub dry_run: bool,
     /// Restores only the keys with this prefix, which they keep, with their leases and without users
     #[arg(long, value_name = "KEY")]
     pub prefix: Option<OsString>,

@@ -1,5 +1,6 @@
 //! `kvctl keyspace backup`. The file has the invariants of a [backup of the cluster](crate::backup).
 
+use std::fs::File;
 use std::io::{self, Seek as _, Write as _};
 use std::path::Path;
 use std::time::Duration;
@@ -7,6 +8,7 @@ use std::time::Duration;
 use distribkv_archive::Fault;
 use distribkv_archive::encryption::{Encryptor, Key, KeyArgs};
 use distribkv_archive::snapshot_upload::SnapshotUpload;
+use distribkv_archive::source::keys::Snapshot;
 use distribkv_archive::upload::TrailingHash;
 use distribkv_base::keyspace::DEFAULT_NAME;
 use distribkv_client::Error;
@@ -17,7 +19,6 @@ use serde_json::json;
 
 use super::admin::Admin;
 use super::fault::KeyspaceFault;
-use super::snapshot_file::SnapshotFile;
 use crate::backup::{Partial, partial_of};
 use crate::backup_target::Target;
 use crate::failure::{Failure, last_attempt};
@@ -63,10 +64,12 @@ pub async fn backup(
         partial.rename_to(path)?;
         return report_unread(admin, name, path, received);
     }
-    let file = SnapshotFile::open(&partial.path)?;
-    let contents = file.verify(HashCheck::Required).map_err(KeyspaceFault::Received)?;
+    let file = File::open(&partial.path).map_err(|error| partial.failure(error))?;
+    let mut progress = Progress::start();
+    let verified = Snapshot::verify(file, HashCheck::Required, &mut |line| progress.show(line));
+    let contents = verified.map_err(KeyspaceFault::Received)?.contents;
     partial.rename_to(path)?;
-    let (revision, bytes) = (contents.revision.0, file.length);
+    let (revision, bytes) = (contents.revision.0, received.bytes);
     let (keys, leases, users) = (contents.key_count(), contents.leases.len(), contents.policy.users.len());
     admin.report(
         &format!("ok revision={revision} keys={keys} leases={leases} users={users} bytes={bytes}"),

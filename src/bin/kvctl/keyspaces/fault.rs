@@ -1,7 +1,6 @@
 //! The reasons why `kvctl keyspace` did not succeed.
 
-use std::path::PathBuf;
-
+use distribkv_archive::source::SourceError;
 use distribkv_client::Error;
 use distribkv_edge::etcd_snapshot::SnapshotError;
 
@@ -28,10 +27,10 @@ pub enum KeyspaceFault {
     NoTerminal(String),
     #[error("not confirmed, nothing was changed")]
     NotConfirmed,
-    #[error("cannot restore {0}: {1}")]
-    File(PathBuf, SnapshotError),
-    #[error("cannot restore {0}: {1}")]
-    NoSnapshot(PathBuf, &'static str),
+    #[error("cannot restore {0}")]
+    Source(Box<SourceError>),
+    #[error("cannot read the verified source again: {0}")]
+    Reread(SnapshotError),
     #[error("--prefix is empty: this would restore every key")]
     EmptyPrefix,
     #[error(

@@ -9,8 +9,6 @@ mod list;
 mod nodes;
 mod report;
 mod restore;
-mod snapshot_file;
-mod source;
 mod upload;
 
 use std::time::Duration;

@@ -8,10 +8,13 @@
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 
+use distribkv::tune::page::bytes_text;
+use distribkv_archive::source::keys::Snapshot;
+use distribkv_archive::source::{Options, Source, SourceError};
 use distribkv_client::wire::v1::KeyspaceInfo;
 use distribkv_client::wire::v1::change_keyspace_request::{BeginRestore, Change, FinishRestore};
-use distribkv_edge::etcd_snapshot::Contents;
 use distribkv_state::auth::{Policy, ROOT};
+use distribkv_state::etcd_snapshot::Contents;
 use serde_json::json;
 
 use super::admin::Admin;
@@ -20,25 +23,32 @@ use super::dialog::confirm;
 use super::fault::{KeyspaceFault, failure_of};
 use super::nodes::Nodes;
 use super::report::{Outcome, report};
-use super::snapshot_file::SnapshotFile;
-use super::source;
 use super::upload::Upload;
 use crate::failure::Failure;
 use crate::output::note;
+use crate::progress::Progress;
 use crate::signals::Signals;
 
 const SWITCHING: &str = "switching";
 
 pub async fn restore(admin: &Admin, args: &RestoreArgs, path: &Path) -> Result<(), Failure> {
     let (name, settings) = (&args.target.name, args.target.settings()?);
-    let (file, contents) = contents_of(path, args).await?;
+    let snapshot = snapshot_of(path, args).await?;
+    let contents = &snapshot.contents;
     let mut nodes = Nodes::discover(admin).await?;
     nodes.check(name, settings).await?;
     let old = admin.find(name).await.map_err(failure_of)?;
-    if let Some(old) = &old {
-        prepare_replacement(admin, args, old, &contents).await?;
-    } else if Policy::default().with_accounts(1, contents.policy.accounts_of(None)).is_err() {
-        return Err(KeyspaceFault::Accounts.into());
+    match &old {
+        Some(old) if !args.replace => {
+            let fault = if old.group == 0 { KeyspaceFault::Unfinished } else { KeyspaceFault::Exists };
+            return Err(fault(name.clone()).into());
+        }
+        None if Policy::default().with_accounts(1, contents.policy.accounts_of(None)).is_err() => {
+            return Err(KeyspaceFault::Accounts.into());
+        }
+        _ if args.dry_run => return report_dry_run(admin, args, old, contents),
+        Some(old) => prepare_replacement(admin, args, old, contents).await?,
+        None => {}
     }
     let mut signals = Signals::catch();
     let begin = Change::BeginRestore(BeginRestore { revision: contents.revision.0, replace: old.is_some() });
@@ -46,7 +56,7 @@ pub async fn restore(admin: &Admin, args: &RestoreArgs, path: &Path) -> Result<(
     let (group, keys) = (staged.staged_group, contents.key_count());
     let accounts = if staged.group == 0 { contents.policy.accounts_of(None) } else { Policy::default() };
     let filling = async {
-        Upload::new(admin.clerk.keyspaces(), name, group).run(&file, &contents).await?;
+        Upload::new(admin.clerk.keyspaces(), name, group).run(&snapshot).await?;
         let finish = FinishRestore { group, keys, users: accounts.encode().into(), force: args.force };
         admin.change(name, Some(settings), Change::FinishRestore(finish)).await
     };
@@ -72,20 +82,55 @@ pub async fn restore(admin: &Admin, args: &RestoreArgs, path: &Path) -> Result<(
     report(admin, &nodes, &keyspace, outcome).await
 }
 
-/// Verifies the file, and returns the part to restore.
-async fn contents_of(path: &Path, args: &RestoreArgs) -> Result<(SnapshotFile, Contents), Failure> {
+/// Verifies the source, and returns the part to restore.
+async fn snapshot_of(path: &Path, args: &RestoreArgs) -> Result<Snapshot, Failure> {
     let prefix = args.prefix.as_deref().map(|prefix| prefix.as_bytes());
     if prefix.is_some_and(<[u8]>::is_empty) {
         return Err(KeyspaceFault::EmptyPrefix.into());
     }
-    let (file, mut contents) = source::load(path, args).await?;
+    let failed = |error| match error {
+        SourceError::Archive(error) => Failure::from(error),
+        other => KeyspaceFault::Source(other.into()).into(),
+    };
+    let options =
+        Options { key: args.key.load()?, skip_hash_check: args.skip_hash_check, spool_dir: None, note };
+    let (source, mut progress) = (Source::open(path, options).map_err(failed)?, Progress::start());
+    let on_progress = &mut |line: &dyn Fn() -> String| progress.show(line);
+    // A keyspace is replaced with another one's keys only if the command names both.
+    let reading = source.keyspace(&args.point, &args.target.name, !args.replace, on_progress);
+    let mut snapshot = reading.await.map_err(failed)?;
     if let Some(prefix) = prefix {
-        contents.retain_prefix(prefix, &file.reader()).map_err(|error| file.fault(error))?;
-        if contents.key_count() == 0 {
+        snapshot.retain_prefix(prefix).map_err(KeyspaceFault::Reread)?;
+        if snapshot.contents.key_count() == 0 {
             return Err(KeyspaceFault::NoMatch(prefix.into()).into());
         }
     }
-    Ok((file, contents))
+    Ok(snapshot)
+}
+
+fn report_dry_run(
+    admin: &Admin,
+    args: &RestoreArgs,
+    old: Option<KeyspaceInfo>,
+    contents: &Contents,
+) -> Result<(), Failure> {
+    let (name, given) = (&args.target.name, args.target.settings()?);
+    let replaces = old.as_ref().is_some_and(|it| it.group != 0);
+    let kept = old.and_then(|it| it.settings).unwrap_or_default();
+    // 0 removes a setting.
+    let port = given.port.or(kept.port).filter(|it| *it != 0);
+    let quota = given.quota_bytes.or(kept.quota_bytes).filter(|it| *it != 0);
+    let (keys, leases) = (contents.key_count(), contents.leases.len());
+    let (verb, users) = if replaces { ("replace", 0) } else { ("create", contents.policy.users.len()) };
+    let mut text = format!("dry run: would {verb} keyspace {name}: {keys} keys, {leases} leases, ");
+    text += &if replaces { "its present users".into() } else { format!("{users} users") };
+    text.extend(port.map(|port| format!(", port {port}")));
+    text.extend(quota.map(|bytes| format!(", quota {}", bytes_text(bytes))));
+    admin.report(
+        &format!("{text}. Nothing was changed"),
+        &json!({"result": "dry_run", "name": name, "replaces": replaces, "keys": keys, "leases": leases,
+                "users": users, "port": port, "quota_bytes": quota}),
+    )
 }
 
 /// Gets the consent to replace a keyspace, and completes the switch of an earlier restore.
@@ -96,10 +141,6 @@ async fn prepare_replacement(
     contents: &Contents,
 ) -> Result<(), Failure> {
     let name = &old.name;
-    if !args.replace {
-        let fault = if old.group == 0 { KeyspaceFault::Unfinished } else { KeyspaceFault::Exists };
-        return Err(fault(name.clone()).into());
-    }
     if !args.yes {
         let keys = contents.key_count();
         confirm(name, format!("this replaces all keys of keyspace {name} with {keys} keys of the snapshot"))?;

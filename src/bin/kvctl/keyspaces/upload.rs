@@ -2,16 +2,15 @@
 //!
 //! Invariant: all leases are stored before the first key is sent, so batches may overtake each other.
 
+use distribkv_archive::source::keys::Snapshot;
 use distribkv_client::Error;
 use distribkv_client::keyspace::Keyspaces;
 use distribkv_client::wire::v1::ImportKeysRequest;
 use distribkv_client::wire::v1::import_keys_request::{Key, Lease};
-use distribkv_edge::etcd_snapshot::Contents;
 use distribkv_state::mvcc::Import;
 use tokio::task::JoinSet;
 
 use super::fault::KeyspaceFault;
-use super::snapshot_file::SnapshotFile;
 use crate::progress::Progress;
 
 /// Other keyspaces share the log, and wait behind these bytes. A larger key is sent alone.
@@ -34,8 +33,8 @@ impl Upload {
         }
     }
 
-    pub async fn run(mut self, file: &SnapshotFile, contents: &Contents) -> Result<(), KeyspaceFault> {
-        let mut progress = Progress::start();
+    pub async fn run(mut self, snapshot: &Snapshot) -> Result<(), KeyspaceFault> {
+        let (contents, mut progress) = (&snapshot.contents, Progress::start());
         let leases: Vec<_> = contents.leases.iter().map(|(id, ttl)| Lease { id: id.0, ttl: *ttl }).collect();
         for (number, batch) in leases.chunks(Import::ITEMS_MAX).enumerate() {
             progress.show(|| format!("sent {} of {} leases", number * Import::ITEMS_MAX, leases.len()));
@@ -43,8 +42,8 @@ impl Upload {
         }
         self.drain_to(0).await?;
         let (mut batch, mut bytes) = (Vec::new(), 0);
-        for (sent, kv) in contents.keys(&file.reader()).enumerate() {
-            let kv = kv.map_err(|error| file.fault(error))?;
+        for (sent, kv) in contents.keys(&snapshot.reader()).enumerate() {
+            let kv = kv.map_err(KeyspaceFault::Reread)?;
             let size = kv.key.len() + kv.value.len();
             if batch.len() == Import::ITEMS_MAX || (bytes > 0 && bytes + size > BATCH_BYTES_MAX) {
                 self.send(Vec::new(), std::mem::take(&mut batch)).await?;

@@ -8,6 +8,7 @@
 //! | [`timeline`] | what a listing can restore, and what has expired |
 //! | [`point`] | finds the revision and the snapshot for a target |
 //! | [`replay`] | applies events to a snapshot |
+//! | [`source`] | reads a backup, a snapshot or an archive for a restore |
 //!
 //! Invariants:
 //! - A restore gives exactly the keys of one revision, or fails with the cause.
@@ -33,6 +34,7 @@ pub mod retention;
 mod sealed;
 pub mod snapshot_upload;
 mod s3;
+pub mod source;
 pub mod store;
 pub mod time;
 pub mod timeline;

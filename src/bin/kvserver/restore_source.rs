@@ -1,0 +1,104 @@
+//! Reads the source of `kvserver restore --from`, with progress lines and exit codes.
+
+use std::fs::File;
+use std::path::Path;
+
+use distribkv::host::exit::Exit;
+use distribkv::host::restore::RestoreError;
+use distribkv_archive::cluster::ClusterPoint;
+use distribkv_archive::point::some_of;
+use distribkv_archive::source::keys::Snapshot;
+use distribkv_archive::source::{Chosen, Image, Options, Source, SourceError};
+use distribkv_archive::{ArchiveError, Damage};
+use distribkv_shard::config::Settings;
+use distribkv_state::etcd_snapshot::{HashCheck, SnapshotError};
+
+use crate::args::RestoreArgs;
+use crate::event::Event;
+use crate::output;
+use crate::restore_progress::Progress;
+
+pub fn open(from: &Path, settings: &Settings, args: &RestoreArgs) -> Result<Source, Exit> {
+    let key = args.key.load().map_err(|error| exit_of(error.into()))?;
+    let spool_dir = (!args.dry_run).then(|| settings.data_dir());
+    Source::open(from, Options { key, skip_hash_check: args.skip_hash_check, spool_dir, note })
+        .map_err(exit_of)
+}
+
+/// Downloads and verifies everything.
+pub fn load(
+    source: &Source,
+    settings: &Settings,
+    args: &RestoreArgs,
+) -> Result<(Image, Option<Chosen>), Exit> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = runtime.map_err(|source| Exit::Io { what: "starting the download".into(), source })?;
+    let progress = Progress::start();
+    let on_progress = &mut |line: &dyn Fn() -> String| progress.report(line);
+    let on_point = |point: &ClusterPoint| {
+        let text = format!("kvserver restore: restoring {}", point.etcd);
+        output::stdout().last_line(Event::info("point_chosen", &text).with("revision", point.etcd.revision));
+        for warning in &point.warnings {
+            note(format!("warning: {warning}"));
+        }
+    };
+    let shards = settings.cluster.shards;
+    let loaded =
+        runtime.block_on(source.cluster(&args.point, &args.omissions, shards, on_point, on_progress));
+    // A pending name lookup would delay the exit.
+    runtime.shutdown_background();
+    loaded.map_err(exit_of)
+}
+
+/// Verifies a database of etcd.
+pub fn read_etcd(path: &Path, check: HashCheck) -> Result<Snapshot, Exit> {
+    let progress = Progress::start();
+    File::open(path)
+        .map_err(SnapshotError::Read)
+        .and_then(|file| Snapshot::verify(file, check, &mut |line| progress.report(line)))
+        .map_err(|error| exit_of(SourceError::Snapshot(path.display().to_string(), error)))
+}
+
+/// Prints what the operator has to check after a restore from an archive.
+pub fn print_notes(chosen: &Chosen, settings: &Settings, args: &RestoreArgs) {
+    if settings.cluster.peers.len() > 1 {
+        let attempt = args.attempt.map(|it| format!(" --attempt {it}")).unwrap_or_default();
+        note(format!(
+            "note: restore every node with {}{attempt}, before any of them starts. All must print the same \
+             cluster id",
+            chosen.flags
+        ));
+    }
+    if !chosen.others.is_empty() {
+        note(format!(
+            "note: when the cluster serves, `kvctl keyspace restore` restores the archive's further \
+             keyspaces: {}",
+            some_of(&chosen.others)
+        ));
+    }
+    if args.attempt.is_none() {
+        let text = "note: if clients have used an earlier restore that the archive has no timeline of, their \
+                    revisions go back: then restore every node with --attempt 2 or higher";
+        note(text.into());
+    }
+}
+
+fn note(text: String) {
+    output::stderr().last_line(Event::warn("archive_note", &format!("kvserver restore: {text}")));
+}
+
+pub fn exit_of(error: SourceError) -> Exit {
+    let text = format!("{}. Nothing was restored", error.to_string().trim_end_matches('.'));
+    let code = match error {
+        SourceError::Read(..) | SourceError::Snapshot(_, SnapshotError::Read(_)) => 1,
+        SourceError::Snapshot(..) => 17,
+        SourceError::Backup(_, fault) => RestoreError::from(fault).code(),
+        SourceError::Archive(error) => match error {
+            ArchiveError::Store(_) | ArchiveError::NotFound(_) | ArchiveError::Spool(_) => 1,
+            ArchiveError::Settings(_) | ArchiveError::NoPoint(_) => 2,
+            ArchiveError::Object { damage: Damage::Format(_), .. } => 16,
+            ArchiveError::Object { .. } => 17,
+        },
+    };
+    Exit::Message { code, text }
+}

@@ -1,0 +1,129 @@
+//! Verifies a file of `kvctl backup`, and takes a keyspace or the policy from it.
+
+use std::fs::File;
+
+use distribkv_base::ids::ShardId;
+use distribkv_base::keyspace::DEFAULT_NAME;
+use distribkv_shard::members::{Keyspace, Keyspaces};
+use distribkv_state::auth::{POLICY_KEY, Policy};
+use distribkv_state::engine::backup::{BackupPart, BackupReader, BackupSummary};
+use distribkv_state::etcd_snapshot::Contents;
+
+use super::error::{BackupFault, SourceError};
+use super::input::{BackupFile, PIECE_BYTES};
+use super::keys::{Packed, Snapshot};
+use super::part::OpenPart;
+use crate::error::ArchiveError;
+use crate::point::some_of;
+use crate::store::OnProgress;
+use crate::time::Time;
+
+pub struct Backup {
+    pub summary: BackupSummary,
+    pub keyspaces: Keyspaces,
+}
+
+impl Backup {
+    /// Verifies every checksum and every block of the tables.
+    pub fn verify(from: &dyn BackupFile, on_progress: OnProgress<'_>) -> Result<Self, BackupFault> {
+        let backup = Self::read(from, on_progress)?;
+        let created = backup.keyspaces.restored_groups();
+        for (number, (part, _)) in backup.summary.parts.iter().enumerate() {
+            on_progress(&|| {
+                format!("verified the tables of {number} of {} groups", backup.summary.parts.len())
+            });
+            let checked = backup.open(from, part.shard).and_then(|open| open.check());
+            checked.map_err(|fault| match created.get(&part.shard) {
+                Some(keyspace) => BackupFault::InKeyspace(keyspace.name.clone(), fault.into()),
+                None => fault,
+            })?;
+        }
+        Ok(backup)
+    }
+
+    /// Verifies the checksums, but decodes no table.
+    pub(super) fn read(from: &dyn BackupFile, on_progress: OnProgress<'_>) -> Result<Self, BackupFault> {
+        let (mut reader, mut offset) = (BackupReader::default(), 0);
+        loop {
+            on_progress(&|| format!("verified {} MiB", offset >> 20));
+            let piece = from.read_at(offset, PIECE_BYTES).map_err(BackupFault::Read)?;
+            if piece.is_empty() {
+                let (summary, keyspaces) =
+                    reader.finish_with_list(Keyspaces::decode).map_err(BackupFault::Format)?;
+                return Ok(Self { summary, keyspaces });
+            }
+            reader.feed(&piece).map_err(BackupFault::Format)?;
+            offset += piece.len() as u64;
+        }
+    }
+
+    #[must_use]
+    pub fn time(&self) -> Time {
+        Time(self.summary.header.made_ms)
+    }
+
+    #[must_use]
+    pub fn native_keys(&self) -> u64 {
+        self.summary.shards().map(|part| part.keys).sum()
+    }
+
+    /// The name and the part of each keyspace, `etcd` first. Format 1 has none.
+    pub fn named_parts(&self) -> impl Iterator<Item = (&str, &BackupPart)> {
+        let created = self.keyspaces.restored_groups().into_values().map(|it| it.name.as_str());
+        [DEFAULT_NAME].into_iter().zip(self.summary.groups()).chain(created.zip(self.summary.keyspaces()))
+    }
+
+    pub fn open<'a>(&'a self, from: &'a dyn BackupFile, group: ShardId) -> Result<OpenPart<'a>, BackupFault> {
+        let found = self.summary.parts.binary_search_by_key(&group, |(part, _)| part.shard);
+        let (part, at) = &self.summary.parts[found.map_err(|_| BackupFault::WrongTable(group))?];
+        OpenPart::open(from, part, *at, self.summary.header.shards)
+    }
+
+    pub fn policy(&self, from: &dyn BackupFile) -> Result<Policy, BackupFault> {
+        let Some(system) = self.summary.groups().nth(1) else { return Ok(Policy::default()) };
+        match self.open(from, system.shard)?.get(POLICY_KEY)? {
+            Some(stored) => Policy::decode(&stored).map_err(|_| BackupFault::Policy),
+            None => Ok(Policy::default()),
+        }
+    }
+
+    /// The name of the keyspace to restore. The error continues the name of the file.
+    pub(super) fn select(&self, wanted: &str, takes_only_one: bool) -> Result<&str, String> {
+        let parts: Vec<_> = self.named_parts().collect();
+        let reason = match (parts.iter().find(|(name, _)| *name == wanted), &parts[..]) {
+            (Some((name, _)), _) => return Ok(name),
+            (None, [(name, part)]) if takes_only_one && part.keys > 0 => return Ok(name),
+            (None, []) => "only native keys, which `kvserver restore` restores".into(),
+            (None, _) => {
+                let names: Vec<_> = parts.iter().map(|(name, _)| name.to_string()).collect();
+                format!("no keyspace {wanted}: pass --from-keyspace with one of {}", some_of(&names))
+            }
+        };
+        Err(format!("is a backup of a whole cluster, and has {reason}"))
+    }
+
+    /// Copies the live keys of a [selected](Self::select) keyspace to an empty file.
+    pub(super) fn extract(
+        &self,
+        from: &File,
+        source: &str,
+        name: &str,
+        spool: File,
+        on_progress: OnProgress<'_>,
+    ) -> Result<Snapshot, SourceError> {
+        let failed = |fault: BackupFault| fault.of(source);
+        let (_, part) = self.named_parts().find(|(it, _)| *it == name).expect("it was selected");
+        let keyspace = self.keyspaces.named(name);
+        let revision = part.revision.max(keyspace.map(Keyspace::highest_start).unwrap_or_default());
+        let mut open = self.open(from, part.shard).map_err(failed)?;
+        let (leases, keys) = open.scan().map_err(failed)?;
+        let packed = Packed::append(&spool, keys.map(|kv| kv.map_err(failed)), on_progress)?;
+        let mut contents = Contents::without_keys(revision, leases);
+        packed.add_to(&mut contents, &spool).map_err(ArchiveError::Spool)?;
+        if contents.key_count() != part.keys {
+            return Err(failed(BackupFault::WrongTable(part.shard)));
+        }
+        contents.policy = self.policy(from).map_err(failed)?.accounts_of(keyspace.map(|it| it.id));
+        Ok(Snapshot { file: spool, contents })
+    }
+}

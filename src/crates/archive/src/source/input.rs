@@ -1,0 +1,117 @@
+//! A local file or a pipe.
+//!
+//! A source is read twice, because all of it is verified first. So a pipe is copied to a temporary file, as
+//! is the plain text of an encrypted file.
+
+use std::fs::File;
+use std::io::{self, IsTerminal as _, Read, Seek as _, Write as _};
+use std::os::fd::AsFd as _;
+use std::path::Path;
+
+use distribkv_state::engine::backup::BackupReader;
+use distribkv_state::etcd_snapshot::is_snapshot;
+
+use super::error::{BackupFault, SourceError};
+use super::spool;
+use crate::encryption::{Key, decrypt, is_encrypted};
+use crate::error::ArchiveError;
+
+/// The bytes that tell the kind of a file.
+const START_BYTES: u64 = 64;
+/// The bytes that are read at a time.
+pub(super) const PIECE_BYTES: usize = 1 << 20;
+
+/// A backup file. It is read twice: first to verify it, then to restore it.
+pub trait BackupFile {
+    /// Reads `length` bytes at `offset`, or fewer if the file ends before.
+    fn read_at(&self, offset: u64, length: usize) -> io::Result<Vec<u8>>;
+}
+
+impl BackupFile for File {
+    fn read_at(&self, offset: u64, length: usize) -> io::Result<Vec<u8>> {
+        let mut bytes = vec![0; length];
+        let mut filled = 0;
+        while filled < length {
+            match std::os::unix::fs::FileExt::read_at(self, &mut bytes[filled..], offset + filled as u64) {
+                Ok(0) => break,
+                Ok(read) => filled += read,
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) => return Err(error),
+            }
+        }
+        bytes.truncate(filled);
+        Ok(bytes)
+    }
+}
+
+pub(super) struct Input {
+    file: File,
+    name: String,
+    /// Whether it can be read at any offset, and begins at 0.
+    is_regular: bool,
+}
+
+impl Input {
+    pub(super) fn open(from: &Path) -> Result<Self, SourceError> {
+        let (name, file) = if from != Path::new("-") {
+            (from.display().to_string(), File::open(from))
+        } else if io::stdin().is_terminal() {
+            let text = "-: standard input is a terminal, pipe a backup into it";
+            return Err(ArchiveError::Settings(text.into()).into());
+        } else {
+            ("standard input".into(), io::stdin().as_fd().try_clone_to_owned().map(File::from))
+        };
+        let unread = |error| SourceError::Read(name.clone(), error);
+        let mut file = file.map_err(unread)?;
+        let is_regular =
+            file.metadata().map_err(unread)?.is_file() && file.stream_position().map_err(unread)? == 0;
+        Ok(Self { file, name, is_regular })
+    }
+
+    pub(super) fn name(&self) -> &str {
+        &self.name
+    }
+
+    pub(super) fn regular(&self) -> Option<&File> {
+        self.is_regular.then_some(&self.file)
+    }
+
+    /// Returns a regular file with the plain text.
+    pub(super) fn plain(&self, key: Option<&Key>, spool_dir: Option<&Path>) -> Result<File, SourceError> {
+        let unread = |error| SourceError::Read(self.name.clone(), error);
+        let (mut file, mut start) = (&self.file, Vec::new());
+        file.take(START_BYTES).read_to_end(&mut start).map_err(unread)?;
+        if self.is_regular && !is_encrypted(&start) {
+            return file.rewind().and_then(|()| file.try_clone()).map_err(unread);
+        }
+        let (stream, spool) = (start.chain(file), spool::create(spool_dir)?);
+        if is_encrypted(&start) {
+            decrypt(&self.name, key, stream, &spool)?;
+        } else {
+            self.copy(stream, (!is_snapshot(&start)).then(BackupReader::default), &spool)?;
+        }
+        Ok(spool)
+    }
+
+    /// The reader ends a stream that is no backup before it fills the disk.
+    fn copy(
+        &self,
+        mut stream: impl Read,
+        mut reader: Option<BackupReader>,
+        mut spool: &File,
+    ) -> Result<(), SourceError> {
+        let mut piece = vec![0; PIECE_BYTES];
+        loop {
+            let length = match stream.read(&mut piece) {
+                Ok(0) => return Ok(()),
+                Ok(length) => length,
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+                Err(error) => return Err(SourceError::Read(self.name.clone(), error)),
+            };
+            if let Some(reader) = &mut reader {
+                reader.feed(&piece[..length]).map_err(|it| BackupFault::Format(it).of(&self.name))?;
+            }
+            spool.write_all(&piece[..length]).map_err(ArchiveError::Spool)?;
+        }
+    }
+}

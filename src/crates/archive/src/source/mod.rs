@@ -1,0 +1,219 @@
+//! The source of a restore: a backup, a snapshot of etcd or an archive, plain or encrypted.
+//!
+//! | module | content |
+//! |---|---|
+//! | `input`, [`spool`] | files and pipes; temporary files |
+//! | [`backup`], [`part`] | verifies a backup, and reads its tables |
+//! | [`keys`] | the verified keys of one keyspace |
+//! | [`archived`] | all keyspaces of an archive at one point, with the catalog and the policy |
+//!
+//! Invariants:
+//! - Everything that a [`Source`] returns is verified.
+//! - It writes only temporary files, and holds no values in memory.
+
+pub mod archived;
+pub mod backup;
+mod error;
+mod input;
+pub mod keys;
+pub mod part;
+pub mod spool;
+
+use std::fs::File;
+use std::path::{Path, PathBuf};
+
+use distribkv_state::etcd_snapshot::{HashCheck, MAGIC_END, is_snapshot};
+
+use crate::cluster::{ClusterPoint, Omissions};
+use crate::encryption::Key;
+use crate::error::ArchiveError;
+use crate::point::Target;
+use crate::store::{OnProgress, Store, is_url};
+use crate::timeline::keyspaces_in;
+use archived::{ArchivedCluster, fetch_keyspace, floor_of};
+use backup::Backup;
+pub use error::{BackupFault, SourceError};
+pub use input::BackupFile;
+use input::Input;
+use keys::Snapshot;
+
+pub struct Options {
+    pub key: Option<Key>,
+    /// Whether a snapshot of etcd may lack its SHA-256.
+    pub skip_hash_check: bool,
+    /// The locked directory for temporary files. `None`: that of the host.
+    pub spool_dir: Option<PathBuf>,
+    /// Prints warnings and retries.
+    pub note: fn(String),
+}
+
+pub struct Source {
+    /// Its name in messages.
+    name: String,
+    place: Place,
+    options: Options,
+}
+
+enum Place {
+    Local(Input),
+    Store(Store),
+}
+
+enum Found<'a> {
+    /// A plain backup or snapshot, which is not verified yet.
+    File(File),
+    Archive(&'a Store),
+}
+
+/// What a new cluster starts with.
+pub enum Image {
+    Backup(File, Box<Backup>),
+    /// Only the keyspace `etcd`.
+    Snapshot(Box<Snapshot>),
+    Cluster(Box<ArchivedCluster>),
+}
+
+/// The point of an archive that an [`Image`] has.
+pub struct Chosen {
+    /// The revision of `etcd`.
+    pub revision: u64,
+    /// The flags that select it again.
+    pub flags: String,
+    /// The keyspaces that are left out because the point has no catalog.
+    pub others: Vec<String>,
+}
+
+impl Source {
+    /// Opens a file, a directory, a URL, or `-` for standard input. Reads nothing.
+    pub fn open(from: &Path, options: Options) -> Result<Self, SourceError> {
+        if is_url(from) || from.is_dir() {
+            let store = Store::open(from)?.with_key(options.key.clone()).with_retries(options.note);
+            return Ok(Self { name: store.url_of(""), place: Place::Store(store), options });
+        }
+        let input = Input::open(from)?;
+        Ok(Self { name: input.name().into(), place: Place::Local(input), options })
+    }
+
+    #[must_use]
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// The source as it is stored, if it is a regular file.
+    #[must_use]
+    pub fn file(&self) -> Option<&File> {
+        match &self.place {
+            Place::Local(input) => input.regular(),
+            Place::Store(_) => None,
+        }
+    }
+
+    /// Reads everything for a new cluster with this number of hashed shards. `on_point` gets the point of an
+    /// archive before its download.
+    pub async fn cluster(
+        &self,
+        target: &Target,
+        omissions: &Omissions,
+        shards: u32,
+        on_point: impl FnOnce(&ClusterPoint),
+        on_progress: OnProgress<'_>,
+    ) -> Result<(Image, Option<Chosen>), SourceError> {
+        let store = match self.find(target, omissions, on_progress).await? {
+            Found::Archive(store) => store,
+            Found::File(file) if has_snapshot(&file) => {
+                return Ok((Image::Snapshot(self.snapshot(file, on_progress)?.into()), None));
+            }
+            Found::File(file) => {
+                let backup = Backup::verify(&file, on_progress).map_err(|it| it.of(&self.name))?;
+                return Ok((Image::Backup(file, backup.into()), None));
+            }
+        };
+        let point = ClusterPoint::find(store, target, omissions).await?;
+        on_point(&point);
+        let (dir, etcd) = (self.options.spool_dir.as_deref(), &point.etcd);
+        let mut chosen = Chosen { revision: etcd.revision, flags: point.flags.clone(), others: Vec::new() };
+        let image = if let Some(record) = &point.record {
+            Image::Cluster(
+                ArchivedCluster::fetch(store, &point, record, shards, dir, on_progress).await?.into(),
+            )
+        } else {
+            chosen.others = keyspaces_in(store).await?;
+            chosen.others.retain(|name| *name != etcd.timeline.keyspace);
+            Image::Snapshot(fetch_keyspace(store, etcd, floor_of(etcd), dir, on_progress).await?.into())
+        };
+        Ok((image, Some(chosen)))
+    }
+
+    /// Reads the keys, leases and users for the keyspace `name`. With `takes_only_one`, the source's only
+    /// keyspace may have another name.
+    pub async fn keyspace(
+        &self,
+        target: &Target,
+        name: &str,
+        takes_only_one: bool,
+        on_progress: OnProgress<'_>,
+    ) -> Result<Snapshot, SourceError> {
+        let (dir, note) = (self.options.spool_dir.as_deref(), self.options.note);
+        let of_archives = Target { from_keyspace: None, ..target.clone() };
+        match self.find(&of_archives, &Omissions::default(), on_progress).await? {
+            Found::Archive(store) => {
+                let point = target.find(store, name, takes_only_one).await?;
+                note(format!("restoring {point}"));
+                if let Some(warning) = &point.warning {
+                    note(format!("warning: {warning}"));
+                }
+                Ok(fetch_keyspace(store, &point, point.newest, dir, on_progress).await?)
+            }
+            Found::File(file) if has_snapshot(&file) => {
+                target.refuse_for_file()?;
+                self.snapshot(file, on_progress)
+            }
+            Found::File(file) => {
+                let backup = Backup::read(&file, on_progress).map_err(|it| it.of(&self.name))?;
+                let named = target.from_keyspace.as_deref();
+                let name = backup.select(named.unwrap_or(name), takes_only_one && named.is_none());
+                let name = name.map_err(|reason| ArchiveError::NoPoint(format!("{} {reason}", self.name)))?;
+                note(format!("restoring keyspace {name} of the backup of {}", backup.time()));
+                backup.extract(&file, &self.name, name, spool::create(dir)?, on_progress)
+            }
+        }
+    }
+
+    /// Refuses the flags for archives before a single file is copied.
+    async fn find(
+        &self,
+        target: &Target,
+        omissions: &Omissions,
+        on_progress: OnProgress<'_>,
+    ) -> Result<Found<'_>, SourceError> {
+        const RULE: &str = "--without-keyspace and --without-native-keys need the URL of an archive, not a \
+                            single backup or snapshot";
+        let refuse_flags = || {
+            target.refuse_for_file()?;
+            if *omissions == Omissions::default() { Ok(()) } else { Err(ArchiveError::Settings(RULE.into())) }
+        };
+        let dir = self.options.spool_dir.as_deref();
+        match &self.place {
+            Place::Local(input) => {
+                refuse_flags()?;
+                input.plain(self.options.key.as_ref(), dir).map(Found::File)
+            }
+            Place::Store(store) => {
+                let Some(length) = store.length_as_object().await? else { return Ok(Found::Archive(store)) };
+                refuse_flags()?;
+                let file = spool::create(dir)?;
+                store.download("", length, &file, on_progress).await?;
+                Ok(Found::File(file))
+            }
+        }
+    }
+
+    fn snapshot(&self, file: File, on_progress: OnProgress<'_>) -> Result<Snapshot, SourceError> {
+        let check = if self.options.skip_hash_check { HashCheck::Optional } else { HashCheck::Required };
+        Snapshot::verify(file, check, on_progress).map_err(|it| SourceError::Snapshot(self.name.clone(), it))
+    }
+}
+
+fn has_snapshot(file: &File) -> bool {
+    file.read_at(0, MAGIC_END).is_ok_and(|start| is_snapshot(&start))
+}

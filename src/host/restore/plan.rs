@@ -1,0 +1,229 @@
+//! Decides the content and the first numbers of each group of a restored node, and then writes the node.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::path::Path;
+
+use distribkv_archive::source::archived::{ArchivedCluster, ArchivedKeyspace};
+use distribkv_archive::source::backup::Backup;
+use distribkv_archive::source::{BackupFile, Image};
+use distribkv_base::ids::{ClusterId, Index, LaneId, Revision, ShardId, Term};
+use distribkv_env::Env;
+use distribkv_log::TableSet;
+use distribkv_shard::config::Settings;
+use distribkv_shard::members::Keyspaces;
+use distribkv_shard::route::place::{Layout, system_group};
+use distribkv_state::auth::Policy;
+use distribkv_state::engine::RestoredAt;
+use distribkv_state::engine::backup::BackupPart;
+use distribkv_state::etcd_snapshot::Contents;
+use distribkv_state::machine::Kind;
+
+use super::error::RestoreError;
+use super::import::{Import, TERM, policy_entry};
+use super::new_lane::{
+    AHEAD, OldPosition, TERMS_AHEAD, copy_values, create_identity, create_lane, write_run,
+};
+use super::replay::Replay;
+use crate::host::open::{fresh_identity, snapshots, stable_hash};
+
+/// A restore whose source fits the settings. Nothing is written yet.
+pub struct Plan<'a> {
+    settings: &'a Settings,
+    cluster: ClusterId,
+    attempt: u64,
+    keyspaces: Keyspaces,
+    /// Any other group starts as in a new cluster.
+    groups: BTreeMap<ShardId, (OldPosition, Data<'a>)>,
+}
+
+enum Data<'a> {
+    Tables(&'a Backup, &'a dyn BackupFile),
+    Keys(&'a Contents, &'a dyn BackupFile),
+    Archived(&'a ArchivedKeyspace, &'a File),
+    Policy(&'a Policy),
+    EmptyShard,
+}
+
+impl<'a> Plan<'a> {
+    /// # Errors
+    /// The number of shards differs, or a number of the source is too high.
+    pub fn of(image: &'a Image, settings: &'a Settings, attempt: u64) -> Result<Self, RestoreError> {
+        match image {
+            Image::Backup(file, backup) => Self::of_backup(backup, file, settings, attempt),
+            Image::Snapshot(it) => Self::of_snapshot(&it.contents, &it.file, settings, attempt),
+            Image::Cluster(cluster) => Self::of_archive(cluster, settings, attempt),
+        }
+    }
+
+    fn new(settings: &'a Settings, source: &str, attempt: u64, keyspaces: Keyspaces) -> Self {
+        let cluster = ClusterId(stable_hash(&format!("{} {source}", settings.cluster.origin())));
+        Self { settings, cluster, attempt, keyspaces, groups: BTreeMap::new() }
+    }
+
+    pub(super) fn of_backup(
+        backup: &'a Backup,
+        file: &'a dyn BackupFile,
+        settings: &'a Settings,
+        attempt: u64,
+    ) -> Result<Self, RestoreError> {
+        let (summary, shards) = (&backup.summary, settings.cluster.shards);
+        if summary.header.shards != shards {
+            return Err(RestoreError::Shards { backup: summary.header.shards, settings: shards });
+        }
+        for omission in backup.keyspaces.omissions() {
+            tracing::warn!(target: "distribkv::host::restore", "{omission}");
+        }
+        let again = if attempt > 1 { format!(" attempt={attempt}") } else { String::new() };
+        let source = format!("restored_from={}{again}", summary.hash);
+        let mut plan = Self::new(settings, &source, attempt, backup.keyspaces.clone());
+        for (BackupPart { shard, index, term, revision, .. }, _) in summary.parts.iter().copied() {
+            plan.groups.insert(shard, (OldPosition { index, term, revision }, Data::Tables(backup, file)));
+        }
+        plan.checked()
+    }
+
+    pub(super) fn of_snapshot(
+        contents: &'a Contents,
+        file: &'a dyn BackupFile,
+        settings: &'a Settings,
+        attempt: u64,
+    ) -> Result<Self, RestoreError> {
+        let source = format!("etcd_snapshot={} attempt={attempt}", hex(&contents.hash));
+        let mut plan = Self::new(settings, &source, attempt, Keyspaces::default());
+        let old = imported_at(contents.revision, contents.key_count());
+        plan.groups.insert(ShardId(settings.cluster.shards), (old, Data::Keys(contents, file)));
+        plan.with_policy(&contents.policy, old).checked()
+    }
+
+    fn of_archive(
+        from: &'a ArchivedCluster,
+        settings: &'a Settings,
+        attempt: u64,
+    ) -> Result<Self, RestoreError> {
+        let source = format!("archive={} attempt={attempt}", hex(&from.hash));
+        let mut plan = Self::new(settings, &source, attempt, from.keyspaces.clone());
+        let shards = settings.cluster.shards;
+        let etcd = &from.groups[&ShardId(shards)];
+        // An earlier restore has moved all groups ahead, but the archive may show that only for `etcd`. So
+        // every group moves at least as far.
+        let distance = etcd.floor.0 - etcd.revision.0;
+        let raised = |number: u64| number.saturating_add(distance).max(etcd.floor.0);
+        for (group, keyspace) in &from.groups {
+            let revision = keyspace.floor.max(Revision(raised(keyspace.revision.0)));
+            let old = OldPosition { revision, ..imported_at(etcd.floor, keyspace.key_count()) };
+            plan.groups.insert(*group, (old, Data::Archived(keyspace, &from.values)));
+        }
+        // The shards share one position, because their number may change if they have no keys.
+        let highest = |of: fn(&BackupPart) -> u64| {
+            from.native.iter().flat_map(|it| it.backup.summary.shards()).map(of).max().unwrap_or(0)
+        };
+        let old = OldPosition {
+            index: Index(raised(highest(|part| part.index.0))),
+            term: Term(highest(|part| part.term.0).saturating_add(etcd.floor.0 / AHEAD * TERMS_AHEAD)),
+            revision: Revision(raised(highest(|part| part.revision.0))),
+        };
+        let native = from.native.as_ref().filter(|it| it.backup.native_keys() > 0);
+        for shard in (0..shards).map(ShardId) {
+            let data = native.map_or(Data::EmptyShard, |it| Data::Tables(&it.backup, &it.file));
+            plan.groups.insert(shard, (old, data));
+        }
+        plan.with_policy(&from.policy, imported_at(etcd.floor, 1)).checked()
+    }
+
+    fn with_policy(mut self, policy: &'a Policy, old: OldPosition) -> Self {
+        if *policy != Policy::default() {
+            self.groups.insert(system_group(self.settings.cluster.shards), (old, Data::Policy(policy)));
+        }
+        self
+    }
+
+    fn checked(mut self) -> Result<Self, RestoreError> {
+        let created = self.keyspaces.restored_groups();
+        for (group, (old, _)) in &mut self.groups {
+            *old = old.in_keyspace(created.get(group).copied());
+            old.check(*group).map_err(|error| error.named(*group, &self.keyspaces))?;
+        }
+        Ok(self)
+    }
+
+    /// The id of the new cluster.
+    #[must_use]
+    pub fn cluster(&self) -> ClusterId {
+        self.cluster
+    }
+
+    /// Creates the data directory. It must be empty, and no other process may use it. `on_progress` receives
+    /// the number of keys that are stored so far.
+    ///
+    /// # Errors
+    /// See [`RestoreError`]. A node does not start with an incomplete directory.
+    pub async fn write<E: Env>(
+        &self,
+        env: &E,
+        cores: u32,
+        on_progress: &dyn Fn(u64),
+    ) -> Result<(), RestoreError> {
+        let fresh = fresh_identity(self.settings, cores);
+        let layout = Layout::new(fresh.nodes, fresh.shards, fresh.lanes, cores);
+        let (mut starts, mut stored) = (BTreeMap::new(), 0);
+        let mut on_keys = |keys| {
+            stored += keys;
+            on_progress(stored);
+        };
+        for lane in (0..fresh.lanes).map(LaneId) {
+            let table_of = async |group: ShardId, dir: &Path| {
+                let Some((old, _)) = self.groups.get(&group) else { return Ok(None) };
+                let at = old.ahead(self.attempt, &layout);
+                starts.insert(group, at.revision);
+                self.write_group(env, dir, group, at, &mut on_keys).await.map(Some)
+            };
+            create_lane(env, self.settings, &layout, lane, &self.keyspaces, table_of).await?;
+        }
+        create_identity(env, self.settings, cores, self.cluster, &self.keyspaces, &starts).await
+    }
+
+    async fn write_group<E: Env>(
+        &self,
+        env: &E,
+        dir: &Path,
+        group: ShardId,
+        at: RestoredAt,
+        on_keys: &mut dyn FnMut(u64),
+    ) -> Result<TableSet, RestoreError> {
+        let import = || Import::new(env, dir, group, snapshots(&self.settings.node));
+        let empty = || Replay::new(env, self.settings, dir, group, Kind::Kv);
+        match self.groups[&group].1 {
+            Data::Tables(backup, file) => {
+                let mut part = backup.open(file, group)?;
+                let frozen = part.freeze().restored_at(at);
+                let read_block = async |handle| Ok(Some(part.block(handle)?));
+                let runs = vec![write_run(env, dir, frozen, &[], &read_block).await?];
+                let values = copy_values(env, dir, part.values().iter(), &read_block).await?;
+                on_keys(part.key_count());
+                Ok(TableSet { runs, values })
+            }
+            Data::Keys(contents, file) => import().run(contents, file, at, on_keys).await,
+            Data::Archived(keyspace, file) => {
+                let contents =
+                    keyspace.contents(file).map_err(|it| RestoreError::EtcdSnapshot(it.to_string()))?;
+                import().run(&contents, file, at, on_keys).await
+            }
+            Data::Policy(policy) => {
+                let mut replay = empty();
+                replay.apply(policy_entry(policy)).await?;
+                replay.finish(at).await
+            }
+            Data::EmptyShard => empty().finish(at).await,
+        }
+    }
+}
+
+/// Each revision of a group has an entry. Each run of an import takes one too, and has at least one key.
+fn imported_at(revision: Revision, keys: u64) -> OldPosition {
+    OldPosition { index: Index(revision.0.max(keys + 1)), term: TERM, revision }
+}
+
+fn hex(hash: &[u8]) -> String {
+    hash.iter().map(|byte| format!("{byte:02x}")).collect()
+}
