@@ -3,5 +3,8 @@
 mod clocks;
 mod losses;
 mod restores;
+mod site;
 mod source;
+mod source_kinds;
+mod whole_cluster;
 mod writer;

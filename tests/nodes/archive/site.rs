@@ -1,0 +1,180 @@
+//! A cluster that is archived, destroyed and restored at the same addresses.
+//!
+//! Commands run in its directory, where the URL is `archive`.
+
+use std::fs;
+use std::process::Command;
+
+use distribkv::client::keyspace::Keyspace;
+use distribkv::client::{Clerk, Options, Security};
+use distribkv_archive::time::Time;
+use serde_json::Value;
+use tokio::runtime::{Builder, Runtime};
+
+use super::source::{assert_exit, word_after};
+use crate::kvctl_keyspace::Kvctl;
+use crate::processes::etcd::wait_until;
+use crate::processes::{Cluster, Exit, Process, WAIT_MAX};
+
+pub struct Site {
+    pub cluster: Cluster,
+    pub runtime: Runtime,
+    /// The number of hashed shards for later starts and restores.
+    pub shards: u32,
+    /// The user and the password of later commands.
+    pub user: Option<&'static str>,
+    /// The file with the encryption key of later commands.
+    pub key: &'static str,
+}
+
+#[track_caller]
+pub fn assert_has(output: &str, parts: &[&str]) {
+    for part in parts {
+        assert!(output.contains(part), "{part:?} is not in {output}");
+    }
+}
+
+pub fn cluster_id(output: &str) -> &str {
+    word_after(output, "restored: cluster ")
+}
+
+impl Site {
+    pub fn start(cluster: Cluster) -> Self {
+        let runtime = Builder::new_current_thread().enable_all().build().expect("a runtime");
+        let mut site = Self { cluster, runtime, shards: 2, user: None, key: "" };
+        site.start_nodes();
+        site
+    }
+
+    fn ids(&self) -> std::ops::RangeInclusive<u32> {
+        1..=self.cluster.nodes.len() as u32
+    }
+
+    /// All nodes have the same ports for keyspaces, so one of them listens.
+    fn start_nodes(&mut self) {
+        for id in self.ids() {
+            self.cluster.start_program(
+                id,
+                env!("CARGO_BIN_EXE_kvserver"),
+                &[&format!("--shards={}", self.shards)],
+            );
+        }
+        for id in self.ids() {
+            self.runtime.block_on(self.cluster.wait_until_ready(id));
+        }
+    }
+
+    fn located(&self, mut command: Command) -> Command {
+        command.current_dir(self.cluster.dir()).env("TMPDIR", self.cluster.dir());
+        command.env("DISTRIBKV_ENCRYPTION_KEY_FILE", self.key);
+        command
+    }
+
+    pub fn command(&self, line: &str) -> Command {
+        let user = self.user.filter(|_| !line.contains("--user")).map(|it| format!("--user {it} "));
+        let line = format!("--timeout {WAIT_MAX:?} {}{}", user.unwrap_or_default(), line.trim());
+        self.located(Kvctl(self.cluster.addresses().join(",")).command(&line))
+    }
+
+    pub fn exit_of(&self, command: Command) -> Exit {
+        self.runtime.block_on(Process::start(command).wait_for_exit())
+    }
+
+    #[track_caller]
+    pub fn kvctl(&self, line: &str, code: i32, text: &str) -> String {
+        println!("kvctl {line}");
+        assert_exit(self.exit_of(self.command(line)), code, text)
+    }
+
+    /// Runs commands that are separated by semicolons.
+    #[track_caller]
+    pub fn run(&self, script: &str) {
+        for line in script.split(';') {
+            self.kvctl(line, 0, "");
+        }
+    }
+
+    pub fn json(&self, line: &str) -> Vec<Value> {
+        let output = self.kvctl(&format!("--output json {line}"), 0, "");
+        output.lines().filter_map(|it| serde_json::from_str(it).ok()).collect()
+    }
+
+    pub fn keyspace_names(&self) -> Vec<Value> {
+        self.json("keyspace list").into_iter().map(|mut row| row["name"].take()).collect()
+    }
+
+    pub fn keyspace(&self, name: &str) -> Keyspace {
+        let _context = self.runtime.enter();
+        let options = Options { timeout: WAIT_MAX, ..Options::default() };
+        let security = Security::default().with_keyspace(name);
+        Clerk::connect_secure(self.cluster.addresses(), options, security).expect("endpoints").keyspace()
+    }
+
+    pub fn restore_command(&self, id: u32, flags: &str) -> Command {
+        let node = self.cluster.command(id);
+        let mut command = Command::new(node.get_program());
+        command.arg("restore").args(node.get_args()).arg(format!("--shards={}", self.shards));
+        command.args(flags.split_whitespace());
+        self.located(command)
+    }
+
+    /// Runs `kvserver restore` for node 1, which must not create its directory.
+    #[track_caller]
+    pub fn assert_creates_nothing(&self, flags: &str, code: i32, text: &str) -> String {
+        let count = || fs::read_dir(self.cluster.dir()).expect("it exists").count();
+        let before = count();
+        let output = assert_exit(self.exit_of(self.restore_command(1, flags)), code, text);
+        assert!(!self.cluster.node(1).data_dir.exists() && count() == before, "{output}");
+        output
+    }
+
+    pub fn archiver(&self, flags: &str) -> Process {
+        Process::start(self.command(&format!("archive run archive --interval 20ms {flags}")))
+    }
+
+    /// Waits until a dry run prints these texts.
+    pub fn wait_until_archived(&self, parts: &[&str]) {
+        let mut last = String::new();
+        self.runtime.block_on(wait_until(&format!("the archive has {parts:?}"), async || {
+            let exit =
+                Process::start(self.restore_command(1, "--from archive --dry-run")).wait_for_exit().await;
+            if exit.output.len() != last.len() {
+                println!("{}", exit.output);
+            }
+            last = exit.output;
+            exit.code == Some(0) && parts.iter().all(|it| last.contains(it))
+        }));
+    }
+
+    /// Runs an archiver until a dry run prints these texts. Returns a time before any later change.
+    pub fn archive(&self, flags: &str, parts: &[&str]) -> Time {
+        let mut archiver = self.archiver(flags);
+        self.wait_until_archived(parts);
+        archiver.signal("TERM");
+        assert_exit(self.runtime.block_on(archiver.wait_for_exit()), 0, "stopped");
+        Time::now()
+    }
+
+    pub fn destroy(&mut self) {
+        for id in self.ids() {
+            if self.cluster.node(id).data_dir.exists() {
+                self.cluster.wipe(id);
+            }
+        }
+    }
+
+    /// Replaces all nodes, and returns the output for the first. The others get the flags of its note.
+    #[track_caller]
+    pub fn restore(&mut self, flags: &str) -> String {
+        self.destroy();
+        let first = assert_exit(self.exit_of(self.restore_command(1, flags)), 0, "restored");
+        for id in self.ids().skip(1) {
+            let note =
+                first.lines().find_map(|it| it.split_once(", before any of them")?.0.split_once("with "));
+            let flags = format!("--from archive {}", note.expect(&first).1);
+            assert_exit(self.exit_of(self.restore_command(id, &flags)), 0, cluster_id(&first));
+        }
+        self.start_nodes();
+        first
+    }
+}
