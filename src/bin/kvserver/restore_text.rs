@@ -77,7 +77,9 @@ pub fn details(image: &Image) -> Result<Vec<String>, BackupFault> {
             lines.extend(domains(keyspaces));
             lines.push(native.as_ref().map_or("native keys: none".into(), |native| {
                 let keys = native_keys(native.backup.native_keys(), native.time);
-                format!("{keys}, {} before the restored point", age(time.since(native.time)))
+                let side = if native.time > *time { "after" } else { "before" };
+                let distance = Duration::from_millis(time.0.abs_diff(native.time.0));
+                format!("{keys}, {} {side} the restored point", age(distance))
             }));
         }
     }

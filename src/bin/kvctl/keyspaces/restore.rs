@@ -10,7 +10,7 @@ use std::path::Path;
 
 use distribkv::tune::page::bytes_text;
 use distribkv_archive::source::keys::Snapshot;
-use distribkv_archive::source::{Options, Source, SourceError};
+use distribkv_archive::source::{Options, Source, SourceError, Wanted};
 use distribkv_client::wire::v1::KeyspaceInfo;
 use distribkv_client::wire::v1::change_keyspace_request::{BeginRestore, Change, FinishRestore};
 use distribkv_state::auth::{Policy, ROOT};
@@ -33,7 +33,7 @@ const SWITCHING: &str = "switching";
 
 pub async fn restore(admin: &Admin, args: &RestoreArgs, path: &Path) -> Result<(), Failure> {
     let (name, settings) = (&args.target.name, args.target.settings()?);
-    let snapshot = snapshot_of(path, args).await?;
+    let snapshot = snapshot_of(admin, path, args).await?;
     let contents = &snapshot.contents;
     let mut nodes = Nodes::discover(admin).await?;
     nodes.check(name, settings).await?;
@@ -83,7 +83,7 @@ pub async fn restore(admin: &Admin, args: &RestoreArgs, path: &Path) -> Result<(
 }
 
 /// Verifies the source, and returns the part to restore.
-async fn snapshot_of(path: &Path, args: &RestoreArgs) -> Result<Snapshot, Failure> {
+async fn snapshot_of(admin: &Admin, path: &Path, args: &RestoreArgs) -> Result<Snapshot, Failure> {
     let prefix = args.prefix.as_deref().map(|prefix| prefix.as_bytes());
     if prefix.is_some_and(<[u8]>::is_empty) {
         return Err(KeyspaceFault::EmptyPrefix.into());
@@ -96,9 +96,12 @@ async fn snapshot_of(path: &Path, args: &RestoreArgs) -> Result<Snapshot, Failur
         Options { key: args.key.load()?, skip_hash_check: args.skip_hash_check, spool_dir: None, note };
     let (source, mut progress) = (Source::open(path, options).map_err(failed)?, Progress::start());
     let on_progress = &mut |line: &dyn Fn() -> String| progress.show(line);
+    let name = &args.target.name;
+    let keeps_users = args.replace && matches!(admin.find(name).await, Ok(Some(old)) if old.group != 0);
     // A keyspace is replaced with another one's keys only if the command names both.
-    let reading = source.keyspace(&args.point, &args.target.name, !args.replace, on_progress);
-    let mut snapshot = reading.await.map_err(failed)?;
+    let wanted =
+        Wanted { name, takes_only_one: !args.replace, needs_users: prefix.is_none() && !keeps_users };
+    let mut snapshot = source.keyspace(&args.point, wanted, on_progress).await.map_err(failed)?;
     if let Some(prefix) = prefix {
         snapshot.retain_prefix(prefix).map_err(KeyspaceFault::Reread)?;
         if snapshot.contents.key_count() == 0 {

@@ -22,12 +22,14 @@ pub mod spool;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
+use distribkv_state::auth::Policy;
 use distribkv_state::etcd_snapshot::{HashCheck, MAGIC_END, is_snapshot};
 
 use crate::cluster::{ClusterPoint, Omissions};
 use crate::encryption::Key;
 use crate::error::ArchiveError;
 use crate::point::Target;
+use crate::replay::fetch;
 use crate::store::{OnProgress, Store, is_url};
 use crate::timeline::keyspaces_in;
 use archived::{ArchivedCluster, fetch_keyspace, floor_of};
@@ -45,6 +47,15 @@ pub struct Options {
     pub spool_dir: Option<PathBuf>,
     /// Prints warnings and retries.
     pub note: fn(String),
+}
+
+/// The keyspace that a restore creates or replaces.
+pub struct Wanted<'a> {
+    pub name: &'a str,
+    /// Whether the source's only keyspace may have another name.
+    pub takes_only_one: bool,
+    /// If not, an archive's records are not read, and its result has no users.
+    pub needs_users: bool,
 }
 
 pub struct Source {
@@ -144,15 +155,14 @@ impl Source {
         Ok((image, Some(chosen)))
     }
 
-    /// Reads the keys, leases and users for the keyspace `name`. With `takes_only_one`, the source's only
-    /// keyspace may have another name.
+    /// Reads the keys, leases and users of one keyspace.
     pub async fn keyspace(
         &self,
         target: &Target,
-        name: &str,
-        takes_only_one: bool,
+        wanted: Wanted<'_>,
         on_progress: OnProgress<'_>,
     ) -> Result<Snapshot, SourceError> {
+        let Wanted { name, takes_only_one, needs_users } = wanted;
         let (dir, note) = (self.options.spool_dir.as_deref(), self.options.note);
         let of_archives = Target { from_keyspace: None, ..target.clone() };
         match self.find(&of_archives, &Omissions::default(), on_progress).await? {
@@ -162,7 +172,13 @@ impl Source {
                 if let Some(warning) = &point.warning {
                     note(format!("warning: {warning}"));
                 }
-                Ok(fetch_keyspace(store, &point, point.newest, dir, on_progress).await?)
+                if needs_users {
+                    return Ok(fetch_keyspace(store, &point, point.newest, dir, on_progress).await?);
+                }
+                let file = spool::create(dir)?;
+                let mut contents = fetch(store, &point, point.newest, &file, on_progress).await?;
+                contents.policy = Policy::default();
+                Ok(Snapshot { file, contents })
             }
             Found::File(file) if has_snapshot(&file) => {
                 target.refuse_for_file()?;
