@@ -211,6 +211,7 @@ struct OpenLink<IO> {
     stream: IO,
     /// The hello of the receiving node, with its minor version.
     peer: Hello,
+    introduction: Option<Introduction>,
     /// The time after which an empty frame is sent. The peer waits for three of its own election timeouts.
     idle_max: Duration,
 }
@@ -287,7 +288,7 @@ async fn open<E: Env, IO: AsyncRead + AsyncWrite + Unpin>(
     welcomed: &impl AsyncFn(Hello) -> Option<Verdict>,
 ) -> Result<OpenLink<IO>, LinkEnd> {
     let mut stream = within(links, "connecting", connect()).await?;
-    let peer = in_time(links, links.handshake_timeout(), "the handshake", async {
+    let (peer, introduction) = in_time(links, links.handshake_timeout(), "the handshake", async {
         Opening::Link(hello, Greeting::new(to, links.runner.members())).send(&mut stream).await?;
         let instance = links.runner.node_instance();
         let Answer { sender, verdict, catalog } =
@@ -308,7 +309,7 @@ async fn open<E: Env, IO: AsyncRead + AsyncWrite + Unpin>(
         match welcomed(by).await.ok_or_else(busy)? {
             Verdict::Welcome(_) => {
                 instance.linked(sender);
-                Ok(by)
+                Ok((by, sender))
             }
             // Only a node without read leases accepts other settings. If most do, this node is the wrong one.
             Verdict::Rejected(Refusal { rejection: Rejection::Settings { ours, theirs }, .. }) => {
@@ -324,7 +325,7 @@ async fn open<E: Env, IO: AsyncRead + AsyncWrite + Unpin>(
     })
     .await?;
     let idle_max = if peer.settings == hello.settings { links.election } else { ELECTION_MIN };
-    Ok(OpenLink { stream, peer, idle_max })
+    Ok(OpenLink { stream, peer, introduction, idle_max })
 }
 
 /// Once the members have changed, a node refuses a hello that is meant for another.
@@ -345,7 +346,7 @@ async fn send_parcels<E: Env, IO: AsyncRead + AsyncWrite + Unpin>(
     link: OpenLink<IO>,
     waiting: &Signal,
 ) -> io::Error {
-    let OpenLink { stream, peer, idle_max } = link;
+    let OpenLink { stream, peer, introduction, idle_max } = link;
     let (mut reader, mut writer) = tokio::io::split(stream);
     let watch = async {
         let mut byte = [0];
@@ -358,7 +359,7 @@ async fn send_parcels<E: Env, IO: AsyncRead + AsyncWrite + Unpin>(
     let send = async {
         let mut out = Vec::new();
         loop {
-            if let Err(error) = check_version(links, &peer) {
+            if let Err(error) = check_peer(links, &peer, introduction) {
                 return error;
             }
             // A peer closes the link on a message that it does not know.
@@ -398,12 +399,12 @@ pub async fn serve_incoming<E: Env, IO: AsyncRead + AsyncWrite + Unpin>(
     let handshake = links.begin_handshake().ok_or_else(busy)?;
     let received = receive_hello(links, &mut stream, judge);
     let judged = in_time(links, links.handshake_timeout(), "the handshake", received).await?;
-    let Some((hello, verdict)) = judged else { return Ok(()) };
+    let Some((hello, introduction, verdict)) = judged else { return Ok(()) };
     drop(handshake);
     if let Verdict::Rejected(refusal) = verdict {
         return Err(LinkEnd::PeerRefused(refusal.rejection));
     }
-    let ended = or(receive_parcels(links, &hello, &mut stream), async {
+    let ended = or(receive_parcels(links, &hello, introduction, &mut stream), async {
         closed.wait().await;
         Ok(())
     })
@@ -418,7 +419,7 @@ async fn receive_hello<E: Env>(
     links: &Links<E>,
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     judge: impl AsyncFn(Hello) -> Option<Verdict>,
-) -> Result<Option<(Hello, Verdict)>, LinkEnd> {
+) -> Result<Option<(Hello, Option<Introduction>, Verdict)>, LinkEnd> {
     let (hello, greeting) = match Opening::receive(stream).await? {
         Opening::Link(hello, greeting) => (hello, greeting),
         Opening::Invitation => {
@@ -444,13 +445,14 @@ async fn receive_hello<E: Env>(
         instance.admitted(sender);
     }
     handshake::send_verdict(stream, verdict.with_settings(links.settings), &links.runner.members()).await?;
-    Ok(Some((hello, verdict)))
+    Ok(Some((hello, sender, verdict)))
 }
 
 /// Delivers parcels until the stream ends.
 async fn receive_parcels<E: Env>(
     links: &Links<E>,
     from: &Hello,
+    introduction: Option<Introduction>,
     stream: &mut (impl AsyncRead + Unpin),
 ) -> Result<(), LinkEnd> {
     let mut buffer = BytesMut::with_capacity(64 << 10);
@@ -459,7 +461,7 @@ async fn receive_parcels<E: Env>(
         if read == 0 {
             return Ok(());
         }
-        check_version(links, from)?;
+        check_peer(links, from, introduction)?;
         deliver_frames(links, from.node, &mut buffer)?;
         if buffer.capacity() - buffer.len() < 16 << 10 {
             buffer.reserve(64 << 10);
@@ -468,12 +470,18 @@ async fn receive_parcels<E: Env>(
 }
 
 /// Ends a link that was opened before the members or the instance changed, if its peer cannot follow.
-fn check_version<E: Env>(links: &Links<E>, peer: &Hello) -> io::Result<()> {
+fn check_peer<E: Env>(links: &Links<E>, peer: &Hello, introduction: Option<Introduction>) -> io::Result<()> {
     let catalog = links.runner.members();
     if catalog.is_activated() && !peer.knows(catalog.required_feature()) {
         return Err(invalid("members or keyspaces have changed, and the peer runs an earlier version"));
     }
-    if !peer.knows(Feature::Instance) && links.runner.instance().is_some_and(|it| it.is_public) {
+    // The published instance needs no lock.
+    let own = links.runner.instance().or_else(|| links.runner.node_instance().state().known());
+    let theirs = introduction.and_then(|it| it.state.known());
+    if own.zip(theirs).is_some_and(|(own, theirs)| own.id != theirs.id) {
+        return Err(invalid("the peer belongs to another cluster"));
+    }
+    if !peer.knows(Feature::Instance) && own.is_some_and(|own| own.is_public) {
         return Err(invalid("the cluster was founded with a later version than the peer runs"));
     }
     Ok(())

@@ -324,6 +324,21 @@ fn a_founder_that_was_never_met_is_refused_for_its_instance() {
 }
 
 #[test]
+fn a_link_ends_when_the_node_learns_another_instance() {
+    for id in [7, 8] {
+        let scene = Scene::of(1);
+        let own = scene.own;
+        let (stream, ended) = scene.serve(async move |_| Some(Verdict::Welcome(own)), Signal::default());
+        let mut stream = scene.run(say(stream, scene.hello_of(2, 0, 1)));
+        scene.world.run_for(ELECTION);
+        scene.links.runner.node_instance().learn(Instance { id, is_public: true });
+        let _stream = scene.run(async move { stream.write_all(&[0]).await.map(|()| stream) });
+        scene.world.run_for(ELECTION);
+        assert_eq!(ended.borrow().is_some(), id == 8);
+    }
+}
+
+#[test]
 fn an_introduction_has_one_encoding() {
     let mut random = World::new(WorldConfig::seeded(1)).random(0);
     let mut valid = 0;
