@@ -24,13 +24,13 @@ use futures_lite::future::or;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The pause after a failed call.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
-const CALL_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub(super) struct InstanceTask<E: Env> {
     pub(super) env: E,
     pub(super) runner: Runner<E>,
     pub(super) admission: Admission<E>,
     pub(super) system_group: ShardId,
+    pub(super) call_timeout: Duration,
 }
 
 impl<E: Env> InstanceTask<E> {
@@ -77,8 +77,10 @@ impl<E: Env> InstanceTask<E> {
         if leads && self.runner.planted().is(PlantedBug::InstanceDrawnAgain) {
             return self.propose(None).await;
         }
-        if !group.is_serving {
-            return self.read(Consistency::Stale).await;
+        // The key never changes, so any replica that has it is right.
+        let local = self.read(Consistency::Stale).await;
+        if !group.is_serving || matches!(local, Ok(Some(_))) {
+            return local;
         }
         let found = self.read(Consistency::Linearizable).await?;
         // A leader of an earlier version creates no instance, so a follower may create a private one.
@@ -125,6 +127,6 @@ impl<E: Env> InstanceTask<E> {
     }
 
     async fn call(&self, request: Request) -> Result<Body, Failure> {
-        Ok(self.runner.call(self.system_group, request, self.env.now() + CALL_TIMEOUT).await?.body)
+        Ok(self.runner.call(self.system_group, request, self.env.now() + self.call_timeout).await?.body)
     }
 }

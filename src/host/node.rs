@@ -104,7 +104,8 @@ impl<E: Env> NodeCore<E> {
         {
             let system_group = system_group(started.identity.shards);
             let runner = started.runner.clone();
-            env.spawn(InstanceTask { env: env.clone(), runner, admission, system_group }.run());
+            let call_timeout = 2 * Duration::from_millis(config.settings.cluster.election_timeout_ms);
+            env.spawn(InstanceTask { env: env.clone(), runner, admission, system_group, call_timeout }.run());
         }
         Ok((started, report))
     }

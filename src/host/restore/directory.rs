@@ -68,7 +68,7 @@ pub async fn restore_directory<E: Env>(
             let mut replay = Replay::new(env, settings, dir, shard, Kind::of(shard, layout.shards));
             let report = replay.run(source).await?;
             warnings.extend(keyspace.and_then(|it| warning(it, &report, replay.is_closed())));
-            // As in a backup, an unused additional group is left out.
+            // An additional group that has never had a key is left out.
             if additional_groups(layout.shards).contains(&shard)
                 && replay.is_unused()
                 && report.losses.is_empty()
