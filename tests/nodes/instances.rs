@@ -41,7 +41,7 @@ async fn a_restart_keeps_the_ids_and_a_wipe_changes_them() {
     create_red(&cluster).await;
     let (native, ids) = (identify(cluster.node(1)).await, header_ids(cluster.node(1)).await);
     let instance = format!("{:016x}", native.instance);
-    kvctl(&cluster, "status --json").await.assert_prints(&[&format!(r#""instance":"{instance}""#)]);
+    kvctl(&cluster, "status --output json").await.assert_prints(&[&format!(r#""instance":"{instance}""#)]);
     kvctl(&cluster, "status --all").await.assert_prints(&[&format!("nodes of instance {instance}: 1")]);
     cluster.kill(1);
     let verified = cluster.verify(1);

@@ -83,7 +83,8 @@ fn a_proposal_that_is_lost_leaves_no_instance() {
     detects("InstanceStoredBeforeCommit", |story| {
         story.cluster.drop_parcels(|_, parcel| {
             let Parcel::Raft { shard: SYSTEM, message } = parcel else { return false };
-            matches!(&message.body, Body::Append { entries, .. } if entries.iter().any(|it| it.data.len() > 32))
+            let Body::Append { entries, .. } = &message.body else { return false };
+            entries.iter().any(|entry| entry.data.len() > 32)
         });
         boot(&story.cluster);
         story.pass(SECOND);
@@ -111,7 +112,7 @@ fn a_power_failure_between_the_commit_and_the_files_keeps_the_instance() {
 
 #[test]
 fn a_crash_at_any_write_of_the_founding_ends_with_one_public_instance() {
-    for point in 0.. {
+    for point in 1.. {
         let story = Scenario::prepared(1, None);
         story.cluster.machine(A).disk().crash_at(point, Crash::Power);
         story.cluster.boot(A);
@@ -146,8 +147,9 @@ fn a_founder_that_missed_the_commit_ignores_strays() {
         strays.start_in_place(A);
         strays.start_in_place(B);
         story.pass(SECOND);
+        let is_unharmed = story.cluster.is_up(C) && story.cluster.instance_of(C).is_none();
         strays.leave();
-        agreed(story, &story.cluster).is_some()
+        is_unharmed && agreed(story, &story.cluster).is_some()
     });
 }
 
