@@ -22,6 +22,16 @@ heading() {
   printf '\n==== %s (after %d:%02d)\n' "$*" $((SECONDS / 60)) $((SECONDS % 60))
 }
 
+# end_group ID: sends SIGTERM to a process group, and SIGKILL to what remains after 20 s.
+end_group() {
+  kill -- "-$1" || return 0
+  for _ in {1..20}; do
+    sleep 1
+    kill -0 -- "-$1" || return 0
+  done
+  kill -KILL -- "-$1" || true
+} 2>/dev/null
+
 # within TIME COMMAND: runs a program or a function, and ends all its processes after a time such as 10m.
 within() (
   set -m
@@ -30,14 +40,12 @@ within() (
   {
     sleep "$1"
     echo "$0: not finished after $1: ${*:2}" >&2
-    kill -- "-$job"
-    sleep 30
-    kill -KILL -- "-$job"
+    end_group "$job"
   } &
   timer=$!
   set +m
   disown "$timer"
-  trap '{ kill -KILL -- "-$timer" || true; kill -- "-$job" || true; } 2>/dev/null' EXIT
+  trap 'kill -KILL -- "-$timer" 2>/dev/null || true; end_group "$job"' EXIT
   wait "$job"
 )
 
