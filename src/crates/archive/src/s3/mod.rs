@@ -1,5 +1,6 @@
 //! Single requests to a bucket, in the forms that most servers accept. The caller retries them.
 
+mod connections;
 pub(crate) mod listing;
 mod transport;
 pub(crate) mod variables;
@@ -74,9 +75,10 @@ impl Bucket {
     pub(crate) fn connect(name: &str, prefix: ObjectPath, variables: Variables) -> Result<Self, String> {
         let (builder, options) = variables.configure(name)?;
         let failed = |error| variables.cause_of(&error);
-        let transport = Transport::new(&options, variables.silence_max()).map_err(failed)?;
         // The sources of credentials keep the library's own connections, with its rules for TLS.
         let credentials = builder.clone().build().map_err(failed)?.credentials().clone();
+        let http = connections::client_of(&options, variables.ca_bundle()).map_err(|it| it.to_string())?;
+        let transport = Transport::new(http, variables.silence_max()?);
         let builder = builder.with_credentials(credentials).with_http_connector(transport.clone());
         let client = builder.clone().with_client_options(options.clone()).build().map_err(failed)?;
         Ok(Self { client, builder, options, transport, variables, prefix })

@@ -1,6 +1,6 @@
 //! The HTTP client below `object_store`. A request may take any time while bytes move in either direction.
 
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
@@ -10,12 +10,12 @@ use bytes::Bytes;
 use futures_lite::future;
 use http::StatusCode;
 use http::header::CONTENT_RANGE;
-use http_body::{Body, Frame};
+use http_body::{Body, Frame, SizeHint};
+use object_store::ClientOptions;
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpRequestBody, HttpResponse,
-    HttpResponseBody, HttpService, ReqwestConnector,
+    HttpResponseBody, HttpService,
 };
-use object_store::{ClientOptions, PutPayload};
 use tokio::sync::Notify;
 use tokio::time::{Sleep, sleep, timeout};
 
@@ -23,34 +23,44 @@ use super::listing::without_foreign_keys;
 
 /// The unit in which the progress of an upload is observed.
 const SLICE_BYTES: usize = 64 << 10;
+/// Sockets and proxies may still hold this many slices when the last one is written. Each may take a second.
+const BUFFERED_SLICES_MAX: usize = 128;
 
 #[derive(Clone, Debug)]
 pub(super) struct Transport {
-    client: HttpClient,
+    client: reqwest::Client,
     silence_max: Duration,
     has_answered: Arc<AtomicBool>,
 }
 
 impl Transport {
-    pub(super) fn new(options: &ClientOptions, silence_max: Duration) -> object_store::Result<Self> {
-        Ok(Self { client: ReqwestConnector {}.connect(options)?, silence_max, has_answered: Arc::default() })
+    pub(super) fn new(client: reqwest::Client, silence_max: Duration) -> Self {
+        Self { client, silence_max, has_answered: Arc::default() }
     }
 
     pub(super) fn has_answered(&self) -> bool {
         self.has_answered.load(Ordering::Relaxed)
     }
 
-    async fn send(&self, mut request: HttpRequest) -> Result<HttpResponse, HttpError> {
+    async fn send(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let sent = Arc::new(Notify::new());
-        // Only these bodies are long, and have the header that a body in slices needs.
-        if request.method() == http::Method::PUT {
-            *request.body_mut() = sliced(request.body().clone(), &sent).await?;
-        }
+        let buffered = BUFFERED_SLICES_MAX.min(request.body().content_length() / SLICE_BYTES);
+        let request = request.map(|rest| match rest.as_bytes() {
+            // A short body stays whole, so that it can follow a redirect.
+            Some(bytes) => reqwest::Body::from(bytes.clone()),
+            None => reqwest::Body::wrap(SlicedBody { current: Bytes::new(), rest, sent: Arc::clone(&sent) }),
+        });
+        let answer = self.client.execute(request.try_into().map_err(error_of)?);
         let silence = async {
             while timeout(self.silence_max, sent.notified()).await.is_ok() {}
+            // The connection drops the body after its last slice.
+            if Arc::strong_count(&sent) == 1 {
+                sleep(Duration::from_secs(buffered as u64)).await;
+            }
             Err(silent_for(self.silence_max))
         };
-        let response = future::or(self.client.execute(request), silence).await?;
+        let response = future::or(async { answer.await.map_err(error_of) }, silence).await?;
+        let response = http::Response::<reqwest::Body>::from(response);
         self.has_answered.store(true, Ordering::Relaxed);
         let silence_max = self.silence_max;
         Ok(response.map(|body| HttpResponseBody::new(TimedBody { body, silence_max, timer: None })))
@@ -80,38 +90,39 @@ impl HttpService for Transport {
     }
 }
 
-/// A part of a request's body. The connection drops it when it is written, which shows progress.
-struct Slice {
-    bytes: Bytes,
+/// The connection takes the next slice when it has written earlier ones, which shows its progress.
+struct SlicedBody {
+    current: Bytes,
+    rest: HttpRequestBody,
     sent: Arc<Notify>,
 }
 
-impl AsRef<[u8]> for Slice {
-    fn as_ref(&self) -> &[u8] {
-        &self.bytes
-    }
-}
+impl Body for SlicedBody {
+    type Data = Bytes;
+    type Error = HttpError;
 
-impl Drop for Slice {
-    fn drop(&mut self) {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, HttpError>>> {
         self.sent.notify_one();
-    }
-}
-
-async fn sliced(body: HttpRequestBody, sent: &Arc<Notify>) -> Result<HttpRequestBody, HttpError> {
-    let mut body = pin!(body);
-    let mut slices = Vec::new();
-    while let Some(frame) = future::poll_fn(|context| body.as_mut().poll_frame(context)).await {
-        let bytes = frame?.into_data().unwrap_or_default();
-        for chunk in bytes.chunks(SLICE_BYTES) {
-            slices.push(Bytes::from_owner(Slice { bytes: bytes.slice_ref(chunk), sent: Arc::clone(sent) }));
+        while self.current.is_empty() {
+            match ready!(Pin::new(&mut self.rest).poll_frame(context)) {
+                Some(Ok(frame)) => self.current = frame.into_data().unwrap_or_default(),
+                end => return Poll::Ready(end),
+            }
         }
+        let length = self.current.len().min(SLICE_BYTES);
+        Poll::Ready(Some(Ok(Frame::data(self.current.split_to(length)))))
     }
-    Ok(PutPayload::from_iter(slices).into())
+
+    fn size_hint(&self) -> SizeHint {
+        SizeHint::with_exact(self.current.len() as u64 + self.rest.size_hint().lower())
+    }
 }
 
 struct TimedBody {
-    body: HttpResponseBody,
+    body: reqwest::Body,
     silence_max: Duration,
     /// Runs only while the reader waits.
     timer: Option<Pin<Box<Sleep>>>,
@@ -127,12 +138,17 @@ impl Body for TimedBody {
     ) -> Poll<Option<Result<Frame<Bytes>, HttpError>>> {
         if let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(context) {
             self.timer = None;
-            return Poll::Ready(frame);
+            return Poll::Ready(frame.map(|it| it.map_err(error_of)));
         }
         let silence_max = self.silence_max;
         ready!(self.timer.get_or_insert_with(|| Box::pin(sleep(silence_max))).as_mut().poll(context));
         Poll::Ready(Some(Err(silent_for(silence_max))))
     }
+}
+
+fn error_of(error: reqwest::Error) -> HttpError {
+    let kind = if error.is_builder() { HttpErrorKind::InvalidRequest } else { HttpErrorKind::Unknown };
+    HttpError::new(kind, error.without_url())
 }
 
 fn silent_for(time: Duration) -> HttpError {

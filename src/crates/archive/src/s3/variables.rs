@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::time::Duration;
 
-use distribkv_base::input::duration;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::{Certificate, ClientOptions, RetryConfig};
 
@@ -52,8 +51,6 @@ impl Variables {
         let (mut builder, mut options) = (AmazonS3Builder::new(), self.options()?);
         for (name, value) in &self.0 {
             match name.to_ascii_lowercase().parse() {
-                // The library would count the time of an upload as silence.
-                _ if name == READ_TIMEOUT && duration::parse_with_unit(value).is_ok() => {}
                 Ok(AmazonS3ConfigKey::Client(key)) => options = options.with_config(key, value),
                 Ok(key) => builder = builder.with_config(key, value),
                 Err(_) => {}
@@ -61,21 +58,25 @@ impl Variables {
         }
         let builder = builder
             .with_bucket_name(bucket)
-            .with_client_options(options.clone().with_read_timeout(self.silence_max()))
+            .with_client_options(options.clone().with_read_timeout(self.silence_max()?))
             .with_retry(RetryConfig { max_retries: 0, ..Default::default() })
             // Not every server has bulk deletes, and an object took a request of its own to write anyway.
             .with_disable_bulk_delete(true);
         Ok((builder, options))
     }
 
-    pub(super) fn silence_max(&self) -> Duration {
-        self.0.get(READ_TIMEOUT).and_then(|it| duration::parse_with_unit(it).ok()).unwrap_or(SILENCE_DEFAULT)
+    pub(super) fn silence_max(&self) -> Result<Duration, String> {
+        let time = self.0.get(READ_TIMEOUT).map_or(Ok(SILENCE_DEFAULT), |it| humantime::parse_duration(it));
+        time.map_err(|error| format!("{READ_TIMEOUT}: {error}"))
+    }
+
+    pub(super) fn ca_bundle(&self) -> Option<&str> {
+        self.0.get("AWS_CA_BUNDLE").map(String::as_str)
     }
 
     /// Whether it is a directory bucket of Amazon, which supports neither MD5 nor `start-after`.
     pub(super) fn is_express(&self) -> bool {
-        let value = self.0.get("AWS_S3_EXPRESS").map(|it| it.to_ascii_lowercase());
-        matches!(value.as_deref(), Some("1" | "true" | "on" | "yes" | "y"))
+        self.0.get("AWS_S3_EXPRESS").is_some_and(|it| is_true(it))
     }
 
     pub(super) fn sends_md5(&self) -> bool {
@@ -123,7 +124,7 @@ impl Variables {
             let needs_no_tls = is_plain && self.0.contains_key(KEY_ID);
             options = options.with_allow_http(is_plain).with_no_system_certificates(needs_no_tls);
         }
-        if let Some(path) = self.0.get("AWS_CA_BUNDLE") {
+        if let Some(path) = self.ca_bundle() {
             let pem = std::fs::read(path).map_err(|error| format!("AWS_CA_BUNDLE {path}: {error}"))?;
             let certificates = Certificate::from_pem_bundle(&pem).ok().filter(|it| !it.is_empty());
             for certificate in
@@ -167,6 +168,11 @@ impl Variables {
         }
         cause
     }
+}
+
+/// The spellings that `object_store` accepts.
+pub(super) fn is_true(value: &str) -> bool {
+    ["1", "true", "on", "yes", "y"].iter().any(|it| value.eq_ignore_ascii_case(it))
 }
 
 /// The innermost cause of an error.
