@@ -12,7 +12,7 @@ use distribkv::wire::mvccpb::{Event, KeyValue};
 use distribkv_archive::Damage;
 use distribkv_archive::events::{Events, push_change};
 use distribkv_archive::name::{EventsName, Mark, Name, TimelineId};
-use distribkv_archive::store::{Store, is_url};
+use distribkv_archive::store::{Store, is_url, looks_remote, without_foreign_keys};
 use distribkv_archive::time::Time;
 use distribkv_archive::timeline::Timeline;
 use distribkv_archive::upload::{TrailingHash, Upload};
@@ -146,8 +146,31 @@ fn names_and_times_round_trip_and_names_sort_by_revision() {
 
 #[test]
 fn a_time_has_a_zone_or_is_relative() {
-    for text in ["2026-03-01T14:30:00Z", "2026-03-01T15:30:00+01:00", " 2026-03-01 14:30:00.0009Z "] {
+    for text in [
+        "2026-03-01T14:30:00Z",
+        "2026-03-01T15:30:00+01:00",
+        " 2026-03-01 14:30:00.0009Z ",
+        "2026-03-01T14:30Z",
+        "2026-03-01 15:30+01",
+        "2026-03-01 14:30 utc",
+        "2026-03-01T15:30:00,000+01:00",
+        "2026-03-01 09:30:00 -0500",
+        "20260301T143000.000Z",
+        "20260301T1430Z",
+        "Sun Mar  1 14:30:00 UTC 2026",
+        "@1772375400",
+    ] {
         assert_eq!(Time::parse(text), Ok(TIME), "{text}");
+    }
+    for text in [
+        "2026-03-01 14:30 CST",
+        "2026-03-01 14:30 UTC+1",
+        "01-03-26 14:30Z",
+        "20260301T143Z",
+        "14:30Z",
+        "@1772375400000",
+    ] {
+        assert!(Time::parse(text).is_err(), "{text}");
     }
     for (text, minutes) in [("10m ago", 10), ("1h30m ago", 90), ("10 minutes ago", 10), ("1 day ago", 1440)] {
         let expected = || Time::now().minus(Duration::from_secs(60 * minutes));
@@ -272,15 +295,44 @@ async fn a_long_upload_appears_whole_or_not_at_all() {
 }
 
 #[test]
+fn a_listing_loses_exactly_its_foreign_keys() {
+    let keys = [
+        ("a/b", true),
+        ("it&#39;s/", true),
+        ("&amp;#1;", true),
+        ("a//b", false),
+        ("a/..", false),
+        ("&#xA;", false),
+    ];
+    let mut below = random(1);
+    for _ in 0..500 {
+        let [mut page, mut expected] = ["<ListBucketResult>"; 2].map(String::from);
+        for _ in 0..below(8) {
+            let (key, is_kept) = keys[below(6) as usize];
+            let (outer, inner) = [("Contents", "Key"), ("CommonPrefixes", "Prefix")][below(2) as usize];
+            let entry = format!("<{outer}><{inner}>{key}</{inner}></{outer}>");
+            page += &entry;
+            expected += if is_kept { &entry } else { "" };
+        }
+        assert_eq!(without_foreign_keys(&page), Ok(expected));
+        assert!(without_foreign_keys(&(page + "<IsTruncated>true</IsTruncated>")).is_err());
+    }
+}
+
+#[test]
 fn a_mistyped_url_is_no_directory() {
     for text in ["s3:/bucket/a", "S3:/bucket", "S3://bucket", " s3://bucket", "s3+http://bucket", "://bucket"]
     {
         assert!(is_url(Path::new(text)), "{text:?}");
         assert!(Store::create(Path::new(text)).is_err(), "{text:?}");
     }
-    assert!(Store::create(Path::new("s3:bucket/a")).is_err());
+    for text in
+        ["s3:bucket/a", "s3:10", "minio:backups/x", "arn:aws:s3:::bucket", "me@nas:/srv", "nas1:9000/bucket"]
+    {
+        assert!(Store::create(Path::new(text)).is_err(), "{text:?}");
+    }
     for text in ["s3", "s3/bucket", "./s3:/bucket", "/mnt/a://b", "14:30/archive"] {
-        assert!(!is_url(Path::new(text)), "{text:?}");
+        assert!(!is_url(Path::new(text)) && !looks_remote(Path::new(text)), "{text:?}");
     }
 }
 

@@ -1,11 +1,13 @@
 //! An input is events, a record or a marker without its hash, the name of an object, or a time.
-//! Each must round-trip.
+//! Each must round-trip. It is also read as a key file, and as a listing of S3.
 
 use distribkv_archive::cluster_objects::RecordName;
+use distribkv_archive::encryption::Key;
 use distribkv_archive::events::Events;
 use distribkv_archive::marker;
 use distribkv_archive::name::Name;
 use distribkv_archive::record::Record;
+use distribkv_archive::store::without_foreign_keys;
 use distribkv_archive::time::Time;
 
 pub fn run(data: &[u8]) {
@@ -19,6 +21,12 @@ pub fn run(data: &[u8]) {
         assert!(marker::encode(&positions).starts_with(data));
     }
     let Ok(text) = str::from_utf8(data) else { return };
+    if let Err(error) = Key::parse(text) {
+        assert!(!error.contains("AGE-SECRET"), "{error}");
+    }
+    if let Ok(page) = without_foreign_keys(text) {
+        assert!(page.len() <= text.len());
+    }
     if let Some(name) = Name::parse(text) {
         assert_eq!(name.to_string(), text);
     }

@@ -1,10 +1,13 @@
-//! Archives in a directory: `kvctl archive`, and both restores. `tests/clients` has the tests with S3.
+//! Archives in a directory or a mock of S3. `tests/clients` has the tests with a real server.
 
 mod clocks;
+mod encryption;
 mod losses;
 mod restores;
+mod s3_mock;
 mod site;
 mod source;
 mod source_kinds;
+mod stores;
 mod whole_cluster;
 mod writer;
