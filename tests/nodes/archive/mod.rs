@@ -3,6 +3,7 @@
 mod clocks;
 mod encryption;
 mod losses;
+mod requests;
 mod restores;
 mod s3_mock;
 mod site;
