@@ -10,5 +10,6 @@ mod site;
 mod source;
 mod source_kinds;
 mod stores;
+mod upgrade;
 mod whole_cluster;
 mod writer;
