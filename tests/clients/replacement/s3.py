@@ -7,14 +7,14 @@ import random
 import secrets
 import shutil
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
 from gateway import Gateway
-from support import COMMAND_SECONDS, INSTALLED, Server, wait_for
+from support import COMMAND_SECONDS, DEBIAN, INSTALLED, Server, run, wait_for
 
 WEED = shutil.which("weed") or str(INSTALLED / "seaweedfs" / "bin" / "weed")
 BUCKET = "s3://backups"
@@ -24,6 +24,13 @@ GRPC_PORT_OFFSET = 10_000
 RIGHTS = {"archiver": ["Read", "List", "Write"], "reader": ["Read", "List"], "writer": ["Write"]}
 # Every key and token starts with this, also a wrong one.
 SECRET = "confidential"
+# The bit of a folder in the mode of the filer's entries.
+FOLDER = 1 << 31
+
+
+def new_key(path: Path) -> Path:
+    run(DEBIAN / "usr/bin/age-keygen", "-o", path)
+    return path
 
 
 class S3(Server):
@@ -78,9 +85,13 @@ class S3(Server):
                 raise OSError(f"{verb} {url}: {answer.status} {answer.read()!r}")
             return answer.read()
 
-    def children(self, url: str) -> list[str]:
-        entries = json.loads(self.call("GET", f"{url}/?limit=100000"))["Entries"] or []
-        return sorted(entry["FullPath"].replace("/buckets/", "s3://") for entry in entries)
+    def objects(self, url: str) -> list[str]:
+        """Returns the URLs of all objects below a folder."""
+        found: list[str] = []
+        for entry in json.loads(self.call("GET", f"{url}/?limit=100000"))["Entries"] or []:
+            child = entry["FullPath"].replace("/buckets/", "s3://")
+            found += self.objects(child) if entry["Mode"] & FOLDER else [child]
+        return sorted(found)
 
 
 class Shell:
@@ -135,13 +146,18 @@ class Archiver(Server):
 
     def checkpoint(self, gateway: Gateway, keyspace: str = "etcd") -> str:
         """Returns a restorable time after all earlier writes. It changes the key `tick`."""
+        return self.wait_for_uploads([keyspace], lambda: gateway.call("kv/put", key=b"tick"))
+
+    def wait_for_uploads(self, keyspaces: list[str], tick: Callable[[], object] = lambda: None) -> str:
+        """Returns a time after all earlier writes, to which all these keyspaces can be restored."""
 
         def end_after(time: str) -> str | None:
             assert self.is_running(), self.log.read_text()
-            gateway.call("kv/put", key=b"tick")
+            tick()
             spans = [row for row in self.shell.rows(self.url) if row["kind"] == "span"]
-            ends = [span["to"] for span in spans if span["keyspace"] == keyspace]
-            return max((end for end in ends if end > time), default=None)
+            ends = {span["keyspace"]: span["to"] for span in sorted(spans, key=lambda span: span["to"])}
+            end: str = min(ends.get(name, "") for name in keyspaces)
+            return end if end > time else None
 
         now = datetime.now(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
         # The revision of the first later time may have been read before this call.

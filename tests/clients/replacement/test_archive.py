@@ -90,8 +90,7 @@ def check_refusals(shell, copy, source, cause, codes):
 
 
 def objects(s3, url, kind):
-    (timeline,) = s3.children(f"{url}/etcd")
-    return [name for name in s3.children(timeline) if f"/{kind}-" in name]
+    return [name for name in s3.objects(f"{url}/etcd") if f"/{kind}-" in name]
 
 
 def events_with(s3, url, revision):
@@ -236,8 +235,7 @@ def test_retention(s3, shell, node, copy, url, revisions):
     with shell.archiver(url, "--retention=2s", "--snapshot-now") as archiver:
         fill(node.gateway)
         archiver.checkpoint(node.gateway)
-        (timeline,) = s3.children(f"{url}/etcd")
-        wait_for("the deletion", lambda: old.isdisjoint(s3.children(timeline)))
+        wait_for("the deletion", lambda: old.isdisjoint(s3.objects(url)))
     assert [row["kind"] for row in shell.rows(url)] == ["span", "backup"]
     shell.kvctl("archive", "verify", url)
     assert "before the oldest point" in restore(shell, copy, url, f"--to-revision={revisions[0]}", code=2)

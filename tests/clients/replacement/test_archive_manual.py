@@ -175,6 +175,8 @@ def test_deleted_namespace_and_lost_nodes(hosts, shell, archiver, directory):
         listed, verified = (shell.run(*command) for command in commands("List and verify"))
         assert "span" in listed and f"ok {archiver.url}/etcd/" in verified
         restore_cluster(shell, hosts, time)
+        assert shell.kvctl("--keyspace=blue", "get", "greeting").strip() == "early"
+        BLUE.call("kv/put", key=b"greeting", value=b"mistake")
         shell.run(*commands("Restore a keyspace", time)[0], "--yes")
         assert shell.kvctl("--keyspace=blue", "get", "greeting").strip() == "early"
         api.start()
