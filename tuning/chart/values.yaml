@@ -92,7 +92,7 @@ serviceMonitor:
   interval: 15s
   labels: {}
 
-# A pod that saves all etcd keyspaces continuously: see README.md. It shares the members' image, TLS Secret,
+# A pod that saves the whole cluster continuously: see README.md. It shares the members' image, TLS Secret,
 # podSecurityContext, nodeSelector, tolerations and priorityClassName.
 archive:
   # Turns it on: s3://BUCKET/PREFIX, or /archive/NAME with claimName. Each release needs its own.
@@ -101,11 +101,14 @@ archive:
   claimName: ""
   # The flags of `kvctl archive run`.
   interval: 10s
-  retention: 7d
+  # The archive stores it. "" keeps the stored one, which is 7d in a new archive.
+  retention: ""
   snapshotInterval: 1d
   snapshotNow: false
   # A Secret whose keys become variables: AWS_*, KVCTL_USER and KVCTL_PASSWORD.
   secretName: ""
+  # A Secret with key.txt from age-keygen. Turns encryption on. No restore works without this key.
+  encryptionSecretName: ""
   # An existing ServiceAccount with a role for the bucket, in place of keys.
   serviceAccountName: ""
   # A Secret with ca.crt, for an S3 server with a private CA.
@@ -119,7 +122,7 @@ archive:
   podLabels: {}
 
 # Makes a release that only fills its empty volumes, and does not serve: see README.md. Its pods use claimName,
-# secretName, serviceAccountName, caSecretName and extraEnv of `archive`.
+# secretName, encryptionSecretName, serviceAccountName, caSecretName and extraEnv of `archive`.
 restore:
   # Turns it on: the URL of an archive.
   from: ""
@@ -128,3 +131,6 @@ restore:
   toRevision: 0
   timeline: ""
   attempt: 0
+  # What the restored cluster does not get: keyspaces by name, and the native keys.
+  withoutKeyspaces: []
+  withoutNativeKeys: false

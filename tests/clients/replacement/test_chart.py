@@ -11,6 +11,7 @@ from cluster import ETCD, Single
 from kubelet import Kubelet
 from kubernetes import ApiServer, ControllerManager
 from release import CHART, HELM, NAMESPACE, Release, readme_commands
+from s3 import new_key
 from support import attempt, get, run, wait_for, with_mounts
 
 IMAGE = "--set=image.repository=registry.example/distribkv"
@@ -22,6 +23,7 @@ KEYSPACES = "keyspaces.a.port=2479,keyspaces.b.retention=1h,keyspaceDomain=ks.ex
 ARCHIVE = "archive.url=/archive/store,archive.claimName=archive"
 RESTORE = f"{ARCHIVE},restore.from=/archive/store"
 S3_ACCESS = "archive.secretName=keys,archive.caSecretName=ca,archive.serviceAccountName=default"
+ENCRYPTION = "archive.encryptionSecretName=key"
 VARIANTS = [
     "replicas=3",
     TLS,
@@ -36,7 +38,8 @@ VARIANTS = [
     "imagePullSecrets[0].name=pull,extraArgs={--shards=4},extraEnv[0].name=A,extraEnv[0].value=b",
     f"{TLS},{ARCHIVE},archive.secretName=keys,archive.caSecretName=ca,archive.podAnnotations.a=b",
     f"fullnameOverride={'n' * 52},archive.url=s3://backups,archive.serviceAccountName=role",
-    f"{RESTORE},restore.toTime=2026-03-01T14:30:00Z",
+    f"{ARCHIVE},{ENCRYPTION},archive.retention=90d",
+    f"{RESTORE},{ENCRYPTION},restore.toTime=2026-03-01T14:30:00Z",
     f"{TLS},{S3_ACCESS},restore.from=s3://backups,restore.timeline=09d1c1d942a0e4ea,restore.attempt=2",
 ]
 
@@ -118,7 +121,8 @@ def commands_with_claim(heading):
 def archived(pod):
     """The keyspace and the last revision of each span."""
     rows = pod.execute("kvctl", "archive", "list", "/archive/store", "--output=json").splitlines()
-    return sorted((row["keyspace"], row["last_revision"]) for row in map(json.loads, rows))
+    spans = [row for row in map(json.loads, rows) if row["kind"] == "span"]
+    return sorted((span["keyspace"], span["last_revision"]) for span in spans)
 
 
 def wait_for_snapshots(pod, count):
@@ -224,6 +228,11 @@ def test_objects_for_the_archive():
     assert monitor["spec"]["endpoints"][0]["relabelings"][0]["replacement"].startswith("distribkv-archive")
 
 
+def test_only_a_given_retention_replaces_the_stored_one():
+    assert "--retention" not in run(*TEMPLATE, f"--set={ARCHIVE}")
+    assert "--retention=90d" in run(*TEMPLATE, f"--set={ARCHIVE},archive.retention=90d")
+
+
 def test_values_of_the_archive_stay_text():
     values = '--set-string=archive.url=s3://b/a: "b" #$(C),archive.secretName=1,archive.serviceAccountName=no'
     (deployment,) = of_kind("Deployment", yaml.safe_load_all(run(*TEMPLATE, values)))
@@ -234,13 +243,16 @@ def test_values_of_the_archive_stay_text():
 
 
 def test_objects_for_a_restore():
-    values = f"{S3_ACCESS},archive.url=s3://b,archive.extraEnv[0].name=A"
+    values = f"{S3_ACCESS},{ENCRYPTION},archive.url=s3://b,archive.extraEnv[0].name=A"
     assert pod_of(render(values)) == pod_of(render("archive=null,restore=null"))
     restore = {"from": "s3://b/$(C)", "toRevision": 1 << 40}
+    restore |= {"withoutKeyspaces": ["a", "b"], "withoutNativeKeys": True}
     template = [*TEMPLATE, f"--set={values}", f"--set-json=restore={json.dumps(restore)}"]
     spec = pod_of(yaml.safe_load_all(run(*template)))["spec"]
     (container,) = spec["containers"]
     assert container["command"][-2:] == ["--from=s3://b/$$(C)", f"--to-revision={1 << 40}"]
+    omissions = ["--without-keyspace=a", "--without-keyspace=b", "--without-native-keys"]
+    assert container["command"][-5:-2] == omissions
     assert {"secretRef": {"name": "keys"}} in container["envFrom"]
     assert {"A", "AWS_CA_BUNDLE"} <= {variable["name"] for variable in container["env"]}
     assert spec["serviceAccountName"] == "default"
@@ -404,16 +416,25 @@ def test_archive(release, directory):
 
 
 def test_restore(release, directory):
-    uninstall, delete_volumes, restore, end_restore, serve, restore_blue = commands_with_claim("Restore")
+    uninstall, delete_volumes, restore, end_restore, serve = commands_with_claim("Restore")
+    create_key, store_key, use_key, back_up = commands_with_claim("Encryption")
     create_secret(release, directory)
     create_claim(release, directory)
-    release.install(f"{TLS},{ARCHIVE},archive.interval=1s")
+    release.install(TLS)
+    new_key(directory / create_key.removeprefix("age-keygen -o "))
+    release.run(store_key)
+    release.run(use_key)
+    release.upgrade(f"{ARCHIVE},archive.interval=1s")
     pod = release.archiver()
     pod.execute("kvctl", "keyspace", "create", "blue")
     wait_for_snapshots(pod, 2)
+    release.run(back_up)
+    starts = pod.execute("sh", "-c", "head -qn1 /archive/monday.backup /archive/store/etcd/*/snapshot-*")
+    assert starts.split() == ["age-encryption.org/v1"] * 2
+    pod.execute("kvctl", "--keyspace=blue", "put", "key", "blue")
+    wait_for("the upload of the key", lambda: ("blue", 2) in archived(pod))
     write_key(release)
     pod.execute("kvctl", "--keyspace=etcd", "put", "key", "mistake")
-    pod.execute("kvctl", "--keyspace=blue", "put", "key", "blue")
     wait_for("the upload of the keys", lambda: archived(pod) == [("blue", 2), ("etcd", 3)])
     (directory / "store.yaml").write_text(release.run(f"helm -n {NAMESPACE} get values distribkv -o yaml"))
     release.run(uninstall)
@@ -430,14 +451,13 @@ def test_restore(release, directory):
     release.run(serve)
     assert_one_cluster(release, 3)
     pod = release.archiver()
-    wait_for_snapshots(pod, 1)
+    wait_for_snapshots(pod, 2)
     assert [revision > 1 << 40 for name, revision in archived(pod) if name == "etcd"] == [False, True]
 
     release.lose_volumes(1)
     assert_refused(release.pod(1), 20)
     release.follow("Replace a lost volume")
     assert_one_cluster(release, 3)
-    release.run(restore_blue)
     assert pod.execute("kvctl", "--keyspace=blue", "get", "key") == "blue"
 
 

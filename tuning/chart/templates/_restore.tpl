@@ -11,7 +11,13 @@ return to the archive's point when it loses its volume. Jobs would not keep loca
   trap 'exit 0' TERM
   sleep infinity & wait
 - sh
-{{- range $key, $value := .Values.restore }}
+{{- range .Values.restore.withoutKeyspaces }}
+- --without-keyspace={{ . }}
+{{- end }}
+{{- if .Values.restore.withoutNativeKeys }}
+- --without-native-keys
+{{- end }}
+{{- range $key, $value := omit .Values.restore "withoutKeyspaces" "withoutNativeKeys" }}
 {{- if $value }}
 {{- /* Helm reads the numbers in a file as floats. The kubelet would replace $(NAME) with a variable. */}}
 {{- $text := ternary $value (int64 $value) (kindIs "string" $value) | toString | replace "$" "$$" }}

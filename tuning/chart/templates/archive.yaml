@@ -80,6 +80,9 @@ spec:
             {{- if $archive.caSecretName }}
             - {name: AWS_CA_BUNDLE, value: /etc/distribkv/s3/ca.crt}
             {{- end }}
+            {{- if $archive.encryptionSecretName }}
+            - {name: DISTRIBKV_ENCRYPTION_KEY_FILE, value: /etc/distribkv/encryption/key.txt}
+            {{- end }}
             {{- range $archive.extraEnv }}
             - {{ toJson . }}
             {{- end }}
@@ -107,6 +110,9 @@ spec:
             {{- if $archive.caSecretName }}
             - {name: s3, mountPath: /etc/distribkv/s3, readOnly: true}
             {{- end }}
+            {{- if $archive.encryptionSecretName }}
+            - {name: encryption, mountPath: /etc/distribkv/encryption, readOnly: true}
+            {{- end }}
       volumes:
         - {name: downloads, emptyDir: {}}
         {{- with $archive.claimName }}
@@ -116,6 +122,10 @@ spec:
         {{- with $tls.secretName }}
         - name: tls
           secret: {secretName: {{ quote . }}, defaultMode: 288}
+        {{- end }}
+        {{- with $archive.encryptionSecretName }}
+        - name: encryption
+          secret: {secretName: {{ quote . }}, items: [{key: key.txt, path: key.txt}], defaultMode: 288}
         {{- end }}
         {{- with $archive.caSecretName }}
         - name: s3

@@ -111,6 +111,9 @@ spec:
             {{- if $archive.caSecretName }}
             - {name: AWS_CA_BUNDLE, value: /etc/distribkv/s3/ca.crt}
             {{- end }}
+            {{- if $archive.encryptionSecretName }}
+            - {name: DISTRIBKV_ENCRYPTION_KEY_FILE, value: /etc/distribkv/encryption/key.txt}
+            {{- end }}
             {{- range concat (.Values.extraEnv | default list) ($archive.extraEnv | default list) | uniq }}
             - {{ toJson . }}
             {{- end }}
@@ -156,6 +159,9 @@ spec:
             {{- if $archive.caSecretName }}
             - {name: s3, mountPath: /etc/distribkv/s3, readOnly: true}
             {{- end }}
+            {{- if $archive.encryptionSecretName }}
+            - {name: encryption, mountPath: /etc/distribkv/encryption, readOnly: true}
+            {{- end }}
       {{- if or $tls.secretName $restoreFrom }}
       volumes:
         {{- if $tls.secretName }}
@@ -171,6 +177,10 @@ spec:
         {{- if hasPrefix "/" $restoreFrom }}
         - name: archive
           persistentVolumeClaim: {claimName: {{ quote $archive.claimName }}, readOnly: true}
+        {{- end }}
+        {{- with $archive.encryptionSecretName }}
+        - name: encryption
+          secret: {secretName: {{ quote . }}, items: [{key: key.txt, path: key.txt}], defaultMode: 288}
         {{- end }}
         {{- with $archive.caSecretName }}
         - name: s3
