@@ -6,10 +6,12 @@ import shutil
 from contextlib import ExitStack
 from pathlib import Path
 
+import pytest
 import yaml
 
 from cluster import Single
 from kubernetes import ApiServer
+from s3 import new_key
 from support import Server, attempt, get, run, wait_for, with_mounts
 
 HOST = Path(__file__).parents[3] / "tuning" / "host"
@@ -30,7 +32,8 @@ def test_systemd_unit(store, directory):
     assert done.returncode == 0 and "distribkv" not in done.stderr, done.stderr
 
 
-def test_archive_unit(kvserver, directory):
+@pytest.mark.parametrize("is_encrypted", [False, True])
+def test_archive_unit(kvserver, directory, is_encrypted):
     """A shell reads the settings and expands the command line, as systemd would."""
     unit = HOST / "distribkv-archive.service"
     kvctl = kvserver.program.resolve().with_name("kvctl")
@@ -40,6 +43,10 @@ def test_archive_unit(kvserver, directory):
 
     keys = dict(re.findall(r"^(\w+)=(.*)$", unit.read_text(), re.MULTILINE))
     settings = (HOST / Path(keys["EnvironmentFile"]).name).read_text()
+    verify = [kvctl, "archive", "verify", directory / keys["StateDirectory"]]
+    key = new_key(directory / "encryption-key.txt")
+    if is_encrypted:
+        settings = settings.replace("#DISTRIBKV_", "DISTRIBKV_").replace("/etc/distribkv", str(directory))
     with Single("node", kvserver, directory) as node, Server("archiver", directory, "/metrics") as archiver:
         node.start()
         settings = settings.replace("0.0.0.0:2382", archiver.address)
@@ -50,7 +57,10 @@ def test_archive_unit(kvserver, directory):
         names = re.compile(r"distribkv_archive_\w+")
         served = set(names.findall(get(archiver.port, "/metrics")))
         assert served == set(names.findall((HOST.parent / "metrics.md").read_text()))
-    assert run(kvctl, "archive", "verify", directory / keys["StateDirectory"]).startswith("ok ")
+    if is_encrypted:
+        assert "encrypted" in attempt(*verify).stderr
+        verify.append(f"--encryption-key-file={key}")
+    assert run(*verify).startswith("ok ")
 
 
 def test_statefulset_dry_run(cluster, directory):
