@@ -306,3 +306,12 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} found a gap in its archive in the last hour."
           description: It continues with a snapshot. kvctl archive list shows the times that cannot be restored.
+
+      - alert: DistribKVArchiveWithoutRetention
+        expr: |
+          max by (job) (distribkv_archive_retention_seconds) == 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "The archive of {{ $labels.job }} has no retention, so nothing expires."
+          description: Version 0.2 stored none. Start the archiver once with --retention.

@@ -164,3 +164,15 @@ tests:
           - {labels: '{instance="running"}', value: 1}
           - {labels: '{instance="new"}', value: 1}
           - {labels: '{instance="restarted"}', value: 1}
+
+  - name: an archive without a retention is reported after an hour
+    interval: 1m
+    input_series:
+      - {series: 'distribkv_archive_retention_seconds{job="none"}', values: 0+0x70}
+      - {series: 'distribkv_archive_retention_seconds{job="new"}', values: _x30 0+0x40}
+      - {series: 'distribkv_archive_retention_seconds{job="week"}', values: 604800+0x70}
+    promql_expr_test:
+      - expr: count by (job) (ALERTS{alertname="DistribKVArchiveWithoutRetention",alertstate="firing"})
+        eval_time: 69m
+        exp_samples:
+          - {labels: '{job="none"}', value: 1}
