@@ -22,7 +22,8 @@ pub(super) fn check_instance(
     let file = copies.names[0].clone();
     let decoded = copies.newest().map(InstanceRecord::decode);
     copies.findings_of_replaceable(findings);
-    let record = decoded?.filter(|record| identity.is_none_or(|identity| record.belongs_to(identity)));
+    let record =
+        decoded?.filter(|record| identity.is_none_or(|own| record.belongs_to(own.directory, own.cluster)));
     if record.is_none() {
         findings.push(finding(Severity::Copy, &file, Problem::Content));
     }

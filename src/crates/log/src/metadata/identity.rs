@@ -223,7 +223,8 @@ impl<E: Env> IdentityStore<E> {
         if may_start && let Some(lost) = config.recovery {
             identity.recover(lost).map_err(disagrees)?;
         }
-        let instance = InstanceStore::open(env, dir, &identity).await?;
+        let instance =
+            InstanceStore::open(env, dir, identity.directory, identity.cluster, identity.entitled).await?;
         let mut store = Self { file, path, identity, starts, instance, members, report };
         if may_start {
             store.identity.cluster_hash = config.cluster_hash;

@@ -19,7 +19,6 @@ use distribkv_base::codec::SliceReader;
 use distribkv_base::ids::{ClusterId, DirectoryId, Instance};
 use distribkv_env::Env;
 
-use super::identity::Identity;
 use super::mirrored_file::{Copies, MirroredFile, MirroredKind};
 use crate::error::{LogFailure, OpenError};
 
@@ -83,10 +82,10 @@ pub struct InstanceRecord {
 }
 
 impl InstanceRecord {
-    /// Whether the file belongs to this identity. A start ignores any other.
+    /// Whether the file belongs to this directory. A start ignores any other.
     #[must_use]
-    pub fn belongs_to(&self, identity: &Identity) -> bool {
-        self.directory == identity.directory && self.cluster == identity.cluster
+    pub fn belongs_to(&self, directory: DirectoryId, cluster: ClusterId) -> bool {
+        self.directory == directory && self.cluster == cluster
     }
 
     #[must_use]
@@ -118,7 +117,13 @@ pub struct InstanceStore<E: Env> {
 
 impl<E: Env> InstanceStore<E> {
     /// Reads the file. The next [`Self::save`] replaces one that is damaged or of another directory.
-    pub(crate) async fn open(env: E, dir: &Path, identity: &Identity) -> Result<Self, OpenError> {
+    pub(crate) async fn open(
+        env: E,
+        dir: &Path,
+        directory: DirectoryId,
+        cluster: ClusterId,
+        is_entitled: bool,
+    ) -> Result<Self, OpenError> {
         let kind = MirroredKind::Instance;
         let (file, payload, report) = match MirroredFile::open(env.clone(), dir, kind, Copies::Both).await {
             Ok((file, payload, report)) => (file, payload, Some(report)),
@@ -129,15 +134,18 @@ impl<E: Env> InstanceStore<E> {
             Err(error) => return Err(error),
         };
         let exists = report.is_none_or(|report| !report.is_missing());
-        let found = payload.as_deref().and_then(InstanceRecord::decode).filter(|it| it.belongs_to(identity));
+        let found = payload
+            .as_deref()
+            .and_then(InstanceRecord::decode)
+            .filter(|it| it.belongs_to(directory, cluster));
         let state = match found {
             Some(found) => found.state,
-            None if !identity.entitled => InstanceState::Unused,
+            None if !is_entitled => InstanceState::Unused,
             None if exists => InstanceState::Awaited,
             None => InstanceState::Upgraded,
         };
         let is_saved = !exists || (found.is_some() && report.is_some_and(|report| report.agree()));
-        let record = InstanceRecord { directory: identity.directory, cluster: identity.cluster, state };
+        let record = InstanceRecord { directory, cluster, state };
         Ok(Self { file, record, exists, is_saved, has_warned: false })
     }
 
