@@ -80,7 +80,9 @@
 //! | admission | deciding which nodes may join and vote |
 //! | drain | stopping in order: leaderships move to other nodes, calls finish |
 //! | archive, archiver | etcd snapshots of keyspaces and the events between them; the kvctl that writes it |
-//! | timeline | the history of a keyspace in an archive, from one restore to the next |
+//! | timeline | the history of a keyspace in an archive, until a restore or a wipe |
+//! | record of an archive | the users and settings of a timeline from some time on |
+//! | marker | the object in which an archiver notes how far it has stored each timeline |
 //! | span, gap | revisions of a timeline that can be restored; those that cannot |
 //! | mark of an archive | a revision, and a time at which the keyspace had reached it |
 //! | Clerk | the client library |
@@ -109,7 +111,7 @@
 //!
 //! ```text
 //! distribkv  bin: the programs · host: a node with its cores and links · inspect · tune
-//! archive    snapshots and events in S3 or a directory: formats, store, replay
+//! archive    snapshots and events in S3 or a directory: formats, store, archiver, sources of restores
 //! edge       connections, HTTP/2, gRPC, both APIs, watches, access checks, HTTP/1.1
 //! shard      runner · replica · service · storage · calls · route · members · admission · config
 //! log        lanes: group commit, recovery, manifest; the identity of a data directory

@@ -1,26 +1,28 @@
-//! Archives: snapshots of etcd keyspaces and the watch events between them, in S3 or a directory.
+//! Archives: snapshots of keyspaces, the events between them and the settings, in S3 or a directory.
 //! `kvctl archive run` writes them as a client, so serving nodes know nothing of them.
 //!
 //! | module | content |
 //! |---|---|
 //! | [`store`], [`upload`], [`encryption`] | reads and writes objects, through `s3` or `directory` |
-//! | [`time`], [`name`], [`events`] | the formats |
-//! | [`timeline`] | what a listing can restore, and what has expired |
-//! | [`point`] | finds the revision and the snapshot for a target |
+//! | [`time`], [`name`], [`events`], [`record`], [`marker`], [`retention`] | the formats |
+//! | [`timeline`], [`cluster_objects`] | what a listing can restore, and what has expired |
+//! | [`history`] | the times of a timeline |
+//! | [`point`], [`cluster`] | finds the objects of a target: for one keyspace, or for all |
 //! | [`replay`] | applies events to a snapshot |
 //! | [`source`] | reads a backup, a snapshot or an archive for a restore |
+//! | [`archiver`], [`snapshot_upload`] | copies a cluster to a store |
 //!
 //! Invariants:
 //! - A restore gives exactly the keys of one revision, or fails with the cause.
 //! - It never crosses a gap, a damaged object or two timelines.
 //! - Objects are immutable, and are the only state of a writer. Those of several writers may overlap.
 
-mod backend;
-mod directory;
-pub mod encryption;
 pub mod archiver;
+mod backend;
 pub mod cluster;
 pub mod cluster_objects;
+mod directory;
+pub mod encryption;
 mod error;
 pub mod events;
 mod fault;
@@ -31,9 +33,9 @@ pub mod point;
 pub mod record;
 pub mod replay;
 pub mod retention;
+mod s3;
 mod sealed;
 pub mod snapshot_upload;
-mod s3;
 pub mod source;
 pub mod store;
 pub mod time;
