@@ -29,6 +29,8 @@ pub enum Fault {
     SilentWatch,
     #[error("too many changes of users and settings wait for their upload")]
     RecordsWaiting,
+    #[error("another cluster has answered; if that continues, correct --endpoints and restart the archiver")]
+    TwoClusters,
 }
 
 impl Fault {

@@ -65,7 +65,11 @@ async fn take_if_due(session: &Session<'_>, is_requested: bool) -> Result<Durati
     let path = native_path(&objects.folder, archiver.undisputed_time().await);
     let mut upload = Upload::with_length(&archiver.store, &path, expected_bytes(&archiver.for_backups).await);
     let bytes = copy(session, &mut upload).await?;
-    // The backup does not name its timeline.
+    // The backup does not name its timeline, and its client may have reached another cluster.
+    let sender = archiver.for_backups.keyspaces().export_settings(Default::default()).await?;
+    if sender.is_some_and(|it| it.cluster_id != session.timeline.0) {
+        return Err(Fault::TwoClusters.into());
+    }
     session.current().await?;
     upload.finish().await?;
     archiver.counters.uploaded_bytes.update(|it| it + bytes);

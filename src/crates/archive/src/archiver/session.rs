@@ -127,6 +127,12 @@ impl<'a> Session<'a> {
     /// Queues a record if the settings have changed. Returns the time after their read, if it is certain.
     pub async fn record_settings(&self) -> Result<Option<Time>, End> {
         let settings = self.archiver.read_settings().await?;
+        let is_of_login = self.source.name == self.archiver.config.keyspace();
+        if is_of_login && settings.as_ref().is_some_and(|it| it.timeline != self.timeline) {
+            // After a restore, this ends the session.
+            self.current().await?;
+            return Err(Fault::TwoClusters.into());
+        }
         let certain = self.archiver.certain_time();
         if let Some(settings) = settings.filter(|it| !self.records.borrow().knows(it.version))
             && let Some(record) = settings.part_for(&self.source.name, self.timeline)
