@@ -202,7 +202,8 @@ impl Verifier {
         };
         match find().await {
             Ok(warnings) => {
-                for warning in warnings {
+                // The advice on flags concerns only restores.
+                for warning in warnings.iter().filter(|it| !it.contains("--to-time")) {
                     note(format_args!("warning: {warning}"));
                 }
                 Ok(())

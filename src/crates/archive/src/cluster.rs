@@ -75,6 +75,9 @@ impl ClusterPoint {
             etcd,
         };
         if keyspace == DEFAULT_NAME {
+            if let (Some(revision), Some(time)) = (target.to_revision, time) {
+                point.warnings.extend(unknown_time(history, revision, time));
+            }
             point.complete(&Search { store, markers, time }, omissions).await?;
         }
         Ok(point)
@@ -139,6 +142,11 @@ impl ClusterPoint {
                 )));
             }
         }
+        let is_live = Time::now().since(self.time) < UPLOAD_DISTANCE_MAX;
+        if is_live && search.time.is_none() && !self.keyspaces.is_empty() {
+            let text = "if the archived cluster still runs, only --to-time selects one point on all hosts";
+            self.warnings.push(text.into());
+        }
         self.record = Some(record);
         Ok(())
     }
@@ -194,6 +202,18 @@ impl Search<'_> {
             )
         })
     }
+}
+
+/// A warning if the time that is used for a revision may be much later, as after an outage of the archiver.
+fn unknown_time(history: &History, revision: u64, time: Time) -> Option<String> {
+    let events = &history.dated.events;
+    let previous = events.keys().filter(|it| it.last <= revision).map(|it| it.time).max()?;
+    (time.since(previous) > UPLOAD_DISTANCE_MAX).then(|| {
+        format!(
+            "the users, settings and other keyspaces are those of {time}, but revision {revision} may be \
+             much older. --to-time selects one time for all"
+        )
+    })
 }
 
 fn flags_of(target: &Target, omissions: &Omissions, point: &Point, has_other_timelines: bool) -> String {
