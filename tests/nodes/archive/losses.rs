@@ -148,3 +148,27 @@ fn the_loss_of_the_newest_objects_or_of_a_keyspace_is_noticed() {
     }
     source.kvctl("archive verify archive", 0, "");
 }
+
+#[test]
+fn a_writer_that_is_locked_out_leaves_no_open_cluster() {
+    let node = format!("--id 1 --peers 127.0.0.1:{}", free_port());
+    for (knows_root, code, text) in [(true, 0, "access control on"), (false, 2, "had no login")] {
+        let source = Source::start(1, "etcd");
+        let add_root =
+            || ["user add root:secret", "user grant-role root root"].map(|it| source.kvctl(it, 0, ""));
+        if knows_root {
+            add_root();
+        }
+        let writer = source.writer(QUICK, SNAPSHOT);
+        writer.signal("STOP");
+        if !knows_root {
+            add_root();
+        }
+        source.kvctl("auth enable", 0, "");
+        writer.signal("CONT");
+        source.wait_for(&writer, "access control is on now");
+        writer.signal("TERM");
+        assert_exit(source.exit_of(writer), 3, "may lack");
+        assert_exit(source.restore_node(&node), code, text);
+    }
+}

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use distribkv_base::keyspace::DEFAULT_NAME;
-use distribkv_state::auth::Policy;
+use distribkv_state::auth::{Policy, ROOT};
 
 pub use crate::cluster_objects::NativeBackup;
 use crate::cluster_objects::{ClusterObjects, RecordName};
@@ -79,6 +79,10 @@ impl ClusterPoint {
                 point.warnings.extend(unknown_time(history, revision, time));
             }
             point.complete(&Search { store, markers, time }, omissions).await?;
+        } else {
+            point.warnings.push(format!(
+                "keyspace {keyspace} becomes etcd. Unless it has a user root, access control is off"
+            ));
         }
         Ok(point)
     }
@@ -87,14 +91,19 @@ impl ClusterPoint {
         let (store, time) = (search.store, search.time.unwrap_or(END));
         let objects = ClusterObjects::list(store, DEFAULT_NAME, self.etcd.timeline.id).await?;
         let Some(name) = objects.record_at(store, &search.markers, self.etcd.snapshot.time, time)? else {
-            self.warnings.push(format!(
-                "the archive has no settings for this point, as those of version 0.2. So the users are those \
-                 of {}, and the keyspace domain and the native keys are missing",
-                self.etcd.snapshot.time
-            ));
+            let text = "the archive has no settings for this point, as those of version 0.2. So the users \
+                        are those of a snapshot, and the keyspace domain and the native keys are missing";
+            self.warnings.push(text.into());
             return Ok(());
         };
         let record = objects.read(store, name).await?;
+        if record.policy.is_enabled() && !record.policy.is_operator(ROOT) {
+            return Err(ArchiveError::NoPoint(format!(
+                "access control was turned on, and the archiver had no login to read the users. --to-time {} \
+                 restores the earlier state without access control",
+                self.time.min(name.time.minus(Duration::from_millis(1)))
+            )));
+        }
         self.warnings.extend(search.unrecorded_change(&objects, name, record.timeline));
         if let Some(unknown) = omissions.without_keyspace.iter().find(|it| !record.served.contains_key(*it)) {
             let text = format!("--without-keyspace {unknown}: the cluster had no such created keyspace then");

@@ -34,6 +34,13 @@ pub enum Fault {
 }
 
 impl Fault {
+    /// Whether access control has refused a call. The texts are part of the etcd API.
+    pub(crate) fn is_denial(&self) -> bool {
+        let Self::Cluster(error) = self else { return false };
+        let texts = ["user name is empty", "permission denied", "authentication failed"];
+        texts.iter().any(|text| last_attempt(error).contains(text))
+    }
+
     /// Whether only an operator can end it.
     #[must_use]
     pub fn is_final(&self) -> bool {

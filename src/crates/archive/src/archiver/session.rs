@@ -2,8 +2,11 @@
 
 use std::cell::{Cell, RefCell};
 use std::convert::Infallible;
+use std::rc::Rc;
 use std::time::Duration;
 
+use distribkv_base::keyspace::DEFAULT_NAME;
+use distribkv_state::auth::Mode;
 use tokio::sync::Notify;
 
 use super::batch::Batch;
@@ -13,6 +16,7 @@ use super::shared::{Archiver, Followed, Retries};
 use crate::fault::Fault;
 use crate::marker::Position;
 use crate::name::{Mark, TimelineId};
+use crate::record::Record;
 use crate::time::Time;
 
 const MARK_INTERVAL: Duration = Duration::from_secs(1);
@@ -46,6 +50,8 @@ pub struct Session<'a> {
     pub removals: u64,
     /// Only the last upload is left.
     pub is_closing: Cell<bool>,
+    /// The last settings of the cluster, if access control was off.
+    open_settings: Cell<Option<Rc<Record>>>,
     changed: Notify,
 }
 
@@ -70,6 +76,7 @@ impl<'a> Session<'a> {
             event_bytes,
             is_compared,
             is_closing,
+            open_settings: Cell::default(),
             changed,
         }
     }
@@ -133,13 +140,14 @@ impl<'a> Session<'a> {
             self.current().await?;
             return Err(Fault::TwoClusters.into());
         }
+        if self.source.name == DEFAULT_NAME {
+            self.open_settings.set(settings.clone().filter(|it| !it.policy.is_enabled()));
+        }
         let certain = self.archiver.certain_time();
         if let Some(settings) = settings.filter(|it| !self.records.borrow().knows(it.version))
             && let Some(record) = settings.part_for(&self.source.name, self.timeline)
         {
-            let time = self.batch.borrow().time_at(certain.unwrap_or_else(|| self.archiver.now()));
-            self.records.borrow_mut().offer(record, time, self.archiver.config.all_keyspaces)?;
-            self.notify();
+            self.queue(record, certain.unwrap_or_else(|| self.archiver.now()))?;
         }
         Ok(certain)
     }
@@ -148,6 +156,32 @@ impl<'a> Session<'a> {
     ///
     /// The settings are read after the revision, so no point has keys that are newer than its users.
     pub async fn mark(&self) -> Result<u64, End> {
+        let marked = self.try_mark().await;
+        if let Err(End::Failed(fault)) = &marked
+            && fault.is_denial()
+        {
+            self.record_denial()?;
+        }
+        marked
+    }
+
+    /// A denied call proves that access control is on, even though the new policy cannot be read.
+    fn record_denial(&self) -> Result<(), Fault> {
+        let Some(open) = self.open_settings.take() else { return Ok(()) };
+        let mut record = Record { version: open.version + 1, ..Record::clone(&open) };
+        record.policy.mode = Mode::On;
+        self.source.log("access control is on now: restart the archiver as a user with the role root");
+        self.queue(record, self.archiver.now())
+    }
+
+    fn queue(&self, record: Record, now: Time) -> Result<(), Fault> {
+        let time = self.batch.borrow().time_at(now);
+        self.records.borrow_mut().offer(record, time, self.archiver.config.all_keyspaces)?;
+        self.notify();
+        Ok(())
+    }
+
+    async fn try_mark(&self) -> Result<u64, End> {
         let revision = self.current().await?.revision;
         self.batch.borrow_mut().expect(revision);
         let Some(time) = self.record_settings().await? else { return Ok(revision) };

@@ -22,6 +22,7 @@ pub mod spool;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
+use distribkv_base::keyspace::DEFAULT_NAME;
 use distribkv_state::auth::Policy;
 use distribkv_state::etcd_snapshot::{HashCheck, MAGIC_END, is_snapshot};
 
@@ -149,7 +150,7 @@ impl Source {
             )
         } else {
             chosen.others = keyspaces_in(store).await?;
-            chosen.others.retain(|name| *name != etcd.timeline.keyspace);
+            chosen.others.retain(|name| *name != etcd.timeline.keyspace && name != DEFAULT_NAME);
             Image::Snapshot(fetch_keyspace(store, etcd, floor_of(etcd), dir, on_progress).await?.into())
         };
         Ok((image, Some(chosen)))
