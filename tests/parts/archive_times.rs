@@ -91,6 +91,7 @@ fn a_time_is_corrected_only_if_two_sources_contradict_it() {
     assert_eq!(corrected([(0, 0), (DAY, 100), (DAY, 200), (DAY, 300)], 400), right);
     assert_eq!(corrected([(0, 0), (DAY, 100), (200, 200), (300, 300)], 2 * DAY), right);
     assert_eq!(corrected([(0, 0), (DAY, DAY), (200, 200), (300, 300)], 400)[1], time(300));
+    assert_eq!(corrected([(0, 390), (DAY, 390), (200, 390), (300, 390)], 400)[1], time(300));
     assert_eq!(corrected([(0, -DAY), (100, -DAY), (200, -DAY), (300, -DAY)], 400), right);
     assert_eq!(corrected([(0, 0), (100, 100), (200, 200), (300, 300)], -DAY), right);
     assert_eq!(corrected([(0, 0), (100, 100), (200, 200), (-DAY, -DAY)], 400)[..3], right[..3]);

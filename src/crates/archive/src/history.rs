@@ -40,7 +40,8 @@ impl History {
             while let Some(events) = later.next_if(|it| it.first > name.end().revision + 1) {
                 next = next.min(events.time);
             }
-            let (bound, time) = ahead.get(&name).map_or((now.max(next), next), |it| (now.min(next), *it));
+            let (bound, time) =
+                ahead.get(&name).map_or((now.max(next), next), |it| (now.min(next), next.min(*it)));
             if name.end().time.since(bound) > CLOCK_ERROR_MAX {
                 let bytes = dated.remove(name).unwrap_or(0);
                 dated.insert(name.with_time(time), bytes);
@@ -111,6 +112,14 @@ impl History {
         marks.sort_by_key(|it| (it.time, it.revision));
         marks.dedup_by_key(|it| it.time);
         let mark = marks.iter().copied().filter(|it| it.time <= time).max().unwrap_or(span.start);
+        let following = names.clone().find(|it| it.last > mark.revision);
+        if following.is_some_and(|it| self.corrected.contains_key(&Name::Events(*it))) {
+            let warning = format!(
+                "the archiver's clock was wrong after {mark}, so the result may lack writes. Check it, or \
+                 select it with --to-revision"
+            );
+            return Ok((mark, Some(warning)));
+        }
         if let Some(earlier) =
             names.find(|it| it.last < mark.revision && it.time.since(time) > CLOCK_ERROR_MAX)
         {

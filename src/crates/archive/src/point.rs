@@ -144,8 +144,8 @@ impl Target {
             let mut earlier = timelines.iter().rev().skip(1);
             if let Some(older) = earlier.find(|it| it.newest().revision + RESTORE_STEP_MIN > newest) {
                 return Err(format!(
-                    "its newest timeline {} does not continue timeline {}, as if it began empty: pass \
-                     --timeline with one of them; see `kvctl archive list`",
+                    "its newest timeline {} does not continue timeline {}, as after a wipe: pass --timeline \
+                     with one of them. The latter has the earlier data; see `kvctl archive list`",
                     latest.id, older.id
                 ));
             }
