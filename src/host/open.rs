@@ -156,6 +156,10 @@ pub async fn open_identity<E: Env>(env: &E, node: &NodeConfig) -> Result<(Identi
             retry_while_disk_full(env, async || Ok(store.allow_keyspaces().await?)).await.map_err(failed)?;
         }
     }
+    // The disk may be full by the time of the admission, which then only overwrites this file.
+    if !identity.entitled {
+        retry_while_disk_full(env, async || Ok(store.instance().create().await?)).await.map_err(failed)?;
+    }
     let identity = store.identity().clone();
     node.starts.instance().open(identity.directory, store.instance().get());
     Ok((store, identity))
