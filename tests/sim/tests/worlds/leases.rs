@@ -76,8 +76,11 @@ fn late_times_of_the_old_leader_break_no_promise_of_the_new_one() {
         let story = with_lease(None);
         let [leader, next, _] = roles(&story, ORDERED);
         transfer_and_hold(&story, leader, next);
-        let calls: Vec<_> = promises.iter().map(|it| start(&story, next, ORDERED, it.clone())).collect();
-        calls.into_iter().for_each(|call| assert!(matches!(within(&story, SECOND, call), Some(Ok(_)))));
+        // Concurrent calls have no order.
+        for promise in &promises {
+            let call = start(&story, next, ORDERED, promise.clone());
+            assert!(matches!(within(&story, SECOND, call), Some(Ok(_))));
+        }
         story.cluster.heal_network();
         story.pass(SECOND / 4);
         assert_eq!(remaining(&story, next), expected, "after {promises:?}");

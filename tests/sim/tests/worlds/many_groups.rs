@@ -72,5 +72,5 @@ fn the_memtables_of_all_groups_stay_within_the_budget() {
     assert!(written * 1000 > memory_bytes, "only {written} puts succeeded");
     story.cluster.crash(NODE, Crash::Power);
     story.boot(NODE.0);
-    assert_eq!(metric(&story, Metric::Keys), written);
+    assert_eq!(metric(&story, Metric::Keys), written + 1, "the system group has the instance");
 }

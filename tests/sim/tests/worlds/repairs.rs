@@ -211,6 +211,7 @@ fn a_missing_log_is_repaired_from_the_peers() {
     }
     story.cluster.boot(damaged);
     wait_until_intact(&story, &wanted);
+    story.wait(|story| lane_damages(story, damaged).ended == 3);
     assert_eq!(lane_damages(&story, damaged), Damages { found: 3, ended: 3 }, "each group has lost its log");
     assert_counts_towards_quorum(&story, damaged, &wanted);
 }
