@@ -58,7 +58,8 @@ fn replicas(story: &Scenario, node: NodeId) -> Vec<ReplicaStatus> {
 fn tables_made(at_once_max: u64) -> (usize, usize) {
     let story = begin(at_once_max, 1);
     let most = Cell::new(0);
-    write(&story, 100, || {
+    // Flushes are short, so only a long run shows two in one report.
+    write(&story, 400, || {
         for node in story.cluster.nodes() {
             let count = replicas(&story, node).iter().filter(|of| of.snapshot_bytes_written > 0).count();
             most.set(most.get().max(count));
