@@ -62,3 +62,13 @@ mod two_runs;
 mod upgrade;
 mod wiped;
 mod without_io_uring;
+
+#[test]
+fn every_exclusive_prefix_names_a_test() {
+    let program = std::env::current_exe().expect("this test runs from a file");
+    let list = std::process::Command::new(program).arg("--list").output().expect("the program runs").stdout;
+    let list = String::from_utf8_lossy(&list);
+    for prefix in processes::permit::exclusive_prefixes() {
+        assert!(list.lines().any(|test| test.starts_with(prefix)), "no test starts with {prefix}");
+    }
+}

@@ -39,7 +39,7 @@ pub mod cgroup;
 pub mod disk;
 pub mod etcd;
 pub mod load;
-mod permit;
+pub mod permit;
 pub mod sample;
 pub mod skip;
 pub mod small_disk;

@@ -96,7 +96,7 @@ impl Drop for ClusterPermit {
     }
 }
 
-fn exclusive_prefixes() -> impl Iterator<Item = &'static str> {
+pub fn exclusive_prefixes() -> impl Iterator<Item = &'static str> {
     EXCLUSIVE.into_iter().flat_map(str::split_whitespace)
 }
 
@@ -125,14 +125,4 @@ fn clusters_share_the_host_in_the_order_of_their_requests() {
     assert!(!host.try_admit(late));
     host.release(exclusive);
     assert!(host.try_admit(late));
-}
-
-#[test]
-fn every_exclusive_prefix_names_a_test() {
-    let program = std::env::current_exe().expect("this test runs from a file");
-    let list = std::process::Command::new(program).arg("--list").output().expect("the program runs").stdout;
-    let list = String::from_utf8_lossy(&list);
-    for prefix in exclusive_prefixes() {
-        assert!(list.lines().any(|test| test.starts_with(prefix)), "no test starts with {prefix}");
-    }
 }
