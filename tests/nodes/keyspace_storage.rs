@@ -45,7 +45,8 @@ async fn history_and_leases_are_kept_in_the_log_and_in_tables() {
     sample::check(cluster.node(1)).await;
     snapshot(&cluster, 1).await;
     cluster.kill(1);
-    cluster.verify(1).assert_prints(&["clean: 0 damaged", " tables, 2 keys"]);
+    // One key is the instance.
+    cluster.verify(1).assert_prints(&["clean: 0 damaged", " tables, 3 keys"]);
     let kinds = ["kind=current key=\"a\"", "kind=history key=\"gone\"", "kind=attachment key=\"leased\""];
     cluster.dump_group(1, SHARDS).await.assert_prints(&kinds);
     cluster.start_all().await;
