@@ -23,6 +23,8 @@ use crate::timeline::Listing;
 const END: Time = Time(u64::MAX);
 /// With the default interval, the last uploads of two keyspaces are less far apart.
 const UPLOAD_DISTANCE_MAX: Duration = Duration::from_secs(20);
+const NO_RECORD: &str = "the archive has no settings for this point, as those of version 0.2. So the users \
+                         are those of a snapshot, and the keyspace domain and the native keys are missing";
 
 // The doc comments of the fields are help texts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, clap::Args)]
@@ -91,9 +93,7 @@ impl ClusterPoint {
         let (store, time) = (search.store, search.time.unwrap_or(END));
         let objects = ClusterObjects::list(store, DEFAULT_NAME, self.etcd.timeline.id).await?;
         let Some(name) = objects.record_at(store, &search.markers, self.etcd.snapshot.time, time)? else {
-            let text = "the archive has no settings for this point, as those of version 0.2. So the users \
-                        are those of a snapshot, and the keyspace domain and the native keys are missing";
-            self.warnings.push(text.into());
+            self.warnings.push(NO_RECORD.into());
             return Ok(());
         };
         let record = objects.read(store, name).await?;
