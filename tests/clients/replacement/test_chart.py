@@ -424,7 +424,7 @@ def test_restore(release, directory):
     new_key(directory / create_key.removeprefix("age-keygen -o "))
     release.run(store_key)
     release.run(use_key)
-    release.upgrade(f"{ARCHIVE},archive.interval=1s")
+    release.upgrade(f"{ARCHIVE},archive.interval=1s --wait")
     pod = release.archiver()
     pod.execute("kvctl", "keyspace", "create", "blue")
     wait_for_snapshots(pod, 2)
