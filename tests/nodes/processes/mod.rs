@@ -512,6 +512,8 @@ impl Cluster {
         let started = Instant::now();
         loop {
             let mut states = BTreeSet::new();
+            // After a restart all replicas may be at one index, with acknowledged writes still to apply.
+            let mut is_applied = true;
             for node in &self.nodes {
                 let status = node.cluster().status(v1::StatusRequest {}).await.expect("the node answers");
                 let replicas = status.into_inner().replicas;
@@ -523,10 +525,11 @@ impl Cluster {
                 );
                 let replicas = [replicas, self.groups(node.id).await].concat();
                 states.extend(replicas.iter().map(|one| (one.shard, one.applied_index, one.state_digest)));
+                is_applied &= replicas.iter().all(|one| one.applied_index >= one.last_index);
             }
             let applied: BTreeSet<_> = states.iter().map(|(shard, applied, _)| (*shard, *applied)).collect();
             assert_eq!(applied.len(), states.len(), "replicas differ at the same index: {states:?}");
-            if states.len() == SHARDS as usize + GROUP_NAMES.len() {
+            if is_applied && states.len() == SHARDS as usize + GROUP_NAMES.len() {
                 return;
             }
             assert!(started.elapsed() < WAIT_MAX, "the replicas do not converge: {states:?}");
