@@ -242,7 +242,7 @@ fn spans_gaps_and_chains_equal_the_model() {
 }
 
 #[test]
-fn retention_keeps_exactly_the_points_from_the_last_snapshot_before_its_limit() {
+fn retention_keeps_exactly_the_points_from_the_last_snapshot_before_its_limit_or_a_gap() {
     for seed in 0..3000 {
         let (timeline, limit) = (timeline_of(seed), Time(seed % 300));
         let expired = timeline.expired(limit).concat();
@@ -250,9 +250,23 @@ fn retention_keeps_exactly_the_points_from_the_last_snapshot_before_its_limit() 
         rest.snapshots.retain(|it, _| !expired.contains(&Name::Snapshot(*it)));
         rest.events.retain(|it, _| !expired.contains(&Name::Events(*it)));
         let base = timeline.snapshots.keys().filter(|it| it.time <= limit).max().copied().unwrap_or_default();
-        assert!(rest.snapshots.keys().eq(timeline.snapshots.keys().filter(|it| **it >= base)), "seed {seed}");
-        assert_eq!(restorable(&rest), restorable(&timeline).split_off(&base.revision), "seed {seed}");
-        assert!(rest.events.keys().all(|it| it.last >= base.revision), "seed {seed}");
+        // A snapshot is held if its events end before the next one.
+        let (mut snapshots, mut points) = (Vec::new(), BTreeSet::new());
+        for (index, mark) in timeline.snapshots.keys().enumerate() {
+            let reached = restorable(&Timeline { snapshots: [(*mark, 1)].into(), ..timeline.clone() });
+            let next = timeline.snapshots.keys().nth(index + 1);
+            if *mark >= base || next.is_none_or(|it| !reached.contains(&it.revision)) {
+                snapshots.push(mark);
+                points.extend(reached);
+            }
+        }
+        assert!(rest.snapshots.keys().eq(snapshots), "seed {seed}");
+        assert_eq!(restorable(&rest), points, "seed {seed}");
+        assert!(
+            rest.events.keys().all(|it| it.last >= base.revision || points.contains(&it.last)),
+            "seed {seed}"
+        );
+        assert_eq!(rest.expired(limit).concat(), [], "seed {seed}");
         let end_of = |timeline: &Timeline| timeline.spans().pop().map(|it| it.end);
         assert_eq!(end_of(&rest), end_of(&timeline), "seed {seed}");
         // A writer compares the events of the snapshot's revision.
@@ -262,6 +276,14 @@ fn retention_keeps_exactly_the_points_from_the_last_snapshot_before_its_limit() 
             "seed {seed}"
         );
     }
+}
+
+#[test]
+fn only_the_last_eight_gaps_hold_a_snapshot() {
+    let mark = |number| Mark { revision: 10 * number, time: Time(number) };
+    let snapshots = (1..=11).map(|number| (mark(number), 1)).collect();
+    let timeline = Timeline { snapshots, events: [].into(), ..timeline_of(0) };
+    assert_eq!(timeline.expired(Time(11)).concat(), [1, 2].map(mark).map(Name::Snapshot));
 }
 
 #[tokio::test]

@@ -1,6 +1,7 @@
 //! An archive survives a wiped cluster and a careless run, and the loss of its own parts is noticed.
 
 use std::fs;
+use std::process::Command;
 
 use distribkv_archive::name::{Mark, Name, TimelineId};
 use distribkv_archive::time::Time;
@@ -43,6 +44,36 @@ fn a_wiped_cluster_begins_a_timeline_and_the_lost_one_stays() {
     );
     source.restore(&format!("--timeline {lost}"), 0, "");
     assert_eq!(source.range(&source.keyspace("copy"), 0).1, expected);
+}
+
+#[test]
+fn the_last_point_before_an_unseen_rollback_outlasts_the_retention() {
+    let source = &mut Source::start(1, "etcd");
+    let (data_dir, copy) = (source.cluster.node(1).data_dir.clone(), source.path("copy"));
+    source.cluster.kill(1);
+    assert!(Command::new("cp").arg("-a").args([&data_dir, &copy]).status().expect("cp").success());
+    source.start_nodes();
+    let writer = source.writer(QUICK, SNAPSHOT);
+    source.put("only before the rollback", b"", 0).expect("a put");
+    source.kvctl("user add lost:secret", 0, "");
+    let last = source.record();
+    let expected = source.states[&last].clone();
+    source.stop(writer);
+
+    source.cluster.wipe(1);
+    fs::rename(copy, data_dir).expect("the copy exists");
+    source.start_nodes();
+    source.begin_history();
+    source.write(last + 5);
+    source.compact();
+    let writer = source.writer(&format!("{QUICK} --retention 1s --snapshot-interval 1s"), "gap: ");
+    source.wait_for(&writer, "expired objects");
+    source.stop(writer);
+
+    let (_node, keys, output) = source.restored_node(&format!("--to-revision {last}"));
+    assert_eq!(source.range(&keys, 0).1, expected);
+    assert!(output.contains("1 users"), "{output}");
+    source.kvctl("archive verify archive", 0, "is kept beyond the retention");
 }
 
 #[test]

@@ -15,7 +15,9 @@ use distribkv_archive::marker::Markers;
 use distribkv_archive::name::{EventsName, Mark, Name};
 use distribkv_archive::point::Target;
 use distribkv_archive::replay::Replay;
+use distribkv_archive::retention::Retentions;
 use distribkv_archive::store::{Store, is_url};
+use distribkv_archive::time::Time;
 use distribkv_archive::timeline::Timeline;
 use distribkv_base::keyspace::DEFAULT_NAME;
 use distribkv_edge::etcd_snapshot::{Contents, HashCheck, MAGIC_END, SnapshotError, is_snapshot};
@@ -75,12 +77,14 @@ impl Verifier {
             Err(ArchiveError::NoPoint(reason)) => self.report("gap", &store.url_of(""), reason)?,
             result => result?,
         }
+        let retentions = Retentions::read(&store).await?;
         for keyspace in keyspaces {
+            let limit = retentions.of(&keyspace).map(|it| Time::now().minus(it)).unwrap_or_default();
             let histories = History::list_all(&store, &keyspace, &markers).await?;
             is_empty &= histories.is_empty();
             let earlier_problems = self.problems.len();
             for history in &histories {
-                self.timeline(&store, history).await?;
+                self.timeline(&store, history, limit).await?;
             }
             if let Some(newest) = histories.last().filter(|_| self.problems.len() == earlier_problems) {
                 self.newest_point(&store, &newest.stored, only.is_none()).await?;
@@ -96,7 +100,8 @@ impl Verifier {
         if is_empty { self.report("gap", &store.url_of(""), "it has no objects") } else { Ok(()) }
     }
 
-    async fn timeline(&mut self, store: &Store, history: &History) -> Result<(), Failure> {
+    /// `limit`: the start of the retention.
+    async fn timeline(&mut self, store: &Store, history: &History, limit: Time) -> Result<(), Failure> {
         let timeline = &history.stored;
         let url = store.url_of(&format!("{}/{}", timeline.keyspace, timeline.id));
         let earlier_problems = self.problems.len();
@@ -119,9 +124,16 @@ impl Verifier {
                 self.failed(error)?;
             }
         }
-        self.cluster_objects(store, timeline).await?;
-        self.explain_unfound(store, timeline).await?;
-        for gap in history.dated.gaps() {
+        let held = history.dated.held(limit);
+        for span in &held {
+            note(format_args!("{url}: {} is kept beyond the retention, because a gap follows it", span.end));
+        }
+        let held_to = held.last().map_or(0, |it| it.end.revision);
+        let resumed = history.dated.snapshots.keys().find(|it| held_to > 0 && it.revision > held_to);
+        let resumed = resumed.copied().unwrap_or_default();
+        self.cluster_objects(store, timeline, resumed.time).await?;
+        self.explain_unfound(store, timeline, held_to).await?;
+        for gap in history.dated.gaps().iter().filter(|gap| gap.last >= resumed.revision) {
             self.report("gap", &url, format_args!("it has {gap}"))?;
         }
         if self.problems.len() > earlier_problems {
@@ -135,10 +147,16 @@ impl Verifier {
         )
     }
 
-    async fn cluster_objects(&mut self, store: &Store, timeline: &Timeline) -> Result<(), Failure> {
+    /// Records before `from` may have expired.
+    async fn cluster_objects(
+        &mut self,
+        store: &Store,
+        timeline: &Timeline,
+        from: Time,
+    ) -> Result<(), Failure> {
         let objects = ClusterObjects::list(store, &timeline.keyspace, timeline.id).await?;
         if let Some(lost) =
-            objects.records.first().and_then(|it| objects.lost_after(&Markers::default(), it.time))
+            objects.records.first().and_then(|it| objects.lost_after(&Markers::default(), it.time.max(from)))
         {
             self.report(
                 "gap",
@@ -161,15 +179,22 @@ impl Verifier {
     }
 
     /// An object has only expired if a second listing lacks it too, and no remaining point needs it.
-    async fn explain_unfound(&mut self, store: &Store, before: &Timeline) -> Result<(), Failure> {
+    async fn explain_unfound(
+        &mut self,
+        store: &Store,
+        before: &Timeline,
+        held_to: u64,
+    ) -> Result<(), Failure> {
         let unfound = std::mem::take(&mut self.unfound);
         if unfound.is_empty() {
             return Ok(());
         }
         let after = Timeline::list(store, &before.keyspace, before.id).await?;
         let objects = ClusterObjects::list(store, &before.keyspace, before.id).await?;
-        let oldest = after.snapshots.keys().next().copied().unwrap_or_default();
-        let snapshots = before.snapshots.keys().filter(|it| **it >= oldest).copied().map(Name::Snapshot);
+        let oldest = after.snapshots.keys().find(|it| it.revision > held_to).copied().unwrap_or_default();
+        let snapshots =
+            before.snapshots.keys().filter(|it| **it >= oldest || after.snapshots.contains_key(it));
+        let snapshots = snapshots.copied().map(Name::Snapshot);
         let is_kept =
             |it: &&EventsName| after.events.contains_key(it) || (!it.is_empty() && it.last > oldest.revision);
         let events = before.events.keys().filter(is_kept).copied().map(Name::Events);

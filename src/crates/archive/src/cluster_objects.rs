@@ -10,6 +10,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::ops::RangeInclusive;
 
 use crate::error::{ArchiveError, Damage};
 use crate::marker::Markers;
@@ -161,12 +162,16 @@ impl ClusterObjects {
         self.native.values().rfind(|it| it.time <= time).or(self.native.values().next())
     }
 
-    /// The paths that no point needs from the time of a snapshot on.
-    pub(crate) fn expired(&self, snapshot: Time) -> Vec<String> {
-        let (record, native) = (self.first_needed(snapshot), self.native_at(snapshot).map(|it| it.time));
-        let records = self.records.iter().filter(|it| it.time < record).map(|it| self.path_of(*it));
-        records
-            .chain(self.native.values().filter(|it| Some(it.time) < native).map(|it| it.path.clone()))
-            .collect()
+    /// The paths that no point in these periods needs. Each begins at the time of a snapshot.
+    pub(crate) fn expired(&self, periods: &[RangeInclusive<Time>]) -> Vec<String> {
+        let mut records = Vec::from_iter(&self.records);
+        let mut native = Vec::from_iter(self.native.values());
+        for period in periods {
+            let needed = self.first_needed(*period.start())..=*period.end();
+            records.retain(|it| !needed.contains(&it.time));
+            let first = self.native_at(*period.start()).map(|it| it.time);
+            native.retain(|it| Some(it.time) != first && !period.contains(&it.time));
+        }
+        records.iter().map(|it| self.path_of(**it)).chain(native.iter().map(|it| it.path.clone())).collect()
     }
 }

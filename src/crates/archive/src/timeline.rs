@@ -17,6 +17,8 @@ const REPEATS_MAX: usize = 2;
 /// The first listing of a tail covers this many revisions, whose objects fit into one page of S3.
 const TAIL_REVISIONS_MIN: u64 = 400;
 const TAIL_GROWTH: u64 = 64;
+/// The most spans whose ends outlast the retention. A store that is too slow causes one gap after another.
+const HELD_SPANS_MAX: usize = 8;
 /// A larger difference between two times of one moment shows a wrong clock.
 pub(crate) const CLOCK_ERROR_MAX: Duration = Duration::from_secs(60);
 
@@ -256,20 +258,41 @@ impl Timeline {
         chain
     }
 
-    /// The snapshots and the events that no restore from `limit` on needs. The last snapshot never expires,
-    /// nor do the events of its revision, with which a writer recognizes its history.
+    /// The oldest snapshot that a restore from `limit` on needs.
+    pub(crate) fn base_at(&self, limit: Time) -> Option<&Mark> {
+        // A later snapshot with an old time has had a wrong clock, and proves no age of those before it.
+        self.snapshots.keys().take_while(|it| it.time <= limit).last().or(self.snapshots.keys().next())
+    }
+
+    /// The ends of the spans before `limit`, each from its last snapshot on. Nothing shows that a span
+    /// continues the previous one: the cluster may have started from old copies of its disks in the gap.
+    #[must_use]
+    pub fn held(&self, limit: Time) -> Vec<Span> {
+        let base = self.base_at(limit).map_or(0, |it| it.revision);
+        let mut spans = self.spans();
+        spans.retain(|span| span.end.revision < base);
+        spans.drain(..spans.len().saturating_sub(HELD_SPANS_MAX));
+        for Span { start, end } in &mut spans {
+            *start = *self.snapshots.keys().rfind(|it| it.revision <= end.revision).unwrap_or(start);
+        }
+        spans
+    }
+
+    /// The snapshots and the events that are not [held](Self::held), and that no restore from `limit` on
+    /// needs. The last snapshot never expires, nor do the events of its revision, with which a writer
+    /// recognizes its history.
     #[must_use]
     pub fn expired(&self, limit: Time) -> [Vec<Name>; 2] {
-        let snapshots = self.snapshots.keys();
-        // A later snapshot with an old time has had a wrong clock, and proves no age of those before it.
-        let kept = snapshots.clone().take_while(|it| it.time <= limit).last().or(snapshots.clone().next());
+        let (kept, held) = (self.base_at(limit), self.held(limit));
+        let snapshots = self.snapshots.keys().filter(|it| held.iter().all(|span| span.start != **it));
+        let is_held = |last| held.iter().any(|it| (it.start.revision..=it.end.revision).contains(&last));
         let is_unused = |name: &EventsName| {
             kept.is_none_or(|kept| {
                 name.last < kept.revision
                     || (name.is_empty() && name.time < kept.time && name.last == kept.revision)
             })
         };
-        let events = self.events.keys().filter(|it| it.time <= limit && is_unused(it));
+        let events = self.events.keys().filter(|it| it.time <= limit && is_unused(it) && !is_held(it.last));
         [
             snapshots.filter(|it| Some(*it) < kept).copied().map(Name::Snapshot).collect(),
             events.copied().map(Name::Events).collect(),

@@ -14,7 +14,8 @@ use crate::history::History;
 use crate::marker::{self, MARKERS_MAX, Markers};
 use crate::name::{Name, TimelineId};
 use crate::retention::{Retentions, text_of};
-use crate::timeline::{Listing, keyspaces_in, timelines_in};
+use crate::time::Time;
+use crate::timeline::{Listing, Span, keyspaces_in, timelines_in};
 
 const START_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -67,11 +68,12 @@ async fn delete_all(archiver: &Archiver) -> Result<(), ArchiveError> {
     } else {
         vec![archiver.config.keyspace().into()]
     };
+    let markers = Markers::read(store).await?;
     let mut result = Ok(());
     for keyspace in keyspaces {
         let Some(retention) = retentions.of(&keyspace) else { continue };
         for id in timelines_in(store, &keyspace).await? {
-            result = result.and(delete_in(archiver, &keyspace, id, retention).await);
+            result = result.and(delete_in(archiver, &keyspace, id, retention, &markers).await);
         }
     }
     store.remove_abandoned(marker::FOLDER).await;
@@ -84,6 +86,7 @@ async fn delete_in(
     keyspace: &str,
     id: TimelineId,
     retention: Duration,
+    markers: &Markers,
 ) -> Result<(), ArchiveError> {
     let store = &archiver.store;
     let history =
@@ -93,8 +96,14 @@ async fn delete_in(
     store.remove_abandoned(&objects.folder).await;
     let limit = archiver.passed_time().minus(retention);
     let [snapshots, events] = history.dated.expired(limit);
-    let kept = history.dated.snapshots.keys().nth(snapshots.len());
-    let others = kept.map(|it| objects.expired(it.time.min(limit))).unwrap_or_default();
+    let base = history.dated.base_at(limit).map(|it| it.time.min(limit)).unwrap_or_default();
+    let mut periods = vec![base..=Time(u64::MAX)];
+    for Span { start, end } in history.dated.held(limit) {
+        // The users of an idle keyspace may have changed after its last object.
+        let idle = markers.of(id).map(|it| it.mark).filter(|it| it.revision == end.revision);
+        periods.push(start.time..=idle.map(|it| it.time).fold(end.time, Time::max));
+    }
+    let others = objects.expired(&periods);
     let path_of = |name: &Name| history.stored.path_of(history.stored_name(*name));
     let mut count = 0;
     // A snapshot without its events would look like a gap, so it goes first.
