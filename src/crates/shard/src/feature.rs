@@ -21,6 +21,8 @@ pub enum Feature {
     Keyspaces = 8,
     /// The introductions in a handshake, and public instances.
     Instance = 9,
+    /// The commands and formats that isolate tenants.
+    Isolation = 10,
 }
 
 impl Feature {
