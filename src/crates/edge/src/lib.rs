@@ -83,7 +83,7 @@ use grpc::refusals::Refusals;
 use keyspace::Keyspace;
 use native::reflection::Reflection;
 use tenants::Tenants;
-use tenants::selection::SelectedBy;
+use tenants::binding::Binding;
 use watch::Hub;
 
 /// The configuration of an [`Edge`].
@@ -104,16 +104,13 @@ pub struct Edge<E: Env, S: Store> {
     inner: Rc<EdgeInner<E, S>>,
     /// The keyspace of the connections that this handle serves.
     served: Rc<ServedKeyspace<E, S>>,
-    selected_by: SelectedBy,
+    /// `None`: the connection has selected nothing, or the handle belongs to no connection.
+    binding: Option<Rc<Binding>>,
 }
 
 impl<E: Env, S: Store> Clone for Edge<E, S> {
     fn clone(&self) -> Self {
-        Self {
-            inner: Rc::clone(&self.inner),
-            served: Rc::clone(&self.served),
-            selected_by: self.selected_by.clone(),
-        }
+        Self { inner: Rc::clone(&self.inner), served: Rc::clone(&self.served), binding: self.binding.clone() }
     }
 }
 
@@ -186,7 +183,7 @@ impl<E: Env, S: Store> Edge<E, S> {
             backups: Rc::new(()),
             reflection: Reflection::new(options.services),
         };
-        Self { inner: Rc::new(inner), served, selected_by: SelectedBy::Name }
+        Self { inner: Rc::new(inner), served, binding: None }
     }
 
     /// Like [`Self::serve_client`], for a client without an address or a certificate.
@@ -197,7 +194,7 @@ impl<E: Env, S: Store> Edge<E, S> {
     /// Serves one connection until it ends. If the core has too many connections or is shutting down, the
     /// client gets a GOAWAY with the reason.
     pub async fn serve_client<IO: AsyncRead + AsyncWrite + Unpin + 'static>(&self, io: IO, info: ClientInfo) {
-        if self.served.drain.deadline().is_some() {
+        if self.closing().deadline().is_some() {
             return self.refuse_connection(io, Code::NoError, "the node is shutting down").await;
         }
         let Some(slot) = self.take_slot() else {

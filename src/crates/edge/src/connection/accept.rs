@@ -192,7 +192,7 @@ impl<E: Env, S: Store> Edge<E, S> {
     ) {
         let listener = Listener::new(listener);
         let drained = async {
-            self.served.drain.begun().await;
+            self.closing().begun().await;
         };
         let handshakes = Rc::new(Handshakes::new(self.limits().handshakes_max));
         or(
@@ -302,7 +302,7 @@ impl<E: Env, S: Store> Edge<E, S> {
             None
         };
         let drained = async {
-            self.served.drain.begun().await;
+            self.closing().begun().await;
             None
         };
         or(self.negotiate(io, from, entrance, handshake), or(expired, drained)).await

@@ -34,7 +34,7 @@ where
     let (env, limits) = (edge.env(), edge.limits());
     let due = env.now() + limits.close_timeout;
     let mut timeout = Box::pin(env.sleep(limits.close_timeout));
-    let mut drain_begun = Some(edge.served.drain.begun());
+    let mut drain_begun = Some(edge.closing().begun());
     let mut bytes_left = limits.close_read_bytes_max;
     poll_fn(|context| {
         if let Some(begun) = &mut drain_begun

@@ -217,7 +217,7 @@ where
     fn new(edge: Edge<E, S>, io: IO, client: ClientInfo) -> Self {
         let limits = *edge.limits();
         let now = edge.env().now();
-        let drain: &Drain = &edge.served.drain;
+        let drain: &Drain = edge.closing();
         let budget = edge.served.budget.connection(limits.connection_bytes_max);
         let mut session = Session::new(limits, budget.clone());
         // With full initial windows, a few calls fill the connection's window before the server can throttle
@@ -393,14 +393,7 @@ where
 
     fn poll_drain(&mut self, context: &mut Context<'_>) {
         let Some(begun) = &mut self.drain_begun else { return };
-        let deadline = match Pin::new(begun).poll(context) {
-            Poll::Ready(deadline) => deadline,
-            // The client connects again, and then gets the keyspace of its server name.
-            Poll::Pending if self.edge.is_selection_outdated() => {
-                self.edge.env().now() + Duration::from_secs(1)
-            }
-            Poll::Pending => return,
-        };
+        let Poll::Ready(deadline) = Pin::new(begun).poll(context) else { return };
         self.drain_begun = None;
         self.drain_deadline = Some(deadline);
         let mut session = self.channel.session();

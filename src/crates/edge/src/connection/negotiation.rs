@@ -67,7 +67,7 @@ impl<E: Env, S: Store> Edge<E, S> {
             port.role.serves(protocol)
         };
         let protocol = read_protocol(io).await.filter(|protocol| is_served(*protocol))?;
-        let mut selection = Selection { of_port: keyspace, ..Selection::default() };
+        let mut selection = Selection { port: keyspace, ..Selection::default() };
         if protocol == Protocol::Tls {
             let (protocol, info, server_name) = Box::pin(self.negotiate_tls(io, from, handshake))
                 .await
@@ -99,7 +99,7 @@ impl<E: Env, S: Store> Edge<E, S> {
         if protocol == Protocol::Preamble {
             selection.preamble = Some(read_preamble(io).await.ok()?);
         }
-        match self.selected(&selection).await {
+        match self.selected(selection).await {
             Ok(edge) if protocol == Protocol::Preamble => {
                 io.write_all(&with_length("")).await.ok().map(|()| edge)
             }

@@ -51,6 +51,6 @@ pub struct Port {
 #[derive(Clone, Copy)]
 pub(crate) struct Entrance {
     pub(crate) port: Port,
-    /// The id of the created keyspace that it selects.
-    pub(crate) keyspace: Option<u64>,
+    /// Its port in the catalog, if it selects a created keyspace.
+    pub(crate) keyspace: Option<u16>,
 }

@@ -265,7 +265,7 @@ impl<E: Env, S: Store> Call<'_, E, S> {
     /// Waits until a long-lived call has to end: the core shuts down, or a required leader is lost.
     pub(super) async fn interrupted(&self) -> Status {
         let stopped = async {
-            self.edge.served.drain.begun().await;
+            self.edge.closing().begun().await;
             error::stopped()
         };
         if !self.requires_leader {

@@ -92,3 +92,8 @@ pub(crate) fn of_failure(failure: &Failure) -> Status {
     };
     with_reason(code, native.error().reason(), text)
 }
+
+/// The call was not executed, because its connection has lost its keyspace.
+pub(crate) fn selection_outdated() -> Status {
+    etcd(Code::Unavailable, "the keyspace of this port or name has changed: connect again")
+}

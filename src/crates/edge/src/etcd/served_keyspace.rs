@@ -25,7 +25,8 @@ pub(crate) struct ServedKeyspace<E: Env, S: Store> {
     pub(crate) watches: Hub<E, Keyspace<E, S>>,
     pub(crate) access: Access,
     pub(crate) budget: CoreBudget,
-    /// Begins when the core shuts down, or the keyspace is deleted or replaced.
+    /// Begins when the core shuts down, or the keyspace is deleted or replaced. Connections wait for
+    /// `Edge::closing`, which also covers their selection.
     pub(crate) drain: Drain,
     /// The quota that the catalog sets.
     pub(crate) quota_bytes: Cell<Option<u64>>,

@@ -209,8 +209,7 @@ fn check<E: Env, S: Store>(
         return Err(HeaderError::Grpc(unknown_method(fields.path.as_deref().unwrap_or_default())));
     };
     if edge.is_selection_outdated() {
-        let text = "the server name of this connection now selects a keyspace: connect again";
-        return Err(HeaderError::Grpc(etcd::error::etcd(Code::Unavailable, text)));
+        return Err(HeaderError::Grpc(etcd::error::selection_outdated()));
     }
     if edge.tenant().is_some() {
         edge.served.calls.update(|calls| calls + 1);

@@ -116,7 +116,7 @@ async fn follow<E: Env, S: Store>(
 /// Waits until the health of the store changes (true) or the core shuts down (false).
 async fn changed_or_draining<E: Env, S: Store>(edge: &Edge<E, S>, seen: u64) -> bool {
     let mut changed = pin!(edge.store().health_changed(seen));
-    let mut begun = pin!(edge.served.drain.begun());
+    let mut begun = pin!(edge.closing().begun());
     poll_fn(|context| {
         // If both happen, the change is sent before the stream ends.
         if changed.as_mut().poll(context).is_ready() {

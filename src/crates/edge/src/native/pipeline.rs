@@ -254,7 +254,7 @@ async fn read<E: Env, S: Store>(
     deadline: Option<Instant>,
 ) -> Result<(), ReadError> {
     let limits = *edge.limits();
-    let mut begun = pin!(edge.served.drain.begun());
+    let mut begun = pin!(edge.closing().begun());
     loop {
         while !state.has_room(limits.pipeline_operations_max, 0) {
             state.room.wait().await;

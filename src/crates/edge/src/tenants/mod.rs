@@ -3,12 +3,14 @@
 //! | module | content |
 //! |---|---|
 //! | `selection` | by port, TLS server name or preamble |
+//! | `binding` | an open connection loses its keyspace when its selection changes its meaning |
 //! | `ports` | their listeners |
 //!
 //! Invariants:
 //! - A connection has one keyspace, which its [`Edge`] handle carries. No handler names another one.
 //! - A selection that finds no keyspace is refused.
 
+pub(crate) mod binding;
 mod ports;
 pub(crate) mod selection;
 
@@ -31,10 +33,10 @@ use crate::Edge;
 use crate::etcd::served_keyspace::{ServedKeyspace, Tenant};
 use crate::keyspace::Keyspace;
 use crate::store::Store;
+use binding::Bindings;
 use ports::Ports;
-use selection::SelectedBy;
 
-/// The time in which the clients of a deleted or replaced keyspace get the ends of their streams.
+/// The time in which a client that has lost its keyspace gets the ends of its streams.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause before a port is bound again.
 const BIND_RETRY_AFTER: Duration = Duration::from_millis(250);
@@ -42,15 +44,17 @@ const BIND_RETRY_AFTER: Duration = Duration::from_millis(250);
 /// The created keyspaces that have had a connection on this core, and their ports.
 pub(crate) struct Tenants<E: Env, S: Store> {
     served: RefCell<BTreeMap<ShardId, Rc<ServedKeyspace<E, S>>>>,
+    bindings: Bindings,
     pub(crate) ports: Ports,
 }
 
 impl<E: Env, S: Store> Tenants<E, S> {
     pub(crate) fn new(handshakes_max: usize) -> Self {
-        Self { served: RefCell::default(), ports: Ports::new(handshakes_max) }
+        Self { served: RefCell::default(), bindings: Bindings::default(), ports: Ports::new(handshakes_max) }
     }
 
     pub(crate) fn drain(&self, deadline: Instant) {
+        self.bindings.drain(deadline);
         for served in self.served.borrow().values() {
             served.drain.begin(deadline);
         }
@@ -79,7 +83,7 @@ impl<E: Env, S: Store> Edge<E, S> {
         let served = self
             .created(name)
             .or_else(|| (name == DEFAULT_NAME || falls_back()).then(|| Rc::clone(&self.inner.default)))?;
-        Some(Self { inner: Rc::clone(&self.inner), served, selected_by: SelectedBy::Name })
+        Some(Self { inner: Rc::clone(&self.inner), served, binding: None })
     }
 
     fn created(&self, name: &str) -> Option<Rc<ServedKeyspace<E, S>>> {
@@ -114,6 +118,7 @@ impl<E: Env, S: Store> Edge<E, S> {
             if revision != catalog.revision || retry_at.is_some_and(|at| at <= env.now()) {
                 revision = catalog.revision;
                 tenants.follow(&catalog, env.now());
+                tenants.bindings.follow(&catalog, env);
                 let are_bound = tenants.ports.follow(&self, &catalog);
                 retry_at = (!are_bound).then(|| env.now() + BIND_RETRY_AFTER);
             }

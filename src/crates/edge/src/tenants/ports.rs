@@ -13,7 +13,7 @@ use distribkv_env::Env;
 use distribkv_env::metrics::keyspaces::KeyspaceReadings;
 use distribkv_env::os::net::{BoundSocket, Sharing};
 use distribkv_env::socket::Listener;
-use distribkv_shard::members::{Catalog, Keyspace};
+use distribkv_shard::members::Catalog;
 use futures_lite::future::or;
 
 use crate::Edge;
@@ -126,7 +126,7 @@ impl Ports {
                 open.extend(before.remove_entry(&keyspace.id));
                 continue;
             }
-            let (name, bound) = (&keyspace.name, self.listen(edge, keyspace, port));
+            let (name, bound) = (&keyspace.name, self.listen(edge, port));
             match (&bound, same) {
                 (Err(reason), None) => {
                     tracing::error!(target: LOG_TARGET, name, reason, "keyspace has no port, retrying")
@@ -142,15 +142,10 @@ impl Ports {
         open.values().all(|port| port.bound.is_ok())
     }
 
-    fn listen<E: Env, S: Store>(
-        &self,
-        edge: &Edge<E, S>,
-        keyspace: &Keyspace,
-        port: u16,
-    ) -> Result<Drain, String> {
+    fn listen<E: Env, S: Store>(&self, edge: &Edge<E, S>, port: u16) -> Result<Drain, String> {
         let closed = Drain::default();
-        for (listener, port) in self.settings.borrow().bind(port)? {
-            let entrance = Entrance { port, keyspace: Some(keyspace.id) };
+        for (listener, settings) in self.settings.borrow().bind(port)? {
+            let entrance = Entrance { port: settings, keyspace: Some(port) };
             let ended = or(closed.begun(), edge.inner.default.drain.begun());
             let (accepting, handshakes) = (edge.clone(), Rc::clone(&self.handshakes));
             edge.env().spawn(async move {

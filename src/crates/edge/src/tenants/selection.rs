@@ -3,7 +3,6 @@
 //! The port comes first, because the URLs of one Kubernetes API server may differ only in it. A preamble that
 //! contradicts one of the other two is refused.
 
-use std::rc::Rc;
 use std::time::Duration;
 
 use distribkv_base::keyspace::{DEFAULT_NAME, NAME_RULE, is_name};
@@ -11,28 +10,40 @@ use distribkv_env::Env;
 use distribkv_shard::members::{Catalog, Member, address_of};
 use futures_lite::future::or;
 
+use super::binding::Selected;
 use crate::Edge;
+use crate::members::described;
 use crate::store::Store;
 
 /// How long an unknown name waits, because another node may have just created it.
 const CATALOG_WAIT_MAX: Duration = Duration::from_millis(300);
 
 /// How a client has reached its keyspace.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SelectedBy {
     Port,
     ServerName,
     /// By a preamble, or by default.
     Name,
-    /// By default, because this TLS server name selected nothing.
-    OtherServerName(Rc<str>),
+}
+
+/// How a change that the node has missed could affect a selection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Doubt {
+    /// It reaches no other keyspace in any catalog.
+    None,
+    /// The client has named its keyspace, or the node knows of no other. Without a quorum, it may read the
+    /// node's copy.
+    Slight,
+    /// The client may mean another keyspace. It gets no keys before a quorum has confirmed the selection.
+    Serious,
 }
 
 /// What a connection says about its keyspace.
 #[derive(Default)]
 pub(crate) struct Selection {
-    /// The id of the keyspace whose port it has used.
-    pub(crate) of_port: Option<u64>,
+    /// The port of a keyspace that it has used, without the offset of the node.
+    pub(crate) port: Option<u16>,
     pub(crate) server_name: Option<String>,
     pub(crate) preamble: Option<String>,
 }
@@ -44,20 +55,17 @@ fn selected_by_host<'a>(catalog: &Catalog, host: &'a str) -> Option<&'a str> {
 }
 
 impl Selection {
-    fn name<'a>(&'a self, catalog: &'a Catalog) -> Result<(&'a str, SelectedBy), String> {
+    pub(super) fn name<'a>(&'a self, catalog: &'a Catalog) -> Result<(&'a str, SelectedBy), String> {
         let all = catalog.keyspaces();
         let by_host = self.server_name.as_deref().and_then(|host| selected_by_host(catalog, host));
         let preamble = self.preamble.as_deref();
-        let (name, selected_by) = match (self.of_port, by_host) {
-            (Some(id), _) => {
-                let keyspace = all.all().iter().find(|keyspace| keyspace.id == id);
-                (&*keyspace.ok_or("the keyspace of this port was deleted")?.name, SelectedBy::Port)
+        let (name, selected_by) = match (self.port, by_host) {
+            (Some(port), _) => {
+                let keyspace = all.all().iter().find(|keyspace| keyspace.settings.port == Some(port));
+                (&*keyspace.ok_or("no keyspace has this port any more")?.name, SelectedBy::Port)
             }
             (None, Some(name)) => (name, SelectedBy::ServerName),
-            (None, None) => match (preamble, self.server_name.as_deref()) {
-                (None, Some(host)) => (DEFAULT_NAME, SelectedBy::OtherServerName(host.into())),
-                _ => (preamble.unwrap_or(DEFAULT_NAME), SelectedBy::Name),
-            },
+            (None, None) => (preamble.unwrap_or(DEFAULT_NAME), SelectedBy::Name),
         };
         if !is_name(name) {
             Err(format!("invalid name of a keyspace: {NAME_RULE}"))
@@ -71,16 +79,18 @@ impl Selection {
 
 impl<E: Env, S: Store> Edge<E, S> {
     /// The handle for a new connection, or the reason to refuse it.
-    pub(crate) async fn selected(&self, selection: &Selection) -> Result<Self, String> {
-        if let Selection { of_port: None, server_name: None, preamble: None } = selection {
+    pub(crate) async fn selected(&self, selection: Selection) -> Result<Self, String> {
+        if let Selection { port: None, server_name: None, preamble: None } = selection {
             return Ok(self.clone());
         }
         let (store, until) = (self.store(), self.env().now() + CATALOG_WAIT_MAX);
         loop {
             let (seen, catalog) = (store.health_version(), store.catalog());
-            let (name, selected_by) = selection.name(&catalog)?;
+            let (name, by) = selection.name(&catalog)?;
             if let Some(edge) = self.select(name) {
-                return Ok(Self { selected_by, ..edge });
+                let group = edge.tenant().map(|_| edge.keyspace().group());
+                let selected = Selected { name: name.into(), group, by, doubt: edge.doubt(&selection) };
+                return Ok(edge.bound(selection, selected, &catalog));
             }
             if self.env().now() >= until {
                 return Err(match catalog.keyspaces().named(name) {
@@ -96,10 +106,27 @@ impl<E: Env, S: Store> Edge<E, S> {
         }
     }
 
-    /// Whether this connection got `etcd` only because the node did not know the domain yet.
-    pub(crate) fn is_selection_outdated(&self) -> bool {
-        matches!(&self.selected_by, SelectedBy::OtherServerName(host)
-            if selected_by_host(&self.store().catalog(), host).is_some_and(|name| name != DEFAULT_NAME))
+    /// The doubt about a selection that has resulted in this handle.
+    fn doubt(&self, selection: &Selection) -> Doubt {
+        match selection {
+            Selection { port: Some(_), preamble: None, .. } => Doubt::Serious,
+            _ if self.tenant().is_some() => Doubt::Slight,
+            Selection { server_name: Some(host), preamble: None, .. } if self.may_select(host) => {
+                if self.store().catalog().keyspaces().are_enabled() { Doubt::Serious } else { Doubt::Slight }
+            }
+            _ => Doubt::None,
+        }
+    }
+
+    /// Whether some domain would make a server name select a created keyspace.
+    fn may_select(&self, host: &str) -> bool {
+        let label = host.trim_end_matches('.').split_once('.').map(|(label, _)| label);
+        if !label.is_some_and(|label| is_name(label) && label != DEFAULT_NAME) {
+            return false;
+        }
+        let catalog = described(self.store(), self.store().catalog());
+        let own = catalog.member(self.store().identity().node);
+        !own.into_iter().flat_map(Member::client_hosts).any(|it| it == host)
     }
 
     /// Turns the client URLs of a member into those that select this keyspace as this client has.
@@ -109,14 +136,15 @@ impl<E: Env, S: Store> Edge<E, S> {
         member: &Member,
         urls: Vec<String>,
     ) -> Vec<String> {
-        let Some(tenant) = self.tenant().filter(|_| self.selected_by != SelectedBy::Name) else {
+        let selected_by = self.binding.as_ref().map_or(SelectedBy::Name, |binding| binding.selected.by);
+        let Some(tenant) = self.tenant().filter(|_| selected_by != SelectedBy::Name) else {
             return urls;
         };
         let (all, name) = (catalog.keyspaces(), &tenant.name);
         let label = if is_name(&member.name) { member.name.clone() } else { format!("node-{}", member.id) };
         let selecting = |url: &String| {
             let (scheme, address) = (url.split_once("://")?.0, address_of(url)?);
-            if self.selected_by == SelectedBy::Port {
+            if selected_by == SelectedBy::Port {
                 let port = all.named(name)?.settings.port?.checked_add(member.port_offset)?;
                 return Some(format!("{scheme}://{}:{port}", address.rsplit_once(':')?.0));
             }

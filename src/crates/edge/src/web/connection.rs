@@ -85,7 +85,7 @@ impl<IO: AsyncRead + AsyncWrite + Unpin, E: Env, S: Store> Connection<'_, IO, E,
         let response = routes::respond(edge, &self.client, self.role, &request).await;
         let keep_alive = request.keep_alive
             && (self.slot.is_none() || edge.inner.web.connections() <= limits.http_connections_max / 2)
-            && edge.served.drain.deadline().is_none();
+            && edge.closing().deadline().is_none();
         let body = if request.method == "HEAD" { "" } else { &response.body };
         self.send(response.head(keep_alive) + body).await && keep_alive
     }
@@ -100,7 +100,7 @@ impl<IO: AsyncRead + AsyncWrite + Unpin, E: Env, S: Store> Connection<'_, IO, E,
         };
         self.slot = None;
         let stopped = async {
-            let deadline = self.edge.served.drain.begun().await;
+            let deadline = self.edge.closing().begun().await;
             self.edge.env().sleep(deadline.since(self.edge.env().now())).await;
             false
         };
@@ -124,7 +124,7 @@ impl<IO: AsyncRead + AsyncWrite + Unpin, E: Env, S: Store> Connection<'_, IO, E,
         let (edge, limits) = (self.edge, self.edge.limits());
         if !self.wire.has_input() {
             let drained = async {
-                edge.served.drain.begun().await;
+                edge.closing().begun().await;
                 false
             };
             if within(edge.env(), limits.http_idle_timeout, or(self.wire.read(), drained)).await != Some(true)

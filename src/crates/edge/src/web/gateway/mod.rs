@@ -100,7 +100,7 @@ impl<E: Env, S: Store> Gateway<E, S> {
             Err(ReadError::Gone) => return false,
             Err(ReadError::Status(status)) => return self.fail(wire, &status, false).await,
         };
-        let keep_alive = request.is_persistent && self.slot.edge.served.drain.deadline().is_none();
+        let keep_alive = request.is_persistent && self.slot.edge.closing().deadline().is_none();
         let first = match self.next(&mut answers, wire).await {
             Ok(first) => first,
             Err(ReadError::Gone) => return false,
