@@ -1,20 +1,25 @@
-//! Makes the policy of a node fresh enough for a request.
+//! Makes the policy and the catalog of a node fresh enough for a request.
 //!
 //! A change of the policy succeeds without a node that is paused or cut off, and no clock can show that node
 //! that it missed one: a virtual machine pauses together with its clocks. So a write or a linearizable read
 //! waits for a linearizable read of the policy, and is checked afterwards. One task of the core reads for all
 //! waiting requests, so the cost is latency and not throughput.
 //!
-//! Invariant: a read confirms the policy only for the requests that arrived before it began.
+//! The same holds for the catalog, which gives ports and names their meaning. It is read at the same time, if
+//! the keyspace of a waiting request depends on it. Such a request waits even while access control is off.
+//!
+//! Invariant: a read confirms them only for the requests that arrived before it began.
 
 use std::cell::{Cell, RefCell};
+use std::sync::Arc;
 use std::time::Duration;
 
 use distribkv_base::planted::PlantedBug;
 use distribkv_env::signal::{AnswerSender, answer};
 use distribkv_env::{Env, Instant};
+use distribkv_shard::members::Catalog;
 use distribkv_shard::route::call::{Failure, FailureKind};
-use futures_lite::future::{or, yield_now};
+use futures_lite::future::{or, yield_now, zip};
 
 use super::caller::Caller;
 use super::error::AccessError;
@@ -24,7 +29,9 @@ use super::store::PolicyStore;
 use crate::Edge;
 use crate::etcd::method::{AuthCall, ElectionCall, EtcdMethod, KvCall, MaintenanceCall};
 use crate::grpc::method::{Method, ShardCall, Unary};
+use crate::members::{CatalogStore, MemberError};
 use crate::store::Store;
+use crate::tenants::selection::Doubt;
 
 /// How long [`Freshness::Preferred`] waits for the leader of the system group.
 const PREFERRED_WAIT_MAX: Duration = Duration::from_secs(1);
@@ -84,11 +91,15 @@ pub(super) struct Waiters {
     has_task: Cell<bool>,
 }
 
+/// The end of a wait, with the current catalog if that was read.
+type Outcome = Result<Option<Arc<Catalog>>, AccessError>;
+
 struct Waiter {
+    needs_catalog: bool,
     /// From this time on, any known policy is sufficient.
     settles_at: Instant,
     fails_at: Instant,
-    sender: AnswerSender<Result<(), AccessError>>,
+    sender: AnswerSender<Outcome>,
 }
 
 /// Waits until the node's policy is fresh enough for a request that has arrived. A check has to follow.
@@ -103,6 +114,46 @@ pub(crate) async fn wait_for_policy<E: Env, S: Store>(
     if access.is_off() || (is_local && access.is_known()) {
         return Ok(());
     }
+    wait_for_read(edge, freshness, deadline, false).await.map(drop)
+}
+
+/// Like [`wait_for_policy`], for a request to the connection's keyspace. Fails if the connection has lost it.
+pub(crate) async fn wait_for_selection<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    freshness: Freshness,
+    deadline: Instant,
+) -> Result<(), AccessError> {
+    if freshness == Freshness::Local || !edge.depends_on_catalog() {
+        wait_for_policy(edge, freshness, deadline).await?;
+    } else if let Some(catalog) = wait_for_read(edge, freshness, deadline, true).await? {
+        edge.compare_selection(&catalog);
+    }
+    if edge.is_selection_outdated() {
+        return Err(AccessError::Failed(Failure::of(FailureKind::ShuttingDown)));
+    }
+    Ok(())
+}
+
+/// The freshness of the catalog for the first calls of a connection. `None`: this call needs no such wait.
+pub(crate) fn first_freshness<E: Env, S: Store>(edge: &Edge<E, S>, method: Method) -> Option<Freshness> {
+    let freshness = match edge.unsettled_doubt() {
+        Doubt::None => return None,
+        Doubt::Slight => Freshness::Preferred,
+        Doubt::Serious => Freshness::Confirmed,
+    };
+    let Method::Etcd(method) = method else { return None };
+    // These return no keys, and help to diagnose a lost quorum.
+    let is_status =
+        matches!(method, EtcdMethod::MemberList | EtcdMethod::Maintenance(MaintenanceCall::Status));
+    (!is_status).then_some(freshness)
+}
+
+async fn wait_for_read<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    freshness: Freshness,
+    deadline: Instant,
+    needs_catalog: bool,
+) -> Outcome {
     // All keyspaces of the core share one read.
     let (now, waiters) = (edge.env().now(), edge.inner.default.access.waiters());
     let wait = deadline.since(now);
@@ -114,7 +165,8 @@ pub(crate) async fn wait_for_policy<E: Env, S: Store>(
     };
     let early = (wait / 10).clamp(3 * TICK, EARLY_MAX).min(wait / 2);
     let (sender, receiver) = answer();
-    waiters.queue.borrow_mut().push(Waiter { settles_at, fails_at: now + (wait - early), sender });
+    let fails_at = now + (wait - early);
+    waiters.queue.borrow_mut().push(Waiter { needs_catalog, settles_at, fails_at, sender });
     if !waiters.has_task.replace(true) {
         edge.env().spawn(read_for_waiters(edge.clone()));
     }
@@ -130,6 +182,11 @@ pub(crate) async fn admit_late<E: Env, S: Store>(
     deadline: Instant,
 ) -> Result<(), AccessError> {
     let access = edge.access();
+    if let Some(freshness) = first_freshness(edge, method) {
+        let due = deadline.min(edge.env().now() + edge.inner.options.etcd.request_timeout());
+        wait_for_selection(edge, freshness, due).await?;
+        edge.settle_selection();
+    }
     if access.admit(caller, method) == Err(AccessError::UnknownPolicy) {
         let known = async { wait_for_policy(edge, Freshness::Local, deadline).await.map(|()| false) };
         let is_open = async {
@@ -176,7 +233,7 @@ fn may_be_linearizable(method: Method) -> bool {
 /// Reads the policy until no request waits.
 async fn read_for_waiters<E: Env, S: Store>(edge: Edge<E, S>) {
     let (env, node, waiters) = (edge.env(), edge.access().node(), edge.inner.default.access.waiters());
-    let mut covered = Vec::new();
+    let mut covered: Vec<Waiter> = Vec::new();
     loop {
         // The other requests of this round of the event loop share the read.
         yield_now().await;
@@ -184,7 +241,7 @@ async fn read_for_waiters<E: Env, S: Store>(edge: Edge<E, S>) {
         if covered.is_empty() {
             return waiters.has_task.set(false);
         }
-        let policies = PolicyStore::new(env, edge.store(), node, env.now() + READ_TIMEOUT);
+        let needs_catalog = covered.iter().any(|waiter| waiter.needs_catalog);
         let ticks = async {
             loop {
                 env.sleep(TICK).await;
@@ -192,11 +249,11 @@ async fn read_for_waiters<E: Env, S: Store>(edge: Edge<E, S>) {
                 release_due(&mut waiters.queue.borrow_mut(), node, env.now());
             }
         };
-        let outcome = or(policies.read(), ticks).await.map(drop);
+        let outcome = or(read(&edge, needs_catalog), ticks).await;
         let may_retry = match &outcome {
             Err(AccessError::Failed(failure)) => failure.kind != FailureKind::ShuttingDown,
             Err(error) => *error == AccessError::UnknownPolicy,
-            Ok(()) => false,
+            Ok(_) => false,
         };
         if node.planted().is(PlantedBug::PolicyReadJoinedLate) {
             covered.append(&mut waiters.queue.borrow_mut());
@@ -210,15 +267,34 @@ async fn read_for_waiters<E: Env, S: Store>(edge: Edge<E, S>) {
     }
 }
 
+/// Reads the policy, and the catalog at the same time.
+async fn read<E: Env, S: Store>(edge: &Edge<E, S>, needs_catalog: bool) -> Outcome {
+    let (env, node, deadline) = (edge.env(), edge.access().node(), edge.env().now() + READ_TIMEOUT);
+    let policies = PolicyStore::new(env, edge.store(), node, deadline);
+    if !needs_catalog {
+        return policies.read().await.map(|_| None);
+    }
+    let catalogs = CatalogStore::new(env, edge.store(), deadline);
+    let policy = async { if node.is_off() { Ok(()) } else { policies.read().await.map(drop) } };
+    let (policy, catalog) = zip(policy, catalogs.current()).await;
+    policy?;
+    match catalog {
+        Ok(catalog) => Ok(Some(catalog)),
+        Err(MemberError::Failed(failure)) => Err(AccessError::Failed(failure)),
+        Err(_) => Err(AccessError::Unreadable),
+    }
+}
+
 /// Ends the waits that are cancelled, that need no read any more, or whose time is over.
 fn release_due(waiters: &mut Vec<Waiter>, node: &NodeAccess, now: Instant) {
     let (is_off, is_known) = (node.is_off(), node.policy().is_some());
-    let is_settled = |waiter: &Waiter| is_off || (is_known && waiter.settles_at <= now);
+    let is_settled =
+        |waiter: &Waiter| (is_off && !waiter.needs_catalog) || (is_known && waiter.settles_at <= now);
     let is_due =
         |waiter: &mut Waiter| is_settled(waiter) || waiter.fails_at <= now || !waiter.sender.is_awaited();
     for waiter in waiters.extract_if(.., is_due) {
         let outcome = match (is_settled(&waiter), is_known) {
-            (true, _) => Ok(()),
+            (true, _) => Ok(None),
             (false, true) => Err(AccessError::Failed(Failure::of(FailureKind::NoLeader))),
             (false, false) => Err(AccessError::UnknownPolicy),
         };

@@ -19,7 +19,7 @@ use super::method::{ElectionCall, EtcdMethod};
 use super::options::EtcdOptions;
 use super::{auth_leases, error};
 use crate::Edge;
-use crate::access::{Caller, Freshness, wait_for_policy};
+use crate::access::{Caller, Freshness, wait_for_selection};
 use crate::budget::{Budget, Reservation};
 use crate::grpc::frame::{self, Messages, ReadError};
 use crate::grpc::guard::{Guarded, guard};
@@ -157,12 +157,15 @@ impl<E: Env, S: Store> Call<'_, E, S> {
         }
     }
 
-    /// Waits until the node's policy is fresh enough for the checks that follow.
+    /// Waits until the node's policy is fresh enough for the checks that follow. Fails if the connection has
+    /// lost its keyspace in a catalog that is as fresh.
     pub(super) async fn wait_for_policy(&self, freshness: Freshness) -> Result<(), Status> {
-        if self.edge.access().is_off() {
+        if self.edge.access().is_off() && !self.edge.depends_on_catalog() {
             return Ok(());
         }
-        wait_for_policy(self.edge, freshness, self.due()).await.map_err(of_access)
+        wait_for_selection(self.edge, freshness, self.due()).await.map_err(|refusal| {
+            if self.edge.is_selection_outdated() { error::selection_outdated() } else { of_access(refusal) }
+        })
     }
 
     /// Whether [`Self::unary`] confirms the policy for every request of this method.

@@ -66,7 +66,7 @@ impl EtcdOptions {
     }
 
     /// The time that a request waits for the cluster. It outlasts an election.
-    pub(super) fn request_timeout(&self) -> Duration {
+    pub(crate) fn request_timeout(&self) -> Duration {
         Duration::from_secs(5) + 2 * self.election_timeout
     }
 

@@ -188,7 +188,8 @@ pub(crate) fn accept<E: Env, S: Store>(
                 requires_root_login,
                 caller,
             };
-            Ok(match edge.access().admits_at_once(&stream.caller, method) {
+            let is_settled = access::first_freshness(edge, method).is_none();
+            Ok(match is_settled && edge.access().admits_at_once(&stream.caller, method) {
                 true => Opened::Admitted(stream.admitted(edge, budget)),
                 false => Opened::Waiting(Box::new(stream)),
             })
@@ -256,7 +257,10 @@ pub(crate) async fn admit_late<E: Env, S: Store>(
     match guard(edge.env(), None, |context| stream.reply.poll_gone(context), admitting).await {
         Guarded::Done(Ok(())) => return Some(stream.admitted(edge, budget)),
         Guarded::Done(Err(error)) => {
-            let error = HeaderError::Grpc(denial(stream.method, error));
+            let error = HeaderError::Grpc(match edge.is_selection_outdated() {
+                true => etcd::error::selection_outdated(),
+                false => denial(stream.method, error),
+            });
             let mut rejection = Rejection { body: stream.body, reply: stream.reply, error };
             rejection.wait_for_end(edge.env()).await;
             rejection.answer(edge);
