@@ -41,12 +41,19 @@ pub(super) enum Check {
     SerializableRead,
     LinearizableRead,
     NonLearner,
+    /// etcd has no such check, so it is listed only while a port is not bound.
+    KeyspacePorts,
 }
 
 impl Check {
     const LIVE: &[Self] = &[Self::Alive];
-    const READY: &[Self] =
-        &[Self::DataCorruption, Self::SerializableRead, Self::LinearizableRead, Self::NonLearner];
+    const READY: &[Self] = &[
+        Self::DataCorruption,
+        Self::SerializableRead,
+        Self::LinearizableRead,
+        Self::NonLearner,
+        Self::KeyspacePorts,
+    ];
 
     /// All checks of a probe, or the one that the rest of the path names.
     pub(super) fn of_path(path: &str) -> Option<&'static [Self]> {
@@ -64,6 +71,7 @@ impl Check {
             Self::Alive | Self::SerializableRead => "serializable_read",
             Self::LinearizableRead => "linearizable_read",
             Self::NonLearner => "non_learner",
+            Self::KeyspacePorts => "keyspace_ports",
         }
     }
 
@@ -73,6 +81,10 @@ impl Check {
             Self::Alive => read_shards(edge, Consistency::Stale).await,
             Self::DataCorruption => expect_none(readings, Problem::Damaged, "damaged"),
             Self::NonLearner => expect_complete(readings),
+            Self::KeyspacePorts => match unbound_ports(readings) {
+                0 => Ok(()),
+                count => Err(format!("ports that are not bound: {count}; see `kvctl keyspace list`")),
+            },
             Self::SerializableRead => read(edge, Consistency::Stale).await.map(drop),
             Self::LinearizableRead if is_serving(edge) => {
                 read(edge, Consistency::Linearizable).await.map(drop)
@@ -84,6 +96,20 @@ impl Check {
             }
         }
     }
+}
+
+fn unbound_ports(readings: &Readings) -> usize {
+    readings.keyspaces.values().filter(|keyspace| keyspace.port_error.is_some()).count()
+}
+
+/// Whether another voter is ready and serves all keyspaces, so that it can take the clients of this node.
+async fn has_substitute<E: Env, S: Store>(edge: &Edge<E, S>) -> bool {
+    let is_obstacle = |problem: &&Problem| problem.prevents_readiness() || **problem == Problem::Unavailable;
+    let own = edge.store().identity().node.0;
+    let others = edge.inner.web.nodes().await.into_iter().filter(|it| it.id != own && it.state == "voter");
+    others
+        .filter_map(|node| node.summary)
+        .any(|summary| Problem::ALL.iter().filter(is_obstacle).all(|it| it.count_in(&summary.totals) == 0))
 }
 
 fn expect_none(readings: &Readings, problem: Problem, adjective: &str) -> Result<(), String> {
@@ -125,6 +151,15 @@ pub(super) async fn run<E: Env, S: Store>(
     let (mut lines, mut has_failed) = (String::new(), false);
     for check in checks.iter().filter(|check| !is_excluded(request, check.name())) {
         let outcome = check.run(edge, &node).await;
+        if matches!(check, Check::KeyspacePorts) && checks.len() > 1 {
+            let (Ok(_), Err(reason)) = (&node, &outcome) else { continue };
+            // The port of one tenant must not take all nodes out of service.
+            if !has_substitute(edge).await {
+                lines +=
+                    &format!("[!]{} ignored, no other node serves all keyspaces: {reason}\n", check.name());
+                continue;
+            }
+        }
         has_failed |= outcome.is_err();
         lines += &match outcome {
             Ok(()) => format!("[+]{} ok\n", check.name()),
