@@ -144,6 +144,12 @@ pub struct RestoreArgs {
     pub omissions: Omissions,
     #[command(flatten)]
     pub key: KeyArgs,
+    /// Restore the keyspaces without their ports; the same on all nodes.
+    ///
+    /// Use it for a copy on the hosts of the original cluster. Otherwise the copy takes each port as soon as
+    /// the original node restarts, and serves old keys to its clients.
+    #[arg(long)]
+    pub without_ports: bool,
     /// With --from: verify the source and print what would be restored, but change nothing.
     ///
     /// The temporary files are in TMPDIR, or else in /var/tmp.

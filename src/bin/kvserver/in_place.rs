@@ -146,7 +146,7 @@ fn convert(store: &Path, settings: &Settings, name: &str, check: HashCheck) -> R
     let snapshot = read_etcd(&path, check)?;
     let history = History::of_member(data_dir_of(store), name, snapshot.contents.revision.0);
     let attempt = history.attempt_of_conversion(settings, &snapshot.contents);
-    restore::store_image(settings, Image::Snapshot(snapshot.into()), from, None, attempt)?;
+    restore::store_image(settings, Image::Snapshot(snapshot.into()), from, None, attempt, false)?;
     history.record(settings, attempt);
     Ok(())
 }
@@ -161,7 +161,7 @@ fn force(store: &Path, settings: &Settings, name: &str) -> Result<(), Exit> {
     let history = History::of_survivor(store);
     let attempt = history.default_attempt(settings)?;
     let source = SourceDirectory { path: store.into(), skip_damaged: false };
-    let report = restore::store_survivor(settings, source, attempt)?;
+    let report = restore::store_survivor(settings, source, attempt, false)?;
     history.record(settings, attempt);
     // A later conversion has to start above these revisions too. It has no created keyspaces.
     let converted = additional_groups(settings.cluster.shards);

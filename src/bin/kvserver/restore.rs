@@ -8,7 +8,7 @@ use std::path::Path;
 
 use distribkv::host::cluster_file;
 use distribkv::host::exit::Exit;
-use distribkv::host::restore::directory::{SourceDirectory, restore_directory};
+use distribkv::host::restore::directory::{SourceDirectory, restore_survivor};
 use distribkv::host::restore::report::DirectoryReport;
 use distribkv::host::restore::{Plan, RestoreError};
 use distribkv_archive::source::spool::SPOOL_FILE;
@@ -17,6 +17,7 @@ use distribkv_env::os::process;
 use distribkv_env::ring::RingEnv;
 use distribkv_log::metadata::etcd_guard;
 use distribkv_shard::config::Settings;
+use distribkv_shard::members::Keyspaces;
 use distribkv_shard::route::place::{GroupKind, system_group};
 
 use crate::args::RestoreArgs;
@@ -68,7 +69,7 @@ pub fn run(args: &RestoreArgs) -> Result<(), Exit> {
         }
         (None, Some(path)) => {
             let source = SourceDirectory { path: store_in(path, false), skip_damaged: args.skip_damaged };
-            from_directory(settings, source, args.attempt)
+            from_directory(settings, source, args)
         }
         (None, None) => Err(Exit::Usage("--from or --from-data-dir is required".into())),
     }
@@ -87,7 +88,7 @@ fn from_source(settings: &Settings, source: &Source, args: &RestoreArgs) -> Resu
     let attempt = args.attempt.map_or_else(|| history.default_attempt(settings), Ok)?;
     let revision = chosen.as_ref().map(|it| it.revision);
     if args.dry_run || chosen.is_some() {
-        let details = restore_text::details(&image);
+        let details = restore_text::details(&image, args.without_ports);
         for line in details.map_err(|fault| restore_source::exit_of(fault.of(source.name())))? {
             output::stdout().last_line(Event::info("content", &format!("kvserver restore: {line}")));
         }
@@ -99,14 +100,17 @@ fn from_source(settings: &Settings, source: &Source, args: &RestoreArgs) -> Resu
             output::stderr()
                 .last_line(Event::warn("not_empty", &format!("kvserver restore: warning: {exit}")));
         }
-        let plan =
-            Plan::of(&image, settings, attempt).map_err(|source| Exit::Restore { from, dir, source })?;
+        let plan = plan(&image, settings, attempt, args.without_ports).map_err(|source| Exit::Restore {
+            from,
+            dir,
+            source,
+        })?;
         let result = restore_text::result(&image, revision, settings, plan.cluster());
         let result = result.replacen("restored", "would be restored", 1);
         let text = format!("kvserver restore: dry run of attempt {attempt}: {result}. Nothing was changed");
         output::stdout().last_line(Event::info("dry_run", &text).with("attempt", attempt));
     } else {
-        store_image(settings, image, from, revision, attempt)?;
+        store_image(settings, image, from, revision, attempt, args.without_ports)?;
     }
     match chosen {
         Some(chosen) => restore_source::print_notes(&chosen, settings, args),
@@ -114,6 +118,27 @@ fn from_source(settings: &Settings, source: &Source, args: &RestoreArgs) -> Resu
         None => history.finish(settings, attempt, args.attempt.is_some(), output::stderr()),
     }
     Ok(())
+}
+
+/// Plans a restore, and prints its ports.
+fn plan<'a>(
+    image: &'a Image,
+    settings: &'a Settings,
+    attempt: u64,
+    without_ports: bool,
+) -> Result<Plan<'a>, RestoreError> {
+    let mut plan = Plan::of(image, settings, attempt)?;
+    if without_ports {
+        plan.remove_ports();
+    }
+    print_ports(plan.keyspaces());
+    Ok(plan)
+}
+
+fn print_ports(keyspaces: &Keyspaces) {
+    if let Some(text) = restore_text::ports(keyspaces) {
+        output::stderr().last_line(Event::warn("ports", &format!("kvserver restore: note: {text}")));
+    }
 }
 
 /// Locks the data directory for a restore. If that fails before it writes, a new directory is removed again.
@@ -138,10 +163,11 @@ pub fn store_image(
     from: String,
     revision: Option<u64>,
     attempt: u64,
+    without_ports: bool,
 ) -> Result<(), Exit> {
     let result = restore_on_executor(settings.clone(), from, async move |env, settings, cores| {
         let (progress, keys) = (Progress::start(), restore_text::key_count(&image));
-        let plan = Plan::of(&image, settings, attempt)?;
+        let plan = plan(&image, settings, attempt, without_ports)?;
         plan.write(env, cores, &|stored| progress.report(|| format!("stored {stored} of {keys} keys")))
             .await?;
         Ok(restore_text::result(&image, revision, settings, plan.cluster()))
@@ -150,7 +176,7 @@ pub fn store_image(
     Ok(())
 }
 
-fn from_directory(settings: Settings, source: SourceDirectory, given: Option<u64>) -> Result<(), Exit> {
+fn from_directory(settings: Settings, source: SourceDirectory, args: &RestoreArgs) -> Result<(), Exit> {
     check_outside(&settings.data_dir(), &source.path)?;
     let from = format!("--from-data-dir {}", source.path.display());
     let _source_lock = inspect::lock(&source.path).map_err(|exit| match exit {
@@ -163,9 +189,12 @@ fn from_directory(settings: Settings, source: SourceDirectory, given: Option<u64
     check_empty(&settings.data_dir())?;
     let _lock = lock(&settings.data_dir())?;
     let history = History::of_survivor(&source.path);
-    let attempt = given.map_or_else(|| history.default_attempt(&settings), Ok)?;
-    let report = store_survivor(&settings, source, attempt)?;
-    history.finish(&settings, attempt, given.is_some(), output::stdout());
+    let attempt = args.attempt.map_or_else(|| history.default_attempt(&settings), Ok)?;
+    let report = store_survivor(&settings, source, attempt, args.without_ports)?;
+    if let Ok(Some((catalog, _))) = cluster_file::stored_members(&settings.data_dir()) {
+        print_ports(catalog.keyspaces());
+    }
+    history.finish(&settings, attempt, args.attempt.is_some(), output::stdout());
     print_report(&report, &settings);
     Ok(())
 }
@@ -175,10 +204,11 @@ pub fn store_survivor(
     settings: &Settings,
     source: SourceDirectory,
     attempt: u64,
+    without_ports: bool,
 ) -> Result<DirectoryReport, Exit> {
     let from = format!("--from-data-dir {}", source.path.display());
     restore_on_executor(settings.clone(), from, async move |env, settings, cores| {
-        restore_directory(env, settings, cores, &source, attempt).await
+        restore_survivor(env, settings, cores, &source, attempt, without_ports).await
     })
 }
 

@@ -57,20 +57,29 @@ pub fn key_count(image: &Image) -> u64 {
 }
 
 /// The lines about keyspaces, domains and native keys.
-pub fn details(image: &Image) -> Result<Vec<String>, BackupFault> {
+pub fn details(image: &Image, without_ports: bool) -> Result<Vec<String>, BackupFault> {
+    let restored = |all: &Keyspaces| {
+        let mut all = all.clone();
+        if without_ports {
+            all.remove_ports();
+        }
+        all
+    };
     let mut lines = Vec::new();
     match image {
         Image::Snapshot(_) => {}
         Image::Backup(file, backup) => {
             let policy = backup.policy(file)?;
+            let keyspaces = restored(&backup.keyspaces);
             for (name, part) in backup.named_parts() {
-                lines.push(keyspace(name, part.keys, part.revision, &backup.keyspaces, &policy));
+                lines.push(keyspace(name, part.keys, part.revision, &keyspaces, &policy));
             }
             lines.extend(domains(&backup.keyspaces));
             lines.extend([access(&policy), native_keys(backup.native_keys(), backup.time())]);
         }
         Image::Cluster(archived) => {
             let ArchivedCluster { groups, keyspaces, policy, native, time, .. } = &**archived;
+            let keyspaces = &restored(keyspaces);
             lines.extend(
                 groups.values().map(|it| keyspace(&it.name, it.key_count(), it.revision, keyspaces, policy)),
             );
@@ -84,6 +93,20 @@ pub fn details(image: &Image) -> Result<Vec<String>, BackupFault> {
         }
     }
     Ok(lines)
+}
+
+/// The line about the ports that a restore brings back, if there are any.
+pub fn ports(all: &Keyspaces) -> Option<String> {
+    let restored = all.restored_groups().into_values();
+    let ports: Vec<_> =
+        restored.filter_map(|it| Some(format!("{} ({})", it.settings.port?, it.name))).collect();
+    (!ports.is_empty()).then(|| {
+        format!(
+            "the node will listen on these ports, plus its --keyspace-port-offset: {}. If the original \
+             cluster still uses this host, restore with --without-ports instead",
+            ports.join(", ")
+        )
+    })
 }
 
 fn access(policy: &Policy) -> String {

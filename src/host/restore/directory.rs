@@ -55,7 +55,23 @@ pub async fn restore_directory<E: Env>(
     from: &SourceDirectory,
     attempt: u64,
 ) -> Result<DirectoryReport, RestoreError> {
-    let survivor = read_survivor(env, settings, &from.path, from.skip_damaged).await?;
+    restore_survivor(env, settings, cores, from, attempt, false).await
+}
+
+/// Like [`restore_directory`], and can leave out the ports of keyspaces.
+#[doc(hidden)]
+pub async fn restore_survivor<E: Env>(
+    env: &E,
+    settings: &Settings,
+    cores: u32,
+    from: &SourceDirectory,
+    attempt: u64,
+    without_ports: bool,
+) -> Result<DirectoryReport, RestoreError> {
+    let mut survivor = read_survivor(env, settings, &from.path, from.skip_damaged).await?;
+    if without_ports {
+        survivor.keyspaces.remove_ports();
+    }
     let restores = earlier_restores(&survivor)?;
     let fresh = fresh_identity(settings, cores);
     let layout = Layout::new(fresh.nodes, fresh.shards, fresh.lanes, cores);

@@ -56,6 +56,18 @@ impl<'a> Plan<'a> {
         }
     }
 
+    /// Leaves out the ports of keyspaces. The cluster gets another id, so that its nodes have one catalog.
+    pub fn remove_ports(&mut self) {
+        if self.keyspaces.remove_ports() {
+            self.cluster = ClusterId(stable_hash(&format!("{} without_ports", self.cluster.0)));
+        }
+    }
+
+    #[must_use]
+    pub fn keyspaces(&self) -> &Keyspaces {
+        &self.keyspaces
+    }
+
     fn new(settings: &'a Settings, source: &str, attempt: u64, keyspaces: Keyspaces) -> Self {
         let cluster = ClusterId(stable_hash(&format!("{} {source}", settings.cluster.origin())));
         Self { settings, cluster, attempt, keyspaces, groups: BTreeMap::new() }

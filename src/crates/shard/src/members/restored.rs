@@ -69,6 +69,15 @@ impl Keyspaces {
         moved.is_valid(shards).then_some(moved)
     }
 
+    /// Removes the ports of all keyspaces. Returns whether there were any.
+    pub fn remove_ports(&mut self) -> bool {
+        let mut had_ports = false;
+        for keyspace in &mut self.list {
+            had_ports |= keyspace.settings.port.take().is_some();
+        }
+        had_ports
+    }
+
     /// The list in a backup. It is empty unless keyspaces are enabled.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
