@@ -112,6 +112,13 @@ impl<E: Env, S: Store> Edge<E, S> {
         }
     }
 
+    /// Logs that the core has too many connections, and returns the reason for the client.
+    pub(crate) fn log_no_slot(&self) -> String {
+        let reason = format!("{} connections on this core: no more are accepted", self.connections());
+        self.log_refusal(reason.clone());
+        reason
+    }
+
     /// Like [`Self::log_refusal`], for a client or a peer whose TLS settings do not fit.
     pub(crate) fn log_refused_connection(&self, from: IpAddr, reason: String) {
         if let Some(refused) = self.inner.refusals.count(reason.clone().into(), self.env().now()) {

@@ -5,21 +5,22 @@
 //! - Every wait for the client has a timeout, which single bytes do not extend.
 //! - Idle connections take at most half of the limit, so that they never keep a probe out.
 
-use std::rc::Rc;
-
 use distribkv_env::Env;
 use futures_lite::future::{or, poll_once, yield_now};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite};
 
+use super::exchange::{BodyBuffer, Exchange, WRITE_BYTES, within};
 use super::gateway::{self, Gateway};
 use super::request::{BadRequest, Request};
 use super::response::{Code, Response};
-use super::routes;
-use super::wire::{READ_BYTES, Wire, within};
+use super::wire::{READ_BYTES, Wire};
+use super::{HttpSlot, routes};
 use crate::connection::graceful_close::close_gracefully;
 use crate::connection::port::Role;
+use crate::grpc::frame::ReadError;
+use crate::http2::Gone;
 use crate::store::Store;
-use crate::{ClientInfo, Edge};
+use crate::{ClientInfo, ConnectionSlot, Edge};
 
 impl<E: Env, S: Store> Edge<E, S> {
     /// Serves an HTTP/1 connection until it ends. If the core has too many, the client gets a 503.
@@ -33,20 +34,14 @@ impl<E: Env, S: Store> Edge<E, S> {
     where
         IO: AsyncRead + AsyncWrite + Unpin,
     {
-        let (connections, mut wire) = (self.inner.web.connections(), Wire::new(io));
-        let (max, own) = (self.limits().http_connections_max, Rc::strong_count(&self.served.http_slots) - 1);
-        // Created keyspaces leave places to each other, and to the node's probes.
-        let left_free = if self.tenant().is_some() { own / 3 + max / 8 } else { 0 };
-        if connections + left_free >= max {
-            let reason = format!("{connections} HTTP connections on this core: no more are accepted");
-            let response = Response::text(Code::Unavailable, &reason);
-            self.log_refusal(reason);
+        let (slot, mut wire) = (self.take_http_slot(), Wire::new(io));
+        if slot.is_none() {
+            let response = Response::text(Code::Unavailable, self.log_no_http_slot());
             // Neither call waits. Unread bytes would turn the close into a reset.
             let _ = poll_once(wire.send((response.head(false) + &response.body).as_bytes())).await;
             let _ = poll_once(wire.io.read_exact(&mut vec![0; READ_BYTES])).await;
             return;
         }
-        let slot = Some([&self.inner.web.slots, &self.served.http_slots].map(Rc::clone));
         let mut connection = Connection { edge: self, wire, client, role, slot, gateway: None };
         while connection.exchange().await && !self.is_selection_outdated() {
             // Pipelined requests must not occupy the core.
@@ -63,48 +58,48 @@ struct Connection<'a, IO, E: Env, S: Store> {
     client: ClientInfo,
     role: Role,
     /// Its place among the HTTP connections, until it uses the gateway.
-    slot: Option<[Rc<()>; 2]>,
-    gateway: Option<Gateway<E, S>>,
+    slot: Option<HttpSlot>,
+    gateway: Option<(Gateway<E, S>, ConnectionSlot<E, S>)>,
 }
 
 impl<IO: AsyncRead + AsyncWrite + Unpin, E: Env, S: Store> Connection<'_, IO, E, S> {
     /// Answers one request. Returns whether another one may follow.
     async fn exchange(&mut self) -> bool {
-        let (edge, limits) = (self.edge, self.edge.limits());
+        let edge = self.edge;
         let request = match self.next_request().await {
             Ok(None) => return false,
             Ok(Some(request)) => request,
             Err(BadRequest { code, reason }) => return self.refuse(code, reason).await,
         };
-        if self.role != Role::Metrics
-            && !edge.inner.web.is_gateway_off.get()
-            && gateway::has_path(&request.path)
-        {
+        if gateway::serves(edge, self.role, &request) {
             return self.use_gateway(&request).await;
         }
         let response = routes::respond(edge, &self.client, self.role, &request).await;
         let keep_alive = request.keep_alive
-            && (self.slot.is_none() || edge.inner.web.connections() <= limits.http_connections_max / 2)
+            && (self.slot.is_none() || edge.may_http_slot_idle())
             && edge.closing().deadline().is_none();
         let body = if request.method == "HEAD" { "" } else { &response.body };
         self.send(response.head(keep_alive) + body).await && keep_alive
     }
 
     async fn use_gateway(&mut self, request: &Request) -> bool {
-        self.gateway = self.gateway.take().or_else(|| Gateway::new(self.edge, self.client.clone()));
-        let Some(gateway) = &mut self.gateway else {
-            let reason =
-                format!("{} connections on this core: no more are accepted", self.edge.connections());
-            self.edge.log_refusal(reason.clone());
-            return self.refuse(Code::Unavailable, reason).await;
+        let edge = self.edge;
+        self.gateway = self.gateway.take().or_else(|| {
+            let budget = edge.served.budget.connection(edge.limits().connection_bytes_max);
+            Some((Gateway::new(edge, budget, self.client.clone()), edge.take_slot()?))
+        });
+        let Some((gateway, _)) = &mut self.gateway else {
+            return self.refuse(Code::Unavailable, edge.log_no_slot()).await;
         };
         self.slot = None;
         let stopped = async {
             let deadline = self.edge.closing().begun().await;
             self.edge.env().sleep(deadline.since(self.edge.env().now())).await;
-            false
+            Err(Gone)
         };
-        or(Box::pin(gateway.exchange(&mut self.wire, request)), stopped).await
+        let mut exchange = Http1Exchange { edge, wire: &mut self.wire, request, keep_alive: false };
+        let answered = or(Box::pin(gateway.answer(&mut exchange, request)), stopped).await;
+        answered.is_ok() && exchange.keep_alive
     }
 
     /// Sends the last response of the connection.
@@ -137,5 +132,66 @@ impl<IO: AsyncRead + AsyncWrite + Unpin, E: Env, S: Store> Connection<'_, IO, E,
             let reason = format!("the request is incomplete after {:?}", limits.http_timeout);
             Err(BadRequest { code: Code::RequestTimeout, reason })
         })
+    }
+}
+
+/// A request to the gateway.
+struct Http1Exchange<'a, IO, E: Env, S: Store> {
+    edge: &'a Edge<E, S>,
+    wire: &'a mut Wire<IO>,
+    request: &'a Request,
+    /// Whether another request may follow. It is false while the body is unread.
+    keep_alive: bool,
+}
+
+impl<IO: AsyncRead + AsyncWrite + Unpin, E: Env, S: Store> Http1Exchange<'_, IO, E, S> {
+    /// Writes short output at once, and long output in pieces that each have a timeout.
+    async fn send(&mut self, parts: &[&[u8]]) -> Result<(), Gone> {
+        let is_short = parts.iter().map(|part| part.len()).sum::<usize>() <= WRITE_BYTES;
+        let joined = if is_short { parts.concat() } else { Vec::new() };
+        let joined = [joined.as_slice()];
+        let parts = if is_short { &joined[..] } else { parts };
+        for piece in parts.iter().flat_map(|part| part.chunks(WRITE_BYTES)) {
+            let sending = self.wire.send(piece);
+            if within(self.edge.env(), self.edge.limits().stall_timeout, sending).await != Some(true) {
+                return Err(Gone);
+            }
+        }
+        Ok(())
+    }
+}
+
+impl<IO: AsyncRead + AsyncWrite + Unpin, E: Env, S: Store> Exchange for Http1Exchange<'_, IO, E, S> {
+    async fn closed(&mut self) {
+        self.wire.closed().await;
+    }
+
+    async fn read_body(&mut self, body: &mut BodyBuffer) -> Result<(), ReadError> {
+        self.wire.read_body(self.request, body).await?;
+        self.keep_alive = self.request.is_persistent && self.edge.closing().deadline().is_none();
+        Ok(())
+    }
+
+    async fn respond(&mut self, head: &Response, body: &[u8]) -> Result<(), Gone> {
+        let head = head.head_with(&format!("Content-Length: {}\r\n", body.len()), self.keep_alive);
+        self.send(&[head.as_bytes(), body]).await
+    }
+
+    async fn begin_stream(&mut self, head: &Response) -> Result<(), Gone> {
+        self.keep_alive &= self.request.is_http_1_1;
+        let framing = if self.request.is_http_1_1 { "Transfer-Encoding: chunked\r\n" } else { "" };
+        self.send(&[head.head_with(framing, self.keep_alive).as_bytes()]).await
+    }
+
+    async fn send_line(&mut self, line: &[u8]) -> Result<(), Gone> {
+        if !self.request.is_http_1_1 {
+            return self.send(&[line]).await;
+        }
+        self.send(&[format!("{:x}\r\n", line.len()).as_bytes(), line, b"\r\n"]).await
+    }
+
+    /// An empty chunk ends the body.
+    async fn end_stream(&mut self) -> Result<(), Gone> {
+        self.send_line(&[]).await
     }
 }

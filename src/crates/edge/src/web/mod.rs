@@ -31,6 +31,7 @@ pub mod request;
 pub mod source;
 pub mod gateway;
 mod connection;
+mod exchange;
 mod login;
 mod page;
 mod probes;
@@ -39,6 +40,9 @@ mod routes;
 mod wire;
 
 use source::{NodeView, Source};
+
+/// One of the `http_connections_max` places of a core, counted for the core and for the keyspace.
+type HttpSlot = [Rc<()>; 2];
 
 /// The HTTP state of a core.
 #[derive(Default)]
@@ -77,6 +81,27 @@ impl Web {
 }
 
 impl<E: Env, S: Store> Edge<E, S> {
+    fn take_http_slot(&self) -> Option<HttpSlot> {
+        let (max, own) = (self.limits().http_connections_max, Rc::strong_count(&self.served.http_slots) - 1);
+        // Created keyspaces leave places to each other, and to the node's probes.
+        let left_free = if self.tenant().is_some() { own / 3 + max / 8 } else { 0 };
+        let has_room = self.inner.web.connections() + left_free < max;
+        has_room.then(|| [&self.inner.web.slots, &self.served.http_slots].map(Rc::clone))
+    }
+
+    /// Logs that [`Self::take_http_slot`] has failed, and returns the reason for the client.
+    fn log_no_http_slot(&self) -> String {
+        let reason =
+            format!("{} HTTP connections on this core: no more are accepted", self.inner.web.connections());
+        self.log_refusal(reason.clone());
+        reason
+    }
+
+    /// Whether a connection may keep its place between requests.
+    fn may_http_slot_idle(&self) -> bool {
+        self.inner.web.connections() <= self.limits().http_connections_max / 2
+    }
+
     /// Connects the pages to the rest of the node. Without a source, those that need one answer 503.
     ///
     /// # Panics

@@ -1,4 +1,4 @@
-//! An HTTP/1.1 response. Its header fields never contain text from the request.
+//! An HTTP response. Its header fields never contain text from the request.
 
 /// The status codes that are in use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -17,14 +17,14 @@ pub(crate) enum Code {
 }
 
 impl Code {
-    /// The rest of the status line, and the header field that the status requires.
+    /// The rest of the status line.
     fn text(self) -> &'static str {
         match self {
             Self::Ok => "200 OK",
             Self::BadRequest => "400 Bad Request",
-            Self::Unauthorized => "401 Unauthorized\r\nWWW-Authenticate: Basic realm=\"distribKV\"",
+            Self::Unauthorized => "401 Unauthorized",
             Self::NotFound => "404 Not Found",
-            Self::MethodNotAllowed => "405 Method Not Allowed\r\nAllow: GET, HEAD",
+            Self::MethodNotAllowed => "405 Method Not Allowed",
             Self::RequestTimeout => "408 Request Timeout",
             Self::TooManyRequests => "429 Too Many Requests",
             Self::HeadTooLarge => "431 Request Header Fields Too Large",
@@ -57,21 +57,33 @@ impl Response {
         Self::new(code, "application/json", serde_json::to_string(value).expect("all keys are strings"))
     }
 
-    /// Encodes everything before the body.
+    /// The header fields that both versions of HTTP have.
+    pub(super) fn fields(&self) -> impl Iterator<Item = (&'static str, &'static str)> {
+        let of_status = match self.code {
+            Code::Unauthorized => Some(("WWW-Authenticate", "Basic realm=\"distribKV\"")),
+            Code::MethodNotAllowed => Some(("Allow", "GET, HEAD")),
+            _ => None,
+        };
+        of_status.into_iter().chain([
+            ("Content-Type", self.content_type),
+            ("Cache-Control", "no-store"),
+            ("X-Content-Type-Options", "nosniff"),
+            ("Content-Security-Policy", self.policy),
+        ])
+    }
+
+    /// Encodes everything before the body, for HTTP/1.1.
     pub(super) fn head(&self, keep_alive: bool) -> String {
         self.head_with(&format!("Content-Length: {}\r\n", self.body.len()), keep_alive)
     }
 
     /// Like [`Self::head`], with the line that frames another body. Without one, it ends with the connection.
     pub(super) fn head_with(&self, framing: &str, keep_alive: bool) -> String {
-        format!(
-            "HTTP/1.1 {}\r\nContent-Type: {}\r\n{framing}Connection: {}\r\n\
-             Cache-Control: no-store\r\nX-Content-Type-Options: nosniff\r\n\
-             Content-Security-Policy: {}\r\n\r\n",
-            self.code.text(),
-            self.content_type,
-            if keep_alive { "keep-alive" } else { "close" },
-            self.policy,
-        )
+        let mut head = format!("HTTP/1.1 {}\r\n", self.code.text());
+        for (name, value) in self.fields() {
+            head.extend([name, ": ", value, "\r\n"]);
+        }
+        head.extend([framing, "Connection: ", if keep_alive { "keep-alive" } else { "close" }, "\r\n\r\n"]);
+        head
     }
 }

@@ -1,15 +1,11 @@
 //! The socket of an HTTP/1 connection: reads heads and bodies, and writes. The callers limit the time.
 
-use std::time::Duration;
-
-use distribkv_env::Env;
-use futures_lite::future::or;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
+use super::exchange::BodyBuffer;
 use super::request::{BadRequest, Framing, Request};
-use crate::budget::Reservation;
 use crate::grpc::frame::ReadError;
-use crate::grpc::status::{Code, Status};
+use crate::grpc::status::Status;
 
 /// The size of a read of a head.
 pub(super) const READ_BYTES: usize = 4 << 10;
@@ -24,16 +20,6 @@ pub(super) struct Wire<IO> {
     pub(super) io: IO,
     /// The received bytes that are not processed yet.
     input: Vec<u8>,
-}
-
-/// A body that is being received.
-pub(super) struct BodyBuffer {
-    pub(super) bytes: Vec<u8>,
-    pub(super) bytes_max: usize,
-    /// The length so far, if the bytes are not kept.
-    pub(super) discarded: Option<usize>,
-    /// Grows with the received bytes.
-    pub(super) reserved: Reservation,
 }
 
 impl<IO: AsyncRead + AsyncWrite + Unpin> Wire<IO> {
@@ -151,40 +137,13 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> Wire<IO> {
                 return Err(ReadError::Gone);
             }
             let taken = length.min(self.input.len());
-            let bytes = self.input.drain(..taken);
-            if let Some(discarded) = &mut body.discarded {
-                *discarded += taken;
-            } else if body.reserved.try_grow(taken) {
-                body.bytes.extend(bytes);
-            } else {
-                return Err(ReadError::Status(Status::too_many_bytes_in_flight()));
-            }
+            body.push(self.input.drain(..taken).as_slice())?;
             length -= taken;
         }
         Ok(())
     }
 }
 
-impl BodyBuffer {
-    /// Refuses further bytes that would exceed the limit.
-    fn check(&self, more: usize) -> Result<(), ReadError> {
-        if more <= self.bytes_max - self.discarded.unwrap_or(self.bytes.len()) {
-            return Ok(());
-        }
-        let text = format!("request is too large: the body exceeds {} bytes", self.bytes_max);
-        Err(ReadError::Status(crate::etcd::error::etcd(Code::ResourceExhausted, &text)))
-    }
-}
-
 fn malformed(reason: &str) -> ReadError {
     ReadError::Status(Status::invalid(format!("malformed request: {reason}")))
-}
-
-/// `None` if the work takes longer than `limit`.
-pub(super) async fn within<T>(env: &impl Env, limit: Duration, work: impl Future<Output = T>) -> Option<T> {
-    let late = async {
-        env.sleep(limit).await;
-        None
-    };
-    or(async { Some(work.await) }, late).await
 }

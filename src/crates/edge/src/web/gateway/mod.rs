@@ -8,8 +8,8 @@
 //! Invariants:
 //! - A request of a browser is refused. Any page can make a browser send a POST, with its user's certificate.
 //! - The body of a caller who may not use the method is neither kept nor parsed.
-//! - Each message of a stream is one line, and one chunk of the response.
-//! - The call is cancelled when the client closes the connection.
+//! - Each message of a stream is one line, and in HTTP/1.1 one chunk of the response.
+//! - The call is cancelled when the client closes the connection, or resets the stream of HTTP/2.
 
 use std::rc::Rc;
 
@@ -18,21 +18,21 @@ use distribkv_client::wire::v1::Reason;
 use distribkv_env::Env;
 use futures_lite::future::or;
 use serde_json::json;
-use tokio::io::{AsyncRead, AsyncWrite};
 
+use super::exchange::{BodyBuffer, Exchange, within};
 use super::request::Request;
 use super::response::{Code as HttpCode, Response};
-use super::wire::{BodyBuffer, Wire, within};
 use crate::access::{Caller, Callers};
 use crate::budget::{Budget, Reservation};
+use crate::connection::port::Role;
 use crate::etcd::error;
 use crate::grpc::ends::{Inlet, Pipe};
 use crate::grpc::frame::{PREFIX_BYTES, ReadError};
 use crate::grpc::status::{Code, Status};
 use crate::grpc::stream::{self, Accepted, Incoming, MethodCache, Opened};
-use crate::http2::RequestFields;
+use crate::http2::{Gone, RequestFields};
 use crate::store::Store;
-use crate::{ClientInfo, ConnectionSlot, Edge};
+use crate::{ClientInfo, Edge};
 
 mod json;
 mod paths;
@@ -48,17 +48,17 @@ const SHORT_VALUES_MAX: usize = 1024;
 const MEMORY_PER_BYTE: usize = 4;
 /// The longest answer to a write or a watcher that may exceed the bytes in flight.
 const FORCED_BYTES_MAX: usize = 16 << 20;
-/// The part of a response that the client has to accept within the stall timeout.
-const WRITE_BYTES: usize = 256 << 10;
 
-/// Whether a path belongs to the gateway.
-pub(super) fn has_path(path: &str) -> bool {
-    paths::below_prefix(path).is_some()
+/// Whether a request to a listener with this role belongs to the gateway.
+pub(super) fn serves<E: Env, S: Store>(edge: &Edge<E, S>, role: Role, request: &Request) -> bool {
+    role != Role::Metrics
+        && !edge.inner.web.is_gateway_off.get()
+        && paths::below_prefix(&request.path).is_some()
 }
 
-/// The state of a connection that uses the gateway.
+/// The state of an HTTP/1 connection or an HTTP/2 stream that uses the gateway.
 pub(super) struct Gateway<E: Env, S: Store> {
-    slot: ConnectionSlot<E, S>,
+    edge: Edge<E, S>,
     budget: Budget,
     callers: Callers,
     methods: MethodCache,
@@ -77,63 +77,39 @@ struct Answers {
 type Converted = (Vec<u8>, Reservation);
 
 impl<E: Env, S: Store> Gateway<E, S> {
-    /// `None`: the core has too many connections.
-    pub(super) fn new(edge: &Edge<E, S>, client: ClientInfo) -> Option<Self> {
-        let budget = edge.served.budget.connection(edge.limits().connection_bytes_max);
+    /// The budget is that of the connection.
+    pub(super) fn new(edge: &Edge<E, S>, budget: Budget, client: ClientInfo) -> Self {
         budget.widen();
-        Some(Self {
-            slot: edge.take_slot()?,
-            budget,
-            callers: Callers::new(client),
-            methods: MethodCache::default(),
-        })
+        Self { edge: edge.clone(), budget, callers: Callers::new(client), methods: MethodCache::default() }
     }
 
-    /// Answers a request whose head was read. Returns whether another one may follow.
-    pub(super) async fn exchange(
-        &mut self,
-        wire: &mut Wire<impl AsyncRead + AsyncWrite + Unpin>,
-        request: &Request,
-    ) -> bool {
+    /// Answers a request whose head was read.
+    pub(super) async fn answer(&mut self, wire: &mut impl Exchange, request: &Request) -> Result<(), Gone> {
         let mut answers = match self.start(wire, request).await {
             Ok(answers) => answers,
-            Err(ReadError::Gone) => return false,
-            Err(ReadError::Status(status)) => return self.fail(wire, &status, false).await,
-        };
-        let keep_alive = request.is_persistent && self.slot.edge.closing().deadline().is_none();
-        let first = match self.next(&mut answers, wire).await {
-            Ok(first) => first,
-            Err(ReadError::Gone) => return false,
-            Err(ReadError::Status(status)) => return self.fail(wire, &status, keep_alive).await,
+            Err(error) => return fail(wire, error).await,
         };
         let head = Response::new(HttpCode::Ok, "application/json", String::new());
-        let Some((json, _memory)) = first else {
-            return self.send(wire, &[head.head(keep_alive).as_bytes()]).await && keep_alive;
-        };
-        if !answers.route.streams_answers() {
-            let head = head.head_with(&format!("Content-Length: {}\r\n", json.len()), keep_alive);
-            return self.send(wire, &[head.as_bytes(), &json]).await && keep_alive;
+        match self.next(&mut answers, wire).await {
+            Err(error) => fail(wire, error).await,
+            Ok(None) => wire.respond(&head, &[]).await,
+            Ok(Some(first)) if answers.route.streams_answers() => {
+                wire.begin_stream(&head).await?;
+                self.stream(wire, answers, first).await
+            }
+            Ok(Some((json, _memory))) => wire.respond(&head, &json).await,
         }
-        let (is_chunked, keep_alive) = (request.is_http_1_1, keep_alive && request.is_http_1_1);
-        let head = head.head_with(if is_chunked { "Transfer-Encoding: chunked\r\n" } else { "" }, keep_alive);
-        self.send(wire, &[head.as_bytes()]).await
-            && self.stream(wire, answers, (json, _memory), is_chunked).await
-            && keep_alive
     }
 
     /// Reads a request, and starts its call. After an error, the connection may have unread bytes of it.
-    async fn start(
-        &mut self,
-        wire: &mut Wire<impl AsyncRead + AsyncWrite + Unpin>,
-        request: &Request,
-    ) -> Result<Answers, ReadError> {
+    async fn start(&mut self, wire: &mut impl Exchange, request: &Request) -> Result<Answers, ReadError> {
         let route = route_of(request).map_err(ReadError::Status)?;
         let closed = async {
             wire.closed().await;
             Err(ReadError::Gone)
         };
         let (answers, accepted) = or(async { Ok(self.admit(route, request).await) }, closed).await?;
-        let (edge, budget) = (self.slot.edge.clone(), self.budget.clone());
+        let (edge, budget) = (self.edge.clone(), self.budget.clone());
         let mut body = BodyBuffer {
             bytes: Vec::new(),
             // Base64 takes a third more, and the names of the fields need some room.
@@ -142,13 +118,14 @@ impl<E: Env, S: Store> Gateway<E, S> {
             reserved: budget.force_reserve(0),
         };
         let timeout = edge.limits().stall_timeout;
-        within(edge.env(), timeout, wire.read_body(request, &mut body)).await.unwrap_or_else(|| {
+        within(edge.env(), timeout, wire.read_body(&mut body)).await.unwrap_or_else(|| {
             let text = format!("the request is incomplete after {timeout:?}");
             Err(ReadError::Status(Status::new(Code::DeadlineExceeded, Reason::Unspecified, text)))
         })?;
         let Some(mut accepted) = accepted else { return Ok(answers) };
-        match self.convert(route, body).await {
-            Ok((frames, reserved)) => self.slot.edge.env().spawn(async move {
+        let converted = self.convert(route, body).await;
+        match converted.and_then(|body| wire.begin_call(accepted.method, &accepted.caller).map(|()| body)) {
+            Ok((frames, reserved)) => self.edge.env().spawn(async move {
                 accepted.messages.set_body(frames);
                 stream::serve(&edge, &budget, Opened::Admitted(accepted)).await;
                 drop(reserved);
@@ -166,7 +143,7 @@ impl<E: Env, S: Store> Gateway<E, S> {
         } else {
             let _memory =
                 self.reserve(None, json::memory_for(&bytes)).ok_or_else(error::too_many_requests)?;
-            self.slot.edge.env().offload(move || route.requests_of(&bytes)).await
+            self.edge.env().offload(move || route.requests_of(&bytes)).await
         };
         // The call counts each message that it takes. Only a stream has others that wait.
         reserved.shrink_to(if route.streams_answers() { frames.as_ref().map_or(0, Bytes::len) } else { 0 });
@@ -185,7 +162,7 @@ impl<E: Env, S: Store> Gateway<E, S> {
         (headers.is_post, headers.is_grpc) = (Some(true), Some(true));
         (headers.path, headers.requires_leader) =
             (Some(route.grpc_path.as_str().into()), request.requires_leader);
-        let (edge, (pipe, sender)) = (&self.slot.edge, Pipe::open());
+        let (edge, (pipe, sender)) = (&self.edge, Pipe::open());
         let incoming =
             Incoming { headers: &headers, caller: caller.clone(), body: Inlet::Whole(None), sender };
         let accepted = match stream::accept(edge, &self.budget, &mut self.methods, incoming) {
@@ -199,14 +176,13 @@ impl<E: Env, S: Store> Gateway<E, S> {
         (Answers { route, caller, pipe, unread: BytesMut::new() }, accepted)
     }
 
-    /// Sends the lines of a stream. Returns whether the response is complete.
+    /// Sends the lines of a stream.
     async fn stream(
         &self,
-        wire: &mut Wire<impl AsyncRead + AsyncWrite + Unpin>,
+        wire: &mut impl Exchange,
         mut answers: Answers,
         first: Converted,
-        is_chunked: bool,
-    ) -> bool {
+    ) -> Result<(), Gone> {
         let mut next = Ok(Some(first));
         loop {
             let (line, memory) = match next {
@@ -214,26 +190,22 @@ impl<E: Env, S: Store> Gateway<E, S> {
                 Ok(None) => break,
                 // The last watcher has ended, and its own line has the reason.
                 Err(ReadError::Status(status)) if status.code() == Code::Cancelled => break,
-                Err(ReadError::Gone) => return false,
+                Err(ReadError::Gone) => return Err(Gone),
                 Err(ReadError::Status(status)) => (error_line(&status).into_bytes(), None),
             };
-            let size = format!("{:x}\r\n", line.len());
-            let chunk: &[&[u8]] = if is_chunked { &[size.as_bytes(), &line, b"\r\n"] } else { &[&line] };
-            if !self.send(wire, chunk).await {
-                return false;
-            }
+            wire.send_line(&line).await?;
             let Some(memory) = memory else { break };
             drop((line, memory));
             next = self.next(&mut answers, wire).await;
         }
-        !is_chunked || self.send(wire, &[b"0\r\n\r\n"]).await
+        wire.end_stream().await
     }
 
     /// The next answer, or `None` after the last one.
     async fn next(
         &self,
         answers: &mut Answers,
-        wire: &mut Wire<impl AsyncRead + AsyncWrite + Unpin>,
+        wire: &mut impl Exchange,
     ) -> Result<Option<Converted>, ReadError> {
         let closed = async {
             wire.closed().await;
@@ -243,7 +215,7 @@ impl<E: Env, S: Store> Gateway<E, S> {
         let (Some((message, memory)), route) = (next, answers.route) else { return Ok(None) };
         let json = match message.len() <= SHORT_BYTES_MAX {
             true => route.json_of(&message),
-            false => self.slot.edge.env().offload(move || route.json_of(&message)).await,
+            false => self.edge.env().offload(move || route.json_of(&message)).await,
         };
         Ok(Some((json.ok_or_else(|| ReadError::Status(error::mismatch()))?, memory)))
     }
@@ -275,40 +247,21 @@ impl<E: Env, S: Store> Gateway<E, S> {
     /// Reserves memory for a conversion, if it is free. Without a caller it counts for the client's host.
     fn reserve(&self, caller: Option<&Caller>, bytes: usize) -> Option<Reservation> {
         self.budget.try_reserve_spare(bytes).or_else(|| {
-            let (edge, host) = (&self.slot.edge, self.callers.anonymous());
+            let (edge, host) = (&self.edge, self.callers.anonymous());
             let mut memory =
                 edge.allocation(&edge.inner.memory.answers, &self.budget, caller.unwrap_or(&host));
             memory.try_grow(bytes).then(|| self.budget.of_pool(memory))
         })
     }
+}
 
-    async fn fail(
-        &self,
-        wire: &mut Wire<impl AsyncRead + AsyncWrite + Unpin>,
-        status: &Status,
-        keep_alive: bool,
-    ) -> bool {
-        let text = &status.error().message;
-        let body = json!({ "error": text, "code": status.code() as i32, "message": text });
-        let response = Response::json(HttpCode::Other(http_status(status.code())), &body);
-        self.send(wire, &[(response.head(keep_alive) + &response.body).as_bytes()]).await && keep_alive
-    }
-
-    /// Writes short output at once, and long output in parts that each have a timeout.
-    async fn send(&self, wire: &mut Wire<impl AsyncRead + AsyncWrite + Unpin>, parts: &[&[u8]]) -> bool {
-        let edge = &self.slot.edge;
-        let joined =
-            (parts.iter().map(|part| part.len()).sum::<usize>() <= WRITE_BYTES).then(|| parts.concat());
-        let joined = joined.as_deref().map(|joined| [joined]);
-        for piece in
-            joined.as_ref().map_or(parts, |joined| joined).iter().flat_map(|part| part.chunks(WRITE_BYTES))
-        {
-            if within(edge.env(), edge.limits().stall_timeout, wire.send(piece)).await != Some(true) {
-                return false;
-            }
-        }
-        true
-    }
+/// Answers with an error, unless the client is gone.
+pub(super) async fn fail(wire: &mut impl Exchange, error: ReadError) -> Result<(), Gone> {
+    let ReadError::Status(status) = error else { return Err(Gone) };
+    let text = &status.error().message;
+    let body = json!({ "error": text, "code": status.code() as i32, "message": text });
+    let response = Response::json(HttpCode::Other(http_status(status.code())), &body);
+    wire.respond(&response, response.body.as_bytes()).await
 }
 
 impl Answers {
