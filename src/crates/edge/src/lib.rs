@@ -1,7 +1,7 @@
 //! The gRPC server of one core, which serves the clients. It runs on the core's executor.
 //!
 //! ```text
-//! listener ─ accept ─► first bytes ─┬─ HTTP/2 preface ─► connection ─► grpc ─► native, etcd ─► Store
+//! listener ─ accept ─► first bytes ─┬─ HTTP/2 preface ─► connection ─► web, or grpc ─► native, etcd ─► Store
 //!                                   ├─ HTTP/1 method  ─► web
 //!                                   └─ anything else  ─► the links between nodes
 //! ```
@@ -15,7 +15,7 @@
 //! | `tenants` | the created keyspaces: their selection and their ports |
 //! | [`watch`] | the watchers of an etcd keyspace |
 //! | [`access`] | logins and permissions |
-//! | [`web`], `counters` | HTTP/1.1: metrics, probes, status page, JSON gateway; statistics of calls |
+//! | [`web`], `counters` | metrics, probes, status page, JSON gateway; statistics of calls |
 //! | [`members`], [`etcd_snapshot`] | the names and URLs of the nodes; etcd's snapshot files |
 //! | [`store`], [`keyspace`] | the interfaces to the shards and to the etcd keyspace |
 //! | [`limits`], [`budget`], `drain` | all limits; bytes in flight; shutdown of the core |
@@ -77,6 +77,7 @@ pub use tenants::KeyspacePorts;
 pub use memory::ClientMemory;
 
 use access::{Access, NodeAccess};
+use connection::port::Role;
 use etcd::served_keyspace::ServedKeyspace;
 use grpc::long_calls::HalfClosed;
 use grpc::refusals::Refusals;
@@ -85,6 +86,7 @@ use native::reflection::Reflection;
 use tenants::Tenants;
 use tenants::binding::Binding;
 use watch::Hub;
+use web::http2::WebStreams;
 
 /// The configuration of an [`Edge`].
 #[derive(Clone, Copy, Debug)]
@@ -194,15 +196,28 @@ impl<E: Env, S: Store> Edge<E, S> {
     /// Serves one connection until it ends. If the core has too many connections or is shutting down, the
     /// client gets a GOAWAY with the reason.
     pub async fn serve_client<IO: AsyncRead + AsyncWrite + Unpin + 'static>(&self, io: IO, info: ClientInfo) {
+        self.serve_http2(io, info, Role::All, false).await;
+    }
+
+    /// Like [`Self::serve_client`], with the services of a listener's role. A client that may be a probe gets
+    /// the pages even if the core has too many connections.
+    async fn serve_http2<IO>(&self, io: IO, info: ClientInfo, role: Role, may_be_probe: bool)
+    where
+        IO: AsyncRead + AsyncWrite + Unpin + 'static,
+    {
         if self.closing().deadline().is_some() {
             return self.refuse_connection(io, Code::NoError, "the node is shutting down").await;
         }
-        let Some(slot) = self.take_slot() else {
-            let reason = format!("{} connections on this core: no more are accepted", self.connections());
-            self.log_refusal(reason.clone());
-            return self.refuse_connection(io, Code::Calm, &reason).await;
+        let slot = if role == Role::Metrics { None } else { self.take_slot() };
+        let web = match slot {
+            Some(_) => Ok(WebStreams::new(info, role)),
+            None if may_be_probe || !role.serves_grpc() => WebStreams::for_pages(self, info, role),
+            None => Err(self.log_no_slot()),
         };
-        connection::serve(self, io, info).await;
+        match web {
+            Ok(web) => connection::serve(self, io, web).await,
+            Err(reason) => self.refuse_connection(io, Code::Calm, &reason).await,
+        }
         drop(slot);
     }
 

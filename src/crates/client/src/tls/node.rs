@@ -283,7 +283,9 @@ impl NodeTls {
         let unknown = Arc::new(Explainer::new("client", Files::default()));
         let mut handshake = Handshake::new(io, Workers::Caller, &unknown, on_turn);
         let hello = handshake.read_client_hello().await?;
-        let is_peer = hello.client_hello().alpn().into_iter().flatten().any(|name| name == PEER_PROTOCOL);
+        let offers =
+            |protocol: &[u8]| hello.client_hello().alpn().into_iter().flatten().any(|name| name == protocol);
+        let (is_peer, offers_http1) = (offers(PEER_PROTOCOL), offers(b"http/1.1"));
         let (side, if_missing) = match is_peer {
             true => (&self.peers, "a peer uses TLS, but this node has no --peer-cert-file"),
             false => (&self.clients, "a client uses TLS, but this node has no --cert-file"),
@@ -294,7 +296,8 @@ impl NodeTls {
         };
         handshake.workers = side.workers.clone();
         handshake.explainer = Arc::clone(&side.explainer);
-        let session = handshake.accept(hello, Arc::clone(&side.configs.current().incoming)).await?;
+        let mut session = handshake.accept(hello, Arc::clone(&side.configs.current().incoming)).await?;
+        session.offers_http1 = offers_http1;
         let remote = if is_peer { Remote::Peer } else { self.client_of(&session) };
         Ok((session, remote))
     }

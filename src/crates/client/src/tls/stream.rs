@@ -45,6 +45,7 @@ pub struct Session {
     output: Vec<u8>,
     /// The bytes of `output` that are in the socket.
     written: usize,
+    pub(super) offers_http1: bool,
 }
 
 impl Session {
@@ -52,7 +53,14 @@ impl Session {
     pub(super) fn new(connection: Box<Connection>, mut input: Vec<u8>, explainer: Arc<Explainer>) -> Self {
         let unread = 0..input.len();
         input.shrink_to_fit();
-        Self { connection, explainer, input, unread, output: Vec::new(), written: 0 }
+        Self { connection, explainer, input, unread, output: Vec::new(), written: 0, offers_http1: false }
+    }
+
+    /// Whether the client of an accepted connection has offered HTTP/1.1.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn offers_http1(&self) -> bool {
+        self.offers_http1
     }
 
     /// The server name that the client of an accepted connection has sent, in lowercase.

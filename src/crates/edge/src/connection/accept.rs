@@ -270,7 +270,10 @@ impl<E: Env, S: Store> Edge<E, S> {
                     let _ = set_keepalive(io.as_raw_fd(), edge.limits().keepalive_interval);
                     Box::pin(edge.serve_http_as(io, info, entrance.port.role)).await;
                 }
-                Protocol::Http2 | Protocol::Preamble => edge.serve_client(io, info).await,
+                Protocol::Http2 | Protocol::Preamble => {
+                    let may_be_probe = io.offers_http1();
+                    edge.serve_http2(io, info, entrance.port.role, may_be_probe).await;
+                }
                 Protocol::Other => on_peer(io),
                 Protocol::Tls => unreachable!("a negotiation returns the protocol inside TLS"),
             }

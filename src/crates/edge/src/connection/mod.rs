@@ -19,7 +19,7 @@
 //!   keepalive timeout after its ping.
 //! - The connection is not read while its output buffer is too full.
 //!
-//! `calls` and `stream` serve the calls.
+//! `calls` and `stream` serve the calls, and `web::http2` serves the other requests.
 
 pub mod accept;
 pub(crate) mod activity;
@@ -45,6 +45,7 @@ use distribkv_env::stages::Stage;
 use distribkv_env::{Env, Instant};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
+use crate::Edge;
 use crate::access::Callers;
 use crate::budget::Budget;
 use crate::drain::{Drain, DrainBegun};
@@ -53,7 +54,7 @@ use crate::grpc::ends::{Inlet, Outlet};
 use crate::grpc::stream::{self, Incoming, MethodCache, Rejection};
 use crate::http2::{Channel, NewStream, Session};
 use crate::store::Store;
-use crate::{ClientInfo, Edge};
+use crate::web::http2::{WebStreams, is_web};
 use activity::{ActiveStream, Activity};
 use graceful_close::close_gracefully;
 
@@ -65,13 +66,13 @@ const WARM_CONNECTIONS_MAX: usize = 256;
 const READS_PER_TURN_MAX: usize = 4;
 
 /// Serves a connection until it ends.
-pub(super) async fn serve<IO, E, S>(edge: &Edge<E, S>, io: IO, client: ClientInfo)
+pub(super) async fn serve<IO, E, S>(edge: &Edge<E, S>, io: IO, web: WebStreams)
 where
     IO: AsyncRead + AsyncWrite + Unpin + 'static,
     E: Env,
     S: Store,
 {
-    let mut driver = Driver::new(edge.clone(), io, client);
+    let mut driver = Driver::new(edge.clone(), io, web);
     let end = poll_fn(|context| driver.poll(context)).await;
     // The remaining streams and their reservations are dropped here.
     let io = driver.into_io();
@@ -188,6 +189,9 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> Transport<IO> {
 struct Driver<IO, E: Env, S: Store> {
     edge: Edge<E, S>,
     callers: Callers,
+    web: Rc<WebStreams>,
+    /// The connection ends after its first requests.
+    is_brief: bool,
     transport: Transport<IO>,
     channel: Channel,
     /// New streams that are not started yet. Empty between turns.
@@ -204,7 +208,7 @@ struct Driver<IO, E: Env, S: Store> {
     handshake_due: Instant,
     /// The deadline for the client to confirm the GOAWAY of an idle connection.
     final_go_away_due: Option<Instant>,
-    /// The shutdown deadline of the core.
+    /// The shutdown deadline of the core, or the end of a brief connection.
     drain_deadline: Option<Instant>,
 }
 
@@ -214,7 +218,7 @@ where
     E: Env,
     S: Store,
 {
-    fn new(edge: Edge<E, S>, io: IO, client: ClientInfo) -> Self {
+    fn new(edge: Edge<E, S>, io: IO, web: WebStreams) -> Self {
         let limits = *edge.limits();
         let now = edge.env().now();
         let drain: &Drain = edge.closing();
@@ -226,6 +230,7 @@ where
         if others * limits.connection_window_bytes as usize >= limits.core_bytes_max / 4 {
             session.reduce_initial_window();
         }
+        let is_brief = web.is_brief(&edge);
         Self {
             transport: Transport {
                 io,
@@ -246,8 +251,10 @@ where
             drain_begun: Some(drain.begun()),
             handshake_due: now + limits.handshake_timeout,
             final_go_away_due: None,
-            drain_deadline: None,
-            callers: Callers::new(client),
+            drain_deadline: is_brief.then(|| now + 2 * limits.http_timeout),
+            callers: Callers::new(web.client().clone()),
+            web: Rc::new(web),
+            is_brief,
             edge,
         }
     }
@@ -346,6 +353,9 @@ where
         let has_new = !new_streams.is_empty();
         new_streams.drain(..).for_each(|stream| self.start_stream(stream, context));
         self.new_streams = new_streams;
+        if has_new && self.is_brief {
+            self.channel.session().start_shutdown();
+        }
         if has_new && self.channel.session().is_at_stream_limit() {
             self.edge.log_full_connection();
         }
@@ -355,9 +365,21 @@ where
     /// Starts a stream, either as a call of this task or as a separate task.
     fn start_stream(&mut self, NewStream { id, fields }: NewStream, context: &mut Context<'_>) {
         let active = self.activity.begin_stream();
+        if is_web(&self.edge, &fields) {
+            let (edge, budget, web) = (self.edge.clone(), self.budget.clone(), Rc::clone(&self.web));
+            let ends = self.channel.stream(id);
+            return self.edge.env().spawn(async move {
+                // A client that is gone needs no further answer.
+                let _ = web.serve(&edge, &budget, fields, ends).await;
+                drop(active);
+            });
+        }
         let ((body, sender), caller) = (self.channel.stream(id), self.callers.of(fields.token.as_ref()));
         let incoming =
             Incoming { headers: &fields, caller, body: Inlet::Http2(body), sender: Outlet::Http2(sender) };
+        if let Some(reason) = self.web.grpc_refusal(&self.edge) {
+            return self.reject_stream(Rejection::unserved(&self.edge, incoming, &reason), active, context);
+        }
         let accepted = match stream::accept(&self.edge, &self.budget, &mut self.methods, incoming) {
             Ok(accepted) => accepted,
             Err(rejection) => return self.reject_stream(rejection, active, context),

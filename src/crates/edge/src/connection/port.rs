@@ -21,18 +21,22 @@ pub enum Role {
 impl Role {
     pub(crate) fn serves(self, protocol: Protocol) -> bool {
         match protocol {
-            Protocol::Http2 | Protocol::Preamble => matches!(self, Self::All | Self::Clients),
-            Protocol::Http1 => self != Self::Peers,
+            Protocol::Preamble => self.serves_grpc(),
+            Protocol::Http1 | Protocol::Http2 => self != Self::Peers,
             Protocol::Other => matches!(self, Self::All | Self::Peers),
             Protocol::Tls => true,
         }
+    }
+
+    pub(crate) fn serves_grpc(self) -> bool {
+        matches!(self, Self::All | Self::Clients)
     }
 
     /// The reason for a connection that is not served.
     pub(crate) fn refusal(self) -> &'static str {
         match self {
             Self::All | Self::Clients => "this port serves only clients (--listen-client-urls)",
-            Self::Http => "this port serves only HTTP/1 (--listen-client-http-urls)",
+            Self::Http => "this port serves only JSON, pages and probes (--listen-client-http-urls)",
             Self::Metrics => "this port serves only metrics and probes (--listen-metrics-urls)",
             Self::Peers => "this port serves only other nodes (--listen-peer-urls)",
         }

@@ -7,7 +7,7 @@ use distribkv_client::tls::HANDSHAKE_PREFIX;
 /// The protocol of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Protocol {
-    /// gRPC.
+    /// gRPC, and everything of `Http1`.
     Http2,
     /// The name of a keyspace, and then gRPC.
     Preamble,

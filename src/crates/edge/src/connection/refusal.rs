@@ -1,17 +1,20 @@
 //! The answers to a client that uses plain text although the node requires TLS, or selects no keyspace.
 //!
 //! gRPC libraries hide a closed connection or a GOAWAY behind their retries, until the call times out. They
-//! do show the status of a call. So each call gets one, without any look at its headers or its message.
+//! do show the status of a call. So each call gets one, and any other request gets a 400.
 
 use std::io;
 
 use distribkv_base::http2::frame::{self, Code, Head, Kind};
+use distribkv_base::http2::hpack::decoder::Decoder;
 use distribkv_base::http2::hpack::encoder::{Encoder, HeaderField};
+use distribkv_base::http2::reader::{Frame, FrameReader};
 use distribkv_base::keyspace::with_length;
 use distribkv_client::tls::REQUIRED_HEADER;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
 use super::protocol::Protocol;
+use crate::http2::RequestFields;
 
 const TLS_REQUIRED: &str =
     "this node requires TLS, but the client uses plain text; use https:// and --cacert";
@@ -19,6 +22,8 @@ const FAILED_PRECONDITION: &str = "9";
 
 /// The frames that are read before the connection is closed.
 const FRAMES_MAX: usize = 256;
+/// The initial size of the HPACK table.
+const TABLE_BYTES: usize = 4096;
 
 /// Why the connection of a client is refused.
 #[derive(Clone, Copy)]
@@ -56,30 +61,46 @@ async fn answer_calls(
     io: &mut (impl AsyncRead + AsyncWrite + Unpin),
     refusal: Refusal<'_>,
 ) -> io::Result<()> {
-    let (mut out, mut discarded) = (Vec::new(), vec![0; frame::PAYLOAD_BYTES_MAX]);
+    let (mut out, mut input) = (Vec::new(), vec![0; frame::HEAD_BYTES + frame::PAYLOAD_BYTES_MAX]);
+    let mut reader = FrameReader::new(frame::PAYLOAD_BYTES_MAX, frame::PAYLOAD_BYTES_MAX);
+    let mut decoder = Decoder::<RequestFields>::new(TABLE_BYTES);
     let mut last_stream = 0;
     frame::write_settings(&[], &mut out);
     // With TLS, the client may wait for this before its preface.
     io.write_all(&std::mem::take(&mut out)).await?;
-    io.read_exact(&mut discarded[..frame::PREFACE.len()]).await?;
+    io.read_exact(&mut input[..frame::PREFACE.len()]).await?;
     for _ in 0..FRAMES_MAX {
         io.write_all(&std::mem::take(&mut out)).await?;
         let mut head = [0; frame::HEAD_BYTES];
         io.read_exact(&mut head).await?;
-        let head = Head::read(&head);
-        let Some(payload) = discarded.get_mut(..head.len) else { break };
-        io.read_exact(payload).await?;
-        match head.kind {
-            Kind::Settings if !head.has(frame::ACK) => frame::write_settings_ack(&mut out),
-            Kind::Headers if head.stream > last_stream => {
-                last_stream = head.stream;
-                write_status(head.stream, refusal, &mut out);
+        let Some(whole) = input.get_mut(..head.len() + Head::read(&head).len) else { break };
+        whole[..head.len()].copy_from_slice(&head);
+        io.read_exact(&mut whole[head.len()..]).await?;
+        match reader.next(&mut &*whole) {
+            Ok(Some(Frame::Settings(_))) => frame::write_settings_ack(&mut out),
+            Ok(Some(Frame::Headers(block))) => {
+                let Ok(fields) = decoder.decode(&block.bytes) else { break };
+                match fields.is_grpc {
+                    _ if block.stream <= last_stream => {}
+                    Some(true) => write_status(block.stream, refusal, &mut out),
+                    _ => write_bad_request(block.stream, &fields, refusal, &mut out),
+                }
+                last_stream = last_stream.max(block.stream);
             }
-            _ => {}
+            Ok(_) => {}
+            Err(_) => break,
         }
     }
     frame::write_go_away(last_stream, Code::NoError, refusal.text().as_bytes(), &mut out);
     io.write_all(&out).await
+}
+
+fn write_bad_request(stream: u32, fields: &RequestFields, refusal: Refusal<'_>, out: &mut Vec<u8>) {
+    let status = HeaderField { index: 0, name: ":status", value: "400" };
+    frame::write_headers(stream, 0, out, |block| Encoder::encode_literal(status, block));
+    let body = if fields.web.method == "HEAD" { String::new() } else { format!("{}\n", refusal.text()) };
+    Head { len: body.len(), kind: Kind::Data, flags: frame::END_STREAM, stream }.write(out);
+    out.extend_from_slice(body.as_bytes());
 }
 
 fn write_status(stream: u32, refusal: Refusal<'_>, out: &mut Vec<u8>) {
@@ -112,17 +133,17 @@ mod tests {
         #[test]
         fn each_call_gets_one_status_up_to_the_limit(calls in 0..300_usize, noise in any::<Vec<u8>>()) {
             let mut input = frame::PREFACE.to_vec();
+            frame::write_settings(&[], &mut input);
             for call in 0..calls as u32 {
-                let stream = 2 * call + 1;
-                Head { len: noise.len(), kind: Kind::Headers, flags: 0, stream }.write(&mut input);
-                input.extend(&noise);
+                let field = HeaderField { index: 0, name: "content-type", value: "application/grpc" };
+                frame::write_headers(2 * call + 1, 0, &mut input, |out| Encoder::encode_literal(field, out));
             }
             input.extend(&noise);
             let mut output = Vec::new();
             let mut io = tokio::io::join(&input[..], &mut output);
             let _ = futures_lite::future::block_on(answer_calls(&mut io, Refusal::PlainText));
             let statuses = String::from_utf8_lossy(&output).matches(REQUIRED_HEADER).count();
-            prop_assert_eq!(statuses, calls.min(FRAMES_MAX));
+            prop_assert_eq!(statuses, calls.min(FRAMES_MAX - 1));
         }
     }
 }

@@ -24,13 +24,14 @@ pub struct TcpIo {
     stream: Stream<Socket>,
     /// Bytes that [`Self::peek`] has taken from the stream and no read has taken yet.
     peeked: Vec<u8>,
+    offers_http1: bool,
 }
 
 impl TcpIo {
     /// Wraps a connection: a `TcpStream` of the standard library or of glommio.
     #[must_use]
     pub fn new(stream: impl Into<Socket>) -> Self {
-        Self { stream: Stream::plain(stream.into()), peeked: Vec::new() }
+        Self { stream: Stream::plain(stream.into()), peeked: Vec::new(), offers_http1: false }
     }
 
     /// Continues with TLS, after a handshake on this connection.
@@ -39,7 +40,13 @@ impl TcpIo {
     /// The handshake has not read all peeked bytes, which would pass as decrypted ones.
     pub fn encrypt(&mut self, session: Session) {
         assert!(self.peeked.is_empty(), "{} bytes from before the handshake are unread", self.peeked.len());
+        self.offers_http1 = session.offers_http1();
         self.stream.encrypt(session);
+    }
+
+    /// Whether the client has offered HTTP/1.1 in its TLS handshake. gRPC libraries do not.
+    pub(crate) fn offers_http1(&self) -> bool {
+        self.offers_http1
     }
 
     /// Waits until more than `known` unread bytes have arrived, and returns them. If the peer has closed

@@ -39,7 +39,7 @@ use crate::store::Store;
 use crate::{Edge, etcd};
 
 /// The time that a rejected stream waits for the end of its request.
-const REQUEST_END_TIMEOUT: Duration = Duration::from_millis(100);
+pub(crate) const REQUEST_END_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// A new stream.
 pub(crate) struct Incoming<'a> {
@@ -137,6 +137,19 @@ pub(crate) struct Rejection {
 }
 
 impl Rejection {
+    /// For a call on a connection that serves no gRPC. Clients try another endpoint after this status.
+    pub(crate) fn unserved<E: Env, S: Store>(
+        edge: &Edge<E, S>,
+        incoming: Incoming<'_>,
+        reason: &str,
+    ) -> Box<Self> {
+        let checked = grpc_metadata::check(incoming.headers, edge.limits().header_list_bytes_max);
+        let error =
+            checked.err().unwrap_or_else(|| HeaderError::Grpc(etcd::error::etcd(Code::Unavailable, reason)));
+        let reply = Reply::new(incoming.sender, edge.inner.counters.reject());
+        Box::new(Self { body: incoming.body, reply, error })
+    }
+
     /// Discards the request's body. Ready when the client has ended its request, because proxies turn an
     /// earlier answer into CANCELLED.
     pub(crate) fn poll_end(&mut self, context: &mut Context<'_>) -> Poll<()> {

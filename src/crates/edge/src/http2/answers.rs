@@ -79,6 +79,14 @@ impl FieldWriter {
         encode_literals(fields, out);
     }
 
+    /// Writes the headers of a response that is not gRPC. The first field is `:status`.
+    pub(super) fn response(&mut self, fields: &[(&str, &str)], out: &mut Vec<u8>) {
+        self.encoder.begin(out);
+        for (name, value) in fields {
+            Encoder::encode_literal(HeaderField { index: 0, name: &name.to_ascii_lowercase(), value }, out);
+        }
+    }
+
     /// Writes the headers of an answer that is only an HTTP status.
     pub(super) fn http(&mut self, status: u16, out: &mut Vec<u8>) {
         self.encoder.begin(out);

@@ -169,6 +169,16 @@ impl Sender {
         self.channel.with(|session| session.send_head(self.id))
     }
 
+    /// Sends the headers of a response that is not gRPC. The first field is `:status`.
+    pub(crate) fn response_head(&mut self, fields: &[(&str, &str)]) -> Result<(), Gone> {
+        self.channel.with(|session| session.send_response_head(self.id, fields))
+    }
+
+    /// Ends such a response. Nothing may be sent afterwards.
+    pub(crate) fn response_end(&mut self) -> Result<(), Gone> {
+        self.channel.with(|session| session.send_response_end(self.id))
+    }
+
     /// Sends data within the available capacity.
     pub fn data(&mut self, data: &[u8]) -> Result<(), Gone> {
         self.channel.with(|session| session.send_data(self.id, data))

@@ -28,6 +28,7 @@ pub struct RequestFields {
     pub token: Option<Rc<str>>,
     /// The size of the header list, as defined by HTTP/2.
     pub list_bytes: usize,
+    pub(crate) web: WebFields,
     has_scheme: bool,
     has_authority: bool,
     /// A regular field was found. No pseudo-header may follow.
@@ -36,12 +37,22 @@ pub struct RequestFields {
     is_malformed: bool,
 }
 
-impl RequestFields {
-    /// Sets the value of `grpc-timeout`.
-    pub(crate) fn set_timeout(&mut self, text: &str) {
-        self.timeout = Some(parse_timeout(text.as_bytes()).ok_or_else(|| text.into()));
-    }
+/// The fields that only the pages and the JSON gateway read.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct WebFields {
+    /// `GET`, `HEAD` or `POST`. It is empty for any other method.
+    pub(crate) method: &'static str,
+    /// The first `authorization`, with its scheme.
+    pub(crate) authorization: Option<Rc<str>>,
+    /// The first `grpc-metadata-token`.
+    pub(crate) token: Option<Rc<str>>,
+    /// Whether `grpc-metadata-hasleader` is true.
+    pub(crate) requires_leader: bool,
+    pub(crate) has_origin: bool,
+    pub(crate) expects_continue: bool,
+}
 
+impl RequestFields {
     /// Whether these are valid headers of a request.
     pub(super) fn is_request(&self) -> bool {
         !self.is_malformed && self.has_scheme && self.is_post.is_some() && self.path.is_some()
@@ -73,6 +84,10 @@ impl HeaderFields for RequestFields {
             b"authorization" => Name::Authorization,
             b"hasleader" => Name::HasLeader,
             b"distribkv-require-root-login" => Name::RootLogin,
+            b"grpc-metadata-token" => Name::WebToken,
+            b"grpc-metadata-hasleader" => Name::WebHasLeader,
+            b"origin" => Name::Origin,
+            b"expect" => Name::Expect,
             b"te" => Name::Te,
             b"connection" | b"keep-alive" | b"proxy-connection" | b"transfer-encoding" | b"upgrade" | b"" => {
                 Name::Forbidden
@@ -92,7 +107,10 @@ impl HeaderFields for RequestFields {
         }
         let text = || String::from_utf8_lossy(value).as_ref().into();
         match name {
-            Name::Method => ParsedField::Method { is_post: value == b"POST" },
+            Name::Method => {
+                let name = ["POST", "GET", "HEAD"].into_iter().find(|name| name.as_bytes() == value);
+                ParsedField::Method { is_post: value == b"POST", name: name.unwrap_or_default() }
+            }
             Name::Path => match std::str::from_utf8(value) {
                 Ok(path) if !path.is_empty() => ParsedField::Path(path.into()),
                 _ => ParsedField::Malformed,
@@ -107,17 +125,24 @@ impl HeaderFields for RequestFields {
             Name::Encoding if value == b"identity" => ParsedField::Ignored,
             Name::Encoding => ParsedField::Encoding(text()),
             Name::Timeout => ParsedField::Timeout(parse_timeout(value).ok_or_else(text)),
-            Name::Token | Name::Authorization if value.is_empty() => ParsedField::Ignored,
+            Name::Token | Name::WebToken | Name::Authorization if value.is_empty() => ParsedField::Ignored,
             Name::Token => ParsedField::Token(text()),
             Name::Authorization => {
-                let token = value.strip_prefix(b"Bearer ").unwrap_or(value);
-                ParsedField::Authorization(String::from_utf8_lossy(token).into())
+                let whole: Rc<str> = text();
+                let token = whole.strip_prefix("Bearer ").map_or_else(|| Rc::clone(&whole), Rc::from);
+                ParsedField::Authorization { whole, token }
             }
+            Name::WebToken => ParsedField::WebToken(text()),
+            Name::WebHasLeader if value.eq_ignore_ascii_case(b"true") => ParsedField::WebRequiresLeader,
+            Name::Origin => ParsedField::Origin,
+            Name::Expect if value.eq_ignore_ascii_case(b"100-continue") => ParsedField::ExpectsContinue,
             Name::HasLeader if value == b"true" => ParsedField::RequiresLeader,
             Name::Te if value == b"trailers" => ParsedField::Ignored,
             Name::Te | Name::Forbidden => ParsedField::Malformed,
             Name::RootLogin if value == b"true" => ParsedField::RequiresRootLogin,
-            Name::HasLeader | Name::RootLogin | Name::Other => ParsedField::Ignored,
+            Name::HasLeader | Name::WebHasLeader | Name::Expect | Name::RootLogin | Name::Other => {
+                ParsedField::Ignored
+            }
         }
     }
 
@@ -129,7 +154,10 @@ impl HeaderFields for RequestFields {
             self.has_regular = true;
         }
         match parsed {
-            ParsedField::Method { is_post } => self.is_malformed |= self.is_post.replace(*is_post).is_some(),
+            ParsedField::Method { is_post, name } => {
+                self.is_malformed |= self.is_post.replace(*is_post).is_some();
+                self.web.method = name;
+            }
             ParsedField::Path(path) => self.is_malformed |= self.path.replace(Rc::clone(path)).is_some(),
             ParsedField::Scheme => self.is_malformed |= std::mem::replace(&mut self.has_scheme, true),
             ParsedField::Authority => self.is_malformed |= std::mem::replace(&mut self.has_authority, true),
@@ -141,7 +169,14 @@ impl HeaderFields for RequestFields {
                     self.content_length.replace(*length).is_some_and(|other| other != *length);
             }
             ParsedField::Token(token) => self.token = Some(Rc::clone(token)),
-            ParsedField::Authorization(token) => _ = self.token.get_or_insert_with(|| Rc::clone(token)),
+            ParsedField::Authorization { whole, token } => {
+                self.token.get_or_insert_with(|| Rc::clone(token));
+                self.web.authorization.get_or_insert_with(|| Rc::clone(whole));
+            }
+            ParsedField::WebToken(token) => _ = self.web.token.get_or_insert_with(|| Rc::clone(token)),
+            ParsedField::WebRequiresLeader => self.web.requires_leader = true,
+            ParsedField::Origin => self.web.has_origin = true,
+            ParsedField::ExpectsContinue => self.web.expects_continue = true,
             ParsedField::RequiresLeader => self.requires_leader = true,
             ParsedField::RequiresRootLogin => self.requires_root_login = true,
             ParsedField::Malformed => self.is_malformed = true,
@@ -165,6 +200,10 @@ pub enum Name {
     RootLogin,
     Token,
     Authorization,
+    WebToken,
+    WebHasLeader,
+    Origin,
+    Expect,
     Te,
     /// A forbidden name: an unknown pseudo-header, a connection-specific field, or one with invalid
     /// characters.
@@ -174,7 +213,7 @@ pub enum Name {
 
 #[derive(Clone, Debug)]
 pub enum ParsedField {
-    Method { is_post: bool },
+    Method { is_post: bool, name: &'static str },
     Path(Rc<str>),
     Scheme,
     Authority,
@@ -185,7 +224,11 @@ pub enum ParsedField {
     RequiresLeader,
     RequiresRootLogin,
     Token(Rc<str>),
-    Authorization(Rc<str>),
+    Authorization { whole: Rc<str>, token: Rc<str> },
+    WebToken(Rc<str>),
+    WebRequiresLeader,
+    Origin,
+    ExpectsContinue,
     Malformed,
     Ignored,
 }
@@ -204,7 +247,7 @@ fn is_grpc(value: &[u8]) -> bool {
 }
 
 /// Parses a `grpc-timeout`: 1 to 8 digits and a unit.
-fn parse_timeout(text: &[u8]) -> Option<Duration> {
+pub(crate) fn parse_timeout(text: &[u8]) -> Option<Duration> {
     let (unit, digits) = text.split_last()?;
     if digits.is_empty() || digits.len() > 8 || !digits.iter().all(u8::is_ascii_digit) {
         return None;

@@ -1,4 +1,4 @@
-//! The server side of HTTP/2 (RFC 9113), as far as gRPC needs it.
+//! The server side of HTTP/2 (RFC 9113), as far as gRPC and the pages need it.
 //!
 //! ```text
 //!  received bytes ─► session ─► fields ─► a new stream                        connection's task
@@ -46,6 +46,7 @@ mod streams;
 pub use answers::Field;
 pub use channel::{Body, Channel, Sender};
 pub use fields::RequestFields;
+pub(crate) use fields::parse_timeout;
 pub use session::{NewStream, Session};
 pub use streams::Gone;
 

@@ -261,6 +261,17 @@ impl Output {
         frame::write_headers(id, 0, &mut self.buffer, |out| self.fields.head(out));
     }
 
+    /// Writes the headers of a response that is not gRPC.
+    pub(super) fn write_response_head(&mut self, id: u32, fields: &[(&str, &str)]) {
+        frame::write_headers(id, 0, &mut self.buffer, |out| self.fields.response(fields, out));
+    }
+
+    /// Ends a response without trailers.
+    pub(super) fn write_response_end(&mut self, id: u32, stream: &mut SendState) {
+        Head { len: 0, kind: Kind::Data, flags: frame::END_STREAM, stream: id }.write(&mut self.buffer);
+        stream.is_complete = true;
+    }
+
     /// Writes data of an answer, at most [`capacity`](Self::capacity) bytes.
     pub(super) fn write_data(&mut self, id: u32, stream: &mut SendState, data: &[u8]) {
         let (len, capacity) = (data.len(), self.capacity(stream));

@@ -645,6 +645,20 @@ impl Session {
         Ok(())
     }
 
+    /// Sends the headers of a response that is not gRPC.
+    pub(super) fn send_response_head(&mut self, id: u32, fields: &[(&str, &str)]) -> Result<(), Gone> {
+        self.streams.unanswered(id)?;
+        self.output.write_response_head(id, fields);
+        Ok(())
+    }
+
+    /// Ends a response without trailers.
+    pub(super) fn send_response_end(&mut self, id: u32) -> Result<(), Gone> {
+        let stream = self.streams.unanswered(id)?;
+        self.output.write_response_end(id, &mut stream.sending);
+        Ok(())
+    }
+
     /// Sends data of an answer, at most the capacity that [`Self::poll_capacity`] returned.
     pub(super) fn send_data(&mut self, id: u32, data: &[u8]) -> Result<(), Gone> {
         let stream = self.streams.unanswered(id)?;

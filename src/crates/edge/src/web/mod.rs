@@ -1,10 +1,12 @@
-//! HTTP/1.1 on the port of the gRPC server: metrics, health probes, the status page and the JSON gateway.
+//! Metrics, health probes, the status page and the JSON gateway, over HTTP/1.1 and HTTP/2.
 //!
 //! | module | content |
 //! |---|---|
 //! | `login` | access control of the status page |
-//! | `connection` | the task of a connection: limits, timeouts, keep-alive |
+//! | `connection` | the task of an HTTP/1 connection: limits, timeouts, keep-alive |
 //! | `wire` | its socket: reading heads and bodies, and writing |
+//! | `http2` | the requests of an HTTP/2 connection that are not gRPC |
+//! | `exchange` | the interface of both versions to the gateway |
 //! | [`request`], `response` | the messages, without IO |
 //! | `gateway` | the etcd API as JSON |
 //! | `routes` | the paths |
@@ -14,7 +16,7 @@
 //!
 //! Invariants:
 //! - Only requests to the gateway change anything, and only their bodies are read.
-//! - These connections have their own limit, so that probes work while gRPC clients are refused. From its
+//! - HTTP/1 connections have their own limit, so that probes work while gRPC clients are refused. From its
 //!   first request to the gateway on, a connection counts as a gRPC connection instead.
 
 use std::cell::OnceCell;
@@ -30,6 +32,7 @@ use crate::store::Store;
 pub mod request;
 pub mod source;
 pub mod gateway;
+pub(crate) mod http2;
 mod connection;
 mod exchange;
 mod login;

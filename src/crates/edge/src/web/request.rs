@@ -1,6 +1,9 @@
-//! The head of an HTTP/1 request. `httparse` parses it; this module interprets the fields.
+//! The head of a request. `httparse` or the session of HTTP/2 parses it; this module interprets the fields.
+
+use std::time::Duration;
 
 use super::response::Code;
+use crate::http2::{RequestFields, parse_timeout};
 
 /// The most header fields of a request.
 const FIELDS_MAX: usize = 100;
@@ -30,9 +33,9 @@ pub struct Request {
     pub(super) has_origin: bool,
     /// Whether it has etcd's metadata `hasleader`.
     pub(super) requires_leader: bool,
-    /// The fields `Grpc-Metadata-Token` and `Grpc-Timeout`.
+    /// The fields `Grpc-Metadata-Token` and `Grpc-Timeout`. An invalid timeout is kept as text.
     pub(super) token: Option<String>,
-    pub(super) timeout: Option<String>,
+    pub(super) timeout: Option<Result<Duration, String>>,
 }
 
 /// How the end of a request's body is found.
@@ -117,7 +120,32 @@ impl Request {
             has_origin: values("origin").next().is_some(),
             requires_leader: has_value("grpc-metadata-hasleader", "true"),
             token: values("grpc-metadata-token").find(|token| !token.is_empty()).map(Into::into),
-            timeout: values("grpc-timeout").find(|timeout| !timeout.is_empty()).map(Into::into),
+            timeout: values("grpc-timeout")
+                .find(|timeout| !timeout.is_empty())
+                .map(|text| parse_timeout(text.as_bytes()).ok_or_else(|| text.into())),
+        }
+    }
+
+    pub(super) fn of_http2(fields: &RequestFields) -> Self {
+        let target = fields.path.as_deref().unwrap_or_default();
+        let (path, query) = target.split_once('?').unwrap_or((target, ""));
+        let length = fields.content_length.map(|length| usize::try_from(length).unwrap_or(usize::MAX));
+        let timeout = fields.timeout.clone().map(|timeout| timeout.map_err(|text| text.to_string()));
+        Self {
+            method: fields.web.method.to_owned(),
+            path: path.to_owned(),
+            authorization: fields.web.authorization.as_deref().map(Into::into),
+            keep_alive: true,
+            bytes: fields.list_bytes,
+            query: query.to_owned(),
+            body: length.map_or(Framing::Chunked, Framing::Length),
+            is_persistent: true,
+            is_http_1_1: false,
+            expects_continue: fields.web.expects_continue,
+            has_origin: fields.web.has_origin,
+            requires_leader: fields.web.requires_leader,
+            token: fields.web.token.as_deref().map(Into::into),
+            timeout: timeout.filter(|timeout| !timeout.as_ref().is_err_and(String::is_empty)),
         }
     }
 

@@ -17,6 +17,11 @@ pub(crate) enum Code {
 }
 
 impl Code {
+    /// The three digits.
+    pub(super) fn digits(self) -> &'static str {
+        &self.text()[..3]
+    }
+
     /// The rest of the status line.
     fn text(self) -> &'static str {
         match self {

@@ -156,9 +156,7 @@ impl<E: Env, S: Store> Gateway<E, S> {
         let token = request.token.as_deref().or(token);
         let caller = self.callers.of(token.filter(|token| !token.is_empty()).map(Rc::from).as_ref());
         let mut headers = RequestFields::default();
-        if let Some(timeout) = &request.timeout {
-            headers.set_timeout(timeout);
-        }
+        headers.timeout = request.timeout.clone().map(|timeout| timeout.map_err(Rc::from));
         (headers.is_post, headers.is_grpc) = (Some(true), Some(true));
         (headers.path, headers.requires_leader) =
             (Some(route.grpc_path.as_str().into()), request.requires_leader);
