@@ -295,7 +295,7 @@ async fn the_offered_protocols_separate_clients_from_links() {
         |protocols: &[&str], bytes: &[u8]| exchange(&pki, "node", address, protocols, bytes).expect("TLS");
     let hello = [&MAGIC[..], &[0; HELLO_BYTES]].concat();
     let page = b"GET /metrics HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n";
-    for protocols in [&["h2", "http/1.1"][..], &[]] {
+    for protocols in [&["http/1.1"][..], &[]] {
         assert!(String::from_utf8_lossy(&send(protocols, page)).contains("peer_cert_file"), "{protocols:?}");
         assert_eq!(send(protocols, &hello), b"");
     }

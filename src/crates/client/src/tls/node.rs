@@ -4,8 +4,8 @@
 //! ```text
 //! offered             files    protocol
 //! distribkv-peer      peer     link
-//! h2                  client   gRPC
-//! http/1.1 and h2     client   HTTP/1.1: curl, browsers, Prometheus
+//! h2, and any others  client   HTTP/2
+//! http/1.1            client   HTTP/1.1, which has no gRPC
 //! none                client   decided by the first decrypted bytes
 //! ```
 //!
@@ -37,8 +37,8 @@ use super::workers::Workers;
 
 pub(super) const PEER_PROTOCOL: &[u8] = b"distribkv-peer";
 
-/// HTTP/1 comes first: the pages are not served over HTTP/2, and gRPC clients do not offer HTTP/1.
-const CLIENT_PROTOCOLS: &[&[u8]] = &[b"http/1.1", b"http/1.0", b"h2"];
+/// HTTP/2 comes first: a proxy that offers both sends gRPC with the one that is chosen.
+const CLIENT_PROTOCOLS: &[&[u8]] = &[b"h2", b"http/1.1", b"http/1.0"];
 
 /// The answer to a handshake if TLS is off. TLS libraries recognize plain text, and report it.
 const NO_TLS_ANSWER: &[u8] = b"HTTP/1.1 400 Bad Request\r\nconnection: close\r\ncontent-length: 0\r\n\r\n";
