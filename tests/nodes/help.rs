@@ -47,7 +47,10 @@ fn kvctl_lists_own_flags_first_and_the_keyspace_only_with_a_choice() {
     let with_keyspace = all[1..].iter().filter(|help| help.lists("keyspace")).map(|help| &help.name);
     let mut commands = Vec::from_iter(with_keyspace.filter_map(|name| name.split(' ').next()));
     commands.dedup();
-    assert_eq!(commands.join(" "), "put get delete scan watch usage import-etcd health archive user role");
+    assert_eq!(
+        commands.join(" "),
+        "put get delete scan watch usage import-etcd alarm compact health archive user role"
+    );
 }
 
 #[test]

@@ -21,8 +21,21 @@ use crate::values::{ShardName, created_name, duration};
 const GLOBAL_HEADING: &str = "Global options";
 
 /// The commands that work in more than one keyspace.
-const COMMANDS_WITH_KEYSPACE: [&str; 11] =
-    ["put", "get", "delete", "scan", "watch", "usage", "import-etcd", "health", "user", "role", "archive"];
+const COMMANDS_WITH_KEYSPACE: [&str; 13] = [
+    "put",
+    "get",
+    "delete",
+    "scan",
+    "watch",
+    "usage",
+    "import-etcd",
+    "health",
+    "user",
+    "role",
+    "archive",
+    "alarm",
+    "compact",
+];
 
 // Each paragraph is one line, which clap wraps to the width of the terminal.
 const AFTER_HELP: &str = "\
@@ -315,6 +328,21 @@ pub enum Command {
         #[arg(value_parser = path::parser())]
         file: PathBuf,
     },
+    /// Lists or clears the alarms of an etcd keyspace
+    #[command(subcommand)]
+    Alarm(AlarmCommand),
+    /// Discards the history of an etcd keyspace, which frees its quota
+    ///
+    /// The current keys stay. Reads and watches of the discarded revisions fail afterwards.
+    Compact {
+        /// The oldest revision that stays readable
+        #[arg(required_unless_present = "keep", value_parser = clap::value_parser!(i64).range(1..))]
+        revision: Option<i64>,
+        /// Keeps at most this number of revisions before the current one; 0: no history
+        #[arg(long, value_name = "COUNT", conflicts_with = "revision")]
+        #[arg(value_parser = clap::value_parser!(i64).range(0..))]
+        keep: Option<i64>,
+    },
     /// Prints the status of all nodes
     Status {
         /// Also prints the status of every replica and every lane
@@ -400,6 +428,17 @@ pub enum Command {
     Cluster(ClusterCommand),
     #[command(flatten)]
     Access(AccessCommand),
+}
+
+#[derive(Clone, Copy, Debug, Subcommand)]
+pub enum AlarmCommand {
+    /// Prints each alarm with the member that has raised it
+    List,
+    /// Clears all alarms, so that the keyspace accepts writes again
+    ///
+    /// First raise the quota, or delete keys and compact: a write above the quota raises the alarm again. The
+    /// exit status is 1 if an alarm remains.
+    Disarm,
 }
 
 #[derive(Debug, clap::Args)]

@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 
 use crate::archive::args::ArchiveCommand;
 use crate::args::{
-    Args, Command, ENDPOINTS_VARIABLE, Format, ImportArgs, KeyspaceName, WatchArgs, endpoints,
+    AlarmCommand, Args, Command, ENDPOINTS_VARIABLE, Format, ImportArgs, KeyspaceName, WatchArgs, endpoints,
 };
 use crate::escape::{escape, unescape};
 use crate::failure::Failure;
@@ -35,7 +35,7 @@ use crate::selection::{KEYSPACE_VARIABLE, select};
 use crate::usage::Usage;
 use crate::usage_args::UsageArgs;
 use crate::values::{ShardName, health_service};
-use crate::{access, archive, backup, hint, keyspace, keyspaces, members, stages, txn_file, watch};
+use crate::{access, archive, backup, hint, keyspace, keyspaces, members, space, stages, txn_file, watch};
 
 /// The maximum size of a value or transaction that is read from a file or standard input: the size limit of
 /// gRPC messages.
@@ -151,6 +151,9 @@ impl Run {
             Command::Usage(args) => self.usage(&args).await,
             Command::ImportEtcd(args) => self.import(args).await,
             Command::Txn { file } => self.txn(file).await,
+            Command::Alarm(AlarmCommand::List) => self.alarms().await,
+            Command::Alarm(AlarmCommand::Disarm) => self.disarm().await,
+            Command::Compact { revision, keep } => self.compact(revision, keep.unwrap_or(0)).await,
             Command::Status { all: true } => self.status(Detail::Everything).await,
             Command::Status { all: false } => self.status(Detail::Nodes).await,
             Command::Stages { interval } => self.stages(interval).await,
@@ -381,6 +384,37 @@ impl Run {
                 json!({"succeeded": response.succeeded, "revision": revision, "results": results})
             },
         )
+    }
+
+    async fn alarms(&self) -> Result<(), Failure> {
+        for raised in space::alarms(&self.clerk.keyspace()).await? {
+            let (alarm, member) = (raised.alarm().as_str_name(), raised.member_id);
+            self.print_or(
+                || format!("{alarm} member={member}\n"),
+                || json!({"alarm": alarm, "member": member}),
+            )?;
+        }
+        Ok(())
+    }
+
+    /// Clears the alarms. If one remains, the result is negative.
+    async fn disarm(&self) -> Result<(), Failure> {
+        let keyspace = self.clerk.keyspace();
+        let count = space::disarm(&keyspace).await?;
+        if space::alarms(&keyspace).await.is_ok_and(|alarms| !alarms.is_empty()) {
+            note("an alarm remains: the quota is still exceeded, or a disk is full; see `kvctl status`");
+            return Err(Failure::Negative);
+        }
+        self.report(Ok(()), || format!("ok disarmed={count}\n"), || json!({"disarmed": count}))
+    }
+
+    async fn compact(&self, revision: Option<i64>, kept: i64) -> Result<(), Failure> {
+        let keyspace = self.clerk.keyspace();
+        let revision = match revision {
+            Some(revision) => keyspace.compact(revision).await.map(|_| revision)?,
+            None => space::compact_all_but(&keyspace, kept).await?,
+        };
+        self.report(Ok(()), || format!("ok compacted={revision}\n"), || json!({"compacted": revision}))
     }
 
     /// Requests the status of every node. The client first asks the endpoints, then one of them for the

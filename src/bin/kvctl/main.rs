@@ -26,6 +26,7 @@ mod problems;
 mod progress;
 mod selection;
 mod signals;
+mod space;
 mod spool;
 mod stages;
 mod tables;

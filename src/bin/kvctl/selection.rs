@@ -38,7 +38,11 @@ fn scope_of(command: &Command) -> Scope {
         }
         Command::Usage(args) if !args.watch => Scope::Any { default: Etcd },
         Command::Append { .. } | Command::Txn { .. } => Scope::Native,
-        Command::Watch(_) | Command::ImportEtcd(_) | Command::Usage(_) => Scope::AnyEtcd,
+        Command::Watch(_)
+        | Command::ImportEtcd(_)
+        | Command::Usage(_)
+        | Command::Alarm(_)
+        | Command::Compact { .. } => Scope::AnyEtcd,
         Command::Access(AccessCommand::Auth(AuthCommand::Enable | AuthCommand::Disable)) => {
             Scope::Guarded { advice: "access control is on or off for all keyspaces together" }
         }

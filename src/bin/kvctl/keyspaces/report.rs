@@ -94,7 +94,9 @@ fn warn(name: &str, answers: &[(Node, ListKeyspacesResponse)]) {
         note(format_args!("warning: node {id} does not listen, and keeps trying: {}", replica.port_error));
     }
     if replicas.clone().any(|(_, it)| it.alarm) {
-        note("warning: the alarm NOSPACE refuses writes until `etcdctl alarm disarm` on this keyspace");
+        note(format_args!(
+            "warning: the alarm NOSPACE refuses writes until `kvctl --keyspace {name} alarm disarm`"
+        ));
     }
     if let Some((_, full)) = replicas.find(|(_, it)| (1..it.bytes).contains(&it.quota_bytes)) {
         note(format_args!(

@@ -221,6 +221,13 @@ impl Keyspace {
         self.caller.call(Access::StaleRead, pb::StatusRequest {}, send).await
     }
 
+    /// Lists, raises or clears alarms. A change needs the role root.
+    pub async fn alarm(&self, request: pb::AlarmRequest) -> Result<pb::AlarmResponse, Error> {
+        let is_read = request.action() == pb::alarm_request::AlarmAction::Get;
+        let send = |channel, request| async move { MaintenanceClient::new(channel).alarm(request).await };
+        self.caller.call(if is_read { Access::Read } else { Access::Idempotent }, request, send).await
+    }
+
     /// Starts a snapshot in etcd's format, which needs the role root. `idle_timeout` limits each wait for
     /// data. A node sends none until it has read all keys.
     pub async fn snapshot(&self, idle_timeout: Duration) -> Result<Snapshot, Error> {
