@@ -344,6 +344,9 @@ pub enum Command {
         keep: Option<i64>,
     },
     /// Prints the status of all nodes
+    ///
+    /// The exit status is 1 if a node reaches no leader of some group, or cannot listen on the port of a
+    /// keyspace. The command waits up to 2 seconds for an election.
     Status {
         /// Also prints the status of every replica and every lane
         #[arg(long)]

@@ -43,6 +43,9 @@ const INPUT_BYTES_MAX: u64 = 4 * 1024 * 1024;
 /// The maximum time for closing sessions before the exit. A session that is not closed expires by itself.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 const CLOSE_TIMEOUT_MIN: Duration = Duration::from_millis(100);
+/// The time for which `status` asks again while a leader is missing, and its pause between two rounds.
+const ELECTION_WAIT_MAX: Duration = Duration::from_secs(2);
+const STATUS_INTERVAL: Duration = Duration::from_millis(200);
 
 pub async fn run(args: Args) -> Result<(), Failure> {
     let selected = select(&args.command, args.keyspace, std::env::var_os(KEYSPACE_VARIABLE))?;
@@ -430,11 +433,19 @@ impl Run {
         }
     }
 
-    /// Prints the status of every node. Unreachable nodes are an error only if no node answers.
+    /// Prints the status of every node. Unreachable nodes are an error only if no node answers. The result is
+    /// negative if a missing leader or port outlasts an ordinary election.
     async fn status(&self, detail: Detail) -> Result<(), Failure> {
-        let nodes = self.nodes().await?;
+        let until = Instant::now() + ELECTION_WAIT_MAX.min(self.timeout / 5);
+        let (nodes, problems) = loop {
+            let nodes = self.nodes().await?;
+            let problems = Problems::read(&self.clerk, &nodes).await;
+            if !problems.has_outage() || Instant::now() + STATUS_INTERVAL >= until {
+                break (nodes, problems);
+            }
+            tokio::time::sleep(STATUS_INTERVAL).await;
+        };
         let groups = Groups::read(&self.clerk, &nodes).await;
-        let problems = Problems::read(&self.clerk, &nodes).await;
         match self.format {
             Format::Json => nodes
                 .iter()
@@ -455,7 +466,7 @@ impl Run {
                 note(text);
             }
         }
-        Ok(())
+        if problems.has_outage() { Err(Failure::Negative) } else { Ok(()) }
     }
 
     /// Prints how long requests spent in each stage between two samples.

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use distribkv_client::wire::v1::replica_status::Role;
 use distribkv_client::wire::v1::{self, ReplicaStatus};
 use distribkv_client::{Clerk, NodeStatus};
+use distribkv_env::metrics::Problem;
 
 use crate::groups::Groups;
 
@@ -14,6 +15,7 @@ pub struct Problems {
     texts: BTreeMap<u32, Vec<String>>,
     io: BTreeMap<u32, String>,
     instances: BTreeMap<u32, u64>,
+    has_outage: bool,
 }
 
 impl Problems {
@@ -30,15 +32,25 @@ impl Problems {
             let texts = match clerk.problems(&node.address).await {
                 Ok(Some(v1::ProblemsResponse { problems, io, .. })) => {
                     all.io.entry(status.node_id).or_insert(io);
+                    let outages = [Problem::NoLeader, Problem::Unavailable].map(Problem::name);
+                    all.has_outage |= problems.iter().any(|it| outages.contains(&it.name.as_str()));
                     problems.into_iter().map(|problem| problem.text).collect()
                 }
-                Ok(None) => continue,
+                Ok(None) => {
+                    all.has_outage |= status.replicas.iter().any(|replica| replica.leader == 0);
+                    continue;
+                }
                 Err(_) => vec!["health unknown".to_owned()],
             };
             // A leftover of an earlier cluster may have the same id.
             all.texts.entry(status.node_id).or_insert(texts);
         }
         all
+    }
+
+    /// Whether a node lacks the leader of a group, or the port of a keyspace.
+    pub fn has_outage(&self) -> bool {
+        self.has_outage
     }
 
     /// The kernel interface of a node, if it has reported one.

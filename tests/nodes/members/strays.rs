@@ -1,8 +1,7 @@
 //! Nodes of other clusters, and copies of directories, end no node whose own directory is intact.
 
-use std::time::Duration;
-
 use super::fleet::{Fleet, QUICK};
+use crate::processes::etcd::wait_until;
 
 #[tokio::test]
 async fn a_member_of_an_earlier_cluster_with_the_same_settings_ends_no_node() {
@@ -33,8 +32,12 @@ async fn a_node_outlasts_other_clusters_at_the_addresses_of_its_peers() {
     for id in [2, 3] {
         fleet.cluster.node(1).process().wait_for_line(&format!("refused by node {id}")).await;
     }
-    tokio::time::sleep(Duration::from_millis(200)).await;
-    fleet.kvctl_at(1, "status").await.assert_prints(&["links refused", "a node of another cluster"]);
+    wait_until("the status fails, and names the strangers", async || {
+        let status = fleet.kvctl_at(1, "status --timeout 2s").await;
+        let texts = ["without a leader", "links refused", "a node of another cluster"];
+        status.code == Some(1) && texts.iter().all(|text| status.output.contains(text))
+    })
+    .await;
     fleet.flags = flags;
     fleet.cluster.kill(2);
     fleet.start_ready(&[2]).await;

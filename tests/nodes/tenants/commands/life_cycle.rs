@@ -62,7 +62,9 @@ async fn a_keyspace_survives_a_restart_and_reports_its_ports() {
     let row = listed(&kvctl, "a");
     assert_eq!(json!([row["state"], row["keys"], row["quota_bytes"]]), json!(["serving", 1, 3 << 19]));
     assert!(kvctl.text("keyspace list").contains(&format!("node 3: 127.0.0.1:{} is in use", port + 2)));
-    assert!(kvctl.text("status").contains("1 keyspaces without a leader or a port"));
+    let status = kvctl.command("status --timeout 5s").output().expect("kvctl was built");
+    assert!(String::from_utf8_lossy(&status.stdout).contains("1 keyspaces without a leader or a port"));
+    assert_eq!(status.status.code(), Some(1));
     drop(taken);
     wait_until("all nodes listen", async || listed(&kvctl, "a")["urls"] == json!(urls)).await;
 
