@@ -2,6 +2,7 @@
 
 import re
 import socket
+import urllib.request
 
 import pytest
 from playwright.sync_api import Locator, Page, expect
@@ -177,6 +178,11 @@ def test_created_keyspaces_have_their_own_table(cluster: Cluster, page: Page) ->
         expect(page.locator("#verdict")).to_contain_text("has 1 keyspace without a leader or a port")
     expect(page.locator("#verdict strong")).to_have_text("Healthy")
 
+    alarm = b'{"action": "ACTIVATE", "alarm": "NOSPACE"}'
+    urllib.request.urlopen(f"http://127.0.0.1:{port}/v3/maintenance/alarm", alarm, timeout=10).close()
+    expect(page.locator("#verdict strong")).to_have_text("Degraded")
+    expect(page.locator("#verdict")).to_contain_text("stops the writes of 1 keyspace")
+
 
 def test_a_thousand_keyspaces_begin_with_their_problems(cluster: Cluster, page: Page) -> None:
     first = cluster.start(1)
@@ -194,7 +200,6 @@ def test_a_thousand_keyspaces_begin_with_their_problems(cluster: Cluster, page: 
     badges = ["no leader", "NOSPACE", "port failed", "near quota", "replacing"]
     expect(page.locator("#created .badge")).to_have_text(badges)
     expect(page.locator("#created-note")).to_contain_text("1,000 keyspaces besides etcd, 4 with a problem")
-    expect(page.locator("#verdict")).to_contain_text("alarm stops the writes of 1 keyspace")
     expect(page.locator("#created")).to_contain_text("980 more")
     expect(page.locator("#created")).to_contain_text(MARKUP)
     assert page.evaluate("document.documentElement.scrollWidth") <= 320

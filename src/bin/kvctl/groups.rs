@@ -1,4 +1,4 @@
-//! The state of the etcd keyspace and the system group, as the nodes report it.
+//! The state of the etcd keyspaces and the system group, as the nodes report it.
 
 use std::collections::BTreeMap;
 
@@ -27,31 +27,44 @@ fn etcd_replica(groups: &[v1::GroupStatus]) -> Option<&v1::ReplicaStatus> {
     groups.iter().find(|group| group.name == ETCD)?.replica.as_ref()
 }
 
-/// The replicas of the additional groups, by node id. `None`: the node did not report them.
+/// The groups besides the native shards, by node id.
 #[derive(Default)]
-pub struct Groups(BTreeMap<u32, Option<Vec<v1::GroupStatus>>>);
+pub struct Groups {
+    /// The replicas of the additional groups. `None`: the node did not report them.
+    replicas: BTreeMap<u32, Option<Vec<v1::GroupStatus>>>,
+    created_keys: BTreeMap<u32, u64>,
+}
 
 impl Groups {
     /// Asks the nodes that have reported their status.
     pub async fn read(clerk: &Clerk, nodes: &[NodeStatus]) -> Self {
-        let mut groups = BTreeMap::new();
+        let mut groups = Self::default();
         for node in nodes {
-            if let Ok(status) = &node.status {
-                groups.insert(status.node_id, clerk.groups(&node.address).await.ok());
+            let Ok(status) = &node.status else { continue };
+            groups.replicas.insert(status.node_id, clerk.groups(&node.address).await.ok());
+            let request = v1::ListKeyspacesRequest { replicas: true, ..Default::default() };
+            if let Ok(listed) = clerk.keyspaces().list_at(&node.address, request).await {
+                let keys = listed.keyspaces.into_iter().filter_map(|it| Some(it.replica?.keys));
+                groups.created_keys.insert(status.node_id, keys.fold(0, u64::saturating_add));
             }
         }
-        Self(groups)
+        groups
+    }
+
+    /// The number of a node's keys in the created keyspaces. Only operators get it.
+    pub fn created_keys(&self, node: u32) -> Option<u64> {
+        self.created_keys.get(&node).copied()
     }
 
     /// The replicas of a node, each with the name of its group.
     pub fn of(&self, node: u32) -> impl Iterator<Item = (&str, &v1::ReplicaStatus)> {
-        let groups = self.0.get(&node).into_iter().flatten().flatten();
+        let groups = self.replicas.get(&node).into_iter().flatten().flatten();
         groups.filter_map(|group| Some((group.name.as_str(), group.replica.as_ref()?)))
     }
 
-    /// The number of a node's keys in all keyspaces.
-    pub fn all_keys(&self, status: &v1::StatusResponse) -> u64 {
-        let groups = self.0.get(&status.node_id).and_then(Option::as_deref).unwrap_or_default();
+    /// The number of a node's keys in the keyspaces `native` and `etcd`.
+    pub fn built_in_keys(&self, status: &v1::StatusResponse) -> u64 {
+        let groups = self.replicas.get(&status.node_id).and_then(Option::as_deref).unwrap_or_default();
         let KeyCounts { native, etcd } = KeyCounts::of(status, groups);
         native.saturating_add(etcd)
     }
@@ -59,20 +72,20 @@ impl Groups {
     /// The follower of the etcd keyspace with the highest commit index.
     pub fn best_etcd_follower(&self) -> Option<NodeId> {
         let replicas =
-            self.0.iter().filter_map(|(node, groups)| Some((node, etcd_replica(groups.as_ref()?)?)));
+            self.replicas.iter().filter_map(|(node, groups)| Some((node, etcd_replica(groups.as_ref()?)?)));
         let followers = replicas.filter(|(_, replica)| replica.role() == v1::replica_status::Role::Follower);
         followers.max_by_key(|(_, replica)| replica.commit_index).map(|(node, _)| NodeId(*node))
     }
 
     /// Whether any replica has ever had a key.
     pub fn are_used(&self) -> bool {
-        self.0.keys().flat_map(|node| self.of(*node)).any(|(_, replica)| replica.revision > 1)
+        self.replicas.keys().flat_map(|node| self.of(*node)).any(|(_, replica)| replica.revision > 1)
     }
 
     /// The problems of a node's replicas. A group before its first term has none: it waits for a rolling
     /// upgrade, which continues only if every node is reported as ok.
     pub fn problems(&self, node: u32) -> Vec<String> {
-        if self.0.get(&node) == Some(&None) {
+        if self.replicas.get(&node) == Some(&None) {
             return vec!["status of the groups unknown".to_owned()];
         }
         let problems = self.of(node).filter_map(|(name, replica)| {

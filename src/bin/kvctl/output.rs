@@ -191,7 +191,10 @@ fn cells_of_status(status: &v1::StatusResponse, groups: &Groups, problems: &[Str
         leads.count().to_string(),
         status.replicas.len().to_string(),
         status.lanes.len().to_string(),
-        groups.all_keys(status).to_string(),
+        groups
+            .built_in_keys(status)
+            .saturating_add(groups.created_keys(status.node_id).unwrap_or(0))
+            .to_string(),
         if problems.is_empty() { "ok".to_owned() } else { problems.join(", ") },
     ]
 }
@@ -272,7 +275,8 @@ pub fn json_of_status(node: &NodeStatus, groups: &Groups, problems: &Problems) -
         "profile": status.profile, "cluster_id": format!("{:016x}", status.cluster_id),
         "instance": problems.instance_of(status.node_id),
         "uptime_ms": status.uptime_ms, "problems": problems.of(status, groups),
-        "io": problems.io_of(status.node_id), "keys": groups.all_keys(status),
+        "io": problems.io_of(status.node_id), "keys": groups.built_in_keys(status),
+        "keyspace_keys": groups.created_keys(status.node_id),
         "replicas": status.replicas.iter().map(json_of_replica).collect::<Vec<_>>(),
         "groups": groups.of(status.node_id).map(|(name, r)| (name, json_of_replica(r))).collect::<Value>(),
         "lanes": status.lanes.iter().map(json_of_lane).collect::<Vec<_>>(),

@@ -15,7 +15,7 @@ pub enum Problem {
     NoLeader,
     /// A lane refuses writes.
     DiskFull,
-    /// The etcd keyspace has a NOSPACE alarm.
+    /// An etcd keyspace has a NOSPACE alarm.
     Alarm,
     /// The state of a replica is being replaced by a peer's.
     Damaged,

@@ -70,6 +70,7 @@ fn measure_keyspaces<E: Env>(core: &Core<E>, readings: &mut Readings) {
         replica.service.measure_keyspace(own);
         let is_unavailable = leader.is_none() || own.port_error.is_some();
         readings.add_problem(Problem::Unavailable, KEYSPACES, is_unavailable.into());
+        readings.add_problem(Problem::Alarm, KEYSPACES, (replica.service.has_alarm() == Some(true)).into());
     }
 }
 

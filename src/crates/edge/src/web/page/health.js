@@ -9,7 +9,7 @@ const CHANGES = {
 const PROBLEMS = {
   no_leader: ["bad", "no leader", n => `reaches no leader of ${plural(n, "Raft group")}`],
   disk_full: ["bad", "disk full", () => "refuses writes: its disk is full"],
-  alarm: ["bad", "alarm", () => "refuses writes of the etcd API: there is a NOSPACE alarm"],
+  alarm: ["bad", "alarm", n => `has a NOSPACE alarm, which stops the writes of ${plural(n, "keyspace")}`],
   damaged: ["warn", "repairing", n => `is repairing ${plural(n, "damaged replica")}`],
   recovering: ["warn", "recovering", n => `is recovering ${plural(n, "replica")}`],
   no_vote: ["warn", "no vote", n => `has no vote in ${plural(n, "Raft group")}`],
@@ -60,9 +60,6 @@ function showHealth(status, nodes) {
   const lines = nodes.flatMap(node => problemsOf(node).map(problem => `Node ${node.id} ${problem.text}.`));
   const own = nodes.find(node => node.id === status.node);
   const leaderless = metric(own, "server_groups_without_leader");
-  // A tenant that has filled its quota is no fault of the cluster.
-  const alarms = status.keyspaces.filter(keyspace => keyspace.has_alarm).length;
-  const notes = alarms > 0 ? [`A NOSPACE alarm stops the writes of ${plural(alarms, "keyspace")}.`] : [];
   if (leaderless > 0) {
     const isPartial = leaderless < metric(own, "server_groups");
     showVerdict("bad", isPartial ? "Partly unavailable" : "Unavailable", lines);
@@ -72,9 +69,9 @@ function showHealth(status, nodes) {
   } else if (lines.length > 0) {
     const isChange = nodes.flatMap(problemsOf).every(problem => problem.tone === "accent");
     const [tone, title] = isChange ? ["accent", "Changing members"] : ["warn", "Degraded"];
-    showVerdict(tone, title, [...lines, "Every Raft group has a leader.", ...notes]);
+    showVerdict(tone, title, [...lines, "Every Raft group has a leader."]);
   } else {
     const line = `${plural(nodes.length, "node")} up. Every Raft group has a leader.`;
-    showVerdict("good", "Healthy", [line, ...notes]);
+    showVerdict("good", "Healthy", [line]);
   }
 }
