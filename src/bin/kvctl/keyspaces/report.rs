@@ -17,7 +17,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 pub enum Outcome {
     Created,
     Updated,
-    Restored { keys: u64, leases: usize, users: usize },
+    /// Without `users`, the keyspace has kept its own.
+    Restored {
+        keys: u64,
+        leases: usize,
+        users: Option<usize>,
+    },
 }
 
 pub async fn report(
@@ -42,8 +47,11 @@ pub async fn report(
         Outcome::Created => ("created", String::new()),
         Outcome::Updated => ("updated", String::new()),
         Outcome::Restored { keys, leases, users } => {
-            (json["keys"], json["leases"], json["users"]) = (keys.into(), leases.into(), users.into());
-            ("restored", format!(": {keys} keys, {leases} leases, {users} users"))
+            (json["keys"], json["leases"], json["users"]) =
+                (keys.into(), leases.into(), users.unwrap_or(0).into());
+            json["users_kept"] = users.is_none().into();
+            let users = users.map_or_else(|| "its present users".into(), |count| format!("{count} users"));
+            ("restored", format!(": {keys} keys, {leases} leases, {users}"))
         }
     };
     json["result"] = result.into();

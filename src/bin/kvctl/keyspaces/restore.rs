@@ -78,7 +78,8 @@ pub async fn restore(admin: &Admin, args: &RestoreArgs, path: &Path) -> Result<(
              root to another user of the keyspace",
         );
     }
-    let outcome = Outcome::Restored { keys, leases: contents.leases.len(), users: accounts.users.len() };
+    let users = (staged.group == 0).then_some(accounts.users.len());
+    let outcome = Outcome::Restored { keys, leases: contents.leases.len(), users };
     report(admin, &nodes, &keyspace, outcome).await
 }
 

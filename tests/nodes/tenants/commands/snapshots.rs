@@ -76,7 +76,7 @@ async fn a_replacement_ends_watches_and_keeps_users_and_settings() {
     for flags in ["--replace --yes", "--replace --yes --force"] {
         keyspace.put("later", "v").await.expect("a put");
         let mut watcher = keyspace.watch_prefix(b"").await.expect("a watch");
-        kvctl.text(&format!("{restore} {flags}"));
+        assert!(kvctl.text(&format!("{restore} {flags}")).contains("0 leases, its present users"));
         let ended = timeout(WAIT_MAX, watcher.next()).await.expect("the watch ends");
         assert!(matches!(ended, Err(WatchError::Compacted { .. })), "{ended:?}");
         assert_eq!(kvctl.text("--keyspace a scan"), "k\tsaved\n");
