@@ -74,6 +74,14 @@ fn main() {
 
 /// Parses the flags of `kvserver` and those of etcd, or exits.
 fn parse_command_line() -> Cli {
+    let command = std::env::args_os().nth(1).unwrap_or_default();
+    if let Some(command @ ("gateway" | "grpc-proxy")) = command.to_str() {
+        output::exit(report(Exit::Usage(format!(
+            "`etcd {command}` is a proxy, which kvserver does not include. Run it from a release of etcd, \
+             with these nodes as its --endpoints. Or connect the clients to the nodes, directly or through \
+             a TCP load balancer"
+        ))));
+    }
     let (args, flags) = etcd_settings::split_flags(std::env::args_os().collect());
     let args = flags::with_two_dashes(args, &Cli::command());
     let is_program_name = args.first().is_some_and(|program| Path::new(program).ends_with("etcd"));
