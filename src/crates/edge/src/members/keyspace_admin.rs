@@ -105,13 +105,13 @@ impl<'a, E: Env, S: Store> KeyspaceAdmin<'a, E, S> {
         let stored = catalogs.read(Consistency::Linearizable).await?;
         let catalog = catalogs.activated(&stored).await?;
         let mut change = change.clone();
+        let old = catalog.keyspaces().named(name).and_then(|it| it.group.as_ref());
         if let KeyspaceChange::Stage { revision, .. } = &mut change
-            && let Some(old) = catalog.keyspaces().named(name).and_then(|it| it.group.as_ref())
             && !self.store.planted().is(PlantedBug::RestoreRepeatsRevisions)
         {
-            *revision = old.start.max(*revision);
+            *revision = old.map_or(0, |it| it.start).max(catalog.deleted_revision(name)).max(*revision);
         }
-        let next = catalog.changed_keyspace(name, &change)?;
+        let mut next = catalog.changed_keyspace(name, &change)?;
         if next.revision == catalog.revision {
             return Ok(Some(stored.catalog));
         }
@@ -130,23 +130,30 @@ impl<'a, E: Env, S: Store> KeyspaceAdmin<'a, E, S> {
         {
             return Ok(None);
         }
+        if let (KeyspaceChange::Delete { .. }, Some(old)) = (&change, old) {
+            next.record_deleted_revision(name, self.revision_of(old.id()).await.max(old.start));
+        }
         Ok(catalogs.write(&stored, next).await?)
     }
 
-    /// The revision of a keyspace, which an import from etcd may have advanced far beyond its start. Without
-    /// a leader, that of the local replica has to do.
+    /// The revision of a keyspace, which an import from etcd may have advanced far beyond its start.
     async fn newest_revision(&self, name: &str) -> Result<u64, AdminError> {
         let catalog = self.catalogs().current().await?;
         let Some(group) = catalog.keyspaces().named(name).and_then(|it| it.group.as_ref()) else {
             return Ok(0);
         };
+        Ok(self.revision_of(group.id()).await)
+    }
+
+    /// Without a leader, the revision of the local replica has to do. 0: it is unknown.
+    async fn revision_of(&self, group: ShardId) -> u64 {
         for consistency in [Consistency::Linearizable, Consistency::Stale] {
             let due = self.env.now() + GROUP_WAIT.min(self.deadline.since(self.env.now()) / 3);
-            if let Ok(served) = self.keyspace(group.id()).read(Query::Summary, consistency, due).await {
-                return Ok(served.revision.0);
+            if let Ok(served) = self.keyspace(group).read(Query::Summary, consistency, due).await {
+                return served.revision.0;
             }
         }
-        Ok(0)
+        0
     }
 
     /// Stores keys and leases in a hidden group. The catalog supplies the revision.

@@ -18,6 +18,7 @@ use std::sync::Arc;
 use distribkv_base::ids::{NodeId, ShardId};
 use distribkv_base::input::address::host_and_port;
 use distribkv_base::keyspace::{NAME_RULE, is_name, is_reserved};
+use distribkv_base::slot::slot_of;
 use distribkv_log::PeerDirectory;
 
 use super::catalog::Catalog;
@@ -36,6 +37,10 @@ const FILLED_BYTES_MAX: usize = 700_000;
 /// With two labels before it, a domain is still a host name.
 const DOMAIN_BYTES_MAX: usize = 125;
 const FORMER_DOMAINS_MAX: usize = 8;
+/// The most records of deleted keyspaces. Names that share one only start higher, so none has to be dropped.
+const DELETED_RECORDS_MAX: u32 = 1024;
+/// No client can reach this revision. A record above it would leave its names no room for restores.
+const DELETED_REVISION_MAX: u64 = START_MAX / 4 * 3;
 
 /// A change of the keyspace with some name.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -145,6 +150,21 @@ impl Catalog {
             }
         }
         Ok(if all == *self.keyspaces() { self.clone() } else { self.with_keyspaces(all) })
+    }
+
+    /// Adds the last revision of a keyspace to the change that deletes it.
+    pub fn record_deleted_revision(&mut self, name: &str, revision: u64) {
+        if self.deleted_revision(name) < revision && revision <= DELETED_REVISION_MAX {
+            let mut all = self.keyspaces().clone();
+            all.deleted_revisions.insert(record_of(name), revision);
+            self.set_keyspaces(Arc::new(all));
+        }
+    }
+
+    /// The revision that a restore has to pass, because a deleted keyspace with this name may have had it.
+    #[must_use]
+    pub fn deleted_revision(&self, name: &str) -> u64 {
+        self.keyspaces().deleted_revisions.get(&record_of(name)).copied().unwrap_or(0)
     }
 
     fn with_keyspaces(&self, mut keyspaces: Keyspaces) -> Self {
@@ -296,4 +316,9 @@ impl Catalog {
             None => Ok(()),
         }
     }
+}
+
+/// The key of a name among the revisions of deleted keyspaces.
+fn record_of(name: &str) -> u32 {
+    u32::from(slot_of(name.as_bytes()).0) % DELETED_RECORDS_MAX
 }

@@ -10,7 +10,7 @@
 //!   catalog lists all replicas that a lost part of a log may have held. Replicas that leave a node and
 //!   return will need a list of their own.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use distribkv_base::ids::{NodeId, ShardId};
 use distribkv_base::keyspace::{is_name, is_reserved};
@@ -41,6 +41,9 @@ pub struct Keyspaces {
     /// Earlier domains, the newest first. They still select, or their clients would reach `etcd`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) former_domains: Vec<String>,
+    /// The highest revision of the deleted keyspaces, by a hash of their names. Earlier versions drop it.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) deleted_revisions: BTreeMap<u32, u64>,
     /// In the order of their names.
     pub(super) list: Vec<Keyspace>,
 }
