@@ -63,6 +63,14 @@ impl Raft {
         self.advance_configuration();
     }
 
+    /// Like [`Self::set_target`], for a target that lists only the founders. A group of version 0 keeps it
+    /// until the next target, and so keeps the recovery of two voters. Delaying a step is always safe.
+    #[doc(hidden)]
+    pub fn set_founding_target(&mut self, target: Target) {
+        self.members.founding_revision = Some(target.revision);
+        self.set_target(target);
+    }
+
     /// The revision of the target, if this replica leads a settled configuration that meets it. From then on,
     /// the group needs no node outside the target.
     #[must_use]
@@ -112,7 +120,8 @@ impl Raft {
         let (RoleState::Leader(own), current) = (&self.role, self.configuration()) else { return };
         let obeys_any = self.config.planted.is(PlantedBug::OutdatedTargetObeyed);
         let known = self.members.target.as_ref().filter(|it| it.revision >= current.revision || obeys_any);
-        let is_fixed = known.is_none() && current.stamp.version == 0;
+        let is_fixed = current.stamp.version == 0
+            && known.is_none_or(|it| Some(it.revision) == self.members.founding_revision);
         if is_fixed || own.transfer.is_some() || self.writes.is_full() || !self.is_settled(own) {
             return;
         }

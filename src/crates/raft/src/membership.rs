@@ -42,6 +42,8 @@ pub(super) struct Members {
     is_unwritten: bool,
     is_activated: bool,
     pub(super) target: Option<Target>,
+    /// The revision of a target that is no reason to leave version 0.
+    pub(super) founding_revision: Option<u64>,
     /// The sender of the message that is being handled, to which replies go.
     pub(super) asker: Option<(NodeId, ReplicaId)>,
 }
@@ -59,6 +61,7 @@ impl Members {
             is_unwritten: false,
             is_activated,
             target: None,
+            founding_revision: None,
             asker: None,
         }
     }

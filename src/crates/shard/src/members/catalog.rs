@@ -364,6 +364,14 @@ impl Catalog {
         Target { revision: self.target_revision, voters: self.voters().collect(), learners }
     }
 
+    /// Whether the cluster has two voters, and has never had other members.
+    pub(crate) fn is_founding_pair(&self) -> bool {
+        self.founding.peers.len() == 2
+            && self.next_id == 3
+            && self.voters().count() == 2
+            && self.target_revision <= 1
+    }
+
     /// Whether `other` is a later catalog of the same cluster.
     #[must_use]
     pub fn is_replaced_by(&self, other: &Self) -> bool {

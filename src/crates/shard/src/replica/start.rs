@@ -10,6 +10,7 @@ use distribkv_raft::{self as raft, Raft};
 use distribkv_state::engine::table::TableError;
 use distribkv_state::machine::State;
 
+use crate::members::Catalog;
 use crate::route::groups::Group;
 use crate::runner_config::Config;
 use crate::storage::files::{GroupFiles, OpenSnapshot, OpenTable, TableReadError};
@@ -139,9 +140,19 @@ fn recover<E: Env>(
         Raft::new(raft_config(config, group), recovered, low_word(random)).map_err(StartError::Log)?;
     raft.applied(at.0);
     if members.is_activated() {
-        raft.set_target(members.target());
+        set_target(&mut raft, &members);
     }
     Ok(Recovered { raft, state, files, lost })
+}
+
+/// Passes the target of an activated catalog to Raft. One of two voters can recover from the other only while
+/// their configuration is the first one, so a keyspace or a domain must not replace that.
+pub(crate) fn set_target(raft: &mut Raft, members: &Catalog) {
+    if members.is_founding_pair() {
+        raft.set_founding_target(members.target());
+    } else {
+        raft.set_target(members.target());
+    }
 }
 
 /// The standing of a replica whose log contains none, because it never had to store one. Only a founder is

@@ -41,6 +41,7 @@ use super::reporter::Reporter;
 use super::start::{Recovered, ReplicaStart, Unreadable, low_word};
 use super::throttle::Throttle;
 use crate::counters::RaftCounters;
+use crate::members::Catalog;
 use crate::replica::applying::AppliedEntry;
 use crate::replica::proposals::Proposals;
 use crate::replica::repair::Repair;
@@ -171,8 +172,8 @@ impl<E: Env> Replica<E> {
     }
 
     /// Sets the nodes that the group should have.
-    pub(crate) fn set_target(&mut self, target: raft::Target) {
-        self.raft.set_target(target);
+    pub(crate) fn set_target(&mut self, members: &Catalog) {
+        super::start::set_target(&mut self.raft, members);
     }
 
     /// Counts ticks that have no effect on a created keyspace, so that it need not be driven. Returns the
