@@ -50,6 +50,19 @@ impl Raft {
         Ok(to)
     }
 
+    /// The `request` of a [`Body::TermTold`] that asks the leader to stay. Episodes are random, so it answers
+    /// none, and Raft ignores it in every version. A new kind of message would end the links to earlier ones.
+    #[doc(hidden)]
+    pub const STAY_REQUEST: u64 = u64::from_le_bytes(*b"stayhere");
+
+    /// Asks the driver of the leader not to transfer its leadership for balance.
+    #[doc(hidden)]
+    pub fn ask_leader_to_stay(&mut self) {
+        if let RoleState::Follower { leader: Some(leader) } = self.role {
+            self.send(leader, Body::TermTold { request: Self::STAY_REQUEST });
+        }
+    }
+
     /// The requested node, or else the follower with the longest log, if it had contact within T and accepts
     /// leadership. Followers with little disk space are the last choice. A follower that fetches a table is
     /// chosen only on request, because it cannot catch up in time.

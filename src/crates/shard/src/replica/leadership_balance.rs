@@ -32,6 +32,9 @@ pub(crate) struct LeadershipBalance {
     /// The term and the time of the last transfer that this replica began for balance or for disk space.
     tried: Option<(Term, Instant)>,
     is_draining: bool,
+    /// The follower that has asked this leader to stay, and whether it did so since the last tick.
+    held_by: Option<NodeId>,
+    is_hold_renewed: bool,
     /// The remaining ticks at which the preferred leader of a new keyspace campaigns.
     first_ticks: u32,
 }
@@ -41,7 +44,15 @@ impl LeadershipBalance {
         let is_first = shard.0 >= config.layout.groups()
             && preferred_leader(shard, &config.members.get()) == config.node();
         let first_ticks = if is_first { config.times.election_ticks } else { 0 };
-        Self { checked_at: now, moved_at: None, tried: None, is_draining: false, first_ticks }
+        Self {
+            checked_at: now,
+            moved_at: None,
+            tried: None,
+            is_draining: false,
+            held_by: None,
+            is_hold_renewed: false,
+            first_ticks,
+        }
     }
 
     /// Spares a new keyspace the election timeout. It takes several attempts if other replicas start later.
@@ -60,6 +71,12 @@ impl LeadershipBalance {
     /// Records a change of leadership, or an attempt.
     pub(crate) fn moved(&mut self, now: Instant) {
         self.moved_at = Some(now);
+        self.held_by = None;
+    }
+
+    /// Starts the rest again, because a drained follower asks for it.
+    pub(crate) fn stay(&mut self, follower: NodeId) {
+        (self.held_by, self.is_hold_renewed) = (Some(follower), true);
     }
 
     fn is_time(&mut self, now: Instant, rest: Duration) -> bool {
@@ -102,10 +119,14 @@ impl LeadershipBalance {
         now: Instant,
     ) {
         let LeaderConditions { shard, lane, is_disk_short } = *conditions;
+        if std::mem::take(&mut self.is_hold_renewed) {
+            self.moved_at = Some(now);
+        }
         if self.is_draining || lane.is_exhausted() {
             if self.is_draining || conditions.allows_election(raft) {
+                let to = self.held_by.and_then(|drained| successors(raft).find(|id| *id != drained));
                 // This fails during a transfer, or if no follower is caught up. The next tick retries.
-                let _ = raft.transfer(None);
+                let _ = raft.transfer(to);
             }
             return;
         }
@@ -122,7 +143,7 @@ impl LeadershipBalance {
         }
         let preferred = preferred_leader(shard, &config.members.get());
         let wanted = successors(raft).filter(|id| is_disk_short || *id == preferred);
-        let Some(to) = wanted.max_by_key(|id| *id == preferred) else { return };
+        let Some(to) = wanted.max_by_key(|id| (Some(*id) != self.held_by, *id == preferred)) else { return };
         // A failed transfer counts as well, because proposals wait for it.
         self.moved(now);
         self.tried = Some((raft.term(), now));
@@ -143,7 +164,7 @@ impl LeadershipBalance {
 }
 
 /// Spreads the leaders evenly over the voters.
-fn preferred_leader(shard: ShardId, members: &Catalog) -> NodeId {
+pub(super) fn preferred_leader(shard: ShardId, members: &Catalog) -> NodeId {
     let voters = members.voters().count() as u32;
     // The remainder of a keyspace's number selects its lane. The sum of its digits is independent of that.
     let digit_sum = |number| {

@@ -7,6 +7,7 @@
 //! | `calls`, `throttle` | whether a call can be served now |
 //! | `proposals`, `by_index`, `applying` | the callers of entries; applying committed entries |
 //! | `transfers`, `leadership_balance` | moving leadership, on request and to the preferred node |
+//! | `leadership_hold` | keeping a leadership that was moved on request |
 //! | `repair` | digests, and the repair of a damaged replica |
 //! | `reporter`, `lag`, `replication_timer` | reports to the other cores, health checks and metrics |
 
@@ -16,6 +17,7 @@ mod calls;
 mod driver;
 mod lag;
 mod leadership_balance;
+mod leadership_hold;
 mod log_writer;
 mod proposals;
 mod repair;

@@ -43,16 +43,19 @@ impl Transfers {
         self.0.is_empty()
     }
 
-    /// Answers the finished transfers, and fails the overdue ones.
-    pub(super) fn settle(&mut self, revision: Revision, cx: &mut Context<'_, '_>) {
+    /// Answers the finished transfers, and fails the overdue ones. Returns whether one has succeeded.
+    pub(super) fn settle(&mut self, revision: Revision, cx: &mut Context<'_, '_>) -> bool {
+        let mut has_moved = false;
         for transfer in std::mem::take(&mut self.0) {
             match cx.raft.leader() {
                 Some(leader) if leader != cx.raft.id() && cx.raft.term() > transfer.term => {
-                    cx.reply(&transfer.caller, Ok((revision, Body::Transferred { leader })))
+                    has_moved = true;
+                    cx.reply(&transfer.caller, Ok((revision, Body::Transferred { leader })));
                 }
                 _ if cx.turn.now >= transfer.until => cx.fail(&transfer.caller, FailureKind::TransferFailed),
                 _ => self.0.push(transfer),
             }
         }
+        has_moved
     }
 }

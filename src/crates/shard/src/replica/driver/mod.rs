@@ -34,7 +34,8 @@ use distribkv_state::engine::table::Block;
 
 use super::applying::Applying;
 use super::calls::ReplicaCalls;
-use super::leadership_balance::{self, LeaderConditions, LeadershipBalance};
+use super::leadership_balance::{self, LeaderConditions, LeadershipBalance, preferred_leader};
+use super::leadership_hold::LeadershipHold;
 use super::log_writer::{LogWriter, own_entries};
 use super::replication_timer::ReplicationTimer;
 use super::reporter::Reporter;
@@ -50,6 +51,7 @@ use crate::replica::repair::leaderless::Leaderless;
 use crate::replica::transfers::Transfers;
 use crate::route::groups::Group;
 use crate::route::parcel::Parcel;
+use crate::route::place::GroupKind;
 use crate::runner_config::Config;
 use crate::service::Service;
 use crate::service::caller::Context;
@@ -90,6 +92,7 @@ pub(crate) struct Replica<E: Env> {
     digests: Digests,
 
     balance: LeadershipBalance,
+    hold: LeadershipHold,
 
     replication: ReplicationTimer,
     counters: RaftCounters,
@@ -136,6 +139,7 @@ impl<E: Env> Replica<E> {
             digests: Digests::new(&group.name),
 
             balance: LeadershipBalance::new(shard, config, now),
+            hold: LeadershipHold::default(),
 
             replication: ReplicationTimer::default(),
             counters: RaftCounters::new(&raft),
@@ -165,10 +169,13 @@ impl<E: Env> Replica<E> {
         match &mut message.body {
             raft::Body::Append { entries, .. } => own_entries(entries),
             raft::Body::EntriesReply(copied) => own_entries(&mut copied.entries),
+            raft::Body::TermTold { request: Raft::STAY_REQUEST } => self.balance.stay(message.from),
             _ => self.leaderless.observe(&message, &self.raft),
         }
         self.reporter.observe(&message);
+        let sender = message.from;
         self.raft.step(message);
+        self.hold.received_from(sender, &mut self.raft);
     }
 
     /// Sets the nodes that the group should have.
@@ -206,10 +213,14 @@ impl<E: Env> Replica<E> {
         self.tick_repair(turn);
         self.send_digests(turn);
         let ReplicaCalls { mut cx, service, transfers, lane, is_damaged, .. } = self.calls(turn);
-        transfers.settle(service.state().revision(), &mut cx);
+        let has_moved = transfers.settle(service.state().revision(), &mut cx);
         if !is_damaged {
             service.tick(cx.raft, !lane.is_exhausted(), cx.turn.now);
         }
+        if has_moved && self.service.kind() == GroupKind::Etcd {
+            self.hold.begin(turn.now);
+        }
+        self.hold.tick(&self.raft, turn.now, || preferred_leader(self.shard, &turn.config.members.get()));
         if self.raft.role() == Role::Leader {
             let (shard, lane, is_disk_short) = (self.shard, self.log.lane(), self.storage.disk.is_short());
             let conditions = LeaderConditions { shard, lane, is_disk_short };
