@@ -2,6 +2,7 @@
 
 mod clients;
 mod life_cycle;
+mod maintenance;
 mod snapshots;
 
 use distribkv::client::keyspace::Keyspace;

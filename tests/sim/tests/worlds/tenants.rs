@@ -53,13 +53,25 @@ fn count_request(keyspace: &'static str, serializable: bool) -> Request {
 
 impl Story {
     fn begin(planted: Option<&str>) -> Self {
+        let story = Self::without_keyspace(planted);
+        story.change("a", KeyspaceChange::Create(new_group(1)));
+        story
+    }
+
+    fn without_keyspace(planted: Option<&str>) -> Self {
         let scenario = Scenario::with_spares(3, 1, planted, |_| {});
         let edges = Edges::new(&scenario.world, &scenario.cluster, Follows { policy: true, keyspaces: true });
         scenario.cluster.nodes().into_iter().for_each(|node| scenario.cluster.boot(node));
         scenario.pass(3 * SECOND);
-        let story = Self { scenario, edges };
-        story.change("a", KeyspaceChange::Create(new_group(1)));
-        story
+        Self { scenario, edges }
+    }
+
+    fn wipe_and_recover(&self, node: NodeId) {
+        self.scenario.cluster.crash(node, Crash::Power);
+        self.scenario.pass(SECOND);
+        self.scenario.cluster.replace_data_dir(node);
+        self.scenario.cluster.boot_to_recover(node);
+        self.scenario.pass(3 * SECOND);
     }
 
     fn wait_for<T: 'static>(&self, answer: AnswerReceiver<T>) -> T {
@@ -265,4 +277,51 @@ fn leaders_and_replicas_spread_over_nodes_and_cores() {
         let leaders = core.replicas.iter().filter(|replica| replica.role == Role::Leader).count();
         assert_eq!((core.replicas.len(), leaders), (3, 1), "node {node}");
     }
+}
+
+/// B has not bound its second directory when the group is founded. Only one disk is lost at a time.
+#[test]
+fn a_recovered_node_founds_a_group_that_is_created_while_it_is_down() {
+    let story = Story::without_keyspace(None);
+    story.wipe_and_recover(B);
+    story.scenario.cluster.crash(B, Crash::Power);
+    story.scenario.pass(SECOND);
+    story.change("a", KeyspaceChange::Create(new_group(1)));
+    story.put(A).expect("two founders are a quorum");
+    story.wipe_and_recover(C);
+    story.scenario.cluster.boot(B);
+    story.scenario.pass(5 * SECOND);
+    assert_eq!([A, B, C].map(|node| story.count(node, false)), [Some(1); 3]);
+}
+
+#[test]
+fn a_drained_member_gets_no_leadership_back_until_it_restarts() {
+    let story = Story::begin(None);
+    let (scenario, cluster) = (&story.scenario, &story.scenario.cluster);
+    let leader_after = |seconds: u32| {
+        scenario.pass(seconds * SECOND);
+        replica_of(scenario, C, GROUP).and_then(|it| it.leader)
+    };
+    let move_leader = |from, to: NodeId| {
+        let message = pb::MoveLeaderRequest { target_id: to.0.into() };
+        story.call(from, request("a", "/etcdserverpb.Maintenance/MoveLeader", &message)).expect("a transfer");
+    };
+    let restart = |node| {
+        cluster.stop(node);
+        scenario.wait(|_| !cluster.is_running(node));
+        cluster.boot(node);
+    };
+    move_leader(A, C);
+    assert_eq!(leader_after(35), Some(C));
+    story.isolate(GROUP, A);
+    scenario.pass(35 * SECOND);
+    cluster.drop_parcels(|_, _| false);
+    assert_eq!(leader_after(3), Some(C), "a partition has ended the hold");
+    restart(C);
+    assert_eq!(leader_after(35), Some(B));
+    move_leader(B, A);
+    assert_eq!(leader_after(1), Some(A));
+    move_leader(A, B);
+    restart(A);
+    assert_eq!(leader_after(35), Some(A));
 }
