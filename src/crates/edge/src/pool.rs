@@ -10,6 +10,9 @@
 //!
 //! So a single client can use most of a pool, and each further one still gets most of the rest.
 //!
+//! A created keyspace with more than a quarter of a pool is *in the way* while another client waits. It then
+//! gets nothing more, and its stalled answers end.
+//!
 //! Invariants:
 //! - The allocations never exceed the size of the pool.
 //! - A waiting allocation that is not admitted does not delay later ones.
@@ -44,7 +47,7 @@ struct State {
     free: usize,
     used: usize,
     held: BTreeMap<Holder, usize>,
-    /// In order of arrival. Each belongs to an open call, or is removed soon.
+    /// In the order of their turns. Each belongs to an open call, or is removed soon.
     waiting: Vec<Waiting>,
 }
 
@@ -63,8 +66,14 @@ impl State {
         holders.iter().zip(multiples).all(|(holder, multiple)| held(holder) <= free.saturating_mul(multiple))
     }
 
+    fn is_in_the_way(&self, client: &Holder) -> bool {
+        matches!(client, Holder::Keyspace(_))
+            && self.held.get(client).is_some_and(|held| *held > (self.free + self.used) / 4)
+            && self.waiting.iter().any(|next| next.holders[1] != *client && !next.sender.is_closed())
+    }
+
     fn try_take(&mut self, holders: &Holders, bytes: usize) -> bool {
-        if !self.admits(holders, bytes, FREE_MULTIPLES_MAX) {
+        if !self.admits(holders, bytes, FREE_MULTIPLES_MAX) || self.is_in_the_way(&holders[1]) {
             return false;
         }
         (self.free, self.used) = (self.free - bytes, self.used + bytes);
@@ -86,8 +95,16 @@ impl State {
         }
         let mut waiting = std::mem::take(&mut self.waiting);
         waiting.retain(|next| !next.sender.is_closed());
-        let admitted = waiting.extract_if(.., |next| self.try_take(&next.holders, next.bytes)).collect();
-        self.waiting = waiting;
+        // Other clients go first, so that they do not wait for the whole backlog of this one.
+        waiting.sort_by_key(|next| next.holders[1] == holders[1]);
+        let mut admitted = Vec::new();
+        for next in waiting {
+            if self.try_take(&next.holders, next.bytes) {
+                admitted.push(next);
+            } else {
+                self.waiting.push(next);
+            }
+        }
         admitted
     }
 }
@@ -105,6 +122,10 @@ impl Pool {
     pub fn size(&self) -> usize {
         let state = self.state();
         state.free + state.used
+    }
+
+    pub(super) fn is_in_the_way(&self, keyspace: u64) -> bool {
+        self.state().is_in_the_way(&Holder::Keyspace(keyspace))
     }
 
     /// An empty allocation for a connection of this user or host.

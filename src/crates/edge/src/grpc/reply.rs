@@ -11,14 +11,17 @@
 //! - An answer larger than the client's flow control windows is sent as they open.
 //! - An answer waits for its client until the call's deadline, but not longer than `stall_timeout` without
 //!   progress. A client cannot keep its memory in use. Watches have a memory limit instead.
+//! - A slow answer ends much earlier if others wait for its memory or its turn.
 //! - Nothing is sent after the trailers. A client that has gone is not an error.
 
 use std::future::poll_fn;
+use std::rc::Rc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
 use distribkv_env::{Env, Instant};
+use futures_lite::future::or;
 
 use super::ends::Outlet;
 use super::guard::{Guarded, guard};
@@ -27,6 +30,19 @@ use crate::Edge;
 use crate::counters::CallTimer;
 use crate::http2::{Gone, Sender};
 use crate::store::Store;
+
+/// A client is slow if it does not accept this many bytes within the patience of its answer.
+const PROGRESS_BYTES_MIN: usize = 256 << 10;
+/// The patience with a keyspace that holds the memory of others. Their calls should not time out meanwhile.
+const MEMORY_PATIENCE: Duration = Duration::from_secs(2);
+const RIVALS_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Other calls that may wait for the end of an answer.
+#[derive(Clone)]
+struct Rivals {
+    patience: Duration,
+    are_waiting: Rc<dyn Fn() -> bool>,
+}
 
 /// Why an answer was not sent completely.
 #[derive(Debug)]
@@ -138,12 +154,24 @@ pub(crate) struct Answers<E: Env> {
     env: E,
     deadline: Option<Instant>,
     stall_timeout: Duration,
+    rivals: Option<Rivals>,
 }
 
 impl<E: Env> Answers<E> {
     /// The headers have to be sent already.
     fn new<S: Store>(stream: Outlet, timer: CallTimer, edge: &Edge<E, S>, deadline: Option<Instant>) -> Self {
-        Self { stream, timer, env: edge.env().clone(), deadline, stall_timeout: edge.limits().stall_timeout }
+        let (env, stall_timeout) = (edge.env().clone(), edge.limits().stall_timeout);
+        let mut answers = Self { stream, timer, env, deadline, stall_timeout, rivals: None };
+        if let Some(tenant) = edge.tenant() {
+            let (pool, keyspace) = (edge.inner.memory.answers.clone(), tenant.id);
+            answers.give_way(MEMORY_PATIENCE, move || pool.is_in_the_way(keyspace));
+        }
+        answers
+    }
+
+    /// Ends the answer if its client is slow while others wait.
+    pub(crate) fn give_way(&mut self, patience: Duration, are_waiting: impl Fn() -> bool + 'static) {
+        self.rivals = Some(Rivals { patience, are_waiting: Rc::new(are_waiting) });
     }
 
     /// Whether the client uses gRPC's C library.
@@ -154,10 +182,30 @@ impl<E: Env> Answers<E> {
     /// Lets the client stall for any time. The caller has to limit the memory of its unsent messages.
     pub(crate) fn disable_stall_timeout(&mut self) {
         self.stall_timeout = Duration::from_secs(u32::MAX.into());
+        self.rivals = None;
     }
 
     /// Sends messages, which include their prefixes, as the client's windows open.
     pub(crate) async fn send(&mut self, mut frames: Bytes) -> Result<(), SendError> {
+        let Some(Rivals { patience, are_waiting }) = self.rivals.clone() else {
+            return self.send_all(frames).await;
+        };
+        let env = self.env.clone();
+        while !frames.is_empty() {
+            let displaced = async {
+                env.sleep(patience).await;
+                while !are_waiting() {
+                    env.sleep(RIVALS_CHECK_INTERVAL).await;
+                }
+                Err(Status::displaced().into())
+            };
+            let part = frames.split_to(frames.len().min(PROGRESS_BYTES_MIN));
+            Box::pin(or(self.send_all(part), displaced)).await?;
+        }
+        Ok(())
+    }
+
+    async fn send_all(&mut self, mut frames: Bytes) -> Result<(), SendError> {
         while !frames.is_empty() {
             let capacity = self.wait_for_capacity(frames.len()).await?;
             self.stream.data(frames.split_to(capacity.min(frames.len())))?;

@@ -168,6 +168,11 @@ impl Status {
         Self::new(Code::DeadlineExceeded, Reason::OutcomeUnknown, text)
     }
 
+    pub(crate) fn displaced() -> Self {
+        let text = "the client read the answer too slowly while other calls waited for its memory";
+        Self::new(Code::DeadlineExceeded, Reason::OutcomeUnknown, text)
+    }
+
     /// There was no room for a long answer until the deadline.
     pub(crate) fn no_room_for_answer() -> Self {
         let text = "no room for the answer, because the client did not read its other answers in time";
