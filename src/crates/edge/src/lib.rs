@@ -20,6 +20,7 @@
 //! | [`store`], [`keyspace`] | the interfaces to the shards and to the etcd keyspace |
 //! | [`limits`], [`budget`], `drain` | all limits; bytes in flight; shutdown of the core |
 //! | `memory`, `pool` | the limits that follow from the node's memory; memory that its clients share |
+//! | `snapshot_turns` | the order in which etcd snapshots run |
 //!
 //! An [`Edge`] belongs to the executor of one core. Cores share only certificates, access control and the
 //! pools of memory.
@@ -55,6 +56,7 @@ pub mod budget;
 pub mod http2;
 pub mod web;
 mod pool;
+mod snapshot_turns;
 mod memory;
 mod counters;
 mod drain;
@@ -263,12 +265,9 @@ impl<E: Env, S: Store> Edge<E, S> {
     }
 
     /// Reserves one of the `backups_max` concurrent backups. `None`: all are in use.
-    fn take_backup_slot(&self) -> Option<[Rc<()>; 2]> {
-        let slots = [&self.inner.backups, &self.served.backups];
-        let [all, own] = slots.map(|slot| Rc::strong_count(slot) - 1);
-        // A created keyspace leaves more than it has.
-        let left_free = if self.tenant().is_some() { own + 1 } else { 0 };
-        (all + left_free < self.limits().backups_max).then(|| slots.map(Rc::clone))
+    fn take_backup_slot(&self) -> Option<Rc<()>> {
+        let slots = &self.inner.backups;
+        (Rc::strong_count(slots) <= self.limits().backups_max).then(|| Rc::clone(slots))
     }
 
     fn access(&self) -> &Access {

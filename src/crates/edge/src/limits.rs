@@ -72,7 +72,7 @@ pub struct EdgeLimits {
     /// Shards that one Scan reads concurrently. 16.
     pub scan_parallel_max: usize,
     /// Concurrent backups of one core. Further ones are refused. Each backup keeps a table's file on disk.
-    /// 4.
+    /// Snapshots of the etcd API do not count. 4.
     pub backups_max: usize,
     /// The time from the accept until the first bytes show whether the connection is a client or a peer,
     /// and then again until the client's SETTINGS. Waiting for the node's part of a TLS handshake does not

@@ -4,11 +4,14 @@
 //! |---|---|---|
 //! | large answers of the etcd API | 1/4, at most 4 GiB | the node |
 //! | long-lived calls and watchers | 1/8, at most 2 GiB | the node |
+//! | sorting for an etcd snapshot | 1/64, at most 64 MiB | one of six turns |
 //! | bytes in flight | 1/8; 32 to 256 MiB for each core | a core |
 //! | events for watchers | 1/16; 8 to 256 MiB for each core | a core |
 //!
 //! These are limits: nothing is allocated in advance. One core serves a connection, so the first two are not
 //! divided among the cores. A single client could use only a small part of them otherwise.
+
+use std::sync::Arc;
 
 use distribkv_env::Env;
 use distribkv_env::metrics::{Metric, Readings};
@@ -16,6 +19,7 @@ use distribkv_env::metrics::{Metric, Readings};
 use crate::access::Caller;
 use crate::budget::Budget;
 use crate::pool::{Allocation, Holder, Pool};
+use crate::snapshot_turns::SnapshotTurns;
 use crate::store::Store;
 use crate::watch::WatchLimits;
 use crate::{Edge, EdgeLimits, EdgeOptions, EtcdOptions};
@@ -34,6 +38,7 @@ const EVENT_BYTES_MIN: usize = 8 << 20;
 pub struct ClientMemory {
     pub(super) answers: Pool,
     pub(super) long_calls: Pool,
+    pub(super) snapshots: Arc<SnapshotTurns>,
     /// The bytes in flight of each core.
     core_bytes: usize,
     /// The events of each core.
@@ -47,6 +52,7 @@ impl ClientMemory {
         Self {
             answers: Pool::new((memory / 4).min(EtcdOptions::DEFAULT.answer_bytes_max * POOL_PER_ANSWER)),
             long_calls: Pool::new((memory / 8).min(LONG_CALLS_BYTES_MAX)),
+            snapshots: Arc::default(),
             core_bytes: (memory / 8 / cores).clamp(CORE_BYTES_MIN, EdgeLimits::DEFAULT.core_bytes_max),
             event_bytes: (memory / 16 / cores).clamp(EVENT_BYTES_MIN, WatchLimits::DEFAULT.event_bytes_max),
         }
@@ -57,6 +63,7 @@ impl ClientMemory {
         Self {
             answers: Pool::new(etcd.answer_bytes_max.saturating_mul(POOL_PER_ANSWER)),
             long_calls: Pool::new(etcd.watches.watcher_bytes_max),
+            snapshots: Arc::default(),
             core_bytes: limits.core_bytes_max,
             event_bytes: etcd.watches.event_bytes_max,
         }

@@ -32,9 +32,7 @@ pub(crate) struct ServedKeyspace<E: Env, S: Store> {
     pub(crate) quota_bytes: Cell<Option<u64>>,
     pub(crate) connections: Cell<usize>,
     pub(crate) calls: Cell<u64>,
-    /// One reference for each running backup, plus this one.
-    pub(crate) backups: Rc<()>,
-    /// The same for its HTTP connections.
+    /// One reference for each of its HTTP connections, plus this one.
     pub(crate) http_slots: Rc<()>,
     /// A created keyspace has one place in the node's queues for hashes and changes of users.
     pub(super) auth_turn: tokio::sync::Mutex<()>,
@@ -74,7 +72,7 @@ impl<E: Env, S: Store> ServedKeyspace<E, S> {
         access: Access,
         budget: CoreBudget,
     ) -> Self {
-        let (drain, quota_bytes, connections, calls, backups, usage, recent_grants) = Default::default();
+        let (drain, quota_bytes, connections, calls, usage, recent_grants) = Default::default();
         Self {
             tenant: None,
             http_slots: Rc::default(),
@@ -87,7 +85,6 @@ impl<E: Env, S: Store> ServedKeyspace<E, S> {
             quota_bytes,
             connections,
             calls,
-            backups,
             usage,
             recent_grants,
         }

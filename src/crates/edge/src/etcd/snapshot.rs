@@ -6,6 +6,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use distribkv_base::ids::Revision;
@@ -26,7 +27,7 @@ use super::auth_error::of_access;
 use super::call::{Call, encode};
 use super::options::CLUSTER_VERSION;
 use super::pages::PAGE_BYTES_MAX;
-use super::{error, large_reads};
+use super::{error, lock_queue};
 use crate::access::{AccessError, Freshness, PolicyStore};
 use crate::etcd_snapshot::record::Record;
 use crate::etcd_snapshot::sorter::{Place, Sorter};
@@ -47,7 +48,9 @@ const SORTED_BYTES_MAX: usize = 64 << 20;
 /// The scratch file leaves this multiple of the sorter's memory free beside the node's reserve.
 const FREE_FACTOR: u64 = 4;
 /// The pause between two batches of the layout. Unlike a yield, it lets the executor poll for IO.
-const PAUSE: std::time::Duration = std::time::Duration::from_micros(20);
+const PAUSE: Duration = Duration::from_micros(20);
+/// The time that a client may take for one message while another snapshot waits for its turn.
+const PATIENCE: Duration = Duration::from_secs(5);
 
 struct Export<'a, E: Env, S: Store> {
     call: &'a Call<'a, E, S>,
@@ -67,8 +70,10 @@ pub(super) async fn send<E: Env, S: Store>(
     let (pb::SnapshotRequest {}, _) = message.decode()?;
     answers.unless_gone(call.wait_for_policy(Freshness::Preferred)).await?;
     call.authorize(|rights| rights.root())?;
-    let _slot = call.edge.take_backup_slot().ok_or_else(error::too_many_requests)?;
-    let _memory = answers.unless_gone(large_reads::reserve_for_list(call)).await?;
+    let waiting = async { Ok(call.edge.inner.memory.snapshots.wait(tenant_of(call)).await) };
+    let turn = answers.unless_gone(lock_queue::interruptible(call, waiting)).await?;
+    // The stream keeps the turn until it ends.
+    answers.give_way(PATIENCE, move || turn.is_wanted());
     let store = call.edge.store();
     let others = store.catalog().keyspaces().all().len();
     if others > 0 && call.edge.keyspace().group().0 == store.identity().shards {
@@ -88,6 +93,17 @@ pub(super) async fn send<E: Env, S: Store>(
     leases.rotate_left(negative);
     let mut export = Export { call, answers, header, pin, revision, remaining: None };
     or(delay_compactions_on_full_disk(call, revision), export.run(&leases)).await
+}
+
+/// The id of the call's created keyspace, unless the caller is an operator.
+fn tenant_of<E: Env, S: Store>(call: &Call<'_, E, S>) -> Option<u64> {
+    let (tenant, known) = (call.edge.tenant()?, call.edge.access().node().policy());
+    let mut is_operator = false;
+    let checked = call.authorize(|rights| {
+        is_operator = known.is_some_and(|known| known.policy.is_operator(rights.name()));
+        Ok(())
+    });
+    (checked.is_err() || !is_operator).then_some(tenant.id)
 }
 
 /// A node that is short of disk space releases its pins, but a backup must still be possible. Never returns.
