@@ -13,7 +13,8 @@
 //! Large etcd requests wait for an [`UploadPermit`] instead, which keeps them well below the limits.
 //!
 //! A few bytes are guaranteed to each connection, so that other clients cannot block its small calls.
-//! A created keyspace gets three quarters of what the others leave.
+//! A created keyspace gets three quarters of what the others leave. Its answers and guarantees can exceed
+//! that, so the others count at most half of the core's limit for it.
 //!
 //! Invariants:
 //! - Reserved bytes are released exactly once, when the `Reservation` is dropped.
@@ -56,6 +57,8 @@ pub(super) struct UploadPermit {
 #[derive(Debug)]
 struct Counter {
     reserved: Cell<usize>,
+    /// For a core: the reserved bytes that created keyspaces have above their halves.
+    excess: Cell<usize>,
     bytes_max: Cell<usize>,
     /// Tasks that wait for free bytes, in order of their tickets.
     waiting: RefCell<BTreeMap<u64, Waker>>,
@@ -70,11 +73,28 @@ impl Counter {
     fn new(bytes_max: usize, keyspace: Option<Rc<Counter>>) -> Rc<Self> {
         let (reserved, waiting, last_ticket) = (Cell::new(0), RefCell::default(), Cell::new(0));
         let uploads = Arc::new(Semaphore::new(upload_bytes_max(bytes_max)));
-        Rc::new(Self { reserved, bytes_max: Cell::new(bytes_max), waiting, last_ticket, uploads, keyspace })
+        let (excess, bytes_max) = (Cell::new(0), Cell::new(bytes_max));
+        Rc::new(Self { reserved, excess, bytes_max, waiting, last_ticket, uploads, keyspace })
+    }
+
+    /// The bytes that count against every client.
+    fn counted(&self) -> usize {
+        self.reserved.get() - self.excess.get()
+    }
+
+    fn above_limit(&self) -> usize {
+        self.reserved.get().saturating_sub(self.bytes_max.get())
+    }
+
+    /// Sets the bytes of a keyspace on this core.
+    fn set_part(&self, keyspace: &Self, bytes: usize) {
+        let of_others = self.excess.get() - keyspace.above_limit();
+        keyspace.reserved.set(bytes);
+        self.excess.set(of_others + keyspace.above_limit());
     }
 
     fn has_room(&self, bytes: usize) -> bool {
-        bytes <= self.bytes_max.get().saturating_sub(self.reserved.get())
+        bytes <= self.bytes_max.get().saturating_sub(self.counted())
     }
 
     /// Wakes the first waiting task. That task wakes the next one after its reservation.
@@ -183,7 +203,8 @@ impl Budget {
 
     /// Reserves bytes if both limits permit it.
     pub(super) fn try_reserve(&self, bytes: usize) -> Option<Reservation> {
-        let left_free = self.connection.keyspace.as_ref().map_or(0, |own| (own.reserved.get() + bytes) / 3);
+        let keyspace = self.connection.keyspace.as_ref();
+        let left_free = keyspace.map_or(0, |own| own.above_limit() + (own.reserved.get() + bytes) / 3);
         let has_room = self.connection.has_room(bytes)
             && (self.core.has_room(bytes + left_free) || self.guarantees(bytes));
         has_room.then(|| self.force_reserve(bytes))
@@ -202,7 +223,13 @@ impl Budget {
         let Self { connection, core } = self;
         let twice = |counter: &Counter| counter.bytes_max.get().saturating_mul(2);
         connection.reserved.get() > twice(connection).max(core.bytes_max.get() / 2)
-            || (core.reserved.get() > twice(core) && !self.guarantees(0))
+            || (core.counted() > twice(core) && !self.guarantees(0))
+            || self.is_keyspace_overdrawn()
+    }
+
+    /// Whether it belongs to a created keyspace that exceeds the core's limit by half.
+    pub(super) fn is_keyspace_overdrawn(&self) -> bool {
+        self.connection.keyspace.as_ref().is_some_and(|own| own.above_limit() > self.core.bytes_max.get())
     }
 
     /// Waits until the bytes can be reserved. Reserves at most the connection's limit.
@@ -228,7 +255,7 @@ impl Budget {
             counter.reserved.set(counter.reserved.get() + bytes);
         }
         if let Some(own) = &self.connection.keyspace {
-            own.reserved.set(own.reserved.get() + bytes);
+            self.core.set_part(own, own.reserved.get() + bytes);
         }
         Reservation { budget: self.clone(), bytes, pooled: None, upload: None }
     }
@@ -341,7 +368,7 @@ impl Reservation {
 impl Drop for Reservation {
     fn drop(&mut self) {
         if let Some(own) = &self.budget.connection.keyspace {
-            own.reserved.set(own.reserved.get() - self.bytes);
+            self.budget.core.set_part(own, own.reserved.get() - self.bytes);
         }
         for counter in [&self.budget.connection, &self.budget.core] {
             let reserved = counter.reserved.get();
@@ -396,6 +423,18 @@ mod tests {
         assert!(small.is_some() && other.try_reserve(1).is_none() && !one.is_overdrawn());
         let _beyond = one.force_reserve(2 << 20);
         assert!(one.is_overdrawn() && !other.is_overdrawn());
+    }
+
+    #[test]
+    fn the_unread_answers_of_a_keyspace_leave_half_of_the_core() {
+        let core = CoreBudget::new(1000);
+        let (greedy, neighbour) = (core.of_keyspace(), core.of_keyspace().connection(1000));
+        let unread = greedy.connection(1000).force_reserve(3000);
+        assert!(greedy.connection(1000).try_reserve(1).is_none() && greedy.connection(1000).is_overdrawn());
+        assert!(neighbour.try_reserve(375).is_some() && !neighbour.is_overdrawn());
+        assert!(neighbour.try_reserve(376).is_none());
+        drop(unread);
+        assert!(neighbour.try_reserve(750).is_some() && neighbour.try_reserve(751).is_none());
     }
 
     #[test]

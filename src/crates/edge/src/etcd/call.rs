@@ -72,6 +72,10 @@ pub(super) trait Finish {
 impl Finish for Response {
     async fn finish<E: Env, S: Store>(self, call: &Call<'_, E, S>, reply: Reply) {
         if let Some(blocked) = reply.finish(&self.frame) {
+            // Thousands of admitted calls may each have an answer that is larger than their reservation.
+            if self.reserved.is_none() && call.budget.is_keyspace_overdrawn() {
+                return call.edge.log_dropped_answer();
+            }
             let _reserved = self.reserved.unwrap_or_else(|| call.budget.force_reserve(self.frame.len()));
             Box::pin(blocked.send(call.edge, call.due_late(), self.frame)).await;
         }

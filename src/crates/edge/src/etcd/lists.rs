@@ -60,7 +60,7 @@ pub(super) async fn range<E: Env, S: Store>(
     range: Range,
     consistency: Consistency,
 ) -> Result<KvResponse, Status> {
-    let mut pages = Pages::new(range, consistency, call.pin());
+    let mut pages = Pages::new(range.clone(), consistency, call.pin());
     let (mut list, mut header) = (List { field: KVS_FIELD, ..List::default() }, None);
     // A short first page needs no reservation.
     if let Ok(first) = pages.next_within(call, SHORT_ANSWER_BYTES).await? {
@@ -69,8 +69,14 @@ pub(super) async fn range<E: Env, S: Store>(
         if pages.is_complete() {
             return Response::of(&pb::RangeResponse { header, kvs, more, count }).map(KvResponse::Whole);
         }
-        list.bytes = message::encoded_len_repeated(KVS_FIELD, &kvs);
-        list.kept.push_back((encode(KVS_FIELD, &kvs, list.bytes), call.budget.force_reserve(0)));
+        let bytes = message::encoded_len_repeated(KVS_FIELD, &kvs);
+        if let Some(memory) = call.budget.try_reserve_spare(bytes) {
+            list.bytes = bytes;
+            list.kept.push_back((encode(KVS_FIELD, &kvs, bytes), memory));
+        } else {
+            // Thousands of lists may wait for memory, so this one keeps nothing and starts again.
+            (pages, header) = (Pages::new(range, consistency, call.pin()), None);
+        }
     }
     let mut totals = list.measure(call, pages).await?;
     let header = header.or(totals.header.take());
