@@ -232,12 +232,16 @@ impl<E: Env, S: Store> Call<'_, E, S> {
         if !self.edge.keyspace().is_extended() {
             check_for_earlier_versions(&command)?;
         }
-        if let Some(quota) = self.edge.quota_bytes().filter(|_| command.grows()) {
-            let admitted = self.edge.served.usage.admit(self.edge, quota, &command, self.due());
-            Box::pin(admitted).await.map_err(|error| self.status_of(&error))?;
-        }
+        self.check_quota(&command).await?;
         let _memory = auth_leases::reserve(self, writable.as_ref())?;
         Ok(self.edge.keyspace().change_within(command, writable, self.due()).await)
+    }
+
+    /// Counts a command that adds data towards the quota, or refuses it.
+    pub(super) async fn check_quota(&self, command: &Command) -> Result<(), Status> {
+        let Some(quota) = self.edge.quota_bytes().filter(|_| command.grows()) else { return Ok(()) };
+        let admitted = self.edge.served.usage.admit(self.edge, quota, command, self.due());
+        Box::pin(admitted).await.map_err(|error| self.status_of(&error))
     }
 
     /// A new pin for the reads of this call.

@@ -112,6 +112,7 @@ pub(super) async fn change<E: Env, S: Store>(
 ) -> Result<Served<Answer>, Status> {
     command.check().map_err(|refusal| status_of(call, &KeyspaceError::Refused(refusal)))?;
     let writable = auth_leases::authorize(call, &command)?;
+    call.check_quota(&command).await?;
     let outcome = call.edge.keyspace().change_within(command, writable, call.due()).await;
     outcome.map_err(|error| status_of(call, &error))
 }

@@ -203,6 +203,7 @@ impl<'a, E: Env, S: Store> Waiter<'a, E, S> {
     async fn write(&mut self, command: Command) -> Result<Served<Answer>, Status> {
         command.check().map_err(error::of_refusal)?;
         let writable = auth_leases::authorize(self.call, &command)?;
+        self.call.check_quota(&command).await?;
         self.writing = Some(Box::pin(self.call.edge.keyspace().change_within(command, writable, self.due())));
         let outcome = self.complete_write().await.expect("a write was started above");
         outcome.map_err(|error| queue::status_of(self.call, &error))
