@@ -6,11 +6,12 @@ use distribkv_shard::route::call::Consistency;
 use distribkv_state::auth::Action;
 use distribkv_state::mvcc::{Answer, Command, LeaseId, Query, Refusal};
 use prost::Message;
+use tokio::sync::MutexGuard;
 
 use super::call::{Call, Response, encode};
 use super::convert::signed;
 use super::method::LeaseCall;
-use super::{auth_leases, error, large_reads};
+use super::{auth_leases, error, large_reads, lock_queue};
 use crate::grpc::message::RawMessage;
 use crate::grpc::status::{Code, Status};
 use crate::keyspace::{KeyspaceError, Served};
@@ -34,14 +35,30 @@ pub(super) async fn answer<E: Env, S: Store>(
             command.check().map_err(error::of_refusal)?;
             Response::of(&pb::LeaseRevokeResponse { header: call.header(&call.change(command).await?) })
         }
-        LeaseCall::TimeToLive => list_response(call, time_to_live(call, message.decode()?.0).await?).await,
+        LeaseCall::TimeToLive => {
+            let (request, _) = message.decode::<pb::LeaseTimeToLiveRequest>()?;
+            let _turn = if request.keys { list_turn(call).await? } else { None };
+            list_response(call, time_to_live(call, request).await?).await
+        }
         LeaseCall::Leases => {
             let (pb::LeaseLeasesRequest {}, _) = message.decode()?;
+            let _turn = list_turn(call).await?;
             let served = leases(call).await?;
             let leases = served.value.iter().map(|lease| pb::LeaseStatus { id: lease.0 }).collect();
             list_response(call, pb::LeaseLeasesResponse { header: call.header(&served), leases }).await
         }
     }
+}
+
+/// Waits until a created keyspace builds no other list on this core.
+async fn list_turn<'a, E: Env, S: Store>(
+    call: &Call<'a, E, S>,
+) -> Result<Option<MutexGuard<'a, ()>>, Status> {
+    if call.edge.tenant().is_none() {
+        return Ok(None);
+    }
+    let turn = call.edge.served.list_turn.lock();
+    Box::pin(lock_queue::interruptible(call, async { Ok(Some(turn.await)) })).await
 }
 
 /// Lists the leases in the order of their expiry, or of their ids during an upgrade.

@@ -3,11 +3,12 @@
 //! A NOSPACE alarm has two sources. One that an operator raised is replicated and stays until it is cleared.
 //! A node also reports one for itself while its disk is short of space; that one ends by itself.
 
+use std::sync::Arc;
 use std::task::Poll;
 
 use distribkv_base::ids::Revision;
 use distribkv_client::wire::etcdserverpb as pb;
-use distribkv_env::Env;
+use distribkv_env::{Env, signal};
 use distribkv_shard::feature::Feature;
 use distribkv_shard::route::call::Consistency;
 use distribkv_state::mvcc::{Alarm, Answer, Command, Query, Refusal};
@@ -18,7 +19,7 @@ use super::call::{Call, Response};
 use super::convert::signed;
 use super::method::MaintenanceCall;
 use super::options::{CLUSTER_VERSION, ETCD_VERSION};
-use super::{error, request};
+use super::{error, lock_queue, request};
 use crate::grpc::guard::{Guarded, guard};
 use crate::grpc::message::RawMessage;
 use crate::grpc::status::{Code, Status};
@@ -101,10 +102,17 @@ pub(super) async fn compact<E: Env, S: Store>(
 
 /// Waits until the local replica has merged its changes into a table.
 async fn merge<E: Env, S: Store>(call: &Call<'_, E, S>) -> Result<(), Status> {
-    let store = call.edge.store();
-    let identity = store.identity();
-    let merged = store.snapshot(vec![call.edge.keyspace().group()], call.due_late()).await;
-    merged.map_err(|failure| status_of(&failure, identity.shards))
+    let waiting = async { Ok(Arc::clone(&call.edge.served.merge_turn).lock_owned().await) };
+    let turn = Box::pin(lock_queue::interruptible(call, waiting)).await?;
+    let (edge, due) = (call.edge.clone(), call.due_late());
+    let (sender, receiver) = signal::answer();
+    // The replica keeps the request of a cancelled call, so a task holds the turn.
+    call.edge.env().spawn(async move {
+        sender.send(edge.store().snapshot(vec![edge.keyspace().group()], due).await);
+        drop(turn);
+    });
+    let merged = receiver.await.ok_or_else(Status::shutting_down)?;
+    merged.map_err(|failure| status_of(&failure, call.edge.store().identity().shards))
 }
 
 async fn node_status<E: Env, S: Store>(call: &Call<'_, E, S>) -> Result<store::Status, Status> {

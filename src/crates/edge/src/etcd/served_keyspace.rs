@@ -36,6 +36,10 @@ pub(crate) struct ServedKeyspace<E: Env, S: Store> {
     pub(crate) http_slots: Rc<()>,
     /// A created keyspace has one place in the node's queues for hashes and changes of users.
     pub(super) auth_turn: tokio::sync::Mutex<()>,
+    /// One list of leases or of their keys is built at a time, because its size is unknown in advance.
+    pub(super) list_turn: tokio::sync::Mutex<()>,
+    /// One request for a merge waits at the replica, whose queue also serves backups.
+    pub(super) merge_turn: Arc<tokio::sync::Mutex<()>>,
     pub(super) usage: Usage,
     pub(super) recent_grants: RecentGrants,
 }
@@ -76,6 +80,8 @@ impl<E: Env, S: Store> ServedKeyspace<E, S> {
         Self {
             tenant: None,
             http_slots: Rc::default(),
+            list_turn: tokio::sync::Mutex::default(),
+            merge_turn: Arc::default(),
             auth_turn: tokio::sync::Mutex::default(),
             handle,
             watches,
