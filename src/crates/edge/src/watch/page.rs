@@ -66,16 +66,16 @@ pub(super) struct Page {
     sent: Cell<usize>,
 }
 
-impl Page {
-    pub(super) fn new(
-        revisions: Range<Revision>,
-        coverage: Coverage,
-        events: Vec<Event>,
-        memory: &Memory,
-    ) -> Self {
+/// The encoded events of a page that is still being read. They take a fraction of the memory of decoded ones.
+#[derive(Default)]
+pub(super) struct Draft {
+    buffer: Vec<u8>,
+    slots: Vec<Slot>,
+}
+
+impl Draft {
+    pub(super) fn append(&mut self, events: Vec<Event>) {
         let has_previous = events.iter().any(|event| event.previous.is_some());
-        let key_of = |index: &usize| &events[*index].kv.key;
-        let extremes = (0..events.len()).min_by_key(key_of).zip((0..events.len()).max_by_key(key_of));
         let slot = |event: &Event| Slot {
             revision: event.kv.mod_revision,
             kind: event.kind,
@@ -83,28 +83,58 @@ impl Page {
             with_previous: 0..0,
             key: 0..0,
         };
-        let mut slots: Vec<Slot> = events.iter().map(slot).collect();
+        let first = self.slots.len();
+        self.slots.extend(events.iter().map(slot));
+        let (slots, buffer) = (&mut self.slots[first..], &mut self.buffer);
         let mut messages: Vec<_> = events.into_iter().map(message_of).collect();
         let previous: Vec<_> = messages.iter_mut().map(|event| event.prev_kv.take()).collect();
-        // The buffer never grows, so each value is copied once for each form of its event.
+        // The buffer grows only once, so each value is copied once for each form of its event.
         let plain_bytes = prost::encoding::message::encoded_len_repeated(EVENTS_FIELD, &messages);
         let previous_bytes =
             previous.iter().flatten().map(|kv| kv.encoded_len() + PREVIOUS_OVERHEAD_BYTES_MAX);
         let second_bytes = if has_previous { plain_bytes + previous_bytes.sum::<usize>() } else { 0 };
         let kvs = || messages.iter().filter_map(|event| event.kv.as_ref());
-        let mut buffer =
-            Vec::with_capacity(plain_bytes + second_bytes + kvs().map(|kv| kv.key.len()).sum::<usize>());
+        buffer.reserve(plain_bytes + second_bytes + kvs().map(|kv| kv.key.len()).sum::<usize>());
         for (slot, event) in slots.iter_mut().zip(&messages) {
-            slot.plain = encode(event, &mut buffer);
+            slot.plain = encode(event, buffer);
         }
         for ((slot, event), prev_kv) in slots.iter_mut().zip(&mut messages).zip(previous) {
             event.prev_kv = prev_kv;
-            slot.with_previous = if has_previous { encode(event, &mut buffer) } else { slot.plain.clone() };
+            slot.with_previous = if has_previous { encode(event, buffer) } else { slot.plain.clone() };
         }
         for (slot, kv) in slots.iter_mut().zip(messages.iter().filter_map(|event| event.kv.as_ref())) {
             slot.key = buffer.len()..buffer.len() + kv.key.len();
             buffer.extend_from_slice(&kv.key);
         }
+    }
+
+    pub(super) fn weight(&self) -> usize {
+        self.buffer.len() + size_of_val(&self.slots[..])
+    }
+
+    pub(super) fn keys(&self) -> impl Iterator<Item = &[u8]> {
+        self.slots.iter().map(|slot| &self.buffer[slot.key.clone()])
+    }
+}
+
+impl Page {
+    /// The page with the events of the draft, followed by `events`.
+    pub(super) fn new(
+        revisions: Range<Revision>,
+        coverage: Coverage,
+        mut draft: Draft,
+        events: Vec<Event>,
+        memory: &Memory,
+    ) -> Self {
+        let has_grown = !draft.slots.is_empty();
+        draft.append(events);
+        let Draft { mut buffer, mut slots } = draft;
+        if has_grown {
+            buffer.shrink_to_fit();
+            slots.shrink_to_fit();
+        }
+        let key_of = |index: &usize| &buffer[slots[*index].key.clone()];
+        let extremes = (0..slots.len()).min_by_key(key_of).zip((0..slots.len()).max_by_key(key_of));
         let (buffer, extremes) = (memory.share(buffer), extremes.map(<[usize; 2]>::from));
         Self { revisions, coverage, buffer, slots, extremes, by_key: OnceCell::new(), sent: Cell::new(0) }
     }

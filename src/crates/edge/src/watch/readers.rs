@@ -14,7 +14,7 @@ use distribkv_shard::route::call::{Consistency, Failure, FailureKind};
 use distribkv_state::mvcc::{Answer, Event, EventsQuery, Pin, Position, Query, Refusal};
 
 use super::coverage::Coverage;
-use super::page::Page;
+use super::page::{Draft, Page};
 use super::pages::Pages;
 use super::shared::Shared;
 use super::source::Source;
@@ -41,6 +41,8 @@ const LARGE_REVISION_PAGES: usize = 4;
 /// The previous values of one revision may take this multiple of the memory for events. The state machine
 /// does not limit them.
 const PREVIOUS_FACTOR_MAX: usize = 4;
+/// A whole revision may take as much, or this multiple of the memory for watchers: a quarter of the node's.
+const REVISION_FACTOR_MAX: usize = 2;
 
 /// The readable revisions of the replica.
 #[derive(Clone, Copy)]
@@ -51,6 +53,8 @@ pub(super) struct Bounds {
 
 /// The events of whole revisions.
 struct Revisions {
+    /// The first events of a large revision.
+    draft: Draft,
     events: Vec<Event>,
     end: Revision,
     /// Whether the replica has later revisions.
@@ -111,12 +115,12 @@ async fn feed<E: Env, K: Source>(shared: Rc<Shared<E, K>>) {
             Ok(read) if read.end <= from => {}
             // A watcher that was created during the read needs more than it returned.
             Ok(_) if !has_previous && shared.watchers.borrow().any_wants_previous() => continue,
-            Ok(Revisions { mut events, end, has_more }) => {
+            Ok(Revisions { draft, mut events, end, has_more }) => {
                 if shared.planted.is(PlantedBug::WatchEventLostAtLeaderChange) && term != shared.term.get() {
                     term = shared.term.get();
                     events.retain(|event| event.kv.mod_revision > from);
                 }
-                publish(&shared, encode(&shared, wanted, end, events).await);
+                publish(&shared, encode(&shared, wanted, end, draft, events).await);
                 growth = if has_more { (2 * growth).min(growth_max) } else { (growth / 2).max(1) };
                 if has_more || end.0 - from.0 < BUSY_REVISIONS_MIN {
                     // The streams send this page first.
@@ -124,7 +128,8 @@ async fn feed<E: Env, K: Source>(shared: Rc<Shared<E, K>>) {
                     continue;
                 }
             }
-            // The replica has skipped entries by installing a table, or has released the pin.
+            // The replica has skipped entries by installing a table, or has released the pin. Or the
+            // revision is too large for the window.
             Err(KeyspaceError::Refused(Refusal::Compacted { compacted })) => {
                 shared.watchers.borrow_mut().wake_idle(from, |_| true);
                 shared.pages.replace(Pages::starting_at(compacted.max(from)));
@@ -163,8 +168,8 @@ async fn read_history<E: Env, K: Source>(shared: Rc<Shared<E, K>>) {
         let Some(mut wanted) = shared.watchers.borrow().wanted(round) else { break };
         match read_revisions(&shared, &mut wanted, &Pin::default(), None).await {
             Ok(read) if read.end <= wanted.from => shared.env.sleep(RETRY_DELAY).await,
-            Ok(Revisions { events, end, .. }) => {
-                let page = encode(&shared, wanted, end, events).await;
+            Ok(Revisions { draft, events, end, .. }) => {
+                let page = encode(&shared, wanted, end, draft, events).await;
                 let checked = shared.watchers.borrow_mut().offer(&page, shared.pages.borrow().start());
                 shared.throttle.charge(&mut account, Cost::of_read(&page).plus(Cost::of_searches(checked)));
                 shared.pages.borrow_mut().cache(page, &shared.limits);
@@ -183,8 +188,8 @@ async fn read_history<E: Env, K: Source>(shared: Rc<Shared<E, K>>) {
     shared.is_reading_history.set(false);
 }
 
-/// Reads until the first revision is complete, and drops an incomplete last one. The state machine limits the
-/// size of a revision. `feed_growth` is `None` for a read of the history.
+/// Reads until the first revision is complete, and drops an incomplete last one. The watchers of a revision
+/// that exceeds the memory see a compaction. `feed_growth` is `None` for a read of the history.
 async fn read_revisions<E: Env, K: Source>(
     shared: &Shared<E, K>,
     wanted: &mut Wanted,
@@ -192,7 +197,10 @@ async fn read_revisions<E: Env, K: Source>(
     feed_growth: Option<usize>,
 ) -> Result<Revisions, KeyspaceError> {
     let (mut events, mut pages, mut previous_bytes) = (Vec::new(), 0, 0);
-    let mut from = Position { revision: wanted.from, sub: 0 };
+    let start = Position { revision: wanted.from, sub: 0 };
+    let (mut from, mut draft) = (start, Draft::default());
+    let previous_bytes_max = PREVIOUS_FACTOR_MAX * shared.limits.event_bytes_max;
+    let bytes_max = previous_bytes_max.max(REVISION_FACTOR_MAX * shared.limits.watcher_bytes_max);
     loop {
         let query = EventsQuery {
             from,
@@ -210,24 +218,31 @@ async fn read_revisions<E: Env, K: Source>(
         events.extend(served.value.events);
         if next.revision > wanted.from || next <= from {
             events.truncate(events.partition_point(|event| event.kv.mod_revision < next.revision));
-            return Ok(Revisions { events, end: next.revision, has_more: next.revision <= served.revision });
+            return Ok(Revisions {
+                draft,
+                events,
+                end: next.revision,
+                has_more: next.revision <= served.revision,
+            });
         }
         (from, pages) = (next, pages + 1);
         if shared.watchers.borrow().len() == 0 {
-            return Ok(Revisions { events: Vec::new(), end: wanted.from, has_more: true });
+            break;
         }
-        if wanted.coverage.has_previous
-            && previous_bytes > PREVIOUS_FACTOR_MAX * shared.limits.event_bytes_max
-        {
-            wanted.coverage.has_previous = false;
-            for event in &mut events {
-                event.previous = None;
-            }
+        let has_previous = wanted.coverage.has_previous;
+        if previous_bytes > previous_bytes_max || draft.weight() > bytes_max {
             // The feed leaves such watchers to the history reader, which tries again with only their keys.
             if feed_growth.is_none() {
-                let keys = events.iter().map(|event| &event.kv.key[..]).collect();
-                shared.watchers.borrow_mut().overtake_previous(wanted.from, keys);
+                let keys = draft.keys().chain(events.iter().map(|event| &event.kv.key[..])).collect();
+                shared.watchers.borrow_mut().overtake_keys(wanted.from, keys, has_previous);
+                break;
             }
+            if !has_previous {
+                return Err(KeyspaceError::Refused(Refusal::Compacted { compacted: wanted.from.next() }));
+            }
+            wanted.coverage.has_previous = false;
+            (events, draft, pages, previous_bytes) = Default::default();
+            from = start;
         }
         if pages == LARGE_REVISION_PAGES
             && feed_growth.is_some()
@@ -236,15 +251,26 @@ async fn read_revisions<E: Env, K: Source>(
             events.retain(|event| watched.keys.contains(&event.kv.key));
             wanted.coverage = Coverage { has_previous: wanted.coverage.has_previous, ..watched };
         }
+        if pages >= LARGE_REVISION_PAGES {
+            draft.append(std::mem::take(&mut events));
+        }
     }
+    Ok(Revisions { draft: Draft::default(), events: Vec::new(), end: wanted.from, has_more: true })
 }
 
-async fn encode<E: Env, K>(shared: &Shared<E, K>, wanted: Wanted, end: Revision, events: Vec<Event>) -> Page {
+async fn encode<E: Env, K>(
+    shared: &Shared<E, K>,
+    wanted: Wanted,
+    end: Revision,
+    draft: Draft,
+    events: Vec<Event>,
+) -> Page {
     let versions = events.iter().flat_map(|event| event.previous.iter().chain([&event.kv]));
     let bytes: usize = versions.map(|kv| size_of_val(kv) + kv.key.len() + kv.value.len()).sum();
+    let is_short = bytes + draft.weight() <= INLINE_ENCODE_BYTES_MAX;
     let memory = shared.memory.clone();
-    let encoding = move || Page::new(wanted.from..end, wanted.coverage, events, &memory);
-    if bytes <= INLINE_ENCODE_BYTES_MAX { encoding() } else { shared.env.offload(encoding).await }
+    let encoding = move || Page::new(wanted.from..end, wanted.coverage, draft, events, &memory);
+    if is_short { encoding() } else { shared.env.offload(encoding).await }
 }
 
 async fn back_off<E: Env, K: Source>(shared: &Shared<E, K>, error: KeyspaceError) {

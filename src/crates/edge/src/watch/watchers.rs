@@ -242,8 +242,8 @@ impl Watchers {
         }
     }
 
-    /// The same for the watchers that wait for the previous values of these keys in a revision.
-    pub(super) fn overtake_previous(&mut self, revision: Revision, mut keys: Vec<&[u8]>) {
+    /// The same for the watchers that wait for these keys in a revision, or only for their previous values.
+    pub(super) fn overtake_keys(&mut self, revision: Revision, mut keys: Vec<&[u8]>, only_previous: bool) {
         keys.sort_unstable();
         self.oversized = revision;
         // With so many watchers, the next read would cover these keys again.
@@ -251,7 +251,8 @@ impl Watchers {
         for slot in self.behind_at(revision..revision.next()) {
             let Scope { span, has_previous } = &self[slot].cursor.scope;
             let first = keys.get(keys.partition_point(|key| span.start > **key));
-            if *has_previous && (are_many || first.is_some_and(|key| span.contains(key))) {
+            if (*has_previous || !only_previous) && (are_many || first.is_some_and(|key| span.contains(key)))
+            {
                 self[slot].overtaken_by = Some(revision.next());
                 self.set_state(slot, State::Ready);
             }
