@@ -23,6 +23,7 @@
 
 pub mod accept;
 pub(crate) mod activity;
+mod backlog;
 pub(crate) mod client_info;
 pub(crate) mod graceful_close;
 pub(crate) mod handshakes;
@@ -199,6 +200,7 @@ struct Driver<IO, E: Env, S: Store> {
     calls: Calls<E, S>,
     budget: Budget,
     activity: Rc<Activity<E>>,
+    backlog: backlog::Backlog,
     keepalive: Keepalive,
     timer: Pin<Box<dyn Future<Output = ()>>>,
     methods: MethodCache,
@@ -245,6 +247,7 @@ where
             calls: Calls::default(),
             budget,
             activity: Activity::new(edge.env().clone(), now),
+            backlog: backlog::Backlog::new(Rc::clone(&edge.served.backlog)),
             keepalive: Keepalive::Idle(now + limits.keepalive_interval),
             timer: Box::pin(edge.env().sleep(limits.handshake_timeout.min(limits.keepalive_interval))),
             methods: MethodCache::default(),
@@ -271,8 +274,10 @@ where
         if self.transport.input.is_empty() {
             self.transport.input = self.edge.inner.input_buffers.take(self.edge.limits());
         }
+        let unread = self.channel.session().unread_bytes();
         let polled = match self.poll_io(context) {
             Poll::Ready(end) => Poll::Ready(end),
+            Poll::Pending if !self.admits_backlog(unread, context) => Poll::Ready(End::Lost),
             Poll::Pending => self.poll_timers(context),
         };
         match polled {
@@ -281,6 +286,25 @@ where
         }
         self.release_buffers();
         polled
+    }
+
+    /// Counts the unsent output, and the input that was unread before this turn and still is.
+    fn admits_backlog(&mut self, unread_before: usize, context: &Context<'_>) -> bool {
+        if self.edge.tenant().is_none() {
+            return true;
+        }
+        let session = self.channel.session();
+        let unread = session.unread_bytes();
+        if unread > unread_before.max(backlog::GUARANTEED_BYTES) {
+            // New input counts in the next turn, after the streams have run.
+            context.waker().wake_by_ref();
+        }
+        let bytes = unread.min(unread_before) + session.output().len();
+        let fits = self.backlog.resize(bytes, self.edge.limits().core_bytes_max);
+        if !fits {
+            self.edge.log_refusal("too many clients of a keyspace do not read: closing their connections");
+        }
+        fits
     }
 
     fn release_buffers(&mut self) {

@@ -31,6 +31,8 @@ pub(crate) struct ServedKeyspace<E: Env, S: Store> {
     /// The quota that the catalog sets.
     pub(crate) quota_bytes: Cell<Option<u64>>,
     pub(crate) connections: Cell<usize>,
+    /// The bytes that are stuck in its connections.
+    pub(crate) backlog: Rc<Cell<usize>>,
     pub(crate) calls: Cell<u64>,
     /// One reference for each of its HTTP connections, plus this one.
     pub(crate) http_slots: Rc<()>,
@@ -80,6 +82,7 @@ impl<E: Env, S: Store> ServedKeyspace<E, S> {
         Self {
             tenant: None,
             http_slots: Rc::default(),
+            backlog: Rc::default(),
             list_turn: tokio::sync::Mutex::default(),
             merge_turn: Arc::default(),
             auth_turn: tokio::sync::Mutex::default(),

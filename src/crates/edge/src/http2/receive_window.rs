@@ -65,6 +65,10 @@ impl ReceiveWindow {
         Ok(())
     }
 
+    pub(super) fn unread(&self) -> u32 {
+        self.unread
+    }
+
     /// Counts bytes that were read.
     pub(super) fn consume(&mut self, bytes: u32) {
         assert!(bytes <= self.unread, "{bytes} bytes were read, but only {} are unread", self.unread);

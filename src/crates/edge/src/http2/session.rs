@@ -195,6 +195,11 @@ impl Session {
         std::mem::take(&mut self.refused)
     }
 
+    /// The received bytes that no stream has read yet.
+    pub(crate) fn unread_bytes(&self) -> usize {
+        self.receive_window.unread() as usize
+    }
+
     /// Exempts a stream from the limit of concurrent streams.
     pub(super) fn mark_long_lived(&mut self, id: u32) {
         self.streams.mark_long_lived(id);
