@@ -45,6 +45,9 @@ pub(crate) const BACKLOG: i32 = 4096;
 /// The most free connections that the handshakes of a listener may use. It bounds the queue of signatures.
 const TLS_HANDSHAKES_MAX: usize = 4096;
 
+/// The handshakes that the port of a keyspace may have although other ports have taken all places.
+const GUARANTEED_HANDSHAKES: usize = 4;
+
 /// Connections accepted before the executor's other tasks run.
 const ACCEPTS_PER_TURN_MAX: usize = 64;
 
@@ -209,14 +212,19 @@ impl<E: Env, S: Store> Edge<E, S> {
         handshakes: &Rc<Handshakes>,
         on_peer: Rc<dyn Fn(TcpIo)>,
     ) {
+        // One reference for each handshake of this listener, plus this one.
+        let own = Rc::new(());
+        let has_guarantee = || entrance.keyspace.is_some() && Rc::strong_count(&own) <= GUARANTEED_HANDSHAKES;
         loop {
             if listener.readable().await.is_err() {
                 self.env().sleep(ACCEPT_PAUSE).await;
             }
             for _ in 0..ACCEPTS_PER_TURN_MAX {
-                self.make_room(handshakes).await;
+                self.make_room(handshakes, has_guarantee).await;
                 match listener.accept() {
-                    Ok(accepted) => self.start_handshake(accepted, entrance, handshakes, on_peer.clone()),
+                    Ok(accepted) => {
+                        self.start_handshake(accepted, entrance, handshakes, Rc::clone(&own), on_peer.clone())
+                    }
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
                     // The client has closed the connection already.
                     Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
@@ -231,8 +239,8 @@ impl<E: Env, S: Store> Edge<E, S> {
     }
 
     /// Waits until another connection fits.
-    async fn make_room(&self, handshakes: &Handshakes) {
-        loop {
+    async fn make_room(&self, handshakes: &Handshakes, has_guarantee: impl Fn() -> bool) {
+        while !has_guarantee() {
             let free = self.limits().connections_max.saturating_sub(self.connections());
             match handshakes.make_room(free.min(TLS_HANDSHAKES_MAX), self.env().now()) {
                 Fit::Yes => return,
@@ -250,6 +258,7 @@ impl<E: Env, S: Store> Edge<E, S> {
         (stream, from): (Socket, Option<SocketAddr>),
         entrance: Entrance,
         handshakes: &Rc<Handshakes>,
+        of_listener: Rc<()>,
         on_peer: Rc<dyn Fn(TcpIo)>,
     ) {
         let (edge, handshake) = (self.clone(), handshakes.begin(self.env().now()));
@@ -262,7 +271,7 @@ impl<E: Env, S: Store> Edge<E, S> {
                 Ok(()) => edge.identify(&mut io, from, entrance, &handshake).await,
                 Err(_) => None,
             };
-            drop(handshake);
+            drop((handshake, of_listener));
             let Some((protocol, info, edge)) = identified else { return };
             match protocol {
                 Protocol::Http1 => {

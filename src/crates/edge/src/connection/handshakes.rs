@@ -4,7 +4,8 @@
 //! the node's cryptography does not count.
 //!
 //! Invariants:
-//! - No connection is accepted while `count_max` ones are [`Stage::Unidentified`].
+//! - No connection is accepted while `count_max` ones are [`Stage::Unidentified`], except for the few that
+//!   are guaranteed to the port of each keyspace.
 //! - TLS handshakes take longer, so they may also use the free places for client connections of the core.
 //! - Only a connection with a silence of [`GRACE`] is evicted. Until there is one, new connections stay in
 //!   the kernel's backlog, so that a burst of reconnecting clients is served and not closed.
