@@ -5,8 +5,12 @@
 //!   drops Raft messages, which Raft sends again, and answers calls with OVERLOADED.
 //! - Short replies are always accepted. Their number is limited, because the number of calls in flight is. A
 //!   long reply that does not fit is returned, and the caller replaces it by a short one.
+//! - If one group has most of a full queue, the others get half of the limit in addition.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::OnceLock;
+
+use distribkv_base::ids::ShardId;
 
 use crate::route::parcel::Parcel;
 
@@ -27,6 +31,28 @@ pub struct Outbox<P: Ord + Copy> {
 struct Queue {
     parcels: VecDeque<Parcel>,
     bytes: usize,
+    /// The group that had most of the bytes when the queue became full.
+    dominant: OnceLock<Option<ShardId>>,
+}
+
+impl Queue {
+    fn is_filled_by_other_than(&self, group: Option<ShardId>) -> bool {
+        let dominant = *self.dominant.get_or_init(|| {
+            let mut bytes: BTreeMap<_, usize> = BTreeMap::new();
+            for parcel in &self.parcels {
+                *bytes.entry(owner_of(parcel)).or_default() += parcel.weight();
+            }
+            bytes.into_iter().find(|(_, own)| *own > self.bytes / 2)?.0
+        });
+        dominant.is_some() && dominant != group
+    }
+}
+
+fn owner_of(parcel: &Parcel) -> Option<ShardId> {
+    match parcel {
+        Parcel::Reply(reply) => reply.outcome.as_ref().ok().map(|answered| answered.shard),
+        other => other.group(),
+    }
 }
 
 impl<P: Ord + Copy> Outbox<P> {
@@ -43,7 +69,12 @@ impl<P: Ord + Copy> Outbox<P> {
         let queue = self.queues.entry(to).or_default();
         let weight = parcel.weight();
         let is_short_reply = matches!(parcel, Parcel::Reply(_)) && weight <= SHORT_REPLY_BYTES;
-        if !is_short_reply && !queue.parcels.is_empty() && queue.bytes + weight > self.bytes_max {
+        let excess = (queue.bytes + weight).saturating_sub(self.bytes_max);
+        let fits = excess == 0
+            || is_short_reply
+            || queue.parcels.is_empty()
+            || (excess <= self.bytes_max / 2 && queue.is_filled_by_other_than(owner_of(&parcel)));
+        if !fits {
             return Err(parcel);
         }
         queue.bytes += weight;
@@ -56,6 +87,7 @@ impl<P: Ord + Copy> Outbox<P> {
         match self.queues.get_mut(&to) {
             Some(queue) => {
                 queue.bytes = 0;
+                queue.dominant.take();
                 // The next batch is likely to be as large as this one, so its capacity is allocated at once.
                 let room = queue.parcels.len().min(ROOM_AHEAD_MAX);
                 std::mem::replace(&mut queue.parcels, VecDeque::with_capacity(room))
@@ -103,6 +135,17 @@ mod tests {
         let body = Body::Query(QueryAnswer::Get(Some(found)));
         let id = CallId { node, incarnation: 1, core: CoreId(0), number: 1 };
         Reply { id, outcome: Ok(Answered { node, shard, term, revision: Revision(2), body }) }
+    }
+
+    #[test]
+    fn a_group_that_fills_a_queue_leaves_room_for_the_others() {
+        let mut outbox = Outbox::new(100_000);
+        let mut accepted = |group| {
+            let mut long = reply(9000);
+            long.outcome.as_mut().expect("an answer").shard = ShardId(group);
+            (0..100).take_while(|_| outbox.push(2, Parcel::Reply(long.clone())).is_ok()).count()
+        };
+        assert_eq!([accepted(1), accepted(2), accepted(3)], [10, 6, 0]);
     }
 
     #[test]

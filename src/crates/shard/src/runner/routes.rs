@@ -36,6 +36,8 @@ pub(super) struct Routes {
     inbox: VecDeque<Event>,
     /// When the first event of the inbox arrived.
     inbox_since: Option<Instant>,
+    /// The calls to each created keyspace since the inbox was half full.
+    late_calls: BTreeMap<ShardId, usize>,
     links: Outbox<NodeId>,
     mesh: BTreeMap<CoreId, VecDeque<MeshItem>>,
     /// Buffers for the calls, events and parcels of a turn. They are empty between turns, and keep their
@@ -52,6 +54,7 @@ impl Routes {
             directory: Directory::new(config.layout.groups()),
             inbox: VecDeque::new(),
             inbox_since: None,
+            late_calls: BTreeMap::new(),
             links: Outbox::new(config.limits.outbox_bytes_max),
             mesh: BTreeMap::new(),
             sendings: Vec::new(),
@@ -114,6 +117,7 @@ impl Routes {
 
     /// Takes the queued events. [`Self::return_events`] gives the buffer back.
     pub(super) fn take_events(&mut self) -> VecDeque<Event> {
+        self.late_calls.clear();
         std::mem::replace(&mut self.inbox, std::mem::take(&mut self.events))
     }
 
@@ -295,11 +299,27 @@ impl Routes {
         if core != self.config.core() {
             return self.push_mesh(core, MeshItem::Parcel(parcel));
         }
-        if self.inbox.len() < self.config.limits.inbox_max || matches!(parcel, Parcel::Reply(_)) {
+        if self.admit(&parcel) {
             return self.inbox.push_back(Event::Parcel(parcel));
         }
         if let Parcel::Call(call) = parcel {
             self.answer_overload(&call);
+        }
+    }
+
+    /// Whether a parcel fits into the inbox. Of its second half, the calls to a created keyspace leave as
+    /// much as they take.
+    fn admit(&mut self, parcel: &Parcel) -> bool {
+        let free = self.config.limits.inbox_max.saturating_sub(self.inbox.len());
+        match parcel {
+            Parcel::Reply(_) => true,
+            _ if free == 0 => false,
+            Parcel::Call(call) if free < self.inbox.len() && call.shard.0 >= self.config.layout.groups() => {
+                let own = self.late_calls.entry(call.shard).or_default();
+                *own += 1;
+                *own <= free
+            }
+            _ => true,
         }
     }
 
