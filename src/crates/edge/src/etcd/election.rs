@@ -21,7 +21,7 @@ use crate::grpc::reply::{Reply, SendError};
 use crate::grpc::status::Status;
 use crate::keyspace::Keyspace;
 use crate::store::Store;
-use crate::watch::{Create, WatchStream};
+use crate::watch::{Create, DecodedEvents, WatchStream};
 
 // Clients compare these texts with etcd's.
 const NO_LEADER: &str = "election: no leader";
@@ -114,7 +114,7 @@ async fn observe<E: Env, S: Store>(call: &Call<'_, E, S>, mut messages: Messages
     let Ok(mut answers) = reply.start(edge, call.deadline) else { return };
     let keys = queue::keys_of(&name);
     let mut observer =
-        Observer { call, keys: keys.clone(), watches: None, events: Vec::new().into_iter(), leader: None };
+        Observer { call, keys: keys.clone(), watches: None, events: DecodedEvents::default(), leader: None };
     let status = loop {
         let next = queue::interruptible(call, async { encode(&observer.next().await?) });
         let next = call.while_permitted(|rights| rights.range(Action::Read, &keys), next);
@@ -140,7 +140,7 @@ struct Observer<'a, E: Env, S: Store> {
     keys: KeyRange,
     /// `None`: the leader has to be read.
     watches: Option<WatchStream<E, Keyspace<E, S>>>,
-    events: std::vec::IntoIter<mvccpb::Event>,
+    events: DecodedEvents,
     /// The leader's key.
     leader: Option<Vec<u8>>,
 }
@@ -153,7 +153,7 @@ impl<E: Env, S: Store> Observer<'_, E, S> {
                 (Some(_), Some(event)) => self.apply(event),
                 (Some(watches), None) => {
                     match queue::next_events(watches).await? {
-                        Some(events) => self.events = events.into_iter(),
+                        Some(events) => self.events = events,
                         None => self.watches = None,
                     }
                     None
@@ -169,7 +169,7 @@ impl<E: Env, S: Store> Observer<'_, E, S> {
         let served = queue::read_with_retries(self.call, leader_query(self.keys.clone())).await?;
         let create = Create { start: Some(served.revision.next()), ..Create::of(self.keys.clone()) };
         self.watches.insert(self.call.open_watches()).create(create);
-        self.events = Vec::new().into_iter();
+        self.events = DecodedEvents::default();
         let kv = found(&served.value, 0).cloned();
         self.leader = kv.as_ref().map(|kv| kv.key.to_vec());
         Ok(kv.map(|kv| pb::LeaderResponse { header: self.call.header(&served), kv: Some(key_value(kv)) }))

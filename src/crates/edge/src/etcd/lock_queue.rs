@@ -4,7 +4,6 @@ use std::future::pending;
 use std::time::Duration;
 
 use bytes::Bytes;
-use distribkv_client::wire::mvccpb;
 use distribkv_client::wire::v1::Reason;
 use distribkv_env::Env;
 use distribkv_shard::route::call::{Consistency, FailureKind};
@@ -23,7 +22,7 @@ use crate::grpc::message::RawMessage;
 use crate::grpc::status::{Code, Status};
 use crate::keyspace::{Keyspace, KeyspaceError, Served};
 use crate::store::Store;
-use crate::watch::{Body, WatchStream};
+use crate::watch::{Body, DecodedEvents, WatchStream};
 
 /// The limit of the answer to a read, which has at most one value.
 pub(super) const READ_BYTES_MAX: usize = 15 << 20;
@@ -141,10 +140,10 @@ pub(super) async fn read_with_retries<E: Env, S: Store>(
 /// Waits for the next events of any watcher. `None`: events were compacted.
 pub(super) async fn next_events<E: Env, S: Store>(
     watches: &mut WatchStream<E, Keyspace<E, S>>,
-) -> Result<Option<Vec<mvccpb::Event>>, Status> {
+) -> Result<Option<DecodedEvents>, Status> {
     loop {
         match watches.next().await.map_err(|failure| error::of_failure(&failure))?.body {
-            Body::Events(events) | Body::Fragment(events) => return Ok(Some(events.decode())),
+            Body::Events(events) | Body::Fragment(events) => return Ok(Some(events.into())),
             Body::Compacted(_) | Body::Canceled => return Ok(None),
             Body::Rejected(reason) => return Err(Status::overloaded(format!("etcdserver: {reason}"))),
             Body::Created | Body::Progress => {}

@@ -166,8 +166,8 @@ impl<'a, E: Env, S: Store> Waiter<'a, E, S> {
             let mut watches = self.call.open_watches();
             let keys = KeyRange::single(self.key.clone());
             watches.create(Create { start: Some(written.next()), ..Create::of(keys) });
-            let events = queue::next_events(&mut watches).await?.unwrap_or_default();
-            if events.first().is_some_and(|event| event.r#type() == EventType::Delete) {
+            let mut events = queue::next_events(&mut watches).await?.unwrap_or_default();
+            if events.next().is_some_and(|event| event.r#type() == EventType::Delete) {
                 return Err(queue::unknown(EXPIRED));
             }
         }

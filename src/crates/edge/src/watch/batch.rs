@@ -4,7 +4,7 @@ use std::mem::take;
 use std::ops::Range;
 
 use bytes::Bytes;
-use distribkv_client::wire::{etcdserverpb, mvccpb};
+use distribkv_client::wire::mvccpb;
 use prost::Message;
 
 use super::memory::Memory;
@@ -42,8 +42,35 @@ impl EncodedEvents {
     /// Decodes the events.
     #[must_use]
     pub fn decode(&self) -> Vec<mvccpb::Event> {
-        let decode = |part| etcdserverpb::WatchResponse::decode(part).expect("a page encoded these events");
-        self.parts.iter().cloned().flat_map(|part| decode(part).events).collect()
+        DecodedEvents::from(self.clone()).collect()
+    }
+}
+
+/// Decodes one event at a time, so that the readers of a large revision share its memory.
+#[derive(Default)]
+pub(crate) struct DecodedEvents {
+    current: Bytes,
+    later: std::vec::IntoIter<Bytes>,
+}
+
+impl From<EncodedEvents> for DecodedEvents {
+    fn from(events: EncodedEvents) -> Self {
+        Self { current: Bytes::new(), later: events.parts.into_iter() }
+    }
+}
+
+impl Iterator for DecodedEvents {
+    type Item = mvccpb::Event;
+
+    fn next(&mut self) -> Option<mvccpb::Event> {
+        while self.current.is_empty() {
+            // Even an empty slice may keep its page in memory.
+            self.current = Bytes::new();
+            self.current = self.later.next()?;
+        }
+        let event = prost::encoding::decode_key(&mut self.current)
+            .and_then(|_| mvccpb::Event::decode_length_delimited(&mut self.current));
+        Some(event.expect("a page encoded these events"))
     }
 }
 

@@ -55,6 +55,7 @@ pub use messages::{Body, Create, Response, WatchId};
 pub use source::Source;
 pub use stream::WatchStream;
 
+pub(super) use batch::DecodedEvents;
 pub(super) use stream::TOO_MANY;
 
 use shared::Shared;
