@@ -219,7 +219,8 @@ impl<E: Env> Inner<E> {
         let version = distribkv_edge::ETCD_VERSION;
         readings.add(Metric::EtcdVersion, &[version], 1);
         readings.add(Metric::EtcdClusterVersion, &[version.rsplit_once('.').unwrap_or_default().0], 1);
-        readings.add(Metric::EtcdId, &[&format!("{:x}", identity.node.0)], 1);
+        let local = format!("{:x}", identity.node.0);
+        readings.add(Metric::EtcdId, &[&local], 1);
         readings.add(Metric::Cores, &[], 1);
         for backend in [Backend::IoUring, Backend::Epoll] {
             readings.add(Metric::Executors, &[backend.name()], (backend == Backend::of_thread()).into());
@@ -229,6 +230,9 @@ impl<E: Env> Inner<E> {
         for state in ["voter", "learner", "unstarted", "joining", "promoting", "leaving"] {
             let count = catalog.listed().filter(|member| catalog.state_name(member) == state).count();
             readings.add(Metric::Members, &[state], count as u64);
+        }
+        for member in catalog.listed() {
+            readings.add(Metric::EtcdKnownPeers, &[&local, &format!("{:x}", member.id.0)], 1);
         }
         let is_learner = catalog.member(identity.node).is_some_and(|own| own.is_learner);
         readings.add(Metric::EtcdIsLearner, &[], is_learner.into());
@@ -241,6 +245,11 @@ impl<E: Env> Inner<E> {
         }
         for (peer, link) in self.links.borrow().iter() {
             link.traffic.measure(*peer, &mut readings);
+            let remote = format!("{:x}", peer.0);
+            readings.add(Metric::EtcdActivePeers, &[&local, &remote], link.error.is_none().into());
+            if self.node.core == CoreId(0) {
+                readings.add(Metric::EtcdDisconnectedPeers, &[&local, &remote], link.disconnects);
+            }
             let peer = peer.to_string();
             readings.add(Metric::PeerUp, &[&peer], link.error.is_none().into());
             readings.add(Metric::PeerDisconnects, &[&peer], link.disconnects);

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use distribkv_base::ids::{Index, NodeId, Revision, ShardId, Term};
 use distribkv_base::planted::{Planted, PlantedBug};
+use distribkv_env::metrics::{Metric, Readings};
 use distribkv_env::signal::{AnswerSender, answer};
 use distribkv_env::{Env, Instant};
 use distribkv_shard::ShardLeader;
@@ -82,6 +83,9 @@ struct Inner<E, S> {
     start: Cell<Option<Revision>>,
     /// The reads that wait for the next request of a read index. Each belongs to an open call.
     readers: RefCell<Vec<Reader>>,
+    /// The reads that got no read index, and those of them that ran out of time.
+    failed_indexes: Cell<u64>,
+    late_indexes: Cell<u64>,
 }
 
 struct Reader {
@@ -114,6 +118,8 @@ impl<E: Env, S: Store> Keyspace<E, S> {
             changed: Cell::default(),
             start: Cell::default(),
             readers: RefCell::default(),
+            failed_indexes: Cell::default(),
+            late_indexes: Cell::default(),
         }))
     }
 
@@ -132,6 +138,11 @@ impl<E: Env, S: Store> Keyspace<E, S> {
     /// Makes stale reads linearizable while the local replica has only a part of the restored keys.
     pub(crate) fn set_start(&self, start: Revision) {
         self.0.start.set((start > Revision(1)).then_some(start));
+    }
+
+    pub(crate) fn measure(&self, readings: &mut Readings) {
+        readings.add(Metric::EtcdFailedReadIndexes, &[], self.0.failed_indexes.get());
+        readings.add(Metric::EtcdSlowReadIndexes, &[], self.0.late_indexes.get());
     }
 
     /// The leader, as this node knows it. [`Store::health_changed`] signals changes.
@@ -244,7 +255,15 @@ impl<E: Env, S: Store> Keyspace<E, S> {
             }
         }
         let after = match consistency {
-            Consistency::Linearizable => After::AppliedWithin(self.read_index(wait_until).await?, wait()),
+            Consistency::Linearizable => {
+                let index = self.read_index(wait_until).await;
+                if let Err(KeyspaceError::Failed(failure)) = &index {
+                    let is_late = failure.kind != FailureKind::Overloaded;
+                    self.0.failed_indexes.update(|count| count + 1);
+                    self.0.late_indexes.update(|count| count + u64::from(is_late));
+                }
+                After::AppliedWithin(index?, wait())
+            }
             // A replica that lags behind this core's changes would delay every page.
             Consistency::Stale if continues_pin(&query) => After::AppliedOrTimeout(Index(0)),
             Consistency::Stale => After::AppliedOrTimeout(self.0.changed.get()),

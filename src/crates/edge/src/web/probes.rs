@@ -161,6 +161,10 @@ pub(super) async fn run<E: Env, S: Store>(
             }
         }
         has_failed |= outcome.is_err();
+        if edge.tenant().is_none() {
+            let probe = if matches!(check, Check::Alive) { "livez" } else { "readyz" };
+            edge.inner.web.probes.count_check([check.name(), probe], outcome.is_ok(), edge.env().now());
+        }
         lines += &match outcome {
             Ok(()) => format!("[+]{} ok\n", check.name()),
             Err(reason) => format!("[-]{} failed: {reason}\n", check.name()),
@@ -175,7 +179,11 @@ pub(super) async fn run<E: Env, S: Store>(
 
 /// Answers `/health`.
 pub(super) async fn health<E: Env, S: Store>(edge: &Edge<E, S>, request: &Request) -> Response {
-    match check_health(edge, request).await {
+    let outcome = check_health(edge, request).await;
+    if edge.tenant().is_none() {
+        edge.inner.web.probes.count_health(outcome.is_ok());
+    }
+    match outcome {
         Ok(()) => Response::json(Code::Ok, &json!({ "health": "true", "reason": "" })),
         Err(reason) => Response::json(Code::Unavailable, &json!({ "health": "false", "reason": reason })),
     }

@@ -28,6 +28,8 @@ const CALLS: Kind = Kind::Histogram { first: 5, last: 24 };
 const STAGES: Kind = Kind::Histogram { first: 5, last: crate::stages::BUCKETS - 2 };
 /// 4 ms to 4.5 min.
 const TABLES: Kind = Kind::Histogram { first: 12, last: 28 };
+/// Plain numbers: 1 s to 97 days.
+const TTLS: Kind = Kind::Histogram { first: 0, last: 23 };
 
 macro_rules! catalog {
     ($(#[doc = $help:literal] $metric:ident: $kind:ident $name:ident($($label:ident),*);)*) => {
@@ -343,6 +345,88 @@ catalog! {
     EtcdTxns: Counter etcd_mvcc_txn_total();
     /// Range calls to this node, and ranges within the applied Txns.
     EtcdRanges: Counter etcd_mvcc_range_total();
+    /// Live keys of the etcd keyspace.
+    EtcdKeys: Gauge etcd_debugging_mvcc_keys_total();
+    /// Its revision.
+    EtcdRevision: Max etcd_debugging_mvcc_current_revision();
+    /// Its oldest revision that can be read.
+    EtcdCompactedRevision: Max etcd_debugging_mvcc_compact_revision();
+    /// When this replica last applied a compaction, as Unix time; 0: not since the start.
+    EtcdLastCompaction: Max etcd_debugging_mvcc_db_compaction_last();
+    /// Keys and values of the puts that this replica has applied.
+    EtcdPutBytes: Gauge etcd_debugging_mvcc_total_put_size_in_bytes();
+    /// Events that were sent to watchers.
+    EtcdEvents: Counter etcd_debugging_mvcc_events_total();
+    /// Watchers on this node.
+    EtcdWatchers: Gauge etcd_debugging_mvcc_watcher_total();
+    /// Watchers that have not caught up with the newest revision.
+    EtcdSlowWatchers: Gauge etcd_debugging_mvcc_slow_watcher_total();
+    /// Watch streams on this node.
+    EtcdWatchStreams: Gauge etcd_debugging_mvcc_watch_stream_total();
+    /// Grants of leases that this replica has applied.
+    EtcdLeasesGranted: Counter etcd_debugging_lease_granted_total();
+    /// Their times to live, in seconds.
+    EtcdLeaseTtls: TTLS etcd_debugging_lease_ttl_total();
+    /// Revocations that this replica has applied, also those of expired leases.
+    EtcdLeasesRevoked: Counter etcd_debugging_lease_revoked_total();
+    /// Renewals of leases while this node was the leader.
+    EtcdLeasesRenewed: Counter etcd_debugging_lease_renewed_total();
+    /// Leases that expired while this node was the leader.
+    EtcdLeasesExpired: Counter etcd_debugging_server_lease_expired_total();
+    /// 1 while this member refuses writes to the etcd keyspace, for an alarm or a full disk.
+    EtcdAlarms: Max etcd_debugging_server_alarms(alarm_type, server_id);
+    /// The revision of the users and roles.
+    EtcdAuthRevision: Max etcd_debugging_auth_revision();
+    /// Time to merge and write a table.
+    EtcdSaveSeconds: TABLES etcd_debugging_snap_save_total_duration_seconds();
+    /// Bytes written to the log.
+    EtcdLogWrittenBytes: Gauge etcd_disk_wal_write_bytes_total();
+    /// Time of one write of the log, which is also its fsync.
+    EtcdLogWriteSeconds: STAGES etcd_disk_wal_write_duration_seconds();
+    /// 1 while a Defragment call runs.
+    EtcdDefragmenting: Max etcd_disk_defrag_inflight();
+    /// Time of successful Defragment calls.
+    EtcdDefragmentSeconds: TABLES etcd_disk_backend_defrag_duration_seconds();
+    /// Time of successful Snapshot calls.
+    EtcdSnapshotSeconds: TABLES etcd_disk_backend_snapshot_duration_seconds();
+    /// Time of successful Hash calls.
+    EtcdHashSeconds: TABLES etcd_mvcc_hash_duration_seconds();
+    /// Time of successful HashKV calls.
+    EtcdHashKvSeconds: TABLES etcd_mvcc_hash_rev_duration_seconds();
+    /// Time of the unary calls for keys and leases.
+    EtcdRequestSeconds: CALLS etcd_server_request_duration_seconds(success, type);
+    /// Calls of the etcd API. The client's version is always `unknown`.
+    EtcdClientRequests: Counter etcd_server_client_requests_total(client_api_version, type);
+    /// Successful MemberPromote calls to this node.
+    EtcdPromotions: Counter etcd_server_learner_promote_successes();
+    /// Entries of the etcd keyspace that took more than 100 ms to apply.
+    EtcdSlowApplies: Counter etcd_server_slow_apply_total();
+    /// Heartbeats of the etcd keyspace that this node sent more than one interval late.
+    EtcdLateHeartbeats: Counter etcd_server_heartbeat_send_failures_total();
+    /// Reads of the etcd keyspace that got no read index.
+    EtcdFailedReadIndexes: Counter etcd_server_read_indexes_failed_total();
+    /// Those that waited for it until their deadline.
+    EtcdSlowReadIndexes: Counter etcd_server_slow_read_indexes_total();
+    /// 1 while this node fetches the tables of the etcd keyspace.
+    EtcdFetching: Max etcd_server_snapshot_apply_in_progress_total();
+    /// Requests of /health that passed.
+    EtcdHealthSuccesses: Counter etcd_server_health_success();
+    /// Requests of /health that failed.
+    EtcdHealthFailures: Counter etcd_server_health_failures();
+    /// Runs of the checks of /livez and /readyz.
+    EtcdChecks: Counter etcd_server_healthchecks_total(name, status, type);
+    /// 1 if the last run of this check passed.
+    EtcdCheckResult: Max etcd_server_healthcheck(name, type);
+    /// 1 for each member.
+    EtcdKnownPeers: Max etcd_network_known_peers(Local, Remote);
+    /// 1 if every core has a link to this member.
+    EtcdActivePeers: Min etcd_network_active_peers(Local, Remote);
+    /// Times that the first core lost its link to this member.
+    EtcdDisconnectedPeers: Counter etcd_network_disconnected_peers_total(Local, Remote);
+
+    // The audit log
+    /// Audit lines that exceeded a rate limit.
+    AuditSuppressed: Counter distribkv_audit_suppressed_lines_total();
 }
 
 #[cfg(test)]
@@ -355,7 +439,8 @@ mod tests {
         for metric in Metric::ALL {
             let name = metric.name();
             assert!(names.insert(name), "{name} exists twice");
-            assert_eq!(name.ends_with("_total"), metric.kind() == Counter, "{name}");
+            let is_conventional = name.ends_with("_total") == (metric.kind() == Counter);
+            assert!(is_conventional || name.starts_with("etcd_"), "{name}");
         }
     }
 }

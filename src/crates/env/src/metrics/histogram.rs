@@ -25,6 +25,14 @@ impl Histogram {
         self.sum_us = self.sum_us.saturating_add(micros.saturating_mul(count));
     }
 
+    /// Records a plain number, which may equal the bound of its bucket.
+    #[doc(hidden)]
+    pub fn record_number(&mut self, number: u64) {
+        let bits = u64::BITS - number.saturating_sub(1).leading_zeros();
+        self.buckets[(bits as usize).min(BUCKETS - 1)] += 1;
+        self.sum_us = self.sum_us.saturating_add(number);
+    }
+
     /// The number of recorded durations.
     #[must_use]
     pub fn count(&self) -> u64 {

@@ -77,6 +77,10 @@ impl Readings {
         self.numbers.get(&metric).into_iter().flatten()
     }
 
+    pub(super) fn values_mut(&mut self, metric: Metric) -> impl Iterator<Item = &mut u64> {
+        self.numbers.get_mut(&metric).into_iter().flat_map(BTreeMap::values_mut)
+    }
+
     pub(super) fn histograms(&self, metric: Metric) -> impl Iterator<Item = (&Vec<String>, &Histogram)> {
         self.histograms.get(&metric).into_iter().flatten()
     }

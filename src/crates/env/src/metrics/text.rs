@@ -21,7 +21,18 @@ pub fn encode(readings: Arc<Readings>) -> String {
     let (mut registry, mut text) = (Registry::default(), String::new());
     registry.register_collector(Box::new(Scrape(readings)));
     prometheus_text::encode(&mut text, &registry).expect("writing to a String succeeds");
+    for name in Metric::ALL.iter().filter(|it| it.kind() != encoded_kind(**it)).map(|it| it.name()) {
+        text = text.replacen(&format!("# TYPE {name} gauge"), &format!("# TYPE {name} counter"), 1);
+    }
     text
+}
+
+/// The encoder appends `_total` to every counter. A few of etcd's lack that suffix, so they pass as gauges.
+fn encoded_kind(metric: Metric) -> Kind {
+    match metric.kind() {
+        Kind::Counter if !metric.name().ends_with("_total") => Kind::Gauge,
+        kind => kind,
+    }
 }
 
 #[derive(Debug)]
@@ -30,13 +41,11 @@ struct Scrape(Arc<Readings>);
 impl Collector for Scrape {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         for &metric in Metric::ALL {
-            let kind = match metric.kind() {
-                Kind::Counter => MetricType::Counter,
-                Kind::Gauge | Kind::Max | Kind::Min => MetricType::Gauge,
-                Kind::Histogram { .. } => MetricType::Histogram,
+            let (kind, name) = match encoded_kind(metric) {
+                Kind::Counter => (MetricType::Counter, metric.name().trim_end_matches("_total")),
+                Kind::Gauge | Kind::Max | Kind::Min => (MetricType::Gauge, metric.name()),
+                Kind::Histogram { .. } => (MetricType::Histogram, metric.name()),
             };
-            // The encoder appends the suffix of counters.
-            let name = metric.name().trim_end_matches("_total");
             let mut family = encoder.encode_descriptor(name, metric.help(), None, kind)?;
             for (values, number) in self.0.numbers(metric) {
                 encode_number(metric, *number, family.encode_family(&labels(metric, values))?)?;
@@ -54,7 +63,7 @@ fn labels(metric: Metric, values: &[String]) -> Vec<(&'static str, &String)> {
 }
 
 fn encode_number(metric: Metric, number: u64, mut series: MetricEncoder<'_>) -> fmt::Result {
-    match (metric.kind(), metric.is_time()) {
+    match (encoded_kind(metric), metric.is_time()) {
         (Kind::Counter, true) => series.encode_counter::<NoLabelSet, _, u64>(&seconds(number), None),
         (Kind::Counter, false) => series.encode_counter::<NoLabelSet, _, u64>(&number, None),
         (_, true) => series.encode_gauge(&seconds(number)),
@@ -64,11 +73,12 @@ fn encode_number(metric: Metric, number: u64, mut series: MetricEncoder<'_>) -> 
 
 fn encode_histogram(metric: Metric, histogram: &Histogram, mut series: MetricEncoder<'_>) -> fmt::Result {
     let Kind::Histogram { first, last } = metric.kind() else { panic!("{metric:?} is no histogram") };
+    let scaled = |number: u64| if metric.is_time() { seconds(number) } else { number as f64 };
     let counts = histogram.buckets();
-    let mut buckets = vec![(seconds(1 << first), counts[..=first].iter().sum())];
-    buckets.extend((first + 1..=last).map(|bucket| (seconds(1 << bucket), counts[bucket])));
+    let mut buckets = vec![(scaled(1 << first), counts[..=first].iter().sum())];
+    buckets.extend((first + 1..=last).map(|bucket| (scaled(1 << bucket), counts[bucket])));
     buckets.push((f64::INFINITY, counts[last + 1..].iter().sum()));
-    series.encode_histogram::<NoLabelSet>(seconds(histogram.sum_us()), histogram.count(), &buckets, None)
+    series.encode_histogram::<NoLabelSet>(scaled(histogram.sum_us()), histogram.count(), &buckets, None)
 }
 
 fn seconds(micros: u64) -> f64 {

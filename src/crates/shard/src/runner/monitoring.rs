@@ -148,7 +148,13 @@ fn measure_replicas<E: Env>(
         if is_created {
             continue;
         }
-        replica.service.measure(totals);
+        replica.service.measure(totals, readings);
+        if let Some(has_alarm) = replica.service.has_alarm() {
+            let is_full = has_alarm || report.lanes.iter().any(|lane| lane.is_disk_full);
+            let member = format!("{:x}", core.config.node().0);
+            readings.add(Metric::EtcdAlarms, &["NOSPACE", &member], is_full.into());
+            readings.add(Metric::EtcdFetching, &[], status.fetch.is_some().into());
+        }
         let is_always_listed = (status.shard.0 as usize) < SHARDS_LISTED || kind != GroupKind::Hashed;
         let has_problem = !is_serving || status.role == Role::Recovering || status.fetch.is_some();
         if is_always_listed || (has_problem && listed.len() < 2 * SHARDS_LISTED) {

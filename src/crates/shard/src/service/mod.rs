@@ -14,8 +14,8 @@ pub(crate) mod streams;
 use distribkv_base::codec::DecodeError;
 use distribkv_base::ids::{Revision, ShardId};
 use distribkv_env::Instant;
-use distribkv_env::metrics::Totals;
 use distribkv_env::metrics::keyspaces::KeyspaceReadings;
+use distribkv_env::metrics::{Readings, Totals};
 use distribkv_raft::{Entry, Message, Raft, ReadState};
 use distribkv_state::engine::Retired;
 use distribkv_state::engine::table::{Block, BlockHandle};
@@ -262,9 +262,9 @@ impl Service {
     }
 
     /// Adds the metrics that describe only the keyspace `etcd`.
-    pub(crate) fn measure(&self, totals: &mut Totals) {
+    pub(crate) fn measure(&self, totals: &mut Totals, readings: &mut Readings) {
         if let Self::Etcd(etcd) = self {
-            etcd.measure(totals);
+            etcd.measure(totals, readings);
         }
     }
 }

@@ -8,8 +8,10 @@
 //! | `lease_clock` | the deadlines of leases |
 //! | `lease_transfer` | their remaining times at a transfer of leadership |
 //! | `compactor` | automatic compaction |
+//! | `counters` | counts for the metrics |
 
 mod compactor;
+mod counters;
 mod lease_clock;
 mod lease_transfer;
 mod read_queue;
@@ -24,7 +26,7 @@ use distribkv_base::codec::DecodeError;
 use distribkv_base::ids::{Index, ShardId, Term};
 use distribkv_env::Instant;
 use distribkv_env::metrics::keyspaces::KeyspaceReadings;
-use distribkv_env::metrics::{Metric, Totals};
+use distribkv_env::metrics::{Metric, Readings, Totals};
 use distribkv_raft::{Body, Entry, Message, Raft, ReadState, Role};
 use distribkv_state::engine::Retired;
 use distribkv_state::engine::table::{Block, BlockHandle};
@@ -41,6 +43,7 @@ use crate::service::caller::{Caller, Context};
 use crate::service::etcd::questions::LeaderRead;
 use crate::storage::files::cache::CachedBlocks;
 use compactor::Compactor;
+use counters::Counters;
 use lease_clock::LeaseClock;
 use lease_transfer::LeaseTransfer;
 use local_reads::LocalReads;
@@ -57,6 +60,7 @@ pub(crate) struct Etcd {
     leases: LeaseClock,
     transfer: LeaseTransfer,
     compactor: Compactor,
+    counters: Counters,
     /// Whether a restore still fills it. The time of its leases begins afterwards.
     is_staged: bool,
     /// The last round of heartbeats that this replica has answered.
@@ -74,6 +78,7 @@ impl Etcd {
             leases: LeaseClock::new(now, config.planted),
             transfer: LeaseTransfer::default(),
             compactor: Compactor::new(config.auto_compaction, now),
+            counters: Counters::new(config.times.tick * config.times.heartbeat_ticks),
             is_staged: false,
             answered_round: None,
         }
@@ -102,7 +107,10 @@ impl Etcd {
             Request::Leader(question) => {
                 match question {
                     // The lease must not expire while the answer waits for the followers.
-                    Question::KeepAlive(lease) => self.leases.renew(lease, now),
+                    Question::KeepAlive(lease) => {
+                        self.counters.renewed_leases += u64::from(self.leases.contains(lease));
+                        self.leases.renew(lease, now);
+                    }
                     Question::KeepHistory(revision) => self.compactor.keep(revision, now),
                     _ => {}
                 }
@@ -122,7 +130,10 @@ impl Etcd {
     ) -> Result<ApplyStep, DecodeError> {
         let command = match self.applying.take() {
             Some(command) => command,
-            None => Command::decode(entry.data.clone())?,
+            None => {
+                self.counters.begin_apply(now);
+                Command::decode(entry.data.clone())?
+            }
         };
         if self.state.is_index_lost() {
             return Ok(ApplyStep::IndexLost);
@@ -133,6 +144,7 @@ impl Etcd {
             Progress::Missing(handles) => ApplyStep::Missing { handles, needs_earlier: false },
             Progress::Again => ApplyStep::Again,
             Progress::Done(outcome) => {
+                self.counters.end_apply(&command, outcome.as_ref().ok(), now);
                 if let Command::Grant { lease, .. } | Command::Revoke { lease } = *command.inner() {
                     self.leases.applied(lease, self.state.lease_ttl(lease), entry.index, now);
                 }
@@ -170,7 +182,8 @@ impl Etcd {
         (readings.leases, readings.has_alarm) = (state.leases().len() as u64, state.has_alarm());
     }
 
-    pub(super) fn measure(&self, totals: &mut Totals) {
+    pub(super) fn measure(&self, totals: &mut Totals, readings: &mut Readings) {
+        self.counters.measure(readings);
         let state = &self.state;
         totals.add(Metric::Revision, state.revision().0);
         totals.add(Metric::CompactedRevision, state.compacted().0);
@@ -249,6 +262,7 @@ impl Etcd {
     /// A leader that `may_propose` revokes expired leases and compacts.
     pub(super) fn tick(&mut self, raft: &mut Raft, may_propose: bool, now: Instant) {
         self.follow_leadership(raft, now);
+        self.counters.tick(raft, now);
         let compaction = self.compactor.due(self.state.revision(), now);
         if !may_propose || !self.leases.is_running() {
             return;
@@ -256,6 +270,7 @@ impl Etcd {
         while let Some(lease) = self.leases.expired(now) {
             let Some(index) = propose(&Command::Revoke { lease }, raft) else { break };
             self.leases.revoke_proposed(lease, index);
+            self.counters.expired_leases += 1;
         }
         if let Some(revision) = compaction.filter(|revision| *revision > self.state.compacted()) {
             // If the proposal fails, the next interval compacts more.
