@@ -2,7 +2,7 @@
 //!
 //! A successful unary call reads no clock for this. It begins at the time of the connection's last read, and
 //! ends with the next flush; the connection takes both times for its stages. Calls that share both times
-//! enter the histogram together.
+//! enter the histogram together. A call of the JSON gateway has neither time, and reads the clock.
 //!
 //! Invariant: every started call is counted as handled exactly once. A call that ends without a status
 //! counts as cancelled.
@@ -18,6 +18,7 @@ use distribkv_env::metrics::{Histogram, Metric, Readings};
 use distribkv_env::{Env, Instant};
 use prost::Message as _;
 
+use crate::audit;
 use crate::grpc::method::is_etcd_service;
 use crate::grpc::status::{Code, Status};
 
@@ -122,10 +123,46 @@ pub(super) struct Begun {
 struct Counts {
     started: u64,
     handled: [u64; CODES.len()],
+    /// The durations of the successes.
     latency: Histogram,
+    failure_latency: Histogram,
 }
 
 impl Counts {
+    fn add_latency(&self, metric: Metric, labels: &[&str], readings: &mut Readings) {
+        readings.add_histogram(metric, labels, &self.latency);
+        readings.add_histogram(metric, labels, &self.failure_latency);
+    }
+
+    fn ended(&self) -> u64 {
+        self.handled.iter().sum()
+    }
+
+    /// Adds the metrics that etcd has for a method of its API.
+    fn add_etcd_names(&self, method: &MethodLabels, readings: &mut Readings) {
+        let kind = if method.kind == "unary" { "unary" } else { "stream" };
+        readings.add(Metric::EtcdClientRequests, &["unknown", kind], self.started);
+        match method.name.as_str() {
+            "Defragment" => {
+                readings.add_histogram(Metric::EtcdDefragmentSeconds, &[], &self.latency);
+                readings.add(Metric::EtcdDefragmenting, &[], (self.started > self.ended()).into());
+            }
+            "Snapshot" => readings.add_histogram(Metric::EtcdSnapshotSeconds, &[], &self.latency),
+            "Hash" => readings.add_histogram(Metric::EtcdHashSeconds, &[], &self.latency),
+            "HashKV" => readings.add_histogram(Metric::EtcdHashKvSeconds, &[], &self.latency),
+            "MemberPromote" => readings.add(Metric::EtcdPromotions, &[], self.handled[OK]),
+            name @ ("Range" | "Put" | "DeleteRange" | "Txn" | "Compact" | "LeaseGrant" | "LeaseRevoke") => {
+                let name = if name == "Compact" { "Compaction" } else { name };
+                for (success, latency) in [("true", &self.latency), ("false", &self.failure_latency)] {
+                    if latency.count() > 0 {
+                        readings.add_histogram(Metric::EtcdRequestSeconds, &[success, name], latency);
+                    }
+                }
+            }
+            _ => {}
+        }
+    }
+
     /// OK, and the other codes that have occurred.
     fn by_code(&self) -> impl Iterator<Item = (&'static str, u64)> {
         CODES.into_iter().zip(self.handled).filter(|(code, count)| *code == CODES[OK] || *count > 0)
@@ -173,13 +210,18 @@ impl CallCounters {
 
     pub(super) fn start(self: &Rc<Self>, row: Row) -> CallTimer {
         self.rows.borrow_mut()[row.0].started += 1;
-        CallTimer { counters: Some(Rc::clone(self)), begun: Begun { row, at: self.received_at.get() } }
+        CallTimer {
+            counters: Some(Rc::clone(self)),
+            begun: Begun { row, at: self.received_at.get() },
+            audit: None,
+            stop: None,
+        }
     }
 
     /// Counts a stream that belongs to no method. Its timer records nothing.
     pub(super) fn reject(&self) -> CallTimer {
         self.rejected.set(self.rejected.get() + 1);
-        CallTimer { counters: None, begun: Begun { row: Row(0), at: Instant(0) } }
+        CallTimer { counters: None, begun: Begun { row: Row(0), at: Instant(0) }, audit: None, stop: None }
     }
 
     /// Counts bytes that were read from a gRPC connection.
@@ -207,13 +249,14 @@ impl CallCounters {
 
     /// Counts a failure with this status code, which ends now.
     pub(super) fn fail(&self, begun: Begun, code: Code) {
-        self.end(begun, code as usize);
+        self.end(begun, code as usize, None);
     }
 
-    fn end(&self, begun: Begun, code: usize) {
+    fn end(&self, begun: Begun, code: usize, stopped: Option<Instant>) {
         let counts = &mut self.rows.borrow_mut()[begun.row.0];
         counts.handled[code] += 1;
-        counts.latency.record((self.clock)().since(begun.at), 1);
+        let latency = if code == OK { &mut counts.latency } else { &mut counts.failure_latency };
+        latency.record(stopped.unwrap_or_else(&self.clock).since(begun.at), 1);
     }
 
     /// Records the successes since the last time as ended at `now`.
@@ -242,11 +285,11 @@ impl CallCounters {
         let rows = self.rows.borrow();
         for (name, counts) in OPERATIONS.into_iter().zip(rows.iter()) {
             counts.by_code().for_each(|(code, count)| readings.add(Metric::Operations, &[code, name], count));
-            if counts.latency.count() > 0 {
-                readings.add_histogram(Metric::OperationSeconds, &[name], &counts.latency);
+            if counts.ended() > 0 {
+                counts.add_latency(Metric::OperationSeconds, &[name], readings);
             }
         }
-        for MethodLabels { row, service, name, kind } in METHODS.values() {
+        for method @ MethodLabels { row, service, name, kind } in METHODS.values() {
             let counts = &rows[row.0];
             readings.add(Metric::CallsStarted, &[name, service, kind], counts.started);
             for (code, count) in counts.by_code() {
@@ -257,7 +300,10 @@ impl CallCounters {
                 readings.add(Metric::CallsHandled, &[CODES[code as usize], name, service, kind], 0);
             }
             if counts.started > 0 || service == "etcdserverpb.KV" {
-                readings.add_histogram(Metric::CallSeconds, &[name, service, kind], &counts.latency);
+                counts.add_latency(Metric::CallSeconds, &[name, service, kind], readings);
+            }
+            if is_etcd_service(service) {
+                counts.add_etcd_names(method, readings);
             }
         }
     }
@@ -267,20 +313,50 @@ impl CallCounters {
 pub(super) struct CallTimer {
     counters: Option<Rc<CallCounters>>,
     begun: Begun,
+    /// Ends with the call.
+    pub(super) audit: Option<Rc<audit::Entry>>,
+    stop: Option<TimerStop>,
 }
 
+/// The time at which a call began to wait for another client. Its recorded duration ends there.
+pub(super) type TimerStop = Rc<Cell<Option<Instant>>>;
+
 impl CallTimer {
+    /// Moves the start to now.
+    pub(super) fn restart(&mut self) {
+        if let Some(counters) = &self.counters {
+            self.begun.at = (counters.clock)();
+        }
+    }
+
+    pub(super) fn stop(&mut self) -> TimerStop {
+        Rc::clone(self.stop.get_or_insert_default())
+    }
+
+    fn stopped_at(&self) -> Option<Instant> {
+        self.stop.as_ref()?.get()
+    }
+
+    pub(super) fn end_audit(&self, failure: Option<&Status>) {
+        if let Some(audit) = &self.audit {
+            audit.end(failure);
+        }
+    }
+
     /// Ends a call whose whole answer is in the output buffer of its connection.
     pub(super) fn succeed(&mut self) {
-        if let Some(counters) = self.counters.take() {
+        if self.stop.is_some() {
+            self.end(None);
+        } else if let Some(counters) = self.counters.take() {
             counters.succeed(self.begun);
         }
     }
 
     /// Ends any other call, with its failure if it has one.
     pub(super) fn end(&mut self, failure: Option<&Status>) {
+        self.end_audit(failure);
         if let Some(counters) = self.counters.take() {
-            counters.end(self.begun, failure.map_or(OK, |status| status.code() as usize));
+            counters.end(self.begun, failure.map_or(OK, |status| status.code() as usize), self.stopped_at());
         }
     }
 }
@@ -288,7 +364,7 @@ impl CallTimer {
 impl Drop for CallTimer {
     fn drop(&mut self) {
         if let Some(counters) = &self.counters {
-            counters.end(self.begun, CANCELLED);
+            counters.end(self.begun, CANCELLED, self.stopped_at());
         }
     }
 }

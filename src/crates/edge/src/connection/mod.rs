@@ -77,6 +77,8 @@ where
     let end = poll_fn(|context| driver.poll(context)).await;
     // The remaining streams and their reservations are dropped here.
     let io = driver.into_io();
+    // No flush follows the last answers of a lost connection.
+    edge.inner.counters.settle_now();
     match end {
         End::Complete => close_gracefully(edge, io, vec![0; DISCARD_BYTES].into()).await,
         End::Lost => {}

@@ -32,11 +32,11 @@ pub(super) async fn serve<E: Env, S: Store>(
     call: &Call<'_, E, S>,
     method: ElectionCall,
     messages: Messages,
-    reply: Reply,
+    mut reply: Reply,
 ) {
     match method {
         ElectionCall::Campaign => {
-            let mut waiter = Waiter::new(call);
+            let mut waiter = Waiter::new(call, reply.timer_stop());
             call.unary(messages, reply, |message| campaign(call, &mut waiter, message)).await;
             waiter.finish().await;
         }

@@ -19,11 +19,11 @@ pub(super) async fn serve<E: Env, S: Store>(
     call: &Call<'_, E, S>,
     method: LockCall,
     messages: Messages,
-    reply: Reply,
+    mut reply: Reply,
 ) {
     match method {
         LockCall::Lock => {
-            let mut waiter = Waiter::new(call);
+            let mut waiter = Waiter::new(call, reply.timer_stop());
             call.unary(messages, reply, |message| lock(call, &mut waiter, message)).await;
             waiter.finish().await;
         }

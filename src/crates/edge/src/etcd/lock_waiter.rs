@@ -26,6 +26,7 @@ use super::call::Call;
 use super::convert::signed;
 use super::lock_queue::{self as queue, equals, found, has_succeeded, only_if};
 use super::{auth_leases, error, lease};
+use crate::counters::TimerStop;
 use crate::grpc::status::Status;
 use crate::keyspace::{KeyspaceError, Served};
 use crate::store::Store;
@@ -81,11 +82,12 @@ pub(super) struct Waiter<'a, E: Env, S: Store> {
     writing: Option<Change<'a>>,
     /// The version of the key to withdraw.
     written: Option<Revision>,
+    timer_stop: TimerStop,
 }
 
 impl<'a, E: Env, S: Store> Waiter<'a, E, S> {
-    pub(super) fn new(call: &'a Call<'a, E, S>) -> Self {
-        Self { call, key: Bytes::new(), writing: None, written: None }
+    pub(super) fn new(call: &'a Call<'a, E, S>, timer_stop: TimerStop) -> Self {
+        Self { call, key: Bytes::new(), writing: None, written: None, timer_stop }
     }
 
     /// Waits for the first place. [`Self::finish`] has to follow, also if this future is dropped.
@@ -142,6 +144,7 @@ impl<'a, E: Env, S: Store> Waiter<'a, E, S> {
                     continue;
                 }
                 Some(ahead) => {
+                    self.timer_stop.update(|first| first.or_else(|| Some(call.edge.env().now())));
                     self.wait_for_delete(ahead.key.clone(), read.revision).await?;
                     continue;
                 }

@@ -27,7 +27,8 @@ use super::ends::Outlet;
 use super::guard::{Guarded, guard};
 use super::status::Status;
 use crate::Edge;
-use crate::counters::CallTimer;
+use crate::audit;
+use crate::counters::{CallTimer, TimerStop};
 use crate::http2::{Gone, Sender};
 use crate::store::Store;
 
@@ -73,7 +74,25 @@ pub(crate) struct Reply {
 
 impl Reply {
     pub(crate) fn new(stream: Outlet, timer: CallTimer) -> Self {
-        Self { stream, timer }
+        let mut reply = Self { stream, timer };
+        reply.restart_gateway_timer();
+        reply
+    }
+
+    /// The duration of a gateway call includes neither the idle time before it nor the upload of its body.
+    pub(super) fn restart_gateway_timer(&mut self) {
+        if matches!(self.stream, Outlet::Pipe(_)) {
+            self.timer.restart();
+        }
+    }
+
+    pub(crate) fn timer_stop(&mut self) -> TimerStop {
+        self.timer.stop()
+    }
+
+    /// The entry of the call in the audit log, if it has one.
+    pub(super) fn audit(&self) -> Option<Rc<audit::Entry>> {
+        self.timer.audit.clone()
     }
 
     /// Ready when the client has cancelled the call.
@@ -109,10 +128,15 @@ impl Reply {
     /// headers are sent, and the rest is returned.
     #[must_use]
     pub(crate) fn finish(mut self, frame: &Bytes) -> Option<BlockedReply> {
+        // The call has had its effect, even if the answer does not reach the client.
+        self.timer.end_audit(None);
         match self.stream.answer(frame) {
             Ok(false) => Some(BlockedReply { stream: self.stream, timer: self.timer }),
             Ok(true) => {
-                self.timer.succeed();
+                match self.stream {
+                    Outlet::Http2(_) => self.timer.succeed(),
+                    Outlet::Pipe(_) => self.timer.end(None),
+                }
                 None
             }
             Err(Gone) => None,
