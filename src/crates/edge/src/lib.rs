@@ -14,7 +14,7 @@
 //! | `native`, `etcd` | the methods of the two APIs, and the conversion of their messages |
 //! | `tenants` | the created keyspaces: their selection and their ports |
 //! | [`watch`] | the watchers of an etcd keyspace |
-//! | [`access`] | logins and permissions |
+//! | [`access`], `audit` | logins and permissions; the audit log |
 //! | [`web`], `counters` | metrics, probes, status page, JSON gateway; statistics of calls |
 //! | [`members`], [`etcd_snapshot`] | the names and URLs of the nodes; etcd's snapshot files |
 //! | [`store`], [`keyspace`] | the interfaces to the shards and to the etcd keyspace |
@@ -58,6 +58,7 @@ pub mod web;
 mod pool;
 mod snapshot_turns;
 mod memory;
+mod audit;
 mod counters;
 mod drain;
 pub mod connection;
@@ -132,6 +133,7 @@ struct EdgeInner<E: Env, S: Store> {
     connection_ended: Signal,
     input_buffers: connection::input_buffers::InputBuffers,
     refusals: Refusals,
+    audit: Rc<audit::Limiter>,
     counters: Rc<counters::CallCounters>,
     web: web::Web,
     /// One reference for each running backup, plus this one.
@@ -184,6 +186,7 @@ impl<E: Env, S: Store> Edge<E, S> {
             connection_ended: Signal::default(),
             input_buffers: connection::input_buffers::InputBuffers::default(),
             refusals: Refusals::default(),
+            audit: Rc::default(),
             backups: Rc::new(()),
             reflection: Reflection::new(options.services),
         };
@@ -232,6 +235,7 @@ impl<E: Env, S: Store> Edge<E, S> {
         while self.inner.connections.get() > 0 {
             self.inner.connection_ended.wait().await;
         }
+        self.inner.audit.leak();
     }
 
     /// The number of open connections.

@@ -35,6 +35,15 @@ impl Caller {
         &self.0.client
     }
 
+    /// The kind of credential, and the user that it names. A token names one once its signature is verified.
+    pub(crate) fn credential(&self) -> (&'static str, Option<&str>) {
+        match (&self.0.token, self.0.client.common_name.as_deref()) {
+            (Some(_), _) => ("token", self.0.claims.get().map(|claims| &*claims.user)),
+            (None, Some(name)) => ("certificate", Some(name)),
+            (None, None) => ("none", None),
+        }
+    }
+
     /// Checks the token of a new call, if there is one and the policy is enabled, and counts this use.
     pub(super) fn accept_token(&self, policy: &Policy, tokens: &Tokens) -> Result<(), AccessError> {
         let Some(token) = self.0.token.as_ref().filter(|_| policy.is_enabled()) else { return Ok(()) };

@@ -78,6 +78,11 @@ impl Access {
         matches!(*self.node_policy(), NodePolicy::Known(_))
     }
 
+    /// Whether this is the name of a user of the keyspace, or of an operator.
+    pub(crate) fn has_user(&self, name: &str) -> bool {
+        matches!(&*self.node_policy(), NodePolicy::Known(stored) if stored.policy.users.contains_key(name))
+    }
+
     /// The freshness for the check of a read. A stale read waits only if the node would refuse it.
     pub(crate) fn freshness_of_read(
         &self,

@@ -206,7 +206,7 @@ impl<E: Env, S: Store> Service<'_, E, S> {
             let Some(newer) = newer.get() else { break outcome.map_err(of_access)? };
             (revision, is_confirmed) = (newer, false);
         };
-        tracing::info!(
+        tracing::debug!(
             target: LOG_TARGET, change = ?enable, revision = enabled.revision, "access control changed"
         );
         if let Some(nodes) = names_of(&self.store().wait_for_nodes(enabled.revision).await) {
@@ -238,7 +238,7 @@ impl<E: Env, S: Store> Service<'_, E, S> {
         let changed =
             self.store().edit(edit, &|policy| self.require_root(policy)).await.map_err(of_access)?;
         drop(turn);
-        tracing::info!(
+        tracing::debug!(
             target: LOG_TARGET, keyspace, ?change, revision = changed.revision,
             "access control changed"
         );

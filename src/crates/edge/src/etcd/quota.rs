@@ -73,7 +73,9 @@ impl Usage {
                 if alarms.is_empty() {
                     tracing::warn!(target: LOG_TARGET, bytes, quota, "quota exceeded: raising NOSPACE");
                     let alarm = Alarm { member: edge.store().identity().node.0.into() };
+                    let audit = edge.audit_quota_alarm();
                     keyspace.change(Command::Alarm { alarm, is_raised: true }, deadline).await?;
+                    audit.end(None);
                 }
                 return Err(KeyspaceError::Refused(Refusal::NoSpace));
             }

@@ -17,6 +17,7 @@
 
 use std::future::{Future as _, poll_fn};
 use std::pin::pin;
+use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -30,6 +31,7 @@ use super::gzip::Inflater;
 use super::message::RawMessage;
 pub use super::metadata::Encoding;
 use super::status::{Code, Status};
+use crate::audit;
 use crate::budget::{Budget, Reservation};
 
 pub(crate) const PREFIX_BYTES: usize = 5;
@@ -90,6 +92,7 @@ pub(crate) struct Messages {
     discarded: usize,
     /// The message has no permit yet, so the stream's window is not enlarged for it.
     is_waiting: bool,
+    audit: Option<Rc<audit::Entry>>,
 }
 
 /// Reassembles the messages of a stream from chunks of any size.
@@ -116,8 +119,8 @@ struct Partial {
 }
 
 impl Messages {
-    pub(crate) fn new(body: Inlet, deframer: Deframer) -> Self {
-        Self { body, deframer, single: None, discarded: 0, is_waiting: false }
+    pub(crate) fn new(body: Inlet, deframer: Deframer, audit: Option<Rc<audit::Entry>>) -> Self {
+        Self { body, deframer, single: None, discarded: 0, is_waiting: false, audit }
     }
 
     /// While a message waits, its stream keeps the initial window.
@@ -213,6 +216,9 @@ impl Messages {
             }
         }
         let outcome = self.single.take().expect("it was set above");
+        if let (Some(audit), Ok(message)) = (&self.audit, &outcome) {
+            audit.set_request(message);
+        }
         Poll::Ready(outcome.map_err(ReadError::Status))
     }
 

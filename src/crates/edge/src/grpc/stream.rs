@@ -29,6 +29,7 @@ use super::method::{Method, Services, Unary};
 use super::reply::{BlockedReply, Reply};
 use super::status::{Code, Status};
 use crate::access::{self, AccessError, Caller};
+use crate::audit::Topic;
 use crate::budget::{Budget, Reservation};
 use crate::counters::Row;
 use crate::etcd::call::Call;
@@ -83,7 +84,7 @@ impl Unchecked {
         }
         Accepted {
             method,
-            messages: Messages::new(body, deframer),
+            messages: Messages::new(body, deframer, reply.audit()),
             reply,
             deadline,
             requires_leader,
@@ -182,8 +183,12 @@ pub(crate) fn accept<E: Env, S: Store>(
     let (found, counters) =
         (methods.of(headers.path.as_ref(), edge.inner.options.services), &edge.inner.counters);
     let timer = match found {
-        Some((_, row)) if headers.is_post == Some(true) && headers.is_grpc == Some(true) => {
-            counters.start(row)
+        Some((method, row)) if headers.is_post == Some(true) && headers.is_grpc == Some(true) => {
+            let mut timer = counters.start(row);
+            if let (Some(topic), Some(path)) = (Topic::of(method), &headers.path) {
+                timer.audit = Some(edge.audit_call(topic, method, path, &caller));
+            }
+            timer
         }
         _ => counters.reject(),
     };
@@ -301,6 +306,7 @@ pub(crate) async fn serve<E: Env, S: Store>(edge: &Edge<E, S>, budget: &Budget, 
     else {
         return;
     };
+    reply.restart_gateway_timer();
     let _task = match edge.reserve_task(budget, &caller, method) {
         Ok(reserved) => reserved,
         Err(status) => return reply.fail(edge, &status),

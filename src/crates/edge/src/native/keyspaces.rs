@@ -92,7 +92,7 @@ pub(super) async fn change<E: Env, S: Store>(
         }
     };
     let mut catalog = admin.change(&name, &change).await?;
-    tracing::info!(target: LOG_TARGET, name, ?change, "keyspace changed");
+    tracing::debug!(target: LOG_TARGET, name, ?change, "keyspace changed");
     admin.settle(&name).await;
     // The answer to the start of a restore names its own group, even if another one has followed.
     if !matches!(change, KeyspaceChange::Stage { .. }) {

@@ -7,6 +7,7 @@ use distribkv_env::Env;
 use super::response::{Code, Response};
 use crate::access::{AccessError, Caller, Login, admit_late};
 use crate::grpc::method::{Method, Unary};
+use crate::grpc::status::Status;
 use crate::store::Store;
 use crate::{ClientInfo, Edge};
 
@@ -40,16 +41,27 @@ async fn check<E: Env, S: Store>(
     let Err(error) = admit_late(edge, &by_certificate, method, edge.deadline(None)).await else {
         return Ok(by_certificate);
     };
+    let refuse = |caller: &Caller, error: AccessError| {
+        edge.audit_page_login(caller, None).end(Some(&error.clone().into()));
+        error
+    };
     let token = match authorization.and_then(|header| header.split_once(' ')) {
         Some((scheme, token)) if scheme.eq_ignore_ascii_case("bearer") => token.to_owned(),
         Some((scheme, encoded)) if scheme.eq_ignore_ascii_case("basic") => {
-            let login = login_of(client, encoded).ok_or(AccessError::WrongPassword)?;
-            access.node().log_in(edge.env(), login).await?
+            let login = login_of(client, encoded)
+                .ok_or_else(|| refuse(&by_certificate, AccessError::WrongPassword))?;
+            let audit = edge.audit_page_login(&by_certificate, Some(&login.user));
+            let token = access.node().log_in(edge.env(), login).await;
+            audit.end(token.clone().err().map(Status::from).as_ref());
+            token?
         }
-        _ => return Err(error),
+        // A browser's first request has no credentials.
+        _ if authorization.is_none() && client.common_name.is_none() => return Err(error),
+        _ => return Err(refuse(&by_certificate, error)),
     };
     let caller = Caller::new(client.clone(), Some(token.into()));
-    admit_late(edge, &caller, method, edge.deadline(None)).await.map(|()| caller)
+    admit_late(edge, &caller, method, edge.deadline(None)).await.map_err(|error| refuse(&caller, error))?;
+    Ok(caller)
 }
 
 fn login_of(client: &ClientInfo, encoded: &str) -> Option<Login> {

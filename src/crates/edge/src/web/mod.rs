@@ -10,7 +10,7 @@
 //! | [`request`], `response` | the messages, without IO |
 //! | `gateway` | the etcd API as JSON |
 //! | `routes` | the paths |
-//! | `probes` | `/health`, `/livez`, `/readyz` |
+//! | `probes`, `probe_counters` | `/health`, `/livez`, `/readyz`; their metrics |
 //! | `page` | the status page and its data |
 //! | [`source`] | the interface to the other cores and nodes |
 //!
@@ -37,6 +37,7 @@ mod connection;
 mod exchange;
 mod login;
 mod page;
+mod probe_counters;
 mod probes;
 mod response;
 mod routes;
@@ -53,6 +54,7 @@ pub(super) struct Web {
     /// One reference for each connection, plus this one.
     slots: Rc<()>,
     source: OnceCell<Box<dyn Source>>,
+    probes: probe_counters::ProbeCounters,
     is_gateway_off: std::cell::Cell<bool>,
 }
 
@@ -124,12 +126,17 @@ impl<E: Env, S: Store> Edge<E, S> {
         let (inner, limits) = (&self.inner, self.limits());
         inner.counters.measure(readings);
         self.measure_keyspaces(readings);
+        inner.web.probes.measure(readings);
+        self.keyspace().measure(readings);
+        let policy = self.access().node().policy();
+        readings.add(Metric::EtcdAuthRevision, &[], policy.map_or(0, |stored| stored.policy.revision));
         readings.add(Metric::AccessControlOff, &[], self.access().is_off().into());
         readings.add(Metric::Connections, &["grpc"], self.connections() as u64);
         readings.add(Metric::Connections, &["http"], inner.web.connections() as u64);
         readings.add(Metric::ConnectionsLimit, &["grpc"], limits.connections_max as u64);
         readings.add(Metric::ConnectionsLimit, &["http"], limits.http_connections_max as u64);
         readings.add(Metric::Refusals, &[], inner.refusals.total());
+        readings.add(Metric::AuditSuppressed, &[], inner.audit.suppressed());
         readings.add(Metric::FullConnections, &[], inner.refusals.full_connections());
         readings.add(Metric::InFlightBytes, &[], self.served.budget.reserved() as u64);
         readings.add(Metric::WatchStreams, &[], self.watches().streams() as u64);
