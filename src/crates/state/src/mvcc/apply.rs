@@ -1,7 +1,5 @@
 //! Applies one command in steps: first it is decided, which only reads, then its writes are made.
 
-use std::collections::VecDeque;
-
 use distribkv_base::ids::Revision;
 
 use super::answer::{Answer, Refusal};
@@ -12,15 +10,16 @@ use super::lease_check::LeaseCheck;
 use super::ledger::Ledger;
 use super::limits::TXN_OPS_MAX;
 use super::meter::Meter;
-use super::plan::Write;
+use super::plan::{WRITE_COST, Write};
 use super::reader::{Reader, Stop};
 use super::request::{Alarm, Command, Import, KeyRange, LeaseId, Limited, Op, Put};
 use super::store::Store;
+use super::writing::Writing;
 use crate::engine::BlockSource;
 use crate::engine::held::Held;
 
-/// The cost of a write in the budget of a call, in addition to its memory.
-const WRITE_COST: usize = 2048;
+/// A plan holds the writes of about one step: one byte for this many units of the budget.
+const PLAN_BYTE_COST: usize = 4;
 
 /// The progress of a command.
 #[derive(Default)]
@@ -32,17 +31,15 @@ pub(super) struct Application {
     /// The leases of the command, while their keys are checked.
     checking: Option<Box<(Vec<LeaseId>, LeaseCheck)>>,
     execution: Option<Box<Execution>>,
-    writing: Option<Writing>,
+    decided: Option<Decided>,
     /// For each key of an import that was looked up: whether it is new.
     are_new: Vec<bool>,
 }
 
 /// A decided command with several writes.
-struct Writing {
-    writes: VecDeque<Write>,
+struct Decided {
+    writing: Writing,
     answer: Answer,
-    /// The lease that ends after the writes.
-    revoked: Option<LeaseId>,
     /// The digest before the first write.
     digest: u64,
 }
@@ -50,7 +47,7 @@ struct Writing {
 /// What a command does.
 enum Decision<'a> {
     Put(Write, Answer),
-    Writes(Writing),
+    Writes(Decided),
     Compact(Revision, Option<Checkpoint>),
     Advance(Revision),
     Import(&'a Import),
@@ -62,7 +59,7 @@ enum Decision<'a> {
 impl Application {
     /// The digest of the state before the command, if its writes have begun.
     pub(super) fn digest_before(&self) -> Option<u64> {
-        self.writing.as_ref().map(|writing| writing.digest)
+        self.decided.as_ref().map(|decided| decided.digest)
     }
 
     /// Continues the command.
@@ -74,8 +71,8 @@ impl Application {
         budget: usize,
         has_caller: bool,
     ) -> Result<Answer, Stop> {
-        if let Some(writing) = self.writing.take() {
-            return self.write(store, writing, budget);
+        if let Some(decided) = self.decided.take() {
+            return self.write(store, decided, source, budget);
         }
         let reader = &mut Reader::new(store.readable(), source, &mut self.held, budget);
         reader.has_caller = has_caller;
@@ -95,11 +92,11 @@ impl Application {
         let ledger = &mut store.ledger;
         match decision? {
             Decision::Put(write, answer) => {
-                self.cost += cost_of(&write);
+                self.cost += write.step_cost();
                 store.write(write, true);
                 Ok(answer)
             }
-            Decision::Writes(writing) => self.write(store, writing, budget),
+            Decision::Writes(decided) => self.write(store, decided, source, budget),
             Decision::Compact(revision, checkpoint) => {
                 ledger.compaction = Some(revision);
                 ledger.dropped = checkpoint.map_or(ledger.dropped, |checkpoint| checkpoint.obsolete);
@@ -123,26 +120,20 @@ impl Application {
         }
     }
 
-    fn write(&mut self, store: &mut Store, mut writing: Writing, mut budget: usize) -> Result<Answer, Stop> {
-        while let Some(write) = writing.writes.pop_front() {
-            self.cost += cost_of(&write);
-            budget = budget.saturating_sub(cost_of(&write));
-            store.write(write, writing.writes.is_empty());
-            if budget == 0 && !writing.writes.is_empty() {
-                self.writing = Some(writing);
-                return Err(Stop::Budget);
-            }
+    fn write(
+        &mut self,
+        store: &mut Store,
+        mut decided: Decided,
+        source: &mut dyn BlockSource,
+        budget: usize,
+    ) -> Result<Answer, Stop> {
+        if let Err(stop) = decided.writing.run(store, source, &mut self.held, budget) {
+            self.decided = Some(decided);
+            return Err(stop);
         }
-        if let Some(lease) = writing.revoked {
-            store.ledger.leases.remove(lease);
-        }
-        Ok(writing.answer)
+        self.cost += decided.writing.cost;
+        Ok(decided.answer)
     }
-}
-
-fn cost_of(write: &Write) -> usize {
-    let inline = write.old.iter().chain(&write.new).filter_map(|version| version.data.view().inline());
-    WRITE_COST + 4 * write.key.len() + inline.map(<[u8]>::len).sum::<usize>()
 }
 
 /// Makes the checks that precede the execution of a command.
@@ -178,7 +169,8 @@ fn decide<'a>(
     execution: &mut Option<Box<Execution>>,
     are_new: &mut Vec<bool>,
 ) -> Result<Decision<'a>, Stop> {
-    let start = || Box::new(Execution::of_entry(command, ledger));
+    let plan_bytes = reader.budget() / PLAN_BYTE_COST;
+    let start = || Box::new(Execution::of_entry(command, ledger, plan_bytes));
     let (answer, revoked) = match command.inner() {
         Command::Limited(_) => unreachable!("limits are not nested"),
         Command::Put(put) => {
@@ -214,8 +206,8 @@ fn decide<'a>(
         &Command::Grant { lease, ttl } => return Ok(Decision::Grant { lease, ttl }),
         &Command::Alarm { alarm, is_raised } => return Ok(Decision::Alarm { alarm, is_raised }),
     };
-    let writes = execution.take().map(|mut done| done.take_plan().into_writes()).unwrap_or_default();
-    Ok(Decision::Writes(Writing { writes, answer, revoked, digest: ledger.digest() }))
+    let plan = execution.take().map(|mut done| done.take_plan()).unwrap_or_default();
+    Ok(Decision::Writes(Decided { writing: Writing::new(plan, revoked), answer, digest: ledger.digest() }))
 }
 
 /// Requests the blocks of the single keys that a command names outside nested transactions.

@@ -14,7 +14,7 @@ use super::limits::ITEM_BYTES;
 use super::loading::Items;
 use super::meter::{Meter, SLOW_KEY_WORK};
 use super::page_counts::PageCounts;
-use super::plan::{Plan, Write};
+use super::plan::{Plan, Swept, Write};
 use super::range::{RangeRun, View};
 use super::reader::{Reader, Stop};
 use super::request::{Command, Compare, DeleteRange, LeaseId, Op, Operand, Put, Range, Relation, Txn};
@@ -74,14 +74,14 @@ impl Execution {
         }
     }
 
-    /// Starts a command, with the limits and rules that it names.
-    pub(super) fn of_entry(command: &Command, ledger: &Ledger) -> Self {
+    /// Starts a command, with the limits and rules that it names. Its plan holds about `plan_bytes`.
+    pub(super) fn of_entry(command: &Command, ledger: &Ledger, plan_bytes: usize) -> Self {
         let (meter, cost_max) = match command {
             Command::Limited(limited) => (Meter::of_entry(limited.work_max), limited.cost_max),
             _ => (Meter::default(), None),
         };
         Self {
-            plan: Plan::new(cost_max.map(u64::from)),
+            plan: Plan::new(cost_max.map(u64::from), plan_bytes),
             visits_all: cost_max.is_none(),
             ..Self::new(ledger.revision, ledger.compacted(), command.answer_bytes_max(), meter)
         }
@@ -228,27 +228,32 @@ impl Execution {
 
     fn plan_delete(&mut self, reader: &mut Reader<'_>, delete: &DeleteRange) -> Result<(), Stop> {
         let Self { plan, weight, meter, step, .. } = self;
+        let has_caller = reader.has_caller;
         step.scan.keys(reader, &delete.keys, self.revision, meter, |visit, meter| {
             if plan.hides(visit.key) {
                 meter.visit(visit.key, visit.row().value.length())?;
                 return Ok(ControlFlow::Continue(0));
             }
-            let write =
-                Write { key: Bytes::copy_from_slice(visit.key), old: Some(visit.version()), new: None };
-            if delete.wants_previous
-                && let Some(previous) = write.previous()
-            {
+            if delete.wants_previous {
+                let previous = visit.version().into_item(Bytes::copy_from_slice(visit.key));
                 weight.add(previous.weight())?;
-                step.previous.push(previous);
+                if has_caller {
+                    step.previous.push(previous);
+                }
             }
             step.keys += 1;
-            plan.push(write);
+            if delete.keys.end.is_empty() {
+                plan.push(Write::of_delete(visit.key, visit.version()));
+            } else {
+                plan.push_or_count(visit.key, visit.row().value.length(), || visit.version());
+            }
             plan.check_size()?;
             Ok(ControlFlow::Continue(visit.row().value.inline().map_or(0, <[u8]>::len)))
         })?;
         weight.add(ITEM_BYTES)?;
         if step.keys > 0 {
             plan.deleted(&delete.keys);
+            plan.sweep(|| Swept::Range(delete.keys.clone()));
         }
         Ok(())
     }
@@ -258,14 +263,12 @@ impl Execution {
         self.step.scan.attached(reader, lease, |reader, key| {
             if let Some(found) = reader.get(&current_key(key))? {
                 reader.spend(found.row().value.inline().map_or(0, <[u8]>::len));
-                self.plan.push(Write {
-                    key: Bytes::copy_from_slice(key),
-                    old: Some(found.version()),
-                    new: None,
-                });
+                self.plan.push_or_count(key, found.row().value.length(), || found.version());
             }
             Ok(())
-        })
+        })?;
+        self.plan.sweep(|| Swept::Lease(lease));
+        Ok(())
     }
 
     /// The revision that a Range reads.

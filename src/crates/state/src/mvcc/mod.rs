@@ -14,7 +14,7 @@
 //! | `state`, `apply`, `query`, `query_work` | [`State`]; the steps of a command and of a query |
 //! | `execution`, `plan`, `range`, `last_keys`, `selection` | transactions and their operations |
 //! | `window`, `events`, `changed_revisions` | recent and older events |
-//! | `store`, `ledger` | writing keys; revisions, totals and leases |
+//! | `writing`, `store`, `ledger` | writing keys; revisions, totals and leases |
 //! | `layers`, `reader`, `scan`, `history`, `loading` | reading keys and values through memtables and runs |
 //! | `gaps`, `live_cursor`, `deletes` | skipping tombstones, and the history of other times |
 //! | `tally`, `page_counts` | counting keys |
@@ -69,6 +69,7 @@ mod table;
 mod tally;
 mod weight;
 mod window;
+mod writing;
 
 #[cfg(test)]
 mod tests;

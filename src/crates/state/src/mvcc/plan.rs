@@ -1,5 +1,6 @@
 //! The writes of a command, collected before the first of them is made. Every refusal comes while the plan
-//! is built, so it changes nothing. A plan contains the replaced versions, so writing it reads no table.
+//! is built, so it changes nothing. A plan holds the replaced versions up to a small size. Further keys of
+//! a range or a lease are only counted, as a [`Sweep`]. That size changes no outcome.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
@@ -7,15 +8,19 @@ use std::ops::Bound;
 use bytes::Bytes;
 
 use super::answer::{OpResult, Refusal};
-use super::entries::{Version, current_key, data_of, value_of};
-use super::key_set::KeySet;
+use super::entries::{CURRENT, Version, current_key, data_of, value_of};
+use super::key_set::{End, KeySet};
 use super::ledger::Ledger;
 use super::limits::{DELETE_COST_MAX, INLINE_VALUE_BYTES_MAX, ITEM_BYTES, delete_cost};
 use super::loading::Item;
 use super::meter::Meter;
 use super::reader::{Reader, Stop, VISIT_COST};
 use super::request::{KeyRange, LeaseId, Put};
+use super::scan::Scan;
 use crate::engine::table::Data;
+
+/// The cost of a write in the budget of a call, in addition to its memory.
+pub(super) const WRITE_COST: usize = 2048;
 
 /// The change of one key. At least one of the versions exists.
 pub(super) struct Write {
@@ -45,6 +50,25 @@ impl Write {
             version: old.as_ref().map_or(1, |old| old.version.saturating_add(1)),
         };
         Ok(Self { key: put.key.clone(), old, new: Some(new) })
+    }
+
+    pub(super) fn of_delete(key: &[u8], old: Version) -> Self {
+        Self { key: Bytes::copy_from_slice(key), old: Some(old), new: None }
+    }
+
+    fn inline_bytes(&self) -> usize {
+        let inline = self.old.iter().chain(&self.new).filter_map(|version| version.data.view().inline());
+        inline.map(<[u8]>::len).sum()
+    }
+
+    /// Its cost in the budget of a call.
+    pub(super) fn step_cost(&self) -> usize {
+        WRITE_COST + 4 * self.key.len() + self.inline_bytes()
+    }
+
+    /// The approximate memory that it adds to the memtables.
+    pub(super) fn memory_bytes(&self) -> usize {
+        delete_cost(&self.key, self.inline_bytes()) as usize
     }
 
     /// The replaced version for an answer.
@@ -90,10 +114,43 @@ impl Write {
     }
 }
 
+/// A part of a plan.
+pub(super) enum Planned {
+    Write(Write),
+    Sweep(Sweep),
+}
+
+/// The deletes of all keys that the earlier writes leave in a range or a lease.
+pub(super) struct Sweep {
+    pub(super) keys: Swept,
+    /// The number of keys that remain.
+    pub(super) left: usize,
+    pub(super) scan: Scan,
+}
+
+pub(super) enum Swept {
+    /// It has an end.
+    Range(KeyRange),
+    Lease(LeaseId),
+}
+
+impl Planned {
+    fn write(&self) -> Option<&Write> {
+        if let Self::Write(write) = self { Some(write) } else { None }
+    }
+}
+
 /// The planned writes of one revision.
 #[derive(Default)]
 pub(super) struct Plan {
-    writes: VecDeque<Write>,
+    writes: VecDeque<Planned>,
+    /// The number of changed keys.
+    len: usize,
+    /// The memory that further writes may take before keys are only counted.
+    room: usize,
+    /// The counted keys of the current operation.
+    counted: usize,
+    has_sweeps: bool,
     cost: u64,
     /// The limit of a [revised](super::Command::revised) command.
     cost_max: Option<u64>,
@@ -106,30 +163,64 @@ pub(super) struct Plan {
 }
 
 impl Plan {
-    pub(super) fn new(cost_max: Option<u64>) -> Self {
-        Self { cost_max, ..Self::default() }
+    pub(super) fn new(cost_max: Option<u64>, room: usize) -> Self {
+        Self { room, cost_max, ..Self::default() }
     }
 
     pub(super) fn has_deletes(&self) -> bool {
-        self.writes.len() > self.puts.len()
+        self.len > self.puts.len()
     }
 
-    /// The number of keys that the writes add to a range.
+    /// The number of keys that the writes add to a range, except for those of [`Self::subtract_swept`].
     pub(super) fn delta_in(
         &self,
         keys: &KeyRange,
         reader: &mut Reader<'_>,
         meter: &mut Meter,
     ) -> Result<i64, Refusal> {
-        let visits = self.writes.len() / 8;
+        let visits = self.len / 8;
         meter.take(visits as u64)?;
         reader.spend(visits * VISIT_COST);
-        let within = self.writes.iter().filter(|write| keys.contains(&write.key));
+        let within = self
+            .writes
+            .iter()
+            .filter_map(Planned::write)
+            .filter(|write| keys.contains(&write.key) && (write.new.is_some() || !self.has_sweeps));
         Ok(within.map(|write| i64::from(write.new.is_some()) - i64::from(write.old.is_some())).sum())
     }
 
+    /// Subtracts all deleted keys of a range from `count`, if the plan does not hold each of them. `spans` is
+    /// the progress: the number of deleted ranges that are done.
+    pub(super) fn subtract_swept(
+        &self,
+        keys: &KeyRange,
+        reader: &mut Reader<'_>,
+        spans: &mut usize,
+        count: &mut u64,
+    ) -> Result<(), Stop> {
+        if !self.has_sweeps {
+            return Ok(());
+        }
+        let range_end = End::of(keys);
+        for (start, end) in self.deleted.spans().skip(*spans) {
+            let (start, end) = (start.max(&keys.key), end.min(&range_end));
+            if end.is_above(start) {
+                let end = end.key().map_or_else(|| vec![CURRENT + 1], |end| current_key(end));
+                let deleted = reader.keys_below(&end)?.wrapping_sub(reader.keys_below(&current_key(start))?);
+                *count = count.saturating_sub(deleted.cast_unsigned());
+            }
+            *spans += 1;
+            reader.advanced(0)?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.len
+    }
+
     pub(super) fn is_empty(&self) -> bool {
-        self.writes.is_empty()
+        self.len == 0
     }
 
     pub(super) fn put(&mut self, write: Write, ledger: &Ledger) -> Result<(), Refusal> {
@@ -144,8 +235,34 @@ impl Plan {
 
     /// Adds a write without any check.
     pub(super) fn push(&mut self, write: Write) {
-        self.cost += write.cost(self.cost_max.map_or(usize::MAX, |_| INLINE_VALUE_BYTES_MAX));
-        self.writes.push_back(write);
+        self.cost += write.cost(self.old_bytes_max());
+        self.len += 1;
+        self.room = self.room.saturating_sub(write.memory_bytes());
+        self.writes.push_back(Planned::Write(write));
+    }
+
+    /// Adds the delete of the next key of a range or a lease, whose value has this length. [`Self::sweep`]
+    /// follows the last one.
+    pub(super) fn push_or_count(&mut self, key: &[u8], length: usize, old: impl FnOnce() -> Version) {
+        if self.room > 0 {
+            return self.push(Write::of_delete(key, old()));
+        }
+        self.cost += delete_cost(key, length.min(self.old_bytes_max()));
+        self.len += 1;
+        self.counted += 1;
+    }
+
+    /// Plans the deletes of the keys that were only counted.
+    pub(super) fn sweep(&mut self, keys: impl FnOnce() -> Swept) {
+        let left = std::mem::take(&mut self.counted);
+        if left > 0 {
+            self.has_sweeps = true;
+            self.writes.push_back(Planned::Sweep(Sweep { keys: keys(), left, scan: Scan::default() }));
+        }
+    }
+
+    fn old_bytes_max(&self) -> usize {
+        self.cost_max.map_or(usize::MAX, |_| INLINE_VALUE_BYTES_MAX)
     }
 
     pub(super) fn check_size(&self) -> Result<(), Refusal> {
@@ -170,10 +287,12 @@ impl Plan {
     pub(super) fn puts_in(&self, keys: &KeyRange) -> impl Iterator<Item = Item> {
         let from = self.puts.range::<[u8], _>((Bound::Included(&keys.key[..]), Bound::Unbounded));
         let within = from.take_while(|(key, _)| keys.contains(key));
-        within.filter_map(|(key, number)| Some(self.writes[*number].new.clone()?.into_item(key.clone())))
+        within.filter_map(|(key, number)| {
+            Some(self.writes[*number].write()?.new.clone()?.into_item(key.clone()))
+        })
     }
 
-    pub(super) fn into_writes(self) -> VecDeque<Write> {
+    pub(super) fn into_writes(self) -> VecDeque<Planned> {
         self.writes
     }
 }

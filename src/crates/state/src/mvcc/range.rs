@@ -69,6 +69,8 @@ enum Phase {
     /// The keys of the result are complete, but not their count.
     ChooseCount,
     CountByTotals(Count),
+    /// See [`Plan::subtract_swept`].
+    CountSwept(usize),
     CountByScan,
     Finish,
 }
@@ -137,6 +139,12 @@ impl RangeRun {
                     self.count = count;
                     if let Some(plan) = view.plan {
                         self.count = self.count.saturating_add_signed(plan.delta_in(keys, reader, meter)?);
+                    }
+                    Phase::CountSwept(0)
+                }
+                Phase::CountSwept(spans) => {
+                    if let Some(plan) = view.plan {
+                        plan.subtract_swept(keys, reader, spans, &mut self.count)?;
                     }
                     Phase::Finish
                 }

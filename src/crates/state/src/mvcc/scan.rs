@@ -48,7 +48,7 @@ impl Visit<'_> {
 }
 
 /// The progress of a scan.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Scan {
     /// The lowest key that was not visited. Empty at the start.
     next: Vec<u8>,

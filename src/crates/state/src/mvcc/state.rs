@@ -196,7 +196,7 @@ impl State {
         self.operations
     }
 
-    /// Sets whether anyone gets the answers of the next entries. If not, they lack their separate values.
+    /// Sets whether anyone gets the answers of the next entries. If not, they may lack keys and values.
     pub fn set_has_caller(&mut self, has_caller: bool) {
         self.has_caller = has_caller;
     }
@@ -208,8 +208,7 @@ impl State {
         self.applied = index;
     }
 
-    /// Whether an entry is partly written, so that the state cannot be frozen. An entry that waits for blocks
-    /// has written nothing yet.
+    /// Whether an entry is partly written, so that the state cannot be frozen.
     #[must_use]
     pub fn is_applying(&self) -> bool {
         self.store.is_writing()
