@@ -122,7 +122,7 @@ macro_rules! dispatch {
 pub trait Machine {
     shared_methods!(declare);
 
-    /// See [`State::freeze_flush`].
+    /// See [`State::freeze_flush`]. Within an entry, the result [is a spill](Frozen::is_spill).
     fn freeze_flush(&mut self, applied_term: Term, membership: Bytes) -> Frozen;
 
     /// See [`State::freeze_runs`].
@@ -130,7 +130,18 @@ pub trait Machine {
 
     /// Whether a page of a run's mapped index is lost. No result that was found meanwhile may be used.
     fn is_index_lost(&self) -> bool {
-        self.runs().iter().any(|run| run.index().is_lost())
+        self.runs().iter().chain(self.spills()).any(|run| run.index().is_lost())
+    }
+
+    /// The temporary runs above [`Self::runs`], newest first. The next flush merges them.
+    fn spills(&self) -> &[Rc<Run>] {
+        &[]
+    }
+
+    /// The part of the memtable that revokes and deletes of several keys have added. Their entries are short,
+    /// so no limit of requests bounds it.
+    fn bulk_bytes(&self) -> usize {
+        0
     }
 
     /// See [`State::is_applying`].
@@ -184,6 +195,9 @@ impl Machine for mvcc::State {
     shared_methods!(forward);
 
     fn freeze_flush(&mut self, applied_term: Term, membership: Bytes) -> Frozen {
+        if Self::is_applying(self) {
+            return self.freeze_spill(applied_term, membership);
+        }
         self.freeze_with(0, applied_term, membership)
     }
 
@@ -201,6 +215,8 @@ impl Machine for mvcc::State {
 
     forward! {
         fn is_applying(self: &Self) -> bool;
+        fn spills(self: &Self) -> &[Rc<Run>];
+        fn bulk_bytes(self: &Self) -> usize;
         fn entries(self: &Self) -> u64;
         fn window_bytes(self: &Self) -> (usize, u64);
         fn resize_window(self: &mut Self, bytes_max: usize);

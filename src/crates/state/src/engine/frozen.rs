@@ -41,6 +41,7 @@ struct Inner {
     below: Below,
     /// The number of keys that the lower runs count.
     keys_below: i64,
+    is_spill: bool,
     /// The result of the last finished merge, so that the installation need not decode the trailer.
     written: RefCell<Option<RunFacts>>,
 }
@@ -93,8 +94,22 @@ impl Frozen {
             lower: lower.iter().map(Rc::downgrade).collect(),
             below: lower.first().map_or(Below::Nothing, |run| Below::Index(run.index.meta().applied)),
             keys_below: lower.iter().fold(0, |keys, run| keys.wrapping_add(run.facts.counts.total())),
+            is_spill: false,
             written: RefCell::default(),
         }))
+    }
+
+    /// Makes a new value the input of a spill. That is never a full run, because it has no whole state.
+    pub(super) fn into_spill(self) -> Self {
+        let inner = Rc::into_inner(self.0).expect("it has no clone yet");
+        Self(Rc::new(Inner { below: Below::Index(Index(0)), is_spill: true, ..inner }))
+    }
+
+    /// Whether its run ends within an entry, so that no manifest may name it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_spill(&self) -> bool {
+        self.0.is_spill
     }
 
     pub(super) fn content(&self) -> &Rc<dyn FrozenContent> {

@@ -69,9 +69,10 @@ impl TestFiles {
         let marks =
             frozen.is_full().then(|| Marks::new(self.values.iter().map(|file| file.ids().start), ids.start));
         self.next_id = ids.end;
+        let value_bytes_min = self.value_bytes_min.filter(|_| !frozen.is_spill());
         let mut merge = Merge::new(frozen, None, salt);
         marks.into_iter().for_each(|marks| merge.mark(marks));
-        if let Some(value_bytes_min) = self.value_bytes_min {
+        if let Some(value_bytes_min) = value_bytes_min {
             merge.separate(Separation { value_bytes_min, file_bytes_max: 20_000, ids });
         }
         self.run(&mut merge, skipped);

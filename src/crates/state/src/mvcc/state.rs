@@ -269,6 +269,25 @@ impl State {
         })
     }
 
+    /// Freezes the changes for a spill, which is possible within an entry.
+    pub(crate) fn freeze_spill(&mut self, applied_term: Term, membership: Bytes) -> Frozen {
+        // No state is opened from it. Readers need its newest revision, and the merge checks the keys.
+        let revision = self.store.readable().newest.revision;
+        let ledger = Ledger { revision, keys: self.keys(), ..Ledger::default() };
+        let (applied, sums, digest) = (self.applied, self.store.ledger.sums(), ledger.digest());
+        let meta = TableMeta { applied, applied_term, revision, sums, digest, membership };
+        let Config { shard, planted, .. } = self.config;
+        self.store.layers.freeze_spill(shard, planted, meta, |memory| Snapshot::new(ledger, memory))
+    }
+
+    pub(crate) fn spills(&self) -> &[Rc<Run>] {
+        self.store.layers.spills()
+    }
+
+    pub(crate) fn bulk_bytes(&self) -> usize {
+        self.store.layers.active.bulk_bytes
+    }
+
     /// The input of a merge that skips damaged blocks. Its table has the remaining keys without history.
     ///
     /// # Panics
@@ -321,6 +340,9 @@ impl State {
     /// Installs the table that the last merge of the frozen state wrote. Returns the retired memtables. The
     /// merge must be dropped before.
     pub fn install_table(&mut self, table: TableIndex) -> Retired {
+        if self.frozen().is_some_and(Frozen::is_spill) {
+            return self.store.layers.install_flush(table).retire();
+        }
         let newest = table.meta().revision;
         let before = self.store.layers.install_flush(table);
         self.store.pins.flushed(self.frozen_compacted, newest, before).map(Layers::retire).unwrap_or_default()
@@ -354,7 +376,7 @@ impl State {
 
     /// The runs, newest first.
     pub(crate) fn runs(&self) -> &[Rc<Run>] {
-        &self.store.layers.runs
+        self.store.layers.durable_runs()
     }
 
     /// Marks the values that the event window refers to.

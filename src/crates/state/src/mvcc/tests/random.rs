@@ -1,6 +1,6 @@
 //! Random commands and queries against the model. Their steps interleave with each other and with freezes,
-//! merges, collections, reopenings and restores. A second replica never merges, and must have the same
-//! outcomes and digests, also at the limit of work.
+//! spills, merges, collections, reopenings and restores. A second replica never merges and holds its whole
+//! plans. It must have the same outcomes and digests, also at the limit of work.
 
 use bytes::Bytes;
 use distribkv_base::ids::{Index, Revision, Term};
@@ -104,6 +104,7 @@ impl World {
                 drop(self.replica.freeze(self.random.one_in(3)))
             }
             1 => self.replica.install(),
+            10..25 if self.replica.state.is_applying() => self.replica.freeze_spill(),
             9 if self.random.one_in(8) => self.replica.release_views(true),
             _ => {}
         }

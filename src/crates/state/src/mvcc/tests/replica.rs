@@ -159,13 +159,21 @@ impl Replica {
         }
     }
 
+    pub(super) fn freeze_spill(&mut self) {
+        self.install();
+        self.state.freeze_spill(Term(1), Bytes::new());
+    }
+
     /// Merges runs, unless a frozen state has some of them.
     pub(super) fn merge_runs(&mut self, inputs: std::ops::Range<usize>) {
         // A full merge starts with all runs: newer ones may refer to values that it does not see.
         let is_partial_below = inputs.start > 0 && inputs.end == self.state.runs().len();
         if inputs.is_empty()
             || is_partial_below
-            || self.state.frozen().is_some_and(|frozen| frozen.is_full() || !frozen.inputs().is_empty())
+            || self
+                .state
+                .frozen()
+                .is_some_and(|frozen| frozen.is_full() || frozen.inputs().len() > self.state.spills().len())
         {
             return;
         }
