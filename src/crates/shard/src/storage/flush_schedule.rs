@@ -182,6 +182,10 @@ impl FlushSchedule {
         if state.frozen().is_some() {
             return Some(Urgency::Continued);
         }
+        // A spill is in no manifest, so it does not wait for the log.
+        if state.is_applying() {
+            return Some(Urgency::Changes(state.memtable_bytes()));
+        }
         // Deleted data takes disk space until a flush lets a merge see the deletes, although these are short.
         let flushed = state.runs().first().map_or(0, |newest| newest.state_sums().bytes);
         let deleted = flushed.saturating_sub(state.bytes());
@@ -195,6 +199,7 @@ impl FlushSchedule {
             && (settings.is_due(bytes, age, table, self.share)
                 || is_requested
                 || lacks_memory
+                || !state.spills().is_empty()
                 || self.pins_segment
                 || space.frees_enough(flushed, deleted, age, settings.every));
         // If the local disk lags, the table waits until the applied index is durable.

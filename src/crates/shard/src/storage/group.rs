@@ -139,6 +139,19 @@ impl<E: Env> GroupStorage<E> {
         settings.is_memory_full(self.counted_bytes(state, settings))
     }
 
+    /// Whether applying waits until a flush or a spill takes the bulk deletes from the memtable. They stay in
+    /// memory if a spill could take the disk space of the flush after it, because deletes free a full disk.
+    pub(crate) fn is_bulk_full(&self, state: &dyn Machine, settings: &Snapshots) -> bool {
+        self.memtables.get().is_bulk_full(|| state.bulk_bytes())
+            && !self.flushes.found_disk_full()
+            && self.disk.fits(self.flush_bytes(state, settings).saturating_mul(2))
+    }
+
+    /// Records by how much bulk deletes have grown the memtable.
+    pub(crate) fn add_bulk(&self, bytes: usize) {
+        self.memtables.update(|sum| Memtables { bulk_bytes: sum.bulk_bytes + bytes, ..sum });
+    }
+
     /// Whether applying waits for the jobs of the core in this turn. The debt of its neighbours delays no
     /// group that writes little.
     pub(crate) fn is_paced(&self, state: &dyn Machine, settings: &Snapshots, now: Instant) -> bool {

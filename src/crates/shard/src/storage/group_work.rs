@@ -100,6 +100,7 @@ impl<E: Env> GroupWork<'_, E> {
         self.is_replaying
             && !self.is_damaged()
             && !self.storage.is_memory_full(self.state, &config.snapshots)
+            && !self.storage.is_bulk_full(self.state, &config.snapshots)
             && !self.storage.is_crowded(self.state, &config.snapshots)
     }
 
@@ -135,7 +136,9 @@ impl<E: Env> GroupWork<'_, E> {
 
     /// Returns the urgency of the next table if it is due.
     pub(super) fn flush_due(&mut self, lacks_memory: bool, config: &Config, now: Instant) -> Option<Urgency> {
-        if !self.may_write(config) || self.state.is_applying() {
+        let waits_for_entry =
+            self.state.is_applying() && !self.storage.is_bulk_full(self.state, &config.snapshots);
+        if !self.may_write(config) || waits_for_entry {
             return None;
         }
         let is_durable = self.state.applied() <= self.raft.persisted_index();
@@ -171,7 +174,8 @@ impl<E: Env> GroupWork<'_, E> {
     }
 
     /// Freezes the state for a flush, or continues with changes that are already frozen. A flush that
-    /// `is_early` serves other groups. It rewrites no runs that are much larger than its changes.
+    /// `is_early` serves other groups. It rewrites no runs that are much larger than its changes. Within an
+    /// entry, the flush is a spill.
     pub(crate) fn begin_flush(
         &mut self,
         is_early: bool,
@@ -181,6 +185,7 @@ impl<E: Env> GroupWork<'_, E> {
         let (shard, applied, config) = (self.storage.shard, self.state.applied(), context.config);
         let frozen = match self.state.frozen() {
             Some(frozen) => frozen.clone(),
+            None if self.state.is_applying() => self.state.freeze_flush(self.raft.term(), Bytes::new()),
             None => {
                 let durable = self.raft.persisted_index();
                 assert!(applied <= durable, "shard {shard}: frozen at {applied}, {durable} is durable");
@@ -201,12 +206,18 @@ impl<E: Env> GroupWork<'_, E> {
         self.storage.flushes.begin();
         let inputs = frozen.inputs().iter().map(|run| run.index().salt()).collect();
         let job = self.begin_job(Due { kind: JobKind::Flush, inputs, urgency: 0 }, context);
+        if frozen.is_spill() {
+            return (job, Merge::new(frozen, None, context.salt));
+        }
         (job, self.merge_of(frozen, context))
     }
 
     /// Begins a job that is due.
     pub(crate) fn begin_job(&mut self, due: Due, context: &JobContext<'_>) -> WriteJob<E> {
-        let table = |salt: &u64| self.stored().table(*salt).expect("a job's inputs are current");
+        let spill = |salt: u64| self.stored().spills().find(|spill| spill.file.salt() == salt);
+        let table = |salt: &u64| {
+            self.stored().table(*salt).or_else(|| spill(*salt)).expect("a job's inputs are current")
+        };
         let inputs = due.inputs.iter().map(table).collect();
         let cache = Rc::clone(&self.storage.cache);
         let writes_run = !matches!(due.kind, JobKind::Collection | JobKind::Removal);

@@ -2,13 +2,13 @@
 //!
 //! Until the manifest contains a new file, the next start removes it as unreferenced. Afterwards it is
 //! complete, and durable with its directory. Its inputs are removed only then. So a crash is safe at any
-//! point.
+//! point. No manifest contains a spill: it is unlinked at once, and lasts as long as it is open.
 
 use std::rc::Rc;
 
 use distribkv_env::Env;
 use distribkv_log::TableSet;
-use distribkv_state::engine::Merge;
+use distribkv_state::engine::{Frozen, Merge};
 
 use crate::runner_config::Permit;
 use crate::storage::files::write::{WriteError, WriteJob, write_files};
@@ -48,12 +48,21 @@ pub(super) async fn run<E: Env>(shared: Rc<Shared<E>>, job: Job<E>) {
         Err(error) => return failed(&shared, &job, kind, error),
     };
     let (index, bytes) = (files.iter().next().map(|file| file.index), files.bytes());
-    let removed = job.inputs.iter().map(|input| input.file.named().generation).collect();
-    if job.lane.edit_snapshot(shard, removed, files).await.is_none() {
-        return;
+    let is_spill =
+        kind == JobKind::Flush && shared.with(shard, |it| it.state.frozen().is_some_and(Frozen::is_spill));
+    if is_spill {
+        // If this fails, the next start removes the file.
+        drop(shared.env.remove(output.files.runs[0].file.path()).await);
+    } else {
+        let is_named = |salt| shared.with(shard, |it| it.stored().spills().all(|it| it.file.salt() != salt));
+        let named = job.inputs.iter().filter(|input| is_named(input.file.salt()));
+        let removed = named.map(|input| input.file.named().generation).collect();
+        if job.lane.edit_snapshot(shard, removed, files).await.is_none() {
+            return;
+        }
     }
     let (group, took) = (shared.name(shard), shared.env.now().since(began));
-    if let Some(index) = index {
+    if let Some(index) = index.filter(|_| !is_spill) {
         let (ms, inputs) = (took.as_millis(), job.inputs.len());
         tracing::info!(
             target: LOG_TARGET, %shard, %group, %index, bytes, ms, ?kind, inputs, "table written"

@@ -20,6 +20,9 @@ use crate::storage::shares::{LIGHT_FACTOR, MemtableBudget, Memtables, divide_by_
 /// The memtables of a core are flushed at this fraction of its equal part. Its recent entries get the second.
 const MEMTABLE_SHARE: usize = 4;
 const ENTRY_SHARE: usize = 8;
+/// The same for the bulk deletes in its memtables, and their least budget.
+const BULK_SHARE: usize = 8;
+const BULK_BYTES_MIN: usize = 2 << 20;
 /// The windows of a core take at most this fraction of the budget.
 const WINDOW_SHARE_MAX: usize = 8;
 /// The window on a disk that is short of space, because its events keep their previous values on disk.
@@ -88,10 +91,14 @@ impl CoreMemory {
         let Some(budget) = &self.budget else { return };
         let of_core = budget.bytes() / config.layout.cores_with_lanes() as usize;
         let bytes = (of_core / MEMTABLE_SHARE).max(config.snapshots.changes_bytes_max);
+        let budget_of = |bytes| MemtableBudget { bytes, equal_part: bytes / groups.len().max(1) };
+        // No flush frees the memtable of a damaged group, so the others must not wait for that.
+        let intact = || groups.iter().filter(|it| !it.is_damaged());
         memtables.set(Memtables {
-            // No flush frees the memtable of a damaged group, so the others must not wait for that.
-            bytes: groups.iter().filter(|it| !it.is_damaged()).map(|it| it.state.memtable_bytes()).sum(),
-            budget: Some(MemtableBudget { bytes, equal_part: bytes / groups.len().max(1) }),
+            bytes: intact().map(|it| it.state.memtable_bytes()).sum(),
+            bulk_bytes: intact().map(|it| it.state.bulk_bytes()).sum(),
+            budget: Some(budget_of(bytes)),
+            bulk_budget: Some(budget_of((of_core / BULK_SHARE).max(BULK_BYTES_MIN))),
         });
         let mut used = share_entries(groups, of_core / ENTRY_SHARE, config, now);
         // Small settings keep the windows small, so that values are collected with little data.
@@ -142,7 +149,9 @@ fn share_entries<E: Env>(
         let part = part.min(config.limits.cache_bytes_max);
         group.raft.resize_cache(part);
         used += part.min(*rate);
-        if group.storage.is_memory_full(group.state, &config.snapshots) {
+        if group.storage.is_memory_full(group.state, &config.snapshots)
+            || group.storage.is_bulk_full(group.state, &config.snapshots)
+        {
             group.raft.evict_unapplied();
         }
     }

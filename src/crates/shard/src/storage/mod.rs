@@ -345,7 +345,7 @@ impl<E: Env> Storage<E> {
             largest = group.stored().reserve_bytes(&config.snapshots).max(largest);
             // The written part of a new table already uses the reserve.
             written += group.storage.merges.written_bytes();
-            changes += group.stored().unmerged_bytes();
+            changes += group.stored().unmerged_bytes() + group.stored().spilled_bytes();
         }
         Reserve {
             table: largest.saturating_sub(written),

@@ -56,7 +56,11 @@ impl<'a, E: Env> Scheduler<'a, E> {
     /// them.
     fn set_pace(&self) {
         let Config { permits, snapshots: settings, .. } = &*self.shared.config;
-        let waits = |it: &GroupWork<'_, E>| it.storage.flushes.is_urgent(it.state.memtable_bytes(), settings);
+        let waits = |it: &GroupWork<'_, E>| {
+            it.storage.flushes.is_urgent(it.state.memtable_bytes(), settings)
+                || it.storage.is_bulk_full(it.state, settings)
+                || !it.state.spills().is_empty()
+        };
         let is_awaited = permits.snapshots.are_awaited() || self.level != Level::Enough;
         let lacks_memory = self.shared.memtables.get().flush_from(0).is_some();
         self.shared.pace.set_urgent(is_awaited || lacks_memory || self.groups.iter().any(waits));
@@ -113,7 +117,8 @@ impl<'a, E: Env> Scheduler<'a, E> {
         for (at, group) in self.groups.iter_mut().enumerate() {
             let bytes = group.state.memtable_bytes();
             let lacks_memory = flush_from.is_some_and(|least| bytes >= least)
-                || group.storage.is_crowded(group.state, &config.snapshots);
+                || group.storage.is_crowded(group.state, &config.snapshots)
+                || group.storage.is_bulk_full(group.state, &config.snapshots);
             let Some(urgency) = group.flush_due(lacks_memory, config, self.now) else { continue };
             let is_full = bytes >= config.snapshots.changes_bytes_max || (lacks_memory && bytes == largest);
             let is_early =

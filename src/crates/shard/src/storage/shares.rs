@@ -4,6 +4,9 @@
 //! the budget on the largest are flushed, from 1.5 times applying slows down, from twice writes are refused,
 //! and from four times no entry is applied. A group that writes little meets the last three at 1.5 times
 //! these sizes, so it goes on while a busy neighbour waits. None of them stops a group below its equal part.
+//!
+//! Bulk deletes have a smaller budget. Above it, the groups with more than an equal part apply nothing until
+//! their memtables are frozen, even within an entry.
 
 use std::time::Duration;
 
@@ -19,8 +22,11 @@ pub(super) const LIGHT_FACTOR: usize = 16;
 pub(crate) struct Memtables {
     /// Groups add to it as they apply entries, and each check of the storage corrects it.
     pub(super) bytes: usize,
+    /// The same for the part that bulk deletes have added.
+    pub(super) bulk_bytes: usize,
     /// `None`: only the limits of each group hold.
     pub(super) budget: Option<MemtableBudget>,
+    pub(super) bulk_budget: Option<MemtableBudget>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -40,8 +46,14 @@ impl Memtables {
         own.max(if is_light { scaled / 3 * 2 } else { scaled })
     }
 
+    /// Whether a group whose bulk deletes take `own` has to free them.
+    pub(super) fn is_bulk_full(self, own: impl FnOnce() -> usize) -> bool {
+        self.bulk_budget.is_some_and(|it| self.bulk_bytes > it.bytes && own() > it.equal_part)
+    }
+
     pub(super) fn is_half_full(self) -> bool {
         self.budget.is_some_and(|it| self.bytes >= it.bytes / 2)
+            || self.bulk_budget.is_some_and(|it| self.bulk_bytes >= it.bytes / 2)
     }
 
     /// The size from which memtables have to be flushed for the budget, if it is used up. The smaller ones
@@ -104,7 +116,11 @@ mod tests {
     use super::*;
 
     fn sum(bytes: usize) -> Memtables {
-        Memtables { bytes, budget: Some(MemtableBudget { bytes: 1000, equal_part: 10 }) }
+        Memtables {
+            bytes,
+            budget: Some(MemtableBudget { bytes: 1000, equal_part: 10 }),
+            ..Memtables::default()
+        }
     }
 
     #[test]

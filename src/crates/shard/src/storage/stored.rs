@@ -33,6 +33,11 @@ impl<E: Env> Stored<'_, E> {
         (self.state.memtable_bytes() + self.state.frozen_bytes()) as u64
     }
 
+    /// The approximate size of the changes in spills.
+    pub(super) fn spilled_bytes(&self) -> u64 {
+        self.state.spills().iter().map(|spill| spill.stored_bytes()).sum()
+    }
+
     /// The length of all files.
     pub(crate) fn table_bytes(&self) -> u64 {
         self.files.iter().map(|file| file.named().bytes).sum()
@@ -58,7 +63,7 @@ impl<E: Env> Stored<'_, E> {
     /// The approximate size of the files of the next flush.
     pub(crate) fn flush_bytes(&self, settings: &Snapshots) -> u64 {
         let changes = self.state.frozen().map_or(self.state.memtable_bytes(), Frozen::memory_bytes) as u64;
-
+        let changes = changes + self.spilled_bytes();
         let sums = self.state.frozen().map(|frozen| frozen.meta().sums);
         let whole = sums.map_or(table_bytes_of(self.state.entries(), self.state.bytes()), |sums| {
             table_bytes_of(sums.keys, sums.bytes)
@@ -73,7 +78,7 @@ impl<E: Env> Stored<'_, E> {
 
     /// The memory of the memtables, the event window and the indexes.
     pub(crate) fn memory_bytes(&self) -> usize {
-        let runs = self.state.runs().iter().map(|run| run.memory_bytes());
+        let runs = self.state.runs().iter().chain(self.state.spills()).map(|run| run.memory_bytes());
         let values = self.files.values().iter().map(|values| values.table.index().memory_bytes());
         let history = self.state.view_bytes() + self.state.window_bytes().0;
         self.unmerged_bytes() as usize + history + runs.chain(values).sum::<usize>()
@@ -81,10 +86,18 @@ impl<E: Env> Stored<'_, E> {
 
     /// The runs, newest first. The last one is full.
     pub(crate) fn runs(&self) -> impl Iterator<Item = SharedTable<E>> {
-        self.tables().map(|index| SharedTable {
+        self.tables().map(|index| self.with_file(index))
+    }
+
+    pub(super) fn spills(&self) -> impl Iterator<Item = SharedTable<E>> {
+        self.state.spills().iter().map(|spill| self.with_file(spill.index()))
+    }
+
+    fn with_file(&self, index: &Rc<TableIndex>) -> SharedTable<E> {
+        SharedTable {
             file: Rc::clone(self.files.run(index.salt()).expect("each run has its file")),
             index: Rc::clone(index),
-        })
+        }
     }
 
     /// The run or the value file with this salt.
@@ -96,6 +109,7 @@ impl<E: Env> Stored<'_, E> {
 
     /// The error if a page of a run's mapped index is lost.
     pub(crate) fn lost_index(&self) -> Option<TableReadError> {
-        Some(self.files.run(self.tables().find(|table| table.is_lost())?.salt())?.lost())
+        let lost = self.state.runs().iter().chain(self.state.spills()).find(|run| run.index().is_lost())?;
+        Some(self.files.run(lost.index().salt())?.lost())
     }
 }

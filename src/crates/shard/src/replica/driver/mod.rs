@@ -373,6 +373,7 @@ impl<E: Env> Replica<E> {
         let watch = turn.watch.filter(|_| before < self.applying.committed());
         let began = watch.map(|watch| (watch.clock)());
         let memtable_bytes = self.service.state().memtable_bytes();
+        let bulk_bytes = self.service.state().bulk_bytes();
         // No flush can start within an entry, so waiting there would only prolong a large delete.
         self.is_paced = self.can_apply(turn.config)
             && !self.service.state().is_applying()
@@ -389,6 +390,7 @@ impl<E: Env> Replica<E> {
         }
         let growth = self.service.state().memtable_bytes().saturating_sub(memtable_bytes);
         self.storage.applied(self.storage.flushes.changed_bytes() - logged, growth);
+        self.storage.add_bulk(self.service.state().bulk_bytes().saturating_sub(bulk_bytes));
         self.raft.applied(applied);
     }
 
@@ -421,7 +423,7 @@ impl<E: Env> Replica<E> {
     /// - a table is due, which may only contain locally durable entries, and this entry is not durable yet;
     /// - the memtable is full until the next table is written.
     ///
-    /// An entry that is applied in part does not wait for a table, because the table waits for it.
+    /// An entry that is applied in part waits only for a spill, because any other table waits for it.
     fn can_apply(&self, config: &Config) -> bool {
         let next = self.applied().next();
         let is_covered = self.storage.flushes.installing().is_some_and(|last| next >= last);
@@ -429,7 +431,9 @@ impl<E: Env> Replica<E> {
         let is_memory_full = self.storage.is_memory_full(self.service.state(), &config.snapshots);
         let waits_for_table = (waits_for_disk || is_memory_full) && !self.service.state().is_applying();
         let is_held_back = self.repair.is_state_damaged() || is_covered || waits_for_table;
-        self.applying.can_apply(next) && !is_held_back
+        self.applying.can_apply(next)
+            && !is_held_back
+            && !self.storage.is_bulk_full(self.service.state(), &config.snapshots)
     }
 
     /// Whether it delays entries or calls for a short time.
