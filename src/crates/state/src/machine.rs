@@ -138,8 +138,8 @@ pub trait Machine {
         &[]
     }
 
-    /// The part of the memtable that revokes and deletes of several keys have added. Their entries are short,
-    /// so no limit of requests bounds it.
+    /// The part of the memtable that revokes, deletes of several keys and kept values have added. Their
+    /// entries are short, so no limit of requests bounds it.
     fn bulk_bytes(&self) -> usize {
         0
     }

@@ -174,7 +174,8 @@ fn decide<'a>(
     let (answer, revoked) = match command.inner() {
         Command::Limited(_) => unreachable!("limits are not nested"),
         Command::Put(put) => {
-            let write = Write::of_put(reader, ledger, put)?;
+            let mut write = Write::of_put(reader, ledger, put)?;
+            write.load_kept(reader)?;
             write.check_lease(ledger, 0)?;
             let answer = Answer::Op(write.put_result(reader, put, ledger)?.0);
             return Ok(Decision::Put(write, answer));

@@ -14,7 +14,7 @@ pub(super) type Layers = crate::engine::layers::Layers<Memory>;
 pub(super) struct Memory {
     pub(super) memtables: [Memtable; KINDS],
     pub(super) tally: Tally,
-    /// The approximate part of its memory that revokes and deletes of several keys have added.
+    /// The approximate part of its memory that revokes, deletes of several keys and kept values have added.
     pub(super) bulk_bytes: usize,
 }
 

@@ -17,7 +17,7 @@ use super::meter::Meter;
 use super::reader::{Reader, Stop, VISIT_COST};
 use super::request::{KeyRange, LeaseId, Put};
 use super::scan::Scan;
-use crate::engine::table::Data;
+use crate::engine::table::{Data, ValueRef};
 
 /// The cost of a write in the budget of a call, in addition to its memory.
 pub(super) const WRITE_COST: usize = 2048;
@@ -30,7 +30,7 @@ pub(super) struct Write {
 }
 
 impl Write {
-    /// The write of a Put. The caller checks the load of the lease.
+    /// The write of a Put. The caller checks the load of the lease, and calls [`Self::load_kept`].
     pub(super) fn of_put(reader: &mut Reader<'_>, ledger: &Ledger, put: &Put) -> Result<Self, Stop> {
         // As in etcd, a missing lease is reported before a missing key.
         if let Some(lease) = put.lease.filter(|lease| *lease != LeaseId::NONE) {
@@ -38,18 +38,38 @@ impl Write {
         }
         let old = reader.get(&current_key(&put.key))?.map(|found| found.version());
         let lease = put.lease.or(old.as_ref().map(Version::lease)).ok_or(Refusal::KeyNotFound)?;
-        let kept =
-            old.as_ref().filter(|_| put.value.is_none()).map(|old| reader.data(&old.data)).transpose()?;
-        let value = put.value.as_deref().or(kept.as_deref().map(value_of)).ok_or(Refusal::KeyNotFound)?;
-        reader.spend(value.len());
+        let data = match (&put.value, old.as_ref().map(|old| &old.data)) {
+            (Some(value), _) => Data::Inline(data_of(lease, value)),
+            (None, Some(Data::Inline(kept))) => Data::Inline(data_of(lease, value_of(kept))),
+            (None, Some(Data::Separate(kept))) => {
+                Data::Separate(ValueRef { prefix: lease.0.to_le_bytes(), ..*kept })
+            }
+            (None, None) => return Err(Refusal::KeyNotFound.into()),
+        };
+        reader.spend(data.view().inline().map_or(0, <[u8]>::len));
         let revision = ledger.revision.next();
         let new = Version {
-            data: Data::Inline(data_of(lease, value)),
+            data,
             create_revision: old.as_ref().map_or(revision, |old| old.create_revision),
             mod_revision: revision,
             version: old.as_ref().map_or(1, |old| old.version.saturating_add(1)),
         };
         Ok(Self { key: put.key.clone(), old, new: Some(new) })
+    }
+
+    /// Whether the new version keeps a separate value, and only refers to it so far.
+    pub(super) fn lacks_value(&self) -> bool {
+        self.new.as_ref().is_some_and(|new| matches!(new.data, Data::Separate(_)))
+    }
+
+    /// Loads such a value. A plan does not hold it, because a short Txn can keep many large ones.
+    pub(super) fn load_kept(&mut self, reader: &mut Reader<'_>) -> Result<(), Stop> {
+        if let Some(new) = &mut self.new
+            && let Data::Separate(kept) = new.data
+        {
+            new.data = Data::Inline(data_of(new.lease(), value_of(&reader.value(&kept)?)));
+        }
+        Ok(())
     }
 
     pub(super) fn of_delete(key: &[u8], old: Version) -> Self {

@@ -174,7 +174,11 @@ impl RangeRun {
         meter: &mut Meter,
     ) -> Result<Phase, Stop> {
         self.scan.loads_values = range.sort.target == SortTarget::Value && range.returned != Returned::Count;
-        for item in view.plan.into_iter().flat_map(|plan| plan.puts_in(&range.keys)) {
+        let puts = view.plan.into_iter().flat_map(|plan| plan.puts_in(&range.keys));
+        for mut item in puts.skip(self.count as usize) {
+            if self.scan.loads_values {
+                item.load(reader)?;
+            }
             reader.spend(VISIT_COST);
             meter.visit(&item.kv.key, item.value_bytes())?;
             self.count += 1;

@@ -167,14 +167,6 @@ impl<'a> Reader<'a> {
         Ok(self.block(reference.handle())?.value().clone())
     }
 
-    /// The bytes of a value, wherever it is.
-    pub(super) fn data(&mut self, data: &Data) -> Result<Bytes, Stop> {
-        match data {
-            Data::Inline(value) => Ok(value.clone()),
-            Data::Separate(reference) => self.value(reference),
-        }
-    }
-
     /// Whether more missing blocks would be loaded with those so far.
     pub(super) fn can_request(&self) -> bool {
         self.held.has_room()

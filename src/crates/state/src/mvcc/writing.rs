@@ -46,6 +46,16 @@ impl Writing {
         let cost_max = self.cost + budget;
         while let Some(planned) = self.planned.pop_front() {
             match planned {
+                Planned::Write(mut write) if write.lacks_value() => {
+                    if let Err(stop) =
+                        write.load_kept(&mut Reader::new(store.readable(), source, held, budget))
+                    {
+                        self.planned.push_front(Planned::Write(write));
+                        return Err(stop);
+                    }
+                    store.layers.active.bulk_bytes += write.memory_bytes();
+                    self.write(store, write);
+                }
                 Planned::Write(write) => self.write(store, write),
                 Planned::Sweep(mut sweep) => {
                     let result = self.sweep(&mut sweep, store, source, held, cost_max - self.cost);
