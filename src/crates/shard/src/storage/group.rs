@@ -147,9 +147,18 @@ impl<E: Env> GroupStorage<E> {
             && self.disk.fits(self.flush_bytes(state, settings).saturating_mul(2))
     }
 
-    /// Records by how much bulk deletes have grown the memtable.
-    pub(crate) fn add_bulk(&self, bytes: usize) {
-        self.memtables.update(|sum| Memtables { bulk_bytes: sum.bulk_bytes + bytes, ..sum });
+    /// Whether the next entry waits until other groups have completed their large answers.
+    pub(crate) fn waits_for_answers(&self, state: &dyn Machine) -> bool {
+        self.memtables.get().holds_back_answer(self.shard, || state.answer_bytes()) && !state.is_applying()
+    }
+
+    /// Updates the sums of the core. The state had these sizes before it applied entries.
+    pub(crate) fn count_bulk(&self, state: &dyn Machine, bulk_before: usize, answer_before: usize) {
+        self.memtables.update(|sum| Memtables {
+            bulk_bytes: (sum.bulk_bytes + state.bulk_bytes()).saturating_sub(bulk_before),
+            answer_bytes: (sum.answer_bytes + state.answer_bytes()).saturating_sub(answer_before),
+            ..sum
+        });
     }
 
     /// Whether applying waits for the jobs of the core in this turn. The debt of its neighbours delays no

@@ -97,6 +97,8 @@ impl CoreMemory {
         memtables.set(Memtables {
             bytes: intact().map(|it| it.state.memtable_bytes()).sum(),
             bulk_bytes: intact().map(|it| it.state.bulk_bytes()).sum(),
+            answer_bytes: intact().map(|it| it.state.answer_bytes()).sum(),
+            largest_answer: intact().max_by_key(|it| it.state.answer_bytes()).map(|it| it.storage.shard),
             budget: Some(budget_of(bytes)),
             bulk_budget: Some(budget_of((of_core / BULK_SHARE).max(BULK_BYTES_MIN))),
         });

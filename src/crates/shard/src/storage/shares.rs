@@ -6,16 +6,20 @@
 //! these sizes, so it goes on while a busy neighbour waits. None of them stops a group below its equal part.
 //!
 //! Bulk deletes have a smaller budget. Above it, the groups with more than an equal part apply nothing until
-//! their memtables are frozen, even within an entry.
+//! their memtables are frozen, even within an entry. The answers of unfinished entries have a budget of the
+//! same size. Above it, the largest one is completed first, and the other large ones wait.
 
 use std::time::Duration;
 
+use distribkv_base::ids::ShardId;
 use distribkv_env::Instant;
 
 /// The time over which writes are counted.
 const RATE_TIME: Duration = Duration::from_secs(1);
 /// A group writes little if the busiest one of its core writes this many times as much.
 pub(super) const LIGHT_FACTOR: usize = 16;
+/// An entry whose answer takes at most this much memory never waits for others.
+const SMALL_ANSWER_BYTES: usize = 256 << 10;
 
 /// The sum of a core's memtables, without the frozen ones.
 #[derive(Clone, Copy, Debug, Default)]
@@ -24,6 +28,9 @@ pub(crate) struct Memtables {
     pub(super) bytes: usize,
     /// The same for the part that bulk deletes have added.
     pub(super) bulk_bytes: usize,
+    /// The same for the answers of unfinished entries, and the group that had the largest at the last check.
+    pub(super) answer_bytes: usize,
+    pub(super) largest_answer: Option<ShardId>,
     /// `None`: only the limits of each group hold.
     pub(super) budget: Option<MemtableBudget>,
     pub(super) bulk_budget: Option<MemtableBudget>,
@@ -51,9 +58,15 @@ impl Memtables {
         self.bulk_budget.is_some_and(|it| self.bulk_bytes > it.bytes && own() > it.equal_part)
     }
 
+    /// Whether the answer of a group, which takes `own`, may not grow now.
+    pub(super) fn holds_back_answer(self, shard: ShardId, own: impl FnOnce() -> usize) -> bool {
+        let Some(budget) = self.bulk_budget.filter(|it| self.answer_bytes > it.bytes) else { return false };
+        self.largest_answer != Some(shard) && own() > budget.equal_part.max(SMALL_ANSWER_BYTES)
+    }
+
     pub(super) fn is_half_full(self) -> bool {
         self.budget.is_some_and(|it| self.bytes >= it.bytes / 2)
-            || self.bulk_budget.is_some_and(|it| self.bulk_bytes >= it.bytes / 2)
+            || self.bulk_budget.is_some_and(|it| self.bulk_bytes.max(self.answer_bytes) >= it.bytes / 2)
     }
 
     /// The size from which memtables have to be flushed for the budget, if it is used up. The smaller ones

@@ -40,6 +40,7 @@ pub(super) struct Application {
 struct Decided {
     writing: Writing,
     answer: Answer,
+    answer_weight: usize,
     /// The digest before the first write.
     digest: u64,
 }
@@ -60,6 +61,12 @@ impl Application {
     /// The digest of the state before the command, if its writes have begun.
     pub(super) fn digest_before(&self) -> Option<u64> {
         self.decided.as_ref().map(|decided| decided.digest)
+    }
+
+    /// The approximate memory of the answer so far. A short key takes about twice its weight.
+    pub(super) fn answer_bytes(&self) -> usize {
+        let decided = self.decided.as_ref().map_or(0, |decided| decided.answer_weight);
+        2 * self.execution.as_deref().map_or(decided, Execution::answer_weight)
     }
 
     /// Continues the command.
@@ -207,8 +214,14 @@ fn decide<'a>(
         &Command::Grant { lease, ttl } => return Ok(Decision::Grant { lease, ttl }),
         &Command::Alarm { alarm, is_raised } => return Ok(Decision::Alarm { alarm, is_raised }),
     };
+    let answer_weight = execution.as_deref().map_or(0, Execution::answer_weight);
     let plan = execution.take().map(|mut done| done.take_plan()).unwrap_or_default();
-    Ok(Decision::Writes(Decided { writing: Writing::new(plan, revoked), answer, digest: ledger.digest() }))
+    Ok(Decision::Writes(Decided {
+        writing: Writing::new(plan, revoked),
+        answer,
+        answer_weight,
+        digest: ledger.digest(),
+    }))
 }
 
 /// Requests the blocks of the single keys that a command names outside nested transactions.

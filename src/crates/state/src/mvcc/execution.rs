@@ -100,6 +100,10 @@ impl Execution {
         self.oldest = oldest;
     }
 
+    pub(super) fn answer_weight(&self) -> usize {
+        self.weight.bytes()
+    }
+
     pub(super) fn take_plan(&mut self) -> Plan {
         std::mem::take(&mut self.plan)
     }

@@ -19,6 +19,10 @@ pub(super) struct AnswerWeight {
 }
 
 impl AnswerWeight {
+    pub(super) fn bytes(&self) -> usize {
+        self.used
+    }
+
     pub(super) fn new(max: usize) -> Self {
         Self { used: 0, max }
     }

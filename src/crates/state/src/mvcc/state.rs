@@ -284,6 +284,10 @@ impl State {
         self.store.layers.spills()
     }
 
+    pub(crate) fn answer_bytes(&self) -> usize {
+        self.applying.as_ref().map_or(0, Application::answer_bytes)
+    }
+
     pub(crate) fn bulk_bytes(&self) -> usize {
         self.store.layers.active.bulk_bytes
     }

@@ -374,6 +374,7 @@ impl<E: Env> Replica<E> {
         let began = watch.map(|watch| (watch.clock)());
         let memtable_bytes = self.service.state().memtable_bytes();
         let bulk_bytes = self.service.state().bulk_bytes();
+        let answer_bytes = self.service.state().answer_bytes();
         // No flush can start within an entry, so waiting there would only prolong a large delete.
         self.is_paced = self.can_apply(turn.config)
             && !self.service.state().is_applying()
@@ -390,7 +391,7 @@ impl<E: Env> Replica<E> {
         }
         let growth = self.service.state().memtable_bytes().saturating_sub(memtable_bytes);
         self.storage.applied(self.storage.flushes.changed_bytes() - logged, growth);
-        self.storage.add_bulk(self.service.state().bulk_bytes().saturating_sub(bulk_bytes));
+        self.storage.count_bulk(self.service.state(), bulk_bytes, answer_bytes);
         self.raft.applied(applied);
     }
 
@@ -421,7 +422,8 @@ impl<E: Env> Replica<E> {
     /// - the state is damaged;
     /// - a fetched table that covers the entry is about to replace the state;
     /// - a table is due, which may only contain locally durable entries, and this entry is not durable yet;
-    /// - the memtable is full until the next table is written.
+    /// - the memtable is full until the next table is written;
+    /// - its answer is large, and those of other groups fill the memory.
     ///
     /// An entry that is applied in part waits only for a spill, because any other table waits for it.
     fn can_apply(&self, config: &Config) -> bool {
@@ -433,6 +435,7 @@ impl<E: Env> Replica<E> {
         let is_held_back = self.repair.is_state_damaged() || is_covered || waits_for_table;
         self.applying.can_apply(next)
             && !is_held_back
+            && !self.storage.waits_for_answers(self.service.state())
             && !self.storage.is_bulk_full(self.service.state(), &config.snapshots)
     }
 
