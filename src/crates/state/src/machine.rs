@@ -149,6 +149,11 @@ pub trait Machine {
         0
     }
 
+    /// The approximate memory of the leases.
+    fn lease_bytes(&self) -> usize {
+        0
+    }
+
     /// See [`State::is_applying`].
     fn is_applying(&self) -> bool {
         false
@@ -223,6 +228,7 @@ impl Machine for mvcc::State {
         fn spills(self: &Self) -> &[Rc<Run>];
         fn bulk_bytes(self: &Self) -> usize;
         fn answer_bytes(self: &Self) -> usize;
+        fn lease_bytes(self: &Self) -> usize;
         fn entries(self: &Self) -> u64;
         fn window_bytes(self: &Self) -> (usize, u64);
         fn resize_window(self: &mut Self, bytes_max: usize);

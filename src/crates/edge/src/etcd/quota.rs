@@ -1,8 +1,8 @@
 //! The optional quota of the keyspace. As in etcd, the first write that would exceed it raises a NOSPACE
 //! alarm, which stays until an operator clears it.
 //!
-//! The size is that of the live keys and the readable history, so a compaction lowers it at once. A core
-//! reads it only from time to time, so the writes of other cores and nodes may exceed the quota meanwhile.
+//! The size is that of the live keys, the leases and the readable history, so a compaction lowers it at once.
+//! A core reads it only from time to time, so other cores and nodes may exceed the quota meanwhile.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use std::time::Duration;
 use distribkv_env::metrics::Metric;
 use distribkv_env::{Env, Instant};
 use distribkv_shard::route::call::Consistency;
-use distribkv_state::mvcc::{Alarm, Answer, Command, Query, Refusal};
+use distribkv_state::mvcc::{Alarm, Answer, Command, LEASE_SIZE_BYTES, Query, Refusal};
 use futures_lite::future::or;
 
 use crate::Edge;
@@ -60,7 +60,11 @@ impl Usage {
         command: &Command,
         deadline: Instant,
     ) -> Result<(), KeyspaceError> {
-        let (keyspace, now, added) = (edge.keyspace(), edge.env().now(), command.encoded_len() as u64);
+        let (keyspace, now) = (edge.keyspace(), edge.env().now());
+        let added = match command {
+            Command::Grant { .. } => LEASE_SIZE_BYTES as u64,
+            _ => command.encoded_len() as u64,
+        };
         if now >= self.valid_until.get() || self.bytes.get() + added > quota {
             // A replica that cannot answer must not stop the writes.
             let summary = keyspace.read(Query::Summary, Consistency::Stale, deadline).await;

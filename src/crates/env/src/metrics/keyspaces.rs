@@ -51,7 +51,7 @@ const SERIES: [(&str, &str, Value); 12] = [
     ("is_leader", "1 if this node leads it.", |it| it.is_leader.into()),
     ("current_revision", "Its newest revision.", |it| it.revision),
     ("live_keys", "Its keys.", |it| it.keys),
-    ("used_bytes", "Its keys and their readable history.", |it| it.bytes),
+    ("used_bytes", "Its keys, their readable history, and its leases.", |it| it.bytes),
     ("quota_bytes", "The size at which it refuses writes; 0: none.", |it| it.quota_bytes),
     ("alarm", "1 if it has a NOSPACE alarm.", |it| it.has_alarm.into()),
     ("live_leases", "Its leases.", |it| it.leases),

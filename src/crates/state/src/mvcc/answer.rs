@@ -41,7 +41,7 @@ pub enum Answer {
     Summary {
         /// The compacted revision, or 0.
         compacted: Revision,
-        /// The size of the live keys and the remaining history.
+        /// The size of the live keys, the remaining history and the leases.
         bytes: u64,
         /// The size of tables and memtables, including compacted history that no merge has dropped yet.
         stored_bytes: u64,

@@ -16,7 +16,7 @@ use distribkv_base::ids::Revision;
 use xxhash_rust::xxh64::xxh64;
 
 use super::answer::Refusal;
-use super::limits::{ALARMS_MAX, LEASES_MAX};
+use super::limits::{ALARMS_MAX, LEASE_SIZE_BYTES, LEASES_MAX};
 use super::request::{Alarm, LeaseId};
 use crate::engine::Sums;
 
@@ -70,6 +70,11 @@ impl Ledger {
     /// The totals of all entries that are not compacted.
     pub(super) fn sums(&self) -> Sums {
         self.live.plus(self.written).minus(self.dropped)
+    }
+
+    /// The size that a quota limits: those entries and the leases.
+    pub(super) fn used_bytes(&self) -> u64 {
+        self.sums().bytes + self.leases.bytes() as u64
     }
 
     pub(super) fn digest(&self) -> u64 {
@@ -137,6 +142,10 @@ fn take_sums(reader: &mut Reader) -> Result<Sums, DecodeError> {
 impl Leases {
     pub(super) fn get(&self, id: LeaseId) -> Result<Lease, Refusal> {
         self.by_id.get(&id).copied().ok_or(Refusal::LeaseNotFound)
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.by_id.len() * LEASE_SIZE_BYTES
     }
 
     /// The ids in order, with their times to live.

@@ -13,9 +13,9 @@ pub const ANSWER_BYTES_MAX: usize = 12 << 20;
 pub const EXTENDED_ANSWER_BYTES_MAX: u32 = 15 << 20;
 /// The weight of a key or a result in an answer, in addition to its key and value.
 pub const ITEM_BYTES: usize = 64;
-/// The most memory that the writes of one command may take if all replaced values pass through the memtable.
-/// A key costs its value, four times its own length, and 520 bytes: the limit is about 1.2 million keys with
-/// values of 256 bytes. The keys of a lease have the same limit, so that a revoke always fits.
+/// The most that the writes of one command may pass through the memtable. A key costs its value, four times
+/// its own length, and 520 bytes: the limit is about 1.2 million keys with values of 256 bytes. The keys of a
+/// lease have the same limit, so that a revoke always fits.
 pub const DELETE_COST_MAX: u64 = 1 << 30;
 /// The part of a replaced value that a [revised](super::Command::revised) command counts. The history shares
 /// a longer one with its memtable or value file.
@@ -27,6 +27,9 @@ pub(super) const INLINE_VALUE_BYTES_MAX: usize = 512;
 pub const WORK_MAX: u64 = 2_000_000;
 /// The most leases.
 pub const LEASES_MAX: usize = 1 << 20;
+/// The size that a lease counts with in a quota and in the memory of a node: its entry in the ledger, the
+/// copies in merges, and its deadline on the leader. It decides no outcome of an entry.
+pub const LEASE_SIZE_BYTES: usize = 256;
 /// The highest revision that a command can advance to. It leaves room for later restores.
 pub(super) const ADVANCE_REVISION_MAX: u64 = 1 << 51;
 /// The most raised alarms.

@@ -81,8 +81,8 @@ pub use entries::{Described, describe, describe_row, live_key, value_length};
 pub(crate) use key_set::End;
 pub use key_set::KeySet;
 pub use limits::{
-    ANSWER_BYTES_MAX, DELETE_COST_MAX, EXTENDED_ANSWER_BYTES_MAX, ITEM_BYTES, KEY_BYTES_MAX, LEASES_MAX,
-    TXN_OPS_MAX, TXN_PARTS_MAX, WORK_MAX,
+    ANSWER_BYTES_MAX, DELETE_COST_MAX, EXTENDED_ANSWER_BYTES_MAX, ITEM_BYTES, KEY_BYTES_MAX,
+    LEASE_SIZE_BYTES, LEASES_MAX, TXN_OPS_MAX, TXN_PARTS_MAX, WORK_MAX,
 };
 pub use query::QueryRun;
 pub use request::{

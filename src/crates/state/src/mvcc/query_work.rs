@@ -246,7 +246,7 @@ fn summary(store: &Store) -> Answer {
     let ledger = &store.ledger;
     Answer::Summary {
         compacted: ledger.compacted(),
-        bytes: ledger.sums().bytes,
+        bytes: ledger.used_bytes(),
         stored_bytes: store.stored_bytes(),
         leases: ledger.leases.iter().len() as u64,
         alarms: ledger.alarms.iter().copied().collect(),

@@ -500,6 +500,17 @@ impl State {
         self.store.ledger.sums().bytes
     }
 
+    /// The size that a quota limits: [`Self::bytes`] and the leases.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn used_bytes(&self) -> u64 {
+        self.store.ledger.used_bytes()
+    }
+
+    pub(crate) fn lease_bytes(&self) -> usize {
+        self.store.ledger.leases.bytes()
+    }
+
     /// The size of the runs and memtables, including compacted history that no merge has dropped yet.
     #[doc(hidden)]
     #[must_use]

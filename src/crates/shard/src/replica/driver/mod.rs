@@ -653,7 +653,7 @@ impl<E: Env> Replica<E> {
             applied_index: state.applied(),
             revision: state.revision(),
             keys: state.keys(),
-            bytes: state.bytes(),
+            bytes: state.bytes() + state.lease_bytes() as u64,
             state_digest: state.digest(),
             lane: self.lane,
             is_whole,

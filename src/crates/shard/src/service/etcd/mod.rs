@@ -178,7 +178,7 @@ impl Etcd {
     pub(super) fn measure_keyspace(&self, readings: &mut KeyspaceReadings) {
         let state = &self.state;
         (readings.revision, readings.keys, readings.bytes) =
-            (state.revision().0, state.keys(), state.bytes());
+            (state.revision().0, state.keys(), state.used_bytes());
         (readings.leases, readings.has_alarm) = (state.leases().len() as u64, state.has_alarm());
     }
 
@@ -187,7 +187,7 @@ impl Etcd {
         let state = &self.state;
         totals.add(Metric::Revision, state.revision().0);
         totals.add(Metric::CompactedRevision, state.compacted().0);
-        totals.add(Metric::EtcdSizeBytes, state.stored_bytes().max(state.bytes()).max(1));
+        totals.add(Metric::EtcdSizeBytes, state.stored_bytes().max(state.used_bytes()).max(1));
         totals.add(Metric::Leases, state.leases().len() as u64);
         let operations = state.operations();
         totals.add(Metric::EtcdPuts, operations.puts);
