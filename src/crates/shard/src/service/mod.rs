@@ -159,6 +159,12 @@ impl Service {
         }
     }
 
+    /// The answer to a change that must not be proposed, because the leases have used up their memory.
+    pub(crate) fn refuse(&self, request: &Request, lease_bytes_max: usize) -> Option<CallResult> {
+        let Self::Etcd(etcd) = self else { return None };
+        etcd.refuse(demand::etcd_command(request)?, lease_bytes_max)
+    }
+
     /// Records that a client's change is the last entry of the log.
     pub(crate) fn proposed(&mut self, request: &Request, raft: &Raft) {
         if let (Self::Etcd(etcd), Some(command)) = (self, demand::etcd_command(request)) {

@@ -55,6 +55,8 @@ pub(crate) struct GroupStorage<E: Env> {
     pub(crate) flushes: FlushSchedule,
     pub(crate) disk: DiskSpace,
     pub(super) writes: Writes,
+    /// The memory of its leases from which a leader proposes no further one.
+    pub(crate) lease_bytes_max: usize,
     pace: Rc<Pace>,
     memtables: Rc<Cell<Memtables>>,
 }
@@ -99,6 +101,7 @@ impl<E: Env> GroupStorage<E> {
             flushes,
             disk,
             writes,
+            lease_bytes_max: usize::MAX,
             pace: Rc::clone(&resources.pace),
 
             // No load may delay the revocation of a permission.

@@ -23,6 +23,9 @@ const ENTRY_SHARE: usize = 8;
 /// The same for the bulk deletes in its memtables, and their least budget.
 const BULK_SHARE: usize = 8;
 const BULK_BYTES_MIN: usize = 2 << 20;
+/// The leases of a node take at most this fraction of the budget. Each keyspace may have the second size.
+const LEASE_SHARE: usize = 2;
+const LEASE_BYTES_MIN: usize = 32 << 10;
 /// The windows of a core take at most this fraction of the budget.
 const WINDOW_SHARE_MAX: usize = 8;
 /// The window on a disk that is short of space, because its events keep their previous values on disk.
@@ -38,6 +41,8 @@ pub struct MemoryBudget {
     bytes: usize,
     /// The use of each core.
     used: Arc<[AtomicUsize]>,
+    /// The part of it that leases take.
+    leases: Arc<[AtomicUsize]>,
 }
 
 impl MemoryBudget {
@@ -46,7 +51,8 @@ impl MemoryBudget {
     #[must_use]
     pub fn of_node(memory_bytes: u64, cores: u32) -> Self {
         let bytes = usize::try_from(memory_bytes / 2).unwrap_or(usize::MAX);
-        Self { bytes, used: (0..cores).map(|_| AtomicUsize::new(0)).collect() }
+        let zeros = || (0..cores).map(|_| AtomicUsize::new(0)).collect();
+        Self { bytes, used: zeros(), leases: zeros() }
     }
 
     pub(crate) fn bytes(&self) -> usize {
@@ -103,6 +109,7 @@ impl CoreMemory {
             bulk_budget: Some(budget_of((of_core / BULK_SHARE).max(BULK_BYTES_MIN))),
         });
         let mut used = share_entries(groups, of_core / ENTRY_SHARE, config, now);
+        share_leases(groups, budget, config.core());
         // Small settings keep the windows small, so that values are collected with little data.
         let least = WINDOW_BYTES_MIN.min(config.snapshots.changes_bytes_max);
         if is_disk_short {
@@ -158,6 +165,17 @@ fn share_entries<E: Env>(
         }
     }
     used
+}
+
+/// Lets the leases of each keyspace take three quarters of the memory that those of the others leave.
+fn share_leases<E: Env>(groups: &mut [GroupWork<'_, E>], budget: &MemoryBudget, core: CoreId) {
+    let of_core = groups.iter().map(|it| it.state.lease_bytes()).sum();
+    budget.leases[core.0 as usize].store(of_core, Ordering::Relaxed);
+    let total: usize = budget.leases.iter().map(|bytes| bytes.load(Ordering::Relaxed)).sum();
+    for group in groups {
+        let left = (budget.bytes / LEASE_SHARE).saturating_sub(total - group.state.lease_bytes());
+        group.storage.lease_bytes_max = (left / 4 * 3).max(LEASE_BYTES_MIN);
+    }
 }
 
 /// Lets the event windows cover the last second, with up to `most` bytes, and an equal part of `least`.

@@ -39,7 +39,7 @@ use crate::route::groups::Created;
 use crate::route::parcel::{CallId, LeaseTimes};
 use crate::runner_config::Config;
 use crate::service::ApplyStep;
-use crate::service::caller::{Caller, Context};
+use crate::service::caller::{CallResult, Caller, Context};
 use crate::service::etcd::questions::LeaderRead;
 use crate::storage::files::cache::CachedBlocks;
 use compactor::Compactor;
@@ -215,6 +215,15 @@ impl Etcd {
         }
         // Followers serve reads and watches, so they need each commit index at once.
         cx.raft.announce_commit();
+    }
+
+    pub(super) fn refuse(&self, command: &Command, lease_bytes_max: usize) -> Option<CallResult> {
+        let is_grant = matches!(command.inner(), Command::Grant { .. });
+        if !is_grant || Machine::lease_bytes(&self.state) < lease_bytes_max {
+            return None;
+        }
+        let body = etcd::Body::Changed { index: self.state.applied(), outcome: Err(mvcc::Refusal::TooMany) };
+        Some(Ok((self.state.revision(), call::Body::Ordered(Box::new(body)))))
     }
 
     /// Records that a client's command is the last entry of the log.
