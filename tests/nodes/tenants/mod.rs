@@ -5,4 +5,5 @@ mod commands;
 mod isolation;
 mod secure_cluster;
 mod selection;
+mod sharing;
 mod upgrade;
