@@ -123,11 +123,6 @@ impl Callers {
         Self(Caller::new(client, None))
     }
 
-    /// The client of the connection, without a token.
-    pub(crate) fn anonymous(&self) -> Caller {
-        Caller::new(self.0.client().clone(), None)
-    }
-
     /// The caller of a new stream.
     pub(crate) fn of(&mut self, token: Option<&Rc<str>>) -> Caller {
         let Self(latest) = self;

@@ -123,7 +123,7 @@ impl<E: Env, S: Store> Gateway<E, S> {
             Err(ReadError::Status(Status::new(Code::DeadlineExceeded, Reason::Unspecified, text)))
         })?;
         let Some(mut accepted) = accepted else { return Ok(answers) };
-        let converted = self.convert(route, body).await;
+        let converted = self.convert(route, &accepted.caller, body).await;
         match converted.and_then(|body| wire.begin_call(accepted.method, &accepted.caller).map(|()| body)) {
             Ok((frames, reserved)) => self.edge.env().spawn(async move {
                 accepted.messages.set_body(frames);
@@ -136,13 +136,18 @@ impl<E: Env, S: Store> Gateway<E, S> {
     }
 
     /// Converts a body to gRPC messages.
-    async fn convert(&self, route: &'static Route, body: BodyBuffer) -> Result<(Bytes, Reservation), Status> {
+    async fn convert(
+        &self,
+        route: &'static Route,
+        caller: &Caller,
+        body: BodyBuffer,
+    ) -> Result<(Bytes, Reservation), Status> {
         let BodyBuffer { bytes, mut reserved, .. } = body;
         let frames = if bytes.len() <= SHORT_BYTES_MAX && json::values_of(&bytes) <= SHORT_VALUES_MAX {
             route.requests_of(&bytes)
         } else {
             let _memory =
-                self.reserve(None, json::memory_for(&bytes)).ok_or_else(error::too_many_requests)?;
+                self.reserve(caller, json::memory_for(&bytes)).ok_or_else(error::too_many_requests)?;
             self.edge.env().offload(move || route.requests_of(&bytes)).await
         };
         // The call counts each message that it takes. Only a stream has others that wait.
@@ -228,7 +233,7 @@ impl<E: Env, S: Store> Gateway<E, S> {
         let may_force =
             length <= SHORT_BYTES_MAX || (length <= FORCED_BYTES_MAX && !self.budget.is_overdrawn());
         let forced = || may_force.then(|| self.budget.force_reserve(bytes));
-        let memory = self.reserve(Some(&answers.caller), bytes).or_else(forced).ok_or_else(|| {
+        let memory = self.reserve(&answers.caller, bytes).or_else(forced).ok_or_else(|| {
             let text =
                 format!("no memory for the JSON of an answer of {length} bytes: read in pages, or use gRPC");
             Status::new(Code::ResourceExhausted, Reason::OutcomeUnknown, text)
@@ -242,12 +247,11 @@ impl<E: Env, S: Store> Gateway<E, S> {
         Ok(Some((std::mem::replace(&mut answers.unread, rest).freeze().slice(..length), memory)))
     }
 
-    /// Reserves memory for a conversion, if it is free. Without a caller it counts for the client's host.
-    fn reserve(&self, caller: Option<&Caller>, bytes: usize) -> Option<Reservation> {
+    /// Reserves memory for a conversion, if it is free.
+    fn reserve(&self, caller: &Caller, bytes: usize) -> Option<Reservation> {
         self.budget.try_reserve_spare(bytes).or_else(|| {
-            let (edge, host) = (&self.edge, self.callers.anonymous());
-            let mut memory =
-                edge.allocation(&edge.inner.memory.answers, &self.budget, caller.unwrap_or(&host));
+            let edge = &self.edge;
+            let mut memory = edge.allocation(&edge.inner.memory.answers, &self.budget, caller);
             memory.try_grow(bytes).then(|| self.budget.of_pool(memory))
         })
     }
