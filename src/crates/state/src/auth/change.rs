@@ -11,8 +11,8 @@ use crate::mvcc::{End, KeyRange};
 pub const NAME_BYTES_MAX: usize = 256;
 /// The most roles of one user. A check visits each of them.
 const USER_ROLES_MAX: usize = 64;
-/// The largest encoded policy. It fits into one value.
-const POLICY_BYTES_MAX: usize = 1_000_000;
+/// The largest encoded policy without its parts. With the list of these it fits into one value.
+pub(super) const POLICY_BYTES_MAX: usize = 1_000_000;
 
 /// A change of the policy.
 #[derive(Clone, Debug)]
@@ -115,7 +115,7 @@ impl Change {
                 require(policy.mode == Mode::Enabling, Refusal::EnableAborted)?;
                 Self::PrepareEnable { has_root_certificate }.edit(policy, generation)?;
                 (policy.mode, policy.secret) = (Mode::On, secret);
-                policy.users.values_mut().for_each(|user| user.generation = generation);
+                policy.users.values_mut().for_each(|user| user.set_generation(generation));
             }
             Self::AbortEnable | Self::Disable => policy.mode = Mode::Off,
             Self::AddUser { user, password } => {
@@ -128,7 +128,8 @@ impl Change {
             }
             Self::SetPassword { user, password } => {
                 let user = policy.users.get_mut(&user).ok_or(Refusal::UserNotFound)?;
-                (user.password, user.generation) = (Some(password), generation);
+                user.password = Some(password);
+                user.set_generation(generation);
             }
             Self::GrantRole { user, role } => {
                 let user = policy.users.get_mut(&user).ok_or(Refusal::UserNotFound)?;
@@ -174,7 +175,7 @@ impl Policy {
         if self.is_enabled() {
             root_of(self).map_err(|_| Refusal::RootIsProtected)?;
         }
-        within(self.encode().len(), POLICY_BYTES_MAX, "bytes of users and roles")
+        within(self.inline_bytes(), POLICY_BYTES_MAX, "bytes of users and roles")
     }
 }
 

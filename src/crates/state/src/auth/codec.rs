@@ -3,7 +3,9 @@
 //! ```text
 //! policy    format u8 = 1 | revision u64 | mode u8 | secret 32 | accounts
 //!           or the same with format 2, and then: count u32, not 0 | tenant …
-//! tenant    id of the keyspace u64 | revision u64 | accounts
+//! head      a policy, or: format u8 = 3 | count u32 | (id of a keyspace u64 | revision u64) … | policy
+//! tenant    id of the keyspace u64 | part
+//! part      revision u64 | accounts
 //! accounts  count u32 | user … | count u32 | role …
 //! user      name | generation u64 | password | count u32 | name of a role …
 //! password  0 u8, or 1 u8 (Argon2id with the costs in `password`) | salt 16 | hash 32,
@@ -16,7 +18,7 @@ use bytes::Bytes;
 use distribkv_base::codec::{self, DecodeError, FormatError, Sink as _};
 
 use super::password::{BCRYPT_COSTS, PasswordHash};
-use super::policy::{Mode, Policy, Secret, User};
+use super::policy::{Mode, Policy, Secret, Tenant, User};
 use super::role::{Permission, Role};
 use crate::mvcc::KeyRange;
 
@@ -37,24 +39,33 @@ impl FormatError for UnreadablePolicy {
     }
 }
 
-type Reader<'a> = codec::Reader<&'a [u8], UnreadablePolicy>;
+pub(super) type Reader<'a> = codec::Reader<&'a [u8], UnreadablePolicy>;
 
 impl Policy {
-    /// The stored form.
+    /// The whole policy as one value.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let mut out = vec![if self.tenants.is_empty() { FORMAT } else { FORMAT_WITH_TENANTS }];
+        self.encode_with(|_| true)
+    }
+
+    /// The size without the separate parts.
+    pub(super) fn inline_bytes(&self) -> usize {
+        self.encode_with(|tenant| tenant.part.is_none()).len()
+    }
+
+    pub(super) fn encode_with(&self, includes: fn(&Tenant) -> bool) -> Vec<u8> {
+        let tenants: Vec<_> = self.tenants.iter().filter(|(_, tenant)| includes(tenant)).collect();
+        let mut out = vec![if tenants.is_empty() { FORMAT } else { FORMAT_WITH_TENANTS }];
         out.u64(self.revision);
         put_choice(&mut out, &MODES, &self.mode);
         out.put(&self.secret.0);
         self.put_accounts(&mut out);
-        if !self.tenants.is_empty() {
-            out.count(self.tenants.len());
+        if !tenants.is_empty() {
+            out.count(tenants.len());
         }
-        for (id, tenant) in &self.tenants {
+        for (id, tenant) in tenants {
             out.u64(*id);
-            out.u64(tenant.revision);
-            tenant.put_accounts(&mut out);
+            out.put(&tenant.encoded);
         }
         out
     }
@@ -92,15 +103,64 @@ impl Policy {
         let (revision, mode, secret) = (reader.u64()?, choice(reader, &MODES)?, Secret(array(reader)?));
         let mut policy = Self { revision, mode, secret, ..accounts(reader)? };
         if format != FORMAT {
-            let tenants = reader
-                .list(|reader| Ok((reader.u64()?, Self { revision: reader.u64()?, ..accounts(reader)? })))?;
+            let tenants = reader.list(|reader| Ok((reader.u64()?, Tenant::from(part(reader)?))))?;
             if format != FORMAT_WITH_TENANTS || tenants.is_empty() {
                 return Err(UnreadablePolicy);
             }
-            policy.tenants = tenants.into_iter().collect();
+            policy.tenants.extend(tenants);
         }
         reader.end().map(|()| policy)
     }
+}
+
+impl From<Policy> for Tenant {
+    fn from(accounts: Policy) -> Self {
+        let mut out = Vec::new();
+        out.u64(accounts.revision);
+        accounts.put_accounts(&mut out);
+        Self { encoded: out.into_boxed_slice().into(), part: None }
+    }
+}
+
+impl Tenant {
+    pub(super) fn decode(bytes: &[u8]) -> Result<Self, UnreadablePolicy> {
+        let reader = &mut Reader::new(bytes);
+        let accounts = part(reader)?;
+        reader.end().map(|()| accounts.into())
+    }
+
+    /// The stored form.
+    pub fn encoded(&self) -> &Bytes {
+        &self.encoded
+    }
+
+    pub(super) fn accounts(&self) -> Policy {
+        part(&mut Reader::new(&self.encoded[..])).expect("it was encoded here")
+    }
+
+    /// The users with the wanted names, without their roles. It allocates nothing for the others.
+    pub(super) fn users(&self, is_wanted: impl Fn(&str) -> bool) -> Vec<(String, User)> {
+        let read = || {
+            let (reader, mut found) = (&mut Reader::new(&self.encoded[..]), Vec::new());
+            let _revision = reader.u64()?;
+            for _ in 0..reader.u32()? {
+                let name = str::from_utf8(reader.blob()?).map_err(|_| UnreadablePolicy)?;
+                let user = User { generation: reader.u64()?, password: password(reader)?, roles: [].into() };
+                for _ in 0..reader.u32()? {
+                    reader.blob()?;
+                }
+                if is_wanted(name) {
+                    found.push((name.to_owned(), user));
+                }
+            }
+            Ok::<_, UnreadablePolicy>(found)
+        };
+        read().expect("it was encoded here")
+    }
+}
+
+fn part(reader: &mut Reader<'_>) -> Result<Policy, UnreadablePolicy> {
+    Ok(Policy { revision: reader.u64()?, ..accounts(reader)? })
 }
 
 fn accounts(reader: &mut Reader<'_>) -> Result<Policy, UnreadablePolicy> {

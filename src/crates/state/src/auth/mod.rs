@@ -4,6 +4,8 @@
 //! |---|---|
 //! | `policy`, `change`, `codec` | all users and roles as one value; its changes and limits; its format |
 //! | `tenants` | the users and roles of created keyspaces |
+//! | `parts` | the division of a large policy into several values |
+//! | `certificates` | the keyspaces in which a certificate counts |
 //! | `role` | the permissions of a role |
 //! | `rights` | the permissions that each request of both APIs needs |
 //! | `password`, `token` | bcrypt and Argon2id hashes; signed tokens |
@@ -18,8 +20,10 @@
 //! - While access control is on, the user `root` exists and has the role `root`, which permits everything.
 //! - The `Debug` form of a type never contains a secret or a password hash.
 
+mod certificates;
 mod change;
 mod codec;
+mod parts;
 mod password;
 mod policy;
 mod renewals;
@@ -30,14 +34,17 @@ mod tenants;
 mod throttle;
 mod token;
 
+pub use certificates::{Collision, Sharing};
 pub use change::{Change, NAME_BYTES_MAX, Refusal};
 pub use codec::UnreadablePolicy;
+pub use parts::{Head, PARTS_PER_CALL_MAX, part_key};
 pub use password::{PasswordHash, check_password, is_same_secret};
-pub use policy::{Mode, POLICY_KEY, Policy, ROOT, Secret, User};
+pub use policy::{Certificate, Mode, POLICY_KEY, Policy, ROOT, Secret, Tenant, Tenants, User};
 pub use renewals::{Renewals, TokenId};
 pub use rights::{Denied, Rights};
 pub use role::{Action, Permission, Role};
 pub use session::SessionKey;
+pub use tenants::Terms;
 pub use throttle::Throttle;
 pub use token::{Claims, password_tag};
 

@@ -5,19 +5,30 @@
 //!
 //! Invariant: each keyspace has its own key for tokens, so no token is valid in two of them.
 
+use std::collections::BTreeSet;
+
+use super::certificates::Sharing;
 use super::change::{Change, Refusal, require, within};
-use super::policy::{Mode, Policy, ROOT, User};
+use super::policy::{Certificate, Mode, Policy, ROOT, Tenant, User};
 use super::token::keyspace_secret;
 
 /// The most that the users and roles of one keyspace may take.
 const TENANT_BYTES_MAX: usize = 64_000;
-/// A keyspace may exceed the first size only while all together are below the second. So a thousand of them
-/// leave room for each other, and for the operators.
+/// A keyspace that exceeds the first size stays in the head of the policy only while all that are there are
+/// below the second. So a thousand of them leave room for the operators.
 const GUARANTEED_BYTES: usize = 500;
 const SHARED_BYTES_MAX: usize = 400_000;
 
 /// The costliest hash of a snapshot's user. It takes one of the node's threads for logins for a second.
 const BCRYPT_COST_MAX: usize = 14;
+
+/// The circumstances of a change.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Terms {
+    pub sharing: Sharing,
+    /// Whether all members can read a policy with parts.
+    pub may_divide: bool,
+}
 
 #[doc(hidden)]
 impl Policy {
@@ -29,37 +40,95 @@ impl Policy {
     /// Only the users and roles of one keyspace, as a policy for a separate cluster. `None` is `etcd`.
     #[must_use]
     pub fn accounts_of(&self, keyspace: Option<u64>) -> Self {
-        let Some(own) = keyspace.map_or(Some(self), |id| self.tenants.get(&id)) else {
-            return Self::default();
-        };
-        let mode = if own.is_operator(ROOT) { self.mode } else { Mode::Off };
-        Self {
-            mode,
-            revision: own.revision,
-            users: own.users.clone(),
-            roles: own.roles.clone(),
-            ..Self::default()
+        let mut own = self.stored_accounts(keyspace);
+        // These states would reveal the names of other keyspaces' users.
+        for user in own.users.values_mut() {
+            user.set_certificate(Certificate::Held);
         }
+        Self { mode: if own.is_operator(ROOT) { self.mode } else { Mode::Off }, ..own }
+    }
+
+    fn stored_accounts(&self, keyspace: Option<u64>) -> Self {
+        match keyspace {
+            Some(id) => self.tenants.get(&id).map(Tenant::accounts).unwrap_or_default(),
+            None => Self {
+                revision: self.revision,
+                users: self.users.clone(),
+                roles: self.roles.clone(),
+                ..Self::default()
+            },
+        }
+    }
+
+    /// All that [`Self::enforced_in`] depends on.
+    #[must_use]
+    pub fn reduced_to(&self, keyspace: u64) -> Self {
+        let mut reduced = Self { mode: self.mode, secret: self.secret.clone(), ..Self::default() };
+        reduced.users.extend(self.operators());
+        reduced.tenants.extend(self.tenants.get(&keyspace).map(|tenant| (keyspace, tenant.clone())));
+        reduced
     }
 
     /// The policy that the calls to a created keyspace are checked against.
     #[must_use]
     pub fn enforced_in(&self, keyspace: u64) -> Self {
-        let mut own = self.accounts_of(Some(keyspace));
-        for (name, operator) in self.users.iter().filter(|(_, user)| user.roles.contains(ROOT)) {
-            own.users.insert(name.clone(), User { roles: [ROOT.into()].into(), ..operator.clone() });
-        }
+        let mut own = self.stored_accounts(Some(keyspace));
+        own.users.extend(self.operators());
         Self { mode: self.mode, secret: keyspace_secret(&self.secret, keyspace), ..own }
     }
 
+    fn operators(&self) -> impl Iterator<Item = (String, User)> {
+        let operators = self.users.iter().filter(|(_, user)| user.roles.contains(ROOT));
+        operators.map(|(name, user)| (name.clone(), User { roles: [ROOT.into()].into(), ..user.clone() }))
+    }
+
+    /// The users of a snapshot whose certificates would be those of operators. Every etcd has a `root`, and
+    /// an equal salted hash shows that a user is a copy of the operator.
+    #[must_use]
+    pub fn operators_among(&self, accounts: &Self) -> Vec<String> {
+        let collides = |(name, operator): &(String, User)| {
+            let is_other = |user: &User| user.password.is_none() || user.password != operator.password;
+            name != ROOT && accounts.users.get(name).is_some_and(is_other)
+        };
+        self.operators().filter(collides).map(|(name, _)| name).collect()
+    }
+
+    /// [`Self::with_restored`] on the default terms.
+    pub fn with_accounts(&self, keyspace: u64, accounts: Self) -> Result<Self, Refusal> {
+        self.with_restored(keyspace, accounts, Terms::default())
+    }
+
     /// Replaces the users and roles of a created keyspace by those of a snapshot.
-    pub fn with_accounts(&self, keyspace: u64, mut accounts: Self) -> Result<Self, Refusal> {
+    pub fn with_restored(&self, keyspace: u64, mut accounts: Self, terms: Terms) -> Result<Self, Refusal> {
+        require(self.operators_among(&accounts).is_empty(), Refusal::NameOfOperator)?;
         for user in accounts.users.values_mut() {
             user.generation = self.revision + 1;
             let cost = user.password.as_ref().and_then(|hash| hash.bcrypt_cost).unwrap_or(0);
             within(cost.into(), BCRYPT_COST_MAX, "as the bcrypt cost of a password")?;
         }
-        self.with_tenant(keyspace, accounts)
+        let new = accounts.users.keys().cloned().collect();
+        let mut next = self.with_tenant(keyspace, accounts, terms)?;
+        next.assign_certificates(Some(keyspace), &new, terms.sharing);
+        Ok(next)
+    }
+
+    /// Takes later users and roles of a keyspace from a snapshot, which lacks the states of certificates.
+    pub fn adopt(&mut self, keyspace: Option<u64>, mut accounts: Self) {
+        let (before, mut new) = (self.stored_accounts(keyspace), BTreeSet::new());
+        for (name, user) in &mut accounts.users {
+            if let Some(known) = before.users.get(name) {
+                user.set_certificate(known.certificate());
+            } else {
+                new.insert(name.clone());
+            }
+        }
+        match keyspace {
+            Some(id) => self.put_tenant(id, accounts),
+            None => {
+                (self.revision, self.users, self.roles) = (accounts.revision, accounts.users, accounts.roles)
+            }
+        }
+        self.assign_certificates(keyspace, &new, Sharing::Refused);
     }
 
     /// Removes the users and roles of deleted keyspaces.
@@ -71,43 +140,74 @@ impl Policy {
         next
     }
 
-    fn with_tenant(&self, keyspace: u64, Self { users, roles, .. }: Self) -> Result<Self, Refusal> {
-        let (before, mut next) = (self.accounts_of(Some(keyspace)), self.clone());
+    fn with_tenant(
+        &self,
+        keyspace: u64,
+        Self { users, roles, .. }: Self,
+        terms: Terms,
+    ) -> Result<Self, Refusal> {
+        let (before, mut next) = (self.stored_accounts(Some(keyspace)), self.clone());
         if (&before.users, &before.roles) == (&users, &roles) {
             return Ok(next);
         }
         let own = Self { revision: before.revision + 1, users, roles, ..Self::default() };
         let bytes = own.encode().len();
-        next.tenants.insert(keyspace, own);
         next.revision += 1;
+        next.put_tenant(keyspace, own);
+        let mut fits = next.check();
         if bytes > before.encode().len().max(GUARANTEED_BYTES) {
             within(bytes, TENANT_BYTES_MAX, "bytes of users and roles in one keyspace")?;
-            let shared = next.tenants.values().map(|tenant| tenant.encode().len()).sum();
-            within(shared, SHARED_BYTES_MAX, "bytes of users and roles in all keyspaces")?;
+            let inline = next.tenants.values().filter(|tenant| tenant.part.is_none());
+            let shared = inline.map(|tenant| tenant.encoded.len()).sum();
+            let unit = "bytes of users and roles in all keyspaces, until every member is upgraded";
+            fits = within(shared, SHARED_BYTES_MAX, unit).and(fits);
         }
-        next.check().map(|()| next)
+        if fits.is_err() && (terms.may_divide || !self.parts().is_empty()) {
+            next.tenants.get_mut(&keyspace).expect("it was just added").part = Some(next.revision);
+            fits = next.check();
+        }
+        fits.map(|()| next)
     }
 }
 
+#[doc(hidden)]
 impl Change {
-    /// Like [`Self::apply`], for the users and roles of one keyspace. Only `etcd` changes the mode.
-    #[doc(hidden)]
+    /// [`Self::apply_on`] the default terms.
     pub fn apply_in(&self, keyspace: Option<u64>, current: &Policy) -> Result<Policy, Refusal> {
+        self.apply_on(Terms::default(), keyspace, current)
+    }
+
+    /// Like [`Self::apply`], for the users and roles of one keyspace. Only `etcd` changes the mode.
+    pub fn apply_on(&self, terms: Terms, keyspace: Option<u64>, current: &Policy) -> Result<Policy, Refusal> {
+        let mut next = self.edit_accounts(terms, keyspace, current)?;
+        if let Self::AddUser { user, .. } = self {
+            next.assign_certificates(keyspace, &[user.clone()].into(), terms.sharing);
+        }
+        Ok(next)
+    }
+
+    fn edit_accounts(
+        &self,
+        terms: Terms,
+        keyspace: Option<u64>,
+        current: &Policy,
+    ) -> Result<Policy, Refusal> {
         // The certificate of a tenant's user would become an operator's.
         if let (None, Self::GrantRole { user, role }) = (keyspace, self)
             && role == ROOT
             && user != ROOT
         {
-            let is_taken = current.tenants.values().any(|tenant| tenant.users.contains_key(user));
+            let is_taken =
+                current.tenants.values().any(|tenant| !tenant.users(|name| name == user).is_empty());
             require(current.is_operator(user) || !is_taken, Refusal::NameOfOperator)?;
         }
         let Some(keyspace) = keyspace else { return self.apply(current) };
         if let Self::AddUser { user, .. } | Self::SetPassword { user, .. } = self {
             require(user != ROOT && !current.is_operator(user), Refusal::NameOfOperator)?;
         }
-        let mut own = current.tenants.get(&keyspace).cloned().unwrap_or_default();
+        let mut own = current.stored_accounts(Some(keyspace));
         // No operator has this generation, so a token stays invalid if one takes its name later.
         self.clone().edit(&mut own, current.revision + 1)?;
-        current.with_tenant(keyspace, own)
+        current.with_tenant(keyspace, own, terms)
     }
 }
