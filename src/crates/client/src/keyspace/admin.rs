@@ -73,6 +73,24 @@ impl Keyspaces {
         Ok(answered.response)
     }
 
+    /// The users and roles that [`Self::export_settings`] has only listed.
+    #[doc(hidden)]
+    pub async fn export_accounts(&self, keyspaces: Vec<u64>) -> Result<v1::ExportAccountsResponse, Error> {
+        let send =
+            |channel, request| async move { MaintenanceClient::new(channel).export_accounts(request).await };
+        self.0.call(Access::Read, v1::ExportAccountsRequest { keyspaces }, send).await
+    }
+
+    /// Decides whether a client certificate with the name of a user logs in as that user.
+    ///
+    /// # Errors
+    /// The request was refused, or no node answered in time. It may be repeated.
+    pub async fn set_certificate(&self, request: v1::SetCertificateRequest) -> Result<(), Error> {
+        let send =
+            |channel, request| async move { MaintenanceClient::new(channel).set_certificate(request).await };
+        self.0.call(Access::Idempotent, request, send).await.map(drop)
+    }
+
     /// Starts a backup of the native keys. The next call asks another node, in case this one fails.
     #[doc(hidden)]
     pub async fn backup_shards(&self) -> Result<BackupStream, Error> {

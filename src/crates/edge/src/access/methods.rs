@@ -40,7 +40,7 @@ impl Requirement {
             Method::Unary(Unary::Shard(SessionOpen | SessionKeepAlive | SessionClose)) => Self::Writer,
             Method::Unary(Unary::Shard(TransferLeadership) | Unary::Snapshot | Unary::ChangeMembers)
             | Method::Unary(Unary::ListKeyspaces | Unary::ChangeKeyspace | Unary::ImportKeys)
-            | Method::Unary(Unary::ExportSettings)
+            | Method::Unary(Unary::ExportSettings | Unary::ExportAccounts | Unary::SetCertificate)
             | Method::Backup
             | Method::BackupShards => Self::Root,
             Method::Etcd(method) => Self::of_etcd(method),

@@ -38,7 +38,12 @@ impl Request {
             }
             Method::Unary(Unary::ChangeMembers) => of_native_member(decode(message)?),
             Method::Unary(Unary::ChangeKeyspace) => of_keyspace(decode(message)?),
-            Method::Unary(Unary::ImportKeys | Unary::ExportSettings) => {
+            Method::Unary(Unary::SetCertificate) => {
+                let v1::SetCertificateRequest { keyspace, user, allowed } = decode(message)?;
+                let request = named(&user).with(if allowed { "allow" } else { "deny" });
+                Some(Self { keyspace: Some(shortened(&keyspace)), ..request })
+            }
+            Method::Unary(Unary::ImportKeys | Unary::ExportSettings | Unary::ExportAccounts) => {
                 Some(Self { is_routine: true, ..Self::default() })
             }
             _ => None,

@@ -43,7 +43,8 @@ impl Topic {
         match method {
             ChangeMembers | Shard(TransferLeadership) => Some(Self::Members),
             ChangeKeyspace | ImportKeys => Some(Self::Keyspaces),
-            Snapshot | ExportSettings => Some(Self::Snapshots),
+            SetCertificate => Some(Self::Access),
+            Snapshot | ExportSettings | ExportAccounts => Some(Self::Snapshots),
             Shard(Get | Put | Append | Delete | Txn | SessionOpen | SessionKeepAlive | SessionClose) => None,
             ClusterStatus | ClusterShards | ClusterGroups | ClusterMembers | ClusterProblems => None,
             ClusterIdentify | ListKeyspaces | HealthCheck | HealthList => None,

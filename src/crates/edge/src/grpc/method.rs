@@ -97,6 +97,10 @@ pub(crate) enum Unary {
     ImportKeys,
     /// `distribkv.v1.Maintenance/ExportSettings`.
     ExportSettings,
+    /// `distribkv.v1.Maintenance/ExportAccounts`.
+    ExportAccounts,
+    /// `distribkv.v1.Maintenance/SetCertificate`.
+    SetCertificate,
     /// `distribkv.v1.Maintenance/Snapshot`.
     Snapshot,
     /// `grpc.health.v1.Health/Check`.
@@ -196,6 +200,8 @@ impl Method {
             "ImportKeys" => Some(Self::Unary(Unary::ImportKeys)),
             "Backup" => Some(Self::Backup),
             "BackupShards" => Some(Self::BackupShards),
+            "ExportAccounts" => Some(Self::Unary(Unary::ExportAccounts)),
+            "SetCertificate" => Some(Self::Unary(Unary::SetCertificate)),
             "ExportSettings" => Some(Self::Unary(Unary::ExportSettings)),
             _ => None,
         }

@@ -358,8 +358,12 @@ async fn serve_unary<E: Env, S: Store>(
     };
     // The store enforces the deadline of its calls, so they need no timer here.
     let limit = match method {
-        Unary::Shard(_) | Unary::ChangeMembers | Unary::ChangeKeyspace | Unary::ImportKeys => None,
-        Unary::ListKeyspaces | Unary::ExportSettings => Some(deadline),
+        Unary::Shard(_)
+        | Unary::ChangeMembers
+        | Unary::ChangeKeyspace
+        | Unary::ImportKeys
+        | Unary::SetCertificate => None,
+        Unary::ListKeyspaces | Unary::ExportSettings | Unary::ExportAccounts => Some(deadline),
         Unary::ClusterStatus | Unary::ClusterShards | Unary::ClusterGroups | Unary::Snapshot => {
             Some(deadline)
         }

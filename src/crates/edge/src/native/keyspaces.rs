@@ -1,18 +1,20 @@
-//! `Maintenance/ListKeyspaces`, `ChangeKeyspace` and `ImportKeys`. Only operators may call them.
+//! `Maintenance/ListKeyspaces`, `ChangeKeyspace`, `ImportKeys` and `SetCertificate`, all for operators.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use distribkv_base::ids::{Revision, ShardId};
+use distribkv_base::keyspace::DEFAULT_NAME;
 use distribkv_client::wire::v1::change_keyspace_request::{Change, FinishRestore};
 use distribkv_client::wire::v1::keyspace_retention::Kept;
 use distribkv_client::wire::v1::{self, Reason};
 use distribkv_env::metrics::keyspaces::KeyspaceReadings;
 use distribkv_env::{Env, Instant};
+use distribkv_shard::feature::Feature;
 use distribkv_shard::members::{
     KeptHistory, Keyspace, KeyspaceChange, KeyspaceRefusal, NewGroup, SettingsChange,
 };
-use distribkv_state::auth::Policy;
+use distribkv_state::auth::{Policy, Terms};
 use distribkv_state::mvcc::{Import, KeyValue, LeaseId};
 
 use super::{Edge, encode};
@@ -119,7 +121,8 @@ async fn prepare_switch<E: Env, S: Store>(
         let accounts =
             if finish.users.is_empty() { Ok(Policy::default()) } else { Policy::decode(&finish.users) };
         let (id, accounts) = (keyspace.id, accounts.map_err(|_| Status::invalid("invalid users and roles"))?);
-        let edit = Arc::new(move |policy: &Policy| policy.with_accounts(id, accounts.clone()));
+        let terms = Terms { may_divide: store.all_know(Feature::Isolation), ..Terms::default() };
+        let edit = Arc::new(move |policy: &Policy| policy.with_restored(id, accounts.clone(), terms));
         PolicyStore::new(env, store, edge.access().node(), deadline)
             .edit(edit, &|_| Ok(()))
             .await
@@ -151,6 +154,31 @@ pub(super) async fn import<E: Env, S: Store>(
     };
     KeyspaceAdmin::new(edge.env(), edge.store(), deadline).import(&name, ShardId(group), import).await?;
     encode(edge, &v1::ImportKeysResponse {})
+}
+
+pub(super) async fn set_certificate<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    caller: &Caller,
+    message: RawMessage,
+    deadline: Instant,
+) -> Result<Bytes, Status> {
+    let (v1::SetCertificateRequest { keyspace, user, allowed }, _reserved) = message.decode()?;
+    require_operator(edge, caller, deadline).await?;
+    let (env, store) = (edge.env(), edge.store());
+    if let Some(node) = store.linked_without_minor(Feature::Isolation.minor()) {
+        let text = format!("node {node} accepts every certificate of a user: upgrade it first");
+        return Err(Status::new(Code::FailedPrecondition, Reason::Unspecified, text));
+    }
+    let catalog = CatalogStore::new(env, store, deadline).current().await.map_err(AdminError::from)?;
+    let id = catalog.keyspaces().named(&keyspace).map(|it| it.id);
+    if id.is_none() && keyspace != DEFAULT_NAME {
+        return Err(AdminError::from(KeyspaceRefusal::NotFound(keyspace)).into());
+    }
+    let policies = PolicyStore::new(env, store, edge.access().node(), deadline);
+    let edit = Arc::new(move |policy: &Policy| policy.with_certificate(id, &user, allowed));
+    let changed = policies.edit(edit, &|policy| caller.check(policy, |rights| rights.root())).await;
+    policies.wait_for_nodes(changed.map_err(of_access)?.revision).await;
+    encode(edge, &v1::SetCertificateResponse {})
 }
 
 /// The request may arrive long after the check of its headers.

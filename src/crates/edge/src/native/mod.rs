@@ -77,6 +77,8 @@ pub(super) async fn answer_unary<E: Env, S: Store>(
         Unary::ListKeyspaces => Box::pin(keyspaces::list(edge, caller, message, deadline)).await,
         Unary::ChangeKeyspace => Box::pin(keyspaces::change(edge, caller, message, deadline)).await,
         Unary::ImportKeys => Box::pin(keyspaces::import(edge, caller, message, deadline)).await,
+        Unary::SetCertificate => Box::pin(keyspaces::set_certificate(edge, caller, message, deadline)).await,
+        Unary::ExportAccounts => Box::pin(settings::export_accounts(edge, caller, message, deadline)).await,
         Unary::ExportSettings => Box::pin(settings::export(edge, caller, message, deadline)).await,
         Unary::Snapshot => {
             // The request may arrive long after the check of its headers.

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use distribkv_client::wire::v1::{self, exported_settings::Served};
 use distribkv_env::{Env, Instant};
 use distribkv_shard::members::{Catalog, Keyspace};
-use distribkv_state::auth::Policy;
+use distribkv_state::auth::{PARTS_PER_CALL_MAX, Policy};
 
 use super::{Edge, encode};
 use crate::access::{Caller, PolicyStore};
@@ -13,6 +13,9 @@ use crate::grpc::message::RawMessage;
 use crate::grpc::status::Status;
 use crate::members::{AdminError, CatalogStore, client_id, wait_for_client_ids};
 use crate::store::Store;
+
+/// With more bytes of tenants, an answer has only the head of the policy.
+const TENANTS_BYTES_MAX: usize = 2_000_000;
 
 pub(super) async fn export<E: Env, S: Store>(
     edge: &Edge<E, S>,
@@ -40,6 +43,23 @@ pub(super) async fn export<E: Env, S: Store>(
     encode(edge, &v1::ExportSettingsResponse { cluster_id, version, time_ms: store.unix_time_ms(), settings })
 }
 
+pub(super) async fn export_accounts<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    caller: &Caller,
+    message: RawMessage,
+    deadline: Instant,
+) -> Result<Bytes, Status> {
+    let (v1::ExportAccountsRequest { keyspaces }, _reserved) = message.decode()?;
+    if keyspaces.len() > PARTS_PER_CALL_MAX {
+        return Err(Status::invalid("the request names too many keyspaces"));
+    }
+    let policy =
+        PolicyStore::new(edge.env(), edge.store(), edge.access().node(), deadline).read().await?.policy;
+    edge.access().check(caller, |rights| rights.root())?;
+    let part_of = |id: &u64| policy.tenants.get(id).map(|it| it.encoded().clone()).unwrap_or_default();
+    encode(edge, &v1::ExportAccountsResponse { accounts: keyspaces.iter().map(part_of).collect() })
+}
+
 fn of_cluster(store: &impl Store, catalog: &Catalog, mut policy: Policy) -> v1::ExportedSettings {
     // The reader of an archive must not be able to sign tokens for this cluster.
     if policy.secret != Default::default() {
@@ -49,10 +69,12 @@ fn of_cluster(store: &impl Store, catalog: &Catalog, mut policy: Policy) -> v1::
     let served = |it: &Keyspace| {
         Some(Served { name: it.name.clone(), cluster_id: client_id(store, it.served_group()?)? })
     };
+    let bytes: usize = policy.tenants.values().map(|tenant| tenant.encoded().len()).sum();
+    let policy = if bytes > TENANTS_BYTES_MAX { policy.encode_head() } else { policy.encode() };
     v1::ExportedSettings {
         shards: catalog.founding.shards,
         keyspaces: catalog.keyspaces().encode().into(),
-        policy: policy.encode().into(),
+        policy: policy.into(),
         served: catalog.keyspaces().all().iter().filter_map(served).collect(),
     }
 }
