@@ -8,11 +8,12 @@ use distribkv_base::ids::Revision;
 use distribkv_base::planted::{Planted, PlantedBug};
 use distribkv_env::Env;
 use distribkv_shard::route::call::Consistency;
-use distribkv_state::auth::{Claims, Mode, PasswordHash, Policy, Secret};
+use distribkv_state::auth::{Claims, Mode, PasswordHash, Policy, Secret, User};
 use tokio::sync::{Mutex, MutexGuard, watch};
 
+use super::accounts::Accounts;
 use super::error::AccessError;
-use super::passwords::{Login, Passwords, random_bytes};
+use super::passwords::{Account, Login, Passwords, random_bytes};
 use super::tokens::Tokens;
 
 /// A policy that was read from the system group. The default is that of a new cluster.
@@ -43,6 +44,7 @@ pub struct NodeAccess {
     awaits_root: AtomicBool,
     node_policy: watch::Sender<NodePolicy>,
     passwords: Passwords,
+    accounts: Accounts,
     changing: Mutex<()>,
     tokens: Tokens,
     new_secret: fn() -> Secret,
@@ -71,6 +73,7 @@ impl NodeAccess {
             awaits_root: AtomicBool::new(false),
             node_policy,
             passwords: Passwords::new(),
+            accounts: Accounts::default(),
             changing: Mutex::default(),
             tokens: Tokens::new(token_ttl),
             new_secret,
@@ -167,6 +170,10 @@ impl NodeAccess {
         self.changing.lock().await
     }
 
+    pub(super) fn accounts(&self) -> &Accounts {
+        &self.accounts
+    }
+
     pub(super) fn tokens(&self) -> &Tokens {
         &self.tokens
     }
@@ -185,25 +192,41 @@ impl NodeAccess {
         self.passwords.hash(env, password, may_use_bcrypt).await
     }
 
+    /// Whether the certificate with this name counts for a user with this password. Only for operators.
+    pub(crate) async fn is_password_of_holder(
+        &self,
+        env: &impl Env,
+        policy: Arc<Policy>,
+        name: String,
+        password: String,
+    ) -> Result<bool, AccessError> {
+        let compare = move || policy.password_of_holder(&name).is_some_and(|hash| hash.matches(&password));
+        self.passwords.run_for_change(env, compare).await
+    }
+
     /// Verifies a password, and returns a token. This needs no quorum.
-    pub(crate) async fn log_in(&self, env: &impl Env, mut login: Login) -> Result<String, AccessError> {
-        let NodePolicy::Known(Stored { policy, .. }) = self.node_policy() else {
-            return Err(AccessError::UnknownPolicy);
-        };
+    pub(crate) async fn log_in(&self, env: &impl Env, login: Login) -> Result<String, AccessError> {
+        let (account, secret) = self.account_of(&login)?;
+        let (user, is_upgraded) = (login.user.clone(), login.is_upgraded);
+        let stored = self.passwords.verify(env, account, login).await?;
+        // Earlier versions compare all bits, but a client should not see the state of the certificate.
+        let generation = if is_upgraded { User::plain_generation(stored) } else { stored };
+        Ok(Claims { user, generation, expires_ms: self.tokens.first_expiry_ms() }.sign(&secret))
+    }
+
+    /// The account and the key for its token. A waiting login keeps no policy in memory.
+    fn account_of(&self, login: &Login) -> Result<(Account, Secret), AccessError> {
+        let policy = self.policy().ok_or(AccessError::UnknownPolicy)?.policy;
         if !policy.is_enabled() {
             return Err(AccessError::NotEnabled);
         }
-        let user = login.user.clone();
-        let of_keyspace = login.keyspace.map(|keyspace| policy.enforced_in(keyspace));
+        let of_keyspace = login.keyspace.map(|keyspace| self.accounts.enforced_in(&policy, keyspace));
         let enforced = of_keyspace.as_ref().unwrap_or(&policy);
-        // An operator has one limit of guesses, however many keyspaces there are.
-        let is_operator = policy.is_operator(&user);
-        if is_operator {
-            login.keyspace = None;
-        }
-        let generation =
-            self.passwords.verify(env, if is_operator { &policy } else { enforced }, login).await?;
-        let expires_ms = self.tokens.first_expiry_ms();
-        Ok(Claims { user, generation, expires_ms }.sign(&enforced.secret))
+        let account = if policy.is_operator(&login.user) {
+            Account::find(&policy, None, login)?
+        } else {
+            Account::find(enforced, login.keyspace, login)?
+        };
+        Ok((account, enforced.secret.clone()))
     }
 }
