@@ -4,7 +4,7 @@ use std::cell::{Cell, OnceCell};
 use std::rc::Rc;
 
 use distribkv_env::os::time::unix_time_ms;
-use distribkv_state::auth::{Claims, Denied, Policy, Rights, SessionKey, is_same_secret};
+use distribkv_state::auth::{Certificate, Claims, Denied, Policy, Rights, SessionKey, User, is_same_secret};
 
 use super::error::AccessError;
 use super::tokens::Tokens;
@@ -75,9 +75,9 @@ impl Caller {
         }
         let rights = match (&self.0.token, &self.0.client.common_name) {
             (Some(token), _) => self.rights_of_token(token, policy).ok_or(AccessError::InvalidToken)?,
-            (None, Some(name)) => {
-                Rights::of(policy, name).ok_or_else(|| AccessError::UnknownCommonName(name.to_string()))?
-            }
+            (None, Some(name)) => Rights::of(policy, name)
+                .filter(|rights| rights.user().certificate() != Certificate::Denied)
+                .ok_or_else(|| AccessError::UnknownCommonName(name.to_string()))?,
             (None, None) => return Err(AccessError::NoCredentials),
         };
         requirement(rights).map_err(|denied| AccessError::Denied(rights.name().to_owned(), denied))
@@ -112,7 +112,9 @@ impl Caller {
 }
 
 fn rights_of<'a>(claims: &'a Claims, policy: &'a Policy) -> Option<Rights<'a>> {
-    Rights::of(policy, &claims.user).filter(|rights| rights.user().generation == claims.generation)
+    let generation = User::plain_generation(claims.generation);
+    Rights::of(policy, &claims.user)
+        .filter(|rights| User::plain_generation(rights.user().generation) == generation)
 }
 
 /// The latest caller of a connection, so that a repeated token is verified only once.

@@ -55,7 +55,7 @@ impl Access {
     pub(crate) fn enforced(&self, policy: &Arc<Policy>) -> Arc<Policy> {
         match self.keyspace {
             Some(_) if self.node.planted().is(PlantedBug::ForeignTokenAccepted) => Arc::clone(policy),
-            Some(keyspace) => Arc::new(policy.enforced_in(keyspace)),
+            Some(keyspace) => self.node.accounts().enforced_in(policy, keyspace),
             None => Arc::clone(policy),
         }
     }

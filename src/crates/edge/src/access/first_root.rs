@@ -55,7 +55,7 @@ async fn step<E: Env, S: Store>(
         Mode::Enabling => vec![Change::Enable { has_root_certificate, secret: node.new_secret() }],
     };
     let next = changes.iter().try_fold((*policy).clone(), |policy, change| change.apply(&policy));
-    store.put(POLICY_KEY, next.map_err(AccessError::Refused)?.encode(), Some(written_at)).await?;
+    store.put(POLICY_KEY, next.map_err(AccessError::Refused)?.encode_head(), Some(written_at)).await?;
     if policy.users.contains_key(ROOT) {
         log_first_root("AuthEnable", None);
     } else {

@@ -11,6 +11,7 @@
 //! |---|---|
 //! | `store` | the policy and the nodes' confirmations in the system group |
 //! | `node`, `passwords` | shared by the cores of a node: the current policy; logins and their limits |
+//! | `accounts` | the one copy of each tenant's users and roles on a node |
 //! | `tokens`, `token_exchange` | the expiry of tokens in use; its copy in the system group |
 //! | `caller`, `checks`, `error` | the credentials of a call; the checks of one core; their failures |
 //! | `methods` | the requirement of each method, which is checked before its request is read |
@@ -22,6 +23,7 @@
 //! - A check uses the newest policy of its node, also within a stream that was opened earlier.
 //! - With access control off, a check is one atomic load.
 
+mod accounts;
 mod caller;
 mod checks;
 mod error;

@@ -1,7 +1,8 @@
 //! The policy in the system group.
 //!
 //! ```text
-//! auth/policy             the encoded policy; absent until its first change
+//! auth/policy             the head of the policy; absent until its first change
+//! auth/accounts/<id>      its part for one keyspace
 //! auth/renewals           the expiry of tokens in use; see `token_exchange`
 //! auth/confirmed/<node>   u64: the revision of the policy that this node enforces
 //! ```
@@ -16,7 +17,9 @@ use distribkv_env::{Env, Instant};
 use distribkv_shard::feature::Feature;
 use distribkv_shard::members::{Member, State};
 use distribkv_shard::route::call::{Body, Consistency, Failure, FailureKind, Request};
-use distribkv_state::auth::{Change, POLICY_KEY, PasswordHash, Policy, ROOT, Refusal};
+use distribkv_state::auth::{
+    Change, Head, PARTS_PER_CALL_MAX, POLICY_KEY, PasswordHash, Policy, ROOT, Refusal, part_key,
+};
 use distribkv_state::kv::{self, KeyValue, ReadTxn};
 
 use super::error::AccessError;
@@ -60,17 +63,29 @@ impl<'a, E: Env, S: Store> PolicyStore<'a, E, S> {
         than: Revision,
         consistency: Consistency,
     ) -> Result<Option<Stored>, AccessError> {
-        let (comparison, target) = (kv::Comparison::Greater, kv::Target::ModRevision(than));
-        let conditions = vec![kv::Condition { key: POLICY_KEY, comparison, target }];
-        let txn = ReadTxn { conditions, then: vec![POLICY_KEY], otherwise: Vec::new() };
-        let found = self.query(txn, consistency).await?.pop().flatten();
+        let found = self.query(if_newer(than, vec![POLICY_KEY]), consistency).await?.pop().flatten();
         let Some(KeyValue { value, mod_revision, .. }) = found else { return Ok(None) };
         // A large policy takes milliseconds.
-        let policy = self.env.offload(move || Policy::decode(&value)).await;
-        Ok(Some(Stored {
-            policy: Arc::new(policy.map_err(|_| AccessError::Unreadable)?),
-            written_at: mod_revision,
-        }))
+        let mut decoded = self.env.offload(move || Head::decode(&value)).await;
+        loop {
+            let mut head = decoded.map_err(|_| AccessError::Unreadable)?;
+            let Some(wanted) = self.node.accounts().wanted_by(&mut head) else {
+                return Ok(Some(Stored { policy: Arc::new(head.finish()), written_at: mod_revision }));
+            };
+            // A replica that lacks this head returns no parts.
+            let keys = wanted.iter().copied().map(part_key).collect();
+            let parts = self.query(if_newer(Revision(mod_revision.0 - 1), keys), consistency).await?;
+            if parts.len() != wanted.len() {
+                return Err(AccessError::Failed(Failure::of(FailureKind::NoLeader)));
+            }
+            let add = move || {
+                for (keyspace, part) in wanted.into_iter().zip(parts) {
+                    head.add(keyspace, &part.map(|it| it.value).unwrap_or_default())?;
+                }
+                Ok(head)
+            };
+            decoded = self.env.offload(add).await;
+        }
     }
 
     /// Reads the newest policy from the leader, and makes the node enforce it.
@@ -105,7 +120,7 @@ impl<'a, E: Env, S: Store> PolicyStore<'a, E, S> {
         let catalog = catalog.map_err(|_| AccessError::Failed(Failure::of(FailureKind::NoLeader)))?;
         let listed: BTreeSet<_> = catalog.keyspaces().all().iter().map(|keyspace| keyspace.id).collect();
         let deleted: Vec<_> = policy.tenants.keys().copied().filter(|id| !listed.contains(id)).collect();
-        if !deleted.is_empty() {
+        for deleted in deleted.chunks(PARTS_PER_CALL_MAX).map(<[u64]>::to_vec) {
             self.edit(Arc::new(move |policy| Ok(policy.without_tenants(&deleted))), &|_| Ok(())).await?;
         }
         Ok(())
@@ -118,13 +133,33 @@ impl<'a, E: Env, S: Store> PolicyStore<'a, E, S> {
             let Stored { policy, written_at } = self.read().await?;
             authorize(&policy)?;
             let (was_enabled, before, change) = (policy.is_enabled(), policy.revision, change.clone());
-            let apply = move || change(&policy).map(|next| (next.revision, next.encode()));
-            let (revision, encoded) = self.env.offload(apply).await.map_err(AccessError::Refused)?;
-            if revision == before || self.put(POLICY_KEY, encoded, Some(written_at)).await? {
+            let apply = move || change(&policy).map(|next| (next.revision, next.writes_after(&policy)));
+            let (revision, writes) = self.env.offload(apply).await.map_err(AccessError::Refused)?;
+            if revision == before || self.replace(written_at, writes).await? {
                 return Ok(Changed { was_enabled, revision });
             }
         }
         Err(AccessError::Failed(Failure::of(FailureKind::DeadlineExceeded)))
+    }
+
+    /// Stores the values of the next policy. Returns false if another change came first.
+    async fn replace(
+        &self,
+        written_at: Revision,
+        writes: Vec<(Bytes, Option<Bytes>)>,
+    ) -> Result<bool, AccessError> {
+        if let [(key, Some(head))] = &writes[..] {
+            return self.put(key.clone(), head.to_vec(), Some(written_at)).await;
+        }
+        let return_previous = kv::Previous::Omit;
+        let then = writes.into_iter().map(|(key, value)| match value {
+            Some(value) => kv::Operation::Put { key, value, return_previous },
+            None => kv::Operation::Delete { key, return_previous },
+        });
+        let conditions = head_is(kv::Comparison::Equal, written_at);
+        let write = kv::Write::Txn(kv::Txn { conditions, then: then.collect(), otherwise: Vec::new() });
+        let answer = self.call(Request::Command(kv::Command::Write { id: None, write })).await?;
+        Ok(matches!(answer, Body::Command(kv::Answer::Txn { succeeded: true, .. })))
     }
 
     /// Hashes a new password in a form that all members can verify.
@@ -212,6 +247,15 @@ impl<'a, E: Env, S: Store> PolicyStore<'a, E, S> {
         let group = self.store.identity().system_group();
         Ok(self.store.call(group, request, self.deadline).await.map_err(AccessError::Failed)?.body)
     }
+}
+
+fn head_is(comparison: kv::Comparison, written_at: Revision) -> Vec<kv::Condition> {
+    vec![kv::Condition { key: POLICY_KEY, comparison, target: kv::Target::ModRevision(written_at) }]
+}
+
+/// Reads keys if the policy was written after a revision of the group.
+fn if_newer(than: Revision, then: Vec<Bytes>) -> ReadTxn {
+    ReadTxn { conditions: head_is(kv::Comparison::Greater, than), then, otherwise: Vec::new() }
 }
 
 pub(crate) fn confirmation_key(node: NodeId) -> Bytes {

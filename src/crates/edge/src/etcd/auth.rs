@@ -13,9 +13,10 @@ use distribkv_base::ids::{NodeId, Revision};
 use distribkv_client::wire::etcdserverpb as pb;
 use distribkv_client::wire::v1::Reason;
 use distribkv_env::Env;
+use distribkv_shard::feature::Feature;
 use distribkv_shard::route::call::Consistency;
 use distribkv_state::auth::{
-    self, Change, Denied, Mode, PasswordHash, Permission, Policy, ROOT, Refusal, Rights,
+    self, Change, Denied, Mode, PasswordHash, Permission, Policy, ROOT, Refusal, Rights, Sharing, Terms,
 };
 use distribkv_state::mvcc::{KeyRange, Query};
 
@@ -39,7 +40,7 @@ pub(super) async fn answer<E: Env, S: Store>(
     method: AuthCall,
     message: RawMessage,
 ) -> Result<Response, Status> {
-    let service = Service { call };
+    let mut service = Service { call, sharing: Sharing::Refused };
     let change = match method {
         AuthCall::Authenticate => return service.authenticate(message).await,
         AuthCall::AuthStatus => return service.status(message.decode()?.0).await,
@@ -55,6 +56,7 @@ pub(super) async fn answer<E: Env, S: Store>(
             let (pb::AuthUserAddRequest { name, password, options, .. }, held) = message.decode()?;
             // In etcd, an empty password allows no login either.
             let has_password = !password.is_empty() && !options.is_some_and(|options| options.no_password);
+            service.sharing = service.sharing_of(&name, has_password.then_some(&password[..])).await?;
             let password = if has_password { Some(service.hash(password).await?) } else { None };
             (Change::AddUser { user: name, password }, held)
         }
@@ -117,13 +119,16 @@ fn names_of(nodes: &[NodeId]) -> Option<String> {
 
 struct Service<'a, E: Env, S: Store> {
     call: &'a Call<'a, E, S>,
+    /// For the user that the call adds.
+    sharing: Sharing,
 }
 
 impl<E: Env, S: Store> Service<'_, E, S> {
     async fn authenticate(&self, message: RawMessage) -> Result<Response, Status> {
         let (pb::AuthenticateRequest { name, password }, _reserved) = message.decode()?;
         let (edge, address) = (self.call.edge, self.call.caller.client().address);
-        let login = Login { address, keyspace: edge.access().keyspace(), user: name, password };
+        let is_upgraded = edge.store().all_know(Feature::Isolation);
+        let login = Login { address, is_upgraded, keyspace: edge.access().keyspace(), user: name, password };
         let token = edge.access().node().log_in(edge.env(), login).await;
         let token = token.map_err(of_access)?;
         Response::of(&pb::AuthenticateResponse { header: self.header().await, token })
@@ -232,7 +237,9 @@ impl<E: Env, S: Store> Service<'_, E, S> {
     /// Applies a change. If it affects calls, waits for the nodes and names those that did not confirm it.
     async fn change(&self, change: &Change) -> Result<Option<String>, Status> {
         let (id, edited) = (self.call.edge.access().keyspace(), change.clone());
-        let edit = Arc::new(move |policy: &Policy| edited.apply_in(id, policy));
+        let terms =
+            Terms { sharing: self.sharing, may_divide: self.call.edge.store().all_know(Feature::Isolation) };
+        let edit = Arc::new(move |policy: &Policy| edited.apply_on(terms, id, policy));
         let keyspace = self.call.edge.tenant().map(|tenant| &tenant.name);
         let turn = self.turn().await;
         let changed =
@@ -246,6 +253,20 @@ impl<E: Env, S: Store> Service<'_, E, S> {
             return Ok(None);
         }
         Ok(names_of(&self.store().wait_for_nodes(changed.revision).await))
+    }
+
+    /// An operator who adds a user without a password, or with that of its namesake, means the same client.
+    async fn sharing_of(&self, name: &str, password: Option<&str>) -> Result<Sharing, Status> {
+        let (edge, policy) = (self.call.edge, self.store().read().await.map_err(of_access)?.policy);
+        let operator =
+            |rights: Rights<'_>| policy.is_operator(rights.name()).then_some(()).ok_or(Denied::NotRoot);
+        if self.call.caller.check(&edge.access().enforced(&policy), operator).is_err() {
+            return Ok(Sharing::Refused);
+        }
+        let Some(password) = password else { return Ok(Sharing::Allowed) };
+        let is_same =
+            edge.access().node().is_password_of_holder(edge.env(), policy, name.into(), password.into());
+        Ok(if is_same.await.map_err(of_access)? { Sharing::Allowed } else { Sharing::Refused })
     }
 
     fn require_root(&self, policy: &Arc<Policy>) -> Result<(), AccessError> {
