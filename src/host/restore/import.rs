@@ -17,7 +17,7 @@ use distribkv_log::{TableRef, TableSet, table_name};
 use distribkv_raft::Entry;
 use distribkv_shard::tables::sink::FileSink;
 use distribkv_shard::tables::{GroupFiles, OpenTable, Snapshots, open_table};
-use distribkv_state::auth::{POLICY_KEY, Policy};
+use distribkv_state::auth::Policy;
 use distribkv_state::engine::table::BlockHandle;
 use distribkv_state::engine::values::Separation;
 use distribkv_state::engine::{Merge, RestoredAt};
@@ -33,12 +33,15 @@ const MEMTABLE_BYTES_MAX: usize = 32 << 20;
 /// The term of the runs before the last one.
 pub(super) const TERM: Term = Term(1);
 
-/// The first entry of the system group, which stores a policy.
-pub(super) fn policy_entry(policy: &Policy) -> Entry {
-    let (value, return_previous, mut data) = (policy.encode().into(), kv::Previous::Omit, Vec::new());
-    let write = kv::Write::Put { key: POLICY_KEY, value, if_mod_revision: None, return_previous };
-    kv::Command::Write { id: None, write }.encode(&mut data);
-    Entry { index: Index(1), term: TERM, data: data.into() }
+/// The first entries of the system group, which store a policy.
+pub(super) fn policy_entries(policy: &Policy) -> impl Iterator<Item = Entry> {
+    policy.writes_after(&Policy::default()).into_iter().zip(1..).map(|((key, value), index)| {
+        let value = value.expect("the default policy has no part to delete");
+        let write = kv::Write::Put { key, value, if_mod_revision: None, return_previous: kv::Previous::Omit };
+        let mut data = Vec::new();
+        kv::Command::Write { id: None, write }.encode(&mut data);
+        Entry { index: Index(index), term: TERM, data: data.into() }
+    })
 }
 
 /// The keyspace while its keys are stored.

@@ -20,7 +20,7 @@ use distribkv_state::etcd_snapshot::Contents;
 use distribkv_state::machine::Kind;
 
 use super::error::RestoreError;
-use super::import::{Import, TERM, policy_entry};
+use super::import::{Import, TERM, policy_entries};
 use super::new_lane::{
     AHEAD, OldPosition, TERMS_AHEAD, copy_values, create_identity, create_lane, write_run,
 };
@@ -223,7 +223,9 @@ impl<'a> Plan<'a> {
             }
             Data::Policy(policy) => {
                 let mut replay = empty();
-                replay.apply(policy_entry(policy)).await?;
+                for entry in policy_entries(policy) {
+                    replay.apply(entry).await?;
+                }
                 replay.finish(at).await
             }
             Data::EmptyShard => empty().finish(at).await,

@@ -8,9 +8,11 @@
 use std::collections::BTreeMap;
 
 use distribkv_base::codec::Sink as _;
-use distribkv_client::wire::v1::{ExportedSettings, exported_settings::Served};
+use distribkv_client::wire::v1::{
+    ExportSettingsRequest, ExportSettingsResponse, ExportedSettings, exported_settings::Served,
+};
 use distribkv_shard::members::Keyspaces;
-use distribkv_state::auth::Policy;
+use distribkv_state::auth::{Head, Policy};
 use distribkv_state::engine::backup::BACKUP_SHARDS_MAX;
 use prost::Message as _;
 
@@ -19,8 +21,8 @@ use crate::name::TimelineId;
 use crate::sealed;
 
 const MAGIC: &[u8] = b"kvrecord";
-/// The limit of a message of the native API.
-pub(crate) const BYTES_MAX: u64 = 4 << 20;
+/// It holds 1,000 keyspaces with the most users and roles.
+pub(crate) const BYTES_MAX: u64 = 68 << 20;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
@@ -36,11 +38,9 @@ pub struct Record {
 }
 
 impl Record {
-    pub(crate) fn new(
-        timeline: TimelineId,
-        version: u64,
-        exported: ExportedSettings,
-    ) -> Result<Self, Damage> {
+    /// # Errors
+    /// The settings are invalid, or have a later format.
+    pub fn new(timeline: TimelineId, version: u64, exported: ExportedSettings) -> Result<Self, Damage> {
         const INVALID: Damage =
             Damage::Invalid("its keyspaces or users are invalid, or need a later version");
         let ExportedSettings { shards, keyspaces, policy, served } = exported;
@@ -100,4 +100,28 @@ impl Record {
         let exported = ExportedSettings::decode(reader.into_rest());
         Self::new(timeline, version, exported.map_err(|_| Damage::Invalid("its settings are invalid"))?)
     }
+}
+
+/// Like `export_settings` of the client, and also reads the parts of a large policy. An invalid policy is
+/// left for [`Record::new`] to refuse.
+///
+/// # Errors
+/// A call has failed.
+pub async fn export_whole(
+    client: &distribkv_client::keyspace::Keyspaces,
+    known: ExportSettingsRequest,
+) -> Result<Option<ExportSettingsResponse>, distribkv_client::Error> {
+    let mut answer = client.export_settings(known).await?;
+    let Some(settings) = answer.as_mut().and_then(|it| it.settings.as_mut()) else { return Ok(answer) };
+    let Ok(mut head) = Head::decode(&settings.policy) else { return Ok(answer) };
+    while let Some(wanted) = head.wanted() {
+        let mut parts = client.export_accounts(wanted.clone()).await?.accounts.into_iter();
+        for keyspace in wanted {
+            if parts.next().is_none_or(|part| head.add(keyspace, &part).is_err()) {
+                return Ok(answer);
+            }
+        }
+    }
+    settings.policy = head.finish().encode().into();
+    Ok(answer)
 }

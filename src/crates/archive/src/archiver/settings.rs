@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::fault::Fault;
 use crate::name::TimelineId;
-use crate::record::Record;
+use crate::record::{Record, export_whole};
 use crate::time::Time;
 
 /// The pause after a call is this multiple of its duration, so that many keyspaces keep no node busy.
@@ -54,7 +54,7 @@ impl SettingsReader {
     async fn call(&self, last: &mut LastCall, on_time: impl FnOnce(Time)) -> Result<(), Fault> {
         let started = Instant::now();
         let (cluster_id, version) = last.record.as_ref().map_or((0, 0), |it| (it.timeline.0, it.version));
-        let answer = self.client.export_settings(ExportSettingsRequest { cluster_id, version }).await;
+        let answer = export_whole(&self.client, ExportSettingsRequest { cluster_id, version }).await;
         last.next = Some(Instant::now() + PAUSE_MAX.min(started.elapsed() * PAUSE_FACTOR));
         last.error = None;
         match answer {

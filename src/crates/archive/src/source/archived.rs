@@ -124,6 +124,7 @@ impl ArchivedCluster {
                 ArchivedKeyspace { name, revision: Revision(point.revision), floor, leases, keys },
             );
         }
+        policy.divide_if_large();
         policy.check().map_err(|_| invalid("its users and roles are invalid"))?;
         hash.update(&keyspaces.encode());
         let hash = seal(hash, &mut policy);
@@ -181,17 +182,13 @@ fn pack(snapshot: &Snapshot, to: &File, on_progress: OnProgress<'_>) -> Result<P
 
 /// Takes the users and roles of a keyspace's snapshot, if they are newer. `None` is `etcd`.
 fn adopt_if_newer(policy: &mut Policy, keyspace: Option<u64>, accounts: Policy) {
-    let Policy { revision, mode, users, roles, .. } = accounts;
-    if revision <= policy.accounts_of(keyspace).revision {
+    let mode = accounts.mode;
+    if accounts.revision <= policy.accounts_of(keyspace).revision {
         return;
     }
-    let Some(id) = keyspace else {
-        *policy = Policy { revision, mode, users, roles, ..std::mem::take(policy) };
-        return;
-    };
-    policy.tenants.insert(id, Policy { revision, users, roles, ..Policy::default() });
+    policy.adopt(keyspace, accounts);
     // Most tenants' snapshots have the mode `Off` in any cluster.
-    if mode == Mode::On && policy.is_operator(ROOT) {
+    if keyspace.is_none() || (mode == Mode::On && policy.is_operator(ROOT)) {
         policy.mode = mode;
     }
 }

@@ -5,7 +5,7 @@ use std::fs::File;
 use distribkv_base::ids::ShardId;
 use distribkv_base::keyspace::DEFAULT_NAME;
 use distribkv_shard::members::{Keyspace, Keyspaces};
-use distribkv_state::auth::{POLICY_KEY, Policy};
+use distribkv_state::auth::{Head, POLICY_KEY, Policy, part_key};
 use distribkv_state::engine::backup::{BackupPart, BackupReader, BackupSummary};
 use distribkv_state::etcd_snapshot::Contents;
 
@@ -81,10 +81,16 @@ impl Backup {
 
     pub fn policy(&self, from: &dyn BackupFile) -> Result<Policy, BackupFault> {
         let Some(system) = self.summary.groups().nth(1) else { return Ok(Policy::default()) };
-        match self.open(from, system.shard)?.get(POLICY_KEY)? {
-            Some(stored) => Policy::decode(&stored).map_err(|_| BackupFault::Policy),
-            None => Ok(Policy::default()),
+        let system = self.open(from, system.shard)?;
+        let Some(stored) = system.get(POLICY_KEY)? else { return Ok(Policy::default()) };
+        let mut head = Head::decode(&stored).map_err(|_| BackupFault::Policy)?;
+        while let Some(wanted) = head.wanted() {
+            for keyspace in wanted {
+                let part = system.get(part_key(keyspace))?.ok_or(BackupFault::Policy)?;
+                head.add(keyspace, &part).map_err(|_| BackupFault::Policy)?;
+            }
         }
+        Ok(head.finish())
     }
 
     /// The name of the keyspace to restore. The error continues the name of the file.
