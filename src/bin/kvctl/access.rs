@@ -18,6 +18,7 @@ use crate::args::Format;
 use crate::commands::bytes_of;
 use crate::escape::escape;
 use crate::failure::Failure;
+use crate::keyspaces::{Admin, confirm_opening};
 use crate::output::{json_of_key, print, print_json, put_bytes};
 
 /// The credentials of the flag, or else of the environment.
@@ -44,7 +45,11 @@ impl Outcome {
     }
 }
 
-pub async fn run(clerk: &Clerk, format: Format, command: AccessCommand) -> Result<(), Failure> {
+pub async fn run(admin: &Admin, command: AccessCommand) -> Result<(), Failure> {
+    let (clerk, format) = (&admin.clerk, admin.format);
+    if let AccessCommand::Auth(AuthCommand::Disable { yes }) = command {
+        confirm_opening(admin, yes).await?;
+    }
     let outcome = match command {
         AccessCommand::Auth(command) => auth(clerk, command).await?,
         AccessCommand::User(command) => user(clerk, command).await?,
@@ -83,7 +88,7 @@ async fn auth(clerk: &Clerk, command: AuthCommand) -> Result<Outcome, Failure> {
             };
             clerk.change_auth(async |auth| auth.auth_enable(guarded()).await).await?;
         }
-        AuthCommand::Disable => {
+        AuthCommand::Disable { .. } => {
             clerk.change_auth(async |auth| auth.auth_disable(pb::AuthDisableRequest {}).await).await?;
         }
         AuthCommand::Status => {

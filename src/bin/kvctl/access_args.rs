@@ -21,8 +21,12 @@ pub enum AccessCommand {
 pub enum AuthCommand {
     /// Gives the role root to the user root, and turns access control on. All nodes must be running
     Enable,
-    /// Turns access control off. Users and roles are kept
-    Disable,
+    /// Turns access control off for all keyspaces. Users and roles are kept
+    Disable {
+        /// Does not ask at a terminal before it opens created keyspaces
+        #[arg(long)]
+        yes: bool,
+    },
     /// Prints whether access control is on
     Status,
 }

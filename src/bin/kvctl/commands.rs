@@ -160,7 +160,7 @@ impl Run {
             Command::Status { all: true } => self.status(Detail::Everything).await,
             Command::Status { all: false } => self.status(Detail::Nodes).await,
             Command::Stages { interval } => self.stages(interval).await,
-            Command::Access(command) => access::run(&self.clerk, self.format, command).await,
+            Command::Access(command) => access::run(&self.admin(), command).await,
             Command::Member(command) => members::run(&self.clerk, self.format, self.timeout, command).await,
             Command::Keyspace(command) => keyspaces::run(&self.admin(), self.data_timeout, command).await,
             Command::Cluster(command) => keyspaces::set(&self.admin(), command).await,

@@ -43,7 +43,7 @@ fn scope_of(command: &Command) -> Scope {
         | Command::Usage(_)
         | Command::Alarm(_)
         | Command::Compact { .. } => Scope::AnyEtcd,
-        Command::Access(AccessCommand::Auth(AuthCommand::Enable | AuthCommand::Disable)) => {
+        Command::Access(AccessCommand::Auth(AuthCommand::Enable | AuthCommand::Disable { .. })) => {
             Scope::Guarded { advice: "access control is on or off for all keyspaces together" }
         }
         Command::Access(_) => Scope::Users,

@@ -67,12 +67,28 @@ pub enum KeyspaceCommand {
     ///
     /// Any source but a plain snapshot file needs space in TMPDIR, or else in /var/tmp.
     Restore(Box<RestoreArgs>),
+    /// Lets a user log in by certificate, even if other keyspaces have a user with that name
+    AllowCertificate(UserOfKeyspace),
+    /// Refuses the certificate of a user in one keyspace. The user's password keeps working
+    DenyCertificate(UserOfKeyspace),
+}
+
+#[derive(Debug, Args)]
+pub struct UserOfKeyspace {
+    /// The name of the keyspace, or etcd
+    #[arg(value_parser = etcd_or_created)]
+    pub name: String,
+    /// The user, whose name is the common name of the certificate
+    pub common_name: String,
 }
 
 #[derive(Debug, Args)]
 pub struct RestoreArgs {
     #[command(flatten)]
     pub target: Configured,
+    /// Leaves out a user of the snapshot, such as one with the name of an operator. It may be repeated
+    #[arg(long, value_name = "USER")]
+    pub without_user: Vec<String>,
     /// A file or an s3:// URL of `kvctl keyspace backup`, `kvctl backup` or `etcdctl snapshot save`, - for
     /// standard input, or the URL of an archive
     #[arg(value_parser = path::parser(), required_unless_present = "cancel")]

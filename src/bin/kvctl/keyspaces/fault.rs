@@ -38,6 +38,12 @@ pub enum KeyspaceFault {
          create the keyspace, and pass --replace"
     )]
     Accounts,
+    #[error(
+        "the snapshot's users {0:?} have the names of operators, so their certificates would manage the \
+         whole cluster. Give the operators other names, or pass --without-user if the tenant has no such \
+         certificate. Nothing was changed"
+    )]
+    Operators(Vec<String>),
     #[error("no key of the snapshot has the prefix {}. Nothing was changed", escape(.0))]
     NoMatch(Vec<u8>),
     #[error("the received snapshot is invalid: {0}")]

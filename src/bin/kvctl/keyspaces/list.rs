@@ -13,6 +13,7 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::admin::Admin;
+use super::certificates::Names;
 use super::fault::failure_of;
 use super::nodes::{Node, Nodes};
 use crate::args::Format;
@@ -40,6 +41,7 @@ struct Row {
     retention: Option<String>,
     alarm: bool,
     port_errors: Vec<String>,
+    shared_certificates: Option<Vec<String>>,
 }
 
 pub async fn list(admin: &Admin) -> Result<(), Failure> {
@@ -49,6 +51,10 @@ pub async fn list(admin: &Admin) -> Result<(), Failure> {
         clerk.keyspaces().list(ListKeyspacesRequest { linearizable: true, ..Default::default() }).await;
     if let Err(denied @ Error::ChangeRequest { .. }) = current {
         return Err(denied.into());
+    }
+    let names = if current.is_ok() { Names::read(&admin.clerk).await } else { None };
+    if let Some(names) = &names {
+        names.warn(None);
     }
     let mut answers = Vec::new();
     for (node, listed) in nodes.list(&ListKeyspacesRequest { replicas: true, ..Default::default() }).await {
@@ -71,7 +77,9 @@ pub async fn list(admin: &Admin) -> Result<(), Failure> {
     if let Some(replica) = default_replica(&clerk, &answers).await {
         default.measure(&replica);
     }
-    let mut rows = [default].into_iter().chain(catalog.keyspaces.into_iter().map(|it| Row::of(it, &answers)));
+    let rows = [default].into_iter().chain(catalog.keyspaces.into_iter().map(|it| Row::of(it, &answers)));
+    let mut rows =
+        rows.map(|row| Row { shared_certificates: names.as_ref().map(|it| it.shared_by(&row.name)), ..row });
     if admin.format == Format::Json {
         return rows.try_for_each(|row| print_json(&json!(row)));
     }

@@ -3,6 +3,7 @@
 mod admin;
 pub mod args;
 mod backup;
+mod certificates;
 mod dialog;
 pub mod fault;
 mod list;
@@ -23,6 +24,7 @@ use nodes::Nodes;
 use report::Outcome;
 
 pub use admin::Admin;
+pub use dialog::confirm_opening;
 
 /// `data_timeout` limits the time for which a node sends no data of a backup.
 pub async fn run(admin: &Admin, data_timeout: Duration, command: KeyspaceCommand) -> Result<(), Failure> {
@@ -34,6 +36,8 @@ pub async fn run(admin: &Admin, data_timeout: Duration, command: KeyspaceCommand
             target.require_unit()?;
             configure(admin, &target, Change::Update(Plain {}), Outcome::Updated).await
         }
+        KeyspaceCommand::AllowCertificate(target) => certificates::decide(admin, target, true).await,
+        KeyspaceCommand::DenyCertificate(target) => certificates::decide(admin, target, false).await,
         KeyspaceCommand::List => list::list(admin).await,
         KeyspaceCommand::Delete { name, yes, force } => delete(admin, &name, yes, force).await,
         KeyspaceCommand::Backup { name, file, key } => {

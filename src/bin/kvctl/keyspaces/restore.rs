@@ -19,6 +19,7 @@ use serde_json::json;
 
 use super::admin::Admin;
 use super::args::RestoreArgs;
+use super::certificates::Names;
 use super::dialog::confirm;
 use super::fault::{KeyspaceFault, failure_of};
 use super::nodes::Nodes;
@@ -38,6 +39,11 @@ pub async fn restore(admin: &Admin, args: &RestoreArgs, path: &Path) -> Result<(
     let mut nodes = Nodes::discover(admin).await?;
     nodes.check(name, settings).await?;
     let old = admin.find(name).await.map_err(failure_of)?;
+    if old.as_ref().is_none_or(|it| it.group == 0)
+        && let Some(names) = Names::read(&admin.clerk).await
+    {
+        names.check(&contents.policy)?;
+    }
     match &old {
         Some(old) if !args.replace => {
             let fault = if old.group == 0 { KeyspaceFault::Unfinished } else { KeyspaceFault::Exists };
@@ -79,6 +85,11 @@ pub async fn restore(admin: &Admin, args: &RestoreArgs, path: &Path) -> Result<(
         );
     }
     let users = (staged.group == 0).then_some(accounts.users.len());
+    if !accounts.users.is_empty()
+        && let Some(names) = Names::read(&admin.clerk).await
+    {
+        names.warn(Some(&accounts));
+    }
     let outcome = Outcome::Restored { keys, leases: contents.leases.len(), users };
     report(admin, &nodes, &keyspace, outcome).await
 }
@@ -103,6 +114,7 @@ async fn snapshot_of(admin: &Admin, path: &Path, args: &RestoreArgs) -> Result<S
     let wanted =
         Wanted { name, takes_only_one: !args.replace, needs_users: prefix.is_none() && !keeps_users };
     let mut snapshot = source.keyspace(&args.point, wanted, on_progress).await.map_err(failed)?;
+    snapshot.contents.policy.users.retain(|user, _| !args.without_user.contains(user));
     if let Some(prefix) = prefix {
         snapshot.retain_prefix(prefix).map_err(KeyspaceFault::Reread)?;
         if snapshot.contents.key_count() == 0 {
