@@ -9,8 +9,21 @@ use super::{Node, WAIT_MAX};
 
 /// The status code and the body of a GET on a new connection, which any core may accept.
 async fn fetch(node: &Node, path: &str) -> (u16, String) {
-    let mut socket = tokio::net::TcpStream::connect(&node.address).await.expect("the node listens");
-    socket.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).await.expect("it is open");
+    request(&node.address, &format!("GET {path} HTTP/1.0\r\n\r\n")).await
+}
+
+/// Calls a path of the JSON gateway below `/v3`, and returns the status code.
+pub async fn post(address: &str, path: &str, body: serde_json::Value) -> u16 {
+    let body = body.to_string();
+    request(address, &format!("POST /v3/{path} HTTP/1.0\r\nContent-Length: {}\r\n\r\n{body}", body.len()))
+        .await
+        .0
+}
+
+/// Sends the text of an HTTP/1.0 request, and returns the status code and the body.
+pub async fn request(address: &str, text: &str) -> (u16, String) {
+    let mut socket = tokio::net::TcpStream::connect(address).await.expect("the node listens");
+    socket.write_all(text.as_bytes()).await.expect("it is open");
     let mut text = String::new();
     let read = tokio::time::timeout(WAIT_MAX, socket.read_to_string(&mut text)).await;
     read.expect("the node answers").expect("the response is text");
