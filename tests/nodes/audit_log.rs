@@ -134,6 +134,9 @@ async fn the_text_format_quotes_names_and_has_abandoned_calls() {
     assert!(line.is_ascii() && !line.contains(char::is_control) && line.len() < 2000, "{line}");
     assert!(line.contains("forged") && !line.contains(r#"result="ok""#), "{line}");
 
+    request(&node.address, "POST /v3/auth/disable HTTP/1.0\r\nOrigin: http://a.test\r\n\r\n").await;
+    node.process().wait_for_line(r#"call="AuthDisable" result="refused""#).await;
+
     let mut socket = TcpStream::connect(&node.address).await.expect("the node listens");
     let start = b"POST /v3/auth/user/add HTTP/1.0\r\nContent-Length: 9\r\n\r\n{";
     socket.write_all(start).await.expect("it is open");

@@ -12,7 +12,7 @@ use distribkv_env::Env;
 use distribkv_state::auth::{Change, Mode, ROOT};
 
 use super::{AccessError, NodeAccess, POLICY_KEY, PolicyStore, Stored};
-use crate::audit::log_first_root;
+use crate::audit::log_own_change;
 use crate::store::Store;
 
 const LOG_TARGET: &str = "distribkv::edge::access";
@@ -57,9 +57,9 @@ async fn step<E: Env, S: Store>(
     let next = changes.iter().try_fold((*policy).clone(), |policy, change| change.apply(&policy));
     store.put(POLICY_KEY, next.map_err(AccessError::Refused)?.encode_head(), Some(written_at)).await?;
     if policy.users.contains_key(ROOT) {
-        log_first_root("AuthEnable", None);
+        log_own_change("AuthEnable", None);
     } else {
-        log_first_root("UserAdd", Some(ROOT));
+        log_own_change("UserAdd", Some(ROOT));
     }
     Ok(false)
 }

@@ -24,6 +24,7 @@ use distribkv_state::kv::{self, KeyValue, ReadTxn};
 
 use super::error::AccessError;
 use super::node::{NodeAccess, Stored};
+use crate::audit::log_own_change;
 use crate::members::CatalogStore;
 use crate::store::Store;
 
@@ -171,6 +172,7 @@ impl<'a, E: Env, S: Store> PolicyStore<'a, E, S> {
     pub async fn reset_root_password(&self, password: String) -> Result<(), AccessError> {
         let password = self.hash(password).await?;
         let changed = self.change(&Change::SetPassword { user: ROOT.into(), password }, |_| Ok(())).await?;
+        log_own_change("UserChangePassword", Some(ROOT));
         self.wait_for_nodes(changed.revision).await;
         Ok(())
     }

@@ -9,7 +9,7 @@
 //!
 //! Invariants:
 //! - An entry ends exactly once. Its line is written or counted before the client gets the status.
-//! - A line says `refused` only if the call had no effect.
+//! - A call that timed out or lost its client after its request was read is `unknown`, not `refused`.
 //! - Lines suppress only those with the same topic and outcome, from connections to the same keyspace.
 
 use std::cell::{Cell, OnceCell};
@@ -66,6 +66,15 @@ impl<E: Env, S: Store> Edge<E, S> {
         Rc::new(entry)
     }
 
+    /// Logs a request that the gateway refuses before it becomes a call of this gRPC path.
+    pub(crate) fn audit_refusal(&self, path: &str, caller: &Caller, status: &Status) {
+        if let Some(method) = Method::of_path(path, self.inner.options.services)
+            && let Some(topic) = Topic::of(method)
+        {
+            self.audit_call(topic, method, path, caller).end(Some(status));
+        }
+    }
+
     /// Begins the entry of a login to the status page. `user` is the name that came with a password.
     pub(crate) fn audit_page_login(&self, caller: &Caller, user: Option<&str>) -> Entry {
         let mut entry = self.audit_entry(Topic::Logins, "PageLogin", Some(caller));
@@ -97,8 +106,8 @@ impl<E: Env, S: Store> Edge<E, S> {
     }
 }
 
-/// Logs a change of access control that a node has made for `ETCD_ROOT_PASSWORD`.
-pub(crate) fn log_first_root(call: &str, name: Option<&str>) {
+/// Logs a change of access control that a node has made for `ETCD_ROOT_PASSWORD` or a reset of it.
+pub(crate) fn log_own_change(call: &str, name: Option<&str>) {
     let line = Line { call, name, keyspace: DEFAULT_KEYSPACE, credential: BY_NODE, ..Line::default() };
     line.write(Topic::Access, Outcome::Ok);
 }

@@ -103,7 +103,12 @@ impl<E: Env, S: Store> Gateway<E, S> {
 
     /// Reads a request, and starts its call. After an error, the connection may have unread bytes of it.
     async fn start(&mut self, wire: &mut impl Exchange, request: &Request) -> Result<Answers, ReadError> {
-        let route = route_of(request).map_err(ReadError::Status)?;
+        let route = route_of(request).map_err(|status| {
+            if let Some(route) = Route::of(&request.path) {
+                self.edge.audit_refusal(&route.grpc_path, &self.callers.of(None), &status);
+            }
+            ReadError::Status(status)
+        })?;
         let closed = async {
             wire.closed().await;
             Err(ReadError::Gone)
