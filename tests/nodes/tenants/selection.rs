@@ -159,7 +159,15 @@ async fn each_keyspace_has_its_own_probes_and_series() {
     let cluster = SecureCluster::start(1).await;
     let main = cluster.root(1);
     let of_etcd = || {
-        let prefixes = ["etcd_mvcc_", "etcd_debugging_", "etcd_server_has_leader", "etcd_server_is_leader"];
+        // All keyspaces share `etcd_debugging_auth_revision`.
+        let prefixes = [
+            "etcd_mvcc_",
+            "etcd_debugging_mvcc_",
+            "etcd_debugging_lease_",
+            "etcd_debugging_server_",
+            "etcd_server_has_leader",
+            "etcd_server_is_leader",
+        ];
         let is_of_etcd = |line: &&str| prefixes.iter().any(|prefix| line.starts_with(prefix));
         main.get("/metrics").1.lines().filter(is_of_etcd).map(str::to_owned).collect::<Vec<_>>()
     };

@@ -183,6 +183,8 @@ pub(super) struct CallCounters {
     runs: RefCell<Vec<Run>>,
     rejected: Cell<u64>,
     events: Cell<u64>,
+    /// Those of the keyspace `etcd`.
+    default_events: Cell<u64>,
     received_bytes: Cell<u64>,
 }
 
@@ -199,6 +201,7 @@ impl CallCounters {
             runs: RefCell::default(),
             rejected: Cell::new(0),
             events: Cell::new(0),
+            default_events: Cell::new(0),
             received_bytes: Cell::new(0),
         })
     }
@@ -230,7 +233,10 @@ impl CallCounters {
     }
 
     /// Counts events that are sent to a watcher.
-    pub(super) fn add_events(&self, count: usize) {
+    pub(super) fn add_events(&self, count: usize, is_of_default: bool) {
+        if is_of_default {
+            self.default_events.update(|events| events + count as u64);
+        }
         self.events.set(self.events.get() + count as u64);
     }
 
@@ -281,6 +287,7 @@ impl CallCounters {
         self.settle_now();
         readings.add(Metric::CallsRejected, &[], self.rejected.get());
         readings.add(Metric::WatchEvents, &[], self.events.get());
+        readings.add(Metric::EtcdEvents, &[], self.default_events.get());
         readings.add(Metric::EtcdClientReceivedBytes, &[], self.received_bytes.get());
         let rows = self.rows.borrow();
         for (name, counts) in OPERATIONS.into_iter().zip(rows.iter()) {

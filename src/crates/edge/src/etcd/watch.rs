@@ -318,7 +318,7 @@ fn encode<E: Env, S: Store>(call: &Call<'_, E, S>, response: Response) -> Result
     }
     let length = i32::try_from(head.encoded_len() + events.bytes())
         .map_err(|_| error::etcd(Code::ResourceExhausted, "a revision exceeds 2 GiB: watch with fragment"))?;
-    call.edge.inner.counters.add_events(events.count());
+    call.edge.inner.counters.add_events(events.count(), call.edge.tenant().is_none());
     let joined = if events.bytes() <= JOINED_BYTES_MAX { events.bytes() } else { 0 };
     let mut first = BytesMut::with_capacity(1 + size_of_val(&length) + head.encoded_len() + joined);
     first.put_u8(0);

@@ -377,8 +377,6 @@ catalog! {
     EtcdAlarms: Max etcd_debugging_server_alarms(alarm_type, server_id);
     /// The revision of the users and roles.
     EtcdAuthRevision: Max etcd_debugging_auth_revision();
-    /// Time to merge and write a table.
-    EtcdSaveSeconds: TABLES etcd_debugging_snap_save_total_duration_seconds();
     /// Bytes written to the log.
     EtcdLogWrittenBytes: Gauge etcd_disk_wal_write_bytes_total();
     /// Time of one write of the log, which is also its fsync.

@@ -20,11 +20,10 @@ const OF_KEYSPACE: [(Metric, Metric); 9] = [
 ];
 
 /// Each metric of etcd, with the one that has the same value.
-const ALIASES: [(Metric, Metric); 8] = [
+const ALIASES: [(Metric, Metric); 7] = [
     (Metric::EtcdClientSentBytes, Metric::SentBytes),
     (Metric::EtcdRevision, Metric::Revision),
     (Metric::EtcdCompactedRevision, Metric::CompactedRevision),
-    (Metric::EtcdEvents, Metric::WatchEvents),
     (Metric::EtcdWatchers, Metric::Watchers),
     (Metric::EtcdSlowWatchers, Metric::SlowWatchers),
     (Metric::EtcdWatchStreams, Metric::WatchStreams),
@@ -32,11 +31,10 @@ const ALIASES: [(Metric, Metric); 8] = [
 ];
 
 /// The same for histograms.
-const HISTOGRAM_ALIASES: [(Metric, Metric); 4] = [
+const HISTOGRAM_ALIASES: [(Metric, Metric); 3] = [
     (Metric::EtcdFsyncSeconds, Metric::FsyncSeconds),
     (Metric::EtcdBackendCommitSeconds, Metric::FsyncSeconds),
     (Metric::EtcdLogWriteSeconds, Metric::FsyncSeconds),
-    (Metric::EtcdSaveSeconds, Metric::TableWriteSeconds),
 ];
 
 impl Readings {
