@@ -9,7 +9,7 @@
 //! | `range_stream`, `pages` | RangeStream; reading a range in bounded memory |
 //! | `served_keyspace`, `quota` | a core's state for one keyspace; the optional limit of its size |
 //! | `lease`, `keep_alive` | leases |
-//! | `watch` | watches |
+//! | `watch`, `refused_watch` | watches; their streams without a valid login |
 //! | `lock`, `election`, `lock_queue`, `lock_waiter` | locks; elections; their keys; a call that waits |
 //! | `auth`, `auth_error`, `auth_leases` | users and roles; errors of access control; access to leases |
 //! | `cluster`, `maintenance` | members; status, alarms, hashes, compaction, leadership |
@@ -38,6 +38,7 @@ pub(super) mod served_keyspace;
 pub(super) mod lease;
 mod keep_alive;
 mod watch;
+pub(super) mod refused_watch;
 mod lock_queue;
 mod lock_waiter;
 mod lock;

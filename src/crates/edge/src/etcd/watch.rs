@@ -81,11 +81,14 @@ async fn relay<E: Env, S: Store>(
     let mut policy_changed = pin!(policy_change(call));
     let mut had_user = has_user(call);
     let mut requests = pin!(requests(call, messages));
-    let mut is_half_closed = false;
+    let (mut is_half_closed, mut was_denied) = (false, false);
     loop {
         if is_half_closed && watches.is_exhausted() {
             if answers.is_for_c_client() {
                 break;
+            }
+            if was_denied {
+                answers.hide_end_from_jetcd();
             }
             // After OK, jetcd would report the end of the watcher a second time.
             return Some(error::etcd(Code::Cancelled, "watch canceled"));
@@ -123,6 +126,7 @@ async fn relay<E: Env, S: Store>(
             Step::Hub(Err(failure)) => return Some(error::of_failure(&failure)),
             Step::Hub(Ok(None)) => {}
             Step::Hub(Ok(Some(response))) => {
+                was_denied = is_denial(&response);
                 match send(call, answers, response, interrupted.as_mut()).await {
                     Ok(()) => {}
                     Err(SendError::Failed(status)) => return Some(status),
@@ -133,6 +137,11 @@ async fn relay<E: Env, S: Store>(
     }
     drop(watches);
     Box::pin(wait_for_reset(call, answers, requests.next())).await
+}
+
+/// Whether a new watcher lacks the permission. jetcd then logs in, and tries again.
+fn is_denial(response: &Response) -> bool {
+    response.watch == WatchId::NONE && matches!(&response.body, Body::Rejected(reason) if reason == DENIED)
 }
 
 /// Keeps an exhausted stream of gRPC's C library open until it is reset. Returns like [`relay`].

@@ -29,7 +29,7 @@ use super::status::Status;
 use crate::Edge;
 use crate::audit;
 use crate::counters::{CallTimer, TimerStop};
-use crate::http2::{Gone, Sender};
+use crate::http2::{Gone, Library, Sender};
 use crate::store::Store;
 
 /// A client is slow if it does not accept this many bytes within the patience of its answer.
@@ -103,6 +103,10 @@ impl Reply {
     /// Exempts the call from the connection's limit of concurrent streams.
     pub(crate) fn mark_long_lived(&mut self) {
         self.stream.http2().into_iter().for_each(Sender::mark_long_lived);
+    }
+
+    pub(crate) fn library(&mut self) -> Library {
+        self.stream.http2().map_or(Library::Other, |sender| sender.library())
     }
 
     /// Answers a request that is not gRPC with an HTTP status.
@@ -201,6 +205,16 @@ impl<E: Env> Answers<E> {
     /// Whether the client uses gRPC's C library.
     pub(crate) fn is_for_c_client(&mut self) -> bool {
         self.stream.http2().is_some_and(|sender| sender.is_c_client())
+    }
+
+    /// Hides the end of a half-closed Watch stream from jetcd, whose watcher has moved to another stream. It
+    /// would close that watcher after most errors, duplicate it after others, and report its end after OK.
+    pub(crate) fn hide_end_from_jetcd(&mut self) {
+        if let Some(sender) = self.stream.http2()
+            && sender.library() == Library::Java
+        {
+            sender.park();
+        }
     }
 
     /// Lets the client stall for any time. The caller has to limit the memory of its unsent messages.

@@ -34,6 +34,7 @@ use crate::budget::{Budget, Reservation};
 use crate::counters::Row;
 use crate::etcd::call::Call;
 use crate::etcd::method::{AuthCall, EtcdMethod};
+use crate::etcd::refused_watch;
 use crate::http2::RequestFields;
 use crate::native::{self as service, Retry};
 use crate::store::Store;
@@ -271,9 +272,19 @@ pub(crate) async fn admit_late<E: Env, S: Store>(
     budget: &Budget,
     mut stream: Unchecked,
 ) -> Option<Accepted> {
+    let library = stream.reply.library();
     let admitting = access::admit_late(edge, &stream.caller, stream.method, edge.deadline(stream.deadline));
     match guard(edge.env(), None, |context| stream.reply.poll_gone(context), admitting).await {
         Guarded::Done(Ok(())) => return Some(stream.admitted(edge, budget)),
+        Guarded::Done(Err(error))
+            if refused_watch::applies(stream.method, &error, library) && !edge.is_selection_outdated() =>
+        {
+            if let Inlet::Whole(body) = &mut stream.body {
+                *body = Some(Bytes::from_static(refused_watch::ANY_CREATE));
+            }
+            let Accepted { messages, reply, caller, .. } = stream.admitted(edge, budget);
+            Box::pin(refused_watch::serve(edge, budget, &caller, messages, reply)).await;
+        }
         Guarded::Done(Err(error)) => {
             let error = HeaderError::Grpc(match edge.is_selection_outdated() {
                 true => etcd::error::selection_outdated(),

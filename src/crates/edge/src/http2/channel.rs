@@ -12,6 +12,7 @@ use std::task::{Context, Poll, Waker};
 use bytes::Bytes;
 
 use super::answers::Field;
+use super::fields::Library;
 use super::session::Session;
 use super::streams::Gone;
 
@@ -130,6 +131,15 @@ impl Sender {
     /// Whether the client uses gRPC's C library.
     pub(crate) fn is_c_client(&self) -> bool {
         self.channel.inner.session.borrow().is_c_client()
+    }
+
+    pub(crate) fn library(&self) -> Library {
+        self.channel.inner.session.borrow().library(self.id)
+    }
+
+    /// Leaves a started answer open for the client, and keeps only the id of the stream.
+    pub(crate) fn park(&mut self) {
+        self.channel.with(|session| session.park(self.id));
     }
 
     /// Whether the client has cancelled the stream.

@@ -29,12 +29,35 @@ pub struct RequestFields {
     /// The size of the header list, as defined by HTTP/2.
     pub list_bytes: usize,
     pub(crate) web: WebFields,
+    pub(super) library: Library,
     has_scheme: bool,
     has_authority: bool,
     /// A regular field was found. No pseudo-header may follow.
     has_regular: bool,
     /// The headers violate the protocol.
     is_malformed: bool,
+}
+
+/// The gRPC library in `user-agent`, as far as the end of a Watch stream depends on it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Library {
+    #[default]
+    Other,
+    Java,
+    /// tonic without the name of a program, as in this project's clients.
+    Tonic,
+}
+
+impl Library {
+    fn of(user_agent: &[u8]) -> Self {
+        if user_agent.starts_with(b"tonic/") {
+            Self::Tonic
+        } else if user_agent.split(|byte| *byte == b' ').any(|word| word.starts_with(b"grpc-java")) {
+            Self::Java
+        } else {
+            Self::Other
+        }
+    }
 }
 
 /// The fields that only the pages and the JSON gateway read.
@@ -86,6 +109,7 @@ impl HeaderFields for RequestFields {
             b"distribkv-require-root-login" => Name::RootLogin,
             b"grpc-metadata-token" => Name::WebToken,
             b"grpc-metadata-hasleader" => Name::WebHasLeader,
+            b"user-agent" => Name::UserAgent,
             b"origin" => Name::Origin,
             b"expect" => Name::Expect,
             b"te" => Name::Te,
@@ -134,6 +158,7 @@ impl HeaderFields for RequestFields {
             }
             Name::WebToken => ParsedField::WebToken(text()),
             Name::WebHasLeader if value.eq_ignore_ascii_case(b"true") => ParsedField::WebRequiresLeader,
+            Name::UserAgent => ParsedField::Library(Library::of(value)),
             Name::Origin => ParsedField::Origin,
             Name::Expect if value.eq_ignore_ascii_case(b"100-continue") => ParsedField::ExpectsContinue,
             Name::HasLeader if value == b"true" => ParsedField::RequiresLeader,
@@ -175,6 +200,7 @@ impl HeaderFields for RequestFields {
             }
             ParsedField::WebToken(token) => _ = self.web.token.get_or_insert_with(|| Rc::clone(token)),
             ParsedField::WebRequiresLeader => self.web.requires_leader = true,
+            ParsedField::Library(library) => self.library = *library,
             ParsedField::Origin => self.web.has_origin = true,
             ParsedField::ExpectsContinue => self.web.expects_continue = true,
             ParsedField::RequiresLeader => self.requires_leader = true,
@@ -204,6 +230,7 @@ pub enum Name {
     WebHasLeader,
     Origin,
     Expect,
+    UserAgent,
     Te,
     /// A forbidden name: an unknown pseudo-header, a connection-specific field, or one with invalid
     /// characters.
@@ -229,6 +256,7 @@ pub enum ParsedField {
     WebRequiresLeader,
     Origin,
     ExpectsContinue,
+    Library(Library),
     Malformed,
     Ignored,
 }

@@ -46,7 +46,7 @@ mod streams;
 pub use answers::Field;
 pub use channel::{Body, Channel, Sender};
 pub use fields::RequestFields;
-pub(crate) use fields::parse_timeout;
+pub(crate) use fields::{Library, parse_timeout};
 pub use session::{NewStream, Session};
 pub use streams::Gone;
 

@@ -14,8 +14,10 @@
 //! - Frames of a stream that the server has reset are ignored for a while. After a normal end of a stream,
 //!   further frames are an error.
 //! - Nothing is sent on a stream after its end or after a reset.
-//! - If a stream's task ends before both sides have completed the stream, the stream is reset.
+//! - If a stream's task ends before both sides have completed the stream, the stream is reset, unless the
+//!   task has parked it.
 
+use std::collections::BTreeSet;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
@@ -24,7 +26,7 @@ use distribkv_base::http2::hpack::decoder::Decoder;
 use distribkv_base::http2::reader::{Data, Frame, FrameReader, HeaderBlock, Settings};
 
 use super::answers::FieldWriter;
-use super::fields::RequestFields;
+use super::fields::{Library, RequestFields};
 use super::output::{Output, SendState};
 use super::receive_window::ReceiveWindow;
 use super::request_body::RequestBody;
@@ -42,6 +44,8 @@ const BLOCKS_PER_LIST_MAX: usize = 4;
 const WINDOW_CHANGES_PER_TURN_MAX: usize = 64;
 /// The initial window of streams while requests wait for memory.
 const THROTTLED_WINDOW_BYTES: u32 = 2 << 10;
+/// Parked streams of a connection. Beyond this number, the oldest one ends with the status OK.
+const PARKED_MAX: usize = 4096;
 /// The stream id in a GOAWAY that excludes no stream.
 const STREAM_ID_MAX: u32 = 0x7fff_ffff;
 /// A private setting that gRPC's C library sends, which grpcio and the C++ client use.
@@ -92,6 +96,8 @@ pub struct Session {
     reader: FrameReader,
     decoder: Decoder<RequestFields>,
     streams: Streams,
+    /// Streams that only the client still regards as open. They count as long-lived.
+    parked: BTreeSet<u32>,
     stream_limit: StreamLimit,
     /// Streams that were refused at the limit, and not reported yet.
     refused: usize,
@@ -150,6 +156,7 @@ impl Session {
             reader: FrameReader::new(limits.frame_bytes_max as usize, block_bytes_max),
             decoder: Decoder::new(limits.header_table_bytes_max as usize),
             streams: Streams::default(),
+            parked: BTreeSet::new(),
             stream_limit: StreamLimit::new(limits.streams_max),
             refused: 0,
             last_stream: 0,
@@ -187,7 +194,7 @@ impl Session {
 
     /// Whether the client may open no further stream.
     pub(crate) fn is_at_stream_limit(&self) -> bool {
-        self.streams.open() >= self.stream_limit.enforced()
+        self.streams.open() + self.parked.len() >= self.stream_limit.enforced()
     }
 
     /// The number of streams that were refused at the limit since the last call.
@@ -208,7 +215,7 @@ impl Session {
 
     fn announce_stream_limit(&mut self) {
         if self.phase == Phase::Open
-            && let Some(limit) = self.stream_limit.follow(self.streams.long_lived())
+            && let Some(limit) = self.stream_limit.follow(self.streams.long_lived() + self.parked.len())
         {
             frame::write_settings(&[(frame::SETTING_STREAMS_MAX, limit)], self.output.frames());
         }
@@ -369,6 +376,9 @@ impl Session {
             Frame::Reset { stream, .. } => {
                 self.check_was_opened(stream)?;
                 self.streams.mark_gone(stream);
+                if self.parked.remove(&stream) {
+                    self.announce_stream_limit();
+                }
                 Ok(())
             }
             Frame::Settings(settings) => self.receive_settings(settings),
@@ -446,7 +456,7 @@ impl Session {
         let least = if self.is_acknowledged { 0 } else { WINDOW_BYTES_FIRST };
         let window = self.limits.stream_window_bytes.max(least);
         let body = RequestBody::new(window, fields.content_length, block.ends_stream);
-        self.streams.insert(id, Stream::new(body, SendState::new(self.stream_send_window)));
+        self.streams.insert(id, Stream::new(body, SendState::new(self.stream_send_window), fields.library));
         new_streams.push(NewStream { id, fields });
         Ok(())
     }
@@ -676,6 +686,24 @@ impl Session {
     pub(super) fn send_end(&mut self, id: u32, encode: impl FnOnce(&mut FieldWriter, &mut Vec<u8>)) {
         if let Ok(stream) = self.streams.unanswered(id) {
             self.output.write_end(id, &mut stream.sending, encode);
+        }
+    }
+
+    pub(super) fn library(&self, id: u32) -> Library {
+        self.streams.get(id).map_or(Library::Other, |stream| stream.library)
+    }
+
+    /// Lets the task of a stream with a complete request end without a further frame.
+    pub(super) fn park(&mut self, id: u32) {
+        if !self.streams.unanswered(id).is_ok_and(|stream| stream.body.is_complete()) {
+            return;
+        }
+        self.streams.mark_gone(id);
+        self.parked.insert(id);
+        if self.parked.len() > PARKED_MAX
+            && let Some(oldest) = self.parked.pop_first()
+        {
+            self.output.write_end(oldest, &mut SendState::new(0), FieldWriter::ok);
         }
     }
 

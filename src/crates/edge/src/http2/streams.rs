@@ -12,6 +12,7 @@ use std::task::Waker;
 use distribkv_base::http2::frame::Code;
 use distribkv_base::ids::IdHasher;
 
+use super::fields::Library;
 use super::output::SendState;
 use super::request_body::RequestBody;
 
@@ -23,6 +24,7 @@ pub struct Gone;
 pub(super) struct Stream {
     pub(super) body: RequestBody,
     pub(super) sending: SendState,
+    pub(super) library: Library,
     /// The stream was reset by either side, or the connection is lost.
     is_gone: bool,
     /// Its task has used it while it was open.
@@ -32,8 +34,8 @@ pub(super) struct Stream {
 }
 
 impl Stream {
-    pub(super) fn new(body: RequestBody, sending: SendState) -> Self {
-        Self { body, sending, is_gone: false, was_used: false, is_long_lived: false, waker: None }
+    pub(super) fn new(body: RequestBody, sending: SendState, library: Library) -> Self {
+        Self { body, sending, library, is_gone: false, was_used: false, is_long_lived: false, waker: None }
     }
 
     pub(super) fn is_gone(&self) -> bool {
