@@ -33,6 +33,7 @@ mod failure_calls;
 mod footprint;
 mod health_tools;
 mod help;
+mod http2;
 mod instances;
 mod json_lines;
 mod keyspace_storage;

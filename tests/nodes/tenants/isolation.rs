@@ -186,6 +186,9 @@ async fn faults_abroad(stranger: &Client, transport: Transport) -> Vec<String> {
         let is_expected = match step.method.as_str() {
             "Authenticate" => text.contains("authentication failed"),
             open if open == "AuthStatus" || open.ends_with("/Identify") || open.starts_with("/grpc.") => true,
+            "Watch" if transport != Transport::Grpc => {
+                text.contains("canceled:true") && !text.contains("revision")
+            }
             _ => text.starts_with("[{code:7,") || text.starts_with("[{code:16,"),
         };
         if !is_expected || has_mark(&text) {
