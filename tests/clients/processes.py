@@ -6,7 +6,8 @@ import socket
 import subprocess
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
+from http.client import HTTPConnection
 from pathlib import Path
 
 READY_SECONDS = 30
@@ -19,10 +20,18 @@ defaults
   timeout client 60s
   timeout server 60s
 frontend clients
-  bind 127.0.0.1:{port} proto h2
+  bind 127.0.0.1:{port}
   default_backend node
 backend node
-  server node 127.0.0.1:{node_port} proto h2
+  server node 127.0.0.1:{node_port} {protocol}
+"""
+
+TRAEFIK = """
+http:
+  routers:
+    node: {{rule: "PathPrefix(`/`)", service: node}}
+  services:
+    node: {{loadBalancer: {{servers: [{{url: "{url}"}}]}}}}
 """
 
 # By default nginx refuses requests beyond 1 MiB, which includes those with the largest values.
@@ -138,11 +147,28 @@ class Etcd(Process):
 
 
 class HAProxy(Process):
-    def __init__(self, directory: Path, node_port: int) -> None:
+    def __init__(self, directory: Path, node_port: int, protocol: str = "proto h2") -> None:
         super().__init__("haproxy", directory)
         config = directory / "haproxy.cfg"
-        config.write_text(HAPROXY.format(port=self.port, node_port=node_port))
+        config.write_text(HAPROXY.format(port=self.port, node_port=node_port, protocol=protocol))
         self.command = ["haproxy", "-db", "-f", str(config)]
+
+
+class Traefik(Process):
+    def __init__(self, directory: Path, url: str) -> None:
+        super().__init__("traefik", directory)
+        config = directory / "routes.yml"
+        config.write_text(TRAEFIK.format(url=url))
+        self.command = ["traefik", f"--entrypoints.clients.address={self.address}"]
+        self.command += [f"--providers.file.filename={config}", "--serverstransport.insecureskipverify"]
+        self.command += ["--global.checknewversion=false", "--global.sendanonymoususage=false"]
+
+    def is_ready(self) -> bool:
+        """It listens before it has read its routes."""
+        with suppress(OSError), closing(HTTPConnection(self.address, timeout=READY_SECONDS)) as client:
+            client.request("GET", "/version")
+            return client.getresponse().status == 200
+        return False
 
 
 class Nginx(Process):

@@ -230,3 +230,27 @@ def test_curl_refused(gateways, name, key):
     assert "invalid auth token" in forged.curl("kv/put", pair, status=401)["message"]
     assert "authentication failed" in anonymous.curl("auth/authenticate", login, status=400)["message"]
     assert "kvs" not in alice.curl("kv/range", pair)
+
+
+@pytest.mark.parametrize("name", PROTECTED)
+@pytest.mark.parametrize(
+    "headers, reason",
+    [
+        ({}, "InvalidArgument desc = etcdserver: user name is empty"),
+        ({"Authorization": "unknown.1"}, "Unauthenticated desc = etcdserver: invalid auth token"),
+    ],
+    ids=["missing", "invalid"],
+)
+def test_streams_without_a_login(gateways, name, headers, reason):
+    def first_line(path, body):
+        url = f"http://127.0.0.1:{gateways(name).port}/v3/{path}"
+        with requests.post(url, json=body, headers=headers, stream=True, timeout=SECONDS) as response:
+            return response.status_code, next(response.iter_lines(None), b"").decode()
+
+    status, line = first_line("watch", {"create_request": {"key": encode("test_")}})
+    answer = json.loads(line)["result"]
+    assert (status, answer["watch_id"], answer["created"], answer["canceled"]) == (200, "-1", True, True)
+    assert answer["cancel_reason"] == f"rpc error: code = {reason}"
+    status, line = first_line("lease/keepalive", {"ID": 1})
+    assert status == (401 if headers else 400) and reason.partition(" = ")[2] in line
+    assert "result" not in first_line("election/observe", {"name": encode("test_")})[1]

@@ -1,0 +1,14 @@
+<!-- Lists the libraries of Watchers.java. `tests/clients/run` copies them. -->
+<project xmlns="http://maven.apache.org/POM/4.0.0">
+  <modelVersion>4.0.0</modelVersion>
+  <groupId>distribkv</groupId>
+  <artifactId>etcd-java</artifactId>
+  <version>0</version>
+  <dependencies>
+    <dependency>
+      <groupId>io.etcd</groupId>
+      <artifactId>jetcd-core</artifactId>
+      <version>0.8.6</version>
+    </dependency>
+  </dependencies>
+</project>
