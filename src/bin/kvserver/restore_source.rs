@@ -63,9 +63,10 @@ pub fn read_etcd(path: &Path, check: HashCheck) -> Result<Snapshot, Exit> {
 pub fn print_notes(chosen: &Chosen, settings: &Settings, args: &RestoreArgs) {
     if settings.cluster.peers.len() > 1 {
         let attempt = args.attempt.map(|it| format!(" --attempt {it}")).unwrap_or_default();
+        let ports = if args.without_ports { " --without-ports" } else { "" };
         note(format!(
-            "note: restore every node with {}{attempt}, before any of them starts. All must print the same \
-             cluster id",
+            "note: restore every node with {}{attempt}{ports}, before any of them starts. All must print the \
+             same cluster id",
             chosen.flags
         ));
     }
