@@ -319,3 +319,29 @@ async fn members_with_the_settings_of_etcd_keep_their_names_and_urls_after_a_res
     fleet.ready(1).await;
     At(&fleet, 1).assert_keys("kept", &["/key"]).await;
 }
+
+#[tokio::test]
+async fn a_restore_lists_its_ports_or_leaves_them_out() {
+    let mut fleet = Fleet::plain(1).await;
+    At(&fleet, 1).create("blue", &["/a"]).await;
+    let settings_in = async |fleet: &Fleet| {
+        At(fleet, 1).find("blue").await.and_then(|it| it.settings).expect("it has settings")
+    };
+    let listed = format!("{} (blue)", settings_in(&fleet).await.port());
+    let sources = [back_up(&fleet, &[]).await, fleet.cluster.node(1).data_dir.clone()];
+    for source in &sources {
+        refound(&mut fleet, 1);
+        let with_ports = restore(&fleet, 1, source, "--attempt 1").await;
+        with_ports.assert_prints(&[&listed, "--without-ports"]);
+        fs::remove_dir_all(&fleet.cluster.node(1).data_dir).expect("it was restored");
+        let without = restore(&fleet, 1, source, "--attempt 1 --without-ports").await;
+        without.assert_prints(&[]);
+        assert!(!without.output.contains(&listed), "{}", without.output);
+        // Nodes with different catalogs must not form one cluster.
+        let id_of = |exit: &Exit| Some(exit.output.split_once("restored: cluster ")?.1[..16].to_owned());
+        assert_ne!(id_of(&with_ports), id_of(&without));
+        fleet.start_ready(&[1]).await;
+        let settings = settings_in(&fleet).await;
+        assert_eq!((settings.port(), settings.quota_bytes), (0, Some(QUOTA)));
+    }
+}

@@ -131,18 +131,42 @@ async fn ports_are_listed_moved_and_bound_again() {
     let line = cluster.0.node(3).process().wait_for_line("keyspace has no port").await;
     assert!(line.contains(&format!("{} is in use", red_of_third.port)), "{line}");
     third.wait_for("/metrics/keyspaces", 200, "port_failed{keyspace=\"red\"} 1").await;
-    for client in [third.clone(), third.naming("red"), freed.on_port(freed.port + 2)] {
+    third.wait_for("/readyz?exclude=keyspace_ports", 200, "ok").await;
+    third.wait_for("/readyz", 503, "[-]keyspace_ports failed").await;
+    for client in [third.naming("red"), freed.on_port(freed.port + 2)] {
         client.wait_for("/readyz", 200, "ok").await;
     }
     assert!(web::sum(&third.get("/metrics").1, "keyspace_unavailable") >= 1.0);
     drop(occupant);
     third.wait_for("/metrics/keyspaces", 200, "port_failed{keyspace=\"red\"} 0").await;
+    third.wait_for("/readyz", 200, "ok").await;
     assert_eq!(reached(&red_of_third), "red");
 
     cluster.0.kill(2);
     cluster.0.kill(3);
     cluster.root(1).wait_for("/metrics/keyspaces", 200, "has_leader{keyspace=\"red\"} 0").await;
     assert_eq!(["/livez", "/readyz", "/health"].map(|path| red.get(path).0), [200, 503, 503]);
+}
+
+#[tokio::test]
+async fn a_port_that_no_node_can_bind_fails_the_status_but_leaves_the_nodes_in_service() {
+    let mut cluster = SecureCluster::start(2).await;
+    let (red, mut occupants) = (cluster.create("red").await, Vec::new());
+    for (id, port) in [(1, red.port), (2, red.port + 1)] {
+        cluster.0.kill(id);
+        red.on_port(port).wait_for("/version", 0, "refused").await;
+        occupants.push(TcpListener::bind(("127.0.0.1", port)).expect("the port is free"));
+        cluster.start_node(id);
+    }
+    for node in [cluster.root(1), cluster.root(2)] {
+        node.wait_for("/readyz/keyspace_ports", 503, "not bound: 1").await;
+        node.wait_for("/readyz?verbose", 200, "[!]keyspace_ports ignored").await;
+        node.naming("red").wait_for("/readyz", 200, "ok").await;
+    }
+    let status = cluster.kvctl("status").await;
+    assert!(status.code != Some(0) && status.output.contains("port"), "{status:?}");
+    drop(occupants);
+    wait_until("the status is good", async || cluster.kvctl("status").await.code == Some(0)).await;
 }
 
 async fn assert_moved(from: &Client, to: &Client, name: &str) {
