@@ -3,6 +3,7 @@
 mod backups;
 mod commands;
 mod isolation;
+mod routing;
 mod secure_cluster;
 mod selection;
 mod sharing;

@@ -15,6 +15,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, ClientConnection, StreamOwned};
 use serde_json::{Value, json};
 use tonic::Status;
+use tonic::transport::Channel;
 
 use crate::access::support::Stream;
 use crate::conformance::schema::Method;
@@ -145,15 +146,20 @@ impl Client {
         self.dir.join(self.certificate).with_extension(extension)
     }
 
-    /// Starts a call. A method of etcd has its short name. Any other one has its path, and an empty request.
-    pub async fn open(&self, method: &str, request: &str) -> Result<Stream, Status> {
+    /// A channel that connects with its first call.
+    pub fn channel(&self) -> Channel {
         let [cert, key, ca] = [self.file("crt"), self.file("key"), self.dir.join("ca.crt")].map(Some);
         let mut security =
             Security::default().with_tls(ClientTls::load(Files { cert, key, ca }).expect("valid"));
         if let Some(name) = &self.preamble {
             security = security.with_keyspace(name.as_str());
         }
-        let channel = security.channel(&format!("127.0.0.1:{}", self.port), WAIT_MAX).expect("an address");
+        security.channel(&format!("127.0.0.1:{}", self.port), WAIT_MAX).expect("an address")
+    }
+
+    /// Starts a call. A method of etcd has its short name. Any other one has its path, and an empty request.
+    pub async fn open(&self, method: &str, request: &str) -> Result<Stream, Status> {
+        let channel = self.channel();
         if method.starts_with('/') {
             return Stream::open_on(channel, STREAM_TIMEOUT, &self.authorization, method, Vec::new()).await;
         }
