@@ -159,6 +159,8 @@ async fn a_node_with_tables_and_a_log_of_zeros_waits_for_its_peers() {
 async fn a_node_with_swapped_segments_waits_for_its_peers() {
     let mut cluster = cluster_with_old_value().await;
     write_tables(&cluster, B).await;
+    wait_until("B has a spare segment", async || lane_files(&cluster.node(B).data_dir, "seg-").len() > 1)
+        .await;
     write_new_value_without_c(&mut cluster).await;
     let segments = lane_files(&cluster.node(B).data_dir, "seg-");
     let [first, second] = &segments[..] else { panic!("not a segment and its spare: {segments:?}") };

@@ -82,7 +82,7 @@ async fn watch_among_strangers(mut cluster: Cluster, setup: impl Fn(&str) -> Vec
 async fn kvctl_watch_continues_at_a_member_but_not_at_a_stranger() {
     let setup =
         |value: &str| vec![format!("--keyspace etcd put k {value}"); if value == "first" { 1 } else { 4 }];
-    watch_among_strangers(Cluster::new_quick(3), setup, "--keyspace etcd").await;
+    watch_among_strangers(Cluster::new(3, &["--shards", "1"]), setup, "--keyspace etcd").await;
 }
 
 #[tokio::test]

@@ -44,7 +44,10 @@ fn archive_point(source: &mut Source) -> (u64, Time) {
     let (_, mark) = source.archived();
     // A clock that is read over the network may be ahead by the duration of that call.
     source.wait_until("the time of the last mark has come", || Time::now() > mark.time);
-    (revision, Time::now())
+    let time = Time::now();
+    // A shifted archiver rounds two clocks to milliseconds, so it could date a prompt write before this time.
+    source.wait_until("the next write has a later time", || Time::now().0 > time.0 + 10);
+    (revision, time)
 }
 
 fn assert_selected(source: &Source, points: &[(u64, Time)]) {

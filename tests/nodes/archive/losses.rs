@@ -67,7 +67,10 @@ fn the_last_point_before_an_unseen_rollback_outlasts_the_retention() {
     source.write(last + 5);
     source.compact();
     let writer = source.writer(&format!("{QUICK} --retention 1s --snapshot-interval 1s"), "gap: ");
-    source.wait_for(&writer, "expired objects");
+    source.wait_for(&writer, SNAPSHOT);
+    let records = format!("archive/_cluster/etcd/{}", timeline_of(source));
+    let record = source.files(&records).pop().expect("the snapshot has a record");
+    source.wait_until("a point after the gap has expired", || !record.exists());
     source.stop(writer);
 
     let (_node, keys, output) = source.restored_node(&format!("--to-revision {last}"));

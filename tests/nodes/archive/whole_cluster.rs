@@ -28,7 +28,7 @@ fn files(dir: &Path, part: &str) -> Vec<PathBuf> {
 
 #[test]
 fn three_nodes_return_with_the_changes_after_their_snapshots() {
-    let (mut site, port) = (Site::start(Cluster::new_quick(3)), free_port());
+    let (mut site, port) = (Site::start(Cluster::new(3, &[])), free_port());
     site.run(
         "put n native; --keyspace etcd put k etcd; keyspace create blue --quota 1GiB; keyspace create green;
          cluster set keyspace-domain=old.example; user add root:pw; user add gone:pw;
