@@ -3,7 +3,8 @@
 use std::fs;
 use std::process::Command;
 
-use distribkv_archive::name::{Mark, Name, TimelineId};
+use distribkv_archive::events::Events;
+use distribkv_archive::name::{EventsName, Mark, Name, TimelineId};
 use distribkv_archive::time::Time;
 
 use super::source::{CONTINUES, QUICK, SLOW, SNAPSHOT, Source, assert_exit};
@@ -46,9 +47,34 @@ fn a_wiped_cluster_begins_a_timeline_and_the_lost_one_stays() {
     assert_eq!(source.range(&source.keyspace("copy"), 0).1, expected);
 }
 
+/// Leaves the events after the first snapshot without marks, as if the cluster was lost before the next one.
+fn remove_marks(source: &mut Source) {
+    let (timeline, _) = source.archived();
+    let time = timeline.spans()[0].start.time;
+    let path_of = |name| source.path("archive").join(timeline.path_of(Name::Events(name)));
+    for name in timeline.events.keys().copied() {
+        let events = Events::decode(&fs::read(path_of(name)).expect("it is listed")).expect("it is whole");
+        fs::remove_file(path_of(name)).expect("it exists");
+        if !name.is_empty() {
+            let name = EventsName { time, ..name };
+            fs::write(path_of(name), Events { name, marks: Vec::new(), ..events }.encode()).expect("a file");
+        }
+    }
+    fs::remove_dir_all(source.path("archive/_archive/markers")).expect("it exists");
+}
+
 #[test]
 fn the_last_point_before_an_unseen_rollback_outlasts_the_retention() {
     let source = &mut Source::start(1, "etcd");
+    roll_back_unseen(source, |_| {});
+}
+
+#[test]
+fn a_held_revision_without_a_mark_keeps_its_users() {
+    roll_back_unseen(&mut Source::start(1, "etcd"), remove_marks);
+}
+
+fn roll_back_unseen(source: &mut Source, before_rollback: fn(&mut Source)) {
     let (data_dir, copy) = (source.cluster.node(1).data_dir.clone(), source.path("copy"));
     source.cluster.kill(1);
     assert!(Command::new("cp").arg("-a").args([&data_dir, &copy]).status().expect("cp").success());
@@ -59,6 +85,7 @@ fn the_last_point_before_an_unseen_rollback_outlasts_the_retention() {
     let last = source.record();
     let expected = source.states[&last].clone();
     source.stop(writer);
+    before_rollback(source);
 
     source.cluster.wipe(1);
     fs::rename(copy, data_dir).expect("the copy exists");

@@ -11,6 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::ops::RangeInclusive;
+use std::time::Duration;
 
 use crate::error::{ArchiveError, Damage};
 use crate::marker::Markers;
@@ -19,6 +20,9 @@ use crate::record::{BYTES_MAX, Record};
 use crate::store::Store;
 use crate::time::Time;
 use crate::timeline::timelines_in;
+
+/// The longest time for which a session is assumed to store events without a mark.
+const UNMARKED_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RecordName {
@@ -110,6 +114,18 @@ impl ClusterObjects {
     /// The time of the last record up to a snapshot. No point from that snapshot on needs an earlier one.
     fn first_needed(&self, snapshot: Time) -> Time {
         self.records.iter().map(|it| it.time).rfind(|it| *it <= snapshot).unwrap_or_default()
+    }
+
+    /// The time of the last settings of a span. Events after its last mark may have further records, which
+    /// continue those of their session.
+    pub(crate) fn end_of_span(&self, last_mark: Time) -> Time {
+        let mut end = last_mark;
+        for record in &self.records {
+            if (Time(1)..=end).contains(&record.previous) && record.time.since(last_mark) <= UNMARKED_MAX {
+                end = end.max(record.time);
+            }
+        }
+        end
     }
 
     /// The record of a point, given the times of its snapshot and of itself. The highest version counts,

@@ -6,9 +6,11 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use crate::cluster_objects::ClusterObjects;
 use crate::error::ArchiveError;
 use crate::marker::Markers;
 use crate::name::{EventsName, Mark, Name};
+use crate::retention::Retentions;
 use crate::store::Store;
 use crate::time::Time;
 use crate::timeline::{CLOCK_ERROR_MAX, Listing, Span, Timeline};
@@ -165,6 +167,15 @@ impl History {
         }
         let last = marks.iter().filter(|it| it.revision == revision).map(|it| it.time).max();
         let next = marks.iter().filter(|it| it.revision > revision).map(|it| it.time).min();
-        Ok(next.map(|next| last.unwrap_or(next)))
+        let Some(time) = next.map(|next| last.unwrap_or(next)) else { return Ok(None) };
+        let Timeline { keyspace, id, .. } = &self.dated;
+        let held = self.dated.held(Retentions::read(store).await?.limit_of(keyspace));
+        // The first remaining time after a held span may be months later, and of another history.
+        match held.iter().find(|it| (it.start.revision..=it.end.revision).contains(&revision)) {
+            Some(span) if time > span.end.time => {
+                Ok(Some(ClusterObjects::list(store, keyspace, *id).await?.end_of_span(span.end.time)))
+            }
+            _ => Ok(Some(time)),
+        }
     }
 }

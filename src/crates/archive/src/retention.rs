@@ -13,6 +13,7 @@ use distribkv_base::keyspace::is_name;
 
 use crate::error::ArchiveError;
 use crate::store::Store;
+use crate::time::Time;
 
 const FOLDER: &str = "_archive/retention";
 
@@ -55,6 +56,12 @@ impl Retentions {
     pub fn of(&self, keyspace: &str) -> Option<Duration> {
         let setting = self.0.iter().rfind(|it| it.keyspace.as_deref().is_none_or(|name| name == keyspace))?;
         Some(Duration::from_secs(setting.seconds))
+    }
+
+    /// The time from which a keyspace keeps all points, by this host's clock.
+    #[must_use]
+    pub fn limit_of(&self, keyspace: &str) -> Time {
+        self.of(keyspace).map(|it| Time::now().minus(it)).unwrap_or_default()
     }
 
     /// Stores the retention of one keyspace or of all, unless it applies already.

@@ -101,7 +101,7 @@ async fn delete_in(
     for Span { start, end } in history.dated.held(limit) {
         // The users of an idle keyspace may have changed after its last object.
         let idle = markers.of(id).map(|it| it.mark).filter(|it| it.revision == end.revision);
-        periods.push(start.time..=idle.map(|it| it.time).fold(end.time, Time::max));
+        periods.push(start.time..=objects.end_of_span(idle.map(|it| it.time).fold(end.time, Time::max)));
     }
     let others = objects.expired(&periods);
     let path_of = |name: &Name| history.stored.path_of(history.stored_name(*name));
